@@ -71,7 +71,7 @@ enum CliCommand {
     #[cfg(feature = "demo")]
     Demo(demo::DemoArguments),
     /// Run an agent, which accepts, spools and forwards metrics
-    Agent(node::NodeArguments),
+    Agent(node::RunNodeArguments),
     /// Run a consumer, which writes metrics from a queue to Graphite or another database
     Consumer(node::ConsumerArguments),
     /// Send one metric, or lines from standard input
@@ -85,9 +85,9 @@ enum CliCommand {
     /// Stop accepting metrics on this host, deliver the backlog, and report when it is safe to shut down
     Drain(admin::DrainArguments),
     /// Pause a link on the local agent; its metrics are queued in the spool
-    Pause(admin::LinkArguments),
+    Pause(admin::PauseResumeArguments),
     /// Resume a paused link
-    Resume(admin::LinkArguments),
+    Resume(admin::PauseResumeArguments),
     /// Make all sites resend the metrics that were delivered in a time range; run this on a consumer host
     Replay(replay::ReplayArguments),
     /// Show the status of a node or the whole mesh, with problems and suggested fixes
@@ -97,11 +97,11 @@ enum CliCommand {
     /// Stream the metrics passing through the local agent, with their senders
     Tap(tap::TapArguments),
     /// Write a support bundle for a bug report, with secrets and metric values redacted
-    Support(support::SupportArguments),
+    Support(support::SupportBundleArguments),
     /// Find missing batches by comparing what each agent sent with what its next hop accepted
     Audit(audit::AuditArguments),
     /// Run a minimal Graphite receiver that prints incoming metrics, for testing
-    Sink(sink::SinkArguments),
+    Sink(sink::TestSinkArguments),
     /// Hash a passcode for the topology; prompts for it, or reads the first line of standard input
     Passcode,
     /// Print a shell completion script (the package already installs these)

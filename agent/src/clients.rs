@@ -2,10 +2,10 @@
 //! socket.
 //!
 //! Connections are counted per protocol. Otherwise producers blocked by a full spool could lock out the subscriber that
-//! would empty it. When file descriptors are scarce, the inputs share them (see [`InputFdBudget`]).
+//! would empty it. When file descriptors are scarce, the inputs share them (see `InputFdBudget`).
 //!
 //! The rate limit keeps a *finish time*: when the lines received so far would have arrived at the allowed rate. Reading
-//! stops while that time is more than [`BURST_ALLOWANCE`] ahead. At 1000 lines per second, a burst of 3000 lines puts
+//! stops while that time is more than `BURST_ALLOWANCE` ahead. At 1000 lines per second, a burst of 3000 lines puts
 //! the finish time three seconds ahead, so reading resumes after two. Each connection also has a finish time for its
 //! equal share of the rate. The earlier of the two applies, so a quiet connection does not wait for a busy one.
 
@@ -51,13 +51,13 @@ struct ClientLimiterState {
     open_connections: [AtomicUsize; InputKind::ALL.len()],
     /// Connected clients, and disconnected clients whose lines still count against their rate limit. Bounded by twice
     /// the connection limit.
-    clients: Mutex<HashMap<ClientAddress, ClientUsage>>,
+    clients: Mutex<HashMap<ClientAddress, ClientLimitUsage>>,
     rejected_logins: AtomicU64,
 }
 
 /// The connections and the rate limit state of one client.
 #[derive(Debug, Default)]
-struct ClientUsage {
+struct ClientLimitUsage {
     /// Open connections, by input.
     connections: [usize; InputKind::ALL.len()],
     /// When the client would have finished sending its lines at the allowed rate.
@@ -115,7 +115,7 @@ impl ClientLimiter {
         let max_connections = self.max_client_connections(peer, input);
 
         let mut clients = self.0.clients.lock();
-        self.evict_if_full(&mut clients);
+        self.forget_disconnected_if_full(&mut clients);
         let client = clients.entry(client_id).or_default();
 
         let connections = &mut client.connections[input as usize];
@@ -143,7 +143,7 @@ impl ClientLimiter {
     }
 
     /// Removes disconnected clients if the table is at its limit.
-    fn evict_if_full(&self, clients: &mut HashMap<ClientAddress, ClientUsage>) {
+    fn forget_disconnected_if_full(&self, clients: &mut HashMap<ClientAddress, ClientLimitUsage>) {
         let max_clients = 2 * self.limits().connections;
         if clients.len() < max_clients {
             return;
@@ -192,12 +192,12 @@ impl ClientLimiter {
     }
 
     /// Returns the number of rejected logins since startup.
-    pub(crate) fn rejected_logins(&self) -> u64 {
+    pub(crate) fn rejected_login_count(&self) -> u64 {
         self.0.rejected_logins.load(Ordering::Relaxed)
     }
 }
 
-impl ClientUsage {
+impl ClientLimitUsage {
     /// Whether the client must be remembered: it is connected, or its lines still count against its rate.
     fn needs_tracking(&self, now: Instant) -> bool {
         self.is_connected() || self.finish_time.is_some_and(|finish_time| finish_time > now)

@@ -8,28 +8,30 @@
 
 use std::fs;
 
-use forwarder::sink::prometheus::SampleError;
+use forwarder::sink::prometheus::SampleRejectionReason;
 use forwarder::{LinkState, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use spool::{AffectedBatches, BatchInBackoff, ChangeAction, DeadLetter, DropReason};
+use spool::{BatchInBackoff, ChangedBatchTotals, DeadLetter, DropReason, SpoolChangeAction};
 
 use crate::clients::client_errors::ClientErrorKind;
-use crate::delivery::acks::ReplyDirection;
+use crate::delivery::acks::ReplyQueueDirection;
 use crate::delivery::acks::reply::AckReply;
 use crate::delivery::replay::message::ReplaySourceReport;
-use crate::delivery::replay::state::{ReplaySourceState, ReplayState, RestartEvidence, RestartState};
+use crate::delivery::replay::state::{
+    DatabaseRestartEvidence, ReplaySourceState, RestartAndReplayHistory, RestartRecoveryState,
+};
 use crate::delivery::watermark::message::WatermarkMessage;
-use crate::delivery::watermark::{SiteState, UnverifiedReason, WatermarkSnapshot};
+use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedReason, WatermarkSnapshot};
 use crate::ingest::taps::TapRecordHeader;
 use crate::node::admin::DesiredAdminState;
 use crate::node::control::ControlRequest;
 use crate::status::health::HealthReport;
 use crate::status::next_hop::NextHopKind;
-use crate::status::problems::{ImpactPhase, Severity};
+use crate::status::problems::{ProblemImpactTiming, Severity};
 use crate::status::{NodeKind, NodeStatus};
-use crate::survey::overview::{HealthLevel, NodeState};
+use crate::survey::overview::{HealthLevel, MeshNodeState};
 
 /// Reads `formats/NAME.json`.
 pub(crate) fn read_snapshot(name: &str) -> Value {
@@ -74,15 +76,15 @@ fn wire_messages_keep_their_format() {
 #[test]
 fn state_files_keep_their_format() {
     assert_round_trip::<WatermarkSnapshot>("watermark_state");
-    assert_round_trip::<ReplayState>("replay_state");
+    assert_round_trip::<RestartAndReplayHistory>("replay_state");
     assert_round_trip::<DesiredAdminState>("admin_state");
 }
 
 #[test]
 fn control_messages_keep_their_format() {
     assert_round_trip::<Vec<ControlRequest>>("control_requests");
-    assert_round_trip::<Vec<ChangeAction>>("change_actions");
-    assert_round_trip::<Vec<AffectedBatches>>("change_response");
+    assert_round_trip::<Vec<SpoolChangeAction>>("change_actions");
+    assert_round_trip::<Vec<ChangedBatchTotals>>("change_response");
     assert_round_trip::<Vec<BatchInBackoff>>("backoff_response");
     assert_round_trip::<TapRecordHeader>("tap_header");
 }
@@ -110,31 +112,31 @@ fn dead_letters_keep_their_format() {
 #[test]
 fn variants_keep_their_json_keywords() {
     assert_keywords("trouble", read_variants::<ClientErrorKind>("trouble"));
-    assert_keywords("direction", read_variants::<ReplyDirection>("direction"));
-    assert_keywords("restart_evidence", read_variants::<RestartEvidence>("restart_evidence"));
-    assert_keywords("restart_state", read_variants::<RestartState>("restart_state"));
+    assert_keywords("direction", read_variants::<ReplyQueueDirection>("direction"));
+    assert_keywords("restart_evidence", read_variants::<DatabaseRestartEvidence>("restart_evidence"));
+    assert_keywords("restart_state", read_variants::<RestartRecoveryState>("restart_state"));
     assert_keywords("source_state", read_variants::<ReplaySourceState>("source_state"));
-    assert_keywords("site_state", read_variants::<SiteState>("site_state"));
+    assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state"));
     assert_keywords("unverified_reason", read_variants::<UnverifiedReason>("unverified_reason"));
     assert_keywords("node_kind", read_variants::<NodeKind>("node_kind"));
     assert_keywords("next_hop_kind", read_variants::<NextHopKind>("next_hop_kind"));
     assert_keywords("severity", read_variants::<Severity>("severity"));
-    assert_keywords("tense", read_variants::<ImpactPhase>("tense"));
+    assert_keywords("tense", read_variants::<ProblemImpactTiming>("tense"));
     assert_keywords("link_state", read_variants::<LinkState>("link_state"));
 }
 
 /// strum ignores `#[serde(rename)]`. Its names appear in metric labels and in the outage history.
 #[test]
 fn variants_are_displayed_as_their_json_keywords() {
-    assert_keywords("direction", read_variants::<ReplyDirection>("direction").map(<&str>::from));
-    assert_keywords("site_state", read_variants::<SiteState>("site_state").map(<&str>::from));
+    assert_keywords("direction", read_variants::<ReplyQueueDirection>("direction").map(<&str>::from));
+    assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state").map(<&str>::from));
     assert_keywords(
         "unverified_reason",
         read_variants::<UnverifiedReason>("unverified_reason").map(<&str>::from),
     );
     assert_keywords(
         "restart_state",
-        read_variants::<RestartState>("restart_state").map(|state| state.to_string()),
+        read_variants::<RestartRecoveryState>("restart_state").map(|state| state.to_string()),
     );
     assert_keywords("node_kind", read_variants::<NodeKind>("node_kind").map(|kind| kind.to_string()));
     assert_keywords("severity", read_variants::<Severity>("severity").map(|severity| severity.to_string()));
@@ -145,18 +147,18 @@ fn variants_are_displayed_as_their_json_keywords() {
 fn mesh_states_keep_their_keywords() {
     let levels = [HealthLevel::Critical, HealthLevel::Warning, HealthLevel::Unknown, HealthLevel::Ok];
     assert_keywords("level", levels);
-    assert_keywords("level", levels.map(|level| NodeState::Rated(level).to_string()));
+    assert_keywords("level", levels.map(|level| MeshNodeState::Rated(level).to_string()));
 
     let states = [
-        NodeState::Connecting,
-        NodeState::Draining,
-        NodeState::Paused,
-        NodeState::Heard,
-        NodeState::Dead,
-        NodeState::Silent,
-        NodeState::Hangs,
-        NodeState::NoStatus,
-        NodeState::Lost,
+        MeshNodeState::Connecting,
+        MeshNodeState::Draining,
+        MeshNodeState::Paused,
+        MeshNodeState::Heard,
+        MeshNodeState::Dead,
+        MeshNodeState::Silent,
+        MeshNodeState::Hangs,
+        MeshNodeState::NoStatus,
+        MeshNodeState::Lost,
     ];
     assert_keywords("node_state", states.map(|state| state.to_string()));
 }
@@ -169,6 +171,9 @@ fn stored_reasons_keep_their_keywords() {
     assert_keywords("drop_reason", drop_reasons.map(DropReason::as_str));
 
     for reason in read_variants::<String>("sample_reason") {
-        assert_eq!(SampleError::from_reason(&reason).map(SampleError::reason), Some(reason));
+        assert_eq!(
+            SampleRejectionReason::from_reason(&reason).map(SampleRejectionReason::set_aside_reason),
+            Some(reason)
+        );
     }
 }

@@ -92,7 +92,7 @@ async fn serve_status(
 ) -> Result<Response, StatusResponseError> {
     let body = state
         .status_response
-        .get_with_max_age(accepted_max_age(&headers), status_json(&state.monitor))
+        .get_with_max_age(cache_control_max_age(&headers), status_json(&state.monitor))
         .await?;
     Ok(json_response(body))
 }
@@ -104,7 +104,7 @@ async fn status_json(monitor: &NodeMonitor) -> Result<Bytes, StatusResponseError
 
 /// The maximum response age that the client accepts. The web page at `/` accepts a briefly cached response, so many
 /// open tabs cost little more than one.
-fn accepted_max_age(headers: &HeaderMap) -> Duration {
+fn cache_control_max_age(headers: &HeaderMap) -> Duration {
     let cache_control = headers
         .get(header::CACHE_CONTROL)
         .and_then(|value| value.to_str().ok());
@@ -117,7 +117,7 @@ async fn serve_mesh_overview(
 ) -> Result<Response, StatusResponseError> {
     let surveyor = Arc::clone(&state.surveyor.borrow());
     let own_status = state.monitor.read_status(ReadConsistency::Exact);
-    Ok(json_response(surveyor.overview_json(own_status).await?))
+    Ok(json_response(surveyor.cached_or_new_survey_json(own_status).await?))
 }
 
 async fn serve_audit_records(
@@ -156,7 +156,7 @@ async fn serve_dead_letters(
 }
 
 async fn serve_readiness(State(state): State<Arc<StatusServerState>>) -> Response {
-    match state.monitor.rejection_reason() {
+    match state.monitor.ingest_rejection_reason() {
         None => "accepting\n".into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forwarder::LinkObserver;
-use forwarder::remote_write::OmittedDataCounts;
+use forwarder::remote_write::LineConversionOmissions;
 use line::{InputKind, RejectionReason};
 use parking_lot::Mutex;
 use prometheus::core::{Collector, GenericCounterVec, GenericGaugeVec};
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use spool::CommitObserver;
 
 use self::links::LinkMetrics;
-use self::usage::ProcessUsage;
+use self::usage::ProcessUsageCollector;
 
 /// An error while creating or encoding metrics.
 pub use prometheus::Error as MetricsError;
@@ -144,7 +144,7 @@ impl NodeMetrics {
     /// Creates all metrics in a new registry.
     pub fn new() -> Result<Self, MetricsError> {
         let registry = MetricRegistry::default();
-        registry.0.register(Box::new(ProcessUsage::new()?))?;
+        registry.0.register(Box::new(ProcessUsageCollector::new()?))?;
 
         let help = "Always 1. The labels name the version and the source revision.";
         let build_info =
@@ -249,7 +249,7 @@ impl NodeMetrics {
     }
 
     /// Counts the parts of a remote write request that were skipped for a subscriber.
-    pub(crate) fn record_omitted(&self, counts: OmittedDataCounts) {
+    pub(crate) fn record_omitted_data(&self, counts: LineConversionOmissions) {
         self.links.omitted.add(counts);
     }
 

@@ -32,20 +32,20 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::Mesh;
 
-use self::admin::AdminState;
-use self::control::ControlContext;
+use self::admin::AdminStateStore;
+use self::control::ControlSocketContext;
 use self::jobs::{JobRunner, NodeContext};
 use self::listeners::{BoundSockets, ListenerAuth, ListenerBackends, NodeServers};
 use self::reload::{ReloadOutcome, TopologyReloader};
 use self::setup::NodeSetup;
 use self::task_group::TaskGroup;
-use self::watermark_updater::{PeerQueryConfig, WatermarkUpdater};
+use self::watermark_updater::{CompetitorQueryConfig, WatermarkUpdater};
 use crate::clients::ClientLimiter;
-use crate::delivery::DeliveryState;
-use crate::delivery::replay::state::{ReplayState, boot_id};
+use crate::delivery::EndToEndTrackers;
+use crate::delivery::replay::state::{RestartAndReplayHistory, boot_id};
 use crate::delivery::watermark::WatermarkSnapshot;
 use crate::ingest::intake::Intake;
-use crate::ingest::rules::NodeRules;
+use crate::ingest::rules::NodeMetricRules;
 use crate::inputs::post;
 use crate::metrics::NodeMetrics;
 use crate::peers::PeerTracker;
@@ -70,9 +70,9 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let setup = heap::reallocate_and_trim(setup);
     let admin_state = if setup.is_agent() {
-        AdminState::load(&setup.spool.dir).await
+        AdminStateStore::load(&setup.spool.dir).await
     } else {
-        AdminState::default()
+        AdminStateStore::default()
     };
     let is_draining = admin_state.subscribe().borrow().is_draining();
 
@@ -149,17 +149,17 @@ struct RunningNode {
     context: NodeContext,
     jobs: JobRunner,
     /// The rules carry match counters, so a reload replaces them only if they changed.
-    rules: Arc<NodeRules>,
+    rules: Arc<NodeMetricRules>,
     clients: ClientLimiter,
     monitor: NodeMonitor,
     survey_history: SurveyHistory,
-    peer_query_config: watch::Sender<PeerQueryConfig>,
+    peer_query_config: watch::Sender<CompetitorQueryConfig>,
     /// When the current drain started.
     draining_since: Option<WallTime>,
 }
 
 /// What the main loop of a node has to handle next.
-enum NodeEvent {
+enum NodeMainLoopEvent {
     /// The topology `file` was loaded again, with this result.
     Reload {
         file: PathBuf,
@@ -172,12 +172,12 @@ impl RunningNode {
     async fn new(
         setup: NodeSetup,
         auth: ListenerAuth,
-        admin_state: AdminState,
+        admin_state: AdminStateStore,
         spool: SpoolHandle,
         metrics: Arc<NodeMetrics>,
         clock: Clock,
     ) -> Result<Self> {
-        let rules = Arc::new(NodeRules::new(&setup.rules));
+        let rules = Arc::new(NodeMetricRules::new(&setup.rules));
         let router = setup.router.clone().with_rules(Arc::clone(&rules));
         let intake =
             Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), setup.commit_interval);
@@ -190,7 +190,7 @@ impl RunningNode {
         let has_ingested_before = has_accepted && setup.is_agent();
         intake
             .cardinality()
-            .load(&setup.spool.dir, has_ingested_before, clock.read())
+            .load_or_start_learning(&setup.spool.dir, has_ingested_before, clock.read())
             .await;
         if setup.expects_new_series {
             intake.cardinality().start_learning(clock.read());
@@ -198,7 +198,7 @@ impl RunningNode {
 
         let clients = ClientLimiter::new(setup.limits);
         let peers = PeerTracker::empty();
-        let delivery = DeliveryState::default();
+        let delivery = EndToEndTrackers::default();
         let monitor = NodeMonitor::new(
             setup.node.clone(),
             intake.clone(),
@@ -242,16 +242,20 @@ impl RunningNode {
         reloads.report_active_topology(&self.monitor);
 
         // The first replies that the jobs send and receive depend on this state.
-        let snapshot = watermark_updater::load_snapshot(&self.setup.spool.dir).await;
+        let snapshot = watermark_updater::load_watermark_snapshot(&self.setup.spool.dir).await;
         let watermark_tracker = &self.context.delivery.watermarks;
         watermark_tracker.reconfigure(Arc::clone(&self.setup.watermark_plan));
         watermark_tracker.restore(snapshot.clone(), self.context.clock.now());
 
         let replays = &self.context.delivery.replays;
         replays.reconfigure(self.setup.replay_plan.clone());
-        replays.restore(ReplayState::load(&self.setup.spool.dir), boot_id(), self.context.clock.now());
+        replays.restore(
+            RestartAndReplayHistory::load(&self.setup.spool.dir),
+            boot_id(),
+            self.context.clock.now(),
+        );
 
-        self.start_jobs().await?;
+        self.apply_setup_and_start_jobs().await?;
         let (mut sealing_tasks, mut maintenance_tasks) = self.start_maintenance(snapshot);
         let mut servers = NodeServers::start(
             sockets,
@@ -276,23 +280,26 @@ impl RunningNode {
                 biased;
                 error = task_group::wait_for_any_exit(tasks) => return Err(error),
                 () = stop.cancelled() => break,
-                (file, mesh) = reloads.wait_for_reload() => NodeEvent::Reload { file, mesh },
-                Ok(()) = desired_state.changed() => NodeEvent::AdminStateChanged,
+                (file, mesh) = reloads.wait_for_reload() => NodeMainLoopEvent::Reload { file, mesh },
+                Ok(()) = desired_state.changed() => NodeMainLoopEvent::AdminStateChanged,
             };
 
             match event {
-                NodeEvent::AdminStateChanged => {
+                NodeMainLoopEvent::AdminStateChanged => {
                     let draining_since = desired_state.borrow_and_update().draining_since_ms;
                     self.apply_drain_state(draining_since, &mut servers).await?;
                 }
-                NodeEvent::Reload { file, mesh } => {
+                NodeMainLoopEvent::Reload { file, mesh } => {
                     systemd::notify_reloading();
                     let outcome = self.reload(mesh, &mut servers, &stop).await?;
                     if outcome.is_ok() {
                         reloads.report_active_topology(&self.monitor);
                     }
-                    self.monitor
-                        .on_reload(reload::report_outcome(outcome, file, self.context.clock.now()));
+                    self.monitor.on_reload(reload::report_stale_topology(
+                        outcome,
+                        file,
+                        self.context.clock.now(),
+                    ));
                     systemd::notify_ready();
                 }
             }
@@ -303,8 +310,8 @@ impl RunningNode {
         let status_tasks = servers.shut_down_inputs().await?;
 
         // Before the links stop, flush the lines that are still waiting for a group commit or a tick.
-        drop(self.context.intake.pause().await);
-        self.context.spool.flush().await?;
+        drop(self.context.intake.pause_and_flush().await);
+        self.context.spool.commit_and_wait_for_leasing().await?;
 
         self.jobs.shut_down().await?;
         sealing_tasks.shut_down().await?;
@@ -325,7 +332,9 @@ impl RunningNode {
 
         let mut tasks = TaskGroup::default();
         tasks.spawn("problem reporting", |stop| maintenance::report_problems(monitor.clone(), stop));
-        tasks.spawn("the topology watcher", |stop| maintenance::watch_topology(monitor.clone(), stop));
+        tasks.spawn("the topology watcher", |stop| {
+            maintenance::watch_topology_fingerprint(monitor.clone(), stop)
+        });
         tasks.spawn_fallible("spool maintenance", |stop| {
             maintenance::run_spool_maintenance(spool.clone(), monitor.clone(), stop)
         });
@@ -356,7 +365,7 @@ impl RunningNode {
         let carbon_poller = monitor.carbon_monitor().clone().poll_forever(clock.clone());
         tasks.spawn_cancellable("the carbon counters", carbon_poller);
 
-        let control_context = ControlContext {
+        let control_context = ControlSocketContext {
             spool,
             intake,
             monitor: monitor.clone(),
@@ -367,14 +376,14 @@ impl RunningNode {
             admin_lock: Mutex::default(),
         };
         // The control socket must be open by the time the HTTP endpoints report that the agent is ready.
-        let control_server = control::serve(spool_dir.clone(), control_context);
+        let control_server = control::serve_control_socket(spool_dir.clone(), control_context);
         tasks.spawn_cancellable("the control socket", control_server);
 
         (sealing_tasks, tasks)
     }
 
     /// Starts the jobs that are not running yet, and publishes the current setup to the monitor.
-    async fn start_jobs(&mut self) -> Result<()> {
+    async fn apply_setup_and_start_jobs(&mut self) -> Result<()> {
         let Self { setup, context, draining_since, .. } = self;
         let is_draining = draining_since.is_some();
 
@@ -402,8 +411,11 @@ impl RunningNode {
         context.delivery.replays.reconfigure(setup.replay_plan.clone());
 
         self.monitor.carbon_monitor().reconfigure(setup.graphite_webs());
-        self.peer_query_config.send_replace(setup.peer_query_config());
-        context.admin_state.clear_pauses_except(&setup.link_names()).await;
+        self.peer_query_config.send_replace(setup.competitor_query_config());
+        context
+            .admin_state
+            .clear_pauses_except(&setup.pausable_link_names())
+            .await;
 
         let links = self.jobs.start_missing_jobs(setup, is_draining, context).await?;
 
@@ -442,7 +454,7 @@ impl RunningNode {
                 is_draining,
                 otlp: setup.otlp.clone(),
             },
-            stomp: Arc::new(stomp::StompBackend {
+            stomp: Arc::new(stomp::ReloadableStompState {
                 settings: Arc::new(settings),
                 users: auth.users.clone(),
                 intake: intake.clone(),
@@ -473,12 +485,12 @@ impl RunningNode {
                 .stop_obsolete_jobs(&self.setup, &self.setup, is_draining, &self.context.spool)
                 .await?;
             // Pausing the intake flushes the lines that it still holds.
-            drop(self.context.intake.pause().await);
+            drop(self.context.intake.pause_and_flush().await);
         } else if was_draining && !is_draining {
             servers.cancel_drain(self.build_backends()).await?;
         }
 
-        self.start_jobs().await
+        self.apply_setup_and_start_jobs().await
     }
 
     /// Applies a newly loaded topology. Nothing changes if the node rejects it.
@@ -513,7 +525,7 @@ impl RunningNode {
             .await?;
 
         if new_setup.rules != self.setup.rules {
-            self.rules = Arc::new(NodeRules::new(&new_setup.rules));
+            self.rules = Arc::new(NodeMetricRules::new(&new_setup.rules));
         }
 
         let mut log_throttle = LogThrottle::default();
@@ -535,7 +547,7 @@ impl RunningNode {
 
         let changes = new_setup.describe_changes(&self.setup).join(", ");
         self.setup = new_setup;
-        self.start_jobs().await?;
+        self.apply_setup_and_start_jobs().await?;
         servers.switch_backends(self.build_backends());
 
         let summary = if changes.is_empty() {
@@ -555,7 +567,7 @@ impl RunningNode {
         running_backlogs: &[String],
     ) -> Result<bool, SpoolClosedError> {
         let NodeContext { intake, spool, .. } = &mut self.context;
-        let paused_intake = intake.pause().await;
+        let paused_intake = intake.pause_and_flush().await;
 
         let has_stopped_backlogs = running_backlogs.len() < new_setup.spool.links.len();
         if new_setup.spool != self.setup.spool || has_stopped_backlogs {

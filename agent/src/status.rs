@@ -33,18 +33,18 @@ use crate::delivery::acks::AcksView;
 use crate::delivery::replay::state::{DatabaseRestart, RequestedReplay};
 use crate::delivery::watermark::{DeliveryGap, UnverifiedRange, WatermarkView};
 use crate::ingest::cardinality::CardinalityView;
-use crate::ingest::rules::RuleView;
+use crate::ingest::rules::RuleMatchCountView;
 use crate::metrics::CertificateView;
 use crate::peers::PeerView;
 use crate::peers::clocks::PeerClockView;
-use crate::status::carbon::CarbonCounters;
+use crate::status::carbon::CarbonDropStatus;
 use crate::status::forecast::SpoolForecast;
 use crate::status::health::HealthReport;
-use crate::status::inputs::InputView;
-use crate::status::next_hop::{NextHop, NextHopCertificate};
+use crate::status::inputs::InputActivityView;
+use crate::status::next_hop::{NextHopCertificate, NextHopDetails};
 use crate::status::problems::Problem;
-use crate::status::topology_file::TopologyView;
-use crate::users::LockedOutUser;
+use crate::status::topology_file::LoadedTopologyView;
+use crate::users::UserWithUnusableHashFile;
 
 /// The commit that this program was built from.
 pub(crate) const REVISION: &str = env!("PACKETBOAT_REVISION");
@@ -74,7 +74,7 @@ pub(crate) struct NodeStatus {
     pub(crate) now_ms: WallTime,
     /// All current problems, worst first.
     pub(crate) problems: Vec<Problem>,
-    pub(crate) forecast: ForecastView,
+    pub(crate) forecast: SpoolForecastView,
     /// All losses recorded in the spool, newest first.
     pub(crate) losses: Vec<LossEntry>,
     /// All link outages recorded in the spool, newest first.
@@ -94,9 +94,9 @@ pub(crate) struct NodeStatus {
     /// The replays that the node has requested, newest first.
     pub(crate) replays: Vec<RequestedReplay>,
     /// carbon's own drops, per `graphite_web`.
-    pub(crate) carbon: Vec<CarbonCounters>,
+    pub(crate) carbon: Vec<CarbonDropStatus>,
     /// The node's outbound connections.
-    pub(crate) links: Vec<LinkView>,
+    pub(crate) links: Vec<LinkStatusView>,
     /// The state of the end-to-end acknowledgements.
     pub(crate) acks: AcksView,
     /// The nodes that send metrics to this one.
@@ -107,7 +107,7 @@ pub(crate) struct NodeStatus {
     pub(crate) peer_health: Vec<HealthReport>,
     /// The clock skew of each node whose batches arrive here.
     pub(crate) clocks: Vec<PeerClockView>,
-    pub(crate) inputs: Vec<InputView>,
+    pub(crate) inputs: Vec<InputActivityView>,
     /// The top producers of the last few minutes, largest first.
     pub(crate) producers: Vec<ProducerView>,
     /// The producers that have stopped sending or have skewed timestamps, most recent first.
@@ -115,14 +115,14 @@ pub(crate) struct NodeStatus {
     pub(crate) anomalous_producers: Vec<AnomalousProducer>,
     pub(crate) series: CardinalityView,
     /// The ten rules that have dropped or renamed the most metrics, in configuration order.
-    pub(crate) rules: Vec<RuleView>,
+    pub(crate) rules: Vec<RuleMatchCountView>,
     /// When the agent stopped accepting metrics because of `packetboat drain`.
     pub(crate) draining_since_ms: Option<WallTime>,
     /// `None` for a node without a topology file, and for releases before 0.2.0.
-    pub(crate) topology: Option<TopologyView>,
+    pub(crate) topology: Option<LoadedTopologyView>,
     /// Set if the last reload did not fully apply the topology file.
-    pub(crate) stale_topology: Option<StaleTopology>,
-    pub(crate) locked_out_users: Vec<LockedOutUser>,
+    pub(crate) stale_topology: Option<IncompleteTopologyReload>,
+    pub(crate) locked_out_users: Vec<UserWithUnusableHashFile>,
     pub(crate) certificates: Vec<CertificateView>,
     pub(crate) next_hop_certificates: Vec<NextHopCertificate>,
     /// The clients whose lines or sessions were rejected recently.
@@ -176,7 +176,7 @@ pub(crate) mod as_word {
 /// A reload that did not apply the whole topology, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct StaleTopology {
+pub(crate) struct IncompleteTopologyReload {
     pub(crate) file: PathBuf,
     /// The time of the reload.
     pub(crate) since_ms: WallTime,
@@ -191,16 +191,16 @@ pub(crate) struct StaleTopology {
 /// A link in `/status.json`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct LinkView {
+pub(crate) struct LinkStatusView {
     pub(crate) name: String,
     pub(crate) state: LinkState,
     pub(crate) since_ms: WallTime,
     /// Whether a stalled link still delivers a few batches.
     pub(crate) trickles: bool,
     /// The remote nodes. A consumer has two: its database, and the node that it consumes from.
-    pub(crate) next_hops: Vec<NextHop>,
+    pub(crate) next_hops: Vec<NextHopDetails>,
     /// The link's Graphite endpoints that are down.
-    pub(crate) failed_endpoints: Vec<FailedEndpoint>,
+    pub(crate) failed_endpoints: Vec<FailedLinkEndpoint>,
     pub(crate) in_flight_batches: usize,
     /// When the oldest batch in flight was sent.
     pub(crate) oldest_in_flight_ms: Option<WallTime>,
@@ -229,7 +229,7 @@ pub(crate) struct LinkView {
 
 /// A link endpoint that is down.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct FailedEndpoint {
+pub(crate) struct FailedLinkEndpoint {
     pub(crate) address: String,
     pub(crate) since_ms: WallTime,
 }
@@ -247,7 +247,7 @@ pub(crate) struct OutageView {
 /// The spool forecasts, in seconds. They follow the ingest and delivery rates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ForecastView {
+pub(crate) struct SpoolForecastView {
     /// When the spool became full. `None` if it is not full.
     pub(crate) full_since_ms: Option<WallTime>,
     /// The time until the spool is full at the current rate. `None` if it is not filling, or has only just started.
@@ -259,17 +259,17 @@ pub(crate) struct ForecastView {
     pub(crate) drain_seconds: BTreeMap<String, u64>,
 }
 
-impl LinkView {
+impl LinkStatusView {
     /// Adds the drain estimate and the start of the ongoing outage, which may predate the last restart.
     pub(crate) fn with_outage_history(
         mut self,
         spool: &SpoolReport,
-        forecast: &ForecastView,
+        forecast: &SpoolForecastView,
         outages: &[Outage],
     ) -> Self {
-        let ongoing_failure = outages
-            .iter()
-            .find(|outage| outage.link == self.name && outage.ended_ms.is_none() && !outages::is_lag(outage));
+        let ongoing_failure = outages.iter().find(|outage| {
+            outage.link == self.name && outage.ended_ms.is_none() && !outages::is_lag_outage(outage)
+        });
         if self.state.is_failing()
             && let Some(outage) = ongoing_failure
         {
@@ -284,7 +284,7 @@ impl LinkView {
     fn estimate_drain_seconds(
         &self,
         spool: &SpoolReport,
-        forecast: &ForecastView,
+        forecast: &SpoolForecastView,
         outages: &[Outage],
     ) -> Option<u64> {
         let report = spool.links.iter().find(|report| report.name == self.name)?;
@@ -300,7 +300,7 @@ impl LinkView {
     /// The state at `now` of the link to `next_hops`.
     pub(crate) fn new(
         watch: &LinkWatch,
-        next_hops: &[NextHop],
+        next_hops: &[NextHopDetails],
         forecast: &SpoolForecast,
         now: WallTime,
     ) -> Self {
@@ -308,7 +308,7 @@ impl LinkView {
         let failed_endpoints = status
             .failed_endpoints
             .into_iter()
-            .map(|(address, age)| FailedEndpoint { address, since_ms: now - age })
+            .map(|(address, age)| FailedLinkEndpoint { address, since_ms: now - age })
             .collect();
 
         let is_delivering = status.state == LinkState::Up || status.is_trickling;
@@ -355,7 +355,7 @@ impl OutageView {
     }
 }
 
-impl ForecastView {
+impl SpoolForecastView {
     /// The forecasts for `spool` at `now`.
     pub(crate) fn new(forecast: &SpoolForecast, spool: &SpoolReport, now: ClockReading) -> Self {
         // The rates are too volatile for a forecast when a spool has only just started to fill.
@@ -383,7 +383,7 @@ impl ForecastView {
         Self {
             full_since_ms: forecast.full_since().map(|since| now.to_wall(since)),
             full_seconds,
-            capacity_seconds: whole_seconds(forecast.capacity_seconds()),
+            capacity_seconds: whole_seconds(forecast.bufferable_outage_seconds()),
             drain_seconds,
         }
     }

@@ -35,9 +35,9 @@ use forwarder::wire::ForeignMeshLogger;
 
 #[cfg(test)]
 pub(crate) use server::tests::serve_one_session;
-pub(crate) use server::{StompBackend, serve};
+pub(crate) use server::{ReloadableStompState, serve};
 
-use crate::delivery::DeliveryState;
+use crate::delivery::EndToEndTrackers;
 use crate::peers::PeerTracker;
 use crate::users::DeclaredPeers;
 
@@ -57,13 +57,13 @@ pub struct StompServerSettings {
     /// Whether any queue depends on subscribers from outside the mesh.
     pub needs_subscribers: bool,
     /// The nodes with a declared link to this one.
-    pub trusted_peers: DeclaredPeers,
+    pub declared_peers: DeclaredPeers,
     /// The names of the nodes to which this one sends metrics.
     pub next_hops: Vec<String>,
     /// The nodes that send metrics to this one.
     pub peer_tracker: PeerTracker,
     /// Tracks the watermarks that sessions receive and send.
-    pub delivery: DeliveryState,
+    pub delivery: EndToEndTrackers,
     /// Other meshes from which this node has received metrics.
     pub other_meshes: Arc<ForeignMeshLogger>,
     /// The interval at which the server can send heartbeats. `ZERO` disables them.
@@ -71,12 +71,12 @@ pub struct StompServerSettings {
     /// The heartbeat interval that the server requests from clients. `ZERO` requests no heartbeats.
     pub requested_heartbeat_interval: Duration,
     /// Limits on the memory and time that clients may use.
-    pub limits: SessionLimits,
+    pub limits: StompSessionLimits,
 }
 
 /// Size limits and timeouts for client sessions.
 #[derive(Debug, Clone, Copy)]
-pub struct SessionLimits {
+pub struct StompSessionLimits {
     /// Maximum size of a frame's command and headers.
     pub max_header_bytes: usize,
     /// Maximum number of headers per frame.
@@ -116,19 +116,19 @@ impl StompServerSettings {
             accepts_subscribers: false,
             is_draining: false,
             needs_subscribers: false,
-            trusted_peers: DeclaredPeers::new(&[]),
+            declared_peers: DeclaredPeers::new(&[]),
             next_hops: Vec::new(),
             peer_tracker: PeerTracker::empty(),
-            delivery: DeliveryState::default(),
+            delivery: EndToEndTrackers::default(),
             other_meshes: Arc::default(),
             offered_heartbeat_interval: Duration::from_secs(1),
             requested_heartbeat_interval: Duration::from_secs(10),
-            limits: SessionLimits::default(),
+            limits: StompSessionLimits::default(),
         }
     }
 }
 
-impl Default for SessionLimits {
+impl Default for StompSessionLimits {
     fn default() -> Self {
         Self {
             max_header_bytes: 16 * 1024,

@@ -26,18 +26,18 @@ use forwarder::Clock;
 use forwarder::tls::LazyTlsCredentials;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
-use topology::model::{MeshRoster, MeshView, RosterMember, TlsClientSettings};
+use topology::model::{MeshRoster, NodeMeshContext, RosterMember, TlsClientSettings};
 
 use crate::clients::fd_budget;
 use crate::status::NodeStatus;
-use fetch::{EndpointFetcher, NodeQueryError, QueryErrorKind, QueryTimeouts};
+use fetch::{NodeHttpFetcher, NodeQueryError, NodeQueryErrorKind, NodeQueryTimeouts};
 pub(crate) use history::SurveyHistory;
-use mesh_client::{MeshClient, VantagePoint};
+use mesh_client::{MeshStatusClient, SurveyVantagePoint};
 use overview::MeshOverview;
 use results::SurveyResults;
 
 /// The timeouts for querying a node's status.
-pub(crate) const STATUS_TIMEOUTS: QueryTimeouts = QueryTimeouts {
+pub(crate) const STATUS_TIMEOUTS: NodeQueryTimeouts = NodeQueryTimeouts {
     liveness: Duration::from_secs(3),
     response: Duration::from_secs(5),
 };
@@ -60,7 +60,7 @@ pub(crate) struct MeshSurveyor {
     /// The name of this node.
     node_name: String,
     roster: MeshRoster,
-    vantage_point: VantagePoint,
+    vantage_point: SurveyVantagePoint,
     tls: TlsClientSettings,
     history: SurveyHistory,
     clock: Clock,
@@ -79,7 +79,7 @@ impl SurveyHistory {
     /// Creates the surveyor for the node `node_name`, with its TLS client settings.
     pub(crate) fn create_surveyor(
         &self,
-        mesh: &MeshView,
+        mesh: &NodeMeshContext,
         node_name: &str,
         tls: &TlsClientSettings,
         clock: &Clock,
@@ -87,7 +87,7 @@ impl SurveyHistory {
         let member = mesh.roster.members.iter().find(|member| member.name == node_name);
 
         // A node with unauthenticated endpoints must not expose data that other nodes protect with mTLS.
-        let identity = if member.is_some_and(has_public_endpoints) {
+        let identity = if member.is_some_and(has_unauthenticated_endpoints) {
             None
         } else {
             tls.identity.clone()
@@ -97,7 +97,7 @@ impl SurveyHistory {
             mesh: mesh.name.clone(),
             node_name: node_name.to_owned(),
             roster: mesh.roster.clone(),
-            vantage_point: VantagePoint::Node {
+            vantage_point: SurveyVantagePoint::Node {
                 machine: member.and_then(RosterMember::machine_name),
                 has_certificate: identity.is_some(),
             },
@@ -110,7 +110,7 @@ impl SurveyHistory {
 }
 
 /// Whether other hosts can read the endpoints of `member` without a client certificate.
-fn has_public_endpoints(member: &RosterMember) -> bool {
+fn has_unauthenticated_endpoints(member: &RosterMember) -> bool {
     let is_public = |listener: SocketAddr| !listener.ip().to_canonical().is_loopback();
     let has_open_http = member.http.is_some_and(is_public);
     let has_open_https = member.https.is_some_and(is_public) && !member.requires_client_certificate;
@@ -119,7 +119,7 @@ fn has_public_endpoints(member: &RosterMember) -> bool {
 
 impl MeshSurveyor {
     /// The state of the mesh, as JSON. `own_status` is only awaited if a new survey needs it. Cancel-safe.
-    pub(crate) async fn overview_json(
+    pub(crate) async fn cached_or_new_survey_json(
         &self,
         own_status: impl Future<Output = Result<NodeStatus, impl Display>>,
     ) -> serde_json::Result<Bytes> {
@@ -150,10 +150,10 @@ impl MeshSurveyor {
         own_status: impl Future<Output = Result<NodeStatus, impl Display>>,
     ) -> MeshOverview {
         // Each survey reloads the certificates.
-        let fetcher = EndpointFetcher::new(STATUS_TIMEOUTS, LazyTlsCredentials::new(self.tls.clone()))
+        let fetcher = NodeHttpFetcher::new(STATUS_TIMEOUTS, LazyTlsCredentials::new(self.tls.clone()))
             .with_large_response_limits(MAX_CONCURRENT_LARGE_RESPONSES, MAX_RESPONSE_BYTES);
-        let client = MeshClient::new(&self.mesh, self.vantage_point.clone(), fetcher)
-            .with_fd_budget(fd_budget::max_endpoint_connections(), &self.roster.members)
+        let client = MeshStatusClient::new(&self.mesh, self.vantage_point.clone(), fetcher)
+            .with_fd_budget(fd_budget::max_http_endpoint_connections(), &self.roster.members)
             .with_max_concurrency(MAX_CONCURRENT_QUERIES);
 
         let mut other_members: Vec<_> = self
@@ -169,10 +169,10 @@ impl MeshSurveyor {
             match timeout(STATUS_TIMEOUTS.response, own_status).await {
                 Ok(Ok(status)) => Ok(status),
                 Ok(Err(error)) => {
-                    Err(NodeQueryError::new(QueryErrorKind::UnexpectedResponse, error.to_string()))
+                    Err(NodeQueryError::new(NodeQueryErrorKind::UnexpectedResponse, error.to_string()))
                 }
                 Err(_) => {
-                    Err(NodeQueryError::new(QueryErrorKind::Unresponsive, "its spool is not responding"))
+                    Err(NodeQueryError::new(NodeQueryErrorKind::Unresponsive, "its spool is not responding"))
                 }
             }
         };
@@ -184,7 +184,7 @@ impl MeshSurveyor {
         results.record_response(&self.node_name, own_result.as_ref());
 
         let now = self.clock.now();
-        self.history.record_and_supplement(&mut results, now);
+        self.history.record_results_and_fill_gaps(&mut results, now);
         MeshOverview::from_results(&self.mesh, results, now)
     }
 }

@@ -19,7 +19,7 @@ use forwarder::tls::CertificateInfo;
 
 pub(crate) use acceptor::{TlsAcceptError, TlsSessionAcceptor, discard_until_closed};
 pub(crate) use certificates::ListenerCertificates;
-pub(crate) use listeners::{ListenerKind, TcpListeners};
+pub(crate) use listeners::{ConnectionSecurity, PlainAndTlsListeners};
 pub(crate) use socket::{SharedTcpStream, wait_for_peer_close};
 pub(crate) use watch::watch_certificates;
 

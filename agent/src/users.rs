@@ -1,7 +1,7 @@
 //! Authentication and authorization of an agent's users, independent of STOMP.
 //!
 //! At CONNECT a session presents a [`LoginAttempt`]: a login and passcode, or a client certificate.
-//! [`Users::authenticate`] returns its [`Permissions`], which the session checks on each SEND and SUBSCRIBE.
+//! [`UserDirectory::authenticate`] returns its [`Permissions`], which the session checks on each SEND and SUBSCRIBE.
 //! [`DeclaredPeers`] decides whether its `packetboat-*` headers are trusted.
 //!
 //! Passcodes are stored as argon2 hashes (`stored_hash`, `hash_file`), which are deliberately slow to verify. `checker`
@@ -32,28 +32,28 @@ use topology::model::{PasscodeHash, User};
 use crate::clients::network::client_network;
 
 pub use error::AuthenticationError;
-pub(crate) use hash_file::{LockedOutUser, check_hash_file};
+pub(crate) use hash_file::{UserWithUnusableHashFile, check_hash_file};
 pub(crate) use peers::self_metric_prefix;
 pub use peers::{DeclaredPeers, NodeMismatchError, TrustedPeer};
 pub use permissions::Permissions;
 pub(crate) use stored_hash::hash_passcode;
 #[cfg(test)]
 pub(crate) use stored_hash::tests::quick_hash;
-pub use stored_hash::{HashPasscodeError, ParseHashError};
+pub use stored_hash::{HashPasscodeError, ParsePasscodeHashError};
 
 use checker::{PasscodeChecker, VerifyPasscodeFn};
 use hash_file::PasscodeHashFile;
 use keyed_hash::{HmacKey, HmacTag};
-use login_backoff::{LoginBackoff, LoginSource, REJECTION_DELAY};
-use passcode_cache::{PasscodeCache, WrongPasscodeCache};
-use stored_hash::StoredHash;
+use login_backoff::{LoginBackoff, LoginBackoffScope, REJECTION_DELAY};
+use passcode_cache::{CorrectPasscodeCache, WrongPasscodeCache};
+use stored_hash::StoredPasscodeHash;
 
 /// How often hash files are checked in the absence of logins.
 const HASH_FILE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The users of one agent. Cheap to clone. All listeners share one instance, and therefore the login limits.
 #[derive(Clone)]
-pub struct Users(
+pub struct UserDirectory(
     /// `None` if there are no users.
     Option<Arc<Authenticator>>,
 );
@@ -72,7 +72,7 @@ struct UserAccount {
     certificate_name: Option<String>,
     passcode: PasscodeHashSource,
     permissions: Permissions,
-    passcode_cache: Arc<PasscodeCache>,
+    passcode_cache: Arc<CorrectPasscodeCache>,
 }
 
 /// The source of a user's passcode hash.
@@ -80,7 +80,7 @@ struct UserAccount {
 enum PasscodeHashSource {
     None,
     /// The hash is inline in the topology.
-    Inline(Arc<StoredHash>),
+    Inline(Arc<StoredPasscodeHash>),
     File(Box<PasscodeHashFile>),
 }
 
@@ -113,7 +113,7 @@ pub struct AuthenticatedUser {
     /// The session's permissions.
     pub permissions: Permissions,
     /// The stored hash that the passcode matched. `None` if no passcode was needed.
-    passcode_hash: Option<Arc<StoredHash>>,
+    passcode_hash: Option<Arc<StoredPasscodeHash>>,
 }
 
 /// An error while loading the users of a topology.
@@ -125,7 +125,7 @@ pub enum LoadUsersError {
         /// The login of the user.
         login: String,
         /// The problem with the hash.
-        error: ParseHashError,
+        error: ParsePasscodeHashError,
     },
     /// The system's random number generator failed.
     #[error("cannot generate a random key")]
@@ -133,19 +133,19 @@ pub enum LoadUsersError {
 }
 
 /// The hash to check a passcode against.
-struct PasscodeCandidate<'a> {
+struct PasscodeCheckTarget<'a> {
     /// `None` if there is no user with this login and a usable hash. The check still runs, so that timing does not
     /// reveal this.
     user: Option<&'a UserAccount>,
-    hash: Arc<StoredHash>,
+    hash: Arc<StoredPasscodeHash>,
     /// The keyed hash of login, stored hash and passcode.
     tag: HmacTag,
 }
 
-impl Users {
+impl UserDirectory {
     /// Creates the users of an agent. Without any user, everybody is admitted.
     pub fn new(users: &[User], clock: Clock) -> Result<Self, LoadUsersError> {
-        Self::with_verifier(users, &clock, Arc::new(StoredHash::verify_passcode))
+        Self::with_verifier(users, &clock, Arc::new(StoredPasscodeHash::verify_passcode))
     }
 
     /// Admits everybody.
@@ -214,9 +214,9 @@ impl Users {
     }
 
     /// Returns the users whose hash files were unusable when last read.
-    pub(crate) fn locked_out_users(&self) -> Vec<LockedOutUser> {
+    pub(crate) fn users_with_unusable_hash_file(&self) -> Vec<UserWithUnusableHashFile> {
         self.hash_files()
-            .filter_map(PasscodeHashFile::locked_out_user)
+            .filter_map(PasscodeHashFile::user_if_file_unusable)
             .collect()
     }
 
@@ -309,13 +309,13 @@ impl Authenticator {
         passcode: &[u8],
         network: IpAddr,
     ) -> Result<AuthenticatedUser, AuthenticationError> {
-        let login_scope = LoginSource::from_login(network, self.key.compute_tag(&[b"login", login]));
-        let network_scope = LoginSource::from_network(network);
+        let login_scope = LoginBackoffScope::from_login(network, self.key.compute_tag(&[b"login", login]));
+        let network_scope = LoginBackoffScope::from_network(network);
         let scopes = [login_scope, network_scope];
 
         // A cached result needs no check, and bypasses the backoff.
         let may_be_guess = self.backoff.has_recent_failures(&login_scope);
-        if let Some(candidate) = self.load_candidate(login, passcode).await {
+        if let Some(candidate) = self.load_user_hash_or_dummy(login, passcode).await {
             if let Some(user) = candidate.user {
                 let is_cached = if may_be_guess {
                     user.passcode_cache.look_up_rate_limited(&candidate.tag)
@@ -333,10 +333,10 @@ impl Authenticator {
             }
         }
 
-        self.backoff.wait_for_next_attempt(&scopes).await?;
+        self.backoff.reserve_and_wait_for_attempt(&scopes).await?;
 
         // The hash may have changed during the wait.
-        let Some(candidate) = self.load_candidate(login, passcode).await else {
+        let Some(candidate) = self.load_user_hash_or_dummy(login, passcode).await else {
             self.backoff.record_failure(&scopes);
             return Err(AuthenticationError::InvalidCredentials);
         };
@@ -344,7 +344,7 @@ impl Authenticator {
         let has_recent_failures = self.backoff.has_recent_failures(&network_scope);
         let is_match = self
             .checker
-            .check(candidate.tag, network, has_recent_failures, &candidate.hash, passcode)
+            .verify_passcode(candidate.tag, network, has_recent_failures, &candidate.hash, passcode)
             .await?;
         match candidate.user {
             Some(user) if is_match => {
@@ -362,8 +362,12 @@ impl Authenticator {
 
     /// Returns the user with this login and its hash. If either is missing, returns a dummy hash that matches no
     /// passcode and costs as much to check as the first usable hash. Returns `None` if no user has a usable hash.
-    async fn load_candidate(&self, login: &[u8], passcode: &[u8]) -> Option<PasscodeCandidate<'_>> {
-        let tag = |hash: &StoredHash| {
+    async fn load_user_hash_or_dummy(
+        &self,
+        login: &[u8],
+        passcode: &[u8],
+    ) -> Option<PasscodeCheckTarget<'_>> {
+        let tag = |hash: &StoredPasscodeHash| {
             self.key
                 .compute_tag(&[b"passcode", login, hash.to_phc_string().as_bytes(), passcode])
         };
@@ -371,13 +375,13 @@ impl Authenticator {
         if let Some(user) = self.find_by_login(login)
             && let Some(hash) = user.load_passcode_hash().await
         {
-            return Some(PasscodeCandidate { user: Some(user), tag: tag(&hash), hash });
+            return Some(PasscodeCheckTarget { user: Some(user), tag: tag(&hash), hash });
         }
 
         for user in &self.users {
             if let Some(hash) = user.load_passcode_hash().await {
-                let hash = Arc::new(hash.to_dummy_hash());
-                return Some(PasscodeCandidate { user: None, tag: tag(&hash), hash });
+                let hash = Arc::new(hash.to_unmatchable_hash());
+                return Some(PasscodeCheckTarget { user: None, tag: tag(&hash), hash });
             }
         }
         None
@@ -389,7 +393,7 @@ impl UserAccount {
         let login = user.login.clone();
         let passcode = match &user.passcode {
             None => PasscodeHashSource::None,
-            Some(PasscodeHash::Text(text)) => match StoredHash::parse(text) {
+            Some(PasscodeHash::Text(text)) => match StoredPasscodeHash::parse(text) {
                 Ok(hash) => PasscodeHashSource::Inline(Arc::new(hash)),
                 Err(error) => return Err(LoadUsersError::InvalidHash { login, error }),
             },
@@ -409,7 +413,7 @@ impl UserAccount {
         })
     }
 
-    fn to_authenticated(&self, passcode_hash: Option<Arc<StoredHash>>) -> AuthenticatedUser {
+    fn to_authenticated(&self, passcode_hash: Option<Arc<StoredPasscodeHash>>) -> AuthenticatedUser {
         AuthenticatedUser { permissions: self.permissions.clone(), passcode_hash }
     }
 
@@ -420,7 +424,7 @@ impl UserAccount {
     }
 
     /// The hash of the passcode. `None` if there is none, or if its file cannot be used now.
-    async fn load_passcode_hash(&self) -> Option<Arc<StoredHash>> {
+    async fn load_passcode_hash(&self) -> Option<Arc<StoredPasscodeHash>> {
         match &self.passcode {
             PasscodeHashSource::None => None,
             PasscodeHashSource::Inline(hash) => Some(Arc::clone(hash)),
@@ -441,10 +445,10 @@ impl Credentials {
     }
 }
 
-impl fmt::Debug for Users {
+impl fmt::Debug for UserDirectory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let users = self.0.as_ref().map(|authenticator| &authenticator.users);
-        f.debug_tuple("Users").field(&users).finish()
+        f.debug_tuple("UserDirectory").field(&users).finish()
     }
 }
 

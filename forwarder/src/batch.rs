@@ -15,7 +15,7 @@ use zstd::bulk::Decompressor;
 use zstd::zstd_safe::DParameter;
 
 use crate::clock::TimeRange;
-use crate::remote_write::{self, MalformedProtobufError, OmittedDataCounts, RemoteWriteChunk};
+use crate::remote_write::{self, LineConversionOmissions, MalformedProtobufError, RemoteWriteChunk};
 
 pub use crate::sizes::{MAX_BATCH_LINES, MAX_BATCH_PARTS, MAX_BATCH_RAW_BYTES, MAX_LINE_BYTES};
 pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt, SendSeq};
@@ -232,12 +232,12 @@ impl Batch {
     }
 
     /// When the first and the last line were accepted.
-    pub fn accepted_period(&self) -> TimeRange {
+    pub fn accepted_time_range(&self) -> TimeRange {
         TimeRange::from_ms(*self.accepted_ms.start(), *self.accepted_ms.end())
     }
 
     /// Lines in all parts.
-    pub fn lines(&self) -> u64 {
+    pub fn line_count(&self) -> u64 {
         self.parts.iter().map(|part| u64::from(part.lines)).sum()
     }
 
@@ -284,13 +284,13 @@ impl Batch {
     /// Appends the decoded content of all parts to `out`: LF-terminated lines, or a request chunk. Fails if a part does
     /// not decode to its announced size. Never decodes beyond the capacity of `out`.
     pub fn append_content(&self, out: &mut Vec<u8>) -> Result<(), BatchDecodeError> {
-        self.append_content_with(FrameTrust::Verified, out)
+        self.append_content_with(ZstdFrameTrust::Verified, out)
     }
 
     /// Like [`Self::append_content`], but `trust` decides whether zstd checksums are verified.
     pub(crate) fn append_content_with(
         &self,
-        trust: FrameTrust,
+        trust: ZstdFrameTrust,
         out: &mut Vec<u8>,
     ) -> Result<(), BatchDecodeError> {
         out.reserve(self.raw_bytes());
@@ -305,10 +305,10 @@ impl Batch {
 
     /// Like [`Self::append_content`], but converts a request chunk to lines. Returns counts of the data that lines
     /// cannot represent.
-    pub fn append_lines(&self, out: &mut Vec<u8>) -> Result<OmittedDataCounts, BatchDecodeError> {
+    pub fn append_lines(&self, out: &mut Vec<u8>) -> Result<LineConversionOmissions, BatchDecodeError> {
         if self.encoding != BatchEncoding::Request {
             self.append_content(out)?;
-            return Ok(OmittedDataCounts::default());
+            return Ok(LineConversionOmissions::default());
         }
 
         let mut chunk = Vec::new();
@@ -350,7 +350,7 @@ impl Batch {
             }
 
             let mut content = Vec::with_capacity(part.raw_bytes as usize);
-            if decode_zstd(part, self.encoding, FrameTrust::Verified, &mut content).is_ok() {
+            if decode_zstd(part, self.encoding, ZstdFrameTrust::Verified, &mut content).is_ok() {
                 part.plain = Some(content.into());
             }
         }
@@ -384,7 +384,7 @@ fn compress_with_checksum(content: &[u8]) -> io::Result<Vec<u8>> {
 fn decode_zstd(
     part: &BatchPart,
     encoding: BatchEncoding,
-    trust: FrameTrust,
+    trust: ZstdFrameTrust,
     out: &mut Vec<u8>,
 ) -> Result<(), BatchDecodeError> {
     let seq = part.seq;
@@ -392,7 +392,7 @@ fn decode_zstd(
     let original_len = out.len();
     let frame = encoding.zstd_frame(&part.body).unwrap_or_default();
 
-    match decompress(frame, trust, out) {
+    match append_decompressed(frame, trust, out) {
         Ok(decoded_bytes) if decoded_bytes == raw_bytes as usize => Ok(()),
         Ok(decoded_bytes) => {
             out.truncate(original_len);
@@ -404,7 +404,7 @@ fn decode_zstd(
 
 /// Whether the checksum in a zstd frame must be verified. Verification costs a tenth of the decoding time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FrameTrust {
+pub enum ZstdFrameTrust {
     /// The frame comes from another node or from a corrupt file.
     Unverified,
     /// This node created or verified the frame, and a CRC32C protected it on disk.
@@ -412,7 +412,7 @@ pub enum FrameTrust {
 }
 
 /// Decodes `body`, appends the result to `out`, and returns its size. Fails if `out` has too little capacity.
-pub fn decompress(body: &[u8], trust: FrameTrust, out: &mut Vec<u8>) -> io::Result<usize> {
+pub fn append_decompressed(body: &[u8], trust: ZstdFrameTrust, out: &mut Vec<u8>) -> io::Result<usize> {
     thread_local! {
         /// Reused, because allocating a decompressor costs a fifth of the decoding time.
         static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
@@ -423,7 +423,7 @@ pub fn decompress(body: &[u8], trust: FrameTrust, out: &mut Vec<u8>) -> io::Resu
             Some(decompressor) => decompressor,
             None => cache.insert(Decompressor::new()?),
         };
-        decompressor.set_parameter(DParameter::ForceIgnoreChecksum(trust == FrameTrust::Verified))?;
+        decompressor.set_parameter(DParameter::ForceIgnoreChecksum(trust == ZstdFrameTrust::Verified))?;
 
         let mut cursor = Cursor::new(&mut *out);
         cursor.set_position(cursor.get_ref().len() as u64);

@@ -21,8 +21,8 @@ use crate::connect::path::TcpPathWatch;
 use crate::connect::{ProxyError, TcpOrTlsStream, UnreachableError, connect_with_path_watch, open_tunnel};
 use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::tls::{LazyTlsCredentials, PemFileError, TlsConnectError};
-pub(crate) use get::format_reason;
-pub use get::{HttpGetError, MAX_RESPONSE_BYTES, StreamingResponse, endpoint_from_url, get_text};
+pub(crate) use get::format_reason_suffix;
+pub use get::{HttpGetError, MAX_RESPONSE_BYTES, StreamingHttpResponse, endpoint_from_url, get_text};
 
 /// The inactivity timeout for a TLS handshake.
 const HANDSHAKE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -28,7 +28,7 @@ pub struct LogThrottle {
 
 /// Outage statistics for a log message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OutageSummary {
+pub struct OutageLogSummary {
     /// Time since the first failure.
     pub duration: Duration,
     /// Number of failures.
@@ -37,7 +37,7 @@ pub struct OutageSummary {
 
 impl LogThrottle {
     /// Records a failure. Returns `Some` if it should be logged.
-    pub fn record_failure(&mut self, now: Instant, kind: &str) -> Option<OutageSummary> {
+    pub fn record_failure(&mut self, now: Instant, kind: &str) -> Option<OutageLogSummary> {
         let is_new_outage = self
             .recovered_at
             .is_some_and(|recovered_at| now >= recovered_at + MIN_LOG_INTERVAL);
@@ -63,7 +63,7 @@ impl LogThrottle {
     }
 
     /// Records a success. Returns `Some` if the recovery should be logged.
-    pub fn record_recovery(&mut self, now: Instant) -> Option<OutageSummary> {
+    pub fn record_recovery(&mut self, now: Instant) -> Option<OutageLogSummary> {
         let started_at = self.outage_started_at?;
         if self.recovered_at.is_some() {
             return None;
@@ -77,8 +77,8 @@ impl LogThrottle {
         Some(self.summary(started_at, now))
     }
 
-    fn summary(&self, started_at: Instant, now: Instant) -> OutageSummary {
-        OutageSummary {
+    fn summary(&self, started_at: Instant, now: Instant) -> OutageLogSummary {
+        OutageLogSummary {
             duration: now.duration_since(started_at),
             attempts: self.attempts,
         }
@@ -97,9 +97,9 @@ mod tests {
         Duration::from_secs(count)
     }
 
-    fn summary(duration: u64, attempts: u64) -> Option<OutageSummary> {
+    fn summary(duration: u64, attempts: u64) -> Option<OutageLogSummary> {
         let duration = seconds(duration);
-        Some(OutageSummary { duration, attempts })
+        Some(OutageLogSummary { duration, attempts })
     }
 
     #[test]

@@ -30,12 +30,12 @@ use crate::connect::SendProgressCallback;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::sink::{Sink, SinkError, SinkEvent};
 use crate::source::{Source, SourceError};
-use in_flight::InFlightTracker;
+use in_flight::InFlightBatchTracker;
 pub use pacer::{LinkPacer, PacedSource};
 pub use poison_detector::PoisonDetector;
 pub use reconnect::{Connect, consume_with_reconnect, pump_with_reconnect};
 pub use retry::ReconnectBackoff;
-use watch::SentBatch;
+use watch::SentBatchSummary;
 pub use watch::{LinkObserver, LinkState, LinkStatus, LinkWatch};
 
 /// How long a stopping pump waits for outstanding receipts.
@@ -132,7 +132,7 @@ struct PumpSession<'a, S, K> {
     watch: &'a LinkWatch,
     /// Cancelled once no more batches may be leased, because a stop was requested or the source is closed.
     closing: CancellationToken,
-    in_flight: InFlightTracker,
+    in_flight: InFlightBatchTracker,
 }
 
 impl<S, K> Drop for PumpSession<'_, S, K> {
@@ -144,13 +144,13 @@ impl<S, K> Drop for PumpSession<'_, S, K> {
 impl<S: Source, K: Sink> PumpSession<'_, S, K> {
     async fn run(&mut self) -> Result<Infallible, PumpExit> {
         loop {
-            self.step().await?;
+            self.send_or_handle_event().await?;
             self.source.set_waiting_since(self.sink.waiting_since());
         }
     }
 
     /// Sends one batch or handles one sink event.
-    async fn step(&mut self) -> Result<(), PumpExit> {
+    async fn send_or_handle_event(&mut self) -> Result<(), PumpExit> {
         let is_closing = self.closing.is_cancelled();
         if is_closing {
             if self.in_flight.len_in_lane() == 0 {
@@ -162,7 +162,7 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         let is_below_limit = self.in_flight.len_in_lane() < self.poison_detector.max_in_flight();
         let has_capacity = self.sink.has_capacity();
         self.in_flight
-            .record_sink_state(!has_capacity, self.sink.usual_pause());
+            .record_sink_state(!has_capacity, self.sink.recovered_stall_duration());
         let may_send = !is_closing && is_below_limit && has_capacity;
 
         // Ready batches take priority over sink events, so that the sink can coalesce writes.
@@ -185,7 +185,7 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
     async fn on_sink_event(&mut self, event: SinkEvent) -> Result<(), PumpExit> {
         match event {
             SinkEvent::Confirmed(lease, receipt) => self.on_confirmed(lease, receipt).await?,
-            SinkEvent::Rejected(lease, reason) => self.on_rejected(lease, &reason).await?,
+            SinkEvent::Rejected(lease, reason) => self.set_aside_or_end_session(lease, &reason).await?,
             SinkEvent::PartiallyAccepted { lease, reason, accepted_lines } => {
                 self.on_partially_accepted(lease, &reason, accepted_lines).await?
             }
@@ -215,9 +215,9 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
 
     async fn on_confirmed(&mut self, lease: Lease, receipt: Receipt) -> Result<(), PumpExit> {
         let key = lease.key();
-        let batch = SentBatch::from_batch(lease.batch());
+        let batch = SentBatchSummary::from_batch(lease.batch());
         let sent_at = self.in_flight.remove(&key);
-        self.watch.on_omitted(lease.omitted);
+        self.watch.record_omitted_data(lease.omitted);
 
         self.source.confirm(lease, receipt).await?;
         self.record_accepted(key, &batch, sent_at);
@@ -225,7 +225,7 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
     }
 
     /// Records that the next hop accepted lines from a batch sent at `sent_at`.
-    fn record_accepted(&mut self, key: LeaseKey, batch: &SentBatch, sent_at: Option<Instant>) {
+    fn record_accepted(&mut self, key: LeaseKey, batch: &SentBatchSummary, sent_at: Option<Instant>) {
         let latency = sent_at.map_or(Duration::ZERO, |sent_at| sent_at.elapsed());
         self.poison_detector.on_confirmed(key);
         self.watch.on_confirmed(batch, latency);
@@ -237,7 +237,7 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         reason: &str,
         accepted_lines: u64,
     ) -> Result<(), PumpExit> {
-        let mut accepted_batch = SentBatch::from_batch(lease.batch());
+        let mut accepted_batch = SentBatchSummary::from_batch(lease.batch());
         accepted_batch.lines = accepted_lines;
         let key = lease.key();
         let sent_at = self.in_flight.remove(&key);
@@ -250,10 +250,10 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         Ok(())
     }
 
-    async fn on_rejected(&mut self, lease: Lease, reason: &str) -> Result<(), PumpExit> {
+    async fn set_aside_or_end_session(&mut self, lease: Lease, reason: &str) -> Result<(), PumpExit> {
         self.in_flight.remove(&lease.key());
 
-        let may_set_aside = self.poison_detector.on_rejected(lease.key());
+        let may_set_aside = self.poison_detector.try_blame_rejected_batch(lease.key());
         if !may_set_aside {
             self.source.back_off(lease);
             let text = format!("the next hop is rejecting every batch; last reason: {reason}");
@@ -274,7 +274,7 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         }
 
         if may_be_poison {
-            let needs_backoff = self.poison_detector.on_lost(&keys);
+            let needs_backoff = self.poison_detector.record_loss_and_check_backoff(&keys);
             if needs_backoff {
                 self.back_off_suspects(leases);
                 return;
@@ -290,9 +290,9 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         let leases = self.sink.take_unconfirmed();
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
 
-        let needs_backoff = self
-            .poison_detector
-            .on_session_failed(end, &keys, self.in_flight.len_in_lane());
+        let needs_backoff =
+            self.poison_detector
+                .record_failure_and_check_backoff(end, &keys, self.in_flight.len_in_lane());
         if needs_backoff {
             self.back_off_suspects(leases);
         }

@@ -153,7 +153,7 @@ pub fn is_remote_write_chunk(content: &[u8]) -> bool {
 
 /// Counts of the remote write data that lines cannot represent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OmittedDataCounts {
+pub struct LineConversionOmissions {
     /// Native histograms.
     pub histograms: u64,
     /// Exemplars.
@@ -164,7 +164,7 @@ pub struct OmittedDataCounts {
     pub long_samples: u64,
 }
 
-impl AddAssign for OmittedDataCounts {
+impl AddAssign for LineConversionOmissions {
     fn add_assign(&mut self, other: Self) {
         self.histograms += other.histograms;
         self.exemplars += other.exemplars;
@@ -175,7 +175,7 @@ impl AddAssign for OmittedDataCounts {
 
 /// The kind of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ChunkEntryKind {
+pub(crate) enum RemoteWriteEntryKind {
     Float,
     Histogram,
     /// A native histogram whose counts are floats.
@@ -186,19 +186,19 @@ pub(crate) enum ChunkEntryKind {
 
 /// One field of the message of a chunk.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ChunkEntry<'a> {
+pub(crate) struct RemoteWriteEntry<'a> {
     /// The whole field.
     pub(crate) bytes: &'a [u8],
     /// These bytes are the same in all entries of a series.
     pub(crate) labels: &'a [u8],
-    pub(crate) kind: ChunkEntryKind,
-    /// In ms since the Unix epoch. 0 for [`ChunkEntryKind::NoSample`].
+    pub(crate) kind: RemoteWriteEntryKind,
+    /// In ms since the Unix epoch. 0 for [`RemoteWriteEntryKind::NoSample`].
     pub(crate) time_ms: i64,
 }
 
-impl<'a> ChunkEntry<'a> {
+impl<'a> RemoteWriteEntry<'a> {
     /// Sets the labels, kind and timestamp from an encoded `series`, whose labels precede its sample.
-    fn scan_series(&mut self, series: &'a [u8]) -> Result<(), MalformedProtobufError> {
+    fn fill_from_series(&mut self, series: &'a [u8]) -> Result<(), MalformedProtobufError> {
         let mut fields = ProtobufReader(series);
         while let Some((number, ProtobufValue::Bytes(content))) = fields.next()? {
             match number {
@@ -207,13 +207,13 @@ impl<'a> ChunkEntry<'a> {
                     self.labels = &series[..labels_end];
                 }
                 schema::SERIES_SAMPLES => {
-                    self.kind = ChunkEntryKind::Float;
+                    self.kind = RemoteWriteEntryKind::Float;
                     self.time_ms = SamplePoint::parse_float(content)?.time_ms;
                 }
                 schema::V1_SERIES_HISTOGRAMS => {
                     self.kind = match ProtobufReader(content).next()? {
-                        Some((schema::HISTOGRAM_FLOAT_COUNT, _)) => ChunkEntryKind::FloatHistogram,
-                        _ => ChunkEntryKind::Histogram,
+                        Some((schema::HISTOGRAM_FLOAT_COUNT, _)) => RemoteWriteEntryKind::FloatHistogram,
+                        _ => RemoteWriteEntryKind::Histogram,
                     };
                     self.time_ms = SamplePoint::parse_histogram(content)?.time_ms;
                 }
@@ -225,7 +225,7 @@ impl<'a> ChunkEntry<'a> {
 }
 
 /// The entries of the `message` of a chunk.
-pub(crate) fn parse_entries(message: &[u8]) -> Result<Vec<ChunkEntry<'_>>, MalformedProtobufError> {
+pub(crate) fn parse_entries(message: &[u8]) -> Result<Vec<RemoteWriteEntry<'_>>, MalformedProtobufError> {
     let mut fields = ProtobufReader(message);
     let mut entries = Vec::new();
     loop {
@@ -236,14 +236,14 @@ pub(crate) fn parse_entries(message: &[u8]) -> Result<Vec<ChunkEntry<'_>>, Malfo
         let field_length = input.len() - fields.0.len();
         let content = value.bytes()?;
 
-        let mut entry = ChunkEntry {
+        let mut entry = RemoteWriteEntry {
             bytes: &input[..field_length],
             labels: content,
-            kind: ChunkEntryKind::NoSample,
+            kind: RemoteWriteEntryKind::NoSample,
             time_ms: 0,
         };
         if number == schema::V1_REQUEST_SERIES {
-            entry.scan_series(content)?;
+            entry.fill_from_series(content)?;
         }
         entries.push(entry);
     }
@@ -259,11 +259,11 @@ pub fn first_series_name(content: &[u8]) -> Option<String> {
 }
 
 /// Converts a chunk to LF-terminated lines.
-pub fn chunk_to_lines(chunk: &[u8]) -> Result<(Vec<u8>, OmittedDataCounts), MalformedProtobufError> {
+pub fn chunk_to_lines(chunk: &[u8]) -> Result<(Vec<u8>, LineConversionOmissions), MalformedProtobufError> {
     let (_, message) = RemoteWriteSenderInfo::split_from_chunk(chunk)?;
 
     let mut text = String::new();
-    let mut omitted = OmittedDataCounts::default();
+    let mut omitted = LineConversionOmissions::default();
     for entry in parse_entries(message)? {
         let item = RemoteWriteItem::from_entry(entry.bytes)?;
         omitted += lines::write_item_as_lines(&item, &mut text)?;

@@ -92,7 +92,7 @@ pub trait Sink: Send {
     }
 
     /// The length of recent pauses from which the next hop recovered. A silence of that length is not a stall.
-    fn usual_pause(&self) -> Duration {
+    fn recovered_stall_duration(&self) -> Duration {
         Duration::ZERO
     }
 

@@ -26,7 +26,7 @@ pub struct FlowControlWindow(usize);
 
 /// Measurements from one response of the next hop.
 #[derive(Debug, Clone, Copy)]
-pub struct AckSample {
+pub struct AckLatencySample {
     /// The number of bytes confirmed.
     pub bytes: usize,
     /// The total bytes in flight just after the confirmed bytes were sent.
@@ -35,7 +35,7 @@ pub struct AckSample {
     pub latency: Duration,
 }
 
-impl AckSample {
+impl AckLatencySample {
     /// The number of bytes that the next hop accepts in `time`, at the measured rate.
     fn bytes_accepted_in(self, time: Duration) -> usize {
         let bytes = self.in_flight as u128 * time.as_nanos() / self.latency.as_nanos().max(1);
@@ -60,7 +60,7 @@ impl FlowControlWindow {
     }
 
     /// Adjusts the window towards the amount that the next hop accepts within `target_latency`.
-    pub fn on_ack(&mut self, sample: AckSample, target_latency: Duration) {
+    pub fn on_ack(&mut self, sample: AckLatencySample, target_latency: Duration) {
         let min_target_bytes = sample
             .bytes_accepted_in(MAX_INITIAL_WINDOW_LATENCY)
             .min(INITIAL_WINDOW_BYTES);
@@ -82,7 +82,7 @@ impl FlowControlWindow {
     }
 
     /// Shrinks the window to half of `bytes`, because the response for those bytes came too late to count.
-    pub(crate) fn on_overdue_ack(&mut self, bytes: usize) {
+    pub(crate) fn shrink_after_overdue_ack(&mut self, bytes: usize) {
         self.0 = self.0.min(bytes / 2).max(MIN_WINDOW_BYTES);
     }
 }
@@ -97,7 +97,7 @@ mod tests {
     fn simulate_round_trip(window: &mut FlowControlWindow, rate: usize) -> usize {
         let bytes = window.bytes();
         let latency = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        window.on_ack(AckSample { bytes, in_flight: bytes, latency }, SECOND);
+        window.on_ack(AckLatencySample { bytes, in_flight: bytes, latency }, SECOND);
         window.bytes() / 1024
     }
 
@@ -124,7 +124,7 @@ mod tests {
     fn a_trickle_does_not_open_the_window() {
         let mut window = FlowControlWindow::default();
         for _ in 0..1000 {
-            window.on_ack(AckSample { bytes: 900, in_flight: 900, latency: SECOND / 99 }, SECOND);
+            window.on_ack(AckLatencySample { bytes: 900, in_flight: 900, latency: SECOND / 99 }, SECOND);
         }
 
         assert_eq!(window, FlowControlWindow::default());
@@ -134,7 +134,7 @@ mod tests {
     fn each_overdue_response_halves_the_window() {
         let mut window = FlowControlWindow::default();
         let sizes_kib = [(); 5].map(|()| {
-            window.on_overdue_ack(window.bytes());
+            window.shrink_after_overdue_ack(window.bytes());
             window.bytes() / 1024
         });
 

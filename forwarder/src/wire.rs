@@ -21,7 +21,7 @@ use topology::model;
 
 use crate::batch::crc::crc32c;
 use crate::batch::{Batch, BatchDecodeError, BatchEncoding, BatchOrigin, Lane, MAX_BATCH_RAW_BYTES};
-use crate::remote_write::{self, OmittedDataCounts, RemoteWriteSenderInfo};
+use crate::remote_write::{self, LineConversionOmissions, RemoteWriteSenderInfo};
 
 mod ack;
 mod capabilities;
@@ -33,9 +33,9 @@ mod sender_status;
 mod watermark;
 
 pub(crate) use ack::ACK_REQUEST_HEADER;
-pub use ack::{AckRequest, MessageEnvelope};
-pub use capabilities::{CAPABILITIES_HEADER, Capabilities, LOCAL_CAPABILITIES};
-pub use decode::{DecodedBatch, decode};
+pub use ack::{BrokerMessageEnvelope, EndToEndAckRequest};
+pub use capabilities::{CAPABILITIES_HEADER, LOCAL_CAPABILITIES, PeerCapabilities};
+pub use decode::{DecodedWireBatch, decode};
 pub use other_meshes::ForeignMeshLogger;
 pub use sender_status::{MAX_HEALTH_REPORT_BYTES, SenderBacklog, SenderStatus, SenderStatusFeed};
 pub(crate) use watermark::SEND_SEQ_HEADER;
@@ -85,20 +85,20 @@ const MAX_BATCH_HEADERS: usize = 8 + 7;
 
 /// A batch in wire format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EncodedBatch {
+pub struct WireEncodedBatch {
     /// The headers to send with the body.
     pub headers: Vec<(&'static str, String)>,
     /// The lines, plain or as zstd frames.
     pub body: Bytes,
     /// The remote write data that was omitted from the body.
-    pub omitted: OmittedDataCounts,
+    pub omitted: LineConversionOmissions,
     /// Whether it must be sent as an encoded frame.
     pub needs_encoded_frame: bool,
 }
 
 /// Why a body with the `packetboat-wire` header is rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum WireError {
+pub enum WireDecodeError {
     /// The sender uses a newer wire version, which this node can read after an upgrade. All other errors are permanent.
     #[error("wire version `{}` is not supported: upgrade this node", .0.escape_debug())]
     UnsupportedVersion(String),
@@ -140,7 +140,7 @@ pub fn encode(
     mesh: &str,
     node: &str,
     link_encoding: model::LinkEncoding,
-) -> Result<EncodedBatch, BatchDecodeError> {
+) -> Result<WireEncodedBatch, BatchDecodeError> {
     let has_origin = batch.origin.is_some();
     let is_request = batch.encoding == BatchEncoding::Request;
     let can_send_request = link_encoding == model::LinkEncoding::RemoteWrite && has_origin;
@@ -151,7 +151,7 @@ pub fn encode(
     let is_compressed =
         link_encoding != model::LinkEncoding::Plain && batch.encoding != BatchEncoding::Plain && has_origin;
     let body = if is_compressed {
-        stored_body(batch)
+        concat_part_bodies(batch)
     } else {
         plain_body(batch)?
     };
@@ -176,10 +176,10 @@ pub fn encode(
         headers.push((CONTENT_ENCODING_HEADER, content_encoding.to_owned()));
     }
 
-    Ok(EncodedBatch {
+    Ok(WireEncodedBatch {
         headers,
         body,
-        omitted: OmittedDataCounts::default(),
+        omitted: LineConversionOmissions::default(),
         needs_encoded_frame: false,
     })
 }
@@ -190,7 +190,7 @@ pub fn encode_for_series_codec(
     batch: &Batch,
     mesh: &str,
     node: &str,
-) -> Result<EncodedBatch, BatchDecodeError> {
+) -> Result<WireEncodedBatch, BatchDecodeError> {
     let Some(origin) = &batch.origin else {
         return encode(batch, mesh, node, model::LinkEncoding::RemoteWrite);
     };
@@ -208,10 +208,10 @@ pub fn encode_for_series_codec(
     }
     headers.push((CONTENT_ENCODING_HEADER, SERIES_ENCODING.to_owned()));
 
-    Ok(EncodedBatch {
+    Ok(WireEncodedBatch {
         headers,
         body: content.into(),
-        omitted: OmittedDataCounts::default(),
+        omitted: LineConversionOmissions::default(),
         needs_encoded_frame: true,
     })
 }
@@ -222,7 +222,7 @@ fn encode_as_lines(
     mesh: &str,
     node: &str,
     link_encoding: model::LinkEncoding,
-) -> Result<EncodedBatch, BatchDecodeError> {
+) -> Result<WireEncodedBatch, BatchDecodeError> {
     let mut chunk = Vec::new();
     batch.append_content(&mut chunk)?;
     let (lines, omissions) = remote_write::chunk_to_lines(&chunk)?;
@@ -234,11 +234,11 @@ fn encode_as_lines(
     let mut line_batch = batch.clone();
     line_batch.replace_content(content, link_encoding != model::LinkEncoding::Plain);
 
-    let EncodedBatch { mut headers, body, .. } = encode(&line_batch, mesh, node, link_encoding)?;
+    let WireEncodedBatch { mut headers, body, .. } = encode(&line_batch, mesh, node, link_encoding)?;
     if has_sender {
         headers.push((SENDER_HEADER, sender.to_header()));
     }
-    Ok(EncodedBatch {
+    Ok(WireEncodedBatch {
         headers,
         body,
         omitted: omissions,
@@ -268,7 +268,7 @@ fn push_identity_headers(
         (ORIGIN_HEADER, origin.node.to_string()),
         (EPOCH_HEADER, origin.epoch.to_string()),
         (SEQ_HEADER, format!("{first_seq}-{last_seq}")),
-        (COUNT_HEADER, batch.lines().to_string()),
+        (COUNT_HEADER, batch.line_count().to_string()),
         (ACCEPTED_HEADER, format_time_range(&batch.accepted_ms)),
         (HOPS_HEADER, format_hops(origin, node)),
     ]);
@@ -296,7 +296,7 @@ fn format_hops(origin: &BatchOrigin, node: &str) -> String {
     names.join(",")
 }
 
-fn stored_body(batch: &Batch) -> Bytes {
+fn concat_part_bodies(batch: &Batch) -> Bytes {
     match batch.parts.as_slice() {
         [part] => part.body.clone(),
         parts => parts.iter().flat_map(|part| part.body.iter().copied()).collect(),

@@ -14,43 +14,43 @@ mod resolve;
 
 use read::drafts::MeshDraft;
 use read::section::ConfigSection;
-use read::value::{CheckResult, ConfigValue, ErrorCollector};
+use read::value::{ConfigCheckResult, ConfigErrorCollector, ConfigValue};
 use read::{agents, brokers, consumers, queues};
 
-pub(crate) use read::section::{KeySpec, ValueShape};
+pub(crate) use read::section::{ConfigKeySpec, ConfigValueType};
 pub(crate) use read::{addresses, prometheus, quantities};
 
-use crate::diagnostic::Diagnostic;
+use crate::diagnostic::TopologyDiagnostic;
 use crate::model::Mesh;
 use crate::yaml::{YamlDocument, YamlNode};
 
 /// The top-level keys.
-pub(crate) const TOP_LEVEL_KEYS: &[KeySpec] = &[
-    KeySpec::required("mesh", ValueShape::Text, "The mesh name, included in every batch."),
-    KeySpec::new("queue", ValueShape::Text, "The default queue. Default: /queue/graphite."),
-    KeySpec::new(
+pub(crate) const TOP_LEVEL_KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required("mesh", ConfigValueType::Text, "The mesh name, included in every batch."),
+    ConfigKeySpec::new("queue", ConfigValueType::Text, "The default queue. Default: /queue/graphite."),
+    ConfigKeySpec::new(
         "queues",
         queues::SHAPE,
         "Additional queues, as a list or as a map with limits. Each queue has its own backlog.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "self_metrics",
-        ValueShape::Switch,
+        ConfigValueType::Switch,
         "Whether each agent sends self-metrics to Graphite every minute. Default: on.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "brokers",
-        ValueShape::NameMap(&ValueShape::Map(brokers::KEYS)),
+        ConfigValueType::NameMap(&ConfigValueType::Map(brokers::KEYS)),
         "STOMP brokers by name, such as RabbitMQ or ActiveMQ.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "agents",
-        ValueShape::NameMap(&ValueShape::Map(agents::KEYS)),
+        ConfigValueType::NameMap(&ConfigValueType::Map(agents::KEYS)),
         "Agents by name. An agent accepts metrics, stores them on disk and forwards them.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "consumers",
-        ValueShape::NameMap(&ValueShape::Map(consumers::KEYS)),
+        ConfigValueType::NameMap(&ConfigValueType::Map(consumers::KEYS)),
         "Consumers by name. A consumer reads a queue and writes the metrics to a database.",
     ),
 ];
@@ -58,11 +58,11 @@ pub(crate) const TOP_LEVEL_KEYS: &[KeySpec] = &[
 const DEFAULT_QUEUE: &str = "/queue/graphite";
 
 /// Returns the mesh that a file describes, or all errors in the file.
-pub(crate) fn validate_document(document: YamlDocument) -> Result<Mesh, Vec<Diagnostic>> {
+pub(crate) fn validate_document(document: YamlDocument) -> Result<Mesh, Vec<TopologyDiagnostic>> {
     let YamlDocument { mut root, coercion_errors } = document;
-    normalize::normalize_value(&mut root.node, ValueShape::Map(TOP_LEVEL_KEYS));
+    normalize::normalize_value(&mut root.node, ConfigValueType::Map(TOP_LEVEL_KEYS));
 
-    let collector = ErrorCollector::default();
+    let collector = ConfigErrorCollector::default();
     let result = build_mesh(&ConfigValue::root(&root, &collector));
     let errors = collector.into_errors(coercion_errors);
 
@@ -72,12 +72,12 @@ pub(crate) fn validate_document(document: YamlDocument) -> Result<Mesh, Vec<Diag
             tests::check_schema(&root.node);
             Ok(mesh)
         }
-        // Only `ErrorCollector` creates a `ReportedError`, so `errors` is not empty here.
+        // Only `ConfigErrorCollector` creates a `ReportedConfigError`, so `errors` is not empty here.
         _ => Err(errors),
     }
 }
 
-fn build_mesh(root: &ConfigValue<'_>) -> CheckResult<Mesh> {
+fn build_mesh(root: &ConfigValue<'_>) -> ConfigCheckResult<Mesh> {
     if *root.node() == YamlNode::Null {
         return Err(root.report_error("is empty", "begin with `mesh: NAME` and an agent under `agents`"));
     }
@@ -88,7 +88,7 @@ fn build_mesh(root: &ConfigValue<'_>) -> CheckResult<Mesh> {
         "set a mesh name, which is included in every batch",
         ConfigValue::read_name,
     );
-    let queue = top.read("queue", queues::read_destination);
+    let queue = top.read("queue", queues::read_durable_queue_name);
     let self_metrics = top.read("self_metrics", ConfigValue::read_on_off);
 
     let default_queue = match &queue {
@@ -106,7 +106,7 @@ fn build_mesh(root: &ConfigValue<'_>) -> CheckResult<Mesh> {
     let has_nodes =
         |value: &ConfigValue<'_>| matches!(value.node(), YamlNode::Map(nodes) if !nodes.is_empty());
     if !top.get_all("agents").chain(top.get_all("consumers")).any(has_nodes) {
-        top.report_error("agents", "no agents or consumers are defined", "add one, such as `edge: {}`");
+        top.report_key_error("agents", "no agents or consumers are defined", "add one, such as `edge: {}`");
     }
 
     compare::check_cross_node_constraints(&top, &drafts);
@@ -116,13 +116,13 @@ fn build_mesh(root: &ConfigValue<'_>) -> CheckResult<Mesh> {
         name: name?,
         queue: default_queue.to_owned(),
         self_metrics: self_metrics?.unwrap_or(true),
-        brokers: drafts.brokers.all,
+        brokers: drafts.brokers.valid_nodes,
         agents,
         consumers,
         queues: queues?,
     };
 
-    crate::remote_write_paths::enable_in_order_delivery(&mut mesh);
+    crate::remote_write_paths::keep_order_on_remote_write_links(&mut mesh);
     Ok(mesh)
 }
 
@@ -135,19 +135,19 @@ mod tests {
 
     /// Whether a value conforms to the schema. This runs on every topology that this crate's tests accept, so the
     /// schema cannot be stricter than the parser, apart from the spellings that `normalize` replaces.
-    fn conforms_to_schema(node: &YamlNode, shape: ValueShape) -> bool {
+    fn conforms_to_schema(node: &YamlNode, shape: ConfigValueType) -> bool {
         match (shape, node) {
-            (ValueShape::Text | ValueShape::Scalar, YamlNode::Text(_)) => true,
-            (ValueShape::Scalar, YamlNode::Number(_) | YamlNode::Bool(_)) => true,
-            (ValueShape::Flag | ValueShape::Switch, YamlNode::Bool(_)) => true,
-            (ValueShape::Switch, YamlNode::Text(text)) => text == "on" || text == "off",
-            (ValueShape::Count(max), YamlNode::Number(number)) => {
+            (ConfigValueType::Text | ConfigValueType::Scalar, YamlNode::Text(_)) => true,
+            (ConfigValueType::Scalar, YamlNode::Number(_) | YamlNode::Bool(_)) => true,
+            (ConfigValueType::Flag | ConfigValueType::Switch, YamlNode::Bool(_)) => true,
+            (ConfigValueType::Switch, YamlNode::Text(text)) => text == "on" || text == "off",
+            (ConfigValueType::Count(max), YamlNode::Number(number)) => {
                 number.parse().is_ok_and(|number: usize| (1..=max).contains(&number))
             }
-            (ValueShape::Choice(words), YamlNode::Text(text)) => words.keywords().contains(&&**text),
-            (ValueShape::Map(_) | ValueShape::NameMap(_), YamlNode::Null) => true,
-            (ValueShape::Map(keys), YamlNode::Map(entries)) => {
-                let is_present = |key: &KeySpec| entries.iter().any(|(name, _)| name == key.name);
+            (ConfigValueType::Choice(words), YamlNode::Text(text)) => words.keywords().contains(&&**text),
+            (ConfigValueType::Map(_) | ConfigValueType::NameMap(_), YamlNode::Null) => true,
+            (ConfigValueType::Map(keys), YamlNode::Map(entries)) => {
+                let is_present = |key: &ConfigKeySpec| entries.iter().any(|(name, _)| name == key.name);
                 if keys.iter().any(|key| key.is_required && !is_present(key)) {
                     return false;
                 }
@@ -157,13 +157,15 @@ mod tests {
                     key.is_some_and(|key| conforms_to_schema(&value.node, key.shape))
                 })
             }
-            (ValueShape::NameMap(item_shape), YamlNode::Map(entries)) => entries
+            (ConfigValueType::NameMap(item_shape), YamlNode::Map(entries)) => entries
                 .iter()
                 .all(|(_, value)| conforms_to_schema(&value.node, *item_shape)),
-            (ValueShape::List(item_shape), YamlNode::List(items)) => {
+            (ConfigValueType::List(item_shape), YamlNode::List(items)) => {
                 items.iter().all(|item| conforms_to_schema(&item.node, *item_shape))
             }
-            (ValueShape::AnyOf(shapes), _) => shapes.iter().any(|shape| conforms_to_schema(node, *shape)),
+            (ConfigValueType::AnyOf(shapes), _) => {
+                shapes.iter().any(|shape| conforms_to_schema(node, *shape))
+            }
             _ => false,
         }
     }
@@ -179,7 +181,7 @@ mod tests {
             .cloned()
             .collect();
         assert!(
-            conforms_to_schema(&YamlNode::Map(entries), ValueShape::Map(TOP_LEVEL_KEYS)),
+            conforms_to_schema(&YamlNode::Map(entries), ConfigValueType::Map(TOP_LEVEL_KEYS)),
             "the schema rejects a valid file: {root:?}"
         );
     }

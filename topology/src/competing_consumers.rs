@@ -9,16 +9,16 @@
 use std::collections::HashSet;
 use std::net::SocketAddr;
 
-use crate::Diagnostic;
-use crate::model::{BrokerAckMode, FeedGraph, ListenProtocol, Machine, Mesh, NodeRef};
-use crate::remote_write_paths::RemoteWritePaths;
+use crate::TopologyDiagnostic;
+use crate::model::{BrokerAckMode, ListenProtocol, MachineIdentity, Mesh, NodeSettingsRef, QueueFeedGraph};
+use crate::remote_write_paths::RemoteWriteReachability;
 
 /// The node pairs in which the first node queries the second for its watermarks.
-pub(crate) fn watermark_query_pairs(mesh: &Mesh) -> Vec<(NodeRef<'_>, NodeRef<'_>)> {
+pub(crate) fn watermark_query_pairs(mesh: &Mesh) -> Vec<(NodeSettingsRef<'_>, NodeSettingsRef<'_>)> {
     let mut pairs = Vec::new();
     let mut seen_pairs = HashSet::new();
 
-    for (source, readers) in FeedGraph::from_mesh(mesh).competing_consumer_groups() {
+    for (source, readers) in QueueFeedGraph::from_mesh(mesh).competing_consumer_groups() {
         let needs_queries = mesh
             .brokers
             .iter()
@@ -39,15 +39,15 @@ pub(crate) fn watermark_query_pairs(mesh: &Mesh) -> Vec<(NodeRef<'_>, NodeRef<'_
 }
 
 /// The listener at which `client` reaches `server`, or the fix if there is none.
-pub(crate) fn find_reachable_listener(
-    client: NodeRef<'_>,
-    server: NodeRef<'_>,
+pub(crate) fn find_reachable_status_address(
+    client: NodeSettingsRef<'_>,
+    server: NodeSettingsRef<'_>,
 ) -> Result<SocketAddr, String> {
-    let server_machine = Machine::from_host(server.host);
-    let is_same_machine = Machine::from_host(client.host) == server_machine;
+    let server_machine = MachineIdentity::from_host(server.host);
+    let is_same_machine = MachineIdentity::from_host(client.host) == server_machine;
     let is_reachable = |address: &SocketAddr| {
         let ip = address.ip().to_canonical();
-        let is_address_known = server_machine != Machine::Unnamed || !ip.is_unspecified();
+        let is_address_known = server_machine != MachineIdentity::Unnamed || !ip.is_unspecified();
         is_same_machine || (is_address_known && !ip.is_loopback())
     };
 
@@ -71,19 +71,19 @@ pub(crate) fn find_reachable_listener(
     Ok(https)
 }
 
-pub(crate) fn warnings(mesh: &Mesh) -> Vec<Diagnostic> {
-    let mut warnings = unreachable_reader_warnings(mesh);
-    warnings.extend(out_of_order_warnings(mesh));
+pub(crate) fn competing_consumer_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
+    let mut warnings = blocked_watermark_query_warnings(mesh);
+    warnings.extend(prometheus_reordering_warnings(mesh));
     warnings
 }
 
 /// Returns one warning for each consumer whose status listener a competing consumer cannot query for watermarks.
-fn unreachable_reader_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
+fn blocked_watermark_query_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
     let mut warnings = Vec::new();
     let mut reported_nodes = HashSet::new();
 
     for (client, server) in watermark_query_pairs(mesh) {
-        let Err(fix) = find_reachable_listener(client, server) else {
+        let Err(fix) = find_reachable_status_address(client, server) else {
             continue;
         };
         if !reported_nodes.insert(server.name) {
@@ -94,17 +94,17 @@ fn unreachable_reader_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
             "`{}` reads the same queue but cannot reach this node, so no site gets a watermark",
             client.name
         );
-        warnings.push(Diagnostic::for_key(server.key_path(), message, fix));
+        warnings.push(TopologyDiagnostic::for_key(server.key_path(), message, fix));
     }
     warnings
 }
 
 /// Warns about each queue that has several readers on the path to a remote write database.
-fn out_of_order_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
-    let write_paths = RemoteWritePaths::new(mesh);
+fn prometheus_reordering_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
+    let write_paths = RemoteWriteReachability::new(mesh);
     let mut warnings = Vec::new();
 
-    for (source, mut readers) in FeedGraph::from_mesh(mesh).competing_consumer_groups() {
+    for (source, mut readers) in QueueFeedGraph::from_mesh(mesh).competing_consumer_groups() {
         readers.retain(|reader| write_paths.leads_to_prometheus(reader.name));
         let [first, second, ..] = readers[..] else { continue };
 
@@ -113,7 +113,7 @@ fn out_of_order_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
             first.name
         );
         let fix = "set `storage.tsdb.out_of_order_time_window` in Prometheus to the longest outage, such as 7d, or use one consumer. VictoriaMetrics needs neither";
-        warnings.push(Diagnostic::for_key(second.key_path(), message, fix));
+        warnings.push(TopologyDiagnostic::for_key(second.key_path(), message, fix));
     }
     warnings
 }

@@ -10,7 +10,7 @@ mod mistakes;
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use crate::Diagnostic;
+use crate::TopologyDiagnostic;
 use crate::model::{Agent, Link, Mesh, NamePattern, Rule, RuleAction};
 use crate::names::escape_for_message;
 use mistakes::PatternMistake;
@@ -23,7 +23,7 @@ const PROOF_COST: usize = 2000;
 const SELF_METRICS_PREFIX: &str = "carbon.packetboat.";
 
 /// A pattern and the properties that do not depend on its position.
-struct PatternFacts<'m> {
+struct AnalyzedNamePattern<'m> {
     pattern: &'m NamePattern,
     /// A prefix of all matching names.
     prefix: String,
@@ -35,31 +35,32 @@ struct PatternFacts<'m> {
 /// An earlier rule, after which no name matches the rule's pattern.
 struct ShadowingRule<'m> {
     rule: &'m Rule,
-    facts: Rc<PatternFacts<'m>>,
+    facts: Rc<AnalyzedNamePattern<'m>>,
 }
 
 /// A `match` pattern of an earlier link, whose metrics later links do not receive.
 struct ShadowingLink<'m> {
     link: &'m Link,
-    facts: Rc<PatternFacts<'m>>,
+    facts: Rc<AnalyzedNamePattern<'m>>,
 }
 
 #[derive(Default)]
 struct DeadRuleAnalysis<'m> {
-    facts_cache: HashMap<&'m str, Rc<PatternFacts<'m>>>,
+    facts_cache: HashMap<&'m str, Rc<AnalyzedNamePattern<'m>>>,
     /// Whether the first pattern covers the second.
     proof_cache: HashMap<(&'m str, &'m str), bool>,
     comparisons: usize,
-    warnings: Vec<Diagnostic>,
+    warnings: Vec<TopologyDiagnostic>,
 }
 
-pub(crate) fn warnings(mesh: &Mesh) -> Vec<Diagnostic> {
+pub(crate) fn dead_rule_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
     let mut analysis = DeadRuleAnalysis::default();
     for agent in &mesh.agents {
         analysis.check_agent(agent);
     }
     for consumer in &mesh.consumers {
-        analysis.check_rules(&format!("consumers.{}.rules", consumer.name), &consumer.rules);
+        analysis
+            .check_rules_and_collect_shadows(&format!("consumers.{}.rules", consumer.name), &consumer.rules);
     }
 
     // The patterns of one entry share its `unless`.
@@ -75,7 +76,8 @@ fn are_prefixes_disjoint(prefix: &str, other_prefix: &str) -> bool {
 impl<'m> DeadRuleAnalysis<'m> {
     fn check_agent(&mut self, agent: &'m Agent) {
         let section = if agent.is_consumer { "consumers" } else { "agents" };
-        let mut shadows = self.check_rules(&format!("{section}.{}.rules", agent.name), &agent.rules);
+        let mut shadows =
+            self.check_rules_and_collect_shadows(&format!("{section}.{}.rules", agent.name), &agent.rules);
 
         // A kept name skips the other rules and reaches the links.
         for rule in agent.rules.iter().filter(|rule| rule.action == RuleAction::Keep) {
@@ -102,7 +104,7 @@ impl<'m> DeadRuleAnalysis<'m> {
             for facts in &match_patterns {
                 let is_dead = self.warn_if_dead(&match_path, facts, &shadows);
                 if !is_dead && !link.filter.is_copy {
-                    self.check_link_order(&match_path, link, facts, &earlier_links);
+                    self.warn_if_link_shadowed(&match_path, link, facts, &earlier_links);
                 }
             }
             self.check_link_rules(&format!("{path}.rules"), &link.filter.rules, &match_patterns);
@@ -114,15 +116,15 @@ impl<'m> DeadRuleAnalysis<'m> {
     }
 
     /// Warns if an earlier link receives all metrics that a `match` pattern of `link` selects.
-    fn check_link_order(
+    fn warn_if_link_shadowed(
         &mut self,
         path: &str,
         link: &Link,
-        facts: &PatternFacts<'m>,
+        facts: &AnalyzedNamePattern<'m>,
         earlier_links: &[ShadowingLink<'m>],
     ) {
         for shadow in earlier_links.iter().take(self.remaining_comparisons()) {
-            let is_covered = self.prove_coverage(&shadow.facts, facts);
+            let is_covered = self.try_prove_superset(&shadow.facts, facts);
             if is_covered && has_all_queues_of(shadow.link, link) {
                 let problem = format!(
                     "never matches because the link `{}` takes those metrics first",
@@ -134,8 +136,13 @@ impl<'m> DeadRuleAnalysis<'m> {
         }
     }
 
-    fn check_link_rules(&mut self, path: &str, rules: &'m [Rule], match_patterns: &[Rc<PatternFacts<'m>>]) {
-        self.check_rules(path, rules);
+    fn check_link_rules(
+        &mut self,
+        path: &str,
+        rules: &'m [Rule],
+        match_patterns: &[Rc<AnalyzedNamePattern<'m>>],
+    ) {
+        self.check_rules_and_collect_shadows(path, rules);
 
         for rule in rules {
             let facts = self.analyze_pattern(&rule.pattern);
@@ -156,7 +163,7 @@ impl<'m> DeadRuleAnalysis<'m> {
     }
 
     /// Checks a list of rules, and returns the shadows at its end.
-    fn check_rules(&mut self, path: &str, rules: &'m [Rule]) -> Vec<ShadowingRule<'m>> {
+    fn check_rules_and_collect_shadows(&mut self, path: &str, rules: &'m [Rule]) -> Vec<ShadowingRule<'m>> {
         let mut shadows = Vec::new();
         for rule in rules {
             let facts = self.analyze_pattern(&rule.pattern);
@@ -190,7 +197,7 @@ impl<'m> DeadRuleAnalysis<'m> {
     }
 
     /// Warns about each `unless` pattern that is mistaken, or that excludes all names of its rule.
-    fn check_unless_patterns(&mut self, path: &str, rule: &'m Rule, facts: &PatternFacts<'m>) {
+    fn check_unless_patterns(&mut self, path: &str, rule: &'m Rule, facts: &AnalyzedNamePattern<'m>) {
         for pattern in rule.unless.iter().take(self.remaining_comparisons()) {
             let exception = self.analyze_pattern(pattern);
             let is_mistaken = self.warn_if_dead(path, &exception, &[]);
@@ -198,7 +205,7 @@ impl<'m> DeadRuleAnalysis<'m> {
                 continue;
             }
 
-            if self.prove_coverage(&exception, facts) {
+            if self.try_prove_superset(&exception, facts) {
                 let problem = format!(
                     "never matches because `unless: {}` excludes all its names",
                     escape_for_message(pattern.as_str())
@@ -216,14 +223,19 @@ impl<'m> DeadRuleAnalysis<'m> {
     }
 
     /// Warns if a pattern is mistaken or shadowed, and returns whether it is.
-    fn warn_if_dead(&mut self, path: &str, facts: &PatternFacts<'m>, shadows: &[ShadowingRule<'m>]) -> bool {
+    fn warn_if_dead(
+        &mut self,
+        path: &str,
+        facts: &AnalyzedNamePattern<'m>,
+        shadows: &[ShadowingRule<'m>],
+    ) -> bool {
         if let Some(mistake) = &facts.mistake {
             self.warn(path, facts, mistake.problem, mistake.fix);
             return true;
         }
 
         for shadow in shadows.iter().take(self.remaining_comparisons()) {
-            if !self.prove_coverage(&shadow.facts, facts) {
+            if !self.try_prove_superset(&shadow.facts, facts) {
                 continue;
             }
 
@@ -241,7 +253,11 @@ impl<'m> DeadRuleAnalysis<'m> {
     }
 
     /// Tries to prove, within the comparison budget, that `wide` matches every name that `narrow` matches.
-    fn prove_coverage(&mut self, wide: &PatternFacts<'m>, narrow: &PatternFacts<'m>) -> bool {
+    fn try_prove_superset(
+        &mut self,
+        wide: &AnalyzedNamePattern<'m>,
+        narrow: &AnalyzedNamePattern<'m>,
+    ) -> bool {
         self.comparisons += 1;
         if self.remaining_comparisons() == 0 {
             return false;
@@ -268,9 +284,9 @@ impl<'m> DeadRuleAnalysis<'m> {
         MAX_COMPARISONS.saturating_sub(self.comparisons)
     }
 
-    fn analyze_pattern(&mut self, pattern: &'m NamePattern) -> Rc<PatternFacts<'m>> {
+    fn analyze_pattern(&mut self, pattern: &'m NamePattern) -> Rc<AnalyzedNamePattern<'m>> {
         let facts = self.facts_cache.entry(pattern.as_str()).or_insert_with(|| {
-            Rc::new(PatternFacts {
+            Rc::new(AnalyzedNamePattern {
                 pattern,
                 prefix: language::required_prefix(pattern),
                 sample: pattern.example_name(),
@@ -280,9 +296,10 @@ impl<'m> DeadRuleAnalysis<'m> {
         Rc::clone(facts)
     }
 
-    fn warn(&mut self, path: &str, facts: &PatternFacts<'_>, problem: &str, fix: &str) {
+    fn warn(&mut self, path: &str, facts: &AnalyzedNamePattern<'_>, problem: &str, fix: &str) {
         let message = format!("`{}` {problem}", escape_for_message(facts.pattern.as_str()));
-        self.warnings.push(Diagnostic::for_key(path.to_owned(), message, fix));
+        self.warnings
+            .push(TopologyDiagnostic::for_key(path.to_owned(), message, fix));
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// A topology error, warning or hint: its location, message and remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Diagnostic {
+pub struct TopologyDiagnostic {
     /// The key, such as `agents.us-east.forward[0].to`. Empty if the diagnostic applies to the whole file.
     pub path: String,
     /// The 1-based line number. `None` if it is unknown, or if the diagnostic applies to the whole file.
@@ -17,10 +17,10 @@ pub struct Diagnostic {
     pub fix: String,
 }
 
-impl Diagnostic {
+impl TopologyDiagnostic {
     /// Creates a diagnostic for the whole file.
-    pub(crate) fn for_file(message: impl Into<String>, fix: impl Into<String>) -> Diagnostic {
-        Diagnostic {
+    pub(crate) fn for_file(message: impl Into<String>, fix: impl Into<String>) -> TopologyDiagnostic {
+        TopologyDiagnostic {
             path: String::new(),
             line: None,
             message: message.into(),
@@ -29,12 +29,16 @@ impl Diagnostic {
     }
 
     /// Creates a diagnostic for a key, without a line number.
-    pub(crate) fn for_key(path: String, message: impl Into<String>, fix: impl Into<String>) -> Diagnostic {
-        Diagnostic { path, ..Diagnostic::for_file(message, fix) }
+    pub(crate) fn for_key(
+        path: String,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> TopologyDiagnostic {
+        TopologyDiagnostic { path, ..TopologyDiagnostic::for_file(message, fix) }
     }
 }
 
-impl fmt::Display for Diagnostic {
+impl fmt::Display for TopologyDiagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.path.is_empty() {
             write!(f, "{}: ", self.path)?;
@@ -47,7 +51,7 @@ impl fmt::Display for Diagnostic {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidTopologyError {
     file: Option<PathBuf>,
-    errors: Vec<Diagnostic>,
+    errors: Vec<TopologyDiagnostic>,
 }
 
 impl InvalidTopologyError {
@@ -57,7 +61,7 @@ impl InvalidTopologyError {
     }
 
     /// All errors. Never empty.
-    pub fn errors(&self) -> &[Diagnostic] {
+    pub fn errors(&self) -> &[TopologyDiagnostic] {
         &self.errors
     }
 
@@ -66,14 +70,14 @@ impl InvalidTopologyError {
     }
 }
 
-impl From<Diagnostic> for InvalidTopologyError {
-    fn from(error: Diagnostic) -> InvalidTopologyError {
+impl From<TopologyDiagnostic> for InvalidTopologyError {
+    fn from(error: TopologyDiagnostic) -> InvalidTopologyError {
         InvalidTopologyError::from(vec![error])
     }
 }
 
-impl From<Vec<Diagnostic>> for InvalidTopologyError {
-    fn from(mut errors: Vec<Diagnostic>) -> InvalidTopologyError {
+impl From<Vec<TopologyDiagnostic>> for InvalidTopologyError {
+    fn from(mut errors: Vec<TopologyDiagnostic>) -> InvalidTopologyError {
         errors.sort_by_key(|error| error.line);
         InvalidTopologyError { file: None, errors }
     }

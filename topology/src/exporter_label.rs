@@ -17,7 +17,7 @@ use std::ops::RangeInclusive;
 use percent_encoding::percent_decode_str;
 
 pub use self::edits::TagEdits;
-pub(crate) use self::view::{EncodedSeriesName, SeriesNameView};
+pub(crate) use self::view::{EncodedSeriesName, SeriesNameSpelling};
 use crate::text::is_invisible;
 
 /// The first character of a tag value that encodes a label. It sorts after letters and digits, because nodes that do
@@ -88,20 +88,20 @@ fn write_percent_encoded(text: &str, needs_escape: impl Fn(char) -> bool, out: &
 }
 
 /// Whether `tag` indicates that the metric and label names are percent-encoded and must be delivered unchanged.
-pub fn is_verbatim_tag(tag: &str) -> bool {
+pub fn is_verbatim_marker_tag(tag: &str) -> bool {
     tag == sample::VERBATIM_TAG
 }
 
 /// One tag of a stored name.
 #[derive(Debug, Clone, Copy)]
-struct StoredTag<'a> {
+struct TagWithOriginalLabel<'a> {
     /// The preceding tag that encodes the original label, if there is one.
     original: Option<&'a str>,
     /// The `tag=value` for Graphite.
     text: &'a str,
 }
 
-impl<'a> StoredTag<'a> {
+impl<'a> TagWithOriginalLabel<'a> {
     /// Pairs each encoded label in `tags` with its Graphite tag.
     fn parse_all(tags: impl Iterator<Item = &'a str>) -> impl Iterator<Item = Self> {
         let mut tags = tags.peekable();
@@ -140,7 +140,8 @@ impl<'a> StoredTag<'a> {
 pub fn decode_labels<'a>(
     tags: impl Iterator<Item = &'a str>,
 ) -> impl Iterator<Item = (&'a str, Cow<'a, str>)> {
-    StoredTag::parse_all(tags.filter(|tag| !is_verbatim_tag(tag))).filter_map(StoredTag::original_label)
+    TagWithOriginalLabel::parse_all(tags.filter(|tag| !is_verbatim_marker_tag(tag)))
+        .filter_map(TagWithOriginalLabel::original_label)
 }
 
 /// The series name to send to Graphite. A non-finite sample gets the same name as the other samples of its series.
@@ -153,7 +154,7 @@ pub fn to_graphite_name(name: &[u8]) -> Cow<'_, [u8]> {
         return name.into();
     };
 
-    let (series, _) = sample::split_value_tag(tagged_name);
+    let (series, _) = sample::split_non_finite_tag(tagged_name);
     let mut graphite_name = Vec::with_capacity(name.len());
     write_graphite_name(series, &mut graphite_name);
     graphite_name.into()
@@ -166,7 +167,7 @@ pub fn write_graphite_name(name: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(path.as_bytes());
 
     while let Some(tag) = parts.next() {
-        let is_internal = parse_encoded_label(tag, parts.peek()).is_some() || is_verbatim_tag(tag);
+        let is_internal = parse_encoded_label(tag, parts.peek()).is_some() || is_verbatim_marker_tag(tag);
         if is_internal {
             continue;
         }

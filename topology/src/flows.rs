@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use crate::competing_consumers;
 use crate::groups::group_by_key;
 use crate::model::{
-    Agent, Consumer, Database, Endpoint, ListenKey, ListenProtocol, Machine, Mesh, NodeDefinition, NodeRef,
-    PollTarget, Proxy, StompUpstream, Upstream, is_loopback,
+    Agent, AgentOrConsumer, Consumer, DatabaseUpstream, Endpoint, ListenProtocol, ListenerScheme,
+    MachineIdentity, Mesh, NodeSettingsRef, PollTarget, Proxy, StompUpstream, Upstream, is_loopback,
 };
 
 /// The source of optional flows. Any node can display the whole mesh, and listing every pair could produce millions of
@@ -43,36 +43,36 @@ pub struct OutboundConnection<'m> {
     /// The remote nodes. Empty for a database or a poll target.
     pub remote_nodes: Vec<&'m str>,
     /// The remote server.
-    pub server: RemoteServer<'m>,
+    pub server: OutboundServerSettings<'m>,
 }
 
 /// A server that a node connects to.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum RemoteServer<'m> {
+pub enum OutboundServerSettings<'m> {
     /// A broker or an agent.
     Stomp(&'m StompUpstream),
     /// A database.
-    Database(&'m Database),
+    Database(&'m DatabaseUpstream),
     /// A poll target.
     PollTarget(&'m PollTarget),
 }
 
-impl<'m> RemoteServer<'m> {
+impl<'m> OutboundServerSettings<'m> {
     /// The proxy used to reach the server.
     pub fn proxy(&self) -> Option<&'m Proxy> {
         match self {
-            RemoteServer::Stomp(upstream) => upstream.proxy.as_ref(),
-            RemoteServer::Database(database) => database.proxy(),
-            RemoteServer::PollTarget(_) => None,
+            OutboundServerSettings::Stomp(upstream) => upstream.proxy.as_ref(),
+            OutboundServerSettings::Database(database) => database.proxy(),
+            OutboundServerSettings::PollTarget(_) => None,
         }
     }
 
     /// The addresses that the node may connect to.
     pub fn endpoints(&self) -> &[Endpoint] {
         match self {
-            RemoteServer::Stomp(upstream) => &upstream.endpoints,
-            RemoteServer::Database(database) => database.endpoints(),
-            RemoteServer::PollTarget(target) => std::slice::from_ref(target.endpoint()),
+            OutboundServerSettings::Stomp(upstream) => &upstream.endpoints,
+            OutboundServerSettings::Database(database) => database.endpoints(),
+            OutboundServerSettings::PollTarget(target) => std::slice::from_ref(target.endpoint()),
         }
     }
 }
@@ -84,8 +84,8 @@ impl Agent {
 
         for link in &self.forward {
             let server = match &link.upstream {
-                Upstream::Stomp(upstream) => RemoteServer::Stomp(upstream),
-                Upstream::Database(database) => RemoteServer::Database(database),
+                Upstream::Stomp(upstream) => OutboundServerSettings::Stomp(upstream),
+                Upstream::Database(database) => OutboundServerSettings::Database(database),
             };
             connections.push(OutboundConnection {
                 purpose: format!("link {}", link.name),
@@ -98,7 +98,7 @@ impl Agent {
             connections.push(OutboundConnection {
                 purpose: format!("collect {}", collect.name),
                 remote_nodes: vec![&collect.from],
-                server: RemoteServer::Stomp(&collect.upstream),
+                server: OutboundServerSettings::Stomp(&collect.upstream),
             });
         }
 
@@ -106,7 +106,7 @@ impl Agent {
             connections.push(OutboundConnection {
                 purpose: "poll".to_owned(),
                 remote_nodes: Vec::new(),
-                server: RemoteServer::PollTarget(&poll.target),
+                server: OutboundServerSettings::PollTarget(&poll.target),
             });
         }
         connections
@@ -119,23 +119,23 @@ impl Consumer {
         let source = OutboundConnection {
             purpose: "from".to_owned(),
             remote_nodes: vec![&self.from],
-            server: RemoteServer::Stomp(&self.broker),
+            server: OutboundServerSettings::Stomp(&self.broker),
         };
         let database = OutboundConnection {
             purpose: self.database.kind_name().to_lowercase(),
             remote_nodes: Vec::new(),
-            server: RemoteServer::Database(&self.database),
+            server: OutboundServerSettings::Database(&self.database),
         };
         vec![source, database]
     }
 }
 
-impl<'m> NodeRef<'m> {
+impl<'m> NodeSettingsRef<'m> {
     /// The node's outbound connections.
     pub fn outbound_connections(self) -> Vec<OutboundConnection<'m>> {
         match self.definition {
-            NodeDefinition::Agent(agent) => agent.outbound_connections(),
-            NodeDefinition::Consumer(consumer) => consumer.outbound_connections(),
+            AgentOrConsumer::Agent(agent) => agent.outbound_connections(),
+            AgentOrConsumer::Consumer(consumer) => consumer.outbound_connections(),
         }
     }
 }
@@ -157,7 +157,7 @@ impl Mesh {
 
         let mut flows = merge_duplicate_flows(outbound_flows);
         flows.extend(client_flows);
-        flows.extend(self.optional_flows());
+        flows.extend(self.mesh_page_flows());
         flows
     }
 
@@ -165,10 +165,10 @@ impl Mesh {
     fn watermark_query_flows(&self) -> Vec<NetworkFlow<'_>> {
         let mut flows = Vec::new();
         for (client, server) in competing_consumers::watermark_query_pairs(self) {
-            let Ok(address) = competing_consumers::find_reachable_listener(client, server) else {
+            let Ok(address) = competing_consumers::find_reachable_status_address(client, server) else {
                 continue;
             };
-            if Machine::from_host(client.host) == Machine::from_host(server.host) {
+            if MachineIdentity::from_host(client.host) == MachineIdentity::from_host(server.host) {
                 continue;
             }
 
@@ -177,7 +177,7 @@ impl Mesh {
                 None => address.ip().to_string(),
             };
             let endpoint = Endpoint { host, port: address.port() };
-            let source = FlowSource { name: client.name, host: client.host };
+            let source = NetworkFlowSource { name: client.name, host: client.host };
             flows.extend(cross_host_flow(source, server.name, &endpoint, "watermarks"));
         }
         flows
@@ -185,7 +185,7 @@ impl Mesh {
 
     /// The connections that a node opens while someone is viewing its `/mesh` page. Metric delivery does not depend on
     /// them.
-    fn optional_flows(&self) -> Vec<NetworkFlow<'_>> {
+    fn mesh_page_flows(&self) -> Vec<NetworkFlow<'_>> {
         let mut flows = Vec::new();
 
         let has_several_nodes = self.agents.len() + self.consumers.len() > 1;
@@ -193,7 +193,7 @@ impl Mesh {
             flows.extend(self.nodes().filter_map(status_query_flow));
         }
 
-        let source = FlowSource { name: ANY_NODE, host: None };
+        let source = NetworkFlowSource { name: ANY_NODE, host: None };
         for broker in &self.brokers {
             let Some(management) = &broker.management else { continue };
             for url in &management.urls {
@@ -210,11 +210,11 @@ impl Mesh {
 }
 
 /// The connection to the first status listener of `node` that other hosts can reach.
-fn status_query_flow(node: NodeRef<'_>) -> Option<NetworkFlow<'_>> {
+fn status_query_flow(node: NodeSettingsRef<'_>) -> Option<NetworkFlow<'_>> {
     let client_flow = node
         .listen
         .addresses(ListenProtocol::Status)
-        .flat_map(|address| listener_flows(node, ListenProtocol::Status.plain_key(), address))
+        .flat_map(|address| listener_flows(node, ListenProtocol::Status.without_tls(), address))
         .next()?;
     Some(NetworkFlow {
         from: Some(ANY_NODE),
@@ -225,16 +225,19 @@ fn status_query_flow(node: NodeRef<'_>) -> Option<NetworkFlow<'_>> {
 
 /// The side that opens a connection.
 #[derive(Clone, Copy)]
-struct FlowSource<'m> {
+struct NetworkFlowSource<'m> {
     /// A node name, [`ANY_NODE`] or [`PROXY`].
     name: &'m str,
     host: Option<&'m str>,
 }
 
 /// The connections that `node` opens, and those that a proxy opens for it.
-fn connection_flows<'m>(node: NodeRef<'m>, connection: &OutboundConnection<'m>) -> Vec<NetworkFlow<'m>> {
+fn connection_flows<'m>(
+    node: NodeSettingsRef<'m>,
+    connection: &OutboundConnection<'m>,
+) -> Vec<NetworkFlow<'m>> {
     let mut flows = Vec::new();
-    let mut source = FlowSource { name: node.name, host: node.host };
+    let mut source = NetworkFlowSource { name: node.name, host: node.host };
 
     if let Some(Proxy { endpoint, .. }) = connection.server.proxy() {
         flows.extend(cross_host_flow(source, PROXY, endpoint, &connection.purpose));
@@ -244,15 +247,15 @@ fn connection_flows<'m>(node: NodeRef<'m>, connection: &OutboundConnection<'m>) 
         } else {
             Some(endpoint.host.as_str())
         };
-        source = FlowSource { name: PROXY, host: proxy_host };
+        source = NetworkFlowSource { name: PROXY, host: proxy_host };
     }
 
     for (index, endpoint) in connection.server.endpoints().iter().enumerate() {
         let server_name = match connection.server {
-            RemoteServer::PollTarget(target) => target.kind_name(),
-            RemoteServer::Database(database) => database.kind_name(),
+            OutboundServerSettings::PollTarget(target) => target.kind_name(),
+            OutboundServerSettings::Database(database) => database.kind_name(),
             // In a failover list, each agent has one endpoint. For a broker, all endpoints belong to the same node.
-            RemoteServer::Stomp(_) => match connection.remote_nodes.get(index) {
+            OutboundServerSettings::Stomp(_) => match connection.remote_nodes.get(index) {
                 Some(name) => name,
                 None => connection.remote_nodes.last().copied().unwrap_or_default(),
             },
@@ -260,7 +263,7 @@ fn connection_flows<'m>(node: NodeRef<'m>, connection: &OutboundConnection<'m>) 
         flows.extend(cross_host_flow(source, server_name, endpoint, &connection.purpose));
     }
 
-    if let RemoteServer::Database(Database::Graphite(graphite)) = connection.server
+    if let OutboundServerSettings::Database(DatabaseUpstream::Graphite(graphite)) = connection.server
         && let Some(web) = &graphite.web
     {
         flows.extend(cross_host_flow(source, "graphite-web", &web.url.endpoint, "graphite_web"));
@@ -270,13 +273,13 @@ fn connection_flows<'m>(node: NodeRef<'m>, connection: &OutboundConnection<'m>) 
 
 /// The connection to `endpoint`. `None` if it stays within one machine.
 fn cross_host_flow<'m>(
-    source: FlowSource<'m>,
+    source: NetworkFlowSource<'m>,
     server_name: &'m str,
     endpoint: &Endpoint,
     purpose: &str,
 ) -> Option<NetworkFlow<'m>> {
     if is_loopback(&endpoint.host)
-        || Machine::from_host(source.host) == Machine::from_host(Some(&endpoint.host))
+        || MachineIdentity::from_host(source.host) == MachineIdentity::from_host(Some(&endpoint.host))
     {
         return None;
     }
@@ -316,7 +319,11 @@ fn merge_duplicate_flows(flows: Vec<NetworkFlow<'_>>) -> Vec<NetworkFlow<'_>> {
 }
 
 /// The connections that clients open to a listener of `node`.
-fn listener_flows(node: NodeRef<'_>, key: ListenKey, address: SocketAddr) -> Vec<NetworkFlow<'_>> {
+fn listener_flows(
+    node: NodeSettingsRef<'_>,
+    key: ListenerScheme,
+    address: SocketAddr,
+) -> Vec<NetworkFlow<'_>> {
     let ip = address.ip().to_canonical();
     if ip.is_loopback() {
         return Vec::new();

@@ -7,7 +7,7 @@ use std::collections::hash_map::Entry;
 use std::fmt::{self, Write};
 
 use crate::model::{Agent, Mesh};
-use crate::route::{HopKind, RouteHop, RouteStop};
+use crate::route::{HopKind, MetricRouteStop, RouteHop};
 use layout::{DiagramLayout, DiagramPoint, PixelSize};
 
 /// The character width for names. The font is monospaced, so the text fits its box in every browser.
@@ -67,7 +67,7 @@ struct DiagramNode {
 #[derive(Debug, PartialEq)]
 struct DiagramArrow {
     /// The indices of the source box and the destination box.
-    ends: (usize, usize),
+    box_indices: (usize, usize),
     /// The next node opens the connection.
     is_fetched: bool,
     /// The patterns of the metrics it carries. Empty if it carries all metrics.
@@ -91,7 +91,7 @@ fn build_diagram(mesh: &Mesh) -> (Vec<DiagramNode>, Vec<DiagramArrow>) {
     let agents = mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect();
     let mut boxes = DiagramNodeSet { mesh, agents, nodes: Vec::new(), indices: HashMap::new() };
     for agent in &mesh.agents {
-        boxes.get_or_insert(&RouteStop::Queue { node: &agent.name, queue: &mesh.queue });
+        boxes.get_or_insert(&MetricRouteStop::Queue { node: &agent.name, queue: &mesh.queue });
     }
 
     let mut arrows: Vec<DiagramArrow> = Vec::new();
@@ -118,9 +118,12 @@ fn build_diagram(mesh: &Mesh) -> (Vec<DiagramNode>, Vec<DiagramArrow>) {
             let index = *arrow_indices.entry((ends, is_fetched)).or_insert(arrows.len());
             match arrows.get_mut(index) {
                 Some(arrow) => arrow.add_hop(description, patterns),
-                None => {
-                    arrows.push(DiagramArrow { ends, is_fetched, patterns, descriptions: vec![description] })
-                }
+                None => arrows.push(DiagramArrow {
+                    box_indices: ends,
+                    is_fetched,
+                    patterns,
+                    descriptions: vec![description],
+                }),
             }
         }
     }
@@ -129,7 +132,7 @@ fn build_diagram(mesh: &Mesh) -> (Vec<DiagramNode>, Vec<DiagramArrow>) {
 }
 
 /// Describes the hop to `stop` for a tooltip.
-fn describe_hop(hop: &RouteHop<'_>, stop: &RouteStop<'_>) -> String {
+fn describe_hop(hop: &RouteHop<'_>, stop: &MetricRouteStop<'_>) -> String {
     match hop.kind {
         HopKind::Link(link) => format!("link {}", link.name),
         HopKind::Fetch => format!("{stop} fetches them"),
@@ -142,18 +145,18 @@ struct DiagramNodeSet<'m> {
     mesh: &'m Mesh,
     agents: HashMap<&'m str, &'m Agent>,
     nodes: Vec<DiagramNode>,
-    indices: HashMap<RouteStop<'m>, usize>,
+    indices: HashMap<MetricRouteStop<'m>, usize>,
 }
 
 impl<'m> DiagramNodeSet<'m> {
     /// The box index for a stop. A broker has one box per queue, because metrics never move between its queues.
-    fn get_or_insert(&mut self, stop: &RouteStop<'m>) -> usize {
+    fn get_or_insert(&mut self, stop: &MetricRouteStop<'m>) -> usize {
         // Clear the fields that do not distinguish boxes.
         let (agent, key) = match stop {
-            RouteStop::Queue { node, .. } if self.agents.contains_key(node) => {
-                (self.agents.get(node).copied(), RouteStop::Queue { node, queue: "" })
+            MetricRouteStop::Queue { node, .. } if self.agents.contains_key(node) => {
+                (self.agents.get(node).copied(), MetricRouteStop::Queue { node, queue: "" })
             }
-            RouteStop::Database(_, endpoint) => (None, RouteStop::Database("", endpoint.clone())),
+            MetricRouteStop::Database(_, endpoint) => (None, MetricRouteStop::Database("", endpoint.clone())),
             _ => (None, stop.clone()),
         };
 
@@ -168,17 +171,19 @@ impl<'m> DiagramNodeSet<'m> {
 }
 
 /// Creates the box for a stop, which may be a queue of `agent`.
-fn node_for_stop(mesh: &Mesh, stop: &RouteStop<'_>, agent: Option<&Agent>) -> DiagramNode {
+fn node_for_stop(mesh: &Mesh, stop: &MetricRouteStop<'_>, agent: Option<&Agent>) -> DiagramNode {
     let (class, note) = match stop {
-        RouteStop::Consumer(_) | RouteStop::Dropped(_) => ("consumer", "consumer".to_owned()),
-        RouteStop::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
-        RouteStop::Database(kind, _) => ("database", (*kind).to_owned()),
-        RouteStop::Queue { queue, .. } | RouteStop::DeadLetters { user: queue, .. } => match agent {
-            None if *queue == mesh.queue => ("broker", "broker".to_owned()),
-            None => ("broker", format!("broker, {queue}")),
-            Some(Agent { region: Some(region), .. }) => ("agent", format!("agent, {region}")),
-            Some(_) => ("agent", "agent".to_owned()),
-        },
+        MetricRouteStop::Consumer(_) | MetricRouteStop::Dropped(_) => ("consumer", "consumer".to_owned()),
+        MetricRouteStop::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
+        MetricRouteStop::Database(kind, _) => ("database", (*kind).to_owned()),
+        MetricRouteStop::Queue { queue, .. } | MetricRouteStop::DeadLetters { user: queue, .. } => {
+            match agent {
+                None if *queue == mesh.queue => ("broker", "broker".to_owned()),
+                None => ("broker", format!("broker, {queue}")),
+                Some(Agent { region: Some(region), .. }) => ("agent", format!("agent, {region}")),
+                Some(_) => ("agent", "agent".to_owned()),
+            }
+        }
     };
     DiagramNode { class, name: stop.to_string(), note }
 }
@@ -190,7 +195,7 @@ fn write_svg_document(
     arrows: &[DiagramArrow],
 ) -> fmt::Result {
     let sizes: Vec<_> = nodes.iter().map(DiagramNode::size).collect();
-    let ends: Vec<_> = arrows.iter().map(|arrow| arrow.ends).collect();
+    let ends: Vec<_> = arrows.iter().map(|arrow| arrow.box_indices).collect();
     let max_label_chars = arrows
         .iter()
         .map(|arrow| arrow.label().chars().count())
@@ -323,7 +328,7 @@ impl DiagramArrow {
             write!(out, "C{middle:.0} {:.0} {middle:.0} {y:.0} {x:.0} {y:.0}", start.y)?;
         }
 
-        let (from, to) = self.ends;
+        let (from, to) = self.box_indices;
         let mut tooltip =
             format!("{} to {}, {}", nodes[from].name, nodes[to].name, self.descriptions.join(", "));
         let patterns = self.patterns.join(" ");
@@ -376,7 +381,7 @@ consumers: { c: { from: eu, graphite: [g] } }";
         ];
         assert_eq!(names, boxes);
 
-        let ends: Vec<_> = arrows.iter().map(|arrow| arrow.ends).collect();
+        let ends: Vec<_> = arrows.iter().map(|arrow| arrow.box_indices).collect();
         assert_eq!(ends, [(0, 3), (0, 4), (0, 1), (1, 3), (1, 4), (2, 1), (3, 5), (5, 6)]);
 
         let picture = render_svg(&mesh);

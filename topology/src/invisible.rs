@@ -1,7 +1,7 @@
 //! Detects topology errors caused by invisible characters. Text copied from a web page often contains no-break spaces.
 //! YAML treats them as letters and fails several lines later.
 
-use crate::diagnostic::Diagnostic;
+use crate::diagnostic::TopologyDiagnostic;
 use crate::text::is_invisible;
 
 /// Maximum number of lines to report.
@@ -11,10 +11,10 @@ const MAX_REPORTED_LINES: usize = 20;
 /// contain those characters, followed by the remaining errors.
 pub(crate) fn diagnose_invisible_chars(
     text: &str,
-    errors: Vec<Diagnostic>,
-    find_errors: impl Fn(&str) -> Vec<Diagnostic>,
-) -> Vec<Diagnostic> {
-    let character_errors: Vec<Diagnostic> = (1..)
+    errors: Vec<TopologyDiagnostic>,
+    find_errors: impl Fn(&str) -> Vec<TopologyDiagnostic>,
+) -> Vec<TopologyDiagnostic> {
+    let character_errors: Vec<TopologyDiagnostic> = (1..)
         .zip(text.lines())
         .filter_map(|(line_number, line)| invisible_char_error(line_number, line))
         .take(MAX_REPORTED_LINES)
@@ -48,7 +48,7 @@ fn is_unexpected_invisible(char: char) -> bool {
 }
 
 /// Reports the first invisible character of a line, ignoring comments.
-fn invisible_char_error(line_number: usize, line: &str) -> Option<Diagnostic> {
+fn invisible_char_error(line_number: usize, line: &str) -> Option<TopologyDiagnostic> {
     let chars_before_comment = line.chars().take_while(|char| *char != '#');
     let (column, char) = (1..)
         .zip(chars_before_comment)
@@ -60,9 +60,9 @@ fn invisible_char_error(line_number: usize, line: &str) -> Option<Diagnostic> {
         _ => ("an invisible character", "remove it"),
     };
     let message = format!("column {column} contains {description}, U+{:04X}", u32::from(char));
-    Some(Diagnostic {
+    Some(TopologyDiagnostic {
         line: Some(line_number),
-        ..Diagnostic::for_file(message, fix)
+        ..TopologyDiagnostic::for_file(message, fix)
     })
 }
 

@@ -9,7 +9,7 @@
 //!
 //! - `yaml` parses the text into a tree that preserves duplicate keys and line numbers. It detects values that YAML
 //!   would silently change. Only this module imports `serde_yaml`.
-//! - `check` turns the tree into the model and collects every [`Diagnostic`]. It does not stop at the first error, so an
+//! - `check` turns the tree into the model and collects every [`TopologyDiagnostic`]. It does not stop at the first error, so an
 //!   operator sees all errors in one run.
 //! - [`model`] is the interface for the other crates. Names are resolved and limits are validated, so no other code
 //!   checks them again.
@@ -85,7 +85,7 @@ use std::path::Path;
 
 use md5::{Digest as _, Md5};
 
-pub use diagnostic::{Diagnostic, InvalidTopologyError};
+pub use diagnostic::{InvalidTopologyError, TopologyDiagnostic};
 pub use model::{Mesh, UnknownNodeError};
 
 /// Maximum size of a topology file, in bytes. An agent with TLS and a user at its hub takes about 500 bytes.
@@ -150,7 +150,7 @@ impl Topology {
     }
 }
 
-fn parse_and_validate(text: &str) -> Result<Mesh, Vec<Diagnostic>> {
+fn parse_and_validate(text: &str) -> Result<Mesh, Vec<TopologyDiagnostic>> {
     let document = yaml::parse_document(text).map_err(|error| vec![error])?;
     check::validate_document(document)
 }
@@ -176,9 +176,9 @@ pub fn fingerprint(text: &str) -> String {
         .collect()
 }
 
-fn read_utf8_file(path: &Path) -> Result<String, Diagnostic> {
+fn read_utf8_file(path: &Path) -> Result<String, TopologyDiagnostic> {
     let bytes = read_file_with_limit(path).map_err(|cause| {
-        Diagnostic::for_file(
+        TopologyDiagnostic::for_file(
             format!("cannot be read: {cause}"),
             "specify a topology file that this user can read",
         )
@@ -188,15 +188,15 @@ fn read_utf8_file(path: &Path) -> Result<String, Diagnostic> {
         return Err(file_too_large_error());
     }
     if text::is_utf16(&bytes) {
-        return Err(Diagnostic::for_file("is UTF-16", text::SAVE_AS_UTF8));
+        return Err(TopologyDiagnostic::for_file("is UTF-16", text::SAVE_AS_UTF8));
     }
 
     String::from_utf8(bytes).map_err(|cause| {
         let valid_prefix = &cause.as_bytes()[..cause.utf8_error().valid_up_to()];
         let line = 1 + valid_prefix.iter().filter(|&&byte| byte == b'\n').count();
-        Diagnostic {
+        TopologyDiagnostic {
             line: Some(line),
-            ..Diagnostic::for_file("is not valid UTF-8", "save the file as UTF-8")
+            ..TopologyDiagnostic::for_file("is not valid UTF-8", "save the file as UTF-8")
         }
     })
 }
@@ -210,9 +210,9 @@ fn read_file_with_limit(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn file_too_large_error() -> Diagnostic {
+fn file_too_large_error() -> TopologyDiagnostic {
     let message = format!("is larger than {} MiB", MAX_FILE_SIZE_BYTES >> 20);
-    Diagnostic::for_file(message, "check that this is the right file, or split the mesh")
+    TopologyDiagnostic::for_file(message, "check that this is the right file, or split the mesh")
 }
 
 #[cfg(test)]

@@ -33,8 +33,8 @@ use std::time::Duration;
 
 pub use acks::{BrokerAckMode, reply_queue_name};
 pub(crate) use expected_senders::ClientSelector;
-pub use expected_senders::{ClientSet, ExpectedSenders};
-pub(crate) use feeds::FeedGraph;
+pub use expected_senders::{ClientSelectorList, SenderWarningExemptions};
+pub(crate) use feeds::QueueFeedGraph;
 pub use feeds::{InboundFeed, backlog_name};
 pub(crate) use label_template::LabelTemplateSegment;
 pub use label_template::{LabelTemplate, LabeledSeries};
@@ -43,24 +43,25 @@ pub use link_graph::LinkGraph;
 pub use listen::*;
 pub use lookup::UnknownNodeError;
 pub use machine::is_loopback;
-pub(crate) use machine::{ListenerIndex, Machine};
-pub(crate) use name_template::NameTemplatePart;
+pub(crate) use machine::{ListenerIndex, MachineIdentity};
+pub(crate) use name_template::MetricNameTemplatePart;
 pub use name_template::{
-    LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, NameTemplate, write_dotted_path, write_name_segment,
+    LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, MetricNameTemplate, write_dotted_path,
+    write_sanitized_segment,
 };
-pub use node::{NodeDefinition, NodeRef};
+pub use node::{AgentOrConsumer, NodeSettingsRef};
 pub use otlp::{OtlpNamingScheme, OtlpSettings};
 pub use pattern::{NamePattern, PatternError};
-pub use pattern_list::PatternList;
+pub use pattern_list::PatternListMatcher;
 pub use rename_template::RenameTemplate;
 pub(crate) use ring::RelayFlavor;
 pub use ring::{HashRing, RingHashFunction, RingShard, Shard, ShardMask};
-pub use roster::{MeshRoster, RosterBroker, RosterDatabase, RosterMember};
-pub use routes::{RoutableLink, RoutingTable};
+pub use roster::{DatabaseIdentity, MeshRoster, RosterBroker, RosterMember};
+pub use routes::{MetricLinkRouter, RoutableLink};
 pub use rule::{Rule, RuleAction, RuleOutcome, apply_rules, apply_rules_uncompiled, split_final_tag_edits};
 pub use shard_link::{ShardLinkName, find_shard_successors};
 pub use upstream::*;
-pub use view::MeshView;
+pub use view::NodeMeshContext;
 
 /// A whole mesh: every node of one topology file.
 #[derive(Debug, Clone, PartialEq)]
@@ -70,7 +71,7 @@ pub struct Mesh {
     /// The default destination, such as `/queue/graphite`.
     pub queue: String,
     /// All queues that agents accept metrics for. Never empty; the first one is `queue`.
-    pub queues: Vec<Queue>,
+    pub queues: Vec<QueueSettings>,
     /// Whether each agent sends self-metrics over its links.
     pub self_metrics: bool,
     /// In file order.
@@ -83,7 +84,7 @@ pub struct Mesh {
 
 /// A queue of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Queue {
+pub struct QueueSettings {
     /// The destination, such as `/queue/graphite`.
     pub name: String,
     /// Maximum size of each backlog of this queue, in stored bytes.
@@ -100,14 +101,14 @@ pub struct Broker {
     /// How to connect and log in.
     pub stomp: StompUpstream,
     /// RabbitMQ's management API. Without it, queue depths are unknown.
-    pub management: Option<ManagementApi>,
+    pub management: Option<RabbitMqApiSettings>,
     /// `None` if the key is not set, which means [`BrokerAckMode::Broker`].
     pub acks: Option<BrokerAckMode>,
 }
 
 /// Connection settings for RabbitMQ's management API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ManagementApi {
+pub struct RabbitMqApiSettings {
     /// The URLs, without `/api`. The first one that responds is used. Never empty.
     pub urls: Vec<HttpUrl>,
     /// A user with the tag `monitoring`.
@@ -173,7 +174,7 @@ pub struct Agent {
     /// Poll targets, in file order.
     pub poll: Vec<PollSettings>,
     /// The sender warnings that are suppressed.
-    pub expected_senders: ExpectedSenders,
+    pub expected_senders: SenderWarningExemptions,
     /// How OpenTelemetry metrics are converted.
     pub otlp: OtlpSettings,
     /// Whether clients may subscribe to its queues.
@@ -214,17 +215,17 @@ pub enum PollTarget {
         /// Its address.
         node: Endpoint,
         /// The metric name template.
-        name: NameTemplate,
+        name: MetricNameTemplate,
         /// Whether to convert counters to per-second rates.
         rate: bool,
     },
     /// A Prometheus exporter.
-    Prometheus(PrometheusExporter),
+    Prometheus(ExporterScrapeSettings),
 }
 
 /// A Prometheus exporter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PrometheusExporter {
+pub struct ExporterScrapeSettings {
     /// The metrics endpoint.
     pub url: HttpUrl,
     /// The instance name: host and port, plus the path if other exporters share the host and port.
@@ -232,7 +233,7 @@ pub struct PrometheusExporter {
     /// The `job` label. Setting it also enables stale markers.
     pub job: Option<String>,
     /// The metric name template. `None`: labels become tags.
-    pub name: Option<NameTemplate>,
+    pub name: Option<MetricNameTemplate>,
     /// TLS settings for HTTPS.
     pub tls: TlsClientSettings,
     /// The user for Basic authentication.
@@ -246,7 +247,7 @@ impl PollTarget {
     pub fn endpoint(&self) -> &Endpoint {
         match self {
             Self::Munin { node, .. } => node,
-            Self::Prometheus(PrometheusExporter { url, .. }) => &url.endpoint,
+            Self::Prometheus(ExporterScrapeSettings { url, .. }) => &url.endpoint,
         }
     }
 
@@ -264,7 +265,7 @@ impl fmt::Display for PollTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Munin { node, .. } => node.fmt(f),
-            Self::Prometheus(PrometheusExporter { url, .. }) => url.fmt(f),
+            Self::Prometheus(ExporterScrapeSettings { url, .. }) => url.fmt(f),
         }
     }
 }
@@ -425,7 +426,7 @@ pub struct Link {
     pub ring: Option<RingShard>,
     /// The queues that it carries, each over a separate connection. Never empty. All links that carry every queue share
     /// one list.
-    pub queues: Arc<[LinkQueue]>,
+    pub queues: Arc<[LinkQueueMapping]>,
     /// The encoding of message bodies.
     pub encoding: LinkEncoding,
     /// Whether `encoding` is set explicitly. Otherwise it depends on the kind of next hop.
@@ -458,7 +459,7 @@ impl HoldRetention {
 
 /// A queue on a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LinkQueue {
+pub struct LinkQueueMapping {
     /// Its name in this agent.
     pub queue: String,
     /// Its name at the next hop.
@@ -492,7 +493,7 @@ pub struct Consumer {
     /// The queue that it fetches.
     pub queue: String,
     /// The database that it writes to.
-    pub database: Database,
+    pub database: DatabaseUpstream,
     /// The rules for all metrics that it fetches, in order.
     pub rules: Vec<Rule>,
     /// The rate limit and ordering.

@@ -13,12 +13,12 @@ mod settings;
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use crate::model::{LinkGraph, Machine, Mesh, MeshView, NodeDefinition, NodeRef};
-use crate::route::{RouteHop, RouteStop, RouteTracer};
-use change::ChangeEffect::{Orphan, Reload, Reroute, Restart, Start};
-use change::{ALL_NODES, NodeEffectRecorder, PlannedChanges};
+use crate::model::{AgentOrConsumer, LinkGraph, MachineIdentity, Mesh, NodeMeshContext, NodeSettingsRef};
+use crate::route::{MetricRouteStop, RouteHop, RouteTracer};
+use change::TopologyChangeEffect::{Orphan, Reload, Reroute, Restart, Start};
+use change::{ALL_NODES, NodeChangeRecorder, PlannedChanges};
 
-pub use change::{ChangeEffect, PlannedChange, SpoolLimitBound, TightenedLimit};
+pub use change::{PlannedChange, SpoolLimitBound, TightenedLimit, TopologyChangeEffect};
 
 /// Maximum number of segments in an example name.
 const MAX_SAMPLE_SEGMENTS: usize = 10;
@@ -28,15 +28,15 @@ const NO_DESTINATION: &str = "to no node";
 /// All changes between two versions of a topology, most severe first.
 pub fn plan_changes(old: &Mesh, new: &Mesh) -> Vec<PlannedChange> {
     let mut changes = PlannedChanges::default();
-    let versions = MeshVersions::new(old, new);
+    let versions = OldAndNewMesh::new(old, new);
 
-    compare_routes(&mut changes, old, new, &versions.nodes_changing_kind());
-    compare_nodes(&mut changes, &versions);
+    plan_route_changes(&mut changes, old, new, &versions.consumers_gaining_or_losing_ring());
+    plan_all_node_changes(&mut changes, &versions);
     clients::report_removed_queues(&mut changes.for_node(ALL_NODES), old, new);
-    infrastructure::compare_brokers(&mut changes, old, new);
-    settings::compare_ack_modes(&mut changes, old, new);
+    infrastructure::report_broker_changes(&mut changes, old, new);
+    settings::report_ack_mode_changes(&mut changes, old, new);
     infrastructure::report_new_firewall_rules(&mut changes, old, new);
-    infrastructure::compare_monitoring(&mut changes.for_node(ALL_NODES), old, new);
+    infrastructure::report_monitoring_changes(&mut changes.for_node(ALL_NODES), old, new);
 
     let updated_nodes = changes
         .0
@@ -53,32 +53,32 @@ pub fn plan_changes(old: &Mesh, new: &Mesh) -> Vec<PlannedChange> {
 }
 
 /// The old and the new mesh, indexed for comparing their nodes.
-struct MeshVersions<'m> {
+struct OldAndNewMesh<'m> {
     old: LinkGraph<'m>,
     new: LinkGraph<'m>,
     /// A node's systemd unit identifies it across versions.
-    new_nodes_by_unit: HashMap<String, NodeRef<'m>>,
-    /// Whether the part of the [`MeshView`] that all nodes share has changed.
-    has_common_view_changed: bool,
+    new_nodes_by_unit: HashMap<String, NodeSettingsRef<'m>>,
+    /// Whether the part of the [`NodeMeshContext`] that all nodes share has changed.
+    has_common_context_changed: bool,
 }
 
-impl<'m> MeshVersions<'m> {
+impl<'m> OldAndNewMesh<'m> {
     fn new(old: &'m Mesh, new: &'m Mesh) -> Self {
         Self {
             old: LinkGraph::from_mesh(old),
             new: LinkGraph::from_mesh(new),
             new_nodes_by_unit: new.nodes().map(|node| (node.systemd_unit(), node)).collect(),
-            has_common_view_changed: old.common_view() != new.common_view(),
+            has_common_context_changed: old.common_context() != new.common_context(),
         }
     }
 
     /// The new version of `old_node`, or `None` if it is removed.
-    fn find_new_version(&self, old_node: NodeRef<'_>) -> Option<NodeRef<'m>> {
+    fn find_new_version(&self, old_node: NodeSettingsRef<'_>) -> Option<NodeSettingsRef<'m>> {
         self.new_nodes_by_unit.get(&old_node.systemd_unit()).copied()
     }
 
     /// The consumers that gain or lose a ring, and therefore run as an agent in only one version.
-    fn nodes_changing_kind(&self) -> HashSet<&'m str> {
+    fn consumers_gaining_or_losing_ring(&self) -> HashSet<&'m str> {
         let mut names = HashSet::new();
         for old_node in self.old.mesh().nodes() {
             if let Some(new_node) = self.find_new_version(old_node)
@@ -90,15 +90,15 @@ impl<'m> MeshVersions<'m> {
         names
     }
 
-    /// Whether the [`MeshView`] of the node `name` differs between the versions.
-    fn has_view_changed(&self, name: &str) -> bool {
-        let local_view = |graph: &LinkGraph<'_>| graph.fill_agent_view(name, MeshView::default());
-        self.has_common_view_changed || local_view(&self.old) != local_view(&self.new)
+    /// Whether the [`NodeMeshContext`] of the node `name` differs between the versions.
+    fn has_node_context_changed(&self, name: &str) -> bool {
+        let local_view = |graph: &LinkGraph<'_>| graph.fill_agent_context(name, NodeMeshContext::default());
+        self.has_common_context_changed || local_view(&self.old) != local_view(&self.new)
     }
 }
 
 /// Reports the nodes that are changed, renamed, removed or added.
-fn compare_nodes(changes: &mut PlannedChanges, versions: &MeshVersions<'_>) {
+fn plan_all_node_changes(changes: &mut PlannedChanges, versions: &OldAndNewMesh<'_>) {
     let old = versions.old.mesh();
     let new = versions.new.mesh();
     let new_nodes_by_spool: HashMap<_, _> = new
@@ -109,7 +109,7 @@ fn compare_nodes(changes: &mut PlannedChanges, versions: &MeshVersions<'_>) {
     for old_node in old.nodes() {
         let effects = &mut changes.for_node(old_node.name);
         if let Some(new_node) = versions.find_new_version(old_node) {
-            compare_node(effects, versions, old_node, new_node);
+            plan_node_update(effects, versions, old_node, new_node);
             continue;
         }
 
@@ -118,14 +118,14 @@ fn compare_nodes(changes: &mut PlannedChanges, versions: &MeshVersions<'_>) {
             && let Some(&new_owner) = new_nodes_by_spool.get(&location)
         {
             effects.add(
-                ChangeEffect::Stop,
+                TopologyChangeEffect::Stop,
                 format!("`{}` takes over its spool: {stop_command}", new_owner.name),
             );
-            compare_with_successor(&mut changes.for_node(new_owner.name), versions, old_node, new_owner);
+            plan_node_handover(&mut changes.for_node(new_owner.name), versions, old_node, new_owner);
             continue;
         }
 
-        effects.add(ChangeEffect::Stop, format!("is removed: {stop_command}"));
+        effects.add(TopologyChangeEffect::Stop, format!("is removed: {stop_command}"));
         if let Some(dir) = spool_dir(old_node) {
             let fix = "let it drain before you stop the agent";
             effects.add(Orphan, format!("its backlog stays in {}; {fix}", dir.display()));
@@ -141,11 +141,11 @@ fn compare_nodes(changes: &mut PlannedChanges, versions: &MeshVersions<'_>) {
 }
 
 /// Compares a node that exists in both versions. A consumer is treated as an agent in any version where it has a ring.
-fn compare_node(
-    effects: &mut NodeEffectRecorder<'_>,
-    versions: &MeshVersions<'_>,
-    old: NodeRef<'_>,
-    new: NodeRef<'_>,
+fn plan_node_update(
+    effects: &mut NodeChangeRecorder<'_>,
+    versions: &OldAndNewMesh<'_>,
+    old: NodeSettingsRef<'_>,
+    new: NodeSettingsRef<'_>,
 ) {
     let unit = new.systemd_unit();
 
@@ -168,36 +168,36 @@ fn compare_node(
             return;
         }
         (Some(old_dir), Some(new_dir)) => {
-            infrastructure::compare_hosts(effects, old, new, Some(old_dir));
+            infrastructure::report_host_change(effects, old, new, Some(old_dir));
             if old_dir != new_dir {
                 let fix = format!("while the agent is stopped, move that directory to {}", new_dir.display());
                 effects.add(Orphan, format!("its backlog stays in {}; {fix}", old_dir.display()));
                 restart_keys.push("spool.dir");
             }
         }
-        (None, None) => infrastructure::compare_hosts(effects, old, new, None),
+        (None, None) => infrastructure::report_host_change(effects, old, new, None),
     }
 
-    compare_with_successor(effects, versions, old, new);
+    plan_node_handover(effects, versions, old, new);
 
     if !restart_keys.is_empty() {
         effects.add(Restart, format!("{} changed: systemctl restart {unit}", restart_keys.join(" and ")));
-    } else if old.definition != new.definition || versions.has_view_changed(new.name) {
+    } else if old.definition != new.definition || versions.has_node_context_changed(new.name) {
         effects.add(Reload, format!("systemctl reload {unit}"));
     }
 }
 
 /// Compares a node with the node that inherits its spool and clients.
-fn compare_with_successor(
-    effects: &mut NodeEffectRecorder<'_>,
-    versions: &MeshVersions<'_>,
-    old: NodeRef<'_>,
-    new: NodeRef<'_>,
+fn plan_node_handover(
+    effects: &mut NodeChangeRecorder<'_>,
+    versions: &OldAndNewMesh<'_>,
+    old: NodeSettingsRef<'_>,
+    new: NodeSettingsRef<'_>,
 ) {
     match (old.definition, new.definition) {
-        (NodeDefinition::Agent(old_agent), NodeDefinition::Agent(new_agent)) => {
+        (AgentOrConsumer::Agent(old_agent), AgentOrConsumer::Agent(new_agent)) => {
             // Backlogs also depend on the mesh's queues, so compare them even if the agent is unchanged.
-            backlogs::compare_backlogs(
+            backlogs::report_backlog_changes(
                 effects,
                 versions.old.mesh(),
                 old_agent,
@@ -206,22 +206,22 @@ fn compare_with_successor(
             );
 
             if old_agent != new_agent {
-                backlogs::compare_spool_limits(effects, old_agent, new_agent);
-                clients::compare_listeners(effects, old, new);
-                clients::compare_client_access(effects, old_agent, new_agent);
-                settings::compare_agent_settings(effects, old_agent, new_agent);
+                backlogs::report_spool_limit_changes(effects, old_agent, new_agent);
+                clients::report_listener_changes(effects, old, new);
+                clients::report_client_access_changes(effects, old_agent, new_agent);
+                settings::report_agent_setting_changes(effects, old_agent, new_agent);
             }
         }
-        (NodeDefinition::Consumer(old_consumer), NodeDefinition::Consumer(new_consumer)) => {
-            clients::compare_listeners(effects, old, new);
-            settings::compare_consumer_settings(effects, old_consumer, new_consumer);
+        (AgentOrConsumer::Consumer(old_consumer), AgentOrConsumer::Consumer(new_consumer)) => {
+            clients::report_listener_changes(effects, old, new);
+            settings::report_consumer_setting_changes(effects, old_consumer, new_consumer);
         }
         _ => {}
     }
 }
 
 /// Compares the next hops of each stop that exists in both versions.
-fn compare_routes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh, ignored_nodes: &HashSet<&str>) {
+fn plan_route_changes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh, ignored_nodes: &HashSet<&str>) {
     let old_hops = RouteTracer::new(old);
     let new_hops = RouteTracer::new(new);
     let comparable_nodes: HashSet<&str> = node_names(old)
@@ -243,7 +243,7 @@ fn compare_routes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh, ignored_
 
         // Name the queue, unless it is the only one in the mesh.
         let queue_suffix = match stop {
-            RouteStop::Queue { queue, .. } if new.queues.len() > 1 || queue != new.queue => {
+            MetricRouteStop::Queue { queue, .. } if new.queues.len() > 1 || queue != new.queue => {
                 format!(" of {queue}")
             }
             _ => String::new(),
@@ -253,7 +253,7 @@ fn compare_routes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh, ignored_
             .all_hops_from(&stop)
             .iter()
             .chain(old_hops.all_hops_from(&stop));
-        for MetricClass { description, sample_name } in metric_classes(hops) {
+        for MetricRoutingClass { description, sample_name } in metric_classes(hops) {
             let old_targets = describe_destinations(&old_hops.next_hops(&stop, &sample_name));
             let new_targets = describe_destinations(&new_hops.next_hops(&stop, &sample_name));
             if old_targets == new_targets {
@@ -270,20 +270,20 @@ fn compare_routes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh, ignored_
 }
 
 /// A set of metrics whose route is compared by tracing one example name.
-struct MetricClass {
+struct MetricRoutingClass {
     description: String,
     sample_name: String,
 }
 
 /// The classes of metrics that may be routed differently from one stop: one per `match` pattern, and one for the rest.
-fn metric_classes<'a>(hops: impl Iterator<Item = &'a RouteHop<'a>>) -> Vec<MetricClass> {
+fn metric_classes<'a>(hops: impl Iterator<Item = &'a RouteHop<'a>>) -> Vec<MetricRoutingClass> {
     let mut classes = Vec::new();
     let mut patterns = Vec::new();
     let mut seen_patterns = HashSet::new();
     for pattern in hops.flat_map(RouteHop::match_patterns) {
         if seen_patterns.insert(pattern.as_str()) {
             patterns.push(pattern);
-            classes.push(MetricClass {
+            classes.push(MetricRoutingClass {
                 description: format!("`{pattern}`"),
                 sample_name: pattern.example_name(),
             });
@@ -296,7 +296,7 @@ fn metric_classes<'a>(hops: impl Iterator<Item = &'a RouteHop<'a>>) -> Vec<Metri
         .find(|name| !patterns.iter().any(|pattern| pattern.matches(name)));
     if let Some(sample_name) = unmatched_name {
         let description = if classes.is_empty() { "metrics" } else { "other metrics" };
-        classes.push(MetricClass { description: description.to_owned(), sample_name });
+        classes.push(MetricRoutingClass { description: description.to_owned(), sample_name });
     }
     classes
 }
@@ -315,9 +315,9 @@ fn describe_destinations(hops: &[RouteHop<'_>]) -> String {
     format!("to {}", destinations.join(" and "))
 }
 
-fn describe_stop(stop: &RouteStop<'_>) -> String {
+fn describe_stop(stop: &MetricRouteStop<'_>) -> String {
     match stop {
-        RouteStop::DeadLetters { node, .. } => format!("the dead letters of {node}"),
+        MetricRouteStop::DeadLetters { node, .. } => format!("the dead letters of {node}"),
         _ => stop.to_string(),
     }
 }
@@ -329,14 +329,14 @@ fn node_names(mesh: &Mesh) -> HashSet<&str> {
 }
 
 /// The host and directory of an agent's spool, which are unique within a mesh.
-fn spool_location(node: NodeRef<'_>) -> Option<(Machine, &Path)> {
-    Some((Machine::from_host(node.host), spool_dir(node)?))
+fn spool_location(node: NodeSettingsRef<'_>) -> Option<(MachineIdentity, &Path)> {
+    Some((MachineIdentity::from_host(node.host), spool_dir(node)?))
 }
 
-fn spool_dir(node: NodeRef<'_>) -> Option<&Path> {
+fn spool_dir(node: NodeSettingsRef<'_>) -> Option<&Path> {
     match node.definition {
-        NodeDefinition::Agent(agent) => Some(&agent.spool.dir),
-        NodeDefinition::Consumer(_) => None,
+        AgentOrConsumer::Agent(agent) => Some(&agent.spool.dir),
+        AgentOrConsumer::Consumer(_) => None,
     }
 }
 
@@ -360,7 +360,7 @@ mod tests {
         // `every_key` tests the notes and the mesh-wide effects.
         let lines: Vec<_> = changes
             .iter()
-            .filter(|change| change.effect != ChangeEffect::Note && change.node != ALL_NODES)
+            .filter(|change| change.effect != TopologyChangeEffect::Note && change.node != ALL_NODES)
             .map(|change| format!("{:?} {}: {}", change.effect, change.node, change.description))
             .collect();
         assert_eq!(lines, expected);
@@ -573,7 +573,7 @@ mod tests {
 
         let reloads = plan_changes(&old, &new)
             .into_iter()
-            .filter(|change| change.effect == ChangeEffect::Reload);
+            .filter(|change| change.effect == TopologyChangeEffect::Reload);
         assert_eq!(reloads.map(|change| change.node).collect::<Vec<_>>(), ["hub", ALL_NODES]);
     }
 
@@ -591,8 +591,14 @@ mod tests {
                 .collect::<Vec<_>>()
         };
 
-        assert_eq!(effects(&single_server, &ring), [ChangeEffect::Reroute, ChangeEffect::Restart]);
-        assert_eq!(effects(&ring, &single_server), [ChangeEffect::Orphan, ChangeEffect::Restart]);
+        assert_eq!(
+            effects(&single_server, &ring),
+            [TopologyChangeEffect::Reroute, TopologyChangeEffect::Restart]
+        );
+        assert_eq!(
+            effects(&ring, &single_server),
+            [TopologyChangeEffect::Orphan, TopologyChangeEffect::Restart]
+        );
         assert!(
             ring.consumer("c")
                 .unwrap_err()

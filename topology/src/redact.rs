@@ -7,7 +7,7 @@
 //!
 //! An allowlist cannot protect free text, such as an error message. [`Redactor`] hides three things in such text:
 //!
-//! - Quoted input, such as a server's response. The code that builds a message wraps that input in [`Untrusted`], and
+//! - Quoted input, such as a server's response. The code that builds a message wraps that input in [`QuotedUntrustedText`], and
 //!   the message is cut off there.
 //! - The parts of an address that may hold credentials. The `address` module turns `https://bob:pw@db/api?key=abc` into
 //!   `https://(hidden)@db/api?(hidden)`.
@@ -21,7 +21,7 @@ mod untrusted;
 
 pub use file::redact_topology;
 pub use output::Redactor;
-pub use untrusted::Untrusted;
+pub use untrusted::QuotedUntrustedText;
 
 /// The placeholder for a secret.
 const HIDDEN: &str = "(hidden)";

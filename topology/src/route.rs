@@ -1,6 +1,6 @@
 //! The routes that metrics take through the mesh.
 //!
-//! A route consists of [stops](RouteStop), such as queues and databases, and of the [hops](RouteHop) between them.
+//! A route consists of [stops](MetricRouteStop), such as queues and databases, and of the [hops](RouteHop) between them.
 //! `hops` lists every hop of a mesh. [`RouteTracer`] selects those that one metric takes.
 
 mod hops;
@@ -13,7 +13,7 @@ pub use tracer::RouteTracer;
 
 /// A location on a metric's route.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum RouteStop<'m> {
+pub enum MetricRouteStop<'m> {
     /// A queue of an agent or a broker.
     Queue {
         /// The name of the agent or broker.
@@ -42,11 +42,11 @@ pub enum RouteStop<'m> {
 #[derive(Debug, Clone, PartialEq)]
 pub struct RouteHop<'m> {
     /// The starting stop.
-    pub from: RouteStop<'m>,
+    pub from: MetricRouteStop<'m>,
     /// How the metric travels.
     pub kind: HopKind<'m>,
     /// The possible next stops. A metric goes to one of them, chosen by failover or in turn.
-    pub to: Vec<RouteStop<'m>>,
+    pub to: Vec<MetricRouteStop<'m>>,
     /// The new metric name, if the link's rules change it.
     pub new_name: Option<String>,
 }
@@ -81,7 +81,7 @@ pub struct MetricRoute<'m> {
     /// Each hop once, in the order of travel.
     pub hops: Vec<RouteHop<'m>>,
     /// The distinct final destinations.
-    pub destinations: Vec<RouteStop<'m>>,
+    pub destinations: Vec<MetricRouteStop<'m>>,
     /// The nodes on the route whose rules match.
     pub rule_effects: Vec<NodeRuleEffect<'m>>,
 }
@@ -118,13 +118,13 @@ impl<'m> RouteHop<'m> {
 impl MetricRoute<'_> {
     /// The worst outcome among all copies of the metric.
     pub fn outcome(&self) -> RouteOutcome {
-        let outcome = |end: &RouteStop<'_>| match end {
-            RouteStop::Database(..) => RouteOutcome::Delivered,
-            RouteStop::Queue { .. } | RouteStop::Consumer(_) | RouteStop::Subscribers(_) => {
-                RouteOutcome::Queued
-            }
-            RouteStop::DeadLetters { .. } => RouteOutcome::Rejected,
-            RouteStop::Dropped(_) => RouteOutcome::Dropped,
+        let outcome = |end: &MetricRouteStop<'_>| match end {
+            MetricRouteStop::Database(..) => RouteOutcome::Delivered,
+            MetricRouteStop::Queue { .. }
+            | MetricRouteStop::Consumer(_)
+            | MetricRouteStop::Subscribers(_) => RouteOutcome::Queued,
+            MetricRouteStop::DeadLetters { .. } => RouteOutcome::Rejected,
+            MetricRouteStop::Dropped(_) => RouteOutcome::Dropped,
         };
         self.destinations
             .iter()
@@ -134,15 +134,15 @@ impl MetricRoute<'_> {
     }
 }
 
-impl fmt::Display for RouteStop<'_> {
+impl fmt::Display for MetricRouteStop<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RouteStop::Queue { node, .. }
-            | RouteStop::Consumer(node)
-            | RouteStop::Dropped(node)
-            | RouteStop::DeadLetters { node, .. } => f.write_str(node),
-            RouteStop::Subscribers(node) => write!(f, "subscribers of {node}"),
-            RouteStop::Database(_, endpoint) => endpoint.fmt(f),
+            MetricRouteStop::Queue { node, .. }
+            | MetricRouteStop::Consumer(node)
+            | MetricRouteStop::Dropped(node)
+            | MetricRouteStop::DeadLetters { node, .. } => f.write_str(node),
+            MetricRouteStop::Subscribers(node) => write!(f, "subscribers of {node}"),
+            MetricRouteStop::Database(_, endpoint) => endpoint.fmt(f),
         }
     }
 }

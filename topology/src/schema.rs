@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::check::{self, KeySpec, ValueShape};
+use crate::check::{self, ConfigKeySpec, ConfigValueType};
 
 /// Generates the schema from the keys that the parser accepts.
 pub fn json_schema() -> Value {
@@ -14,7 +14,7 @@ pub fn json_schema() -> Value {
     schema
 }
 
-fn map_schema(keys: &[KeySpec]) -> Value {
+fn map_schema(keys: &[ConfigKeySpec]) -> Value {
     let mut properties = Map::new();
     for key in keys {
         let mut property = value_schema(key.shape);
@@ -35,21 +35,21 @@ fn map_schema(keys: &[KeySpec]) -> Value {
     })
 }
 
-fn value_schema(shape: ValueShape) -> Value {
+fn value_schema(shape: ConfigValueType) -> Value {
     match shape {
-        ValueShape::Text => json!({ "type": "string" }),
-        ValueShape::Scalar => json!({ "type": ["string", "number", "boolean"] }),
-        ValueShape::Flag => json!({ "type": "boolean" }),
+        ConfigValueType::Text => json!({ "type": "string" }),
+        ConfigValueType::Scalar => json!({ "type": ["string", "number", "boolean"] }),
+        ConfigValueType::Flag => json!({ "type": "boolean" }),
         // Some YAML parsers treat `on` as a boolean.
-        ValueShape::Switch => json!({ "enum": ["on", "off", true, false] }),
-        ValueShape::Count(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
-        ValueShape::Choice(words) => json!({ "enum": words.keywords() }),
-        ValueShape::Map(keys) => map_schema(keys),
-        ValueShape::NameMap(item) => {
+        ConfigValueType::Switch => json!({ "enum": ["on", "off", true, false] }),
+        ConfigValueType::Count(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
+        ConfigValueType::Choice(words) => json!({ "enum": words.keywords() }),
+        ConfigValueType::Map(keys) => map_schema(keys),
+        ConfigValueType::NameMap(item) => {
             json!({ "type": ["object", "null"], "additionalProperties": value_schema(*item) })
         }
-        ValueShape::List(item) => json!({ "type": "array", "items": value_schema(*item) }),
-        ValueShape::AnyOf(shapes) => {
+        ConfigValueType::List(item) => json!({ "type": "array", "items": value_schema(*item) }),
+        ConfigValueType::AnyOf(shapes) => {
             json!({ "anyOf": shapes.iter().copied().map(value_schema).collect::<Vec<_>>() })
         }
     }

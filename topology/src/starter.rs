@@ -114,7 +114,7 @@ pub fn parse_name(text: &str) -> Result<String, String> {
 
 /// The options for a starter topology.
 #[derive(Debug, Clone)]
-pub struct StarterTopology {
+pub struct StarterTopologyOptions {
     /// The name of the mesh.
     pub mesh: String,
     /// The name of the agent.
@@ -162,7 +162,7 @@ mesh: {mesh}
     )
 }
 
-impl StarterTopology {
+impl StarterTopologyOptions {
     /// Renders the file. [`crate::Topology::parse`] detects incompatible options.
     pub fn render(&self, local_host: LocalHostInfo<'_>) -> String {
         // The listeners must avoid the port of a broker or database on this host.
@@ -342,9 +342,9 @@ mod tests {
     use crate::model::{LinkEncoding, ListenProtocol};
     use crate::{Mesh, Topology};
 
-    fn starter_topology(to: &str) -> StarterTopology {
+    fn starter_topology(to: &str) -> StarterTopologyOptions {
         let to = NextHop::parse(to).unwrap();
-        StarterTopology {
+        StarterTopologyOptions {
             mesh: "m".into(),
             agent: "a".into(),
             next_hop: to,
@@ -354,7 +354,7 @@ mod tests {
         }
     }
 
-    fn render_and_parse(starter: &StarterTopology) -> Mesh {
+    fn render_and_parse(starter: &StarterTopologyOptions) -> Mesh {
         let spool_dir = Path::new("/my spool #1");
         let passcode_file = Path::new("/p");
         let text = starter.render(LocalHostInfo {
@@ -366,7 +366,7 @@ mod tests {
 
         assert_eq!(mesh.warnings(), []);
         assert_eq!(mesh.agents[0].spool.dir, spool_dir);
-        assert_eq!(mesh.hints(), []);
+        assert_eq!(mesh.improvement_hints(), []);
         mesh
     }
 
@@ -378,7 +378,7 @@ mod tests {
             .chain(["stomp://localhost", "stomp+tls://[2001:db8::1]"])
         {
             for (open, name) in [(false, "edge"), (true, "007"), (false, "True"), (true, "1e3")] {
-                let mut starter = StarterTopology {
+                let mut starter = StarterTopologyOptions {
                     open,
                     mesh: name.into(),
                     agent: name.into(),
@@ -396,9 +396,12 @@ mod tests {
                 for database in databases {
                     let consumer = Some(NextHop::parse_database(database).unwrap());
                     assert_eq!(
-                        render_and_parse(&StarterTopology { consumer_database: consumer, ..starter.clone() })
-                            .consumers
-                            .len(),
+                        render_and_parse(&StarterTopologyOptions {
+                            consumer_database: consumer,
+                            ..starter.clone()
+                        })
+                        .consumers
+                        .len(),
                         1
                     );
                 }
@@ -409,7 +412,7 @@ mod tests {
     #[test]
     fn a_broker_gets_zstd_only_if_its_reader_is_known() {
         let encoding = |consumer| {
-            render_and_parse(&StarterTopology {
+            render_and_parse(&StarterTopologyOptions {
                 consumer_database: consumer,
                 ..starter_topology("stomp://mq")
             })

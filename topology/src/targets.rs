@@ -3,11 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::check::addresses;
-use crate::model::{Endpoint, HttpUrl, ListenProtocol, ListenSettings, Machine, Mesh};
+use crate::model::{Endpoint, HttpUrl, ListenProtocol, ListenSettings, MachineIdentity, Mesh};
 
 /// The Prometheus that scrapes a mesh.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct PrometheusScraper<'a> {
+pub struct ScrapeTargetOptions<'a> {
     /// The `host` it runs on, where it can also reach loopback listeners. `None`: no node runs there.
     pub host: Option<&'a str>,
     /// Whether to use `https` if a node has both listeners.
@@ -22,12 +22,12 @@ pub struct ScrapeTarget<'m> {
     /// Its region, if the topology names one.
     pub region: Option<&'m str>,
     /// Its `/metrics` endpoint.
-    pub url: Result<HttpUrl, UnreachableReason>,
+    pub url: Result<HttpUrl, UnscrapableReason>,
 }
 
 /// The reason why Prometheus cannot scrape a node. Later variants are closer to a usable address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UnreachableReason {
+pub enum UnscrapableReason {
     /// It has neither `http` nor `https`.
     NoListener,
     /// It listens on loopback on another machine.
@@ -51,7 +51,7 @@ pub fn parse_node_url(text: &str) -> Result<HttpUrl, String> {
 
 impl Mesh {
     /// All agents and consumers, in file order.
-    pub fn scrape_targets(&self, scraper: PrometheusScraper<'_>) -> Vec<ScrapeTarget<'_>> {
+    pub fn scrape_targets(&self, scraper: ScrapeTargetOptions<'_>) -> Vec<ScrapeTarget<'_>> {
         self.nodes()
             .map(|node| ScrapeTarget {
                 name: node.name,
@@ -62,17 +62,17 @@ impl Mesh {
     }
 }
 
-impl PrometheusScraper<'_> {
-    fn metrics_url(self, host: Option<&str>, listen: &ListenSettings) -> Result<HttpUrl, UnreachableReason> {
+impl ScrapeTargetOptions<'_> {
+    fn metrics_url(self, host: Option<&str>, listen: &ListenSettings) -> Result<HttpUrl, UnscrapableReason> {
         let preference = if self.prefers_tls {
-            [ListenProtocol::Status.tls_key(), ListenProtocol::Status.plain_key()]
+            [ListenProtocol::Status.with_tls(), ListenProtocol::Status.without_tls()]
         } else {
-            [ListenProtocol::Status.plain_key(), ListenProtocol::Status.tls_key()]
+            [ListenProtocol::Status.without_tls(), ListenProtocol::Status.with_tls()]
         };
 
-        let mut reason = UnreachableReason::NoListener;
+        let mut reason = UnscrapableReason::NoListener;
         for key in preference {
-            let Some(listener) = listen.addresses_for_key(key).next() else {
+            let Some(listener) = listen.addresses_for_scheme(key).next() else {
                 continue;
             };
             match self.reachable_host(host, listener.ip().to_canonical()) {
@@ -88,19 +88,19 @@ impl PrometheusScraper<'_> {
     }
 
     /// The name or address at which to reach a listener bound to `ip` on `host`.
-    fn reachable_host(self, host: Option<&str>, ip: IpAddr) -> Result<String, UnreachableReason> {
-        let machine = Machine::from_host(host);
-        let is_same_machine = self.host.is_some() && Machine::from_host(self.host) == machine;
+    fn reachable_host(self, host: Option<&str>, ip: IpAddr) -> Result<String, UnscrapableReason> {
+        let machine = MachineIdentity::from_host(host);
+        let is_same_machine = self.host.is_some() && MachineIdentity::from_host(self.host) == machine;
 
         if ip.is_loopback() {
             return if is_same_machine {
                 Ok(ip.to_string())
             } else {
-                Err(UnreachableReason::Loopback)
+                Err(UnscrapableReason::Loopback)
             };
         }
         if let Some(host) = host
-            && machine != Machine::Unnamed
+            && machine != MachineIdentity::Unnamed
         {
             return Ok(host.to_owned());
         }
@@ -110,7 +110,7 @@ impl PrometheusScraper<'_> {
 
         // Without a host name, the only known address of a wildcard listener is loopback.
         if !is_same_machine {
-            return Err(UnreachableReason::NoHost);
+            return Err(UnscrapableReason::NoHost);
         }
         match ip {
             IpAddr::V4(_) => Ok(Ipv4Addr::LOCALHOST.to_string()),
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
     use crate::Topology;
 
-    fn url(host: &str, listeners: &str, scraper: PrometheusScraper<'_>) -> String {
+    fn url(host: &str, listeners: &str, scraper: ScrapeTargetOptions<'_>) -> String {
         let tls = if listeners.contains("https") {
             "tls: { cert: /c, key: /k },"
         } else {
@@ -155,7 +155,7 @@ mod tests {
             ("host: a,", "http: 127.0.0.1:2, https: 0.0.0.0:3", None, "https://a:3/metrics"),
             ("host: a,", "", None, "NoListener"),
         ] {
-            let scraper = PrometheusScraper { host: scraper_host, prefers_tls: false };
+            let scraper = ScrapeTargetOptions { host: scraper_host, prefers_tls: false };
             assert_eq!(url(host, listeners, scraper), expected, "{host} {listeners} from {scraper_host:?}");
         }
     }
@@ -166,7 +166,7 @@ mod tests {
             url(
                 "host: a,",
                 "http: 0.0.0.0:2, https: 0.0.0.0:3",
-                PrometheusScraper { host: None, prefers_tls },
+                ScrapeTargetOptions { host: None, prefers_tls },
             )
         };
 

@@ -34,7 +34,7 @@ pub(crate) fn parse_agent(settings: &str) -> Agent {
 }
 
 #[track_caller]
-fn first_error(text: &str) -> Diagnostic {
+fn first_error(text: &str) -> TopologyDiagnostic {
     Topology::parse(text).unwrap_err().errors()[0].clone()
 }
 
@@ -292,7 +292,7 @@ fn five_thousand_agents_with_tls_and_users_fit() {
 
     let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{}", errors.errors()[0]));
 
-    assert_eq!(mesh.view_for_node("hub").complete_origins.len(), 5000);
+    assert_eq!(mesh.context_for_node("hub").complete_origins.len(), 5000);
     assert_eq!(plan::plan_changes(&mesh, &mesh), []);
 }
 

@@ -2,11 +2,11 @@
 //! rules that never match. Optional improvements get a hint.
 
 use crate::model::{
-    Agent, Broker, BrokerAckMode, Database, FeedGraph, GraphiteConfirmMode, GraphiteUpstream, Link,
-    LinkEncoding, LinkGraph, LinkPacing, Mesh,
+    Agent, Broker, BrokerAckMode, DatabaseUpstream, GraphiteConfirmMode, GraphiteUpstream, Link,
+    LinkEncoding, LinkGraph, LinkPacing, Mesh, QueueFeedGraph,
 };
-use crate::remote_write_paths::RemoteWritePaths;
-use crate::{Diagnostic, competing_consumers, dead_rules};
+use crate::remote_write_paths::RemoteWriteReachability;
+use crate::{TopologyDiagnostic, competing_consumers, dead_rules};
 
 const QUEUE_TYPE_HEADER: &str = "x-queue-type";
 /// Headers that make a broker drop queued messages or delete the queue.
@@ -25,7 +25,7 @@ const PICKLE_PORTS: [u16; 5] = [2004, 2014, 2024, 2104, 2204];
 
 impl Mesh {
     /// The warnings of `packetboat topology check`.
-    pub fn warnings(&self) -> Vec<Diagnostic> {
+    pub fn warnings(&self) -> Vec<TopologyDiagnostic> {
         let mut warnings = Vec::new();
         for broker in &self.brokers {
             warnings.extend(classic_queue_warning(broker));
@@ -35,22 +35,22 @@ impl Mesh {
         warnings.extend(lossy_remote_write_warnings(self));
         warnings.extend(pickle_port_warnings(self));
         warnings.extend(kernel_confirm_order_warnings(self));
-        warnings.extend(competing_consumers::warnings(self));
+        warnings.extend(competing_consumers::competing_consumer_warnings(self));
         warnings.extend(ineffective_ack_warnings(self));
-        warnings.extend(dead_rules::warnings(self));
+        warnings.extend(dead_rules::dead_rule_warnings(self));
         warnings
     }
 
     /// The hints of `packetboat topology check`.
-    pub fn hints(&self) -> Vec<Diagnostic> {
-        let feeds = FeedGraph::from_mesh(self);
+    pub fn improvement_hints(&self) -> Vec<TopologyDiagnostic> {
+        let feeds = QueueFeedGraph::from_mesh(self);
         let mut hints = Vec::new();
 
         for broker in &self.brokers {
-            if broker.acks.is_none() && feeds.can_acknowledge(&broker.name) {
+            if broker.acks.is_none() && feeds.has_queue_with_sender_and_reader(&broker.name) {
                 let message = "metrics are lost if this broker loses messages that it has confirmed";
                 let fix = "set `acks: end-to-end` (see docs/acknowledgements.md), or `acks: broker` if programs other than Packetboat read its queues";
-                hints.push(Diagnostic::for_key(format!("brokers.{}", broker.name), message, fix));
+                hints.push(TopologyDiagnostic::for_key(format!("brokers.{}", broker.name), message, fix));
             }
         }
 
@@ -60,8 +60,8 @@ impl Mesh {
 
     /// Finds links to a broker that default to plain lines although all known consumers support zstd. A link that
     /// carries remote write requests gets a warning instead, which recommends another encoding.
-    fn uncompressed_link_hints(&self) -> Vec<Diagnostic> {
-        let write_paths = RemoteWritePaths::new(self);
+    fn uncompressed_link_hints(&self) -> Vec<TopologyDiagnostic> {
+        let write_paths = RemoteWriteReachability::new(self);
         let link_graph = LinkGraph::from_mesh(self);
         let mut hints = Vec::new();
 
@@ -80,7 +80,11 @@ impl Mesh {
                     link.name
                 );
                 let fix = "set `encoding: zstd`, or `encoding: plain` if programs other than Packetboat read its metrics";
-                hints.push(Diagnostic::for_key(format!("agents.{}.forward", agent.name), message, fix));
+                hints.push(TopologyDiagnostic::for_key(
+                    format!("agents.{}.forward", agent.name),
+                    message,
+                    fix,
+                ));
             }
         }
         hints
@@ -96,14 +100,14 @@ fn has_known_readers(link_graph: &LinkGraph<'_>, link: &Link) -> bool {
     })
 }
 
-fn ineffective_ack_warnings(mesh: &Mesh) -> impl Iterator<Item = Diagnostic> {
-    let feeds = FeedGraph::from_mesh(mesh);
+fn ineffective_ack_warnings(mesh: &Mesh) -> impl Iterator<Item = TopologyDiagnostic> {
+    let feeds = QueueFeedGraph::from_mesh(mesh);
     let brokers = mesh.brokers.iter().filter(move |broker| {
-        broker.acks == Some(BrokerAckMode::EndToEnd) && !feeds.can_acknowledge(&broker.name)
+        broker.acks == Some(BrokerAckMode::EndToEnd) && !feeds.has_queue_with_sender_and_reader(&broker.name)
     });
 
     brokers.map(|broker| {
-        Diagnostic::for_key(
+        TopologyDiagnostic::for_key(
             format!("brokers.{}.acks", broker.name),
             "nothing will be acknowledged, because no queue on this broker has both a sender and a reader in this file",
             "add the agents and consumers to the file, and use a queue instead of a topic or an exchange",
@@ -111,38 +115,38 @@ fn ineffective_ack_warnings(mesh: &Mesh) -> impl Iterator<Item = Diagnostic> {
     })
 }
 
-fn carries_remote_write(write_paths: &RemoteWritePaths, agent: &Agent, link: &Link) -> bool {
+fn carries_remote_write(write_paths: &RemoteWriteReachability, agent: &Agent, link: &Link) -> bool {
     link.to.iter().any(|to| write_paths.carries_requests(&agent.name, to))
 }
 
 /// A link or consumer that writes to Graphite.
-struct GraphiteWriter<'m> {
+struct GraphiteOutputSettings<'m> {
     /// Its key path in the topology.
     path: String,
     graphite: &'m GraphiteUpstream,
     pacing: LinkPacing,
 }
 
-fn graphite_writers(mesh: &Mesh) -> Vec<GraphiteWriter<'_>> {
+fn graphite_writers(mesh: &Mesh) -> Vec<GraphiteOutputSettings<'_>> {
     let mut writers = Vec::new();
 
     for agent in &mesh.agents {
         for link in &agent.forward {
-            if let Some(Database::Graphite(graphite)) = link.upstream.database() {
+            if let Some(DatabaseUpstream::Graphite(graphite)) = link.upstream.database() {
                 let path = if agent.is_consumer {
                     format!("consumers.{}", agent.name)
                 } else {
                     format!("agents.{}.forward", agent.name)
                 };
-                writers.push(GraphiteWriter { path, graphite, pacing: link.pacing });
+                writers.push(GraphiteOutputSettings { path, graphite, pacing: link.pacing });
             }
         }
     }
 
     for consumer in &mesh.consumers {
-        if let Database::Graphite(graphite) = &consumer.database {
+        if let DatabaseUpstream::Graphite(graphite) = &consumer.database {
             let path = format!("consumers.{}", consumer.name);
-            writers.push(GraphiteWriter { path, graphite, pacing: consumer.pacing });
+            writers.push(GraphiteOutputSettings { path, graphite, pacing: consumer.pacing });
         }
     }
     writers
@@ -150,14 +154,14 @@ fn graphite_writers(mesh: &Mesh) -> Vec<GraphiteWriter<'_>> {
 
 /// The kernel acknowledges lines before Graphite reads them, so Graphite may read a new connection before the rest of
 /// the old one.
-fn kernel_confirm_order_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
+fn kernel_confirm_order_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
     let mut warnings = Vec::new();
     for writer in graphite_writers(mesh) {
         if writer.graphite.confirm == GraphiteConfirmMode::Kernel && !writer.pacing.fresh_first {
             let message = "`fresh_first: false` requires strict order, but `confirm: kernel` does not guarantee \
                            order across a reconnect";
             let fix = "use `confirm: half-close`, or set `fresh_first: true` if the order does not matter";
-            warnings.push(Diagnostic::for_key(writer.path, message, fix));
+            warnings.push(TopologyDiagnostic::for_key(writer.path, message, fix));
         }
     }
 
@@ -168,10 +172,10 @@ fn kernel_confirm_order_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
 
 /// On its pickle port, carbon interprets plaintext as an oversized pickle and closes the connection. That can be
 /// mistaken for an acknowledgement.
-fn pickle_port_warnings(mesh: &Mesh) -> impl Iterator<Item = Diagnostic> {
+fn pickle_port_warnings(mesh: &Mesh) -> impl Iterator<Item = TopologyDiagnostic> {
     graphite_writers(mesh)
         .into_iter()
-        .filter_map(|GraphiteWriter { path, graphite, .. }| {
+        .filter_map(|GraphiteOutputSettings { path, graphite, .. }| {
             let endpoint = graphite
                 .endpoints
                 .iter()
@@ -179,13 +183,13 @@ fn pickle_port_warnings(mesh: &Mesh) -> impl Iterator<Item = Diagnostic> {
             let message =
                 format!("{endpoint} is usually carbon's pickle port, which does not accept plaintext");
             let fix = format!("use its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1);
-            Some(Diagnostic::for_key(path, message, fix))
+            Some(TopologyDiagnostic::for_key(path, message, fix))
         })
 }
 
 /// Finds links that would lose samples between a remote write listener and its database.
-fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
-    let write_paths = RemoteWritePaths::new(mesh);
+fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
+    let write_paths = RemoteWriteReachability::new(mesh);
     let mut warnings = Vec::new();
 
     for agent in &mesh.agents {
@@ -210,7 +214,7 @@ fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
                 let message =
                     format!("`{name}` carries only lines, without native histograms, exemplars and metadata");
                 let fix = "set `encoding: remote_write` after upgrading all nodes that read its metrics";
-                warnings.push(Diagnostic::for_key(path("forward"), message, fix));
+                warnings.push(TopologyDiagnostic::for_key(path("forward"), message, fix));
             }
         }
 
@@ -223,17 +227,17 @@ fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
     warnings
 }
 
-fn reordering_warning(path: String, link: &str) -> Diagnostic {
+fn reordering_warning(path: String, link: &str) -> TopologyDiagnostic {
     let message = format!(
         "after an outage, `{link}` lets fresh remote write samples overtake older ones, which Prometheus then \
          rejects as out of order"
     );
-    Diagnostic::for_key(path, message, "remove `fresh_first`")
+    TopologyDiagnostic::for_key(path, message, "remove `fresh_first`")
 }
 
 /// A classic queue lives on a single node of a RabbitMQ cluster. While that node is down, the other nodes of a RabbitMQ
 /// 3.10 cluster confirm metrics and then drop them.
-fn classic_queue_warning(broker: &Broker) -> Option<Diagnostic> {
+fn classic_queue_warning(broker: &Broker) -> Option<TopologyDiagnostic> {
     let is_cluster = broker.stomp.endpoints.len() > 1;
     let has_queue_type = broker
         .stomp
@@ -249,10 +253,10 @@ fn classic_queue_warning(broker: &Broker) -> Option<Diagnostic> {
         "use a quorum queue: `headers: {{ send: {{ {QUEUE_TYPE_HEADER}: quorum }}, subscribe: {{ {QUEUE_TYPE_HEADER}: quorum }} }}`. \
          Other brokers ignore these headers"
     );
-    Some(Diagnostic::for_key(format!("brokers.{}", broker.name), message, fix))
+    Some(TopologyDiagnostic::for_key(format!("brokers.{}", broker.name), message, fix))
 }
 
-fn lossy_header_warnings(broker: &Broker) -> Vec<Diagnostic> {
+fn lossy_header_warnings(broker: &Broker) -> Vec<TopologyDiagnostic> {
     let headers = &broker.stomp.send_headers;
     let rejects_overflow = headers
         .iter()
@@ -270,7 +274,7 @@ fn lossy_header_warnings(broker: &Broker) -> Vec<Diagnostic> {
         if is_lossy {
             let path = format!("brokers.{}.headers.send.{name}", broker.name);
             let message = "the broker drops confirmed metrics that are not consumed in time";
-            warnings.push(Diagnostic::for_key(path, message, "remove the header"));
+            warnings.push(TopologyDiagnostic::for_key(path, message, "remove the header"));
         }
     }
     warnings
@@ -384,7 +388,7 @@ agents: {{ site: {{ listen: {{ {listen}: 127.0.0.1:1 }}, forward: {{ {link} }} }
 consumers: {{ db: {{ {reader}, to: 'prometheus+http://db' }} }}"
             );
             let mesh = Topology::parse(&text).unwrap();
-            let advice = [mesh.warnings(), mesh.hints()].concat();
+            let advice = [mesh.warnings(), mesh.improvement_hints()].concat();
             advice
                 .iter()
                 .map(|warning| warning.fix.split('`').nth(1).unwrap().to_owned())
@@ -414,10 +418,10 @@ consumers: {{ db: {{ from: eu, graphite: 'db:2003' }} }}"
             );
             let mesh = Topology::parse(&text).unwrap();
             assert_eq!(
-                mesh.view_for_node("site").end_to_end_backlogs.contains_key("eu"),
+                mesh.context_for_node("site").end_to_end_backlogs.contains_key("eu"),
                 acks.ends_with("end-to-end")
             );
-            (mesh.hints().len(), super::ineffective_ack_warnings(&mesh).count())
+            (mesh.improvement_hints().len(), super::ineffective_ack_warnings(&mesh).count())
         };
 
         assert_eq!(count_hints_and_warnings("", ""), (1, 0));

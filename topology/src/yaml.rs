@@ -17,7 +17,7 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-use crate::diagnostic::Diagnostic;
+use crate::diagnostic::TopologyDiagnostic;
 use crate::names::escape_for_message;
 
 /// Maximum number of nodes, with all aliases expanded. An agent with TLS and a user at its hub takes about 30.
@@ -33,7 +33,7 @@ const TOO_MANY_ALIASES_FIX: &str = "use fewer aliases (`*name`) of this value";
 pub(crate) struct YamlDocument {
     pub(crate) root: LocatedYamlNode,
     /// An error for each value that YAML would silently change, such as `1.10`, which becomes the number 1.1.
-    pub(crate) coercion_errors: Vec<Diagnostic>,
+    pub(crate) coercion_errors: Vec<TopologyDiagnostic>,
 }
 
 /// A value and its 1-based line number: the line of its key or, for a list item, of its first string. Empty items and
@@ -77,12 +77,12 @@ pub(crate) fn item_path(path: &str, index: usize) -> String {
 }
 
 /// Whether a path starts with an extension key such as `x-defaults`, which holds YAML anchors.
-pub(crate) fn is_extension_path(path: &str) -> bool {
+pub(crate) fn is_extension_key_path(path: &str) -> bool {
     path.starts_with("x-")
 }
 
 /// Parses `text`, which must contain a single document.
-pub(crate) fn parse_document(text: &str) -> Result<YamlDocument, Diagnostic> {
+pub(crate) fn parse_document(text: &str) -> Result<YamlDocument, TopologyDiagnostic> {
     check_bracket_depth(text)?;
     let context = YamlParseContext::new(text);
     let convert_error = |cause| context.diagnose_error(&cause);
@@ -97,14 +97,14 @@ pub(crate) fn parse_document(text: &str) -> Result<YamlDocument, Diagnostic> {
         None => LocatedYamlNode { line: None, node: YamlNode::Null },
     };
     if documents.next().is_some() {
-        return Err(Diagnostic::for_file(
+        return Err(TopologyDiagnostic::for_file(
             "contains more than one YAML document",
             "give each mesh its own file, and remove the `---` after the first key",
         ));
     }
 
     // The second pass compares numbers with their source text, and applies merge keys.
-    let second_pass = YamlSecondPass { context: &context, value: &mut root, path: String::new() };
+    let second_pass = YamlCoercionAndMergePass { context: &context, value: &mut root, path: String::new() };
     second_pass
         .deserialize(serde_yaml::Deserializer::from_str(text))
         .map_err(convert_error)?;
@@ -117,7 +117,7 @@ pub(crate) fn parse_document(text: &str) -> Result<YamlDocument, Diagnostic> {
     Ok(YamlDocument { root, coercion_errors })
 }
 
-fn check_bracket_depth(text: &str) -> Result<(), Diagnostic> {
+fn check_bracket_depth(text: &str) -> Result<(), TopologyDiagnostic> {
     let mut depth = 0_usize;
     for (index, line) in text.lines().enumerate() {
         for bracket in line.matches(['[', '{', ']', '}']) {
@@ -130,9 +130,11 @@ fn check_bracket_depth(text: &str) -> Result<(), Diagnostic> {
 
         if depth > MAX_OPEN_BRACKETS {
             let message = format!("{depth} brackets are unclosed");
-            let error =
-                Diagnostic::for_file(message, "close them; a topology needs only a few levels of nesting");
-            return Err(Diagnostic { line: Some(index + 1), ..error });
+            let error = TopologyDiagnostic::for_file(
+                message,
+                "close them; a topology needs only a few levels of nesting",
+            );
+            return Err(TopologyDiagnostic { line: Some(index + 1), ..error });
         }
     }
     Ok(())
@@ -179,7 +181,7 @@ impl YamlParseContext<'_> {
     }
 
     /// Whether a tag such as `!!bool` precedes this slice, which shows that the type is intentional.
-    fn has_tag(&self, slice: &str) -> bool {
+    fn has_explicit_type_tag(&self, slice: &str) -> bool {
         let mut preceding_words = self.text[..self.offset_of(slice)].split_ascii_whitespace();
         preceding_words
             .next_back()
@@ -203,9 +205,8 @@ impl YamlParseContext<'_> {
 
             for source in sources {
                 let YamlNode::Map(entries) = source.node else {
-                    return Err(
-                        self.reject("`<<` without a map", "write `<<: *name` or `<<: [*name, *other]`")
-                    );
+                    return Err(self
+                        .error_with_fix("`<<` without a map", "write `<<: *name` or `<<: [*name, *other]`"));
                 };
                 for (key, value) in entries {
                     if seen_keys.insert(key.clone()) {
@@ -217,7 +218,7 @@ impl YamlParseContext<'_> {
         Ok(())
     }
 
-    fn reject<E: Error>(&self, message: &str, fix: &'static str) -> E {
+    fn error_with_fix<E: Error>(&self, message: &str, fix: &'static str) -> E {
         self.fix.set(Some(fix));
         E::custom(message)
     }
@@ -225,13 +226,13 @@ impl YamlParseContext<'_> {
     /// Subtracts `amount` from `budget`, or fails with `message` if the budget is too small.
     fn consume_budget<E: Error>(&self, budget: &Cell<usize>, amount: usize, message: &str) -> Result<(), E> {
         let Some(remainder) = budget.get().checked_sub(amount) else {
-            return Err(self.reject(message, TOO_MANY_ALIASES_FIX));
+            return Err(self.error_with_fix(message, TOO_MANY_ALIASES_FIX));
         };
         budget.set(remainder);
         Ok(())
     }
 
-    fn diagnose_error(&self, cause: &serde_yaml::Error) -> Diagnostic {
+    fn diagnose_error(&self, cause: &serde_yaml::Error) -> TopologyDiagnostic {
         let line = cause.location().map(|location| location.line());
         let fix = match self.fix.get() {
             Some(fix) => fix,
@@ -240,9 +241,9 @@ impl YamlParseContext<'_> {
             None => suggest_syntax_fix(line, self.text),
         };
 
-        Diagnostic {
+        TopologyDiagnostic {
             line,
-            ..Diagnostic::for_file(format!("cannot be read as YAML: {cause}"), fix)
+            ..TopologyDiagnostic::for_file(format!("cannot be read as YAML: {cause}"), fix)
         }
     }
 }
@@ -344,7 +345,7 @@ impl<'de> Visitor<'de> for YamlTreeBuilder<'_> {
         if self.is_key && text.len() > MAX_KEY_BYTES {
             return Err(self
                 .context
-                .reject("a key of more than 256 bytes", "check for a missing `: `"));
+                .error_with_fix("a key of more than 256 bytes", "check for a missing `: `"));
         }
 
         self.context
@@ -370,7 +371,7 @@ impl<'de> Visitor<'de> for YamlTreeBuilder<'_> {
         };
         Err(self
             .context
-            .reject(&format!("unsupported tag `!{}`", escape_for_message(&tag)), fix))
+            .error_with_fix(&format!("unsupported tag `!{}`", escape_for_message(&tag)), fix))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<LocatedYamlNode, A::Error> {
@@ -400,19 +401,19 @@ impl<'de> Visitor<'de> for YamlTreeBuilder<'_> {
 
 /// A value that YAML would silently change.
 struct CoercedYamlValue {
-    error: Diagnostic,
+    error: TopologyDiagnostic,
     /// Whether it occurs outside the `x-` keys. Values under those keys only matter if an alias uses them.
     is_used: bool,
 }
 
 /// The second pass: compares each number with its source text, and applies merge keys.
-struct YamlSecondPass<'r> {
+struct YamlCoercionAndMergePass<'r> {
     context: &'r YamlParseContext<'r>,
     value: &'r mut LocatedYamlNode,
     path: String,
 }
 
-impl<'de> DeserializeSeed<'de> for YamlSecondPass<'_> {
+impl<'de> DeserializeSeed<'de> for YamlCoercionAndMergePass<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -425,7 +426,7 @@ impl<'de> DeserializeSeed<'de> for YamlSecondPass<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for YamlSecondPass<'_> {
+impl<'de> Visitor<'de> for YamlCoercionAndMergePass<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -443,12 +444,12 @@ impl<'de> Visitor<'de> for YamlSecondPass<'_> {
         let YamlNode::Number(number) = &self.value.node else {
             return Ok(());
         };
-        if source_text == number || self.context.has_tag(source_text) {
+        if source_text == number || self.context.has_explicit_type_tag(source_text) {
             return Ok(());
         }
 
-        let is_used = !is_extension_path(&self.path);
-        let error = Diagnostic {
+        let is_used = !is_extension_key_path(&self.path);
+        let error = TopologyDiagnostic {
             path: self.path,
             line: self.value.line,
             message: format!("`{}` would be read as {number}", escape_for_message(source_text)),
@@ -471,7 +472,7 @@ impl<'de> Visitor<'de> for YamlSecondPass<'_> {
         };
         for (index, value) in list.iter_mut().enumerate() {
             let path = item_path(&self.path, index);
-            items.next_element_seed(YamlSecondPass { context: self.context, value, path })?;
+            items.next_element_seed(YamlCoercionAndMergePass { context: self.context, value, path })?;
         }
         Ok(())
     }
@@ -483,7 +484,7 @@ impl<'de> Visitor<'de> for YamlSecondPass<'_> {
         for (key, value) in map.iter_mut() {
             let path = entry_path(&self.path, key);
             entries.next_key::<IgnoredAny>()?;
-            entries.next_value_seed(YamlSecondPass { context: self.context, value, path })?;
+            entries.next_value_seed(YamlCoercionAndMergePass { context: self.context, value, path })?;
         }
 
         self.context.apply_merge_keys(map)

@@ -54,7 +54,7 @@ impl DatagramValidator {
         let head_end = memchr(b'\n', datagram).unwrap_or(datagram.len());
         let (head, after_head) = datagram.split_at(head_end);
         let has_lf = !after_head.is_empty();
-        let is_head_rejected = self.reject_if_continuation(head, has_lf, sender, output);
+        let is_head_rejected = self.reject_continuation_or_flush_tail(head, has_lf, sender, output);
         let rest = if is_head_rejected { after_head } else { datagram };
 
         let lines_end = memrchr(b'\n', rest).map_or(0, |lf| lf + 1);
@@ -82,7 +82,7 @@ impl DatagramValidator {
     ///
     /// This also settles the buffered tail of `sender`: it is rejected together with a `head` that continues it, and is
     /// otherwise validated as a line of its own.
-    fn reject_if_continuation(
+    fn reject_continuation_or_flush_tail(
         &mut self,
         head: &[u8],
         has_lf: bool,
@@ -138,7 +138,7 @@ impl DatagramValidator {
     }
 
     /// Validates the oldest line as if it were complete, and returns its sender.
-    pub fn flush_oldest_line(&mut self, output: &mut ValidatedLines) -> Option<SocketAddr> {
+    pub fn flush_oldest_tail(&mut self, output: &mut ValidatedLines) -> Option<SocketAddr> {
         let tail = self.tails.pop_front()?;
 
         // The remainder of a split name would otherwise be accepted as a valid name.
@@ -167,7 +167,7 @@ mod tests {
         for datagram in datagrams {
             validator.validate(datagram, ([192, 0, 2, 1], 4000).into(), 1_700_000_009, &mut output);
         }
-        while validator.flush_oldest_line(&mut output).is_some() {}
+        while validator.flush_oldest_tail(&mut output).is_some() {}
 
         let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let rejected_lines = output
@@ -175,7 +175,7 @@ mod tests {
             .iter()
             .map(|rejection| to_text(&rejection.line))
             .collect();
-        (to_text(&output.lines), rejected_lines)
+        (to_text(&output.text), rejected_lines)
     }
 
     #[test]
@@ -215,7 +215,7 @@ mod tests {
                 1_700_000_000,
                 &mut output,
             );
-            validator.flush_oldest_line(&mut output);
+            validator.flush_oldest_tail(&mut output);
         }
 
         assert_eq!(output.valid_count(), 1);

@@ -48,7 +48,7 @@ fn malformed_line_hint(reason: RejectionReason, line: &[u8]) -> Option<&'static 
     }
 
     let fields: Vec<&[u8]> = split_fields(line).collect();
-    field_hint(reason, &fields)
+    malformed_fields_hint(reason, &fields)
 }
 
 fn encoding_hint(line: &[u8]) -> Option<&'static str> {
@@ -75,7 +75,7 @@ fn encoding_hint(line: &[u8]) -> Option<&'static str> {
     }
 }
 
-fn field_hint(reason: RejectionReason, fields: &[&[u8]]) -> Option<&'static str> {
+fn malformed_fields_hint(reason: RejectionReason, fields: &[&[u8]]) -> Option<&'static str> {
     let hint = match (reason, fields) {
         (RejectionReason::Unfinished, _) => {
             "the line may be truncated; end each line with LF, and do not send files over UDP"

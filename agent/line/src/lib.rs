@@ -40,10 +40,10 @@ use memchr::memchr;
 
 pub use forwarder::batch::MAX_LINE_BYTES;
 pub use hint::{INVALID_HISTOGRAM, rejection_hint};
-pub use secrets::redact_secret;
-pub use sender::{InputKind, InputListener, SenderIdentity};
+pub use secrets::truncate_at_secret;
+pub use sender::{InputKind, InputListenerKind, SenderIdentity};
 pub use validated_lines::{
-    LineRevision, MAX_LISTED_REJECTIONS, RejectedLine, ValidatedLines, rename_rejection_reason,
+    LineRevisionAction, MAX_LISTED_REJECTIONS, RejectedLine, ValidatedLines, rename_rejection_reason,
 };
 
 use scan::{count_leading_digits, decimal_prefix_len, graphic_ascii_prefix_len, parse_integer_prefix};
@@ -61,7 +61,7 @@ const MAX_PLAIN_VALUE_BYTES: usize = 300;
 
 /// The kind of sender whose lines are validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SenderKind {
+enum SenderRole {
     Producer,
     Node,
 }
@@ -124,15 +124,15 @@ impl RejectionReason {
 /// Validates every line of a producer's `body`, and adds the results to `output`. The last line needs no LF.
 /// Lines without a timestamp get `now_seconds` (since the Unix epoch).
 pub fn validate_lines(body: &[u8], now_seconds: i64, output: &mut ValidatedLines) {
-    validate_lines_from(body, SenderKind::Producer, now_seconds, output);
+    validate_lines_from(body, SenderRole::Producer, now_seconds, output);
 }
 
 /// Like [`validate_lines`], for lines that a node has already accepted.
 pub fn validate_accepted_lines(body: &[u8], now_seconds: i64, output: &mut ValidatedLines) {
-    validate_lines_from(body, SenderKind::Node, now_seconds, output);
+    validate_lines_from(body, SenderRole::Node, now_seconds, output);
 }
 
-fn validate_lines_from(body: &[u8], sender_kind: SenderKind, now_seconds: i64, output: &mut ValidatedLines) {
+fn validate_lines_from(body: &[u8], sender_kind: SenderRole, now_seconds: i64, output: &mut ValidatedLines) {
     let now_seconds = now_seconds.clamp(0, MAX_TIMESTAMP);
     let mut offset = 0;
     // Consecutive canonical lines are copied in bulk, starting at this offset.
@@ -147,7 +147,7 @@ fn validate_lines_from(body: &[u8], sender_kind: SenderKind, now_seconds: i64, o
         }
 
         // The slow path appends its own line, so the lines before it must be copied first.
-        output.lines.extend_from_slice(&body[copy_start..offset]);
+        output.text.extend_from_slice(&body[copy_start..offset]);
 
         let line_len = memchr(b'\n', rest).map_or(rest.len(), |lf| lf + 1);
         validate_line(&rest[..line_len], sender_kind, now_seconds, output);
@@ -155,7 +155,7 @@ fn validate_lines_from(body: &[u8], sender_kind: SenderKind, now_seconds: i64, o
         copy_start = offset;
     }
 
-    output.lines.extend_from_slice(&body[copy_start..]);
+    output.text.extend_from_slice(&body[copy_start..]);
 }
 
 /// Validates a final line that has no LF. The sender may have crashed mid-line: `requests 123` may be the start of
@@ -184,7 +184,7 @@ pub fn field_count(line: &[u8]) -> usize {
 }
 
 /// A line that is already in canonical form.
-struct CanonicalLine {
+struct CanonicalLineLayout {
     name_len: usize,
     /// Includes the LF.
     line_len: usize,
@@ -194,7 +194,7 @@ struct CanonicalLine {
 
 /// Fast path: recognizes a line at the start of `bytes` that is already in canonical form, as most lines are. `None`
 /// only means that the line needs the slow path.
-fn scan_canonical_line(bytes: &[u8]) -> Option<CanonicalLine> {
+fn scan_canonical_line(bytes: &[u8]) -> Option<CanonicalLineLayout> {
     let name_len = graphic_ascii_prefix_len(bytes);
     if bytes.get(name_len) != Some(&b' ') || !bytes[0].is_ascii_alphanumeric() {
         return None;
@@ -221,12 +221,12 @@ fn scan_canonical_line(bytes: &[u8]) -> Option<CanonicalLine> {
     if line_end > MAX_LINE_BYTES || bytes.get(line_end) != Some(&b'\n') {
         return None;
     }
-    Some(CanonicalLine { name_len, line_len: line_end + 1, timestamp })
+    Some(CanonicalLineLayout { name_len, line_len: line_end + 1, timestamp })
 }
 
 /// Slow path: validates one line in any allowed form. Not inlined, which keeps the fast-path loop faster.
 #[inline(never)]
-fn validate_line(line: &[u8], sender_kind: SenderKind, now_seconds: i64, output: &mut ValidatedLines) {
+fn validate_line(line: &[u8], sender_kind: SenderRole, now_seconds: i64, output: &mut ValidatedLines) {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     if line.len() > MAX_LINE_BYTES {
         output.reject_and_redact(RejectionReason::TooLong, line);
@@ -234,7 +234,7 @@ fn validate_line(line: &[u8], sender_kind: SenderKind, now_seconds: i64, output:
     }
 
     let mut content = line.strip_suffix(b"\r").unwrap_or(line);
-    if sender_kind == SenderKind::Producer {
+    if sender_kind == SenderRole::Producer {
         content = malformed::strip_boms(content);
     }
 
@@ -255,7 +255,7 @@ fn validate_line(line: &[u8], sender_kind: SenderKind, now_seconds: i64, output:
         }
     };
 
-    if sender_kind == SenderKind::Producer
+    if sender_kind == SenderRole::Producer
         && let Some(reason) =
             malformed::find_producer_mistake(&metric, timestamp.is_none(), content, now_seconds)
     {
@@ -404,30 +404,30 @@ fn parse_whole_seconds(timestamp: &[u8]) -> Option<i64> {
 
 /// Appends the canonical form of `metric`, or rejects `original_line` if that form is too long.
 fn append_canonical_line(metric: &LineFields<'_>, original_line: &[u8], output: &mut ValidatedLines) {
-    let start = output.lines.len();
+    let start = output.text.len();
 
-    output.lines.extend_from_slice(metric.name);
-    output.lines.push(b' ');
-    output.lines.extend_from_slice(metric.value);
-    output.lines.push(b' ');
+    output.text.extend_from_slice(metric.name);
+    output.text.push(b' ');
+    output.text.extend_from_slice(metric.value);
+    output.text.push(b' ');
     match &metric.timestamp {
-        Some(timestamp) => output.lines.extend_from_slice(timestamp),
+        Some(timestamp) => output.text.extend_from_slice(timestamp),
         #[expect(clippy::let_underscore_must_use, reason = "writing into a Vec cannot fail")]
         None => {
-            let _ = write!(output.lines, "{}", metric.seconds);
+            let _ = write!(output.text, "{}", metric.seconds);
         }
     }
 
     // Adding or expanding the timestamp makes the line longer than it was received.
-    if output.lines.len() - start > MAX_LINE_BYTES {
-        output.lines.truncate(start);
+    if output.text.len() - start > MAX_LINE_BYTES {
+        output.text.truncate(start);
         output.reject(RejectionReason::TooLong, original_line);
         return;
     }
 
-    output.lines.push(b'\n');
+    output.text.push(b'\n');
     output.has_default_timestamp |= metric.timestamp.is_none();
-    output.record_valid_line(metric.name.len(), output.lines.len() - start, metric.seconds);
+    output.record_valid_line(metric.name.len(), output.text.len() - start, metric.seconds);
 }
 
 #[cfg(test)]

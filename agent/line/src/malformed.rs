@@ -121,7 +121,7 @@ mod tests {
 
         match output.rejected.pop() {
             Some(rejection) => Err(rejection.reason),
-            None => Ok(String::from_utf8(output.lines).unwrap()),
+            None => Ok(String::from_utf8(output.text).unwrap()),
         }
     }
 
@@ -179,7 +179,7 @@ mod tests {
         let lines = "web.net 1234 5678\n\"users\": 3 1700000000\n\u{feff}a 1 1700000000\n";
         let mut output = ValidatedLines::default();
         validate_accepted_lines(lines.as_bytes(), NOW, &mut output);
-        assert_eq!(output.lines, lines.as_bytes());
+        assert_eq!(output.text, lines.as_bytes());
     }
 
     #[test]

@@ -46,7 +46,7 @@ impl PartialLine {
     }
 
     /// Ends the stream, and returns its last line if that line has no LF.
-    pub fn finish(&mut self) -> Vec<u8> {
+    pub fn take_unterminated_line(&mut self) -> Vec<u8> {
         self.is_skipping = false;
         std::mem::take(&mut self.line)
     }
@@ -77,7 +77,7 @@ mod tests {
             assert!(partial_line.line.len() <= MAX_LINE_BYTES);
         }
 
-        crate::validate_lines(&partial_line.finish(), NOW, &mut output);
+        crate::validate_lines(&partial_line.take_unterminated_line(), NOW, &mut output);
         output
     }
 
@@ -87,7 +87,7 @@ mod tests {
 
         let actual = validate_in_chunks(stream, chunk_sizes);
 
-        assert_eq!(actual.lines, expected.lines);
+        assert_eq!(actual.text, expected.text);
         assert_eq!(actual.valid_count(), expected.valid_count());
         assert_eq!(actual.timestamps, expected.timestamps);
         assert_eq!(actual.rejected, expected.rejected);

@@ -34,7 +34,7 @@ const MIN_TOKEN_BYTES: usize = 32;
 pub(super) const REDACTION_MARKER: &[u8] = b"(hidden)";
 
 /// Truncates `line` where a secret may begin.
-pub fn redact_secret(line: &mut Vec<u8>) {
+pub fn truncate_at_secret(line: &mut Vec<u8>) {
     // Removing the NULs turns UTF-16 into searchable text.
     let text: Vec<u8> = line
         .iter()

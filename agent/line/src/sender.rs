@@ -43,7 +43,7 @@ pub enum InputKind {
 
 /// How the clients of an input connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InputListener {
+pub enum InputListenerKind {
     /// Each client keeps a connection open to the listener for this protocol.
     Stream(ListenProtocol),
     /// Clients send requests to the listener for this protocol.
@@ -51,15 +51,15 @@ pub enum InputListener {
 }
 
 /// Each input with its label and its listener, in the order of the discriminants.
-const INPUTS: &[(InputKind, &str, Option<InputListener>)] = &[
-    (InputKind::Stomp, "stomp", Some(InputListener::Stream(ListenProtocol::Stomp))),
-    (InputKind::Graphite, "graphite", Some(InputListener::Stream(ListenProtocol::Graphite))),
+const INPUTS: &[(InputKind, &str, Option<InputListenerKind>)] = &[
+    (InputKind::Stomp, "stomp", Some(InputListenerKind::Stream(ListenProtocol::Stomp))),
+    (InputKind::Graphite, "graphite", Some(InputListenerKind::Stream(ListenProtocol::Graphite))),
     (InputKind::Udp, "udp", None),
-    (InputKind::Unix, "unix", Some(InputListener::Stream(ListenProtocol::Unix))),
-    (InputKind::Post, "post", Some(InputListener::Http(ListenProtocol::Post))),
-    (InputKind::RemoteWrite, "remote_write", Some(InputListener::Http(ListenProtocol::RemoteWrite))),
-    (InputKind::Otlp, "otlp", Some(InputListener::Http(ListenProtocol::Otlp))),
-    (InputKind::Pickle, "pickle", Some(InputListener::Stream(ListenProtocol::Pickle))),
+    (InputKind::Unix, "unix", Some(InputListenerKind::Stream(ListenProtocol::Unix))),
+    (InputKind::Post, "post", Some(InputListenerKind::Http(ListenProtocol::Post))),
+    (InputKind::RemoteWrite, "remote_write", Some(InputListenerKind::Http(ListenProtocol::RemoteWrite))),
+    (InputKind::Otlp, "otlp", Some(InputListenerKind::Http(ListenProtocol::Otlp))),
+    (InputKind::Pickle, "pickle", Some(InputListenerKind::Stream(ListenProtocol::Pickle))),
     (InputKind::Queue, "queue", None),
     (InputKind::Node, "node", None),
     (InputKind::Collect, "collect", None),
@@ -83,7 +83,7 @@ impl InputKind {
     };
 
     /// Returns the listener whose connections are attributed to this input.
-    pub fn listener(self) -> Option<InputListener> {
+    pub fn listener(self) -> Option<InputListenerKind> {
         let (_, _, listener) = INPUTS[self as usize];
         listener
     }

@@ -105,7 +105,7 @@ fn validate_against_reference(line: &[u8]) -> Result<String, RejectionReason> {
         (1, []) => {
             let (mut stored_line, seconds) = reference.expect("the reference rejects it");
             stored_line.push(b'\n');
-            assert_eq!(output.lines, stored_line);
+            assert_eq!(output.text, stored_line);
             assert_eq!(output.timestamps, Some((seconds, seconds)));
             Ok(String::from_utf8(stored_line).unwrap())
         }
@@ -115,7 +115,7 @@ fn validate_against_reference(line: &[u8]) -> Result<String, RejectionReason> {
         }
         (0, [rejection]) => {
             assert_eq!(reference, Err(rejection.reason));
-            assert!(output.lines.is_empty() && output.timestamps.is_none());
+            assert!(output.text.is_empty() && output.timestamps.is_none());
             Err(rejection.reason)
         }
         other => panic!("one line gave {other:?}"),
@@ -210,7 +210,7 @@ fn invalid_lines_are_rejected_with_the_reason() {
 fn a_line_without_a_value_is_only_counted() {
     let output = validate_now(b"a nan 1\nb -NaN 1\r\nc +nan\nd 1 1\ne --nan 1\n");
 
-    assert_eq!(output.lines, b"d 1 1\n");
+    assert_eq!(output.text, b"d 1 1\n");
     assert_eq!(output.line_count(), 5);
     assert_eq!(output.nan_count(), 3);
     assert_eq!(output.rejected_count(), 1);
@@ -288,7 +288,7 @@ fn the_length_limit_holds_for_the_line_as_received_and_as_stored() {
 fn blank_lines_are_neither_stored_nor_rejected() {
     assert!(validate_now(b"").is_empty());
     assert!(validate_now(b"\n\r\n \t \n\r").is_empty());
-    assert_eq!(validate_now(b"\n\na 1 1\n\n").lines, b"a 1 1\n");
+    assert_eq!(validate_now(b"\n\na 1 1\n\n").text, b"a 1 1\n");
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn the_range_of_timestamps_covers_all_checked_lines() {
     assert_eq!((output.valid_count(), output.timestamps), (3, Some((40, 60))));
 
     output.clear();
-    assert!(output.is_empty() && output.lines.is_empty() && output.timestamps.is_none());
+    assert!(output.is_empty() && output.text.is_empty() && output.timestamps.is_none());
 }
 
 #[test]
@@ -318,7 +318,7 @@ fn clock_skew_still_gives_a_valid_timestamp() {
     for (now, timestamp) in [(-5, 0), (i64::MAX, MAX_TIMESTAMP)] {
         let mut output = ValidatedLines::default();
         validate_accepted_lines(b"a 1\n", now, &mut output);
-        assert_eq!(output.lines, format!("a 1 {timestamp}\n").into_bytes());
+        assert_eq!(output.text, format!("a 1 {timestamp}\n").into_bytes());
     }
 }
 
@@ -394,7 +394,7 @@ fn assert_agrees_with_reference(body: &[u8]) {
     let (lines, reasons, timestamps) = reference_validate_body(body);
 
     assert_eq!(output.valid_count() as usize, lines.iter().filter(|byte| **byte == b'\n').count());
-    assert_eq!(output.lines, lines);
+    assert_eq!(output.text, lines);
     assert_eq!(output.timestamps, timestamps);
 
     let nan_count = reasons
@@ -433,9 +433,9 @@ proptest! {
     fn stored_lines_pass_again_unchanged(body in borderline_bodies()) {
         let first_pass = validate_now(&body);
         let mut second_pass = ValidatedLines::default();
-        validate_accepted_lines(&first_pass.lines, NOW + 1000, &mut second_pass);
+        validate_accepted_lines(&first_pass.text, NOW + 1000, &mut second_pass);
 
-        prop_assert_eq!(&second_pass.lines, &first_pass.lines);
+        prop_assert_eq!(&second_pass.text, &first_pass.text);
         prop_assert_eq!((second_pass.valid_count(), second_pass.timestamps, second_pass.rejected_count()), (first_pass.valid_count(), first_pass.timestamps, 0));
     }
 
@@ -452,8 +452,8 @@ proptest! {
 
         for check in [validate_lines, validate_accepted_lines] {
             let mut second_pass = ValidatedLines::default();
-            check(&first_pass.lines, NOW, &mut second_pass);
-            prop_assert_eq!(&second_pass.lines, &first_pass.lines);
+            check(&first_pass.text, NOW, &mut second_pass);
+            prop_assert_eq!(&second_pass.text, &first_pass.text);
         }
     }
 
@@ -471,7 +471,7 @@ proptest! {
         }
         validate_accepted_lines(&body[chunk_start..], NOW, &mut chunked_output);
 
-        prop_assert_eq!(&chunked_output.lines, &whole.lines);
+        prop_assert_eq!(&chunked_output.text, &whole.text);
         prop_assert_eq!((chunked_output.valid_count(), chunked_output.timestamps), (whole.valid_count(), whole.timestamps));
         prop_assert_eq!(chunked_output.rejected, whole.rejected);
     }

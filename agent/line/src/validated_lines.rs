@@ -13,7 +13,7 @@ const ESTIMATED_LINE_BYTES: usize = 32;
 pub struct ValidatedLines {
     /// LF-terminated `name value timestamp` lines. Callers may move the buffer out, but must modify it only through
     /// [`Self::apply_revisions`] or [`Self::rename_all`].
-    pub lines: Vec<u8>,
+    pub text: Vec<u8>,
     /// One entry per valid line, which avoids scanning for the names again.
     lengths: Vec<LineLengths>,
     /// The router's output buffers, one per link set.
@@ -61,7 +61,7 @@ impl LineLengths {
 
 /// A change to a line that has already passed validation.
 #[derive(Debug)]
-pub enum LineRevision<'n> {
+pub enum LineRevisionAction<'n> {
     /// Rename the metric. The line is rejected if the new name makes it invalid.
     Rename(&'n [u8]),
     /// Drop the line without a dead letter.
@@ -74,12 +74,12 @@ impl ValidatedLines {
     /// Preallocates space for `bytes` bytes of lines.
     pub fn with_capacity(bytes: usize) -> Self {
         let lengths = Vec::with_capacity(bytes / ESTIMATED_LINE_BYTES + 1);
-        Self { lines: Vec::with_capacity(bytes), lengths, ..Self::default() }
+        Self { text: Vec::with_capacity(bytes), lengths, ..Self::default() }
     }
 
     /// Shrinks the buffers to the capacity needed for `bytes` bytes of lines.
     pub fn shrink_to(&mut self, bytes: usize) {
-        self.lines.shrink_to(bytes);
+        self.text.shrink_to(bytes);
         self.lengths.shrink_to(bytes / ESTIMATED_LINE_BYTES);
 
         let router_capacity: usize = self.routed_lines.iter().map(Vec::capacity).sum();
@@ -95,12 +95,12 @@ impl ValidatedLines {
 
     /// Returns the names of the valid lines, including tags.
     pub fn names(&self) -> impl ExactSizeIterator<Item = &[u8]> + Clone {
-        self.split_lines().map(|(name, _)| name)
+        self.lines_split_at_name().map(|(name, _)| name)
     }
 
     /// Returns each valid line, split into the name and the rest.
-    pub fn split_lines(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> + Clone {
-        let mut unread_lines = &self.lines[..];
+    pub fn lines_split_at_name(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> + Clone {
+        let mut unread_lines = &self.text[..];
         self.lengths.iter().map(move |lengths| {
             let (line, rest) = unread_lines.split_at(lengths.line.into());
             unread_lines = rest;
@@ -109,8 +109,11 @@ impl ValidatedLines {
     }
 
     /// Applies `revisions`, which must be in ascending line order. Unchanged lines between them are copied in bulk.
-    pub fn apply_revisions<'n>(&mut self, revisions: impl IntoIterator<Item = (usize, LineRevision<'n>)>) {
-        let old_lines = std::mem::take(&mut self.lines);
+    pub fn apply_revisions<'n>(
+        &mut self,
+        revisions: impl IntoIterator<Item = (usize, LineRevisionAction<'n>)>,
+    ) {
+        let old_lines = std::mem::take(&mut self.text);
         // The index and offset of the line after the last revised line.
         let mut next_index = 0;
         let mut next_offset = 0;
@@ -128,9 +131,9 @@ impl ValidatedLines {
             let line_end = line_start + usize::from(self.lengths[index].line);
 
             if copy_start == 0 {
-                self.lines.reserve(old_lines.capacity());
+                self.text.reserve(old_lines.capacity());
             }
-            self.lines.extend_from_slice(&old_lines[copy_start..line_start]);
+            self.text.extend_from_slice(&old_lines[copy_start..line_start]);
 
             let line = &old_lines[line_start..line_end];
             let new_lengths = self.apply_revision(revision, line, &old_lines[name_end..line_end]);
@@ -148,9 +151,9 @@ impl ValidatedLines {
         }
 
         if copy_start == 0 {
-            self.lines = old_lines;
+            self.text = old_lines;
         } else {
-            self.lines.extend_from_slice(&old_lines[copy_start..]);
+            self.text.extend_from_slice(&old_lines[copy_start..]);
         }
         if has_removed_lines {
             self.lengths.retain(|lengths| !lengths.is_removed());
@@ -159,10 +162,10 @@ impl ValidatedLines {
 
     /// Renames every line. `write_name` appends the new name for an old one. Lines that become invalid are rejected.
     pub fn rename_all(&mut self, write_name: impl Fn(&[u8], &mut Vec<u8>)) {
-        let old_lines = std::mem::take(&mut self.lines);
+        let old_lines = std::mem::take(&mut self.text);
         let mut all_lengths = std::mem::take(&mut self.lengths);
         let expected_growth = old_lines.len() / 4;
-        self.lines.reserve(old_lines.len() + expected_growth);
+        self.text.reserve(old_lines.len() + expected_growth);
 
         let mut unread_lines = &old_lines[..];
         all_lengths.retain_mut(|lengths| {
@@ -170,17 +173,17 @@ impl ValidatedLines {
             unread_lines = later_lines;
             let (name, rest) = line.split_at(lengths.name.into());
 
-            let start = self.lines.len();
-            write_name(name, &mut self.lines);
-            if let Some(reason) = rename_rejection_reason(&self.lines[start..], rest) {
-                self.lines.truncate(start);
+            let start = self.text.len();
+            write_name(name, &mut self.text);
+            if let Some(reason) = rename_rejection_reason(&self.text[start..], rest) {
+                self.text.truncate(start);
                 self.reject(reason, line.trim_ascii_end());
                 return false;
             }
 
-            let name_len = self.lines.len() - start;
+            let name_len = self.text.len() - start;
             *lengths = LineLengths::new(name_len, name_len + rest.len());
-            self.lines.extend_from_slice(rest);
+            self.text.extend_from_slice(rest);
             true
         });
 
@@ -190,17 +193,17 @@ impl ValidatedLines {
     /// Applies a `revision` to `line`, appending the new name if there is one. Returns the line's new lengths. `rest`
     /// is the part after the name.
     #[inline]
-    fn apply_revision(&mut self, revision: LineRevision<'_>, line: &[u8], rest: &[u8]) -> LineLengths {
+    fn apply_revision(&mut self, revision: LineRevisionAction<'_>, line: &[u8], rest: &[u8]) -> LineLengths {
         let reason = match revision {
-            LineRevision::Rename(name) => match rename_rejection_reason(name, rest) {
+            LineRevisionAction::Rename(name) => match rename_rejection_reason(name, rest) {
                 Some(reason) => reason,
                 None => {
-                    self.lines.extend_from_slice(name);
+                    self.text.extend_from_slice(name);
                     return LineLengths::new(name.len(), name.len() + rest.len());
                 }
             },
-            LineRevision::Drop => return LineLengths::REMOVED,
-            LineRevision::Reject(reason) => reason,
+            LineRevisionAction::Drop => return LineLengths::REMOVED,
+            LineRevisionAction::Reject(reason) => reason,
         };
 
         self.reject(reason, line.trim_ascii_end());
@@ -209,7 +212,7 @@ impl ValidatedLines {
 
     /// Clears the results and keeps the allocated memory.
     pub fn clear(&mut self) {
-        self.lines.clear();
+        self.text.clear();
         self.lengths.clear();
         self.timestamps = None;
         self.has_default_timestamp = false;
@@ -255,7 +258,7 @@ impl ValidatedLines {
 
         // There is no new entry if the line was only counted.
         if let Some(rejection) = self.rejected.get_mut(index) {
-            secrets::redact_secret(&mut rejection.line);
+            secrets::truncate_at_secret(&mut rejection.line);
         }
     }
 

@@ -52,7 +52,7 @@ async fn deliver_metric(spool: SpoolHandle) -> ExampleResult {
     );
 
     let (delivery, batch) = subscribers.lease().await?;
-    assert_eq!(batch.lines(), 1);
+    assert_eq!(batch.line_count(), 1);
 
     // Confirm once the next hop has the batch. Dropping the delivery would requeue it.
     delivery.confirm()?;

@@ -103,7 +103,7 @@ impl BlockReader {
     }
 
     /// Reads the next segment. Returns `None` if it is corrupt, which leaves the reader unusable.
-    pub(super) fn read(&mut self, segment: &BlockSegment) -> Option<SegmentContents> {
+    pub(super) fn decode_segment(&mut self, segment: &BlockSegment) -> Option<SegmentContents> {
         if segment.checksum != self.chained_checksum(&segment.bytes) {
             return None;
         }
@@ -174,7 +174,11 @@ impl BlockWriter {
 
     /// Encodes the next segment. The dictionary grows by at most `max_growth`. Returns `None` if the segment does not
     /// decode back to `contents`, which leaves the writer unusable.
-    pub(super) fn write(&mut self, contents: &SegmentContents, max_growth: usize) -> Option<BlockSegment> {
+    pub(super) fn encode_segment(
+        &mut self,
+        contents: &SegmentContents,
+        max_growth: usize,
+    ) -> Option<BlockSegment> {
         let batch_count = u32::try_from(contents.batches.len()).ok()?;
         let mut bytes = batch_count.to_le_bytes().to_vec();
         for &(id, length) in &contents.batches {
@@ -208,7 +212,7 @@ impl BlockWriter {
         let segment = BlockSegment { last, checksum, bytes };
 
         // The segment will replace the bodies, so verify it first (I9).
-        let decoded_contents = self.reader.read(&segment)?;
+        let decoded_contents = self.reader.decode_segment(&segment)?;
         if decoded_contents != *contents {
             return None;
         }
@@ -232,13 +236,16 @@ mod tests {
     #[test]
     fn a_segment_is_not_read_without_an_earlier_one() {
         let mut writer = BlockWriter::new(BatchRowId(7));
-        let [first, _, third] = [(7, "a 1 1\n"), (8, "a 5 2\n"), (9, "a 6 3\n")]
-            .map(|(id, lines)| writer.write(&single_batch_contents(id, lines), 1000).unwrap());
+        let [first, _, third] = [(7, "a 1 1\n"), (8, "a 5 2\n"), (9, "a 6 3\n")].map(|(id, lines)| {
+            writer
+                .encode_segment(&single_batch_contents(id, lines), 1000)
+                .unwrap()
+        });
 
         let mut reader = BlockReader::new(BatchRowId(7));
-        assert_eq!(reader.read(&first), Some(single_batch_contents(7, "a 1 1\n")));
-        assert_eq!(reader.read(&third), None);
-        assert_eq!(BlockReader::new(BatchRowId(6)).read(&first), None);
+        assert_eq!(reader.decode_segment(&first), Some(single_batch_contents(7, "a 1 1\n")));
+        assert_eq!(reader.decode_segment(&third), None);
+        assert_eq!(BlockReader::new(BatchRowId(6)).decode_segment(&first), None);
     }
 
     #[test]
@@ -250,7 +257,7 @@ mod tests {
                 .map(|series| format!("servers.host{host}.disk{series}.used_bytes 1048576 1800000000\n"))
                 .collect();
             writer
-                .write(&single_batch_contents(id, &lines), MAX_DICTIONARY_BYTES)
+                .encode_segment(&single_batch_contents(id, &lines), MAX_DICTIONARY_BYTES)
                 .expect("the segment is verified");
         }
 
@@ -264,8 +271,10 @@ mod tests {
         let lines: String = (0..1000).map(|host| format!("host{host}.load 1 1\n")).collect();
         let mut writer = BlockWriter::new(BatchRowId(1));
 
-        writer.write(&single_batch_contents(1, &lines), 10_000).unwrap();
-        writer.write(&single_batch_contents(2, &lines), 0).unwrap();
+        writer
+            .encode_segment(&single_batch_contents(1, &lines), 10_000)
+            .unwrap();
+        writer.encode_segment(&single_batch_contents(2, &lines), 0).unwrap();
 
         assert!((9000..=10_000).contains(&writer.dictionary_bytes()));
     }

@@ -18,13 +18,13 @@ use crate::block::MAX_SEGMENTS_PER_BLOCK;
 use crate::ids::BatchDeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::space::SpaceGrant;
-use crate::tables::bodies::BodyReader;
-use crate::tables::deliveries::{self, DeliveryDetails};
+use crate::tables::bodies::BatchBodyReader;
+use crate::tables::deliveries::{self, DeliveryToChange};
 use crate::tables::links::{self, StoredLink};
-use crate::tables::names::NameTables;
-use crate::{DropReason, LinkConfig, Spool, SpoolClosedError, SpoolError};
+use crate::tables::names::QueueAndOriginTables;
+use crate::{DropReason, Spool, SpoolClosedError, SpoolError, SpoolLinkConfig};
 use replay::SpoolReplay;
-use ring::RingMove;
+use ring::BacklogToRingMove;
 
 /// Batches changed per slice.
 const MAX_CHANGED_PER_SLICE: usize = 200;
@@ -39,7 +39,7 @@ pub struct SpoolChange {
     /// The batches to change.
     pub selection: BatchSelection,
     /// The action.
-    pub action: ChangeAction,
+    pub action: SpoolChangeAction,
     /// Only report which batches the change would affect.
     pub is_dry_run: bool,
 }
@@ -47,11 +47,13 @@ pub struct SpoolChange {
 /// The action on the selected batches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ChangeAction {
+pub enum SpoolChangeAction {
     /// Return set-aside batches to the backlog, to be sent again.
-    Retry,
+    #[serde(rename = "retry")]
+    RetrySetAside,
     /// Return the batches that await an end-to-end acknowledgement to the backlog. Affects no other batches.
-    Requeue,
+    #[serde(rename = "requeue")]
+    RequeueUnacknowledged,
     /// Move the batches to the named link or ring.
     MoveTo(String),
     /// Drop them.
@@ -78,11 +80,11 @@ pub enum ChangeAction {
     },
 }
 
-impl fmt::Display for ChangeAction {
+impl fmt::Display for SpoolChangeAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Retry => f.write_str("retry"),
-            Self::Requeue => f.write_str("requeue"),
+            Self::RetrySetAside => f.write_str("retry"),
+            Self::RequeueUnacknowledged => f.write_str("requeue"),
             Self::MoveTo(link) => write!(f, "move to {link}"),
             Self::Discard => f.write_str("discard"),
             Self::Replay { .. } | Self::Restore { .. } => f.write_str("replay"),
@@ -108,7 +110,7 @@ pub struct BatchSelection {
 
 /// The batches of one link that a change affects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AffectedBatches {
+pub struct ChangedBatchTotals {
     /// The link's name.
     pub link: String,
     /// Batches.
@@ -126,14 +128,14 @@ pub struct AffectedBatches {
 
 /// The progress of a change.
 #[derive(Debug, Clone)]
-pub struct ChangeProgress {
-    action: ChangeAction,
+pub struct SpoolChangeProgress {
+    action: SpoolChangeAction,
     replay: Option<SpoolReplay>,
-    ring: Option<RingMove>,
+    ring: Option<BacklogToRingMove>,
     is_dry_run: bool,
     accepted_before: WallTime,
     /// The remaining delivery lists. The last entry is processed next.
-    lists: Vec<DeliveryList>,
+    lists: Vec<LinkStatesToScan>,
     /// The last batch processed in the current list.
     cursor: BatchRowId,
     /// Slices spent on decoding toward a batch of the current list. The number is limited, because two concurrent changes
@@ -141,19 +143,19 @@ pub struct ChangeProgress {
     decode_slices: i64,
     /// The newest batch when the change started. Later batches are not affected.
     last_batch: BatchRowId,
-    affected: Vec<AffectedBatches>,
+    affected: Vec<ChangedBatchTotals>,
 }
 
 /// The deliveries that a change reads in one pass: those of the named link in one of the `states`.
 #[derive(Debug, Clone)]
-struct DeliveryList {
+struct LinkStatesToScan {
     link: String,
     states: Vec<BatchDeliveryState>,
 }
 
 /// Why a change cannot be made.
 #[derive(Debug, thiserror::Error)]
-pub enum ChangeError {
+pub enum SpoolChangeError {
     /// The agent's links were reconfigured during the change.
     #[error("the agent reloaded its topology, so the change may be incomplete: run the command again")]
     Reloaded,
@@ -230,13 +232,13 @@ pub enum ChangeError {
 
 /// The deliveries that one step of a change affects.
 #[derive(Default)]
-struct ChangeSlice {
-    deliveries: Vec<DeliveryDetails>,
+struct SpoolChangeSlice {
+    deliveries: Vec<DeliveryToChange>,
     /// The batch after which the next slice starts, or `None` at the end of the list.
     next_cursor: Option<BatchRowId>,
 }
 
-impl ChangeSlice {
+impl SpoolChangeSlice {
     /// Ends the slice at the batch with which its content reaches `max_bytes`.
     fn truncate_to_bytes(&mut self, max_bytes: u64) {
         let mut remaining_bytes = max_bytes;
@@ -255,17 +257,17 @@ impl ChangeSlice {
 pub(super) fn dry_run_change(
     db: &Connection,
     change: SpoolChange,
-) -> Result<Vec<AffectedBatches>, ChangeError> {
+) -> Result<Vec<ChangedBatchTotals>, SpoolChangeError> {
     let mut progress =
-        ChangeProgress::begin(db, &[], SpoolChange { is_dry_run: true, ..change }, BatchRowId::MAX)?;
-    let mut names = NameTables::default();
-    let mut bodies = BodyReader::default();
+        SpoolChangeProgress::begin(db, &[], SpoolChange { is_dry_run: true, ..change }, BatchRowId::MAX)?;
+    let mut names = QueueAndOriginTables::default();
+    let mut bodies = BatchBodyReader::default();
 
     loop {
         let mut slice = progress.select_next_slice(db, u64::MAX)?;
         if let Some(replay) = &progress.replay {
             replay
-                .count_lines(db, &mut names, &mut bodies, &mut slice.deliveries)
+                .set_matching_line_counts(db, &mut names, &mut bodies, &mut slice.deliveries)
                 .map_err(SpoolError::from)?;
         }
 
@@ -277,50 +279,56 @@ pub(super) fn dry_run_change(
 }
 
 /// Finds the link whose batches a change selects.
-fn find_source_link<'a>(stored_links: &'a [StoredLink], name: &str) -> Result<&'a StoredLink, ChangeError> {
+fn find_source_link<'a>(
+    stored_links: &'a [StoredLink],
+    name: &str,
+) -> Result<&'a StoredLink, SpoolChangeError> {
     stored_links
         .iter()
         .find(|link| link.name == name)
-        .ok_or_else(|| ChangeError::NoSuchLink {
+        .ok_or_else(|| SpoolChangeError::NoSuchLink {
             name: name.to_owned(),
             known: stored_links.iter().map(|link| link.name.clone()).collect(),
         })
 }
 
 /// Finds the link to which batches move. An error suggests only links and rings that are in the topology.
-fn find_target_link<'a>(stored_links: &'a [StoredLink], name: &str) -> Result<&'a StoredLink, ChangeError> {
+fn find_target_link<'a>(
+    stored_links: &'a [StoredLink],
+    name: &str,
+) -> Result<&'a StoredLink, SpoolChangeError> {
     stored_links.iter().find(|link| link.name == name).ok_or_else(|| {
         let declared_names = stored_links
             .iter()
             .filter(|link| link.is_declared)
             .map(|link| &*link.name);
-        ChangeError::NoSuchLink {
+        SpoolChangeError::NoSuchLink {
             name: name.to_owned(),
             known: ShardLinkName::spool_move_targets(declared_names),
         }
     })
 }
 
-/// Validates a move from `source`, or from all links, to `target`. Returns a [`RingMove`] if the target is a ring.
+/// Validates a move from `source`, or from all links, to `target`. Returns a [`BacklogToRingMove`] if the target is a ring.
 fn prepare_move(
     db: &Connection,
-    links: &[LinkConfig],
+    links: &[SpoolLinkConfig],
     stored_links: &[StoredLink],
     source: Option<&StoredLink>,
     target: &str,
-) -> Result<Option<RingMove>, ChangeError> {
+) -> Result<Option<BacklogToRingMove>, SpoolChangeError> {
     let is_target_shard = |link: &StoredLink| {
         link.is_declared && ShardLinkName::ring_backlog_name(&link.name).as_deref() == Some(target)
     };
     if let Some(source) = source
         && is_target_shard(source)
     {
-        return Err(ChangeError::SourceInTargetRing(source.name.clone()));
+        return Err(SpoolChangeError::SourceInTargetRing(source.name.clone()));
     }
 
     // Look for a ring first, because a ring may have the same name as the link that it replaced.
     if let Some(shard) = stored_links.iter().find(|link| is_target_shard(link)) {
-        let ring = RingMove::begin(db, links, target)?;
+        let ring = BacklogToRingMove::begin(db, links, target)?;
         if let Some(source) = source {
             check_move(source, target, &shard.queue)?;
         }
@@ -330,7 +338,7 @@ fn prepare_move(
     let target_link = find_target_link(stored_links, target)?;
     if let Some(source) = source {
         if source.name == target {
-            return Err(ChangeError::SameLink(target.to_owned()));
+            return Err(SpoolChangeError::SameLink(target.to_owned()));
         }
         check_move(source, target, &target_link.queue)?;
     }
@@ -338,10 +346,10 @@ fn prepare_move(
 }
 
 /// Checks that the link or ring `target`, which carries `target_queue`, can send the batches of `source`.
-fn check_move(source: &StoredLink, target: &str, target_queue: &str) -> Result<(), ChangeError> {
+fn check_move(source: &StoredLink, target: &str, target_queue: &str) -> Result<(), SpoolChangeError> {
     // If the topology no longer has the link, its batches may move to any other link.
     if source.is_declared && source.queue != target_queue {
-        return Err(ChangeError::QueueMismatch {
+        return Err(SpoolChangeError::QueueMismatch {
             from: source.name.clone(),
             queue: source.queue.clone(),
             to: target.to_owned(),
@@ -351,7 +359,7 @@ fn check_move(source: &StoredLink, target: &str, target_queue: &str) -> Result<(
 
     let is_source_a_shard = ShardLinkName::parse(&source.name).is_some();
     if !is_source_a_shard && let Some(ring) = ShardLinkName::ring_backlog_name(target) {
-        return Err(ChangeError::TargetIsSingleShard {
+        return Err(SpoolChangeError::TargetIsSingleShard {
             from: source.name.clone(),
             to: target.to_owned(),
             ring,
@@ -364,13 +372,13 @@ fn check_move(source: &StoredLink, target: &str, target_queue: &str) -> Result<(
 /// from one to the next, and separate passes would miss a batch or find it twice.
 fn delivery_states_to_scan(
     selection: &BatchSelection,
-    action: &ChangeAction,
+    action: &SpoolChangeAction,
 ) -> Vec<Vec<BatchDeliveryState>> {
     match action {
-        ChangeAction::Replay { .. } | ChangeAction::Restore { .. } => {
+        SpoolChangeAction::Replay { .. } | SpoolChangeAction::Restore { .. } => {
             return vec![vec![Unacknowledged, Held]];
         }
-        ChangeAction::Requeue => return vec![vec![Unacknowledged]],
+        SpoolChangeAction::RequeueUnacknowledged => return vec![vec![Unacknowledged]],
         _ => {}
     }
 
@@ -389,13 +397,13 @@ fn delivery_states_to_scan(
     }
 }
 
-impl ChangeProgress {
+impl SpoolChangeProgress {
     fn begin(
         db: &Connection,
-        links: &[LinkConfig],
+        links: &[SpoolLinkConfig],
         change: SpoolChange,
         last_batch: BatchRowId,
-    ) -> Result<Self, ChangeError> {
+    ) -> Result<Self, SpoolChangeError> {
         let SpoolChange { selection, action, is_dry_run } = change;
 
         let stored_links = links::read_all(db).map_err(SpoolError::from)?;
@@ -404,7 +412,7 @@ impl ChangeProgress {
             None => None,
         };
         let ring = match &action {
-            ChangeAction::MoveTo(target) => prepare_move(db, links, &stored_links, source, target)?,
+            SpoolChangeAction::MoveTo(target) => prepare_move(db, links, &stored_links, source, target)?,
             _ => None,
         };
         let replay = SpoolReplay::from_action(&action)?;
@@ -421,7 +429,7 @@ impl ChangeProgress {
             }
 
             for states in &state_groups {
-                lists.push(DeliveryList { link: link.name.clone(), states: states.clone() });
+                lists.push(LinkStatesToScan { link: link.name.clone(), states: states.clone() });
             }
         }
 
@@ -440,13 +448,13 @@ impl ChangeProgress {
     }
 
     /// Selects the next slice. If its lines will be read, their copies need at most `max_bytes`.
-    fn select_next_slice(&self, db: &Connection, max_bytes: u64) -> Result<ChangeSlice, SpoolError> {
+    fn select_next_slice(&self, db: &Connection, max_bytes: u64) -> Result<SpoolChangeSlice, SpoolError> {
         let Some(list) = self.lists.last() else {
-            return Ok(ChangeSlice::default());
+            return Ok(SpoolChangeSlice::default());
         };
         // The link is looked up by name each time, because the file may have been replaced since the last slice.
         let Some(link) = links::find_id_by_name(db, &list.link)? else {
-            return Ok(ChangeSlice::default());
+            return Ok(SpoolChangeSlice::default());
         };
 
         let max_batches = if self.is_dry_run && !self.reads_lines() {
@@ -455,7 +463,7 @@ impl ChangeProgress {
             MAX_CHANGED_PER_SLICE
         };
         let rows = self.cursor.next()..=self.last_batch;
-        let mut deliveries = deliveries::find(db, link, &list.states, &rows, max_batches)?;
+        let mut deliveries = deliveries::find_in_states(db, link, &list.states, &rows, max_batches)?;
         // A short result is the end of the list.
         let next_cursor = deliveries.get(max_batches - 1).map(|delivery| delivery.batch);
 
@@ -464,7 +472,7 @@ impl ChangeProgress {
             deliveries = replay.filter_deliveries(db, deliveries)?;
         }
 
-        let mut slice = ChangeSlice { deliveries, next_cursor };
+        let mut slice = SpoolChangeSlice { deliveries, next_cursor };
         if self.reads_lines() {
             let copies = self.ring.as_ref().map_or(1, |ring| ring.replicas);
             slice.truncate_to_bytes(MAX_READ_BYTES_PER_SLICE.min(max_bytes / copies));
@@ -482,7 +490,7 @@ impl ChangeProgress {
     }
 
     /// Advances past `slice`. Returns whether there is more to do.
-    fn advance_past(&mut self, slice: &ChangeSlice) -> bool {
+    fn advance_past(&mut self, slice: &SpoolChangeSlice) -> bool {
         let Some(list) = self.lists.last() else { return false };
         let link = list.link.clone();
         for delivery in slice.deliveries.iter().filter(|delivery| delivery.lines > 0) {
@@ -506,20 +514,20 @@ impl ChangeProgress {
     }
 
     /// The affected batches per link. Fails if a replay stopped early.
-    pub(crate) fn into_affected_batches(mut self) -> Result<Vec<AffectedBatches>, ChangeError> {
+    pub(crate) fn into_affected_batches(mut self) -> Result<Vec<ChangedBatchTotals>, SpoolChangeError> {
         let Some(unfinished_list) = self.lists.pop() else {
             return Ok(self.affected);
         };
         if self.ring.is_none() {
             let lines = self.affected.iter().map(|summary| summary.lines).sum();
-            return Err(ChangeError::OutOfSpace { lines });
+            return Err(SpoolChangeError::OutOfSpace { lines });
         }
 
         self.summary_for_link(&unfinished_list.link).is_unfinished = true;
         Ok(self.affected)
     }
 
-    fn record_affected(&mut self, link: &str, delivery: &DeliveryDetails) {
+    fn record_affected(&mut self, link: &str, delivery: &DeliveryToChange) {
         let summary = self.summary_for_link(link);
         summary.batches += 1;
         summary.lines += delivery.lines;
@@ -528,13 +536,13 @@ impl ChangeProgress {
     }
 
     /// The summary for `link`, which is created on first use.
-    fn summary_for_link(&mut self, link: &str) -> &mut AffectedBatches {
+    fn summary_for_link(&mut self, link: &str) -> &mut ChangedBatchTotals {
         if let Some(index) = self.affected.iter().position(|summary| summary.link == link) {
             return &mut self.affected[index];
         }
 
         let index = self.affected.len();
-        self.affected.push(AffectedBatches {
+        self.affected.push(ChangedBatchTotals {
             link: link.to_owned(),
             batches: 0,
             lines: 0,
@@ -548,9 +556,13 @@ impl ChangeProgress {
 
 impl Spool {
     /// Prepares a change. [`Self::apply_change_slice`] then applies it slice by slice.
-    pub fn begin_change(&mut self, change: SpoolChange) -> Result<ChangeProgress, ChangeError> {
-        let progress =
-            ChangeProgress::begin(&self.db, &self.config.links, change, self.table_cache.next_id.previous())?;
+    pub fn begin_change(&mut self, change: SpoolChange) -> Result<SpoolChangeProgress, SpoolChangeError> {
+        let progress = SpoolChangeProgress::begin(
+            &self.db,
+            &self.config.links,
+            change,
+            self.table_cache.next_id.previous(),
+        )?;
 
         if !progress.is_dry_run
             && let Some(replay) = &progress.replay
@@ -563,13 +575,13 @@ impl Spool {
     /// Applies the next slice of a change. Returns false if the change is done or has run out of space.
     pub fn apply_change_slice(
         &mut self,
-        progress: &mut ChangeProgress,
+        progress: &mut SpoolChangeProgress,
         now: WallTime,
     ) -> Result<bool, SpoolError> {
         let mut slice = progress.select_next_slice(&self.db, self.budget.limits.max_slice_bytes())?;
 
         // The slice may start deep inside a block, and commits must not wait while all of that is decoded.
-        if let Some(&DeliveryDetails { batch, block: Some(block), .. }) = slice.deliveries.first()
+        if let Some(&DeliveryToChange { batch, block: Some(block), .. }) = slice.deliveries.first()
             && progress.reads_lines()
             && progress.decode_slices < MAX_SEGMENTS_PER_BLOCK
         {
@@ -584,7 +596,7 @@ impl Spool {
             }
         }
 
-        match self.apply_to_deliveries(progress, &mut slice.deliveries, now)? {
+        match self.apply_change_if_space_allows(progress, &mut slice.deliveries, now)? {
             SpaceGrant::Now => {}
             SpaceGrant::Soon => return Ok(true),
             SpaceGrant::AfterDelivery => return Ok(false),
@@ -598,10 +610,10 @@ impl Spool {
     }
 
     /// Applies the change to `deliveries`, if the budget grants the space that it needs.
-    fn apply_to_deliveries(
+    fn apply_change_if_space_allows(
         &mut self,
-        progress: &mut ChangeProgress,
-        deliveries: &mut Vec<DeliveryDetails>,
+        progress: &mut SpoolChangeProgress,
+        deliveries: &mut Vec<DeliveryToChange>,
         now: WallTime,
     ) -> Result<SpaceGrant, SpoolError> {
         if let Some(replay) = &mut progress.replay {
@@ -621,7 +633,7 @@ impl Spool {
     }
 
     /// Returns the unacknowledged batches in `deliveries` to the backlog, from where they can be moved or discarded.
-    fn requeue_unacknowledged(&mut self, deliveries: &mut [DeliveryDetails]) -> Result<(), SpoolError> {
+    fn requeue_unacknowledged(&mut self, deliveries: &mut [DeliveryToChange]) -> Result<(), SpoolError> {
         if deliveries.iter().all(|delivery| delivery.state != Unacknowledged) {
             return Ok(());
         }
@@ -641,18 +653,18 @@ impl Spool {
     /// Applies an `action` that needs no space.
     fn apply_action(
         &mut self,
-        action: &ChangeAction,
-        deliveries: &[DeliveryDetails],
+        action: &SpoolChangeAction,
+        deliveries: &[DeliveryToChange],
         now: WallTime,
     ) -> Result<(), SpoolError> {
         match action {
-            ChangeAction::Discard => self.transact(|transaction| {
+            SpoolChangeAction::Discard => self.transact(|transaction| {
                 for delivery in deliveries {
                     transaction.drop_batch(delivery.link, delivery.batch, DropReason::Discarded, now)?;
                 }
                 Ok(())
             }),
-            ChangeAction::Retry => {
+            SpoolChangeAction::RetrySetAside => {
                 // Batches that are not set aside are already queued.
                 let set_aside: Vec<_> = deliveries
                     .iter()
@@ -661,19 +673,21 @@ impl Spool {
                 let Some(first) = set_aside.first() else { return Ok(()) };
 
                 let ids: Vec<_> = set_aside.iter().map(|delivery| delivery.batch).collect();
-                self.requeue(first.link, &ids)
+                self.requeue_set_aside(first.link, &ids)
             }
-            ChangeAction::MoveTo(target) => match links::find_id_by_name(&self.db, target)? {
+            SpoolChangeAction::MoveTo(target) => match links::find_id_by_name(&self.db, target)? {
                 Some(target) => self.move_to_link(target, deliveries),
                 None => Ok(()),
             },
-            // `apply_to_deliveries` handles these itself.
-            ChangeAction::Requeue | ChangeAction::Replay { .. } | ChangeAction::Restore { .. } => Ok(()),
+            // `apply_change_if_space_allows` handles these itself.
+            SpoolChangeAction::RequeueUnacknowledged
+            | SpoolChangeAction::Replay { .. }
+            | SpoolChangeAction::Restore { .. } => Ok(()),
         }
     }
 
     /// Moves batches to the backlog of `target`.
-    fn move_to_link(&mut self, target: LinkRowId, deliveries: &[DeliveryDetails]) -> Result<(), SpoolError> {
+    fn move_to_link(&mut self, target: LinkRowId, deliveries: &[DeliveryToChange]) -> Result<(), SpoolError> {
         let (Some(first), Some(last)) = (deliveries.first(), deliveries.last()) else {
             return Ok(());
         };

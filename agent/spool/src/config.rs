@@ -18,9 +18,9 @@ pub struct SpoolConfig {
     /// The node that owns the spool. It is the origin of the lines that it ingests.
     pub node: String,
     /// The queues that metrics are sent to.
-    pub queues: Vec<QueueConfig>,
+    pub queues: Vec<SpoolQueueConfig>,
     /// The links, with their own limits.
-    pub links: Vec<LinkConfig>,
+    pub links: Vec<SpoolLinkConfig>,
     /// Every set of links that a batch can be routed to.
     pub link_sets: Vec<LinkSet>,
     /// The origins that route all their batches to this node. Only for these origins does a gap in the sequence numbers
@@ -43,8 +43,8 @@ impl SpoolConfig {
         Self {
             dir: dir.to_owned(),
             node: node.to_owned(),
-            queues: vec![QueueConfig { name: "/queue/graphite".to_owned(), reject_at_bytes: None }],
-            links: vec![LinkConfig { name: link.to_owned(), ..LinkConfig::default() }],
+            queues: vec![SpoolQueueConfig { name: "/queue/graphite".to_owned(), reject_at_bytes: None }],
+            links: vec![SpoolLinkConfig { name: link.to_owned(), ..SpoolLinkConfig::default() }],
             link_sets: vec![LinkSet { queue: 0, links: vec![LinkIndex::FIRST] }],
             fully_routed_origins: Vec::new(),
             nodes: None,
@@ -72,7 +72,7 @@ impl SpoolConfig {
 
     /// The command that moves the orphaned backlog of `from`. Its target is the placeholder `LINK` unless `queue` has
     /// exactly one link or ring. Also returns the valid values for `LINK`.
-    pub(super) fn move_command(&self, from: &str, queue: &str) -> (String, Vec<String>) {
+    pub(super) fn suggest_move_command(&self, from: &str, queue: &str) -> (String, Vec<String>) {
         let queue_links = LinkIndex::enumerate(&self.links)
             .filter(|(index, _)| self.queue_name(*index) == queue)
             .map(|(_, link)| link.name.as_str());
@@ -96,7 +96,7 @@ impl SpoolConfig {
 
 /// The spool's settings for a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct QueueConfig {
+pub struct SpoolQueueConfig {
     /// Its name.
     pub name: String,
     /// The spool stops accepting metrics for the queue once one of its links has a backlog of this many stored bytes.
@@ -142,7 +142,7 @@ impl fmt::Display for BacklogName<'_> {
 
 /// The spool's settings for a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LinkConfig {
+pub struct SpoolLinkConfig {
     /// Its name. It identifies the backlog.
     pub name: String,
     /// The comma-separated nodes that may receive its batches. Empty for a database.

@@ -3,11 +3,13 @@
 use forwarder::WallTime;
 
 use crate::tables::migration::format_4;
-use crate::{BatchSelection, ChangeAction, ChangeError, Spool, SpoolChange, SpoolError, read_schema_version};
+use crate::{
+    BatchSelection, Spool, SpoolChange, SpoolChangeAction, SpoolChangeError, SpoolError, read_schema_version,
+};
 
 /// Why a spool still has the current format. It remains usable by this release.
 #[derive(Debug, thiserror::Error)]
-pub enum DowngradeError {
+pub enum SpoolDowngradeError {
     /// An older release would skip the unacknowledged batches in the corrupt file.
     #[error(
         "a corrupt spool file is still being salvaged: start the agent, and wait until its log says that every readable batch was copied"
@@ -18,7 +20,7 @@ pub enum DowngradeError {
     InUse,
     /// The unacknowledged batches could not be requeued.
     #[error(transparent)]
-    Change(#[from] ChangeError),
+    Change(#[from] SpoolChangeError),
     /// The file could not be written.
     #[error(transparent)]
     Spool(#[from] SpoolError),
@@ -27,14 +29,14 @@ pub enum DowngradeError {
 impl Spool {
     /// Returns the unacknowledged batches to the backlog, converts the file to format 4 and closes it. Returns the
     /// number of requeued metrics.
-    pub fn downgrade(mut self, now: WallTime) -> Result<u64, DowngradeError> {
+    pub fn downgrade(mut self, now: WallTime) -> Result<u64, SpoolDowngradeError> {
         if !self.table_cache.salvages.is_empty() {
-            return Err(DowngradeError::Salvaging);
+            return Err(SpoolDowngradeError::Salvaging);
         }
 
         let requeue = SpoolChange {
             selection: BatchSelection::default(),
-            action: ChangeAction::Requeue,
+            action: SpoolChangeAction::RequeueUnacknowledged,
             is_dry_run: false,
         };
         let mut progress = self.begin_change(requeue)?;
@@ -47,7 +49,7 @@ impl Spool {
         let dir = self.config.dir.clone();
         drop(self);
         if read_schema_version(&dir) != Some(4) {
-            return Err(DowngradeError::InUse);
+            return Err(SpoolDowngradeError::InUse);
         }
         Ok(requeued_lines)
     }

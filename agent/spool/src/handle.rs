@@ -26,16 +26,16 @@ use tokio::time::{Instant, sleep};
 use crate::commit_policy::{MAX_GROUP_ACKS, OpenBatchTiming};
 use crate::handle::full_queues::FullQueues;
 use crate::handle::group::CommitGroup;
-use crate::handle::pending::{LeaseAck, LeaseRequest, PendingSpoolWork};
-use crate::handle::write_request::{CommitGuard, MemoryPermit, QueuedWrite};
+use crate::handle::pending::{LeaseAck, PendingSpoolWork, ReadAheadRequest};
+use crate::handle::write_request::{CommitResultGuard, QueuedWrite, WriteMemoryPermit};
 use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
-use crate::retention::SharedRetentionState;
-use crate::space::budget::WritePurpose;
+use crate::retention::SharedEndToEndAckState;
+use crate::space::budget::SpoolWritePurpose;
 use crate::tables::losses::InputLoss;
 use crate::{
-    Acknowledgement, CommitError, CommitStatus, DeliveryOutcome, DropReason, LinkConfig, LinkSet, Outage,
-    Spool, SpoolClosedError, SpoolConfig, SpoolError, SpoolReadError, SpoolReport, UnackedSummary,
+    CommitError, CommitStatus, DeliveryOutcome, DropReason, LinkSet, Outage, ReaderAckReport, Spool,
+    SpoolClosedError, SpoolConfig, SpoolError, SpoolLinkConfig, SpoolReadError, SpoolReport, UnackedSummary,
 };
 
 pub use crate::handle::thread::SpoolThread;
@@ -65,7 +65,7 @@ pub struct SpoolHandle {
     failures: watch::Receiver<()>,
     pending: Arc<PendingSpoolWork>,
     links: Arc<ConfiguredLinks>,
-    retention: Arc<Mutex<SharedRetentionState>>,
+    retention: Arc<Mutex<SharedEndToEndAckState>>,
     /// Locked during a change, because the spool has only one replay pin.
     change_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -87,7 +87,7 @@ struct ConfiguredLinks {
     /// Indexed by link.
     leases: Vec<Arc<LinkLeases>>,
     /// Indexed by link.
-    configs: Vec<LinkConfig>,
+    configs: Vec<SpoolLinkConfig>,
     sets: Vec<LinkSet>,
 }
 
@@ -116,7 +116,7 @@ pub enum ReadConsistency {
 /// A message to the spool thread.
 enum SpoolThreadCommand {
     /// Adds a write to the next group commit.
-    Append(QueuedWrite, MemoryPermit),
+    Append(QueuedWrite, WriteMemoryPermit),
     /// Wakes the thread to write acks or serve a lease request.
     Wake,
     /// Reports that a sender has started to wait for a batch in the group.
@@ -200,7 +200,7 @@ impl SpoolHandle {
             spool.reconfigure(config, &running)?;
             Ok(ConfiguredLinks::from_spool(spool))
         };
-        let Some(links) = self.try_run(apply_config).await? else {
+        let Some(links) = self.run_job_with_recovery(apply_config).await? else {
             return Ok(None);
         };
 
@@ -243,20 +243,20 @@ impl SpoolHandle {
     }
 
     /// Whether a link in set `link_set` is behind: new batches are waiting, and the link has not requested them.
-    pub fn is_behind(&self, link_set: usize) -> bool {
+    pub fn has_lagging_link(&self, link_set: usize) -> bool {
         self.links.sets[link_set].links.iter().any(|&link| {
             let leases = &self.links.leases[link];
             let lane = leases.lane_for_new_batches();
-            leases.has_queued(lane) && !self.pending.has_lease_request(leases, lane)
+            leases.has_leasable_batch(lane) && !self.pending.has_lease_request(leases, lane)
         })
     }
 
-    /// Waits until [`Self::is_behind`] is false. Cancel-safe.
+    /// Waits until [`Self::has_lagging_link`] is false. Cancel-safe.
     pub async fn wait_for_links_to_catch_up(&self, link_set: usize) {
         loop {
             // Subscribe before the check, so that no notification is missed.
             let lease_activity = self.pending.lease_activity.notified();
-            if !self.is_behind(link_set) {
+            if !self.has_lagging_link(link_set) {
                 return;
             }
             lease_activity.await;
@@ -281,7 +281,7 @@ impl SpoolHandle {
         };
 
         let inbox = self.commands.clone().reserve_owned().await.ok();
-        WritePermit { memory: MemoryPermit(permits), inbox }
+        WritePermit { memory: WriteMemoryPermit(permits), inbox }
     }
 
     /// Appends `request` in one transaction. `commit` is settled once the transaction is durable or has failed.
@@ -300,7 +300,7 @@ impl SpoolHandle {
         }
 
         // If the thread has exited, dropping the guard reports that to the senders.
-        let guard = CommitGuard(commit);
+        let guard = CommitResultGuard(commit);
         if let Some(inbox) = inbox {
             inbox.send(SpoolThreadCommand::Append(QueuedWrite::new(request, guard), memory));
         }
@@ -317,7 +317,7 @@ impl SpoolHandle {
     }
 
     /// Commits all write requests, then waits briefly for links without a backlog to lease their fresh batches.
-    pub async fn flush(&self) -> Result<(), SpoolClosedError> {
+    pub async fn commit_and_wait_for_leasing(&self) -> Result<(), SpoolClosedError> {
         // The thread commits everything before it runs the closure.
         self.run_on_thread(|_| ()).await?;
 
@@ -349,14 +349,14 @@ impl SpoolHandle {
     ) -> Result<bool, SpoolClosedError> {
         let loss = InputLoss { reason: DropReason::AtBroker, lines, arrived_at: accepted_at };
         let record_loss = move |spool: &mut Spool| {
-            if !spool.try_reserve_space(WritePurpose::Bookkeeping) {
+            if !spool.try_reserve_space(SpoolWritePurpose::Bookkeeping) {
                 return Ok(false);
             }
-            spool.transact(|transaction| transaction.record_loss_at(&loss, sender, now))?;
+            spool.transact(|transaction| transaction.record_loss_for_origin(&loss, sender, now))?;
             Ok(true)
         };
 
-        let is_recorded = self.try_run(record_loss).await?;
+        let is_recorded = self.run_job_with_recovery(record_loss).await?;
         Ok(is_recorded.unwrap_or(false))
     }
 
@@ -365,7 +365,9 @@ impl SpoolHandle {
         &self,
         work: impl FnOnce(&mut Spool) -> T + Send + 'static,
     ) -> Result<T, SpoolClosedError> {
-        self.try_run(|spool| Ok(work(spool))).await?.ok_or(SpoolClosedError)
+        self.run_job_with_recovery(|spool| Ok(work(spool)))
+            .await?
+            .ok_or(SpoolClosedError)
     }
 
     /// Reads from the spool between two transactions. If the file turns out to be corrupt, the spool thread
@@ -400,7 +402,7 @@ impl SpoolHandle {
 
     /// Runs `work` between transactions. Returns `None` if it failed and the thread recovered, by freeing space on a
     /// full disk or replacing a corrupt file.
-    async fn try_run<T: Send + 'static>(
+    async fn run_job_with_recovery<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
     ) -> Result<Option<T>, SpoolClosedError> {
@@ -420,25 +422,28 @@ impl SpoolHandle {
             Ok(())
         });
 
-        self.send(SpoolThreadCommand::RunJob(job, consistency)).await?;
+        self.send_command(SpoolThreadCommand::RunJob(job, consistency))
+            .await?;
         Ok(response.await.ok())
     }
 
     /// Writes to the outage list. Returns false if the caller must retry.
     pub async fn write_outages(&self, outages: Vec<Outage>) -> Result<bool, SpoolClosedError> {
-        let is_written = self.try_run(move |spool| spool.write_outages(&outages)).await?;
+        let is_written = self
+            .run_job_with_recovery(move |spool| spool.write_outages(&outages))
+            .await?;
         Ok(is_written.unwrap_or(false))
     }
 
     /// Runs spool maintenance. Call this about once per second.
     pub async fn tick(&self) -> Result<(), SpoolClosedError> {
-        self.send(SpoolThreadCommand::Tick).await
+        self.send_command(SpoolThreadCommand::Tick).await
     }
 
     /// Stops the thread after it has finished the work that was already sent.
     pub async fn close(&self) {
         // If this fails, the thread has already exited.
-        self.send(SpoolThreadCommand::Close).await.ok();
+        self.send_command(SpoolThreadCommand::Close).await.ok();
     }
 
     /// Ends a lease of `link`. The spool thread writes the outcome together with the next lines.
@@ -476,12 +481,12 @@ impl SpoolHandle {
     }
 
     /// Passes on a report from a reader of a broker queue. The next tick applies it to all links.
-    pub fn acknowledge(&self, acknowledgement: &Acknowledgement) {
+    pub fn submit_reader_ack_report(&self, acknowledgement: &ReaderAckReport) {
         self.retention.lock().inbox.merge(acknowledgement);
     }
 
     /// Records that the messages of `run` come after all earlier messages of `link`.
-    pub fn start_run(&self, link: LinkIndex, run: Epoch) {
+    pub fn record_link_run_start(&self, link: LinkIndex, run: Epoch) {
         self.links.leases[link].unacked_summary.lock().run = Some(run);
         self.retention.lock().runs.insert(run);
     }
@@ -534,14 +539,14 @@ impl SpoolHandle {
         self.pending
             .lease_requests
             .lock()
-            .push(LeaseRequest { link: self.leases(link), lane, reply });
+            .push(ReadAheadRequest { link: self.leases(link), lane, reply });
         if self.commands.is_closed() {
             return Err(SpoolClosedError);
         }
 
         self.pending.lease_activity.notify_waiters();
         // Otherwise the next commit serves the request.
-        if self.links.leases[link].has_queued(lane) {
+        if self.links.leases[link].has_leasable_batch(lane) {
             self.wake_thread();
         }
         Ok(response)
@@ -551,7 +556,7 @@ impl SpoolHandle {
         Arc::clone(&self.links.leases[link])
     }
 
-    async fn send(&self, command: SpoolThreadCommand) -> Result<(), SpoolClosedError> {
+    async fn send_command(&self, command: SpoolThreadCommand) -> Result<(), SpoolClosedError> {
         self.commands.send(command).await.map_err(|_| SpoolClosedError)
     }
 }

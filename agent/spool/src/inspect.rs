@@ -12,14 +12,14 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use topology::model::OverflowPolicy;
 
-use crate::change::{self, AffectedBatches, ChangeError, SpoolChange};
+use crate::change::{self, ChangedBatchTotals, SpoolChange, SpoolChangeError};
 use crate::file::{self, SpoolOpenError};
 use crate::ids::BatchDeliveryState::{self, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::report::{self, LinkReport};
 use crate::space::limits::SpoolUsage;
 use crate::space::read_file_usage;
-use crate::tables::bodies::BodyReader;
+use crate::tables::bodies::BatchBodyReader;
 use crate::tables::links::{self, ReplayHorizon, StoredLink};
 use crate::tables::seen::SeqRecordStore;
 use crate::tables::{
@@ -27,8 +27,8 @@ use crate::tables::{
     owner, segments,
 };
 use crate::{
-    AuditRecords, DeadLetter, HeldTimeRange, LinkConfig, LinkSet, LossEntry, Outage, QueueConfig, Spool,
-    SpoolConfig, SpoolError, StoredBatch, sqlite,
+    AuditRecords, DeadLetter, HeldTimeRange, LinkSet, LossEntry, Outage, Spool, SpoolConfig, SpoolError,
+    SpoolLinkConfig, SpoolQueueConfig, StoredBatch, sqlite,
 };
 
 /// Rows fetched per read.
@@ -42,7 +42,7 @@ pub struct ReadOnlySpool {
 
 /// Selects the batches to show.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct BatchFilter<'a> {
+pub struct StoredBatchFilter<'a> {
     /// Only batches of the named link.
     pub link: Option<&'a str>,
     /// Include batches that are waiting to be sent.
@@ -67,7 +67,7 @@ pub struct BatchInBackoff {
 }
 
 /// Deliveries of one link in one state.
-struct DeliveryRange {
+struct DeliveryRowRange {
     link: LinkRowId,
     state: BatchDeliveryState,
     rows: RangeInclusive<BatchRowId>,
@@ -150,13 +150,13 @@ impl ReadOnlySpool {
     }
 
     /// The batches that `change` would affect.
-    pub fn dry_run(&self, change: SpoolChange) -> Result<Vec<AffectedBatches>, ChangeError> {
+    pub fn dry_run(&self, change: SpoolChange) -> Result<Vec<ChangedBatchTotals>, SpoolChangeError> {
         change::dry_run_change(&self.db, change)
     }
 
     /// Reads all records in one transaction, for a consistent snapshot.
     pub fn audit_records(&self) -> Result<AuditRecords, SpoolOpenError> {
-        audit_records::read(&self.db).map_err(|cause| self.to_open_error(cause))
+        audit_records::read_audit_records(&self.db).map_err(|cause| self.to_open_error(cause))
     }
 
     /// All stored losses, newest first.
@@ -165,8 +165,9 @@ impl ReadOnlySpool {
     }
 
     /// The metrics that were deleted without an end-to-end acknowledgement, newest first.
-    pub fn unverified_metrics(&self) -> Result<Vec<losses::UnverifiedMetrics>, SpoolOpenError> {
-        let mut metrics = evicted::totals_per_link(&self.db).map_err(|cause| self.to_open_error(cause))?;
+    pub fn unverified_metrics(&self) -> Result<Vec<losses::DeletedUnackedMetrics>, SpoolOpenError> {
+        let mut metrics =
+            evicted::evicted_metrics_per_link(&self.db).map_err(|cause| self.to_open_error(cause))?;
         metrics.extend(losses::read_unverified(&self.db).map_err(|cause| self.to_open_error(cause))?);
         Ok(metrics)
     }
@@ -190,7 +191,7 @@ impl ReadOnlySpool {
         for StoredLink { name, queue, .. } in links::read_all(&self.db)? {
             let queue_index = queues.iter().position(|queue_name| *queue_name == queue).unwrap_or(0);
             link_sets.push(LinkSet { queue: queue_index, links: vec![LinkIndex(links.len())] });
-            links.push(LinkConfig { name, ..LinkConfig::default() });
+            links.push(SpoolLinkConfig { name, ..SpoolLinkConfig::default() });
         }
 
         let dir = self.path.parent().map(Path::to_owned).unwrap_or_default();
@@ -201,7 +202,7 @@ impl ReadOnlySpool {
             node: owner::node_name(&self.db)?,
             queues: queues
                 .into_iter()
-                .map(|name| QueueConfig { name, reject_at_bytes: None })
+                .map(|name| SpoolQueueConfig { name, reject_at_bytes: None })
                 .collect(),
             links,
             link_sets,
@@ -263,7 +264,7 @@ impl ReadOnlySpool {
         errors.extend(inspection::find_unbalanced_links(&self.db)?);
 
         let mut cursor = BatchRowId::NONE;
-        let mut bodies = BodyReader::default();
+        let mut bodies = BatchBodyReader::default();
         while let Some(last_id) =
             inspection::verify_bodies(&self.db, cursor, ROWS_PER_READ, &mut bodies, &mut errors)?
         {
@@ -276,14 +277,14 @@ impl ReadOnlySpool {
     /// Calls `visit` with every batch that matches `filter`, oldest first.
     pub fn visit_batches(
         &self,
-        filter: &BatchFilter<'_>,
+        filter: &StoredBatchFilter<'_>,
         mut visit: impl FnMut(StoredBatch) -> std::io::Result<()>,
     ) -> Result<(), SpoolOpenError> {
         let ranges = self
             .matching_ranges(filter)
             .map_err(|cause| self.to_open_error(cause))?;
         let mut cursor = BatchRowId::NONE;
-        let mut bodies = BodyReader::default();
+        let mut bodies = BatchBodyReader::default();
 
         // Read one batch at a time, so that each read is short regardless of batch size.
         while let Some(id) = self
@@ -301,7 +302,10 @@ impl ReadOnlySpool {
         Ok(())
     }
 
-    fn matching_ranges(&self, filter: &BatchFilter<'_>) -> Result<Vec<DeliveryRange>, rusqlite::Error> {
+    fn matching_ranges(
+        &self,
+        filter: &StoredBatchFilter<'_>,
+    ) -> Result<Vec<DeliveryRowRange>, rusqlite::Error> {
         const ALL_ROWS: RangeInclusive<BatchRowId> = BatchRowId::NONE..=BatchRowId::MAX;
 
         let mut ranges = Vec::new();
@@ -311,17 +315,17 @@ impl ReadOnlySpool {
             }
 
             if filter.queued {
-                ranges.push(DeliveryRange { link, state: Queued, rows: ALL_ROWS });
+                ranges.push(DeliveryRowRange { link, state: Queued, rows: ALL_ROWS });
             }
             if filter.set_aside {
-                ranges.push(DeliveryRange { link, state: SetAside, rows: ALL_ROWS });
+                ranges.push(DeliveryRowRange { link, state: SetAside, rows: ALL_ROWS });
             }
             if filter.unacknowledged {
-                ranges.push(DeliveryRange { link, state: Unacknowledged, rows: ALL_ROWS });
+                ranges.push(DeliveryRowRange { link, state: Unacknowledged, rows: ALL_ROWS });
             }
 
             for batch in filter.in_backoff.iter().filter(|batch| batch.link == name) {
-                ranges.push(DeliveryRange { link, state: Queued, rows: batch.first_row..=batch.last_row });
+                ranges.push(DeliveryRowRange { link, state: Queued, rows: batch.first_row..=batch.last_row });
             }
         }
         Ok(ranges)
@@ -330,12 +334,12 @@ impl ReadOnlySpool {
     /// The first batch after `cursor` that is in one of `ranges`.
     fn next_batch_in(
         &self,
-        ranges: &[DeliveryRange],
+        ranges: &[DeliveryRowRange],
         cursor: BatchRowId,
     ) -> Result<Option<BatchRowId>, rusqlite::Error> {
         let mut lowest_id = None;
 
-        for DeliveryRange { link, state, rows } in ranges {
+        for DeliveryRowRange { link, state, rows } in ranges {
             let unread_rows = cursor.next().max(*rows.start())..=*rows.end();
             let Some(id) = deliveries::first_batch_in_state(&self.db, *link, *state, &unread_rows)? else {
                 continue;

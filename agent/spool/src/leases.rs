@@ -28,8 +28,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::overtaking::OvertakingTracker;
-use self::span::{LeaseSpan, LeaseSpanKind};
+use self::overtaking::SiteOvertakingTracker;
+use self::span::{LeasableRowSpan, LeasableRowSpanKind};
 use self::table::{LanePair, LeaseTable, LeasedRows, first_row_of_lease};
 use self::unacked_summary::UnackedSummary;
 use crate::LeasedBatch;
@@ -84,7 +84,7 @@ impl LinkLeases {
             awaiting_commit: BTreeMap::new(),
             released: Default::default(),
             retry_queue: RetryQueue::new(backoff_policy),
-            overtaking: OvertakingTracker::default(),
+            overtaking: SiteOvertakingTracker::default(),
             retried_rows: Default::default(),
         };
         table.cancel_overtaking(BatchRowId::FIRST, last_committed);
@@ -137,7 +137,7 @@ impl LinkLeases {
     }
 
     /// Whether a batch of `lane` can be leased now.
-    pub(super) fn has_queued(&self, lane: Lane) -> bool {
+    pub(super) fn has_leasable_batch(&self, lane: Lane) -> bool {
         let table = self.table.lock();
         let has_unread_rows = !table.is_cursor_at_end(lane, self.last_committed());
         let has_late_rows = lane == Lane::Backlog && !table.late_rows.is_empty();
@@ -157,7 +157,7 @@ impl LinkLeases {
 
     /// Whether `lane` has a batch that is queued or read ahead.
     pub(super) fn has_unsent(&self, lane: Lane) -> bool {
-        self.has_queued(lane) || !self.table.lock().ready[lane].is_empty()
+        self.has_leasable_batch(lane) || !self.table.lock().ready[lane].is_empty()
     }
 
     /// If nothing new is queued, advances the cursor so that the next lease starts at `next`, the first uncommitted
@@ -171,7 +171,7 @@ impl LinkLeases {
     }
 
     /// Every new row up to this one has been leased or was never queued for this link.
-    pub(super) fn cursor(&self) -> BatchRowId {
+    pub(super) fn new_batch_cursor(&self) -> BatchRowId {
         self.table.lock().cursors[self.lane_for_new_batches]
     }
 
@@ -241,7 +241,7 @@ impl LinkLeases {
     }
 
     /// The rows that `lane` leases from next: the oldest released lease, or else rows that were never leased.
-    pub(super) fn next_span(&self, lane: Lane) -> LeaseSpan {
+    pub(super) fn next_rows_to_lease(&self, lane: Lane) -> LeasableRowSpan {
         let table = self.table.lock();
         let next = table.cursors[lane].next();
         let is_at_end = table.is_cursor_at_end(lane, self.last_committed());
@@ -251,10 +251,10 @@ impl LinkLeases {
         if let Some((first, last)) = oldest_released
             && (is_at_end || first <= next)
         {
-            return LeaseSpan {
+            return LeasableRowSpan {
                 rows: first..=last,
                 lane,
-                kind: LeaseSpanKind::Released,
+                kind: LeasableRowSpanKind::Released,
                 excluded_ranges: Vec::new(),
             };
         }
@@ -263,10 +263,10 @@ impl LinkLeases {
             && lane == Lane::Backlog
             && let Some((&first, &last)) = table.late_rows.first_key_value()
         {
-            return LeaseSpan {
+            return LeasableRowSpan {
                 rows: first..=last,
                 lane,
-                kind: LeaseSpanKind::Late,
+                kind: LeasableRowSpanKind::Late,
                 excluded_ranges: Vec::new(),
             };
         }
@@ -280,16 +280,16 @@ impl LinkLeases {
         if let Some((first, _)) = oldest_released {
             end = end.min(first.previous());
         }
-        LeaseSpan {
+        LeasableRowSpan {
             rows: next..=end,
             lane,
-            kind: LeaseSpanKind::AfterCursor,
+            kind: LeasableRowSpanKind::AfterCursor,
             excluded_ranges: table.excluded_ranges(lane, next, end),
         }
     }
 
     /// Records the leases created from `span`. `batches` must contain all of them.
-    pub(super) fn record_leases(&self, span: &LeaseSpan, batches: &[LeasedBatch]) {
+    pub(super) fn record_leases(&self, span: &LeasableRowSpan, batches: &[LeasedBatch]) {
         let mut table = self.table.lock();
 
         // A corrupt page may yield ids outside the span, so those prove nothing.
@@ -308,15 +308,15 @@ impl LinkLeases {
         let last = batches.last().map(|batch| batch.last);
         let span_end = *span.rows.end();
         match span.kind {
-            LeaseSpanKind::Released => {
+            LeasableRowSpanKind::Released => {
                 table.released[span.lane].remove(span.rows.start());
             }
-            LeaseSpanKind::AfterCursor => {
+            LeasableRowSpanKind::AfterCursor => {
                 // If no row was found, nothing is queued up to the last commit: the rows have been dropped.
                 let last = last.unwrap_or_else(|| self.last_committed().min(span_end));
                 table.cursors[span.lane] = table.cursors[span.lane].max(last);
             }
-            LeaseSpanKind::Late => {
+            LeasableRowSpanKind::Late => {
                 table.late_rows.remove(span.rows.start());
                 // If no row was found, the rows have been dropped, or were for other links.
                 if let Some(last) = last

@@ -99,10 +99,12 @@ use rusqlite::{Connection, TransactionBehavior};
 
 pub use batch_totals::BatchTotals;
 use change::pin::ReplayPin;
-pub use change::{AffectedBatches, BatchSelection, ChangeAction, ChangeError, ChangeProgress, SpoolChange};
+pub use change::{
+    BatchSelection, ChangedBatchTotals, SpoolChange, SpoolChangeAction, SpoolChangeError, SpoolChangeProgress,
+};
 pub use commit_policy::OpenBatchTiming;
-pub use config::{BacklogName, LinkConfig, LinkSet, QueueConfig, SpoolConfig};
-pub use downgrade::DowngradeError;
+pub use config::{BacklogName, LinkSet, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
+pub use downgrade::SpoolDowngradeError;
 pub use error::{SpoolClosedError, SpoolError, SpoolReadError};
 use file::SpoolDirectory;
 pub use file::SpoolOpenError;
@@ -112,58 +114,62 @@ use file::reserve::DiskReserve;
 pub use file::reserve::disk_free_bytes;
 pub use file::{CONTROL_SOCKET, has_database, is_spool_locked};
 pub use global_batch_id::GlobalBatchId;
-pub use handle::commit::{CommitChain, CommitError, CommitStatus};
+pub use handle::commit::{CommitError, CommitStatus, SessionCommitChain};
 pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};
 pub use handle::prefetch::{PrefetchLimit, PrefetchPermit, PrefetchWindow};
 pub use handle::source::SpoolSource;
-pub use handle::subscribers::{QueueSubscribers, SUBSCRIBER_BACKOFF, SubscriberDelivery, SubscriberGuard};
+pub use handle::subscribers::{
+    QueueSubscribers, SUBSCRIBER_BACKOFF, SubscriberCountGuard, SubscriberDelivery,
+};
 pub use handle::{
     CommitObserver, CommitTrigger, ReadConsistency, SpoolHandle, SpoolThread, WritePermit, WriteRequest,
 };
 use ids::LinkRowId;
 pub use ids::{BatchRowId, LinkIndex};
 pub use inspect::siblings::warn_about_sibling_spools;
-pub use inspect::{BatchFilter, BatchInBackoff, ReadOnlySpool};
+pub use inspect::{BatchInBackoff, ReadOnlySpool, StoredBatchFilter};
 use leases::LinkLeases;
 use leases::recent::RecentBatchCache;
 pub use leases::unacked_summary::UnackedSummary;
-use maintenance::MaintenanceState;
+use maintenance::SpoolMaintenanceState;
 use maintenance::aside::SetAsideRetrySchedule;
 use maintenance::compaction::Compactor;
 pub use peer_batch::{PeerBatch, PeerBatchStorage};
 pub use report::{LinkReport, SpoolReport};
+use retention::EndToEndAckTracker;
 pub use retention::ResendStats;
-use retention::RetentionTracker;
-pub use retention::ledger::Acknowledgement;
+pub use retention::ledger::ReaderAckReport;
 use salvage::SalvageJob;
 pub use seal::SealedBatch;
 pub use seq_range_set::SeqRangeSet;
 pub use skew_correction::ReportSkewCorrector;
-use space::budget::{SpaceBudget, WritePurpose};
+use space::budget::{SpaceBudget, SpoolWritePurpose};
 use space::disk::log_full_disk;
 pub use space::limits::{SpoolLimits, SpoolUsage};
 use sqlite::PAGE_BYTES;
 use startup::InitializedDatabase;
 pub use startup::generate_epoch;
-pub use tables::audit_records::{AuditRecords, EpochTimes, SeqsByEpoch};
-use tables::bodies::BodyReaderPool;
+pub use tables::audit_records::{AuditRecords, EpochAuditTimes, SeqsByEpoch};
+use tables::bodies::BatchBodyReaderPool;
 pub use tables::dead_letters::DeadLetter;
 use tables::dead_letters::DeadLetterStore;
 pub use tables::held::HeldTimeRange;
 pub use tables::inspection::StoredBatch;
 pub use tables::leased_batch::LeasedBatch;
 pub use tables::links::ReplayHorizon;
-pub use tables::losses::{DropReason, LossEntry, UnverifiedMetrics};
-use tables::names::NameTables;
+pub use tables::losses::{DeletedUnackedMetrics, DropReason, LossEntry};
+use tables::names::QueueAndOriginTables;
 pub use tables::outages::MAX_OUTAGES;
 pub use tables::outages::Outage;
-pub use tables::rejections::RejectionSummary;
+pub use tables::rejections::RejectedSamplesSummary;
 pub use tables::seen::SeqChunks;
 pub use tables::seen::SeqRecordKind;
 use tables::seen::SeqRecordStore;
 use tables::{losses, outages};
 pub use transaction::SpoolTransaction;
-use transaction::{CommitEffects, DroppedWhileLeased, InsertOutcome, PostponedOutcome, SiteOrderedRow};
+use transaction::{
+    CommitEffects, DroppedWhileLeased, OutcomeAwaitingSalvage, PeerBatchOutcome, SiteOrderedBatchRef,
+};
 pub use unsent::{BacklogAcceptTimes, BacklogScan};
 
 /// Approximate bytes written per transaction, excluding batch bodies: four pages in the WAL and the same pages in the
@@ -216,7 +222,7 @@ pub struct Spool {
     links: Vec<SpoolLink>,
     table_cache: CachedTableState,
     in_memory: VolatileSpoolState,
-    maintenance: MaintenanceState,
+    maintenance: SpoolMaintenanceState,
 }
 
 /// The files of the spool.
@@ -239,25 +245,25 @@ struct CachedTableState {
     next_id: BatchRowId,
     /// The next number in each sequence.
     next_seqs: Vec<u64>,
-    names: NameTables,
+    names: QueueAndOriginTables,
     seq_records: SeqRecordStore,
     dead_letters: DeadLetterStore,
     /// Corrupt files that are not fully copied yet.
     salvages: Vec<SalvageJob>,
     compactor: Compactor,
-    body_readers: BodyReaderPool,
+    body_readers: BatchBodyReaderPool,
 }
 
 /// State that is not stored in the database.
 #[derive(Default)]
 struct VolatileSpoolState {
     batch_cache: RecentBatchCache,
-    postponed_outcomes: Vec<PostponedOutcome>,
+    postponed_outcomes: Vec<OutcomeAwaitingSalvage>,
     dropped_while_leased: DroppedWhileLeased,
     /// Rows with a corrupt body that have not been dropped yet.
     corrupt_batches: BTreeSet<BatchRowId>,
     replay_pin: Option<ReplayPin>,
-    retention: RetentionTracker,
+    retention: EndToEndAckTracker,
 }
 
 /// A configured link: its id, its leases, and the retries of its set-aside batches.
@@ -307,7 +313,7 @@ pub enum DeliveryOutcome {
 impl RawBatch {
     /// Attributes `lines` of the batch to `input`. Up to `copies` of them count as copies instead, and are subtracted
     /// from `copies`.
-    pub fn attribute_lines(&mut self, lines: u32, input: InputKind, copies: &mut u32) {
+    pub fn count_lines_for_input(&mut self, lines: u32, input: InputKind, copies: &mut u32) {
         let copy_count = lines.min(*copies);
         *copies -= copy_count;
         self.copies += copy_count;
@@ -418,7 +424,7 @@ impl Spool {
             links,
             table_cache,
             in_memory,
-            maintenance: MaintenanceState::default(),
+            maintenance: SpoolMaintenanceState::default(),
         }
     }
 
@@ -427,7 +433,7 @@ impl Spool {
         &mut self,
         work: impl FnOnce(&mut SpoolTransaction<'_>) -> Result<T, rusqlite::Error>,
     ) -> Result<T, SpoolError> {
-        let pinned_ids = self.pinned_ids();
+        let pinned_ids = self.replay_pinned_ids();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
 
         let is_cache_needed = self
@@ -467,8 +473,8 @@ impl Spool {
         effects.update_dropped_while_leased(&mut self.in_memory.dropped_while_leased);
 
         // Offer the new batches to the links.
-        for SiteOrderedRow { link, row, site } in effects.site_ordered_rows {
-            let overtakes_backlog = self.links[link].leases.register_site_row(row, &site);
+        for SiteOrderedBatchRef { link, row, site } in effects.site_ordered_rows {
+            let overtakes_backlog = self.links[link].leases.register_and_try_overtake(row, &site);
             if overtakes_backlog {
                 // The cache would still contain this row after it has been sent.
                 self.clear_batch_cache();
@@ -553,7 +559,7 @@ impl Spool {
     }
 
     /// Calls `visit` with the recorded batches from other nodes and their origin, oldest first.
-    pub fn visit_recorded_batches(
+    pub fn visit_dedup_keys(
         &self,
         visit: impl FnMut(&str, &[subscription::DedupKey]),
     ) -> Result<(), SpoolError> {
@@ -572,7 +578,7 @@ impl Spool {
 
     /// Inserts or updates entries in the outage list. Returns false if the disk is full.
     pub(crate) fn write_outages(&mut self, outages: &[Outage]) -> Result<bool, SpoolError> {
-        if !self.try_reserve_space(WritePurpose::Bookkeeping) {
+        if !self.try_reserve_space(SpoolWritePurpose::Bookkeeping) {
             return Ok(false);
         }
 
@@ -600,10 +606,10 @@ impl Spool {
             InitializedDatabase::record_epoch_and_links(&mut self.db, &config, &limits, epoch)?;
 
         // Postponed outcomes move to their link's new index, or are discarded with the link.
-        let old_ids = self.replace_links(&mut links, &config, running);
+        let old_ids = self.hand_over_link_state(&mut links, &config, running);
         self.in_memory
             .postponed_outcomes
-            .retain_mut(|PostponedOutcome { link, .. }| {
+            .retain_mut(|OutcomeAwaitingSalvage { link, .. }| {
                 let Some(new_index) = SpoolLink::index_of(&links, old_ids[*link]) else {
                     return false;
                 };
@@ -647,7 +653,7 @@ impl Spool {
     }
 
     /// Moves retries and leases from the current links to the new `links`. Returns the ids of the replaced links.
-    fn replace_links(
+    fn hand_over_link_state(
         &mut self,
         links: &mut [SpoolLink],
         config: &SpoolConfig,

@@ -16,19 +16,19 @@ use tokio::time::Instant;
 
 use crate::file::reserve::disk_free_bytes;
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::leases::freshness::FreshnessTracker;
+use crate::leases::freshness::LaneBorderTracker;
 use crate::maintenance::aside::SetAsideRequeue;
 use crate::maintenance::expiry::unexpired_timestamps;
 use crate::salvage::MAX_SLICE_BYTES;
 use crate::space::SpaceGrant;
-use crate::space::budget::WritePurpose;
+use crate::space::budget::SpoolWritePurpose;
 use crate::sqlite::{self, BUSY_TIMEOUT, PAGE_BYTES, RETAINED_FREE_PAGES, checkpoint};
 use crate::tables::held::{self, HeldBatch};
-use crate::tables::rejections::RejectionCache;
+use crate::tables::rejections::RejectionSummaryCache;
 use crate::tables::salvage::progress::SalvageTotals;
 use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{links, set_aside};
-use crate::transaction::PostponedOutcome;
+use crate::transaction::OutcomeAwaitingSalvage;
 use crate::{Spool, SpoolError, SpoolOpenError};
 
 /// VACUUM runs only if at most this many pages are in use, so that it takes milliseconds.
@@ -52,8 +52,8 @@ const FALLBACK_HOLD_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// State carried over to the next [`Spool::tick`].
 #[derive(Default)]
-pub(super) struct MaintenanceState {
-    pub(super) freshness: FreshnessTracker,
+pub(super) struct SpoolMaintenanceState {
+    pub(super) freshness: LaneBorderTracker,
     /// The sum of the clock steps seen so far.
     total_clock_step: ClockOffset,
     /// The time of the last clock step that counted as a jump.
@@ -61,7 +61,7 @@ pub(super) struct MaintenanceState {
     /// The row after which each link's expiry sweep resumes.
     pub(super) expiry_cursors: HashMap<LinkIndex, BatchRowId>,
     pub(super) pending_requeues: Vec<SetAsideRequeue>,
-    pub(super) rejections: RefCell<RejectionCache>,
+    pub(super) rejections: RefCell<RejectionSummaryCache>,
     removed_nodes: records::RemovedNodePurge,
     /// Whether the set-aside batches have been checked for corruption since startup.
     has_checked_set_aside: bool,
@@ -74,7 +74,7 @@ pub(super) struct MaintenanceState {
     pub(super) overflow_updated_at: Option<Instant>,
 }
 
-impl MaintenanceState {
+impl SpoolMaintenanceState {
     /// Resets the state that depends on the topology.
     pub(super) fn reset_link_state(&mut self) {
         self.expiry_cursors.clear();
@@ -89,13 +89,13 @@ impl Spool {
     pub(crate) fn run_background_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         // A fast producer could fill a small spool between two ticks.
         if self.budget.is_low(0) {
-            self.update_overflow(now)?;
+            self.update_link_overflow_flags(now)?;
         }
 
-        if self.run_retention_step(now)? {
+        if self.commit_acks_or_load_ledger(now)? {
             return Ok(true);
         }
-        if self.reclaim_space(0, now)? {
+        if self.run_space_reclaim_step(0, now)? {
             return Ok(true);
         }
 
@@ -122,7 +122,7 @@ impl Spool {
         let has_free_pages = free_pages * PAGE_BYTES >= 2 * MAX_SLICE_BYTES;
         let is_drained = self.budget.excess_bytes() == 0 && (is_small || has_free_pages);
 
-        match self.make_space(WritePurpose::Transfer { is_drained }, now)? {
+        match self.make_space(SpoolWritePurpose::Transfer { is_drained }, now)? {
             SpaceGrant::Now => {}
             SpaceGrant::Soon => return Ok(true),
             SpaceGrant::AfterDelivery => return Ok(false),
@@ -186,8 +186,8 @@ impl Spool {
         }
 
         let result = self.transact(|transaction| {
-            for PostponedOutcome { link, rows, outcome } in &outcomes {
-                transaction.settle(*link, rows.clone(), outcome)?;
+            for OutcomeAwaitingSalvage { link, rows, outcome } in &outcomes {
+                transaction.apply_outcome(*link, rows.clone(), outcome)?;
             }
             Ok(())
         });
@@ -199,7 +199,7 @@ impl Spool {
 
     fn end_salvage(&mut self, totals: SalvageTotals) {
         let salvage = self.table_cache.salvages.remove(0);
-        self.table_cache.compactor.rescan_from(BatchRowId::FIRST);
+        self.table_cache.compactor.schedule_rescan_from(BatchRowId::FIRST);
 
         let are_losses_counted = self
             .losses(WallTime::EPOCH)
@@ -301,22 +301,22 @@ impl Spool {
             return self.try_create_file(now);
         }
 
-        self.regain_disk_space()?;
+        self.resume_if_disk_has_space()?;
         self.advance_lane_borders();
 
         // Detect and repair damage.
         self.recreate_file_if_deleted(now)?;
-        self.find_corrupt_set_aside()?;
+        self.mark_corrupt_set_aside_batches()?;
         self.drop_corrupt_batches(now)?;
-        self.check_for_hidden_batches()?;
-        self.detect_lost_commits(now)?;
+        self.verify_backlog_is_reachable()?;
+        self.record_loss_if_rolled_back(now)?;
 
         // Retry, expire and compact.
-        self.tick_set_aside()?;
+        self.continue_set_aside_requeue()?;
         self.drop_expired(reading)?;
-        self.tick_retention(now)?;
+        self.evaluate_reader_acks(now)?;
         self.expire_held(reading)?;
-        self.trim_records()?;
+        self.trim_seq_records()?;
         self.tick_compaction()?;
 
         let is_idle = !std::mem::take(&mut self.maintenance.has_committed);
@@ -329,7 +329,7 @@ impl Spool {
         }
 
         self.measure_usage();
-        self.tick_limits()?;
+        self.update_link_size_targets()?;
 
         let has_idle_oversized_wal = is_idle && self.budget.is_wal_oversized();
         if has_idle_oversized_wal || self.budget.limits.is_filled_by_wal(self.budget.usage) {
@@ -340,7 +340,7 @@ impl Spool {
 
     /// Detects corruption that SQLite misses. A corrupt `delivery` row can hide the rows after it. The link has then
     /// sent everything that it can find, but the counters still show a backlog.
-    fn check_for_hidden_batches(&self) -> Result<(), SpoolError> {
+    fn verify_backlog_is_reachable(&self) -> Result<(), SpoolError> {
         if !self.table_cache.salvages.is_empty() {
             return Ok(());
         }
@@ -438,7 +438,7 @@ impl Spool {
     }
 
     /// Finds corrupt batches that an earlier release set aside. Runs once after startup.
-    fn find_corrupt_set_aside(&mut self) -> Result<(), SpoolError> {
+    fn mark_corrupt_set_aside_batches(&mut self) -> Result<(), SpoolError> {
         if self.maintenance.has_checked_set_aside {
             return Ok(());
         }
@@ -528,7 +528,7 @@ impl Spool {
 
     /// The held batches of `link` that were confirmed before this time have expired.
     fn hold_cutoff(&self, link: LinkRowId, now: ClockReading) -> Result<WallTime, SpoolError> {
-        let hold_time = held::retention_time(&self.db, link)?.unwrap_or(FALLBACK_HOLD_TIME);
+        let hold_time = held::read_hold_duration(&self.db, link)?.unwrap_or(FALLBACK_HOLD_TIME);
         if hold_time.is_zero() {
             return Ok(WallTime::MAX);
         }
@@ -565,7 +565,7 @@ impl Spool {
             |batch: HeldBatch| batch.confirmed_at < cutoff && !recent_range.contains(&batch.max_timestamp);
 
         // Check before starting a transaction, so that an idle spool stays idle.
-        let oldest = held::oldest_unpinned(&self.db, &[link], &self.pinned_ids())?;
+        let oldest = held::oldest_unpinned(&self.db, &[link], &self.replay_pinned_ids())?;
         if !oldest.is_some_and(is_expired) {
             return Ok(false);
         }

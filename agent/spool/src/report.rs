@@ -15,8 +15,8 @@ use crate::ids::{BatchRowId, LinkRowId};
 use crate::leases::LinkLeases;
 use crate::space::limits::{SpoolLimits, SpoolUsage};
 use crate::tables::links::{self, StoredLink};
-use crate::tables::rejections::{self, RejectionSummary};
-use crate::tables::tally::{LinkAccountTotals, TallyAccount};
+use crate::tables::rejections::{self, RejectedSamplesSummary};
+use crate::tables::tally::{LinkTallyTotals, TallyAccount};
 use crate::tables::{batches, dead_letters, deliveries};
 use crate::{BatchTotals, DropReason, ResendStats, Spool, SpoolConfig, SpoolError, SpoolLink};
 
@@ -96,7 +96,7 @@ pub struct LinkReport {
     pub set_aside: BatchTotals,
     /// The set-aside metrics that a database rejected.
     #[serde(rename = "refused")]
-    pub rejections: Vec<RejectionSummary>,
+    pub rejections: Vec<RejectedSamplesSummary>,
     /// Batches that the next hop has confirmed and that are kept for a replay. They are part of `delivered`.
     pub held: BatchTotals,
     /// Batches that a broker has confirmed and that no reader has acknowledged yet. They are part of `delivered`.
@@ -259,7 +259,7 @@ impl Spool {
         // Otherwise each query locks and unlocks the file.
         let _read_transaction = db.unchecked_transaction()?;
         let usage = self.usage()?;
-        let node_accounts = LinkAccountTotals::read(db, LinkRowId::NODE)?;
+        let node_accounts = LinkTallyTotals::read(db, LinkRowId::NODE)?;
         let file_bytes = disk.file.database_bytes();
 
         let mut links = read_link_reports(db, Some(config))?;
@@ -372,12 +372,12 @@ pub(super) fn read_link_reports(
 ) -> Result<Vec<LinkReport>, rusqlite::Error> {
     let mut links = Vec::new();
     for StoredLink { id: link, name, queue, confirmed_at, .. } in links::read_all(db)? {
-        let accounts = LinkAccountTotals::read(db, link)?;
+        let accounts = LinkTallyTotals::read(db, link)?;
         let oldest_batch = deliveries::next_queued_batch(db, link, BatchRowId::NONE)?;
         let mut report = LinkReport {
             name,
             backlog: backlog_totals(&accounts),
-            oldest_ms: batches::accepted_at(db, oldest_batch)?,
+            oldest_ms: batches::read_first_accept_time(db, oldest_batch)?,
             delivered: accounts.get(TallyAccount::Delivered),
             confirmed_ms: confirmed_at,
             set_aside: accounts.get(TallyAccount::Aside),
@@ -391,7 +391,7 @@ pub(super) fn read_link_reports(
         if let Some(config) = config {
             report.is_configured = config.links.iter().any(|link| link.name == report.name);
             if report.orphaned_lines() > 0 {
-                let (command, targets) = config.move_command(&report.name, &queue);
+                let (command, targets) = config.suggest_move_command(&report.name, &queue);
                 report.remedy = Some(command);
                 report.move_targets = targets;
             }
@@ -420,11 +420,11 @@ fn oldest_fresh_accept_time(
         }
     }
 
-    batches::accepted_at(db, oldest_batch)
+    batches::read_first_accept_time(db, oldest_batch)
 }
 
 fn dropped_by_reason(
-    accounts: &LinkAccountTotals,
+    accounts: &LinkTallyTotals,
     reasons: &[DropReason],
 ) -> BTreeMap<DropReason, BatchTotals> {
     reasons
@@ -434,7 +434,7 @@ fn dropped_by_reason(
 }
 
 /// The backlog of a link. It includes batches that are still in a corrupt file.
-fn backlog_totals(accounts: &LinkAccountTotals) -> BatchTotals {
+fn backlog_totals(accounts: &LinkTallyTotals) -> BatchTotals {
     let in_current_file = accounts.get(TallyAccount::Backlog);
     let in_corrupt_files = accounts.get(TallyAccount::Salvage);
 

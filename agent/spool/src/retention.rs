@@ -22,11 +22,11 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use self::ledger::{AckDecision, AckOutcome, Acknowledgement, UnackedLedger};
+use self::ledger::{EndToEndAckDecision, EndToEndAckOutcome, ReaderAckReport, UnackedLedger};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
 use crate::tables::{evicted, links, losses, runs};
-use crate::{Spool, SpoolError, SpoolLink, UnverifiedMetrics};
+use crate::{DeletedUnackedMetrics, Spool, SpoolError, SpoolLink};
 
 /// The minimum interval between log lines about resends and evictions.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -39,26 +39,26 @@ const BATCHES_PER_LOAD: usize = 4096;
 
 /// The unacknowledged messages of all links.
 #[derive(Debug, Default)]
-pub(crate) struct RetentionTracker {
+pub(crate) struct EndToEndAckTracker {
     ledgers: BTreeMap<LinkRowId, UnackedLedger>,
     /// The decisions that are not committed yet.
-    pending_decisions: VecDeque<(LinkRowId, AckDecision)>,
+    pending_decisions: VecDeque<(LinkRowId, EndToEndAckDecision)>,
     /// Whether they have waited a whole tick for a commit to share.
     are_decisions_overdue: bool,
-    pub(crate) shared: Arc<Mutex<SharedRetentionState>>,
+    pub(crate) shared: Arc<Mutex<SharedEndToEndAckState>>,
     /// The acknowledgements of the last tick. They may have overtaken the commit of the broker's receipt.
-    previous_report: Acknowledgement,
+    previous_report: ReaderAckReport,
     reloaded_at: Option<Instant>,
     pub(crate) resends: BTreeMap<LinkRowId, ResendStats>,
-    unlogged_lines: BTreeMap<LinkRowId, UnloggedLineCounts>,
+    unlogged_lines: BTreeMap<LinkRowId, UnloggedResendsAndEvictions>,
     logged_at: Option<Instant>,
 }
 
 /// The state that the agent's tasks share with the spool thread.
 #[derive(Debug, Default)]
-pub(crate) struct SharedRetentionState {
+pub(crate) struct SharedEndToEndAckState {
     /// The acknowledgements since the last tick.
-    pub(crate) inbox: Acknowledgement,
+    pub(crate) inbox: ReaderAckReport,
     /// The recent runs of all links.
     pub(crate) runs: BTreeSet<Epoch>,
     /// Whether the agent has stopped accepting metrics.
@@ -67,7 +67,7 @@ pub(crate) struct SharedRetentionState {
 
 /// The lines that a link has resent and evicted since that was last logged.
 #[derive(Debug, Default)]
-struct UnloggedLineCounts {
+struct UnloggedResendsAndEvictions {
     resent: i64,
     evicted: i64,
 }
@@ -86,7 +86,7 @@ pub struct ResendStats {
 
 /// The changes that one transaction makes to the unacknowledged batches.
 #[derive(Debug, Default)]
-pub(crate) struct RetentionChanges {
+pub(crate) struct UnackedBatchChanges {
     pub(crate) added: Vec<(LinkRowId, UnacknowledgedBatch)>,
     /// The batches that are queued again, whether for a resend or by a command.
     pub(crate) requeued: BTreeMap<LinkRowId, Vec<BatchRowId>>,
@@ -106,7 +106,7 @@ pub(crate) struct ResentBatch {
     pub(crate) resent_at: WallTime,
 }
 
-impl RetentionTracker {
+impl EndToEndAckTracker {
     /// Starts over with the messages in `db`. They are loaded in the background.
     pub(crate) fn reload(&mut self, db: &Connection) {
         // If the file cannot be read, the next transaction reports the error.
@@ -140,7 +140,7 @@ impl RetentionTracker {
     }
 
     /// The decisions for the next transaction.
-    pub(crate) fn next_decisions(&self) -> Vec<(LinkRowId, AckDecision)> {
+    pub(crate) fn next_decisions(&self) -> Vec<(LinkRowId, EndToEndAckDecision)> {
         let mut decisions = Vec::new();
         let mut batch_count = 0;
 
@@ -156,7 +156,7 @@ impl RetentionTracker {
     }
 
     /// Empties the inbox. The result also repeats the messages that were acknowledged in the last tick.
-    fn take_acknowledgements(&mut self) -> Acknowledgement {
+    fn take_acknowledgements(&mut self) -> ReaderAckReport {
         let mut report = std::mem::take(&mut self.shared.lock().inbox);
         let previous_report = std::mem::replace(&mut self.previous_report, report.clone());
 
@@ -165,7 +165,7 @@ impl RetentionTracker {
     }
 
     /// Applies the `changes` of a committed transaction.
-    pub(crate) fn on_commit(&mut self, mut changes: RetentionChanges, links: &[SpoolLink]) {
+    pub(crate) fn on_commit(&mut self, mut changes: UnackedBatchChanges, links: &[SpoolLink]) {
         self.pending_decisions.drain(..changes.decision_count);
         for (link, batch) in &changes.added {
             self.ledgers.entry(*link).or_default().add(batch);
@@ -195,7 +195,7 @@ impl RetentionTracker {
 
 impl Spool {
     /// Evaluates the acknowledgements that have arrived. Call this about once per second.
-    pub(crate) fn tick_retention(&mut self, now: WallTime) -> Result<(), SpoolError> {
+    pub(crate) fn evaluate_reader_acks(&mut self, now: WallTime) -> Result<(), SpoolError> {
         let retention = &mut self.in_memory.retention;
         let receives_acks = self.config.links.iter().any(|link| link.awaits_acks);
         let do_removed_links_wait = receives_acks
@@ -210,17 +210,17 @@ impl Spool {
             let index = SpoolLink::index_of(&self.links, id);
             let decisions = match index {
                 Some(index) if self.config.links[index].awaits_acks => {
-                    evaluate_for_link(ledger, &report, &self.links[index])
+                    apply_ack_report_to_link(ledger, &report, &self.links[index])
                 }
                 // The link was removed, or no longer uses end-to-end acknowledgements.
                 _ => {
                     let current_run = None;
                     let has_silent_reader = false;
                     let mut decisions =
-                        ledger.resolve_messages(&report, current_run, has_silent_reader, Instant::now());
+                        ledger.take_acked_and_lost(&report, current_run, has_silent_reader, Instant::now());
                     let is_still_waiting = index.is_none() && do_removed_links_wait;
                     if !is_still_waiting {
-                        decisions.extend(ledger.resolve_all_as(AckOutcome::Unawaited));
+                        decisions.extend(ledger.resolve_all_as(EndToEndAckOutcome::Unawaited));
                     }
                     decisions
                 }
@@ -232,18 +232,19 @@ impl Spool {
         }
 
         self.log_resends_and_evictions()?;
-        self.update_overflow(now)
+        self.update_link_overflow_flags(now)
     }
 
     fn log_resends_and_evictions(&mut self) -> Result<(), SpoolError> {
-        let RetentionTracker { unlogged_lines, logged_at, .. } = &mut self.in_memory.retention;
+        let EndToEndAckTracker { unlogged_lines, logged_at, .. } = &mut self.in_memory.retention;
         if unlogged_lines.is_empty() || logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
             return Ok(());
         }
         *logged_at = Some(Instant::now());
 
         for (id, link) in links::link_names(&self.db)? {
-            let UnloggedLineCounts { resent, evicted } = unlogged_lines.remove(&id).unwrap_or_default();
+            let UnloggedResendsAndEvictions { resent, evicted } =
+                unlogged_lines.remove(&id).unwrap_or_default();
             if resent > 0 {
                 tracing::warn!(link, metrics = resent, "resending metrics that no consumer has acknowledged");
             }
@@ -260,7 +261,7 @@ impl Spool {
     }
 
     /// Writes decisions that have found no commit to share, or loads messages. Returns whether it did anything.
-    pub(crate) fn run_retention_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
+    pub(crate) fn commit_acks_or_load_ledger(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         let retention = &mut self.in_memory.retention;
 
         if !retention.pending_decisions.is_empty() {
@@ -292,24 +293,25 @@ impl Spool {
     }
 
     /// The evicted metrics whose acknowledgement is no longer expected, newest first.
-    pub fn unverified_metrics(&self) -> Result<Vec<UnverifiedMetrics>, SpoolError> {
+    pub fn unverified_metrics(&self) -> Result<Vec<DeletedUnackedMetrics>, SpoolError> {
         Ok(losses::read_unverified(&self.db)?)
     }
 
     /// The evicted metrics that are still waiting for their acknowledgement, with one entry per link.
-    pub fn evicted_metrics(&self) -> Result<Vec<UnverifiedMetrics>, SpoolError> {
-        Ok(evicted::totals_per_link(&self.db)?)
+    pub fn evicted_metrics(&self) -> Result<Vec<DeletedUnackedMetrics>, SpoolError> {
+        Ok(evicted::evicted_metrics_per_link(&self.db)?)
     }
 }
 
 /// Applies `report` to the `ledger` of a running `link`, and publishes which of its messages remain unacknowledged.
-fn evaluate_for_link(
+fn apply_ack_report_to_link(
     ledger: &mut UnackedLedger,
-    report: &Acknowledgement,
+    report: &ReaderAckReport,
     link: &SpoolLink,
-) -> Vec<AckDecision> {
+) -> Vec<EndToEndAckDecision> {
     let snapshot = link.leases.unacked_summary.lock().clone();
-    let decisions = ledger.resolve_messages(report, snapshot.run, snapshot.has_silent_reader, Instant::now());
+    let decisions =
+        ledger.take_acked_and_lost(report, snapshot.run, snapshot.has_silent_reader, Instant::now());
 
     let mut summary = link.leases.unacked_summary.lock();
     summary.oldest = ledger.oldest_per_run();

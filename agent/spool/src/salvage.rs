@@ -32,11 +32,14 @@ use crate::file;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::salvage::balance::balance_tallies;
 use crate::sqlite::{self, is_constraint_violation};
-use crate::tables::bodies::BodyReader;
+use crate::tables::bodies::BatchBodyReader;
 use crate::tables::salvage::batch_row::SalvagedBatchRow;
 use crate::tables::salvage::progress::{self, SalvageTotals, UnfinishedSalvage};
 use crate::tables::tally::{self, TallyChanges};
-use batch::{CopiedBatch, CorruptRowError, SalvageContext, SalvagedBatch, is_only_held, read_batch};
+use batch::{
+    CorruptRowError, SalvageContext, SalvagedBatch, SalvagedBatchSummary, is_kept_only_for_replay,
+    read_batch_to_salvage,
+};
 use body::SalvageSeqAllocator;
 use cursor::SalvageCursor;
 use routing::LinkWithConfig;
@@ -52,7 +55,7 @@ pub(super) struct SalvageJob {
     name: String,
     /// Opened before the first slice.
     corrupt_db: Option<Connection>,
-    bodies: BodyReader,
+    bodies: BatchBodyReader,
     cursor: SalvageCursor,
     /// The epoch for batches whose identity cannot be read.
     epoch: Epoch,
@@ -79,7 +82,7 @@ impl SalvageJob {
                 path: dir.join(&name),
                 name,
                 corrupt_db: None,
-                bodies: BodyReader::default(),
+                bodies: BatchBodyReader::default(),
                 cursor: SalvageCursor::new(after, max_id),
                 epoch,
             });
@@ -151,11 +154,11 @@ impl SalvageJob {
             };
 
             let context = SalvageContext { corrupt_db, new_db: tx, links, salvage_epoch: self.epoch };
-            if is_only_held(context, id) {
+            if is_kept_only_for_replay(context, id) {
                 continue;
             }
 
-            let mut read_result = read_batch(corrupt_db, id, &mut self.bodies);
+            let mut read_result = read_batch_to_salvage(corrupt_db, id, &mut self.bodies);
             let is_row_missing = matches!(read_result, Ok(None) | Err(CorruptRowError));
             // A higher id is itself corrupt, and may already belong to a new batch.
             let is_valid_id = id <= self.cursor.max_id;
@@ -213,7 +216,7 @@ impl SalvageJob {
 }
 
 impl SalvageSlice {
-    fn add_batch(&mut self, id: BatchRowId, batch: CopiedBatch) {
+    fn add_batch(&mut self, id: BatchRowId, batch: SalvagedBatchSummary) {
         self.bytes += batch.bytes;
         self.set_aside.extend(batch.set_aside);
 

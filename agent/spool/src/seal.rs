@@ -38,7 +38,7 @@ pub struct SealedBatch {
     pub(super) checksum: u32,
     pub(super) accepted_at: TimeRange,
     pub(super) timestamps: TimestampBounds,
-    pub(super) inputs: [u32; InputKind::ALL.len()],
+    pub(super) lines_by_input: [u32; InputKind::ALL.len()],
     pub(super) dead_letters: Vec<NewDeadLetter>,
     /// See [`forwarder::BatchOrigin::is_unawaited`].
     pub is_unawaited: bool,
@@ -70,7 +70,7 @@ impl SealedBatch {
             checksum,
             accepted_at,
             timestamps: timestamps.into(),
-            inputs,
+            lines_by_input: inputs,
             dead_letters: Vec::new(),
             is_unawaited: false,
             is_to_be_joined: false,
@@ -98,7 +98,7 @@ impl SealedBatch {
             plain: Some(raw),
             accepted_at: batch.accepted_at,
             timestamps: batch.timestamps.into(),
-            inputs: batch.lines_by_input,
+            lines_by_input: batch.lines_by_input,
             dead_letters: batch.dead_letters,
             is_unawaited: false,
             is_to_be_joined: false,
@@ -106,7 +106,7 @@ impl SealedBatch {
     }
 
     /// The batch as the tallies count it.
-    pub(super) fn amount(&self) -> BatchTotals {
+    pub(super) fn totals(&self) -> BatchTotals {
         let bytes = i64::try_from(self.body.len()).unwrap_or(i64::MAX);
         BatchTotals { batches: 1, lines: i64::from(self.lines), bytes }
     }

@@ -10,17 +10,17 @@ use crate::SpoolReport;
 
 /// The timestamps of the last report, per link.
 #[derive(Debug, Default)]
-pub struct ReportSkewCorrector(HashMap<String, LinkTimestamps>);
+pub struct ReportSkewCorrector(HashMap<String, LinkReportTimestamps>);
 
 #[derive(Debug, Default)]
-struct LinkTimestamps {
-    oldest: Option<TrackedTimestamp>,
-    oldest_fresh: Option<TrackedTimestamp>,
-    last_confirmation: Option<TrackedTimestamp>,
+struct LinkReportTimestamps {
+    oldest: Option<SkewCorrectedTimestamp>,
+    oldest_fresh: Option<SkewCorrectedTimestamp>,
+    last_confirmation: Option<SkewCorrectedTimestamp>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct TrackedTimestamp {
+struct SkewCorrectedTimestamp {
     /// The time as the spool has stored it.
     stored_time: WallTime,
     /// The same moment on the monotonic clock.
@@ -43,7 +43,7 @@ impl ReportSkewCorrector {
 /// Returns the corrected `stored_time`, and updates `previous` for the next report.
 fn correct_time(
     stored_time: Option<WallTime>,
-    previous: &mut Option<TrackedTimestamp>,
+    previous: &mut Option<SkewCorrectedTimestamp>,
     now: ClockReading,
 ) -> Option<WallTime> {
     let Some(stored_time) = stored_time else {
@@ -51,12 +51,12 @@ fn correct_time(
         return None;
     };
 
-    let timestamp = TrackedTimestamp::new(stored_time, *previous, now);
+    let timestamp = SkewCorrectedTimestamp::new(stored_time, *previous, now);
     *previous = Some(timestamp);
     Some(now.to_wall(timestamp.steady))
 }
 
-impl TrackedTimestamp {
+impl SkewCorrectedTimestamp {
     fn new(stored_time: WallTime, previous: Option<Self>, now: ClockReading) -> Self {
         let steady = match previous {
             Some(previous) if stored_time == previous.stored_time => previous.steady,

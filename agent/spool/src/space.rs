@@ -23,12 +23,12 @@ use std::sync::Arc;
 use forwarder::WallTime;
 use rusqlite::Connection;
 
-use self::budget::{DiskSpace, WritePurpose};
+use self::budget::{FreeDiskSpaceLevel, SpoolWritePurpose};
 use self::limits::SpoolUsage;
 use crate::ids::LinkIndex;
 use crate::sqlite::{self, PAGE_BYTES};
 use crate::tables::tally::{self, TallyAccount};
-use crate::{QueueConfig, Spool, SpoolError};
+use crate::{Spool, SpoolError, SpoolQueueConfig};
 
 /// The response to a request for space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,9 +82,9 @@ impl Spool {
     }
 
     /// Whether one slice may be written for `purpose`. If so, its disk space is preallocated.
-    pub(crate) fn try_reserve_space(&mut self, purpose: WritePurpose) -> bool {
-        let disk = if purpose == WritePurpose::Bookkeeping {
-            DiskSpace::Low
+    pub(crate) fn try_reserve_space(&mut self, purpose: SpoolWritePurpose) -> bool {
+        let disk = if purpose == SpoolWritePurpose::Bookkeeping {
+            FreeDiskSpaceLevel::Low
         } else {
             self.preallocate_slice()
         };
@@ -94,14 +94,14 @@ impl Spool {
     /// Like [`Self::try_reserve_space`], but first compacts and evicts to make space for the slice.
     pub(crate) fn make_space(
         &mut self,
-        purpose: WritePurpose,
+        purpose: SpoolWritePurpose,
         now: WallTime,
     ) -> Result<SpaceGrant, SpoolError> {
         self.measure_usage();
         let changes_before = self.db.total_changes();
 
         for _ in 0..reclaim::reclaim_steps_after_commit(0) {
-            let has_reclaimed = self.reclaim_space(self.budget.limits.max_slice_bytes(), now)?;
+            let has_reclaimed = self.run_space_reclaim_step(self.budget.limits.max_slice_bytes(), now)?;
             if has_reclaimed {
                 continue;
             }
@@ -163,7 +163,7 @@ impl Spool {
             .collect()
     }
 
-    fn is_queue_at_limit(&self, queue_index: usize, queue: &QueueConfig) -> bool {
+    fn is_queue_at_limit(&self, queue_index: usize, queue: &SpoolQueueConfig) -> bool {
         let Some(limit) = queue.reject_at_bytes else {
             return false;
         };

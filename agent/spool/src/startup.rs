@@ -15,15 +15,15 @@ use crate::maintenance::compaction::Compactor;
 use crate::salvage::SalvageJob;
 use crate::space::budget::SpaceBudget;
 use crate::space::limits::SpoolLimits;
-use crate::tables::bodies::BodyReaderPool;
+use crate::tables::bodies::BatchBodyReaderPool;
 use crate::tables::dead_letters::DeadLetterStore;
 use crate::tables::link_rows::LinkRowAssignments;
-use crate::tables::names::NameTables;
+use crate::tables::names::QueueAndOriginTables;
 use crate::tables::seen::SeqRecordStore;
 use crate::tables::{batches, deliveries, migration, owner, runs, set_aside, tally};
 use crate::{
-    CachedTableState, LinkConfig, Spool, SpoolConfig, SpoolDiskState, SpoolError, SpoolLink, SpoolOpenError,
-    sqlite,
+    CachedTableState, Spool, SpoolConfig, SpoolDiskState, SpoolError, SpoolLink, SpoolLinkConfig,
+    SpoolOpenError, sqlite,
 };
 
 /// Generates an unguessable epoch from the system's random number generator.
@@ -87,7 +87,7 @@ impl InitializedDatabase {
         let last_sequence = config.links.iter().map(|link| link.sequence).max().unwrap_or(0);
         let epochs = (0..=last_sequence).map(|sequence| epoch.for_sequence(sequence));
         let queue_names = config.queues.iter().map(|queue| queue.name.as_str());
-        let names = NameTables::initialize(&tx, queue_names, &config.node, epochs)?;
+        let names = QueueAndOriginTables::initialize(&tx, queue_names, &config.node, epochs)?;
         let link_rows = LinkRowAssignments::sync_with_config(&tx, config)?;
 
         // Salvaged batches keep their ids, so new ids begin after them.
@@ -114,10 +114,10 @@ impl InitializedDatabase {
             next_seqs: vec![1; names.own_identity_ids.len()],
             names,
             seq_records: SeqRecordStore::load(&tx, limits.max_size_bytes)?,
-            dead_letters: DeadLetterStore::load(&tx, config, limits.max_size_bytes)?,
+            dead_letters: DeadLetterStore::load_and_trim(&tx, config, limits.max_size_bytes)?,
             salvages,
             compactor: Compactor::new(&tx)?,
-            body_readers: BodyReaderPool::default(),
+            body_readers: BatchBodyReaderPool::default(),
         };
 
         tx.commit()?;
@@ -130,7 +130,7 @@ impl InitializedDatabase {
 fn load_link(
     db: &Connection,
     id: LinkRowId,
-    config: &LinkConfig,
+    config: &SpoolLinkConfig,
     last_batch: BatchRowId,
 ) -> Result<SpoolLink, rusqlite::Error> {
     let last_queued = deliveries::last_queued_batch(db, id)?;

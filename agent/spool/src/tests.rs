@@ -131,7 +131,7 @@ fn append_in_one_commit(spool: &mut Spool, batches: impl IntoIterator<Item = Sea
 fn finish_lease(spool: &mut Spool, link: LinkIndex, first: BatchRowId, outcome: &DeliveryOutcome) {
     let rows = spool.links[link].leases.end_lease(lease_key(first)).unwrap();
     spool
-        .transact(|transaction| transaction.settle(link, rows, outcome))
+        .transact(|transaction| transaction.apply_outcome(link, rows, outcome))
         .unwrap();
 }
 
@@ -256,7 +256,7 @@ async fn the_time_of_the_last_confirmation_survives_a_reopen() {
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let lease = source.lease().await.unwrap();
         handle
-            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
             .unwrap();
         handle.tick().await.unwrap();
     })
@@ -310,7 +310,7 @@ fn a_drained_file_shrinks() {
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let later_rows = first.last.next()..=BatchRowId(4000);
     spool
-        .transact(|transaction| transaction.settle(LINK, later_rows, &DeliveryOutcome::Delivered))
+        .transact(|transaction| transaction.apply_outcome(LINK, later_rows, &DeliveryOutcome::Delivered))
         .unwrap();
     for _ in 0..2 {
         spool.tick(clock_at(0), || false).unwrap();
@@ -402,7 +402,7 @@ async fn outcomes_share_a_commit_and_are_written_before_any_read() {
     assert_eq!(commits(), 4);
     let confirm = |lease: forwarder::Lease| {
         handle
-            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
             .unwrap();
     };
     confirm(leases.remove(0));
@@ -438,7 +438,7 @@ async fn deliver_lines_and_lease_next(handle: &SpoolHandle, source: &mut SpoolSo
         append_via_handle(handle, "a 1 1\n").await;
         let lease = source.lease().await.unwrap();
         handle
-            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
             .unwrap();
     }
 

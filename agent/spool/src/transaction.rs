@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use forwarder::source::subscription::MessageRecord;
+use forwarder::source::subscription::DeliveredMessageInfo;
 use forwarder::wire::SendSeq;
 use forwarder::{Batch, BatchOrigin, BatchPart, Epoch, Lane, TimeRange, WallTime};
 use rusqlite::Connection;
@@ -22,13 +22,13 @@ use rusqlite::Connection;
 use crate::ids::BatchDeliveryState::{self, Held, Queued};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::leases::recent::RecentBatch;
-use crate::retention::RetentionChanges;
+use crate::retention::UnackedBatchChanges;
 use crate::sqlite::PAGE_BYTES;
 use crate::tables::batches::{self, BatchIdentity};
 use crate::tables::dead_letters::DeadLetterStore;
-use crate::tables::deliveries::{self, DeliverySummary};
+use crate::tables::deliveries::{self, DeliverySeqAndTotals};
 use crate::tables::losses::{DroppedMetrics, InputLoss};
-use crate::tables::names::{NameTables, OriginEpoch};
+use crate::tables::names::{OriginEpoch, QueueAndOriginTables};
 use crate::tables::seen::{DedupOutcome, SeqRecordKind};
 use crate::tables::segments;
 use crate::tables::tally::{TallyAccount, TallyChanges};
@@ -39,7 +39,7 @@ use crate::{
 use ring::PendingShardLines;
 use seq_records::PendingSeqRecords;
 
-pub(super) use replay::ReplaySequence;
+pub(super) use replay::ReplaySeqAllocator;
 
 /// This many batches, counted from the oldest, may store their body inline.
 const MAX_INLINE_BATCHES: i64 = 8;
@@ -58,7 +58,7 @@ pub struct SpoolTransaction<'a> {
     links: &'a [SpoolLink],
     table_cache: &'a mut CachedTableState,
     dropped_while_leased: &'a DroppedWhileLeased,
-    /// The held batches that must not be evicted. See [`super::Spool::pinned_ids`].
+    /// The held batches that must not be evicted. See [`super::Spool::replay_pinned_ids`].
     pinned_ids: Range<BatchRowId>,
     /// Whether a delivery outcome must not make the file grow.
     pub(super) is_space_low: bool,
@@ -92,7 +92,7 @@ pub(super) struct CommitEffects {
     pub(super) last_appended: Vec<BatchRowId>,
     /// Appended rows that came from other nodes in the backlog lane.
     pub(super) late_rows: Vec<RangeInclusive<BatchRowId>>,
-    pub(super) site_ordered_rows: Vec<SiteOrderedRow>,
+    pub(super) site_ordered_rows: Vec<SiteOrderedBatchRef>,
     /// The appended batches, for the cache. `None` if no link needs them, or if a batch was dropped or moved.
     pub(super) batches_to_cache: Option<Vec<RecentBatch>>,
     /// The appended bytes, in whole pages.
@@ -101,7 +101,7 @@ pub(super) struct CommitEffects {
     pub(super) ingested_bytes: BTreeMap<LinkIndex, u64>,
     /// Link and rows of the leases whose outcome is written.
     pub(super) settled_leases: Vec<(LinkIndex, RangeInclusive<BatchRowId>)>,
-    pub(super) postponed_outcomes: Vec<PostponedOutcome>,
+    pub(super) postponed_outcomes: Vec<OutcomeAwaitingSalvage>,
     /// Batches that the transaction dropped while they were leased.
     dropped_while_leased: DroppedWhileLeased,
     /// Link and row of the batches that were dropped while leased, in this transaction or before, and whose
@@ -109,7 +109,7 @@ pub(super) struct CommitEffects {
     settled_dropped: HashSet<(LinkRowId, BatchRowId)>,
     /// Changes of set-aside batches, each with its link.
     pub(super) set_aside_changes: Vec<(LinkIndex, SetAsideChange)>,
-    pub(super) retention: RetentionChanges,
+    pub(super) retention: UnackedBatchChanges,
 }
 
 /// Batches that a limit dropped while they were leased, by link and row. A late receipt still counts them as delivered.
@@ -118,7 +118,7 @@ pub(super) type DroppedWhileLeased = HashMap<(LinkRowId, BatchRowId), DroppedMet
 
 /// The outcome of a lease whose batches are still in a corrupt file. The spool writes it once they are copied.
 #[derive(Debug)]
-pub(super) struct PostponedOutcome {
+pub(super) struct OutcomeAwaitingSalvage {
     pub(super) link: LinkIndex,
     pub(super) rows: RangeInclusive<BatchRowId>,
     pub(super) outcome: DeliveryOutcome,
@@ -126,7 +126,7 @@ pub(super) struct PostponedOutcome {
 
 /// A batch that was appended for a link with per-site ordering.
 #[derive(Debug)]
-pub(super) struct SiteOrderedRow {
+pub(super) struct SiteOrderedBatchRef {
     pub(super) link: LinkIndex,
     pub(super) row: BatchRowId,
     /// The batch's first hop. Empty if it has no hops.
@@ -135,7 +135,7 @@ pub(super) struct SiteOrderedRow {
 
 /// The outcome for a batch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum InsertOutcome {
+pub(crate) enum PeerBatchOutcome {
     /// The spool stored it.
     New,
     /// The spool has accepted it before. It may be confirmed again.
@@ -143,7 +143,7 @@ pub(crate) enum InsertOutcome {
 }
 
 /// Consecutive batches with the same identity, summed for the tallies.
-struct DeliveryGroup {
+struct SameEpochDeliveries {
     identity: i64,
     origin: Arc<str>,
     epoch: Epoch,
@@ -274,7 +274,7 @@ impl<'a> SpoolTransaction<'a> {
     pub(crate) fn append_peer_batch(
         &mut self,
         peer_batch: &PeerBatch,
-    ) -> Result<InsertOutcome, rusqlite::Error> {
+    ) -> Result<PeerBatchOutcome, rusqlite::Error> {
         let PeerBatch { id: global_id, hops, checksum, accepted_at, .. } = peer_batch;
 
         let (record, alternate_record) = peer_batch.dedup_record_names(&self.config.node);
@@ -291,7 +291,7 @@ impl<'a> SpoolTransaction<'a> {
                 from = &*peer_batch.sent_by,
                 "duplicate batch ignored"
             );
-            return Ok(InsertOutcome::Duplicate);
+            return Ok(PeerBatchOutcome::Duplicate);
         }
 
         self.switch_shard_lines_lane(peer_batch.lane)?;
@@ -300,7 +300,7 @@ impl<'a> SpoolTransaction<'a> {
         match &peer_batch.stored_as {
             PeerBatchStorage::Unchanged(sealed) if arrival == DedupOutcome::New => {
                 let identity = BatchIdentity {
-                    identity_id: NameTables::find_or_insert_identity(
+                    identity_id: QueueAndOriginTables::find_or_insert_identity(
                         self.tx,
                         &global_id.origin,
                         global_id.epoch,
@@ -318,7 +318,7 @@ impl<'a> SpoolTransaction<'a> {
         }
 
         self.record_arrival_lane(first_row, peer_batch.lane);
-        Ok(InsertOutcome::New)
+        Ok(PeerBatchOutcome::New)
     }
 
     /// Appends the lines of `peer_batch` under this node's sequence numbers.
@@ -352,8 +352,8 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// Records a processed message: its send sequence number, and the batches that a consumer has written.
-    pub(super) fn record_processed_message(&mut self, message: &MessageRecord) {
-        let MessageRecord { origin, parts, accepted_at, send_seq, .. } = message;
+    pub(super) fn record_processed_message(&mut self, message: &DeliveredMessageInfo) {
+        let DeliveredMessageInfo { origin, parts, accepted_at, send_seq, .. } = message;
         if !parts.is_empty() {
             let seqs = parts.iter().map(|part| part.seq);
             self.seq_records.add_with_accept_time(
@@ -434,7 +434,7 @@ impl<'a> SpoolTransaction<'a> {
         sealed: &SealedBatch,
         identity: BatchIdentity<'_>,
     ) -> Result<(), rusqlite::Error> {
-        let accepted = BatchTotals { lines: sealed.original_lines.into(), ..sealed.amount() };
+        let accepted = BatchTotals { lines: sealed.original_lines.into(), ..sealed.totals() };
         self.tallies
             .add(LinkRowId::NODE, &identity.origin, TallyAccount::Accepted, accepted);
 
@@ -456,7 +456,7 @@ impl<'a> SpoolTransaction<'a> {
         let id = self.effects.next_id;
         let is_inline = self.fits_inline(id, sealed.body.len());
         let queue = self.table_cache.names.queue_ids[self.config.link_sets[sealed.link_set].queue];
-        batches::insert(self.tx, id, queue, &identity, sealed, is_inline)?;
+        batches::insert_batch(self.tx, id, queue, &identity, sealed, is_inline)?;
 
         tracing::debug!(
             batch = %id,
@@ -466,7 +466,7 @@ impl<'a> SpoolTransaction<'a> {
             "batch appended"
         );
 
-        let amount = sealed.amount();
+        let amount = sealed.totals();
         self.effects.appended_bytes += (sealed.body.len() as u64).next_multiple_of(PAGE_BYTES);
         for &link in links {
             self.add_to_backlog(self.links[link].id, id, &identity.origin, amount)?;
@@ -477,9 +477,11 @@ impl<'a> SpoolTransaction<'a> {
                     .hops
                     .and_then(|hops| hops.split(',').next())
                     .unwrap_or_default();
-                self.effects
-                    .site_ordered_rows
-                    .push(SiteOrderedRow { link, row: id, site: site.to_owned() });
+                self.effects.site_ordered_rows.push(SiteOrderedBatchRef {
+                    link,
+                    row: id,
+                    site: site.to_owned(),
+                });
             }
         }
 
@@ -514,7 +516,7 @@ impl<'a> SpoolTransaction<'a> {
         amount: BatchTotals,
     ) -> Result<(), rusqlite::Error> {
         let set_aside_reason = None;
-        deliveries::insert(self.tx, link, Queued, id, set_aside_reason)?;
+        deliveries::insert_delivery(self.tx, link, Queued, id, set_aside_reason)?;
         self.tallies.add(link, origin, TallyAccount::Accepted, amount);
         self.tallies.add(link, origin, TallyAccount::Backlog, amount);
         Ok(())
@@ -527,9 +529,9 @@ impl<'a> SpoolTransaction<'a> {
         link: LinkRowId,
         state: BatchDeliveryState,
         id: BatchRowId,
-    ) -> Result<Option<DeliveryGroup>, rusqlite::Error> {
+    ) -> Result<Option<SameEpochDeliveries>, rusqlite::Error> {
         let delivery = self.find_delivery(link, state, id)?;
-        if let Some(DeliveryGroup { origin, amount, .. }) = &delivery {
+        if let Some(SameEpochDeliveries { origin, amount, .. }) = &delivery {
             self.tallies.add(
                 link,
                 origin,
@@ -538,7 +540,7 @@ impl<'a> SpoolTransaction<'a> {
             );
         }
 
-        deliveries::delete(self.tx, link, state, id)?;
+        deliveries::delete_delivery(self.tx, link, state, id)?;
         Ok(delivery)
     }
 
@@ -548,20 +550,20 @@ impl<'a> SpoolTransaction<'a> {
         link: LinkRowId,
         state: BatchDeliveryState,
         id: BatchRowId,
-    ) -> Result<Option<DeliveryGroup>, rusqlite::Error> {
-        Ok(self.list_deliveries(link, state, &(id..=id))?.pop())
+    ) -> Result<Option<SameEpochDeliveries>, rusqlite::Error> {
+        Ok(self.deliveries_by_epoch(link, state, &(id..=id))?.pop())
     }
 
     /// A link's deliveries in `state` within a row range. Consecutive deliveries with the same identity are summed.
-    fn list_deliveries(
+    fn deliveries_by_epoch(
         &mut self,
         link: LinkRowId,
         state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
-    ) -> Result<Vec<DeliveryGroup>, rusqlite::Error> {
-        let mut groups: Vec<DeliveryGroup> = Vec::new();
+    ) -> Result<Vec<SameEpochDeliveries>, rusqlite::Error> {
+        let mut groups: Vec<SameEpochDeliveries> = Vec::new();
         deliveries::visit_deliveries(self.tx, link, state, rows, |delivery| {
-            let DeliverySummary { identity, seq, first_accepted_at, amount } = delivery;
+            let DeliverySeqAndTotals { identity, seq, first_accepted_at, amount } = delivery;
             if let Some(group) = groups.last_mut()
                 && group.identity == identity
             {
@@ -571,7 +573,7 @@ impl<'a> SpoolTransaction<'a> {
             } else {
                 let OriginEpoch { origin, epoch } =
                     self.table_cache.names.look_up_identity(self.tx, identity)?;
-                groups.push(DeliveryGroup {
+                groups.push(SameEpochDeliveries {
                     identity,
                     origin,
                     epoch,
@@ -595,7 +597,8 @@ impl<'a> SpoolTransaction<'a> {
         state: BatchDeliveryState,
         id: BatchRowId,
     ) -> Result<(), rusqlite::Error> {
-        let Some(DeliveryGroup { origin, amount, .. }) = self.withdraw_delivery(from, state, id)? else {
+        let Some(SameEpochDeliveries { origin, amount, .. }) = self.withdraw_delivery(from, state, id)?
+        else {
             return Ok(());
         };
         tracing::debug!(batch = %id, link = self.link_name(from), to = self.link_name(to), "batch moved");
@@ -613,14 +616,14 @@ impl<'a> SpoolTransaction<'a> {
         link: LinkRowId,
         state: BatchDeliveryState,
         id: BatchRowId,
-    ) -> Result<Option<DeliveryGroup>, rusqlite::Error> {
+    ) -> Result<Option<SameEpochDeliveries>, rusqlite::Error> {
         self.effects.batches_to_cache = None;
         let Some(delivery) = self.find_delivery(link, state, id)? else {
             return Ok(None);
         };
 
-        self.recall_lease(link, id);
-        deliveries::delete(self.tx, link, state, id)?;
+        self.try_recall_lease(link, id);
+        deliveries::delete_delivery(self.tx, link, state, id)?;
 
         for account in [TallyAccount::Accepted, TallyAccount::from_state(state)] {
             self.tallies
@@ -636,7 +639,7 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// Prevents `link` from sending batch `id`, even from memory. Returns false if it is already in flight.
-    fn recall_lease(&self, link: LinkRowId, id: BatchRowId) -> bool {
+    fn try_recall_lease(&self, link: LinkRowId, id: BatchRowId) -> bool {
         match SpoolLink::index_of(self.links, link) {
             Some(index) => self.links[index].leases.try_recall(id),
             // A link that is no longer in the topology sends nothing.

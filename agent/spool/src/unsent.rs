@@ -10,7 +10,7 @@ use crate::ids::{BatchRowId, LinkRowId};
 use crate::seq_range_set::SeqRangeSet;
 use crate::tables::links;
 use crate::tables::seen::{self, SeqRecordKind};
-use crate::tables::tally::{self, LinkAccountTotals, TallyAccount};
+use crate::tables::tally::{self, LinkTallyTotals, TallyAccount};
 use crate::tables::{deliveries, evicted};
 use crate::{Spool, SpoolError};
 
@@ -90,7 +90,7 @@ impl BacklogScan {
 
     /// Call this after the batches of `link`, so that an eviction during the scan hides nothing.
     fn read_tombstones(&mut self, db: &Connection, link: LinkRowId) -> Result<(), rusqlite::Error> {
-        if let Some(tombstones) = evicted::total_for_link(db, link)? {
+        if let Some(tombstones) = evicted::evicted_metrics_for_link(db, link)? {
             self.accept_times.extend_period(None, tombstones.accepted_at);
         }
         Ok(())
@@ -114,7 +114,7 @@ impl Spool {
 
         let mut scan = BacklogScan::default();
         for link in std::iter::once(owner).chain(orphans) {
-            let accounts = LinkAccountTotals::read(&self.db, link.id)?;
+            let accounts = LinkTallyTotals::read(&self.db, link.id)?;
             let accepted = accounts.get(TallyAccount::Accepted);
             let mut ended = accepted;
             for account in [

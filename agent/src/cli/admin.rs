@@ -12,7 +12,7 @@ use forwarder::{LinkState, WallTime};
 use spool::{DropReason, LossEntry};
 use tokio::time::Instant;
 
-use crate::cli::control::{may_be_running, poll_status, query_agent_with_retry};
+use crate::cli::control::{may_agent_be_running, query_agent_with_retry, query_status_after_delay};
 use crate::cli::query::block_on;
 use crate::cli::status::problems::format_problem_with_remedy;
 use crate::cli::status::screen::OutputScreen;
@@ -34,7 +34,7 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub(super) struct DrainArguments {
     #[command(flatten)]
-    agent: AgentArguments,
+    agent: AgentSelectorArguments,
     /// Cancel the drain and accept metrics again
     #[arg(long, conflicts_with = "timeout")]
     cancel: bool,
@@ -44,16 +44,16 @@ pub(super) struct DrainArguments {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct LinkArguments {
+pub(super) struct PauseResumeArguments {
     /// The link name, as shown by `packetboat status`
     link: String,
     #[command(flatten)]
-    agent: AgentArguments,
+    agent: AgentSelectorArguments,
 }
 
 /// Selects the agent. Defaults to the only agent running on this host.
 #[derive(Debug, Args)]
-pub(super) struct AgentArguments {
+pub(super) struct AgentSelectorArguments {
     /// The agent name, if several agents are running on this host
     #[arg(long, value_name = "NAME", conflicts_with = "dir")]
     node: Option<String>,
@@ -69,12 +69,12 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
     let dir = agent.find_spool_dir()?;
     block_on_command(async {
         if *cancel {
-            let (status, _) = agent.apply_command(&dir, AdminCommand::CancelDrain).await?;
+            let (status, _) = agent.send_command_and_wait(&dir, AdminCommand::CancelDrain).await?;
             writeln!(io::stdout(), "agent {} is accepting metrics again", status.name)?;
             return Ok(());
         }
 
-        let (status, persistence) = agent.apply_command(&dir, AdminCommand::Drain).await?;
+        let (status, persistence) = agent.send_command_and_wait(&dir, AdminCommand::Drain).await?;
         let undo_command = format!("packetboat drain --cancel --dir {}", ShellWord::from_path(&dir));
         writeln!(
             io::stdout(),
@@ -83,16 +83,17 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
         )?;
 
         let status = wait_for_drain(&dir, status, *timeout).await?;
-        writeln!(io::stdout(), "{}", summarize_drain(&status)?)?;
+        writeln!(io::stdout(), "{}", verify_and_summarize_drain(&status)?)?;
         Ok(())
     })
 }
 
-pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(), CliError> {
+pub(super) fn pause(PauseResumeArguments { link, agent }: &PauseResumeArguments) -> Result<(), CliError> {
     let dir = agent.find_spool_dir()?;
     block_on_command(async {
-        let (NodeStatus { name, .. }, persistence) =
-            agent.apply_command(&dir, AdminCommand::Pause(link.clone())).await?;
+        let (NodeStatus { name, .. }, persistence) = agent
+            .send_command_and_wait(&dir, AdminCommand::Pause(link.clone()))
+            .await?;
         let undo_command =
             format!("packetboat resume {} --dir {}", ShellWord::new(link), ShellWord::from_path(&dir));
 
@@ -104,11 +105,12 @@ pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(),
     })
 }
 
-pub(super) fn resume(LinkArguments { link, agent }: &LinkArguments) -> Result<(), CliError> {
+pub(super) fn resume(PauseResumeArguments { link, agent }: &PauseResumeArguments) -> Result<(), CliError> {
     let dir = agent.find_spool_dir()?;
     block_on_command(async {
-        let (NodeStatus { name, .. }, _) =
-            agent.apply_command(&dir, AdminCommand::Resume(link.clone())).await?;
+        let (NodeStatus { name, .. }, _) = agent
+            .send_command_and_wait(&dir, AdminCommand::Resume(link.clone()))
+            .await?;
         writeln!(io::stdout(), "link {link} of {name} has resumed")?;
         Ok(())
     })
@@ -118,7 +120,7 @@ fn block_on_command(command: impl Future<Output = Result<()>>) -> Result<(), Cli
     Ok(block_on(command)??)
 }
 
-impl AgentArguments {
+impl AgentSelectorArguments {
     /// Returns the agent's spool directory.
     pub(super) fn find_spool_dir(&self) -> Result<PathBuf, CliError> {
         if let Some(dir) = &self.dir {
@@ -136,7 +138,7 @@ impl AgentArguments {
         let mut local_agents: Vec<_> = mesh
             .agents
             .iter()
-            .filter(|agent| may_be_running(&agent.spool.dir))
+            .filter(|agent| may_agent_be_running(&agent.spool.dir))
             .collect();
         let names = local_agents
             .iter()
@@ -159,8 +161,12 @@ impl AgentArguments {
 
     /// Sends an admin command and waits for it to take effect. Returns the new status, and a phrase that describes
     /// whether the command survives a restart.
-    async fn apply_command(&self, dir: &Path, command: AdminCommand) -> Result<(NodeStatus, &'static str)> {
-        if !may_be_running(dir) {
+    async fn send_command_and_wait(
+        &self,
+        dir: &Path,
+        command: AdminCommand,
+    ) -> Result<(NodeStatus, &'static str)> {
+        if !may_agent_be_running(dir) {
             bail!("no agent is running with spool {}; start it first", dir.display());
         }
 
@@ -193,8 +199,8 @@ impl AgentArguments {
 
         let deadline = Instant::now() + APPLY_TIMEOUT;
         loop {
-            let status = poll_status(dir).await?;
-            if has_taken_effect(&command, &status) {
+            let status = query_status_after_delay(dir).await?;
+            if is_admin_command_in_effect(&command, &status) {
                 return Ok((status, persistence));
             }
             if Instant::now() >= deadline {
@@ -206,7 +212,7 @@ impl AgentArguments {
     }
 }
 
-fn has_taken_effect(command: &AdminCommand, status: &NodeStatus) -> bool {
+fn is_admin_command_in_effect(command: &AdminCommand, status: &NodeStatus) -> bool {
     let links_named = |name| {
         status
             .links
@@ -297,7 +303,7 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         if timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
             bail!("timed out with {remaining}; the agent is still draining, so keep the host running");
         }
-        status = poll_status(dir).await?;
+        status = query_status_after_delay(dir).await?;
     }
 }
 
@@ -307,7 +313,7 @@ fn delays_drain(problem: &Problem) -> bool {
 }
 
 /// Returns the final message of a drain, or an error if metrics were lost during the drain.
-fn summarize_drain(status: &NodeStatus) -> Result<String> {
+fn verify_and_summarize_drain(status: &NodeStatus) -> Result<String> {
     let is_during_drain = |time: WallTime| status.draining_since_ms.is_none_or(|start| time >= start);
 
     let (discards, unintended_losses): (Vec<&LossEntry>, Vec<&LossEntry>) = status

@@ -20,8 +20,8 @@ use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 use crate::delivery::watermark::UnverifiedRange;
 use crate::status::losses::format_unverified_range;
-use crate::survey::fetch::QueryTimeouts;
-use comparison::{AuditComparison, AuditFinding, origins_by_epoch};
+use crate::survey::fetch::NodeQueryTimeouts;
+use comparison::{AuditFinding, MeshAuditReconciler, origins_by_epoch};
 
 /// Response timeout for a reachable agent, which has to read one row per stored batch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -78,7 +78,7 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
         }
     }
 
-    let timeouts = QueryTimeouts { liveness: arguments.timeout, response: RESPONSE_TIMEOUT };
+    let timeouts = NodeQueryTimeouts { liveness: arguments.timeout, response: RESPONSE_TIMEOUT };
     let options = NodeQueryOptions { timeouts, url_overrides: &arguments.url, tls: &arguments.tls };
 
     // The first round shows what the agents have sent.
@@ -106,7 +106,7 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
         .into_iter()
         .map(|(node, response)| (node, response.account))
         .collect();
-    let findings = AuditComparison::new(&mesh, &sender_records, &receiver_records).findings();
+    let findings = MeshAuditReconciler::new(&mesh, &sender_records, &receiver_records).findings();
     let audit = AuditReport {
         findings,
         origins: origins_by_epoch(receiver_records.values()),

@@ -18,17 +18,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether an agent might be running with this spool. A permission error counts as yes, so that the request that
 /// follows reports it.
-pub(super) fn may_be_running(dir: &Path) -> bool {
+pub(super) fn may_agent_be_running(dir: &Path) -> bool {
     is_spool_locked(dir).unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// Returns the agent's response, or `None` if it is not running.
 pub(super) fn query_agent<T: DeserializeOwned>(dir: &Path, request: &ControlRequest) -> Result<Option<T>> {
-    unpack_response(dir, control::send_request(dir, request))
+    unpack_control_response(dir, control::send_control_request(dir, request))
 }
 
 /// Converts the result of a control request to the agent of `dir`, adding a readable message on failure.
-pub(super) fn unpack_response<T>(dir: &Path, result: control::ControlResult<T>) -> Result<Option<T>> {
+pub(super) fn unpack_control_response<T>(dir: &Path, result: control::ControlResult<T>) -> Result<Option<T>> {
     match result {
         Ok(response) => response.transpose().map_err(anyhow::Error::msg),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -63,7 +63,7 @@ fn is_io_error(error: &anyhow::Error) -> bool {
 }
 
 /// Waits for one poll interval, then queries the agent's status.
-pub(super) async fn poll_status(dir: &Path) -> Result<NodeStatus> {
+pub(super) async fn query_status_after_delay(dir: &Path) -> Result<NodeStatus> {
     sleep(POLL_INTERVAL).await;
     query_agent_with_retry(dir, &ControlRequest::Status).await
 }

@@ -52,12 +52,12 @@ pub(super) fn run(arguments: &DemoArguments) -> ExitCode {
     };
 
     match result {
-        Ok(outcome) => ExitCode::from(exit_code(&outcome)),
+        Ok(outcome) => ExitCode::from(demo_exit_code(&outcome)),
         Err(error) => print_error(&format!("packetboat: demo: {error:#}"), EXIT_FAILURE),
     }
 }
 
-fn exit_code(outcome: &DemoOutcome) -> u8 {
+fn demo_exit_code(outcome: &DemoOutcome) -> u8 {
     if outcome.is_success() { 0 } else { EXIT_FAILURE }
 }
 
@@ -87,6 +87,6 @@ mod tests {
     #[test]
     fn the_exit_code_reflects_the_outcome() {
         let outcome = |missing| DemoOutcome { accepted: 10, arrived: 10 - missing, missing, duplicates: 3 };
-        assert_eq!([outcome(0), outcome(1), outcome(10)].map(|outcome| exit_code(&outcome)), [0, 1, 1]);
+        assert_eq!([outcome(0), outcome(1), outcome(10)].map(|outcome| demo_exit_code(&outcome)), [0, 1, 1]);
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use topology::model::{Endpoint, StompUpstream};
 use topology::text::BYTE_ORDER_MARK;
 
-use crate::cli::emit::producer::ProducerSession;
+use crate::cli::emit::producer::EmitStompSession;
 use crate::cli::emit::stream::stream_lines;
 use crate::cli::escape::EscapedLine;
 use crate::cli::query::block_on;
@@ -41,7 +41,7 @@ pub(super) struct EmitArguments {
     value: Option<String>,
     /// The agent or broker to send to; the default port is 61613, or 61614 over TLS
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1", value_parser = parse_address)]
-    to: TargetAddress,
+    to: EmitTargetAddress,
     /// Connect over TLS; implied by `--ca` and `--cert`
     #[arg(long)]
     tls: bool,
@@ -137,8 +137,8 @@ async fn emit(
         (_, None) => Err(EmitError::Usage("a value is missing; see `packetboat emit --help`")),
         ("", _) => Err(EmitError::InvalidName(String::new())),
         (name, Some(value)) => {
-            let full_name = args.full_name(trim_argument(name), host);
-            let line = build_metric_line(&full_name, trim_argument(value), clock.now_seconds())?;
+            let full_name = args.prefixed_metric_name(strip_bom_and_cr(name), host);
+            let line = build_metric_line(&full_name, strip_bom_and_cr(value), clock.now_seconds())?;
 
             timeout(args.timeout, send_single_metric(args, &line))
                 .await
@@ -155,13 +155,13 @@ async fn emit(
 }
 
 /// Removes the byte-order mark and CR that `$(cat FILE)` preserves from a file saved on Windows.
-fn trim_argument(argument: &str) -> &str {
+fn strip_bom_and_cr(argument: &str) -> &str {
     argument.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r')
 }
 
 async fn send_single_metric(args: &EmitArguments, line: &[u8]) -> Result<()> {
     let mut producer = args.connect().await?;
-    producer.send(line);
+    producer.queue_lines(line);
     producer.wait_for_all_receipts().await?;
     let rejected_lines = producer.rejected_lines;
     producer.close().await;
@@ -188,7 +188,7 @@ fn build_metric_line(name: &str, value: &str, now_seconds: i64) -> Result<Vec<u8
     let mut validated = ValidatedLines::default();
     line::validate_lines(format!("{name} {value} {now_seconds}").as_bytes(), now_seconds, &mut validated);
     match validated.rejected.first().map(|rejection| rejection.reason) {
-        None if validated.valid_count() == 1 => Ok(validated.lines),
+        None if validated.valid_count() == 1 => Ok(validated.text),
         None | Some(RejectionReason::Value) => Err(EmitError::InvalidValue(value.to_owned())),
         Some(RejectionReason::Timestamp) => Err(EmitError::InvalidClock),
         Some(_) => Err(EmitError::InvalidName(name.to_owned())),
@@ -198,7 +198,7 @@ fn build_metric_line(name: &str, value: &str, now_seconds: i64) -> Result<Vec<u8
 impl EmitArguments {
     /// Prepends the prefix or the host name to `name`. Dots in the host name become `_`, because each dot would add a
     /// level to the Graphite hierarchy.
-    fn full_name(&self, name: &str, host: &str) -> String {
+    fn prefixed_metric_name(&self, name: &str, host: &str) -> String {
         match &self.prefix {
             Some(prefix) => format!("{prefix}.{name}"),
             None if self.no_host => name.to_owned(),
@@ -218,7 +218,7 @@ impl EmitArguments {
         }
     }
 
-    async fn connect(&self) -> Result<ProducerSession> {
+    async fn connect(&self) -> Result<EmitStompSession> {
         let upstream = StompUpstream {
             endpoints: vec![self.endpoint()],
             vhost: "/".to_owned(),
@@ -232,19 +232,19 @@ impl EmitArguments {
             },
             ..StompUpstream::default()
         };
-        ProducerSession::connect(&upstream, &self.destination, self.timeout).await
+        EmitStompSession::connect(&upstream, &self.destination, self.timeout).await
     }
 }
 
 /// The address in `--to`, as the user typed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct TargetAddress {
+struct EmitTargetAddress {
     host: String,
     port: Option<NonZero<u16>>,
 }
 
 /// Parses `HOST`, `HOST:PORT`, `[IPV6]` and `[IPV6]:PORT`.
-fn parse_address(text: &str) -> Result<TargetAddress, String> {
+fn parse_address(text: &str) -> Result<EmitTargetAddress, String> {
     let syntax_error =
         || "expected HOST:PORT, such as packetboat-1.us.example.net:61613 or [::1]:61613".to_owned();
     let (host, rest) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -262,7 +262,7 @@ fn parse_address(text: &str) -> Result<TargetAddress, String> {
             Some(digits.parse().map_err(|_| syntax_error())?)
         }
     };
-    Ok(TargetAddress { host: host.to_owned(), port })
+    Ok(EmitTargetAddress { host: host.to_owned(), port })
 }
 
 fn parse_prefix(text: &str) -> Result<String, String> {

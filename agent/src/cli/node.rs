@@ -19,7 +19,7 @@ use crate::status::RELEASE;
 
 /// Selects a node in a topology.
 #[derive(Debug, clap::Args)]
-pub(super) struct NodeArguments {
+pub(super) struct RunNodeArguments {
     /// The node's name in the topology
     name: String,
     /// The topology file
@@ -30,14 +30,14 @@ pub(super) struct NodeArguments {
 #[derive(Debug, clap::Args)]
 pub(super) struct ConsumerArguments {
     #[command(flatten)]
-    node: NodeArguments,
+    node: RunNodeArguments,
     /// The directory for dead letters (lines that fail validation); defaults to $STATE_DIRECTORY if set, otherwise
     /// /var/lib/packetboat/NAME
     #[arg(long, value_name = "DIR", env = "STATE_DIRECTORY")]
     dead_letters: Option<PathBuf>,
 }
 
-pub(super) fn run_agent(NodeArguments { name, topology }: &NodeArguments) -> Result<(), CliError> {
+pub(super) fn run_agent(RunNodeArguments { name, topology }: &RunNodeArguments) -> Result<(), CliError> {
     let (mesh, fingerprint) = load_topology_with_fingerprint(topology)?;
     let wrong_node = |error| CliError::no_such_node(topology, &error);
     let agent = mesh.agent(name).map_err(wrong_node)?;
@@ -54,7 +54,7 @@ pub(super) fn run_agent(NodeArguments { name, topology }: &NodeArguments) -> Res
 }
 
 pub(super) fn run_consumer(arguments: &ConsumerArguments) -> Result<(), CliError> {
-    let NodeArguments { name, topology } = &arguments.node;
+    let RunNodeArguments { name, topology } = &arguments.node;
     let (mesh, fingerprint) = load_topology_with_fingerprint(topology)?;
     if mesh.agent(name).is_ok_and(|agent| agent.is_consumer) {
         drop(mesh);

@@ -12,12 +12,12 @@ use clap::Args;
 use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration, WallTime};
 use serde::Serialize;
-use spool::{LinkReport, LossEntry, ReadOnlySpool, RejectionSummary};
+use spool::{LinkReport, LossEntry, ReadOnlySpool, RejectedSamplesSummary};
 
-use crate::cli::status::screen::{OutputScreen, TableCell, TextTone};
+use crate::cli::status::screen::{OutputScreen, TableCell, TerminalTextStyle};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, STATE_ROOT_DIR, status};
-use crate::delivery::replay::state::{DatabaseRestart, ReplayState, RestartState};
+use crate::delivery::replay::state::{DatabaseRestart, RestartAndReplayHistory, RestartRecoveryState};
 use crate::delivery::watermark::{self, DeliveryGap, UnverifiedRange, WatermarkSnapshot};
 use crate::status::losses::{
     format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,
@@ -49,7 +49,7 @@ pub(super) struct OutageHistory {
     outages: Vec<OutageView>,
     gaps: Vec<DeliveryGap>,
     losses: Vec<LossEntry>,
-    rejections: Vec<LinkRejection>,
+    rejections: Vec<LinkDatabaseRejection>,
     unverified: Vec<UnverifiedRange>,
     restarts: Vec<DatabaseRestart>,
     /// The history begins at this time.
@@ -58,17 +58,17 @@ pub(super) struct OutageHistory {
 
 /// Metrics that a link's database rejected and that are set aside.
 #[derive(Debug, Serialize)]
-struct LinkRejection {
+struct LinkDatabaseRejection {
     link: String,
     #[serde(flatten)]
-    refusal: RejectionSummary,
+    refusal: RejectedSamplesSummary,
 }
 
-fn collect_rejections(links: Vec<LinkReport>) -> Vec<LinkRejection> {
+fn collect_rejections(links: Vec<LinkReport>) -> Vec<LinkDatabaseRejection> {
     let mut rejections = Vec::new();
     for link in links {
         for rejection in link.rejections {
-            rejections.push(LinkRejection { link: link.name.clone(), refusal: rejection });
+            rejections.push(LinkDatabaseRejection { link: link.name.clone(), refusal: rejection });
         }
     }
     rejections
@@ -77,12 +77,12 @@ fn collect_rejections(links: Vec<LinkReport>) -> Vec<LinkRejection> {
 /// A line of `--json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum OutageHistoryEntry<'a> {
+enum OutageHistoryJsonLine<'a> {
     Outage(&'a OutageView),
     #[serde(rename = "hole")]
     Gap(&'a DeliveryGap),
     Loss(&'a LossEntry),
-    Refused(&'a LinkRejection),
+    Refused(&'a LinkDatabaseRejection),
     Unverified(&'a UnverifiedRange),
     #[serde(rename = "database_restart")]
     Restart(&'a DatabaseRestart),
@@ -126,7 +126,7 @@ impl OutageHistory {
             unverified: UnverifiedRange::sort_and_dedup(spool_ranges.chain(watermarks.unverified_ranges())),
             spool_created_at: watermarks.spool_created_ms,
             gaps: watermarks.gaps,
-            restarts: ReplayState::load(dir).restarts,
+            restarts: RestartAndReplayHistory::load(dir).restarts,
             losses,
             rejections: collect_rejections(spool.link_reports()?),
         })
@@ -201,14 +201,14 @@ impl OutageHistory {
         }
     }
 
-    fn json_entries(&self) -> Vec<OutageHistoryEntry<'_>> {
+    fn json_entries(&self) -> Vec<OutageHistoryJsonLine<'_>> {
         let mut entries = Vec::new();
-        entries.extend(self.outages.iter().map(OutageHistoryEntry::Outage));
-        entries.extend(self.gaps.iter().map(OutageHistoryEntry::Gap));
-        entries.extend(self.unverified.iter().map(OutageHistoryEntry::Unverified));
-        entries.extend(self.losses.iter().map(OutageHistoryEntry::Loss));
-        entries.extend(self.rejections.iter().map(OutageHistoryEntry::Refused));
-        entries.extend(self.restarts.iter().map(OutageHistoryEntry::Restart));
+        entries.extend(self.outages.iter().map(OutageHistoryJsonLine::Outage));
+        entries.extend(self.gaps.iter().map(OutageHistoryJsonLine::Gap));
+        entries.extend(self.unverified.iter().map(OutageHistoryJsonLine::Unverified));
+        entries.extend(self.losses.iter().map(OutageHistoryJsonLine::Loss));
+        entries.extend(self.rejections.iter().map(OutageHistoryJsonLine::Refused));
+        entries.extend(self.restarts.iter().map(OutageHistoryJsonLine::Restart));
         entries
     }
 
@@ -277,9 +277,9 @@ fn outage_row(OutageView { outage, lost_lines }: &OutageView) -> Vec<TableCell> 
         .map(|drained_at| format_time_range(drained_at, drained_at, &format_date(began_at)));
     let lines = |lines: i64| format_thousands(lines.max(0).unsigned_abs());
     let lost_tone = if *lost_lines > 0 {
-        TextTone::Bad
+        TerminalTextStyle::Bad
     } else {
-        TextTone::Plain
+        TerminalTextStyle::Plain
     };
 
     vec![
@@ -303,7 +303,7 @@ fn gap_row(DeliveryGap { origin, database, first_ms, last_ms, filled_ms }: &Deli
         Some(filled_at) => {
             TableCell::number(format_time_range(filled_at, filled_at, &format_date(*first_ms)))
         }
-        None => TableCell::number("not yet").with_tone(TextTone::Warning),
+        None => TableCell::number("not yet").with_tone(TerminalTextStyle::Warning),
     };
     vec![
         TableCell::text(origin),
@@ -314,10 +314,10 @@ fn gap_row(DeliveryGap { origin, database, first_ms, last_ms, filled_ms }: &Deli
 }
 
 fn restart_row(restart: &DatabaseRestart) -> Vec<TableCell> {
-    let tone = if restart.state == RestartState::Replayed {
-        TextTone::Plain
+    let tone = if restart.state == RestartRecoveryState::Replayed {
+        TerminalTextStyle::Plain
     } else {
-        TextTone::Warning
+        TerminalTextStyle::Warning
     };
     let mut explanation = restart.evidence.describe().to_owned();
     if let Some(reason) = &restart.reason {
@@ -335,17 +335,19 @@ fn restart_row(restart: &DatabaseRestart) -> Vec<TableCell> {
 fn unverified_row(range: &UnverifiedRange) -> Vec<TableCell> {
     vec![
         TableCell::text(&range.node),
-        TableCell::text(format_unverified_range(range, "")).with_tone(TextTone::Warning),
+        TableCell::text(format_unverified_range(range, "")).with_tone(TerminalTextStyle::Warning),
         TableCell::text(range.describe()),
     ]
 }
 
-fn rejection_row(LinkRejection { link, refusal: rejection }: &LinkRejection) -> Vec<TableCell> {
+fn rejection_row(
+    LinkDatabaseRejection { link, refusal: rejection }: &LinkDatabaseRejection,
+) -> Vec<TableCell> {
     vec![
         TableCell::text(link),
         TableCell::text(format_time_range(rejection.first_ms, rejection.last_ms, "")),
         TableCell::text(&rejection.site),
-        TableCell::number(format_thousands(rejection.lines.unsigned_abs())).with_tone(TextTone::Bad),
+        TableCell::number(format_thousands(rejection.lines.unsigned_abs())).with_tone(TerminalTextStyle::Bad),
         TableCell::text(&rejection.reason),
     ]
 }
@@ -398,7 +400,7 @@ mod tests {
             filled_ms: outage.drained_ms.map(WallTime),
         };
         assert!(
-            serde_json::json!(OutageHistoryEntry::Gap(&gap))["hole"].is_object(),
+            serde_json::json!(OutageHistoryJsonLine::Gap(&gap))["hole"].is_object(),
             "the JSON key of 0.2.0"
         );
 
@@ -429,15 +431,15 @@ mod tests {
 
         let snapshot = read_snapshot("outages");
         let entries = [
-            OutageHistoryEntry::Outage(&deserialize(&snapshot[0]["outage"])),
-            OutageHistoryEntry::Gap(&deserialize(&snapshot[1]["hole"])),
-            OutageHistoryEntry::Loss(&deserialize(&snapshot[2]["loss"])),
-            OutageHistoryEntry::Refused(&LinkRejection {
+            OutageHistoryJsonLine::Outage(&deserialize(&snapshot[0]["outage"])),
+            OutageHistoryJsonLine::Gap(&deserialize(&snapshot[1]["hole"])),
+            OutageHistoryJsonLine::Loss(&deserialize(&snapshot[2]["loss"])),
+            OutageHistoryJsonLine::Refused(&LinkDatabaseRejection {
                 link: "eu".to_owned(),
                 refusal: deserialize(&snapshot[3]["refused"]),
             }),
-            OutageHistoryEntry::Unverified(&deserialize(&snapshot[4]["unverified"])),
-            OutageHistoryEntry::Restart(&deserialize(&snapshot[5]["database_restart"])),
+            OutageHistoryJsonLine::Unverified(&deserialize(&snapshot[4]["unverified"])),
+            OutageHistoryJsonLine::Restart(&deserialize(&snapshot[5]["database_restart"])),
         ];
 
         assert_eq!(serde_json::json!(entries), snapshot);

@@ -13,8 +13,8 @@ use topology::model::RosterMember;
 
 use crate::cli::escape::EscapedLine;
 use crate::cli::tls::TlsArguments;
-use crate::survey::fetch::{EndpointFetcher, NodeQueryError, QueryTimeouts};
-use crate::survey::mesh_client::{MeshClient, VantagePoint};
+use crate::survey::fetch::{NodeHttpFetcher, NodeQueryError, NodeQueryTimeouts};
+use crate::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
 
 /// The default for `--timeout`. Chosen so that a command finishes within 5 s, even with thousands of nodes.
 pub(super) const DEFAULT_QUERY_TIMEOUT: &str = "3s";
@@ -28,7 +28,7 @@ type NodeQueryResults<T> = (BTreeMap<String, T>, BTreeMap<String, String>);
 /// Options for querying nodes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeQueryOptions<'a> {
-    pub(super) timeouts: QueryTimeouts,
+    pub(super) timeouts: NodeQueryTimeouts,
     /// Address overrides, by node name.
     pub(super) url_overrides: &'a [(String, String)],
     pub(super) tls: &'a TlsArguments,
@@ -66,14 +66,15 @@ pub(super) fn format_query_error(error: &NodeQueryError) -> String {
 
 impl NodeQueryOptions<'_> {
     /// Returns a client that queries `members` as concurrently as the file descriptor limit allows.
-    pub(super) fn build_client(&self, mesh: &Mesh, members: &[RosterMember]) -> MeshClient {
+    pub(super) fn build_client(&self, mesh: &Mesh, members: &[RosterMember]) -> MeshStatusClient {
         // The first `--url` for a node wins.
         let urls = self
             .url_overrides
             .iter()
             .rev()
             .map(|(node, url)| (node.clone(), self.tls.url_with_scheme(url)));
-        let location = VantagePoint::Command { urls: urls.collect(), prefers_tls: self.tls.has_files() };
+        let location =
+            SurveyVantagePoint::Command { urls: urls.collect(), prefers_tls: self.tls.has_files() };
 
         let file_limit = getrlimit(Resource::Nofile)
             .current
@@ -82,12 +83,12 @@ impl NodeQueryOptions<'_> {
             .unwrap_or(usize::MAX)
             .saturating_sub(RESERVED_FILE_DESCRIPTORS);
 
-        let fetcher = EndpointFetcher::new(
+        let fetcher = NodeHttpFetcher::new(
             self.timeouts,
             LazyTlsCredentials::new(self.tls.client_config_for_mesh(mesh)),
         )
         .with_timeout_advice("; on a slow link, increase --timeout");
-        MeshClient::new(&mesh.name, location, fetcher).with_fd_budget(available_files, members)
+        MeshStatusClient::new(&mesh.name, location, fetcher).with_fd_budget(available_files, members)
     }
 
     /// Queries the endpoint `endpoint` on all `members` of `mesh`.

@@ -10,9 +10,9 @@ use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration};
 use tokio::time::{Instant, sleep};
 
-use crate::cli::control::{may_be_running, query_agent_with_retry};
+use crate::cli::control::{may_agent_be_running, query_agent_with_retry};
 use crate::cli::query::block_on;
-use crate::cli::replay_range::{ReplayRangeArguments, warn_if_old};
+use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, load_topology};
 use crate::delivery::replay::MAX_REPLAY_AGE;
 use crate::delivery::replay::state::{ReplaySourceProgress, ReplaySourceState, RequestedReplay};
@@ -49,13 +49,13 @@ pub(super) struct ReplayArguments {
 
 pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
     let now = Clock::system().now();
-    let period = arguments.range.to_period(now)?;
+    let period = arguments.range.to_time_range(now)?;
     let dir = arguments.find_node_dir()?;
-    if !may_be_running(&dir) {
+    if !may_agent_be_running(&dir) {
         return Err(anyhow!("no node is running with the directory {}; start it first", dir.display()).into());
     }
     let is_dry_run = false;
-    warn_if_old(period.first, now, is_dry_run)?;
+    warn_and_wait_if_old(period.first, now, is_dry_run)?;
 
     let request = ControlRequest::Replay {
         first_ms: period.first,
@@ -71,7 +71,7 @@ pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
         )?;
 
         let replay = wait_for_replay(&dir, id, arguments.timeout).await?;
-        report_outcome(&replay)
+        ensure_replay_succeeded(&replay)
     })??;
     Ok(())
 }
@@ -93,8 +93,9 @@ impl ReplayArguments {
                 writers.push((&*agent.name, agent.spool.dir.clone()));
             }
         }
-        writers
-            .retain(|(name, dir)| self.node.as_ref().is_none_or(|node| node == name) && may_be_running(dir));
+        writers.retain(|(name, dir)| {
+            self.node.as_ref().is_none_or(|node| node == name) && may_agent_be_running(dir)
+        });
 
         let error = match &writers[..] {
             [(_, dir)] => return Ok(dir.clone()),
@@ -168,7 +169,7 @@ fn describe_progress(source: &ReplaySourceProgress) -> String {
 }
 
 /// Fails unless every site has replayed the whole range.
-fn report_outcome(replay: &RequestedReplay) -> Result<()> {
+fn ensure_replay_succeeded(replay: &RequestedReplay) -> Result<()> {
     let list_agents = |is_listed: fn(ReplaySourceState) -> bool| {
         let sources = replay.sources.iter().filter(|source| is_listed(source.state));
         let mut names: Vec<_> = sources.map(|source| &*source.agent).collect();

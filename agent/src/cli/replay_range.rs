@@ -29,7 +29,7 @@ pub(super) struct ReplayRangeArguments {
 }
 
 impl ReplayRangeArguments {
-    pub(super) fn to_period(&self, now: WallTime) -> Result<TimeRange> {
+    pub(super) fn to_time_range(&self, now: WallTime) -> Result<TimeRange> {
         let to = self.to.unwrap_or(now);
         ensure!(
             self.from <= to,
@@ -42,7 +42,7 @@ impl ReplayRangeArguments {
 }
 
 /// Warns if a replay starts earlier than an automatic one would.
-pub(super) fn warn_if_old(from: WallTime, now: WallTime, is_dry_run: bool) -> Result<()> {
+pub(super) fn warn_and_wait_if_old(from: WallTime, now: WallTime, is_dry_run: bool) -> Result<()> {
     if now.since(from) <= MAX_REPLAY_AGE {
         return Ok(());
     }

@@ -25,7 +25,7 @@ use crate::clients::bind;
 const MAX_TRACKED_LINES: usize = 10_000_000;
 
 #[derive(Debug, Args)]
-pub(super) struct SinkArguments {
+pub(super) struct TestSinkArguments {
     /// The address to listen on
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:2003")]
     listen: SocketAddr,
@@ -33,14 +33,14 @@ pub(super) struct SinkArguments {
 
 /// The lines received so far.
 #[derive(Default)]
-struct ReceivedLineStats {
+struct TestSinkLineStats {
     metrics: u64,
     duplicates: u64,
     hasher: RandomState,
     line_hashes: HashSet<u64>,
 }
 
-pub(super) fn run(arguments: &SinkArguments) -> Result<(), CliError> {
+pub(super) fn run(arguments: &TestSinkArguments) -> Result<(), CliError> {
     let listen = arguments.listen;
     let stats = block_on(async {
         let mut signals = StopSignals::new()?;
@@ -54,9 +54,9 @@ pub(super) fn run(arguments: &SinkArguments) -> Result<(), CliError> {
 }
 
 /// Prints the lines of every connection until `shutdown`.
-async fn serve(listener: &TcpListener, shutdown: impl Future<Output = ()>) -> Result<ReceivedLineStats> {
+async fn serve(listener: &TcpListener, shutdown: impl Future<Output = ()>) -> Result<TestSinkLineStats> {
     let mut shutdown = pin!(shutdown);
-    let stats = Arc::<Mutex<ReceivedLineStats>>::default();
+    let stats = Arc::<Mutex<TestSinkLineStats>>::default();
     let mut connections = JoinSet::new();
 
     loop {
@@ -74,20 +74,20 @@ async fn serve(listener: &TcpListener, shutdown: impl Future<Output = ()>) -> Re
 }
 
 /// Prints the lines of one connection. The kernel sends the FIN when the stream is dropped, after the last line.
-async fn print_received_lines(stream: TcpStream, stats: Arc<Mutex<ReceivedLineStats>>) -> io::Result<()> {
+async fn print_received_lines(stream: TcpStream, stats: Arc<Mutex<TestSinkLineStats>>) -> io::Result<()> {
     let mut lines = BufReader::new(stream).split(b'\n');
     // A broken connection gets no FIN, so its sender sends the lines again.
     while let Ok(Some(line)) = lines.next_segment().await {
-        let is_duplicate = stats.lock().record_line(&line);
+        let is_duplicate = stats.lock().record_and_check_duplicate(&line);
         let note = if is_duplicate { "  (duplicate)" } else { "" };
         writeln!(io::stdout(), "{}{note}", EscapedBytes(line.trim_ascii_end()))?;
     }
     Ok(())
 }
 
-impl ReceivedLineStats {
+impl TestSinkLineStats {
     /// Counts a line. Returns whether it is a duplicate.
-    fn record_line(&mut self, line: &[u8]) -> bool {
+    fn record_and_check_duplicate(&mut self, line: &[u8]) -> bool {
         self.metrics += 1;
 
         let hash = self.hasher.hash_one(line);

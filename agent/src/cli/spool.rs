@@ -11,39 +11,39 @@ use anyhow::anyhow;
 use clap::Subcommand;
 use forwarder::humanize::format_thousands;
 use forwarder::{Clock, WallTime};
-use spool::{BatchFilter, BatchInBackoff, ChangeError, DeadLetter, ReadOnlySpool, StoredBatch};
+use spool::{BatchInBackoff, DeadLetter, ReadOnlySpool, SpoolChangeError, StoredBatch, StoredBatchFilter};
 
 use crate::cli::CliError;
 use crate::cli::control::query_agent;
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::{PipeTolerantWriter, ignore_broken_pipe};
-use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments};
+use crate::cli::spool::change::{SpoolDiscardArguments, SpoolMoveArguments, SpoolRetryArguments};
 use crate::cli::spool::replay::SpoolReplayArguments;
 use crate::node::control::ControlRequest;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolCommand {
     /// Show the number of queued, delivered, held, set-aside, dropped and unacknowledged metrics per link
-    Status(SpoolArguments),
+    Status(SpoolDirArgument),
     /// Verify the spool's counters and batch checksums; exits with 1 if there are errors
-    Verify(SpoolArguments),
+    Verify(SpoolDirArgument),
     /// Print the undelivered metrics in Graphite plaintext format, oldest first
-    Export(ExportArguments),
+    Export(SpoolExportArguments),
     /// Retry set-aside (quarantined) batches now, without waiting for the next scheduled retry
-    Retry(RetryArguments),
+    Retry(SpoolRetryArguments),
     /// Resend the metrics delivered in a time range; requires `hold` on the link
     Replay(SpoolReplayArguments),
     /// Move the backlog of one link to another link
-    Move(MoveArguments),
+    Move(SpoolMoveArguments),
     /// Delete set-aside or queued batches; their metrics count as dropped
-    Discard(DiscardArguments),
+    Discard(SpoolDiscardArguments),
     /// Convert the spool of a stopped node to format 4, before a rollback to 0.3.0 or 0.2.0
-    Downgrade(SpoolArguments),
+    Downgrade(SpoolDirArgument),
     /// Show rejected lines with their time, sender and reason
     #[command(alias = "rejects")]
     DeadLetters {
         #[command(flatten)]
-        spool: SpoolArguments,
+        spool: SpoolDirArgument,
         /// Show only rejections newer than this, such as 15m or 2h
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         since: Option<Duration>,
@@ -54,7 +54,7 @@ pub(super) enum SpoolCommand {
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct SpoolArguments {
+pub(in crate::cli) struct SpoolDirArgument {
     /// The spool directory (`spool.dir` in the topology)
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -62,9 +62,9 @@ pub(in crate::cli) struct SpoolArguments {
 
 /// Exports all undelivered batches unless an option selects a state.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ExportArguments {
+pub(in crate::cli) struct SpoolExportArguments {
     #[command(flatten)]
-    spool: SpoolArguments,
+    spool: SpoolDirArgument,
     /// Export only batches for this link
     #[arg(long)]
     link: Option<String>,
@@ -145,8 +145,8 @@ fn verify(spool: &ReadOnlySpool) -> Result<(), CliError> {
     Err(anyhow!("found {} errors in the spool", errors.len()).into())
 }
 
-fn export(arguments: &ExportArguments) -> Result<(), CliError> {
-    let ExportArguments {
+fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
+    let SpoolExportArguments {
         spool,
         link,
         waiting,
@@ -160,7 +160,7 @@ fn export(arguments: &ExportArguments) -> Result<(), CliError> {
         // An empty export would suggest that the link has no backlog.
         let known_links: Vec<String> = spool_file.link_reports()?.into_iter().map(|link| link.name).collect();
         if !known_links.contains(name) {
-            return Err(anyhow::Error::from(ChangeError::NoSuchLink {
+            return Err(anyhow::Error::from(SpoolChangeError::NoSuchLink {
                 name: name.clone(),
                 known: known_links,
             })
@@ -175,7 +175,7 @@ fn export(arguments: &ExportArguments) -> Result<(), CliError> {
     } else {
         None
     };
-    let filter = BatchFilter {
+    let filter = StoredBatchFilter {
         link: link.as_deref(),
         queued: *waiting || exports_all,
         unacknowledged: *unacknowledged || *waiting || exports_all,
@@ -218,7 +218,7 @@ fn export(arguments: &ExportArguments) -> Result<(), CliError> {
     out.flush()?;
 
     if filter.unacknowledged {
-        change::ensure_none_evicted(&spool.dir, link.as_deref())?;
+        change::ensure_no_unacked_evicted(&spool.dir, link.as_deref())?;
     }
     Ok(())
 }

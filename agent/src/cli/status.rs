@@ -24,7 +24,7 @@ use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, load_topology};
 use crate::status::NodeStatus;
 use crate::survey;
-use crate::survey::fetch::{EndpointFetcher, NodeQueryError, QueryTimeouts, endpoint_url};
+use crate::survey::fetch::{NodeHttpFetcher, NodeQueryError, NodeQueryTimeouts, endpoint_url};
 use crate::survey::overview::MeshOverview;
 use crate::survey::results::SurveyResults;
 use check::{NagiosResult, NagiosState};
@@ -68,12 +68,12 @@ pub(super) struct StatusArguments {
 
 /// Returns the result of `--check`.
 pub(super) fn run_nagios_check(arguments: &StatusArguments) -> NagiosResult {
-    if let Err(error) = arguments.tls.check_files() {
+    if let Err(error) = arguments.tls.ensure_files_readable() {
         return NagiosResult::new(NagiosState::Unknown, format_args!("{error:#}"));
     }
 
     let Some(topology) = &arguments.topology else {
-        return check_node(arguments.single_node_url(), &arguments.tls);
+        return nagios_check_for_node(arguments.single_node_url(), &arguments.tls);
     };
     match fetch_mesh_status(topology, arguments) {
         Ok(mesh) => NagiosResult::from_overview(&mesh.overview),
@@ -85,7 +85,7 @@ pub(super) fn run_nagios_check(arguments: &StatusArguments) -> NagiosResult {
 }
 
 /// Returns the result of `--check` for the node at `url`.
-fn check_node(url: &str, tls: &TlsArguments) -> NagiosResult {
+fn nagios_check_for_node(url: &str, tls: &TlsArguments) -> NagiosResult {
     match fetch_status(url, tls) {
         Ok(node) => {
             let target = format!("{} {}", node.kind, node.name);
@@ -113,7 +113,7 @@ impl StatusArguments {
 
 pub(super) fn run(arguments: &StatusArguments) -> Result<(), CliError> {
     if !arguments.watch {
-        let page = fetch_and_render(arguments, &OutputScreen::from_stdout())?;
+        let page = fetch_and_render_status(arguments, &OutputScreen::from_stdout())?;
         io::stdout().lock().write_all(page.as_bytes())?;
         return Ok(());
     }
@@ -121,7 +121,7 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<(), CliError> {
     let runtime = Builder::new_current_thread().enable_time().build()?;
     loop {
         let screen = OutputScreen::from_stdout();
-        let page = match fetch_and_render(arguments, &screen) {
+        let page = match fetch_and_render_status(arguments, &screen) {
             // Keep watching, because the node may just be restarting.
             Err(CliError::Other(error)) => {
                 format!("packetboat: {}\n", EscapedLine(format_args!("{error:#}")))
@@ -136,7 +136,7 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<(), CliError> {
     }
 }
 
-fn fetch_and_render(arguments: &StatusArguments, screen: &OutputScreen) -> Result<String, CliError> {
+fn fetch_and_render_status(arguments: &StatusArguments, screen: &OutputScreen) -> Result<String, CliError> {
     let max_rows = if arguments.watch { screen.usable_rows() } else { None };
 
     if let Some(topology) = &arguments.topology {
@@ -163,8 +163,8 @@ pub(super) fn fetch_status(url: &str, tls: &TlsArguments) -> anyhow::Result<Node
 
 /// Fetches the endpoint `page` from the node at `url`.
 pub(super) fn fetch_endpoint(url: &str, tls: &TlsArguments, page: &str) -> anyhow::Result<String> {
-    let fetcher = EndpointFetcher::new(
-        QueryTimeouts { liveness: RESPONSE_TIMEOUT, response: RESPONSE_TIMEOUT },
+    let fetcher = NodeHttpFetcher::new(
+        NodeQueryTimeouts { liveness: RESPONSE_TIMEOUT, response: RESPONSE_TIMEOUT },
         LazyTlsCredentials::new(tls.client_config()),
     );
     let url = tls.single_node_url(url)?;
@@ -187,7 +187,7 @@ fn fetch_mesh_status(topology: &Path, arguments: &StatusArguments) -> Result<Mes
         url_overrides.push((name, url));
     }
 
-    let timeouts = QueryTimeouts { liveness: arguments.timeout, ..survey::STATUS_TIMEOUTS };
+    let timeouts = NodeQueryTimeouts { liveness: arguments.timeout, ..survey::STATUS_TIMEOUTS };
     let client = NodeQueryOptions { timeouts, url_overrides: &url_overrides, tls: &arguments.tls }
         .build_client(&mesh, &roster.members);
 

@@ -27,7 +27,7 @@ use crate::status::{NodeStatus, RELEASE};
 const MAX_JOURNAL_LINES: &str = "1000";
 
 #[derive(Debug, Args)]
-pub(super) struct SupportArguments {
+pub(super) struct SupportBundleArguments {
     /// The output file [default: packetboat-support-TIME.txt]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -41,8 +41,8 @@ pub(super) struct SupportArguments {
     tls: TlsArguments,
 }
 
-pub(super) fn run(arguments: &SupportArguments) -> Result<(), CliError> {
-    let SupportArguments { output, topology, url, tls } = arguments;
+pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
+    let SupportBundleArguments { output, topology, url, tls } = arguments;
     let now = Clock::system().now();
 
     let topology_text = Topology::read_text(topology).map_err(anyhow::Error::from);
@@ -79,7 +79,7 @@ pub(super) fn run(arguments: &SupportArguments) -> Result<(), CliError> {
         ),
         ("status", status_page.with_context(|| format!("no status from {url}"))),
         ("outages", render_outages(status, &redactor)),
-        ("topology", render_topology(topology_text)),
+        ("topology", render_redacted_topology(topology_text)),
         ("log", read_redacted_journal(&redactor)),
         ("status.json", status_json),
         ("gauges", metrics.map(|text| redactor.redact_metrics(&text))),
@@ -157,7 +157,7 @@ fn describe_system() -> String {
     )
 }
 
-fn render_topology(source: Result<String>) -> Result<String> {
+fn render_redacted_topology(source: Result<String>) -> Result<String> {
     redact::redact_topology(&source?).context("invalid YAML; run `packetboat topology check` for details")
 }
 

@@ -12,8 +12,8 @@ use topology::exporter_label::{sample::ShortestFloat, write_graphite_name};
 use topology::model::NamePattern;
 
 use crate::cli::CliError;
-use crate::cli::admin::AgentArguments;
-use crate::cli::control::unpack_response;
+use crate::cli::admin::AgentSelectorArguments;
+use crate::cli::control::unpack_control_response;
 use crate::cli::escape::EscapedLine;
 use crate::ingest::taps::TapRecordHeader;
 use crate::node::control::{self, ControlRequest};
@@ -28,12 +28,13 @@ pub(super) struct TapArguments {
     #[arg(long, value_name = "SENDER")]
     from: Option<String>,
     #[command(flatten)]
-    agent: AgentArguments,
+    agent: AgentSelectorArguments,
 }
 
 pub(super) fn run(arguments: &TapArguments) -> Result<(), CliError> {
     let dir = arguments.agent.find_spool_dir()?;
-    let response = unpack_response(&dir, control::send_streaming_request::<()>(&dir, &ControlRequest::Tap))?;
+    let response =
+        unpack_control_response(&dir, control::send_streaming_request::<()>(&dir, &ControlRequest::Tap))?;
     let Some(((), mut stream)) = response else {
         return Err(anyhow!("no agent is running with spool {}", dir.display()).into());
     };

@@ -29,7 +29,7 @@ impl TlsArguments {
     }
 
     /// Fails if one of the files cannot be opened.
-    pub(super) fn check_files(&self) -> Result<()> {
+    pub(super) fn ensure_files_readable(&self) -> Result<()> {
         for file in [&self.ca, &self.cert, &self.key] {
             let Some(file) = file else { continue };
             File::open(file).with_context(|| format!("cannot read {}", file.display()))?;

@@ -21,19 +21,19 @@ use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 #[derive(Debug, Subcommand)]
 pub(super) enum TopologyCommand {
     /// Create a starter topology, interactively or from flags
-    Init(Box<init::InitArguments>),
+    Init(Box<init::TopologyInitArguments>),
     /// Convert a Graphite relay configuration to a topology; exits with 1 if any part cannot be translated
-    Convert(convert::ConvertArguments),
+    Convert(convert::RelayConvertArguments),
     /// Validate a topology and print all errors; exits with 78 if it is invalid
     Check(TopologyCheckArguments),
     /// Trace the route of a metric, hop by hop
-    Route(route::RouteArguments),
+    Route(route::RouteTraceArguments),
     /// Preview a topology change: what it drops, orphans, rejects or reroutes, and which nodes need a restart
-    Plan(plan::PlanArguments),
+    Plan(plan::TopologyPlanArguments),
     /// List the required network connections and ports, for firewall rules
-    Flows(flows::FlowsArguments),
+    Flows(flows::NetworkFlowsArguments),
     /// Generate scrape targets for Prometheus file-based service discovery
-    Targets(targets::TargetsArguments),
+    Targets(targets::ScrapeTargetsArguments),
     /// Render the mesh as an SVG diagram
     Graph(TopologyFileArguments),
     /// Print the JSON Schema for topology files, for use in editors
@@ -114,7 +114,7 @@ fn check_topology(
         mesh.name
     )?;
 
-    for (kind, remarks) in [("warning", mesh.warnings()), ("hint", mesh.hints())] {
+    for (kind, remarks) in [("warning", mesh.warnings()), ("hint", mesh.improvement_hints())] {
         for remark in remarks {
             writeln!(PipeTolerantWriter(io::stdout()), "{}: {kind}: {remark}", file.display())?;
         }

@@ -16,13 +16,13 @@ pub(crate) struct ResourceBudget(Arc<ResourceBudgetState>);
 #[derive(Debug)]
 struct ResourceBudgetState {
     capacity: usize,
-    usage: Mutex<BudgetUsage>,
+    usage: Mutex<ResourceBudgetUsage>,
     /// Notified when a share shrinks.
     released: Notify,
 }
 
 #[derive(Debug, Default)]
-struct BudgetUsage {
+struct ResourceBudgetUsage {
     total: usize,
     /// Current usage of each client that is subject to the per-client limit.
     by_client: HashMap<IpAddr, usize>,
@@ -30,7 +30,7 @@ struct BudgetUsage {
 
 /// A part of a [`ResourceBudget`], returned on drop.
 #[derive(Debug)]
-pub(crate) struct BudgetShare {
+pub(crate) struct ResourceBudgetShare {
     budget: ResourceBudget,
     client: Option<IpAddr>,
     amount: usize,
@@ -42,12 +42,12 @@ impl ResourceBudget {
     }
 
     /// Returns an empty share. A `client` may use a quarter of the budget; `None` may use all of it.
-    pub(crate) fn empty_share(&self, client: Option<IpAddr>) -> BudgetShare {
-        BudgetShare { budget: self.clone(), client, amount: 0 }
+    pub(crate) fn empty_share(&self, client: Option<IpAddr>) -> ResourceBudgetShare {
+        ResourceBudgetShare { budget: self.clone(), client, amount: 0 }
     }
 
     /// Waits until `amount` is available for `client`. Cancel-safe.
-    pub(crate) async fn wait_for_share(&self, client: Option<IpAddr>, amount: usize) -> BudgetShare {
+    pub(crate) async fn wait_for_share(&self, client: Option<IpAddr>, amount: usize) -> ResourceBudgetShare {
         let mut share = self.empty_share(client);
         loop {
             // Register first, so that a release right after the attempt is not missed.
@@ -60,7 +60,7 @@ impl ResourceBudget {
     }
 }
 
-impl BudgetShare {
+impl ResourceBudgetShare {
     /// Changes the size of the share to `amount`. Returns `false` and changes nothing if too little is left.
     pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
         if amount == self.amount {
@@ -111,7 +111,7 @@ impl BudgetShare {
     }
 }
 
-impl Drop for BudgetShare {
+impl Drop for ResourceBudgetShare {
     fn drop(&mut self) {
         self.try_resize(0);
     }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::clients::network::ClientAddress;
-use crate::clients::recurring_event::{MAX_EVENT_GAP, RecurringEvent};
+use crate::clients::recurring_event::{MAX_EVENT_GAP, RecurrenceTracker};
 
 /// Maximum number of entries. The least recently updated entry is evicted first.
 const MAX_ERROR_HISTORIES: usize = 100;
@@ -32,7 +32,7 @@ struct ClientErrorHistory {
     count: u64,
     reason: String,
     hint: Option<String>,
-    rejections: RecurringEvent,
+    rejections: RecurrenceTracker,
     /// Whether the client has opened a session since the last rejection.
     has_recovered: bool,
 }
@@ -150,7 +150,7 @@ impl ClientErrorTracker {
             count,
             reason: reason.to_owned(),
             hint: hint.map(str::to_owned),
-            rejections: RecurringEvent::new(now),
+            rejections: RecurrenceTracker::new(now),
             has_recovered: false,
         };
 

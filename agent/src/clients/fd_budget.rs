@@ -2,9 +2,9 @@
 //! share the rest, so a flood of clients cannot prevent a link from connecting.
 
 use forwarder::sink::prometheus::MAX_CONCURRENT_REQUESTS;
-use line::{InputKind, InputListener};
+use line::{InputKind, InputListenerKind};
 use rustix::process::{Resource, getrlimit};
-use topology::model::{Agent, Database, Link, Upstream};
+use topology::model::{Agent, DatabaseUpstream, Link, Upstream};
 
 /// Reserved for the spool, listeners, DNS lookups, certificates, and connections that are being rejected.
 const BASE_RESERVED_FDS: usize = 128;
@@ -25,11 +25,11 @@ fn process_fd_limit() -> usize {
 
 /// Returns the connection limit for the HTTP endpoints. A POST or remote write listener also accepts this many
 /// connections beyond its own limit, in order to respond with 429.
-pub(crate) fn max_endpoint_connections() -> usize {
-    max_endpoint_connections_for(process_fd_limit())
+pub(crate) fn max_http_endpoint_connections() -> usize {
+    max_http_endpoint_connections_for(process_fd_limit())
 }
 
-fn max_endpoint_connections_for(fd_limit: usize) -> usize {
+fn max_http_endpoint_connections_for(fd_limit: usize) -> usize {
     (fd_limit / 16).clamp(1, MAX_ENDPOINT_CONNECTIONS)
 }
 
@@ -79,8 +79,8 @@ impl InputFdBudget {
             .count();
         let input_count = stream_count + http_count;
 
-        let endpoint_fds = max_endpoint_connections_for(fd_limit) * (1 + http_count);
-        let link_fds = agent.forward.iter().map(reserved_fds_for_link).sum::<usize>() * queues;
+        let endpoint_fds = max_http_endpoint_connections_for(fd_limit) * (1 + http_count);
+        let link_fds = agent.forward.iter().map(link_fds_per_queue).sum::<usize>() * queues;
         let source_fds = FDS_PER_SOURCE * (agent.poll.len() + agent.collect.len());
         let reserved_fds = BASE_RESERVED_FDS + endpoint_fds + link_fds + source_fds;
 
@@ -108,13 +108,13 @@ impl InputFdBudget {
         input: InputKind,
         open_connections: impl Fn(InputKind) -> usize,
     ) -> usize {
-        if let Some(InputListener::Http(_)) = input.listener() {
+        if let Some(InputListenerKind::Http(_)) = input.listener() {
             return self.per_http_input;
         }
 
         let mut used_by_others = 0;
         for other in InputKind::ALL {
-            let is_stream = matches!(other.listener(), Some(InputListener::Stream(_)));
+            let is_stream = matches!(other.listener(), Some(InputListenerKind::Stream(_)));
             if is_stream && other != input {
                 // An idle input keeps its reservation.
                 used_by_others += open_connections(other).max(self.reserved_by_input[other as usize]);
@@ -125,20 +125,20 @@ impl InputFdBudget {
 }
 
 /// Returns the descriptors that `link` needs per queue.
-fn reserved_fds_for_link(link: &Link) -> usize {
+fn link_fds_per_queue(link: &Link) -> usize {
     match link.upstream {
         // Each connection uses a second descriptor to monitor its network path.
-        Upstream::Database(Database::Prometheus(_)) => 2 * MAX_CONCURRENT_REQUESTS,
+        Upstream::Database(DatabaseUpstream::Prometheus(_)) => 2 * MAX_CONCURRENT_REQUESTS,
         _ => FDS_PER_LINK,
     }
 }
 
 fn has_stream_listener(agent: &Agent, input: InputKind) -> bool {
-    matches!(input.listener(), Some(InputListener::Stream(kind)) if agent.listen.has_protocol(kind))
+    matches!(input.listener(), Some(InputListenerKind::Stream(kind)) if agent.listen.has_protocol(kind))
 }
 
 fn has_http_listener(agent: &Agent, input: InputKind) -> bool {
-    matches!(input.listener(), Some(InputListener::Http(kind)) if agent.listen.has_protocol(kind))
+    matches!(input.listener(), Some(InputListenerKind::Http(kind)) if agent.listen.has_protocol(kind))
 }
 
 /// Returns the number of HTTP inputs of `agent`.

@@ -9,9 +9,11 @@ use forwarder::{ClockReading, SteadyTime};
 use line::{InputKind, SenderIdentity};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use topology::model::ExpectedSenders;
+use topology::model::SenderWarningExemptions;
 
-use crate::clients::send_pattern::{AnomalousProducer, ProducerAnomalyKind, SendAnomaly, SendPattern};
+use crate::clients::send_pattern::{
+    AnomalousProducer, ProducerAnomaly, ProducerAnomalyKind, ProducerSendPattern,
+};
 
 const MAX_PRODUCERS_SHOWN: usize = 10;
 const MAX_ANOMALIES_SHOWN: usize = 100;
@@ -37,7 +39,7 @@ struct ProducerTable {
     started_at: SteadyTime,
     /// The time of the last tick, cached to avoid reading the clock on every socket read.
     now: ClockReading,
-    expected: ExpectedSenders,
+    expected: SenderWarningExemptions,
     /// Per input, the last metric of any evicted producer that was not expected to stop.
     evicted_last_sent_at: [Option<SteadyTime>; InputKind::ALL.len()],
 }
@@ -47,7 +49,7 @@ struct ProducerTable {
 struct ProducerStats {
     lines: RecentLineCount,
     example: String,
-    pattern: SendPattern,
+    pattern: ProducerSendPattern,
 }
 
 /// The number of lines in the current and the previous period.
@@ -81,13 +83,13 @@ impl ProducerTracker {
             previous_period_started_at: started_at,
             started_at,
             now,
-            expected: ExpectedSenders::default(),
+            expected: SenderWarningExemptions::default(),
             evicted_last_sent_at: Default::default(),
         }))
     }
 
     /// Sets the warnings that are suppressed.
-    pub(crate) fn set_expected_senders(&self, expected: ExpectedSenders) {
+    pub(crate) fn set_expected_senders(&self, expected: SenderWarningExemptions) {
         self.0.lock().expected = expected;
     }
 
@@ -110,7 +112,7 @@ impl ProducerTracker {
         let now = table.now;
         let stats = match table.producers.get_mut(from) {
             Some(stats) => stats,
-            None => table.insert(from.clone()),
+            None => table.insert_evicting_if_full(from.clone()),
         };
 
         // Refresh the example once per period.
@@ -144,7 +146,7 @@ impl ProducerTracker {
     pub(crate) fn is_silence_expected(&self, input: InputKind, last_metric_at: SteadyTime) -> bool {
         let table = self.0.lock();
         let expected_to_stop = &table.expected.stopped;
-        if !has_clients(input) || expected_to_stop.is_empty() {
+        if !is_client_facing_input(input) || expected_to_stop.is_empty() {
             return false;
         }
 
@@ -163,11 +165,12 @@ impl ProducerTracker {
     /// Returns the producers that have unexpectedly stopped or have skewed timestamps, most recent first.
     pub(crate) fn anomalous_producers(&self, now: ClockReading) -> Vec<AnomalousProducer> {
         let table = self.0.lock();
-        let patterns = table.clients().map(|(_, stats)| &stats.pattern);
-        let regular_after = SendPattern::min_duration_to_be_regular(patterns, table.started_at, now.steady());
+        let patterns = table.client_producers().map(|(_, stats)| &stats.pattern);
+        let regular_after =
+            ProducerSendPattern::min_duration_to_be_regular(patterns, table.started_at, now.steady());
 
         let mut producers = Vec::new();
-        for (from, stats) in table.clients() {
+        for (from, stats) in table.client_producers() {
             let Some(anomaly) = stats.pattern.detect_anomaly(regular_after, now.steady()) else {
                 continue;
             };
@@ -226,12 +229,14 @@ impl ProducerTracker {
 
 impl ProducerTable {
     /// The producers that connect to an input, without nodes and poll targets.
-    fn clients(&self) -> impl Iterator<Item = (&SenderIdentity, &ProducerStats)> {
-        self.producers.iter().filter(|(from, _)| has_clients(from.input))
+    fn client_producers(&self) -> impl Iterator<Item = (&SenderIdentity, &ProducerStats)> {
+        self.producers
+            .iter()
+            .filter(|(from, _)| is_client_facing_input(from.input))
     }
 
     /// Whether `expected_senders` suppresses this kind of `anomaly` for `client`.
-    fn is_anomaly_expected(&self, client: &str, anomaly: &SendAnomaly) -> bool {
+    fn is_anomaly_expected(&self, client: &str, anomaly: &ProducerAnomaly) -> bool {
         let expected_clients = match anomaly.kind {
             ProducerAnomalyKind::Stopped => &self.expected.stopped,
             ProducerAnomalyKind::Skewed { ahead_seconds: ..0 } => &self.expected.old_timestamps,
@@ -266,7 +271,7 @@ impl ProducerTable {
     }
 
     /// Adds a producer. If the table is full, first evicts the lower-volume half.
-    fn insert(&mut self, from: SenderIdentity) -> &mut ProducerStats {
+    fn insert_evicting_if_full(&mut self, from: SenderIdentity) -> &mut ProducerStats {
         if self.producers.len() >= MAX_TRACKED_PRODUCERS {
             let mut volumes: Vec<u64> = self.producers.values().map(|stats| stats.lines.total()).collect();
             let (_, &mut median, _) = volumes.select_nth_unstable(MAX_TRACKED_PRODUCERS / 2);
@@ -276,7 +281,7 @@ impl ProducerTable {
         let stats = ProducerStats {
             lines: RecentLineCount::default(),
             example: String::new(),
-            pattern: SendPattern::new(self.now.steady()),
+            pattern: ProducerSendPattern::new(self.now.steady()),
         };
         self.producers.entry(from).or_insert(stats)
     }
@@ -294,7 +299,7 @@ impl RecentLineCount {
 }
 
 /// Whether producers connect to `input`. Problems with nodes and polls are reported separately.
-fn has_clients(input: InputKind) -> bool {
+fn is_client_facing_input(input: InputKind) -> bool {
     input.listener().is_some() || input == InputKind::Udp
 }
 

@@ -9,14 +9,14 @@ pub(super) const MAX_EVENT_GAP: Duration = Duration::from_secs(10 * 60);
 
 /// A sequence of events without a long gap.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RecurringEvent {
+pub(super) struct RecurrenceTracker {
     pub(super) first_at: SteadyTime,
     pub(super) last_at: SteadyTime,
     /// The longest gap, which decays while later gaps are shorter.
     longest_gap: Duration,
 }
 
-impl RecurringEvent {
+impl RecurrenceTracker {
     /// Starts a sequence with its first event.
     pub(super) fn new(now: SteadyTime) -> Self {
         Self { first_at: now, last_at: now, longest_gap: Duration::ZERO }

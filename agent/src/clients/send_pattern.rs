@@ -10,7 +10,7 @@ use std::time::Duration;
 use forwarder::{ClockReading, SteadyTime, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::recurring_event::{MAX_EVENT_GAP, RecurringEvent};
+use super::recurring_event::{MAX_EVENT_GAP, RecurrenceTracker};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A producer counts as regular once it has been sending for this long.
@@ -44,11 +44,11 @@ const MIN_SKEW_CLEAR_DELAY: Duration = Duration::from_secs(30);
 
 /// The sending pattern of one producer.
 #[derive(Debug)]
-pub(super) struct SendPattern {
+pub(super) struct ProducerSendPattern {
     first_seen_at: SteadyTime,
     /// The number of times it has resumed after a long gap.
     resume_count: u32,
-    sends: RecurringEvent,
+    sends: RecurrenceTracker,
     skew: Option<TimestampSkew>,
 }
 
@@ -57,11 +57,11 @@ pub(super) struct SendPattern {
 struct TimestampSkew {
     /// Negative if the timestamps are behind.
     ahead_seconds: i64,
-    observations: RecurringEvent,
+    observations: RecurrenceTracker,
 }
 
 /// A producer has stopped, or its timestamps are skewed.
-pub(super) struct SendAnomaly {
+pub(super) struct ProducerAnomaly {
     pub(super) since: SteadyTime,
     pub(super) kind: ProducerAnomalyKind,
 }
@@ -96,12 +96,12 @@ impl AnomalousProducer {
     }
 }
 
-impl SendPattern {
+impl ProducerSendPattern {
     pub(super) fn new(now: SteadyTime) -> Self {
         Self {
             first_seen_at: now,
             resume_count: 0,
-            sends: RecurringEvent::new(now),
+            sends: RecurrenceTracker::new(now),
             skew: None,
         }
     }
@@ -129,7 +129,7 @@ impl SendPattern {
         } else {
             self.skew = Some(TimestampSkew {
                 ahead_seconds,
-                observations: RecurringEvent::new(now.steady()),
+                observations: RecurrenceTracker::new(now.steady()),
             });
         }
     }
@@ -175,7 +175,7 @@ impl SendPattern {
     }
 
     /// Returns the anomaly if the producer has stopped or its timestamps are skewed.
-    pub(super) fn detect_anomaly(&self, regular_after: Duration, now: SteadyTime) -> Option<SendAnomaly> {
+    pub(super) fn detect_anomaly(&self, regular_after: Duration, now: SteadyTime) -> Option<ProducerAnomaly> {
         // A single gap may have been a network outage.
         let regular_after = if self.resume_count > 1 {
             MIN_REGULAR_DURATION_WITH_CHURN
@@ -184,7 +184,7 @@ impl SendPattern {
         };
         let is_regular = self.sends.duration() >= regular_after;
         if is_regular && self.sends.has_stopped(MIN_SILENCE_TO_REPORT, now) {
-            return Some(SendAnomaly {
+            return Some(ProducerAnomaly {
                 since: self.sends.last_at,
                 kind: ProducerAnomalyKind::Stopped,
             });
@@ -195,7 +195,7 @@ impl SendPattern {
         {
             return None;
         }
-        Some(SendAnomaly {
+        Some(ProducerAnomaly {
             since: observations.first_at,
             kind: ProducerAnomalyKind::Skewed { ahead_seconds },
         })
@@ -221,18 +221,18 @@ mod tests {
     fn pattern_from_sends(
         seconds: impl Iterator<Item = i64>,
         timestamp_at: impl Fn(i64) -> i64,
-    ) -> SendPattern {
+    ) -> ProducerSendPattern {
         let mut pattern = None;
         for second in seconds {
             let timestamp = START + timestamp_at(second);
             pattern
-                .get_or_insert(SendPattern::new(reading_at(second).steady()))
+                .get_or_insert(ProducerSendPattern::new(reading_at(second).steady()))
                 .record_send(Some((timestamp, timestamp)), reading_at(second));
         }
         pattern.unwrap()
     }
 
-    fn anomaly_at(pattern: &SendPattern, second: i64) -> Option<ProducerAnomalyKind> {
+    fn anomaly_at(pattern: &ProducerSendPattern, second: i64) -> Option<ProducerAnomalyKind> {
         pattern
             .detect_anomaly(MIN_REGULAR_DURATION, reading_at(second).steady())
             .map(|anomaly| anomaly.kind)
@@ -262,7 +262,7 @@ mod tests {
     fn among_short_lived_hosts_a_producer_is_regular_after_a_day() {
         let host_starting_at = |start| pattern_from_sends((start..start + 3000).step_by(10), |second| second);
         let regular_after = |start_times: [i64; 3]| {
-            SendPattern::min_duration_to_be_regular(
+            ProducerSendPattern::min_duration_to_be_regular(
                 start_times.map(host_starting_at).iter(),
                 reading_at(0).steady(),
                 reading_at(9000).steady(),
@@ -282,7 +282,7 @@ mod tests {
         let one_gap = with_active_periods(2);
         let two_gaps = with_active_periods(3);
 
-        let regular_after = SendPattern::min_duration_to_be_regular(
+        let regular_after = ProducerSendPattern::min_duration_to_be_regular(
             [&one_gap; 3].into_iter(),
             reading_at(0).steady(),
             reading_at(9000).steady(),

@@ -32,7 +32,11 @@ impl SessionErrorLog {
 
     /// Logs that the session of `peer` closed because of `error`. A new error or client is logged immediately, and
     /// repeats once per minute.
-    pub(crate) fn log(&mut self, peer: impl Into<ClientAddress> + Display + Copy, error: &dyn Display) {
+    pub(crate) fn log_and_track(
+        &mut self,
+        peer: impl Into<ClientAddress> + Display + Copy,
+        error: &dyn Display,
+    ) {
         let now = Instant::now();
         let error = error.to_string();
         let client = peer.into();

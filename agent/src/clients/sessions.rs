@@ -66,7 +66,7 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
             return;
         }
 
-        let has_closed_one = self.silent_connections.close_oldest().await;
+        let has_closed_one = self.silent_connections.try_close_oldest().await;
         if has_closed_one {
             self.wait_for_session_end().await;
         }
@@ -112,7 +112,7 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
 
     /// Logs why `peer` was rejected.
     pub(crate) fn log_rejection(&mut self, peer: P, reason: &dyn Display) {
-        self.errors.log(peer, reason);
+        self.errors.log_and_track(peer, reason);
     }
 
     /// Stops listening, and waits for the sessions. Returns how many it had to close after `grace_period`.
@@ -139,7 +139,7 @@ fn log_session_outcome<P: Into<ClientAddress> + Display + Copy>(
 ) {
     match result {
         Ok(None) => {}
-        Ok(Some((peer, reason))) => errors.log(peer, &reason),
+        Ok(Some((peer, reason))) => errors.log_and_track(peer, &reason),
         // The listener evicted this silent connection for a new one.
         Err(error) if error.is_cancelled() => {}
         Err(error) => {

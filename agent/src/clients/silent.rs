@@ -46,7 +46,7 @@ impl SilentConnections {
     }
 
     /// Closes the oldest silent connection once its grace period has expired. Returns whether a connection was closed.
-    pub(crate) async fn close_oldest(&mut self) -> bool {
+    pub(crate) async fn try_close_oldest(&mut self) -> bool {
         while let Some(oldest) = self.connections.front() {
             if !oldest.is_silent() {
                 self.connections.pop_front();

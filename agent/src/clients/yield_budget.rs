@@ -8,11 +8,11 @@ const MAX_BYTES_BETWEEN_YIELDS: usize = 64 * 1024;
 
 /// The number of bytes processed since the task last yielded.
 #[derive(Debug, Default)]
-pub(crate) struct YieldBudget(usize);
+pub(crate) struct TaskYieldBudget(usize);
 
-impl YieldBudget {
+impl TaskYieldBudget {
     /// Counts processed `bytes`, and yields once the threshold is reached.
-    pub(crate) async fn consume(&mut self, bytes: usize) {
+    pub(crate) async fn consume_and_maybe_yield(&mut self, bytes: usize) {
         self.0 += bytes;
         if self.0 >= MAX_BYTES_BETWEEN_YIELDS {
             self.0 = 0;

@@ -34,7 +34,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::reply::AckReply;
-use self::window::{AckWindow, ReaderProgress};
+use self::window::{AckWindow, ReaderAckProgress};
 
 /// A reader counts as silent after this long without a reply. That is two missed keepalives.
 const READER_SILENCE_TIMEOUT: Duration = Duration::from_secs(35);
@@ -56,7 +56,7 @@ struct AckTrackerState {
     /// By backlog name.
     links: BTreeMap<String, LinkAckState>,
     /// The broker's error, by broker and direction.
-    rejections: BTreeMap<(String, ReplyDirection), String>,
+    rejections: BTreeMap<(String, ReplyQueueDirection), String>,
 }
 
 /// Whether a node sends replies or receives them.
@@ -65,7 +65,7 @@ struct AckTrackerState {
 )]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
-pub(crate) enum ReplyDirection {
+pub(crate) enum ReplyQueueDirection {
     Send,
     Receive,
 }
@@ -85,7 +85,7 @@ pub(crate) struct AcksView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplyQueueRejection {
     pub(crate) broker: String,
-    pub(crate) direction: ReplyDirection,
+    pub(crate) direction: ReplyQueueDirection,
     pub(crate) error: String,
 }
 
@@ -123,7 +123,7 @@ impl AckTracker {
     }
 
     /// Whether the readers of `backlog` have been receiving its watermarks for a while.
-    pub(crate) fn is_established(&self, backlog: &str) -> bool {
+    pub(crate) fn are_watermarks_established(&self, backlog: &str) -> bool {
         let established_at = self
             .state
             .lock()
@@ -138,7 +138,7 @@ impl AckTracker {
         let mut view = AcksView::default();
 
         for (name, link) in &state.links {
-            if link.window.is_blocking(Instant::now()) {
+            if link.window.has_blocked_recently(Instant::now()) {
                 view.paced_links.push(name.clone());
             }
             view.silent_readers
@@ -152,7 +152,7 @@ impl AckTracker {
     }
 
     /// Records or clears the `error` with which `broker` rejects the use of a reply queue.
-    fn set_rejection(&self, broker: &str, direction: ReplyDirection, error: Option<String>) {
+    fn set_reply_queue_rejection(&self, broker: &str, direction: ReplyQueueDirection, error: Option<String>) {
         let mut state = self.state.lock();
         let key = (broker.to_owned(), direction);
         match error {
@@ -197,7 +197,7 @@ impl LinkAckState {
             self.established_at.get_or_insert(now);
         }
 
-        let progress = ReaderProgress {
+        let progress = ReaderAckProgress {
             acked_ranges: messages.done.ranges(run),
             latest_arrivals,
             is_busy: messages.pending.highest(run).is_some(),
@@ -210,7 +210,7 @@ impl LinkAckState {
     fn silent_readers(&self) -> impl Iterator<Item = &String> {
         self.readers
             .iter()
-            .filter(|(_, replied_at)| !is_recent(**replied_at))
+            .filter(|(_, replied_at)| !is_within_silence_timeout(**replied_at))
             .map(|(name, _)| name)
     }
 
@@ -223,7 +223,7 @@ impl LinkAckState {
     /// A broker hands each message to one reader in turn, so consecutive copies reach all readers. Their number varies,
     /// so that a reader that is missing from the topology gets its turn too.
     fn take_due_heartbeats(&mut self, has_new_watermark: bool, unacked_lanes: Vec<Lane>) -> Vec<Lane> {
-        let is_queue_read = is_recent(self.last_arrival_at);
+        let is_queue_read = is_within_silence_timeout(self.last_arrival_at);
         let mut copies = if is_queue_read {
             self.readers.len() + fastrand::usize(..2)
         } else {
@@ -245,7 +245,7 @@ impl LinkAckState {
         }
 
         // Heartbeats would only pile up in a queue that nobody reads.
-        if !is_queue_read && is_recent(self.last_heartbeat_at) {
+        if !is_queue_read && is_within_silence_timeout(self.last_heartbeat_at) {
             return Vec::new();
         }
 
@@ -254,6 +254,6 @@ impl LinkAckState {
     }
 }
 
-fn is_recent(time: Option<Instant>) -> bool {
+fn is_within_silence_timeout(time: Option<Instant>) -> bool {
     time.is_some_and(|time| time.elapsed() < READER_SILENCE_TIMEOUT)
 }

@@ -7,9 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::source::subscription::{DedupKey, DeliveryObserver, MessageGuard, MessageRecord};
+use forwarder::source::subscription::{
+    BoxedMessageInProgressGuard, DedupKey, DeliveredMessageInfo, DeliveryObserver,
+};
 use forwarder::stomp::StompClientConnection;
-use forwarder::wire::{MessageEnvelope, SenderStatus};
+use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
 use forwarder::{BatchOrigin, Clock, Connect};
 use futures_util::future::BoxFuture;
 use spool::CommitObserver as _;
@@ -17,9 +19,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use topology::model::StompUpstream;
 
-use crate::delivery::DeliveryState;
+use crate::delivery::EndToEndTrackers;
 use crate::delivery::acks::replier::AckReplier;
-use crate::delivery::watermark::WrittenMessage;
+use crate::delivery::watermark::ConsumedMessageSummary;
 use crate::ingest::intake::Intake;
 use crate::peers::PeerTracker;
 
@@ -31,7 +33,7 @@ use written::WrittenBatchCache;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kind of node that reads a queue.
-pub(crate) enum ReaderRole {
+pub(crate) enum QueueReaderRole {
     /// Writes to a database, and skips the batches that it has written before.
     Consumer(WrittenBatchCache),
     /// Writes to its spool, which deduplicates batches itself.
@@ -43,10 +45,10 @@ pub(crate) struct ReaderDeliveryObserver {
     /// The agent or the broker that sends the messages.
     upstream_name: String,
     is_upstream_agent: bool,
-    role: ReaderRole,
+    role: QueueReaderRole,
     intake: Intake,
     peers: PeerTracker,
-    delivery: DeliveryState,
+    delivery: EndToEndTrackers,
     replier: AckReplier,
     clock: Clock,
 }
@@ -56,10 +58,10 @@ impl ReaderDeliveryObserver {
     pub(crate) fn new(
         upstream_name: &str,
         upstream: &StompUpstream,
-        role: ReaderRole,
+        role: QueueReaderRole,
         intake: Intake,
         peers: PeerTracker,
-        delivery: DeliveryState,
+        delivery: EndToEndTrackers,
         clock: Clock,
     ) -> Self {
         let replier = AckReplier::new(upstream_name, delivery.watermarks.clone(), delivery.replays.clone());
@@ -103,8 +105,8 @@ impl ReaderDeliveryObserver {
     }
 
     /// Reports to the watermark tracker that a consumer has written a message from a broker.
-    fn report_written_message(&self, record: &MessageRecord) {
-        let message = WrittenMessage {
+    fn report_written_message(&self, record: &DeliveredMessageInfo) {
+        let message = ConsumedMessageSummary {
             accepted_at: record.accepted_at.last,
             lines: record.lines,
             sender_backlog: record.sender_backlog.map(|backlog| backlog.lines.unsigned_abs()),
@@ -116,13 +118,13 @@ impl ReaderDeliveryObserver {
 
     /// Returns a future that writes `record` to the spool. If that fails or times out, the watermark tracker still
     /// learns that the message was processed.
-    fn persist_record(&self, sender: Arc<str>, record: MessageRecord) -> BoxFuture<'static, ()> {
+    fn persist_record(&self, sender: Arc<str>, record: DeliveredMessageInfo) -> BoxFuture<'static, ()> {
         let intake = self.intake.clone();
         let watermarks = self.delivery.watermarks.clone();
         let send_seq = record.send_seq;
 
         Box::pin(async move {
-            let result = timeout(RECORD_TIMEOUT, intake.record_processed_message(record)).await;
+            let result = timeout(RECORD_TIMEOUT, intake.commit_message_record(record)).await;
             let is_recorded = result == Ok(Ok(()));
             if !is_recorded && let Some(send_seq) = send_seq {
                 watermarks.mark_processed_without_record(&sender, send_seq);
@@ -134,8 +136,8 @@ impl ReaderDeliveryObserver {
 impl DeliveryObserver for ReaderDeliveryObserver {
     fn is_written(&self, origin: &str, batch: DedupKey) -> bool {
         match &self.role {
-            ReaderRole::Consumer(written) => written.contains(self.origin_key(origin), batch),
-            ReaderRole::Collector => false,
+            QueueReaderRole::Consumer(written) => written.contains(self.origin_key(origin), batch),
+            QueueReaderRole::Collector => false,
         }
     }
 
@@ -143,13 +145,13 @@ impl DeliveryObserver for ReaderDeliveryObserver {
         self.intake.metrics().on_duplicate(self.origin_key(origin));
     }
 
-    fn on_message_arrived(&self, envelope: MessageEnvelope<'_>) -> Option<MessageGuard> {
+    fn on_message_arrived(&self, envelope: BrokerMessageEnvelope<'_>) -> Option<BoxedMessageInProgressGuard> {
         let watermarks = &self.delivery.watermarks;
         if self.is_upstream_agent || !watermarks.is_expected_origin(envelope.sender) {
             return None;
         }
 
-        let guard: Option<MessageGuard> = if envelope.is_heartbeat {
+        let guard: Option<BoxedMessageInProgressGuard> = if envelope.is_heartbeat {
             None
         } else {
             Some(Box::new(watermarks.mark_in_progress(envelope.sender, envelope.send_seq)))
@@ -205,8 +207,8 @@ impl DeliveryObserver for ReaderDeliveryObserver {
             .process_watermark(direct_sender, watermark, self.clock.now());
     }
 
-    fn record_message(&self, mut record: MessageRecord) -> Option<BoxFuture<'static, ()>> {
-        if let ReaderRole::Consumer(written) = &self.role {
+    fn record_delivered_message(&self, mut record: DeliveredMessageInfo) -> Option<BoxFuture<'static, ()>> {
+        if let QueueReaderRole::Consumer(written) = &self.role {
             written.insert(self.origin_key(&record.origin.node), &record.parts);
             if !self.is_upstream_agent {
                 self.report_written_message(&record);

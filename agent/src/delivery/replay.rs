@@ -29,8 +29,8 @@ use tokio::time::sleep;
 use self::coordinator::ReplayCoordinator;
 use self::jobs::ReplayJobs;
 use self::message::{ReplayProgress, ReplayRequest};
-use self::plan::ReplayPlan;
-use self::state::ReplayState;
+use self::plan::NodeReplaySettings;
+use self::state::RestartAndReplayHistory;
 
 /// Older deliveries are not replayed automatically, and a request expires after this long. Whisper writes a point that
 /// has left its finest archive straight into a coarser one, where it overwrites a correct rollup.
@@ -47,21 +47,26 @@ pub(crate) struct ReplayManager {
 }
 
 impl ReplayManager {
-    pub(crate) fn reconfigure(&self, plan: ReplayPlan) {
+    pub(crate) fn reconfigure(&self, plan: NodeReplaySettings) {
         self.coordinator.lock().reconfigure(plan);
     }
 
     /// Continues from the state that an earlier process has saved. Call this after [`Self::reconfigure`].
-    pub(crate) fn restore(&self, saved_state: ReplayState, boot_id: Option<String>, now: WallTime) {
+    pub(crate) fn restore(
+        &self,
+        saved_state: RestartAndReplayHistory,
+        boot_id: Option<String>,
+        now: WallTime,
+    ) {
         self.update_coordinator(|coordinator| coordinator.restore(saved_state, boot_id, now));
     }
 
-    pub(crate) fn state(&self) -> ReplayState {
+    pub(crate) fn state(&self) -> RestartAndReplayHistory {
         self.coordinator.lock().state.clone()
     }
 
     /// Whether a restart is yet to be repaired. A batch that was written before it must not be skipped as a duplicate.
-    pub(crate) fn has_pending_restart(&self) -> bool {
+    pub(crate) fn has_restart_awaiting_replay(&self) -> bool {
         self.coordinator
             .lock()
             .state
@@ -88,7 +93,7 @@ impl ReplayManager {
     /// Reads the clock and the progress of a source from its `watermark`.
     pub(crate) fn on_watermark(&self, watermark: &[u8], now: WallTime) {
         if let Ok(report) = serde_json::from_slice(watermark) {
-            self.update_coordinator(|coordinator| coordinator.on_report(&report, now));
+            self.update_coordinator(|coordinator| coordinator.on_source_report(&report, now));
         }
     }
 

@@ -42,25 +42,25 @@ use forwarder::wire::{WatermarkFeed, WatermarkMessages};
 use forwarder::{BatchOrigin, ClockReading, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use spool::{BacklogAcceptTimes, SeqRangeSet, UnverifiedMetrics};
+use spool::{BacklogAcceptTimes, DeletedUnackedMetrics, SeqRangeSet};
 use tokio::sync::watch;
 use topology::model::{InboundFeed, RosterMember};
 
 use crate::delivery::replay::message::ReplayProgress;
 use duplicate_agents::DuplicateAgentDetector;
-use feed::FeedState;
-pub(crate) use feed::{FeedCheckpoint, FeedKey};
+use feed::FeedWatermarkState;
+pub(crate) use feed::{FeedWatermarkCheckpoint, InboundFeedKey};
 pub(crate) use gaps::DeliveryGap;
-use gaps::GapHistory;
+use gaps::DeliveryGapHistory;
 use in_progress::InProgressMessages;
 pub(crate) use message::OriginWatermarks;
-use message::{DeliveryClaim, WatermarkMessage, advance_watermarks};
-pub(crate) use progress::{BEHIND_THRESHOLD, STALL_TIMEOUT, SiteState, WrittenMessage};
-use progress::{SiteKey, SiteProgressTracker};
-pub(crate) use reader_spools::ReaderSpool;
-use reader_spools::ReaderSpoolTracker;
-pub(crate) use reconcile::{OverdueMessages, OverdueOutcome, RecordLookup};
-use reconcile::{QueuesToVerify, ReconciliationState};
+use message::{WatermarkClaim, WatermarkMessage, advance_watermarks};
+pub(crate) use progress::{BEHIND_THRESHOLD, ConsumedMessageSummary, STALL_TIMEOUT, SiteWatermarkStatus};
+use progress::{OriginDatabaseKey, SiteProgressTracker};
+use reader_spools::ReaderSpoolLossDetector;
+pub(crate) use reader_spools::ReaderSpoolReport;
+use reconcile::{BrokerQueuesToVerify, BrokerReconciliationState};
+pub(crate) use reconcile::{OverdueMessages, OverdueOutcome, ProcessedMessageQuery};
 pub(crate) use report::WatermarkView;
 pub(crate) use unverified::{UnverifiedRange, UnverifiedReason};
 
@@ -93,7 +93,7 @@ pub(crate) struct WatermarkPlan {
     /// How long a line may wait for its commit.
     pub(crate) max_commit_delay: Duration,
     pub(crate) feeds: Vec<InboundFeed>,
-    pub(crate) outlets: Vec<MetricOutlet>,
+    pub(crate) outlets: Vec<OutletRoute>,
     /// The competing consumers: other nodes that read the same broker queue.
     pub(crate) competitors: Vec<RosterMember>,
     /// The number of nodes that write an origin's metrics to a database, keyed by this node's databases and by origin.
@@ -111,16 +111,16 @@ impl WatermarkPlan {
 
 /// A route by which metrics leave this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MetricOutlet {
+pub(crate) struct OutletRoute {
     /// The backlog name. Empty for a consumer without a backlog.
     pub(crate) backlog: String,
     pub(crate) queue: String,
-    pub(crate) destination: OutletDestination,
+    pub(crate) destination: OutletNextHop,
 }
 
 /// Where an outlet sends its metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum OutletDestination {
+pub(crate) enum OutletNextHop {
     /// An agent or a consumer that receives the batches directly.
     Node,
     /// A broker queue, named as in the record of its send sequence numbers.
@@ -136,7 +136,7 @@ pub(crate) struct WatermarkSnapshot {
     pub(crate) mesh: String,
     pub(crate) name: String,
     /// By sender and backlog.
-    pub(crate) feeds: BTreeMap<String, BTreeMap<String, FeedCheckpoint>>,
+    pub(crate) feeds: BTreeMap<String, BTreeMap<String, FeedWatermarkCheckpoint>>,
     /// When each site was last an origin for this node. Present only in the file.
     #[serde(skip_serializing_if = "OriginWatermarks::is_empty")]
     planned_ms: OriginWatermarks,
@@ -155,12 +155,12 @@ pub(crate) struct WatermarkSnapshot {
     /// The names of the competing consumers. Present only in the file, like the following fields.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) competitors: Vec<String>,
-    #[serde(skip_serializing_if = "QueuesToVerify::is_empty")]
-    pub(crate) routes: QueuesToVerify,
+    #[serde(skip_serializing_if = "BrokerQueuesToVerify::is_empty")]
+    pub(crate) routes: BrokerQueuesToVerify,
     #[serde(skip_serializing_if = "Option::is_none")]
     rerouted: Option<UnverifiedRange>,
-    #[serde(skip_serializing_if = "ReaderSpoolTracker::is_empty")]
-    pub(crate) reader_spools: ReaderSpoolTracker,
+    #[serde(skip_serializing_if = "ReaderSpoolLossDetector::is_empty")]
+    pub(crate) reader_spools: ReaderSpoolLossDetector,
 }
 
 impl WatermarkSnapshot {
@@ -186,7 +186,7 @@ pub(crate) struct WatermarkTracker(Arc<Mutex<WatermarkTrackerState>>);
 #[derive(Debug, Default)]
 struct WatermarkTrackerState {
     plan: Arc<WatermarkPlan>,
-    feeds: BTreeMap<FeedKey, FeedState>,
+    feeds: BTreeMap<InboundFeedKey, FeedWatermarkState>,
     /// The origins of all feeds.
     origins: BTreeSet<String>,
     /// When each site was last in `origins`.
@@ -209,13 +209,13 @@ struct WatermarkTrackerState {
     awaited_evictions: Vec<UnverifiedRange>,
 
     in_progress: InProgressMessages,
-    reader_spools: ReaderSpoolTracker,
+    reader_spools: ReaderSpoolLossDetector,
     agent_processes: DuplicateAgentDetector,
-    gaps: GapHistory,
+    gaps: DeliveryGapHistory,
     progress: SiteProgressTracker,
 
     /// The state for links with `acks: broker`.
-    reconciliation: ReconciliationState,
+    reconciliation: BrokerReconciliationState,
 }
 
 impl WatermarkTracker {
@@ -226,14 +226,14 @@ impl WatermarkTracker {
         let mut previous_feeds = std::mem::take(&mut state.feeds);
         let max_ranges = MIN_RANGES_PER_FEED.max(MAX_TOTAL_RANGES / plan.feeds.len().max(1));
         for feed in &plan.feeds {
-            let key = FeedKey::new(&feed.sender, &feed.backlog);
+            let key = InboundFeedKey::new(&feed.sender, &feed.backlog);
             let checkpoint = match previous_feeds.remove(&key) {
                 Some(previous_feed) => previous_feed.into_checkpoint(feed),
-                None => FeedCheckpoint::default(),
+                None => FeedWatermarkCheckpoint::default(),
             };
             state
                 .feeds
-                .insert(key, FeedState::new(feed.clone(), checkpoint, max_ranges));
+                .insert(key, FeedWatermarkState::new(feed.clone(), checkpoint, max_ranges));
         }
         state.origins = plan
             .feeds
@@ -275,7 +275,7 @@ impl WatermarkTracker {
             .times
             .retain(|origin, _| state.plan.sites.contains(origin));
 
-        let key = FeedKey::new(&watermark.sender, &watermark.backlog);
+        let key = InboundFeedKey::new(&watermark.sender, &watermark.backlog);
         let Some(feed) = state.feeds.get_mut(&key) else { return };
 
         // I24: a watermark is trusted only if it took the path that the topology declares.
@@ -312,7 +312,12 @@ impl WatermarkTracker {
     }
 
     /// Records that this consumer has written a broker `message` from `origin`.
-    pub(crate) fn on_message_written(&self, origin: &BatchOrigin, message: WrittenMessage, now: WallTime) {
+    pub(crate) fn on_message_written(
+        &self,
+        origin: &BatchOrigin,
+        message: ConsumedMessageSummary,
+        now: WallTime,
+    ) {
         let mut state = self.0.lock();
         let reachable_competitors = state
             .plan
@@ -327,7 +332,7 @@ impl WatermarkTracker {
 
     /// Records progress in a replay from this node's spool. The replay holds back the watermarks, but is not a stall.
     pub(crate) fn on_replay_progress(&self, now: WallTime) {
-        self.0.lock().progress.on_replay_progress(now);
+        self.0.lock().progress.restart_stall_timers(now);
     }
 
     /// When this node's spool was created, if that is known.
@@ -359,7 +364,7 @@ impl WatermarkTracker {
         let is_own = snapshot.name == state.plan.node;
         for (sender, checkpoints) in snapshot.feeds {
             for (backlog, mut checkpoint) in checkpoints {
-                let Some(feed) = state.feeds.get_mut(&FeedKey::new(&sender, &backlog)) else {
+                let Some(feed) = state.feeds.get_mut(&InboundFeedKey::new(&sender, &backlog)) else {
                     continue;
                 };
                 if is_own || feed.config.competing_consumers.contains(&snapshot.name) {
@@ -370,7 +375,7 @@ impl WatermarkTracker {
         }
 
         if is_own {
-            state.gaps = GapHistory::from_saved(snapshot.gaps);
+            state.gaps = DeliveryGapHistory::from_saved(snapshot.gaps);
             state.planned_at = snapshot.planned_ms;
             state.reader_spools = snapshot.reader_spools;
             state.reconciliation.rerouted_range = snapshot.rerouted;
@@ -386,7 +391,7 @@ impl WatermarkTracker {
 
     /// Restores this node's own `snapshot` at startup.
     pub(crate) fn restore(&self, snapshot: WatermarkSnapshot, now: WallTime) {
-        self.check_for_unavailable_records(&snapshot, now);
+        self.mark_lost_records_unavailable(&snapshot, now);
         self.set_spool_created_at(snapshot.spool_created_ms);
         self.merge_snapshot(snapshot, now);
     }
@@ -469,8 +474,8 @@ impl WatermarkTracker {
     /// newest first, and those whose acknowledgement it still awaits.
     pub(crate) fn set_evicted_metrics(
         &self,
-        abandoned_metrics: Vec<UnverifiedMetrics>,
-        awaited_metrics: Vec<UnverifiedMetrics>,
+        abandoned_metrics: Vec<DeletedUnackedMetrics>,
+        awaited_metrics: Vec<DeletedUnackedMetrics>,
     ) {
         let state = &mut *self.0.lock();
         let to_range = |metrics| UnverifiedRange::from_evicted_metrics(&state.plan.node, metrics);
@@ -492,16 +497,16 @@ impl WatermarkTracker {
     /// contains the messages in [`Self::queues_to_verify`], and the number of lines that the outlet has delivered.
     pub(crate) fn advance_and_publish(
         &self,
-        outlet: &MetricOutlet,
+        outlet: &OutletRoute,
         watermarks: OriginWatermarks,
         sent_messages: Option<(SeqRangeSet, u64)>,
         now: WallTime,
     ) {
         let state = &mut *self.0.lock();
 
-        let mut claim = DeliveryClaim::default();
+        let mut claim = WatermarkClaim::default();
         if let Some((send_seqs, lines)) = sent_messages {
-            if matches!(outlet.destination, OutletDestination::Broker { .. }) {
+            if matches!(outlet.destination, OutletNextHop::Broker { .. }) {
                 claim.send_seqs = send_seqs;
                 claim.lines = Some(lines);
             } else {
@@ -517,7 +522,7 @@ impl WatermarkTracker {
         advance_watermarks(outgoing, watermarks, now);
 
         // The path ends at a database, where the watermarks are only reported.
-        if !matches!(outlet.destination, OutletDestination::Database(_)) {
+        if !matches!(outlet.destination, OutletNextHop::Database(_)) {
             claim.times = outgoing.clone();
             state.publish_watermark(&outlet.backlog, claim, now);
         }
@@ -529,7 +534,7 @@ impl WatermarkTracker {
     }
 
     /// Completes an update: records the current origins, their progress, and any gaps that opened or were filled.
-    pub(crate) fn finish_update(&self, now: WallTime) {
+    pub(crate) fn update_gaps_and_progress(&self, now: WallTime) {
         let views = self.views(now);
         let state = &mut *self.0.lock();
         state.gaps.update(&views, now);
@@ -537,8 +542,8 @@ impl WatermarkTracker {
 
         let site_watermarks = views
             .into_iter()
-            .map(|view| (SiteKey { origin: view.origin, database: view.database }, view.until_ms));
-        state.progress.finish_update(site_watermarks, now);
+            .map(|view| (OriginDatabaseKey { origin: view.origin, database: view.database }, view.until_ms));
+        state.progress.update_sites(site_watermarks, now);
 
         state.planned_at.retain(|site, _| state.plan.sites.contains(site));
         for origin in &state.origins {
@@ -592,7 +597,7 @@ impl WatermarkTracker {
     /// Returns a snapshot of the feeds for which `to_checkpoint` returns a checkpoint.
     fn snapshot_feeds(
         &self,
-        to_checkpoint: impl Fn(&FeedState) -> Option<FeedCheckpoint>,
+        to_checkpoint: impl Fn(&FeedWatermarkState) -> Option<FeedWatermarkCheckpoint>,
     ) -> WatermarkSnapshot {
         let state = self.0.lock();
         let mut snapshot = WatermarkSnapshot {
@@ -613,7 +618,7 @@ impl WatermarkTracker {
 
 impl WatermarkTrackerState {
     /// Hands a watermark with this `claim` to the connections of `backlog`.
-    fn publish_watermark(&mut self, backlog: &str, claim: DeliveryClaim, now: WallTime) {
+    fn publish_watermark(&mut self, backlog: &str, claim: WatermarkClaim, now: WallTime) {
         let started_at = *self.started_at.get_or_insert(now);
         let replays = self.replay_progress.remove(backlog);
         let own_ranges = self

@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::demo::ledger::MetricLedger;
+use crate::demo::ledger::DemoMetricLedger;
 use crate::demo::sockets::serve_connections;
 
 /// Read buffer size. A longer line resets the connection.
@@ -17,7 +17,7 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Counts incoming lines in `ledger` until `stop`.
 pub(super) async fn serve(
     listener: TcpListener,
-    ledger: MetricLedger,
+    ledger: DemoMetricLedger,
     stop: CancellationToken,
 ) -> Result<()> {
     serve_connections(listener, stop, |stream| record_connection_lines(stream, ledger.clone())).await
@@ -25,7 +25,7 @@ pub(super) async fn serve(
 
 /// Counts the lines of one connection. The kernel sends the FIN when the stream is dropped, after the last
 /// byte was read.
-async fn record_connection_lines(mut stream: TcpStream, ledger: MetricLedger) -> std::io::Result<()> {
+async fn record_connection_lines(mut stream: TcpStream, ledger: DemoMetricLedger) -> std::io::Result<()> {
     let mut buffer = Vec::with_capacity(READ_BUFFER_BYTES);
     while stream.read_buf(&mut buffer).await? > 0 {
         if let Some(last_newline) = memchr::memrchr(b'\n', &buffer) {
@@ -49,10 +49,10 @@ mod tests {
     use super::*;
 
     /// Runs `test` against a mock Graphite.
-    async fn with_graphite(test: impl AsyncFnOnce(std::net::SocketAddr, &MetricLedger)) {
+    async fn with_graphite(test: impl AsyncFnOnce(std::net::SocketAddr, &DemoMetricLedger)) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let ledger = MetricLedger::default();
+        let ledger = DemoMetricLedger::default();
         let stop = CancellationToken::new();
 
         let server = serve(listener, ledger.clone(), stop.clone());

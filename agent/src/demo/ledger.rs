@@ -11,17 +11,17 @@ use parking_lot::Mutex;
 
 /// A ledger. Cheap to clone. Clones share their content.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct MetricLedger(Arc<Mutex<MetricLedgerState>>);
+pub(crate) struct DemoMetricLedger(Arc<Mutex<DemoMetricLedgerState>>);
 
 #[derive(Debug, Default)]
-struct MetricLedgerState {
+struct DemoMetricLedgerState {
     timestamps_by_name: HashMap<Box<[u8]>, TimestampSet>,
-    counts: LedgerCounts,
+    counts: DemoMetricCounts,
 }
 
 /// The totals of a ledger.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct LedgerCounts {
+pub(crate) struct DemoMetricCounts {
     /// Distinct metrics.
     pub(crate) metrics: u64,
     /// Duplicates of metrics already recorded.
@@ -30,7 +30,7 @@ pub(crate) struct LedgerCounts {
     pub(crate) malformed: u64,
 }
 
-impl MetricLedger {
+impl DemoMetricLedger {
     /// Records LF-terminated `lines`.
     pub(crate) fn record_lines(&self, lines: &[u8]) {
         let mut entries = self.0.lock();
@@ -39,7 +39,7 @@ impl MetricLedger {
         }
     }
 
-    pub(crate) fn counts(&self) -> LedgerCounts {
+    pub(crate) fn counts(&self) -> DemoMetricCounts {
         self.0.lock().counts
     }
 
@@ -58,7 +58,7 @@ impl MetricLedger {
     }
 }
 
-impl MetricLedgerState {
+impl DemoMetricLedgerState {
     fn record_line(&mut self, line: &[u8]) {
         let Some((name, timestamp)) = parse_name_and_timestamp(line) else {
             self.counts.malformed += 1;
@@ -171,28 +171,28 @@ mod tests {
 
     use super::*;
 
-    fn counts(metrics: u64, duplicates: u64, malformed: u64) -> LedgerCounts {
-        LedgerCounts { metrics, duplicates, malformed }
+    fn counts(metrics: u64, duplicates: u64, malformed: u64) -> DemoMetricCounts {
+        DemoMetricCounts { metrics, duplicates, malformed }
     }
 
     #[test]
     fn metrics_are_counted_by_name_and_second() {
-        let ledger = MetricLedger::default();
+        let ledger = DemoMetricLedger::default();
         ledger.record_lines(b"a 1 10\na 1 11\nb 1 10\na 2 10\n");
         assert_eq!(ledger.counts(), counts(3, 1, 0));
     }
 
     #[test]
     fn invalid_lines_are_counted_separately() {
-        let ledger = MetricLedger::default();
+        let ledger = DemoMetricLedger::default();
         ledger.record_lines(b"a 1\na 1 x\na 1 1 1\n\n\xff\na 1 99999999999999999999\na 1 1\n");
         assert_eq!(ledger.counts(), counts(1, 0, 5));
     }
 
     #[test]
     fn metrics_that_never_arrived_are_missing() {
-        let sender = MetricLedger::default();
-        let receiver = MetricLedger::default();
+        let sender = DemoMetricLedger::default();
+        let receiver = DemoMetricLedger::default();
         sender.record_lines(b"a 1 10\na 1 11\na 1 12\nb 1 10\n");
         assert_eq!(sender.count_missing_in(&receiver), 4);
 

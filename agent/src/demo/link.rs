@@ -28,12 +28,12 @@ const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A handle to the link. Clones control the same link.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct DemoLink {
+pub(crate) struct SimulatedWan {
     is_cut: watch::Sender<bool>,
     forwarded_bytes: Arc<AtomicU64>,
 }
 
-impl DemoLink {
+impl SimulatedWan {
     pub(crate) fn start_outage(&self) {
         self.is_cut.send_replace(true);
     }
@@ -138,12 +138,12 @@ mod tests {
     use super::*;
 
     /// Runs `test` with a link, the address of its proxy and the upstream's listener.
-    async fn with_link(test: impl AsyncFnOnce(&DemoLink, SocketAddr, &TcpListener)) {
+    async fn with_link(test: impl AsyncFnOnce(&SimulatedWan, SocketAddr, &TcpListener)) {
         let proxy_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let upstream_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxy_address = proxy_listener.local_addr().unwrap();
         let upstream_address = upstream_listener.local_addr().unwrap();
-        let link = DemoLink::default();
+        let link = SimulatedWan::default();
         let stop = CancellationToken::new();
 
         let proxy = link.clone().serve(proxy_listener, upstream_address, stop.clone());

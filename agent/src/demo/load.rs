@@ -44,7 +44,7 @@ impl LoadGenerator {
     }
 
     /// Waits until the next slot is due and returns its LF-terminated lines. Cancel-safe.
-    pub(super) async fn next_lines(&mut self) -> Vec<u8> {
+    pub(super) async fn wait_for_next_lines(&mut self) -> Vec<u8> {
         let slot_duration = Duration::from_secs(1) / self.slots_per_second;
         let offset = Duration::from_secs(self.completed_seconds()) + slot_duration * self.slot_in_second();
         sleep_until(self.started_at + offset).await;
@@ -107,7 +107,7 @@ mod tests {
     use std::sync::atomic::AtomicI64;
 
     use super::*;
-    use crate::demo::ledger::{LedgerCounts, MetricLedger};
+    use crate::demo::ledger::{DemoMetricCounts, DemoMetricLedger};
 
     fn load_generator(series: Range<u32>) -> LoadGenerator {
         LoadGenerator::new("us", series, &Clock::manual(Arc::new(AtomicI64::new(1_000_000))))
@@ -118,15 +118,15 @@ mod tests {
         for series in [0..1, 3..7, 0..20_000, 500..30_500] {
             let count = series.len() as u64;
             let mut load = load_generator(series);
-            let ledger = MetricLedger::default();
+            let ledger = DemoMetricLedger::default();
 
             for _ in 0..3 * load.slots_per_second {
-                let lines = load.next_lines().await;
+                let lines = load.wait_for_next_lines().await;
                 assert!(memchr::memchr_iter(b'\n', &lines).count() <= MAX_SERIES_PER_SLOT as usize);
                 ledger.record_lines(&lines);
             }
 
-            assert_eq!(ledger.counts(), LedgerCounts { metrics: 3 * count, duplicates: 0, malformed: 0 });
+            assert_eq!(ledger.counts(), DemoMetricCounts { metrics: 3 * count, duplicates: 0, malformed: 0 });
             assert!(load.started_at.elapsed() < Duration::from_secs(3));
             assert!(load.started_at.elapsed() > Duration::from_secs(2));
         }
@@ -135,12 +135,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_delayed_producer_catches_up() {
         let mut load = load_generator(0..1);
-        load.next_lines().await;
+        load.wait_for_next_lines().await;
         tokio::time::advance(Duration::from_secs(5)).await;
 
-        let ledger = MetricLedger::default();
+        let ledger = DemoMetricLedger::default();
         for _ in 0..5 * load.slots_per_second {
-            ledger.record_lines(&load.next_lines().await);
+            ledger.record_lines(&load.wait_for_next_lines().await);
         }
 
         assert_eq!(load.started_at.elapsed().as_secs(), 5, "the producer does not wait");

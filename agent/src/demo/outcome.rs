@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::demo::ledger::{LedgerCounts, MetricLedger};
+use crate::demo::ledger::{DemoMetricCounts, DemoMetricLedger};
 
 /// Totals of accepted and delivered metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,9 +19,9 @@ pub(crate) struct DemoOutcome {
 
 impl DemoOutcome {
     /// Compares what was accepted with what has arrived.
-    pub(super) fn from_ledgers(accepted: &MetricLedger, arrived: &MetricLedger) -> Self {
+    pub(super) fn from_ledgers(accepted: &DemoMetricLedger, arrived: &DemoMetricLedger) -> Self {
         let missing = accepted.count_missing_in(arrived);
-        let LedgerCounts { metrics, duplicates, .. } = arrived.counts();
+        let DemoMetricCounts { metrics, duplicates, .. } = arrived.counts();
         Self {
             accepted: accepted.counts().metrics,
             arrived: metrics,
@@ -59,8 +59,8 @@ mod tests {
     use super::*;
 
     fn assert_outcome(accepted: &[u8], arrived: &[u8], is_good: bool, expected: &str) {
-        let sender = MetricLedger::default();
-        let receiver = MetricLedger::default();
+        let sender = DemoMetricLedger::default();
+        let receiver = DemoMetricLedger::default();
         sender.record_lines(accepted);
         receiver.record_lines(arrived);
 

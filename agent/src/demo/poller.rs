@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::demo::ledger::{LedgerCounts, MetricLedger};
-use crate::demo::link::DemoLink;
-use crate::demo::sockets::NodePorts;
+use crate::demo::ledger::{DemoMetricCounts, DemoMetricLedger};
+use crate::demo::link::SimulatedWan;
+use crate::demo::sockets::DemoNodePorts;
 use crate::status::NodeStatus;
 
 /// Poll interval.
@@ -26,7 +26,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The part of a node's status that the demo displays.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct NodeSnapshot {
+pub(crate) struct DemoNodeSnapshot {
     /// Metrics that the node has accepted so far.
     pub(crate) accepted: u64,
     /// Metrics that the next hop has not confirmed yet.
@@ -39,7 +39,7 @@ pub(crate) struct NodeSnapshot {
     pub(crate) link: String,
 }
 
-impl From<NodeStatus> for NodeSnapshot {
+impl From<NodeStatus> for DemoNodeSnapshot {
     fn from(status: NodeStatus) -> Self {
         let NodeStatus { now_ms, links, spool, .. } = status;
         let link_state = match links.first() {
@@ -61,13 +61,13 @@ impl From<NodeStatus> for NodeSnapshot {
 #[derive(Debug, Clone)]
 pub(crate) struct DemoSnapshot {
     pub(crate) at: Instant,
-    pub(crate) us: NodeSnapshot,
-    pub(crate) dmz: NodeSnapshot,
-    pub(crate) eu: NodeSnapshot,
-    pub(crate) consumer: NodeSnapshot,
+    pub(crate) us: DemoNodeSnapshot,
+    pub(crate) dmz: DemoNodeSnapshot,
+    pub(crate) eu: DemoNodeSnapshot,
+    pub(crate) consumer: DemoNodeSnapshot,
     /// Bytes transferred over the link so far.
     pub(crate) link_bytes: u64,
-    pub(crate) graphite: LedgerCounts,
+    pub(crate) graphite: DemoMetricCounts,
     /// Metrics that us-east and dmz-web have acknowledged.
     pub(crate) accepted: u64,
     /// Metrics that have not reached Graphite yet. `None` until the producers have stopped.
@@ -80,12 +80,12 @@ impl DemoSnapshot {
     pub(crate) fn empty(at: Instant) -> Self {
         Self {
             at,
-            us: NodeSnapshot::default(),
-            dmz: NodeSnapshot::default(),
-            eu: NodeSnapshot::default(),
-            consumer: NodeSnapshot::default(),
+            us: DemoNodeSnapshot::default(),
+            dmz: DemoNodeSnapshot::default(),
+            eu: DemoNodeSnapshot::default(),
+            consumer: DemoNodeSnapshot::default(),
             link_bytes: 0,
-            graphite: LedgerCounts::default(),
+            graphite: DemoMetricCounts::default(),
             accepted: 0,
             outstanding: None,
         }
@@ -112,12 +112,12 @@ impl DemoSnapshot {
 
 /// Polls the nodes and the demo's own counters.
 pub(super) struct DemoPoller {
-    pub(super) ports: NodePorts,
-    pub(super) link: DemoLink,
+    pub(super) ports: DemoNodePorts,
+    pub(super) link: SimulatedWan,
     /// The metrics that us-east and dmz-web have acknowledged.
-    pub(super) accepted: MetricLedger,
+    pub(super) accepted: DemoMetricLedger,
     /// The metrics that have reached Graphite.
-    pub(super) arrived: MetricLedger,
+    pub(super) arrived: DemoMetricLedger,
     /// Cancelled once the producers have stopped.
     pub(super) producers_stopped: CancellationToken,
 }
@@ -185,7 +185,7 @@ impl DemoPoller {
 }
 
 /// Summarizes the status of a node that has at most one outbound link.
-async fn poll_node(address: SocketAddr) -> Result<NodeSnapshot> {
+async fn poll_node(address: SocketAddr) -> Result<DemoNodeSnapshot> {
     Ok(fetch_status(address).await?.into())
 }
 
@@ -212,8 +212,11 @@ mod tests {
             let (backlog, oldest_ms, link) = expected;
             let oldest = Duration::from_millis(oldest_ms);
             let link = link.to_owned();
-            let expected = NodeSnapshot { accepted: 9, backlog, oldest, spool_bytes: 8, link };
-            assert_eq!(NodeSnapshot::from(serde_json::from_str::<NodeStatus>(&status).unwrap()), expected);
+            let expected = DemoNodeSnapshot { accepted: 9, backlog, oldest, spool_bytes: 8, link };
+            assert_eq!(
+                DemoNodeSnapshot::from(serde_json::from_str::<NodeStatus>(&status).unwrap()),
+                expected
+            );
         };
 
         check(r#"[{"state":"down"}]"#, backlogs, (7, 600, "down"));
@@ -222,7 +225,7 @@ mod tests {
     }
 
     fn assert_finished(outstanding: Option<u64>, [us, dmz, eu]: [u64; 3], is_settled: bool) {
-        let agent = |backlog| NodeSnapshot { backlog, ..NodeSnapshot::default() };
+        let agent = |backlog| DemoNodeSnapshot { backlog, ..DemoNodeSnapshot::default() };
         let snapshot = DemoSnapshot::empty(Instant::now());
         let snapshot = DemoSnapshot {
             us: agent(us),

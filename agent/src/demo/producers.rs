@@ -20,9 +20,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::StompUpstream;
 
-use crate::demo::ledger::MetricLedger;
+use crate::demo::ledger::DemoMetricLedger;
 use crate::demo::load::LoadGenerator;
-use crate::demo::sockets::AgentPorts;
+use crate::demo::sockets::DemoAgentPorts;
 
 /// Maximum number of unacknowledged SEND frames.
 const MAX_SENDS_IN_FLIGHT: usize = 64;
@@ -39,7 +39,7 @@ pub(super) struct DemoProducers {
     /// The queue that they send to.
     pub(super) queue: String,
     /// The metrics that the agents have confirmed.
-    pub(super) accepted: MetricLedger,
+    pub(super) accepted: DemoMetricLedger,
     pub(super) stop: CancellationToken,
 }
 
@@ -50,7 +50,7 @@ impl DemoProducers {
         &self,
         region: &'static str,
         series_count: u32,
-        agent: &AgentPorts,
+        agent: &DemoAgentPorts,
     ) -> Result<()> {
         let half = series_count / 2;
         let stomp_load = LoadGenerator::new(region, 0..half, &Clock::system());
@@ -86,7 +86,7 @@ impl DemoProducers {
         while is_sending || !in_flight.is_empty() {
             tokio::select! {
                 () = self.stop.cancelled(), if is_sending => is_sending = false,
-                lines = load.next_lines(), if is_sending && in_flight.len() < MAX_SENDS_IN_FLIGHT => {
+                lines = load.wait_for_next_lines(), if is_sending && in_flight.len() < MAX_SENDS_IN_FLIGHT => {
                     let Some(body) = lines.strip_suffix(b"\n") else { continue };
                     last_receipt_id += 1;
                     let receipt = last_receipt_id.to_string();
@@ -117,7 +117,7 @@ impl DemoProducers {
             while sent_lines.len() < MAX_BYTES_PER_CONNECTION {
                 let lines = tokio::select! {
                     _ = &mut half_close_due => break,
-                    lines = load.next_lines() => lines,
+                    lines = load.wait_for_next_lines() => lines,
                 };
                 stream.write_all(&lines).await?;
                 sent_lines.extend_from_slice(&lines);

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::demo::graphite;
-use crate::demo::ledger::MetricLedger;
-use crate::demo::link::DemoLink;
+use crate::demo::ledger::DemoMetricLedger;
+use crate::demo::link::SimulatedWan;
 use crate::demo::outcome::DemoOutcome;
 use crate::demo::poller::{DemoPoller, DemoSnapshot};
 use crate::demo::producers::DemoProducers;
@@ -28,7 +28,7 @@ pub(super) const DMZ_RATE_DIVISOR: u32 = 10;
 /// The controls of the demo, and its latest state.
 pub(crate) struct DemoControls {
     /// The link between the regions.
-    pub(crate) link: DemoLink,
+    pub(crate) link: SimulatedWan,
     /// The latest state of the demo.
     pub(crate) snapshots: watch::Receiver<DemoSnapshot>,
     /// Stops the producers when it is cancelled.
@@ -37,7 +37,7 @@ pub(crate) struct DemoControls {
     pub(crate) us_http_address: SocketAddr,
     /// The accepted metrics. A test adds one that never arrives.
     #[cfg(test)]
-    pub(crate) accepted: MetricLedger,
+    pub(crate) accepted: DemoMetricLedger,
 }
 
 /// Starts the mesh with `rate` metrics per second, runs `script`, and shuts the mesh down gracefully. Returns whether
@@ -52,9 +52,9 @@ pub(crate) async fn run_demo(
     let mesh = sockets.build_mesh(dir.path())?;
     let poller = DemoPoller {
         ports: sockets.nodes,
-        link: DemoLink::default(),
-        accepted: MetricLedger::default(),
-        arrived: MetricLedger::default(),
+        link: SimulatedWan::default(),
+        accepted: DemoMetricLedger::default(),
+        arrived: DemoMetricLedger::default(),
         producers_stopped: CancellationToken::new(),
     };
 

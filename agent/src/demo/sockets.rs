@@ -25,19 +25,19 @@ pub(super) const CONSUMER: &str = "graphite-eu";
 pub(super) struct DemoSockets {
     pub(super) graphite: TcpListener,
     pub(super) link: TcpListener,
-    pub(super) nodes: NodePorts,
+    pub(super) nodes: DemoNodePorts,
 }
 
 /// The reserved ports of the nodes. Each node binds its own ports, as configured in the topology.
-pub(super) struct NodePorts {
-    pub(super) us: AgentPorts,
-    pub(super) dmz: AgentPorts,
-    pub(super) eu: AgentPorts,
+pub(super) struct DemoNodePorts {
+    pub(super) us: DemoAgentPorts,
+    pub(super) dmz: DemoAgentPorts,
+    pub(super) eu: DemoAgentPorts,
     pub(super) consumer_http: ReservedPort,
 }
 
 /// The reserved ports of one agent.
-pub(super) struct AgentPorts {
+pub(super) struct DemoAgentPorts {
     pub(super) stomp: ReservedPort,
     pub(super) graphite: ReservedPort,
     pub(super) http: ReservedPort,
@@ -49,10 +49,10 @@ impl DemoSockets {
         Ok(Self {
             graphite: TcpListener::bind(any_port).await?,
             link: TcpListener::bind(any_port).await?,
-            nodes: NodePorts {
-                us: AgentPorts::reserve()?,
-                dmz: AgentPorts::reserve()?,
-                eu: AgentPorts::reserve()?,
+            nodes: DemoNodePorts {
+                us: DemoAgentPorts::reserve()?,
+                dmz: DemoAgentPorts::reserve()?,
+                eu: DemoAgentPorts::reserve()?,
                 consumer_http: ReservedPort::reserve()?,
             },
         })
@@ -61,7 +61,7 @@ impl DemoSockets {
     /// Returns the mesh of the demo, with its spools in `dir`. Its topology is parsed and checked like any
     /// other.
     pub(super) fn build_mesh(&self, dir: &Path) -> Result<Mesh> {
-        let NodePorts { us, dmz, eu, consumer_http } = &self.nodes;
+        let DemoNodePorts { us, dmz, eu, consumer_http } = &self.nodes;
         let topology = format!(
             r#"
 mesh: demo
@@ -109,7 +109,7 @@ consumers:
     }
 }
 
-impl AgentPorts {
+impl DemoAgentPorts {
     fn reserve() -> io::Result<Self> {
         Ok(Self {
             stomp: ReservedPort::reserve()?,

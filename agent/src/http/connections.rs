@@ -12,20 +12,20 @@ use crate::clients::network::quota_network;
 
 /// The open connections.
 #[derive(Debug, Default)]
-pub(super) struct HttpConnectionLimiter(Vec<Arc<TrackedConnection>>);
+pub(super) struct HttpConnectionLimiter(Vec<Arc<TrackedHttpConnection>>);
 
 /// An open connection. The task that serves it holds a reference until the connection closes.
 #[derive(Debug)]
-pub(super) struct TrackedConnection {
+pub(super) struct TrackedHttpConnection {
     /// `None` for loopback, which is exempt from the per-client limit.
     network: Option<IpAddr>,
-    activity: Mutex<RequestActivity>,
+    activity: Mutex<HttpConnectionActivity>,
     eviction: CancellationToken,
 }
 
 /// Whether a connection is busy, or since when it has been idle.
 #[derive(Debug)]
-struct RequestActivity {
+struct HttpConnectionActivity {
     requests_in_progress: usize,
     /// When the last request finished, or when the connection opened if none has.
     idle_since: Instant,
@@ -33,17 +33,21 @@ struct RequestActivity {
 
 /// Keeps a connection marked as busy until this value is dropped.
 #[derive(Debug)]
-pub(super) struct ActiveRequestGuard(Arc<TrackedConnection>);
+pub(super) struct ActiveRequestGuard(Arc<TrackedHttpConnection>);
 
 impl HttpConnectionLimiter {
     /// Registers a connection from `peer`. The limit is `max_connections` in total, and a quarter of that per client.
     /// Returns `None` if a limit is reached and no connection is idle.
-    pub(super) fn admit(&mut self, peer: IpAddr, max_connections: usize) -> Option<Arc<TrackedConnection>> {
+    pub(super) fn admit_evicting_idle(
+        &mut self,
+        peer: IpAddr,
+        max_connections: usize,
+    ) -> Option<Arc<TrackedHttpConnection>> {
         // A connection with no other reference has closed.
         self.0.retain(|connection| Arc::strong_count(connection) > 1);
 
         let network = quota_network(peer);
-        let is_same_client = |connection: &TrackedConnection| connection.network == network;
+        let is_same_client = |connection: &TrackedHttpConnection| connection.network == network;
         let client_connections = self.0.iter().filter(|connection| is_same_client(connection)).count();
         let max_client_connections = (max_connections / 4).max(1);
 
@@ -55,15 +59,16 @@ impl HttpConnectionLimiter {
             self.evict(index);
         }
 
-        let activity = Mutex::new(RequestActivity { requests_in_progress: 0, idle_since: Instant::now() });
+        let activity =
+            Mutex::new(HttpConnectionActivity { requests_in_progress: 0, idle_since: Instant::now() });
         let connection =
-            Arc::new(TrackedConnection { network, activity, eviction: CancellationToken::new() });
+            Arc::new(TrackedHttpConnection { network, activity, eviction: CancellationToken::new() });
         self.0.push(Arc::clone(&connection));
         Some(connection)
     }
 
     /// Returns the index of the candidate that has been idle the longest, or `None` if no candidate is idle.
-    fn find_longest_idle(&self, is_candidate: impl Fn(&TrackedConnection) -> bool) -> Option<usize> {
+    fn find_longest_idle(&self, is_candidate: impl Fn(&TrackedHttpConnection) -> bool) -> Option<usize> {
         let (oldest_index, _) = self
             .0
             .iter()
@@ -79,7 +84,7 @@ impl HttpConnectionLimiter {
     }
 }
 
-impl TrackedConnection {
+impl TrackedHttpConnection {
     /// When the connection became idle. `None` during a request.
     fn idle_since(&self) -> Option<Instant> {
         let activity = self.activity.lock();
@@ -130,16 +135,16 @@ mod tests {
         connections: &mut HttpConnectionLimiter,
         client: usize,
         count: usize,
-    ) -> Vec<Arc<TrackedConnection>> {
+    ) -> Vec<Arc<TrackedHttpConnection>> {
         let mut new_connections = Vec::new();
         for _ in 0..count {
-            new_connections.extend(connections.admit(peer(client), MAX_CONNECTIONS));
+            new_connections.extend(connections.admit_evicting_idle(peer(client), MAX_CONNECTIONS));
             advance(Duration::from_millis(1)).await;
         }
         new_connections
     }
 
-    fn evicted_indexes(connections: &[Arc<TrackedConnection>]) -> Vec<usize> {
+    fn evicted_indexes(connections: &[Arc<TrackedHttpConnection>]) -> Vec<usize> {
         (0..connections.len())
             .filter(|&index| connections[index].eviction.is_cancelled())
             .collect()
@@ -155,7 +160,7 @@ mod tests {
         assert_eq!(evicted_indexes(&greedy_client), [0, 1, 2]);
 
         drop(greedy_client);
-        assert!(connections.admit(peer(2), MAX_CONNECTIONS).is_some());
+        assert!(connections.admit_evicting_idle(peer(2), MAX_CONNECTIONS).is_some());
         assert_eq!(connections.0.len(), 11, "clients without a connection are forgotten");
     }
 
@@ -185,8 +190,8 @@ mod tests {
             .map(|connection| connection.begin_request())
             .collect();
 
-        assert!(connections.admit(peer(1), MAX_CONNECTIONS).is_none());
-        assert!(connections.admit(peer(2), MAX_CONNECTIONS).is_some());
+        assert!(connections.admit_evicting_idle(peer(1), MAX_CONNECTIONS).is_none());
+        assert!(connections.admit_evicting_idle(peer(2), MAX_CONNECTIONS).is_some());
         assert_eq!(evicted_indexes(&busy_connections), vec![0; 0]);
         drop(requests);
     }

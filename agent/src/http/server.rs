@@ -20,12 +20,12 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::connections::{HttpConnectionLimiter, TrackedConnection};
+use super::connections::{HttpConnectionLimiter, TrackedHttpConnection};
 use crate::clients::session_errors::SessionErrorLog;
 use crate::clients::sessions::{ClientSessionOutcome, ListenerSessions};
 use crate::inputs::post::HttpClientIdentity;
 use crate::tls::{
-    ListenerKind, TcpListeners, TlsAcceptError, client_certificate_names, discard_until_closed,
+    ConnectionSecurity, PlainAndTlsListeners, TlsAcceptError, client_certificate_names, discard_until_closed,
 };
 
 /// A client has this long to send the first byte of its first request.
@@ -59,7 +59,7 @@ const HTTPS_REQUIRED_RESPONSE: &[u8] =
 /// Serves `router` on `listeners` until `stop`. `max_connections` returns the current connection limit. Requests in
 /// flight at shutdown get [`CLOSE_TIMEOUT`] to finish.
 pub(crate) async fn serve(
-    listeners: TcpListeners,
+    listeners: PlainAndTlsListeners,
     router: Router,
     max_connections: impl Fn() -> usize,
     stop: CancellationToken,
@@ -69,12 +69,12 @@ pub(crate) async fn serve(
     let mut sessions = ListenerSessions::new(listeners, SessionErrorLog::new("http"));
 
     while let Some((stream, peer, kind)) = sessions.accept(&stop).await {
-        let Some(connection) = connections.admit(peer.ip(), max_connections()) else {
+        let Some(connection) = connections.admit_evicting_idle(peer.ip(), max_connections()) else {
             sessions.log_rejection(peer, &"too many of its requests are in progress");
             continue;
         };
 
-        let service = HttpService { router: router.clone(), has_http2 };
+        let service = HttpServiceSettings { router: router.clone(), has_http2 };
         sessions.spawn(Weak::new(), handle_connection(stream, peer, kind, connection, service, stop.clone()));
 
         // An evicted connection keeps its file descriptor until its task exits.
@@ -87,7 +87,7 @@ pub(crate) async fn serve(
 }
 
 /// The routes and HTTP versions that a listener offers.
-struct HttpService {
+struct HttpServiceSettings {
     router: Router,
     has_http2: bool,
 }
@@ -96,9 +96,9 @@ struct HttpService {
 async fn handle_connection(
     stream: TcpStream,
     peer: SocketAddr,
-    kind: ListenerKind,
-    connection: Arc<TrackedConnection>,
-    service: HttpService,
+    kind: ConnectionSecurity,
+    connection: Arc<TrackedHttpConnection>,
+    service: HttpServiceSettings,
     stop: CancellationToken,
 ) -> ClientSessionOutcome<SocketAddr> {
     // The kernel closes the connection of a client that does not read.
@@ -111,11 +111,11 @@ async fn handle_connection(
 
     let session = async {
         match kind {
-            ListenerKind::Plain => {
+            ConnectionSecurity::Plain => {
                 let client = HttpClientIdentity { address: peer.ip(), certificate_names: Arc::default() };
                 serve_requests(stream, client, &connection, service, &stop).await;
             }
-            ListenerKind::Tls(acceptor) => {
+            ConnectionSecurity::Tls(acceptor) => {
                 let handshake = stop.run_until_cancelled(Box::pin(acceptor.accept(stream))).await;
                 match handshake.unwrap_or(Err(TlsAcceptError::Disconnected)) {
                     Ok(stream) => {
@@ -149,8 +149,8 @@ async fn handle_connection(
 async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     client: HttpClientIdentity,
-    connection: &Arc<TrackedConnection>,
-    service: HttpService,
+    connection: &Arc<TrackedHttpConnection>,
+    service: HttpServiceSettings,
     stop: &CancellationToken,
 ) {
     // The first bytes show which HTTP version the client speaks.

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::tls::tests::TlsFixture;
-use crate::tls::{ClientCertPolicy, TcpListeners};
+use crate::tls::{ClientCertPolicy, PlainAndTlsListeners};
 
 /// No test takes this long.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,7 +27,7 @@ async fn bind_listener() -> (TcpListener, SocketAddr) {
 }
 
 /// Runs `test` against a minimal server.
-async fn with_server(listeners: TcpListeners, test: impl Future<Output = ()>) {
+async fn with_server(listeners: PlainAndTlsListeners, test: impl Future<Output = ()>) {
     let large_body = "x".repeat(64 << 20);
     let router = Router::new()
         .route("/healthz", get(async || "alive\n"))
@@ -43,7 +43,7 @@ async fn with_server(listeners: TcpListeners, test: impl Future<Output = ()>) {
             server::serve(
                 listeners,
                 router,
-                crate::clients::fd_budget::max_endpoint_connections,
+                crate::clients::fd_budget::max_http_endpoint_connections,
                 stop.clone()
             ),
             test
@@ -73,7 +73,7 @@ async fn assert_alive(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 #[tokio::test]
 async fn silent_clients_do_not_block_others() {
     let (listener, address) = bind_listener().await;
-    with_server(TcpListeners::from(listener), async {
+    with_server(PlainAndTlsListeners::from(listener), async {
         let mut silent_clients = join_all((0..SILENT_CLIENTS).map(|_| TcpStream::connect(address))).await;
         assert_alive(TcpStream::connect(address).await.unwrap()).await;
 
@@ -94,7 +94,7 @@ async fn silent_tls_handshakes_do_not_block_others() {
         .acceptor(ClientCertPolicy::Required)
         .with_timeout(2 * TEST_TIMEOUT);
 
-    with_server(TcpListeners::with_tls(listener, acceptor), async {
+    with_server(PlainAndTlsListeners::with_tls(listener, acceptor), async {
         let _silent_clients = join_all((0..SILENT_CLIENTS).map(|_| TcpStream::connect(address))).await;
         assert_alive(tls.connect(address, None).await.unwrap()).await;
     })
@@ -104,7 +104,7 @@ async fn silent_tls_handshakes_do_not_block_others() {
 #[tokio::test]
 async fn a_client_that_does_not_read_is_disconnected() {
     let (listener, address) = bind_listener().await;
-    with_server(TcpListeners::from(listener), async {
+    with_server(PlainAndTlsListeners::from(listener), async {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(b"GET /large HTTP/1.0\r\n\r\n").await.unwrap();
 

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{ClockReading, SteadyTime};
-use line::{InputKind, LineRevision, RejectionReason, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineRevisionAction, RejectionReason, SenderIdentity, ValidatedLines};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use topology::model::ClientSet;
+use topology::model::ClientSelectorList;
 
 use known_series::{KnownSeries, SeriesLastSeen};
-pub(crate) use tally::SeriesTallyView;
-use tally::{FleetCardinalitySpike, MIN_FLEET_SPIKE_SERIES, SeriesTallies};
+pub(crate) use tally::CardinalityTallyView;
+use tally::{CardinalityTallies, FleetCardinalitySpike, MIN_FLEET_SPIKE_SERIES};
 
 /// The counts of new series and rejected metrics cover the current and the previous period.
 const GROWTH_PERIOD: Duration = Duration::from_secs(5 * 60);
@@ -34,9 +34,9 @@ pub(crate) struct CardinalityTracker(Arc<Mutex<CardinalityState>>);
 #[derive(Debug, Default)]
 struct CardinalityState {
     known_series: KnownSeries,
-    clients: SeriesTallies,
+    clients: CardinalityTallies,
     /// Keyed by the first component of the metric name.
-    prefixes: SeriesTallies,
+    prefixes: CardinalityTallies,
     /// `limits.series_per_client`.
     limit: Option<u32>,
     period_started_at: SteadyTime,
@@ -45,11 +45,11 @@ struct CardinalityState {
     /// Until this time, the agent may be getting its first hosts, because it has recently known few series.
     new_site_until: Option<SteadyTime>,
     /// `expected_senders.new_series`.
-    expected_to_grow: ClientSet,
+    expected_to_grow: ClientSelectorList,
 }
 
 /// Counts series for one sender. Holds the lock, which blocks other senders.
-pub(crate) struct SeriesCounter<'a> {
+pub(crate) struct SeriesAdmissionGuard<'a> {
     state: MutexGuard<'a, CardinalityState>,
     from: &'a SenderIdentity,
 }
@@ -63,15 +63,15 @@ pub(crate) struct CardinalityView {
     /// Whether the set of known series is at capacity.
     pub(crate) is_full: bool,
     /// The top ten clients and prefixes, sorted by growth, then by series count.
-    pub(crate) clients: Vec<SeriesTallyView>,
-    pub(crate) prefixes: Vec<SeriesTallyView>,
+    pub(crate) clients: Vec<CardinalityTallyView>,
+    pub(crate) prefixes: Vec<CardinalityTallyView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fleet_spike: Option<FleetCardinalitySpike>,
 }
 
 impl CardinalityTracker {
     /// Whether there is a per-client series limit.
-    pub(crate) fn is_limited(&self) -> bool {
+    pub(crate) fn has_series_limit(&self) -> bool {
         self.0.lock().limit.is_some()
     }
 
@@ -85,18 +85,18 @@ impl CardinalityTracker {
     }
 
     /// Sets the `clients` whose new series are not reported as a spike.
-    pub(crate) fn set_clients_expected_to_grow(&self, clients: ClientSet) {
+    pub(crate) fn set_clients_expected_to_grow(&self, clients: ClientSelectorList) {
         self.0.lock().expected_to_grow = clients;
     }
 
     /// Returns a counter for a sender.
-    pub(crate) fn counter_for<'a>(&'a self, from: &'a SenderIdentity) -> SeriesCounter<'a> {
-        SeriesCounter { state: self.0.lock(), from }
+    pub(crate) fn lock_for_sender<'a>(&'a self, from: &'a SenderIdentity) -> SeriesAdmissionGuard<'a> {
+        SeriesAdmissionGuard { state: self.0.lock(), from }
     }
 
     /// Counts the series in `lines`, and rejects lines whose new series would exceed the limit.
     pub(crate) fn count_and_limit_series(&self, from: &SenderIdentity, lines: &mut ValidatedLines) {
-        let mut counter = self.counter_for(from);
+        let mut counter = self.lock_for_sender(from);
 
         // Fast path: all series have been counted today. Each step has its own short loop, so that the cache misses of
         // many names overlap.
@@ -112,7 +112,7 @@ impl CardinalityTracker {
         let mut rejections = Vec::new();
         for (index, name) in lines.names().enumerate() {
             if !counter.try_admit(name, name) {
-                rejections.push((index, LineRevision::Reject(RejectionReason::TooManySeries)));
+                rejections.push((index, LineRevisionAction::Reject(RejectionReason::TooManySeries)));
             }
         }
         lines.apply_revisions(rejections);
@@ -140,7 +140,7 @@ impl CardinalityTracker {
         }
 
         let today = reading.wall.seconds().div_euclid(SECONDS_PER_DAY);
-        let is_new_day = state.known_series.begin_day(today);
+        let is_new_day = state.known_series.age_if_new_day(today);
         if is_new_day {
             state.clients.start_next_day();
             state.prefixes.start_next_day();
@@ -160,7 +160,7 @@ impl CardinalityTracker {
             known: known_series.len() as u64,
             is_full: known_series.is_full(),
             clients: clients.top_views(expected_to_grow),
-            prefixes: prefixes.top_views(&ClientSet::default()),
+            prefixes: prefixes.top_views(&ClientSelectorList::default()),
             fleet_spike: clients.detect_fleet_spike(
                 expected_to_grow,
                 known_series.len(),
@@ -170,7 +170,7 @@ impl CardinalityTracker {
     }
 }
 
-impl SeriesCounter<'_> {
+impl SeriesAdmissionGuard<'_> {
     /// Whether the series with this `key` was already counted today, so the caller can skip [`Self::try_admit`].
     #[inline]
     pub(crate) fn is_counted_today(&mut self, key: &[u8]) -> bool {

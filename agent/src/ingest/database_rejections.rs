@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use forwarder::LogThrottle;
-use forwarder::sink::prometheus::{SampleError, SampleRejectionObserver};
+use forwarder::sink::prometheus::{SampleRejectionObserver, SampleRejectionReason};
 use line::{InputKind, RejectionReason, SenderIdentity, ValidatedLines};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ impl DatabaseRejectionTracker {
     pub(crate) fn record_long_name(&self, line: &[u8]) {
         let mut lines = ValidatedLines::default();
         lines.reject(RejectionReason::NameTooLong, line);
-        let dead_letters = self.intake.take_dead_letters(&self.link, &mut lines);
+        let dead_letters = self.intake.count_and_take_dead_letters(&self.link, &mut lines);
 
         let previous_count = self.long_name_count.fetch_add(1, Ordering::Relaxed);
         if previous_count < LONG_NAME_SAMPLING_THRESHOLD || previous_count.is_power_of_two() {
@@ -49,13 +49,13 @@ impl DatabaseRejectionTracker {
 }
 
 impl SampleRejectionObserver for DatabaseRejectionTracker {
-    fn on_samples_rejected(&self, samples: u64, error: SampleError, response: &str) {
+    fn on_samples_rejected(&self, samples: u64, error: SampleRejectionReason, response: &str) {
         let reason = match error {
-            SampleError::OutOfOrder => Some(RejectionReason::OutOfOrder),
-            SampleError::TooOld => Some(RejectionReason::TooOld),
-            SampleError::Duplicate => Some(RejectionReason::Duplicate),
-            SampleError::InFuture => Some(RejectionReason::InFuture),
-            SampleError::Labels => Some(RejectionReason::Database),
+            SampleRejectionReason::OutOfOrder => Some(RejectionReason::OutOfOrder),
+            SampleRejectionReason::TooOld => Some(RejectionReason::TooOld),
+            SampleRejectionReason::Duplicate => Some(RejectionReason::Duplicate),
+            SampleRejectionReason::InFuture => Some(RejectionReason::InFuture),
+            SampleRejectionReason::Labels => Some(RejectionReason::Database),
             _ => None,
         };
         if let Some(reason) = reason {
@@ -84,8 +84,8 @@ impl SampleRejectionObserver for DatabaseRejectionTracker {
 }
 
 /// Ignores rejections that have already been counted.
-pub(crate) struct IgnoreRejections;
+pub(crate) struct NoopRejectionObserver;
 
-impl SampleRejectionObserver for IgnoreRejections {
-    fn on_samples_rejected(&self, _: u64, _: SampleError, _: &str) {}
+impl SampleRejectionObserver for NoopRejectionObserver {
+    fn on_samples_rejected(&self, _: u64, _: SampleRejectionReason, _: &str) {}
 }

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher as _, Hasher as _};
 
 use foldhash::fast::RandomState;
 
-use crate::ingest::name_list::{NameFingerprint, NameList};
+use crate::ingest::name_list::{NameFingerprint, NameFingerprintList};
 
 /// The maximum number of cached names. Other names are decided each time.
 const MAX_CACHED_NAMES: usize = 1_800_000;
@@ -25,13 +25,13 @@ const MAX_FAILED_INSERTIONS: usize = 16 * MAX_CACHED_NAMES;
 /// For routes, the choice lists the link sets, and the text holds the name to use in each. The text is empty if nothing
 /// is renamed. Many names share a choice, so each choice is stored once, with a count of the metrics that it applied to.
 #[derive(Debug, Default)]
-pub(super) struct DecisionCache {
-    names: NameList,
+pub(super) struct NameDecisionCache {
+    names: NameFingerprintList,
     /// One entry per name, followed by temporary entries for names in the last lookup that did not fit.
     entries: Vec<DecisionCacheEntry>,
     texts: Vec<u8>,
     /// The distinct choices.
-    choices: Vec<CountedChoice>,
+    choices: Vec<RuleOrRouteChoice>,
     /// The position of each choice in `choices`.
     choice_positions: HashMap<Vec<usize>, u32>,
     choices_bytes: usize,
@@ -44,7 +44,7 @@ pub(super) struct DecisionCache {
 
 /// A list of indexes, with the number of metrics that it applied to.
 #[derive(Debug)]
-struct CountedChoice {
+struct RuleOrRouteChoice {
     indexes: Vec<usize>,
     metrics: u64,
 }
@@ -59,46 +59,46 @@ struct DecisionCacheEntry {
 
 /// The decision for one name.
 #[derive(Clone, Copy)]
-pub(super) struct CachedDecision<'d> {
+pub(super) struct RuleOrRouteDecision<'d> {
     /// The chosen rules or link sets.
     pub(super) indexes: &'d [usize],
     pub(super) text: &'d [u8],
 }
 
 /// The result of one lookup.
-pub(super) struct DecisionLookup<'d> {
-    cache: &'d DecisionCache,
+pub(super) struct NameDecisions<'d> {
+    cache: &'d NameDecisionCache,
     positions: Vec<usize>,
 }
 
-impl<'d> DecisionLookup<'d> {
+impl<'d> NameDecisions<'d> {
     /// Returns the decision for the name at this `index` in the lookup.
     #[inline]
-    pub(super) fn get(&self, index: usize) -> CachedDecision<'d> {
+    pub(super) fn get(&self, index: usize) -> RuleOrRouteDecision<'d> {
         let cache = self.cache;
         let position = self.positions[index];
         let entry = cache.entries[position];
-        CachedDecision {
+        RuleOrRouteDecision {
             indexes: &cache.choices[entry.choice as usize].indexes,
             text: &cache.texts[cache.text_start(position)..entry.text_end as usize],
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = CachedDecision<'d>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = RuleOrRouteDecision<'d>> {
         (0..self.positions.len()).map(|index| self.get(index))
     }
 }
 
-impl DecisionCache {
+impl NameDecisionCache {
     /// Returns the decision for each of the `names` in `queue`, and adds `metrics` to its count. On a cache miss,
     /// `decide` appends the text and returns the choice.
-    pub(super) fn look_up<'n>(
+    pub(super) fn decide_and_count<'n>(
         &mut self,
         queue: usize,
         names: impl Iterator<Item = &'n [u8]> + Clone,
         metrics: u64,
         mut decide: impl FnMut(&[u8], &mut Vec<u8>) -> Vec<usize>,
-    ) -> DecisionLookup<'_> {
+    ) -> NameDecisions<'_> {
         const NOT_CACHED: usize = usize::MAX;
 
         self.evict_stale_entries();
@@ -133,7 +133,7 @@ impl DecisionCache {
             self.choices[choice_at(run[0])].metrics += metrics * run.len() as u64;
         }
 
-        DecisionLookup { cache: self, positions }
+        NameDecisions { cache: self, positions }
     }
 
     /// Returns the number of metrics for which each index was chosen.
@@ -168,7 +168,7 @@ impl DecisionCache {
         let choice = self.intern_choice(indexes);
 
         let is_full = self.texts.len() > MAX_TOTAL_TEXT_BYTES || self.entries.len() >= MAX_CACHED_NAMES;
-        let is_cached = if is_full { false } else { self.names.push(name) };
+        let is_cached = if is_full { false } else { self.names.try_push(name) };
         if !is_cached {
             self.failed_insertions += 1;
         }
@@ -189,7 +189,7 @@ impl DecisionCache {
         // The list and the map each store a copy.
         self.choices_bytes += 2 * (CHOICE_OVERHEAD_BYTES + size_of_val(indexes.as_slice()));
         self.choices
-            .push(CountedChoice { indexes: indexes.clone(), metrics: 0 });
+            .push(RuleOrRouteChoice { indexes: indexes.clone(), metrics: 0 });
         self.choice_positions.insert(indexes, position);
         position
     }
@@ -203,7 +203,7 @@ impl DecisionCache {
             };
         }
 
-        self.entries.truncate(self.names.names().len());
+        self.entries.truncate(self.names.fingerprints().len());
         self.texts.truncate(self.text_start(self.entries.len()));
     }
 }
@@ -213,9 +213,9 @@ mod tests {
     use super::*;
 
     /// Looks up names whose texts are 1 MiB each. Returns the number of cache misses.
-    fn count_misses(cache: &mut DecisionCache, queue: usize, names: &[u8]) -> usize {
+    fn count_misses(cache: &mut NameDecisionCache, queue: usize, names: &[u8]) -> usize {
         let mut misses = 0;
-        let decisions = cache.look_up(queue, names.chunks(1), 1, |name, text| {
+        let decisions = cache.decide_and_count(queue, names.chunks(1), 1, |name, text| {
             misses += 1;
             text.append(&mut vec![name[0]; 1 << 20]);
             vec![usize::from(name[0] % 2)]
@@ -231,13 +231,13 @@ mod tests {
 
     #[test]
     fn a_name_is_decided_once_in_each_queue() {
-        let mut cache = DecisionCache::default();
+        let mut cache = NameDecisionCache::default();
         assert_eq!([0, 0, 1].map(|queue| count_misses(&mut cache, queue, &[1, 2, 1])), [2, 0, 2]);
     }
 
     #[test]
     fn a_full_cache_still_decides_and_counts() {
-        let mut cache = DecisionCache::default();
+        let mut cache = NameDecisionCache::default();
         let names: Vec<_> = (0..70).collect();
         for expected_misses in [70, 6, 6] {
             assert_eq!(count_misses(&mut cache, 0, &names), expected_misses);
@@ -254,10 +254,10 @@ mod tests {
 
     #[test]
     fn similar_names_have_different_fingerprints() {
-        let mut cache = DecisionCache::default();
+        let mut cache = NameDecisionCache::default();
         for number in 0..MAX_CACHED_NAMES {
             let name = format!("collectd.web{:03}.plugin{}.used", number / 100, number % 100);
-            assert!(cache.names.push(cache.fingerprint(0, name.as_bytes())));
+            assert!(cache.names.try_push(cache.fingerprint(0, name.as_bytes())));
         }
     }
 }

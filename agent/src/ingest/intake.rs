@@ -5,9 +5,9 @@
 //! |---|---|---|
 //! | [`Intake::accept_with_backpressure`] | a producer's lines, once the queue has free space | in batches that all connections share |
 //! | [`Intake::accept_without_backpressure`] | a producer's lines, even if the queue is full | in shared batches |
-//! | [`Intake::accept_in_commit_chain`] | lines that must stay in order | in shared batches, unless an earlier commit has failed |
+//! | `Intake::accept_in_commit_chain` | lines that must stay in order | in shared batches, unless an earlier commit has failed |
 //! | [`Intake::accept_transaction`] | a STOMP transaction | atomically |
-//! | [`Intake::accept_remote_write`] | a remote write request | atomically |
+//! | `Intake::accept_remote_write` | a remote write request | atomically |
 //! | [`Intake::accept_peer_batch`] | another node's batch | atomically, with deduplication |
 //!
 //! Backpressure: all of these methods may wait for the commit queue, but only [`Intake::accept_with_backpressure`] also waits while
@@ -27,13 +27,13 @@ use std::time::Duration;
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::crc::crc32c;
 use forwarder::remote_write::{self, RemoteWriteParseError};
-use forwarder::source::subscription::MessageRecord;
+use forwarder::source::subscription::DeliveredMessageInfo;
 use forwarder::{Batch, Clock, TimeRange, WallTime};
 use line::{InputKind, SenderIdentity, ValidatedLines};
 use parking_lot::Mutex;
 use spool::{
-    CommitChain, CommitError, CommitStatus, DropReason, FullQueues, GlobalBatchId, PeerBatch,
-    PeerBatchStorage, RawBatch, SealedBatch, SpoolHandle, SubscriberDelivery, WriteRequest,
+    CommitError, CommitStatus, DropReason, FullQueues, GlobalBatchId, PeerBatch, PeerBatchStorage, RawBatch,
+    SealedBatch, SessionCommitChain, SpoolHandle, SubscriberDelivery, WriteRequest,
 };
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::Instant;
@@ -43,12 +43,12 @@ use crate::clients::client_errors::ClientErrorTracker;
 use crate::clients::producers::ProducerTracker;
 use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::dead_letters::DeadLetterRateLimiter;
-use crate::ingest::open_batch::{IncomingLines, OpenBatch};
-use crate::ingest::requests::{RequestRouter, RequestStats, RoutedChunk};
+use crate::ingest::open_batch::{OpenBatch, UnbatchedLines};
+use crate::ingest::requests::{RemoteWriteRequestStats, RemoteWriteSeriesRouter, RoutedRemoteWriteChunk};
 use crate::ingest::route::{LineRouter, RoutedLines};
-use crate::ingest::rules::NodeRules;
+use crate::ingest::rules::NodeMetricRules;
 use crate::ingest::taps::TapRegistry;
-use crate::ingest::transit::{PeerBatchRouter, PeerRejectionLog};
+use crate::ingest::transit::{PeerBatchRouter, PeerRejectedLineLog};
 use crate::metrics::NodeMetrics;
 use crate::users::{Permissions, TrustedPeer};
 
@@ -68,7 +68,7 @@ struct IntakeState {
     /// The routing lock: shared while routing lines, exclusive during a reload.
     routing_lock: RwLock<()>,
     dead_letter_limit: Mutex<DeadLetterRateLimiter>,
-    peer_rejection_log: PeerRejectionLog,
+    peer_rejection_log: PeerRejectedLineLog,
     client_errors: Arc<ClientErrorTracker>,
     producers: Arc<ProducerTracker>,
     cardinality: CardinalityTracker,
@@ -88,7 +88,7 @@ struct IntakeRoutes {
 }
 
 /// A lock guard for routing lines into one queue. Blocks reloads until it is dropped.
-pub(crate) struct RoutingGuard<'a> {
+pub(crate) struct RoutingLockGuard<'a> {
     routes: Arc<IntakeRoutes>,
     /// The queue index.
     queue_index: usize,
@@ -102,7 +102,7 @@ pub(crate) struct PausedIntake<'a> {
 }
 
 /// A producer's lines after rules, the cardinality limit and routing.
-struct RoutingOutcome<'a> {
+struct LineRoutingOutcome<'a> {
     groups: Vec<RoutedLines<'a>>,
     /// The number of lines that a rule made invalid.
     invalidated_count: u64,
@@ -133,7 +133,7 @@ impl Intake {
             routes: watch::Sender::new(IntakeRoutes::new(router, spool.clone(), commit_interval)),
             routing_lock: RwLock::default(),
             dead_letter_limit: Mutex::default(),
-            peer_rejection_log: PeerRejectionLog::default(),
+            peer_rejection_log: PeerRejectedLineLog::default(),
             client_errors: ClientErrorTracker::new(clock.clone()),
             producers: Arc::new(ProducerTracker::new(clock.read())),
             cardinality: CardinalityTracker::default(),
@@ -150,7 +150,7 @@ impl Intake {
     }
 
     /// Blocks new callers, and flushes all accepted lines to the spool.
-    pub(crate) async fn pause(&self) -> PausedIntake<'_> {
+    pub(crate) async fn pause_and_flush(&self) -> PausedIntake<'_> {
         let guard = self.0.routing_lock.write().await;
 
         let routes = self.routes();
@@ -164,10 +164,10 @@ impl Intake {
     }
 
     /// Acquires the routing lock for `queue`. The lock is not reentrant.
-    pub(crate) async fn lock_routing(&self, queue: &str) -> Result<RoutingGuard<'_>, CommitError> {
+    pub(crate) async fn lock_routing(&self, queue: &str) -> Result<RoutingLockGuard<'_>, CommitError> {
         let guard = self.0.routing_lock.read().await;
         let queue_index = self.queue_index(queue)?;
-        Ok(RoutingGuard { routes: self.routes(), queue_index, _guard: guard })
+        Ok(RoutingLockGuard { routes: self.routes(), queue_index, _guard: guard })
     }
 
     fn queue_index(&self, queue: &str) -> Result<usize, CommitError> {
@@ -227,7 +227,7 @@ impl Intake {
     /// Like [`Intake::accept_without_backpressure`]. With a `chain`, the lines are committed only if the chain's earlier commits succeeded.
     pub(crate) async fn accept_in_commit_chain(
         &self,
-        chain: Option<&CommitChain>,
+        chain: Option<&SessionCommitChain>,
         from: &SenderIdentity,
         queue: &str,
         lines: &mut ValidatedLines,
@@ -241,17 +241,17 @@ impl Intake {
         };
 
         let IntakeRoutes { router, shared_batches, .. } = &*routing.routes;
-        let RoutingOutcome { groups, invalidated_count, over_series_limit } =
+        let LineRoutingOutcome { groups, invalidated_count, over_series_limit } =
             self.filter_and_route(from, router, routing.queue_index, lines);
 
         let mut commits = Vec::with_capacity(groups.len());
         for group in groups {
-            let incoming = IncomingLines::new(&group, from.input);
+            let incoming = UnbatchedLines::new(&group, from.input);
             self.add_lines_to_batches(&shared_batches[group.link_set], incoming, chain, &mut commits)
                 .await;
         }
 
-        let dead_letters = self.take_dead_letters(from, lines);
+        let dead_letters = self.count_and_take_dead_letters(from, lines);
         self.record_invalidated_lines_as_lost(invalidated_count, lines);
         if !dead_letters.is_empty() {
             commits.push(shared_batches[DEAD_LETTER_LINK_SET].add_dead_letters(dead_letters, Instant::now()));
@@ -268,11 +268,13 @@ impl Intake {
         router: &LineRouter,
         queue: usize,
         lines: &'a mut ValidatedLines,
-    ) -> RoutingOutcome<'a> {
+    ) -> LineRoutingOutcome<'a> {
         // Other inputs have users, and the rejected names were never checked against the user's `prefixes`.
         let is_anonymous = matches!(from.input, InputKind::Graphite | InputKind::Udp | InputKind::Pickle);
         if is_anonymous && !lines.rejected.is_empty() {
-            router.rules().clean_rejected_names(lines, self.0.clock.now_seconds());
+            router
+                .rules()
+                .clean_and_revalidate_rejected(lines, self.0.clock.now_seconds());
         }
 
         // Self-metrics are exempt from the node's rules and from the series limit.
@@ -281,7 +283,7 @@ impl Intake {
         if from.input != InputKind::SelfMetrics {
             self.0
                 .producers
-                .record_lines(from, lines.line_count(), &lines.lines, lines.timestamps);
+                .record_lines(from, lines.line_count(), &lines.text, lines.timestamps);
             invalidated_by_node = router.rules().apply(lines);
 
             let rejected_before = lines.rejected_count();
@@ -289,10 +291,10 @@ impl Intake {
             over_series_limit = lines.rejected_count() - rejected_before;
         }
 
-        self.0.taps.copy_to_all(from, &lines.lines);
+        self.0.taps.copy_to_all(from, &lines.text);
 
         let (groups, invalidated_by_links) = router.route_lines(queue, lines);
-        RoutingOutcome {
+        LineRoutingOutcome {
             groups,
             invalidated_count: invalidated_by_node + invalidated_by_links,
             over_series_limit,
@@ -322,7 +324,7 @@ impl Intake {
                 Err(error) => return PendingCommit::from_error(error),
             };
 
-            let RoutingOutcome { groups, invalidated_count, over_series_limit } =
+            let LineRoutingOutcome { groups, invalidated_count, over_series_limit } =
                 self.filter_and_route(from, router, queue_index, lines);
             total_over_limit += over_series_limit;
 
@@ -330,7 +332,7 @@ impl Intake {
                 // The transaction must not overtake earlier lines for the same links.
                 self.flush_open_batch(&shared_batches[group.link_set]).await;
 
-                let mut incoming = IncomingLines::new(&group, from.input);
+                let mut incoming = UnbatchedLines::new(&group, from.input);
                 while !incoming.lines.is_empty() {
                     let mut batch = OpenBatch::default();
                     batch.add_lines(&mut incoming, Instant::now(), self.wall_time());
@@ -353,7 +355,7 @@ impl Intake {
     /// only if the earlier batches in `chain` were. Like [`Intake::accept_without_backpressure`], does not wait for free space.
     pub async fn accept_peer_batch(
         &self,
-        chain: &CommitChain,
+        chain: &SessionCommitChain,
         from: &SenderIdentity,
         queue: &str,
         peer: &TrustedPeer,
@@ -377,7 +379,7 @@ impl Intake {
             Some(name) => name.as_bytes(),
             None => lines,
         };
-        producers.record_lines(&origin, batch.lines(), example, None);
+        producers.record_lines(&origin, batch.line_count(), example, None);
 
         let batch_router = PeerBatchRouter {
             router: &routing.routes.router,
@@ -400,7 +402,7 @@ impl Intake {
     }
 
     /// Records the sequence numbers of a processed message. Cancel-safe.
-    pub(crate) async fn record_processed_message(&self, seqs: MessageRecord) -> Result<(), CommitError> {
+    pub(crate) async fn commit_message_record(&self, seqs: DeliveredMessageInfo) -> Result<(), CommitError> {
         if self.full_queues().are_all_full() {
             return Err(CommitError::Full);
         }
@@ -426,15 +428,19 @@ impl Intake {
     pub(crate) fn apply_rules_to_chunk(
         &self,
         chunk: &[u8],
-    ) -> Result<(Vec<RoutedChunk>, RequestStats), RemoteWriteParseError> {
-        RequestRouter::route_chunk(&self.routes().router, 0, &Permissions::unrestricted(), chunk)
+    ) -> Result<(Vec<RoutedRemoteWriteChunk>, RemoteWriteRequestStats), RemoteWriteParseError> {
+        RemoteWriteSeriesRouter::route_chunk(&self.routes().router, 0, &Permissions::unrestricted(), chunk)
     }
 
     /// Compresses a chunk of a newly received request.
-    pub(crate) fn seal_chunk(&self, routed_chunk: RoutedChunk, input: InputKind) -> SealedBatch {
-        let RoutedChunk { link_set, chunk, mut copies } = routed_chunk;
+    pub(crate) fn seal_remote_write_chunk(
+        &self,
+        routed_chunk: RoutedRemoteWriteChunk,
+        input: InputKind,
+    ) -> SealedBatch {
+        let RoutedRemoteWriteChunk { link_set, chunk, mut copies } = routed_chunk;
         let mut batch = RawBatch::from_chunk(chunk, TimeRange::from_instant(self.0.clock.now()));
-        batch.attribute_lines(batch.lines, input, &mut copies);
+        batch.count_lines_for_input(batch.lines, input, &mut copies);
         batch.seal(link_set)
     }
 
@@ -442,10 +448,10 @@ impl Intake {
     /// batches were routed. Like [`Intake::accept_without_backpressure`], does not wait for free space.
     pub(crate) async fn accept_remote_write(
         &self,
-        _routing: RoutingGuard<'_>,
+        _routing: RoutingLockGuard<'_>,
         from: &SenderIdentity,
         mut batches: Vec<SealedBatch>,
-        stats: &mut RequestStats,
+        stats: &mut RemoteWriteRequestStats,
     ) -> PendingCommit {
         let samples = stats.floats + stats.histograms;
         let timestamps = batches.first().and_then(SealedBatch::timestamps);
@@ -468,7 +474,7 @@ impl Intake {
         // The sink created this batch in memory, so decoding cannot fail.
         drop(batch.append_content(&mut content));
 
-        let accepted_at = batch.accepted_period();
+        let accepted_at = batch.accepted_time_range();
         let checksum = crc32c(&content);
         // A consumer's only link set has index 0 in every topology.
         let sealed = RawBatch::from_content(content, accepted_at).seal(0);
@@ -512,7 +518,7 @@ impl Intake {
     async fn append_with_acks(&self, mut request: WriteRequest, acks: SubscriberAcks) -> PendingCommit {
         let commit = Arc::<CommitStatus>::default();
         let permit = self.0.spool.acquire_write_permit().await;
-        request.add_acks(acks);
+        request.take_over_acked_deliveries(acks);
         self.0.spool.append(request, Arc::clone(&commit), permit);
         PendingCommit::new(vec![commit])
     }
@@ -523,7 +529,7 @@ impl Intake {
     }
 
     /// The node's rules, which the intake applies to all ingested lines.
-    pub(crate) fn rules(&self) -> Arc<NodeRules> {
+    pub(crate) fn rules(&self) -> Arc<NodeMetricRules> {
         Arc::clone(self.0.routes.borrow().router.rules())
     }
 
@@ -556,14 +562,14 @@ impl IntakeRoutes {
     }
 }
 
-impl RoutingGuard<'_> {
+impl RoutingLockGuard<'_> {
     /// Returns a router for a request from `sender`.
     pub(crate) fn request_router<'a>(
         &'a self,
         permissions: &'a Permissions,
         sender: remote_write::RemoteWriteSenderInfo,
-    ) -> RequestRouter<'a> {
-        RequestRouter::new(&self.routes.router, self.queue_index, permissions, sender)
+    ) -> RemoteWriteSeriesRouter<'a> {
+        RemoteWriteSeriesRouter::new(&self.routes.router, self.queue_index, permissions, sender)
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) struct NameFingerprint(pub(super) u64);
 
 /// Names in insertion order.
 #[derive(Debug, Default)]
-pub(super) struct NameList {
+pub(super) struct NameFingerprintList {
     names: Vec<NameFingerprint>,
     /// The position of each name in `names`. At least an eighth of the slots are empty.
     index: Vec<u32>,
@@ -31,7 +31,7 @@ pub(super) struct NameList {
     next_position: usize,
 }
 
-impl From<Vec<NameFingerprint>> for NameList {
+impl From<Vec<NameFingerprint>> for NameFingerprintList {
     /// Indexes the first [`MAX_NAMES`] of these distinct `names`.
     fn from(mut names: Vec<NameFingerprint>) -> Self {
         names.truncate(MAX_NAMES);
@@ -41,7 +41,7 @@ impl From<Vec<NameFingerprint>> for NameList {
     }
 }
 
-impl NameList {
+impl NameFingerprintList {
     /// Returns the position of `name`.
     #[inline]
     pub(super) fn find(&mut self, name: NameFingerprint) -> Option<usize> {
@@ -55,7 +55,7 @@ impl NameList {
     }
 
     /// Appends a name. Returns `false` if the list already contains it or is full.
-    pub(super) fn push(&mut self, name: NameFingerprint) -> bool {
+    pub(super) fn try_push(&mut self, name: NameFingerprint) -> bool {
         if self.is_full() {
             return false;
         }
@@ -109,7 +109,7 @@ impl NameList {
         }
     }
 
-    pub(super) fn names(&self) -> &[NameFingerprint] {
+    pub(super) fn fingerprints(&self) -> &[NameFingerprint] {
         &self.names
     }
 
@@ -148,14 +148,14 @@ mod tests {
 
     #[test]
     fn a_list_finds_its_names_in_any_order_as_it_grows() {
-        let mut list = NameList::default();
+        let mut list = NameFingerprintList::default();
         let mut rng = fastrand::Rng::with_seed(1);
 
         for length in 1..=20_000 {
             let new_name = NameFingerprint(rng.u64(..));
             assert!(list.find(new_name).is_none());
-            assert!(list.push(new_name));
-            assert!(!list.push(new_name));
+            assert!(list.try_push(new_name));
+            assert!(!list.try_push(new_name));
 
             let position = rng.usize(..length);
             assert_eq!(list.find(list.names[position]), Some(position));
@@ -165,21 +165,21 @@ mod tests {
     #[test]
     fn a_full_list_accepts_no_more_names_and_its_index_uses_35_mib() {
         let names: Vec<_> = (1..).map(name).take(MAX_NAMES - 1).collect();
-        let mut list = NameList::from(names);
+        let mut list = NameFingerprintList::from(names);
 
-        assert!(list.push(name(0)));
+        assert!(list.try_push(name(0)));
 
         assert!(list.is_full());
-        assert!(!list.push(name(u32::MAX)));
+        assert!(!list.try_push(name(u32::MAX)));
         assert_eq!(list.find(name(0)), Some(MAX_NAMES - 1));
         assert!(4 * list.index.capacity() < 35 << 20);
     }
 
     #[test]
     fn only_the_first_name_of_a_known_sequence_needs_the_index() {
-        let mut list = NameList::default();
+        let mut list = NameFingerprintList::default();
         for number in 0..200 {
-            assert_eq!(list.push(name(number / 2)), number % 2 == 0);
+            assert_eq!(list.try_push(name(number / 2)), number % 2 == 0);
         }
         assert_eq!(list.find(name(40)), Some(40));
 
@@ -191,9 +191,9 @@ mod tests {
 
     #[test]
     fn the_names_that_stay_move_up() {
-        let mut list = NameList::default();
+        let mut list = NameFingerprintList::default();
         for number in 0..4 {
-            list.push(name(number));
+            list.try_push(name(number));
         }
 
         let mut should_keep = [false, true, false, true].into_iter();

@@ -20,7 +20,7 @@ pub(super) struct OpenBatch {
 }
 
 /// One sender's lines for one link set that are not in a batch yet.
-pub(super) struct IncomingLines<'a> {
+pub(super) struct UnbatchedLines<'a> {
     pub(super) lines: &'a [u8],
     /// The number of lines that are copies, already counted for another link set.
     copies: u32,
@@ -29,7 +29,7 @@ pub(super) struct IncomingLines<'a> {
     input: InputKind,
 }
 
-impl<'a> IncomingLines<'a> {
+impl<'a> UnbatchedLines<'a> {
     pub(super) fn new(group: &'a RoutedLines<'_>, input: InputKind) -> Self {
         Self {
             lines: &group.lines,
@@ -59,7 +59,7 @@ impl OpenBatch {
     /// monotonic and wall-clock time of acceptance.
     pub(super) fn add_lines(
         &mut self,
-        incoming: &mut IncomingLines<'_>,
+        incoming: &mut UnbatchedLines<'_>,
         now: Instant,
         wall_time: WallTime,
     ) -> usize {
@@ -82,7 +82,7 @@ impl OpenBatch {
         let (fitting_lines, remaining_lines) = incoming.lines.split_at(bytes);
         batch.raw.extend_from_slice(fitting_lines);
         batch.lines += count;
-        batch.attribute_lines(count, incoming.input, &mut incoming.copies);
+        batch.count_lines_for_input(count, incoming.input, &mut incoming.copies);
         incoming.lines = remaining_lines;
 
         self.opened_at.get_or_insert(now);

@@ -15,7 +15,7 @@ use forwarder::remote_write::{
 use line::{
     INVALID_HISTOGRAM, MAX_LISTED_REJECTIONS, MAX_TIMESTAMP, MIN_TIMESTAMP, RejectionReason, ValidatedLines,
 };
-use topology::exporter_label::sample::write_sample;
+use topology::exporter_label::sample::write_value_and_timestamp;
 use topology::exporter_label::{TagEdits, to_graphite_name};
 use topology::model::RuleOutcome;
 
@@ -32,7 +32,7 @@ const MAX_QUOTED_LABELS: usize = 100;
 
 /// Statistics for a request, counted before the rules are applied.
 #[derive(Debug, Default)]
-pub(crate) struct RequestStats {
+pub(crate) struct RemoteWriteRequestStats {
     pub(crate) floats: u64,
     pub(crate) histograms: u64,
     pub(crate) exemplars: u64,
@@ -45,7 +45,7 @@ pub(crate) struct RequestStats {
 }
 
 /// A chunk for one link set.
-pub(crate) struct RoutedChunk {
+pub(crate) struct RoutedRemoteWriteChunk {
     pub(crate) link_set: usize,
     pub(crate) chunk: RemoteWriteChunk,
     /// The number of samples that are copies, already counted in another chunk.
@@ -53,14 +53,14 @@ pub(crate) struct RoutedChunk {
 }
 
 /// The chunks that are being built for one link set.
-struct LinkSetChunks {
+struct LinkSetChunker {
     chunker: RemoteWriteChunker,
     /// The number of buffered samples that are copies, already counted for another link set.
     copies: u32,
 }
 
 /// Groups the series in one request by link set.
-pub(crate) struct RequestRouter<'a> {
+pub(crate) struct RemoteWriteSeriesRouter<'a> {
     router: &'a LineRouter,
     queue: usize,
     permissions: &'a Permissions,
@@ -70,11 +70,11 @@ pub(crate) struct RequestRouter<'a> {
     /// The key of the last series that was counted.
     series_key: Vec<u8>,
     /// Keyed by link set index.
-    outputs: BTreeMap<usize, LinkSetChunks>,
-    pub(crate) stats: RequestStats,
+    outputs: BTreeMap<usize, LinkSetChunker>,
+    pub(crate) stats: RemoteWriteRequestStats,
 }
 
-impl<'a> RequestRouter<'a> {
+impl<'a> RemoteWriteSeriesRouter<'a> {
     pub(crate) fn new(
         router: &'a LineRouter,
         queue: usize,
@@ -89,7 +89,7 @@ impl<'a> RequestRouter<'a> {
             cardinality: None,
             series_key: Vec::new(),
             outputs: BTreeMap::new(),
-            stats: RequestStats::default(),
+            stats: RemoteWriteRequestStats::default(),
         }
     }
 
@@ -108,7 +108,7 @@ impl<'a> RequestRouter<'a> {
         queue: usize,
         permissions: &'a Permissions,
         chunk: &[u8],
-    ) -> Result<(Vec<RoutedChunk>, RequestStats), RemoteWriteParseError> {
+    ) -> Result<(Vec<RoutedRemoteWriteChunk>, RemoteWriteRequestStats), RemoteWriteParseError> {
         let (sender, body) = RemoteWriteSenderInfo::split_from_chunk(chunk)?;
         let mut request_router = Self::new(router, queue, permissions, sender);
 
@@ -118,7 +118,7 @@ impl<'a> RequestRouter<'a> {
             request_router.copy_undecoded_series(&mut message);
         }
 
-        request_router.complete_chunks();
+        request_router.complete_partial_chunks();
         let chunks = request_router.take_completed_chunks();
         Ok((chunks, request_router.stats))
     }
@@ -140,7 +140,9 @@ impl<'a> RequestRouter<'a> {
         }
 
         for (link_set, _) in self.router.route_series(self.queue, name, 0) {
-            self.output_for(link_set).chunker.add_family_metadata(metadata);
+            self.chunker_for_link_set(link_set)
+                .chunker
+                .add_family_metadata(metadata);
         }
     }
 
@@ -158,7 +160,7 @@ impl<'a> RequestRouter<'a> {
 
         let mut counter = self
             .cardinality
-            .map(|(cardinality, from)| cardinality.counter_for(from));
+            .map(|(cardinality, from)| cardinality.lock_for_sender(from));
         let mut node_buffer = Vec::new();
         let mut link_buffer = Vec::new();
         let mut has_full_chunk = false;
@@ -175,7 +177,7 @@ impl<'a> RequestRouter<'a> {
             }
 
             for (index, (link_set, edits)) in routes.iter().enumerate() {
-                let output = self.output_for(*link_set);
+                let output = self.chunker_for_link_set(*link_set);
                 output
                     .chunker
                     .add_verbatim(series.with_tag_edits(edits, &mut link_buffer), remaining_bytes);
@@ -187,7 +189,7 @@ impl<'a> RequestRouter<'a> {
             true
         });
 
-        rules.count_tagged(copied_samples);
+        rules.record_tagged_metrics(copied_samples);
         self.stats.floats += copied_samples;
     }
 
@@ -227,7 +229,7 @@ impl<'a> RequestRouter<'a> {
                 self.tag_and_route(&series, &name)
             }
             RuleOutcome::Passed(new_name) => {
-                self.rename_series(series, &name, &new_name, Self::tag_and_route)
+                self.with_renamed_series(series, &name, &new_name, Self::tag_and_route)
             }
         }
     }
@@ -250,12 +252,12 @@ impl<'a> RequestRouter<'a> {
     /// Applies the node's rules that tag every metric, and routes the series.
     fn tag_and_route(&mut self, series: &RemoteWriteSeries<'_>, name: &str) {
         let rules = self.router.rules();
-        rules.count_tagged(series.points.len() as u64);
-        self.retag_series(series, name, rules.tag_edits(), Self::admit_and_route);
+        rules.record_tagged_metrics(series.points.len() as u64);
+        self.with_retagged_series(series, name, rules.tag_edits(), Self::admit_and_route);
     }
 
     /// Passes the renamed series to `next_step`, or rejects it if `new_name` is invalid.
-    fn rename_series(
+    fn with_renamed_series(
         &mut self,
         series: RemoteWriteSeries<'_>,
         old_name: &str,
@@ -279,7 +281,7 @@ impl<'a> RequestRouter<'a> {
     }
 
     /// Passes the series to `next_step` with `edits` applied, or rejects it if its labels become too long.
-    fn retag_series(
+    fn with_retagged_series(
         &mut self,
         series: &RemoteWriteSeries<'_>,
         name: &str,
@@ -306,9 +308,9 @@ impl<'a> RequestRouter<'a> {
     fn admit_and_route(&mut self, series: &RemoteWriteSeries<'_>, name: &str) {
         if let Some((cardinality, from)) = self.cardinality {
             self.series_key.clear();
-            series.write_key(&mut self.series_key);
+            series.append_encoded_labels(&mut self.series_key);
             if !cardinality
-                .counter_for(from)
+                .lock_for_sender(from)
                 .try_admit(&self.series_key, name.as_bytes())
             {
                 // The response counts only the samples that are written.
@@ -323,7 +325,7 @@ impl<'a> RequestRouter<'a> {
         let mut is_copy = false;
         if let Some(routes) = self.router.unconditional_routes(self.queue) {
             for (link_set, edits) in routes {
-                self.retag_series(series, name, edits, |this, series, name| {
+                self.with_retagged_series(series, name, edits, |this, series, name| {
                     this.add_to_link_set(*link_set, series, name, is_copy);
                     is_copy = true;
                 });
@@ -339,7 +341,7 @@ impl<'a> RequestRouter<'a> {
             };
             match new_name {
                 None => add(self, series, name),
-                Some(new_name) => self.rename_series(series.clone(), name, &new_name, add),
+                Some(new_name) => self.with_renamed_series(series.clone(), name, &new_name, add),
             }
         }
     }
@@ -352,8 +354,8 @@ impl<'a> RequestRouter<'a> {
         name: &str,
         is_copy: bool,
     ) {
-        let output = self.output_for(link_set);
-        let oversized_points = output.chunker.add_series(series, name.len());
+        let output = self.chunker_for_link_set(link_set);
+        let oversized_points = output.chunker.add_series_returning_oversized(series, name.len());
         if is_copy {
             let added_points = series.points.len() - oversized_points.len();
             output.copies += u32::try_from(added_points).unwrap_or(0);
@@ -362,10 +364,10 @@ impl<'a> RequestRouter<'a> {
         }
     }
 
-    fn output_for(&mut self, link_set: usize) -> &mut LinkSetChunks {
+    fn chunker_for_link_set(&mut self, link_set: usize) -> &mut LinkSetChunker {
         self.outputs
             .entry(link_set)
-            .or_insert_with(|| LinkSetChunks { chunker: RemoteWriteChunker::new(&self.sender), copies: 0 })
+            .or_insert_with(|| LinkSetChunker { chunker: RemoteWriteChunker::new(&self.sender), copies: 0 })
     }
 
     fn reject_points(&mut self, reason: RejectionReason, name: &str, points: &[SamplePoint<'_>]) {
@@ -374,27 +376,31 @@ impl<'a> RequestRouter<'a> {
             let mut line = String::new();
             if self.stats.rejections.rejected.len() < MAX_LISTED_REJECTIONS {
                 line.push_str(name);
-                write_sample(point.float_bits.map_or(f64::NAN, f64::from_bits), point.time_ms, &mut line);
+                write_value_and_timestamp(
+                    point.float_bits.map_or(f64::NAN, f64::from_bits),
+                    point.time_ms,
+                    &mut line,
+                );
             }
             self.stats.rejections.reject(reason, line.trim_end().as_bytes());
         }
     }
 
     /// Completes the partly filled chunk of each link set, at the end of the request.
-    pub(crate) fn complete_chunks(&mut self) {
+    pub(crate) fn complete_partial_chunks(&mut self) {
         for output in self.outputs.values_mut() {
             output.chunker.complete_chunk();
         }
     }
 
     /// Removes and returns the completed chunks. A full chunk is completed automatically.
-    pub(crate) fn take_completed_chunks(&mut self) -> Vec<RoutedChunk> {
+    pub(crate) fn take_completed_chunks(&mut self) -> Vec<RoutedRemoteWriteChunk> {
         let mut chunks = Vec::new();
         for (&link_set, output) in &mut self.outputs {
             for chunk in output.chunker.take_completed_chunks() {
                 let copies = chunk.metric_count().min(output.copies);
                 output.copies -= copies;
-                chunks.push(RoutedChunk { link_set, chunk, copies });
+                chunks.push(RoutedRemoteWriteChunk { link_set, chunk, copies });
             }
         }
         chunks
@@ -442,7 +448,7 @@ mod tests {
 
     use super::*;
     use crate::ingest::route::{LinkFilter, RoutableLink};
-    use crate::ingest::rules::NodeRules;
+    use crate::ingest::rules::NodeMetricRules;
 
     /// A chunk with two samples of a series. The second one can take the fast path.
     fn encode_chunk(labels: &BTreeMap<String, String>) -> Vec<u8> {
@@ -450,7 +456,9 @@ mod tests {
         let mut chunk = vec![0, 0];
         for time_ms in [1_700_000_000_000, 1_700_000_000_001] {
             put_message_field(1, &mut chunk, |out| {
-                RemoteWriteSeries::default().with_labels(&labels).write_key(out);
+                RemoteWriteSeries::default()
+                    .with_labels(&labels)
+                    .append_encoded_labels(out);
                 put_message_field(2, out, |out| put_varint_field(2, time_ms, out));
             });
         }
@@ -474,13 +482,13 @@ mod tests {
             let rules = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: [{rules}] }} }}")).unwrap().agents.remove(0).rules;
             let router = if is_on_link {
                 let filter = LinkFilter { rules: rules.into(), ..LinkFilter::default() };
-                LineRouter::new(&[vec![RoutableLink { link: 0, filter, ring: None }]])
+                LineRouter::new(&[vec![RoutableLink { index: 0, filter, ring: None }]])
             } else {
-                LineRouter::with_one_link().with_rules(NodeRules::new(&rules))
+                LineRouter::with_one_link().with_rules(NodeMetricRules::new(&rules))
             };
             labels.insert("__name__".into(), name);
 
-            let (chunks, _) = RequestRouter::route_chunk(&router, 0, &Permissions::unrestricted(), &encode_chunk(&labels)).unwrap();
+            let (chunks, _) = RemoteWriteSeriesRouter::route_chunk(&router, 0, &Permissions::unrestricted(), &encode_chunk(&labels)).unwrap();
 
             labels.retain(|label, _| label != "name" && label != "pod");
             labels.extend([("dc".into(), "eu".into()), ("Z".into(), "é".into())]);
@@ -509,10 +517,10 @@ mod tests {
         let router = LineRouter::with_one_link();
         let permissions = Permissions::unrestricted();
         let mut request_router =
-            RequestRouter::new(&router, 0, &permissions, RemoteWriteSenderInfo::default());
+            RemoteWriteSeriesRouter::new(&router, 0, &permissions, RemoteWriteSenderInfo::default());
         request_router.add_item(RemoteWriteItem::Series(series));
 
-        request_router.complete_chunks();
+        request_router.complete_partial_chunks();
         assert_eq!(
             request_router.take_completed_chunks().len() + request_router.stats.rejections.rejected.len(),
             1

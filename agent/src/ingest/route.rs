@@ -1,4 +1,4 @@
-//! Groups lines by destination links, according to their queue's [`RoutingTable`]. Lines are routed before they are batched,
+//! Groups lines by destination links, according to their queue's [`MetricLinkRouter`]. Lines are routed before they are batched,
 //! so a batch belongs to one queue and one link set, and is never split. Does no I/O.
 
 use std::borrow::Cow;
@@ -8,14 +8,14 @@ use memchr::memchr;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 use topology::exporter_label::TagEdits;
-use topology::model::RoutingTable;
+use topology::model::MetricLinkRouter;
 pub use topology::model::{LinkFilter, RoutableLink};
 
 use line::{RejectionReason, ValidatedLines, rename_rejection_reason};
 use spool::{LinkIndex, LinkSet};
 
-use crate::ingest::decisions::{CachedDecision, DecisionCache};
-use crate::ingest::rules::NodeRules;
+use crate::ingest::decisions::{NameDecisionCache, RuleOrRouteDecision};
+use crate::ingest::rules::NodeMetricRules;
 
 /// Routes lines to link sets. The node's rules are applied first.
 #[derive(Debug, Clone)]
@@ -23,18 +23,18 @@ pub struct LineRouter {
     link_sets: Vec<LinkSet>,
     /// The links to ring shards.
     shard_links: Vec<LinkIndex>,
-    queues: Vec<QueueRoutes>,
-    rules: Arc<NodeRules>,
-    cache: Arc<Mutex<DecisionCache>>,
+    queues: Vec<QueueLinkSets>,
+    rules: Arc<NodeMetricRules>,
+    cache: Arc<Mutex<NameDecisionCache>>,
 }
 
 /// The routes of one queue.
 #[derive(Debug, Clone)]
-struct QueueRoutes {
-    routes: RoutingTable,
+struct QueueLinkSets {
+    routes: MetricLinkRouter,
     /// The global index of this queue's first link set.
     first_set: usize,
-    /// See [`RoutingTable::unconditional_sets`]. These routes need no cache. The set indices are global.
+    /// See [`MetricLinkRouter::name_independent_link_sets`]. These routes need no cache. The set indices are global.
     unconditional: Option<Vec<(usize, TagEdits)>>,
 }
 
@@ -52,7 +52,7 @@ pub struct RoutedLines<'a> {
 }
 
 /// Collects the lines of one queue in a buffer per link set. Its set indexes are relative to the queue.
-struct LinkSetBuffers {
+struct LinkSetLineBuffers {
     buffers: Vec<Vec<u8>>,
     /// Per buffer, the number of lines that are copies.
     copies: Vec<u32>,
@@ -77,7 +77,7 @@ impl LineRouter {
         let all_links = queues.iter().flatten();
         let shard_links = all_links
             .filter(|link| link.ring.is_some())
-            .map(|link| LinkIndex(link.link))
+            .map(|link| LinkIndex(link.index))
             .collect();
         let mut router = Self {
             link_sets: Vec::new(),
@@ -88,7 +88,7 @@ impl LineRouter {
         };
 
         for (queue, links) in queues.iter().enumerate() {
-            let routes = RoutingTable::new(links);
+            let routes = MetricLinkRouter::new(links);
             let first_set = router.link_sets.len();
             for set in routes.link_sets() {
                 let links = set.iter().copied().map(LinkIndex).collect();
@@ -96,30 +96,30 @@ impl LineRouter {
             }
 
             // Convert the queue's set indexes to global indexes.
-            let mut unconditional = routes.unconditional_sets();
+            let mut unconditional = routes.name_independent_link_sets();
             if let Some(sets) = &mut unconditional {
                 for (set, _) in sets {
                     *set += first_set;
                 }
             }
 
-            router.queues.push(QueueRoutes { routes, first_set, unconditional });
+            router.queues.push(QueueLinkSets { routes, first_set, unconditional });
         }
         router
     }
 
     /// A router for one queue, whose lines all go to one link.
     pub fn with_one_link() -> Self {
-        Self::new(&[vec![RoutableLink { link: 0, filter: LinkFilter::default(), ring: None }]])
+        Self::new(&[vec![RoutableLink { index: 0, filter: LinkFilter::default(), ring: None }]])
     }
 
     /// The same router with these rules.
-    pub(crate) fn with_rules(self, rules: impl Into<Arc<NodeRules>>) -> Self {
+    pub(crate) fn with_rules(self, rules: impl Into<Arc<NodeMetricRules>>) -> Self {
         Self { rules: rules.into(), ..self }
     }
 
     /// The rules to apply before [`Self::route_lines`].
-    pub(crate) fn rules(&self) -> &Arc<NodeRules> {
+    pub(crate) fn rules(&self) -> &Arc<NodeMetricRules> {
         &self.rules
     }
 
@@ -129,7 +129,7 @@ impl LineRouter {
     }
 
     /// Whether a link set is a ring shard.
-    pub(crate) fn is_shard(&self, link_set: usize) -> bool {
+    pub(crate) fn is_shard_link_set(&self, link_set: usize) -> bool {
         self.link_sets[link_set]
             .links
             .first()
@@ -150,14 +150,14 @@ impl LineRouter {
         name: &[u8],
         metrics: u64,
     ) -> SmallVec<[(usize, Option<Vec<u8>>); 2]> {
-        let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
+        let QueueLinkSets { routes, first_set, .. } = &self.queues[queue];
         if !routes.depends_on_names() {
             return smallvec![(*first_set, None)];
         }
 
         let mut cache = self.cache.lock();
         let decision = cache
-            .look_up(queue, std::iter::once(name), metrics, link_set_selector(routes))
+            .decide_and_count(queue, std::iter::once(name), metrics, link_set_selector(routes))
             .get(0);
 
         let mut destinations = SmallVec::new();
@@ -179,17 +179,17 @@ impl LineRouter {
         queue: usize,
         lines: &'a mut ValidatedLines,
     ) -> (Vec<RoutedLines<'a>>, u64) {
-        let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
+        let QueueLinkSets { routes, first_set, .. } = &self.queues[queue];
         let timestamps = lines.timestamps;
 
         // Fast path: all lines go to the same links, and need not be copied.
         if !routes.depends_on_names() {
-            if lines.lines.is_empty() {
+            if lines.text.is_empty() {
                 return (Vec::new(), 0);
             }
             let group = RoutedLines {
                 link_set: *first_set,
-                lines: Cow::Borrowed(&lines.lines),
+                lines: Cow::Borrowed(&lines.text),
                 copies: 0,
                 timestamps,
             };
@@ -198,7 +198,7 @@ impl LineRouter {
 
         // The buffers live in `lines`, so that the next call can reuse them.
         let buffers = std::mem::take(&mut lines.routed_lines);
-        let mut output = LinkSetBuffers::new(buffers, routes.link_sets().len(), lines.lines.len());
+        let mut output = LinkSetLineBuffers::new(buffers, routes.link_sets().len(), lines.text.len());
         self.distribute_lines(queue, lines, &mut output);
         for (reason, line) in &output.invalid_lines {
             lines.reject(*reason, line);
@@ -220,12 +220,12 @@ impl LineRouter {
     }
 
     /// Copies each line to the buffers of its link sets, under the name that it has there.
-    fn distribute_lines(&self, queue: usize, lines: &ValidatedLines, output: &mut LinkSetBuffers) {
-        let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
+    fn distribute_lines(&self, queue: usize, lines: &ValidatedLines, output: &mut LinkSetLineBuffers) {
+        let QueueLinkSets { routes, first_set, .. } = &self.queues[queue];
 
         if let Some(sets) = self.unconditional_routes(queue) {
             let mut new_name = Vec::new();
-            for (name, fields) in lines.split_lines() {
+            for (name, fields) in lines.lines_split_at_name() {
                 let mut line = LineRoutingState::new(name, fields);
                 for (set, edits) in sets {
                     new_name.clear();
@@ -237,8 +237,8 @@ impl LineRouter {
         }
 
         let mut cache = self.cache.lock();
-        let decisions = cache.look_up(queue, lines.names(), 1, link_set_selector(routes));
-        for ((name, fields), decision) in lines.split_lines().zip(decisions.iter()) {
+        let decisions = cache.decide_and_count(queue, lines.names(), 1, link_set_selector(routes));
+        for ((name, fields), decision) in lines.lines_split_at_name().zip(decisions.iter()) {
             let mut line = LineRoutingState::new(name, fields);
             for (set, new_name) in self.decode_destinations(decision, name, 1) {
                 output.add_line(set, &mut line, new_name);
@@ -251,13 +251,13 @@ impl LineRouter {
     #[inline]
     fn decode_destinations<'d>(
         &self,
-        decision: CachedDecision<'d>,
+        decision: RuleOrRouteDecision<'d>,
         name: &'d [u8],
         metrics: u64,
     ) -> impl Iterator<Item = (usize, &'d [u8])> {
-        let CachedDecision { indexes: sets, text: mut new_names } = decision;
+        let RuleOrRouteDecision { indexes: sets, text: mut new_names } = decision;
         if sets.is_empty() {
-            self.rules.count_unrouted(metrics);
+            self.rules.record_unrouted_metrics(metrics);
         }
 
         sets.iter().map(move |&set| {
@@ -295,7 +295,7 @@ impl LineRouter {
     }
 }
 
-impl LinkSetBuffers {
+impl LinkSetLineBuffers {
     /// Reuses `buffers` to distribute `total_bytes` of lines among `set_count` link sets.
     fn new(mut buffers: Vec<Vec<u8>>, set_count: usize, total_bytes: usize) -> Self {
         buffers.resize(set_count, Vec::new());
@@ -352,7 +352,7 @@ impl<'a> LineRoutingState<'a> {
 ///
 /// For example, the sets `[0, 2]` with the text `"web.load eu.web.load "` send `web.load` unchanged to set 0, and
 /// renamed to set 2. [`LineRouter::decode_destinations`] reads this format.
-fn link_set_selector(routes: &RoutingTable) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
+fn link_set_selector(routes: &MetricLinkRouter) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
     |name, text| {
         let (sets, new_names): (_, Vec<_>) = routes.link_sets_for_name(name).into_iter().unzip();
 
@@ -375,14 +375,14 @@ mod tests {
 
     fn link_matching(link: usize, pattern: &str) -> RoutableLink {
         RoutableLink {
-            link,
+            index: link,
             filter: LinkFilter::from_patterns([NamePattern::parse(pattern).unwrap()]),
             ring: None,
         }
     }
 
     fn link_with_filter(link: usize, filter: LinkFilter) -> RoutableLink {
-        RoutableLink { link, filter, ring: None }
+        RoutableLink { index: link, filter, ring: None }
     }
 
     /// Checks the links and the lines of each group.
@@ -506,7 +506,7 @@ mod tests {
             assert_eq!(groups, [("b 1 1\nc 4 1\n", 0), ("ab 1 1\na 2 1\n", 1)]);
             assert_eq!(invalidated_count, 1);
             assert_eq!(validated_lines.rejected[0].line, b"a 2 1");
-            assert_eq!(router.rules.views()[0].metrics, round);
+            assert_eq!(router.rules.match_counts()[0].metrics, round);
         }
     }
 }

@@ -5,20 +5,22 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use line::{LineRevision, RejectedLine, RejectionReason, ValidatedLines};
+use line::{LineRevisionAction, RejectedLine, RejectionReason, ValidatedLines};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::exporter_label::TagEdits;
-use topology::model::{PatternList, Rule, RuleAction, RuleOutcome, apply_rules, split_final_tag_edits};
+use topology::model::{
+    PatternListMatcher, Rule, RuleAction, RuleOutcome, apply_rules, split_final_tag_edits,
+};
 
-use crate::ingest::decisions::{CachedDecision, DecisionCache, DecisionLookup};
+use crate::ingest::decisions::{NameDecisionCache, NameDecisions, RuleOrRouteDecision};
 
 /// The maximum number of rules listed in the status. `/metrics` includes all rules.
 pub(crate) const MAX_RULES_SHOWN: usize = 10;
 
 /// The rules of one node.
 #[derive(Debug, Default)]
-pub struct NodeRules {
+pub struct NodeMetricRules {
     rules: Vec<Rule>,
     /// The number of leading rules that need pattern matching.
     pattern_rule_count: usize,
@@ -33,16 +35,16 @@ pub struct NodeRules {
 /// Finds the rules that match a name.
 #[derive(Debug)]
 struct RuleMatcher {
-    patterns: PatternList,
+    patterns: PatternListMatcher,
     /// Caches the rules that apply to each name, and the new name followed by a space.
     ///
     /// The space distinguishes a rename to an empty name from no rename, for which the text is empty.
-    cache: DecisionCache,
+    cache: NameDecisionCache,
 }
 
 /// A rule that drops or renames, in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RuleView {
+pub(crate) struct RuleMatchCountView {
     /// Such as `drop web.**`.
     pub(crate) rule: String,
     /// `drop` or `rename`.
@@ -51,15 +53,15 @@ pub(crate) struct RuleView {
     pub(crate) metrics: u64,
 }
 
-impl NodeRules {
+impl NodeMetricRules {
     /// Compiles `rules`.
     pub fn new(rules: &[Rule]) -> Self {
         let (pattern_rules, edits) = split_final_tag_edits(rules);
         let matcher = if pattern_rules.is_empty() {
             None
         } else {
-            let patterns = PatternList::new(pattern_rules.iter().map(|rule| &rule.pattern));
-            Some(Mutex::new(RuleMatcher { patterns, cache: DecisionCache::default() }))
+            let patterns = PatternListMatcher::new(pattern_rules.iter().map(|rule| &rule.pattern));
+            Some(Mutex::new(RuleMatcher { patterns, cache: NameDecisionCache::default() }))
         };
 
         Self {
@@ -77,7 +79,7 @@ impl NodeRules {
 
         if let Some(matcher) = &self.matcher {
             let mut matcher = matcher.lock();
-            let decisions = matcher.look_up(&self.rules, lines.names(), 1);
+            let decisions = matcher.match_and_count(&self.rules, lines.names(), 1);
             let revisions = decisions.iter().enumerate().filter_map(|(index, decision)| {
                 let revision = self.decode_revision(decision)?;
                 Some((index, revision))
@@ -86,7 +88,7 @@ impl NodeRules {
         }
 
         if !self.tag_edits.is_empty() {
-            self.count_tagged(lines.valid_count() as u64);
+            self.record_tagged_metrics(lines.valid_count() as u64);
             lines.rename_all(|name, out| self.tag_edits.apply_into(name, out));
         }
 
@@ -104,7 +106,7 @@ impl NodeRules {
     }
 
     /// Counts `metrics` to which [`Self::tag_edits`] were applied.
-    pub(crate) fn count_tagged(&self, metrics: u64) {
+    pub(crate) fn record_tagged_metrics(&self, metrics: u64) {
         self.tagged_metrics.fetch_add(metrics, Ordering::Relaxed);
     }
 
@@ -115,24 +117,26 @@ impl NodeRules {
         };
 
         let mut matcher = matcher.lock();
-        let decision = matcher.look_up(&self.rules, std::iter::once(name), metrics).get(0);
+        let decision = matcher
+            .match_and_count(&self.rules, std::iter::once(name), metrics)
+            .get(0);
         match self.decode_revision(decision) {
             None => RuleOutcome::Passed(name.into()),
-            Some(LineRevision::Rename(new_name)) => RuleOutcome::Passed(new_name.to_vec().into()),
+            Some(LineRevisionAction::Rename(new_name)) => RuleOutcome::Passed(new_name.to_vec().into()),
             Some(_) => RuleOutcome::Dropped,
         }
     }
 
     /// Returns `None` if the metric is unchanged.
     #[inline]
-    fn decode_revision<'d>(&self, decision: CachedDecision<'d>) -> Option<LineRevision<'d>> {
+    fn decode_revision<'d>(&self, decision: RuleOrRouteDecision<'d>) -> Option<LineRevisionAction<'d>> {
         if let [new_name @ .., _space] = decision.text {
-            return Some(LineRevision::Rename(new_name));
+            return Some(LineRevisionAction::Rename(new_name));
         }
 
         let last_rule = *decision.indexes.last()?;
         match self.rules[last_rule].action {
-            RuleAction::Drop => Some(LineRevision::Drop),
+            RuleAction::Drop => Some(LineRevisionAction::Drop),
             _ => None,
         }
     }
@@ -145,7 +149,7 @@ impl NodeRules {
     }
 
     /// Cleans and revalidates lines that were rejected for name bytes that a `clean` rule replaces.
-    pub(super) fn clean_rejected_names(&self, lines: &mut ValidatedLines, now_seconds: i64) {
+    pub(super) fn clean_and_revalidate_rejected(&self, lines: &mut ValidatedLines, now_seconds: i64) {
         let rejections: Vec<_> = lines
             .rejected
             .extract_if(.., |rejection| self.can_clean(rejection))
@@ -170,12 +174,12 @@ impl NodeRules {
     }
 
     /// Counts `metrics` that per-link rules dropped for every link.
-    pub(super) fn count_unrouted(&self, metrics: u64) {
+    pub(super) fn record_unrouted_metrics(&self, metrics: u64) {
         self.unrouted_metrics.fetch_add(metrics, Ordering::Relaxed);
     }
 
     /// The rules that drop or rename, with their counts.
-    pub(crate) fn views(&self) -> Vec<RuleView> {
+    pub(crate) fn match_counts(&self) -> Vec<RuleMatchCountView> {
         let metrics_by_rule = match &self.matcher {
             Some(matcher) => matcher.lock().cache.metric_counts_by_index(),
             None => HashMap::new(),
@@ -193,12 +197,12 @@ impl NodeRules {
             } else {
                 self.tagged_metrics.load(Ordering::Relaxed)
             };
-            views.push(RuleView { rule: rule.to_string(), action: action.to_owned(), metrics });
+            views.push(RuleMatchCountView { rule: rule.to_string(), action: action.to_owned(), metrics });
         }
 
         let unrouted_metrics = self.unrouted_metrics.load(Ordering::Relaxed);
         if unrouted_metrics > 0 {
-            views.push(RuleView {
+            views.push(RuleMatchCountView {
                 rule: "drop for each link".to_owned(),
                 action: "drop".to_owned(),
                 metrics: unrouted_metrics,
@@ -208,8 +212,8 @@ impl NodeRules {
     }
 
     /// Returns the rules with the most matches, in topology order.
-    pub(crate) fn most_matched_rules(&self) -> Vec<RuleView> {
-        let mut rules: Vec<_> = self.views().into_iter().enumerate().collect();
+    pub(crate) fn most_matched_rules(&self) -> Vec<RuleMatchCountView> {
+        let mut rules: Vec<_> = self.match_counts().into_iter().enumerate().collect();
         rules.sort_by_key(|(_, rule)| Reverse(rule.metrics));
         rules.truncate(MAX_RULES_SHOWN);
 
@@ -219,16 +223,16 @@ impl NodeRules {
 }
 
 impl RuleMatcher {
-    fn look_up<'n>(
+    fn match_and_count<'n>(
         &mut self,
         rules: &[Rule],
         names: impl Iterator<Item = &'n [u8]> + Clone,
         metrics: u64,
-    ) -> DecisionLookup<'_> {
+    ) -> NameDecisions<'_> {
         // The rules are the same for every queue, so all queues share the cached decisions.
         const ANY_QUEUE: usize = 0;
 
-        self.cache.look_up(ANY_QUEUE, names, metrics, |name, text| {
+        self.cache.decide_and_count(ANY_QUEUE, names, metrics, |name, text| {
             let (outcome, applied_rules) =
                 apply_rules(rules, name, |start, name| self.patterns.first_match(start, name));
             if let RuleOutcome::Passed(Cow::Owned(new_name)) = outcome {
@@ -254,12 +258,12 @@ mod tests {
 
     use super::*;
 
-    fn rules(list: &str) -> NodeRules {
+    fn rules(list: &str) -> NodeMetricRules {
         let topology = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: {list} }} }}")).unwrap();
-        NodeRules::new(&topology.agents[0].rules)
+        NodeMetricRules::new(&topology.agents[0].rules)
     }
 
-    fn validate_and_apply(rules: &NodeRules, lines: &str) -> ValidatedLines {
+    fn validate_and_apply(rules: &NodeMetricRules, lines: &str) -> ValidatedLines {
         let mut validated_lines = ValidatedLines::default();
         validate_lines(lines.as_bytes(), 1_700_000_000, &mut validated_lines);
         rules.apply(&mut validated_lines);
@@ -284,14 +288,14 @@ mod tests {
         for _ in 0..3 {
             let validated_lines = validate_and_apply(&rules, "a.kept 1\na.x 2\nb.y.z;t=1 3\nd 4\na.y 5\n");
             assert_eq!(
-                validated_lines.lines,
+                validated_lines.text,
                 b"a.kept 1 1700000000\nc.y.z;t=1 3 1700000000\nd 4 1700000000\n"
             );
             assert_eq!((validated_lines.valid_count(), validated_lines.rejected_count()), (3, 0));
         }
 
         let counts: Vec<_> = rules
-            .views()
+            .match_counts()
             .into_iter()
             .map(|view| (view.rule, view.metrics))
             .collect();
@@ -308,7 +312,7 @@ mod tests {
             .iter()
             .map(|rejection| rejection.reason)
             .collect();
-        assert_eq!((validated_lines.valid_count(), &*validated_lines.lines), (0, &b""[..]));
+        assert_eq!((validated_lines.valid_count(), &*validated_lines.text), (0, &b""[..]));
         assert_eq!(reasons, [RejectionReason::Name, RejectionReason::Name, RejectionReason::TooLong]);
     }
 
@@ -329,8 +333,8 @@ mod tests {
 
             for _ in 0..2 {
                 let actual = validate_and_apply(&rules, std::str::from_utf8(&lines).unwrap());
-                prop_assert_eq!(&actual.lines, &names.iter().flat_map(expected_line).collect::<Vec<_>>());
-                prop_assert_eq!(actual.names().flat_map(line).collect::<Vec<_>>(), &actual.lines[..]);
+                prop_assert_eq!(&actual.text, &names.iter().flat_map(expected_line).collect::<Vec<_>>());
+                prop_assert_eq!(actual.names().flat_map(line).collect::<Vec<_>>(), &actual.text[..]);
             }
         }
     }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use spool::{GlobalBatchId, PeerBatch, PeerBatchStorage, RawBatch, SealedBatch};
 use tokio::time::Instant;
 
-use crate::ingest::requests::{RequestRouter, RoutedChunk};
+use crate::ingest::requests::{RemoteWriteSeriesRouter, RoutedRemoteWriteChunk};
 use crate::ingest::route::LineRouter;
 use crate::ingest::taps::TapRegistry;
 use crate::users::TrustedPeer;
@@ -39,9 +39,9 @@ pub(crate) fn check_for_routing_loop(origin: &BatchOrigin, node: &str) -> Result
 /// Logs rejected lines from peers, because the producers already have a receipt and never see the rejection. The first
 /// rejection per node and reason is logged immediately, then at most one per minute.
 #[derive(Debug, Default)]
-pub(super) struct PeerRejectionLog(Mutex<LogThrottle>);
+pub(super) struct PeerRejectedLineLog(Mutex<LogThrottle>);
 
-impl PeerRejectionLog {
+impl PeerRejectedLineLog {
     /// Records that lines from `node` were rejected, and logs it unless throttled.
     pub(super) fn log_rejections(&self, node: &str, lines: &ValidatedLines) {
         let Some(RejectedLine { reason, line }) = lines.rejected.first() else {
@@ -128,7 +128,7 @@ impl PeerBatchRouter<'_> {
                     seq: part.seq,
                 },
                 checksum: crc32c(part_content),
-                accepted_at: self.batch.accepted_period(),
+                accepted_at: self.batch.accepted_time_range(),
                 sent_by: self.peer.name().clone(),
                 is_on_expected_route,
                 lane: origin.lane,
@@ -158,16 +158,16 @@ impl PeerBatchRouter<'_> {
         line::validate_accepted_lines(content, now_seconds, lines);
         self.peer.permissions().reject_forbidden_names(lines, 0);
         self.router.rules().apply(lines);
-        self.taps.copy_to_all(self.origin, &lines.lines);
+        self.taps.copy_to_all(self.origin, &lines.text);
 
         let timestamps = lines.timestamps.unwrap_or_default();
         let (groups, invalidated_count) = self.router.route_lines(self.queue, lines);
         if let [group] = &groups[..]
             && invalidated_count == 0
             && group.lines == content
-            && !self.router.is_shard(group.link_set)
+            && !self.router.is_shard_link_set(group.link_set)
         {
-            return self.forward_unchanged(part, group.link_set, timestamps);
+            return self.wrap_unchanged_part(part, group.link_set, timestamps);
         }
 
         let mut sealed_batches = Vec::new();
@@ -176,7 +176,7 @@ impl PeerBatchRouter<'_> {
                 let batch = RawBatch {
                     raw: raw.to_vec(),
                     lines: count_metrics(raw),
-                    accepted_at: self.batch.accepted_period(),
+                    accepted_at: self.batch.accepted_time_range(),
                     timestamps,
                     ..RawBatch::default()
                 };
@@ -194,7 +194,7 @@ impl PeerBatchRouter<'_> {
         lines: &mut ValidatedLines,
     ) -> RoutedBatchPart {
         let Ok((chunks, stats)) =
-            RequestRouter::route_chunk(self.router, self.queue, self.peer.permissions(), content)
+            RemoteWriteSeriesRouter::route_chunk(self.router, self.queue, self.peer.permissions(), content)
         else {
             lines.reject(RejectionReason::Fields, content);
             return RoutedBatchPart::Changed(Vec::new());
@@ -204,11 +204,11 @@ impl PeerBatchRouter<'_> {
         let is_unchanged =
             stats.invalidated_count == 0 && matches!(&chunks[..], [only] if only.chunk.content == content);
         let mut sealed_batches = Vec::new();
-        for RoutedChunk { link_set, chunk, mut copies } in chunks {
+        for RoutedRemoteWriteChunk { link_set, chunk, mut copies } in chunks {
             self.taps.copy_to_all(self.origin, &chunk.content);
-            let batch = RawBatch::from_chunk(chunk, self.batch.accepted_period());
+            let batch = RawBatch::from_chunk(chunk, self.batch.accepted_time_range());
             if is_unchanged {
-                return self.forward_unchanged(part, link_set, batch.timestamps);
+                return self.wrap_unchanged_part(part, link_set, batch.timestamps);
             }
             sealed_batches.push(self.seal_batch(batch, link_set, &mut copies));
         }
@@ -216,7 +216,7 @@ impl PeerBatchRouter<'_> {
     }
 
     /// Wraps a part that is forwarded unchanged.
-    fn forward_unchanged(
+    fn wrap_unchanged_part(
         &self,
         part: &BatchPart,
         link_set: usize,
@@ -225,15 +225,16 @@ impl PeerBatchRouter<'_> {
         let mut lines_by_input = [0; InputKind::ALL.len()];
         lines_by_input[self.origin.input as usize] = part.lines;
 
-        let times = (self.batch.accepted_period(), timestamps);
+        let times = (self.batch.accepted_time_range(), timestamps);
         let sealed = SealedBatch::from_peer_part(part, self.batch.encoding, link_set, times, lines_by_input);
         RoutedBatchPart::Unchanged(self.copy_unawaited_flag(sealed))
     }
 
     fn seal_batch(&self, mut batch: RawBatch, link_set: usize, copies: &mut u32) -> SealedBatch {
-        batch.attribute_lines(batch.lines, self.origin.input, copies);
+        batch.count_lines_for_input(batch.lines, self.origin.input, copies);
 
-        let has_shard_lines = self.router.is_shard(link_set) && self.batch.encoding != BatchEncoding::Request;
+        let has_shard_lines =
+            self.router.is_shard_link_set(link_set) && self.batch.encoding != BatchEncoding::Request;
         let sealed = if has_shard_lines {
             SealedBatch::from_shard_lines(batch, link_set)
         } else {

@@ -43,7 +43,7 @@ pub(crate) use pickle::serve_pickle;
 pub(crate) use session::GraphiteListenerState;
 pub(crate) use tcp::serve_tcp;
 pub(crate) use udp::serve_udp;
-pub(crate) use unix::{UnixSocket, UnixSocketError, is_stale_socket, serve_unix};
+pub(crate) use unix::{GraphiteUnixListener, UnixSocketError, is_stale_socket, serve_unix};
 
 /// During shutdown, the agent keeps reading a socket until it has been idle for this long.
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(50);

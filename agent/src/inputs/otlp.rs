@@ -1,5 +1,5 @@
 //! Ingests OpenTelemetry metrics over gRPC and HTTP. They are translated to remote write series and go through the same
-//! [`RequestPipeline`].
+//! [`SeriesIngestPipeline`].
 //!
 //! ```text
 //! body --transport--> JSON --json--> protobuf --translation--> series --pipeline--> chunks in the spool
@@ -34,14 +34,15 @@ use tokio::io::AsyncBufRead;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use self::collisions::{CollisionDetector, SampledSeries};
+use self::collisions::{CollisionCheckSample, ResourceCollisionDetector};
 use self::names::ResourceAttributes;
-use self::series::SeriesWriter;
-use self::translation::{OtlpTranslator, TranslationError, TranslationEvent};
+use self::series::OtlpSeriesWriter;
+use self::translation::{OtlpTranslationError, OtlpTranslationOutput, OtlpTranslator};
 use self::transport::OtlpTransport;
-use super::post::{self, HttpClientIdentity, HttpInputBackend, PostError, PostRequest};
+use super::post::{self, AdmittedHttpRequest, HttpClientIdentity, HttpInputBackend, HttpInputError};
 use super::remote_write::pipeline::{
-    MAX_BODY_BYTES, PipelineError, RequestPipeline, RequestSealer, block_in_place_if, parse_tenant,
+    MAX_BODY_BYTES, SeriesBatchBuilder, SeriesIngestError, SeriesIngestPipeline, block_in_place_if,
+    parse_tenant,
 };
 use crate::clients::ClientLimiter;
 
@@ -76,22 +77,22 @@ enum OtlpError {
     #[error("the request exceeds {} MiB; send fewer data points per request", MAX_BODY_BYTES >> 20)]
     TooLarge,
     #[error(transparent)]
-    Translation(#[from] TranslationError),
+    Translation(#[from] OtlpTranslationError),
     #[error(transparent)]
-    RequestPipeline(PipelineError),
+    RequestPipeline(SeriesIngestError),
 }
 
-impl From<PipelineError> for OtlpError {
-    fn from(error: PipelineError) -> Self {
+impl From<SeriesIngestError> for OtlpError {
+    fn from(error: SeriesIngestError) -> Self {
         match error {
-            PipelineError::Post(PostError::LoginRequired) => Self::LoginRequired,
+            SeriesIngestError::Post(HttpInputError::LoginRequired) => Self::LoginRequired,
             // Connection errors have the kind `Other`; gzip errors do not.
-            PipelineError::Post(PostError::TruncatedBody(error))
+            SeriesIngestError::Post(HttpInputError::TruncatedBody(error))
                 if error.kind() != std::io::ErrorKind::Other =>
             {
                 Self::MalformedBody(error.to_string())
             }
-            PipelineError::TooLarge => Self::TooLarge,
+            SeriesIngestError::TooLarge => Self::TooLarge,
             error => Self::RequestPipeline(error),
         }
     }
@@ -100,10 +101,10 @@ impl From<PipelineError> for OtlpError {
 impl OtlpError {
     /// Whether the status should report the sender. Traces and logs are not reported, because the SDKs send them by
     /// default.
-    fn is_reportable(&self) -> bool {
+    fn should_show_in_status(&self) -> bool {
         match self {
             Self::WrongMethod | Self::UnsupportedSignal => false,
-            Self::RequestPipeline(error) => error.is_reportable(),
+            Self::RequestPipeline(error) => error.should_show_in_status(),
             _ => true,
         }
     }
@@ -114,7 +115,7 @@ impl OtlpError {
             Self::WrongPath | Self::UnsupportedSignal => StatusCode::NOT_FOUND,
             Self::LoginRequired => StatusCode::UNAUTHORIZED,
             Self::UnsupportedContentType | Self::UnsupportedEncoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Self::MalformedBody(_) | Self::Translation(TranslationError::Malformed) => {
+            Self::MalformedBody(_) | Self::Translation(OtlpTranslationError::Malformed) => {
                 StatusCode::BAD_REQUEST
             }
             Self::TooLarge | Self::Translation(_) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -124,22 +125,22 @@ impl OtlpError {
 }
 
 /// The state that all OTLP listeners of a node share.
-pub(crate) type SharedCollisionDetector = Arc<Mutex<CollisionDetector>>;
+pub(crate) type SharedCollisionDetector = Arc<Mutex<ResourceCollisionDetector>>;
 
 /// Returns the listener's HTTP service.
-pub(crate) fn http_service(
+pub(crate) fn otlp_http_service(
     backend: watch::Receiver<HttpInputBackend>,
     clients: ClientLimiter,
     collisions: SharedCollisionDetector,
 ) -> Router {
-    let pipeline = RequestPipeline::new(InputKind::Otlp, backend, clients, BACKPRESSURE_TIMEOUT);
+    let pipeline = SeriesIngestPipeline::new(InputKind::Otlp, backend, clients, BACKPRESSURE_TIMEOUT);
     Router::new()
         .fallback(handle_request)
         .with_state((pipeline, collisions))
 }
 
 async fn handle_request(
-    State((pipeline, collisions)): State<(RequestPipeline, SharedCollisionDetector)>,
+    State((pipeline, collisions)): State<(SeriesIngestPipeline, SharedCollisionDetector)>,
     Extension(client): Extension<HttpClientIdentity>,
     request: Request,
 ) -> Response {
@@ -150,7 +151,7 @@ async fn handle_request(
         Err(error) => error,
     };
 
-    if error.is_reportable() {
+    if error.should_show_in_status() {
         pipeline.record_rejection(address, &format!("OTLP: {error}"));
     }
     drop(timeout(DISCARD_TIMEOUT, post::discard_body(&head, &mut body)).await);
@@ -161,8 +162,8 @@ async fn handle_request(
 
 /// Reads, translates and commits a request, and returns the receipt.
 async fn ingest_request(
-    pipeline: &RequestPipeline,
-    collisions: &Mutex<CollisionDetector>,
+    pipeline: &SeriesIngestPipeline,
+    collisions: &Mutex<ResourceCollisionDetector>,
     client: HttpClientIdentity,
     head: &Parts,
     body: &mut (impl AsyncBufRead + Unpin),
@@ -176,28 +177,29 @@ async fn ingest_request(
     };
 
     let address = client.address;
-    let mut request = pipeline.admit(client, &queue, &head.headers).await?;
+    let mut request = pipeline.admit_and_throttle(client, &queue, &head.headers).await?;
     let (mut message, _body_memory) = transport.read_body(pipeline, address, &head.headers, body).await?;
 
     let transcoding_bytes = if transport == OtlpTransport::Json {
-        json::max_protobuf_bytes(message.len())
+        json::max_protobuf_bytes_for_json(message.len())
     } else {
         0
     };
     let memory = pipeline
-        .reserve_memory(address, transcoding_bytes + translation::required_memory(message.len()))
+        .reserve_memory(address, transcoding_bytes + translation::translation_memory_bytes(message.len()))
         .await?;
     if transport == OtlpTransport::Json {
-        message =
-            block_in_place_if(message.len() > MAX_INLINE_MESSAGE_BYTES, || json::to_protobuf(&message))?;
+        message = block_in_place_if(message.len() > MAX_INLINE_MESSAGE_BYTES, || {
+            json::otlp_json_to_protobuf(&message)
+        })?;
     }
 
     let intake = request.intake.clone();
-    let routing = pipeline.acquire_routing(&mut request, &intake).await?;
+    let routing = pipeline.lock_routing_when_not_full(&mut request, &intake).await?;
     let request_hash =
         pipeline.hash((address, &request.queue, request.permissions().login(), &tenant, &message));
     let destination_hash = pipeline.hash((&request.queue, &tenant));
-    let mut sealer = RequestSealer::new(
+    let mut sealer = SeriesBatchBuilder::new(
         &request,
         &routing,
         RemoteWriteSenderInfo::for_otlp_tenant(tenant),
@@ -212,14 +214,15 @@ async fn ingest_request(
     } else {
         (*request.sender.peer).into()
     };
-    let writer = SeriesWriter::new(&settings, &default_host, intake.wall_time());
+    let writer = OtlpSeriesWriter::new(&settings, &default_host, intake.wall_time());
 
     let now = Instant::now();
     let mut attribute_to_promote = None;
-    let on_resource = |resource: &ResourceAttributes, series: &SampledSeries| {
-        if let Some(attribute) = collisions
-            .lock()
-            .record_and_check(destination_hash, resource, series, now)
+    let on_resource = |resource: &ResourceAttributes, series: &CollisionCheckSample| {
+        if let Some(attribute) =
+            collisions
+                .lock()
+                .record_and_suggest_attribute(destination_hash, resource, series, now)
         {
             attribute_to_promote = Some(attribute);
         }
@@ -244,7 +247,7 @@ async fn ingest_request(
 
     let receipt = transport.success_response(rejected_points, &warning);
     pipeline
-        .commit(&mut request, routing, request_hash, sealed_request)
+        .commit_unless_duplicate(&mut request, routing, request_hash, sealed_request)
         .await?;
     Ok(receipt)
 }
@@ -253,26 +256,26 @@ async fn ingest_request(
 /// rejected sample.
 fn translate_message(
     message: &[u8],
-    writer: SeriesWriter<'_>,
-    request: &PostRequest,
-    sealer: &mut RequestSealer<'_>,
-    mut on_resource: impl FnMut(&ResourceAttributes, &SampledSeries),
+    writer: OtlpSeriesWriter<'_>,
+    request: &AdmittedHttpRequest,
+    sealer: &mut SeriesBatchBuilder<'_>,
+    mut on_resource: impl FnMut(&ResourceAttributes, &CollisionCheckSample),
 ) -> Result<u64, OtlpError> {
-    let mut buffer = SeriesBuffer::default();
-    let on_event = |event: TranslationEvent<'_>| -> Result<(), OtlpError> {
+    let mut buffer = TranslatedSeriesBuffer::default();
+    let on_event = |event: OtlpTranslationOutput<'_>| -> Result<(), OtlpError> {
         match event {
             // The agent generates this series, so lacking permission for it is not the sender's error.
-            TranslationEvent::TargetInfo(_) if !request.permissions().allows_name(TARGET_INFO.as_bytes()) => {
-            }
-            TranslationEvent::Point(series) | TranslationEvent::TargetInfo(series) => {
+            OtlpTranslationOutput::TargetInfo(_)
+                if !request.permissions().allows_name(TARGET_INFO.as_bytes()) => {}
+            OtlpTranslationOutput::Point(series) | OtlpTranslationOutput::TargetInfo(series) => {
                 buffer.series.extend_from_slice(series);
-                buffer.groups.push(SeriesGroup {
+                buffer.groups.push(BufferedOtlpPoint {
                     end: buffer.series.len(),
-                    is_accepted_point: matches!(event, TranslationEvent::Point(_)),
+                    is_accepted_point: matches!(event, OtlpTranslationOutput::Point(_)),
                 });
             }
-            TranslationEvent::ResourceComplete(resource, series) => on_resource(resource, series),
-            TranslationEvent::RejectedPoint(reason, name) => {
+            OtlpTranslationOutput::ResourceComplete(resource, series) => on_resource(resource, series),
+            OtlpTranslationOutput::RejectedPoint(reason, name) => {
                 sealer.rejections_mut().reject(reason, name.as_bytes());
                 buffer.rejected_points += 1;
             }
@@ -291,25 +294,25 @@ fn translate_message(
 
 /// Buffered series that have not been split into chunks yet.
 #[derive(Default)]
-struct SeriesBuffer {
+struct TranslatedSeriesBuffer {
     series: Vec<u8>,
-    groups: Vec<SeriesGroup>,
+    groups: Vec<BufferedOtlpPoint>,
     /// The number of points rejected so far in this request.
     rejected_points: u64,
 }
 
 /// The buffered series of one point, or one sample of `target_info`.
-struct SeriesGroup {
-    /// The end offset in [`SeriesBuffer::series`].
+struct BufferedOtlpPoint {
+    /// The end offset in [`TranslatedSeriesBuffer::series`].
     end: usize,
     /// Whether this is a point, and none of its series has been rejected.
     is_accepted_point: bool,
 }
 
-impl SeriesBuffer {
-    fn flush(&mut self, sealer: &mut RequestSealer<'_>) -> Result<(), OtlpError> {
+impl TranslatedSeriesBuffer {
+    fn flush(&mut self, sealer: &mut SeriesBatchBuilder<'_>) -> Result<(), OtlpError> {
         let message =
-            RemoteWriteParser::new(&self.series, RemoteWriteVersion::V1).map_err(PipelineError::from)?;
+            RemoteWriteParser::new(&self.series, RemoteWriteVersion::V1).map_err(SeriesIngestError::from)?;
         sealer.add_message(message, |unread_bytes| {
             let offset = self.series.len() - unread_bytes;
             let index = self.groups.partition_point(|group| group.end < offset);

@@ -18,7 +18,7 @@ use spool::CommitError;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::clients::budget::{BudgetShare, ResourceBudget};
+use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::client_errors::ClientErrorTracker;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
 use crate::metrics::NodeMetrics;
@@ -32,14 +32,14 @@ const STARTUP_STAGGER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Target groups that are each limited to a quarter of [`MEMORY_BUDGET_BYTES`], which leaves memory for ordinary munin-nodes.
 #[derive(Debug, Clone, Copy)]
-enum PollMemoryGroup {
+enum PollMemoryQuotaGroup {
     Exporters,
     LargeMuninNodes,
 }
 
-impl PollMemoryGroup {
+impl PollMemoryQuotaGroup {
     /// The budget identifies clients by address, so each group gets a dummy address.
-    fn new_reservation(self, memory: &ResourceBudget) -> BudgetShare {
+    fn new_reservation(self, memory: &ResourceBudget) -> ResourceBudgetShare {
         let dummy_address = Ipv4Addr::from(self as u32);
         memory.empty_share(Some(dummy_address.into()))
     }
@@ -51,7 +51,7 @@ pub(crate) trait Pollable: Send {
     fn poll_metrics(
         &mut self,
         due_seconds: i64,
-        context: &PollContext,
+        context: &PollIngestContext,
     ) -> impl Future<Output = PollOutcome> + Send;
 }
 
@@ -68,7 +68,7 @@ pub(crate) enum PollOutcome {
 
 /// Everything that a poll needs to pass its metrics to the intake.
 #[derive(Clone)]
-pub(crate) struct PollContext {
+pub(crate) struct PollIngestContext {
     pub(crate) intake: Intake,
     pub(crate) sender: SenderIdentity,
     pub(crate) clock: Clock,
@@ -82,7 +82,7 @@ pub(crate) struct TargetPoller<A> {
     pub(crate) target: String,
     pub(crate) interval: Duration,
     pub(crate) client: A,
-    pub(crate) context: PollContext,
+    pub(crate) context: PollIngestContext,
     pub(crate) client_errors: Arc<ClientErrorTracker>,
     pub(crate) metrics: Arc<NodeMetrics>,
 }
@@ -97,7 +97,7 @@ impl<A: Pollable> TargetPoller<A> {
 
     async fn poll_forever(&mut self, index: u32) {
         // After a reload, the initial delay must not skip a scheduled poll.
-        let (_, regular_delay) = self.next_poll_time();
+        let (_, regular_delay) = self.next_poll_time_and_delay();
         sleep(first_poll_delay(index, self.interval).min(regular_delay)).await;
 
         let mut due_ms = self.context.clock.now_ms();
@@ -110,16 +110,16 @@ impl<A: Pollable> TargetPoller<A> {
             };
             self.report_outcome(&outcome);
 
-            let (next_poll_ms, delay) = self.next_poll_time();
+            let (next_poll_ms, delay) = self.next_poll_time_and_delay();
             due_ms = next_poll_ms;
             sleep(delay).await;
         }
     }
 
     /// Returns the time of the next poll, and the delay until then.
-    fn next_poll_time(&self) -> (i64, Duration) {
+    fn next_poll_time_and_delay(&self) -> (i64, Duration) {
         let now_ms = self.context.clock.now_ms();
-        let due_ms = next_due_ms(&self.target, self.interval, now_ms);
+        let due_ms = next_poll_due_ms(&self.target, self.interval, now_ms);
         let delay_ms = (due_ms - now_ms).max(0).unsigned_abs();
         (due_ms, Duration::from_millis(delay_ms))
     }
@@ -147,7 +147,7 @@ fn first_poll_delay(index: u32, interval: Duration) -> Duration {
 
 /// Returns the next poll time after `now_ms`. The offset is a hash of the target's address, which spreads the polls
 /// across the interval.
-fn next_due_ms(target: &str, interval: Duration, now_ms: i64) -> i64 {
+fn next_poll_due_ms(target: &str, interval: Duration, now_ms: i64) -> i64 {
     let mut hasher = DefaultHasher::new();
     target.hash(&mut hasher);
     // Dropping one bit makes the hash fit into an `i64`.
@@ -159,7 +159,7 @@ fn next_due_ms(target: &str, interval: Duration, now_ms: i64) -> i64 {
     last_due_ms + interval_ms
 }
 
-impl PollContext {
+impl PollIngestContext {
     /// Passes `lines` to the intake and clears the buffer.
     async fn ingest_lines(&self, lines: &mut String) -> PendingCommit {
         let mut validated_lines = ValidatedLines::default();
@@ -187,13 +187,17 @@ mod tests {
     #[test]
     fn polls_are_always_one_interval_apart() {
         let interval = Duration::from_secs(60);
-        let first = next_due_ms("web1:4949", interval, 1_000_000);
+        let first = next_poll_due_ms("web1:4949", interval, 1_000_000);
 
         assert!((1_000_001..=1_060_000).contains(&first));
-        assert_eq!(next_due_ms("web1:4949", interval, first - 1), first);
-        assert_eq!(next_due_ms("web1:4949", interval, first), first + 60_000);
-        assert_eq!(next_due_ms("web1:4949", interval, first + 61_000), first + 120_000);
-        assert_ne!(next_due_ms("web2:4949", interval, 1_000_000), first, "each target has its own offset");
+        assert_eq!(next_poll_due_ms("web1:4949", interval, first - 1), first);
+        assert_eq!(next_poll_due_ms("web1:4949", interval, first), first + 60_000);
+        assert_eq!(next_poll_due_ms("web1:4949", interval, first + 61_000), first + 120_000);
+        assert_ne!(
+            next_poll_due_ms("web2:4949", interval, 1_000_000),
+            first,
+            "each target has its own offset"
+        );
     }
 
     #[test]

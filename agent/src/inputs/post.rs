@@ -29,12 +29,12 @@ use tokio::time::{sleep_until, timeout};
 pub(super) use self::body::{
     GZIP_DECODER_BYTES, READ_CHUNK_BYTES, discard_body, read_body_chunk, split_request,
 };
-pub(crate) use self::request::{HttpClientIdentity, HttpInputBackend, PostRequest};
-pub(super) use self::response::{PostError, PostSummary, error_response};
+pub(crate) use self::request::{AdmittedHttpRequest, HttpClientIdentity, HttpInputBackend};
+pub(super) use self::response::{HttpIngestSummary, HttpInputError, error_response};
 use crate::clients::ClientLimiter;
-use crate::clients::budget::{BudgetShare, ResourceBudget};
+use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::network::quota_network;
-use crate::clients::yield_budget::YieldBudget;
+use crate::clients::yield_budget::TaskYieldBudget;
 use crate::ingest::intake::PendingCommit;
 
 /// How long a request waits while the spool is full.
@@ -61,7 +61,7 @@ struct PostListenerState {
 }
 
 /// Returns the listener's HTTP service.
-pub(crate) fn http_service(
+pub(crate) fn post_http_service(
     backend: watch::Receiver<HttpInputBackend>,
     clients: ClientLimiter,
     clock: Clock,
@@ -80,7 +80,7 @@ async fn handle_request(
     State(state): State<PostListenerState>,
     Extension(client): Extension<HttpClientIdentity>,
     request: Request,
-) -> Result<Response, PostError> {
+) -> Result<Response, HttpInputError> {
     let (head, mut body) = split_request(request);
     let result = ingest_request(&state, client, &head, &mut body).await;
     if result.is_err() {
@@ -95,14 +95,14 @@ async fn ingest_request(
     client: HttpClientIdentity,
     head: &Parts,
     body: &mut (impl AsyncBufRead + Unpin + Send),
-) -> Result<Response, PostError> {
+) -> Result<Response, HttpInputError> {
     // Treat PUT like POST.
     if head.method != Method::POST && head.method != Method::PUT {
-        return Err(PostError::WrongMethod);
+        return Err(HttpInputError::WrongMethod);
     }
 
     let address = client.address;
-    let mut request = PostRequest::admit(
+    let mut request = AdmittedHttpRequest::admit(
         &state.backend,
         &state.clients,
         client,
@@ -114,8 +114,8 @@ async fn ingest_request(
     let (mut body, _decoder_memory) = decompress_body(state, address, &head.headers, body).await?;
 
     let mut partial_line = PartialLine::default();
-    let mut yield_budget = YieldBudget::default();
-    let mut summary = PostSummary::default();
+    let mut yield_budget = TaskYieldBudget::default();
+    let mut summary = HttpIngestSummary::default();
     let mut pending = PendingCommit::default();
     let mut chunk_count: u32 = 0;
     loop {
@@ -128,7 +128,7 @@ async fn ingest_request(
         partial_line.validate_complete_lines(&chunk, now_seconds, &mut lines);
         if is_end {
             // The body is complete, so its last line is, too.
-            line::validate_lines(&partial_line.finish(), now_seconds, &mut lines);
+            line::validate_lines(&partial_line.take_unterminated_line(), now_seconds, &mut lines);
         }
 
         // The rate limit delays only further lines, not the receipt for earlier lines.
@@ -146,18 +146,18 @@ async fn ingest_request(
         if is_end {
             return Ok(summary.to_response());
         }
-        yield_budget.consume(chunk.len()).await;
+        yield_budget.consume_and_maybe_yield(chunk.len()).await;
     }
 }
 
 /// Passes `lines` to the intake once the spool has free space, and counts them in `summary`.
 async fn ingest_lines(
-    request: &mut PostRequest,
+    request: &mut AdmittedHttpRequest,
     lines: &mut ValidatedLines,
-    summary: &mut PostSummary,
-) -> Result<PendingCommit, PostError> {
+    summary: &mut HttpIngestSummary,
+) -> Result<PendingCommit, HttpInputError> {
     request.charge_rate_limit(lines.line_count());
-    request.wait_for_capacity(SPOOL_FULL_TIMEOUT).await?;
+    request.wait_for_capacity_and_reauthorize(SPOOL_FULL_TIMEOUT).await?;
 
     request.permissions().reject_forbidden_names(lines, 0);
     summary.record_lines(lines);
@@ -176,7 +176,7 @@ async fn decompress_body<'a>(
     client: IpAddr,
     headers: &HeaderMap,
     body: &'a mut (impl AsyncBufRead + Unpin + Send),
-) -> Result<(Pin<Box<dyn AsyncRead + Send + 'a>>, Option<BudgetShare>), PostError> {
+) -> Result<(Pin<Box<dyn AsyncRead + Send + 'a>>, Option<ResourceBudgetShare>), HttpInputError> {
     let encoding = headers
         .get(header::CONTENT_ENCODING)
         .map_or(&b"identity"[..], HeaderValue::as_bytes);
@@ -188,7 +188,7 @@ async fn decompress_body<'a>(
             let memory =
                 timeout(DECODER_WAIT_TIMEOUT, state.gzip_memory.wait_for_share(client, GZIP_DECODER_BYTES))
                     .await;
-            let memory = memory.map_err(|_| PostError::DecodersBusy("gzip"))?;
+            let memory = memory.map_err(|_| HttpInputError::DecodersBusy("gzip"))?;
 
             let mut decoder = GzipDecoder::new(body);
             decoder.multiple_members(true);
@@ -198,12 +198,12 @@ async fn decompress_body<'a>(
             let memory =
                 timeout(DECODER_WAIT_TIMEOUT, state.zstd_memory.wait_for_share(client, ZSTD_DECODER_BYTES))
                     .await;
-            let memory = memory.map_err(|_| PostError::DecodersBusy("zstd"))?;
+            let memory = memory.map_err(|_| HttpInputError::DecodersBusy("zstd"))?;
 
             let mut decoder = ZstdDecoder::new_for_http(body);
             decoder.multiple_members(true);
             Ok((Box::pin(decoder), Some(memory)))
         }
-        _ => Err(PostError::UnsupportedEncoding),
+        _ => Err(HttpInputError::UnsupportedEncoding),
     }
 }

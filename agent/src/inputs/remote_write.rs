@@ -1,5 +1,5 @@
 //! Ingests Prometheus remote write 1.0 and 2.0. A request is committed atomically, as chunks that keep the request
-//! format; see [`forwarder::remote_write`]. Logins, queues and reloads work as in [`post`](super::post).
+//! format; see [`forwarder::remote_write`]. Logins, queues and reloads work as in [`post`].
 
 mod dedup;
 mod head;
@@ -20,14 +20,15 @@ use line::InputKind;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
-use self::head::{BodyCompression, RemoteWriteHead};
+use self::head::{BodyCompression, RemoteWriteRequestHead};
 use self::pipeline::{
-    MAX_BODY_BYTES, PipelineError, RequestPipeline, RequestSealer, SealedRequest, block_in_place_if,
+    MAX_BODY_BYTES, SealedSeriesRequest, SeriesBatchBuilder, SeriesIngestError, SeriesIngestPipeline,
+    block_in_place_if,
 };
-use super::post::{self, HttpClientIdentity, HttpInputBackend, PostError, PostRequest};
+use super::post::{self, AdmittedHttpRequest, HttpClientIdentity, HttpInputBackend, HttpInputError};
 use crate::clients::ClientLimiter;
-use crate::clients::budget::BudgetShare;
-use crate::ingest::intake::RoutingGuard;
+use crate::clients::budget::ResourceBudgetShare;
+use crate::ingest::intake::RoutingLockGuard;
 
 /// The standard path, optionally followed by a queue name.
 const REMOTE_WRITE_PATH: &str = "/api/v1/write";
@@ -60,14 +61,14 @@ enum RemoteWriteInputError {
     #[error("the body is not in snappy's block format; send metric lines to the `post` listener")]
     InvalidSnappy,
     #[error(transparent)]
-    RequestPipeline(PipelineError),
+    RequestPipeline(SeriesIngestError),
 }
 
-impl From<PipelineError> for RemoteWriteInputError {
-    fn from(error: PipelineError) -> Self {
+impl From<SeriesIngestError> for RemoteWriteInputError {
+    fn from(error: SeriesIngestError) -> Self {
         match error {
-            PipelineError::Post(PostError::UnknownQueue(..)) => Self::WrongPath,
-            PipelineError::Post(PostError::LoginRequired) => Self::LoginRequired,
+            SeriesIngestError::Post(HttpInputError::UnknownQueue(..)) => Self::WrongPath,
+            SeriesIngestError::Post(HttpInputError::LoginRequired) => Self::LoginRequired,
             error => Self::RequestPipeline(error),
         }
     }
@@ -75,10 +76,10 @@ impl From<PipelineError> for RemoteWriteInputError {
 
 impl RemoteWriteInputError {
     /// Whether the status should report the sender. A browser visit is not reported, because it carries no samples.
-    fn is_reportable(&self) -> bool {
+    fn should_show_in_status(&self) -> bool {
         match self {
             Self::WrongMethod => false,
-            Self::RequestPipeline(error) => error.is_reportable(),
+            Self::RequestPipeline(error) => error.should_show_in_status(),
             _ => true,
         }
     }
@@ -102,13 +103,16 @@ impl IntoResponse for RemoteWriteInputError {
 }
 
 /// Returns the listener's HTTP service.
-pub(crate) fn http_service(backend: watch::Receiver<HttpInputBackend>, clients: ClientLimiter) -> Router {
-    let pipeline = RequestPipeline::new(InputKind::RemoteWrite, backend, clients, BACKPRESSURE_TIMEOUT);
+pub(crate) fn remote_write_http_service(
+    backend: watch::Receiver<HttpInputBackend>,
+    clients: ClientLimiter,
+) -> Router {
+    let pipeline = SeriesIngestPipeline::new(InputKind::RemoteWrite, backend, clients, BACKPRESSURE_TIMEOUT);
     Router::new().fallback(handle_request).with_state(pipeline)
 }
 
 async fn handle_request(
-    State(pipeline): State<RequestPipeline>,
+    State(pipeline): State<SeriesIngestPipeline>,
     Extension(client): Extension<HttpClientIdentity>,
     request: Request,
 ) -> Result<Response, RemoteWriteInputError> {
@@ -117,7 +121,7 @@ async fn handle_request(
 
     let result = ingest_request(&pipeline, client, &head, &mut body).await;
     if let Err(error) = &result {
-        if error.is_reportable() {
+        if error.should_show_in_status() {
             pipeline.record_rejection(address, &format!("remote write: {error}"));
         }
         post::discard_body(&head, &mut body).await;
@@ -127,7 +131,7 @@ async fn handle_request(
 
 /// Reads, validates and commits a request, and returns the receipt.
 async fn ingest_request(
-    pipeline: &RequestPipeline,
+    pipeline: &SeriesIngestPipeline,
     client: HttpClientIdentity,
     head: &Parts,
     body: &mut (impl AsyncRead + Unpin),
@@ -135,7 +139,7 @@ async fn ingest_request(
     if head.method != Method::POST {
         return Err(RemoteWriteInputError::WrongMethod);
     }
-    let write_head = RemoteWriteHead::parse(head)?;
+    let write_head = RemoteWriteRequestHead::parse(head)?;
     let queue = match head.uri.path().strip_prefix(REMOTE_WRITE_PATH) {
         Some("") => "/",
         Some(queue) => queue,
@@ -143,11 +147,12 @@ async fn ingest_request(
     };
 
     let address = client.address;
-    let mut request = pipeline.admit(client, queue, &head.headers).await?;
-    let (message, memory) = read_message(pipeline, address, write_head.compression, body).await?;
+    let mut request = pipeline.admit_and_throttle(client, queue, &head.headers).await?;
+    let (message, memory) =
+        read_and_decompress_message(pipeline, address, write_head.compression, body).await?;
 
     let intake = request.intake.clone();
-    let routing = pipeline.acquire_routing(&mut request, &intake).await?;
+    let routing = pipeline.lock_routing_when_not_full(&mut request, &intake).await?;
     let user_agent = head.headers.get(header::USER_AGENT);
     let sender_hash = pipeline.hash((address, user_agent, request.permissions().login()));
     let sealed_request = block_in_place_if(message.len() > MAX_INLINE_MESSAGE_BYTES, || {
@@ -160,18 +165,18 @@ async fn ingest_request(
 
     let response = receipt_response(&sealed_request);
     pipeline
-        .commit(&mut request, routing, request_hash, sealed_request)
+        .commit_unless_duplicate(&mut request, routing, request_hash, sealed_request)
         .await?;
     Ok(response)
 }
 
 /// Reads and decompresses the body. Returns the message and its memory reservation.
-async fn read_message(
-    pipeline: &RequestPipeline,
+async fn read_and_decompress_message(
+    pipeline: &SeriesIngestPipeline,
     client: IpAddr,
     compression: BodyCompression,
     body: &mut (impl AsyncRead + Unpin),
-) -> Result<(Vec<u8>, BudgetShare), RemoteWriteInputError> {
+) -> Result<(Vec<u8>, ResourceBudgetShare), RemoteWriteInputError> {
     let (compressed_body, _body_memory) = pipeline.read_body(client, body).await?;
 
     let message_bytes = match compression {
@@ -188,11 +193,11 @@ async fn read_message(
         }
     };
     if message_bytes > MAX_BODY_BYTES {
-        return Err(PipelineError::TooLarge.into());
+        return Err(SeriesIngestError::TooLarge.into());
     }
 
     let memory = pipeline
-        .reserve_memory(client, required_memory(message_bytes))
+        .reserve_memory(client, message_memory_bytes(message_bytes))
         .await?;
     let message = block_in_place_if(message_bytes > MAX_INLINE_MESSAGE_BYTES, || match compression {
         BodyCompression::Snappy => snap::raw::Decoder::new()
@@ -205,20 +210,20 @@ async fn read_message(
 }
 
 /// Returns the memory needed for a message of `bytes` bytes, its symbol table, and its chunks at typical compression.
-fn required_memory(bytes: usize) -> usize {
+fn message_memory_bytes(bytes: usize) -> usize {
     bytes + RemoteWriteParser::max_memory_for(bytes) + pipeline::expected_chunk_bytes(bytes)
 }
 
 /// Validates a `message` and splits it into compressed chunks.
 fn seal_message(
-    pipeline: &RequestPipeline,
-    request: &PostRequest,
-    routing: &RoutingGuard<'_>,
-    head: &RemoteWriteHead,
+    pipeline: &SeriesIngestPipeline,
+    request: &AdmittedHttpRequest,
+    routing: &RoutingLockGuard<'_>,
+    head: &RemoteWriteRequestHead,
     sender_hash: u64,
     message: &[u8],
-    memory: BudgetShare,
-) -> Result<SealedRequest, PipelineError> {
+    memory: ResourceBudgetShare,
+) -> Result<SealedSeriesRequest, SeriesIngestError> {
     let mut items = RemoteWriteParser::new(message, head.version)?;
     let mut next_item = items.next_item()?;
 
@@ -232,7 +237,7 @@ fn seal_message(
         tenant: head.tenant.clone(),
     };
 
-    let mut sealer = RequestSealer::new(request, routing, sender, memory, message.len());
+    let mut sealer = SeriesBatchBuilder::new(request, routing, sender, memory, message.len());
     while let Some(mut item) = next_item {
         if let RemoteWriteItem::Series(series) = &mut item {
             head.add_extra_labels(&mut series.labels);
@@ -251,7 +256,7 @@ fn seal_message(
 }
 
 /// Builds the response to send after the commit. It reports success only if all samples are on disk.
-fn receipt_response(request: &SealedRequest) -> Response {
+fn receipt_response(request: &SealedSeriesRequest) -> Response {
     let stats = &request.stats;
     let headers = [
         ("x-prometheus-remote-write-samples-written", HeaderValue::from(stats.floats)),

@@ -34,12 +34,12 @@ pub(crate) struct SelfMetricsReporter {
     pub clock: Clock,
     pub watermark_tracker: WatermarkTracker,
     /// The totals at the last report. Initially, the spool's totals at startup.
-    pub last_totals: LineTotals,
+    pub last_totals: SelfMetricLineTotals,
 }
 
 /// Line counts since the spool was created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LineTotals {
+pub(crate) struct SelfMetricLineTotals {
     accepted: i64,
     /// Since the agent started.
     rejected: i64,
@@ -48,7 +48,7 @@ pub(crate) struct LineTotals {
     delivered: BTreeMap<String, i64>,
 }
 
-impl LineTotals {
+impl SelfMetricLineTotals {
     /// Combines a spool's totals with `rejected_lines`, the number of lines rejected since startup.
     pub(crate) fn from_report(report: &SpoolReport, rejected_lines: u64) -> Self {
         let link_drops: i64 = report.links.iter().map(LinkReport::dropped_lines).sum();
@@ -92,8 +92,8 @@ impl SelfMetricsReporter {
             return;
         };
         skew_corrector.correct_timestamps(&mut report, self.clock.read());
-        let totals = LineTotals::from_report(&report, self.metrics.total_rejected_lines());
-        if would_displace_metrics(&report, &totals, &self.last_totals) {
+        let totals = SelfMetricLineTotals::from_report(&report, self.metrics.total_rejected_lines());
+        if is_spool_stalled_near_limit(&report, &totals, &self.last_totals) {
             return;
         }
 
@@ -129,7 +129,11 @@ pub(crate) fn format_self_metrics(node: &str, values: &[(String, i64)], minute: 
 }
 
 /// Whether the spool is nearly full and delivering nothing, so that a report would only displace other metrics.
-fn would_displace_metrics(report: &SpoolReport, current: &LineTotals, previous: &LineTotals) -> bool {
+fn is_spool_stalled_near_limit(
+    report: &SpoolReport,
+    current: &SelfMetricLineTotals,
+    previous: &SelfMetricLineTotals,
+) -> bool {
     let is_nearly_full = report.used_bytes >= report.limit_bytes / 4 * 3;
     let is_stalled = current.delivered == previous.delivered;
     is_nearly_full && is_stalled
@@ -154,16 +158,16 @@ pub(crate) fn next_report_minute(last_minute: i64, now_seconds: i64) -> i64 {
 /// Returns the name suffixes and values for one report. `previous` holds the totals at the last report.
 fn self_metric_values(
     report: &SpoolReport,
-    current: &LineTotals,
-    previous: &LineTotals,
+    current: &SelfMetricLineTotals,
+    previous: &SelfMetricLineTotals,
     now: WallTime,
 ) -> Vec<(String, i64)> {
     let backlog_age = now.since(report.oldest_accepted_at().unwrap_or(now));
     let saturate = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let mut values = vec![
-        ("accepted".to_owned(), increase(current.accepted, previous.accepted)),
-        ("refused".to_owned(), increase(current.rejected, previous.rejected)),
-        ("dropped".to_owned(), increase(current.dropped, previous.dropped)),
+        ("accepted".to_owned(), counter_increase(current.accepted, previous.accepted)),
+        ("refused".to_owned(), counter_increase(current.rejected, previous.rejected)),
+        ("dropped".to_owned(), counter_increase(current.dropped, previous.dropped)),
         ("backlog".to_owned(), report.backlog_lines()),
         ("backlog_oldest_age_seconds".to_owned(), backlog_age.as_secs().cast_signed()),
         ("spool_bytes".to_owned(), saturate(report.used_bytes + report.wal_bytes)),
@@ -184,7 +188,10 @@ fn self_metric_values(
             .get(&link.name)
             .copied()
             .unwrap_or(total_before_rename);
-        values.push((format!("links.{path}.delivered"), increase(link.delivered.lines, previous_total)));
+        values.push((
+            format!("links.{path}.delivered"),
+            counter_increase(link.delivered.lines, previous_total),
+        ));
         values.push((format!("links.{path}.backlog"), link.backlog.lines));
     }
     values
@@ -192,7 +199,7 @@ fn self_metric_values(
 
 /// Returns how much a total has grown, or 0. Totals can decrease: a corrupt spool file is replaced, or a late receipt
 /// lowers the dropped count.
-fn increase(current: i64, previous: i64) -> i64 {
+fn counter_increase(current: i64, previous: i64) -> i64 {
     (current - previous).max(0)
 }
 
@@ -230,9 +237,9 @@ mod tests {
 
     #[test]
     fn a_report_has_the_counts_since_the_last_one() {
-        let previous_totals = LineTotals::from_report(&spool_report(100, 80, 9), 4);
+        let previous_totals = SelfMetricLineTotals::from_report(&spool_report(100, 80, 9), 4);
         let current_report = spool_report(150, 125, 8);
-        let current_totals = LineTotals::from_report(&current_report, 6);
+        let current_totals = SelfMetricLineTotals::from_report(&current_report, 6);
 
         let values = self_metric_values(&current_report, &current_totals, &previous_totals, WallTime(30_000));
 
@@ -258,8 +265,8 @@ mod tests {
 
         let values = self_metric_values(
             &now,
-            &LineTotals::from_report(&now, 0),
-            &LineTotals::from_report(&spool_report(5000, 5000, 0), 0),
+            &SelfMetricLineTotals::from_report(&now, 0),
+            &SelfMetricLineTotals::from_report(&spool_report(5000, 5000, 0), 0),
             WallTime(0),
         );
         assert!(values.contains(&("links.new.delivered".to_owned(), 9)), "{values:?}");
@@ -279,11 +286,11 @@ mod tests {
 
     #[test]
     fn there_is_no_report_while_the_spool_fills_up_and_delivers_nothing() {
-        let before = LineTotals::from_report(&spool_report(100, 80, 0), 0);
+        let before = SelfMetricLineTotals::from_report(&spool_report(100, 80, 0), 0);
         let check = |used_bytes, delivered, expected| {
             let report = SpoolReport { used_bytes, ..spool_report(150, delivered, 0) };
             assert_eq!(
-                would_displace_metrics(&report, &LineTotals::from_report(&report, 0), &before),
+                is_spool_stalled_near_limit(&report, &SelfMetricLineTotals::from_report(&report, 0), &before),
                 expected
             );
         };
@@ -313,7 +320,7 @@ mod tests {
             metrics,
             clock,
             watermark_tracker: WatermarkTracker::default(),
-            last_totals: LineTotals::default(),
+            last_totals: SelfMetricLineTotals::default(),
         };
 
         let reports = async {

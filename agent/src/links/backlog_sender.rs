@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::sink::graphite::SocketConnector;
+use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::sink::stomp::{
-    AckRequester, DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, LaneWindow, StompSink, StompSinkSettings,
+    DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
+    StompSinkSettings,
 };
 use forwarder::wire::{SendSeqCounter, SenderStatusFeed, WatermarkFeed};
 use forwarder::{
@@ -21,8 +22,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
 
-use crate::delivery::acks::source::{AckPacedSource, AckedLink};
-use crate::delivery::replay::observer::RestartObserver;
+use crate::delivery::acks::source::{AckPacedSource, EndToEndAckLink};
+use crate::delivery::replay::observer::GraphiteRestartObserver;
 use crate::ingest::intake::Intake;
 use crate::links::failover::FailoverConnector;
 use crate::links::uplink::{
@@ -49,11 +50,11 @@ pub(crate) struct BacklogSender {
     /// Reports to the next hop the time up to which the backlog is confirmed.
     pub(crate) watermarks: WatermarkFeed,
     /// Set if the backlog expects end-to-end acknowledgements.
-    pub(crate) acks: Option<AckedLink>,
+    pub(crate) acks: Option<EndToEndAckLink>,
     pub(crate) watch: LinkWatch,
     /// Opens connections to Graphite.
-    pub(crate) network: Arc<dyn SocketConnector>,
-    pub(crate) restart_observer: Arc<RestartObserver>,
+    pub(crate) network: Arc<dyn GraphiteSocketConnector>,
+    pub(crate) restart_observer: Arc<GraphiteRestartObserver>,
 }
 
 /// Sends the lanes of a backlog to a database until `stop`.
@@ -103,7 +104,7 @@ impl BacklogSender {
                     intake: self.intake.clone(),
                     restart_observer: Arc::clone(&self.restart_observer),
                 };
-                connector.run(SendLanesJob { sender: self, stop }).await
+                connector.run_send_job(SendLanesJob { sender: self, stop }).await
             }
         }
     }
@@ -155,7 +156,7 @@ impl BacklogSender {
             encoding: self.link.encoding,
             is_agent: upstream.is_agent,
             send_headers: upstream.send_headers.clone(),
-            window: LaneWindow::new(lane),
+            window: StompSendWindow::new(lane),
             window_bytes: DEFAULT_WINDOW_BYTES,
             receipt_timeout: DEFAULT_RECEIPT_TIMEOUT,
             sender_status: self.sender_status.clone(),
@@ -165,7 +166,10 @@ impl BacklogSender {
                 WatermarkFeed::default()
             },
             send_seqs,
-            acks: self.acks.clone().map(|acks| Arc::new(acks) as Arc<dyn AckRequester>),
+            acks: self
+                .acks
+                .clone()
+                .map(|acks| Arc::new(acks) as Arc<dyn EndToEndAckRequester>),
             batch_sent: Arc::default(),
         }
     }

@@ -1,12 +1,13 @@
 //! Derives the backlogs of an agent from the topology, without I/O. There is one backlog per link and queue, and one
 //! per queue for subscribers.
 
-use spool::{BacklogName, LinkConfig, QueueConfig, SpoolConfig};
+use spool::{BacklogName, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
 use topology::model::{
-    Agent, Database, Link, LinkEncoding, MeshView, OverflowPolicy, Queue, RosterDatabase, backlog_name,
+    Agent, DatabaseIdentity, DatabaseUpstream, Link, LinkEncoding, NodeMeshContext, OverflowPolicy,
+    QueueSettings, backlog_name,
 };
 
-use crate::delivery::watermark::{MetricOutlet, OutletDestination};
+use crate::delivery::watermark::{OutletNextHop, OutletRoute};
 use crate::ingest::route::{LineRouter, LinkFilter, RoutableLink};
 use crate::links::sequences;
 
@@ -16,35 +17,35 @@ pub(crate) struct BacklogDefinition {
     /// The index of its queue in the topology.
     pub(crate) queue_index: usize,
     /// The component that drains it.
-    pub(crate) drained_by: BacklogDrainer,
+    pub(crate) drained_by: BacklogRecipient,
     /// Its spool settings. Its name is the value of the `to` metric label.
-    pub(crate) config: LinkConfig,
+    pub(crate) config: SpoolLinkConfig,
 }
 
 impl BacklogDefinition {
     /// The kind of next hop that receives this backlog of `agent`.
-    fn next_hop(&self, agent: &Agent) -> OutletDestination {
-        let BacklogDrainer::Link { link: link_index, destination } = &self.drained_by else {
-            return OutletDestination::Node;
+    fn outlet_destination(&self, agent: &Agent) -> OutletNextHop {
+        let BacklogRecipient::Link { link: link_index, destination } = &self.drained_by else {
+            return OutletNextHop::Node;
         };
         let link = &agent.forward[*link_index];
 
-        if let Some(database) = RosterDatabase::from_link(link, agent.host.as_deref()) {
-            OutletDestination::Database(database.name)
+        if let Some(database) = DatabaseIdentity::from_link(link, agent.host.as_deref()) {
+            OutletNextHop::Database(database.name)
         } else if link.upstream.is_broker() {
-            OutletDestination::Broker {
+            OutletNextHop::Broker {
                 queue: broker_queue_key(link, destination),
                 awaits_acks: self.config.awaits_acks,
             }
         } else {
-            OutletDestination::Node
+            OutletNextHop::Node
         }
     }
 }
 
 /// The component that drains a backlog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum BacklogDrainer {
+pub(crate) enum BacklogRecipient {
     /// The link with this index in `forward`, which sends the backlog to `destination`.
     Link { link: usize, destination: String },
     /// The STOMP clients that subscribe to the queue.
@@ -60,7 +61,7 @@ pub(crate) struct AgentBacklogs {
 
 impl AgentBacklogs {
     /// Returns the backlogs of `agent`.
-    pub(crate) fn from_topology(mesh: &MeshView, agent: &Agent) -> Self {
+    pub(crate) fn from_topology(mesh: &NodeMeshContext, agent: &Agent) -> Self {
         let mut all = Vec::new();
         let mut links_by_queue = Vec::new();
 
@@ -72,13 +73,13 @@ impl AgentBacklogs {
                     continue;
                 };
                 queue_links.push(RoutableLink {
-                    link: all.len(),
+                    index: all.len(),
                     filter: link.filter.clone(),
                     ring: link.ring.clone(),
                 });
                 all.push(BacklogDefinition {
                     queue_index,
-                    drained_by: BacklogDrainer::Link {
+                    drained_by: BacklogRecipient::Link {
                         link: link_index,
                         destination: mapping.destination.clone(),
                     },
@@ -88,13 +89,13 @@ impl AgentBacklogs {
 
             if agent.serve {
                 queue_links.push(RoutableLink {
-                    link: all.len(),
+                    index: all.len(),
                     filter: LinkFilter::copy_all(),
                     ring: None,
                 });
                 all.push(BacklogDefinition {
                     queue_index,
-                    drained_by: BacklogDrainer::Subscribers,
+                    drained_by: BacklogRecipient::Subscribers,
                     config: subscriber_backlog_config(mesh, queue_index),
                 });
             }
@@ -114,8 +115,8 @@ impl AgentBacklogs {
         // The subscribers count as one additional link.
         next_hops.push(sequences::LinkTargetKind::Other);
         let link_index = |backlog: &BacklogDefinition| match backlog.drained_by {
-            BacklogDrainer::Link { link, .. } => link,
-            BacklogDrainer::Subscribers => links.len(),
+            BacklogRecipient::Link { link, .. } => link,
+            BacklogRecipient::Subscribers => links.len(),
         };
 
         let backlog_sets = self.router.link_sets().iter();
@@ -133,24 +134,22 @@ impl AgentBacklogs {
     }
 
     /// The backlogs that lead to a database, or to a node that needs their watermarks.
-    pub(crate) fn watermark_outlets(&self, mesh: &MeshView, agent: &Agent) -> Vec<MetricOutlet> {
+    pub(crate) fn watermark_outlets(&self, mesh: &NodeMeshContext, agent: &Agent) -> Vec<OutletRoute> {
         let mut outlets = Vec::new();
         for backlog in &self.all {
             let name = &backlog.config.name;
-            let destination = backlog.next_hop(agent);
+            let destination = backlog.outlet_destination(agent);
 
-            if matches!(destination, OutletDestination::Database(_))
-                || mesh.watermarked_backlogs.contains(name)
-            {
+            if matches!(destination, OutletNextHop::Database(_)) || mesh.watermarked_backlogs.contains(name) {
                 let queue = mesh.queues[backlog.queue_index].name.clone();
-                outlets.push(MetricOutlet { backlog: name.clone(), queue, destination });
+                outlets.push(OutletRoute { backlog: name.clone(), queue, destination });
             }
         }
         outlets
     }
 
     /// Returns the configuration of the spool that holds these backlogs.
-    pub(crate) fn spool_config(&self, mesh: &MeshView, agent: &Agent) -> SpoolConfig {
+    pub(crate) fn spool_config(&self, mesh: &NodeMeshContext, agent: &Agent) -> SpoolConfig {
         SpoolConfig {
             dir: agent.spool.dir.clone(),
             node: agent.name.clone(),
@@ -167,7 +166,12 @@ impl AgentBacklogs {
 }
 
 /// The spool settings for the backlog of `queue` that `link` sends to `destination`.
-fn link_backlog_config(mesh: &MeshView, queue: &Queue, link: &Link, destination: &str) -> LinkConfig {
+fn link_backlog_config(
+    mesh: &NodeMeshContext,
+    queue: &QueueSettings,
+    link: &Link,
+    destination: &str,
+) -> SpoolLinkConfig {
     let default_queue = &mesh.queues[0];
     let name = backlog_name(&link.name, &queue.name, &default_queue.name);
     let database = link.upstream.database();
@@ -177,7 +181,7 @@ fn link_backlog_config(mesh: &MeshView, queue: &Queue, link: &Link, destination:
         None
     };
 
-    LinkConfig {
+    SpoolLinkConfig {
         awaits_acks: mesh.end_to_end_backlogs.contains_key(&name),
         name,
         downstream_nodes: link.to.join(","),
@@ -187,7 +191,7 @@ fn link_backlog_config(mesh: &MeshView, queue: &Queue, link: &Link, destination:
         max_size_bytes: stricter_limit(link.max_size_bytes, backlog_size_limit(queue)),
         fresh_first: link.pacing.fresh_first,
         is_ordered_per_site: link.pacing.is_ordered_per_site(),
-        rejects_duplicates: database.is_some_and(Database::requires_ordered_samples),
+        rejects_duplicates: database.is_some_and(DatabaseUpstream::requires_ordered_samples),
         is_uncompressed: database.is_none() && link.encoding == LinkEncoding::Plain,
         max_age: link.max_age,
         hold: link.hold,
@@ -196,22 +200,22 @@ fn link_backlog_config(mesh: &MeshView, queue: &Queue, link: &Link, destination:
 }
 
 /// The spool settings for the backlog that the subscribers of a queue drain.
-fn subscriber_backlog_config(mesh: &MeshView, queue_index: usize) -> LinkConfig {
+fn subscriber_backlog_config(mesh: &NodeMeshContext, queue_index: usize) -> SpoolLinkConfig {
     let queue = &mesh.queues[queue_index];
     let readers = &mesh.subscribers_by_queue[queue_index];
     let reader_names: Vec<_> = readers.iter().map(|(name, _)| name.as_str()).collect();
 
-    LinkConfig {
+    SpoolLinkConfig {
         name: BacklogName::Subscribers(&queue.name).to_string(),
         downstream_nodes: reader_names.join(","),
         max_size_bytes: backlog_size_limit(queue),
         fresh_first: readers.iter().any(|(_, pacing)| pacing.fresh_first),
-        ..LinkConfig::default()
+        ..SpoolLinkConfig::default()
     }
 }
 
 /// If a queue drops its oldest batches, its limit applies to each of its backlogs.
-fn backlog_size_limit(queue: &Queue) -> Option<u64> {
+fn backlog_size_limit(queue: &QueueSettings) -> Option<u64> {
     if queue.when_full == OverflowPolicy::DropOldest {
         queue.max_size_bytes
     } else {
@@ -219,13 +223,13 @@ fn backlog_size_limit(queue: &Queue) -> Option<u64> {
     }
 }
 
-fn queue_config(queue: &Queue) -> QueueConfig {
+fn queue_config(queue: &QueueSettings) -> SpoolQueueConfig {
     let reject_at_bytes = if queue.when_full == OverflowPolicy::Refuse {
         queue.max_size_bytes
     } else {
         None
     };
-    QueueConfig { name: queue.name.clone(), reject_at_bytes }
+    SpoolQueueConfig { name: queue.name.clone(), reject_at_bytes }
 }
 
 fn link_target_kind(link: &Link) -> sequences::LinkTargetKind {
@@ -264,7 +268,7 @@ mod tests {
 
     fn assert_backlog_names(text: &str, expected: &[&str]) -> AgentBacklogs {
         let mesh = Topology::parse(text).unwrap();
-        let backlogs = AgentBacklogs::from_topology(&mesh.view_for_node("a"), mesh.agent("a").unwrap());
+        let backlogs = AgentBacklogs::from_topology(&mesh.context_for_node("a"), mesh.agent("a").unwrap());
 
         let names: Vec<_> = backlogs
             .all
@@ -278,7 +282,7 @@ mod tests {
     #[test]
     fn without_a_link_subscribers_drain_the_backlog() {
         let backlogs = assert_backlog_names("mesh: m\nagents: { a: {} }", &["subscribers:/queue/graphite"]);
-        assert_eq!(backlogs.all[0].drained_by, BacklogDrainer::Subscribers);
+        assert_eq!(backlogs.all[0].drained_by, BacklogRecipient::Subscribers);
     }
 
     #[test]
@@ -292,7 +296,7 @@ agents: { a: { forward: { to: eu }, serve: true } }";
             &["eu", "subscribers:/queue/graphite", "eu:/queue/billing", "subscribers:/queue/billing"],
         );
 
-        let billing = BacklogDrainer::Link { link: 0, destination: "/queue/billing".to_owned() };
+        let billing = BacklogRecipient::Link { link: 0, destination: "/queue/billing".to_owned() };
         assert_eq!((backlogs.all[2].queue_index, &backlogs.all[2].drained_by), (1, &billing));
 
         let sets = backlogs.router.link_sets();
@@ -309,7 +313,7 @@ agents:
   c: { host: c, open: true, listen: { stomp: 0.0.0.0:1 } }
 consumers: { d: { from: a, graphite: [g] } }";
         let mesh = Topology::parse(text).unwrap();
-        let view = mesh.view_for_node("a");
+        let view = mesh.context_for_node("a");
         let agent = mesh.agent("a").unwrap();
 
         let links = AgentBacklogs::from_topology(&view, agent)

@@ -3,18 +3,18 @@
 
 use std::sync::Arc;
 
-use forwarder::sink::store::{BatchStore, CommitFuture, StoreError, StoreSink};
+use forwarder::sink::store::{BatchStore, BatchStoreError, BatchStoreSink, CommitFuture};
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{Batch, Clock, Connect, LinkWatch, ReconnectBackoff, consume_with_reconnect};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use line::{InputKind, SenderIdentity, ValidatedLines};
-use spool::CommitChain;
+use spool::SessionCommitChain;
 use tokio_util::sync::CancellationToken;
 use topology::model::{CollectLink, InboundPeer};
 
-use crate::delivery::DeliveryState;
-use crate::delivery::reader::{ReaderDeliveryObserver, ReaderRole};
+use crate::delivery::EndToEndTrackers;
+use crate::delivery::reader::{QueueReaderRole, ReaderDeliveryObserver};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_for_routing_loop;
 use crate::links::failover::FailoverConnector;
@@ -24,7 +24,7 @@ use crate::peers::PeerTracker;
 use crate::users::TrustedPeer;
 
 /// What the topology says about one `collect` entry.
-pub(crate) struct CollectorConfig<'a> {
+pub(crate) struct CollectLinkConfig<'a> {
     pub(crate) mesh: &'a str,
     /// The name of the collecting agent.
     pub(crate) node: &'a str,
@@ -34,30 +34,30 @@ pub(crate) struct CollectorConfig<'a> {
 }
 
 /// One node or broker to collect from.
-pub(crate) struct CollectorTask {
-    spool_connector: SpoolConnector,
+pub(crate) struct CollectLinkTask {
+    spool_connector: SpoolSinkConnector,
     link: CollectLink,
     settings: SubscriptionSettings,
     validator: Arc<IntakeLineValidator>,
     observer: Arc<ReaderDeliveryObserver>,
 }
 
-impl CollectorTask {
+impl CollectLinkTask {
     pub(crate) fn new(
-        config: CollectorConfig<'_>,
+        config: CollectLinkConfig<'_>,
         intake: Intake,
         peers: PeerTracker,
-        delivery: DeliveryState,
+        delivery: EndToEndTrackers,
         clock: Clock,
     ) -> Self {
-        let CollectorConfig { mesh, node, link, origins } = config;
+        let CollectLinkConfig { mesh, node, link, origins } = config;
 
         let validator =
             IntakeLineValidator::new(&link.from, intake.clone(), InputKind::Collect, clock.clone());
         let observer = ReaderDeliveryObserver::new(
             &link.from,
             &link.upstream,
-            ReaderRole::Collector,
+            QueueReaderRole::Collector,
             intake.clone(),
             peers,
             delivery,
@@ -83,11 +83,11 @@ impl CollectorTask {
             node: node.to_owned(),
             peer: TrustedPeer::for_collection(&peer),
             clock,
-            commit_chain: CommitChain::default(),
+            commit_chain: SessionCommitChain::default(),
         };
 
         Self {
-            spool_connector: SpoolConnector { store },
+            spool_connector: SpoolSinkConnector { store },
             link: link.clone(),
             settings,
             validator: Arc::new(validator),
@@ -135,28 +135,28 @@ struct CollectedBatchStore {
     peer: TrustedPeer,
     clock: Clock,
     /// The commit chain of the current session.
-    commit_chain: CommitChain,
+    commit_chain: SessionCommitChain,
 }
 
 impl BatchStore for CollectedBatchStore {
-    async fn append(&self, batch: &Batch) -> Result<CommitFuture, StoreError> {
+    async fn append(&self, batch: &Batch) -> Result<CommitFuture, BatchStoreError> {
         if self.intake.full_queues().is_queue_full(&self.queue) {
-            return Err(StoreError::Full);
+            return Err(BatchStoreError::Full);
         }
         // Appending to a failed chain would fail an open batch that other senders share.
         if let Some(failure) = self.commit_chain.failure() {
-            return Err(StoreError::Closed(failure.to_string()));
+            return Err(BatchStoreError::Closed(failure.to_string()));
         }
 
         let mut lines = Vec::new();
         batch
             .append_content(&mut lines)
-            .map_err(|error| StoreError::Rejected(error.to_string()))?;
+            .map_err(|error| BatchStoreError::Rejected(error.to_string()))?;
 
         let commit = match &batch.origin {
             Some(origin) => {
                 check_for_routing_loop(origin, &self.node)
-                    .map_err(|error| StoreError::Rejected(error.to_string()))?;
+                    .map_err(|error| BatchStoreError::Rejected(error.to_string()))?;
                 self.intake
                     .accept_peer_batch(
                         &self.commit_chain,
@@ -188,7 +188,7 @@ impl BatchStore for CollectedBatchStore {
             commit
                 .expedite_and_wait()
                 .await
-                .map_err(|error| StoreError::Closed(error.to_string()))
+                .map_err(|error| BatchStoreError::Closed(error.to_string()))
         }))
     }
 }
@@ -196,21 +196,24 @@ impl BatchStore for CollectedBatchStore {
 /// Opens the spool as a sink. This fails while the spool is full, so the agent does not fetch messages that it cannot
 /// store.
 #[derive(Clone)]
-struct SpoolConnector {
+struct SpoolSinkConnector {
     store: CollectedBatchStore,
 }
 
-impl Connect for SpoolConnector {
-    type Session = StoreSink<CollectedBatchStore>;
-    type Error = StoreError;
+impl Connect for SpoolSinkConnector {
+    type Session = BatchStoreSink<CollectedBatchStore>;
+    type Error = BatchStoreError;
 
-    async fn connect(&mut self) -> Result<Self::Session, StoreError> {
+    async fn connect(&mut self) -> Result<Self::Session, BatchStoreError> {
         if self.store.intake.full_queues().is_queue_full(&self.store.queue) {
-            return Err(StoreError::Full);
+            return Err(BatchStoreError::Full);
         }
 
         // A failed commit fails only the rest of its own session.
-        let store = CollectedBatchStore { commit_chain: CommitChain::default(), ..self.store.clone() };
-        Ok(StoreSink::new(Arc::new(store)))
+        let store = CollectedBatchStore {
+            commit_chain: SessionCommitChain::default(),
+            ..self.store.clone()
+        };
+        Ok(BatchStoreSink::new(Arc::new(store)))
     }
 }

@@ -19,16 +19,17 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use line::InputKind;
 use spool::{
-    LinkConfig, LinkIndex, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolReadError, SpoolSource,
+    LinkIndex, LinkSet, Spool, SpoolConfig, SpoolHandle, SpoolLinkConfig, SpoolQueueConfig, SpoolReadError,
+    SpoolSource,
 };
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, Database, OverflowPolicy, RosterDatabase};
+use topology::model::{Consumer, DatabaseIdentity, DatabaseUpstream, OverflowPolicy};
 
-use crate::delivery::DeliveryState;
+use crate::delivery::EndToEndTrackers;
 use crate::delivery::reader::written::WrittenBatchCache;
-use crate::delivery::reader::{ReaderDeliveryObserver, ReaderRole};
-use crate::delivery::replay::observer::RestartObserver;
-use crate::delivery::watermark::{MetricOutlet, OutletDestination};
+use crate::delivery::reader::{QueueReaderRole, ReaderDeliveryObserver};
+use crate::delivery::replay::observer::GraphiteRestartObserver;
+use crate::delivery::watermark::{OutletNextHop, OutletRoute};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::FailoverConnector;
@@ -51,7 +52,7 @@ pub(crate) struct ConsumerTask {
     /// Stores invalid lines as dead letters.
     pub(crate) intake: Intake,
     pub(crate) peers: PeerTracker,
-    pub(crate) delivery: DeliveryState,
+    pub(crate) delivery: EndToEndTrackers,
     pub(crate) written_batches: WrittenBatchCache,
     pub(crate) clock: Clock,
 }
@@ -67,7 +68,7 @@ impl ConsumerTask {
         let Self { consumer, delivery, clock, .. } = self;
 
         // A batch that Graphite lost in a restart must not be skipped as a duplicate when it is replayed.
-        if !delivery.replays.has_pending_restart() {
+        if !delivery.replays.has_restart_awaiting_replay() {
             self.load_written_batches(&spool).await?;
         }
 
@@ -92,8 +93,7 @@ impl ConsumerTask {
     /// Fills the deduplication cache from the records in `spool`.
     async fn load_written_batches(&self, spool: &SpoolHandle) -> Result<()> {
         let cache = self.written_batches.clone();
-        let load =
-            move |spool: &mut Spool| spool.visit_recorded_batches(|origin, ids| cache.insert(origin, ids));
+        let load = move |spool: &mut Spool| spool.visit_dedup_keys(|origin, ids| cache.insert(origin, ids));
 
         match spool.read(load).await {
             Ok(()) => Ok(()),
@@ -132,7 +132,7 @@ impl ConsumerTask {
         let observer = Arc::new(ReaderDeliveryObserver::new(
             &consumer.from,
             &consumer.broker,
-            ReaderRole::Consumer(written_batches.clone()),
+            QueueReaderRole::Consumer(written_batches.clone()),
             intake.clone(),
             peers.clone(),
             delivery.clone(),
@@ -152,7 +152,7 @@ impl ConsumerTask {
 
     /// Creates the observer for Graphite restarts. Once Graphite has lost its cache, a batch that was written before is
     /// no longer a duplicate.
-    pub(crate) fn create_restart_observer(&self) -> Arc<RestartObserver> {
+    pub(crate) fn create_restart_observer(&self) -> Arc<GraphiteRestartObserver> {
         let Consumer { name, database, .. } = &self.consumer;
         let cache = self.written_batches.clone();
         self.delivery
@@ -177,12 +177,12 @@ impl ConsumerTask {
             restart_observer: self.create_restart_observer(),
         };
         connector
-            .run(ConsumeLaneJob { subscriber, watch, stop: stop.clone() })
+            .run_send_job(ConsumeLaneJob { subscriber, watch, stop: stop.clone() })
             .await;
     }
 
     async fn retry_rejected_samples(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {
-        let Database::Prometheus(upstream) = &self.consumer.database else {
+        let DatabaseUpstream::Prometheus(upstream) = &self.consumer.database else {
             return Ok(());
         };
 
@@ -234,18 +234,18 @@ impl DatabaseSendJob for ConsumeLaneJob {
 /// The name of the backlog in the spool of `consumer`, if it has one.
 pub(crate) fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
     match consumer.database {
-        Database::Prometheus(_) => Some(REJECTED_SAMPLES_BACKLOG),
-        Database::Graphite(_) => None,
+        DatabaseUpstream::Prometheus(_) => Some(REJECTED_SAMPLES_BACKLOG),
+        DatabaseUpstream::Graphite(_) => None,
     }
 }
 
 /// The outlet from `consumer` to its database.
-pub(crate) fn database_outlet(consumer: &Consumer) -> MetricOutlet {
-    MetricOutlet {
+pub(crate) fn database_outlet(consumer: &Consumer) -> OutletRoute {
+    OutletRoute {
         backlog: retry_backlog_name(consumer).unwrap_or_default().to_owned(),
         queue: consumer.queue.clone(),
-        destination: OutletDestination::Database(
-            RosterDatabase::from_database(&consumer.database, consumer.host.as_deref()).name,
+        destination: OutletNextHop::Database(
+            DatabaseIdentity::from_database(&consumer.database, consumer.host.as_deref()).name,
         ),
     }
 }
@@ -255,7 +255,7 @@ pub(crate) fn spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
     let mut links = Vec::new();
     let mut link_set = LinkSet { queue: 0, links: Vec::new() };
     if let Some(name) = retry_backlog_name(consumer) {
-        links.push(LinkConfig { name: name.to_owned(), ..LinkConfig::default() });
+        links.push(SpoolLinkConfig { name: name.to_owned(), ..SpoolLinkConfig::default() });
         link_set.links.push(LinkIndex::FIRST);
     }
     let max_size_bytes = if links.is_empty() {
@@ -267,7 +267,7 @@ pub(crate) fn spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
     SpoolConfig {
         dir,
         node: consumer.name.clone(),
-        queues: vec![QueueConfig { name: consumer.queue.clone(), reject_at_bytes: None }],
+        queues: vec![SpoolQueueConfig { name: consumer.queue.clone(), reject_at_bytes: None }],
         link_sets: vec![link_set],
         max_size_bytes,
         links,

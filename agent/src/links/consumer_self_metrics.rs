@@ -11,7 +11,7 @@ use forwarder::{
     SinkError,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
-use topology::model::{Consumer, Database};
+use topology::model::{Consumer, DatabaseUpstream};
 
 use crate::delivery::watermark::WatermarkTracker;
 use crate::inputs::self_metrics::{REPORT_INTERVAL, format_self_metrics, next_report_minute};
@@ -33,7 +33,7 @@ pub(super) async fn run_self_metrics_writer(
     watch: &LinkWatch,
     clock: &Clock,
 ) {
-    let Database::Graphite(upstream) = &consumer.database else {
+    let DatabaseUpstream::Graphite(upstream) = &consumer.database else {
         return;
     };
 
@@ -46,7 +46,7 @@ pub(super) async fn run_self_metrics_writer(
         minute = next_report_minute(minute, clock.now_seconds());
 
         let metrics = watermark_tracker.self_metrics(clock.now());
-        let lines = format_self_metrics(&consumer.name, &metrics, minute).lines;
+        let lines = format_self_metrics(&consumer.name, &metrics, minute).text;
         if lines.is_empty() || watch.status().state != LinkState::Up {
             continue;
         }

@@ -36,11 +36,11 @@ pub(crate) struct FailoverConnector {
     is_failing_over: bool,
     /// The backoff to apply the next time the first endpoint accepts no messages.
     failback_delay: Duration,
-    choice: Arc<Mutex<SharedEndpointChoice>>,
+    choice: Arc<Mutex<SharedFailoverState>>,
 }
 
 /// The endpoint choice that the lanes of a link share.
-struct SharedEndpointChoice {
+struct SharedFailoverState {
     /// The index of the endpoint to which a lane last connected.
     latest_index: usize,
     /// The earliest time to fail back to the first endpoint.
@@ -57,7 +57,7 @@ impl FailoverConnector {
             resolved_peer: None,
             is_failing_over: false,
             failback_delay: FAILBACK_PROBE_INTERVAL,
-            choice: Arc::new(Mutex::new(SharedEndpointChoice {
+            choice: Arc::new(Mutex::new(SharedFailoverState {
                 latest_index: 0,
                 failback_at: Instant::now(),
             })),

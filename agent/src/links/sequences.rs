@@ -25,7 +25,7 @@ pub(super) fn assign_link_sequences(
     next_hops: &[LinkTargetKind],
     link_sets: impl Iterator<Item = Vec<usize>>,
 ) -> Vec<u8> {
-    let groups = group_links(next_hops.len(), link_sets);
+    let groups = group_links_sharing_batches(next_hops.len(), link_sets);
 
     // If there are shards, the highest sequence is reserved for them.
     let has_shards = next_hops.contains(&LinkTargetKind::Shard);
@@ -54,7 +54,7 @@ pub(super) fn assign_link_sequences(
 
 /// Finds the connected components: links that share batches, directly or transitively, form one group. Returns the
 /// group of each link.
-fn group_links(link_count: usize, link_sets: impl Iterator<Item = Vec<usize>>) -> Vec<usize> {
+fn group_links_sharing_batches(link_count: usize, link_sets: impl Iterator<Item = Vec<usize>>) -> Vec<usize> {
     let mut groups: Vec<usize> = (0..link_count).collect();
     for links in link_sets {
         for pair in links.windows(2) {

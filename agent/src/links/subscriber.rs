@@ -108,7 +108,7 @@ impl UpstreamSubscriber {
         }
 
         let (subscription, driver) = StompSubscription::open(connection, settings, self.hooks.clone());
-        self.overrun = subscription.overrun();
+        self.overrun = subscription.prefetch_overrun_handle();
 
         let was_rejected = Arc::clone(&self.was_rejected);
         let run_driver = async move {
@@ -161,10 +161,10 @@ mod tests {
     use std::time::Duration;
 
     use forwarder::source::subscription::{
-        DedupKey, DeliveryObserver, LineValidator, MessageGuard, MessageRecord, PendingDeadLetters,
-        SetAsideError, ValidatedBody,
+        BoxedMessageInProgressGuard, DeadLetterWriteError, DedupKey, DeliveredMessageInfo, DeliveryObserver,
+        LineValidator, PendingDeadLetters, ValidatedBody,
     };
-    use forwarder::wire::{MessageEnvelope, SenderStatus};
+    use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
     use forwarder::{Batch, BatchOrigin, Clock};
     use tokio::io::AsyncWriteExt;
 
@@ -182,7 +182,7 @@ mod tests {
             false
         }
 
-        fn store_for_retry(&self, _: &Batch) -> Option<BoxFuture<'static, Result<(), SetAsideError>>> {
+        fn store_for_retry(&self, _: &Batch) -> Option<BoxFuture<'static, Result<(), DeadLetterWriteError>>> {
             None
         }
 
@@ -198,7 +198,7 @@ mod tests {
 
         fn on_duplicate(&self, _: &str) {}
 
-        fn on_message_arrived(&self, _: MessageEnvelope<'_>) -> Option<MessageGuard> {
+        fn on_message_arrived(&self, _: BrokerMessageEnvelope<'_>) -> Option<BoxedMessageInProgressGuard> {
             None
         }
 
@@ -208,7 +208,7 @@ mod tests {
 
         fn apply_watermark(&self, _: &[u8]) {}
 
-        fn record_message(&self, _: MessageRecord) -> Option<BoxFuture<'static, ()>> {
+        fn record_delivered_message(&self, _: DeliveredMessageInfo) -> Option<BoxFuture<'static, ()>> {
             None
         }
     }

@@ -6,15 +6,15 @@
 use std::sync::Arc;
 
 use forwarder::connect::wait_for_dns_change;
-use forwarder::sink::graphite::{GraphiteDestination, GraphiteSink, HungEndpoints, SocketConnector};
+use forwarder::sink::graphite::{GraphiteDestination, GraphiteSink, GraphiteSocketConnector, HungEndpoints};
 use forwarder::sink::prometheus::{
-    PrometheusSink, RemoteWriteError, SampleRejectionObserver, SharedDatabaseState,
+    PrometheusSink, RemoteWriteError, SampleRejectionObserver, SharedRemoteDatabaseState,
 };
 use forwarder::{Connect, Sink, SinkError};
-use topology::model::{Database, GraphiteUpstream, LinkPacing, PrometheusUpstream};
+use topology::model::{DatabaseUpstream, GraphiteUpstream, LinkPacing, PrometheusUpstream};
 
-use crate::delivery::replay::observer::RestartObserver;
-use crate::ingest::database_rejections::{DatabaseRejectionTracker, IgnoreRejections};
+use crate::delivery::replay::observer::GraphiteRestartObserver;
+use crate::ingest::database_rejections::{DatabaseRejectionTracker, NoopRejectionObserver};
 use crate::ingest::intake::Intake;
 
 mod on_demand;
@@ -27,13 +27,13 @@ pub(crate) use stomp::StompUplink;
 pub(crate) struct DatabaseConnector {
     /// The name of the link or the consumer.
     pub(crate) name: String,
-    pub(crate) database: Database,
+    pub(crate) database: DatabaseUpstream,
     pub(crate) pacing: LinkPacing,
     /// Opens connections to Graphite.
-    pub(crate) network: Arc<dyn SocketConnector>,
+    pub(crate) network: Arc<dyn GraphiteSocketConnector>,
     /// Stores the metrics that the database rejects.
     pub(crate) intake: Intake,
-    pub(crate) restart_observer: Arc<RestartObserver>,
+    pub(crate) restart_observer: Arc<GraphiteRestartObserver>,
 }
 
 /// A job that sends batches to any kind of database. It acts as a generic closure, because each kind has its own sink
@@ -50,10 +50,10 @@ pub(crate) trait DatabaseSendJob {
 
 impl DatabaseConnector {
     /// Runs `job` with uplinks to the database.
-    pub(crate) async fn run<J: DatabaseSendJob>(&self, job: J) -> J::Output {
+    pub(crate) async fn run_send_job<J: DatabaseSendJob>(&self, job: J) -> J::Output {
         let Self { name, database, pacing, network, intake, restart_observer } = self;
         match database {
-            Database::Graphite(upstream) => {
+            DatabaseUpstream::Graphite(upstream) => {
                 let hung_endpoints = HungEndpoints::default();
                 let new_uplink = || {
                     GraphiteUplink::new(
@@ -68,7 +68,7 @@ impl DatabaseConnector {
                 };
                 restart_observer.probe_during(job.run(new_uplink), &**network).await
             }
-            Database::Prometheus(upstream) => {
+            DatabaseUpstream::Prometheus(upstream) => {
                 job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone()))
                     .await
             }
@@ -90,10 +90,10 @@ impl GraphiteUplink {
         name: &str,
         upstream: &GraphiteUpstream,
         pacing: LinkPacing,
-        network: Arc<dyn SocketConnector>,
+        network: Arc<dyn GraphiteSocketConnector>,
         hung_endpoints: &HungEndpoints,
         intake: Intake,
-        restart_observer: Arc<RestartObserver>,
+        restart_observer: Arc<GraphiteRestartObserver>,
     ) -> Self {
         let rejections = DatabaseRejectionTracker::new(name, intake);
         let on_long_name = move |line: &[u8]| rejections.record_long_name(line);
@@ -124,7 +124,7 @@ impl Connect for GraphiteUplink {
 /// Connects to a database that accepts Prometheus remote write.
 pub(crate) struct PrometheusUplink {
     upstream: PrometheusUpstream,
-    memory: SharedDatabaseState,
+    database_state: SharedRemoteDatabaseState,
     rejections: Arc<dyn SampleRejectionObserver>,
 }
 
@@ -132,15 +132,19 @@ impl PrometheusUplink {
     /// Creates the uplink for the link or consumer `name`. `intake` counts the metrics that the database rejects.
     pub(crate) fn new(name: &str, upstream: PrometheusUpstream, intake: Intake) -> Self {
         let rejections = Arc::new(DatabaseRejectionTracker::new(name, intake));
-        Self { upstream, memory: SharedDatabaseState::default(), rejections }
+        Self {
+            upstream,
+            database_state: SharedRemoteDatabaseState::default(),
+            rejections,
+        }
     }
 
     /// Creates an uplink for retrying metrics that the database has rejected.
     pub(crate) fn for_rejected_samples(upstream: PrometheusUpstream) -> Self {
         Self {
             upstream,
-            memory: SharedDatabaseState::default(),
-            rejections: Arc::new(IgnoreRejections),
+            database_state: SharedRemoteDatabaseState::default(),
+            rejections: Arc::new(NoopRejectionObserver),
         }
     }
 }
@@ -151,7 +155,7 @@ impl Connect for PrometheusUplink {
 
     async fn connect(&mut self) -> Result<PrometheusSink, RemoteWriteError> {
         let rejections = Arc::clone(&self.rejections);
-        PrometheusSink::open(&self.upstream, self.memory.clone(), rejections).await
+        PrometheusSink::open(&self.upstream, self.database_state.clone(), rejections).await
     }
 
     async fn wait_for_preferred_endpoint(&mut self) {
@@ -161,7 +165,7 @@ impl Connect for PrometheusUplink {
             None => &self.upstream.url.endpoint,
         };
 
-        let connected_peers = || match self.memory.address() {
+        let connected_peers = || match self.database_state.address() {
             Some(address) => vec![(endpoint.clone(), address)],
             None => Vec::new(),
         };

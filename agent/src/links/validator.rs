@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forwarder::source::subscription::{LineValidator, PendingDeadLetters, SetAsideError, ValidatedBody};
+use forwarder::source::subscription::{
+    DeadLetterWriteError, LineValidator, PendingDeadLetters, ValidatedBody,
+};
 use forwarder::{Batch, Clock, remote_write};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -60,7 +62,9 @@ impl IntakeLineValidator {
             lines.truncate_rejected(0);
         }
 
-        let dead_letters = self.intake.take_dead_letters(&self.dead_letter_sender(sender), lines);
+        let dead_letters = self
+            .intake
+            .count_and_take_dead_letters(&self.dead_letter_sender(sender), lines);
         if dead_letters.is_empty() {
             return None;
         }
@@ -81,7 +85,7 @@ impl IntakeLineValidator {
             intake
                 .store_dead_letters(dead_letters)
                 .await
-                .map_err(|error| SetAsideError(error.to_string()))
+                .map_err(|error| DeadLetterWriteError(error.to_string()))
         };
         PendingDeadLetters { bytes, write: write.boxed() }
     }
@@ -114,7 +118,7 @@ impl IntakeLineValidator {
         } else {
             self.intake.rules().apply(&mut output)
         };
-        let mut valid_lines = std::mem::take(&mut output.lines);
+        let mut valid_lines = std::mem::take(&mut output.text);
         valid_lines.shrink_to_fit();
 
         let dead_letters = self.store_rejected_lines(sender, &mut output);
@@ -135,7 +139,7 @@ impl LineValidator for IntakeLineValidator {
         self.input == InputKind::Collect
     }
 
-    fn store_for_retry(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), SetAsideError>>> {
+    fn store_for_retry(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), DeadLetterWriteError>>> {
         let intake = self.intake.clone();
         let batch = batch.clone();
         let upstream_name = self.upstream_name.clone();
@@ -144,7 +148,7 @@ impl LineValidator for IntakeLineValidator {
             intake
                 .spool_for_retry(&batch, &upstream_name)
                 .await
-                .map_err(|error| SetAsideError(error.to_string()))
+                .map_err(|error| DeadLetterWriteError(error.to_string()))
         };
         Some(write.boxed())
     }

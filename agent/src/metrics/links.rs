@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::LinkObserver;
-use forwarder::remote_write::OmittedDataCounts;
+use forwarder::remote_write::LineConversionOmissions;
 use prometheus::{Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec};
 
 use super::{AGE_BUCKETS, DURATION_BUCKETS, MetricRegistry, MetricsError};
@@ -18,19 +18,19 @@ pub(super) struct LinkMetrics {
     reconnects: IntCounterVec,
     confirm_seconds: HistogramVec,
     delivery_age_seconds: HistogramVec,
-    pub(super) omitted: OmittedDataCounters,
+    pub(super) omitted: RemoteWriteOmissionCounters,
 }
 
 /// Counts the parts of remote write requests that cannot be written as lines.
 #[derive(Debug, Clone)]
-pub(super) struct OmittedDataCounters {
+pub(super) struct RemoteWriteOmissionCounters {
     histograms: IntCounter,
     exemplars: IntCounter,
     metadata: IntCounter,
     long_samples: IntCounter,
 }
 
-impl OmittedDataCounters {
+impl RemoteWriteOmissionCounters {
     fn new(registry: &MetricRegistry) -> Result<Self, MetricsError> {
         let counters = registry.register_counter_vec(
             "packetboat_remote_write_left_out_total",
@@ -47,8 +47,8 @@ impl OmittedDataCounters {
         })
     }
 
-    pub(super) fn add(&self, counts: OmittedDataCounts) {
-        let OmittedDataCounts { histograms, exemplars, metadata, long_samples } = counts;
+    pub(super) fn add(&self, counts: LineConversionOmissions) {
+        let LineConversionOmissions { histograms, exemplars, metadata, long_samples } = counts;
         let increments = [
             (&self.histograms, histograms),
             (&self.exemplars, exemplars),
@@ -97,7 +97,7 @@ impl LinkMetrics {
                 "Time from accepting a batch's first metric to the batch's confirmation.",
                 &AGE_BUCKETS,
             )?,
-            omitted: OmittedDataCounters::new(registry)?,
+            omitted: RemoteWriteOmissionCounters::new(registry)?,
         })
     }
 
@@ -140,7 +140,7 @@ struct LinkMetricsObserver {
     reconnects: IntCounter,
     confirm_seconds: Histogram,
     delivery_age_seconds: Histogram,
-    omitted: OmittedDataCounters,
+    omitted: RemoteWriteOmissionCounters,
 }
 
 impl LinkObserver for LinkMetricsObserver {
@@ -148,7 +148,7 @@ impl LinkObserver for LinkMetricsObserver {
         self.up.set(f64::from(is_up));
     }
 
-    fn on_omitted(&self, counts: OmittedDataCounts) {
+    fn on_omitted(&self, counts: LineConversionOmissions) {
         self.omitted.add(counts);
     }
 

@@ -10,7 +10,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// Reads `/proc` at scrape time.
 #[derive(Debug)]
-pub(super) struct ProcessUsage {
+pub(super) struct ProcessUsageCollector {
     cpu_seconds: IntCounter,
     open_fds: IntGauge,
     max_fds: IntGauge,
@@ -20,7 +20,7 @@ pub(super) struct ProcessUsage {
     threads: IntGauge,
 }
 
-impl ProcessUsage {
+impl ProcessUsageCollector {
     pub(super) fn new() -> Result<Self, prometheus::Error> {
         Ok(Self {
             cpu_seconds: IntCounter::new(
@@ -85,7 +85,7 @@ impl ProcessUsage {
     }
 }
 
-impl Collector for ProcessUsage {
+impl Collector for ProcessUsageCollector {
     fn desc(&self) -> Vec<&Desc> {
         self.collectors().into_iter().flat_map(Collector::desc).collect()
     }
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_process_sees_its_own_use() {
-        let usage = ProcessUsage::new().unwrap();
+        let usage = ProcessUsageCollector::new().unwrap();
         assert_eq!(usage.collect().len(), 7);
 
         let gauges =

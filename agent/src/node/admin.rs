@@ -40,7 +40,7 @@ pub(crate) enum AdminCommand {
 
 /// Applies and persists the admin commands for one agent. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AdminState {
+pub(super) struct AdminStateStore {
     file: PathBuf,
     desired: watch::Sender<DesiredAdminState>,
 }
@@ -108,12 +108,12 @@ pub(super) async fn run_unless_paused<F: Future<Output = anyhow::Result<()>>>(
         };
 
         if let Some(since) = paused_since {
-            watch.pause(since);
+            watch.mark_paused(since);
             stop.run_until_cancelled(pause_change).await;
             continue;
         }
         if watch.status().state == LinkState::Paused {
-            watch.resume();
+            watch.mark_resumed();
         }
 
         let stop_link = stop.child_token();
@@ -129,7 +129,7 @@ pub(super) async fn run_unless_paused<F: Future<Output = anyhow::Result<()>>>(
     Ok(())
 }
 
-impl AdminState {
+impl AdminStateStore {
     /// Loads the saved state from the spool directory `dir`.
     pub(super) async fn load(dir: &Path) -> Self {
         let file = dir.join(ADMIN_STATE_FILE);
@@ -212,7 +212,7 @@ mod tests {
     #[tokio::test]
     async fn admin_commands_survive_a_restart_and_keep_their_first_timestamp() {
         let dir = tempfile::tempdir().unwrap();
-        let admin_state = AdminState::load(dir.path()).await;
+        let admin_state = AdminStateStore::load(dir.path()).await;
         let link = || "eu".to_owned();
 
         admin_state
@@ -232,7 +232,7 @@ mod tests {
             draining_since_ms: Some(WallTime(1)),
             paused_since_ms: [(link(), WallTime(2))].into(),
         };
-        assert_eq!(*AdminState::load(dir.path()).await.subscribe().borrow(), expected);
+        assert_eq!(*AdminStateStore::load(dir.path()).await.subscribe().borrow(), expected);
 
         for command in [AdminCommand::CancelDrain, AdminCommand::Resume(link()), AdminCommand::CancelDrain] {
             admin_state.apply_command(&command, WallTime(9)).await.unwrap();
@@ -243,7 +243,7 @@ mod tests {
     #[tokio::test]
     async fn an_admin_command_takes_effect_even_if_it_cannot_be_saved() {
         let dir = tempfile::tempdir().unwrap();
-        let admin_state = AdminState::load(&dir.path().join("gone")).await;
+        let admin_state = AdminStateStore::load(&dir.path().join("gone")).await;
 
         assert!(
             admin_state
@@ -257,7 +257,7 @@ mod tests {
     #[tokio::test]
     async fn a_pause_ends_with_its_link() {
         let dir = tempfile::tempdir().unwrap();
-        let admin_state = AdminState::load(dir.path()).await;
+        let admin_state = AdminStateStore::load(dir.path()).await;
         for link in ["old", "eu", "us:/queue/b"] {
             admin_state
                 .apply_command(&AdminCommand::Pause(link.to_owned()), WallTime(1))
@@ -267,7 +267,7 @@ mod tests {
 
         admin_state.clear_pauses_except(&["eu", "us", "older"]).await;
 
-        let state = AdminState::load(dir.path()).await.subscribe().borrow().clone();
+        let state = AdminStateStore::load(dir.path()).await.subscribe().borrow().clone();
         assert_eq!(state.paused_since_ms.keys().collect::<Vec<_>>(), ["eu", "us:/queue/b"]);
         assert_eq!(state.paused_parent_link("eu:/queue/b"), Some("eu"));
         assert_eq!(state.paused_parent_link("eu"), None);

@@ -19,7 +19,7 @@ use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use spool::{AffectedBatches, CONTROL_SOCKET, ReadConsistency, SpoolChange, SpoolHandle};
+use spool::{CONTROL_SOCKET, ChangedBatchTotals, ReadConsistency, SpoolChange, SpoolHandle};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
@@ -29,7 +29,7 @@ use topology::model::{ListenSettings, MAX_UNIX_PATH_BYTES};
 use crate::delivery::replay::ReplayManager;
 use crate::ingest::intake::Intake;
 use crate::ingest::taps::{MAX_TAPS, TapStream};
-use crate::node::admin::{AdminCommand, AdminState, is_same_or_parent_link};
+use crate::node::admin::{AdminCommand, AdminStateStore, is_same_or_parent_link};
 use crate::node::listeners::BoundSockets;
 use crate::status::NodeKind;
 use crate::status::monitor::NodeMonitor;
@@ -50,7 +50,7 @@ const ROOT_UID: u32 = 0;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ControlRequest {
-    /// Modify the spool contents. The response is a list of [`spool::AffectedBatches`].
+    /// Modify the spool contents. The response is a list of [`spool::ChangedBatchTotals`].
     Change(SpoolChange),
     /// List the batches in retry backoff. The response is a list of [`spool::BatchInBackoff`].
     #[serde(rename = "resting")]
@@ -59,7 +59,7 @@ pub(crate) enum ControlRequest {
     /// restarts. The status shows when the command has taken effect.
     #[serde(rename = "steer")]
     Admin(AdminCommand),
-    /// The response is the [`crate::read_status::Status`].
+    /// The response is the [`crate::status::NodeStatus`].
     Status,
     /// Open a [tap](crate::ingest::taps). Its stream follows the empty response.
     Tap,
@@ -68,11 +68,11 @@ pub(crate) enum ControlRequest {
 }
 
 /// The agent components that request handlers need.
-pub(super) struct ControlContext {
+pub(super) struct ControlSocketContext {
     pub(super) spool: SpoolHandle,
     pub(super) intake: Intake,
     pub(super) monitor: NodeMonitor,
-    pub(super) admin_state: AdminState,
+    pub(super) admin_state: AdminStateStore,
     pub(super) listen: ListenSettings,
     pub(super) clock: Clock,
     pub(super) replays: ReplayManager,
@@ -81,7 +81,7 @@ pub(super) struct ControlContext {
 }
 
 /// Opens the socket in `dir` immediately. The returned future serves requests forever.
-pub(super) fn serve(dir: PathBuf, context: ControlContext) -> impl Future<Output = ()> {
+pub(super) fn serve_control_socket(dir: PathBuf, context: ControlSocketContext) -> impl Future<Output = ()> {
     let mut bind_result = bind_control_socket(&dir);
 
     async move {
@@ -102,7 +102,7 @@ pub(super) fn serve(dir: PathBuf, context: ControlContext) -> impl Future<Output
     }
 }
 
-async fn serve_until_socket_deleted(listener: UnixListener, dir: &Path, context: &ControlContext) {
+async fn serve_until_socket_deleted(listener: UnixListener, dir: &Path, context: &ControlSocketContext) {
     let mut clients = FuturesUnordered::new();
 
     // If the whole directory was deleted, wait for the spool to recreate it.
@@ -153,7 +153,7 @@ fn with_socket_path<T>(dir: &Path, operation: impl FnOnce(&Path) -> io::Result<T
 }
 
 /// Handles one request. If the request opened a tap, then streams the tap.
-async fn handle_connection(mut stream: UnixStream, context: &ControlContext) -> io::Result<()> {
+async fn handle_connection(mut stream: UnixStream, context: &ControlSocketContext) -> io::Result<()> {
     let mut request_line = String::new();
     let mut reader = BufReader::new((&mut stream).take(MAX_REQUEST_BYTES));
     timeout(CLIENT_TIMEOUT, reader.read_line(&mut request_line)).await??;
@@ -190,7 +190,7 @@ async fn stream_tap(tap: Arc<TapStream>, mut stream: UnixStream) -> io::Result<(
 /// Executes one request, and returns its response. Sets `tap` if the request opens one.
 async fn handle_request(
     request_line: &str,
-    context: &ControlContext,
+    context: &ControlSocketContext,
     tap: &mut Option<Arc<TapStream>>,
 ) -> Result<Value, String> {
     let request = serde_json::from_str(request_line).map_err(|error| {
@@ -236,7 +236,7 @@ async fn handle_request(
 /// Validates and applies an admin command. `Ok(Some(error))` means that it took effect but could not be saved.
 async fn handle_admin_command(
     command: &AdminCommand,
-    context: &ControlContext,
+    context: &ControlSocketContext,
 ) -> Result<Option<String>, String> {
     let _guard = context.admin_lock.lock().await;
 
@@ -282,8 +282,8 @@ async fn handle_admin_command(
 
 async fn apply_spool_change(
     change: SpoolChange,
-    context: &ControlContext,
-) -> Result<Vec<AffectedBatches>, String> {
+    context: &ControlSocketContext,
+) -> Result<Vec<ChangedBatchTotals>, String> {
     let action = change.action.to_string();
     let is_dry_run = change.is_dry_run;
     let affected_batches = context
@@ -303,14 +303,17 @@ async fn apply_spool_change(
 pub(crate) type ControlResult<T> = io::Result<Option<Result<T, String>>>;
 
 /// Sends a request to the agent that owns the spool in `dir`.
-pub(crate) fn send_request<T: DeserializeOwned>(dir: &Path, request: &ControlRequest) -> ControlResult<T> {
+pub(crate) fn send_control_request<T: DeserializeOwned>(
+    dir: &Path,
+    request: &ControlRequest,
+) -> ControlResult<T> {
     let Some(result) = send_streaming_request(dir, request)? else {
         return Ok(None);
     };
     Ok(Some(result.map(|(response, _stream)| response)))
 }
 
-/// Like [`send_request`], but also returns the stream that follows the response.
+/// Like [`send_control_request`], but also returns the stream that follows the response.
 pub(crate) fn send_streaming_request<T: DeserializeOwned>(
     dir: &Path,
     request: &ControlRequest,

@@ -15,27 +15,27 @@ use tokio::time::{sleep, timeout};
 use topology::model::{Link, PollSettings, PollTarget, reply_queue_name};
 
 use crate::clients::budget::ResourceBudget;
-use crate::delivery::DeliveryState;
+use crate::delivery::EndToEndTrackers;
 use crate::delivery::acks::receiver::AckReceiver;
-use crate::delivery::acks::source::AckedLink;
+use crate::delivery::acks::source::EndToEndAckLink;
 use crate::delivery::reader::written::WrittenBatchCache;
 use crate::ingest::intake::Intake;
-use crate::inputs::poll::munin::{ClaimedMetricNames, MuninHistoryPositions, MuninNode, MuninSettings};
+use crate::inputs::poll::munin::{MuninHistoryPositions, MuninMetricNameOwners, MuninNode, MuninSettings};
 use crate::inputs::poll::prometheus::ExporterScraper;
-use crate::inputs::poll::{self, PollContext, Pollable, TargetPoller};
-use crate::inputs::self_metrics::{LineTotals, SelfMetricsReporter};
+use crate::inputs::poll::{self, PollIngestContext, Pollable, TargetPoller};
+use crate::inputs::self_metrics::{SelfMetricLineTotals, SelfMetricsReporter};
 use crate::links::backlog_sender::BacklogSender;
-use crate::links::collect::{CollectorConfig, CollectorTask};
+use crate::links::collect::{CollectLinkConfig, CollectLinkTask};
 use crate::links::consume::ConsumerTask;
 use crate::links::failover::FailoverConnector;
 use crate::metrics::NodeMetrics;
-use crate::node::admin::{AdminState, run_unless_paused};
+use crate::node::admin::{AdminStateStore, run_unless_paused};
 use crate::node::listeners::ListenerAuth;
 use crate::node::setup::{NodeJob, NodeSetup};
 use crate::node::task_group::TaskGroup;
 use crate::peers::PeerTracker;
 use crate::status::monitor::MonitoredLink;
-use crate::status::next_hop::NextHop;
+use crate::status::next_hop::NextHopDetails;
 use crate::tls;
 
 /// How long a reload waits for the last acknowledgements from a broker queue that the agent stops using. Batches that are
@@ -53,9 +53,9 @@ pub(super) struct NodeContext {
     pub(super) spool: SpoolHandle,
     pub(super) intake: Intake,
     pub(super) peers: PeerTracker,
-    pub(super) delivery: DeliveryState,
+    pub(super) delivery: EndToEndTrackers,
     pub(super) auth: ListenerAuth,
-    pub(super) admin_state: AdminState,
+    pub(super) admin_state: AdminStateStore,
 }
 
 /// The running jobs.
@@ -67,7 +67,7 @@ pub(super) struct JobRunner {
     subscribers: HashMap<String, QueueSubscribers>,
     /// The links that have series on the Prometheus metrics endpoint.
     links_with_metrics: HashSet<String>,
-    polls: SharedPollState,
+    polls: SharedPollerResources,
 }
 
 struct RunningJob {
@@ -76,9 +76,9 @@ struct RunningJob {
 }
 
 /// The state that all polls share.
-struct SharedPollState {
+struct SharedPollerResources {
     munin_positions: MuninHistoryPositions,
-    claimed_names: ClaimedMetricNames,
+    claimed_names: MuninMetricNameOwners,
     memory_budget: ResourceBudget,
 }
 
@@ -100,9 +100,9 @@ impl JobRunner {
             link_watches: HashMap::new(),
             subscribers: HashMap::new(),
             links_with_metrics: HashSet::new(),
-            polls: SharedPollState {
+            polls: SharedPollerResources {
                 munin_positions: positions,
-                claimed_names: ClaimedMetricNames::default(),
+                claimed_names: MuninMetricNameOwners::default(),
                 memory_budget: ResourceBudget::new(poll::MEMORY_BUDGET_BYTES),
             },
         }
@@ -253,13 +253,13 @@ impl JobRunner {
                 self.subscribers.insert(backlog.clone(), subscribers);
             }
             NodeJob::Collect { from, origins } => {
-                let config = CollectorConfig {
+                let config = CollectLinkConfig {
                     mesh: mesh_name,
                     node: node_name,
                     link: from,
                     origins: origins.clone(),
                 };
-                let collector = CollectorTask::new(config, intake, peers, delivery, clock);
+                let collector = CollectLinkTask::new(config, intake, peers, delivery, clock);
                 let watch = self.get_or_create_watch(&from.name, context);
                 tasks.spawn_fallible(job_name, |stop| async move {
                     let run_collector = |stop| collector.run(&watch, stop).map(Ok);
@@ -284,7 +284,8 @@ impl JobRunner {
             }
             NodeJob::Poll(poll) => self.polls.start_poll(poll, context, &mut tasks),
             NodeJob::SelfMetrics => {
-                let initial_totals = LineTotals::from_report(&context.report, metrics.total_rejected_lines());
+                let initial_totals =
+                    SelfMetricLineTotals::from_report(&context.report, metrics.total_rejected_lines());
                 let self_metrics = SelfMetricsReporter {
                     node: setup.node.name.clone(),
                     spool,
@@ -322,7 +323,7 @@ impl JobRunner {
         for (name, destination) in backlogs {
             let link_index = context.link_index(name);
             let acks = if setup.mesh.end_to_end_backlogs.contains_key(name) {
-                Some(AckedLink {
+                Some(EndToEndAckLink {
                     acks: node.delivery.acks.clone(),
                     name: name.clone(),
                     broker: link.to.concat(),
@@ -383,7 +384,7 @@ impl JobRunner {
 
         // The status must show a pause even before the link task has started.
         if let Some(paused_since) = node.admin_state.subscribe().borrow().paused_since(name) {
-            watch.pause(paused_since);
+            watch.mark_paused(paused_since);
         }
 
         self.link_watches.insert(name.to_owned(), watch.clone());
@@ -416,14 +417,14 @@ async fn wait_for_acks(spool: &SpoolHandle, backlogs: &[&str]) {
 }
 
 /// The links of `job` that the status shows, with their next hops. `host` is this node's host.
-fn links_with_next_hops<'j>(job: &'j NodeJob, host: Option<&str>) -> Vec<(&'j str, Vec<NextHop>)> {
+fn links_with_next_hops<'j>(job: &'j NodeJob, host: Option<&str>) -> Vec<(&'j str, Vec<NextHopDetails>)> {
     match job {
         NodeJob::Forward { link, backlogs, .. } => backlogs
             .iter()
-            .map(|(name, _)| (&**name, vec![NextHop::from_link(link, host)]))
+            .map(|(name, _)| (&**name, vec![NextHopDetails::from_link(link, host)]))
             .collect(),
-        NodeJob::Collect { from, .. } => vec![(&from.name, vec![NextHop::from_collect(from)])],
-        NodeJob::Consume(consumer) => vec![(&consumer.name, NextHop::for_consumer(consumer, host))],
+        NodeJob::Collect { from, .. } => vec![(&from.name, vec![NextHopDetails::from_collect(from)])],
+        NodeJob::Consume(consumer) => vec![(&consumer.name, NextHopDetails::for_consumer(consumer, host))],
         _ => Vec::new(),
     }
 }
@@ -437,7 +438,7 @@ impl JobStartContext<'_> {
     }
 }
 
-impl SharedPollState {
+impl SharedPollerResources {
     fn start_poll(&self, poll: &PollSettings, context: &mut JobStartContext<'_>, tasks: &mut TaskGroup) {
         // Time out early enough that a slow response cannot delay the next poll.
         let poll_timeout = poll.every / 10 * 9;
@@ -477,7 +478,7 @@ impl SharedPollState {
         let target = poll.target.to_string();
         let sender = SenderIdentity { input, peer: target.as_str().into() };
         let client_errors = intake.client_errors();
-        let poll_context = PollContext { intake, sender, clock, memory: self.memory_budget.clone() };
+        let poll_context = PollIngestContext { intake, sender, clock, memory: self.memory_budget.clone() };
 
         let poller = TargetPoller {
             target,

@@ -16,7 +16,7 @@ use futures_util::future::try_join_all;
 use line::InputKind;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
-use topology::model::{ListenKey, ListenProtocol, ListenSettings, PROTOCOLS};
+use topology::model::{ListenProtocol, ListenSettings, ListenerScheme, PROTOCOLS};
 
 use crate::clients::{ClientLimiter, bind, fd_budget};
 use crate::inputs::{graphite, otlp, post, remote_write};
@@ -24,8 +24,8 @@ use crate::node::setup::NodeSetup;
 use crate::node::task_group::TaskGroup;
 use crate::status::monitor::NodeMonitor;
 use crate::survey::MeshSurveyor;
-use crate::tls::{ClientCertPolicy, ListenerCertificates, TcpListeners, TlsSessionAcceptor};
-use crate::users::Users;
+use crate::tls::{ClientCertPolicy, ListenerCertificates, PlainAndTlsListeners, TlsSessionAcceptor};
+use crate::users::UserDirectory;
 use crate::{http, stomp};
 
 /// How often a drain checks whether a session still uses a previous STOMP backend.
@@ -35,14 +35,14 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone)]
 pub(super) struct ListenerAuth {
     pub(super) certificates: Option<ListenerCertificates>,
-    pub(super) users: Users,
+    pub(super) users: UserDirectory,
     /// Whether a user can log in with a passcode.
     has_passcodes: bool,
 }
 
 /// Everything that the sessions need from the node.
 pub(super) struct ListenerBackends {
-    pub(super) stomp: Arc<stomp::StompBackend>,
+    pub(super) stomp: Arc<stomp::ReloadableStompState>,
     pub(super) http_inputs: post::HttpInputBackend,
     pub(super) auth: ListenerAuth,
     pub(super) surveyor: Arc<MeshSurveyor>,
@@ -51,25 +51,25 @@ pub(super) struct ListenerBackends {
 /// The bound sockets of one protocol.
 pub(super) struct BoundSockets {
     protocol: ListenProtocol,
-    tcp: TcpListeners,
+    tcp: PlainAndTlsListeners,
     udp: Option<UdpSocket>,
-    unix: Option<graphite::UnixSocket>,
+    unix: Option<graphite::GraphiteUnixListener>,
 }
 
 /// The running server of one protocol.
-struct ProtocolServer {
+struct RunningProtocolServer {
     protocol: ListenProtocol,
     /// The TCP sockets that stay open during a drain.
-    tcp: TcpListeners,
+    tcp: PlainAndTlsListeners,
     tasks: TaskGroup,
 }
 
 /// The servers of a node.
 pub(super) struct NodeServers {
-    servers: Vec<ProtocolServer>,
-    stomp: watch::Sender<Arc<stomp::StompBackend>>,
+    servers: Vec<RunningProtocolServer>,
+    stomp: watch::Sender<Arc<stomp::ReloadableStompState>>,
     /// The previous STOMP backends. A drain waits until no session uses any of them.
-    previous_stomp_backends: Vec<Weak<stomp::StompBackend>>,
+    previous_stomp_backends: Vec<Weak<stomp::ReloadableStompState>>,
     http_inputs: watch::Sender<post::HttpInputBackend>,
     otlp_collisions: otlp::SharedCollisionDetector,
     auth: watch::Sender<ListenerAuth>,
@@ -85,7 +85,7 @@ impl ListenerAuth {
     pub(super) fn disabled() -> Self {
         Self {
             certificates: None,
-            users: Users::without_authentication(),
+            users: UserDirectory::without_authentication(),
             has_passcodes: false,
         }
     }
@@ -170,27 +170,34 @@ impl BoundSockets {
     }
 
     async fn bind(listen: &ListenSettings, protocol: ListenProtocol) -> Result<Self> {
-        let bind_tcp = |key: ListenKey| {
+        let bind_tcp = |key: ListenerScheme| {
             listen
-                .addresses_for_key(key)
-                .map(|address| bind::bind_tcp(key.name(), address))
+                .addresses_for_scheme(key)
+                .map(|address| bind::bind_tcp(key.config_key(), address))
                 .collect::<Result<Vec<_>, _>>()
         };
 
         let (plain, udp) = match listen.plain_address(protocol) {
-            Some(address) if listen.has_udp(protocol.plain_key()) => {
+            Some(address) if listen.has_udp(protocol.without_tls()) => {
                 let (tcp, udp) = graphite::bind_tcp_and_udp(address)?;
                 (vec![tcp], Some(udp))
             }
-            _ => (bind_tcp(protocol.plain_key())?, None),
+            _ => (bind_tcp(protocol.without_tls())?, None),
         };
         let unix = match &listen.unix {
-            Some(path) if protocol == ListenProtocol::Unix => Some(graphite::UnixSocket::bind(path).await?),
+            Some(path) if protocol == ListenProtocol::Unix => {
+                Some(graphite::GraphiteUnixListener::bind(path).await?)
+            }
             _ => None,
         };
-        let tls = bind_tcp(protocol.tls_key())?;
+        let tls = bind_tcp(protocol.with_tls())?;
 
-        Ok(Self { protocol, tcp: TcpListeners::new(plain, tls), udp, unix })
+        Ok(Self {
+            protocol,
+            tcp: PlainAndTlsListeners::new(plain, tls),
+            udp,
+            unix,
+        })
     }
 }
 
@@ -242,7 +249,7 @@ impl NodeServers {
         // Allow spare connections, so that a request over the configured limit still gets a response.
         let connection_limit = |input| {
             let clients = self.clients.clone();
-            let spare_connections = fd_budget::max_endpoint_connections();
+            let spare_connections = fd_budget::max_http_endpoint_connections();
             move || clients.max_connections(input) + spare_connections
         };
 
@@ -268,17 +275,17 @@ impl NodeServers {
                 }
             }
             ListenProtocol::Post => {
-                let service = post::http_service(self.http_inputs.subscribe(), clients, clock);
+                let service = post::post_http_service(self.http_inputs.subscribe(), clients, clock);
                 tasks.spawn(name, |stop| http::serve(tcp, service, connection_limit(InputKind::Post), stop));
             }
             ListenProtocol::RemoteWrite => {
-                let service = remote_write::http_service(self.http_inputs.subscribe(), clients);
+                let service = remote_write::remote_write_http_service(self.http_inputs.subscribe(), clients);
                 tasks.spawn(name, |stop| {
                     http::serve(tcp, service, connection_limit(InputKind::RemoteWrite), stop)
                 });
             }
             ListenProtocol::Otlp => {
-                let service = otlp::http_service(
+                let service = otlp::otlp_http_service(
                     self.http_inputs.subscribe(),
                     clients,
                     Arc::clone(&self.otlp_collisions),
@@ -289,18 +296,20 @@ impl NodeServers {
             }
             ListenProtocol::Status => {
                 let router = http::status_router(self.monitor.clone(), self.surveyor.subscribe());
-                tasks.spawn(name, |stop| http::serve(tcp, router, fd_budget::max_endpoint_connections, stop));
+                tasks.spawn(name, |stop| {
+                    http::serve(tcp, router, fd_budget::max_http_endpoint_connections, stop)
+                });
             }
         }
 
         // The sockets that a drain closes must close with their server.
         let retained_listeners = if is_closed_during_drain(protocol) {
-            TcpListeners::default()
+            PlainAndTlsListeners::default()
         } else {
             listeners
         };
         self.servers
-            .push(ProtocolServer { protocol, tcp: retained_listeners, tasks });
+            .push(RunningProtocolServer { protocol, tcp: retained_listeners, tasks });
     }
 
     pub(super) fn task_groups(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
@@ -321,11 +330,11 @@ impl NodeServers {
 
     /// Starts a drain, and waits until no session accepts metrics. `backends` must reject metrics.
     pub(super) async fn drain(&mut self, backends: ListenerBackends) -> Result<()> {
-        let inputs = self.stop_inputs(|protocol| protocol != ListenProtocol::Stomp);
+        let inputs = self.take_and_cancel_inputs(|protocol| protocol != ListenProtocol::Stomp);
         self.switch_backends(backends);
 
         let mut shutdowns = Vec::new();
-        for ProtocolServer { protocol, tcp, tasks } in inputs {
+        for RunningProtocolServer { protocol, tcp, tasks } in inputs {
             // An HTTP input gets a new server on the same sockets, which rejects metrics.
             if !is_closed_during_drain(protocol) {
                 self.start_server(BoundSockets { protocol, tcp, udp: None, unix: None });
@@ -358,7 +367,7 @@ impl NodeServers {
 
     /// Stops the servers that ingest metrics. Returns the tasks that serve the status endpoints.
     pub(super) async fn shut_down_inputs(&mut self) -> Result<TaskGroup> {
-        let inputs = self.stop_inputs(|_| true);
+        let inputs = self.take_and_cancel_inputs(|_| true);
         let shutdowns: Vec<_> = inputs.into_iter().map(|server| server.tasks.shut_down()).collect();
         try_join_all(shutdowns).await?;
 
@@ -367,7 +376,10 @@ impl NodeServers {
     }
 
     /// Signals the selected input servers to stop, and returns them.
-    fn stop_inputs(&mut self, is_selected: impl Fn(ListenProtocol) -> bool) -> Vec<ProtocolServer> {
+    fn take_and_cancel_inputs(
+        &mut self,
+        is_selected: impl Fn(ListenProtocol) -> bool,
+    ) -> Vec<RunningProtocolServer> {
         let inputs: Vec<_> = self
             .servers
             .extract_if(.., |server| server.protocol.spec().accepts_metrics && is_selected(server.protocol))

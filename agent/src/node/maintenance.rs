@@ -59,7 +59,7 @@ pub(super) async fn run_spool_maintenance(
 }
 
 /// Reports the fingerprint of the topology file on disk to the monitor until `stop`.
-pub(super) async fn watch_topology(monitor: NodeMonitor, stop: CancellationToken) {
+pub(super) async fn watch_topology_fingerprint(monitor: NodeMonitor, stop: CancellationToken) {
     let mut last_file_fingerprint = None;
     let mut topology_fingerprint = None;
 
@@ -86,7 +86,7 @@ pub(super) async fn watch_topology(monitor: NodeMonitor, stop: CancellationToken
                 contents.map(|bytes| topology::fingerprint(&String::from_utf8_lossy(&bytes)));
         }
 
-        monitor.record_disk_fingerprint(topology_fingerprint.as_deref());
+        monitor.on_topology_file_checked(topology_fingerprint.as_deref());
     }
 }
 
@@ -101,7 +101,7 @@ pub(super) async fn report_problems(monitor: NodeMonitor, stop: CancellationToke
         let Ok(status) = monitor.read_status(ReadConsistency::Recent).await else {
             continue;
         };
-        monitor.report_problems(&status);
+        monitor.log_problems_and_send_health(&status);
         status_line.update(&status);
     }
 }

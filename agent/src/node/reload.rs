@@ -8,7 +8,7 @@ use forwarder::WallTime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use topology::{Mesh, Topology};
 
-use crate::status::StaleTopology;
+use crate::status::IncompleteTopologyReload;
 use crate::status::monitor::NodeMonitor;
 
 /// Waits for reload signals and loads the topology.
@@ -65,12 +65,12 @@ impl TopologyReloader {
 pub(super) type ReloadOutcome = Result<Vec<&'static str>, String>;
 
 /// Logs and returns the reason if `file` was not fully applied.
-pub(super) fn report_outcome(
+pub(super) fn report_stale_topology(
     outcome: ReloadOutcome,
     file: PathBuf,
     since_ms: WallTime,
-) -> Option<StaleTopology> {
-    let stale = StaleTopology { file, since_ms, ..StaleTopology::default() };
+) -> Option<IncompleteTopologyReload> {
+    let stale = IncompleteTopologyReload { file, since_ms, ..IncompleteTopologyReload::default() };
 
     match outcome {
         Ok(keys) if keys.is_empty() => None,
@@ -79,7 +79,7 @@ pub(super) fn report_outcome(
                 keys = keys.join(", "),
                 "some changes need a restart; until then the old settings stay in use"
             );
-            Some(StaleTopology {
+            Some(IncompleteTopologyReload {
                 keys_needing_restart: keys.into_iter().map(str::to_owned).collect(),
                 ..stale
             })
@@ -91,7 +91,7 @@ pub(super) fn report_outcome(
             tracing::error!("the new topology was rejected; the old one stays in use");
 
             let first_error = errors.lines().next().unwrap_or_default();
-            Some(StaleTopology { error: Some(first_error.to_owned()), ..stale })
+            Some(IncompleteTopologyReload { error: Some(first_error.to_owned()), ..stale })
         }
     }
 }

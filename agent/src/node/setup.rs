@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use spool::SpoolConfig;
 use topology::model::{
-    Agent, ClientLimits, CollectLink, Consumer, Database, ExpectedSenders, GraphiteWeb, Link, ListenSettings,
-    MeshView, OtlpSettings, OverflowPolicy, PollSettings, RosterMember, Rule, StompUpstream,
-    TlsClientSettings, TlsIdentity, TlsServerSettings, Upstream, User,
+    Agent, ClientLimits, CollectLink, Consumer, DatabaseUpstream, GraphiteWebSettings, Link, ListenSettings,
+    NodeMeshContext, OtlpSettings, OverflowPolicy, PollSettings, RosterMember, Rule, SenderWarningExemptions,
+    StompUpstream, TlsClientSettings, TlsIdentity, TlsServerSettings, Upstream, User,
 };
 use topology::{Mesh, UnknownNodeError};
 
 use crate::clients::fd_budget::InputFdBudget;
-use crate::delivery::replay::plan::ReplayPlan;
-use crate::delivery::watermark::{MetricOutlet, WatermarkPlan};
+use crate::delivery::replay::plan::NodeReplaySettings;
+use crate::delivery::watermark::{OutletRoute, WatermarkPlan};
 use crate::ingest::route::LineRouter;
-use crate::links::backlogs::{AgentBacklogs, BacklogDrainer};
+use crate::links::backlogs::{AgentBacklogs, BacklogRecipient};
 use crate::links::consume;
-use crate::node::watermark_updater::PeerQueryConfig;
+use crate::node::watermark_updater::CompetitorQueryConfig;
 use crate::status::{NodeKind, monitor};
 use crate::stomp;
 use crate::users::DeclaredPeers;
@@ -31,7 +31,7 @@ const TYPICAL_COMMIT_DELAY: Duration = Duration::from_secs(1);
 /// A node as its topology describes it.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeSetup {
-    pub(super) mesh: MeshView,
+    pub(super) mesh: NodeMeshContext,
     pub(super) node: monitor::NodeIdentity,
     pub(super) listen: ListenSettings,
     pub(super) tls: Option<TlsServerSettings>,
@@ -44,12 +44,12 @@ pub(crate) struct NodeSetup {
     /// The router, without `rules` attached.
     pub(super) router: LineRouter,
     pub(super) otlp: OtlpSettings,
-    pub(super) expected_senders: ExpectedSenders,
+    pub(super) expected_senders: SenderWarningExemptions,
     pub(super) commit_interval: Option<Duration>,
     pub(crate) spool: SpoolConfig,
     pub(super) jobs: Vec<NodeJob>,
     pub(crate) watermark_plan: Arc<WatermarkPlan>,
-    pub(crate) replay_plan: ReplayPlan,
+    pub(crate) replay_plan: NodeReplaySettings,
     /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
     pub(crate) expects_new_series: bool,
 }
@@ -137,7 +137,7 @@ impl NodeSetup {
     /// The setup of the agent `name`.
     pub(crate) fn for_agent(mesh: &Mesh, name: &str) -> Result<Self, UnknownNodeError> {
         let agent = mesh.agent(name)?;
-        let mesh = mesh.view_for_node(name);
+        let mesh = mesh.context_for_node(name);
         let backlogs = AgentBacklogs::from_topology(&mesh, agent);
 
         Ok(Self {
@@ -161,7 +161,7 @@ impl NodeSetup {
             expects_new_series: false,
             spool: backlogs.spool_config(&mesh, agent),
             jobs: agent_jobs(&mesh, agent, &backlogs),
-            replay_plan: ReplayPlan::for_agent(&mesh, agent),
+            replay_plan: NodeReplaySettings::for_agent(&mesh, agent),
             watermark_plan: Arc::new(WatermarkPlan {
                 is_origin: !agent.is_consumer,
                 spools_all_metrics: true,
@@ -176,7 +176,7 @@ impl NodeSetup {
     /// The setup of the consumer `name`, which keeps its dead letters in `dir`.
     pub(crate) fn for_consumer(mesh: &Mesh, name: &str, dir: PathBuf) -> Result<Self, UnknownNodeError> {
         let mut consumer = mesh.consumer(name)?.clone();
-        let mesh = mesh.view_for_node(name);
+        let mesh = mesh.context_for_node(name);
         let unit = format!("packetboat-consumer@{name}");
         let identity = consumer.broker.tls.as_ref().and_then(|tls| tls.identity.clone());
         let certificate_job =
@@ -200,7 +200,7 @@ impl NodeSetup {
             rules: std::mem::take(&mut consumer.rules),
             router: LineRouter::new(&[Vec::new()]),
             otlp: OtlpSettings::default(),
-            expected_senders: ExpectedSenders::default(),
+            expected_senders: SenderWarningExemptions::default(),
             commit_interval: None,
             expects_new_series: false,
             watermark_plan: Arc::new(build_watermark_plan(
@@ -209,7 +209,7 @@ impl NodeSetup {
                 vec![consume::database_outlet(&consumer)],
             )),
             spool: consume::spool_config(&consumer, dir),
-            replay_plan: ReplayPlan::for_consumer(&mesh, &consumer),
+            replay_plan: NodeReplaySettings::for_consumer(&mesh, &consumer),
             jobs: vec![NodeJob::Consume(Consumer { host: None, ..consumer }), certificate_job],
             mesh,
         })
@@ -220,7 +220,7 @@ impl NodeSetup {
     }
 
     /// The roster entry of this node.
-    fn own_member(&self) -> Option<&RosterMember> {
+    fn own_roster_entry(&self) -> Option<&RosterMember> {
         self.mesh
             .roster
             .members
@@ -230,11 +230,11 @@ impl NodeSetup {
 
     /// The `host` of the node in its topology.
     pub(super) fn host(&self) -> Option<&str> {
-        self.own_member()?.host.as_deref()
+        self.own_roster_entry()?.host.as_deref()
     }
 
     /// The distinct `graphite_web` settings of all links.
-    pub(super) fn graphite_webs(&self) -> Vec<GraphiteWeb> {
+    pub(super) fn graphite_webs(&self) -> Vec<GraphiteWebSettings> {
         let mut webs = Vec::new();
         for job in &self.jobs {
             let database = match job {
@@ -242,7 +242,7 @@ impl NodeSetup {
                 NodeJob::Consume(consumer) => Some(&consumer.database),
                 _ => None,
             };
-            let Some(graphite) = database.and_then(Database::graphite) else {
+            let Some(graphite) = database.and_then(DatabaseUpstream::graphite) else {
                 continue;
             };
 
@@ -256,9 +256,9 @@ impl NodeSetup {
     }
 
     /// The settings for querying competing consumers.
-    pub(super) fn peer_query_config(&self) -> PeerQueryConfig {
-        PeerQueryConfig {
-            machine: self.own_member().and_then(RosterMember::machine_name),
+    pub(super) fn competitor_query_config(&self) -> CompetitorQueryConfig {
+        CompetitorQueryConfig {
+            machine: self.own_roster_entry().and_then(RosterMember::machine_name),
             tls: self.client_tls.clone(),
         }
     }
@@ -279,7 +279,7 @@ impl NodeSetup {
     }
 
     /// The names of the links that an operator can pause.
-    pub(super) fn link_names(&self) -> Vec<&str> {
+    pub(super) fn pausable_link_names(&self) -> Vec<&str> {
         let names = self.jobs.iter().filter_map(|job| match job {
             NodeJob::Forward { link, .. } => Some(link.name.as_str()),
             NodeJob::Collect { from, .. } => Some(from.name.as_str()),
@@ -409,7 +409,7 @@ impl NodeSetup {
     }
 }
 
-fn agent_jobs(mesh: &MeshView, agent: &Agent, backlogs: &AgentBacklogs) -> Vec<NodeJob> {
+fn agent_jobs(mesh: &NodeMeshContext, agent: &Agent, backlogs: &AgentBacklogs) -> Vec<NodeJob> {
     // A link inherits `when_full`, but only the spool uses it. Normalize it, so a change does not restart the job.
     let forward_job = |link: &Link| NodeJob::Forward {
         link: Link { when_full: OverflowPolicy::Refuse, ..link.clone() },
@@ -422,7 +422,7 @@ fn agent_jobs(mesh: &MeshView, agent: &Agent, backlogs: &AgentBacklogs) -> Vec<N
     for backlog in &backlogs.all {
         let name = backlog.config.name.clone();
         match &backlog.drained_by {
-            BacklogDrainer::Link { link, destination } => {
+            BacklogRecipient::Link { link, destination } => {
                 if let NodeJob::Forward { backlogs, acknowledged, .. } = &mut jobs[*link] {
                     if backlog.config.awaits_acks {
                         acknowledged.push(name.clone());
@@ -430,7 +430,7 @@ fn agent_jobs(mesh: &MeshView, agent: &Agent, backlogs: &AgentBacklogs) -> Vec<N
                     backlogs.push((name, destination.clone()));
                 }
             }
-            BacklogDrainer::Subscribers => jobs
+            BacklogRecipient::Subscribers => jobs
                 .push(NodeJob::ServeSubscribers { backlog: name, fresh_first: backlog.config.fresh_first }),
         }
     }
@@ -470,7 +470,7 @@ fn ack_receiver_jobs(jobs: &[NodeJob]) -> Vec<NodeJob> {
 }
 
 /// The watermark plan for a `node` that is not an origin.
-fn build_watermark_plan(mesh: &MeshView, node: &str, outlets: Vec<MetricOutlet>) -> WatermarkPlan {
+fn build_watermark_plan(mesh: &NodeMeshContext, node: &str, outlets: Vec<OutletRoute>) -> WatermarkPlan {
     let members = &mesh.roster.members;
     let competitors: BTreeSet<_> = mesh.feeds.iter().flat_map(|feed| &feed.competing_consumers).collect();
 
@@ -519,12 +519,12 @@ fn build_watermark_plan(mesh: &MeshView, node: &str, outlets: Vec<MetricOutlet>)
     plan
 }
 
-fn stomp_settings(mesh: &MeshView, agent: &Agent) -> stomp::StompServerSettings {
+fn stomp_settings(mesh: &NodeMeshContext, agent: &Agent) -> stomp::StompServerSettings {
     let destinations = mesh.queues.iter().map(|queue| queue.name.clone()).collect();
     stomp::StompServerSettings {
         accepts_subscribers: agent.serve,
         needs_subscribers: mesh.subscribers_by_queue.iter().any(Vec::is_empty),
-        trusted_peers: DeclaredPeers::new(&mesh.inbound_peers),
+        declared_peers: DeclaredPeers::new(&mesh.inbound_peers),
         next_hops: agent.forward.iter().flat_map(|link| link.to.clone()).collect(),
         ..stomp::StompServerSettings::new(&mesh.name, &agent.name, destinations)
     }

@@ -66,7 +66,7 @@ mod tests {
     use spool::{BatchTotals, LinkReport, SpoolReport};
 
     use super::*;
-    use crate::status::problems::{ImpactPhase, Problem, Severity};
+    use crate::status::problems::{Problem, ProblemImpactTiming, Severity};
 
     #[test]
     fn the_status_line_names_the_worst_problem_or_the_backlog() {
@@ -84,7 +84,7 @@ mod tests {
             text: "down for 2h; 3,100,000 metrics waiting".to_owned(),
             since_ms: None,
             remedy: String::new(),
-            phase: ImpactPhase::Present,
+            phase: ProblemImpactTiming::Present,
             is_tls_failure: false,
         });
         assert_eq!(format_status_line(&status), "link eu: down for 2h; 3,100,000 metrics waiting");

@@ -18,12 +18,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::competitors::PeerQueryConfig;
-use crate::delivery::DeliveryState;
+pub(super) use self::competitors::CompetitorQueryConfig;
+use crate::delivery::EndToEndTrackers;
 use crate::delivery::acks::AckTracker;
 use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::{
-    MetricOutlet, OutletDestination, SNAPSHOT_FILE, WatermarkSnapshot, WatermarkTracker,
+    OutletNextHop, OutletRoute, SNAPSHOT_FILE, WatermarkSnapshot, WatermarkTracker,
 };
 use crate::state_file;
 
@@ -57,7 +57,7 @@ struct CachedBacklogScan {
 }
 
 impl WatermarkUpdater {
-    pub(crate) fn new(delivery: &DeliveryState, spool: SpoolHandle, clock: Clock) -> Self {
+    pub(crate) fn new(delivery: &EndToEndTrackers, spool: SpoolHandle, clock: Clock) -> Self {
         Self {
             watermark_tracker: delivery.watermarks.clone(),
             acks: delivery.acks.clone(),
@@ -74,7 +74,7 @@ impl WatermarkUpdater {
         mut self,
         dir: PathBuf,
         mut saved_snapshot: WatermarkSnapshot,
-        query_config: watch::Receiver<PeerQueryConfig>,
+        query_config: watch::Receiver<CompetitorQueryConfig>,
         stop: CancellationToken,
     ) {
         let mut ticker = interval(WATERMARK_UPDATE_INTERVAL);
@@ -88,7 +88,7 @@ impl WatermarkUpdater {
                     _ = ticker.tick() => {}
                     never = self.handle_competitor_departures(&query_config) => match never {},
                 }
-                self.poll_competitors(&query_config).await;
+                self.sync_competitors_if_needed(&query_config).await;
                 self.update().await;
             };
             stop.run_until_cancelled(next_update).await;
@@ -121,7 +121,7 @@ impl WatermarkUpdater {
 
         // The status already reports spool errors, and the next update tries again.
         for outlet in &plan.outlets {
-            self.advance_outlet(outlet).await.ok();
+            self.advance_outlet_watermarks(outlet).await.ok();
         }
 
         self.load_evicted_metrics().await.ok();
@@ -136,7 +136,7 @@ impl WatermarkUpdater {
         if self.replays.is_advancing() {
             self.watermark_tracker.on_replay_progress(now.wall);
         }
-        self.watermark_tracker.finish_update(now.wall);
+        self.watermark_tracker.update_gaps_and_progress(now.wall);
     }
 
     /// Reports to the tracker what the spool has evicted without an acknowledgement.
@@ -150,7 +150,7 @@ impl WatermarkUpdater {
     }
 
     /// Advances the watermarks of `outlet` and publishes them. Does nothing if its backlog is not scanned in this update.
-    async fn advance_outlet(&mut self, outlet: &MetricOutlet) -> Result<(), SpoolReadError> {
+    async fn advance_outlet_watermarks(&mut self, outlet: &OutletRoute) -> Result<(), SpoolReadError> {
         // I30: read the input watermarks first. Every batch that they cover is then in the backlog or has been sent.
         let mut watermarks = self
             .watermark_tracker
@@ -164,12 +164,12 @@ impl WatermarkUpdater {
         }
 
         // A watermark that passes evicted batches must also report them.
-        if matches!(outlet.destination, OutletDestination::Broker { .. }) {
+        if matches!(outlet.destination, OutletNextHop::Broker { .. }) {
             self.load_evicted_metrics().await?;
         }
 
         // By now the readers have a watermark that lists the messages from before the acknowledgements began.
-        if self.acks.is_established(&outlet.backlog) {
+        if self.acks.are_watermarks_established(&outlet.backlog) {
             self.watermark_tracker.stop_verifying_queues(outlet);
         }
 
@@ -185,7 +185,7 @@ impl WatermarkUpdater {
             )
         };
 
-        if matches!(outlet.destination, OutletDestination::Broker { awaits_acks: true, .. }) {
+        if matches!(outlet.destination, OutletNextHop::Broker { awaits_acks: true, .. }) {
             self.watermark_tracker
                 .set_replay_progress(&outlet.backlog, self.replays.progress(&outlet.backlog));
         }
@@ -253,14 +253,14 @@ impl WatermarkUpdater {
 /// Records that the spool in `dir` was created at `now`. Watermark messages include this timestamp, so the next hops
 /// can detect a replaced spool.
 pub(super) async fn record_spool_creation(dir: &Path, now: WallTime) {
-    let mut saved_snapshot = load_snapshot(dir).await;
+    let mut saved_snapshot = load_watermark_snapshot(dir).await;
     let mut snapshot = saved_snapshot.clone();
     snapshot.spool_created_ms = Some(now);
     save_snapshot_if_changed(dir, snapshot, &mut saved_snapshot).await;
 }
 
 /// Loads the state from `dir`. Without a readable file, the watermarks are unknown until new ones arrive.
-pub(super) async fn load_snapshot(dir: &Path) -> WatermarkSnapshot {
+pub(super) async fn load_watermark_snapshot(dir: &Path) -> WatermarkSnapshot {
     match fs::read(dir.join(SNAPSHOT_FILE)).await {
         Ok(json) => serde_json::from_slice(&json).unwrap_or_default(),
         Err(_) => WatermarkSnapshot::default(),

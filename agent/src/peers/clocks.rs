@@ -38,12 +38,12 @@ pub(crate) struct ClockSkewEstimator(Mutex<ClockSkewState>);
 struct ClockSkewState {
     nodes: BTreeMap<Arc<str>, ClockOffsetEstimate>,
     /// The last frame that was on time, by broker.
-    on_time_frames: HashMap<String, OnTimeFrame>,
+    on_time_frames: HashMap<String, UndelayedBrokerFrame>,
 }
 
 /// A frame that has passed through a broker without delay.
 #[derive(Debug)]
-struct OnTimeFrame {
+struct UndelayedBrokerFrame {
     sender: Arc<str>,
     arrived_at: SteadyTime,
 }
@@ -102,13 +102,13 @@ impl ClockSkewEstimator {
         }
 
         if is_on_time {
-            let frame = OnTimeFrame { sender: Arc::clone(node), arrived_at: now.steady() };
+            let frame = UndelayedBrokerFrame { sender: Arc::clone(node), arrived_at: now.steady() };
             state.on_time_frames.insert(broker.to_owned(), frame);
         }
     }
 
     /// The clocks that are known at `now`, by name.
-    pub(crate) fn views(&self, now: ClockReading) -> Vec<PeerClockView> {
+    pub(crate) fn prune_and_list_clocks(&self, now: ClockReading) -> Vec<PeerClockView> {
         let mut state = self.0.lock();
         state
             .nodes
@@ -179,7 +179,7 @@ mod tests {
 
     fn skewed_clocks(clocks: &ClockSkewEstimator, now: ClockReading) -> Vec<(String, i64)> {
         clocks
-            .views(now)
+            .prune_and_list_clocks(now)
             .into_iter()
             .filter(PeerClockView::is_skewed)
             .map(|view| (view.node, view.ahead_ms.0))
@@ -251,7 +251,7 @@ mod tests {
             clocks.on_direct_frame(&node.to_string(), WallTime(0), at_minute(0));
         }
 
-        assert_eq!(clocks.views(at_minute(0)).len(), MAX_NODES);
-        assert_eq!(clocks.views(at_minute(10)).len(), 0);
+        assert_eq!(clocks.prune_and_list_clocks(at_minute(0)).len(), MAX_NODES);
+        assert_eq!(clocks.prune_and_list_clocks(at_minute(10)).len(), 0);
     }
 }

@@ -13,7 +13,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, Database, Upstream};
+use topology::model::{Consumer, DatabaseUpstream, Upstream};
 
 use super::network::SimulatedNetwork;
 use crate::links::backlog_sender::BacklogSender;
@@ -84,7 +84,7 @@ pub(super) async fn run_consumer(
     stop: CancellationToken,
 ) {
     let Consumer { name, database, pacing, .. } = &task.consumer;
-    let Database::Graphite(upstream) = database else {
+    let DatabaseUpstream::Graphite(upstream) = database else {
         unreachable!("the topology has no other")
     };
     let (subscribers, delivery_observer) = task.create_subscribers();

@@ -23,19 +23,19 @@ use super::links::{open_stomp_session, run_consumer, run_link};
 use super::network::{FIRST_PORT, SimulatedNetwork};
 use super::scenario::{Scenario, ScenarioRoute, TrafficEpisode};
 use super::{LINE_BYTES, create_spool_dir};
-use crate::delivery::DeliveryState;
+use crate::delivery::EndToEndTrackers;
 use crate::delivery::watermark::WatermarkTracker;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::LineRouter;
 use crate::links::backlog_sender::BacklogSender;
-use crate::links::backlogs::{AgentBacklogs, BacklogDrainer};
+use crate::links::backlogs::{AgentBacklogs, BacklogRecipient};
 use crate::links::consume::ConsumerTask;
 use crate::metrics::NodeMetrics;
 use crate::node::setup::NodeSetup;
 use crate::node::watermark_updater::{WATERMARK_UPDATE_INTERVAL, WatermarkUpdater};
 use crate::peers::PeerTracker;
-use crate::stomp::{self, StompBackend};
-use crate::users::{DeclaredPeers, Users};
+use crate::stomp::{self, ReloadableStompState};
+use crate::users::{DeclaredPeers, UserDirectory};
 
 pub(super) const START_TIME_MS: i64 = 1_700_000_000_000;
 /// The index of the queue that carries the traffic.
@@ -60,11 +60,11 @@ struct SimulatedAgent {
     spool: SpoolHandle,
     router: LineRouter,
     intake: Intake,
-    delivery: DeliveryState,
+    delivery: EndToEndTrackers,
     /// The backlog names for the first queue. The second queue is never drained.
     backlog_names: Vec<String>,
     senders: Vec<BacklogSender>,
-    server: watch::Receiver<Arc<StompBackend>>,
+    server: watch::Receiver<Arc<ReloadableStompState>>,
 }
 
 fn build_topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
@@ -236,7 +236,7 @@ impl SimulatedMesh {
             agent.spool.tick().await.unwrap();
         }
         for watch in &self.watches {
-            watch.tick(0);
+            watch.update_stall_state(0);
         }
     }
 
@@ -296,8 +296,8 @@ impl SimulatedMesh {
 }
 
 /// Starts the periodic watermark updates for the node with this `setup`.
-fn start_watermark_updates(setup: &NodeSetup, spool: &SpoolHandle, clock: &Clock) -> DeliveryState {
-    let delivery = DeliveryState::default();
+fn start_watermark_updates(setup: &NodeSetup, spool: &SpoolHandle, clock: &Clock) -> EndToEndTrackers {
+    let delivery = EndToEndTrackers::default();
     let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.watermark_plan));
     // Nobody drains the second queue.
     plan.outlets.retain(|outlet| outlet.queue == "/queue/graphite");
@@ -319,7 +319,7 @@ fn dropped_lines(link: &LinkReport) -> i64 {
 
 impl SimulatedAgent {
     fn start(mesh: &model::Mesh, agent: &model::Agent, network: &SimulatedNetwork, clock: &Clock) -> Self {
-        let view = mesh.view_for_node(&agent.name);
+        let view = mesh.context_for_node(&agent.name);
         let metrics = Arc::new(NodeMetrics::new().unwrap());
         let backlogs = AgentBacklogs::from_topology(&view, agent);
 
@@ -341,7 +341,7 @@ impl SimulatedAgent {
         for (index, backlog) in backlogs.all.iter().enumerate() {
             let observer = metrics.link_observer(&backlog.config.name, "agent");
             match &backlog.drained_by {
-                BacklogDrainer::Subscribers => {
+                BacklogRecipient::Subscribers => {
                     subscribers.push(QueueSubscribers::new(
                         spool.clone(),
                         LinkIndex(index),
@@ -350,7 +350,7 @@ impl SimulatedAgent {
                         clock.clone(),
                     ));
                 }
-                BacklogDrainer::Link { link: link_index, destination }
+                BacklogRecipient::Link { link: link_index, destination }
                     if backlog.queue_index == GRAPHITE_QUEUE =>
                 {
                     let name = &backlog.config.name;
@@ -377,20 +377,20 @@ impl SimulatedAgent {
                         ),
                     });
                 }
-                BacklogDrainer::Link { .. } => {}
+                BacklogRecipient::Link { .. } => {}
             }
         }
 
         let queues = view.queues.iter().map(|queue| queue.name.clone()).collect();
         let settings = stomp::StompServerSettings {
             accepts_subscribers: agent.serve,
-            trusted_peers: DeclaredPeers::new(&view.inbound_peers),
+            declared_peers: DeclaredPeers::new(&view.inbound_peers),
             delivery: delivery.clone(),
             ..stomp::StompServerSettings::new(&view.name, &agent.name, queues)
         };
-        let backend = StompBackend {
+        let backend = ReloadableStompState {
             settings: Arc::new(settings),
-            users: Users::without_authentication(),
+            users: UserDirectory::without_authentication(),
             intake: intake.clone(),
             subscribers: subscribers.into(),
         };
@@ -418,7 +418,7 @@ impl SimulatedAgent {
 #[derive(Clone)]
 struct SimulatedAgentConnector {
     network: SimulatedNetwork,
-    server: watch::Receiver<Arc<StompBackend>>,
+    server: watch::Receiver<Arc<ReloadableStompState>>,
     node: String,
     clock: Clock,
 }

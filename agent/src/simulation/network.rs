@@ -13,7 +13,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use forwarder::connect::{CONNECT_TIMEOUT, TcpState, UnreachableError};
-use forwarder::sink::graphite::{ConnectFuture, GraphiteSocket, SocketConnector};
+use forwarder::sink::graphite::{ConnectFuture, GraphiteSocket, GraphiteSocketConnector};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::{Notify, mpsc};
@@ -297,7 +297,7 @@ impl SimulatedNetwork {
     }
 }
 
-impl SocketConnector for SimulatedNetwork {
+impl GraphiteSocketConnector for SimulatedNetwork {
     fn connect(&self, endpoint: Endpoint) -> ConnectFuture {
         let network = self.clone();
         Box::pin(async move {

@@ -15,7 +15,7 @@ use forwarder::remote_write::{
     RemoteWriteChunker, RemoteWriteItem, RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion,
     TARGET_INFO,
 };
-use forwarder::sink::prometheus::{PrometheusSink, RemoteWriteError, SharedDatabaseState};
+use forwarder::sink::prometheus::{PrometheusSink, RemoteWriteError, SharedRemoteDatabaseState};
 use forwarder::{
     Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, TimeRange, pump_with_reconnect,
 };
@@ -24,12 +24,12 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::Topology;
-use topology::model::{Database, PrometheusUpstream, Upstream};
+use topology::model::{DatabaseUpstream, PrometheusUpstream, Upstream};
 
 use self::prometheus::{SimulatedPrometheus, SimulatedSample, SimulatedTsdb, encode_series};
 use super::mesh::START_TIME_MS;
 use super::{SECOND, create_spool_dir, reduced_seed_range, run_in_virtual_time};
-use crate::ingest::database_rejections::IgnoreRejections;
+use crate::ingest::database_rejections::NoopRejectionObserver;
 use crate::metrics::NodeMetrics;
 use crate::node::setup::NodeSetup;
 
@@ -39,7 +39,7 @@ const LATE_SAMPLE_LAG_MS: i64 = 15_500;
 struct SimulatedPrometheusUplink {
     prometheus: Arc<SimulatedPrometheus>,
     upstream: PrometheusUpstream,
-    memory: SharedDatabaseState,
+    memory: SharedRemoteDatabaseState,
 }
 
 impl Connect for SimulatedPrometheusUplink {
@@ -51,7 +51,7 @@ impl Connect for SimulatedPrometheusUplink {
             Arc::<SimulatedPrometheus>::clone(&self.prometheus),
             &self.upstream,
             self.memory.clone(),
-            Arc::new(IgnoreRejections),
+            Arc::new(NoopRejectionObserver),
         )
         .await
     }
@@ -68,7 +68,8 @@ impl RemoteWriteAgent {
             "mesh: sim\nagents: { hub: { forward: { name: db, to: 'prometheus+http://db' } } }",
         )
         .unwrap();
-        let Upstream::Database(Database::Prometheus(upstream)) = mesh.agents[0].forward[0].upstream.clone()
+        let Upstream::Database(DatabaseUpstream::Prometheus(upstream)) =
+            mesh.agents[0].forward[0].upstream.clone()
         else {
             unreachable!()
         };
@@ -87,7 +88,7 @@ impl RemoteWriteAgent {
         let uplink = SimulatedPrometheusUplink {
             prometheus: Arc::clone(prometheus),
             upstream,
-            memory: SharedDatabaseState::default(),
+            memory: SharedRemoteDatabaseState::default(),
         };
 
         let mut tasks = JoinSet::new();
@@ -116,7 +117,7 @@ impl RemoteWriteAgent {
         let mut splitter = RemoteWriteChunker::new(sender);
         let mut message = RemoteWriteParser::new(&body, RemoteWriteVersion::V1).unwrap();
         while let Some(RemoteWriteItem::Series(series)) = message.next_item().unwrap() {
-            splitter.add_series(&series, 0);
+            splitter.add_series_returning_oversized(&series, 0);
         }
         splitter.complete_chunk();
 

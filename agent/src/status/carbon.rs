@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use forwarder::connect::passcode;
-use forwarder::http::{StreamingResponse, Uri};
+use forwarder::http::{StreamingHttpResponse, Uri};
 use forwarder::tls::LazyTlsCredentials;
 use forwarder::{Clock, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
-use topology::model::GraphiteWeb;
+use topology::model::GraphiteWebSettings;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,31 +32,31 @@ const DISPLAY_DURATION: Duration = Duration::from_secs(3600);
 pub(super) const MAX_TIME_IN_CACHE: Duration = Duration::from_secs(600);
 
 /// A counter of dropped metrics.
-struct CarbonDropCounter {
+struct CarbonDropCounterSpec {
     name: &'static str,
     /// Whether carbon-cache writes it in every interval. Otherwise a relay writes it only after drops.
     is_cache_counter: bool,
     remedy: &'static str,
 }
 
-const DROP_COUNTERS: [CarbonDropCounter; 4] = [
-    CarbonDropCounter {
+const DROP_COUNTERS: [CarbonDropCounterSpec; 4] = [
+    CarbonDropCounterSpec {
         name: "droppedCreates",
         is_cache_counter: true,
         remedy: "set MAX_CREATES_PER_MINUTE = inf in carbon.conf and restart carbon",
     },
-    CarbonDropCounter {
+    CarbonDropCounterSpec {
         name: "errors",
         is_cache_counter: true,
         remedy: "check the free space and the permissions of carbon's LOCAL_DATA_DIR, and remove any corrupt \
               whisper file that its log names",
     },
-    CarbonDropCounter {
+    CarbonDropCounterSpec {
         name: "cache.overflow",
         is_cache_counter: true,
         remedy: "set MAX_CACHE_SIZE = inf in carbon.conf and restart carbon",
     },
-    CarbonDropCounter {
+    CarbonDropCounterSpec {
         name: "fullQueueDrops",
         is_cache_counter: false,
         remedy: "raise the relay's MAX_QUEUE_SIZE, or write to the caches with a ring",
@@ -66,25 +66,25 @@ const DROP_COUNTERS: [CarbonDropCounter; 4] = [
 /// The state of carbon's counters at one graphite-web, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CarbonCounters {
+pub(crate) struct CarbonDropStatus {
     /// The host and port of graphite-web.
     pub(crate) address: String,
-    pub(crate) drops: Vec<CarbonDrops>,
+    pub(crate) drops: Vec<RecentCarbonDrops>,
     /// Why drops would currently go unnoticed.
     pub(crate) error: Option<String>,
-    pub(crate) gap: Option<CounterGap>,
+    pub(crate) gap: Option<CarbonCounterGap>,
 }
 
 /// A recent period whose counters never arrived. carbon was down, or it dropped them along with other metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CounterGap {
+pub(crate) struct CarbonCounterGap {
     pub(crate) first_ms: WallTime,
     pub(crate) last_ms: WallTime,
 }
 
 /// The recent increase of one counter, across all instances.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CarbonDrops {
+pub(crate) struct RecentCarbonDrops {
     pub(crate) counter: String,
     pub(crate) instances: Vec<String>,
     pub(crate) remedy: String,
@@ -110,8 +110,8 @@ pub(crate) struct CarbonMonitor {
 
 #[derive(Clone)]
 struct PolledGraphiteWeb {
-    web: GraphiteWeb,
-    counters: CarbonCounters,
+    web: GraphiteWebSettings,
+    counters: CarbonDropStatus,
     /// When it last returned counters, or when polling began.
     responded_at: Instant,
     /// When the counters stopped, while there is an error.
@@ -119,7 +119,7 @@ struct PolledGraphiteWeb {
 }
 
 impl CarbonMonitor {
-    pub(crate) fn reconfigure(&self, configs: Vec<GraphiteWeb>) {
+    pub(crate) fn reconfigure(&self, configs: Vec<GraphiteWebSettings>) {
         let mut servers = self.servers.lock();
         servers.retain(|server| configs.contains(&server.web));
         for config in configs {
@@ -131,7 +131,7 @@ impl CarbonMonitor {
         self.reconfigured.notify_one();
     }
 
-    pub(crate) fn counters(&self) -> Vec<CarbonCounters> {
+    pub(crate) fn counters(&self) -> Vec<CarbonDropStatus> {
         self.servers
             .lock()
             .iter()
@@ -148,7 +148,7 @@ impl CarbonMonitor {
             for PolledGraphiteWeb { web, .. } in servers {
                 let response = fetch_counter_series(&web).await;
                 if let Some(server) = self.servers.lock().iter_mut().find(|server| server.web == web) {
-                    server.update(response, clock.now());
+                    server.on_poll_response(response, clock.now());
                 }
             }
         }
@@ -156,10 +156,10 @@ impl CarbonMonitor {
 }
 
 impl PolledGraphiteWeb {
-    fn new(web: GraphiteWeb) -> Self {
-        let counters = CarbonCounters {
+    fn new(web: GraphiteWebSettings) -> Self {
+        let counters = CarbonDropStatus {
             address: web.url.endpoint.to_string(),
-            ..CarbonCounters::default()
+            ..CarbonDropStatus::default()
         };
         Self {
             web,
@@ -169,7 +169,7 @@ impl PolledGraphiteWeb {
         }
     }
 
-    fn update(&mut self, response: Result<Vec<RenderApiSeries>>, now: WallTime) {
+    fn on_poll_response(&mut self, response: Result<Vec<RenderApiSeries>>, now: WallTime) {
         self.counters
             .drops
             .retain(|drops| now.since(drops.last_ms) < DISPLAY_DURATION);
@@ -191,7 +191,7 @@ impl PolledGraphiteWeb {
             }
         }
 
-        let Some(stale_caches) = stale_instances(&series, &self.web.prefix) else {
+        let Some(stale_caches) = caches_with_stale_counters(&series, &self.web.prefix) else {
             let error = format!("graphite-web lacks the recent counters of {}.agents.*", self.web.prefix);
             self.on_no_counters(error, now);
             return;
@@ -213,7 +213,7 @@ impl PolledGraphiteWeb {
     }
 
     /// Drops stay listed even if a later response lacks them, because a coarse retention overwrites its latest count.
-    fn record_drops(&mut self, new_drops: CarbonDrops) {
+    fn record_drops(&mut self, new_drops: RecentCarbonDrops) {
         match self
             .counters
             .drops
@@ -221,7 +221,7 @@ impl PolledGraphiteWeb {
             .find(|entry| entry.counter == new_drops.counter)
         {
             Some(entry) => {
-                *entry = CarbonDrops {
+                *entry = RecentCarbonDrops {
                     first_ms: entry.first_ms.min(new_drops.first_ms),
                     ..new_drops
                 };
@@ -244,9 +244,9 @@ impl PolledGraphiteWeb {
     }
 }
 
-async fn fetch_counter_series(web: &GraphiteWeb) -> Result<Vec<RenderApiSeries>> {
+async fn fetch_counter_series(web: &GraphiteWebSettings) -> Result<Vec<RenderApiSeries>> {
     let mut url = format!("{}/render?format=json&noCache=true&from=-{QUERY_RANGE}", web.url);
-    for CarbonDropCounter { name, is_cache_counter, .. } in &DROP_COUNTERS {
+    for CarbonDropCounterSpec { name, is_cache_counter, .. } in &DROP_COUNTERS {
         // Both carbon-relay and carbon-aggregator have destinations.
         let instances = if *is_cache_counter {
             "agents.*"
@@ -264,7 +264,7 @@ async fn fetch_counter_series(web: &GraphiteWeb) -> Result<Vec<RenderApiSeries>>
         headers.push(("authorization", value));
     }
 
-    let response = Box::pin(StreamingResponse::get(
+    let response = Box::pin(StreamingHttpResponse::get(
         &url,
         &headers,
         REQUEST_TIMEOUT,
@@ -291,7 +291,7 @@ impl RenderApiSeries {
 }
 
 fn series_for_counter<'a>(
-    counter: &CarbonDropCounter,
+    counter: &CarbonDropCounterSpec,
     response: &'a [RenderApiSeries],
 ) -> impl Iterator<Item = &'a RenderApiSeries> {
     response.iter().filter(|series| series.target.ends_with(counter.name))
@@ -299,13 +299,13 @@ fn series_for_counter<'a>(
 
 /// `None` if `counter` has not risen recently.
 fn find_recent_drops(
-    counter: &CarbonDropCounter,
+    counter: &CarbonDropCounterSpec,
     response: &[RenderApiSeries],
     prefix: &str,
     now: WallTime,
-) -> Option<CarbonDrops> {
+) -> Option<RecentCarbonDrops> {
     let is_drop = |(value, _): &(Option<f64>, i64)| value.is_some_and(|count| count > 0.0);
-    let mut drops = CarbonDrops {
+    let mut drops = RecentCarbonDrops {
         counter: counter.name.to_owned(),
         instances: Vec::new(),
         remedy: counter.remedy.to_owned(),
@@ -344,7 +344,11 @@ fn find_recent_drops(
 }
 
 /// The earliest gap after `since` in the counters of a cache that has resumed writing them.
-fn find_counter_gap(response: &[RenderApiSeries], since: WallTime, now: WallTime) -> Option<CounterGap> {
+fn find_counter_gap(
+    response: &[RenderApiSeries],
+    since: WallTime,
+    now: WallTime,
+) -> Option<CarbonCounterGap> {
     let cache_series = DROP_COUNTERS
         .iter()
         .filter(|counter| counter.is_cache_counter)
@@ -363,7 +367,7 @@ fn find_counter_gap(response: &[RenderApiSeries], since: WallTime, now: WallTime
             if let Some(first_ms) = missing_from
                 && time.since(first_ms) >= STALE_COUNTER_THRESHOLD
             {
-                gaps.push(CounterGap { first_ms, last_ms: time });
+                gaps.push(CarbonCounterGap { first_ms, last_ms: time });
             }
             missing_from = None;
         }
@@ -373,7 +377,10 @@ fn find_counter_gap(response: &[RenderApiSeries], since: WallTime, now: WallTime
 }
 
 /// The caches whose counters have recently stopped. `None` if no cache has a recent value for one of the counters.
-fn stale_instances<'a>(response: &'a [RenderApiSeries], prefix: &str) -> Option<BTreeSet<&'a str>> {
+fn caches_with_stale_counters<'a>(
+    response: &'a [RenderApiSeries],
+    prefix: &str,
+) -> Option<BTreeSet<&'a str>> {
     let mut stale_caches = BTreeSet::new();
     for counter in DROP_COUNTERS.iter().filter(|counter| counter.is_cache_counter) {
         let mut has_recent_value = false;
@@ -423,7 +430,7 @@ mod tests {
             .zip(timestamps)
             .collect();
 
-        let series = |counter: &CarbonDropCounter| RenderApiSeries {
+        let series = |counter: &CarbonDropCounterSpec| RenderApiSeries {
             target: format!("eu.carbon.agents.{instance}.{}", counter.name),
             datapoints: datapoints.clone(),
         };
@@ -432,7 +439,7 @@ mod tests {
 
     fn server() -> PolledGraphiteWeb {
         let endpoint = SocketAddr::from(([127, 0, 0, 1], 80)).into();
-        PolledGraphiteWeb::new(GraphiteWeb {
+        PolledGraphiteWeb::new(GraphiteWebSettings {
             url: HttpUrl { is_tls: false, endpoint, path: String::new() },
             login: None,
             passcode_file: None,
@@ -444,23 +451,23 @@ mod tests {
     #[test]
     fn drops_are_shown_for_an_hour_even_if_their_count_is_overwritten() {
         let mut server = server();
-        server.update(Ok(cache_counter_series("a", "07")), NOW);
-        server.update(Ok(cache_counter_series("a", "00")), NOW + MINUTE);
+        server.on_poll_response(Ok(cache_counter_series("a", "07")), NOW);
+        server.on_poll_response(Ok(cache_counter_series("a", "00")), NOW + MINUTE);
         assert_eq!(server.counters.drops.len(), 3);
 
-        server.update(Ok(cache_counter_series("a", "00")), NOW + DISPLAY_DURATION);
+        server.on_poll_response(Ok(cache_counter_series("a", "00")), NOW + DISPLAY_DURATION);
         assert_eq!(server.counters.drops, []);
     }
 
     #[test]
     fn missing_counters_leave_a_gap_unless_they_were_only_late() {
-        let gap = CounterGap { first_ms: NOW - MINUTE * 2, last_ms: NOW + MINUTE * 2 };
+        let gap = CarbonCounterGap { first_ms: NOW - MINUTE * 2, last_ms: NOW + MINUTE * 2 };
         for (later, expected) in [("0....0", Some(gap)), ("000000", None)] {
             let mut server = server();
-            server.update(Ok(cache_counter_series("a", "0...")), NOW);
+            server.on_poll_response(Ok(cache_counter_series("a", "0...")), NOW);
             assert!(server.counters.error.is_some());
 
-            server.update(Ok(cache_counter_series("a", later)), NOW + MINUTE * 2);
+            server.on_poll_response(Ok(cache_counter_series("a", later)), NOW + MINUTE * 2);
             assert_eq!((server.counters.error, server.counters.gap), (None, expected));
         }
     }
@@ -500,7 +507,7 @@ mod tests {
         response.extend(cache_counter_series("stale", "0..."));
         response.extend(retired());
 
-        assert_eq!(stale_instances(&response, "eu.carbon"), Some(["stale"].into()));
-        assert_eq!(stale_instances(&retired(), "eu.carbon"), None);
+        assert_eq!(caches_with_stale_counters(&response, "eu.carbon"), Some(["stale"].into()));
+        assert_eq!(caches_with_stale_counters(&retired(), "eu.carbon"), None);
     }
 }

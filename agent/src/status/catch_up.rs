@@ -6,12 +6,12 @@
 use forwarder::WallTime;
 
 use super::health::HealthReport;
-use crate::delivery::watermark::{LATE_THRESHOLD, SiteState, WatermarkView};
+use crate::delivery::watermark::{LATE_THRESHOLD, SiteWatermarkStatus, WatermarkView};
 
 /// Fills in each late site's missing ETA with the drain time from the blocking node's health report.
 pub(super) fn fill_missing_etas(sites: &mut [WatermarkView], reports: &[HealthReport], now: WallTime) {
     for site in sites {
-        let is_late = matches!(site.state, SiteState::Stalled | SiteState::Behind);
+        let is_late = matches!(site.state, SiteWatermarkStatus::Stalled | SiteWatermarkStatus::Behind);
         if !is_late || site.eta_seconds.is_some() {
             continue;
         }
@@ -26,7 +26,7 @@ pub(super) fn fill_missing_etas(sites: &mut [WatermarkView], reports: &[HealthRe
         let is_fresh = now.since(report.now_ms) < LATE_THRESHOLD;
         if is_fresh && let Some(seconds) = report.drain_seconds {
             site.eta_seconds = Some(seconds);
-            site.state = SiteState::Behind;
+            site.state = SiteWatermarkStatus::Behind;
         }
     }
 }
@@ -39,7 +39,7 @@ mod tests {
     fn only_a_fresh_report_of_a_shrinking_backlog_ends_a_stall() {
         let rate_site = |age_seconds: i64, drain_seconds| {
             let mut sites = [WatermarkView {
-                state: SiteState::Stalled,
+                state: SiteWatermarkStatus::Stalled,
                 blocked_at: Some("sa".into()),
                 ..WatermarkView::default()
             }];
@@ -48,8 +48,8 @@ mod tests {
             (sites[0].state, sites[0].eta_seconds)
         };
 
-        assert_eq!(rate_site(30, Some(600)), (SiteState::Behind, Some(600)));
-        assert_eq!(rate_site(120, Some(600)), (SiteState::Stalled, None));
-        assert_eq!(rate_site(30, None), (SiteState::Stalled, None));
+        assert_eq!(rate_site(30, Some(600)), (SiteWatermarkStatus::Behind, Some(600)));
+        assert_eq!(rate_site(120, Some(600)), (SiteWatermarkStatus::Stalled, None));
+        assert_eq!(rate_site(30, None), (SiteWatermarkStatus::Stalled, None));
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use forwarder::{ClockReading, SteadyTime, WallTime};
 use spool::{DropReason, LinkReport, SpoolReport};
 
-use growth::{GrowthEstimator, SpoolSizeSample};
+use growth::{SpoolGrowthEstimator, SpoolSizeSample};
 
 /// Decay per minute of the exponential moving average of link rates. They follow a change within about a minute.
 const DECAY_PER_MINUTE: f64 = 0.37;
@@ -28,7 +28,7 @@ pub(crate) struct SpoolForecast {
     updated_at: Option<SteadyTime>,
     previous_report: SpoolReport,
     used_bytes: f64,
-    growth: GrowthEstimator,
+    growth: SpoolGrowthEstimator,
     /// The remaining capacity, bounded by both the spool limit and the free disk space.
     free_bytes: f64,
     /// When the spool started rejecting or dropping metrics. It rejects them slightly below its limit, and when the
@@ -140,10 +140,10 @@ impl SpoolForecast {
 
         let undelivered_lines = report.unsent_lines() + report.unacknowledged_lines();
         let size = SpoolSizeSample { sampled_at: now, bytes: used_bytes, undelivered_lines };
-        if has_replayed(&self.previous_report, report) {
-            self.growth.ignore_step_to(size);
+        if was_replay_queued_between(&self.previous_report, report) {
+            self.growth.exclude_jump_from_growth(size);
         }
-        self.growth.record(size, backlog_age);
+        self.growth.record_sample(size, backlog_age);
 
         self.previous_report.clone_from(report);
     }
@@ -170,7 +170,7 @@ impl SpoolForecast {
 
     /// Seconds for which an empty spool could buffer all incoming metrics, at the average rate of the last day.
     /// Infinite if no metrics arrive.
-    pub(crate) fn capacity_seconds(&self) -> f64 {
+    pub(crate) fn bufferable_outage_seconds(&self) -> f64 {
         let capacity_bytes = self.used_bytes + self.free_bytes;
         let rate = self.accepted_bytes.per_second();
         if rate == 0.0 {
@@ -214,7 +214,7 @@ fn oldest_metric_age(report: &SpoolReport, now: WallTime) -> Duration {
 }
 
 /// Whether held metrics have returned to a backlog between two reports. That does not continue, unlike ingestion.
-fn has_replayed(before: &SpoolReport, after: &SpoolReport) -> bool {
+fn was_replay_queued_between(before: &SpoolReport, after: &SpoolReport) -> bool {
     let accepted_lines = after.accepted.lines - before.accepted.lines;
     let undelivered_lines = |link: &LinkReport| link.backlog.lines + link.unacknowledged.lines;
 
@@ -369,7 +369,7 @@ mod tests {
     #[test]
     fn the_spool_lasts_as_long_as_the_average_rate_of_the_day_allows() {
         let mut forecast = SpoolForecast::default();
-        assert_eq!(forecast.capacity_seconds(), f64::INFINITY);
+        assert_eq!(forecast.bufferable_outage_seconds(), f64::INFINITY);
 
         for second in 0..=600 {
             // Everything arrives in the first minute.
@@ -379,9 +379,9 @@ mod tests {
 
         // A stored byte takes 1.3 bytes in the file.
         assert!(
-            is_approximately(forecast.capacity_seconds(), 10_000.0 / 1.3),
+            is_approximately(forecast.bufferable_outage_seconds(), 10_000.0 / 1.3),
             "{}",
-            forecast.capacity_seconds()
+            forecast.bufferable_outage_seconds()
         );
     }
 
@@ -449,7 +449,7 @@ mod tests {
         let is_shown = [5, 15].map(|age| {
             let mut report = spool_report(0, 300);
             report.links[0].oldest_ms = Some(now.wall - Duration::from_secs(age));
-            crate::status::ForecastView::new(&forecast, &report, now)
+            crate::status::SpoolForecastView::new(&forecast, &report, now)
                 .drain_seconds
                 .contains_key("eu")
         });

@@ -19,18 +19,18 @@ use crate::delivery::acks::AcksView;
 use crate::delivery::replay::state::DatabaseRestart;
 use crate::delivery::watermark::{UnverifiedRange, WatermarkView};
 use crate::ingest::cardinality::CardinalityView;
-use crate::ingest::rules::RuleView;
+use crate::ingest::rules::RuleMatchCountView;
 use crate::metrics::{MetricRegistry, MetricsError};
 use crate::peers::PeerView;
 use crate::peers::clocks::PeerClockView;
 use crate::status::NodeKind;
-use crate::status::carbon::CarbonCounters;
+use crate::status::carbon::CarbonDropStatus;
 use crate::status::forecast::SpoolForecast;
 use crate::status::health::HealthReport;
 use crate::status::next_hop::NextHopCertificate;
 
 /// A snapshot of a node at scrape time.
-pub(super) struct ScrapeSnapshot<'a> {
+pub(super) struct NodeMetricsSnapshot<'a> {
     pub(super) now: WallTime,
     pub(super) mesh_name: &'a str,
     pub(super) node_name: &'a str,
@@ -42,7 +42,7 @@ pub(super) struct ScrapeSnapshot<'a> {
     pub(super) watermarks: Vec<WatermarkView>,
     pub(super) unverified: Vec<UnverifiedRange>,
     pub(super) duplicate_agents: Vec<String>,
-    pub(super) carbon: Vec<CarbonCounters>,
+    pub(super) carbon: Vec<CarbonDropStatus>,
     pub(super) database_restarts: Vec<DatabaseRestart>,
     pub(super) acks: AcksView,
     pub(super) peers: Vec<PeerView>,
@@ -56,20 +56,20 @@ pub(super) struct ScrapeSnapshot<'a> {
     pub(super) anomalous_producers: Vec<AnomalousProducer>,
     pub(super) inputs_with_expected_silence: Vec<&'static str>,
     pub(super) cardinality: CardinalityView,
-    pub(super) rules: Vec<RuleView>,
+    pub(super) rules: Vec<RuleMatchCountView>,
     pub(super) locked_out_users: usize,
     pub(super) is_draining: bool,
     pub(super) is_topology_stale: bool,
 }
 
 /// A gauge with one series per `Item`, such as a link or a peer.
-struct LabeledGauge<Item, Value = f64> {
+struct LabeledGaugeSpec<Item, Value = f64> {
     name: &'static str,
     help: &'static str,
-    value: fn(&Item, &ScrapeSnapshot<'_>) -> Value,
+    value: fn(&Item, &NodeMetricsSnapshot<'_>) -> Value,
 }
 
-impl ScrapeSnapshot<'_> {
+impl NodeMetricsSnapshot<'_> {
     /// Builds a registry with the gauges of this snapshot.
     pub(super) fn build_registry(&self) -> Result<MetricRegistry, MetricsError> {
         let registry = MetricRegistry::default();

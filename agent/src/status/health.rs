@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use spool::SpoolReport;
 
 use crate::delivery::watermark::LATE_THRESHOLD;
-use crate::status::problem::{ImpactPhase, Problem, ProblemSubject, Severity};
-use crate::status::{ForecastView, LinkView, NodeStatus, truncate_text};
+use crate::status::problem::{Problem, ProblemImpactTiming, ProblemSubject, Severity};
+use crate::status::{LinkStatusView, NodeStatus, SpoolForecastView, truncate_text};
 
 const MAX_REPORTED_PROBLEMS: usize = 5;
 const MAX_NAME_CHARS: usize = 200;
@@ -41,12 +41,12 @@ pub(crate) struct HealthReport {
     /// The time until the earliest certificate expiry.
     pub(crate) certificate_expiry_seconds: Option<i64>,
     /// The worst problems that require action.
-    pub(crate) problems: Vec<ReportedProblem>,
+    pub(crate) problems: Vec<HealthReportProblem>,
 }
 
 /// A problem in a health report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReportedProblem {
+pub(crate) struct HealthReportProblem {
     #[serde(flatten)]
     pub(crate) problem: Problem,
     /// The next hops of the failing link. If the report reaches one of them, the problem is already resolved.
@@ -57,17 +57,17 @@ pub(crate) struct ReportedProblem {
 
 /// Decides when to send a health report.
 #[derive(Debug, Default)]
-pub(super) struct HealthReporter {
+pub(super) struct HealthReportScheduler {
     last_sent_at: Option<SteadyTime>,
     /// The problems in the last report.
     reported_problems: Vec<(Severity, ProblemSubject)>,
 }
 
-impl ReportedProblem {
-    fn new(problem: &Problem, links: &[LinkView]) -> Self {
+impl HealthReportProblem {
+    fn new(problem: &Problem, links: &[LinkStatusView]) -> Self {
         let mut next_hop_names = Vec::new();
         if let ProblemSubject::Link(name) = &problem.subject
-            && problem.phase == ImpactPhase::Present
+            && problem.phase == ProblemImpactTiming::Present
             && let Some(link) = links
                 .iter()
                 .find(|link| link.name == *name && link.state.is_failing())
@@ -86,7 +86,7 @@ fn belongs_in_health_report(problem: &Problem) -> bool {
     // The receivers know better whether they are consuming, and which topology they run.
     let is_known_to_receiver = matches!(
         (&problem.subject, problem.phase),
-        (ProblemSubject::Queue(_), ImpactPhase::Present) | (ProblemSubject::Mesh, _)
+        (ProblemSubject::Queue(_), ProblemImpactTiming::Present) | (ProblemSubject::Mesh, _)
     );
     problem.severity != Severity::Info && !is_known_to_receiver
 }
@@ -97,7 +97,7 @@ impl HealthReport {
             .problems
             .iter()
             .filter(|problem| belongs_in_health_report(problem))
-            .map(|problem| ReportedProblem::new(problem, &status.links))
+            .map(|problem| HealthReportProblem::new(problem, &status.links))
             .collect();
         let certificate_expiry_seconds = status
             .certificates
@@ -162,7 +162,7 @@ impl HealthReport {
     }
 
     /// Serializes the report, omitting the least severe problems until it fits in a header.
-    fn into_json(mut self) -> Option<Bytes> {
+    fn into_size_limited_json(mut self) -> Option<Bytes> {
         loop {
             let json = serde_json::to_vec(&self).ok()?;
             if json.len() <= MAX_HEALTH_REPORT_BYTES {
@@ -173,9 +173,9 @@ impl HealthReport {
     }
 }
 
-impl HealthReporter {
+impl HealthReportScheduler {
     /// The health report for `status`, if the problems have changed or the periodic report is due.
-    pub(super) fn report_if_due(&mut self, status: &NodeStatus, now: SteadyTime) -> Option<Bytes> {
+    pub(super) fn take_report_json_if_due(&mut self, status: &NodeStatus, now: SteadyTime) -> Option<Bytes> {
         let health = HealthReport::from_status(status);
         let problems: Vec<_> = health
             .problems
@@ -193,15 +193,15 @@ impl HealthReporter {
 
         self.last_sent_at = Some(now);
         self.reported_problems = problems;
-        health.into_json()
+        health.into_size_limited_json()
     }
 }
 
 /// The time until all old backlogs of a node have drained. `None` if there are none, or if one is not shrinking.
 pub(super) fn longest_drain_seconds(
     spool: &SpoolReport,
-    forecast: &ForecastView,
-    links: &[LinkView],
+    forecast: &SpoolForecastView,
+    links: &[LinkStatusView],
     now: WallTime,
 ) -> Option<u64> {
     if links.iter().any(|link| link.state.is_failing()) {
@@ -226,15 +226,19 @@ pub(super) fn longest_drain_seconds(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::LinkView;
-    use crate::status::next_hop::NextHop;
+    use crate::status::LinkStatusView;
+    use crate::status::next_hop::NextHopDetails;
 
     fn status_with_problems(subjects: &[&str], text: &str) -> NodeStatus {
         let problem = |subject: &&str| {
             Problem::new(Severity::Warning, (*subject).into(), text.to_owned(), text.to_owned())
         };
-        let next_hops = vec![NextHop { name: "eu1,eu2".to_owned(), ..NextHop::default() }];
-        let links = vec![LinkView { name: "eu".to_owned(), next_hops, ..LinkView::default() }];
+        let next_hops = vec![NextHopDetails { name: "eu1,eu2".to_owned(), ..NextHopDetails::default() }];
+        let links = vec![LinkStatusView {
+            name: "eu".to_owned(),
+            next_hops,
+            ..LinkStatusView::default()
+        }];
         NodeStatus {
             problems: subjects.iter().map(problem).collect(),
             links,
@@ -243,8 +247,8 @@ mod tests {
     }
 
     fn subjects_seen_by(node: &str, status: &NodeStatus) -> Vec<String> {
-        let json = HealthReporter::default()
-            .report_if_due(status, SteadyTime(0))
+        let json = HealthReportScheduler::default()
+            .take_report_json_if_due(status, SteadyTime(0))
             .unwrap();
         let health = HealthReport::parse("dmz".to_owned(), &json, node).unwrap();
         health
@@ -271,10 +275,10 @@ mod tests {
 
     #[test]
     fn a_new_problem_is_reported_immediately_and_health_twice_per_minute() {
-        let mut reporter = HealthReporter::default();
+        let mut reporter = HealthReportScheduler::default();
         let mut is_reported = |subjects, second: i64| {
             reporter
-                .report_if_due(&status_with_problems(subjects, "bad"), SteadyTime(second * 1000))
+                .take_report_json_if_due(&status_with_problems(subjects, "bad"), SteadyTime(second * 1000))
                 .is_some()
         };
 

@@ -12,19 +12,19 @@ const MAX_HISTORY_POINTS: usize = 12 * 60;
 
 /// The points of the graphs.
 #[derive(Debug, Default)]
-pub(super) struct GraphHistory {
-    /// The link names, in the order of [`HistoryPoint::backlogs`].
+pub(super) struct StatusChartHistory {
+    /// The link names, in the order of [`StatusChartPoint::backlog_lines_by_link`].
     ///
     /// Points refer to links by position, so they stay valid only while new links are appended. A point from before a
     /// link was added has no entry for that link.
-    links: Vec<String>,
+    link_names: Vec<String>,
     /// Oldest first, with at most one point per minute.
-    points: VecDeque<HistoryPoint>,
+    points: VecDeque<StatusChartPoint>,
 }
 
 /// The last sample in a minute.
 #[derive(Debug, PartialEq, Eq)]
-struct HistoryPoint {
+struct StatusChartPoint {
     sampled_at: SteadyTime,
     /// Total metrics received. The web page graphs the rate.
     received_metrics: i64,
@@ -33,10 +33,10 @@ struct HistoryPoint {
     /// The size of the spool: its used pages plus its write-ahead log.
     used_bytes: u64,
     /// Each link's backlog, in metrics.
-    backlogs: Vec<i64>,
+    backlog_lines_by_link: Vec<i64>,
 }
 
-impl GraphHistory {
+impl StatusChartHistory {
     /// The content of `/history.json`. A point is a flat list of numbers, because there are many points:
     ///
     /// ```text
@@ -53,11 +53,11 @@ impl GraphHistory {
                 point.confirmed_metrics,
                 point.used_bytes.cast_signed(),
             ];
-            row.extend(&point.backlogs);
+            row.extend(&point.backlog_lines_by_link);
             rows.push(row);
         }
 
-        json!({ "links": self.links, "points": rows })
+        json!({ "links": self.link_names, "points": rows })
     }
 
     /// Records the sample at `now`, replacing an earlier sample from the same minute.
@@ -71,12 +71,12 @@ impl GraphHistory {
         now: SteadyTime,
     ) {
         let links: Vec<String> = report.links.iter().map(|link| link.name.clone()).collect();
-        let are_positions_unchanged = links.starts_with(&self.links);
+        let are_positions_unchanged = links.starts_with(&self.link_names);
         if !are_positions_unchanged {
             // A corrupt spool file was replaced, and the new file has different links.
             self.points.clear();
         }
-        self.links = links;
+        self.link_names = links;
 
         // Remove the point of the current minute. If time has gone backwards, also remove the later points, so that the
         // points stay in order.
@@ -94,12 +94,12 @@ impl GraphHistory {
 
         let backlogs = report.links.iter().map(|link| link.backlog.lines).collect();
         let used_bytes = report.used_bytes + report.wal_bytes;
-        self.points.push_back(HistoryPoint {
+        self.points.push_back(StatusChartPoint {
             sampled_at: now,
             received_metrics,
             confirmed_metrics,
             used_bytes,
-            backlogs,
+            backlog_lines_by_link: backlogs,
         });
     }
 }
@@ -127,7 +127,7 @@ mod tests {
         }
     }
 
-    fn assert_history_json(history: &GraphHistory, expected: &str) {
+    fn assert_history_json(history: &StatusChartHistory, expected: &str) {
         assert_eq!(
             history
                 .to_json(ClockReading { wall: WallTime::MAX, wall_offset: ClockOffset(0) })
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn the_last_state_of_each_minute_stays() {
-        let mut history = GraphHistory::default();
+        let mut history = StatusChartHistory::default();
         for second in 0..=90 {
             history.record_sample(
                 &report_with_backlogs(&[("eu", 7)]),
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_clock_set_back_leaves_the_points_in_order() {
-        let mut history = GraphHistory::default();
+        let mut history = StatusChartHistory::default();
         for minute in [1, 2, 3, 2] {
             history.record_sample(&report_with_backlogs(&[]), 0, 0, SteadyTime(minute * MINUTE_MS));
         }
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_new_link_extends_the_history_and_another_one_begins_a_new_one() {
-        let mut history = GraphHistory::default();
+        let mut history = StatusChartHistory::default();
         history.record_sample(&report_with_backlogs(&[("eu", 1)]), 0, 0, SteadyTime(0));
         history.record_sample(&report_with_backlogs(&[("eu", 2), ("us", 3)]), 0, 0, SteadyTime(MINUTE_MS));
         assert_history_json(
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn the_memory_is_bounded() {
-        let mut history = GraphHistory::default();
+        let mut history = StatusChartHistory::default();
         for minute in 0..3 * MAX_HISTORY_POINTS as i64 {
             history.record_sample(&report_with_backlogs(&[("eu", 1)]), 0, 0, SteadyTime(minute * MINUTE_MS));
         }

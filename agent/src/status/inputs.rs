@@ -29,7 +29,7 @@ struct InputActivity {
 
 /// An input in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct InputView {
+pub(crate) struct InputActivityView {
     /// The input name, as in metric labels.
     pub(crate) name: String,
     /// When the input last received metrics.
@@ -59,7 +59,7 @@ impl InputActivityTracker {
     }
 
     /// The inputs that have received metrics since startup.
-    pub(crate) fn views(&self, now: ClockReading) -> Vec<InputView> {
+    pub(crate) fn views(&self, now: ClockReading) -> Vec<InputActivityView> {
         let mut views = Vec::new();
         for (input, activity) in InputKind::ALL.iter().zip(&self.0) {
             let Some(last_received_at) = activity.last_received_at else {
@@ -68,7 +68,7 @@ impl InputActivityTracker {
 
             let silence = now.steady().since(last_received_at);
             let was_busy = activity.active_minutes.count_ones() >= MIN_BUSY_MINUTES;
-            views.push(InputView {
+            views.push(InputActivityView {
                 name: input.as_str().to_owned(),
                 last_ms: now.to_wall(last_received_at),
                 is_quiet: was_busy && (MIN_QUIET_DURATION..MAX_QUIET_DURATION).contains(&silence),

@@ -12,7 +12,7 @@ use crate::delivery::watermark::UnverifiedRange;
 
 /// The minimum interval between warnings about the same loss.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// [`LossWarningLimiter::take_due_losses`] must be given all losses that ended within this time, or it may miss some.
+/// [`LossWarningLimiter::take_losses_to_log`] must be given all losses that ended within this time, or it may miss some.
 pub(crate) const WARNING_LOOKBACK: Duration = WARNING_INTERVAL.saturating_mul(2);
 /// The last millisecond of the year 9999. Later times cannot be formatted.
 const MAX_FORMATTABLE_TIME: WallTime = WallTime(253_402_300_799_999);
@@ -34,7 +34,7 @@ struct LastLossWarning {
 impl LossWarningLimiter {
     /// Returns the losses to log at `now`: new losses, and losses that have grown since a warning at least a minute
     /// ago. `is_last` bypasses the rate limit. `losses` contains all losses that ended within [`WARNING_LOOKBACK`].
-    pub(crate) fn take_due_losses<'a>(
+    pub(crate) fn take_losses_to_log<'a>(
         &mut self,
         losses: &'a [LossEntry],
         now: SteadyTime,
@@ -241,7 +241,7 @@ mod tests {
         let mut log = Vec::new();
         for second in 0..150 {
             let losses = [loss("eu", 10 + second), loss("archive", 5)];
-            for loss in warnings.take_due_losses(&losses, SteadyTime(second * SECOND_MS), false) {
+            for loss in warnings.take_losses_to_log(&losses, SteadyTime(second * SECOND_MS), false) {
                 log.push((second, loss.link.clone(), loss.lines));
             }
         }
@@ -253,22 +253,27 @@ mod tests {
     #[test]
     fn the_last_check_reports_every_loss() {
         let mut warnings = LossWarningLimiter::default();
-        assert_eq!(warnings.take_due_losses(&[loss("eu", 1)], SteadyTime(0), false).len(), 1);
         assert_eq!(
             warnings
-                .take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), false)
-                .len(),
-            0
-        );
-        assert_eq!(
-            warnings
-                .take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), true)
+                .take_losses_to_log(&[loss("eu", 1)], SteadyTime(0), false)
                 .len(),
             1
         );
         assert_eq!(
             warnings
-                .take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), true)
+                .take_losses_to_log(&[loss("eu", 2)], SteadyTime(SECOND_MS), false)
+                .len(),
+            0
+        );
+        assert_eq!(
+            warnings
+                .take_losses_to_log(&[loss("eu", 2)], SteadyTime(SECOND_MS), true)
+                .len(),
+            1
+        );
+        assert_eq!(
+            warnings
+                .take_losses_to_log(&[loss("eu", 2)], SteadyTime(SECOND_MS), true)
                 .len(),
             0
         );
@@ -279,11 +284,16 @@ mod tests {
         let mut warnings = LossWarningLimiter::default();
         assert_eq!(
             warnings
-                .take_due_losses(&[loss("eu", 1)], SteadyTime(3_600_000), false)
+                .take_losses_to_log(&[loss("eu", 1)], SteadyTime(3_600_000), false)
                 .len(),
             1
         );
-        assert_eq!(warnings.take_due_losses(&[loss("eu", 2)], SteadyTime(0), false).len(), 1);
+        assert_eq!(
+            warnings
+                .take_losses_to_log(&[loss("eu", 2)], SteadyTime(0), false)
+                .len(),
+            1
+        );
     }
 
     #[test]
@@ -312,10 +322,10 @@ mod tests {
         let losses = ["a", "b"].map(|site| LossEntry { site: Some(site.to_owned()), ..loss("eu", 1) });
         let mut warnings = LossWarningLimiter::default();
 
-        assert_eq!(warnings.take_due_losses(&losses, SteadyTime(0), false).len(), 2);
+        assert_eq!(warnings.take_losses_to_log(&losses, SteadyTime(0), false).len(), 2);
         assert!(
             warnings
-                .take_due_losses(&losses, SteadyTime(SECOND_MS), false)
+                .take_losses_to_log(&losses, SteadyTime(SECOND_MS), false)
                 .is_empty()
         );
     }

@@ -18,23 +18,23 @@ use spool::{
 };
 
 use crate::clients::ClientLimiter;
-use crate::delivery::DeliveryState;
+use crate::delivery::EndToEndTrackers;
 use crate::ingest::intake::Intake;
 use crate::metrics::MetricsError;
 use crate::peers::PeerTracker;
 use crate::status::carbon::CarbonMonitor;
 use crate::status::forecast::SpoolForecast;
-use crate::status::gauges::persistent::PersistentMetrics;
-use crate::status::health::HealthReporter;
-use crate::status::history::GraphHistory;
+use crate::status::gauges::persistent::MetricsKeptAcrossScrapes;
+use crate::status::health::HealthReportScheduler;
+use crate::status::history::StatusChartHistory;
 use crate::status::inputs::InputActivityTracker;
 use crate::status::losses::LossWarningLimiter;
-use crate::status::next_hop::NextHop;
+use crate::status::next_hop::NextHopDetails;
 use crate::status::outages::OutageTracker;
-use crate::status::problem_log::ProblemLog;
+use crate::status::problem_log::NewProblemLogger;
 use crate::status::topology_file::TopologyFileTracker;
-use crate::status::{LinkView, NodeKind, StaleTopology};
-use crate::users::Users;
+use crate::status::{IncompleteTopologyReload, LinkStatusView, NodeKind};
+use crate::users::UserDirectory;
 
 /// Monitors one node and reports its state. Cheap to clone.
 #[derive(Clone)]
@@ -45,11 +45,11 @@ struct NodeMonitorInner {
     spool: SpoolHandle,
     clients: ClientLimiter,
     peers: PeerTracker,
-    delivery: DeliveryState,
-    persistent_metrics: PersistentMetrics,
+    delivery: EndToEndTrackers,
+    persistent_metrics: MetricsKeptAcrossScrapes,
     carbon: CarbonMonitor,
     components: Mutex<Arc<MonitoredComponents>>,
-    state: Mutex<MonitorState>,
+    state: Mutex<NodeMonitorState>,
     clock: Clock,
     /// Held by the thread that reads the sequence number records, even after its client disconnects.
     audit_read_lock: Arc<tokio::sync::Mutex<()>>,
@@ -57,28 +57,28 @@ struct NodeMonitorInner {
 
 /// The recent state of a node, as served by its endpoints.
 #[derive(Default)]
-struct MonitorState {
+struct NodeMonitorState {
     skew_corrector: ReportSkewCorrector,
     inputs: InputActivityTracker,
     forecast: SpoolForecast,
-    history: GraphHistory,
+    history: StatusChartHistory,
     /// `None` until the outage list has been read from the spool.
     outages: Option<OutageTracker>,
     loss_warnings: LossWarningLimiter,
-    problem_log: ProblemLog,
+    problem_log: NewProblemLogger,
     /// When the agent last rejected metrics because it was draining or full.
     last_rejected_at: Option<SteadyTime>,
-    health_reporter: HealthReporter,
+    health_reporter: HealthReportScheduler,
     topology: Option<TopologyFileTracker>,
     /// The last incomplete reload, and when it happened.
-    stale_topology: Option<(StaleTopology, SteadyTime)>,
+    stale_topology: Option<(IncompleteTopologyReload, SteadyTime)>,
 }
 
 /// The parts of a node that a reload or a drain changes.
 pub(crate) struct MonitoredComponents {
     pub node: NodeIdentity,
     pub links: Vec<MonitoredLink>,
-    pub users: Users,
+    pub users: UserDirectory,
     /// When the node stopped accepting metrics.
     pub draining_since_ms: Option<WallTime>,
 }
@@ -99,7 +99,7 @@ pub(crate) struct MonitoredLink {
     /// The state of the link.
     pub watch: LinkWatch,
     /// The remote nodes.
-    pub next_hops: Vec<NextHop>,
+    pub next_hops: Vec<NextHopDetails>,
 }
 
 /// The identity of a node.
@@ -140,17 +140,17 @@ impl NodeMonitor {
         spool: SpoolHandle,
         clients: ClientLimiter,
         peers: PeerTracker,
-        delivery: DeliveryState,
+        delivery: EndToEndTrackers,
         clock: Clock,
     ) -> Result<Self, MetricsError> {
         let components = MonitoredComponents {
             node,
             links: Vec::new(),
-            users: Users::without_authentication(),
+            users: UserDirectory::without_authentication(),
             draining_since_ms: None,
         };
         Ok(Self(Arc::new(NodeMonitorInner {
-            persistent_metrics: PersistentMetrics::new(intake.metrics().registry())?,
+            persistent_metrics: MetricsKeptAcrossScrapes::new(intake.metrics().registry())?,
             carbon: CarbonMonitor::default(),
             intake,
             spool,
@@ -178,7 +178,7 @@ impl NodeMonitor {
     }
 
     /// Records the result of a reload. `None` means that the file was fully applied.
-    pub(crate) fn on_reload(&self, reload: Option<StaleTopology>) {
+    pub(crate) fn on_reload(&self, reload: Option<IncompleteTopologyReload>) {
         self.lock_state().stale_topology = reload.map(|reload| (reload, self.0.clock.steady()));
     }
 
@@ -204,11 +204,11 @@ impl NodeMonitor {
     }
 
     /// Records the current `fingerprint` of the topology file on disk.
-    pub(crate) fn record_disk_fingerprint(&self, fingerprint: Option<&str>) {
+    pub(crate) fn on_topology_file_checked(&self, fingerprint: Option<&str>) {
         let mut state = self.lock_state();
         let Some(topology) = &mut state.topology else { return };
 
-        let is_reverted = topology.record_disk_fingerprint(fingerprint, self.0.clock.steady());
+        let is_reverted = topology.record_and_check_reverted(fingerprint, self.0.clock.steady());
         let was_rejected = state
             .stale_topology
             .as_ref()
@@ -219,7 +219,7 @@ impl NodeMonitor {
     }
 
     /// The reason why the node is rejecting metrics. `None` if it is accepting them.
-    pub(crate) fn rejection_reason(&self) -> Option<&'static str> {
+    pub(crate) fn ingest_rejection_reason(&self) -> Option<&'static str> {
         if self.is_draining() {
             Some(DRAINED_MESSAGE)
         } else if self.0.intake.full_queues().are_all_full() {
@@ -229,23 +229,23 @@ impl NodeMonitor {
         }
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, MonitorState> {
+    fn lock_state(&self) -> MutexGuard<'_, NodeMonitorState> {
         self.0.state.lock()
     }
 
     /// Adjusts the timestamps in `report` for clock steps, and returns the current time.
-    fn adjust_for_clock_steps(&self, report: &mut SpoolReport) -> ClockReading {
+    fn read_clock_and_adjust_report(&self, report: &mut SpoolReport) -> ClockReading {
         let now = self.0.clock.read();
         self.lock_state().skew_corrector.correct_timestamps(report, now);
         now
     }
 
-    fn link_views(&self, now: WallTime) -> Vec<LinkView> {
+    fn link_views(&self, now: WallTime) -> Vec<LinkStatusView> {
         let state = self.lock_state();
         self.components()
             .links
             .iter()
-            .map(|link| LinkView::new(&link.watch, &link.next_hops, &state.forecast, now))
+            .map(|link| LinkStatusView::new(&link.watch, &link.next_hops, &state.forecast, now))
             .collect()
     }
 

@@ -7,14 +7,14 @@ use forwarder::WallTime;
 use forwarder::connect::TlsEndpoint;
 use serde::{Deserialize, Serialize};
 use topology::model::{
-    CollectLink, Consumer, Database, Endpoint, Link, LinkEncoding, Proxy, RosterDatabase, StompUpstream,
-    TlsClientSettings, Upstream,
+    CollectLink, Consumer, DatabaseIdentity, DatabaseUpstream, Endpoint, Link, LinkEncoding, Proxy,
+    StompUpstream, TlsClientSettings, Upstream,
 };
 
 /// The remote node of a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct NextHop {
+pub(crate) struct NextHopDetails {
     pub(crate) kind: NextHopKind,
     /// The name of the node in the topology. Empty for a database.
     pub(crate) name: String,
@@ -83,7 +83,7 @@ pub(crate) enum NextHopKind {
     Prometheus,
 }
 
-impl NextHop {
+impl NextHopDetails {
     /// The next hop of a forwarding link on `host`.
     pub(crate) fn from_link(link: &Link, host: Option<&str>) -> Self {
         let next_hop = match &link.upstream {
@@ -91,7 +91,7 @@ impl NextHop {
             Upstream::Database(database) => Self::from_database(database, host),
         };
 
-        let database = RosterDatabase::from_link(link, host).map(|database| database.name);
+        let database = DatabaseIdentity::from_link(link, host).map(|database| database.name);
         let is_uncompressed = database.is_none() && link.encoding == LinkEncoding::Plain;
         Self {
             max_rate: link.pacing.max_rate,
@@ -133,10 +133,10 @@ impl NextHop {
         }
     }
 
-    fn from_database(database: &Database, host: Option<&str>) -> Self {
+    fn from_database(database: &DatabaseUpstream, host: Option<&str>) -> Self {
         let (kind, passcode_file, tls) = match database {
-            Database::Graphite(_) => (NextHopKind::Graphite, None, None),
-            Database::Prometheus(upstream) => {
+            DatabaseUpstream::Graphite(_) => (NextHopKind::Graphite, None, None),
+            DatabaseUpstream::Prometheus(upstream) => {
                 let tls = if upstream.url.is_tls { Some(&upstream.tls) } else { None };
                 (NextHopKind::Prometheus, upstream.passcode_file.clone(), tls)
             }
@@ -144,7 +144,7 @@ impl NextHop {
 
         Self {
             kind,
-            database: Some(RosterDatabase::from_database(database, host).name),
+            database: Some(DatabaseIdentity::from_database(database, host).name),
             passcode_file,
             is_behind_proxy: database.proxy().is_some(),
             has_tls: tls.is_some(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use forwarder::{ClockReading, LinkState, SteadyTime, WallTime};
 use spool::{LossEntry, MAX_OUTAGES, Outage, SpoolReport};
 
-use crate::status::LinkView;
+use crate::status::LinkStatusView;
 
 /// A shorter failure may be a simple reconnect, and does not count as an outage.
 const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ impl OutageKey {
     }
 
     fn matches(&self, outage: &Outage<SteadyTime>) -> bool {
-        self.link == outage.link && self.is_lag == is_lag(outage)
+        self.link == outage.link && self.is_lag == is_lag_outage(outage)
     }
 }
 
@@ -79,9 +79,9 @@ impl OutageTracker {
     }
 
     /// Records the state of all links at `now`. Returns the outages to persist: either all open outages, or none.
-    pub(crate) fn tick(
+    pub(crate) fn update_and_list_unsaved(
         &mut self,
-        links: &[LinkView],
+        links: &[LinkStatusView],
         spool: &SpoolReport,
         is_draining: bool,
         now: ClockReading,
@@ -104,7 +104,7 @@ impl OutageTracker {
             .collect()
     }
 
-    /// Marks the outages returned by the last [`Self::tick`] as persisted.
+    /// Marks the outages returned by the last [`Self::update_and_list_unsaved`] as persisted.
     pub(crate) fn mark_persisted(&mut self, now: ClockReading) {
         for entry in &mut self.open {
             if entry.needs_persisting(now) {
@@ -115,7 +115,7 @@ impl OutageTracker {
         self.open.retain(|entry| entry.outage.drained_ms.is_none());
     }
 
-    fn record_link_state(&mut self, link: &LinkView, spool: &SpoolReport, now: ClockReading) {
+    fn record_link_state(&mut self, link: &LinkStatusView, spool: &SpoolReport, now: ClockReading) {
         let report = spool.links.iter().find(|report| report.name == link.name);
         let backlog_lines = report.map_or(0, |report| report.backlog.lines);
         let oldest = report.and_then(|report| report.oldest_ms);
@@ -168,7 +168,7 @@ impl OutageTracker {
     }
 
     /// A link that was removed from the topology will never recover.
-    fn end_outages_of_removed_links(&mut self, links: &[LinkView], now: SteadyTime) {
+    fn end_outages_of_removed_links(&mut self, links: &[LinkStatusView], now: SteadyTime) {
         for entry in &mut self.open {
             let outage = &mut entry.outage;
             let is_removed =
@@ -188,7 +188,7 @@ impl OutageTracker {
         start: Option<WallTime>,
         now: ClockReading,
     ) {
-        let key = OutageKey { link: outage.link.clone(), is_lag: is_lag(&outage) };
+        let key = OutageKey { link: outage.link.clone(), is_lag: is_lag_outage(&outage) };
         for entry in self.open.iter_mut().rev() {
             if key.matches(&entry.outage) && entry.can_be_extended(now.steady()) {
                 entry.extend_with(outage);
@@ -234,7 +234,7 @@ impl OutageTracker {
 }
 
 /// Whether the link was up but lagging during `outage`.
-pub(super) fn is_lag<Time>(outage: &Outage<Time>) -> bool {
+pub(super) fn is_lag_outage<Time>(outage: &Outage<Time>) -> bool {
     outage.state == LAGGING_STATE
 }
 
@@ -346,15 +346,15 @@ mod tests {
         log: OutageTracker,
         stored_outages: Vec<Outage>,
         writes: usize,
-        link: LinkView,
+        link: LinkStatusView,
     }
 
     impl OutageFixture {
         fn new() -> Self {
-            let link = LinkView {
+            let link = LinkStatusView {
                 name: "eu".to_owned(),
                 state: LinkState::Unknown,
-                ..LinkView::default()
+                ..LinkStatusView::default()
             };
             Self {
                 log: OutageTracker::new(&[], clock_at_second(0)),
@@ -390,7 +390,9 @@ mod tests {
 
             for second in seconds {
                 let now = clock_at_second(second);
-                let due_outages = self.log.tick(std::slice::from_ref(&self.link), &spool, false, now);
+                let due_outages =
+                    self.log
+                        .update_and_list_unsaved(std::slice::from_ref(&self.link), &spool, false, now);
                 if !due_outages.is_empty() {
                     self.writes += 1;
                 }
@@ -471,10 +473,11 @@ mod tests {
             let mut log = OutageTracker::new(&[], clock_at_second(0));
             let spool = SpoolReport { is_full, ..SpoolReport::default() };
             for second in 5..30 {
-                log.tick(&[], &spool, !is_full, clock_at_second(second));
+                log.update_and_list_unsaved(&[], &spool, !is_full, clock_at_second(second));
             }
 
-            let outages = log.tick(&[], &SpoolReport::default(), false, clock_at_second(30));
+            let outages =
+                log.update_and_list_unsaved(&[], &SpoolReport::default(), false, clock_at_second(30));
 
             assert_eq!(outages.len(), 1);
             assert_eq!(outages[0].link, "");
@@ -514,10 +517,12 @@ mod tests {
             wall_offset: ClockOffset(-8000 * SECOND_MS),
             ..clock_at_second(1020)
         };
-        let due_outages =
-            fixture
-                .log
-                .tick(std::slice::from_ref(&fixture.link), &SpoolReport::default(), false, now);
+        let due_outages = fixture.log.update_and_list_unsaved(
+            std::slice::from_ref(&fixture.link),
+            &SpoolReport::default(),
+            false,
+            now,
+        );
         assert_eq!(due_outages[0].began_ms, clock_at_second(1000).wall);
     }
 
@@ -526,9 +531,10 @@ mod tests {
         let mut fixture = OutageFixture::new();
         fixture.run_in_state(100..200, "down", 7, Some(100));
 
-        let outages = fixture
-            .log
-            .tick(&[], &SpoolReport::default(), false, clock_at_second(300));
+        let outages =
+            fixture
+                .log
+                .update_and_list_unsaved(&[], &SpoolReport::default(), false, clock_at_second(300));
         assert_eq!(outages[0].ended_ms, Some(WallTime(300_000)));
         assert_eq!(outages[0].drained_ms, Some(WallTime(300_000)));
     }

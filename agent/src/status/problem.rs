@@ -22,7 +22,7 @@ pub(crate) struct Problem {
     pub(crate) remedy: String,
     #[serde(default)]
     #[serde(rename = "tense")]
-    pub(crate) phase: ImpactPhase,
+    pub(crate) phase: ProblemImpactTiming,
     /// Whether another node's expired certificate could explain this problem. Releases before 0.3.0 do not report it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_tls_failure: bool,
@@ -96,7 +96,7 @@ pub(crate) enum Severity {
 /// The timing of a problem's impact, most urgent first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum ImpactPhase {
+pub(crate) enum ProblemImpactTiming {
     /// Metrics are being lost or rejected.
     Losing,
     /// Something is failing now.

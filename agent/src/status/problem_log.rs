@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use forwarder::SteadyTime;
 
-use crate::status::problems::{ImpactPhase, Problem, ProblemSubject, Severity};
+use crate::status::problems::{Problem, ProblemImpactTiming, ProblemSubject, Severity};
 
 /// A problem that recurs within this time is not logged again.
 const DEDUP_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// The problems already logged, by deduplication key.
 #[derive(Debug, Default)]
-pub(super) struct ProblemLog(HashMap<String, LoggedProblem>);
+pub(super) struct NewProblemLogger(HashMap<String, LoggedProblem>);
 
 #[derive(Debug)]
 struct LoggedProblem {
@@ -20,20 +20,24 @@ struct LoggedProblem {
     last_seen_at: SteadyTime,
 }
 
-impl ProblemLog {
+impl NewProblemLogger {
     /// Logs the `problems` that are new or have become more severe.
     pub(super) fn log_new_or_worse(&mut self, problems: &[Problem], now: SteadyTime) {
-        for Problem { subject, text, remedy, .. } in self.take_due_problems(problems, now) {
+        for Problem { subject, text, remedy, .. } in self.take_new_or_worse_problems(problems, now) {
             tracing::warn!(remedy, "{subject}: {text}");
         }
     }
 
-    fn take_due_problems<'a>(&mut self, problems: &'a [Problem], now: SteadyTime) -> Vec<&'a Problem> {
+    fn take_new_or_worse_problems<'a>(
+        &mut self,
+        problems: &'a [Problem],
+        now: SteadyTime,
+    ) -> Vec<&'a Problem> {
         self.0.retain(|_, entry| now.since(entry.last_seen_at) < DEDUP_WINDOW);
 
         let mut due_problems = Vec::new();
         for problem in problems {
-            if problem.severity == Severity::Info || problem.phase == ImpactPhase::Past {
+            if problem.severity == Severity::Info || problem.phase == ProblemImpactTiming::Past {
                 continue;
             }
 
@@ -71,10 +75,10 @@ mod tests {
 
     #[test]
     fn a_problem_is_logged_when_it_appears_and_when_it_gets_worse() {
-        let mut log = ProblemLog::default();
+        let mut log = NewProblemLogger::default();
         let mut is_due = |severity, text: &str, minute: i64| {
             let problem = Problem::new(severity, "link eu".into(), text.to_owned(), String::new());
-            !log.take_due_problems(&[problem], SteadyTime(minute * 60_000))
+            !log.take_new_or_worse_problems(&[problem], SteadyTime(minute * 60_000))
                 .is_empty()
         };
 

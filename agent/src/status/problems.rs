@@ -25,7 +25,7 @@ use forwarder::{RoundedDuration, WallTime};
 
 use crate::status::{NodeStatus, truncate_text};
 
-pub(crate) use super::problem::{ImpactPhase, Problem, ProblemSubject, Severity};
+pub(crate) use super::problem::{Problem, ProblemImpactTiming, ProblemSubject, Severity};
 pub(crate) use node::local_clock_problem;
 
 /// Clients, users or nodes with the same error are grouped into one problem, which names at most this many.
@@ -40,7 +40,7 @@ impl Problem {
             text,
             since_ms: None,
             remedy,
-            phase: ImpactPhase::Present,
+            phase: ProblemImpactTiming::Present,
             is_tls_failure: false,
         }
     }
@@ -51,7 +51,7 @@ impl Problem {
     }
 
     /// Sets the timing of the impact.
-    fn with_phase(self, phase: ImpactPhase) -> Self {
+    fn with_phase(self, phase: ProblemImpactTiming) -> Self {
         Self { phase, ..self }
     }
 
@@ -96,7 +96,7 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<Problem> {
     // These two come last, because they depend on the problems above.
     let late_sites = sites::diagnose_late_sites(status, &problems);
     problems.extend(late_sites);
-    certificates::add_certificate_problems(status, &mut problems);
+    certificates::merge_in_certificate_problems(status, &mut problems);
 
     // Problems of the same rank keep the order above.
     problems.sort_by_key(Problem::sort_key);

@@ -24,7 +24,7 @@ pub(crate) struct TopologyFileTracker {
 /// The topology in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct TopologyView {
+pub(crate) struct LoadedTopologyView {
     pub(crate) file: PathBuf,
     pub(crate) fingerprint: String,
     pub(crate) loaded_ms: WallTime,
@@ -38,7 +38,7 @@ impl TopologyFileTracker {
     }
 
     /// Records the file's current `fingerprint`, if known. Returns whether a change to the file was reverted.
-    pub(super) fn record_disk_fingerprint(&mut self, fingerprint: Option<&str>, now: SteadyTime) -> bool {
+    pub(super) fn record_and_check_reverted(&mut self, fingerprint: Option<&str>, now: SteadyTime) -> bool {
         let Some(fingerprint) = fingerprint else {
             self.changed_at = None;
             return false;
@@ -54,11 +54,11 @@ impl TopologyFileTracker {
         is_reverted
     }
 
-    pub(super) fn view(&self, now: ClockReading) -> TopologyView {
+    pub(super) fn view(&self, now: ClockReading) -> LoadedTopologyView {
         let overdue_change = self
             .changed_at
             .filter(|&since| now.steady().since(since) >= RELOAD_GRACE_PERIOD);
-        TopologyView {
+        LoadedTopologyView {
             file: self.file.clone(),
             fingerprint: self.fingerprint.clone(),
             loaded_ms: now.to_wall(self.loaded_at),

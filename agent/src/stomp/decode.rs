@@ -9,14 +9,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use forwarder::series_codec::SeriesDecodeError;
-use forwarder::stomp::compression::{DictionaryFrameCodec, RestoredFrame, is_encoded_frame};
+use forwarder::stomp::compression::{DecompressedStompFrame, DictionaryFrameCodec, is_encoded_frame};
 use forwarder::stomp::{
     MissingNulError, StompVersion, find_body_end, parse_content_length, strip_trailing_cr,
 };
 use parking_lot::Mutex;
 
-use super::SessionLimits;
-use super::frame::{ClientCommand, ClientFrame, HeaderSpan, redacted_excerpt};
+use super::StompSessionLimits;
+use super::frame::{ClientFrame, FrameHeaderSpan, StompClientCommand, redacted_excerpt};
 
 /// The first byte that every TLS client sends: the handshake record type. The second byte may not have arrived yet.
 const TLS_HANDSHAKE_PREFIX: &[u8] = b"\x16";
@@ -36,7 +36,7 @@ pub(crate) struct ClientFrameDecoder {
     is_session_open: bool,
     progress: FrameParseState,
     /// The headers of the frame that `progress` describes.
-    headers: Vec<HeaderSpan>,
+    headers: Vec<FrameHeaderSpan>,
     /// `None` unless the client may send dictionary-encoded frames. Boxed, because most clients are not nodes.
     dictionary: Option<Box<DictionaryDecodeState>>,
 }
@@ -49,14 +49,14 @@ pub(super) type SharedFrameCodec = Arc<Mutex<DictionaryFrameCodec>>;
 struct DictionaryDecodeState {
     codec: SharedFrameCodec,
     /// The last frame, if it was dictionary-encoded.
-    last_frame: Option<RestoredFrame>,
+    last_frame: Option<DecompressedStompFrame>,
     /// Whether the next call returns that frame again. Decoding is stateful, so a frame cannot be decoded twice.
     is_put_back: bool,
 }
 
 impl DictionaryDecodeState {
     /// Forgets the last frame, and returns it if the caller has put it back.
-    fn take_put_back_frame(&mut self) -> Option<RestoredFrame> {
+    fn take_put_back_frame(&mut self) -> Option<DecompressedStompFrame> {
         let last_frame = self.last_frame.take();
         if !self.is_put_back {
             return None;
@@ -70,7 +70,7 @@ impl DictionaryDecodeState {
 /// Parser state for the first frame in the input. Offsets are relative to the start of that frame.
 #[derive(Debug, Default)]
 struct FrameParseState {
-    command: Option<ClientCommand>,
+    command: Option<StompClientCommand>,
     content_length: Option<usize>,
     is_in_body: bool,
     /// The start of the current line or of the body.
@@ -81,7 +81,7 @@ struct FrameParseState {
 
 /// The result of a successful [`ClientFrameDecoder::decode`].
 #[derive(Debug)]
-pub(crate) enum DecodeOutcome<'a> {
+pub(crate) enum ClientFrameDecodeOutcome<'a> {
     /// A frame and the number of bytes consumed, including any preceding EOLs.
     Frame(ClientFrame<'a>, usize),
     /// No complete frame yet. The caller discards this many bytes, which are EOLs between frames.
@@ -128,7 +128,7 @@ pub(crate) enum FramingError {
 }
 
 impl ClientFrameDecoder {
-    pub(crate) fn new(limits: &SessionLimits) -> Self {
+    pub(crate) fn new(limits: &StompSessionLimits) -> Self {
         Self {
             max_header_bytes: limits.max_header_bytes,
             max_header_count: limits.max_header_count,
@@ -165,7 +165,7 @@ impl ClientFrameDecoder {
         &'a mut self,
         version: StompVersion,
         input: &'a [u8],
-    ) -> Result<DecodeOutcome<'a>, FramingError> {
+    ) -> Result<ClientFrameDecodeOutcome<'a>, FramingError> {
         let mut eol_bytes = 0;
         if !self.is_mid_frame() {
             eol_bytes = leading_eol_bytes(input);
@@ -186,13 +186,13 @@ impl ClientFrameDecoder {
 
         // A CR alone may be half of an EOL.
         if bytes.is_empty() || (!self.is_mid_frame() && bytes == b"\r") {
-            return Ok(DecodeOutcome::Incomplete(eol_bytes));
+            return Ok(ClientFrameDecodeOutcome::Incomplete(eol_bytes));
         }
         let Some(command) = self.parse_head(version, bytes)? else {
-            return Ok(DecodeOutcome::Incomplete(eol_bytes));
+            return Ok(ClientFrameDecodeOutcome::Incomplete(eol_bytes));
         };
         let Some(body) = self.parse_body(bytes)? else {
-            return Ok(DecodeOutcome::Incomplete(eol_bytes));
+            return Ok(ClientFrameDecodeOutcome::Incomplete(eol_bytes));
         };
 
         // The last byte is the NUL after the body.
@@ -201,7 +201,7 @@ impl ClientFrameDecoder {
 
         let version = escaping_version(command, version);
         let frame = ClientFrame { command, bytes, headers: &self.headers, body, version };
-        Ok(DecodeOutcome::Frame(frame, consumed_bytes))
+        Ok(ClientFrameDecodeOutcome::Frame(frame, consumed_bytes))
     }
 
     /// Parses the plain frame restored from a dictionary-encoded one. `restored_frame` is `None` if the encoded frame
@@ -209,14 +209,14 @@ impl ClientFrameDecoder {
     fn parse_restored_frame(
         &mut self,
         version: StompVersion,
-        restored_frame: Option<RestoredFrame>,
+        restored_frame: Option<DecompressedStompFrame>,
         eol_bytes: usize,
-    ) -> Result<DecodeOutcome<'_>, FramingError> {
+    ) -> Result<ClientFrameDecodeOutcome<'_>, FramingError> {
         self.progress = FrameParseState::default();
         let Some(restored_frame) = restored_frame else {
             // Any nonzero offset marks the frame as partially received.
             self.progress.scanned_to = 1;
-            return Ok(DecodeOutcome::Incomplete(eol_bytes));
+            return Ok(ClientFrameDecodeOutcome::Incomplete(eol_bytes));
         };
 
         let body = match self.parse_head(version, &restored_frame.frame) {
@@ -237,11 +237,12 @@ impl ClientFrameDecoder {
         };
 
         // The decoder keeps the restored bytes, because the returned frame borrows from them.
-        let RestoredFrame { frame: bytes, encoded_bytes, .. } = dictionary.last_frame.insert(restored_frame);
+        let DecompressedStompFrame { frame: bytes, encoded_bytes, .. } =
+            dictionary.last_frame.insert(restored_frame);
         let body = &bytes[body_start..bytes.len() - 1];
         let version = escaping_version(command, version);
         let frame = ClientFrame { command, bytes, headers: &self.headers, body, version };
-        Ok(DecodeOutcome::Frame(frame, eol_bytes + *encoded_bytes))
+        Ok(ClientFrameDecodeOutcome::Frame(frame, eol_bytes + *encoded_bytes))
     }
 
     /// Returns the command and the headers parsed so far of an incomplete or invalid frame. `input` must be the same as
@@ -262,10 +263,10 @@ impl ClientFrameDecoder {
         &mut self,
         version: StompVersion,
         bytes: &[u8],
-    ) -> Result<Option<ClientCommand>, FramingError> {
+    ) -> Result<Option<StompClientCommand>, FramingError> {
         // Fast path: nearly every frame is a SEND, whose command line needs no scanning or validation.
         if !self.is_mid_frame() && bytes.starts_with(SEND_COMMAND_LINE) {
-            self.progress.command = Some(ClientCommand::Send);
+            self.progress.command = Some(StompClientCommand::Send);
             self.progress.start = SEND_COMMAND_LINE.len();
             self.progress.scanned_to = SEND_COMMAND_LINE.len();
         }
@@ -280,13 +281,13 @@ impl ClientFrameDecoder {
             let line = strip_trailing_cr(&bytes[start..end]);
             match self.progress.command {
                 None => {
-                    let command = ClientCommand::parse(line)
+                    let command = StompClientCommand::parse(line)
                         .ok_or_else(|| FramingError::UnknownCommand(redacted_excerpt(line)))?;
                     self.progress.command = Some(command);
                 }
                 Some(_) if line.is_empty() => self.progress.is_in_body = true,
                 Some(command) => {
-                    self.add_header(bytes, start, line.len(), escaping_version(command, version))?
+                    self.parse_header_line(bytes, start, line.len(), escaping_version(command, version))?
                 }
             }
 
@@ -319,7 +320,7 @@ impl ClientFrameDecoder {
     }
 
     /// Validates and records the header line of `length` bytes at offset `start`.
-    fn add_header(
+    fn parse_header_line(
         &mut self,
         bytes: &[u8],
         start: usize,
@@ -340,8 +341,8 @@ impl ClientFrameDecoder {
         let mut value = start + colon + 1..start + length;
         if version == StompVersion::V1_0 {
             // The oldest clients pad their headers with spaces, which STOMP 1.0 does not forbid.
-            name = trim_range(bytes, name);
-            value = trim_range(bytes, value);
+            name = trim_whitespace_from_range(bytes, name);
+            value = trim_whitespace_from_range(bytes, value);
         }
         if name.is_empty() {
             return Err(FramingError::MalformedHeader(redacted_excerpt(line)));
@@ -356,7 +357,7 @@ impl ClientFrameDecoder {
             self.progress.content_length = Some(content_length);
         }
 
-        self.headers.push(HeaderSpan { name, value });
+        self.headers.push(FrameHeaderSpan { name, value });
         Ok(())
     }
 
@@ -387,7 +388,7 @@ impl ClientFrameDecoder {
 /// Checks that `prefix`, the part of a frame's first line that has arrived, looks like a STOMP command.
 fn check_command_prefix(prefix: &[u8]) -> Result<(), FramingError> {
     let is_plausible =
-        prefix.len() <= ClientCommand::MAX_BYTES + 1 && prefix.iter().all(u8::is_ascii_uppercase);
+        prefix.len() <= StompClientCommand::MAX_BYTES + 1 && prefix.iter().all(u8::is_ascii_uppercase);
     if is_plausible {
         Ok(())
     } else if prefix.starts_with(TLS_HANDSHAKE_PREFIX) {
@@ -398,7 +399,7 @@ fn check_command_prefix(prefix: &[u8]) -> Result<(), FramingError> {
 }
 
 /// Returns the version whose escaping rules apply to the headers. CONNECT is not escaped (STOMP 1.2, "Value Encoding").
-fn escaping_version(command: ClientCommand, version: StompVersion) -> StompVersion {
+fn escaping_version(command: StompClientCommand, version: StompVersion) -> StompVersion {
     if command.is_connect() {
         StompVersion::V1_0
     } else {
@@ -420,7 +421,7 @@ fn leading_eol_bytes(input: &[u8]) -> usize {
 }
 
 /// Narrows `range` so that it excludes leading and trailing whitespace in `bytes`.
-fn trim_range(bytes: &[u8], range: Range<usize>) -> Range<usize> {
+fn trim_whitespace_from_range(bytes: &[u8], range: Range<usize>) -> Range<usize> {
     let text = &bytes[range.clone()];
     let leading_whitespace = text.len() - text.trim_ascii_start().len();
     let start = range.start + leading_whitespace;

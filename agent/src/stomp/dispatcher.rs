@@ -13,7 +13,7 @@ use forwarder::Batch;
 use forwarder::wire::{WatermarkFeed, WatermarkMessages};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
-use spool::{PrefetchLimit, PrefetchWindow, QueueSubscribers, SubscriberDelivery, SubscriberGuard};
+use spool::{PrefetchLimit, PrefetchWindow, QueueSubscribers, SubscriberCountGuard, SubscriberDelivery};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -26,15 +26,15 @@ const EXTRA_DISPATCH_SLOTS: usize = 4;
 const MAX_QUEUED_FEEDS: usize = 8;
 
 /// An item that is ready to be delivered to a subscription.
-pub(super) struct DispatchedItem {
+pub(super) struct SubscriptionItem {
     /// The subscription's number in its session.
     pub(super) subscription: u32,
-    pub(super) content: DispatchedContent,
+    pub(super) content: BatchOrWatermarks,
 }
 
 /// What a subscription can receive.
 #[expect(clippy::large_enum_variant, reason = "nearly all are batches")]
-pub(super) enum DispatchedContent {
+pub(super) enum BatchOrWatermarks {
     Batch(SubscriberDelivery, Batch),
     Watermarks(WatermarkMessages),
 }
@@ -43,15 +43,15 @@ pub(super) enum DispatchedContent {
 /// never subscribe and thousands of sessions must stay cheap.
 pub(super) struct SubscriptionDispatcher {
     /// Where to send the task. The first subscription takes it and sets `feeds`.
-    task_sender: Option<oneshot::Sender<DispatcherTask>>,
+    task_sender: Option<oneshot::Sender<SubscriptionDispatchTask>>,
     feeds: Option<Box<SubscriptionFeeds>>,
 }
 
 /// The subscriptions of a session. Each has a feed, which is a loop that leases batches for it.
 struct SubscriptionFeeds {
     feed_sender: mpsc::Sender<BoxFuture<'static, ()>>,
-    item_sender: mpsc::Sender<DispatchedItem>,
-    item_receiver: mpsc::Receiver<DispatchedItem>,
+    item_sender: mpsc::Sender<SubscriptionItem>,
+    item_receiver: mpsc::Receiver<SubscriptionItem>,
     /// Keyed by subscription. Dropping a guard stops the feed.
     close_guards: HashMap<u32, DropGuard>,
     /// By queue. The subscription that holds the permit waits for the queue's next batch.
@@ -65,11 +65,11 @@ struct SubscriptionFeeds {
 struct FeedClosedError;
 
 /// Drives the feeds. Must be polled concurrently with the session.
-pub(super) struct DispatcherTask(mpsc::Receiver<BoxFuture<'static, ()>>);
+pub(super) struct SubscriptionDispatchTask(mpsc::Receiver<BoxFuture<'static, ()>>);
 
 impl SubscriptionDispatcher {
     /// On the first subscription, `task_sender` receives the task to run alongside the session.
-    pub(super) fn new(task_sender: oneshot::Sender<DispatcherTask>) -> Self {
+    pub(super) fn new(task_sender: oneshot::Sender<SubscriptionDispatchTask>) -> Self {
         Self { task_sender: Some(task_sender), feeds: None }
     }
 
@@ -125,7 +125,7 @@ impl SubscriptionDispatcher {
     }
 
     /// Waits for the next item, forever if there is no subscription. Cancel-safe.
-    pub(super) async fn wait_for_item(&mut self) -> DispatchedItem {
+    pub(super) async fn wait_for_item(&mut self) -> SubscriptionItem {
         if let Some(feeds) = &mut self.feeds
             && let Some(item) = feeds.item_receiver.recv().await
         {
@@ -136,7 +136,7 @@ impl SubscriptionDispatcher {
 }
 
 impl SubscriptionFeeds {
-    fn new(queue_count: usize) -> (Self, DispatcherTask) {
+    fn new(queue_count: usize) -> (Self, SubscriptionDispatchTask) {
         let (feed_sender, feed_receiver) = mpsc::channel(MAX_QUEUED_FEEDS);
         let (item_sender, item_receiver) = mpsc::channel(queue_count + EXTRA_DISPATCH_SLOTS);
         let queue_locks = std::iter::repeat_with(|| Semaphore::new(1))
@@ -151,7 +151,7 @@ impl SubscriptionFeeds {
             queue_locks,
             ordered_subscribers: HashMap::new(),
         };
-        (feeds, DispatcherTask(feed_receiver))
+        (feeds, SubscriptionDispatchTask(feed_receiver))
     }
 
     /// Dispatches batches from `queue` to a subscription until it is closed.
@@ -169,7 +169,7 @@ impl SubscriptionFeeds {
         let item_sender = self.item_sender.clone();
         let queue_locks = Arc::clone(&self.queue_locks);
         let feed = async move {
-            let _membership: SubscriberGuard = subscribers.add_subscriber();
+            let _membership: SubscriberCountGuard = subscribers.add_subscriber();
             let window = PrefetchWindow::new(prefetch);
             let dispatch_batch = || async {
                 window.wait_for_capacity().await;
@@ -180,9 +180,9 @@ impl SubscriptionFeeds {
 
                 let (delivery, batch) = subscribers.lease().await.map_err(|_| FeedClosedError)?;
                 let delivery = delivery.with_prefetch_permit(window.acquire_permit(&batch));
-                slot.send(DispatchedItem {
+                slot.send(SubscriptionItem {
                     subscription,
-                    content: DispatchedContent::Batch(delivery, batch),
+                    content: BatchOrWatermarks::Batch(delivery, batch),
                 });
                 Ok::<(), FeedClosedError>(())
             };
@@ -204,9 +204,9 @@ impl SubscriptionFeeds {
         let item_sender = self.item_sender.clone();
         let dispatch_watermarks = async move {
             loop {
-                let content = DispatchedContent::Watermarks(watermarks.next().await);
+                let content = BatchOrWatermarks::Watermarks(watermarks.next().await);
                 if item_sender
-                    .send(DispatchedItem { subscription, content })
+                    .send(SubscriptionItem { subscription, content })
                     .await
                     .is_err()
                 {
@@ -228,7 +228,7 @@ impl SubscriptionFeeds {
     }
 }
 
-impl DispatcherTask {
+impl SubscriptionDispatchTask {
     /// Runs until the session drops its dispatcher.
     pub(super) async fn run(mut self) {
         let feeds = stream::poll_fn(|cx| self.0.poll_recv(cx));
@@ -242,7 +242,7 @@ mod tests {
 
     use forwarder::Clock;
     use spool::{
-        LinkConfig, LinkIndex, LinkSet, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle,
+        LinkIndex, LinkSet, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, SpoolLinkConfig,
     };
     use tokio::time::timeout;
 
@@ -264,7 +264,7 @@ mod tests {
             let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
             config
                 .links
-                .push(LinkConfig { name: "busy".to_owned(), ..LinkConfig::default() });
+                .push(SpoolLinkConfig { name: "busy".to_owned(), ..SpoolLinkConfig::default() });
             config.link_sets.push(LinkSet { queue: 0, links: vec![LinkIndex(1)] });
 
             let metrics = Arc::new(NodeMetrics::new().unwrap());

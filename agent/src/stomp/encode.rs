@@ -52,7 +52,7 @@ pub(super) fn replace_control_chars(text: &str) -> String {
 }
 
 /// Appends an ERROR. Both the `message` header and the body contain `text`, because clients show one or the other.
-pub(crate) fn append_error(
+pub(crate) fn append_error_frame(
     version: StompVersion,
     text: &str,
     receipt_id: Option<&[u8]>,
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn an_error_has_the_same_text_in_header_and_body() {
         assert_writes(
-            |out| append_error(StompVersion::V1_2, "no: \"\u{7}\"", Some(b"7"), &[], out),
+            |out| append_error_frame(StompVersion::V1_2, "no: \"\u{7}\"", Some(b"7"), &[], out),
             "ERROR\nmessage:no\\c \" \"\nreceipt-id:7\ncontent-type:text/plain\ncontent-length:8\n\nno: \" \"\n\0\n",
         );
     }

@@ -8,7 +8,7 @@ use forwarder::stomp::StompVersion;
 /// The command of a frame from a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "UPPERCASE")]
-pub(crate) enum ClientCommand {
+pub(crate) enum StompClientCommand {
     Send,
     Connect,
     Stomp,
@@ -22,7 +22,7 @@ pub(crate) enum ClientCommand {
     Disconnect,
 }
 
-impl ClientCommand {
+impl StompClientCommand {
     /// Length of the longest command, UNSUBSCRIBE.
     pub(super) const MAX_BYTES: usize = 11;
 
@@ -43,7 +43,7 @@ impl ClientCommand {
 
 /// The byte ranges of a header's name and value, relative to the start of the frame.
 #[derive(Debug, Clone)]
-pub(super) struct HeaderSpan {
+pub(super) struct FrameHeaderSpan {
     pub(super) name: Range<usize>,
     pub(super) value: Range<usize>,
 }
@@ -51,10 +51,10 @@ pub(super) struct HeaderSpan {
 /// A complete frame whose escape sequences have been validated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClientFrame<'a> {
-    pub(crate) command: ClientCommand,
+    pub(crate) command: StompClientCommand,
     /// The bytes of the frame, from the first byte of its command.
     pub(super) bytes: &'a [u8],
-    pub(super) headers: &'a [HeaderSpan],
+    pub(super) headers: &'a [FrameHeaderSpan],
     pub(crate) body: &'a [u8],
     /// The version whose escaping rules apply to the headers. For CONNECT and STOMP this is 1.0, which has no escaping.
     pub(super) version: StompVersion,
@@ -91,6 +91,6 @@ pub(super) fn redacted_excerpt(bytes: &[u8]) -> String {
     const MAX_EXCERPT_BYTES: usize = 60;
 
     let mut excerpt = bytes[..bytes.len().min(MAX_EXCERPT_BYTES)].to_vec();
-    line::redact_secret(&mut excerpt);
+    line::truncate_at_secret(&mut excerpt);
     String::from_utf8_lossy(&excerpt).into_owned()
 }

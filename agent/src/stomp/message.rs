@@ -3,7 +3,7 @@
 use forwarder::Batch;
 use forwarder::batch::BatchDecodeError;
 use forwarder::stomp::StompVersion;
-use forwarder::wire::{self, Capabilities, EncodedBatch};
+use forwarder::wire::{self, PeerCapabilities, WireEncodedBatch};
 use topology::model::LinkEncoding;
 
 use super::subscriptions::{AckMode, ClientSubscription, format_message_id};
@@ -18,9 +18,9 @@ const EXPECTED_HEAD_BYTES: usize = 256;
 pub(super) fn encode_batch(
     mut batch: Batch,
     subscription: &ClientSubscription,
-    capabilities: Capabilities,
+    capabilities: PeerCapabilities,
     settings: &StompServerSettings,
-) -> Result<EncodedBatch, BatchDecodeError> {
+) -> Result<WireEncodedBatch, BatchDecodeError> {
     if !subscription.uses_wire_format {
         batch.origin = None;
         return wire::encode(&batch, &settings.mesh, &settings.node, LinkEncoding::Plain);
@@ -38,12 +38,12 @@ pub(super) fn encode_batch(
 }
 
 /// Builds the whole frame. `message_number` is the number of the message in its session.
-pub(super) fn build_frame(
+pub(super) fn build_message_frame(
     version: StompVersion,
     subscription: &ClientSubscription,
     message_number: u64,
     is_redelivered: bool,
-    encoded: &EncodedBatch,
+    encoded: &WireEncodedBatch,
 ) -> Vec<u8> {
     let id = format_message_id(subscription.number, message_number);
     let length = encoded.body.len().to_string();

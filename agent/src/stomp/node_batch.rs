@@ -1,7 +1,7 @@
 //! Decodes the batch in a SEND from another node. No I/O.
 
 use bytes::Bytes;
-use forwarder::wire::{self, DecodedBatch, WireError};
+use forwarder::wire::{self, DecodedWireBatch, WireDecodeError};
 
 use super::StompServerSettings;
 use super::error::StompServerError;
@@ -15,7 +15,7 @@ use crate::ingest::transit::check_for_routing_loop;
 pub(super) fn decode_batch(
     frame: &ClientFrame<'_>,
     settings: &StompServerSettings,
-) -> Result<Option<DecodedBatch>, StompServerError> {
+) -> Result<Option<DecodedWireBatch>, StompServerError> {
     if frame.header("packetboat-wire").is_none() {
         return Ok(None);
     }
@@ -33,7 +33,7 @@ pub(super) fn decode_batch(
     let decoded = match wire::decode(find_header, &body, &settings.mesh) {
         Ok(Some(decoded)) => decoded,
         Ok(None) => return Ok(None),
-        Err(error @ WireError::UnsupportedVersion(_)) => {
+        Err(error @ WireDecodeError::UnsupportedVersion(_)) => {
             return Err(StompServerError::UnsupportedWireVersion(error.to_string()));
         }
         Err(error) => return Err(StompServerError::BatchRejected(error.to_string())),

@@ -1,5 +1,5 @@
 //! A session without a connection, for benchmarks. It covers the path from a producer's bytes to lines that are ready
-//! for the intake. `SessionReader` does the same work on a socket.
+//! for the intake. `StompSessionReader` does the same work on a socket.
 
 use std::sync::Arc;
 
@@ -8,24 +8,24 @@ use tokio::time::Instant;
 use crate::users::Permissions;
 
 use super::StompServerSettings;
-use super::decode::{ClientFrameDecoder, DecodeOutcome};
-use super::session::{FrameContext, ServerSession, SessionAction};
+use super::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder};
+use super::session::{FrameHandlingContext, StompServerSession, StompSessionAction};
 use crate::clients::budget::ResourceBudget;
 
 /// An open STOMP 1.2 producer session with full permissions.
-pub struct SessionProbe {
+pub struct InMemoryStompSession {
     decoder: ClientFrameDecoder,
-    session: ServerSession,
+    session: StompServerSession,
     opened_at: Instant,
 }
 
-impl SessionProbe {
+impl InMemoryStompSession {
     /// Opens a session with these settings.
     pub fn new(settings: StompServerSettings) -> Self {
         let decoder = ClientFrameDecoder::new(&settings.limits);
         let memory_share = ResourceBudget::new(settings.limits.memory_budget_bytes).empty_share(None);
         let subscriber_slot = ResourceBudget::new(settings.limits.max_subscribers).empty_share(None);
-        let session = ServerSession::new(Arc::new(settings), 0, memory_share, subscriber_slot);
+        let session = StompServerSession::new(Arc::new(settings), 0, memory_share, subscriber_slot);
 
         let mut probe = Self { decoder, session, opened_at: Instant::now() };
         probe.process_frames(b"CONNECT\naccept-version:1.2\nhost:probe\n\n\0");
@@ -33,11 +33,11 @@ impl SessionProbe {
     }
 
     /// Parses `bytes` and returns the number of complete frames.
-    pub fn decode_frames(&mut self, bytes: &[u8]) -> usize {
+    pub fn decode_and_count_frames(&mut self, bytes: &[u8]) -> usize {
         let version = self.session.version();
         let mut rest = bytes;
         let mut frames = 0;
-        while let Ok(DecodeOutcome::Frame(_, frame_bytes)) = self.decoder.decode(version, rest) {
+        while let Ok(ClientFrameDecodeOutcome::Frame(_, frame_bytes)) = self.decoder.decode(version, rest) {
             rest = &rest[frame_bytes..];
             frames += 1;
         }
@@ -48,18 +48,18 @@ impl SessionProbe {
     /// sent after the commit.
     pub fn process_frames(&mut self, bytes: &[u8]) -> (u32, usize) {
         let full_queues = vec![false; self.session.buffered_lines.lines_by_queue.len()];
-        let context = FrameContext {
+        let context = FrameHandlingContext {
             now: self.opened_at,
             now_seconds: 0,
             full_queues: &full_queues,
         };
 
         let mut rest = bytes;
-        while let Ok(DecodeOutcome::Frame(frame, frame_bytes)) =
+        while let Ok(ClientFrameDecodeOutcome::Frame(frame, frame_bytes)) =
             self.decoder.decode(self.session.version(), rest)
         {
             rest = &rest[frame_bytes..];
-            if let SessionAction::Authenticate(_) = self.session.on_frame(&frame, context) {
+            if let StompSessionAction::Authenticate(_) = self.session.on_frame(&frame, context) {
                 self.session.on_authenticated(Permissions::unrestricted());
                 self.decoder.on_session_open(None);
             }

@@ -3,7 +3,7 @@
 //! sessions share.
 
 use super::error::StompServerError;
-use crate::clients::budget::BudgetShare;
+use crate::clients::budget::ResourceBudgetShare;
 
 /// The read size of a new or idle session.
 const MIN_READ_SIZE: usize = 1024;
@@ -16,18 +16,18 @@ const MAX_IDLE_CAPACITY: usize = 2 * MIN_READ_SIZE;
 
 /// Bytes that have been read but not yet parsed.
 #[derive(Debug)]
-pub(super) struct ReadBuffer {
+pub(super) struct SessionReadBuffer {
     bytes: Vec<u8>,
     /// The free space to provide for the next read.
     read_size: usize,
     /// The size of the largest frame. The buffer need not grow beyond it.
     max_frame_bytes: usize,
-    memory_share: BudgetShare,
+    memory_share: ResourceBudgetShare,
 }
 
-impl ReadBuffer {
+impl SessionReadBuffer {
     /// Creates a buffer for frames of up to `max_frame_bytes`. Large frames are charged to `memory_share`.
-    pub(super) fn new(max_frame_bytes: usize, memory_share: BudgetShare) -> Self {
+    pub(super) fn new(max_frame_bytes: usize, memory_share: ResourceBudgetShare) -> Self {
         Self {
             bytes: Vec::new(),
             read_size: MIN_READ_SIZE,
@@ -77,7 +77,7 @@ impl ReadBuffer {
     }
 
     /// Adjusts the next read size after a read of `bytes_read` bytes.
-    pub(super) fn on_read(&mut self, bytes_read: usize) {
+    pub(super) fn adapt_read_size(&mut self, bytes_read: usize) {
         let is_full = self.bytes.len() == self.bytes.capacity();
         let is_short_read = bytes_read < self.read_size / 8;
 
@@ -117,15 +117,15 @@ mod tests {
     use super::*;
     use crate::clients::budget::ResourceBudget;
 
-    fn simulate_read(buffer: &mut ReadBuffer, bytes: usize) {
+    fn simulate_read(buffer: &mut SessionReadBuffer, bytes: usize) {
         let target = buffer.prepare_for_read().unwrap();
         let bytes = bytes.min(target.capacity() - target.len());
         target.resize(target.len() + bytes, b'x');
-        buffer.on_read(bytes);
+        buffer.adapt_read_size(bytes);
     }
 
-    fn with_most_of_a_large_frame(budget: &ResourceBudget) -> ReadBuffer {
-        let mut buffer = ReadBuffer::new(400_000, budget.empty_share(None));
+    fn with_most_of_a_large_frame(budget: &ResourceBudget) -> SessionReadBuffer {
+        let mut buffer = SessionReadBuffer::new(400_000, budget.empty_share(None));
         while buffer.unparsed_bytes().len() < 360_000 {
             simulate_read(&mut buffer, 10_000);
         }
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn the_buffer_grows_with_the_data_and_shrinks_again() {
-        let mut buffer = ReadBuffer::new(1 << 20, ResourceBudget::new(0).empty_share(None));
+        let mut buffer = SessionReadBuffer::new(1 << 20, ResourceBudget::new(0).empty_share(None));
         for _ in 0..10 {
             simulate_read(&mut buffer, usize::MAX);
             buffer.consume(buffer.unparsed_bytes().len());
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn frames_of_usual_size_need_no_budget() {
-        let mut buffer = ReadBuffer::new(1 << 20, ResourceBudget::new(0).empty_share(None));
+        let mut buffer = SessionReadBuffer::new(1 << 20, ResourceBudget::new(0).empty_share(None));
         for _ in 0..100 {
             while buffer.unparsed_bytes().len() < 60_000 {
                 simulate_read(&mut buffer, 10_000);
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn without_budget_a_large_frame_is_rejected() {
-        let mut buffer = ReadBuffer::new(1 << 20, ResourceBudget::new(100_000).empty_share(None));
+        let mut buffer = SessionReadBuffer::new(1 << 20, ResourceBudget::new(100_000).empty_share(None));
         let errors = std::iter::repeat_with(|| {
             simulate_read(&mut buffer, 10_000);
             buffer.prepare_for_read().err()

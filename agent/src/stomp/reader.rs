@@ -11,7 +11,7 @@ use super::writer::TlsWriter;
 use crate::tls::{ServerTlsStream, SharedTcpStream, wait_for_peer_close};
 
 /// The reading half of a connection.
-pub(super) trait ConnectionReader: AsyncRead + Unpin + Sync {
+pub(super) trait ConnectionReadHalf: AsyncRead + Unpin + Sync {
     /// Waits until the client closes its side or the connection fails, even if there is unread data. Never completes
     /// for a stream without a socket. Cancel-safe.
     fn wait_for_disconnect(&self) -> impl Future<Output = ()> + Send {
@@ -19,7 +19,7 @@ pub(super) trait ConnectionReader: AsyncRead + Unpin + Sync {
     }
 }
 
-impl ConnectionReader for OwnedReadHalf {
+impl ConnectionReadHalf for OwnedReadHalf {
     async fn wait_for_disconnect(&self) {
         wait_for_peer_close(self.as_ref()).await;
     }
@@ -50,17 +50,17 @@ impl AsyncRead for TlsReader {
     }
 }
 
-impl ConnectionReader for TlsReader {
+impl ConnectionReadHalf for TlsReader {
     async fn wait_for_disconnect(&self) {
         wait_for_peer_close(self.socket.as_ref()).await;
     }
 }
 
 #[cfg(test)]
-impl ConnectionReader for tokio::io::Chain<&[u8], tokio::io::Repeat> {}
+impl ConnectionReadHalf for tokio::io::Chain<&[u8], tokio::io::Repeat> {}
 
 #[cfg(test)]
-impl ConnectionReader for ReadHalf<tokio::io::DuplexStream> {}
+impl ConnectionReadHalf for ReadHalf<tokio::io::DuplexStream> {}
 
 #[cfg(test)]
-impl ConnectionReader for &[u8] {}
+impl ConnectionReadHalf for &[u8] {}

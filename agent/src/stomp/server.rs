@@ -21,20 +21,24 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::StompServerSettings;
-use super::dispatcher::DispatcherTask;
+use super::dispatcher::SubscriptionDispatchTask;
 use super::encode;
 use super::error::StompServerError;
-use super::reader::{ConnectionReader, split_tls_stream};
-use super::session_reader::{ClientIdentity, ReaderStopReason, SessionReader, StompServerContext};
-use super::session_writer::{SessionWriter, WriterStopReason};
-use super::writer::ConnectionWriter;
+use super::reader::{ConnectionReadHalf, split_tls_stream};
+use super::session_reader::{
+    ConnectedClient, SessionReaderStopReason, StompServerContext, StompSessionReader,
+};
+use super::session_writer::{SessionWriterStopReason, StompSessionWriter};
+use super::writer::ConnectionWriteHalf;
 use crate::clients::budget::ResourceBudget;
 use crate::clients::session_errors::SessionErrorLog;
 use crate::clients::sessions::{ClientSessionOutcome, ConnectionLimitError, ListenerSessions};
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::ingest::intake::Intake;
-use crate::tls::{ListenerKind, TcpListeners, TlsAcceptError, TlsSessionAcceptor, client_certificate_names};
-use crate::users::Users;
+use crate::tls::{
+    ConnectionSecurity, PlainAndTlsListeners, TlsAcceptError, TlsSessionAcceptor, client_certificate_names,
+};
+use crate::users::UserDirectory;
 
 /// Capacity of the command channel from the reader to the writer.
 const MAX_QUEUED_COMMANDS: usize = 32;
@@ -54,8 +58,8 @@ const KEEPALIVE_DELAY: Duration = Duration::from_secs(60);
 /// After `stop` it accepts no new connections, and returns once the sessions have processed the frames already
 /// received. `clients` enforces the per-address connection and rate limits.
 pub(crate) async fn serve(
-    listeners: impl Into<TcpListeners>,
-    backend: watch::Receiver<Arc<StompBackend>>,
+    listeners: impl Into<PlainAndTlsListeners>,
+    backend: watch::Receiver<Arc<ReloadableStompState>>,
     clients: ClientLimiter,
     clock: Clock,
     stop: CancellationToken,
@@ -93,10 +97,10 @@ pub(crate) async fn serve(
 }
 
 /// Everything that sessions need from the topology and the spool. A reload or a drain replaces it.
-pub(crate) struct StompBackend {
+pub(crate) struct ReloadableStompState {
     pub settings: Arc<StompServerSettings>,
     /// The users and their permissions.
-    pub users: Users,
+    pub users: UserDirectory,
     pub intake: Intake,
     /// The subscribers of each queue. Empty if the server has none.
     pub subscribers: Arc<[QueueSubscribers]>,
@@ -105,7 +109,7 @@ pub(crate) struct StompBackend {
 /// The state of the accept loop.
 struct StompServer {
     context: Arc<StompServerContext>,
-    sessions: ListenerSessions<TcpListeners, SocketAddr>,
+    sessions: ListenerSessions<PlainAndTlsListeners, SocketAddr>,
     /// Tasks that are sending an ERROR to over-limit connections.
     rejection_tasks: JoinSet<()>,
     /// The number of sessions started so far, which is also the number of the latest session.
@@ -114,7 +118,7 @@ struct StompServer {
 
 impl StompServer {
     /// Starts a session for a new connection, or rejects the connection if it exceeds a limit.
-    fn on_connection(&mut self, stream: TcpStream, peer: SocketAddr, kind: ListenerKind) {
+    fn on_connection(&mut self, stream: TcpStream, peer: SocketAddr, kind: ConnectionSecurity) {
         if let Err(error) = set_socket_options(&stream) {
             tracing::debug!(%peer, %error, "a STOMP client disconnected before it received a response");
             return;
@@ -142,9 +146,9 @@ impl StompServer {
         self.session_count += 1;
         let context = Arc::clone(&self.context);
         match kind {
-            ListenerKind::Plain => {
+            ConnectionSecurity::Plain => {
                 let silence = permit.silence_token();
-                let client = ClientIdentity {
+                let client = ConnectedClient {
                     address: peer.ip(),
                     certificate_names: Vec::new(),
                     permit: Some(permit),
@@ -154,7 +158,7 @@ impl StompServer {
                 self.sessions.spawn(silence, session);
             }
             // A handshake needs several round trips and has its own timeout, so it is never evicted as silent.
-            ListenerKind::Tls(acceptor) => {
+            ConnectionSecurity::Tls(acceptor) => {
                 let session = run_tls_session(acceptor, stream, peer, permit, context, self.session_count);
                 self.sessions.spawn(Weak::new(), session);
             }
@@ -166,7 +170,7 @@ impl StompServer {
         &mut self,
         stream: TcpStream,
         peer: SocketAddr,
-        kind: ListenerKind,
+        kind: ConnectionSecurity,
         error: StompServerError,
     ) {
         self.sessions.log_rejection(peer, &error);
@@ -179,8 +183,8 @@ impl StompServer {
         }
 
         match kind {
-            ListenerKind::Plain => self.rejection_tasks.spawn(close_with_error(stream, error)),
-            ListenerKind::Tls(acceptor) => self
+            ConnectionSecurity::Plain => self.rejection_tasks.spawn(close_with_error(stream, error)),
+            ConnectionSecurity::Tls(acceptor) => self
                 .rejection_tasks
                 .spawn(close_tls_with_error(acceptor, stream, error)),
         };
@@ -190,20 +194,22 @@ impl StompServer {
 /// Returns the error to report for a closed session, if any.
 fn session_error_message(
     peer: SocketAddr,
-    reader_stop_reason: ReaderStopReason,
-    writer_stop_reason: WriterStopReason,
+    reader_stop_reason: SessionReaderStopReason,
+    writer_stop_reason: SessionWriterStopReason,
 ) -> Option<String> {
     match writer_stop_reason {
-        WriterStopReason::CommitFailed(error) => {
+        SessionWriterStopReason::CommitFailed(error) => {
             return Some(StompServerError::CommitFailed(error.to_string()).to_string());
         }
-        WriterStopReason::WriteTimeout => return Some("the client is not reading responses".to_owned()),
-        WriterStopReason::Done => {}
+        SessionWriterStopReason::WriteTimeout => {
+            return Some("the client is not reading responses".to_owned());
+        }
+        SessionWriterStopReason::Done => {}
     }
 
     match reader_stop_reason {
         // A shutdown, a reload and a drain close sessions on purpose.
-        ReaderStopReason::Rejected(error)
+        SessionReaderStopReason::Rejected(error)
             if !matches!(
                 error,
                 StompServerError::Stopping | StompServerError::Reloaded | StompServerError::Drained
@@ -211,10 +217,10 @@ fn session_error_message(
         {
             Some(error.to_string())
         }
-        ReaderStopReason::ClientClosed { mid_frame: true } => {
+        SessionReaderStopReason::ClientClosed { mid_frame: true } => {
             Some("the client disconnected in the middle of a frame; the frame was discarded".to_owned())
         }
-        ReaderStopReason::ConnectionLost(error) => {
+        SessionReaderStopReason::ConnectionLost(error) => {
             tracing::debug!(%peer, %error, "stomp session ended: the connection broke");
             None
         }
@@ -255,7 +261,7 @@ async fn run_tls_session(
 
     match handshake_result.unwrap_or(Err(TlsAcceptError::Disconnected)) {
         Ok(stream) => {
-            let client = ClientIdentity {
+            let client = ConnectedClient {
                 address: peer.ip(),
                 certificate_names: client_certificate_names(&stream),
                 permit: Some(permit),
@@ -277,30 +283,30 @@ async fn run_tls_session(
 
 /// Runs one connection from CONNECT to close. The reader and the writer run concurrently in one task.
 async fn run_session(
-    reader: impl ConnectionReader,
-    writer: impl ConnectionWriter,
+    reader: impl ConnectionReadHalf,
+    writer: impl ConnectionWriteHalf,
     peer: SocketAddr,
-    client: ClientIdentity,
+    client: ConnectedClient,
     context: Arc<StompServerContext>,
     session_number: u64,
 ) -> ClientSessionOutcome<SocketAddr> {
-    let session_writer = SessionWriter::new(writer, context.limits.write_timeout);
+    let session_writer = StompSessionWriter::new(writer, context.limits.write_timeout);
     let (task_sender, task_receiver) = oneshot::channel();
-    let mut session_reader = SessionReader::new(reader, context, client, session_number, task_sender);
+    let mut session_reader = StompSessionReader::new(reader, context, client, session_number, task_sender);
     let (commands, command_queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
 
     let mut writing = std::pin::pin!(session_writer.run(command_queue));
     let (reader_stop_reason, writer_stop_reason) = tokio::select! {
         biased;
-        end = &mut writing => (ReaderStopReason::WriterStopped, Some(end)),
+        end = &mut writing => (SessionReaderStopReason::WriterStopped, Some(end)),
         // Polled before the reader, which might otherwise starve it.
-        () = run_dispatcher(task_receiver) => (ReaderStopReason::WriterStopped, Some(WriterStopReason::Done)),
+        () = run_dispatcher(task_receiver) => (SessionReaderStopReason::WriterStopped, Some(SessionWriterStopReason::Done)),
         end = session_reader.run(commands) => (end, None),
     };
 
     // Drop the session before the remaining output is written, so that its leased batches go to other subscribers
     // immediately and it blocks no one.
-    let (mut reader, _permit) = session_reader.into_reader();
+    let (mut reader, _permit) = session_reader.into_reader_and_permit();
     let writer_stop_reason = match writer_stop_reason {
         Some(end) => end,
         None => writing.await,
@@ -308,7 +314,7 @@ async fn run_session(
 
     let is_client_gone = matches!(
         reader_stop_reason,
-        ReaderStopReason::ClientClosed { .. } | ReaderStopReason::ConnectionLost(_)
+        SessionReaderStopReason::ClientClosed { .. } | SessionReaderStopReason::ConnectionLost(_)
     );
     if !is_client_gone {
         discard_until_closed(&mut reader).await;
@@ -317,7 +323,7 @@ async fn run_session(
 }
 
 /// Runs the dispatcher once there is a subscription. Never returns before the session ends.
-async fn run_dispatcher(task_receiver: oneshot::Receiver<DispatcherTask>) {
+async fn run_dispatcher(task_receiver: oneshot::Receiver<SubscriptionDispatchTask>) {
     match task_receiver.await {
         // Boxed, because most sessions never subscribe.
         Ok(dispatcher_task) => Box::pin(dispatcher_task.run()).await,
@@ -328,7 +334,7 @@ async fn run_dispatcher(task_receiver: oneshot::Receiver<DispatcherTask>) {
 /// Sends an ERROR and closes the connection.
 async fn close_with_error(mut stream: impl AsyncRead + AsyncWrite + Unpin, error: StompServerError) {
     let mut frame = Vec::new();
-    encode::append_error(StompVersion::V1_0, &error.to_string(), None, &[], &mut frame);
+    encode::append_error_frame(StompVersion::V1_0, &error.to_string(), None, &[], &mut frame);
 
     let send_and_shut_down = async {
         stream.write_all(&frame).await?;

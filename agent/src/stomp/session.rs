@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::remote_write::{OmittedDataCounts, chunk_to_lines, is_remote_write_chunk};
+use forwarder::remote_write::{LineConversionOmissions, chunk_to_lines, is_remote_write_chunk};
 use forwarder::stomp::StompVersion;
-use forwarder::wire::{self, Capabilities, DecodedBatch, SenderStatusFeed};
+use forwarder::wire::{self, DecodedWireBatch, PeerCapabilities, SenderStatusFeed};
 use line::ValidatedLines;
 use spool::SubscriberDelivery;
 use tokio::time::Instant;
@@ -31,17 +31,17 @@ use tokio::time::Instant;
 use self::receipts::BUFFERED_RECEIPT_HEADER;
 pub(super) use self::receipts::ReceiptFrames;
 use super::error::{StompServerError, required_header};
-use super::frame::{ClientCommand, ClientFrame, redacted_excerpt};
+use super::frame::{ClientFrame, StompClientCommand, redacted_excerpt};
 use super::negotiate::NegotiatedHeartbeats;
 use super::subscriptions::{ClientSubscription, SessionSubscriptions};
-use super::transaction::{BufferedAck, SessionTransactions};
+use super::transaction::{SessionTransactions, TransactionAckOrNack};
 use super::{StompServerSettings, encode, node_batch};
-use crate::clients::budget::BudgetShare;
+use crate::clients::budget::ResourceBudgetShare;
 use crate::users::{Credentials, Permissions, TrustedPeer};
 
 /// One session, from CONNECT to its last frame.
 #[derive(Debug)]
-pub(super) struct ServerSession {
+pub(super) struct StompServerSession {
     settings: Arc<StompServerSettings>,
     number: u64,
     is_connected: bool,
@@ -52,14 +52,14 @@ pub(super) struct ServerSession {
     transactions: SessionTransactions,
     subscriptions: SessionSubscriptions<SubscriberDelivery>,
     /// The session's slot in the server-wide subscriber limit, held while any subscription is open.
-    subscriber_slot: BudgetShare,
+    subscriber_slot: ResourceBudgetShare,
     /// The node at the other end. `None`: the client is not a node with a declared link, and its
     /// `packetboat-*` headers are ignored.
     peer: Option<TrustedPeer>,
     /// The `packetboat-node` header from CONNECT.
     claimed_node: Option<Vec<u8>>,
     /// The protocol features that the client supports, if it is a node.
-    capabilities: Capabilities,
+    capabilities: PeerCapabilities,
     /// Whether the client is a node, with or without a declared link.
     is_node: bool,
     /// The client's name, if it is a next hop of this agent and the topology expects no metrics from it.
@@ -67,7 +67,7 @@ pub(super) struct ServerSession {
     /// This agent's backlog reports, piggybacked on MESSAGE frames to a node.
     sender_status: SenderStatusFeed,
     /// Lines from SEND frames that the caller has not collected yet, and their RECEIPTs.
-    pub(super) buffered_lines: BufferedLines,
+    pub(super) buffered_lines: PendingLinesAndReceipts,
     /// Frames that can be sent to the client immediately.
     pub(super) replies: Vec<u8>,
     /// The name of another mesh, if the client has sent lines that belong to it.
@@ -76,7 +76,7 @@ pub(super) struct ServerSession {
 
 /// Lines buffered for the intake, and the RECEIPTs to send once they are on disk.
 #[derive(Debug, Default)]
-pub(super) struct BufferedLines {
+pub(super) struct PendingLinesAndReceipts {
     /// The lines of each queue.
     pub(super) lines_by_queue: Vec<ValidatedLines>,
     pub(super) receipts: ReceiptFrames,
@@ -87,15 +87,15 @@ const MAX_IDLE_BUFFER_CAPACITY: usize = 4096;
 
 /// A transaction for which the client has sent COMMIT. It is not on disk yet.
 #[derive(Debug)]
-pub(super) struct CommittedTransaction {
-    pub(super) lines: BufferedLines,
+pub(super) struct TransactionToCommit {
+    pub(super) lines: PendingLinesAndReceipts,
     /// The deliveries that were acknowledged in it.
     pub(super) acked_deliveries: Vec<SubscriberDelivery>,
 }
 
 /// The external state needed to process a frame.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct FrameContext<'a> {
+pub(super) struct FrameHandlingContext<'a> {
     pub(super) now: Instant,
     /// Seconds since the Unix epoch, for lines without a timestamp.
     pub(super) now_seconds: i64,
@@ -105,18 +105,18 @@ pub(super) struct FrameContext<'a> {
 
 /// The caller's next step after a frame, in addition to collecting the buffered lines.
 #[derive(Debug)]
-pub(super) enum SessionAction {
+pub(super) enum StompSessionAction {
     /// Continue with the next frame.
     Continue,
-    /// Authenticate the client, then call [`ServerSession::on_authenticated`] or reject it.
+    /// Authenticate the client, then call [`StompServerSession::on_authenticated`] or reject it.
     Authenticate(Credentials),
     /// The session is open. Start sending and expecting heartbeats.
     Open(NegotiatedHeartbeats),
     /// Commit this transaction atomically and separately from the buffered lines, then write the receipt. The share
     /// accounts for the memory of its lines.
-    Commit(CommittedTransaction, BudgetShare),
+    Commit(TransactionToCommit, ResourceBudgetShare),
     /// Store a batch from another node, then write the receipt.
-    StorePeerBatch { queue: usize, peer: TrustedPeer, decoded: DecodedBatch, receipts: ReceiptFrames },
+    StorePeerBatch { queue: usize, peer: TrustedPeer, decoded: DecodedWireBatch, receipts: ReceiptFrames },
     /// Process a watermark from another node.
     ApplyWatermark(TrustedPeer, Bytes),
     /// Start dispatching batches to this subscription.
@@ -137,13 +137,13 @@ pub(super) enum SessionAction {
 
 /// The caller's next step for a batch that was dispatched to a subscription.
 #[derive(Debug)]
-pub(super) enum DeliveryAction {
+pub(super) enum SubscriberDeliveryAction {
     /// Write this frame. A delivery that needs no acknowledgement is included, to be confirmed after the write.
     Message {
         frame: Vec<u8>,
         needs_encoded_frame: bool,
         auto_ack: Option<SubscriberDelivery>,
-        omitted_samples: OmittedDataCounts,
+        omitted_samples: LineConversionOmissions,
     },
     /// The batch is corrupt. Set it aside with this reason.
     Corrupt(SubscriberDelivery, String),
@@ -151,7 +151,7 @@ pub(super) enum DeliveryAction {
     SubscriptionClosed,
 }
 
-impl BufferedLines {
+impl PendingLinesAndReceipts {
     fn new(queue_count: usize) -> Self {
         let lines_by_queue = std::iter::repeat_with(ValidatedLines::default)
             .take(queue_count)
@@ -161,14 +161,14 @@ impl BufferedLines {
 
     /// Total size of the valid lines.
     pub(super) fn total_bytes(&self) -> usize {
-        self.lines_by_queue.iter().map(|buffer| buffer.lines.len()).sum()
+        self.lines_by_queue.iter().map(|buffer| buffer.text.len()).sum()
     }
 
     /// Whether any empty buffer has excess capacity.
     pub(super) fn has_excess_capacity(&self) -> bool {
         self.lines_by_queue
             .iter()
-            .any(|buffer| buffer.is_empty() && buffer.lines.capacity() > MAX_IDLE_BUFFER_CAPACITY)
+            .any(|buffer| buffer.is_empty() && buffer.text.capacity() > MAX_IDLE_BUFFER_CAPACITY)
     }
 
     /// Frees the empty buffers.
@@ -179,14 +179,14 @@ impl BufferedLines {
     }
 }
 
-impl ServerSession {
+impl StompServerSession {
     /// `number` identifies the session. Open transactions are charged to `memory_share`, and the first subscription
     /// claims `subscriber_slot`.
     pub(super) fn new(
         settings: Arc<StompServerSettings>,
         number: u64,
-        memory_share: BudgetShare,
-        subscriber_slot: BudgetShare,
+        memory_share: ResourceBudgetShare,
+        subscriber_slot: ResourceBudgetShare,
     ) -> Self {
         let queue_count = settings.destinations.len();
         let transactions = SessionTransactions::new(&settings.limits, queue_count, memory_share);
@@ -202,11 +202,11 @@ impl ServerSession {
             subscriber_slot,
             peer: None,
             claimed_node: None,
-            capabilities: Capabilities::default(),
+            capabilities: PeerCapabilities::default(),
             is_node: false,
             next_hop: None,
             sender_status: settings.peer_tracker.sender_status_feed(),
-            buffered_lines: BufferedLines::new(queue_count),
+            buffered_lines: PendingLinesAndReceipts::new(queue_count),
             replies: Vec::new(),
             other_mesh: None,
             settings,
@@ -226,13 +226,17 @@ impl ServerSession {
     /// Backpressure applies only to SEND, and only if the client has no open transaction or subscription. Ending a
     /// transaction frees memory and an ACK frees spool space, so the server must keep reading from those clients while
     /// the spool is full. It rejects their SENDs instead.
-    pub(super) fn blocking_queue(&self, frame: &ClientFrame<'_>, full_queues: &[bool]) -> Option<usize> {
+    pub(super) fn queue_awaiting_capacity(
+        &self,
+        frame: &ClientFrame<'_>,
+        full_queues: &[bool],
+    ) -> Option<usize> {
         let is_draining = self.settings.is_draining;
         let has_backpressure = is_draining || full_queues.contains(&true);
-        if !has_backpressure || frame.command != ClientCommand::Send || !self.is_connected {
+        if !has_backpressure || frame.command != StompClientCommand::Send || !self.is_connected {
             return None;
         }
-        if self.watermark_action(frame).is_some() {
+        if self.action_if_watermark_only(frame).is_some() {
             return None;
         }
 
@@ -252,38 +256,42 @@ impl ServerSession {
     }
 
     /// Returns the session's next deadline, and the error to send if it passes.
-    pub(super) fn next_deadline(&self) -> Option<(Instant, StompServerError)> {
+    pub(super) fn next_transaction_deadline(&self) -> Option<(Instant, StompServerError)> {
         self.transactions.next_deadline()
     }
 
     /// Extends the transaction deadlines by the time for which the client was throttled.
-    pub(super) fn on_throttled(&mut self, duration: Duration) {
+    pub(super) fn extend_transaction_deadlines(&mut self, duration: Duration) {
         self.transactions.extend_deadlines(duration);
     }
 
     /// Processes the next frame of the client.
-    pub(super) fn on_frame(&mut self, frame: &ClientFrame<'_>, context: FrameContext<'_>) -> SessionAction {
+    pub(super) fn on_frame(
+        &mut self,
+        frame: &ClientFrame<'_>,
+        context: FrameHandlingContext<'_>,
+    ) -> StompSessionAction {
         let result = match frame.command {
-            ClientCommand::Connect | ClientCommand::Stomp => self.on_connect(frame),
+            StompClientCommand::Connect | StompClientCommand::Stomp => self.on_connect(frame),
             command if !self.is_connected => Err(StompServerError::NotConnected(command.as_str())),
             command
-                if command != ClientCommand::Send
+                if command != StompClientCommand::Send
                     && !frame.body.is_empty()
                     && self.version > StompVersion::V1_0 =>
             {
                 Err(StompServerError::UnexpectedBody(command.as_str()))
             }
-            ClientCommand::Send => self.on_send(frame, context),
-            ClientCommand::Begin => self.on_begin(frame, context),
-            ClientCommand::Commit => self.on_commit(frame, context),
-            ClientCommand::Abort => self.on_abort(frame),
-            ClientCommand::Disconnect => Ok(SessionAction::Close {
+            StompClientCommand::Send => self.on_send(frame, context),
+            StompClientCommand::Begin => self.on_begin(frame, context),
+            StompClientCommand::Commit => self.on_commit(frame, context),
+            StompClientCommand::Abort => self.on_abort(frame),
+            StompClientCommand::Disconnect => Ok(StompSessionAction::Close {
                 final_frames: self.build_receipt(frame, 0).frames,
                 error: None,
             }),
-            ClientCommand::Subscribe => self.on_subscribe(frame),
-            ClientCommand::Unsubscribe => self.on_unsubscribe(frame),
-            ClientCommand::Ack | ClientCommand::Nack => self.on_ack_or_nack(frame),
+            StompClientCommand::Subscribe => self.on_subscribe(frame),
+            StompClientCommand::Unsubscribe => self.on_unsubscribe(frame),
+            StompClientCommand::Ack | StompClientCommand::Nack => self.on_ack_or_nack(frame),
         };
 
         match result {
@@ -293,7 +301,7 @@ impl ServerSession {
     }
 
     /// Reports `error` in the RECEIPT for `frame` if the client supports that, and closes the session otherwise.
-    fn reject_frame(&mut self, frame: &ClientFrame<'_>, error: StompServerError) -> SessionAction {
+    fn reject_frame(&mut self, frame: &ClientFrame<'_>, error: StompServerError) -> StompSessionAction {
         let receipt_id = frame.header("receipt");
 
         if let StompServerError::BatchRejected(reason) = &error
@@ -303,19 +311,19 @@ impl ServerSession {
             // The node sets this batch aside and continues with its other batches.
             let reason = encode::replace_control_chars(reason);
             self.queue_immediate_receipt(frame, Some(("packetboat-refused", reason.as_bytes())), 0);
-            return SessionAction::Continue;
+            return StompSessionAction::Continue;
         }
 
-        self.close_with_error(error, receipt_id.as_deref())
+        self.error_close_action(error, receipt_id.as_deref())
     }
 
     /// Returns the action that closes the session with an ERROR. `receipt_id` is the `receipt` header of the offending
     /// frame.
-    pub(super) fn close_with_error(
+    pub(super) fn error_close_action(
         &self,
         error: StompServerError,
         receipt_id: Option<&[u8]>,
-    ) -> SessionAction {
+    ) -> StompSessionAction {
         let extra_headers: &[(&str, &[u8])] = match error {
             // STOMP 1.2, "Protocol Negotiation": the ERROR lists the versions.
             StompServerError::NoCommonVersion(_) => &[("version", b"1.0,1.1,1.2")],
@@ -325,8 +333,14 @@ impl ServerSession {
         };
 
         let mut final_frames = Vec::new();
-        encode::append_error(self.version, &error.to_string(), receipt_id, extra_headers, &mut final_frames);
-        SessionAction::Close { final_frames, error: Some(error) }
+        encode::append_error_frame(
+            self.version,
+            &error.to_string(),
+            receipt_id,
+            extra_headers,
+            &mut final_frames,
+        );
+        StompSessionAction::Close { final_frames, error: Some(error) }
     }
 
     /// Whether the client is another node with a declared link to this one.
@@ -358,14 +372,14 @@ impl ServerSession {
     fn on_send(
         &mut self,
         frame: &ClientFrame<'_>,
-        context: FrameContext<'_>,
-    ) -> Result<SessionAction, StompServerError> {
+        context: FrameHandlingContext<'_>,
+    ) -> Result<StompSessionAction, StompServerError> {
         let queue = self.destination_index(frame)?;
         let destination = &self.settings.destinations[queue];
         if !self.permissions.may_send(destination) {
             return Err(self.permission_error("SEND to", destination));
         }
-        if let Some(action) = self.watermark_action(frame) {
+        if let Some(action) = self.action_if_watermark_only(frame) {
             return Ok(action);
         }
 
@@ -389,7 +403,7 @@ impl ServerSession {
         {
             self.other_mesh = Some(redacted_excerpt(&mesh));
         }
-        if let Some(action) = self.process_peer_batch(frame, queue, context)? {
+        if let Some(action) = self.process_if_peer_batch(frame, queue, context)? {
             return Ok(action);
         }
 
@@ -402,39 +416,40 @@ impl ServerSession {
         if let Some(name) = frame.header("transaction") {
             return self.buffer_in_transaction(&name, queue, frame, context);
         }
-        Ok(self.buffer_lines(frame.body, queue, frame, context))
+        Ok(self.validate_and_buffer_lines(frame.body, queue, frame, context))
     }
 
     /// Returns the action for a SEND that carries only a watermark, which needs no spool space. A node's watermarks are
     /// ignored until its link is declared, for example by a reload.
-    fn watermark_action(&self, frame: &ClientFrame<'_>) -> Option<SessionAction> {
+    fn action_if_watermark_only(&self, frame: &ClientFrame<'_>) -> Option<StompSessionAction> {
         if !self.is_node || !frame.body.is_empty() || frame.header("receipt").is_some() {
             return None;
         }
 
         let watermark = wire::decode_watermark_header(&frame.header(wire::WATERMARK_HEADER)?);
         match &self.peer {
-            Some(peer) => Some(SessionAction::ApplyWatermark(peer.clone(), watermark)),
-            None => Some(SessionAction::Continue),
+            Some(peer) => Some(StompSessionAction::ApplyWatermark(peer.clone(), watermark)),
+            None => Some(StompSessionAction::Continue),
         }
     }
 
     /// Validates and buffers the lines that a producer sent in `frame`.
-    fn buffer_lines(
+    fn validate_and_buffer_lines(
         &mut self,
         lines: &[u8],
         queue: usize,
         frame: &ClientFrame<'_>,
-        context: FrameContext<'_>,
-    ) -> SessionAction {
+        context: FrameHandlingContext<'_>,
+    ) -> StompSessionAction {
         let validator = self.line_validator();
         let buffer = &mut self.buffered_lines.lines_by_queue[queue];
-        let rejected_lines = validate_lines(lines, validator, context, &self.permissions, buffer);
+        let rejected_lines =
+            validate_and_count_rejected(lines, validator, context, &self.permissions, buffer);
 
         self.buffered_lines
             .receipts
             .add_if_requested(self.version, frame, rejected_lines);
-        SessionAction::Continue
+        StompSessionAction::Continue
     }
 
     /// Selects the line validator. Any node gets the lenient one, even without a declared link, because it has already
@@ -452,25 +467,27 @@ impl ServerSession {
         name: &[u8],
         queue: usize,
         frame: &ClientFrame<'_>,
-        context: FrameContext<'_>,
-    ) -> Result<SessionAction, StompServerError> {
+        context: FrameHandlingContext<'_>,
+    ) -> Result<StompSessionAction, StompServerError> {
         let validator = self.line_validator();
-        let rejected_lines = self.transactions.add_lines(name, queue, frame.body.len(), |buffer| {
-            validate_lines(frame.body, validator, context, &self.permissions, buffer)
-        })?;
+        let rejected_lines =
+            self.transactions
+                .add_lines_and_count_rejected(name, queue, frame.body.len(), |buffer| {
+                    validate_and_count_rejected(frame.body, validator, context, &self.permissions, buffer)
+                })?;
 
         self.queue_immediate_receipt(frame, Some(BUFFERED_RECEIPT_HEADER), rejected_lines);
-        Ok(SessionAction::Continue)
+        Ok(StompSessionAction::Continue)
     }
 
     /// Processes a batch from another node. Returns `None` if the frame contains no batch, or if the client's
     /// `packetboat-*` headers are not trusted.
-    fn process_peer_batch(
+    fn process_if_peer_batch(
         &mut self,
         frame: &ClientFrame<'_>,
         queue: usize,
-        context: FrameContext<'_>,
-    ) -> Result<Option<SessionAction>, StompServerError> {
+        context: FrameHandlingContext<'_>,
+    ) -> Result<Option<StompSessionAction>, StompServerError> {
         if self.claimed_node.is_none() && self.peer.is_none() {
             return Ok(None);
         }
@@ -481,7 +498,7 @@ impl ServerSession {
             // A node without a declared link sends plain lines. It deletes them even if the RECEIPT reports that all
             // were rejected.
             if frame.header("content-encoding").is_none() {
-                self.check_batch_permissions(frame.body)?;
+                self.check_any_line_permitted(frame.body)?;
             }
             return Ok(None);
         };
@@ -489,12 +506,12 @@ impl ServerSession {
         let Some(decoded) = node_batch::decode_batch(frame, &self.settings)? else {
             return Ok(None);
         };
-        self.check_batch_permissions(&decoded.content)?;
+        self.check_any_line_permitted(&decoded.content)?;
         if decoded.other_mesh.is_some() {
             // Node names may repeat across meshes, so the batch is accepted like a producer's lines.
-            return Ok(Some(self.buffer_lines(&decoded.content, queue, frame, context)));
+            return Ok(Some(self.validate_and_buffer_lines(&decoded.content, queue, frame, context)));
         }
-        Ok(Some(SessionAction::StorePeerBatch {
+        Ok(Some(StompSessionAction::StorePeerBatch {
             queue,
             peer,
             decoded,
@@ -504,9 +521,9 @@ impl ServerSession {
 
     /// Rejects a batch if none of its lines are permitted. This indicates a missing permission, so the sending node
     /// keeps the batch until its user is granted that permission.
-    fn check_batch_permissions(&self, body: &[u8]) -> Result<(), StompServerError> {
+    fn check_any_line_permitted(&self, body: &[u8]) -> Result<(), StompServerError> {
         // Prefixes apply to lines, so a remote write request is converted first.
-        let is_forbidden = if self.permissions.has_prefixes()
+        let is_forbidden = if self.permissions.restricts_metric_names()
             && is_remote_write_chunk(body)
             && let Ok((lines, _)) = chunk_to_lines(body)
         {
@@ -554,19 +571,19 @@ impl ServerSession {
     fn on_begin(
         &mut self,
         frame: &ClientFrame<'_>,
-        context: FrameContext<'_>,
-    ) -> Result<SessionAction, StompServerError> {
+        context: FrameHandlingContext<'_>,
+    ) -> Result<StompSessionAction, StompServerError> {
         let name = required_header(frame, "transaction")?;
         self.transactions.begin(&name, context.now)?;
         self.queue_plain_receipt(frame);
-        Ok(SessionAction::Continue)
+        Ok(StompSessionAction::Continue)
     }
 
     fn on_commit(
         &mut self,
         frame: &ClientFrame<'_>,
-        context: FrameContext<'_>,
-    ) -> Result<SessionAction, StompServerError> {
+        context: FrameHandlingContext<'_>,
+    ) -> Result<StompSessionAction, StompServerError> {
         let name = required_header(frame, "transaction")?;
         let transaction = self.transactions.end(&name)?;
 
@@ -587,7 +604,7 @@ impl ServerSession {
         let receipts = self.build_receipt(frame, rejected_lines);
 
         let mut acked_deliveries = Vec::new();
-        for BufferedAck { messages, is_ack } in transaction.acks {
+        for TransactionAckOrNack { messages, is_ack } in transaction.acks {
             let deliveries = self.subscriptions.take_deliveries(&messages);
             if is_ack {
                 acked_deliveries.extend(deliveries);
@@ -598,15 +615,18 @@ impl ServerSession {
             }
         }
 
-        let lines = BufferedLines { lines_by_queue: transaction.lines_by_queue, receipts };
-        Ok(SessionAction::Commit(CommittedTransaction { lines, acked_deliveries }, transaction.memory_share))
+        let lines = PendingLinesAndReceipts { lines_by_queue: transaction.lines_by_queue, receipts };
+        Ok(StompSessionAction::Commit(
+            TransactionToCommit { lines, acked_deliveries },
+            transaction.memory_share,
+        ))
     }
 
-    fn on_abort(&mut self, frame: &ClientFrame<'_>) -> Result<SessionAction, StompServerError> {
+    fn on_abort(&mut self, frame: &ClientFrame<'_>) -> Result<StompSessionAction, StompServerError> {
         let name = required_header(frame, "transaction")?;
         self.transactions.end(&name)?;
         self.queue_plain_receipt(frame);
-        Ok(SessionAction::Continue)
+        Ok(StompSessionAction::Continue)
     }
 }
 
@@ -615,10 +635,10 @@ type LineValidatorFn = fn(&[u8], i64, &mut ValidatedLines);
 
 /// Validates the lines in `body` and checks their names against the sender's permissions. Returns the number of
 /// rejected lines.
-fn validate_lines(
+fn validate_and_count_rejected(
     body: &[u8],
     validator: LineValidatorFn,
-    context: FrameContext<'_>,
+    context: FrameHandlingContext<'_>,
     permissions: &Permissions,
     buffer: &mut ValidatedLines,
 ) -> u64 {

@@ -12,29 +12,31 @@ use std::sync::Arc;
 use forwarder::Clock;
 use forwarder::wire;
 use line::{InputKind, SenderIdentity, ValidatedLines};
-use spool::{CommitChain, SubscriberDelivery};
+use spool::{SessionCommitChain, SubscriberDelivery};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use self::events::{SessionReadError, SessionReaderEvent};
-use super::decode::{ClientFrameDecoder, DecodeOutcome, SharedFrameCodec};
-use super::dispatcher::{DispatchedContent, DispatchedItem, DispatcherTask, SubscriptionDispatcher};
+use super::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder, SharedFrameCodec};
+use super::dispatcher::{
+    BatchOrWatermarks, SubscriptionDispatchTask, SubscriptionDispatcher, SubscriptionItem,
+};
 use super::error::StompServerError;
 use super::negotiate::NegotiatedHeartbeats;
-use super::read_buffer::ReadBuffer;
+use super::read_buffer::SessionReadBuffer;
 use super::read_timeouts::ReadTimeouts;
-use super::reader::ConnectionReader;
+use super::reader::ConnectionReadHalf;
 use super::session::{
-    BufferedLines, CommittedTransaction, DeliveryAction, FrameContext, ReceiptFrames, ServerSession,
-    SessionAction,
+    FrameHandlingContext, PendingLinesAndReceipts, ReceiptFrames, StompServerSession, StompSessionAction,
+    SubscriberDeliveryAction, TransactionToCommit,
 };
-use super::session_writer::{QueuedCommand, WriteCommand};
-use super::{SessionLimits, StompBackend};
-use crate::clients::budget::{BudgetShare, ResourceBudget};
+use super::session_writer::{QueuedWriteCommand, SessionWriteCommand};
+use super::{ReloadableStompState, StompSessionLimits};
+use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::network::quota_network;
-use crate::clients::yield_budget::YieldBudget;
+use crate::clients::yield_budget::TaskYieldBudget;
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::ingest::intake::PendingCommit;
 use crate::users::{AuthenticatedUser, Credentials, TrustedPeer};
@@ -45,11 +47,11 @@ const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
 const MAX_LINE_BUFFER_CAPACITY: usize = 2 * FLUSH_THRESHOLD_BYTES;
 
 /// The channel through which the reading side sends commands to the writing side.
-type WriteCommandSender = mpsc::Sender<Box<QueuedCommand>>;
+type WriteCommandSender = mpsc::Sender<Box<QueuedWriteCommand>>;
 
 /// The reason the reader stopped.
 #[derive(Debug)]
-pub(super) enum ReaderStopReason {
+pub(super) enum SessionReaderStopReason {
     /// The client sent DISCONNECT.
     Disconnected,
     /// The client closed its side, in the middle of a frame or between two.
@@ -64,11 +66,11 @@ pub(super) enum ReaderStopReason {
 
 /// The state that all sessions of a server share.
 pub(super) struct StompServerContext {
-    pub(super) limits: SessionLimits,
+    pub(super) limits: StompSessionLimits,
     pub(super) memory_budget: ResourceBudget,
     /// Counts the sessions that have a subscription.
     pub(super) subscriber_slots: ResourceBudget,
-    pub(super) backend: watch::Receiver<Arc<StompBackend>>,
+    pub(super) backend: watch::Receiver<Arc<ReloadableStompState>>,
     pub(super) clients: ClientLimiter,
     pub(super) clock: Clock,
     pub(super) stop: CancellationToken,
@@ -76,7 +78,7 @@ pub(super) struct StompServerContext {
 
 /// The client's identity at the transport level.
 #[derive(Debug)]
-pub(super) struct ClientIdentity {
+pub(super) struct ConnectedClient {
     pub(super) address: IpAddr,
     /// The names in the verified client certificate.
     pub(super) certificate_names: Vec<String>,
@@ -85,25 +87,25 @@ pub(super) struct ClientIdentity {
 }
 
 /// The reading side of a session.
-pub(super) struct SessionReader<R> {
+pub(super) struct StompSessionReader<R> {
     reader: R,
     context: Arc<StompServerContext>,
     /// Retained until the frames already read have been processed.
-    backend: Arc<StompBackend>,
-    backend_updates: watch::Receiver<Arc<StompBackend>>,
+    backend: Arc<ReloadableStompState>,
+    backend_updates: watch::Receiver<Arc<ReloadableStompState>>,
     sender: SenderIdentity,
-    client: ClientIdentity,
+    client: ConnectedClient,
     /// `None` until the client has logged in.
-    admission: Option<AuthenticatedUser>,
-    session: ServerSession,
+    authenticated_user: Option<AuthenticatedUser>,
+    session: StompServerSession,
     /// Keeps a node's batches in order. `None` for other sessions, which may be numerous.
-    commit_chain: Option<CommitChain>,
+    commit_chain: Option<SessionCommitChain>,
     /// Dispatches batches to the subscriptions. Starts with the first subscription.
     dispatcher: SubscriptionDispatcher,
     decoder: ClientFrameDecoder,
-    buffer: ReadBuffer,
+    buffer: SessionReadBuffer,
     timeouts: ReadTimeouts,
-    yield_budget: YieldBudget,
+    yield_budget: TaskYieldBudget,
     /// Whether the next wait prioritizes incoming data over outgoing batches.
     prefers_reading: bool,
     /// The deadline for a complete CONNECT frame.
@@ -113,18 +115,18 @@ pub(super) struct SessionReader<R> {
     /// The deadline for the final reads during shutdown.
     stop_deadline: Option<Instant>,
     /// The queue of the first unprocessed SEND, if that SEND is waiting for free space.
-    blocking_queue: Option<usize>,
+    queue_awaiting_capacity: Option<usize>,
 }
 
-impl<R: ConnectionReader> SessionReader<R> {
+impl<R: ConnectionReadHalf> StompSessionReader<R> {
     /// Creates the reader for session `number`. On the first subscription, the dispatcher task is sent to
     /// `task_sender`, to be run alongside the session.
     pub(super) fn new(
         reader: R,
         context: Arc<StompServerContext>,
-        client: ClientIdentity,
+        client: ConnectedClient,
         number: u64,
-        task_sender: oneshot::Sender<DispatcherTask>,
+        task_sender: oneshot::Sender<SubscriptionDispatchTask>,
     ) -> Self {
         let mut backend_updates = context.backend.clone();
         let backend = Arc::clone(&backend_updates.borrow_and_update());
@@ -142,7 +144,7 @@ impl<R: ConnectionReader> SessionReader<R> {
                 input: InputKind::Stomp,
                 peer: client.address.to_string().into(),
             },
-            session: ServerSession::new(
+            session: StompServerSession::new(
                 Arc::clone(&backend.settings),
                 number,
                 new_memory_share(),
@@ -151,15 +153,15 @@ impl<R: ConnectionReader> SessionReader<R> {
             commit_chain: None,
             dispatcher: SubscriptionDispatcher::new(task_sender),
             decoder: ClientFrameDecoder::new(&limits),
-            buffer: ReadBuffer::new(max_frame_bytes, new_memory_share()),
+            buffer: SessionReadBuffer::new(max_frame_bytes, new_memory_share()),
             timeouts: ReadTimeouts::new(limits.frame_timeout),
-            yield_budget: YieldBudget::default(),
+            yield_budget: TaskYieldBudget::default(),
             prefers_reading: false,
             connect_deadline: Instant::now() + limits.connect_timeout,
             outstanding_bytes: Arc::new(Semaphore::new(limits.max_outstanding_bytes)),
             stop_deadline: None,
-            blocking_queue: None,
-            admission: None,
+            queue_awaiting_capacity: None,
+            authenticated_user: None,
             client,
             backend,
             backend_updates,
@@ -168,13 +170,13 @@ impl<R: ConnectionReader> SessionReader<R> {
     }
 
     /// Reads until the session ends. The writing side ends once `commands` is dropped.
-    pub(super) async fn run(&mut self, commands: WriteCommandSender) -> ReaderStopReason {
+    pub(super) async fn run(&mut self, commands: WriteCommandSender) -> SessionReaderStopReason {
         loop {
             let result = match self.wait_for_event().await {
                 // Boxed to keep idle sessions small, since there may be thousands.
                 Ok(SessionReaderEvent::DataAvailable) => Box::pin(self.process_frames(&commands)).await,
                 Ok(SessionReaderEvent::Dispatched(item)) => {
-                    Box::pin(self.deliver_item(item, &commands)).await
+                    Box::pin(self.deliver_to_subscriber(item, &commands)).await
                 }
                 Ok(SessionReaderEvent::Reloaded) => Box::pin(self.on_reload(&commands)).await,
                 Ok(SessionReaderEvent::Idle) => {
@@ -184,7 +186,7 @@ impl<R: ConnectionReader> SessionReader<R> {
                 }
                 Err(SessionReadError::Ended(reason)) => Err(reason),
                 Err(SessionReadError::Rejected(error)) => {
-                    self.execute_action(self.session.close_with_error(error, None), &commands)
+                    self.execute_action(self.session.error_close_action(error, None), &commands)
                         .await
                 }
             };
@@ -196,11 +198,11 @@ impl<R: ConnectionReader> SessionReader<R> {
     }
 
     /// Switches to the new topology after a reload. Disconnects a client that is no longer allowed to log in.
-    async fn on_reload(&mut self, commands: &WriteCommandSender) -> Result<(), ReaderStopReason> {
-        match self.replace_backend().await {
+    async fn on_reload(&mut self, commands: &WriteCommandSender) -> Result<(), SessionReaderStopReason> {
+        match self.reload_and_reauthenticate().await {
             Ok(()) => self.process_frames(commands).await,
             Err(error) => {
-                self.execute_action(self.session.close_with_error(error, None), commands)
+                self.execute_action(self.session.error_close_action(error, None), commands)
                     .await
             }
         }
@@ -208,8 +210,8 @@ impl<R: ConnectionReader> SessionReader<R> {
 
     /// Switches the session to the current backend. A session that is about to close keeps the old backend, so that it
     /// still accepts the lines already received.
-    async fn replace_backend(&mut self) -> Result<(), StompServerError> {
-        if self.must_end() {
+    async fn reload_and_reauthenticate(&mut self) -> Result<(), StompServerError> {
+        if self.must_close_for_stop_or_drain() {
             return Ok(());
         }
 
@@ -220,31 +222,31 @@ impl<R: ConnectionReader> SessionReader<R> {
         }
         self.backend = new_backend;
 
-        if let Some(old_user) = &self.admission {
+        if let Some(old_user) = &self.authenticated_user {
             let user = self
                 .backend
                 .users
                 .reauthenticate(old_user, &self.client.certificate_names)
                 .await?;
-            self.admission = Some(user);
+            self.authenticated_user = Some(user);
         }
 
         // The queue of a waiting frame may have a different index now.
-        self.blocking_queue = None;
-        let permissions = self.admission.as_ref().map(|user| user.permissions.clone());
+        self.queue_awaiting_capacity = None;
+        let permissions = self.authenticated_user.as_ref().map(|user| user.permissions.clone());
         self.session
             .on_reload(Arc::clone(&self.backend.settings), permissions)
     }
 
     /// Drops everything but the reader and the permit that counts the connection.
-    pub(super) fn into_reader(self) -> (R, Option<Box<ConnectionPermit>>) {
+    pub(super) fn into_reader_and_permit(self) -> (R, Option<Box<ConnectionPermit>>) {
         (self.reader, self.client.permit)
     }
 
     /// Processes the frames in the data that was read.
-    async fn process_frames(&mut self, commands: &WriteCommandSender) -> Result<(), ReaderStopReason> {
+    async fn process_frames(&mut self, commands: &WriteCommandSender) -> Result<(), SessionReaderStopReason> {
         let now_seconds = self.context.clock.now_seconds();
-        let has_cardinality_limit = self.backend.intake.cardinality().is_limited();
+        let has_cardinality_limit = self.backend.intake.cardinality().has_series_limit();
         let mut consumed_bytes = 0;
         loop {
             // Read the clock again, because the previous frame may have been throttled.
@@ -255,18 +257,18 @@ impl<R: ConnectionReader> SessionReader<R> {
                 .intake
                 .full_queues()
                 .full_flags_for(&self.backend.settings.destinations);
-            let context = FrameContext { now, now_seconds, full_queues: &full_queues };
+            let context = FrameHandlingContext { now, now_seconds, full_queues: &full_queues };
 
             let input = &self.buffer.unparsed_bytes()[consumed_bytes..];
             let version = self.session.version();
             let action = match self.decoder.decode(version, input) {
-                Ok(DecodeOutcome::Frame(frame, length)) => {
-                    self.blocking_queue = self.session.blocking_queue(&frame, &full_queues);
-                    if self.blocking_queue.is_some() {
+                Ok(ClientFrameDecodeOutcome::Frame(frame, length)) => {
+                    self.queue_awaiting_capacity = self.session.queue_awaiting_capacity(&frame, &full_queues);
+                    if self.queue_awaiting_capacity.is_some() {
                         // Leave the frame in the buffer until its queue has free space.
                         self.decoder.put_back_frame();
                         self.buffer.consume(consumed_bytes);
-                        return self.flush(commands).await;
+                        return self.flush_lines_and_replies(commands).await;
                     }
 
                     consumed_bytes += length;
@@ -274,28 +276,28 @@ impl<R: ConnectionReader> SessionReader<R> {
                     // The read counted only the encoded size of a dictionary-encoded frame.
                     let restored_bytes = frame.body.len().saturating_sub(length);
                     let action = self.session.on_frame(&frame, context);
-                    self.yield_budget.consume(restored_bytes).await;
+                    self.yield_budget.consume_and_maybe_yield(restored_bytes).await;
                     action
                 }
-                Ok(DecodeOutcome::Incomplete(length)) => {
+                Ok(ClientFrameDecodeOutcome::Incomplete(length)) => {
                     // The head of a SEND is enough to apply backpressure, before its body is read.
                     let head = self.decoder.partial_head(version, input);
-                    self.blocking_queue =
-                        head.and_then(|head| self.session.blocking_queue(&head, &full_queues));
+                    self.queue_awaiting_capacity =
+                        head.and_then(|head| self.session.queue_awaiting_capacity(&head, &full_queues));
                     self.buffer.consume(consumed_bytes + length);
-                    return self.flush(commands).await;
+                    return self.flush_lines_and_replies(commands).await;
                 }
                 Err(error) => {
                     let head = self.decoder.partial_head(version, input);
                     let receipt_id = head.and_then(|head| head.header("receipt").map(|id| id.into_owned()));
-                    self.session.close_with_error(error.into(), receipt_id.as_deref())
+                    self.session.error_close_action(error.into(), receipt_id.as_deref())
                 }
             };
 
             self.execute_action(action, commands).await?;
             // The intake applies the cardinality limit, and a RECEIPT must count only the lines of its own frame.
             if has_cardinality_limit {
-                self.flush(commands).await?;
+                self.flush_lines_and_replies(commands).await?;
             }
         }
     }
@@ -303,53 +305,55 @@ impl<R: ConnectionReader> SessionReader<R> {
     /// Executes the action for a frame. The common case, which only buffers lines, does not allocate.
     async fn execute_action(
         &mut self,
-        action: SessionAction,
+        action: StompSessionAction,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
+    ) -> Result<(), SessionReaderStopReason> {
         match action {
-            SessionAction::Continue if self.session.buffered_lines.total_bytes() < FLUSH_THRESHOLD_BYTES => {
+            StompSessionAction::Continue
+                if self.session.buffered_lines.total_bytes() < FLUSH_THRESHOLD_BYTES =>
+            {
                 Ok(())
             }
-            SessionAction::Continue => self.flush(commands).await,
+            StompSessionAction::Continue => self.flush_lines_and_replies(commands).await,
             // Boxed to keep idle sessions small, since there may be thousands.
-            action => Box::pin(self.execute_action_slow(action, commands)).await,
+            action => Box::pin(self.execute_uncommon_action(action, commands)).await,
         }
     }
 
     /// Executes any action. Its future is large, so the caller boxes it.
-    async fn execute_action_slow(
+    async fn execute_uncommon_action(
         &mut self,
-        action: SessionAction,
+        action: StompSessionAction,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
+    ) -> Result<(), SessionReaderStopReason> {
         if let Some(permit) = &mut self.client.permit {
             permit.mark_active();
         }
 
         match action {
-            SessionAction::Continue => self.flush(commands).await,
-            SessionAction::Authenticate(credentials) => match self.authenticate(credentials).await {
-                SessionAction::Open(heartbeats) => self.open_session(heartbeats, commands).await,
-                SessionAction::Close { final_frames, error } => {
+            StompSessionAction::Continue => self.flush_lines_and_replies(commands).await,
+            StompSessionAction::Authenticate(credentials) => match self.authenticate(credentials).await {
+                StompSessionAction::Open(heartbeats) => self.open_session(heartbeats, commands).await,
+                StompSessionAction::Close { final_frames, error } => {
                     self.close_session(final_frames, error, commands).await
                 }
                 _ => Ok(()),
             },
-            SessionAction::Open(heartbeats) => self.open_session(heartbeats, commands).await,
-            SessionAction::Commit(transaction, memory_share) => {
+            StompSessionAction::Open(heartbeats) => self.open_session(heartbeats, commands).await,
+            StompSessionAction::Commit(transaction, memory_share) => {
                 self.commit_transaction(transaction, memory_share, commands).await
             }
-            SessionAction::StorePeerBatch { queue, peer, decoded, receipts } => {
+            StompSessionAction::StorePeerBatch { queue, peer, decoded, receipts } => {
                 self.store_peer_batch(queue, &peer, &decoded, receipts, commands)
                     .await
             }
-            SessionAction::ApplyWatermark(peer, watermark) => {
+            StompSessionAction::ApplyWatermark(peer, watermark) => {
                 let watermark_tracker = &self.backend.settings.delivery.watermarks;
                 watermark_tracker.process_watermark(Some(peer.name()), &watermark, self.context.clock.now());
                 Ok(())
             }
-            SessionAction::Subscribe(subscription) => {
-                self.flush(commands).await?;
+            StompSessionAction::Subscribe(subscription) => {
+                self.flush_lines_and_replies(commands).await?;
                 let watermarks = self.session.watermark_feed(&subscription);
                 self.dispatcher
                     .add_subscription(
@@ -361,14 +365,14 @@ impl<R: ConnectionReader> SessionReader<R> {
                     .await;
                 Ok(())
             }
-            SessionAction::Unsubscribe(subscription) => {
+            StompSessionAction::Unsubscribe(subscription) => {
                 self.dispatcher.remove_subscription(subscription);
                 Ok(())
             }
-            SessionAction::Confirm { deliveries, receipts } => {
+            StompSessionAction::Confirm { deliveries, receipts } => {
                 self.confirm_deliveries(deliveries, receipts, commands).await
             }
-            SessionAction::SetAside { deliveries, reason } => {
+            StompSessionAction::SetAside { deliveries, reason } => {
                 tracing::debug!(
                     peer = %self.sender.peer,
                     batches = deliveries.len(),
@@ -380,11 +384,11 @@ impl<R: ConnectionReader> SessionReader<R> {
                     delivery
                         .release_prefetch_permit()
                         .set_aside(&reason)
-                        .map_err(|_| ReaderStopReason::WriterStopped)?;
+                        .map_err(|_| SessionReaderStopReason::WriterStopped)?;
                 }
                 Ok(())
             }
-            SessionAction::Close { final_frames, error } => {
+            StompSessionAction::Close { final_frames, error } => {
                 self.close_session(final_frames, error, commands).await
             }
         }
@@ -393,21 +397,21 @@ impl<R: ConnectionReader> SessionReader<R> {
     /// Commits the lines and acknowledgements of a transaction atomically. `memory_share` accounts for its lines.
     async fn commit_transaction(
         &mut self,
-        transaction: CommittedTransaction,
-        memory_share: BudgetShare,
+        transaction: TransactionToCommit,
+        memory_share: ResourceBudgetShare,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
-        let CommittedTransaction { mut lines, acked_deliveries } = transaction;
+    ) -> Result<(), SessionReaderStopReason> {
+        let TransactionToCommit { mut lines, acked_deliveries } = transaction;
 
         // The transaction must not overtake earlier SENDs.
-        self.flush(commands).await?;
+        self.flush_lines_and_replies(commands).await?;
 
         let acks = acked_deliveries
             .into_iter()
             .map(SubscriberDelivery::release_prefetch_permit)
             .collect();
         let line_count = lines.lines_by_queue.iter().map(ValidatedLines::line_count).sum();
-        let StompBackend { settings, intake, .. } = &*self.backend;
+        let ReloadableStompState { settings, intake, .. } = &*self.backend;
         let commit = intake
             .accept_transaction(&self.sender, &settings.destinations, &mut lines.lines_by_queue, acks)
             .await;
@@ -416,7 +420,7 @@ impl<R: ConnectionReader> SessionReader<R> {
         // Return the memory before the client is throttled.
         drop(lines.lines_by_queue);
         drop(memory_share);
-        self.apply_rate_limit(line_count).await;
+        self.pause_if_over_rate_limit(line_count).await;
         Ok(())
     }
 
@@ -425,13 +429,13 @@ impl<R: ConnectionReader> SessionReader<R> {
         &mut self,
         queue: usize,
         peer: &TrustedPeer,
-        decoded: &wire::DecodedBatch,
+        decoded: &wire::DecodedWireBatch,
         receipts: ReceiptFrames,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
-        self.flush(commands).await?;
+    ) -> Result<(), SessionReaderStopReason> {
+        self.flush_lines_and_replies(commands).await?;
 
-        let StompBackend { settings, intake, .. } = &*self.backend;
+        let ReloadableStompState { settings, intake, .. } = &*self.backend;
         let now = self.context.clock.read();
         settings
             .peer_tracker
@@ -452,15 +456,15 @@ impl<R: ConnectionReader> SessionReader<R> {
     }
 
     /// Checks the client's credentials, and opens or rejects the session.
-    async fn authenticate(&mut self, credentials: Credentials) -> SessionAction {
+    async fn authenticate(&mut self, credentials: Credentials) -> StompSessionAction {
         let attempt = credentials.as_login_attempt(&self.client.certificate_names, self.client.address);
         match self.backend.users.authenticate(attempt).await {
             Ok(user) => {
                 let permissions = user.permissions.clone();
-                self.admission = Some(user);
+                self.authenticated_user = Some(user);
                 self.session.on_authenticated(permissions)
             }
-            Err(error) => self.session.close_with_error(error.into(), None),
+            Err(error) => self.session.error_close_action(error.into(), None),
         }
     }
 
@@ -469,7 +473,7 @@ impl<R: ConnectionReader> SessionReader<R> {
         &mut self,
         heartbeats: NegotiatedHeartbeats,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
+    ) -> Result<(), SessionReaderStopReason> {
         let codec = if self.session.has_dictionary_encoding() {
             Some(SharedFrameCodec::default())
         } else {
@@ -484,16 +488,16 @@ impl<R: ConnectionReader> SessionReader<R> {
             self.timeouts.expect_heartbeats(interval);
         }
 
-        let command = WriteCommand::Open {
+        let command = SessionWriteCommand::Open {
             version: self.session.version(),
             heartbeat_interval: heartbeats.server_interval,
             codec,
         };
         self.enqueue_command(command, 0, commands).await?;
-        self.flush(commands).await?;
+        self.flush_lines_and_replies(commands).await?;
 
         // Throttling carries over from the client's previous session, but CONNECTED is sent first.
-        self.apply_rate_limit(0).await;
+        self.pause_if_over_rate_limit(0).await;
         Ok(())
     }
 
@@ -503,55 +507,55 @@ impl<R: ConnectionReader> SessionReader<R> {
         final_frames: Vec<u8>,
         error: Option<StompServerError>,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
+    ) -> Result<(), SessionReaderStopReason> {
         if matches!(error, Some(StompServerError::LoginDenied(_))) {
             self.context.clients.record_rejected_login();
         }
 
-        self.flush(commands).await?;
+        self.flush_lines_and_replies(commands).await?;
         let bytes = final_frames.len();
-        self.enqueue_command(WriteCommand::Close(final_frames), bytes, commands)
+        self.enqueue_command(SessionWriteCommand::Close(final_frames), bytes, commands)
             .await?;
 
         match error {
-            Some(error) => Err(ReaderStopReason::Rejected(error)),
-            None => Err(ReaderStopReason::Disconnected),
+            Some(error) => Err(SessionReaderStopReason::Rejected(error)),
+            None => Err(SessionReaderStopReason::Disconnected),
         }
     }
 
     /// Passes a batch or watermarks for a subscriber to the writer.
-    async fn deliver_item(
+    async fn deliver_to_subscriber(
         &mut self,
-        item: DispatchedItem,
+        item: SubscriptionItem,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
-        let DispatchedItem { subscription, content } = item;
+    ) -> Result<(), SessionReaderStopReason> {
+        let SubscriptionItem { subscription, content } = item;
         let action = match content {
-            DispatchedContent::Batch(delivery, batch) => {
-                self.session.deliver_batch(subscription, delivery, batch)
+            BatchOrWatermarks::Batch(delivery, batch) => {
+                self.session.prepare_batch_delivery(subscription, delivery, batch)
             }
-            DispatchedContent::Watermarks(watermarks) => {
-                self.session.deliver_watermarks(subscription, &watermarks);
-                return self.flush(commands).await;
+            BatchOrWatermarks::Watermarks(watermarks) => {
+                self.session.queue_watermark_messages(subscription, &watermarks);
+                return self.flush_lines_and_replies(commands).await;
             }
         };
 
         match action {
-            DeliveryAction::Message { frame, needs_encoded_frame, auto_ack, omitted_samples } => {
-                self.backend.intake.metrics().record_omitted(omitted_samples);
+            SubscriberDeliveryAction::Message { frame, needs_encoded_frame, auto_ack, omitted_samples } => {
+                self.backend.intake.metrics().record_omitted_data(omitted_samples);
                 let bytes = frame.len();
                 let auto_ack = auto_ack.map(SubscriberDelivery::release_prefetch_permit);
-                let command = WriteCommand::Message { frame, needs_encoded_frame, auto_ack };
+                let command = SessionWriteCommand::Message { frame, needs_encoded_frame, auto_ack };
                 self.enqueue_command(command, bytes, commands).await
             }
-            DeliveryAction::Corrupt(delivery, reason) => {
+            SubscriberDeliveryAction::Corrupt(delivery, reason) => {
                 tracing::debug!(peer = %self.sender.peer, "setting aside a corrupt batch instead of sending it");
                 delivery
                     .release_prefetch_permit()
                     .set_aside(&reason)
-                    .map_err(|_| ReaderStopReason::WriterStopped)
+                    .map_err(|_| SessionReaderStopReason::WriterStopped)
             }
-            DeliveryAction::SubscriptionClosed => Ok(()),
+            SubscriberDeliveryAction::SubscriptionClosed => Ok(()),
         }
     }
 
@@ -562,13 +566,15 @@ impl<R: ConnectionReader> SessionReader<R> {
         deliveries: Vec<SubscriberDelivery>,
         receipts: ReceiptFrames,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
+    ) -> Result<(), SessionReaderStopReason> {
         let deliveries = deliveries
             .into_iter()
             .map(SubscriberDelivery::release_prefetch_permit);
         if receipts.frames.is_empty() {
             for delivery in deliveries {
-                delivery.confirm().map_err(|_| ReaderStopReason::WriterStopped)?;
+                delivery
+                    .confirm()
+                    .map_err(|_| SessionReaderStopReason::WriterStopped)?;
             }
             return Ok(());
         }
@@ -578,11 +584,14 @@ impl<R: ConnectionReader> SessionReader<R> {
     }
 
     /// Hands the buffered lines to the intake, and the replies to the writer.
-    async fn flush(&mut self, commands: &WriteCommandSender) -> Result<(), ReaderStopReason> {
+    async fn flush_lines_and_replies(
+        &mut self,
+        commands: &WriteCommandSender,
+    ) -> Result<(), SessionReaderStopReason> {
         let replies = std::mem::take(&mut self.session.replies);
         if !replies.is_empty() {
             let bytes = replies.len();
-            self.enqueue_command(WriteCommand::Immediate(replies), bytes, commands)
+            self.enqueue_command(SessionWriteCommand::Immediate(replies), bytes, commands)
                 .await?;
         }
         if let Some(mesh) = self.session.other_mesh.take() {
@@ -592,7 +601,7 @@ impl<R: ConnectionReader> SessionReader<R> {
                 .on_batch_received(&mesh, &self.sender.peer);
         }
 
-        let BufferedLines { lines_by_queue, receipts } = &mut self.session.buffered_lines;
+        let PendingLinesAndReceipts { lines_by_queue, receipts } = &mut self.session.buffered_lines;
         let line_count = lines_by_queue.iter().map(ValidatedLines::line_count).sum();
         // Receipts for empty frames must still follow the receipts for earlier frames.
         if lines_by_queue.iter().all(ValidatedLines::is_empty) && receipts.frames.is_empty() {
@@ -615,13 +624,13 @@ impl<R: ConnectionReader> SessionReader<R> {
 
         let receipts = std::mem::take(receipts);
         self.enqueue_receipts(commit, receipts, commands).await?;
-        self.apply_rate_limit(line_count).await;
+        self.pause_if_over_rate_limit(line_count).await;
         Ok(())
     }
 
     /// Pauses reading if the client has exceeded its rate limit. Peer nodes are exempt, because their in-flight batches
     /// are already limited.
-    async fn apply_rate_limit(&mut self, line_count: u64) {
+    async fn pause_if_over_rate_limit(&mut self, line_count: u64) {
         if self.session.is_peer() {
             return;
         }
@@ -633,14 +642,14 @@ impl<R: ConnectionReader> SessionReader<R> {
         };
 
         // A drain or a shutdown ends the pause early.
-        let drain_start = wait_for_drain(self.backend_updates.clone());
+        let drain_start = wait_for_drain_start(self.backend_updates.clone());
         Box::pin(
             self.context
                 .stop
                 .run_until_cancelled(timeout_at(resume_at, drain_start)),
         )
         .await;
-        self.session.on_throttled(started_at.elapsed());
+        self.session.extend_transaction_deadlines(started_at.elapsed());
     }
 
     /// Queues `receipts`, to be written once `commit` is on disk.
@@ -649,32 +658,32 @@ impl<R: ConnectionReader> SessionReader<R> {
         commit: PendingCommit,
         mut receipts: ReceiptFrames,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
+    ) -> Result<(), SessionReaderStopReason> {
         receipts.add_rejected_lines(self.session.version(), commit.over_series_limit);
         let bytes = receipts.frames.len();
-        self.enqueue_command(WriteCommand::AfterCommit(commit, receipts), bytes, commands)
+        self.enqueue_command(SessionWriteCommand::AfterCommit(commit, receipts), bytes, commands)
             .await
     }
 
     /// Passes a command to the writing side. Waits while too many bytes are outstanding.
     async fn enqueue_command(
         &self,
-        command: WriteCommand,
+        command: SessionWriteCommand,
         bytes: usize,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
+    ) -> Result<(), SessionReaderStopReason> {
         // Cap the charge at the limit, or an oversized command would wait forever.
         let charged_bytes =
-            (bytes + size_of::<QueuedCommand>()).min(self.context.limits.max_outstanding_bytes);
+            (bytes + size_of::<QueuedWriteCommand>()).min(self.context.limits.max_outstanding_bytes);
         let permits = u32::try_from(charged_bytes).unwrap_or(u32::MAX);
-        let mut queued_command = Box::new(QueuedCommand { command, permit: None });
+        let mut queued_command = Box::new(QueuedWriteCommand { command, permit: None });
 
         // Fast path: the writing side has capacity, so there is nothing to wait for.
         if let Ok(permit) = Arc::clone(&self.outstanding_bytes).try_acquire_many_owned(permits) {
             queued_command.permit = Some(permit);
             match commands.try_send(queued_command) {
                 Ok(()) => return Ok(()),
-                Err(TrySendError::Closed(_)) => return Err(ReaderStopReason::WriterStopped),
+                Err(TrySendError::Closed(_)) => return Err(SessionReaderStopReason::WriterStopped),
                 Err(TrySendError::Full(unsent_command)) => queued_command = unsent_command,
             }
         }
@@ -685,10 +694,10 @@ impl<R: ConnectionReader> SessionReader<R> {
     /// Waits for `permits` and a channel slot, then passes the command to the writing side.
     async fn wait_and_enqueue(
         &self,
-        mut queued_command: Box<QueuedCommand>,
+        mut queued_command: Box<QueuedWriteCommand>,
         permits: u32,
         commands: &WriteCommandSender,
-    ) -> Result<(), ReaderStopReason> {
+    ) -> Result<(), SessionReaderStopReason> {
         let send_command = async {
             if queued_command.permit.is_none() {
                 // The semaphore is never closed.
@@ -702,21 +711,21 @@ impl<R: ConnectionReader> SessionReader<R> {
 
         // This session may delay a drain by at most the shutdown grace period.
         let grace_period = self.context.limits.shutdown_grace_period;
-        let drain_start = wait_for_drain(self.backend_updates.clone());
+        let drain_start = wait_for_drain_start(self.backend_updates.clone());
         let drain_timeout = async {
             drain_start.await;
             sleep(grace_period).await;
         };
 
         tokio::select! {
-            result = send_command => result.map_err(|_| ReaderStopReason::WriterStopped),
-            () = drain_timeout, if !self.backend.settings.is_draining => Err(ReaderStopReason::WriterStopped),
+            result = send_command => result.map_err(|_| SessionReaderStopReason::WriterStopped),
+            () = drain_timeout, if !self.backend.settings.is_draining => Err(SessionReaderStopReason::WriterStopped),
         }
     }
 }
 
 /// Waits until the agent is being drained.
-async fn wait_for_drain(mut backend_updates: watch::Receiver<Arc<StompBackend>>) {
+async fn wait_for_drain_start(mut backend_updates: watch::Receiver<Arc<ReloadableStompState>>) {
     if backend_updates
         .wait_for(|backend| backend.settings.is_draining)
         .await

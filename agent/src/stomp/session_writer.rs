@@ -17,12 +17,12 @@ use super::decode::SharedFrameCodec;
 use super::encode;
 use super::error::StompServerError;
 use super::session::ReceiptFrames;
-use super::writer::{ConnectionWriter, WriteTimeoutError, write_all_with_timeout};
+use super::writer::{ConnectionWriteHalf, WriteTimeoutError, write_all_with_timeout};
 use crate::ingest::intake::PendingCommit;
 
 /// A command from the reading side.
 #[derive(Debug)]
-pub(super) enum WriteCommand {
+pub(super) enum SessionWriteCommand {
     /// The session is open, with this version, maximum heartbeat interval and dictionary encoding state.
     Open { version: StompVersion, heartbeat_interval: Option<Duration>, codec: Option<SharedFrameCodec> },
     /// Write immediately.
@@ -38,14 +38,14 @@ pub(super) enum WriteCommand {
 /// A command and the permit for its bytes, which is released once they are written. Commands are boxed, because each of
 /// thousands of sessions has a channel with 32 slots.
 #[derive(Debug)]
-pub(super) struct QueuedCommand {
-    pub(super) command: WriteCommand,
+pub(super) struct QueuedWriteCommand {
+    pub(super) command: SessionWriteCommand,
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The reason the writer stopped.
 #[derive(Debug)]
-pub(super) enum WriterStopReason {
+pub(super) enum SessionWriterStopReason {
     /// All commands were executed. The client's lines are on disk even if it has disconnected.
     Done,
     /// A commit failed, and the client was sent an ERROR.
@@ -56,7 +56,7 @@ pub(super) enum WriterStopReason {
 
 /// The writing side of a session.
 #[derive(Debug)]
-pub(super) struct SessionWriter<W> {
+pub(super) struct StompSessionWriter<W> {
     writer: W,
     write_timeout: Duration,
     version: StompVersion,
@@ -85,7 +85,7 @@ struct FramesAwaitingCommit {
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl<W: ConnectionWriter> SessionWriter<W> {
+impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
     /// Creates the writing side. `write_timeout` does not expire while the connection is making progress.
     pub(super) fn new(writer: W, write_timeout: Duration) -> Self {
         Self {
@@ -108,14 +108,14 @@ impl<W: ConnectionWriter> SessionWriter<W> {
     #[expect(clippy::manual_async_fn, reason = "the future of an `async fn` would hold `self` twice")]
     pub(super) fn run(
         mut self,
-        mut commands: mpsc::Receiver<Box<QueuedCommand>>,
-    ) -> impl Future<Output = WriterStopReason> {
+        mut commands: mpsc::Receiver<Box<QueuedWriteCommand>>,
+    ) -> impl Future<Output = SessionWriterStopReason> {
         async move {
             let mut commit_error = None;
             while commit_error.is_none() && !self.is_finished() {
                 tokio::select! {
                     biased;
-                    result = wait_for_commit(self.awaiting_commit.front()) => commit_error = self.on_commit_result(result).err(),
+                    result = wait_for_commit(self.awaiting_commit.front()) => commit_error = self.buffer_receipts_or_error(result).err(),
                     command = commands.recv(), if !self.is_closing => self.on_command(command),
                     () = wait_for_deadline(self.next_heartbeat_at()) => self.output.push(b'\n'),
                 }
@@ -131,19 +131,19 @@ impl<W: ConnectionWriter> SessionWriter<W> {
                     let Some(result) = wait_for_commit(self.awaiting_commit.front()).now_or_never() else {
                         break;
                     };
-                    commit_error = self.on_commit_result(result).err();
+                    commit_error = self.buffer_receipts_or_error(result).err();
                 }
 
-                if let Err(WriteTimeoutError) = self.flush().await {
-                    return WriterStopReason::WriteTimeout;
+                if let Err(WriteTimeoutError) = self.flush_and_confirm_auto_acks().await {
+                    return SessionWriterStopReason::WriteTimeout;
                 }
             }
 
             // An error only means that the client has already disconnected.
             drop(timeout(self.write_timeout, self.writer.stream().shutdown()).await);
             match commit_error {
-                Some(error) => WriterStopReason::CommitFailed(error),
-                None => WriterStopReason::Done,
+                Some(error) => SessionWriterStopReason::CommitFailed(error),
+                None => SessionWriterStopReason::Done,
             }
         }
     }
@@ -154,21 +154,21 @@ impl<W: ConnectionWriter> SessionWriter<W> {
     }
 
     /// Executes a command. `None` means that the reading side has closed the channel.
-    fn on_command(&mut self, queued_command: Option<Box<QueuedCommand>>) {
+    fn on_command(&mut self, queued_command: Option<Box<QueuedWriteCommand>>) {
         let Some(queued_command) = queued_command else {
             self.start_closing();
             return;
         };
 
-        let QueuedCommand { command, permit } = *queued_command;
+        let QueuedWriteCommand { command, permit } = *queued_command;
         match command {
-            WriteCommand::Open { version, heartbeat_interval, codec } => {
+            SessionWriteCommand::Open { version, heartbeat_interval, codec } => {
                 self.version = version;
                 self.heartbeat_interval = heartbeat_interval;
                 self.codec = codec;
             }
-            WriteCommand::Immediate(frames) => self.buffer_frames(frames, permit),
-            WriteCommand::Message { frame, needs_encoded_frame, auto_ack } => {
+            SessionWriteCommand::Immediate(frames) => self.buffer_frames(frames, permit),
+            SessionWriteCommand::Message { frame, needs_encoded_frame, auto_ack } => {
                 if needs_encoded_frame && let Some(codec) = &self.codec {
                     codec.lock().encode_frame(&frame, &mut self.output);
                     merge_permits(&mut self.output_permit, permit);
@@ -179,8 +179,10 @@ impl<W: ConnectionWriter> SessionWriter<W> {
                     self.auto_acks.push(delivery);
                 }
             }
-            WriteCommand::AfterCommit(commit, receipts) => self.queue_until_commit(commit, receipts, permit),
-            WriteCommand::Close(frames) => {
+            SessionWriteCommand::AfterCommit(commit, receipts) => {
+                self.queue_until_commit(commit, receipts, permit)
+            }
+            SessionWriteCommand::Close(frames) => {
                 self.start_closing();
                 let receipts = ReceiptFrames { frames, first_id: None, first_rejected_lines: 0 };
                 self.awaiting_commit.push_back(FramesAwaitingCommit {
@@ -237,7 +239,7 @@ impl<W: ConnectionWriter> SessionWriter<W> {
     }
 
     /// Handles the result of the oldest pending commit by writing its receipts or an ERROR.
-    fn on_commit_result(&mut self, result: Result<(), CommitError>) -> Result<(), CommitError> {
+    fn buffer_receipts_or_error(&mut self, result: Result<(), CommitError>) -> Result<(), CommitError> {
         let Some(FramesAwaitingCommit { receipts, permit, .. }) = self.awaiting_commit.pop_front() else {
             return Ok(());
         };
@@ -246,7 +248,7 @@ impl<W: ConnectionWriter> SessionWriter<W> {
             Ok(()) => self.buffer_frames(self.dictionary_encode(receipts.frames), permit),
             Err(error) => {
                 let message = StompServerError::CommitFailed(error.to_string()).to_string();
-                encode::append_error(
+                encode::append_error_frame(
                     self.version,
                     &message,
                     receipts.first_id.as_deref(),
@@ -285,7 +287,7 @@ impl<W: ConnectionWriter> SessionWriter<W> {
     }
 
     /// Writes the frames that are ready. If the connection is broken, discards them and still succeeds.
-    async fn flush(&mut self) -> Result<(), WriteTimeoutError> {
+    async fn flush_and_confirm_auto_acks(&mut self) -> Result<(), WriteTimeoutError> {
         if self.is_writable && !self.output.is_empty() {
             let result = write_all_with_timeout(&mut self.writer, &self.output, self.write_timeout).await?;
             match result {

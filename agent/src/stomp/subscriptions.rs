@@ -12,7 +12,7 @@ use forwarder::{Lane, wire};
 use spool::PrefetchLimit;
 
 use super::error::{StompServerError, required_header};
-use super::frame::{ClientCommand, ClientFrame, redacted_excerpt};
+use super::frame::{ClientFrame, StompClientCommand, redacted_excerpt};
 
 /// Maximum number of open subscriptions per session.
 const MAX_SUBSCRIPTIONS: usize = 64;
@@ -54,7 +54,7 @@ pub(super) struct ClientSubscription {
 }
 
 /// The message numbers that an ACK or NACK covers.
-pub(super) type MessageNumbers = Vec<u64>;
+pub(super) type AckedMessageNumbers = Vec<u64>;
 
 /// A session's open subscriptions and unacknowledged deliveries (`D`).
 #[derive(Debug)]
@@ -171,7 +171,7 @@ impl<D> SessionSubscriptions<D> {
     }
 
     /// Assigns a number to the next message of a subscription, and keeps `delivery` until it is acknowledged.
-    pub(super) fn track_delivery(&mut self, subscription: u32, delivery: D) -> u64 {
+    pub(super) fn number_and_track_delivery(&mut self, subscription: u32, delivery: D) -> u64 {
         let number = self.allocate_message_number();
         self.unacked
             .insert(number, UnackedDelivery { subscription, delivery });
@@ -191,9 +191,9 @@ impl<D> SessionSubscriptions<D> {
         &self,
         frame: &ClientFrame<'_>,
         version: StompVersion,
-    ) -> Result<MessageNumbers, StompServerError> {
+    ) -> Result<AckedMessageNumbers, StompServerError> {
         let command = frame.command.as_str();
-        if frame.command == ClientCommand::Nack && version == StompVersion::V1_0 {
+        if frame.command == StompClientCommand::Nack && version == StompVersion::V1_0 {
             return Err(StompServerError::UnsupportedNack);
         }
 
@@ -221,10 +221,10 @@ impl<D> SessionSubscriptions<D> {
         }
 
         let Some(open_subscription) = self.get(subscription) else {
-            return Ok(MessageNumbers::new());
+            return Ok(AckedMessageNumbers::new());
         };
         Ok(match open_subscription.ack_mode {
-            AckMode::Auto => MessageNumbers::new(),
+            AckMode::Auto => AckedMessageNumbers::new(),
             AckMode::Client => self.unacked_messages(subscription, ..=message),
             AckMode::ClientIndividual => self.unacked_messages(subscription, message..=message),
         })
@@ -242,7 +242,7 @@ impl<D> SessionSubscriptions<D> {
     }
 
     /// The unacknowledged messages of a subscription that have these `numbers`.
-    fn unacked_messages(&self, subscription: u32, numbers: impl RangeBounds<u64>) -> MessageNumbers {
+    fn unacked_messages(&self, subscription: u32, numbers: impl RangeBounds<u64>) -> AckedMessageNumbers {
         self.unacked
             .range(numbers)
             .filter(|(_, message)| message.subscription == subscription)

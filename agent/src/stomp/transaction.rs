@@ -6,11 +6,11 @@ use std::time::Duration;
 use line::ValidatedLines;
 use tokio::time::Instant;
 
-use super::SessionLimits;
+use super::StompSessionLimits;
 use super::error::StompServerError;
 use super::frame::redacted_excerpt;
-use super::subscriptions::MessageNumbers;
-use crate::clients::budget::BudgetShare;
+use super::subscriptions::AckedMessageNumbers;
+use crate::clients::budget::ResourceBudgetShare;
 
 /// The open transactions of a session.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(super) struct SessionTransactions {
     queue_count: usize,
     open: Vec<OpenTransaction>,
     /// Charges the memory of `open` to the budget that all sessions share.
-    memory_share: BudgetShare,
+    memory_share: ResourceBudgetShare,
 }
 
 #[derive(Debug)]
@@ -31,13 +31,13 @@ struct OpenTransaction {
     bytes: usize,
     /// The lines of each queue.
     lines_by_queue: Vec<ValidatedLines>,
-    acks: Vec<BufferedAck>,
+    acks: Vec<TransactionAckOrNack>,
 }
 
 /// An ACK or NACK buffered until COMMIT.
 #[derive(Debug)]
-pub(super) struct BufferedAck {
-    pub(super) messages: MessageNumbers,
+pub(super) struct TransactionAckOrNack {
+    pub(super) messages: AckedMessageNumbers,
     pub(super) is_ack: bool,
 }
 
@@ -46,13 +46,17 @@ pub(super) struct BufferedAck {
 pub(super) struct TransactionContent {
     /// The lines of each queue.
     pub(super) lines_by_queue: Vec<ValidatedLines>,
-    pub(super) acks: Vec<BufferedAck>,
+    pub(super) acks: Vec<TransactionAckOrNack>,
     /// Accounts for the memory of the lines.
-    pub(super) memory_share: BudgetShare,
+    pub(super) memory_share: ResourceBudgetShare,
 }
 
 impl SessionTransactions {
-    pub(super) fn new(limits: &SessionLimits, queue_count: usize, memory_share: BudgetShare) -> Self {
+    pub(super) fn new(
+        limits: &StompSessionLimits,
+        queue_count: usize,
+        memory_share: ResourceBudgetShare,
+    ) -> Self {
         Self {
             max_count: limits.max_transactions,
             max_bytes: limits.max_transaction_bytes,
@@ -106,7 +110,7 @@ impl SessionTransactions {
     }
 
     /// Adds a SEND with a body of `body_bytes`. `validate` appends its lines and returns how many it rejected.
-    pub(super) fn add_lines(
+    pub(super) fn add_lines_and_count_rejected(
         &mut self,
         name: &[u8],
         queue: usize,
@@ -115,19 +119,19 @@ impl SessionTransactions {
     ) -> Result<u64, StompServerError> {
         let index = self.find_index(name)?;
         let queue_lines = &mut self.open[index].lines_by_queue[queue];
-        let bytes_before = queue_lines.lines.len();
+        let bytes_before = queue_lines.text.len();
         let rejected_lines = validate(queue_lines);
 
         // Charge the larger size: lines grow when a timestamp is added, and rejected lines are kept verbatim.
-        let added_bytes = queue_lines.lines.len() - bytes_before;
+        let added_bytes = queue_lines.text.len() - bytes_before;
         self.charge_bytes(index, added_bytes.max(body_bytes))?;
         Ok(rejected_lines)
     }
 
     /// Adds an ACK or a NACK.
-    pub(super) fn add_ack(&mut self, name: &[u8], ack: BufferedAck) -> Result<(), StompServerError> {
+    pub(super) fn add_ack(&mut self, name: &[u8], ack: TransactionAckOrNack) -> Result<(), StompServerError> {
         let index = self.find_index(name)?;
-        let bytes = size_of::<BufferedAck>() + size_of_val(ack.messages.as_slice());
+        let bytes = size_of::<TransactionAckOrNack>() + size_of_val(ack.messages.as_slice());
         self.open[index].acks.push(ack);
         self.charge_bytes(index, bytes)
     }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::tls::{ServerTlsStream, SharedTcpStream};
 
 /// The writing half of a connection.
-pub(super) trait ConnectionWriter {
+pub(super) trait ConnectionWriteHalf {
     fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send);
 
     /// The underlying socket.
@@ -28,7 +28,7 @@ pub(super) struct WriteTimeoutError;
 /// Writes and flushes `bytes`. The outer result is an error if the client reads nothing for `write_timeout`, and the
 /// inner one if the connection fails.
 pub(super) async fn write_all_with_timeout(
-    writer: &mut impl ConnectionWriter,
+    writer: &mut impl ConnectionWriteHalf,
     mut bytes: &[u8],
     write_timeout: Duration,
 ) -> Result<io::Result<()>, WriteTimeoutError> {
@@ -54,7 +54,7 @@ pub(super) async fn write_all_with_timeout(
     }
 }
 
-impl ConnectionWriter for OwnedWriteHalf {
+impl ConnectionWriteHalf for OwnedWriteHalf {
     fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
         self
     }
@@ -70,7 +70,7 @@ pub(super) struct TlsWriter {
     pub(super) socket: SharedTcpStream,
 }
 
-impl ConnectionWriter for TlsWriter {
+impl ConnectionWriteHalf for TlsWriter {
     fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
         &mut self.half
     }
@@ -88,13 +88,13 @@ mod tests {
 
     use super::*;
 
-    impl ConnectionWriter for DuplexStream {
+    impl ConnectionWriteHalf for DuplexStream {
         fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
             self
         }
     }
 
-    impl ConnectionWriter for WriteHalf<DuplexStream> {
+    impl ConnectionWriteHalf for WriteHalf<DuplexStream> {
         fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
             self
         }

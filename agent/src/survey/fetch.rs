@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forwarder::RoundedDuration;
 use forwarder::connect::connect_tcp;
-use forwarder::http::{self, HttpError, HttpGetError, StreamingResponse, Uri};
+use forwarder::http::{self, HttpError, HttpGetError, StreamingHttpResponse, Uri};
 use forwarder::tls::LazyTlsCredentials;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -19,7 +19,7 @@ const MAX_SMALL_RESPONSE_BYTES: u64 = 128 * 1024;
 
 /// The timeouts for a query.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct QueryTimeouts {
+pub(crate) struct NodeQueryTimeouts {
     /// A node that gives no sign of life within this time is silent.
     pub(crate) liveness: Duration,
     /// A live node may take this long to respond, plus [`TIME_PER_BYTE`].
@@ -28,8 +28,8 @@ pub(crate) struct QueryTimeouts {
 
 /// Queries node endpoints with shared settings.
 #[derive(Debug)]
-pub(crate) struct EndpointFetcher {
-    timeouts: QueryTimeouts,
+pub(crate) struct NodeHttpFetcher {
+    timeouts: NodeQueryTimeouts,
     tls: LazyTlsCredentials,
     max_response_bytes: usize,
     large_response_permits: Semaphore,
@@ -41,13 +41,13 @@ pub(crate) struct EndpointFetcher {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct NodeQueryError {
-    pub(crate) kind: QueryErrorKind,
+    pub(crate) kind: NodeQueryErrorKind,
     pub(crate) text: String,
 }
 
 /// Classifies a [`NodeQueryError`] by what it implies about the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum QueryErrorKind {
+pub(crate) enum NodeQueryErrorKind {
     /// According to the topology, the node cannot be queried from here.
     NotExposed,
     /// The survey ran out of time before querying the node.
@@ -63,14 +63,14 @@ pub(crate) enum QueryErrorKind {
 }
 
 impl NodeQueryError {
-    pub(super) fn new(kind: QueryErrorKind, message: impl Into<String>) -> Self {
+    pub(super) fn new(kind: NodeQueryErrorKind, message: impl Into<String>) -> Self {
         Self { kind, text: message.into() }
     }
 }
 
-impl EndpointFetcher {
+impl NodeHttpFetcher {
     /// Creates a fetcher with no limit on total response memory, for CLI commands.
-    pub(crate) fn new(timeouts: QueryTimeouts, tls: LazyTlsCredentials) -> Self {
+    pub(crate) fn new(timeouts: NodeQueryTimeouts, tls: LazyTlsCredentials) -> Self {
         let permits = Semaphore::new(Semaphore::MAX_PERMITS);
         Self {
             timeouts,
@@ -95,7 +95,7 @@ impl EndpointFetcher {
         }
     }
 
-    pub(super) fn timeouts(&self) -> QueryTimeouts {
+    pub(super) fn timeouts(&self) -> NodeQueryTimeouts {
         self.timeouts
     }
 
@@ -112,7 +112,7 @@ impl EndpointFetcher {
 
         let kind = classify_error(&error, is_connected.load(Ordering::Relaxed));
         let hint = match (kind, url.scheme_str()) {
-            (QueryErrorKind::ConnectionRefused, Some(listener)) => {
+            (NodeQueryErrorKind::ConnectionRefused, Some(listener)) => {
                 format!("is the node running with `listen.{listener}` on that address? ")
             }
             _ => String::new(),
@@ -127,7 +127,7 @@ impl EndpointFetcher {
         health_url: &Uri,
         is_connected: &AtomicBool,
     ) -> Result<String, HttpGetError> {
-        let QueryTimeouts { liveness: liveness_timeout, response: response_timeout } = self.timeouts;
+        let NodeQueryTimeouts { liveness: liveness_timeout, response: response_timeout } = self.timeouts;
         let response = tokio::select! {
             biased;
             response = self.send_request(url, response_timeout.max(liveness_timeout)) => response?,
@@ -177,8 +177,8 @@ impl EndpointFetcher {
         &self,
         url: &Uri,
         request_timeout: Duration,
-    ) -> Result<StreamingResponse, HttpGetError> {
-        Box::pin(StreamingResponse::get(url, &[], request_timeout, &self.tls)).await
+    ) -> Result<StreamingHttpResponse, HttpGetError> {
+        Box::pin(StreamingHttpResponse::get(url, &[], request_timeout, &self.tls)).await
     }
 }
 
@@ -188,7 +188,7 @@ pub(crate) fn endpoint_url(node: &str, name: &str) -> Result<Uri, NodeQueryError
     match text.parse::<Uri>() {
         Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) => Ok(url),
         _ => Err(NodeQueryError::new(
-            QueryErrorKind::Unreachable,
+            NodeQueryErrorKind::Unreachable,
             format!("`{node}` is not a valid node address; use a URL such as https://eu.example.net:9613"),
         )),
     }
@@ -205,7 +205,7 @@ fn is_timeout(error: &HttpGetError) -> bool {
     }
 }
 
-fn classify_error(error: &HttpGetError, is_connected: bool) -> QueryErrorKind {
+fn classify_error(error: &HttpGetError, is_connected: bool) -> NodeQueryErrorKind {
     match error {
         HttpGetError::Http(HttpError::Unreachable(unreachable)) => {
             // A name may also have an address that this host has no route to, as with IPv6.
@@ -214,19 +214,19 @@ fn classify_error(error: &HttpGetError, is_connected: bool) -> QueryErrorKind {
                 .iter()
                 .any(|(_, error)| error.kind() == ErrorKind::ConnectionRefused);
             if is_refused && !is_timeout(error) {
-                QueryErrorKind::ConnectionRefused
+                NodeQueryErrorKind::ConnectionRefused
             } else {
-                QueryErrorKind::Unreachable
+                NodeQueryErrorKind::Unreachable
             }
         }
-        HttpGetError::Timeout(_) if is_connected => QueryErrorKind::Unresponsive,
+        HttpGetError::Timeout(_) if is_connected => NodeQueryErrorKind::Unresponsive,
         HttpGetError::Timeout(_) | HttpGetError::Http(_) | HttpGetError::InvalidHeader(_) => {
-            QueryErrorKind::Unreachable
+            NodeQueryErrorKind::Unreachable
         }
         HttpGetError::Status(..)
         | HttpGetError::Redirected(_)
         | HttpGetError::TooLong(_)
-        | HttpGetError::NotUtf8 => QueryErrorKind::UnexpectedResponse,
+        | HttpGetError::NotUtf8 => NodeQueryErrorKind::UnexpectedResponse,
     }
 }
 
@@ -256,7 +256,7 @@ mod tests {
         }
     }
 
-    const TIMEOUTS: QueryTimeouts = QueryTimeouts {
+    const TIMEOUTS: NodeQueryTimeouts = NodeQueryTimeouts {
         liveness: Duration::from_secs(600),
         response: Duration::from_secs(6000),
     };
@@ -265,7 +265,7 @@ mod tests {
     async fn query_mock_node(serve: impl AsyncFnOnce(&TcpListener)) -> Result<String, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let node = format!("http://{}", listener.local_addr().unwrap());
-        let fetcher = EndpointFetcher::new(TIMEOUTS, LazyTlsCredentials::default());
+        let fetcher = NodeHttpFetcher::new(TIMEOUTS, LazyTlsCredentials::default());
 
         // A paused clock jumps to the next timer even while bytes are in transit.
         let small_steps = async {

@@ -9,7 +9,7 @@ use forwarder::WallTime;
 use parking_lot::Mutex;
 use topology::model::RosterMember;
 
-use super::fetch::{NodeQueryError, QueryErrorKind};
+use super::fetch::{NodeQueryError, NodeQueryErrorKind};
 use super::results::SurveyResults;
 
 /// After this time, a node that stopped responding is assumed to be unreachable by design.
@@ -56,7 +56,7 @@ impl SurveyHistory {
     }
 
     /// Records the results of a survey, and supplements them with earlier results.
-    pub(super) fn record_and_supplement(&self, results: &mut SurveyResults<'_>, now: WallTime) {
+    pub(super) fn record_results_and_fill_gaps(&self, results: &mut SurveyResults<'_>, now: WallTime) {
         let mut histories = self.0.lock();
         histories.retain(|name, _| results.nodes.contains_key(&**name));
 
@@ -68,10 +68,10 @@ impl SurveyHistory {
                     responded_at: Some(now),
                     ..NodeQueryHistory::default()
                 },
-                (Err(error), _) if error.kind == QueryErrorKind::NotExposed => continue,
-                (Err(error), None) if error.kind == QueryErrorKind::Skipped => continue,
+                (Err(error), _) if error.kind == NodeQueryErrorKind::NotExposed => continue,
+                (Err(error), None) if error.kind == NodeQueryErrorKind::Skipped => continue,
                 // A skipped node inherits its last failure, but never its last response.
-                (Err(error), Some(previous)) if error.kind == QueryErrorKind::Skipped => {
+                (Err(error), Some(previous)) if error.kind == NodeQueryErrorKind::Skipped => {
                     if let Some(failure) = &previous.failure {
                         error.clone_from(failure);
                     }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use topology::model::{Endpoint, RosterMember};
 
-use super::fetch::{EndpointFetcher, NodeQueryError, QueryErrorKind, QueryTimeouts};
+use super::fetch::{NodeHttpFetcher, NodeQueryError, NodeQueryErrorKind, NodeQueryTimeouts};
 
 /// A request uses up to two connections.
 const FDS_PER_NODE: usize = 2;
@@ -18,7 +18,7 @@ const FDS_PER_NODE_WITH_TLS: usize = 2 * FDS_PER_NODE;
 
 /// The vantage point of a survey.
 #[derive(Debug, Clone)]
-pub(crate) enum VantagePoint {
+pub(crate) enum SurveyVantagePoint {
     /// A CLI command, on a machine that may not be in the topology.
     Command {
         /// Address overrides by node name, such as local tunnel endpoints.
@@ -35,16 +35,16 @@ pub(crate) enum VantagePoint {
 
 /// Queries the nodes of one mesh.
 #[derive(Debug)]
-pub(crate) struct MeshClient {
+pub(crate) struct MeshStatusClient {
     mesh: String,
-    vantage_point: VantagePoint,
-    fetcher: EndpointFetcher,
+    vantage_point: SurveyVantagePoint,
+    fetcher: NodeHttpFetcher,
     max_concurrency: usize,
 }
 
 /// A node's HTTP address.
 #[derive(Debug, PartialEq, Eq)]
-struct NodeAddress {
+struct NodeHttpUrl {
     url: String,
     /// Whether the address only reaches the node from its own machine.
     is_loopback: bool,
@@ -52,14 +52,14 @@ struct NodeAddress {
 
 /// The identity of the responding node, included in every response.
 #[derive(Debug, Deserialize)]
-struct ResponderIdentity {
+struct RespondingNodeIdentity {
     mesh: String,
     name: String,
 }
 
-impl MeshClient {
+impl MeshStatusClient {
     /// Queries one node at a time unless [`Self::with_fd_budget`] raises the concurrency.
-    pub(crate) fn new(mesh: &str, vantage_point: VantagePoint, fetcher: EndpointFetcher) -> Self {
+    pub(crate) fn new(mesh: &str, vantage_point: SurveyVantagePoint, fetcher: NodeHttpFetcher) -> Self {
         Self {
             mesh: mesh.to_owned(),
             vantage_point,
@@ -71,7 +71,7 @@ impl MeshClient {
     /// Sets the concurrency so that querying `members` uses at most `max_files` file descriptors.
     pub(crate) fn with_fd_budget(self, max_files: usize, members: &[RosterMember]) -> Self {
         let has_tls = members.iter().any(|member| {
-            self.node_address(member)
+            self.node_http_url(member)
                 .is_ok_and(|address| address.url.starts_with("https"))
         });
         let files_per_node = if has_tls { FDS_PER_NODE_WITH_TLS } else { FDS_PER_NODE };
@@ -83,7 +83,7 @@ impl MeshClient {
         Self { max_concurrency: self.max_concurrency.min(max_nodes), ..self }
     }
 
-    pub(super) fn timeouts(&self) -> QueryTimeouts {
+    pub(super) fn timeouts(&self) -> NodeQueryTimeouts {
         self.fetcher.timeouts()
     }
 
@@ -122,57 +122,57 @@ impl MeshClient {
         endpoint: &str,
     ) -> Result<T, NodeQueryError> {
         let name = &member.name;
-        let url = self.node_address(member)?.url;
+        let url = self.node_http_url(member)?.url;
         let body = self
             .fetcher
             .fetch(&url, endpoint)
             .await
-            .map_err(|error| self.reclassify_error(member, error))?;
+            .map_err(|error| self.reclassify_tunnel_error(member, error))?;
 
         let parse_error = |error| {
             NodeQueryError::new(
-                QueryErrorKind::UnexpectedResponse,
+                NodeQueryErrorKind::UnexpectedResponse,
                 format!("{url} did not return a packetboat response: {error}"),
             )
         };
-        let identity: ResponderIdentity = serde_json::from_str(&body).map_err(parse_error)?;
+        let identity: RespondingNodeIdentity = serde_json::from_str(&body).map_err(parse_error)?;
         if identity.mesh != self.mesh || identity.name != *name {
             let advice = match self.vantage_point {
-                VantagePoint::Command { .. } => {
+                SurveyVantagePoint::Command { .. } => {
                     format!("; if `{name}` listens on loopback only, run this command there, or use --url")
                 }
-                VantagePoint::Node { .. } => String::new(),
+                SurveyVantagePoint::Node { .. } => String::new(),
             };
             let message = format!("{url} is `{}` of mesh {}{advice}", identity.name, identity.mesh);
-            return Err(NodeQueryError::new(QueryErrorKind::UnexpectedResponse, message));
+            return Err(NodeQueryError::new(NodeQueryErrorKind::UnexpectedResponse, message));
         }
 
         serde_json::from_str(&body).map_err(parse_error)
     }
 
     /// Reclassifies a failure according to the command's options.
-    fn reclassify_error(&self, member: &RosterMember, mut error: NodeQueryError) -> NodeQueryError {
-        let VantagePoint::Command { urls, .. } = &self.vantage_point else {
+    fn reclassify_tunnel_error(&self, member: &RosterMember, mut error: NodeQueryError) -> NodeQueryError {
+        let SurveyVantagePoint::Command { urls, .. } = &self.vantage_point else {
             return error;
         };
 
         // A tunnel endpoint accepts or refuses connections regardless of the node's state.
         if urls.contains_key(&member.name)
-            && matches!(error.kind, QueryErrorKind::ConnectionRefused | QueryErrorKind::Unresponsive)
+            && matches!(error.kind, NodeQueryErrorKind::ConnectionRefused | NodeQueryErrorKind::Unresponsive)
         {
-            error.kind = QueryErrorKind::Unreachable;
+            error.kind = NodeQueryErrorKind::Unreachable;
         }
         error
     }
 
     /// Whether `member` is queried on loopback, which only works if it runs on this machine.
     pub(super) fn is_queried_on_loopback(&self, member: &RosterMember) -> bool {
-        self.node_address(member).is_ok_and(|address| address.is_loopback)
+        self.node_http_url(member).is_ok_and(|address| address.is_loopback)
     }
 
     /// Whether this is known to be the [machine](RosterMember::machine_name) with this name.
     pub(super) fn is_on_machine(&self, name: &str) -> bool {
-        if let VantagePoint::Node { machine, .. } = &self.vantage_point {
+        if let SurveyVantagePoint::Node { machine, .. } = &self.vantage_point {
             return machine.as_deref() == Some(name);
         }
 
@@ -186,25 +186,29 @@ impl MeshClient {
         }
     }
 
-    fn node_address(&self, member: &RosterMember) -> Result<NodeAddress, NodeQueryError> {
+    fn node_http_url(&self, member: &RosterMember) -> Result<NodeHttpUrl, NodeQueryError> {
         let no_listener = || {
-            NodeQueryError::new(QueryErrorKind::NotExposed, "it has neither `listen.http` nor `listen.https`")
+            NodeQueryError::new(
+                NodeQueryErrorKind::NotExposed,
+                "it has neither `listen.http` nor `listen.https`",
+            )
         };
 
         match &self.vantage_point {
-            VantagePoint::Command { urls, prefers_tls } => match urls.get(&member.name) {
-                Some(url) => Ok(NodeAddress { url: url.clone(), is_loopback: false }),
+            SurveyVantagePoint::Command { urls, prefers_tls } => match urls.get(&member.name) {
+                Some(url) => Ok(NodeHttpUrl { url: url.clone(), is_loopback: false }),
                 None => {
                     // A command may run on any machine.
                     let is_same_machine = false;
-                    select_address(member, *prefers_tls, is_same_machine).ok_or_else(no_listener)
+                    select_node_http_url(member, *prefers_tls, is_same_machine).ok_or_else(no_listener)
                 }
             },
-            VantagePoint::Node { machine: own_machine, has_certificate } => {
+            SurveyVantagePoint::Node { machine: own_machine, has_certificate } => {
                 let member_machine = member.machine_name();
                 let is_same_machine = member_machine == *own_machine;
                 let prefers_tls = false;
-                let address = select_address(member, prefers_tls, is_same_machine).ok_or_else(no_listener)?;
+                let address =
+                    select_node_http_url(member, prefers_tls, is_same_machine).ok_or_else(no_listener)?;
 
                 let is_remote = member_machine.is_some() && !is_same_machine;
                 if address.is_loopback && is_remote {
@@ -215,7 +219,7 @@ impl MeshClient {
                     address.url.starts_with("https") && member.requires_client_certificate;
                 if needs_certificate && !has_certificate {
                     return Err(NodeQueryError::new(
-                        QueryErrorKind::NotExposed,
+                        NodeQueryErrorKind::NotExposed,
                         "it requires a client certificate, but this node presents none",
                     ));
                 }
@@ -228,11 +232,15 @@ impl MeshClient {
 
 /// The error for a node that listens on another machine's loopback interface.
 pub(super) fn loopback_only_error() -> NodeQueryError {
-    NodeQueryError::new(QueryErrorKind::NotExposed, "it listens on loopback only, on another machine")
+    NodeQueryError::new(NodeQueryErrorKind::NotExposed, "it listens on loopback only, on another machine")
 }
 
 /// The HTTP address of `member`. Uses the TLS listener if the caller prefers it or cannot reach the plain one.
-fn select_address(member: &RosterMember, prefers_tls: bool, is_same_machine: bool) -> Option<NodeAddress> {
+fn select_node_http_url(
+    member: &RosterMember,
+    prefers_tls: bool,
+    is_same_machine: bool,
+) -> Option<NodeHttpUrl> {
     let is_loopback = |listener: SocketAddr| listener.ip().to_canonical().is_loopback();
 
     let is_plain_reachable = member.http.is_some_and(|http| is_same_machine || !is_loopback(http));
@@ -248,7 +256,7 @@ fn select_address(member: &RosterMember, prefers_tls: bool, is_same_machine: boo
         _ => listener.ip().to_string(),
     };
 
-    Some(NodeAddress {
+    Some(NodeHttpUrl {
         url: format!("{scheme}://{}", Endpoint { host, port: listener.port() }),
         is_loopback: is_loopback(listener) || (is_wildcard && member.machine_name().is_none()),
     })
@@ -268,17 +276,17 @@ mod tests {
             .members
     }
 
-    fn mesh_client(vantage_point: VantagePoint) -> MeshClient {
-        MeshClient::new("m", vantage_point, EndpointFetcher::new(STATUS_TIMEOUTS, Default::default()))
+    fn mesh_client(vantage_point: SurveyVantagePoint) -> MeshStatusClient {
+        MeshStatusClient::new("m", vantage_point, NodeHttpFetcher::new(STATUS_TIMEOUTS, Default::default()))
     }
 
-    fn cli_client(prefers_tls: bool) -> MeshClient {
-        mesh_client(VantagePoint::Command { urls: HashMap::new(), prefers_tls })
+    fn cli_client(prefers_tls: bool) -> MeshStatusClient {
+        mesh_client(SurveyVantagePoint::Command { urls: HashMap::new(), prefers_tls })
     }
 
-    fn assert_url(client: &MeshClient, settings: &str, expected: Option<&str>) {
+    fn assert_url(client: &MeshStatusClient, settings: &str, expected: Option<&str>) {
         let url = client
-            .node_address(&parse_members(settings)[0])
+            .node_http_url(&parse_members(settings)[0])
             .ok()
             .map(|address| address.url);
         assert_eq!(url.as_deref(), expected, "{settings}");
@@ -303,7 +311,7 @@ mod tests {
     #[test]
     fn a_node_queries_only_addresses_that_can_respond() {
         let client_on = |machine: &str, has_certificate| {
-            mesh_client(VantagePoint::Node { machine: Some(machine.to_owned()), has_certificate })
+            mesh_client(SurveyVantagePoint::Node { machine: Some(machine.to_owned()), has_certificate })
         };
 
         assert_url(&client_on("eu", false), "host: EU", Some("http://127.0.0.1:9613"));

@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::metrics::CertificateView;
 use crate::status::next_hop::NextHopKind;
 use crate::status::problems::{self, Problem, ProblemSubject};
-use crate::status::{LinkView, NodeKind, NodeStatus, truncate_text};
+use crate::status::{LinkStatusView, NodeKind, NodeStatus, truncate_text};
 
 /// A database restart takes less time than this.
 const DATABASE_OUTAGE_THRESHOLD: Duration = Duration::from_secs(60);
@@ -23,10 +23,10 @@ const MAX_TEXT_CHARS: usize = 1000;
 
 /// The summary of a node that responded.
 #[derive(Debug, Clone, Default)]
-pub(super) struct NodeSummary {
+pub(super) struct SurveyedNodeSummary {
     /// The time on its clock.
     pub(super) clock_time: WallTime,
-    pub(super) stats: NodeStats,
+    pub(super) stats: SurveyedNodeStats,
     /// Worst first.
     pub(super) problems: Vec<Problem>,
     pub(super) producers: Vec<ProducerSummary>,
@@ -35,7 +35,7 @@ pub(super) struct NodeSummary {
 
 /// A node's statistics. Ages are measured by the node's own clock.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(crate) struct NodeStats {
+pub(crate) struct SurveyedNodeStats {
     pub(crate) version: Option<String>,
     /// The topology fingerprint, and how long the node has been running that topology.
     pub(crate) topology: Option<String>,
@@ -52,12 +52,12 @@ pub(crate) struct NodeStats {
     pub(crate) full_seconds: Option<u64>,
     pub(crate) draining_since_ms: Option<WallTime>,
     /// Links that are not up come first.
-    pub(crate) links: Vec<LinkSummary>,
+    pub(crate) links: Vec<SurveyedLinkStats>,
 }
 
 /// The statistics of one outbound connection.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(crate) struct LinkSummary {
+pub(crate) struct SurveyedLinkStats {
     pub(crate) name: String,
     pub(crate) state: LinkState,
     /// How long the link has been in this state.
@@ -85,11 +85,11 @@ pub(crate) struct ProducerSummary {
     pub(super) metrics_per_second: f64,
 }
 
-impl NodeSummary {
+impl SurveyedNodeSummary {
     pub(super) fn from_status(status: &NodeStatus) -> Self {
         Self {
             clock_time: status.now_ms,
-            stats: NodeStats::from_status(status),
+            stats: SurveyedNodeStats::from_status(status),
             problems: worst_problems(status),
             producers: top_producers(status),
             has_expired_certificate: status.certificates.iter().any(CertificateView::has_expired),
@@ -97,7 +97,7 @@ impl NodeSummary {
     }
 }
 
-impl NodeStats {
+impl SurveyedNodeStats {
     fn from_status(status: &NodeStatus) -> Self {
         let age_seconds = |time| status.now_ms.since(time).as_secs();
         let topology = status.topology.as_ref();
@@ -123,7 +123,7 @@ impl NodeStats {
             draining_since_ms: status.draining_since_ms,
             links: links
                 .into_iter()
-                .map(|link| LinkSummary::from_status(link, status))
+                .map(|link| SurveyedLinkStats::from_status(link, status))
                 .collect(),
         }
     }
@@ -186,8 +186,8 @@ fn diagnose_legacy_node(status: &NodeStatus) -> Vec<Problem> {
     problems
 }
 
-impl LinkSummary {
-    fn from_status(link: &LinkView, status: &NodeStatus) -> Self {
+impl SurveyedLinkStats {
+    fn from_status(link: &LinkStatusView, status: &NodeStatus) -> Self {
         let backlog = status.spool.links.iter().find(|report| report.name == link.name);
         let node = link
             .next_hops
@@ -239,7 +239,7 @@ fn unreachable_databases(status: &NodeStatus) -> Vec<String> {
         .collect()
 }
 
-fn database_name(link: &LinkView) -> Option<String> {
+fn database_name(link: &LinkStatusView) -> Option<String> {
     let next_hop = link
         .next_hops
         .iter()

@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use forwarder::{RoundedDuration, WallTime};
 use serde::Serialize;
-use topology::model::RosterDatabase;
+use topology::model::DatabaseIdentity;
 
 use self::watermarks::DatabaseWatermark;
-use super::fetch::QueryErrorKind;
-use super::node_summary::{MAX_PRODUCERS, NodeStats, ProducerSummary};
+use super::fetch::NodeQueryErrorKind;
+use super::node_summary::{MAX_PRODUCERS, ProducerSummary, SurveyedNodeStats};
 use super::rabbitmq::BrokerQueueStats;
 use super::results::SurveyResults;
 use crate::status::problems::{Problem, ProblemSubject, Severity};
@@ -44,7 +44,7 @@ pub(crate) struct MeshOverview {
     /// The problems that require action, worst first.
     pub(crate) problems: Vec<MeshProblem>,
     /// All agents, brokers and consumers, worst first.
-    pub(crate) nodes: Vec<NodeView>,
+    pub(crate) nodes: Vec<MeshNodeView>,
     /// The top producers across all responding agents, largest first.
     producers: Vec<ProducerSummary>,
 }
@@ -79,13 +79,13 @@ enum ProblemScope {
 
 /// A node of the mesh.
 #[derive(Debug, Serialize)]
-pub(crate) struct NodeView {
+pub(crate) struct MeshNodeView {
     pub(crate) name: String,
     pub(crate) kind: NodeKind,
     pub(crate) region: Option<String>,
     pub(crate) level: HealthLevel,
     #[serde(with = "as_word")]
-    pub(crate) state: NodeState,
+    pub(crate) state: MeshNodeState,
     /// Whether the node responded to the query.
     #[serde(rename = "answers")]
     pub(crate) has_responded: bool,
@@ -96,12 +96,12 @@ pub(crate) struct NodeView {
     sends_to: Vec<String>,
     fetches_from: Vec<String>,
     /// The databases that it writes to, according to the topology.
-    writes_to: Vec<RosterDatabase>,
+    writes_to: Vec<DatabaseIdentity>,
     /// The node's watermark in each database, earliest first.
     #[serde(rename = "complete")]
     pub(crate) watermarks: Vec<DatabaseWatermark>,
     #[serde(flatten)]
-    pub(crate) stats: NodeStats,
+    pub(crate) stats: SurveyedNodeStats,
     /// The queues of a broker.
     pub(crate) queues: Vec<BrokerQueueStats>,
 }
@@ -121,7 +121,7 @@ pub(crate) enum HealthLevel {
 /// The state word of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "lowercase")]
-pub(crate) enum NodeState {
+pub(crate) enum MeshNodeState {
     /// The state is just the health level.
     #[strum(transparent)]
     Rated(HealthLevel),
@@ -147,18 +147,18 @@ pub(crate) enum NodeState {
 impl MeshOverview {
     /// Evaluates a survey that finished at `now`.
     pub(crate) fn from_results(mesh: &str, results: SurveyResults<'_>, now: WallTime) -> Self {
-        let (mut nodes, mut problems) = members::rate_members(&results, now);
+        let (mut nodes, mut problems) = members::member_views_and_problems(&results, now);
         watermarks::set_site_watermarks(&results, &mut nodes, now);
         topologies::report_topology_mismatches(&mut nodes, &mut problems);
 
         // A database is reported with the worst of its causes.
-        problems.sort_by_key(MeshProblem::rank);
-        databases::report_database_outages(&mut nodes, &mut problems);
-        brokers::rate_brokers(&results, &mut nodes, &mut problems);
-        sites::rate_sites(&results, &mut nodes, &mut problems, now);
+        problems.sort_by_key(MeshProblem::sort_key);
+        databases::escalate_database_outages(&mut nodes, &mut problems);
+        brokers::add_brokers_and_queue_problems(&results, &mut nodes, &mut problems);
+        sites::assess_sites_by_watermark(&results, &mut nodes, &mut problems, now);
         problems.extend(skipped_nodes_problem(&results));
 
-        problems.sort_by_key(MeshProblem::rank);
+        problems.sort_by_key(MeshProblem::sort_key);
         let problems = members::merge_node_outages(problems, &nodes);
         let problems = merge_duplicate_problems(problems);
         sort_worst_first(&mut nodes, &problems);
@@ -178,7 +178,7 @@ impl MeshOverview {
 }
 
 /// Sorts `nodes` by level, and then by their first mention in `problems`.
-fn sort_worst_first(nodes: &mut [NodeView], problems: &[MeshProblem]) {
+fn sort_worst_first(nodes: &mut [MeshNodeView], problems: &[MeshProblem]) {
     const NOT_MENTIONED: (usize, usize) = (usize::MAX, 0);
 
     let mut first_mentions = HashMap::new();
@@ -229,7 +229,7 @@ impl MeshProblem {
     }
 
     /// Lower is worse. An ongoing loss sorts before a node that is down, but after the queue that may be causing it.
-    fn rank(&self) -> impl Ord + use<> {
+    fn sort_key(&self) -> impl Ord + use<> {
         let problem = &self.problem;
         // Only the scopes that are larger than a node take precedence over the phase of the impact.
         let coarse_scope = self.scope.min(ProblemScope::Node);
@@ -237,7 +237,7 @@ impl MeshProblem {
     }
 }
 
-impl NodeView {
+impl MeshNodeView {
     /// Creates a node in the unknown state.
     fn unknown(name: &str, kind: NodeKind) -> Self {
         Self {
@@ -245,36 +245,36 @@ impl NodeView {
             kind,
             region: None,
             level: HealthLevel::Unknown,
-            state: NodeState::Rated(HealthLevel::Unknown),
+            state: MeshNodeState::Rated(HealthLevel::Unknown),
             has_responded: false,
             description: String::new(),
             sends_to: Vec::new(),
             fetches_from: Vec::new(),
             writes_to: Vec::new(),
             watermarks: Vec::new(),
-            stats: NodeStats::default(),
+            stats: SurveyedNodeStats::default(),
             queues: Vec::new(),
         }
     }
 
     /// Whether this is an agent or consumer whose state is entirely unknown.
     pub(crate) fn is_unobserved(&self) -> bool {
-        self.kind != NodeKind::Broker && self.state == NodeState::Rated(HealthLevel::Unknown)
+        self.kind != NodeKind::Broker && self.state == MeshNodeState::Rated(HealthLevel::Unknown)
     }
 
     /// Whether the node is dead, or has been silent or unresponsive for minutes.
     fn is_down(&self) -> bool {
         !self.has_responded
             && self.level == HealthLevel::Critical
-            && !matches!(self.state, NodeState::Rated(_))
+            && !matches!(self.state, MeshNodeState::Rated(_))
     }
 
     /// Sets the health level, which also becomes the state.
     fn set_level(&mut self, level: HealthLevel, description: String) {
-        self.set_state(level, NodeState::Rated(level), description);
+        self.set_state(level, MeshNodeState::Rated(level), description);
     }
 
-    fn set_state(&mut self, level: HealthLevel, state: NodeState, description: String) {
+    fn set_state(&mut self, level: HealthLevel, state: MeshNodeState, description: String) {
         self.level = level;
         self.state = state;
         self.description = description;
@@ -330,7 +330,7 @@ fn merge_duplicate_problems(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
 fn skipped_nodes_problem(results: &SurveyResults<'_>) -> Option<MeshProblem> {
     let count = results
         .failures()
-        .filter(|(_, error)| error.kind == QueryErrorKind::Skipped)
+        .filter(|(_, error)| error.kind == NodeQueryErrorKind::Skipped)
         .count();
     if count == 0 {
         return None;

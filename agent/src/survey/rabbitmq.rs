@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use forwarder::connect::passcode;
-use forwarder::http::{HttpGetError, StatusCode, StreamingResponse, Uri};
+use forwarder::http::{HttpGetError, StatusCode, StreamingHttpResponse, Uri};
 use forwarder::tls::LazyTlsCredentials;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use topology::model::{HttpUrl, ManagementApi, RosterBroker};
+use topology::model::{HttpUrl, RabbitMqApiSettings, RosterBroker};
 
-use super::fetch::{NodeQueryError, QueryErrorKind};
+use super::fetch::{NodeQueryError, NodeQueryErrorKind};
 use crate::status::problems::replace_backticks;
 
 /// Each queue needs its own request. Listing all queues would be expensive on a shared broker with thousands of them.
@@ -23,8 +23,8 @@ const ALARMS_ENDPOINT: &str = "health/checks/alarms";
 /// The state of a RabbitMQ cluster.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RabbitMqClusterState {
-    pub(super) hosts: Vec<BrokerHost>,
-    pub(super) alarms: Vec<ResourceAlarm>,
+    pub(super) hosts: Vec<RabbitMqNodeState>,
+    pub(super) alarms: Vec<RabbitMqResourceAlarm>,
     /// The queues of the mesh that exist.
     pub(super) queues: Vec<BrokerQueueStats>,
 }
@@ -32,7 +32,7 @@ pub(super) struct RabbitMqClusterState {
 /// One cluster node.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
-pub(super) struct BrokerHost {
+pub(super) struct RabbitMqNodeState {
     pub(super) name: String,
     pub(super) running: Option<bool>,
 }
@@ -40,18 +40,18 @@ pub(super) struct BrokerHost {
 /// An entry in the node list. Before RabbitMQ 3.8.10, only this list reports alarms.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
-struct ClusterNodeEntry {
+struct RabbitMqNodeListEntry {
     #[serde(flatten)]
-    host: BrokerHost,
+    host: RabbitMqNodeState,
     disk_free_alarm: Option<bool>,
     mem_alarm: Option<bool>,
 }
 
-impl ClusterNodeEntry {
-    fn alarms(&self) -> impl Iterator<Item = ResourceAlarm> {
+impl RabbitMqNodeListEntry {
+    fn alarms(&self) -> impl Iterator<Item = RabbitMqResourceAlarm> {
         let flags = [("disk", self.disk_free_alarm), ("memory", self.mem_alarm)];
         let raised_flags = flags.into_iter().filter(|(_, flag)| *flag == Some(true));
-        raised_flags.map(|(resource, _)| ResourceAlarm {
+        raised_flags.map(|(resource, _)| RabbitMqResourceAlarm {
             node: self.host.name.clone(),
             resource: resource.to_owned(),
         })
@@ -61,7 +61,7 @@ impl ClusterNodeEntry {
 /// A node that is short of a resource.
 #[derive(Debug, Clone, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
-pub(super) struct ResourceAlarm {
+pub(super) struct RabbitMqResourceAlarm {
     pub(super) node: String,
     /// Such as `disk space` or `memory`.
     pub(super) resource: String,
@@ -71,9 +71,9 @@ pub(super) struct ResourceAlarm {
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
 #[serde(tag = "status", rename_all = "snake_case")]
-enum AlarmCheckResponse {
+enum RabbitMqAlarmResponse {
     Ok,
-    Failed { alarms: Vec<ResourceAlarm> },
+    Failed { alarms: Vec<RabbitMqResourceAlarm> },
 }
 
 /// A queue. RabbitMQ has no statistics for it in its first few seconds, or while its node is down.
@@ -87,7 +87,7 @@ pub(crate) struct BrokerQueueStats {
 }
 
 /// One address of the API.
-struct ManagementApiClient<'a> {
+struct RabbitMqApiClient<'a> {
     url: &'a HttpUrl,
     headers: &'a [(&'static str, String)],
     tls: &'a LazyTlsCredentials,
@@ -97,41 +97,41 @@ struct ManagementApiClient<'a> {
 /// Tries the addresses of `management` in order. `timeout` is the timeout per request.
 pub(super) async fn query_broker(
     broker: &RosterBroker,
-    management: &ManagementApi,
+    management: &RabbitMqApiSettings,
     timeout: Duration,
 ) -> Result<RabbitMqClusterState, NodeQueryError> {
     // Only hosts that run surveys need the passcode file.
     let authorization =
         passcode::load_authorization_header(Some(&management.login), Some(&management.passcode_file))
             .await
-            .map_err(|error| NodeQueryError::new(QueryErrorKind::NotExposed, error.to_string()))?;
+            .map_err(|error| NodeQueryError::new(NodeQueryErrorKind::NotExposed, error.to_string()))?;
     let mut headers = Vec::new();
     if let Some(authorization) = authorization {
         headers.push(("authorization", authorization));
     }
     let tls = LazyTlsCredentials::new(management.tls.clone());
 
-    let mut failure = NodeQueryError::new(QueryErrorKind::NotExposed, String::new());
+    let mut failure = NodeQueryError::new(NodeQueryErrorKind::NotExposed, String::new());
     for url in &management.urls {
-        let api = ManagementApiClient { url, headers: &headers, tls: &tls, timeout };
+        let api = RabbitMqApiClient { url, headers: &headers, tls: &tls, timeout };
         match api.fetch_cluster_state(broker).await {
             Ok(state) => return Ok(state),
             // Keep the first unexpected response, which says more than an unreachable address.
-            Err(_) if failure.kind == QueryErrorKind::UnexpectedResponse => {}
+            Err(_) if failure.kind == NodeQueryErrorKind::UnexpectedResponse => {}
             Err(error) => failure = error,
         }
     }
     Err(failure)
 }
 
-impl ManagementApiClient<'_> {
+impl RabbitMqApiClient<'_> {
     async fn fetch_cluster_state(
         &self,
         broker: &RosterBroker,
     ) -> Result<RabbitMqClusterState, NodeQueryError> {
         let login_remedy = "Write the user's passcode to `passcode_file`, and tag the user: \
                             `rabbitmqctl set_user_tags LOGIN monitoring`";
-        let hosts: Option<Vec<ClusterNodeEntry>> = self
+        let hosts: Option<Vec<RabbitMqNodeListEntry>> = self
             .get_json("nodes?columns=name,running,disk_free_alarm,mem_alarm", login_remedy)
             .await?;
         let hosts = hosts.ok_or_else(|| {
@@ -139,9 +139,9 @@ impl ManagementApiClient<'_> {
         })?;
 
         let alarms = match self.get_json(ALARMS_ENDPOINT, login_remedy).await? {
-            Some(AlarmCheckResponse::Ok) => Vec::new(),
-            Some(AlarmCheckResponse::Failed { alarms }) => alarms,
-            None => hosts.iter().flat_map(ClusterNodeEntry::alarms).collect(),
+            Some(RabbitMqAlarmResponse::Ok) => Vec::new(),
+            Some(RabbitMqAlarmResponse::Failed { alarms }) => alarms,
+            None => hosts.iter().flat_map(RabbitMqNodeListEntry::alarms).collect(),
         };
 
         let hosts = hosts.into_iter().map(|entry| entry.host).collect();
@@ -193,7 +193,7 @@ impl ManagementApiClient<'_> {
         };
 
         let request = async {
-            let response = Box::pin(StreamingResponse::get_with_status_check(
+            let response = Box::pin(StreamingHttpResponse::get_with_status_check(
                 is_expected_status,
                 &url,
                 self.headers,
@@ -214,7 +214,7 @@ impl ManagementApiClient<'_> {
                     .unexpected_response_error(&format!("rejected the `management` login. {login_remedy}")))
             }
             Err(error @ (HttpGetError::Http(_) | HttpGetError::Timeout(_))) => Err(NodeQueryError {
-                kind: QueryErrorKind::Unreachable,
+                kind: NodeQueryErrorKind::Unreachable,
                 text: format!("cannot read {}: {}", self.url, replace_backticks(&error.to_string())),
             }),
             Err(error) => {
@@ -225,7 +225,7 @@ impl ManagementApiClient<'_> {
     }
 
     fn unexpected_response_error(&self, description: &str) -> NodeQueryError {
-        NodeQueryError::new(QueryErrorKind::UnexpectedResponse, format!("{} {description}", self.url))
+        NodeQueryError::new(NodeQueryErrorKind::UnexpectedResponse, format!("{} {description}", self.url))
     }
 }
 
@@ -257,7 +257,7 @@ agents: {{ us: {{ forward: {{ to: mq }} }} }}"
             .roster();
         let broker = &roster.brokers[0];
         let url = &broker.management.as_ref().unwrap().urls[0];
-        let api = ManagementApiClient {
+        let api = RabbitMqApiClient {
             url,
             headers: &[],
             tls: &LazyTlsCredentials::default(),
@@ -281,8 +281,8 @@ agents: {{ us: {{ forward: {{ to: mq }} }} }}"
 
     #[test]
     fn api_responses_keep_their_format() {
-        crate::formats::assert_round_trip::<ClusterNodeEntry>("rabbitmq_host");
-        crate::formats::assert_round_trip::<Vec<AlarmCheckResponse>>("rabbitmq_health");
+        crate::formats::assert_round_trip::<RabbitMqNodeListEntry>("rabbitmq_host");
+        crate::formats::assert_round_trip::<Vec<RabbitMqAlarmResponse>>("rabbitmq_health");
         crate::formats::assert_round_trip::<BrokerQueueStats>("rabbitmq_queue");
     }
 }

@@ -8,11 +8,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use topology::model::{MeshRoster, RosterMember};
 
-use super::fetch::{NodeQueryError, QueryErrorKind};
-use super::mesh_client::{MeshClient, loopback_only_error};
-use super::node_summary::NodeSummary;
+use super::fetch::{NodeQueryError, NodeQueryErrorKind};
+use super::mesh_client::{MeshStatusClient, loopback_only_error};
+use super::node_summary::SurveyedNodeSummary;
 use super::rabbitmq::{self, RabbitMqClusterState};
-use crate::delivery::watermark::{BEHIND_THRESHOLD, LATE_THRESHOLD, STALL_TIMEOUT, SiteState, WatermarkView};
+use crate::delivery::watermark::{
+    BEHIND_THRESHOLD, LATE_THRESHOLD, STALL_TIMEOUT, SiteWatermarkStatus, WatermarkView,
+};
 use crate::status::health::HealthReport;
 use crate::status::{NodeStatus, truncate_text};
 
@@ -34,7 +36,7 @@ pub(crate) struct SurveyResults<'r> {
 /// An agent or a consumer.
 #[derive(Debug)]
 pub(super) struct SurveyedNode {
-    pub(super) response: Result<NodeSummary, NodeQueryError>,
+    pub(super) response: Result<SurveyedNodeSummary, NodeQueryError>,
     pub(super) peer_report: Option<PeerContactReport>,
     /// When surveys stopped getting a response, if an earlier survey got one.
     pub(super) lost_since: Option<WallTime>,
@@ -70,7 +72,7 @@ impl SurveyedNode {
 
         Self {
             response: Err(NodeQueryError::new(
-                QueryErrorKind::Skipped,
+                NodeQueryErrorKind::Skipped,
                 "the survey timed out before querying it",
             )),
             peer_report: None,
@@ -90,7 +92,7 @@ impl PeerContactReport {
             (health, None) | (None, health) => health,
         };
 
-        let latest_report = if self.staleness() <= other.staleness() {
+        let latest_report = if self.recency_sort_key() <= other.recency_sort_key() {
             self
         } else {
             other
@@ -99,7 +101,7 @@ impl PeerContactReport {
     }
 
     /// A sort key that puts the most recent contact first. The name of the peer breaks a tie.
-    fn staleness(&self) -> (bool, u64, &str) {
+    fn recency_sort_key(&self) -> (bool, u64, &str) {
         // A peer that has never heard from the node counts from its own startup.
         let has_no_contact = self.backlog_metrics.is_none() && !self.is_silent;
         (has_no_contact, self.age_seconds, &self.reporter)
@@ -121,7 +123,7 @@ impl<'r> SurveyResults<'r> {
     /// responses received so far are kept.
     pub(crate) async fn query_mesh(
         &mut self,
-        client: &MeshClient,
+        client: &MeshStatusClient,
         members: Vec<&RosterMember>,
         mut on_status: impl FnMut(NodeStatus),
     ) {
@@ -167,7 +169,7 @@ impl<'r> SurveyResults<'r> {
     }
 
     /// Discounts loopback failures for nodes that run on another machine.
-    pub(super) fn discount_remote_loopback_failures(&mut self, client: &MeshClient) {
+    pub(super) fn discount_remote_loopback_failures(&mut self, client: &MeshStatusClient) {
         let members = &self.roster.members;
         let loopback_members: Vec<_> = members
             .iter()
@@ -215,7 +217,7 @@ fn record_node_response(
 ) {
     if let Some(node) = nodes.get_mut(name) {
         node.response = match response {
-            Ok(status) => Ok(NodeSummary::from_status(status)),
+            Ok(status) => Ok(SurveyedNodeSummary::from_status(status)),
             Err(error) => Err(NodeQueryError::new(error.kind, truncate_text(&error.text, MAX_REASON_CHARS))),
         };
     }
@@ -256,7 +258,7 @@ fn record_watermarks(nodes: &mut HashMap<&str, SurveyedNode>, writer_name: &str,
             .until_ms
             .filter(|until| (WallTime::EPOCH..=status.now_ms).contains(until));
         let state = match watermark.state {
-            SiteState::Unknown => site_state_from_age(until_ms, status.now_ms),
+            SiteWatermarkStatus::Unknown => site_state_from_age(until_ms, status.now_ms),
             state => state,
         };
 
@@ -300,11 +302,11 @@ fn record_peer_reports(nodes: &mut HashMap<&str, SurveyedNode>, reporter: &str, 
 }
 
 /// Rates a watermark from release 0.2.0, which does not report whether it is advancing.
-fn site_state_from_age(until: Option<WallTime>, now: WallTime) -> SiteState {
+fn site_state_from_age(until: Option<WallTime>, now: WallTime) -> SiteWatermarkStatus {
     match until.map(|until| now.since(until)) {
-        None => SiteState::Unknown,
-        Some(age) if age < BEHIND_THRESHOLD => SiteState::Current,
-        Some(age) if age < LATE_THRESHOLD + STALL_TIMEOUT => SiteState::Behind,
-        Some(_) => SiteState::Stalled,
+        None => SiteWatermarkStatus::Unknown,
+        Some(age) if age < BEHIND_THRESHOLD => SiteWatermarkStatus::Current,
+        Some(age) if age < LATE_THRESHOLD + STALL_TIMEOUT => SiteWatermarkStatus::Behind,
+        Some(_) => SiteWatermarkStatus::Stalled,
     }
 }

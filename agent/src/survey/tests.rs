@@ -17,7 +17,7 @@ fn create_surveyor(own: &str, agents: &str) -> MeshSurveyor {
     let text = format!("mesh: m\nagents:\n  own: {{ host: own, {own} }}\n{agents}");
     let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}"));
     SurveyHistory::default().create_surveyor(
-        &mesh.view_for_node("own"),
+        &mesh.context_for_node("own"),
         "own",
         &mesh.agents[0].client_tls,
         &Clock::system(),
@@ -37,7 +37,7 @@ async fn request_overview(surveyor: &MeshSurveyor, surveys: &AtomicUsize) -> Val
         surveys.fetch_add(1, Ordering::Relaxed);
         Ok::<_, Infallible>(NodeStatus::default())
     };
-    serde_json::from_slice(&surveyor.overview_json(own_status).await.unwrap()).unwrap()
+    serde_json::from_slice(&surveyor.cached_or_new_survey_json(own_status).await.unwrap()).unwrap()
 }
 
 fn count_nodes_in_state(mesh: &Value, state: &str) -> usize {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use rustls::ServerConfig;
 use topology::model::TlsServerSettings;
 
-use super::set::{CertificateSet, CertificateSetError};
+use super::set::{ListenerTlsConfig, ListenerTlsConfigError};
 use super::{ClientCertPolicy, TlsSessionAcceptor};
 use crate::fingerprint::FileFingerprints;
 use crate::metrics::NodeMetrics;
@@ -24,7 +24,7 @@ pub(crate) struct ListenerCertificates {
 
 #[derive(Debug)]
 struct ActiveCertificate {
-    set: CertificateSet,
+    set: ListenerTlsConfig,
     /// The fingerprints of the files when they were last read.
     file_fingerprints: FileFingerprints,
     /// Whether the last reload failed.
@@ -34,9 +34,12 @@ struct ActiveCertificate {
 impl ListenerCertificates {
     /// Loads `files`. A certificate that has expired or is not yet valid is logged as an error but still used, because
     /// there is no alternative and the agent's other work must continue.
-    pub(crate) async fn load(files: &TlsServerSettings, clock: Clock) -> Result<Self, CertificateSetError> {
+    pub(crate) async fn load(
+        files: &TlsServerSettings,
+        clock: Clock,
+    ) -> Result<Self, ListenerTlsConfigError> {
         let file_fingerprints = read_fingerprints(files).await;
-        let set = CertificateSet::read(files, &clock).await?;
+        let set = ListenerTlsConfig::read(files, &clock).await?;
 
         if let Some(validity_error) = set.identity.certificate().validity_period_error(clock.now_seconds()) {
             let file = set.identity.cert_path().display();
@@ -65,7 +68,7 @@ impl ListenerCertificates {
 
         // A rejected certificate may become valid later without its file changing.
         if has_changed || self.current.lock().is_stale {
-            let result = self.read_valid_set().await;
+            let result = self.read_and_check_validity().await;
             self.apply_reload(result, file_fingerprints, has_changed);
         }
 
@@ -76,8 +79,8 @@ impl ListenerCertificates {
     }
 
     /// Reads the files, and rejects a certificate that has expired or is not valid yet.
-    async fn read_valid_set(&self) -> Result<CertificateSet, String> {
-        let set = CertificateSet::read(&self.files, &self.clock)
+    async fn read_and_check_validity(&self) -> Result<ListenerTlsConfig, String> {
+        let set = ListenerTlsConfig::read(&self.files, &self.clock)
             .await
             .map_err(|error| error.to_string())?;
         match set
@@ -94,7 +97,7 @@ impl ListenerCertificates {
 
     fn apply_reload(
         &self,
-        result: Result<CertificateSet, String>,
+        result: Result<ListenerTlsConfig, String>,
         file_fingerprints: FileFingerprints,
         has_changed: bool,
     ) {

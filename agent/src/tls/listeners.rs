@@ -12,28 +12,28 @@ use super::TlsSessionAcceptor;
 use crate::clients::accept_loop::ConnectionAcceptor;
 
 /// Returns the acceptor for a new connection, which a reload may change.
-type AcceptorProvider = Arc<dyn Fn() -> Option<TlsSessionAcceptor> + Send + Sync>;
+type CurrentTlsAcceptorFn = Arc<dyn Fn() -> Option<TlsSessionAcceptor> + Send + Sync>;
 
 /// The listeners of one protocol, which share its limits. Clones accept from the same sockets.
 #[derive(Clone, Default)]
-pub(crate) struct TcpListeners {
+pub(crate) struct PlainAndTlsListeners {
     plain: Arc<[TcpListener]>,
     tls: Arc<[TcpListener]>,
     /// Whether clients may speak HTTP/2.
     pub(crate) has_http2: bool,
-    acceptor_provider: Option<AcceptorProvider>,
+    acceptor_provider: Option<CurrentTlsAcceptorFn>,
 }
 
 /// The kind of listener that accepted a connection.
 #[derive(Debug, Clone)]
-pub(crate) enum ListenerKind {
+pub(crate) enum ConnectionSecurity {
     /// Without TLS.
     Plain,
     /// With TLS. The client still has to do the handshake.
     Tls(TlsSessionAcceptor),
 }
 
-impl TcpListeners {
+impl PlainAndTlsListeners {
     /// Combines plaintext and TLS listeners. Either list may be empty.
     pub(crate) fn new(
         plain: impl IntoIterator<Item = TcpListener>,
@@ -65,13 +65,13 @@ impl TcpListeners {
     }
 }
 
-impl ConnectionAcceptor for TcpListeners {
-    type Connection = (TcpStream, SocketAddr, ListenerKind);
+impl ConnectionAcceptor for PlainAndTlsListeners {
+    type Connection = (TcpStream, SocketAddr, ConnectionSecurity);
 
     async fn accept(&self) -> io::Result<Self::Connection> {
         let accept_plain = async {
             let (stream, peer) = accept_any(&self.plain).await?;
-            Ok((stream, peer, ListenerKind::Plain))
+            Ok((stream, peer, ConnectionSecurity::Plain))
         };
 
         let accept_tls = async {
@@ -86,7 +86,7 @@ impl ConnectionAcceptor for TcpListeners {
             if self.has_http2 {
                 acceptor = acceptor.with_http2();
             }
-            Ok((stream, peer, ListenerKind::Tls(acceptor)))
+            Ok((stream, peer, ConnectionSecurity::Tls(acceptor)))
         };
 
         tokio::select! {
@@ -105,7 +105,7 @@ async fn accept_any(listeners: &[TcpListener]) -> io::Result<(TcpStream, SocketA
     result
 }
 
-impl From<TcpListener> for TcpListeners {
+impl From<TcpListener> for PlainAndTlsListeners {
     fn from(plain: TcpListener) -> Self {
         Self::new(Some(plain), None)
     }

@@ -16,7 +16,7 @@ use super::ClientCertPolicy;
 
 /// A matching certificate, key and chain, together with the client CA.
 #[derive(Debug, Clone)]
-pub(super) struct CertificateSet {
+pub(super) struct ListenerTlsConfig {
     pub(super) identity: CertificateWithKey,
     client_cert_required: Arc<ServerConfig>,
     client_cert_optional: Arc<ServerConfig>,
@@ -24,7 +24,7 @@ pub(super) struct CertificateSet {
 
 /// Why the files cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CertificateSetError {
+pub(crate) enum ListenerTlsConfigError {
     /// A file is unreadable or invalid.
     #[error(transparent)]
     File(#[from] PemFileError),
@@ -38,9 +38,12 @@ pub(crate) enum CertificateSetError {
     },
 }
 
-impl CertificateSet {
+impl ListenerTlsConfig {
     /// Reads `files`.
-    pub(super) async fn read(files: &TlsServerSettings, clock: &Clock) -> Result<Self, CertificateSetError> {
+    pub(super) async fn read(
+        files: &TlsServerSettings,
+        clock: &Clock,
+    ) -> Result<Self, ListenerTlsConfigError> {
         let identity = CertificateWithKey::load(&files.identity).await?;
         let client_cas = match &files.client_ca {
             Some(file) => Some(TrustStore::from_file(file).await?),
@@ -72,8 +75,8 @@ fn build_server_config(
     client_cas: Option<&TrustStore>,
     policy: ClientCertPolicy,
     clock: &Clock,
-) -> Result<Arc<ServerConfig>, CertificateSetError> {
-    let config_error = |error: &dyn std::fmt::Display| CertificateSetError::Config {
+) -> Result<Arc<ServerConfig>, ListenerTlsConfigError> {
+    let config_error = |error: &dyn std::fmt::Display| ListenerTlsConfigError::Config {
         file: identity.cert_path().display().to_string(),
         message: error.to_string(),
     };

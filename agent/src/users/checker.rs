@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::users::error::AuthenticationError;
 use crate::users::keyed_hash::HmacTag;
-use crate::users::stored_hash::StoredHash;
+use crate::users::stored_hash::StoredPasscodeHash;
 
 /// Maximum number of concurrent checks. Each needs 19 MiB and 20 ms by default, or more up to the hash cost limits.
 const MAX_RUNNING_CHECKS: usize = 2;
@@ -24,7 +24,7 @@ const MAX_CHECKS_PER_NETWORK: usize = 128;
 const MAX_CHECKS_PER_FAILING_NETWORK: usize = 16;
 
 /// The function that checks a passcode. Tests pass in one that counts its calls.
-pub(super) type VerifyPasscodeFn = Arc<dyn Fn(&StoredHash, &[u8]) -> bool + Send + Sync>;
+pub(super) type VerifyPasscodeFn = Arc<dyn Fn(&StoredPasscodeHash, &[u8]) -> bool + Send + Sync>;
 
 /// Checks passcodes against hashes. Cheap to clone.
 #[derive(Clone)]
@@ -42,11 +42,11 @@ struct PendingPasscodeChecks(Arc<Mutex<HashMap<HmacTag, PendingPasscodeCheck>>>)
 #[derive(Debug)]
 struct PendingPasscodeCheck {
     network: IpAddr,
-    outcome: CheckOutcomeReceiver,
+    outcome: PasscodeMatchReceiver,
 }
 
 /// The result of a check, or `None` until it is known.
-type CheckOutcomeReceiver = watch::Receiver<Option<bool>>;
+type PasscodeMatchReceiver = watch::Receiver<Option<bool>>;
 
 /// Held by the caller that runs a check. If it is dropped without an outcome, a waiting caller takes over.
 #[derive(Debug)]
@@ -57,11 +57,11 @@ struct PasscodeCheckGuard {
 }
 
 /// How a caller gets the outcome of its check.
-enum SingleFlightRole {
+enum SharedPasscodeCheckRole {
     /// The caller runs the check.
     Leader(PasscodeCheckGuard),
     /// The caller waits for another caller's check.
-    Follower(CheckOutcomeReceiver),
+    Follower(PasscodeMatchReceiver),
 }
 
 impl PasscodeChecker {
@@ -76,12 +76,12 @@ impl PasscodeChecker {
     /// Returns whether `passcode` matches `hash`. `tag` identifies the combination of login, hash and passcode.
     /// `has_recent_failures` is whether logins from the client's `network` have failed recently. Cancel-safe: a check
     /// that has started continues for the other callers.
-    pub(super) async fn check(
+    pub(super) async fn verify_passcode(
         &self,
         tag: HmacTag,
         network: IpAddr,
         has_recent_failures: bool,
-        hash: &Arc<StoredHash>,
+        hash: &Arc<StoredPasscodeHash>,
         passcode: &[u8],
     ) -> Result<bool, AuthenticationError> {
         loop {
@@ -89,10 +89,10 @@ impl PasscodeChecker {
                 .pending_checks
                 .join_or_register(tag, network, has_recent_failures)?
             {
-                SingleFlightRole::Leader(guard) => {
+                SharedPasscodeCheckRole::Leader(guard) => {
                     return self.run_check(guard, Arc::clone(hash), passcode).await;
                 }
-                SingleFlightRole::Follower(mut receiver) => {
+                SharedPasscodeCheckRole::Follower(mut receiver) => {
                     // The wait fails if the other caller was cancelled before its check started.
                     if let Ok(outcome) = receiver.wait_for(Option::is_some).await {
                         return outcome.ok_or(AuthenticationError::Busy);
@@ -105,7 +105,7 @@ impl PasscodeChecker {
     async fn run_check(
         &self,
         guard: PasscodeCheckGuard,
-        hash: Arc<StoredHash>,
+        hash: Arc<StoredPasscodeHash>,
         passcode: &[u8],
     ) -> Result<bool, AuthenticationError> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
@@ -134,10 +134,10 @@ impl PendingPasscodeChecks {
         tag: HmacTag,
         network: IpAddr,
         has_recent_failures: bool,
-    ) -> Result<SingleFlightRole, AuthenticationError> {
+    ) -> Result<SharedPasscodeCheckRole, AuthenticationError> {
         let mut checks = self.0.lock();
         if let Some(check) = checks.get(&tag) {
-            return Ok(SingleFlightRole::Follower(check.outcome.clone()));
+            return Ok(SharedPasscodeCheckRole::Follower(check.outcome.clone()));
         }
         if checks.len() >= MAX_PENDING_CHECKS {
             return Err(AuthenticationError::Busy);
@@ -155,7 +155,7 @@ impl PendingPasscodeChecks {
 
         let (sender, receiver) = watch::channel(None);
         checks.insert(tag, PendingPasscodeCheck { network, outcome: receiver });
-        Ok(SingleFlightRole::Leader(PasscodeCheckGuard {
+        Ok(SharedPasscodeCheckRole::Leader(PasscodeCheckGuard {
             tag,
             outcome: sender,
             pending_checks: self.clone(),
@@ -245,14 +245,14 @@ pub(super) mod tests {
         counter: Arc<PasscodeCheckCounter>,
         checker: PasscodeChecker,
         key: HmacKey,
-        hash: Arc<StoredHash>,
+        hash: Arc<StoredPasscodeHash>,
     }
 
     impl CheckerFixture {
         fn new() -> Self {
             let counter = Arc::new(PasscodeCheckCounter::default());
             let checker = PasscodeChecker::new(counter.counting_verifier(CHECK_DELAY));
-            let hash = Arc::new(StoredHash::parse(&quick_hash("right")).unwrap());
+            let hash = Arc::new(StoredPasscodeHash::parse(&quick_hash("right")).unwrap());
             Self { counter, checker, key: HmacKey::generate().unwrap(), hash }
         }
 
@@ -261,7 +261,7 @@ pub(super) mod tests {
             let address = IpAddr::V4(network.into());
             let has_recent_failures = network == FAILING_NETWORK;
             self.checker
-                .check(tag, address, has_recent_failures, &self.hash, passcode.as_bytes())
+                .verify_passcode(tag, address, has_recent_failures, &self.hash, passcode.as_bytes())
                 .await
         }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use forwarder::connect::passcode::trim_invisible;
-use forwarder::log_throttle::OutageSummary;
+use forwarder::log_throttle::OutageLogSummary;
 use forwarder::{Clock, LogThrottle};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use topology::text::{SAVE_AS_UTF8, is_utf16};
 
 use crate::fingerprint::FileFingerprint;
-use crate::users::stored_hash::{ParseHashError, StoredHash};
+use crate::users::stored_hash::{ParsePasscodeHashError, StoredPasscodeHash};
 
 /// Maximum file size. A larger file cannot be a hash file.
 const MAX_HASH_FILE_BYTES: u64 = 4096;
@@ -29,20 +29,20 @@ pub(super) struct PasscodeHashFile {
     login: String,
     path: PathBuf,
     clock: Clock,
-    last_read: Mutex<HashFileState>,
+    last_read: Mutex<PasscodeHashFileState>,
 }
 
 /// The result of the last read.
 #[derive(Debug, Default)]
-struct HashFileState {
-    cached_hash: Option<(FileFingerprint, Arc<StoredHash>)>,
+struct PasscodeHashFileState {
+    cached_hash: Option<(FileFingerprint, Arc<StoredPasscodeHash>)>,
     error: Option<String>,
     log_throttle: LogThrottle,
 }
 
 /// A user whose `passcode_hash_file` cannot be used, in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LockedOutUser {
+pub(crate) struct UserWithUnusableHashFile {
     pub(crate) login: String,
     pub(crate) file: String,
     /// The error and its remedy.
@@ -51,7 +51,7 @@ pub(crate) struct LockedOutUser {
 
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
-enum HashFileError {
+enum PasscodeHashFileError {
     #[error("cannot be read ({0}): make it readable by the user that the agent runs as")]
     Read(#[from] std::io::Error),
     #[error("is not a regular file: put the hash on the first line of a file")]
@@ -61,7 +61,7 @@ enum HashFileError {
     #[error("is UTF-16: {SAVE_AS_UTF8}")]
     Utf16,
     #[error("has a first line that {0}")]
-    InvalidHash(#[from] ParseHashError),
+    InvalidHash(#[from] ParsePasscodeHashError),
 }
 
 /// Checks that the file at `path` contains a valid passcode hash.
@@ -76,7 +76,7 @@ impl PasscodeHashFile {
     }
 
     /// Returns the current hash. If the file is unusable, logs the reason and returns `None`.
-    pub(super) async fn load_or_log_error(&self) -> Option<Arc<StoredHash>> {
+    pub(super) async fn load_or_log_error(&self) -> Option<Arc<StoredPasscodeHash>> {
         let result = self.load().await;
 
         let mut last_read = self.last_read.lock();
@@ -91,7 +91,7 @@ impl PasscodeHashFile {
             }
             Err(error) => {
                 let message = error.to_string();
-                if let Some(OutageSummary { attempts, .. }) =
+                if let Some(OutageLogSummary { attempts, .. }) =
                     last_read.log_throttle.record_failure(Instant::now(), &message)
                 {
                     tracing::warn!(
@@ -106,9 +106,9 @@ impl PasscodeHashFile {
     }
 
     /// Returns the user if the file was unusable when last read.
-    pub(super) fn locked_out_user(&self) -> Option<LockedOutUser> {
+    pub(super) fn user_if_file_unusable(&self) -> Option<UserWithUnusableHashFile> {
         let error = self.last_read.lock().error.clone()?;
-        Some(LockedOutUser {
+        Some(UserWithUnusableHashFile {
             login: self.login.clone(),
             file: self.path.display().to_string(),
             fault: error,
@@ -116,11 +116,11 @@ impl PasscodeHashFile {
     }
 
     /// Returns the hash, reading the file only if it has changed.
-    async fn load(&self) -> Result<Arc<StoredHash>, HashFileError> {
+    async fn load(&self) -> Result<Arc<StoredPasscodeHash>, PasscodeHashFileError> {
         let metadata = tokio::fs::metadata(&self.path).await?;
         if !metadata.is_file() {
             // Opening a named pipe might block forever.
-            return Err(HashFileError::NotRegularFile);
+            return Err(PasscodeHashFileError::NotRegularFile);
         }
 
         if let Some((fingerprint, hash)) = &self.last_read.lock().cached_hash
@@ -142,22 +142,22 @@ impl PasscodeHashFile {
         Ok(hash)
     }
 
-    async fn read_and_parse(&self) -> Result<(FileFingerprint, StoredHash), HashFileError> {
+    async fn read_and_parse(&self) -> Result<(FileFingerprint, StoredPasscodeHash), PasscodeHashFileError> {
         let file = File::open(&self.path).await?;
         let fingerprint = FileFingerprint::from_metadata(&file.metadata().await?);
 
         let mut content = Vec::new();
         file.take(MAX_HASH_FILE_BYTES + 1).read_to_end(&mut content).await?;
         if content.len() as u64 > MAX_HASH_FILE_BYTES {
-            return Err(HashFileError::TooLarge);
+            return Err(PasscodeHashFileError::TooLarge);
         }
         if is_utf16(&content) {
-            return Err(HashFileError::Utf16);
+            return Err(PasscodeHashFileError::Utf16);
         }
 
-        let text = String::from_utf8(content).map_err(|_| ParseHashError::Malformed)?;
+        let text = String::from_utf8(content).map_err(|_| ParsePasscodeHashError::Malformed)?;
         let first_line = text.lines().next().unwrap_or_default();
-        let hash = StoredHash::parse(trim_invisible(first_line))?;
+        let hash = StoredPasscodeHash::parse(trim_invisible(first_line))?;
         Ok((fingerprint, hash))
     }
 }
@@ -226,10 +226,10 @@ mod tests {
 
         let error = load_error_message(&path).await;
         assert!(error.starts_with("cannot be read (No such file"), "{error}");
-        assert_eq!(load_error_message(dir.path()).await, HashFileError::NotRegularFile.to_string());
+        assert_eq!(load_error_message(dir.path()).await, PasscodeHashFileError::NotRegularFile.to_string());
         assert_eq!(
             load_error_message(Path::new("/dev/zero")).await,
-            HashFileError::NotRegularFile.to_string()
+            PasscodeHashFileError::NotRegularFile.to_string()
         );
 
         let valid_hash = quick_hash("right");
@@ -237,12 +237,12 @@ mod tests {
             std::fs::write(&path, content).unwrap();
             assert_eq!(
                 load_error_message(&path).await,
-                HashFileError::InvalidHash(ParseHashError::Malformed).to_string()
+                PasscodeHashFileError::InvalidHash(ParsePasscodeHashError::Malformed).to_string()
             );
         }
 
         std::fs::write(&path, [b'a'; 5000]).unwrap();
-        assert_eq!(load_error_message(&path).await, HashFileError::TooLarge.to_string());
+        assert_eq!(load_error_message(&path).await, PasscodeHashFileError::TooLarge.to_string());
 
         let file = hash_file(&path);
         assert!(file.load_or_log_error().await.is_none());

@@ -32,13 +32,13 @@ const MAX_BACKOFF_WAIT: Duration = Duration::from_secs(5);
 pub(super) const REJECTION_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of tracked scopes. A client could evict its own entry by failing with other logins, but those checks
 /// would take longer than the delay it avoids.
-const MAX_TRACKED_SOURCES: usize = 4096;
+const MAX_TRACKED_SCOPES: usize = 4096;
 /// An entry expires if its scope makes no attempt for this long after its delay ends.
 const PENALTY_TTL: Duration = Duration::from_secs(600);
 
 /// The key under which failed logins are counted and delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct LoginSource {
+pub(super) struct LoginBackoffScope {
     network: IpAddr,
     /// `None` stands for all logins of the network together.
     login: Option<HmacTag>,
@@ -46,7 +46,7 @@ pub(super) struct LoginSource {
 
 /// The scopes with recent failed logins.
 #[derive(Debug, Default)]
-pub(super) struct LoginBackoff(Mutex<HashMap<LoginSource, LoginPenalty>>);
+pub(super) struct LoginBackoff(Mutex<HashMap<LoginBackoffScope, LoginPenalty>>);
 
 #[derive(Debug, Clone, Copy)]
 struct LoginPenalty {
@@ -55,7 +55,7 @@ struct LoginPenalty {
     next_attempt_at: Instant,
 }
 
-impl LoginSource {
+impl LoginBackoffScope {
     pub(super) fn from_login(network: IpAddr, login: HmacTag) -> Self {
         Self { network, login: Some(login) }
     }
@@ -78,9 +78,9 @@ impl LoginSource {
 impl LoginBackoff {
     /// Waits until all `scopes` may make their next attempt. The call reserves that attempt, so concurrent attempts
     /// queue behind each other.
-    pub(super) async fn wait_for_next_attempt(
+    pub(super) async fn reserve_and_wait_for_attempt(
         &self,
-        scopes: &[LoginSource],
+        scopes: &[LoginBackoffScope],
     ) -> Result<(), AuthenticationError> {
         match self.reserve_next_attempt(scopes) {
             Ok(None) => Ok(()),
@@ -96,7 +96,7 @@ impl LoginBackoff {
     }
 
     /// Whether `scope` has recent failed logins.
-    pub(super) fn has_recent_failures(&self, scope: &LoginSource) -> bool {
+    pub(super) fn has_recent_failures(&self, scope: &LoginBackoffScope) -> bool {
         let now = Instant::now();
         self.0
             .lock()
@@ -105,12 +105,12 @@ impl LoginBackoff {
     }
 
     /// Records a failed attempt for `scopes`.
-    pub(super) fn record_failure(&self, scopes: &[LoginSource]) {
+    pub(super) fn record_failure(&self, scopes: &[LoginBackoffScope]) {
         let now = Instant::now();
         let mut penalties = self.0.lock();
 
         for &scope in scopes {
-            if penalties.len() >= MAX_TRACKED_SOURCES && !penalties.contains_key(&scope) {
+            if penalties.len() >= MAX_TRACKED_SCOPES && !penalties.contains_key(&scope) {
                 evict_penalties(&mut penalties, now);
             }
 
@@ -128,7 +128,7 @@ impl LoginBackoff {
     }
 
     /// Records a successful attempt, which resets the backoff for `scopes`.
-    pub(super) fn record_success(&self, scopes: &[LoginSource]) {
+    pub(super) fn record_success(&self, scopes: &[LoginBackoffScope]) {
         let mut penalties = self.0.lock();
         for scope in scopes {
             penalties.remove(scope);
@@ -136,7 +136,10 @@ impl LoginBackoff {
     }
 
     /// Reserves the next attempt and returns its time, or `None` if it may be made at once.
-    fn reserve_next_attempt(&self, scopes: &[LoginSource]) -> Result<Option<Instant>, AuthenticationError> {
+    fn reserve_next_attempt(
+        &self,
+        scopes: &[LoginBackoffScope],
+    ) -> Result<Option<Instant>, AuthenticationError> {
         let now = Instant::now();
         let mut penalties = self.0.lock();
 
@@ -169,9 +172,9 @@ impl LoginBackoff {
 }
 
 /// Frees a slot by removing expired penalties and, if necessary, the penalty that ends soonest.
-fn evict_penalties(penalties: &mut HashMap<LoginSource, LoginPenalty>, now: Instant) {
+fn evict_penalties(penalties: &mut HashMap<LoginBackoffScope, LoginPenalty>, now: Instant) {
     penalties.retain(|_, penalty| !penalty.is_expired(now));
-    if penalties.len() < MAX_TRACKED_SOURCES {
+    if penalties.len() < MAX_TRACKED_SCOPES {
         return;
     }
 
@@ -195,18 +198,18 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn login_source(number: u32) -> LoginSource {
+    fn login_source(number: u32) -> LoginBackoffScope {
         let key = HmacKey::generate().unwrap();
-        LoginSource::from_login(address("192.0.2.1"), key.compute_tag(&[&number.to_le_bytes()]))
+        LoginBackoffScope::from_login(address("192.0.2.1"), key.compute_tag(&[&number.to_le_bytes()]))
     }
 
     /// How long the next attempt waits.
     async fn measure_wait(
         penalties: &LoginBackoff,
-        scopes: &[LoginSource],
+        scopes: &[LoginBackoffScope],
     ) -> Result<Duration, AuthenticationError> {
         let start = Instant::now();
-        penalties.wait_for_next_attempt(scopes).await?;
+        penalties.reserve_and_wait_for_attempt(scopes).await?;
         Ok(start.elapsed())
     }
 
@@ -235,21 +238,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_delay_of_a_whole_network_is_shorter_than_that_of_a_login() {
         let penalties = LoginBackoff::default();
-        let network = LoginSource::from_network(address("192.0.2.1"));
+        let network = LoginBackoffScope::from_network(address("192.0.2.1"));
         for number in 0..100 {
             penalties.record_failure(&[login_source(number), network]);
         }
 
         assert_eq!(measure_wait(&penalties, &[login_source(1000), network]).await, Ok(MAX_NETWORK_DELAY));
         assert_eq!(measure_wait(&penalties, &[login_source(1001)]).await, Ok(Duration::ZERO));
-        let other_network = LoginSource::from_network(address("192.0.2.2"));
+        let other_network = LoginBackoffScope::from_network(address("192.0.2.2"));
         assert_eq!(measure_wait(&penalties, &[other_network]).await, Ok(Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_long_delay_of_one_login_hardly_delays_others_of_its_network() {
         let penalties = LoginBackoff::default();
-        let network = LoginSource::from_network(address("192.0.2.1"));
+        let network = LoginBackoffScope::from_network(address("192.0.2.1"));
         let failing_sources = [login_source(1), network];
         let other_sources = [login_source(2), network];
         for _ in 0..10 {
@@ -304,12 +307,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_list_of_penalties_is_bounded() {
         let penalties = LoginBackoff::default();
-        let scopes: Vec<LoginSource> = (0..5000).map(login_source).collect();
+        let scopes: Vec<LoginBackoffScope> = (0..5000).map(login_source).collect();
 
         penalties.record_failure(&scopes[..1]);
         tokio::time::advance(Duration::from_millis(1)).await;
         penalties.record_failure(&scopes[1..]);
-        assert_eq!(penalties.0.lock().len(), MAX_TRACKED_SOURCES);
+        assert_eq!(penalties.0.lock().len(), MAX_TRACKED_SCOPES);
         assert_eq!(
             measure_wait(&penalties, &scopes[..1]).await,
             Ok(Duration::ZERO),

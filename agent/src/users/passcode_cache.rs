@@ -27,7 +27,7 @@ const MAX_WRONG_PASSCODES: usize = 256;
 /// The keyed hash of one user's correct passcode. A user has only one valid passcode at a time. The tag covers the
 /// login, stored hash and passcode, so changing the stored hash invalidates it.
 #[derive(Debug, Default)]
-pub(super) struct PasscodeCache(Mutex<PasscodeCacheState>);
+pub(super) struct CorrectPasscodeCache(Mutex<PasscodeCacheState>);
 
 #[derive(Debug, Default)]
 struct PasscodeCacheState {
@@ -39,13 +39,13 @@ struct PasscodeCacheState {
     next_lookup_at: Option<Instant>,
 }
 
-impl PasscodeCache {
+impl CorrectPasscodeCache {
     /// Whether `tag` is cached as correct.
     pub(super) fn contains(&self, tag: &HmacTag) -> bool {
         self.0.lock().is_correct(tag)
     }
 
-    /// Like [`PasscodeCache::contains`], for an attempt that may be a guess. Also returns `false` if the rate limit is
+    /// Like [`CorrectPasscodeCache::contains`], for an attempt that may be a guess. Also returns `false` if the rate limit is
     /// exceeded.
     pub(super) fn look_up_rate_limited(&self, tag: &HmacTag) -> bool {
         let now = Instant::now();
@@ -112,7 +112,7 @@ mod tests {
         let key = HmacKey::generate().unwrap();
         let old = key.compute_tag(&[b"old"]);
         let new = key.compute_tag(&[b"new"]);
-        let cache = PasscodeCache::default();
+        let cache = CorrectPasscodeCache::default();
         assert!(!cache.contains(&old));
 
         cache.insert(old);
@@ -125,7 +125,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn guesses_get_a_hundred_cache_lookups_per_second() {
         let correct_tag = HmacKey::generate().unwrap().compute_tag(&[b"right"]);
-        let cache = PasscodeCache::default();
+        let cache = CorrectPasscodeCache::default();
         cache.insert(correct_tag);
         let count_hits = || {
             (0..10_000)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use line::{LineRevision, RejectionReason, ValidatedLines};
+use line::{LineRevisionAction, RejectionReason, ValidatedLines};
 use topology::model::User;
 
 /// A session's permissions, from CONNECT until it closes. Cheap to clone, and contains no secrets.
@@ -105,21 +105,21 @@ impl Permissions {
 
     /// Rejects the `lines` whose names are not allowed, starting at `first_index`.
     pub fn reject_forbidden_names(&self, lines: &mut ValidatedLines, first_index: u32) {
-        if !self.has_prefixes() {
+        if !self.restricts_metric_names() {
             return;
         }
 
         let mut revisions = Vec::new();
         for (index, name) in lines.names().enumerate().skip(first_index as usize) {
             if !self.allows_name(name) {
-                revisions.push((index, LineRevision::Reject(RejectionReason::NotAllowed)));
+                revisions.push((index, LineRevisionAction::Reject(RejectionReason::NotAllowed)));
             }
         }
         lines.apply_revisions(revisions);
     }
 
     /// Whether only some names are allowed.
-    pub(crate) fn has_prefixes(&self) -> bool {
+    pub(crate) fn restricts_metric_names(&self) -> bool {
         self.allowed_prefixes().is_some()
     }
 

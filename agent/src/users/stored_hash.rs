@@ -12,12 +12,12 @@ use topology::model::MAX_PASSCODE_COSTS;
 /// Minimum hash output length. A shorter output could match by chance, or is a mistake.
 const MIN_HASH_OUTPUT_BYTES: usize = 16;
 /// The cost of a new hash: 19 MiB, 2 passes and 1 lane, as OWASP recommends.
-const DEFAULT_HASH_COST: HashCost = HashCost { memory_kib: 19 * 1024, passes: 2, lanes: 1 };
+const DEFAULT_HASH_COST: Argon2Cost = Argon2Cost { memory_kib: 19 * 1024, passes: 2, lanes: 1 };
 const SALT_BYTES: usize = 16;
 
 /// The cost parameters of argon2.
 #[derive(Clone, Copy)]
-struct HashCost {
+struct Argon2Cost {
     memory_kib: u32,
     passes: u32,
     lanes: u32,
@@ -25,11 +25,11 @@ struct HashCost {
 
 /// A passcode hash with a bounded verification cost. It never appears in `Debug` output or errors.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct StoredHash(PasswordHash);
+pub(super) struct StoredPasscodeHash(PasswordHash);
 
 /// The reason a string is not a usable hash.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ParseHashError {
+pub enum ParsePasscodeHashError {
     /// The text is not an argon2id hash, or a part of it is missing.
     #[error(
         "is not a complete argon2id hash, $argon2id$v=19$m=19456,t=2,p=1$SALT$HASH: \
@@ -61,24 +61,24 @@ pub enum HashPasscodeError {
     Hash(argon2::password_hash::Error),
 }
 
-impl StoredHash {
+impl StoredPasscodeHash {
     /// Parses a PHC string.
-    pub(super) fn parse(text: &str) -> Result<Self, ParseHashError> {
-        let hash = PasswordHash::new(text).map_err(|_| ParseHashError::Malformed)?;
-        let params = Params::try_from(&hash).map_err(|_| ParseHashError::Malformed)?;
+    pub(super) fn parse(text: &str) -> Result<Self, ParsePasscodeHashError> {
+        let hash = PasswordHash::new(text).map_err(|_| ParsePasscodeHashError::Malformed)?;
+        let params = Params::try_from(&hash).map_err(|_| ParsePasscodeHashError::Malformed)?;
 
         let has_valid_version = hash.version.is_none_or(|version| Version::try_from(version).is_ok());
         let has_valid_output = hash.hash.is_some_and(|output| output.len() >= MIN_HASH_OUTPUT_BYTES);
         let is_complete =
             hash.algorithm == ARGON2ID_IDENT && has_valid_version && hash.salt.is_some() && has_valid_output;
         if !is_complete {
-            return Err(ParseHashError::Malformed);
+            return Err(ParsePasscodeHashError::Malformed);
         }
 
         let costs = [("m", params.m_cost()), ("t", params.t_cost()), ("p", params.p_cost())];
         for ((parameter, value), max) in costs.into_iter().zip(MAX_PASSCODE_COSTS) {
             if value > max {
-                return Err(ParseHashError::CostTooHigh { parameter, value, max });
+                return Err(ParsePasscodeHashError::CostTooHigh { parameter, value, max });
             }
         }
 
@@ -92,7 +92,7 @@ impl StoredHash {
     }
 
     /// Returns a dummy hash with the same cost that matches no known passcode, by inverting every output bit.
-    pub(super) fn to_dummy_hash(&self) -> Self {
+    pub(super) fn to_unmatchable_hash(&self) -> Self {
         let mut dummy = self.0.clone();
         if let Some(output) = self.0.hash {
             let inverted_bytes: Vec<u8> = output.as_bytes().iter().map(|byte| !byte).collect();
@@ -113,7 +113,7 @@ pub(crate) fn hash_passcode(passcode: &[u8]) -> Result<String, HashPasscodeError
 }
 
 /// Hashes a passcode with a random salt.
-fn hash_with_cost(passcode: &[u8], cost: HashCost) -> Result<String, HashPasscodeError> {
+fn hash_with_cost(passcode: &[u8], cost: Argon2Cost) -> Result<String, HashPasscodeError> {
     let mut salt = [0; SALT_BYTES];
     getrandom::fill(&mut salt)?;
 
@@ -126,9 +126,9 @@ fn hash_with_cost(passcode: &[u8], cost: HashCost) -> Result<String, HashPasscod
     Ok(hash.to_string())
 }
 
-impl fmt::Debug for StoredHash {
+impl fmt::Debug for StoredPasscodeHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StoredHash(..)")
+        f.write_str("StoredPasscodeHash(..)")
     }
 }
 
@@ -138,12 +138,12 @@ pub(crate) mod tests {
 
     /// A hash that is quick to check.
     pub(crate) fn quick_hash(passcode: &str) -> String {
-        hash_with_cost(passcode.as_bytes(), HashCost { memory_kib: 8, passes: 1, lanes: 1 }).unwrap()
+        hash_with_cost(passcode.as_bytes(), Argon2Cost { memory_kib: 8, passes: 1, lanes: 1 }).unwrap()
     }
 
     #[test]
     fn only_the_exact_passcode_matches_its_hash() {
-        let hash = StoredHash::parse(&quick_hash("correct horse")).unwrap();
+        let hash = StoredPasscodeHash::parse(&quick_hash("correct horse")).unwrap();
         assert!(hash.verify_passcode(b"correct horse"));
         for wrong in [&b""[..], b"correct hors", b"correct horse ", b"Correct horse", &[0xff; 5000]] {
             assert!(!hash.verify_passcode(wrong));
@@ -155,31 +155,39 @@ pub(crate) mod tests {
         // echo -n password | argon2 somesalt -id -m 16 -t 2 -p 1 -e (from argon2's own test vectors).
         let reference =
             "$argon2id$v=19$m=65536,t=2,p=1$c29tZXNhbHQ$CTFhFdXPJO1aFaMaO6Mm5c8y7cJHAph8ArZWb2GRPPc";
-        assert!(StoredHash::parse(reference).unwrap().verify_passcode(b"password"));
+        assert!(
+            StoredPasscodeHash::parse(reference)
+                .unwrap()
+                .verify_passcode(b"password")
+        );
     }
 
     #[test]
     fn a_new_hash_has_the_cost_that_owasp_recommends() {
         let text = hash_passcode(b"correct horse").unwrap();
         assert!(text.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"), "{text}");
-        assert!(StoredHash::parse(&text).unwrap().verify_passcode(b"correct horse"));
+        assert!(
+            StoredPasscodeHash::parse(&text)
+                .unwrap()
+                .verify_passcode(b"correct horse")
+        );
         assert_ne!(hash_passcode(b"correct horse").unwrap(), text, "each hash has its own salt");
     }
 
     #[test]
     fn a_dummy_hash_costs_as_much_and_matches_no_passcode() {
-        let hash = StoredHash::parse(&quick_hash("correct horse")).unwrap();
-        let dummy = hash.to_dummy_hash();
+        let hash = StoredPasscodeHash::parse(&quick_hash("correct horse")).unwrap();
+        let dummy = hash.to_unmatchable_hash();
         assert!(!dummy.verify_passcode(b"correct horse"));
 
-        let shape = |hash: &StoredHash| {
+        let shape = |hash: &StoredPasscodeHash| {
             let PasswordHash { algorithm, version, params, salt, hash } = hash.0.clone();
             let lengths = (salt.map(|salt| salt.len()), hash.map(|output| output.len()));
             (algorithm, version, params.to_string(), lengths)
         };
         assert_eq!(shape(&dummy), shape(&hash));
         assert_ne!(dummy, hash);
-        assert!(StoredHash::parse(&dummy.to_phc_string()).is_ok());
+        assert!(StoredPasscodeHash::parse(&dummy.to_phc_string()).is_ok());
     }
 
     #[test]
@@ -187,8 +195,8 @@ pub(crate) mod tests {
         const SALT: &str = "c29tZXNhbHQ";
         const HASH: &str = "CTFhFdXPJO1aFaMaO6Mm5c8y7cJHAph8ArZWb2GRPPc";
         let phc_string = |params: &str| format!("$argon2id$v=19${params}${SALT}${HASH}");
-        let check = |text: &str, expected: ParseHashError| {
-            let error = StoredHash::parse(text).unwrap_err();
+        let check = |text: &str, expected: ParsePasscodeHashError| {
+            let error = StoredPasscodeHash::parse(text).unwrap_err();
             assert!(!error.to_string().contains(HASH), "{error}");
             assert_eq!(error, expected, "{text}");
         };
@@ -207,26 +215,26 @@ pub(crate) mod tests {
             &phc_string("m=x,t=1,p=1"),
             &format!("{} ", phc_string("m=8,t=1,p=1")),
         ] {
-            check(text, ParseHashError::Malformed);
+            check(text, ParsePasscodeHashError::Malformed);
         }
 
         check(
             &phc_string("m=4194304,t=1,p=1"),
-            ParseHashError::CostTooHigh { parameter: "m", value: 4_194_304, max: 65_536 },
+            ParsePasscodeHashError::CostTooHigh { parameter: "m", value: 4_194_304, max: 65_536 },
         );
         check(
             &phc_string("m=65536,t=11,p=1"),
-            ParseHashError::CostTooHigh { parameter: "t", value: 11, max: 10 },
+            ParsePasscodeHashError::CostTooHigh { parameter: "t", value: 11, max: 10 },
         );
         check(
             &phc_string("m=1024,t=1,p=17"),
-            ParseHashError::CostTooHigh { parameter: "p", value: 17, max: 16 },
+            ParsePasscodeHashError::CostTooHigh { parameter: "p", value: 17, max: 16 },
         );
     }
 
     #[test]
     fn a_hash_is_not_shown() {
         let text = quick_hash("correct horse");
-        assert_eq!(format!("{:?}", StoredHash::parse(&text).unwrap()), "StoredHash(..)");
+        assert_eq!(format!("{:?}", StoredPasscodeHash::parse(&text).unwrap()), "StoredPasscodeHash(..)");
     }
 }

@@ -34,15 +34,15 @@ fn user_with_certificate(login: &str, name: &str) -> User {
     User { certificate: Some(name.into()), ..user(login) }
 }
 
-fn load_users(users: &[User]) -> Users {
-    Users::new(users, Clock::system()).unwrap()
+fn load_users(users: &[User]) -> UserDirectory {
+    UserDirectory::new(users, Clock::system()).unwrap()
 }
 
 /// Users whose checks are counted.
-fn users_with_check_counter(users: &[User]) -> (Users, Arc<PasscodeCheckCounter>) {
+fn users_with_check_counter(users: &[User]) -> (UserDirectory, Arc<PasscodeCheckCounter>) {
     let checks = Arc::new(PasscodeCheckCounter::default());
     let check = checks.counting_verifier(Duration::from_millis(2));
-    (Users::with_verifier(users, &Clock::system(), check).unwrap(), checks)
+    (UserDirectory::with_verifier(users, &Clock::system(), check).unwrap(), checks)
 }
 
 fn login_attempt<'a>(login: &'a str, passcode: &'a str) -> LoginAttempt<'a> {
@@ -55,7 +55,10 @@ fn login_attempt<'a>(login: &'a str, passcode: &'a str) -> LoginAttempt<'a> {
 }
 
 /// Returns the login of the user who is admitted.
-async fn log_in(users: &Users, claim: LoginAttempt<'_>) -> Result<Option<String>, AuthenticationError> {
+async fn log_in(
+    users: &UserDirectory,
+    claim: LoginAttempt<'_>,
+) -> Result<Option<String>, AuthenticationError> {
     Ok(users
         .authenticate(claim)
         .await?
@@ -469,7 +472,7 @@ async fn no_secret_is_shown() {
         passcode: Some(PasscodeHash::Text(malformed_hash)),
         ..user("web")
     };
-    let error = Users::new(&[invalid_user], Clock::system()).unwrap_err();
+    let error = UserDirectory::new(&[invalid_user], Clock::system()).unwrap_err();
     output += &format!("{error:?} {error}");
 
     assert!(output.contains("the passcode_hash of user \"web\" is not a complete argon2id hash"), "{output}");

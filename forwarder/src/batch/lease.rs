@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::Epoch;
 use crate::batch::{Batch, BatchEncoding};
-use crate::remote_write::OmittedDataCounts;
+use crate::remote_write::LineConversionOmissions;
 
 /// A send sequence number, which identifies one SEND to a broker. A resent batch gets a new number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,7 +37,7 @@ pub struct Lease {
     key: LeaseKey,
     batch: Batch,
     /// The remote write data that was omitted because the next hop accepts only lines.
-    pub(crate) omitted: OmittedDataCounts,
+    pub(crate) omitted: LineConversionOmissions,
     /// Whether the batch was set aside before, so that the next hop is likely to reject it again.
     pub is_retry: bool,
     owner: Option<Arc<dyn LeaseOwner>>,
@@ -49,7 +49,7 @@ impl Lease {
         Self {
             key,
             batch,
-            omitted: OmittedDataCounts::default(),
+            omitted: LineConversionOmissions::default(),
             is_retry: false,
             owner: Some(owner),
         }
@@ -95,7 +95,7 @@ impl Lease {
 
     /// Ends the lease without releasing the batch. Only sources call this, when they confirm a batch, set it aside or
     /// put it in retry backoff.
-    pub fn end(mut self) -> LeaseKey {
+    pub fn end_without_release(mut self) -> LeaseKey {
         self.owner = None;
         self.key
     }
@@ -113,7 +113,7 @@ impl fmt::Debug for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lease")
             .field("key", &self.key)
-            .field("lines", &self.batch.lines())
+            .field("lines", &self.batch.line_count())
             .finish()
     }
 }

@@ -92,7 +92,7 @@ pub async fn wait_for_dns_change(connections: impl Fn() -> Vec<(Endpoint, Socket
     let mut previous_misses = Vec::new();
     loop {
         sleep(ADDRESS_CHECK_INTERVAL).await;
-        let misses = find_stale_connections(connections()).await;
+        let misses = find_moved_connections(connections()).await;
 
         // Require two consecutive misses, because some nameservers return only a subset of the addresses.
         if let Some((name, from)) = misses.iter().find(|miss| previous_misses.contains(*miss)) {
@@ -104,7 +104,7 @@ pub async fn wait_for_dns_change(connections: impl Fn() -> Vec<(Endpoint, Socket
 }
 
 /// The connections whose name resolves only to other addresses.
-async fn find_stale_connections(connections: Vec<(Endpoint, SocketAddr)>) -> Vec<(Endpoint, SocketAddr)> {
+async fn find_moved_connections(connections: Vec<(Endpoint, SocketAddr)>) -> Vec<(Endpoint, SocketAddr)> {
     let lookups = join_all(connections.iter().map(|(endpoint, _)| resolve(endpoint))).await;
 
     let mut stale_connections = Vec::new();

@@ -66,7 +66,7 @@ impl SendProgressCallback {
 
 /// The result of one poll of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PathActivity {
+pub(crate) enum TcpPathActivity {
     /// Queued data is reaching the peer, and more is still queued.
     Sending,
     /// Data has arrived from the peer.
@@ -103,27 +103,27 @@ impl TcpPathWatch {
     }
 
     /// The traffic since the last poll.
-    pub(crate) fn poll_activity(&mut self, now: Instant) -> PathActivity {
+    pub(crate) fn poll_activity(&mut self, now: Instant) -> TcpPathActivity {
         if now < self.next_poll_at {
-            return PathActivity::Idle;
+            return TcpPathActivity::Idle;
         }
         self.next_poll_at = now + POLL_INTERVAL;
 
         // Without TCP state from the kernel, timeouts are never suspended.
         let Ok(state) = TcpState::from_socket(&self.socket) else {
-            return PathActivity::Idle;
+            return TcpPathActivity::Idle;
         };
         let previous = std::mem::replace(&mut self.state, state);
 
         if state.is_path_dead() {
-            PathActivity::Dead
+            TcpPathActivity::Dead
         } else if state.is_still_transmitting_since(&previous) {
             self.progress.report();
-            PathActivity::Sending
+            TcpPathActivity::Sending
         } else if state.received_bytes > previous.received_bytes {
-            PathActivity::Receiving
+            TcpPathActivity::Receiving
         } else {
-            PathActivity::Idle
+            TcpPathActivity::Idle
         }
     }
 
@@ -143,9 +143,9 @@ impl TcpPathWatch {
 
             let now = Instant::now();
             match self.poll_activity(now) {
-                PathActivity::Sending | PathActivity::Receiving => last_traffic_at = now,
-                PathActivity::Idle if now - last_traffic_at < limit => {}
-                PathActivity::Idle | PathActivity::Dead => return None,
+                TcpPathActivity::Sending | TcpPathActivity::Receiving => last_traffic_at = now,
+                TcpPathActivity::Idle if now - last_traffic_at < limit => {}
+                TcpPathActivity::Idle | TcpPathActivity::Dead => return None,
             }
         }
     }

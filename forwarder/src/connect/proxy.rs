@@ -52,25 +52,25 @@ pub enum ProxyError {
 
 /// The leg that failed, with the cause and the remedy.
 #[derive(Debug, PartialEq, Eq)]
-enum TunnelLegError {
+enum ProxyTunnelLegError {
     ToProxy(String),
     FromProxy(String),
 }
 
-impl From<PasscodeFileError> for TunnelLegError {
+impl From<PasscodeFileError> for ProxyTunnelLegError {
     fn from(error: PasscodeFileError) -> Self {
         Self::ToProxy(error.to_string())
     }
 }
 
-impl From<UnreachableError> for TunnelLegError {
+impl From<UnreachableError> for ProxyTunnelLegError {
     fn from(error: UnreachableError) -> Self {
         let Endpoint { host, port } = &error.endpoint;
         Self::ToProxy(format!("{error}; check that the proxy is running, and try nc -vz {host} {port}"))
     }
 }
 
-impl From<io::Error> for TunnelLegError {
+impl From<io::Error> for ProxyTunnelLegError {
     fn from(error: io::Error) -> Self {
         let cause = match error.kind() {
             io::ErrorKind::UnexpectedEof => "it closed the connection without responding".to_owned(),
@@ -116,8 +116,8 @@ pub(crate) async fn open_tunnel(
     connect_and_handshake(proxy, target, limit)
         .await
         .map_err(|error| match error {
-            TunnelLegError::ToProxy(reason) => ProxyError::ToProxy { proxy: proxy.to_string(), reason },
-            TunnelLegError::FromProxy(reason) => {
+            ProxyTunnelLegError::ToProxy(reason) => ProxyError::ToProxy { proxy: proxy.to_string(), reason },
+            ProxyTunnelLegError::FromProxy(reason) => {
                 ProxyError::FromProxy { proxy: proxy.to_string(), target: target.clone(), reason }
             }
         })
@@ -127,7 +127,7 @@ async fn connect_and_handshake(
     proxy: &Proxy,
     target: &Endpoint,
     limit: Duration,
-) -> Result<(TcpStream, TcpPathWatch), TunnelLegError> {
+) -> Result<(TcpStream, TcpPathWatch), ProxyTunnelLegError> {
     let login = match &proxy.login {
         Some(config) => {
             let passcode = passcode::read_passcode_file(&config.passcode_file).await?.trimmed();
@@ -147,7 +147,7 @@ async fn negotiate_tunnel(
     kind: ProxyKind,
     login: Option<&ProxyCredentials<'_>>,
     target: &Endpoint,
-) -> Result<(), TunnelLegError> {
+) -> Result<(), ProxyTunnelLegError> {
     let mut has_requested_tunnel = false;
     let exchange = async {
         if kind == ProxyKind::Socks5 {
@@ -167,12 +167,12 @@ async fn negotiate_tunnel(
     // Once the proxy has the request, it may itself be waiting for the target.
     let cause = format!("the proxy did not respond within {}", RoundedDuration(TUNNEL_TIMEOUT));
     if has_requested_tunnel {
-        Err(TunnelLegError::FromProxy(format!(
+        Err(ProxyTunnelLegError::FromProxy(format!(
             "{cause}; {}; if that works, the proxy is hung",
             unreachable_target_remedy(target)
         )))
     } else {
-        Err(TunnelLegError::ToProxy(format!("{cause}; if it is an HTTP proxy, use http:// in its URL")))
+        Err(ProxyTunnelLegError::ToProxy(format!("{cause}; if it is an HTTP proxy, use http:// in its URL")))
     }
 }
 

@@ -7,7 +7,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, timeout_at};
 use topology::model::Endpoint;
-use topology::redact::Untrusted;
+use topology::redact::QuotedUntrustedText;
 use topology::text::EscapedBytes;
 
 use super::{HttpConnection, HttpError, Request, Response, StatusCode, Uri, header};
@@ -24,10 +24,10 @@ pub enum HttpGetError {
     #[error(transparent)]
     Http(#[from] HttpError),
     /// The server returned an error status. The string is empty or contains the server's reason.
-    #[error("the server returned {0}{reason}", reason = format_reason(.1))]
+    #[error("the server returned {0}{reason}", reason = format_reason_suffix(.1))]
     Status(StatusCode, String),
     /// The server responded with a redirect.
-    #[error("redirected to {}; use that address", Untrusted(.0))]
+    #[error("redirected to {}; use that address", QuotedUntrustedText(.0))]
     Redirected(String),
     /// The response exceeds the size limit: it is endless, or comes from the wrong endpoint.
     #[error("the response is larger than {} MiB", .0 >> 20)]
@@ -44,11 +44,11 @@ pub enum HttpGetError {
 }
 
 /// Formats the server's reason, if any, to follow an HTTP status.
-pub(crate) fn format_reason(reason: &str) -> String {
+pub(crate) fn format_reason_suffix(reason: &str) -> String {
     if reason.is_empty() {
         String::new()
     } else {
-        format!(": {}", Untrusted(reason))
+        format!(": {}", QuotedUntrustedText(reason))
     }
 }
 
@@ -58,12 +58,12 @@ pub async fn get_text(
     timeout: Duration,
     tls: &LazyTlsCredentials,
 ) -> Result<String, HttpGetError> {
-    let response = StreamingResponse::get(url, &[], timeout, tls).await?;
+    let response = StreamingHttpResponse::get(url, &[], timeout, tls).await?;
     response.read_to_string(MAX_RESPONSE_BYTES, Duration::ZERO).await
 }
 
 /// A streamed response body. Memory use is independent of its size.
-pub struct StreamingResponse {
+pub struct StreamingHttpResponse {
     connection: HttpConnection,
     body: Incoming,
     received_bytes: usize,
@@ -72,9 +72,9 @@ pub struct StreamingResponse {
     timeout: Duration,
 }
 
-impl StreamingResponse {
+impl StreamingHttpResponse {
     /// Sends `GET url` with `headers`, and checks for a 2xx status. `timeout` applies to the whole response,
-    /// excluding the time between calls to [`StreamingResponse::next_chunk`].
+    /// excluding the time between calls to [`StreamingHttpResponse::next_chunk`].
     pub async fn get(
         url: &Uri,
         headers: &[(&'static str, String)],
@@ -84,7 +84,7 @@ impl StreamingResponse {
         Self::get_with_status_check(|status| status.is_success(), url, headers, timeout, tls).await
     }
 
-    /// Like [`StreamingResponse::get`], but `is_acceptable` decides whether a status is acceptable.
+    /// Like [`StreamingHttpResponse::get`], but `is_acceptable` decides whether a status is acceptable.
     pub async fn get_with_status_check(
         is_acceptable: fn(StatusCode) -> bool,
         url: &Uri,
@@ -276,7 +276,7 @@ mod tests {
 
         let timeout = Duration::from_secs(60);
         let tls = LazyTlsCredentials::default();
-        let (page, mut client) = tokio::join!(StreamingResponse::get(&url, &[], timeout, &tls), server);
+        let (page, mut client) = tokio::join!(StreamingHttpResponse::get(&url, &[], timeout, &tls), server);
         let mut page = page.unwrap();
 
         tokio::time::pause();

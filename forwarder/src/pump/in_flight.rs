@@ -15,14 +15,14 @@ use crate::batch::{Lane, LeaseKey};
 /// The in-flight batches of one link, across all its sessions. Clones share state: the pumps update it, and the link's
 /// watch reports it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct InFlightTracker {
-    state: Arc<Mutex<InFlightState>>,
+pub(crate) struct InFlightBatchTracker {
+    state: Arc<Mutex<InFlightBatchState>>,
     /// A lane has one session at a time.
     lane: Lane,
 }
 
 #[derive(Debug, Default)]
-struct InFlightState {
+struct InFlightBatchState {
     /// Send times, kept per lane because two subscriptions use the same lease keys.
     sent_at: [HashMap<LeaseKey, Instant>; Lane::ALL.len()],
     /// When the current silence began. `None` while no batch is in flight.
@@ -38,10 +38,10 @@ struct InFlightState {
 struct SinkBackpressure {
     is_full: bool,
     /// The length of recent pauses from which the next hop recovered.
-    usual_pause: Duration,
+    recovered_stall_duration: Duration,
 }
 
-impl InFlightTracker {
+impl InFlightBatchTracker {
     /// Returns a handle to the same state for the sessions of one lane.
     pub(crate) fn for_lane(&self, lane: Lane) -> Self {
         Self { state: Arc::clone(&self.state), lane }
@@ -74,7 +74,8 @@ impl InFlightTracker {
 
     /// Records the state of this lane's sink.
     pub(super) fn record_sink_state(&self, is_full: bool, usual_pause: Duration) {
-        self.state.lock().sinks[self.lane as usize] = SinkBackpressure { is_full, usual_pause };
+        self.state.lock().sinks[self.lane as usize] =
+            SinkBackpressure { is_full, recovered_stall_duration: usual_pause };
     }
 
     /// Number of batches in flight in this lane.
@@ -107,12 +108,12 @@ impl InFlightTracker {
     }
 
     /// The length of recent pauses from which the next hop recovered.
-    pub(crate) fn usual_pause(&self) -> Duration {
+    pub(crate) fn recovered_stall_duration(&self) -> Duration {
         self.state
             .lock()
             .sinks
             .iter()
-            .map(|sink| sink.usual_pause)
+            .map(|sink| sink.recovered_stall_duration)
             .max()
             .unwrap_or_default()
     }
@@ -132,7 +133,7 @@ impl InFlightTracker {
     }
 }
 
-impl InFlightState {
+impl InFlightBatchState {
     /// Stops counting silence if no batch is in flight.
     fn pause_silence_if_empty(&mut self) {
         if !self.sent_at.iter().all(HashMap::is_empty) {
@@ -155,7 +156,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silence_accumulates_across_lost_batches_and_sessions_until_a_response() {
-        let flight = InFlightTracker::default();
+        let flight = InFlightBatchTracker::default();
         flight.insert(LeaseKey(1));
         advance(10 * SECOND).await;
         flight.insert(LeaseKey(2));
@@ -188,7 +189,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_lanes_of_a_link_may_use_the_same_keys() {
-        let flight = InFlightTracker::default();
+        let flight = InFlightBatchTracker::default();
         let backlog = flight.for_lane(Lane::Backlog);
         let fresh = flight.for_lane(Lane::Fresh);
 
@@ -204,7 +205,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_link_is_not_silent() {
-        let flight = InFlightTracker::default();
+        let flight = InFlightBatchTracker::default();
         flight.insert(LeaseKey(1));
         flight.remove(&LeaseKey(1));
         flight.reset_silence();

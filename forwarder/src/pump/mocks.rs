@@ -1,5 +1,5 @@
 //! An in-memory source and upstream for testing the pump and its callers. The source verifies each confirmation. A
-//! [`UpstreamBehavior`] scripts the upstream.
+//! [`MockUpstreamScript`] scripts the upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -21,7 +21,7 @@ use crate::source::{BackoffPolicy, RetryQueue, Source, SourceError};
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 
 /// The state of every batch. One mutex guards all of it.
-pub(crate) struct BatchStates {
+pub(crate) struct MockBatchStates {
     pub(crate) queued: BTreeMap<LeaseKey, Batch>,
     pub(crate) leased: BTreeMap<LeaseKey, Batch>,
     pub(crate) in_backoff: RetryQueue<Batch>,
@@ -35,7 +35,7 @@ pub(crate) struct BatchStates {
     pub(crate) closed_sessions: usize,
 }
 
-impl Default for BatchStates {
+impl Default for MockBatchStates {
     fn default() -> Self {
         Self {
             queued: BTreeMap::new(),
@@ -50,7 +50,7 @@ impl Default for BatchStates {
     }
 }
 
-impl BatchStates {
+impl MockBatchStates {
     /// Checks that every batch is in exactly one state.
     pub(crate) fn assert_each_in_one_state(&self, count: usize) {
         let mut keys: Vec<_> = self.queued.keys().copied().collect();
@@ -71,7 +71,7 @@ pub(crate) struct MockSource(Arc<MockSourceState>);
 
 #[derive(Default)]
 struct MockSourceState {
-    batches: Mutex<BatchStates>,
+    batches: Mutex<MockBatchStates>,
     changed: Notify,
 }
 
@@ -89,7 +89,7 @@ impl MockSource {
         self.0.changed.notify_one();
     }
 
-    pub(crate) fn batches(&self) -> MutexGuard<'_, BatchStates> {
+    pub(crate) fn batches(&self) -> MutexGuard<'_, MockBatchStates> {
         self.0.batches.lock()
     }
 
@@ -146,7 +146,7 @@ impl Source for MockSource {
         assert_eq!(lease.key(), receipt.key());
         assert!(batches.accepted.contains(&lease.key()), "the upstream has not accepted the confirmed batch");
 
-        let key = lease.end();
+        let key = lease.end_without_release();
         batches.leased.remove(&key).expect("a confirmed batch was leased");
         batches.in_backoff.on_response(key, Instant::now());
         batches.confirmed.push(key);
@@ -156,7 +156,7 @@ impl Source for MockSource {
 
     fn back_off(&mut self, lease: Lease) {
         let mut batches = self.batches();
-        let key = lease.end();
+        let key = lease.end_without_release();
         let batch = batches
             .leased
             .remove(&key)
@@ -170,7 +170,7 @@ impl Source for MockSource {
 
     async fn set_aside(&mut self, lease: Lease, _reason: &str) -> Result<(), SourceError> {
         let mut batches = self.batches();
-        let key = lease.end();
+        let key = lease.end_without_release();
         batches.leased.remove(&key).expect("a set-aside batch was leased");
         batches.set_aside.push(key);
         self.0.changed.notify_one();
@@ -196,7 +196,7 @@ fn one_line_batch(number: u64) -> Batch {
 
 /// The next action of the upstream.
 #[derive(Debug, Clone)]
-pub(crate) enum UpstreamAction {
+pub(crate) enum MockUpstreamAction {
     /// Accepts and confirms the nth batch in flight.
     Confirm(usize),
     /// Accepts the nth batch in flight, but closes the session before the confirmation arrives.
@@ -214,14 +214,14 @@ pub(crate) enum UpstreamAction {
 }
 
 /// Decides what the upstream does.
-pub(crate) trait UpstreamBehavior: Send {
+pub(crate) trait MockUpstreamScript: Send {
     /// Called on each connection attempt. Returns whether it succeeds.
     fn on_connect_attempt(&mut self) -> bool {
         true
     }
 
     /// Chooses the next action for these in-flight batches. `None` waits for more batches.
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction>;
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction>;
 }
 
 /// A mock upstream that accepts connections.
@@ -229,11 +229,15 @@ pub(crate) trait UpstreamBehavior: Send {
 pub(crate) struct MockUpstream {
     pub(crate) model: MockSource,
     pub(crate) window: usize,
-    pub(crate) behavior: Arc<Mutex<dyn UpstreamBehavior>>,
+    pub(crate) behavior: Arc<Mutex<dyn MockUpstreamScript>>,
 }
 
 impl MockUpstream {
-    pub(crate) fn new(model: &MockSource, window: usize, behavior: impl UpstreamBehavior + 'static) -> Self {
+    pub(crate) fn new(
+        model: &MockSource,
+        window: usize,
+        behavior: impl MockUpstreamScript + 'static,
+    ) -> Self {
         Self {
             model: model.clone(),
             window,
@@ -321,30 +325,30 @@ impl Sink for MockUpstreamSession {
             let action = self.upstream.behavior.lock().next_action(&keys);
             match action {
                 None => return pending().await,
-                Some(UpstreamAction::Pause(time)) => self.paused_until = Some(Instant::now() + time),
-                Some(UpstreamAction::Outage(remaining_losses, time)) => {
+                Some(MockUpstreamAction::Pause(time)) => self.paused_until = Some(Instant::now() + time),
+                Some(MockUpstreamAction::Outage(remaining_losses, time)) => {
                     self.outage = Some(MockOutage { remaining_losses, ends_at: Instant::now() + time });
                 }
-                Some(UpstreamAction::Fail(end)) => return Err(end),
-                Some(UpstreamAction::Confirm(index)) => {
+                Some(MockUpstreamAction::Fail(end)) => return Err(end),
+                Some(MockUpstreamAction::Confirm(index)) => {
                     let lease = self.accept_batch(index);
                     let receipt = Receipt::for_lease(&lease);
                     return Ok(SinkEvent::Confirmed(lease, receipt));
                 }
-                Some(UpstreamAction::AcceptAndClose(index)) => {
+                Some(MockUpstreamAction::AcceptAndClose(index)) => {
                     let lease = self.accept_batch(index);
                     self.in_flight.push(lease);
                     return Err(SinkError::Closed("end of stream".into()));
                 }
-                Some(UpstreamAction::Reject(index)) => {
+                Some(MockUpstreamAction::Reject(index)) => {
                     let lease = self.remove_lease(index);
                     return Ok(SinkEvent::Rejected(lease, "not this one".into()));
                 }
-                Some(UpstreamAction::LoseAsSuspect(index)) => {
+                Some(MockUpstreamAction::LoseAsSuspect(index)) => {
                     let lease = self.remove_lease(index);
                     return Ok(SinkEvent::Lost { leases: vec![lease], may_be_poison: true });
                 }
-                Some(UpstreamAction::Lose(index)) => {
+                Some(MockUpstreamAction::Lose(index)) => {
                     let lease = self.remove_lease(index);
                     return Ok(SinkEvent::Lost { leases: vec![lease], may_be_poison: false });
                 }

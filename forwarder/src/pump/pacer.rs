@@ -268,7 +268,8 @@ impl<S: Source> Source for PacedSource<S> {
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.on_sent(lease.batch(), Instant::now());
         }
-        self.pacer.on_sent(self.lane, lease.batch().lines(), Instant::now());
+        self.pacer
+            .on_sent(self.lane, lease.batch().line_count(), Instant::now());
         Ok(lease)
     }
 
@@ -322,7 +323,9 @@ mod tests {
 
     use super::*;
     use crate::batch::LeaseKey;
-    use crate::pump::mocks::{MockSource, MockUpstream, UpstreamAction, UpstreamBehavior, new_link_watch};
+    use crate::pump::mocks::{
+        MockSource, MockUpstream, MockUpstreamAction, MockUpstreamScript, new_link_watch,
+    };
     use crate::pump::{PoisonDetector, pump};
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -331,8 +334,8 @@ mod tests {
     /// Does nothing.
     struct IdleUpstream;
 
-    impl UpstreamBehavior for IdleUpstream {
-        fn next_action(&mut self, _: &[LeaseKey]) -> Option<UpstreamAction> {
+    impl MockUpstreamScript for IdleUpstream {
+        fn next_action(&mut self, _: &[LeaseKey]) -> Option<MockUpstreamAction> {
             None
         }
     }

@@ -32,12 +32,12 @@ pub struct PoisonDetector {
     consecutive_rejections: u32,
     /// Number of sessions since the last confirmation that lost batches for a reason other than a timeout.
     failed_sessions: u32,
-    session: SessionDeliveryRecord,
+    session: SessionDeliveryFlags,
 }
 
 /// The current or most recent session.
 #[derive(Debug, Default)]
-struct SessionDeliveryRecord {
+struct SessionDeliveryFlags {
     has_confirmed: bool,
     has_lost: bool,
     has_stopped_accepting: bool,
@@ -54,12 +54,12 @@ impl PoisonDetector {
             isolated_batch: None,
             consecutive_rejections: 0,
             failed_sessions: 0,
-            session: SessionDeliveryRecord::default(),
+            session: SessionDeliveryFlags::default(),
         }
     }
 
     pub(super) fn on_session_started(&mut self) {
-        self.session = SessionDeliveryRecord::default();
+        self.session = SessionDeliveryFlags::default();
     }
 
     /// Number of batches that may be in flight together.
@@ -75,13 +75,13 @@ impl PoisonDetector {
         self.session.has_confirmed = true;
         self.failed_sessions = 0;
         self.consecutive_rejections = 0;
-        self.on_response(key);
+        self.clear_suspect_and_raise_limit(key);
     }
 
     /// Records that the next hop explicitly rejected a batch. Returns `false` if the next hop is rejecting everything,
     /// in which case this batch is not the cause.
-    pub(super) fn on_rejected(&mut self, key: LeaseKey) -> bool {
-        self.on_response(key);
+    pub(super) fn try_blame_rejected_batch(&mut self, key: LeaseKey) -> bool {
+        self.clear_suspect_and_raise_limit(key);
         self.consecutive_rejections = self.consecutive_rejections.saturating_add(1);
 
         if self.consecutive_rejections > MAX_CONSECUTIVE_REJECTIONS {
@@ -91,7 +91,7 @@ impl PoisonDetector {
         true
     }
 
-    fn on_response(&mut self, key: LeaseKey) {
+    fn clear_suspect_and_raise_limit(&mut self, key: LeaseKey) {
         self.suspects.remove(&key);
 
         if self.suspects.is_empty() {
@@ -103,7 +103,7 @@ impl PoisonDetector {
 
     /// Records that these batches were lost together and that one of them may be the cause. Returns whether they must
     /// enter retry backoff.
-    pub(super) fn on_lost(&mut self, keys: &[LeaseKey]) -> bool {
+    pub(super) fn record_loss_and_check_backoff(&mut self, keys: &[LeaseKey]) -> bool {
         if !keys.is_empty() {
             self.session.has_lost = true;
         }
@@ -126,9 +126,14 @@ impl PoisonDetector {
 
     /// Records that the sink failed with `in_flight` batches outstanding, of which `keys` may be the cause. Returns
     /// whether those batches must enter retry backoff.
-    pub(super) fn on_session_failed(&mut self, end: &SinkError, keys: &[LeaseKey], in_flight: usize) -> bool {
-        let was_isolated = self.on_lost(keys);
-        let SessionDeliveryRecord { has_confirmed, has_lost, .. } = self.session;
+    pub(super) fn record_failure_and_check_backoff(
+        &mut self,
+        end: &SinkError,
+        keys: &[LeaseKey],
+        in_flight: usize,
+    ) -> bool {
+        let was_isolated = self.record_loss_and_check_backoff(keys);
+        let SessionDeliveryFlags { has_confirmed, has_lost, .. } = self.session;
         let is_timeout = matches!(end, SinkError::Timeout(_));
 
         // If a working session is merely disconnected, the network is the likely cause.
@@ -200,7 +205,7 @@ mod tests {
         for &key in &lost_keys {
             detector.on_sent(key);
         }
-        detector.on_session_failed(end, &lost_keys, lost_keys.len())
+        detector.record_failure_and_check_backoff(end, &lost_keys, lost_keys.len())
     }
 
     #[test]
@@ -276,10 +281,10 @@ mod tests {
         let mut detector = PoisonDetector::new(false);
         let key = LeaseKey(0);
 
-        assert!((0..MAX_CONSECUTIVE_REJECTIONS).all(|_| detector.on_rejected(key)));
-        assert!(!detector.on_rejected(key));
+        assert!((0..MAX_CONSECUTIVE_REJECTIONS).all(|_| detector.try_blame_rejected_batch(key)));
+        assert!(!detector.try_blame_rejected_batch(key));
 
         detector.on_confirmed(key);
-        assert!(detector.on_rejected(key));
+        assert!(detector.try_blame_rejected_batch(key));
     }
 }

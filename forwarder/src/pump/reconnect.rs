@@ -283,7 +283,7 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
             let stuck_since = *stuck_since.get_or_insert_with(Instant::now);
             let source_to_hand_over = if has_session { Some(&mut source) } else { None };
             match stop
-                .run_until_cancelled(self.reopen_sink(source_to_hand_over, stuck_since))
+                .run_until_cancelled(self.reopen_sink_with_handover(source_to_hand_over, stuck_since))
                 .await
             {
                 Some(next_sink) => sink = next_sink,
@@ -294,7 +294,11 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
 
     /// Opens the next sink, and hands over the messages of `source` if that takes too long. No sink has accepted
     /// anything since `stuck_since`. `source` is `None` if its messages were already handed over.
-    async fn reopen_sink<S: Source>(&mut self, source: Option<&mut S>, stuck_since: Instant) -> O::Session {
+    async fn reopen_sink_with_handover<S: Source>(
+        &mut self,
+        source: Option<&mut S>,
+        stuck_since: Instant,
+    ) -> O::Session {
         let mut handover_at = stuck_since + HANDOVER_TIMEOUT;
         if let Some(last_handover_at) = self.handed_over_at {
             handover_at = handover_at.max(last_handover_at + self.handover_interval);

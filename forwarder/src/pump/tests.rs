@@ -14,34 +14,34 @@ use crate::pump::{ReconnectBackoff, pump_with_reconnect};
 const TEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Follows its script, and then confirms every batch.
-struct ScriptedUpstream(VecDeque<UpstreamAction>);
+struct ScriptedUpstream(VecDeque<MockUpstreamAction>);
 
-impl UpstreamBehavior for ScriptedUpstream {
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for ScriptedUpstream {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         let needs_batch = !matches!(
             self.0.front(),
-            Some(UpstreamAction::Fail(_) | UpstreamAction::Pause(_) | UpstreamAction::Outage(..))
+            Some(MockUpstreamAction::Fail(_) | MockUpstreamAction::Pause(_) | MockUpstreamAction::Outage(..))
         );
         if needs_batch && in_flight.is_empty() {
             return None;
         }
-        Some(self.0.pop_front().unwrap_or(UpstreamAction::Confirm(0)))
+        Some(self.0.pop_front().unwrap_or(MockUpstreamAction::Confirm(0)))
     }
 }
 
-fn any_actions() -> impl Strategy<Value = Vec<UpstreamAction>> {
+fn any_actions() -> impl Strategy<Value = Vec<MockUpstreamAction>> {
     let any = any::<usize>();
     let act = prop_oneof![
-        8 => any.prop_map(UpstreamAction::Confirm),
-        1 => any.prop_map(UpstreamAction::AcceptAndClose),
-        1 => any.prop_map(UpstreamAction::Reject),
-        1 => any.prop_map(UpstreamAction::LoseAsSuspect),
-        2 => any.prop_map(UpstreamAction::Lose),
-        1 => Just(UpstreamAction::Fail(SinkError::Upstream("no".into(), LinkErrorKind::Other))),
-        1 => Just(UpstreamAction::Fail(SinkError::Closed("end of stream".into()))),
-        1 => Just(UpstreamAction::Fail(SinkError::Timeout(Duration::from_secs(60)))),
-        2 => (0_u64..5000).prop_map(|ms| UpstreamAction::Pause(Duration::from_millis(ms))),
-        1 => (any, 0_u64..5000).prop_map(|(losses, ms)| UpstreamAction::Outage(losses, Duration::from_millis(ms))),
+        8 => any.prop_map(MockUpstreamAction::Confirm),
+        1 => any.prop_map(MockUpstreamAction::AcceptAndClose),
+        1 => any.prop_map(MockUpstreamAction::Reject),
+        1 => any.prop_map(MockUpstreamAction::LoseAsSuspect),
+        2 => any.prop_map(MockUpstreamAction::Lose),
+        1 => Just(MockUpstreamAction::Fail(SinkError::Upstream("no".into(), LinkErrorKind::Other))),
+        1 => Just(MockUpstreamAction::Fail(SinkError::Closed("end of stream".into()))),
+        1 => Just(MockUpstreamAction::Fail(SinkError::Timeout(Duration::from_secs(60)))),
+        2 => (0_u64..5000).prop_map(|ms| MockUpstreamAction::Pause(Duration::from_millis(ms))),
+        1 => (any, 0_u64..5000).prop_map(|(losses, ms)| MockUpstreamAction::Outage(losses, Duration::from_millis(ms))),
     ];
     prop::collection::vec(act, 0..200)
 }
@@ -103,7 +103,7 @@ proptest! {
     ) {
         run_in_virtual_time(async {
             let model = MockSource::with_batches(60);
-            let act = |ms| [UpstreamAction::Pause(Duration::from_millis(ms)), UpstreamAction::Confirm(0)];
+            let act = |ms| [MockUpstreamAction::Pause(Duration::from_millis(ms)), MockUpstreamAction::Confirm(0)];
             let script = ScriptedUpstream(pauses.into_iter().flat_map(act).collect());
             let upstream = MockUpstream::new(&model, window, script);
 
@@ -179,11 +179,11 @@ struct FailsOnPoisonBatch {
     closes: bool,
 }
 
-impl UpstreamBehavior for FailsOnPoisonBatch {
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for FailsOnPoisonBatch {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         let next = in_flight.first()?;
         if !self.poison.contains(next) {
-            return Some(UpstreamAction::Confirm(0));
+            return Some(MockUpstreamAction::Confirm(0));
         }
 
         let end = if self.closes {
@@ -191,7 +191,7 @@ impl UpstreamBehavior for FailsOnPoisonBatch {
         } else {
             SinkError::Upstream("malformed".into(), LinkErrorKind::Other)
         };
-        Some(UpstreamAction::Fail(end))
+        Some(MockUpstreamAction::Fail(end))
     }
 }
 
@@ -208,23 +208,23 @@ impl IntermittentlyFullQueue {
     }
 }
 
-impl UpstreamBehavior for IntermittentlyFullQueue {
+impl MockUpstreamScript for IntermittentlyFullQueue {
     fn on_connect_attempt(&mut self) -> bool {
         self.remaining_capacity = self.session_capacities.pop_front().unwrap_or(usize::MAX);
         true
     }
 
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         if in_flight.is_empty() {
             return None;
         }
 
         if self.remaining_capacity == 0 {
-            return Some(UpstreamAction::Fail(SinkError::Closed("end of stream".into())));
+            return Some(MockUpstreamAction::Fail(SinkError::Closed("end of stream".into())));
         }
 
         self.remaining_capacity -= 1;
-        Some(UpstreamAction::Confirm(0))
+        Some(MockUpstreamAction::Confirm(0))
     }
 }
 
@@ -271,13 +271,13 @@ fn if_every_batch_is_lost_none_is_set_aside_and_the_link_is_refused() {
 /// Explicitly rejects each batch below this number.
 struct RejectsKeysBelow(u64);
 
-impl UpstreamBehavior for RejectsKeysBelow {
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for RejectsKeysBelow {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         let is_rejected = *in_flight.first()? < LeaseKey(self.0);
         Some(if is_rejected {
-            UpstreamAction::Reject(0)
+            MockUpstreamAction::Reject(0)
         } else {
-            UpstreamAction::Confirm(0)
+            MockUpstreamAction::Confirm(0)
         })
     }
 }
@@ -361,8 +361,8 @@ struct PeakInFlightRecorder {
     peak_in_flight: usize,
 }
 
-impl UpstreamBehavior for PeakInFlightRecorder {
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for PeakInFlightRecorder {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         let next = *in_flight.first()?;
         if next > LeaseKey(1000) {
             self.peak_in_flight = self.peak_in_flight.max(in_flight.len());
@@ -370,9 +370,12 @@ impl UpstreamBehavior for PeakInFlightRecorder {
         }
 
         if self.poison == Some(next) {
-            return Some(UpstreamAction::Fail(SinkError::Upstream("malformed".into(), LinkErrorKind::Other)));
+            return Some(MockUpstreamAction::Fail(SinkError::Upstream(
+                "malformed".into(),
+                LinkErrorKind::Other,
+            )));
         }
-        Some(UpstreamAction::Confirm(0))
+        Some(MockUpstreamAction::Confirm(0))
     }
 }
 
@@ -382,17 +385,17 @@ struct ConfirmsAfterDelay {
     is_pausing: bool,
 }
 
-impl UpstreamBehavior for ConfirmsAfterDelay {
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for ConfirmsAfterDelay {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         if in_flight.is_empty() {
             return None;
         }
 
         self.is_pausing = !self.is_pausing;
         Some(if self.is_pausing {
-            UpstreamAction::Pause(self.delay)
+            MockUpstreamAction::Pause(self.delay)
         } else {
-            UpstreamAction::Confirm(0)
+            MockUpstreamAction::Confirm(0)
         })
     }
 }
@@ -551,13 +554,13 @@ async fn a_blocked_sink_does_not_delay_a_stop() {
 /// Loses each batch the first time, and confirms it the second time.
 struct LosesEachBatchOnce(BTreeSet<LeaseKey>);
 
-impl UpstreamBehavior for LosesEachBatchOnce {
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for LosesEachBatchOnce {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         let is_new = self.0.insert(*in_flight.first()?);
         Some(if is_new {
-            UpstreamAction::Lose(0)
+            MockUpstreamAction::Lose(0)
         } else {
-            UpstreamAction::Confirm(0)
+            MockUpstreamAction::Confirm(0)
         })
     }
 }

@@ -20,11 +20,11 @@ use crate::clock::{Clock, SteadyTime, WallTime};
 use crate::duration::RoundedDuration;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause};
 use crate::log_throttle::LogThrottle;
-use crate::pump::in_flight::InFlightTracker;
-use crate::remote_write::OmittedDataCounts;
+use crate::pump::in_flight::InFlightBatchTracker;
+use crate::remote_write::LineConversionOmissions;
 use crate::sink::FailedEndpoints;
-use lateness::LatenessDetector;
-use stall::StallDetector;
+use lateness::LateBatchDetector;
+use stall::LinkStallDetector;
 use throughput::ThroughputMeter;
 
 /// A link is stalled if its next hop has not responded for this long while a batch was in flight.
@@ -45,7 +45,7 @@ pub trait LinkObserver: Send + Sync {
     /// `age` is the time since its oldest line was accepted.
     fn on_confirmed(&self, lines: u64, since_sent: Duration, age: Duration);
     /// The next hop confirmed a request from which these parts were omitted, because it accepts only lines.
-    fn on_omitted(&self, _omissions: OmittedDataCounts) {}
+    fn on_omitted(&self, _omissions: LineConversionOmissions) {}
 }
 
 /// The state of a link.
@@ -125,7 +125,7 @@ struct SharedLinkWatch {
     name: String,
     clock: Clock,
     observer: Arc<dyn LinkObserver>,
-    in_flight: InFlightTracker,
+    in_flight: InFlightBatchTracker,
     data: Mutex<LinkWatchData>,
     session_started: Notify,
 }
@@ -143,8 +143,8 @@ struct LinkWatchData {
     confirmed_at: Option<SteadyTime>,
     /// When the link became idle: connected, with nothing to send.
     idle_since: Option<Instant>,
-    stall_detector: StallDetector,
-    lateness: LatenessDetector,
+    stall_detector: LinkStallDetector,
+    lateness: LateBatchDetector,
     throughput: ThroughputMeter,
     failed_endpoints: FailedEndpoints,
     outage_log: LogThrottle,
@@ -164,7 +164,7 @@ impl LinkWatch {
             name: name.to_owned(),
             clock,
             observer,
-            in_flight: InFlightTracker::default(),
+            in_flight: InFlightBatchTracker::default(),
             data,
             session_started: Notify::new(),
         });
@@ -188,13 +188,13 @@ impl LinkWatch {
         self
     }
 
-    /// Reports the link as paused since this time. The link must not run until [`Self::resume`] is called.
-    pub fn pause(&self, since: WallTime) {
+    /// Reports the link as paused since this time. The link must not run until [`Self::mark_resumed`] is called.
+    pub fn mark_paused(&self, since: WallTime) {
         self.reset_state(LinkState::Paused, self.inner.clock.read().to_steady(since));
     }
 
     /// Ends a pause. The link is down until it has a session.
-    pub fn resume(&self) {
+    pub fn mark_resumed(&self) {
         self.reset_state(LinkState::Down, self.inner.clock.steady());
     }
 
@@ -240,14 +240,14 @@ impl LinkWatch {
             oldest_in_flight: self.inner.in_flight.oldest_age(),
             late_by: data.lateness.late_by(Instant::now()),
             failed_endpoints: data.failed_endpoints.list(),
-            slow_rate: data.throughput.slow_rate(),
+            slow_rate: data.throughput.lines_per_second_if_slow(),
             ..data.status.clone()
         }
     }
 
     /// Detects the start and end of a stall. Call this about once per second. `late_lines` is the link's backlog, or 0
     /// if none of it has been waiting long.
-    pub fn tick(&self, late_lines: u64) {
+    pub fn update_stall_state(&self, late_lines: u64) {
         let mut data = self.lock_data();
         let has_session = data.has_session;
         let is_idle = self.inner.in_flight.is_empty();
@@ -262,9 +262,9 @@ impl LinkWatch {
         data.throughput
             .record_sample(has_backpressure, confirmed_lines, Instant::now());
 
-        let has_recovered = data
-            .stall_detector
-            .tick(late_lines, has_session && is_idle, Instant::now());
+        let has_recovered =
+            data.stall_detector
+                .poll_recovered(late_lines, has_session && is_idle, Instant::now());
         if has_recovered {
             if let Some(stall) = data.stall_log.record_recovery(Instant::now()) {
                 tracing::info!(link = self.name(), lasted = %RoundedDuration(stall.duration), "the next hop is responding again");
@@ -275,14 +275,14 @@ impl LinkWatch {
         }
 
         if has_session && is_idle && late_lines == 0 {
-            self.on_idle_tick(&mut data);
+            self.clear_failure_if_long_idle(&mut data);
         } else {
             data.idle_since = None;
         }
     }
 
     /// Clears the `stalled` and `refused` states once the link has had nothing to send for [`IDLE_RESET_TIMEOUT`].
-    fn on_idle_tick(&self, data: &mut LinkWatchData) {
+    fn clear_failure_if_long_idle(&self, data: &mut LinkWatchData) {
         let idle_since = *data.idle_since.get_or_insert_with(Instant::now);
         if idle_since.elapsed() < IDLE_RESET_TIMEOUT {
             return;
@@ -290,7 +290,7 @@ impl LinkWatch {
 
         data.idle_since = None;
         self.inner.in_flight.reset_silence();
-        data.stall_detector = StallDetector::default();
+        data.stall_detector = LinkStallDetector::default();
         data.stall_log.record_recovery(Instant::now());
         self.set_up_or_stalled(data);
     }
@@ -303,7 +303,7 @@ impl LinkWatch {
     }
 
     /// The batches in flight, for the link's pump.
-    pub(crate) fn in_flight_tracker(&self) -> InFlightTracker {
+    pub(crate) fn in_flight_tracker(&self) -> InFlightBatchTracker {
         self.inner.in_flight.for_lane(self.lane)
     }
 
@@ -405,8 +405,8 @@ impl LinkWatch {
     }
 
     /// Records that these parts were omitted from a confirmed batch.
-    pub(crate) fn on_omitted(&self, omissions: OmittedDataCounts) {
-        if omissions != OmittedDataCounts::default() {
+    pub(crate) fn record_omitted_data(&self, omissions: LineConversionOmissions) {
+        if omissions != LineConversionOmissions::default() {
             self.inner.observer.on_omitted(omissions);
         }
 
@@ -419,7 +419,7 @@ impl LinkWatch {
     }
 
     /// Records that the next hop confirmed a batch.
-    pub(crate) fn on_confirmed(&self, batch: &SentBatch, latency: Duration) {
+    pub(crate) fn on_confirmed(&self, batch: &SentBatchSummary, latency: Duration) {
         let mut data = self.lock_data();
         data.status.confirmed_batches += 1;
         data.status.confirmed_lines += batch.lines;
@@ -450,7 +450,11 @@ impl LinkWatch {
     }
 
     fn is_unresponsive(&self) -> bool {
-        let tolerated_pause = self.inner.in_flight.usual_pause().min(MAX_TOLERATED_PAUSE);
+        let tolerated_pause = self
+            .inner
+            .in_flight
+            .recovered_stall_duration()
+            .min(MAX_TOLERATED_PAUSE);
         self.inner.in_flight.silence_duration() >= STALL_TIMEOUT + tolerated_pause
     }
 
@@ -526,16 +530,16 @@ impl LinkWatch {
 
 /// The batch metadata that is still needed after the lease has ended.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct SentBatch {
+pub(crate) struct SentBatchSummary {
     pub(crate) lines: u64,
     accepted_at: WallTime,
 }
 
-impl SentBatch {
+impl SentBatchSummary {
     pub(crate) fn from_batch(batch: &Batch) -> Self {
         Self {
-            lines: batch.lines(),
-            accepted_at: batch.accepted_period().first,
+            lines: batch.line_count(),
+            accepted_at: batch.accepted_time_range().first,
         }
     }
 }

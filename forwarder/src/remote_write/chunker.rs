@@ -2,10 +2,10 @@
 
 use super::lines::max_line_bytes;
 use super::protobuf::put_bytes_field;
-use super::schema::{self, short_tag};
+use super::schema::{self, narrow_field_number};
 use super::verbatim::VerbatimSeries;
 use super::{
-    ChunkEntryKind, MalformedProtobufError, RemoteWriteSenderInfo, RemoteWriteSeries, SamplePoint,
+    MalformedProtobufError, RemoteWriteEntryKind, RemoteWriteSenderInfo, RemoteWriteSeries, SamplePoint,
     parse_entries,
 };
 use crate::sizes::{MAX_BATCH_LINES, MAX_BATCH_RAW_BYTES};
@@ -38,7 +38,7 @@ impl RemoteWriteChunk {
 
         let mut chunk = Self::new(Vec::new());
         for entry in parse_entries(message)? {
-            if entry.kind != ChunkEntryKind::NoSample {
+            if entry.kind != RemoteWriteEntryKind::NoSample {
                 chunk.record_sample(entry.time_ms);
             }
         }
@@ -85,7 +85,7 @@ impl RemoteWriteChunker {
 
     /// Adds a series whose [name](RemoteWriteSeries::tagged_name) is `name_bytes` long. Returns the samples that are
     /// too large for any chunk.
-    pub fn add_series<'a>(
+    pub fn add_series_returning_oversized<'a>(
         &mut self,
         series: &RemoteWriteSeries<'a>,
         name_bytes: usize,
@@ -98,7 +98,7 @@ impl RemoteWriteChunker {
             // Only a float sample can be converted to a line.
             let has_line = point.is_some_and(|point| point.float_bits.is_some());
             let line_bytes = if has_line { max_line_bytes(name_bytes) } else { 0 };
-            let was_added = self.append_buffered_entry(line_bytes);
+            let was_added = self.try_append_buffered_entry(line_bytes);
 
             let Some(point) = point else { continue };
             if was_added {
@@ -113,7 +113,7 @@ impl RemoteWriteChunker {
     /// Copies a series from a message that has `unread_bytes` more bytes.
     pub fn add_verbatim(&mut self, series: VerbatimSeries<'_>, unread_bytes: usize) {
         let entry_bytes = series.field.len();
-        if !self.reserve_entry(entry_bytes, max_line_bytes(series.name_bytes)) {
+        if !self.try_reserve_entry(entry_bytes, max_line_bytes(series.name_bytes)) {
             return;
         }
 
@@ -137,13 +137,13 @@ impl RemoteWriteChunker {
     /// Adds the metadata of a family, unless it is too large for any chunk.
     pub fn add_family_metadata(&mut self, bytes: &[u8]) {
         self.entry_buffer.clear();
-        put_bytes_field(short_tag(schema::V1_REQUEST_METADATA), bytes, &mut self.entry_buffer);
-        self.append_buffered_entry(0);
+        put_bytes_field(narrow_field_number(schema::V1_REQUEST_METADATA), bytes, &mut self.entry_buffer);
+        self.try_append_buffered_entry(0);
     }
 
     /// Appends the buffered entry to a chunk. Returns false if it is too large for any chunk.
-    fn append_buffered_entry(&mut self, line_bytes: usize) -> bool {
-        let fits = self.reserve_entry(self.entry_buffer.len(), line_bytes);
+    fn try_append_buffered_entry(&mut self, line_bytes: usize) -> bool {
+        let fits = self.try_reserve_entry(self.entry_buffer.len(), line_bytes);
         if fits {
             self.open_chunk.content.extend_from_slice(&self.entry_buffer);
         }
@@ -152,7 +152,7 @@ impl RemoteWriteChunker {
 
     /// Starts a new chunk if an entry of size `bytes` does not fit in the open one. Returns false if the entry is too
     /// large for any chunk.
-    fn reserve_entry(&mut self, bytes: usize, line_bytes: usize) -> bool {
+    fn try_reserve_entry(&mut self, bytes: usize, line_bytes: usize) -> bool {
         if self.chunk_prefix.len() + bytes > MAX_BATCH_RAW_BYTES {
             return false;
         }

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use foldhash::HashMap;
 
-use super::lines::sanitize_labels;
+use super::lines::sanitize_labels_if_needed;
 use super::protobuf::{put_bytes_field, put_message_field, put_varint_field};
-use super::schema::{self, short_tag};
+use super::schema::{self, narrow_field_number};
 use super::{
     MalformedProtobufError, NAME_LABEL, RemoteWriteItem, RemoteWriteSenderInfo, RemoteWriteSeries,
     RemoteWriteVersion, SamplePoint,
@@ -64,7 +64,7 @@ impl RemoteWriteEncoder {
         match RemoteWriteItem::from_entry(entry)? {
             RemoteWriteItem::Series(series) => {
                 if self.has_plain_names
-                    && let Some(labels) = sanitize_labels(&series.labels)
+                    && let Some(labels) = sanitize_labels_if_needed(&series.labels)
                 {
                     self.add_series(series.with_labels(&labels));
                 } else {
@@ -108,10 +108,14 @@ impl RemoteWriteEncoder {
 
             let is_new_family = self.written_families.insert(name.to_vec());
             if is_new_family {
-                put_message_field(short_tag(schema::V1_REQUEST_METADATA), &mut self.other_fields, |out| {
-                    put_bytes_field(short_tag(schema::V1_METADATA_FAMILY_NAME), name, out);
-                    metadata.encode(&mut None, out);
-                });
+                put_message_field(
+                    narrow_field_number(schema::V1_REQUEST_METADATA),
+                    &mut self.other_fields,
+                    |out| {
+                        put_bytes_field(narrow_field_number(schema::V1_METADATA_FAMILY_NAME), name, out);
+                        metadata.encode(&mut None, out);
+                    },
+                );
             }
         }
         series.start_ms = 0;
@@ -146,10 +150,14 @@ impl RemoteWriteEncoder {
     /// Prometheus rejects it, unless it drops series called `name`.
     pub(crate) fn invalid_probe_request(name: &str, time_ms: i64) -> Bytes {
         let mut histogram = Vec::new();
-        put_message_field(short_tag(schema::HISTOGRAM_POSITIVE_SPANS), &mut histogram, |span| {
-            put_varint_field(short_tag(schema::SPAN_LENGTH), 1, span);
+        put_message_field(narrow_field_number(schema::HISTOGRAM_POSITIVE_SPANS), &mut histogram, |span| {
+            put_varint_field(narrow_field_number(schema::SPAN_LENGTH), 1, span);
         });
-        put_varint_field(short_tag(schema::HISTOGRAM_TIMESTAMP), time_ms.cast_unsigned(), &mut histogram);
+        put_varint_field(
+            narrow_field_number(schema::HISTOGRAM_TIMESTAMP),
+            time_ms.cast_unsigned(),
+            &mut histogram,
+        );
         let point = SamplePoint { float_bits: None, time_ms, bytes: &histogram };
 
         // VictoriaMetrics and agents do not validate histograms, but the oversized label makes them drop it.
@@ -178,6 +186,6 @@ fn intern_symbol(text: &[u8], symbols: &mut HashMap<Vec<u8>, u64>, symbol_fields
 
     let index = symbols.len() as u64;
     symbols.insert(text.to_vec(), index);
-    put_bytes_field(short_tag(schema::V2_REQUEST_SYMBOLS), text, symbol_fields);
+    put_bytes_field(narrow_field_number(schema::V2_REQUEST_SYMBOLS), text, symbol_fields);
     index
 }

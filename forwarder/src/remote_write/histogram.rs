@@ -22,13 +22,13 @@ pub(super) struct RemoteWriteHistogram {
     #[prost(uint64, tag = "6")]
     zero_count: u64,
     #[prost(message, repeated, tag = "8")]
-    negative_spans: Vec<BucketSpan>,
+    negative_spans: Vec<HistogramBucketSpan>,
     #[prost(sint64, repeated, tag = "9")]
     negative_deltas: Vec<i64>,
     #[prost(double, repeated, tag = "10")]
     negative_counts: Vec<f64>,
     #[prost(message, repeated, tag = "11")]
-    positive_spans: Vec<BucketSpan>,
+    positive_spans: Vec<HistogramBucketSpan>,
     #[prost(sint64, repeated, tag = "12")]
     positive_deltas: Vec<i64>,
     #[prost(double, repeated, tag = "13")]
@@ -38,7 +38,7 @@ pub(super) struct RemoteWriteHistogram {
 }
 
 #[derive(Clone, Message)]
-struct BucketSpan {
+struct HistogramBucketSpan {
     #[prost(sint32, tag = "1")]
     offset: i32,
     #[prost(uint32, tag = "2")]
@@ -121,7 +121,7 @@ impl RemoteWriteHistogram {
 }
 
 /// Whether `spans` are in order and describe this many `buckets`.
-fn spans_cover_buckets(spans: &[BucketSpan], buckets: usize) -> bool {
+fn spans_cover_buckets(spans: &[HistogramBucketSpan], buckets: usize) -> bool {
     let is_ordered = spans.iter().skip(1).all(|span| span.offset >= 0);
     let total_length: u64 = spans.iter().map(|span| u64::from(span.length)).sum();
     is_ordered && total_length == buckets as u64
@@ -145,7 +145,7 @@ mod tests {
     fn buckets_must_agree_with_the_spans_the_schema_and_the_count() {
         let base = || RemoteWriteHistogram {
             count: 5,
-            positive_spans: vec![BucketSpan { offset: 0, length: 2 }],
+            positive_spans: vec![HistogramBucketSpan { offset: 0, length: 2 }],
             positive_deltas: vec![3, -1],
             ..RemoteWriteHistogram::default()
         };

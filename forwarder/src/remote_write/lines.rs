@@ -4,14 +4,14 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use topology::exporter_label;
-use topology::exporter_label::sample::{split_non_finite_value, write_sample};
+use topology::exporter_label::sample::{split_non_finite_value, write_value_and_timestamp};
 use topology::model::{self, LabelTemplate};
 
 use super::protobuf::{put_fixed64_field, put_varint_field};
-use super::schema::{self, short_tag};
+use super::schema::{self, narrow_field_number};
 use super::{
-    LabelPair, MalformedProtobufError, NAME_LABEL, OmittedDataCounts, RemoteWriteItem, RemoteWriteSeries,
-    SamplePoint,
+    LabelPair, LineConversionOmissions, MalformedProtobufError, NAME_LABEL, RemoteWriteItem,
+    RemoteWriteSeries, SamplePoint,
 };
 use crate::sizes::MAX_LINE_BYTES;
 
@@ -29,14 +29,14 @@ pub(super) fn max_line_bytes(name_bytes: usize) -> usize {
 pub(super) fn write_item_as_lines(
     item: &RemoteWriteItem<'_>,
     text: &mut String,
-) -> Result<OmittedDataCounts, MalformedProtobufError> {
+) -> Result<LineConversionOmissions, MalformedProtobufError> {
     let RemoteWriteItem::Series(series) = item else {
-        return Ok(OmittedDataCounts { metadata: 1, ..OmittedDataCounts::default() });
+        return Ok(LineConversionOmissions { metadata: 1, ..LineConversionOmissions::default() });
     };
 
-    let mut omitted = OmittedDataCounts {
+    let mut omitted = LineConversionOmissions {
         exemplars: series.exemplars.len() as u64,
-        ..OmittedDataCounts::default()
+        ..LineConversionOmissions::default()
     };
     if series.metadata.is_some() {
         omitted.metadata = 1;
@@ -51,7 +51,7 @@ pub(super) fn write_item_as_lines(
 
         let line_start = text.len();
         text.push_str(&name);
-        write_sample(f64::from_bits(bits), point.time_ms, text);
+        write_value_and_timestamp(f64::from_bits(bits), point.time_ms, text);
         if text.len() - line_start > MAX_LINE_BYTES_WITH_NEWLINE {
             text.truncate(line_start);
             omitted.long_samples += 1;
@@ -72,8 +72,8 @@ pub(crate) fn encode_lines_as_entries(
 
         bytes.clear();
         // Always write the value. Otherwise -0 would be omitted as the default and arrive as 0.
-        put_fixed64_field(short_tag(schema::SAMPLE_VALUE), value.to_bits(), &mut bytes);
-        put_varint_field(short_tag(schema::SAMPLE_TIMESTAMP), time_ms.cast_unsigned(), &mut bytes);
+        put_fixed64_field(narrow_field_number(schema::SAMPLE_VALUE), value.to_bits(), &mut bytes);
+        put_varint_field(narrow_field_number(schema::SAMPLE_TIMESTAMP), time_ms.cast_unsigned(), &mut bytes);
         let point = SamplePoint { float_bits: Some(value.to_bits()), time_ms, bytes: &bytes };
 
         let labels = labels_from_series_name(name, templates);
@@ -116,7 +116,7 @@ fn parse_timestamp_ms(timestamp: &str) -> Option<i64> {
 pub fn labels_from_series_name(name: &str, templates: &[LabelTemplate]) -> Vec<(String, String)> {
     let mut parts = name.split(';');
     let path = parts.next().unwrap_or_default();
-    let is_verbatim = parts.clone().any(exporter_label::is_verbatim_tag);
+    let is_verbatim = parts.clone().any(exporter_label::is_verbatim_marker_tag);
     let path = if is_verbatim {
         exporter_label::sample::decode_verbatim_path(path)
     } else {
@@ -165,7 +165,7 @@ fn label_name_for_tag(tag: &str, is_verbatim: bool) -> Cow<'_, str> {
 }
 
 /// Sanitizes the names in `labels` so that every database accepts them. `None` if no change is needed.
-pub(crate) fn sanitize_labels(labels: &[LabelPair<'_>]) -> Option<Vec<(String, String)>> {
+pub(crate) fn sanitize_labels_if_needed(labels: &[LabelPair<'_>]) -> Option<Vec<(String, String)>> {
     let is_plain = |&(label, value): &LabelPair<'_>| match label {
         NAME_LABEL => exporter_label::sample::is_classic_prometheus_name(value, b"_:"),
         _ => exporter_label::sample::is_classic_prometheus_name(label, b"_"),

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use super::lines::sanitize_labels;
+use super::lines::sanitize_labels_if_needed;
 use super::protobuf::{ProtobufReader, put_bytes_field, put_message_field, put_varint_field};
 use super::{MalformedProtobufError, RemoteWriteItem, RemoteWriteSeries, SamplePoint};
 
@@ -25,7 +25,7 @@ const REGEX_MATCHER: u64 = 2;
 const MAX_ABSENT_LABELS: usize = 64;
 
 /// The names of the labels that a series must not have, unless its query has a value for them.
-pub(crate) type AbsentLabels = BTreeSet<Vec<u8>>;
+pub(crate) type ExcludedLabelNames = BTreeSet<Vec<u8>>;
 
 /// A query for the samples of one series.
 pub(crate) struct RemoteReadQuery {
@@ -34,7 +34,7 @@ pub(crate) struct RemoteReadQuery {
 }
 
 /// The samples that a query has found, in timestamp order.
-pub(crate) struct StoredSamples<'a>(Vec<SamplePoint<'a>>);
+pub(crate) struct RemoteReadSamples<'a>(Vec<SamplePoint<'a>>);
 
 impl RemoteReadQuery {
     /// A query for the series of `entry`, under the name that [`super::RemoteWriteEncoder`] gives it.
@@ -48,7 +48,7 @@ impl RemoteReadQuery {
         };
 
         let sanitized_labels = if has_plain_names {
-            sanitize_labels(&series.labels)
+            sanitize_labels_if_needed(&series.labels)
         } else {
             None
         };
@@ -71,7 +71,7 @@ impl RemoteReadQuery {
     }
 
     /// Appends the query to a `ReadRequest`.
-    pub(crate) fn append_to_request(&self, absent_labels: &AbsentLabels, request: &mut Vec<u8>) {
+    pub(crate) fn append_to_request(&self, absent_labels: &ExcludedLabelNames, request: &mut Vec<u8>) {
         put_message_field(REQUEST_QUERIES, request, |out| {
             put_varint_field(QUERY_START_TIMESTAMP, self.time_range_ms.start().cast_unsigned(), out);
             put_varint_field(QUERY_END_TIMESTAMP, self.time_range_ms.end().cast_unsigned(), out);
@@ -98,9 +98,9 @@ impl RemoteReadQuery {
     pub(crate) fn parse_result<'a>(
         &self,
         response: &mut ProtobufReader<'a>,
-        absent_labels: &AbsentLabels,
-        ambiguous_labels: &mut AbsentLabels,
-    ) -> Result<StoredSamples<'a>, MalformedProtobufError> {
+        absent_labels: &ExcludedLabelNames,
+        ambiguous_labels: &mut ExcludedLabelNames,
+    ) -> Result<RemoteReadSamples<'a>, MalformedProtobufError> {
         let (_, result) = response.next()?.ok_or(MalformedProtobufError)?;
         let mut result = ProtobufReader(result.bytes()?);
 
@@ -116,7 +116,7 @@ impl RemoteReadQuery {
 
             if extra_labels.is_empty() {
                 points.sort_by_key(|point| point.time_ms);
-                return Ok(StoredSamples(points));
+                return Ok(RemoteReadSamples(points));
             }
             if fewest_extra_labels.is_empty() || extra_labels.len() < fewest_extra_labels.len() {
                 fewest_extra_labels = extra_labels;
@@ -126,7 +126,7 @@ impl RemoteReadQuery {
         if absent_labels.len() + ambiguous_labels.len() + fewest_extra_labels.len() <= MAX_ABSENT_LABELS {
             ambiguous_labels.extend(fewest_extra_labels.into_iter().map(Vec::from));
         }
-        Ok(StoredSamples(Vec::new()))
+        Ok(RemoteReadSamples(Vec::new()))
     }
 }
 
@@ -144,7 +144,7 @@ fn escape_regex(value: &[u8]) -> Vec<u8> {
     regex
 }
 
-impl StoredSamples<'_> {
+impl RemoteReadSamples<'_> {
     /// The timestamp of the last sample.
     pub(crate) fn latest_timestamp_ms(&self) -> Option<i64> {
         self.0.last().map(|point| point.time_ms)

@@ -39,7 +39,7 @@ pub(super) const V2_METADATA_HELP: u64 = 3;
 pub(super) const V2_METADATA_UNIT: u64 = 4;
 
 /// Narrows a field number for the writers in [`super::protobuf`], which support only one-byte keys.
-pub(super) const fn short_tag(field_number: u64) -> u8 {
+pub(super) const fn narrow_field_number(field_number: u64) -> u8 {
     debug_assert!(field_number < 16);
     field_number.to_le_bytes()[0]
 }

@@ -9,7 +9,7 @@ use super::protobuf::{
     MalformedProtobufError, ProtobufReader, ProtobufValue, put_bytes_field, put_fixed64_field,
     put_message_field, put_varint, put_varint_field, read_varint,
 };
-use super::schema::{self, short_tag};
+use super::schema::{self, narrow_field_number};
 
 /// The label that holds the name of a series.
 pub const NAME_LABEL: &[u8] = b"__name__";
@@ -25,7 +25,7 @@ const LABEL_OVERHEAD_BYTES: usize = 2;
 /// The name and the value of a label.
 pub type LabelPair<'a> = (&'a [u8], &'a [u8]);
 /// The symbol table of a version 2 message. `None` in version 1.
-pub(super) type SymbolTable<'s, 'a> = Option<&'s [&'a [u8]]>;
+pub(super) type RemoteWriteSymbolTable<'s, 'a> = Option<&'s [&'a [u8]]>;
 
 /// Interns a string in the symbol table of a version 2 message, and returns its index. `None` in version 1.
 type SymbolInterner<'n> = Option<&'n mut dyn FnMut(&[u8]) -> u64>;
@@ -68,29 +68,29 @@ pub(super) struct SeriesMetadata<'a> {
 }
 
 /// The field numbers that differ between the protocol versions.
-struct VersionedFieldNumbers {
+struct RemoteWriteFieldNumbers {
     series: u64,
     histograms: u64,
     exemplars: u64,
 }
 
-const V1_FIELDS: VersionedFieldNumbers = VersionedFieldNumbers {
+const V1_FIELDS: RemoteWriteFieldNumbers = RemoteWriteFieldNumbers {
     series: schema::V1_REQUEST_SERIES,
     histograms: schema::V1_SERIES_HISTOGRAMS,
     exemplars: schema::V1_SERIES_EXEMPLARS,
 };
-const V2_FIELDS: VersionedFieldNumbers = VersionedFieldNumbers {
+const V2_FIELDS: RemoteWriteFieldNumbers = RemoteWriteFieldNumbers {
     series: schema::V2_REQUEST_SERIES,
     histograms: schema::V2_SERIES_HISTOGRAMS,
     exemplars: schema::V2_SERIES_EXEMPLARS,
 };
 
 /// Counts down the labels, samples and exemplars that one series may still have.
-struct SeriesElementBudget {
+struct SeriesParseBudget {
     remaining: usize,
 }
 
-impl SeriesElementBudget {
+impl SeriesParseBudget {
     fn spend_one(&mut self) -> Result<(), RemoteWriteParseError> {
         self.remaining = self.remaining.checked_sub(1).ok_or(RemoteWriteParseError::TooLarge)?;
         Ok(())
@@ -159,10 +159,10 @@ impl<'a> SamplePoint<'a> {
 impl<'a> RemoteWriteSeries<'a> {
     pub(super) fn parse(
         bytes: &'a [u8],
-        symbols: SymbolTable<'_, 'a>,
+        symbols: RemoteWriteSymbolTable<'_, 'a>,
     ) -> Result<Self, RemoteWriteParseError> {
         let field_numbers = if symbols.is_some() { V2_FIELDS } else { V1_FIELDS };
-        let mut budget = SeriesElementBudget { remaining: MAX_SERIES_ELEMENTS };
+        let mut budget = SeriesParseBudget { remaining: MAX_SERIES_ELEMENTS };
 
         let mut series = Self::default();
         series.labels = parse_labels(bytes, symbols, &mut budget, |number, value, budget| {
@@ -276,7 +276,7 @@ impl<'a> RemoteWriteSeries<'a> {
     }
 
     /// Appends the unique key of the series: its labels, encoded as in a chunk.
-    pub fn write_key(&self, out: &mut Vec<u8>) {
+    pub fn append_encoded_labels(&self, out: &mut Vec<u8>) {
         write_labels(&self.labels, &mut None, out);
     }
 
@@ -290,7 +290,7 @@ impl<'a> RemoteWriteSeries<'a> {
     ) {
         let field_numbers = if interner.is_some() { V2_FIELDS } else { V1_FIELDS };
 
-        put_message_field(short_tag(field_numbers.series), out, |out| {
+        put_message_field(narrow_field_number(field_numbers.series), out, |out| {
             write_labels(&self.labels, &mut interner, out);
 
             if let Some(point) = point {
@@ -299,20 +299,20 @@ impl<'a> RemoteWriteSeries<'a> {
                 } else {
                     field_numbers.histograms
                 };
-                put_bytes_field(short_tag(number), point.bytes, out);
+                put_bytes_field(narrow_field_number(number), point.bytes, out);
             }
             for exemplar in exemplars {
-                put_message_field(short_tag(field_numbers.exemplars), out, |out| {
+                put_message_field(narrow_field_number(field_numbers.exemplars), out, |out| {
                     exemplar.encode(&mut interner, out)
                 });
             }
 
             if let Some(metadata) = self.metadata {
-                put_message_field(short_tag(schema::SERIES_METADATA), out, |out| {
+                put_message_field(narrow_field_number(schema::SERIES_METADATA), out, |out| {
                     metadata.encode(&mut interner, out)
                 });
             }
-            put_varint_field(short_tag(schema::SERIES_START_TIMESTAMP), self.start_ms, out);
+            put_varint_field(narrow_field_number(schema::SERIES_START_TIMESTAMP), self.start_ms, out);
         });
     }
 }
@@ -320,8 +320,8 @@ impl<'a> RemoteWriteSeries<'a> {
 impl<'a> SeriesExemplar<'a> {
     fn parse(
         bytes: &'a [u8],
-        symbols: SymbolTable<'_, 'a>,
-        budget: &mut SeriesElementBudget,
+        symbols: RemoteWriteSymbolTable<'_, 'a>,
+        budget: &mut SeriesParseBudget,
     ) -> Result<Self, RemoteWriteParseError> {
         let mut exemplar = Self::default();
         exemplar.labels = parse_labels(bytes, symbols, budget, |number, value, _| {
@@ -337,14 +337,17 @@ impl<'a> SeriesExemplar<'a> {
 
     fn encode(&self, interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
         write_labels(&self.labels, interner, out);
-        put_fixed64_field(short_tag(schema::EXEMPLAR_VALUE), self.value_bits, out);
-        put_varint_field(short_tag(schema::EXEMPLAR_TIMESTAMP), self.time_ms, out);
+        put_fixed64_field(narrow_field_number(schema::EXEMPLAR_VALUE), self.value_bits, out);
+        put_varint_field(narrow_field_number(schema::EXEMPLAR_TIMESTAMP), self.time_ms, out);
     }
 }
 
 impl<'a> SeriesMetadata<'a> {
     /// Returns `None` if the metadata is empty.
-    fn parse(bytes: &'a [u8], symbols: SymbolTable<'_, 'a>) -> Result<Option<Self>, MalformedProtobufError> {
+    fn parse(
+        bytes: &'a [u8],
+        symbols: RemoteWriteSymbolTable<'_, 'a>,
+    ) -> Result<Option<Self>, MalformedProtobufError> {
         let mut metadata = Self::default();
         let mut fields = ProtobufReader(bytes);
         while let Some((number, value)) = fields.next()? {
@@ -369,14 +372,14 @@ impl<'a> SeriesMetadata<'a> {
     }
 
     pub(super) fn encode(self, interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
-        put_varint_field(short_tag(schema::METADATA_TYPE), self.metric_type, out);
+        put_varint_field(narrow_field_number(schema::METADATA_TYPE), self.metric_type, out);
 
         if let Some(intern) = interner {
-            put_varint_field(short_tag(schema::V2_METADATA_HELP), intern(self.help), out);
-            put_varint_field(short_tag(schema::V2_METADATA_UNIT), intern(self.unit), out);
+            put_varint_field(narrow_field_number(schema::V2_METADATA_HELP), intern(self.help), out);
+            put_varint_field(narrow_field_number(schema::V2_METADATA_UNIT), intern(self.unit), out);
         } else {
-            put_bytes_field(short_tag(schema::V1_METADATA_HELP), self.help, out);
-            put_bytes_field(short_tag(schema::V1_METADATA_UNIT), self.unit, out);
+            put_bytes_field(narrow_field_number(schema::V1_METADATA_HELP), self.help, out);
+            put_bytes_field(narrow_field_number(schema::V1_METADATA_UNIT), self.unit, out);
         }
     }
 }
@@ -401,12 +404,12 @@ impl<'a> LabelCollector<'a> {
 /// field counts against `budget`.
 fn parse_labels<'a>(
     bytes: &'a [u8],
-    symbols: SymbolTable<'_, 'a>,
-    budget: &mut SeriesElementBudget,
+    symbols: RemoteWriteSymbolTable<'_, 'a>,
+    budget: &mut SeriesParseBudget,
     mut on_other_field: impl FnMut(
         u64,
         ProtobufValue<'a>,
-        &mut SeriesElementBudget,
+        &mut SeriesParseBudget,
     ) -> Result<(), RemoteWriteParseError>,
 ) -> Result<Vec<LabelPair<'a>>, RemoteWriteParseError> {
     let mut collector = LabelCollector { labels: Vec::with_capacity(8), pending_name: None };
@@ -474,7 +477,7 @@ fn estimate_label_bytes(labels: &[LabelPair<'_>]) -> usize {
 pub(super) fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
     if let Some(intern) = interner {
         // Version 2 has one packed list of symbol indices.
-        put_message_field(short_tag(schema::LABELS), out, |out| {
+        put_message_field(narrow_field_number(schema::LABELS), out, |out| {
             for (name, value) in labels {
                 put_varint(intern(name), out);
                 put_varint(intern(value), out);
@@ -484,9 +487,9 @@ pub(super) fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolIntern
     }
 
     for (name, value) in labels {
-        put_message_field(short_tag(schema::LABELS), out, |out| {
-            put_bytes_field(short_tag(schema::V1_LABEL_NAME), name, out);
-            put_bytes_field(short_tag(schema::V1_LABEL_VALUE), value, out);
+        put_message_field(narrow_field_number(schema::LABELS), out, |out| {
+            put_bytes_field(narrow_field_number(schema::V1_LABEL_NAME), name, out);
+            put_bytes_field(narrow_field_number(schema::V1_LABEL_VALUE), value, out);
         });
     }
 }

@@ -60,7 +60,7 @@ fn split_into_chunks(
         match item {
             RemoteWriteItem::Series(series) => {
                 if let Some(name) = series.tagged_name() {
-                    cutter.add_series(&series, name.len());
+                    cutter.add_series_returning_oversized(&series, name.len());
                 }
             }
             RemoteWriteItem::FamilyMetadata { bytes, .. } => cutter.add_family_metadata(bytes),
@@ -132,7 +132,10 @@ fn both_versions_give_the_same_lines() {
         let (lines, omitted) = chunk_to_lines(&chunk.content).unwrap();
 
         assert_eq!(lines, b"up;A=2;b=2 1.5 1700000000.001\nup;A=2;b=2 1e300 1700000001.000\n");
-        assert_eq!(omitted, OmittedDataCounts { histograms: 1, exemplars: 1, metadata, long_samples: 0 });
+        assert_eq!(
+            omitted,
+            LineConversionOmissions { histograms: 1, exemplars: 1, metadata, long_samples: 0 }
+        );
         assert_eq!(chunk.metric_count(), 3);
         assert_eq!(chunk.time_range_seconds(), Some((1_700_000_000, 1_700_000_002)));
         assert_eq!(split_into_chunks(&bytes, other_version), Err(RemoteWriteParseError::VersionMismatch));
@@ -257,7 +260,7 @@ fn tags_become_labels_and_a_dotted_name_stays() {
 fn a_database_that_accepts_only_plain_names_gets_them() {
     let labels: [LabelPair<'_>; 3] = [(b"--name--", b"a"), (NAME_LABEL, b"a.b c"), (b"d.e f", b"g h")];
     assert_eq!(
-        format_labels(&lines::sanitize_labels(&labels).unwrap()),
+        format_labels(&lines::sanitize_labels_if_needed(&labels).unwrap()),
         "___name__=a __name__=a_b_c d_e_f=g h"
     );
 }
@@ -349,7 +352,7 @@ fn a_copied_series_gives_the_same_chunk_as_a_parsed_series() {
                 panic!()
             };
             let mut key = Vec::new();
-            series.write_key(&mut key);
+            series.append_encoded_labels(&mut key);
             assert_eq!(verbatim.key, key);
             assert_eq!(verbatim.name_bytes, series.tagged_name().unwrap().len());
             cutter.add_verbatim(verbatim, unread_bytes);

@@ -11,22 +11,23 @@ use super::protobuf::{
     CONTINUATION_BIT, ProtobufReader, WIRE_TYPE_BYTES, WIRE_TYPE_FIXED64, WIRE_TYPE_VARINT, field_key,
     put_message_field, read_varint,
 };
-use super::schema::{self, short_tag};
+use super::schema::{self, narrow_field_number};
 use super::series::write_labels;
 
 // The first byte of each field that the fast path expects.
-const SERIES_KEY: u8 = field_key(short_tag(schema::V1_REQUEST_SERIES), WIRE_TYPE_BYTES);
-const LABEL_KEY: u8 = field_key(short_tag(schema::LABELS), WIRE_TYPE_BYTES);
-const LABEL_NAME_KEY: u8 = field_key(short_tag(schema::V1_LABEL_NAME), WIRE_TYPE_BYTES);
-const LABEL_VALUE_KEY: u8 = field_key(short_tag(schema::V1_LABEL_VALUE), WIRE_TYPE_BYTES);
-const SAMPLE_KEY: u8 = field_key(short_tag(schema::SERIES_SAMPLES), WIRE_TYPE_BYTES);
-const SAMPLE_VALUE_KEY: u8 = field_key(short_tag(schema::SAMPLE_VALUE), WIRE_TYPE_FIXED64);
-const SAMPLE_TIMESTAMP_KEY: u8 = field_key(short_tag(schema::SAMPLE_TIMESTAMP), WIRE_TYPE_VARINT);
-const METADATA_KEY: u8 = field_key(short_tag(schema::SERIES_METADATA), WIRE_TYPE_BYTES);
-const METADATA_TYPE_KEY: u8 = field_key(short_tag(schema::METADATA_TYPE), WIRE_TYPE_VARINT);
-const METADATA_HELP_KEY: u8 = field_key(short_tag(schema::V1_METADATA_HELP), WIRE_TYPE_BYTES);
-const METADATA_UNIT_KEY: u8 = field_key(short_tag(schema::V1_METADATA_UNIT), WIRE_TYPE_BYTES);
-const START_TIMESTAMP_KEY: u8 = field_key(short_tag(schema::SERIES_START_TIMESTAMP), WIRE_TYPE_VARINT);
+const SERIES_KEY: u8 = field_key(narrow_field_number(schema::V1_REQUEST_SERIES), WIRE_TYPE_BYTES);
+const LABEL_KEY: u8 = field_key(narrow_field_number(schema::LABELS), WIRE_TYPE_BYTES);
+const LABEL_NAME_KEY: u8 = field_key(narrow_field_number(schema::V1_LABEL_NAME), WIRE_TYPE_BYTES);
+const LABEL_VALUE_KEY: u8 = field_key(narrow_field_number(schema::V1_LABEL_VALUE), WIRE_TYPE_BYTES);
+const SAMPLE_KEY: u8 = field_key(narrow_field_number(schema::SERIES_SAMPLES), WIRE_TYPE_BYTES);
+const SAMPLE_VALUE_KEY: u8 = field_key(narrow_field_number(schema::SAMPLE_VALUE), WIRE_TYPE_FIXED64);
+const SAMPLE_TIMESTAMP_KEY: u8 = field_key(narrow_field_number(schema::SAMPLE_TIMESTAMP), WIRE_TYPE_VARINT);
+const METADATA_KEY: u8 = field_key(narrow_field_number(schema::SERIES_METADATA), WIRE_TYPE_BYTES);
+const METADATA_TYPE_KEY: u8 = field_key(narrow_field_number(schema::METADATA_TYPE), WIRE_TYPE_VARINT);
+const METADATA_HELP_KEY: u8 = field_key(narrow_field_number(schema::V1_METADATA_HELP), WIRE_TYPE_BYTES);
+const METADATA_UNIT_KEY: u8 = field_key(narrow_field_number(schema::V1_METADATA_UNIT), WIRE_TYPE_BYTES);
+const START_TIMESTAMP_KEY: u8 =
+    field_key(narrow_field_number(schema::SERIES_START_TIMESTAMP), WIRE_TYPE_VARINT);
 
 const SAFE_IN_NAME: u8 = 1;
 const SAFE_IN_VALUE: u8 = 2;
@@ -54,7 +55,7 @@ const EXPORTED_NAME_TAG: &str = "exported_name";
 pub struct VerbatimSeries<'a> {
     /// Its field in the message.
     pub(super) field: &'a [u8],
-    /// See [`super::RemoteWriteSeries::write_key`].
+    /// See [`super::RemoteWriteSeries::append_encoded_labels`].
     pub key: &'a [u8],
     /// The rest of the field, after the key.
     sample: &'a [u8],
@@ -83,7 +84,7 @@ impl<'a> VerbatimSeries<'a> {
         let field = &input[..input.len() - fields.0.len()];
 
         let mut rest = content;
-        let name_bytes = take_canonical_labels(&mut rest)?;
+        let name_bytes = take_labels_and_measure_name(&mut rest)?;
         let (key, sample) = content.split_at(content.len() - rest.len());
         let time_ms = parse_sample_timestamp(take_short_field(SAMPLE_KEY, &mut rest)?)?;
 
@@ -104,7 +105,7 @@ impl<'a> VerbatimSeries<'a> {
         let mut name_bytes = self.name_bytes;
         let mut key_bytes = 0;
         buffer.clear();
-        put_message_field(short_tag(schema::V1_REQUEST_SERIES), buffer, |out| {
+        put_message_field(narrow_field_number(schema::V1_REQUEST_SERIES), buffer, |out| {
             let start = out.len();
             let mut rest = self.key;
 
@@ -137,7 +138,7 @@ impl<'a> VerbatimSeries<'a> {
 /// Consumes the labels of a series, and returns the length of its name in line format. `None` unless the metric name
 /// comes first, and the other labels are sorted and have classic names.
 #[inline]
-fn take_canonical_labels(rest: &mut &[u8]) -> Option<usize> {
+fn take_labels_and_measure_name(rest: &mut &[u8]) -> Option<usize> {
     let (first_label, metric_name) = take_label(rest)?;
     if first_label != NAME_LABEL || !is_classic_metric_name(metric_name) {
         return None;

@@ -28,7 +28,7 @@ thread_local! {
 
 /// The fields of all records in a chunk. [`super::op`] determines which columns a record uses.
 #[derive(Debug, Default)]
-pub(super) struct ChunkColumns<T> {
+pub(super) struct SeriesCodecColumns<T> {
     pub(super) ops: T,
     pub(super) jumps: T,
     pub(super) names: T,
@@ -38,7 +38,7 @@ pub(super) struct ChunkColumns<T> {
     pub(super) texts: T,
 }
 
-impl<T> ChunkColumns<T> {
+impl<T> SeriesCodecColumns<T> {
     /// All columns, in the order of a chunk.
     pub(super) fn each_mut(&mut self) -> [&mut T; COLUMN_COUNT] {
         let Self { ops, jumps, names, scales, values, times, texts } = self;

@@ -1,12 +1,14 @@
 //! Decodes chunks. All lengths and indexes in them are treated as untrusted.
 
 use super::columns::{
-    ChunkColumns, read_columns, read_delta, read_length, read_length_prefixed, split_length_and_flag,
+    SeriesCodecColumns, read_columns, read_delta, read_length, read_length_prefixed, split_length_and_flag,
 };
 use super::decimal::ScaledDecimal;
 use super::dictionary::SeriesDictionary;
 use super::names::NameInterner;
-use super::record::{MAX_RECORD_BYTES, MetricRecord, RecordName, RecordValue, RecordWriter};
+use super::record::{
+    DecodedMetricWriter, MAX_RECORD_BYTES, SeriesCodecMetric, SeriesCodecName, SeriesCodecValue,
+};
 use super::{MAX_CHUNK_BYTES, SeriesDecodeError, op};
 
 /// Decodes the chunks of one [`super::SeriesEncoder`], in order.
@@ -18,7 +20,7 @@ pub struct SeriesDecoder {
     name_buffer: Vec<u8>,
     /// The head and tail of the last literal name.
     last_literal: Vec<u8>,
-    writer: RecordWriter,
+    writer: DecodedMetricWriter,
     uncached_metrics: usize,
 }
 
@@ -32,10 +34,10 @@ struct InternedName {
 
 impl InternedName {
     #[inline]
-    fn resolve<'a>(self, bytes: usize, names: &NameInterner, buffer: &'a mut Vec<u8>) -> RecordName<'a> {
+    fn resolve<'a>(self, bytes: usize, names: &NameInterner, buffer: &'a mut Vec<u8>) -> SeriesCodecName<'a> {
         names.read(self.first_span, bytes, buffer);
         let (head, tail) = buffer.split_at(self.head_bytes.into());
-        RecordName { is_entry: self.is_entry, head, tail }
+        SeriesCodecName { is_entry: self.is_entry, head, tail }
     }
 }
 
@@ -74,7 +76,7 @@ impl SeriesDecoder {
         }
 
         let buffers = read_columns(input, decoded_bytes)?;
-        let mut columns = ChunkColumns::<&[u8]>::default();
+        let mut columns = SeriesCodecColumns::<&[u8]>::default();
         for (column, buffer) in columns.each_mut().into_iter().zip(&buffers) {
             *column = buffer;
         }
@@ -96,7 +98,7 @@ impl SeriesDecoder {
             return Err(SeriesDecodeError::Corrupt);
         }
 
-        let has_evicted = self.dictionary.sweep_if_due();
+        let has_evicted = self.dictionary.evict_stale_if_due();
         if has_evicted {
             self.compact_names()?;
         }
@@ -117,7 +119,7 @@ impl SeriesDecoder {
     }
 
     /// Adds the series with the last literal name. Returns its index, or `None` if the dictionary is full.
-    fn add_last_literal(&mut self, head_bytes: usize, is_entry: bool) -> Option<u32> {
+    fn add_series_for_last_name(&mut self, head_bytes: usize, is_entry: bool) -> Option<u32> {
         let key = InternedName {
             first_span: self.names.add(&self.last_literal)?,
             head_bytes: head_bytes.try_into().ok()?,
@@ -130,15 +132,15 @@ impl SeriesDecoder {
     fn decode_metric(
         &mut self,
         opcode: u8,
-        columns: &mut ChunkColumns<&[u8]>,
+        columns: &mut SeriesCodecColumns<&[u8]>,
         out: &mut Vec<u8>,
     ) -> Result<(), SeriesDecodeError> {
         let mut uncached_name = None;
         let series = match opcode & op::SERIES_MASK {
             op::SUCCESSOR_SERIES => Some(self.dictionary.predicted_successor()),
-            op::NEXT_SERIES => Some(self.dictionary.next_index()),
+            op::NEXT_SERIES => Some(self.dictionary.index_after_previous()),
             op::JUMP_TO_SERIES => {
-                let index = read_delta(&mut columns.jumps, self.dictionary.next_index().into())?;
+                let index = read_delta(&mut columns.jumps, self.dictionary.index_after_previous().into())?;
                 u32::try_from(index).ok()
             }
             op::NEW_SERIES => {
@@ -146,7 +148,7 @@ impl SeriesDecoder {
                 let head_bytes = name.head.len();
                 let is_entry = name.is_entry;
                 Some(
-                    self.add_last_literal(head_bytes, is_entry)
+                    self.add_series_for_last_name(head_bytes, is_entry)
                         .ok_or(SeriesDecodeError::DictionaryFull)?,
                 )
             }
@@ -158,39 +160,41 @@ impl SeriesDecoder {
             _ => None,
         };
 
-        let key = series.and_then(|series| self.dictionary.key(series));
+        let key = series.and_then(|series| self.dictionary.key_and_name_len(series));
         let name = match key {
             Some((key, name_bytes)) => key.resolve(name_bytes, &self.names, &mut self.name_buffer),
             None => uncached_name.ok_or(SeriesDecodeError::Corrupt)?,
         };
 
         let (last_value, predicted_time) = self.dictionary.predict_value_and_time(series);
-        let ChunkColumns { scales, values, times, texts, .. } = columns;
+        let SeriesCodecColumns { scales, values, times, texts, .. } = columns;
         let value = match opcode & op::VALUE_MASK {
-            op::SAME_VALUE => RecordValue::Number(last_value),
-            op::VALUE_DELTA => RecordValue::Number(decode_number(last_value, None, values)?),
-            op::VALUE_RESCALED => RecordValue::Number(decode_number(last_value, Some(scales), values)?),
-            op::ZERO_VALUE => RecordValue::Number(ScaledDecimal { digits: 0, ..last_value }),
-            op::VALUE_TEXT => RecordValue::Text(read_length_prefixed(texts)?),
+            op::SAME_VALUE => SeriesCodecValue::Number(last_value),
+            op::VALUE_DELTA => SeriesCodecValue::Number(read_decimal_delta(last_value, None, values)?),
+            op::VALUE_RESCALED => {
+                SeriesCodecValue::Number(read_decimal_delta(last_value, Some(scales), values)?)
+            }
+            op::ZERO_VALUE => SeriesCodecValue::Number(ScaledDecimal { digits: 0, ..last_value }),
+            op::VALUE_TEXT => SeriesCodecValue::Text(read_length_prefixed(texts)?),
             _ => return Err(SeriesDecodeError::Corrupt),
         };
         let time = match opcode & op::TIME_MASK {
             op::SAME_TIME => self.dictionary.previous_time,
             op::SAME_TIME_STEP => predicted_time,
-            op::TIME_DELTA => decode_number(self.dictionary.previous_time, None, times)?,
-            _ => decode_number(self.dictionary.previous_time, Some(scales), times)?,
+            op::TIME_DELTA => read_decimal_delta(self.dictionary.previous_time, None, times)?,
+            _ => read_decimal_delta(self.dictionary.previous_time, Some(scales), times)?,
         };
 
         let (value, stored_value) = match value {
-            RecordValue::Number(number) if name.is_entry => {
-                (RecordValue::Float(number.to_float_bits()), number)
+            SeriesCodecValue::Number(number) if name.is_entry => {
+                (SeriesCodecValue::Float(number.to_float_bits()), number)
             }
-            RecordValue::Number(number) => (value, number),
+            SeriesCodecValue::Number(number) => (value, number),
             _ => (value, last_value),
         };
 
-        self.writer.write(MetricRecord { name, value, time }, out);
-        self.dictionary.on_record(series, stored_value, time);
+        self.writer.write(SeriesCodecMetric { name, value, time }, out);
+        self.dictionary.update_predictions(series, stored_value, time);
         Ok(())
     }
 }
@@ -199,7 +203,7 @@ impl SeriesDecoder {
 fn decode_literal_name<'a>(
     names: &mut &[u8],
     literal: &'a mut Vec<u8>,
-) -> Result<RecordName<'a>, SeriesDecodeError> {
+) -> Result<SeriesCodecName<'a>, SeriesDecodeError> {
     let layout = read_length(names)?;
     let suffix_bytes = read_length(names)?;
     let replaced_bytes = read_length(names)?;
@@ -221,12 +225,12 @@ fn decode_literal_name<'a>(
         .checked_sub(tail_bytes)
         .ok_or(SeriesDecodeError::Corrupt)?;
     let (head, tail) = literal.split_at(head_bytes);
-    Ok(RecordName { is_entry, head, tail })
+    Ok(SeriesCodecName { is_entry, head, tail })
 }
 
 /// Consumes a delta and applies it to `base`. The scale is read from `scales` if given, and is otherwise unchanged.
 #[inline]
-fn decode_number(
+fn read_decimal_delta(
     base: ScaledDecimal,
     scales: Option<&mut &[u8]>,
     deltas: &mut &[u8],

@@ -20,7 +20,7 @@ const MMAP_THRESHOLD_BYTES: usize = 32 << 20;
 
 /// One series, identified by its index in the dictionary.
 #[derive(Debug, Clone, Copy, Default)]
-struct DictionaryRow<K> {
+struct SeriesDictionaryEntry<K> {
     /// Its last value and timestamp.
     digits: i64,
     time: i64,
@@ -36,7 +36,7 @@ struct DictionaryRow<K> {
 /// The known series, and the previous record. The encoder and the decoder identify names by different key types `K`.
 #[derive(Debug, Default)]
 pub(super) struct SeriesDictionary<K> {
-    rows: Vec<DictionaryRow<K>>,
+    rows: Vec<SeriesDictionaryEntry<K>>,
     /// The length of all names.
     name_bytes: usize,
     /// The bytes still available for new series. A sweep does not replenish them.
@@ -64,7 +64,7 @@ impl<K: Copy + Default> SeriesDictionary<K> {
 
     /// The key and name length of a series. `None` if the index is out of range.
     #[inline]
-    pub(super) fn key(&self, series: u32) -> Option<(K, usize)> {
+    pub(super) fn key_and_name_len(&self, series: u32) -> Option<(K, usize)> {
         self.rows
             .get(series as usize)
             .map(|row| (row.key, row.name_bytes.into()))
@@ -85,18 +85,18 @@ impl<K: Copy + Default> SeriesDictionary<K> {
 
     /// The index of the previous series plus one.
     #[inline]
-    pub(super) fn next_index(&self) -> u32 {
+    pub(super) fn index_after_previous(&self) -> u32 {
         self.previous_series + 1
     }
 
     /// Adds a series and returns its index, or `None` if the dictionary is full.
     pub(super) fn add(&mut self, key: K, name_bytes: usize) -> Option<u32> {
         let series = u32::try_from(self.rows.len()).ok()?;
-        let row = DictionaryRow {
+        let row = SeriesDictionaryEntry {
             successor: series + 1,
             key,
             name_bytes: name_bytes.try_into().ok()?,
-            ..DictionaryRow::default()
+            ..SeriesDictionaryEntry::default()
         };
         self.free_bytes = self.free_bytes.checked_sub(name_bytes + SERIES_OVERHEAD_BYTES)?;
 
@@ -123,7 +123,12 @@ impl<K: Copy + Default> SeriesDictionary<K> {
 
     /// Updates the state with a record. `series` is `None` if it is not in the dictionary.
     #[inline]
-    pub(super) fn on_record(&mut self, series: Option<u32>, value: ScaledDecimal, time: ScaledDecimal) {
+    pub(super) fn update_predictions(
+        &mut self,
+        series: Option<u32>,
+        value: ScaledDecimal,
+        time: ScaledDecimal,
+    ) {
         self.records_since_sweep += 1;
         self.previous_time = time;
 
@@ -143,7 +148,7 @@ impl<K: Copy + Default> SeriesDictionary<K> {
     }
 
     /// If a sweep is due, evicts the series not seen since the last sweep. Returns whether indexes have changed.
-    pub(super) fn sweep_if_due(&mut self) -> bool {
+    pub(super) fn evict_stale_if_due(&mut self) -> bool {
         let records_per_sweep = MIN_RECORDS_PER_SWEEP.max(CYCLES_PER_SWEEP * self.rows_after_sweep);
         if self.records_since_sweep < records_per_sweep {
             return false;

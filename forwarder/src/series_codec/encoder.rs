@@ -10,11 +10,11 @@ use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 
 use super::columns::{
-    ChunkColumns, join_length_and_flag, write_column, write_delta, write_length, write_length_prefixed,
+    SeriesCodecColumns, join_length_and_flag, write_column, write_delta, write_length, write_length_prefixed,
 };
 use super::decimal::ScaledDecimal;
 use super::dictionary::SeriesDictionary;
-use super::record::{MetricRecord, RecordName, RecordParser, RecordValue};
+use super::record::{SeriesCodecInputParser, SeriesCodecMetric, SeriesCodecName, SeriesCodecValue};
 use super::{MAX_CHUNK_BYTES, op};
 
 /// Writes chunks. A single [`super::SeriesDecoder`] must read all of them, in order.
@@ -27,7 +27,7 @@ pub struct SeriesEncoder {
     index: HashTable<u32>,
     hasher: RandomState,
     /// The open chunk, and its decoded size.
-    columns: ChunkColumns<Vec<u8>>,
+    columns: SeriesCodecColumns<Vec<u8>>,
     decoded_bytes: usize,
 }
 
@@ -55,7 +55,7 @@ impl SeriesEncoder {
 
     /// Adds `text` to the open chunk. The chunk is flushed to `out` when it reaches 1 MiB of input.
     pub fn encode(&mut self, text: &[u8], out: &mut Vec<u8>) {
-        for (record, metric) in RecordParser::new(text) {
+        for (record, metric) in SeriesCodecInputParser::new(text) {
             if self.decoded_bytes + record.len() > MAX_CHUNK_BYTES {
                 self.flush(out);
             }
@@ -85,7 +85,7 @@ impl SeriesEncoder {
             column.clear();
         }
 
-        let has_evicted = self.dictionary.sweep_if_due();
+        let has_evicted = self.dictionary.evict_stale_if_due();
         if has_evicted {
             self.rebuild_index();
         }
@@ -94,7 +94,7 @@ impl SeriesEncoder {
     fn rebuild_index(&mut self) {
         self.index = HashTable::new();
         for series in 0.. {
-            let Some((hash, _)) = self.dictionary.key(series) else {
+            let Some((hash, _)) = self.dictionary.key_and_name_len(series) else {
                 break;
             };
             self.add_to_index(hash, series);
@@ -103,24 +103,24 @@ impl SeriesEncoder {
 
     /// Writes the fields of `metric` to their columns, and returns its opcode.
     #[inline]
-    fn encode_metric(&mut self, metric: MetricRecord<'_>) -> u8 {
-        let (series_op, series) = self.encode_series(metric.name);
+    fn encode_metric(&mut self, metric: SeriesCodecMetric<'_>) -> u8 {
+        let (series_op, series) = self.encode_series_reference(metric.name);
         let (last_value, predicted_time) = self.dictionary.predict_value_and_time(series);
         let (value_op, value) = self.encode_value(metric.value, last_value);
         let time_op = self.encode_time(metric.time, predicted_time);
 
-        self.dictionary.on_record(series, value, metric.time);
+        self.dictionary.update_predictions(series, value, metric.time);
         series_op | value_op | time_op
     }
 
     /// Returns the opcode bits, and the index of the series unless it does not fit in the dictionary.
     #[inline]
-    fn encode_series(&mut self, name: RecordName<'_>) -> (u8, Option<u32>) {
+    fn encode_series_reference(&mut self, name: SeriesCodecName<'_>) -> (u8, Option<u32>) {
         let successor = self.dictionary.predicted_successor();
-        let next_index = self.dictionary.next_index();
+        let next_index = self.dictionary.index_after_previous();
         let hash = self.hasher.hash_one(name);
         let name_bytes = name.head.len() + name.tail.len();
-        let has_name = |series: &u32| self.dictionary.key(*series) == Some((hash, name_bytes));
+        let has_name = |series: &u32| self.dictionary.key_and_name_len(*series) == Some((hash, name_bytes));
 
         // Series usually repeat in the same order, which saves the index lookup.
         if has_name(&successor) {
@@ -146,14 +146,14 @@ impl SeriesEncoder {
 
     fn add_to_index(&mut self, hash: u64, series: u32) {
         self.index.insert_unique(hash, series, |&other_series| {
-            let (other_hash, _) = self.dictionary.key(other_series).unwrap_or_default();
+            let (other_hash, _) = self.dictionary.key_and_name_len(other_series).unwrap_or_default();
             other_hash
         });
     }
 
     /// Writes a literal name, omitting the prefix and suffix that it shares with the previous one. Similar hosts
     /// produce similar edits, so zstd finds one long match for all names of a host.
-    fn encode_literal_name(&mut self, name: RecordName<'_>) {
+    fn encode_literal_name(&mut self, name: SeriesCodecName<'_>) {
         // The buffer holds both names while they are compared.
         let previous_bytes = self.last_literal.len();
         self.last_literal.extend_from_slice(name.head);
@@ -178,13 +178,17 @@ impl SeriesEncoder {
 
     /// Returns the opcode bits, and the value to store in the dictionary.
     #[inline]
-    fn encode_value(&mut self, value: RecordValue<'_>, last_value: ScaledDecimal) -> (u8, ScaledDecimal) {
+    fn encode_value(
+        &mut self,
+        value: SeriesCodecValue<'_>,
+        last_value: ScaledDecimal,
+    ) -> (u8, ScaledDecimal) {
         let value = match value {
-            RecordValue::Number(value) => value,
+            SeriesCodecValue::Number(value) => value,
             // Most floats repeat, and this check is cheaper than converting them to decimal.
-            RecordValue::Float(bits) if bits == last_value.to_float_bits() => last_value,
-            RecordValue::Float(bits) => ScaledDecimal::from_float_bits(bits),
-            RecordValue::Text(text) => {
+            SeriesCodecValue::Float(bits) if bits == last_value.to_float_bits() => last_value,
+            SeriesCodecValue::Float(bits) => ScaledDecimal::from_float_bits(bits),
+            SeriesCodecValue::Text(text) => {
                 write_length_prefixed(text, &mut self.columns.texts);
                 return (op::VALUE_TEXT, last_value);
             }
@@ -198,7 +202,7 @@ impl SeriesEncoder {
         }
 
         let is_rescaled =
-            encode_number(value, last_value, &mut self.columns.scales, &mut self.columns.values);
+            write_decimal_delta(value, last_value, &mut self.columns.scales, &mut self.columns.values);
         let opcode = if is_rescaled {
             op::VALUE_RESCALED
         } else {
@@ -217,7 +221,7 @@ impl SeriesEncoder {
             return op::SAME_TIME_STEP;
         }
 
-        let is_rescaled = encode_number(
+        let is_rescaled = write_decimal_delta(
             time,
             self.dictionary.previous_time,
             &mut self.columns.scales,
@@ -254,7 +258,7 @@ fn count_leading_equal<I: Iterator<Item: PartialEq>>(first: I, second: I) -> usi
 
 /// Writes the delta from `base` to `number`. Returns whether it also wrote a scale.
 #[inline]
-fn encode_number(
+fn write_decimal_delta(
     number: ScaledDecimal,
     base: ScaledDecimal,
     scales: &mut Vec<u8>,

@@ -9,16 +9,16 @@ use hashbrown::HashTable;
 
 use super::dictionary::reserve_without_doubling;
 
-/// A word is at least twice the size of a [`PackedSpan`], so the span list never costs more than sharing words saves.
+/// A word is at least twice the size of a [`InternedTextSpan`], so the span list never costs more than sharing words saves.
 const MIN_WORD_BYTES: usize = 8;
 const SPAN_LENGTH_BITS: u32 = 7;
 const MAX_SPAN_BYTES: usize = (1 << SPAN_LENGTH_BITS) - 1;
 
 /// A span of [`NameInterner::text`]: the offset in the high bits, and the length in the low bits.
 #[derive(Debug, Clone, Copy)]
-struct PackedSpan(u32);
+struct InternedTextSpan(u32);
 
-impl PackedSpan {
+impl InternedTextSpan {
     /// Returns `None` for offsets beyond 32 MiB, which no dictionary reaches.
     fn new(start: usize, bytes: usize) -> Option<Self> {
         if bytes > MAX_SPAN_BYTES {
@@ -53,9 +53,9 @@ impl PackedSpan {
 pub(super) struct NameInterner {
     text: Vec<u8>,
     /// The spans of all names, in order.
-    spans: Vec<PackedSpan>,
+    spans: Vec<InternedTextSpan>,
     /// The words that later names may share. Each name adds at most one, which bounds the memory.
-    words: HashTable<PackedSpan>,
+    words: HashTable<InternedTextSpan>,
     hasher: RandomState,
 }
 
@@ -71,7 +71,7 @@ impl NameInterner {
             let span = match words.find(hash, |span| text[span.range()] == *word) {
                 Some(&existing_span) => existing_span,
                 None => {
-                    let new_span = PackedSpan::new(text.len(), word.len())?;
+                    let new_span = InternedTextSpan::new(text.len(), word.len())?;
                     reserve_without_doubling(text, word.len());
                     text.extend_from_slice(word);
 

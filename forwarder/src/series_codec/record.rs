@@ -29,7 +29,7 @@ const MAX_VARINT_BYTES: usize = 9;
 
 /// The bytes that all records of a series share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct RecordName<'a> {
+pub(super) struct SeriesCodecName<'a> {
     /// Whether the records are entries of a request chunk, and not lines.
     pub(super) is_entry: bool,
     /// The name of a line, or the labels of an entry.
@@ -40,7 +40,7 @@ pub(super) struct RecordName<'a> {
 
 /// The value of a metric.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum RecordValue<'a> {
+pub(super) enum SeriesCodecValue<'a> {
     Number(ScaledDecimal),
     Text(&'a [u8]),
     /// The value of an entry, in the form that [`ScaledDecimal::from_float_bits`] expects.
@@ -49,23 +49,23 @@ pub(super) enum RecordValue<'a> {
 
 /// A record that belongs to a series.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct MetricRecord<'a> {
-    pub(super) name: RecordName<'a>,
-    pub(super) value: RecordValue<'a>,
+pub(super) struct SeriesCodecMetric<'a> {
+    pub(super) name: SeriesCodecName<'a>,
+    pub(super) value: SeriesCodecValue<'a>,
     pub(super) time: ScaledDecimal,
 }
 
 /// Splits input into records.
 #[derive(Debug)]
-pub(super) struct RecordParser<'a> {
+pub(super) struct SeriesCodecInputParser<'a> {
     rest: &'a [u8],
     /// The previous line's suffix from its last space, and the parsed timestamp. Most lines repeat this suffix.
     last_time: Option<(&'a [u8], ScaledDecimal)>,
 }
 
-impl<'a> Iterator for RecordParser<'a> {
+impl<'a> Iterator for SeriesCodecInputParser<'a> {
     /// The bytes of a record, and its fields if it is a metric.
-    type Item = (&'a [u8], Option<MetricRecord<'a>>);
+    type Item = (&'a [u8], Option<SeriesCodecMetric<'a>>);
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
@@ -99,13 +99,13 @@ impl<'a> Iterator for RecordParser<'a> {
     }
 }
 
-impl<'a> RecordParser<'a> {
+impl<'a> SeriesCodecInputParser<'a> {
     pub(super) fn new(text: &'a [u8]) -> Self {
         Self { rest: text, last_time: None }
     }
 
     #[inline]
-    fn parse_line(&mut self, line: &'a [u8]) -> Option<MetricRecord<'a>> {
+    fn parse_line(&mut self, line: &'a [u8]) -> Option<SeriesCodecMetric<'a>> {
         let (suffix, time) = match self.last_time {
             Some((suffix, time)) if line.ends_with(suffix) => (suffix, time),
             _ => {
@@ -119,14 +119,14 @@ impl<'a> RecordParser<'a> {
 
         let name_and_value = &line[..line.len() - suffix.len()];
         let space = find_last_space(name_and_value)?;
-        let (value, exponent) = parse_value(&name_and_value[space + 1..]);
+        let (value, exponent) = parse_value_and_exponent(&name_and_value[space + 1..]);
 
-        let name = RecordName {
+        let name = SeriesCodecName {
             is_entry: false,
             head: &name_and_value[..space],
             tail: exponent,
         };
-        Some(MetricRecord { name, value, time })
+        Some(SeriesCodecMetric { name, value, time })
     }
 }
 
@@ -137,24 +137,24 @@ fn find_last_space(text: &[u8]) -> Option<usize> {
 
 /// Parses the value of a line. Returns the exponent separately.
 #[inline]
-fn parse_value(text: &[u8]) -> (RecordValue<'_>, &[u8]) {
+fn parse_value_and_exponent(text: &[u8]) -> (SeriesCodecValue<'_>, &[u8]) {
     let no_exponent = &text[..0];
     if let Some(number) = ScaledDecimal::parse(text) {
-        return (RecordValue::Number(number), no_exponent);
+        return (SeriesCodecValue::Number(number), no_exponent);
     }
 
     if let Some(exponent_start) = memchr::memchr2(b'e', b'E', text) {
         let (decimal, exponent) = text.split_at(exponent_start);
         if let Some(number) = ScaledDecimal::parse(decimal) {
-            return (RecordValue::Number(number), exponent);
+            return (SeriesCodecValue::Number(number), exponent);
         }
     }
 
-    (RecordValue::Text(text), no_exponent)
+    (SeriesCodecValue::Text(text), no_exponent)
 }
 
 /// Reads an entry that has one float and no exemplar.
-fn parse_entry(content: &[u8]) -> Option<MetricRecord<'_>> {
+fn parse_entry(content: &[u8]) -> Option<SeriesCodecMetric<'_>> {
     let (head, rest) = content.split_at(labels_len(content)?);
     let mut tail = rest.strip_prefix(&[SAMPLE_KEY])?;
     let sample = read_length_prefixed(&mut tail)?;
@@ -172,9 +172,9 @@ fn parse_entry(content: &[u8]) -> Option<MetricRecord<'_>> {
         return None;
     }
 
-    Some(MetricRecord {
-        name: RecordName { is_entry: true, head, tail },
-        value: RecordValue::Float(bits),
+    Some(SeriesCodecMetric {
+        name: SeriesCodecName { is_entry: true, head, tail },
+        value: SeriesCodecValue::Float(bits),
         time: ScaledDecimal { digits, scale: 0 },
     })
 }
@@ -225,27 +225,29 @@ fn varint_len(number: u64) -> usize {
 
 /// Serializes metrics back into records.
 #[derive(Debug, Default)]
-pub(super) struct RecordWriter {
+pub(super) struct DecodedMetricWriter {
     /// The previous line's timestamp, and that line's suffix from its last space.
     last_time: Option<ScaledDecimal>,
     line_end: Vec<u8>,
 }
 
-impl RecordWriter {
+impl DecodedMetricWriter {
     #[inline]
-    pub(super) fn write(&mut self, metric: MetricRecord<'_>, out: &mut Vec<u8>) {
-        let MetricRecord { name, value, time } = metric;
+    pub(super) fn write(&mut self, metric: SeriesCodecMetric<'_>, out: &mut Vec<u8>) {
+        let SeriesCodecMetric { name, value, time } = metric;
         match value {
-            RecordValue::Number(number) => self.write_line(name, |out| number.write(out), time, out),
-            RecordValue::Text(text) => self.write_line(name, |out| out.extend_from_slice(text), time, out),
-            RecordValue::Float(bits) => write_entry(name, bits, time.digits.cast_unsigned(), out),
+            SeriesCodecValue::Number(number) => self.write_line(name, |out| number.write(out), time, out),
+            SeriesCodecValue::Text(text) => {
+                self.write_line(name, |out| out.extend_from_slice(text), time, out)
+            }
+            SeriesCodecValue::Float(bits) => write_entry(name, bits, time.digits.cast_unsigned(), out),
         }
     }
 
     #[inline]
     fn write_line(
         &mut self,
-        name: RecordName<'_>,
+        name: SeriesCodecName<'_>,
         write_value: impl FnOnce(&mut Vec<u8>),
         time: ScaledDecimal,
         out: &mut Vec<u8>,
@@ -266,7 +268,7 @@ impl RecordWriter {
     }
 }
 
-fn write_entry(name: RecordName<'_>, bits: Option<u64>, time: u64, out: &mut Vec<u8>) {
+fn write_entry(name: SeriesCodecName<'_>, bits: Option<u64>, time: u64, out: &mut Vec<u8>) {
     let value_bytes = if bits.is_some() { FLOAT_FIELD_BYTES } else { 0 };
     let time_bytes = size_of_val(&TIMESTAMP_KEY) + varint_len(time);
     let sample_bytes = value_bytes + time_bytes;

@@ -14,7 +14,7 @@
 //! kind of receipt proves that whisper has written the lines.
 //!
 //! `pool` is a state machine without I/O that makes all decisions, and `fin` classifies each FIN. This file runs the
-//! pool's actions on the sockets of a [`SocketConnector`]. There is no background task, so the pump must poll
+//! pool's actions on the sockets of a [`GraphiteSocketConnector`]. There is no background task, so the pump must poll
 //! [`Sink::next_event`] continuously.
 
 mod connection;
@@ -40,12 +40,12 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
 use topology::model::{Endpoint, GraphiteUpstream, LinkPacing};
 
-use self::connection::{PoolConnectionId, SocketAction};
+use self::connection::{GraphiteSocketAction, PoolConnectionId};
 pub use self::hung::HungEndpoints;
 use self::pool::GraphitePool;
-pub use self::server_event::{ServerEvent, ServerObserver};
-use self::socket::SocketDriver;
-pub use self::socket::{ConnectFuture, GraphiteSocket, SocketConnector, TcpSocketConnector};
+pub use self::server_event::{GraphiteServerEvent, GraphiteServerObserver};
+use self::socket::GraphiteSocketDriver;
+pub use self::socket::{ConnectFuture, GraphiteSocket, GraphiteSocketConnector, TcpSocketConnector};
 use crate::batch::Lease;
 use crate::connect::SendProgressCallback;
 use crate::sink::{FailedEndpoints, Sink, SinkError, SinkEvent};
@@ -57,8 +57,8 @@ const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(3600);
 #[derive(Clone)]
 pub struct GraphiteDestination {
     pool: Arc<Mutex<GraphitePool>>,
-    network: Arc<dyn SocketConnector>,
-    observer: Option<Arc<dyn ServerObserver>>,
+    network: Arc<dyn GraphiteSocketConnector>,
+    observer: Option<Arc<dyn GraphiteServerObserver>>,
 }
 
 impl GraphiteDestination {
@@ -69,7 +69,7 @@ impl GraphiteDestination {
         name: &str,
         upstream: &GraphiteUpstream,
         pacing: LinkPacing,
-        network: Arc<dyn SocketConnector>,
+        network: Arc<dyn GraphiteSocketConnector>,
         hung_endpoints: &HungEndpoints,
         on_long_name: impl Fn(&[u8]) + Send + 'static,
     ) -> Self {
@@ -78,7 +78,7 @@ impl GraphiteDestination {
     }
 
     /// Reports the events at each server to `observer`.
-    pub fn with_observer(self, observer: Arc<dyn ServerObserver>) -> Self {
+    pub fn with_observer(self, observer: Arc<dyn GraphiteServerObserver>) -> Self {
         Self { observer: Some(observer), ..self }
     }
 
@@ -105,7 +105,7 @@ impl GraphiteDestination {
 /// The connections to a [`GraphiteDestination`]. The sink fails once all endpoints have failed.
 pub struct GraphiteSink {
     destination: GraphiteDestination,
-    sockets: BTreeMap<PoolConnectionId, SocketDriver>,
+    sockets: BTreeMap<PoolConnectionId, GraphiteSocketDriver>,
     wakeup: Pin<Box<Sleep>>,
     progress: SendProgressCallback,
 }
@@ -136,7 +136,7 @@ impl GraphiteSink {
                     observer.on_event(&server, event);
                 }
             }
-            if pool.take_progress() {
+            if pool.take_progress_flag() {
                 self.progress.report();
             }
 
@@ -150,16 +150,17 @@ impl GraphiteSink {
 
             for (id, action) in actions {
                 match action {
-                    SocketAction::Connect(endpoint) => {
+                    GraphiteSocketAction::Connect(endpoint) => {
                         let connect_future = self.destination.network.connect(endpoint);
-                        self.sockets.insert(id, SocketDriver::Connecting(connect_future));
+                        self.sockets
+                            .insert(id, GraphiteSocketDriver::Connecting(connect_future));
                     }
-                    SocketAction::Request(request) => {
+                    GraphiteSocketAction::Request(request) => {
                         if let Some(driver) = self.sockets.get_mut(&id) {
                             driver.execute_request(request);
                         }
                     }
-                    SocketAction::Close => {
+                    GraphiteSocketAction::Close => {
                         self.sockets.remove(&id);
                     }
                 }
@@ -183,8 +184,8 @@ impl Sink for GraphiteSink {
         self.destination.pool.lock().full_since()
     }
 
-    fn usual_pause(&self) -> Duration {
-        self.destination.pool.lock().usual_pause()
+    fn recovered_stall_duration(&self) -> Duration {
+        self.destination.pool.lock().recovered_stall_duration()
     }
 
     fn report_progress_to(&mut self, progress: SendProgressCallback) {

@@ -36,11 +36,11 @@ use topology::model::PrometheusUpstream;
 use self::client::RemoteWriteClient;
 use self::connections::HttpConnectionPool;
 pub use self::connections::HttpTransport;
-pub use self::database_state::SharedDatabaseState;
-pub use self::error::{RemoteWriteError, RequestRejectedError};
+pub use self::database_state::SharedRemoteDatabaseState;
+pub use self::error::{RemoteWriteError, RemoteWriteStatusError};
 use self::job::RemoteWriteJob;
-pub use self::sample_error::SampleError;
-use self::scheduler::BatchScheduler;
+pub use self::sample_error::SampleRejectionReason;
+use self::scheduler::RemoteWriteScheduler;
 use crate::batch::Lease;
 use crate::connect::SendProgressCallback;
 use crate::sink::{Sink, SinkError, SinkEvent};
@@ -56,16 +56,16 @@ const MAX_UNFINISHED_BATCHES: usize = 2048;
 /// Receives notifications of samples that the database rejects. It must not block.
 pub trait SampleRejectionObserver: Send + Sync {
     /// The database rejected this many `samples` for the first time. `response` is its response text, if any.
-    fn on_samples_rejected(&self, samples: u64, error: SampleError, response: &str);
+    fn on_samples_rejected(&self, samples: u64, error: SampleRejectionReason, response: &str);
 }
 
 /// Checks that the address is a database that accepts writes from this login. Returns its `out_of_order_time_window`,
 /// if it reports one.
 pub async fn check_database(upstream: &PrometheusUpstream) -> Result<Option<Duration>, RemoteWriteError> {
-    let database = SharedDatabaseState::default();
+    let database = SharedRemoteDatabaseState::default();
     let transport = Arc::new(HttpConnectionPool::new(upstream, &database));
     let mut client = RemoteWriteClient::new(upstream, database, transport).await?;
-    capabilities::detect_capabilities(&mut client).await?;
+    capabilities::probe_and_record_capabilities(&mut client).await?;
 
     // A TLS port would also reject the malformed probe, so check that a valid request succeeds.
     client.write_samples(&[]).await?;
@@ -76,7 +76,7 @@ pub async fn check_database(upstream: &PrometheusUpstream) -> Result<Option<Dura
 /// A session with a database.
 pub struct PrometheusSink {
     client: RemoteWriteClient,
-    scheduler: BatchScheduler,
+    scheduler: RemoteWriteScheduler,
     jobs: FuturesUnordered<BoxFuture<'static, (RemoteWriteJob, Result<(), RemoteWriteError>)>>,
     events: VecDeque<SinkEvent>,
     /// The first failure. The session closes once the other jobs have completed.
@@ -88,7 +88,7 @@ impl PrometheusSink {
     /// Connects to the database.
     pub async fn open(
         upstream: &PrometheusUpstream,
-        database: SharedDatabaseState,
+        database: SharedRemoteDatabaseState,
         observer: Arc<dyn SampleRejectionObserver>,
     ) -> Result<Self, RemoteWriteError> {
         let transport = Arc::new(HttpConnectionPool::new(upstream, &database));
@@ -99,16 +99,16 @@ impl PrometheusSink {
     pub async fn open_with_transport(
         transport: Arc<dyn HttpTransport>,
         upstream: &PrometheusUpstream,
-        database: SharedDatabaseState,
+        database: SharedRemoteDatabaseState,
         observer: Arc<dyn SampleRejectionObserver>,
     ) -> Result<Self, RemoteWriteError> {
         let mut client = RemoteWriteClient::new(upstream, database, transport).await?;
-        capabilities::detect_capabilities(&mut client).await?;
+        capabilities::probe_and_record_capabilities(&mut client).await?;
         job::resolve_unconfirmed_requests(&client).await;
 
         Ok(Self {
             client,
-            scheduler: BatchScheduler::default(),
+            scheduler: RemoteWriteScheduler::default(),
             jobs: FuturesUnordered::new(),
             events: VecDeque::new(),
             failure: None,
@@ -135,7 +135,7 @@ impl PrometheusSink {
 
 impl Sink for PrometheusSink {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
-        if let Some(rejection) = self.scheduler.push(lease, &self.client.upstream.labels) {
+        if let Some(rejection) = self.scheduler.enqueue_or_reject(lease, &self.client.upstream.labels) {
             self.events.push_back(rejection);
         }
         Ok(())

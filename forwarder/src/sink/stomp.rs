@@ -19,12 +19,14 @@ use crate::connect::SendProgressCallback;
 use crate::link_error::ClassifyLinkError as _;
 use crate::sink::{Sink, SinkError, SinkEvent};
 use crate::stomp::{IncomingFrame, ReceiptFrame, StompClientConnection, StompSessionError};
-use crate::window::AckSample;
-use crate::wire::{self, AckRequest, EncodedBatch, SendSeq, SendSeqCounter, SenderStatusFeed, WatermarkFeed};
+use crate::window::AckLatencySample;
+use crate::wire::{
+    self, EndToEndAckRequest, SendSeq, SendSeqCounter, SenderStatusFeed, WatermarkFeed, WireEncodedBatch,
+};
 use declarations::QueueRedeclarer;
 pub use watermarks::HEARTBEAT_CHECK_INTERVAL;
 use watermarks::WatermarkTrigger;
-pub use window::LaneWindow;
+pub use window::StompSendWindow;
 
 mod declarations;
 pub mod queue;
@@ -45,9 +47,9 @@ const MAX_QUEUED_BYTES: usize = 256 * 1024;
 const FLUSH_THRESHOLD_BYTES: usize = MAX_BATCH_RAW_BYTES / 2;
 
 /// Decides what a session requests from the nodes that read its broker queue.
-pub trait AckRequester: fmt::Debug + Send + Sync {
+pub trait EndToEndAckRequester: fmt::Debug + Send + Sync {
     /// The request for the next message, or `None` if acknowledgements cannot be received.
-    fn ack_request(&self) -> Option<AckRequest>;
+    fn ack_request(&self) -> Option<EndToEndAckRequest>;
 
     /// The lane of each heartbeat to send now. Called for each new watermark, and every [`HEARTBEAT_CHECK_INTERVAL`] in
     /// between.
@@ -70,7 +72,7 @@ pub struct StompSinkSettings {
     /// Extra headers for each SEND.
     pub send_headers: Vec<(String, String)>,
     /// Limits the weight of the batches in flight.
-    pub window: LaneWindow,
+    pub window: StompSendWindow,
     /// The limit on body bytes in flight. Once it is reached, the sink is full.
     pub window_bytes: usize,
     /// The session times out if batches are in flight and no receipt arrives for this long. The timeout is suspended
@@ -83,7 +85,7 @@ pub struct StompSinkSettings {
     /// Assigns send sequence numbers to SENDs to a broker.
     pub send_seqs: Option<SendSeqCounter>,
     /// Set if the link uses end-to-end acknowledgements.
-    pub acks: Option<Arc<dyn AckRequester>>,
+    pub acks: Option<Arc<dyn EndToEndAckRequester>>,
     /// Notified each time a batch is sent.
     pub batch_sent: Arc<Notify>,
 }
@@ -94,7 +96,7 @@ pub const DEFAULT_WINDOW_BYTES: usize = 4 * 1024 * 1024;
 pub const DEFAULT_RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A SEND to which more batches may be added.
-struct PendingSend {
+struct UnflushedSend {
     /// Contains the parts of all `leases`.
     batch: Batch,
     leases: Vec<Lease>,
@@ -111,7 +113,7 @@ struct InFlightSend {
 }
 
 /// What ended a wait on the session.
-enum SessionWakeup {
+enum StompSinkWakeup {
     Frame(IncomingFrame),
     Flushed,
     NewWatermark,
@@ -141,7 +143,7 @@ pub struct StompSink<S> {
     uses_series_codec: bool,
     redeclarer: Option<QueueRedeclarer>,
     /// The next SEND. [`Sink::next_event`] flushes it, so it is delayed only while the pump has more batches ready.
-    pending_send: Option<PendingSend>,
+    unflushed_send: Option<UnflushedSend>,
     /// Keyed by the number in the `receipt` header.
     in_flight: BTreeMap<u64, InFlightSend>,
     in_flight_bytes: usize,
@@ -196,7 +198,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             redeclarer: QueueRedeclarer::for_session(upstream, &settings.queue),
             connection,
             settings,
-            pending_send: None,
+            unflushed_send: None,
             in_flight: BTreeMap::new(),
             in_flight_bytes: 0,
             in_flight_weight: 0,
@@ -218,7 +220,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
     /// Returns a reason if the batch must not be sent because it would loop. An upstream that does not know
     /// this node accepts plain lines, and would not notice the loop.
-    fn detect_routing_loop(&self, lease: &Lease) -> Option<String> {
+    fn routing_loop_reason(&self, lease: &Lease) -> Option<String> {
         let handshake = self.connection.connected_frame();
         let upstream = handshake.headers.get("packetboat-node")?;
         let origin = lease.batch().origin.as_ref()?;
@@ -239,29 +241,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     }
 
     /// Adds a lease to the next SEND, or flushes that SEND and starts another.
-    fn add_to_pending_send(&mut self, lease: Lease) {
-        if let Some(send) = &mut self.pending_send
+    fn add_to_unflushed_send(&mut self, lease: Lease) {
+        if let Some(send) = &mut self.unflushed_send
             && send.batch.try_merge(lease.batch())
         {
             send.leases.push(lease);
         } else {
-            self.flush_pending_send();
-            self.pending_send = Some(PendingSend { batch: lease.batch().clone(), leases: vec![lease] });
+            self.flush_send();
+            self.unflushed_send = Some(UnflushedSend { batch: lease.batch().clone(), leases: vec![lease] });
         }
 
         // An agent gets one lease per SEND, because it accepts or rejects a SEND as a whole.
         let should_flush = self.settings.is_agent
             || self
-                .pending_send
+                .unflushed_send
                 .as_ref()
                 .is_some_and(|send| send.batch.raw_bytes() > FLUSH_THRESHOLD_BYTES);
         if should_flush {
-            self.flush_pending_send();
+            self.flush_send();
         }
     }
 
-    fn flush_pending_send(&mut self) {
-        if let Some(PendingSend { batch, leases }) = self.pending_send.take() {
+    fn flush_send(&mut self) {
+        if let Some(UnflushedSend { batch, leases }) = self.unflushed_send.take() {
             self.encode_and_send(&batch, leases);
         }
     }
@@ -277,7 +279,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let mut message = match result {
             Ok(message) => message,
             Err(error) => {
-                self.on_rejected(leases, error.to_string());
+                self.reject_or_resend_singly(leases, error.to_string());
                 return;
             }
         };
@@ -300,7 +302,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     }
 
     /// Handles a rejection. It counts only if the lease was sent alone; combined leases are resent individually.
-    fn on_rejected(&mut self, mut leases: Vec<Lease>, reason: String) {
+    fn reject_or_resend_singly(&mut self, mut leases: Vec<Lease>, reason: String) {
         if leases.len() == 1 {
             self.events.push_back(SinkEvent::Rejected(leases.remove(0), reason));
             return;
@@ -318,7 +320,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         &mut self,
         batch: &Batch,
         mut leases: Vec<Lease>,
-        message: &EncodedBatch,
+        message: &WireEncodedBatch,
         send_seq: Option<SendSeq>,
     ) {
         if self.in_flight.is_empty() {
@@ -348,7 +350,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     }
 
     /// Queues a SEND on the connection. Returns the size that counts against the byte limit.
-    fn queue_send_frame(&mut self, message: &EncodedBatch, lane: Lane, receipt_id: u64) -> usize {
+    fn queue_send_frame(&mut self, message: &WireEncodedBatch, lane: Lane, receipt_id: u64) -> usize {
         let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
         if let Some(redeclarer) = &mut self.redeclarer {
             redeclarer.redeclare(&mut self.connection, queue, send_headers);
@@ -383,7 +385,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         match &error {
             StompSessionError::BatchRejected { receipt, text } => {
                 if let Some(send) = self.take_by_receipt_header(receipt) {
-                    self.on_rejected(send.leases, text.clone());
+                    self.reject_or_resend_singly(send.leases, text.clone());
                 }
             }
             StompSessionError::Timeout(_) => self.settings.window.reset(),
@@ -431,14 +433,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
         let now = Instant::now();
         self.progress_at = now;
-        self.settings.window.on_ack(AckSample {
+        self.settings.window.on_ack(AckLatencySample {
             bytes: total_weight(&send.leases),
             in_flight: send.weight_in_flight,
             latency: now - send.sent_at,
         });
 
         if let Some(reason) = receipt.rejection_reason {
-            self.on_rejected(send.leases, reason);
+            self.reject_or_resend_singly(send.leases, reason);
         } else {
             for lease in send.leases {
                 let mut lease_receipt = Receipt::for_lease(&lease);
@@ -458,17 +460,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         } else {
             let deadline = self.progress_at + self.settings.receipt_timeout;
             let Ok(result) = timeout_at(deadline, self.wait_for_wakeup(max_queued_bytes)).await else {
-                self.on_receipt_timeout();
+                self.extend_timeout_or_fail();
                 return;
             };
             result
         };
 
         match result {
-            Ok(SessionWakeup::Frame(IncomingFrame::Receipt(receipt))) => self.on_receipt(receipt),
-            Ok(SessionWakeup::Frame(IncomingFrame::Message(_)) | SessionWakeup::Flushed) => {}
-            Ok(SessionWakeup::NewWatermark) => self.send_watermarks(WatermarkTrigger::NewWatermark),
-            Ok(SessionWakeup::HeartbeatDue) => self.send_watermarks(WatermarkTrigger::HeartbeatTimer),
+            Ok(StompSinkWakeup::Frame(IncomingFrame::Receipt(receipt))) => self.on_receipt(receipt),
+            Ok(StompSinkWakeup::Frame(IncomingFrame::Message(_)) | StompSinkWakeup::Flushed) => {}
+            Ok(StompSinkWakeup::NewWatermark) => self.send_watermarks(WatermarkTrigger::NewWatermark),
+            Ok(StompSinkWakeup::HeartbeatDue) => self.send_watermarks(WatermarkTrigger::HeartbeatTimer),
             Err(error) => self.on_session_error(error),
         }
     }
@@ -478,25 +480,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     async fn wait_for_wakeup(
         &mut self,
         max_queued_bytes: Option<usize>,
-    ) -> Result<SessionWakeup, StompSessionError> {
+    ) -> Result<StompSinkWakeup, StompSessionError> {
         if let Some(max_queued_bytes) = max_queued_bytes {
             return match self.connection.wait_for_flush_or_frame(max_queued_bytes).await? {
-                Some(frame) => Ok(SessionWakeup::Frame(frame)),
-                None => Ok(SessionWakeup::Flushed),
+                Some(frame) => Ok(StompSinkWakeup::Frame(frame)),
+                None => Ok(StompSinkWakeup::Flushed),
             };
         }
 
         let heartbeat_at = self.heartbeat_at.unwrap_or_else(Instant::now);
         tokio::select! {
             biased;
-            _ = self.settings.watermarks.next() => Ok(SessionWakeup::NewWatermark),
-            () = sleep_until(heartbeat_at), if self.heartbeat_at.is_some() => Ok(SessionWakeup::HeartbeatDue),
-            frame = self.connection.next_frame() => frame.map(SessionWakeup::Frame),
+            _ = self.settings.watermarks.next() => Ok(StompSinkWakeup::NewWatermark),
+            () = sleep_until(heartbeat_at), if self.heartbeat_at.is_some() => Ok(StompSinkWakeup::HeartbeatDue),
+            frame = self.connection.next_frame() => frame.map(StompSinkWakeup::Frame),
         }
     }
 
     /// Closes the session, unless bytes have been transmitted since the timeout started.
-    fn on_receipt_timeout(&mut self) {
+    fn extend_timeout_or_fail(&mut self) {
         match self.connection.last_in_transit_at() {
             Some(transmitted_at) if transmitted_at > self.progress_at => self.progress_at = transmitted_at,
             _ => self.on_session_error(StompSessionError::Timeout(self.progress_at.elapsed())),
@@ -512,12 +514,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
             return Err(error.clone());
         }
 
-        if let Some(reason) = self.detect_routing_loop(&lease) {
+        if let Some(reason) = self.routing_loop_reason(&lease) {
             self.events.push_back(SinkEvent::Rejected(lease, reason));
             return Ok(());
         }
 
-        self.add_to_pending_send(lease);
+        self.add_to_unflushed_send(lease);
         while self.fatal_error.is_none() && self.connection.queued_bytes() > MAX_QUEUED_BYTES {
             self.drive_session(Some(MAX_QUEUED_BYTES)).await;
         }
@@ -525,7 +527,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
     }
 
     async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
-        self.flush_pending_send();
+        self.flush_send();
 
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -556,7 +558,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
 
     fn has_capacity(&self) -> bool {
         let next_weight = self
-            .pending_send
+            .unflushed_send
             .as_ref()
             .map_or(0, |send| total_weight(&send.leases));
         self.fatal_error.is_none()

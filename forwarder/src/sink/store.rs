@@ -16,17 +16,17 @@ const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
 
 /// Stores batches durably.
 pub trait BatchStore: Send + Sync + 'static {
-    /// Appends `batch`, which may be a duplicate. Once a batch has failed with [`StoreError::Closed`], the store must
+    /// Appends `batch`, which may be a duplicate. Once a batch has failed with [`BatchStoreError::Closed`], the store must
     /// not keep any later batch.
-    fn append(&self, batch: &Batch) -> impl Future<Output = Result<CommitFuture, StoreError>> + Send;
+    fn append(&self, batch: &Batch) -> impl Future<Output = Result<CommitFuture, BatchStoreError>> + Send;
 }
 
 /// Completes with `Ok` once a batch is durable.
-pub type CommitFuture = BoxFuture<'static, Result<(), StoreError>>;
+pub type CommitFuture = BoxFuture<'static, Result<(), BatchStoreError>>;
 
 /// Why a batch is not stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StoreError {
+pub enum BatchStoreError {
     /// The store can never accept this batch. Set it aside.
     #[error("{0}")]
     Rejected(String),
@@ -38,7 +38,7 @@ pub enum StoreError {
     Full,
 }
 
-impl ClassifyLinkError for StoreError {
+impl ClassifyLinkError for BatchStoreError {
     fn classify(&self) -> LinkErrorCause {
         match self {
             Self::Full => LinkErrorKind::SpoolFull.into(),
@@ -48,16 +48,16 @@ impl ClassifyLinkError for StoreError {
 }
 
 /// Puts batches into a [`BatchStore`], in order. It appends one at a time, and waits for their commits together.
-pub struct StoreSink<S> {
+pub struct BatchStoreSink<S> {
     store: Arc<S>,
-    in_flight: FuturesUnordered<BoxFuture<'static, (Lease, Result<(), StoreError>)>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, (Lease, Result<(), BatchStoreError>)>>,
     in_flight_bytes: usize,
     /// Why the store stopped accepting batches. The sink closes only after the in-flight batches have completed,
     /// because some may already be stored.
     close_reason: Option<String>,
 }
 
-impl<S: BatchStore> StoreSink<S> {
+impl<S: BatchStore> BatchStoreSink<S> {
     /// Creates an open sink.
     pub fn new(store: Arc<S>) -> Self {
         Self {
@@ -69,7 +69,7 @@ impl<S: BatchStore> StoreSink<S> {
     }
 }
 
-impl<S: BatchStore> Sink for StoreSink<S> {
+impl<S: BatchStore> Sink for BatchStoreSink<S> {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
         // Even if the store has free space again, this batch must not overtake an earlier batch that failed.
         if self.close_reason.is_some() {
@@ -78,7 +78,7 @@ impl<S: BatchStore> Sink for StoreSink<S> {
 
         let commit = match self.store.append(lease.batch()).await {
             Ok(commit) => commit,
-            Err(error @ (StoreError::Closed(_) | StoreError::Full)) => {
+            Err(error @ (BatchStoreError::Closed(_) | BatchStoreError::Full)) => {
                 self.close_reason = Some(error.to_string());
                 return Ok(());
             }
@@ -98,7 +98,7 @@ impl<S: BatchStore> Sink for StoreSink<S> {
                     let receipt = Receipt::for_lease(&lease);
                     return Ok(SinkEvent::Confirmed(lease, receipt));
                 }
-                Err(StoreError::Rejected(reason)) => return Ok(SinkEvent::Rejected(lease, reason)),
+                Err(BatchStoreError::Rejected(reason)) => return Ok(SinkEvent::Rejected(lease, reason)),
                 Err(error) => {
                     self.close_reason.get_or_insert(error.to_string());
                 }
@@ -142,7 +142,7 @@ mod tests {
     }
 
     impl BatchStore for ScriptedStore {
-        async fn append(&self, batch: &Batch) -> Result<CommitFuture, StoreError> {
+        async fn append(&self, batch: &Batch) -> Result<CommitFuture, BatchStoreError> {
             let commit_signal = Arc::clone(&self.commit_signal);
             let seq = batch.parts[0].seq;
 
@@ -151,11 +151,11 @@ mod tests {
                 tokio::task::yield_now().await;
             }
 
-            let result = match batch.lines() {
+            let result = match batch.line_count() {
                 1 => Ok(()),
-                2 => return Err(StoreError::Rejected("two lines".to_owned())),
-                3 => Err(StoreError::Closed("the disk is full".to_owned())),
-                _ => return Err(StoreError::Closed("the spool is full".to_owned())),
+                2 => return Err(BatchStoreError::Rejected("two lines".to_owned())),
+                3 => Err(BatchStoreError::Closed("the disk is full".to_owned())),
+                _ => return Err(BatchStoreError::Closed("the spool is full".to_owned())),
             };
 
             self.appended_seqs.lock().push(seq);
@@ -166,10 +166,10 @@ mod tests {
     /// Creates a sink and sends it batches with these line counts. Their keys start at 1.
     async fn sink_with_batches(
         lines: &[u32],
-    ) -> (StoreSink<ScriptedStore>, Arc<ScriptedStore>, Arc<ReleaseRecorder>) {
+    ) -> (BatchStoreSink<ScriptedStore>, Arc<ScriptedStore>, Arc<ReleaseRecorder>) {
         let source = Arc::default();
         let store = Arc::default();
-        let mut sink = StoreSink::new(Arc::clone(&store));
+        let mut sink = BatchStoreSink::new(Arc::clone(&store));
         for (key, &lines) in (1..).zip(lines) {
             sink.send(new_lease(&source, key, lines)).await.unwrap();
         }

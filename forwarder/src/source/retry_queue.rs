@@ -63,14 +63,14 @@ pub struct RetryQueue<T> {
     /// Batches in backoff, ordered by retry time.
     in_backoff: BTreeMap<(Instant, LeaseKey), T>,
     /// Retry history of the batches that have failed since the next hop last responded to them.
-    records: HashMap<LeaseKey, BatchRetryRecord>,
+    histories: HashMap<LeaseKey, BatchRetryHistory>,
     /// Number of batches that entered backoff since the last response.
     streak_len: u32,
 }
 
 /// The retry history of one batch.
 #[derive(Debug, Default)]
-struct BatchRetryRecord {
+struct BatchRetryHistory {
     /// Number of failed attempts counted against the batch.
     failures: u32,
     /// Whether the next hop has accepted other batches since this one entered backoff.
@@ -85,7 +85,7 @@ impl<T> RetryQueue<T> {
         Self {
             policy,
             in_backoff: BTreeMap::new(),
-            records: HashMap::new(),
+            histories: HashMap::new(),
             streak_len: 0,
         }
     }
@@ -102,8 +102,8 @@ impl<T> RetryQueue<T> {
             return Err(data);
         }
 
-        self.prune_records();
-        let record = self.records.entry(key).or_default();
+        self.prune_retry_histories();
+        let record = self.histories.entry(key).or_default();
 
         // Further failures do not count against a batch while the next hop accepts no other batch.
         if record.failures <= self.policy.immediate_retries || record.is_blamed {
@@ -125,23 +125,23 @@ impl<T> RetryQueue<T> {
 
     /// Records that the next hop responded to a batch.
     pub fn on_response(&mut self, key: LeaseKey, now: Instant) {
-        self.records.remove(&key);
+        self.histories.remove(&key);
 
         match std::mem::take(&mut self.streak_len) {
             0 => {}
             // Only one batch failed while the next hop accepts others, so the batch is to blame.
             1 => {
-                for record in self.records.values_mut() {
+                for record in self.histories.values_mut() {
                     record.is_blamed = true;
                     record.is_in_streak = false;
                 }
             }
             // The next hop was rejecting everything. Reset the backoff, but not the count of immediate retries.
             _ => {
-                for record in self.records.values_mut() {
-                    *record = BatchRetryRecord {
+                for record in self.histories.values_mut() {
+                    *record = BatchRetryHistory {
                         failures: record.failures.min(self.policy.immediate_retries),
-                        ..BatchRetryRecord::default()
+                        ..BatchRetryHistory::default()
                     };
                 }
                 self.cap_retry_times(now + self.policy.initial_delay);
@@ -165,7 +165,7 @@ impl<T> RetryQueue<T> {
             return None;
         }
 
-        let is_blameless = |key| self.records.get(key).is_none_or(|record| !record.is_blamed);
+        let is_blameless = |key| self.histories.get(key).is_none_or(|record| !record.is_blamed);
         let &(retry_at, key) = self.in_backoff.keys().find(|(_, key)| is_blameless(key))?;
         let data = self.in_backoff.remove(&(retry_at, key))?;
         Some((key, data))
@@ -188,7 +188,7 @@ impl<T> RetryQueue<T> {
 
     /// Whether a batch has failed since the next hop last responded to it.
     pub fn has_failed_before(&self, key: LeaseKey) -> bool {
-        self.records.contains_key(&key)
+        self.histories.contains_key(&key)
     }
 
     /// The batches in backoff.
@@ -216,10 +216,10 @@ impl<T> RetryQueue<T> {
 
     /// Prunes the records if there are too many. A dropped batch never gets a response that would remove its record,
     /// and only the batches in backoff are known to still exist.
-    fn prune_records(&mut self) {
+    fn prune_retry_histories(&mut self) {
         let max_records = 2 * self.policy.max_batches;
-        if self.records.len() > max_records {
-            self.records
+        if self.histories.len() > max_records {
+            self.histories
                 .retain(|key, _| self.in_backoff.keys().any(|(_, queued_key)| queued_key == key));
         }
     }
@@ -327,7 +327,7 @@ mod tests {
         for key in 0..2 * max_batches as u64 {
             queue.take_due(now + MINUTE * 60);
             queue.back_off(LeaseKey(10_000 + key), (), now).unwrap();
-            assert!(queue.records.len() <= 2 * max_batches + 1);
+            assert!(queue.histories.len() <= 2 * max_batches + 1);
         }
     }
 

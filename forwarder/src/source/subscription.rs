@@ -52,8 +52,8 @@ mod prefetch;
 use batches::UnconfirmedBatches;
 pub use driver::{SubscriptionDriver, SubscriptionExit};
 pub use hooks::{
-    DedupKey, DeliveryObserver, LineValidator, MessageGuard, MessageRecord, PendingDeadLetters,
-    SetAsideError, SubscriptionHooks, ValidatedBody,
+    BoxedMessageInProgressGuard, DeadLetterWriteError, DedupKey, DeliveredMessageInfo, DeliveryObserver,
+    LineValidator, PendingDeadLetters, SubscriptionHooks, ValidatedBody,
 };
 
 /// How long a message may stay unacknowledged. RabbitMQ disconnects a consumer that holds a message for 30 minutes, so
@@ -84,7 +84,7 @@ pub struct SubscriptionSettings {
 
 /// Identifies a message to the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-struct MessageKey(u64);
+struct ReceivedMessageId(u64);
 
 /// The outcome of one batch of a message.
 enum LeasedBatchOutcome {
@@ -112,9 +112,9 @@ struct SharedSubscriptionState {
     /// Set by the driver: the sequence numbers of the messages that were unfinished when it stopped.
     ///
     /// These messages can no longer be acknowledged, so the upstream will redeliver them. The sink may still finish
-    /// writing one. The subscription then passes its entry to [`DeliveryObserver::record_message`], so that the
+    /// writing one. The subscription then passes its entry to [`DeliveryObserver::record_delivered_message`], so that the
     /// redelivery is skipped as a duplicate.
-    unfinished_records: OnceLock<HashMap<MessageKey, MessageRecord>>,
+    unfinished_messages: OnceLock<HashMap<ReceivedMessageId, DeliveredMessageInfo>>,
 }
 
 /// Reports whether a broker pushed more than a subscription can buffer. A prefetch counts messages regardless of size
@@ -132,14 +132,14 @@ impl PrefetchOverrun {
 /// The messages of one queue, leased as batches. Dropping it closes the session gracefully.
 pub struct StompSubscription {
     /// Each message with its batches. The list is empty if there is nothing to forward.
-    messages: mpsc::Receiver<(MessageKey, Vec<Batch>)>,
-    outcomes: mpsc::Sender<(MessageKey, LeasedBatchOutcome)>,
+    messages: mpsc::Receiver<(ReceivedMessageId, Vec<Batch>)>,
+    outcomes: mpsc::Sender<(ReceivedMessageId, LeasedBatchOutcome)>,
     hooks: SubscriptionHooks,
     /// Whether the upstream is a Packetboat node.
     is_upstream_node: bool,
     batches: UnconfirmedBatches,
     /// Pending records for messages that were written after the driver stopped.
-    pending_records: FuturesUnordered<BoxFuture<'static, ()>>,
+    delivery_record_writes: FuturesUnordered<BoxFuture<'static, ()>>,
     shared: Arc<SharedSubscriptionState>,
     _closing: DropGuard,
 }
@@ -162,7 +162,7 @@ impl StompSubscription {
             hooks: hooks.clone(),
             is_upstream_node: connection.connected_frame().is_packetboat_node(),
             batches: UnconfirmedBatches::new(settings.fresh_first),
-            pending_records: FuturesUnordered::new(),
+            delivery_record_writes: FuturesUnordered::new(),
             shared: Arc::clone(&shared),
             _closing: shared.closing.clone().drop_guard(),
         };
@@ -178,7 +178,7 @@ impl StompSubscription {
     }
 
     /// Returns a handle that reports an overrun, even after the subscription has closed.
-    pub fn overrun(&self) -> PrefetchOverrun {
+    pub fn prefetch_overrun_handle(&self) -> PrefetchOverrun {
         self.shared.overrun.clone()
     }
 
@@ -213,7 +213,7 @@ impl StompSubscription {
         Some(lease)
     }
 
-    fn add_message(&mut self, message: MessageKey, batches: Vec<Batch>) {
+    fn add_message(&mut self, message: ReceivedMessageId, batches: Vec<Batch>) {
         // A message with nothing to forward counts as fully leased.
         if batches.is_empty() {
             self.shared.leased_messages.fetch_add(1, Ordering::Relaxed);
@@ -237,24 +237,24 @@ impl StompSubscription {
     /// recorded so that its redelivery is skipped.
     async fn finish_without_driver(
         &mut self,
-        message: MessageKey,
+        message: ReceivedMessageId,
         outcome: LeasedBatchOutcome,
     ) -> Result<(), SourceError> {
         let unfinished_messages = self
             .shared
-            .unfinished_records
+            .unfinished_messages
             .get()
             .ok_or_else(|| self.exit_error())?;
         if matches!(outcome, LeasedBatchOutcome::Accepted)
             && let Some(record) = unfinished_messages.get(&message)
             && !self.batches.has_batches_of(message)
         {
-            let pending_record = self.hooks.observer.record_message(record.clone());
-            self.pending_records.extend(pending_record);
+            let pending_record = self.hooks.observer.record_delivered_message(record.clone());
+            self.delivery_record_writes.extend(pending_record);
         }
 
         // Each record starts immediately, but only the last receipt waits for them, so they share a group commit.
-        let finish_records = self.pending_records.by_ref().count();
+        let finish_records = self.delivery_record_writes.by_ref().count();
         if self.batches.poll_has_leases(Instant::now()) {
             finish_records.now_or_never();
         } else {
@@ -314,7 +314,8 @@ impl Source for StompSubscription {
         }
 
         self.batches.on_confirmed(lease.key(), Instant::now());
-        self.finish_batch(lease.end(), LeasedBatchOutcome::Accepted).await
+        self.finish_batch(lease.end_without_release(), LeasedBatchOutcome::Accepted)
+            .await
     }
 
     fn hand_over_batches(&mut self) {
@@ -334,7 +335,7 @@ impl Source for StompSubscription {
         // only be stored locally.
         if self.is_upstream_node && lease.batch().origin.is_some() {
             return self
-                .finish_batch(lease.end(), LeasedBatchOutcome::Rejected(reason.to_owned()))
+                .finish_batch(lease.end_without_release(), LeasedBatchOutcome::Rejected(reason.to_owned()))
                 .await;
         }
         if self.shared.driver_exit.get().is_some() {
@@ -356,7 +357,8 @@ impl Source for StompSubscription {
             .write
             .await
             .map_err(|error| SourceError::Failed(error.to_string()))?;
-        self.finish_batch(lease.end(), LeasedBatchOutcome::Accepted).await
+        self.finish_batch(lease.end_without_release(), LeasedBatchOutcome::Accepted)
+            .await
     }
 
     async fn defer_remainder(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
@@ -365,7 +367,8 @@ impl Source for StompSubscription {
         };
 
         write.await.map_err(|error| SourceError::Failed(error.to_string()))?;
-        self.finish_batch(lease.end(), LeasedBatchOutcome::Accepted).await
+        self.finish_batch(lease.end_without_release(), LeasedBatchOutcome::Accepted)
+            .await
     }
 }
 

@@ -10,8 +10,8 @@ use tokio_stomp::{AckMode, ToServer};
 use tokio_util::codec::Encoder;
 
 use super::head::{self, write_frame_head};
-use super::inbox::{FrameParseError, RawFrame};
-use super::outbox::FrameOutbox;
+use super::inbox::{FrameParseError, UnparsedStompFrame};
+use super::outbox::StompFrameWriteQueue;
 use super::{AckToken, MessageFrame, StompHeaders, StompVersion};
 use crate::wire::WIRE_VERSION;
 
@@ -106,7 +106,7 @@ pub(super) fn write_send_frame<'a>(
     headers: impl Iterator<Item = (&'a str, &'a str)>,
     body: &Bytes,
     version: StompVersion,
-    out: &mut FrameOutbox,
+    out: &mut StompFrameWriteQueue,
 ) {
     let send = ToServer::Send {
         destination: destination.to_owned(),
@@ -121,7 +121,7 @@ pub(super) fn write_aborted_send<'a>(
     destination: &str,
     headers: impl Iterator<Item = (&'a str, &'a str)>,
     version: StompVersion,
-    out: &mut FrameOutbox,
+    out: &mut StompFrameWriteQueue,
 ) {
     write_client_frame(ToServer::Begin { transaction: TRANSACTION_NAME.to_owned() }, [], None, version, out);
     let headers = [("transaction", TRANSACTION_NAME)].into_iter().chain(headers);
@@ -135,7 +135,7 @@ pub(super) fn write_subscribe_frame<'a>(
     id: &str,
     headers: impl Iterator<Item = (&'a str, &'a str)>,
     version: StompVersion,
-    out: &mut FrameOutbox,
+    out: &mut StompFrameWriteQueue,
 ) {
     let ack = Some(AckMode::ClientIndividual);
     let subscribe = ToServer::Subscribe { destination: destination.to_owned(), id: id.to_owned(), ack };
@@ -143,7 +143,12 @@ pub(super) fn write_subscribe_frame<'a>(
 }
 
 /// Appends UNSUBSCRIBE with `receipt`.
-pub(super) fn write_unsubscribe_frame(id: &str, receipt: &str, version: StompVersion, out: &mut FrameOutbox) {
+pub(super) fn write_unsubscribe_frame(
+    id: &str,
+    receipt: &str,
+    version: StompVersion,
+    out: &mut StompFrameWriteQueue,
+) {
     write_client_frame(
         ToServer::Unsubscribe { id: id.to_owned() },
         [("receipt", receipt)],
@@ -190,7 +195,7 @@ fn write_ack_or_nack(
 }
 
 /// Appends DISCONNECT.
-pub(super) fn write_disconnect_frame(receipt: &str, version: StompVersion, out: &mut FrameOutbox) {
+pub(super) fn write_disconnect_frame(receipt: &str, version: StompVersion, out: &mut StompFrameWriteQueue) {
     write_client_frame(ToServer::Disconnect { receipt: Some(receipt.to_owned()) }, [], None, version, out);
 }
 
@@ -200,7 +205,7 @@ fn write_client_frame<'a>(
     headers: impl IntoIterator<Item = (&'a str, &'a str)>,
     body: Option<&Bytes>,
     version: StompVersion,
-    out: &mut FrameOutbox,
+    out: &mut StompFrameWriteQueue,
 ) {
     let mut frame = BytesMut::with_capacity(INITIAL_HEAD_CAPACITY);
     let result = ClientCodec.encode(content.into(), &mut frame);
@@ -226,7 +231,10 @@ fn write_client_frame<'a>(
 }
 
 /// Reads a raw frame and unescapes its headers.
-pub(super) fn parse_frame(frame: RawFrame, version: StompVersion) -> Result<UpstreamFrame, FrameParseError> {
+pub(super) fn parse_frame(
+    frame: UnparsedStompFrame,
+    version: StompVersion,
+) -> Result<UpstreamFrame, FrameParseError> {
     let command = head::parse_command(&frame.head);
     // CONNECTED is not escaped in any version, so it is read like STOMP 1.0.
     let escape_version = if command == b"CONNECTED" {
@@ -253,7 +261,7 @@ fn parse_connected_frame(mut headers: StompHeaders) -> Result<ConnectedFrame, Fr
 }
 
 fn parse_message_frame(
-    frame: RawFrame,
+    frame: UnparsedStompFrame,
     mut headers: StompHeaders,
     version: StompVersion,
 ) -> Result<MessageFrame, FrameParseError> {

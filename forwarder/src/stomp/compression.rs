@@ -49,7 +49,7 @@ pub fn is_encoded_frame(bytes: &[u8]) -> bool {
 
 /// An ordinary frame restored from an encoded frame.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct RestoredFrame {
+pub struct DecompressedStompFrame {
     /// The head, the body and the NUL.
     pub frame: Vec<u8>,
     /// The length of the head.
@@ -99,7 +99,7 @@ impl DictionaryFrameCodec {
     /// Appends the encoded form of `frame`, which may have newlines after its NUL. Frames must reach the peer in the
     /// order they were encoded.
     pub fn encode_frame(&mut self, frame: &[u8], out: &mut Vec<u8>) {
-        let Some(frame) = EncodableFrame::parse(frame) else {
+        let Some(frame) = CompressibleStompFrame::parse(frame) else {
             out.extend_from_slice(frame);
             return;
         };
@@ -134,7 +134,10 @@ impl DictionaryFrameCodec {
 
     /// Decodes the encoded frame at the start of `bytes`. Returns `None` if it is incomplete. Each frame must be
     /// decoded exactly once, and none after an error.
-    pub fn decode_frame(&mut self, bytes: &[u8]) -> Result<Option<RestoredFrame>, SeriesDecodeError> {
+    pub fn decode_frame(
+        &mut self,
+        bytes: &[u8],
+    ) -> Result<Option<DecompressedStompFrame>, SeriesDecodeError> {
         let mut rest = bytes.get(1..).unwrap_or_default();
         let payload_length = match read_length(&mut rest) {
             Ok(length) if length <= MAX_ENCODED_FRAME_BYTES => length,
@@ -171,7 +174,7 @@ impl DictionaryFrameCodec {
         }
 
         self.has_received_encoded_frame = true;
-        Ok(Some(RestoredFrame { frame, head_bytes, encoded_bytes: bytes.len() - rest.len() }))
+        Ok(Some(DecompressedStompFrame { frame, head_bytes, encoded_bytes: bytes.len() - rest.len() }))
     }
 
     /// Grants more memory once the peer has used half of its grant.
@@ -208,14 +211,14 @@ impl DictionaryFrameCodec {
 }
 
 /// An ordinary frame that is within the size limits for encoding.
-struct EncodableFrame<'a> {
+struct CompressibleStompFrame<'a> {
     /// The head, the body and the NUL.
     bytes: &'a [u8],
     head: &'a [u8],
     body: &'a [u8],
 }
 
-impl<'a> EncodableFrame<'a> {
+impl<'a> CompressibleStompFrame<'a> {
     /// Returns `None` if the frame cannot be encoded.
     fn parse(frame: &'a [u8]) -> Option<Self> {
         const HEAD_TERMINATOR: &[u8] = b"\n\n";

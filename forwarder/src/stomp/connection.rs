@@ -16,13 +16,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::codec::{self, ConnectedFrame, ReceiptFrame, UpstreamFrame};
 use super::compression::DictionaryFrameCodec;
 use super::heartbeat::{HeartbeatIntervals, HeartbeatTimer};
-use super::inbox::{FrameInbox, FrameLimits, FrameParseError};
-use super::outbox::FrameOutbox;
+use super::inbox::{FrameLimits, FrameParseError, StompFrameReadBuffer};
+use super::outbox::StompFrameWriteQueue;
 use super::{
     AckToken, BackslashEscaping, MessageFrame, StompClientSettings, StompHeaders, StompLogin, StompVersion,
     error_text,
 };
-use crate::connect::path::{DEAD_PATH_TIMEOUT, PathActivity, SendProgressCallback, TcpPathWatch};
+use crate::connect::path::{DEAD_PATH_TIMEOUT, SendProgressCallback, TcpPathActivity, TcpPathWatch};
 use crate::duration::RoundedDuration;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::wire;
@@ -134,9 +134,9 @@ impl ClassifyLinkError for StompHandshakeError {
 pub struct StompClientConnection<S> {
     reader: ReadHalf<S>,
     writer: WriteHalf<S>,
-    inbox: FrameInbox,
+    inbox: StompFrameReadBuffer,
     /// Frames and heartbeats that are waiting to be written.
-    outbox: FrameOutbox,
+    outbox: StompFrameWriteQueue,
     /// `None` if the upstream does not support encoded frames.
     frame_codec: Option<Box<DictionaryFrameCodec>>,
     /// The ids of the open subscriptions.
@@ -218,8 +218,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         Self {
             reader,
             writer,
-            inbox: FrameInbox::new(limits),
-            outbox: FrameOutbox::default(),
+            inbox: StompFrameReadBuffer::new(limits),
+            outbox: StompFrameWriteQueue::default(),
             frame_codec: None,
             subscriptions: Vec::new(),
             needs_flush: false,
@@ -314,7 +314,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
     /// Queues an ACK.
     pub fn ack(&mut self, token: &AckToken) {
         let write_frame =
-            |version, out: &mut FrameOutbox| codec::write_ack_frame(token, version, out.tail_mut());
+            |version, out: &mut StompFrameWriteQueue| codec::write_ack_frame(token, version, out.tail_mut());
 
         // Only encoded frames carry the memory grants that the peer's encoder needs.
         let is_peer_encoding = self
@@ -333,7 +333,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         self.queue_frame(|version, out| codec::write_nack_frame(token, reason, version, out.tail_mut()));
     }
 
-    fn queue_frame(&mut self, write_frame: impl FnOnce(StompVersion, &mut FrameOutbox)) {
+    fn queue_frame(&mut self, write_frame: impl FnOnce(StompVersion, &mut StompFrameWriteQueue)) {
         // The write timeout starts when there is something to write.
         if self.outbox.is_empty() {
             self.timer.reset_write_timer(Instant::now());
@@ -341,13 +341,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         write_frame(self.connected.version, &mut self.outbox);
     }
 
-    fn queue_encoded_frame(&mut self, write_frame: impl FnOnce(StompVersion, &mut FrameOutbox)) {
+    fn queue_encoded_frame(&mut self, write_frame: impl FnOnce(StompVersion, &mut StompFrameWriteQueue)) {
         let Some(frame_codec) = &mut self.frame_codec else {
             self.queue_frame(write_frame);
             return;
         };
 
-        let mut scratch = FrameOutbox::default();
+        let mut scratch = StompFrameWriteQueue::default();
         write_frame(self.connected.version, &mut scratch);
         let frame = scratch.copy_to_bytes(scratch.remaining());
 
@@ -463,7 +463,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
 
     /// Does the first of these that is possible: write, read, or check the timers. Cancel-safe.
     async fn drive_io_once(&mut self) -> Result<(), StompSessionError> {
-        self.poll_path()?;
+        self.check_tcp_progress()?;
         self.queue_heartbeat_if_due();
 
         let deadline = self.next_deadline();
@@ -485,20 +485,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         Ok(())
     }
 
-    fn poll_path(&mut self) -> Result<(), StompSessionError> {
+    fn check_tcp_progress(&mut self) -> Result<(), StompSessionError> {
         let Some(path) = &mut self.path else { return Ok(()) };
 
         let now = Instant::now();
         match path.poll_activity(now) {
-            PathActivity::Dead => return Err(StompSessionError::Timeout(DEAD_PATH_TIMEOUT)),
-            PathActivity::Sending => {
+            TcpPathActivity::Dead => return Err(StompSessionError::Timeout(DEAD_PATH_TIMEOUT)),
+            TcpPathActivity::Sending => {
                 self.last_in_transit_at = Some(now);
                 self.timer.reset_write_timer(now);
                 self.timer.on_peer_activity(now);
             }
             // TLS yields no data until a whole record has arrived.
-            PathActivity::Receiving => self.timer.on_peer_activity(now),
-            PathActivity::Idle => {}
+            TcpPathActivity::Receiving => self.timer.on_peer_activity(now),
+            TcpPathActivity::Idle => {}
         }
         Ok(())
     }
@@ -642,7 +642,7 @@ fn expect_session_frame(frame: UpstreamFrame) -> Result<IncomingFrame, StompSess
 /// of bytes written. Cancel-safe.
 async fn write_or_flush(
     writer: &mut (impl AsyncWrite + Unpin),
-    outbox: &mut FrameOutbox,
+    outbox: &mut StompFrameWriteQueue,
     is_blocked: &mut bool,
 ) -> std::io::Result<usize> {
     let mut write = pin!(async {

@@ -6,7 +6,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
 
-use super::compression::{DictionaryFrameCodec, RestoredFrame, is_encoded_frame};
+use super::compression::{DecompressedStompFrame, DictionaryFrameCodec, is_encoded_frame};
 use super::head::{self, MissingNulError, find_body_end};
 use crate::series_codec::SeriesDecodeError;
 
@@ -24,7 +24,7 @@ pub(super) struct FrameLimits {
 
 /// One frame as it was received.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct RawFrame {
+pub(super) struct UnparsedStompFrame {
     /// The command line, the headers and the blank line.
     pub(super) head: Bytes,
     /// The body without the NUL.
@@ -55,13 +55,13 @@ pub(super) enum FrameParseError {
 /// A frame whose head has been parsed, and whose body is still arriving.
 #[derive(Debug)]
 struct PartialFrame {
-    frame: RawFrame,
+    frame: UnparsedStompFrame,
     content_length: Option<usize>,
 }
 
 /// Buffers received bytes until they form a complete frame.
 #[derive(Debug)]
-pub(super) struct FrameInbox {
+pub(super) struct StompFrameReadBuffer {
     buffer: BytesMut,
     /// Bytes of the buffer that were already searched for the end of the head or the body.
     searched_bytes: usize,
@@ -69,7 +69,7 @@ pub(super) struct FrameInbox {
     limits: FrameLimits,
 }
 
-impl FrameInbox {
+impl StompFrameReadBuffer {
     pub(super) fn new(limits: FrameLimits) -> Self {
         Self {
             buffer: BytesMut::new(),
@@ -86,7 +86,7 @@ impl FrameInbox {
 
     /// Returns the next whole frame, if there is one. Call this until it returns
     /// `None`, and then append more bytes.
-    pub(super) fn next_frame(&mut self) -> Result<Option<RawFrame>, FrameParseError> {
+    pub(super) fn next_frame(&mut self) -> Result<Option<UnparsedStompFrame>, FrameParseError> {
         if self.partial_frame.is_none() {
             self.partial_frame = self.take_head()?;
         }
@@ -130,7 +130,7 @@ impl FrameInbox {
     pub(super) fn next_frame_with_codec(
         &mut self,
         frame_codec: &mut DictionaryFrameCodec,
-    ) -> Result<Option<RawFrame>, FrameParseError> {
+    ) -> Result<Option<UnparsedStompFrame>, FrameParseError> {
         let is_mid_frame = self.partial_frame.is_some() || self.searched_bytes > 0;
         if is_mid_frame {
             return self.next_frame();
@@ -141,7 +141,7 @@ impl FrameInbox {
             return self.next_frame();
         }
 
-        let Some(RestoredFrame { frame, head_bytes, encoded_bytes }) =
+        let Some(DecompressedStompFrame { frame, head_bytes, encoded_bytes }) =
             frame_codec.decode_frame(&self.buffer)?
         else {
             return Ok(None);
@@ -152,7 +152,7 @@ impl FrameInbox {
         let nul_position = frame.len() - 1;
         let head = frame.slice(..head_bytes);
         let body = frame.slice(head_bytes..nul_position);
-        Ok(Some(RawFrame { head, body, truncated_bytes: 0 }))
+        Ok(Some(UnparsedStompFrame { head, body, truncated_bytes: 0 }))
     }
 
     /// Removes a complete head from the buffer.
@@ -175,7 +175,7 @@ impl FrameInbox {
         let head = self.buffer.split_to(end).freeze();
         let content_length =
             head::find_content_length(&head).map_err(FrameParseError::InvalidContentLength)?;
-        let frame = RawFrame { head, body: Bytes::new(), truncated_bytes: 0 };
+        let frame = UnparsedStompFrame { head, body: Bytes::new(), truncated_bytes: 0 };
         Ok(Some(PartialFrame { frame, content_length }))
     }
 

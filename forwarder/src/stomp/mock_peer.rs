@@ -7,13 +7,13 @@ use crate::connect::passcode::Passcode;
 
 /// A frame as the peer read it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct CapturedFrame {
+pub(crate) struct MockPeerFrame {
     /// The lines of the head.
     pub(crate) head: Vec<String>,
     pub(crate) body: Vec<u8>,
 }
 
-impl CapturedFrame {
+impl MockPeerFrame {
     pub(crate) fn command(&self) -> &str {
         &self.head[0]
     }
@@ -42,7 +42,7 @@ impl MockStompPeer {
     }
 
     /// The next frame; `None` at the end of the stream.
-    pub(crate) async fn read_frame(&mut self) -> Option<CapturedFrame> {
+    pub(crate) async fn read_frame(&mut self) -> Option<MockPeerFrame> {
         loop {
             if let Some(frame) = self.take_buffered_frame() {
                 return Some(frame);
@@ -53,7 +53,7 @@ impl MockStompPeer {
         }
     }
 
-    fn take_buffered_frame(&mut self) -> Option<CapturedFrame> {
+    fn take_buffered_frame(&mut self) -> Option<MockPeerFrame> {
         let heartbeats = self.buffer.iter().take_while(|&&byte| byte == b'\n').count();
         self.heartbeats += heartbeats;
         self.buffer.drain(..heartbeats);
@@ -74,11 +74,11 @@ impl MockStompPeer {
 
         let body = self.buffer[body_start..body_end].to_vec();
         self.buffer.drain(..=body_end);
-        Some(CapturedFrame { head, body })
+        Some(MockPeerFrame { head, body })
     }
 
     /// Confirms each frame that requests a receipt, until the stream ends. Returns all frames.
-    pub(crate) async fn confirm_all(mut self) -> Vec<CapturedFrame> {
+    pub(crate) async fn confirm_all(mut self) -> Vec<MockPeerFrame> {
         let mut frames = Vec::new();
         while let Some(frame) = self.read_frame().await {
             if let Some(receipt) = frame.header("receipt") {

@@ -10,13 +10,13 @@ const MIN_ZERO_COPY_BYTES: usize = 4 * 1024;
 
 /// Bytes that are waiting to be written. [`Buf`] consumes them from the front.
 #[derive(Debug, Default)]
-pub(super) struct FrameOutbox {
+pub(super) struct StompFrameWriteQueue {
     /// The bytes before `tail`. No element is empty.
     chunks: VecDeque<Bytes>,
     tail: BytesMut,
 }
 
-impl FrameOutbox {
+impl StompFrameWriteQueue {
     /// The buffer to append to.
     pub(super) fn tail_mut(&mut self) -> &mut BytesMut {
         &mut self.tail
@@ -43,7 +43,7 @@ impl FrameOutbox {
     }
 }
 
-impl Buf for FrameOutbox {
+impl Buf for StompFrameWriteQueue {
     fn remaining(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum::<usize>() + self.tail.len()
     }
@@ -97,7 +97,7 @@ mod tests {
             steps in prop::collection::vec(1usize..3 * MIN_ZERO_COPY_BYTES, 1..8),
             slices in 1usize..6,
         ) {
-            let mut outbox = FrameOutbox::default();
+            let mut outbox = StompFrameWriteQueue::default();
             let mut expected = Vec::new();
             for (byte, length, is_body) in chunks {
                 let chunk = Bytes::from(vec![byte; length]);
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn a_large_body_is_not_copied() {
-        let mut outbox = FrameOutbox::default();
+        let mut outbox = StompFrameWriteQueue::default();
         let body = Bytes::from(vec![b'x'; MIN_ZERO_COPY_BYTES]);
 
         outbox.append_body(&body);

@@ -19,14 +19,14 @@ const LAZY_ACK: &str = "lazy";
 
 /// Asks the reader of a message to acknowledge it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AckRequest {
+pub struct EndToEndAckRequest {
     /// Whether a backlog is waiting for the acknowledgement.
     pub is_urgent: bool,
     /// The oldest unacknowledged message of each run. Readers repeat their acknowledgements from there on.
     pub oldest_unacked: Vec<SendSeq>,
 }
 
-impl AckRequest {
+impl EndToEndAckRequest {
     /// Maximum number of runs in a request.
     pub const MAX_RUNS: usize = 8;
 
@@ -38,7 +38,7 @@ impl AckRequest {
     }
 }
 
-impl fmt::Display for AckRequest {
+impl fmt::Display for EndToEndAckRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_urgent { PROMPT_ACK } else { LAZY_ACK })?;
         for oldest in &self.oldest_unacked {
@@ -50,7 +50,7 @@ impl fmt::Display for AckRequest {
 
 /// Identifies a message that an agent has sent through a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MessageEnvelope<'a> {
+pub struct BrokerMessageEnvelope<'a> {
     /// The agent.
     pub sender: &'a str,
     /// The position of the message among the agent's messages.
@@ -60,10 +60,10 @@ pub struct MessageEnvelope<'a> {
     /// Whether the message is a heartbeat, which has no metrics.
     pub is_heartbeat: bool,
     /// `None` if the agent wants no acknowledgement.
-    pub ack_request: Option<AckRequest>,
+    pub ack_request: Option<EndToEndAckRequest>,
 }
 
-impl<'a> MessageEnvelope<'a> {
+impl<'a> BrokerMessageEnvelope<'a> {
     /// Returns `None` unless the message is from an agent in `mesh` and has a send sequence number.
     pub(crate) fn from_headers(header: impl Fn(&'static str) -> Option<&'a str>, mesh: &str) -> Option<Self> {
         let send_seq = SendSeq::parse(header(SEND_SEQ_HEADER)?)?;
@@ -81,7 +81,7 @@ impl<'a> MessageEnvelope<'a> {
                 Lane::Fresh
             },
             is_heartbeat: header(WATERMARK_HEADER).is_some(),
-            ack_request: header(ACK_REQUEST_HEADER).map(AckRequest::parse),
+            ack_request: header(ACK_REQUEST_HEADER).map(EndToEndAckRequest::parse),
         })
     }
 
@@ -113,11 +113,11 @@ mod tests {
 
     #[test]
     fn a_request_survives_the_wire_and_unknown_words_are_ignored() {
-        let request = AckRequest {
+        let request = EndToEndAckRequest {
             is_urgent: true,
             oldest_unacked: vec![SendSeq { run: Epoch([1; 16]), number: 7 }],
         };
-        assert_eq!(AckRequest::parse(&format!("{request},future,1:2")), request);
-        assert_eq!(AckRequest::parse(""), AckRequest::default());
+        assert_eq!(EndToEndAckRequest::parse(&format!("{request},future,1:2")), request);
+        assert_eq!(EndToEndAckRequest::parse(""), EndToEndAckRequest::default());
     }
 }

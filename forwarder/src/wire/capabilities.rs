@@ -13,7 +13,7 @@ const REJECTION_RECEIPT_CAPABILITY: &str = "refused-receipt";
 
 /// The capabilities of the peer in a session.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Capabilities {
+pub struct PeerCapabilities {
     /// The peer keeps a batch whose RECEIPT contains `packetboat-refused`. Other nodes would delete that batch.
     pub rejection_receipt: bool,
     /// The peer accepts remote write chunks in their stored form.
@@ -24,7 +24,7 @@ pub struct Capabilities {
     pub watermarks: bool,
 }
 
-impl Capabilities {
+impl PeerCapabilities {
     /// Parses the value of [`CAPABILITIES_HEADER`], ignoring unknown capabilities from newer versions.
     pub fn parse(names: &[u8]) -> Self {
         let is_listed = |name: &str| {
@@ -57,10 +57,10 @@ mod tests {
     #[test]
     fn only_a_whole_name_counts() {
         for names in [LOCAL_CAPABILITIES, "later, refused-receipt,latest"] {
-            assert!(Capabilities::parse(names.as_bytes()).rejection_receipt, "{names}");
+            assert!(PeerCapabilities::parse(names.as_bytes()).rejection_receipt, "{names}");
         }
         for names in ["", "later", "refused-receipt-2"] {
-            assert_eq!(Capabilities::parse(names.as_bytes()), Capabilities::default(), "{names}");
+            assert_eq!(PeerCapabilities::parse(names.as_bytes()), PeerCapabilities::default(), "{names}");
         }
     }
 }

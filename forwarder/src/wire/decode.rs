@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::parts::{self, AnnouncedPart};
+use super::parts::{self, BatchPartHeaderEntry};
 use super::*;
-use crate::batch::{BatchPart, Epoch, FrameTrust};
+use crate::batch::{BatchPart, Epoch, ZstdFrameTrust};
 
 /// Maximum length of a name.
 const MAX_NAME_BYTES: usize = 255;
 
 /// A batch from a node, decoded and checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DecodedBatch {
+pub struct DecodedWireBatch {
     /// The batch as received.
     pub batch: Batch,
     /// The content of all parts: LF-terminated lines, or a remote write chunk. Always lines for a batch from another
@@ -27,7 +27,7 @@ pub struct DecodedBatch {
     pub sender_status: SenderStatus,
 }
 
-impl DecodedBatch {
+impl DecodedWireBatch {
     /// Returns the batch with its decoded lines cached, to avoid decoding them again.
     pub fn into_batch(self) -> Batch {
         let Self { mut batch, content, .. } = self;
@@ -53,15 +53,15 @@ pub fn decode<'h>(
     header: impl Fn(&'static str) -> Option<&'h str>,
     body: &Bytes,
     mesh: &str,
-) -> Result<Option<DecodedBatch>, WireError> {
+) -> Result<Option<DecodedWireBatch>, WireDecodeError> {
     match header(WIRE_VERSION_HEADER) {
         None => return Ok(None),
         Some(WIRE_VERSION | REQUEST_WIRE_VERSION) => {}
         Some(other) if is_newer_version(other) => {
-            return Err(WireError::UnsupportedVersion(other.to_owned()));
+            return Err(WireDecodeError::UnsupportedVersion(other.to_owned()));
         }
         Some(other) => {
-            return Err(WireError::InvalidHeader {
+            return Err(WireDecodeError::InvalidHeader {
                 name: WIRE_VERSION_HEADER,
                 value: Some(other.to_owned()),
             });
@@ -77,7 +77,7 @@ pub fn decode<'h>(
     let mut batch = Batch { origin, encoding, parts, accepted_ms };
 
     let mut content = Vec::new();
-    batch.append_content_with(FrameTrust::Unverified, &mut content)?;
+    batch.append_content_with(ZstdFrameTrust::Unverified, &mut content)?;
     check_content(&content, &batch)?;
 
     let is_request = encoding == BatchEncoding::Request;
@@ -99,7 +99,7 @@ pub fn decode<'h>(
     } else {
         Some(sender_mesh.to_string())
     };
-    Ok(Some(DecodedBatch {
+    Ok(Some(DecodedWireBatch {
         batch,
         content,
         other_mesh,
@@ -108,25 +108,30 @@ pub fn decode<'h>(
 }
 
 /// Checks that the decoded `content` has the encoding and the metric counts that `batch` announces.
-fn check_content(content: &[u8], batch: &Batch) -> Result<(), WireError> {
+fn check_content(content: &[u8], batch: &Batch) -> Result<(), WireDecodeError> {
     let is_request = remote_write::is_remote_write_chunk(content);
     match batch.encoding {
-        BatchEncoding::Request if is_request => check_request(content, batch),
+        BatchEncoding::Request if is_request => check_remote_write_chunk(content, batch),
         BatchEncoding::Plain | BatchEncoding::Zstd if !is_request => {
-            parts::check_lines(content, &batch.parts)
+            parts::check_part_line_counts(content, &batch.parts)
         }
-        _ => Err(WireError::Inconsistent("its content does not match the announced encoding".to_owned())),
+        _ => {
+            Err(WireDecodeError::Inconsistent("its content does not match the announced encoding".to_owned()))
+        }
     }
 }
 
-fn check_request(chunk: &[u8], batch: &Batch) -> Result<(), WireError> {
+fn check_remote_write_chunk(chunk: &[u8], batch: &Batch) -> Result<(), WireDecodeError> {
     let metrics = remote_write::RemoteWriteChunk::parse_summary(chunk)
         .map_err(BatchDecodeError::from)?
         .metric_count();
-    if batch.parts.len() == 1 && u64::from(metrics) == batch.lines() {
+    if batch.parts.len() == 1 && u64::from(metrics) == batch.line_count() {
         return Ok(());
     }
-    Err(WireError::Inconsistent(format!("the request contains {metrics} metrics, not {}", batch.lines())))
+    Err(WireDecodeError::Inconsistent(format!(
+        "the request contains {metrics} metrics, not {}",
+        batch.line_count()
+    )))
 }
 
 fn is_newer_version(version: &str) -> bool {
@@ -150,15 +155,15 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
         &self,
         name: &'static str,
         parse: impl Fn(&'h str) -> Option<T>,
-    ) -> Result<T, WireError> {
+    ) -> Result<T, WireDecodeError> {
         let Some(value) = self.get(name) else {
-            return Err(WireError::InvalidHeader { name, value: None });
+            return Err(WireDecodeError::InvalidHeader { name, value: None });
         };
-        parse(value).ok_or_else(|| WireError::InvalidHeader { name, value: Some(value.to_owned()) })
+        parse(value).ok_or_else(|| WireDecodeError::InvalidHeader { name, value: Some(value.to_owned()) })
     }
 
     /// Splits `body` into its parts, and returns them with their encoding.
-    fn split_parts(&self, body: &Bytes) -> Result<(BatchEncoding, Vec<BatchPart>), WireError> {
+    fn split_parts(&self, body: &Bytes) -> Result<(BatchEncoding, Vec<BatchPart>), WireDecodeError> {
         // An encoded frame has its own checksum, and its body is already decoded.
         if self.get(CONTENT_ENCODING_HEADER) == Some(SERIES_ENCODING) {
             let announced_parts = self.announced_parts(Some(body.len() as u64))?;
@@ -178,27 +183,28 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
         Ok((encoding, parts))
     }
 
-    fn check_crc(&self, body: &[u8]) -> Result<(), WireError> {
+    fn check_crc(&self, body: &[u8]) -> Result<(), WireDecodeError> {
         let announced = self.parse_required(CRC_HEADER, |text| u32::from_str_radix(text, 16).ok())?;
         let actual = crc32c(body);
         if announced != actual {
-            return Err(WireError::CrcMismatch { announced, found: actual });
+            return Err(WireDecodeError::CrcMismatch { announced, found: actual });
         }
         Ok(())
     }
 
-    fn encoding(&self) -> Result<BatchEncoding, WireError> {
+    fn encoding(&self) -> Result<BatchEncoding, WireDecodeError> {
         match self.get(CONTENT_ENCODING_HEADER) {
             None => Ok(BatchEncoding::Plain),
             Some(ZSTD_ENCODING) => Ok(BatchEncoding::Zstd),
             Some(REMOTE_WRITE_ENCODING) => Ok(BatchEncoding::Request),
-            Some(other) => {
-                Err(WireError::InvalidHeader { name: CONTENT_ENCODING_HEADER, value: Some(other.to_owned()) })
-            }
+            Some(other) => Err(WireDecodeError::InvalidHeader {
+                name: CONTENT_ENCODING_HEADER,
+                value: Some(other.to_owned()),
+            }),
         }
     }
 
-    fn origin(&self) -> Result<BatchOrigin, WireError> {
+    fn origin(&self) -> Result<BatchOrigin, WireDecodeError> {
         let parse_hops = |text: &str| text.split(',').map(parse_name).collect();
         Ok(BatchOrigin {
             node: self.parse_required(ORIGIN_HEADER, parse_name)?,
@@ -215,30 +221,32 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
 
     /// Returns the parts that the headers announce, after checking that their sizes are within the limits and their
     /// sequence numbers are consecutive. `body_bytes` is the decoded size according to the body.
-    fn announced_parts(&self, body_bytes: Option<u64>) -> Result<Vec<AnnouncedPart>, WireError> {
+    fn announced_parts(&self, body_bytes: Option<u64>) -> Result<Vec<BatchPartHeaderEntry>, WireDecodeError> {
         let (first, last) = self.parse_required(SEQ_HEADER, parse_range)?;
         let lines: u32 = self.parse_required(COUNT_HEADER, |text| text.parse().ok())?;
         let parts = match self.get(PARTS_HEADER) {
             Some(_) => self.parse_required(PARTS_HEADER, parts::parse_parts_header)?,
-            None => vec![AnnouncedPart { seq: first, raw_bytes: single_part_bytes(body_bytes)?, lines }],
+            None => {
+                vec![BatchPartHeaderEntry { seq: first, raw_bytes: single_part_bytes(body_bytes)?, lines }]
+            }
         };
 
         let raw_bytes: u64 = parts.iter().map(|part| u64::from(part.raw_bytes)).sum();
         if raw_bytes > MAX_BATCH_RAW_BYTES as u64 || parts.iter().any(|part| part.raw_bytes == 0) {
-            return Err(WireError::Inconsistent(format!(
+            return Err(WireDecodeError::Inconsistent(format!(
                 "a batch must contain 1 to {MAX_BATCH_RAW_BYTES} bytes, not {raw_bytes}"
             )));
         }
 
         if !parts.iter().map(|part| part.seq).eq(first..=last) {
-            return Err(WireError::Inconsistent(format!(
+            return Err(WireDecodeError::Inconsistent(format!(
                 "its parts do not match sequence numbers {first} to {last}"
             )));
         }
 
         let total_lines: u64 = parts.iter().map(|part| u64::from(part.lines)).sum();
         if total_lines != u64::from(lines) {
-            return Err(WireError::Inconsistent(format!("its parts do not add up to {lines} lines")));
+            return Err(WireDecodeError::Inconsistent(format!("its parts do not add up to {lines} lines")));
         }
 
         Ok(parts)
@@ -252,10 +260,10 @@ pub(super) fn frame_content_size(encoding: BatchEncoding, body: &[u8]) -> Option
 }
 
 /// The decoded size of a body without the header `packetboat-parts`. Such a body is a single part.
-fn single_part_bytes(body_bytes: Option<u64>) -> Result<u32, WireError> {
+fn single_part_bytes(body_bytes: Option<u64>) -> Result<u32, WireDecodeError> {
     body_bytes
         .and_then(|bytes| u32::try_from(bytes).ok())
-        .ok_or_else(|| WireError::Inconsistent("the body does not declare its decoded size".to_owned()))
+        .ok_or_else(|| WireDecodeError::Inconsistent("the body does not declare its decoded size".to_owned()))
 }
 
 fn parse_name(text: &str) -> Option<Arc<str>> {

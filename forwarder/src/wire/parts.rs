@@ -7,12 +7,12 @@ use bytes::Bytes;
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::CParameter;
 
-use super::{MAX_BATCH_RAW_BYTES, WireError};
+use super::{MAX_BATCH_RAW_BYTES, WireDecodeError};
 use crate::batch::{BatchEncoding, BatchPart};
 
 /// The header entry for one part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct AnnouncedPart {
+pub(super) struct BatchPartHeaderEntry {
     pub(super) seq: u64,
     pub(super) raw_bytes: u32,
     pub(super) lines: u32,
@@ -28,7 +28,7 @@ pub(super) fn format_parts_header(parts: &[BatchPart]) -> String {
 
 /// Parses the header without validating the announced values. Returns `None` if it is malformed. Each part is at least
 /// one byte, so a list with more parts than a batch has bytes is rejected early.
-pub(super) fn parse_parts_header(text: &str) -> Option<Vec<AnnouncedPart>> {
+pub(super) fn parse_parts_header(text: &str) -> Option<Vec<BatchPartHeaderEntry>> {
     let mut parts = Vec::new();
     for item in text.split(',') {
         let (seq, rest) = item.split_once(':')?;
@@ -37,7 +37,7 @@ pub(super) fn parse_parts_header(text: &str) -> Option<Vec<AnnouncedPart>> {
         let raw_bytes = raw_bytes.parse().ok()?;
         let lines = lines.parse().ok()?;
 
-        parts.push(AnnouncedPart { seq, raw_bytes, lines });
+        parts.push(BatchPartHeaderEntry { seq, raw_bytes, lines });
         if parts.len() > MAX_BATCH_RAW_BYTES {
             return None;
         }
@@ -49,8 +49,8 @@ pub(super) fn parse_parts_header(text: &str) -> Option<Vec<AnnouncedPart>> {
 pub(super) fn split_body(
     body: &Bytes,
     encoding: BatchEncoding,
-    announced_parts: &[AnnouncedPart],
-) -> Result<Vec<BatchPart>, WireError> {
+    announced_parts: &[BatchPartHeaderEntry],
+) -> Result<Vec<BatchPart>, WireDecodeError> {
     match encoding {
         BatchEncoding::Plain => split_plain_body(body, announced_parts),
         BatchEncoding::Zstd => split_zstd_body(body, announced_parts),
@@ -58,25 +58,31 @@ pub(super) fn split_body(
             Ok(vec![announced_parts[0].into_part(body.clone())])
         }
         BatchEncoding::Request => {
-            Err(WireError::Inconsistent("the body is not a single remote write batch".to_owned()))
+            Err(WireDecodeError::Inconsistent("the body is not a single remote write batch".to_owned()))
         }
     }
 }
 
 /// Splits a plain body, after restoring its final LF.
-fn split_plain_body(body: &Bytes, announced_parts: &[AnnouncedPart]) -> Result<Vec<BatchPart>, WireError> {
+fn split_plain_body(
+    body: &Bytes,
+    announced_parts: &[BatchPartHeaderEntry],
+) -> Result<Vec<BatchPart>, WireDecodeError> {
     let content = [body.as_ref(), b"\n"].concat();
     split_content(content.into(), announced_parts)
 }
 
-fn split_content(mut rest: Bytes, announced_parts: &[AnnouncedPart]) -> Result<Vec<BatchPart>, WireError> {
+fn split_content(
+    mut rest: Bytes,
+    announced_parts: &[BatchPartHeaderEntry],
+) -> Result<Vec<BatchPart>, WireDecodeError> {
     let actual_bytes = rest.len();
     let raw_bytes = announced_parts
         .iter()
         .map(|part| part.raw_bytes as usize)
         .sum::<usize>();
     if raw_bytes != actual_bytes {
-        return Err(WireError::Inconsistent(format!(
+        return Err(WireDecodeError::Inconsistent(format!(
             "the body contains {actual_bytes} bytes, but {raw_bytes} were announced"
         )));
     }
@@ -92,14 +98,15 @@ fn split_content(mut rest: Bytes, announced_parts: &[AnnouncedPart]) -> Result<V
 /// Splits the decoded `content` of a batch, and compresses each part as its origin did.
 pub(super) fn split_and_compress(
     content: &Bytes,
-    announced_parts: &[AnnouncedPart],
-) -> Result<(BatchEncoding, Vec<BatchPart>), WireError> {
+    announced_parts: &[BatchPartHeaderEntry],
+) -> Result<(BatchEncoding, Vec<BatchPart>), WireDecodeError> {
     let mut encoding = BatchEncoding::Zstd;
     let mut parts = split_content(content.clone(), announced_parts)?;
 
     for part in &mut parts {
         // zstd fails only if memory runs out.
-        let frame = compress_part(&part.body).map_err(|error| WireError::Inconsistent(error.to_string()))?;
+        let frame =
+            compress_part(&part.body).map_err(|error| WireDecodeError::Inconsistent(error.to_string()))?;
         let (part_encoding, compressed_body) = BatchEncoding::wrap_zstd_frame(content, &frame);
 
         let plain_body = std::mem::replace(&mut part.body, compressed_body);
@@ -124,14 +131,17 @@ fn compress_part(content: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Splits a zstd body. Each part is one self-delimiting zstd frame.
-fn split_zstd_body(body: &Bytes, announced_parts: &[AnnouncedPart]) -> Result<Vec<BatchPart>, WireError> {
+fn split_zstd_body(
+    body: &Bytes,
+    announced_parts: &[BatchPartHeaderEntry],
+) -> Result<Vec<BatchPart>, WireDecodeError> {
     let mut rest = body.clone();
     let mut parts = Vec::with_capacity(announced_parts.len());
     for part in announced_parts {
         let frame_bytes = match zstd::zstd_safe::find_frame_compressed_size(&rest) {
             Ok(frame_bytes) if frame_bytes <= rest.len() => frame_bytes,
             _ => {
-                return Err(WireError::Inconsistent(format!(
+                return Err(WireDecodeError::Inconsistent(format!(
                     "part {} is not a complete zstd frame",
                     part.seq
                 )));
@@ -142,12 +152,14 @@ fn split_zstd_body(body: &Bytes, announced_parts: &[AnnouncedPart]) -> Result<Ve
 
     if !rest.is_empty() {
         let extra_bytes = rest.len();
-        return Err(WireError::Inconsistent(format!("{extra_bytes} bytes follow the last announced part")));
+        return Err(WireDecodeError::Inconsistent(format!(
+            "{extra_bytes} bytes follow the last announced part"
+        )));
     }
     Ok(parts)
 }
 
-impl AnnouncedPart {
+impl BatchPartHeaderEntry {
     fn into_part(self, body: Bytes) -> BatchPart {
         BatchPart {
             seq: self.seq,
@@ -160,7 +172,7 @@ impl AnnouncedPart {
 }
 
 /// Checks that the decoded lines of all parts have the announced sizes and line counts.
-pub(super) fn check_lines(lines: &[u8], parts: &[BatchPart]) -> Result<(), WireError> {
+pub(super) fn check_part_line_counts(lines: &[u8], parts: &[BatchPart]) -> Result<(), WireDecodeError> {
     let mut rest = lines;
     for part in parts {
         let (content, remainder) = rest.split_at_checked(part.raw_bytes as usize).unwrap_or((rest, &[]));
@@ -169,7 +181,7 @@ pub(super) fn check_lines(lines: &[u8], parts: &[BatchPart]) -> Result<(), WireE
         if content.last() != Some(&b'\n') || actual_lines != part.lines as usize {
             let seq = part.seq;
             let expected_lines = part.lines;
-            return Err(WireError::Inconsistent(format!(
+            return Err(WireDecodeError::Inconsistent(format!(
                 "part {seq} should contain {expected_lines} complete lines, found {actual_lines}"
             )));
         }

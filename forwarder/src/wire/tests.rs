@@ -40,11 +40,11 @@ fn two_part_batch(encoding: BatchEncoding) -> Batch {
     build_batch(&[vec!["a 1 1".into(), "b 2 2".into()], vec!["c 3 3".into()]], encoding)
 }
 
-fn encode_batch(batch: &Batch, link_encoding: model::LinkEncoding) -> EncodedBatch {
+fn encode_batch(batch: &Batch, link_encoding: model::LinkEncoding) -> WireEncodedBatch {
     encode(batch, "acme", "us-east", link_encoding).unwrap()
 }
 
-fn decode_batch(encoded: &EncodedBatch) -> Result<Option<Batch>, WireError> {
+fn decode_batch(encoded: &WireEncodedBatch) -> Result<Option<Batch>, WireDecodeError> {
     let headers: HashMap<_, _> = encoded
         .headers
         .iter()
@@ -67,7 +67,7 @@ fn decoded_lines(batch: &Batch) -> Vec<u8> {
 }
 
 /// Replaces the header `name`, or removes it.
-fn with_header(mut encoded: EncodedBatch, name: &'static str, value: Option<&str>) -> EncodedBatch {
+fn with_header(mut encoded: WireEncodedBatch, name: &'static str, value: Option<&str>) -> WireEncodedBatch {
     encoded.headers.retain(|(key, _)| *key != name);
     if let Some(value) = value {
         encoded.headers.push((name, value.to_owned()));
@@ -75,9 +75,9 @@ fn with_header(mut encoded: EncodedBatch, name: &'static str, value: Option<&str
     encoded
 }
 
-fn with_body(encoded: EncodedBatch, body: Bytes) -> EncodedBatch {
+fn with_body(encoded: WireEncodedBatch, body: Bytes) -> WireEncodedBatch {
     let crc = format!("{:08x}", crc32c(&body));
-    with_header(EncodedBatch { body, ..encoded }, CRC_HEADER, Some(&crc))
+    with_header(WireEncodedBatch { body, ..encoded }, CRC_HEADER, Some(&crc))
 }
 
 #[test]
@@ -178,10 +178,10 @@ fn a_batch_without_an_origin_has_no_identity_to_send() {
 
     assert_eq!(
         encoded,
-        EncodedBatch {
+        WireEncodedBatch {
             headers: Vec::new(),
             body: "a 1 1\nb 2 2\nc 3 3".into(),
-            omitted: OmittedDataCounts::default(),
+            omitted: LineConversionOmissions::default(),
             needs_encoded_frame: false
         }
     );
@@ -226,7 +226,7 @@ fn a_zstd_frame_without_its_size_needs_a_parts_header() {
 }
 
 #[track_caller]
-fn assert_rejected(encoded: EncodedBatch, expected: &str) {
+fn assert_rejected(encoded: WireEncodedBatch, expected: &str) {
     let error = decode_batch(&encoded).unwrap_err().to_string();
     assert!(error.contains(expected), "{error}");
 }
@@ -322,7 +322,7 @@ fn a_body_that_contradicts_its_headers_is_rejected() {
         "1 bytes follow the last announced part",
     );
     assert_rejected(with_body(zstd(), Bytes::new()), "part 5 is not a complete zstd frame");
-    assert_rejected(EncodedBatch { body: body.slice(1..), ..zstd() }, "CRC32C");
+    assert_rejected(WireEncodedBatch { body: body.slice(1..), ..zstd() }, "CRC32C");
 
     let plain = || encode_batch(&two_part_batch(BatchEncoding::Plain), model::LinkEncoding::Plain);
     assert_rejected(
@@ -406,8 +406,8 @@ proptest! {
         let bit = bit.index(body.len() * 8);
         body[bit / 8] ^= 1 << (bit % 8);
 
-        let result = decode_batch(&EncodedBatch { body: body.into(), ..encoded });
-        let is_crc_error = matches!(result, Err(WireError::CrcMismatch { .. }));
+        let result = decode_batch(&WireEncodedBatch { body: body.into(), ..encoded });
+        let is_crc_error = matches!(result, Err(WireDecodeError::CrcMismatch { .. }));
         prop_assert!(is_crc_error);
     }
 
@@ -426,14 +426,14 @@ fn a_request_stays_one_for_a_receiver_that_supports_it_and_keeps_its_sender_as_l
     let sender = RemoteWriteSenderInfo { id: 7, is_version_2: false, tenant: vec![b"red".into()] };
     let mut batch = two_part_batch(BatchEncoding::Plain);
     batch.replace_content(remote_write::tests::example_chunk(&sender), true);
-    let header = |encoded: &EncodedBatch, name| {
+    let header = |encoded: &WireEncodedBatch, name| {
         let (_, value) = encoded.headers.iter().find(|(key, _)| *key == name).unwrap();
         value.clone()
     };
 
     let request = encode_batch(&batch, model::LinkEncoding::RemoteWrite);
     assert_eq!(&*header(&request, WIRE_VERSION_HEADER), "2");
-    assert_eq!(request.omitted, OmittedDataCounts::default());
+    assert_eq!(request.omitted, LineConversionOmissions::default());
     assert_eq!(decode_batch(&request).unwrap().unwrap().parts[0].body, batch.parts[0].body);
 
     let lines = encode_batch(&batch, model::LinkEncoding::Plain);
@@ -464,6 +464,6 @@ fn a_batch_that_came_in_an_encoded_frame_is_compressed_again() {
         assert_eq!(received_batch.parts.len(), 2);
         assert_eq!(decoded_lines(&received_batch), decoded_lines(&original));
 
-        assert_rejected(EncodedBatch { body: encoded.body.slice(1..), ..encoded }, "18 were announced");
+        assert_rejected(WireEncodedBatch { body: encoded.body.slice(1..), ..encoded }, "18 were announced");
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use agent::metrics::NodeMetrics;
 use forwarder::Clock;
 use spool::{
-    DeliveryOutcome, LeasedBatch, LinkConfig, LinkIndex, LinkSet, QueueConfig, RawBatch, SealedBatch, Spool,
-    SpoolConfig, SpoolHandle, SpoolThread,
+    DeliveryOutcome, LeasedBatch, LinkIndex, LinkSet, RawBatch, SealedBatch, Spool, SpoolConfig, SpoolHandle,
+    SpoolLinkConfig, SpoolQueueConfig, SpoolThread,
 };
 use tempfile::TempDir;
 use topology::model::OverflowPolicy;
@@ -78,8 +78,9 @@ impl SpoolFixture {
     pub(crate) fn confirm(&mut self, leased: &[LeasedBatch]) {
         let rows = || leased.iter().map(|leased| leased.first..=leased.last);
         let result = self.spool.transact(|transaction| {
-            rows()
-                .try_for_each(|rows| transaction.settle(LinkIndex::FIRST, rows, &DeliveryOutcome::Delivered))
+            rows().try_for_each(|rows| {
+                transaction.apply_outcome(LinkIndex::FIRST, rows, &DeliveryOutcome::Delivered)
+            })
         });
         result.expect("the commit");
     }
@@ -106,7 +107,7 @@ pub(crate) fn full_batch() -> RawBatch {
 
 /// The number of lines in a leased batch.
 pub(crate) fn line_count(leased: &LeasedBatch) -> usize {
-    usize::try_from(leased.batch.lines()).expect("few")
+    usize::try_from(leased.batch.line_count()).expect("few")
 }
 
 fn open_spool() -> (Spool, TempDir) {
@@ -114,8 +115,8 @@ fn open_spool() -> (Spool, TempDir) {
     let config = SpoolConfig {
         dir: dir.path().to_owned(),
         node: "micro".to_owned(),
-        queues: vec![QueueConfig { name: QUEUE.to_owned(), reject_at_bytes: None }],
-        links: vec![LinkConfig { name: "eu".to_owned(), ..LinkConfig::default() }],
+        queues: vec![SpoolQueueConfig { name: QUEUE.to_owned(), reject_at_bytes: None }],
+        links: vec![SpoolLinkConfig { name: "eu".to_owned(), ..SpoolLinkConfig::default() }],
         link_sets: vec![LinkSet { queue: 0, links: vec![LinkIndex::FIRST] }],
         fully_routed_origins: Vec::new(),
         nodes: None,

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use agent::ingest::intake::{DEFAULT_QUEUE, Intake};
 use agent::ingest::route::LineRouter;
-use agent::ingest::rules::NodeRules;
+use agent::ingest::rules::NodeMetricRules;
 use agent::metrics::NodeMetrics;
 use agent::stomp::StompServerSettings;
-use agent::stomp::probe::SessionProbe;
+use agent::stomp::probe::InMemoryStompSession;
 use forwarder::{Clock, Epoch, wire};
 use futures_util::FutureExt as _;
 use line::{InputKind, SenderIdentity};
@@ -94,7 +94,7 @@ fn prepare_rules(last: &str) -> MeasuredWork {
         .map(|number| format!("{{ drop: bench.*.debug{number}.** }}"))
         .collect();
     let yaml = format!("mesh: m\nagents: {{ a: {{ rules: [{}, {last}] }} }}", unmatched_rules.join(", "));
-    let rules = NodeRules::new(&Topology::parse(&yaml).expect("a topology").agents[0].rules);
+    let rules = NodeMetricRules::new(&Topology::parse(&yaml).expect("a topology").agents[0].rules);
 
     let mut batches = [ValidatedLines::default(), ValidatedLines::default()];
     for batch in &mut batches {
@@ -113,7 +113,7 @@ fn prepare_rules(last: &str) -> MeasuredWork {
 fn prepare_stomp_decode(lines_per_send: usize) -> MeasuredWork {
     let mut probe = new_stomp_probe();
     let bytes = lines::send_frames(lines_per_send);
-    warm_up(move || probe.decode_frames(&bytes) * lines_per_send)
+    warm_up(move || probe.decode_and_count_frames(&bytes) * lines_per_send)
 }
 
 fn prepare_stomp_session(lines_per_send: usize) -> MeasuredWork {
@@ -126,8 +126,8 @@ fn prepare_stomp_session(lines_per_send: usize) -> MeasuredWork {
     })
 }
 
-fn new_stomp_probe() -> SessionProbe {
-    SessionProbe::new(StompServerSettings::new("micro", "micro", vec![QUEUE.to_owned()]))
+fn new_stomp_probe() -> InMemoryStompSession {
+    InMemoryStompSession::new(StompServerSettings::new("micro", "micro", vec![QUEUE.to_owned()]))
 }
 
 /// Runs the work once before it is measured.

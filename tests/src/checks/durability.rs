@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::Read as _;
 use std::ops::Range;
 
-use crate::checks::strace::Syscall;
+use crate::checks::strace::TracedSyscall;
 
 /// The system calls to trace.
 pub const TRACED_SYSCALLS: &str = "pwrite64,write,writev,sendto,sendmsg,fsync,fdatasync";
@@ -32,7 +32,10 @@ pub enum DurabilityViolation {
 }
 
 /// Checks each of `sends`, which maps a `receipt` to one of its lines, with the LF.
-pub fn find_violations(calls: &[Syscall], sends: &BTreeMap<String, String>) -> Vec<DurabilityViolation> {
+pub fn find_violations(
+    calls: &[TracedSyscall],
+    sends: &BTreeMap<String, String>,
+) -> Vec<DurabilityViolation> {
     let commits = commit_positions(calls);
     let syncs = wal_sync_spans(calls);
     let receipts = receipt_positions(calls);
@@ -63,7 +66,7 @@ pub fn find_violations(calls: &[Syscall], sends: &BTreeMap<String, String>) -> V
 }
 
 /// For each line, the end of the write that completed its transaction.
-fn commit_positions(calls: &[Syscall]) -> HashMap<String, usize> {
+fn commit_positions(calls: &[TracedSyscall]) -> HashMap<String, usize> {
     let mut commits = HashMap::new();
     let mut uncommitted_lines = HashSet::new();
     let mut is_commit = false;
@@ -115,7 +118,7 @@ fn decompress(bytes: &[u8]) -> Option<String> {
 }
 
 /// The trace positions at which each successful WAL sync started and ended.
-fn wal_sync_spans(calls: &[Syscall]) -> Vec<Range<usize>> {
+fn wal_sync_spans(calls: &[TracedSyscall]) -> Vec<Range<usize>> {
     let mut syncs = Vec::new();
     for call in calls {
         let is_wal_sync =
@@ -128,7 +131,7 @@ fn wal_sync_spans(calls: &[Syscall]) -> Vec<Range<usize>> {
 }
 
 /// The trace position at which each RECEIPT write started.
-fn receipt_positions(calls: &[Syscall]) -> HashMap<String, usize> {
+fn receipt_positions(calls: &[TracedSyscall]) -> HashMap<String, usize> {
     let mut receipts = HashMap::new();
     for call in calls.iter().filter(|call| call.target.starts_with("socket:")) {
         let text = String::from_utf8_lossy(&call.bytes);
@@ -151,11 +154,11 @@ mod tests {
     type TraceStep = (&'static str, &'static str, Vec<u8>);
 
     /// Builds a trace of sequential, non-overlapping calls.
-    fn sequential_trace(steps: &[TraceStep]) -> Vec<Syscall> {
+    fn sequential_trace(steps: &[TraceStep]) -> Vec<TracedSyscall> {
         let mut calls = Vec::new();
         for (line, (name, target, bytes)) in steps.iter().enumerate() {
             let return_value = if name.contains("sync") { 0 } else { bytes.len() as i64 };
-            calls.push(Syscall {
+            calls.push(TracedSyscall {
                 name: (*name).to_owned(),
                 target: (*target).to_owned(),
                 bytes: bytes.clone(),

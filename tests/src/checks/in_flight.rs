@@ -32,7 +32,7 @@ impl InFlightTotals {
 
 /// The batches that the sender of a session may send again.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct EndedSession {
+pub struct EndedSessionTotals {
     /// Batches without a receipt.
     pub unconfirmed: InFlightTotals,
     /// Batches whose receipt came so late that a killed sender may not have acted on it ([`MAX_RECEIPT_PROCESSING_TIME`]).
@@ -45,13 +45,13 @@ pub struct InFlightMonitor(Mutex<InFlightHistory>);
 
 #[derive(Debug, Default)]
 struct InFlightHistory {
-    ended_sessions: Vec<EndedSession>,
+    ended_sessions: Vec<EndedSessionTotals>,
     peak: InFlightTotals,
 }
 
 impl InFlightMonitor {
     /// The sessions that have ended, in this order.
-    pub fn ended_sessions(&self) -> Vec<EndedSession> {
+    pub fn ended_sessions(&self) -> Vec<EndedSessionTotals> {
         self.lock_history().ended_sessions.clone()
     }
 
@@ -67,13 +67,13 @@ impl InFlightMonitor {
 
 /// One session of a link.
 #[derive(Debug, Default)]
-pub(crate) struct TrackedSession {
+pub(crate) struct TrackedStompSession {
     /// Frames forwarded to the upstream.
-    to_upstream: FrameSplitter,
+    to_upstream: StompFrameSplitter,
     /// Frames read from the upstream.
-    from_upstream: FrameSplitter,
+    from_upstream: StompFrameSplitter,
     /// Frames forwarded to the sender.
-    to_sender: FrameSplitter,
+    to_sender: StompFrameSplitter,
     /// The SENDs whose sender has not received a RECEIPT, by their `receipt` header.
     unconfirmed_at_sender: HashMap<String, InFlightTotals>,
     /// The SENDs for which the upstream has not sent a RECEIPT.
@@ -84,10 +84,10 @@ pub(crate) struct TrackedSession {
     last_frame_at: Option<Instant>,
 }
 
-impl TrackedSession {
+impl TrackedStompSession {
     /// Records bytes forwarded to the upstream.
     pub(crate) fn on_forwarded_to_upstream(&mut self, bytes: &[u8], monitor: &InFlightMonitor) {
-        for FrameSummary { head, body_lines, body_bytes } in self.to_upstream.feed(bytes) {
+        for StompFrameSummary { head, body_lines, body_bytes } in self.to_upstream.feed(bytes) {
             self.last_frame_at = Some(Instant::now());
             let Some(receipt) = header(&head, "SEND", "receipt") else {
                 continue;
@@ -104,9 +104,9 @@ impl TrackedSession {
     }
 
     /// Records bytes that have come from the upstream. The sender may react to them before
-    /// [`TrackedSession::on_forwarded_to_sender`] has recorded them.
+    /// [`TrackedStompSession::on_forwarded_to_sender`] has recorded them.
     pub(crate) fn on_read_from_upstream(&mut self, bytes: &[u8]) {
-        for FrameSummary { head, .. } in self.from_upstream.feed(bytes) {
+        for StompFrameSummary { head, .. } in self.from_upstream.feed(bytes) {
             if let Some(id) = header(&head, "RECEIPT", "receipt-id") {
                 self.unconfirmed_at_upstream.remove(id);
             }
@@ -116,7 +116,7 @@ impl TrackedSession {
     /// Records bytes forwarded to the sender.
     pub(crate) fn on_forwarded_to_sender(&mut self, bytes: &[u8]) {
         let now = Instant::now();
-        for FrameSummary { head, .. } in self.to_sender.feed(bytes) {
+        for StompFrameSummary { head, .. } in self.to_sender.feed(bytes) {
             self.last_frame_at = Some(now);
             let Some(id) = header(&head, "RECEIPT", "receipt-id") else {
                 continue;
@@ -142,7 +142,7 @@ impl TrackedSession {
             .iter()
             .filter(|(receipt_at, _)| self.is_late_receipt(*receipt_at))
             .map(|(_, batch)| batch);
-        monitor.lock_history().ended_sessions.push(EndedSession {
+        monitor.lock_history().ended_sessions.push(EndedSessionTotals {
             unconfirmed: sum(self.unconfirmed_at_sender.values()),
             recently_confirmed: sum(late_batches),
         });
@@ -167,7 +167,7 @@ fn sum<'a>(batches: impl Iterator<Item = &'a InFlightTotals>) -> InFlightTotals 
 
 /// A complete frame.
 #[derive(Debug, PartialEq, Eq)]
-struct FrameSummary {
+struct StompFrameSummary {
     /// Its command and headers, each ended by LF.
     head: String,
     body_lines: u64,
@@ -188,11 +188,11 @@ fn numeric_header(head: &str, command: &str, name: &str) -> Option<usize> {
 
 /// Splits the bytes of one direction into frames.
 #[derive(Debug, Default)]
-struct FrameSplitter(Vec<u8>);
+struct StompFrameSplitter(Vec<u8>);
 
-impl FrameSplitter {
+impl StompFrameSplitter {
     /// Adds `bytes` and returns the frames that are complete now.
-    fn feed(&mut self, bytes: &[u8]) -> Vec<FrameSummary> {
+    fn feed(&mut self, bytes: &[u8]) -> Vec<StompFrameSummary> {
         self.0.extend_from_slice(bytes);
 
         let mut frames = Vec::new();
@@ -208,7 +208,7 @@ impl FrameSplitter {
 }
 
 /// The first frame, and where it ends.
-fn parse_first_frame(bytes: &[u8]) -> Option<(FrameSummary, usize)> {
+fn parse_first_frame(bytes: &[u8]) -> Option<(StompFrameSummary, usize)> {
     // Heartbeats may precede the frame.
     let head_start = bytes.iter().position(|byte| !b"\r\n".contains(byte))?;
     let head_end = head_start + bytes[head_start..].windows(2).position(|pair| pair == b"\n\n")? + 1;
@@ -236,7 +236,7 @@ fn parse_first_frame(bytes: &[u8]) -> Option<(FrameSummary, usize)> {
             .count(),
     };
 
-    let frame = FrameSummary {
+    let frame = StompFrameSummary {
         head,
         body_lines: body_lines as u64,
         body_bytes: body.len() as u64,
@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn a_frame_counts_once_it_has_passed_completely() {
         let monitor = InFlightMonitor::default();
-        let mut session = TrackedSession::default();
+        let mut session = TrackedStompSession::default();
         let wire = format!(
             "CONNECT\nhost:/\n\n\0\n\n{}{}",
             send_frame(1, "a 1 1\nb 2 2"),
@@ -276,7 +276,7 @@ mod tests {
         session.on_close(&monitor);
         assert_eq!(
             monitor.ended_sessions(),
-            [EndedSession {
+            [EndedSessionTotals {
                 unconfirmed: totals(2, 3, 18),
                 recently_confirmed: InFlightTotals::default()
             }]
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn a_receipt_shrinks_the_window_when_sent_and_the_load_when_received() {
         let monitor = InFlightMonitor::default();
-        let mut session = TrackedSession::default();
+        let mut session = TrackedStompSession::default();
         let receipt = b"RECEIPT\nreceipt-id:1\n\n\0";
 
         session.on_forwarded_to_upstream(send_frame(1, "a 1 1").as_bytes(), &monitor);
@@ -303,12 +303,12 @@ mod tests {
 
         let late = InFlightTotals::default();
         let expected = [
-            EndedSession { unconfirmed: totals(2, 2, 10), recently_confirmed: late },
-            EndedSession {
+            EndedSessionTotals { unconfirmed: totals(2, 2, 10), recently_confirmed: late },
+            EndedSessionTotals {
                 unconfirmed: totals(1, 1, 5),
                 recently_confirmed: totals(1, 1, 5),
             },
-            EndedSession { unconfirmed: totals(1, 1, 5), recently_confirmed: late },
+            EndedSessionTotals { unconfirmed: totals(1, 1, 5), recently_confirmed: late },
         ];
         assert_eq!(monitor.ended_sessions(), expected);
     }

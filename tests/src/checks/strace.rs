@@ -14,7 +14,7 @@ const MAX_STRING_BYTES: &str = "70000";
 
 /// One call of the traced process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Syscall {
+pub struct TracedSyscall {
     /// Such as `fdatasync`.
     pub name: String,
     /// The target of its first file descriptor: a path, or `socket:[NUMBER]`.
@@ -40,7 +40,7 @@ pub fn command_prefix(file: &Path, calls: &str) -> Vec<String> {
 }
 
 /// Waits for the end of a trace, and reads it.
-pub fn wait_for_trace(file: &PathBuf, timeout: Duration) -> Vec<Syscall> {
+pub fn wait_for_trace(file: &PathBuf, timeout: Duration) -> Vec<TracedSyscall> {
     let trace = poll_until(timeout, "the end of the trace", || {
         let trace = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
         let last_line = trace.lines().next_back().unwrap_or_default().to_owned();
@@ -55,8 +55,8 @@ pub fn wait_for_trace(file: &PathBuf, timeout: Duration) -> Vec<Syscall> {
 ///
 /// # Panics
 /// If a line is not from strace.
-pub fn parse_trace(trace: &str) -> Vec<Syscall> {
-    let mut calls: Vec<Syscall> = Vec::new();
+pub fn parse_trace(trace: &str) -> Vec<TracedSyscall> {
+    let mut calls: Vec<TracedSyscall> = Vec::new();
     // For each thread, the call that has begun and not ended.
     let mut unfinished_calls: HashMap<&str, usize> = HashMap::new();
 
@@ -80,7 +80,7 @@ pub fn parse_trace(trace: &str) -> Vec<Syscall> {
         let (name, arguments) = event
             .split_once('(')
             .unwrap_or_else(|| panic!("not of strace: {line}"));
-        let mut call = Syscall {
+        let mut call = TracedSyscall {
             name: name.to_owned(),
             target: descriptor_target(arguments).unwrap_or_default(),
             bytes: quoted_bytes(arguments),
@@ -156,8 +156,8 @@ mod tests {
         bytes: &[u8],
         entry_line: usize,
         exit: Option<(usize, i64)>,
-    ) -> Syscall {
-        Syscall {
+    ) -> TracedSyscall {
+        TracedSyscall {
             name: name.to_owned(),
             target: target.to_owned(),
             bytes: bytes.to_vec(),

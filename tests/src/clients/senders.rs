@@ -98,9 +98,9 @@ pub fn start_syslog_ng(recipe: &str, scratch: &ScratchDir) -> ChildProcess {
 /// An Icinga 2 instance that checks the host `web1` every second. It must be stopped gracefully, or its child processes
 /// keep running.
 #[derive(Debug)]
-pub struct Icinga(ChildProcess);
+pub struct IcingaServer(ChildProcess);
 
-impl Icinga {
+impl IcingaServer {
     /// Starts it. The check prints `performance`, such as `load=42`.
     pub fn start(recipe: &str, performance: &str, scratch: &ScratchDir) -> Self {
         let dir = scratch.path().display();
@@ -130,7 +130,7 @@ impl Icinga {
     }
 }
 
-impl Drop for Icinga {
+impl Drop for IcingaServer {
     fn drop(&mut self) {
         self.0.terminate(STOP_TIMEOUT);
     }

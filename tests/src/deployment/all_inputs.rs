@@ -69,7 +69,7 @@ impl AllInputsAgent {
     }
 
     /// The problems in its status.
-    pub fn problems(&self) -> String {
+    pub fn problems_text(&self) -> String {
         self.process.status()["problems"].to_string()
     }
 

@@ -20,7 +20,7 @@ const IMAGE_BYTES: u64 = 512 * 1024 * 1024;
 
 /// The file systems that a [`FaultyDisk`] can have.
 #[derive(Debug, Clone, Copy)]
-pub enum FileSystem {
+pub enum FileSystemKind {
     /// ext4.
     Ext4,
     /// XFS.
@@ -181,15 +181,15 @@ impl FaultyDisk {
     ///
     /// # Panics
     /// If this machine does not permit it. The message lists the requirements.
-    pub fn new(file_system: FileSystem) -> Self {
+    pub fn new(file_system: FileSystemKind) -> Self {
         let image = DiskImage::zero_filled();
         let scratch = scratch_for_mount();
 
         let (program, options) = match file_system {
             // Small disks would get blocks of 1 KiB.
-            FileSystem::Ext4 => ("mkfs.ext4", &["-q", "-b", "4096"][..]),
-            FileSystem::Xfs => ("mkfs.xfs", &["-q"][..]),
-            FileSystem::Btrfs => ("mkfs.btrfs", &["-q"][..]),
+            FileSystemKind::Ext4 => ("mkfs.ext4", &["-q", "-b", "4096"][..]),
+            FileSystemKind::Xfs => ("mkfs.xfs", &["-q"][..]),
+            FileSystemKind::Btrfs => ("mkfs.btrfs", &["-q"][..]),
         };
         run_privileged(program, &[options, &[path_to_str(image.path())]].concat());
 

@@ -54,20 +54,20 @@ struct MimirStorage {
 }
 
 /// The response to a request that was not stored completely.
-struct PushRejection {
+struct MimirPushRejection {
     status: u16,
     /// The response body, which contains Mimir's error ID.
     message: String,
 }
 
-impl PushRejection {
+impl MimirPushRejection {
     fn bad_request(message: String) -> Self {
         Self { status: BAD_REQUEST, message }
     }
 }
 
 /// The request headers that the mock interprets.
-struct PushHeaders {
+struct MimirPushHeaders {
     content_length: usize,
     /// `TENANT/`, or empty if the request names no tenant.
     tenant_prefix: String,
@@ -141,7 +141,7 @@ fn serve_connection(mut connection: &TcpStream, storage: &Mutex<MimirStorage>) -
                 received_samples = request.iter().map(|series| series.samples.len()).sum();
                 storage.lock().push(&headers.tenant_prefix, request)
             }
-            Err(error) => Err(PushRejection::bad_request(error.to_string())),
+            Err(error) => Err(MimirPushRejection::bad_request(error.to_string())),
         };
 
         let response = format_response(result, headers.version, received_samples);
@@ -150,8 +150,8 @@ fn serve_connection(mut connection: &TcpStream, storage: &Mutex<MimirStorage>) -
 }
 
 /// Reads a request up to its body. Returns `None` if the connection closes or the length is malformed.
-fn read_headers(reader: &mut impl BufRead) -> Option<PushHeaders> {
-    let mut headers = PushHeaders {
+fn read_headers(reader: &mut impl BufRead) -> Option<MimirPushHeaders> {
+    let mut headers = MimirPushHeaders {
         content_length: 0,
         tenant_prefix: String::new(),
         version: RemoteWriteVersion::V1,
@@ -180,7 +180,7 @@ fn read_headers(reader: &mut impl BufRead) -> Option<PushHeaders> {
 }
 
 fn format_response(
-    result: Result<(), PushRejection>,
+    result: Result<(), MimirPushRejection>,
     version: RemoteWriteVersion,
     received_samples: usize,
 ) -> String {
@@ -193,7 +193,7 @@ fn format_response(
 
     match result {
         Ok(()) => format!("HTTP/1.1 200 OK\r\n{count_header}Content-Length: 0\r\n\r\n"),
-        Err(PushRejection { status, message }) => {
+        Err(MimirPushRejection { status, message }) => {
             let retry_header = if status == TOO_MANY_REQUESTS {
                 "Retry-After: 6\r\n"
             } else {
@@ -235,7 +235,7 @@ fn decode_request(
 
 impl MimirStorage {
     /// `prefix` identifies the tenant, and is prepended to its series names.
-    fn push(&mut self, prefix: &str, request: Vec<MimirSeries>) -> Result<(), PushRejection> {
+    fn push(&mut self, prefix: &str, request: Vec<MimirSeries>) -> Result<(), MimirPushRejection> {
         if let Some(first_series) = request.first()
             && let Some(replica) = label_value(&first_series.labels, "__replica__")
         {
@@ -245,7 +245,7 @@ impl MimirStorage {
                 .or_insert_with(|| replica.to_owned());
             if elected_replica != replica {
                 let message = "replicas did not match, rejecting sample".to_owned();
-                return Err(PushRejection { status: ACCEPTED, message });
+                return Err(MimirPushRejection { status: ACCEPTED, message });
             }
         }
 
@@ -280,11 +280,11 @@ impl MimirStorage {
                  per-tenant limit, configure -distributor.max-active-series-per-user, or contact your service administrator.",
                 self.max_series
             );
-            return Err(PushRejection { status: TOO_MANY_REQUESTS, message });
+            return Err(MimirPushRejection { status: TOO_MANY_REQUESTS, message });
         }
 
         match first_error {
-            Some(message) => Err(PushRejection::bad_request(message)),
+            Some(message) => Err(MimirPushRejection::bad_request(message)),
             None => Ok(()),
         }
     }

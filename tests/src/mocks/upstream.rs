@@ -15,11 +15,11 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The response to a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ScriptedAction {
+pub enum MockStompResponse {
     /// Responds to CONNECT with CONNECTED, and to other frames with the requested receipt. Only this variant and
-    /// [`ScriptedAction::AcceptAndClose`] record a SEND's lines in the ledger.
+    /// [`MockStompResponse::AcceptAndClose`] record a SEND's lines in the ledger.
     Accept,
-    /// Responds like [`ScriptedAction::Accept`], then closes the connection.
+    /// Responds like [`MockStompResponse::Accept`], then closes the connection.
     AcceptAndClose,
     /// Sends an ERROR with this message, then closes the connection.
     Error(&'static str),
@@ -30,7 +30,7 @@ pub enum ScriptedAction {
 }
 
 /// Chooses the response to a client frame.
-type UpstreamScript = Box<dyn Fn(&RawStompFrame) -> ScriptedAction + Send + Sync>;
+type UpstreamScript = Box<dyn Fn(&RawStompFrame) -> MockStompResponse + Send + Sync>;
 
 /// A STOMP upstream. It sends heartbeats regardless of the script.
 pub struct MockStompUpstream {
@@ -47,7 +47,7 @@ struct MockStompState {
 
 impl MockStompUpstream {
     /// Starts an upstream that follows `script`.
-    pub fn new(script: impl Fn(&RawStompFrame) -> ScriptedAction + Send + Sync + 'static) -> Self {
+    pub fn new(script: impl Fn(&RawStompFrame) -> MockStompResponse + Send + Sync + 'static) -> Self {
         let port = TestPort::reserve();
         let listener = port.listen();
         let state = Arc::new(MockStompState {
@@ -66,7 +66,7 @@ impl MockStompUpstream {
 
     /// Starts an upstream that confirms everything.
     pub fn accepting_all() -> Self {
-        Self::new(|_| ScriptedAction::Accept)
+        Self::new(|_| MockStompResponse::Accept)
     }
 
     /// Where it listens.
@@ -75,7 +75,7 @@ impl MockStompUpstream {
     }
 
     /// Replaces the script, for open sessions too.
-    pub fn set_script(&self, script: impl Fn(&RawStompFrame) -> ScriptedAction + Send + Sync + 'static) {
+    pub fn set_script(&self, script: impl Fn(&RawStompFrame) -> MockStompResponse + Send + Sync + 'static) {
         *lock(&self.state.script) = Box::new(script);
     }
 
@@ -136,11 +136,15 @@ impl MockStompState {
     fn respond(&self, session: &mut StompConnection, frame: &RawStompFrame) -> io::Result<bool> {
         let response = (*lock(&self.script))(frame);
         match response {
-            ScriptedAction::Accept | ScriptedAction::AcceptAndClose => self.accept_frame(session, frame)?,
-            ScriptedAction::Error(message) => session.write_frame("ERROR", &[("message", message)], b"")?,
-            ScriptedAction::Close | ScriptedAction::Ignore => {}
+            MockStompResponse::Accept | MockStompResponse::AcceptAndClose => {
+                self.accept_frame(session, frame)?
+            }
+            MockStompResponse::Error(message) => {
+                session.write_frame("ERROR", &[("message", message)], b"")?
+            }
+            MockStompResponse::Close | MockStompResponse::Ignore => {}
         }
-        Ok(matches!(response, ScriptedAction::Accept | ScriptedAction::Ignore))
+        Ok(matches!(response, MockStompResponse::Accept | MockStompResponse::Ignore))
     }
 
     fn accept_frame(&self, session: &mut StompConnection, frame: &RawStompFrame) -> io::Result<()> {

@@ -76,7 +76,7 @@ impl CarbonCache {
     }
 
     /// Starts an instance with Debian's default settings, except for addresses, directories and `overrides`, such as
-    /// [`recommended_settings`]. Whisper files are stored in `dir`.
+    /// [`recommended_carbon_settings`]. Whisper files are stored in `dir`.
     pub fn start_with_debian_defaults(dir: &Path, overrides: &str) -> Self {
         let mut carbon = Self { whisper_dir: dir.join("whisper"), ..Self::new_stopped() };
 
@@ -289,7 +289,7 @@ fn wait_until_listening(process: &mut ChildProcess, address: SocketAddr) {
 ///
 /// # Panics
 /// If it has none.
-pub fn recommended_settings() -> String {
+pub fn recommended_carbon_settings() -> String {
     let lines = DATABASES_MANUAL.lines().filter(|line| line.starts_with("MAX_C"));
     let settings: String = lines.flat_map(|line| [line, "\n"]).collect();
     assert!(!settings.is_empty(), "the manual has no settings for carbon-cache");

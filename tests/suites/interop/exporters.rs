@@ -18,7 +18,7 @@ const PASSCODE_HASH: &str = "$2b$04$abcdefghijklmnopqrstuubNPBn677OSXEHNRUKq8b6q
 
 fn wait_for_stored_line(agent: &AllInputsAgent, line: &str) {
     poll_until(WAIT_TIMEOUT, line, || {
-        ok_if(agent.stored_lines().contains(line), agent.stored_lines() + &agent.problems())
+        ok_if(agent.stored_lines().contains(line), agent.stored_lines() + &agent.problems_text())
     });
 }
 
@@ -42,7 +42,7 @@ fn an_exporter_may_require_a_login() {
     wait_for_stored_line(&agent, &format!("node_time_seconds;instance={address} "));
     wait_for_stored_line(&agent, &format!("up;instance={address}/metrics?anonymous 0 "));
     poll_until(WAIT_TIMEOUT, "the remedy", || {
-        ok_if(agent.problems().contains("'login' and 'passcode_file'"), agent.problems())
+        ok_if(agent.problems_text().contains("'login' and 'passcode_file'"), agent.problems_text())
     });
 }
 
@@ -109,6 +109,6 @@ fn a_response_with_a_bom_and_latin1_is_read_and_the_line_is_named() {
     wait_for_stored_line(&agent, &format!("c;instance={address};user=domain\\anna 3 "));
     wait_for_stored_line(&agent, &format!("up;instance={address} 1 "));
     poll_until(WAIT_TIMEOUT, "the line", || {
-        ok_if(agent.problems().contains("line 2 of the response is not UTF-8"), agent.problems())
+        ok_if(agent.problems_text().contains("line 2 of the response is not UTF-8"), agent.problems_text())
     });
 }

@@ -11,7 +11,7 @@ use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::single_agent::AgentFixture;
 use tests::deployment::{Deployment, forward_to_graphite, graphite_output};
 use tests::mocks::graphite::MockGraphite;
-use tests::mocks::upstream::{MockStompUpstream, ScriptedAction};
+use tests::mocks::upstream::{MockStompResponse, MockStompUpstream};
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
 use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
@@ -270,9 +270,9 @@ fn an_upstream_that_accepts_no_messages_is_skipped() {
     let fixture = AgentFixture::new("refusing-first");
     let first = MockStompUpstream::new(|frame| {
         if frame.command == "SEND" {
-            ScriptedAction::Close
+            MockStompResponse::Close
         } else {
-            ScriptedAction::Accept
+            MockStompResponse::Accept
         }
     });
     let second = MockStompUpstream::accepting_all();
@@ -295,26 +295,26 @@ fn an_upstream_that_accepts_no_messages_is_skipped() {
 
 #[test]
 fn acknowledgements_fail_over_from_a_broker_that_stops_confirming() {
-    acknowledgements_fail_over_after(ScriptedAction::Ignore);
+    acknowledgements_fail_over_after(MockStompResponse::Ignore);
 }
 
 #[test]
 fn acknowledgements_fail_over_from_a_broker_that_keeps_closing_the_session() {
-    acknowledgements_fail_over_after(ScriptedAction::Close);
+    acknowledgements_fail_over_after(MockStompResponse::Close);
 }
 
 /// The first broker confirms one reply from a consumer, and responds to all later replies with `failure`.
-fn acknowledgements_fail_over_after(failure: ScriptedAction) {
+fn acknowledgements_fail_over_after(failure: MockStompResponse) {
     let has_confirmed = AtomicBool::new(false);
     let first = MockStompUpstream::new(move |frame| {
         if frame.command != "SEND" {
-            return ScriptedAction::Accept;
+            return MockStompResponse::Accept;
         }
         let had_confirmed = has_confirmed.swap(true, Ordering::SeqCst);
         if had_confirmed {
             failure.clone()
         } else {
-            ScriptedAction::Accept
+            MockStompResponse::Accept
         }
     });
 
@@ -325,7 +325,7 @@ fn acknowledgements_fail_over_after(failure: ScriptedAction) {
                 .try_send(frame.header("destination").unwrap().to_owned())
                 .ok();
         }
-        ScriptedAction::Accept
+        MockStompResponse::Accept
     });
 
     let deployment = Deployment::new("reply-failover", &["us", "c"]);

@@ -61,7 +61,7 @@ fn every_receipt_of_an_agent_leaves_after_its_lines_were_synced() {
     assert_eq!(durability::find_violations(&calls, &lines_by_receipt_id(&points)), []);
 
     let syncs_parent =
-        |call: &strace::Syscall| call.name == "fsync" && scratch.path().to_str() == Some(&call.target);
+        |call: &strace::TracedSyscall| call.name == "fsync" && scratch.path().to_str() == Some(&call.target);
     assert!(calls.iter().any(syncs_parent), "the new directory of the spool survives a power cut");
 
     let mut wal_calls = calls.iter().filter(|call| call.target.ends_with("-wal"));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use forwarder::batch::MAX_BATCH_RAW_BYTES;
 use forwarder::sink::stomp::DEFAULT_WINDOW_BYTES;
-use tests::checks::in_flight::EndedSession;
+use tests::checks::in_flight::EndedSessionTotals;
 use tests::clients::load::{StompLoadGenerator, send_plaintext};
 use tests::clients::stomp::StompConnection;
 use tests::deployment::pipeline::PipelineFixture;
@@ -94,7 +94,7 @@ fn cut_the_link_in_a_frame(mesh: &PipelineFixture, points: &TestPoints) -> u64 {
 }
 
 /// Waits until every session on the link has closed. The backlog and the fresh metrics use separate sessions.
-fn wait_for_ended_sessions(mesh: &PipelineFixture) -> Vec<EndedSession> {
+fn wait_for_ended_sessions(mesh: &PipelineFixture) -> Vec<EndedSessionTotals> {
     poll_until(WAIT_TIMEOUT, "the end of all sessions", || {
         let sessions = mesh.in_flight.ended_sessions();
         let opened_count = mesh.link.accepted_connections();

@@ -11,9 +11,9 @@ use tests::deployment::running_agent::RunningAgent;
 use tests::points::now_seconds;
 use tests::scratch::ScratchDir;
 use tests::servers::carbon::packaged::{
-    SECONDS_PER_MINUTE, count_missing, format_lines, points_for_new_series,
+    SECONDS_PER_MINUTE, count_missing_in_whisper, format_lines, points_for_new_series,
 };
-use tests::servers::carbon::{CarbonCache, recommended_settings};
+use tests::servers::carbon::{CarbonCache, recommended_carbon_settings};
 use tests::servers::remote_write::{DatabaseProduct, DatabaseServer};
 use tests::wait::{ok_if, poll_until};
 
@@ -84,10 +84,10 @@ fn carbon_keeps_a_backlog_of_new_metrics_with_the_settings_of_the_manual() {
         send_lines(edge.graphite_address(), &format_lines(&points));
         edge.wait_for_empty_backlog();
         wait_until_written_or_dropped(&carbon, &edge, &points);
-        count_missing(&carbon.whisper(), &points)
+        count_missing_in_whisper(&carbon.whisper(), &points)
     };
 
-    assert_eq!(missing_with(&recommended_settings()), 0);
+    assert_eq!(missing_with(&recommended_carbon_settings()), 0);
     let missing = missing_with("");
     assert!(missing > 0, "the settings of the manual are no longer needed");
 }

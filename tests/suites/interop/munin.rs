@@ -43,6 +43,6 @@ fn a_node_that_wants_tls_is_named_so() {
         &[&format!("poll: {{ munin: '{}' }}", node.address())],
     );
     poll_until(WAIT_TIMEOUT, "the cause", || {
-        ok_if(agent.problems().contains("it requires TLS"), agent.problems())
+        ok_if(agent.problems_text().contains("it requires TLS"), agent.problems_text())
     });
 }

@@ -41,7 +41,7 @@ enum ProxyProgram {
 const PROXY_PROGRAMS: [ProxyProgram; 3] = [ProxyProgram::Tinyproxy, ProxyProgram::Squid, ProxyProgram::Dante];
 
 /// A proxy that lets the user `me` connect to some ports of this machine.
-struct RealProxy {
+struct OutboundProxyServer {
     kind: ProxyProgram,
     process: ChildProcess,
     port: TestPort,
@@ -49,7 +49,7 @@ struct RealProxy {
     scratch: ScratchDir,
 }
 
-impl RealProxy {
+impl OutboundProxyServer {
     fn start(kind: ProxyProgram, allowed: &[u16]) -> Self {
         let scratch = ScratchDir::new("proxy");
         let port = TestPort::reserve();
@@ -134,7 +134,7 @@ impl RealProxy {
     }
 }
 
-impl Drop for RealProxy {
+impl Drop for OutboundProxyServer {
     fn drop(&mut self) {
         if self.process.exit_status().is_none() {
             self.stop();
@@ -239,7 +239,7 @@ fn a_link_with_tls_outlasts_a_wrong_passcode_and_a_restart_of_each_proxy() {
         let edge = deployment.node("edge");
         let sink = MockGraphite::standalone();
         let tls_port = TestPort::reserve();
-        let mut proxy = RealProxy::start(kind, &[tls_port.number()]);
+        let mut proxy = OutboundProxyServer::start(kind, &[tls_port.number()]);
 
         let authority = CertificateAuthority::new(deployment.scratch().path(), "ca");
         let certificate = authority.issue("hub", &[&format!("DNS:{REMOTE_HOST}")], 30);
@@ -310,7 +310,7 @@ fn a_check_names_the_half_that_fails_and_the_response_of_each_proxy() {
         let deployment = Deployment::new("halves", &["edge"]);
         let allowed = TestPort::reserve();
         let other = TestPort::reserve();
-        let proxy = RealProxy::start(kind, &[allowed.number()]);
+        let proxy = OutboundProxyServer::start(kind, &[allowed.number()]);
 
         let check = |key: &str, port: &TestPort, half: &str, response: &str, remedy: &str| {
             let broker = format!("  mq: {{ urls: ['stomp://{REMOTE_HOST}:{}'] }}\n", port.number());
@@ -358,7 +358,7 @@ fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
     let database = DatabaseServer::start(remote_write::DatabaseProduct::Prometheus);
     let broker = BrokerServer::shared(broker::BrokerKind::RabbitMq);
     let ports = [dmz.stomp_address(), broker.address(), database.address()].map(|address| address.port());
-    let [tinyproxy, squid, dante] = PROXY_PROGRAMS.map(|kind| RealProxy::start(kind, &ports));
+    let [tinyproxy, squid, dante] = PROXY_PROGRAMS.map(|kind| OutboundProxyServer::start(kind, &ports));
 
     let queue = unique_queue("proxies");
     let dmz_file = deployment
@@ -415,7 +415,7 @@ fn a_rejection_by_the_proxy_is_not_blamed_on_a_batch() {
     let edge = deployment.node("edge");
     let database = DatabaseServer::start(remote_write::DatabaseProduct::Prometheus);
     let port = database.address().port();
-    let mut proxy = RealProxy::start(ProxyProgram::Tinyproxy, &[port]);
+    let mut proxy = OutboundProxyServer::start(ProxyProgram::Tinyproxy, &[port]);
 
     let link = format!(
         "forward: {{ name: db, to: 'prometheus+http://{REMOTE_HOST}:{port}', {} }}",
@@ -489,7 +489,7 @@ fn each_proxy_responds_to_a_half_close_with_a_fin_despite_unread_lines() {
     for kind in PROXY_PROGRAMS {
         let port = TestPort::reserve();
         let receiver = port.listen();
-        let proxy = RealProxy::start(kind, &[port.number()]);
+        let proxy = OutboundProxyServer::start(kind, &[port.number()]);
         let _witness = (proxy.open_tunnel(port.number()), receiver.accept().unwrap());
         let mut sender = proxy.open_tunnel(port.number());
         let (unread, _) = receiver.accept().unwrap();

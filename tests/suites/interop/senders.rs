@@ -6,7 +6,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::time::Duration;
 
-use tests::clients::senders::{self, Icinga, config_from_manual};
+use tests::clients::senders::{self, IcingaServer, config_from_manual};
 use tests::deployment::{Deployment, forward_to_graphite};
 use tests::packetboat::PacketboatProcess;
 use tests::points::now_seconds;
@@ -65,7 +65,7 @@ fn senders_of_lines() {
     let _collectd = senders::start_collectd(&recipe("collectd"), scratch);
     let _relay = senders::start_carbon_relay(&recipe("carbon-relay"), &relay, scratch);
     let _statsd = senders::start_statsd(&recipe("statsd"), &statsd, &management, scratch);
-    let _icinga = Icinga::start(&recipe("Icinga 2"), "load=42", scratch);
+    let _icinga = IcingaServer::start(&recipe("Icinga 2"), "load=42", scratch);
 
     let line = format!("relayed 42 {}\n", now_seconds());
     let mut to_relay = poll_until(WAIT_TIMEOUT, "carbon-relay", || TcpStream::connect(relay.address()));

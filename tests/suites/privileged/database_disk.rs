@@ -10,8 +10,8 @@ use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::running_agent::RunningAgent;
 use tests::faults::small_disk::SmallDisk;
 use tests::points::now_seconds;
-use tests::servers::carbon::packaged::{count_missing, format_lines, points_for_new_series};
-use tests::servers::carbon::{CarbonCache, recommended_settings};
+use tests::servers::carbon::packaged::{count_missing_in_whisper, format_lines, points_for_new_series};
+use tests::servers::carbon::{CarbonCache, recommended_carbon_settings};
 use tests::servers::remote_write::{DatabaseProduct, DatabaseServer, SamplesBySeries, wait_for_samples};
 use tests::wait::{ok_if, poll_until};
 
@@ -97,12 +97,12 @@ fn a_full_disk_of_a_database_loses_nothing() {
 #[test]
 fn carbon_keeps_metrics_through_bad_ones_a_restart_and_a_full_disk() {
     let disk = SmallDisk::with_size_mib(64);
-    let mut carbon = CarbonCache::start_with_debian_defaults(disk.path(), &recommended_settings());
+    let mut carbon = CarbonCache::start_with_debian_defaults(disk.path(), &recommended_carbon_settings());
     let edge = RunningAgent::forwarding_to_graphite(carbon.address());
     let points = points_for_new_series("kept", 20);
     let wait_until_written = |carbon: &CarbonCache, points: &[(String, i64, f64)]| {
         poll_until(WAIT_TIMEOUT, "every value in whisper", || {
-            let missing = count_missing(&carbon.whisper(), points);
+            let missing = count_missing_in_whisper(&carbon.whisper(), points);
             ok_if(missing == 0, format!("{missing} of {} missing", points.len()))
         });
     };

@@ -18,7 +18,7 @@ use tests::clients::load::StompLoadGenerator;
 use tests::clients::stomp::StompConnection;
 use tests::deployment::running_agent::QUEUE;
 use tests::deployment::single_agent::{AgentFixture, LINK};
-use tests::faults::faulty_disk::{DiskImage, FailingWrites, FaultyDisk, FileSystem, WriteCacheLoss};
+use tests::faults::faulty_disk::{DiskImage, FailingWrites, FaultyDisk, FileSystemKind, WriteCacheLoss};
 use tests::faults::proxy::FaultProxy;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
@@ -26,7 +26,7 @@ use tests::wait::{ok_if, poll_until};
 use tests::{seeded_rng, short_or_full};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const FILE_SYSTEMS: [FileSystem; 3] = [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs];
+const FILE_SYSTEMS: [FileSystemKind; 3] = [FileSystemKind::Ext4, FileSystemKind::Xfs, FileSystemKind::Btrfs];
 const WRITE_LOSS_MODES: [WriteCacheLoss; 3] =
     [WriteCacheLoss::None, WriteCacheLoss::Half, WriteCacheLoss::All];
 const PAGE_CACHE_LOSSES: [PageCacheLoss; 2] = [PageCacheLoss::PowerCut, PageCacheLoss::Unmount];
@@ -323,7 +323,7 @@ struct FaultyDiskSite {
 }
 
 impl FaultyDiskSite {
-    fn new(file_system: FileSystem) -> Self {
+    fn new(file_system: FileSystemKind) -> Self {
         println!("{file_system:?}");
         let disk = FaultyDisk::new(file_system);
         let fixture = AgentFixture::new("power-cut");

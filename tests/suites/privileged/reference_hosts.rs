@@ -10,7 +10,7 @@ use tests::faults::network::{VirtualHost, VirtualNetwork};
 use tests::manual::{ManualPage, REPOSITORY_ROOT};
 use tests::process::ChildProcess;
 use tests::scratch::ScratchDir;
-use tests::servers::carbon::recommended_settings;
+use tests::servers::carbon::recommended_carbon_settings;
 use tests::wait::poll_until;
 
 use crate::site::{ScriptedSite, WAIT_TIMEOUT, open_the_firewalls, start_prometheus};
@@ -93,8 +93,8 @@ impl<'a> ReferenceHosts<'a> {
     }
 
     fn install_graphite(&mut self) {
-        let settings =
-            recommended_settings() + "USER =\nLOG_DIR = /var/lib/graphite\nLINE_RECEIVER_INTERFACE = 0.0.0.0";
+        let settings = recommended_carbon_settings()
+            + "USER =\nLOG_DIR = /var/lib/graphite\nLINE_RECEIVER_INTERFACE = 0.0.0.0";
         for setting in settings.lines() {
             let key = setting.split(' ').next().unwrap();
             self.site("graphite")

@@ -12,7 +12,7 @@ use tests::clients::stomp::{RawStompFrame, StompConnection};
 use tests::deployment::running_agent::{QUEUE, RunningAgent};
 use tests::deployment::single_agent::AgentFixture;
 use tests::faults::proxy::FaultProxy;
-use tests::mocks::upstream::{MockStompUpstream, ScriptedAction};
+use tests::mocks::upstream::{MockStompResponse, MockStompUpstream};
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
 use tests::ports::TestPort;
@@ -117,10 +117,10 @@ fn a_session_without_receipts_is_closed_and_reconnected() {
     let upstream = MockStompUpstream::new(move |frame| match frame.command.as_str() {
         "CONNECT" => {
             sessions.fetch_add(1, Ordering::SeqCst);
-            ScriptedAction::Accept
+            MockStompResponse::Accept
         }
-        "SEND" if sessions.load(Ordering::SeqCst) == 1 => ScriptedAction::Ignore,
-        _ => ScriptedAction::Accept,
+        "SEND" if sessions.load(Ordering::SeqCst) == 1 => MockStompResponse::Ignore,
+        _ => MockStompResponse::Accept,
     });
     let mut agent = start_agent(&fixture, &[upstream.address()], "");
 
@@ -143,7 +143,7 @@ fn a_stopping_link_sends_disconnect_after_its_last_receipt() {
         let commands = Arc::clone(&commands);
         move |frame| {
             commands.lock().unwrap().push(frame.command.clone());
-            ScriptedAction::Accept
+            MockStompResponse::Accept
         }
     });
     let fixture = AgentFixture::new("goodbye");
@@ -196,9 +196,9 @@ fn a_rejected_batch_backs_off_and_the_others_are_delivered() {
     let fixture = AgentFixture::new("poison");
     let upstream = MockStompUpstream::new(|frame| {
         if is_poison(frame) {
-            ScriptedAction::Error("I do not like this one")
+            MockStompResponse::Error("I do not like this one")
         } else {
-            ScriptedAction::Accept
+            MockStompResponse::Accept
         }
     });
     let mut agent = start_agent(&fixture, &[upstream.address()], "");
@@ -255,9 +255,9 @@ fn an_upstream_that_rejects_everything_is_shown_as_refused_and_nothing_is_set_as
     let fixture = AgentFixture::new("refused");
     let upstream = MockStompUpstream::new(|frame| {
         if frame.command == "SEND" {
-            ScriptedAction::Error("no")
+            MockStompResponse::Error("no")
         } else {
-            ScriptedAction::Accept
+            MockStompResponse::Accept
         }
     });
     let mut agent = start_agent(&fixture, &[upstream.address()], "");
@@ -272,7 +272,7 @@ fn an_upstream_that_rejects_everything_is_shown_as_refused_and_nothing_is_set_as
     assert_eq!(agent.metrics().get("packetboat_link_up{to=\"eu\"}"), Some(0.0));
     assert_log_is_short(&agent);
 
-    upstream.set_script(|_| ScriptedAction::Accept);
+    upstream.set_script(|_| MockStompResponse::Accept);
     wait_for_empty_backlog(&agent);
     wait_for_link_state(&agent, "up", "");
     assert_received_without_invalid_lines(&upstream, &points);
@@ -283,15 +283,15 @@ fn an_upstream_that_rejects_everything_is_shown_as_refused_and_nothing_is_set_as
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn an_upstream_that_always_closes_is_reconnected_with_growing_delays() {
     // The upstream closes before CONNECTED, after it, or at each SEND.
-    type Closing = fn(&RawStompFrame) -> ScriptedAction;
+    type Closing = fn(&RawStompFrame) -> MockStompResponse;
     let behaviours: [(&str, Closing); 3] = [
-        ("closes-before", |_| ScriptedAction::Close),
-        ("closes-after", |_| ScriptedAction::AcceptAndClose),
+        ("closes-before", |_| MockStompResponse::Close),
+        ("closes-after", |_| MockStompResponse::AcceptAndClose),
         ("closes-at-send", |frame| {
             if frame.command == "SEND" {
-                ScriptedAction::Close
+                MockStompResponse::Close
             } else {
-                ScriptedAction::Accept
+                MockStompResponse::Accept
             }
         }),
     ];
@@ -311,7 +311,7 @@ fn an_upstream_that_always_closes_is_reconnected_with_growing_delays() {
                 assert_eq!(agent.link_status(LINK)["aside"]["lines"], 0, "{name}");
                 assert_log_is_short(&agent);
 
-                upstream.set_script(|_| ScriptedAction::Accept);
+                upstream.set_script(|_| MockStompResponse::Accept);
                 wait_for_empty_backlog(&agent);
                 assert_all_received(&upstream, &points);
                 assert!(agent.terminate(TEST_TIMEOUT).success());
@@ -333,9 +333,9 @@ fn assert_all_received(upstream: &MockStompUpstream, points: &TestPoints) {
 fn a_wrong_passcode_file_is_named_and_read_again_at_each_connect() {
     let fixture = AgentFixture::new("passcode");
     let upstream = MockStompUpstream::new(|frame| match (frame.command.as_str(), frame.header("passcode")) {
-        ("CONNECT", Some("right")) => ScriptedAction::Accept,
-        ("CONNECT", _) => ScriptedAction::Error("Bad CONNECT"),
-        _ => ScriptedAction::Accept,
+        ("CONNECT", Some("right")) => MockStompResponse::Accept,
+        ("CONNECT", _) => MockStompResponse::Error("Bad CONNECT"),
+        _ => MockStompResponse::Accept,
     });
 
     let file: PathBuf = fixture.scratch().path().join("eu.passcode");
@@ -386,7 +386,7 @@ fn each_connect_tries_the_failover_list_in_order() {
     send_plaintext(fixture.graphite_address(), &points, 2_000..2_500).unwrap();
     wait_for_lines(&third, 1_500);
 
-    third.set_script(|_| ScriptedAction::Close);
+    third.set_script(|_| MockStompResponse::Close);
     send_plaintext(fixture.graphite_address(), &points, 2_500..3_000).unwrap();
     wait_for_lines(&second, 1_500);
     wait_for_empty_backlog(&agent);
@@ -421,7 +421,7 @@ fn create_killed_agent_with_backlog(
 /// Brokers have a per-message overhead, so a backlog of one-line messages would drain slowly.
 #[test]
 fn small_batches_between_those_of_another_link_share_messages() {
-    let upstream = MockStompUpstream::new(|_| ScriptedAction::Close);
+    let upstream = MockStompUpstream::new(|_| MockStompResponse::Close);
     let other = TestPort::reserve();
     let points = TestPoints::new("between", 10, 500);
     let mut edge = create_killed_agent_with_backlog(
@@ -437,7 +437,7 @@ fn small_batches_between_those_of_another_link_share_messages() {
             if frame.command == "SEND" {
                 messages.fetch_add(1, Ordering::SeqCst);
             }
-            ScriptedAction::Accept
+            MockStompResponse::Accept
         }
     });
 
@@ -450,7 +450,7 @@ fn small_batches_between_those_of_another_link_share_messages() {
 /// Valid batches fail with the poison batch as long as they share its message.
 #[test]
 fn a_batch_that_a_broker_rejects_does_not_stop_those_that_shared_its_message() {
-    let upstream = MockStompUpstream::new(|_| ScriptedAction::Close);
+    let upstream = MockStompUpstream::new(|_| MockStompResponse::Close);
     let other = TestPort::reserve();
     let points = TestPoints::new("beside", 10, 11);
     let lines = (0..11).map(|number| points.lines(number..number + 1));
@@ -462,9 +462,9 @@ fn a_batch_that_a_broker_rejects_does_not_stop_those_that_shared_its_message() {
 
     upstream.set_script(|frame| {
         if is_poison(frame) {
-            ScriptedAction::Error("bad")
+            MockStompResponse::Error("bad")
         } else {
-            ScriptedAction::Accept
+            MockStompResponse::Accept
         }
     });
     edge.agent.restart();

@@ -5,17 +5,17 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use topology::starter::render_file_header;
 
-use super::relay::{RelayListener, RelayModel, RelayStep};
-use super::{ConversionDraft, ConversionNote, ConversionOptions, quote_yaml, routing};
+use super::relay::{ParsedRelayConfig, RelayListener, RelayRoutingStep};
+use super::{RelayConversionDraft, RelayConversionNote, RelayConversionOptions, quote_yaml, routing};
 
 const FIRST_HTTP_PORT: usize = 9613;
 
 /// Returns the agent names, each with its relay. The first agent is called `name`. Skips relays without destinations.
-pub(super) fn assign_agents(
-    draft: &mut ConversionDraft,
-    mut relays: Vec<RelayModel>,
+pub(super) fn split_relays_into_agents(
+    draft: &mut RelayConversionDraft,
+    mut relays: Vec<ParsedRelayConfig>,
     name: &str,
-) -> Vec<(String, RelayModel)> {
+) -> Vec<(String, ParsedRelayConfig)> {
     relays.retain(|relay| relay.steps.iter().any(|step| !step.targets().is_empty()));
     let sockets = relays
         .iter()
@@ -28,7 +28,7 @@ pub(super) fn assign_agents(
     let mut bound_sockets = Vec::new();
     for mut relay in relays {
         merge_listeners(draft, &mut relay);
-        resolve_port_conflicts(draft, &mut relay, &mut bound_sockets);
+        reassign_conflicting_ports(draft, &mut relay, &mut bound_sockets);
 
         for listeners in group_listeners_by_agent(&relay.listeners) {
             let agent_name = if agents.is_empty() {
@@ -43,7 +43,7 @@ pub(super) fn assign_agents(
                 );
                 extra_name
             };
-            agents.push((agent_name, RelayModel { listeners, ..relay.clone() }));
+            agents.push((agent_name, ParsedRelayConfig { listeners, ..relay.clone() }));
         }
     }
     agents
@@ -51,7 +51,7 @@ pub(super) fn assign_agents(
 
 /// Merges overlapping listeners. An agent accepts UDP on its plaintext TCP port, and a wildcard listener covers the
 /// other listeners on the same port.
-fn merge_listeners(draft: &mut ConversionDraft, relay: &mut RelayModel) {
+fn merge_listeners(draft: &mut RelayConversionDraft, relay: &mut ParsedRelayConfig) {
     let listeners = &mut relay.listeners;
     for (location, address) in &relay.udp_addresses {
         let tcp_sockets: Vec<_> = listeners
@@ -108,13 +108,13 @@ fn sockets_overlap(one: SocketAddr, other: SocketAddr) -> bool {
 }
 
 /// Moves each listener whose port is already in `bound_sockets`, or is used by a local destination of the relay.
-fn resolve_port_conflicts(
-    draft: &mut ConversionDraft,
-    relay: &mut RelayModel,
+fn reassign_conflicting_ports(
+    draft: &mut RelayConversionDraft,
+    relay: &mut ParsedRelayConfig,
     bound_sockets: &mut Vec<SocketAddr>,
 ) {
     let mut local_destinations = HashSet::new();
-    for target in relay.steps.iter().flat_map(RelayStep::targets) {
+    for target in relay.steps.iter().flat_map(RelayRoutingStep::targets) {
         for endpoint in target.loopback_endpoints() {
             let ip = endpoint.host.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
             local_destinations.insert(SocketAddr::new(ip, endpoint.port));
@@ -162,10 +162,10 @@ fn group_listeners_by_agent(listeners: &[RelayListener]) -> Vec<Vec<RelayListene
 
 /// Generates the topology file.
 pub(super) fn format_topology(
-    agents: &[(String, RelayModel)],
+    agents: &[(String, ParsedRelayConfig)],
     relay_name: &str,
-    notes: &[ConversionNote],
-    options: ConversionOptions<'_>,
+    notes: &[RelayConversionNote],
+    options: RelayConversionOptions<'_>,
 ) -> String {
     let mut text = render_file_header(options.mesh);
     text += &format!("\n# Converted from {relay_name}; see /usr/share/doc/packetboat/docs/switching.md\n");
@@ -188,7 +188,7 @@ pub(super) fn format_topology(
 }
 
 /// Generates the `open`, `tls` and `listen` keys.
-fn format_listeners(relay: &RelayModel, http_port: usize) -> String {
+fn format_listeners(relay: &ParsedRelayConfig, http_port: usize) -> String {
     let listeners = &relay.listeners;
     let mut text = String::new();
 

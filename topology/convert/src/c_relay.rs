@@ -14,9 +14,9 @@ use topology::names::escape_for_message;
 
 use super::condition::format_regex_pattern;
 use super::expression::{RegexDialect, TranslatedRegex};
-use super::relay::{InstalledRelay, RelayListener, RelayModel};
-use super::target::{DestinationParts, RelayTarget, split_destination};
-use super::{ConfigLocation, ConversionDraft, RelayHost, quote_yaml};
+use super::relay::{InstalledRelay, ParsedRelayConfig, RelayListener};
+use super::target::{RelayDestinationParts, RelayTarget, split_destination};
+use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment, quote_yaml};
 use cluster::CRelayCluster;
 use statements::unquote;
 
@@ -43,32 +43,32 @@ enum CRelayAction<'s> {
     Rewrite(&'s str, &'s str),
 }
 
-struct CRelayReader<'s> {
-    draft: &'s mut ConversionDraft,
-    host: &'s dyn RelayHost,
+struct CRelayConfigReader<'s> {
+    draft: &'s mut RelayConversionDraft,
+    host: &'s dyn RelayHostEnvironment,
     clusters: HashMap<&'s str, CRelayCluster<'s>>,
     /// Keyed by cluster name and `hash_as`.
     targets: HashMap<(&'s str, Option<String>), Vec<Rc<RelayTarget>>>,
-    relay: RelayModel,
+    relay: ParsedRelayConfig,
 }
 
 /// Parses the configuration `text`. Returns one relay, or one per cluster if the relay aggregates.
-pub(super) fn read_config(
-    draft: &mut ConversionDraft,
+pub(super) fn read_c_relay_config(
+    draft: &mut RelayConversionDraft,
     file: &Path,
     text: &str,
-    host: &dyn RelayHost,
-) -> Result<Vec<RelayModel>, String> {
+    host: &dyn RelayHostEnvironment,
+) -> Result<Vec<ParsedRelayConfig>, String> {
     let statements = statements::read_with_includes(draft, file, text, host)?;
-    let statements: Vec<(&ConfigLocation, Vec<&str>)> = statements
+    let statements: Vec<(&RelayConfigLocation, Vec<&str>)> = statements
         .iter()
         .map(|(location, words)| (location, words.iter().map(String::as_str).collect()))
         .collect();
-    let relay = RelayModel {
-        program: Some(InstalledRelay::CRelay(file.to_owned())),
-        ..RelayModel::default()
+    let relay = ParsedRelayConfig {
+        installed_relay: Some(InstalledRelay::CRelay(file.to_owned())),
+        ..ParsedRelayConfig::default()
     };
-    let mut reader = CRelayReader {
+    let mut reader = CRelayConfigReader {
         draft,
         host,
         clusters: HashMap::new(),
@@ -128,17 +128,17 @@ pub(super) fn read_config(
         return Ok(reader.build_relays_behind_aggregator(location, &actions));
     }
 
-    let file_start = ConfigLocation::new(file, 1);
-    reader.translate_actions(&file_start, &actions);
+    let file_start = RelayConfigLocation::new(file, 1);
+    reader.add_action_steps(&file_start, &actions);
     if let Some((location, route)) = &statistics {
-        reader.translate_statistics(location, route);
+        reader.set_self_metrics_targets(location, route);
     }
     reader.translate_listeners(&file_start, &listen_statements);
     Ok(vec![reader.relay])
 }
 
 /// Removes the actions that no metric reaches, and the final actions that have no effect.
-fn remove_dead_actions(actions: &mut Vec<(&ConfigLocation, CRelayAction<'_>)>) {
+fn remove_dead_actions(actions: &mut Vec<(&RelayConfigLocation, CRelayAction<'_>)>) {
     let catch_all = actions
         .iter()
         .position(|(_, action)| matches!(action, CRelayAction::Match(route) if route.stops_all_metrics()));
@@ -172,11 +172,11 @@ impl CRelayAction<'_> {
     }
 }
 
-impl<'s> CRelayReader<'s> {
+impl<'s> CRelayConfigReader<'s> {
     /// Reads the `send to CLUSTER… [stop]` at the end of a statement.
     fn parse_destinations(
         &self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         words: &[&str],
     ) -> Result<CRelayRoute<'s>, String> {
         let mut route = CRelayRoute::default();
@@ -207,7 +207,7 @@ impl<'s> CRelayReader<'s> {
 
     fn parse_match(
         &self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         words: &'s [&'s str],
     ) -> Result<CRelayRoute<'s>, String> {
         let expression_count = words
@@ -232,10 +232,10 @@ impl<'s> CRelayReader<'s> {
         }
     }
 
-    fn translate_actions(
+    fn add_action_steps(
         &mut self,
-        file_start: &ConfigLocation,
-        actions: &[(&ConfigLocation, CRelayAction<'s>)],
+        file_start: &RelayConfigLocation,
+        actions: &[(&RelayConfigLocation, CRelayAction<'s>)],
     ) {
         self.relay
             .add_rename_step(self.draft, file_start, "clean: \"**\"".to_owned());
@@ -248,7 +248,7 @@ impl<'s> CRelayReader<'s> {
         let mut tag_source = None;
         for (location, action) in actions {
             match action {
-                CRelayAction::Match(route) => self.translate_match(location, route, tag_source),
+                CRelayAction::Match(route) => self.add_match_steps(location, route, tag_source),
                 CRelayAction::Rewrite(old, new) => {
                     if let Some(tag_source) = tag_source
                         && added_tags::tag_may_affect_rewrite(old)
@@ -258,7 +258,7 @@ impl<'s> CRelayReader<'s> {
                     if tag_source.is_none() && new.contains(';') {
                         tag_source = Some(*location);
                     }
-                    if let Some(rule) = self.translate_rewrite(location, old, new) {
+                    if let Some(rule) = self.rewrite_to_rule_yaml(location, old, new) {
                         self.relay.add_rename_step(self.draft, location, rule);
                     }
                 }
@@ -268,14 +268,14 @@ impl<'s> CRelayReader<'s> {
     }
 
     /// Translates a `match`. `tag_source` is the first earlier `rewrite` that adds a tag.
-    fn translate_match(
+    fn add_match_steps(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         route: &CRelayRoute<'s>,
-        tag_source: Option<&ConfigLocation>,
+        tag_source: Option<&RelayConfigLocation>,
     ) {
         let can_pass_validation = match route.validate {
-            Some(expression) => self.translate_validation(location, expression),
+            Some(expression) => self.check_validate_can_pass(location, expression),
             None => true,
         };
         let stops = route.stops || (!can_pass_validation && route.clusters.is_empty());
@@ -305,7 +305,7 @@ impl<'s> CRelayReader<'s> {
                 continue;
             };
             let hash_as = match route.route_using {
-                Some(name) => self.translate_rewrite(location, expression, name),
+                Some(name) => self.rewrite_to_rule_yaml(location, expression, name),
                 None => None,
             };
 
@@ -340,7 +340,7 @@ impl<'s> CRelayReader<'s> {
 
     /// Whether any metric can pass this check of its value and timestamp. An agent has no equivalent, but accepts only
     /// numbers anyway.
-    fn translate_validation(&mut self, location: &ConfigLocation, source: &str) -> bool {
+    fn check_validate_can_pass(&mut self, location: &RelayConfigLocation, source: &str) -> bool {
         let Some(expression) = self.draft.translate_regex(location, source, RegexDialect::Posix) else {
             return true;
         };
@@ -380,7 +380,12 @@ impl<'s> CRelayReader<'s> {
     }
 
     /// Returns the keys of a rule that replaces the first match of `old`.
-    fn translate_rewrite(&mut self, location: &ConfigLocation, old: &str, new: &str) -> Option<String> {
+    fn rewrite_to_rule_yaml(
+        &mut self,
+        location: &RelayConfigLocation,
+        old: &str,
+        new: &str,
+    ) -> Option<String> {
         let has_metacharacters = old.replace("\\.", "").contains(['[', '.', '?', '|', '*', '+']);
         if has_metacharacters && !old.contains('(') {
             self.draft.note_for_review(
@@ -401,7 +406,7 @@ impl<'s> CRelayReader<'s> {
         ))
     }
 
-    fn translate_statistics(&mut self, location: &ConfigLocation, route: &CRelayRoute<'s>) {
+    fn set_self_metrics_targets(&mut self, location: &RelayConfigLocation, route: &CRelayRoute<'s>) {
         self.draft.note_for_review(
             location,
             "an agent's self-metrics differ from the relay's statistics; see docs/monitoring.md to update \
@@ -412,7 +417,7 @@ impl<'s> CRelayReader<'s> {
         for cluster in route
             .clusters
             .iter()
-            .filter(|cluster| cluster.unsupported_output().is_none())
+            .filter(|cluster| cluster.unsupported_output_keyword().is_none())
         {
             targets.extend(self.translate_cluster(cluster, None));
         }
@@ -424,12 +429,12 @@ impl<'s> CRelayReader<'s> {
     /// cluster gets its own agent.
     fn build_relays_behind_aggregator(
         &mut self,
-        location: &ConfigLocation,
-        actions: &[(&ConfigLocation, CRelayAction<'s>)],
-    ) -> Vec<RelayModel> {
+        location: &RelayConfigLocation,
+        actions: &[(&RelayConfigLocation, CRelayAction<'s>)],
+    ) -> Vec<ParsedRelayConfig> {
         let mut replaceable_clusters = Vec::new();
-        for ClusterUse { cluster, hashes_other_name } in used_clusters(actions) {
-            if hashes_other_name || cluster.unsupported_output().is_some() {
+        for CRelayClusterUse { cluster, hashes_other_name } in used_clusters(actions) {
+            if hashes_other_name || cluster.unsupported_output_keyword().is_some() {
                 self.draft.note_for_review(
                     cluster.location,
                     "this cluster cannot be replaced by an agent behind the relay; leave it unchanged",
@@ -456,21 +461,21 @@ impl<'s> CRelayReader<'s> {
         let mut relays = Vec::new();
         for (cluster, targets) in cluster_targets {
             let (mut relay, address) =
-                RelayModel::new_behind_aggregator(self.draft, cluster.location, "graphite");
+                ParsedRelayConfig::with_reserved_loopback_port(self.draft, cluster.location, "graphite");
             self.draft.note_for_review(
                 cluster.location,
                 format!("replace this statement with `cluster \"{}\" forward {address};`", cluster.name),
             );
             relay.add_catch_all_step(cluster.location, targets);
-            relays.push(RelayModel { instance: cluster.name.to_owned(), ..relay });
+            relays.push(ParsedRelayConfig { instance: cluster.name.to_owned(), ..relay });
         }
         relays
     }
 
     fn translate_listeners(
         &mut self,
-        file_start: &ConfigLocation,
-        statements: &[(&ConfigLocation, &[&str])],
+        file_start: &RelayConfigLocation,
+        statements: &[(&RelayConfigLocation, &[&str])],
     ) {
         for (location, words) in statements {
             for clause in words.split(|word| *word == "type") {
@@ -490,10 +495,10 @@ impl<'s> CRelayReader<'s> {
             );
         }
 
-        self.relay.note_ipv6(self.draft);
+        self.relay.note_ipv4_only_listener(self.draft);
     }
 
-    fn translate_listen_clause(&mut self, location: &ConfigLocation, words: &[&str]) {
+    fn translate_listen_clause(&mut self, location: &RelayConfigLocation, words: &[&str]) {
         let Self { draft, relay, .. } = self;
         if let Some(word) = words
             .iter()
@@ -509,13 +514,13 @@ impl<'s> CRelayReader<'s> {
             return;
         }
 
-        let tls = translate_tls_settings(draft, location, words);
+        let tls = listener_tls_to_yaml(draft, location, words);
         let first_new_listener = relay.listeners.len();
         for window in words.windows(3) {
             let &[address, "proto", protocol] = window else {
                 continue;
             };
-            let DestinationParts { host, port, .. } = split_destination(unquote(address));
+            let RelayDestinationParts { host, port, .. } = split_destination(unquote(address));
             let (host, port) = match port {
                 // A bare number is a port on all addresses.
                 "" if host.parse::<u16>().is_ok() => ("", host),
@@ -546,21 +551,21 @@ impl<'s> CRelayReader<'s> {
 }
 
 /// A cluster that a route sends to.
-struct ClusterUse<'s> {
+struct CRelayClusterUse<'s> {
     cluster: CRelayCluster<'s>,
     /// Whether the cluster is a ring that a route selects with `route using`.
     hashes_other_name: bool,
 }
 
 /// Returns each cluster that `actions` send to, sorted by location.
-fn used_clusters<'s>(actions: &[(&ConfigLocation, CRelayAction<'s>)]) -> Vec<ClusterUse<'s>> {
+fn used_clusters<'s>(actions: &[(&RelayConfigLocation, CRelayAction<'s>)]) -> Vec<CRelayClusterUse<'s>> {
     let mut uses = Vec::new();
     for (_, action) in actions {
         let (CRelayAction::Match(route) | CRelayAction::Aggregate(route)) = action else {
             continue;
         };
         for &cluster in &route.clusters {
-            uses.push(ClusterUse {
+            uses.push(CRelayClusterUse {
                 cluster,
                 hashes_other_name: route.route_using.is_some() && cluster.is_ring(),
             });
@@ -574,9 +579,9 @@ fn used_clusters<'s>(actions: &[(&ConfigLocation, CRelayAction<'s>)]) -> Vec<Clu
 }
 
 /// Returns the `tls` keys for the `words` of a listener, or `None` if it does not use TLS.
-fn translate_tls_settings(
-    draft: &mut ConversionDraft,
-    location: &ConfigLocation,
+fn listener_tls_to_yaml(
+    draft: &mut RelayConversionDraft,
+    location: &RelayConfigLocation,
     words: &[&str],
 ) -> Option<String> {
     let keyword_index = words.iter().position(|&word| matches!(word, "ssl" | "mtls"))?;

@@ -12,9 +12,9 @@ use topology::names::escape_for_message;
 
 use super::condition::{NameCondition, subtract_condition};
 use super::expression::RegexDialect;
-use super::relay::{InstalledRelay, RelayModel};
+use super::relay::{InstalledRelay, ParsedRelayConfig};
 use super::target::{RelayTarget, shard_address, split_destination};
-use super::{ConfigLocation, ConversionDraft, RelayHost, quote_yaml};
+use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment, quote_yaml};
 use sections::{IniSection, IniSetting, daemon_instances, parse_ini_sections};
 
 /// The plaintext port of the relay in the stock carbon.conf.
@@ -23,8 +23,8 @@ const STOCK_RELAY_PORT: u16 = 2013;
 const SUGGESTED_PORT_OFFSET: u16 = 10_000;
 
 struct CarbonConfigReader<'a> {
-    draft: &'a mut ConversionDraft,
-    host: &'a dyn RelayHost,
+    draft: &'a mut RelayConversionDraft,
+    host: &'a dyn RelayHostEnvironment,
     /// The file given on the command line.
     file: &'a Path,
     /// Whether `file` contains relay rules. Otherwise it is carbon.conf.
@@ -34,12 +34,12 @@ struct CarbonConfigReader<'a> {
 }
 
 /// Parses `text`, which is carbon.conf or a rules file. Returns the relays that agents can replace.
-pub(super) fn read_config(
-    draft: &mut ConversionDraft,
+pub(super) fn read_carbon_config(
+    draft: &mut RelayConversionDraft,
     file: &Path,
     text: &str,
-    host: &dyn RelayHost,
-) -> Result<Vec<RelayModel>, String> {
+    host: &dyn RelayHostEnvironment,
+) -> Result<Vec<ParsedRelayConfig>, String> {
     let file_sections = parse_ini_sections(file, text)?;
     let is_rules_file = file_sections
         .iter()
@@ -123,7 +123,9 @@ fn instance_name(settings: &IniSection) -> &str {
 
 /// Returns the conditions for the names that a whitelist drops. Returns `None` if an entry was not translated, or if
 /// `drop` rules cannot express the result.
-fn invert_whitelist(entries: Vec<Option<(ConfigLocation, NameCondition)>>) -> Option<Vec<NameCondition>> {
+fn invert_whitelist(
+    entries: Vec<Option<(RelayConfigLocation, NameCondition)>>,
+) -> Option<Vec<NameCondition>> {
     let mut simple_patterns = Vec::new();
     let mut complex_conditions = Vec::new();
     for entry in entries {
@@ -218,11 +220,12 @@ impl CarbonConfigReader<'_> {
     }
 
     /// Places an agent behind aggregators that share their destinations. Aggregators always use consistent hashing.
-    fn build_relay_behind_aggregators(&mut self, group: &[IniSection]) -> RelayModel {
+    fn build_relay_behind_aggregators(&mut self, group: &[IniSection]) -> ParsedRelayConfig {
         let first = &group[0];
         let targets = self.translate_ring(first);
         let key = if sends_plaintext(first) { "graphite" } else { "pickle" };
-        let (mut relay, address) = RelayModel::new_behind_aggregator(self.draft, &first.location, key);
+        let (mut relay, address) =
+            ParsedRelayConfig::with_reserved_loopback_port(self.draft, &first.location, key);
 
         for IniSection { location, name, .. } in group {
             self.draft.note_untranslated(
@@ -236,13 +239,13 @@ impl CarbonConfigReader<'_> {
         }
 
         relay.add_catch_all_step(&first.location, targets);
-        RelayModel { instance: first.name.clone(), ..relay }
+        ParsedRelayConfig { instance: first.name.clone(), ..relay }
     }
 
     /// Translates a rules file that has no carbon.conf with a relay next to it.
-    fn translate_standalone_rules(&mut self) -> Result<RelayModel, String> {
-        let mut relay = RelayModel::default();
-        let location = ConfigLocation::new(self.file, 1);
+    fn translate_standalone_rules(&mut self) -> Result<ParsedRelayConfig, String> {
+        let mut relay = ParsedRelayConfig::default();
+        let location = RelayConfigLocation::new(self.file, 1);
         let empty_settings = IniSection {
             name: String::new(),
             location: location.clone(),
@@ -264,7 +267,11 @@ impl CarbonConfigReader<'_> {
         Ok(relay)
     }
 
-    fn translate_relay(&mut self, settings: &IniSection, is_only_relay: bool) -> Result<RelayModel, String> {
+    fn translate_relay(
+        &mut self,
+        settings: &IniSection,
+        is_only_relay: bool,
+    ) -> Result<ParsedRelayConfig, String> {
         let rules_file = self.choose_rules_file(settings, is_only_relay);
         let instance = instance_name(settings).to_owned();
         let file = if self.is_rules_file {
@@ -277,7 +284,11 @@ impl CarbonConfigReader<'_> {
             instance: instance.clone(),
             rules_file: rules_file.clone(),
         });
-        let mut relay = RelayModel { instance, program, ..RelayModel::default() };
+        let mut relay = ParsedRelayConfig {
+            instance,
+            installed_relay: program,
+            ..ParsedRelayConfig::default()
+        };
 
         let mut receivers = vec![("graphite", "LINE"), ("pickle", "PICKLE")];
         if settings.is_enabled("ENABLE_UDP_LISTENER") {
@@ -291,7 +302,7 @@ impl CarbonConfigReader<'_> {
 
         self.note_unsupported_settings(settings);
         if settings.is_enabled("USE_WHITELIST") {
-            self.translate_filter_lists(&mut relay)?;
+            self.add_filter_list_drop_steps(&mut relay)?;
         }
         if settings.is_enabled("TAG_RELAY_NORMALIZED") {
             relay.add_rename_step(self.draft, &settings.location, "sort_tags: \"**\"".to_owned());
@@ -383,12 +394,12 @@ impl CarbonConfigReader<'_> {
     fn read_filter_list(
         &mut self,
         file: &Path,
-    ) -> Result<Vec<Option<(ConfigLocation, NameCondition)>>, String> {
+    ) -> Result<Vec<Option<(RelayConfigLocation, NameCondition)>>, String> {
         let text = self.read_optional_file(file)?.unwrap_or_default();
 
         let mut entries = Vec::new();
         for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.starts_with('#')) {
-            let location = ConfigLocation::new(file, number);
+            let location = RelayConfigLocation::new(file, number);
             match line.trim() {
                 "" => {}
                 line if line.starts_with(['*', '+', '?']) => self.draft.note_for_review(
@@ -405,7 +416,7 @@ impl CarbonConfigReader<'_> {
     }
 
     /// Translates the blacklist and the whitelist. An empty whitelist lets all names pass.
-    fn translate_filter_lists(&mut self, relay: &mut RelayModel) -> Result<(), String> {
+    fn add_filter_list_drop_steps(&mut self, relay: &mut ParsedRelayConfig) -> Result<(), String> {
         let blacklist = self.read_filter_list(&self.file.with_file_name("blacklist.conf"))?;
         for entry in blacklist {
             let Some((location, condition)) = entry else { continue };
@@ -418,7 +429,7 @@ impl CarbonConfigReader<'_> {
             return Ok(());
         }
 
-        let location = ConfigLocation::new(&whitelist_file, 1);
+        let location = RelayConfigLocation::new(&whitelist_file, 1);
         match invert_whitelist(whitelist) {
             Some(conditions) => {
                 for condition in conditions {
@@ -435,10 +446,10 @@ impl CarbonConfigReader<'_> {
     }
 
     /// Returns the destination with its plaintext port, using the daemons in carbon.conf to map a pickle port to it.
-    fn translate_destination(
+    fn build_plaintext_destination(
         &mut self,
         settings: &IniSection,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         destination: &str,
     ) -> String {
         if sends_plaintext(settings) {
@@ -475,7 +486,7 @@ impl CarbonConfigReader<'_> {
         let (destinations, location) = settings.destinations();
         let mut shards = Vec::new();
         for destination in destinations {
-            shards.push(self.translate_destination(settings, location, destination));
+            shards.push(self.build_plaintext_destination(settings, location, destination));
         }
 
         // Instances at the same address are one server, which needs no ring.
@@ -539,7 +550,7 @@ impl CarbonConfigReader<'_> {
     /// Translates relay-rules.conf. The default rule applies last, regardless of its position in the file.
     fn translate_rules(
         &mut self,
-        relay: &mut RelayModel,
+        relay: &mut ParsedRelayConfig,
         settings: &IniSection,
         file: &Path,
     ) -> Result<(), String> {
@@ -551,7 +562,7 @@ impl CarbonConfigReader<'_> {
         let Some(default_rule) = rules.iter().find(|rule| rule.is_enabled("DEFAULT")) else {
             return Err(format!(
                 "{}: no rule has `default = true`, which carbon requires",
-                ConfigLocation::new(file, 1)
+                RelayConfigLocation::new(file, 1)
             ));
         };
 
@@ -588,7 +599,7 @@ impl CarbonConfigReader<'_> {
         let mut targets = Vec::new();
         for destination in &destinations {
             if relay_destinations.is_empty() || relay_destinations.contains(destination) {
-                let shard = self.translate_destination(settings, location, destination);
+                let shard = self.build_plaintext_destination(settings, location, destination);
                 targets.extend(self.draft.add_graphite_target(
                     location,
                     &rule.name,

@@ -10,19 +10,19 @@ const MAX_ALTERNATIVES: usize = 4096;
 
 /// A topology pattern, with the lower-case literal prefix and suffix shared by all names that match it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ConditionPattern {
+pub(super) struct NameConditionPattern {
     text: String,
     prefix: Vec<u8>,
     suffix: Vec<u8>,
 }
 
-impl AsRef<str> for ConditionPattern {
+impl AsRef<str> for NameConditionPattern {
     fn as_ref(&self) -> &str {
         &self.text
     }
 }
 
-impl ConditionPattern {
+impl NameConditionPattern {
     /// Returns the names that `expression` matches. A literal becomes a glob, which is faster and easier to read.
     pub(super) fn from_regex(expression: &str, tree: &Hir, includes_tags: bool, ignores_case: bool) -> Self {
         let mut parts = Vec::new();
@@ -180,12 +180,12 @@ fn ascii_literal<'t>(part: Option<&&'t Hir>) -> &'t str {
 /// always true.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct NameCondition {
-    pub(super) required: Vec<ConditionPattern>,
-    pub(super) excluded: Vec<ConditionPattern>,
+    pub(super) required: Vec<NameConditionPattern>,
+    pub(super) excluded: Vec<NameConditionPattern>,
 }
 
-impl From<ConditionPattern> for NameCondition {
-    fn from(pattern: ConditionPattern) -> Self {
+impl From<NameConditionPattern> for NameCondition {
+    fn from(pattern: NameConditionPattern) -> Self {
         if pattern.text == MATCH_ALL {
             return Self::default();
         }
@@ -205,7 +205,7 @@ impl NameCondition {
 
     /// Returns the first pattern.
     pub(super) fn first_pattern(&self) -> &str {
-        self.required.first().map_or(MATCH_ALL, ConditionPattern::as_ref)
+        self.required.first().map_or(MATCH_ALL, NameConditionPattern::as_ref)
     }
 
     /// Formats the `unless` key of a rule, with a leading comma.

@@ -10,8 +10,8 @@ use regex_automata::{Anchored, MatchKind};
 use regex_syntax::hir::{Hir, HirKind};
 use topology::names::escape_for_message;
 
-use super::condition::{ConditionPattern, NameCondition};
-use super::{ConfigLocation, ConversionDraft};
+use super::condition::{NameCondition, NameConditionPattern};
+use super::{RelayConfigLocation, RelayConversionDraft};
 
 /// Maximum number of state pairs to visit when searching for a name with a longer match.
 const MAX_SEARCH_STATES: usize = 2000;
@@ -53,11 +53,11 @@ fn find_named_group(tree: &Hir, name: &str) -> Option<usize> {
     }
 }
 
-impl ConversionDraft {
+impl RelayConversionDraft {
     /// Translates a regex. On failure, adds a note and returns `None`.
     pub(super) fn translate_regex(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         source: &str,
         dialect: RegexDialect,
     ) -> Option<TranslatedRegex> {
@@ -92,20 +92,20 @@ impl ConversionDraft {
 
     pub(super) fn translate_pattern(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         source: &str,
         dialect: RegexDialect,
-    ) -> Option<ConditionPattern> {
+    ) -> Option<NameConditionPattern> {
         let TranslatedRegex { text, tree } = self.translate_regex(location, source, dialect)?;
         let includes_tags = dialect != RegexDialect::Posix;
         let ignores_case = dialect == RegexDialect::PythonIgnoreCase;
-        Some(ConditionPattern::from_regex(&text, &tree, includes_tags, ignores_case))
+        Some(NameConditionPattern::from_regex(&text, &tree, includes_tags, ignores_case))
     }
 
     /// Returns the condition that `source` matches. A negative lookahead at a fixed position becomes an exclusion.
     pub(super) fn translate_condition(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         source: &str,
         dialect: RegexDialect,
     ) -> Option<NameCondition> {
@@ -124,7 +124,7 @@ impl ConversionDraft {
     /// leftmost-first, so longer alternatives are moved to the front where that changes the result.
     pub(super) fn translate_longest_match_regex(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         source: &str,
     ) -> Option<TranslatedRegex> {
         let mut expression = self.translate_regex(location, source, RegexDialect::Posix)?;
@@ -208,8 +208,8 @@ fn tokenize_regex(source: &str, dialect: RegexDialect) -> Vec<String> {
     while let Some(char) = consume_char(&mut rest) {
         let follows_quantifier = tokens.last().is_some_and(|token| token.starts_with(QUANTIFIER_CHARS));
         tokens.push(match char {
-            '\\' => parse_escape(&mut rest, dialect),
-            '[' => parse_char_class(&mut rest, dialect),
+            '\\' => translate_next_escape(&mut rest, dialect),
+            '[' => translate_next_char_class(&mut rest, dialect),
             '{' => parse_repetition_count(&mut rest, dialect).unwrap_or_else(|| escape_literal_char('{')),
             // POSIX has no lazy quantifiers.
             '?' if dialect == RegexDialect::Posix && follows_quantifier => "{0,1}".to_owned(),
@@ -235,7 +235,7 @@ fn escape_literal_char(char: char) -> String {
 }
 
 /// Parses the escape sequence after a backslash.
-fn parse_escape(rest: &mut &str, dialect: RegexDialect) -> String {
+fn translate_next_escape(rest: &mut &str, dialect: RegexDialect) -> String {
     use RegexDialect::{Go, Posix};
 
     let Some(char) = consume_char(rest) else {
@@ -287,7 +287,7 @@ fn parse_repetition_count(rest: &mut &str, dialect: RegexDialect) -> Option<Stri
 }
 
 /// Parses the character class after a `[`. In POSIX, a backslash inside a class is literal.
-fn parse_char_class(rest: &mut &str, dialect: RegexDialect) -> String {
+fn translate_next_char_class(rest: &mut &str, dialect: RegexDialect) -> String {
     let mut opening = "[";
     if let Some(tail) = rest.strip_prefix('^') {
         *rest = tail;
@@ -309,7 +309,7 @@ fn parse_char_class(rest: &mut &str, dialect: RegexDialect) -> String {
         } else {
             match char {
                 ']' if !items.is_empty() => return format!("{opening}{}]", items.concat()),
-                '\\' if dialect != RegexDialect::Posix => parse_escape(rest, dialect),
+                '\\' if dialect != RegexDialect::Posix => translate_next_escape(rest, dialect),
                 '-' if can_start_range && !rest.starts_with(']') => "-".to_owned(),
                 '.' | '+' | '|' => char.to_string(),
                 _ => escape_literal_char(char),

@@ -3,7 +3,7 @@
 //! One parser per relay (`c_relay`, `carbon`, `ng`) builds the intermediate model in `relay`: the listeners, and the
 //! steps applied to each metric. A step has a `condition`, translated by `expression`, and sends to a `target`.
 //! `routing` turns the steps into rules and links, and `agents` generates the file. Each stage adds a
-//! [`ConversionNote`] wherever the topology behaves differently from the relay. `verify` compares the two on a list of
+//! [`RelayConversionNote`] wherever the topology behaves differently from the relay. `verify` compares the two on a list of
 //! metric names.
 
 mod agents;
@@ -27,15 +27,15 @@ use topology::Topology;
 use topology::model::Agent;
 use topology::text::{BYTE_ORDER_MARK, is_invisible};
 
-use relay::RelayModel;
+use relay::ParsedRelayConfig;
 use target::RelayTarget;
-pub use verify::VerificationReport;
+pub use verify::RelayComparisonReport;
 
 /// The distance between the ports that are tried for a listener.
 const PORT_SEARCH_STEP: usize = 10;
 
 /// File system and DNS access on the relay's host.
-pub trait RelayHost {
+pub trait RelayHostEnvironment {
     /// Reads a text file.
     fn read_file(&self, file: &Path) -> io::Result<String>;
     /// Lists the entries of a directory. Returns an empty list if it cannot be read.
@@ -46,7 +46,7 @@ pub trait RelayHost {
 
 /// Settings that a topology requires but a relay configuration does not provide.
 #[derive(Debug, Clone, Copy)]
-pub struct ConversionOptions<'a> {
+pub struct RelayConversionOptions<'a> {
     /// The name of the mesh.
     pub mesh: &'a str,
     /// The name of the agent.
@@ -63,23 +63,23 @@ pub struct RelayConversion {
     /// The topology, which is valid. `None` if no destination could be translated.
     pub topology_yaml: Option<String>,
     /// All differences, sorted by file and line.
-    pub notes: Vec<ConversionNote>,
+    pub notes: Vec<RelayConversionNote>,
     /// The names of the agents, each with the relay that it replaces.
-    agents: Vec<(String, RelayModel)>,
+    agents: Vec<(String, ParsedRelayConfig)>,
     plaintext_addresses: HashMap<String, String>,
-    first_routing_difference: Option<ConfigLocation>,
+    first_routing_difference: Option<RelayConfigLocation>,
 }
 
 /// A difference between the relay and the topology.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ConversionNote {
-    location: ConfigLocation,
+pub struct RelayConversionNote {
+    location: RelayConfigLocation,
     /// Whether part of the configuration was not translated. If false, it was translated but needs review.
     pub is_untranslated: bool,
     text: String,
 }
 
-impl fmt::Display for ConversionNote {
+impl fmt::Display for RelayConversionNote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = if self.is_untranslated {
             "not translated"
@@ -92,18 +92,18 @@ impl fmt::Display for ConversionNote {
 
 /// A line in a configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct ConfigLocation {
+struct RelayConfigLocation {
     file: PathBuf,
     line: usize,
 }
 
-impl ConfigLocation {
+impl RelayConfigLocation {
     fn new(file: &Path, line: usize) -> Self {
         Self { file: file.to_owned(), line }
     }
 }
 
-impl fmt::Display for ConfigLocation {
+impl fmt::Display for RelayConfigLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file.to_string_lossy().replace(is_invisible, " "), self.line)
     }
@@ -111,8 +111,8 @@ impl fmt::Display for ConfigLocation {
 
 /// The state of a conversion in progress.
 #[derive(Debug, Default)]
-struct ConversionDraft {
-    notes: Vec<ConversionNote>,
+struct RelayConversionDraft {
+    notes: Vec<RelayConversionNote>,
     /// Targets keyed by their YAML entries, so that identical destinations share one target.
     targets: HashMap<String, Rc<RelayTarget>>,
     /// Maps each pickle `HOST:PORT` to the plaintext address that replaces it.
@@ -120,7 +120,7 @@ struct ConversionDraft {
     /// Ports already in use on the host.
     used_ports: Vec<u16>,
     /// The first statement that the steps do not reproduce.
-    first_routing_difference: Option<ConfigLocation>,
+    first_routing_difference: Option<RelayConfigLocation>,
 }
 
 /// Converts `file`, detecting which relay it configures.
@@ -130,20 +130,20 @@ struct ConversionDraft {
 /// Fails with the location of invalid relay configuration, or the name of a file that cannot be read.
 pub fn convert_relay_config(
     file: &Path,
-    host: &dyn RelayHost,
-    options: ConversionOptions<'_>,
+    host: &dyn RelayHostEnvironment,
+    options: RelayConversionOptions<'_>,
 ) -> Result<RelayConversion, String> {
     let text = host
         .read_file(file)
         .map_err(|cause| format!("cannot read {}: {cause}", file.display()))?;
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
 
-    let mut draft = ConversionDraft::default();
-    let (relay_name, relays) = read_relays(&mut draft, file, text, host)?;
-    let agents = agents::assign_agents(&mut draft, relays, options.agent);
+    let mut draft = RelayConversionDraft::default();
+    let (relay_name, relays) = detect_and_parse_relays(&mut draft, file, text, host)?;
+    let agents = agents::split_relays_into_agents(&mut draft, relays, options.agent);
     if agents.is_empty() && draft.notes.iter().all(|note| !note.is_untranslated) {
         draft.note_for_review(
-            &ConfigLocation::new(file, 1),
+            &RelayConfigLocation::new(file, 1),
             "this relay does not route metrics to any destination; pass its main configuration file",
         );
     }
@@ -169,12 +169,12 @@ pub fn convert_relay_config(
 }
 
 /// Detects the relay implementation and runs its parser. Returns the implementation's name and its instances.
-fn read_relays(
-    draft: &mut ConversionDraft,
+fn detect_and_parse_relays(
+    draft: &mut RelayConversionDraft,
     file: &Path,
     text: &str,
-    host: &dyn RelayHost,
-) -> Result<(&'static str, Vec<RelayModel>), String> {
+    host: &dyn RelayHostEnvironment,
+) -> Result<(&'static str, Vec<ParsedRelayConfig>), String> {
     let lines: Vec<&str> = text
         .lines()
         .map(str::trim)
@@ -190,11 +190,11 @@ fn read_relays(
     };
 
     if first_word.is_some_and(|word| c_relay::STATEMENT_KEYWORDS.contains(&word)) {
-        Ok(("carbon-c-relay", c_relay::read_config(draft, file, text, host)?))
+        Ok(("carbon-c-relay", c_relay::read_c_relay_config(draft, file, text, host)?))
     } else if any_line_starts_with(&["[[route]]", "[init]", "listen_addr", "pickle_addr"]) {
-        Ok(("carbon-relay-ng", vec![ng::read_config(draft, file, text, host)?]))
+        Ok(("carbon-relay-ng", vec![ng::read_ng_config(draft, file, text, host)?]))
     } else if any_line_starts_with(&["[relay]", "[relay:", "destinations"]) {
-        Ok(("carbon-relay", carbon::read_config(draft, file, text, host)?))
+        Ok(("carbon-relay", carbon::read_carbon_config(draft, file, text, host)?))
     } else {
         let fix = "pass a carbon.conf with [relay], a relay-rules.conf, or a carbon-c-relay or \
             carbon-relay-ng configuration";
@@ -215,10 +215,10 @@ fn validate_topology(file: &Path, yaml: &str) -> Result<(), String> {
     Err(format!("cannot convert {} to a valid topology:{reasons}", file.display()))
 }
 
-impl ConversionDraft {
+impl RelayConversionDraft {
     /// Notes a part of the configuration that was not translated.
-    fn note_untranslated(&mut self, location: &ConfigLocation, text: impl Into<String>) {
-        self.notes.push(ConversionNote {
+    fn note_untranslated(&mut self, location: &RelayConfigLocation, text: impl Into<String>) {
+        self.notes.push(RelayConversionNote {
             location: location.clone(),
             is_untranslated: true,
             text: text.into(),
@@ -226,14 +226,14 @@ impl ConversionDraft {
     }
 
     /// Notes an untranslated statement that affects routing, so that only the real relay can verify a topology.
-    fn note_routing_difference(&mut self, location: &ConfigLocation, text: impl Into<String>) {
+    fn note_routing_difference(&mut self, location: &RelayConfigLocation, text: impl Into<String>) {
         self.first_routing_difference.get_or_insert_with(|| location.clone());
         self.note_untranslated(location, text);
     }
 
     /// Notes a translation that the user should review.
-    fn note_for_review(&mut self, location: &ConfigLocation, text: impl Into<String>) {
-        self.notes.push(ConversionNote {
+    fn note_for_review(&mut self, location: &RelayConfigLocation, text: impl Into<String>) {
+        self.notes.push(RelayConversionNote {
             location: location.clone(),
             is_untranslated: false,
             text: text.into(),
@@ -241,7 +241,12 @@ impl ConversionDraft {
     }
 
     /// Parses a trial agent with these `keys`. If it is invalid, adds a note per error and returns `None`.
-    fn parse_trial_agent(&mut self, location: &ConfigLocation, subject: &str, keys: &str) -> Option<Agent> {
+    fn parse_trial_agent(
+        &mut self,
+        location: &RelayConfigLocation,
+        subject: &str,
+        keys: &str,
+    ) -> Option<Agent> {
         let text = format!("mesh: m\nagents:\n  a: {{ listen: {{ unix: /a }}, {keys} }}");
         match Topology::parse(&text) {
             Ok(mut mesh) => mesh.agents.pop(),

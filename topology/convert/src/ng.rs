@@ -9,9 +9,9 @@ use topology::names::escape_for_message;
 
 use super::condition::{NameCondition, format_regex_pattern, subtract_condition};
 use super::expression::{RegexDialect, TranslatedRegex};
-use super::relay::RelayModel;
-use super::target::{DestinationParts, split_destination};
-use super::{ConfigLocation, ConversionDraft, RelayHost, quote_yaml};
+use super::relay::ParsedRelayConfig;
+use super::target::{RelayDestinationParts, split_destination};
+use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment, quote_yaml};
 use table::{NgRoutingTable, NgTableEntry};
 
 const CONDITION_KEYS: [&str; 6] = ["prefix", "sub", "regex", "notprefix", "notsub", "notregex"];
@@ -21,20 +21,20 @@ const TOO_MANY_COMBINATIONS_MESSAGE: &str = "these conditions produce too many c
 /// A rewriter with a higher `max` replaces all matches.
 const MAX_REPLACEMENTS: u32 = 4096;
 
-pub(super) fn read_config(
-    draft: &mut ConversionDraft,
+pub(super) fn read_ng_config(
+    draft: &mut RelayConversionDraft,
     file: &Path,
     text: &str,
-    host: &dyn RelayHost,
-) -> Result<RelayModel, String> {
-    let text = expand_variables(draft, file, text, host);
+    host: &dyn RelayHostEnvironment,
+) -> Result<ParsedRelayConfig, String> {
+    let text = expand_host_variable(draft, file, text, host);
     let table = NgRoutingTable::parse(draft, file, &text)?;
     if let Some(location) = table.aggregations.first() {
         return Ok(build_relay_behind_aggregator(draft, location, &table));
     }
 
-    let mut relay = RelayModel::default();
-    translate_settings(draft, &mut relay, &table, file);
+    let mut relay = ParsedRelayConfig::default();
+    add_listeners_and_setting_notes(draft, &mut relay, &table, file);
 
     for block in &table.blocklist {
         if CONDITION_KEYS.iter().all(|key| block.get(key).is_empty()) {
@@ -50,19 +50,24 @@ pub(super) fn read_config(
     }
 
     for rewriter in &table.rewriters {
-        if let Some(rule) = translate_rewriter(draft, rewriter) {
+        if let Some(rule) = rewriter_to_rule_yaml(draft, rewriter) {
             relay.add_rename_step(draft, &rewriter.location, rule);
         }
     }
 
     for entry in &table.routes {
-        translate_route(draft, &mut relay, entry);
+        add_route_steps(draft, &mut relay, entry);
     }
     Ok(relay)
 }
 
 /// Expands variables as the relay does: `${HOST}` becomes the host name, and other variables lose one pair of braces.
-fn expand_variables(draft: &mut ConversionDraft, file: &Path, text: &str, host: &dyn RelayHost) -> String {
+fn expand_host_variable(
+    draft: &mut RelayConversionDraft,
+    file: &Path,
+    text: &str,
+    host: &dyn RelayHostEnvironment,
+) -> String {
     let full_name = host
         .read_file(Path::new("/proc/sys/kernel/hostname"))
         .unwrap_or_default();
@@ -85,7 +90,7 @@ fn expand_variables(draft: &mut ConversionDraft, file: &Path, text: &str, host: 
                 .any(|prefix| line.trim_start().starts_with(prefix));
             if !is_irrelevant {
                 draft.note_for_review(
-                    &ConfigLocation::new(file, number),
+                    &RelayConfigLocation::new(file, number),
                     format!("HOST was expanded to `{host_name}`; run this on the relay's host"),
                 );
             }
@@ -110,18 +115,18 @@ fn split_variable(text: &str) -> (&str, &str) {
 
 /// Places an agent behind a relay that aggregates. The agent replaces only routing, which is the relay's last stage.
 fn build_relay_behind_aggregator(
-    draft: &mut ConversionDraft,
-    location: &ConfigLocation,
+    draft: &mut RelayConversionDraft,
+    location: &RelayConfigLocation,
     table: &NgRoutingTable,
-) -> RelayModel {
-    let mut routing_stage = RelayModel::default();
+) -> ParsedRelayConfig {
+    let mut routing_stage = ParsedRelayConfig::default();
     let mut route_keys = Vec::new();
     for entry in table
         .routes
         .iter()
         .filter(|entry| SUPPORTED_ROUTE_TYPES.contains(&entry.get("type")))
     {
-        translate_route(draft, &mut routing_stage, entry);
+        add_route_steps(draft, &mut routing_stage, entry);
         route_keys.push(format!("`{}`", escape_for_message(entry.get("key"))));
     }
 
@@ -132,7 +137,7 @@ fn build_relay_behind_aggregator(
             draft.used_ports.push(port);
         }
     }
-    let (relay, address) = RelayModel::new_behind_aggregator(draft, location, "graphite");
+    let (relay, address) = ParsedRelayConfig::with_reserved_loopback_port(draft, location, "graphite");
 
     let mut destinations = table.routes.iter().flat_map(|route| &route.destinations);
     let uses_spool = destinations.any(|destination| destination.get("spool") == "true");
@@ -151,27 +156,27 @@ fn build_relay_behind_aggregator(
         format!("Packetboat does not aggregate, so the relay stays in front of the agent; {fix}"),
     );
 
-    RelayModel { steps: routing_stage.steps, ..relay }
+    ParsedRelayConfig { steps: routing_stage.steps, ..relay }
 }
 
-fn translate_settings(
-    draft: &mut ConversionDraft,
-    relay: &mut RelayModel,
+fn add_listeners_and_setting_notes(
+    draft: &mut RelayConversionDraft,
+    relay: &mut ParsedRelayConfig,
     table: &NgRoutingTable,
     file: &Path,
 ) {
     let setting = |key: &str| table.settings.get(key).filter(|(_, value)| !value.is_empty());
     for (key, name) in [("graphite", "listen_addr"), ("udp", "listen_addr"), ("pickle", "pickle_addr")] {
         if let Some((location, address)) = setting(name) {
-            let DestinationParts { host, port, .. } = split_destination(address);
+            let RelayDestinationParts { host, port, .. } = split_destination(address);
             relay.add_listener(draft, location, key, host, port);
         }
     }
-    relay.note_ipv6(draft);
+    relay.note_ipv4_only_listener(draft);
 
     if relay.listeners.is_empty() {
         draft.note_untranslated(
-            &ConfigLocation::new(file, 1),
+            &RelayConfigLocation::new(file, 1),
             "the relay has no listener; set `listen_addr` and convert again",
         );
     }
@@ -190,7 +195,7 @@ fn translate_settings(
     }
     if setting("validation_level_legacy").is_none_or(|(_, level)| level != "none") {
         draft.note_for_review(
-            &ConfigLocation::new(file, 1),
+            &RelayConfigLocation::new(file, 1),
             "carbon-relay-ng rejects names with unusual characters, but Packetboat forwards them; `{ drop: \
              'regex [^!-~]' }` drops non-ASCII names",
         );
@@ -198,7 +203,7 @@ fn translate_settings(
 }
 
 /// Returns the names that satisfy all conditions of `entry`. Empty if any condition cannot be translated.
-fn translate_conditions(draft: &mut ConversionDraft, entry: &NgTableEntry) -> Vec<NameCondition> {
+fn translate_conditions(draft: &mut RelayConversionDraft, entry: &NgTableEntry) -> Vec<NameCondition> {
     let mut alternatives = vec![NameCondition::default()];
     for key in CONDITION_KEYS {
         let mut value = entry.get(key);
@@ -241,8 +246,8 @@ fn intersect_alternatives(alternatives: &[NameCondition], others: &[NameConditio
 
 /// Returns the condition for a `regex`, excluding names that do not begin with its [`required_prefix`].
 fn translate_regex_condition(
-    draft: &mut ConversionDraft,
-    location: &ConfigLocation,
+    draft: &mut RelayConversionDraft,
+    location: &RelayConfigLocation,
     source: &str,
 ) -> Option<NameCondition> {
     let mut condition = NameCondition::from(draft.translate_pattern(location, source, RegexDialect::Go)?);
@@ -291,7 +296,7 @@ fn required_prefix(expression: &str) -> String {
 }
 
 /// Returns the rule keys for a rewriter. Text between slashes is a regex.
-fn translate_rewriter(draft: &mut ConversionDraft, rewriter: &NgTableEntry) -> Option<String> {
+fn rewriter_to_rule_yaml(draft: &mut RelayConversionDraft, rewriter: &NgTableEntry) -> Option<String> {
     let location = &rewriter.location;
     let old = rewriter.get("old");
     let new = rewriter.get("new");
@@ -344,8 +349,8 @@ fn strip_slashes(value: &str) -> Option<&str> {
 
 /// Translates the group references in `text` as Go's `Regexp.Expand` interprets them.
 fn translate_replacement(
-    draft: &mut ConversionDraft,
-    location: &ConfigLocation,
+    draft: &mut RelayConversionDraft,
+    location: &RelayConfigLocation,
     mut text: &str,
     expression: &TranslatedRegex,
 ) -> String {
@@ -375,7 +380,7 @@ fn translate_replacement(
 }
 
 /// Translates a route. Each route receives all metrics that match its conditions, regardless of other routes.
-fn translate_route(draft: &mut ConversionDraft, relay: &mut RelayModel, route: &NgTableEntry) {
+fn add_route_steps(draft: &mut RelayConversionDraft, relay: &mut ParsedRelayConfig, route: &NgTableEntry) {
     let location = &route.location;
     let kind = route.get("type");
     let key = route.get("key");
@@ -405,7 +410,7 @@ fn translate_route(draft: &mut ConversionDraft, relay: &mut RelayModel, route: &
     if let Some(version) = kind.strip_prefix("consistentHashing") {
         let mut shards = Vec::new();
         for destination in &route.destinations {
-            shards.push(translate_destination(draft, destination));
+            shards.push(to_plaintext_destination(draft, destination));
         }
 
         let ring = draft.add_ring_target(location, key, &shards, &format!("relay: carbon-relay-ng{version}"));
@@ -424,7 +429,7 @@ fn translate_route(draft: &mut ConversionDraft, relay: &mut RelayModel, route: &
         let destination_conditions = translate_conditions(draft, destination);
         note_whole_line_matching(draft, destination);
 
-        let shard = translate_destination(draft, destination);
+        let shard = to_plaintext_destination(draft, destination);
         let target = draft.add_graphite_target(location, key, &shard, route.destinations.len());
         for condition in intersect_alternatives(&route_conditions, &destination_conditions) {
             relay.add_send_step(location, condition, target.as_slice().to_vec(), stops);
@@ -445,7 +450,7 @@ fn translate_route(draft: &mut ConversionDraft, relay: &mut RelayModel, route: &
 }
 
 /// Adds a note if it matters that the relay matches the conditions of a destination against the whole line.
-fn note_whole_line_matching(draft: &mut ConversionDraft, destination: &NgTableEntry) {
+fn note_whole_line_matching(draft: &mut RelayConversionDraft, destination: &NgTableEntry) {
     let has_end_anchor = ["regex", "notregex"]
         .iter()
         .any(|key| destination.get(key).contains('$'));
@@ -468,7 +473,7 @@ fn note_whole_line_matching(draft: &mut ConversionDraft, destination: &NgTableEn
     }
 }
 
-fn translate_destination(draft: &mut ConversionDraft, destination: &NgTableEntry) -> String {
+fn to_plaintext_destination(draft: &mut RelayConversionDraft, destination: &NgTableEntry) -> String {
     let address = destination.get("addr");
     if destination.get("pickle") == "true" {
         draft.replace_pickle_port(&destination.location, address, None)

@@ -9,29 +9,29 @@ use topology::names::escape_for_message;
 
 use super::condition::NameCondition;
 use super::target::RelayTarget;
-use super::{ConfigLocation, ConversionDraft};
+use super::{RelayConfigLocation, RelayConversionDraft};
 
 /// The first port tried for an agent behind an aggregator. It is far from all default Graphite ports.
 const PORT_BEHIND_AGGREGATOR: u16 = 12003;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct RelayModel {
+pub(super) struct ParsedRelayConfig {
     /// Distinguishes this relay from others in the same file.
     pub(super) instance: String,
     pub(super) listeners: Vec<RelayListener>,
     /// The addresses on which it accepts plaintext over UDP.
-    pub(super) udp_addresses: Vec<(ConfigLocation, SocketAddr)>,
+    pub(super) udp_addresses: Vec<(RelayConfigLocation, SocketAddr)>,
     /// A metric that no step sends is dropped.
-    pub(super) steps: Vec<RelayStep>,
+    pub(super) steps: Vec<RelayRoutingStep>,
     /// The destinations of its self-metrics, if configured.
     pub(super) self_metrics_targets: Vec<Rc<RelayTarget>>,
     /// The program to query for the real relay's routing decisions.
-    pub(super) program: Option<InstalledRelay>,
+    pub(super) installed_relay: Option<InstalledRelay>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct RelayListener {
-    pub(super) location: ConfigLocation,
+    pub(super) location: RelayConfigLocation,
     /// Its key in `listen`.
     pub(super) key: &'static str,
     /// An IP address with a port, or a path.
@@ -41,7 +41,7 @@ pub(super) struct RelayListener {
 }
 
 impl RelayListener {
-    pub(super) fn new(location: &ConfigLocation, key: &'static str, address: impl ToString) -> Self {
+    pub(super) fn new(location: &RelayConfigLocation, key: &'static str, address: impl ToString) -> Self {
         Self {
             location: location.clone(),
             key,
@@ -56,15 +56,20 @@ impl RelayListener {
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum RelayStep {
+pub(super) enum RelayRoutingStep {
     /// A rule that renames metrics for later steps, as YAML keys and in parsed form.
-    Rename(ConfigLocation, String, Vec<Rule>),
+    Rename(RelayConfigLocation, String, Vec<Rule>),
     /// Sends matching metrics to `targets`. If the step `stops`, later steps do not see those metrics, and it has at
     /// most one pattern that a name must match.
-    Send { location: ConfigLocation, condition: NameCondition, targets: Vec<Rc<RelayTarget>>, stops: bool },
+    Send {
+        location: RelayConfigLocation,
+        condition: NameCondition,
+        targets: Vec<Rc<RelayTarget>>,
+        stops: bool,
+    },
 }
 
-impl RelayStep {
+impl RelayRoutingStep {
     pub(super) fn targets(&self) -> &[Rc<RelayTarget>] {
         match self {
             Self::Send { targets, .. } => targets,
@@ -78,15 +83,15 @@ impl RelayStep {
     }
 }
 
-impl RelayModel {
+impl ParsedRelayConfig {
     /// Reserves a free loopback port in `draft`, and returns a model that listens there, together with that address.
     ///
     /// Packetboat does not aggregate, so a relay that does must keep running. The agent goes between it and Graphite,
     /// and the operator points the relay at the returned address. `key` selects the protocol, such as `pickle`. The
     /// model has no steps yet.
-    pub(super) fn new_behind_aggregator(
-        draft: &mut ConversionDraft,
-        location: &ConfigLocation,
+    pub(super) fn with_reserved_loopback_port(
+        draft: &mut RelayConversionDraft,
+        location: &RelayConfigLocation,
         key: &'static str,
     ) -> (Self, String) {
         let address = format!("127.0.0.1:{}", draft.reserve_free_port(PORT_BEHIND_AGGREGATOR));
@@ -99,13 +104,13 @@ impl RelayModel {
 
     /// Whether no metric would reach a further step.
     pub(super) fn ends_with_catch_all(&self) -> bool {
-        self.steps.last().is_some_and(RelayStep::stops_all_metrics)
+        self.steps.last().is_some_and(RelayRoutingStep::stops_all_metrics)
     }
 
-    /// Appends a [`RelayStep::Send`], unless it has no effect or no metric would reach it.
+    /// Appends a [`RelayRoutingStep::Send`], unless it has no effect or no metric would reach it.
     pub(super) fn add_send_step(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         condition: NameCondition,
         targets: Vec<Rc<RelayTarget>>,
         stops: bool,
@@ -113,18 +118,22 @@ impl RelayModel {
         let has_effect = stops || !targets.is_empty();
         if has_effect && !self.ends_with_catch_all() {
             self.steps
-                .push(RelayStep::Send { location: location.clone(), condition, targets, stops });
+                .push(RelayRoutingStep::Send { location: location.clone(), condition, targets, stops });
         }
     }
 
     /// Sends all remaining metrics to `targets`.
-    pub(super) fn add_catch_all_step(&mut self, location: &ConfigLocation, targets: Vec<Rc<RelayTarget>>) {
+    pub(super) fn add_catch_all_step(
+        &mut self,
+        location: &RelayConfigLocation,
+        targets: Vec<Rc<RelayTarget>>,
+    ) {
         let stops = true;
         self.add_send_step(location, NameCondition::default(), targets, stops);
     }
 
     /// Drops the matching metrics, with a step that stops them and has no targets.
-    pub(super) fn add_drop_step(&mut self, location: &ConfigLocation, condition: NameCondition) {
+    pub(super) fn add_drop_step(&mut self, location: &RelayConfigLocation, condition: NameCondition) {
         let stops = true;
         self.add_send_step(location, condition, Vec::new(), stops);
     }
@@ -132,8 +141,8 @@ impl RelayModel {
     /// Adds the rule with these `keys`.
     pub(super) fn add_rename_step(
         &mut self,
-        draft: &mut ConversionDraft,
-        location: &ConfigLocation,
+        draft: &mut RelayConversionDraft,
+        location: &RelayConfigLocation,
         keys: String,
     ) {
         if self.ends_with_catch_all() {
@@ -144,15 +153,15 @@ impl RelayModel {
             draft.parse_trial_agent(location, "the new name", &format!("rules: [{{ {keys} }}]"))
         {
             self.steps
-                .push(RelayStep::Rename(location.clone(), keys, agent.rules));
+                .push(RelayRoutingStep::Rename(location.clone(), keys, agent.rules));
         }
     }
 
     /// Adds a listener for `key`, which may be `udp`. An empty `host` means all addresses, and port 0 disables it.
     pub(super) fn add_listener(
         &mut self,
-        draft: &mut ConversionDraft,
-        location: &ConfigLocation,
+        draft: &mut RelayConversionDraft,
+        location: &RelayConfigLocation,
         key: &'static str,
         host: &str,
         port: &str,
@@ -184,7 +193,7 @@ impl RelayModel {
     }
 
     /// Adds a note for relays that also accept IPv6 on an address such as `:2003`.
-    pub(super) fn note_ipv6(&self, draft: &mut ConversionDraft) {
+    pub(super) fn note_ipv4_only_listener(&self, draft: &mut RelayConversionDraft) {
         let wildcard_listener = self
             .listeners
             .iter()

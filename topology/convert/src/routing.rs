@@ -6,10 +6,10 @@
 
 use std::collections::HashSet;
 
-use super::condition::{ConditionPattern, NameCondition};
-use super::relay::{RelayModel, RelayStep};
+use super::condition::{NameCondition, NameConditionPattern};
+use super::relay::{ParsedRelayConfig, RelayRoutingStep};
 use super::target::RelayTarget;
-use super::{ConfigLocation, format_yaml_list, quote_yaml};
+use super::{RelayConfigLocation, format_yaml_list, quote_yaml};
 
 /// The name prefix of an agent's self-metrics.
 const SELF_METRICS_PREFIX: &str = "carbon.packetboat.";
@@ -56,7 +56,7 @@ enum LinkLayoutGoal {
 }
 
 /// The steps that one link implements.
-struct LinkSteps<'r> {
+struct RelayStepsForLink<'r> {
     target: &'r RelayTarget,
     /// The indices of the steps that send to the target, in ascending order.
     step_indices: Vec<usize>,
@@ -65,7 +65,7 @@ struct LinkSteps<'r> {
 }
 
 /// Generates the `rules` and `forward` keys.
-pub(super) fn format_rules_and_links(relay: &RelayModel) -> String {
+pub(super) fn format_rules_and_links(relay: &ParsedRelayConfig) -> String {
     let agent_step_count = relay
         .steps
         .iter()
@@ -109,12 +109,12 @@ pub(super) fn format_rules_and_links(relay: &RelayModel) -> String {
 
 /// Returns a step that routes the agent's self-metrics, unless they already have a route. They go to the destination of
 /// the relay's statistics, or else to the first destination.
-fn self_metrics_step(relay: &RelayModel, steps: &[RelayStep]) -> Option<RelayStep> {
-    let self_metrics = NameCondition::from(ConditionPattern::from_prefix(SELF_METRICS_PREFIX));
+fn self_metrics_step(relay: &ParsedRelayConfig, steps: &[RelayRoutingStep]) -> Option<RelayRoutingStep> {
+    let self_metrics = NameCondition::from(NameConditionPattern::from_prefix(SELF_METRICS_PREFIX));
 
     let mut current_targets = Vec::new();
     for step in steps {
-        let RelayStep::Send { condition, targets, .. } = step else {
+        let RelayRoutingStep::Send { condition, targets, .. } = step else {
             continue;
         };
         let matches_all_self_metrics = self_metrics.intersect(condition).as_ref() == Some(&self_metrics);
@@ -134,19 +134,19 @@ fn self_metrics_step(relay: &RelayModel, steps: &[RelayStep]) -> Option<RelaySte
     let targets = if relay.self_metrics_targets.is_empty() {
         // Prefer the route of carbon's own metrics.
         let carbon_steps = steps.iter().filter(|step| match step {
-            RelayStep::Send { condition, .. } => condition.first_pattern().contains("carbon"),
-            RelayStep::Rename(..) => false,
+            RelayRoutingStep::Send { condition, .. } => condition.first_pattern().contains("carbon"),
+            RelayRoutingStep::Rename(..) => false,
         });
         carbon_steps
             .chain(steps)
-            .map(RelayStep::targets)
+            .map(RelayRoutingStep::targets)
             .find(|targets| !targets.is_empty())?
             .to_vec()
     } else {
         relay.self_metrics_targets.clone()
     };
-    Some(RelayStep::Send {
-        location: ConfigLocation::default(),
+    Some(RelayRoutingStep::Send {
+        location: RelayConfigLocation::default(),
         condition: self_metrics,
         targets,
         stops: true,
@@ -154,13 +154,13 @@ fn self_metrics_step(relay: &RelayModel, steps: &[RelayStep]) -> Option<RelaySte
 }
 
 /// Converts `steps` to links.
-fn build_links(steps: &[RelayStep], goal: LinkLayoutGoal) -> Vec<GeneratedLink<'_>> {
+fn build_links(steps: &[RelayRoutingStep], goal: LinkLayoutGoal) -> Vec<GeneratedLink<'_>> {
     let (mut links, converted_count) = build_first_match_links(steps, goal);
     let remaining_steps = &steps[converted_count..];
 
     // A `copy` link would also receive the names claimed by another link's `match`.
     let can_use_copy = converted_count == 0;
-    for LinkSteps { target, step_indices, .. } in group_steps_by_link(remaining_steps) {
+    for RelayStepsForLink { target, step_indices, .. } in group_steps_by_link(remaining_steps) {
         let rules = build_link_rules(remaining_steps, &step_indices);
         if can_use_copy && let Some(matches) = equivalent_match_conditions(&rules) {
             links.push(GeneratedLink { target, matches, is_copy: true, rules: Vec::new() });
@@ -182,13 +182,16 @@ fn build_links(steps: &[RelayStep], goal: LinkLayoutGoal) -> Vec<GeneratedLink<'
 
 /// Converts the leading steps that first-match routing can express. Returns the links and the number of steps
 /// converted.
-fn build_first_match_links(steps: &[RelayStep], goal: LinkLayoutGoal) -> (Vec<GeneratedLink<'_>>, usize) {
+fn build_first_match_links(
+    steps: &[RelayRoutingStep],
+    goal: LinkLayoutGoal,
+) -> (Vec<GeneratedLink<'_>>, usize) {
     let mut links: Vec<GeneratedLink<'_>> = Vec::new();
     // The link index of each converted step.
     let mut step_links = Vec::new();
 
     for step in steps {
-        let RelayStep::Send { condition, targets, stops: true, .. } = step else {
+        let RelayRoutingStep::Send { condition, targets, stops: true, .. } = step else {
             break;
         };
         let [target] = targets.as_slice() else { break };
@@ -241,12 +244,12 @@ fn build_first_match_links(steps: &[RelayStep], goal: LinkLayoutGoal) -> (Vec<Ge
 /// Returns each link's target and the indices of the steps that send to it. A link accepts a metric only once, so a
 /// target gets a second link if a metric can reach it under two names, or after a condition that only the final rules
 /// of a link can express.
-fn group_steps_by_link(steps: &[RelayStep]) -> Vec<LinkSteps<'_>> {
-    let step_stops = |&index: &usize| matches!(steps[index], RelayStep::Send { stops: true, .. });
+fn group_steps_by_link(steps: &[RelayRoutingStep]) -> Vec<RelayStepsForLink<'_>> {
+    let step_stops = |&index: &usize| matches!(steps[index], RelayRoutingStep::Send { stops: true, .. });
 
-    let mut links: Vec<LinkSteps<'_>> = Vec::new();
+    let mut links: Vec<RelayStepsForLink<'_>> = Vec::new();
     for (step_index, step) in steps.iter().enumerate() {
-        let RelayStep::Send { condition, targets, .. } = step else {
+        let RelayRoutingStep::Send { condition, targets, .. } = step else {
             // After this rename, a metric that was sent without stopping can return under another name.
             for link in &mut links {
                 link.is_reusable = link.is_reusable && link.step_indices.iter().all(step_stops);
@@ -264,7 +267,7 @@ fn group_steps_by_link(steps: &[RelayStep]) -> Vec<LinkSteps<'_>> {
                     link.step_indices.push(step_index);
                     link.is_reusable = is_reusable;
                 }
-                None => links.push(LinkSteps { target, step_indices: vec![step_index], is_reusable }),
+                None => links.push(RelayStepsForLink { target, step_indices: vec![step_index], is_reusable }),
             }
         }
     }
@@ -272,21 +275,21 @@ fn group_steps_by_link(steps: &[RelayStep]) -> Vec<LinkSteps<'_>> {
 }
 
 /// Returns the rule that represents `step` in a link, or `None` if the step does not affect that link.
-fn rule_for_step(step: &RelayStep, sends_to_link: bool) -> Option<GeneratedRule<'_>> {
+fn rule_for_step(step: &RelayRoutingStep, sends_to_link: bool) -> Option<GeneratedRule<'_>> {
     match step {
-        RelayStep::Rename(_, keys, _) => Some(GeneratedRule::Rename(keys)),
-        RelayStep::Send { condition, .. } if sends_to_link => Some(GeneratedRule::Keep(condition)),
-        RelayStep::Send { condition, stops: true, .. } => Some(GeneratedRule::Drop(condition)),
-        RelayStep::Send { stops: false, .. } => None,
+        RelayRoutingStep::Rename(_, keys, _) => Some(GeneratedRule::Rename(keys)),
+        RelayRoutingStep::Send { condition, .. } if sends_to_link => Some(GeneratedRule::Keep(condition)),
+        RelayRoutingStep::Send { condition, stops: true, .. } => Some(GeneratedRule::Drop(condition)),
+        RelayRoutingStep::Send { stops: false, .. } => None,
     }
 }
 
 /// Returns the rules of the link that the steps at `step_indices` send to. The last step sets the default for all
 /// remaining names. A rule with the same outcome as the default is kept only if a later rule could treat one of its
 /// names differently.
-fn build_link_rules<'r>(steps: &'r [RelayStep], step_indices: &[usize]) -> Vec<GeneratedRule<'r>> {
+fn build_link_rules<'r>(steps: &'r [RelayRoutingStep], step_indices: &[usize]) -> Vec<GeneratedRule<'r>> {
     let catch_all = step_indices.iter().find(
-        |&&index| matches!(&steps[index], RelayStep::Send { condition, .. } if condition.is_always_true()),
+        |&&index| matches!(&steps[index], RelayRoutingStep::Send { condition, .. } if condition.is_always_true()),
     );
     let keeps_by_default = catch_all.is_some();
     let end = match catch_all {

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use topology::model::{Database, Endpoint, Link, LoadBalancing, is_loopback};
+use topology::model::{DatabaseUpstream, Endpoint, Link, LoadBalancing, is_loopback};
 use topology::names::escape_for_message;
 
-use super::{ConfigLocation, ConversionDraft, format_yaml_list, quote_yaml};
+use super::{RelayConfigLocation, RelayConversionDraft, format_yaml_list, quote_yaml};
 
 /// The destination of a link. Identical relay destinations share one target.
 #[derive(Debug)]
@@ -28,26 +28,26 @@ impl RelayTarget {
     /// Whether the hash of a name selects among several servers.
     pub(super) fn hashes_names(&self) -> bool {
         let has_shards = self.links.len() > 1;
-        let mut pools = self.databases().filter_map(Database::graphite);
+        let mut pools = self.databases().filter_map(DatabaseUpstream::graphite);
         has_shards || pools.any(|pool| pool.spread == LoadBalancing::ByName)
     }
 
     /// Returns the target's loopback endpoints.
     pub(super) fn loopback_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.databases()
-            .flat_map(Database::endpoints)
+            .flat_map(DatabaseUpstream::endpoints)
             .filter(|endpoint| is_loopback(&endpoint.host))
     }
 
-    fn databases(&self) -> impl Iterator<Item = &Database> {
+    fn databases(&self) -> impl Iterator<Item = &DatabaseUpstream> {
         self.links.iter().filter_map(|link| link.upstream.database())
     }
 }
 
-impl ConversionDraft {
+impl RelayConversionDraft {
     fn intern_target(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         name: &str,
         yaml_entries: Vec<String>,
     ) -> Option<Rc<RelayTarget>> {
@@ -68,7 +68,7 @@ impl ConversionDraft {
     /// destinations in the route `name`.
     pub(super) fn add_graphite_target(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         name: &str,
         shard: &str,
         member_count: usize,
@@ -84,7 +84,7 @@ impl ConversionDraft {
     /// Returns the target for a pool of interchangeable Graphite servers.
     pub(super) fn add_pool_target(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         name: &str,
         shards: &[String],
         spread: &str,
@@ -96,7 +96,7 @@ impl ConversionDraft {
     /// Returns the target for a consistent hashing cluster. `keys` contains the additional ring settings.
     pub(super) fn add_ring_target(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         name: &str,
         shards: &[String],
         keys: &str,
@@ -112,11 +112,11 @@ impl ConversionDraft {
     /// port minus one.
     pub(super) fn replace_pickle_port(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         destination: &str,
         known_port: Option<u16>,
     ) -> String {
-        let DestinationParts { host, port: pickle_port, instance } = split_destination(destination);
+        let RelayDestinationParts { host, port: pickle_port, instance } = split_destination(destination);
         let plaintext_port = match (known_port, pickle_port.parse::<u16>()) {
             (Some(port), _) => port,
             (None, Ok(port)) if port > 0 => port - 1,
@@ -166,7 +166,7 @@ fn graphite_url(shard: &str) -> String {
 
 /// Returns `HOST:PORT` without the instance. Connecting to 0.0.0.0 reaches the local host.
 pub(super) fn shard_address(shard: &str) -> String {
-    let DestinationParts { host, port, .. } = split_destination(shard);
+    let RelayDestinationParts { host, port, .. } = split_destination(shard);
     let host = if matches!(host, "" | "0.0.0.0") {
         "127.0.0.1"
     } else {
@@ -176,7 +176,7 @@ pub(super) fn shard_address(shard: &str) -> String {
 }
 
 /// The parts of a relay's destination, `HOST[:PORT[:INSTANCE]]`. A missing part is empty.
-pub(super) struct DestinationParts<'t> {
+pub(super) struct RelayDestinationParts<'t> {
     pub(super) host: &'t str,
     pub(super) port: &'t str,
     /// Includes the leading colon.
@@ -184,15 +184,15 @@ pub(super) struct DestinationParts<'t> {
 }
 
 /// Splits a destination without validating its parts.
-pub(super) fn split_destination(text: &str) -> DestinationParts<'_> {
+pub(super) fn split_destination(text: &str) -> RelayDestinationParts<'_> {
     // Skip the colons within an IPv6 address.
     let search_start = text.find(']').unwrap_or(0);
     let Some(offset) = text[search_start..].find(':') else {
-        return DestinationParts { host: text, port: "", instance: "" };
+        return RelayDestinationParts { host: text, port: "", instance: "" };
     };
     let colon = search_start + offset;
 
     let rest = &text[colon + 1..];
     let (port, instance) = rest.split_at(rest.find(':').unwrap_or(rest.len()));
-    DestinationParts { host: &text[..colon], port, instance }
+    RelayDestinationParts { host: &text[..colon], port, instance }
 }

@@ -6,7 +6,7 @@ use proptest::sample::select;
 use super::expression::RegexDialect::{Go, Posix, Python, PythonIgnoreCase};
 use super::*;
 
-impl RelayHost for &[(&str, &str)] {
+impl RelayHostEnvironment for &[(&str, &str)] {
     fn read_file(&self, file: &Path) -> io::Result<String> {
         match self.iter().find(|(name, _)| Path::new(name) == file) {
             Some(&(_, text)) => Ok(text.to_owned()),
@@ -32,12 +32,12 @@ impl RelayHost for &[(&str, &str)] {
 
 /// Converts the first of these files. They exist only in memory, so an installed relay cannot be queried about them.
 fn convert_files(files: &[(&str, &str)]) -> Result<RelayConversion, String> {
-    let options = ConversionOptions { mesh: "m", agent: "a", spool_dir: Path::new("/s/a") };
+    let options = RelayConversionOptions { mesh: "m", agent: "a", spool_dir: Path::new("/s/a") };
     let (main_file, _) = files[0];
 
     let mut conversion = convert_relay_config(Path::new(main_file), &files, options)?;
     for (_, relay) in &mut conversion.agents {
-        relay.program = None;
+        relay.installed_relay = None;
     }
     Ok(conversion)
 }
@@ -87,8 +87,8 @@ fn each_dialect_keeps_its_meaning() {
         (r"^(?!b)a|c", Python, ""),
         (r"(a)\1", Posix, ""),
     ] {
-        let condition = ConversionDraft::default().translate_condition(
-            &ConfigLocation::new(Path::new("f"), 1),
+        let condition = RelayConversionDraft::default().translate_condition(
+            &RelayConfigLocation::new(Path::new("f"), 1),
             source,
             dialect,
         );
@@ -154,7 +154,7 @@ proptest! {
         let conversion = convert_files(&[("f", &text)]).unwrap();
 
         if let Some(text) = &conversion.topology_yaml {
-            let differences = conversion.verify(&Topology::parse(text).unwrap(), &names).unwrap().differences;
+            let differences = conversion.compare_with_mesh(&Topology::parse(text).unwrap(), &names).unwrap().differences;
             prop_assert!(differences.is_empty(), "{differences:?}\n{text}");
         }
     }
@@ -174,11 +174,11 @@ proptest! {
         let text = format!("listen_addr = ':9'\ninit = ['addRoute sendAllMatch all  h:8', '{route}']");
 
         let conversion = convert_files(&[("f", &text)]).unwrap();
-        prop_assert!(conversion.verify(&convert_to_mesh(&text), &names.join("\n")).unwrap().differences.is_empty());
+        prop_assert!(conversion.compare_with_mesh(&convert_to_mesh(&text), &names.join("\n")).unwrap().differences.is_empty());
 
         // Every name differs in this mesh, so the report lists all the relay's destinations.
         let other_mesh = convert_to_mesh("cluster c forward elsewhere; match * send to c;");
-        let differences = conversion.verify(&other_mesh, &names.join("\n")).unwrap().differences;
+        let differences = conversion.compare_with_mesh(&other_mesh, &names.join("\n")).unwrap().differences;
         for (name, line) in names.iter().zip(differences) {
             let mut ports = Vec::new();
             for (port, conditions) in &destinations {
@@ -469,7 +469,7 @@ fn a_tag_from_a_rewrite_is_reported_where_the_relay_reads_it() {
 
     let report = convert_files(&[("f", &using)])
         .unwrap()
-        .verify(&convert_to_mesh(&using), "a.b")
+        .compare_with_mesh(&convert_to_mesh(&using), "a.b")
         .unwrap();
     assert!(report.failure.unwrap().contains("cannot simulate f:1"));
 }
@@ -486,11 +486,11 @@ fn verify_reports_what_it_did_not_test() {
         .replace("- { clean", "- { drop: tmp.* }\n      - { clean");
     let verify = |names| {
         conversion
-            .verify(&Topology::parse(&edited_text).unwrap(), names)
+            .compare_with_mesh(&Topology::parse(&edited_text).unwrap(), names)
             .unwrap()
     };
 
-    let VerificationReport { notes, failure, .. } = verify("./web/a.wsp");
+    let RelayComparisonReport { notes, failure, .. } = verify("./web/a.wsp");
     let locations: Vec<_> = notes
         .iter()
         .filter_map(|note| Some(note.split_once(": not verified")?.0))
@@ -504,7 +504,7 @@ fn verify_reports_what_it_did_not_test() {
     let other_mesh = convert_to_mesh("cluster c forward elsewhere; match ^web send to c;");
     assert!(
         conversion
-            .verify(&other_mesh, r#"["web.a"]"#)
+            .compare_with_mesh(&other_mesh, r#"["web.a"]"#)
             .unwrap()
             .failure
             .unwrap()
@@ -518,7 +518,7 @@ fn paths_that_take_only_the_default_route_verify_nothing() {
     let failure = |names| {
         convert_files(&[("f", text)])
             .unwrap()
-            .verify(&convert_to_mesh(text), names)
+            .compare_with_mesh(&convert_to_mesh(text), names)
             .unwrap()
             .failure
     };
@@ -551,7 +551,9 @@ destinations = 127.0.0.1:8005:b";
     let conversion = convert_files(&[("carbon.conf", settings), ("relay-rules.conf", rules)]).unwrap();
     let mesh = Topology::parse(conversion.topology_yaml.as_ref().unwrap()).unwrap();
 
-    let report = conversion.verify(&mesh, "/mnt/whisper/data/web/a.wsp").unwrap();
+    let report = conversion
+        .compare_with_mesh(&mesh, "/mnt/whisper/data/web/a.wsp")
+        .unwrap();
 
     assert_eq!(report.summary.len(), 2);
     assert!(report.failure.unwrap().contains("wrong directory"));

@@ -11,15 +11,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use topology::model::{
-    Agent, Database, Link, NamePattern, RoutableLink, RoutingTable, RuleOutcome, apply_rules_uncompiled,
+    Agent, DatabaseUpstream, Link, MetricLinkRouter, NamePattern, RoutableLink, RuleOutcome,
+    apply_rules_uncompiled,
 };
 use topology::names::escape_for_message;
 use topology::{Mesh, Topology};
 
-use super::condition::{ConditionPattern, NameCondition};
-use super::relay::{RelayModel, RelayStep};
+use super::condition::{NameCondition, NameConditionPattern};
+use super::relay::{ParsedRelayConfig, RelayRoutingStep};
 use super::target::shard_address;
-use super::{ConfigLocation, RelayConversion};
+use super::{RelayConfigLocation, RelayConversion};
 
 /// Number of names per query to the installed relay, to bound its output.
 const MAX_NAMES_PER_QUERY: usize = 50_000;
@@ -42,7 +43,7 @@ pub(crate) struct MetricDestination {
 
 /// The result of a comparison.
 #[derive(Debug, Default)]
-pub struct VerificationReport {
+pub struct RelayComparisonReport {
     /// A line for each name that the topology treats differently.
     pub differences: Vec<String>,
     /// One line per agent, with the number of names that agree and the source of the relay's results.
@@ -59,7 +60,7 @@ impl RelayConversion {
     /// # Errors
     ///
     /// Fails if `input` is empty or in an unknown format, or if a converted agent is missing from `mesh`.
-    pub fn verify(&self, mesh: &Mesh, input: &str) -> Result<VerificationReport, String> {
+    pub fn compare_with_mesh(&self, mesh: &Mesh, input: &str) -> Result<RelayComparisonReport, String> {
         let has_paths = input.contains(".wsp");
         let names = names::parse_name_list(input)?;
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -68,7 +69,7 @@ impl RelayConversion {
             .as_deref()
             .and_then(|text| Topology::parse(text).ok());
 
-        let mut report = VerificationReport::default();
+        let mut report = RelayComparisonReport::default();
         report
             .notes
             .push(format!("read {} names, such as `{}`", names.len(), escape_for_message(names[0])));
@@ -76,7 +77,7 @@ impl RelayConversion {
         let mut is_any_routed = false;
         for (agent_name, relay) in &self.agents {
             let agent = mesh.agent(agent_name).map_err(|error| error.to_string())?;
-            is_any_routed |= self.compare_routing(relay, agent, &names, &mut report);
+            is_any_routed |= self.add_comparison_to_report(relay, agent, &names, &mut report);
 
             let unused_steps = coverage::find_unused_steps(relay, &names);
             if has_paths && coverage::misses_all_routes(relay, &unused_steps) {
@@ -91,7 +92,7 @@ impl RelayConversion {
             {
                 report
                     .notes
-                    .extend(coverage::describe_unused_edits(agent, generated_agent, &names));
+                    .extend(coverage::describe_unused_added_patterns(agent, generated_agent, &names));
             }
         }
 
@@ -109,12 +110,12 @@ impl RelayConversion {
 
     /// Adds the differences between `relay` and `agent`, and a summary, to `report`. Returns whether the relay routes
     /// any of the `names`.
-    fn compare_routing(
+    fn add_comparison_to_report(
         &self,
-        relay: &RelayModel,
+        relay: &ParsedRelayConfig,
         agent: &Agent,
         names: &[&str],
-        report: &mut VerificationReport,
+        report: &mut RelayComparisonReport,
     ) -> bool {
         let agent_name = &agent.name;
         let mut is_any_routed = false;
@@ -139,7 +140,7 @@ impl RelayConversion {
             is_any_routed |= relay_results.iter().any(|destinations| !destinations.is_empty());
             sources.insert(source);
 
-            let agent_results = route_names(agent, chunk);
+            let agent_results = destinations_per_name(agent, chunk);
             for ((name, expected), actual) in chunk.iter().zip(relay_results).zip(agent_results) {
                 if expected == actual {
                     equal_count += 1;
@@ -165,11 +166,14 @@ impl RelayConversion {
     /// Returns the installed relay's destinations for each name and the relay's name, or the reason why it cannot.
     fn query_installed_relay(
         &self,
-        relay: &RelayModel,
+        relay: &ParsedRelayConfig,
         agent: &Agent,
         names: &[&str],
     ) -> Result<(Vec<MetricDestinations>, String), String> {
-        let program = relay.program.as_ref().ok_or("the relay itself was not queried")?;
+        let program = relay
+            .installed_relay
+            .as_ref()
+            .ok_or("the relay itself was not queried")?;
         match program.query_destinations(names, &agent.rules, &self.plaintext_addresses) {
             Ok(results) => Ok((results, program.name().to_owned())),
             Err(reason) => Err(format!("{} failed: {reason}", program.name())),
@@ -193,7 +197,7 @@ impl<'r> PatternCache<'r> {
                 .any(|pattern| self.matches_pattern(pattern, name))
     }
 
-    fn matches_pattern(&mut self, pattern: &'r ConditionPattern, name: &[u8]) -> bool {
+    fn matches_pattern(&mut self, pattern: &'r NameConditionPattern, name: &[u8]) -> bool {
         let matcher = self
             .0
             .entry(pattern.as_ref())
@@ -204,7 +208,7 @@ impl<'r> PatternCache<'r> {
 
 /// Simulates the steps of `relay`, and calls `on_applied` with the index of each step that applies.
 fn simulate_relay<'r>(
-    relay: &'r RelayModel,
+    relay: &'r ParsedRelayConfig,
     name: &str,
     patterns: &mut PatternCache<'r>,
     mut on_applied: impl FnMut(usize),
@@ -214,7 +218,7 @@ fn simulate_relay<'r>(
 
     for (index, step) in relay.steps.iter().enumerate() {
         match step {
-            RelayStep::Rename(_, _, rules) => {
+            RelayRoutingStep::Rename(_, _, rules) => {
                 if rules.iter().any(|rule| rule.applies_to(&name)) {
                     on_applied(index);
                 }
@@ -222,7 +226,7 @@ fn simulate_relay<'r>(
                     name = new_name.into_owned();
                 }
             }
-            RelayStep::Send { condition, targets, stops, .. } => {
+            RelayRoutingStep::Send { condition, targets, stops, .. } => {
                 if !patterns.matches_condition(condition, &name) {
                     continue;
                 }
@@ -249,16 +253,12 @@ fn hashes_to_link(name: &[u8], link: &Link) -> bool {
 }
 
 /// Returns the destinations to which `agent` routes each name.
-fn route_names(agent: &Agent, names: &[&str]) -> Vec<MetricDestinations> {
+fn destinations_per_name(agent: &Agent, names: &[&str]) -> Vec<MetricDestinations> {
     let mut links = Vec::new();
     for (index, link) in agent.forward.iter().enumerate() {
-        links.push(RoutableLink {
-            link: index,
-            filter: link.filter.clone(),
-            ring: link.ring.clone(),
-        });
+        links.push(RoutableLink { index, filter: link.filter.clone(), ring: link.ring.clone() });
     }
-    let routes = RoutingTable::new(&links);
+    let routes = MetricLinkRouter::new(&links);
 
     let mut results = Vec::new();
     for name in names {
@@ -276,7 +276,7 @@ fn route_names(agent: &Agent, names: &[&str]) -> Vec<MetricDestinations> {
 /// Returns a metric's destination on `link`, assuming that all receivers are up.
 fn destination_on_link(link: &Link, name: &[u8]) -> MetricDestination {
     let receiver = match link.upstream.database() {
-        Some(Database::Graphite(graphite)) => {
+        Some(DatabaseUpstream::Graphite(graphite)) => {
             let index = graphite
                 .spread
                 .preferred_endpoint_index(name, graphite.endpoints.len());
@@ -300,7 +300,7 @@ fn normalize_destination(receiver: &str, name: &str) -> MetricDestination {
     MetricDestination { receiver, new_name: name.to_owned() }
 }
 
-fn cannot_simulate_message(location: &ConfigLocation, reason: &str) -> String {
+fn cannot_simulate_message(location: &RelayConfigLocation, reason: &str) -> String {
     let fix = "rewrite that statement, or run this where the relay can be queried";
     format!("the topology is not verified because Packetboat cannot simulate {location}, and {reason}; {fix}")
 }

@@ -12,11 +12,11 @@ use super::read::section::ConfigSection;
 /// reached.
 pub(super) fn check_cross_node_constraints(top: &ConfigSection<'_>, drafts: &MeshDraft<'_>) {
     ports::check_listener_conflicts(drafts);
-    spool_dirs::check_spool_dir_conflicts(&drafts.agents.all);
+    spool_dirs::check_spool_dir_conflicts(&drafts.agents.valid_nodes);
     cycles::check_routing_loops(drafts);
 
-    for agent in &drafts.agents.all {
+    for agent in &drafts.agents.valid_nodes {
         queues::check_route_coverage(agent, drafts);
     }
-    queues::check_queue_limits(top, drafts.queues, &drafts.agents.all);
+    queues::check_queue_limits(top, drafts.queues, &drafts.agents.valid_nodes);
 }

@@ -1,7 +1,7 @@
 //! Replaces the spellings that Ansible, PyYAML and Jinja produce with the canonical ones. The declared type of a key
 //! decides, so `no` is a boolean under `copy` and a string under `region`. Only values that would be errors change.
 
-use super::{KeySpec, ValueShape};
+use super::{ConfigKeySpec, ConfigValueType};
 use crate::yaml::YamlNode;
 
 /// Null selects the default for these keys, and for booleans, counts and keywords. Keys such as `users`, `match` and
@@ -12,7 +12,7 @@ const NULLABLE_KEYS: [&str; 8] =
 const NULLABLE_NAME_KEYS: [&str; 4] = ["region", "job", "vhost", "collect"];
 
 /// Normalizes `node` and everything in it.
-pub(super) fn normalize_value(node: &mut YamlNode, shape: ValueShape) {
+pub(super) fn normalize_value(node: &mut YamlNode, shape: ConfigValueType) {
     match node {
         YamlNode::Map(entries) => entries.retain_mut(|(name, entry)| {
             let key = shape.find_key(name);
@@ -25,7 +25,7 @@ pub(super) fn normalize_value(node: &mut YamlNode, shape: ValueShape) {
             }
 
             // Remove an unset key, so that its default applies.
-            !key.is_some_and(|key| is_unset(key, &entry.node))
+            !key.is_some_and(|key| selects_default_value(key, &entry.node))
         }),
         YamlNode::List(items) => {
             let Some(item_shape) = shape.item_shape() else { return };
@@ -48,14 +48,14 @@ pub(super) fn normalize_value(node: &mut YamlNode, shape: ValueShape) {
 }
 
 /// Converts `text` to the boolean or integer that `shape` requires, if it spells one.
-fn coerce_scalar(text: &str, shape: ValueShape) -> Option<YamlNode> {
+fn coerce_scalar(text: &str, shape: ConfigValueType) -> Option<YamlNode> {
     match shape {
-        ValueShape::Flag | ValueShape::Switch => match &*text.to_ascii_lowercase() {
+        ConfigValueType::Flag | ConfigValueType::Switch => match &*text.to_ascii_lowercase() {
             "true" | "yes" | "on" => Some(YamlNode::Bool(true)),
             "false" | "no" | "off" => Some(YamlNode::Bool(false)),
             _ => None,
         },
-        ValueShape::Count(_) => {
+        ConfigValueType::Count(_) => {
             // Division in Jinja yields a float.
             let digits = text.strip_suffix(".0").unwrap_or(text);
             let canonical_digits = digits.parse::<u64>().ok()?.to_string();
@@ -70,11 +70,14 @@ fn coerce_scalar(text: &str, shape: ValueShape) -> Option<YamlNode> {
     }
 }
 
-fn is_unset(key: &KeySpec, node: &YamlNode) -> bool {
+fn selects_default_value(key: &ConfigKeySpec, node: &YamlNode) -> bool {
     let has_default = NULLABLE_KEYS.contains(&key.name)
         || matches!(
             key.shape,
-            ValueShape::Flag | ValueShape::Switch | ValueShape::Count(_) | ValueShape::Choice(_)
+            ConfigValueType::Flag
+                | ConfigValueType::Switch
+                | ConfigValueType::Count(_)
+                | ConfigValueType::Choice(_)
         );
 
     match node {
@@ -127,7 +130,7 @@ mod tests {
             assert!(
                 changes
                     .iter()
-                    .all(|change| change.effect == plan::ChangeEffect::Reload),
+                    .all(|change| change.effect == plan::TopologyChangeEffect::Reload),
                 "{path:?}: {changes:?}"
             );
         }

@@ -6,50 +6,52 @@ mod permissions;
 use std::slice;
 use std::sync::Arc;
 
-use super::read::agents::AgentDraft;
+use super::read::agents::AgentConfigDraft;
 use super::read::brokers::DEFAULT_VHOST;
-use super::read::collects::{self, CollectDraft};
-use super::read::connections::ConnectionDraft;
-use super::read::consumers::ConsumerDraft;
+use super::read::collects::{self, CollectLinkDraft};
+use super::read::connections::ConnectionSettingsDraft;
+use super::read::consumers::ConsumerConfigDraft;
 use super::read::drafts::MeshDraft;
-use super::read::links::{self, LinkDraft, LinkTarget, NodeReference};
+use super::read::links::{self, ForwardLinkDraft, LinkTarget, LocatedNodeName};
 use super::read::nodes::NodeDraft;
-use super::read::value::{CheckResult, ConfigValue, ReportedError, borrow_result, collect_all_results};
+use super::read::value::{
+    ConfigCheckResult, ConfigValue, ReportedConfigError, borrow_result, collect_all_results,
+};
 use super::read::{proxies, queues};
 use crate::model::{
-    Agent, BrokerAckMode, CollectLink, Consumer, Database, HashRing, HoldRetention, Link, LinkEncoding,
-    LinkPacing, LinkQueue, RingShard, StompUpstream, TlsClientSettings, Upstream,
+    Agent, BrokerAckMode, CollectLink, Consumer, DatabaseUpstream, HashRing, HoldRetention, Link,
+    LinkEncoding, LinkPacing, LinkQueueMapping, RingShard, StompUpstream, TlsClientSettings, Upstream,
 };
 use crate::names::escape_for_message;
 use agent_endpoint::{AgentStompEndpoint, resolve_agent_endpoint};
-use permissions::{LoginIndex, QueueAccess};
+use permissions::{QueueAccess, UsersByAgent};
 
 /// Builds the model's agents and consumers, skipping invalid nodes and links.
 pub(super) fn resolve_nodes(drafts: &MeshDraft<'_>, default_queue: &str) -> (Vec<Agent>, Vec<Consumer>) {
     let all_queues = drafts
         .queues
         .iter()
-        .map(|queue| LinkQueue { queue: queue.name.clone(), destination: queue.name.clone() })
+        .map(|queue| LinkQueueMapping { queue: queue.name.clone(), destination: queue.name.clone() })
         .collect();
-    let resolver = DraftResolver {
+    let resolver = MeshDraftResolver {
         drafts,
-        logins: LoginIndex::from_drafts(drafts),
+        logins: UsersByAgent::from_drafts(drafts),
         default_queue,
         all_queues,
     };
 
     let mut agents: Vec<_> = drafts
         .agents
-        .all
+        .valid_nodes
         .iter()
         .map(|draft| resolver.resolve_agent(draft))
         .collect();
     let mut consumers = Vec::new();
-    for draft in &drafts.consumers.all {
+    for draft in &drafts.consumers.valid_nodes {
         let Some(consumer) = resolver.resolve_consumer(draft) else {
             continue;
         };
-        match resolver.build_ring_agent(draft, &consumer) {
+        match resolver.ring_consumer_to_agent(draft, &consumer) {
             Some(agent) => agents.push(agent),
             None => consumers.push(consumer),
         }
@@ -58,16 +60,16 @@ pub(super) fn resolve_nodes(drafts: &MeshDraft<'_>, default_queue: &str) -> (Vec
     (agents, consumers)
 }
 
-struct DraftResolver<'d> {
+struct MeshDraftResolver<'d> {
     drafts: &'d MeshDraft<'d>,
-    logins: LoginIndex<'d>,
+    logins: UsersByAgent<'d>,
     default_queue: &'d str,
     /// The list of queues that all links without a `queue` share.
-    all_queues: Arc<[LinkQueue]>,
+    all_queues: Arc<[LinkQueueMapping]>,
 }
 
-impl DraftResolver<'_> {
-    fn resolve_agent(&self, draft: &AgentDraft<'_>) -> Agent {
+impl MeshDraftResolver<'_> {
+    fn resolve_agent(&self, draft: &AgentConfigDraft<'_>) -> Agent {
         let mut forward = Vec::new();
         for link in &draft.links {
             if let Ok(links) = self.resolve_link(draft, link) {
@@ -83,14 +85,14 @@ impl DraftResolver<'_> {
             }
         }
 
-        self.check_node_users(draft);
+        self.report_unconnected_node_users(draft);
 
         let serve = self.drafts.serves_subscribers(draft).unwrap_or_default();
         Agent { forward, collect, serve, ..draft.model.clone() }
     }
 
     /// Checks that each user with `role: node` is a node that connects to the agent.
-    fn check_node_users(&self, agent: &AgentDraft<'_>) {
+    fn report_unconnected_node_users(&self, agent: &AgentConfigDraft<'_>) {
         for user in &agent.users {
             let Some((client, value)) = &user.node else { continue };
 
@@ -106,7 +108,11 @@ impl DraftResolver<'_> {
     }
 
     /// Resolves a link. A ring expands to one link per shard.
-    fn resolve_link(&self, agent: &AgentDraft<'_>, draft: &LinkDraft<'_>) -> CheckResult<Vec<Link>> {
+    fn resolve_link(
+        &self,
+        agent: &AgentConfigDraft<'_>,
+        draft: &ForwardLinkDraft<'_>,
+    ) -> ConfigCheckResult<Vec<Link>> {
         let mut link = draft.model.clone();
         if let Ok(LinkTarget::Nodes(nodes)) = &draft.target {
             link.to = nodes.iter().map(|node| node.name.to_owned()).collect();
@@ -115,7 +121,11 @@ impl DraftResolver<'_> {
 
         if !draft.connection.section.has_key("hold") {
             // The sites consider a batch delivered once a collecting agent has it, so that agent must be able to replay it.
-            let is_to_graphite = link.upstream.database().and_then(Database::graphite).is_some();
+            let is_to_graphite = link
+                .upstream
+                .database()
+                .and_then(DatabaseUpstream::graphite)
+                .is_some();
             link.hold = if is_to_graphite {
                 agent
                     .collects
@@ -135,9 +145,11 @@ impl DraftResolver<'_> {
             (None, _) => Arc::clone(&self.all_queues),
             // If the mesh has only one queue, `queue` renames it at the next hop.
             (Some(destination), [only_queue]) => {
-                Arc::new([LinkQueue { queue: only_queue.name.clone(), destination }])
+                Arc::new([LinkQueueMapping { queue: only_queue.name.clone(), destination }])
             }
-            (Some(destination), _) => Arc::new([LinkQueue { queue: destination.clone(), destination }]),
+            (Some(destination), _) => {
+                Arc::new([LinkQueueMapping { queue: destination.clone(), destination }])
+            }
         };
 
         match &draft.target {
@@ -159,10 +171,10 @@ impl DraftResolver<'_> {
     fn resolve_stomp_upstream(
         &self,
         agent: &NodeDraft<'_>,
-        link: &LinkDraft<'_>,
-        next_hops: &[NodeReference<'_>],
-    ) -> CheckResult<StompUpstream> {
-        for NodeReference { name, value } in next_hops {
+        link: &ForwardLinkDraft<'_>,
+        next_hops: &[LocatedNodeName<'_>],
+    ) -> ConfigCheckResult<StompUpstream> {
+        for LocatedNodeName { name, value } in next_hops {
             if *name == agent.name {
                 let fix = "specify another agent or a broker";
                 return Err(value.report_error(format!("`{name}` would forward to itself"), fix));
@@ -176,7 +188,8 @@ impl DraftResolver<'_> {
 
         let access = QueueAccess::Send(link, self.drafts.queues);
         for next_hop in next_hops {
-            self.logins.check_access(agent.name, next_hop, &upstream, access);
+            self.logins
+                .report_denied_access(agent.name, next_hop, &upstream, access);
         }
 
         Ok(upstream)
@@ -185,10 +198,10 @@ impl DraftResolver<'_> {
     /// Checks the `queue` of `connection`. An agent accepts only the mesh's queues, whereas a broker accepts any queue.
     fn check_remote_accepts_queue(
         &self,
-        connection: &ConnectionDraft<'_>,
+        connection: &ConnectionSettingsDraft<'_>,
         remote: &str,
         queue: &str,
-    ) -> CheckResult<()> {
+    ) -> ConfigCheckResult<()> {
         let MeshDraft { agents, queues, .. } = self.drafts;
         if agents.get(remote).is_none() || queues::is_declared_queue(queues, queue) {
             return Ok(());
@@ -204,10 +217,14 @@ impl DraftResolver<'_> {
         } else {
             "use one of these"
         };
-        Err(connection.section.report_error("queue", message, fix))
+        Err(connection.section.report_key_error("queue", message, fix))
     }
 
-    fn resolve_collect(&self, agent: &NodeDraft<'_>, collect: &CollectDraft<'_>) -> CheckResult<CollectLink> {
+    fn resolve_collect(
+        &self,
+        agent: &NodeDraft<'_>,
+        collect: &CollectLinkDraft<'_>,
+    ) -> ConfigCheckResult<CollectLink> {
         let source = &collect.from;
         if source.name == agent.name {
             let message = format!("`{}` would collect from itself", source.name);
@@ -220,7 +237,7 @@ impl DraftResolver<'_> {
             .unwrap_or_else(|| self.default_queue.to_owned());
         let upstream = self.resolve_connection(agent, &collect.connection, slice::from_ref(source))?;
         self.logins
-            .check_access(agent.name, source, &upstream, QueueAccess::Subscribe(&queue));
+            .report_denied_access(agent.name, source, &upstream, QueueAccess::Subscribe(&queue));
 
         Ok(CollectLink {
             name: collect.name.clone()?,
@@ -232,7 +249,7 @@ impl DraftResolver<'_> {
     }
 
     /// Resolves a consumer's source node.
-    fn resolve_consumer(&self, draft: &ConsumerDraft<'_>) -> Option<Consumer> {
+    fn resolve_consumer(&self, draft: &ConsumerConfigDraft<'_>) -> Option<Consumer> {
         let source = draft.from.as_ref().ok()?;
         let upstream = self.resolve_connection(&draft.node, &draft.connection, slice::from_ref(source));
 
@@ -240,7 +257,7 @@ impl DraftResolver<'_> {
         let queue = draft
             .connection
             .section
-            .read("queue", queues::read_destination)
+            .read("queue", queues::read_durable_queue_name)
             .ok()?;
         let queue = queue.unwrap_or_else(|| self.default_queue.to_owned());
         self.check_remote_accepts_queue(&draft.connection, source.name, &queue)
@@ -248,7 +265,7 @@ impl DraftResolver<'_> {
 
         let upstream = upstream.ok()?;
         self.logins
-            .check_access(draft.node.name, source, &upstream, QueueAccess::Subscribe(&queue));
+            .report_denied_access(draft.node.name, source, &upstream, QueueAccess::Subscribe(&queue));
 
         let model = draft.model.clone()?;
         Some(Consumer {
@@ -260,7 +277,7 @@ impl DraftResolver<'_> {
     }
 
     /// Builds the agent that implements a consumer with a ring. `None` for other consumers.
-    fn build_ring_agent(&self, draft: &ConsumerDraft<'_>, consumer: &Consumer) -> Option<Agent> {
+    fn ring_consumer_to_agent(&self, draft: &ConsumerConfigDraft<'_>, consumer: &Consumer) -> Option<Agent> {
         let (ring, spool) = draft.ring.as_ref()?;
         let Consumer {
             name,
@@ -281,7 +298,7 @@ impl DraftResolver<'_> {
             draft
                 .connection
                 .section
-                .report_error("queue", message, "add it to `queues`");
+                .report_key_error("queue", message, "add it to `queues`");
         }
 
         // Self-metrics use the default queue.
@@ -330,9 +347,9 @@ impl DraftResolver<'_> {
     fn resolve_connection(
         &self,
         node: &NodeDraft<'_>,
-        connection: &ConnectionDraft<'_>,
-        remotes: &[NodeReference<'_>],
-    ) -> CheckResult<StompUpstream> {
+        connection: &ConnectionSettingsDraft<'_>,
+        remotes: &[LocatedNodeName<'_>],
+    ) -> ConfigCheckResult<StompUpstream> {
         let host = borrow_result(&node.host)?.as_deref();
         let node_tls = node.client_tls()?;
         let link_tls = connection.tls.clone()?;
@@ -373,10 +390,10 @@ impl DraftResolver<'_> {
     /// Resolves a broker or an agent as seen by the node `client` on `host`. Uses TLS if the agent has a TLS listener.
     fn resolve_remote(
         &self,
-        remote: &NodeReference<'_>,
+        remote: &LocatedNodeName<'_>,
         client: &str,
         host: Option<&str>,
-    ) -> CheckResult<StompUpstream> {
+    ) -> ConfigCheckResult<StompUpstream> {
         let MeshDraft { brokers, agents, index, .. } = self.drafts;
         if let Some(broker) = brokers.get(remote.name) {
             return Ok(broker?.stomp.clone());
@@ -398,7 +415,7 @@ impl DraftResolver<'_> {
 }
 
 /// Reports TLS settings for an upstream that is not reached over TLS.
-fn report_unused_tls(value: &ConfigValue<'_>, name: &str, is_agent: bool) -> ReportedError {
+fn report_unused_tls(value: &ConfigValue<'_>, name: &str, is_agent: bool) -> ReportedConfigError {
     let name = escape_for_message(name);
     let fix = if is_agent {
         format!("add `stomp+tls: 0.0.0.0:61614` to the `listen` of `{name}`, or remove the key")
@@ -410,9 +427,9 @@ fn report_unused_tls(value: &ConfigValue<'_>, name: &str, is_agent: bool) -> Rep
 
 /// Merges the upstreams of the `nodes` in a failover list.
 fn merge_failover_upstreams(
-    nodes: &[NodeReference<'_>],
+    nodes: &[LocatedNodeName<'_>],
     upstreams: Vec<StompUpstream>,
-) -> CheckResult<StompUpstream> {
+) -> ConfigCheckResult<StompUpstream> {
     for (upstream, node) in upstreams.iter().zip(nodes) {
         if nodes.len() > 1 && !upstream.is_agent {
             let fix = "specify only the broker, and list its failover addresses in `urls`";
@@ -449,7 +466,7 @@ fn build_shard_links(template: &Link, ring: &Arc<HashRing>) -> Vec<Link> {
         let mut link = template.clone();
         link.name = format!("{}:{shard}", template.name);
         link.ring = Some(RingShard { ring: Arc::clone(ring), shard: index });
-        if let Upstream::Database(Database::Graphite(graphite)) = &mut link.upstream {
+        if let Upstream::Database(DatabaseUpstream::Graphite(graphite)) = &mut link.upstream {
             graphite.endpoints = vec![shard.endpoint.clone()];
         }
         links.push(link);

@@ -56,7 +56,7 @@ pub(super) fn is_proven_superset(wide: &NamePattern, narrow: &NamePattern) -> bo
 }
 
 /// Whether `pattern` is proven to match no name.
-pub(super) fn matches_nothing(pattern: &NamePattern) -> bool {
+pub(super) fn is_proven_unmatchable(pattern: &NamePattern) -> bool {
     // The search takes two patterns, so intersect this one with itself.
     let other_must_match = true;
     has_matching_name(pattern, pattern, other_must_match) == Some(false)
@@ -88,8 +88,8 @@ fn has_matching_name(
         for &byte in &alphabet {
             let first_next = first.next_state(first_state, byte)?;
             let second_next = second.next_state(second_state, byte)?;
-            let is_dead_end = first_next == AutomatonState::Decided(false)
-                || second_next == AutomatonState::Decided(!other_must_match);
+            let is_dead_end = first_next == PatternAutomatonState::Decided(false)
+                || second_next == PatternAutomatonState::Decided(!other_must_match);
             if is_dead_end {
                 continue;
             }
@@ -107,7 +107,7 @@ fn has_matching_name(
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum AutomatonState {
+enum PatternAutomatonState {
     Reading(LazyStateID),
     /// The rest of the name cannot change this result.
     Decided(bool),
@@ -122,7 +122,7 @@ struct PatternAutomaton {
 
 impl PatternAutomaton {
     /// Returns the automaton and its start state.
-    fn new(pattern: &NamePattern) -> Option<(Self, AutomatonState)> {
+    fn new(pattern: &NamePattern) -> Option<(Self, PatternAutomatonState)> {
         let regex = match regex_source(pattern) {
             Some(regex) => regex.to_owned(),
             None => glob_to_regex(pattern.as_str()),
@@ -141,35 +141,38 @@ impl PatternAutomaton {
 
         let mut cache = dfa.create_cache();
         let start = dfa.start_state(&mut cache, &start::Config::new()).ok()?;
-        Some((Self { dfa, cache, is_tag_aware: is_tag_aware(pattern) }, AutomatonState::Reading(start)))
+        Some((
+            Self { dfa, cache, is_tag_aware: is_tag_aware(pattern) },
+            PatternAutomatonState::Reading(start),
+        ))
     }
 
-    fn next_state(&mut self, state: AutomatonState, byte: u8) -> Option<AutomatonState> {
-        let AutomatonState::Reading(id) = state else {
+    fn next_state(&mut self, state: PatternAutomatonState, byte: u8) -> Option<PatternAutomatonState> {
+        let PatternAutomatonState::Reading(id) = state else {
             return Some(state);
         };
 
         // For a pattern that ignores tags, the name ends at the first `;`.
         if byte == b';' && !self.is_tag_aware {
-            return self.accepts(state).map(AutomatonState::Decided);
+            return self.accepts(state).map(PatternAutomatonState::Decided);
         }
 
         let id = self.dfa.next_state(&mut self.cache, id, byte).ok()?;
         if id.is_match() {
-            Some(AutomatonState::Decided(true))
+            Some(PatternAutomatonState::Decided(true))
         } else if id.is_dead() {
-            Some(AutomatonState::Decided(false))
+            Some(PatternAutomatonState::Decided(false))
         } else {
-            Some(AutomatonState::Reading(id))
+            Some(PatternAutomatonState::Reading(id))
         }
     }
 
-    fn accepts(&mut self, state: AutomatonState) -> Option<bool> {
+    fn accepts(&mut self, state: PatternAutomatonState) -> Option<bool> {
         match state {
-            AutomatonState::Reading(id) => {
+            PatternAutomatonState::Reading(id) => {
                 Some(self.dfa.next_eoi_state(&mut self.cache, id).ok()?.is_match())
             }
-            AutomatonState::Decided(result) => Some(result),
+            PatternAutomatonState::Decided(result) => Some(result),
         }
     }
 }

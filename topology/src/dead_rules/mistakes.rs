@@ -22,7 +22,7 @@ pub(super) fn find_mistake(pattern: &NamePattern) -> Option<PatternMistake> {
     let sample = pattern.example_name();
     let ignores_tags = !language::is_tag_aware(pattern);
 
-    if !pattern.matches(&sample) && language::matches_nothing(pattern) {
+    if !pattern.matches(&sample) && language::is_proven_unmatchable(pattern) {
         if ignores_tags && sample.contains(';') {
             return Some(TAG_IN_NAME_PATTERN);
         }

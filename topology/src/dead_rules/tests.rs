@@ -11,7 +11,7 @@ fn check(settings: &str, expected: &str) {
         "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nqueues: [/queue/graphite, /queue/b]\nagents: {{ a: {{ {settings} }} }}"
     );
 
-    let warnings = warnings(&Topology::parse(&text).unwrap());
+    let warnings = dead_rule_warnings(&Topology::parse(&text).unwrap());
 
     if expected.is_empty() {
         assert_eq!(warnings, [], "{settings}");
@@ -108,7 +108,7 @@ proptest! {
         let rules = crate::tests::parse_agent(&format!("rules: [{yaml}]")).rules;
         let count_warnings = |end: usize| {
             let mut analysis = DeadRuleAnalysis::default();
-            analysis.check_rules("", &rules[..end]);
+            analysis.check_rules_and_collect_shadows("", &rules[..end]);
             analysis.warnings.len()
         };
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::sample::split_value_tag;
-use super::{StoredTag, is_verbatim_tag, percent_decode};
+use super::sample::split_non_finite_tag;
+use super::{TagWithOriginalLabel, is_verbatim_marker_tag, percent_decode};
 
 /// The bytes that are reserved for new tags in an edited name.
 const NEW_TAGS_CAPACITY: usize = 32;
@@ -85,7 +85,7 @@ impl TagEdits {
         }
 
         // The tag that carries a non-finite value must stay last.
-        let (old_tags, value_tag) = split_value_tag(old_tags);
+        let (old_tags, value_tag) = split_non_finite_tag(old_tags);
         self.merge_tags(old_tags, out);
         out.extend_from_slice(value_tag.as_bytes());
     }
@@ -95,8 +95,8 @@ impl TagEdits {
         let mut new_tags = self.tags.iter().map(String::as_str).peekable();
         let mut is_percent_encoded = false;
 
-        for tag in StoredTag::parse_all(old_tags.split(';').skip(1)) {
-            if is_verbatim_tag(tag.text) {
+        for tag in TagWithOriginalLabel::parse_all(old_tags.split(';').skip(1)) {
+            if is_verbatim_marker_tag(tag.text) {
                 is_percent_encoded = true;
                 append_tag(tag.text, out);
                 continue;

@@ -76,7 +76,7 @@ impl fmt::Display for ShortestFloat {
 }
 
 /// Appends the value, timestamp and newline after a series name.
-pub fn write_sample(value: f64, time_ms: i64, line: &mut String) {
+pub fn write_value_and_timestamp(value: f64, time_ms: i64, line: &mut String) {
     // Writing into a String cannot fail.
     if value.is_finite() {
         _ = write!(line, " {}", ShortestFloat(value));
@@ -103,7 +103,7 @@ pub fn split_non_finite_value(name: &str) -> Option<(&str, f64)> {
 }
 
 /// Splits a tagged `name` into the series name and the tag that carries a non-finite value, if any.
-pub(super) fn split_value_tag(name: &str) -> (&str, &str) {
+pub(super) fn split_non_finite_tag(name: &str) -> (&str, &str) {
     match split_non_finite_value(name) {
         Some((series, _)) => name.split_at(series.len()),
         None => (name, ""),
@@ -153,7 +153,7 @@ mod tests {
     fn a_classic_series_is_a_tagged_name() {
         let mut line = String::new();
         write_series_name("job:up", &[("instance", "a:1"), ("job", "node")], &mut line);
-        write_sample(1.0, 1_700_000_000_050, &mut line);
+        write_value_and_timestamp(1.0, 1_700_000_000_050, &mut line);
 
         assert_eq!(line, "job:up;instance=a:1;job=node 1 1700000000.050\n");
     }
@@ -163,7 +163,7 @@ mod tests {
     fn other_names_and_values_have_tags_of_their_own() {
         let mut line = String::new();
         write_series_name("größe.a b", &[("a=b", "1"), ("name", "n")], &mut line);
-        write_sample(f64::from_bits(0x7ff0_0000_0000_0002), 1_700_000_000_000, &mut line);
+        write_value_and_timestamp(f64::from_bits(0x7ff0_0000_0000_0002), 1_700_000_000_000, &mut line);
 
         assert_eq!(
             line,

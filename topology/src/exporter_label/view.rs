@@ -3,22 +3,25 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use super::sample::{VERBATIM_TAG, decode_verbatim_path, percent_encode_name, split_value_tag};
-use super::{StoredTag, add_exported_prefix, is_verbatim_tag, percent_decode, sanitize_tag_value, write_tag};
+use super::sample::{VERBATIM_TAG, decode_verbatim_path, percent_encode_name, split_non_finite_tag};
+use super::{
+    TagWithOriginalLabel, add_exported_prefix, is_verbatim_marker_tag, percent_decode, sanitize_tag_value,
+    write_tag,
+};
 
 /// A `;` inside a name or value is shown as this, so that `[^;]*` always matches a whole value.
 const ESCAPED_SEMICOLON: &str = "%3B";
 
 /// A spelling of a series name that has no internal tags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SeriesNameView {
+pub(crate) enum SeriesNameSpelling {
     /// The name and labels as they were sent: `a/b;name=my disk`.
     Original,
     /// The name in Graphite: `a%2Fb;exported_name=my_disk`.
     Graphite,
 }
 
-impl SeriesNameView {
+impl SeriesNameSpelling {
     /// In the order in which patterns try them.
     pub(crate) const ALL: [Self; 2] = [Self::Original, Self::Graphite];
 }
@@ -27,7 +30,7 @@ impl SeriesNameView {
 pub(crate) struct EncodedSeriesName<'a> {
     path: &'a str,
     is_verbatim: bool,
-    tags: Vec<StoredTag<'a>>,
+    tags: Vec<TagWithOriginalLabel<'a>>,
     value_tag: &'a str,
 }
 
@@ -37,11 +40,13 @@ impl<'a> EncodedSeriesName<'a> {
         // Every internal tag contains this byte.
         memchr::memchr(b'|', name)?;
 
-        let (series, value_tag) = split_value_tag(str::from_utf8(name).ok()?);
+        let (series, value_tag) = split_non_finite_tag(str::from_utf8(name).ok()?);
         let mut parts = series.split(';');
         let path = parts.next()?;
-        let tags: Vec<_> = StoredTag::parse_all(parts.clone().filter(|tag| !is_verbatim_tag(tag))).collect();
-        let is_verbatim = parts.any(is_verbatim_tag);
+        let tags: Vec<_> =
+            TagWithOriginalLabel::parse_all(parts.clone().filter(|tag| !is_verbatim_marker_tag(tag)))
+                .collect();
+        let is_verbatim = parts.any(is_verbatim_marker_tag);
 
         let has_internal_tags =
             is_verbatim || !value_tag.is_empty() || tags.iter().any(|tag| tag.original.is_some());
@@ -52,8 +57,8 @@ impl<'a> EncodedSeriesName<'a> {
     }
 
     /// The name as it appears in `view`.
-    pub(crate) fn render(&self, view: SeriesNameView) -> String {
-        let mut name = if view == SeriesNameView::Original && self.is_verbatim {
+    pub(crate) fn render(&self, view: SeriesNameSpelling) -> String {
+        let mut name = if view == SeriesNameSpelling::Original && self.is_verbatim {
             decode_verbatim_path(self.path).replace(';', ESCAPED_SEMICOLON)
         } else {
             self.path.to_owned()
@@ -65,8 +70,8 @@ impl<'a> EncodedSeriesName<'a> {
         name
     }
 
-    fn render_tag(&self, tag: StoredTag<'a>, view: SeriesNameView) -> Cow<'a, str> {
-        if view == SeriesNameView::Graphite {
+    fn render_tag(&self, tag: TagWithOriginalLabel<'a>, view: SeriesNameSpelling) -> Cow<'a, str> {
+        if view == SeriesNameSpelling::Graphite {
             return tag.text.into();
         }
         let Some((label, value)) = tag.original_label() else {
@@ -82,7 +87,11 @@ impl<'a> EncodedSeriesName<'a> {
     }
 
     /// Applies `edit` to the name in `view`, and encodes the result. Tags that it does not change keep their encoding.
-    pub(crate) fn apply_edit(&self, view: SeriesNameView, edit: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
+    pub(crate) fn apply_edit(
+        &self,
+        view: SeriesNameSpelling,
+        edit: impl FnOnce(&[u8]) -> Vec<u8>,
+    ) -> Vec<u8> {
         let edited_bytes = edit(self.render(view).as_bytes());
         let edited_name = String::from_utf8_lossy(&edited_bytes);
         let old_tags: HashMap<_, _> = self
@@ -100,7 +109,7 @@ impl<'a> EncodedSeriesName<'a> {
         for part in parts {
             if let Some(unchanged_tag) = old_tags.get(part) {
                 unchanged_tag.append_to(&mut name);
-            } else if view == SeriesNameView::Original
+            } else if view == SeriesNameSpelling::Original
                 && let Some((label, value)) = part.split_once('=')
             {
                 let label = self.encode_name(label, view);
@@ -122,13 +131,13 @@ impl<'a> EncodedSeriesName<'a> {
     }
 
     /// Encodes a metric or label name. It may contain text that a rule has copied from a label value.
-    fn encode_name(&self, name: &str, view: SeriesNameView) -> String {
+    fn encode_name(&self, name: &str, view: SeriesNameSpelling) -> String {
         match view {
-            SeriesNameView::Original if self.is_verbatim => {
+            SeriesNameSpelling::Original if self.is_verbatim => {
                 percent_encode_name(&self.unescape_semicolons(name)).into()
             }
-            SeriesNameView::Original => sanitize_tag_value(name).into(),
-            SeriesNameView::Graphite => name.into(),
+            SeriesNameSpelling::Original => sanitize_tag_value(name).into(),
+            SeriesNameSpelling::Graphite => name.into(),
         }
     }
 

@@ -178,7 +178,7 @@ fn assign_columns(box_count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
 /// vertices towards that position. Sweeps alternate between forwards and backwards.
 fn arrange_vertically(vertices: &mut [LayoutVertex], columns: &mut [Vec<usize>]) {
     for column in columns.iter() {
-        position_column(vertices, column, |vertices, index| vertices[index].y);
+        place_column_vertices(vertices, column, |vertices, index| vertices[index].y);
     }
 
     for sweep in 0..SWEEP_COUNT {
@@ -203,7 +203,7 @@ fn arrange_vertically(vertices: &mut [LayoutVertex], columns: &mut [Vec<usize>])
             if sweep < REORDERING_SWEEPS {
                 column.sort_by(|&a, &b| barycenter(vertices, a).total_cmp(&barycenter(vertices, b)));
             }
-            position_column(vertices, column, barycenter);
+            place_column_vertices(vertices, column, barycenter);
         }
     }
 
@@ -218,13 +218,13 @@ fn arrange_vertically(vertices: &mut [LayoutVertex], columns: &mut [Vec<usize>])
 }
 
 /// Consecutive vertices of a column that move together.
-struct VertexBlock {
+struct LayoutVertexBlock {
     /// The sum of the shifts that would take each vertex to its target.
     shift_sum: f64,
     vertex_count: usize,
 }
 
-impl VertexBlock {
+impl LayoutVertexBlock {
     fn mean_shift(&self) -> f64 {
         self.shift_sum / self.vertex_count as f64
     }
@@ -232,7 +232,7 @@ impl VertexBlock {
 
 /// Places a column's vertices as close as possible to their `target_y`, in order and without overlap. Overlapping
 /// vertices are merged into a block at their mean position (the pool adjacent violators algorithm).
-fn position_column(
+fn place_column_vertices(
     vertices: &mut [LayoutVertex],
     column: &[usize],
     target_y: impl Fn(&[LayoutVertex], usize) -> f64,
@@ -247,9 +247,9 @@ fn position_column(
     }
 
     // A block collides with the one above it, unless it shifts further down.
-    let mut blocks: Vec<VertexBlock> = Vec::new();
+    let mut blocks: Vec<LayoutVertexBlock> = Vec::new();
     for (&index, offset) in column.iter().zip(&offsets) {
-        let mut block = VertexBlock {
+        let mut block = LayoutVertexBlock {
             shift_sum: target_y(vertices, index) - offset,
             vertex_count: 1,
         };

@@ -4,20 +4,20 @@ use std::net::IpAddr;
 
 /// The clients for which each kind of warning is suppressed. None of these warnings reports a loss or an outage.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ExpectedSenders {
+pub struct SenderWarningExemptions {
     /// The clients that may stop sending.
-    pub stopped: ClientSet,
+    pub stopped: ClientSelectorList,
     /// The clients whose timestamps may be in the past.
-    pub old_timestamps: ClientSet,
+    pub old_timestamps: ClientSelectorList,
     /// The clients whose timestamps may be in the future.
-    pub future_timestamps: ClientSet,
+    pub future_timestamps: ClientSelectorList,
     /// The clients that may create many series at once.
-    pub new_series: ClientSet,
+    pub new_series: ClientSelectorList,
 }
 
 /// A set of clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ClientSet(pub(crate) Vec<ClientSelector>);
+pub struct ClientSelectorList(pub(crate) Vec<ClientSelector>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ClientSelector {
@@ -27,7 +27,7 @@ pub(crate) enum ClientSelector {
     Name(String),
 }
 
-impl ClientSet {
+impl ClientSelectorList {
     /// Whether the set selects no client.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::{Agent, BrokerAckMode, Database, Link, Mesh, NodeDefinition, NodeRef, RosterDatabase};
+use super::{
+    Agent, AgentOrConsumer, BrokerAckMode, DatabaseIdentity, DatabaseUpstream, Link, Mesh, NodeSettingsRef,
+};
 
 /// Replaces the link name in the name of a subscriber backlog.
 const SUBSCRIBERS_LINK_NAME: &str = "subscribers";
@@ -28,7 +30,7 @@ pub struct InboundFeed {
 }
 
 /// A queue on a node, as (node name, queue name).
-type NodeQueue<'m> = (&'m str, &'m str);
+type NodeAndQueueName<'m> = (&'m str, &'m str);
 
 impl InboundFeed {
     /// The sender's link for this backlog. `None` for a subscriber backlog.
@@ -42,7 +44,7 @@ impl InboundFeed {
 
 /// A backlog: its agent, its link, and its queue at that agent.
 #[derive(Debug, Clone, Copy)]
-struct FeedBacklog<'m> {
+struct SenderBacklogRef<'m> {
     sender: &'m Agent,
     /// `None` if subscribers fetch it.
     link: Option<&'m Link>,
@@ -51,15 +53,15 @@ struct FeedBacklog<'m> {
 
 /// The inbound routes of every queue on every node.
 #[derive(Debug)]
-pub(crate) struct FeedGraph<'m> {
+pub(crate) struct QueueFeedGraph<'m> {
     mesh: &'m Mesh,
     agents: HashMap<&'m str, &'m Agent>,
     /// The backlogs that links forward to each queue.
-    forwarded_backlogs: HashMap<NodeQueue<'m>, Vec<FeedBacklog<'m>>>,
+    forwarded_backlogs: HashMap<NodeAndQueueName<'m>, Vec<SenderBacklogRef<'m>>>,
     /// The nodes that a queue is fetched from.
-    subscribed_servers: HashMap<NodeQueue<'m>, Vec<&'m str>>,
+    subscribed_servers: HashMap<NodeAndQueueName<'m>, Vec<&'m str>>,
     /// The nodes that fetch a queue.
-    subscribers: HashMap<NodeQueue<'m>, Vec<&'m str>>,
+    subscribers: HashMap<NodeAndQueueName<'m>, Vec<&'m str>>,
 }
 
 /// The backlog name for `link` and `queue`. The `default` queue uses the bare link name, so its backlog is preserved
@@ -73,14 +75,14 @@ pub fn backlog_name(link: &str, queue: &str, default: &str) -> String {
 }
 
 /// Normalizes a queue name. In RabbitMQ, `/amq/queue/x` and `/queue/x` refer to the same queue.
-fn normalize_node_queue<'m>(node: &'m str, queue: &'m str) -> NodeQueue<'m> {
+fn normalize_node_queue<'m>(node: &'m str, queue: &'m str) -> NodeAndQueueName<'m> {
     match queue.strip_prefix("/amq") {
         Some(short_name) if short_name.starts_with("/queue/") => (node, short_name),
         _ => (node, queue),
     }
 }
 
-impl<'m> FeedGraph<'m> {
+impl<'m> QueueFeedGraph<'m> {
     pub(crate) fn from_mesh(mesh: &'m Mesh) -> Self {
         let mut feeds = Self {
             mesh,
@@ -94,7 +96,7 @@ impl<'m> FeedGraph<'m> {
             for link in &sender.forward {
                 for next_hop in &link.to {
                     for link_queue in link.queues.iter() {
-                        let backlog = FeedBacklog { sender, link: Some(link), queue: &link_queue.queue };
+                        let backlog = SenderBacklogRef { sender, link: Some(link), queue: &link_queue.queue };
                         let destination = normalize_node_queue(next_hop, &link_queue.destination);
                         feeds.forwarded_backlogs.entry(destination).or_default().push(backlog);
                     }
@@ -121,7 +123,7 @@ impl<'m> FeedGraph<'m> {
     }
 
     /// The feeds of `node`.
-    pub(crate) fn inbound_feeds(&self, node: NodeRef<'m>) -> Vec<InboundFeed> {
+    pub(crate) fn inbound_feeds(&self, node: NodeSettingsRef<'m>) -> Vec<InboundFeed> {
         let mut queues: BTreeSet<&str> = self.mesh.queues.iter().map(|queue| &*queue.name).collect();
         for (_, queue) in subscribed_queues(node) {
             queues.insert(queue);
@@ -139,7 +141,7 @@ impl<'m> FeedGraph<'m> {
     }
 
     /// Describes how `backlog` delivers metrics to `queue` on the node `receiver`.
-    fn build_feed(&self, backlog: FeedBacklog<'m>, receiver: &str, queue: &'m str) -> InboundFeed {
+    fn build_feed(&self, backlog: SenderBacklogRef<'m>, receiver: &str, queue: &'m str) -> InboundFeed {
         let name = match backlog.link {
             Some(link) => backlog_name(&link.name, backlog.queue, &self.mesh.queue),
             None => format!("{SUBSCRIBERS_LINK_NAME}:{}", backlog.queue),
@@ -223,26 +225,29 @@ impl<'m> FeedGraph<'m> {
             return Some(readers);
         }
 
-        let awaits_new_reader = !is_broadcast(queue) && !self.can_acknowledge(&broker.name);
+        let awaits_new_reader =
+            !is_topic_or_exchange(queue) && !self.has_queue_with_sender_and_reader(&broker.name);
         if awaits_new_reader { Some(Vec::new()) } else { None }
     }
 
     /// Whether `broker` has a queue that agents send to and that nodes could acknowledge.
-    pub(crate) fn can_acknowledge(&self, broker: &str) -> bool {
+    pub(crate) fn has_queue_with_sender_and_reader(&self, broker: &str) -> bool {
         self.subscribers.keys().any(|&(node, queue)| {
-            node == broker && !is_broadcast(queue) && self.forwarded_backlogs.contains_key(&(node, queue))
+            node == broker
+                && !is_topic_or_exchange(queue)
+                && self.forwarded_backlogs.contains_key(&(node, queue))
         })
     }
 
     /// See [`super::RosterMember::consumer_group`].
-    pub(crate) fn consumer_group(&self, node: NodeRef<'m>) -> Option<String> {
-        let NodeDefinition::Consumer(consumer) = node.definition else {
+    pub(crate) fn consumer_group(&self, node: NodeSettingsRef<'m>) -> Option<String> {
+        let AgentOrConsumer::Consumer(consumer) = node.definition else {
             return None;
         };
         let (broker, queue) = normalize_node_queue(&consumer.from, &consumer.queue);
 
-        let stores_nothing = matches!(consumer.database, Database::Graphite(_));
-        let reads_broker_queue = !self.agents.contains_key(broker) && !is_broadcast(queue);
+        let stores_nothing = matches!(consumer.database, DatabaseUpstream::Graphite(_));
+        let reads_broker_queue = !self.agents.contains_key(broker) && !is_topic_or_exchange(queue);
         if stores_nothing && reads_broker_queue {
             Some(format!("{broker} {queue}"))
         } else {
@@ -251,12 +256,15 @@ impl<'m> FeedGraph<'m> {
     }
 
     /// The origins whose metrics `node` writes, keyed by database name.
-    pub(crate) fn origins_by_database(&self, node: NodeRef<'m>) -> BTreeMap<String, BTreeSet<String>> {
+    pub(crate) fn origins_by_database(
+        &self,
+        node: NodeSettingsRef<'m>,
+    ) -> BTreeMap<String, BTreeSet<String>> {
         let mut queues = BTreeSet::new();
         match node.definition {
-            NodeDefinition::Agent(agent) => {
+            AgentOrConsumer::Agent(agent) => {
                 for link in &agent.forward {
-                    let Some(database) = RosterDatabase::from_link(link, node.host) else {
+                    let Some(database) = DatabaseIdentity::from_link(link, node.host) else {
                         continue;
                     };
                     for link_queue in link.queues.iter() {
@@ -264,9 +272,9 @@ impl<'m> FeedGraph<'m> {
                     }
                 }
             }
-            NodeDefinition::Consumer(consumer) => {
+            AgentOrConsumer::Consumer(consumer) => {
                 queues.insert((
-                    RosterDatabase::from_database(&consumer.database, node.host).name,
+                    DatabaseIdentity::from_database(&consumer.database, node.host).name,
                     &consumer.queue,
                 ));
             }
@@ -282,7 +290,7 @@ impl<'m> FeedGraph<'m> {
 
     /// Finds the queues that are fed by agents and have competing consumers. Returns the hosting agent or broker and
     /// the consumers of each.
-    pub(crate) fn competing_consumer_groups(&self) -> Vec<(&'m str, Vec<NodeRef<'m>>)> {
+    pub(crate) fn competing_consumer_groups(&self) -> Vec<(&'m str, Vec<NodeSettingsRef<'m>>)> {
         let nodes: HashMap<_, _> = self.mesh.nodes().map(|node| (node.name, node)).collect();
         let sorted_queues: BTreeMap<_, _> = self.subscribers.iter().collect();
 
@@ -290,7 +298,7 @@ impl<'m> FeedGraph<'m> {
         for (&(server, queue), subscribers) in sorted_queues {
             let is_fed =
                 self.forwarded_backlogs.contains_key(&(server, queue)) || self.agents.contains_key(server);
-            if subscribers.len() > 1 && is_fed && !is_broadcast(queue) {
+            if subscribers.len() > 1 && is_fed && !is_topic_or_exchange(queue) {
                 groups.push((server, subscribers.iter().map(|name| nodes[name]).collect()));
             }
         }
@@ -298,7 +306,7 @@ impl<'m> FeedGraph<'m> {
     }
 
     /// The backlogs that deliver to `queue` on `node`, directly or through a broker.
-    fn inbound_backlogs(&self, node: &'m str, queue: &'m str) -> Vec<FeedBacklog<'m>> {
+    fn inbound_backlogs(&self, node: &'m str, queue: &'m str) -> Vec<SenderBacklogRef<'m>> {
         let mut backlogs = self.backlogs_forwarded_to(node, queue).to_vec();
         let Some(servers) = self.subscribed_servers.get(&normalize_node_queue(node, queue)) else {
             return backlogs;
@@ -306,7 +314,7 @@ impl<'m> FeedGraph<'m> {
 
         for &server in servers {
             match self.agents.get(server) {
-                Some(sender) => backlogs.push(FeedBacklog { sender, link: None, queue }),
+                Some(sender) => backlogs.push(SenderBacklogRef { sender, link: None, queue }),
                 // The server is a broker.
                 None => backlogs.extend(self.backlogs_forwarded_to(server, queue)),
             }
@@ -314,7 +322,7 @@ impl<'m> FeedGraph<'m> {
         backlogs
     }
 
-    fn backlogs_forwarded_to(&self, node: &'m str, queue: &'m str) -> &[FeedBacklog<'m>] {
+    fn backlogs_forwarded_to(&self, node: &'m str, queue: &'m str) -> &[SenderBacklogRef<'m>] {
         self.forwarded_backlogs
             .get(&normalize_node_queue(node, queue))
             .map(Vec::as_slice)
@@ -343,7 +351,7 @@ impl<'m> FeedGraph<'m> {
 
     /// The nodes that compete for the messages that `link` sends to `queue`.
     fn competing_consumers(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
-        if is_broadcast(queue) {
+        if is_topic_or_exchange(queue) {
             return Vec::new();
         }
 
@@ -358,19 +366,19 @@ impl<'m> FeedGraph<'m> {
 }
 
 /// Each subscriber of a topic or an exchange gets all messages.
-fn is_broadcast(queue: &str) -> bool {
+fn is_topic_or_exchange(queue: &str) -> bool {
     ["/topic/", "/exchange/"]
         .iter()
         .any(|prefix| queue.starts_with(prefix))
 }
 
 /// The (agent or broker, queue) pairs that `node` subscribes to.
-fn subscribed_queues(node: NodeRef<'_>) -> Vec<NodeQueue<'_>> {
+fn subscribed_queues(node: NodeSettingsRef<'_>) -> Vec<NodeAndQueueName<'_>> {
     match node.definition {
-        NodeDefinition::Agent(agent) => {
+        AgentOrConsumer::Agent(agent) => {
             agent.collect.iter().map(|link| (&*link.from, &*link.queue)).collect()
         }
-        NodeDefinition::Consumer(consumer) => vec![(&consumer.from, &consumer.queue)],
+        AgentOrConsumer::Consumer(consumer) => vec![(&consumer.from, &consumer.queue)],
     }
 }
 
@@ -394,7 +402,7 @@ consumers:
     fn describe_feeds(node: &str) -> Vec<String> {
         let view = Topology::parse(TOPOLOGY_YAML)
             .unwrap_or_else(|errors| panic!("{errors}"))
-            .view_for_node(node);
+            .context_for_node(node);
         let format_feed = |feed: &super::InboundFeed| {
             format!(
                 "{} {}: {} | {}",
@@ -423,11 +431,11 @@ consumers:
     fn a_broker_that_no_node_fetches_from_gets_no_watermarks() {
         let mesh = Topology::parse(TOPOLOGY_YAML).unwrap();
         assert_eq!(
-            Vec::from_iter(mesh.view_for_node("asia").watermarked_backlogs),
+            Vec::from_iter(mesh.context_for_node("asia").watermarked_backlogs),
             ["hubs", "hubs:/queue/billing"]
         );
         assert_eq!(
-            Vec::from_iter(mesh.view_for_node("dmz").watermarked_backlogs),
+            Vec::from_iter(mesh.context_for_node("dmz").watermarked_backlogs),
             ["subscribers:/queue/graphite"]
         );
     }

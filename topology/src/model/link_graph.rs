@@ -79,7 +79,7 @@ impl<'m> LinkGraph<'m> {
     }
 
     /// The agents whose metrics pass through `node`, sorted by name. They include `node` if it is an agent.
-    pub fn origins(&self, node: &str) -> Vec<String> {
+    pub fn origins_passing_through(&self, node: &str) -> Vec<String> {
         let mut visited = HashSet::new();
         let mut stack = vec![node];
         while let Some(node) = stack.pop() {
@@ -99,7 +99,7 @@ impl<'m> LinkGraph<'m> {
     /// The agents whose batches all reach `agent` intact and only through other agents, sorted by name. A gap in their
     /// sequence numbers means that a batch is missing. Excludes paths with alternatives (a failover list, a `match`,
     /// competing consumers or a broker), and paths through rules or a ring.
-    pub fn complete_origins(&self, agent: &str) -> Vec<String> {
+    pub fn origins_with_gapless_sequence(&self, agent: &str) -> Vec<String> {
         let mut complete_origins = BTreeSet::new();
         let mut stack = vec![agent];
         while let Some(receiver) = stack.pop() {
@@ -152,7 +152,11 @@ impl<'m> LinkGraph<'m> {
 
         let mut peers = Vec::new();
         for (&name, &sends_metrics) in clients {
-            let origins = if sends_metrics { self.origins(name) } else { Vec::new() };
+            let origins = if sends_metrics {
+                self.origins_passing_through(name)
+            } else {
+                Vec::new()
+            };
             peers.push(InboundPeer { name: name.to_owned(), origins });
         }
         peers
@@ -231,7 +235,7 @@ consumers: { c: { from: web, graphite: [g] } }";
 
         let collect = |name: &str, index: usize| {
             graph
-                .origins(&mesh.agent(name).unwrap().collect[index].from)
+                .origins_passing_through(&mesh.agent(name).unwrap().collect[index].from)
                 .join(" ")
         };
         assert_eq!(collect("edge", 0), "web");
@@ -283,7 +287,9 @@ consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } 
 
         let mesh = Topology::parse(&(text + consumers)).unwrap();
         assert_eq!(
-            LinkGraph::from_mesh(&mesh).complete_origins("hub").join(" "),
+            LinkGraph::from_mesh(&mesh)
+                .origins_with_gapless_sequence("hub")
+                .join(" "),
             expected,
             "{agents:?} {consumers}"
         );

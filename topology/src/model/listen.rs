@@ -34,7 +34,7 @@ pub enum ListenProtocol {
 
 /// The properties of a [`ListenProtocol`].
 #[derive(Debug)]
-pub struct ProtocolSpec {
+pub struct ListenProtocolSpec {
     /// The protocol.
     pub protocol: ListenProtocol,
     /// The display name used in messages.
@@ -76,8 +76,8 @@ pub enum ListenTransport {
 }
 
 /// All protocols, in the order of [`ListenProtocol`].
-pub const PROTOCOLS: &[ProtocolSpec] = &[
-    ProtocolSpec {
+pub const PROTOCOLS: &[ListenProtocolSpec] = &[
+    ListenProtocolSpec {
         protocol: ListenProtocol::Stomp,
         display_name: "STOMP",
         plain_key: ListenerConfigKey {
@@ -93,7 +93,7 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
         supports_logins: true,
         accepts_metrics: true,
     },
-    ProtocolSpec {
+    ListenProtocolSpec {
         protocol: ListenProtocol::Graphite,
         display_name: "Graphite plaintext",
         plain_key: ListenerConfigKey {
@@ -109,7 +109,7 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
         supports_logins: false,
         accepts_metrics: true,
     },
-    ProtocolSpec {
+    ListenProtocolSpec {
         protocol: ListenProtocol::Post,
         display_name: "POST",
         plain_key: ListenerConfigKey {
@@ -122,7 +122,7 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
         supports_logins: true,
         accepts_metrics: true,
     },
-    ProtocolSpec {
+    ListenProtocolSpec {
         protocol: ListenProtocol::RemoteWrite,
         display_name: "remote write",
         plain_key: ListenerConfigKey {
@@ -135,7 +135,7 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
         supports_logins: true,
         accepts_metrics: true,
     },
-    ProtocolSpec {
+    ListenProtocolSpec {
         protocol: ListenProtocol::Otlp,
         display_name: "OTLP",
         plain_key: ListenerConfigKey {
@@ -148,7 +148,7 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
         supports_logins: true,
         accepts_metrics: true,
     },
-    ProtocolSpec {
+    ListenProtocolSpec {
         protocol: ListenProtocol::Pickle,
         display_name: "pickle",
         plain_key: ListenerConfigKey {
@@ -161,7 +161,7 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
         supports_logins: false,
         accepts_metrics: true,
     },
-    ProtocolSpec {
+    ListenProtocolSpec {
         protocol: ListenProtocol::Unix,
         display_name: "the Unix socket",
         plain_key: ListenerConfigKey {
@@ -174,7 +174,7 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
         supports_logins: false,
         accepts_metrics: true,
     },
-    ProtocolSpec {
+    ListenProtocolSpec {
         protocol: ListenProtocol::Status,
         display_name: "the status endpoints",
         plain_key: ListenerConfigKey {
@@ -198,18 +198,18 @@ pub const HTTP_PORT: u16 = 9613;
 
 impl ListenProtocol {
     /// Its properties.
-    pub fn spec(self) -> &'static ProtocolSpec {
+    pub fn spec(self) -> &'static ListenProtocolSpec {
         &PROTOCOLS[self as usize]
     }
 
     /// Its listener without TLS.
-    pub const fn plain_key(self) -> ListenKey {
-        ListenKey { protocol: self, is_tls: false }
+    pub const fn without_tls(self) -> ListenerScheme {
+        ListenerScheme { protocol: self, is_tls: false }
     }
 
     /// Its listener with TLS. No node has this listener if the protocol lacks TLS.
-    pub const fn tls_key(self) -> ListenKey {
-        ListenKey { protocol: self, is_tls: true }
+    pub const fn with_tls(self) -> ListenerScheme {
+        ListenerScheme { protocol: self, is_tls: true }
     }
 
     /// Lists the protocols that `users` protects, for use in a message.
@@ -226,24 +226,24 @@ impl ListenProtocol {
 
 /// A key under `listen`: a protocol, with or without TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ListenKey {
+pub struct ListenerScheme {
     /// The protocol.
     pub protocol: ListenProtocol,
     /// Whether clients connect with TLS.
     pub is_tls: bool,
 }
 
-impl ListenKey {
+impl ListenerScheme {
     /// All keys allowed under `listen`.
-    pub fn all() -> impl Iterator<Item = ListenKey> {
+    pub fn all() -> impl Iterator<Item = ListenerScheme> {
         PROTOCOLS
             .iter()
-            .flat_map(|spec| [spec.protocol.plain_key(), spec.protocol.tls_key()])
+            .flat_map(|spec| [spec.protocol.without_tls(), spec.protocol.with_tls()])
             .filter(|key| !key.is_tls || key.protocol.spec().tls_key.is_some())
     }
 
     /// The key as written in the file.
-    pub fn name(self) -> &'static str {
+    pub fn config_key(self) -> &'static str {
         let spec = self.protocol.spec();
         match spec.tls_key {
             Some(tls_key) if self.is_tls => tls_key.name,
@@ -252,9 +252,9 @@ impl ListenKey {
     }
 }
 
-impl fmt::Display for ListenKey {
+impl fmt::Display for ListenerScheme {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        f.write_str(self.config_key())
     }
 }
 
@@ -262,7 +262,7 @@ impl fmt::Display for ListenKey {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ListenSettings {
     /// The listeners with a port.
-    pub ports: BTreeSet<(ListenKey, SocketAddr)>,
+    pub ports: BTreeSet<(ListenerScheme, SocketAddr)>,
     /// The path of the listener for [`ListenProtocol::Unix`].
     pub unix: Option<PathBuf>,
     /// Whether UDP is disabled, leaving the UDP port free for other programs.
@@ -271,12 +271,12 @@ pub struct ListenSettings {
 
 impl ListenSettings {
     /// Whether the listener `key` also accepts UDP.
-    pub fn has_udp(&self, key: ListenKey) -> bool {
+    pub fn has_udp(&self, key: ListenerScheme) -> bool {
         key.protocol.spec().transport == ListenTransport::TcpAndUdp && !key.is_tls && !self.is_udp_disabled
     }
 
     /// The addresses of the listener `key`.
-    pub fn addresses_for_key(&self, key: ListenKey) -> impl Iterator<Item = SocketAddr> {
+    pub fn addresses_for_scheme(&self, key: ListenerScheme) -> impl Iterator<Item = SocketAddr> {
         self.ports
             .iter()
             .filter(move |(port_key, _)| *port_key == key)
@@ -285,12 +285,12 @@ impl ListenSettings {
 
     /// The address of the listener for `protocol` without TLS.
     pub fn plain_address(&self, protocol: ListenProtocol) -> Option<SocketAddr> {
-        self.addresses_for_key(protocol.plain_key()).next()
+        self.addresses_for_scheme(protocol.without_tls()).next()
     }
 
     /// The address of the listener for `protocol` with TLS.
     pub fn tls_address(&self, protocol: ListenProtocol) -> Option<SocketAddr> {
-        self.addresses_for_key(protocol.tls_key()).next()
+        self.addresses_for_scheme(protocol.with_tls()).next()
     }
 
     /// The addresses of both listeners for `protocol`. The one without TLS comes first.

@@ -7,21 +7,21 @@ use super::Endpoint;
 
 /// A machine, as the topology describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Machine {
+pub(crate) enum MachineIdentity {
     /// The machine of all nodes that have no `host`, or a loopback one.
     Unnamed,
     /// A machine with a name, in lower case.
     Named(String),
 }
 
-impl Machine {
+impl MachineIdentity {
     /// The machine that a node with this `host` runs on.
-    pub(crate) fn from_host(host: Option<&str>) -> Machine {
+    pub(crate) fn from_host(host: Option<&str>) -> MachineIdentity {
         match host {
             Some(host) if !is_loopback(host) => {
-                Machine::Named(host.trim_end_matches('.').to_ascii_lowercase())
+                MachineIdentity::Named(host.trim_end_matches('.').to_ascii_lowercase())
             }
-            _ => Machine::Unnamed,
+            _ => MachineIdentity::Unnamed,
         }
     }
 }
@@ -42,7 +42,8 @@ fn reaches_listener(
     let target_ip = target.parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
 
     if is_loopback(target) {
-        let is_same_machine = Machine::from_host(client_host) == Machine::from_host(server_host);
+        let is_same_machine =
+            MachineIdentity::from_host(client_host) == MachineIdentity::from_host(server_host);
         let is_same_address = match target_ip {
             Some(ip) => ip == bound_ip,
             None => bound_ip.is_loopback(),
@@ -53,13 +54,14 @@ fn reaches_listener(
     if target_ip == Some(bound_ip) {
         return true;
     }
-    !bound_ip.is_loopback() && Machine::from_host(Some(target)) == Machine::from_host(server_host)
+    !bound_ip.is_loopback()
+        && MachineIdentity::from_host(Some(target)) == MachineIdentity::from_host(server_host)
 }
 
 /// Looks up listeners by address without a linear search. `T` describes a listener.
 pub(crate) struct ListenerIndex<'h, T> {
     listeners: Vec<IndexedListener<'h, T>>,
-    by_machine: HashMap<(Machine, u16), Vec<usize>>,
+    by_machine: HashMap<(MachineIdentity, u16), Vec<usize>>,
     by_address: HashMap<(IpAddr, u16), Vec<usize>>,
 }
 
@@ -82,7 +84,7 @@ impl<'h, T> ListenerIndex<'h, T> {
             let ip = address.ip().to_canonical();
             index
                 .by_machine
-                .entry((Machine::from_host(host), address.port()))
+                .entry((MachineIdentity::from_host(host), address.port()))
                 .or_default()
                 .push(position);
             index
@@ -120,9 +122,9 @@ impl<'h, T> ListenerIndex<'h, T> {
         let Endpoint { host, port } = endpoint;
         let is_local = is_loopback(host);
         let machine = if is_local {
-            Machine::from_host(client_host)
+            MachineIdentity::from_host(client_host)
         } else {
-            Machine::from_host(Some(host))
+            MachineIdentity::from_host(Some(host))
         };
 
         let mut candidates = self.by_machine.get(&(machine, *port)).cloned().unwrap_or_default();

@@ -11,10 +11,10 @@ pub const LABELS_AS_WRITTEN_PLACEHOLDER: &str = "labels_as_written";
 
 /// A metric name template, created by `check`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NameTemplate(pub(crate) Vec<NameTemplatePart>);
+pub struct MetricNameTemplate(pub(crate) Vec<MetricNameTemplatePart>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum NameTemplatePart {
+pub(crate) enum MetricNameTemplatePart {
     Text(String),
     /// The host name with dots replaced by `_`: `web1_example_net`.
     Host,
@@ -26,14 +26,14 @@ pub(crate) enum NameTemplatePart {
     Placeholder(String),
 }
 
-impl NameTemplate {
+impl MetricNameTemplate {
     /// Appends a metric name for `host` to `line`. `write_value` appends the value of a placeholder. If the value is
     /// empty, its separator dot is omitted too.
     pub fn write_name(&self, host: &str, line: &mut String, mut write_value: impl FnMut(&str, &mut String)) {
         let name_start = line.len();
         for part in &self.0 {
             match part {
-                NameTemplatePart::Text(text) => {
+                MetricNameTemplatePart::Text(text) => {
                     let is_segment_start = line.len() == name_start || line.ends_with('.');
                     line.push_str(if is_segment_start {
                         text.trim_start_matches('.')
@@ -41,18 +41,18 @@ impl NameTemplate {
                         text
                     });
                 }
-                NameTemplatePart::Host => write_name_segment(host, line),
+                MetricNameTemplatePart::Host => write_sanitized_segment(host, line),
                 // An IP address cannot be meaningfully shortened or reversed.
-                NameTemplatePart::ShortHost | NameTemplatePart::ReversedHost
+                MetricNameTemplatePart::ShortHost | MetricNameTemplatePart::ReversedHost
                     if host.parse::<IpAddr>().is_ok() =>
                 {
-                    write_name_segment(host, line);
+                    write_sanitized_segment(host, line);
                 }
-                NameTemplatePart::ShortHost => {
-                    write_name_segment(host.split('.').next().unwrap_or_default(), line)
+                MetricNameTemplatePart::ShortHost => {
+                    write_sanitized_segment(host.split('.').next().unwrap_or_default(), line)
                 }
-                NameTemplatePart::ReversedHost => write_dotted_path(host.rsplit('.'), line),
-                NameTemplatePart::Placeholder(name) => write_value(name, line),
+                MetricNameTemplatePart::ReversedHost => write_dotted_path(host.rsplit('.'), line),
+                MetricNameTemplatePart::Placeholder(name) => write_value(name, line),
             }
         }
 
@@ -64,7 +64,7 @@ impl NameTemplate {
     pub fn has_placeholder(&self, placeholder: &str) -> bool {
         self.0
             .iter()
-            .any(|part| matches!(part, NameTemplatePart::Placeholder(name) if name == placeholder))
+            .any(|part| matches!(part, MetricNameTemplatePart::Placeholder(name) if name == placeholder))
     }
 }
 
@@ -74,13 +74,13 @@ pub fn write_dotted_path<'a>(segments: impl Iterator<Item = &'a str>, line: &mut
         if index > 0 {
             line.push('.');
         }
-        write_name_segment(segment, line);
+        write_sanitized_segment(segment, line);
     }
 }
 
 /// Appends one name segment. ASCII punctuation and invisible characters are unsafe in Graphite and are replaced with
 /// `_`.
-pub fn write_name_segment(segment: &str, line: &mut String) {
+pub fn write_sanitized_segment(segment: &str, line: &mut String) {
     let is_safe = |char: char| match char {
         '-' | '_' => true,
         char::REPLACEMENT_CHARACTER => false,
@@ -106,7 +106,7 @@ mod tests {
         name.write_name("web1.example.net", &mut line, |placeholder, line| match placeholder {
             "category" => {}
             "plugin" => write_dotted_path("disk.sda 1".split('.'), line),
-            _ => write_name_segment(placeholder, line),
+            _ => write_sanitized_segment(placeholder, line),
         });
 
         assert_eq!(line, expected);

@@ -4,7 +4,7 @@ use super::{Agent, Consumer, ListenSettings, Mesh, Rule, TlsClientSettings, TlsS
 
 /// The settings that agents and consumers share.
 #[derive(Debug, Clone, Copy)]
-pub struct NodeRef<'m> {
+pub struct NodeSettingsRef<'m> {
     /// Its name.
     pub name: &'m str,
     /// The region of an agent.
@@ -18,12 +18,12 @@ pub struct NodeRef<'m> {
     /// Its rules, in order.
     pub rules: &'m [Rule],
     /// All its settings.
-    pub definition: NodeDefinition<'m>,
+    pub definition: AgentOrConsumer<'m>,
 }
 
 /// The full configuration of a node.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum NodeDefinition<'m> {
+pub enum AgentOrConsumer<'m> {
     /// An agent, or a consumer with a ring.
     Agent(&'m Agent),
     /// A consumer without a ring.
@@ -32,14 +32,14 @@ pub enum NodeDefinition<'m> {
 
 impl Mesh {
     /// The agents, then the consumers.
-    pub fn nodes(&self) -> impl Iterator<Item = NodeRef<'_>> {
-        let agents = self.agents.iter().map(NodeRef::from_agent);
-        let consumers = self.consumers.iter().map(NodeRef::from_consumer);
+    pub fn nodes(&self) -> impl Iterator<Item = NodeSettingsRef<'_>> {
+        let agents = self.agents.iter().map(NodeSettingsRef::from_agent);
+        let consumers = self.consumers.iter().map(NodeSettingsRef::from_consumer);
         agents.chain(consumers)
     }
 }
 
-impl<'m> NodeRef<'m> {
+impl<'m> NodeSettingsRef<'m> {
     fn from_agent(agent: &'m Agent) -> Self {
         Self {
             name: &agent.name,
@@ -48,7 +48,7 @@ impl<'m> NodeRef<'m> {
             listen: &agent.listen,
             tls: agent.tls.as_ref(),
             rules: &agent.rules,
-            definition: NodeDefinition::Agent(agent),
+            definition: AgentOrConsumer::Agent(agent),
         }
     }
 
@@ -60,22 +60,22 @@ impl<'m> NodeRef<'m> {
             listen: &consumer.listen,
             tls: consumer.tls.as_ref(),
             rules: &consumer.rules,
-            definition: NodeDefinition::Consumer(consumer),
+            definition: AgentOrConsumer::Consumer(consumer),
         }
     }
 
     /// The TLS settings for querying other nodes.
     pub fn client_tls(&self) -> &'m TlsClientSettings {
         match self.definition {
-            NodeDefinition::Agent(agent) => &agent.client_tls,
-            NodeDefinition::Consumer(consumer) => &consumer.client_tls,
+            AgentOrConsumer::Agent(agent) => &agent.client_tls,
+            AgentOrConsumer::Consumer(consumer) => &consumer.client_tls,
         }
     }
 
     /// Its key in the topology file.
     pub(crate) fn key_path(&self) -> String {
         let section = match self.definition {
-            NodeDefinition::Agent(agent) if !agent.is_consumer => "agents",
+            AgentOrConsumer::Agent(agent) if !agent.is_consumer => "agents",
             _ => "consumers",
         };
         format!("{section}.{}", self.name)
@@ -84,8 +84,8 @@ impl<'m> NodeRef<'m> {
     /// Its systemd unit.
     pub fn systemd_unit(&self) -> String {
         match self.definition {
-            NodeDefinition::Agent(agent) => agent.systemd_unit(),
-            NodeDefinition::Consumer(_) => format!("packetboat-consumer@{}", self.name),
+            AgentOrConsumer::Agent(agent) => agent.systemd_unit(),
+            AgentOrConsumer::Consumer(_) => format!("packetboat-consumer@{}", self.name),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The settings for converting OpenTelemetry metrics to series.
 
-use super::NameTemplate;
+use super::MetricNameTemplate;
 
 /// How an agent converts OpenTelemetry metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,5 +22,5 @@ pub enum OtlpNamingScheme {
     /// Names and attribute keys are preserved.
     Unchanged,
     /// Dotted paths without labels.
-    Path(NameTemplate),
+    Path(MetricNameTemplate),
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use smallvec::{SmallVec, smallvec};
 
 use super::name_regex::NameRegex;
-use crate::exporter_label::{EncodedSeriesName, SeriesNameView};
+use crate::exporter_label::{EncodedSeriesName, SeriesNameSpelling};
 
 /// The byte ranges captured by a pattern's wildcards or groups.
 pub(super) type CaptureRanges = SmallVec<[Range<usize>; 4]>;
@@ -115,8 +115,8 @@ impl NamePattern {
     }
 
     /// The first view of `name` that matches.
-    pub(super) fn matching_view(&self, name: &EncodedSeriesName<'_>) -> Option<SeriesNameView> {
-        SeriesNameView::ALL
+    pub(super) fn matching_view(&self, name: &EncodedSeriesName<'_>) -> Option<SeriesNameSpelling> {
+        SeriesNameSpelling::ALL
             .into_iter()
             .find(|&view| self.matches_text(name.render(view).as_bytes()))
     }

@@ -9,7 +9,7 @@ use regex_automata::{Anchored, MatchKind};
 
 use super::NamePattern;
 use super::pattern::strip_tags;
-use crate::exporter_label::{EncodedSeriesName, SeriesNameView};
+use crate::exporter_label::{EncodedSeriesName, SeriesNameSpelling};
 
 /// Each DFA state lists all patterns that can still match, so memory grows quadratically with the group size.
 const MAX_PATTERNS_PER_GROUP: usize = 64;
@@ -18,13 +18,13 @@ const MAX_DFA_CACHE_BYTES: usize = 1 << 20;
 
 /// Patterns in order.
 #[derive(Debug)]
-pub struct PatternList {
-    glob_groups: Vec<GlobGroup>,
+pub struct PatternListMatcher {
+    glob_groups: Vec<CompiledGlobSet>,
     /// The regular expressions and their indices. Each has its own automaton.
     regexes: Vec<(usize, NamePattern)>,
 }
 
-impl PatternList {
+impl PatternListMatcher {
     /// Compiles `patterns`, which takes about 15 µs per pattern.
     pub fn new<'p>(patterns: impl Iterator<Item = &'p NamePattern>) -> Self {
         let (regexes, globs): (Vec<_>, Vec<_>) = patterns
@@ -32,7 +32,10 @@ impl PatternList {
             .enumerate()
             .partition(|(_, pattern)| pattern.is_regex());
         Self {
-            glob_groups: globs.chunks(MAX_PATTERNS_PER_GROUP).map(GlobGroup::new).collect(),
+            glob_groups: globs
+                .chunks(MAX_PATTERNS_PER_GROUP)
+                .map(CompiledGlobSet::new)
+                .collect(),
             regexes,
         }
     }
@@ -46,7 +49,7 @@ impl PatternList {
         if path.contains(&b'%')
             && let Some(encoded_name) = EncodedSeriesName::parse(name)
         {
-            let sent_name = encoded_name.render(SeriesNameView::Original);
+            let sent_name = encoded_name.render(SeriesNameSpelling::Original);
             if let Some(index) = self.first_matching_glob(min_index, strip_tags(sent_name.as_bytes())) {
                 keep_lowest(&mut first_glob, index);
             }
@@ -72,14 +75,14 @@ impl PatternList {
 
 /// Globs that share one automaton.
 #[derive(Debug)]
-struct GlobGroup {
+struct CompiledGlobSet {
     /// The indices of its patterns in the list.
     pattern_indices: Vec<usize>,
     automaton: DFA,
     cache: Cache,
 }
 
-impl GlobGroup {
+impl CompiledGlobSet {
     #[expect(clippy::expect_used, reason = "the generated syntax is always valid, and no limit is set")]
     fn new(patterns: &[(usize, NamePattern)]) -> Self {
         let indices = patterns.iter().map(|(index, _)| *index).collect();
@@ -129,19 +132,19 @@ impl GlobGroup {
                 return first_match;
             }
             if state.is_match() {
-                self.record_matches(state, min_index, &mut first_match);
+                self.update_first_match(state, min_index, &mut first_match);
             }
         }
 
         state = self.automaton.next_eoi_state(&mut self.cache, state).expect(NO_ERROR);
         if state.is_match() {
-            self.record_matches(state, min_index, &mut first_match);
+            self.update_first_match(state, min_index, &mut first_match);
         }
         first_match
     }
 
     /// Lowers `first_match` to the first pattern at or after `min_index` that matches in `state`.
-    fn record_matches(&self, state: LazyStateID, min_index: usize, first_match: &mut Option<usize>) {
+    fn update_first_match(&self, state: LazyStateID, min_index: usize, first_match: &mut Option<usize>) {
         for match_index in 0..self.automaton.match_len(&self.cache, state) {
             let pattern_id = self.automaton.match_pattern(&self.cache, state, match_index);
             let index = self.pattern_indices[pattern_id.as_usize()];
@@ -196,7 +199,7 @@ mod tests {
             let padding = vec!["x".to_owned(); MAX_PATTERNS_PER_GROUP - 4];
             let patterns: Vec<_> = padding.iter().chain(&texts).flat_map(|text| NamePattern::parse(text)).collect();
             let min_index = min_index + padding.len();
-            let mut list = PatternList::new(patterns.iter());
+            let mut list = PatternListMatcher::new(patterns.iter());
 
             for name in names {
                 let expected = (min_index..patterns.len()).find(|&index| patterns[index].matches(&name));
@@ -211,7 +214,7 @@ mod tests {
             .map(|number| format!("**.n{number}.*"))
             .chain(["a*".repeat(20_000)]);
         let patterns: Vec<_> = texts.map(|text| NamePattern::parse(&text).unwrap()).collect();
-        assert_eq!(PatternList::new(patterns.iter()).first_match(0, b"web.n9999.load"), Some(9999));
+        assert_eq!(PatternListMatcher::new(patterns.iter()).first_match(0, b"web.n9999.load"), Some(9999));
     }
 
     #[test]
@@ -223,7 +226,7 @@ mod tests {
             .iter()
             .map(|word| NamePattern::parse(&format!("**.{word}.**")).unwrap())
             .collect();
-        let mut list = PatternList::new(patterns.iter());
+        let mut list = PatternListMatcher::new(patterns.iter());
 
         for (number, word) in words.iter().enumerate() {
             assert_eq!(list.first_match(0, format!("web.{word}.load").as_bytes()), Some(number));

@@ -10,12 +10,15 @@ use crate::names::escape_for_message;
 const MAX_NAME_BYTES: usize = 64 * 1024;
 
 /// The capture group modifiers, as in `${1:lower}`, and their per-byte transformations.
-const GROUP_MODIFIERS: [(&str, ByteModifier); 3] =
-    [("lower", u8::make_ascii_lowercase), ("upper", u8::make_ascii_uppercase), ("nodots", replace_dot)];
+const GROUP_MODIFIERS: [(&str, CaptureByteTransform); 3] = [
+    ("lower", u8::make_ascii_lowercase),
+    ("upper", u8::make_ascii_uppercase),
+    ("nodots", replace_dot_with_underscore),
+];
 
-type ByteModifier = fn(&mut u8);
+type CaptureByteTransform = fn(&mut u8);
 
-fn replace_dot(byte: &mut u8) {
+fn replace_dot_with_underscore(byte: &mut u8) {
     if *byte == b'.' {
         *byte = b'_';
     }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use super::{
-    Database, Endpoint, FeedGraph, Link, ListenProtocol, Machine, ManagementApi, Mesh, NodeDefinition,
-    NodeRef, Upstream,
+    AgentOrConsumer, DatabaseUpstream, Endpoint, Link, ListenProtocol, MachineIdentity, Mesh,
+    NodeSettingsRef, QueueFeedGraph, RabbitMqApiSettings, Upstream,
 };
 
 /// All nodes of a mesh, by kind and in file order.
@@ -39,7 +39,7 @@ pub struct RosterMember {
     /// The (agent or broker, queue) pairs that it subscribes to.
     pub subscriptions: Box<[(String, String)]>,
     /// The databases that it writes to, sorted.
-    pub databases: Box<[RosterDatabase]>,
+    pub databases: Box<[DatabaseIdentity]>,
     /// The origins whose metrics it writes, keyed by database name.
     pub origins_by_database: BTreeMap<String, BTreeSet<String>>,
     /// Identifies the broker queue of a consumer that stores no metrics itself. The watermark of any one consumer in
@@ -49,16 +49,16 @@ pub struct RosterMember {
 
 /// A database. A ring counts as one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-pub struct RosterDatabase {
-    /// See [`Database::kind_name`].
+pub struct DatabaseIdentity {
+    /// See [`DatabaseUpstream::kind_name`].
     pub kind: &'static str,
     /// Its address. It is the same for all nodes that write there.
     pub name: String,
 }
 
-impl RosterDatabase {
+impl DatabaseIdentity {
     /// Describes an unsharded database that a node on `host` writes to.
-    pub fn from_database(database: &Database, host: Option<&str>) -> Self {
+    pub fn from_database(database: &DatabaseUpstream, host: Option<&str>) -> Self {
         let addresses: BTreeSet<_> = database
             .endpoints()
             .iter()
@@ -86,8 +86,10 @@ impl RosterDatabase {
 
 /// The mesh-wide address of `endpoint` as used by a node on `host`. Loopback is replaced with the host name.
 fn mesh_wide_address(endpoint: &Endpoint, host: Option<&str>) -> String {
-    match (Machine::from_host(Some(&endpoint.host)), Machine::from_host(host)) {
-        (Machine::Unnamed, Machine::Named(host)) => Endpoint { host, port: endpoint.port }.to_string(),
+    match (MachineIdentity::from_host(Some(&endpoint.host)), MachineIdentity::from_host(host)) {
+        (MachineIdentity::Unnamed, MachineIdentity::Named(host)) => {
+            Endpoint { host, port: endpoint.port }.to_string()
+        }
         _ => endpoint.to_string(),
     }
 }
@@ -100,7 +102,7 @@ pub struct RosterBroker {
     /// Its virtual host.
     pub vhost: String,
     /// Its management API.
-    pub management: Option<ManagementApi>,
+    pub management: Option<RabbitMqApiSettings>,
     /// The destinations that nodes send to or subscribe to, sorted.
     pub queues: Vec<String>,
 }
@@ -108,7 +110,7 @@ pub struct RosterBroker {
 impl Mesh {
     /// All its nodes.
     pub fn roster(&self) -> MeshRoster {
-        let feeds = FeedGraph::from_mesh(self);
+        let feeds = QueueFeedGraph::from_mesh(self);
         let members: Vec<_> = self
             .nodes()
             .map(|node| RosterMember::from_node(node, &feeds))
@@ -145,21 +147,21 @@ impl Mesh {
 impl RosterMember {
     /// The name of its machine, in lower case. `None`: the machine of all nodes that have no `host`, or a loopback one.
     pub fn machine_name(&self) -> Option<String> {
-        match Machine::from_host(self.host.as_deref()) {
-            Machine::Named(name) => Some(name),
-            Machine::Unnamed => None,
+        match MachineIdentity::from_host(self.host.as_deref()) {
+            MachineIdentity::Named(name) => Some(name),
+            MachineIdentity::Unnamed => None,
         }
     }
 
-    fn from_node<'m>(node: NodeRef<'m>, feeds: &FeedGraph<'m>) -> Self {
+    fn from_node<'m>(node: NodeSettingsRef<'m>, feeds: &QueueFeedGraph<'m>) -> Self {
         let mut next_hops = BTreeSet::new();
         let mut subscriptions = Vec::new();
         let mut databases = BTreeSet::new();
         match node.definition {
-            NodeDefinition::Agent(agent) => {
+            AgentOrConsumer::Agent(agent) => {
                 for link in &agent.forward {
                     next_hops.extend(link.to.iter().cloned());
-                    if let Some(database) = RosterDatabase::from_link(link, node.host) {
+                    if let Some(database) = DatabaseIdentity::from_link(link, node.host) {
                         databases.insert(database);
                     }
                 }
@@ -167,15 +169,15 @@ impl RosterMember {
                     subscriptions.push((link.from.clone(), link.queue.clone()));
                 }
             }
-            NodeDefinition::Consumer(consumer) => {
+            AgentOrConsumer::Consumer(consumer) => {
                 subscriptions.push((consumer.from.clone(), consumer.queue.clone()));
-                databases.insert(RosterDatabase::from_database(&consumer.database, node.host));
+                databases.insert(DatabaseIdentity::from_database(&consumer.database, node.host));
             }
         }
 
         Self {
             name: node.name.to_owned(),
-            is_consumer: matches!(node.definition, NodeDefinition::Consumer(_)),
+            is_consumer: matches!(node.definition, AgentOrConsumer::Consumer(_)),
             region: node.region.map(str::to_owned),
             host: node.host.map(str::to_owned),
             http: node.listen.plain_address(ListenProtocol::Status),

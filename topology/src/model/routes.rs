@@ -23,7 +23,7 @@ const MAX_UNION_SETS: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoutableLink {
     /// The caller's index for the link.
-    pub link: usize,
+    pub index: usize,
     /// Selects the metrics for this link.
     pub filter: LinkFilter,
     /// The shard, if the link belongs to a ring. The links of a ring must be adjacent and in shard order.
@@ -32,23 +32,23 @@ pub struct RoutableLink {
 
 /// The routes of one queue.
 #[derive(Debug, Clone, Default)]
-pub struct RoutingTable {
+pub struct MetricLinkRouter {
     link_sets: Vec<Vec<usize>>,
-    branches: Vec<RouteBranch>,
+    branches: Vec<LinkRouterBranch>,
     /// Maps a set and the set of a later branch to their union.
     unions: HashMap<(usize, usize), usize>,
 }
 
 /// A ring, or links that always get the same metrics.
 #[derive(Debug, Clone)]
-struct RouteBranch {
+struct LinkRouterBranch {
     filter: LinkFilter,
     ring: Option<Arc<HashRing>>,
     /// The index of its link set. For a ring, the first of the shards' consecutive sets.
     set_index: usize,
 }
 
-impl RoutingTable {
+impl MetricLinkRouter {
     /// Builds the routes for `links`, which must be in file order.
     pub fn new(links: &[RoutableLink]) -> Self {
         let mut routes = Self::default();
@@ -56,7 +56,7 @@ impl RoutingTable {
             .iter()
             .all(|link| !link.filter.depends_on_names() && link.ring.is_none())
         {
-            routes.add_links(&LinkFilter::default(), None, links.iter().map(|link| link.link).collect());
+            routes.add_links(&LinkFilter::default(), None, links.iter().map(|link| link.index).collect());
             return routes;
         }
 
@@ -64,7 +64,7 @@ impl RoutingTable {
         let mut links: Vec<_> = links.iter().collect();
         links.sort_by_key(|link| (is_optional_branch(&link.filter), link.filter.is_exclusive()));
         for link in links {
-            routes.add_links(&link.filter, link.ring.as_ref(), vec![link.link]);
+            routes.add_links(&link.filter, link.ring.as_ref(), vec![link.index]);
         }
 
         routes.add_union_sets();
@@ -77,7 +77,7 @@ impl RoutingTable {
     /// Adds `links` to their branch, or to a new one.
     fn add_links(&mut self, filter: &LinkFilter, ring_shard: Option<&RingShard>, links: Vec<usize>) {
         let can_share_branch = ring_shard.is_none() && !filter.is_exclusive();
-        let has_same_filter = |branch: &&RouteBranch| branch.ring.is_none() && branch.filter == *filter;
+        let has_same_filter = |branch: &&LinkRouterBranch| branch.ring.is_none() && branch.filter == *filter;
         if can_share_branch && let Some(branch) = self.branches.iter().find(has_same_filter) {
             self.link_sets[branch.set_index].extend(links);
             return;
@@ -86,7 +86,7 @@ impl RoutingTable {
         // All shards of a ring belong to the branch of its first shard.
         if ring_shard.is_none_or(|ring_shard| ring_shard.shard == 0) {
             let ring = ring_shard.map(|ring_shard| Arc::clone(&ring_shard.ring));
-            self.branches.push(RouteBranch {
+            self.branches.push(LinkRouterBranch {
                 filter: filter.clone(),
                 ring,
                 set_index: self.link_sets.len(),
@@ -132,7 +132,7 @@ impl RoutingTable {
     }
 
     /// The link sets that receive every metric, each with the changes to its tags. `None` if that depends on the name.
-    pub fn unconditional_sets(&self) -> Option<Vec<(usize, TagEdits)>> {
+    pub fn name_independent_link_sets(&self) -> Option<Vec<(usize, TagEdits)>> {
         if self
             .branches
             .iter()
@@ -190,7 +190,7 @@ impl RoutingTable {
         sets
     }
 
-    fn branches_for_name(&self, name: &[u8]) -> impl Iterator<Item = &RouteBranch> {
+    fn branches_for_name(&self, name: &[u8]) -> impl Iterator<Item = &LinkRouterBranch> {
         let first_match = self
             .branches
             .iter()
@@ -244,13 +244,9 @@ mod tests {
 
         let mut links = Vec::new();
         for (index, link) in mesh.agents[0].forward.iter().enumerate() {
-            links.push(RoutableLink {
-                link: index,
-                filter: link.filter.clone(),
-                ring: link.ring.clone(),
-            });
+            links.push(RoutableLink { index, filter: link.filter.clone(), ring: link.ring.clone() });
         }
-        let routes = RoutingTable::new(&links);
+        let routes = MetricLinkRouter::new(&links);
 
         let sets = routes.link_sets_for_name(name.as_bytes()).into_iter();
         sets.map(|(set, name)| format!("{:?} {}", routes.link_sets[set], name.escape_ascii()))

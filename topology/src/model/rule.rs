@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::pattern::strip_tags;
 use super::{NamePattern, RenameTemplate};
-use crate::exporter_label::{EncodedSeriesName, SeriesNameView, TagEdits};
+use crate::exporter_label::{EncodedSeriesName, SeriesNameSpelling, TagEdits};
 
 /// One rule of an agent, a consumer or a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,7 +94,9 @@ pub fn apply_rules<'n>(
                 |old_name| template.replace_matches(old_name, &rule.pattern),
             ),
             RuleAction::Clean(allowed_chars) => sanitize_name(&name, allowed_chars),
-            RuleAction::SortTags => edit_stored_name(&name, |_| Some(SeriesNameView::Graphite), sort_tags),
+            RuleAction::SortTags => {
+                edit_stored_name(&name, |_| Some(SeriesNameSpelling::Graphite), sort_tags)
+            }
             RuleAction::Tag(edits) => edits.apply(&name),
         };
         if new_name != *name {
@@ -136,7 +138,7 @@ pub fn split_final_tag_edits(rules: &[Rule]) -> (&[Rule], TagEdits) {
 /// Applies `edit` to a stored name. If the name has internal tags, `edit` gets the view that `choose_view` returns.
 fn edit_stored_name(
     name: &[u8],
-    choose_view: impl FnOnce(&EncodedSeriesName<'_>) -> Option<SeriesNameView>,
+    choose_view: impl FnOnce(&EncodedSeriesName<'_>) -> Option<SeriesNameSpelling>,
     edit: impl FnOnce(&[u8]) -> Vec<u8>,
 ) -> Vec<u8> {
     let Some(encoded_name) = EncodedSeriesName::parse(name) else {

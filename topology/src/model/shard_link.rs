@@ -47,7 +47,7 @@ impl<'n> ShardLinkName<'n> {
 }
 
 /// Whether a new shard (the second argument) may be the successor of a removed shard (the first).
-type SuccessorTest = fn(ShardLinkName<'_>, ShardLinkName<'_>) -> bool;
+type ShardSuccessorPredicate = fn(ShardLinkName<'_>, ShardLinkName<'_>) -> bool;
 
 /// Finds the new shards that inherit the backlogs of the removed shards. Links are given as (id, name) and must all
 /// carry the same queue. Returns (old, new) id pairs. A backlog never moves between a shard and another kind of link,
@@ -56,7 +56,7 @@ pub fn find_shard_successors<'n, Id: Copy>(
     removed_links: impl Iterator<Item = (Id, &'n str)>,
     new_links: impl Iterator<Item = (Id, &'n str)>,
 ) -> Vec<(Id, Id)> {
-    let successor_tests: [SuccessorTest; 3] = [
+    let successor_tests: [ShardSuccessorPredicate; 3] = [
         // The ring was renamed.
         |old, new| (old.host, old.port, old.instance) == (new.host, new.port, new.instance),
         // The shard's port changed.
@@ -85,7 +85,7 @@ pub fn find_shard_successors<'n, Id: Copy>(
 fn find_unambiguous_pair<Id>(
     old_shards: &[(Id, ShardLinkName<'_>)],
     new_shards: &[(Id, ShardLinkName<'_>)],
-    is_successor: SuccessorTest,
+    is_successor: ShardSuccessorPredicate,
 ) -> Option<(usize, usize)> {
     for (old_index, &(_, old_shard)) in old_shards.iter().enumerate() {
         let Some(new_index) = find_unique_shard(new_shards, |shard| is_successor(old_shard, shard)) else {

@@ -128,7 +128,7 @@ pub enum Upstream {
     /// A broker or another agent.
     Stomp(StompUpstream),
     /// A database, without a broker in between.
-    Database(Database),
+    Database(DatabaseUpstream),
 }
 
 /// A STOMP upstream without endpoints, used as a placeholder until node names are resolved.
@@ -140,7 +140,7 @@ impl Default for Upstream {
 
 impl Upstream {
     /// The database, if it is one.
-    pub fn database(&self) -> Option<&Database> {
+    pub fn database(&self) -> Option<&DatabaseUpstream> {
         match self {
             Self::Stomp(_) => None,
             Self::Database(database) => Some(database),
@@ -161,22 +161,22 @@ impl Upstream {
     pub fn tls(&self) -> Option<&TlsClientSettings> {
         match self {
             Self::Stomp(upstream) => upstream.tls.as_ref(),
-            Self::Database(Database::Graphite(_)) => None,
-            Self::Database(Database::Prometheus(prometheus)) => Some(&prometheus.tls),
+            Self::Database(DatabaseUpstream::Graphite(_)) => None,
+            Self::Database(DatabaseUpstream::Prometheus(prometheus)) => Some(&prometheus.tls),
         }
     }
 }
 
 /// A metrics database. Callers use its methods, so that they need no change when a variant is added.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Database {
+pub enum DatabaseUpstream {
     /// Graphite.
     Graphite(GraphiteUpstream),
     /// Prometheus, or another database that accepts remote write.
     Prometheus(PrometheusUpstream),
 }
 
-impl Database {
+impl DatabaseUpstream {
     /// The settings of a Graphite database.
     pub fn graphite(&self) -> Option<&GraphiteUpstream> {
         match self {
@@ -241,7 +241,7 @@ pub struct PrometheusUpstream {
     pub headers: Vec<(String, String)>,
     /// Label templates. The first match wins. A name that matches none is left unchanged.
     pub labels: Vec<LabelTemplate>,
-    /// `None`: the node connects directly to the database. Boxed to keep [`Database`] small.
+    /// `None`: the node connects directly to the database. Boxed to keep [`DatabaseUpstream`] small.
     pub proxy: Option<Box<Proxy>>,
 }
 
@@ -259,12 +259,12 @@ pub struct GraphiteUpstream {
     /// How far back deliveries are replayed after a server has restarted. `None` disables automatic replays.
     pub replay_window: Option<Duration>,
     /// Where to read carbon's drop counters.
-    pub web: Option<Box<GraphiteWeb>>,
+    pub web: Option<Box<GraphiteWebSettings>>,
 }
 
 /// Connection settings for the render API of graphite-web.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GraphiteWeb {
+pub struct GraphiteWebSettings {
     /// The URL, without `/render`.
     pub url: HttpUrl,
     /// The user for basic authentication.

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    FeedGraph, InboundFeed, InboundPeer, LinkGraph, LinkPacing, Mesh, MeshRoster, Queue, SendingPeer,
+    InboundFeed, InboundPeer, LinkGraph, LinkPacing, Mesh, MeshRoster, QueueFeedGraph, QueueSettings,
+    SendingPeer,
 };
 
 /// A node's view of its mesh, excluding its own entry. For a consumer, only the first five fields are populated.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct MeshView {
+pub struct NodeMeshContext {
     /// The name of the mesh.
     pub name: String,
     /// All queues of the mesh, with the default queue first.
-    pub queues: Vec<Queue>,
+    pub queues: Vec<QueueSettings>,
     /// Whether each agent sends self-metrics.
     pub self_metrics: bool,
     /// All nodes, for the `/mesh` page.
@@ -29,9 +30,9 @@ pub struct MeshView {
     pub inbound_peers: Vec<InboundPeer>,
     /// See [`LinkGraph::sending_peers`].
     pub sending_peers: Vec<SendingPeer>,
-    /// See [`LinkGraph::complete_origins`].
+    /// See [`LinkGraph::origins_with_gapless_sequence`].
     pub complete_origins: Vec<String>,
-    /// The [origins](LinkGraph::origins) of each node that this agent collects from.
+    /// The [origins](LinkGraph::origins_passing_through) of each node that this agent collects from.
     pub collected_origins: BTreeMap<String, Vec<String>>,
     /// For each of `queues`, the nodes that [fetch](LinkGraph::subscribers) it here.
     pub subscribers_by_queue: Vec<Vec<(String, LinkPacing)>>,
@@ -39,11 +40,11 @@ pub struct MeshView {
 
 impl Mesh {
     /// The mesh as the agent or consumer `node_name` sees it.
-    pub fn view_for_node(&self, node_name: &str) -> MeshView {
+    pub fn context_for_node(&self, node_name: &str) -> NodeMeshContext {
         let link_graph = LinkGraph::from_mesh(self);
-        let feeds = FeedGraph::from_mesh(self);
+        let feeds = QueueFeedGraph::from_mesh(self);
 
-        let mut view = MeshView { roster: self.roster(), ..self.common_view() };
+        let mut view = NodeMeshContext { roster: self.roster(), ..self.common_context() };
         for node in self.nodes().filter(|node| node.name == node_name) {
             view.feeds.extend(feeds.inbound_feeds(node));
         }
@@ -57,30 +58,30 @@ impl Mesh {
             view.nodes = agents.chain(brokers).cloned().collect();
         }
 
-        link_graph.fill_agent_view(node_name, view)
+        link_graph.fill_agent_context(node_name, view)
     }
 
     /// The settings common to all nodes.
-    pub(crate) fn common_view(&self) -> MeshView {
-        MeshView {
+    pub(crate) fn common_context(&self) -> NodeMeshContext {
+        NodeMeshContext {
             name: self.name.clone(),
             queues: self.queues.clone(),
             self_metrics: self.self_metrics,
-            ..MeshView::default()
+            ..NodeMeshContext::default()
         }
     }
 }
 
 impl LinkGraph<'_> {
     /// Fills the fields of `view` that differ from agent to agent.
-    pub(crate) fn fill_agent_view(&self, node: &str, view: MeshView) -> MeshView {
+    pub(crate) fn fill_agent_context(&self, node: &str, view: NodeMeshContext) -> NodeMeshContext {
         let Some(agent) = self.agent(node) else { return view };
 
         let mut collected_origins = BTreeMap::new();
         for link in &agent.collect {
             collected_origins
                 .entry(link.from.clone())
-                .or_insert_with(|| self.origins(&link.from));
+                .or_insert_with(|| self.origins_passing_through(&link.from));
         }
 
         let mut subscribers_by_queue = Vec::new();
@@ -94,10 +95,10 @@ impl LinkGraph<'_> {
             );
         }
 
-        MeshView {
+        NodeMeshContext {
             inbound_peers: self.inbound_peers(node),
             sending_peers: self.sending_peers(node),
-            complete_origins: self.complete_origins(node),
+            complete_origins: self.origins_with_gapless_sequence(node),
             collected_origins,
             subscribers_by_queue,
             ..view
@@ -119,9 +120,9 @@ agents:
   eu: { host: eu, open: true, listen: { stomp: 0.0.0.0:1 }, collect: mq }
   lab: { host: lab }
 consumers: { c: { from: eu, graphite: [g] } }";
-        let view = |text: &str, node| MeshView {
+        let view = |text: &str, node| NodeMeshContext {
             roster: MeshRoster::default(),
-            ..Topology::parse(text).unwrap().view_for_node(node)
+            ..Topology::parse(text).unwrap().context_for_node(node)
         };
 
         let eu = view(text, "eu");

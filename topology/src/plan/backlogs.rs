@@ -3,19 +3,19 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::change::ChangeEffect::{self, Drop, Orphan, Refuse, Reroute};
-use super::change::{NodeEffectRecorder, SpoolLimitBound, TightenedLimit, tightened_limit};
+use super::change::TopologyChangeEffect::{self, Drop, Orphan, Refuse, Reroute};
+use super::change::{NodeChangeRecorder, SpoolLimitBound, TightenedLimit, tightened_limit};
 use crate::check::quantities::{format_duration, format_size};
 use crate::groups::group_by_key;
 use crate::model::{
-    Agent, DEFAULT_SPOOL_BYTES, Link, LinkFilter, Mesh, OverflowPolicy, Queue, ShardLinkName,
+    Agent, DEFAULT_SPOOL_BYTES, Link, LinkFilter, Mesh, OverflowPolicy, QueueSettings, ShardLinkName,
     can_inherit_backlog, find_shard_successors,
 };
 
 /// Finds the backlogs of removed links. A link inherits a backlog if the queue has exactly one added and one removed
 /// link, and the added link would receive the same metrics. Shards follow [separate rules](find_shard_successors).
-pub(super) fn compare_backlogs<'m>(
-    effects: &mut NodeEffectRecorder<'_>,
+pub(super) fn report_backlog_changes<'m>(
+    effects: &mut NodeChangeRecorder<'_>,
     old_mesh: &'m Mesh,
     old_agent: &'m Agent,
     new_mesh: &'m Mesh,
@@ -46,7 +46,7 @@ pub(super) fn compare_backlogs<'m>(
     let mut removed_backlogs = Vec::new();
     for backlog in &old_backlogs {
         match new_backlogs_by_key.get(&key_after_change(backlog)) {
-            Some(new_backlog) => compare_backlog_limits(effects, old_agent, backlog, new_backlog),
+            Some(new_backlog) => report_tighter_backlog_limits(effects, old_agent, backlog, new_backlog),
             None => removed_backlogs.push(backlog),
         }
     }
@@ -62,7 +62,7 @@ pub(super) fn compare_backlogs<'m>(
         let name = &backlog.name;
         if let Some(successor) = successors.get(&backlog.key()) {
             effects.add(Reroute, format!("the backlog of `{name}` moves to `{}`", successor.name));
-            compare_backlog_limits(effects, old_agent, backlog, successor);
+            report_tighter_backlog_limits(effects, old_agent, backlog, successor);
         } else {
             let queue = key_after_change(backlog).queue;
             effects.add(Orphan, describe_orphan(name, queue, new_agent, &new_backlogs));
@@ -75,7 +75,7 @@ fn find_successors<'b, 'm>(
     removed_backlogs: &[&'b ConfiguredBacklog<'m>],
     added_backlogs: &[&'b ConfiguredBacklog<'m>],
     new_backlogs: &[ConfiguredBacklog<'m>],
-) -> HashMap<BacklogKey<'m>, &'b ConfiguredBacklog<'m>> {
+) -> HashMap<BacklogLinkAndQueue<'m>, &'b ConfiguredBacklog<'m>> {
     let group_by_queue = |backlogs: &[&'b ConfiguredBacklog<'m>]| {
         group_by_key(backlogs.iter().map(|&backlog| (&backlog.queue.name, backlog)))
     };
@@ -110,8 +110,8 @@ fn describe_orphan(name: &str, queue: &str, agent: &Agent, new_backlogs: &[Confi
 }
 
 /// Compares the limits of one of `agent`'s backlogs with those of its successor.
-fn compare_backlog_limits(
-    effects: &mut NodeEffectRecorder<'_>,
+fn report_tighter_backlog_limits(
+    effects: &mut NodeChangeRecorder<'_>,
     agent: &Agent,
     old: &ConfiguredBacklog<'_>,
     new: &ConfiguredBacklog<'_>,
@@ -161,7 +161,7 @@ fn compare_backlog_limits(
 }
 
 /// Compares the limits of the whole spool.
-pub(super) fn compare_spool_limits(effects: &mut NodeEffectRecorder<'_>, old: &Agent, new: &Agent) {
+pub(super) fn report_spool_limit_changes(effects: &mut NodeChangeRecorder<'_>, old: &Agent, new: &Agent) {
     let old_bytes = old.spool.max_size_bytes.unwrap_or(DEFAULT_SPOOL_BYTES);
     let new_bytes = new.spool.max_size_bytes.unwrap_or(DEFAULT_SPOOL_BYTES);
     let is_smaller = new_bytes < old_bytes;
@@ -192,7 +192,7 @@ pub(super) fn compare_spool_limits(effects: &mut NodeEffectRecorder<'_>, old: &A
 }
 
 /// The effect of reaching a size limit, and its description.
-fn overflow_effect(when_full: OverflowPolicy) -> (ChangeEffect, &'static str) {
+fn overflow_effect(when_full: OverflowPolicy) -> (TopologyChangeEffect, &'static str) {
     match when_full {
         OverflowPolicy::DropOldest => (Drop, "drops its oldest metrics"),
         OverflowPolicy::Refuse => (Refuse, "applies backpressure"),
@@ -201,7 +201,7 @@ fn overflow_effect(when_full: OverflowPolicy) -> (ChangeEffect, &'static str) {
 
 /// Identifies a backlog within a spool.
 #[derive(PartialEq, Eq, Hash)]
-struct BacklogKey<'m> {
+struct BacklogLinkAndQueue<'m> {
     link: Option<&'m str>,
     queue: &'m str,
 }
@@ -212,11 +212,11 @@ struct ConfiguredBacklog<'m> {
     name: String,
     /// The link that sends it. `None`: subscribers fetch it.
     link: Option<&'m Link>,
-    queue: &'m Queue,
+    queue: &'m QueueSettings,
 }
 
 impl<'m> ConfiguredBacklog<'m> {
-    fn new(mesh: &Mesh, link: Option<&'m Link>, queue: &'m Queue) -> Self {
+    fn new(mesh: &Mesh, link: Option<&'m Link>, queue: &'m QueueSettings) -> Self {
         let name = match link {
             Some(link) if queue.name == mesh.queue => link.name.clone(),
             Some(link) => format!("{}:{}", link.name, queue.name),
@@ -245,8 +245,8 @@ impl<'m> ConfiguredBacklog<'m> {
         self.link.map(|link| &*link.name)
     }
 
-    fn key(&self) -> BacklogKey<'m> {
-        BacklogKey { link: self.link_name(), queue: &self.queue.name }
+    fn key(&self) -> BacklogLinkAndQueue<'m> {
+        BacklogLinkAndQueue { link: self.link_name(), queue: &self.queue.name }
     }
 
     fn link_filter(&self) -> LinkFilter {

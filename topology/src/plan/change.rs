@@ -9,7 +9,7 @@ pub(super) const ALL_NODES: &str = "(all)";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedChange {
     /// The kind of effect.
-    pub effect: ChangeEffect,
+    pub effect: TopologyChangeEffect,
     /// The affected node.
     pub node: String,
     /// Describes the effect and the remedy: lower case, no full stop.
@@ -21,7 +21,7 @@ pub struct PlannedChange {
 /// The kind of effect, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "lowercase")]
-pub enum ChangeEffect {
+pub enum TopologyChangeEffect {
     /// A limit deletes metrics that were previously kept.
     #[strum(serialize = "DROP")]
     Drop,
@@ -74,19 +74,19 @@ pub enum SpoolLimitBound {
 pub(super) struct PlannedChanges(pub(super) Vec<PlannedChange>);
 
 impl PlannedChanges {
-    pub(super) fn for_node<'c>(&'c mut self, node: &'c str) -> NodeEffectRecorder<'c> {
-        NodeEffectRecorder { changes: &mut self.0, node }
+    pub(super) fn for_node<'c>(&'c mut self, node: &'c str) -> NodeChangeRecorder<'c> {
+        NodeChangeRecorder { changes: &mut self.0, node }
     }
 }
 
 /// Adds the effects on one node to the [`PlannedChanges`].
-pub(super) struct NodeEffectRecorder<'c> {
+pub(super) struct NodeChangeRecorder<'c> {
     changes: &'c mut Vec<PlannedChange>,
     node: &'c str,
 }
 
-impl NodeEffectRecorder<'_> {
-    pub(super) fn add(&mut self, effect: ChangeEffect, description: impl Into<String>) {
+impl NodeChangeRecorder<'_> {
+    pub(super) fn add(&mut self, effect: TopologyChangeEffect, description: impl Into<String>) {
         self.changes.push(PlannedChange {
             effect,
             node: self.node.to_owned(),
@@ -97,7 +97,7 @@ impl NodeEffectRecorder<'_> {
 
     pub(super) fn add_with_limit(
         &mut self,
-        effect: ChangeEffect,
+        effect: TopologyChangeEffect,
         description: String,
         limit: TightenedLimit,
     ) {

@@ -4,11 +4,13 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
-use super::change::ChangeEffect::{Note, Refuse};
-use super::change::{NodeEffectRecorder, tightened_limit};
-use crate::model::{Agent, ClientLimits, ListenKey, ListenProtocol, ListenSettings, Mesh, NodeRef, User};
+use super::change::TopologyChangeEffect::{Note, Refuse};
+use super::change::{NodeChangeRecorder, tightened_limit};
+use crate::model::{
+    Agent, ClientLimits, ListenProtocol, ListenSettings, ListenerScheme, Mesh, NodeSettingsRef, User,
+};
 
-pub(super) fn report_removed_queues(effects: &mut NodeEffectRecorder<'_>, old: &Mesh, new: &Mesh) {
+pub(super) fn report_removed_queues(effects: &mut NodeChangeRecorder<'_>, old: &Mesh, new: &Mesh) {
     let new_queues: HashSet<&str> = new.queues.iter().map(|queue| &*queue.name).collect();
     for queue in old.queues.iter().filter(|queue| !new_queues.contains(&*queue.name)) {
         effects.add(Refuse, format!("agents reject STOMP clients that still send to {}", queue.name));
@@ -16,17 +18,17 @@ pub(super) fn report_removed_queues(effects: &mut NodeEffectRecorder<'_>, old: &
 }
 
 /// Compares the users of an agent, and the limits on its clients.
-pub(super) fn compare_client_access(effects: &mut NodeEffectRecorder<'_>, old: &Agent, new: &Agent) {
-    compare_users(effects, &old.users, &new.users);
+pub(super) fn report_client_access_changes(effects: &mut NodeChangeRecorder<'_>, old: &Agent, new: &Agent) {
+    report_user_changes(effects, &old.users, &new.users);
 
     if old.serve && !new.serve {
         effects.add(Refuse, "rejects subscribers");
     }
 
-    compare_client_limits(effects, old.limits, new.limits);
+    report_tighter_client_limits(effects, old.limits, new.limits);
 }
 
-fn compare_client_limits(effects: &mut NodeEffectRecorder<'_>, old: ClientLimits, new: ClientLimits) {
+fn report_tighter_client_limits(effects: &mut NodeChangeRecorder<'_>, old: ClientLimits, new: ClientLimits) {
     if new.connections < old.connections {
         effects.add(Refuse, format!("accepts at most {} connections per listener", new.connections));
     }
@@ -51,7 +53,11 @@ fn compare_client_limits(effects: &mut NodeEffectRecorder<'_>, old: ClientLimits
     }
 }
 
-pub(super) fn compare_listeners(effects: &mut NodeEffectRecorder<'_>, old: NodeRef<'_>, new: NodeRef<'_>) {
+pub(super) fn report_listener_changes(
+    effects: &mut NodeChangeRecorder<'_>,
+    old: NodeSettingsRef<'_>,
+    new: NodeSettingsRef<'_>,
+) {
     for &(key, address) in &old.listen.ports {
         if !is_covered_by_listener(key, address, new.listen) {
             effects.add(Refuse, format!("clients of `{key}` at {address} must use a different address"));
@@ -90,15 +96,15 @@ pub(super) fn compare_listeners(effects: &mut NodeEffectRecorder<'_>, old: NodeR
 }
 
 /// Whether one of `listeners` accepts the connections that a listener for `key` at `address` would.
-fn is_covered_by_listener(key: ListenKey, address: SocketAddr, listeners: &ListenSettings) -> bool {
-    listeners.addresses_for_key(key).any(|listener| {
+fn is_covered_by_listener(key: ListenerScheme, address: SocketAddr, listeners: &ListenSettings) -> bool {
+    listeners.addresses_for_scheme(key).any(|listener| {
         // The IPv6 wildcard also covers IPv4.
         let is_wildcard_match = listener.ip().is_unspecified() && (listener.is_ipv6() || address.is_ipv4());
         listener.port() == address.port() && (is_wildcard_match || listener.ip() == address.ip())
     })
 }
 
-fn compare_users(effects: &mut NodeEffectRecorder<'_>, old: &[User], new: &[User]) {
+fn report_user_changes(effects: &mut NodeChangeRecorder<'_>, old: &[User], new: &[User]) {
     if old.is_empty() && !new.is_empty() {
         effects.add(
             Refuse,
@@ -118,7 +124,7 @@ fn compare_users(effects: &mut NodeEffectRecorder<'_>, old: &[User], new: &[User
 }
 
 /// Reports the access that a user loses.
-fn report_lost_access(effects: &mut NodeEffectRecorder<'_>, old: &User, new: Option<&User>) {
+fn report_lost_access(effects: &mut NodeChangeRecorder<'_>, old: &User, new: Option<&User>) {
     let mut report = |loss: &str| effects.add(Refuse, format!("the user `{}` {loss}", old.login));
     let Some(new) = new else {
         report("is removed");

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::plan_changes;
-use crate::check::{TOP_LEVEL_KEYS, ValueShape};
+use crate::check::{ConfigValueType, TOP_LEVEL_KEYS};
 use crate::{Mesh, Topology, yaml};
 
 const BASE_TOPOLOGY: &str = "mesh: m
@@ -229,14 +229,14 @@ consumers.d.to.labels | 'servers.{host}.{name}' | Note d: changes its `labels`
 ";
 
 /// A change to one key, and the plan line that it must produce.
-struct KeyChange {
+struct ConfigKeyChangeCase {
     path: String,
     value: &'static str,
     expected: &'static str,
 }
 
 /// Each row of [`CHANGES`], once for each key in its braces.
-fn key_changes() -> Vec<KeyChange> {
+fn key_changes() -> Vec<ConfigKeyChangeCase> {
     let mut rows = Vec::new();
     for row in CHANGES.trim().lines() {
         let [keys, value, expected] = row.split(" | ").collect::<Vec<_>>()[..] else {
@@ -244,7 +244,7 @@ fn key_changes() -> Vec<KeyChange> {
         };
         let (prefix, suffixes) = keys.trim_end_matches('}').split_once('{').unwrap_or((keys, ""));
         for suffix in suffixes.split(',') {
-            rows.push(KeyChange { path: format!("{prefix}{suffix}"), value, expected });
+            rows.push(ConfigKeyChangeCase { path: format!("{prefix}{suffix}"), value, expected });
         }
     }
     rows
@@ -281,7 +281,7 @@ fn the_plan_reports_the_effect_of_each_key() {
     let old = base_mesh();
     let mut failures = Vec::new();
 
-    for KeyChange { path, value, expected } in key_changes() {
+    for ConfigKeyChangeCase { path, value, expected } in key_changes() {
         let new = match Topology::parse(&topology_with_change(&path, value)) {
             Ok(new) => new,
             Err(errors) => {
@@ -310,22 +310,23 @@ fn the_plan_reports_the_effect_of_each_key() {
 #[test]
 fn looser_limits_drop_nothing() {
     let loose_mesh = base_mesh();
-    let is_limit = |row: &KeyChange| row.expected.starts_with("Drop") && !row.expected.contains("rule");
+    let is_limit =
+        |row: &ConfigKeyChangeCase| row.expected.starts_with("Drop") && !row.expected.contains("rule");
 
-    for KeyChange { path, value, .. } in key_changes().into_iter().filter(is_limit) {
+    for ConfigKeyChangeCase { path, value, .. } in key_changes().into_iter().filter(is_limit) {
         let strict_mesh = Topology::parse(&topology_with_change(&path, value)).unwrap();
         let changes = plan_changes(&strict_mesh, &loose_mesh);
         assert!(
             changes
                 .iter()
-                .all(|change| change.effect != super::ChangeEffect::Drop),
+                .all(|change| change.effect != super::TopologyChangeEffect::Drop),
             "{path}: {changes:?}"
         );
     }
 }
 
 /// Collects the paths of all leaf keys below `shape`. `*` stands for a name.
-fn collect_leaf_paths(shape: ValueShape, path: &str, leaf_paths: &mut BTreeSet<String>) {
+fn collect_leaf_paths(shape: ConfigValueType, path: &str, leaf_paths: &mut BTreeSet<String>) {
     // All rule lists use the same keys as agent rules.
     let is_rule_list = path.ends_with(".rules.") || path.ends_with(".hash_as.");
     if is_rule_list && path != "agents.*.rules." {
@@ -334,16 +335,16 @@ fn collect_leaf_paths(shape: ValueShape, path: &str, leaf_paths: &mut BTreeSet<S
     }
 
     match shape {
-        ValueShape::Map(keys) => {
+        ConfigValueType::Map(keys) => {
             for key in keys {
                 collect_leaf_paths(key.shape, &format!("{path}{}.", key.name), leaf_paths);
             }
         }
-        ValueShape::NameMap(&map @ ValueShape::Map(_)) => {
+        ConfigValueType::NameMap(&map @ ConfigValueType::Map(_)) => {
             collect_leaf_paths(map, &format!("{path}*."), leaf_paths)
         }
-        ValueShape::List(&item) => collect_leaf_paths(item, path, leaf_paths),
-        ValueShape::AnyOf(shapes) => {
+        ConfigValueType::List(&item) => collect_leaf_paths(item, path, leaf_paths),
+        ConfigValueType::AnyOf(shapes) => {
             for &shape in shapes {
                 collect_leaf_paths(shape, path, leaf_paths);
             }
@@ -355,7 +356,7 @@ fn collect_leaf_paths(shape: ValueShape, path: &str, leaf_paths: &mut BTreeSet<S
 }
 
 /// Whether `row` changes the key at `leaf_path`. List indices are ignored.
-fn is_row_for_key(row: &KeyChange, leaf_path: &str) -> bool {
+fn is_row_for_key(row: &ConfigKeyChangeCase, leaf_path: &str) -> bool {
     let mut parts = row.path.split('.').filter(|part| part.parse::<usize>().is_err());
     leaf_path
         .split_terminator('.')
@@ -366,7 +367,7 @@ fn is_row_for_key(row: &KeyChange, leaf_path: &str) -> bool {
 fn each_key_has_a_row() {
     let rows = key_changes();
     let mut untested_keys = BTreeSet::new();
-    collect_leaf_paths(ValueShape::Map(TOP_LEVEL_KEYS), "", &mut untested_keys);
+    collect_leaf_paths(ConfigValueType::Map(TOP_LEVEL_KEYS), "", &mut untested_keys);
 
     untested_keys.retain(|key| !rows.iter().any(|row| is_row_for_key(row, key)));
 

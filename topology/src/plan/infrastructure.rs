@@ -3,22 +3,22 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use super::change::ChangeEffect::{Note, Orphan, Refuse};
-use super::change::{NodeEffectRecorder, PlannedChanges};
+use super::change::TopologyChangeEffect::{Note, Orphan, Refuse};
+use super::change::{NodeChangeRecorder, PlannedChanges};
 use crate::flows::ANY_NODE;
 use crate::groups::group_by_key;
-use crate::model::{Broker, Endpoint, Machine, Mesh, NodeRef, StompUpstream};
-use crate::targets::{PrometheusScraper, ScrapeTarget};
+use crate::model::{Broker, Endpoint, MachineIdentity, Mesh, NodeSettingsRef, StompUpstream};
+use crate::targets::{ScrapeTarget, ScrapeTargetOptions};
 
 /// Compares the `host` of a node. `spool_dir` is the directory that an agent leaves behind.
-pub(super) fn compare_hosts(
-    effects: &mut NodeEffectRecorder<'_>,
-    old: NodeRef<'_>,
-    new: NodeRef<'_>,
+pub(super) fn report_host_change(
+    effects: &mut NodeChangeRecorder<'_>,
+    old: NodeSettingsRef<'_>,
+    new: NodeSettingsRef<'_>,
     spool_dir: Option<&Path>,
 ) {
-    let old_machine = Machine::from_host(old.host);
-    let new_machine = Machine::from_host(new.host);
+    let old_machine = MachineIdentity::from_host(old.host);
+    let new_machine = MachineIdentity::from_host(new.host);
     if old_machine == new_machine {
         return;
     }
@@ -27,7 +27,7 @@ pub(super) fn compare_hosts(
     let new_host = new.host.unwrap_or("none");
     let intro = format!("its host changes from {old_host} to {new_host}. If that is another machine,");
 
-    let are_both_named = old_machine != Machine::Unnamed && new_machine != Machine::Unnamed;
+    let are_both_named = old_machine != MachineIdentity::Unnamed && new_machine != MachineIdentity::Unnamed;
     if are_both_named && let Some(dir) = spool_dir {
         let fix = "let it drain first, or move that directory while the agent is stopped";
         effects.add(Orphan, format!("{intro} its backlog stays in {} on {old_host}; {fix}", dir.display()));
@@ -41,7 +41,7 @@ pub(super) fn compare_hosts(
 }
 
 /// Finds brokers where metrics may be orphaned, or that may reject the new queue settings.
-pub(super) fn compare_brokers(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh) {
+pub(super) fn report_broker_changes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh) {
     let brokers_in_use = used_brokers(new);
 
     for old_broker in used_brokers(old) {
@@ -73,7 +73,7 @@ fn is_same_vhost(old: &StompUpstream, new: &StompUpstream) -> bool {
         stomp
             .endpoints
             .iter()
-            .map(|endpoint| Machine::from_host(Some(&endpoint.host)))
+            .map(|endpoint| MachineIdentity::from_host(Some(&endpoint.host)))
             .collect()
     };
     old.vhost == new.vhost && !machines(old).is_disjoint(&machines(new))
@@ -83,7 +83,7 @@ fn is_same_vhost(old: &StompUpstream, new: &StompUpstream) -> bool {
 fn used_brokers(mesh: &Mesh) -> Vec<&Broker> {
     let remote_nodes: HashSet<&str> = mesh
         .nodes()
-        .flat_map(NodeRef::outbound_connections)
+        .flat_map(NodeSettingsRef::outbound_connections)
         .flat_map(|connection| connection.remote_nodes)
         .collect();
     mesh.brokers
@@ -137,7 +137,7 @@ fn firewall_rules(mesh: &Mesh) -> Vec<(&str, FirewallRule<'_>)> {
     rules
 }
 
-pub(super) fn compare_monitoring(effects: &mut NodeEffectRecorder<'_>, old: &Mesh, new: &Mesh) {
+pub(super) fn report_monitoring_changes(effects: &mut NodeChangeRecorder<'_>, old: &Mesh, new: &Mesh) {
     let is_renamed = old.name != new.name;
     if is_renamed {
         let text = format!("the mesh is now `{}`; nodes log warnings until all have the new name", new.name);
@@ -167,7 +167,7 @@ pub(super) fn compare_monitoring(effects: &mut NodeEffectRecorder<'_>, old: &Mes
 
 /// The nodes that a Prometheus on another host can scrape, sorted by name.
 fn reachable_scrape_targets(mesh: &Mesh) -> Vec<ScrapeTarget<'_>> {
-    let mut targets = mesh.scrape_targets(PrometheusScraper::default());
+    let mut targets = mesh.scrape_targets(ScrapeTargetOptions::default());
     targets.retain(|target| target.url.is_ok());
     targets.sort_by_key(|target| target.name);
     targets

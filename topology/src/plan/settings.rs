@@ -5,17 +5,17 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::change::ChangeEffect::{Drop, Note};
-use super::change::{NodeEffectRecorder, PlannedChanges, tightened_limit};
+use super::change::TopologyChangeEffect::{Drop, Note};
+use super::change::{NodeChangeRecorder, PlannedChanges, tightened_limit};
 use crate::model::{
-    Agent, BrokerAckMode, Consumer, Database, GraphiteConfirmMode, HashRing, Link, LinkEncoding, LinkPacing,
-    LoadBalancing, Mesh, PollTarget, Rule, RuleAction, RuleOutcome, ShardLinkName, StompUpstream, Upstream,
-    apply_rules_uncompiled,
+    Agent, BrokerAckMode, Consumer, DatabaseUpstream, GraphiteConfirmMode, HashRing, Link, LinkEncoding,
+    LinkPacing, LoadBalancing, Mesh, PollTarget, Rule, RuleAction, RuleOutcome, ShardLinkName, StompUpstream,
+    Upstream, apply_rules_uncompiled,
 };
 
 const TLS_REMOVED_NOTE: &str = "no longer encrypts its connection";
 
-pub(super) fn compare_agent_settings(effects: &mut NodeEffectRecorder<'_>, old: &Agent, new: &Agent) {
+pub(super) fn report_agent_setting_changes(effects: &mut NodeChangeRecorder<'_>, old: &Agent, new: &Agent) {
     if old.otlp.names != new.otlp.names || old.otlp.promoted != new.otlp.promoted {
         effects.add(Note, "writes its OTLP metrics to different series");
     }
@@ -23,7 +23,7 @@ pub(super) fn compare_agent_settings(effects: &mut NodeEffectRecorder<'_>, old: 
     let old_links: HashMap<_, _> = old.forward.iter().map(|link| (&link.name, link)).collect();
     for new_link in &new.forward {
         if let Some(old_link) = old_links.get(&new_link.name) {
-            compare_link(effects, old_link, new_link);
+            report_link_changes(effects, old_link, new_link);
         }
     }
 
@@ -31,13 +31,13 @@ pub(super) fn compare_agent_settings(effects: &mut NodeEffectRecorder<'_>, old: 
     for new_collect in &new.collect {
         if let Some(old_collect) = old_collects.get(&new_collect.name) {
             let prefix = format!("`{}` ", new_collect.name);
-            compare_pacing(effects, &prefix, old_collect.pacing, new_collect.pacing);
-            compare_encryption(effects, &prefix, &old_collect.upstream, &new_collect.upstream);
+            report_stricter_pacing(effects, &prefix, old_collect.pacing, new_collect.pacing);
+            report_removed_tls(effects, &prefix, &old_collect.upstream, &new_collect.upstream);
         }
     }
 
-    compare_polls(effects, old, new);
-    compare_rules(effects, "", &old.rules, &new.rules);
+    report_poll_changes(effects, old, new);
+    report_rule_changes(effects, "", &old.rules, &new.rules);
 
     let is_preserved = |old_ring| hash_rings(new).any(|new_ring| new_ring.has_same_placement(old_ring));
     if !hash_rings(old).all(is_preserved) {
@@ -47,19 +47,19 @@ pub(super) fn compare_agent_settings(effects: &mut NodeEffectRecorder<'_>, old: 
     }
 }
 
-fn compare_link(effects: &mut NodeEffectRecorder<'_>, old: &Link, new: &Link) {
+fn report_link_changes(effects: &mut NodeChangeRecorder<'_>, old: &Link, new: &Link) {
     // The links of a ring share their rules, so report them only for the first shard.
     if new.ring.as_ref().is_none_or(|position| position.shard == 0) {
         let name = ShardLinkName::ring_backlog_name(&new.name).unwrap_or_else(|| new.name.clone());
-        compare_rules(effects, &format!("`{name}` "), &old.filter.rules, &new.filter.rules);
+        report_rule_changes(effects, &format!("`{name}` "), &old.filter.rules, &new.filter.rules);
     }
 
     let prefix = format!("`{}` ", new.name);
-    compare_pacing(effects, &prefix, old.pacing, new.pacing);
+    report_stricter_pacing(effects, &prefix, old.pacing, new.pacing);
 
     match (&old.upstream, &new.upstream) {
         (Upstream::Database(old_database), Upstream::Database(new_database)) => {
-            compare_databases(effects, &prefix, old_database, new_database);
+            report_database_changes(effects, &prefix, old_database, new_database);
         }
         (Upstream::Stomp(old_stomp), Upstream::Stomp(new_stomp)) => {
             let was_readable = old.encoding == LinkEncoding::Plain || old_stomp.is_agent;
@@ -67,14 +67,14 @@ fn compare_link(effects: &mut NodeEffectRecorder<'_>, old: &Link, new: &Link) {
             if was_readable && !is_readable {
                 add_note(effects, &prefix, "sends zstd, which only Packetboat consumers can read");
             }
-            compare_encryption(effects, &prefix, old_stomp, new_stomp);
+            report_removed_tls(effects, &prefix, old_stomp, new_stomp);
         }
         _ => {}
     }
 }
 
 /// Notes the brokers whose acknowledgement mode changes.
-pub(super) fn compare_ack_modes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh) {
+pub(super) fn report_ack_mode_changes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh) {
     for new_broker in &new.brokers {
         let Some(old_broker) = old.brokers.iter().find(|broker| broker.name == new_broker.name) else {
             continue;
@@ -104,19 +104,19 @@ fn hash_rings(agent: &Agent) -> impl Iterator<Item = &HashRing> {
         .map(|position| &*position.ring)
 }
 
-pub(super) fn compare_consumer_settings(
-    effects: &mut NodeEffectRecorder<'_>,
+pub(super) fn report_consumer_setting_changes(
+    effects: &mut NodeChangeRecorder<'_>,
     old: &Consumer,
     new: &Consumer,
 ) {
-    compare_pacing(effects, "", old.pacing, new.pacing);
-    compare_databases(effects, "", &old.database, &new.database);
-    compare_encryption(effects, "", &old.broker, &new.broker);
-    compare_rules(effects, "", &old.rules, &new.rules);
+    report_stricter_pacing(effects, "", old.pacing, new.pacing);
+    report_database_changes(effects, "", &old.database, &new.database);
+    report_removed_tls(effects, "", &old.broker, &new.broker);
+    report_rule_changes(effects, "", &old.rules, &new.rules);
 }
 
 /// Compares the rules of a node or a link.
-fn compare_rules(effects: &mut NodeEffectRecorder<'_>, prefix: &str, old: &[Rule], new: &[Rule]) {
+fn report_rule_changes(effects: &mut NodeChangeRecorder<'_>, prefix: &str, old: &[Rule], new: &[Rule]) {
     let old_texts: HashSet<_> = old.iter().map(Rule::to_string).collect();
     let new_texts: HashSet<_> = new.iter().map(Rule::to_string).collect();
 
@@ -151,7 +151,7 @@ fn is_dropped_by(rules: &[Rule], name: &str) -> bool {
     outcome == RuleOutcome::Dropped
 }
 
-fn compare_polls(effects: &mut NodeEffectRecorder<'_>, old_agent: &Agent, new_agent: &Agent) {
+fn report_poll_changes(effects: &mut NodeChangeRecorder<'_>, old_agent: &Agent, new_agent: &Agent) {
     let new_polls: HashMap<_, _> = new_agent
         .poll
         .iter()
@@ -181,11 +181,16 @@ fn has_same_series(old: &PollTarget, new: &PollTarget) -> bool {
     }
 }
 
-fn add_note(effects: &mut NodeEffectRecorder<'_>, prefix: &str, note: &str) {
+fn add_note(effects: &mut NodeChangeRecorder<'_>, prefix: &str, note: &str) {
     effects.add(Note, format!("{prefix}{note}"));
 }
 
-fn compare_pacing(effects: &mut NodeEffectRecorder<'_>, prefix: &str, old: LinkPacing, new: LinkPacing) {
+fn report_stricter_pacing(
+    effects: &mut NodeChangeRecorder<'_>,
+    prefix: &str,
+    old: LinkPacing,
+    new: LinkPacing,
+) {
     if let Some(rate) = tightened_limit(old.max_rate, new.max_rate) {
         let note = format!("transfers at most {rate} metrics per second; any excess builds a backlog");
         add_note(effects, prefix, &note);
@@ -195,8 +200,8 @@ fn compare_pacing(effects: &mut NodeEffectRecorder<'_>, prefix: &str, old: LinkP
     }
 }
 
-fn compare_encryption(
-    effects: &mut NodeEffectRecorder<'_>,
+fn report_removed_tls(
+    effects: &mut NodeChangeRecorder<'_>,
     prefix: &str,
     old: &StompUpstream,
     new: &StompUpstream,
@@ -206,9 +211,14 @@ fn compare_encryption(
     }
 }
 
-fn compare_databases(effects: &mut NodeEffectRecorder<'_>, prefix: &str, old: &Database, new: &Database) {
+fn report_database_changes(
+    effects: &mut NodeChangeRecorder<'_>,
+    prefix: &str,
+    old: &DatabaseUpstream,
+    new: &DatabaseUpstream,
+) {
     match (old, new) {
-        (Database::Graphite(old), Database::Graphite(new)) => {
+        (DatabaseUpstream::Graphite(old), DatabaseUpstream::Graphite(new)) => {
             if old.confirm != new.confirm && new.confirm == GraphiteConfirmMode::Kernel {
                 let note = "uses a weaker acknowledgement; unread metrics are lost if Graphite crashes";
                 add_note(effects, prefix, note);
@@ -220,7 +230,7 @@ fn compare_databases(effects: &mut NodeEffectRecorder<'_>, prefix: &str, old: &D
                 add_note(effects, prefix, "sends some metrics to a different Graphite server");
             }
         }
-        (Database::Prometheus(old), Database::Prometheus(new)) => {
+        (DatabaseUpstream::Prometheus(old), DatabaseUpstream::Prometheus(new)) => {
             if old.labels != new.labels {
                 add_note(effects, prefix, "changes its `labels`, so its metrics start new series");
             }

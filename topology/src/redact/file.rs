@@ -5,7 +5,7 @@
 
 use super::{HIDDEN, address, contains_word};
 use crate::Topology;
-use crate::check::{KeySpec, TOP_LEVEL_KEYS, ValueShape};
+use crate::check::{ConfigKeySpec, ConfigValueType, TOP_LEVEL_KEYS};
 use crate::text::BYTE_ORDER_MARK;
 use crate::yaml::{self, YamlNode};
 
@@ -30,12 +30,13 @@ enum FieldSensitivity {
 
 impl FieldSensitivity {
     /// Classifies a `key` of the map `parent`.
-    fn from_key(key: &KeySpec, parent: ValueShape) -> Self {
+    fn from_key(key: &ConfigKeySpec, parent: ConfigValueType) -> Self {
         match key.shape {
             _ if key.name == "headers" => Self::Secret,
-            ValueShape::Flag | ValueShape::Switch | ValueShape::Count(_) | ValueShape::Choice(_) => {
-                Self::Public
-            }
+            ConfigValueType::Flag
+            | ConfigValueType::Switch
+            | ConfigValueType::Count(_)
+            | ConfigValueType::Choice(_) => Self::Public,
             // The `to` of a rule is a metric name.
             _ if contains_word(PUBLIC_KEYS, key.name)
                 || (key.name == "to" && parent.find_key("rename").is_some()) =>
@@ -58,7 +59,7 @@ struct RedactingYamlWriter {
 /// Returns the topology in `text` with its secrets redacted. `None` if `text` is not a YAML map.
 pub fn redact_topology(text: &str) -> Option<String> {
     let has_errors = Topology::parse(text).is_err();
-    let writer = write_document(text, has_errors)?;
+    let writer = parse_and_redact_yaml(text, has_errors)?;
 
     let header = if has_errors {
         "# The file has errors, so all its values are hidden.\n"
@@ -72,20 +73,20 @@ pub fn redact_topology(text: &str) -> Option<String> {
 pub(super) fn collect_secrets(text: &str) -> Vec<String> {
     // Treat the file as valid. Otherwise every value would count as a secret.
     let has_errors = false;
-    write_document(text, has_errors).unwrap_or_default().secrets
+    parse_and_redact_yaml(text, has_errors).unwrap_or_default().secrets
 }
 
-fn write_document(text: &str, has_errors: bool) -> Option<RedactingYamlWriter> {
+fn parse_and_redact_yaml(text: &str, has_errors: bool) -> Option<RedactingYamlWriter> {
     let document = yaml::parse_document(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)).ok()?;
     let YamlNode::Map(mut entries) = document.root.node else {
         return None;
     };
-    entries.retain(|(key, _)| !yaml::is_extension_path(key));
+    entries.retain(|(key, _)| !yaml::is_extension_key_path(key));
 
     let mut writer = RedactingYamlWriter { has_errors, ..RedactingYamlWriter::default() };
     writer.write_node(
         &YamlNode::Map(entries),
-        ValueShape::Map(TOP_LEVEL_KEYS),
+        ConfigValueType::Map(TOP_LEVEL_KEYS),
         FieldSensitivity::Unlisted,
         0,
     );
@@ -95,7 +96,7 @@ fn write_document(text: &str, has_errors: bool) -> Option<RedactingYamlWriter> {
 
 impl RedactingYamlWriter {
     /// Appends `node` after its key or list dash.
-    fn write_node(&mut self, node: &YamlNode, shape: ValueShape, field: FieldSensitivity, depth: usize) {
+    fn write_node(&mut self, node: &YamlNode, shape: ConfigValueType, field: FieldSensitivity, depth: usize) {
         let hides_value =
             self.has_errors || matches!(field, FieldSensitivity::Unlisted | FieldSensitivity::Secret);
 
@@ -137,7 +138,7 @@ impl RedactingYamlWriter {
         &mut self,
         name: &str,
         value: &YamlNode,
-        map_shape: ValueShape,
+        map_shape: ConfigValueType,
         map_field: FieldSensitivity,
         depth: usize,
     ) {
@@ -157,7 +158,7 @@ impl RedactingYamlWriter {
             self.write_node(value, value_shape, map_field, depth + 1);
         } else {
             self.write_key(None, depth);
-            self.write_node(value, ValueShape::Scalar, FieldSensitivity::Secret, depth + 1);
+            self.write_node(value, ConfigValueType::Scalar, FieldSensitivity::Secret, depth + 1);
         }
     }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::untrusted::{DELIMITER, ESCAPED_DELIMITER};
 use super::{HIDDEN, address, contains_word, file};
-use crate::model::write_name_segment;
+use crate::model::write_sanitized_segment;
 
 /// The status keys, metric labels and log fields that hold a keyword, a configured name, a path or an address.
 const NAME_FIELDS: &str = "action address addresses after_restart blocked_at blocked_link broker client database direction \
@@ -25,8 +25,8 @@ const LOG_FIELDS: &str = "age aside attempts backlog backoff batch batches batch
 /// The phrases after which released versions write untrusted text without a delimiter, each with the number of
 /// following bytes that are safe to keep. The journal, the spool and a running node may all contain their errors.
 ///
-/// This list is frozen. New errors use [`Untrusted`](super::Untrusted).
-const RELEASED_PHRASES: [(&str, usize); 9] = [
+/// This list is frozen. New errors use [`QuotedUntrustedText`](super::QuotedUntrustedText).
+const LEGACY_UNTRUSTED_TEXT_MARKERS: [(&str, usize); 9] = [
     ("the database answers ", "400 ".len()),
     ("the server returned 400 Bad Request: ", 0),
     ("could not write to its WAL ", 0),
@@ -52,7 +52,7 @@ pub struct Redactor {
     secrets: BTreeSet<String>,
     /// Each topology error starts with one of these paths, including its colon.
     topology_path_prefixes: Vec<String>,
-    released_phrases: &'static [(&'static str, usize)],
+    legacy_markers: &'static [(&'static str, usize)],
 }
 
 impl Redactor {
@@ -60,7 +60,7 @@ impl Redactor {
     pub fn new(topology: &Path, url: &str) -> Self {
         let mut redactor = Self {
             topology_path_prefixes: vec![format!("{}:", topology.display())],
-            released_phrases: &RELEASED_PHRASES,
+            legacy_markers: &LEGACY_UNTRUSTED_TEXT_MARKERS,
             ..Self::default()
         };
         redactor.collect_address_secrets(url);
@@ -109,7 +109,7 @@ impl Redactor {
         if secret.len() >= MIN_SECRET_BYTES {
             // The `{instance}` of a name template puts an address into metric names in this form.
             let mut word = String::new();
-            write_name_segment(secret, &mut word);
+            write_sanitized_segment(secret, &mut word);
             self.secrets.extend([secret.to_owned(), word]);
         }
     }
@@ -172,18 +172,18 @@ impl Redactor {
 
     /// Redacts a log line. It ends at the first unlisted field, because an unquoted value has no definite end.
     pub fn redact_log_line(&self, line: &str) -> String {
-        let cutoffs = [find_unlisted_value(line), find_untrusted_text(line)];
-        self.redact_text(line, cutoffs.into_iter().flatten().min())
+        let cutoffs = [first_unlisted_field_offset(line), find_untrusted_text(line)];
+        self.truncate_and_redact(line, cutoffs.into_iter().flatten().min())
     }
 
     /// Redacts free text, such as an error message.
     pub fn redact_message(&self, text: &str) -> String {
-        self.redact_text(text, text.find(DELIMITER))
+        self.truncate_and_redact(text, text.find(DELIMITER))
     }
 
     /// Hides everything from `cutoff` or from the first marker of untrusted text, and the secrets before that.
-    fn redact_text(&self, text: &str, cutoff: Option<usize>) -> String {
-        let mut cutoffs = self.find_marker_ends(text);
+    fn truncate_and_redact(&self, text: &str, cutoff: Option<usize>) -> String {
+        let mut cutoffs = self.untrusted_text_offsets(text);
         cutoffs.extend(cutoff);
         let first_cutoff = cutoffs.into_iter().min();
 
@@ -196,24 +196,24 @@ impl Redactor {
     }
 
     /// Returns the offset after each kind of marker that precedes untrusted text.
-    fn find_marker_ends(&self, text: &str) -> Vec<usize> {
+    fn untrusted_text_offsets(&self, text: &str) -> Vec<usize> {
         let mut ends = Vec::new();
-        ends.extend(find_end(text, ESCAPED_DELIMITER));
+        ends.extend(offset_after_marker(text, ESCAPED_DELIMITER));
 
         ends.extend(
             self.topology_path_prefixes
                 .iter()
-                .filter_map(|file| find_end(text, file)),
+                .filter_map(|file| offset_after_marker(text, file)),
         );
         ends.extend(
             TOPOLOGY_LOCATIONS
                 .iter()
-                .filter_map(|location| find_end(text, location)),
+                .filter_map(|location| offset_after_marker(text, location)),
         );
         ends.extend(find_file_location_end(text));
 
-        for (phrase, safe_bytes) in self.released_phrases {
-            if let Some(end) = find_end(text, phrase) {
+        for (phrase, safe_bytes) in self.legacy_markers {
+            if let Some(end) = offset_after_marker(text, phrase) {
                 ends.push(end + safe_bytes);
             }
         }
@@ -246,7 +246,7 @@ impl Redactor {
 }
 
 /// Returns the offset of the first value in a log line whose field is in no allowlist.
-fn find_unlisted_value(line: &str) -> Option<usize> {
+fn first_unlisted_field_offset(line: &str) -> Option<usize> {
     for (offset, _) in line.match_indices('=') {
         let field = line[..offset].rsplit([' ', '{']).next().unwrap_or_default();
         let is_listed = [NAME_FIELDS, MESSAGE_FIELDS, LOG_FIELDS]
@@ -273,14 +273,14 @@ fn find_file_location_end(text: &str) -> Option<usize> {
             && path.starts_with('/')
             && line_number.parse::<usize>().is_ok()
         {
-            return find_end(text, word);
+            return offset_after_marker(text, word);
         }
     }
     None
 }
 
 /// Returns the offset after the first occurrence of `marker`.
-fn find_end(text: &str, marker: &str) -> Option<usize> {
+fn offset_after_marker(text: &str, marker: &str) -> Option<usize> {
     Some(text.find(marker)? + marker.len())
 }
 

@@ -14,9 +14,9 @@ pub(super) const ESCAPED_DELIMITER: &str = "\\\"";
 ///
 /// Put a description before it: in the log, a quote directly after `=` starts an ordinary field value.
 #[derive(Debug, Clone, Copy)]
-pub struct Untrusted<T>(pub T);
+pub struct QuotedUntrustedText<T>(pub T);
 
-impl<T: Display> Display for Untrusted<T> {
+impl<T: Display> Display for QuotedUntrustedText<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{DELIMITER}{}{DELIMITER}", self.0)
     }

@@ -2,10 +2,11 @@
 
 use std::collections::HashSet;
 
-use super::{HopKind, RouteHop, RouteStop};
+use super::{HopKind, MetricRouteStop, RouteHop};
 use crate::groups::group_by_key;
 use crate::model::{
-    Agent, Database, Endpoint, Link, LinkQueue, ListenProtocol, ListenerIndex, Mesh, is_loopback,
+    Agent, DatabaseUpstream, Endpoint, Link, LinkQueueMapping, ListenProtocol, ListenerIndex, Mesh,
+    is_loopback,
 };
 
 impl Mesh {
@@ -20,7 +21,7 @@ impl Mesh {
             .consumers
             .iter()
             .map(|consumer| RouteHop {
-                from: RouteStop::Consumer(&consumer.name),
+                from: MetricRouteStop::Consumer(&consumer.name),
                 kind: HopKind::Write,
                 to: self.database_stops(&listeners, &consumer.database, consumer.host.as_deref()),
                 new_name: None,
@@ -49,18 +50,20 @@ impl Mesh {
             .database()
             .map(|database| self.database_stops(listeners, database, host));
 
-        link.queues.iter().map(move |LinkQueue { queue, destination }| {
-            let from = RouteStop::Queue { node: &agent.name, queue };
-            let to = match &database_stops {
-                Some(stops) => stops.clone(),
-                None => link
-                    .to
-                    .iter()
-                    .map(|node| RouteStop::Queue { node, queue: destination })
-                    .collect(),
-            };
-            RouteHop { from, kind: HopKind::Link(link), to, new_name: None }
-        })
+        link.queues
+            .iter()
+            .map(move |LinkQueueMapping { queue, destination }| {
+                let from = MetricRouteStop::Queue { node: &agent.name, queue };
+                let to = match &database_stops {
+                    Some(stops) => stops.clone(),
+                    None => link
+                        .to
+                        .iter()
+                        .map(|node| MetricRouteStop::Queue { node, queue: destination })
+                        .collect(),
+                };
+                RouteHop { from, kind: HopKind::Link(link), to, new_name: None }
+            })
     }
 
     /// One hop for each queue that other nodes fetch.
@@ -68,13 +71,14 @@ impl Mesh {
         let mut subscriptions = Vec::new();
         for agent in &self.agents {
             for collect in &agent.collect {
-                let source = RouteStop::Queue { node: &collect.from, queue: &collect.queue };
-                subscriptions.push((source, RouteStop::Queue { node: &agent.name, queue: &collect.queue }));
+                let source = MetricRouteStop::Queue { node: &collect.from, queue: &collect.queue };
+                subscriptions
+                    .push((source, MetricRouteStop::Queue { node: &agent.name, queue: &collect.queue }));
             }
         }
         for consumer in &self.consumers {
-            let source = RouteStop::Queue { node: &consumer.from, queue: &consumer.queue };
-            subscriptions.push((source, RouteStop::Consumer(&consumer.name)));
+            let source = MetricRouteStop::Queue { node: &consumer.from, queue: &consumer.queue };
+            subscriptions.push((source, MetricRouteStop::Consumer(&consumer.name)));
         }
 
         let readers_by_source = group_by_key(subscriptions);
@@ -101,9 +105,9 @@ impl Mesh {
             .filter(|agent| agent.serve && !agent.forward.is_empty());
         serving_agents.flat_map(|agent| {
             self.queues.iter().map(|queue| RouteHop {
-                from: RouteStop::Queue { node: &agent.name, queue: &queue.name },
+                from: MetricRouteStop::Queue { node: &agent.name, queue: &queue.name },
                 kind: HopKind::Fetch,
-                to: vec![RouteStop::Subscribers(&agent.name)],
+                to: vec![MetricRouteStop::Subscribers(&agent.name)],
                 new_name: None,
             })
         })
@@ -113,16 +117,16 @@ impl Mesh {
     fn database_stops<'m>(
         &'m self,
         listeners: &ListenerIndex<'_, &'m str>,
-        database: &Database,
+        database: &DatabaseUpstream,
         host: Option<&str>,
-    ) -> Vec<RouteStop<'m>> {
-        let is_graphite = matches!(database, Database::Graphite(_));
+    ) -> Vec<MetricRouteStop<'m>> {
+        let is_graphite = matches!(database, DatabaseUpstream::Graphite(_));
 
         let mut stops = Vec::new();
         for endpoint in database.endpoints() {
             let agents = listeners.find_reachable(std::slice::from_ref(endpoint), host);
             if is_graphite && let Some(node) = agents.first() {
-                stops.push(RouteStop::Queue { node, queue: &self.queue });
+                stops.push(MetricRouteStop::Queue { node, queue: &self.queue });
                 continue;
             }
 
@@ -132,7 +136,7 @@ impl Mesh {
                 }
                 _ => endpoint.clone(),
             };
-            stops.push(RouteStop::Database(database.kind_name(), endpoint));
+            stops.push(MetricRouteStop::Database(database.kind_name(), endpoint));
         }
         stops
     }

@@ -5,11 +5,11 @@
 use std::collections::{HashMap, HashSet};
 use std::mem::discriminant;
 
-use super::{HopKind, MetricRoute, NodeRuleEffect, RouteHop, RouteStop};
+use super::{HopKind, MetricRoute, MetricRouteStop, NodeRuleEffect, RouteHop};
 use crate::groups::group_by_key;
 use crate::model::{
-    Database, Link, LinkGraph, Mesh, RoutableLink, RoutingTable, Rule, RuleOutcome, Upstream, User,
-    apply_rules_uncompiled,
+    DatabaseUpstream, Link, LinkGraph, Mesh, MetricLinkRouter, RoutableLink, Rule, RuleOutcome, Upstream,
+    User, apply_rules_uncompiled,
 };
 
 /// All hops of a mesh, indexed by starting stop.
@@ -17,7 +17,7 @@ use crate::model::{
 pub struct RouteTracer<'m> {
     /// By agent and login.
     users: HashMap<(&'m str, &'m str), &'m User>,
-    by_stop: HashMap<RouteStop<'m>, OutgoingHops<'m>>,
+    by_stop: HashMap<MetricRouteStop<'m>, OutgoingHops<'m>>,
     link_graph: LinkGraph<'m>,
     /// By agent or consumer.
     rules: HashMap<&'m str, &'m [Rule]>,
@@ -27,14 +27,14 @@ pub struct RouteTracer<'m> {
 #[derive(Debug)]
 struct OutgoingHops<'m> {
     /// Maps a metric name to indices into `hops`.
-    routes: RoutingTable,
+    routes: MetricLinkRouter,
     hops: Vec<RouteHop<'m>>,
 }
 
 /// A step of the depth-first search that traces a metric.
-enum TraceStep<'m> {
+enum RouteTraceStep<'m> {
     /// The metric arrives at `stop` with this name.
-    Enter { stop: RouteStop<'m>, name: String },
+    Enter { stop: MetricRouteStop<'m>, name: String },
     /// All stops behind these hops have been visited.
     Leave(Vec<RouteHop<'m>>),
 }
@@ -64,7 +64,7 @@ impl<'m> RouteTracer<'m> {
     }
 
     /// Every hop that some metric can take from `stop`.
-    pub(crate) fn all_hops_from(&self, stop: &RouteStop<'m>) -> &[RouteHop<'m>] {
+    pub(crate) fn all_hops_from(&self, stop: &MetricRouteStop<'m>) -> &[RouteHop<'m>] {
         match self.by_stop.get(stop) {
             Some(outgoing) => &outgoing.hops,
             None => &[],
@@ -73,7 +73,7 @@ impl<'m> RouteTracer<'m> {
 
     /// Whether every metric takes the same hops from `stop` as in `other`. Patterns are compared as strings, so false
     /// negatives are possible.
-    pub(crate) fn has_same_hops_from(&self, stop: &RouteStop<'m>, other: &Self) -> bool {
+    pub(crate) fn has_same_hops_from(&self, stop: &MetricRouteStop<'m>, other: &Self) -> bool {
         let hops = self.all_hops_from(stop);
         let other_hops = other.all_hops_from(stop);
         if hops.len() != other_hops.len() {
@@ -92,22 +92,28 @@ impl<'m> RouteTracer<'m> {
     }
 
     /// The `prefixes` of the user that a hop logs in as on the agent `to`.
-    fn allowed_prefixes(&self, hop: &RouteHop<'m>, to: &RouteStop<'m>) -> Option<&'m [String]> {
+    fn allowed_prefixes(&self, hop: &RouteHop<'m>, to: &MetricRouteStop<'m>) -> Option<&'m [String]> {
         Some(&self.login_user(hop, to)?.prefixes)
     }
 
     /// The user that a hop logs in as on the agent `to`.
-    fn login_user(&self, hop: &RouteHop<'m>, to: &RouteStop<'m>) -> Option<&'m User> {
+    fn login_user(&self, hop: &RouteHop<'m>, to: &MetricRouteStop<'m>) -> Option<&'m User> {
         let HopKind::Link(Link { upstream: Upstream::Stomp(upstream), .. }) = hop.kind else {
             return None;
         };
-        let RouteStop::Queue { node, .. } = to else { return None };
+        let MetricRouteStop::Queue { node, .. } = to else {
+            return None;
+        };
         let login = upstream.login.as_deref()?;
         self.users.get(&(*node, login)).copied()
     }
 
     /// Traces the metric `name` from `starts`.
-    pub fn trace(&self, starts: impl IntoIterator<Item = RouteStop<'m>>, name: &str) -> MetricRoute<'m> {
+    pub fn trace(
+        &self,
+        starts: impl IntoIterator<Item = MetricRouteStop<'m>>,
+        name: &str,
+    ) -> MetricRoute<'m> {
         let mut route = MetricRoute {
             hops: Vec::new(),
             destinations: Vec::new(),
@@ -118,16 +124,16 @@ impl<'m> RouteTracer<'m> {
         // The depth-first search is iterative, because a long chain of agents would overflow the call stack.
         let mut stack: Vec<_> = starts
             .into_iter()
-            .map(|stop| TraceStep::Enter { stop, name: name.to_owned() })
+            .map(|stop| RouteTraceStep::Enter { stop, name: name.to_owned() })
             .collect();
         while let Some(step) = stack.pop() {
             match step {
-                TraceStep::Enter { stop, name } => {
+                RouteTraceStep::Enter { stop, name } => {
                     if visited_stops.insert((stop.clone(), name.clone())) {
                         self.visit_stop(stop, name, &mut route, &mut stack);
                     }
                 }
-                TraceStep::Leave(hops) => route.hops.extend(hops.into_iter().rev()),
+                RouteTraceStep::Leave(hops) => route.hops.extend(hops.into_iter().rev()),
             }
         }
 
@@ -146,15 +152,15 @@ impl<'m> RouteTracer<'m> {
     /// Applies the rules at `stop`. Then either ends the route there, or pushes the next stops onto `stack`.
     fn visit_stop(
         &self,
-        stop: RouteStop<'m>,
+        stop: MetricRouteStop<'m>,
         mut name: String,
         route: &mut MetricRoute<'m>,
-        stack: &mut Vec<TraceStep<'m>>,
+        stack: &mut Vec<RouteTraceStep<'m>>,
     ) {
         if let Some(effect) = self.evaluate_rules(&stop, &name) {
             route.rule_effects.push(effect.clone());
             let Some(new_name) = effect.new_name else {
-                route.destinations.push(RouteStop::Dropped(effect.node));
+                route.destinations.push(MetricRouteStop::Dropped(effect.node));
                 return;
             };
             name = new_name;
@@ -164,7 +170,9 @@ impl<'m> RouteTracer<'m> {
         if hops.is_empty() {
             let destination = match stop {
                 // The queue has hops, but none of them carries this metric.
-                RouteStop::Queue { node, .. } if self.by_stop.contains_key(&stop) => RouteStop::Dropped(node),
+                MetricRouteStop::Queue { node, .. } if self.by_stop.contains_key(&stop) => {
+                    MetricRouteStop::Dropped(node)
+                }
                 _ => stop,
             };
             route.destinations.push(destination);
@@ -175,16 +183,16 @@ impl<'m> RouteTracer<'m> {
         for hop in &hops {
             let next_name = hop.new_name.as_ref().unwrap_or(&name);
             for next_stop in &hop.to {
-                next_steps.push(TraceStep::Enter { stop: next_stop.clone(), name: next_name.clone() });
+                next_steps.push(RouteTraceStep::Enter { stop: next_stop.clone(), name: next_name.clone() });
             }
         }
-        stack.push(TraceStep::Leave(hops));
+        stack.push(RouteTraceStep::Leave(hops));
         stack.extend(next_steps);
     }
 
     /// The effect of the rules at `stop` on the metric `name`. `None` if no rule matches.
-    fn evaluate_rules(&self, stop: &RouteStop<'m>, name: &str) -> Option<NodeRuleEffect<'m>> {
-        let (RouteStop::Queue { node, .. } | RouteStop::Consumer(node)) = *stop else {
+    fn evaluate_rules(&self, stop: &MetricRouteStop<'m>, name: &str) -> Option<NodeRuleEffect<'m>> {
+        let (MetricRouteStop::Queue { node, .. } | MetricRouteStop::Consumer(node)) = *stop else {
             return None;
         };
         let node_rules = *self.rules.get(node)?;
@@ -203,7 +211,7 @@ impl<'m> RouteTracer<'m> {
     }
 
     /// The hops that the metric `name` takes from `stop`.
-    pub fn next_hops(&self, stop: &RouteStop<'m>, name: &str) -> Vec<RouteHop<'m>> {
+    pub fn next_hops(&self, stop: &MetricRouteStop<'m>, name: &str) -> Vec<RouteHop<'m>> {
         let Some(outgoing) = self.by_stop.get(stop) else {
             return Vec::new();
         };
@@ -211,11 +219,11 @@ impl<'m> RouteTracer<'m> {
         let mut next_hops = Vec::new();
         for (index, sent_name) in outgoing.routes.links_for_name(name.as_bytes()) {
             let sent_name = String::from_utf8_lossy(&sent_name);
-            let mut hop = self.apply_send_permissions(&outgoing.hops[index], &sent_name);
+            let mut hop = self.divert_denied_to_dead_letters(&outgoing.hops[index], &sent_name);
 
             // List the Graphite server that the link prefers for this name first.
             if let HopKind::Link(link) = hop.kind
-                && let Upstream::Database(Database::Graphite(graphite)) = &link.upstream
+                && let Upstream::Database(DatabaseUpstream::Graphite(graphite)) = &link.upstream
             {
                 let first_choice = graphite
                     .spread
@@ -232,10 +240,12 @@ impl<'m> RouteTracer<'m> {
     }
 
     /// Returns the hop with each agent that rejects the metric `name` replaced by its dead letters.
-    fn apply_send_permissions(&self, hop: &RouteHop<'m>, name: &str) -> RouteHop<'m> {
+    fn divert_denied_to_dead_letters(&self, hop: &RouteHop<'m>, name: &str) -> RouteHop<'m> {
         let mut new_hop = hop.clone();
         for stop in &mut new_hop.to {
-            let RouteStop::Queue { node, .. } = *stop else { continue };
+            let MetricRouteStop::Queue { node, .. } = *stop else {
+                continue;
+            };
             let Some(user) = self.login_user(hop, stop) else {
                 continue;
             };
@@ -244,7 +254,7 @@ impl<'m> RouteTracer<'m> {
                 || user.prefixes.iter().any(|prefix| name.starts_with(prefix))
                 || self.is_self_metric(&hop.from, name);
             if !is_allowed {
-                *stop = RouteStop::DeadLetters { node, user: &user.login };
+                *stop = MetricRouteStop::DeadLetters { node, user: &user.login };
             }
         }
         new_hop
@@ -252,7 +262,7 @@ impl<'m> RouteTracer<'m> {
 
     /// Whether `name` is a self-metric of the agent at `from`, or of an agent that sends through it. The next agent
     /// accepts those names from any user.
-    fn is_self_metric(&self, from: &RouteStop<'m>, name: &str) -> bool {
+    fn is_self_metric(&self, from: &MetricRouteStop<'m>, name: &str) -> bool {
         let Some(suffix) = name.strip_prefix("carbon.packetboat.") else {
             return false;
         };
@@ -260,23 +270,23 @@ impl<'m> RouteTracer<'m> {
             return false;
         };
         self.link_graph
-            .origins(&from.to_string())
+            .origins_passing_through(&from.to_string())
             .iter()
             .any(|origin| origin == reporter)
     }
 }
 
 /// Builds the routes for the `hops` of one stop.
-fn build_routes(hops: &[RouteHop<'_>]) -> RoutingTable {
+fn build_routes(hops: &[RouteHop<'_>]) -> MetricLinkRouter {
     let mut links = Vec::new();
     for (index, hop) in hops.iter().enumerate() {
         let ring = match hop.kind {
             HopKind::Link(link) => link.ring.clone(),
             HopKind::Fetch | HopKind::Write => None,
         };
-        links.push(RoutableLink { link: index, filter: hop.link_filter(), ring });
+        links.push(RoutableLink { index, filter: hop.link_filter(), ring });
     }
-    RoutingTable::new(&links)
+    MetricLinkRouter::new(&links)
 }
 
 #[cfg(test)]
@@ -306,9 +316,10 @@ mod tests {
         outcome: RouteOutcome,
     ) {
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
-        let starts = agents
-            .iter()
-            .map(|agent| RouteStop::Queue { node: &mesh.agent(agent).unwrap().name, queue: &mesh.queue });
+        let starts = agents.iter().map(|agent| MetricRouteStop::Queue {
+            node: &mesh.agent(agent).unwrap().name,
+            queue: &mesh.queue,
+        });
 
         let route = RouteTracer::new(&mesh).trace(starts, name);
 

@@ -6,9 +6,10 @@ use std::path::Path;
 use super::examples;
 use crate::Topology;
 use crate::model::{
-    Agent, Broker, ClientLimits, Database, Endpoint, ExpectedSenders, GraphiteConfirmMode, GraphiteUpstream,
-    Link, LinkEncoding, LinkGraph, LinkPacing, LinkQueue, ListenProtocol, ListenSettings, Mesh,
-    OverflowPolicy, PasscodeHash, Queue, SpoolSettings, StompUpstream, Upstream,
+    Agent, Broker, ClientLimits, DatabaseUpstream, Endpoint, GraphiteConfirmMode, GraphiteUpstream, Link,
+    LinkEncoding, LinkGraph, LinkPacing, LinkQueueMapping, ListenProtocol, ListenSettings, Mesh,
+    OverflowPolicy, PasscodeHash, QueueSettings, SenderWarningExemptions, SpoolSettings, StompUpstream,
+    Upstream,
 };
 
 fn load_example(name: &str) -> Mesh {
@@ -107,7 +108,10 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
         peers,
         [peer("graphite-billing", &[]), peer("graphite-eu", &[]), peer("us-east", &["us-east"])]
     );
-    assert_eq!(LinkGraph::from_mesh(&mesh).origins("eu-hub"), ["dmz-web", "eu-hub", "us-east"]);
+    assert_eq!(
+        LinkGraph::from_mesh(&mesh).origins_passing_through("eu-hub"),
+        ["dmz-web", "eu-hub", "us-east"]
+    );
 
     let graphite = mesh.consumer("graphite-eu").unwrap();
     assert!(graphite.broker.is_agent && graphite.listen.plain_address(ListenProtocol::Status).is_none());
@@ -181,7 +185,7 @@ fn the_smallest_example_uses_the_defaults() {
         upstream: Upstream::Stomp(eu.clone()),
         filter: Default::default(),
         ring: None,
-        queues: [LinkQueue {
+        queues: [LinkQueueMapping {
             queue: "/queue/graphite".to_owned(),
             destination: "/queue/graphite".to_owned(),
         }]
@@ -199,7 +203,7 @@ fn the_smallest_example_uses_the_defaults() {
         name: "edge".to_owned(),
         region: None,
         host: None,
-        expected_senders: ExpectedSenders::default(),
+        expected_senders: SenderWarningExemptions::default(),
         listen: ListenSettings {
             is_udp_disabled: false,
             ports: [
@@ -207,7 +211,7 @@ fn the_smallest_example_uses_the_defaults() {
                 (ListenProtocol::Graphite, 2003),
                 (ListenProtocol::Status, 9613),
             ]
-            .map(|(protocol, port)| (protocol.plain_key(), loopback(port)))
+            .map(|(protocol, port)| (protocol.without_tls(), loopback(port)))
             .into(),
             unix: None,
         },
@@ -234,7 +238,7 @@ fn the_smallest_example_uses_the_defaults() {
         name: "acme".to_owned(),
         queue: "/queue/graphite".to_owned(),
         self_metrics: true,
-        queues: vec![Queue {
+        queues: vec![QueueSettings {
             name: "/queue/graphite".to_owned(),
             max_size_bytes: None,
             when_full: OverflowPolicy::Refuse,
@@ -286,7 +290,7 @@ fn the_direct_example_sends_straight_to_graphite() {
     };
 
     let link = &mesh.agent("edge").unwrap().forward[0];
-    assert_eq!(link.upstream, Upstream::Database(Database::Graphite(expected)));
+    assert_eq!(link.upstream, Upstream::Database(DatabaseUpstream::Graphite(expected)));
     assert_eq!(link.name, "graphite");
 }
 

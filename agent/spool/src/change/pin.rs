@@ -41,7 +41,7 @@ impl ReplayPin {
 impl Spool {
     /// Pins the held batches that were confirmed at `from` or later.
     pub(super) fn pin_for_replay(&mut self, from: WallTime) -> Result<(), SpoolError> {
-        let first = held::first_confirmed_since(&self.db, from)?.unwrap_or(BatchRowId::MAX);
+        let first = held::first_held_batch_since(&self.db, from)?.unwrap_or(BatchRowId::MAX);
         let ids = first..self.table_cache.next_id;
 
         // Only the running agent exceeds the limit for held batches.
@@ -83,7 +83,7 @@ impl Spool {
 
     /// The ids of the pinned batches. Undelivered metrics take precedence, so nothing is pinned while the disk or the
     /// spool is full (I19).
-    pub(crate) fn pinned_ids(&self) -> Range<BatchRowId> {
+    pub(crate) fn replay_pinned_ids(&self) -> Range<BatchRowId> {
         let has_space = !self.budget.is_disk_full && self.budget.limits.fits_with_held(self.budget.usage);
         match &self.in_memory.replay_pin {
             Some(pin) if has_space => pin.ids.clone(),

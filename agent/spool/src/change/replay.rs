@@ -11,18 +11,18 @@ use forwarder::{TimeRange, WallTime};
 use rusqlite::Connection;
 use topology::model::{NamePattern, PatternError};
 
-use super::ChangeAction;
+use super::SpoolChangeAction;
 use crate::ids::BatchDeliveryState::{Held, Queued, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::space::SpaceGrant;
-use crate::space::budget::WritePurpose;
-use crate::tables::bodies::BodyReader;
-use crate::tables::deliveries::{self, DeliveryDetails};
-use crate::tables::held::{self, HeldLines};
+use crate::space::budget::SpoolWritePurpose;
+use crate::tables::bodies::BatchBodyReader;
+use crate::tables::deliveries::{self, DeliveryToChange};
+use crate::tables::held::{self, LinesToReplay};
 use crate::tables::links::{self, ReplayHorizon};
-use crate::tables::names::NameTables;
+use crate::tables::names::QueueAndOriginTables;
 use crate::tables::tally::{self, TallyAccount};
-use crate::transaction::ReplaySequence;
+use crate::transaction::ReplaySeqAllocator;
 use crate::{Spool, SpoolError, SpoolLink};
 
 /// A confirmation may have happened up to this much later than its stored timestamp.
@@ -37,25 +37,25 @@ pub(super) struct SpoolReplay {
     pattern: Option<NamePattern>,
     only_once: bool,
     until_now: bool,
-    /// Set for [`ChangeAction::Restore`].
+    /// Set for [`SpoolChangeAction::Restore`].
     lost_at: Option<WallTime>,
     /// The sequence numbers for the current link, allocated when its first batch is replayed.
-    sequence: Option<ReplaySequence>,
+    sequence: Option<ReplaySeqAllocator>,
     /// The number of lines that the link has delivered so far, if the replay is blocked waiting for space.
     pub(super) delivered_lines_if_blocked: Option<i64>,
 }
 
 impl SpoolReplay {
     /// Creates the replay for `action`. Returns `None` for other actions.
-    pub(super) fn from_action(action: &ChangeAction) -> Result<Option<Self>, PatternError> {
+    pub(super) fn from_action(action: &SpoolChangeAction) -> Result<Option<Self>, PatternError> {
         match action {
-            ChangeAction::Replay { confirmed_ms, pattern, only_once, until_now } => Ok(Some(Self {
+            SpoolChangeAction::Replay { confirmed_ms, pattern, only_once, until_now } => Ok(Some(Self {
                 pattern: pattern.as_deref().map(NamePattern::parse).transpose()?,
                 only_once: *only_once,
                 until_now: *until_now,
                 ..Self::from_time_range(confirmed_ms)
             })),
-            ChangeAction::Restore { delivered_ms, lost_ms } => Ok(Some(Self {
+            SpoolChangeAction::Restore { delivered_ms, lost_ms } => Ok(Some(Self {
                 lost_at: Some(*lost_ms),
                 ..Self::from_time_range(delivered_ms)
             })),
@@ -79,17 +79,17 @@ impl SpoolReplay {
     pub(super) fn filter_deliveries(
         &self,
         db: &Connection,
-        candidates: Vec<DeliveryDetails>,
-    ) -> Result<Vec<DeliveryDetails>, rusqlite::Error> {
+        candidates: Vec<DeliveryToChange>,
+    ) -> Result<Vec<DeliveryToChange>, rusqlite::Error> {
         let mut selection = Vec::new();
         for delivery in candidates {
-            if !self.covers(delivery.delivered_at) {
+            if !self.overlaps_time_range(delivery.delivered_at) {
                 continue;
             }
             if self.only_once && self.is_already_replayed(&delivery) {
                 continue;
             }
-            if !self.covers_original(db, &delivery)? {
+            if !self.is_copy_of_selected_batch(db, &delivery)? {
                 selection.push(delivery);
             }
         }
@@ -97,14 +97,14 @@ impl SpoolReplay {
     }
 
     /// Whether `period` overlaps the replay's time range.
-    fn covers(&self, period: TimeRange) -> bool {
+    fn overlaps_time_range(&self, period: TimeRange) -> bool {
         let end = *self.time_range.end();
         let overlaps = period.first <= end && period.last >= *self.time_range.start();
         overlaps || (self.until_now && period.first > end + CLOCK_AHEAD_THRESHOLD)
     }
 
     /// Whether an earlier run of this replay has already sent these lines.
-    fn is_already_replayed(&self, delivery: &DeliveryDetails) -> bool {
+    fn is_already_replayed(&self, delivery: &DeliveryToChange) -> bool {
         if let Some(lost_at) = self.lost_at {
             return delivery.requeued_at.is_some_and(|time| time >= lost_at);
         }
@@ -129,27 +129,32 @@ impl SpoolReplay {
 
     /// Whether `delivery` is a copy of lines whose original batch is also selected. Always false without a pattern,
     /// because such a replay removes the original from the held batches first.
-    fn covers_original(&self, db: &Connection, delivery: &DeliveryDetails) -> Result<bool, rusqlite::Error> {
+    fn is_copy_of_selected_batch(
+        &self,
+        db: &Connection,
+        delivery: &DeliveryToChange,
+    ) -> Result<bool, rusqlite::Error> {
         if !self.has_pattern() {
             return Ok(false);
         }
         let Some(id) = delivery.copy_of else { return Ok(false) };
 
-        let original = deliveries::find(db, delivery.link, &[Unacknowledged, Held], &(id..=id), 1)?.pop();
-        Ok(original.is_some_and(|original| self.covers(original.delivered_at)))
+        let original =
+            deliveries::find_in_states(db, delivery.link, &[Unacknowledged, Held], &(id..=id), 1)?.pop();
+        Ok(original.is_some_and(|original| self.overlaps_time_range(original.delivered_at)))
     }
 
     /// Sets the number of lines that each batch in `deliveries` would send.
-    pub(super) fn count_lines(
+    pub(super) fn set_matching_line_counts(
         &self,
         db: &Connection,
-        names: &mut NameTables,
-        bodies: &mut BodyReader,
-        deliveries: &mut [DeliveryDetails],
+        names: &mut QueueAndOriginTables,
+        bodies: &mut BatchBodyReader,
+        deliveries: &mut [DeliveryToChange],
     ) -> Result<(), rusqlite::Error> {
         let Some(pattern) = &self.pattern else { return Ok(()) };
         for delivery in deliveries {
-            delivery.lines = match HeldLines::read(db, names, bodies, delivery, Some(pattern))? {
+            delivery.lines = match LinesToReplay::read(db, names, bodies, delivery, Some(pattern))? {
                 Some(matching_lines) => matching_lines.batch.lines.into(),
                 None => 0,
             };
@@ -184,8 +189,13 @@ impl Spool {
         let Some(link_id) = links::find_id_by_name(&self.db, link)? else {
             return Ok(false);
         };
-        let remaining =
-            deliveries::find(&self.db, link_id, &[Queued, Unacknowledged], &(BatchRowId::MIN..=last), 1)?;
+        let remaining = deliveries::find_in_states(
+            &self.db,
+            link_id,
+            &[Queued, Unacknowledged],
+            &(BatchRowId::MIN..=last),
+            1,
+        )?;
         Ok(remaining.is_empty() && self.table_cache.salvages.is_empty())
     }
 
@@ -194,7 +204,7 @@ impl Spool {
         &mut self,
         replay: &SpoolReplay,
         link: LinkIndex,
-        deliveries: &[DeliveryDetails],
+        deliveries: &[DeliveryToChange],
         now: WallTime,
     ) -> Result<SpaceGrant, SpoolError> {
         if self.is_full() || !self.link_has_space(link)? {
@@ -207,15 +217,15 @@ impl Spool {
             && self.backlog_bytes(link)? < self.budget.limits.max_slice_bytes();
 
         let purpose = if makes_copies {
-            WritePurpose::Replay { is_drained }
+            SpoolWritePurpose::Replay { is_drained }
         } else {
-            WritePurpose::Requeue
+            SpoolWritePurpose::Requeue
         };
         self.make_space(purpose, now)
     }
 
     /// Whether another link shares the batch of one of `deliveries`.
-    fn has_shared_batch(&self, deliveries: &[DeliveryDetails]) -> Result<bool, rusqlite::Error> {
+    fn has_shared_batch(&self, deliveries: &[DeliveryToChange]) -> Result<bool, rusqlite::Error> {
         for delivery in deliveries {
             if held::is_used_by_other_link(&self.db, delivery.link, delivery.batch)? {
                 return Ok(true);
@@ -229,7 +239,7 @@ impl Spool {
     pub(super) fn replay_deliveries(
         &mut self,
         replay: &mut SpoolReplay,
-        deliveries: &mut Vec<DeliveryDetails>,
+        deliveries: &mut Vec<DeliveryToChange>,
         is_dry_run: bool,
         now: WallTime,
     ) -> Result<SpaceGrant, SpoolError> {
@@ -246,7 +256,7 @@ impl Spool {
         };
 
         if is_dry_run {
-            replay.count_lines(
+            replay.set_matching_line_counts(
                 &self.db,
                 &mut self.table_cache.names,
                 &mut self.table_cache.body_readers.general,
@@ -267,7 +277,7 @@ impl Spool {
         // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
         let mut sequence = match replay.sequence {
             Some(sequence) => sequence,
-            None => ReplaySequence::with_random_epoch(&self.db)?,
+            None => ReplaySeqAllocator::with_random_epoch(&self.db)?,
         };
         let pattern = replay.pattern.as_ref();
         let is_by_spool_command = replay.lost_at.is_none();

@@ -4,40 +4,44 @@ use forwarder::WallTime;
 use rusqlite::Connection;
 use topology::model::ShardLinkName;
 
-use super::ChangeError;
+use super::SpoolChangeError;
 use crate::ids::LinkIndex;
 use crate::space::SpaceGrant;
-use crate::space::budget::WritePurpose;
-use crate::tables::deliveries::DeliveryDetails;
-use crate::transaction::ReplaySequence;
-use crate::{LinkConfig, Spool, SpoolError};
+use crate::space::budget::SpoolWritePurpose;
+use crate::tables::deliveries::DeliveryToChange;
+use crate::transaction::ReplaySeqAllocator;
+use crate::{Spool, SpoolError, SpoolLinkConfig};
 
 /// The progress of a move into a ring.
 #[derive(Debug, Clone)]
-pub(super) struct RingMove {
+pub(super) struct BacklogToRingMove {
     /// The link of each shard.
     shards: Vec<LinkIndex>,
     /// The number of shards that get each line.
     pub(super) replicas: u64,
-    sequence: ReplaySequence,
+    sequence: ReplaySeqAllocator,
 }
 
-impl RingMove {
+impl BacklogToRingMove {
     /// Finds the shards of `ring` among the topology's `links`.
-    pub(super) fn begin(db: &Connection, links: &[LinkConfig], ring: &str) -> Result<Self, ChangeError> {
-        let is_shard = |link: &LinkConfig| {
+    pub(super) fn begin(
+        db: &Connection,
+        links: &[SpoolLinkConfig],
+        ring: &str,
+    ) -> Result<Self, SpoolChangeError> {
+        let is_shard = |link: &SpoolLinkConfig| {
             link.ring.is_some() && ShardLinkName::ring_backlog_name(&link.name).as_deref() == Some(ring)
         };
         let shards: Vec<LinkIndex> = LinkIndex::all(links.len())
             .filter(|&link| is_shard(&links[link]))
             .collect();
         let Some(place) = shards.first().and_then(|&shard| links[shard].ring.as_ref()) else {
-            return Err(ChangeError::UnknownRing(ring.to_owned()));
+            return Err(SpoolChangeError::UnknownRing(ring.to_owned()));
         };
 
         // Count the replicas of an arbitrary name.
         let replicas = place.ring.shards_for_name(b"any").count_ones().max(1).into();
-        let sequence = ReplaySequence::with_random_epoch(db).map_err(SpoolError::from)?;
+        let sequence = ReplaySeqAllocator::with_random_epoch(db).map_err(SpoolError::from)?;
         Ok(Self { shards, replicas, sequence })
     }
 }
@@ -46,11 +50,11 @@ impl Spool {
     /// Distributes the lines of `deliveries` to the shards in one transaction, if the budget grants the space.
     pub(super) fn move_into_ring(
         &mut self,
-        ring: &mut RingMove,
-        deliveries: &[DeliveryDetails],
+        ring: &mut BacklogToRingMove,
+        deliveries: &[DeliveryToChange],
         now: WallTime,
     ) -> Result<SpaceGrant, SpoolError> {
-        let Some(&DeliveryDetails { link, state, .. }) = deliveries.first() else {
+        let Some(&DeliveryToChange { link, state, .. }) = deliveries.first() else {
             return Ok(SpaceGrant::Now);
         };
 
@@ -64,7 +68,7 @@ impl Spool {
             .shards
             .iter()
             .any(|&shard| self.links[shard].leases.has_backlog());
-        let grant = self.make_space(WritePurpose::Transfer { is_drained }, now)?;
+        let grant = self.make_space(SpoolWritePurpose::Transfer { is_drained }, now)?;
         if grant != SpaceGrant::Now {
             return Ok(grant);
         }

@@ -46,7 +46,7 @@ type SqlitePage = [u8; PAGE_LEN];
 
 /// A child of an interior page.
 #[derive(Clone, Copy)]
-struct ChildPage {
+struct BTreeChildPage {
     number: u32,
     /// An upper bound on its row ids.
     max_row_id: u64,
@@ -115,7 +115,7 @@ impl BTreeRepairer {
     }
 
     /// The second-to-last child and the page number of the last child. `None` if `page` is not a valid interior page.
-    fn last_two_children(&self, page: &SqlitePage) -> Option<(ChildPage, u32)> {
+    fn last_two_children(&self, page: &SqlitePage) -> Option<(BTreeChildPage, u32)> {
         let rightmost = read_page_number(page, RIGHTMOST_CHILD_OFFSET)?;
         if page[0] != INTERIOR_PAGE_TYPE || !self.is_table_page_number(rightmost) {
             return None;
@@ -128,7 +128,7 @@ impl BTreeRepairer {
                 return None;
             }
             let (max_row_id, _) = read_varint(&cell[PAGE_NUMBER_BYTES..])?;
-            children.push(ChildPage { number, max_row_id });
+            children.push(BTreeChildPage { number, max_row_id });
         }
 
         if !children.is_sorted_by_key(|child| child.max_row_id) {
@@ -142,7 +142,7 @@ impl BTreeRepairer {
         let mut children = Vec::new();
         for orphan in self.orphans.remove(&number).unwrap_or_default() {
             if let Some(max_row_id) = self.repair_and_find_max_row_id(orphan, max_depth)? {
-                children.push(ChildPage { number: orphan, max_row_id });
+                children.push(BTreeChildPage { number: orphan, max_row_id });
             }
         }
         children.sort_by_key(|child| child.max_row_id);
@@ -182,7 +182,7 @@ fn max_row_id_in_leaf(page: &SqlitePage) -> Option<u64> {
 
 /// Builds the interior page for `children`. Requires at least two, so that a single corrupt pointer map entry cannot
 /// overwrite a page.
-fn build_interior_page(children: &[ChildPage]) -> Option<SqlitePage> {
+fn build_interior_page(children: &[BTreeChildPage]) -> Option<SqlitePage> {
     let (rightmost, others) = children.split_last()?;
     if others.is_empty() {
         return None;

@@ -111,13 +111,13 @@ impl DiskReserve {
         self.reclaimable_bytes = self.reclaimable_bytes.min(free_bytes);
     }
 
-    /// The free space that [`Self::reclaim`] needs.
-    pub(crate) fn bytes_needed_to_reclaim(&self) -> u64 {
+    /// The free space that [`Self::reallocate`] needs.
+    pub(crate) fn bytes_needed_to_reallocate(&self) -> u64 {
         self.reclaimable_bytes.max(MIN_RESERVE_BYTES) + METADATA_HEADROOM_BYTES
     }
 
     /// Reclaims what is left of the released reserve. If no inode is free, the spool continues without a reserve.
-    pub(crate) fn reclaim(&mut self) -> io::Result<()> {
+    pub(crate) fn reallocate(&mut self) -> io::Result<()> {
         if is_out_of_inodes(&self.path) {
             return Ok(());
         }

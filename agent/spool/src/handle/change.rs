@@ -6,7 +6,7 @@ use forwarder::{Epoch, WallTime};
 use tokio::time::{Instant, sleep};
 
 use super::SpoolHandle;
-use crate::{AffectedBatches, ChangeError, ChangeProgress, SpoolChange};
+use crate::{ChangedBatchTotals, SpoolChange, SpoolChangeError, SpoolChangeProgress};
 
 /// How often a blocked replay checks for space.
 const BLOCKED_REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -14,8 +14,8 @@ const BLOCKED_REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const BLOCKED_REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a change after one of its slices.
-struct SliceOutcome {
-    progress: ChangeProgress,
+struct ChangeSliceOutcome {
+    progress: SpoolChangeProgress,
     has_more: bool,
 }
 
@@ -26,15 +26,15 @@ impl SpoolHandle {
         &self,
         change: SpoolChange,
         now: WallTime,
-    ) -> Result<Vec<AffectedBatches>, ChangeError> {
+    ) -> Result<Vec<ChangedBatchTotals>, SpoolChangeError> {
         let started_at = Instant::now();
         let _change_guard = self.change_lock.lock().await;
 
-        let start = self.try_run(|spool| {
+        let start = self.run_job_with_recovery(|spool| {
             let progress = spool.begin_change(change);
             Ok((progress, spool.table_cache.epoch, spool.config.is_from_spool_file))
         });
-        let (progress, epoch, is_agent_stopped) = start.await?.ok_or(ChangeError::Failed)?;
+        let (progress, epoch, is_agent_stopped) = start.await?.ok_or(SpoolChangeError::Failed)?;
         let mut progress = progress?;
 
         let mut is_retry = false;
@@ -45,7 +45,7 @@ impl SpoolHandle {
             let Some(slice) = self.try_change_slice(progress.clone(), epoch, slice_time).await? else {
                 // A failed slice is retried once.
                 if is_retry {
-                    return Err(ChangeError::Failed);
+                    return Err(SpoolChangeError::Failed);
                 }
                 is_retry = true;
                 continue;
@@ -70,18 +70,18 @@ impl SpoolHandle {
     /// Applies the next slice of a change that began in `epoch`. Returns `None` if the slice failed.
     async fn try_change_slice(
         &self,
-        mut progress: ChangeProgress,
+        mut progress: SpoolChangeProgress,
         epoch: Epoch,
         now: WallTime,
-    ) -> Result<Option<SliceOutcome>, ChangeError> {
-        let attempt = self.try_run(move |spool| {
+    ) -> Result<Option<ChangeSliceOutcome>, SpoolChangeError> {
+        let attempt = self.run_job_with_recovery(move |spool| {
             // After a reload, the names in the command may belong to other backlogs.
             if spool.table_cache.epoch != epoch {
-                return Ok(Err(ChangeError::Reloaded));
+                return Ok(Err(SpoolChangeError::Reloaded));
             }
 
             let has_more = spool.apply_change_slice(&mut progress, now)?;
-            Ok(Ok(SliceOutcome { progress, has_more }))
+            Ok(Ok(ChangeSliceOutcome { progress, has_more }))
         });
 
         attempt.await?.transpose()

@@ -14,13 +14,13 @@ pub struct CommitStatus {
     /// Set once a sender is waiting for the result. Until then the lines wait for a group commit.
     awaited: SetOnce<()>,
     /// The chains of the sessions that have lines in this commit.
-    chains: Mutex<Vec<CommitChain>>,
-    expedite_callback: Mutex<Option<ExpediteCallback>>,
+    chains: Mutex<Vec<SessionCommitChain>>,
+    expedite_callback: Mutex<Option<ExpediteCommitCallback>>,
 }
 
-struct ExpediteCallback(Box<dyn FnOnce() + Send>);
+struct ExpediteCommitCallback(Box<dyn FnOnce() + Send>);
 
-impl fmt::Debug for ExpediteCallback {
+impl fmt::Debug for ExpediteCommitCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Callback")
     }
@@ -29,9 +29,9 @@ impl fmt::Debug for ExpediteCallback {
 /// Keeps the batches of one session in order: once one of its commits fails, all later ones fail too. Otherwise, if
 /// disk space were freed in between, later batches would overtake the batch that the sender has to resend.
 #[derive(Debug, Clone, Default)]
-pub struct CommitChain(Arc<OnceLock<CommitError>>);
+pub struct SessionCommitChain(Arc<OnceLock<CommitError>>);
 
-impl CommitChain {
+impl SessionCommitChain {
     /// The first error in the chain, if any.
     pub fn failure(&self) -> Option<&CommitError> {
         self.0.get()
@@ -70,14 +70,14 @@ impl CommitStatus {
             return;
         }
 
-        if let Some(ExpediteCallback(callback)) = self.expedite_callback.lock().take() {
+        if let Some(ExpediteCommitCallback(callback)) = self.expedite_callback.lock().take() {
             callback();
         }
     }
 
     /// Calls `callback` if a sender starts to wait between now and the result.
     pub(super) fn set_expedite_callback(&self, callback: impl FnOnce() + Send + 'static) {
-        *self.expedite_callback.lock() = Some(ExpediteCallback(Box::new(callback)));
+        *self.expedite_callback.lock() = Some(ExpediteCommitCallback(Box::new(callback)));
     }
 
     /// Whether a sender is or will be waiting for the result. A session with a chain confirms all its lines.
@@ -91,7 +91,7 @@ impl CommitStatus {
     }
 
     /// Adds the commit to `chain`. Call this before submitting the lines to the spool.
-    pub fn join_chain(&self, chain: &CommitChain) {
+    pub fn join_chain(&self, chain: &SessionCommitChain) {
         let mut chains = self.chains.lock();
         let is_member = chains.iter().any(|other| Arc::ptr_eq(&other.0, &chain.0));
         if !is_member {

@@ -1,7 +1,7 @@
 //! The writes of one group commit.
 
 use super::pending::LeaseAck;
-use super::write_request::{MemoryPermit, QueuedWrite};
+use super::write_request::{QueuedWrite, WriteMemoryPermit};
 use crate::CommitError;
 
 /// The write requests and acks that the spool thread has received and not written yet.
@@ -10,7 +10,7 @@ pub(super) struct CommitGroup {
     pub(super) writes: Vec<QueuedWrite>,
     pub(super) acks: Vec<LeaseAck>,
     /// The permits of the writes. They are freed only once senders can see whether the commit has filled the spool.
-    pub(super) permits: Vec<MemoryPermit>,
+    pub(super) permits: Vec<WriteMemoryPermit>,
 }
 
 impl CommitGroup {

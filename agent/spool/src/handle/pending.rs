@@ -34,7 +34,7 @@ pub(super) struct LeaseAck<Link = Arc<LinkLeases>> {
 
 /// A request to read batches ahead in one lane of a link. The reply signals completion.
 #[derive(Debug)]
-pub(super) struct LeaseRequest {
+pub(super) struct ReadAheadRequest {
     pub(super) link: Arc<LinkLeases>,
     pub(super) lane: Lane,
     pub(super) reply: oneshot::Sender<()>,
@@ -51,7 +51,7 @@ pub(super) struct PendingSpoolWork {
     pub(super) lease_activity: Notify,
     /// Send sequence numbers that a broker has confirmed, each with its queue.
     pub(super) send_seqs: Mutex<Vec<(Arc<str>, SendSeq)>>,
-    pub(super) lease_requests: Mutex<Vec<LeaseRequest>>,
+    pub(super) lease_requests: Mutex<Vec<ReadAheadRequest>>,
     losses: Mutex<BTreeMap<DropReason, InputLoss>>,
 }
 
@@ -76,7 +76,10 @@ impl PendingSpoolWork {
     }
 
     /// Removes and returns the requests that `is_due` selects. Discards cancelled requests.
-    pub(super) fn take_lease_requests(&self, is_due: impl Fn(&LeaseRequest) -> bool) -> Vec<LeaseRequest> {
+    pub(super) fn take_lease_requests(
+        &self,
+        is_due: impl Fn(&ReadAheadRequest) -> bool,
+    ) -> Vec<ReadAheadRequest> {
         let mut requests = self.lease_requests.lock();
         requests.retain(|request| !request.reply.is_closed());
         requests.extract_if(.., |request| is_due(request)).collect()

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use forwarder::Batch;
-use forwarder::window::{AckSample, FlowControlWindow, INITIAL_WINDOW_BYTES};
+use forwarder::window::{AckLatencySample, FlowControlWindow, INITIAL_WINDOW_BYTES};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -111,7 +111,7 @@ impl PrefetchWindow {
 
 impl Drop for PrefetchPermit {
     fn drop(&mut self) {
-        let sample = AckSample {
+        let sample = AckLatencySample {
             bytes: self.bytes,
             in_flight: self.in_flight_bytes,
             latency: self.sent_at.elapsed(),

@@ -78,7 +78,7 @@ impl SpoolSource {
         self.handle
             .end_lease(self.link, lease.key(), outcome)
             .map_err(|_| SourceError::Closed)?;
-        lease.end();
+        lease.end_without_release();
         Ok(())
     }
 }
@@ -92,7 +92,7 @@ impl Source for SpoolSource {
             if let Some((key, batch)) = self.leases.take_ready(self.lane) {
                 let owner: Arc<dyn LeaseOwner> = self.leases.clone();
                 let mut lease = Lease::new(key, batch, owner);
-                lease.is_retry = self.leases.is_retry(key);
+                lease.is_retry = self.leases.is_set_aside_retry(key);
                 return Ok(lease);
             }
 
@@ -128,7 +128,7 @@ impl Source for SpoolSource {
     }
 
     fn back_off(&mut self, lease: Lease) {
-        self.leases.back_off(lease.end());
+        self.leases.back_off(lease.end_without_release());
     }
 
     async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {

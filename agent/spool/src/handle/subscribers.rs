@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use forwarder::log_throttle::OutageSummary;
+use forwarder::log_throttle::OutageLogSummary;
 use forwarder::{
     BackoffPolicy, Batch, Clock, Lane, Lease, LeaseKey, LeaseOwner as _, LinkObserver, LogThrottle, Source,
     SourceError, WallTime,
@@ -38,7 +38,7 @@ pub struct QueueSubscribers {
     shared: Arc<SharedSubscriberState>,
     /// The lane to lease from. `None` means both lanes, in order.
     lane: Option<Lane>,
-    session_lock: Option<Arc<OrderedSessionLock>>,
+    session_lock: Option<Arc<SubscriberSessionLock>>,
 }
 
 /// Subscribers are equal if they consume the same backlog.
@@ -50,7 +50,7 @@ impl PartialEq for QueueSubscribers {
 
 /// Lets only one session per node lease at a time. The lock is released when that session and all its deliveries are
 /// dropped.
-struct OrderedSessionLock {
+struct SubscriberSessionLock {
     node_lock: Arc<tokio::sync::Mutex<()>>,
     guard: OnceCell<OwnedMutexGuard<()>>,
 }
@@ -90,7 +90,7 @@ pub struct SubscriberDelivery {
 }
 
 /// Counts one subscriber until it is dropped.
-pub struct SubscriberGuard(QueueSubscribers);
+pub struct SubscriberCountGuard(QueueSubscribers);
 
 impl QueueSubscribers {
     /// The subscribers of `link`.
@@ -133,17 +133,17 @@ impl QueueSubscribers {
         let node_lock = Arc::clone(node_locks.entry(node.to_vec()).or_default());
         drop(node_locks);
 
-        let session_lock = OrderedSessionLock { node_lock, guard: OnceCell::new() };
+        let session_lock = SubscriberSessionLock { node_lock, guard: OnceCell::new() };
         Self { session_lock: Some(Arc::new(session_lock)), ..self }
     }
 
     /// Counts one more subscriber until the guard is dropped. The link is up while there is any subscriber.
-    pub fn add_subscriber(&self) -> SubscriberGuard {
+    pub fn add_subscriber(&self) -> SubscriberCountGuard {
         let is_first = self.shared.subscriber_count.fetch_add(1, Ordering::AcqRel) == 0;
         if is_first {
             self.shared.observer.on_up_changed(true);
         }
-        SubscriberGuard(self.clone())
+        SubscriberCountGuard(self.clone())
     }
 
     /// Waits in turn for the next batch. When leasing from both lanes, the backlog goes first to keep the batches in
@@ -173,13 +173,13 @@ impl QueueSubscribers {
 
     fn start_delivery(&self, lease: Lease) -> (SubscriberDelivery, Batch) {
         let batch = lease.batch().clone();
-        let key = lease.end();
+        let key = lease.end_without_release();
         let is_redelivered = self.shared.leases.is_redelivery(key);
 
         let delivery = SubscriberDelivery {
             key,
-            lines: batch.lines(),
-            accepted_at: batch.accepted_period().first,
+            lines: batch.line_count(),
+            accepted_at: batch.accepted_time_range().first,
             subscribers: self.clone(),
             leased_at: Instant::now(),
             is_redelivered,
@@ -273,7 +273,7 @@ impl SubscriberDelivery {
         self.end_lease(DeliveryOutcome::SetAside(reason.to_owned()))?;
 
         let mut throttle = subscribers.shared.set_aside_warnings.lock();
-        if let Some(OutageSummary { attempts, .. }) = throttle.record_failure(Instant::now(), reason) {
+        if let Some(OutageLogSummary { attempts, .. }) = throttle.record_failure(Instant::now(), reason) {
             tracing::warn!(batches = attempts, reason, "batches were set aside");
         }
         Ok(())
@@ -316,7 +316,7 @@ impl Drop for SubscriberDelivery {
     }
 }
 
-impl Drop for SubscriberGuard {
+impl Drop for SubscriberCountGuard {
     fn drop(&mut self) {
         let shared = &self.0.shared;
         let was_last = shared.subscriber_count.fetch_sub(1, Ordering::AcqRel) == 1;

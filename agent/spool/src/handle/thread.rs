@@ -22,14 +22,14 @@ use tokio::time::{Instant, timeout_at};
 
 use super::group::CommitGroup;
 use super::inbox::receive_until;
-use super::pending::{LeaseAck, LeaseRequest, PendingSpoolWork, coalesce_acks};
+use super::pending::{LeaseAck, PendingSpoolWork, ReadAheadRequest, coalesce_acks};
 use super::write_request::QueuedWrite;
 use super::{CommitObserver, CommitTrigger, FullQueues, ReadConsistency, SpoolThreadCommand};
 use crate::commit_policy::PendingWriteKind;
 use crate::space::reclaim::reclaim_steps_after_commit;
 use crate::tables::losses::InputLoss;
 use crate::{
-    CommitError, DeliveryOutcome, DropReason, InsertOutcome, LinkIndex, SealedBatch, Spool, SpoolError,
+    CommitError, DeliveryOutcome, DropReason, LinkIndex, PeerBatchOutcome, SealedBatch, Spool, SpoolError,
     SpoolTransaction, SubscriberDelivery,
 };
 
@@ -67,9 +67,9 @@ impl SpoolThread {
                 self.commit_deadline()
             };
             match receive_until(&mut self.inbox, deadline) {
-                Poll::Ready(Some(command)) => self.step(command)?,
+                Poll::Ready(Some(command)) => self.serve_commands_once(command)?,
                 Poll::Ready(None) => return self.finish(),
-                Poll::Pending => self.step(SpoolThreadCommand::Wake)?,
+                Poll::Pending => self.serve_commands_once(SpoolThreadCommand::Wake)?,
             }
         }
     }
@@ -101,7 +101,7 @@ impl SpoolThread {
             };
 
             let Some(command) = command else { return self.finish() };
-            self.step(command)?;
+            self.serve_commands_once(command)?;
         }
     }
 
@@ -110,7 +110,7 @@ impl SpoolThread {
     }
 
     /// Serves `first_command` and the commands queued behind it, then runs one slice of background work.
-    fn step(&mut self, first_command: SpoolThreadCommand) -> Result<(), SpoolError> {
+    fn serve_commands_once(&mut self, first_command: SpoolThreadCommand) -> Result<(), SpoolError> {
         let deferred_commands = self.collect_commands(first_command);
         self.collect_acks();
 
@@ -125,7 +125,7 @@ impl SpoolThread {
             self.write_pending_losses()?;
         }
         for command in deferred_commands {
-            self.execute(command)?;
+            self.run_deferred_command(command)?;
         }
 
         self.serve_lease_requests()?;
@@ -203,7 +203,8 @@ impl SpoolThread {
         }
 
         // Acks free space. This also retries the acks that a full disk has rejected.
-        let needs_space = self.full_queues.borrow().is_any_full() || self.spool.budget.is_shrinking();
+        let needs_space =
+            self.full_queues.borrow().is_any_full() || self.spool.budget.is_about_to_drop_batches();
         if needs_space {
             self.schedule_commit(PendingWriteKind::Blocking);
         }
@@ -220,7 +221,7 @@ impl SpoolThread {
         self.pending.commit_policy.lock().add_write(write, Instant::now());
     }
 
-    fn execute(&mut self, command: SpoolThreadCommand) -> Result<(), SpoolError> {
+    fn run_deferred_command(&mut self, command: SpoolThreadCommand) -> Result<(), SpoolError> {
         let result = match command {
             SpoolThreadCommand::RunJob(work, _) => work(&mut self.spool),
             SpoolThreadCommand::Tick => self.spool.tick(self.clock.read(), || !self.inbox.is_empty()),
@@ -281,7 +282,7 @@ impl SpoolThread {
         for _ in 0..max_steps {
             self.serve_lease_requests()?;
 
-            match self.spool.reclaim_space(0, self.clock.now()) {
+            match self.spool.run_space_reclaim_step(0, self.clock.now()) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => return self.recover(error),
@@ -423,7 +424,7 @@ impl SpoolThread {
                 }
             }
 
-            let has_confirmations = write_acks(transaction, &resolve_acks(group), now)?;
+            let has_confirmations = write_acks(transaction, &coalesced_acks_by_link(group), now)?;
 
             // While a next hop is confirming batches, the new batches will also be deleted soon.
             if has_batches && (has_confirmations || has_recent_acks) {
@@ -450,7 +451,7 @@ impl SpoolThread {
 
         for batch in &batches.new {
             self.spool.maintenance.accepted_lines += i64::from(batch.original_lines);
-            self.metrics.on_batch_accepted(&batch.inputs);
+            self.metrics.on_batch_accepted(&batch.lines_by_input);
         }
         for origin in &batches.duplicate_origins {
             self.metrics.on_duplicate(origin);
@@ -474,7 +475,7 @@ impl SpoolThread {
 
     /// Whether a request can be served now. Nothing is leased while the disk is too full to write acks, which bounds
     /// their number.
-    fn can_lease(&self, request: &LeaseRequest) -> bool {
+    fn can_lease(&self, request: &ReadAheadRequest) -> bool {
         let are_acks_blocked = self.spool.is_disk_full() && !self.group.acks.is_empty();
         if are_acks_blocked {
             return false;
@@ -496,7 +497,7 @@ impl SpoolThread {
             }
             SpoolError::Corrupt(cause) => {
                 self.spool.replace_corrupt_file(self.clock.now(), cause)?;
-                if let Err(error) = self.spool.detect_lost_commits(self.clock.now()) {
+                if let Err(error) = self.spool.record_loss_if_rolled_back(self.clock.now()) {
                     self.recover(error)?;
                 }
                 Ok(())
@@ -532,13 +533,13 @@ fn lines_lost_on_rejection(write: &QueuedWrite, batch: &SealedBatch) -> u32 {
     // The inputs of copies are unknown, so all copies count as lost.
     let unawaited_lines: u32 = FIRE_AND_FORGET_INPUTS
         .iter()
-        .map(|&input| batch.inputs[input as usize])
+        .map(|&input| batch.lines_by_input[input as usize])
         .sum();
     unawaited_lines + batch.lines - batch.original_lines
 }
 
 /// The acks from links and subscribers in `group`, with their current link indices, sorted and coalesced.
-fn resolve_acks(group: &CommitGroup) -> Vec<LeaseAck<LinkIndex>> {
+fn coalesced_acks_by_link(group: &CommitGroup) -> Vec<LeaseAck<LinkIndex>> {
     let mut acks = Vec::new();
 
     for ack in &group.acks {
@@ -578,7 +579,7 @@ fn write_acks(
         }
     }
 
-    transaction.settle_all(acks.iter().map(|ack| (ack.link, ack.rows.clone(), &ack.outcome)))?;
+    transaction.apply_outcomes(acks.iter().map(|ack| (ack.link, ack.rows.clone(), &ack.outcome)))?;
     Ok(last_confirmed_link.is_some())
 }
 
@@ -604,8 +605,10 @@ fn append_batches<'a>(
 
         for peer_batch in &write.request.peer_batches {
             match transaction.append_peer_batch(peer_batch)? {
-                InsertOutcome::New => batches.new.extend(peer_batch.sealed_batches()),
-                InsertOutcome::Duplicate => batches.duplicate_origins.push(peer_batch.origin_for_metrics()),
+                PeerBatchOutcome::New => batches.new.extend(peer_batch.sealed_batches()),
+                PeerBatchOutcome::Duplicate => {
+                    batches.duplicate_origins.push(peer_batch.origin_for_metrics())
+                }
             }
         }
     }

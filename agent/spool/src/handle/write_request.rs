@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use forwarder::batch::{BATCH_OVERHEAD_BYTES, MAX_BATCH_RAW_BYTES};
-use forwarder::source::subscription::MessageRecord;
+use forwarder::source::subscription::DeliveredMessageInfo;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 
@@ -24,7 +24,7 @@ pub struct WriteRequest {
     /// Deliveries that subscribers have acknowledged.
     pub(crate) acked_deliveries: Vec<SubscriberDelivery>,
     /// The sequence numbers of a message, which must be recorded before its ACK is sent.
-    pub(crate) processed_message: Option<Box<MessageRecord>>,
+    pub(crate) processed_message: Option<Box<DeliveredMessageInfo>>,
     /// Why the request is submitted now.
     pub trigger: CommitTrigger,
 }
@@ -61,8 +61,8 @@ impl From<Vec<PeerBatch>> for WriteRequest {
     }
 }
 
-impl From<MessageRecord> for WriteRequest {
-    fn from(message: MessageRecord) -> Self {
+impl From<DeliveredMessageInfo> for WriteRequest {
+    fn from(message: DeliveredMessageInfo) -> Self {
         Self {
             processed_message: Some(Box::new(message)),
             ..Self::default()
@@ -74,7 +74,7 @@ impl WriteRequest {
     /// Adds deliveries that subscribers have acknowledged. Do not await between this call and
     /// [`SpoolHandle::append`](super::SpoolHandle::append): from here on, only a successful commit ends their leases,
     /// and only a failed commit releases the batches.
-    pub fn add_acks(&mut self, deliveries: Vec<SubscriberDelivery>) {
+    pub fn take_over_acked_deliveries(&mut self, deliveries: Vec<SubscriberDelivery>) {
         for delivery in deliveries {
             if let Some(delivery) = delivery.begin_ack() {
                 self.acked_deliveries.push(delivery);
@@ -143,25 +143,25 @@ impl WriteRequest {
 /// lost when one task is cancelled.
 #[derive(Debug)]
 pub struct WritePermit {
-    pub(super) memory: MemoryPermit,
+    pub(super) memory: WriteMemoryPermit,
     /// `None` if the spool thread has exited.
     pub(super) inbox: Option<mpsc::OwnedPermit<SpoolThreadCommand>>,
 }
 
 /// Counts one batch against the memory limit for uncommitted batches.
 #[derive(Debug)]
-pub(super) struct MemoryPermit(
+pub(super) struct WriteMemoryPermit(
     #[expect(dead_code, reason = "kept until the batch is committed")] pub(super) OwnedSemaphorePermit,
 );
 
 /// A write request that is waiting for its commit.
 pub(super) struct QueuedWrite {
     pub(super) request: WriteRequest,
-    guard: CommitGuard,
+    guard: CommitResultGuard,
 }
 
 impl QueuedWrite {
-    pub(super) fn new(request: WriteRequest, guard: CommitGuard) -> Self {
+    pub(super) fn new(request: WriteRequest, guard: CommitResultGuard) -> Self {
         Self { request, guard }
     }
 
@@ -180,9 +180,9 @@ impl QueuedWrite {
 /// Guarantees that the senders of a commit get a result. If it is dropped without one, it reports that the spool is
 /// closed, so that no sender waits forever.
 #[derive(Debug)]
-pub(super) struct CommitGuard(pub(super) Arc<CommitStatus>);
+pub(super) struct CommitResultGuard(pub(super) Arc<CommitStatus>);
 
-impl Drop for CommitGuard {
+impl Drop for CommitResultGuard {
     fn drop(&mut self) {
         // This does nothing if there is a result already.
         self.0

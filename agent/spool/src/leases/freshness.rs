@@ -18,24 +18,24 @@ const MAX_NEWEST_BATCH_FRESH_AGE: Duration = Duration::from_secs(60);
 
 /// Recent samples of the newest row id, one per second.
 #[derive(Debug, Default)]
-pub(crate) struct FreshnessTracker {
-    samples: VecDeque<RowSample>,
+pub(crate) struct LaneBorderTracker {
+    samples: VecDeque<LastRowSample>,
 }
 
 #[derive(Debug)]
-struct RowSample {
+struct LastRowSample {
     time: Instant,
     last_row: BatchRowId,
 }
 
-impl FreshnessTracker {
+impl LaneBorderTracker {
     /// Samples the newest row id. Call this about once per second.
     pub(crate) fn record_sample(&mut self, last_row: BatchRowId, now: Instant) {
         debug_assert!(
             self.samples.back().is_none_or(|sample| sample.last_row <= last_row),
             "batch ids are not reused"
         );
-        self.samples.push_back(RowSample { time: now, last_row });
+        self.samples.push_back(LastRowSample { time: now, last_row });
 
         // Of the expired samples, only the newest is still needed.
         while self
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn a_row_is_fresh_for_seconds_and_the_last_one_for_a_minute() {
-        let mut freshness = FreshnessTracker::default();
+        let mut freshness = LaneBorderTracker::default();
         let start = Instant::now();
 
         for second in 1..200_i64 {

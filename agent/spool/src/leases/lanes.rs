@@ -107,7 +107,7 @@ impl LinkLeases {
 
     /// Registers the newly committed `row` of `site` on a link with per-site ordering. Returns whether it overtakes the
     /// queued rows. Call this before [`LinkLeases::on_commit`].
-    pub(crate) fn register_site_row(&self, row: BatchRowId, site: &str) -> bool {
+    pub(crate) fn register_and_try_overtake(&self, row: BatchRowId, site: &str) -> bool {
         let has_backlog = self.has_unsent(Lane::Backlog);
         let mut table = self.table.lock();
         let overtakes = table.overtaking.try_overtake(row, site, has_backlog, Instant::now());
@@ -138,12 +138,13 @@ impl LinkLeases {
     /// The lane from which the source of `lane` leases next.
     pub(crate) fn lane_to_lease(&self, lane: Lane) -> Lane {
         // On an ordered link, overtaking rows go first.
-        if self.lane_for_new_batches == Lane::Backlog && self.has_queued(Lane::Fresh) {
+        if self.lane_for_new_batches == Lane::Backlog && self.has_leasable_batch(Lane::Fresh) {
             return Lane::Fresh;
         }
 
-        let carries_backlog =
-            self.is_backlog_disconnected() && !self.has_queued(Lane::Fresh) && self.has_queued(Lane::Backlog);
+        let carries_backlog = self.is_backlog_disconnected()
+            && !self.has_leasable_batch(Lane::Fresh)
+            && self.has_leasable_batch(Lane::Backlog);
         if carries_backlog { Lane::Backlog } else { lane }
     }
 }

@@ -7,10 +7,10 @@ use forwarder::{ClockReading, Lane, LeaseOwner};
 
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::leases::recent::RecentBatchCache;
-use crate::leases::span::LeaseSpan;
+use crate::leases::span::LeasableRowSpan;
 use crate::leases::table::lease_key;
 use crate::tables::deliveries;
-use crate::tables::leased_batch::{self, LeaseResponse};
+use crate::tables::leased_batch::{self, LeasedBatchCollector};
 use crate::{LeasedBatch, Spool, SpoolError, SpoolLink};
 
 /// Total [weight](forwarder::Batch::weight) of the rows to read ahead at a time. Full batches use about a sixth of that
@@ -75,7 +75,7 @@ impl Spool {
     /// block.
     fn decode_toward_next_batch(&mut self, link: LinkIndex, lane: Lane) -> Result<bool, SpoolError> {
         let SpoolLink { id: link_id, leases, .. } = &self.links[link];
-        let span = leases.next_span(lane);
+        let span = leases.next_rows_to_lease(lane);
         let rows = &span.rows;
 
         let is_cached = self.in_memory.batch_cache.covers(&span);
@@ -112,17 +112,19 @@ impl Spool {
             return Ok(vec![retry]);
         }
 
-        let span = self.links[link].leases.next_span(lane);
+        let span = self.links[link].leases.next_rows_to_lease(lane);
         // A released lease is removed from the table as a whole, so all its rows must be leased now.
-        let mut collector = LeaseResponse::new(if span.is_released_lease() {
+        let mut collector = LeasedBatchCollector::new(if span.is_released_lease() {
             usize::MAX
         } else {
             max_bytes
         });
-        let was_cached =
-            self.in_memory
-                .batch_cache
-                .lease(link, &self.config.link_sets, &span, &mut collector);
+        let was_cached = self.in_memory.batch_cache.try_lease_from_cache(
+            link,
+            &self.config.link_sets,
+            &span,
+            &mut collector,
+        );
         if !was_cached {
             self.read_queued_batches(link, &span, &mut collector)?;
         }
@@ -175,8 +177,8 @@ impl Spool {
     fn read_queued_batches(
         &mut self,
         link: LinkIndex,
-        span: &LeaseSpan,
-        collector: &mut LeaseResponse,
+        span: &LeasableRowSpan,
+        collector: &mut LeasedBatchCollector,
     ) -> Result<(), SpoolError> {
         let link_id = self.links[link].id;
         let names = &mut self.table_cache.names;

@@ -20,8 +20,8 @@ const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Decides which new rows of a link overtake its backlog.
 #[derive(Debug, Default)]
-pub(super) struct OvertakingTracker {
-    sites: HashMap<String, SiteRows>,
+pub(super) struct SiteOvertakingTracker {
+    sites: HashMap<String, SiteUnsentBatchIds>,
     /// The site of rows up to this one is unknown.
     last_row_of_unknown_site: BatchRowId,
     /// The last row sent in id order.
@@ -33,14 +33,14 @@ pub(super) struct OvertakingTracker {
 }
 
 #[derive(Debug, Default)]
-struct SiteRows {
+struct SiteUnsentBatchIds {
     /// The site's last row that is queued in id order.
     last_queued: BatchRowId,
     /// The site's rows that were selected to overtake, oldest first.
     overtaking: VecDeque<BatchRowId>,
 }
 
-impl OvertakingTracker {
+impl SiteOvertakingTracker {
     /// Records that rows up to `last` are queued with unknown sites, and that rows from `first` onward are unsent.
     pub(super) fn reset(&mut self, first: BatchRowId, last: BatchRowId) {
         self.sites.clear();

@@ -6,7 +6,7 @@ use forwarder::{Batch, Lane, LeaseKey, WallTime};
 use tokio::time::Instant;
 
 use super::LinkLeases;
-use super::table::{ReadyBatch, first_row_of_lease, lease_key};
+use super::table::{ReadAheadBatch, first_row_of_lease, lease_key};
 use crate::LeasedBatch;
 use crate::ids::BatchRowId;
 
@@ -31,7 +31,7 @@ impl LinkLeases {
             if is_overtaking && !table.overtaking.can_still_overtake(first) {
                 table.release(first, rows);
             } else {
-                table.ready[lane].insert(first, ReadyBatch { rows, batch });
+                table.ready[lane].insert(first, ReadAheadBatch { rows, batch });
             }
         }
 
@@ -75,11 +75,11 @@ impl LinkLeases {
         } else {
             lane
         };
-        if table.is_out_of_order(lane) {
+        if table.must_resend_released_first(lane) {
             return None;
         }
 
-        let (first, ReadyBatch { rows, batch }) = table.ready[lane].pop_first()?;
+        let (first, ReadAheadBatch { rows, batch }) = table.ready[lane].pop_first()?;
         table
             .overtaking
             .on_sent(rows.last, lane == Lane::Fresh, Instant::now());
@@ -93,7 +93,7 @@ impl LinkLeases {
     /// Whether `lane` needs more batches to be read ahead.
     pub(crate) fn needs_read_ahead(&self, lane: Lane) -> bool {
         let table = self.table.lock();
-        table.ready[lane].len() < MIN_READY_BATCHES || table.is_out_of_order(lane)
+        table.ready[lane].len() < MIN_READY_BATCHES || table.must_resend_released_first(lane)
     }
 
     /// The exclusive upper bound of the rows that `lane` needs: unbounded if few batches are ready, otherwise the first
@@ -140,7 +140,7 @@ impl LinkLeases {
     pub(crate) fn recall_older_than(&self, cutoff: WallTime) {
         let mut table = self.table.lock();
         for lane in Lane::ALL {
-            if table.recall_read_ahead(lane, |_, ready| ready.batch.accepted_period().first < cutoff) {
+            if table.recall_read_ahead(lane, |_, ready| ready.batch.accepted_time_range().first < cutoff) {
                 self.wake_sources();
             }
         }

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use forwarder::Batch;
 
 use crate::ids::{BatchRowId, LinkIndex};
-use crate::leases::span::LeaseSpan;
-use crate::tables::leased_batch::LeaseResponse;
+use crate::leases::span::LeasableRowSpan;
+use crate::tables::leased_batch::LeasedBatchCollector;
 use crate::{LinkSet, SpoolLink};
 
 /// Maximum cache size, as the total [`Batch::weight`].
@@ -54,7 +54,9 @@ impl RecentBatchCache {
         for link in links {
             link.leases.advance_idle_cursor(next);
         }
-        links.iter().any(|link| link.leases.cursor().next() >= self.first)
+        links
+            .iter()
+            .any(|link| link.leases.new_batch_cursor().next() >= self.first)
     }
 
     /// Adds the batches that the transaction appended. `None` clears the cache: either no link needs it, or some
@@ -82,18 +84,18 @@ impl RecentBatchCache {
     }
 
     /// Whether all batches in `span` are cached.
-    pub(crate) fn covers(&self, span: &LeaseSpan) -> bool {
+    pub(crate) fn covers(&self, span: &LeasableRowSpan) -> bool {
         span.is_open_ended() && *span.rows.start() >= self.first
     }
 
     /// Adds the batches in `span` that are queued for `link` to `collector`. Returns false if some of them may no longer be
     /// cached.
-    pub(crate) fn lease(
+    pub(crate) fn try_lease_from_cache(
         &self,
         link: LinkIndex,
         link_sets: &[LinkSet],
-        span: &LeaseSpan,
-        collector: &mut LeaseResponse,
+        span: &LeasableRowSpan,
+        collector: &mut LeasedBatchCollector,
     ) -> bool {
         if !self.covers(span) {
             return false;
@@ -120,7 +122,7 @@ impl RecentBatchCache {
     pub(crate) fn evict_leased(&mut self, links: &[SpoolLink]) {
         let slowest_cursor = links
             .iter()
-            .map(|link| link.leases.cursor())
+            .map(|link| link.leases.new_batch_cursor())
             .min()
             .unwrap_or(BatchRowId::NONE);
         while self.batches.front().is_some_and(|oldest| oldest.id <= slowest_cursor) {

@@ -106,12 +106,12 @@ impl LinkLeases {
     }
 
     /// Whether a leased batch was set aside before.
-    pub(crate) fn is_retry(&self, key: LeaseKey) -> bool {
+    pub(crate) fn is_set_aside_retry(&self, key: LeaseKey) -> bool {
         self.table.lock().retried_rows.contains(&first_row_of_lease(key))
     }
 
     /// Requeues set-aside rows, to be leased one at a time. A row that is currently leased stays leased.
-    pub(crate) fn requeue(&self, rows: &[BatchRowId]) {
+    pub(crate) fn requeue_set_aside_rows(&self, rows: &[BatchRowId]) {
         self.on_commit(rows.iter().copied().max().unwrap_or(BatchRowId::NONE));
 
         let mut table = self.table.lock();

@@ -8,16 +8,16 @@ use crate::ids::BatchRowId;
 
 /// The rows to lease from next.
 #[derive(Debug)]
-pub(crate) struct LeaseSpan {
+pub(crate) struct LeasableRowSpan {
     pub(crate) rows: RangeInclusive<BatchRowId>,
     pub(crate) lane: Lane,
-    pub(super) kind: LeaseSpanKind,
+    pub(super) kind: LeasableRowSpanKind,
     /// Sorted inclusive ranges of rows that cannot be leased now.
     pub(super) excluded_ranges: Vec<(BatchRowId, BatchRowId)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LeaseSpanKind {
+pub(super) enum LeasableRowSpanKind {
     /// The rows follow the cursor of the lane.
     AfterCursor,
     /// The rows are one released lease.
@@ -26,15 +26,15 @@ pub(super) enum LeaseSpanKind {
     Late,
 }
 
-impl LeaseSpan {
+impl LeasableRowSpan {
     /// Whether the span has no last row.
     pub(crate) fn is_open_ended(&self) -> bool {
-        self.kind == LeaseSpanKind::AfterCursor && *self.rows.end() == BatchRowId::MAX
+        self.kind == LeasableRowSpanKind::AfterCursor && *self.rows.end() == BatchRowId::MAX
     }
 
     /// Whether the rows are one released lease.
     pub(crate) fn is_released_lease(&self) -> bool {
-        self.kind == LeaseSpanKind::Released
+        self.kind == LeasableRowSpanKind::Released
     }
 
     /// Whether a batch that recently arrived in `lane` may belong to the span.

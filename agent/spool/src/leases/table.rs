@@ -5,7 +5,7 @@ use std::ops::{Index, IndexMut};
 
 use forwarder::{Batch, Lane, LeaseKey, RetryQueue};
 
-use super::overtaking::OvertakingTracker;
+use super::overtaking::SiteOvertakingTracker;
 use crate::ids::BatchRowId;
 
 /// One value for each lane.
@@ -44,7 +44,7 @@ pub(super) struct LeasedRows {
 
 /// A batch that was read ahead. It still counts as queued.
 #[derive(Debug)]
-pub(super) struct ReadyBatch {
+pub(super) struct ReadAheadBatch {
     pub(super) rows: LeasedRows,
     pub(super) batch: Batch,
 }
@@ -61,7 +61,7 @@ pub(super) struct LeaseTable {
     /// range to its last.
     pub(super) late_rows: BTreeMap<BatchRowId, BatchRowId>,
     /// Read-ahead batches, indexed by the lane that will send them.
-    pub(super) ready: LanePair<BTreeMap<BatchRowId, ReadyBatch>>,
+    pub(super) ready: LanePair<BTreeMap<BatchRowId, ReadAheadBatch>>,
     /// Leases that a source has picked up, and that await the next hop's response.
     pub(super) in_flight: BTreeMap<BatchRowId, LeasedRows>,
     /// Leases that the next hop has responded to, but whose outcome is not committed yet.
@@ -70,7 +70,7 @@ pub(super) struct LeaseTable {
     pub(super) released: LanePair<BTreeMap<BatchRowId, LeasedRows>>,
     /// Released leases that are in retry backoff.
     pub(super) retry_queue: RetryQueue<LeasedRows>,
-    pub(super) overtaking: OvertakingTracker,
+    pub(super) overtaking: SiteOvertakingTracker,
     /// The rows that were set aside and are being sent again.
     pub(super) retried_rows: BTreeSet<BatchRowId>,
 }
@@ -91,7 +91,7 @@ impl LeaseTable {
     pub(super) fn recall_read_ahead(
         &mut self,
         lane: Lane,
-        is_stale: impl Fn(BatchRowId, &ReadyBatch) -> bool,
+        is_stale: impl Fn(BatchRowId, &ReadAheadBatch) -> bool,
     ) -> bool {
         let stale_leases: Vec<_> = self.ready[lane]
             .iter()
@@ -141,7 +141,7 @@ impl LeaseTable {
     }
 
     /// Whether the link keeps strict order and a released batch must be sent before the ready batches.
-    pub(super) fn is_out_of_order(&self, lane: Lane) -> bool {
+    pub(super) fn must_resend_released_first(&self, lane: Lane) -> bool {
         let Some((first_released, _)) = self.oldest_released(lane) else {
             return false;
         };

@@ -17,13 +17,13 @@ async fn batches_that_backed_off_together_are_retried_separately() {
     leases.table.lock().cursors = LanePair { fresh: BatchRowId(0), backlog: BatchRowId(3) };
 
     leases.back_off(lease_key(BatchRowId(1)));
-    assert!(!leases.has_queued(Lane::Backlog));
+    assert!(!leases.has_leasable_batch(Lane::Backlog));
 
     advance(Duration::from_secs(60)).await;
     leases.end_expired_backoffs();
 
     for row in BatchRowId::iter_range(&(BatchRowId(1)..=BatchRowId(3))) {
-        let span = leases.next_span(Lane::Backlog);
+        let span = leases.next_rows_to_lease(Lane::Backlog);
         assert_eq!(span.rows, row..=row);
         leases.table.lock().released.backlog.remove(&row);
     }
@@ -43,9 +43,9 @@ fn a_span_leaves_out_the_leases_behind_it() {
         .in_flight
         .insert(BatchRowId(2), single_row(BatchRowId(2)));
 
-    let span = leases.next_span(Lane::Backlog);
+    let span = leases.next_rows_to_lease(Lane::Backlog);
 
     assert_eq!(span.rows, BatchRowId(1)..=BatchRowId(3));
     assert_eq!(span.excluded_ranges, [(BatchRowId(2), BatchRowId(2))]);
-    assert!(!leases.has_queued(Lane::Fresh));
+    assert!(!leases.has_leasable_batch(Lane::Fresh));
 }

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::sink::prometheus::SampleError;
+use forwarder::sink::prometheus::SampleRejectionReason;
 use forwarder::{BackoffPolicy, Lane};
 use rusqlite::Connection;
 use tokio::time::Instant;
@@ -51,7 +51,7 @@ struct SetAsideRetry {
 }
 
 fn backoff_for_reason(reason: &str) -> BackoffPolicy {
-    if SampleError::from_reason(reason).is_some() {
+    if SampleRejectionReason::from_reason(reason).is_some() {
         DATABASE_REJECTION_BACKOFF
     } else {
         SET_ASIDE_BACKOFF
@@ -135,7 +135,7 @@ impl Spool {
     /// Whether a lane of `link` has a queued batch, or a set-aside batch that is due for a retry.
     pub(crate) fn can_lease(&self, link: LinkIndex, lane: Lane) -> bool {
         let SpoolLink { leases, retries, .. } = &self.links[link];
-        leases.has_queued(lane)
+        leases.has_leasable_batch(lane)
             || (lane == leases.lane_for_new_batches() && retries.due_reason(Instant::now()).is_some())
     }
 
@@ -192,7 +192,11 @@ impl Spool {
 
     /// Returns set-aside batches of `link` to its backlog. Each is leased separately, so that another rejection affects
     /// only that batch.
-    pub(crate) fn requeue(&mut self, link_id: LinkRowId, ids: &[BatchRowId]) -> Result<(), SpoolError> {
+    pub(crate) fn requeue_set_aside(
+        &mut self,
+        link_id: LinkRowId,
+        ids: &[BatchRowId],
+    ) -> Result<(), SpoolError> {
         self.transact(|transaction| {
             for &id in ids {
                 transaction.move_delivery(link_id, link_id, SetAside, id)?;
@@ -202,7 +206,7 @@ impl Spool {
 
         self.on_batches_requeued(ids.first().copied());
         if let Some(link) = self.links.iter().find(|link| link.id == link_id) {
-            link.leases.requeue(ids);
+            link.leases.requeue_set_aside_rows(ids);
         }
         Ok(())
     }
@@ -211,14 +215,17 @@ impl Spool {
     /// not compacted yet.
     pub(crate) fn on_batches_requeued(&mut self, first_set_aside: Option<BatchRowId>) {
         if let Some(first) = first_set_aside {
-            self.table_cache.compactor.rescan_from(first);
+            self.table_cache.compactor.schedule_rescan_from(first);
         }
         self.budget.reset_link_state();
         self.measure_usage();
     }
 
     /// Moves the next batches of `requeue` to the backlog. Returns the last id, or `None` if none were left.
-    fn return_to_backlog(&mut self, requeue: &SetAsideRequeue) -> Result<Option<BatchRowId>, SpoolError> {
+    fn requeue_next_set_aside_slice(
+        &mut self,
+        requeue: &SetAsideRequeue,
+    ) -> Result<Option<BatchRowId>, SpoolError> {
         let link = self.links[requeue.link].id;
         let ids = set_aside::find_set_aside(
             &self.db,
@@ -227,18 +234,18 @@ impl Spool {
             requeue.after,
             MAX_REQUEUES_PER_TRANSACTION,
         )?;
-        self.requeue(link, &ids)?;
+        self.requeue_set_aside(link, &ids)?;
         Ok(ids.last().copied())
     }
 
     /// Returns set-aside batches to the backlog if the next hop accepted one with the same reason.
-    pub(crate) fn tick_set_aside(&mut self) -> Result<(), SpoolError> {
+    pub(crate) fn continue_set_aside_requeue(&mut self) -> Result<(), SpoolError> {
         let Some(requeue) = self.maintenance.pending_requeues.pop() else {
             return Ok(());
         };
 
         // Each batch is requeued once. If it is rejected again, it stays set aside.
-        match self.return_to_backlog(&requeue) {
+        match self.requeue_next_set_aside_slice(&requeue) {
             Ok(Some(after)) => self
                 .maintenance
                 .pending_requeues
@@ -269,7 +276,7 @@ fn select_probe_batch(
     let candidate = set_aside::next_set_aside(db, link, Some(reason), (first + offset).previous())?;
 
     // Future samples become valid in timestamp order, and sending a later one first would put the rest out of order.
-    if SampleError::from_reason(reason) == Some(SampleError::InFuture) {
+    if SampleRejectionReason::from_reason(reason) == Some(SampleRejectionReason::InFuture) {
         return set_aside::batch_with_earliest_sample(db, link, reason);
     }
 

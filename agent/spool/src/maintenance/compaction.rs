@@ -13,8 +13,8 @@ use rusqlite::Connection;
 
 use crate::block::{BlockWriter, MAX_SEGMENTS_PER_BLOCK, SegmentContents};
 use crate::ids::{BatchRowId, LinkRowId};
-use crate::space::budget::WritePurpose;
-use crate::tables::bodies::{self, BodyReaderPool};
+use crate::space::budget::SpoolWritePurpose;
+use crate::tables::bodies::{self, BatchBodyReaderPool};
 use crate::tables::compaction::{self, CompactionCandidate};
 use crate::tables::{segments, tally};
 use crate::{Spool, SpoolError};
@@ -88,11 +88,11 @@ struct CompactionGroup {
     /// The id and cost of each batch for the next segments. `cost` is their sum.
     pending: VecDeque<(BatchRowId, u64)>,
     cost: u64,
-    block: Option<GrowingBlock>,
+    block: Option<OpenCompactionBlock>,
 }
 
 /// A block that is open for more segments.
-struct GrowingBlock {
+struct OpenCompactionBlock {
     writer: BlockWriter,
     /// When the last batch of its first segment was accepted.
     started_at: WallTime,
@@ -103,7 +103,7 @@ struct GrowingBlock {
 
 /// The batches for one segment.
 #[derive(Default)]
-struct SegmentInput {
+struct BatchesToCompact {
     contents: SegmentContents,
     /// The id and cost of each batch. `cost` is their sum.
     batches: Vec<(BatchRowId, u64)>,
@@ -160,7 +160,7 @@ impl Compactor {
     }
 
     /// Records that batches from `first` onward may have been skipped. They are scanned again once space is low.
-    pub(crate) fn rescan_from(&mut self, first: BatchRowId) {
+    pub(crate) fn schedule_rescan_from(&mut self, first: BatchRowId) {
         if self.first_skipped.is_none_or(|current| first < current) {
             self.first_skipped = Some(first);
         }
@@ -172,7 +172,7 @@ impl Compactor {
     }
 
     /// Makes all batches up to `last` eligible, and lifts the rate limit until the next tick.
-    fn lift_limits(&mut self, last: BatchRowId) {
+    fn lift_age_and_rate_limits(&mut self, last: BatchRowId) {
         self.last_eligible = last;
         self.tick_budget = u64::MAX;
 
@@ -228,7 +228,7 @@ impl Compactor {
     /// Writing a block and reading one both keep its dictionary in memory. They share one budget, in which the readers
     /// take precedence. Closing a block loses nothing: its segments are already in the file, and the next segment of
     /// its group starts a new block.
-    fn close_blocks_if_memory_is_short(&mut self, readers: &BodyReaderPool) {
+    fn close_blocks_if_memory_is_short(&mut self, readers: &BatchBodyReaderPool) {
         let available_bytes = MAX_TOTAL_DICTIONARY_BYTES.saturating_sub(readers.dictionary_bytes());
         if self.dictionary_bytes() > available_bytes {
             for group in self.groups.values_mut() {
@@ -238,7 +238,7 @@ impl Compactor {
     }
 
     /// Bytes by which the dictionaries of the growing blocks may still grow.
-    fn spare_dictionary_bytes(&self, readers: &BodyReaderPool) -> usize {
+    fn spare_dictionary_bytes(&self, readers: &BatchBodyReaderPool) -> usize {
         MAX_TOTAL_DICTIONARY_BYTES.saturating_sub(readers.dictionary_bytes() + self.dictionary_bytes())
     }
 
@@ -248,14 +248,14 @@ impl Compactor {
     }
 
     /// Assigns the next batches to their groups.
-    fn scan_batches(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+    fn assign_batches_to_groups(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
         // Skip ahead to the next batch that has a separate body.
         self.last_scanned = match bodies::next_batch_with_body(db, self.last_scanned)? {
             Some(id) => self.last_eligible.min(id.previous()),
             None => self.last_eligible,
         };
 
-        let batches = compaction::scan_batches(db, self.last_scanned, self.last_eligible)?;
+        let batches = compaction::read_compaction_candidates(db, self.last_scanned, self.last_eligible)?;
         let last = batches.last().map_or(self.last_eligible, |batch| batch.id);
 
         let mut links_by_batch = BTreeMap::<BatchRowId, SortedLinkIds>::new();
@@ -312,18 +312,19 @@ impl CompactionGroup {
         &mut self,
         db: &Connection,
         links: &[LinkRowId],
-        readers: &mut BodyReaderPool,
-    ) -> Result<SegmentInput, rusqlite::Error> {
+        readers: &mut BatchBodyReaderPool,
+    ) -> Result<BatchesToCompact, rusqlite::Error> {
         // Otherwise each query locks and unlocks the file.
         let _read_transaction = db.unchecked_transaction()?;
-        let mut input = SegmentInput::default();
+        let mut input = BatchesToCompact::default();
 
         while input.cost < MAX_SEGMENT_COST
             && let Some((id, estimated_cost)) = self.pending.pop_front()
         {
             self.cost -= estimated_cost;
 
-            let Some((body, accepted_at)) = compaction::read_body(db, &mut readers.general, links, id)?
+            let Some((body, accepted_at)) =
+                compaction::read_body_to_compact(db, &mut readers.general, links, id)?
             else {
                 continue;
             };
@@ -340,7 +341,7 @@ impl CompactionGroup {
     }
 }
 
-impl GrowingBlock {
+impl OpenCompactionBlock {
     /// Whether the block can be extended with a segment whose batches were accepted at `accepted_at`.
     fn can_extend(
         &self,
@@ -358,7 +359,7 @@ impl GrowingBlock {
         }
 
         // The block may have been deleted with its last batch.
-        Ok(segments::last_batch(db, reader.block)? == Some(reader.last))
+        Ok(segments::last_batch_in_block(db, reader.block)? == Some(reader.last))
     }
 }
 
@@ -370,10 +371,10 @@ impl Spool {
         self.table_cache
             .compactor
             .tick(self.table_cache.next_id.previous(), traffic_lines);
-        self.table_cache.body_readers.on_tick();
+        self.table_cache.body_readers.evict_idle_entries();
 
-        if let Some(block) = self.select_block_to_inspect()? {
-            self.expand_block_if_sparse(block)?;
+        if let Some(block) = self.next_expansion_candidate()? {
+            self.start_expansion_if_sparse(block)?;
         }
         Ok(())
     }
@@ -387,7 +388,7 @@ impl Spool {
         }
 
         let will_write = compactor.expanding.is_some() || compactor.due_group().is_some();
-        if will_write && !self.try_reserve_space(WritePurpose::Rewrite) {
+        if will_write && !self.try_reserve_space(SpoolWritePurpose::Rewrite) {
             self.table_cache.compactor.tick_budget = 0;
             return Ok(false);
         }
@@ -405,7 +406,7 @@ impl Spool {
 
         self.table_cache
             .compactor
-            .lift_limits(self.table_cache.next_id.previous());
+            .lift_age_and_rate_limits(self.table_cache.next_id.previous());
         self.table_cache.compactor.has_work()
     }
 
@@ -424,7 +425,7 @@ impl Spool {
         let max_bytes = MAX_BLOCK_BYTES.min(self.budget.limits.max_open_blocks_bytes() / group_count);
 
         let Some(links) = compactor.due_group().cloned() else {
-            return Ok(compactor.scan_batches(&self.db)?);
+            return Ok(compactor.assign_batches_to_groups(&self.db)?);
         };
 
         // The group leaves the map while the transaction borrows the spool.
@@ -443,7 +444,7 @@ impl Spool {
         max_bytes: u64,
         spare_bytes: usize,
     ) -> Result<(), SpoolError> {
-        let SegmentInput { contents, batches, cost, accepted_at } =
+        let BatchesToCompact { contents, batches, cost, accepted_at } =
             group.read_segment_input(&self.db, links, &mut self.table_cache.body_readers)?;
         let compactor = &mut self.table_cache.compactor;
         compactor.tick_budget = compactor.tick_budget.saturating_sub(cost);
@@ -461,14 +462,14 @@ impl Spool {
             Some(block) if block.can_extend(&self.db, accepted_at, max_bytes)? => block,
             _ => {
                 // An interrupted expansion may have left a block with this id.
-                if segments::last_batch(&self.db, contents.first_batch_id())?.is_some() {
+                if segments::last_batch_in_block(&self.db, contents.first_batch_id())?.is_some() {
                     return Ok(());
                 }
 
                 // An expanded block may have had the same id.
                 self.table_cache.body_readers.close_block(contents.first_batch_id());
                 let writer = BlockWriter::new(contents.first_batch_id());
-                GrowingBlock {
+                OpenCompactionBlock {
                     writer,
                     started_at: accepted_at,
                     cost: 0,
@@ -479,7 +480,7 @@ impl Spool {
         };
 
         let max_growth = max_dictionary_bytes - block.writer.dictionary_bytes();
-        let Some(segment) = block.writer.write(&contents, max_growth) else {
+        let Some(segment) = block.writer.encode_segment(&contents, max_growth) else {
             tracing::warn!(
                 batches = batches.len(),
                 "compacted batches failed verification, so they stay uncompacted; please report this"
@@ -502,7 +503,7 @@ impl Spool {
 
     /// The next block that a few batches may be keeping alive: either it has stopped draining, or the spool has
     /// set-aside batches.
-    fn select_block_to_inspect(&mut self) -> Result<Option<BatchRowId>, SpoolError> {
+    fn next_expansion_candidate(&mut self) -> Result<Option<BatchRowId>, SpoolError> {
         let Compactor { draining_blocks, last_inspected, expanding, .. } = &mut self.table_cache.compactor;
         if expanding.is_some() || !self.table_cache.salvages.is_empty() {
             return Ok(None);
@@ -528,7 +529,7 @@ impl Spool {
     }
 
     /// Starts to expand the remaining batches of `block` into separate bodies, if that saves space.
-    fn expand_block_if_sparse(&mut self, block: BatchRowId) -> Result<(), SpoolError> {
+    fn start_expansion_if_sparse(&mut self, block: BatchRowId) -> Result<(), SpoolError> {
         let batches = compaction::batches_in_block(&self.db, block)?;
         let expanded_bytes: u64 = batches
             .iter()

@@ -47,7 +47,7 @@ struct ExpirySweep {
 impl Spool {
     /// Drops the batches that are too old for their link. Call this about once per second.
     pub(crate) fn drop_expired(&mut self, now: ClockReading) -> Result<(), SpoolError> {
-        self.detect_clock_jump(now)?;
+        self.record_clock_jump_if_any(now)?;
 
         for link in LinkIndex::all(self.links.len()) {
             let Some(cutoff) = self.expiry_cutoff(link, now.wall) else {
@@ -95,12 +95,12 @@ impl Spool {
         let mut expired_ids = Vec::new();
         for lease in leases
             .iter()
-            .filter(|lease| lease.batch.accepted_period().first < cutoff)
+            .filter(|lease| lease.batch.accepted_time_range().first < cutoff)
         {
-            self.detect_clock_jump(now)?;
+            self.record_clock_jump_if_any(now)?;
 
             for state in [Queued, SetAside] {
-                let rows = self.find_expired(link, state, lease.first..=lease.last, cutoff, now.wall)?;
+                let rows = self.read_expiry_flags(link, state, lease.first..=lease.last, cutoff, now.wall)?;
                 for (id, is_expired) in rows {
                     if is_expired {
                         expired_ids.push(id);
@@ -113,7 +113,7 @@ impl Spool {
         Ok(!expired_ids.is_empty())
     }
 
-    fn detect_clock_jump(&mut self, now: ClockReading) -> Result<(), SpoolError> {
+    fn record_clock_jump_if_any(&mut self, now: ClockReading) -> Result<(), SpoolError> {
         let step = now.wall_offset - self.maintenance.total_clock_step;
         self.maintenance.total_clock_step = now.wall_offset;
 
@@ -131,7 +131,7 @@ impl Spool {
     }
 
     /// One slice of the `rows` that `link` has in `state`, and whether each is expired.
-    fn find_expired(
+    fn read_expiry_flags(
         &self,
         link: LinkIndex,
         state: BatchDeliveryState,
@@ -140,7 +140,7 @@ impl Spool {
         now: WallTime,
     ) -> Result<Vec<(BatchRowId, bool)>, rusqlite::Error> {
         let recent_range = unexpired_timestamps(cutoff, now);
-        deliveries::find_expired(
+        deliveries::read_expiry_flags(
             &self.db,
             self.links[link].id,
             state,
@@ -193,7 +193,7 @@ impl Spool {
     /// Drops the expired batches in the next slice, except those in flight. Returns whether any were expired.
     fn expire_next_slice(&mut self, sweep: &mut ExpirySweep) -> Result<bool, SpoolError> {
         let ExpirySweep { link, cutoff, now, cursor, .. } = *sweep;
-        let rows = self.find_expired(link, Queued, cursor.next()..=BatchRowId::MAX, cutoff, now)?;
+        let rows = self.read_expiry_flags(link, Queued, cursor.next()..=BatchRowId::MAX, cutoff, now)?;
 
         // A short slice is the end of the backlog, so the sweep wraps around.
         sweep.cursor = rows
@@ -228,7 +228,7 @@ mod tests {
                 wall: WallTime(ms),
                 wall_offset: ClockOffset(ms - 1000 - second * 1000),
             };
-            spool.detect_clock_jump(now).unwrap();
+            spool.record_clock_jump_if_any(now).unwrap();
             spool.maintenance.clock_jumped_at == Some(now.steady())
         };
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::space::budget::WritePurpose;
+use crate::space::budget::SpoolWritePurpose;
 use crate::tables::tally;
 use crate::{Spool, SpoolError};
 
@@ -28,8 +28,8 @@ impl Default for RemovedNodePurge {
 
 impl Spool {
     /// Trims the records and deletes unused identities. Skipped on a full disk, which has space only for confirmations.
-    pub(super) fn trim_records(&mut self) -> Result<(), SpoolError> {
-        if !self.try_reserve_space(WritePurpose::Bookkeeping) || !self.table_cache.salvages.is_empty() {
+    pub(super) fn trim_seq_records(&mut self) -> Result<(), SpoolError> {
+        if !self.try_reserve_space(SpoolWritePurpose::Bookkeeping) || !self.table_cache.salvages.is_empty() {
             return Ok(());
         }
 

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use forwarder::sink::stomp::HEARTBEAT_CHECK_INTERVAL;
-use forwarder::wire::{AckRequest, SendSeq};
+use forwarder::wire::{EndToEndAckRequest, SendSeq};
 use forwarder::{Epoch, Lane, WallTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ const LOAD_THRESHOLD: usize = MAX_LOADED_MESSAGES / 4 * 3;
 /// The readers' report on an agent's messages. Reports are idempotent, and can be merged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Acknowledgement {
+pub struct ReaderAckReport {
     /// The messages that are in a database or in a reader's spool.
     pub done: SeqRangeSet,
     /// The messages that are not lost, but not acknowledged yet either.
@@ -42,7 +42,7 @@ pub struct Acknowledgement {
     pub arrived: [SeqRangeSet; 2],
 }
 
-impl Acknowledgement {
+impl ReaderAckReport {
     /// Maximum number of ranges in a merged report. Readers repeat what is dropped.
     const MAX_RANGES: usize = 128 * 1024;
 
@@ -72,7 +72,7 @@ impl Acknowledgement {
 
 /// The outcome of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AckOutcome {
+pub(crate) enum EndToEndAckOutcome {
     Acknowledged,
     /// It has left the broker, and all readers are replying without reporting it.
     Lost,
@@ -84,17 +84,17 @@ pub(crate) enum AckOutcome {
 
 /// The outcome of one message, whose batches are among `rows`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AckDecision {
+pub(crate) struct EndToEndAckDecision {
     pub(crate) send_seq: SendSeq,
     pub(crate) rows: RangeInclusive<BatchRowId>,
-    pub(crate) outcome: AckOutcome,
+    pub(crate) outcome: EndToEndAckOutcome,
 }
 
 /// The unacknowledged messages of one link.
 #[derive(Debug, Default)]
 pub(crate) struct UnackedLedger {
     /// By run and send sequence number. No run is empty.
-    runs: BTreeMap<Epoch, BTreeMap<u64, RetainedMessage>>,
+    runs: BTreeMap<Epoch, BTreeMap<u64, UnackedBrokerMessage>>,
     /// The first batch that may be missing from `runs`.
     first_unloaded: Option<BatchRowId>,
     /// For each lane, when a message last arrived at a reader.
@@ -102,7 +102,7 @@ pub(crate) struct UnackedLedger {
 }
 
 #[derive(Debug)]
-struct RetainedMessage {
+struct UnackedBrokerMessage {
     rows: RangeInclusive<BatchRowId>,
     lane: Lane,
     resends: u32,
@@ -111,7 +111,7 @@ struct RetainedMessage {
     suspect_for: Option<Duration>,
 }
 
-impl RetainedMessage {
+impl UnackedBrokerMessage {
     fn is_lost(&self) -> bool {
         let Some(suspect_for) = self.suspect_for else {
             return false;
@@ -133,7 +133,7 @@ impl UnackedLedger {
         self.runs.values().map(BTreeMap::len).sum()
     }
 
-    fn messages(&self) -> impl Iterator<Item = &RetainedMessage> {
+    fn messages(&self) -> impl Iterator<Item = &UnackedBrokerMessage> {
         self.runs.values().flat_map(BTreeMap::values)
     }
 
@@ -146,7 +146,7 @@ impl UnackedLedger {
         }
 
         let messages = self.runs.entry(send_seq.run).or_default();
-        let new_message = RetainedMessage {
+        let new_message = UnackedBrokerMessage {
             rows: id..=id,
             lane,
             resends,
@@ -179,13 +179,13 @@ impl UnackedLedger {
 
     /// Removes and returns the messages that `report` shows to be acknowledged or lost. `current_run` comes after all
     /// other runs.
-    pub(crate) fn resolve_messages(
+    pub(crate) fn take_acked_and_lost(
         &mut self,
-        report: &Acknowledgement,
+        report: &ReaderAckReport,
         current_run: Option<Epoch>,
         has_silent_reader: bool,
         now: Instant,
-    ) -> Vec<AckDecision> {
+    ) -> Vec<EndToEndAckDecision> {
         for lane in Lane::ALL {
             self.mark_overtaken_as_suspect(lane, &report.arrived[lane as usize], current_run, now);
         }
@@ -202,16 +202,16 @@ impl UnackedLedger {
                 }
 
                 let outcome = if ranges_contain(acknowledged_ranges, number) {
-                    AckOutcome::Acknowledged
+                    EndToEndAckOutcome::Acknowledged
                 } else if !message.is_lost() {
                     return true;
                 } else if has_silent_reader {
-                    AckOutcome::Unreported
+                    EndToEndAckOutcome::Unreported
                 } else {
-                    AckOutcome::Lost
+                    EndToEndAckOutcome::Lost
                 };
 
-                decisions.push(AckDecision {
+                decisions.push(EndToEndAckDecision {
                     send_seq: SendSeq { run, number },
                     rows: message.rows.clone(),
                     outcome,
@@ -241,7 +241,7 @@ impl UnackedLedger {
         };
 
         // Readers repeat their acknowledgements only for the runs that a request names.
-        for (&run, messages) in self.runs.iter_mut().take(AckRequest::MAX_RUNS) {
+        for (&run, messages) in self.runs.iter_mut().take(EndToEndAckRequest::MAX_RUNS) {
             let is_superseded = has_current_run_arrived && Some(run) != current_run;
             let overtaken_below = if is_superseded {
                 u64::MAX
@@ -265,11 +265,11 @@ impl UnackedLedger {
     }
 
     /// Removes and returns all loaded messages.
-    pub(crate) fn resolve_all_as(&mut self, outcome: AckOutcome) -> Vec<AckDecision> {
+    pub(crate) fn resolve_all_as(&mut self, outcome: EndToEndAckOutcome) -> Vec<EndToEndAckDecision> {
         let mut decisions = Vec::new();
         for (run, messages) in std::mem::take(&mut self.runs) {
             for (number, message) in messages {
-                decisions.push(AckDecision {
+                decisions.push(EndToEndAckDecision {
                     send_seq: SendSeq { run, number },
                     rows: message.rows,
                     outcome,
@@ -282,7 +282,7 @@ impl UnackedLedger {
     /// The oldest message of each run that fits into a request.
     pub(crate) fn oldest_per_run(&self) -> Vec<SendSeq> {
         let mut send_seqs = Vec::new();
-        for (&run, messages) in self.runs.iter().take(AckRequest::MAX_RUNS) {
+        for (&run, messages) in self.runs.iter().take(EndToEndAckRequest::MAX_RUNS) {
             if let Some(&number) = messages.keys().next() {
                 send_seqs.push(SendSeq { run, number });
             }

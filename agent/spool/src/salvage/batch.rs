@@ -19,17 +19,17 @@ use forwarder::{Epoch, TimeRange, WallTime};
 use rusqlite::types::Value;
 use rusqlite::{Connection, Transaction};
 
-use super::body::{BodyMetadata, SalvageSeqAllocator};
+use super::body::{BatchBodyMetadata, SalvageSeqAllocator};
 use super::routing::{self, LinkWithConfig};
 use crate::ids::BatchDeliveryState::{Held, Queued};
 use crate::ids::{BatchRowId, LinkRowId};
-use crate::tables::bodies::{self, BodyReader};
+use crate::tables::bodies::{self, BatchBodyReader};
 use crate::tables::held::{self, ReplayHistory};
 use crate::tables::losses::{self, DroppedMetrics};
-use crate::tables::names::NameTables;
+use crate::tables::names::QueueAndOriginTables;
 use crate::tables::salvage::UNKNOWN_ORIGIN;
-use crate::tables::salvage::batch_row::{BatchIdentitySource, BodyColumns, SalvagedBatchRow};
-use crate::tables::salvage::corrupt_file::{self, DeliveryRow};
+use crate::tables::salvage::batch_row::{ChecksumAndInlineBody, SalvagedBatchRow, SalvagedEpochSource};
+use crate::tables::salvage::corrupt_file::{self, SalvagedDelivery};
 use crate::tables::tally::{self, TallyAccount, TallyChanges};
 use crate::tables::{deliveries, encoding, links, seen, segments};
 use crate::{BatchTotals, DropReason};
@@ -68,7 +68,7 @@ impl From<rusqlite::Error> for CorruptRowError {
 ///
 /// Each link has its own state for a batch: one may have delivered it and hold it, while another still has it queued.
 /// On a read error, the batch counts as undelivered.
-pub(super) fn is_only_held(context: SalvageContext<'_>, id: BatchRowId) -> bool {
+pub(super) fn is_kept_only_for_replay(context: SalvageContext<'_>, id: BatchRowId) -> bool {
     let SalvageContext { corrupt_db, new_db, .. } = context;
     let Ok(links) = links::all_ids(new_db) else {
         return false;
@@ -81,18 +81,19 @@ pub(super) fn is_only_held(context: SalvageContext<'_>, id: BatchRowId) -> bool 
 
     links.iter().all(|&link| {
         // A held delivery is finished, so this lookup does not return it.
-        let unfinished_delivery = corrupt_file::read_delivery(corrupt_db, link, id);
+        let unfinished_delivery = corrupt_file::read_unfinished_delivery(corrupt_db, link, id);
         matches!(unfinished_delivery, Ok(None))
     })
 }
 
 /// Reads batch `id`; `None` if there is none.
-pub(super) fn read_batch(
+pub(super) fn read_batch_to_salvage(
     corrupt_db: &Connection,
     id: BatchRowId,
-    bodies: &mut BodyReader,
+    bodies: &mut BatchBodyReader,
 ) -> Result<Option<SalvagedBatch>, CorruptRowError> {
-    let Some((mut row, BodyColumns { checksum, inline })) = SalvagedBatchRow::read(corrupt_db, id)? else {
+    let Some((mut row, ChecksumAndInlineBody { checksum, inline })) = SalvagedBatchRow::read(corrupt_db, id)?
+    else {
         return Ok(None);
     };
 
@@ -117,7 +118,7 @@ pub(super) fn read_batch(
 }
 
 /// A batch that was copied into the new file.
-pub(super) struct CopiedBatch {
+pub(super) struct SalvagedBatchSummary {
     pub(super) lines: u64,
     pub(super) accepted_at: TimeRange,
     pub(super) bytes: u64,
@@ -136,7 +137,8 @@ impl SalvagedBatchRow {
         now: WallTime,
     ) -> Option<SalvagedBatch> {
         let body = corrupt_file::read_body(corrupt_db, id)?;
-        let BodyMetadata { encoding, lines, raw_bytes, timestamps } = BodyMetadata::from_body(&body)?;
+        let BatchBodyMetadata { encoding, lines, raw_bytes, timestamps } =
+            BatchBodyMetadata::from_body(&body)?;
         let lines = i64::from(lines);
         let stored_bytes = i64::try_from(body.len()).ok()?;
         let (epoch, seq) = new_seqs.allocate();
@@ -160,7 +162,7 @@ impl SalvagedBatchRow {
         let row = Self {
             id,
             columns: columns.into_iter().map(Value::Integer).collect(),
-            identity: BatchIdentitySource::New(epoch),
+            identity: SalvagedEpochSource::New(epoch),
             seq: seq.into(),
             original_id: None,
             queue: None,
@@ -179,10 +181,10 @@ impl SalvagedBatchRow {
         body: &[u8],
         context: SalvageContext<'_>,
         tallies: &mut TallyChanges,
-    ) -> Result<CopiedBatch, rusqlite::Error> {
+    ) -> Result<SalvagedBatchSummary, rusqlite::Error> {
         let SalvageContext { corrupt_db, new_db, .. } = context;
         let (origin, epoch) = self.resolve_identity(context)?;
-        let identity_id = NameTables::find_or_insert_identity(new_db, &origin, epoch)?;
+        let identity_id = QueueAndOriginTables::find_or_insert_identity(new_db, &origin, epoch)?;
         let deliveries = routing::recover_deliveries(context, self.id, self.queue, Some(body))?;
 
         // A reconstructed row has no queue yet.
@@ -200,11 +202,11 @@ impl SalvagedBatchRow {
 
         let mut queued_links = Vec::new();
         let mut set_aside = Vec::new();
-        for DeliveryRow { link, state, reason } in deliveries {
-            deliveries::insert(new_db, link, state, self.id, reason.as_deref())?;
+        for SalvagedDelivery { link, state, reason } in deliveries {
+            deliveries::insert_delivery(new_db, link, state, self.id, reason.as_deref())?;
 
             // The replay time exempts a replayed batch from `max_age`.
-            if let Some(time) = corrupt_file::replayed_at(corrupt_db, link, self.id) {
+            if let Some(time) = corrupt_file::read_replay_time(corrupt_db, link, self.id) {
                 let history = ReplayHistory { replayed_at: Some(time), ..ReplayHistory::default() };
                 held::set_replay_history(new_db, link, self.id, history)?;
             }
@@ -215,7 +217,7 @@ impl SalvagedBatchRow {
                 &origin,
                 TallyAccount::Salvage,
                 TallyAccount::from_state(state),
-                self.amount(),
+                self.totals(),
             );
 
             if state == Queued {
@@ -225,7 +227,7 @@ impl SalvagedBatchRow {
             }
         }
 
-        Ok(CopiedBatch {
+        Ok(SalvagedBatchSummary {
             lines: self.lines.unsigned_abs(),
             accepted_at: self.accepted_at,
             bytes: body.len() as u64,
@@ -253,11 +255,11 @@ impl SalvagedBatchRow {
         let loss = DroppedMetrics {
             origin,
             reason: DropReason::Corrupt,
-            amount: self.amount(),
+            amount: self.totals(),
             accepted_at: self.accepted_at,
             dropped_at: now,
         };
-        for &DeliveryRow { link, .. } in &deliveries {
+        for &SalvagedDelivery { link, .. } in &deliveries {
             tallies.transfer(
                 link,
                 &loss.origin,
@@ -283,7 +285,7 @@ impl SalvagedBatchRow {
         self.stored_bytes.unsigned_abs()
     }
 
-    fn amount(&self) -> BatchTotals {
+    fn totals(&self) -> BatchTotals {
         BatchTotals { batches: 1, lines: self.lines, bytes: self.stored_bytes }
     }
 
@@ -293,8 +295,8 @@ impl SalvagedBatchRow {
     fn resolve_identity(&self, context: SalvageContext<'_>) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
         let SalvageContext { corrupt_db, new_db, salvage_epoch, .. } = context;
         let epoch = match self.identity {
-            BatchIdentitySource::New(epoch) => epoch,
-            BatchIdentitySource::Stored(identity_id) => {
+            SalvagedEpochSource::New(epoch) => epoch,
+            SalvagedEpochSource::Stored(identity_id) => {
                 if let Ok(identity) = corrupt_file::read_identity(corrupt_db, identity_id) {
                     return Ok(identity);
                 }
@@ -307,7 +309,7 @@ impl SalvagedBatchRow {
             }
         };
 
-        let origin = tally::only_origin_or(new_db, UNKNOWN_ORIGIN)?;
+        let origin = tally::sole_origin_or_fallback(new_db, UNKNOWN_ORIGIN)?;
         Ok((origin, epoch))
     }
 }

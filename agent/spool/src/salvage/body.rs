@@ -9,14 +9,14 @@ use crate::tables::encoding;
 use crate::timestamp_bounds::TimestampBounds;
 
 /// The metadata that can be derived from a body.
-pub(super) struct BodyMetadata {
+pub(super) struct BatchBodyMetadata {
     pub(super) encoding: BatchEncoding,
     pub(super) lines: u32,
     pub(super) raw_bytes: u32,
     pub(super) timestamps: TimestampBounds,
 }
 
-impl BodyMetadata {
+impl BatchBodyMetadata {
     /// Returns `None` if the body is corrupt: the zstd frame checksum must match, and every line must be a valid
     /// metric.
     pub(super) fn from_body(body: &[u8]) -> Option<Self> {
@@ -31,7 +31,7 @@ impl BodyMetadata {
 
         let mut validated_lines = ValidatedLines::default();
         line::validate_accepted_lines(&content, 0, &mut validated_lines);
-        if validated_lines.lines != content {
+        if validated_lines.text != content {
             return None;
         }
         let timestamps = validated_lines.timestamps?.into();
@@ -79,6 +79,6 @@ mod tests {
     #[test]
     fn a_malformed_line_is_not_corruption() {
         let body = zstd::bulk::compress(b"a 3 900000000\nb 1 1700000000\n", 1).unwrap();
-        assert_eq!(BodyMetadata::from_body(&body).map(|content| content.lines), Some(2));
+        assert_eq!(BatchBodyMetadata::from_body(&body).map(|content| content.lines), Some(2));
     }
 }

@@ -14,7 +14,7 @@ impl Spool {
         self.maintenance.was_wal_corrupt = true;
 
         // On error, the next tick retries.
-        if self.detect_lost_commits(now).is_ok() {
+        if self.record_loss_if_rolled_back(now).is_ok() {
             // Truncate the WAL, so that the next startup does not report the same corruption.
             drop(checkpoint(&self.db, "TRUNCATE"));
         }
@@ -22,8 +22,8 @@ impl Spool {
 
     /// Records a loss if the file counts fewer accepted lines than this process has seen. The size of the loss is
     /// unknown, because the links may have delivered those lines.
-    pub(crate) fn detect_lost_commits(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        let (lines, are_tallies_corrupt) = tally::accepted_lines(&self.db)?;
+    pub(crate) fn record_loss_if_rolled_back(&mut self, now: WallTime) -> Result<(), SpoolError> {
+        let (lines, are_tallies_corrupt) = tally::accepted_lines_and_corruption(&self.db)?;
         let is_rolled_back = lines < self.maintenance.accepted_lines && !are_tallies_corrupt;
         if self.maintenance.was_wal_corrupt || is_rolled_back {
             losses::record_uncounted_loss(&self.db, now)?;

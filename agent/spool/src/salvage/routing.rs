@@ -1,24 +1,24 @@
 //! Finds the links that a batch in a corrupt file is queued for. If its deliveries are corrupt, its metric names are
-//! routed again using the queue's [`RoutingTable`].
+//! routed again using the queue's [`MetricLinkRouter`].
 
 use std::collections::BTreeSet;
 
 use rusqlite::Connection;
-use topology::model::{LinkFilter, RingShard, RoutableLink, RoutingTable, Rule};
+use topology::model::{LinkFilter, MetricLinkRouter, RingShard, RoutableLink, Rule};
 
 use super::batch::SalvageContext;
 use super::body;
-use crate::LinkConfig;
+use crate::SpoolLinkConfig;
 use crate::ids::BatchDeliveryState::Queued;
 use crate::ids::{BatchRowId, LinkRowId};
-use crate::tables::links::{self, StoredRoute};
-use crate::tables::salvage::corrupt_file::{self, DeliveryRow};
+use crate::tables::links::{self, StoredLinkFilter};
+use crate::tables::salvage::corrupt_file::{self, SalvagedDelivery};
 
 /// A link of the topology: its id, and its settings.
-pub(super) type LinkWithConfig<'c> = (LinkRowId, &'c LinkConfig);
+pub(super) type LinkWithConfig<'c> = (LinkRowId, &'c SpoolLinkConfig);
 
 /// A link that may have had the batch.
-struct CandidateLink<'c> {
+struct SalvageTargetLink<'c> {
     id: LinkRowId,
     is_declared: bool,
     /// Whether the metric names are not enough to determine if the link had the batch.
@@ -27,9 +27,9 @@ struct CandidateLink<'c> {
     ring: Option<&'c RingShard>,
 }
 
-impl<'c> CandidateLink<'c> {
+impl<'c> SalvageTargetLink<'c> {
     /// `config` is `None` if the link is not in the topology.
-    fn new(route: &StoredRoute, config: Option<&'c LinkConfig>) -> Self {
+    fn new(route: &StoredLinkFilter, config: Option<&'c SpoolLinkConfig>) -> Self {
         let filter =
             LinkFilter::from_stored_form(&route.patterns).or_else(|| config.map(|link| link.filter.clone()));
 
@@ -60,13 +60,13 @@ pub(super) fn recover_deliveries(
     id: BatchRowId,
     queue: Option<i64>,
     body: Option<&[u8]>,
-) -> Result<Vec<DeliveryRow>, rusqlite::Error> {
+) -> Result<Vec<SalvagedDelivery>, rusqlite::Error> {
     let SalvageContext { corrupt_db, new_db, links, .. } = context;
 
     let mut deliveries = Vec::new();
     let mut is_corrupt = false;
     for link in links::all_ids(new_db)? {
-        match corrupt_file::read_delivery(corrupt_db, link, id) {
+        match corrupt_file::read_unfinished_delivery(corrupt_db, link, id) {
             Ok(Some(delivery)) => deliveries.push(delivery),
             Ok(None) => {}
             Err(_) => is_corrupt = true,
@@ -84,7 +84,7 @@ pub(super) fn recover_deliveries(
     }
     for link in routed_links {
         if deliveries.iter().all(|delivery| delivery.link != link) {
-            deliveries.push(DeliveryRow { link, state: Queued, reason: None });
+            deliveries.push(SalvagedDelivery { link, state: Queued, reason: None });
         }
     }
     Ok(deliveries)
@@ -95,14 +95,14 @@ fn candidate_links<'c>(
     tx: &Connection,
     links: &[LinkWithConfig<'c>],
     queue: Option<i64>,
-) -> Result<Vec<CandidateLink<'c>>, rusqlite::Error> {
+) -> Result<Vec<SalvageTargetLink<'c>>, rusqlite::Error> {
     let mut candidates = Vec::new();
     for route in links::routes_for_queue(tx, queue)? {
         let config = links
             .iter()
             .find(|(id, _)| *id == route.id)
             .map(|&(_, config)| config);
-        candidates.push(CandidateLink::new(&route, config));
+        candidates.push(SalvageTargetLink::new(&route, config));
     }
 
     candidates.sort_by_key(|candidate| {
@@ -115,9 +115,10 @@ fn candidate_links<'c>(
 }
 
 /// The links that match at least one line of `body`, or all links if the lines are unreadable.
-fn route_batch(links: &[CandidateLink<'_>], body: Option<&[u8]>) -> BTreeSet<LinkRowId> {
+fn route_batch(links: &[SalvageTargetLink<'_>], body: Option<&[u8]>) -> BTreeSet<LinkRowId> {
     let has_declared_link = links.iter().any(|link| link.is_declared);
-    let is_eligible = |link: &CandidateLink<'_>| link.is_declared || link.is_ambiguous || !has_declared_link;
+    let is_eligible =
+        |link: &SalvageTargetLink<'_>| link.is_declared || link.is_ambiguous || !has_declared_link;
 
     let needs_names = links
         .iter()
@@ -140,13 +141,9 @@ fn route_batch(links: &[CandidateLink<'_>], body: Option<&[u8]>) -> BTreeSet<Lin
         .iter()
         .enumerate()
         .filter(|(_, link)| is_eligible(link) || link.filter.depends_on_names())
-        .map(|(index, link)| RoutableLink {
-            link: index,
-            filter: link.filter.clone(),
-            ring: link.ring.cloned(),
-        })
+        .map(|(index, link)| RoutableLink { index, filter: link.filter.clone(), ring: link.ring.cloned() })
         .collect();
-    let links_per_line = route_lines(&RoutingTable::new(&queue_links), &lines);
+    let links_per_line = route_lines(&MetricLinkRouter::new(&queue_links), &lines);
     let mut matching_links: BTreeSet<usize> = links_per_line.iter().flatten().copied().collect();
 
     // Each shard has its own batches, so the owning shard matches every line unless the ring has changed.
@@ -161,7 +158,7 @@ fn route_batch(links: &[CandidateLink<'_>], body: Option<&[u8]>) -> BTreeSet<Lin
 }
 
 /// The indices of the links that each line is routed to.
-fn route_lines(routes: &RoutingTable, lines: &[u8]) -> Vec<Vec<usize>> {
+fn route_lines(routes: &MetricLinkRouter, lines: &[u8]) -> Vec<Vec<usize>> {
     let mut links_per_line = Vec::new();
     for line in lines.split_inclusive(|&byte| byte == b'\n') {
         let name = line.split(|&byte| byte == b' ').next().unwrap_or_default();

@@ -24,12 +24,12 @@ pub(crate) struct SpaceBudget {
     /// New file bytes per link that have not been checked against the link's own limit yet.
     pub(super) unchecked_link_bytes: BTreeMap<LinkIndex, u64>,
     /// The size to which a link's held batches, unacknowledged batches or backlog must shrink.
-    pub(super) link_targets: BTreeMap<LinkLimit, u64>,
+    pub(super) link_targets: BTreeMap<LinkSizeLimitKind, u64>,
 }
 
 /// A limit of one link, in the order in which they are enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum LinkLimit {
+pub(super) enum LinkSizeLimitKind {
     Held(LinkIndex),
     Unacknowledged(LinkIndex),
     Backlog(LinkIndex),
@@ -37,7 +37,7 @@ pub(super) enum LinkLimit {
 
 /// Why a background task or a command wants to write one slice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WritePurpose {
+pub(crate) enum SpoolWritePurpose {
     /// Records that can be written later.
     Bookkeeping,
     /// Compaction, which writes a new form of some batches before it frees the old one.
@@ -53,7 +53,7 @@ pub(crate) enum WritePurpose {
 
 /// How much space the disk has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum DiskSpace {
+pub(super) enum FreeDiskSpaceLevel {
     Ample,
     /// There is space for one slice.
     Low,
@@ -72,10 +72,10 @@ pub(super) enum CompactionReadiness {
 
 /// One slice of work that frees space. Sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReclaimStep {
+pub(super) enum SpaceReclaimStep {
     Compact,
     EvictHeld(u64),
-    ShrinkLink(LinkLimit, u64),
+    ShrinkLink(LinkSizeLimitKind, u64),
     DropSetAside(u64),
     DropOldest(u64),
 }
@@ -113,7 +113,7 @@ impl SpaceBudget {
     }
 
     /// Whether the next steps may drop batches.
-    pub(crate) fn is_shrinking(&self) -> bool {
+    pub(crate) fn is_about_to_drop_batches(&self) -> bool {
         self.may_drop && (self.excess_bytes() > 0 || !self.link_targets.is_empty())
     }
 
@@ -139,11 +139,17 @@ impl SpaceBudget {
     ///
     /// For example, a move leaves 100 MB on a link with a limit of 10 MB. When 1 MB of new metrics arrives, the target
     /// becomes 99 MB, so the link drops 2 MB instead of 91 MB.
-    pub(super) fn limit_backlog(&mut self, link: LinkIndex, limit: u64, backlog_bytes: u64, new_bytes: u64) {
+    pub(super) fn lower_backlog_target(
+        &mut self,
+        link: LinkIndex,
+        limit: u64,
+        backlog_bytes: u64,
+        new_bytes: u64,
+    ) {
         let previous_bytes = backlog_bytes.saturating_sub(new_bytes);
         let target = self
             .link_targets
-            .entry(LinkLimit::Backlog(link))
+            .entry(LinkSizeLimitKind::Backlog(link))
             .or_insert(previous_bytes);
         *target = target.saturating_sub(new_bytes).max(limit);
     }
@@ -155,21 +161,21 @@ impl SpaceBudget {
     }
 
     /// Whether one slice may be written for `purpose`.
-    pub(super) fn allows_write(&self, purpose: WritePurpose, disk: DiskSpace) -> bool {
+    pub(super) fn allows_write(&self, purpose: SpoolWritePurpose, disk: FreeDiskSpaceLevel) -> bool {
         let slice_bytes = self.limits.max_slice_bytes();
         let slice_fits = self.limits.fits_with_held(self.usage_with_extra_bytes(slice_bytes));
-        let is_disk_ample = disk == DiskSpace::Ample;
-        let can_write = disk != DiskSpace::Exhausted && !self.limits.is_filled_by_wal(self.usage);
+        let is_disk_ample = disk == FreeDiskSpaceLevel::Ample;
+        let can_write = disk != FreeDiskSpaceLevel::Exhausted && !self.limits.is_filled_by_wal(self.usage);
 
         match purpose {
-            WritePurpose::Bookkeeping => !self.is_disk_full,
-            WritePurpose::Rewrite => can_write && !self.is_wal_oversized(),
-            WritePurpose::Requeue => can_write && self.limits.fits_with_held(self.usage),
-            WritePurpose::Replay { is_drained } => {
+            SpoolWritePurpose::Bookkeeping => !self.is_disk_full,
+            SpoolWritePurpose::Rewrite => can_write && !self.is_wal_oversized(),
+            SpoolWritePurpose::Requeue => can_write && self.limits.fits_with_held(self.usage),
+            SpoolWritePurpose::Replay { is_drained } => {
                 let has_spare_space = is_disk_ample && !self.is_low(slice_bytes);
                 can_write && slice_fits && (is_drained || has_spare_space)
             }
-            WritePurpose::Transfer { is_drained } => {
+            SpoolWritePurpose::Transfer { is_drained } => {
                 can_write && (is_drained || (is_disk_ample && slice_fits))
             }
         }
@@ -181,31 +187,31 @@ impl SpaceBudget {
         wanted_bytes: u64,
         compaction: CompactionReadiness,
         can_evict: bool,
-        link_excess: Option<(LinkLimit, u64)>,
-    ) -> Option<ReclaimStep> {
+        link_excess: Option<(LinkSizeLimitKind, u64)>,
+    ) -> Option<SpaceReclaimStep> {
         let Self { limits, usage, .. } = *self;
 
         match compaction {
-            CompactionReadiness::Ready => return Some(ReclaimStep::Compact),
+            CompactionReadiness::Ready => return Some(SpaceReclaimStep::Compact),
             CompactionReadiness::Blocked => return None,
             CompactionReadiness::Exhausted => {}
         }
 
         if can_evict && self.is_disk_full {
-            return Some(ReclaimStep::EvictHeld(limits.max_slice_bytes()));
+            return Some(SpaceReclaimStep::EvictHeld(limits.max_slice_bytes()));
         }
         if can_evict && self.is_low(wanted_bytes) {
             let soft_excess = limits.soft_excess_bytes(self.usage_with_extra_bytes(wanted_bytes));
-            return Some(ReclaimStep::EvictHeld(limits.reclaim_step_bytes(soft_excess)));
+            return Some(SpaceReclaimStep::EvictHeld(limits.reclaim_step_bytes(soft_excess)));
         }
 
         if let Some((limit, bytes)) = link_excess {
-            return Some(ReclaimStep::ShrinkLink(limit, bytes.min(limits.max_slice_bytes())));
+            return Some(SpaceReclaimStep::ShrinkLink(limit, bytes.min(limits.max_slice_bytes())));
         }
 
         let set_aside_excess = limits.set_aside_excess_bytes(usage);
         if set_aside_excess > 0 {
-            return Some(ReclaimStep::DropSetAside(limits.reclaim_step_bytes(set_aside_excess)));
+            return Some(SpaceReclaimStep::DropSetAside(limits.reclaim_step_bytes(set_aside_excess)));
         }
 
         let lent_bytes = if self.is_headroom_lent {
@@ -215,7 +221,7 @@ impl SpaceBudget {
         };
         let excess = self.excess_bytes().saturating_sub(lent_bytes);
         if limits.when_full == OverflowPolicy::DropOldest && self.may_drop && excess > 0 {
-            return Some(ReclaimStep::DropOldest(limits.reclaim_step_bytes(excess)));
+            return Some(SpaceReclaimStep::DropOldest(limits.reclaim_step_bytes(excess)));
         }
         None
     }

@@ -4,7 +4,7 @@ use std::io;
 
 use crate::file::reserve::disk_free_bytes;
 use crate::file::{is_out_of_inodes, is_out_of_space};
-use crate::space::budget::{DiskSpace, SpaceBudget};
+use crate::space::budget::{FreeDiskSpaceLevel, SpaceBudget};
 use crate::space::limits::SpoolLimits;
 use crate::sqlite::{self, checkpoint};
 use crate::{Spool, SpoolConfig, SpoolError};
@@ -31,7 +31,7 @@ impl Spool {
     /// Preallocates everything that the spool needs to accept metrics again. Under a quota, trying is the only way to
     /// find out whether there is enough space.
     fn preallocate_all(&mut self) -> io::Result<()> {
-        self.disk.reserve.reclaim()?;
+        self.disk.reserve.reallocate()?;
         self.disk
             .file
             .preallocate_wal(self.budget.limits.normal_wal_bytes())?;
@@ -42,7 +42,7 @@ impl Spool {
 
     /// Preallocates space for one slice of a large operation. On a full disk, the slice may borrow from the released
     /// reserve as long as a whole WAL still fits.
-    pub(super) fn preallocate_slice(&mut self) -> DiskSpace {
+    pub(super) fn preallocate_slice(&mut self) -> FreeDiskSpaceLevel {
         if !self.budget.is_disk_full && self.preallocate_growth().is_err() {
             self.release_disk_reserve();
         }
@@ -54,25 +54,29 @@ impl Spool {
         if !is_disk_full {
             let free_page_bytes = file.database_bytes().saturating_sub(usage.pages_bytes);
             let is_ample = free_bytes.saturating_add(free_page_bytes) >= 2 * limits.reserve_bytes;
-            return if is_ample { DiskSpace::Ample } else { DiskSpace::Low };
+            return if is_ample {
+                FreeDiskSpaceLevel::Ample
+            } else {
+                FreeDiskSpaceLevel::Low
+            };
         }
 
         let database_bytes = usage.pages_bytes + 2 * limits.max_slice_bytes();
         if free_bytes < file.bytes_to_preallocate(database_bytes, limits.normal_wal_bytes()) {
-            return DiskSpace::Exhausted;
+            return FreeDiskSpaceLevel::Exhausted;
         }
 
         if file.preallocate_wal(limits.normal_wal_bytes()).is_err() {
-            return DiskSpace::Exhausted;
+            return FreeDiskSpaceLevel::Exhausted;
         }
         match file.preallocate_database(database_bytes) {
-            Ok(()) => DiskSpace::Low,
-            Err(_) => DiskSpace::Exhausted,
+            Ok(()) => FreeDiskSpaceLevel::Low,
+            Err(_) => FreeDiskSpaceLevel::Exhausted,
         }
     }
 
     /// Releases the reserve on a full disk, so that confirmations, deletes and checkpoints succeed. The spool accepts
-    /// nothing more until [`Spool::regain_disk_space`] finds free space.
+    /// nothing more until [`Spool::resume_if_disk_has_space`] finds free space.
     pub(crate) fn release_disk_reserve(&mut self) {
         if !self.budget.is_disk_full {
             self.budget.is_disk_full = true;
@@ -112,7 +116,7 @@ impl Spool {
             .disk
             .file
             .bytes_to_preallocate(database_bytes, self.budget.limits.normal_wal_bytes());
-        let needed_bytes = self.disk.reserve.bytes_needed_to_reclaim() + unallocated_bytes;
+        let needed_bytes = self.disk.reserve.bytes_needed_to_reallocate() + unallocated_bytes;
 
         let free_bytes = disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX);
         Some(needed_bytes.saturating_sub(free_bytes))
@@ -120,7 +124,7 @@ impl Spool {
 
     /// Uses newly freed disk space: first to accept metrics again, then to restore the full reserve and raise the
     /// default limit.
-    pub(crate) fn regain_disk_space(&mut self) -> Result<(), SpoolError> {
+    pub(crate) fn resume_if_disk_has_space(&mut self) -> Result<(), SpoolError> {
         if self.budget.is_disk_full {
             // Only a checkpoint truncates vacuumed pages from the file, and without new batches no commit triggers one.
             drop(checkpoint(&self.db, "PASSIVE"));

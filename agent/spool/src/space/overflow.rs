@@ -33,7 +33,7 @@ const MAX_TOMBSTONES: u64 = 128 * 1024;
 
 impl Spool {
     /// Updates [`crate::UnackedSummary::is_overflowing`] for all links.
-    pub(crate) fn update_overflow(&mut self, now: WallTime) -> Result<(), SpoolError> {
+    pub(crate) fn update_link_overflow_flags(&mut self, now: WallTime) -> Result<(), SpoolError> {
         if self
             .maintenance
             .overflow_updated_at
@@ -119,7 +119,7 @@ impl Spool {
     }
 
     /// Evicts about `bytes` of unacknowledged batches, because `link` is at its own limit.
-    pub(super) fn evict_overflow_for_link(
+    pub(super) fn evict_unacked_for_link(
         &mut self,
         link: LinkIndex,
         bytes: u64,
@@ -132,7 +132,7 @@ impl Spool {
 
     /// Evicts some unacknowledged batches if the spool or the disk is full, and if they can free enough space. Returns
     /// whether it evicted any.
-    pub(super) fn evict_overflow(&mut self, now: WallTime) -> Result<bool, SpoolError> {
+    pub(super) fn evict_unacked_if_full(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         // Only the running agent knows the limits.
         if self.config.is_from_spool_file || self.budget.usage.unacknowledged_bytes == 0 {
             return Ok(false);
@@ -205,7 +205,7 @@ impl Spool {
         let mut selected_bytes = 0;
         for id in candidates {
             selected_ids.push(id);
-            selected_bytes += batches::batch_size(&self.db, id)?.estimated_file_bytes();
+            selected_bytes += batches::read_batch_totals(&self.db, id)?.estimated_file_bytes();
             if selected_bytes >= bytes || selected_ids.len() == MAX_EVICTIONS_PER_TRANSACTION {
                 return self.transact(|transaction| {
                     transaction.evict_unacknowledged(links, &selected_ids, keeps_tombstones, now)

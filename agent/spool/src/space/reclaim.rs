@@ -3,7 +3,7 @@
 
 use forwarder::WallTime;
 
-use super::budget::{CompactionReadiness, LinkLimit, ReclaimStep, WritePurpose};
+use super::budget::{CompactionReadiness, LinkSizeLimitKind, SpaceReclaimStep, SpoolWritePurpose};
 use crate::ids::LinkIndex;
 use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{held, links};
@@ -25,20 +25,24 @@ pub(crate) fn reclaim_steps_after_commit(weight: usize) -> usize {
 
 impl Spool {
     /// Takes one step toward meeting all limits with `wanted_bytes` to spare. Returns false if there is nothing to do.
-    pub(crate) fn reclaim_space(&mut self, wanted_bytes: u64, now: WallTime) -> Result<bool, SpoolError> {
+    pub(crate) fn run_space_reclaim_step(
+        &mut self,
+        wanted_bytes: u64,
+        now: WallTime,
+    ) -> Result<bool, SpoolError> {
         let step = self.plan_reclaim_step(wanted_bytes)?;
 
         // Unacknowledged batches are evicted after the lossless steps, and before any drop (I19).
         let is_lossless = matches!(
             step,
             Some(
-                ReclaimStep::Compact
-                    | ReclaimStep::EvictHeld(_)
-                    | ReclaimStep::ShrinkLink(LinkLimit::Held(_), _)
+                SpaceReclaimStep::Compact
+                    | SpaceReclaimStep::EvictHeld(_)
+                    | SpaceReclaimStep::ShrinkLink(LinkSizeLimitKind::Held(_), _)
             )
         );
         if !is_lossless {
-            let has_evicted = self.evict_overflow(now)?;
+            let has_evicted = self.evict_unacked_if_full(now)?;
             if has_evicted {
                 return Ok(true);
             }
@@ -51,24 +55,26 @@ impl Spool {
         tracing::debug!(?step, usage = ?self.budget.usage, "reclaiming space");
 
         let freed_amount = match step {
-            ReclaimStep::Compact => {
+            SpaceReclaimStep::Compact => {
                 self.run_compaction_step()?;
                 return Ok(true);
             }
-            ReclaimStep::EvictHeld(bytes) => self.transact(|transaction| transaction.evict_held(bytes))?,
-            ReclaimStep::ShrinkLink(LinkLimit::Held(link), bytes) => {
+            SpaceReclaimStep::EvictHeld(bytes) => {
+                self.transact(|transaction| transaction.evict_held(bytes))?
+            }
+            SpaceReclaimStep::ShrinkLink(LinkSizeLimitKind::Held(link), bytes) => {
                 self.transact(|transaction| transaction.evict_held_for_link(link, bytes))?
             }
-            ReclaimStep::ShrinkLink(LinkLimit::Backlog(link), bytes) => {
+            SpaceReclaimStep::ShrinkLink(LinkSizeLimitKind::Backlog(link), bytes) => {
                 self.transact(|transaction| transaction.drop_oldest_for_link(link, bytes, now))?
             }
-            ReclaimStep::ShrinkLink(LinkLimit::Unacknowledged(link), bytes) => {
-                self.evict_overflow_for_link(link, bytes, now)?
+            SpaceReclaimStep::ShrinkLink(LinkSizeLimitKind::Unacknowledged(link), bytes) => {
+                self.evict_unacked_for_link(link, bytes, now)?
             }
-            ReclaimStep::DropSetAside(bytes) => {
+            SpaceReclaimStep::DropSetAside(bytes) => {
                 self.transact(|transaction| transaction.drop_set_aside(bytes, now))?
             }
-            ReclaimStep::DropOldest(bytes) => {
+            SpaceReclaimStep::DropOldest(bytes) => {
                 self.transact(|transaction| transaction.drop_oldest(bytes, now))?
             }
         };
@@ -79,14 +85,14 @@ impl Spool {
         }
 
         // Nothing was freed. A replay may have pinned the batches, or the tallies may be corrupt.
-        if let ReclaimStep::ShrinkLink(limit, _) = step {
+        if let SpaceReclaimStep::ShrinkLink(limit, _) = step {
             self.budget.link_targets.remove(&limit);
             return Ok(true);
         }
         Ok(false)
     }
 
-    fn plan_reclaim_step(&mut self, wanted_bytes: u64) -> Result<Option<ReclaimStep>, SpoolError> {
+    fn plan_reclaim_step(&mut self, wanted_bytes: u64) -> Result<Option<SpaceReclaimStep>, SpoolError> {
         let link_excess = self.find_exceeded_link_limit()?;
 
         // Only the running agent knows the limits.
@@ -105,7 +111,7 @@ impl Spool {
         let has_compaction_work = self.lift_compaction_limits();
         let compaction = if !has_compaction_work {
             CompactionReadiness::Exhausted
-        } else if self.try_reserve_space(WritePurpose::Rewrite) {
+        } else if self.try_reserve_space(SpoolWritePurpose::Rewrite) {
             CompactionReadiness::Ready
         } else if self.budget.is_disk_full {
             CompactionReadiness::Exhausted
@@ -114,40 +120,41 @@ impl Spool {
         };
 
         let can_evict = self.budget.usage.held_bytes > 0
-            && held::oldest_unpinned(&self.db, &links::all_ids(&self.db)?, &self.pinned_ids())?.is_some();
+            && held::oldest_unpinned(&self.db, &links::all_ids(&self.db)?, &self.replay_pinned_ids())?
+                .is_some();
         Ok(self
             .budget
             .next_reclaim_step(wanted_bytes, compaction, can_evict, link_excess))
     }
 
     /// The first link limit that is exceeded, and by how many bytes.
-    fn find_exceeded_link_limit(&mut self) -> Result<Option<(LinkLimit, u64)>, SpoolError> {
+    fn find_exceeded_link_limit(&mut self) -> Result<Option<(LinkSizeLimitKind, u64)>, SpoolError> {
         // Set a target size for each link that has grown.
         while let Some((link, new_bytes)) = self.budget.unchecked_link_bytes.pop_first() {
             if let Some(max_bytes) = self.config.links[link].max_size_bytes {
                 self.budget
-                    .limit_backlog(link, max_bytes, self.backlog_bytes(link)?, new_bytes);
+                    .lower_backlog_target(link, max_bytes, self.backlog_bytes(link)?, new_bytes);
             }
             if let Some(max_bytes) = self.max_unacknowledged_bytes(link)? {
                 self.budget
                     .link_targets
-                    .insert(LinkLimit::Unacknowledged(link), max_bytes);
+                    .insert(LinkSizeLimitKind::Unacknowledged(link), max_bytes);
             }
         }
 
         // Discard the targets that are met.
         while let Some((&limit, &target)) = self.budget.link_targets.first_key_value() {
             let bytes = match limit {
-                LinkLimit::Held(link) => {
+                LinkSizeLimitKind::Held(link) => {
                     tally::link_total(&self.db, self.links[link].id, TallyAccount::Held)?
                         .bytes
                         .unsigned_abs()
                 }
-                LinkLimit::Unacknowledged(link) => {
+                LinkSizeLimitKind::Unacknowledged(link) => {
                     tally::link_total(&self.db, self.links[link].id, TallyAccount::Unacknowledged)?
                         .estimated_file_bytes()
                 }
-                LinkLimit::Backlog(link) => self.backlog_bytes(link)?,
+                LinkSizeLimitKind::Backlog(link) => self.backlog_bytes(link)?,
             };
 
             if bytes > target {
@@ -159,7 +166,7 @@ impl Spool {
     }
 
     /// Checks the limits that no commit checks. Call this about once per second.
-    pub(crate) fn tick_limits(&mut self) -> Result<(), SpoolError> {
+    pub(crate) fn update_link_size_targets(&mut self) -> Result<(), SpoolError> {
         let mut is_starving_a_link = false;
         if self.full_queues().contains(&true) {
             self.lift_compaction_limits();
@@ -171,13 +178,19 @@ impl Spool {
 
         for (link, config) in LinkIndex::enumerate(&self.config.links) {
             if let Some(max_bytes) = config.hold.and_then(|hold| hold.max_size_bytes) {
-                self.budget.link_targets.insert(LinkLimit::Held(link), max_bytes);
+                self.budget
+                    .link_targets
+                    .insert(LinkSizeLimitKind::Held(link), max_bytes);
             }
 
             // Nothing arrives at a full spool, so a limit on a dead link would never free it for the healthy links.
             if is_starving_a_link && let Some(max_bytes) = config.max_size_bytes {
-                self.budget
-                    .limit_backlog(link, max_bytes, self.backlog_bytes(link)?, IDLE_INCOMING_BYTES);
+                self.budget.lower_backlog_target(
+                    link,
+                    max_bytes,
+                    self.backlog_bytes(link)?,
+                    IDLE_INCOMING_BYTES,
+                );
             }
         }
 

@@ -22,7 +22,7 @@ pub struct AuditRecords {
     pub records: BTreeMap<String, SeqsByEpoch>,
     /// The timestamps of each recorded epoch, keyed by its public name.
     #[serde(default)]
-    pub epochs: BTreeMap<String, EpochTimes>,
+    pub epochs: BTreeMap<String, EpochAuditTimes>,
     /// The origins for which whole epochs were evicted, each with the latest acceptance time of an evicted batch, by
     /// the origin's clock. The empty name means all origins.
     #[serde(default)]
@@ -31,7 +31,7 @@ pub struct AuditRecords {
 
 /// The timestamps of an epoch at one node, by the origin's clock.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub struct EpochTimes {
+pub struct EpochAuditTimes {
     /// A lower bound on the acceptance time of the batches in the `confirmed by` records.
     pub first_ms: Option<WallTime>,
     /// The node may have evicted the records of this epoch's batches that were accepted up to this time.
@@ -60,7 +60,7 @@ impl AuditRecords {
 pub type SeqsByEpoch = BTreeMap<String, Vec<SeqChunks>>;
 
 /// Reads all records in one transaction.
-pub(crate) fn read(db: &Connection) -> Result<AuditRecords, rusqlite::Error> {
+pub(crate) fn read_audit_records(db: &Connection) -> Result<AuditRecords, rusqlite::Error> {
     let tx = db.unchecked_transaction()?;
 
     let mut records: BTreeMap<String, SeqsByEpoch> = BTreeMap::new();
@@ -93,12 +93,12 @@ fn read_stored_seqs(tx: &Connection) -> Result<SeqsByEpoch, rusqlite::Error> {
     Ok(group_by_epoch(chunks, |identity: i64| epochs_by_identity.get(&identity).copied()))
 }
 
-fn read_epoch_times(tx: &Connection) -> Result<BTreeMap<String, EpochTimes>, rusqlite::Error> {
+fn read_epoch_times(tx: &Connection) -> Result<BTreeMap<String, EpochAuditTimes>, rusqlite::Error> {
     let mut statement =
         tx.prepare("SELECT epoch, min(first_ms), max(forgotten_ms) FROM seen GROUP BY epoch")?;
     let epochs = statement.query_map([], |row| {
         let name = public_epoch_name(Epoch(row.get(0)?));
-        let times = EpochTimes {
+        let times = EpochAuditTimes {
             first_ms: read_optional_time(row, 1)?,
             forgotten_ms: read_optional_time(row, 2)?,
         };

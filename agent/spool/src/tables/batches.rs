@@ -8,7 +8,7 @@ use forwarder::{Epoch, Lane, TimeRange, WallTime};
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::ids::BatchRowId;
-use crate::tables::bodies::{self, BodyReader};
+use crate::tables::bodies::{self, BatchBodyReader};
 use crate::tables::encoding;
 use crate::{BatchTotals, SealedBatch};
 
@@ -32,7 +32,7 @@ pub(crate) struct BatchSummary {
 }
 
 /// Inserts a batch and its body. An inline body is stored in the batch row.
-pub(crate) fn insert(
+pub(crate) fn insert_batch(
     tx: &Connection,
     id: BatchRowId,
     queue: i64,
@@ -100,7 +100,7 @@ pub(crate) fn next_batch_id(
 }
 
 /// The size of a batch.
-pub(crate) fn batch_size(db: &Connection, batch: BatchRowId) -> Result<BatchTotals, rusqlite::Error> {
+pub(crate) fn read_batch_totals(db: &Connection, batch: BatchRowId) -> Result<BatchTotals, rusqlite::Error> {
     db.prepare_cached("SELECT 1, lines, stored_bytes FROM batch WHERE id = ?1")?
         .query_row([batch], |row| BatchTotals::from_row(row, 0))
 }
@@ -117,7 +117,7 @@ pub(crate) fn recount_lines(
     let line_counts: Vec<(BatchRowId, Option<u32>)> = db
         .prepare_cached(sql)?
         .query_map([rows.start(), rows.end()], |row| {
-            let content = BodyReader::default()
+            let content = BatchBodyReader::default()
                 .read_from_row(db, row)?
                 .and_then(|body| body.decode_content());
             Ok((row.get(0)?, content.map(|content| count_metrics(&content))))
@@ -174,7 +174,7 @@ pub(crate) fn lines_and_period(
 }
 
 /// Records that the content of a batch has moved into `block`, or back into a body.
-pub(crate) fn set_storage(
+pub(crate) fn set_body_location(
     tx: &Connection,
     id: BatchRowId,
     bytes: u64,
@@ -217,7 +217,7 @@ pub(crate) fn delete_range(
 }
 
 /// When the first line of a batch was accepted.
-pub(crate) fn accepted_at(
+pub(crate) fn read_first_accept_time(
     db: &Connection,
     batch: Option<BatchRowId>,
 ) -> Result<Option<WallTime>, rusqlite::Error> {

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
-use forwarder::batch::{FrameTrust, decompress};
+use forwarder::batch::{ZstdFrameTrust, append_decompressed};
 use forwarder::crc::crc32c;
 use forwarder::{BatchEncoding, Lane};
 use rusqlite::{Connection, OptionalExtension, Row};
@@ -19,7 +19,7 @@ use crate::tables::{encoding, segments};
 const MAX_LOOKBEHIND_BYTES: usize = 256 * 1024;
 /// Maximum number of bodies that a reader caches for released batches. A full batch uses about 10 kB.
 const MAX_CACHED_BODIES: usize = 512;
-/// One call of [`BodyReader::decode_slice_toward`] decodes this many segments. Each takes a few milliseconds.
+/// One call of [`BatchBodyReader::decode_slice_toward`] decodes this many segments. Each takes a few milliseconds.
 const SEGMENTS_PER_SLICE: usize = 1;
 /// An open block is closed to free its memory after this many ticks without a read.
 const MAX_IDLE_TICKS: u32 = 60;
@@ -60,7 +60,7 @@ impl BatchBody {
         match self.encoding.zstd_frame(&self.bytes) {
             None => out.extend_from_slice(&self.bytes),
             Some(frame) => {
-                decompress(frame, FrameTrust::Verified, out).ok()?;
+                append_decompressed(frame, ZstdFrameTrust::Verified, out).ok()?;
             }
         }
         Some(())
@@ -69,7 +69,7 @@ impl BatchBody {
 
 /// Identifies one of the two readers of a lane.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct LaneReaderKey {
+struct LaneBodyReaderKey {
     link: LinkRowId,
     lane: Lane,
     /// Whether the reader serves released leases.
@@ -78,15 +78,15 @@ struct LaneReaderKey {
 
 /// A spool's readers. Each lane has its own, because links are at different positions in a backlog.
 #[derive(Default)]
-pub(crate) struct BodyReaderPool {
-    lanes: HashMap<LaneReaderKey, BodyReader>,
+pub(crate) struct BatchBodyReaderPool {
+    lanes: HashMap<LaneBodyReaderKey, BatchBodyReader>,
     /// For set-aside batches, replays and maintenance.
-    pub(crate) general: BodyReader,
+    pub(crate) general: BatchBodyReader,
     /// For the block that is being expanded. It takes turns with a replay, and each would close the block of the other.
-    pub(crate) expansion: BodyReader,
+    pub(crate) expansion: BatchBodyReader,
 }
 
-impl BodyReaderPool {
+impl BatchBodyReaderPool {
     /// The reader for a lane, or for the released lease that starts at batch `retry_id`. They are separate so that a
     /// repeatedly retried batch does not rewind the lane's reader.
     pub(crate) fn lane_reader(
@@ -94,8 +94,8 @@ impl BodyReaderPool {
         link: LinkRowId,
         lane: Lane,
         retry_id: Option<BatchRowId>,
-    ) -> &mut BodyReader {
-        let mut key = LaneReaderKey { link, lane, is_for_retries: false };
+    ) -> &mut BatchBodyReader {
+        let mut key = LaneBodyReaderKey { link, lane, is_for_retries: false };
         if let Some(id) = retry_id {
             let is_in_lane_reader = self.lanes.get(&key).is_some_and(|reader| reader.has_decoded(id));
             key.is_for_retries = !is_in_lane_reader;
@@ -125,7 +125,7 @@ impl BodyReaderPool {
     }
 
     /// Closes idle blocks. Call this about once per second.
-    pub(crate) fn on_tick(&mut self) {
+    pub(crate) fn evict_idle_entries(&mut self) {
         for reader in self.iter_mut() {
             for block in &mut reader.open_blocks {
                 block.idle_ticks += 1;
@@ -139,7 +139,7 @@ impl BodyReaderPool {
         }
     }
 
-    fn iter_mut(&mut self) -> impl Iterator<Item = &mut BodyReader> {
+    fn iter_mut(&mut self) -> impl Iterator<Item = &mut BatchBodyReader> {
         self.lanes
             .values_mut()
             .chain([&mut self.general, &mut self.expansion])
@@ -148,16 +148,16 @@ impl BodyReaderPool {
 
 /// Reads bodies. Each block is decoded only once if the ids are read in ascending order.
 #[derive(Default)]
-pub(crate) struct BodyReader {
+pub(crate) struct BatchBodyReader {
     /// The batches of several blocks interleave if they are for different sets of links.
     open_blocks: Vec<PartlyDecodedBlock>,
     /// Whether to cache requested bodies, because they may be requested again.
     is_caching: bool,
-    cache: HashMap<BatchRowId, CachedBody>,
+    cache: HashMap<BatchRowId, CachedBatchBody>,
 }
 
 /// A decoded body that may be requested again.
-struct CachedBody {
+struct CachedBatchBody {
     bytes: Bytes,
     /// The number of ticks since its last use.
     idle_ticks: u32,
@@ -177,7 +177,7 @@ struct PartlyDecodedBlock {
     idle_ticks: u32,
 }
 
-impl BodyReader {
+impl BatchBodyReader {
     /// Reads the body for a row whose leading columns are `id`, `encoding`, `checksum`, `block` and the stored bytes.
     /// `None` if it is missing or corrupt.
     pub(crate) fn read_from_row(
@@ -245,7 +245,7 @@ impl BodyReader {
         let should_cache = self.is_caching && self.cache.len() < MAX_CACHED_BODIES;
         if should_cache && let Some(bytes) = &body {
             self.cache
-                .insert(id, CachedBody { bytes: bytes.clone(), idle_ticks: 0 });
+                .insert(id, CachedBatchBody { bytes: bytes.clone(), idle_ticks: 0 });
         }
         Ok(body)
     }
@@ -313,7 +313,7 @@ impl BodyReader {
             .retain(|open_block| open_block.reader.block != block && open_block.spans_batch(id));
         self.open_blocks.push(PartlyDecodedBlock {
             reader: BlockReader::new(block),
-            last_batch: segments::last_batch(db, block)?.unwrap_or(BatchRowId::NONE),
+            last_batch: segments::last_batch_in_block(db, block)?.unwrap_or(BatchRowId::NONE),
             is_corrupt: false,
             bodies: VecDeque::new(),
             first_retained_id: BatchRowId::NONE,
@@ -344,7 +344,7 @@ impl PartlyDecodedBlock {
     /// Decodes the next segment and creates bodies for its batches, unless they all precede `target_id`.
     fn decode_next_segment(&mut self, db: &Connection, target_id: BatchRowId) -> Result<(), rusqlite::Error> {
         let contents = match segments::read(db, self.reader.block, self.reader.segment_count)? {
-            Some(segment) => self.reader.read(&segment),
+            Some(segment) => self.reader.decode_segment(&segment),
             None => None,
         };
         let Some(contents) = contents else {

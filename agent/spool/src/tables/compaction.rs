@@ -7,12 +7,12 @@ use rusqlite::{Connection, OptionalExtension};
 
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
 use crate::sqlite::query_all_rows;
-use crate::tables::bodies::{BatchBody, BodyReader};
+use crate::tables::bodies::{BatchBody, BatchBodyReader};
 use crate::tables::segments;
 use crate::tables::sql::sql;
 
 /// One link's delivery of a batch, with the columns needed to correct the link's tallies.
-pub(crate) struct DeliverySize {
+pub(crate) struct LinkBatchStoredSize {
     pub(crate) link: LinkRowId,
     pub(crate) identity_id: i64,
     pub(crate) stored_bytes: i64,
@@ -50,12 +50,12 @@ pub(crate) fn batch_deliveries(
     db: &Connection,
     id: BatchRowId,
     state: BatchDeliveryState,
-) -> Result<Vec<DeliverySize>, rusqlite::Error> {
+) -> Result<Vec<LinkBatchStoredSize>, rusqlite::Error> {
     let sql = "SELECT link.id, identity, stored_bytes FROM batch CROSS JOIN link CROSS JOIN delivery
         WHERE batch.id = ?1 AND delivery.link = link.id AND delivery.state = ?2 AND delivery.batch = ?1";
     db.prepare_cached(sql)?
         .query_map((id, state), |row| {
-            Ok(DeliverySize {
+            Ok(LinkBatchStoredSize {
                 link: row.get(0)?,
                 identity_id: row.get(1)?,
                 stored_bytes: row.get(2)?,
@@ -65,7 +65,7 @@ pub(crate) fn batch_deliveries(
 }
 
 /// The next batches after `after` and up to `last`, with their content length and whether they are uncompacted.
-pub(crate) fn scan_batches(
+pub(crate) fn read_compaction_candidates(
     db: &Connection,
     after: BatchRowId,
     last: BatchRowId,
@@ -98,13 +98,13 @@ pub(crate) fn compactable_deliveries(
 
 /// The body of a batch, and when its last line was accepted. `None` if the body is corrupt, or if the batch is
 /// deleted or set aside for all of `links`.
-pub(crate) fn read_body(
+pub(crate) fn read_body_to_compact(
     db: &Connection,
-    bodies: &mut BodyReader,
+    bodies: &mut BatchBodyReader,
     links: &[LinkRowId],
     id: BatchRowId,
 ) -> Result<Option<(BatchBody, WallTime)>, rusqlite::Error> {
-    // The leading columns match `BodyReader::read_from_row`.
+    // The leading columns match `BatchBodyReader::read_from_row`.
     let sql = sql!(
         "SELECT id, encoding, checksum, block, bytes, accepted_last_ms
          FROM delivery CROSS JOIN batch CROSS JOIN body USING (id)
@@ -128,7 +128,7 @@ pub(crate) fn batches_in_block(
     block: BatchRowId,
 ) -> Result<Vec<CompactedBatch>, rusqlite::Error> {
     let sql = "SELECT id, raw_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
-    let last = segments::last_batch(db, block)?;
+    let last = segments::last_batch_in_block(db, block)?;
     db.prepare_cached(sql)?
         .query_map((block, last), |row| Ok(CompactedBatch { id: row.get(0)?, raw_bytes: row.get(1)? }))?
         .collect()

@@ -39,7 +39,7 @@ pub(crate) struct DeadLetterStore {
 impl DeadLetterStore {
     /// Counts the dead letters in the file. Deletes those beyond the limits, because an earlier
     /// release may have kept more.
-    pub(crate) fn load(
+    pub(crate) fn load_and_trim(
         db: &Connection,
         config: &SpoolConfig,
         max_size_bytes: u64,

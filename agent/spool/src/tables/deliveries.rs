@@ -13,7 +13,7 @@ use crate::sqlite::{self, query_all_rows};
 use crate::tables::sql::sql;
 
 /// The batch columns that the tallies and the sequence number records need when a delivery ends.
-pub(crate) struct DeliverySummary {
+pub(crate) struct DeliverySeqAndTotals {
     pub(crate) identity: i64,
     pub(crate) seq: u64,
     /// When the first line was accepted.
@@ -22,7 +22,7 @@ pub(crate) struct DeliverySummary {
 }
 
 /// A delivery that an operator's change examines.
-pub(crate) struct DeliveryDetails {
+pub(crate) struct DeliveryToChange {
     pub(crate) link: LinkRowId,
     pub(crate) state: BatchDeliveryState,
     pub(crate) batch: BatchRowId,
@@ -43,7 +43,7 @@ pub(crate) struct DeliveryDetails {
 }
 
 /// Adds a delivery. `reason` is why it is set aside.
-pub(crate) fn insert(
+pub(crate) fn insert_delivery(
     tx: &Connection,
     link: LinkRowId,
     state: BatchDeliveryState,
@@ -56,7 +56,7 @@ pub(crate) fn insert(
 }
 
 /// Deletes a delivery. Returns whether it existed.
-pub(crate) fn delete(
+pub(crate) fn delete_delivery(
     tx: &Connection,
     link: LinkRowId,
     state: BatchDeliveryState,
@@ -85,7 +85,7 @@ pub(crate) fn visit_deliveries(
     link: LinkRowId,
     state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
-    mut visit: impl FnMut(DeliverySummary) -> Result<(), rusqlite::Error>,
+    mut visit: impl FnMut(DeliverySeqAndTotals) -> Result<(), rusqlite::Error>,
 ) -> Result<(), rusqlite::Error> {
     let sql = "SELECT batch.identity, batch.seq, batch.lines, batch.stored_bytes, batch.accepted_first_ms
         FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
@@ -95,7 +95,7 @@ pub(crate) fn visit_deliveries(
 
     let mut results = statement.query((link, state, rows.start(), rows.end()))?;
     while let Some(row) = results.next()? {
-        visit(DeliverySummary {
+        visit(DeliverySeqAndTotals {
             identity: row.get(0)?,
             seq: row.get(1)?,
             first_accepted_at: WallTime(row.get(4)?),
@@ -180,7 +180,7 @@ pub(crate) fn first_queued_with_block(
 /// Up to `limit` of the `rows` that are in `state`, and whether each is expired: accepted before `cutoff`, with its
 /// latest timestamp outside `recent_timestamps`. Skips batches from before a clock jump. Replayed batches never expire,
 /// because the operator requested them.
-pub(crate) fn find_expired(
+pub(crate) fn read_expiry_flags(
     db: &Connection,
     link: LinkRowId,
     state: BatchDeliveryState,
@@ -202,13 +202,13 @@ pub(crate) fn find_expired(
 }
 
 /// Up to `limit` deliveries of `rows` that are in one of `states`, oldest first.
-pub(crate) fn find(
+pub(crate) fn find_in_states(
     db: &Connection,
     link: LinkRowId,
     states: &[BatchDeliveryState],
     rows: &RangeInclusive<BatchRowId>,
     limit: usize,
-) -> Result<Vec<DeliveryDetails>, rusqlite::Error> {
+) -> Result<Vec<DeliveryToChange>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, abs(raw_bytes), block,
                 coalesce(sent_ms, confirmed_ms, 0), confirmed_ms, replayed_ms, copy_of, coalesce(matched, ''), requeued_ms
@@ -227,7 +227,7 @@ pub(crate) fn find(
             } else {
                 WallTime::MAX
             };
-            deliveries.push(DeliveryDetails {
+            deliveries.push(DeliveryToChange {
                 link,
                 state,
                 batch: row.get(0)?,

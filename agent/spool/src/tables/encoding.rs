@@ -1,7 +1,7 @@
 //! Decodes stored bodies and the `batch.encoding` column. No I/O.
 
 use forwarder::BatchEncoding;
-use forwarder::batch::{FrameTrust, MAX_BATCH_RAW_BYTES, decompress};
+use forwarder::batch::{MAX_BATCH_RAW_BYTES, ZstdFrameTrust, append_decompressed};
 use forwarder::remote_write::{chunk_to_lines, is_remote_write_chunk};
 
 /// Maximum decoded size of a body. A remote write chunk that a consumer stores may have grown, for example through a
@@ -19,7 +19,7 @@ pub(crate) fn decode_body(body: &[u8], encoding: BatchEncoding) -> Option<Vec<u8
         None => MAX_CONTENT_BYTES,
     };
     let mut content = Vec::with_capacity(capacity);
-    decompress(frame, FrameTrust::Unverified, &mut content).ok()?;
+    append_decompressed(frame, ZstdFrameTrust::Unverified, &mut content).ok()?;
     Some(content)
 }
 

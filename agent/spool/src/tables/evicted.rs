@@ -7,7 +7,7 @@ use forwarder::wire::SendSeq;
 use forwarder::{TimeRange, WallTime};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
-use crate::UnverifiedMetrics;
+use crate::DeletedUnackedMetrics;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::unacknowledged::UnacknowledgedBatch;
 
@@ -16,9 +16,9 @@ pub(crate) fn insert_tombstone(
     tx: &Connection,
     link: LinkRowId,
     first: &UnacknowledgedBatch,
-    metrics: UnverifiedMetrics,
+    metrics: DeletedUnackedMetrics,
 ) -> Result<(), rusqlite::Error> {
-    let UnverifiedMetrics { lines, accepted_at, deleted_at } = metrics;
+    let DeletedUnackedMetrics { lines, accepted_at, deleted_at } = metrics;
     let values = params![
         link,
         first.id,
@@ -55,7 +55,7 @@ pub(crate) fn remove_tombstones(
     link: LinkRowId,
     rows: &RangeInclusive<BatchRowId>,
     send_seq: SendSeq,
-) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
+) -> Result<Vec<DeletedUnackedMetrics>, rusqlite::Error> {
     let mut statement = tx.prepare_cached(
         "DELETE FROM evicted
          WHERE link = ?1 AND batch BETWEEN ?2 AND ?3 AND number = ?4 AND (SELECT epoch FROM run WHERE id = run) = ?5
@@ -67,22 +67,24 @@ pub(crate) fn remove_tombstones(
 }
 
 /// The metrics in all tombstones of `link`, or `None` if it has none.
-pub(crate) fn total_for_link(
+pub(crate) fn evicted_metrics_for_link(
     db: &Connection,
     link: LinkRowId,
-) -> Result<Option<UnverifiedMetrics>, rusqlite::Error> {
+) -> Result<Option<DeletedUnackedMetrics>, rusqlite::Error> {
     let sql = "SELECT sum(lines), min(first_ms), max(last_ms), max(evicted_ms) FROM evicted WHERE link = ?1 GROUP BY link";
     db.prepare_cached(sql)?.query_row([link], read_metrics).optional()
 }
 
-/// The [`total_for_link`] of each link that has tombstones.
-pub(crate) fn totals_per_link(db: &Connection) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
+/// The [`evicted_metrics_for_link`] of each link that has tombstones.
+pub(crate) fn evicted_metrics_per_link(
+    db: &Connection,
+) -> Result<Vec<DeletedUnackedMetrics>, rusqlite::Error> {
     let sql = "SELECT sum(lines), min(first_ms), max(last_ms), max(evicted_ms) FROM evicted GROUP BY link";
     db.prepare_cached(sql)?.query_map([], read_metrics)?.collect()
 }
 
-fn read_metrics(row: &Row<'_>) -> Result<UnverifiedMetrics, rusqlite::Error> {
-    Ok(UnverifiedMetrics {
+fn read_metrics(row: &Row<'_>) -> Result<DeletedUnackedMetrics, rusqlite::Error> {
+    Ok(DeletedUnackedMetrics {
         lines: row.get(0)?,
         accepted_at: TimeRange::from_ms(row.get(1)?, row.get(2)?),
         deleted_at: WallTime(row.get(3)?),

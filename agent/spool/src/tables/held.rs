@@ -9,10 +9,10 @@ use rusqlite::{Connection, OptionalExtension, Row};
 use topology::model::NamePattern;
 
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
-use crate::tables::bodies::BodyReader;
-use crate::tables::deliveries::DeliveryDetails;
+use crate::tables::bodies::BatchBodyReader;
+use crate::tables::deliveries::DeliveryToChange;
 use crate::tables::leased_batch;
-use crate::tables::names::NameTables;
+use crate::tables::names::QueueAndOriginTables;
 use crate::tables::sql::sql;
 use crate::{GlobalBatchId, RawBatch};
 
@@ -52,7 +52,7 @@ pub(crate) fn set_replay_history(
 /// Records that a replay has copied the lines of `delivery` that match `pattern`.
 pub(crate) fn add_matched_pattern(
     tx: &Connection,
-    delivery: &DeliveryDetails,
+    delivery: &DeliveryToChange,
     pattern: &NamePattern,
 ) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE delivery SET matched = concat_ws(' ', matched, ?4) WHERE link = ?1 AND state = ?2 AND batch = ?3";
@@ -62,7 +62,10 @@ pub(crate) fn add_matched_pattern(
 }
 
 /// The retention time of a link's held batches, if stored. It still applies after the link is removed.
-pub(crate) fn retention_time(db: &Connection, link: LinkRowId) -> Result<Option<Duration>, rusqlite::Error> {
+pub(crate) fn read_hold_duration(
+    db: &Connection,
+    link: LinkRowId,
+) -> Result<Option<Duration>, rusqlite::Error> {
     let mut statement = db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?;
     let hold_ms: Option<i64> = statement.query_row([link], |row| row.get(0))?;
     Ok(hold_ms.map(|ms| Duration::from_millis(ms.unsigned_abs())))
@@ -94,7 +97,7 @@ pub(crate) fn is_used_by_other_link(
 }
 
 /// The first held batch of any link that was confirmed at `since` or later.
-pub(crate) fn first_confirmed_since(
+pub(crate) fn first_held_batch_since(
     db: &Connection,
     since: WallTime,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {
@@ -141,7 +144,7 @@ pub(crate) fn oldest_unpinned(
 }
 
 /// Lines of a held batch.
-pub(crate) struct HeldLines {
+pub(crate) struct LinesToReplay {
     /// The batch's origin, epoch and sequence number.
     pub(crate) global_id: GlobalBatchId,
     /// The comma-separated nodes that it passed through.
@@ -149,14 +152,14 @@ pub(crate) struct HeldLines {
     pub(crate) batch: RawBatch,
 }
 
-impl HeldLines {
+impl LinesToReplay {
     /// Reads the lines that match `pattern` from the batch of `delivery`. Returns `None` if there are none or the
     /// body is corrupt.
     pub(crate) fn read(
         db: &Connection,
-        names: &mut NameTables,
-        bodies: &mut BodyReader,
-        delivery: &DeliveryDetails,
+        names: &mut QueueAndOriginTables,
+        bodies: &mut BatchBodyReader,
+        delivery: &DeliveryToChange,
         pattern: Option<&NamePattern>,
     ) -> Result<Option<Self>, rusqlite::Error> {
         let id = delivery.batch;
@@ -201,7 +204,7 @@ impl HeldLines {
             batch: RawBatch {
                 raw,
                 lines,
-                accepted_at: batch.accepted_period(),
+                accepted_at: batch.accepted_time_range(),
                 timestamps,
                 ..RawBatch::default()
             },

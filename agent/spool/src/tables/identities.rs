@@ -18,7 +18,7 @@ const MAX_DELETES_PER_STEP: usize = 8 * 1024;
 
 /// The progress of a sweep through one file.
 #[derive(Debug, Default)]
-pub(crate) struct IdentitySweep {
+pub(crate) struct UnusedEpochSweep {
     /// Number of rows remaining after the last sweep.
     rows_after_last_sweep: usize,
     /// The last batch that this sweep has read.
@@ -27,7 +27,7 @@ pub(crate) struct IdentitySweep {
     used_ids: HashSet<i64>,
 }
 
-impl IdentitySweep {
+impl UnusedEpochSweep {
     /// Runs the next step if a sweep is due, and returns whether it deleted rows. `first_own_id` is the first row of
     /// this node's current epochs. Must not run during a salvage, which inserts batches behind the sweep's cursor.
     pub(crate) fn run_step(&mut self, db: &Connection, first_own_id: i64) -> Result<bool, rusqlite::Error> {

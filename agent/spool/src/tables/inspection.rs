@@ -6,7 +6,7 @@ use forwarder::Epoch;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::ids::BatchRowId;
-use crate::tables::bodies::BodyReader;
+use crate::tables::bodies::BatchBodyReader;
 use crate::tables::encoding;
 use crate::tables::sql::sql;
 use crate::{BatchTotals, GlobalBatchId};
@@ -89,7 +89,7 @@ pub(crate) fn verify_bodies(
     db: &Connection,
     after: BatchRowId,
     limit: usize,
-    bodies: &mut BodyReader,
+    bodies: &mut BatchBodyReader,
     errors: &mut Vec<String>,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
@@ -113,7 +113,7 @@ pub(crate) fn verify_bodies(
 pub(crate) fn read_stored_batch(
     db: &Connection,
     id: BatchRowId,
-    bodies: &mut BodyReader,
+    bodies: &mut BatchBodyReader,
 ) -> Result<Option<StoredBatch>, rusqlite::Error> {
     let sql = "SELECT queue.name, origin, epoch, seq, raw_bytes, encoding, hops, part_of, coalesce(bytes, inline), block
         FROM batch JOIN queue ON queue.id = batch.queue JOIN identity ON identity.id = batch.identity
@@ -126,7 +126,7 @@ pub(crate) fn read_stored_batch(
 fn stored_batch_from_row(
     db: &Connection,
     id: BatchRowId,
-    bodies: &mut BodyReader,
+    bodies: &mut BatchBodyReader,
     row: &Row<'_>,
 ) -> Result<StoredBatch, rusqlite::Error> {
     let block = row.get(9)?;

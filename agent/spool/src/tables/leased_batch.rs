@@ -8,8 +8,8 @@ use rusqlite::{Connection, Row};
 use crate::ids::BatchDeliveryState::{self, Queued};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::batches;
-use crate::tables::bodies::{BatchBody, BodyReader};
-use crate::tables::names::NameTables;
+use crate::tables::bodies::{BatchBody, BatchBodyReader};
+use crate::tables::names::QueueAndOriginTables;
 
 /// A leased batch, made up of adjacent rows.
 #[derive(Debug)]
@@ -23,13 +23,13 @@ pub struct LeasedBatch {
 }
 
 /// The response to one lease request. Its total [`Batch::weight`] is limited, but the first batch always fits.
-pub(crate) struct LeaseResponse {
+pub(crate) struct LeasedBatchCollector {
     max_bytes: usize,
     bytes: usize,
     batches: Vec<LeasedBatch>,
 }
 
-impl LeaseResponse {
+impl LeasedBatchCollector {
     pub(crate) fn new(max_bytes: usize) -> Self {
         Self { max_bytes, bytes: 0, batches: Vec::new() }
     }
@@ -63,7 +63,7 @@ impl LeaseResponse {
 }
 
 /// Selects a link's deliveries within a range of batches, oldest first. The leading columns match
-/// [`BodyReader::read_from_row`].
+/// [`BatchBodyReader::read_from_row`].
 const LEASE_SQL: &str = "
     SELECT batch.id, batch.encoding, batch.checksum, batch.block, coalesce(body.bytes, batch.inline),
            batch.identity, batch.seq, batch.lines, batch.accepted_first_ms, batch.accepted_last_ms, batch.hops
@@ -76,8 +76,8 @@ const LEASE_SQL: &str = "
 /// a corrupt body.
 pub(crate) fn visit_queued_batches(
     db: &Connection,
-    names: &mut NameTables,
-    bodies: &mut BodyReader,
+    names: &mut QueueAndOriginTables,
+    bodies: &mut BatchBodyReader,
     link: LinkRowId,
     rows: &RangeInclusive<BatchRowId>,
     is_wanted: impl Fn(BatchRowId) -> bool,
@@ -102,8 +102,8 @@ pub(crate) fn visit_queued_batches(
 /// Reads one batch. Returns `None` if its body is corrupt, and fails if there is no such delivery.
 pub(crate) fn read_single_batch(
     db: &Connection,
-    names: &mut NameTables,
-    bodies: &mut BodyReader,
+    names: &mut QueueAndOriginTables,
+    bodies: &mut BatchBodyReader,
     link: LinkRowId,
     state: BatchDeliveryState,
     id: BatchRowId,
@@ -115,8 +115,8 @@ pub(crate) fn read_single_batch(
 /// Reads a row of [`LEASE_SQL`]. Returns `None` if the body is corrupt.
 fn batch_from_row(
     row: &Row<'_>,
-    names: &mut NameTables,
-    bodies: &mut BodyReader,
+    names: &mut QueueAndOriginTables,
+    bodies: &mut BatchBodyReader,
     db: &Connection,
 ) -> Result<Option<Batch>, rusqlite::Error> {
     let identity = names.look_up_identity(db, row.get(5)?)?;
@@ -164,7 +164,7 @@ mod tests {
 
     /// How many batches of `raw_bytes` each are joined into one.
     fn joined_batch_count(raw_bytes: u32) -> usize {
-        let mut reply = LeaseResponse::new(usize::MAX);
+        let mut reply = LeasedBatchCollector::new(usize::MAX);
         for id in 1..1000 {
             assert!(reply.try_add(BatchRowId(id), batch(id.unsigned_abs(), raw_bytes)));
         }

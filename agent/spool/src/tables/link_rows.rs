@@ -16,7 +16,7 @@ use topology::model::{LinkFilter, ShardLinkName, can_inherit_backlog, find_shard
 
 use crate::ids::{LinkIndex, LinkRowId};
 use crate::tables::sql::sql;
-use crate::{LinkConfig, SpoolConfig};
+use crate::{SpoolConfig, SpoolLinkConfig};
 
 /// The rows of the table `link`, each with the link of the topology that it belongs to.
 #[derive(Debug)]
@@ -91,7 +91,7 @@ impl LinkRowAssignments {
                     link = row.name,
                     queue = row.queue,
                     "a backlog is orphaned because its link is no longer in the topology; to send it over another link, run: {}",
-                    config.move_command(&row.name, &row.queue).0
+                    config.suggest_move_command(&row.name, &row.queue).0
                 );
             }
         }
@@ -327,7 +327,7 @@ impl LinkRowAssignments {
 
 impl LinkRow {
     /// Stores the link's settings, which still apply after the link is removed.
-    fn apply_config(&mut self, link: Option<&LinkConfig>) {
+    fn apply_config(&mut self, link: Option<&SpoolLinkConfig>) {
         self.is_declared = link.is_some();
         let Some(link) = link else { return };
         self.patterns = Some(link.filter.stored_form());

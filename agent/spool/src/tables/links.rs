@@ -61,7 +61,7 @@ pub(crate) fn record_confirmation(
 }
 
 /// Records that a batch that was delivered at `delivered_at` can no longer be replayed.
-pub(crate) fn record_purge(
+pub(crate) fn advance_replay_horizon(
     tx: &Connection,
     link: LinkRowId,
     delivered_at: WallTime,
@@ -107,7 +107,7 @@ pub(crate) fn link_names(db: &Connection) -> Result<Vec<(LinkRowId, String)>, ru
 }
 
 /// The columns of a link that determine which metrics it gets.
-pub(crate) struct StoredRoute {
+pub(crate) struct StoredLinkFilter {
     pub(crate) id: LinkRowId,
     pub(crate) is_declared: bool,
     pub(crate) is_subscriber_link: bool,
@@ -120,7 +120,7 @@ pub(crate) struct StoredRoute {
 pub(crate) fn routes_for_queue(
     db: &Connection,
     queue: Option<i64>,
-) -> Result<Vec<StoredRoute>, rusqlite::Error> {
+) -> Result<Vec<StoredLinkFilter>, rusqlite::Error> {
     let sql = "SELECT link.id, declared, link.name LIKE 'subscribers:%', coalesce(patterns, '')
         FROM link JOIN queue ON queue.name = link.queue
         WHERE queue.id = ?1 AND (declared
@@ -128,7 +128,7 @@ pub(crate) fn routes_for_queue(
             OR NOT EXISTS (SELECT 1 FROM link AS other WHERE other.queue = link.queue AND other.declared))";
     let mut statement = db.prepare_cached(sql)?;
     let routes = statement.query_map([queue], |row| {
-        Ok(StoredRoute {
+        Ok(StoredLinkFilter {
             id: row.get(0)?,
             is_declared: row.get(1)?,
             is_subscriber_link: row.get(2)?,

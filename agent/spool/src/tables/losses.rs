@@ -24,7 +24,7 @@ const MAX_LOSS_ENTRIES: i64 = 1000;
 /// A drop within this time of the last one belongs to the same loss.
 const MERGE_WINDOW: Duration = Duration::from_secs(10 * 60);
 
-/// The reason of the entries for [`UnverifiedMetrics`].
+/// The reason of the entries for [`DeletedUnackedMetrics`].
 const UNVERIFIED_REASON: &str = "unverified";
 
 /// Why metrics were dropped.
@@ -115,7 +115,7 @@ pub struct LossEntry {
 
 /// Metrics that a broker confirmed, and that the spool deleted without an end-to-end acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UnverifiedMetrics {
+pub struct DeletedUnackedMetrics {
     /// Their number.
     pub lines: i64,
     /// When they were accepted. The period starts at [`WallTime::EPOCH`] if its start is unknown.
@@ -147,20 +147,20 @@ pub(crate) fn record_drop(
         DropReason::AtBroker => &format!("{reason} {}", dropped.origin),
         _ => reason.as_str(),
     };
-    extend_or_insert_entry(tx, link, reason_text, amount, accepted_at, dropped_at)
+    extend_or_insert_loss(tx, link, reason_text, amount, accepted_at, dropped_at)
 }
 
 /// Lists `metrics` of `link` as unverified for good.
 pub(crate) fn record_unverified(
     tx: &Connection,
     link: LinkRowId,
-    metrics: UnverifiedMetrics,
+    metrics: DeletedUnackedMetrics,
 ) -> Result<(), rusqlite::Error> {
     let amount = BatchTotals { lines: metrics.lines, ..BatchTotals::default() };
-    extend_or_insert_entry(tx, link, UNVERIFIED_REASON, amount, metrics.accepted_at, metrics.deleted_at)
+    extend_or_insert_loss(tx, link, UNVERIFIED_REASON, amount, metrics.accepted_at, metrics.deleted_at)
 }
 
-fn extend_or_insert_entry(
+fn extend_or_insert_loss(
     tx: &Connection,
     link: LinkRowId,
     reason: &str,
@@ -208,7 +208,7 @@ pub(crate) fn record_uncounted_loss(tx: &Connection, now: WallTime) -> Result<()
 }
 
 /// Restores the entries missing from a corrupt loss list, using the drop counts in the tallies.
-pub(crate) fn restore_from_tallies(tx: &Connection) -> Result<(), rusqlite::Error> {
+pub(crate) fn restore_losses_from_tallies(tx: &Connection) -> Result<(), rusqlite::Error> {
     tx.execute_batch(
         "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
          SELECT link, reason, 0, 0, CAST(total(batches) AS INTEGER), CAST(total(lines) AS INTEGER), 0, 0 FROM (
@@ -263,11 +263,11 @@ pub(crate) fn read_since(db: &Connection, since: WallTime) -> Result<Vec<LossEnt
 }
 
 /// The unverified metrics of all links, newest first.
-pub(crate) fn read_unverified(db: &Connection) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
+pub(crate) fn read_unverified(db: &Connection) -> Result<Vec<DeletedUnackedMetrics>, rusqlite::Error> {
     let sql = "SELECT lines, accepted_first_ms, accepted_last_ms, ended_ms FROM loss WHERE reason = ?1 ORDER BY ended_ms DESC";
     let mut statement = db.prepare_cached(sql)?;
     let entries = statement.query_map([UNVERIFIED_REASON], |row| {
-        Ok(UnverifiedMetrics {
+        Ok(DeletedUnackedMetrics {
             lines: row.get(0)?,
             accepted_at: TimeRange::from_ms(row.get(1)?, row.get(2)?),
             deleted_at: WallTime(row.get(3)?),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use forwarder::Epoch;
 use rusqlite::{Connection, OptionalExtension, params};
 
-use crate::tables::identities::IdentitySweep;
+use crate::tables::identities::UnusedEpochSweep;
 
 /// The origin and epoch in a row of `identity`.
 #[derive(Debug, Clone)]
@@ -17,16 +17,16 @@ pub(crate) struct OriginEpoch {
 
 /// The rows of `queue` and `identity` that `batch` refers to.
 #[derive(Debug, Default)]
-pub(crate) struct NameTables {
+pub(crate) struct QueueAndOriginTables {
     /// The rows of the queues, in the order of the configuration.
     pub(crate) queue_ids: Vec<i64>,
     /// The rows for this node's current epochs, one per sequence. Never empty.
     pub(crate) own_identity_ids: Vec<i64>,
     identity_cache: HashMap<i64, OriginEpoch>,
-    sweep: IdentitySweep,
+    sweep: UnusedEpochSweep,
 }
 
-impl NameTables {
+impl QueueAndOriginTables {
     /// Stores the new `epochs` of `node`, and deletes epochs that no batch refers to. Every startup generates new
     /// epochs, so no sequence number is reused, even if a spool is restored from a copy or two hosts have the same
     /// name.
@@ -58,7 +58,7 @@ impl NameTables {
             queue_ids,
             own_identity_ids: own_ids,
             identity_cache: HashMap::new(),
-            sweep: IdentitySweep::default(),
+            sweep: UnusedEpochSweep::default(),
         })
     }
 

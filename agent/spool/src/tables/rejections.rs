@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::WallTime;
-use forwarder::sink::prometheus::SampleError;
+use forwarder::sink::prometheus::SampleRejectionReason;
 use rusqlite::{Connection, Row};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -29,10 +29,10 @@ const SUMMARIES_SQL: &str = sql!("
 /// The samples from one site that a database rejected for one reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RejectionSummary {
+pub struct RejectedSamplesSummary {
     /// The first agent that they passed through.
     pub site: String,
-    /// The [name](SampleError::name) of the error.
+    /// The [name](SampleRejectionReason::name) of the error.
     pub reason: String,
     /// Number of samples.
     pub lines: i64,
@@ -46,7 +46,7 @@ pub struct RejectionSummary {
 pub(crate) fn read_summaries(
     db: &Connection,
     link: LinkRowId,
-) -> Result<Vec<RejectionSummary>, rusqlite::Error> {
+) -> Result<Vec<RejectedSamplesSummary>, rusqlite::Error> {
     let mut statement = db.prepare_cached(SUMMARIES_SQL)?;
     statement
         .query_map([link], summary_from_row)?
@@ -56,17 +56,17 @@ pub(crate) fn read_summaries(
 }
 
 /// Returns `None` if the batches were set aside for another reason than rejected samples.
-fn summary_from_row(row: &Row<'_>) -> Result<Option<RejectionSummary>, rusqlite::Error> {
+fn summary_from_row(row: &Row<'_>) -> Result<Option<RejectedSamplesSummary>, rusqlite::Error> {
     let reason = row.get_ref(0)?.as_str_or_null()?;
     let first_seconds: i64 = row.get(3)?;
     let last_seconds: i64 = row.get(4)?;
     let site = row.get(1)?;
     let lines = row.get(2)?;
 
-    let Some(error) = reason.and_then(SampleError::from_reason) else {
+    let Some(error) = reason.and_then(SampleRejectionReason::from_reason) else {
         return Ok(None);
     };
-    Ok(Some(RejectionSummary {
+    Ok(Some(RejectedSamplesSummary {
         site,
         reason: error.name().to_owned(),
         lines,
@@ -77,17 +77,17 @@ fn summary_from_row(row: &Row<'_>) -> Result<Option<RejectionSummary>, rusqlite:
 
 /// Caches each link's summaries.
 #[derive(Debug, Default)]
-pub(crate) struct RejectionCache(HashMap<LinkRowId, CachedRejections>);
+pub(crate) struct RejectionSummaryCache(HashMap<LinkRowId, CachedRejectionSummaries>);
 
 #[derive(Debug)]
-struct CachedRejections {
-    summaries: Vec<RejectionSummary>,
+struct CachedRejectionSummaries {
+    summaries: Vec<RejectedSamplesSummary>,
     /// The amount that was set aside when the summaries were computed.
     aside: BatchTotals,
     computed_at: Instant,
 }
 
-impl CachedRejections {
+impl CachedRejectionSummaries {
     /// Whether the summaries may still be used, now that this amount is set `aside`.
     fn is_fresh(&self, aside: BatchTotals) -> bool {
         let mut ttl = CACHE_TTL_PER_BATCH * u32::try_from(aside.batches).unwrap_or(0);
@@ -99,14 +99,14 @@ impl CachedRejections {
     }
 }
 
-impl RejectionCache {
+impl RejectionSummaryCache {
     /// A cached [`read_summaries`] for a link with this amount set `aside`. With many batches, the result may be slightly stale.
     pub(crate) fn get_or_refresh(
         &mut self,
         db: &Connection,
         link: LinkRowId,
         aside: BatchTotals,
-    ) -> Result<Vec<RejectionSummary>, rusqlite::Error> {
+    ) -> Result<Vec<RejectedSamplesSummary>, rusqlite::Error> {
         if let Some(entry) = self.0.get(&link)
             && entry.is_fresh(aside)
         {
@@ -114,7 +114,7 @@ impl RejectionCache {
         }
 
         let summaries = read_summaries(db, link)?;
-        let entry = CachedRejections {
+        let entry = CachedRejectionSummaries {
             summaries: summaries.clone(),
             aside,
             computed_at: Instant::now(),

@@ -11,7 +11,7 @@ const RETAINED_RECENT_ROWS: i64 = 256;
 
 /// A row of the `run` table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RunRowId(pub(super) i64);
+pub(crate) struct LinkRunRowId(pub(super) i64);
 
 /// Finds or adds the row for the messages that `run` sends to the broker's `queue` in `lane`.
 pub(crate) fn find_or_insert(
@@ -19,19 +19,19 @@ pub(crate) fn find_or_insert(
     run: Epoch,
     lane: Lane,
     queue: &str,
-) -> Result<RunRowId, rusqlite::Error> {
+) -> Result<LinkRunRowId, rusqlite::Error> {
     let mut select =
         tx.prepare_cached("SELECT id FROM run WHERE epoch = ?1 AND lane = ?2 ORDER BY id DESC")?;
     if let Some(id) = select
         .query_row((run.0, lane as usize), |row| row.get(0))
         .optional()?
     {
-        return Ok(RunRowId(id));
+        return Ok(LinkRunRowId(id));
     }
 
     let insert = "INSERT INTO run (epoch, lane, destination) VALUES (?1, ?2, ?3)";
     tx.execute(insert, (run.0, lane as usize, crc32c(queue.as_bytes())))?;
-    Ok(RunRowId(tx.last_insert_rowid()))
+    Ok(LinkRunRowId(tx.last_insert_rowid()))
 }
 
 /// Whether the messages of `run` went to the broker's `queue`.

@@ -21,11 +21,11 @@ use forwarder::{Epoch, TimeRange};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::GlobalBatchId;
-pub(crate) use bounds::{max_acceptance_time, max_epochs_per_source, record_eviction};
+pub(crate) use bounds::{accept_time_upper_bound, max_epochs_per_source, record_seq_eviction};
 pub(crate) use checksums::visit_dedup_keys;
 pub use chunks::SeqChunks;
 pub use record::SeqRecordKind;
-use sources::RecordSourceIndex;
+use sources::SeqRecordIndex;
 
 /// Number of epochs per origin in which missing batches are counted: the current epoch, and the epoch whose backlog
 /// preceded it.
@@ -48,7 +48,7 @@ pub(crate) enum DedupOutcome {
 /// In-memory metadata about the records.
 #[derive(Debug)]
 pub(crate) struct SeqRecordStore {
-    sources: RecordSourceIndex,
+    sources: SeqRecordIndex,
     /// The space budget for all records.
     budget_bytes: u64,
     /// `seen.grown` of the most recently updated row.
@@ -61,7 +61,7 @@ impl SeqRecordStore {
     /// Loads the metadata from the file. `max_size_bytes` is the spool limit.
     pub(crate) fn load(db: &Connection, max_size_bytes: u64) -> Result<Self, rusqlite::Error> {
         Ok(Self {
-            sources: RecordSourceIndex::load(db)?,
+            sources: SeqRecordIndex::load(db)?,
             budget_bytes: bounds::record_budget_bytes(max_size_bytes),
             update_counter: db.query_row("SELECT coalesce(max(grown), 0) FROM seen", [], |row| row.get(0))?,
             checksum_growth: db

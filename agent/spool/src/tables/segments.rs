@@ -43,7 +43,10 @@ pub(crate) fn read(
 }
 
 /// The last batch added to a block. `None` if there is no such block.
-pub(crate) fn last_batch(db: &Connection, block: BatchRowId) -> Result<Option<BatchRowId>, rusqlite::Error> {
+pub(crate) fn last_batch_in_block(
+    db: &Connection,
+    block: BatchRowId,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = "SELECT last FROM segment WHERE id BETWEEN ?1 AND ?2 ORDER BY id DESC LIMIT 1";
     db.prepare_cached(sql)?
         .query_row(segment_id_bounds(block), |row| row.get(0))
@@ -82,7 +85,7 @@ pub(crate) fn dead_bytes_in_head_blocks(db: &Connection) -> Result<Vec<(BatchRow
 
     let mut blocks = Vec::new();
     for (block,) in query_all_rows::<(BatchRowId,)>(db, head_blocks_sql, [])? {
-        let last = last_batch(db, block)?;
+        let last = last_batch_in_block(db, block)?;
         let live_bytes: i64 = db.query_row(live_bytes_sql, params![block, last], |row| row.get(0))?;
         let dead_bytes = block_size_bytes(db, block)?
             .unsigned_abs()
@@ -104,7 +107,7 @@ pub(crate) fn block_bytes_per_batch(
 
 /// Deletes a block if no batch refers to it. Returns whether the block is gone.
 pub(crate) fn delete_block_if_unused(tx: &Connection, block: BatchRowId) -> Result<bool, rusqlite::Error> {
-    let Some(last) = last_batch(tx, block)? else {
+    let Some(last) = last_batch_in_block(tx, block)? else {
         return Ok(true);
     };
 
@@ -131,7 +134,7 @@ pub(crate) fn salvage_block(
     tx: &Connection,
     block: BatchRowId,
 ) -> Result<(), rusqlite::Error> {
-    if last_batch(tx, block)?.is_some() {
+    if last_batch_in_block(tx, block)?.is_some() {
         return Ok(());
     }
 

@@ -76,9 +76,9 @@ pub(crate) fn account_total(db: &Connection, account: TallyAccount) -> Result<Ba
 }
 
 /// All accounts of a link, summed over all origins. One query reads them.
-pub(crate) struct LinkAccountTotals(Vec<(String, BatchTotals)>);
+pub(crate) struct LinkTallyTotals(Vec<(String, BatchTotals)>);
 
-impl LinkAccountTotals {
+impl LinkTallyTotals {
     pub(crate) fn read(db: &Connection, link: LinkRowId) -> Result<Self, rusqlite::Error> {
         let mut statement =
             db.prepare_cached("SELECT reason, batches, lines, bytes FROM tally WHERE link = ?1")?;
@@ -192,14 +192,14 @@ pub(crate) fn visit_tallies(
 }
 
 /// The origin of all accepted metrics, or `fallback` if there is not exactly one.
-pub(crate) fn only_origin_or(db: &Connection, fallback: &str) -> Result<Arc<str>, rusqlite::Error> {
+pub(crate) fn sole_origin_or_fallback(db: &Connection, fallback: &str) -> Result<Arc<str>, rusqlite::Error> {
     let sql = "SELECT coalesce((SELECT min(origin) FROM tally WHERE reason = 'accepted'
         HAVING min(origin) = max(origin)), ?1)";
     db.query_row(sql, [fallback], |row| row.get(0))
 }
 
 /// The lines that the node has accepted, and whether a salvage has flagged the tallies as corrupt.
-pub(crate) fn accepted_lines(db: &Connection) -> Result<(i64, bool), rusqlite::Error> {
+pub(crate) fn accepted_lines_and_corruption(db: &Connection) -> Result<(i64, bool), rusqlite::Error> {
     let sql = "SELECT coalesce(sum(lines), 0), coalesce(max(reason = 'salvage'), 0) FROM tally
         WHERE link = ?1 AND reason IN ('accepted', 'salvage')";
     db.prepare_cached(sql)?

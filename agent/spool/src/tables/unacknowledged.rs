@@ -7,14 +7,14 @@ use forwarder::{Epoch, Lane, WallTime};
 use rusqlite::{Connection, Row};
 
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
-use crate::tables::runs::RunRowId;
+use crate::tables::runs::LinkRunRowId;
 use crate::tables::sql::sql;
 
 /// A batch that is waiting for an acknowledgement.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UnacknowledgedBatch {
     pub(crate) id: BatchRowId,
-    pub(crate) run_id: RunRowId,
+    pub(crate) run_id: LinkRunRowId,
     pub(crate) send_seq: SendSeq,
     pub(crate) lane: Lane,
     /// How often the batch has been resent.
@@ -28,7 +28,7 @@ impl UnacknowledgedBatch {
         let is_fresh = row.get::<_, usize>(4)? == Lane::Fresh as usize;
         Ok(Self {
             id: row.get(0)?,
-            run_id: RunRowId(row.get(1)?),
+            run_id: LinkRunRowId(row.get(1)?),
             send_seq: SendSeq { run: Epoch(row.get(2)?), number: row.get(3)? },
             lane: if is_fresh { Lane::Fresh } else { Lane::Backlog },
             resends: row.get(5)?,
@@ -43,7 +43,7 @@ pub(crate) fn mark_unacknowledged(
     link: LinkRowId,
     state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
-    run: RunRowId,
+    run: LinkRunRowId,
     number: u64,
 ) -> Result<usize, rusqlite::Error> {
     let sql = sql!(

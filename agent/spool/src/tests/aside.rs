@@ -134,10 +134,10 @@ fn retried_batches_are_found_after_a_move_of_older_ones() {
     drop(spool);
 
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
-    change::run_change(&mut spool, change::command_for_link("eu", ChangeAction::Retry));
+    change::run_change(&mut spool, change::command_for_link("eu", SpoolChangeAction::RetrySetAside));
     change::run_change(
         &mut spool,
-        change::command_for_link("archive", ChangeAction::MoveTo("eu".to_owned())),
+        change::command_for_link("archive", SpoolChangeAction::MoveTo("eu".to_owned())),
     );
 
     while spool.can_lease(LINK, Lane::Backlog) {
@@ -329,7 +329,7 @@ async fn set_aside_batches_are_retried_after_a_failed_requeue() {
     respond_to_lease(&mut spool, &probe, &DeliveryOutcome::Delivered);
 
     spool.db.pragma_update(None, "query_only", true).unwrap();
-    spool.tick_set_aside().unwrap_err();
+    spool.continue_set_aside_requeue().unwrap_err();
     spool.db.pragma_update(None, "query_only", false).unwrap();
 
     advance(MINUTE * 10).await;

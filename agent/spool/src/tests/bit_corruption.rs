@@ -249,7 +249,7 @@ fn a_corrupt_batch_that_a_released_version_has_set_aside_is_a_loss() {
     corrupt_first_batch(&spool);
     let rejection = DeliveryOutcome::SetAside("checksum".to_owned());
     spool
-        .transact(|transaction| transaction.settle(LinkIndex(1), row_ids(1..=2), &rejection))
+        .transact(|transaction| transaction.apply_outcome(LinkIndex(1), row_ids(1..=2), &rejection))
         .unwrap();
     drop(spool);
 
@@ -303,7 +303,7 @@ fn a_corrupt_number_of_lines_is_corrected_once_the_next_hop_rejects_it() {
 
     spool
         .transact(|transaction| {
-            transaction.settle(LINK, row_ids(1..=2), &DeliveryOutcome::SetAside("lines".to_owned()))
+            transaction.apply_outcome(LINK, row_ids(1..=2), &DeliveryOutcome::SetAside("lines".to_owned()))
         })
         .unwrap();
     assert_eq!(line_counts_per_link(&spool), [[0, 0, 2]]);
@@ -323,7 +323,7 @@ fn a_corrupt_number_of_lines_leaves_no_backlog() {
         .unwrap();
 
     spool
-        .transact(|transaction| transaction.settle(LINK, row_ids(1..=2), &DeliveryOutcome::Delivered))
+        .transact(|transaction| transaction.apply_outcome(LINK, row_ids(1..=2), &DeliveryOutcome::Delivered))
         .unwrap();
     assert_eq!(line_counts_per_link(&spool), [[0, 0, 0]]);
 }

@@ -26,7 +26,7 @@ pub(super) fn append_many(spool: &mut Spool, numbers: std::ops::Range<usize>, li
 }
 
 /// A change that selects all queued and set-aside batches of a link.
-pub(super) fn command_for_link(link: &str, action: ChangeAction) -> SpoolChange {
+pub(super) fn command_for_link(link: &str, action: SpoolChangeAction) -> SpoolChange {
     let link = Some(link.to_owned());
     let selection = BatchSelection {
         link,
@@ -38,10 +38,10 @@ pub(super) fn command_for_link(link: &str, action: ChangeAction) -> SpoolChange 
 }
 
 fn move_command(from: &str, to: &str) -> SpoolChange {
-    command_for_link(from, ChangeAction::MoveTo(to.to_owned()))
+    command_for_link(from, SpoolChangeAction::MoveTo(to.to_owned()))
 }
 
-pub(super) fn run_change(spool: &mut Spool, change: SpoolChange) -> Vec<AffectedBatches> {
+pub(super) fn run_change(spool: &mut Spool, change: SpoolChange) -> Vec<ChangedBatchTotals> {
     let mut progress = spool.begin_change(change).unwrap();
     while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
     progress.into_affected_batches().unwrap()
@@ -50,9 +50,9 @@ pub(super) fn run_change(spool: &mut Spool, change: SpoolChange) -> Vec<Affected
 /// Leases and confirms the whole backlog of a link. Returns the number of lines.
 fn drain_backlog(spool: &mut Spool, link: usize) -> usize {
     let mut lines = 0;
-    while spool.links[link].leases.has_queued(Lane::Backlog) {
+    while spool.links[link].leases.has_leasable_batch(Lane::Backlog) {
         for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
-            lines += usize::try_from(lease.batch.lines()).unwrap();
+            lines += usize::try_from(lease.batch.line_count()).unwrap();
             finish_lease(spool, LinkIndex(link), lease.first, &DeliveryOutcome::Delivered);
         }
     }
@@ -71,7 +71,7 @@ fn moved_batches_leave_once_over_the_other_link() {
     append_many(&mut spool, 0..MULTI_SLICE_BATCHES, 1);
     append_many(&mut spool, MULTI_SLICE_BATCHES..MULTI_SLICE_BATCHES + 10, 0);
     let lease = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
-    let leased_lines = usize::try_from(lease.batch.lines()).unwrap();
+    let leased_lines = usize::try_from(lease.batch.line_count()).unwrap();
     assert_eq!(drain_backlog(&mut spool, 0), 10 - leased_lines);
 
     let dry_run = run_change(&mut spool, SpoolChange { is_dry_run: true, ..move_command("archive", "eu") });
@@ -94,7 +94,7 @@ fn discarded_batches_count_as_dropped() {
     append_many(&mut spool, 0..MULTI_SLICE_BATCHES, 0);
     let lease = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
 
-    let mut discard = command_for_link("eu", ChangeAction::Discard);
+    let mut discard = command_for_link("eu", SpoolChangeAction::Discard);
     discard.selection.accepted_before_ms = Some(WallTime(400));
     assert_eq!(run_change(&mut spool, discard)[0].batches, 400);
     let report = spool.report().unwrap();
@@ -104,7 +104,7 @@ fn discarded_batches_count_as_dropped() {
     // The receipt for the leased lines still counts.
     finish_lease(&mut spool, LINK, lease.first, &DeliveryOutcome::Delivered);
     let delivered = spool.report().unwrap().links[0].delivered.lines;
-    assert_eq!(delivered, i64::try_from(lease.batch.lines()).unwrap());
+    assert_eq!(delivered, i64::try_from(lease.batch.line_count()).unwrap());
     assert_eq!(drain_backlog(&mut spool, 0), 50);
 
     drop(spool);
@@ -123,10 +123,13 @@ fn batches_retried_by_a_command_are_sent_alone() {
     assert_eq!(rows, row_ids(1..=3), "the batches were sent together");
     let rejection = DeliveryOutcome::SetAside("loop".to_owned());
     spool
-        .transact(|transaction| transaction.settle(LINK, rows, &rejection))
+        .transact(|transaction| transaction.apply_outcome(LINK, rows, &rejection))
         .unwrap();
 
-    assert_eq!(run_change(&mut spool, command_for_link("eu", ChangeAction::Retry))[0].batches, 3);
+    assert_eq!(
+        run_change(&mut spool, command_for_link("eu", SpoolChangeAction::RetrySetAside))[0].batches,
+        3
+    );
     let last_ids: Vec<i64> = (0..3)
         .map(|_| spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().remove(0).last.0)
         .collect();
@@ -166,12 +169,16 @@ fn batches_are_shown_by_their_state() {
     spool.release_leases(LINK, &[lease]);
 
     let in_backoff = spool.batches_in_backoff();
-    let export = |filter: BatchFilter<'_>| export_lines(dir.path(), &filter);
-    let eu = BatchFilter { link: Some("eu"), ..BatchFilter::default() };
-    assert_eq!(export(BatchFilter { set_aside: true, ..eu }), "m0 1 1\n");
-    assert_eq!(export(BatchFilter { in_backoff: &in_backoff, ..eu }), "m1 1 1\n");
-    assert_eq!(export(BatchFilter { queued: true, ..eu }), "m1 1 1\nm2 1 1\n");
-    let all = BatchFilter { queued: true, set_aside: true, ..BatchFilter::default() };
+    let export = |filter: StoredBatchFilter<'_>| export_lines(dir.path(), &filter);
+    let eu = StoredBatchFilter { link: Some("eu"), ..StoredBatchFilter::default() };
+    assert_eq!(export(StoredBatchFilter { set_aside: true, ..eu }), "m0 1 1\n");
+    assert_eq!(export(StoredBatchFilter { in_backoff: &in_backoff, ..eu }), "m1 1 1\n");
+    assert_eq!(export(StoredBatchFilter { queued: true, ..eu }), "m1 1 1\nm2 1 1\n");
+    let all = StoredBatchFilter {
+        queued: true,
+        set_aside: true,
+        ..StoredBatchFilter::default()
+    };
     assert_eq!(
         export(all),
         "m0 1 1\nm1 1 1\nm2 1 1\n",
@@ -193,7 +200,7 @@ async fn a_large_change_runs_in_slices_between_appends() {
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let mut lines = 0;
         while lines < 451 {
-            lines += source.lease().await.unwrap().batch().lines();
+            lines += source.lease().await.unwrap().batch().line_count();
         }
     })
     .await;
@@ -212,7 +219,7 @@ pub(super) fn spool_with_interleaved_batches(mut config: SpoolConfig, count: usi
 /// One batch is in flight, one is in retry backoff, one was released, and the others were read ahead.
 #[tokio::test]
 async fn a_command_reaches_every_batch_that_is_not_in_flight() {
-    for action in [ChangeAction::Discard, ChangeAction::MoveTo("archive".to_owned())] {
+    for action in [SpoolChangeAction::Discard, SpoolChangeAction::MoveTo("archive".to_owned())] {
         let dir = tempfile::tempdir().unwrap();
         let spool = spool_with_interleaved_batches(two_link_config(dir.path()), 50);
         spool.links[0]
@@ -295,7 +302,7 @@ fn small_leases_are_read_ahead_by_the_thousand() {
     let result = spool.transact(|transaction| {
         for key in keys {
             if let Some(rows) = leases.end_lease(key) {
-                transaction.settle(LINK, rows, &DeliveryOutcome::Delivered)?;
+                transaction.apply_outcome(LINK, rows, &DeliveryOutcome::Delivered)?;
             }
         }
         Ok(())
@@ -331,11 +338,18 @@ fn append_to_link(spool: &mut Spool, name: &str, batch: RawBatch) {
 
 /// The lines queued for a link, in order.
 fn queued_text(dir: &Path, link: &str) -> String {
-    export_lines(dir, &BatchFilter { link: Some(link), queued: true, ..BatchFilter::default() })
+    export_lines(
+        dir,
+        &StoredBatchFilter {
+            link: Some(link),
+            queued: true,
+            ..StoredBatchFilter::default()
+        },
+    )
 }
 
 /// Reads the lines of the batches that match `filter` from the file.
-fn export_lines(dir: &Path, filter: &BatchFilter<'_>) -> String {
+fn export_lines(dir: &Path, filter: &StoredBatchFilter<'_>) -> String {
     let mut lines = Vec::new();
     let result = ReadOnlySpool::open(dir).unwrap().visit_batches(filter, |batch| {
         lines.extend(batch.lines.unwrap());
@@ -433,7 +447,7 @@ fn a_request_moves_into_a_ring_and_a_corrupt_batch_is_a_loss() {
         let Some(RemoteWriteItem::Series(series)) = message.next_item().unwrap() else {
             panic!("no series")
         };
-        cutter.add_series(&series, 1);
+        cutter.add_series_returning_oversized(&series, 1);
     }
     cutter.complete_chunk();
     let chunk = cutter.take_completed_chunks().remove(0);
@@ -548,7 +562,7 @@ fn a_move_into_a_ring_needs_the_running_agent() {
     let result = ReadOnlySpool::open(dir.path())
         .unwrap()
         .dry_run(move_command("a", "graphite"));
-    assert!(matches!(result, Err(ChangeError::UnknownRing(_))), "{result:?}");
+    assert!(matches!(result, Err(SpoolChangeError::UnknownRing(_))), "{result:?}");
 }
 
 #[test]
@@ -559,5 +573,5 @@ fn the_backlog_of_a_shard_does_not_move_into_its_own_ring() {
     let result = ReadOnlySpool::open(dir.path())
         .unwrap()
         .dry_run(move_command("graphite:x:1", "graphite"));
-    assert!(matches!(result, Err(ChangeError::SourceInTargetRing(_))), "{result:?}");
+    assert!(matches!(result, Err(SpoolChangeError::SourceInTargetRing(_))), "{result:?}");
 }

@@ -123,7 +123,7 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
         };
         let sealed = raw_batch(lines).seal(0);
         let commit = |transaction: &mut SpoolTransaction<'_>| {
-            transaction.settle(LINK, row_ids(id..=id), &DeliveryOutcome::Delivered)?;
+            transaction.apply_outcome(LINK, row_ids(id..=id), &DeliveryOutcome::Delivered)?;
             transaction.enable_inline_bodies()?;
             transaction.append(&sealed)
         };
@@ -190,7 +190,7 @@ fn a_compacted_batch_is_sent_as_before() {
         spool.release_leases(LINK, &leases);
         leases.into_iter().next().unwrap().batch
     };
-    let mut reader = tables::bodies::BodyReader::default();
+    let mut reader = tables::bodies::BatchBodyReader::default();
     let mut read_bodies = |spool: &Spool| -> Vec<_> {
         (1..=4)
             .map(|id| reader.read_by_id(&spool.db, BatchRowId(id)).unwrap().unwrap().bytes)
@@ -258,7 +258,9 @@ fn after_a_restart_the_position_in_a_block_is_found_in_slices() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted_spool(one_link_config(dir.path()), 10);
     spool
-        .transact(|transaction| transaction.settle(LINK, row_ids(1..=390), &DeliveryOutcome::Delivered))
+        .transact(|transaction| {
+            transaction.apply_outcome(LINK, row_ids(1..=390), &DeliveryOutcome::Delivered)
+        })
         .unwrap();
     drop(spool);
 
@@ -364,7 +366,7 @@ fn a_full_spool_has_space_before_a_whole_block_has_left() {
     assert!(spool.is_full());
 
     spool
-        .transact(|transaction| transaction.settle(LINK, row_ids(1..=20), &DeliveryOutcome::Delivered))
+        .transact(|transaction| transaction.apply_outcome(LINK, row_ids(1..=20), &DeliveryOutcome::Delivered))
         .unwrap();
     assert_eq!((spool.is_full(), spool.budget.usage.pages_bytes), (false, pages_bytes));
 
@@ -383,7 +385,7 @@ fn a_few_set_aside_batches_do_not_keep_their_block() {
 
     spool
         .transact(|transaction| {
-            transaction.settle(LINK, row_ids(70..=71), &DeliveryOutcome::SetAside("no".to_owned()))
+            transaction.apply_outcome(LINK, row_ids(70..=71), &DeliveryOutcome::SetAside("no".to_owned()))
         })
         .unwrap();
     run_for_seconds(&mut spool, 3);
@@ -394,7 +396,7 @@ fn a_few_set_aside_batches_do_not_keep_their_block() {
     assert_eq!((count_rows(&spool, "body"), count_rows(&spool, "segment")), (2, 0));
     assert_consistent(dir.path());
 
-    run_change(&mut spool, change::command_for_link("eu", ChangeAction::Retry));
+    run_change(&mut spool, change::command_for_link("eu", SpoolChangeAction::RetrySetAside));
     assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0), expected_text(69..71));
 }
 
@@ -412,7 +414,7 @@ fn a_replay_and_an_expansion_in_different_blocks_both_finish() {
     for (rows, at_ms) in [(1..=399, 9000), (400..=400, 0)] {
         let result = spool.transact(|transaction| {
             transaction.record_confirmation_time(LINK, WallTime(at_ms))?;
-            transaction.settle(LINK, row_ids(rows), &DeliveryOutcome::Delivered)
+            transaction.apply_outcome(LINK, row_ids(rows), &DeliveryOutcome::Delivered)
         });
         result.unwrap();
     }
@@ -446,7 +448,9 @@ fn a_few_unacknowledged_batches_do_not_keep_their_block() {
     let last = i64::try_from(5 * BATCHES_PER_ROUND).unwrap();
 
     spool
-        .transact(|transaction| transaction.settle(LINK, row_ids(3..=last), &DeliveryOutcome::Delivered))
+        .transact(|transaction| {
+            transaction.apply_outcome(LINK, row_ids(3..=last), &DeliveryOutcome::Delivered)
+        })
         .unwrap();
     run_for_seconds(&mut spool, 11);
 
@@ -468,7 +472,7 @@ fn corrupt_columns_without_a_checksum_cost_nothing() {
     spool.db.execute("UPDATE segment SET last = 3", []).unwrap();
 
     spool
-        .transact(|transaction| transaction.settle(LINK, row_ids(1..=3), &DeliveryOutcome::Delivered))
+        .transact(|transaction| transaction.apply_outcome(LINK, row_ids(1..=3), &DeliveryOutcome::Delivered))
         .unwrap();
     assert!(deliver_all(&mut spool, 0, Lane::Backlog, 0) == expected_text(3..2 * BATCHES_PER_ROUND));
 }
@@ -654,7 +658,7 @@ fn an_export_continues_while_batches_are_compacted_and_delivered() {
     let mut spool = compacted_spool(one_link_config(dir.path()), 1);
     append_batches(&mut spool, BATCHES_PER_ROUND..3 * BATCHES_PER_ROUND);
 
-    let filter = BatchFilter { queued: true, ..BatchFilter::default() };
+    let filter = StoredBatchFilter { queued: true, ..StoredBatchFilter::default() };
     let mut exported_lines = Vec::new();
     let on_batch = |batch: StoredBatch| {
         exported_lines.extend(batch.lines.unwrap());

@@ -152,7 +152,7 @@ pub(super) fn two_link_config(dir: &Path) -> SpoolConfig {
     let mut config = one_link_config(dir);
     config
         .links
-        .push(LinkConfig { name: "archive".to_owned(), ..LinkConfig::default() });
+        .push(SpoolLinkConfig { name: "archive".to_owned(), ..SpoolLinkConfig::default() });
     config.link_sets = vec![
         LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] },
         LinkSet { queue: 0, links: vec![LinkIndex(1)] },
@@ -317,7 +317,7 @@ fn after_a_salvage_requeued_batches_are_leased_again() {
 
     let mut lease_all_rows = |link: usize| {
         let mut rows = Vec::new();
-        while spool.links[link].leases.has_queued(Lane::Backlog) {
+        while spool.links[link].leases.has_leasable_batch(Lane::Backlog) {
             for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
                 rows.extend(lease.first.0..=lease.last.0);
             }
@@ -330,7 +330,7 @@ fn after_a_salvage_requeued_batches_are_leased_again() {
     spool.release_leases(LINK, &in_flight);
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     assert_eq!((leases.len(), leases[0].first.0, leases[0].last.0), (1, 2, 2));
-    assert!(!spool.links[0].leases.has_queued(Lane::Backlog));
+    assert!(!spool.links[0].leases.has_leasable_batch(Lane::Backlog));
 }
 
 /// An outcome may still be on its way to the spool thread while the file is replaced, or while a limit drops
@@ -350,7 +350,7 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_outcome_is_written
         .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
         .unwrap();
     spool
-        .transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered))
+        .transact(|transaction| transaction.apply_outcome(LINK, rows, &DeliveryOutcome::Delivered))
         .unwrap();
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.dropped(DropReason::SpoolLimit).lines), (1, 0));
@@ -368,11 +368,11 @@ async fn drain_first_link(handle: &SpoolHandle) -> String {
     {}
     let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
     let mut lines = String::new();
-    while handle.leases(LINK).has_queued(Lane::Backlog) || !lines.contains("after.the.damage") {
+    while handle.leases(LINK).has_leasable_batch(Lane::Backlog) || !lines.contains("after.the.damage") {
         let lease = source.lease().await.unwrap();
         lines.push_str(&lease_text(&lease));
         handle
-            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
             .unwrap();
     }
     lines
@@ -531,13 +531,13 @@ fn a_failed_transaction_changes_nothing_in_memory() {
     let rows = spool.links[0].leases.end_lease(lease_key(leases[0].first)).unwrap();
     let outcome = DeliveryOutcome::Delivered;
     let result = spool.transact(|transaction| {
-        transaction.settle(LINK, rows.clone(), &outcome)?;
+        transaction.apply_outcome(LINK, rows.clone(), &outcome)?;
         Err::<(), _>(rusqlite::Error::QueryReturnedNoRows)
     });
     assert!(result.is_err());
 
     spool
-        .transact(|transaction| transaction.settle(LINK, rows, &outcome))
+        .transact(|transaction| transaction.apply_outcome(LINK, rows, &outcome))
         .unwrap();
     assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
@@ -578,10 +578,10 @@ fn a_batch_dropped_while_leased_is_forgotten_on_release() {
 fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
     let dir = tempfile::tempdir().unwrap();
     let mut both_links = one_link_config(dir.path());
-    both_links.links.push(LinkConfig {
+    both_links.links.push(SpoolLinkConfig {
         name: "archive".to_owned(),
         max_size_bytes: Some(20_000),
-        ..LinkConfig::default()
+        ..SpoolLinkConfig::default()
     });
     both_links.link_sets = vec![LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] }];
     let mut spool = Spool::open(both_links, WallTime(0)).unwrap();
@@ -602,16 +602,16 @@ fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
     // An operator moves the other backlog here, and the next append must not drop it.
     drop(spool);
     let mut archive_only = one_link_config(dir.path());
-    archive_only.links = vec![LinkConfig {
+    archive_only.links = vec![SpoolLinkConfig {
         name: "archive".to_owned(),
         max_size_bytes: Some(20_000),
-        ..LinkConfig::default()
+        ..SpoolLinkConfig::default()
     }];
     let mut spool = Spool::open(archive_only, WallTime(0)).unwrap();
 
     super::change::run_change(
         &mut spool,
-        super::change::command_for_link("eu", ChangeAction::MoveTo("archive".to_owned())),
+        super::change::command_for_link("eu", SpoolChangeAction::MoveTo("archive".to_owned())),
     );
     append(&mut spool, 50);
     let archive = &spool.report().unwrap().links[1];

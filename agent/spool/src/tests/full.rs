@@ -48,7 +48,7 @@ async fn a_full_disk_rejects_new_batches_and_the_backlog_still_drains() {
             .unwrap();
         assert_eq!(lease_text(&lease), "kept 1 1\n");
         handle
-            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
             .unwrap();
         let report = handle.run_on_thread(|spool| spool.report().unwrap()).await.unwrap();
         assert_eq!((report.links[0].backlog.lines, report.links[0].delivered.lines), (0, 1));
@@ -70,7 +70,7 @@ async fn after_a_failed_commit_the_spool_accepts_no_later_batch_of_that_session(
     forbid_file_growth(&spool);
 
     with_spool_thread(spool, async |handle| {
-        let chain = CommitChain::default();
+        let chain = SessionCommitChain::default();
         let append_in_chain = async |lines: String| {
             let commit = Arc::<CommitStatus>::default();
             commit.join_chain(&chain);
@@ -173,7 +173,7 @@ fn a_spool_that_is_full_only_of_its_wal_truncates_it() {
         append_text(&mut spool, &incompressible_lines(number));
         let id = spool.table_cache.next_id.previous();
         spool
-            .transact(|transaction| transaction.settle(LINK, id..=id, &DeliveryOutcome::Delivered))
+            .transact(|transaction| transaction.apply_outcome(LINK, id..=id, &DeliveryOutcome::Delivered))
             .unwrap();
         if spool.is_full() {
             break;
@@ -213,7 +213,7 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
         let result = spool.transact(|transaction| {
             transaction.append(&sealed)?;
             if id.0 > BACKLOG {
-                transaction.settle(LINK, id..=id, &DeliveryOutcome::Delivered)?;
+                transaction.apply_outcome(LINK, id..=id, &DeliveryOutcome::Delivered)?;
             }
             Ok(())
         });
@@ -282,7 +282,7 @@ async fn confirmations_cause_no_drops() {
             .await
             .unwrap();
         handle
-            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
             .unwrap();
         let report = handle.run_on_thread(|spool| spool.report().unwrap()).await.unwrap();
         let link = &report.links[0];
@@ -308,10 +308,10 @@ async fn a_full_queue_stops_no_other_queue() {
     config.queues[0].reject_at_bytes = Some(1);
     config
         .queues
-        .push(QueueConfig { name: "/queue/billing".to_owned(), reject_at_bytes: None });
-    config.links.push(LinkConfig {
+        .push(SpoolQueueConfig { name: "/queue/billing".to_owned(), reject_at_bytes: None });
+    config.links.push(SpoolLinkConfig {
         name: "eu:/queue/billing".to_owned(),
-        ..LinkConfig::default()
+        ..SpoolLinkConfig::default()
     });
     config.link_sets.push(LinkSet { queue: 1, links: vec![LinkIndex(1)] });
     let queues: Vec<_> = config.queues.iter().map(|queue| queue.name.clone()).collect();
@@ -330,7 +330,7 @@ async fn a_full_queue_stops_no_other_queue() {
             .await
             .unwrap();
         handle
-            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
             .unwrap();
         handle.run_on_thread(|_| ()).await.unwrap();
         handle.wait_for_capacity(DEFAULT_QUEUE).await;
@@ -351,6 +351,6 @@ fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
 
     spool.db.execute_batch("DROP TABLE drained").unwrap();
     spool.db.pragma_query(None, "incremental_vacuum", |_| Ok(())).unwrap();
-    spool.regain_disk_space().unwrap();
+    spool.resume_if_disk_has_space().unwrap();
     assert!(spool.disk.file.database_bytes() < 500_000);
 }

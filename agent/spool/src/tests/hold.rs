@@ -19,13 +19,13 @@ pub(super) fn with_hold(mut config: SpoolConfig) -> SpoolConfig {
 /// Leases everything queued in a lane and returns its lines. The next hop confirms it at `at_ms`.
 pub(super) fn deliver_all(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) -> String {
     let mut lines = Vec::new();
-    while spool.links[link].leases.has_queued(lane) {
+    while spool.links[link].leases.has_leasable_batch(lane) {
         for lease in spool.lease(LinkIndex(link), lane, usize::MAX).unwrap() {
             lease.batch.append_lines(&mut lines).unwrap();
             let rows = spool.links[link].leases.end_lease(lease_key(lease.first)).unwrap();
             let result = spool.transact(|transaction| {
                 transaction.record_confirmation_time(LinkIndex(link), WallTime(at_ms))?;
-                transaction.settle(LinkIndex(link), rows, &DeliveryOutcome::Delivered)
+                transaction.apply_outcome(LinkIndex(link), rows, &DeliveryOutcome::Delivered)
             });
             result.unwrap();
         }
@@ -35,7 +35,7 @@ pub(super) fn deliver_all(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64
 
 /// A command that replays the batches confirmed in the given period, even if they were replayed before.
 pub(super) fn replay_command(confirmed_at: RangeInclusive<WallTime>, pattern: Option<&str>) -> SpoolChange {
-    let action = ChangeAction::Replay {
+    let action = SpoolChangeAction::Replay {
         confirmed_ms: confirmed_at,
         pattern: pattern.map(str::to_owned),
         only_once: false,
@@ -53,7 +53,7 @@ fn run_replay(
     spool: &mut Spool,
     confirmed_ms: RangeInclusive<i64>,
     pattern: Option<&str>,
-) -> Vec<AffectedBatches> {
+) -> Vec<ChangedBatchTotals> {
     let (from_ms, to_ms) = confirmed_ms.into_inner();
     let command = || replay_command(WallTime(from_ms)..=WallTime(to_ms), pattern);
 
@@ -318,7 +318,7 @@ async fn held_batches_never_fill_the_spool() {
                 append_via_handle(&handle, &incompressible_lines(number)).await;
                 let lease = source.lease().await.unwrap();
                 handle
-                    .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+                    .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
                     .unwrap();
                 assert!(!handle.full_queues().are_all_full(), "after {number} batches");
             }
@@ -405,7 +405,7 @@ fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
     append_many(&mut spool, 0..3, 0);
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
-    let action = ChangeAction::MoveTo("eu".to_owned());
+    let action = SpoolChangeAction::MoveTo("eu".to_owned());
     run_change(&mut spool, super::change::command_for_link("archive", action));
     assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([0, 3, 3], [0, 0, 0]));
 
@@ -437,7 +437,7 @@ fn a_full_spool_rejects_a_replay() {
     }
 
     while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
-    assert!(matches!(progress.into_affected_batches(), Err(ChangeError::OutOfSpace { lines: 0 })));
+    assert!(matches!(progress.into_affected_batches(), Err(SpoolChangeError::OutOfSpace { lines: 0 })));
     assert_eq!(line_counts(&spool, 0)[0], 3, "they are still held");
 }
 
@@ -465,7 +465,7 @@ fn a_command_does_not_treat_a_spool_larger_than_its_reserve_as_full() {
 /// Replays the batches confirmed from `from_ms` until now, the end of the first hour. Returns the lines sent.
 fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: bool) -> String {
     let pattern = Some(pattern.to_owned());
-    let action = ChangeAction::Replay {
+    let action = SpoolChangeAction::Replay {
         confirmed_ms: WallTime(from_ms)..=WallTime(HOUR_MS),
         pattern,
         only_once,

@@ -33,7 +33,7 @@ fn lease_from_lane(spool: &mut Spool, lane: Lane, max_bytes: usize) -> Vec<Lease
 
 fn lease_all_lines(spool: &mut Spool, lane: Lane) -> String {
     let mut lines = String::new();
-    while spool.links[0].leases.has_queued(lane) {
+    while spool.links[0].leases.has_leasable_batch(lane) {
         for lease in lease_from_lane(spool, lane, usize::MAX) {
             lines += &batch_text(&lease.batch);
         }
@@ -190,7 +190,7 @@ async fn a_backlog_that_was_read_ahead_is_still_a_backlog() {
         assert!(handle.has_backlog(LINK));
 
         handle
-            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
             .unwrap();
         append_via_handle(&handle, &metric_line(2)).await;
         let _fresh = SpoolSource::new(handle.clone(), LINK, Lane::Fresh)
@@ -244,7 +244,7 @@ fn a_late_batch_that_was_released_survives_a_move_of_others() {
 
     let sealed = raw_batch(&metric_line(2)).seal(1);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
-    run_change(&mut spool, command_for_link("archive", ChangeAction::MoveTo("eu".to_owned())));
+    run_change(&mut spool, command_for_link("archive", SpoolChangeAction::MoveTo("eu".to_owned())));
     assert_eq!(lease_all_lines(&mut spool, Lane::Fresh), metric_line(2));
     assert_eq!(lease_all_lines(&mut spool, Lane::Backlog), "a 1 1\n");
 }
@@ -262,7 +262,7 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
     spool
         .transact(|transaction| transaction.append_peer_batch(&late_batch))
         .unwrap();
-    assert!(!spool.links[1].leases.has_queued(Lane::Backlog));
+    assert!(!spool.links[1].leases.has_leasable_batch(Lane::Backlog));
 
     let mut second_late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
     second_late_batch.id.seq += 1;
@@ -278,7 +278,7 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
             .unwrap()
             .is_empty()
     );
-    assert!(!spool.links[1].leases.has_queued(Lane::Backlog));
+    assert!(!spool.links[1].leases.has_leasable_batch(Lane::Backlog));
 }
 
 #[derive(Debug, Clone)]
@@ -407,13 +407,13 @@ impl LaneModel {
             }
 
             LaneOperation::Retry => {
-                run_change(&mut self.spool, command_for_link("eu", ChangeAction::Retry));
+                run_change(&mut self.spool, command_for_link("eu", SpoolChangeAction::RetrySetAside));
                 self.queued_lines.append(&mut self.set_aside_lines);
             }
             LaneOperation::Move => {
                 run_change(
                     &mut self.spool,
-                    command_for_link("archive", ChangeAction::MoveTo("eu".to_owned())),
+                    command_for_link("archive", SpoolChangeAction::MoveTo("eu".to_owned())),
                 );
                 self.queued_lines.append(&mut self.other_link_lines);
             }
@@ -558,7 +558,7 @@ impl SiteOrderedLink {
     fn confirm(&mut self, key: forwarder::LeaseKey) {
         let rows = self.spool.links[0].leases.end_lease(key).unwrap();
         self.spool
-            .transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered))
+            .transact(|transaction| transaction.apply_outcome(LINK, rows, &DeliveryOutcome::Delivered))
             .unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! Spools whose links come from a topology.
 
 use topology::Topology;
-use topology::model::{RoutableLink, RoutingTable, backlog_name};
+use topology::model::{MetricLinkRouter, RoutableLink, backlog_name};
 
 use super::*;
 
@@ -20,20 +20,26 @@ agents:
     let mut queue_configs = Vec::new();
     let mut links = Vec::new();
     let mut link_sets = Vec::new();
-    for (queue, declared_queue) in mesh.view_for_node("edge").queues.iter().enumerate() {
+    for (queue, declared_queue) in mesh.context_for_node("edge").queues.iter().enumerate() {
         let first = links.len();
-        links.extend(mesh.agent("edge").unwrap().forward.iter().map(|link| LinkConfig {
-            name: backlog_name(&link.name, &declared_queue.name, &mesh.queue),
-            filter: link.filter.clone(),
-            ring: link.ring.clone(),
-            fresh_first: link.pacing.fresh_first,
-            ..LinkConfig::default()
-        }));
+        links.extend(
+            mesh.agent("edge")
+                .unwrap()
+                .forward
+                .iter()
+                .map(|link| SpoolLinkConfig {
+                    name: backlog_name(&link.name, &declared_queue.name, &mesh.queue),
+                    filter: link.filter.clone(),
+                    ring: link.ring.clone(),
+                    fresh_first: link.pacing.fresh_first,
+                    ..SpoolLinkConfig::default()
+                }),
+        );
 
         for set in build_routes(&links, first).link_sets() {
             link_sets.push(LinkSet { queue, links: set.iter().copied().map(LinkIndex).collect() });
         }
-        queue_configs.push(QueueConfig { name: declared_queue.name.clone(), reject_at_bytes: None });
+        queue_configs.push(SpoolQueueConfig { name: declared_queue.name.clone(), reject_at_bytes: None });
     }
 
     SpoolConfig {
@@ -46,16 +52,16 @@ agents:
 }
 
 /// The routes to the links from index `first` onward.
-fn build_routes(links: &[LinkConfig], first: usize) -> RoutingTable {
+fn build_routes(links: &[SpoolLinkConfig], first: usize) -> MetricLinkRouter {
     let mut queue_links = Vec::new();
     for (link, config) in links.iter().enumerate().skip(first) {
         queue_links.push(RoutableLink {
-            link,
+            index: link,
             filter: config.filter.clone(),
             ring: config.ring.clone(),
         });
     }
-    RoutingTable::new(&queue_links)
+    MetricLinkRouter::new(&queue_links)
 }
 
 /// The name and line count of each backlog that is not empty.

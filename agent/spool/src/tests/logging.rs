@@ -17,7 +17,7 @@ fn the_debug_log_follows_a_batch_without_revealing_its_epoch() {
         leases.release(lease(&mut spool));
         let rows = leases.end_lease(lease(&mut spool)).unwrap();
         spool
-            .transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered))
+            .transact(|transaction| transaction.apply_outcome(LINK, rows, &DeliveryOutcome::Delivered))
             .unwrap();
     });
 

@@ -116,7 +116,7 @@ fn deduplicates_peer_batch(spool: &mut Spool) -> bool {
     spool
         .transact(|transaction| transaction.append_peer_batch(&duplicate))
         .unwrap()
-        == InsertOutcome::Duplicate
+        == PeerBatchOutcome::Duplicate
 }
 
 fn assert_opens_intact(dir: &TempDir, batches: usize) -> Spool {
@@ -227,13 +227,13 @@ fn commands_read_an_old_file_and_leave_it_alone() {
         );
 
         let mut lines = Vec::new();
-        let filter = BatchFilter { queued: true, ..BatchFilter::default() };
+        let filter = StoredBatchFilter { queued: true, ..StoredBatchFilter::default() };
         reader
             .visit_batches(&filter, |batch| std::io::Write::write_all(&mut lines, &batch.lines.unwrap()))
             .unwrap();
         assert_eq!(lines, LINE.repeat(5));
 
-        let discard = super::change::command_for_link("eu", ChangeAction::Discard);
+        let discard = super::change::command_for_link("eu", SpoolChangeAction::Discard);
         assert_eq!(reader.dry_run(discard).unwrap()[0].lines, 6);
 
         drop(reader);

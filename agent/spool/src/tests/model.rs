@@ -191,7 +191,10 @@ impl SpoolModel {
             SpoolOperation::DropOldest => self.drop_oldest(),
             SpoolOperation::Retry { link } => {
                 finish_salvage(self.spool());
-                run_change(self.spool(), command_for_link(LINK_NAMES[link], ChangeAction::Retry));
+                run_change(
+                    self.spool(),
+                    command_for_link(LINK_NAMES[link], SpoolChangeAction::RetrySetAside),
+                );
                 let aside = std::mem::take(&mut self.links[link].set_aside);
                 self.links[link].queued.extend(aside);
             }
@@ -380,7 +383,7 @@ impl SpoolModel {
         }
         run_change(
             self.spool(),
-            command_for_link(LINK_NAMES[from], ChangeAction::MoveTo(LINK_NAMES[to].to_owned())),
+            command_for_link(LINK_NAMES[from], SpoolChangeAction::MoveTo(LINK_NAMES[to].to_owned())),
         );
 
         let queued_batches = std::mem::take(&mut self.links[from].queued);

@@ -74,7 +74,11 @@ fn deliver_backlog(spool: &mut Spool, link: usize) -> BTreeSet<String> {
 
     let result = spool.transact(|transaction| {
         for lease in &leases {
-            transaction.settle(LinkIndex(link), lease.first..=lease.last, &DeliveryOutcome::Delivered)?;
+            transaction.apply_outcome(
+                LinkIndex(link),
+                lease.first..=lease.last,
+                &DeliveryOutcome::Delivered,
+            )?;
         }
         Ok(())
     });

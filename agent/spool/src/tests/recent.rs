@@ -16,7 +16,7 @@ fn append_to_link_set(spool: &mut Spool, link_set: usize, lines: &str) {
 /// Leases everything queued for a link and returns its lines.
 fn lease_all_lines(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
-    while spool.links[link].leases.has_queued(Lane::Backlog) {
+    while spool.links[link].leases.has_leasable_batch(Lane::Backlog) {
         for lease in spool.lease(LinkIndex(link), Lane::Backlog, 64 * 1024).unwrap() {
             lease.batch.append_content(&mut lines).unwrap();
         }

@@ -4,7 +4,7 @@ use super::*;
 
 /// A spool whose `links` all get every batch.
 fn config_with_links(dir: &Path, links: &[&str]) -> SpoolConfig {
-    let link = |name: &&str| LinkConfig { name: (*name).to_owned(), ..LinkConfig::default() };
+    let link = |name: &&str| SpoolLinkConfig { name: (*name).to_owned(), ..SpoolLinkConfig::default() };
     let link_sets = vec![LinkSet { queue: 0, links: LinkIndex::all(links.len()).collect() }];
     SpoolConfig {
         links: links.iter().map(link).collect(),
@@ -42,7 +42,7 @@ async fn a_running_link_keeps_its_leases_when_its_index_changes() {
 
             for lease in [first, second] {
                 old_handle
-                    .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+                    .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
                     .unwrap();
             }
             assert_eq!(
@@ -64,7 +64,7 @@ async fn a_running_link_finds_the_batches_after_a_reload_of_an_empty_spool() {
             let lease = source.lease().await.unwrap();
             assert_eq!(lease_text(&lease), lines);
             handle
-                .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+                .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
                 .unwrap();
             handle
                 .reconfigure(one_link_config(dir.path()), vec!["eu".to_owned()])
@@ -96,7 +96,7 @@ async fn a_late_response_from_a_removed_link_confirms_nothing_for_its_successor(
                 .unwrap()
                 .unwrap();
             old_handle
-                .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+                .end_lease(LINK, lease.end_without_release(), DeliveryOutcome::Delivered)
                 .unwrap();
 
             assert_eq!(

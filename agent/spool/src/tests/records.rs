@@ -32,7 +32,7 @@ fn accept_batches(
 fn accept_and_deliver(spool: &mut Spool, batches: impl IntoIterator<Item = PeerBatch>) {
     let rows = accept_batches(spool, batches);
     spool
-        .transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered))
+        .transact(|transaction| transaction.apply_outcome(LINK, rows, &DeliveryOutcome::Delivered))
         .unwrap();
 }
 

@@ -7,7 +7,7 @@ use super::hold::{deliver_all, with_hold};
 use super::*;
 
 /// Two links hold the same compacted backlog. Returns the spool and the number of lines.
-fn spool_with_held_batches(dir: &Path, adjust: fn(&mut LinkConfig)) -> (Spool, usize) {
+fn spool_with_held_batches(dir: &Path, adjust: fn(&mut SpoolLinkConfig)) -> (Spool, usize) {
     let mut config = SpoolConfig {
         max_size_bytes: Some(1 << 20),
         ..with_hold(two_link_config(dir))
@@ -26,7 +26,7 @@ fn spool_with_held_batches(dir: &Path, adjust: fn(&mut LinkConfig)) -> (Spool, u
 }
 
 pub(super) fn replay_all_command(pattern: Option<&str>) -> SpoolChange {
-    let action = ChangeAction::Replay {
+    let action = SpoolChangeAction::Replay {
         confirmed_ms: WallTime(0)..=WallTime(0),
         pattern: pattern.map(str::to_owned),
         only_once: true,
@@ -42,7 +42,7 @@ pub(super) fn replay_all_command(pattern: Option<&str>) -> SpoolChange {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn no_limit_evicts_the_selection_of_a_replay() {
-    let limits: [fn(&mut LinkConfig); 3] = [
+    let limits: [fn(&mut SpoolLinkConfig); 3] = [
         |_| (),
         |link| link.hold.as_mut().unwrap().max_size_bytes = Some(300_000),
         |link| link.hold.as_mut().unwrap().time = Duration::from_secs(1),
@@ -54,7 +54,7 @@ fn no_limit_evicts_the_selection_of_a_replay() {
     }
 }
 
-fn assert_replay_is_complete(set_limit: fn(&mut LinkConfig), pattern: Option<&str>) {
+fn assert_replay_is_complete(set_limit: fn(&mut SpoolLinkConfig), pattern: Option<&str>) {
     let dir = tempfile::tempdir().unwrap();
     let (mut spool, lines) = spool_with_held_batches(dir.path(), set_limit);
     let mut progress = spool.begin_change(replay_all_command(pattern)).unwrap();
@@ -77,7 +77,7 @@ fn assert_replay_is_complete(set_limit: fn(&mut LinkConfig), pattern: Option<&st
     assert!(rounds > 1, "the copies must not fit at once");
     assert_eq!(sent_lines, [lines; 2], "{pattern:?}");
     progress.into_affected_batches().unwrap();
-    assert!(spool.pinned_ids().is_empty());
+    assert!(spool.replay_pinned_ids().is_empty());
 
     drop(spool);
     assert_consistent(dir.path());
@@ -91,7 +91,7 @@ fn a_replay_that_gives_up_leaves_the_rest_held() {
 
     let mut progress = spool.begin_change(replay_all_command(None)).unwrap();
     while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
-    assert!(matches!(progress.into_affected_batches(), Err(ChangeError::OutOfSpace { lines: 1.. })));
+    assert!(matches!(progress.into_affected_batches(), Err(SpoolChangeError::OutOfSpace { lines: 1.. })));
 
     run_maintenance(&mut spool, clock_at(0));
     for link in spool.report().unwrap().links {
@@ -143,7 +143,7 @@ fn the_format_of_the_replay_pin_file_is_stable() {
     drop(spool);
     std::fs::write(&path, STORED_PIN).unwrap();
     let spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
-    assert_eq!(spool.pinned_ids(), BatchRowId(1)..BatchRowId(3));
+    assert_eq!(spool.replay_pinned_ids(), BatchRowId(1)..BatchRowId(3));
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn with_end_to_end_acks(mut config: SpoolConfig) -> SpoolConfig {
 fn with_second_link(mut config: SpoolConfig) -> SpoolConfig {
     config
         .links
-        .push(LinkConfig { name: "copy".to_owned(), ..config.links[0].clone() });
+        .push(SpoolLinkConfig { name: "copy".to_owned(), ..config.links[0].clone() });
     config.link_sets[0].links = vec![LINK, LinkIndex(1)];
     config
 }
@@ -46,7 +46,7 @@ fn spool_with_sent_messages(config: SpoolConfig, count: u64) -> Spool {
 }
 
 /// The readers send `reply` once per second.
-async fn receive_replies(spool: &mut Spool, reply: &Acknowledgement, seconds: u32) {
+async fn receive_replies(spool: &mut Spool, reply: &ReaderAckReport, seconds: u32) {
     for _ in 0..seconds {
         tokio::time::advance(Duration::from_secs(1)).await;
         spool.in_memory.retention.shared.lock().inbox.merge(reply);
@@ -54,12 +54,12 @@ async fn receive_replies(spool: &mut Spool, reply: &Acknowledgement, seconds: u3
     }
 }
 
-fn processed_reply(range: RangeInclusive<u64>) -> Acknowledgement {
-    Acknowledgement { done: send_seqs(range), ..Acknowledgement::default() }
+fn processed_reply(range: RangeInclusive<u64>) -> ReaderAckReport {
+    ReaderAckReport { done: send_seqs(range), ..ReaderAckReport::default() }
 }
 
-fn arrival_reply(lane: Lane, number: u64) -> Acknowledgement {
-    let mut reply = Acknowledgement::default();
+fn arrival_reply(lane: Lane, number: u64) -> ReaderAckReport {
+    let mut reply = ReaderAckReport::default();
     reply.arrived[lane as usize] = send_seqs(number..=number);
     reply
 }
@@ -87,13 +87,13 @@ async fn only_later_arrivals_in_the_same_lane_cause_a_resend() {
     receive_replies(&mut spool, &arrival_reply(Lane::Backlog, 5), 30).await;
     for _ in 0..2 {
         receive_replies(&mut spool, &arrival_reply(Lane::Fresh, 4), 1).await;
-        receive_replies(&mut spool, &Acknowledgement::default(), 100).await;
+        receive_replies(&mut spool, &ReaderAckReport::default(), 100).await;
     }
     assert_eq!(line_counts(&spool), [0, 3, 0, 0]);
 
     receive_replies(
         &mut spool,
-        &Acknowledgement { pending: send_seqs(2..=2), ..arrival_reply(Lane::Fresh, 4) },
+        &ReaderAckReport { pending: send_seqs(2..=2), ..arrival_reply(Lane::Fresh, 4) },
         30,
     )
     .await;
@@ -172,7 +172,7 @@ async fn a_link_without_acks_leaves_its_messages_to_the_readers_or_sends_them_el
         let mut new_config = one_link_config(dir.path());
         new_config.links[0].broker_queue = queue.map(Arc::from);
         spool.reconfigure(new_config, &[]).unwrap();
-        receive_replies(&mut spool, &Acknowledgement::default(), 2).await;
+        receive_replies(&mut spool, &ReaderAckReport::default(), 2).await;
 
         assert_eq!(line_counts(&spool), [queued_lines, 0, 0, 0]);
         assert_eq!(
@@ -261,7 +261,7 @@ fn a_replayed_unacknowledged_batch_keeps_holding_back_the_watermark() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_sent_messages(with_end_to_end_acks(one_link_config(dir.path())), 1);
 
-    let action = ChangeAction::Replay {
+    let action = SpoolChangeAction::Replay {
         confirmed_ms: WallTime(0)..=WallTime(60_000),
         pattern: None,
         only_once: true,
@@ -369,7 +369,7 @@ async fn a_removed_link_waits_for_its_last_acknowledgements() {
     tokio::time::advance(Duration::from_secs(60)).await;
     new_config.links[0].name = "copy".to_owned();
     spool.reconfigure(new_config, &[]).unwrap();
-    receive_replies(&mut spool, &Acknowledgement::default(), 5).await;
+    receive_replies(&mut spool, &ReaderAckReport::default(), 5).await;
     let unsent = spool
         .continue_backlog_scan(spool.begin_backlog_scan("copy").unwrap().unwrap())
         .unwrap()
@@ -389,7 +389,7 @@ async fn a_requeue_skips_acknowledged_batches_and_survives_late_acknowledgements
 
     let requeue = SpoolChange {
         selection: BatchSelection::default(),
-        action: ChangeAction::Requeue,
+        action: SpoolChangeAction::RequeueUnacknowledged,
         is_dry_run: false,
     };
     assert_eq!(run_change(&mut spool, requeue)[0].lines, 207);
@@ -413,6 +413,6 @@ fn a_command_that_fills_a_limited_link_causes_no_overflow() {
     assert!(!spool.link_has_space(LINK).unwrap());
 
     spool.maintenance.overflow_updated_at = None;
-    spool.update_overflow(WallTime(0)).unwrap();
+    spool.update_link_overflow_flags(WallTime(0)).unwrap();
     assert!(!spool.links[LINK].leases.unacked_summary.lock().is_overflowing);
 }

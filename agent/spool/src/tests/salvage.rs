@@ -25,7 +25,7 @@ fn spool_with_backlog(dir: &Path) -> Spool {
 /// Leases everything queued for a link and returns its lines in order.
 fn lease_all_lines(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
-    while spool.links[link].leases.has_queued(Lane::Backlog) {
+    while spool.links[link].leases.has_leasable_batch(Lane::Backlog) {
         for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
             lease.batch.append_lines(&mut lines).unwrap();
         }
@@ -167,7 +167,7 @@ fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
 
     let mut delivered_lines = 0;
     let mut waits = 0;
-    while !spool.table_cache.salvages.is_empty() || spool.links[0].leases.has_queued(Lane::Backlog) {
+    while !spool.table_cache.salvages.is_empty() || spool.links[0].leases.has_leasable_batch(Lane::Backlog) {
         while spool.run_salvage_step(WallTime(0)).unwrap() {}
         if !spool.table_cache.salvages.is_empty() {
             waits += 1;
@@ -176,7 +176,7 @@ fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
         let leases = spool.lease(LINK, Lane::Backlog, 1 << 30).unwrap();
         assert!(!leases.is_empty(), "no batch can be leased");
         for lease in leases {
-            delivered_lines += lease.batch.lines();
+            delivered_lines += lease.batch.line_count();
             finish_lease(&mut spool, LINK, lease.first, &DeliveryOutcome::Delivered);
         }
     }
@@ -216,7 +216,7 @@ fn a_batch_lost_here_is_accepted_again() {
         spool.db.execute("DELETE FROM body", []).unwrap();
         replace_and_salvage(&mut spool);
 
-        for expected in [InsertOutcome::New, InsertOutcome::Duplicate] {
+        for expected in [PeerBatchOutcome::New, PeerBatchOutcome::Duplicate] {
             assert_eq!(
                 spool
                     .transact(|transaction| transaction.append_peer_batch(&peer_batch))

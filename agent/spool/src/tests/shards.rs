@@ -129,7 +129,7 @@ proptest! {
 
         // The first shard gets its lines in any order.
         spool.release_leases(LINK, &in_flight);
-        run_change(&mut spool, command_for_link("eu", ChangeAction::Retry));
+        run_change(&mut spool, command_for_link("eu", SpoolChangeAction::RetrySetAside));
         delivered_text += &deliver_all(&mut spool, 0, Lane::Backlog, 0);
         prop_assert_eq!(delivered_text.len(), sent_text.len());
         let delivered_lines: BTreeSet<_> = delivered_text.lines().collect();
@@ -156,7 +156,7 @@ fn outcomes_of_one_transaction_delete_only_their_own_batches() {
         (link, row_ids(row..=row), outcome)
     });
     spool
-        .transact(|transaction| transaction.settle_all(outcomes))
+        .transact(|transaction| transaction.apply_outcomes(outcomes))
         .unwrap();
 
     for table in ["batch", "body"] {

@@ -214,7 +214,7 @@ impl SpaceModel {
     /// Sends some of the backlog of `link`. Returns false if it has none.
     fn deliver(&mut self, link: usize, response: NextHopResponse) -> bool {
         self.run_and_check(|spool| {
-            let has_backlog = spool.links[link].leases.has_queued(Lane::Backlog);
+            let has_backlog = spool.links[link].leases.has_leasable_batch(Lane::Backlog);
             for lease in spool.lease(LinkIndex(link), Lane::Backlog, 512 * 1024).unwrap() {
                 let mut lines = Vec::new();
                 lease.batch.append_lines(&mut lines).unwrap();
@@ -246,7 +246,7 @@ impl SpaceModel {
     }
 
     fn move_backlog_to(&mut self, target: &str) -> bool {
-        self.run_command(command_for_link("a", ChangeAction::MoveTo(target.to_owned())))
+        self.run_command(command_for_link("a", SpoolChangeAction::MoveTo(target.to_owned())))
     }
 
     fn reload(&mut self, max_size_bytes: u64) {
@@ -300,8 +300,8 @@ impl SpaceModel {
             }
             12 => _ = self.move_backlog_to("graphite"),
             13 => _ = self.move_backlog_to("b"),
-            14 => _ = self.run_command(command_for_link("a", ChangeAction::Retry)),
-            15 => _ = self.run_command(command_for_link("b", ChangeAction::Discard)),
+            14 => _ = self.run_command(command_for_link("a", SpoolChangeAction::RetrySetAside)),
+            15 => _ = self.run_command(command_for_link("b", SpoolChangeAction::Discard)),
             16 => self.reload(random.u64(MAX_SPOOL_BYTES / 4 * 3..=MAX_SPOOL_BYTES)),
             17 => self.fill_disk(random.u64(..256 * KIB)),
             18 => {

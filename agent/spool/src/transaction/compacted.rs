@@ -100,6 +100,6 @@ impl SpoolTransaction<'_> {
             }
         }
 
-        batches::set_storage(self.tx, id, bytes, checksum, block)
+        batches::set_body_location(self.tx, id, bytes, checksum, block)
     }
 }

@@ -17,7 +17,7 @@ use crate::{BatchTotals, DropReason, SpoolLink};
 
 /// The batches that one pass over the spool may drop.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum DropPass {
+enum DroppableBatches {
     /// Queued batches that are not in flight.
     NotInFlight,
     /// All queued batches.
@@ -34,20 +34,22 @@ impl SpoolTransaction<'_> {
         let links = links::all_ids(self.tx)?;
         let mut freed_amount = BatchTotals::default();
 
-        for pass in [DropPass::NotInFlight, DropPass::Queued, DropPass::QueuedOrSetAside] {
+        for pass in
+            [DroppableBatches::NotInFlight, DroppableBatches::Queued, DroppableBatches::QueuedOrSetAside]
+        {
             let mut cursor = BatchRowId::NONE;
             while should_drop_more(freed_amount, bytes) {
                 let next = match pass {
-                    DropPass::NotInFlight | DropPass::Queued => {
+                    DroppableBatches::NotInFlight | DroppableBatches::Queued => {
                         self.next_queued_for_any_link(&links, cursor)?
                     }
-                    DropPass::QueuedOrSetAside => batches::next_batch_id(self.tx, cursor)?,
+                    DroppableBatches::QueuedOrSetAside => batches::next_batch_id(self.tx, cursor)?,
                 };
                 let Some(id) = next else { break };
                 cursor = id;
 
                 let is_in_flight = self.links.iter().any(|link| link.leases.is_in_flight(id));
-                if pass == DropPass::NotInFlight && is_in_flight {
+                if pass == DroppableBatches::NotInFlight && is_in_flight {
                     continue;
                 }
                 if !deliveries::is_unsent(self.tx, id)? {
@@ -57,7 +59,7 @@ impl SpoolTransaction<'_> {
                 for &link in &links {
                     self.drop_delivery(link, id, DropReason::SpoolLimit, now)?;
                 }
-                freed_amount = freed_amount.plus(batches::batch_size(self.tx, id)?);
+                freed_amount = freed_amount.plus(batches::read_batch_totals(self.tx, id)?);
                 self.delete_unreferenced(&[id])?;
             }
         }
@@ -93,7 +95,7 @@ impl SpoolTransaction<'_> {
         let SpoolLink { id: link_id, leases, .. } = &self.links[link];
         let mut freed_amount = BatchTotals::default();
 
-        for pass in [DropPass::NotInFlight, DropPass::Queued] {
+        for pass in [DroppableBatches::NotInFlight, DroppableBatches::Queued] {
             let mut cursor = BatchRowId::NONE;
             while should_drop_more(freed_amount, bytes) {
                 let Some(id) = deliveries::next_queued_batch(self.tx, *link_id, cursor)? else {
@@ -101,10 +103,10 @@ impl SpoolTransaction<'_> {
                 };
                 cursor = id;
 
-                if pass == DropPass::NotInFlight && leases.is_in_flight(id) {
+                if pass == DroppableBatches::NotInFlight && leases.is_in_flight(id) {
                     continue;
                 }
-                freed_amount = freed_amount.plus(batches::batch_size(self.tx, id)?);
+                freed_amount = freed_amount.plus(batches::read_batch_totals(self.tx, id)?);
                 self.drop_batch(*link_id, id, DropReason::LinkLimit, now)?;
             }
         }
@@ -140,7 +142,7 @@ impl SpoolTransaction<'_> {
         at: WallTime,
     ) -> Result<(), rusqlite::Error> {
         for state in [Queued, SetAside] {
-            let was_in_state = deliveries::delete(self.tx, link, state, id)?;
+            let was_in_state = deliveries::delete_delivery(self.tx, link, state, id)?;
             if !was_in_state {
                 continue;
             }
@@ -158,7 +160,7 @@ impl SpoolTransaction<'_> {
             tracing::debug!(batch = %id, link = self.link_name(link), %reason, "batch dropped");
 
             // The next hop may still confirm a batch that is in flight.
-            let is_in_flight = !self.recall_lease(link, id);
+            let is_in_flight = !self.try_recall_lease(link, id);
             if is_in_flight {
                 self.effects.dropped_while_leased.insert((link, id), loss);
             }
@@ -184,11 +186,11 @@ impl SpoolTransaction<'_> {
             .table_cache
             .names
             .look_up_identity(self.tx, self.table_cache.names.own_identity_ids[0])?;
-        self.record_loss_at(loss, origin, loss.arrived_at.last)
+        self.record_loss_for_origin(loss, origin, loss.arrived_at.last)
     }
 
     /// Like [`Self::record_loss`], for metrics from `origin` whose loss is detected later, at time `dropped_at`.
-    pub(crate) fn record_loss_at(
+    pub(crate) fn record_loss_for_origin(
         &mut self,
         loss: &InputLoss,
         origin: Arc<str>,
@@ -222,7 +224,7 @@ impl SpoolTransaction<'_> {
             let Some((id, link)) = self.oldest_set_aside(&links)? else {
                 break;
             };
-            freed_amount = freed_amount.plus(batches::batch_size(self.tx, id)?);
+            freed_amount = freed_amount.plus(batches::read_batch_totals(self.tx, id)?);
             self.drop_batch(link, id, DropReason::SetAsideLimit, now)?;
         }
         Ok(freed_amount)
@@ -247,7 +249,7 @@ impl SpoolTransaction<'_> {
 
     /// Applies the next hop's response to a batch that may have been dropped while leased. If it was delivered, it no
     /// longer counts as lost.
-    pub(super) fn settle_dropped_batch(
+    pub(super) fn undo_drop_if_delivered(
         &mut self,
         link: LinkRowId,
         id: BatchRowId,

@@ -12,7 +12,7 @@ use crate::tables::held::{self, HeldBatch};
 use crate::tables::tally::TallyAccount;
 use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
 use crate::tables::{batches, evicted, links, losses};
-use crate::{BatchTotals, UnverifiedMetrics};
+use crate::{BatchTotals, DeletedUnackedMetrics};
 
 impl SpoolTransaction<'_> {
     /// Evicts the oldest held batches of all links, up to about `bytes` of file space.
@@ -45,7 +45,7 @@ impl SpoolTransaction<'_> {
                 total = total.plus(delivery.amount);
             }
 
-            links::record_purge(self.tx, oldest.link, oldest.confirmed_at)?;
+            links::advance_replay_horizon(self.tx, oldest.link, oldest.confirmed_at)?;
             tracing::debug!(batch = %oldest.batch, link = self.link_name(oldest.link), "held batch evicted");
             self.delete_unreferenced(&[oldest.batch])?;
         }
@@ -95,7 +95,7 @@ impl SpoolTransaction<'_> {
             tracing::debug!(batch = %batch.id, link = self.link_name(link), "unacknowledged batch evicted");
         }
 
-        let metrics = UnverifiedMetrics { lines: amount.lines, accepted_at, deleted_at: now };
+        let metrics = DeletedUnackedMetrics { lines: amount.lines, accepted_at, deleted_at: now };
         if keeps_tombstone {
             evicted::insert_tombstone(self.tx, link, first, metrics)?;
             let tombstone = BatchTotals { batches: 1, lines: amount.lines, bytes: 0 };
@@ -105,7 +105,7 @@ impl SpoolTransaction<'_> {
             losses::record_unverified(self.tx, link, metrics)?;
         }
 
-        links::record_purge(self.tx, link, now)?;
+        links::advance_replay_horizon(self.tx, link, now)?;
         self.effects.retention.evicted_lines.push((link, amount.lines));
         Ok(amount)
     }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use forwarder::wire::SendSeq;
 use forwarder::{Lane, TimeRange, WallTime};
 
-use super::{DeliveryGroup, PostponedOutcome, SetAsideChange, SpoolTransaction};
+use super::{OutcomeAwaitingSalvage, SameEpochDeliveries, SetAsideChange, SpoolTransaction};
 use crate::ids::BatchDeliveryState::{self, Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::tables::batches::{self, BatchIdentity, BatchProvenance};
@@ -15,7 +15,7 @@ use crate::tables::{deliveries, held, links, runs, set_aside, unacknowledged};
 use crate::{BatchTotals, DeliveryOutcome, RawBatch};
 
 impl SpoolTransaction<'_> {
-    /// Records that the next hop of `link` confirmed a batch. Call this before [`Self::settle`], which stamps held
+    /// Records that the next hop of `link` confirmed a batch. Call this before [`Self::apply_outcome`], which stamps held
     /// batches with this time.
     pub(crate) fn record_confirmation_time(
         &self,
@@ -29,18 +29,18 @@ impl SpoolTransaction<'_> {
 
     /// Ends the delivery of `rows` over `link`, according to the `outcome`. The rows belong to one lease or to
     /// several. A batch is deleted once no link needs it.
-    pub fn settle(
+    pub fn apply_outcome(
         &mut self,
         link: LinkIndex,
         rows: RangeInclusive<BatchRowId>,
         outcome: &DeliveryOutcome,
     ) -> Result<(), rusqlite::Error> {
-        self.settle_all([(link, rows, outcome)])
+        self.apply_outcomes([(link, rows, outcome)])
     }
 
-    /// Like [`Self::settle`], for several outcomes. The rows of a ring's shards are interleaved, and together form a
+    /// Like [`Self::apply_outcome`], for several outcomes. The rows of a ring's shards are interleaved, and together form a
     /// range that is cheap to delete.
-    pub(crate) fn settle_all<'v>(
+    pub(crate) fn apply_outcomes<'v>(
         &mut self,
         outcomes: impl IntoIterator<Item = (LinkIndex, RangeInclusive<BatchRowId>, &'v DeliveryOutcome)>,
     ) -> Result<(), rusqlite::Error> {
@@ -67,9 +67,11 @@ impl SpoolTransaction<'_> {
             .iter()
             .any(|salvage| salvage.has_uncopied_rows_in(&rows))
         {
-            self.effects
-                .postponed_outcomes
-                .push(PostponedOutcome { link, rows, outcome: outcome.clone() });
+            self.effects.postponed_outcomes.push(OutcomeAwaitingSalvage {
+                link,
+                rows,
+                outcome: outcome.clone(),
+            });
             return Ok(());
         }
 
@@ -77,7 +79,7 @@ impl SpoolTransaction<'_> {
             DeliveryOutcome::Delivered | DeliveryOutcome::Retained(..) => false,
             DeliveryOutcome::SetAside(_) => true,
             DeliveryOutcome::PartiallyAccepted { rejected_lines, reason } => {
-                return self.settle_partially_accepted(link, rows, rejected_lines, reason);
+                return self.apply_partial_acceptance(link, rows, rejected_lines, reason);
             }
         };
 
@@ -88,11 +90,11 @@ impl SpoolTransaction<'_> {
 
         self.effects.settled_leases.push((link, rows.clone()));
         let row_count = BatchRowId::iter_range(&rows).count();
-        let mut settled_count = self.settle_rows_in_state(link, Queued, &rows, outcome)?;
+        let mut settled_count = self.apply_outcome_in_state(link, Queued, &rows, outcome)?;
 
         // The remaining rows may be retries of set-aside batches.
         if settled_count < row_count {
-            settled_count += self.settle_rows_in_state(link, SetAside, &rows, outcome)?;
+            settled_count += self.apply_outcome_in_state(link, SetAside, &rows, outcome)?;
         }
 
         let link_id = self.links[link].id;
@@ -105,14 +107,14 @@ impl SpoolTransaction<'_> {
         // A limit may have dropped the rest in the meantime.
         if settled_count < row_count {
             for id in BatchRowId::iter_range(&rows) {
-                self.settle_dropped_batch(link_id, id, !is_rejected)?;
+                self.undo_drop_if_delivered(link_id, id, !is_rejected)?;
             }
         }
         Ok(())
     }
 
     /// Settles the `rows` that are in `state` and returns their count.
-    fn settle_rows_in_state(
+    fn apply_outcome_in_state(
         &mut self,
         link: LinkIndex,
         state: BatchDeliveryState,
@@ -184,7 +186,7 @@ impl SpoolTransaction<'_> {
         reason: &str,
     ) -> Result<usize, rusqlite::Error> {
         let link_id = self.links[link].id;
-        for DeliveryGroup { origin, amount, .. } in self.list_deliveries(link_id, state, rows)? {
+        for SameEpochDeliveries { origin, amount, .. } in self.deliveries_by_epoch(link_id, state, rows)? {
             self.tallies.transfer(
                 link_id,
                 &origin,
@@ -215,8 +217,8 @@ impl SpoolTransaction<'_> {
         retention_account: Option<TallyAccount>,
     ) -> Result<(), rusqlite::Error> {
         let link_id = self.links[link].id;
-        for group in self.list_deliveries(link_id, state, rows)? {
-            let DeliveryGroup { origin, epoch, seqs, amount, first_accepted_at, .. } = group;
+        for group in self.deliveries_by_epoch(link_id, state, rows)? {
+            let SameEpochDeliveries { origin, epoch, seqs, amount, first_accepted_at, .. } = group;
             self.tallies.transfer(
                 link_id,
                 &origin,
@@ -254,7 +256,7 @@ impl SpoolTransaction<'_> {
     /// Otherwise the rejected lines become a new set-aside batch, so that delivered metrics do not fill the spool and
     /// only the missing ones are resent. That batch is not compacted, so if space is low and it would be larger than
     /// the rows that it frees, the rows are set aside instead.
-    fn settle_partially_accepted(
+    fn apply_partial_acceptance(
         &mut self,
         link: LinkIndex,
         rows: RangeInclusive<BatchRowId>,
@@ -268,19 +270,19 @@ impl SpoolTransaction<'_> {
         let is_fully_rejected = lines <= remainder.lines;
         if is_fully_rejected
             || (self.is_space_low
-                && remainder.amount().estimated_file_bytes() > self.bytes_freed_by_delivery(link, &rows)?)
+                && remainder.totals().estimated_file_bytes() > self.bytes_freed_by_delivery(link, &rows)?)
         {
             return self.end_deliveries(link, rows, &DeliveryOutcome::SetAside(reason.to_owned()));
         }
 
         // Read the deliveries before they end.
         let link_id = self.links[link].id;
-        let mut groups = self.list_deliveries(link_id, Queued, &rows)?;
-        groups.extend(self.list_deliveries(link_id, SetAside, &rows)?);
+        let mut groups = self.deliveries_by_epoch(link_id, Queued, &rows)?;
+        groups.extend(self.deliveries_by_epoch(link_id, SetAside, &rows)?);
         let BatchProvenance { hops, original_id } = batches::read_provenance(self.tx, &rows)?;
         self.end_deliveries(link, rows, &DeliveryOutcome::Delivered)?;
 
-        if let Some(DeliveryGroup { origin, .. }) = groups.first() {
+        if let Some(SameEpochDeliveries { origin, .. }) = groups.first() {
             // Subtract the remainder, because the link counts it as accepted again in the new batch.
             let correction = BatchTotals { lines: -i64::from(remainder.lines), ..BatchTotals::default() };
             self.tallies.add(link_id, origin, TallyAccount::Accepted, correction);
@@ -313,7 +315,7 @@ impl SpoolTransaction<'_> {
     ) -> Result<u64, rusqlite::Error> {
         let mut bytes = 0;
         for state in [Queued, SetAside] {
-            for group in self.list_deliveries(self.links[link].id, state, rows)? {
+            for group in self.deliveries_by_epoch(self.links[link].id, state, rows)? {
                 bytes += group.amount.estimated_file_bytes();
             }
         }

@@ -6,32 +6,32 @@ use forwarder::{Epoch, Lane, TimeRange, WallTime};
 use rusqlite::Connection;
 use topology::model::NamePattern;
 
-use super::{DeliveryGroup, SpoolTransaction};
+use super::{SameEpochDeliveries, SpoolTransaction};
 use crate::ids::BatchDeliveryState::Held;
 use crate::ids::LinkIndex;
 use crate::tables::batches::{self, BatchIdentity};
-use crate::tables::deliveries::DeliveryDetails;
-use crate::tables::held::{self, HeldLines, ReplayHistory};
-use crate::tables::names::{self, NameTables, OriginEpoch};
+use crate::tables::deliveries::DeliveryToChange;
+use crate::tables::held::{self, LinesToReplay, ReplayHistory};
+use crate::tables::names::{self, OriginEpoch, QueueAndOriginTables};
 use crate::tables::seen::SeqRecordKind;
 use crate::{CachedTableState, DropReason, GlobalBatchId, RawBatch};
 
 /// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ReplaySequence {
+pub(crate) struct ReplaySeqAllocator {
     pub(crate) epoch: Epoch,
     pub(crate) next_seq: u64,
 }
 
 /// The result of replaying a held batch.
-pub(crate) struct ReplayedBatch {
+pub(crate) struct BatchReplayOutcome {
     /// Number of lines replayed.
     pub(crate) lines: u64,
     /// Whether the held batch itself was requeued. Otherwise its lines were copied.
     pub(crate) is_in_place: bool,
 }
 
-impl ReplaySequence {
+impl ReplaySeqAllocator {
     pub(crate) fn with_random_epoch(db: &Connection) -> Result<Self, rusqlite::Error> {
         Ok(Self { epoch: names::random_epoch(db)?, next_seq: 1 })
     }
@@ -44,13 +44,13 @@ impl SpoolTransaction<'_> {
     pub(crate) fn replay_delivery(
         &mut self,
         link: LinkIndex,
-        delivery: &DeliveryDetails,
+        delivery: &DeliveryToChange,
         pattern: Option<&NamePattern>,
         is_by_spool_command: bool,
-        sequence: &mut ReplaySequence,
+        sequence: &mut ReplaySeqAllocator,
         now: WallTime,
-    ) -> Result<ReplayedBatch, rusqlite::Error> {
-        let &DeliveryDetails { link: link_id, state, batch: id, .. } = delivery;
+    ) -> Result<BatchReplayOutcome, rusqlite::Error> {
+        let &DeliveryToChange { link: link_id, state, batch: id, .. } = delivery;
         // Clear the cache, which has the old sequence numbers.
         self.effects.batches_to_cache = None;
 
@@ -62,7 +62,7 @@ impl SpoolTransaction<'_> {
             .is_none()
         {
             self.drop_corrupt_delivery(delivery, now)?;
-            return Ok(ReplayedBatch { lines: 0, is_in_place: false });
+            return Ok(BatchReplayOutcome { lines: 0, is_in_place: false });
         }
 
         let replayed_at = if is_by_spool_command {
@@ -77,7 +77,7 @@ impl SpoolTransaction<'_> {
         };
         if let Some(pattern) = pattern {
             history.copy_of = Some(id);
-            let lines = self.copy_lines(
+            let lines = self.append_replay_copy(
                 link,
                 delivery,
                 Some(pattern),
@@ -88,7 +88,7 @@ impl SpoolTransaction<'_> {
             if lines > 0 {
                 held::add_matched_pattern(self.tx, delivery, pattern)?;
             }
-            return Ok(ReplayedBatch { lines, is_in_place: false });
+            return Ok(BatchReplayOutcome { lines, is_in_place: false });
         }
 
         // A held batch counts as accepted now, so that no later hop drops it for its age. An unacknowledged batch must
@@ -101,15 +101,16 @@ impl SpoolTransaction<'_> {
         history.sent_at = Some(delivery.delivered_at.first);
 
         if held::is_used_by_other_link(self.tx, link_id, id)? {
-            let lines = self.copy_lines(link, delivery, None, accepted_at, history, sequence)?;
+            let lines = self.append_replay_copy(link, delivery, None, accepted_at, history, sequence)?;
             if lines > 0 {
                 self.remove_confirmed_delivery(link_id, state, id)?;
             }
-            return Ok(ReplayedBatch { lines, is_in_place: false });
+            return Ok(BatchReplayOutcome { lines, is_in_place: false });
         }
 
-        let Some(DeliveryGroup { amount, .. }) = self.remove_confirmed_delivery(link_id, state, id)? else {
-            return Ok(ReplayedBatch { lines: 0, is_in_place: false });
+        let Some(SameEpochDeliveries { amount, .. }) = self.remove_confirmed_delivery(link_id, state, id)?
+        else {
+            return Ok(BatchReplayOutcome { lines: 0, is_in_place: false });
         };
 
         let BatchIdentity { origin, identity_id, seq, .. } = self.allocate_replay_seq(sequence)?;
@@ -123,17 +124,18 @@ impl SpoolTransaction<'_> {
             number = GlobalBatchId { origin, epoch: sequence.epoch, seq }.to_public_string(),
             "batch replayed"
         );
-        Ok(ReplayedBatch { lines: amount.lines.unsigned_abs(), is_in_place: true })
+        Ok(BatchReplayOutcome { lines: amount.lines.unsigned_abs(), is_in_place: true })
     }
 
     /// Counts the corrupt batch of `delivery` as accepted again and then lost.
     fn drop_corrupt_delivery(
         &mut self,
-        delivery: &DeliveryDetails,
+        delivery: &DeliveryToChange,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
-        let &DeliveryDetails { link, state, batch: id, .. } = delivery;
-        let Some(DeliveryGroup { origin, amount, .. }) = self.remove_confirmed_delivery(link, state, id)?
+        let &DeliveryToChange { link, state, batch: id, .. } = delivery;
+        let Some(SameEpochDeliveries { origin, amount, .. }) =
+            self.remove_confirmed_delivery(link, state, id)?
         else {
             return Ok(());
         };
@@ -144,18 +146,18 @@ impl SpoolTransaction<'_> {
     }
 
     /// Copies the lines of `delivery` that match `pattern` into a new batch for `link`. Returns the line count.
-    fn copy_lines(
+    fn append_replay_copy(
         &mut self,
         link: LinkIndex,
-        delivery: &DeliveryDetails,
+        delivery: &DeliveryToChange,
         pattern: Option<&NamePattern>,
         accepted_at: TimeRange,
         history: ReplayHistory,
-        sequence: &mut ReplaySequence,
+        sequence: &mut ReplaySeqAllocator,
     ) -> Result<u64, rusqlite::Error> {
         let CachedTableState { names, body_readers, .. } = &mut *self.table_cache;
-        let lines = HeldLines::read(self.tx, names, &mut body_readers.general, delivery, pattern)?;
-        let Some(HeldLines { global_id, hops, batch }) = lines else {
+        let lines = LinesToReplay::read(self.tx, names, &mut body_readers.general, delivery, pattern)?;
+        let Some(LinesToReplay { global_id, hops, batch }) = lines else {
             return Ok(0);
         };
         let sealed = RawBatch { accepted_at, ..batch }.seal(self.config.link_set_index(link));
@@ -179,13 +181,13 @@ impl SpoolTransaction<'_> {
     /// Allocates the next sequence number from `sequence`, for a batch of this node in the backlog lane.
     pub(super) fn allocate_replay_seq(
         &mut self,
-        sequence: &mut ReplaySequence,
+        sequence: &mut ReplaySeqAllocator,
     ) -> Result<BatchIdentity<'static>, rusqlite::Error> {
         let OriginEpoch { origin, .. } = self
             .table_cache
             .names
             .look_up_identity(self.tx, self.table_cache.names.own_identity_ids[0])?;
-        let identity_id = NameTables::find_or_insert_identity(self.tx, &origin, sequence.epoch)?;
+        let identity_id = QueueAndOriginTables::find_or_insert_identity(self.tx, &origin, sequence.epoch)?;
 
         let seq = sequence.next_seq;
         sequence.next_seq += 1;

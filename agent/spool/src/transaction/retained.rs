@@ -5,31 +5,31 @@ use std::sync::Arc;
 
 use forwarder::WallTime;
 
-use super::{DeliveryGroup, SpoolTransaction};
+use super::{SameEpochDeliveries, SpoolTransaction};
 use crate::ids::BatchDeliveryState::Unacknowledged;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::retention::ResentBatch;
-use crate::retention::ledger::{AckDecision, AckOutcome};
+use crate::retention::ledger::{EndToEndAckDecision, EndToEndAckOutcome};
 use crate::tables::losses::{self, InputLoss};
 use crate::tables::tally::TallyAccount;
 use crate::tables::{evicted, links, runs, unacknowledged};
-use crate::{BatchTotals, DropReason, LinkConfig, SpoolLink, UnverifiedMetrics};
+use crate::{BatchTotals, DeletedUnackedMetrics, DropReason, SpoolLink, SpoolLinkConfig};
 
 impl<'a> SpoolTransaction<'a> {
     /// Writes the next `decisions` of the ledgers. Skips batches that a command has requeued in the meantime.
     pub(crate) fn apply_ack_decisions(
         &mut self,
-        decisions: &[(LinkRowId, AckDecision)],
+        decisions: &[(LinkRowId, EndToEndAckDecision)],
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let mut delivered_ids = Vec::new();
         for &(link, ref decision) in decisions {
-            let outcome = self.resolve_ack_outcome(link, decision)?;
+            let outcome = self.hand_over_if_unawaited(link, decision)?;
 
             for batch in unacknowledged::find_by_send_seq(self.tx, link, &decision.rows, decision.send_seq)? {
                 tracing::debug!(batch = %batch.id, link = self.link_name(link), ?outcome, "retention ended");
-                if outcome == AckOutcome::Acknowledged {
-                    self.finish_delivery(link, batch.id, now)?;
+                if outcome == EndToEndAckOutcome::Acknowledged {
+                    self.hold_or_remove_acked(link, batch.id, now)?;
                     delivered_ids.push(batch.id);
                 } else {
                     let lines = self.requeue_unacknowledged(link, batch.id)?;
@@ -54,23 +54,23 @@ impl<'a> SpoolTransaction<'a> {
 
     /// A link that has switched to `acks: broker` hands its messages over to the readers, which verify them from the
     /// link's watermarks. All other outcomes stand.
-    fn resolve_ack_outcome(
+    fn hand_over_if_unawaited(
         &mut self,
         link: LinkRowId,
-        decision: &AckDecision,
-    ) -> Result<AckOutcome, rusqlite::Error> {
-        if decision.outcome == AckOutcome::Unawaited
-            && let Some(LinkConfig { broker_queue: Some(queue), .. }) = self.link_config(link)
+        decision: &EndToEndAckDecision,
+    ) -> Result<EndToEndAckOutcome, rusqlite::Error> {
+        if decision.outcome == EndToEndAckOutcome::Unawaited
+            && let Some(SpoolLinkConfig { broker_queue: Some(queue), .. }) = self.link_config(link)
             && runs::was_sent_to(self.tx, decision.send_seq.run, queue)?
         {
             self.record_confirmed_send_seq(queue, decision.send_seq);
-            return Ok(AckOutcome::Acknowledged);
+            return Ok(EndToEndAckOutcome::Acknowledged);
         }
         Ok(decision.outcome)
     }
 
     /// Holds or removes an acknowledged delivery. A removed link holds it, and its stored `hold` decides for how long.
-    fn finish_delivery(
+    fn hold_or_remove_acked(
         &mut self,
         link: LinkRowId,
         id: BatchRowId,
@@ -78,10 +78,12 @@ impl<'a> SpoolTransaction<'a> {
     ) -> Result<(), rusqlite::Error> {
         if self.link_config(link).is_some_and(|config| config.hold.is_none()) {
             self.remove_confirmed_delivery(link, Unacknowledged, id)?;
-            return links::record_purge(self.tx, link, now);
+            return links::advance_replay_horizon(self.tx, link, now);
         }
 
-        for DeliveryGroup { origin, amount, .. } in self.list_deliveries(link, Unacknowledged, &(id..=id))? {
+        for SameEpochDeliveries { origin, amount, .. } in
+            self.deliveries_by_epoch(link, Unacknowledged, &(id..=id))?
+        {
             self.tallies
                 .transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Held, amount);
         }
@@ -95,7 +97,9 @@ impl<'a> SpoolTransaction<'a> {
         link: LinkRowId,
         id: BatchRowId,
     ) -> Result<i64, rusqlite::Error> {
-        let Some(DeliveryGroup { origin, amount, .. }) = self.find_delivery(link, Unacknowledged, id)? else {
+        let Some(SameEpochDeliveries { origin, amount, .. }) =
+            self.find_delivery(link, Unacknowledged, id)?
+        else {
             return Ok(0);
         };
 
@@ -114,8 +118,8 @@ impl<'a> SpoolTransaction<'a> {
     fn resolve_tombstones(
         &mut self,
         link: LinkRowId,
-        decision: &AckDecision,
-        outcome: AckOutcome,
+        decision: &EndToEndAckDecision,
+        outcome: EndToEndAckOutcome,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         // There is rarely a tombstone, and a lookup is much cheaper than a deletion.
@@ -128,20 +132,20 @@ impl<'a> SpoolTransaction<'a> {
             self.tallies.add(link, &Arc::default(), TallyAccount::Evicted, change);
 
             match outcome {
-                AckOutcome::Acknowledged => links::record_purge(self.tx, link, now)?,
-                AckOutcome::Lost => {
+                EndToEndAckOutcome::Acknowledged => links::advance_replay_horizon(self.tx, link, now)?,
+                EndToEndAckOutcome::Lost => {
                     let lines = metrics.lines.unsigned_abs();
                     let loss = InputLoss {
                         reason: DropReason::AtBroker,
                         lines,
                         arrived_at: metrics.accepted_at,
                     };
-                    self.record_loss_at(&loss, self.config.node.as_str().into(), now)?;
+                    self.record_loss_for_origin(&loss, self.config.node.as_str().into(), now)?;
                 }
-                AckOutcome::Unreported | AckOutcome::Unawaited => losses::record_unverified(
+                EndToEndAckOutcome::Unreported | EndToEndAckOutcome::Unawaited => losses::record_unverified(
                     self.tx,
                     link,
-                    UnverifiedMetrics { deleted_at: now, ..metrics },
+                    DeletedUnackedMetrics { deleted_at: now, ..metrics },
                 )?,
             }
         }
@@ -149,7 +153,7 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// `None` if the link is no longer in the topology.
-    fn link_config(&self, link: LinkRowId) -> Option<&'a LinkConfig> {
+    fn link_config(&self, link: LinkRowId) -> Option<&'a SpoolLinkConfig> {
         let index = SpoolLink::index_of(self.links, link)?;
         Some(&self.config.links[index])
     }

@@ -10,7 +10,7 @@ use forwarder::{Lane, TimeRange, WallTime, remote_write};
 use topology::exporter_label;
 use topology::model::{HashRing, RingShard, ShardMask};
 
-use super::{DeliveryGroup, ReplaySequence, SpoolTransaction};
+use super::{ReplaySeqAllocator, SameEpochDeliveries, SpoolTransaction};
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::deliveries;
 use crate::tables::seen::SeqRecordKind;
@@ -77,7 +77,7 @@ impl SpoolTransaction<'_> {
         state: BatchDeliveryState,
         batches: &[(BatchRowId, TimeRange)],
         shards: &[LinkIndex],
-        sequence: &mut ReplaySequence,
+        sequence: &mut ReplaySeqAllocator,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let config = self.config;
@@ -93,7 +93,7 @@ impl SpoolTransaction<'_> {
                 continue;
             };
 
-            if let Some(DeliveryGroup { epoch, seqs, .. }) = self.withdraw_delivery(from, state, id)? {
+            if let Some(SameEpochDeliveries { epoch, seqs, .. }) = self.withdraw_delivery(from, state, id)? {
                 self.seq_records.add(SeqRecordKind::Renumbered, epoch, seqs);
                 tracing::debug!(batch = %id, link = self.link_name(from), "batch moved into a ring");
             }

@@ -11,14 +11,14 @@ use crate::tables::seen::{SeqRecordKind, SeqRecordStore};
 /// The sequence numbers that a transaction adds to [`SeqRecordStore`], by record and epoch.
 #[derive(Debug, Default)]
 pub(super) struct PendingSeqRecords {
-    numbers: BTreeMap<(String, Epoch), PendingSeqs>,
+    numbers: BTreeMap<(String, Epoch), SeqsToRecord>,
     /// The batches that a consumer has written. Their checksums are recorded too.
     pub(super) written_batches: Vec<subscription::DedupKey>,
 }
 
 /// The new sequence numbers of one record and epoch.
 #[derive(Debug, Default)]
-struct PendingSeqs {
+struct SeqsToRecord {
     seqs: Vec<u64>,
     accepted_at: Option<TimeRange>,
 }
@@ -64,7 +64,7 @@ impl PendingSeqRecords {
         // Write the records that have a source first, because only they can create an epoch.
         records.sort_by_key(|((record, _), _)| SeqRecordKind::source_name(record).is_none());
 
-        for ((record, epoch), PendingSeqs { seqs, accepted_at }) in records {
+        for ((record, epoch), SeqsToRecord { seqs, accepted_at }) in records {
             seqs.sort_unstable();
             seen.add_seqs(tx, record, *epoch, seqs, *accepted_at)?;
         }

@@ -43,7 +43,7 @@ enum AuditRecordCategory {
 
 /// The records of a whole mesh. Batches keep moving during an audit, so each agent is queried twice: the batches sent
 /// according to the first responses are compared with the batches accepted according to the second.
-pub(super) struct AuditComparison<'a> {
+pub(super) struct MeshAuditReconciler<'a> {
     paths: LinkGraph<'a>,
     /// The nodes that fetch from each broker.
     readers_by_broker: HashMap<&'a str, BTreeSet<&'a str>>,
@@ -53,16 +53,16 @@ pub(super) struct AuditComparison<'a> {
 
 /// An agent's second response. Its records are merged once and shared by all links that lead to it.
 struct ReceiverAuditRecords<'a> {
-    records: &'a AuditRecords,
+    audit: &'a AuditRecords,
     accepted: SeqRangeSet,
     /// Sequence numbers that may have been evicted from its records of accepted batches.
     evicted: SeqRangeSet,
 }
 
-/// A per-agent cache of `LinkGraph::complete_origins`.
+/// A per-agent cache of `LinkGraph::origins_with_gapless_sequence`.
 type CompleteOriginsCache = HashMap<String, HashSet<String>>;
 
-impl<'a> AuditComparison<'a> {
+impl<'a> MeshAuditReconciler<'a> {
     pub(super) fn new(
         mesh: &'a Mesh,
         sender_records: &'a AuditRecordsByNode,
@@ -89,9 +89,9 @@ impl<'a> AuditComparison<'a> {
         let mut receivers = HashMap::new();
         for (name, audit) in receiver_records {
             let receiver = ReceiverAuditRecords {
-                records: audit,
-                accepted: collect_seqs(records_in_category(audit, AuditRecordCategory::Received)),
-                evicted: collect_seqs(evicted_records(audit, AuditRecordCategory::Received)),
+                audit,
+                accepted: union_of_seq_records(records_in_category(audit, AuditRecordCategory::Received)),
+                evicted: union_of_seq_records(evicted_records(audit, AuditRecordCategory::Received)),
             };
             receivers.insert(name.as_str(), receiver);
         }
@@ -147,7 +147,7 @@ impl<'a> AuditComparison<'a> {
 
     /// Compares the batches that the next hops `to` confirmed with the batches that they recorded as accepted.
     fn audit_link(&self, agent: &str, to: &str, audit: &AuditRecords) -> AuditFinding {
-        let confirmed = collect_seqs(audit.records.get(&SeqRecordKind::ConfirmedBy(to).to_string()));
+        let confirmed = union_of_seq_records(audit.records.get(&SeqRecordKind::ConfirmedBy(to).to_string()));
         let mut finding = AuditFinding {
             agent: agent.to_owned(),
             to: Some(to.to_owned()),
@@ -204,7 +204,7 @@ impl<'a> AuditComparison<'a> {
             (&finding.not_provable, reason),
             (&finding.unexplained, "UNEXPLAINED"),
         ];
-        finding.summary += &format_breakdown(&parts);
+        finding.summary += &format_batch_count_breakdown(&parts);
         finding
     }
 
@@ -276,13 +276,13 @@ impl<'a> AuditComparison<'a> {
             let Some(receiver) = self.receivers.get(to.as_str()) else {
                 continue;
             };
-            let accepted = collect_seqs(receiver.records.records.get(&agent.name));
+            let accepted = union_of_seq_records(receiver.audit.records.get(&agent.name));
 
             let mut missing = accepted.gaps();
             if !missing.is_empty() {
                 let origins = complete_origins
                     .entry(to.clone())
-                    .or_insert_with(|| self.paths.complete_origins(&to).into_iter().collect());
+                    .or_insert_with(|| self.paths.origins_with_gapless_sequence(&to).into_iter().collect());
                 if !origins.contains(&agent.name) {
                     // The batches in the gaps may have taken another route.
                     missing = SeqRangeSet::default();
@@ -292,7 +292,11 @@ impl<'a> AuditComparison<'a> {
             let parts = [(&accepted, "accepted"), (&missing, "missing (may still be queued)")];
             findings.push(AuditFinding {
                 agent: agent.name.clone(),
-                summary: format!("`{}` cannot be reached{}", agent.name, format_breakdown(&parts)),
+                summary: format!(
+                    "`{}` cannot be reached{}",
+                    agent.name,
+                    format_batch_count_breakdown(&parts)
+                ),
                 to: Some(to),
                 not_provable: missing,
                 ..AuditFinding::default()
@@ -323,26 +327,26 @@ fn seqs_in_evicted_epochs(
         let origin = origins.get(epoch).map(String::as_str);
         receivers
             .iter()
-            .filter_map(|receiver| receiver.records.evicted_until(epoch, origin))
+            .filter_map(|receiver| receiver.audit.evicted_until(epoch, origin))
             .any(|evicted_until| evicted_until >= earliest)
     })
 }
 
 /// Checks that every batch that an agent accepted has a known outcome.
 fn audit_agent(name: &str, audit: &AuditRecords) -> AuditFinding {
-    let received = collect_seqs(records_in_category(audit, AuditRecordCategory::Received));
-    let numbered = collect_seqs(records_in_category(audit, AuditRecordCategory::Numbered));
-    let departed = collect_seqs(records_in_category(audit, AuditRecordCategory::Departed));
-    let in_spool = collect_seqs([&audit.kept]);
+    let received = union_of_seq_records(records_in_category(audit, AuditRecordCategory::Received));
+    let numbered = union_of_seq_records(records_in_category(audit, AuditRecordCategory::Numbered));
+    let departed = union_of_seq_records(records_in_category(audit, AuditRecordCategory::Departed));
+    let in_spool = union_of_seq_records([&audit.kept]);
     // A batch can stay queued after its epoch has been evicted from the records.
     let accepted = received.union(&numbered).union(&in_spool);
 
-    let dropped = collect_seqs(
+    let dropped = union_of_seq_records(
         [SeqRecordKind::Dropped, SeqRecordKind::Lost]
             .iter()
             .filter_map(|record| audit.records.get(&record.to_string())),
     );
-    let renumbered = collect_seqs(audit.records.get(&SeqRecordKind::Renumbered.to_string()));
+    let renumbered = union_of_seq_records(audit.records.get(&SeqRecordKind::Renumbered.to_string()));
     let merged = numbered.intersection(&renumbered).difference(&dropped);
     let forwarded = accepted
         .intersection(&departed)
@@ -354,7 +358,7 @@ fn audit_agent(name: &str, audit: &AuditRecords) -> AuditFinding {
     let (reason, unprovable) = if audit.is_salvaging {
         ("not provable until its corrupt spool is salvaged", missing.clone())
     } else {
-        ("no longer provable", collect_seqs(evicted_records(audit, AuditRecordCategory::Departed)))
+        ("no longer provable", union_of_seq_records(evicted_records(audit, AuditRecordCategory::Departed)))
     };
     let not_provable = missing.intersection(&unprovable);
     let unexplained = missing.difference(&unprovable);
@@ -367,7 +371,8 @@ fn audit_agent(name: &str, audit: &AuditRecords) -> AuditFinding {
         (&not_provable, reason),
         (&unexplained, "UNEXPLAINED"),
     ];
-    let summary = format!("{} accepted{}", format_batch_count(accepted.count()), format_breakdown(&parts));
+    let summary =
+        format!("{} accepted{}", format_batch_count(accepted.count()), format_batch_count_breakdown(&parts));
     AuditFinding {
         agent: name.to_owned(),
         to: None,
@@ -393,7 +398,7 @@ pub(super) fn origins_by_epoch<'a>(
 }
 
 /// Returns the union of the sequence numbers in `records`.
-fn collect_seqs<'a>(records: impl IntoIterator<Item = &'a SeqsByEpoch>) -> SeqRangeSet {
+fn union_of_seq_records<'a>(records: impl IntoIterator<Item = &'a SeqsByEpoch>) -> SeqRangeSet {
     let ranges = |chunks: &[SeqChunks]| chunks.iter().flat_map(SeqChunks::ranges).collect();
     records
         .into_iter()
@@ -402,7 +407,7 @@ fn collect_seqs<'a>(records: impl IntoIterator<Item = &'a SeqsByEpoch>) -> SeqRa
         .collect()
 }
 
-fn record_category(record: &str) -> Option<AuditRecordCategory> {
+fn audit_record_category(record: &str) -> Option<AuditRecordCategory> {
     match SeqRecordKind::parse(record) {
         SeqRecordKind::EvictedFrom(_) => None,
         SeqRecordKind::NumberedBy(_) => Some(AuditRecordCategory::Numbered),
@@ -421,7 +426,7 @@ fn records_in_category(
     audit
         .records
         .iter()
-        .filter(move |(record, _)| record_category(record) == Some(wanted_kind))
+        .filter(move |(record, _)| audit_record_category(record) == Some(wanted_kind))
         .map(|(_, numbers)| numbers)
 }
 
@@ -432,7 +437,7 @@ fn evicted_records(
 ) -> impl Iterator<Item = &SeqsByEpoch> {
     let is_wanted = move |record: &str| match SeqRecordKind::parse(record) {
         SeqRecordKind::EvictedFrom(original) => {
-            original.is_empty() || record_category(original) == Some(wanted_kind)
+            original.is_empty() || audit_record_category(original) == Some(wanted_kind)
         }
         _ => false,
     };
@@ -452,7 +457,7 @@ fn format_batch_count(count: u64) -> String {
 }
 
 /// Formats counts as in `: 4,990 accepted, 10 UNEXPLAINED`, omitting empty sets.
-fn format_breakdown(parts: &[(&SeqRangeSet, &str)]) -> String {
+fn format_batch_count_breakdown(parts: &[(&SeqRangeSet, &str)]) -> String {
     let counts: Vec<String> = parts
         .iter()
         .filter(|(numbers, _)| !numbers.is_empty())

@@ -9,8 +9,8 @@ use std::io::{self, Write};
 use anyhow::{Context, Result, bail};
 use tokio_util::sync::CancellationToken;
 
-use self::terminal::{KeyCommand, RawTerminal};
-use self::view::DemoView;
+use self::terminal::{DemoKeyboardCommand, RawTerminal};
+use self::view::DemoScreenState;
 use crate::cli::status::screen::OutputScreen;
 use crate::demo::log_tail::LogTail;
 use crate::demo::outcome::DemoOutcome;
@@ -42,7 +42,8 @@ async fn run_event_loop(
     let DemoControls { link, snapshots, stop_producers, .. } = controls;
     let terminal = RawTerminal::open()?;
     let mut keys = terminal.spawn_key_reader().context("cannot read the keyboard")?;
-    let mut view = DemoView::new(rate, controls.us_http_address, snapshots.borrow_and_update().clone());
+    let mut view =
+        DemoScreenState::new(rate, controls.us_http_address, snapshots.borrow_and_update().clone());
 
     while !(view.is_finishing && view.latest_snapshot().is_finished()) {
         // The window may have been resized.
@@ -56,17 +57,17 @@ async fn run_event_loop(
                 continue;
             }
             Some(command) = keys.recv() => command?,
-            () = quit.cancelled(), if !view.is_finishing => KeyCommand::Quit,
+            () = quit.cancelled(), if !view.is_finishing => DemoKeyboardCommand::Quit,
         };
 
         match command {
-            KeyCommand::ToggleLink if link.is_cut() || view.is_finishing => link.end_outage(),
-            KeyCommand::ToggleLink => link.start_outage(),
-            KeyCommand::Quit if view.is_finishing => {
+            DemoKeyboardCommand::ToggleLink if link.is_cut() || view.is_finishing => link.end_outage(),
+            DemoKeyboardCommand::ToggleLink => link.start_outage(),
+            DemoKeyboardCommand::Quit if view.is_finishing => {
                 bail!("stopped before all metrics had arrived, so there is no result")
             }
             // Stop the producers and restore the link so that the metrics in transit can arrive.
-            KeyCommand::Quit => {
+            DemoKeyboardCommand::Quit => {
                 view.is_finishing = true;
                 stop_producers.cancel();
                 link.end_outage();

@@ -21,7 +21,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// An open session.
 #[derive(Debug)]
-pub(super) struct ProducerSession {
+pub(super) struct EmitStompSession {
     connection: StompClientConnection<TcpOrTlsStream>,
     endpoint: Endpoint,
     destination: String,
@@ -38,7 +38,7 @@ pub(super) struct ProducerSession {
     pub(super) rejected_lines: u64,
 }
 
-impl ProducerSession {
+impl EmitStompSession {
     /// Connects to the first endpoint of `upstream`. `timeout` is the timeout for connecting and for each receipt.
     pub(super) async fn connect(
         upstream: &StompUpstream,
@@ -52,7 +52,7 @@ impl ProducerSession {
         };
         let connection = stomp::connect(upstream, None, &settings)
             .await
-            .map_err(|error| anyhow!("{error}{}", remedy(&error)))?;
+            .map_err(|error| anyhow!("{error}{}", connect_error_remedy(&error)))?;
 
         Ok(Self {
             connection,
@@ -73,19 +73,19 @@ impl ProducerSession {
     }
 
     /// Queues LF-terminated `lines`, split into SEND frames no larger than a batch.
-    pub(super) fn send(&mut self, mut lines: &[u8]) {
+    pub(super) fn queue_lines(&mut self, mut lines: &[u8]) {
         while !lines.is_empty() {
             // A line is far shorter than a batch, so this chunk contains an LF.
             let chunk = &lines[..lines.len().min(MAX_BATCH_RAW_BYTES)];
             let frame_length = memrchr(b'\n', chunk).map_or(lines.len(), |lf| lf + 1);
 
             let (frame_lines, rest) = lines.split_at(frame_length);
-            self.send_frame(frame_lines);
+            self.queue_send_frame(frame_lines);
             lines = rest;
         }
     }
 
-    fn send_frame(&mut self, lines: &[u8]) {
+    fn queue_send_frame(&mut self, lines: &[u8]) {
         self.last_receipt_id += 1;
         if self.in_flight.is_empty() {
             self.waiting_since = Instant::now();
@@ -148,7 +148,7 @@ impl ProducerSession {
     }
 }
 
-fn remedy(error: &StompConnectError) -> &'static str {
+fn connect_error_remedy(error: &StompConnectError) -> &'static str {
     match error {
         StompConnectError::AllEndpointsFailed { failures }
             if failures

@@ -11,7 +11,7 @@ use line::{RejectedLine, RejectionReason, ValidatedLines};
 use tokio::sync::mpsc;
 use topology::text::EscapedBytes;
 
-use crate::cli::emit::producer::ProducerSession;
+use crate::cli::emit::producer::EmitStompSession;
 
 /// Read buffer size.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
@@ -24,7 +24,7 @@ const FIELDS_WITH_TIMESTAMP: usize = 3;
 
 /// Counts of the lines read, accepted and rejected.
 #[derive(Debug, Default)]
-pub(super) struct LineCounts {
+pub(super) struct EmittedLineCounts {
     read: u64,
     accepted: u64,
     /// Lines that passed local validation but were rejected by the agent.
@@ -37,18 +37,18 @@ pub(super) struct LineCounts {
 /// Sends all lines of `input`, prepending `prefix` to each name. Returns `Ok` if all were accepted, ignoring lines with
 /// the value `nan`. If the session closes early, unacknowledged lines may still have been accepted.
 pub(super) async fn stream_lines(
-    mut producer: ProducerSession,
+    mut producer: EmitStompSession,
     prefix: Option<&str>,
     clock: &Clock,
     input: impl Read + Send + 'static,
-) -> Result<LineCounts> {
+) -> Result<EmittedLineCounts> {
     let (chunk_sender, mut chunks) = mpsc::channel(MAX_QUEUED_READS);
     // Use a detached thread: a runtime may join its own threads at shutdown, and this one can block on input.
     std::thread::spawn(move || read_chunks(input, &chunk_sender));
 
-    let mut sender = LineSender { prefix, ..LineSender::default() };
+    let mut sender = StdinLineSender { prefix, ..StdinLineSender::default() };
     let result = sender.send_all(&mut chunks, &mut producer, clock).await;
-    let counts = LineCounts {
+    let counts = EmittedLineCounts {
         accepted: producer.accepted_lines,
         rejected_by_agent: producer.rejected_lines,
         ..sender.counts
@@ -80,20 +80,20 @@ fn read_chunks(mut input: impl Read, chunks: &mpsc::Sender<io::Result<Vec<u8>>>)
 
 /// Splits the input into lines, validates them and sends them.
 #[derive(Default)]
-struct LineSender<'a> {
+struct StdinLineSender<'a> {
     prefix: Option<&'a str>,
     partial_line: PartialLine,
     /// Whether the last whole line had a timestamp.
     has_timestamps: bool,
-    counts: LineCounts,
+    counts: EmittedLineCounts,
 }
 
-impl LineSender<'_> {
+impl StdinLineSender<'_> {
     /// Sends the lines from `chunks`. If the input fails, the lines before the error still get their receipts.
     async fn send_all(
         &mut self,
         chunks: &mut mpsc::Receiver<io::Result<Vec<u8>>>,
-        producer: &mut ProducerSession,
+        producer: &mut EmitStompSession,
         clock: &Clock,
     ) -> Result<()> {
         let input_result = loop {
@@ -113,7 +113,7 @@ impl LineSender<'_> {
     }
 
     /// Sends the lines that `chunk` completes.
-    fn send_chunk(&mut self, chunk: &[u8], producer: &mut ProducerSession, clock: &Clock) {
+    fn send_chunk(&mut self, chunk: &[u8], producer: &mut EmitStompSession, clock: &Clock) {
         let now_seconds = clock.now_seconds();
         let mut bytes = Vec::new();
         self.partial_line.move_into(&mut bytes);
@@ -133,9 +133,9 @@ impl LineSender<'_> {
     }
 
     /// Sends the partial line that remains at the end of the input.
-    fn send_last_line(&mut self, producer: &mut ProducerSession, clock: &Clock) {
+    fn send_last_line(&mut self, producer: &mut EmitStompSession, clock: &Clock) {
         let now_seconds = clock.now_seconds();
-        let last_line = self.partial_line.finish();
+        let last_line = self.partial_line.take_unterminated_line();
 
         // The last line needs no LF, but counts as truncated if it has no timestamp and the previous line had one.
         let mut validated = ValidatedLines::default();
@@ -151,18 +151,18 @@ impl LineSender<'_> {
     fn send_validated(
         &mut self,
         mut validated: ValidatedLines,
-        producer: &mut ProducerSession,
+        producer: &mut EmitStompSession,
         now_seconds: i64,
     ) {
         self.counts.read += validated.line_count();
         self.counts.record_rejections(&validated);
 
         if let Some(prefix) = self.prefix {
-            validated = prefix_lines(prefix, &validated.lines, now_seconds);
+            validated = prefix_lines(prefix, &validated.text, now_seconds);
             self.counts.record_rejections(&validated);
         }
 
-        producer.send(&validated.lines);
+        producer.queue_lines(&validated.text);
     }
 }
 
@@ -180,7 +180,7 @@ fn prefix_lines(prefix: &str, lines: &[u8], now_seconds: i64) -> ValidatedLines 
     validated
 }
 
-impl LineCounts {
+impl EmittedLineCounts {
     /// The number of lines with the value `nan`, which do not count as an error.
     fn nan_lines(&self) -> u64 {
         self.rejected_locally[RejectionReason::Nan as usize]
@@ -201,7 +201,7 @@ impl LineCounts {
     }
 }
 
-impl fmt::Display for LineCounts {
+impl fmt::Display for EmittedLineCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "accepted {} of {}", self.accepted, self.read)?;
         if self.nan_lines() > 0 {

@@ -33,13 +33,13 @@ pub(super) fn parse_log_filter(text: &str) -> Option<EnvFilter> {
     // Of two directives for one target, the later wins, so the user's own go last.
     let mut filter = text.to_owned();
     for (released, current) in MOVED_TARGETS {
-        filter = translate_directives(&filter, released, current) + &filter;
+        filter = directives_for_moved_module(&filter, released, current) + &filter;
     }
     EnvFilter::try_new(filter).ok()
 }
 
 /// Returns the directives that make `filter` treat the module `current` like `released`. Each ends with a comma.
-fn translate_directives(filter: &str, released: &str, current: &str) -> String {
+fn directives_for_moved_module(filter: &str, released: &str, current: &str) -> String {
     let mut directives: Vec<(&str, &str)> = filter
         .split(',')
         .filter_map(|directive| directive.trim().split_once('='))

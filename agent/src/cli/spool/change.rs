@@ -17,7 +17,7 @@ use forwarder::Clock;
 use forwarder::humanize::format_thousands;
 use rustix::process::geteuid;
 use spool::{
-    AffectedBatches, BatchSelection, ChangeAction, ReadOnlySpool, Spool, SpoolChange, SpoolHandle,
+    BatchSelection, ChangedBatchTotals, ReadOnlySpool, Spool, SpoolChange, SpoolChangeAction, SpoolHandle,
     SpoolOpenError, is_spool_locked,
 };
 use tokio::runtime::Builder;
@@ -27,7 +27,7 @@ use crate::cli::CliError;
 use crate::cli::control::query_agent;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
-use crate::cli::spool::SpoolArguments;
+use crate::cli::spool::SpoolDirArgument;
 use crate::metrics::NodeMetrics;
 use crate::node::control::ControlRequest;
 use crate::status::losses::format_time_range;
@@ -43,9 +43,9 @@ pub(super) enum SpoolChangeMatch {
 }
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct MoveArguments {
+pub(in crate::cli) struct SpoolMoveArguments {
     #[command(flatten)]
-    spool: SpoolArguments,
+    spool: SpoolDirArgument,
     /// The source link
     #[arg(long, value_name = "LINK")]
     from: String,
@@ -58,9 +58,9 @@ pub(in crate::cli) struct MoveArguments {
 }
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct RetryArguments {
+pub(in crate::cli) struct SpoolRetryArguments {
     #[command(flatten)]
-    spool: SpoolArguments,
+    spool: SpoolDirArgument,
     /// Retry only batches for this link
     #[arg(long)]
     link: Option<String>,
@@ -73,9 +73,9 @@ pub(in crate::cli) struct RetryArguments {
 }
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct DiscardArguments {
+pub(in crate::cli) struct SpoolDiscardArguments {
     #[command(flatten)]
-    spool: SpoolArguments,
+    spool: SpoolDirArgument,
     /// Discard queued and unacknowledged batches instead of set-aside batches
     #[arg(long)]
     waiting: bool,
@@ -90,7 +90,7 @@ pub(in crate::cli) struct DiscardArguments {
     dry_run: bool,
 }
 
-impl MoveArguments {
+impl SpoolMoveArguments {
     pub(super) fn run(&self) -> Result<(), CliError> {
         let selection = BatchSelection {
             link: Some(self.from.clone()),
@@ -100,15 +100,15 @@ impl MoveArguments {
             ..BatchSelection::default()
         };
         let preview_suffix = format!("to be moved to link {}", self.to);
-        let action = ChangeAction::MoveTo(self.to.clone());
+        let action = SpoolChangeAction::MoveTo(self.to.clone());
         let change = SpoolChange { selection, action, is_dry_run: self.dry_run };
 
-        run_change(&self.spool, &change, &preview_suffix)?;
-        Ok(ensure_none_evicted(&self.spool.dir, Some(&self.from))?)
+        run_spool_change_command(&self.spool, &change, &preview_suffix)?;
+        Ok(ensure_no_unacked_evicted(&self.spool.dir, Some(&self.from))?)
     }
 }
 
-impl RetryArguments {
+impl SpoolRetryArguments {
     pub(in crate::cli) fn run(&self) -> Result<(), CliError> {
         if self.unacknowledged {
             self.requeue_unacknowledged()
@@ -123,12 +123,12 @@ impl RetryArguments {
         let selection = BatchSelection { link: self.link.clone(), ..BatchSelection::default() };
         let change = SpoolChange {
             selection,
-            action: ChangeAction::Requeue,
+            action: SpoolChangeAction::RequeueUnacknowledged,
             is_dry_run: self.dry_run,
         };
 
-        run_change(&self.spool, &change, "to be queued again")?;
-        Ok(ensure_none_evicted(&self.spool.dir, self.link.as_deref())?)
+        run_spool_change_command(&self.spool, &change, "to be queued again")?;
+        Ok(ensure_no_unacked_evicted(&self.spool.dir, self.link.as_deref())?)
     }
 
     /// Sends the batches again that were set aside because the next hop rejected them.
@@ -140,14 +140,14 @@ impl RetryArguments {
         };
         let change = SpoolChange {
             selection,
-            action: ChangeAction::Retry,
+            action: SpoolChangeAction::RetrySetAside,
             is_dry_run: self.dry_run,
         };
-        run_change(&self.spool, &change, "to be retried")
+        run_spool_change_command(&self.spool, &change, "to be retried")
     }
 }
 
-impl DiscardArguments {
+impl SpoolDiscardArguments {
     pub(super) fn run(&self) -> Result<(), CliError> {
         let selection = BatchSelection {
             link: self.link.clone(),
@@ -158,15 +158,15 @@ impl DiscardArguments {
         };
         let change = SpoolChange {
             selection,
-            action: ChangeAction::Discard,
+            action: SpoolChangeAction::Discard,
             is_dry_run: self.dry_run,
         };
-        run_change(&self.spool, &change, "to be discarded")
+        run_spool_change_command(&self.spool, &change, "to be discarded")
     }
 }
 
 /// Fails if `link`, or any link, has unacknowledged metrics that a command could not include because they were evicted.
-pub(super) fn ensure_none_evicted(dir: &Path, link: Option<&str>) -> Result<()> {
+pub(super) fn ensure_no_unacked_evicted(dir: &Path, link: Option<&str>) -> Result<()> {
     // The batches of a damaged spool may be readable although its counters are not.
     for report in ReadOnlySpool::open(dir)?.link_reports().unwrap_or_default() {
         if report.evicted_lines > 0 && link.is_none_or(|name| name == report.name) {
@@ -185,10 +185,10 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
     if is_spool_locked(dir).unwrap_or(false) {
         bail!("the node that owns {} is running: stop it first", dir.display());
     }
-    ensure_same_user(dir)?;
+    ensure_user_owns_spool(dir)?;
 
     let any_link = None;
-    if let Err(warning) = ensure_none_evicted(dir, any_link) {
+    if let Err(warning) = ensure_no_unacked_evicted(dir, any_link) {
         writeln!(PipeTolerantWriter(io::stderr()), "warning: {warning}. They stay listed as unverified")?;
     }
 
@@ -205,7 +205,11 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
 }
 
 /// Previews and applies `change`, or prints that it affects no batches.
-fn run_change(spool: &SpoolArguments, change: &SpoolChange, preview_suffix: &str) -> Result<(), CliError> {
+fn run_spool_change_command(
+    spool: &SpoolDirArgument,
+    change: &SpoolChange,
+    preview_suffix: &str,
+) -> Result<(), CliError> {
     let change_match = preview_and_apply(spool, change, preview_suffix)?;
     if change_match == SpoolChangeMatch::NoBatches {
         writeln!(PipeTolerantWriter(io::stdout()), "there is nothing to change")?;
@@ -217,11 +221,11 @@ fn run_change(spool: &SpoolArguments, change: &SpoolChange, preview_suffix: &str
 ///
 /// The preview has one line per link. Each ends with `preview_suffix`, such as "to be discarded".
 pub(super) fn preview_and_apply(
-    spool: &SpoolArguments,
+    spool: &SpoolDirArgument,
     change: &SpoolChange,
     preview_suffix: &str,
 ) -> Result<SpoolChangeMatch> {
-    let plan = submit_change(&spool.dir, &SpoolChange { is_dry_run: true, ..change.clone() })?;
+    let plan = apply_via_agent_or_directly(&spool.dir, &SpoolChange { is_dry_run: true, ..change.clone() })?;
     let mut out = PipeTolerantWriter(io::stdout().lock());
     if plan.is_empty() {
         return Ok(SpoolChangeMatch::NoBatches);
@@ -238,7 +242,7 @@ pub(super) fn preview_and_apply(
     let lines = apply_until_complete(&spool.dir, change, &mut out)?;
     let planned_lines: u64 = plan.iter().map(|affected| affected.lines).sum();
     // Only a replay must match its preview. The other changes select from a backlog, which may drain in the meantime.
-    if matches!(change.action, ChangeAction::Replay { .. }) && lines < planned_lines {
+    if matches!(change.action, SpoolChangeAction::Replay { .. }) && lines < planned_lines {
         bail!(
             "only {} of {} metrics were replayed. The rest were corrupt, expired, or evicted to free space for \
              new metrics; check `packetboat outages`, the link's `hold` and the spool's `max_size`",
@@ -256,7 +260,7 @@ fn apply_until_complete(dir: &Path, change: &SpoolChange, out: &mut impl Write) 
     let mut lines = 0;
     let mut has_waited = false;
     loop {
-        let links = submit_change(dir, change)?;
+        let links = apply_via_agent_or_directly(dir, change)?;
         lines += links.iter().map(|link| link.lines).sum::<u64>();
         if !links.iter().any(|link| link.is_unfinished) {
             return Ok(lines);
@@ -273,8 +277,8 @@ fn apply_until_complete(dir: &Path, change: &SpoolChange, out: &mut impl Write) 
     }
 }
 
-fn describe_batches(affected: &AffectedBatches) -> String {
-    let AffectedBatches {
+fn describe_batches(affected: &ChangedBatchTotals) -> String {
+    let ChangedBatchTotals {
         link, batches, lines, accepted_first_ms, accepted_last_ms, ..
     } = affected;
     let accepted = format_time_range(*accepted_first_ms, *accepted_last_ms, "");
@@ -284,15 +288,18 @@ fn describe_batches(affected: &AffectedBatches) -> String {
 }
 
 /// Sends `change` to the running agent, or applies it directly if the agent is stopped.
-pub(super) fn submit_change(dir: &Path, change: &SpoolChange) -> Result<Vec<AffectedBatches>> {
+pub(super) fn apply_via_agent_or_directly(
+    dir: &Path,
+    change: &SpoolChange,
+) -> Result<Vec<ChangedBatchTotals>> {
     match query_agent(dir, &ControlRequest::Change(change.clone()))? {
         Some(affected) => Ok(affected),
-        None => apply_offline(dir, change.clone()),
+        None => apply_to_stopped_spool(dir, change.clone()),
     }
 }
 
 /// The agent cannot open files that another user creates in its spool. A missing spool is not an error here.
-fn ensure_same_user(dir: &Path) -> Result<()> {
+fn ensure_user_owns_spool(dir: &Path) -> Result<()> {
     if let Ok(database) = fs::metadata(dir.join("spool.db"))
         && database.uid() != geteuid().as_raw()
     {
@@ -307,8 +314,8 @@ fn ensure_same_user(dir: &Path) -> Result<()> {
 }
 
 /// Opens the spool of a stopped agent and applies the change as the agent would.
-fn apply_offline(dir: &Path, change: SpoolChange) -> Result<Vec<AffectedBatches>> {
-    ensure_same_user(dir)?;
+fn apply_to_stopped_spool(dir: &Path, change: SpoolChange) -> Result<Vec<ChangedBatchTotals>> {
+    ensure_user_owns_spool(dir)?;
     if change.is_dry_run {
         // Open read-only, because opening the spool as its owner would migrate the schema.
         return Ok(ReadOnlySpool::open(dir)?.dry_run(change)?);

@@ -6,14 +6,14 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use forwarder::humanize::format_thousands;
 use forwarder::{Clock, TimeRange, WallTime};
-use spool::{BatchSelection, ChangeAction, ReadOnlySpool, ReplayHorizon, SpoolChange};
+use spool::{BatchSelection, ReadOnlySpool, ReplayHorizon, SpoolChange, SpoolChangeAction};
 use topology::model::NamePattern;
 
 use crate::cli::CliError;
 use crate::cli::pipe::PipeTolerantWriter;
-use crate::cli::replay_range::{ReplayRangeArguments, warn_if_old};
-use crate::cli::spool::SpoolArguments;
-use crate::cli::spool::change::{SpoolChangeMatch, preview_and_apply, submit_change};
+use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
+use crate::cli::spool::SpoolDirArgument;
+use crate::cli::spool::change::{SpoolChangeMatch, apply_via_agent_or_directly, preview_and_apply};
 use crate::status::losses::{format_date_time, format_time_range};
 
 const ENABLE_HOLD_REMEDY: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
@@ -30,7 +30,7 @@ enum ReplayBatchScope {
 #[derive(Debug, Args)]
 pub(in crate::cli) struct SpoolReplayArguments {
     #[command(flatten)]
-    spool: SpoolArguments,
+    spool: SpoolDirArgument,
     #[command(flatten)]
     range: ReplayRangeArguments,
     /// Replay only metrics whose names match this pattern, such as 'web.**'
@@ -50,12 +50,12 @@ pub(in crate::cli) struct SpoolReplayArguments {
 impl SpoolReplayArguments {
     pub(super) fn run(&self) -> Result<(), CliError> {
         let now = Clock::system().now();
-        let TimeRange { first: from, last: to } = self.range.to_period(now)?;
-        warn_if_old(from, now, self.dry_run)?;
+        let TimeRange { first: from, last: to } = self.range.to_time_range(now)?;
+        warn_and_wait_if_old(from, now, self.dry_run)?;
 
         let replay_change = |scope: ReplayBatchScope| SpoolChange {
             selection: BatchSelection { link: self.link.clone(), ..BatchSelection::default() },
-            action: ChangeAction::Replay {
+            action: SpoolChangeAction::Replay {
                 confirmed_ms: from..=to,
                 pattern: self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
                 only_once: scope == ReplayBatchScope::NotYetReplayed,
@@ -67,8 +67,9 @@ impl SpoolReplayArguments {
 
         let mut skipped_lines = 0;
         if !self.again {
-            let all_lines = self.count_lines(replay_change(ReplayBatchScope::All))?;
-            let unreplayed_lines = self.count_lines(replay_change(ReplayBatchScope::NotYetReplayed))?;
+            let all_lines = self.count_lines_in_dry_run(replay_change(ReplayBatchScope::All))?;
+            let unreplayed_lines =
+                self.count_lines_in_dry_run(replay_change(ReplayBatchScope::NotYetReplayed))?;
             skipped_lines = all_lines.saturating_sub(unreplayed_lines);
         }
 
@@ -86,15 +87,16 @@ impl SpoolReplayArguments {
                 format_thousands(skipped_lines)
             )?;
         } else if change_match == SpoolChangeMatch::NoBatches {
-            self.explain_empty_replay()?;
+            self.fail_with_empty_replay_reason()?;
         }
 
         Ok(self.ensure_range_covered(horizons, from)?)
     }
 
     /// Returns the number of lines that `change` selects, without applying it.
-    fn count_lines(&self, change: SpoolChange) -> Result<u64> {
-        let links = submit_change(&self.spool.dir, &SpoolChange { is_dry_run: true, ..change })?;
+    fn count_lines_in_dry_run(&self, change: SpoolChange) -> Result<u64> {
+        let links =
+            apply_via_agent_or_directly(&self.spool.dir, &SpoolChange { is_dry_run: true, ..change })?;
         Ok(links.iter().map(|link| link.lines).sum())
     }
 
@@ -127,7 +129,7 @@ impl SpoolReplayArguments {
     }
 
     /// Returns an error that explains why there is nothing to replay.
-    fn explain_empty_replay(&self) -> Result<()> {
+    fn fail_with_empty_replay_reason(&self) -> Result<()> {
         let spool = ReadOnlySpool::open(&self.spool.dir)?;
         let is_selected = |name: &str| self.link.as_ref().is_none_or(|link| link == name);
         let mut held_ranges = spool.held_time_ranges()?;

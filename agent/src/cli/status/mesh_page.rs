@@ -8,10 +8,10 @@ use serde::Serialize;
 
 use super::node_page::{format_seconds, watermark_age_cell};
 use super::problems::format_problem_list;
-use super::screen::{OutputScreen, TableCell, TextTone};
+use super::screen::{OutputScreen, TableCell, TerminalTextStyle};
 use crate::status::losses::format_date_time;
 use crate::status::{NodeKind, NodeStatus};
-use crate::survey::overview::{HealthLevel, MeshOverview, NodeView};
+use crate::survey::overview::{HealthLevel, MeshNodeView, MeshOverview};
 
 /// The state of a mesh, as `--json` prints it.
 #[derive(Debug, Serialize)]
@@ -61,16 +61,16 @@ impl MeshStatus {
     }
 }
 
-fn node_row(node: &NodeView, now: WallTime) -> Vec<TableCell> {
+fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
     let state = match node.level {
         HealthLevel::Critical => {
-            TableCell::text(node.state.to_string().to_uppercase()).with_tone(TextTone::Bad)
+            TableCell::text(node.state.to_string().to_uppercase()).with_tone(TerminalTextStyle::Bad)
         }
         HealthLevel::Warning => {
-            TableCell::text(node.state.to_string().to_uppercase()).with_tone(TextTone::Warning)
+            TableCell::text(node.state.to_string().to_uppercase()).with_tone(TerminalTextStyle::Warning)
         }
-        HealthLevel::Unknown => TableCell::text(node.state).with_tone(TextTone::Faint),
-        HealthLevel::Ok => TableCell::text(node.state).with_tone(TextTone::Good),
+        HealthLevel::Unknown => TableCell::text(node.state).with_tone(TerminalTextStyle::Faint),
+        HealthLevel::Ok => TableCell::text(node.state).with_tone(TerminalTextStyle::Good),
     };
 
     let watermark = match node.watermarks.first() {
@@ -100,7 +100,7 @@ fn node_row(node: &NodeView, now: WallTime) -> Vec<TableCell> {
 }
 
 /// Formats the last column: the node's summary, its queues, and the reason why its watermark is late.
-fn format_node_details(node: &NodeView) -> String {
+fn format_node_details(node: &MeshNodeView) -> String {
     // If the node has a problem, that is the better explanation for late metrics.
     if matches!(node.level, HealthLevel::Critical | HealthLevel::Warning) {
         return node.description.clone();

@@ -9,14 +9,14 @@ use forwarder::{LinkState, RoundedDuration, WallTime};
 use spool::LinkReport;
 
 use super::problems::format_problem_list;
-use super::screen::{OutputScreen, TableCell, TextTone};
+use super::screen::{OutputScreen, TableCell, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
 use crate::delivery::watermark::LATE_THRESHOLD;
-use crate::ingest::cardinality::SeriesTallyView;
+use crate::ingest::cardinality::CardinalityTallyView;
 use crate::ingest::rules::MAX_RULES_SHOWN;
 use crate::peers::PeerView;
 use crate::status::losses::format_date_time;
-use crate::status::{LinkView, NodeKind, NodeStatus};
+use crate::status::{LinkStatusView, NodeKind, NodeStatus};
 
 const LINK_HEADINGS: [&str; 11] = [
     "LINK",
@@ -71,7 +71,7 @@ pub(in crate::cli) fn render_node_status(
         .saturating_sub(screen.text_height(&title) + screen.text_height(&spool));
     let format_summary = |rows| {
         if status.problems.is_empty() {
-            return screen.format_paragraph(TextTone::Good, "OK", "no problems");
+            return screen.format_paragraph(TerminalTextStyle::Good, "OK", "no problems");
         }
         let problems: Vec<_> = status.problems.iter().collect();
         format_problem_list(&problems, *now, screen, rows)
@@ -124,13 +124,14 @@ fn render_links(status: &NodeStatus, screen: &OutputScreen, is_worst_first: bool
     screen.format_table(&LINK_HEADINGS, &rows)
 }
 
-fn outbound_link_row(link: &LinkView, report: Option<&LinkReport>, now: WallTime) -> Vec<TableCell> {
+fn outbound_link_row(link: &LinkStatusView, report: Option<&LinkReport>, now: WallTime) -> Vec<TableCell> {
     let tone = match link.state {
-        LinkState::Up => TextTone::Good,
-        LinkState::Paused => TextTone::Warning,
-        _ => TextTone::Bad,
+        LinkState::Up => TerminalTextStyle::Good,
+        LinkState::Paused => TerminalTextStyle::Warning,
+        _ => TerminalTextStyle::Bad,
     };
-    let state = TableCell::text(format!("{} {}", link.state, age(now, link.since_ms))).with_tone(tone);
+    let state =
+        TableCell::text(format!("{} {}", link.state, rounded_age(now, link.since_ms))).with_tone(tone);
     let rate = TableCell::number(format!("{:.0}", link.confirmed_per_second.max(0.0)));
 
     if let Some(report) = report {
@@ -150,7 +151,7 @@ fn served_or_removed_backlog_row(report: &LinkReport, status: &NodeStatus) -> Ve
     let state = if report.is_configured {
         TableCell::text("served")
     } else {
-        TableCell::text("removed").with_tone(TextTone::Bad)
+        TableCell::text("removed").with_tone(TerminalTextStyle::Bad)
     };
     let drain_seconds = status.forecast.drain_seconds.get(&report.name).copied();
     backlog_row(report, state, drain_seconds, TableCell::default(), status.now_ms)
@@ -170,7 +171,7 @@ fn backlog_row(
             TableCell::default()
         }
     };
-    let oldest = report.oldest_ms.map(|oldest| age(now, oldest).to_string());
+    let oldest = report.oldest_ms.map(|oldest| rounded_age(now, oldest).to_string());
     let drain_time = match drain_seconds {
         Some(seconds) if oldest.is_some() => format_seconds(seconds.max(1)),
         _ => String::new(),
@@ -214,14 +215,14 @@ fn watermark_table(status: &NodeStatus) -> StatusTable {
 /// Formats the age of a watermark.
 pub(super) fn watermark_age_cell(until: Option<WallTime>, now: WallTime) -> TableCell {
     match until {
-        None => TableCell::number("unknown").with_tone(TextTone::Faint),
+        None => TableCell::number("unknown").with_tone(TerminalTextStyle::Faint),
         Some(until) => {
             let tone = if now.since(until) >= LATE_THRESHOLD {
-                TextTone::Warning
+                TerminalTextStyle::Warning
             } else {
-                TextTone::Plain
+                TerminalTextStyle::Plain
             };
-            TableCell::number(format!("{} ago", age(now, until))).with_tone(tone)
+            TableCell::number(format!("{} ago", rounded_age(now, until))).with_tone(tone)
         }
     }
 }
@@ -237,14 +238,18 @@ fn peer_table(status: &NodeStatus) -> StatusTable {
 fn peer_row(peer: &PeerView, status: &NodeStatus) -> Vec<TableCell> {
     let is_silent = peer.silent_since_ms.is_some();
     let last_seen = if peer.backlog_metrics.is_some() || is_silent {
-        format!("{} ago", age(status.now_ms, peer.last_seen_ms))
+        format!("{} ago", rounded_age(status.now_ms, peer.last_seen_ms))
     } else {
         "not yet".to_owned()
     };
-    let tone = if is_silent { TextTone::Bad } else { TextTone::Plain };
+    let tone = if is_silent {
+        TerminalTextStyle::Bad
+    } else {
+        TerminalTextStyle::Plain
+    };
     let oldest = peer
         .backlog_oldest_ms
-        .map(|oldest| age(status.now_ms, oldest).to_string());
+        .map(|oldest| rounded_age(status.now_ms, oldest).to_string());
 
     let health = status.peer_health.iter().find(|health| health.name == peer.name);
     let worst_problem = match health.and_then(|health| health.problems.first()) {
@@ -258,7 +263,7 @@ fn peer_row(peer: &PeerView, status: &NodeStatus) -> Vec<TableCell> {
         peer.backlog_metrics
             .map_or_else(TableCell::default, |lines| number_cell(non_negative(lines))),
         TableCell::number(oldest.unwrap_or_default()),
-        TableCell::text(worst_problem).with_tone(TextTone::Warning),
+        TableCell::text(worst_problem).with_tone(TerminalTextStyle::Warning),
     ]
 }
 
@@ -293,7 +298,7 @@ fn cardinality_table(status: &NodeStatus) -> StatusTable {
     StatusTable { headings: &["SERIES OF", "COUNT", "NEW", "MOST UNDER"], rows }
 }
 
-fn cardinality_row(kind: &str, counts: &SeriesTallyView) -> Vec<TableCell> {
+fn cardinality_row(kind: &str, counts: &CardinalityTallyView) -> Vec<TableCell> {
     let new_series = if counts.new_series > 0 {
         number_cell(counts.new_series.into())
     } else {
@@ -341,7 +346,7 @@ fn render_spool_usage(status: &NodeStatus, screen: &OutputScreen) -> String {
         _ = write!(text, "; capacity is {qualifier}{capacity} at the last day's rate");
     }
 
-    screen.format_paragraph(TextTone::Faint, "spool", &text)
+    screen.format_paragraph(TerminalTextStyle::Faint, "spool", &text)
 }
 
 /// The dead letters, and the activity of each input.
@@ -351,17 +356,20 @@ fn render_ingest_summary(status: &NodeStatus, screen: &OutputScreen) -> String {
         let letter_count = format_thousands(non_negative(status.spool.dead_letters));
         let dir = ShellWord::from_path(&status.spool_dir);
         let text = format!("{letter_count} dead letters: `packetboat spool dead-letters --dir {dir}`");
-        page += &screen.format_paragraph(TextTone::Plain, "", &EscapedLine(text).to_string());
+        page += &screen.format_paragraph(TerminalTextStyle::Plain, "", &EscapedLine(text).to_string());
     }
 
     let inputs: Vec<String> = status
         .inputs
         .iter()
-        .map(|input| format!("{} {} ago", input.name, age(status.now_ms, input.last_ms)))
+        .map(|input| format!("{} {} ago", input.name, rounded_age(status.now_ms, input.last_ms)))
         .collect();
     if !inputs.is_empty() {
-        page +=
-            &screen.format_paragraph(TextTone::Faint, "inputs", &EscapedLine(inputs.join(", ")).to_string());
+        page += &screen.format_paragraph(
+            TerminalTextStyle::Faint,
+            "inputs",
+            &EscapedLine(inputs.join(", ")).to_string(),
+        );
     }
     page
 }
@@ -374,7 +382,7 @@ fn non_negative(lines: i64) -> u64 {
     lines.max(0).unsigned_abs()
 }
 
-pub(super) fn age(now: WallTime, since: WallTime) -> RoundedDuration {
+pub(super) fn rounded_age(now: WallTime, since: WallTime) -> RoundedDuration {
     RoundedDuration(now.since(since))
 }
 
@@ -388,9 +396,9 @@ mod tests {
 
     use super::*;
     use crate::clients::producers::ProducerView;
-    use crate::status::ForecastView;
-    use crate::status::inputs::InputView;
-    use crate::status::problems::{ImpactPhase, Problem, Severity};
+    use crate::status::SpoolForecastView;
+    use crate::status::inputs::InputActivityView;
+    use crate::status::problems::{Problem, ProblemImpactTiming, Severity};
 
     const NOW_MS: i64 = 1_797_490_920_000;
     const HOUR_MS: i64 = 3_600_000;
@@ -410,13 +418,13 @@ mod tests {
         }
     }
 
-    fn link_view(name: &str, state: &str, drain_seconds: Option<u64>) -> LinkView {
-        LinkView {
+    fn link_view(name: &str, state: &str, drain_seconds: Option<u64>) -> LinkStatusView {
+        LinkStatusView {
             name: name.to_owned(),
             state: serde_json::from_value(state.into()).unwrap(),
             since_ms: WallTime(NOW_MS - 2 * HOUR_MS),
             drain_seconds,
-            ..LinkView::default()
+            ..LinkStatusView::default()
         }
     }
 
@@ -444,7 +452,7 @@ mod tests {
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
             since_ms: Some(WallTime(NOW_MS - 2 * HOUR_MS)),
             remedy: "try `nc -vz mq 61613`".to_owned(),
-            phase: ImpactPhase::Present,
+            phase: ProblemImpactTiming::Present,
             is_tls_failure: false,
         };
         let spool = SpoolReport {
@@ -479,13 +487,17 @@ mod tests {
                 share: 0.42,
                 example: "web.load".to_owned(),
             }],
-            inputs: vec![InputView {
+            inputs: vec![InputActivityView {
                 name: "stomp".to_owned(),
                 last_ms: WallTime(NOW_MS - 1000),
                 is_quiet: false,
             }],
             spool_dir: "/spool".into(),
-            forecast: ForecastView { full_seconds, capacity_seconds, ..ForecastView::default() },
+            forecast: SpoolForecastView {
+                full_seconds,
+                capacity_seconds,
+                ..SpoolForecastView::default()
+            },
             spool,
             ..empty_status("agent")
         };
@@ -539,7 +551,7 @@ mod tests {
 
     #[test]
     fn a_healthy_consumer_shows_its_statistics() {
-        let link = LinkView {
+        let link = LinkStatusView {
             confirmed_lines: 1234,
             confirmed_per_second: 61.7,
             in_flight_batches: 3,

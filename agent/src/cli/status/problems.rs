@@ -2,7 +2,7 @@
 
 use forwarder::WallTime;
 
-use super::screen::{OutputScreen, TextTone};
+use super::screen::{OutputScreen, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
 use crate::status::losses::{format_date, format_time_range};
 use crate::status::problems::{Problem, Severity};
@@ -49,14 +49,14 @@ pub(in crate::cli) fn format_problem_with_remedy(
     screen: &OutputScreen,
 ) -> String {
     format_problem_summary(problem, now, screen)
-        + &screen.format_paragraph(TextTone::Plain, "", &EscapedLine(&problem.remedy).to_string())
+        + &screen.format_paragraph(TerminalTextStyle::Plain, "", &EscapedLine(&problem.remedy).to_string())
 }
 
 fn format_problem_summary(problem: &Problem, now: WallTime, screen: &OutputScreen) -> String {
     let (tone, label) = match problem.severity {
-        Severity::Critical => (TextTone::Bad, "CRITICAL"),
-        Severity::Warning => (TextTone::Warning, "WARNING"),
-        Severity::Info => (TextTone::Faint, "INFO"),
+        Severity::Critical => (TerminalTextStyle::Bad, "CRITICAL"),
+        Severity::Warning => (TerminalTextStyle::Warning, "WARNING"),
+        Severity::Info => (TerminalTextStyle::Faint, "INFO"),
     };
 
     let since = problem

@@ -29,7 +29,7 @@ pub(in crate::cli) struct OutputScreen {
 
 /// A text style.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::cli) enum TextTone {
+pub(in crate::cli) enum TerminalTextStyle {
     #[default]
     Plain,
     Bad,
@@ -43,12 +43,12 @@ pub(in crate::cli) enum TextTone {
 #[derive(Debug, Clone, Default)]
 pub(in crate::cli) struct TableCell {
     text: String,
-    tone: TextTone,
+    tone: TerminalTextStyle,
     is_number: bool,
 }
 
 /// A table column that has at least one non-empty cell.
-struct VisibleColumn {
+struct NonEmptyTableColumn {
     index: usize,
     width: usize,
 }
@@ -79,18 +79,18 @@ impl OutputScreen {
         self.size.map_or(usize::MAX, |(columns, _)| columns)
     }
 
-    pub(in crate::cli) fn paint(&self, tone: TextTone, text: &str) -> String {
+    pub(in crate::cli) fn paint(&self, tone: TerminalTextStyle, text: &str) -> String {
         if !self.is_coloured || text.is_empty() {
             return text.to_owned();
         }
 
         let style = match tone {
-            TextTone::Plain => return text.to_owned(),
-            TextTone::Bad => AnsiColor::Red.on_default().bold(),
-            TextTone::Warning => AnsiColor::Yellow.on_default().bold(),
-            TextTone::Good => AnsiColor::Green.on_default(),
-            TextTone::Faint => Style::new().dimmed(),
-            TextTone::Strong => Style::new().bold(),
+            TerminalTextStyle::Plain => return text.to_owned(),
+            TerminalTextStyle::Bad => AnsiColor::Red.on_default().bold(),
+            TerminalTextStyle::Warning => AnsiColor::Yellow.on_default().bold(),
+            TerminalTextStyle::Good => AnsiColor::Green.on_default(),
+            TerminalTextStyle::Faint => Style::new().dimmed(),
+            TerminalTextStyle::Strong => Style::new().bold(),
         };
         format!("{style}{text}{style:#}")
     }
@@ -99,7 +99,7 @@ impl OutputScreen {
     pub(in crate::cli) fn format_title(&self, text: &str) -> String {
         let mut title = String::new();
         for line in wrap_text(text, self.width()) {
-            title += &self.paint(TextTone::Strong, &line);
+            title += &self.paint(TerminalTextStyle::Strong, &line);
             title.push('\n');
         }
         title + &self.separator()
@@ -108,14 +108,19 @@ impl OutputScreen {
     /// Returns the line that separates two sections.
     pub(in crate::cli) fn separator(&self) -> String {
         match self.size {
-            Some((columns, _)) => self.paint(TextTone::Faint, &"\u{2500}".repeat(columns)) + "\n",
+            Some((columns, _)) => self.paint(TerminalTextStyle::Faint, &"\u{2500}".repeat(columns)) + "\n",
             None => "\n".to_owned(),
         }
     }
 
     /// Formats a labelled paragraph with a hanging indent. A command in backticks is never wrapped, so it can be
     /// copied.
-    pub(in crate::cli) fn format_paragraph(&self, tone: TextTone, label: &str, text: &str) -> String {
+    pub(in crate::cli) fn format_paragraph(
+        &self,
+        tone: TerminalTextStyle,
+        label: &str,
+        text: &str,
+    ) -> String {
         let max_width = self.width().saturating_sub(LABEL_WIDTH).max(MIN_PARAGRAPH_WIDTH);
 
         let mut page = self.paint(tone, &format!("{label:<LABEL_WIDTH$}"));
@@ -138,7 +143,11 @@ impl OutputScreen {
         let mut output = String::new();
         let mut is_command = false;
         for part in line.split('`') {
-            let tone = if is_command { TextTone::Strong } else { TextTone::Plain };
+            let tone = if is_command {
+                TerminalTextStyle::Strong
+            } else {
+                TerminalTextStyle::Plain
+            };
             output += &self.paint(tone, part);
             is_command = !is_command;
         }
@@ -152,11 +161,15 @@ impl OutputScreen {
         for (index, &text) in headings.iter().enumerate() {
             let cells: Vec<&TableCell> = rows.iter().filter_map(|row| row.get(index)).collect();
             let is_number = cells.iter().any(|cell| cell.is_number);
-            let heading = TableCell { text: text.to_owned(), tone: TextTone::Faint, is_number };
+            let heading = TableCell {
+                text: text.to_owned(),
+                tone: TerminalTextStyle::Faint,
+                is_number,
+            };
 
             let content_width = cells.iter().map(|cell| cell.width()).max().unwrap_or(0);
             if content_width > 0 {
-                columns.push(VisibleColumn { index, width: content_width.max(heading.width()) });
+                columns.push(NonEmptyTableColumn { index, width: content_width.max(heading.width()) });
             }
             heading_row.push(heading);
         }
@@ -170,7 +183,7 @@ impl OutputScreen {
     }
 
     /// Formats one row, with numbers aligned to the right.
-    fn format_row(&self, row: &[TableCell], columns: &[VisibleColumn]) -> String {
+    fn format_row(&self, row: &[TableCell], columns: &[NonEmptyTableColumn]) -> String {
         let empty_cell = TableCell::default();
         let mut line = String::new();
         let mut used_width = 0;
@@ -227,7 +240,7 @@ impl OutputScreen {
         }
 
         // Leave one row for the count of omitted lines.
-        let lines = self.first_lines(table, free_rows.saturating_sub(1).max(MIN_TABLE_HEIGHT));
+        let lines = self.leading_lines_that_fit(table, free_rows.saturating_sub(1).max(MIN_TABLE_HEIGHT));
         let omitted_lines = table.lines().count() - lines.len();
         section + &lines.join("\n") + "\n" + &self.format_omitted_count(omitted_lines)
     }
@@ -237,12 +250,12 @@ impl OutputScreen {
         if count == 0 {
             String::new()
         } else {
-            self.paint(TextTone::Faint, &format!("... and {count} more")) + "\n"
+            self.paint(TerminalTextStyle::Faint, &format!("... and {count} more")) + "\n"
         }
     }
 
     /// The leading lines of `text` that fit into `max_rows` rows.
-    fn first_lines<'t>(&self, text: &'t str, max_rows: usize) -> Vec<&'t str> {
+    fn leading_lines_that_fit<'t>(&self, text: &'t str, max_rows: usize) -> Vec<&'t str> {
         let mut rows = 0;
         let mut lines = Vec::new();
         for line in text.lines() {
@@ -260,7 +273,7 @@ impl OutputScreen {
         let Some(rows) = self.usable_rows() else {
             return format!("{page}\n");
         };
-        let lines = self.first_lines(page, rows);
+        let lines = self.leading_lines_that_fit(page, rows);
         // Erase each line before writing it. Erasing after a full-width line would delete its last character.
         format!("\x1b[H\x1b[K{}\n\x1b[J", lines.join("\n\x1b[K"))
     }
@@ -276,7 +289,7 @@ impl TableCell {
         Self { text: text.into(), is_number: true, ..Self::default() }
     }
 
-    pub(in crate::cli) fn with_tone(self, tone: TextTone) -> Self {
+    pub(in crate::cli) fn with_tone(self, tone: TerminalTextStyle) -> Self {
         Self { tone, ..self }
     }
 
@@ -309,7 +322,7 @@ fn truncate_with_ellipsis(text: &str, max_width: usize) -> String {
 /// Wraps `text` at `max_width` characters, but never inside backticks.
 fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
-    for word in split_words(text) {
+    for word in split_words_keeping_commands(text) {
         match lines.last_mut() {
             Some(line) if line.is_empty() => line.push_str(word),
             Some(line) if line.chars().count() + 1 + word.chars().count() <= max_width => {
@@ -323,7 +336,7 @@ fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
 }
 
 /// Splits `text` at spaces. A command in backticks counts as one word.
-fn split_words(text: &str) -> Vec<&str> {
+fn split_words_keeping_commands(text: &str) -> Vec<&str> {
     let mut words = Vec::new();
     let mut word_start = 0;
     let mut is_command = false;
@@ -350,10 +363,10 @@ mod tests {
     fn a_command_stays_on_one_line() {
         let text = "does it run? On eu: `systemctl status packetboat@eu`, then look again";
         assert_eq!(
-            TERMINAL.format_paragraph(TextTone::Bad, "CRITICAL", text),
+            TERMINAL.format_paragraph(TerminalTextStyle::Bad, "CRITICAL", text),
             "CRITICAL  does it run? On eu:\n          `systemctl status packetboat@eu`,\n          then look again\n"
         );
-        let plain = OutputScreen::default().format_paragraph(TextTone::Bad, "CRITICAL", text);
+        let plain = OutputScreen::default().format_paragraph(TerminalTextStyle::Bad, "CRITICAL", text);
         assert_eq!(plain, format!("CRITICAL  {text}\n"));
     }
 

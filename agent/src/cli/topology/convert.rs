@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{self, Path, PathBuf};
 
-use ::convert::{ConversionOptions, RelayConversion, RelayHost, convert_relay_config};
+use ::convert::{RelayConversion, RelayConversionOptions, RelayHostEnvironment, convert_relay_config};
 use ::topology::starter::parse_name;
 use ::topology::{MAX_FILE_SIZE_BYTES, Mesh, Topology};
 use anyhow::{Context, Error, Result, ensure};
@@ -15,7 +15,7 @@ use super::init;
 use crate::cli::pipe::PipeTolerantWriter;
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct ConvertArguments {
+pub(in crate::cli) struct RelayConvertArguments {
     /// The configuration file of carbon-c-relay, carbon-relay-ng or carbon-relay (carbon.conf or relay-rules.conf)
     file: PathBuf,
     /// The agent name
@@ -39,20 +39,20 @@ pub(in crate::cli) struct ConvertArguments {
     against: Option<PathBuf>,
 }
 
-pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
-    let ConvertArguments { file, agent, mesh, output, force, verify, against } = arguments;
+pub(super) fn run(arguments: &RelayConvertArguments) -> Result<()> {
+    let RelayConvertArguments { file, agent, mesh, output, force, verify, against } = arguments;
     let output = if output == Path::new("-") {
         None
     } else {
         Some(path::absolute(output)?)
     };
 
-    let choices = ConversionOptions {
+    let choices = RelayConversionOptions {
         mesh,
         agent,
-        spool_dir: &init::spool_dir(output.as_deref(), agent),
+        spool_dir: &init::default_spool_dir(output.as_deref(), agent),
     };
-    let conversion = convert_relay_config(file, &LocalHostEnvironment, choices).map_err(Error::msg)?;
+    let conversion = convert_relay_config(file, &LocalRelayHost, choices).map_err(Error::msg)?;
     for note in &conversion.notes {
         writeln!(PipeTolerantWriter(io::stderr()), "{note}")?;
     }
@@ -62,8 +62,11 @@ pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
         format!("nothing was written because none of the {relay} routes could be translated")
     })?;
     if let Some(output) = output {
-        let old_contents =
-            init::ensure_replaceable(&output, *force, None::<&mut init::InitPrompter<io::Empty, io::Sink>>)?;
+        let old_contents = init::confirm_overwrite_and_read(
+            &output,
+            *force,
+            None::<&mut init::InitPrompter<io::Empty, io::Sink>>,
+        )?;
         init::save_with_backup(&output, text, old_contents.as_deref())?;
     } else if verify.is_none() {
         PipeTolerantWriter(io::stdout()).write_all(text.as_bytes())?;
@@ -95,7 +98,7 @@ fn verify_routing(conversion: &RelayConversion, mesh: &Mesh, names_file: &Path) 
     result.with_context(|| format!("cannot read {}", names_file.display()))?;
 
     let report = conversion
-        .verify(mesh, &String::from_utf8_lossy(&bytes))
+        .compare_with_mesh(mesh, &String::from_utf8_lossy(&bytes))
         .map_err(Error::msg)?;
     for line in report.differences.iter().chain(&report.summary) {
         writeln!(PipeTolerantWriter(io::stdout()), "{line}")?;
@@ -110,9 +113,9 @@ fn verify_routing(conversion: &RelayConversion, mesh: &Mesh, names_file: &Path) 
     }
 }
 
-struct LocalHostEnvironment;
+struct LocalRelayHost;
 
-impl RelayHost for LocalHostEnvironment {
+impl RelayHostEnvironment for LocalRelayHost {
     /// Decodes lossily, because only comments are likely to contain invalid UTF-8.
     fn read_file(&self, file: &Path) -> io::Result<String> {
         let mut bytes = Vec::new();

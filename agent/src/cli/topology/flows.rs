@@ -14,7 +14,7 @@ use crate::cli::{CliError, load_topology};
 const MAX_COMMENT_BYTES: usize = 127;
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct FlowsArguments {
+pub(in crate::cli) struct NetworkFlowsArguments {
     /// The output format; `nftables` resolves all host names to IP addresses
     #[arg(long, value_enum, default_value = "table")]
     format: FlowOutputFormat,
@@ -29,7 +29,7 @@ enum FlowOutputFormat {
     Nftables,
 }
 
-pub(super) fn run(arguments: &FlowsArguments) -> Result<(), CliError> {
+pub(super) fn run(arguments: &NetworkFlowsArguments) -> Result<(), CliError> {
     let mesh = load_topology(arguments.topology.path())?;
     let flows = mesh.network_flows();
 
@@ -42,7 +42,7 @@ pub(super) fn run(arguments: &FlowsArguments) -> Result<(), CliError> {
             write_nftables(&mut out, &mesh.name, &flows, |host| {
                 dns_cache
                     .entry(host.to_owned())
-                    .or_insert_with(|| resolve_host(host))
+                    .or_insert_with(|| resolve_non_loopback_ips(host))
                     .clone()
             })?;
         }
@@ -174,7 +174,7 @@ fn format_address_set(addresses: &[IpAddr], is_ipv4: bool) -> Option<String> {
 
 /// Resolves a host name, returning an empty list on failure. Skips loopback addresses, because Debian maps the local
 /// host name to one.
-fn resolve_host(host: &str) -> Vec<IpAddr> {
+fn resolve_non_loopback_ips(host: &str) -> Vec<IpAddr> {
     let Ok(addresses) = (host, 0).to_socket_addrs() else {
         return Vec::new();
     };

@@ -9,10 +9,10 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ::topology::flows::{OutboundConnection, RemoteServer};
+use ::topology::flows::{OutboundConnection, OutboundServerSettings};
 use ::topology::model::{
-    DEFAULT_SPOOL_BYTES, Database, Endpoint, Mesh, NodeDefinition, NodeRef, PasscodeHash, PollTarget,
-    StompUpstream, TlsServerSettings, Upstream, reply_queue_name,
+    AgentOrConsumer, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, Mesh, NodeSettingsRef, PasscodeHash,
+    PollTarget, StompUpstream, TlsServerSettings, Upstream, reply_queue_name,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
@@ -32,7 +32,7 @@ use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::{CliError, STATE_ROOT_DIR};
 use crate::clients::bind;
-use crate::delivery::acks::ReplyDirection;
+use crate::delivery::acks::ReplyQueueDirection;
 use crate::delivery::acks::reply::{self, AckReply};
 use crate::inputs::graphite::{UnixSocketError, is_stale_socket};
 use crate::inputs::poll::munin::MuninConnection;
@@ -56,7 +56,7 @@ const INODE_COLUMN: usize = 9;
 const MIB: u64 = 1 << 20;
 
 /// Runs the checks and prints the results. Failures come last, where they are most visible.
-pub(super) fn run_preflight_checks(mesh: &Mesh, node: NodeRef<'_>) -> Result<(), CliError> {
+pub(super) fn run_preflight_checks(mesh: &Mesh, node: NodeSettingsRef<'_>) -> Result<(), CliError> {
     let mut all_checks = build_host_checks(node);
     all_checks.extend(build_reply_queue_checks(mesh, node));
 
@@ -114,10 +114,10 @@ impl<'m> PreflightCheck<'m> {
 }
 
 /// Returns a check for each host-dependent setting of `node`.
-fn build_host_checks(node: NodeRef<'_>) -> Vec<PreflightCheck<'_>> {
+fn build_host_checks(node: NodeSettingsRef<'_>) -> Vec<PreflightCheck<'_>> {
     let (dir, max_size_bytes, users) = match node.definition {
-        NodeDefinition::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
-        NodeDefinition::Consumer(_) => {
+        AgentOrConsumer::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
+        AgentOrConsumer::Consumer(_) => {
             let dir = match std::env::var_os("STATE_DIRECTORY") {
                 Some(dir) => PathBuf::from(dir),
                 None => Path::new(STATE_ROOT_DIR).join(node.name),
@@ -135,7 +135,7 @@ fn build_host_checks(node: NodeRef<'_>) -> Vec<PreflightCheck<'_>> {
         vec![PreflightCheck::new("spool", dir.display(), ready(check_spool_dir(&dir, max_size_bytes)))];
 
     for &(key, address) in &node.listen.ports {
-        let result = check_port(address, node.listen.has_udp(key), &pid);
+        let result = check_port_available(address, node.listen.has_udp(key), &pid);
         checks.push(PreflightCheck::new("listener", format!("{key} {address}"), ready(result)));
     }
     if let Some(path) = &node.listen.unix {
@@ -178,10 +178,10 @@ fn build_host_checks(node: NodeRef<'_>) -> Vec<PreflightCheck<'_>> {
 }
 
 /// Returns a check for each reply queue that `node` uses for end-to-end acknowledgements.
-fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeRef<'m>) -> Vec<PreflightCheck<'m>> {
-    let view = mesh.view_for_node(node.name);
+fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<PreflightCheck<'m>> {
+    let view = mesh.context_for_node(node.name);
     let (links, sources) = match node.definition {
-        NodeDefinition::Agent(agent) => {
+        AgentOrConsumer::Agent(agent) => {
             let sources = agent
                 .collect
                 .iter()
@@ -189,7 +189,7 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeRef<'m>) -> Vec<Preflight
                 .collect();
             (&*agent.forward, sources)
         }
-        NodeDefinition::Consumer(consumer) => (&[][..], vec![(&consumer.from, &consumer.broker)]),
+        AgentOrConsumer::Consumer(consumer) => (&[][..], vec![(&consumer.from, &consumer.broker)]),
     };
 
     // The node receives acknowledgements on its own reply queue.
@@ -202,7 +202,7 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeRef<'m>) -> Vec<Preflight
         if is_acknowledged && let Upstream::Stomp(upstream) = &link.upstream {
             let queue = reply_queue_name(&mesh.name, node.name);
             queues
-                .entry((link.to.concat(), queue, ReplyDirection::Receive))
+                .entry((link.to.concat(), queue, ReplyQueueDirection::Receive))
                 .or_insert(upstream);
         }
     }
@@ -212,7 +212,7 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeRef<'m>) -> Vec<Preflight
         for feed in &view.feeds {
             if feed.has_end_to_end_acks && feed.broker.as_ref() == Some(broker) {
                 let queue = reply_queue_name(&mesh.name, &feed.sender);
-                queues.insert((broker.clone(), queue, ReplyDirection::Send), upstream);
+                queues.insert((broker.clone(), queue, ReplyQueueDirection::Send), upstream);
             }
         }
     }
@@ -230,15 +230,15 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeRef<'m>) -> Vec<Preflight
 async fn check_reply_queue(
     upstream: &StompUpstream,
     queue: String,
-    direction: ReplyDirection,
+    direction: ReplyQueueDirection,
     node: &str,
 ) -> Result<String> {
     let mut connection = stomp::connect(upstream, Some(node), &StompClientSettings::default()).await?;
     match direction {
-        ReplyDirection::Receive => {
+        ReplyQueueDirection::Receive => {
             reply::subscribe_to_replies(&mut connection, &queue, &upstream.send_headers)
         }
-        ReplyDirection::Send => {
+        ReplyQueueDirection::Send => {
             let wants_receipt = true;
             AckReply::default().send(&mut connection, &queue, wants_receipt, Clock::system().now());
         }
@@ -247,11 +247,11 @@ async fn check_reply_queue(
     let is_rabbitmq = connection.connected_frame().is_rabbitmq();
     match timeout(REPLY_RECEIPT_TIMEOUT, connection.next_frame()).await {
         Ok(Err(StompSessionError::ErrorFrame(error))) => {
-            bail!("{error}. {}", reply::remedy_for_rejection(&error))
+            bail!("{error}. {}", reply::reply_queue_remedy(&error))
         }
         Ok(response) => response?,
         // RabbitMQ 4.4 sends no receipt for a queue that does not exist, but it does report a missing permission.
-        Err(_) if is_rabbitmq && direction == ReplyDirection::Send => {
+        Err(_) if is_rabbitmq && direction == ReplyQueueDirection::Send => {
             return Ok("not rejected, but not confirmed either; the queue exists once its agent has started"
                 .to_owned());
         }
@@ -286,7 +286,7 @@ fn check_spool_dir(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
 
     let free_bytes = disk_free_bytes(existing_dir)
         .with_context(|| format!("cannot determine free space in {}", existing_dir.display()))?;
-    let available_bytes = free_bytes + used_bytes(dir);
+    let available_bytes = free_bytes + directory_size_bytes(dir);
     let limit = max_size_bytes.unwrap_or_else(|| DEFAULT_SPOOL_BYTES.min(available_bytes / 2));
 
     let limit_mib = limit / MIB;
@@ -299,7 +299,7 @@ fn check_spool_dir(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
 }
 
 /// Returns the total size of the files in a directory.
-fn used_bytes(dir: &Path) -> u64 {
+fn directory_size_bytes(dir: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(dir) else { return 0 };
     entries
         .flatten()
@@ -309,11 +309,11 @@ fn used_bytes(dir: &Path) -> u64 {
 }
 
 /// Checks that a port is free or in use by this node.
-fn check_port(address: SocketAddr, has_udp: bool, pid: &str) -> Result<String> {
+fn check_port_available(address: SocketAddr, has_udp: bool, pid: &str) -> Result<String> {
     match try_bind(address, has_udp) {
         Ok(()) => Ok("is free".to_owned()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            let is_own = is_listening(pid, address.port());
+            let is_own = is_process_listening(pid, address.port());
             ensure!(is_own, "another program is using this port; stop it or choose another port");
             Ok(format!("is in use by this node, process {pid}"))
         }
@@ -350,7 +350,7 @@ async fn check_unix_socket(path: &Path, pid: String) -> Result<String> {
 }
 
 /// Whether a process listens on a port. Matches the inodes of its file descriptors against the TCP tables in `/proc`.
-fn is_listening(pid: &str, port: u16) -> bool {
+fn is_process_listening(pid: &str, port: u16) -> bool {
     let inodes = read_socket_inodes(pid);
     let port_suffix = format!(":{port:04X}");
 
@@ -406,10 +406,14 @@ async fn check_certificate(tls: &TlsServerSettings) -> Result<String> {
 }
 
 /// Connects to one endpoint of `server` in the same way as `node` would.
-async fn check_upstream(server: RemoteServer<'_>, endpoint: Endpoint, node: &str) -> Result<String> {
+async fn check_upstream(
+    server: OutboundServerSettings<'_>,
+    endpoint: Endpoint,
+    node: &str,
+) -> Result<String> {
     Ok(match server {
         // Logging in also checks the passcode file and the TLS files.
-        RemoteServer::Stomp(upstream) => {
+        OutboundServerSettings::Stomp(upstream) => {
             let single_upstream = StompUpstream { endpoints: vec![endpoint], ..upstream.clone() };
             stomp::connect(&single_upstream, Some(node), &StompClientSettings::default()).await?;
             let certificate = if single_upstream.tls.is_some() {
@@ -420,19 +424,21 @@ async fn check_upstream(server: RemoteServer<'_>, endpoint: Endpoint, node: &str
             format!("{certificate}login succeeded")
         }
         // Graphite cannot be tested any further without sending a metric.
-        RemoteServer::Database(Database::Graphite(_)) => {
+        OutboundServerSettings::Database(DatabaseUpstream::Graphite(_)) => {
             connect_tcp(&endpoint, CONNECT_TIMEOUT).await?;
             format!("accepts connections{GRAPHITE_DURABILITY_NOTE}")
         }
-        RemoteServer::Database(Database::Prometheus(upstream)) => {
+        OutboundServerSettings::Database(DatabaseUpstream::Prometheus(upstream)) => {
             describe_backfill_window(prometheus::check_database(upstream).await?)
         }
-        RemoteServer::PollTarget(PollTarget::Munin { .. }) => {
+        OutboundServerSettings::PollTarget(PollTarget::Munin { .. }) => {
             format!("is the munin-node for {}", MuninConnection::open(&endpoint).await?.host)
         }
-        RemoteServer::PollTarget(PollTarget::Prometheus(exporter)) => exporters::run_trial_scrape(exporter)
-            .await
-            .with_context(|| exporter.url.path.clone())?,
+        OutboundServerSettings::PollTarget(PollTarget::Prometheus(exporter)) => {
+            exporters::run_trial_scrape(exporter)
+                .await
+                .with_context(|| exporter.url.path.clone())?
+        }
     })
 }
 

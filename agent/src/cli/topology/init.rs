@@ -8,8 +8,8 @@ use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::path::{self, Path, PathBuf};
 
-use ::topology::plan::{ChangeEffect, plan_changes};
-use ::topology::starter::{LocalHostInfo, NextHop, NextHopProtocol, StarterTopology, parse_name};
+use ::topology::plan::{TopologyChangeEffect, plan_changes};
+use ::topology::starter::{LocalHostInfo, NextHop, NextHopProtocol, StarterTopologyOptions, parse_name};
 use ::topology::{Mesh, Topology};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
@@ -28,7 +28,7 @@ pub(super) const DEFAULT_MESH_NAME: &str = "metrics";
 pub(super) const DEFAULT_AGENT_NAME: &str = "edge";
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct InitArguments {
+pub(in crate::cli) struct TopologyInitArguments {
     /// Where to send metrics: graphite://HOST:PORT, prometheus+https://HOST/api/v1/write, or a broker at
     /// stomp://HOST:PORT or stomp+tls://HOST:PORT. If omitted, the command runs interactively
     #[arg(long, value_name = "URL", value_parser = NextHop::parse)]
@@ -56,7 +56,7 @@ pub(in crate::cli) struct InitArguments {
     force: bool,
 }
 
-pub(super) fn run(arguments: &InitArguments) -> Result<()> {
+pub(super) fn run(arguments: &TopologyInitArguments) -> Result<()> {
     let stdin = io::stdin();
     let is_interactive = arguments.to.is_none() && stdin.is_terminal();
     let mut prompter = if is_interactive {
@@ -69,7 +69,7 @@ pub(super) fn run(arguments: &InitArguments) -> Result<()> {
     let old_contents = if is_stdout {
         None
     } else {
-        ensure_replaceable(&arguments.output, arguments.force, prompter.as_mut())?
+        confirm_overwrite_and_read(&arguments.output, arguments.force, prompter.as_mut())?
     };
 
     let settings = match &mut prompter {
@@ -93,7 +93,7 @@ pub(super) fn run(arguments: &InitArguments) -> Result<()> {
         old_contents.and_then(|contents| Topology::parse(&String::from_utf8_lossy(&contents)).ok());
     if let Some(old_mesh) = &old_mesh {
         for change in plan_changes(old_mesh, &mesh) {
-            if change.effect == ChangeEffect::Orphan && old_mesh.agent(&change.node).is_ok() {
+            if change.effect == TopologyChangeEffect::Orphan && old_mesh.agent(&change.node).is_ok() {
                 writeln!(out, "If metrics are queued on `{}`: {}.", change.node, change.description)?;
             }
         }
@@ -130,7 +130,7 @@ pub(super) fn save_with_backup(file: &Path, text: &str, old_contents: Option<&[u
 
 /// Returns the spool directory of `agent` for a topology written to `output`. Only root and the systemd units can
 /// create directories under `/var/lib`.
-pub(super) fn spool_dir(output: Option<&Path>, agent: &str) -> PathBuf {
+pub(super) fn default_spool_dir(output: Option<&Path>, agent: &str) -> PathBuf {
     if let Some(output) = output
         && output != Path::new(DEFAULT_TOPOLOGY_FILE)
         && !geteuid().is_root()
@@ -146,7 +146,7 @@ fn format_write_error(file: &Path) -> String {
 }
 
 /// Checks that `file` may be written, so that the command fails before the main prompts. Returns its current contents.
-pub(super) fn ensure_replaceable(
+pub(super) fn confirm_overwrite_and_read(
     file: &Path,
     force: bool,
     prompter: Option<&mut InitPrompter<impl io::BufRead, impl Write>>,
@@ -181,10 +181,10 @@ pub(super) fn ensure_replaceable(
     Ok(Some(old_contents))
 }
 
-fn settings_from_flags(arguments: &InitArguments) -> Result<StarterTopology> {
+fn settings_from_flags(arguments: &TopologyInitArguments) -> Result<StarterTopologyOptions> {
     let no_destination =
         "no destination given; pass one, such as --to graphite://HOST:2003, or run this in a terminal";
-    Ok(StarterTopology {
+    Ok(StarterTopologyOptions {
         mesh: arguments.mesh.clone().unwrap_or_else(|| DEFAULT_MESH_NAME.to_owned()),
         agent: arguments
             .agent
@@ -198,7 +198,7 @@ fn settings_from_flags(arguments: &InitArguments) -> Result<StarterTopology> {
 }
 
 /// Generates the topology for the file `output`, and validates it as a node would.
-fn generate_topology(settings: &StarterTopology, output: Option<&Path>) -> Result<(String, Mesh)> {
+fn generate_topology(settings: &StarterTopologyOptions, output: Option<&Path>) -> Result<(String, Mesh)> {
     let protocol = settings.next_hop.protocol;
     ensure!(
         settings.login.is_none() || protocol != NextHopProtocol::Graphite,
@@ -208,7 +208,7 @@ fn generate_topology(settings: &StarterTopology, output: Option<&Path>) -> Resul
     ensure!(settings.consumer_database.is_none() || protocol == NextHopProtocol::Stomp, no_broker);
 
     let output = output.unwrap_or(Path::new(DEFAULT_TOPOLOGY_FILE));
-    let spool_dir = spool_dir(Some(output), &settings.agent);
+    let spool_dir = default_spool_dir(Some(output), &settings.agent);
     let passcode_file = output.with_file_name(format!("{}.passcode", settings.next_hop.name()));
     let text = settings.render(LocalHostInfo {
         spool_dir: &spool_dir,

@@ -13,14 +13,14 @@ use crate::cli::escape::EscapedLine;
 use crate::cli::{CliError, load_topology};
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct PlanArguments {
+pub(in crate::cli) struct TopologyPlanArguments {
     /// The current topology file
     old: PathBuf,
     /// The proposed topology file
     new: PathBuf,
 }
 
-pub(super) fn run(arguments: &PlanArguments) -> Result<(), CliError> {
+pub(super) fn run(arguments: &TopologyPlanArguments) -> Result<(), CliError> {
     let old_mesh = load_topology(&arguments.old)?;
     let now_ms = Clock::system().now_ms();
     let changes = plan_changes(&old_mesh, &load_topology(&arguments.new)?);

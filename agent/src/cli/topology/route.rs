@@ -4,7 +4,7 @@ use std::io::{self, BufRead, Write};
 
 use ::topology::model::Mesh;
 use ::topology::route::{
-    HopKind, MetricRoute, NodeRuleEffect, RouteHop, RouteOutcome, RouteStop, RouteTracer,
+    HopKind, MetricRoute, MetricRouteStop, NodeRuleEffect, RouteHop, RouteOutcome, RouteTracer,
 };
 use ::topology::text::strip_byte_order_marks;
 use anyhow::{Context, anyhow};
@@ -17,7 +17,7 @@ use crate::cli::topology::TopologyFileArguments;
 use crate::cli::{CliError, load_topology};
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct RouteArguments {
+pub(in crate::cli) struct RouteTraceArguments {
     /// The metric name, or `-` to read one name or metric per line from standard input. With `-`, each output line has
     /// four tab-separated fields: name, outcome (`arrives`, `dropped`, `waits` or `refused`), destinations and links.
     /// If rules rename the metric, a fifth field lists the new names
@@ -32,7 +32,7 @@ pub(in crate::cli) struct RouteArguments {
     topology: TopologyFileArguments,
 }
 
-pub(super) fn run(arguments: &RouteArguments) -> Result<(), CliError> {
+pub(super) fn run(arguments: &RouteTraceArguments) -> Result<(), CliError> {
     let mesh = load_topology(arguments.topology.path())?;
     let agents = match &arguments.from {
         Some(name) => {
@@ -50,7 +50,7 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), CliError> {
         hops.trace(
             agents
                 .iter()
-                .map(|agent| RouteStop::Queue { node: &agent.name, queue }),
+                .map(|agent| MetricRouteStop::Queue { node: &agent.name, queue }),
             name,
         )
     };
@@ -60,7 +60,7 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), CliError> {
         for line in io::stdin().lock().split(b'\n') {
             let line = line.context("cannot read standard input")?;
             let line = strip_byte_order_marks(&line).trim_ascii();
-            match accepted_name(line) {
+            match parse_metric_name(line) {
                 Some(name) => writeln!(out, "{}", format_route_as_tsv(&name, Some(&trace(&name))))?,
                 None if line.is_empty() => {}
                 None => writeln!(out, "{}", format_route_as_tsv(&String::from_utf8_lossy(line), None))?,
@@ -70,7 +70,7 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), CliError> {
     }
 
     let name = &*arguments.name;
-    if accepted_name(name.as_bytes()).as_deref() != Some(name) {
+    if parse_metric_name(name.as_bytes()).as_deref() != Some(name) {
         let name = EscapedLine(name);
         return Err(anyhow!(
             "`{name}` is not a valid metric name; use a name without whitespace or control characters"
@@ -91,7 +91,7 @@ fn resolve_queue<'m>(mesh: &'m Mesh, name: Option<&str>) -> anyhow::Result<&'m s
 }
 
 /// The name under which an agent accepts `line`, which is a name or a whole metric.
-fn accepted_name(line: &[u8]) -> Option<String> {
+fn parse_metric_name(line: &[u8]) -> Option<String> {
     // A bare name needs a value and a timestamp to pass validation.
     let suffix: &[u8] = if line::field_count(line) == 1 { b" 0 -1" } else { b"" };
     let mut validated = ValidatedLines::default();
@@ -166,20 +166,20 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
 
     for end in &route.destinations {
         match end {
-            RouteStop::Queue { node, queue } => writeln!(
+            MetricRouteStop::Queue { node, queue } => writeln!(
                 out,
                 "WAITS    in {queue} of {node}: no link forwards it, and no node in this topology consumes it"
             )?,
-            RouteStop::DeadLetters { node, user } => writeln!(
+            MetricRouteStop::DeadLetters { node, user } => writeln!(
                 out,
                 "REFUSED  by {node}: user `{user}` is not allowed to send this name; add a matching prefix to the \
                  user's `prefixes`"
             )?,
-            RouteStop::Subscribers(node) => writeln!(
+            MetricRouteStop::Subscribers(node) => writeln!(
                 out,
                 "KEPT     by {node}: a copy is queued for subscribers; if there are none, remove `serve` from {node}"
             )?,
-            RouteStop::Dropped(node) => {
+            MetricRouteStop::Dropped(node) => {
                 let is_explained = route
                     .rule_effects
                     .iter()
@@ -188,7 +188,7 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
                     writeln!(out, "DROPPED  by {node}: the `rules` of its links leave no route for it")?;
                 }
             }
-            RouteStop::Database(..) | RouteStop::Consumer(_) => {}
+            MetricRouteStop::Database(..) | MetricRouteStop::Consumer(_) => {}
         }
     }
     Ok(())
@@ -196,8 +196,8 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
 
 /// Writes the hops in aligned columns. A queue is named only if it differs from `initial_queue`.
 fn write_hops(out: &mut impl Write, initial_queue: &str, hops: &[RouteHop<'_>]) -> io::Result<()> {
-    let format_stop = |stop: &RouteStop<'_>| match stop {
-        RouteStop::Queue { node, queue } if *queue != initial_queue => format!("{node} ({queue})"),
+    let format_stop = |stop: &MetricRouteStop<'_>| match stop {
+        MetricRouteStop::Queue { node, queue } if *queue != initial_queue => format!("{node} ({queue})"),
         _ => stop.to_string(),
     };
 
@@ -228,15 +228,15 @@ mod tests {
     use ::topology::Topology;
 
     use super::*;
-    use crate::links::backlogs::{AgentBacklogs, BacklogDrainer};
+    use crate::links::backlogs::{AgentBacklogs, BacklogRecipient};
 
     #[test]
     fn a_whole_metric_is_judged_as_a_whole() {
         for line in ["web.load", "web.load 1", "web.load\t1 1700000000"] {
-            assert_eq!(accepted_name(line.as_bytes()).as_deref(), Some("web.load"), "{line}");
+            assert_eq!(parse_metric_name(line.as_bytes()).as_deref(), Some("web.load"), "{line}");
         }
         for line in [&b"web load"[..], b"web load 1 1700000000", b"web.load 1,5", b"caf\xe9", b""] {
-            assert_eq!(accepted_name(line), None, "{line:?}");
+            assert_eq!(parse_metric_name(line), None, "{line:?}");
         }
     }
 
@@ -247,7 +247,7 @@ mod tests {
             .unwrap();
         let hops = RouteTracer::new(&mesh);
         let ends = |name: String| {
-            hops.trace([RouteStop::Queue { node: "a", queue: &mesh.queue }], &name)
+            hops.trace([MetricRouteStop::Queue { node: "a", queue: &mesh.queue }], &name)
                 .destinations
         };
 
@@ -275,7 +275,7 @@ agents:
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
         let agent = &mesh.agents[0];
         let hops = RouteTracer::new(&mesh);
-        let backlogs = AgentBacklogs::from_topology(&mesh.view_for_node("a"), agent);
+        let backlogs = AgentBacklogs::from_topology(&mesh.context_for_node("a"), agent);
 
         for (number, queue) in mesh.queues.iter().enumerate() {
             for name in ["a.x", "a.x.y", "b", "b.x", "c", "a.x;tag=b"] {
@@ -283,11 +283,12 @@ agents:
                 let chunk = &backlogs.router.route_canonical_lines(number, line.as_bytes())[0];
                 let links = &backlogs.router.link_sets()[chunk.link_set].links;
                 let router_links = links.iter().filter_map(|&link| match &backlogs.all[link].drained_by {
-                    BacklogDrainer::Link { link, .. } => Some(&agent.forward[*link].name),
-                    BacklogDrainer::Subscribers => None,
+                    BacklogRecipient::Link { link, .. } => Some(&agent.forward[*link].name),
+                    BacklogRecipient::Subscribers => None,
                 });
 
-                let next_hops = hops.next_hops(&RouteStop::Queue { node: "a", queue: &queue.name }, name);
+                let next_hops =
+                    hops.next_hops(&MetricRouteStop::Queue { node: "a", queue: &queue.name }, name);
                 let traced_links = next_hops.iter().filter_map(|hop| match hop.kind {
                     HopKind::Link(link) => Some(&link.name),
                     HopKind::Fetch | HopKind::Write => None,

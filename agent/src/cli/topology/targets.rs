@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use ::topology::Mesh;
 use ::topology::model::{HttpUrl, LinkGraph};
-use ::topology::targets::{PrometheusScraper, ScrapeTarget, UnreachableReason, parse_node_url};
+use ::topology::targets::{ScrapeTarget, ScrapeTargetOptions, UnscrapableReason, parse_node_url};
 use anyhow::{Context, bail};
 use clap::Args;
 use serde::Serialize;
@@ -16,7 +16,7 @@ use crate::cli::topology::{TopologyFileArguments, file};
 use crate::cli::{CliError, load_topology, query};
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct TargetsArguments {
+pub(in crate::cli) struct ScrapeTargetsArguments {
     #[command(flatten)]
     topology: TopologyFileArguments,
     /// Write the targets to this file atomically, instead of to standard output
@@ -27,7 +27,7 @@ pub(in crate::cli) struct TargetsArguments {
     #[arg(long, value_name = "HOST")]
     on: Option<String>,
     /// Override a node's address, such as eu=127.0.0.1:9700; repeat for a consumer that runs on several hosts
-    #[arg(long, value_name = "NODE=URL", value_parser = parse_address)]
+    #[arg(long, value_name = "NODE=URL", value_parser = parse_node_url_override)]
     url: Vec<(String, HttpUrl)>,
     /// Exclude these nodes, for example because they are behind a firewall
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
@@ -44,12 +44,12 @@ struct ScrapeTargetGroup<'m> {
     labels: BTreeMap<&'static str, &'m str>,
 }
 
-fn parse_address(text: &str) -> Result<(String, HttpUrl), String> {
+fn parse_node_url_override(text: &str) -> Result<(String, HttpUrl), String> {
     let (node, url) = query::parse_url_override(text)?;
     Ok((node, parse_node_url(&url)?))
 }
 
-pub(super) fn run(arguments: &TargetsArguments) -> Result<(), CliError> {
+pub(super) fn run(arguments: &ScrapeTargetsArguments) -> Result<(), CliError> {
     let mesh = load_topology(arguments.topology.path())?;
     for name in arguments.url.iter().map(|(name, _)| name).chain(&arguments.except) {
         arguments.topology.require_node(&mesh, name)?;
@@ -67,9 +67,9 @@ pub(super) fn run(arguments: &TargetsArguments) -> Result<(), CliError> {
 /// Builds the target list, and reports skipped nodes on standard error.
 fn build_target_groups<'m>(
     mesh: &'m Mesh,
-    arguments: &TargetsArguments,
+    arguments: &ScrapeTargetsArguments,
 ) -> anyhow::Result<Vec<ScrapeTargetGroup<'m>>> {
-    let scraper = PrometheusScraper {
+    let scraper = ScrapeTargetOptions {
         host: arguments.on.as_deref(),
         prefers_tls: arguments.prefer_tls,
     };
@@ -137,13 +137,13 @@ fn reporting_peers_by_agent(mesh: &Mesh) -> BTreeMap<String, &str> {
     reporting_peers
 }
 
-fn format_skipped_node(name: &str, reason: UnreachableReason, reporting_peer: Option<&str>) -> String {
+fn format_skipped_node(name: &str, reason: UnscrapableReason, reporting_peer: Option<&str>) -> String {
     let explanation = match reason {
-        UnreachableReason::NoListener => "it has no `listen.http` or `listen.https`; add one",
-        UnreachableReason::Loopback => {
+        UnscrapableReason::NoListener => "it has no `listen.http` or `listen.https`; add one",
+        UnscrapableReason::Loopback => {
             "it listens on loopback only; bind it to 0.0.0.0, or use --on if Prometheus runs on its host"
         }
-        UnreachableReason::NoHost => "it has no `host`; add one, or use --url",
+        UnscrapableReason::NoHost => "it has no `host`; add one, or use --url",
     };
 
     let mut message = format!("skipped `{name}`: {explanation}");

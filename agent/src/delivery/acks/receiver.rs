@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::reply::{self, AckReply};
-use super::session::{CLOSE_TIMEOUT, ReplySessionConnector};
-use super::{AckTracker, ReplyDirection};
+use super::session::{AckSessionConnector, CLOSE_TIMEOUT};
+use super::{AckTracker, ReplyQueueDirection};
 use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::WatermarkTracker;
 
@@ -40,7 +40,7 @@ impl AckReceiver {
         stop: CancellationToken,
     ) {
         let mut sessions =
-            ReplySessionConnector::new(connect, &self.acks, &self.broker, ReplyDirection::Receive);
+            AckSessionConnector::new(connect, &self.acks, &self.broker, ReplyQueueDirection::Receive);
         while let Some(mut connection) = stop.run_until_cancelled(sessions.open_session()).await {
             match stop
                 .run_until_cancelled(self.read_replies(&mut connection, &mut sessions))
@@ -56,11 +56,11 @@ impl AckReceiver {
     async fn read_replies<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         connection: &mut StompClientConnection<S>,
-        sessions: &mut ReplySessionConnector<'_, impl Connect>,
+        sessions: &mut AckSessionConnector<'_, impl Connect>,
     ) -> Result<(), StompSessionError> {
         reply::subscribe_to_replies(connection, &self.queue, &self.send_headers);
-        let mut incoming = reply::wait_for_response(connection).await?;
-        sessions.on_accepted();
+        let mut incoming = reply::wait_for_broker_response(connection).await?;
+        sessions.reset_failures();
 
         let mut failback = pin!(sessions.wait_for_preferred_endpoint());
         loop {
@@ -90,7 +90,7 @@ impl AckReceiver {
 
         self.watermark_tracker
             .record_reader_spool(&reply.reader, reply.spool, self.clock.now());
-        self.spool.acknowledge(&reply.messages);
+        self.spool.submit_reader_ack_report(&reply.messages);
         self.acks.on_reply(reply);
         for request in &reply.replays {
             self.replays.on_request(request, self.clock.now());

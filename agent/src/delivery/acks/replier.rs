@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::stomp::{StompClientConnection, StompSessionError};
-use forwarder::wire::{MAX_SEND_SEQ, MessageEnvelope, SendSeq};
+use forwarder::wire::{BrokerMessageEnvelope, MAX_SEND_SEQ, SendSeq};
 use forwarder::{Clock, Connect, Epoch};
 use parking_lot::Mutex;
-use spool::{Acknowledgement, ReadConsistency, SeqRangeSet, Spool, SpoolHandle};
+use spool::{ReadConsistency, ReaderAckReport, SeqRangeSet, Spool, SpoolHandle};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 use topology::model::reply_queue_name;
 
 use super::reply::{self, AckReply};
-use super::session::{CLOSE_TIMEOUT, ReplySessionConnector};
-use super::{AckTracker, ReplyDirection};
+use super::session::{AckSessionConnector, CLOSE_TIMEOUT};
+use super::{AckTracker, ReplyQueueDirection};
 use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::WatermarkTracker;
 
@@ -46,7 +46,7 @@ const WATERMARK_TIMEOUT: Duration = Duration::from_secs(25);
 /// A hung disk must not stop the replies.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of repeated ranges per run.
-const MAX_ACK_RANGES: usize = 4096;
+const MAX_REPEATED_RANGES: usize = 4096;
 /// Maximum number of new acknowledgements per reply.
 const MAX_NEW_ACKS_PER_REPLY: usize = 4096;
 /// Maximum number of runs per reply.
@@ -61,13 +61,13 @@ pub(crate) struct AckReplier {
     watermark_tracker: WatermarkTracker,
     replays: ReplayManager,
     /// By agent name.
-    senders: Arc<Mutex<BTreeMap<String, AgentReplyState>>>,
+    senders: Arc<Mutex<BTreeMap<String, ScheduledAckReply>>>,
     /// Notified when a reply becomes due earlier than planned.
     schedule_changed: Arc<Notify>,
 }
 
 /// The content and schedule of the next reply to one agent.
-struct AgentReplyState {
+struct ScheduledAckReply {
     /// The messages to acknowledge.
     processed_seqs: Vec<SendSeq>,
     /// Per lane, the latest arrival of each run.
@@ -87,7 +87,7 @@ struct AgentReplyState {
 }
 
 /// A reply that still lacks the information from the spool.
-struct ReplyDraft {
+struct AckReplyDraft {
     reply: AckReply,
     /// The numbers from which it must repeat the acknowledgements.
     repeat_from: SeqRangeSet,
@@ -95,13 +95,13 @@ struct ReplyDraft {
 
 /// Which agents get a reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ReplyRecipients {
+enum AckReplyRecipients {
     All,
     /// Only the agents whose reply is due.
     Due,
 }
 
-impl AgentReplyState {
+impl ScheduledAckReply {
     fn new(now: Instant) -> Self {
         Self {
             processed_seqs: Vec::new(),
@@ -127,7 +127,7 @@ impl AgentReplyState {
     }
 
     /// Builds the next reply, and schedules the one after it.
-    fn take_reply(&mut self, reader: &str, in_progress: SeqRangeSet, now: Instant) -> ReplyDraft {
+    fn take_reply(&mut self, reader: &str, in_progress: SeqRangeSet, now: Instant) -> AckReplyDraft {
         let mut repeat_from = SeqRangeSet::default();
         if now >= self.next_repeat_at && !self.repeat_from.is_empty() {
             repeat_from = take_send_seqs(&mut self.repeat_from);
@@ -139,7 +139,7 @@ impl AgentReplyState {
         self.last_reply_at = now;
         self.next_reply_at = now + interval;
 
-        let messages = Acknowledgement {
+        let messages = ReaderAckReport {
             done: std::mem::take(&mut self.processed_seqs).into_iter().collect(),
             pending: in_progress,
             arrived: self.latest_arrivals.each_mut().map(take_send_seqs),
@@ -156,7 +156,7 @@ impl AgentReplyState {
         if !reply.has_runs() {
             reply.runs = self.recent_runs.iter().map(Epoch::to_string).collect();
         }
-        ReplyDraft { reply, repeat_from }
+        AckReplyDraft { reply, repeat_from }
     }
 }
 
@@ -166,7 +166,7 @@ impl AckReplier {
         let mut senders = BTreeMap::new();
         for feed in &watermark_tracker.plan().feeds {
             if feed.has_end_to_end_acks && feed.broker.as_deref() == Some(broker) {
-                senders.insert(feed.sender.clone(), AgentReplyState::new(Instant::now()));
+                senders.insert(feed.sender.clone(), ScheduledAckReply::new(Instant::now()));
             }
         }
 
@@ -180,7 +180,7 @@ impl AckReplier {
     }
 
     /// Records the arrival of a message. The caller has checked that its sender is in the topology.
-    pub(crate) fn on_message_received(&self, envelope: MessageEnvelope<'_>) {
+    pub(crate) fn on_message_received(&self, envelope: BrokerMessageEnvelope<'_>) {
         let mut senders = self.senders.lock();
         let now = Instant::now();
 
@@ -195,7 +195,7 @@ impl AckReplier {
             Entry::Vacant(entry) => {
                 // The first reply is due at once.
                 self.schedule_changed.notify_one();
-                entry.insert(AgentReplyState::new(now))
+                entry.insert(ScheduledAckReply::new(now))
             }
         };
         state.last_request_at = now;
@@ -260,7 +260,8 @@ impl AckReplier {
         };
 
         let replies = async {
-            let mut sessions = ReplySessionConnector::new(connect, acks, &self.broker, ReplyDirection::Send);
+            let mut sessions =
+                AckSessionConnector::new(connect, acks, &self.broker, ReplyQueueDirection::Send);
             while let Some(connection) = stop
                 .run_until_cancelled(self.connect_when_needed(&mut sessions))
                 .await
@@ -279,20 +280,17 @@ impl AckReplier {
     }
 
     /// Opens a session once an agent wants replies.
-    async fn connect_when_needed<C: Connect>(
-        &self,
-        sessions: &mut ReplySessionConnector<'_, C>,
-    ) -> C::Session {
-        while self.refresh_schedule().is_none() {
+    async fn connect_when_needed<C: Connect>(&self, sessions: &mut AckSessionConnector<'_, C>) -> C::Session {
+        while self.prune_and_find_next_reply_time().is_none() {
             // An earlier rejection no longer matters.
-            sessions.on_accepted();
+            sessions.reset_failures();
             self.schedule_changed.notified().await;
         }
         sessions.open_session().await
     }
 
     /// Forgets the agents that are gone, and returns when the next reply is due. `None` if no agent wants replies.
-    fn refresh_schedule(&self) -> Option<Instant> {
+    fn prune_and_find_next_reply_time(&self) -> Option<Instant> {
         let mut senders = self.senders.lock();
         let latest_request = senders.values().map(|sender| sender.last_request_at).max()?;
         senders.retain(|_, sender| latest_request < sender.last_request_at + INACTIVE_AGENT_TIMEOUT);
@@ -303,7 +301,7 @@ impl AckReplier {
     async fn run_session<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut connection: StompClientConnection<S>,
-        sessions: &mut ReplySessionConnector<'_, impl Connect>,
+        sessions: &mut AckSessionConnector<'_, impl Connect>,
         spool: &SpoolHandle,
         clock: &Clock,
         stop: &CancellationToken,
@@ -313,11 +311,11 @@ impl AckReplier {
             .await
         {
             result?;
-            sessions.on_accepted();
+            sessions.reset_failures();
         }
 
         let mut failback = pin!(sessions.wait_for_preferred_endpoint());
-        while self.refresh_schedule().is_some() {
+        while self.prune_and_find_next_reply_time().is_some() {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -326,7 +324,7 @@ impl AckReplier {
             }
         }
 
-        let expected_receipts = self.send_to_all_agents(&mut connection, spool, clock).await;
+        let expected_receipts = self.queue_replies_to_all_agents(&mut connection, spool, clock).await;
         let receipt_timeout = CLOSE_TIMEOUT / 2;
         let deadline = Instant::now() + receipt_timeout;
         for _ in 0..expected_receipts {
@@ -346,7 +344,7 @@ impl AckReplier {
         spool: &SpoolHandle,
         clock: &Clock,
     ) -> Result<(), StompSessionError> {
-        let expected_receipts = self.send_to_all_agents(connection, spool, clock).await;
+        let expected_receipts = self.queue_replies_to_all_agents(connection, spool, clock).await;
         for _ in 0..expected_receipts {
             self.send_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock)
                 .await?;
@@ -363,12 +361,12 @@ impl AckReplier {
         clock: &Clock,
     ) -> Result<(), StompSessionError> {
         let started_at = Instant::now();
-        while let Some(reply_at) = self.refresh_schedule() {
+        while let Some(reply_at) = self.prune_and_find_next_reply_time() {
             let receipt = tokio::select! {
                 biased;
                 () = sleep_until(reply_at) => {
                     let wants_receipt = started_at.elapsed() >= RECEIPT_INTERVAL;
-                    for (queue, reply) in self.take_replies(ReplyRecipients::Due, spool, clock).await {
+                    for (queue, reply) in self.take_replies(AckReplyRecipients::Due, spool, clock).await {
                         reply.send(connection, &queue, wants_receipt, clock.now());
                     }
                     connection.wait_for_flush_or_frame(0).await?
@@ -386,13 +384,13 @@ impl AckReplier {
     }
 
     /// Queues a reply to every agent, each with a request for a receipt. Returns their number.
-    async fn send_to_all_agents<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn queue_replies_to_all_agents<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         connection: &mut StompClientConnection<S>,
         spool: &SpoolHandle,
         clock: &Clock,
     ) -> usize {
-        let replies = self.take_replies(ReplyRecipients::All, spool, clock).await;
+        let replies = self.take_replies(AckReplyRecipients::All, spool, clock).await;
         let wants_receipt = true;
         for (queue, reply) in &replies {
             reply.send(connection, queue, wants_receipt, clock.now());
@@ -403,7 +401,7 @@ impl AckReplier {
     /// Builds the replies to the `recipients`. Returns each with its queue.
     async fn take_replies(
         &self,
-        recipients: ReplyRecipients,
+        recipients: AckReplyRecipients,
         spool: &SpoolHandle,
         clock: &Clock,
     ) -> Vec<(String, AckReply)> {
@@ -413,7 +411,7 @@ impl AckReplier {
         // Draft all replies first, because the lock cannot be held during the spool lookups.
         let mut drafts = Vec::new();
         for (sender, state) in self.senders.lock().iter_mut() {
-            if recipients == ReplyRecipients::All || state.next_reply_at <= now {
+            if recipients == AckReplyRecipients::All || state.next_reply_at <= now {
                 let in_progress = self.watermark_tracker.in_progress_seqs(sender);
                 drafts.push((sender.clone(), state.take_reply(&plan.node, in_progress, now)));
             }
@@ -421,7 +419,7 @@ impl AckReplier {
 
         let lookup_deadline = now + LOOKUP_TIMEOUT;
         let mut replies = Vec::new();
-        for (sender, ReplyDraft { mut reply, repeat_from }) in drafts {
+        for (sender, AckReplyDraft { mut reply, repeat_from }) in drafts {
             let queue = reply_queue_name(&plan.mesh, &sender);
             reply.spool = self.watermark_tracker.describe_own_spool(&sender);
             reply.replays = self.replays.requests_for(&sender, clock.now());
@@ -436,9 +434,9 @@ impl AckReplier {
             }
 
             if !repeat_from.is_empty() {
-                let lookup = spool
-                    .read_with_consistency(ReadConsistency::Recent, move |spool: &mut Spool| {
-                        spool.processed_send_seqs(&sender, &repeat_from, MAX_ACK_RANGES)
+                let lookup =
+                    spool.read_with_consistency(ReadConsistency::Recent, move |spool: &mut Spool| {
+                        spool.processed_send_seqs(&sender, &repeat_from, MAX_REPEATED_RANGES)
                     });
                 if let Ok(Ok(processed_seqs)) = timeout_at(lookup_deadline, lookup).await {
                     add_repeated_acks(&mut reply.messages, &processed_seqs);
@@ -468,7 +466,7 @@ fn take_send_seqs(seqs_by_run: &mut BTreeMap<Epoch, u64>) -> SeqRangeSet {
 }
 
 /// Adds the `processed_seqs` from the spool's records to a reply.
-fn add_repeated_acks(messages: &mut Acknowledgement, processed_seqs: &SeqRangeSet) {
+fn add_repeated_acks(messages: &mut ReaderAckReport, processed_seqs: &SeqRangeSet) {
     messages.done = messages.done.union(processed_seqs);
 
     // A list that reaches the limit may be truncated, and the agent must not count the rest as lost.
@@ -476,7 +474,7 @@ fn add_repeated_acks(messages: &mut Acknowledgement, processed_seqs: &SeqRangeSe
         .lowest_per_epoch()
         .filter_map(|(run, _)| Epoch::parse(run))
     {
-        if let Some(&(first, _)) = processed_seqs.ranges(run).get(MAX_ACK_RANGES - 1) {
+        if let Some(&(first, _)) = processed_seqs.ranges(run).get(MAX_REPEATED_RANGES - 1) {
             let remainder = SeqRangeSet::from_ranges(run, vec![(first, MAX_SEND_SEQ)]);
             messages.pending = messages.pending.union(&remainder);
         }

@@ -7,12 +7,12 @@ use forwarder::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKi
 use forwarder::stomp::{IncomingFrame, StompClientConnection, StompSessionError};
 use forwarder::{Epoch, WallTime};
 use serde::{Deserialize, Serialize};
-use spool::Acknowledgement;
+use spool::ReaderAckReport;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use crate::delivery::replay::message::ReplayRequest;
-use crate::delivery::watermark::ReaderSpool;
+use crate::delivery::watermark::ReaderSpoolReport;
 
 /// Maximum size of a decompressed reply.
 const MAX_JSON_BYTES: u64 = 4 * 1024 * 1024;
@@ -45,11 +45,11 @@ pub(crate) struct AckReply {
     pub(super) runs: Vec<String>,
     /// Present if the reader acknowledges metrics that are only in its own spool.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) spool: Option<ReaderSpool>,
+    pub(super) spool: Option<ReaderSpoolReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) replays: Vec<ReplayRequest>,
     #[serde(flatten)]
-    pub(super) messages: Acknowledgement,
+    pub(super) messages: ReaderAckReport,
 }
 
 impl AckReply {
@@ -73,7 +73,7 @@ impl AckReply {
         self.runs().next().is_some()
     }
 
-    /// Queues the reply for `queue`. With `wants_receipt`, call [`wait_for_response`] next.
+    /// Queues the reply for `queue`. With `wants_receipt`, call [`wait_for_broker_response`] next.
     pub(crate) fn send<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         connection: &mut StompClientConnection<S>,
@@ -107,7 +107,7 @@ impl AckReply {
     }
 }
 
-/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call [`wait_for_response`] next.
+/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call [`wait_for_broker_response`] next.
 pub(crate) fn subscribe_to_replies<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut StompClientConnection<S>,
     queue: &str,
@@ -121,7 +121,7 @@ pub(crate) fn subscribe_to_replies<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Waits for the broker's next frame. Only the first response counts, because RabbitMQ follows an ERROR with a RECEIPT.
-pub(crate) async fn wait_for_response<S: AsyncRead + AsyncWrite + Unpin>(
+pub(crate) async fn wait_for_broker_response<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut StompClientConnection<S>,
 ) -> Result<IncomingFrame, StompSessionError> {
     match timeout(RESPONSE_TIMEOUT, connection.next_frame()).await {
@@ -131,7 +131,7 @@ pub(crate) async fn wait_for_response<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// The fix for the `error` with which a broker rejects the use of a reply queue.
-pub(crate) fn remedy_for_rejection(error: &str) -> &'static str {
+pub(crate) fn reply_queue_remedy(error: &str) -> &'static str {
     match StompSessionError::ErrorFrame(error.to_owned()).classify().kind {
         LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => {
             "With `rabbitmqctl set_permissions`, add '^packetboat\\.acks\\.' to the configure and read patterns of the \

@@ -7,7 +7,7 @@ use forwarder::stomp::StompSessionError;
 use forwarder::{Connect, ReconnectBackoff};
 use tokio::time::sleep;
 
-use super::{AckTracker, ReplyDirection};
+use super::{AckTracker, ReplyQueueDirection};
 
 /// How long closing a session may take.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -18,11 +18,11 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(8);
 const REJECTION_DELAY: Duration = Duration::from_secs(15);
 
 /// The successive sessions with one broker.
-pub(super) struct ReplySessionConnector<'a, C> {
+pub(super) struct AckSessionConnector<'a, C> {
     connector: C,
     acks: &'a AckTracker,
     broker: &'a str,
-    direction: ReplyDirection,
+    direction: ReplyQueueDirection,
     backoff: ReconnectBackoff,
     /// The delay before the next connection attempt.
     delay: Duration,
@@ -32,12 +32,12 @@ pub(super) struct ReplySessionConnector<'a, C> {
     has_failed: bool,
 }
 
-impl<'a, C: Connect> ReplySessionConnector<'a, C> {
+impl<'a, C: Connect> AckSessionConnector<'a, C> {
     pub(super) fn new(
         connector: C,
         acks: &'a AckTracker,
         broker: &'a str,
-        direction: ReplyDirection,
+        direction: ReplyQueueDirection,
     ) -> Self {
         Self {
             connector,
@@ -75,13 +75,13 @@ impl<'a, C: Connect> ReplySessionConnector<'a, C> {
     }
 
     /// Records that nothing prevents the use of the reply queues.
-    pub(super) fn on_accepted(&mut self) {
+    pub(super) fn reset_failures(&mut self) {
         self.had_error = false;
         self.has_failed = false;
 
         self.connector.on_delivery();
         self.backoff.on_delivery();
-        self.acks.set_rejection(self.broker, self.direction, None);
+        self.acks.set_reply_queue_rejection(self.broker, self.direction, None);
     }
 
     /// Records why a session closed. After a timeout or a repeated failure, the next session uses the next endpoint.
@@ -100,7 +100,8 @@ impl<'a, C: Connect> ReplySessionConnector<'a, C> {
         if let StompSessionError::ErrorFrame(error) = cause {
             if self.had_error {
                 tracing::debug!(broker = self.broker, "the broker rejects the reply queue; backing off");
-                self.acks.set_rejection(self.broker, self.direction, Some(error));
+                self.acks
+                    .set_reply_queue_rejection(self.broker, self.direction, Some(error));
                 self.delay += REJECTION_DELAY;
             }
             self.had_error = true;
@@ -108,8 +109,8 @@ impl<'a, C: Connect> ReplySessionConnector<'a, C> {
     }
 }
 
-impl<C> Drop for ReplySessionConnector<'_, C> {
+impl<C> Drop for AckSessionConnector<'_, C> {
     fn drop(&mut self) {
-        self.acks.set_rejection(self.broker, self.direction, None);
+        self.acks.set_reply_queue_rejection(self.broker, self.direction, None);
     }
 }

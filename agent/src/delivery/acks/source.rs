@@ -3,21 +3,21 @@
 use std::fmt;
 use std::time::Duration;
 
-use forwarder::sink::stomp::AckRequester;
-use forwarder::wire::AckRequest;
+use forwarder::sink::stomp::EndToEndAckRequester;
+use forwarder::wire::EndToEndAckRequest;
 use forwarder::{Batch, Clock, Epoch, Lane, Lease, Receipt, Source, SourceError};
 use spool::{LinkIndex, SpoolHandle};
 use tokio::time::{Instant, timeout};
 
 use super::window::POLL_INTERVAL;
-use super::{AckTracker, LinkAckState, ReplyDirection};
+use super::{AckTracker, LinkAckState, ReplyQueueDirection};
 
 /// A link in strict order has no backlog lane, so its batches count as backlog from this age.
 const MIN_BACKLOG_AGE: Duration = Duration::from_secs(10);
 
 /// A backlog that expects acknowledgements.
 #[derive(Clone)]
-pub(crate) struct AckedLink {
+pub(crate) struct EndToEndAckLink {
     pub(crate) acks: AckTracker,
     pub(crate) name: String,
     pub(crate) broker: String,
@@ -26,16 +26,16 @@ pub(crate) struct AckedLink {
     pub(crate) clock: Clock,
 }
 
-impl fmt::Debug for AckedLink {
+impl fmt::Debug for EndToEndAckLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("AckedLink").field(&self.name).finish()
     }
 }
 
-impl AckedLink {
+impl EndToEndAckLink {
     /// Call this before the first message of `run` is sent.
     pub(crate) fn start_run(&self, run: Epoch) {
-        self.spool.start_run(self.backlog, run);
+        self.spool.record_link_run_start(self.backlog, run);
 
         // Only what is known about the readers carries over from the previous run.
         self.with_state(|state| {
@@ -57,7 +57,7 @@ impl AckedLink {
         state
             .rejections
             .keys()
-            .any(|(broker, direction)| *broker == self.broker && *direction == ReplyDirection::Receive)
+            .any(|(broker, direction)| *broker == self.broker && *direction == ReplyQueueDirection::Receive)
     }
 
     /// Waits until `lane` may send more. Cancel-safe.
@@ -71,7 +71,7 @@ impl AckedLink {
                 if !is_sending_backlog && !state.window.has_replies() {
                     return true;
                 }
-                state.window.poll_open(lane, Instant::now())
+                state.window.poll_may_send(lane, Instant::now())
             });
             if is_open.unwrap_or(true) {
                 return;
@@ -88,19 +88,19 @@ impl AckedLink {
 
     fn is_backlog(&self, batch: &Batch) -> bool {
         batch.lane() == Lane::Backlog
-            || self.clock.now().since(batch.accepted_period().last) >= MIN_BACKLOG_AGE
+            || self.clock.now().since(batch.accepted_time_range().last) >= MIN_BACKLOG_AGE
     }
 }
 
-impl AckRequester for AckedLink {
+impl EndToEndAckRequester for EndToEndAckLink {
     /// Requests nothing while the reply queue cannot be read, because it would only fill up.
-    fn ack_request(&self) -> Option<AckRequest> {
+    fn ack_request(&self) -> Option<EndToEndAckRequest> {
         let is_urgent = self.with_state(|state| state.window.is_nearly_full())?;
         if self.is_reply_queue_rejected() {
             return None;
         }
 
-        Some(AckRequest {
+        Some(EndToEndAckRequest {
             is_urgent,
             oldest_unacked: self.spool.unacked_summary(self.backlog).oldest,
         })
@@ -120,13 +120,13 @@ impl AckRequester for AckedLink {
 pub(crate) struct AckPacedSource<'a, S> {
     source: S,
     lane: Lane,
-    link: Option<&'a AckedLink>,
+    link: Option<&'a EndToEndAckLink>,
     /// Whether the last batch was backlog.
     is_sending_backlog: bool,
 }
 
 impl<'a, S> AckPacedSource<'a, S> {
-    pub(crate) fn new(source: S, lane: Lane, link: Option<&'a AckedLink>) -> Self {
+    pub(crate) fn new(source: S, lane: Lane, link: Option<&'a EndToEndAckLink>) -> Self {
         Self { source, lane, link, is_sending_backlog: false }
     }
 }
@@ -153,7 +153,7 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
             link.with_state(|state| {
                 state
                     .window
-                    .on_confirmed(self.lane, send_seq.number, priority, bytes, Instant::now())
+                    .on_broker_receipt(self.lane, send_seq.number, priority, bytes, Instant::now())
             });
         }
 
@@ -163,7 +163,7 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
     fn set_waiting_since(&mut self, since: Option<Instant>) {
         let is_idle = since.is_none();
         if is_idle && let Some(link) = self.link {
-            link.with_state(|state| state.window.on_idle(self.lane));
+            link.with_state(|state| state.window.clear_unconfirmed_bytes(self.lane));
         }
 
         self.source.set_waiting_since(since);

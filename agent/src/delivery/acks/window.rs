@@ -44,13 +44,13 @@ const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The same timeout before the first reply of a run.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a blocked link must call [`AckWindow::poll_open`].
+/// How often a blocked link must call [`AckWindow::poll_may_send`].
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The unacknowledged messages of one run.
 #[derive(Debug)]
 pub(super) struct AckWindow {
-    lanes: [LaneWindow; 2],
+    lanes: [LaneAckWindow; 2],
     /// The latest message or heartbeat that has arrived at a reader, per priority.
     latest_arrivals: [u64; 2],
     last_ack_at: Option<Instant>,
@@ -64,7 +64,7 @@ pub(super) struct AckWindow {
 }
 
 #[derive(Debug, Default)]
-struct LaneWindow {
+struct LaneAckWindow {
     limit_bytes: usize,
     /// The messages that the broker has confirmed, by send sequence number.
     messages: BTreeMap<u64, AckWindowEntry>,
@@ -85,7 +85,7 @@ struct AckWindowEntry {
 
 /// A reader's progress on one run, according to one reply.
 #[derive(Debug, Default)]
-pub(super) struct ReaderProgress<'a> {
+pub(super) struct ReaderAckProgress<'a> {
     /// The acknowledged ranges, in ascending order.
     pub(super) acked_ranges: &'a [(u64, u64)],
     /// The latest arrival since the reader's previous reply, per priority.
@@ -98,7 +98,7 @@ pub(super) struct ReaderProgress<'a> {
 
 impl Default for AckWindow {
     fn default() -> Self {
-        let lane = |limit_bytes| LaneWindow { limit_bytes, ..LaneWindow::default() };
+        let lane = |limit_bytes| LaneAckWindow { limit_bytes, ..LaneAckWindow::default() };
         Self {
             lanes: [lane(INITIAL_FRESH_LIMIT_BYTES), lane(MIN_LIMIT_BYTES)],
             latest_arrivals: [0; 2],
@@ -124,14 +124,14 @@ impl AckWindow {
     }
 
     /// Whether the readers have recently kept the link from sending.
-    pub(super) fn is_blocking(&self, now: Instant) -> bool {
+    pub(super) fn has_blocked_recently(&self, now: Instant) -> bool {
         self.last_blocked_at
             .is_some_and(|time| now - time < BLOCKED_REPORT_DURATION)
             && !self.has_timed_out()
     }
 
     /// Whether `lane` may send another batch.
-    pub(super) fn poll_open(&mut self, lane: Lane, now: Instant) -> bool {
+    pub(super) fn poll_may_send(&mut self, lane: Lane, now: Instant) -> bool {
         let is_open = if self.is_stalled(now) {
             // The readers' speed after the stall is unknown, so the backlog returns to slow start.
             self.lanes[Lane::Backlog as usize].limit_bytes = MIN_LIMIT_BYTES;
@@ -204,12 +204,12 @@ impl AckWindow {
     }
 
     /// Records that `lane` has nothing on its way to the broker. Any remainder was released or set aside.
-    pub(super) fn on_idle(&mut self, lane: Lane) {
+    pub(super) fn clear_unconfirmed_bytes(&mut self, lane: Lane) {
         self.lanes[lane as usize].unconfirmed_bytes = 0;
     }
 
     /// Records that the broker has confirmed `bytes` in message `number`.
-    pub(super) fn on_confirmed(
+    pub(super) fn on_broker_receipt(
         &mut self,
         lane: Lane,
         number: u64,
@@ -232,7 +232,7 @@ impl AckWindow {
         }
     }
 
-    pub(super) fn on_reply(&mut self, reply: &ReaderProgress<'_>, now: Instant) {
+    pub(super) fn on_reply(&mut self, reply: &ReaderAckProgress<'_>, now: Instant) {
         self.has_replies = true;
         if !reply.has_competitor_without_replies {
             self.blocked_for = Duration::ZERO;
@@ -245,7 +245,7 @@ impl AckWindow {
         for lane in Lane::ALL {
             let index = lane as usize;
             self.latest_arrivals[index] = self.latest_arrivals[index].max(latest_arrivals[index]);
-            self.acknowledge(lane, reply.acked_ranges, now);
+            self.acknowledge_and_adapt_limit(lane, reply.acked_ranges, now);
 
             // An idle reader has capacity. The messages that it has overtaken are lost, or another reader is stuck.
             if !reply.is_busy {
@@ -259,7 +259,7 @@ impl AckWindow {
 
     /// Removes the latest message of `lane` that is in the `acked_ranges`, and adapts the lane's limit to its latency. The
     /// earlier messages leave the window too, so that one slow reader does not throttle the others.
-    fn acknowledge(&mut self, lane: Lane, acked_ranges: &[(u64, u64)], now: Instant) {
+    fn acknowledge_and_adapt_limit(&mut self, lane: Lane, acked_ranges: &[(u64, u64)], now: Instant) {
         let window = &mut self.lanes[lane as usize];
         let latest_entry = acked_ranges
             .iter()
@@ -297,7 +297,7 @@ impl AckWindow {
     }
 }
 
-impl LaneWindow {
+impl LaneAckWindow {
     fn unacked_bytes(&self) -> usize {
         self.confirmed_bytes + self.unconfirmed_bytes
     }
@@ -323,15 +323,15 @@ mod tests {
 
     /// Sends backlog messages after number `last` until the window closes, and returns the new last number.
     fn fill_window(window: &mut AckWindow, mut last: u64, now: Instant) -> u64 {
-        while window.poll_open(Lane::Backlog, now) {
+        while window.poll_may_send(Lane::Backlog, now) {
             last += 1;
-            window.on_confirmed(Lane::Backlog, last, Lane::Backlog, MESSAGE_BYTES, now);
+            window.on_broker_receipt(Lane::Backlog, last, Lane::Backlog, MESSAGE_BYTES, now);
         }
         last
     }
 
     /// Polls a full window for up to an hour while the readers repeat `reply`. Returns how long it took to open.
-    fn time_to_open(mut window: AckWindow, reply: Option<ReaderProgress<'_>>) -> Option<Duration> {
+    fn time_to_open(mut window: AckWindow, reply: Option<ReaderAckProgress<'_>>) -> Option<Duration> {
         let start = Instant::now();
         fill_window(&mut window, 0, start);
 
@@ -340,7 +340,7 @@ mod tests {
             if let Some(reply) = &reply {
                 window.on_reply(reply, start + elapsed);
             }
-            if window.poll_open(Lane::Backlog, start + elapsed) {
+            if window.poll_may_send(Lane::Backlog, start + elapsed) {
                 return Some(elapsed);
             }
         }
@@ -353,8 +353,14 @@ mod tests {
         let now = Instant::now();
         let last = fill_window(&mut window, 0, now);
 
-        window.on_reply(&ReaderProgress { acked_ranges: &[(last, last)], ..ReaderProgress::default() }, now);
-        assert!(!window.is_nearly_full() && window.poll_open(Lane::Backlog, now));
+        window.on_reply(
+            &ReaderAckProgress {
+                acked_ranges: &[(last, last)],
+                ..ReaderAckProgress::default()
+            },
+            now,
+        );
+        assert!(!window.is_nearly_full() && window.poll_may_send(Lane::Backlog, now));
     }
 
     #[test]
@@ -372,7 +378,10 @@ mod tests {
                 now += Duration::from_secs(1);
                 let range = (last_acked + 1, last_sent.min(last_acked + per_second));
                 last_acked = range.1;
-                window.on_reply(&ReaderProgress { acked_ranges: &[range], ..ReaderProgress::default() }, now);
+                window.on_reply(
+                    &ReaderAckProgress { acked_ranges: &[range], ..ReaderAckProgress::default() },
+                    now,
+                );
             }
             (last_acked - previously_acked, last_sent - last_acked)
         };
@@ -389,17 +398,17 @@ mod tests {
     fn a_stall_closes_both_lanes_however_little_is_in_flight() {
         let mut window = AckWindow::default();
         let now = Instant::now();
-        window.on_confirmed(Lane::Fresh, 1, Lane::Fresh, 100, now);
+        window.on_broker_receipt(Lane::Fresh, 1, Lane::Fresh, 100, now);
 
-        assert_eq!(Lane::ALL.map(|lane| window.poll_open(lane, now)), [true; 2]);
-        assert_eq!(Lane::ALL.map(|lane| window.poll_open(lane, now + READER_STALL_TIMEOUT)), [false; 2]);
+        assert_eq!(Lane::ALL.map(|lane| window.poll_may_send(lane, now)), [true; 2]);
+        assert_eq!(Lane::ALL.map(|lane| window.poll_may_send(lane, now + READER_STALL_TIMEOUT)), [false; 2]);
     }
 
     #[test]
     fn lost_messages_leave_the_window() {
-        let heartbeat = ReaderProgress {
+        let heartbeat = ReaderAckProgress {
             latest_arrivals: [None, Some(100)],
-            ..ReaderProgress::default()
+            ..ReaderAckProgress::default()
         };
         assert_eq!(time_to_open(AckWindow::default(), Some(heartbeat)), Some(READER_STALL_TIMEOUT));
     }
@@ -413,10 +422,10 @@ mod tests {
         let mut last = last_before_stall;
         for now in (0..240).map(|seconds| start + Duration::from_secs(seconds)) {
             window.on_reply(
-                &ReaderProgress {
+                &ReaderAckProgress {
                     latest_arrivals: [Some(last + 1); 2],
                     is_busy: true,
-                    ..ReaderProgress::default()
+                    ..ReaderAckProgress::default()
                 },
                 now,
             );
@@ -429,14 +438,14 @@ mod tests {
     #[test]
     fn only_readers_that_all_reply_can_keep_the_window_closed() {
         let after_replies = AckWindow { has_replies: true, ..AckWindow::default() };
-        let beside_a_silent_reader = ReaderProgress {
+        let beside_a_silent_reader = ReaderAckProgress {
             has_competitor_without_replies: true,
-            ..ReaderProgress::default()
+            ..ReaderAckProgress::default()
         };
 
         assert_eq!(time_to_open(AckWindow::default(), None), Some(FIRST_REPLY_TIMEOUT));
         assert_eq!(time_to_open(after_replies, None), Some(REPLY_TIMEOUT));
         assert_eq!(time_to_open(AckWindow::default(), Some(beside_a_silent_reader)), Some(REPLY_TIMEOUT));
-        assert_eq!(time_to_open(AckWindow::default(), Some(ReaderProgress::default())), None);
+        assert_eq!(time_to_open(AckWindow::default(), Some(ReaderAckProgress::default())), None);
     }
 }

@@ -20,13 +20,13 @@ const MAX_BATCHES_PER_ORIGIN: usize = 28 * 1024;
 /// The recently written batches. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct WrittenBatchCache {
-    origins: Arc<Mutex<HashMap<String, BatchHashGenerations>>>,
+    origins: Arc<Mutex<HashMap<String, RecentBatchIdHashes>>>,
     hasher: RandomState,
 }
 
 /// The hashed batch ids of one origin. When the newer generation is full, it replaces the older one.
 #[derive(Default)]
-struct BatchHashGenerations {
+struct RecentBatchIdHashes {
     newer: HashSet<u64>,
     older: HashSet<u64>,
 }
@@ -50,7 +50,7 @@ impl WrittenBatchCache {
         let mut origins = self.origins.lock();
         let quota = (BATCHES_PER_GENERATION / origins.len().max(1))
             .clamp(MIN_BATCHES_PER_ORIGIN, MAX_BATCHES_PER_ORIGIN);
-        let BatchHashGenerations { newer, older } = origins.entry(origin.to_owned()).or_default();
+        let RecentBatchIdHashes { newer, older } = origins.entry(origin.to_owned()).or_default();
 
         for batch in batches {
             if newer.len() >= quota {

@@ -7,16 +7,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::sink::graphite::ServerEvent;
+use forwarder::sink::graphite::GraphiteServerEvent;
 use forwarder::{TimeRange, WallTime};
 use tokio::time::Instant;
 
 use super::MAX_REPLAY_AGE;
 use super::message::{ReplayProgress, ReplayRequest, ReplaySourceReport, saturating_millis};
-use super::plan::{LinkReplaySettings, ReplayPlan, ReplaySource};
+use super::plan::{LinkReplaySettings, NodeReplaySettings, ReplaySourceBacklog};
 use super::state::{
-    AgentSpoolIdentity, DatabaseRestart, ReplaySourceProgress, ReplaySourceState, ReplayState,
-    RequestedReplay, RestartEvidence, RestartState,
+    AgentSpoolIdentity, DatabaseRestart, DatabaseRestartEvidence, ReplaySourceProgress, ReplaySourceState,
+    RequestedReplay, RestartAndReplayHistory, RestartRecoveryState,
 };
 
 /// The first delay lets the receipts from before the restart reach the spools.
@@ -32,17 +32,17 @@ const MAX_MANUAL_REPLAYS: usize = 8;
 /// The writer's side of all replays.
 #[derive(Debug, Default)]
 pub(super) struct ReplayCoordinator {
-    pub(super) plan: ReplayPlan,
-    pub(super) state: ReplayState,
+    pub(super) plan: NodeReplaySettings,
+    pub(super) state: RestartAndReplayHistory,
     pub(super) needs_saving: bool,
     /// By link name.
-    uptimes: BTreeMap<String, LinkUptime>,
+    uptimes: BTreeMap<String, GraphiteServerUptime>,
     /// By agent name.
-    clocks: BTreeMap<String, AgentClock>,
+    clocks: BTreeMap<String, AgentClockSample>,
 }
 
 #[derive(Debug, Default)]
-struct LinkUptime {
+struct GraphiteServerUptime {
     /// The servers that have not refused a connection since they accepted one.
     up_since: BTreeMap<String, Instant>,
     /// When a server last went down.
@@ -51,12 +51,12 @@ struct LinkUptime {
 
 /// The clock of an agent, according to its latest watermark.
 #[derive(Debug)]
-struct AgentClock {
+struct AgentClockSample {
     time: WallTime,
     received_at: Instant,
 }
 
-impl LinkUptime {
+impl GraphiteServerUptime {
     /// How long a server has been available without any server going down.
     fn stable_duration(&self) -> Option<Duration> {
         let up_since = *self.up_since.values().min()?;
@@ -69,7 +69,7 @@ impl LinkUptime {
 }
 
 impl ReplayCoordinator {
-    pub(super) fn reconfigure(&mut self, plan: ReplayPlan) {
+    pub(super) fn reconfigure(&mut self, plan: NodeReplaySettings) {
         self.uptimes.retain(|link, _| plan.graphite_links.contains_key(link));
         self.state
             .delivered_ms
@@ -79,18 +79,23 @@ impl ReplayCoordinator {
     }
 
     /// Continues from `saved_state`. After a crash or reboot of the writer, its servers count as restarted too.
-    pub(super) fn restore(&mut self, saved_state: ReplayState, boot_id: Option<String>, now: WallTime) {
+    pub(super) fn restore(
+        &mut self,
+        saved_state: RestartAndReplayHistory,
+        boot_id: Option<String>,
+        now: WallTime,
+    ) {
         let has_rebooted = saved_state.boot_id != boot_id;
         let has_crashed = !saved_state.has_stopped_cleanly;
-        self.state = ReplayState { boot_id, has_stopped_cleanly: false, ..saved_state };
+        self.state = RestartAndReplayHistory { boot_id, has_stopped_cleanly: false, ..saved_state };
         if !has_rebooted && !has_crashed {
             return;
         }
 
         let evidence = if has_rebooted {
-            RestartEvidence::WriterRebooted
+            DatabaseRestartEvidence::WriterRebooted
         } else {
-            RestartEvidence::WriterCrashed
+            DatabaseRestartEvidence::WriterCrashed
         };
         for (link, servers) in self.state.delivered_ms.clone() {
             for server in servers.keys() {
@@ -99,13 +104,19 @@ impl ReplayCoordinator {
         }
     }
 
-    pub(super) fn on_server_event(&mut self, link: &str, server: String, event: ServerEvent, now: WallTime) {
+    pub(super) fn on_server_event(
+        &mut self,
+        link: &str,
+        server: String,
+        event: GraphiteServerEvent,
+        now: WallTime,
+    ) {
         let uptime = self.uptimes.entry(link.to_owned()).or_default();
         match event {
-            ServerEvent::Connected => {
+            GraphiteServerEvent::Connected => {
                 uptime.up_since.entry(server).or_insert_with(Instant::now);
             }
-            ServerEvent::Delivered => {
+            GraphiteServerEvent::Delivered => {
                 let servers = self.state.delivered_ms.entry(link.to_owned()).or_default();
                 let is_first_delivery = servers.insert(server, now).is_none();
                 if is_first_delivery {
@@ -113,19 +124,19 @@ impl ReplayCoordinator {
                 }
             }
             // This alone may be an idle timeout or a network outage.
-            ServerEvent::Disconnected => {}
-            ServerEvent::Refused => {
+            GraphiteServerEvent::Disconnected => {}
+            GraphiteServerEvent::Refused => {
                 let was_up = uptime.up_since.remove(&server).is_some();
                 if was_up {
                     uptime.failed_at = Some(Instant::now());
                 }
-                self.record_restart(link, &server, RestartEvidence::Refused, now);
+                self.record_restart(link, &server, DatabaseRestartEvidence::Refused, now);
             }
         }
     }
 
     /// Does nothing if `server` has confirmed nothing since its last restart.
-    fn record_restart(&mut self, link: &str, server: &str, evidence: RestartEvidence, now: WallTime) {
+    fn record_restart(&mut self, link: &str, server: &str, evidence: DatabaseRestartEvidence, now: WallTime) {
         let Some(servers) = self.state.delivered_ms.get_mut(link) else {
             return;
         };
@@ -144,7 +155,7 @@ impl ReplayCoordinator {
             .iter_mut()
             .find(|restart| restart.link == link && restart.server == server);
         if let Some(restart) = previous_restart
-            && restart.state == RestartState::Waiting
+            && restart.state == RestartRecoveryState::Waiting
         {
             restart.last_ms = now.max(restart.last_ms);
             return;
@@ -159,7 +170,7 @@ impl ReplayCoordinator {
             detected_ms: now,
             first_ms,
             last_ms: now,
-            state: RestartState::Waiting,
+            state: RestartRecoveryState::Waiting,
             expects_replay: settings.replays_automatically(),
             replay: None,
             ended_ms: None,
@@ -188,9 +199,9 @@ impl ReplayCoordinator {
         for index in 0..self.state.restarts.len() {
             let previous_state = self.state.restarts[index].state;
             match previous_state {
-                RestartState::Waiting => self.start_if_due(index, now),
-                RestartState::Replaying => self.finish_if_done(index, now),
-                RestartState::Replayed | RestartState::Unverified => {}
+                RestartRecoveryState::Waiting => self.start_replay_if_due(index, now),
+                RestartRecoveryState::Replaying => self.finish_recovery_if_done(index, now),
+                RestartRecoveryState::Replayed | RestartRecoveryState::Unverified => {}
             }
 
             if self.state.restarts[index].state != previous_state {
@@ -202,7 +213,7 @@ impl ReplayCoordinator {
         trim_history(&mut self.state.replays, RequestedReplay::is_pending);
     }
 
-    fn start_if_due(&mut self, index: usize, now: WallTime) {
+    fn start_replay_if_due(&mut self, index: usize, now: WallTime) {
         let restart = &mut self.state.restarts[index];
         let settings = self.plan.graphite_links.get(&restart.link);
         if let Some(obstacle) = obstacle_to_replay(settings, restart, now) {
@@ -227,7 +238,10 @@ impl ReplayCoordinator {
 
         let required_uptime =
             MAX_REPLAY_DELAY.min(FIRST_REPLAY_DELAY * DELAY_FACTOR.saturating_pow(failed_attempts));
-        let uptime = self.uptimes.get(&restart.link).and_then(LinkUptime::stable_duration);
+        let uptime = self
+            .uptimes
+            .get(&restart.link)
+            .and_then(GraphiteServerUptime::stable_duration);
         if uptime.is_none_or(|uptime| uptime < required_uptime) {
             return;
         }
@@ -244,12 +258,12 @@ impl ReplayCoordinator {
             restart.evidence.describe()
         );
 
-        restart.state = RestartState::Replaying;
+        restart.state = RestartRecoveryState::Replaying;
         restart.replay = Some(replay.id);
         self.state.replays.insert(0, replay);
     }
 
-    fn finish_if_done(&mut self, index: usize, now: WallTime) {
+    fn finish_recovery_if_done(&mut self, index: usize, now: WallTime) {
         let restart = &mut self.state.restarts[index];
         let Some(replay) = self
             .state
@@ -269,7 +283,7 @@ impl ReplayCoordinator {
             .filter(|source| source.state != ReplaySourceState::Done);
         let Some(first_failure) = failed_sources.next() else {
             tracing::info!(link = restart.link, server = restart.server, "the replay is delivered");
-            restart.state = RestartState::Replayed;
+            restart.state = RestartRecoveryState::Replayed;
             restart.ended_ms = Some(now);
             return;
         };
@@ -288,7 +302,7 @@ impl ReplayCoordinator {
         site: Option<&str>,
         now: WallTime,
     ) -> Result<u32, String> {
-        let ReplayPlan { node, manual_sources, .. } = &self.plan;
+        let NodeReplaySettings { node, manual_sources, .. } = &self.plan;
         if manual_sources.is_empty() {
             return Err(format!(
                 "{node} has no Graphite link and no agents to ask: run this command on a consumer, or use `packetboat spool replay`"
@@ -359,12 +373,12 @@ impl ReplayCoordinator {
         requests
     }
 
-    pub(super) fn on_report(&mut self, report: &ReplaySourceReport, now: WallTime) {
+    pub(super) fn on_source_report(&mut self, report: &ReplaySourceReport, now: WallTime) {
         if report.mesh != self.plan.mesh || !self.plan.has_source(&report.sender) {
             return;
         }
 
-        let clock = AgentClock { time: report.sent_ms, received_at: Instant::now() };
+        let clock = AgentClockSample { time: report.sent_ms, received_at: Instant::now() };
         self.clocks.insert(report.sender.clone(), clock);
 
         let previous_spool = self.state.agent_spools.get(&report.sender);
@@ -455,7 +469,7 @@ impl DatabaseRestart {
             self.evidence.describe()
         );
 
-        self.state = RestartState::Unverified;
+        self.state = RestartRecoveryState::Unverified;
         self.reason = Some(reason);
         self.ended_ms = Some(now);
     }
@@ -482,8 +496,8 @@ fn obstacle_to_replay(
     }
 }
 
-fn new_replay(range: TimeRange, sources: &[ReplaySource], now: WallTime) -> RequestedReplay {
-    let initial_progress = |source: &ReplaySource| ReplaySourceProgress {
+fn new_replay(range: TimeRange, sources: &[ReplaySourceBacklog], now: WallTime) -> RequestedReplay {
+    let initial_progress = |source: &ReplaySourceBacklog| ReplaySourceProgress {
         agent: source.agent.clone(),
         backlog: source.backlog.clone(),
         state: if source.can_replay {

@@ -9,7 +9,8 @@ use anyhow::Result;
 use forwarder::{Clock, LinkPacer, TimeRange, WallTime};
 use parking_lot::Mutex;
 use spool::{
-    BatchRowId, BatchSelection, ChangeAction, ChangeError, ReadConsistency, Spool, SpoolChange, SpoolHandle,
+    BatchRowId, BatchSelection, ReadConsistency, Spool, SpoolChange, SpoolChangeAction, SpoolChangeError,
+    SpoolHandle,
 };
 use tokio::time::{Instant, sleep};
 
@@ -202,7 +203,7 @@ impl ReplayJob {
     ) -> Result<BatchRowId> {
         let change = SpoolChange {
             selection: BatchSelection { link: Some(backlog.to_owned()), ..BatchSelection::default() },
-            action: ChangeAction::Restore {
+            action: SpoolChangeAction::Restore {
                 delivered_ms: self.range.first..=self.range.last + MAX_RECEIPT_DELAY,
                 lost_ms: self.lost_at,
             },
@@ -223,7 +224,7 @@ impl ReplayJob {
         }
 
         let result = spool.apply_change(change, now).await;
-        if let Err(ChangeError::OutOfSpace { lines }) = result {
+        if let Err(SpoolChangeError::OutOfSpace { lines }) = result {
             // These lines were queued before the spool filled up.
             self.progress.metrics += lines;
         }

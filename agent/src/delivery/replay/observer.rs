@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
-use forwarder::sink::graphite::{ServerEvent, ServerObserver, SocketConnector};
+use forwarder::sink::graphite::{GraphiteServerEvent, GraphiteServerObserver, GraphiteSocketConnector};
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use topology::model::{Database, Endpoint};
+use topology::model::{DatabaseUpstream, Endpoint};
 
 use super::ReplayManager;
 
@@ -24,7 +24,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(150);
 const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Observes the Graphite servers of one link or consumer.
-pub(crate) struct RestartObserver {
+pub(crate) struct GraphiteRestartObserver {
     replays: ReplayManager,
     link: String,
     clock: Clock,
@@ -38,11 +38,11 @@ impl ReplayManager {
     pub(crate) fn new_restart_observer(
         &self,
         link: &str,
-        database: Option<&Database>,
+        database: Option<&DatabaseUpstream>,
         clock: &Clock,
         on_restart: impl Fn() + Send + Sync + 'static,
-    ) -> Arc<RestartObserver> {
-        let servers = match database.and_then(Database::graphite) {
+    ) -> Arc<GraphiteRestartObserver> {
+        let servers = match database.and_then(DatabaseUpstream::graphite) {
             Some(graphite) => graphite
                 .endpoints
                 .iter()
@@ -51,7 +51,7 @@ impl ReplayManager {
             None => Vec::new(),
         };
 
-        Arc::new(RestartObserver {
+        Arc::new(GraphiteRestartObserver {
             replays: self.clone(),
             link: link.to_owned(),
             clock: clock.clone(),
@@ -61,17 +61,17 @@ impl ReplayManager {
     }
 }
 
-impl ServerObserver for RestartObserver {
-    fn on_event(&self, server: &Endpoint, event: ServerEvent) {
+impl GraphiteServerObserver for GraphiteRestartObserver {
+    fn on_event(&self, server: &Endpoint, event: GraphiteServerEvent) {
         self.replays.update_coordinator(|coordinator| {
             coordinator.on_server_event(&self.link, server.to_string(), event, self.clock.now())
         });
 
-        if event == ServerEvent::Refused && self.replays.has_pending_restart() {
+        if event == GraphiteServerEvent::Refused && self.replays.has_restart_awaiting_replay() {
             (self.on_restart)();
         }
 
-        if event == ServerEvent::Disconnected
+        if event == GraphiteServerEvent::Disconnected
             && let Some((_, disconnected)) = self.servers.iter().find(|(endpoint, _)| endpoint == server)
         {
             disconnected.notify_one();
@@ -79,12 +79,12 @@ impl ServerObserver for RestartObserver {
     }
 }
 
-impl RestartObserver {
+impl GraphiteRestartObserver {
     /// Runs `link`, and probes its servers in the meantime.
     pub(crate) async fn probe_during<T>(
         &self,
         link: impl Future<Output = T>,
-        network: &dyn SocketConnector,
+        network: &dyn GraphiteSocketConnector,
     ) -> T {
         let probes = async {
             let probe_loops = self
@@ -108,7 +108,7 @@ impl RestartObserver {
         &self,
         server: &Endpoint,
         disconnected: &Notify,
-        network: &dyn SocketConnector,
+        network: &dyn GraphiteSocketConnector,
     ) -> Infallible {
         loop {
             disconnected.notified().await;
@@ -124,7 +124,7 @@ impl RestartObserver {
                         sleep(PROBE_INTERVAL).await;
                     }
                     Ok(Err(error)) if error.is_connection_refused() => {
-                        self.on_event(server, ServerEvent::Refused)
+                        self.on_event(server, GraphiteServerEvent::Refused)
                     }
                     Ok(Err(_)) => sleep(UNREACHABLE_PROBE_INTERVAL).await,
                     Err(_timed_out) => {}

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use topology::model::{Agent, Consumer, MeshView, backlog_name};
+use topology::model::{Agent, Consumer, NodeMeshContext, backlog_name};
 
 /// The replay settings of one node.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ReplayPlan {
+pub(crate) struct NodeReplaySettings {
     pub(super) mesh: String,
     pub(super) node: String,
     /// By link name.
     pub(super) graphite_links: BTreeMap<String, LinkReplaySettings>,
     /// The sources for `packetboat replay`.
-    pub(super) manual_sources: Vec<ReplaySource>,
+    pub(super) manual_sources: Vec<ReplaySourceBacklog>,
 }
 
 /// A link or a consumer that writes to Graphite.
@@ -21,12 +21,12 @@ pub(crate) struct ReplayPlan {
 pub(super) struct LinkReplaySettings {
     /// `None` if automatic replays are off.
     pub(super) window: Option<Duration>,
-    pub(super) sources: Vec<ReplaySource>,
+    pub(super) sources: Vec<ReplaySourceBacklog>,
 }
 
 /// A backlog whose metrics this node writes.
 #[derive(Debug, Clone)]
-pub(super) struct ReplaySource {
+pub(super) struct ReplaySourceBacklog {
     pub(super) agent: String,
     pub(super) backlog: String,
     /// Whether this node's link has `hold`, or another agent has a reply queue.
@@ -39,8 +39,8 @@ impl LinkReplaySettings {
     }
 }
 
-impl ReplayPlan {
-    pub(crate) fn for_consumer(mesh: &MeshView, consumer: &Consumer) -> Self {
+impl NodeReplaySettings {
+    pub(crate) fn for_consumer(mesh: &NodeMeshContext, consumer: &Consumer) -> Self {
         let mut graphite_links = BTreeMap::new();
         if let Some(graphite) = consumer.database.graphite() {
             let link = LinkReplaySettings {
@@ -58,7 +58,7 @@ impl ReplayPlan {
         }
     }
 
-    pub(crate) fn for_agent(mesh: &MeshView, agent: &Agent) -> Self {
+    pub(crate) fn for_agent(mesh: &NodeMeshContext, agent: &Agent) -> Self {
         let mut plan = Self {
             mesh: mesh.name.clone(),
             node: agent.name.clone(),
@@ -71,7 +71,7 @@ impl ReplayPlan {
 
             for link_queue in link.queues.iter() {
                 let backlog = backlog_name(&link.name, &link_queue.queue, &mesh.queues[0].name);
-                let source = ReplaySource {
+                let source = ReplaySourceBacklog {
                     agent: agent.name.clone(),
                     backlog: backlog.clone(),
                     can_replay: link.hold.is_some(),
@@ -104,10 +104,10 @@ impl ReplayPlan {
     }
 }
 
-fn sources_from_feeds(mesh: &MeshView) -> Vec<ReplaySource> {
+fn sources_from_feeds(mesh: &NodeMeshContext) -> Vec<ReplaySourceBacklog> {
     let mut sources = Vec::new();
     for feed in &mesh.feeds {
-        sources.push(ReplaySource {
+        sources.push(ReplaySourceBacklog {
             agent: feed.sender.clone(),
             backlog: feed.backlog.clone(),
             can_replay: feed.has_end_to_end_acks,

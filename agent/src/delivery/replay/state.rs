@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::ReplayManager;
 use crate::state_file;
 
-/// The file in the spool directory that contains the [`ReplayState`].
+/// The file in the spool directory that contains the [`RestartAndReplayHistory`].
 const STATE_FILE: &str = "restarts.json";
 /// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -21,7 +21,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// What a writer knows about deliveries, restarts and replays. All times are on the writer's clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ReplayState {
+pub(crate) struct RestartAndReplayHistory {
     pub(super) boot_id: Option<String>,
     pub(crate) has_stopped_cleanly: bool,
     /// The latest delivery since each server's last restart, by link and server.
@@ -49,13 +49,13 @@ pub(super) struct AgentSpoolIdentity {
 pub(crate) struct DatabaseRestart {
     pub(crate) link: String,
     pub(crate) server: String,
-    pub(crate) evidence: RestartEvidence,
+    pub(crate) evidence: DatabaseRestartEvidence,
     pub(crate) detected_ms: WallTime,
     /// The start of the deliveries that may be lost.
     pub(crate) first_ms: WallTime,
     /// When the latest restart was detected.
     pub(crate) last_ms: WallTime,
-    pub(crate) state: RestartState,
+    pub(crate) state: RestartRecoveryState,
     /// Whether the topology provides for an automatic replay. If not, the restart is only listed.
     pub(crate) expects_replay: bool,
     /// The ID of its replay.
@@ -68,14 +68,14 @@ pub(crate) struct DatabaseRestart {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum RestartEvidence {
+pub(crate) enum DatabaseRestartEvidence {
     Refused,
     /// The writer often shares the server's host.
     WriterCrashed,
     WriterRebooted,
 }
 
-impl RestartEvidence {
+impl DatabaseRestartEvidence {
     pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::Refused => "it refused connections",
@@ -88,7 +88,7 @@ impl RestartEvidence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
-pub(crate) enum RestartState {
+pub(crate) enum RestartRecoveryState {
     /// The replay starts once the server has been up for long enough.
     Waiting,
     Replaying,
@@ -96,7 +96,7 @@ pub(crate) enum RestartState {
     Unverified,
 }
 
-impl RestartState {
+impl RestartRecoveryState {
     pub(crate) fn is_pending(self) -> bool {
         matches!(self, Self::Waiting | Self::Replaying)
     }
@@ -166,7 +166,7 @@ impl ReplaySourceState {
     }
 }
 
-impl ReplayState {
+impl RestartAndReplayHistory {
     /// Reads the state in `dir`. Without a readable file, no earlier delivery is known.
     pub(crate) fn load(dir: &Path) -> Self {
         let json = fs::read(dir.join(STATE_FILE)).unwrap_or_default();
@@ -196,11 +196,11 @@ pub(crate) fn boot_id() -> Option<String> {
 impl ReplayManager {
     /// Saves the state to `dir` until `stop`, and then records a clean stop.
     pub(crate) async fn save_until_stopped(self, dir: PathBuf, stop: CancellationToken) {
-        let mut saved_state = ReplayState::default();
+        let mut saved_state = RestartAndReplayHistory::default();
         let mut warnings = LogThrottle::default();
 
         loop {
-            let state = ReplayState { has_stopped_cleanly: stop.is_cancelled(), ..self.state() };
+            let state = RestartAndReplayHistory { has_stopped_cleanly: stop.is_cancelled(), ..self.state() };
             if state != saved_state && !state.is_empty() {
                 match state.save(&dir).await {
                     Ok(()) => saved_state = state.clone(),

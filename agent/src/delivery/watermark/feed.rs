@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 use topology::model::InboundFeed;
 
-use super::message::{DeliveryClaim, OriginWatermarks, WatermarkMessage, advance_watermarks};
+use super::message::{OriginWatermarks, WatermarkClaim, WatermarkMessage, advance_watermarks};
 use super::unverified::FeedUnverifiedRanges;
 use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 
 /// Identifies a feed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct FeedKey {
+pub(crate) struct InboundFeedKey {
     pub(crate) sender: String,
     pub(crate) backlog: String,
 }
 
-impl FeedKey {
+impl InboundFeedKey {
     pub(crate) fn new(sender: &str, backlog: &str) -> Self {
         Self { sender: sender.to_owned(), backlog: backlog.to_owned() }
     }
@@ -30,7 +30,7 @@ impl FeedKey {
 /// The state of a feed that is persisted and shared with competing consumers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct FeedCheckpoint {
+pub(crate) struct FeedWatermarkCheckpoint {
     /// The effective watermark per origin. A rerouted origin remains until a watermark that omits it takes effect.
     #[serde(rename = "times")]
     pub(super) watermarks: OriginWatermarks,
@@ -39,7 +39,7 @@ pub(crate) struct FeedCheckpoint {
     pub(super) effective_sent_at: Option<WallTime>,
     /// The messages and the line count of that watermark.
     #[serde(rename = "counted")]
-    pub(super) effective_claim: DeliveryClaim,
+    pub(super) effective_claim: WatermarkClaim,
     /// Until this time on the sender's clock, a node with inaccessible records may have consumed messages.
     #[serde(rename = "unrecorded_ms")]
     pub(super) unrecorded_until: Option<WallTime>,
@@ -54,12 +54,12 @@ pub(crate) struct FeedCheckpoint {
     pub(super) processed_seqs: SeqRangeSet,
     /// The pending watermarks, by send time.
     #[serde(rename = "waiting")]
-    pub(super) pending: BTreeMap<WallTime, DeliveryClaim>,
+    pub(super) pending: BTreeMap<WallTime, WatermarkClaim>,
     #[serde(rename = "gaps")]
     pub(super) unverified: FeedUnverifiedRanges,
 }
 
-impl FeedCheckpoint {
+impl FeedWatermarkCheckpoint {
     /// Discards the watermarks of all origins that are not in `sites`.
     pub(super) fn retain_origins(&mut self, sites: &BTreeSet<String>) {
         self.watermarks.retain(|origin, _| sites.contains(origin));
@@ -71,20 +71,20 @@ impl FeedCheckpoint {
 
 /// The watermarks that this node has received from one backlog of another agent.
 #[derive(Debug)]
-pub(super) struct FeedState {
+pub(super) struct FeedWatermarkState {
     pub(super) config: InboundFeed,
-    pub(super) checkpoint: FeedCheckpoint,
+    pub(super) checkpoint: FeedWatermarkCheckpoint,
     /// Maximum number of ranges kept per run. Ranges coalesce as the numbers from all competing consumers are merged.
     pub(super) max_ranges: usize,
 }
 
-impl FeedState {
-    pub(super) fn new(config: InboundFeed, checkpoint: FeedCheckpoint, max_ranges: usize) -> Self {
+impl FeedWatermarkState {
+    pub(super) fn new(config: InboundFeed, checkpoint: FeedWatermarkCheckpoint, max_ranges: usize) -> Self {
         Self { config, checkpoint, max_ranges }
     }
 
     /// Returns the state to carry over when the feed is reconfigured as `new_config`.
-    pub(super) fn into_checkpoint(mut self, new_config: &InboundFeed) -> FeedCheckpoint {
+    pub(super) fn into_checkpoint(mut self, new_config: &InboundFeed) -> FeedWatermarkCheckpoint {
         // A competing consumer that is removed takes its records with it.
         let loses_competitor = self
             .config
@@ -103,7 +103,7 @@ impl FeedState {
     }
 
     /// Returns the part of the state to persist.
-    pub(super) fn checkpoint_for_file(&self, max_ranges: usize) -> FeedCheckpoint {
+    pub(super) fn checkpoint_for_file(&self, max_ranges: usize) -> FeedWatermarkCheckpoint {
         let mut checkpoint = self.checkpoint.clone();
         checkpoint.processed_seqs = checkpoint.processed_seqs.lowest_ranges(max_ranges);
 
@@ -142,15 +142,15 @@ impl FeedState {
         self.record_latest_watermark(Some(sent_at), &claim.send_seqs, now);
 
         // The watermark takes effect at once, unless it or an earlier one lists unprocessed messages.
-        self.add_pending(sent_at, claim);
+        self.add_pending_watermark(sent_at, claim);
         self.apply_ready_watermarks(now);
     }
 
     /// Merges a `checkpoint` from a competing consumer, or one that this node saved earlier.
-    pub(super) fn merge_checkpoint(&mut self, checkpoint: FeedCheckpoint, now: WallTime) {
+    pub(super) fn merge_checkpoint(&mut self, checkpoint: FeedWatermarkCheckpoint, now: WallTime) {
         self.checkpoint.unverified.merge(checkpoint.unverified);
 
-        let effective_claim = DeliveryClaim { times: checkpoint.watermarks, ..checkpoint.effective_claim };
+        let effective_claim = WatermarkClaim { times: checkpoint.watermarks, ..checkpoint.effective_claim };
         self.apply_watermark(checkpoint.effective_sent_at, effective_claim, now);
 
         if let Some(until) = checkpoint.unrecorded_until {
@@ -159,7 +159,7 @@ impl FeedState {
         self.record_latest_watermark(checkpoint.latest_sent_at, &checkpoint.listed_seqs, now);
 
         for (sent_at, claim) in checkpoint.pending {
-            self.add_pending(sent_at, claim);
+            self.add_pending_watermark(sent_at, claim);
         }
         self.mark_processed(&checkpoint.processed_seqs);
         self.apply_ready_watermarks(now);
@@ -182,7 +182,7 @@ impl FeedState {
     pub(super) fn apply_watermark(
         &mut self,
         sent_at: Option<WallTime>,
-        mut claim: DeliveryClaim,
+        mut claim: WatermarkClaim,
         now: WallTime,
     ) {
         let mut watermarks = std::mem::take(&mut claim.times);

@@ -6,7 +6,7 @@ use std::collections::{HashMap, VecDeque};
 use forwarder::WallTime;
 use serde::{Deserialize, Serialize};
 
-use super::progress::SiteKey;
+use super::progress::OriginDatabaseKey;
 use super::{LATE_THRESHOLD, WatermarkView};
 
 /// Maximum number of filled gaps to keep.
@@ -28,26 +28,28 @@ pub(crate) struct DeliveryGap {
 
 /// The current and the past gaps of all sites.
 #[derive(Debug, Default)]
-pub(super) struct GapHistory {
-    open: HashMap<SiteKey, OpenGap>,
+pub(super) struct DeliveryGapHistory {
+    open: HashMap<OriginDatabaseKey, OpenDeliveryGap>,
     /// Newest first.
     filled: VecDeque<DeliveryGap>,
 }
 
 /// A gap whose metrics have not all arrived yet.
 #[derive(Debug)]
-struct OpenGap {
+struct OpenDeliveryGap {
     gap: DeliveryGap,
     filled_until: WallTime,
 }
 
-impl GapHistory {
+impl DeliveryGapHistory {
     pub(super) fn from_saved(saved_gaps: Vec<DeliveryGap>) -> Self {
         let mut history = Self::default();
         for gap in saved_gaps {
             if gap.filled_ms.is_none() {
-                let key = SiteKey { origin: gap.origin.clone(), database: gap.database.clone() };
-                history.open.insert(key, OpenGap { filled_until: gap.first_ms, gap });
+                let key = OriginDatabaseKey { origin: gap.origin.clone(), database: gap.database.clone() };
+                history
+                    .open
+                    .insert(key, OpenDeliveryGap { filled_until: gap.first_ms, gap });
             } else if history.filled.len() < MAX_FILLED_GAPS {
                 history.filled.push_back(gap);
             }
@@ -59,14 +61,14 @@ impl GapHistory {
     pub(super) fn update(&mut self, watermarks: &[WatermarkView], now: WallTime) {
         let mut previous_gaps = std::mem::take(&mut self.open);
         for view in watermarks {
-            let key = SiteKey { origin: view.origin.clone(), database: view.database.clone() };
+            let key = OriginDatabaseKey { origin: view.origin.clone(), database: view.database.clone() };
             let is_late = view
                 .until_ms
                 .is_none_or(|watermark| now.since(watermark) >= LATE_THRESHOLD);
 
             match (previous_gaps.remove(&key), view.until_ms) {
                 (None, Some(watermark)) if is_late => {
-                    let open_gap = OpenGap::new(key.clone(), watermark, now);
+                    let open_gap = OpenDeliveryGap::new(key.clone(), watermark, now);
                     self.open.insert(key, open_gap);
                 }
                 (Some(mut open_gap), watermark) if is_late => {
@@ -93,8 +95,12 @@ impl GapHistory {
     }
 }
 
-impl OpenGap {
-    fn new(SiteKey { origin, database }: SiteKey, watermark: WallTime, now: WallTime) -> Self {
+impl OpenDeliveryGap {
+    fn new(
+        OriginDatabaseKey { origin, database }: OriginDatabaseKey,
+        watermark: WallTime,
+        now: WallTime,
+    ) -> Self {
         let gap = DeliveryGap {
             origin,
             database,

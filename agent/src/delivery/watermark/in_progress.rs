@@ -11,23 +11,23 @@ use spool::SeqRangeSet;
 use super::WatermarkTracker;
 
 /// The number of copies of each message from one sender.
-type MessageCopyCounts = Arc<Mutex<BTreeMap<SendSeq, usize>>>;
+type InProgressCountsBySeq = Arc<Mutex<BTreeMap<SendSeq, usize>>>;
 
 /// The messages in progress, by sender.
 #[derive(Debug, Default)]
-pub(super) struct InProgressMessages(HashMap<String, MessageCopyCounts>);
+pub(super) struct InProgressMessages(HashMap<String, InProgressCountsBySeq>);
 
 /// Keeps one message in progress until it is dropped.
-pub(crate) struct InProgressGuard {
-    messages: MessageCopyCounts,
+pub(crate) struct MessageInProgressGuard {
+    messages: InProgressCountsBySeq,
     send_seq: SendSeq,
 }
 
 impl InProgressMessages {
-    fn track(&mut self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
+    fn track(&mut self, sender: &str, send_seq: SendSeq) -> MessageInProgressGuard {
         let messages = self.0.entry(sender.to_owned()).or_default();
         *messages.lock().entry(send_seq).or_default() += 1;
-        InProgressGuard { messages: Arc::clone(messages), send_seq }
+        MessageInProgressGuard { messages: Arc::clone(messages), send_seq }
     }
 
     pub(super) fn send_seqs(&self, sender: &str) -> SeqRangeSet {
@@ -38,7 +38,7 @@ impl InProgressMessages {
     }
 }
 
-impl Drop for InProgressGuard {
+impl Drop for MessageInProgressGuard {
     fn drop(&mut self) {
         let mut messages = self.messages.lock();
         let copies = messages.remove(&self.send_seq).unwrap_or(0);
@@ -50,7 +50,7 @@ impl Drop for InProgressGuard {
 
 impl WatermarkTracker {
     /// Records that this node is working on a message from `sender`.
-    pub(crate) fn mark_in_progress(&self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
+    pub(crate) fn mark_in_progress(&self, sender: &str, send_seq: SendSeq) -> MessageInProgressGuard {
         self.0.lock().in_progress.track(sender, send_seq)
     }
 

@@ -30,7 +30,7 @@ pub(crate) type OriginWatermarks = BTreeMap<String, WallTime>;
 /// Asserts that a backlog's next hop has confirmed everything accepted before `times`, except for recorded losses.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct DeliveryClaim {
+pub(super) struct WatermarkClaim {
     pub(super) times: OriginWatermarks,
     /// The messages that carried the most recent of these metrics to a broker.
     #[serde(skip_serializing_if = "SeqRangeSet::is_empty")]
@@ -58,7 +58,7 @@ impl OriginNameSpan {
     }
 }
 
-impl DeliveryClaim {
+impl WatermarkClaim {
     /// Whether this claim would list `origin` if the sender had a watermark for it.
     pub(super) fn covers(&self, origin: &str) -> bool {
         self.spans.is_empty() || self.spans.iter().any(|span| span.contains(origin))
@@ -111,7 +111,7 @@ pub(crate) struct WatermarkMessage {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) replays: Option<Vec<ReplayProgress>>,
     #[serde(flatten)]
-    pub(super) claim: DeliveryClaim,
+    pub(super) claim: WatermarkClaim,
 }
 
 impl WatermarkMessage {

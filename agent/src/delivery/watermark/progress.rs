@@ -31,7 +31,7 @@ const ETA_WINDOW: Duration = Duration::from_secs(120);
 )]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
-pub(crate) enum SiteState {
+pub(crate) enum SiteWatermarkStatus {
     Stalled,
     /// The watermark is old, but has not stalled.
     Behind,
@@ -46,7 +46,7 @@ pub(crate) enum SiteState {
 
 /// Identifies the metrics of one origin in one database.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct SiteKey {
+pub(super) struct OriginDatabaseKey {
     pub(super) origin: String,
     pub(super) database: String,
 }
@@ -54,39 +54,39 @@ pub(super) struct SiteKey {
 /// The progress of all sites whose metrics a node writes.
 #[derive(Debug, Default)]
 pub(super) struct SiteProgressTracker {
-    sites: HashMap<SiteKey, SiteProgress>,
+    sites: HashMap<OriginDatabaseKey, SiteWatermarkProgress>,
     /// By origin.
-    traffic: HashMap<String, OriginTraffic>,
+    traffic: HashMap<String, OriginArrivalStats>,
     /// When this consumer or a competing one last wrote backlog.
     pub(super) backlog_written_at: Option<WallTime>,
     /// The latest send time of the watermarks that a broker has delivered.
     queue_time: WallTime,
-    last_update: Option<UpdateTimestamps>,
+    last_update: Option<WatermarkUpdateTimes>,
     /// The sum of the clock steps already applied to the timers.
     applied_clock_steps: ClockOffset,
 }
 
 /// The wall time and the queue time of an update.
 #[derive(Debug, Clone, Copy)]
-struct UpdateTimestamps {
+struct WatermarkUpdateTimes {
     wall_time: WallTime,
     queue_time: WallTime,
 }
 
 #[derive(Debug)]
-struct SiteProgress {
+struct SiteWatermarkProgress {
     watermark: Option<WallTime>,
     /// When the site last made progress, shifted forward by any time since then in which queue time did not advance.
     last_progress_at: WallTime,
     /// When the watermark last changed.
     advanced_at: WallTime,
     /// The updates that made progress within [`ETA_WINDOW`], oldest first.
-    samples: VecDeque<CatchUpSample>,
+    samples: VecDeque<CatchUpProgressSample>,
     eta: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct CatchUpSample {
+struct CatchUpProgressSample {
     sampled_at: WallTime,
     /// The accept time that the delivery had reached.
     position: WallTime,
@@ -95,7 +95,7 @@ struct CatchUpSample {
 
 /// The batches of one origin that have reached this node.
 #[derive(Debug, Default)]
-struct OriginTraffic {
+struct OriginArrivalStats {
     last_batch_at: Option<WallTime>,
     /// Whether a batch or a watermark has arrived since the last update.
     is_alive: bool,
@@ -109,7 +109,7 @@ struct OriginTraffic {
 
 /// A message from a broker that a consumer has written.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct WrittenMessage {
+pub(crate) struct ConsumedMessageSummary {
     pub(crate) accepted_at: WallTime,
     pub(crate) lines: u64,
     /// The backlog of its sender at the time of sending, if the message reports it.
@@ -159,7 +159,7 @@ impl SiteProgressTracker {
     pub(super) fn on_message_written(
         &mut self,
         origin: &str,
-        message: WrittenMessage,
+        message: ConsumedMessageSummary,
         consumers: u64,
         now: WallTime,
     ) {
@@ -194,16 +194,16 @@ impl SiteProgressTracker {
     }
 
     /// Restarts the stall timers of all sites.
-    pub(super) fn on_replay_progress(&mut self, now: WallTime) {
+    pub(super) fn restart_stall_timers(&mut self, now: WallTime) {
         for site in self.sites.values_mut() {
             site.last_progress_at = now;
         }
     }
 
     /// Completes an update with the current `watermarks` of all sites.
-    pub(super) fn finish_update(
+    pub(super) fn update_sites(
         &mut self,
-        watermarks: impl Iterator<Item = (SiteKey, Option<WallTime>)>,
+        watermarks: impl Iterator<Item = (OriginDatabaseKey, Option<WallTime>)>,
         now: WallTime,
     ) {
         // The time may come from a clock that is ahead.
@@ -212,12 +212,12 @@ impl SiteProgressTracker {
 
         let last_update = self
             .last_update
-            .replace(UpdateTimestamps { wall_time: now, queue_time: self.queue_time });
+            .replace(WatermarkUpdateTimes { wall_time: now, queue_time: self.queue_time });
         let mut previous_sites = std::mem::take(&mut self.sites);
         for (key, watermark) in watermarks {
             let mut site = previous_sites
                 .remove(&key)
-                .unwrap_or_else(|| SiteProgress::new(watermark, now));
+                .unwrap_or_else(|| SiteWatermarkProgress::new(watermark, now));
             let traffic = self.traffic.entry(key.origin.clone()).or_default();
 
             // Behind a backlog, any sign of life is progress, and silence grows only with queue time.
@@ -240,10 +240,10 @@ impl SiteProgressTracker {
     /// Classifies a site that has this `watermark`.
     pub(super) fn classify_site(
         &self,
-        key: &SiteKey,
+        key: &OriginDatabaseKey,
         watermark: Option<WallTime>,
         now: WallTime,
-    ) -> SiteState {
+    ) -> SiteWatermarkStatus {
         let is_progressing = self
             .sites
             .get(key)
@@ -255,18 +255,18 @@ impl SiteProgressTracker {
         let has_traffic = last_arrival.is_some_and(|time| now.since(time) < STALL_TIMEOUT);
 
         match watermark {
-            Some(watermark) if now.since(watermark) < BEHIND_THRESHOLD => SiteState::Current,
-            Some(_) if is_progressing => SiteState::Behind,
-            Some(_) => SiteState::Stalled,
-            None if is_progressing && self.is_queued_behind_backlog(key, now) => SiteState::Behind,
-            None if is_progressing => SiteState::Unknown,
-            None if has_traffic => SiteState::Unverified,
-            None => SiteState::Stalled,
+            Some(watermark) if now.since(watermark) < BEHIND_THRESHOLD => SiteWatermarkStatus::Current,
+            Some(_) if is_progressing => SiteWatermarkStatus::Behind,
+            Some(_) => SiteWatermarkStatus::Stalled,
+            None if is_progressing && self.is_queued_behind_backlog(key, now) => SiteWatermarkStatus::Behind,
+            None if is_progressing => SiteWatermarkStatus::Unknown,
+            None if has_traffic => SiteWatermarkStatus::Unverified,
+            None => SiteWatermarkStatus::Stalled,
         }
     }
 
     /// Whether the watermark is waiting behind a backlog at the broker.
-    pub(super) fn is_queued_behind_backlog(&self, key: &SiteKey, now: WallTime) -> bool {
+    pub(super) fn is_queued_behind_backlog(&self, key: &OriginDatabaseKey, now: WallTime) -> bool {
         let Some(site) = self.sites.get(key) else { return false };
 
         let is_watermark_stuck = now.since(site.advanced_at) >= LATE_THRESHOLD;
@@ -280,7 +280,7 @@ impl SiteProgressTracker {
     }
 
     /// The time until the site has caught up. A site that is queued behind other sites has their ETA.
-    pub(super) fn eta(&self, key: &SiteKey, now: WallTime) -> Option<Duration> {
+    pub(super) fn eta(&self, key: &OriginDatabaseKey, now: WallTime) -> Option<Duration> {
         if self.is_queued_behind_backlog(key, now) {
             return self.sites.values().filter_map(|site| site.eta).max();
         }
@@ -288,7 +288,7 @@ impl SiteProgressTracker {
     }
 }
 
-impl SiteProgress {
+impl SiteWatermarkProgress {
     /// A watermark restored after a restart is treated as not having advanced since its own timestamp.
     fn new(watermark: Option<WallTime>, now: WallTime) -> Self {
         let advanced_at = watermark.unwrap_or(now);
@@ -301,7 +301,7 @@ impl SiteProgress {
         }
     }
 
-    fn update(&mut self, watermark: Option<WallTime>, traffic: &OriginTraffic, now: WallTime) {
+    fn update(&mut self, watermark: Option<WallTime>, traffic: &OriginArrivalStats, now: WallTime) {
         let has_advanced = watermark.is_some() && watermark != self.watermark;
         if has_advanced {
             self.advanced_at = now;
@@ -324,7 +324,7 @@ impl SiteProgress {
             if now.since(position) < LATE_THRESHOLD {
                 self.samples.clear();
             } else {
-                self.samples.push_back(CatchUpSample {
+                self.samples.push_back(CatchUpProgressSample {
                     sampled_at: now,
                     position,
                     written_lines: traffic.written_lines,

@@ -16,7 +16,7 @@ const MAX_UNVERIFIED_RANGES: usize = 8;
 
 /// The spool of a reader, as a reply describes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReaderSpool {
+pub(crate) struct ReaderSpoolReport {
     /// Identifies the spool. `None` if an earlier release created it.
     created_ms: Option<WallTime>,
     /// The reader's watermark for the agent's metrics, or [`WallTime::EPOCH`] while that is unknown. `None` if all
@@ -27,19 +27,19 @@ pub(crate) struct ReaderSpool {
 /// The last known state of the spools of an agent's readers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ReaderSpoolTracker {
+pub(crate) struct ReaderSpoolLossDetector {
     /// The latest description of each reader's spool, and when it arrived.
-    latest: BTreeMap<String, (ReaderSpool, WallTime)>,
+    latest: BTreeMap<String, (ReaderSpoolReport, WallTime)>,
     /// Newest first.
     pub(super) unverified: Vec<UnverifiedRange>,
 }
 
-impl ReaderSpoolTracker {
+impl ReaderSpoolLossDetector {
     pub(super) fn is_empty(&self) -> bool {
         self.latest.is_empty() && self.unverified.is_empty()
     }
 
-    fn record_spool(&mut self, reader: &str, spool: ReaderSpool, now: WallTime) {
+    fn record_and_detect_replacement(&mut self, reader: &str, spool: ReaderSpoolReport, now: WallTime) {
         let Some((previous_spool, replied_at)) = self.latest.insert(reader.to_owned(), (spool, now)) else {
             return;
         };
@@ -73,7 +73,7 @@ impl ReaderSpoolTracker {
 
 impl WatermarkTracker {
     /// Describes this node's spool for a reply to `sender`. `None` if the node never stores metrics.
-    pub(crate) fn describe_own_spool(&self, sender: &str) -> Option<ReaderSpool> {
+    pub(crate) fn describe_own_spool(&self, sender: &str) -> Option<ReaderSpoolReport> {
         let state = self.0.lock();
 
         let mut watermarks = Vec::new();
@@ -88,19 +88,19 @@ impl WatermarkTracker {
 
         let watermark = watermarks.into_iter().min()?;
         let may_have_metrics = state.plan.spools_all_metrics || state.has_backlog;
-        Some(ReaderSpool {
+        Some(ReaderSpoolReport {
             created_ms: state.spool_created_at,
             undelivered_since_ms: may_have_metrics.then_some(watermark),
         })
     }
 
     /// Records the `spool` that a reply from `reader` describes.
-    pub(crate) fn record_reader_spool(&self, reader: &str, spool: Option<ReaderSpool>, now: WallTime) {
+    pub(crate) fn record_reader_spool(&self, reader: &str, spool: Option<ReaderSpoolReport>, now: WallTime) {
         let mut state = self.0.lock();
         if let Some(spool) = spool
             && state.plan.sites.contains(reader)
         {
-            state.reader_spools.record_spool(reader, spool, now);
+            state.reader_spools.record_and_detect_replacement(reader, spool, now);
         }
     }
 
@@ -114,14 +114,14 @@ impl WatermarkTracker {
 mod tests {
     use super::*;
 
-    fn spool(created_ms: i64, undelivered_since_ms: Option<i64>) -> ReaderSpool {
-        ReaderSpool {
+    fn spool(created_ms: i64, undelivered_since_ms: Option<i64>) -> ReaderSpoolReport {
+        ReaderSpoolReport {
             created_ms: Some(WallTime(created_ms)),
             undelivered_since_ms: undelivered_since_ms.map(WallTime),
         }
     }
 
-    fn ranges(spools: &ReaderSpoolTracker) -> Vec<(&str, i64, i64)> {
+    fn ranges(spools: &ReaderSpoolLossDetector) -> Vec<(&str, i64, i64)> {
         spools
             .unverified
             .iter()
@@ -131,10 +131,10 @@ mod tests {
 
     #[test]
     fn a_replaced_spool_is_reported_once_if_it_may_have_had_metrics() {
-        let mut spools = ReaderSpoolTracker::default();
+        let mut spools = ReaderSpoolLossDetector::default();
         for (created_ms, now) in [(1, 50), (1, 60), (70, 80), (70, 90)] {
-            spools.record_spool("ring", spool(created_ms, Some(40)), WallTime(now));
-            spools.record_spool("prometheus", spool(created_ms, None), WallTime(now));
+            spools.record_and_detect_replacement("ring", spool(created_ms, Some(40)), WallTime(now));
+            spools.record_and_detect_replacement("prometheus", spool(created_ms, None), WallTime(now));
         }
 
         assert_eq!(ranges(&spools), [("ring", 40, 60)]);
@@ -142,9 +142,9 @@ mod tests {
 
     #[test]
     fn a_removed_reader_is_reported_if_it_was_behind() {
-        let mut spools = ReaderSpoolTracker::default();
-        spools.record_spool("behind", spool(1, Some(1000)), WallTime(200_000));
-        spools.record_spool("current", spool(1, Some(180_000)), WallTime(200_000));
+        let mut spools = ReaderSpoolLossDetector::default();
+        spools.record_and_detect_replacement("behind", spool(1, Some(1000)), WallTime(200_000));
+        spools.record_and_detect_replacement("current", spool(1, Some(180_000)), WallTime(200_000));
 
         spools.forget_removed_readers(&BTreeSet::new(), WallTime(300_000));
 

@@ -31,18 +31,18 @@ use forwarder::humanize::format_thousands;
 use spool::SeqRangeSet;
 use tokio::sync::{Notify, watch};
 
-use super::feed::{FeedKey, FeedState};
-use super::{MetricOutlet, UnverifiedRange};
+use super::feed::{FeedWatermarkState, InboundFeedKey};
+use super::{OutletRoute, UnverifiedRange};
 #[cfg(test)]
 pub(super) use overdue::OVERDUE_TIMEOUT_WATERMARKS;
-use overdue::{MessageTotals, OverdueDetector};
+use overdue::{OverdueMessageDetector, SenderMessageTotals};
 pub(crate) use overdue::{OverdueMessages, OverdueOutcome};
-pub(crate) use pending::RecordLookup;
-pub(super) use routes::QueuesToVerify;
+pub(crate) use pending::ProcessedMessageQuery;
+pub(super) use routes::BrokerQueuesToVerify;
 
 /// The reconciliation state of one node, apart from what is in the feeds' checkpoints.
 #[derive(Debug, Default)]
-pub(super) struct ReconciliationState {
+pub(super) struct BrokerReconciliationState {
     /// The competing consumers that could not be queried in the last update, each with its error.
     pub(super) query_errors: HashMap<String, String>,
     /// The messages that each competing consumer is working on. `None` if it does not report them.
@@ -52,24 +52,24 @@ pub(super) struct ReconciliationState {
     /// Notified once the records of that consumer have been fetched.
     records_fetched: watch::Sender<()>,
 
-    overdue_detectors: BTreeMap<FeedKey, OverdueDetector>,
+    overdue_detectors: BTreeMap<InboundFeedKey, OverdueMessageDetector>,
     /// By sender.
-    message_totals: HashMap<String, MessageTotals>,
+    message_totals: HashMap<String, SenderMessageTotals>,
 
-    pub(super) routes: QueuesToVerify,
+    pub(super) routes: BrokerQueuesToVerify,
     /// The range that this node could not verify when it last stopped using a broker.
     pub(super) rerouted_range: Option<UnverifiedRange>,
 }
 
-impl ReconciliationState {
+impl BrokerReconciliationState {
     /// Switches to the routes of `outlets`, and restarts the timers of all missing messages.
-    pub(super) fn reconfigure(&mut self, outlets: &[MetricOutlet]) {
+    pub(super) fn reconfigure(&mut self, outlets: &[OutletRoute]) {
         self.overdue_detectors.clear();
         self.routes.reconfigure(outlets);
     }
 }
 
-impl FeedState {
+impl FeedWatermarkState {
     /// Explains a delay that is caused by an unreachable competing consumer or by missing messages, if there is one.
     pub(super) fn describe_reconciliation_delay(
         &self,

@@ -6,10 +6,10 @@ use forwarder::WallTime;
 use forwarder::humanize::to_metric_path_segment;
 use serde::{Deserialize, Serialize};
 
-use super::feed::FeedState;
-use super::progress::SiteKey;
+use super::feed::FeedWatermarkState;
+use super::progress::OriginDatabaseKey;
 use super::{
-    FEED_LAG_THRESHOLD, LATE_THRESHOLD, MetricOutlet, OutletDestination, SiteState, WatermarkTracker,
+    FEED_LAG_THRESHOLD, LATE_THRESHOLD, OutletNextHop, OutletRoute, SiteWatermarkStatus, WatermarkTracker,
     WatermarkTrackerState,
 };
 
@@ -33,13 +33,13 @@ pub(crate) struct WatermarkView {
     pub(crate) blocked_at: Option<String>,
     /// That node's link, if the cause is that no watermarks are arriving over it.
     pub(crate) blocked_link: Option<String>,
-    pub(crate) state: SiteState,
+    pub(crate) state: SiteWatermarkStatus,
     /// The estimated time until a site that is behind has caught up.
     pub(crate) eta_seconds: Option<u64>,
 }
 
 /// Why a watermark is late or unknown.
-struct WatermarkDelay {
+struct WatermarkDelayCause {
     reason: String,
     blocking_node: String,
 }
@@ -59,7 +59,7 @@ impl WatermarkTracker {
         let mut views = Vec::new();
         for ((database, origin), writers) in state.writer_counts() {
             let feeds = feeds_by_origin.get(&origin).map(Vec::as_slice).unwrap_or_default();
-            views.push(state.site_view(&SiteKey { origin, database }, writers, feeds, now));
+            views.push(state.site_view(&OriginDatabaseKey { origin, database }, writers, feeds, now));
         }
         views
     }
@@ -86,8 +86,14 @@ impl WatermarkTracker {
 
 impl WatermarkTrackerState {
     /// Describes the watermark of a site whose metrics arrive on `feeds`.
-    fn site_view(&self, key: &SiteKey, writers: usize, feeds: &[&FeedState], now: WallTime) -> WatermarkView {
-        let SiteKey { origin, database } = key;
+    fn site_view(
+        &self,
+        key: &OriginDatabaseKey,
+        writers: usize,
+        feeds: &[&FeedWatermarkState],
+        now: WallTime,
+    ) -> WatermarkView {
+        let OriginDatabaseKey { origin, database } = key;
         let watermark = self.complete_until(database, origin, feeds).map(|time| time.min(now));
         let mut view = WatermarkView {
             origin: origin.clone(),
@@ -102,14 +108,14 @@ impl WatermarkTrackerState {
             ..WatermarkView::default()
         };
 
-        let is_behind = view.state == SiteState::Behind;
+        let is_behind = view.state == SiteWatermarkStatus::Behind;
         if is_behind {
             view.eta_seconds = self.progress.eta(key, now).map(|eta| eta.as_secs());
         }
 
         let is_late = watermark.is_none_or(|time| now.since(time) >= LATE_THRESHOLD);
         let delay = if is_behind && self.progress.is_queued_behind_backlog(key, now) {
-            WatermarkDelay {
+            WatermarkDelayCause {
                 reason: "the consumers are working through a backlog".to_owned(),
                 blocking_node: self.plan.node.clone(),
             }
@@ -134,7 +140,7 @@ impl WatermarkTrackerState {
     fn writer_counts(&self) -> BTreeMap<(String, String), usize> {
         let mut writers = self.plan.writer_counts.clone();
         for outlet in &self.plan.outlets {
-            let OutletDestination::Database(database) = &outlet.destination else {
+            let OutletNextHop::Database(database) = &outlet.destination else {
                 continue;
             };
             let Some(watermarks) = self.outgoing_watermarks.get(&outlet.backlog) else {
@@ -151,11 +157,16 @@ impl WatermarkTrackerState {
 
     /// Returns the minimum watermark across all outlets that deliver metrics from `origin` to `database`. The metrics
     /// arrive on `feeds`.
-    fn complete_until(&self, database: &str, origin: &str, feeds: &[&FeedState]) -> Option<WallTime> {
+    fn complete_until(
+        &self,
+        database: &str,
+        origin: &str,
+        feeds: &[&FeedWatermarkState],
+    ) -> Option<WallTime> {
         let mut watermarks = Vec::new();
         for outlet in &self.plan.outlets {
             let leads_to_database =
-                matches!(&outlet.destination, OutletDestination::Database(name) if name == database);
+                matches!(&outlet.destination, OutletNextHop::Database(name) if name == database);
             if !leads_to_database {
                 continue;
             }
@@ -173,12 +184,17 @@ impl WatermarkTrackerState {
     }
 
     /// The watermark of `origin` at `outlet`, if it is known.
-    pub(super) fn outgoing_watermark(&self, outlet: &MetricOutlet, origin: &str) -> Option<WallTime> {
+    pub(super) fn outgoing_watermark(&self, outlet: &OutletRoute, origin: &str) -> Option<WallTime> {
         self.outgoing_watermarks.get(&outlet.backlog)?.get(origin).copied()
     }
 
     /// Returns the reason the watermark of `origin` is late or unknown, and the node that is blocking it.
-    fn explain_delay(&self, origin: &str, feeds: &[&FeedState], now: WallTime) -> WatermarkDelay {
+    fn explain_delay(
+        &self,
+        origin: &str,
+        feeds: &[&FeedWatermarkState],
+        now: WallTime,
+    ) -> WatermarkDelayCause {
         // A feed with an unknown watermark counts as the slowest, because `None` sorts first.
         let slowest_feed = feeds.iter().min_by_key(|feed| feed.effective_watermark(origin));
         if let Some(feed) = slowest_feed
@@ -187,14 +203,14 @@ impl WatermarkTrackerState {
                 .is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
         {
             let query_errors = &self.reconciliation.query_errors;
-            return WatermarkDelay {
+            return WatermarkDelayCause {
                 reason: feed.describe_delay(origin, query_errors, now),
                 blocking_node: feed.blocking_node(query_errors, now).clone(),
             };
         }
 
         // The feeds are current, so the delay is on this node.
-        WatermarkDelay {
+        WatermarkDelayCause {
             reason: format!("its metrics are queued or set aside at {}", self.plan.node),
             blocking_node: self.plan.node.clone(),
         }

@@ -62,9 +62,9 @@ impl WatermarkTestNode {
     /// `sent_seqs`.
     fn update(&mut self, sent_seqs: &SeqRangeSet, now: WallTime) -> WatermarkMessages {
         let watermark_tracker = &self.watermark_tracker;
-        for RecordLookup { feed, .. } in watermark_tracker.missing_messages() {
+        for ProcessedMessageQuery { feed, .. } in watermark_tracker.missing_messages() {
             watermark_tracker.mark_processed(&feed, &self.processed_seqs, now);
-            if let Some(overdue) = watermark_tracker.detect_overdue(&feed, now) {
+            if let Some(overdue) = watermark_tracker.give_up_on_overdue_messages(&feed, now) {
                 watermark_tracker.mark_processed(&feed, &overdue.send_seqs, now);
                 self.overdue.push(overdue);
             }
@@ -79,7 +79,7 @@ impl WatermarkTestNode {
             Some((sent_seqs.clone(), 100 * sent_seqs.count())),
             now,
         );
-        watermark_tracker.finish_update(now);
+        watermark_tracker.update_gaps_and_progress(now);
 
         watermark_tracker
             .subscribe(&outlet.backlog)
@@ -207,11 +207,11 @@ fn many_origins_need_several_watermarks() {
         TimeRange::from_instant(now),
         now,
     ));
-    let claim = DeliveryClaim {
+    let claim = WatermarkClaim {
         times: times.clone(),
         send_seqs,
         lines: Some(u64::MAX),
-        ..DeliveryClaim::default()
+        ..WatermarkClaim::default()
     };
     let watermarks = WatermarkMessage {
         started_ms: None,
@@ -362,7 +362,7 @@ fn simulate_missing_messages(
 fn cut_off_from_c2() -> WatermarkTestNode {
     let c1 = WatermarkTestNode::new(BROKER_TOPOLOGY, "c1");
     c1.watermark_tracker
-        .set_query_errors([("c2".to_owned(), "no route".to_owned())].into());
+        .set_competitor_query_errors([("c2".to_owned(), "no route".to_owned())].into());
     c1
 }
 
@@ -469,7 +469,7 @@ fn a_new_route_does_not_pass_the_messages_in_the_old_queue_silently() {
 
 #[test]
 fn a_gap_has_its_range_and_the_time_at_which_it_was_filled() {
-    let mut gaps = GapHistory::default();
+    let mut gaps = DeliveryGapHistory::default();
     for (now, until) in
         [(100, 90), (150, 90), (200, 90), (300, 90), (310, 150), (320, 200), (330, 320), (340, 330)]
     {
@@ -482,7 +482,7 @@ fn a_gap_has_its_range_and_the_time_at_which_it_was_filled() {
 
         // The node restarts while the gap is open.
         if now == 200 {
-            gaps = GapHistory::from_saved(gaps.to_vec());
+            gaps = DeliveryGapHistory::from_saved(gaps.to_vec());
         }
     }
 
@@ -575,16 +575,16 @@ fn the_gaps_of_many_outages_use_no_memory() {
         .plan()
         .feeds[0]
         .clone();
-    let mut feed = FeedState::new(config, FeedCheckpoint::default(), MIN_RANGES_PER_FEED);
+    let mut feed = FeedWatermarkState::new(config, FeedWatermarkCheckpoint::default(), MIN_RANGES_PER_FEED);
 
     for outage in 1..=2 * MIN_RANGES_PER_FEED as u64 {
         let now = at_second(outage.cast_signed());
         feed.mark_processed(&send_seqs([2 * outage]));
         let send_seqs = send_seqs((1..=outage).map(|number| 2 * number)).highest_ranges(48);
-        let claim = message::DeliveryClaim {
+        let claim = message::WatermarkClaim {
             times: [("us".to_owned(), now)].into(),
             send_seqs,
-            ..DeliveryClaim::default()
+            ..WatermarkClaim::default()
         };
         feed.on_watermark(WatermarkMessage { sent_at: now, claim, ..WatermarkMessage::default() }, now);
 
@@ -599,7 +599,7 @@ fn only_the_part_that_covers_a_former_origin_removes_it() {
         .plan()
         .feeds[0]
         .clone();
-    let mut feed = FeedState::new(config, FeedCheckpoint::default(), MIN_RANGES_PER_FEED);
+    let mut feed = FeedWatermarkState::new(config, FeedWatermarkCheckpoint::default(), MIN_RANGES_PER_FEED);
     let name = |number: usize| format!("{number:0>60}");
 
     // Only the second of the two parts can list the last origin.
@@ -608,7 +608,7 @@ fn only_the_part_that_covers_a_former_origin_removes_it() {
     {
         let now = at_second(second);
         let times = (0..origin_count).map(|number| (name(number), at_second(5))).collect();
-        let claim = DeliveryClaim { times, ..DeliveryClaim::default() };
+        let claim = WatermarkClaim { times, ..WatermarkClaim::default() };
         let parts = WatermarkMessage { sent_at: now, claim, ..WatermarkMessage::default() }.encode();
         assert_eq!(parts.len(), 2);
         let first_part: serde_json::Value = serde_json::from_slice(&parts[0]).unwrap();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use forwarder::humanize::format_thousands;
 use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
-use spool::UnverifiedMetrics;
+use spool::DeletedUnackedMetrics;
 
 /// Maximum number of spools tracked per sender.
 const MAX_SPOOLS_PER_SENDER: usize = 8;
@@ -52,7 +52,7 @@ pub(crate) enum UnverifiedReason {
 
 impl UnverifiedRange {
     /// Describes metrics that the spool of `node` has deleted.
-    pub(crate) fn from_evicted_metrics(node: &str, metrics: UnverifiedMetrics) -> Self {
+    pub(crate) fn from_evicted_metrics(node: &str, metrics: DeletedUnackedMetrics) -> Self {
         let range =
             Self::new(node, UnverifiedReason::Unacknowledged, metrics.accepted_at, metrics.deleted_at);
         Self { metrics: Some(metrics.lines.unsigned_abs()), ..range }
@@ -110,7 +110,7 @@ impl UnverifiedReason {
 #[serde(default)]
 pub(super) struct FeedUnverifiedRanges {
     /// By creation time. [`WallTime::EPOCH`] stands for a spool that was created before 0.3.0.
-    spools: BTreeMap<WallTime, SenderSpoolRecord>,
+    spools: BTreeMap<WallTime, SenderSpoolLifetime>,
     /// The latest range with unrecorded messages.
     unrecorded: Option<UnverifiedRange>,
     /// The latest range that the sender has reported.
@@ -120,7 +120,7 @@ pub(super) struct FeedUnverifiedRanges {
 
 /// A spool that the feed's sender has used.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-struct SenderSpoolRecord {
+struct SenderSpoolLifetime {
     #[serde(rename = "first_heard_ms")]
     first_seen_at: WallTime,
     /// The spool had forwarded everything that was accepted before this time.
@@ -148,7 +148,7 @@ impl FeedUnverifiedRanges {
             }
         }
 
-        let spool = SenderSpoolRecord {
+        let spool = SenderSpoolLifetime {
             first_seen_at: now,
             forwarded_ms: watermark,
             abandoned_ms: None,
@@ -188,7 +188,7 @@ impl FeedUnverifiedRanges {
         keep_latest_range(&mut self.reported, range);
     }
 
-    fn add_spool(&mut self, created_at: WallTime, spool: SenderSpoolRecord) {
+    fn add_spool(&mut self, created_at: WallTime, spool: SenderSpoolLifetime) {
         let record = self.spools.entry(created_at).or_insert(spool);
         record.first_seen_at = record.first_seen_at.min(spool.first_seen_at);
         record.forwarded_ms = record.forwarded_ms.max(spool.forwarded_ms);
@@ -227,7 +227,7 @@ impl FeedUnverifiedRanges {
     }
 }
 
-impl SenderSpoolRecord {
+impl SenderSpoolLifetime {
     /// The range whose metrics may still have been in this spool of `node` when it was replaced, if any.
     fn unforwarded_range(
         &self,

@@ -26,7 +26,7 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_secs(60);
 impl CardinalityTracker {
     /// Loads the file from `dir`. If it is missing, corrupt or incomplete and the agent `has_accepted` metrics before, starts a
     /// learning period.
-    pub(crate) async fn load(&self, dir: &Path, has_accepted: bool, now: ClockReading) {
+    pub(crate) async fn load_or_start_learning(&self, dir: &Path, has_accepted: bool, now: ClockReading) {
         let path = dir.join(FILE_NAME);
         let read = |path| Ok(KnownSeries::read_from(BufReader::new(File::open(path)?)));
         // An unreadable file is treated like a corrupt file.
@@ -103,7 +103,7 @@ impl CardinalityTracker {
         let state = Arc::clone(&self.0);
         let header = state.lock().known_series.begin_rewrite_if_needed();
         // Lock once per part, so that senders never wait for the disk.
-        let mut parts = iter::from_fn(move || state.lock().known_series.take_unsaved_part()).peekable();
+        let mut parts = iter::from_fn(move || state.lock().known_series.take_unsaved_file_part()).peekable();
 
         let result = match header {
             Some(header) => {

@@ -10,7 +10,7 @@ use std::io::{BufRead, Read as _};
 
 use forwarder::crc::crc32c;
 
-use crate::ingest::name_list::{MAX_NAMES, NameFingerprint, NameList};
+use crate::ingest::name_list::{MAX_NAMES, NameFingerprint, NameFingerprintList};
 
 const MAGIC: [u8; 8] = *b"PKTBSER1";
 const HEADER_BYTES: usize = 32;
@@ -38,7 +38,7 @@ pub(super) enum SeriesLastSeen {
 /// The fingerprints of recently ingested series, with their ages.
 #[derive(Debug)]
 pub(super) struct KnownSeries {
-    names: NameList,
+    names: NameFingerprintList,
     /// For each name, the days since its last metric.
     ages: Vec<u8>,
     /// The hash key. It is random, so that senders cannot craft fingerprint collisions.
@@ -55,7 +55,7 @@ impl Default for KnownSeries {
     fn default() -> Self {
         let key = [0, 1].map(|half| RandomState::new().hash_one(half));
         Self {
-            names: NameList::default(),
+            names: NameFingerprintList::default(),
             ages: Vec::new(),
             hash_key: key,
             day: 0,
@@ -144,7 +144,7 @@ impl KnownSeries {
                 self.has_stale_ages = true;
             }
             self.ages[position] = 0;
-        } else if self.names.push(series) {
+        } else if self.names.try_push(series) {
             self.ages.push(0);
         }
     }
@@ -163,7 +163,7 @@ impl KnownSeries {
     }
 
     /// Expires old series if `day` has changed, and returns whether it has. A clock jump counts as one day.
-    pub(super) fn begin_day(&mut self, day: i64) -> bool {
+    pub(super) fn age_if_new_day(&mut self, day: i64) -> bool {
         if self.day == day {
             return false;
         }
@@ -204,7 +204,7 @@ impl KnownSeries {
     }
 
     /// Returns the next part to append, and marks its series as saved.
-    pub(super) fn take_unsaved_part(&mut self) -> Option<Vec<u8>> {
+    pub(super) fn take_unsaved_file_part(&mut self) -> Option<Vec<u8>> {
         let start = self.saved_count?;
         if start >= self.len() {
             return None;
@@ -214,7 +214,10 @@ impl KnownSeries {
         self.saved_count = Some(end);
 
         let mut records = Vec::with_capacity((end - start) * RECORD_BYTES);
-        for (fingerprint, &age) in self.names.names()[start..end].iter().zip(&self.ages[start..end]) {
+        for (fingerprint, &age) in self.names.fingerprints()[start..end]
+            .iter()
+            .zip(&self.ages[start..end])
+        {
             records.extend_from_slice(&fingerprint.0.to_le_bytes());
             records.push(age);
         }
@@ -315,13 +318,16 @@ mod tests {
         let mut series = KnownSeries::read_from(&file[..]).unwrap();
         assert_eq!(series.hash_key, [0x0102_0304_0506_0708, 0x1112_1314_1516_1718]);
         assert_eq!(series.day, 20_000);
-        assert_eq!(series.names.names(), [0x2122_2324_2526_2728, 0x3132_3334_3536_3738].map(NameFingerprint));
+        assert_eq!(
+            series.names.fingerprints(),
+            [0x2122_2324_2526_2728, 0x3132_3334_3536_3738].map(NameFingerprint)
+        );
         assert_eq!(series.ages, [1, 35]);
 
         // Force a rewrite, which must produce the same bytes.
         series.request_rewrite();
         assert_eq!(series.begin_rewrite_if_needed(), Some(header.concat()));
-        assert_eq!(series.take_unsaved_part(), Some(records.concat()));
+        assert_eq!(series.take_unsaved_file_part(), Some(records.concat()));
     }
 
     #[test]
@@ -341,11 +347,11 @@ mod tests {
         let mut series = KnownSeries::default();
         mark_seen(&mut series, "a");
         let header = series.begin_rewrite_if_needed().unwrap();
-        let first_save = [header.clone(), series.take_unsaved_part().unwrap()].concat();
-        assert_eq!(series.take_unsaved_part(), None);
+        let first_save = [header.clone(), series.take_unsaved_file_part().unwrap()].concat();
+        assert_eq!(series.take_unsaved_file_part(), None);
 
         mark_seen(&mut series, "b");
-        let appended_part = series.take_unsaved_part().unwrap();
+        let appended_part = series.take_unsaved_file_part().unwrap();
         let file = [&first_save[..], &appended_part].concat();
 
         let mut loaded_series = KnownSeries::read_from(&file[..]).unwrap();
@@ -353,7 +359,7 @@ mod tests {
             ["a", "b", "c"].map(|name| last_seen(&mut loaded_series, name)),
             [SeriesLastSeen::Earlier, SeriesLastSeen::Earlier, SeriesLastSeen::Never]
         );
-        assert_eq!(loaded_series.take_unsaved_part(), None);
+        assert_eq!(loaded_series.take_unsaved_file_part(), None);
 
         for offset in 0..file.len() {
             let mut flipped = file.clone();
@@ -374,7 +380,7 @@ mod tests {
         let mut file = Vec::new();
 
         for day in 1..=50 {
-            series.begin_day(day);
+            series.age_if_new_day(day);
             assert_eq!(
                 last_seen(&mut series, "a"),
                 if day == 1 {
@@ -386,7 +392,7 @@ mod tests {
             for _save in 0..2 {
                 series.request_rewrite_if_ages_stale();
                 file = series.begin_rewrite_if_needed().unwrap_or(file);
-                file.extend(series.take_unsaved_part().unwrap_or_default());
+                file.extend(series.take_unsaved_file_part().unwrap_or_default());
                 mark_seen(&mut series, "a");
             }
             series = KnownSeries::read_from(&file[..]).unwrap();
@@ -401,8 +407,8 @@ mod tests {
         for day in 1..=36 {
             assert_ne!(last_seen(&mut series, "gone"), SeriesLastSeen::Never);
             mark_seen(&mut series, "daily");
-            assert!(series.begin_day(day));
-            assert!(!series.begin_day(day));
+            assert!(series.age_if_new_day(day));
+            assert!(!series.age_if_new_day(day));
         }
 
         assert_eq!(

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
-use topology::model::ClientSet;
+use topology::model::ClientSelectorList;
 
 /// This many new series from one client are a spike. The alert rule has the same threshold.
 const MIN_SPIKE_SERIES: u32 = 10_000;
@@ -26,17 +26,17 @@ const MAX_NAME_BYTES: usize = 100;
 
 /// Tallies by name.
 #[derive(Debug, Default)]
-pub(super) struct SeriesTallies(HashMap<Vec<u8>, SeriesTally, foldhash::fast::RandomState>);
+pub(super) struct CardinalityTallies(HashMap<Vec<u8>, CardinalityTally, foldhash::fast::RandomState>);
 
 /// The counts for one client or prefix.
 #[derive(Debug, Default)]
-pub(super) struct SeriesTally {
+pub(super) struct CardinalityTally {
     /// Per day.
-    series: RollingCount,
+    series: TwoIntervalCount,
     /// Per period.
-    new_series: RollingCount,
+    new_series: TwoIntervalCount,
     /// Per period.
-    rejected_metrics: RollingCount,
+    rejected_metrics: TwoIntervalCount,
     /// A uniform random sample of the offered names.
     examples: Vec<Box<[u8]>>,
     offered_examples: u64,
@@ -44,12 +44,12 @@ pub(super) struct SeriesTally {
 
 /// A count for the current and the previous interval.
 #[derive(Debug, Default)]
-struct RollingCount {
+struct TwoIntervalCount {
     current: u32,
     previous: u32,
 }
 
-impl RollingCount {
+impl TwoIntervalCount {
     fn start_next_interval(&mut self) {
         self.previous = self.current;
         self.current = 0;
@@ -63,7 +63,7 @@ impl RollingCount {
 /// A client or a prefix in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct SeriesTallyView {
+pub(crate) struct CardinalityTallyView {
     pub(crate) name: String,
     /// Today's or yesterday's series count, whichever is larger.
     pub(crate) series: u32,
@@ -77,7 +77,7 @@ pub(crate) struct SeriesTallyView {
     pub(crate) is_expected: bool,
 }
 
-impl SeriesTallyView {
+impl CardinalityTallyView {
     /// Whether this client is causing a spike on its own.
     pub(crate) fn is_spiking(&self) -> bool {
         self.new_series >= MIN_SPIKE_SERIES && !self.is_expected
@@ -95,9 +95,9 @@ pub(crate) struct FleetCardinalitySpike {
     pub(crate) growing: Option<String>,
 }
 
-impl SeriesTallies {
+impl CardinalityTallies {
     /// Returns the tally for `name`, and creates it if necessary.
-    pub(super) fn get_or_insert(&mut self, name: &[u8]) -> &mut SeriesTally {
+    pub(super) fn get_or_insert(&mut self, name: &[u8]) -> &mut CardinalityTally {
         let name = truncate_name(name);
         if self.0.len() >= MAX_TALLIES && !self.0.contains_key(name) {
             self.evict_smaller_half();
@@ -106,7 +106,7 @@ impl SeriesTallies {
     }
 
     fn evict_smaller_half(&mut self) {
-        let mut series_counts: Vec<_> = self.0.values().map(SeriesTally::series_count).collect();
+        let mut series_counts: Vec<_> = self.0.values().map(CardinalityTally::series_count).collect();
         let (_, &mut median, _) = series_counts.select_nth_unstable(MAX_TALLIES / 2);
         self.0.retain(|_, tally| tally.series_count() > median);
     }
@@ -127,7 +127,7 @@ impl SeriesTallies {
 
     pub(super) fn reset_rejection_counts(&mut self) {
         for tally in self.0.values_mut() {
-            tally.rejected_metrics = RollingCount::default();
+            tally.rejected_metrics = TwoIntervalCount::default();
         }
     }
 
@@ -139,7 +139,7 @@ impl SeriesTallies {
     }
 
     /// Returns the top tallies, sorted by growth that is not `expected`, then by series count.
-    pub(super) fn top_views(&self, expected: &ClientSet) -> Vec<SeriesTallyView> {
+    pub(super) fn top_views(&self, expected: &ClientSelectorList) -> Vec<CardinalityTallyView> {
         let mut ranking: Vec<_> = self
             .0
             .iter()
@@ -154,7 +154,7 @@ impl SeriesTallies {
         ranking
             .into_iter()
             .take(MAX_TALLIES_SHOWN)
-            .map(|(name, tally, is_expected)| SeriesTallyView {
+            .map(|(name, tally, is_expected)| CardinalityTallyView {
                 name: String::from_utf8_lossy(name).into_owned(),
                 series: tally.series_count(),
                 new_series: tally.new_series.total(),
@@ -169,7 +169,7 @@ impl SeriesTallies {
     /// series are new, so the arrival of ordinary hosts does not count.
     pub(super) fn detect_fleet_spike(
         &self,
-        expected: &ClientSet,
+        expected: &ClientSelectorList,
         known_series: usize,
         is_new_site: bool,
     ) -> Option<FleetCardinalitySpike> {
@@ -207,11 +207,11 @@ impl SeriesTallies {
     }
 }
 
-fn contains_client(clients: &ClientSet, name: &[u8]) -> bool {
+fn contains_client(clients: &ClientSelectorList, name: &[u8]) -> bool {
     !clients.is_empty() && clients.contains(&String::from_utf8_lossy(name))
 }
 
-impl SeriesTally {
+impl CardinalityTally {
     /// Today's or yesterday's series count, whichever is larger.
     pub(super) fn series_count(&self) -> u32 {
         self.series.current.max(self.series.previous)
@@ -278,13 +278,13 @@ mod tests {
 
     #[test]
     fn many_small_tallies_do_not_evict_a_large_one() {
-        let mut tallies = SeriesTallies::default();
+        let mut tallies = CardinalityTallies::default();
         for number in 0..5 * MAX_TALLIES {
             tallies.get_or_insert(number.to_string().as_bytes()).count_series();
             tallies.get_or_insert(b"large").count_series();
         }
 
         assert!(tallies.0.len() <= MAX_TALLIES);
-        assert_eq!(tallies.top_views(&ClientSet::default())[0].series as usize, 5 * MAX_TALLIES);
+        assert_eq!(tallies.top_views(&ClientSelectorList::default())[0].series as usize, 5 * MAX_TALLIES);
     }
 }

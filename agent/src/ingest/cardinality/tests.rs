@@ -36,7 +36,7 @@ fn send_series(cardinality: &CardinalityTracker, client: &str, name: &str, numbe
     validated_lines.valid_count()
 }
 
-fn counts(tallies: &[SeriesTallyView]) -> Vec<(&str, u32, u32)> {
+fn counts(tallies: &[CardinalityTallyView]) -> Vec<(&str, u32, u32)> {
     tallies
         .iter()
         .map(|tally| (&*tally.name, tally.series, tally.new_series))
@@ -87,14 +87,16 @@ fn a_client_at_its_limit_keeps_its_known_series_and_regains_quota_when_they_stop
 async fn known_series_pass_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let before = CardinalityTracker::default();
-    before.load(dir.path(), false, reading_at(0)).await;
+    before.load_or_start_learning(dir.path(), false, reading_at(0)).await;
     for numbers in [0..50, 50..100] {
         send_series(&before, "web", "a.#", numbers);
         before.save(dir.path()).await.unwrap();
     }
 
     let after = CardinalityTracker::default();
-    after.load(dir.path(), true, reading_at(SECONDS_PER_DAY)).await;
+    after
+        .load_or_start_learning(dir.path(), true, reading_at(SECONDS_PER_DAY))
+        .await;
     after.set_limit(Some(10));
     assert_eq!(send_series(&after, "web", "a.#", 0..150), 100);
     assert_eq!(counts(&after.view().clients), [("web", 100, 0)]);
@@ -105,7 +107,9 @@ async fn an_upgraded_agent_learns_its_series_before_it_rejects_any() {
     let dir = tempfile::tempdir().unwrap();
     for _restart in 0..2 {
         let cardinality = CardinalityTracker::default();
-        cardinality.load(dir.path(), true, reading_at(0)).await;
+        cardinality
+            .load_or_start_learning(dir.path(), true, reading_at(0))
+            .await;
         cardinality.set_limit(Some(10));
         assert_eq!(send_series(&cardinality, "web", "a.#", 0..100), 100);
         assert_eq!(counts(&cardinality.view().clients), [("web", 100, 0)]);
@@ -184,7 +188,7 @@ async fn limits_and_spikes_work_with_millions_of_series_also_after_a_restart() {
     before.save(dir.path()).await.unwrap();
 
     let after = CardinalityTracker::default();
-    after.load(dir.path(), true, reading_at(0)).await;
+    after.load_or_start_learning(dir.path(), true, reading_at(0)).await;
     after.set_limit(Some(20_000));
 
     assert_eq!(send_series(&after, "flood", "b.#", 0..30_000), 20_000);

@@ -10,7 +10,11 @@ use super::{DEAD_LETTER_LINK_SET, Intake, PendingCommit};
 
 impl Intake {
     /// Counts the rejected lines, and returns the dead letters to store.
-    pub fn take_dead_letters(&self, from: &SenderIdentity, lines: &mut ValidatedLines) -> Vec<NewDeadLetter> {
+    pub fn count_and_take_dead_letters(
+        &self,
+        from: &SenderIdentity,
+        lines: &mut ValidatedLines,
+    ) -> Vec<NewDeadLetter> {
         self.count_rejections(from, lines);
 
         let now = self.0.clock.now();
@@ -59,7 +63,7 @@ impl Intake {
         invalidated_count: u64,
         lines: &mut ValidatedLines,
     ) -> Option<SealedBatch> {
-        let dead_letters = self.take_dead_letters(from, lines);
+        let dead_letters = self.count_and_take_dead_letters(from, lines);
         self.record_invalidated_lines_as_lost(invalidated_count, lines);
         if dead_letters.is_empty() {
             return None;
@@ -85,7 +89,7 @@ impl Intake {
     }
 
     /// Counts up to `invalidated_count` lines as lost: they were valid as sent, but a rule made them invalid and they
-    /// exceeded the dead letter limit. Call this after [`Intake::take_dead_letters`], which leaves their count in `lines`.
+    /// exceeded the dead letter limit. Call this after [`Intake::count_and_take_dead_letters`], which leaves their count in `lines`.
     pub(crate) fn record_invalidated_lines_as_lost(&self, invalidated_count: u64, lines: &ValidatedLines) {
         let lost_lines = invalidated_count.min(lines.rejected_count());
         if lost_lines > 0 {

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use forwarder::Clock;
 use parking_lot::Mutex;
 use spool::{
-    CommitChain, CommitStatus, CommitTrigger, NewDeadLetter, OpenBatchTiming, RawBatch, WriteRequest,
+    CommitStatus, CommitTrigger, NewDeadLetter, OpenBatchTiming, RawBatch, SessionCommitChain, WriteRequest,
 };
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{Intake, IntakeRoutes};
-use crate::ingest::open_batch::{IncomingLines, OpenBatch};
+use crate::ingest::open_batch::{OpenBatch, UnbatchedLines};
 
 /// The open batch for one link set, shared by all connections.
 pub(super) struct SharedOpenBatch {
@@ -42,8 +42,8 @@ impl Intake {
     pub(super) async fn add_lines_to_batches(
         &self,
         shared_batch: &SharedOpenBatch,
-        mut incoming: IncomingLines<'_>,
-        chain: Option<&CommitChain>,
+        mut incoming: UnbatchedLines<'_>,
+        chain: Option<&SessionCommitChain>,
         commits: &mut Vec<Arc<CommitStatus>>,
     ) {
         let mut outcome = shared_batch.add_lines(&mut incoming, chain, &self.0.clock);
@@ -84,7 +84,7 @@ impl Intake {
         }
 
         // Pausing flushes all open batches.
-        self.pause().await;
+        self.pause_and_flush().await;
     }
 
     /// Returns when lines that arrive now will be sealed, unless a sender is waiting for them.
@@ -143,8 +143,8 @@ impl Intake {
     async fn seal_and_fill_next_batch(
         &self,
         shared_batch: &SharedOpenBatch,
-        incoming: &mut IncomingLines<'_>,
-        chain: Option<&CommitChain>,
+        incoming: &mut UnbatchedLines<'_>,
+        chain: Option<&SessionCommitChain>,
     ) -> BatchFillOutcome {
         let clock = &self.0.clock;
         // The semaphore is never closed.
@@ -178,14 +178,14 @@ impl Intake {
         commit: &Arc<CommitStatus>,
         trigger: CommitTrigger,
     ) {
-        if !shared_batch.is_open(commit) {
+        if !shared_batch.is_open_for_commit(commit) {
             return;
         }
 
         // The semaphore is never closed.
         let _seal_permit = shared_batch.seal_lock.acquire().await.ok();
         // Another task may have sealed the batch in the meantime.
-        if !shared_batch.is_open(commit) {
+        if !shared_batch.is_open_for_commit(commit) {
             return;
         }
 
@@ -224,7 +224,7 @@ impl IntakeRoutes {
     ) -> CommitTrigger {
         let mut is_awaited = false;
         loop {
-            let is_behind_backlog = self.spool.is_behind(shared_batch.link_set);
+            let is_behind_backlog = self.spool.has_lagging_link(shared_batch.link_set);
             let seal_at = self.spool.seal_deadline(OpenBatchTiming {
                 first_line_at: opened_at,
                 previous_sealed_at: last_sealed_at,
@@ -263,8 +263,8 @@ impl SharedOpenBatch {
     /// Moves as many lines from `incoming` as fit.
     fn add_lines(
         &self,
-        incoming: &mut IncomingLines<'_>,
-        chain: Option<&CommitChain>,
+        incoming: &mut UnbatchedLines<'_>,
+        chain: Option<&SessionCommitChain>,
         clock: &Clock,
     ) -> BatchFillOutcome {
         let now = Instant::now();
@@ -314,7 +314,7 @@ impl SharedOpenBatch {
     }
 
     /// Whether the batch that belongs to `commit` is still being filled.
-    fn is_open(&self, commit: &Arc<CommitStatus>) -> bool {
+    fn is_open_for_commit(&self, commit: &Arc<CommitStatus>) -> bool {
         Arc::ptr_eq(&self.batch.lock().commit, commit)
     }
 

@@ -4,8 +4,8 @@ use forwarder::{BatchEncoding, BatchOrigin, BatchPart, Epoch, Source as _};
 use futures_util::FutureExt;
 use line::InputKind;
 use spool::{
-    LinkConfig, LinkIndex, NewDeadLetter, QueueConfig, QueueSubscribers, ReadConsistency, SUBSCRIBER_BACKOFF,
-    Spool, SpoolConfig, SpoolSource, SpoolThread,
+    LinkIndex, NewDeadLetter, QueueSubscribers, ReadConsistency, SUBSCRIBER_BACKOFF, Spool, SpoolConfig,
+    SpoolLinkConfig, SpoolQueueConfig, SpoolSource, SpoolThread,
 };
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -141,11 +141,11 @@ async fn datagrams_do_not_wait_for_free_space_in_the_spool() {
 #[tokio::test]
 async fn dead_letters_are_kept_while_another_queue_is_full() {
     let IntakeFixture { intake, worker, spool: _spool, _dir } = IntakeFixture::with_config(|config| {
-        let full_queue = QueueConfig { reject_at_bytes: Some(0), ..config.queues[0].clone() };
+        let full_queue = SpoolQueueConfig { reject_at_bytes: Some(0), ..config.queues[0].clone() };
         let other = std::mem::replace(&mut config.queues[0], full_queue);
         config
             .queues
-            .push(QueueConfig { name: "/queue/other".to_owned(), ..other });
+            .push(SpoolQueueConfig { name: "/queue/other".to_owned(), ..other });
     });
     assert!(intake.full_queues().is_queue_full(DEFAULT_QUEUE) && !intake.full_queues().are_all_full());
     std::thread::spawn(move || worker.run());
@@ -205,7 +205,7 @@ async fn run_and_count_commits(
     let route = |(link, letter)| {
         let pattern = NamePattern::parse(&format!("{letter}.*")).unwrap();
         RoutableLink {
-            link,
+            index: link,
             filter: LinkFilter::from_patterns([pattern]),
             ring: None,
         }
@@ -216,7 +216,7 @@ async fn run_and_count_commits(
     let config = SpoolConfig {
         links: links
             .chars()
-            .map(|name| LinkConfig { name: name.into(), ..LinkConfig::default() })
+            .map(|name| SpoolLinkConfig { name: name.into(), ..SpoolLinkConfig::default() })
             .collect(),
         link_sets: router.link_sets().to_vec(),
         ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu")
@@ -344,7 +344,7 @@ async fn a_reload_keeps_the_flush_deadline() {
         assert!(intake.flush_deadline() < end);
 
         intake
-            .pause()
+            .pause_and_flush()
             .await
             .resume(LineRouter::with_one_link(), spool.clone(), None);
         tokio::time::sleep(Duration::from_millis(230)).await;
@@ -391,7 +391,14 @@ async fn accept_site_batch(intake: &Intake, seq: u64, lines: u32, is_unawaited: 
     };
 
     intake
-        .accept_peer_batch(&CommitChain::default(), &sender("site"), DEFAULT_QUEUE, &peer, &batch, &body)
+        .accept_peer_batch(
+            &SessionCommitChain::default(),
+            &sender("site"),
+            DEFAULT_QUEUE,
+            &peer,
+            &batch,
+            &body,
+        )
         .await
 }
 
@@ -493,7 +500,7 @@ async fn no_batch_overtakes_one_of_its_session_whose_commit_has_failed() {
     tasks.spawn(worker.run_as_task());
     let from = sender("eu");
 
-    let chain = CommitChain::default();
+    let chain = SessionCommitChain::default();
     let failed_commit = CommitStatus::default();
     failed_commit.join_chain(&chain);
     failed_commit.set_result(Err(CommitError::Full));
@@ -509,7 +516,7 @@ async fn no_batch_overtakes_one_of_its_session_whose_commit_has_failed() {
 
     assert_eq!(commit_full_batch(chain).await, Err(CommitError::Full));
     assert_eq!(
-        commit_full_batch(CommitChain::default()).await,
+        commit_full_batch(SessionCommitChain::default()).await,
         Ok(()),
         "the next session starts a new chain"
     );

@@ -14,7 +14,7 @@ const MAX_RETAINED_BYTES: usize = 4 * MAX_READ_BYTES;
 
 /// The buffers for one read.
 #[derive(Debug, Default)]
-pub(super) struct ReadBuffers {
+pub(super) struct GraphiteReadBuffers {
     /// The partial line from the previous read, followed by the newly read bytes.
     pub(super) input: Vec<u8>,
     /// The results of validating these lines.
@@ -24,14 +24,14 @@ pub(super) struct ReadBuffers {
 /// The pool. All sessions of a listener share it.
 #[derive(Debug)]
 pub(super) struct ReadBufferPool {
-    free_buffers: Mutex<Vec<ReadBuffers>>,
+    free_buffers: Mutex<Vec<GraphiteReadBuffers>>,
     permits: Semaphore,
 }
 
-/// An empty [`ReadBuffers`] that returns to the pool when dropped.
+/// An empty [`GraphiteReadBuffers`] that returns to the pool when dropped.
 #[derive(Debug)]
 pub(super) struct ReadBufferGuard<'a> {
-    pub(super) buffers: ReadBuffers,
+    pub(super) buffers: GraphiteReadBuffers,
     pool: &'a ReadBufferPool,
     _permit: SemaphorePermit<'a>,
 }

@@ -6,19 +6,19 @@ use tokio::sync::watch;
 use crate::ingest::intake::PendingCommit;
 
 /// The commits of one connection.
-pub(super) struct ConnectionCommits {
+pub(super) struct ConnectionPendingCommits {
     pending: PendingCommit,
     /// Notified when any spool commit fails.
     failures: watch::Receiver<()>,
 }
 
-impl ConnectionCommits {
+impl ConnectionPendingCommits {
     pub(super) fn new(failures: watch::Receiver<()>) -> Self {
         Self { pending: PendingCommit::default(), failures }
     }
 
     /// Adds `pending`. Fails if a commit has failed.
-    pub(super) fn add(&mut self, pending: PendingCommit) -> Result<(), CommitError> {
+    pub(super) fn add_and_check_failure(&mut self, pending: PendingCommit) -> Result<(), CommitError> {
         self.pending.merge(pending);
         match self.pending.failure() {
             Some(error) => Err(error),

@@ -15,14 +15,14 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::clients::accept_loop::ConnectionAcceptor;
-use crate::clients::budget::{BudgetShare, ResourceBudget};
+use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::sessions::ListenerSessions;
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::ingest::intake::Intake;
-use crate::inputs::graphite::server::{IncomingConnection, serve_connections};
-use crate::inputs::graphite::session::{self, GraphiteListenerState, configure_socket};
-use crate::inputs::graphite::transport::{ClientStreamState, LineTransport};
-use crate::tls::TcpListeners;
+use crate::inputs::graphite::server::{AcceptedGraphiteConnection, serve_connections};
+use crate::inputs::graphite::session::{self, GraphiteListenerState, set_keepalive_and_reset_on_close};
+use crate::inputs::graphite::transport::{ClientStreamState, GraphiteTransport};
+use crate::tls::PlainAndTlsListeners;
 use decode::PickleError;
 
 /// The maximum message size, the same as carbon's `PICKLE_RECEIVER_MAX_LENGTH`.
@@ -34,7 +34,7 @@ const MESSAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Ingests metrics from the connections on `listener` until shutdown. Returns once every session has closed.
 pub(crate) async fn serve_pickle(
-    listener: TcpListeners,
+    listener: PlainAndTlsListeners,
     clients: ClientLimiter,
     shared: GraphiteListenerState,
 ) {
@@ -47,7 +47,7 @@ pub(crate) async fn serve_pickle(
 }
 
 struct PickleListener {
-    listener: TcpListeners,
+    listener: PlainAndTlsListeners,
     budget: ResourceBudget,
     intake: Intake,
 }
@@ -69,7 +69,7 @@ impl ConnectionAcceptor for PickleListener {
     }
 }
 
-impl IncomingConnection for (PickleTransport, SocketAddr) {
+impl AcceptedGraphiteConnection for (PickleTransport, SocketAddr) {
     type Peer = SocketAddr;
 
     fn peer(&self) -> SocketAddr {
@@ -79,7 +79,7 @@ impl IncomingConnection for (PickleTransport, SocketAddr) {
     fn reject(self, _reason: &str) {
         // With these socket options, dropping the stream resets the connection.
         let (transport, _) = self;
-        drop(configure_socket(SockRef::from(&transport.stream)));
+        drop(set_keepalive_and_reset_on_close(SockRef::from(&transport.stream)));
     }
 
     fn spawn_session(
@@ -89,7 +89,7 @@ impl IncomingConnection for (PickleTransport, SocketAddr) {
         sessions: &mut ListenerSessions<impl ConnectionAcceptor, SocketAddr>,
     ) {
         let (transport, peer) = self;
-        if configure_socket(SockRef::from(&transport.stream)).is_ok() {
+        if set_keepalive_and_reset_on_close(SockRef::from(&transport.stream)).is_ok() {
             sessions.spawn(permit.silence_token(), session::run_session(transport, peer, permit, shared));
         }
     }
@@ -104,7 +104,7 @@ struct PickleTransport {
     /// The part of the length prefix received so far.
     length_prefix: Vec<u8>,
     /// The part of the message received so far, and a memory reservation for the whole message.
-    message: Option<(Vec<u8>, BudgetShare)>,
+    message: Option<(Vec<u8>, ResourceBudgetShare)>,
 }
 
 impl PickleTransport {
@@ -165,7 +165,7 @@ async fn read_up_to(stream: &mut TcpStream, buffer: &mut Vec<u8>, length: usize)
     stream.take(missing_bytes as u64).read_buf(buffer).await
 }
 
-impl LineTransport for PickleTransport {
+impl GraphiteTransport for PickleTransport {
     async fn wait_for_data(&mut self) -> io::Result<()> {
         self.receive_message().await?;
         Ok(())
@@ -205,7 +205,7 @@ impl LineTransport for PickleTransport {
         self.stream.send_receipt(rejected_lines).await
     }
 
-    async fn send_final_response(&mut self, text: &str) {
-        self.stream.send_final_response(text).await;
+    async fn send_wrong_port_response(&mut self, text: &str) {
+        self.stream.send_wrong_port_response(text).await;
     }
 }

@@ -17,7 +17,7 @@ const FLUSH_DEADLINE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Tracks the write pattern of one connection.
 #[derive(Debug, Default)]
-pub(super) struct ReadDelay {
+pub(super) struct SocketReadCoalescer {
     /// The flush deadline at the time of the last read.
     last_flush_deadline: Option<Instant>,
     /// Whether the client has sent a line without a timestamp. Such lines are timestamped when they are read, so reads
@@ -25,10 +25,15 @@ pub(super) struct ReadDelay {
     pub(super) has_default_timestamp: bool,
 }
 
-impl ReadDelay {
+impl SocketReadCoalescer {
     /// Records a read of `bytes` bytes. If more data is likely in this flush interval, returns when the read delay should
     /// end.
-    pub(super) fn on_read(&mut self, bytes: usize, now: Instant, flush_deadline: Instant) -> Option<Instant> {
+    pub(super) fn schedule_next_read(
+        &mut self,
+        bytes: usize,
+        now: Instant,
+        flush_deadline: Instant,
+    ) -> Option<Instant> {
         let is_same_interval = self.last_flush_deadline == Some(flush_deadline);
         self.last_flush_deadline = Some(flush_deadline);
 
@@ -55,12 +60,16 @@ mod tests {
     fn only_a_report_in_small_writes_is_delayed() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut read_delay = ReadDelay::default();
+        let mut read_delay = SocketReadCoalescer::default();
 
-        assert_eq!(read_delay.on_read(80, at(0), at(250)), None, "a lone line");
-        assert_eq!(read_delay.on_read(80, at(1), at(250)), Some(at(230)), "a second line");
-        assert_eq!(read_delay.on_read(80, at(231), at(250)), None, "the end of the read delay");
-        assert_eq!(read_delay.on_read(1428, at(1000), at(1250)), Some(at(1230)), "a collectd write");
-        assert_eq!(read_delay.on_read(60_000, at(2000), at(2250)), None, "full speed");
+        assert_eq!(read_delay.schedule_next_read(80, at(0), at(250)), None, "a lone line");
+        assert_eq!(read_delay.schedule_next_read(80, at(1), at(250)), Some(at(230)), "a second line");
+        assert_eq!(read_delay.schedule_next_read(80, at(231), at(250)), None, "the end of the read delay");
+        assert_eq!(
+            read_delay.schedule_next_read(1428, at(1000), at(1250)),
+            Some(at(1230)),
+            "a collectd write"
+        );
+        assert_eq!(read_delay.schedule_next_read(60_000, at(2000), at(2250)), None, "full speed");
     }
 }

@@ -14,7 +14,7 @@ use crate::ingest::intake::DEFAULT_QUEUE;
 use crate::inputs::graphite::session::GraphiteListenerState;
 
 /// A connection that was just accepted.
-pub(super) trait IncomingConnection: Sized {
+pub(super) trait AcceptedGraphiteConnection: Sized {
     /// The client, as the log shows it.
     type Peer: Into<ClientAddress> + Display + Copy + Send + 'static;
 
@@ -41,7 +41,7 @@ pub(super) async fn serve_connections<L>(
     shared: GraphiteListenerState,
 ) where
     L: ConnectionAcceptor,
-    L::Connection: IncomingConnection,
+    L::Connection: AcceptedGraphiteConnection,
 {
     let errors = SessionErrorLog::new(input.as_str()).with_tracker(shared.intake.client_errors());
     let mut sessions = ListenerSessions::new(listeners, errors);

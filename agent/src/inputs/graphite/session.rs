@@ -20,14 +20,14 @@ use topology::model::ListenSettings;
 use crate::clients::ConnectionPermit;
 use crate::clients::network::ClientAddress;
 use crate::clients::sessions::ClientSessionOutcome;
-use crate::clients::yield_budget::YieldBudget;
+use crate::clients::yield_budget::TaskYieldBudget;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
-use crate::inputs::graphite::buffer_pool::{MAX_READ_BYTES, ReadBufferPool, ReadBuffers};
-use crate::inputs::graphite::commits::ConnectionCommits;
+use crate::inputs::graphite::buffer_pool::{GraphiteReadBuffers, MAX_READ_BYTES, ReadBufferPool};
+use crate::inputs::graphite::commits::ConnectionPendingCommits;
 use crate::inputs::graphite::pickle::decode::PickleError;
-use crate::inputs::graphite::read_delay::{ReadDelay, WAKE_THRESHOLD_BYTES};
-use crate::inputs::graphite::transport::{ClientStreamState, LineTransport};
-use crate::inputs::graphite::wrong_port::ForeignProtocol;
+use crate::inputs::graphite::read_delay::{SocketReadCoalescer, WAKE_THRESHOLD_BYTES};
+use crate::inputs::graphite::transport::{ClientStreamState, GraphiteTransport};
+use crate::inputs::graphite::wrong_port::WrongPortProtocol;
 use crate::inputs::graphite::{SHUTDOWN_IDLE_TIMEOUT, SHUTDOWN_READ_TIMEOUT, wait_for_shutdown_deadline};
 
 /// The idle time before TCP keepalive probes start, so that half-open connections are eventually closed.
@@ -71,7 +71,7 @@ pub(super) struct GraphiteSession<W> {
     is_first_line: bool,
     /// The client exceeded its rate limit, and is not read until this time.
     throttled_until: Option<Instant>,
-    read_delay: ReadDelay,
+    read_delay: SocketReadCoalescer,
     /// Ends the read delay. Boxed, because few sessions delay their reads at any time.
     read_delay_timer: Option<Pin<Box<Sleep>>>,
     sender: SenderIdentity,
@@ -80,8 +80,8 @@ pub(super) struct GraphiteSession<W> {
     permit: ConnectionPermit,
     shared: GraphiteListenerState,
     partial_line: PartialLine,
-    commits: ConnectionCommits,
-    yield_budget: YieldBudget,
+    commits: ConnectionPendingCommits,
+    yield_budget: TaskYieldBudget,
 }
 
 /// Why a client got no receipt.
@@ -95,7 +95,7 @@ pub(super) enum GraphiteSessionError {
     ConnectionLost(#[from] io::Error),
     /// The client speaks another protocol.
     #[error("{1}")]
-    WrongPort(ForeignProtocol, String),
+    WrongPort(WrongPortProtocol, String),
     /// The agent is shutting down, and the client has not half-closed.
     #[error("the agent is shutting down")]
     ShuttingDown,
@@ -103,7 +103,7 @@ pub(super) enum GraphiteSessionError {
 
 /// Makes every close of the socket a reset, even after a panic or when the process is killed. Otherwise the client
 /// would mistake the FIN for a receipt. Also enables TCP keepalive.
-pub(super) fn configure_socket(socket: SockRef<'_>) -> io::Result<()> {
+pub(super) fn set_keepalive_and_reset_on_close(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_linger(Some(Duration::ZERO))?;
 
     let keepalive = TcpKeepalive::new()
@@ -113,9 +113,9 @@ pub(super) fn configure_socket(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_keepalive(&keepalive)
 }
 
-/// Runs the session for one connection. A TCP socket must first be configured with [`configure_socket`].
+/// Runs the session for one connection. A TCP socket must first be configured with [`set_keepalive_and_reset_on_close`].
 pub(super) async fn run_session<P>(
-    transport: impl LineTransport,
+    transport: impl GraphiteTransport,
     peer: P,
     permit: ConnectionPermit,
     shared: GraphiteListenerState,
@@ -141,7 +141,7 @@ where
     }
 }
 
-impl<W: LineTransport> GraphiteSession<W> {
+impl<W: GraphiteTransport> GraphiteSession<W> {
     pub(super) fn new(
         transport: W,
         peer: ClientAddress,
@@ -153,14 +153,14 @@ impl<W: LineTransport> GraphiteSession<W> {
             is_first_line: true,
             // Charging no lines reveals a delay inherited from earlier connections.
             throttled_until: permit.charge_rate_limit(0, Instant::now()),
-            read_delay: ReadDelay::default(),
+            read_delay: SocketReadCoalescer::default(),
             read_delay_timer: None,
             sender: SenderIdentity { input: permit.input(), peer: peer.to_string().into() },
             rejected_lines: 0,
             permit,
             partial_line: PartialLine::default(),
-            commits: ConnectionCommits::new(shared.intake.watch_commit_failures()),
-            yield_budget: YieldBudget::default(),
+            commits: ConnectionPendingCommits::new(shared.intake.watch_commit_failures()),
+            yield_budget: TaskYieldBudget::default(),
             shared,
         }
     }
@@ -179,7 +179,7 @@ impl<W: LineTransport> GraphiteSession<W> {
                 if let GraphiteSessionError::WrongPort(protocol, advice) = &error
                     && let Some(response) = protocol.error_response(advice)
                 {
-                    Box::pin(self.transport.send_final_response(&response)).await;
+                    Box::pin(self.transport.send_wrong_port_response(&response)).await;
                 } else {
                     self.transport.send_error(&error.to_string());
                 }
@@ -221,18 +221,18 @@ impl<W: LineTransport> GraphiteSession<W> {
 
     /// Starts a read delay after a read of `bytes` bytes, if that saves wake-ups. Never delays reads during shutdown, which would
     /// lose the last lines.
-    fn delay_next_read(&mut self, bytes: usize) {
+    fn maybe_delay_next_read(&mut self, bytes: usize) {
         if self.read_delay_timer.is_some() || self.shared.stop.is_cancelled() {
             return;
         }
 
         let now = Instant::now();
         let flush_deadline = self.shared.intake.flush_deadline();
-        let Some(delay_end) = self.read_delay.on_read(bytes, now, flush_deadline) else {
+        let Some(delay_end) = self.read_delay.schedule_next_read(bytes, now, flush_deadline) else {
             return;
         };
 
-        let is_supported = self.transport.set_wake_threshold(WAKE_THRESHOLD_BYTES);
+        let is_supported = self.transport.try_set_wake_threshold(WAKE_THRESHOLD_BYTES);
         if is_supported {
             self.read_delay_timer = Some(Box::pin(sleep_until(delay_end)));
         }
@@ -241,7 +241,7 @@ impl<W: LineTransport> GraphiteSession<W> {
     /// Ends the read delay, if there is one, so that a single byte wakes the session again.
     fn end_read_delay(&mut self) {
         if self.read_delay_timer.take().is_some() {
-            self.transport.set_wake_threshold(1);
+            self.transport.try_set_wake_threshold(1);
         }
     }
 
@@ -266,7 +266,11 @@ impl<W: LineTransport> GraphiteSession<W> {
             self.partial_line
                 .validate_complete_lines(&buffer, now_seconds, &mut lines);
             if is_end {
-                line::validate_unterminated_line(&self.partial_line.finish(), now_seconds, &mut lines);
+                line::validate_unterminated_line(
+                    &self.partial_line.take_unterminated_line(),
+                    now_seconds,
+                    &mut lines,
+                );
             }
             self.shared
                 .intake
@@ -313,13 +317,13 @@ impl<W: LineTransport> GraphiteSession<W> {
     /// without LF. Returns whether the stream has ended.
     async fn read_and_ingest(&mut self) -> Result<ClientStreamState, GraphiteSessionError> {
         let mut guard = self.shared.buffer_pool.acquire().await;
-        let ReadBuffers { input: buffer, lines } = &mut guard.buffers;
+        let GraphiteReadBuffers { input: buffer, lines } = &mut guard.buffers;
         self.partial_line.move_into(buffer);
         buffer.reserve(MAX_READ_BYTES);
         let stream_state = self.transport.read_available(buffer)?;
 
         if self.is_first_line {
-            if let Some(protocol) = ForeignProtocol::detect(buffer) {
+            if let Some(protocol) = WrongPortProtocol::detect(buffer) {
                 return Err(GraphiteSessionError::WrongPort(
                     protocol,
                     protocol.wrong_port_advice(&self.shared.listen),
@@ -332,7 +336,7 @@ impl<W: LineTransport> GraphiteSession<W> {
         let now_seconds = self.shared.clock.now_seconds();
         self.partial_line.validate_complete_lines(buffer, now_seconds, lines);
         if stream_state == ClientStreamState::Ended {
-            line::validate_unterminated_line(&self.partial_line.finish(), now_seconds, lines);
+            line::validate_unterminated_line(&self.partial_line.take_unterminated_line(), now_seconds, lines);
         }
 
         if !lines.is_empty() {
@@ -354,11 +358,11 @@ impl<W: LineTransport> GraphiteSession<W> {
             drop(guard);
 
             self.rejected_lines += pending.over_series_limit;
-            self.commits.add(pending)?;
-            self.delay_next_read(buffered_bytes);
+            self.commits.add_and_check_failure(pending)?;
+            self.maybe_delay_next_read(buffered_bytes);
         }
 
-        self.yield_budget.consume(buffered_bytes).await;
+        self.yield_budget.consume_and_maybe_yield(buffered_bytes).await;
         Ok(stream_state)
     }
 }
@@ -367,7 +371,7 @@ impl<W: LineTransport> GraphiteSession<W> {
 async fn wait_for_next_read(
     throttled_until: Option<Instant>,
     intake: &Intake,
-    transport: &mut impl LineTransport,
+    transport: &mut impl GraphiteTransport,
 ) -> io::Result<()> {
     if let Some(throttled_until) = throttled_until {
         sleep_until(throttled_until).await;

@@ -11,21 +11,21 @@ use tokio::net::TcpStream;
 use crate::clients::accept_loop::ConnectionAcceptor;
 use crate::clients::sessions::{ClientSessionOutcome, ListenerSessions};
 use crate::clients::{ClientLimiter, ConnectionPermit};
-use crate::inputs::graphite::server::{IncomingConnection, serve_connections};
-use crate::inputs::graphite::session::{self, GraphiteListenerState, configure_socket};
-use crate::inputs::graphite::transport::TlsLineTransport;
-use crate::tls::{ListenerKind, TcpListeners, TlsAcceptError, TlsSessionAcceptor};
+use crate::inputs::graphite::server::{AcceptedGraphiteConnection, serve_connections};
+use crate::inputs::graphite::session::{self, GraphiteListenerState, set_keepalive_and_reset_on_close};
+use crate::inputs::graphite::transport::TlsGraphiteTransport;
+use crate::tls::{ConnectionSecurity, PlainAndTlsListeners, TlsAcceptError, TlsSessionAcceptor};
 
 /// Ingests metrics from the plaintext connections on `listeners` until shutdown. Returns once every session has closed.
 pub(crate) async fn serve_tcp(
-    listeners: impl Into<TcpListeners>,
+    listeners: impl Into<PlainAndTlsListeners>,
     clients: ClientLimiter,
     shared: GraphiteListenerState,
 ) {
     serve_connections(listeners.into(), InputKind::Graphite, clients, shared).await;
 }
 
-impl IncomingConnection for (TcpStream, SocketAddr, ListenerKind) {
+impl AcceptedGraphiteConnection for (TcpStream, SocketAddr, ConnectionSecurity) {
     type Peer = SocketAddr;
 
     fn peer(&self) -> SocketAddr {
@@ -45,17 +45,17 @@ impl IncomingConnection for (TcpStream, SocketAddr, ListenerKind) {
         sessions: &mut ListenerSessions<impl ConnectionAcceptor, SocketAddr>,
     ) {
         let (stream, peer, kind) = self;
-        if let Err(error) = configure_socket(SockRef::from(&stream)) {
+        if let Err(error) = set_keepalive_and_reset_on_close(SockRef::from(&stream)) {
             tracing::debug!(%peer, %error, "graphite client disconnected before its session started");
             return;
         }
 
         match kind {
-            ListenerKind::Plain => {
+            ConnectionSecurity::Plain => {
                 sessions.spawn(permit.silence_token(), session::run_session(stream, peer, permit, shared))
             }
             // Exempt from idle eviction: a handshake takes several round trips and has its own timeout.
-            ListenerKind::Tls(acceptor) => {
+            ConnectionSecurity::Tls(acceptor) => {
                 sessions.spawn(Weak::new(), run_tls_session(acceptor, stream, peer, permit, shared))
             }
         }
@@ -74,7 +74,9 @@ async fn run_tls_session(
     let outcome = shared.stop.run_until_cancelled(handshake).await;
 
     match outcome {
-        Some(Ok(stream)) => session::run_session(TlsLineTransport::new(stream), peer, permit, shared).await,
+        Some(Ok(stream)) => {
+            session::run_session(TlsGraphiteTransport::new(stream), peer, permit, shared).await
+        }
         // A shutdown or a client that disconnects is not an error to report.
         None | Some(Err(TlsAcceptError::Disconnected)) => None,
         Some(Err(error)) => Some((peer, error.to_string())),

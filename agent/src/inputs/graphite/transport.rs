@@ -27,7 +27,7 @@ pub(super) enum ClientStreamState {
 }
 
 /// The operations that a session needs from its stream.
-pub(super) trait LineTransport: Send {
+pub(super) trait GraphiteTransport: Send {
     /// Waits until there is something to read. Cancel-safe.
     fn wait_for_data(&mut self) -> impl Future<Output = io::Result<()>> + Send;
 
@@ -41,7 +41,7 @@ pub(super) trait LineTransport: Send {
 
     /// Sets the receive low-water mark: the stream becomes readable only with `bytes` bytes buffered, or at its end.
     /// Returns whether this is supported.
-    fn set_wake_threshold(&self, _bytes: usize) -> bool {
+    fn try_set_wake_threshold(&self, _bytes: usize) -> bool {
         false
     }
 
@@ -52,11 +52,14 @@ pub(super) trait LineTransport: Send {
     fn send_error(&mut self, _reason: &str) {}
 
     /// Sends a final response to a client that is using another protocol.
-    fn send_final_response(&mut self, text: &str) -> impl Future<Output = ()> + Send;
+    fn send_wrong_port_response(&mut self, text: &str) -> impl Future<Output = ()> + Send;
 }
 
 /// Sends `text`, then waits briefly for the client to close, because a reset could discard the response.
-pub(super) async fn send_final_response(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), text: &str) {
+pub(super) async fn respond_and_wait_for_close(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    text: &str,
+) {
     let send = async {
         stream.write_all(text.as_bytes()).await?;
         stream.shutdown().await
@@ -67,7 +70,7 @@ pub(super) async fn send_final_response(stream: &mut (impl AsyncRead + AsyncWrit
     }
 }
 
-/// Reads available bytes, as [`LineTransport::read_available`] does.
+/// Reads available bytes, as [`GraphiteTransport::read_available`] does.
 pub(super) fn read_available(
     stream: &mut (impl AsyncRead + Unpin),
     buffer: &mut Vec<u8>,
@@ -125,7 +128,7 @@ fn set_low_water_mark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
     }
 }
 
-impl LineTransport for TcpStream {
+impl GraphiteTransport for TcpStream {
     fn wait_for_error(&self) -> impl Future<Output = io::Error> + Send {
         wait_for_socket_error(self)
     }
@@ -138,7 +141,7 @@ impl LineTransport for TcpStream {
         read_available(self, buffer)
     }
 
-    fn set_wake_threshold(&self, bytes: usize) -> bool {
+    fn try_set_wake_threshold(&self, bytes: usize) -> bool {
         /// Before Linux 4.18, lowering `SO_RCVLOWAT` does not signal data that is already buffered.
         static IS_RELIABLE: LazyLock<bool> = LazyLock::new(|| linux_version() >= vec![4, 18]);
         *IS_RELIABLE && set_low_water_mark(self, bytes).is_ok()
@@ -149,21 +152,21 @@ impl LineTransport for TcpStream {
         SockRef::from(&*self).set_linger(None)
     }
 
-    async fn send_final_response(&mut self, text: &str) {
-        send_final_response(self, text).await;
+    async fn send_wrong_port_response(&mut self, text: &str) {
+        respond_and_wait_for_close(self, text).await;
         // Closing must not discard a response that is still in flight.
         drop(SockRef::from(&*self).set_linger(None));
     }
 }
 
 /// A TLS session.
-pub(super) struct TlsLineTransport {
+pub(super) struct TlsGraphiteTransport {
     stream: ServerTlsStream,
     /// An error that is deferred until the bytes received before it have been read.
     deferred_error: Option<io::Error>,
 }
 
-impl TlsLineTransport {
+impl TlsGraphiteTransport {
     pub(super) fn new(stream: ServerTlsStream) -> Self {
         Self { stream, deferred_error: None }
     }
@@ -181,7 +184,7 @@ impl TlsLineTransport {
     }
 }
 
-impl LineTransport for TlsLineTransport {
+impl GraphiteTransport for TlsGraphiteTransport {
     fn wait_for_error(&self) -> impl Future<Output = io::Error> + Send {
         wait_for_socket_error(self.stream.get_ref().0.as_ref())
     }
@@ -242,7 +245,7 @@ impl LineTransport for TlsLineTransport {
         result
     }
 
-    async fn send_final_response(&mut self, text: &str) {
-        send_final_response(&mut self.stream, text).await;
+    async fn send_wrong_port_response(&mut self, text: &str) {
+        respond_and_wait_for_close(&mut self.stream, text).await;
     }
 }

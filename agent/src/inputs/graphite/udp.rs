@@ -26,10 +26,10 @@ const DROP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Both are recorded as losses.
 pub(crate) async fn serve_udp(socket: UdpSocket, intake: Intake, clock: Clock, stop: CancellationToken) {
     let sender_address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-    let reader = DatagramReader {
+    let reader = UdpIngester {
         intake,
         clock,
-        sender: udp_sender(sender_address),
+        sender: udp_sender_identity(sender_address),
         sender_address,
         datagrams: DatagramValidator::default(),
         lines: ValidatedLines::default(),
@@ -41,7 +41,7 @@ pub(crate) async fn serve_udp(socket: UdpSocket, intake: Intake, clock: Clock, s
     }
 }
 
-struct DatagramReader {
+struct UdpIngester {
     intake: Intake,
     clock: Clock,
     /// The sender of the latest datagram.
@@ -51,7 +51,7 @@ struct DatagramReader {
     lines: ValidatedLines,
 }
 
-impl DatagramReader {
+impl UdpIngester {
     async fn run(mut self, socket: &UdpSocket, stop: &CancellationToken) {
         let mut datagram = vec![0; MAX_DATAGRAM_BYTES];
         let mut kernel_drops = UdpDropCounter::new(socket);
@@ -66,7 +66,7 @@ impl DatagramReader {
                     // An ICMP error for another datagram, or a temporary memory shortage.
                     Err(error) => tracing::debug!(%error, "cannot receive a graphite datagram"),
                 },
-                Some(()) = OptionFuture::from(due_at.map(sleep_until)) => self.flush_oldest_partial_line().await,
+                Some(()) = OptionFuture::from(due_at.map(sleep_until)) => self.flush_oldest_tail().await,
                 _ = drop_checks.tick() => self.intake.record_loss(DropReason::UdpBuffer, kernel_drops.take_new_drops()),
                 () = stop.cancelled() => break,
             }
@@ -83,7 +83,7 @@ impl DatagramReader {
         }
 
         while self.datagrams.next_deadline().is_some() {
-            self.flush_oldest_partial_line().await;
+            self.flush_oldest_tail().await;
         }
         self.intake
             .record_loss(DropReason::UdpBuffer, kernel_drops.take_new_drops());
@@ -91,22 +91,22 @@ impl DatagramReader {
 
     async fn on_datagram(&mut self, datagram: &[u8], peer: SocketAddr) {
         if self.datagrams.is_full() {
-            self.flush_oldest_partial_line().await;
+            self.flush_oldest_tail().await;
         }
 
         self.datagrams
             .validate(datagram, peer, self.clock.now_seconds(), &mut self.lines);
-        self.ingest_lines(peer).await;
+        self.ingest_or_drop_lines(peer).await;
     }
 
-    async fn flush_oldest_partial_line(&mut self) {
-        if let Some(peer) = self.datagrams.flush_oldest_line(&mut self.lines) {
-            self.ingest_lines(peer).await;
+    async fn flush_oldest_tail(&mut self) {
+        if let Some(peer) = self.datagrams.flush_oldest_tail(&mut self.lines) {
+            self.ingest_or_drop_lines(peer).await;
         }
     }
 
     /// Passes the validated lines of `peer` to the intake, or drops them if the spool is full.
-    async fn ingest_lines(&mut self, peer: SocketAddr) {
+    async fn ingest_or_drop_lines(&mut self, peer: SocketAddr) {
         if self.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
             self.intake
                 .record_loss(DropReason::SpoolFull, self.lines.valid_count());
@@ -119,7 +119,7 @@ impl DatagramReader {
 
         if self.sender_address != peer.ip() {
             self.sender_address = peer.ip();
-            self.sender = udp_sender(peer.ip());
+            self.sender = udp_sender_identity(peer.ip());
         }
 
         // UDP has no receipt, so do not wait for the commit.
@@ -131,7 +131,7 @@ impl DatagramReader {
     }
 }
 
-fn udp_sender(address: IpAddr) -> SenderIdentity {
+fn udp_sender_identity(address: IpAddr) -> SenderIdentity {
     SenderIdentity {
         input: InputKind::Udp,
         peer: address.to_canonical().to_string().into(),

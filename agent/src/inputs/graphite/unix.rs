@@ -15,10 +15,10 @@ use crate::clients::network::ClientAddress;
 use crate::clients::sessions::ListenerSessions;
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::inputs::graphite::buffer_pool::MAX_READ_BYTES;
-use crate::inputs::graphite::server::{IncomingConnection, serve_connections};
+use crate::inputs::graphite::server::{AcceptedGraphiteConnection, serve_connections};
 use crate::inputs::graphite::session::{self, GraphiteListenerState};
 use crate::inputs::graphite::transport::{
-    ClientStreamState, LineTransport, read_available, send_final_response,
+    ClientStreamState, GraphiteTransport, read_available, respond_and_wait_for_close,
 };
 
 /// Every local user may connect, as to a port on loopback.
@@ -26,7 +26,7 @@ const SOCKET_FILE_MODE: u32 = 0o666;
 
 /// A bound Unix socket. Dropping it removes the socket file.
 #[derive(Debug)]
-pub(crate) struct UnixSocket {
+pub(crate) struct GraphiteUnixListener {
     listener: UnixListener,
     path: PathBuf,
 }
@@ -58,7 +58,7 @@ pub(crate) enum UnixSocketError {
     },
 }
 
-impl UnixSocket {
+impl GraphiteUnixListener {
     /// Binds `path`, replacing a stale socket left by a killed process.
     pub(crate) async fn bind(path: &Path) -> Result<Self, UnixSocketError> {
         let to_error = |cause| UnixSocketError::Io { path: path.to_owned(), cause };
@@ -75,7 +75,7 @@ impl UnixSocket {
     }
 }
 
-impl Drop for UnixSocket {
+impl Drop for GraphiteUnixListener {
     fn drop(&mut self) {
         // The listener is still open, so no other agent has replaced the file.
         drop(fs::remove_file(&self.path));
@@ -104,11 +104,15 @@ pub(crate) async fn is_stale_socket(path: &Path) -> Result<bool, UnixSocketError
 }
 
 /// Ingests metrics from the clients of `socket` until shutdown. Returns once every session has closed.
-pub(crate) async fn serve_unix(socket: UnixSocket, clients: ClientLimiter, shared: GraphiteListenerState) {
+pub(crate) async fn serve_unix(
+    socket: GraphiteUnixListener,
+    clients: ClientLimiter,
+    shared: GraphiteListenerState,
+) {
     serve_connections(socket, InputKind::Unix, clients, shared).await;
 }
 
-impl ConnectionAcceptor for UnixSocket {
+impl ConnectionAcceptor for GraphiteUnixListener {
     type Connection = (UnixStream, ClientAddress);
 
     async fn accept(&self) -> io::Result<Self::Connection> {
@@ -118,7 +122,7 @@ impl ConnectionAcceptor for UnixSocket {
     }
 }
 
-impl IncomingConnection for (UnixStream, ClientAddress) {
+impl AcceptedGraphiteConnection for (UnixStream, ClientAddress) {
     type Peer = ClientAddress;
 
     fn peer(&self) -> ClientAddress {
@@ -140,7 +144,7 @@ impl IncomingConnection for (UnixStream, ClientAddress) {
     }
 }
 
-impl LineTransport for UnixStream {
+impl GraphiteTransport for UnixStream {
     /// Never completes: a client's lines remain readable after it has closed the socket.
     fn wait_for_error(&self) -> impl Future<Output = io::Error> + Send {
         pending()
@@ -170,8 +174,8 @@ impl LineTransport for UnixStream {
         send_error_line(self, reason);
     }
 
-    async fn send_final_response(&mut self, text: &str) {
-        send_final_response(self, text).await;
+    async fn send_wrong_port_response(&mut self, text: &str) {
+        respond_and_wait_for_close(self, text).await;
     }
 }
 

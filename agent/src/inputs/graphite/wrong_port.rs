@@ -14,14 +14,14 @@ const TLS_HANDSHAKE_PREFIX: &[u8] = b"\x16\x03";
 
 /// A protocol other than Graphite plaintext.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ForeignProtocol {
+pub(super) enum WrongPortProtocol {
     Tls,
     Http,
     Stomp,
     Pickle,
 }
 
-impl ForeignProtocol {
+impl WrongPortProtocol {
     /// Detects the protocol from the first bytes of a stream. Never matches a valid metric.
     pub(super) fn detect(start: &[u8]) -> Option<Self> {
         let start = start.trim_ascii_start();
@@ -56,8 +56,8 @@ impl ForeignProtocol {
     /// Returns an error message that names the correct port.
     pub(super) fn wrong_port_advice(self, listen: &ListenSettings) -> String {
         let port_for = |protocol: model::ListenProtocol| {
-            describe_port(
-                protocol.plain_key().name(),
+            describe_listener_port(
+                protocol.without_tls().config_key(),
                 listen.plain_address(protocol),
                 listen.tls_address(protocol),
             )
@@ -65,8 +65,11 @@ impl ForeignProtocol {
 
         match self {
             Self::Tls => {
-                let port =
-                    describe_port("graphite+tls", listen.tls_address(model::ListenProtocol::Graphite), None);
+                let port = describe_listener_port(
+                    "graphite+tls",
+                    listen.tls_address(model::ListenProtocol::Graphite),
+                    None,
+                );
                 format!("it speaks TLS, but this port does not: send without TLS, or to {port}")
             }
             Self::Http => format!(
@@ -109,7 +112,7 @@ fn starts_with_http_method(start: &[u8]) -> bool {
 }
 
 /// Describes where the listener with the topology key `listen.KEY` can be reached.
-fn describe_port(key: &str, plain: Option<SocketAddr>, tls: Option<SocketAddr>) -> String {
+fn describe_listener_port(key: &str, plain: Option<SocketAddr>, tls: Option<SocketAddr>) -> String {
     match (plain, tls) {
         (Some(address), _) => format!("port {} (listen.{key})", address.port()),
         (None, Some(address)) => format!("port {} with TLS", address.port()),
@@ -124,21 +127,21 @@ mod tests {
     #[test]
     fn the_first_line_shows_the_protocol() {
         for (start, protocol) in [
-            ("\x16\x03\x01", Some(ForeignProtocol::Tls)),
-            ("GET /metrics HTTP/1.0\n", Some(ForeignProtocol::Http)),
-            (&format!("GET /{}", "a".repeat(5000)), Some(ForeignProtocol::Http)),
+            ("\x16\x03\x01", Some(WrongPortProtocol::Tls)),
+            ("GET /metrics HTTP/1.0\n", Some(WrongPortProtocol::Http)),
+            (&format!("GET /{}", "a".repeat(5000)), Some(WrongPortProtocol::Http)),
             ("GET /api/users 12 1700000000\n", None),
-            ("CONNECT eu:443 HTTP/1.1\r\n", Some(ForeignProtocol::Http)),
-            ("PRI * HTTP/2.0\r\n", Some(ForeignProtocol::Http)),
-            ("\nCONNECT\r\nlogin:a", Some(ForeignProtocol::Stomp)),
-            ("STOMP\n", Some(ForeignProtocol::Stomp)),
-            ("\0\0\0\x30(lp0\n", Some(ForeignProtocol::Pickle)),
+            ("CONNECT eu:443 HTTP/1.1\r\n", Some(WrongPortProtocol::Http)),
+            ("PRI * HTTP/2.0\r\n", Some(WrongPortProtocol::Http)),
+            ("\nCONNECT\r\nlogin:a", Some(WrongPortProtocol::Stomp)),
+            ("STOMP\n", Some(WrongPortProtocol::Stomp)),
+            ("\0\0\0\x30(lp0\n", Some(WrongPortProtocol::Pickle)),
             ("CONNECT", None),
             ("CONNECT 1\n", None),
             ("GET 1 1700000000\n", None),
             ("", None),
         ] {
-            assert_eq!(ForeignProtocol::detect(start.as_bytes()), protocol, "{start:?}");
+            assert_eq!(WrongPortProtocol::detect(start.as_bytes()), protocol, "{start:?}");
         }
     }
 }

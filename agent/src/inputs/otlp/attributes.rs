@@ -8,7 +8,7 @@ use prost::Message as _;
 use smallvec::SmallVec;
 use topology::model::OtlpNamingScheme;
 
-use super::messages::KeyValue;
+use super::messages::OtlpKeyValue;
 use super::names;
 use super::values::{format_attribute_value, put_label};
 
@@ -29,11 +29,11 @@ pub(super) struct TranslatedAttribute {
     pub(super) encoded_label: Vec<u8>,
 }
 
-pub(super) type AttributeList = SmallVec<[Rc<TranslatedAttribute>; 12]>;
+pub(super) type TranslatedAttributes = SmallVec<[Rc<TranslatedAttribute>; 12]>;
 
 /// Decodes and translates attributes, with a cache.
 #[derive(Default)]
-pub(super) struct AttributeReader {
+pub(super) struct OtlpAttributeTranslator {
     /// Whether keys are normalized to Prometheus label names or left unchanged.
     normalizes_keys: bool,
     /// The cache, keyed by the encoded attribute.
@@ -41,7 +41,7 @@ pub(super) struct AttributeReader {
     cache_bytes: usize,
 }
 
-impl AttributeReader {
+impl OtlpAttributeTranslator {
     pub(super) fn new(naming_scheme: &OtlpNamingScheme) -> Self {
         let normalizes_keys = *naming_scheme == OtlpNamingScheme::Prometheus;
         Self { normalizes_keys, ..Self::default() }
@@ -59,14 +59,18 @@ impl AttributeReader {
     }
 
     /// Reads the attributes from field `field_number` of `point`. Returns `None` if any is malformed.
-    pub(super) fn read_point_attributes(&mut self, point: &[u8], field_number: u64) -> Option<AttributeList> {
+    pub(super) fn read_point_attributes(
+        &mut self,
+        point: &[u8],
+        field_number: u64,
+    ) -> Option<TranslatedAttributes> {
         if self.cache_bytes > MAX_CACHE_BYTES {
             self.cache = foldhash::HashMap::default();
             self.cache_bytes = 0;
         }
 
         let mut fields = ProtobufReader(point);
-        let mut attributes = AttributeList::new();
+        let mut attributes = TranslatedAttributes::new();
         while let Some((number, value)) = fields.next().ok()? {
             if number != field_number {
                 continue;
@@ -83,7 +87,7 @@ impl AttributeReader {
     }
 
     fn decode_and_cache(&mut self, message: &[u8]) -> Option<Rc<TranslatedAttribute>> {
-        let KeyValue { key, value } = KeyValue::decode(message).ok()?;
+        let OtlpKeyValue { key, value } = OtlpKeyValue::decode(message).ok()?;
         let attribute = self.translate(key, format_attribute_value(value));
 
         // The attribute holds its text up to three times: as the key, as the label with its value, and encoded.

@@ -36,9 +36,9 @@ fn fixed_seed_hash(value: impl Hash) -> u64 {
 /// The series of a resource that have the lowest hashes, with their timestamps. Resources with the same series therefore
 /// have the same sample.
 #[derive(Debug, Default)]
-pub(super) struct SampledSeries(BTreeMap<u64, u64>);
+pub(super) struct CollisionCheckSample(BTreeMap<u64, u64>);
 
-impl SampledSeries {
+impl CollisionCheckSample {
     pub(super) fn add(&mut self, series: impl Hash, time_ms: u64) {
         let series_hash = fixed_seed_hash(series);
         let is_among_lowest = self.0.len() < MAX_SAMPLED_SERIES
@@ -58,30 +58,30 @@ impl SampledSeries {
 
 /// Remembers which resource wrote each sampled series last.
 #[derive(Debug, Default)]
-pub(crate) struct CollisionDetector {
+pub(crate) struct ResourceCollisionDetector {
     /// The resources by hash, each with the time when it was first seen.
     resources: HashMap<u64, (ResourceAttributes, Instant)>,
-    last_writes: HashMap<u64, SeriesWrite>,
+    last_writes: HashMap<u64, LastSeriesWrite>,
     used_bytes: usize,
     full_since: Option<Instant>,
 }
 
 /// The latest write to a series.
 #[derive(Debug, Clone, Copy)]
-struct SeriesWrite {
+struct LastSeriesWrite {
     resource_hash: u64,
     time_ms: u64,
     received_at: Instant,
 }
 
-impl CollisionDetector {
+impl ResourceCollisionDetector {
     /// Records the series of a `resource`. Returns the attribute to promote if another resource writes them too. Series
     /// with different `destination`s never collide.
-    pub(super) fn record_and_check(
+    pub(super) fn record_and_suggest_attribute(
         &mut self,
         destination: u64,
         resource: &ResourceAttributes,
-        sample: &SampledSeries,
+        sample: &CollisionCheckSample,
         now: Instant,
     ) -> Option<String> {
         self.clear_if_full_too_long(now);
@@ -105,7 +105,7 @@ impl CollisionDetector {
                 continue;
             }
 
-            let write = SeriesWrite { resource_hash, time_ms, received_at: now };
+            let write = LastSeriesWrite { resource_hash, time_ms, received_at: now };
             let Some(previous) = self.last_writes.insert(key, write) else {
                 self.used_bytes += ENTRY_OVERHEAD_BYTES;
                 continue;
@@ -143,12 +143,12 @@ fn distinguishing_attribute(first: &ResourceAttributes, second: &ResourceAttribu
         .keys()
         .chain(second.keys())
         .filter(|&key| first.get(key) != second.get(key));
-    let best_key = differing_keys.min_by_key(|key| suggestion_rank(key))?;
+    let best_key = differing_keys.min_by_key(|key| attribute_suggestion_rank(key))?;
     Some(best_key.chars().take(MAX_SUGGESTION_CHARS).collect())
 }
 
 /// Ranks the preferred attributes first, then other names, and then the rest.
-fn suggestion_rank(key: &str) -> usize {
+fn attribute_suggestion_rank(key: &str) -> usize {
     match PREFERRED_ATTRIBUTES
         .iter()
         .position(|preferred_key| *preferred_key == key)
@@ -165,7 +165,7 @@ mod tests {
 
     /// Checks requests with a host, the first of its 1,000 series, and a time in seconds. Returns the last result.
     fn detect_collision(requests: &[(&str, u32, u64)]) -> Option<String> {
-        let mut detector = CollisionDetector::default();
+        let mut detector = ResourceCollisionDetector::default();
         let start = Instant::now();
 
         let mut attribute = None;
@@ -173,12 +173,16 @@ mod tests {
             let resource = ["host.id", "host.name"]
                 .map(|key| (key.to_owned(), host.to_owned()))
                 .into();
-            let mut sample = SampledSeries::default();
+            let mut sample = CollisionCheckSample::default();
             for series in first..first + 1000 {
                 sample.add(series, seconds * 1000);
             }
-            attribute =
-                detector.record_and_check(0, &resource, &sample, start + Duration::from_secs(seconds));
+            attribute = detector.record_and_suggest_attribute(
+                0,
+                &resource,
+                &sample,
+                start + Duration::from_secs(seconds),
+            );
         }
         attribute
     }

@@ -13,9 +13,9 @@ use self::ProtobufFieldType::{Base64, Double, Fixed64, Flag, Id, Nested, Signed,
 use super::{MAX_BODY_BYTES, OtlpError};
 
 /// The fields of a message that [`super::translation`] reads.
-struct MessageSchema(&'static [FieldSchema]);
+struct OtlpMessageSchema(&'static [OtlpFieldSchema]);
 /// The JSON name, the protobuf field number, and the type.
-type FieldSchema = (&'static str, u8, ProtobufFieldType);
+type OtlpFieldSchema = (&'static str, u8, ProtobufFieldType);
 
 #[derive(Clone, Copy)]
 enum ProtobufFieldType {
@@ -29,15 +29,16 @@ enum ProtobufFieldType {
     Fixed64,
     Double,
     Temporality,
-    Nested(&'static MessageSchema),
+    Nested(&'static OtlpMessageSchema),
 }
 
-static EXPORT_REQUEST: MessageSchema = MessageSchema(&[("resourceMetrics", 1, Nested(&RESOURCE_METRICS))]);
-static RESOURCE_METRICS: MessageSchema =
-    MessageSchema(&[("resource", 1, Nested(&RESOURCE)), ("scopeMetrics", 2, Nested(&SCOPE_METRICS))]);
-static RESOURCE: MessageSchema = MessageSchema(&[("attributes", 1, Nested(&KEY_VALUE))]);
-static SCOPE_METRICS: MessageSchema = MessageSchema(&[("metrics", 2, Nested(&METRIC))]);
-static METRIC: MessageSchema = MessageSchema(&[
+static EXPORT_REQUEST: OtlpMessageSchema =
+    OtlpMessageSchema(&[("resourceMetrics", 1, Nested(&RESOURCE_METRICS))]);
+static RESOURCE_METRICS: OtlpMessageSchema =
+    OtlpMessageSchema(&[("resource", 1, Nested(&RESOURCE)), ("scopeMetrics", 2, Nested(&SCOPE_METRICS))]);
+static RESOURCE: OtlpMessageSchema = OtlpMessageSchema(&[("attributes", 1, Nested(&KEY_VALUE))]);
+static SCOPE_METRICS: OtlpMessageSchema = OtlpMessageSchema(&[("metrics", 2, Nested(&METRIC))]);
+static METRIC: OtlpMessageSchema = OtlpMessageSchema(&[
     ("name", 1, Text),
     ("description", 2, Text),
     ("unit", 3, Text),
@@ -48,20 +49,23 @@ static METRIC: MessageSchema = MessageSchema(&[
     ("summary", 11, Nested(&SUMMARY_DATA)),
 ]);
 
-const TEMPORALITY_FIELD: FieldSchema = ("aggregationTemporality", 2, Temporality);
-static GAUGE_OR_SUM_DATA: MessageSchema =
-    MessageSchema(&[("dataPoints", 1, Nested(&NUMBER_POINT)), TEMPORALITY_FIELD, ("isMonotonic", 3, Flag)]);
-static HISTOGRAM_DATA: MessageSchema =
-    MessageSchema(&[("dataPoints", 1, Nested(&HISTOGRAM_POINT)), TEMPORALITY_FIELD]);
-static EXPONENTIAL_HISTOGRAM_DATA: MessageSchema =
-    MessageSchema(&[("dataPoints", 1, Nested(&EXPONENTIAL_HISTOGRAM_POINT)), TEMPORALITY_FIELD]);
-static SUMMARY_DATA: MessageSchema = MessageSchema(&[("dataPoints", 1, Nested(&SUMMARY_POINT))]);
+const TEMPORALITY_FIELD: OtlpFieldSchema = ("aggregationTemporality", 2, Temporality);
+static GAUGE_OR_SUM_DATA: OtlpMessageSchema = OtlpMessageSchema(&[
+    ("dataPoints", 1, Nested(&NUMBER_POINT)),
+    TEMPORALITY_FIELD,
+    ("isMonotonic", 3, Flag),
+]);
+static HISTOGRAM_DATA: OtlpMessageSchema =
+    OtlpMessageSchema(&[("dataPoints", 1, Nested(&HISTOGRAM_POINT)), TEMPORALITY_FIELD]);
+static EXPONENTIAL_HISTOGRAM_DATA: OtlpMessageSchema =
+    OtlpMessageSchema(&[("dataPoints", 1, Nested(&EXPONENTIAL_HISTOGRAM_POINT)), TEMPORALITY_FIELD]);
+static SUMMARY_DATA: OtlpMessageSchema = OtlpMessageSchema(&[("dataPoints", 1, Nested(&SUMMARY_POINT))]);
 
-const START_TIME_FIELD: FieldSchema = ("startTimeUnixNano", 2, Fixed64);
-const TIME_FIELD: FieldSchema = ("timeUnixNano", 3, Fixed64);
-const COUNT_FIELD: FieldSchema = ("count", 4, Fixed64);
-const SUM_FIELD: FieldSchema = ("sum", 5, Double);
-static NUMBER_POINT: MessageSchema = MessageSchema(&[
+const START_TIME_FIELD: OtlpFieldSchema = ("startTimeUnixNano", 2, Fixed64);
+const TIME_FIELD: OtlpFieldSchema = ("timeUnixNano", 3, Fixed64);
+const COUNT_FIELD: OtlpFieldSchema = ("count", 4, Fixed64);
+const SUM_FIELD: OtlpFieldSchema = ("sum", 5, Double);
+static NUMBER_POINT: OtlpMessageSchema = OtlpMessageSchema(&[
     ("attributes", 7, Nested(&KEY_VALUE)),
     START_TIME_FIELD,
     TIME_FIELD,
@@ -70,7 +74,7 @@ static NUMBER_POINT: MessageSchema = MessageSchema(&[
     ("exemplars", 5, Nested(&EXEMPLAR)),
     ("flags", 8, Varint),
 ]);
-static HISTOGRAM_POINT: MessageSchema = MessageSchema(&[
+static HISTOGRAM_POINT: OtlpMessageSchema = OtlpMessageSchema(&[
     ("attributes", 9, Nested(&KEY_VALUE)),
     START_TIME_FIELD,
     TIME_FIELD,
@@ -81,7 +85,7 @@ static HISTOGRAM_POINT: MessageSchema = MessageSchema(&[
     ("exemplars", 8, Nested(&EXEMPLAR)),
     ("flags", 10, Varint),
 ]);
-static EXPONENTIAL_HISTOGRAM_POINT: MessageSchema = MessageSchema(&[
+static EXPONENTIAL_HISTOGRAM_POINT: OtlpMessageSchema = OtlpMessageSchema(&[
     ("attributes", 1, Nested(&KEY_VALUE)),
     START_TIME_FIELD,
     TIME_FIELD,
@@ -94,8 +98,8 @@ static EXPONENTIAL_HISTOGRAM_POINT: MessageSchema = MessageSchema(&[
     ("flags", 10, Varint),
     ("exemplars", 11, Nested(&EXEMPLAR)),
 ]);
-static BUCKETS: MessageSchema = MessageSchema(&[("offset", 1, Signed), ("bucketCounts", 2, Varint)]);
-static SUMMARY_POINT: MessageSchema = MessageSchema(&[
+static BUCKETS: OtlpMessageSchema = OtlpMessageSchema(&[("offset", 1, Signed), ("bucketCounts", 2, Varint)]);
+static SUMMARY_POINT: OtlpMessageSchema = OtlpMessageSchema(&[
     ("attributes", 7, Nested(&KEY_VALUE)),
     START_TIME_FIELD,
     TIME_FIELD,
@@ -104,8 +108,9 @@ static SUMMARY_POINT: MessageSchema = MessageSchema(&[
     ("quantileValues", 6, Nested(&VALUE_AT_QUANTILE)),
     ("flags", 8, Varint),
 ]);
-static VALUE_AT_QUANTILE: MessageSchema = MessageSchema(&[("quantile", 1, Double), ("value", 2, Double)]);
-static EXEMPLAR: MessageSchema = MessageSchema(&[
+static VALUE_AT_QUANTILE: OtlpMessageSchema =
+    OtlpMessageSchema(&[("quantile", 1, Double), ("value", 2, Double)]);
+static EXEMPLAR: OtlpMessageSchema = OtlpMessageSchema(&[
     ("filteredAttributes", 7, Nested(&KEY_VALUE)),
     ("timeUnixNano", 2, Fixed64),
     ("asDouble", 3, Double),
@@ -114,8 +119,9 @@ static EXEMPLAR: MessageSchema = MessageSchema(&[
     ("traceId", 5, Id),
 ]);
 
-static KEY_VALUE: MessageSchema = MessageSchema(&[("key", 1, Text), ("value", 2, Nested(&ANY_VALUE))]);
-static ANY_VALUE: MessageSchema = MessageSchema(&[
+static KEY_VALUE: OtlpMessageSchema =
+    OtlpMessageSchema(&[("key", 1, Text), ("value", 2, Nested(&ANY_VALUE))]);
+static ANY_VALUE: OtlpMessageSchema = OtlpMessageSchema(&[
     ("stringValue", 1, Text),
     ("boolValue", 2, Flag),
     ("intValue", 3, Varint),
@@ -124,8 +130,8 @@ static ANY_VALUE: MessageSchema = MessageSchema(&[
     ("kvlistValue", 6, Nested(&KEY_VALUE_LIST)),
     ("bytesValue", 7, Base64),
 ]);
-static ARRAY_VALUE: MessageSchema = MessageSchema(&[("values", 1, Nested(&ANY_VALUE))]);
-static KEY_VALUE_LIST: MessageSchema = MessageSchema(&[("values", 1, Nested(&KEY_VALUE))]);
+static ARRAY_VALUE: OtlpMessageSchema = OtlpMessageSchema(&[("values", 1, Nested(&ANY_VALUE))]);
+static KEY_VALUE_LIST: OtlpMessageSchema = OtlpMessageSchema(&[("values", 1, Nested(&KEY_VALUE))]);
 
 /// The lengths of the IDs in hexadecimal.
 const SPAN_ID_DIGITS: usize = 16;
@@ -136,11 +142,11 @@ const TEMPORALITY_NAMES: [&str; 3] = ["UNSPECIFIED", "DELTA", "CUMULATIVE"];
 const MAX_ERROR_CHARS: usize = 200;
 
 /// Returns the maximum protobuf size for `bytes` bytes of JSON. The two bytes `0,` can expand to nine.
-pub(super) fn max_protobuf_bytes(bytes: usize) -> usize {
+pub(super) fn max_protobuf_bytes_for_json(bytes: usize) -> usize {
     MAX_BODY_BYTES.min(5 * bytes)
 }
 
-pub(super) fn to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
+pub(super) fn otlp_json_to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
     let mut out = Vec::new();
     let mut reader = serde_json::Deserializer::from_slice(json);
     let result = reader
@@ -163,7 +169,7 @@ pub(super) fn to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
 
 /// Appends the fields of an object.
 struct JsonObjectTranscoder<'a> {
-    schema: &'static MessageSchema,
+    schema: &'static OtlpMessageSchema,
     out: &'a mut Vec<u8>,
 }
 
@@ -175,7 +181,7 @@ impl<'de> Visitor<'de> for JsonObjectTranscoder<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let Self { schema: MessageSchema(fields), out } = self;
+        let Self { schema: OtlpMessageSchema(fields), out } = self;
         while let Some(mut key) = map.next_key::<String>()? {
             // The Collector also accepts the field names from the proto file, such as `data_points`.
             key.retain(|char| char != '_');

@@ -71,21 +71,21 @@ pub(super) enum AggregationTemporality {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct KeyValue {
+pub(super) struct OtlpKeyValue {
     #[prost(string, tag = "1")]
     pub(super) key: String,
     #[prost(message, required, tag = "2")]
-    pub(super) value: AnyValue,
+    pub(super) value: OtlpAnyValue,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct AnyValue {
-    #[prost(oneof = "AnyValueKind", tags = "1, 2, 3, 4, 5, 6, 7")]
-    pub(super) value: Option<AnyValueKind>,
+pub(super) struct OtlpAnyValue {
+    #[prost(oneof = "OtlpAnyValueKind", tags = "1, 2, 3, 4, 5, 6, 7")]
+    pub(super) value: Option<OtlpAnyValueKind>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(super) enum AnyValueKind {
+pub(super) enum OtlpAnyValueKind {
     #[prost(string, tag = "1")]
     String(String),
     #[prost(bool, tag = "2")]
@@ -95,23 +95,23 @@ pub(super) enum AnyValueKind {
     #[prost(double, tag = "4")]
     Double(f64),
     #[prost(message, tag = "5")]
-    Array(ArrayValue),
+    Array(OtlpArrayValue),
     #[prost(message, tag = "6")]
-    Kvlist(KeyValueList),
+    Kvlist(OtlpKeyValueList),
     #[prost(bytes, tag = "7")]
     Bytes(Vec<u8>),
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct ArrayValue {
+pub(super) struct OtlpArrayValue {
     #[prost(message, repeated, tag = "1")]
-    pub(super) values: Vec<AnyValue>,
+    pub(super) values: Vec<OtlpAnyValue>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct KeyValueList {
+pub(super) struct OtlpKeyValueList {
     #[prost(message, repeated, tag = "1")]
-    pub(super) values: Vec<KeyValue>,
+    pub(super) values: Vec<OtlpKeyValue>,
 }
 
 /// A point of a gauge or a sum.
@@ -210,7 +210,7 @@ pub(super) struct ValueAtQuantile {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct OtlpExemplar {
     #[prost(message, repeated, tag = "7")]
-    pub(super) filtered_attributes: Vec<KeyValue>,
+    pub(super) filtered_attributes: Vec<OtlpKeyValue>,
     #[prost(fixed64, tag = "2")]
     pub(super) time_unix_nano: u64,
     #[prost(double, optional, tag = "3")]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use topology::model::{NameTemplate, write_dotted_path, write_name_segment};
+use topology::model::{MetricNameTemplate, write_dotted_path, write_sanitized_segment};
 
 /// The attributes of a resource.
 pub(super) type ResourceAttributes = BTreeMap<String, String>;
@@ -32,7 +32,7 @@ const MISSING_ATTRIBUTE_VALUE: &str = "unknown";
 pub(super) fn prometheus_metric_name(name: &str, unit: &str, type_suffix: Option<&str>) -> String {
     let mut words: Vec<_> = split_words(name).collect();
 
-    let unit_suffixes = unit_words(unit);
+    let unit_suffixes = unit_and_period_suffixes(unit);
     for suffix in &unit_suffixes {
         if !suffix.is_empty() && !words.contains(&suffix.as_str()) {
             words.push(suffix);
@@ -54,7 +54,7 @@ pub(super) fn prometheus_metric_name(name: &str, unit: &str, type_suffix: Option
 
 /// `By/s` becomes `bytes_per_second`.
 pub(super) fn prometheus_unit(unit: &str) -> String {
-    unit_words(unit).join("_").trim_matches('_').to_owned()
+    unit_and_period_suffixes(unit).join("_").trim_matches('_').to_owned()
 }
 
 fn split_words(text: &str) -> impl Iterator<Item = &str> {
@@ -66,7 +66,7 @@ fn is_word_separator(char: char) -> bool {
 }
 
 /// Returns the words for the parts before and after the slash.
-fn unit_words(unit: &str) -> [String; 2] {
+fn unit_and_period_suffixes(unit: &str) -> [String; 2] {
     let (main_unit, period) = unit.split_once('/').unwrap_or((unit, ""));
     let main_unit = expand_unit(main_unit.trim(), UNIT_NAMES);
     let period = expand_unit(period.trim(), PERIOD_NAMES);
@@ -108,7 +108,7 @@ pub(super) fn prometheus_label_name(key: &str) -> String {
 /// Builds the path for a point of the metric `name`. Attributes that the template does not use are appended as
 /// `.key.value`. `host` is the default for `host.name`.
 pub(super) fn graphite_path(
-    template: &NameTemplate,
+    template: &MetricNameTemplate,
     name: &str,
     attributes: &[(&String, &String)],
     resource: &ResourceAttributes,
@@ -126,8 +126,8 @@ pub(super) fn graphite_path(
     let mut path = String::new();
     template.write_name(host, &mut path, |placeholder, path| match placeholder {
         "name" => write_dotted_path(name.split('.'), path),
-        "host.name" => write_name_segment(host, path),
-        key => write_name_segment(find_attribute(key).unwrap_or(MISSING_ATTRIBUTE_VALUE), path),
+        "host.name" => write_sanitized_segment(host, path),
+        key => write_sanitized_segment(find_attribute(key).unwrap_or(MISSING_ATTRIBUTE_VALUE), path),
     });
 
     for &(key, value) in attributes {

@@ -16,8 +16,8 @@ use line::{MIN_TIMESTAMP, RejectionReason};
 use prost::Message;
 use topology::model::{OtlpNamingScheme, OtlpSettings};
 
-use super::attributes::{AttributeList, AttributeReader, put_joined_label};
-use super::collisions::SampledSeries;
+use super::attributes::{OtlpAttributeTranslator, TranslatedAttributes, put_joined_label};
+use super::collisions::CollisionCheckSample;
 use super::messages::{
     AggregationTemporality, ExponentialHistogramDataPoint, HistogramDataPoint, NumberDataPoint, OtlpExemplar,
     SummaryDataPoint, ValueAtQuantile, otlp_field, prometheus_field,
@@ -60,7 +60,7 @@ pub(super) enum OtlpMetricType {
 }
 
 /// Writes series, and holds the state of the current resource, metric and point.
-pub(super) struct SeriesWriter<'a> {
+pub(super) struct OtlpSeriesWriter<'a> {
     pub(super) settings: &'a OtlpSettings,
     /// The default for `host.name`.
     default_host: &'a str,
@@ -68,16 +68,16 @@ pub(super) struct SeriesWriter<'a> {
     max_target_info_ms: i64,
     /// Hashes of the paths and timestamps seen so far.
     path_hashes: foldhash::HashSet<u64>,
-    attribute_reader: AttributeReader,
+    attribute_translator: OtlpAttributeTranslator,
 
     // The current resource.
     pub(super) resource: ResourceAttributes,
     /// The `instance` and `job` labels, if the resource defines them.
-    identity_labels: AttributeList,
+    identity_labels: TranslatedAttributes,
     /// The resource attributes that every point gets, unless it has its own value.
-    promoted_attributes: AttributeList,
+    promoted_attributes: TranslatedAttributes,
     /// The series that are checked for collisions with other resources.
-    pub(super) sampled_series: SampledSeries,
+    pub(super) sampled_series: CollisionCheckSample,
     /// The earliest and latest timestamp of the resource's points.
     time_range_ms: Option<(u64, u64)>,
 
@@ -107,18 +107,18 @@ pub(super) struct SeriesWriter<'a> {
     pub(super) output: Vec<u8>,
 }
 
-impl<'a> SeriesWriter<'a> {
+impl<'a> OtlpSeriesWriter<'a> {
     pub(super) fn new(settings: &'a OtlpSettings, default_host: &'a str, now: WallTime) -> Self {
         Self {
             settings,
             default_host,
             max_target_info_ms: now.0.saturating_add(MAX_TARGET_INFO_AHEAD_MS),
             path_hashes: foldhash::HashSet::default(),
-            attribute_reader: AttributeReader::new(&settings.names),
+            attribute_translator: OtlpAttributeTranslator::new(&settings.names),
             resource: ResourceAttributes::new(),
-            identity_labels: AttributeList::new(),
-            promoted_attributes: AttributeList::new(),
-            sampled_series: SampledSeries::default(),
+            identity_labels: TranslatedAttributes::new(),
+            promoted_attributes: TranslatedAttributes::new(),
+            sampled_series: CollisionCheckSample::default(),
             time_range_ms: None,
             metric_name: String::new(),
             metadata: Vec::new(),
@@ -135,7 +135,7 @@ impl<'a> SeriesWriter<'a> {
     }
 
     /// Returns the size of the last point's labels or path.
-    pub(super) fn name_bytes(&self) -> usize {
+    pub(super) fn labels_or_path_len(&self) -> usize {
         self.path.as_ref().map_or(self.labels.len(), String::len)
     }
 
@@ -156,17 +156,17 @@ impl<'a> SeriesWriter<'a> {
                 && !value.is_empty()
             {
                 self.identity_labels
-                    .push(self.attribute_reader.translate(label.to_owned(), value));
+                    .push(self.attribute_translator.translate(label.to_owned(), value));
             }
         }
 
         self.promoted_attributes = resource
             .iter()
             .filter(|(key, _)| self.settings.promoted.contains(key))
-            .map(|(key, value)| self.attribute_reader.translate(key.clone(), value.clone()))
+            .map(|(key, value)| self.attribute_translator.translate(key.clone(), value.clone()))
             .collect();
 
-        self.sampled_series = SampledSeries::default();
+        self.sampled_series = CollisionCheckSample::default();
         self.resource = resource;
         self.time_range_ms = None;
     }
@@ -225,10 +225,10 @@ impl<'a> SeriesWriter<'a> {
             return None;
         }
 
-        let attributes: AttributeList = take(&mut self.resource)
+        let attributes: TranslatedAttributes = take(&mut self.resource)
             .into_iter()
             .filter(|(key, _)| !IDENTITY_ATTRIBUTES.contains(&key.as_str()))
-            .map(|(key, value)| self.attribute_reader.translate(key, value))
+            .map(|(key, value)| self.attribute_translator.translate(key, value))
             .collect();
         if attributes.is_empty() {
             return None;
@@ -260,7 +260,7 @@ impl<'a> SeriesWriter<'a> {
             OtlpMetricType::Summary => otlp_field::SUMMARY_POINT_ATTRIBUTES,
         };
         let mut attributes = self
-            .attribute_reader
+            .attribute_translator
             .read_point_attributes(message, attributes_field)
             .ok_or(RejectionReason::Value)?;
         self.add_promoted_attributes(&mut attributes);
@@ -302,7 +302,7 @@ impl<'a> SeriesWriter<'a> {
     }
 
     /// Adds each promoted resource attribute for which the point has no value, or an empty one.
-    fn add_promoted_attributes(&self, attributes: &mut AttributeList) {
+    fn add_promoted_attributes(&self, attributes: &mut TranslatedAttributes) {
         for default in &self.promoted_attributes {
             attributes.retain(|attribute| attribute.label != default.label || !attribute.value.is_empty());
             if attributes.iter().all(|attribute| attribute.label != default.label) {
@@ -313,7 +313,7 @@ impl<'a> SeriesWriter<'a> {
 
     fn write_number_point(
         &mut self,
-        attributes: AttributeList,
+        attributes: TranslatedAttributes,
         point: NumberDataPoint,
     ) -> Result<(), RejectionReason> {
         self.begin_point(
@@ -336,7 +336,7 @@ impl<'a> SeriesWriter<'a> {
 
     fn write_histogram(
         &mut self,
-        attributes: AttributeList,
+        attributes: TranslatedAttributes,
         point: HistogramDataPoint,
     ) -> Result<(), RejectionReason> {
         self.begin_point(attributes, "le", point.start_time_unix_nano, point.time_unix_nano, point.flags);
@@ -381,7 +381,7 @@ impl<'a> SeriesWriter<'a> {
 
     fn write_exponential_histogram(
         &mut self,
-        attributes: AttributeList,
+        attributes: TranslatedAttributes,
         point: ExponentialHistogramDataPoint,
     ) -> Result<(), RejectionReason> {
         self.begin_point(
@@ -407,7 +407,7 @@ impl<'a> SeriesWriter<'a> {
 
     fn write_summary(
         &mut self,
-        attributes: AttributeList,
+        attributes: TranslatedAttributes,
         point: SummaryDataPoint,
     ) -> Result<(), RejectionReason> {
         self.begin_point(
@@ -435,7 +435,7 @@ impl<'a> SeriesWriter<'a> {
     /// Starts a point. `bound_label` is the label that distinguishes its buckets or quantiles.
     fn begin_point(
         &mut self,
-        mut attributes: AttributeList,
+        mut attributes: TranslatedAttributes,
         bound_label: &str,
         start_ns: u64,
         time_ns: u64,
@@ -526,7 +526,7 @@ impl<'a> SeriesWriter<'a> {
     ) -> Result<(), RejectionReason> {
         put_message_field(prometheus_field::REQUEST_TIMESERIES, &mut self.output, |out| {
             if let Some(path) = &self.path {
-                put_label(METRIC_NAME_LABEL, [path, &path_suffix(suffix, bound)], out);
+                put_label(METRIC_NAME_LABEL, [path, &graphite_path_suffix(suffix, bound)], out);
                 put_sample(out);
                 return;
             }
@@ -562,7 +562,7 @@ impl<'a> SeriesWriter<'a> {
 }
 
 /// Returns the end of a series' Graphite path, such as `.sum` or `.le.0_5`.
-fn path_suffix(name_suffix: &str, bound: Option<(&str, &str)>) -> String {
+fn graphite_path_suffix(name_suffix: &str, bound: Option<(&str, &str)>) -> String {
     match bound {
         Some((label, bound)) => format!(".{label}.{}", bound.replace('.', "_").replace("+Inf", "inf")),
         None => name_suffix.replace('_', "."),

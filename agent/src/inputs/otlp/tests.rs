@@ -58,20 +58,20 @@ fn naming_settings(text: &str) -> OtlpSettings {
 }
 
 /// Returns each series with its value, and each rejection.
-fn translate(message: &[u8], settings: &OtlpSettings) -> Result<Vec<String>, TranslationError> {
+fn translate(message: &[u8], settings: &OtlpSettings) -> Result<Vec<String>, OtlpTranslationError> {
     let mut lines = Vec::new();
-    let on_event = |event: TranslationEvent<'_>| {
+    let on_event = |event: OtlpTranslationOutput<'_>| {
         match event {
-            TranslationEvent::ResourceComplete(..) => {}
-            TranslationEvent::RejectedPoint(reason, _) => lines.push(reason.as_str().to_owned()),
-            TranslationEvent::Point(series) | TranslationEvent::TargetInfo(series) => {
+            OtlpTranslationOutput::ResourceComplete(..) => {}
+            OtlpTranslationOutput::RejectedPoint(reason, _) => lines.push(reason.as_str().to_owned()),
+            OtlpTranslationOutput::Point(series) | OtlpTranslationOutput::TargetInfo(series) => {
                 lines.extend(format_series(series))
             }
         }
-        Ok::<_, TranslationError>(())
+        Ok::<_, OtlpTranslationError>(())
     };
 
-    let writer = SeriesWriter::new(settings, "10.0.0.1", forwarder::WallTime(1_700_000_000_000));
+    let writer = OtlpSeriesWriter::new(settings, "10.0.0.1", forwarder::WallTime(1_700_000_000_000));
     OtlpTranslator::new(writer, on_event).translate_request(message)?;
     Ok(lines)
 }
@@ -93,7 +93,7 @@ fn format_series(message: &[u8]) -> Vec<String> {
     while let Some(RemoteWriteItem::Series(series)) = items.next_item().unwrap() {
         let name = series.tagged_name().unwrap_or_default();
         if decoded_count < copied_count {
-            decoded_chunks.add_series(&series, name.len());
+            decoded_chunks.add_series_returning_oversized(&series, name.len());
             decoded_count += 1;
         }
 
@@ -111,7 +111,7 @@ fn format_series(message: &[u8]) -> Vec<String> {
 }
 
 fn translate_json(json: &str, naming: &str) -> Vec<String> {
-    translate(&json::to_protobuf(json.as_bytes()).unwrap(), &naming_settings(naming)).unwrap()
+    translate(&json::otlp_json_to_protobuf(json.as_bytes()).unwrap(), &naming_settings(naming)).unwrap()
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn deep_nesting_is_rejected() {
 
     let json = format!(r#"{{"resourceMetrics":{}"#, "[".repeat(100_000));
     assert!(
-        json::to_protobuf(json.as_bytes())
+        json::otlp_json_to_protobuf(json.as_bytes())
             .unwrap_err()
             .to_string()
             .contains("recursion limit")
@@ -215,7 +215,7 @@ fn a_corrupt_request_gives_valid_series_or_an_error() {
     let rng = &mut fastrand::Rng::with_seed(40);
     let naming_schemes = ["prometheus", "unchanged", "{host}.{name}"].map(naming_settings);
     let json = request_with_every_type().into_bytes();
-    let protobuf = json::to_protobuf(&json).unwrap();
+    let protobuf = json::otlp_json_to_protobuf(&json).unwrap();
 
     let mut successes = 0;
     for _ in 0..5000 {
@@ -227,7 +227,11 @@ fn a_corrupt_request_gives_valid_series_or_an_error() {
             body[to] = if rng.bool() { body[from] } else { rng.u8(..) };
         }
 
-        let message = if is_json { json::to_protobuf(&body) } else { Ok(body) };
+        let message = if is_json {
+            json::otlp_json_to_protobuf(&body)
+        } else {
+            Ok(body)
+        };
         let Ok(message) = message else { continue };
         let settings = &naming_schemes[rng.usize(..3)];
         if translate(&message, settings).is_ok() {

@@ -5,10 +5,10 @@ use forwarder::remote_write::protobuf::{MalformedProtobufError, ProtobufReader, 
 use line::RejectionReason;
 use prost::Message as _;
 
-use super::collisions::SampledSeries;
-use super::messages::{AggregationTemporality, KeyValue, otlp_field};
+use super::collisions::CollisionCheckSample;
+use super::messages::{AggregationTemporality, OtlpKeyValue, otlp_field};
 use super::names::ResourceAttributes;
-use super::series::{OtlpMetricType, SeriesWriter};
+use super::series::{OtlpMetricType, OtlpSeriesWriter};
 use super::values::format_attribute_value;
 use crate::inputs::remote_write::pipeline::expected_chunk_bytes;
 
@@ -37,13 +37,13 @@ const TEMPORALITY_DELTA: u64 = 1;
 const TEMPORALITY_CUMULATIVE: u64 = 2;
 
 /// Returns the maximum memory needed to translate a message of `bytes` bytes.
-pub(super) fn required_memory(bytes: usize) -> usize {
+pub(super) fn translation_memory_bytes(bytes: usize) -> usize {
     DECODED_SIZE_FACTOR * bytes.min(MAX_POINT_BYTES) + expected_chunk_bytes(bytes)
 }
 
 /// Why an entire request was rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum TranslationError {
+pub(super) enum OtlpTranslationError {
     #[error("the request body is not an OTLP ExportMetricsServiceRequest")]
     Malformed,
     #[error("the request expands to more than {} MiB of series; send fewer data points per request", MAX_REQUEST_SERIES_BYTES >> 20)]
@@ -52,7 +52,7 @@ pub(super) enum TranslationError {
     ResourceTooLarge,
 }
 
-impl From<MalformedProtobufError> for TranslationError {
+impl From<MalformedProtobufError> for OtlpTranslationError {
     fn from(_: MalformedProtobufError) -> Self {
         Self::Malformed
     }
@@ -60,32 +60,34 @@ impl From<MalformedProtobufError> for TranslationError {
 
 /// A result of the translation.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum TranslationEvent<'a> {
+pub(super) enum OtlpTranslationOutput<'a> {
     /// The series of one point.
     Point(&'a [u8]),
     /// A sample of `target_info`.
     TargetInfo(&'a [u8]),
     /// A resource whose points are complete.
-    ResourceComplete(&'a ResourceAttributes, &'a SampledSeries),
+    ResourceComplete(&'a ResourceAttributes, &'a CollisionCheckSample),
     /// A permanently rejected point, with its metric name.
     RejectedPoint(RejectionReason, &'a str),
 }
 
-/// Translates one request, and passes each [`TranslationEvent`] to a callback.
+/// Translates one request, and passes each [`OtlpTranslationOutput`] to a callback.
 pub(super) struct OtlpTranslator<'a, F> {
     on_event: F,
-    writer: SeriesWriter<'a>,
+    writer: OtlpSeriesWriter<'a>,
     /// The total size of all labels and series so far.
     output_bytes: usize,
 }
 
-impl<'a, E: From<TranslationError>, F: FnMut(TranslationEvent<'_>) -> Result<(), E>> OtlpTranslator<'a, F> {
-    pub(super) fn new(writer: SeriesWriter<'a>, on_event: F) -> Self {
+impl<'a, E: From<OtlpTranslationError>, F: FnMut(OtlpTranslationOutput<'_>) -> Result<(), E>>
+    OtlpTranslator<'a, F>
+{
+    pub(super) fn new(writer: OtlpSeriesWriter<'a>, on_event: F) -> Self {
         Self { on_event, writer, output_bytes: 0 }
     }
 
     pub(super) fn translate_request(mut self, message: &[u8]) -> Result<(), E> {
-        visit_fields(message, otlp_field::REQUEST_RESOURCE_METRICS, |resource_metrics| {
+        visit_fields_with_number(message, otlp_field::REQUEST_RESOURCE_METRICS, |resource_metrics| {
             self.translate_resource(resource_metrics)
         })
     }
@@ -93,13 +95,17 @@ impl<'a, E: From<TranslationError>, F: FnMut(TranslationEvent<'_>) -> Result<(),
     fn translate_resource(&mut self, resource_metrics: &[u8]) -> Result<(), E> {
         self.writer.begin_resource(read_resource(resource_metrics)?);
 
-        visit_fields(resource_metrics, otlp_field::RESOURCE_METRICS_SCOPE_METRICS, |scope_metrics| {
-            visit_fields(scope_metrics, otlp_field::SCOPE_METRICS_METRICS, |metric| {
-                self.translate_metric(metric)
-            })
-        })?;
+        visit_fields_with_number(
+            resource_metrics,
+            otlp_field::RESOURCE_METRICS_SCOPE_METRICS,
+            |scope_metrics| {
+                visit_fields_with_number(scope_metrics, otlp_field::SCOPE_METRICS_METRICS, |metric| {
+                    self.translate_metric(metric)
+                })
+            },
+        )?;
 
-        (self.on_event)(TranslationEvent::ResourceComplete(
+        (self.on_event)(OtlpTranslationOutput::ResourceComplete(
             &self.writer.resource,
             &self.writer.sampled_series,
         ))?;
@@ -107,13 +113,15 @@ impl<'a, E: From<TranslationError>, F: FnMut(TranslationEvent<'_>) -> Result<(),
     }
 
     fn translate_metric(&mut self, message: &[u8]) -> Result<(), E> {
-        let Some(metric) = OtlpMetric::parse(message).map_err(TranslationError::from)? else {
+        let Some(metric) = OtlpMetric::parse(message).map_err(OtlpTranslationError::from)? else {
             return Ok(());
         };
 
         self.writer
             .begin_metric(metric.kind, metric.temporality, metric.name, metric.help, metric.unit);
-        visit_fields(metric.points, otlp_field::DATA_POINTS, |point| self.translate_point(&metric, point))
+        visit_fields_with_number(metric.points, otlp_field::DATA_POINTS, |point| {
+            self.translate_point(&metric, point)
+        })
     }
 
     /// Emits the series of `point`, or its rejection.
@@ -125,11 +133,11 @@ impl<'a, E: From<TranslationError>, F: FnMut(TranslationEvent<'_>) -> Result<(),
             None if point.len() > MAX_POINT_BYTES => Err(RejectionReason::TooLong),
             None => self.writer.write_point(metric.kind, point),
         };
-        self.charge_output()?;
+        self.charge_output_size_limit()?;
 
         let event = match result {
-            Ok(()) => TranslationEvent::Point(&self.writer.output),
-            Err(reason) => TranslationEvent::RejectedPoint(reason, metric.name),
+            Ok(()) => OtlpTranslationOutput::Point(&self.writer.output),
+            Err(reason) => OtlpTranslationOutput::RejectedPoint(reason, metric.name),
         };
         (self.on_event)(event)?;
         self.writer.output.clear();
@@ -147,35 +155,35 @@ impl<'a, E: From<TranslationError>, F: FnMut(TranslationEvent<'_>) -> Result<(),
         for time_ms in periodic_times_ms.chain([last_ms]) {
             self.writer.time_ms = time_ms;
             let _too_long = self.writer.write_float_series("", None, 1.0, Vec::new());
-            self.charge_output()?;
+            self.charge_output_size_limit()?;
 
-            (self.on_event)(TranslationEvent::TargetInfo(&self.writer.output))?;
+            (self.on_event)(OtlpTranslationOutput::TargetInfo(&self.writer.output))?;
             self.writer.output.clear();
         }
         Ok(())
     }
 
     /// Counts the series that were just written against the size limit of the request.
-    fn charge_output(&mut self) -> Result<(), TranslationError> {
-        let output_bytes = self.writer.output.len() + self.writer.name_bytes();
+    fn charge_output_size_limit(&mut self) -> Result<(), OtlpTranslationError> {
+        let output_bytes = self.writer.output.len() + self.writer.labels_or_path_len();
         self.output_bytes += output_bytes.max(MIN_CHARGED_BYTES);
         if self.output_bytes > MAX_REQUEST_SERIES_BYTES {
-            return Err(TranslationError::OutputTooLarge);
+            return Err(OtlpTranslationError::OutputTooLarge);
         }
         Ok(())
     }
 }
 
 /// Calls `visit` with the content of each field of `message` that has this `field_number`.
-fn visit_fields<'m, E: From<TranslationError>>(
+fn visit_fields_with_number<'m, E: From<OtlpTranslationError>>(
     message: &'m [u8],
     field_number: u64,
     mut visit: impl FnMut(&'m [u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut fields = ProtobufReader(message);
-    while let Some((number, value)) = fields.next().map_err(TranslationError::from)? {
+    while let Some((number, value)) = fields.next().map_err(OtlpTranslationError::from)? {
         if number == field_number {
-            visit(value.bytes().map_err(TranslationError::from)?)?;
+            visit(value.bytes().map_err(OtlpTranslationError::from)?)?;
         }
     }
     Ok(())
@@ -183,14 +191,14 @@ fn visit_fields<'m, E: From<TranslationError>>(
 
 /// Reads a resource's attributes. Skips oversized or malformed attributes, so that a long command line, for example,
 /// does not cause the metrics to be rejected.
-fn read_resource(resource_metrics: &[u8]) -> Result<ResourceAttributes, TranslationError> {
+fn read_resource(resource_metrics: &[u8]) -> Result<ResourceAttributes, OtlpTranslationError> {
     let mut resource = ResourceAttributes::new();
     let mut total_bytes = 0;
 
-    visit_fields(resource_metrics, otlp_field::RESOURCE_METRICS_RESOURCE, |message| {
-        visit_fields(message, otlp_field::RESOURCE_ATTRIBUTES, |attribute| {
+    visit_fields_with_number(resource_metrics, otlp_field::RESOURCE_METRICS_RESOURCE, |message| {
+        visit_fields_with_number(message, otlp_field::RESOURCE_ATTRIBUTES, |attribute| {
             if attribute.len() <= MAX_POINT_BYTES
-                && let Ok(KeyValue { key, value }) = KeyValue::decode(attribute)
+                && let Ok(OtlpKeyValue { key, value }) = OtlpKeyValue::decode(attribute)
             {
                 total_bytes += key.len();
                 // A repeated key keeps its first value.
@@ -199,7 +207,7 @@ fn read_resource(resource_metrics: &[u8]) -> Result<ResourceAttributes, Translat
             }
 
             if resource.len() > MAX_RESOURCE_ATTRIBUTES || total_bytes > MAX_RESOURCE_BYTES {
-                return Err(TranslationError::ResourceTooLarge);
+                return Err(OtlpTranslationError::ResourceTooLarge);
             }
             Ok(())
         })
@@ -269,9 +277,9 @@ impl<'m> OtlpMetric<'m> {
             }
         }
 
-        let name = valid_text_prefix(raw_name);
-        let help = valid_text_prefix(raw_help);
-        let unit = valid_text_prefix(raw_unit);
+        let name = bounded_utf8_prefix(raw_name);
+        let help = bounded_utf8_prefix(raw_help);
+        let unit = bounded_utf8_prefix(raw_unit);
 
         // Only the description may be truncated.
         let is_truncated = name.len() != raw_name.len() || unit.len() != raw_unit.len();
@@ -299,7 +307,7 @@ impl<'m> OtlpMetric<'m> {
 }
 
 /// Truncates `bytes` at [`MAX_TEXT_BYTES`], or before the first invalid UTF-8.
-fn valid_text_prefix(bytes: &[u8]) -> &str {
+fn bounded_utf8_prefix(bytes: &[u8]) -> &str {
     let prefix = &bytes[..bytes.len().min(MAX_TEXT_BYTES)];
     prefix.utf8_chunks().next().map_or("", |chunk| chunk.valid())
 }

@@ -20,9 +20,9 @@ use serde_json::json;
 use tokio::io::{AsyncBufRead, AsyncReadExt as _};
 
 use super::{BACKPRESSURE_TIMEOUT, OtlpError};
-use crate::clients::budget::BudgetShare;
+use crate::clients::budget::ResourceBudgetShare;
 use crate::inputs::post::{self, GZIP_DECODER_BYTES};
-use crate::inputs::remote_write::pipeline::{MAX_BODY_BYTES, RequestPipeline};
+use crate::inputs::remote_write::pipeline::{MAX_BODY_BYTES, SeriesIngestPipeline};
 
 const GRPC_SERVICE_PREFIX: &str = "/opentelemetry.proto.collector.";
 const GRPC_ESCAPED_CHARS: &AsciiSet = &CONTROLS.add(b'%');
@@ -91,11 +91,11 @@ impl OtlpTransport {
     /// Reads and decompresses the request message. Also returns its memory reservation.
     pub(super) async fn read_body(
         self,
-        pipeline: &RequestPipeline,
+        pipeline: &SeriesIngestPipeline,
         client: IpAddr,
         headers: &HeaderMap,
         body: &mut (impl AsyncBufRead + Unpin),
-    ) -> Result<(Vec<u8>, BudgetShare), OtlpError> {
+    ) -> Result<(Vec<u8>, ResourceBudgetShare), OtlpError> {
         if self == Self::Grpc {
             return read_grpc_message(pipeline, client, headers, body).await;
         }
@@ -104,7 +104,7 @@ impl OtlpTransport {
             .get(header::CONTENT_LENGTH)
             .and_then(|value| value.to_str().ok()?.parse().ok());
         let encoding = headers.get(header::CONTENT_ENCODING);
-        read_message(pipeline, client, length.unwrap_or(0), encoding, body).await
+        read_and_decompress_message(pipeline, client, length.unwrap_or(0), encoding, body).await
     }
 
     /// Builds the response to send after the commit. It reports a partial success if `warning` is not empty.
@@ -142,11 +142,11 @@ impl OtlpTransport {
 }
 
 async fn read_grpc_message(
-    pipeline: &RequestPipeline,
+    pipeline: &SeriesIngestPipeline,
     client: IpAddr,
     headers: &HeaderMap,
     body: &mut (impl AsyncBufRead + Unpin),
-) -> Result<(Vec<u8>, BudgetShare), OtlpError> {
+) -> Result<(Vec<u8>, ResourceBudgetShare), OtlpError> {
     let framing_error = || OtlpError::MalformedBody("expected exactly one gRPC message".to_owned());
 
     let (prefix, _) = pipeline
@@ -164,20 +164,21 @@ async fn read_grpc_message(
 
     // Read one extra byte to detect a second message.
     let mut rest = body.take(length + 1);
-    let (message, memory) = read_message(pipeline, client, length, encoding, &mut rest).await?;
+    let (message, memory) =
+        read_and_decompress_message(pipeline, client, length, encoding, &mut rest).await?;
     if rest.limit() != 1 {
         return Err(framing_error());
     }
     Ok((message, memory))
 }
 
-async fn read_message(
-    pipeline: &RequestPipeline,
+async fn read_and_decompress_message(
+    pipeline: &SeriesIngestPipeline,
     client: IpAddr,
     declared_length: u64,
     encoding: Option<&HeaderValue>,
     body: &mut (impl AsyncBufRead + Unpin),
-) -> Result<(Vec<u8>, BudgetShare), OtlpError> {
+) -> Result<(Vec<u8>, ResourceBudgetShare), OtlpError> {
     if declared_length > MAX_BODY_BYTES as u64 {
         return Err(OtlpError::TooLarge);
     }

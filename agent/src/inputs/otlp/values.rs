@@ -10,8 +10,8 @@ use forwarder::remote_write::protobuf::{
 };
 
 use super::messages::{
-    AggregationTemporality, AnyValue, AnyValueKind, ExponentialBuckets, ExponentialHistogramDataPoint,
-    NativeBucketSpan, NativeHistogram, OtlpExemplar, prometheus_field,
+    AggregationTemporality, ExponentialBuckets, ExponentialHistogramDataPoint, NativeBucketSpan,
+    NativeHistogram, OtlpAnyValue, OtlpAnyValueKind, OtlpExemplar, prometheus_field,
 };
 
 pub(super) const NS_PER_MS: u64 = 1_000_000;
@@ -32,19 +32,19 @@ const ZERO_THRESHOLD: f64 = 1e-128;
 const PLAIN_FLOAT_RANGE: Range<f64> = 1e-6..1e21;
 
 /// Formats an attribute value. Lists and maps become JSON.
-pub(super) fn format_attribute_value(value: AnyValue) -> String {
+pub(super) fn format_attribute_value(value: OtlpAnyValue) -> String {
     match value.value {
         None => String::new(),
-        Some(AnyValueKind::String(text)) => text,
-        Some(AnyValueKind::Bool(flag)) => flag.to_string(),
-        Some(AnyValueKind::Int(number)) => number.to_string(),
-        Some(AnyValueKind::Double(number)) => format_float(number),
-        Some(AnyValueKind::Bytes(bytes)) => BASE64_STANDARD.encode(bytes),
-        Some(AnyValueKind::Array(list)) => {
+        Some(OtlpAnyValueKind::String(text)) => text,
+        Some(OtlpAnyValueKind::Bool(flag)) => flag.to_string(),
+        Some(OtlpAnyValueKind::Int(number)) => number.to_string(),
+        Some(OtlpAnyValueKind::Double(number)) => format_float(number),
+        Some(OtlpAnyValueKind::Bytes(bytes)) => BASE64_STANDARD.encode(bytes),
+        Some(OtlpAnyValueKind::Array(list)) => {
             let items: Vec<_> = list.values.into_iter().map(format_as_json).collect();
             format!("[{}]", items.join(","))
         }
-        Some(AnyValueKind::Kvlist(map)) => {
+        Some(OtlpAnyValueKind::Kvlist(map)) => {
             let entries: BTreeMap<_, _> =
                 map.values.into_iter().map(|entry| (entry.key, entry.value)).collect();
             let pairs: Vec<_> = entries
@@ -67,10 +67,10 @@ fn format_float(number: f64) -> String {
         .replace("inf", "Infinity")
 }
 
-fn format_as_json(value: AnyValue) -> String {
+fn format_as_json(value: OtlpAnyValue) -> String {
     match value.value {
         None => "null".to_owned(),
-        Some(AnyValueKind::String(_) | AnyValueKind::Bytes(_)) => {
+        Some(OtlpAnyValueKind::String(_) | OtlpAnyValueKind::Bytes(_)) => {
             quote_json_string(format_attribute_value(value))
         }
         Some(_) => format_attribute_value(value),
@@ -159,8 +159,8 @@ pub(super) fn to_native_histogram(
 
     let schema = point.scale.min(MAX_HISTOGRAM_SCALE);
     let shift = (point.scale - schema).min(MAX_BUCKET_SHIFT);
-    let (positive_span, positive_deltas) = merge_buckets(&point.positive, shift);
-    let (negative_span, negative_deltas) = merge_buckets(&point.negative, shift);
+    let (positive_span, positive_deltas) = merge_and_delta_encode_buckets(&point.positive, shift);
+    let (negative_span, negative_deltas) = merge_and_delta_encode_buckets(&point.negative, shift);
 
     Some(NativeHistogram {
         count: if is_stale { STALE_MARKER_BITS } else { point.count },
@@ -185,7 +185,10 @@ pub(super) fn to_native_histogram(
 }
 
 /// Merges groups of 2 ^ `shift` buckets. Returns their span and the delta-encoded counts.
-fn merge_buckets(buckets: &ExponentialBuckets, shift: i32) -> (Option<NativeBucketSpan>, Vec<i64>) {
+fn merge_and_delta_encode_buckets(
+    buckets: &ExponentialBuckets,
+    shift: i32,
+) -> (Option<NativeBucketSpan>, Vec<i64>) {
     let merged_indexes = (i64::from(buckets.offset)..).map(|index| index >> shift);
     let indexed_counts: Vec<_> = merged_indexes.zip(&buckets.bucket_counts).collect();
     let Some(&(first_index, _)) = indexed_counts.first() else {

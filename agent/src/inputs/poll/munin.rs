@@ -15,15 +15,15 @@ use std::time::Duration;
 use forwarder::RoundedDuration;
 use spool::CommitError;
 use tokio::time::{Instant, timeout, timeout_at};
-use topology::model::{Endpoint, NameTemplate};
+use topology::model::{Endpoint, MetricNameTemplate};
 
-pub(crate) use self::claimed_names::ClaimedMetricNames;
+pub(crate) use self::claimed_names::MuninMetricNameOwners;
 pub(crate) use self::connection::{MuninConnection, MuninQueryError};
-use self::parser::{LatestReadings, MuninLimitError, MuninParser, entry_bytes};
+use self::parser::{LatestMuninReadings, MuninLimitError, MuninParser, entry_memory_bytes};
 pub(crate) use self::positions::MuninHistoryPositions;
-use self::rates::{PluginSchedule, UpdateRateParser};
+use self::rates::{MuninPluginSchedule, MuninUpdateRateParser};
 use crate::ingest::intake::DEFAULT_QUEUE;
-use crate::inputs::poll::{INGEST_CHUNK_BYTES, PollContext, PollOutcome, Pollable};
+use crate::inputs::poll::{INGEST_CHUNK_BYTES, PollIngestContext, PollOutcome, Pollable};
 
 /// How much history is fetched on first contact.
 const INITIAL_HISTORY_SECONDS: i64 = 24 * 3600;
@@ -41,9 +41,9 @@ pub(crate) struct MuninNode {
     address: Endpoint,
     settings: MuninSettings,
     positions: MuninHistoryPositions,
-    claimed_names: ClaimedMetricNames,
-    latest_readings: LatestReadings,
-    plugins: MuninPlugins,
+    claimed_names: MuninMetricNameOwners,
+    latest_readings: LatestMuninReadings,
+    plugins: MuninPluginRunner,
 }
 
 /// Releases the node's metric names, because a reload may assign them to another node.
@@ -55,10 +55,10 @@ impl Drop for MuninNode {
 
 /// The state of a node's plugins.
 #[derive(Debug, Default)]
-struct MuninPlugins {
+struct MuninPluginRunner {
     /// The plugins that have timed out.
     slow_plugins: HashSet<String>,
-    schedule: PluginSchedule,
+    schedule: MuninPluginSchedule,
     /// The plugin that is currently being queried.
     current_plugin: String,
 }
@@ -66,7 +66,7 @@ struct MuninPlugins {
 /// The poll settings for a munin-node.
 #[derive(Debug, Clone)]
 pub(crate) struct MuninSettings {
-    pub(crate) name_template: NameTemplate,
+    pub(crate) name_template: MetricNameTemplate,
     /// Whether counters become rates per second.
     pub(crate) converts_to_rates: bool,
     /// The timeout for all plugins together. In a history fetch, the timeout for the next value.
@@ -99,12 +99,12 @@ enum MuninPollError {
 }
 
 impl Pollable for MuninNode {
-    async fn poll_metrics(&mut self, due_seconds: i64, context: &PollContext) -> PollOutcome {
-        let result = self.fetch_values(due_seconds, context).await;
+    async fn poll_metrics(&mut self, due_seconds: i64, context: &PollIngestContext) -> PollOutcome {
+        let result = self.fetch_and_ingest_values(due_seconds, context).await;
         if matches!(result, Err(MuninPollError::NotCommitted(_))) {
             // Reset deduplication, so that these values are accepted when they are fetched again.
-            self.latest_readings = LatestReadings::default();
-            self.plugins.schedule = PluginSchedule::default();
+            self.latest_readings = LatestMuninReadings::default();
+            self.plugins.schedule = MuninPluginSchedule::default();
         }
         self.latest_readings.remove_expired(due_seconds);
 
@@ -125,20 +125,24 @@ impl MuninNode {
         address: Endpoint,
         settings: MuninSettings,
         positions: MuninHistoryPositions,
-        claimed_names: ClaimedMetricNames,
+        claimed_names: MuninMetricNameOwners,
     ) -> Self {
         Self {
             address,
             settings,
             positions,
             claimed_names,
-            latest_readings: LatestReadings::default(),
-            plugins: MuninPlugins::default(),
+            latest_readings: LatestMuninReadings::default(),
+            plugins: MuninPluginRunner::default(),
         }
     }
 
     /// Fetches the current values, or the history if the node keeps one.
-    async fn fetch_values(&mut self, due_seconds: i64, context: &PollContext) -> Result<(), MuninPollError> {
+    async fn fetch_and_ingest_values(
+        &mut self,
+        due_seconds: i64,
+        context: &PollIngestContext,
+    ) -> Result<(), MuninPollError> {
         let address = self.address.to_string();
         let time_limit = self.settings.timeout;
         let deadline = Instant::now() + time_limit;
@@ -163,8 +167,14 @@ impl MuninNode {
             MuninParser::new(&self.settings, &mut self.latest_readings, due_seconds, &context.memory);
         let result = if connection.has_history {
             parser.begin_plugin(&host, "");
-            let fetch =
-                fetch_history(&mut connection, &mut parser, &self.positions, &address, time_limit, context);
+            let fetch = fetch_and_ingest_history(
+                &mut connection,
+                &mut parser,
+                &self.positions,
+                &address,
+                time_limit,
+                context,
+            );
             timeout(HISTORY_FETCH_TIMEOUT, fetch)
                 .await
                 .unwrap_or(Err(MuninPollError::HistoryTimeout))
@@ -177,7 +187,7 @@ impl MuninNode {
                 Err(_) if context.intake.full_queues().is_queue_full(DEFAULT_QUEUE) => {
                     Err(MuninPollError::SpoolFull)
                 }
-                Err(_) => Err(self.plugins.on_timeout(time_limit)),
+                Err(_) => Err(self.plugins.blame_timeout_on_plugin(time_limit)),
             }
         };
 
@@ -207,7 +217,7 @@ fn metric_host_name<'a>(host: &'a str, address: &'a Endpoint) -> &'a str {
     }
 }
 
-impl MuninPlugins {
+impl MuninPluginRunner {
     /// Queries all due plugins on all hosts, slow plugins last. A node may also report for hosts that it monitors over
     /// SNMP.
     async fn query_all(
@@ -216,10 +226,10 @@ impl MuninPlugins {
         parser: &mut MuninParser<'_>,
         address: &Endpoint,
         due_seconds: i64,
-        context: &PollContext,
+        context: &PollIngestContext,
     ) -> Result<(), MuninPollError> {
         self.current_plugin.clear();
-        self.schedule.remove_due_plugins(due_seconds);
+        self.schedule.forget_expired_runs(due_seconds);
 
         let mut plugins = Vec::new();
         for host in connection.query_hosts().await? {
@@ -229,7 +239,7 @@ impl MuninPlugins {
                 .split_whitespace()
                 .filter(|plugin| !self.schedule.has_run_recently(host, plugin))
             {
-                parser.reserve_memory(entry_bytes(host, plugin))?;
+                parser.reserve_memory(entry_memory_bytes(host, plugin))?;
                 plugins.push((host.to_owned(), plugin.to_owned()));
             }
         }
@@ -252,7 +262,7 @@ impl MuninPlugins {
     }
 
     /// Attributes the timeout to the current plugin.
-    fn on_timeout(&mut self, time_limit: Duration) -> MuninPollError {
+    fn blame_timeout_on_plugin(&mut self, time_limit: Duration) -> MuninPollError {
         if self.current_plugin.is_empty() {
             return MuninQueryError::Timeout(RoundedDuration(time_limit)).into();
         }
@@ -267,9 +277,9 @@ async fn query_plugin(
     plugin: &str,
     connection: &mut MuninConnection,
     parser: &mut MuninParser<'_>,
-    context: &PollContext,
+    context: &PollIngestContext,
 ) -> Result<i64, MuninPollError> {
-    let mut rate_parser = UpdateRateParser::default();
+    let mut rate_parser = MuninUpdateRateParser::default();
     for command in ["config", "fetch"] {
         connection.send_command(&format!("{command} {plugin}")).await?;
 
@@ -281,7 +291,7 @@ async fn query_plugin(
             if command == "config" {
                 rate_parser.parse_line(&line);
             }
-            process_response_line(&line, parser, context).await?;
+            parse_and_ingest_munin_line(&line, parser, context).await?;
         }
 
         // Without the plugin's configuration, its values would get incorrect names.
@@ -290,7 +300,7 @@ async fn query_plugin(
         }
 
         // With `dirtyconfig`, the `config` response may already contain the values.
-        if parser.has_values() {
+        if parser.current_graph_has_values() {
             break;
         }
     }
@@ -298,10 +308,10 @@ async fn query_plugin(
 }
 
 /// Processes one response line, and commits the finished metrics once they fill a chunk.
-async fn process_response_line(
+async fn parse_and_ingest_munin_line(
     line: &str,
     parser: &mut MuninParser<'_>,
-    context: &PollContext,
+    context: &PollIngestContext,
 ) -> Result<(), MuninPollError> {
     parser.parse_line(line)?;
     if parser.lines_mut().len() >= INGEST_CHUNK_BYTES {
@@ -315,13 +325,13 @@ async fn process_response_line(
 /// A response may advance the graphs unevenly. If `cpu` reaches 10:00 and `load` 11:00, the next request starts at
 /// 10:00, so that `cpu` has no gap, and the parser skips the repeated values of `load`. If that brings nothing new,
 /// the position jumps to 11:00. The fetch ends when a request from the newest timestamp brings nothing new.
-async fn fetch_history(
+async fn fetch_and_ingest_history(
     connection: &mut MuninConnection,
     parser: &mut MuninParser<'_>,
     positions: &MuninHistoryPositions,
     address: &str,
     time_limit: Duration,
-    context: &PollContext,
+    context: &PollIngestContext,
 ) -> Result<(), MuninPollError> {
     let now = context.clock.now_seconds();
     let mut position = match positions.get(address).await {
@@ -338,7 +348,7 @@ async fn fetch_history(
         parser.finish_graph()?;
         context.ingest_and_commit(parser.lines_mut()).await?;
 
-        position = match parser.take_progress() {
+        position = match parser.take_graph_progress_range() {
             Some((earliest, latest)) => {
                 newest_timestamp = newest_timestamp.max(latest);
                 earliest
@@ -347,7 +357,7 @@ async fn fetch_history(
             None if position < newest_timestamp => newest_timestamp,
             None => return Ok(()),
         };
-        positions.set(address, position).await;
+        positions.set_and_save(address, position).await;
     }
 }
 
@@ -356,7 +366,7 @@ async fn read_history_response(
     connection: &mut MuninConnection,
     parser: &mut MuninParser<'_>,
     time_limit: Duration,
-    context: &PollContext,
+    context: &PollIngestContext,
 ) -> Result<(), MuninPollError> {
     let mut deadline = Instant::now() + time_limit;
     loop {
@@ -366,9 +376,9 @@ async fn read_history_response(
         let Some(line) = result? else { return Ok(()) };
 
         // The line after a graph's values may block on the spool, so it also resets the deadline.
-        let had_values = parser.has_values();
-        process_response_line(&line, parser, context).await?;
-        if had_values != parser.has_values() || line.contains(".value") {
+        let had_values = parser.current_graph_has_values();
+        parse_and_ingest_munin_line(&line, parser, context).await?;
+        if had_values != parser.current_graph_has_values() || line.contains(".value") {
             deadline = Instant::now() + time_limit;
         }
     }

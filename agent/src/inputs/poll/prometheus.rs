@@ -14,18 +14,20 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::http::uri::InvalidUri;
 use forwarder::connect::passcode::{self, PasscodeFileError};
-use forwarder::http::{HttpGetError, StreamingResponse};
+use forwarder::http::{HttpGetError, StreamingHttpResponse};
 use forwarder::tls::LazyTlsCredentials;
 use spool::CommitError;
 use tokio::time::Instant;
-use topology::model::PrometheusExporter;
+use topology::model::ExporterScrapeSettings;
 
-use self::parser::{ScrapeParseError, ScrapeParser, ScrapedSeries};
+use self::parser::{ScrapeParseError, ScrapeParser, ScrapedSeriesNames};
 use self::text::ScrapedLabels;
 use crate::clients::budget::ResourceBudget;
-use crate::clients::yield_budget::YieldBudget;
+use crate::clients::yield_budget::TaskYieldBudget;
 use crate::ingest::intake::PendingCommit;
-use crate::inputs::poll::{INGEST_CHUNK_BYTES, MEMORY_BUDGET_BYTES, PollContext, PollOutcome, Pollable};
+use crate::inputs::poll::{
+    INGEST_CHUNK_BYTES, MEMORY_BUDGET_BYTES, PollIngestContext, PollOutcome, Pollable,
+};
 
 /// The default scrape timeout of Prometheus.
 const TRIAL_SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,11 +37,11 @@ const PARSE_STEP_BYTES: usize = INGEST_CHUNK_BYTES / 16;
 
 /// Scrapes one exporter.
 pub(crate) struct ExporterScraper {
-    exporter: PrometheusExporter,
+    exporter: ExporterScrapeSettings,
     /// The scrape timeout.
     timeout: Duration,
     /// The series of the last scrape.
-    last_series: Option<ScrapedSeries>,
+    last_series: Option<ScrapedSeriesNames>,
 }
 
 /// Why a scrape failed or was incomplete.
@@ -62,16 +64,16 @@ pub(crate) enum ScrapeError {
 }
 
 /// Scrapes `exporter` once without storing anything. Reports the number of samples and any lines that would be skipped.
-pub(crate) async fn run_trial_scrape(exporter: &PrometheusExporter) -> Result<String, ScrapeError> {
+pub(crate) async fn run_trial_scrape(exporter: &ExporterScrapeSettings) -> Result<String, ScrapeError> {
     let mut response = send_scrape_request(exporter, TRIAL_SCRAPE_TIMEOUT).await?;
     let mut parser = ScrapeParser::new(exporter, 0, &ResourceBudget::new(TRIAL_SCRAPE_MEMORY_BYTES));
 
     while let Some(chunk) = response.next_chunk().await? {
         parser.parse_chunk(&chunk);
-        parser.lines_mut()?.clear();
+        parser.lines_or_format_error()?.clear();
     }
     parser.finish_line();
-    parser.lines_mut()?;
+    parser.lines_or_format_error()?;
 
     let warning = parser
         .describe_skipped_lines()
@@ -82,9 +84,9 @@ pub(crate) async fn run_trial_scrape(exporter: &PrometheusExporter) -> Result<St
 
 /// Sends the scrape request to `exporter`.
 async fn send_scrape_request(
-    exporter: &PrometheusExporter,
+    exporter: &ExporterScrapeSettings,
     timeout: Duration,
-) -> Result<StreamingResponse, ScrapeError> {
+) -> Result<StreamingHttpResponse, ScrapeError> {
     let mut headers = vec![
         ("accept", "text/plain;version=0.0.4,*/*;q=0.1".to_owned()),
         ("user-agent", format!("packetboat/{}", env!("CARGO_PKG_VERSION"))),
@@ -100,7 +102,7 @@ async fn send_scrape_request(
 
     let uri = exporter.url.to_string().parse()?;
     let tls = LazyTlsCredentials::new(exporter.tls.clone());
-    match StreamingResponse::get(&uri, &headers, timeout, &tls).await {
+    match StreamingHttpResponse::get(&uri, &headers, timeout, &tls).await {
         Ok(response) => Ok(response),
         Err(HttpGetError::Status(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) => {
             Err(ScrapeError::Denied(status))
@@ -110,7 +112,7 @@ async fn send_scrape_request(
 }
 
 impl Pollable for ExporterScraper {
-    async fn poll_metrics(&mut self, due_seconds: i64, context: &PollContext) -> PollOutcome {
+    async fn poll_metrics(&mut self, due_seconds: i64, context: &PollIngestContext) -> PollOutcome {
         let started_at = Instant::now();
         let mut parser = ScrapeParser::new(&self.exporter, due_seconds, &context.memory);
         let mut pending = PendingCommit::default();
@@ -153,7 +155,7 @@ impl Pollable for ExporterScraper {
 
 impl ExporterScraper {
     /// Creates a scraper for `exporter`.
-    pub(crate) fn new(exporter: PrometheusExporter, timeout: Duration) -> Self {
+    pub(crate) fn new(exporter: ExporterScrapeSettings, timeout: Duration) -> Self {
         Self { exporter, timeout, last_series: None }
     }
 
@@ -161,24 +163,24 @@ impl ExporterScraper {
     async fn scrape(
         &self,
         parser: &mut ScrapeParser<'_>,
-        context: &PollContext,
+        context: &PollIngestContext,
         pending: &mut PendingCommit,
     ) -> Result<(), ScrapeError> {
         let mut response = send_scrape_request(&self.exporter, self.timeout).await?;
 
-        let mut yield_budget = YieldBudget::default();
+        let mut yield_budget = TaskYieldBudget::default();
         while let Some(chunk) = response.next_chunk().await? {
             for part in chunk.chunks(PARSE_STEP_BYTES) {
                 parser.parse_chunk(part);
                 if parser.output_bytes() >= INGEST_CHUNK_BYTES {
-                    pending.merge(context.ingest_lines(parser.lines_mut()?).await);
+                    pending.merge(context.ingest_lines(parser.lines_or_format_error()?).await);
                 }
             }
-            yield_budget.consume(chunk.len()).await;
+            yield_budget.consume_and_maybe_yield(chunk.len()).await;
         }
 
         parser.finish_line();
-        pending.merge(context.ingest_lines(parser.lines_mut()?).await);
+        pending.merge(context.ingest_lines(parser.lines_or_format_error()?).await);
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt as _, copy_buf, sink};
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
-use super::PostError;
+use super::HttpInputError;
 
 /// The idle timeout while reading a body.
 pub(super) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,11 +39,11 @@ pub(crate) async fn discard_body(head: &Parts, body: &mut (impl AsyncBufRead + U
 pub(crate) async fn read_body_chunk(
     body: &mut (impl AsyncRead + Unpin),
     buffer: &mut Vec<u8>,
-) -> Result<bool, PostError> {
+) -> Result<bool, HttpInputError> {
     buffer.reserve(READ_CHUNK_BYTES);
     match timeout(BODY_IDLE_TIMEOUT, body.read_buf(buffer)).await {
         Ok(Ok(bytes)) => Ok(bytes == 0),
-        Ok(Err(error)) => Err(PostError::TruncatedBody(error)),
-        Err(_) => Err(PostError::BodyTimeout),
+        Ok(Err(error)) => Err(HttpInputError::TruncatedBody(error)),
+        Err(_) => Err(HttpInputError::BodyTimeout),
     }
 }

@@ -14,15 +14,15 @@ use tokio::time::{Instant, timeout};
 use topology::model::OtlpSettings;
 use topology::text::EscapedBytes;
 
-use super::PostError;
+use super::HttpInputError;
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::ingest::intake::Intake;
-use crate::users::{AuthenticatedUser, AuthenticationError, LoginAttempt, Permissions, Users};
+use crate::users::{AuthenticatedUser, AuthenticationError, LoginAttempt, Permissions, UserDirectory};
 
 /// Everything that a request needs from the node. A reload or a drain replaces it.
 #[derive(Clone)]
 pub(crate) struct HttpInputBackend {
-    pub(crate) users: Users,
+    pub(crate) users: UserDirectory,
     /// The default queue is first.
     pub(crate) queues: Arc<[String]>,
     pub(crate) intake: Intake,
@@ -40,11 +40,11 @@ pub(crate) struct HttpClientIdentity {
 }
 
 /// A request that was admitted.
-pub(crate) struct PostRequest {
+pub(crate) struct AdmittedHttpRequest {
     backend_updates: watch::Receiver<HttpInputBackend>,
     pub(crate) intake: Intake,
     client: HttpClientIdentity,
-    admission: AuthenticatedUser,
+    user: AuthenticatedUser,
     path: String,
     pub(crate) queue: String,
     pub(crate) sender: SenderIdentity,
@@ -53,7 +53,7 @@ pub(crate) struct PostRequest {
     pub(super) throttled_until: Option<Instant>,
 }
 
-impl PostRequest {
+impl AdmittedHttpRequest {
     /// Authenticates the sender, and checks that the spool is accepting metrics for the queue.
     pub(crate) async fn admit(
         backend_updates: &watch::Receiver<HttpInputBackend>,
@@ -62,14 +62,14 @@ impl PostRequest {
         input: InputKind,
         path: &str,
         headers: &HeaderMap,
-    ) -> Result<Self, PostError> {
+    ) -> Result<Self, HttpInputError> {
         if headers.contains_key(header::ORIGIN) {
-            return Err(PostError::BrowserRequest);
+            return Err(HttpInputError::BrowserRequest);
         }
 
         let mut permit = clients
             .admit_connection(client.address, input)
-            .map_err(PostError::TooManyRequests)?;
+            .map_err(HttpInputError::TooManyRequests)?;
         let mut backend_updates = backend_updates.clone();
         let backend = backend_updates.borrow_and_update().clone();
 
@@ -96,7 +96,7 @@ impl PostRequest {
 
         let queue = backend.resolve_queue(path, &admission.permissions)?;
         if backend.intake.full_queues().is_queue_full(&queue) {
-            return Err(PostError::SpoolFull);
+            return Err(HttpInputError::SpoolFull);
         }
 
         Ok(Self {
@@ -109,7 +109,7 @@ impl PostRequest {
             backend_updates,
             intake: backend.intake,
             client,
-            admission,
+            user: admission,
             path: path.to_owned(),
             queue,
             permit,
@@ -117,7 +117,7 @@ impl PostRequest {
     }
 
     pub(crate) fn permissions(&self) -> &Permissions {
-        &self.admission.permissions
+        &self.user.permissions
     }
 
     /// Counts metrics against the client's rate limit.
@@ -126,33 +126,36 @@ impl PostRequest {
     }
 
     /// Waits for free space in the spool, then rechecks the user and queue if there has been a reload or a drain.
-    pub(crate) async fn wait_for_capacity(&mut self, max_wait: Duration) -> Result<(), PostError> {
+    pub(crate) async fn wait_for_capacity_and_reauthorize(
+        &mut self,
+        max_wait: Duration,
+    ) -> Result<(), HttpInputError> {
         let has_capacity = timeout(max_wait, self.intake.wait_for_capacity(&self.queue))
             .await
             .is_ok();
 
         if self.backend_updates.has_changed().unwrap_or_default() {
             let backend = self.backend_updates.borrow_and_update().clone();
-            self.admission = backend
+            self.user = backend
                 .users
-                .reauthenticate(&self.admission, &self.client.certificate_names)
+                .reauthenticate(&self.user, &self.client.certificate_names)
                 .await?;
-            self.queue = backend.resolve_queue(&self.path, &self.admission.permissions)?;
+            self.queue = backend.resolve_queue(&self.path, &self.user.permissions)?;
         }
 
         if has_capacity {
             Ok(())
         } else {
-            Err(PostError::SpoolFull)
+            Err(HttpInputError::SpoolFull)
         }
     }
 }
 
 impl HttpInputBackend {
     /// Resolves `path` to a queue. Fails if the agent is draining or `permissions` do not allow the queue.
-    fn resolve_queue(&self, path: &str, permissions: &Permissions) -> Result<String, PostError> {
+    fn resolve_queue(&self, path: &str, permissions: &Permissions) -> Result<String, HttpInputError> {
         if self.is_draining {
-            return Err(PostError::Draining);
+            return Err(HttpInputError::Draining);
         }
 
         let name: Vec<u8> = percent_decode_str(path).collect();
@@ -162,12 +165,15 @@ impl HttpInputBackend {
                 .iter()
                 .map(|queue| format!("/{}", queue.strip_prefix('/').unwrap_or(queue)))
                 .collect();
-            return Err(PostError::UnknownQueue(EscapedBytes(&name).to_string(), valid_paths.join(", ")));
+            return Err(HttpInputError::UnknownQueue(
+                EscapedBytes(&name).to_string(),
+                valid_paths.join(", "),
+            ));
         };
 
         if !permissions.may_send(queue) {
             let login = permissions.login().unwrap_or_default().to_owned();
-            return Err(PostError::NotAllowed(login, queue.clone()));
+            return Err(HttpInputError::NotAllowed(login, queue.clone()));
         }
         Ok(queue.clone())
     }

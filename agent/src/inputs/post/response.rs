@@ -21,7 +21,7 @@ const REJECTED_LINES_HEADER: HeaderName = HeaderName::from_static("packetboat-re
 
 /// Why a request gets an error instead of a receipt.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PostError {
+pub(crate) enum HttpInputError {
     #[error("use POST with one metric per line: name value timestamp")]
     WrongMethod,
     #[error("a login is required: use Basic authentication, for example `curl -u LOGIN`")]
@@ -52,7 +52,7 @@ pub(crate) enum PostError {
     NotCommitted(#[from] CommitError),
 }
 
-impl From<AuthenticationError> for PostError {
+impl From<AuthenticationError> for HttpInputError {
     fn from(denied: AuthenticationError) -> Self {
         match denied {
             AuthenticationError::MissingCredentials => Self::LoginRequired,
@@ -61,7 +61,7 @@ impl From<AuthenticationError> for PostError {
     }
 }
 
-impl PostError {
+impl HttpInputError {
     pub(crate) fn status(&self) -> StatusCode {
         match self {
             Self::WrongMethod => StatusCode::METHOD_NOT_ALLOWED,
@@ -82,7 +82,7 @@ impl PostError {
     }
 }
 
-impl IntoResponse for PostError {
+impl IntoResponse for HttpInputError {
     fn into_response(self) -> Response {
         error_response(self.status(), &self)
     }
@@ -108,7 +108,7 @@ pub(crate) fn error_response(status: StatusCode, reason: &impl Display) -> Respo
 
 /// The results of a request so far.
 #[derive(Default)]
-pub(crate) struct PostSummary {
+pub(crate) struct HttpIngestSummary {
     accepted_lines: u64,
     rejected_lines: u64,
     /// The valid lines that the cardinality limit rejected afterwards.
@@ -117,7 +117,7 @@ pub(crate) struct PostSummary {
     rejected_examples: Vec<RejectedLine>,
 }
 
-impl PostSummary {
+impl HttpIngestSummary {
     pub(crate) fn record_lines(&mut self, lines: &ValidatedLines) {
         self.accepted_lines += u64::from(lines.valid_count());
         self.rejected_lines += lines.rejected_count();

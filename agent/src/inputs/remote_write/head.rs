@@ -17,7 +17,7 @@ pub(super) enum BodyCompression {
 
 /// What the headers and URL of a remote write request declare.
 #[derive(Debug)]
-pub(super) struct RemoteWriteHead {
+pub(super) struct RemoteWriteRequestHead {
     pub(super) version: RemoteWriteVersion,
     pub(super) compression: BodyCompression,
     /// See [`forwarder::remote_write::RemoteWriteSenderInfo::tenant`].
@@ -26,7 +26,7 @@ pub(super) struct RemoteWriteHead {
     pub(super) extra_labels: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-impl RemoteWriteHead {
+impl RemoteWriteRequestHead {
     pub(super) fn parse(head: &Parts) -> Result<Self, RemoteWriteInputError> {
         let Parts { headers, uri, .. } = head;
 

@@ -25,12 +25,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::dedup::RequestDedupCache;
 use crate::clients::ClientLimiter;
-use crate::clients::budget::{BudgetShare, ResourceBudget};
+use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::network::quota_network;
-use crate::ingest::intake::{Intake, RoutingGuard};
-use crate::ingest::requests::{RequestRouter, RequestStats};
+use crate::ingest::intake::{Intake, RoutingLockGuard};
+use crate::ingest::requests::{RemoteWriteRequestStats, RemoteWriteSeriesRouter};
 use crate::inputs::post::{
-    self, HttpClientIdentity, HttpInputBackend, PostError, PostRequest, PostSummary, READ_CHUNK_BYTES,
+    self, AdmittedHttpRequest, HttpClientIdentity, HttpIngestSummary, HttpInputBackend, HttpInputError,
+    READ_CHUNK_BYTES,
 };
 
 /// The maximum body size, both before and after decompression. vmagent sends up to 8 MiB.
@@ -45,7 +46,7 @@ const MAX_UNCOMPRESSED_BYTES: usize = 512 << 10;
 
 /// Everything that the requests of one listener share. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct RequestPipeline {
+pub(crate) struct SeriesIngestPipeline {
     input: InputKind,
     backend: watch::Receiver<HttpInputBackend>,
     clients: ClientLimiter,
@@ -60,7 +61,7 @@ pub(crate) struct RequestPipeline {
 
 /// Why an entire request was rejected.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PipelineError {
+pub(crate) enum SeriesIngestError {
     #[error("the tenant ID exceeds {MAX_TENANT_BYTES} bytes")]
     TenantTooLong,
     #[error("the request exceeds {} MiB; lower `max_samples_per_send`", MAX_BODY_BYTES >> 20)]
@@ -74,16 +75,16 @@ pub(crate) enum PipelineError {
     #[error(transparent)]
     Message(#[from] RemoteWriteParseError),
     #[error(transparent)]
-    Post(#[from] PostError),
+    Post(#[from] HttpInputError),
 }
 
-impl PipelineError {
+impl SeriesIngestError {
     /// Whether the status should report the sender. Senders drop rejected samples, which otherwise shows only in their
     /// own logs.
-    pub(crate) fn is_reportable(&self) -> bool {
+    pub(crate) fn should_show_in_status(&self) -> bool {
         match self {
             // Failed logins are recorded during authentication.
-            Self::Post(PostError::Denied(_)) => false,
+            Self::Post(HttpInputError::Denied(_)) => false,
             Self::Post(_) => self.status().is_client_error(),
             _ => true,
         }
@@ -96,7 +97,7 @@ impl PipelineError {
             Self::NoMemory
             | Self::RateLimited
             | Self::BodyTimeout
-            | Self::Post(PostError::TruncatedBody(_) | PostError::BodyTimeout) => {
+            | Self::Post(HttpInputError::TruncatedBody(_) | HttpInputError::BodyTimeout) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::Post(error) => match error.status() {
@@ -107,7 +108,7 @@ impl PipelineError {
     }
 }
 
-impl RequestPipeline {
+impl SeriesIngestPipeline {
     pub(crate) fn new(
         input: InputKind,
         backend: watch::Receiver<HttpInputBackend>,
@@ -145,18 +146,19 @@ impl RequestPipeline {
 
     /// Admits a request. This is the only place where the rate limit delays it, because a sender that timed out midway
     /// would resend some samples.
-    pub(crate) async fn admit(
+    pub(crate) async fn admit_and_throttle(
         &self,
         client: HttpClientIdentity,
         queue: &str,
         headers: &HeaderMap,
-    ) -> Result<PostRequest, PipelineError> {
+    ) -> Result<AdmittedHttpRequest, SeriesIngestError> {
         let request =
-            PostRequest::admit(&self.backend, &self.clients, client, self.input, queue, headers).await?;
+            AdmittedHttpRequest::admit(&self.backend, &self.clients, client, self.input, queue, headers)
+                .await?;
 
         if let Some(throttled_until) = request.permit.client_throttled_until() {
             if throttled_until > Instant::now() + self.backpressure_timeout {
-                return Err(PipelineError::RateLimited);
+                return Err(SeriesIngestError::RateLimited);
             }
             sleep_until(throttled_until).await;
         }
@@ -168,7 +170,7 @@ impl RequestPipeline {
         &self,
         client: IpAddr,
         body: &mut (impl AsyncRead + Unpin),
-    ) -> Result<(Vec<u8>, BudgetShare), PipelineError> {
+    ) -> Result<(Vec<u8>, ResourceBudgetShare), SeriesIngestError> {
         let mut memory = self.body_memory.empty_share(quota_network(client));
         let mut buffer = Vec::new();
         let deadline = Instant::now() + BODY_TIMEOUT;
@@ -178,7 +180,7 @@ impl RequestPipeline {
             if buffer.capacity() - buffer.len() < READ_CHUNK_BYTES {
                 let capacity = (2 * buffer.len()).min(MAX_BODY_BYTES) + READ_CHUNK_BYTES;
                 if !memory.try_resize(capacity) {
-                    return Err(PipelineError::NoMemory);
+                    return Err(SeriesIngestError::NoMemory);
                 }
                 buffer.reserve_exact(capacity - buffer.len());
             }
@@ -188,10 +190,10 @@ impl RequestPipeline {
                 return Ok((buffer, memory));
             }
             if buffer.len() > MAX_BODY_BYTES {
-                return Err(PipelineError::TooLarge);
+                return Err(SeriesIngestError::TooLarge);
             }
             if Instant::now() > deadline {
-                return Err(PipelineError::BodyTimeout);
+                return Err(SeriesIngestError::BodyTimeout);
             }
         }
     }
@@ -201,31 +203,36 @@ impl RequestPipeline {
         &self,
         client: IpAddr,
         bytes: usize,
-    ) -> Result<BudgetShare, PipelineError> {
+    ) -> Result<ResourceBudgetShare, SeriesIngestError> {
         timeout(self.backpressure_timeout, self.message_memory.wait_for_share(quota_network(client), bytes))
             .await
-            .map_err(|_| PipelineError::NoMemory)
+            .map_err(|_| SeriesIngestError::NoMemory)
     }
 
     /// Waits for free space in the spool, then acquires the routing lock.
-    pub(crate) async fn acquire_routing<'a>(
+    pub(crate) async fn lock_routing_when_not_full<'a>(
         &self,
-        request: &mut PostRequest,
+        request: &mut AdmittedHttpRequest,
         intake: &'a Intake,
-    ) -> Result<RoutingGuard<'a>, PipelineError> {
-        request.wait_for_capacity(self.backpressure_timeout).await?;
-        Ok(intake.lock_routing(&request.queue).await.map_err(PostError::from)?)
+    ) -> Result<RoutingLockGuard<'a>, SeriesIngestError> {
+        request
+            .wait_for_capacity_and_reauthorize(self.backpressure_timeout)
+            .await?;
+        Ok(intake
+            .lock_routing(&request.queue)
+            .await
+            .map_err(HttpInputError::from)?)
     }
 
     /// Commits a request, unless an earlier one had the same `hash`.
-    pub(crate) async fn commit(
+    pub(crate) async fn commit_unless_duplicate(
         &self,
-        request: &mut PostRequest,
-        routing: RoutingGuard<'_>,
+        request: &mut AdmittedHttpRequest,
+        routing: RoutingLockGuard<'_>,
         hash: u64,
-        sealed_request: SealedRequest,
-    ) -> Result<(), PipelineError> {
-        let SealedRequest { chunks, mut stats, _memory } = sealed_request;
+        sealed_request: SealedSeriesRequest,
+    ) -> Result<(), SeriesIngestError> {
+        let SealedSeriesRequest { chunks, mut stats, _memory } = sealed_request;
         let samples = stats.floats + stats.histograms;
 
         // Do not deduplicate metadata-only requests: databases expire metadata unless it is resent periodically.
@@ -247,37 +254,37 @@ impl RequestPipeline {
             .lock()
             .record_commit(hash, pending.clone(), Instant::now());
 
-        pending.expedite_and_wait().await.map_err(PostError::from)?;
+        pending.expedite_and_wait().await.map_err(HttpInputError::from)?;
         Ok(())
     }
 }
 
 /// Validates the series in a request, and splits them into compressed chunks.
-pub(crate) struct RequestSealer<'a> {
-    request: &'a PostRequest,
-    router: RequestRouter<'a>,
+pub(crate) struct SeriesBatchBuilder<'a> {
+    request: &'a AdmittedHttpRequest,
+    router: RemoteWriteSeriesRouter<'a>,
     chunks: Vec<SealedBatch>,
     /// The remaining allowance for uncompressed chunks, in bytes.
     uncompressed_allowance: usize,
-    memory: BudgetShare,
+    memory: ResourceBudgetShare,
     /// The part of `memory` that is left for further chunks.
     spare_bytes: usize,
 }
 
 /// A request that is ready to commit.
-pub(crate) struct SealedRequest {
+pub(crate) struct SealedSeriesRequest {
     chunks: Vec<SealedBatch>,
-    pub(crate) stats: RequestStats,
-    _memory: BudgetShare,
+    pub(crate) stats: RemoteWriteRequestStats,
+    _memory: ResourceBudgetShare,
 }
 
-impl<'a> RequestSealer<'a> {
+impl<'a> SeriesBatchBuilder<'a> {
     /// `memory` includes [`expected_chunk_bytes`] for the chunks, and grows if they need more.
     pub(crate) fn new(
-        request: &'a PostRequest,
-        routing: &'a RoutingGuard<'_>,
+        request: &'a AdmittedHttpRequest,
+        routing: &'a RoutingLockGuard<'_>,
         sender: RemoteWriteSenderInfo,
-        memory: BudgetShare,
+        memory: ResourceBudgetShare,
         message_bytes: usize,
     ) -> Self {
         let router = routing
@@ -293,7 +300,7 @@ impl<'a> RequestSealer<'a> {
         }
     }
 
-    pub(crate) fn add_item(&mut self, item: RemoteWriteItem<'_>) -> Result<(), PipelineError> {
+    pub(crate) fn add_item(&mut self, item: RemoteWriteItem<'_>) -> Result<(), SeriesIngestError> {
         self.router.add_item(item);
         self.seal_completed_chunks()
     }
@@ -304,7 +311,7 @@ impl<'a> RequestSealer<'a> {
         &mut self,
         mut message: RemoteWriteParser<'_>,
         mut on_rejection: impl FnMut(usize),
-    ) -> Result<(), PipelineError> {
+    ) -> Result<(), SeriesIngestError> {
         loop {
             // The copy fast path does not decode names, so use it only once there is an example name.
             if !self.router.stats.example_name.is_empty() {
@@ -327,10 +334,10 @@ impl<'a> RequestSealer<'a> {
         &mut self.router.stats.rejections
     }
 
-    pub(crate) fn finish(mut self) -> Result<SealedRequest, PipelineError> {
-        self.router.complete_chunks();
+    pub(crate) fn finish(mut self) -> Result<SealedSeriesRequest, SeriesIngestError> {
+        self.router.complete_partial_chunks();
         self.seal_completed_chunks()?;
-        Ok(SealedRequest {
+        Ok(SealedSeriesRequest {
             chunks: self.chunks,
             stats: self.router.stats,
             _memory: self.memory,
@@ -338,16 +345,16 @@ impl<'a> RequestSealer<'a> {
     }
 
     /// Compresses the completed chunks, and reserves memory for them.
-    fn seal_completed_chunks(&mut self) -> Result<(), PipelineError> {
-        let PostRequest { intake, sender, .. } = self.request;
+    fn seal_completed_chunks(&mut self) -> Result<(), SeriesIngestError> {
+        let AdmittedHttpRequest { intake, sender, .. } = self.request;
         for routed in self.router.take_completed_chunks() {
             intake.taps().copy_to_all(sender, &routed.chunk.content);
-            let mut batch = intake.seal_chunk(routed, sender.input);
+            let mut batch = intake.seal_remote_write_chunk(routed, sender.input);
             batch.keep_uncompressed_if_fits(&mut self.uncompressed_allowance);
 
             let missing_bytes = batch.body_bytes().saturating_sub(self.spare_bytes);
             if !self.memory.try_resize(self.memory.amount() + missing_bytes) {
-                return Err(PipelineError::NoMemory);
+                return Err(SeriesIngestError::NoMemory);
             }
             self.spare_bytes = self.spare_bytes.saturating_sub(batch.body_bytes());
 
@@ -357,11 +364,11 @@ impl<'a> RequestSealer<'a> {
     }
 }
 
-impl SealedRequest {
+impl SealedSeriesRequest {
     /// Summarizes the rejected samples on one line, because senders log only the first line. Returns an empty string if
     /// there are none.
     pub(crate) fn describe_rejections(&self) -> String {
-        let mut summary = PostSummary::default();
+        let mut summary = HttpIngestSummary::default();
         summary.record_lines(&self.stats.rejections);
         summary
             .describe_rejections()
@@ -377,7 +384,7 @@ pub(crate) fn expected_chunk_bytes(message_bytes: usize) -> usize {
 }
 
 /// See [`RemoteWriteSenderInfo::tenant`].
-pub(crate) fn parse_tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, PipelineError> {
+pub(crate) fn parse_tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, SeriesIngestError> {
     let header_value = |name| {
         headers
             .get(name)
@@ -390,7 +397,7 @@ pub(crate) fn parse_tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, Pipeline
     }
 
     if tenant.iter().any(|value| value.len() > MAX_TENANT_BYTES) {
-        return Err(PipelineError::TenantTooLong);
+        return Err(SeriesIngestError::TenantTooLong);
     }
     Ok(tenant)
 }

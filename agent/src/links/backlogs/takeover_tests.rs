@@ -4,10 +4,10 @@ use std::path::Path;
 
 use forwarder::WallTime;
 use spool::{
-    BatchSelection, ChangeAction, ChangeError, RawBatch, ReadOnlySpool, SealedBatch, Spool, SpoolChange,
-    SpoolConfig,
+    BatchSelection, RawBatch, ReadOnlySpool, SealedBatch, Spool, SpoolChange, SpoolChangeAction,
+    SpoolChangeError, SpoolConfig,
 };
-use topology::plan::{ChangeEffect, plan_changes};
+use topology::plan::{TopologyChangeEffect, plan_changes};
 use topology::{Mesh, Topology};
 
 use crate::links::backlogs::AgentBacklogs;
@@ -22,7 +22,7 @@ const TWO_QUEUES_SWAPPED: &str = "queue: /queue/billing\nqueues: [/queue/graphit
 fn edge_spool_config(dir: &Path, queues: &str, edge: &str) -> SpoolConfig {
     let mesh = parse_mesh(dir, queues, edge);
     let agent = mesh.agent("edge").unwrap();
-    let view = mesh.view_for_node(&agent.name);
+    let view = mesh.context_for_node(&agent.name);
     AgentBacklogs::from_topology(&view, agent).spool_config(&view, agent)
 }
 
@@ -40,7 +40,7 @@ agents:
     Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors}"))
 }
 
-fn change_whole_backlog(link: &str, action: ChangeAction) -> SpoolChange {
+fn change_whole_backlog(link: &str, action: SpoolChangeAction) -> SpoolChange {
     let selection = BatchSelection {
         link: Some(link.to_owned()),
         waiting: true,
@@ -154,7 +154,7 @@ fn a_new_link_takes_over_only_metrics_that_it_would_get() {
         assert_eq!(
             plan_changes(&old, &new)
                 .iter()
-                .all(|change| change.effect != ChangeEffect::Orphan),
+                .all(|change| change.effect != TopologyChangeEffect::Orphan),
             is_inherited
         );
     }
@@ -193,7 +193,7 @@ fn a_shard_takes_over_only_the_backlog_of_a_shard_in_its_place() {
         let [old, new] = [old, new].map(|edge| parse_mesh(Path::new("/spool"), ONE_QUEUE, &edge));
         let orphans = plan_changes(&old, &new)
             .iter()
-            .filter(|change| change.effect == ChangeEffect::Orphan)
+            .filter(|change| change.effect == TopologyChangeEffect::Orphan)
             .count();
         assert_eq!(
             orphans,
@@ -215,9 +215,9 @@ fn only_the_backlog_of_a_shard_can_move_to_a_shard() {
     };
     let mut spool = Spool::open(topology(), WallTime(0)).unwrap();
     let mut move_to_shard =
-        |from| spool.begin_change(change_whole_backlog(from, ChangeAction::MoveTo("g:x:1".to_owned())));
+        |from| spool.begin_change(change_whole_backlog(from, SpoolChangeAction::MoveTo("g:x:1".to_owned())));
 
-    assert!(matches!(move_to_shard("a"), Err(ChangeError::TargetIsSingleShard { .. })));
+    assert!(matches!(move_to_shard("a"), Err(SpoolChangeError::TargetIsSingleShard { .. })));
     assert!(move_to_shard("g:y:1").is_ok());
 }
 
@@ -250,7 +250,7 @@ fn a_new_link_takes_no_backlog_of_a_link_that_was_removed_earlier() {
 
     let mut spool = Spool::open(topology("forward: { to: a }"), WallTime(0)).unwrap();
     let mut discard = spool
-        .begin_change(change_whole_backlog("a", ChangeAction::Discard))
+        .begin_change(change_whole_backlog("a", SpoolChangeAction::Discard))
         .unwrap();
     while spool.apply_change_slice(&mut discard, WallTime(0)).unwrap() {}
     drop(spool);
@@ -265,7 +265,7 @@ fn a_backlog_with_a_link_cannot_move_to_another_queue() {
     let topology = || edge_spool_config(dir.path(), TWO_QUEUES, "forward: { to: a }");
     fill_spool(topology());
     let from = "a:/queue/billing";
-    let action = ChangeAction::MoveTo("a".to_owned());
+    let action = SpoolChangeAction::MoveTo("a".to_owned());
 
     for config in [topology(), ReadOnlySpool::open(dir.path()).unwrap().config().unwrap()] {
         let result = Spool::open(config, WallTime(0))
@@ -361,7 +361,7 @@ fn a_plan_lists_the_orphaned_backlogs() {
         let new_mesh = parse_mesh(dir.path(), new_queues, new_edge);
         let planned_orphans: Vec<_> = plan_changes(&old_mesh, &new_mesh)
             .iter()
-            .filter(|change| change.effect == ChangeEffect::Orphan && change.node == "edge")
+            .filter(|change| change.effect == TopologyChangeEffect::Orphan && change.node == "edge")
             .map(|change| change.description.split('`').nth(1).unwrap().to_owned())
             .collect();
 

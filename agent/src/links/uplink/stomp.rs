@@ -152,7 +152,7 @@ impl Connect for StompUplink {
 mod tests {
     use std::sync::Arc;
 
-    use forwarder::sink::stomp::{DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, LaneWindow};
+    use forwarder::sink::stomp::{DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, StompSendWindow};
     use forwarder::wire::{SenderStatusFeed, WatermarkFeed};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
@@ -185,7 +185,7 @@ mod tests {
             encoding: LinkEncoding::Plain,
             is_agent: false,
             send_headers: Vec::new(),
-            window: LaneWindow::new(forwarder::Lane::Fresh),
+            window: StompSendWindow::new(forwarder::Lane::Fresh),
             window_bytes: DEFAULT_WINDOW_BYTES,
             receipt_timeout: DEFAULT_RECEIPT_TIMEOUT,
             sender_status: SenderStatusFeed::empty(),

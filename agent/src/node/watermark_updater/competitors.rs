@@ -12,9 +12,9 @@ use tokio::time::sleep;
 use topology::model::TlsClientSettings;
 
 use super::WatermarkUpdater;
-use crate::delivery::watermark::{FeedKey, WatermarkPlan, WatermarkSnapshot};
-use crate::survey::fetch::{EndpointFetcher, NodeQueryError};
-use crate::survey::mesh_client::{MeshClient, VantagePoint};
+use crate::delivery::watermark::{InboundFeedKey, WatermarkPlan, WatermarkSnapshot};
+use crate::survey::fetch::{NodeHttpFetcher, NodeQueryError};
+use crate::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
 use crate::survey::{MAX_RESPONSE_BYTES, STATUS_TIMEOUTS};
 
 /// Maximum number of competing consumers that are queried at the same time.
@@ -28,7 +28,7 @@ const DEPARTURE_ENDPOINT: &str = "marks.json?leaving";
 
 /// The settings for querying competing consumers.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PeerQueryConfig {
+pub(crate) struct CompetitorQueryConfig {
     /// See [`topology::model::RosterMember::machine_name`].
     pub(crate) machine: Option<String>,
     pub(crate) tls: TlsClientSettings,
@@ -36,29 +36,29 @@ pub(crate) struct PeerQueryConfig {
 
 impl WatermarkUpdater {
     /// Queries the competing consumers if this node needs their records or watermarks.
-    pub(super) async fn poll_competitors(&self, config: &watch::Receiver<PeerQueryConfig>) {
+    pub(super) async fn sync_competitors_if_needed(&self, config: &watch::Receiver<CompetitorQueryConfig>) {
         if self.watermark_tracker.should_query_competitors(self.clock.now()) {
-            self.query_competitors(config, SNAPSHOT_ENDPOINT).await;
+            self.sync_competitor_snapshots(config, SNAPSHOT_ENDPOINT).await;
         }
     }
 
     /// Queries the competing consumers whenever one of them is shutting down.
     pub(super) async fn handle_competitor_departures(
         &self,
-        config: &watch::Receiver<PeerQueryConfig>,
+        config: &watch::Receiver<CompetitorQueryConfig>,
     ) -> Infallible {
         loop {
-            let query = self.query_competitors(config, SNAPSHOT_ENDPOINT);
+            let query = self.sync_competitor_snapshots(config, SNAPSHOT_ENDPOINT);
             self.watermark_tracker.handle_competitor_departure(query).await;
             sleep(MIN_DEPARTURE_QUERY_INTERVAL).await;
         }
     }
 
     /// Has the competing consumers fetch this node's records before it shuts down.
-    pub(super) async fn hand_over_records(&self, config: &watch::Receiver<PeerQueryConfig>) {
+    pub(super) async fn hand_over_records(&self, config: &watch::Receiver<CompetitorQueryConfig>) {
         let are_records_needed = self.load_records_for_handover().await;
         if are_records_needed {
-            self.query_competitors(config, DEPARTURE_ENDPOINT).await;
+            self.sync_competitor_snapshots(config, DEPARTURE_ENDPOINT).await;
         }
     }
 
@@ -79,7 +79,7 @@ impl WatermarkUpdater {
                 .await
                 .unwrap_or_default();
 
-            let key = FeedKey::new(&feed.sender, &feed.backlog);
+            let key = InboundFeedKey::new(&feed.sender, &feed.backlog);
             if let Some(lookup) = self.watermark_tracker.unreconciled_messages(&key, &runs) {
                 // After a spool error, hand over the records that are already in memory.
                 self.load_processed_seqs(lookup).await.ok();
@@ -89,14 +89,18 @@ impl WatermarkUpdater {
     }
 
     /// Merges the snapshot that each competing consumer serves at `endpoint`, and records which ones are unreachable.
-    async fn query_competitors(&self, config: &watch::Receiver<PeerQueryConfig>, endpoint: &str) {
-        let PeerQueryConfig { machine, tls } = config.borrow().clone();
+    async fn sync_competitor_snapshots(
+        &self,
+        config: &watch::Receiver<CompetitorQueryConfig>,
+        endpoint: &str,
+    ) {
+        let CompetitorQueryConfig { machine, tls } = config.borrow().clone();
         let WatermarkPlan { mesh, competitors, .. } = &*self.watermark_tracker.plan();
 
-        let location = VantagePoint::Node { machine, has_certificate: tls.identity.is_some() };
-        let fetcher = EndpointFetcher::new(STATUS_TIMEOUTS, LazyTlsCredentials::new(tls))
+        let location = SurveyVantagePoint::Node { machine, has_certificate: tls.identity.is_some() };
+        let fetcher = NodeHttpFetcher::new(STATUS_TIMEOUTS, LazyTlsCredentials::new(tls))
             .with_large_response_limits(1, MAX_RESPONSE_BYTES);
-        let client = MeshClient::new(mesh, location, fetcher)
+        let client = MeshStatusClient::new(mesh, location, fetcher)
             .with_fd_budget(usize::MAX, competitors)
             .with_max_concurrency(MAX_CONCURRENT_QUERIES);
 
@@ -113,6 +117,6 @@ impl WatermarkUpdater {
         );
         queries.await;
 
-        self.watermark_tracker.set_query_errors(query_errors);
+        self.watermark_tracker.set_competitor_query_errors(query_errors);
     }
 }

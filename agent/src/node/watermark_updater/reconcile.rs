@@ -4,24 +4,27 @@
 use spool::SpoolReadError;
 
 use super::WatermarkUpdater;
-use crate::delivery::watermark::{OverdueMessages, OverdueOutcome, RecordLookup};
+use crate::delivery::watermark::{OverdueMessages, OverdueOutcome, ProcessedMessageQuery};
 
 impl WatermarkUpdater {
     /// Looks up the missing messages of a feed in the spool, and gives up on those that are overdue.
-    pub(super) async fn reconcile_feed(&self, lookup: RecordLookup) {
+    pub(super) async fn reconcile_feed(&self, lookup: ProcessedMessageQuery) {
         let feed = lookup.feed.clone();
 
         // Without this node's own records, messages that it has processed would look overdue.
         if self.load_processed_seqs(lookup).await.is_err() {
             return;
         }
-        let Some(overdue) = self.watermark_tracker.detect_overdue(&feed, self.clock.now()) else {
+        let Some(overdue) = self
+            .watermark_tracker
+            .give_up_on_overdue_messages(&feed, self.clock.now())
+        else {
             return;
         };
 
         // I30: the watermark may pass lost messages only once they are listed.
         if overdue.outcome == OverdueOutcome::Lost {
-            let is_recorded = self.record_broker_loss(&feed.sender, &overdue).await;
+            let is_recorded = self.try_record_broker_loss(&feed.sender, &overdue).await;
             if !is_recorded {
                 return;
             }
@@ -42,8 +45,11 @@ impl WatermarkUpdater {
     }
 
     /// Reports to the tracker which messages of the `lookup` this node has processed.
-    pub(super) async fn load_processed_seqs(&self, lookup: RecordLookup) -> Result<(), SpoolReadError> {
-        let RecordLookup { feed, send_seqs, max_ranges } = lookup;
+    pub(super) async fn load_processed_seqs(
+        &self,
+        lookup: ProcessedMessageQuery,
+    ) -> Result<(), SpoolReadError> {
+        let ProcessedMessageQuery { feed, send_seqs, max_ranges } = lookup;
         let sender = feed.sender.clone();
         let processed_seqs = self
             .read_spool(move |spool| spool.processed_send_seqs(&sender, &send_seqs, max_ranges))
@@ -55,7 +61,7 @@ impl WatermarkUpdater {
     }
 
     /// Records `overdue` messages from `sender` as lost. Returns false if this must be retried.
-    async fn record_broker_loss(&self, sender: &str, overdue: &OverdueMessages) -> bool {
+    async fn try_record_broker_loss(&self, sender: &str, overdue: &OverdueMessages) -> bool {
         let now = self.clock.now();
         let result = self
             .spool

@@ -16,7 +16,7 @@ use topology::model::Mesh;
 
 use super::broker::{BrokerBehaviour, SimulatedBroker, SimulatedBrokerConnector};
 use super::node::{SimulatedHost, SimulatedNode};
-use crate::delivery::replay::state::{DatabaseRestart, ReplayState, RestartState};
+use crate::delivery::replay::state::{DatabaseRestart, RestartAndReplayHistory, RestartRecoveryState};
 use crate::delivery::watermark::{UnverifiedRange, WatermarkSnapshot, WatermarkTracker};
 use crate::simulation::graphite::{GraphiteReadLedger, incompressible_sample, site_sample};
 use crate::simulation::mesh::START_TIME_MS;
@@ -112,7 +112,7 @@ impl SimulatedDeployment {
                     LARGE_SPOOL_BYTES
                 },
                 watermark_snapshot: WatermarkSnapshot::default(),
-                replay_state: ReplayState::default(),
+                replay_state: RestartAndReplayHistory::default(),
             };
             hosts.insert(name, host);
         }
@@ -200,7 +200,7 @@ impl SimulatedDeployment {
         let host = self.hosts.get_mut(name).unwrap();
         std::fs::remove_dir_all(&host.dir).ok();
         host.watermark_snapshot = WatermarkSnapshot::default();
-        host.replay_state = ReplayState::default();
+        host.replay_state = RestartAndReplayHistory::default();
     }
 
     pub(super) async fn reload_node(&mut self, name: &str) {
@@ -367,9 +367,9 @@ impl SimulatedDeployment {
                         competitor.delivery.watermarks.snapshot_for_competitors(),
                         self.now(),
                     );
-                    tracker.set_query_errors(Default::default());
+                    tracker.set_competitor_query_errors(Default::default());
                 }
-                _ => tracker.set_query_errors([(competitor_name, "no route".to_owned())].into()),
+                _ => tracker.set_competitor_query_errors([(competitor_name, "no route".to_owned())].into()),
             }
         }
     }
@@ -468,7 +468,7 @@ impl SimulatedDeployment {
 
         self.restarts()
             .iter()
-            .all(|restart| restart.state == RestartState::Replayed)
+            .all(|restart| restart.state == RestartRecoveryState::Replayed)
     }
 
     pub(super) fn duplicates(&self) -> usize {

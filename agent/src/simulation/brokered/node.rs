@@ -12,10 +12,10 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Mesh, reply_queue_name};
 
 use super::broker::SimulatedBrokerConnector;
-use crate::delivery::DeliveryState;
+use crate::delivery::EndToEndTrackers;
 use crate::delivery::acks::receiver::AckReceiver;
-use crate::delivery::acks::source::AckedLink;
-use crate::delivery::replay::state::ReplayState;
+use crate::delivery::acks::source::EndToEndAckLink;
+use crate::delivery::replay::state::RestartAndReplayHistory;
 use crate::delivery::watermark::WatermarkSnapshot;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::LineRouter;
@@ -38,13 +38,13 @@ pub(super) struct SimulatedHost {
     pub(super) spool_bytes: u64,
     /// The content of its watermark file.
     pub(super) watermark_snapshot: WatermarkSnapshot,
-    pub(super) replay_state: ReplayState,
+    pub(super) replay_state: RestartAndReplayHistory,
 }
 
 pub(super) struct SimulatedNode {
     host: SimulatedHost,
     pub(super) spool: SpoolHandle,
-    pub(super) delivery: DeliveryState,
+    pub(super) delivery: EndToEndTrackers,
     pub(super) updater: WatermarkUpdater,
     pub(super) is_draining: bool,
     intake: Intake,
@@ -77,7 +77,7 @@ impl SimulatedNode {
         let spool = Spool::open_with_epoch(node_setup(mesh, &host).spool, clock.now(), epoch).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
 
-        let delivery = DeliveryState::default();
+        let delivery = EndToEndTrackers::default();
         let mut background = JoinSet::new();
         background.spawn_local(async { thread.run_as_task().await.unwrap() });
         background.spawn_local(delivery.replays.clone().run(spool.clone(), clock.clone()));
@@ -102,7 +102,7 @@ impl SimulatedNode {
 
     fn start_jobs(&mut self, mesh: &Mesh) {
         let name = &self.host.connector.node;
-        let acked_brokers = mesh.view_for_node(name).end_to_end_backlogs;
+        let acked_brokers = mesh.context_for_node(name).end_to_end_backlogs;
         let setup = node_setup(mesh, &self.host);
         self.delivery.watermarks.reconfigure(setup.watermark_plan);
         self.delivery.replays.reconfigure(setup.replay_plan);
@@ -115,7 +115,7 @@ impl SimulatedNode {
             return;
         }
 
-        let acked_link = acked_brokers.into_keys().next().map(|broker| AckedLink {
+        let acked_link = acked_brokers.into_keys().next().map(|broker| EndToEndAckLink {
             acks: self.delivery.acks.clone(),
             name: broker.clone(),
             broker,
@@ -146,7 +146,7 @@ impl SimulatedNode {
             .spawn_local(run_consumer(task, connector, graphite, watch, self.stop.clone()));
     }
 
-    fn start_reply_receiver(&mut self, mesh: &Mesh, link: &AckedLink) {
+    fn start_reply_receiver(&mut self, mesh: &Mesh, link: &EndToEndAckLink) {
         let connector = self.host.connector.clone();
         let receiver = AckReceiver {
             replays: self.delivery.replays.clone(),
@@ -164,7 +164,7 @@ impl SimulatedNode {
             .spawn_local(async move { receiver.run(connector, stop).await });
     }
 
-    fn start_sender(&mut self, mesh: &Mesh, acked_link: Option<AckedLink>, watch: LinkWatch) {
+    fn start_sender(&mut self, mesh: &Mesh, acked_link: Option<EndToEndAckLink>, watch: LinkWatch) {
         let connector = self.host.connector.clone();
         let link = mesh.agent(&connector.node).unwrap().forward[0].clone();
         let sender = BacklogSender {
@@ -199,7 +199,7 @@ impl SimulatedNode {
     pub(super) async fn stop_jobs(&mut self) {
         std::mem::take(&mut self.stop).cancel();
         std::mem::take(&mut self.jobs).join_all().await;
-        self.spool.flush().await.unwrap();
+        self.spool.commit_and_wait_for_leasing().await.unwrap();
     }
 
     pub(super) async fn reload(&mut self, mesh: &Mesh) {

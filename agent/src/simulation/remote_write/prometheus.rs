@@ -130,7 +130,7 @@ pub(super) fn encode_series<'a>(
         .extend(labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
 
     put_message_field(SERIES_FIELD, out, |out| {
-        series.write_key(out);
+        series.append_encoded_labels(out);
         for (time_ms, value_bits) in samples {
             put_message_field(SAMPLE_FIELD, out, |out| {
                 put_fixed64_field(VALUE_FIELD, *value_bits, out);

@@ -23,7 +23,7 @@ const BURST_FACTOR: f64 = 2.5;
 
 /// Estimates the growth rate of a spool from samples of its size.
 #[derive(Debug, Clone, Default)]
-pub(super) struct GrowthEstimator {
+pub(super) struct SpoolGrowthEstimator {
     /// Oldest first. No two samples have the same time.
     samples: VecDeque<SpoolSizeSample>,
 }
@@ -37,9 +37,9 @@ pub(super) struct SpoolSizeSample {
     pub(super) undelivered_lines: i64,
 }
 
-impl GrowthEstimator {
+impl SpoolGrowthEstimator {
     /// Adds the `latest` sample, and drops the samples that are outside the regression window.
-    pub(super) fn record(&mut self, latest: SpoolSizeSample, backlog_age: Duration) {
+    pub(super) fn record_sample(&mut self, latest: SpoolSizeSample, backlog_age: Duration) {
         // The spool did not grow before the backlog began, so samples from long before that would flatten the slope.
         let window_length = backlog_age
             .saturating_add(MIN_REGRESSION_WINDOW)
@@ -55,7 +55,7 @@ impl GrowthEstimator {
     /// A replay returns held metrics to the backlog all at once, which says nothing about future growth. All samples
     /// are therefore raised by the jump, which preserves their slope: if sizes of 10, 11 and 12 MB are followed by
     /// 50 MB, they become 48, 49 and 50 MB.
-    pub(super) fn ignore_step_to(&mut self, next: SpoolSizeSample) {
+    pub(super) fn exclude_jump_from_growth(&mut self, next: SpoolSizeSample) {
         let Some(&last) = self.samples.back() else { return };
         let jump_bytes = next.bytes.saturating_sub(last.bytes);
         let jump_lines = next.undelivered_lines - last.undelivered_lines;
@@ -80,13 +80,13 @@ impl GrowthEstimator {
             return 0.0;
         }
 
-        let long_term_rate = self.slope(0);
-        let recent_rate = self.slope(first_recent);
+        let long_term_rate = self.regression_slope_from(0);
+        let recent_rate = self.regression_slope_from(first_recent);
         long_term_rate.max(recent_rate / BURST_FACTOR)
     }
 
     /// The least-squares slope of the samples from `first_index` on, in bytes per second. Zero for a single sample.
-    fn slope(&self, first_index: usize) -> f64 {
+    fn regression_slope_from(&self, first_index: usize) -> f64 {
         let start = self.samples[first_index];
         let points = self.samples.range(first_index..).map(|sample| {
             let seconds = sample.sampled_at.since(start.sampled_at).as_secs_f64();
@@ -111,13 +111,18 @@ impl GrowthEstimator {
 mod tests {
     use super::*;
 
-    fn record_and_estimate_rate(growth: &mut GrowthEstimator, second: u64, bytes: u64, lines: u64) -> f64 {
+    fn record_and_estimate_rate(
+        growth: &mut SpoolGrowthEstimator,
+        second: u64,
+        bytes: u64,
+        lines: u64,
+    ) -> f64 {
         let size = SpoolSizeSample {
             sampled_at: SteadyTime(second.cast_signed() * 1000),
             bytes,
             undelivered_lines: lines.cast_signed(),
         };
-        growth.record(size, Duration::from_secs(second));
+        growth.record_sample(size, Duration::from_secs(second));
         growth.bytes_per_second()
     }
 
@@ -126,7 +131,7 @@ mod tests {
     #[ignore = "slow; tests/run includes it"]
     fn bursts_do_not_make_the_rate_swing() {
         for interval in [60, 120, 300] {
-            let mut growth = GrowthEstimator::default();
+            let mut growth = SpoolGrowthEstimator::default();
             for second in 0..3000 {
                 let lines = 60_000 * (second / interval + 1);
                 let uncompacted = if second % interval < 12 { 8 * 60_000 } else { 0 };
@@ -144,7 +149,7 @@ mod tests {
     #[test]
     fn a_surge_and_a_drain_show_within_minutes() {
         let rate_at_end = |later_size: fn(u64) -> u64| {
-            let mut growth = GrowthEstimator::default();
+            let mut growth = SpoolGrowthEstimator::default();
             for second in 0..1800 {
                 record_and_estimate_rate(&mut growth, second, second, second);
             }

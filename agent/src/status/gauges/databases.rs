@@ -1,12 +1,12 @@
 //! Gauges for what has reached the databases: watermarks, unverified ranges and carbon's drop counters.
 
-use super::{ScrapeSnapshot, unix_seconds};
-use crate::delivery::replay::state::RestartState;
-use crate::delivery::watermark::SiteState;
+use super::{NodeMetricsSnapshot, unix_seconds};
+use crate::delivery::replay::state::RestartRecoveryState;
+use crate::delivery::watermark::SiteWatermarkStatus;
 use crate::metrics::{MetricRegistry, MetricsError};
-use crate::status::carbon::CarbonCounters;
+use crate::status::carbon::CarbonDropStatus;
 
-impl ScrapeSnapshot<'_> {
+impl NodeMetricsSnapshot<'_> {
     pub(super) fn register_watermark_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
         let labels = ["mesh", "origin", "database"];
 
@@ -56,7 +56,7 @@ impl ScrapeSnapshot<'_> {
 
             let eta_seconds = match site.eta_seconds {
                 Some(seconds) => seconds as f64,
-                None if site.state == SiteState::Current => 0.0,
+                None if site.state == SiteWatermarkStatus::Current => 0.0,
                 None => f64::INFINITY,
             };
             etas.with_label_values(&values).set(eta_seconds);
@@ -81,7 +81,7 @@ impl ScrapeSnapshot<'_> {
                 .set(unix_seconds(range.detected_ms));
         }
         for restart in self.database_restarts.iter().rev() {
-            if restart.state == RestartState::Unverified && restart.expects_replay {
+            if restart.state == RestartRecoveryState::Unverified && restart.expects_replay {
                 let values = [self.mesh_name, self.node_name, "database_restart"];
                 let detected_at = restart.ended_ms.unwrap_or(restart.last_ms);
                 detection_times
@@ -112,7 +112,7 @@ impl ScrapeSnapshot<'_> {
         let counters_missing =
             registry.register_gauge_vec("packetboat_carbon_counters_missing", help, &["mesh", "address"])?;
 
-        for CarbonCounters { address, drops, error, .. } in &self.carbon {
+        for CarbonDropStatus { address, drops, error, .. } in &self.carbon {
             counters_missing
                 .with_label_values(&[self.mesh_name, address])
                 .set(error.is_some().into());

@@ -2,10 +2,10 @@
 
 use line::InputKind;
 
-use super::ScrapeSnapshot;
+use super::NodeMetricsSnapshot;
 use crate::metrics::{MetricRegistry, MetricsError};
 
-impl ScrapeSnapshot<'_> {
+impl NodeMetricsSnapshot<'_> {
     pub(super) fn register_ingest_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
         let connections = InputKind::ALL
             .into_iter()

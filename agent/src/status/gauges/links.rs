@@ -3,69 +3,69 @@
 use forwarder::{LinkState, LinkStatus};
 use spool::LinkReport;
 
-use super::{LabeledGauge, ScrapeSnapshot};
+use super::{LabeledGaugeSpec, NodeMetricsSnapshot};
 use crate::metrics::{MetricRegistry, MetricsError};
 
 /// Each has the label `to`.
-const BACKLOG_GAUGES: [LabeledGauge<LinkReport>; 12] = [
-    LabeledGauge {
+const BACKLOG_GAUGES: [LabeledGaugeSpec<LinkReport>; 12] = [
+    LabeledGaugeSpec {
         name: "packetboat_backlog_metrics",
         help: "Metrics waiting for the next hop's receipt.",
         value: |link, _| link.backlog.lines as f64,
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_backlog_batches",
         help: "Batches waiting for the next hop's receipt.",
         value: |link, _| link.backlog.batches as f64,
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_backlog_bytes",
         help: "Stored bytes waiting for the next hop's receipt.",
         value: |link, _| link.backlog.bytes as f64,
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_backlog_oldest_age_seconds",
         help: "Time since the oldest unconfirmed metric was accepted; 0 without a backlog.",
         value: |link, snapshot| snapshot.age_seconds(link.oldest_ms),
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_fresh_oldest_age_seconds",
         help: "Time since the oldest unconfirmed metric in the fresh lane was accepted; after a minute \
                there it counts as backlog.",
         value: |link, snapshot| snapshot.age_seconds(link.fresh_oldest_ms),
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_set_aside_metrics",
         help: "Metrics that the next hop rejected and that remain in the spool.",
         value: |link, _| link.set_aside.lines as f64,
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_held_metrics",
         help: "Confirmed metrics retained for replay by the link's `hold` setting.",
         value: |link, _| link.held.lines as f64,
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_unacknowledged_metrics",
         help: "Metrics that a broker has confirmed and that are waiting for an end-to-end \
                acknowledgement.",
         value: |link, _| link.unacknowledged.lines as f64,
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_unacknowledged_oldest_age_seconds",
         help: "Time since the broker confirmed the oldest unacknowledged metric; 0 if there is none.",
         value: |link, snapshot| snapshot.age_seconds(link.unacknowledged_since_ms),
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_orphaned_metrics",
         help: "Metrics queued for a link that is no longer in the topology.",
         value: |link, _| link.orphaned_lines() as f64,
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_resting_batches",
         help: "Batches in retry backoff because the next hop closed the connection on receiving them.",
         value: |link, _| link.batches_in_backoff as f64,
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_drain_seconds",
         help: "Time to drain the backlog at the current rate; +Inf if it is not shrinking.",
         value: |link, snapshot| snapshot.forecast.drain_seconds(&link.name),
@@ -73,39 +73,39 @@ const BACKLOG_GAUGES: [LabeledGauge<LinkReport>; 12] = [
 ];
 
 /// Each has the label `to`.
-const LINK_GAUGES: [LabeledGauge<LinkStatus>; 5] = [
-    LabeledGauge {
+const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 5] = [
+    LabeledGaugeSpec {
         name: "packetboat_link_stalled",
         help: "Whether the next hop receives batches but has confirmed none for 30 s, or the backlog grows \
                with each session; stays 1 until throughput matches the ingest rate.",
         value: |link, _| f64::from(link.state == LinkState::Stalled),
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_link_slow",
         help: "Whether the link is limited by a next hop that accepts fewer than 50,000 metrics per \
                second.",
         value: |link, _| f64::from(link.slow_rate.is_some()),
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_link_paused",
         help: "Whether an operator has paused the link.",
         value: |link, _| f64::from(link.state == LinkState::Paused),
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_in_flight_batches",
         help: "Batches sent but not yet confirmed.",
         value: |link, _| link.in_flight_batches as f64,
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_oldest_in_flight_seconds",
         help: "Time since the oldest in-flight batch was sent; 0 if none is in flight.",
         value: |link, _| link.oldest_in_flight.map_or(0.0, |age| age.as_secs_f64()),
     },
 ];
 
-impl ScrapeSnapshot<'_> {
+impl NodeMetricsSnapshot<'_> {
     pub(super) fn register_link_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
-        for LabeledGauge { name, help, value } in BACKLOG_GAUGES {
+        for LabeledGaugeSpec { name, help, value } in BACKLOG_GAUGES {
             let series = self
                 .spool
                 .links
@@ -114,7 +114,7 @@ impl ScrapeSnapshot<'_> {
             registry.export_labeled_gauge(name, help, "to", series)?;
         }
 
-        for LabeledGauge { name, help, value } in LINK_GAUGES {
+        for LabeledGaugeSpec { name, help, value } in LINK_GAUGES {
             let series = self
                 .links
                 .iter()

@@ -1,42 +1,42 @@
 //! Gauges for the node as a whole: its identity, topology and spool.
 
-use super::{ScrapeSnapshot, unix_seconds};
+use super::{NodeMetricsSnapshot, unix_seconds};
 use crate::metrics::{MetricRegistry, MetricsError};
 
 /// A gauge without labels.
-struct NodeGauge {
+struct NodeGaugeSpec {
     name: &'static str,
     help: &'static str,
-    value: fn(&ScrapeSnapshot<'_>) -> f64,
+    value: fn(&NodeMetricsSnapshot<'_>) -> f64,
 }
 
-const NODE_GAUGES: [NodeGauge; 10] = [
-    NodeGauge {
+const NODE_GAUGES: [NodeGaugeSpec; 10] = [
+    NodeGaugeSpec {
         name: "packetboat_known_series_full",
         help: "1 if the agent cannot track any more series.",
         value: |snapshot| snapshot.cardinality.is_full.into(),
     },
-    NodeGauge {
+    NodeGaugeSpec {
         name: "packetboat_known_series",
         help: "Distinct series that producers sent to this agent in the last 35 days.",
         value: |snapshot| snapshot.cardinality.known as f64,
     },
-    NodeGauge {
+    NodeGaugeSpec {
         name: "packetboat_spool_disk_bytes",
         help: "Size of the spool's database file.",
         value: |snapshot| snapshot.spool.file_bytes as f64,
     },
-    NodeGauge {
+    NodeGaugeSpec {
         name: "packetboat_spool_wal_bytes",
         help: "Size of the spool's write-ahead log.",
         value: |snapshot| snapshot.spool.wal_bytes as f64,
     },
-    NodeGauge {
+    NodeGaugeSpec {
         name: "packetboat_spool_limit_bytes",
         help: "Size limit of the spool: used pages plus write-ahead log.",
         value: |snapshot| snapshot.spool.limit_bytes as f64,
     },
-    NodeGauge {
+    NodeGaugeSpec {
         name: "packetboat_spool_full_seconds",
         help: "Time until the spool is full at the current rate; +Inf if it is not filling.",
         // A spool without links contains only dead letters, and new ones evict old ones.
@@ -48,32 +48,32 @@ const NODE_GAUGES: [NodeGauge; 10] = [
             }
         },
     },
-    NodeGauge {
+    NodeGaugeSpec {
         name: "packetboat_locked_out_users",
         help: "Users that cannot log in because their passcode_hash_file is unusable.",
         value: |snapshot| snapshot.locked_out_users as f64,
     },
-    NodeGauge {
+    NodeGaugeSpec {
         name: "packetboat_draining",
         help: "Whether the agent is draining and not accepting new metrics.",
         value: |snapshot| f64::from(snapshot.is_draining),
     },
-    NodeGauge {
+    NodeGaugeSpec {
         name: "packetboat_topology_stale",
         help: "1 if the topology file is not fully applied: it has errors, or needs a reload or a \
                restart.",
         value: |snapshot| f64::from(snapshot.is_topology_stale),
     },
-    NodeGauge {
+    NodeGaugeSpec {
         name: "packetboat_clock_timestamp_seconds",
         help: "Current system time on this host.",
         value: |snapshot| unix_seconds(snapshot.now),
     },
 ];
 
-impl ScrapeSnapshot<'_> {
+impl NodeMetricsSnapshot<'_> {
     pub(super) fn register_node_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
-        for NodeGauge { name, help, value } in NODE_GAUGES {
+        for NodeGaugeSpec { name, help, value } in NODE_GAUGES {
             registry.export_gauge(name, help, value(self))?;
         }
 

@@ -1,13 +1,13 @@
 //! Gauges for the nodes that send to this node, mostly from their own reports.
 
-use super::{LabeledGauge, ScrapeSnapshot, unix_seconds};
+use super::{LabeledGaugeSpec, NodeMetricsSnapshot, unix_seconds};
 use crate::metrics::{MetricRegistry, MetricsError};
 use crate::peers::{PEER_SILENCE_TIMEOUT, PeerView};
-use crate::status::health::{HealthReport, ReportedProblem};
+use crate::status::health::{HealthReport, HealthReportProblem};
 
 /// Each has the label `node`.
-const PEER_GAUGES: [LabeledGauge<PeerView, Option<f64>>; 3] = [
-    LabeledGauge {
+const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 3] = [
+    LabeledGaugeSpec {
         name: "packetboat_node_last_seen_timestamp_seconds",
         help: "When the peer last sent metrics to this node; this node's start time if it has sent none.",
         value: |peer, _| {
@@ -18,12 +18,12 @@ const PEER_GAUGES: [LabeledGauge<PeerView, Option<f64>>; 3] = [
             }
         },
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_node_backlog_metrics",
         help: "Metrics in the peer's backlog; absent once the peer has been silent for three minutes.",
         value: |peer, snapshot| snapshot.peer_backlog(peer).map(|lines| lines as f64),
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_node_backlog_oldest_age_seconds",
         help: "Time since the oldest metric in the peer's backlog was accepted; 0 without a backlog.",
         value: |peer, snapshot| {
@@ -38,27 +38,27 @@ const PEER_GAUGES: [LabeledGauge<PeerView, Option<f64>>; 3] = [
 ];
 
 /// Each has the label `node`.
-const PEER_HEALTH_GAUGES: [LabeledGauge<HealthReport, Option<f64>>; 3] = [
-    LabeledGauge {
+const PEER_HEALTH_GAUGES: [LabeledGaugeSpec<HealthReport, Option<f64>>; 3] = [
+    LabeledGaugeSpec {
         name: "packetboat_node_spool_full_seconds",
         help: "Time until the peer's spool is full; +Inf if it is not filling.",
         value: |peer, _| Some(peer.full_seconds.map_or(f64::INFINITY, |seconds| seconds as f64)),
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_node_disk_room_bytes",
         help: "Free disk space available to the peer's spool.",
         value: |peer, _| peer.disk_available_bytes.map(|bytes| bytes as f64),
     },
-    LabeledGauge {
+    LabeledGaugeSpec {
         name: "packetboat_node_certificate_expiry_seconds",
         help: "Time until the peer's earliest certificate expiry.",
         value: |peer, _| peer.certificate_expiry_seconds.map(|seconds| seconds as f64),
     },
 ];
 
-impl ScrapeSnapshot<'_> {
+impl NodeMetricsSnapshot<'_> {
     pub(super) fn register_peer_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
-        for LabeledGauge { name, help, value } in PEER_GAUGES {
+        for LabeledGaugeSpec { name, help, value } in PEER_GAUGES {
             let series = self
                 .peers
                 .iter()
@@ -89,7 +89,7 @@ impl ScrapeSnapshot<'_> {
     }
 
     pub(super) fn register_peer_health_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
-        for LabeledGauge { name, help, value } in PEER_HEALTH_GAUGES {
+        for LabeledGaugeSpec { name, help, value } in PEER_HEALTH_GAUGES {
             let series = self
                 .peer_health
                 .iter()
@@ -113,7 +113,7 @@ impl ScrapeSnapshot<'_> {
                 .with_label_values(&[report.name.as_str(), &report.version, topology])
                 .set(1.0);
 
-            for ReportedProblem { problem, .. } in &report.problems {
+            for HealthReportProblem { problem, .. } in &report.problems {
                 let severity = problem.severity.to_string();
                 let subject = problem.subject.to_string();
                 problems

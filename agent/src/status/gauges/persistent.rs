@@ -1,19 +1,19 @@
 //! Metrics that are updated at scrape time, but belong to the node's permanent registry.
 
-use super::ScrapeSnapshot;
+use super::NodeMetricsSnapshot;
 use crate::metrics::{Gauge, IntCounter, IntCounterVec, MetricRegistry, MetricsError};
 
 /// Metrics that persist between scrapes. A counter must not decrease, even when a late receipt lowers the spool's count
 /// or a corrupt file is replaced. A gauge keeps its last value while the OS does not report one.
 #[derive(Debug)]
-pub(in crate::status) struct PersistentMetrics {
+pub(in crate::status) struct MetricsKeptAcrossScrapes {
     dropped_metrics: IntCounterVec,
     dead_letters_trimmed: IntCounter,
     rejected_logins: IntCounter,
     disk_available_bytes: Gauge,
 }
 
-impl PersistentMetrics {
+impl MetricsKeptAcrossScrapes {
     pub(in crate::status) fn new(registry: &MetricRegistry) -> Result<Self, MetricsError> {
         Ok(Self {
             dropped_metrics: registry.register_counter_vec(
@@ -34,7 +34,7 @@ impl PersistentMetrics {
         })
     }
 
-    pub(in crate::status) fn update(&self, snapshot: &ScrapeSnapshot<'_>) {
+    pub(in crate::status) fn update(&self, snapshot: &NodeMetricsSnapshot<'_>) {
         let spool = snapshot.spool;
 
         // Metrics that were lost before being accepted belong to no link.
@@ -47,7 +47,7 @@ impl PersistentMetrics {
         }
 
         raise_counter_to(&self.dead_letters_trimmed, spool.evicted_dead_letters);
-        raise_counter_to(&self.rejected_logins, snapshot.clients.rejected_logins());
+        raise_counter_to(&self.rejected_logins, snapshot.clients.rejected_login_count());
 
         if let Some(bytes) = spool.disk_available_bytes {
             self.disk_available_bytes.set(bytes as f64);

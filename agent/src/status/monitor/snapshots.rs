@@ -10,12 +10,12 @@ use super::{MonitoredComponents, NodeMonitor, StatusResponseError};
 use crate::clients::client_errors::ClientErrorKind;
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::delivery::watermark::WatermarkView;
-use crate::status::gauges::ScrapeSnapshot;
+use crate::status::gauges::NodeMetricsSnapshot;
 use crate::status::health::HealthReport;
-use crate::status::inputs::InputView;
+use crate::status::inputs::InputActivityView;
 use crate::status::next_hop::NextHopCertificate;
 use crate::status::{
-    ForecastView, NodeStatus, OutageView, REVISION, StaleTopology, catch_up, health, problems,
+    IncompleteTopologyReload, NodeStatus, OutageView, REVISION, SpoolForecastView, catch_up, health, problems,
 };
 
 /// Rejected producers may take this long to reconnect.
@@ -26,7 +26,7 @@ impl NodeMonitor {
     pub(crate) async fn render_metrics(&self) -> Result<Bytes, StatusResponseError> {
         let mut report = self.0.spool.report().await?;
         let forecast = self.lock_state().forecast.clone();
-        let now = self.adjust_for_clock_steps(&mut report);
+        let now = self.read_clock_and_adjust_report(&mut report);
         let MonitoredComponents { node, links, users, .. } = &*self.components();
 
         let mut peers = self.0.peers.views(now);
@@ -49,7 +49,7 @@ impl NodeMonitor {
             }
         }
 
-        let snapshot = ScrapeSnapshot {
+        let snapshot = NodeMetricsSnapshot {
             now: now.wall,
             mesh_name: &node.mesh,
             node_name: &node.name,
@@ -74,13 +74,13 @@ impl NodeMonitor {
             peers,
             peer_health: self.peer_health_reports(now),
             topology_fingerprint: topology.map(|topology| topology.fingerprint),
-            clocks: self.0.peers.clocks().views(now),
+            clocks: self.0.peers.clocks().prune_and_list_clocks(now),
             clients: &self.0.clients,
             inputs_with_expected_silence: self.inputs_with_expected_silence(),
             anomalous_producers: self.anomalous_producers(now),
             cardinality: self.0.intake.cardinality().view(),
-            rules: self.0.intake.rules().views(),
-            locked_out_users: users.locked_out_users().len(),
+            rules: self.0.intake.rules().match_counts(),
+            locked_out_users: users.users_with_unusable_hash_file().len(),
             is_draining: self.is_draining(),
             is_topology_stale,
         };
@@ -113,9 +113,9 @@ impl NodeMonitor {
                 .set_evicted_metrics(unverified_ranges, Vec::new());
         }
 
-        let now = self.adjust_for_clock_steps(&mut spool);
+        let now = self.read_clock_and_adjust_report(&mut spool);
         let node = self.components().node.clone();
-        let forecast = ForecastView::new(&self.lock_state().forecast, &spool, now);
+        let forecast = SpoolForecastView::new(&self.lock_state().forecast, &spool, now);
         let links = self
             .link_views(now.wall)
             .into_iter()
@@ -157,14 +157,14 @@ impl NodeMonitor {
             peer_health: self.peer_health_reports(now),
             topology,
             inputs: self.input_views(now),
-            clocks: self.0.peers.clocks().views(now),
+            clocks: self.0.peers.clocks().prune_and_list_clocks(now),
             producers: self.0.intake.producers().top_producers(now.steady()),
             anomalous_producers: self.anomalous_producers(now),
             series: self.0.intake.cardinality().view(),
             rules: self.0.intake.rules().most_matched_rules(),
             draining_since_ms: self.components().draining_since_ms,
             stale_topology,
-            locked_out_users: self.components().users.locked_out_users(),
+            locked_out_users: self.components().users.users_with_unusable_hash_file(),
             certificates: self.0.intake.metrics().certificates(),
             next_hop_certificates: NextHopCertificate::for_endpoints(
                 self.components().tls_endpoints(),
@@ -181,7 +181,7 @@ impl NodeMonitor {
     }
 
     /// The last reload, if it did not fully apply the topology file.
-    fn incomplete_reload(&self, now: ClockReading) -> Option<StaleTopology> {
+    fn incomplete_reload(&self, now: ClockReading) -> Option<IncompleteTopologyReload> {
         let (mut reload, reloaded_at) = self.lock_state().stale_topology.clone()?;
         reload.since_ms = now.to_wall(reloaded_at);
         Some(reload)
@@ -198,7 +198,7 @@ impl NodeMonitor {
 
     /// The watermark and the state of each site whose metrics this node writes.
     fn site_watermarks(&self, spool: &SpoolReport, now: ClockReading) -> Vec<WatermarkView> {
-        let forecast = ForecastView::new(&self.lock_state().forecast, spool, now);
+        let forecast = SpoolForecastView::new(&self.lock_state().forecast, spool, now);
         let drain_seconds =
             health::longest_drain_seconds(spool, &forecast, &self.link_views(now.wall), now.wall);
 
@@ -243,7 +243,7 @@ impl NodeMonitor {
             .collect()
     }
 
-    fn input_views(&self, now: ClockReading) -> Vec<InputView> {
+    fn input_views(&self, now: ClockReading) -> Vec<InputActivityView> {
         let has_rejected_metrics = self.has_rejected_recently(now);
         let stopped_inputs = self.inputs_with_expected_silence();
 

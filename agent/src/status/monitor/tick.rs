@@ -33,16 +33,16 @@ impl NodeMonitor {
             self.lock_state().last_rejected_at = Some(now.steady());
         }
 
-        self.update(MonitorTickKind::Periodic).await
+        self.update_from_spool_report(MonitorTickKind::Periodic).await
     }
 
     /// Updates the forecasts one last time before shutdown, and logs every loss that has not been logged yet.
     pub(crate) async fn tick_before_shutdown(&self) -> Result<(), SpoolClosedError> {
-        self.update(MonitorTickKind::BeforeShutdown).await
+        self.update_from_spool_report(MonitorTickKind::BeforeShutdown).await
     }
 
     /// Reads a spool report, and updates everything that is derived from it.
-    async fn update(&self, tick: MonitorTickKind) -> Result<(), SpoolClosedError> {
+    async fn update_from_spool_report(&self, tick: MonitorTickKind) -> Result<(), SpoolClosedError> {
         let since = self.0.clock.now() - losses::WARNING_LOOKBACK;
         let read =
             move |spool: &mut Spool| Ok((spool.report()?, spool.losses(since)?, spool.dir().to_owned()));
@@ -58,18 +58,18 @@ impl NodeMonitor {
             Err(SpoolReadError::Closed(closed)) => return Err(closed),
         };
 
-        let now = self.adjust_for_clock_steps(&mut report);
+        let now = self.read_clock_and_adjust_report(&mut report);
         self.0
             .peers
             .publish_backlog(report.sender_backlog(now.wall), now.wall);
         self.tick_links(&report, now.wall);
-        self.record_sample(&report, now);
+        self.update_forecast_and_history(&report, now);
 
         let is_last = tick == MonitorTickKind::BeforeShutdown;
         for loss in self
             .lock_state()
             .loss_warnings
-            .take_due_losses(&losses, now.steady(), is_last)
+            .take_losses_to_log(&losses, now.steady(), is_last)
         {
             losses::log_loss(loss, &dir);
         }
@@ -78,7 +78,7 @@ impl NodeMonitor {
         if is_last {
             return Ok(());
         }
-        self.record_outages(&report, now).await
+        self.track_and_persist_outages(&report, now).await
     }
 
     fn tick_links(&self, report: &SpoolReport, now: WallTime) {
@@ -95,12 +95,12 @@ impl NodeMonitor {
                 }
             }
 
-            watch.tick(late_lines);
+            watch.update_stall_state(late_lines);
         }
     }
 
     /// Updates the forecasts and the history, and records which inputs received metrics.
-    fn record_sample(&self, report: &SpoolReport, now: ClockReading) {
+    fn update_forecast_and_history(&self, report: &SpoolReport, now: ClockReading) {
         let MonitoredComponents { node, links, .. } = &*self.components();
         let confirmed_by_link = links
             .iter()
@@ -124,7 +124,11 @@ impl NodeMonitor {
     }
 
     /// Records in the spool the outages that have started, changed or ended.
-    async fn record_outages(&self, report: &SpoolReport, now: ClockReading) -> Result<(), SpoolClosedError> {
+    async fn track_and_persist_outages(
+        &self,
+        report: &SpoolReport,
+        now: ClockReading,
+    ) -> Result<(), SpoolClosedError> {
         if self.lock_state().outages.is_none() {
             let stored_outages = match self.0.spool.read(|spool| spool.outages()).await {
                 Ok(outages) => outages,
@@ -137,7 +141,7 @@ impl NodeMonitor {
         let links = self.link_views(now.wall);
         let is_draining = self.is_draining();
         let due_outages = match &mut self.lock_state().outages {
-            Some(tracker) => tracker.tick(&links, report, is_draining, now),
+            Some(tracker) => tracker.update_and_list_unsaved(&links, report, is_draining, now),
             None => Vec::new(),
         };
         if due_outages.is_empty() {
@@ -152,12 +156,12 @@ impl NodeMonitor {
     }
 
     /// Logs new problems, and sends a health report downstream if one is due.
-    pub(crate) fn report_problems(&self, status: &NodeStatus) {
+    pub(crate) fn log_problems_and_send_health(&self, status: &NodeStatus) {
         let mut state = self.lock_state();
         let now = self.0.clock.steady();
         state.problem_log.log_new_or_worse(&status.problems, now);
 
-        if let Some(report) = state.health_reporter.report_if_due(status, now) {
+        if let Some(report) = state.health_reporter.take_report_json_if_due(status, now) {
             self.0.peers.set_own_health(report);
         }
     }

@@ -6,10 +6,10 @@ use forwarder::LinkState;
 use spool::LinkReport;
 
 use super::{
-    ImpactPhase, Problem, ProblemSubject, Severity, format_age, format_metric_count, format_name_list,
-    replace_backticks,
+    Problem, ProblemImpactTiming, ProblemSubject, Severity, format_age, format_metric_count,
+    format_name_list, replace_backticks,
 };
-use crate::delivery::acks::{ReplyDirection, ReplyQueueRejection, reply};
+use crate::delivery::acks::{ReplyQueueDirection, ReplyQueueRejection, reply};
 use crate::status::NodeStatus;
 
 /// An acknowledgement is overdue after this long.
@@ -31,13 +31,13 @@ pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<Problem> {
 fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> Problem {
     let ReplyQueueRejection { broker, direction, error } = rejection;
     let text = match direction {
-        ReplyDirection::Send => "cannot send acknowledgements; metrics are still delivered",
-        ReplyDirection::Receive => {
+        ReplyQueueDirection::Send => "cannot send acknowledgements; metrics are still delivered",
+        ReplyQueueDirection::Receive => {
             "cannot receive acknowledgements; metrics are still sent, but not resent if lost"
         }
     };
 
-    let remedy = format!("{}. {}", replace_backticks(error), reply::remedy_for_rejection(error));
+    let remedy = format!("{}. {}", replace_backticks(error), reply::reply_queue_remedy(error));
     Problem::new(
         Severity::Warning,
         ProblemSubject::Other(format!("broker {broker}")),
@@ -78,7 +78,7 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &LinkReport) ->
         .acks
         .refusals
         .iter()
-        .filter(|rejection| rejection.direction == ReplyDirection::Receive)
+        .filter(|rejection| rejection.direction == ReplyQueueDirection::Receive)
         .any(|rejection| {
             link.next_hops
                 .iter()
@@ -127,7 +127,7 @@ fn diagnose_resends(status: &NodeStatus, link: &LinkReport) -> Option<Problem> {
     );
     let remedy =
         "no action is needed if the queue was purged, or if the broker or a consumer failed".to_owned();
-    Some(Problem::new(Severity::Info, link_subject(link), text, remedy).with_phase(ImpactPhase::Past))
+    Some(Problem::new(Severity::Info, link_subject(link), text, remedy).with_phase(ProblemImpactTiming::Past))
 }
 
 fn link_subject(link: &LinkReport) -> ProblemSubject {

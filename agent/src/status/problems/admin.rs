@@ -6,7 +6,7 @@ use forwarder::humanize::ShellWord;
 use forwarder::{LinkState, WallTime};
 
 use super::{Problem, ProblemSubject, Severity, format_age, format_metric_count, links};
-use crate::status::{LinkView, NodeStatus};
+use crate::status::{LinkStatusView, NodeStatus};
 
 const WARNING_DELAY: Duration = Duration::from_secs(4 * 3600);
 
@@ -37,7 +37,7 @@ fn drain_problem(status: &NodeStatus, since: WallTime) -> Problem {
     admin_command_problem(status, ProblemSubject::Other("drain".to_owned()), text, since, remedy)
 }
 
-fn pause_problem(status: &NodeStatus, link: &LinkView) -> Problem {
+fn pause_problem(status: &NodeStatus, link: &LinkStatusView) -> Problem {
     let text = format!(
         "paused for {}{}",
         format_age(status, link.since_ms),

@@ -6,17 +6,17 @@ use std::time::Duration;
 use forwarder::connect::EXPIRY_WARNING_PERIOD;
 use forwarder::{LinkState, RoundedDuration};
 
-use super::{ImpactPhase, MAX_LISTED_NAMES, Problem, ProblemSubject, Severity};
+use super::{MAX_LISTED_NAMES, Problem, ProblemImpactTiming, ProblemSubject, Severity};
 use crate::metrics::CertificateView;
 use crate::status::next_hop::NextHopCertificate;
-use crate::status::{LinkView, NodeStatus};
+use crate::status::{LinkStatusView, NodeStatus};
 
 const SECONDS_PER_DAY: i64 = 24 * 3600;
 const EXPIRY_CRITICAL_SECONDS: i64 = 2 * SECONDS_PER_DAY;
 const EXPIRY_WARNING_SECONDS: i64 = EXPIRY_WARNING_PERIOD.as_secs().cast_signed();
 
 /// Adds the certificate problems to `problems`.
-pub(super) fn add_certificate_problems(status: &NodeStatus, problems: &mut Vec<Problem>) {
+pub(super) fn merge_in_certificate_problems(status: &NodeStatus, problems: &mut Vec<Problem>) {
     for certificate in &status.certificates {
         let Some(mut problem) = diagnose_local_certificate(certificate, status) else {
             continue;
@@ -48,7 +48,7 @@ fn take_problems_caused_by(file: &str, status: &NodeStatus, problems: &mut Vec<P
     let is_rejected = status.client_errors.iter().any(|client| client.reason.contains(file));
 
     let is_effect = |problem: &mut Problem| match (&problem.subject, problem.phase) {
-        (ProblemSubject::Link(name), ImpactPhase::Present) => status.links.iter().any(|link| {
+        (ProblemSubject::Link(name), ProblemImpactTiming::Present) => status.links.iter().any(|link| {
             link.name == *name && link.state == LinkState::Down && presents_certificate(link, file)
         }),
         (ProblemSubject::Client(_), _) => problem.remedy.contains(file),
@@ -59,7 +59,7 @@ fn take_problems_caused_by(file: &str, status: &NodeStatus, problems: &mut Vec<P
     problems.extract_if(.., is_effect).collect()
 }
 
-fn presents_certificate(link: &LinkView, file: &str) -> bool {
+fn presents_certificate(link: &LinkStatusView, file: &str) -> bool {
     link.next_hops
         .iter()
         .any(|next_hop| next_hop.client_certificate_file.as_deref() == Some(Path::new(file)))
@@ -69,9 +69,9 @@ fn presents_certificate(link: &LinkView, file: &str) -> bool {
 fn diagnose_local_certificate(certificate: &CertificateView, status: &NodeStatus) -> Option<Problem> {
     let subject = ProblemSubject::Other(format!("certificate {}", certificate.file));
     let phase = if certificate.has_expired() {
-        ImpactPhase::Present
+        ProblemImpactTiming::Present
     } else {
-        ImpactPhase::Future
+        ProblemImpactTiming::Future
     };
 
     if certificate.is_stale {
@@ -116,7 +116,7 @@ fn diagnose_next_hop_certificate(certificate: &NextHopCertificate, status: &Node
         "renew it on that host. Open connections keep working after it expires, but new ones fail".to_owned();
     Some(
         Problem::new(Severity::Warning, subject, format_expiry(seconds_left), remedy)
-            .with_phase(ImpactPhase::Future),
+            .with_phase(ProblemImpactTiming::Future),
     )
 }
 

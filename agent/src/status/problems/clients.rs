@@ -9,7 +9,7 @@ use line::{InputKind, RejectionReason};
 use super::{Problem, ProblemSubject, Severity, format_age, format_name_list, replace_backticks};
 use crate::clients::client_errors::{ClientErrorKind, ClientErrorView};
 use crate::status::NodeStatus;
-use crate::status::inputs::InputView;
+use crate::status::inputs::InputActivityView;
 
 /// The rejection reason for an invalid passcode. Do not change it: it appears in `/status.json`, and released nodes
 /// give a survey no other way to identify this error.
@@ -33,7 +33,7 @@ pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<Problem> {
         }
 
         let error = ClientErrorKey {
-            reason: root_cause(&client.reason),
+            reason: normalize_rejection_reason(&client.reason),
             kind: client.kind,
             hint: client.hint.as_deref(),
         };
@@ -132,7 +132,7 @@ pub(super) fn diagnose_locked_out_users(status: &NodeStatus) -> Option<Problem> 
     let has_failed_login = status
         .client_errors
         .iter()
-        .any(|client| root_cause(&client.reason) == WRONG_LOGIN_REASON);
+        .any(|client| normalize_rejection_reason(&client.reason) == WRONG_LOGIN_REASON);
     let severity = if has_failed_login {
         Severity::Critical
     } else {
@@ -150,7 +150,7 @@ fn format_locked_out_users(status: &NodeStatus) -> String {
 }
 
 /// Maps a rejection reason to its root cause. Login throttling results from repeated failed logins.
-fn root_cause(reason: &str) -> &str {
+fn normalize_rejection_reason(reason: &str) -> &str {
     if reason.starts_with("too many logins from this address") {
         WRONG_LOGIN_REASON
     } else {
@@ -173,7 +173,7 @@ pub(super) fn diagnose_quiet_inputs(status: &NodeStatus) -> Vec<Problem> {
         .collect()
 }
 
-fn quiet_input_problem(status: &NodeStatus, input: &InputView) -> Option<Problem> {
+fn quiet_input_problem(status: &NodeStatus, input: &InputActivityView) -> Option<Problem> {
     let kind = InputKind::ALL.into_iter().find(|kind| kind.as_str() == input.name)?;
     let mut remedy = match kind {
         InputKind::Stomp

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forwarder::humanize::{ShellWord, format_thousands};
-use forwarder::sink::prometheus::SampleError;
-use spool::{LinkReport, RejectionSummary};
+use forwarder::sink::prometheus::SampleRejectionReason;
+use spool::{LinkReport, RejectedSamplesSummary};
 
 use super::spool::SECONDS_PER_HOUR;
 use super::{Problem, ProblemSubject, Severity, format_metric_count, format_name_list};
 use crate::status::losses::{format_date, format_time_range};
 use crate::status::next_hop::NextHopKind;
-use crate::status::{LinkView, NodeStatus};
+use crate::status::{LinkStatusView, NodeStatus};
 
 /// Skipped samples are reported as a problem for this long.
 const SKIP_DISPLAY_DURATION: Duration = Duration::from_secs(10 * 60);
@@ -31,7 +31,7 @@ pub(super) fn diagnose_databases(status: &NodeStatus) -> Vec<Problem> {
 
 /// One problem for each reason.
 fn diagnose_rejected_samples(status: &NodeStatus, link: &LinkReport) -> Vec<Problem> {
-    let mut by_reason = BTreeMap::<_, Vec<&RejectionSummary>>::new();
+    let mut by_reason = BTreeMap::<_, Vec<&RejectedSamplesSummary>>::new();
     for rejection in &link.rejections {
         by_reason
             .entry(rejection.reason.as_str())
@@ -50,7 +50,7 @@ fn rejected_samples_problem(
     status: &NodeStatus,
     link: &LinkReport,
     reason: &str,
-    rejections: &[&RejectionSummary],
+    rejections: &[&RejectedSamplesSummary],
 ) -> Option<Problem> {
     let error = reason.parse().ok()?;
     let earliest = rejections.iter().map(|rejection| rejection.first_ms).min()?;
@@ -75,35 +75,35 @@ fn rejected_samples_problem(
 }
 
 /// The remedy for samples rejected with `error`. `age` is the age of the oldest sample.
-fn rejected_samples_advice(error: SampleError, age: Duration) -> String {
+fn rejected_samples_advice(error: SampleRejectionReason, age: Duration) -> String {
     let text = match error {
-        SampleError::TooOld => return out_of_order_window_advice(age),
-        SampleError::OutOfOrder => {
+        SampleRejectionReason::TooOld => return out_of_order_window_advice(age),
+        SampleRejectionReason::OutOfOrder => {
             let alternative =
                 ". If two senders share a series, give each an `instance` or a `service.instance.id` instead";
             return out_of_order_window_advice(age) + alternative;
         }
-        SampleError::SeriesLimit => "raise the database's series limit",
-        SampleError::Histograms => "start Prometheus with `--enable-feature=native-histograms`",
-        SampleError::NoTenant => {
+        SampleRejectionReason::SeriesLimit => "raise the database's series limit",
+        SampleRejectionReason::Histograms => "start Prometheus with `--enable-feature=native-histograms`",
+        SampleRejectionReason::NoTenant => {
             "the database requires a tenant, but these metrics have none: set `headers: { X-Scope-OrgID: NAME }` \
              on the link, which applies to all its metrics"
         }
-        SampleError::Tenant => {
+        SampleRejectionReason::Tenant => {
             "the database rejects the tenant: fix the tenant's permissions or limits (the response is in the log)"
         }
-        SampleError::Labels => "raise the database's label limits (the response is in the log)",
-        SampleError::TooLarge => "raise the request size limit of the database or its proxy",
-        SampleError::InFuture => "the timestamps are in the future: fix the sender's clock",
-        SampleError::Duplicate => {
+        SampleRejectionReason::Labels => "raise the database's label limits (the response is in the log)",
+        SampleRejectionReason::TooLarge => "raise the request size limit of the database or its proxy",
+        SampleRejectionReason::InFuture => "the timestamps are in the future: fix the sender's clock",
+        SampleRejectionReason::Duplicate => {
             "the database already has different values for these timestamps: check for two senders writing \
              the same series"
         }
-        SampleError::Unknown => "check the log for the response from the database or its proxy",
+        SampleRejectionReason::Unknown => "check the log for the response from the database or its proxy",
     };
 
     match error {
-        SampleError::InFuture | SampleError::Duplicate => text.to_owned(),
+        SampleRejectionReason::InFuture | SampleRejectionReason::Duplicate => text.to_owned(),
         _ => {
             format!(
                 "{text}; the database also needs an `out_of_order_time_window`, because newer samples arrive first"
@@ -129,7 +129,7 @@ fn out_of_order_window_advice(age: Duration) -> String {
 }
 
 /// A link that has recently skipped samples because they cannot be written as lines.
-fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkView) -> Option<Problem> {
+fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkStatusView) -> Option<Problem> {
     let skipped_at = link.last_skipped_ms?;
     if status.now_ms.since(skipped_at) >= SKIP_DISPLAY_DURATION {
         return None;

@@ -7,11 +7,13 @@ use forwarder::humanize::ShellWord;
 
 use super::spool::LOSS_DISPLAY_DURATION;
 use super::{
-    ImpactPhase, Problem, ProblemSubject, Severity, format_age, format_name_list, replace_backticks,
+    Problem, ProblemImpactTiming, ProblemSubject, Severity, format_age, format_name_list, replace_backticks,
 };
-use crate::delivery::replay::state::{DatabaseRestart, RestartState};
+use crate::delivery::replay::state::{DatabaseRestart, RestartRecoveryState};
 use crate::status::NodeStatus;
-use crate::status::carbon::{CarbonDrops, CounterGap, MAX_TIME_IN_CACHE, STALE_COUNTER_THRESHOLD};
+use crate::status::carbon::{
+    CarbonCounterGap, MAX_TIME_IN_CACHE, RecentCarbonDrops, STALE_COUNTER_THRESHOLD,
+};
 use crate::status::losses::{format_date, format_date_time, format_time_range};
 
 /// A replay that is pending for this long needs attention.
@@ -76,7 +78,7 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
     );
 
     let problem = match restart.state {
-        RestartState::Waiting => {
+        RestartRecoveryState::Waiting => {
             let is_down = status
                 .links
                 .iter()
@@ -98,7 +100,7 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
             let text = format!("{cause}; {deliveries} are replayed once it stays up");
             Problem::new(severity, subject, text, remedy.to_owned())
         }
-        RestartState::Replaying => {
+        RestartRecoveryState::Replaying => {
             let replay = status
                 .replays
                 .iter()
@@ -118,7 +120,7 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
             };
             Problem::new(severity, subject, text, remedy.to_owned())
         }
-        RestartState::Unverified => {
+        RestartRecoveryState::Unverified => {
             let is_recent = restart
                 .ended_ms
                 .is_some_and(|ended_at| status.now_ms.since(ended_at) < LOSS_DISPLAY_DURATION);
@@ -132,22 +134,23 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
             let remedy = format!(
                 "{reason}. Check the graphs for that period. To resend what the spools still hold, run {command}"
             );
-            Problem::new(Severity::Warning, subject, text, remedy).with_phase(ImpactPhase::Past)
+            Problem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
         }
-        RestartState::Replayed => return None,
+        RestartRecoveryState::Replayed => return None,
     };
 
     Some(problem.with_start_time(restart.detected_ms))
 }
 
-fn carbon_drops_problem(status: &NodeStatus, drops: &CarbonDrops, replay_from: WallTime) -> Problem {
+fn carbon_drops_problem(status: &NodeStatus, drops: &RecentCarbonDrops, replay_from: WallTime) -> Problem {
     let instances = format_name_list(drops.instances.iter().map(String::as_str));
     let subject = ProblemSubject::Other(format!("carbon {}", replace_backticks(&instances)));
     let remedy = format!("{}. Then run {}", drops.remedy, format_replay_command(status, replay_from));
 
     if status.now_ms.since(drops.last_ms) < STALE_COUNTER_THRESHOLD {
         let text = format!("is dropping delivered metrics: {} is rising", drops.counter);
-        return Problem::new(Severity::Critical, subject, text, remedy).with_phase(ImpactPhase::Losing);
+        return Problem::new(Severity::Critical, subject, text, remedy)
+            .with_phase(ProblemImpactTiming::Losing);
     }
 
     let text = format!(
@@ -155,7 +158,7 @@ fn carbon_drops_problem(status: &NodeStatus, drops: &CarbonDrops, replay_from: W
         format_age(status, drops.last_ms),
         drops.counter
     );
-    Problem::new(Severity::Warning, subject, text, remedy).with_phase(ImpactPhase::Past)
+    Problem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
 }
 
 fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> Problem {
@@ -171,7 +174,7 @@ fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> 
 }
 
 /// Whether `gap` is too long to be explained by the outages of the links.
-fn has_delivered_during(status: &NodeStatus, gap: CounterGap) -> bool {
+fn has_delivered_during(status: &NodeStatus, gap: CarbonCounterGap) -> bool {
     let mut downtime = Duration::ZERO;
     for outage in status
         .outages
@@ -187,7 +190,7 @@ fn has_delivered_during(status: &NodeStatus, gap: CounterGap) -> bool {
     gap.last_ms.since(gap.first_ms) >= downtime + STALE_COUNTER_THRESHOLD
 }
 
-fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CounterGap) -> Problem {
+fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CarbonCounterGap) -> Problem {
     let text = format!(
         "carbon wrote no counters from {} UTC, so it may have dropped metrics",
         format_time_range(gap.first_ms, gap.last_ms, &format_date(status.now_ms))
@@ -197,7 +200,7 @@ fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CounterGap) -> P
         format_replay_command(status, gap.first_ms - MAX_TIME_IN_CACHE)
     );
     let subject = ProblemSubject::Other(format!("graphite-web {address}"));
-    Problem::new(Severity::Warning, subject, text, remedy).with_phase(ImpactPhase::Past)
+    Problem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
 }
 
 fn format_replay_command(status: &NodeStatus, from: WallTime) -> String {

@@ -2,17 +2,17 @@
 
 use forwarder::link_error::{BrokerErrorKind, LinkErrorCause, LinkErrorKind};
 
-use crate::status::LinkView;
-use crate::status::next_hop::{NextHop, NextHopKind};
+use crate::status::LinkStatusView;
+use crate::status::next_hop::{NextHopDetails, NextHopKind};
 
 /// A TLS port responds to plain HTTP with 400, or closes the connection.
 const TLS_SCHEME_ADVICE: &str =
     "If the port expects TLS, the address in the topology must begin with `prometheus+https://`";
 
 /// Gives advice about the link endpoint that an error refers to.
-pub(super) struct LinkAdvisor {
+pub(super) struct LinkRemedyAdvisor {
     cause: LinkErrorKind,
-    next_hop: NextHop,
+    next_hop: NextHopDetails,
     /// `HOST:PORT`.
     address: String,
     host: String,
@@ -21,12 +21,12 @@ pub(super) struct LinkAdvisor {
     probe_command: String,
 }
 
-impl LinkAdvisor {
+impl LinkRemedyAdvisor {
     /// Finds the endpoint of `link` that `error` refers to. `node` is the name of this node.
-    pub(super) fn new(link: &LinkView, error: &LinkErrorCause, node: &str) -> Self {
+    pub(super) fn new(link: &LinkStatusView, error: &LinkErrorCause, node: &str) -> Self {
         let (next_hop, address) = match find_failed_endpoint(link, error) {
             Some((next_hop, address)) => (next_hop.clone(), address.to_owned()),
-            None => (NextHop::default(), String::new()),
+            None => (NextHopDetails::default(), String::new()),
         };
 
         let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
@@ -119,7 +119,7 @@ impl LinkAdvisor {
 
     /// The agent's name. Each agent in a failover list has exactly one address.
     fn agent_name(&self) -> &str {
-        let NextHop { name, addresses, .. } = &self.next_hop;
+        let NextHopDetails { name, addresses, .. } = &self.next_hop;
         match addresses.iter().position(|address| *address == self.address) {
             Some(index) => name.split(',').nth(index).unwrap_or(name),
             None => name,
@@ -269,7 +269,10 @@ impl LinkAdvisor {
 }
 
 /// The next hop and address that `error` most likely refers to. `None` if the link has no addresses.
-fn find_failed_endpoint<'a>(link: &'a LinkView, error: &LinkErrorCause) -> Option<(&'a NextHop, &'a str)> {
+fn find_failed_endpoint<'a>(
+    link: &'a LinkStatusView,
+    error: &LinkErrorCause,
+) -> Option<(&'a NextHopDetails, &'a str)> {
     let mut endpoints = Vec::new();
     for next_hop in &link.next_hops {
         for address in &next_hop.addresses {
@@ -284,7 +287,8 @@ fn find_failed_endpoint<'a>(link: &'a LinkView, error: &LinkErrorCause) -> Optio
     }
 
     // A consumer has two endpoints: its database and its source.
-    let is_source = |next_hop: &NextHop| matches!(next_hop.kind, NextHopKind::Broker | NextHopKind::Agent);
+    let is_source =
+        |next_hop: &NextHopDetails| matches!(next_hop.kind, NextHopKind::Broker | NextHopKind::Agent);
     if error.is_at_source
         && let Some(&endpoint) = endpoints.iter().find(|(next_hop, _)| is_source(next_hop))
     {

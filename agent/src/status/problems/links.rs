@@ -7,9 +7,9 @@ use forwarder::link_error::{LinkErrorCause, LinkErrorKind};
 use forwarder::{LinkState, RoundedDuration};
 use spool::{BacklogName, LinkReport};
 
-use super::link_advisor::LinkAdvisor;
+use super::link_advisor::LinkRemedyAdvisor;
 use super::{Problem, ProblemSubject, Severity, format_age, format_metric_count, replace_backticks};
-use crate::status::{LinkView, NodeKind, NodeStatus};
+use crate::status::{LinkStatusView, NodeKind, NodeStatus};
 
 /// A shorter failure may be a simple reconnect, and needs no action yet.
 const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ pub(super) fn diagnose_links(status: &NodeStatus) -> Vec<Problem> {
 }
 
 /// A link that is up although some of its Graphite endpoints are down.
-fn diagnose_failed_endpoints(status: &NodeStatus, link: &LinkView) -> Option<Problem> {
+fn diagnose_failed_endpoints(status: &NodeStatus, link: &LinkStatusView) -> Option<Problem> {
     let endpoints: Vec<_> = link
         .failed_endpoints
         .iter()
@@ -71,7 +71,7 @@ fn diagnose_failed_endpoints(status: &NodeStatus, link: &LinkView) -> Option<Pro
 }
 
 /// A link that is neither up nor paused.
-fn failing_link_problem(status: &NodeStatus, link: &LinkView) -> Problem {
+fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> Problem {
     let subject = ProblemSubject::Link(link.name.clone());
     let duration = status.now_ms.since(link.since_ms);
     if duration < RECONNECT_GRACE_PERIOD {
@@ -95,7 +95,7 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkView) -> Problem {
 
     let last_error = link.last_error.as_deref().map(replace_backticks);
     let error = last_error.as_deref().unwrap_or(NOT_CONNECTED_YET);
-    let advisor = LinkAdvisor::new(link, &link.error_cause, &status.name);
+    let advisor = LinkRemedyAdvisor::new(link, &link.error_cause, &status.name);
     let remedy = match link.state {
         LinkState::Stalled if link.trickles => advisor.advice_when_trickling(last_error.as_deref()),
         LinkState::Stalled => advisor.advice_when_stalled(),
@@ -110,7 +110,7 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkView) -> Problem {
 }
 
 /// A suffix for a problem's text that gives the backlog of `link`.
-pub(super) fn format_backlog_suffix(status: &NodeStatus, link: &LinkView) -> String {
+pub(super) fn format_backlog_suffix(status: &NodeStatus, link: &LinkStatusView) -> String {
     match backlog_lines(status, link) {
         0 => String::new(),
         1 => "; 1 metric waiting".to_owned(),
@@ -119,7 +119,7 @@ pub(super) fn format_backlog_suffix(status: &NodeStatus, link: &LinkView) -> Str
 }
 
 /// A link's backlog, either in the local spool or at the agent that it collects from.
-pub(super) fn backlog_lines(status: &NodeStatus, link: &LinkView) -> i64 {
+pub(super) fn backlog_lines(status: &NodeStatus, link: &LinkStatusView) -> i64 {
     if let Some(report) = find_link_report(status, &link.name) {
         return report.backlog.lines;
     }
@@ -136,7 +136,7 @@ fn find_link_report<'a>(status: &'a NodeStatus, link: &str) -> Option<&'a LinkRe
 }
 
 /// A link that is up but has a backlog.
-fn diagnose_lagging_link(status: &NodeStatus, link: &LinkView) -> Option<Problem> {
+fn diagnose_lagging_link(status: &NodeStatus, link: &LinkStatusView) -> Option<Problem> {
     let Some(report) = find_link_report(status, &link.name) else {
         return diagnose_remote_backlog(status, link);
     };
@@ -147,7 +147,7 @@ fn diagnose_lagging_link(status: &NodeStatus, link: &LinkView) -> Option<Problem
 }
 
 /// A link that reads from another node, and therefore has no backlog in the local spool.
-fn diagnose_remote_backlog(status: &NodeStatus, link: &LinkView) -> Option<Problem> {
+fn diagnose_remote_backlog(status: &NodeStatus, link: &LinkStatusView) -> Option<Problem> {
     let subject = ProblemSubject::Link(link.name.clone());
     let remedy = slow_link_remedy(status, link);
 
@@ -183,7 +183,11 @@ fn diagnose_remote_backlog(status: &NodeStatus, link: &LinkView) -> Option<Probl
 }
 
 /// A backlog in the local spool that is old, or whose next hop is slow.
-fn diagnose_local_backlog(status: &NodeStatus, link: &LinkView, report: &LinkReport) -> Option<Problem> {
+fn diagnose_local_backlog(
+    status: &NodeStatus,
+    link: &LinkStatusView,
+    report: &LinkReport,
+) -> Option<Problem> {
     let oldest = report.oldest_ms?;
     let is_old = status.now_ms.since(oldest) >= OLD_BACKLOG_THRESHOLD;
     let is_slow = link.slow_metrics_per_second.is_some();
@@ -236,7 +240,7 @@ fn diagnose_local_backlog(status: &NodeStatus, link: &LinkView, report: &LinkRep
 }
 
 /// Prefixes `text` with the next hop's throughput, if the next hop is slow.
-fn prepend_slow_rate(link: &LinkView, text: String) -> String {
+fn prepend_slow_rate(link: &LinkStatusView, text: String) -> String {
     match link.slow_metrics_per_second {
         None => text,
         Some(0) => format!("slow; {text}"),
@@ -244,8 +248,8 @@ fn prepend_slow_rate(link: &LinkView, text: String) -> String {
     }
 }
 
-fn slow_link_remedy(status: &NodeStatus, link: &LinkView) -> String {
-    LinkAdvisor::new(link, &LinkErrorCause::default(), &status.name).advice_when_slow()
+fn slow_link_remedy(status: &NodeStatus, link: &LinkStatusView) -> String {
+    LinkRemedyAdvisor::new(link, &LinkErrorCause::default(), &status.name).advice_when_slow()
 }
 
 fn rounded_seconds(seconds: u64) -> RoundedDuration {

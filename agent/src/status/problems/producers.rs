@@ -12,7 +12,7 @@ use super::{
     Problem, ProblemSubject, Severity, format_age, format_metric_count, format_name_list, replace_backticks,
 };
 use crate::clients::send_pattern::AnomalousProducer;
-use crate::ingest::cardinality::SeriesTallyView;
+use crate::ingest::cardinality::CardinalityTallyView;
 use crate::status::NodeStatus;
 
 /// A stopped producer is a warning only for this long, because it may have been decommissioned.
@@ -53,10 +53,10 @@ fn format_tap_command(status: &NodeStatus, prefix: &str, client: &str) -> String
 }
 
 /// A client that has reached its cardinality limit, or that is causing a cardinality spike.
-fn diagnose_client_cardinality(status: &NodeStatus, client: &SeriesTallyView) -> Option<Problem> {
+fn diagnose_client_cardinality(status: &NodeStatus, client: &CardinalityTallyView) -> Option<Problem> {
     let subject = ProblemSubject::Client(client.name.clone());
     let prefix = client.growing.as_deref().unwrap_or_default();
-    let prefix_note = format_prefix_note(prefix);
+    let prefix_note = format_growing_prefix_note(prefix);
 
     if client.refused_metrics > 0 {
         let text = format!(
@@ -80,7 +80,7 @@ fn diagnose_client_cardinality(status: &NodeStatus, client: &SeriesTallyView) ->
 
     let count = format_thousands(client.new_series.into());
     let text = format!("cardinality spike: {count} new series in the last few minutes{prefix_note}");
-    let remedy = spike_remedy(status, prefix, &client.name);
+    let remedy = cardinality_spike_remedy(status, prefix, &client.name);
     Some(Problem::new(Severity::Warning, subject, text, remedy))
 }
 
@@ -92,13 +92,13 @@ fn diagnose_fleet_spike(status: &NodeStatus) -> Option<Problem> {
         "cardinality spike: {} new series from {} clients in the last few minutes{}",
         format_thousands(spike.new_series.into()),
         format_thousands(spike.clients),
-        format_prefix_note(prefix)
+        format_growing_prefix_note(prefix)
     );
-    let remedy = spike_remedy(status, prefix, &spike.top_client);
+    let remedy = cardinality_spike_remedy(status, prefix, &spike.top_client);
     Some(Problem::new(Severity::Warning, ProblemSubject::Other("series".to_owned()), text, remedy))
 }
 
-fn format_prefix_note(prefix: &str) -> String {
+fn format_growing_prefix_note(prefix: &str) -> String {
     if prefix.is_empty() {
         String::new()
     } else {
@@ -106,7 +106,7 @@ fn format_prefix_note(prefix: &str) -> String {
     }
 }
 
-fn spike_remedy(status: &NodeStatus, prefix: &str, client: &str) -> String {
+fn cardinality_spike_remedy(status: &NodeStatus, prefix: &str, client: &str) -> String {
     format!(
         "each series permanently uses database storage. Inspect them with {}. If they are unintended, fix the sender, \
          add a `drop` rule, or set `limits.series_per_client`. Otherwise list the address or network in \

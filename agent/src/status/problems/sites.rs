@@ -7,11 +7,12 @@ use forwarder::{LinkState, RoundedDuration, WallTime};
 
 use super::spool::LOSS_DISPLAY_DURATION;
 use super::{
-    ImpactPhase, MAX_LISTED_NAMES, Problem, ProblemSubject, Severity, format_name_list, replace_backticks,
+    MAX_LISTED_NAMES, Problem, ProblemImpactTiming, ProblemSubject, Severity, format_name_list,
+    replace_backticks,
 };
-use crate::delivery::watermark::{SiteState, UnverifiedReason, WatermarkView};
+use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedReason, WatermarkView};
 use crate::status::losses::{format_date, format_unverified_range};
-use crate::status::{LinkView, NodeStatus};
+use crate::status::{LinkStatusView, NodeStatus};
 
 /// The late sites that neither a pause nor one of the node's `other_problems` explains.
 pub(super) fn diagnose_late_sites(status: &NodeStatus, other_problems: &[Problem]) -> Vec<Problem> {
@@ -21,7 +22,7 @@ pub(super) fn diagnose_late_sites(status: &NodeStatus, other_problems: &[Problem
         .filter(|site| has_unexplained_delay(site, status, other_problems))
         .collect();
 
-    group_by_cause(late_sites)
+    group_sites_by_delay_cause(late_sites)
         .iter()
         .filter_map(|sites| site_group_problem(sites, status.now_ms))
         .collect()
@@ -36,7 +37,7 @@ fn has_unexplained_delay(site: &WatermarkView, status: &NodeStatus, other_proble
     let is_reported = |subject: ProblemSubject| {
         other_problems.iter().any(|problem| {
             problem.subject == subject
-                && problem.phase == ImpactPhase::Present
+                && problem.phase == ProblemImpactTiming::Present
                 && problem.severity <= site_severity
         })
     };
@@ -56,24 +57,24 @@ fn has_unexplained_delay(site: &WatermarkView, status: &NodeStatus, other_proble
 }
 
 /// Whether `link` connects to the site's database, or to the node that blocks the site.
-fn link_carries_site(link: &LinkView, site: &WatermarkView) -> bool {
+fn link_carries_site(link: &LinkStatusView, site: &WatermarkView) -> bool {
     link.next_hops.iter().any(|next_hop| {
         next_hop.database.as_ref() == Some(&site.database) || site.blocked_at.as_ref() == Some(&next_hop.name)
     })
 }
 
 /// `None` if the state needs no action.
-pub(crate) fn severity_for_state(state: SiteState) -> Option<Severity> {
+pub(crate) fn severity_for_state(state: SiteWatermarkStatus) -> Option<Severity> {
     match state {
-        SiteState::Stalled => Some(Severity::Critical),
-        SiteState::Behind | SiteState::Unverified => Some(Severity::Warning),
-        SiteState::Current | SiteState::Unknown => None,
+        SiteWatermarkStatus::Stalled => Some(Severity::Critical),
+        SiteWatermarkStatus::Behind | SiteWatermarkStatus::Unverified => Some(Severity::Warning),
+        SiteWatermarkStatus::Current | SiteWatermarkStatus::Unknown => None,
     }
 }
 
 /// Groups sites by state and blocking node. Each site appears once, with its worst watermark. If a state has many
 /// groups, they are merged.
-pub(crate) fn group_by_cause(mut watermarks: Vec<&WatermarkView>) -> Vec<Vec<&WatermarkView>> {
+pub(crate) fn group_sites_by_delay_cause(mut watermarks: Vec<&WatermarkView>) -> Vec<Vec<&WatermarkView>> {
     // A site without an ETA must not share the advice to wait.
     let state_key = |site: &WatermarkView| (site.state, site.eta_seconds.is_none());
 
@@ -123,14 +124,14 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
     let status_advice = format!("Run `packetboat status` on the host of {node}");
 
     let (text, advice) = match (state, eta_seconds) {
-        (SiteState::Stalled, _) => (
+        (SiteWatermarkStatus::Stalled, _) => (
             format!("stalled; {progress}"),
             format!(
                 "{status_advice}. If that shows no problem, check the firewalls against `packetboat topology flows`, and \
                  that all 'urls' of a broker belong to one cluster"
             ),
         ),
-        (SiteState::Unverified, _) => (
+        (SiteWatermarkStatus::Unverified, _) => (
             format!("metrics are arriving, but {progress}"),
             format!(
                 "Missing metrics would go unnoticed. {status_advice}, and check the firewalls against `packetboat topology flows`"
@@ -171,7 +172,7 @@ pub(super) fn diagnose_unverified_ranges(status: &NodeStatus) -> Vec<Problem> {
         problems.push(
             problem
                 .with_start_time(range.detected_ms)
-                .with_phase(ImpactPhase::Past),
+                .with_phase(ProblemImpactTiming::Past),
         );
     }
     problems
@@ -224,11 +225,11 @@ mod tests {
         let sites = [("sa", None), ("us", Some(60))].map(|(origin, eta_seconds)| WatermarkView {
             origin: origin.to_owned(),
             blocked_at: Some("gateway".to_owned()),
-            state: SiteState::Behind,
+            state: SiteWatermarkStatus::Behind,
             eta_seconds,
             ..WatermarkView::default()
         });
 
-        assert_eq!(group_by_cause(sites.iter().collect()), [[&sites[1]], [&sites[0]]]);
+        assert_eq!(group_sites_by_delay_cause(sites.iter().collect()), [[&sites[1]], [&sites[0]]]);
     }
 }

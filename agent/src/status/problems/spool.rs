@@ -6,7 +6,7 @@ use forwarder::humanize::{ShellWord, format_size};
 use forwarder::{LinkState, RoundedDuration};
 use spool::{DropReason, LossEntry};
 
-use super::{ImpactPhase, Problem, ProblemSubject, Severity};
+use super::{Problem, ProblemImpactTiming, ProblemSubject, Severity};
 use crate::status::NodeStatus;
 use crate::status::losses::{
     drop_reason, format_accepted_range, format_date, format_lost_count, loss_cause, loss_remedy,
@@ -46,7 +46,7 @@ pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<Problem> {
         let start = recent_losses.last().map(|loss| loss.began_ms);
 
         let summary = Problem::new(Severity::Warning, spool_subject(), text, remedy);
-        problems.push(summary.with_start_time(start).with_phase(ImpactPhase::Past));
+        problems.push(summary.with_start_time(start).with_phase(ProblemImpactTiming::Past));
     }
     problems
 }
@@ -80,9 +80,9 @@ fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> Problem {
 
     let is_ongoing = loss.ended_ms > now - ONGOING_LOSS_WINDOW;
     let phase = if is_ongoing {
-        ImpactPhase::Losing
+        ProblemImpactTiming::Losing
     } else {
-        ImpactPhase::Past
+        ProblemImpactTiming::Past
     };
     Problem::new(severity, subject, text, remedy)
         .with_start_time(loss.began_ms)
@@ -98,7 +98,7 @@ pub(super) fn diagnose_full_spool(status: &NodeStatus) -> Vec<Problem> {
     let new_problem = |subject, text: &str, remedy| {
         Problem::new(Severity::Critical, subject, text.to_owned(), remedy)
             .with_start_time(status.forecast.full_since_ms)
-            .with_phase(ImpactPhase::Losing)
+            .with_phase(ProblemImpactTiming::Losing)
     };
 
     if status.spool.is_full {
@@ -224,5 +224,5 @@ pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> Option<Problem> {
         "fix the link that is behind, or raise the spool's `max_size`".to_owned()
     };
 
-    Some(Problem::new(severity, spool_subject(), text, remedy).with_phase(ImpactPhase::Future))
+    Some(Problem::new(severity, spool_subject(), text, remedy).with_phase(ProblemImpactTiming::Future))
 }

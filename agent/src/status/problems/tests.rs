@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ::spool::{BatchTotals, LinkReport, LossEntry, SpoolReport};
 use forwarder::link_error::{ClassifyLinkError, LinkErrorKind};
-use forwarder::sink::store::StoreError;
+use forwarder::sink::store::BatchStoreError;
 use forwarder::source::subscription::SubscriptionExit;
 use forwarder::stomp::StompSessionError;
 use forwarder::{SinkError, SourceError, WallTime};
@@ -16,9 +16,9 @@ use crate::clients::client_errors::{ClientErrorKind, ClientErrorView};
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::metrics::CertificateView;
 use crate::peers::PeerView;
-use crate::status::inputs::InputView;
-use crate::status::next_hop::{NextHop, NextHopKind};
-use crate::status::{ForecastView, LinkView};
+use crate::status::inputs::InputActivityView;
+use crate::status::next_hop::{NextHopDetails, NextHopKind};
+use crate::status::{LinkStatusView, SpoolForecastView};
 use crate::users::AuthenticationError;
 
 const NOW_MS: i64 = 1_797_490_920_000;
@@ -44,15 +44,15 @@ fn assert_problems(status: NodeStatus, expected: &[&str]) {
 }
 
 /// A node whose link to `next_hop` has a backlog of 3,100,000 metrics, dating from when it entered `state`.
-fn status_with_link(state: &str, duration_ms: i64, last_error: &str, next_hop: NextHop) -> NodeStatus {
+fn status_with_link(state: &str, duration_ms: i64, last_error: &str, next_hop: NextHopDetails) -> NodeStatus {
     let since_ms = WallTime(NOW_MS - duration_ms);
-    let link = LinkView {
+    let link = LinkStatusView {
         name: "eu".to_owned(),
         state: serde_json::from_value(state.into()).unwrap(),
         since_ms,
         last_error: Some(last_error.to_owned()),
         next_hops: vec![next_hop],
-        ..LinkView::default()
+        ..LinkStatusView::default()
     };
 
     let backlog = BatchTotals { lines: 3_100_000, batches: 3100, bytes: 0 };
@@ -73,7 +73,11 @@ fn with_error_kind(kind: LinkErrorKind, mut status: NodeStatus) -> NodeStatus {
 }
 
 /// Like `status_with_link`, for a link that has failed with `error`.
-fn status_with_failed_link(state: &str, error: &dyn ClassifyLinkError, next_hop: NextHop) -> NodeStatus {
+fn status_with_failed_link(
+    state: &str,
+    error: &dyn ClassifyLinkError,
+    next_hop: NextHopDetails,
+) -> NodeStatus {
     let mut status = status_with_link(state, 5 * MINUTE_MS, &error.to_string(), next_hop);
     status.links[0].error_cause = error.classify();
     status
@@ -83,23 +87,23 @@ fn link_report(name: &str) -> LinkReport {
     LinkReport { name: name.to_owned(), ..LinkReport::default() }
 }
 
-fn next_hop(kind: NextHopKind, name: &str, address: &str) -> NextHop {
+fn next_hop(kind: NextHopKind, name: &str, address: &str) -> NextHopDetails {
     let addresses = vec![address.to_owned()];
     let passcode_file = Some("/etc/eu.passcode".into());
-    NextHop {
+    NextHopDetails {
         kind,
         name: name.to_owned(),
         addresses,
         passcode_file,
-        ..NextHop::default()
+        ..NextHopDetails::default()
     }
 }
 
-fn broker_next_hop() -> NextHop {
+fn broker_next_hop() -> NextHopDetails {
     next_hop(NextHopKind::Broker, "eu", "mq.example.net:61613")
 }
 
-fn graphite_next_hop() -> NextHop {
+fn graphite_next_hop() -> NextHopDetails {
     next_hop(NextHopKind::Graphite, "", "carbon:2003")
 }
 
@@ -154,8 +158,11 @@ fn a_link_whose_packets_are_dropped() {
 #[test]
 fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
     let remedy = |state, error: &dyn ClassifyLinkError| {
-        let status =
-            status_with_failed_link(state, error, NextHop { is_behind_proxy: true, ..broker_next_hop() });
+        let status = status_with_failed_link(
+            state,
+            error,
+            NextHopDetails { is_behind_proxy: true, ..broker_next_hop() },
+        );
         diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), name: "edge".into(), ..status })
             .remove(0)
             .remedy
@@ -179,7 +186,7 @@ fn a_rejected_login_does_not_suggest_a_stopped_broker() {
     let error =
         forwarder::stomp::StompHandshakeError::LoginRejected("Access refused for user 'guest'".to_owned());
     let status =
-        status_with_failed_link("down", &error, NextHop { passcode_file: None, ..broker_next_hop() });
+        status_with_failed_link("down", &error, NextHopDetails { passcode_file: None, ..broker_next_hop() });
 
     let problems = diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status });
     assert!(problems[0].remedy.contains("set `login` and `passcode_file`"), "{problems:?}");
@@ -209,7 +216,7 @@ fn the_kinds_of_another_release_can_be_read() {
 fn a_collecting_node_with_a_full_spool() {
     let status = status_with_failed_link(
         "down",
-        &StoreError::Full,
+        &BatchStoreError::Full,
         next_hop(NextHopKind::Agent, "edge", "edge:61613"),
     );
     let problems = diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status });
@@ -383,7 +390,7 @@ fn a_spool_that_fills_and_a_disk_that_is_nearly_full() {
     };
     let filling = |disk_available_bytes, full_seconds| NodeStatus {
         spool: SpoolReport { disk_available_bytes, ..spool.clone() },
-        forecast: ForecastView { full_seconds, ..ForecastView::default() },
+        forecast: SpoolForecastView { full_seconds, ..SpoolForecastView::default() },
         ..NodeStatus::default()
     };
 
@@ -475,7 +482,7 @@ fn a_dead_agent_in_a_dmz() {
 
 #[test]
 fn an_input_that_fell_quiet() {
-    let input = |name: &str| InputView {
+    let input = |name: &str| InputActivityView {
         name: name.to_owned(),
         last_ms: WallTime(NOW_MS - 12 * MINUTE_MS),
         is_quiet: name != "stomp",
@@ -497,7 +504,7 @@ fn a_stopped_udp_sender_is_named_before_and_after_its_input_falls_quiet() {
     let client = "10.0.0.7".to_owned();
     let input = "udp".to_owned();
     let since_ms = WallTime(NOW_MS - 12 * MINUTE_MS);
-    let quiet = InputView { name: input.clone(), last_ms: since_ms, is_quiet: true };
+    let quiet = InputActivityView { name: input.clone(), last_ms: since_ms, is_quiet: true };
     let sender = AnomalousProducer {
         client,
         input,
@@ -690,7 +697,7 @@ fn a_live_outage_comes_before_an_old_loss_and_a_later_expiry() {
 #[test]
 fn the_newer_of_two_outages_comes_first() {
     let mut status = status_with_link("down", HOUR_MS, "closed", broker_next_hop());
-    let newer_link = LinkView {
+    let newer_link = LinkStatusView {
         name: "us".to_owned(),
         since_ms: WallTime(NOW_MS - 5 * MINUTE_MS),
         ..status.links[0].clone()
@@ -729,7 +736,7 @@ fn an_expired_certificate_is_one_problem() {
         "down",
         HOUR_MS,
         "it refuses",
-        NextHop {
+        NextHopDetails {
             client_certificate_file: Some("/c.pem".into()),
             ..broker_next_hop()
         },
@@ -772,7 +779,8 @@ fn an_expired_certificate_is_one_problem() {
 #[test]
 fn the_remedy_for_a_slow_plain_link_suggests_compression() {
     let remedy = |is_uncompressed| {
-        let status = status_with_link("up", HOUR_MS, "", NextHop { is_uncompressed, ..broker_next_hop() });
+        let status =
+            status_with_link("up", HOUR_MS, "", NextHopDetails { is_uncompressed, ..broker_next_hop() });
         diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status })
             .swap_remove(0)
             .remedy

@@ -27,7 +27,7 @@ fn to_owned_frame(frame: &ClientFrame<'_>) -> OwnedFrame {
 /// Decodes all frames in `chunks`. Also returns the error that stopped decoding, if any.
 fn decode_chunks<'a>(
     version: StompVersion,
-    limits: &SessionLimits,
+    limits: &StompSessionLimits,
     chunks: impl Iterator<Item = &'a [u8]>,
 ) -> (Vec<OwnedFrame>, Option<FramingError>) {
     let mut decoder = ClientFrameDecoder::new(limits);
@@ -39,11 +39,11 @@ fn decode_chunks<'a>(
         buffer.extend_from_slice(chunk);
         loop {
             match decoder.decode(version, &buffer) {
-                Ok(DecodeOutcome::Frame(frame, bytes)) => {
+                Ok(ClientFrameDecodeOutcome::Frame(frame, bytes)) => {
                     frames.push(to_owned_frame(&frame));
                     buffer.drain(..bytes);
                 }
-                Ok(DecodeOutcome::Incomplete(bytes)) => {
+                Ok(ClientFrameDecodeOutcome::Incomplete(bytes)) => {
                     buffer.drain(..bytes);
                     break;
                 }
@@ -55,7 +55,7 @@ fn decode_chunks<'a>(
 }
 
 fn decode(version: StompVersion, input: &str) -> (Vec<OwnedFrame>, Option<FramingError>) {
-    decode_chunks(version, &SessionLimits::default(), std::iter::once(input.as_bytes()))
+    decode_chunks(version, &StompSessionLimits::default(), std::iter::once(input.as_bytes()))
 }
 
 /// Checks that `input` is one frame with these headers and this body.
@@ -113,7 +113,7 @@ fn an_invalid_content_length_is_an_error() {
         assert_error(StompVersion::V1_2, &input, FramingError::InvalidContentLength(length.to_owned()));
     }
 
-    let too_large = FramingError::BodyTooLarge(SessionLimits::default().max_body_bytes);
+    let too_large = FramingError::BodyTooLarge(StompSessionLimits::default().max_body_bytes);
     for length in ["1048577", "18446744073709551615", "99999999999999999999999999"] {
         assert_error(StompVersion::V1_2, &format!("SEND\ncontent-length:{length}\n\n"), too_large.clone());
     }
@@ -122,9 +122,9 @@ fn an_invalid_content_length_is_an_error() {
 /// STOMP 1.2, "Repeated Header Entries": the first is the value.
 #[test]
 fn the_first_of_repeated_headers_counts() {
-    let mut decoder = ClientFrameDecoder::new(&SessionLimits::default());
+    let mut decoder = ClientFrameDecoder::new(&StompSessionLimits::default());
     let input = b"SEND\nfoo:first\nfoo:second\ncontent-length:1\ncontent-length:5\n\nx\0";
-    let Ok(DecodeOutcome::Frame(frame, bytes)) = decoder.decode(StompVersion::V1_2, input) else {
+    let Ok(ClientFrameDecodeOutcome::Frame(frame, bytes)) = decoder.decode(StompVersion::V1_2, input) else {
         panic!("no frame")
     };
     assert_eq!(frame.header("foo").as_deref(), Some(&b"first"[..]));
@@ -185,10 +185,13 @@ fn eols_between_frames_are_skipped() {
     assert_eq!(error, None);
     assert_eq!(frames.iter().map(|frame| &frame.body[..]).collect::<Vec<_>>(), [b"1", b"2"]);
 
-    let mut decoder = ClientFrameDecoder::new(&SessionLimits::default());
-    assert!(matches!(decoder.decode(StompVersion::V1_2, b"\n\r\n\n"), Ok(DecodeOutcome::Incomplete(4))));
+    let mut decoder = ClientFrameDecoder::new(&StompSessionLimits::default());
+    assert!(matches!(
+        decoder.decode(StompVersion::V1_2, b"\n\r\n\n"),
+        Ok(ClientFrameDecodeOutcome::Incomplete(4))
+    ));
     assert!(!decoder.is_mid_frame(), "a heartbeat is not a frame");
-    assert!(matches!(decoder.decode(StompVersion::V1_2, b"\r"), Ok(DecodeOutcome::Incomplete(0))));
+    assert!(matches!(decoder.decode(StompVersion::V1_2, b"\r"), Ok(ClientFrameDecodeOutcome::Incomplete(0))));
     assert!(!decoder.is_mid_frame());
 }
 
@@ -220,11 +223,11 @@ fn malformed_headers_are_errors() {
 /// STOMP 1.2, "Size Limits".
 #[test]
 fn sizes_are_limited_to_the_exact_byte() {
-    let limits = SessionLimits {
+    let limits = StompSessionLimits {
         max_header_bytes: 20,
         max_header_count: 2,
         max_body_bytes: 5,
-        ..SessionLimits::default()
+        ..StompSessionLimits::default()
     };
     let error_for =
         |input: &str| decode_chunks(StompVersion::V1_2, &limits, std::iter::once(input.as_bytes())).1;
@@ -243,7 +246,7 @@ fn sizes_are_limited_to_the_exact_byte() {
     );
 
     let head = b"SEND\ncontent-length:6\n\n";
-    let limits = SessionLimits { max_header_bytes: 100, ..limits };
+    let limits = StompSessionLimits { max_header_bytes: 100, ..limits };
     let error = decode_chunks(StompVersion::V1_2, &limits, std::iter::once(&head[..])).1;
     assert_eq!(error, Some(FramingError::BodyTooLarge(5)));
 }
@@ -252,7 +255,7 @@ fn sizes_are_limited_to_the_exact_byte() {
 #[test]
 fn before_the_session_is_open_a_large_body_is_an_error() {
     let error_for = |input: &str| {
-        ClientFrameDecoder::new(&SessionLimits::default())
+        ClientFrameDecoder::new(&StompSessionLimits::default())
             .decode(StompVersion::V1_0, input.as_bytes())
             .err()
     };
@@ -274,7 +277,7 @@ fn before_the_session_is_open_a_large_body_is_an_error() {
 #[test]
 fn the_receipt_of_a_broken_frame_is_known_if_its_header_came_first() {
     let receipt = |input: &[u8]| {
-        let mut decoder = ClientFrameDecoder::new(&SessionLimits::default());
+        let mut decoder = ClientFrameDecoder::new(&StompSessionLimits::default());
         decoder.decode(StompVersion::V1_2, input).unwrap_err();
         decoder
             .partial_head(StompVersion::V1_2, input)
@@ -368,7 +371,7 @@ proptest! {
     #[test]
     fn encode_then_decode_is_identity((version, frames) in arbitrary_version().prop_flat_map(|v| (Just(v), arbitrary_frames(v)))) {
         let bytes = encode_frames(version, &frames);
-        let decoded = decode_chunks(version, &SessionLimits::default(), std::iter::once(&bytes[..]));
+        let decoded = decode_chunks(version, &StompSessionLimits::default(), std::iter::once(&bytes[..]));
         prop_assert_eq!(decoded, (frames, None));
     }
 
@@ -378,7 +381,7 @@ proptest! {
         lengths in prop::collection::vec(1..50usize, 1..10),
     ) {
         let bytes = encode_frames(version, &frames);
-        let decoded = decode_chunks(version, &SessionLimits::default(), split_into_chunks(&bytes, &lengths));
+        let decoded = decode_chunks(version, &StompSessionLimits::default(), split_into_chunks(&bytes, &lengths));
         prop_assert_eq!(decoded, (frames, None));
     }
 
@@ -388,7 +391,7 @@ proptest! {
         bytes in arbitrary_frame_fragments(),
         lengths in prop::collection::vec(1..20usize, 1..10),
     ) {
-        let limits = SessionLimits { max_header_bytes: 60, max_header_count: 3, max_body_bytes: 50, ..SessionLimits::default() };
+        let limits = StompSessionLimits { max_header_bytes: 60, max_header_count: 3, max_body_bytes: 50, ..StompSessionLimits::default() };
         let (whole_frames, error) = decode_chunks(version, &limits, std::iter::once(&bytes[..]));
         let (chunked_frames, chunked_error) = decode_chunks(version, &limits, split_into_chunks(&bytes, &lengths));
         prop_assert_eq!(whole_frames, chunked_frames);
@@ -402,13 +405,13 @@ proptest! {
         bytes in prop::collection::vec(any::<u8>(), 0..200),
         lengths in prop::collection::vec(1..20usize, 1..10),
     ) {
-        decode_chunks(version, &SessionLimits::default(), split_into_chunks(&bytes, &lengths));
+        decode_chunks(version, &StompSessionLimits::default(), split_into_chunks(&bytes, &lengths));
     }
 }
 
 /// Returns a decoder that accepts dictionary-encoded frames, and the encoded `frames`.
 fn decoder_and_encoded_frames(frames: &[&str]) -> (ClientFrameDecoder, Vec<u8>) {
-    let mut decoder = ClientFrameDecoder::new(&SessionLimits::default());
+    let mut decoder = ClientFrameDecoder::new(&StompSessionLimits::default());
     decoder.on_session_open(Some(SharedFrameCodec::default()));
 
     let mut sender = DictionaryFrameCodec::default();
@@ -429,16 +432,16 @@ fn encoded_frames_mix_with_others_and_may_be_put_back() {
     for byte in [b"\n", &encoded_bytes[..], b"\nBEGIN\n\n\0"].concat() {
         buffer.push(byte);
         let consumed_bytes = match decoder.decode(StompVersion::V1_2, &buffer).unwrap() {
-            DecodeOutcome::Frame(frame, bytes) => {
+            ClientFrameDecodeOutcome::Frame(frame, bytes) => {
                 decoded_frames.push(to_owned_frame(&frame));
                 decoder.put_back_frame();
                 let repeat = decoder.decode(StompVersion::V1_2, &buffer).unwrap();
                 assert!(
-                    matches!(repeat, DecodeOutcome::Frame(frame, _) if decoded_frames.last() == Some(&to_owned_frame(&frame)))
+                    matches!(repeat, ClientFrameDecodeOutcome::Frame(frame, _) if decoded_frames.last() == Some(&to_owned_frame(&frame)))
                 );
                 bytes
             }
-            DecodeOutcome::Incomplete(bytes) => bytes,
+            ClientFrameDecodeOutcome::Incomplete(bytes) => bytes,
         };
         buffer.drain(..consumed_bytes);
         assert_eq!(decoder.is_mid_frame(), !buffer.is_empty());

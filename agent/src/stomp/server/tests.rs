@@ -12,7 +12,7 @@ use super::*;
 use crate::ingest::intake::DEFAULT_QUEUE;
 use crate::ingest::route::LineRouter;
 use crate::metrics::NodeMetrics;
-use crate::stomp::SessionLimits;
+use crate::stomp::StompSessionLimits;
 
 mod fairness;
 mod limits;
@@ -30,10 +30,10 @@ const CONNECT: &str = "CONNECT\naccept-version:1.2\nhost:h\n\n\0";
 /// Runs one session over a simulated connection.
 pub(crate) async fn serve_one_session(
     stream: tokio::io::DuplexStream,
-    backend: watch::Receiver<Arc<StompBackend>>,
+    backend: watch::Receiver<Arc<ReloadableStompState>>,
     clock: Clock,
 ) {
-    let limits = SessionLimits::default();
+    let limits = StompSessionLimits::default();
     let context = StompServerContext {
         limits,
         memory_budget: ResourceBudget::new(limits.memory_budget_bytes),
@@ -45,7 +45,7 @@ pub(crate) async fn serve_one_session(
     };
 
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
-    let client = ClientIdentity {
+    let client = ConnectedClient {
         address: peer.ip(),
         certificate_names: Vec::new(),
         permit: None,
@@ -58,20 +58,20 @@ fn default_settings() -> StompServerSettings {
     StompServerSettings::new("acme", "us-east", vec!["/queue/graphite".to_owned()])
 }
 
-fn settings_with_limits(limits: SessionLimits) -> StompServerSettings {
+fn settings_with_limits(limits: StompSessionLimits) -> StompServerSettings {
     StompServerSettings { limits, ..default_settings() }
 }
 
 /// Decides which clients may connect, and how much each may send.
 struct AccessControl {
-    users: Users,
+    users: UserDirectory,
     clients: ClientLimiter,
 }
 
 /// No users, and the default limits for each client.
 fn open_access() -> AccessControl {
     AccessControl {
-        users: Users::without_authentication(),
+        users: UserDirectory::without_authentication(),
         clients: ClientLimiter::new(topology::model::ClientLimits::default()),
     }
 }
@@ -89,7 +89,7 @@ struct TestStompServer {
     spool: SpoolHandle,
     intake: Intake,
     subscribers: Arc<[QueueSubscribers]>,
-    backend: watch::Sender<Arc<StompBackend>>,
+    backend: watch::Sender<Arc<ReloadableStompState>>,
     stop: CancellationToken,
     _dir: Arc<TempDir>,
 }
@@ -153,7 +153,7 @@ async fn with_custom_server<F: Future<Output = ()>>(
     let stop = CancellationToken::new();
     let AccessControl { users, clients } = access;
     let subscribers = Arc::new([subscribers]);
-    let backend = StompBackend {
+    let backend = ReloadableStompState {
         settings: Arc::new(settings),
         users,
         intake: intake.clone(),
@@ -263,7 +263,11 @@ impl TestStompServer {
             {
                 spool
                     .transact(|writer| {
-                        writer.settle(LinkIndex::FIRST, batch.first..=batch.last, &DeliveryOutcome::Delivered)
+                        writer.apply_outcome(
+                            LinkIndex::FIRST,
+                            batch.first..=batch.last,
+                            &DeliveryOutcome::Delivered,
+                        )
                     })
                     .unwrap();
             }

@@ -3,16 +3,19 @@
 use std::sync::Arc;
 
 use forwarder::stomp::StompVersion;
-use forwarder::wire::{self, Capabilities};
+use forwarder::wire::{self, PeerCapabilities};
 
-use super::{BufferedLines, ServerSession, SessionAction};
+use super::{PendingLinesAndReceipts, StompServerSession, StompSessionAction};
 use crate::stomp::error::StompServerError;
 use crate::stomp::frame::ClientFrame;
 use crate::stomp::{StompServerSettings, encode, negotiate};
 use crate::users::{Credentials, DeclaredPeers, NodeMismatchError, Permissions};
 
-impl ServerSession {
-    pub(super) fn on_connect(&mut self, frame: &ClientFrame<'_>) -> Result<SessionAction, StompServerError> {
+impl StompServerSession {
+    pub(super) fn on_connect(
+        &mut self,
+        frame: &ClientFrame<'_>,
+    ) -> Result<StompSessionAction, StompServerError> {
         if self.is_connected || self.negotiated.is_some() {
             return Err(StompServerError::AlreadyConnected(frame.command.as_str()));
         }
@@ -30,24 +33,25 @@ impl ServerSession {
 
         let owned_header = |name| frame.header(name).map(|value| value.into_owned());
         self.claimed_node = owned_header("packetboat-node");
-        self.capabilities = Capabilities::parse(&owned_header(wire::CAPABILITIES_HEADER).unwrap_or_default());
+        self.capabilities =
+            PeerCapabilities::parse(&owned_header(wire::CAPABILITIES_HEADER).unwrap_or_default());
         self.negotiated = Some((version, heartbeats));
-        Ok(SessionAction::Authenticate(Credentials {
+        Ok(StompSessionAction::Authenticate(Credentials {
             login: owned_header("login"),
             passcode: owned_header("passcode"),
         }))
     }
 
     /// Opens the session for a client that was admitted with `permissions`.
-    pub(in crate::stomp) fn on_authenticated(&mut self, permissions: Permissions) -> SessionAction {
+    pub(in crate::stomp) fn on_authenticated(&mut self, permissions: Permissions) -> StompSessionAction {
         let Some((version, heartbeats)) = self.negotiated.take() else {
-            return SessionAction::Continue;
+            return StompSessionAction::Continue;
         };
         self.version = version;
         self.is_connected = true;
 
-        if let Err(error) = self.identify_client(permissions) {
-            return self.close_with_error(error.into(), None);
+        if let Err(error) = self.set_peer_and_permissions(permissions) {
+            return self.error_close_action(error.into(), None);
         }
         if !self.is_node {
             // Only nodes may use dictionary encoding.
@@ -55,7 +59,7 @@ impl ServerSession {
         }
 
         self.queue_connected_frame();
-        SessionAction::Open(heartbeats)
+        StompSessionAction::Open(heartbeats)
     }
 
     /// Returns the value of the `packetboat-encodings` header for this client.
@@ -102,10 +106,10 @@ impl ServerSession {
     }
 
     /// Determines whether the client is a node, and its effective permissions.
-    fn identify_client(&mut self, permissions: Permissions) -> Result<(), NodeMismatchError> {
+    fn set_peer_and_permissions(&mut self, permissions: Permissions) -> Result<(), NodeMismatchError> {
         let node = self.claimed_node.as_deref();
         self.is_node = DeclaredPeers::is_node(&permissions, node);
-        self.peer = self.settings.trusted_peers.identify_peer(&permissions, node)?;
+        self.peer = self.settings.declared_peers.identify_peer(&permissions, node)?;
         self.next_hop = if self.peer.is_some() {
             None
         } else {
@@ -138,13 +142,13 @@ impl ServerSession {
             .map(|name| old_settings.destinations.iter().position(|old_name| old_name == name))
             .collect();
         self.transactions.remap_queues(&old_indexes)?;
-        self.buffered_lines = BufferedLines::new(queues.len());
+        self.buffered_lines = PendingLinesAndReceipts::new(queues.len());
         self.sender_status = self.settings.peer_tracker.sender_status_feed();
 
         let old_permissions = self.permissions.clone();
         let was_peer = self.is_peer();
         if let Some(permissions) = permissions {
-            self.identify_client(permissions)?;
+            self.set_peer_and_permissions(permissions)?;
         }
 
         let has_new_permissions = self.permissions != old_permissions;

@@ -2,7 +2,7 @@
 
 use forwarder::stomp::StompVersion;
 
-use super::ServerSession;
+use super::StompServerSession;
 use crate::stomp::encode;
 use crate::stomp::frame::ClientFrame;
 
@@ -67,7 +67,7 @@ impl ReceiptFrames {
     }
 }
 
-impl ServerSession {
+impl StompServerSession {
     /// Queues an immediate RECEIPT with no header but `receipt-id`, if `frame` requests one.
     pub(super) fn queue_plain_receipt(&mut self, frame: &ClientFrame<'_>) {
         let extra_header = None;

@@ -1,19 +1,19 @@
 //! Serves a subscriber: SUBSCRIBE, UNSUBSCRIBE, ACK, NACK and MESSAGE.
 
 use bytes::Bytes;
-use forwarder::wire::{self, EncodedBatch, WatermarkFeed};
+use forwarder::wire::{self, WatermarkFeed, WireEncodedBatch};
 use forwarder::{Batch, Lane};
 use spool::{BacklogName, SubscriberDelivery};
 
 use super::receipts::BUFFERED_RECEIPT_HEADER;
-use super::{DeliveryAction, ServerSession, SessionAction};
-use crate::stomp::error::{StompServerError, truncate_reason};
-use crate::stomp::frame::{ClientCommand, ClientFrame};
+use super::{StompServerSession, StompSessionAction, SubscriberDeliveryAction};
+use crate::stomp::error::{StompServerError, truncate_rejection_reason};
+use crate::stomp::frame::{ClientFrame, StompClientCommand};
 use crate::stomp::message;
 use crate::stomp::subscriptions::{AckMode, ClientSubscription};
-use crate::stomp::transaction::BufferedAck;
+use crate::stomp::transaction::TransactionAckOrNack;
 
-impl ServerSession {
+impl StompServerSession {
     /// The node name that the client claims.
     pub(in crate::stomp) fn claimed_node(&self) -> Option<&[u8]> {
         self.claimed_node.as_deref()
@@ -22,7 +22,7 @@ impl ServerSession {
     pub(super) fn on_subscribe(
         &mut self,
         frame: &ClientFrame<'_>,
-    ) -> Result<SessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompServerError> {
         let queue = self.destination_index(frame)?;
         let destination = &self.settings.destinations[queue];
         if !self.permissions.may_subscribe(destination) {
@@ -39,13 +39,13 @@ impl ServerSession {
             self.subscriptions
                 .subscribe(frame, self.version, queue, destination.as_bytes(), self.is_node)?;
         self.queue_plain_receipt(frame);
-        Ok(SessionAction::Subscribe(subscription))
+        Ok(StompSessionAction::Subscribe(subscription))
     }
 
     pub(super) fn on_unsubscribe(
         &mut self,
         frame: &ClientFrame<'_>,
-    ) -> Result<SessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompServerError> {
         let (number, unacked_deliveries) = self.subscriptions.unsubscribe(frame)?;
         // Dropping a delivery releases its lease.
         drop(unacked_deliveries);
@@ -54,26 +54,27 @@ impl ServerSession {
         }
 
         self.queue_plain_receipt(frame);
-        Ok(SessionAction::Unsubscribe(number))
+        Ok(StompSessionAction::Unsubscribe(number))
     }
 
     /// Processes ACK and NACK.
     pub(super) fn on_ack_or_nack(
         &mut self,
         frame: &ClientFrame<'_>,
-    ) -> Result<SessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompServerError> {
         let messages = self.subscriptions.messages_covered_by(frame, self.version)?;
-        let is_ack = frame.command == ClientCommand::Ack;
+        let is_ack = frame.command == StompClientCommand::Ack;
 
         if let Some(name) = frame.header("transaction") {
-            self.transactions.add_ack(&name, BufferedAck { messages, is_ack })?;
+            self.transactions
+                .add_ack(&name, TransactionAckOrNack { messages, is_ack })?;
             self.queue_immediate_receipt(frame, Some(BUFFERED_RECEIPT_HEADER), 0);
-            return Ok(SessionAction::Continue);
+            return Ok(StompSessionAction::Continue);
         }
 
         let deliveries = self.subscriptions.take_deliveries(&messages);
         if is_ack {
-            return Ok(SessionAction::Confirm { deliveries, receipts: self.build_receipt(frame, 0) });
+            return Ok(StompSessionAction::Confirm { deliveries, receipts: self.build_receipt(frame, 0) });
         }
 
         self.queue_plain_receipt(frame);
@@ -81,12 +82,15 @@ impl ServerSession {
         if self.is_node
             && let Some(header) = frame.header("packetboat-reason")
         {
-            return Ok(SessionAction::SetAside { deliveries, reason: truncate_reason(&header) });
+            return Ok(StompSessionAction::SetAside {
+                deliveries,
+                reason: truncate_rejection_reason(&header),
+            });
         }
         for delivery in deliveries {
             delivery.reject();
         }
-        Ok(SessionAction::Continue)
+        Ok(StompSessionAction::Continue)
     }
 
     /// Returns the watermark feed for `subscription`, if the subscriber is a node that supports watermarks.
@@ -107,37 +111,46 @@ impl ServerSession {
     }
 
     /// Appends one MESSAGE per watermark to the replies. The session ignores ACKs for these messages.
-    pub(in crate::stomp) fn deliver_watermarks(&mut self, subscription_number: u32, watermarks: &[Bytes]) {
+    pub(in crate::stomp) fn queue_watermark_messages(
+        &mut self,
+        subscription_number: u32,
+        watermarks: &[Bytes],
+    ) {
         let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else {
             return;
         };
         for watermark in watermarks {
-            let encoded = EncodedBatch {
+            let encoded = WireEncodedBatch {
                 headers: vec![(wire::WATERMARK_HEADER, wire::encode_watermark_header(watermark))],
-                ..EncodedBatch::default()
+                ..WireEncodedBatch::default()
             };
             let message_number = self.subscriptions.allocate_message_number();
             let is_redelivered = false;
-            let frame =
-                message::build_frame(self.version, &subscription, message_number, is_redelivered, &encoded);
+            let frame = message::build_message_frame(
+                self.version,
+                &subscription,
+                message_number,
+                is_redelivered,
+                &encoded,
+            );
             self.replies.extend(frame);
         }
     }
 
     /// Builds a MESSAGE from a batch (STOMP 1.2, "MESSAGE").
-    pub(in crate::stomp) fn deliver_batch(
+    pub(in crate::stomp) fn prepare_batch_delivery(
         &mut self,
         subscription_number: u32,
         mut delivery: SubscriberDelivery,
         batch: Batch,
-    ) -> DeliveryAction {
+    ) -> SubscriberDeliveryAction {
         let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else {
-            return DeliveryAction::SubscriptionClosed;
+            return SubscriberDeliveryAction::SubscriptionClosed;
         };
         let mut encoded = match message::encode_batch(batch, &subscription, self.capabilities, &self.settings)
         {
             Ok(encoded) => encoded,
-            Err(error) => return DeliveryAction::Corrupt(delivery, error.to_string()),
+            Err(error) => return SubscriberDeliveryAction::Corrupt(delivery, error.to_string()),
         };
 
         let is_redelivered = delivery.is_redelivered();
@@ -153,13 +166,20 @@ impl ServerSession {
 
         let (message_number, auto_ack) = match subscription.ack_mode {
             AckMode::Auto => (self.subscriptions.allocate_message_number(), Some(delivery)),
-            AckMode::Client | AckMode::ClientIndividual => {
-                (self.subscriptions.track_delivery(subscription_number, delivery), None)
-            }
+            AckMode::Client | AckMode::ClientIndividual => (
+                self.subscriptions
+                    .number_and_track_delivery(subscription_number, delivery),
+                None,
+            ),
         };
-        let frame =
-            message::build_frame(self.version, &subscription, message_number, is_redelivered, &encoded);
-        DeliveryAction::Message {
+        let frame = message::build_message_frame(
+            self.version,
+            &subscription,
+            message_number,
+            is_redelivered,
+            &encoded,
+        );
+        SubscriberDeliveryAction::Message {
             frame,
             needs_encoded_frame: encoded.needs_encoded_frame,
             auto_ack,

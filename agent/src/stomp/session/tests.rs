@@ -1,7 +1,7 @@
 use std::time::Duration;
 
-use super::super::decode::{ClientFrameDecoder, DecodeOutcome};
-use super::super::{SessionLimits, StompServerSettings};
+use super::super::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder};
+use super::super::{StompServerSettings, StompSessionLimits};
 use super::*;
 use crate::clients::budget::ResourceBudget;
 
@@ -13,9 +13,9 @@ fn settings() -> StompServerSettings {
 
 /// A session without sockets that shows which frames are sent, and when.
 struct SessionFixture {
-    session: ServerSession,
+    session: StompServerSession,
     decoder: ClientFrameDecoder,
-    context: FrameContext<'static>,
+    context: FrameHandlingContext<'static>,
     /// The heartbeat intervals negotiated by the last CONNECT.
     heartbeats: Option<NegotiatedHeartbeats>,
     /// The lines of the last COMMIT.
@@ -32,8 +32,8 @@ impl SessionFixture {
         let memory_share = ResourceBudget::new(settings.limits.memory_budget_bytes).empty_share(None);
         let decoder = ClientFrameDecoder::new(&settings.limits);
         let subscriber_slot = ResourceBudget::new(settings.limits.max_subscribers).empty_share(None);
-        let session = ServerSession::new(Arc::new(settings), 7, memory_share, subscriber_slot);
-        let context = FrameContext {
+        let session = StompServerSession::new(Arc::new(settings), 7, memory_share, subscriber_slot);
+        let context = FrameHandlingContext {
             now: Instant::now(),
             now_seconds: NOW_SECONDS,
             full_queues: &[false],
@@ -59,36 +59,37 @@ impl SessionFixture {
     /// Feeds `input`, and returns the frames that are sent immediately. NUL is shown as `^@`.
     fn feed_input(&mut self, input: &str) -> String {
         let mut input = input.as_bytes();
-        while let Ok(DecodeOutcome::Frame(frame, bytes)) = self.decoder.decode(self.session.version(), input)
+        while let Ok(ClientFrameDecodeOutcome::Frame(frame, bytes)) =
+            self.decoder.decode(self.session.version(), input)
         {
             input = &input[bytes..];
             match self.session.on_frame(&frame, self.context) {
-                SessionAction::Continue => {}
-                SessionAction::Authenticate(_) => {
+                StompSessionAction::Continue => {}
+                StompSessionAction::Authenticate(_) => {
                     match self.session.on_authenticated(Permissions::unrestricted()) {
-                        SessionAction::Open(heartbeats) => {
+                        StompSessionAction::Open(heartbeats) => {
                             self.decoder.on_session_open(None);
                             self.heartbeats = Some(heartbeats);
                         }
                         action => panic!("{action:?}"),
                     }
                 }
-                SessionAction::Open(heartbeats) => self.heartbeats = Some(heartbeats),
-                SessionAction::Commit(CommittedTransaction { lines: mut lines_and_receipts, .. }, _) => {
-                    let lines = lines_and_receipts.lines_by_queue.remove(0).lines;
+                StompSessionAction::Open(heartbeats) => self.heartbeats = Some(heartbeats),
+                StompSessionAction::Commit(TransactionToCommit { lines: mut lines_and_receipts, .. }, _) => {
+                    let lines = lines_and_receipts.lines_by_queue.remove(0).text;
                     self.committed_lines = Some(String::from_utf8(lines).unwrap());
                     self.session
                         .buffered_lines
                         .receipts
                         .append(lines_and_receipts.receipts);
                 }
-                action @ (SessionAction::StorePeerBatch { .. }
-                | SessionAction::ApplyWatermark(..)
-                | SessionAction::Subscribe(_)
-                | SessionAction::Unsubscribe(_)
-                | SessionAction::Confirm { .. }
-                | SessionAction::SetAside { .. }) => panic!("{action:?}"),
-                SessionAction::Close { final_frames, .. } => {
+                action @ (StompSessionAction::StorePeerBatch { .. }
+                | StompSessionAction::ApplyWatermark(..)
+                | StompSessionAction::Subscribe(_)
+                | StompSessionAction::Unsubscribe(_)
+                | StompSessionAction::Confirm { .. }
+                | StompSessionAction::SetAside { .. }) => panic!("{action:?}"),
+                StompSessionAction::Close { final_frames, .. } => {
                     self.session.replies.extend(final_frames);
                     self.is_closed = true;
                     break;
@@ -102,11 +103,11 @@ impl SessionFixture {
     fn blocking_queue(&self, input: &str) -> Option<usize> {
         let version = self.session.version();
         let mut decoder = ClientFrameDecoder::new(&settings().limits);
-        if let Ok(DecodeOutcome::Frame(frame, _)) = decoder.decode(version, input.as_bytes()) {
-            return self.session.blocking_queue(&frame, &[true]);
+        if let Ok(ClientFrameDecodeOutcome::Frame(frame, _)) = decoder.decode(version, input.as_bytes()) {
+            return self.session.queue_awaiting_capacity(&frame, &[true]);
         }
         self.session
-            .blocking_queue(&decoder.partial_head(version, input.as_bytes())?, &[true])
+            .queue_awaiting_capacity(&decoder.partial_head(version, input.as_bytes())?, &[true])
     }
 
     /// The frames that are sent once everything is on disk.
@@ -116,7 +117,7 @@ impl SessionFixture {
     }
 
     fn buffered_lines(&self) -> &str {
-        std::str::from_utf8(&self.session.buffered_lines.lines_by_queue[0].lines).unwrap()
+        std::str::from_utf8(&self.session.buffered_lines.lines_by_queue[0].text).unwrap()
     }
 
     /// Checks that `input` ends the session with an ERROR that contains `expected`, and with no other frame.
@@ -420,11 +421,11 @@ fn transactions_need_a_name_that_is_free_or_open() {
 
 #[test]
 fn transactions_are_bounded() {
-    let limits = SessionLimits {
+    let limits = StompSessionLimits {
         max_transactions: 2,
         max_transaction_bytes: 20,
         memory_budget_bytes: 15,
-        ..SessionLimits::default()
+        ..StompSessionLimits::default()
     };
     let client = |limits| {
         let mut client = SessionFixture::with_settings(StompServerSettings { limits, ..settings() });
@@ -437,7 +438,7 @@ fn transactions_are_bounded() {
 
     client(limits).assert_rejected("BEGIN\ntransaction:v\n\n\0", "more than 2 transactions are open");
     client(limits).assert_rejected(&(send("t") + &send("u")), "hold more than 20 bytes");
-    client(SessionLimits { memory_budget_bytes: 11, ..limits })
+    client(StompSessionLimits { memory_budget_bytes: 11, ..limits })
         .assert_rejected(&send("t"), "the memory for large frames");
 
     let mut one_by_one = client(limits);
@@ -451,7 +452,7 @@ fn transactions_are_bounded() {
 /// The size of a line includes the timestamp that the server adds.
 #[test]
 fn a_transaction_counts_the_bytes_that_it_keeps() {
-    let limits = SessionLimits { max_transaction_bytes: 40, ..SessionLimits::default() };
+    let limits = StompSessionLimits { max_transaction_bytes: 40, ..StompSessionLimits::default() };
     let mut client = SessionFixture::with_settings(StompServerSettings { limits, ..settings() });
     client.feed_input("CONNECT\naccept-version:1.2\n\n\0BEGIN\ntransaction:t\n\n\0");
     client.assert_rejected(
@@ -462,7 +463,7 @@ fn a_transaction_counts_the_bytes_that_it_keeps() {
 
 #[test]
 fn the_name_of_a_transaction_counts_as_part_of_its_bytes() {
-    let limits = SessionLimits { max_transaction_bytes: 1000, ..SessionLimits::default() };
+    let limits = StompSessionLimits { max_transaction_bytes: 1000, ..StompSessionLimits::default() };
     let mut client = SessionFixture::with_settings(StompServerSettings { limits, ..settings() });
     client.feed_input("CONNECT\naccept-version:1.2\n\n\0");
     let long_name = "x".repeat(600);
@@ -479,15 +480,15 @@ fn the_name_of_a_transaction_counts_as_part_of_its_bytes() {
 #[test]
 fn a_transaction_has_a_time_limit() {
     let mut client = SessionFixture::connected("1.2");
-    assert_eq!(client.session.next_deadline(), None);
+    assert_eq!(client.session.next_transaction_deadline(), None);
 
     client.feed_input("BEGIN\ntransaction:t\n\n\0");
-    let (deadline, error) = client.session.next_deadline().unwrap();
+    let (deadline, error) = client.session.next_transaction_deadline().unwrap();
     assert_eq!(deadline, client.context.now + settings().limits.transaction_timeout);
     assert_eq!(error.to_string(), "the transaction \"t\" has been open for more than 60 s: COMMIT earlier");
 
     client.feed_input("COMMIT\ntransaction:t\n\n\0");
-    assert_eq!(client.session.next_deadline(), None);
+    assert_eq!(client.session.next_transaction_deadline(), None);
 }
 
 /// While the spool is full, a SEND normally waits. It is rejected if the producer has an open transaction.

@@ -10,12 +10,12 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{ReaderStopReason, SessionReader};
-use crate::stomp::decode::DecodeOutcome;
-use crate::stomp::dispatcher::{DispatchedItem, SubscriptionDispatcher};
+use super::{SessionReaderStopReason, StompSessionReader};
+use crate::stomp::decode::ClientFrameDecodeOutcome;
+use crate::stomp::dispatcher::{SubscriptionDispatcher, SubscriptionItem};
 use crate::stomp::error::StompServerError;
-use crate::stomp::frame::ClientCommand;
-use crate::stomp::reader::ConnectionReader;
+use crate::stomp::frame::StompClientCommand;
+use crate::stomp::reader::ConnectionReadHalf;
 
 /// During shutdown, a session keeps reading until no data arrives for this long.
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -34,7 +34,7 @@ pub(super) enum SessionReaderEvent {
     /// Something was read, or a buffered SEND can proceed because its queue has free space again.
     DataAvailable,
     /// A batch for a subscription.
-    Dispatched(DispatchedItem),
+    Dispatched(SubscriptionItem),
     /// The topology was reloaded, and the session must switch to it.
     Reloaded,
     /// No data arrived for [`MEMORY_RELEASE_DELAY`].
@@ -43,7 +43,7 @@ pub(super) enum SessionReaderEvent {
 
 /// The action to take when a read times out.
 #[derive(Debug)]
-enum TimeoutAction {
+enum ReadTimeoutAction {
     Close(StompServerError),
     ReleaseMemory,
 }
@@ -51,20 +51,20 @@ enum TimeoutAction {
 /// How a wait for data ended.
 enum ReadWaitOutcome {
     Read(io::Result<usize>),
-    Dispatched(DispatchedItem),
-    TimedOut(TimeoutAction),
+    Dispatched(SubscriptionItem),
+    TimedOut(ReadTimeoutAction),
 }
 
-impl<R: ConnectionReader> SessionReader<R> {
+impl<R: ConnectionReadHalf> StompSessionReader<R> {
     /// Waits for data or for a batch, or returns why nothing can be read.
     pub(super) async fn wait_for_event(&mut self) -> Result<SessionReaderEvent, SessionReadError> {
-        let must_end = self.must_end();
+        let must_end = self.must_close_for_stop_or_drain();
         if !must_end && !Arc::ptr_eq(&self.backend_updates.borrow(), &self.backend) {
             return Ok(SessionReaderEvent::Reloaded);
         }
-        if let Some(queue) = self.blocking_queue.take() {
+        if let Some(queue) = self.queue_awaiting_capacity.take() {
             // Boxed to keep idle sessions small, since there may be thousands.
-            return Box::pin(self.wait_for_capacity(queue)).await;
+            return Box::pin(self.wait_for_capacity_or_close(queue)).await;
         }
 
         let started_at = Instant::now();
@@ -75,7 +75,7 @@ impl<R: ConnectionReader> SessionReader<R> {
             }
         }
         let next_timeout = self.next_deadline(started_at);
-        if let Some((deadline, TimeoutAction::Close(error))) = &next_timeout
+        if let Some((deadline, ReadTimeoutAction::Close(error))) = &next_timeout
             && *deadline <= started_at
         {
             return Err(error.clone().into());
@@ -86,7 +86,8 @@ impl<R: ConnectionReader> SessionReader<R> {
         // Alternate the priority, so that a client that sends continuously still gets its messages. The random order of
         // `select!` would make the simulation nondeterministic.
         self.prefers_reading = !self.prefers_reading;
-        let input = wait_for_input(&mut self.reader, buffer, &mut self.dispatcher, self.prefers_reading);
+        let input =
+            read_or_wait_for_item(&mut self.reader, buffer, &mut self.dispatcher, self.prefers_reading);
         let outcome = tokio::select! {
             biased;
             outcome = input => outcome,
@@ -98,26 +99,28 @@ impl<R: ConnectionReader> SessionReader<R> {
 
         let bytes_read = match outcome {
             ReadWaitOutcome::Read(Ok(0)) => {
-                return Err(SessionReadError::Ended(ReaderStopReason::ClientClosed { mid_frame }));
+                return Err(SessionReadError::Ended(SessionReaderStopReason::ClientClosed { mid_frame }));
             }
             ReadWaitOutcome::Read(Ok(bytes_read)) => bytes_read,
             ReadWaitOutcome::Read(Err(error)) => {
-                return Err(SessionReadError::Ended(ReaderStopReason::ConnectionLost(error)));
+                return Err(SessionReadError::Ended(SessionReaderStopReason::ConnectionLost(error)));
             }
             // Outgoing data does not prove that the client is alive, so the heartbeat timeout keeps running.
             ReadWaitOutcome::Dispatched(item) => return Ok(SessionReaderEvent::Dispatched(item)),
-            ReadWaitOutcome::TimedOut(TimeoutAction::ReleaseMemory) => return Ok(SessionReaderEvent::Idle),
-            ReadWaitOutcome::TimedOut(TimeoutAction::Close(error)) => return Err(error.into()),
+            ReadWaitOutcome::TimedOut(ReadTimeoutAction::ReleaseMemory) => {
+                return Ok(SessionReaderEvent::Idle);
+            }
+            ReadWaitOutcome::TimedOut(ReadTimeoutAction::Close(error)) => return Err(error.into()),
         };
 
         self.timeouts.on_read(bytes_read);
-        self.buffer.on_read(bytes_read);
-        self.yield_budget.consume(bytes_read).await;
+        self.buffer.adapt_read_size(bytes_read);
+        self.yield_budget.consume_and_maybe_yield(bytes_read).await;
         Ok(SessionReaderEvent::DataAvailable)
     }
 
     /// Whether the server is shutting down, or a drain has started and the client is not a subscriber.
-    pub(super) fn must_end(&self) -> bool {
+    pub(super) fn must_close_for_stop_or_drain(&self) -> bool {
         let has_drain_started =
             self.backend_updates.borrow().settings.is_draining && !self.backend.settings.is_draining;
         self.context.stop.is_cancelled() || (has_drain_started && !self.dispatcher.has_started())
@@ -135,8 +138,11 @@ impl<R: ConnectionReader> SessionReader<R> {
     /// Waits until a full queue has free space, or until a reload. Meanwhile the session does not read from the
     /// producer, and its timeouts are paused. A producer that has closed its side may be gone, so it is disconnected to
     /// free its connection slot. During a drain the wait fails, because no more metrics will be accepted.
-    async fn wait_for_capacity(&mut self, queue: usize) -> Result<SessionReaderEvent, SessionReadError> {
-        let must_end = self.must_end();
+    async fn wait_for_capacity_or_close(
+        &mut self,
+        queue: usize,
+    ) -> Result<SessionReaderEvent, SessionReadError> {
+        let must_end = self.must_close_for_stop_or_drain();
         let error = loop {
             if self.backend.settings.is_draining {
                 self.record_unread_as_lost(DropReason::Drained).await;
@@ -165,13 +171,15 @@ impl<R: ConnectionReader> SessionReader<R> {
         let deadline = Instant::now() + LOSS_COUNT_TIMEOUT;
         let mut lost_lines = 0;
         loop {
-            lost_lines += self.discard_buffered_frames();
+            lost_lines += self.discard_and_count_lost_lines();
 
             let Ok(buffer) = self.buffer.prepare_for_read() else {
                 break;
             };
             match timeout(LOSS_COUNT_IDLE_TIMEOUT, self.reader.read_buf(buffer)).await {
-                Ok(Ok(bytes_read @ 1..)) if Instant::now() < deadline => self.buffer.on_read(bytes_read),
+                Ok(Ok(bytes_read @ 1..)) if Instant::now() < deadline => {
+                    self.buffer.adapt_read_size(bytes_read)
+                }
                 _ => break,
             }
         }
@@ -183,15 +191,15 @@ impl<R: ConnectionReader> SessionReader<R> {
     }
 
     /// Discards the complete frames in the read buffer. Returns the number of lines in SENDs that requested no receipt.
-    fn discard_buffered_frames(&mut self) -> usize {
+    fn discard_and_count_lost_lines(&mut self) -> usize {
         let version = self.session.version();
         let mut lost_lines = 0;
         let mut consumed_bytes = 0;
-        while let Ok(DecodeOutcome::Frame(frame, frame_bytes)) = self
+        while let Ok(ClientFrameDecodeOutcome::Frame(frame, frame_bytes)) = self
             .decoder
             .decode(version, &self.buffer.unparsed_bytes()[consumed_bytes..])
         {
-            if frame.command == ClientCommand::Send && frame.header("receipt").is_none() {
+            if frame.command == StompClientCommand::Send && frame.header("receipt").is_none() {
                 lost_lines += frame
                     .body
                     .split(|&byte| byte == b'\n')
@@ -206,22 +214,22 @@ impl<R: ConnectionReader> SessionReader<R> {
     }
 
     /// Returns the next deadline and its action: a timeout error, or freeing idle memory.
-    fn next_deadline(&self, now: Instant) -> Option<(Instant, TimeoutAction)> {
+    fn next_deadline(&self, now: Instant) -> Option<(Instant, ReadTimeoutAction)> {
         let mut earliest = None;
 
         if !self.session.is_connected() {
             let error = StompServerError::ConnectTimeout(self.context.limits.connect_timeout);
-            keep_earliest(&mut earliest, self.connect_deadline, TimeoutAction::Close(error));
+            keep_earliest(&mut earliest, self.connect_deadline, ReadTimeoutAction::Close(error));
         }
         if let Some((time_left, error)) = self.timeouts.next_timeout(self.decoder.is_mid_frame()) {
-            keep_earliest(&mut earliest, now + time_left, TimeoutAction::Close(error));
+            keep_earliest(&mut earliest, now + time_left, ReadTimeoutAction::Close(error));
         }
-        if let Some((deadline, error)) = self.session.next_deadline() {
-            keep_earliest(&mut earliest, deadline, TimeoutAction::Close(error));
+        if let Some((deadline, error)) = self.session.next_transaction_deadline() {
+            keep_earliest(&mut earliest, deadline, ReadTimeoutAction::Close(error));
         }
         if self.buffer.has_excess_capacity() || self.session.buffered_lines.has_excess_capacity() {
             let time_left = MEMORY_RELEASE_DELAY.saturating_sub(self.timeouts.idle_time());
-            keep_earliest(&mut earliest, now + time_left, TimeoutAction::ReleaseMemory);
+            keep_earliest(&mut earliest, now + time_left, ReadTimeoutAction::ReleaseMemory);
         }
 
         earliest
@@ -231,7 +239,7 @@ impl<R: ConnectionReader> SessionReader<R> {
 /// The reason a read returned no data.
 #[derive(Debug)]
 pub(super) enum SessionReadError {
-    Ended(ReaderStopReason),
+    Ended(SessionReaderStopReason),
     Rejected(StompServerError),
 }
 
@@ -242,7 +250,11 @@ impl From<StompServerError> for SessionReadError {
 }
 
 /// Replaces `earliest` if it is unset or later than `deadline`.
-fn keep_earliest(earliest: &mut Option<(Instant, TimeoutAction)>, deadline: Instant, action: TimeoutAction) {
+fn keep_earliest(
+    earliest: &mut Option<(Instant, ReadTimeoutAction)>,
+    deadline: Instant,
+    action: ReadTimeoutAction,
+) {
     if earliest
         .as_ref()
         .is_none_or(|(earliest_deadline, _)| deadline < *earliest_deadline)
@@ -252,8 +264,8 @@ fn keep_earliest(earliest: &mut Option<(Instant, TimeoutAction)>, deadline: Inst
 }
 
 /// Waits for data from the client or for a dispatched item. `prefers_reading` decides if both are ready. Cancel-safe.
-async fn wait_for_input(
-    reader: &mut impl ConnectionReader,
+async fn read_or_wait_for_item(
+    reader: &mut impl ConnectionReadHalf,
     buffer: &mut Vec<u8>,
     dispatcher: &mut SubscriptionDispatcher,
     prefers_reading: bool,
@@ -287,7 +299,7 @@ async fn wait_for_stop_and_idle(must_end: bool, stop: &CancellationToken) {
 }
 
 /// Waits for the deadline, forever if there is none.
-async fn wait_for_timeout(next_timeout: Option<(Instant, TimeoutAction)>) -> TimeoutAction {
+async fn wait_for_timeout(next_timeout: Option<(Instant, ReadTimeoutAction)>) -> ReadTimeoutAction {
     match next_timeout {
         Some((deadline, action)) => {
             sleep_until(deadline).await;

@@ -1,5 +1,5 @@
-use super::super::SessionLimits;
-use super::super::decode::{ClientFrameDecoder, DecodeOutcome};
+use super::super::StompSessionLimits;
+use super::super::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder};
 use super::*;
 
 const QUEUE: &[u8] = b"/queue/graphite";
@@ -7,8 +7,8 @@ const QUEUE: &[u8] = b"/queue/graphite";
 /// Decodes `text`, which must be one frame, and passes the frame to `test`.
 fn with_frame<T>(version: StompVersion, text: &str, test: impl FnOnce(&ClientFrame<'_>) -> T) -> T {
     let text = format!("{text}\n\0");
-    match ClientFrameDecoder::new(&SessionLimits::default()).decode(version, text.as_bytes()) {
-        Ok(DecodeOutcome::Frame(frame, _)) => test(&frame),
+    match ClientFrameDecoder::new(&StompSessionLimits::default()).decode(version, text.as_bytes()) {
+        Ok(ClientFrameDecodeOutcome::Frame(frame, _)) => test(&frame),
         other => panic!("{text:?} is no frame but {other:?}"),
     }
 }
@@ -56,7 +56,7 @@ fn an_individual_ack_covers_only_its_message() {
     let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
     let number = client.subscribe("id:s\nack:client-individual\n").unwrap().number;
     for (message, delivery) in ["a", "b", "c"].into_iter().enumerate() {
-        assert_eq!(client.subscriptions.track_delivery(number, delivery), message as u64);
+        assert_eq!(client.subscriptions.number_and_track_delivery(number, delivery), message as u64);
     }
 
     assert_eq!(client.acknowledge("ACK\nid:0-1\n"), Ok(vec!["b"]));
@@ -72,7 +72,7 @@ fn a_cumulative_ack_covers_all_earlier_messages_of_its_subscription() {
     let one = client.subscribe("id:1\nack:client\n").unwrap().number;
     let other = client.subscribe("id:2\nack:client\n").unwrap().number;
     for (subscription, delivery) in [(one, "a"), (other, "x"), (one, "b"), (one, "c")] {
-        client.subscriptions.track_delivery(subscription, delivery);
+        client.subscriptions.number_and_track_delivery(subscription, delivery);
     }
 
     assert_eq!(client.acknowledge("ACK\nid:0-2\n"), Ok(vec!["a", "b"]));
@@ -85,7 +85,7 @@ fn a_cumulative_ack_covers_all_earlier_messages_of_its_subscription() {
 fn version_1_1_names_message_and_subscription() {
     let mut client = SubscriptionsFixture::new(StompVersion::V1_1);
     let number = client.subscribe("id:s\nack:client-individual\n").unwrap().number;
-    client.subscriptions.track_delivery(number, "a");
+    client.subscriptions.number_and_track_delivery(number, "a");
 
     let missing = |header| Err(StompServerError::MissingHeader { command: "ACK", header });
     assert_eq!(client.acknowledge("ACK\nsubscription:s\n"), missing("message-id"));
@@ -100,8 +100,8 @@ fn version_1_1_names_message_and_subscription() {
 fn version_1_0_needs_no_id() {
     let mut client = SubscriptionsFixture::new(StompVersion::V1_0);
     let number = client.subscribe("ack:client\n").unwrap().number;
-    client.subscriptions.track_delivery(number, "a");
-    client.subscriptions.track_delivery(number, "b");
+    client.subscriptions.number_and_track_delivery(number, "a");
+    client.subscriptions.number_and_track_delivery(number, "b");
 
     assert_eq!(client.acknowledge("NACK\nmessage-id:0-0\n"), Err(StompServerError::UnsupportedNack));
     assert_eq!(client.acknowledge("ACK\nmessage-id:0-0\nsubscription:undefined\n"), Ok(vec!["a"]));
@@ -112,7 +112,7 @@ fn version_1_0_needs_no_id() {
 fn a_message_that_was_never_sent_cannot_be_acknowledged() {
     let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
     let number = client.subscribe("id:s\nack:client-individual\n").unwrap().number;
-    client.subscriptions.track_delivery(number, "a");
+    client.subscriptions.number_and_track_delivery(number, "a");
 
     for id in ["0-1", "1-0", "x", "", "0-", "-0", "99999999999-0", "0-0-0"] {
         let unknown = StompServerError::UnknownMessage { command: "ACK", id: id.to_owned() };
@@ -129,7 +129,7 @@ fn a_message_that_was_never_sent_cannot_be_acknowledged() {
 fn an_ack_after_unsubscribe_or_in_auto_mode_is_ignored() {
     let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
     let number = client.subscribe("id:s\nack:client\n").unwrap().number;
-    client.subscriptions.track_delivery(number, "a");
+    client.subscriptions.number_and_track_delivery(number, "a");
     assert_eq!(client.unsubscribe("id:s\n"), Ok((0, vec!["a"])));
     assert_eq!(client.acknowledge("ACK\nid:0-0\n"), Ok(vec![]));
 

@@ -8,12 +8,12 @@ use topology::model::{RosterBroker, RosterMember};
 
 use super::members::{host_label, systemd_unit};
 use super::{
-    HealthLevel, MAX_LISTED_NAMES, MeshProblem, NodeState, NodeView, ProblemScope, format_name_list,
+    HealthLevel, MAX_LISTED_NAMES, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope, format_name_list,
 };
 use crate::status::problems::{Severity, replace_backticks};
 use crate::status::{NodeKind, truncate_text};
-use crate::survey::fetch::QueryErrorKind;
-use crate::survey::node_summary::LinkSummary;
+use crate::survey::fetch::NodeQueryErrorKind;
+use crate::survey::node_summary::SurveyedLinkStats;
 use crate::survey::rabbitmq::{BrokerQueueStats, RabbitMqClusterState};
 use crate::survey::results::SurveyResults;
 
@@ -23,21 +23,21 @@ const ALARM_REMEDIES: [(&str, &str); 2] =
     [("disk", "Free up disk space there"), ("memory", "Drain its queues, or give it more memory")];
 
 /// The links that lead to a broker, each with its node.
-type BrokerLinks<'a> = Vec<(&'a NodeView, &'a LinkSummary)>;
+type LinksToBroker<'a> = Vec<(&'a MeshNodeView, &'a SurveyedLinkStats)>;
 
 /// What a survey knows about one queue of a broker or an agent.
 #[derive(Default)]
 struct SurveyedQueue<'a> {
     /// The nodes that should drain the queue, according to the topology.
-    readers: Vec<(&'a RosterMember, &'a NodeView)>,
+    readers: Vec<(&'a RosterMember, &'a MeshNodeView)>,
     /// The statistics from the management API.
     stats: Option<&'a BrokerQueueStats>,
 }
 
 /// Appends the brokers to `nodes`, which contains the members in roster order.
-pub(super) fn rate_brokers(
+pub(super) fn add_brokers_and_queue_problems(
     results: &SurveyResults<'_>,
-    nodes: &mut Vec<NodeView>,
+    nodes: &mut Vec<MeshNodeView>,
     problems: &mut Vec<MeshProblem>,
 ) {
     let mut new_problems = find_unconsumed_queues(results, nodes);
@@ -49,7 +49,7 @@ pub(super) fn rate_brokers(
         !(is_node_down && covered_nodes.contains(&entry.nodes[0]))
     });
 
-    let mut links_by_remote: HashMap<&str, BrokerLinks<'_>> = HashMap::new();
+    let mut links_by_remote: HashMap<&str, LinksToBroker<'_>> = HashMap::new();
     for node in nodes.iter() {
         for link in &node.stats.links {
             links_by_remote.entry(&link.node).or_default().push((node, link));
@@ -59,8 +59,8 @@ pub(super) fn rate_brokers(
     let mut brokers = Vec::new();
     for broker in &results.roster.brokers {
         let links = links_by_remote.remove(broker.name.as_str()).unwrap_or_default();
-        let mut view = rate_by_links(broker, links);
-        new_problems.extend(rate_by_management_api(&mut view, broker, results));
+        let mut view = broker_view_from_links(broker, links);
+        new_problems.extend(apply_management_api_state(&mut view, broker, results));
 
         let worst_problem = new_problems
             .iter()
@@ -81,7 +81,7 @@ pub(super) fn rate_brokers(
 }
 
 /// Rates a broker by the links that connect to it.
-fn rate_by_links(broker: &RosterBroker, links: BrokerLinks<'_>) -> NodeView {
+fn broker_view_from_links(broker: &RosterBroker, links: LinksToBroker<'_>) -> MeshNodeView {
     let up_count = links.iter().filter(|(_, link)| link.state == LinkState::Up).count();
 
     // Only agents count, because a consumer's link also fails when its database does.
@@ -95,7 +95,7 @@ fn rate_by_links(broker: &RosterBroker, links: BrokerLinks<'_>) -> NodeView {
         .filter(|(node, link)| node.level < HealthLevel::Unknown && link.state.is_failing())
         .min_by_key(|(node, _)| node.level);
 
-    let mut view = NodeView::unknown(&broker.name, NodeKind::Broker);
+    let mut view = MeshNodeView::unknown(&broker.name, NodeKind::Broker);
     if let Some((node, link)) = worst_failure {
         let blocks_agents = link.state != LinkState::Down && !is_up_for_agents;
         if up_count == 0 || blocks_agents {
@@ -109,7 +109,7 @@ fn rate_by_links(broker: &RosterBroker, links: BrokerLinks<'_>) -> NodeView {
     if up_count > 0 {
         view.set_state(
             HealthLevel::Ok,
-            NodeState::Heard,
+            MeshNodeState::Heard,
             format!("{up_count} of {} links to it are up", links.len()),
         );
     } else {
@@ -119,8 +119,8 @@ fn rate_by_links(broker: &RosterBroker, links: BrokerLinks<'_>) -> NodeView {
 }
 
 /// Adds the data from the management API.
-fn rate_by_management_api(
-    view: &mut NodeView,
+fn apply_management_api_state(
+    view: &mut MeshNodeView,
     broker: &RosterBroker,
     results: &SurveyResults<'_>,
 ) -> Vec<MeshProblem> {
@@ -137,7 +137,7 @@ fn rate_by_management_api(
             }
             return cluster_problems(broker, state);
         }
-        Some(Err(error)) if error.kind == QueryErrorKind::UnexpectedResponse => {
+        Some(Err(error)) if error.kind == NodeQueryErrorKind::UnexpectedResponse => {
             let text = "its queues cannot be read".to_owned();
             let remedy = error.text.replace("LOGIN", &format!("'{}'", management.login));
             return vec![broker_problem(broker, ProblemScope::Node, Severity::Warning, text, remedy)];
@@ -204,7 +204,7 @@ fn format_hosts<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
 }
 
 /// The broker and agent queues that are not being consumed.
-fn find_unconsumed_queues(results: &SurveyResults<'_>, nodes: &[NodeView]) -> Vec<MeshProblem> {
+fn find_unconsumed_queues(results: &SurveyResults<'_>, nodes: &[MeshNodeView]) -> Vec<MeshProblem> {
     // Keyed by the node that owns the queue, and by the queue name.
     let mut queues: BTreeMap<(&str, &str), SurveyedQueue<'_>> = BTreeMap::new();
     for (member, view) in results.roster.members.iter().zip(nodes) {
@@ -264,7 +264,7 @@ fn unconsumed_queue_problem(owner: &str, queue_name: &str, queue: &SurveyedQueue
             2 => format!("both consumers of {owner} are"),
             count => format!("all {count} consumers of {owner} are"),
         };
-        if readers.iter().all(|(_, node)| node.state == NodeState::Dead) {
+        if readers.iter().all(|(_, node)| node.state == MeshNodeState::Dead) {
             (Severity::Critical, format!("{prefix} dead"), systemctl_remedy(readers, "start"))
         } else {
             (Severity::Critical, format!("{prefix} gone"), systemctl_remedy(readers, "status"))
@@ -289,7 +289,7 @@ fn unconsumed_queue_problem(owner: &str, queue_name: &str, queue: &SurveyedQueue
 }
 
 /// The instructions to run `systemctl` with this `verb` for the first few `readers`.
-fn systemctl_remedy(readers: &[(&RosterMember, &NodeView)], verb: &str) -> String {
+fn systemctl_remedy(readers: &[(&RosterMember, &MeshNodeView)], verb: &str) -> String {
     let instructions: Vec<_> = readers
         .iter()
         .take(MAX_LISTED_NAMES)

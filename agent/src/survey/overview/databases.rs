@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use topology::model::RosterDatabase;
+use topology::model::DatabaseIdentity;
 
-use super::{HealthLevel, MeshProblem, NodeState, NodeView, ProblemScope};
+use super::{HealthLevel, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope};
 use crate::status::NodeKind;
-use crate::status::problems::{ImpactPhase, ProblemSubject, Severity};
+use crate::status::problems::{ProblemImpactTiming, ProblemSubject, Severity};
 
 /// Merges the problems that cut all writers off from a database into one critical problem. `problems` is sorted worst
 /// first.
-pub(super) fn report_database_outages(nodes: &mut [NodeView], problems: &mut Vec<MeshProblem>) {
-    let mut writers_by_database: BTreeMap<RosterDatabase, Vec<usize>> = BTreeMap::new();
+pub(super) fn escalate_database_outages(nodes: &mut [MeshNodeView], problems: &mut Vec<MeshProblem>) {
+    let mut writers_by_database: BTreeMap<DatabaseIdentity, Vec<usize>> = BTreeMap::new();
     for (index, node) in nodes.iter().enumerate() {
         for database in &node.writes_to {
             writers_by_database.entry(database.clone()).or_default().push(index);
@@ -38,7 +38,7 @@ pub(super) fn report_database_outages(nodes: &mut [NodeView], problems: &mut Vec
                     .any(|node| is_cause_of_database_outage(problem, node, &database.name))
             })
             .collect();
-        let Some(outage) = merge_causes(causes, &database, &writers) else {
+        let Some(outage) = merge_into_database_outage(causes, &database, &writers) else {
             continue;
         };
         problems.push(outage);
@@ -47,17 +47,17 @@ pub(super) fn report_database_outages(nodes: &mut [NodeView], problems: &mut Vec
             let node = &mut nodes[index];
             if node.has_responded {
                 node.level = HealthLevel::Critical;
-                node.state = NodeState::Rated(HealthLevel::Critical);
+                node.state = MeshNodeState::Rated(HealthLevel::Critical);
             }
         }
     }
 }
 
 /// Builds the problem of a `database` from the first of its `causes`. `None` if there is no cause.
-fn merge_causes(
+fn merge_into_database_outage(
     causes: Vec<MeshProblem>,
-    database: &RosterDatabase,
-    writers: &[&NodeView],
+    database: &DatabaseIdentity,
+    writers: &[&MeshNodeView],
 ) -> Option<MeshProblem> {
     let mut causes = causes.into_iter();
     let MeshProblem { mut problem, nodes, scope } = causes.next()?;
@@ -80,13 +80,13 @@ fn merge_causes(
 }
 
 /// Whether `candidate` explains why `node` is not writing to `database`.
-fn is_cause_of_database_outage(candidate: &MeshProblem, node: &NodeView, database: &String) -> bool {
+fn is_cause_of_database_outage(candidate: &MeshProblem, node: &MeshNodeView, database: &String) -> bool {
     if candidate.nodes != [node.name.as_str()] {
         return false;
     }
 
     match (&candidate.problem.subject, candidate.problem.phase) {
-        (ProblemSubject::Link(name), ImpactPhase::Present) => {
+        (ProblemSubject::Link(name), ProblemImpactTiming::Present) => {
             let links = &node.stats.links;
             links
                 .iter()

@@ -9,22 +9,25 @@ use topology::model::RosterMember;
 
 use super::root_causes::RootCauseAnalysis;
 use super::{
-    HealthLevel, MAX_LISTED_NAMES, MeshProblem, NodeState, NodeView, ProblemScope, format_name_list,
+    HealthLevel, MAX_LISTED_NAMES, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope, format_name_list,
     rounded_duration,
 };
 use crate::delivery::watermark::LATE_THRESHOLD;
 use crate::peers::PEER_SILENCE_TIMEOUT;
 use crate::status::NodeKind;
 use crate::status::problems::{Problem, ProblemSubject, Severity, replace_backticks};
-use crate::survey::fetch::{NodeQueryError, QueryErrorKind};
-use crate::survey::node_summary::NodeSummary;
+use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
+use crate::survey::node_summary::SurveyedNodeSummary;
 use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
 
 /// A node that is unresponsive for this long is critical. Links use the same threshold.
 const CRITICAL_OUTAGE_SECONDS: u64 = 120;
 
 /// Returns all members in roster order, and their problems.
-pub(super) fn rate_members(results: &SurveyResults<'_>, now: WallTime) -> (Vec<NodeView>, Vec<MeshProblem>) {
+pub(super) fn member_views_and_problems(
+    results: &SurveyResults<'_>,
+    now: WallTime,
+) -> (Vec<MeshNodeView>, Vec<MeshProblem>) {
     let causes = RootCauseAnalysis::from_results(results, now);
     let mut nodes = Vec::new();
     let mut problems = Vec::new();
@@ -35,18 +38,18 @@ pub(super) fn rate_members(results: &SurveyResults<'_>, now: WallTime) -> (Vec<N
         } else {
             NodeKind::Agent
         };
-        let mut view = NodeView {
+        let mut view = MeshNodeView {
             region: member.region.clone(),
             sends_to: member.next_hops.to_vec(),
             fetches_from: member.subscriptions.iter().map(|(from, _)| from.clone()).collect(),
             writes_to: member.databases.to_vec(),
-            ..NodeView::unknown(&member.name, kind)
+            ..MeshNodeView::unknown(&member.name, kind)
         };
 
         let node = &results.nodes[&*member.name];
         match &node.response {
-            Ok(summary) => problems.extend(rate_responding_node(&mut view, summary, &causes)),
-            Err(error) => problems.extend(rate_unresponsive_node(&mut view, member, node, error, now)),
+            Ok(summary) => problems.extend(assess_responding_node(&mut view, summary, &causes)),
+            Err(error) => problems.extend(assess_unresponsive_node(&mut view, member, node, error, now)),
         }
         nodes.push(view);
     }
@@ -55,24 +58,24 @@ pub(super) fn rate_members(results: &SurveyResults<'_>, now: WallTime) -> (Vec<N
 }
 
 /// Rates a node by the status that it returned. Returns the problems that no other node explains.
-fn rate_responding_node(
-    view: &mut NodeView,
-    summary: &NodeSummary,
+fn assess_responding_node(
+    view: &mut MeshNodeView,
+    summary: &SurveyedNodeSummary,
     causes: &RootCauseAnalysis<'_>,
 ) -> Vec<MeshProblem> {
     view.has_responded = true;
     view.stats = summary.stats.clone();
-    let mut problems = rate_by_problems(view, causes.own_problems(&view.name, summary));
+    let mut problems = set_health_from_problems(view, causes.own_problems(&view.name, summary));
 
     if view.level == HealthLevel::Ok {
         let links = &summary.stats.links;
         if links.iter().any(|link| link.state.is_failing()) {
             view.level = HealthLevel::Unknown;
-            view.state = NodeState::Connecting;
+            view.state = MeshNodeState::Connecting;
         } else if summary.stats.draining_since_ms.is_some() {
-            view.state = NodeState::Draining;
+            view.state = MeshNodeState::Draining;
         } else if links.iter().any(|link| link.state == LinkState::Paused) {
-            view.state = NodeState::Paused;
+            view.state = MeshNodeState::Paused;
         }
     }
 
@@ -85,7 +88,7 @@ fn rate_responding_node(
 }
 
 /// Rates a node by its own `problems`, which are sorted worst first. Returns the problems that require action.
-fn rate_by_problems(view: &mut NodeView, problems: Vec<Problem>) -> Vec<MeshProblem> {
+fn set_health_from_problems(view: &mut MeshNodeView, problems: Vec<Problem>) -> Vec<MeshProblem> {
     let Some(Problem { severity, subject, text, .. }) = problems.first() else {
         view.set_level(HealthLevel::Ok, String::new());
         return Vec::new();
@@ -109,7 +112,7 @@ fn rate_by_problems(view: &mut NodeView, problems: Vec<Problem>) -> Vec<MeshProb
 }
 
 /// Rates a node that cannot be queried, using the health report that it sent to a peer.
-fn rate_by_peer_report(view: &mut NodeView, report: &PeerContactReport) -> Vec<MeshProblem> {
+fn set_health_from_peer_report(view: &mut MeshNodeView, report: &PeerContactReport) -> Vec<MeshProblem> {
     let PeerContactReport { reporter, age_seconds, health, .. } = report;
 
     let mut reported_problems = Vec::new();
@@ -123,11 +126,11 @@ fn rate_by_peer_report(view: &mut NodeView, report: &PeerContactReport) -> Vec<M
         }
     }
 
-    let problems = rate_by_problems(view, reported_problems);
+    let problems = set_health_from_problems(view, reported_problems);
     if problems.is_empty() {
         let description =
             format!("unreachable from here; {reporter} heard from it {} ago", rounded_duration(*age_seconds));
-        view.set_state(HealthLevel::Ok, NodeState::Heard, description);
+        view.set_state(HealthLevel::Ok, MeshNodeState::Heard, description);
     }
 
     if let Some(health) = health {
@@ -141,8 +144,8 @@ fn rate_by_peer_report(view: &mut NodeView, report: &PeerContactReport) -> Vec<M
 }
 
 /// Rates a node that returned no status, by the `error` of its query and by what its peers report.
-fn rate_unresponsive_node(
-    view: &mut NodeView,
+fn assess_unresponsive_node(
+    view: &mut MeshNodeView,
     member: &RosterMember,
     node: &SurveyedNode,
     error: &NodeQueryError,
@@ -162,30 +165,33 @@ fn rate_unresponsive_node(
         _ => Severity::Warning,
     };
 
-    let check = check_status_remedy(member);
+    let check = systemctl_status_remedy(member);
     let error_text = replace_backticks(&error.text);
     let (severity, state, text, remedy) = match (error.kind, peer_report) {
-        (QueryErrorKind::ConnectionRefused, _) => {
-            (Severity::Critical, NodeState::Dead, "connection refused".to_owned(), dead_node_remedy(member))
-        }
+        (NodeQueryErrorKind::ConnectionRefused, _) => (
+            Severity::Critical,
+            MeshNodeState::Dead,
+            "connection refused".to_owned(),
+            dead_node_remedy(member),
+        ),
         (_, Some(PeerContactReport { reporter, age_seconds, is_silent: true, .. })) => {
             let text = format!("{reporter} has heard nothing from it for {}", rounded_duration(*age_seconds));
-            (Severity::Critical, NodeState::Silent, text, format!("{check} and `packetboat status`"))
+            (Severity::Critical, MeshNodeState::Silent, text, format!("{check} and `packetboat status`"))
         }
-        (QueryErrorKind::Unresponsive, _) => {
+        (NodeQueryErrorKind::Unresponsive, _) => {
             let text = "it accepts connections but does not respond".to_owned();
-            (severity_by_duration, NodeState::Hangs, text, format!("{check} and `top` ({error_text})"))
+            (severity_by_duration, MeshNodeState::Hangs, text, format!("{check} and `top` ({error_text})"))
         }
-        (QueryErrorKind::UnexpectedResponse, _) => {
+        (NodeQueryErrorKind::UnexpectedResponse, _) => {
             let text = "unexpected response from its address".to_owned();
-            (Severity::Warning, NodeState::NoStatus, text, error_text)
+            (Severity::Warning, MeshNodeState::NoStatus, text, error_text)
         }
         (_, Some(report)) if is_proof_of_life(report, lost_seconds) => {
-            return rate_by_peer_report(view, report);
+            return set_health_from_peer_report(view, report);
         }
         _ if lost_seconds.is_some() => {
             let remedy = format!("Check that its host is up and reachable. {check} ({error_text})");
-            (severity_by_duration, NodeState::Lost, "it has stopped responding".to_owned(), remedy)
+            (severity_by_duration, MeshNodeState::Lost, "it has stopped responding".to_owned(), remedy)
         }
         _ => {
             view.description.clone_from(&error.text);
@@ -194,12 +200,12 @@ fn rate_unresponsive_node(
     };
     view.set_state(severity.into(), state, text.clone());
 
-    let subject = format!("{} {} {}", view.kind, member.name, singular_phrase(state));
+    let subject = format!("{} {} {}", view.kind, member.name, singular_state_phrase(state));
     let mut outage =
         MeshProblem::new(ProblemScope::Node, severity, vec![member.name.clone()], subject, text, remedy);
     outage.problem.since_ms = match state {
-        NodeState::Dead => node.failed_at.or(last_contact_at),
-        NodeState::Silent => last_contact_at,
+        MeshNodeState::Dead => node.failed_at.or(last_contact_at),
+        MeshNodeState::Silent => last_contact_at,
         _ => node.failed_at,
     };
     vec![outage]
@@ -216,7 +222,7 @@ fn is_proof_of_life(report: &PeerContactReport, lost_seconds: Option<u64>) -> bo
 }
 
 /// Merges the problems of many nodes that failed in the same way, as when a site loses power. Preserves the order.
-pub(super) fn merge_node_outages(problems: Vec<MeshProblem>, nodes: &[NodeView]) -> Vec<MeshProblem> {
+pub(super) fn merge_node_outages(problems: Vec<MeshProblem>, nodes: &[MeshNodeView]) -> Vec<MeshProblem> {
     let failures_by_node: HashMap<_, _> = nodes
         .iter()
         .filter(|node| !node.has_responded && node.kind != NodeKind::Broker)
@@ -247,7 +253,7 @@ pub(super) fn merge_node_outages(problems: Vec<MeshProblem>, nodes: &[NodeView])
             if names.is_empty() {
                 continue;
             }
-            extend_to_group(&mut problem, std::mem::take(names), state);
+            extend_outage_to_nodes(&mut problem, std::mem::take(names), state);
         }
         merged_problems.push(problem);
     }
@@ -255,32 +261,32 @@ pub(super) fn merge_node_outages(problems: Vec<MeshProblem>, nodes: &[NodeView])
 }
 
 /// Rewrites the `outage` of the first node in `names` so that it covers all of them.
-fn extend_to_group(outage: &mut MeshProblem, names: Vec<String>, state: NodeState) {
+fn extend_outage_to_nodes(outage: &mut MeshProblem, names: Vec<String>, state: MeshNodeState) {
     let Problem { subject, text, remedy, .. } = &mut outage.problem;
     *remedy = format!("For {}: {text}. {remedy}", names[0]);
     *subject = ProblemSubject::Other(format!(
         "{} nodes {}",
         format_thousands(names.len() as u64),
-        plural_phrase(state)
+        plural_state_phrase(state)
     ));
     *text = format_name_list(&names);
     outage.nodes = names;
 }
 
 /// Completes a sentence about one node in this state.
-fn singular_phrase(state: NodeState) -> String {
+fn singular_state_phrase(state: MeshNodeState) -> String {
     match state {
-        NodeState::Hangs => "hangs".to_owned(),
-        NodeState::NoStatus => "gives no status".to_owned(),
+        MeshNodeState::Hangs => "hangs".to_owned(),
+        MeshNodeState::NoStatus => "gives no status".to_owned(),
         _ => format!("is {state}"),
     }
 }
 
 /// Completes a sentence about several nodes in this state.
-fn plural_phrase(state: NodeState) -> String {
+fn plural_state_phrase(state: MeshNodeState) -> String {
     match state {
-        NodeState::Hangs => "hang".to_owned(),
-        NodeState::NoStatus => "give no status".to_owned(),
+        MeshNodeState::Hangs => "hang".to_owned(),
+        MeshNodeState::NoStatus => "give no status".to_owned(),
         _ => format!("are {state}"),
     }
 }
@@ -293,7 +299,7 @@ fn dead_node_remedy(member: &RosterMember) -> String {
     )
 }
 
-fn check_status_remedy(member: &RosterMember) -> String {
+fn systemctl_status_remedy(member: &RosterMember) -> String {
     format!("On {}, run `systemctl status {}`", host_label(member), systemd_unit(member))
 }
 

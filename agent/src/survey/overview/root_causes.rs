@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use forwarder::{LinkState, WallTime};
 
-use crate::status::problems::{self, ImpactPhase, Problem, ProblemSubject, Severity};
-use crate::survey::fetch::QueryErrorKind;
-use crate::survey::node_summary::NodeSummary;
+use crate::status::problems::{self, Problem, ProblemImpactTiming, ProblemSubject, Severity};
+use crate::survey::fetch::NodeQueryErrorKind;
+use crate::survey::node_summary::SurveyedNodeSummary;
 use crate::survey::results::SurveyResults;
 
 /// A clock further than this from the median is skewed. This exceeds the duration of a survey.
@@ -60,7 +60,7 @@ impl<'s> RootCauseAnalysis<'s> {
     }
 
     /// The problems that belong to the node `name`, worst first.
-    pub(super) fn own_problems(&self, name: &str, summary: &NodeSummary) -> Vec<Problem> {
+    pub(super) fn own_problems(&self, name: &str, summary: &SurveyedNodeSummary) -> Vec<Problem> {
         let mut own_problems: Vec<_> = summary
             .problems
             .iter()
@@ -82,7 +82,7 @@ impl<'s> RootCauseAnalysis<'s> {
     }
 
     /// Whether another node's expired certificate causes `problem`.
-    pub(super) fn is_caused_by_certificate(&self, problem: &Problem, summary: &NodeSummary) -> bool {
+    pub(super) fn is_caused_by_certificate(&self, problem: &Problem, summary: &SurveyedNodeSummary) -> bool {
         match &problem.subject {
             ProblemSubject::Link(name) if problem.is_tls_failure => {
                 let links = summary.stats.links.iter().filter(|link| link.name == *name);
@@ -99,8 +99,13 @@ impl<'s> RootCauseAnalysis<'s> {
     }
 
     /// Whether `problem` concerns a link that is down and whose next hops are all dead.
-    pub(super) fn is_caused_by_dead_next_hop(&self, problem: &Problem, summary: &NodeSummary) -> bool {
-        let (ProblemSubject::Link(name), ImpactPhase::Present) = (&problem.subject, problem.phase) else {
+    pub(super) fn is_caused_by_dead_next_hop(
+        &self,
+        problem: &Problem,
+        summary: &SurveyedNodeSummary,
+    ) -> bool {
+        let (ProblemSubject::Link(name), ProblemImpactTiming::Present) = (&problem.subject, problem.phase)
+        else {
             return false;
         };
 
@@ -119,10 +124,10 @@ impl<'s> RootCauseAnalysis<'s> {
         };
         node.response
             .as_ref()
-            .is_err_and(|error| error.kind == QueryErrorKind::ConnectionRefused)
+            .is_err_and(|error| error.kind == NodeQueryErrorKind::ConnectionRefused)
     }
 
-    fn has_clock_skew(&self, summary: &NodeSummary) -> bool {
+    fn has_clock_skew(&self, summary: &SurveyedNodeSummary) -> bool {
         summary.clock_time.offset_from(self.median_clock).abs() > MAX_CLOCK_SKEW
     }
 

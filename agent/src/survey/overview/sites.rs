@@ -4,15 +4,15 @@ use std::collections::{HashMap, HashSet};
 
 use forwarder::{LinkState, WallTime};
 
-use super::{HealthLevel, MeshProblem, NodeState, NodeView, ProblemScope};
-use crate::delivery::watermark::{SiteState, WatermarkView};
-use crate::status::problems::{ImpactPhase, ProblemSubject, Severity, sites};
+use super::{HealthLevel, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope};
+use crate::delivery::watermark::{SiteWatermarkStatus, WatermarkView};
+use crate::status::problems::{ProblemImpactTiming, ProblemSubject, Severity, sites};
 use crate::survey::results::SurveyResults;
 
 /// Rates the sites among `nodes`, and adds a problem for each late site that `problems` does not already explain.
-pub(super) fn rate_sites(
+pub(super) fn assess_sites_by_watermark(
     results: &SurveyResults<'_>,
-    nodes: &mut [NodeView],
+    nodes: &mut [MeshNodeView],
     problems: &mut Vec<MeshProblem>,
     now: WallTime,
 ) {
@@ -27,7 +27,7 @@ pub(super) fn rate_sites(
             }
 
             let worst = worst_by_site.entry(&watermark.origin).or_insert(watermark);
-            if watermark_rank(watermark) < watermark_rank(worst) {
+            if worst_watermark_sort_key(watermark) < worst_watermark_sort_key(worst) {
                 *worst = watermark;
             }
 
@@ -45,11 +45,11 @@ pub(super) fn rate_sites(
 
     for node in nodes {
         if let Some(watermark) = worst_by_site.get(node.name.as_str()) {
-            rate_by_watermark(node, watermark, now);
+            set_health_from_watermark(node, watermark, now);
         }
     }
 
-    for group in sites::group_by_cause(unexplained_watermarks) {
+    for group in sites::group_sites_by_delay_cause(unexplained_watermarks) {
         if let Some(problem) = sites::site_group_problem(&group, now) {
             let origins = group.iter().map(|watermark| watermark.origin.clone()).collect();
             problems.push(MeshProblem { problem, nodes: origins, scope: ProblemScope::Site });
@@ -63,7 +63,7 @@ fn blocking_node(watermark: &WatermarkView) -> &String {
 }
 
 /// Lower is worse. In the same state, a watermark with an ETA comes first.
-fn watermark_rank(watermark: &WatermarkView) -> (SiteState, bool) {
+fn worst_watermark_sort_key(watermark: &WatermarkView) -> (SiteWatermarkStatus, bool) {
     (watermark.state, watermark.eta_seconds.is_none())
 }
 
@@ -88,7 +88,7 @@ fn is_cause_of_delay(
             nodes.contains(blocking_node(watermark)) || nodes.contains(&watermark.origin)
         }
         (_, ProblemSubject::Link(_)) => {
-            problem.phase == ImpactPhase::Present && nodes.contains(&watermark.origin)
+            problem.phase == ProblemImpactTiming::Present && nodes.contains(&watermark.origin)
         }
         _ => false,
     }
@@ -96,7 +96,7 @@ fn is_cause_of_delay(
 
 /// The `blocked_at` and `blocked_link` values that a paused link of `node` explains. A pause never hides a failing
 /// link.
-fn hops_blocked_by_pause(node: &NodeView) -> Vec<(&String, Option<&str>)> {
+fn hops_blocked_by_pause(node: &MeshNodeView) -> Vec<(&String, Option<&str>)> {
     let links = &node.stats.links;
     if links.iter().any(|link| link.state.is_failing()) {
         return Vec::new();
@@ -116,16 +116,16 @@ fn hops_blocked_by_pause(node: &NodeView) -> Vec<(&String, Option<&str>)> {
     hops
 }
 
-fn rate_by_watermark(site: &mut NodeView, watermark: &WatermarkView, now: WallTime) {
+fn set_health_from_watermark(site: &mut MeshNodeView, watermark: &WatermarkView, now: WallTime) {
     if let Some(problem) = sites::site_group_problem(&[watermark], now) {
         let level = HealthLevel::from(problem.severity);
         if level < site.level {
             site.set_level(level, problem.text);
         }
-    } else if watermark.state == SiteState::Current && site.is_unobserved() {
+    } else if watermark.state == SiteWatermarkStatus::Current && site.is_unobserved() {
         site.set_state(
             HealthLevel::Ok,
-            NodeState::Heard,
+            MeshNodeState::Heard,
             "unreachable from here; its watermark is current".to_owned(),
         );
     }

@@ -8,7 +8,7 @@ use topology::model::MeshRoster;
 use super::*;
 use crate::survey::SurveyHistory;
 use crate::survey::fetch::NodeQueryError;
-use crate::survey::rabbitmq::{BrokerHost, RabbitMqClusterState, ResourceAlarm};
+use crate::survey::rabbitmq::{RabbitMqClusterState, RabbitMqNodeState, RabbitMqResourceAlarm};
 
 const NOW_MS: i64 = 1_797_490_920_000;
 const MINUTE_MS: i64 = 60_000;
@@ -44,7 +44,7 @@ fn record_status(results: &mut SurveyResults<'_>, name: &str, mut status: Value)
     results.record_response(name, Ok(&serde_json::from_value(status).unwrap()));
 }
 
-fn record_failure(results: &mut SurveyResults<'_>, name: &str, kind: QueryErrorKind) {
+fn record_failure(results: &mut SurveyResults<'_>, name: &str, kind: NodeQueryErrorKind) {
     results.record_response(name, Err(&NodeQueryError { kind, text: "why".to_owned() }));
 }
 
@@ -99,7 +99,7 @@ fn dead_consumers_come_before_everything_else() {
     ];
     record_status(&mut results, "us", json!({ "problems": problems }));
     for name in ["dmz", "one", "two"] {
-        record_failure(&mut results, name, QueryErrorKind::ConnectionRefused);
+        record_failure(&mut results, name, NodeQueryErrorKind::ConnectionRefused);
     }
     results.brokers.insert("mq", Ok(broker_with_queue(1234, 0)));
 
@@ -119,11 +119,11 @@ fn a_node_does_not_die_when_somebody_opens_the_page() {
     let minutes_dead = |minutes_unwatched: i64, peer_status: Value| {
         let history = SurveyHistory::default();
         let mut results = healthy_results(&roster);
-        history.record_and_supplement(&mut results, WallTime(NOW_MS - minutes_unwatched * MINUTE_MS));
+        history.record_results_and_fill_gaps(&mut results, WallTime(NOW_MS - minutes_unwatched * MINUTE_MS));
 
-        record_failure(&mut results, "dmz", QueryErrorKind::ConnectionRefused);
+        record_failure(&mut results, "dmz", NodeQueryErrorKind::ConnectionRefused);
         record_status(&mut results, "eu", peer_status);
-        history.record_and_supplement(&mut results, WallTime(NOW_MS));
+        history.record_results_and_fill_gaps(&mut results, WallTime(NOW_MS));
 
         let since = MeshOverview::from_results("m", results, WallTime(NOW_MS)).problems[0]
             .problem
@@ -141,11 +141,11 @@ fn a_queue_is_undrained_only_since_its_last_consumer_died() {
     let roster = roster();
     let history = SurveyHistory::default();
     let mut results = healthy_results(&roster);
-    history.record_and_supplement(&mut results, WallTime(NOW_MS - 600 * MINUTE_MS));
+    history.record_results_and_fill_gaps(&mut results, WallTime(NOW_MS - 600 * MINUTE_MS));
 
     for (name, minutes_ago) in [("one", 600), ("two", 0)] {
-        record_failure(&mut results, name, QueryErrorKind::ConnectionRefused);
-        history.record_and_supplement(&mut results, WallTime(NOW_MS - minutes_ago * MINUTE_MS));
+        record_failure(&mut results, name, NodeQueryErrorKind::ConnectionRefused);
+        history.record_results_and_fill_gaps(&mut results, WallTime(NOW_MS - minutes_ago * MINUTE_MS));
     }
 
     let first = &MeshOverview::from_results("m", results, WallTime(NOW_MS)).problems[0].problem;
@@ -181,7 +181,7 @@ fn an_unreachable_node_is_not_a_problem_until_a_peer_reports_it_silent() {
         assert_eq!(overview_lines(results), expected, "{kind:?}");
     };
 
-    for kind in [QueryErrorKind::NotExposed, QueryErrorKind::Unreachable] {
+    for kind in [NodeQueryErrorKind::NotExposed, NodeQueryErrorKind::Unreachable] {
         check(kind, json!({}), &["dmz unknown"]);
         check(kind, status_with_dmz_contact(1), &["dmz heard"]);
         check(
@@ -191,12 +191,12 @@ fn an_unreachable_node_is_not_a_problem_until_a_peer_reports_it_silent() {
         );
     }
     check(
-        QueryErrorKind::ConnectionRefused,
+        NodeQueryErrorKind::ConnectionRefused,
         status_with_dmz_contact(1),
         &["agent dmz is dead: connection refused", "dmz dead"],
     );
     check(
-        QueryErrorKind::Skipped,
+        NodeQueryErrorKind::Skipped,
         json!({}),
         &["this page: timed out before querying 1 of 5 nodes", "dmz unknown"],
     );
@@ -207,9 +207,9 @@ fn many_nodes_that_are_gone_in_the_same_way_are_one_problem() {
     let roster = roster();
     let mut results = healthy_results(&roster);
     for name in ["us", "eu", "dmz", "one"] {
-        record_failure(&mut results, name, QueryErrorKind::ConnectionRefused);
+        record_failure(&mut results, name, NodeQueryErrorKind::ConnectionRefused);
     }
-    record_failure(&mut results, "two", QueryErrorKind::Unresponsive);
+    record_failure(&mut results, "two", NodeQueryErrorKind::Unresponsive);
 
     let hangs = "consumer two hangs: it accepts connections but does not respond";
     assert_eq!(overview_lines(results)[..2], ["4 nodes are dead: us, eu, dmz and 1 more", hangs]);
@@ -237,7 +237,7 @@ fn the_broker_reports_consumers_that_cannot_be_queried() {
     let check = |state: RabbitMqClusterState, expected: &[&str]| {
         let mut results = healthy_results(&roster);
         for name in ["one", "two"] {
-            record_failure(&mut results, name, QueryErrorKind::NotExposed);
+            record_failure(&mut results, name, NodeQueryErrorKind::NotExposed);
         }
         results.brokers.insert("mq", Ok(state));
         assert_eq!(overview_lines(results), expected);
@@ -252,8 +252,8 @@ fn the_broker_reports_consumers_that_cannot_be_queried() {
         &["mq has no consumer: nothing is consuming /queue/graphite; 5 messages waiting", critical],
     );
 
-    let hosts = vec![BrokerHost { name: "a".to_owned(), running: Some(false) }];
-    let alarms = vec![ResourceAlarm { node: "`b`".to_owned(), resource: "disk space".to_owned() }];
+    let hosts = vec![RabbitMqNodeState { name: "a".to_owned(), running: Some(false) }];
+    let alarms = vec![RabbitMqResourceAlarm { node: "`b`".to_owned(), resource: "disk space".to_owned() }];
     let expected = [
         "broker mq: disk alarm on 'b': not accepting metrics",
         "broker mq: the cluster is running without a",
@@ -267,11 +267,11 @@ fn a_node_that_has_responded_before_is_missed_for_a_day() {
     let roster = roster();
     let level_after = |minutes| {
         let history = SurveyHistory::default();
-        history.record_and_supplement(&mut healthy_results(&roster), WallTime(0));
+        history.record_results_and_fill_gaps(&mut healthy_results(&roster), WallTime(0));
         let survey = |kind, now_ms| {
             let mut results = healthy_results(&roster);
             record_failure(&mut results, "dmz", kind);
-            history.record_and_supplement(&mut results, now_ms);
+            history.record_results_and_fill_gaps(&mut results, now_ms);
             MeshOverview::from_results("m", results, now_ms)
                 .nodes
                 .iter()
@@ -280,8 +280,8 @@ fn a_node_that_has_responded_before_is_missed_for_a_day() {
                 .level
         };
 
-        survey(QueryErrorKind::Unreachable, WallTime(0));
-        [QueryErrorKind::Unreachable, QueryErrorKind::Skipped]
+        survey(NodeQueryErrorKind::Unreachable, WallTime(0));
+        [NodeQueryErrorKind::Unreachable, NodeQueryErrorKind::Skipped]
             .map(|kind| survey(kind, WallTime(minutes * MINUTE_MS)))
     };
 
@@ -365,7 +365,7 @@ fn a_database_that_no_writer_reaches_comes_first() {
         record_status(&mut results, "one", consumer_status("down"));
         match other {
             Some(state) => record_status(&mut results, "two", consumer_status(state)),
-            None => record_failure(&mut results, "two", QueryErrorKind::ConnectionRefused),
+            None => record_failure(&mut results, "two", NodeQueryErrorKind::ConnectionRefused),
         }
         overview_lines(results).swap_remove(0)
     };
@@ -395,7 +395,7 @@ fn a_node_that_cannot_be_queried_has_the_problems_that_it_reported() {
     status["neighbours_health"] =
         json!([{ "name": "dmz", "problems": [problem_json("critical", "future", "spool", 0)] }]);
     record_status(&mut results, "eu", status);
-    record_failure(&mut results, "dmz", QueryErrorKind::Unreachable);
+    record_failure(&mut results, "dmz", NodeQueryErrorKind::Unreachable);
 
     assert_eq!(overview_lines(results), ["dmz, spool: bad", "dmz critical, mq unknown"]);
 }
@@ -467,7 +467,7 @@ fn a_dead_node_and_the_links_to_it_are_one_problem() {
         "us",
         json!({ "problems": [problem_json("warning", "present", "link eu", 1)], "links": links }),
     );
-    record_failure(&mut results, "eu", QueryErrorKind::ConnectionRefused);
+    record_failure(&mut results, "eu", NodeQueryErrorKind::ConnectionRefused);
     results.brokers.insert("mq", Ok(broker_with_queue(0, 2)));
 
     assert_eq!(overview_lines(results), ["agent eu is dead: connection refused", "eu dead, us warning"]);
@@ -504,7 +504,7 @@ fn a_site_that_cannot_be_queried_is_rated_by_its_watermark() {
     let roster = roster();
     let overview_for = |state| {
         let mut results = results_with_watermark(&roster, state, "us");
-        record_failure(&mut results, "us", QueryErrorKind::Unreachable);
+        record_failure(&mut results, "us", NodeQueryErrorKind::Unreachable);
         overview_lines(results)
     };
 
@@ -523,7 +523,7 @@ fn only_its_own_cause_explains_a_stalled_site() {
     let roster = roster();
     let problems = |blocked_at| {
         let mut results = results_with_watermark(&roster, Some("stalled"), blocked_at);
-        record_failure(&mut results, "two", QueryErrorKind::ConnectionRefused);
+        record_failure(&mut results, "two", NodeQueryErrorKind::ConnectionRefused);
         overview_lines(results).len() - 1
     };
 

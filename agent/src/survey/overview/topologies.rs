@@ -3,20 +3,20 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
-use super::{HealthLevel, MeshProblem, NodeView, ProblemScope, format_name_list};
+use super::{HealthLevel, MeshNodeView, MeshProblem, ProblemScope, format_name_list};
 use crate::status::problems::{ProblemSubject, Severity};
 use crate::status::topology_file::ROLLOUT_GRACE_PERIOD;
 
 /// How widely and for how long a topology has been in use.
 #[derive(Default)]
-struct TopologyUsage {
+struct TopologyRolloutStats {
     node_count: usize,
     /// The time since the first node loaded it.
     age_seconds: u64,
 }
 
 /// Adds a warning for the nodes that still run a different topology after a rollout.
-pub(super) fn report_topology_mismatches(nodes: &mut [NodeView], problems: &mut Vec<MeshProblem>) {
+pub(super) fn report_topology_mismatches(nodes: &mut [MeshNodeView], problems: &mut Vec<MeshProblem>) {
     let Some((common_fingerprint, common_usage)) = most_common_topology(nodes) else {
         return;
     };
@@ -65,8 +65,8 @@ pub(super) fn report_topology_mismatches(nodes: &mut [NodeView], problems: &mut 
 }
 
 /// The fingerprint that most nodes report, with its usage.
-fn most_common_topology(nodes: &[NodeView]) -> Option<(String, TopologyUsage)> {
-    let mut usages: BTreeMap<String, TopologyUsage> = BTreeMap::new();
+fn most_common_topology(nodes: &[MeshNodeView]) -> Option<(String, TopologyRolloutStats)> {
+    let mut usages: BTreeMap<String, TopologyRolloutStats> = BTreeMap::new();
     for node in nodes {
         let Some(fingerprint) = &node.stats.topology else {
             continue;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use forwarder::WallTime;
 use serde::Serialize;
 
-use super::NodeView;
+use super::MeshNodeView;
 use crate::survey::results::{SurveyResults, SurveyedNode};
 
 /// A site's watermark in one database.
@@ -32,7 +32,7 @@ impl DatabaseWatermark {
 }
 
 /// Sets each site's watermarks, earliest first.
-pub(super) fn set_site_watermarks(results: &SurveyResults<'_>, nodes: &mut [NodeView], now: WallTime) {
+pub(super) fn set_site_watermarks(results: &SurveyResults<'_>, nodes: &mut [MeshNodeView], now: WallTime) {
     // By origin, database and writer.
     let mut sites = HashMap::<&str, BTreeMap<&str, BTreeMap<&str, DatabaseWatermark>>>::new();
 

@@ -4,7 +4,7 @@ use hyper::StatusCode;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use topology::model::Endpoint;
 
-use super::{ProxyCredentials, TunnelLegError, login_remedy, unreachable_target_remedy};
+use super::{ProxyCredentials, ProxyTunnelLegError, login_remedy, unreachable_target_remedy};
 use crate::connect::passcode::basic_auth_header;
 
 /// The maximum total size of the response headers, including interim responses.
@@ -15,7 +15,7 @@ pub(super) async fn request_tunnel(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     login: Option<&ProxyCredentials<'_>>,
     target: &Endpoint,
-) -> Result<(), TunnelLegError> {
+) -> Result<(), ProxyTunnelLegError> {
     let authorization = login
         .map(|login| format!("Proxy-Authorization: {}\r\n", basic_auth_header(login.name, &login.passcode)));
     let request = format!(
@@ -44,12 +44,12 @@ pub(super) async fn request_tunnel(
 /// Reads byte by byte, because everything after the headers belongs to the tunnel.
 async fn read_response_head(
     response: &mut tokio::io::Take<impl AsyncRead + Unpin>,
-) -> Result<String, TunnelLegError> {
+) -> Result<String, ProxyTunnelLegError> {
     let mut head = Vec::new();
     while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
         if response.limit() == 0 {
             let reason = format!("its response header exceeds {MAX_HEAD_BYTES} bytes; check the proxy log");
-            return Err(TunnelLegError::ToProxy(reason));
+            return Err(ProxyTunnelLegError::ToProxy(reason));
         }
 
         head.push(response.read_u8().await?);
@@ -61,8 +61,10 @@ async fn read_response_head(
     Ok(String::from_utf8_lossy(&head).into_owned())
 }
 
-fn not_http_error() -> TunnelLegError {
-    TunnelLegError::ToProxy("its response is not HTTP; check the scheme and port in the proxy URL".to_owned())
+fn not_http_error() -> ProxyTunnelLegError {
+    ProxyTunnelLegError::ToProxy(
+        "its response is not HTTP; check the scheme and port in the proxy URL".to_owned(),
+    )
 }
 
 fn explain_rejection(
@@ -70,7 +72,7 @@ fn explain_rejection(
     head: &str,
     login: Option<&ProxyCredentials<'_>>,
     target: &Endpoint,
-) -> TunnelLegError {
+) -> ProxyTunnelLegError {
     let cause = format!("the proxy returned {status}");
     let schemes: Vec<_> = header_values(head, "proxy-authenticate")
         .map(str::to_ascii_lowercase)
@@ -79,24 +81,24 @@ fn explain_rejection(
     let is_unknown_name = header_values(head, "x-squid-error").any(|error| error.starts_with("ERR_DNS_FAIL"));
 
     match status.as_u16() {
-        407 if !accepts_basic => TunnelLegError::ToProxy(format!(
+        407 if !accepts_basic => ProxyTunnelLegError::ToProxy(format!(
             "{cause}, and does not offer Basic authentication; enable it, or allow this host without a login"
         )),
         // tinyproxy responds with 401 to an incorrect passcode.
-        401 | 407 => TunnelLegError::ToProxy(format!("{cause}; {}", login_remedy(login))),
-        403 => TunnelLegError::FromProxy(format!(
+        401 | 407 => ProxyTunnelLegError::ToProxy(format!("{cause}; {}", login_remedy(login))),
+        403 => ProxyTunnelLegError::FromProxy(format!(
             "{cause}; configure it to allow CONNECT from this host to port {}: by default, squid allows only 443 (SSL_ports)",
             target.port
         )),
-        _ if is_unknown_name => TunnelLegError::FromProxy(format!(
+        _ if is_unknown_name => ProxyTunnelLegError::FromProxy(format!(
             "{cause}, because it cannot resolve the name; try getent hosts {} on the proxy host",
             target.host
         )),
         // tinyproxy responds with 500 if it cannot connect.
         500 | 502..=504 => {
-            TunnelLegError::FromProxy(format!("{cause}; {}", unreachable_target_remedy(target)))
+            ProxyTunnelLegError::FromProxy(format!("{cause}; {}", unreachable_target_remedy(target)))
         }
-        _ => TunnelLegError::ToProxy(format!(
+        _ => ProxyTunnelLegError::ToProxy(format!(
             "{cause}; check that this is a proxy that supports CONNECT, and see its log"
         )),
     }

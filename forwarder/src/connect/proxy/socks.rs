@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use topology::model::Endpoint;
 
-use super::{ProxyCredentials, TunnelLegError, login_remedy, unreachable_target_remedy};
+use super::{ProxyCredentials, ProxyTunnelLegError, login_remedy, unreachable_target_remedy};
 
 const SOCKS_VERSION: u8 = 5;
 const LOGIN_VERSION: u8 = 1;
@@ -25,7 +25,7 @@ const ADDRESS_IPV6: u8 = 4;
 pub(super) async fn log_in(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     login: Option<&ProxyCredentials<'_>>,
-) -> Result<(), TunnelLegError> {
+) -> Result<(), ProxyTunnelLegError> {
     // The second byte is the number of methods.
     let offer: &[u8] = match login {
         Some(_) => &[SOCKS_VERSION, 2, AUTH_NONE, AUTH_PASSWORD],
@@ -37,9 +37,9 @@ pub(super) async fn log_in(
         ([SOCKS_VERSION, AUTH_NONE], _) => Ok(()),
         ([SOCKS_VERSION, AUTH_PASSWORD], Some(login)) => send_passcode(stream, login).await,
         ([SOCKS_VERSION, AUTH_UNACCEPTABLE | AUTH_PASSWORD], None) => {
-            Err(TunnelLegError::ToProxy(format!("the proxy requires a login; {}", login_remedy(None))))
+            Err(ProxyTunnelLegError::ToProxy(format!("the proxy requires a login; {}", login_remedy(None))))
         }
-        ([SOCKS_VERSION, AUTH_UNACCEPTABLE], Some(_)) => Err(TunnelLegError::ToProxy(
+        ([SOCKS_VERSION, AUTH_UNACCEPTABLE], Some(_)) => Err(ProxyTunnelLegError::ToProxy(
             "the proxy does not accept password authentication from this host; enable its username method"
                 .to_owned(),
         )),
@@ -50,7 +50,7 @@ pub(super) async fn log_in(
 async fn send_passcode(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     login: &ProxyCredentials<'_>,
-) -> Result<(), TunnelLegError> {
+) -> Result<(), ProxyTunnelLegError> {
     let mut request = vec![LOGIN_VERSION];
     write_length_prefixed(&mut request, "the login", login.name)?;
     write_length_prefixed(
@@ -63,7 +63,7 @@ async fn send_passcode(
     // Ignore the version byte of this response, which varies between proxies.
     match read_two_bytes(stream).await? {
         [_, SUCCESS] => Ok(()),
-        _ => Err(TunnelLegError::ToProxy(format!(
+        _ => Err(ProxyTunnelLegError::ToProxy(format!(
             "the proxy rejected the login; {}",
             login_remedy(Some(login))
         ))),
@@ -73,7 +73,7 @@ async fn send_passcode(
 pub(super) async fn request_tunnel(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     target: &Endpoint,
-) -> Result<(), TunnelLegError> {
+) -> Result<(), ProxyTunnelLegError> {
     let mut request = vec![SOCKS_VERSION, COMMAND_CONNECT, RESERVED_BYTE];
     match target.host.parse() {
         Ok(IpAddr::V4(ip)) => {
@@ -94,7 +94,7 @@ pub(super) async fn request_tunnel(
 
     // ssh closes the connection if it cannot connect.
     let Ok(response) = read_two_bytes(stream).await else {
-        return Err(TunnelLegError::FromProxy(format!(
+        return Err(ProxyTunnelLegError::FromProxy(format!(
             "the proxy closed the connection; {}",
             unreachable_target_remedy(target)
         )));
@@ -120,9 +120,13 @@ async fn read_two_bytes(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Resul
     Ok(stream.read_u16().await?.to_be_bytes())
 }
 
-fn write_length_prefixed(request: &mut Vec<u8>, description: &str, text: &str) -> Result<(), TunnelLegError> {
+fn write_length_prefixed(
+    request: &mut Vec<u8>,
+    description: &str,
+    text: &str,
+) -> Result<(), ProxyTunnelLegError> {
     let Ok(length) = u8::try_from(text.len()) else {
-        return Err(TunnelLegError::ToProxy(format!(
+        return Err(ProxyTunnelLegError::ToProxy(format!(
             "{description} is longer than the 255 bytes that SOCKS5 can carry; use a shorter one"
         )));
     };
@@ -132,13 +136,13 @@ fn write_length_prefixed(request: &mut Vec<u8>, description: &str, text: &str) -
     Ok(())
 }
 
-fn not_socks_error() -> TunnelLegError {
-    TunnelLegError::ToProxy(
+fn not_socks_error() -> ProxyTunnelLegError {
+    ProxyTunnelLegError::ToProxy(
         "its response is not SOCKS5; check the scheme and port in the proxy URL".to_owned(),
     )
 }
 
-fn explain_rejection(code: u8, target: &Endpoint) -> TunnelLegError {
+fn explain_rejection(code: u8, target: &Endpoint) -> ProxyTunnelLegError {
     let (meaning, remedy) = match code {
         1 => ("general failure", unreachable_target_remedy(target)),
         2 => ("not allowed by its rules", "add a proxy rule that allows this connection".to_owned()),
@@ -150,5 +154,5 @@ fn explain_rejection(code: u8, target: &Endpoint) -> TunnelLegError {
         8 => ("address type not supported", "use the IPv4 address of the next hop".to_owned()),
         _ => ("unknown", "check the proxy log".to_owned()),
     };
-    TunnelLegError::FromProxy(format!("the proxy returned SOCKS code {code} ({meaning}); {remedy}"))
+    ProxyTunnelLegError::FromProxy(format!("the proxy returned SOCKS code {code} ({meaning}); {remedy}"))
 }

@@ -10,7 +10,7 @@ const SOCKS_LOGGED_IN: &[u8] = b"\x05\x02\x01\x00";
 
 /// The outcome of a handshake with a proxy that sends `response` and then goes silent.
 struct ProxyHandshakeOutcome {
-    result: Result<(), TunnelLegError>,
+    result: Result<(), ProxyTunnelLegError>,
     sent: Vec<u8>,
     unread: Vec<u8>,
 }

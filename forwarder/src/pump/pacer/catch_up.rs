@@ -57,7 +57,7 @@ impl CatchUpLimiter {
 
         // A sender whose clock is ahead must not switch the limit off.
         let accepted_seconds = batch.accepted_ms.end() / 1000;
-        self.charge_samples(batch.lines(), latest_timestamp.min(accepted_seconds), now);
+        self.charge_samples(batch.line_count(), latest_timestamp.min(accepted_seconds), now);
     }
 
     fn charge_samples(&mut self, samples: u64, latest_timestamp: i64, now: Instant) {

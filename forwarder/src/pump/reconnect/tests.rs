@@ -12,7 +12,7 @@ use crate::batch::{Lease, LeaseKey, Receipt};
 use crate::link_error::LinkErrorKind;
 use crate::pump::LinkState;
 use crate::pump::mocks::{
-    MockSource, MockUpstream, MockUpstreamSession, UpstreamAction, UpstreamBehavior, new_link_watch,
+    MockSource, MockUpstream, MockUpstreamAction, MockUpstreamScript, MockUpstreamSession, new_link_watch,
 };
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -20,20 +20,20 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Refuses the first connection attempts, then confirms every batch.
 struct ReachableFromAttempt(usize);
 
-impl UpstreamBehavior for ReachableFromAttempt {
+impl MockUpstreamScript for ReachableFromAttempt {
     fn on_connect_attempt(&mut self) -> bool {
         self.0 = self.0.saturating_sub(1);
         self.0 == 0
     }
 
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
-        in_flight.first().map(|_| UpstreamAction::Confirm(0))
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
+        in_flight.first().map(|_| MockUpstreamAction::Confirm(0))
     }
 }
 
 async fn run_link(
     model: &MockSource,
-    behavior: impl UpstreamBehavior + 'static,
+    behavior: impl MockUpstreamScript + 'static,
     stop: &CancellationToken,
 ) -> LinkWatch {
     let upstream = MockUpstream::new(model, 5, behavior);
@@ -314,7 +314,7 @@ impl ConsumerRunResult {
 async fn drain_for(
     time: Duration,
     lifetimes: &[u64],
-    behavior: impl UpstreamBehavior + 'static,
+    behavior: impl MockUpstreamScript + 'static,
 ) -> ConsumerRunResult {
     drain_broker(time, lifetimes, true, behavior).await
 }
@@ -323,7 +323,7 @@ async fn drain_broker(
     time: Duration,
     lifetimes: &[u64],
     is_open: bool,
-    behavior: impl UpstreamBehavior + 'static,
+    behavior: impl MockUpstreamScript + 'static,
 ) -> ConsumerRunResult {
     let model = MockSource::with_batches(20);
     let log = ConsumerEventLog::default();
@@ -399,15 +399,15 @@ struct RestartingUpstream {
     connect_attempts: usize,
 }
 
-impl UpstreamBehavior for RestartingUpstream {
+impl MockUpstreamScript for RestartingUpstream {
     fn on_connect_attempt(&mut self) -> bool {
         self.connect_attempts += 1;
         self.connect_attempts == 1 || self.connect_attempts > 3
     }
 
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         if self.confirmed_batches == 5 && self.connect_attempts == 1 {
-            return Some(UpstreamAction::Fail(SinkError::Closed("no connection for 10s".into())));
+            return Some(MockUpstreamAction::Fail(SinkError::Closed("no connection for 10s".into())));
         }
 
         if in_flight.is_empty() {
@@ -415,7 +415,7 @@ impl UpstreamBehavior for RestartingUpstream {
         }
 
         self.confirmed_batches += 1;
-        Some(UpstreamAction::Confirm(0))
+        Some(MockUpstreamAction::Confirm(0))
     }
 }
 
@@ -437,17 +437,17 @@ struct IntermittentUpstream {
     step: u32,
 }
 
-impl UpstreamBehavior for IntermittentUpstream {
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for IntermittentUpstream {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         if in_flight.is_empty() {
             return None;
         }
 
         self.step += 1;
         Some(match self.step % 3 {
-            1 => UpstreamAction::Confirm(0),
-            2 => UpstreamAction::Pause(Duration::from_secs(self.pause_seconds)),
-            _ => UpstreamAction::Fail(SinkError::Upstream("500".into(), LinkErrorKind::Other)),
+            1 => MockUpstreamAction::Confirm(0),
+            2 => MockUpstreamAction::Pause(Duration::from_secs(self.pause_seconds)),
+            _ => MockUpstreamAction::Fail(SinkError::Upstream("500".into(), LinkErrorKind::Other)),
         })
     }
 }
@@ -455,11 +455,11 @@ impl UpstreamBehavior for IntermittentUpstream {
 /// Responds to each batch with an error.
 struct FailsOnEveryBatch;
 
-impl UpstreamBehavior for FailsOnEveryBatch {
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for FailsOnEveryBatch {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         in_flight
             .first()
-            .map(|_| UpstreamAction::Fail(SinkError::Upstream("500".into(), LinkErrorKind::Other)))
+            .map(|_| MockUpstreamAction::Fail(SinkError::Upstream("500".into(), LinkErrorKind::Other)))
     }
 }
 
@@ -499,8 +499,8 @@ async fn messages_that_no_sink_accepts_are_handed_over_with_backoff() {
 /// Receives batches but never responds.
 struct UnresponsiveUpstream;
 
-impl UpstreamBehavior for UnresponsiveUpstream {
-    fn next_action(&mut self, _: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for UnresponsiveUpstream {
+    fn next_action(&mut self, _: &[LeaseKey]) -> Option<MockUpstreamAction> {
         None
     }
 }
@@ -517,13 +517,13 @@ impl ShortLivedUpstream {
     }
 }
 
-impl UpstreamBehavior for ShortLivedUpstream {
-    fn next_action(&mut self, _: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for ShortLivedUpstream {
+    fn next_action(&mut self, _: &[LeaseKey]) -> Option<MockUpstreamAction> {
         self.is_open = !self.is_open;
         if self.is_open {
-            return Some(UpstreamAction::Pause(self.lifetime));
+            return Some(MockUpstreamAction::Pause(self.lifetime));
         }
-        Some(UpstreamAction::Fail(SinkError::Closed("no connection for 10s".into())))
+        Some(MockUpstreamAction::Fail(SinkError::Closed("no connection for 10s".into())))
     }
 }
 
@@ -552,17 +552,17 @@ impl SlowUpstream {
     }
 }
 
-impl UpstreamBehavior for SlowUpstream {
-    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+impl MockUpstreamScript for SlowUpstream {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<MockUpstreamAction> {
         if in_flight.is_empty() {
             return None;
         }
 
         self.is_pausing = !self.is_pausing;
         Some(if self.is_pausing {
-            UpstreamAction::Pause(self.interval)
+            MockUpstreamAction::Pause(self.interval)
         } else {
-            UpstreamAction::Confirm(0)
+            MockUpstreamAction::Confirm(0)
         })
     }
 }

@@ -18,7 +18,7 @@ const MAX_LAGGING_SESSIONS: u32 = 2;
 
 /// Tracks a link's progress across sessions.
 #[derive(Debug, Default)]
-pub(super) struct StallDetector {
+pub(super) struct LinkStallDetector {
     /// The late lines at the last tick.
     late_lines: u64,
     /// The late lines at the end of the last session. 0 if the link has caught up since.
@@ -35,18 +35,18 @@ struct OngoingStall {
     is_trickling: bool,
     /// Whether the next hop has responded since the last tick.
     has_responded: bool,
-    probation: Option<RecoveryProbation>,
+    probation: Option<StallRecoveryProbation>,
 }
 
 /// The probation period that starts when the next hop responds again.
 #[derive(Debug)]
-struct RecoveryProbation {
+struct StallRecoveryProbation {
     started_at: Instant,
     late_lines: u64,
     responsive_ticks: u32,
 }
 
-impl StallDetector {
+impl LinkStallDetector {
     /// When the current stall began.
     pub(super) fn stalled_since(&self) -> Option<SteadyTime> {
         self.stall.as_ref().map(|stall| stall.since)
@@ -92,7 +92,7 @@ impl StallDetector {
 
     /// Samples the backlog. Call this about once per second. `is_idle` means that the link has a session but no batch
     /// in flight. Returns whether a stall has just ended.
-    pub(super) fn tick(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
+    pub(super) fn poll_recovered(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
         self.late_lines = late_lines;
         if late_lines == 0 {
             self.late_lines_at_session_end = 0;
@@ -100,7 +100,7 @@ impl StallDetector {
         }
 
         let Some(stall) = &mut self.stall else { return false };
-        let has_recovered = stall.advance_probation(late_lines, is_idle, now);
+        let has_recovered = stall.poll_probation_passed(late_lines, is_idle, now);
         if has_recovered {
             self.stall = None;
         }
@@ -119,11 +119,11 @@ impl OngoingStall {
     }
 
     /// Starts or advances the probation if the next hop has responded. Returns whether the stall is over.
-    fn advance_probation(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
+    fn poll_probation_passed(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
         let was_on_probation = self.probation.is_some();
         if self.has_responded {
             self.has_responded = false;
-            let probation = self.probation.get_or_insert(RecoveryProbation {
+            let probation = self.probation.get_or_insert(StallRecoveryProbation {
                 started_at: now,
                 late_lines,
                 responsive_ticks: 0,
@@ -150,15 +150,15 @@ mod tests {
     use super::*;
 
     /// A link that has been unresponsive since time 7.
-    fn stalled_detector() -> StallDetector {
-        let mut detector = StallDetector::default();
+    fn stalled_detector() -> LinkStallDetector {
+        let mut detector = LinkStallDetector::default();
         detector.on_unresponsive(SteadyTime(7));
         detector
     }
 
     /// Runs a session with one tick per second. Returns the second in which the stall ends.
     fn simulate_session(
-        detector: &mut StallDetector,
+        detector: &mut LinkStallDetector,
         seconds: u64,
         responds: impl Fn(u64) -> bool,
         late_lines: impl Fn(u64) -> u64,
@@ -169,7 +169,8 @@ mod tests {
                 detector.on_response();
             }
 
-            let has_recovered = detector.tick(late_lines(second), false, start + Duration::from_secs(second));
+            let has_recovered =
+                detector.poll_recovered(late_lines(second), false, start + Duration::from_secs(second));
             if has_recovered {
                 return Some(second);
             }
@@ -213,18 +214,18 @@ mod tests {
     #[test]
     fn a_stall_ends_at_once_if_the_link_has_sent_everything() {
         let mut detector = stalled_detector();
-        assert!(!detector.tick(0, true, Instant::now()), "the next hop has not responded");
+        assert!(!detector.poll_recovered(0, true, Instant::now()), "the next hop has not responded");
 
         detector.on_response();
-        assert!(detector.tick(0, true, Instant::now()));
+        assert!(detector.poll_recovered(0, true, Instant::now()));
     }
 
     #[test]
     fn a_backlog_that_grows_with_each_session_is_a_stall() {
         let stalled_after = |backlogs: &[u64]| {
-            let mut detector = StallDetector::default();
+            let mut detector = LinkStallDetector::default();
             for (now_ms, &late_lines) in (0..).zip(backlogs) {
-                detector.tick(late_lines, false, Instant::now());
+                detector.poll_recovered(late_lines, false, Instant::now());
                 detector.on_session_failed(SteadyTime(now_ms));
             }
             detector.stalled_since()

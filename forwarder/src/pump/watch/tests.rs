@@ -57,8 +57,8 @@ impl LinkWatchFixture {
     }
 }
 
-fn sent_batch(lines: u32, accepted_ms: i64) -> SentBatch {
-    SentBatch::from_batch(&Batch {
+fn sent_batch(lines: u32, accepted_ms: i64) -> SentBatchSummary {
+    SentBatchSummary::from_batch(&Batch {
         origin: None,
         encoding: BatchEncoding::Plain,
         parts: vec![BatchPart {
@@ -124,7 +124,7 @@ fn a_refused_link_stays_refused_until_a_batch_is_confirmed() {
 async fn send_and_wait(rig: &LinkWatchFixture, key: u64, seconds: u64) {
     rig.watch.in_flight_tracker().insert(LeaseKey(key));
     tokio::time::advance(Duration::from_secs(seconds)).await;
-    rig.watch.tick(0);
+    rig.watch.update_stall_state(0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +135,7 @@ async fn a_link_is_stalled_while_the_next_hop_confirms_no_batches() {
     rig.watch.in_flight_tracker().remove(&LeaseKey(1));
     rig.set_time(3000).on_confirmed(&sent_batch(5, 3000), Duration::ZERO);
     tokio::time::advance(Duration::from_secs(3600)).await;
-    rig.watch.tick(0);
+    rig.watch.update_stall_state(0);
     assert_eq!(rig.state(), (LinkState::Up, 2000), "an idle link is not stalled");
 
     send_and_wait(&rig, 2, 20).await;
@@ -167,7 +167,7 @@ async fn a_link_is_stalled_while_the_next_hop_confirms_no_batches() {
 
     rig.set_time(65_000)
         .on_confirmed(&sent_batch(5, 3000), Duration::ZERO);
-    rig.watch.tick(0);
+    rig.watch.update_stall_state(0);
     assert_eq!(rig.state(), (LinkState::Up, 65_000));
 }
 
@@ -321,7 +321,7 @@ async fn a_link_whose_backlog_is_gone_is_neither_stalled_nor_refused_for_ever() 
 
         for (late_lines, expected) in [(5, state), (5, state), (0, state), (0, LinkState::Up)] {
             tokio::time::advance(IDLE_RESET_TIMEOUT).await;
-            rig.watch.tick(late_lines);
+            rig.watch.update_stall_state(late_lines);
             assert_eq!(rig.state().0, expected);
         }
 
@@ -334,10 +334,10 @@ async fn a_link_whose_backlog_is_gone_is_neither_stalled_nor_refused_for_ever() 
 async fn a_stopped_link_stays_down_while_it_is_idle() {
     let rig = new_fixture();
     rig.watch.on_connected(false);
-    rig.watch.tick(0);
+    rig.watch.update_stall_state(0);
     rig.watch.on_stopped();
 
     tokio::time::advance(IDLE_RESET_TIMEOUT).await;
-    rig.watch.tick(0);
+    rig.watch.update_stall_state(0);
     assert_eq!(rig.state().0, LinkState::Down);
 }

@@ -44,7 +44,7 @@ impl ThroughputMeter {
     }
 
     /// The throughput in lines per second, if the next hop is slow.
-    pub(super) fn slow_rate(&self) -> Option<u64> {
+    pub(super) fn lines_per_second_if_slow(&self) -> Option<u64> {
         let first = self.samples.front()?;
         let last = self.samples.back()?;
         let elapsed = last.sampled_at - first.sampled_at;
@@ -74,7 +74,7 @@ mod tests {
                 lines += rate;
                 meter.record_sample(is_full, lines, now);
             }
-            meter.slow_rate()
+            meter.lines_per_second_if_slow()
         })
     }
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use topology::model::Endpoint;
 
-use super::fin::{ConnectionFailure, ReceivedFin};
-use super::queue::LeaseChunk;
+use super::fin::{GraphiteConnectionFailure, ReceivedFin};
+use super::queue::LeaseLineRange;
 use crate::connect::TcpState;
-use crate::window::AckSample;
+use crate::window::AckLatencySample;
 
 /// Identifies a connection within its pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,51 +23,51 @@ pub(super) struct PoolConnectionId {
 
 /// A command from the pool to a socket.
 #[derive(Debug)]
-pub(super) enum SocketAction {
+pub(super) enum GraphiteSocketAction {
     Connect(Endpoint),
-    Request(SocketRequest),
+    Request(OpenSocketCommand),
     Close,
 }
 
 /// An action on an open socket.
 #[derive(Debug)]
-pub(super) enum SocketRequest {
-    /// Completed by [`SocketEvent::Written`]. No further write or half-close is requested until then.
+pub(super) enum OpenSocketCommand {
+    /// Completed by [`GraphiteSocketEvent::Written`]. No further write or half-close is requested until then.
     Write(Vec<u8>),
     HalfClose,
-    /// Completed by [`SocketEvent::TcpState`].
+    /// Completed by [`GraphiteSocketEvent::TcpState`].
     QueryTcpState,
 }
 
 /// An event from a socket to the pool.
 #[derive(Debug)]
-pub(super) enum SocketEvent {
+pub(super) enum GraphiteSocketEvent {
     Opened(SocketAddr),
     /// The kernel has accepted the whole write.
     Written,
     TcpState(TcpState),
     /// The peer responded to the half-close.
     Fin,
-    Failed(ConnectionFailure),
+    Failed(GraphiteConnectionFailure),
 }
 
 /// The current time. It records the earliest pending deadline that was checked, so the pool needs no timer list.
 ///
 /// Each time the pool advances, it evaluates its rules with a new tracker, and then sleeps until `next_deadline`. A
-/// rule that must fire without a socket event therefore has to use [`Self::poll_due`]. Comparing a time with `now`
+/// rule that must fire without a socket event therefore has to use [`Self::check_due_or_schedule`]. Comparing a time with `now`
 /// schedules no wakeup.
-pub(super) struct DeadlineTracker {
+pub(super) struct NextWakeupTracker {
     pub(super) now: Instant,
     pub(super) next_deadline: Cell<Option<Instant>>,
 }
 
-impl DeadlineTracker {
+impl NextWakeupTracker {
     pub(super) fn new(now: Instant) -> Self {
         Self { now, next_deadline: Cell::new(None) }
     }
 
     /// Returns whether `deadline` has been reached. If not, the pool wakes up at that time.
-    pub(super) fn poll_due(&self, deadline: Instant) -> bool {
+    pub(super) fn check_due_or_schedule(&self, deadline: Instant) -> bool {
         if deadline <= self.now {
             return true;
         }
@@ -81,14 +81,14 @@ impl DeadlineTracker {
 
 /// The role of a connection; see [`super`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ConnectionRole {
+pub(super) enum PoolConnectionRole {
     Carrier,
     Witness,
     Probe,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ConnectionPhase {
+pub(super) enum PoolConnectionPhase {
     Connecting,
     Open,
     /// Half-closed at this time.
@@ -101,8 +101,8 @@ pub(super) enum ConnectionPhase {
 }
 
 /// Lines that were written together.
-pub(super) struct UnconfirmedWrite {
-    pub(super) chunks: Vec<LeaseChunk>,
+pub(super) struct UnconfirmedGraphiteWrite {
+    pub(super) chunks: Vec<LeaseLineRange>,
     pub(super) written_at: Instant,
     pub(super) bytes: usize,
     /// The bytes in flight to the endpoint, including this write.
@@ -111,14 +111,14 @@ pub(super) struct UnconfirmedWrite {
 
 pub(super) struct GraphiteConnection {
     pub(super) id: PoolConnectionId,
-    pub(super) role: ConnectionRole,
-    pub(super) phase: ConnectionPhase,
+    pub(super) role: PoolConnectionRole,
+    pub(super) phase: PoolConnectionPhase,
     /// When the connection was established or, until then, when the attempt began.
     pub(super) opened_at: Instant,
     /// How long it took to connect.
     pub(super) round_trip: Duration,
     /// The unconfirmed lines, and their size.
-    pub(super) writes: VecDeque<UnconfirmedWrite>,
+    pub(super) writes: VecDeque<UnconfirmedGraphiteWrite>,
     pub(super) bytes: usize,
     /// This connection's share of the window.
     pub(super) max_bytes: usize,
@@ -146,11 +146,11 @@ pub(super) struct GraphiteConnection {
 }
 
 impl GraphiteConnection {
-    pub(super) fn new(id: PoolConnectionId, role: ConnectionRole, now: Instant) -> Self {
+    pub(super) fn new(id: PoolConnectionId, role: PoolConnectionRole, now: Instant) -> Self {
         Self {
             id,
             role,
-            phase: ConnectionPhase::Connecting,
+            phase: PoolConnectionPhase::Connecting,
             opened_at: now,
             round_trip: Duration::ZERO,
             writes: VecDeque::new(),
@@ -169,7 +169,7 @@ impl GraphiteConnection {
         }
     }
 
-    pub(super) fn matches(&self, role: ConnectionRole, phase: ConnectionPhase) -> bool {
+    pub(super) fn has_role_and_phase(&self, role: PoolConnectionRole, phase: PoolConnectionPhase) -> bool {
         self.role == role && self.phase == phase
     }
 
@@ -178,7 +178,7 @@ impl GraphiteConnection {
     }
 
     pub(super) fn has_received_fin(&self) -> bool {
-        matches!(self.phase, ConnectionPhase::FinReceived { .. })
+        matches!(self.phase, PoolConnectionPhase::FinReceived { .. })
     }
 
     /// When the oldest unconfirmed line was written.
@@ -208,16 +208,18 @@ impl GraphiteConnection {
     /// When the connection was half-closed, whether or not the peer has responded since.
     pub(super) fn half_closed_at(&self) -> Option<Instant> {
         match self.phase {
-            ConnectionPhase::HalfClosed(half_closed_at)
-            | ConnectionPhase::FinReceived { half_closed_at, .. } => Some(half_closed_at),
-            ConnectionPhase::Connecting | ConnectionPhase::Open => None,
+            PoolConnectionPhase::HalfClosed(half_closed_at)
+            | PoolConnectionPhase::FinReceived { half_closed_at, .. } => Some(half_closed_at),
+            PoolConnectionPhase::Connecting | PoolConnectionPhase::Open => None,
         }
     }
 
     /// When the pending half-close reached the Graphite host.
     pub(super) fn awaiting_fin_since(&self) -> Option<Instant> {
         match self.phase {
-            ConnectionPhase::HalfClosed(half_closed_at) => Some(half_closed_at.max(self.last_in_transit_at)),
+            PoolConnectionPhase::HalfClosed(half_closed_at) => {
+                Some(half_closed_at.max(self.last_in_transit_at))
+            }
             _ => None,
         }
     }
@@ -227,22 +229,26 @@ impl GraphiteConnection {
     }
 
     /// Returns the action that writes `text` to the socket.
-    pub(super) fn start_write(&mut self, text: Vec<u8>, now: Instant) -> (PoolConnectionId, SocketAction) {
+    pub(super) fn start_write(
+        &mut self,
+        text: Vec<u8>,
+        now: Instant,
+    ) -> (PoolConnectionId, GraphiteSocketAction) {
         self.bytes += text.len();
         self.is_writing = true;
-        self.on_sent(now);
-        (self.id, SocketAction::Request(SocketRequest::Write(text)))
+        self.mark_sending(now);
+        (self.id, GraphiteSocketAction::Request(OpenSocketCommand::Write(text)))
     }
 
     /// Returns the action that half-closes the socket.
-    pub(super) fn start_half_close(&mut self, now: Instant) -> (PoolConnectionId, SocketAction) {
-        self.phase = ConnectionPhase::HalfClosed(now);
-        self.on_sent(now);
-        (self.id, SocketAction::Request(SocketRequest::HalfClose))
+    pub(super) fn start_half_close(&mut self, now: Instant) -> (PoolConnectionId, GraphiteSocketAction) {
+        self.phase = PoolConnectionPhase::HalfClosed(now);
+        self.mark_sending(now);
+        (self.id, GraphiteSocketAction::Request(OpenSocketCommand::HalfClose))
     }
 
     /// Records that data or a FIN was passed to the kernel.
-    fn on_sent(&mut self, now: Instant) {
+    fn mark_sending(&mut self, now: Instant) {
         if !self.is_sending {
             self.is_sending = true;
             self.polled_at = now;
@@ -267,7 +273,7 @@ impl GraphiteConnection {
     }
 
     /// Removes and returns the oldest write if the peer's kernel has acknowledged it.
-    pub(super) fn take_acknowledged(&mut self) -> Option<UnconfirmedWrite> {
+    pub(super) fn take_acknowledged(&mut self) -> Option<UnconfirmedGraphiteWrite> {
         let is_writing_oldest = self.is_writing && self.writes.len() == 1;
         if is_writing_oldest || self.writes.front()?.bytes > self.acknowledged_bytes() {
             return None;
@@ -293,7 +299,7 @@ impl GraphiteConnection {
     }
 
     /// Describes the FIN that was received at `fin_at`.
-    pub(super) fn describe_fin(&self, half_closed_at: Instant, fin_at: Instant) -> ReceivedFin {
+    pub(super) fn measure_fin(&self, half_closed_at: Instant, fin_at: Instant) -> ReceivedFin {
         let latency = fin_at - half_closed_at.max(self.last_in_transit_at);
         let silence = match self.probed_at {
             Some(probed_at) => latency.min(fin_at - probed_at),
@@ -311,11 +317,11 @@ impl GraphiteConnection {
     }
 
     /// Measures Graphite's throughput from the FIN that was received at `fin_at`. `None` if no lines are unconfirmed.
-    pub(super) fn ack_sample(&self, fin_at: Instant) -> Option<AckSample> {
+    pub(super) fn ack_sample(&self, fin_at: Instant) -> Option<AckLatencySample> {
         if self.is_full() {
             // A full connection represents the whole window.
             let first_write = self.writes.front()?;
-            Some(AckSample {
+            Some(AckLatencySample {
                 bytes: self.bytes,
                 in_flight: self.window_bytes,
                 latency: fin_at - first_write.written_at,
@@ -323,7 +329,7 @@ impl GraphiteConnection {
         } else {
             // The connection spent time waiting for lines, so only its last write counts.
             let last_write = self.writes.back()?;
-            Some(AckSample {
+            Some(AckLatencySample {
                 bytes: self.bytes,
                 in_flight: last_write.in_flight,
                 latency: fin_at - last_write.written_at,
@@ -331,11 +337,11 @@ impl GraphiteConnection {
         }
     }
 
-    pub(super) fn chunks(&self) -> impl Iterator<Item = &LeaseChunk> {
+    pub(super) fn chunks(&self) -> impl Iterator<Item = &LeaseLineRange> {
         self.writes.iter().flat_map(|write| &write.chunks)
     }
 
-    pub(super) fn into_chunks(self) -> Vec<LeaseChunk> {
+    pub(super) fn into_chunks(self) -> Vec<LeaseLineRange> {
         self.writes.into_iter().flat_map(|write| write.chunks).collect()
     }
 }

@@ -13,13 +13,13 @@ use tokio::time::Instant;
 use topology::model::{Endpoint, GraphiteConfirmMode};
 
 use super::connection::{
-    ConnectionPhase, ConnectionRole, DeadlineTracker, GraphiteConnection, PoolConnectionId, SocketAction,
-    is_recent,
+    GraphiteConnection, GraphiteSocketAction, NextWakeupTracker, PoolConnectionId, PoolConnectionPhase,
+    PoolConnectionRole, is_recent,
 };
 use super::fin::{LATE_RESPONSE_TIME, MIN_TRUSTED_AGE, SLOW_RESPONSE_TIME};
 use super::hung::HungEndpoints;
-use super::queue::LeaseQueue;
-use super::server_event::ServerEvent;
+use super::queue::GraphiteLeaseQueue;
+use super::server_event::GraphiteServerEvent;
 use crate::link_error::LinkErrorCause;
 use crate::window::FlowControlWindow;
 
@@ -38,7 +38,7 @@ const ORDERED_TARGET_READ_TIME: Duration = TARGET_READ_TIME.saturating_mul(3);
 
 /// The settings that all endpoints of a pool share.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct PoolSettings {
+pub(super) struct GraphitePoolSettings {
     pub(super) confirm: GraphiteConfirmMode,
     /// Maximum number of carriers per endpoint.
     pub(super) max_carriers: usize,
@@ -48,17 +48,17 @@ pub(super) struct PoolSettings {
 }
 
 /// The lease queue that the endpoints read from, and the outputs that they produce.
-pub(super) struct PoolContext {
-    pub(super) queue: LeaseQueue,
-    pub(super) actions: Vec<(PoolConnectionId, SocketAction)>,
-    pub(super) failures: Vec<FailureReport>,
-    pub(super) server_events: Vec<(Endpoint, ServerEvent)>,
+pub(super) struct GraphitePoolContext {
+    pub(super) queue: GraphiteLeaseQueue,
+    pub(super) actions: Vec<(PoolConnectionId, GraphiteSocketAction)>,
+    pub(super) failures: Vec<ConnectionFailureReport>,
+    pub(super) server_events: Vec<(Endpoint, GraphiteServerEvent)>,
     /// Whether any lines have made progress, even if no lease is complete.
     pub(super) has_progress: bool,
 }
 
-impl PoolContext {
-    pub(super) fn new(queue: LeaseQueue) -> Self {
+impl GraphitePoolContext {
+    pub(super) fn new(queue: GraphiteLeaseQueue) -> Self {
         Self {
             queue,
             actions: Vec::new(),
@@ -70,7 +70,7 @@ impl PoolContext {
 }
 
 /// A connection failure that the pool has yet to report.
-pub(super) struct FailureReport {
+pub(super) struct ConnectionFailureReport {
     pub(super) error: String,
     pub(super) fault: LinkErrorCause,
     /// How many chunks must be resent.
@@ -79,21 +79,21 @@ pub(super) struct FailureReport {
 
 /// A period in which Graphite did not read, and after which it resumed.
 #[derive(Clone, Copy)]
-struct ReadPause {
+struct GraphiteReadPause {
     duration: Duration,
     ended_at: Instant,
 }
 
 /// The connections to one endpoint, and the measurements that outlive them.
-pub(super) struct EndpointState {
+pub(super) struct GraphiteEndpointState {
     pub(super) endpoint: Endpoint,
-    settings: PoolSettings,
+    settings: GraphitePoolSettings,
     hung_endpoints: HungEndpoints,
     /// The position of this endpoint in the pool.
     index: usize,
     /// The serial number of the newest connection.
     last_serial: u64,
-    pub(super) session: EndpointSession,
+    pub(super) session: GraphiteEndpointSession,
     window: FlowControlWindow,
     /// When the peer last closed a connection unprompted.
     peer_closed_at: Option<Instant>,
@@ -104,7 +104,7 @@ pub(super) struct EndpointState {
     /// When Graphite last sent a slow but valid response.
     slow_response_at: Option<Instant>,
     /// Graphite's last pause in reading.
-    last_pause: Option<ReadPause>,
+    last_pause: Option<GraphiteReadPause>,
     /// The latency of the last valid response.
     last_latency: Option<Duration>,
     /// Whether lines timed out and none have been confirmed since. Probe responses then do not count as progress.
@@ -115,7 +115,7 @@ pub(super) struct EndpointState {
 
 /// The per-session state of an endpoint.
 #[derive(Default)]
-pub(super) struct EndpointSession {
+pub(super) struct GraphiteEndpointSession {
     connections: Vec<GraphiteConnection>,
     pub(super) address: Option<SocketAddr>,
     /// When the endpoint is tried again, if it has failed.
@@ -134,11 +134,11 @@ pub(super) struct EndpointSession {
     min_latency: Option<Duration>,
 }
 
-impl EndpointState {
+impl GraphiteEndpointState {
     pub(super) fn new(
         index: usize,
         endpoint: Endpoint,
-        settings: PoolSettings,
+        settings: GraphitePoolSettings,
         hung_endpoints: HungEndpoints,
     ) -> Self {
         Self {
@@ -147,7 +147,7 @@ impl EndpointState {
             hung_endpoints,
             index,
             last_serial: 0,
-            session: EndpointSession::default(),
+            session: GraphiteEndpointSession::default(),
             window: FlowControlWindow::SMALL,
             peer_closed_at: None,
             last_witness_lifetime: Duration::ZERO,
@@ -166,7 +166,7 @@ impl EndpointState {
     }
 
     /// Whether the endpoint is connected and has not failed.
-    pub(super) fn is_up(&self, timer: &DeadlineTracker) -> bool {
+    pub(super) fn is_up(&self, timer: &NextWakeupTracker) -> bool {
         if self.session.retry_at.is_some() {
             return false;
         }
@@ -176,7 +176,8 @@ impl EndpointState {
 
         // A proxy without a backend also accepts connections, so while one is suspected, the connection must have
         // stayed open longer than such a proxy would allow.
-        !self.is_proxy_suspected(timer.now) || timer.poll_due(connection.opened_at + MIN_TRUSTED_AGE)
+        !self.is_proxy_suspected(timer.now)
+            || timer.check_due_or_schedule(connection.opened_at + MIN_TRUSTED_AGE)
     }
 
     /// Whether the endpoint is in retry backoff, and has no lines left that it could still confirm.
@@ -185,7 +186,7 @@ impl EndpointState {
     }
 
     /// Whether traffic should fail over to another endpoint. Opening the first connection does not count as a failure.
-    pub(super) fn has_failed(&self, timer: &DeadlineTracker) -> bool {
+    pub(super) fn has_failed(&self, timer: &NextWakeupTracker) -> bool {
         self.session.retry_at.is_some() || (self.is_proxy_suspected(timer.now) && !self.is_up(timer))
     }
 
@@ -199,7 +200,7 @@ impl EndpointState {
     }
 
     /// Whether the endpoint is up and appears to be reading all lines sent to it.
-    pub(super) fn is_reading(&self, timer: &DeadlineTracker) -> bool {
+    pub(super) fn is_reading(&self, timer: &NextWakeupTracker) -> bool {
         if !self.is_up(timer) || self.is_hung(timer.now) {
             return false;
         }
@@ -207,12 +208,12 @@ impl EndpointState {
         let has_late_lines = self
             .unconfirmed_carriers()
             .filter_map(GraphiteConnection::unread_since)
-            .any(|unread_since| timer.poll_due(unread_since + LATE_RESPONSE_TIME));
+            .any(|unread_since| timer.check_due_or_schedule(unread_since + LATE_RESPONSE_TIME));
         !has_late_lines
     }
 
     /// The length of recent pauses after which Graphite resumed reading.
-    pub(super) fn usual_pause(&self, now: Instant) -> Duration {
+    pub(super) fn recovered_stall_duration(&self, now: Instant) -> Duration {
         match self.last_pause {
             Some(pause) if now < pause.ended_at + SLOWNESS_MEMORY_DURATION => pause.duration,
             _ => Duration::ZERO,
@@ -244,7 +245,7 @@ impl EndpointState {
         self.session
             .connections
             .iter()
-            .filter(|connection| connection.role == ConnectionRole::Probe)
+            .filter(|connection| connection.role == PoolConnectionRole::Probe)
     }
 
     /// When the oldest probe started waiting for its response.
@@ -269,18 +270,17 @@ impl EndpointState {
     }
 
     /// The kind of connection that is kept open permanently.
-    fn permanent_role(&self) -> ConnectionRole {
+    fn permanent_role(&self) -> PoolConnectionRole {
         match self.settings.confirm {
-            GraphiteConfirmMode::HalfClose => ConnectionRole::Witness,
-            GraphiteConfirmMode::Kernel => ConnectionRole::Carrier,
+            GraphiteConfirmMode::HalfClose => PoolConnectionRole::Witness,
+            GraphiteConfirmMode::Kernel => PoolConnectionRole::Carrier,
         }
     }
 
     fn permanent_connection(&self) -> Option<&GraphiteConnection> {
-        self.session
-            .connections
-            .iter()
-            .find(|connection| connection.matches(self.permanent_role(), ConnectionPhase::Open))
+        self.session.connections.iter().find(|connection| {
+            connection.has_role_and_phase(self.permanent_role(), PoolConnectionPhase::Open)
+        })
     }
 
     fn has_connection(&self, predicate: impl Fn(&GraphiteConnection) -> bool) -> bool {
@@ -308,7 +308,7 @@ impl EndpointState {
         read_time + round_trips.min(MAX_ROUND_TRIP_ALLOWANCE)
     }
 
-    fn open_connection(&mut self, role: ConnectionRole, context: &mut PoolContext, now: Instant) {
+    fn open_connection(&mut self, role: PoolConnectionRole, context: &mut GraphitePoolContext, now: Instant) {
         self.last_serial += 1;
         let id = PoolConnectionId { endpoint_index: self.index, serial: self.last_serial };
 
@@ -319,16 +319,16 @@ impl EndpointState {
         };
 
         self.session.connections.push(GraphiteConnection::new(id, role, now));
-        context.actions.push((id, SocketAction::Connect(endpoint)));
+        context.actions.push((id, GraphiteSocketAction::Connect(endpoint)));
     }
 
-    fn report_server_event(&self, event: ServerEvent, context: &mut PoolContext) {
+    fn report_server_event(&self, event: GraphiteServerEvent, context: &mut GraphitePoolContext) {
         context.server_events.push((self.endpoint.clone(), event));
     }
 
-    fn close_connection(&mut self, index: usize, context: &mut PoolContext) -> GraphiteConnection {
+    fn close_connection(&mut self, index: usize, context: &mut GraphitePoolContext) -> GraphiteConnection {
         let connection = self.session.connections.remove(index);
-        context.actions.push((connection.id, SocketAction::Close));
+        context.actions.push((connection.id, GraphiteSocketAction::Close));
         connection
     }
 }

@@ -36,7 +36,7 @@ const MIN_PEER_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Why the lines of a connection are not confirmed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ConnectionFailure {
+pub(super) enum GraphiteConnectionFailure {
     #[error(transparent)]
     Unreachable(UnreachableError),
     /// A reset or another socket error.
@@ -64,7 +64,7 @@ pub(super) enum ConnectionFailure {
     HostUnresponsive,
 }
 
-impl ConnectionFailure {
+impl GraphiteConnectionFailure {
     pub(super) fn kind(&self) -> LinkErrorKind {
         match self {
             Self::Unreachable(unreachable) => unreachable.classify().kind,
@@ -149,7 +149,7 @@ impl ReceivedFin {
 
 /// Evidence from the other connections to the same address, collected [`FIN_SETTLE_DELAY`] after a FIN.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct FinEvidence {
+pub(super) struct FinReceiptEvidence {
     /// The witness has been open since before the FIN, and the peer closed no other connection around that time.
     pub(super) is_running: bool,
     /// The peer leaves an idle connection open for at least this long.
@@ -168,10 +168,13 @@ pub(super) struct FinEvidence {
 
 /// Decides whether `fin` proves that Graphite has read every byte. A shutdown, a proxy or a timeout can produce the
 /// same FIN with data still unread.
-pub(super) fn classify_fin(fin: ReceivedFin, evidence: FinEvidence) -> Result<(), ConnectionFailure> {
+pub(super) fn check_fin_is_receipt(
+    fin: ReceivedFin,
+    evidence: FinReceiptEvidence,
+) -> Result<(), GraphiteConnectionFailure> {
     // On SIGTERM, carbon closes all its connections.
     if !evidence.is_running {
-        return Err(ConnectionFailure::PossibleShutdown);
+        return Err(GraphiteConnectionFailure::PossibleShutdown);
     }
 
     // A proxy may have failed to reach Graphite. A load balancer may have routed the witness to another backend.
@@ -179,14 +182,14 @@ pub(super) fn classify_fin(fin: ReceivedFin, evidence: FinEvidence) -> Result<()
         fin.bytes >= MAX_PROXY_BUFFER_BYTES || fin.age - fin.latency >= MIN_TRUSTED_AGE;
     let looks_like_proxy_timeout = fin.matches_haproxy_timeout() && !evidence.is_slow;
     if !has_reached_graphite && (evidence.is_proxy_suspected || looks_like_proxy_timeout) {
-        return Err(ConnectionFailure::PossibleProxyClose);
+        return Err(GraphiteConnectionFailure::PossibleProxyClose);
     }
 
     // An idle timeout also closes the witness.
     let is_late = fin.latency >= LATE_RESPONSE_TIME;
     let is_old_enough_to_time_out = is_late || fin.age >= MIN_PEER_TIMEOUT;
     if is_old_enough_to_time_out && evidence.min_idle_timeout < fin.age {
-        return Err(ConnectionFailure::PossiblePeerTimeout);
+        return Err(GraphiteConnectionFailure::PossiblePeerTimeout);
     }
 
     // A half-close timeout also closes probes.
@@ -197,20 +200,20 @@ pub(super) fn classify_fin(fin: ReceivedFin, evidence: FinEvidence) -> Result<()
     // That timeout does not fire while Graphite is reading, but a load balancer may have routed the probes to another
     // backend.
     if fin.matches_typical_timeout() && !evidence.has_paused {
-        return Err(ConnectionFailure::PossiblePeerTimeout);
+        return Err(GraphiteConnectionFailure::PossiblePeerTimeout);
     }
 
     // After a long silence, only a probe that has stayed open even longer rules out a timeout.
     if fin.silence >= LATE_RESPONSE_TIME {
         if evidence.min_half_close_timeout < fin.required_probe_wait() {
-            return Err(ConnectionFailure::PossiblePeerTimeout);
+            return Err(GraphiteConnectionFailure::PossiblePeerTimeout);
         }
         return Ok(());
     }
 
     // A thread-per-connection server completes empty probes immediately even if it is stuck.
     if !evidence.has_paused && !evidence.has_read_probe_line {
-        return Err(ConnectionFailure::PossiblyStuck);
+        return Err(GraphiteConnectionFailure::PossiblyStuck);
     }
 
     Ok(())
@@ -222,7 +225,7 @@ mod tests {
 
     const SMALL_CARRIER_BYTES: usize = 100;
     const LARGE_CARRIER_BYTES: usize = MAX_PROXY_BUFFER_BYTES;
-    const HEALTHY_EVIDENCE: FinEvidence = FinEvidence {
+    const HEALTHY_EVIDENCE: FinReceiptEvidence = FinReceiptEvidence {
         is_running: true,
         min_idle_timeout: Duration::from_secs(600),
         min_half_close_timeout: Duration::ZERO,
@@ -235,10 +238,11 @@ mod tests {
     #[test]
     fn each_fin_is_classified_by_its_evidence() {
         let seconds = Duration::from_secs;
-        let slow = FinEvidence { is_slow: true, has_paused: true, ..HEALTHY_EVIDENCE };
-        let suspected_proxy = FinEvidence { is_proxy_suspected: true, ..HEALTHY_EVIDENCE };
-        let idle_lasts = |time| FinEvidence { min_idle_timeout: seconds(time), ..HEALTHY_EVIDENCE };
-        let probe_waits = |time| FinEvidence { min_half_close_timeout: seconds(time), ..HEALTHY_EVIDENCE };
+        let slow = FinReceiptEvidence { is_slow: true, has_paused: true, ..HEALTHY_EVIDENCE };
+        let suspected_proxy = FinReceiptEvidence { is_proxy_suspected: true, ..HEALTHY_EVIDENCE };
+        let idle_lasts = |time| FinReceiptEvidence { min_idle_timeout: seconds(time), ..HEALTHY_EVIDENCE };
+        let probe_waits =
+            |time| FinReceiptEvidence { min_half_close_timeout: seconds(time), ..HEALTHY_EVIDENCE };
 
         // The times are `age`, `latency` and `silence`.
         for (case, bytes, times, evidence, expected) in [
@@ -247,15 +251,15 @@ mod tests {
                 "SIGTERM",
                 LARGE_CARRIER_BYTES,
                 [5.0, 0.0, 0.0],
-                FinEvidence { is_running: false, ..HEALTHY_EVIDENCE },
-                Err(ConnectionFailure::PossibleShutdown),
+                FinReceiptEvidence { is_running: false, ..HEALTHY_EVIDENCE },
+                Err(GraphiteConnectionFailure::PossibleShutdown),
             ),
             (
                 "a proxy gives up",
                 SMALL_CARRIER_BYTES,
                 [3.0, 3.0, 3.0],
                 HEALTHY_EVIDENCE,
-                Err(ConnectionFailure::PossibleProxyClose),
+                Err(GraphiteConnectionFailure::PossibleProxyClose),
             ),
             ("a slow Graphite", SMALL_CARRIER_BYTES, [3.0, 3.0, 3.0], slow, Ok(())),
             (
@@ -263,7 +267,7 @@ mod tests {
                 SMALL_CARRIER_BYTES,
                 [0.0, 0.0, 0.0],
                 suspected_proxy,
-                Err(ConnectionFailure::PossibleProxyClose),
+                Err(GraphiteConnectionFailure::PossibleProxyClose),
             ),
             ("too old for a proxy", SMALL_CARRIER_BYTES, [8.0, 3.0, 3.0], suspected_proxy, Ok(())),
             ("too large for a proxy", LARGE_CARRIER_BYTES, [3.0, 3.0, 3.0], suspected_proxy, Ok(())),
@@ -273,7 +277,7 @@ mod tests {
                 LARGE_CARRIER_BYTES,
                 [30.0, 30.0, 0.0],
                 idle_lasts(29),
-                Err(ConnectionFailure::PossiblePeerTimeout),
+                Err(GraphiteConnectionFailure::PossiblePeerTimeout),
             ),
             ("a slow path", LARGE_CARRIER_BYTES, [60.0, 1.0, 1.0], HEALTHY_EVIDENCE, Ok(())),
             (
@@ -281,14 +285,14 @@ mod tests {
                 LARGE_CARRIER_BYTES,
                 [30.0, 1.0, 1.0],
                 idle_lasts(29),
-                Err(ConnectionFailure::PossiblePeerTimeout),
+                Err(GraphiteConnectionFailure::PossiblePeerTimeout),
             ),
             (
                 "a timeout for half-closed connections",
                 LARGE_CARRIER_BYTES,
                 [30.0, 30.0, 30.0],
                 probe_waits(30),
-                Err(ConnectionFailure::PossiblePeerTimeout),
+                Err(GraphiteConnectionFailure::PossiblePeerTimeout),
             ),
             (
                 "a carbon that reads older connections first",
@@ -302,7 +306,7 @@ mod tests {
                 SMALL_CARRIER_BYTES,
                 [35.0, 30.0, 1.0],
                 HEALTHY_EVIDENCE,
-                Err(ConnectionFailure::PossiblePeerTimeout),
+                Err(GraphiteConnectionFailure::PossiblePeerTimeout),
             ),
             (
                 "a large window for a slow Graphite",
@@ -315,8 +319,8 @@ mod tests {
                 "threads that are stuck",
                 LARGE_CARRIER_BYTES,
                 [32.5, 32.5, 1.0],
-                FinEvidence { has_read_probe_line: false, ..HEALTHY_EVIDENCE },
-                Err(ConnectionFailure::PossiblyStuck),
+                FinReceiptEvidence { has_read_probe_line: false, ..HEALTHY_EVIDENCE },
+                Err(GraphiteConnectionFailure::PossiblyStuck),
             ),
             ("a pause after some reading", LARGE_CARRIER_BYTES, [62.5, 62.5, 20.0], probe_waits(21), Ok(())),
             ("a carbon that resumes after a pause", SMALL_CARRIER_BYTES, [35.0, 30.0, 0.0], slow, Ok(())),
@@ -331,7 +335,7 @@ mod tests {
                 silence,
             };
 
-            let outcome = classify_fin(fin, evidence);
+            let outcome = check_fin_is_receipt(fin, evidence);
 
             assert_eq!(format!("{outcome:?}"), format!("{expected:?}"), "{case}");
         }

@@ -10,16 +10,19 @@ use std::time::Duration;
 use tokio::time::Instant;
 use topology::model::{Endpoint, GraphiteConfirmMode, GraphiteUpstream, LinkPacing, LoadBalancing};
 
-use super::connection::{DeadlineTracker, PoolConnectionId, SocketAction, SocketEvent};
-use super::endpoint::{EndpointSession, EndpointState, FailureReport, PoolContext, PoolSettings};
+use super::connection::{GraphiteSocketAction, GraphiteSocketEvent, NextWakeupTracker, PoolConnectionId};
+use super::endpoint::{
+    ConnectionFailureReport, GraphiteEndpointSession, GraphiteEndpointState, GraphitePoolContext,
+    GraphitePoolSettings,
+};
 use super::fin::MAX_CARRIER_FILL_TIME;
 use super::hung::HungEndpoints;
-use super::queue::{LeaseQueue, LineCallback};
-use super::server_event::ServerEvent;
+use super::queue::{GraphiteLeaseQueue, LineCallback};
+use super::server_event::GraphiteServerEvent;
 use crate::batch::{Lease, MAX_BATCH_RAW_BYTES};
 use crate::duration::RoundedDuration;
 use crate::link_error::LinkErrorCause;
-use crate::log_throttle::{LogThrottle, OutageSummary};
+use crate::log_throttle::{LogThrottle, OutageLogSummary};
 use crate::sink::{FailedEndpoints, SinkError, SinkEvent};
 use crate::window::MAX_UNCONFIRMED_BYTES;
 
@@ -33,10 +36,10 @@ const MAX_BURST_BYTES: usize = 2 * MAX_BATCH_RAW_BYTES;
 
 pub(super) struct GraphitePool {
     name: String,
-    settings: PoolSettings,
-    endpoints: Vec<EndpointState>,
+    settings: GraphitePoolSettings,
+    endpoints: Vec<GraphiteEndpointState>,
     spread: LoadBalancing,
-    context: PoolContext,
+    context: GraphitePoolContext,
     /// The bytes that the pump may send before the pool must advance.
     capacity: usize,
     full_since: Option<Instant>,
@@ -44,7 +47,7 @@ pub(super) struct GraphitePool {
     /// The earliest time at which both the pool's capacity and `max_rate` allow the next lease.
     next_lease_at: Instant,
     are_receipts_requested: bool,
-    usual_pause: Duration,
+    recovered_stall_duration: Duration,
     last_error: String,
     last_fault: LinkErrorCause,
     error_log: LogThrottle,
@@ -69,7 +72,7 @@ impl GraphitePool {
         } else {
             upstream.connections
         };
-        let settings = PoolSettings {
+        let settings = GraphitePoolSettings {
             confirm: upstream.confirm,
             max_carriers,
             is_ordered,
@@ -81,7 +84,7 @@ impl GraphitePool {
             .iter()
             .enumerate()
             .map(|(index, endpoint)| {
-                EndpointState::new(index, endpoint.clone(), settings, hung_endpoints.clone())
+                GraphiteEndpointState::new(index, endpoint.clone(), settings, hung_endpoints.clone())
             })
             .collect();
 
@@ -95,13 +98,13 @@ impl GraphitePool {
             settings,
             endpoints,
             spread: upstream.spread,
-            context: PoolContext::new(LeaseQueue::new(partition_count, on_long_name)),
+            context: GraphitePoolContext::new(GraphiteLeaseQueue::new(partition_count, on_long_name)),
             capacity: 0,
             full_since: None,
             max_rate: pacing.max_rate,
             next_lease_at: Instant::now(),
             are_receipts_requested: false,
-            usual_pause: Duration::ZERO,
+            recovered_stall_duration: Duration::ZERO,
             last_error: String::new(),
             last_fault: LinkErrorCause::default(),
             error_log: LogThrottle::default(),
@@ -114,7 +117,7 @@ impl GraphitePool {
         self.capacity = self.capacity.saturating_sub(lease.batch().weight());
 
         let rate_limit_delay = match self.max_rate {
-            Some(rate) => Duration::from_secs_f64(lease.batch().lines() as f64 / f64::from(rate.max(1))),
+            Some(rate) => Duration::from_secs_f64(lease.batch().line_count() as f64 / f64::from(rate.max(1))),
             None => Duration::ZERO,
         };
         self.next_lease_at = now + rate_limit_delay;
@@ -128,13 +131,13 @@ impl GraphitePool {
         self.are_receipts_requested = true;
     }
 
-    pub(super) fn on_socket_event(&mut self, id: PoolConnectionId, event: SocketEvent, now: Instant) {
+    pub(super) fn on_socket_event(&mut self, id: PoolConnectionId, event: GraphiteSocketEvent, now: Instant) {
         self.endpoints[id.endpoint_index].on_socket_event(id, event, &mut self.context, now);
     }
 
     /// Does everything that is due. Returns when it must be called again, unless a socket event comes first.
     pub(super) fn advance(&mut self, now: Instant) -> Option<Instant> {
-        let timer = DeadlineTracker::new(now);
+        let timer = NextWakeupTracker::new(now);
 
         self.resolve_fins_and_timeouts(&timer);
         for endpoint in &mut self.endpoints {
@@ -144,7 +147,7 @@ impl GraphitePool {
         self.assign_partitions(&timer);
         for (index, endpoint) in self.endpoints.iter_mut().enumerate() {
             let has_queued_lines = self.context.queue.next_chunk_index(index).is_some();
-            if has_queued_lines && endpoint.capacity(&timer) > 0 {
+            if has_queued_lines && endpoint.writable_bytes(&timer) > 0 {
                 endpoint.write_queued_lines(&mut self.context, &timer);
             }
         }
@@ -154,22 +157,25 @@ impl GraphitePool {
         self.update_capacity(&timer);
 
         if self.settings.confirm == GraphiteConfirmMode::HalfClose {
-            let has_source_stopped = self.has_source_stopped(&timer);
+            let has_source_stopped = self.is_source_idle_or_blocked(&timer);
             for endpoint in &mut self.endpoints {
                 endpoint.half_close_due_connections(has_source_stopped, &mut self.context, &timer);
             }
         }
 
-        let pauses = self.endpoints.iter().map(|endpoint| endpoint.usual_pause(now));
-        self.usual_pause = pauses.max().unwrap_or_default();
+        let pauses = self
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.recovered_stall_duration(now));
+        self.recovered_stall_duration = pauses.max().unwrap_or_default();
         self.update_failed_endpoints(&timer);
-        self.report_errors(now);
+        self.log_errors_or_end_session(now);
 
         timer.next_deadline.get()
     }
 
     /// Classifies the FINs and applies the timeouts at every endpoint.
-    fn resolve_fins_and_timeouts(&mut self, timer: &DeadlineTracker) {
+    fn resolve_fins_and_timeouts(&mut self, timer: &NextWakeupTracker) {
         let reading_indexes: Vec<usize> = (0..self.endpoints.len())
             .filter(|&index| self.endpoints[index].is_reading(timer))
             .collect();
@@ -181,7 +187,7 @@ impl GraphitePool {
     }
 
     /// Assigns each partition to the endpoint that gets its next lines.
-    fn assign_partitions(&mut self, timer: &DeadlineTracker) {
+    fn assign_partitions(&mut self, timer: &NextWakeupTracker) {
         if self.endpoints.len() == 1 {
             return;
         }
@@ -202,7 +208,7 @@ impl GraphitePool {
     }
 
     /// Returns the index of the best endpoint for `partition`, or `None` to keep the current one.
-    fn choose_endpoint(&self, partition: usize, timer: &DeadlineTracker) -> Option<usize> {
+    fn choose_endpoint(&self, partition: usize, timer: &NextWakeupTracker) -> Option<usize> {
         let endpoints = &self.endpoints;
         let current_index = self.context.queue.assigned_endpoints[partition];
 
@@ -214,7 +220,7 @@ impl GraphitePool {
         let indexes_from = |start: usize| (start..endpoints.len()).chain(0..start);
         match self.spread {
             LoadBalancing::InTurn => {
-                indexes_from(current_index).find(|&index| endpoints[index].capacity(timer) > 0)
+                indexes_from(current_index).find(|&index| endpoints[index].writable_bytes(timer) > 0)
             }
             // Use the first endpoint that has not failed, but a hung one only as a last resort.
             LoadBalancing::Failover | LoadBalancing::ByName => indexes_from(partition)
@@ -224,7 +230,7 @@ impl GraphitePool {
     }
 
     /// Recomputes how many bytes the pump may send, and notifies it if capacity has returned.
-    fn update_capacity(&mut self, timer: &DeadlineTracker) {
+    fn update_capacity(&mut self, timer: &NextWakeupTracker) {
         let had_capacity = self.capacity > 0;
 
         // The next lease may have lines for any partition, so the fullest endpoint sets the limit.
@@ -232,7 +238,7 @@ impl GraphitePool {
         let min_capacity = queue
             .assigned_endpoints
             .iter()
-            .map(|&index| self.endpoints[index].capacity(timer))
+            .map(|&index| self.endpoints[index].writable_bytes(timer))
             .min()
             .unwrap_or(0);
         let is_blocked = queue.has_unsent_chunks() || self.is_near_memory_limit();
@@ -251,7 +257,7 @@ impl GraphitePool {
     }
 
     /// Whether the source is idle, or blocked until some leases are confirmed.
-    fn has_source_stopped(&self, timer: &DeadlineTracker) -> bool {
+    fn is_source_idle_or_blocked(&self, timer: &NextWakeupTracker) -> bool {
         let queue = &self.context.queue;
         if queue.has_unsent_chunks() {
             return false;
@@ -262,7 +268,7 @@ impl GraphitePool {
 
         self.capacity > 0
             && queue.weight() >= MIN_IDLE_FLUSH_WEIGHT
-            && timer.poll_due(self.next_lease_at + SOURCE_IDLE_TIMEOUT)
+            && timer.check_due_or_schedule(self.next_lease_at + SOURCE_IDLE_TIMEOUT)
     }
 
     /// Whether more leases could exceed the sink's memory limit.
@@ -271,7 +277,7 @@ impl GraphitePool {
     }
 
     /// Updates the list of failed endpoints. A single endpoint is not listed, because the link state covers it.
-    fn update_failed_endpoints(&self, timer: &DeadlineTracker) {
+    fn update_failed_endpoints(&self, timer: &NextWakeupTracker) {
         if self.endpoints.len() == 1 {
             return;
         }
@@ -290,12 +296,13 @@ impl GraphitePool {
     }
 
     /// Closes the session if all endpoints have failed, which the caller then reports. Otherwise logs the errors.
-    fn report_errors(&mut self, now: Instant) {
-        let are_all_down = self.endpoints.iter().all(EndpointState::is_down);
+    fn log_errors_or_end_session(&mut self, now: Instant) {
+        let are_all_down = self.endpoints.iter().all(GraphiteEndpointState::is_down);
 
-        for FailureReport { error, fault, unconfirmed_chunks } in self.context.failures.drain(..) {
+        for ConnectionFailureReport { error, fault, unconfirmed_chunks } in self.context.failures.drain(..) {
             if !are_all_down
-                && let Some(OutageSummary { duration, attempts }) = self.error_log.record_failure(now, &error)
+                && let Some(OutageLogSummary { duration, attempts }) =
+                    self.error_log.record_failure(now, &error)
             {
                 tracing::warn!(
                     link = self.name,
@@ -320,16 +327,16 @@ impl GraphitePool {
         }
     }
 
-    pub(super) fn take_actions(&mut self) -> Vec<(PoolConnectionId, SocketAction)> {
+    pub(super) fn take_actions(&mut self) -> Vec<(PoolConnectionId, GraphiteSocketAction)> {
         std::mem::take(&mut self.context.actions)
     }
 
-    pub(super) fn take_server_events(&mut self) -> Vec<(Endpoint, ServerEvent)> {
+    pub(super) fn take_server_events(&mut self) -> Vec<(Endpoint, GraphiteServerEvent)> {
         std::mem::take(&mut self.context.server_events)
     }
 
     /// Whether any lines have made progress since the last call.
-    pub(super) fn take_progress(&mut self) -> bool {
+    pub(super) fn take_progress_flag(&mut self) -> bool {
         std::mem::take(&mut self.context.has_progress)
     }
 
@@ -355,10 +362,10 @@ impl GraphitePool {
     }
 
     /// Includes the delay before the half-close, because Graphite cannot respond until then.
-    pub(super) fn usual_pause(&self) -> Duration {
+    pub(super) fn recovered_stall_duration(&self) -> Duration {
         match self.settings.confirm {
-            GraphiteConfirmMode::HalfClose => self.usual_pause + MAX_CARRIER_FILL_TIME,
-            GraphiteConfirmMode::Kernel => self.usual_pause,
+            GraphiteConfirmMode::HalfClose => self.recovered_stall_duration + MAX_CARRIER_FILL_TIME,
+            GraphiteConfirmMode::Kernel => self.recovered_stall_duration,
         }
     }
 
@@ -372,7 +379,7 @@ impl GraphitePool {
     /// Discards the connections and releases the leases. Each endpoint keeps its measurements.
     pub(super) fn end_session(&mut self) {
         for endpoint in &mut self.endpoints {
-            endpoint.session = EndpointSession::default();
+            endpoint.session = GraphiteEndpointSession::default();
         }
         self.context.queue.clear();
         self.context.actions.clear();

@@ -17,7 +17,7 @@ pub(super) type LineCallback = Box<dyn Fn(&[u8]) + Send>;
 
 /// Whole lines of one lease. Most leases are one chunk.
 #[derive(Debug)]
-pub(super) struct LeaseChunk {
+pub(super) struct LeaseLineRange {
     /// The key of the lease in the queue.
     lease_id: u64,
     /// The byte range within the lease's lines.
@@ -27,14 +27,14 @@ pub(super) struct LeaseChunk {
 }
 
 /// A pending lease.
-struct PendingLease {
+struct UnconfirmedGraphiteLease {
     lease: Lease,
     unconfirmed_bytes: usize,
     /// The lease's lines grouped by partition, if they are spread by name.
     partitioned_lines: Option<Vec<u8>>,
 }
 
-impl PendingLease {
+impl UnconfirmedGraphiteLease {
     /// Appends this byte range of the lease's lines to `text`.
     fn append_lines_to(&self, range: Range<usize>, text: &mut Vec<u8>) -> Result<(), String> {
         if let Some(lines) = &self.partitioned_lines {
@@ -59,20 +59,20 @@ impl PendingLease {
 }
 
 /// The pending leases.
-pub(super) struct LeaseQueue {
-    leases: BTreeMap<u64, PendingLease>,
+pub(super) struct GraphiteLeaseQueue {
+    leases: BTreeMap<u64, UnconfirmedGraphiteLease>,
     /// For each partition, the index of the endpoint that currently gets its lines.
     pub(super) assigned_endpoints: Vec<usize>,
     next_lease_id: u64,
     weight: usize,
     /// Chunks not yet assigned to a connection, oldest first.
-    unsent_chunks: VecDeque<LeaseChunk>,
+    unsent_chunks: VecDeque<LeaseLineRange>,
     on_long_name: LineCallback,
     /// Events that the pump has not read yet.
     pub(super) events: VecDeque<SinkEvent>,
 }
 
-impl LeaseQueue {
+impl GraphiteLeaseQueue {
     /// Creates a queue that spreads lines by name across this many partitions.
     pub(super) fn new(partition_count: usize, on_long_name: LineCallback) -> Self {
         Self {
@@ -114,31 +114,31 @@ impl LeaseQueue {
         let partitions = partition_lines(&lease, self.assigned_endpoints.len());
         let partitioned_lines = if partitions.is_empty() {
             self.unsent_chunks
-                .push_back(LeaseChunk { lease_id, range: 0..total_bytes, partition: 0 });
+                .push_back(LeaseLineRange { lease_id, range: 0..total_bytes, partition: 0 });
             None
         } else {
             let mut text = Vec::with_capacity(total_bytes);
             for (partition, lines) in partitions {
                 let range = text.len()..text.len() + lines.len();
                 self.unsent_chunks
-                    .push_back(LeaseChunk { lease_id, range, partition });
+                    .push_back(LeaseLineRange { lease_id, range, partition });
                 text.extend(lines);
             }
             Some(text)
         };
 
-        let entry = PendingLease { lease, unconfirmed_bytes: total_bytes, partitioned_lines };
+        let entry = UnconfirmedGraphiteLease { lease, unconfirmed_bytes: total_bytes, partitioned_lines };
         self.leases.insert(lease_id, entry);
     }
 
     /// Appends the lines queued at `index` to `text`, and returns their chunk. The chunk ends with the line that
     /// reaches `capacity` bytes. A lease that cannot be decoded is rejected.
-    pub(super) fn take_chunk(
+    pub(super) fn take_chunk_into(
         &mut self,
         index: usize,
         capacity: usize,
         text: &mut Vec<u8>,
-    ) -> Option<LeaseChunk> {
+    ) -> Option<LeaseLineRange> {
         let mut chunk = self.unsent_chunks.remove(index)?;
         let entry = self.leases.get_mut(&chunk.lease_id)?;
 
@@ -156,7 +156,7 @@ impl LeaseQueue {
         {
             let split_offset = chunk.range.start + length;
             self.unsent_chunks
-                .insert(index, LeaseChunk { range: split_offset..chunk.range.end, ..chunk });
+                .insert(index, LeaseLineRange { range: split_offset..chunk.range.end, ..chunk });
             chunk.range.end = split_offset;
             text.truncate(start + length);
         }
@@ -171,7 +171,10 @@ impl LeaseQueue {
     /// Returns a line that is safe to resend alone, whether or not Graphite has read these chunks. It is the last value
     /// for the name and timestamp of their first line, so it neither overwrites a later value nor overtakes another
     /// point.
-    pub(super) fn line_to_repeat<'a>(&self, chunks: impl Iterator<Item = &'a LeaseChunk>) -> Option<Vec<u8>> {
+    pub(super) fn line_for_probe<'a>(
+        &self,
+        chunks: impl Iterator<Item = &'a LeaseLineRange>,
+    ) -> Option<Vec<u8>> {
         let mut text = Vec::new();
         for chunk in chunks {
             let Some(entry) = self.leases.get(&chunk.lease_id) else {
@@ -185,7 +188,7 @@ impl LeaseQueue {
     }
 
     /// Records that Graphite has read these chunks, and confirms the leases that are now complete.
-    pub(super) fn confirm_chunks(&mut self, chunks: &[LeaseChunk]) {
+    pub(super) fn confirm_chunks(&mut self, chunks: &[LeaseLineRange]) {
         for chunk in chunks {
             // The lease is gone if another of its chunks was lost.
             let Some(entry) = self.leases.get_mut(&chunk.lease_id) else {
@@ -206,17 +209,17 @@ impl LeaseQueue {
 
     /// Returns the leases of these chunks, and all leases queued behind them, to the pump. A partly confirmed lease is
     /// kept unless it may have caused the failure. Otherwise it might never complete if Graphite fails intermittently.
-    pub(super) fn on_chunks_lost(&mut self, chunks: Vec<LeaseChunk>, may_be_poison: bool) {
+    pub(super) fn on_chunks_lost(&mut self, chunks: Vec<LeaseLineRange>, may_be_poison: bool) {
         if chunks.is_empty() {
             return;
         }
 
         let unsent_chunks = std::mem::take(&mut self.unsent_chunks);
-        self.requeue_or_return(chunks, may_be_poison);
-        self.requeue_or_return(unsent_chunks.into(), false);
+        self.requeue_or_report_lost(chunks, may_be_poison);
+        self.requeue_or_report_lost(unsent_chunks.into(), false);
     }
 
-    fn requeue_or_return(&mut self, chunks: Vec<LeaseChunk>, may_be_poison: bool) {
+    fn requeue_or_report_lost(&mut self, chunks: Vec<LeaseLineRange>, may_be_poison: bool) {
         let mut leases = Vec::new();
         for chunk in chunks {
             let Some(entry) = self.leases.get(&chunk.lease_id) else {
@@ -244,7 +247,7 @@ impl LeaseQueue {
     }
 
     fn remove(&mut self, lease_id: u64) -> Option<Lease> {
-        let PendingLease { lease, .. } = self.leases.remove(&lease_id)?;
+        let UnconfirmedGraphiteLease { lease, .. } = self.leases.remove(&lease_id)?;
         self.weight -= lease.batch().weight();
         Some(lease)
     }

@@ -1,4 +1,4 @@
-//! Socket I/O for a pool. A [`SocketDriver`] executes the pool's requests for one connection and reports socket events.
+//! Socket I/O for a pool. A [`GraphiteSocketDriver`] executes the pool's requests for one connection and reports socket events.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -12,15 +12,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use topology::model::Endpoint;
 
-use super::connection::{SocketEvent, SocketRequest};
-use super::fin::ConnectionFailure;
+use super::connection::{GraphiteSocketEvent, OpenSocketCommand};
+use super::fin::GraphiteConnectionFailure;
 use crate::connect::{self, CONNECT_TIMEOUT, TcpState, UnreachableError};
 
 /// Completes with a connection and its peer address.
 pub type ConnectFuture = BoxFuture<'static, Result<(Box<dyn GraphiteSocket>, SocketAddr), UnreachableError>>;
 
 /// Opens connections. Implemented by [`TcpSocketConnector`] and by the simulated network.
-pub trait SocketConnector: Send + Sync {
+pub trait GraphiteSocketConnector: Send + Sync {
     /// Connects to `endpoint`, with a timeout.
     fn connect(&self, endpoint: Endpoint) -> ConnectFuture;
 }
@@ -40,7 +40,7 @@ pub trait GraphiteSocket: AsyncRead + AsyncWrite + Unpin + Send {
 #[derive(Debug, Clone, Copy)]
 pub struct TcpSocketConnector;
 
-impl SocketConnector for TcpSocketConnector {
+impl GraphiteSocketConnector for TcpSocketConnector {
     fn connect(&self, endpoint: Endpoint) -> ConnectFuture {
         Box::pin(async move {
             let (stream, address) = connect::resolve_and_connect(&endpoint, CONNECT_TIMEOUT).await?;
@@ -69,14 +69,14 @@ impl GraphiteSocket for TcpStream {
 }
 
 /// Performs the I/O for one connection of the pool.
-pub(super) enum SocketDriver {
+pub(super) enum GraphiteSocketDriver {
     Connecting(ConnectFuture),
-    Open(OpenSocket),
+    Open(OpenGraphiteSocket),
     /// The final event has been delivered to the pool.
     Closed,
 }
 
-pub(super) struct OpenSocket {
+pub(super) struct OpenGraphiteSocket {
     socket: Box<dyn GraphiteSocket>,
     /// The text that is being written.
     write_buffer: Vec<u8>,
@@ -84,30 +84,31 @@ pub(super) struct OpenSocket {
     written_bytes: usize,
     is_half_closed: bool,
     /// The result of the last request, until the pool reads it.
-    pending_event: Option<SocketEvent>,
+    pending_event: Option<GraphiteSocketEvent>,
 }
 
-impl SocketDriver {
-    pub(super) fn execute_request(&mut self, request: SocketRequest) {
+impl GraphiteSocketDriver {
+    pub(super) fn execute_request(&mut self, request: OpenSocketCommand) {
         let Self::Open(open_socket) = self else { return };
 
         let event = match request {
-            SocketRequest::Write(text) => {
+            OpenSocketCommand::Write(text) => {
                 open_socket.write_buffer = text;
                 open_socket.written_bytes = 0;
                 return;
             }
-            SocketRequest::HalfClose => match open_socket.half_close() {
+            OpenSocketCommand::HalfClose => match open_socket.half_close() {
                 Ok(()) => None,
-                Err(failure) => Some(SocketEvent::Failed(failure)),
+                Err(failure) => Some(GraphiteSocketEvent::Failed(failure)),
             },
-            SocketRequest::QueryTcpState => match open_socket.socket.tcp_state() {
-                Ok(tcp_state) => Some(SocketEvent::TcpState(tcp_state)),
-                Err(error) => Some(SocketEvent::Failed(error.into())),
+            OpenSocketCommand::QueryTcpState => match open_socket.socket.tcp_state() {
+                Ok(tcp_state) => Some(GraphiteSocketEvent::TcpState(tcp_state)),
+                Err(error) => Some(GraphiteSocketEvent::Failed(error.into())),
             },
         };
 
-        let has_unreported_failure = matches!(open_socket.pending_event, Some(SocketEvent::Failed(_)));
+        let has_unreported_failure =
+            matches!(open_socket.pending_event, Some(GraphiteSocketEvent::Failed(_)));
         if !has_unreported_failure {
             open_socket.pending_event = event;
         }
@@ -115,30 +116,30 @@ impl SocketDriver {
 
     /// Polls the next event for the pool. With `should_peek`, also queries the kernel directly for a close that the
     /// runtime has not seen yet.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, should_peek: bool) -> Poll<SocketEvent> {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, should_peek: bool) -> Poll<GraphiteSocketEvent> {
         let event = match self {
             Self::Connecting(connect_future) => match ready!(connect_future.as_mut().poll(cx)) {
                 Ok((socket, address)) => {
-                    *self = Self::Open(OpenSocket::new(socket));
-                    SocketEvent::Opened(address)
+                    *self = Self::Open(OpenGraphiteSocket::new(socket));
+                    GraphiteSocketEvent::Opened(address)
                 }
-                Err(error) => SocketEvent::Failed(ConnectionFailure::Unreachable(error)),
+                Err(error) => GraphiteSocketEvent::Failed(GraphiteConnectionFailure::Unreachable(error)),
             },
             Self::Open(open_socket) => match ready!(open_socket.poll(cx, should_peek)) {
                 Ok(event) => event,
-                Err(failure) => SocketEvent::Failed(failure),
+                Err(failure) => GraphiteSocketEvent::Failed(failure),
             },
             Self::Closed => return Poll::Pending,
         };
 
-        if matches!(event, SocketEvent::Fin | SocketEvent::Failed(_)) {
+        if matches!(event, GraphiteSocketEvent::Fin | GraphiteSocketEvent::Failed(_)) {
             *self = Self::Closed;
         }
         Poll::Ready(event)
     }
 }
 
-impl OpenSocket {
+impl OpenGraphiteSocket {
     fn new(socket: Box<dyn GraphiteSocket>) -> Self {
         Self {
             socket,
@@ -153,7 +154,7 @@ impl OpenSocket {
         &mut self,
         cx: &mut Context<'_>,
         should_peek: bool,
-    ) -> Poll<Result<SocketEvent, ConnectionFailure>> {
+    ) -> Poll<Result<GraphiteSocketEvent, GraphiteConnectionFailure>> {
         if let Some(event) = self.pending_event.take() {
             return Poll::Ready(Ok(event));
         }
@@ -171,7 +172,10 @@ impl OpenSocket {
         self.poll_write(cx)
     }
 
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<SocketEvent, ConnectionFailure>> {
+    fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<GraphiteSocketEvent, GraphiteConnectionFailure>> {
         if self.write_buffer.is_empty() {
             return Poll::Pending;
         }
@@ -180,31 +184,31 @@ impl OpenSocket {
             let remainder = &self.write_buffer[self.written_bytes..];
             let bytes = ready!(Pin::new(&mut self.socket).poll_write(cx, remainder))?;
             if bytes == 0 {
-                return Poll::Ready(Err(ConnectionFailure::Io(io::ErrorKind::WriteZero.into())));
+                return Poll::Ready(Err(GraphiteConnectionFailure::Io(io::ErrorKind::WriteZero.into())));
             }
             self.written_bytes += bytes;
         }
 
         self.write_buffer = Vec::new();
         self.written_bytes = 0;
-        Poll::Ready(Ok(SocketEvent::Written))
+        Poll::Ready(Ok(GraphiteSocketEvent::Written))
     }
 
     /// Handles a read of this many `bytes` from the peer. Zero means a FIN.
     ///
     /// A FIN is a response only if our half-close preceded it and all our bytes were acknowledged. The socket must also
     /// have no pending error, because a process with unread data may send a reset after its FIN.
-    fn classify_read(&self, bytes: usize) -> Result<SocketEvent, ConnectionFailure> {
+    fn classify_read(&self, bytes: usize) -> Result<GraphiteSocketEvent, GraphiteConnectionFailure> {
         if bytes > 0 {
-            return Err(ConnectionFailure::UnexpectedData);
+            return Err(GraphiteConnectionFailure::UnexpectedData);
         }
         if !self.is_half_closed {
-            return Err(ConnectionFailure::ClosedEarly);
+            return Err(GraphiteConnectionFailure::ClosedEarly);
         }
 
         match self.socket.tcp_state()?.unacknowledged_bytes {
-            0 => Ok(SocketEvent::Fin),
-            unread_bytes => Err(ConnectionFailure::ClosedUnread(unread_bytes)),
+            0 => Ok(GraphiteSocketEvent::Fin),
+            unread_bytes => Err(GraphiteConnectionFailure::ClosedUnread(unread_bytes)),
         }
     }
 
@@ -216,7 +220,7 @@ impl OpenSocket {
         }
     }
 
-    fn half_close(&mut self) -> Result<(), ConnectionFailure> {
+    fn half_close(&mut self) -> Result<(), GraphiteConnectionFailure> {
         // A FIN that has already arrived must not be mistaken for the response.
         if let Some(bytes) = self.peek()? {
             self.classify_read(bytes)?;
@@ -239,24 +243,24 @@ mod tests {
     use super::*;
 
     /// Returns an open driver, a second handle to its socket, and the peer's socket.
-    fn connected_sockets() -> (SocketDriver, StdStream, StdStream) {
+    fn connected_sockets() -> (GraphiteSocketDriver, StdStream, StdStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let local = StdStream::connect(listener.local_addr().unwrap()).unwrap();
         local.set_nonblocking(true).unwrap();
 
         let socket = Box::new(TcpStream::from_std(local.try_clone().unwrap()).unwrap());
         let (remote, _) = listener.accept().unwrap();
-        (SocketDriver::Open(OpenSocket::new(socket)), local, remote)
+        (GraphiteSocketDriver::Open(OpenGraphiteSocket::new(socket)), local, remote)
     }
 
-    async fn next_event(driver: &mut SocketDriver) -> SocketEvent {
+    async fn next_event(driver: &mut GraphiteSocketDriver) -> GraphiteSocketEvent {
         poll_fn(|cx| driver.poll(cx, false)).await
     }
 
-    async fn send_and_half_close(driver: &mut SocketDriver) {
-        driver.execute_request(SocketRequest::Write(b"a 1 2\n".to_vec()));
-        assert!(matches!(next_event(driver).await, SocketEvent::Written));
-        driver.execute_request(SocketRequest::HalfClose);
+    async fn send_and_half_close(driver: &mut GraphiteSocketDriver) {
+        driver.execute_request(OpenSocketCommand::Write(b"a 1 2\n".to_vec()));
+        assert!(matches!(next_event(driver).await, GraphiteSocketEvent::Written));
+        driver.execute_request(OpenSocketCommand::HalfClose);
     }
 
     fn close_with_reset(remote: StdStream) {
@@ -279,7 +283,7 @@ mod tests {
         remote.read_to_string(&mut text).unwrap();
         drop(remote);
 
-        assert!(matches!(next_event(&mut driver).await, SocketEvent::Fin));
+        assert!(matches!(next_event(&mut driver).await, GraphiteSocketEvent::Fin));
         assert_eq!(text, "a 1 2\n");
     }
 
@@ -291,8 +295,8 @@ mod tests {
         wait_for_close(&local);
         assert_eq!(local.shutdown(Shutdown::Write).unwrap_err().kind(), io::ErrorKind::NotConnected);
 
-        driver.execute_request(SocketRequest::HalfClose);
-        assert!(matches!(next_event(&mut driver).await, SocketEvent::Failed(_)));
+        driver.execute_request(OpenSocketCommand::HalfClose);
+        assert!(matches!(next_event(&mut driver).await, GraphiteSocketEvent::Failed(_)));
     }
 
     #[tokio::test]
@@ -303,12 +307,15 @@ mod tests {
             wait_for_close(&local);
 
             if half_closes {
-                driver.execute_request(SocketRequest::HalfClose);
+                driver.execute_request(OpenSocketCommand::HalfClose);
             }
             let event = poll_fn(|cx| Poll::Ready(driver.poll(cx, !half_closes))).await;
 
             assert!(
-                matches!(event, Poll::Ready(SocketEvent::Failed(ConnectionFailure::ClosedEarly))),
+                matches!(
+                    event,
+                    Poll::Ready(GraphiteSocketEvent::Failed(GraphiteConnectionFailure::ClosedEarly))
+                ),
                 "{event:?}"
             );
         }
@@ -319,12 +326,12 @@ mod tests {
         let (mut driver, mut local, remote) = connected_sockets();
         while local.write(&[b'x'; 65536]).is_ok() {}
 
-        driver.execute_request(SocketRequest::HalfClose);
+        driver.execute_request(OpenSocketCommand::HalfClose);
         remote.shutdown(Shutdown::Write).unwrap();
 
         assert!(matches!(
             next_event(&mut driver).await,
-            SocketEvent::Failed(ConnectionFailure::ClosedUnread(1..))
+            GraphiteSocketEvent::Failed(GraphiteConnectionFailure::ClosedUnread(1..))
         ));
     }
 
@@ -336,7 +343,10 @@ mod tests {
         remote.peek(&mut [0]).unwrap();
         drop(remote);
 
-        assert!(matches!(next_event(&mut driver).await, SocketEvent::Failed(ConnectionFailure::Io(_))));
+        assert!(matches!(
+            next_event(&mut driver).await,
+            GraphiteSocketEvent::Failed(GraphiteConnectionFailure::Io(_))
+        ));
     }
 
     /// Carbon closes its connections this way, which is why a FIN alone is not a receipt.
@@ -349,7 +359,7 @@ mod tests {
         }
 
         remote.shutdown(Shutdown::Both).unwrap();
-        assert!(matches!(next_event(&mut driver).await, SocketEvent::Fin));
+        assert!(matches!(next_event(&mut driver).await, GraphiteSocketEvent::Fin));
     }
 
     #[tokio::test]
@@ -360,7 +370,7 @@ mod tests {
         remote.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
         assert!(matches!(
             next_event(&mut driver).await,
-            SocketEvent::Failed(ConnectionFailure::UnexpectedData)
+            GraphiteSocketEvent::Failed(GraphiteConnectionFailure::UnexpectedData)
         ));
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::client::RemoteWriteClient;
-use super::error::{IMPORT_PATH, RemoteWriteError, RequestRejectedError};
+use super::error::{IMPORT_PATH, RemoteWriteError, RemoteWriteStatusError};
 use super::response::RemoteWriteOutcome;
 use crate::clock::Clock;
 use crate::http::{Request, StatusCode};
@@ -29,11 +29,13 @@ const WAL_POLL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const DOTTED_PROBE_PATTERN: [bool; 7] = [true, false, true, true, false, false, true];
 
 /// Checks that the server is a database, and records its capabilities in the shared database state.
-pub(super) async fn detect_capabilities(client: &mut RemoteWriteClient) -> Result<(), RemoteWriteError> {
+pub(super) async fn probe_and_record_capabilities(
+    client: &mut RemoteWriteClient,
+) -> Result<(), RemoteWriteError> {
     if client.upstream.url.path.contains(IMPORT_PATH) {
         return Err(RemoteWriteError::ImportPath);
     }
-    client.verify_rejects_invalid_body(1).await?;
+    client.probe_and_distrust_if_accepted(1).await?;
 
     let has_plain_names = false;
     let empty_request =
@@ -44,7 +46,7 @@ pub(super) async fn detect_capabilities(client: &mut RemoteWriteClient) -> Resul
     );
     client.database.lock().supports_version_2 = supports_version_2;
 
-    let build_info = fetch_endpoint(client, BUILD_INFO_PATH).await?.unwrap_or_default();
+    let build_info = fetch_api_path(client, BUILD_INFO_PATH).await?.unwrap_or_default();
     let prometheus_version = parse_prometheus_version(&build_info);
     let has_query_api = has_version_field(&build_info);
     let now = Instant::now();
@@ -57,7 +59,7 @@ pub(super) async fn detect_capabilities(client: &mut RemoteWriteClient) -> Resul
         None => detect_dropped_dotted_names(client).await?,
     };
     if drops_dots {
-        client.database.use_plain_names();
+        client.database.switch_to_plain_names();
     }
 
     check_wal_if_due(client).await
@@ -75,7 +77,7 @@ pub(super) async fn check_wal_if_due(client: &mut RemoteWriteClient) -> Result<(
         return Ok(());
     }
 
-    let metrics = fetch_endpoint(client, METRICS_PATH).await?;
+    let metrics = fetch_api_path(client, METRICS_PATH).await?;
     let interval = if metrics.is_some() {
         WAL_POLL_INTERVAL
     } else {
@@ -100,7 +102,7 @@ pub(super) async fn fetch_out_of_order_window(
         return Ok(None);
     }
 
-    let config = fetch_endpoint(client, CONFIG_PATH).await?;
+    let config = fetch_api_path(client, CONFIG_PATH).await?;
     Ok(config.and_then(|config| parse_out_of_order_window(&config)))
 }
 
@@ -115,9 +117,9 @@ async fn detect_dropped_dotted_names(client: &mut RemoteWriteClient) -> Result<b
         };
         let malformed_request = RemoteWriteEncoder::invalid_probe_request(name, Clock::system().now_ms());
 
-        let is_accepted = match client.post_probe(malformed_request).await {
+        let is_accepted = match client.probe_whether_accepted(malformed_request).await {
             Ok(is_accepted) => is_accepted,
-            Err(RemoteWriteError::Rejected(RequestRejectedError {
+            Err(RemoteWriteError::Rejected(RemoteWriteStatusError {
                 status: StatusCode::INTERNAL_SERVER_ERROR,
                 ..
             })) => false,
@@ -133,7 +135,7 @@ async fn detect_dropped_dotted_names(client: &mut RemoteWriteClient) -> Result<b
 
 /// Fetches an endpoint under the same prefix as the write path. Returns `None` if the write path is not the Prometheus
 /// one or the server does not respond.
-async fn fetch_endpoint(
+async fn fetch_api_path(
     client: &mut RemoteWriteClient,
     path: &str,
 ) -> Result<Option<Bytes>, RemoteWriteError> {

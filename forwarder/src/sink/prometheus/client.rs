@@ -9,13 +9,13 @@ use hyper::http::request::Builder;
 use topology::model::{LabelTemplate, PrometheusUpstream};
 
 use super::connections::HttpTransport;
-use super::database_state::TenantStatus;
-use super::error::{REQUEST_TIMEOUT, RemoteWriteError, RequestRejectedError};
-use super::rejection_cause::RejectionCause;
+use super::database_state::TenantWriteStatus;
+use super::error::{REQUEST_TIMEOUT, RemoteWriteError, RemoteWriteStatusError};
+use super::rejection_cause::RemoteWriteRejectionCause;
 use super::response::{self, RemoteWriteOutcome};
 use super::scheduler::{OutgoingSample, fixed_seed_hash};
-use super::success::{ResponderKind, ResponseSignature};
-use super::{SampleError, SharedDatabaseState};
+use super::success::{HttpResponseFingerprint, SuccessResponseSender};
+use super::{SampleRejectionReason, SharedRemoteDatabaseState};
 use crate::connect::passcode;
 use crate::connect::path::SendProgressCallback;
 use crate::http::{HttpError, Request, Response, header};
@@ -48,13 +48,13 @@ const GATEWAY_ERROR_STATUSES: &[u16] = &[502, 504];
 pub(super) struct RemoteWriteClient {
     pub(super) upstream: Arc<PrometheusUpstream>,
     authorization: Option<String>,
-    pub(super) database: SharedDatabaseState,
+    pub(super) database: SharedRemoteDatabaseState,
     pub(super) progress: SendProgressCallback,
     pub(super) sender: RemoteWriteSenderInfo,
     /// Whether the database may have received a request whose response was lost. The caller clears this flag.
     pub(super) has_lost_response: bool,
     /// The signature of the last response to a POST, if it had a 2xx status.
-    last_success: Option<ResponseSignature>,
+    last_success: Option<HttpResponseFingerprint>,
     transport: Arc<dyn HttpTransport>,
 }
 
@@ -62,7 +62,7 @@ impl RemoteWriteClient {
     /// Reads the passcode. The connection is opened by the first request.
     pub(super) async fn new(
         upstream: &PrometheusUpstream,
-        database: SharedDatabaseState,
+        database: SharedRemoteDatabaseState,
         transport: Arc<dyn HttpTransport>,
     ) -> Result<Self, RemoteWriteError> {
         let authorization =
@@ -91,7 +91,7 @@ impl RemoteWriteClient {
     }
 
     pub(super) fn is_tenant_rejected(&self) -> bool {
-        self.database.lock().tenants.get(&self.tenant_hash()) == Some(&TenantStatus::Rejected)
+        self.database.lock().tenants.get(&self.tenant_hash()) == Some(&TenantWriteStatus::Rejected)
     }
 
     /// Whether characters that only some databases accept in names are replaced with `_`.
@@ -131,14 +131,14 @@ impl RemoteWriteClient {
                 writer.add_entry(&sample.entry)?;
             }
 
-            let mut outcome = self.post_verified(version, writer.finish()).await?;
-            if outcome.rejection_cause() == Some(RejectionCause::ExemplarOrMetadata) {
+            let mut outcome = self.post_and_verify_responder(version, writer.finish()).await?;
+            if outcome.rejection_cause() == Some(RemoteWriteRejectionCause::ExemplarOrMetadata) {
                 outcome = self.resend_without_metadata(samples).await?;
             }
 
             // Such a rejection has switched the link to plain names.
-            let should_retry =
-                !used_plain_names && outcome.rejection_cause() == Some(RejectionCause::InvalidName);
+            let should_retry = !used_plain_names
+                && outcome.rejection_cause() == Some(RemoteWriteRejectionCause::InvalidName);
             if !should_retry {
                 return Ok(outcome);
             }
@@ -166,7 +166,9 @@ impl RemoteWriteClient {
         // The database may have stored the samples even if this request fails.
         let had_lost_response = self.has_lost_response;
         self.has_lost_response = true;
-        let outcome = self.post_verified(self.protocol_version(), writer.finish()).await?;
+        let outcome = self
+            .post_and_verify_responder(self.protocol_version(), writer.finish())
+            .await?;
         self.has_lost_response = had_lost_response;
 
         Ok(outcome)
@@ -203,7 +205,9 @@ impl RemoteWriteClient {
 
         for witness in witnesses {
             let outcome = self.write_samples(&[witness]).await?;
-            if outcome.rejection_cause() != Some(RejectionCause::Sample(SampleError::OutOfOrder)) {
+            if outcome.rejection_cause()
+                != Some(RemoteWriteRejectionCause::Sample(SampleRejectionReason::OutOfOrder))
+            {
                 return Ok(false);
             }
         }
@@ -217,7 +221,7 @@ impl RemoteWriteClient {
     /// A maintenance page may be gone by the time a probe arrives, so after an unfamiliar success the request is
     /// repeated between probes. The probe count varies so that a round-robin load balancer cannot hide the page from
     /// every probe.
-    async fn post_verified(
+    async fn post_and_verify_responder(
         &mut self,
         version: RemoteWriteVersion,
         body: Bytes,
@@ -232,17 +236,17 @@ impl RemoteWriteClient {
 
             let responder = self.database.lock().signatures.responder(signature);
             match responder {
-                ResponderKind::Database => return Ok(outcome),
-                ResponderKind::MaintenancePage => continue,
-                ResponderKind::ProbablyDatabase | ResponderKind::Unknown => {}
+                SuccessResponseSender::Database => return Ok(outcome),
+                SuccessResponseSender::MaintenancePage => continue,
+                SuccessResponseSender::ProbablyDatabase | SuccessResponseSender::Unknown => {}
             }
 
             // The database may have the samples, and would then reject the repeat as out of order.
             self.has_lost_response = true;
-            self.verify_rejects_invalid_body(signature.required_probes() + attempt)
+            self.probe_and_distrust_if_accepted(signature.required_probes() + attempt)
                 .await?;
 
-            if responder == ResponderKind::ProbablyDatabase || previous_signature == Some(signature) {
+            if responder == SuccessResponseSender::ProbablyDatabase || previous_signature == Some(signature) {
                 self.database.lock().signatures.trust(signature);
                 return Ok(outcome);
             }
@@ -253,12 +257,12 @@ impl RemoteWriteClient {
     }
 
     /// Checks with this many probes that the server rejects a body that is not remote write.
-    pub(super) async fn verify_rejects_invalid_body(
+    pub(super) async fn probe_and_distrust_if_accepted(
         &mut self,
         probe_count: usize,
     ) -> Result<(), RemoteWriteError> {
         for _ in 0..probe_count {
-            let is_accepted = self.post_probe(INVALID_REQUEST_BODY).await?;
+            let is_accepted = self.probe_whether_accepted(INVALID_REQUEST_BODY).await?;
             if is_accepted {
                 if let Some(signature) = self.last_success {
                     self.database.lock().signatures.distrust(signature);
@@ -271,7 +275,7 @@ impl RemoteWriteClient {
     }
 
     /// Whether the server accepts `body`. A rejection for any reason other than content or tenant is an error.
-    pub(super) async fn post_probe(&mut self, body: Bytes) -> Result<bool, RemoteWriteError> {
+    pub(super) async fn probe_whether_accepted(&mut self, body: Bytes) -> Result<bool, RemoteWriteError> {
         match self.post_with_retries(RemoteWriteVersion::V1, body).await {
             Ok(outcome) => Ok(outcome == RemoteWriteOutcome::Accepted),
             Err(error) if error.has_status(INVALID_BODY_STATUSES) => Ok(false),
@@ -315,7 +319,7 @@ impl RemoteWriteClient {
 
         self.database.lock().clock_skew_ms = response::clock_skew_ms(&response);
         self.last_success = if response.status().is_success() {
-            Some(ResponseSignature::from_response(&response))
+            Some(HttpResponseFingerprint::from_response(&response))
         } else {
             None
         };
@@ -336,11 +340,11 @@ impl RemoteWriteClient {
                 if rejection.is_partial_write && version == RemoteWriteVersion::V1 {
                     self.database.lock().has_partial_writes = true;
                 }
-                if rejection.cause == RejectionCause::InvalidName {
-                    self.database.use_plain_names();
+                if rejection.cause == RemoteWriteRejectionCause::InvalidName {
+                    self.database.switch_to_plain_names();
                 }
             }
-            Err(RemoteWriteError::Rejected(RequestRejectedError { status, retry_after, .. })) => {
+            Err(RemoteWriteError::Rejected(RemoteWriteStatusError { status, retry_after, .. })) => {
                 // The backoff applies to the whole link, so a rejected tenant must not trigger it.
                 let is_throttled = retry_after.is_some() || THROTTLING_STATUSES.contains(&status.as_u16());
                 if is_throttled && !self.is_tenant_rejected() {

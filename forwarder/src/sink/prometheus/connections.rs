@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use topology::model::PrometheusUpstream;
 
-use super::database_state::SharedDatabaseState;
+use super::database_state::SharedRemoteDatabaseState;
 use super::error::RemoteWriteError;
 use crate::connect::CONNECT_TIMEOUT;
 use crate::connect::path::{SendProgressCallback, TcpPathWatch};
@@ -33,7 +33,7 @@ pub trait HttpTransport: Send + Sync {
 /// A connection pool.
 pub(super) struct HttpConnectionPool {
     upstream: PrometheusUpstream,
-    database: SharedDatabaseState,
+    database: SharedRemoteDatabaseState,
     idle: Mutex<Vec<IdleConnection>>,
 }
 
@@ -44,7 +44,7 @@ struct IdleConnection {
 }
 
 impl HttpConnectionPool {
-    pub(super) fn new(upstream: &PrometheusUpstream, database: &SharedDatabaseState) -> Self {
+    pub(super) fn new(upstream: &PrometheusUpstream, database: &SharedRemoteDatabaseState) -> Self {
         Self {
             upstream: upstream.clone(),
             database: database.clone(),

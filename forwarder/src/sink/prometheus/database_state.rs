@@ -8,10 +8,10 @@ use foldhash::{HashMap, HashSet};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
-use super::SampleError;
+use super::SampleRejectionReason;
 use super::scheduler::OutgoingSample;
-use super::success::SuccessSignatures;
-use super::target_info::SeriesCoverage;
+use super::success::KnownSuccessResponses;
+use super::target_info::TargetInfoCoverage;
 use crate::remote_write::RemoteWriteSenderInfo;
 use crate::window::FlowControlWindow;
 
@@ -26,14 +26,14 @@ const MAX_THROTTLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Database state shared by all sessions of a link.
 #[derive(Debug, Clone, Default)]
-pub struct SharedDatabaseState(Arc<Mutex<RemoteDatabaseState>>);
+pub struct SharedRemoteDatabaseState(Arc<Mutex<RemoteDatabaseState>>);
 
 #[derive(Debug, Default)]
 pub(super) struct RemoteDatabaseState {
     pub(super) address: Option<SocketAddr>,
     /// How far the database's clock is ahead of ours, if it reports its time.
     pub(super) clock_skew_ms: Option<i64>,
-    pub(super) signatures: SuccessSignatures,
+    pub(super) signatures: KnownSuccessResponses,
     pub(super) supports_version_2: bool,
     pub(super) needs_plain_names: bool,
     /// Whether the database has stored the valid samples of a rejected version 1 request.
@@ -43,7 +43,7 @@ pub(super) struct RemoteDatabaseState {
     /// From when samples may be looked up. `None` if the database has no Prometheus query API.
     pub(super) readable_at: Option<Instant>,
     /// The stored part of each `target_info` series that an agent generates.
-    pub(super) target_infos: HashMap<u64, SeriesCoverage>,
+    pub(super) target_infos: HashMap<u64, TargetInfoCoverage>,
     pub(super) window: FlowControlWindow,
     /// The size of the smallest request that was too large.
     min_oversized_bytes: Option<usize>,
@@ -51,15 +51,15 @@ pub(super) struct RemoteDatabaseState {
     next_request_at: Option<Instant>,
     request_interval: Duration,
     /// Keyed by tenant hash.
-    pub(super) tenants: HashMap<u64, TenantStatus>,
+    pub(super) tenants: HashMap<u64, TenantWriteStatus>,
     /// Some series in which the database has accepted a sample from this process. In any other series, it may already
     /// have the first batches of a request from a process that was killed.
     pub(super) resumed_series: HashSet<u64>,
-    pub(super) last_failed_search: Option<FailedSearch>,
+    pub(super) last_failed_search: Option<FailedSampleSearch>,
     /// When each failing job first failed, keyed by its first batch.
     pub(super) failing_jobs: HashMap<u64, Instant>,
     /// Series that the database rejected in isolation, with their errors.
-    pub(super) suspect_series: HashMap<u64, SampleError>,
+    pub(super) suspect_series: HashMap<u64, SampleRejectionReason>,
     /// Fingerprints of stored samples whose batches will be retried.
     pub(super) stored_samples: HashSet<u64>,
     /// Requests whose responses were lost.
@@ -70,7 +70,7 @@ pub(super) struct RemoteDatabaseState {
 
 /// How the database last responded to a tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TenantStatus {
+pub(super) enum TenantWriteStatus {
     /// It last accepted samples at this time.
     AcceptedAt(Instant),
     /// It rejects this tenant but accepts others.
@@ -79,12 +79,12 @@ pub(super) enum TenantStatus {
 
 /// A search for rejected samples that gave up after too many splits without a success.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct FailedSearch {
+pub(super) struct FailedSampleSearch {
     pub(super) sender_id: u64,
     pub(super) ended_at: Instant,
 }
 
-impl SharedDatabaseState {
+impl SharedRemoteDatabaseState {
     pub(super) fn lock(&self) -> MutexGuard<'_, RemoteDatabaseState> {
         self.0.lock()
     }
@@ -157,7 +157,7 @@ impl SharedDatabaseState {
 
     /// Records that the database does not accept dotted names. This lasts until the node restarts, so that series names
     /// stay stable.
-    pub(super) fn use_plain_names(&self) {
+    pub(super) fn switch_to_plain_names(&self) {
         let was_enabled = std::mem::replace(&mut self.lock().needs_plain_names, true);
         if !was_enabled {
             tracing::info!("the database does not accept dotted names; replacing dots with `_`");
@@ -177,7 +177,7 @@ impl RemoteDatabaseState {
     }
 
     /// Returns whether an earlier job has stored `sample`, and removes that record.
-    pub(super) fn take_stored_sample(&mut self, sample: &OutgoingSample) -> bool {
+    pub(super) fn take_already_stored_flag(&mut self, sample: &OutgoingSample) -> bool {
         // Avoid computing the fingerprint in the common case.
         if self.stored_samples.is_empty() {
             return false;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use topology::redact::Untrusted;
+use topology::redact::QuotedUntrustedText;
 
 use crate::connect::passcode::PasscodeFileError;
 use crate::duration::RoundedDuration;
-use crate::http::{HttpError, StatusCode, format_reason};
+use crate::http::{HttpError, StatusCode, format_reason_suffix};
 use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::remote_write::MalformedProtobufError;
 use crate::sink::SinkError;
@@ -35,7 +35,7 @@ pub enum RemoteWriteError {
     MalformedBatch(#[from] MalformedProtobufError),
     /// The database responded with an error.
     #[error(transparent)]
-    Rejected(#[from] RequestRejectedError),
+    Rejected(#[from] RemoteWriteStatusError),
     /// The server also accepts data that is not remote write.
     #[error(
         "not a remote write endpoint: the server accepts arbitrary data; correct the path, or make the load balancer \
@@ -53,7 +53,7 @@ pub enum RemoteWriteError {
     #[error(
         "Prometheus could not write to its WAL ({}) and would lose new samples at its next restart; free up its \
          disk space and restart it",
-        Untrusted(.0)
+        QuotedUntrustedText(.0)
     )]
     CorruptWal(String),
     /// The database's clock is so far behind that current samples are in its future.
@@ -73,7 +73,7 @@ impl RemoteWriteError {
     /// Whether a sample could have caused this error, although the database or the network is more likely.
     pub(super) fn may_be_caused_by_sample(&self) -> bool {
         match self {
-            Self::Rejected(RequestRejectedError { status, .. }) => {
+            Self::Rejected(RemoteWriteStatusError { status, .. }) => {
                 status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
             }
             Self::Http(error) => matches!(error, HttpError::ConnectionLost(_) | HttpError::Body(_)),
@@ -83,7 +83,7 @@ impl RemoteWriteError {
 
     /// Whether an immediate retry may succeed on another load balancer backend.
     pub(super) fn is_retryable(&self) -> bool {
-        if let Self::Rejected(RequestRejectedError { retry_after: Some(_), .. }) = self {
+        if let Self::Rejected(RemoteWriteStatusError { retry_after: Some(_), .. }) = self {
             return false;
         }
 
@@ -118,10 +118,10 @@ impl From<RemoteWriteError> for SinkError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the database answers {status}{}{}",
-    format_reason(text),
+    format_reason_suffix(text),
     retry_after.map_or(String::new(), |pause| format!("; retry after {}", RoundedDuration(pause)))
 )]
-pub struct RequestRejectedError {
+pub struct RemoteWriteStatusError {
     pub(super) status: StatusCode,
     pub(super) text: String,
     /// The delay requested with `Retry-After`.

@@ -7,12 +7,12 @@ use foldhash::{HashMap, HashSet};
 use tokio::time::Instant;
 
 use super::client::RemoteWriteClient;
-use super::database_state::TenantStatus;
+use super::database_state::TenantWriteStatus;
 use super::error::RemoteWriteError;
-use super::scheduler::{MAX_FUTURE_OFFSET_MS, OutgoingSample, SampleBatch};
-use super::search::{RejectedSampleSearch, SampleState};
-use super::target_info::is_visible_from;
-use super::{SampleError, SampleRejectionObserver, capabilities, lookup};
+use super::scheduler::{LeasedSampleBatch, MAX_FUTURE_OFFSET_MS, OutgoingSample};
+use super::search::{RejectedSampleSearch, SampleDeliveryState};
+use super::target_info::is_within_lookback_of_any;
+use super::{SampleRejectionObserver, SampleRejectionReason, capabilities, lookup};
 use crate::batch::{Lease, Receipt};
 use crate::clock::Clock;
 use crate::remote_write;
@@ -30,7 +30,7 @@ const MAX_TENANT_SUCCESS_AGE: Duration = Duration::from_secs(600);
 
 /// A group of batches from one sender that are written together.
 pub(super) struct RemoteWriteJob {
-    pub(super) batches: Vec<SampleBatch>,
+    pub(super) batches: Vec<LeasedSampleBatch>,
     search: RejectedSampleSearch,
     /// The ids of the `target_info` samples that an agent has generated.
     target_info_ids: HashSet<usize>,
@@ -38,7 +38,7 @@ pub(super) struct RemoteWriteJob {
 
 impl RemoteWriteJob {
     /// `batches` must not be empty. Numbers their samples, so that each `id` is an index into the states of the search.
-    pub(super) fn new(mut batches: Vec<SampleBatch>, client: &RemoteWriteClient) -> Self {
+    pub(super) fn new(mut batches: Vec<LeasedSampleBatch>, client: &RemoteWriteClient) -> Self {
         let mut database = client.database.lock();
         let max_time_ms = match database.clock_skew_ms {
             Some(skew_ms) => Clock::system().now_ms() + skew_ms + MAX_FUTURE_OFFSET_MS,
@@ -47,12 +47,12 @@ impl RemoteWriteJob {
 
         let mut states = Vec::new();
         for sample in batches.iter_mut().flat_map(|batch| &mut batch.samples) {
-            let state = if database.take_stored_sample(sample) {
-                SampleState::Accepted
+            let state = if database.take_already_stored_flag(sample) {
+                SampleDeliveryState::Accepted
             } else if sample.time_ms > max_time_ms {
-                SampleState::Rejected(SampleError::InFuture)
+                SampleDeliveryState::Rejected(SampleRejectionReason::InFuture)
             } else {
-                SampleState::Pending
+                SampleDeliveryState::Pending
             };
             sample.id = states.len();
             states.push(state);
@@ -83,17 +83,18 @@ impl RemoteWriteJob {
         let started_at = Instant::now();
         let result = match self.write_samples(is_failing).await {
             Ok(()) => Ok(()),
-            Err(error) => self.attribute_error_to_tenant(error, is_failing),
+            Err(error) => self.reject_tenant_or_fail(error, is_failing),
         };
         database.record_job_outcome(key, result.is_ok());
 
         let weight: usize = self.batches.iter().map(|batch| batch.lease.batch().weight()).sum();
         if result.is_ok() {
             // Count the weight twice, because the same amount has been queued in the meantime.
-            let ack = window::AckSample { bytes: 2 * weight, in_flight, latency: started_at.elapsed() };
+            let ack =
+                window::AckLatencySample { bytes: 2 * weight, in_flight, latency: started_at.elapsed() };
             database.lock().window.on_ack(ack, TARGET_LATENCY);
         } else {
-            database.lock().window.on_overdue_ack(weight);
+            database.lock().window.shrink_after_overdue_ack(weight);
         }
 
         result
@@ -109,7 +110,7 @@ impl RemoteWriteJob {
             && self
                 .search
                 .states
-                .contains(&SampleState::Rejected(SampleError::InFuture))
+                .contains(&SampleDeliveryState::Rejected(SampleRejectionReason::InFuture))
         {
             return Err(RemoteWriteError::ClockBehind(Duration::from_millis(skew_ms.unsigned_abs())));
         }
@@ -127,7 +128,7 @@ impl RemoteWriteJob {
             match self.search.client.database.lock().target_infos.get(&sample.series) {
                 Some(coverage) if coverage.ends_before(sample.time_ms) => main_request.push(sample),
                 Some(coverage) if coverage.contains(sample.time_ms) => {
-                    self.search.states[sample.id] = SampleState::Accepted;
+                    self.search.states[sample.id] = SampleDeliveryState::Accepted;
                 }
                 _ => separate_request.push(sample),
             }
@@ -144,7 +145,7 @@ impl RemoteWriteJob {
         let RejectedSampleSearch { client, states, .. } = &mut self.search;
         let is_generated = |sample: &&OutgoingSample| self.target_info_ids.contains(&sample.id);
         let rejected_times_ms = all_samples(&self.batches)
-            .filter(|sample| states[sample.id] != SampleState::Accepted && !is_generated(sample))
+            .filter(|sample| states[sample.id] != SampleDeliveryState::Accepted && !is_generated(sample))
             .map(|sample| sample.time_ms)
             .collect();
 
@@ -152,7 +153,7 @@ impl RemoteWriteJob {
         let has_points = self.target_info_ids.len() < states.len();
 
         for &OutgoingSample { id, series, time_ms, .. } in all_samples(&self.batches).filter(is_generated) {
-            if states[id] == SampleState::Accepted {
+            if states[id] == SampleDeliveryState::Accepted {
                 client
                     .database
                     .lock()
@@ -165,21 +166,21 @@ impl RemoteWriteJob {
 
             let is_redundant = match states[id] {
                 // The database already has a later sample with the same information.
-                SampleState::Rejected(SampleError::OutOfOrder) => true,
-                SampleState::Rejected(SampleError::TooOld) => {
-                    has_points && !is_visible_from(&rejected_times_ms, time_ms)
+                SampleDeliveryState::Rejected(SampleRejectionReason::OutOfOrder) => true,
+                SampleDeliveryState::Rejected(SampleRejectionReason::TooOld) => {
+                    has_points && !is_within_lookback_of_any(&rejected_times_ms, time_ms)
                 }
                 _ => false,
             };
             if is_redundant {
-                states[id] = SampleState::Accepted;
+                states[id] = SampleDeliveryState::Accepted;
             }
         }
     }
 
     /// Marks all remaining samples as rejected if `error` is specific to their tenant. They would otherwise block the
     /// other tenants.
-    fn attribute_error_to_tenant(
+    fn reject_tenant_or_fail(
         &mut self,
         error: RemoteWriteError,
         is_failing: bool,
@@ -193,25 +194,25 @@ impl RemoteWriteJob {
         let tenant = client.tenant_hash();
         let mut database = client.database.lock();
         let is_another_tenant_working = database.tenants.iter().any(|(&other_tenant, status)| match status {
-            TenantStatus::AcceptedAt(time) => {
+            TenantWriteStatus::AcceptedAt(time) => {
                 other_tenant != tenant && time.elapsed() < MAX_TENANT_SUCCESS_AGE
             }
-            TenantStatus::Rejected => false,
+            TenantWriteStatus::Rejected => false,
         });
         if !is_another_tenant_working {
             return Err(error);
         }
 
         tracing::debug!("the database accepts other tenants; setting this tenant's samples aside");
-        database.tenants.insert(tenant, TenantStatus::Rejected);
+        database.tenants.insert(tenant, TenantWriteStatus::Rejected);
         for state in &mut self.search.states {
-            if *state != SampleState::Accepted {
-                *state = SampleState::Rejected(SampleError::Tenant);
+            if *state != SampleDeliveryState::Accepted {
+                *state = SampleDeliveryState::Rejected(SampleRejectionReason::Tenant);
             }
         }
         self.search
             .response_texts
-            .insert(SampleError::Tenant, error.to_string());
+            .insert(SampleRejectionReason::Tenant, error.to_string());
         Ok(())
     }
 
@@ -222,7 +223,7 @@ impl RemoteWriteJob {
         let mut rejected_series = HashMap::default();
         let mut new_rejections = BTreeMap::new();
         for sample in all_samples(&self.batches) {
-            let SampleState::Rejected(error) = states[sample.id] else {
+            let SampleDeliveryState::Rejected(error) = states[sample.id] else {
                 continue;
             };
             rejected_series.insert(sample.series, error);
@@ -248,19 +249,19 @@ impl RemoteWriteJob {
                 let error = if !sample.is_data_point() {
                     // Prometheus drops exemplars of unknown series, so they are set aside with their samples.
                     rejected_series.get(&sample.series).copied()
-                } else if let SampleState::Rejected(error) = states[sample.id] {
+                } else if let SampleDeliveryState::Rejected(error) = states[sample.id] {
                     Some(error)
                 } else {
                     None
                 };
                 errors.push(error);
             }
-            events.push(finish_lease(batch.lease, &errors));
+            events.push(lease_outcome_event(batch.lease, &errors));
         }
         events
     }
 
-    fn samples_in_state(&self, state: SampleState) -> impl Iterator<Item = &OutgoingSample> {
+    fn samples_in_state(&self, state: SampleDeliveryState) -> impl Iterator<Item = &OutgoingSample> {
         all_samples(&self.batches).filter(move |sample| self.search.states[sample.id] == state)
     }
 }
@@ -271,11 +272,14 @@ impl Drop for RemoteWriteJob {
         let client = &self.search.client;
         let mut database = client.database.lock();
         database.stored_samples.extend(
-            self.samples_in_state(SampleState::Accepted)
+            self.samples_in_state(SampleDeliveryState::Accepted)
                 .map(OutgoingSample::fingerprint),
         );
 
-        let unconfirmed_samples: Vec<_> = self.samples_in_state(SampleState::Unconfirmed).cloned().collect();
+        let unconfirmed_samples: Vec<_> = self
+            .samples_in_state(SampleDeliveryState::Unconfirmed)
+            .cloned()
+            .collect();
         if !unconfirmed_samples.is_empty() {
             database
                 .unconfirmed_requests
@@ -292,9 +296,10 @@ pub(super) async fn resolve_unconfirmed_requests(client: &RemoteWriteClient) {
         let mut client = client.for_sender(&sender);
 
         // If the database can be read, the repeated request is looked up, which is exact.
-        let is_readable = lookup::look_up_samples(&client, &[&samples[0]], SampleError::OutOfOrder)
-            .await
-            .is_some();
+        let is_readable =
+            lookup::read_back_samples(&client, &[&samples[0]], SampleRejectionReason::OutOfOrder)
+                .await
+                .is_some();
         if is_readable {
             continue;
         }
@@ -315,18 +320,18 @@ pub(super) async fn resolve_unconfirmed_requests(client: &RemoteWriteClient) {
     }
 }
 
-fn all_samples(batches: &[SampleBatch]) -> impl Iterator<Item = &OutgoingSample> {
+fn all_samples(batches: &[LeasedSampleBatch]) -> impl Iterator<Item = &OutgoingSample> {
     batches.iter().flat_map(|batch| &batch.samples)
 }
 
 /// Ends a lease. `errors` contains an error for each sample that the database did not store.
-fn finish_lease(mut lease: Lease, errors: &[Option<SampleError>]) -> SinkEvent {
+fn lease_outcome_event(mut lease: Lease, errors: &[Option<SampleRejectionReason>]) -> SinkEvent {
     let Some(main_error) = errors.iter().flatten().min() else {
         let receipt = Receipt::for_lease(&lease);
         return SinkEvent::Confirmed(lease, receipt);
     };
 
-    let total_lines = lease.batch().lines();
+    let total_lines = lease.batch().line_count();
     let mut content = Vec::new();
     // This cannot fail, because the batch has been decoded before.
     drop(lease.batch().append_content(&mut content));
@@ -339,8 +344,8 @@ fn finish_lease(mut lease: Lease, errors: &[Option<SampleError>]) -> SinkEvent {
     };
     lease.reduce_to(remainder);
 
-    let accepted_lines = total_lines.saturating_sub(lease.batch().lines());
-    SinkEvent::PartiallyAccepted { lease, reason: main_error.reason(), accepted_lines }
+    let accepted_lines = total_lines.saturating_sub(lease.batch().line_count());
+    SinkEvent::PartiallyAccepted { lease, reason: main_error.set_aside_reason(), accepted_lines }
 }
 
 /// Copies the lines of `text` whose index is selected.

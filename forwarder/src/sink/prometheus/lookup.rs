@@ -9,12 +9,12 @@ use std::time::Duration;
 use foldhash::HashMap;
 use tokio::time::Instant;
 
-use super::SampleError::{self, Duplicate, OutOfOrder, TooOld};
+use super::SampleRejectionReason::{self, Duplicate, OutOfOrder, TooOld};
 use super::client::RemoteWriteClient;
 use super::scheduler::{MAX_FUTURE_OFFSET_MS, OutgoingSample};
 use crate::clock::Clock;
 use crate::remote_write::protobuf::ProtobufReader;
-use crate::remote_write::remote_read::{AbsentLabels, RemoteReadQuery, StoredSamples};
+use crate::remote_write::remote_read::{ExcludedLabelNames, RemoteReadQuery, RemoteReadSamples};
 use crate::remote_write::snappy_compress;
 
 /// The number of series in the first request, and in each later one. The first shows whether more are worthwhile.
@@ -33,37 +33,37 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(20);
 
 /// The result of looking up one sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LookupFinding {
+pub(super) enum SampleReadBackResult {
     Stored,
     /// The database does not have it, and would reject it.
-    WouldBeRejected(SampleError),
+    WouldBeRejected(SampleRejectionReason),
 }
 
 /// The findings by sample id. The database lacks the other samples, and may still accept them.
-pub(super) type FindingsBySample = HashMap<usize, LookupFinding>;
+pub(super) type ReadBackResultsBySample = HashMap<usize, SampleReadBackResult>;
 
 /// Whether a lookup can explain a rejection with this `error`.
-pub(super) fn is_explainable_by_lookup(error: SampleError) -> bool {
+pub(super) fn is_explainable_by_lookup(error: SampleRejectionReason) -> bool {
     matches!(error, OutOfOrder | Duplicate | TooOld)
 }
 
 /// Looks up the samples of a request that was rejected with `error`. They must be in timestamp order. Returns `None` if
 /// the database cannot be read.
-pub(super) async fn look_up_samples(
+pub(super) async fn read_back_samples(
     client: &RemoteWriteClient,
     samples: &[&OutgoingSample],
-    error: SampleError,
-) -> Option<FindingsBySample> {
+    error: SampleRejectionReason,
+) -> Option<ReadBackResultsBySample> {
     let readable_at = client.database.lock().readable_at?;
     if Instant::now() < readable_at {
         return None;
     }
 
-    let mut lookup = SampleLookup {
+    let mut lookup = RejectedSampleReadBack {
         client: client.clone(),
         error,
-        absent_labels: AbsentLabels::new(),
-        findings: FindingsBySample::default(),
+        absent_labels: ExcludedLabelNames::new(),
+        findings: ReadBackResultsBySample::default(),
     };
     if lookup.run(group_by_series(samples)).await.is_err() {
         tracing::debug!("remote read failed; pausing lookups of rejected samples");
@@ -93,14 +93,14 @@ fn group_by_series<'a>(samples: &[&'a OutgoingSample]) -> Vec<Vec<&'a OutgoingSa
 struct RemoteReadError;
 
 /// The remote read requests that explain one rejection.
-struct SampleLookup {
+struct RejectedSampleReadBack {
     client: RemoteWriteClient,
-    error: SampleError,
-    absent_labels: AbsentLabels,
-    findings: FindingsBySample,
+    error: SampleRejectionReason,
+    absent_labels: ExcludedLabelNames,
+    findings: ReadBackResultsBySample,
 }
 
-impl SampleLookup {
+impl RejectedSampleReadBack {
     /// Looks up the samples of each series, and adds the results to `findings`.
     async fn run(&mut self, mut series: Vec<Vec<&OutgoingSample>>) -> Result<(), RemoteReadError> {
         self.query_in_chunks(&series, LOOK_AHEAD_MS).await?;
@@ -183,7 +183,7 @@ impl SampleLookup {
             .map_err(|_| RemoteReadError)?;
 
         let mut results = ProtobufReader(&response);
-        let mut extra_labels = AbsentLabels::new();
+        let mut extra_labels = ExcludedLabelNames::new();
         for (query, samples) in queries.iter().zip(series) {
             let stored_series = query
                 .parse_result(&mut results, &self.absent_labels, &mut extra_labels)
@@ -202,20 +202,20 @@ impl SampleLookup {
 
 fn compare_with_stored(
     sample: &OutgoingSample,
-    stored_series: &StoredSamples<'_>,
-    error: SampleError,
-) -> Option<LookupFinding> {
+    stored_series: &RemoteReadSamples<'_>,
+    error: SampleRejectionReason,
+) -> Option<SampleReadBackResult> {
     let latest_ms = stored_series.latest_timestamp_ms()?;
     if stored_series.contains_entry(&sample.entry) {
-        return Some(LookupFinding::Stored);
+        return Some(SampleReadBackResult::Stored);
     }
 
     match error {
         OutOfOrder | Duplicate if sample.time_ms == latest_ms => {
-            Some(LookupFinding::WouldBeRejected(Duplicate))
+            Some(SampleReadBackResult::WouldBeRejected(Duplicate))
         }
         // Only this error shows that the database has no out-of-order window.
-        OutOfOrder if sample.time_ms < latest_ms => Some(LookupFinding::WouldBeRejected(OutOfOrder)),
+        OutOfOrder if sample.time_ms < latest_ms => Some(SampleReadBackResult::WouldBeRejected(OutOfOrder)),
         _ => None,
     }
 }

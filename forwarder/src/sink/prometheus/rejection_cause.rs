@@ -3,7 +3,7 @@
 //! Many messages quote the metric name, which could itself be `too-old`. Only the fixed parts are therefore matched:
 //! the error id for Mimir, and the message prefix otherwise. An unrecognized message implies nothing about a sample.
 
-use super::SampleError::{
+use super::SampleRejectionReason::{
     self, Duplicate, Histograms, InFuture, Labels, NoTenant, OutOfOrder, SeriesLimit, TooLarge, TooOld,
     Unknown,
 };
@@ -11,9 +11,9 @@ use crate::http::StatusCode;
 
 /// The cause given in a rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RejectionCause {
+pub(super) enum RemoteWriteRejectionCause {
     /// One of the samples has this error.
-    Sample(SampleError),
+    Sample(SampleRejectionReason),
     /// The database rejects every sample that is as old as the oldest in the request.
     AllTooOld,
     /// The database accepts only letters, digits, `_` and `:` in names.
@@ -22,30 +22,30 @@ pub(super) enum RejectionCause {
     ExemplarOrMetadata,
 }
 
-use RejectionCause::{AllTooOld, ExemplarOrMetadata, InvalidName, Sample};
+use RemoteWriteRejectionCause::{AllTooOld, ExemplarOrMetadata, InvalidName, Sample};
 
 /// What an error response says about the samples of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ClassifiedRejection {
-    pub(super) cause: RejectionCause,
+pub(super) struct ClassifiedDatabaseRejection {
+    pub(super) cause: RemoteWriteRejectionCause,
     /// Whether this database stores the other samples in the request.
     pub(super) is_partial_write: bool,
 }
 
-impl ClassifiedRejection {
+impl ClassifiedDatabaseRejection {
     /// The database has rejected the whole request.
-    pub(super) fn total(cause: RejectionCause) -> Self {
+    pub(super) fn whole_request(cause: RemoteWriteRejectionCause) -> Self {
         Self { cause, is_partial_write: false }
     }
 
     /// The database has stored the valid samples.
-    pub(super) fn partial(cause: RejectionCause) -> Self {
+    pub(super) fn partial_write(cause: RemoteWriteRejectionCause) -> Self {
         Self { cause, is_partial_write: true }
     }
 }
 
 /// Prefixes of the Mimir error ids that concern individual samples. The ids appear as `(err-mimir-ID)` and are stable.
-const MIMIR_ERROR_IDS: [(&str, RejectionCause); 22] = [
+const MIMIR_ERROR_IDS: [(&str, RemoteWriteRejectionCause); 22] = [
     ("sample-out-of-order", Sample(OutOfOrder)),
     ("sample-timestamp-too-old", Sample(TooOld)),
     ("too-far-in-past", Sample(TooOld)),
@@ -71,7 +71,7 @@ const MIMIR_ERROR_IDS: [(&str, RejectionCause); 22] = [
 ];
 
 /// Prefixes of Prometheus error messages. The first match wins.
-const PROMETHEUS_ERRORS: [(&str, RejectionCause); 10] = [
+const PROMETHEUS_ERRORS: [(&str, RemoteWriteRejectionCause); 10] = [
     ("out of order sample", Sample(OutOfOrder)),
     ("out of bounds: timestamp is too far in the future", Sample(InFuture)),
     ("out of bounds", AllTooOld),
@@ -86,7 +86,7 @@ const PROMETHEUS_ERRORS: [(&str, RejectionCause); 10] = [
 ];
 
 /// Prefixes of Cortex error messages. Cortex also quotes Prometheus errors.
-const CORTEX_ERRORS: [(&str, RejectionCause); 14] = [
+const CORTEX_ERRORS: [(&str, RemoteWriteRejectionCause); 14] = [
     ("timestamp too old: ", Sample(TooOld)),
     ("timestamp too new: ", Sample(InFuture)),
     ("sample invalid metric name: ", InvalidName),
@@ -103,15 +103,17 @@ const CORTEX_ERRORS: [(&str, RejectionCause); 14] = [
     ("per-labelset series limit of ", Sample(SeriesLimit)),
 ];
 
-impl RejectionCause {
+impl RemoteWriteRejectionCause {
     /// Classifies an error response. Returns `None` if the response is not about individual samples.
-    pub(super) fn classify(status: StatusCode, text: &str) -> Option<ClassifiedRejection> {
+    pub(super) fn classify(status: StatusCode, text: &str) -> Option<ClassifiedDatabaseRejection> {
         let rejection = match status {
-            StatusCode::PAYLOAD_TOO_LARGE => return Some(ClassifiedRejection::total(Sample(TooLarge))),
-            StatusCode::UNAUTHORIZED if text == "no org id" => {
-                return Some(ClassifiedRejection::total(Sample(NoTenant)));
+            StatusCode::PAYLOAD_TOO_LARGE => {
+                return Some(ClassifiedDatabaseRejection::whole_request(Sample(TooLarge)));
             }
-            StatusCode::CONFLICT => ClassifiedRejection::partial(classify_thanos_error(text)?),
+            StatusCode::UNAUTHORIZED if text == "no org id" => {
+                return Some(ClassifiedDatabaseRejection::whole_request(Sample(NoTenant)));
+            }
+            StatusCode::CONFLICT => ClassifiedDatabaseRejection::partial_write(classify_thanos_error(text)?),
             _ => classify_error_text(text)?,
         };
 
@@ -133,7 +135,7 @@ impl RejectionCause {
         }
     }
 
-    pub(super) fn sample_error(self) -> SampleError {
+    pub(super) fn sample_error(self) -> SampleRejectionReason {
         match self {
             Sample(error) => error,
             AllTooOld => TooOld,
@@ -151,7 +153,10 @@ pub(super) fn is_exemplar_or_metadata_error(text: &str) -> bool {
 }
 
 /// Returns the cause for the first prefix in `table` with which `text` starts.
-fn find_cause_by_prefix(table: &[(&str, RejectionCause)], text: &str) -> Option<RejectionCause> {
+fn find_cause_by_prefix(
+    table: &[(&str, RemoteWriteRejectionCause)],
+    text: &str,
+) -> Option<RemoteWriteRejectionCause> {
     table
         .iter()
         .find(|(prefix, _)| text.starts_with(prefix))
@@ -159,28 +164,28 @@ fn find_cause_by_prefix(table: &[(&str, RejectionCause)], text: &str) -> Option<
 }
 
 /// Classifies an error from Prometheus, Mimir or Cortex.
-fn classify_error_text(text: &str) -> Option<ClassifiedRejection> {
+fn classify_error_text(text: &str) -> Option<ClassifiedDatabaseRejection> {
     if let Some(cause) = find_cause_by_prefix(&PROMETHEUS_ERRORS, text) {
-        return Some(ClassifiedRejection::total(cause));
+        return Some(ClassifiedDatabaseRejection::whole_request(cause));
     }
 
     // This Prometheus error has no fixed prefix.
     if text.contains(": histogram's observation count should ") && !text.contains("err-mimir") {
-        return Some(ClassifiedRejection::total(Sample(Unknown)));
+        return Some(ClassifiedDatabaseRejection::whole_request(Sample(Unknown)));
     }
 
     if let Some(cause) = classify_mimir_error(text) {
-        return Some(ClassifiedRejection::partial(cause));
+        return Some(ClassifiedDatabaseRejection::partial_write(cause));
     }
 
     let cortex_text = strip_cortex_prefix(text);
     let cause = find_cause_by_prefix(&CORTEX_ERRORS, cortex_text)
         .or_else(|| find_cause_by_prefix(&PROMETHEUS_ERRORS, cortex_text))?;
-    Some(ClassifiedRejection::partial(cause))
+    Some(ClassifiedDatabaseRejection::partial_write(cause))
 }
 
 /// Thanos joins several Prometheus errors and never quotes a metric. Older versions report only "conflict".
-fn classify_thanos_error(text: &str) -> Option<RejectionCause> {
+fn classify_thanos_error(text: &str) -> Option<RemoteWriteRejectionCause> {
     match PROMETHEUS_ERRORS.iter().find(|(message, _)| text.contains(message)) {
         Some((_, cause)) => Some(*cause),
         None if text.contains("conflict") => Some(Sample(OutOfOrder)),
@@ -189,7 +194,7 @@ fn classify_thanos_error(text: &str) -> Option<RejectionCause> {
 }
 
 /// Classifies a Mimir error by its id. Distributors quote the metric before the id, and ingesters after it.
-fn classify_mimir_error(text: &str) -> Option<RejectionCause> {
+fn classify_mimir_error(text: &str) -> Option<RemoteWriteRejectionCause> {
     const ID_PREFIX: &str = "(err-mimir-";
     const INGESTER_PREFIXES: [&str; 3] = ["send data to ingesters: ", "failed pushing to ", "user="];
 
@@ -240,7 +245,7 @@ mod tests {
         };
         let adjust =
             "To adjust the related per-tenant limit, configure -x, or contact your service administrator.";
-        let cases: [(u16, &str, RejectionCause); 28] = [
+        let cases: [(u16, &str, RemoteWriteRejectionCause); 28] = [
             // Prometheus 2.42, 2.53 and 3.5
             (400, "out of order sample", Sample(OutOfOrder)),
             (400, "out of bounds", AllTooOld),
@@ -344,7 +349,7 @@ mod tests {
         ];
 
         for (status, text, cause) in cases {
-            let rejection = RejectionCause::classify(StatusCode::from_u16(status).unwrap(), text);
+            let rejection = RemoteWriteRejectionCause::classify(StatusCode::from_u16(status).unwrap(), text);
             assert_eq!(rejection.map(|rejection| rejection.cause), Some(cause), "{text}");
         }
     }
@@ -368,7 +373,11 @@ mod tests {
         ];
 
         for (status, text) in cases {
-            assert_eq!(RejectionCause::classify(StatusCode::from_u16(status).unwrap(), text), None, "{text}");
+            assert_eq!(
+                RemoteWriteRejectionCause::classify(StatusCode::from_u16(status).unwrap(), text),
+                None,
+                "{text}"
+            );
         }
     }
 }

@@ -5,9 +5,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use httpdate::parse_http_date;
 
-use super::SampleError;
-use super::error::{RemoteWriteError, RequestRejectedError};
-use super::rejection_cause::{ClassifiedRejection, RejectionCause, is_exemplar_or_metadata_error};
+use super::SampleRejectionReason;
+use super::error::{RemoteWriteError, RemoteWriteStatusError};
+use super::rejection_cause::{
+    ClassifiedDatabaseRejection, RemoteWriteRejectionCause, is_exemplar_or_metadata_error,
+};
 use crate::clock::Clock;
 use crate::http::{Response, StatusCode, header};
 use crate::remote_write::RemoteWriteVersion;
@@ -26,7 +28,7 @@ pub(super) enum RemoteWriteOutcome {
 }
 
 impl RemoteWriteOutcome {
-    pub(super) fn rejection_cause(&self) -> Option<RejectionCause> {
+    pub(super) fn rejection_cause(&self) -> Option<RemoteWriteRejectionCause> {
         match self {
             Self::Accepted => None,
             Self::Rejected(rejection) => Some(rejection.cause),
@@ -37,7 +39,7 @@ impl RemoteWriteOutcome {
 /// A rejection caused by some of the samples in a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SampleRejection {
-    pub(super) cause: RejectionCause,
+    pub(super) cause: RemoteWriteRejectionCause,
     /// Whether the database stored the other samples.
     pub(super) is_partial_write: bool,
     /// The number of samples stored, if the database reports it and its error is consistent with it.
@@ -50,7 +52,7 @@ pub(super) struct SampleRejection {
 impl SampleRejection {
     /// Treats `error` as a sample rejection with an unknown cause.
     pub(super) fn with_unknown_cause(error: &RemoteWriteError) -> Self {
-        let cause = RejectionCause::Sample(SampleError::Unknown);
+        let cause = RemoteWriteRejectionCause::Sample(SampleRejectionReason::Unknown);
         Self {
             cause,
             is_partial_write: false,
@@ -90,22 +92,24 @@ pub(super) fn parse_write_response(
 
     let has_count =
         written_samples.is_some() && version == RemoteWriteVersion::V2 && status == StatusCode::BAD_REQUEST;
-    let rejection = match RejectionCause::classify(status, body) {
+    let rejection = match RemoteWriteRejectionCause::classify(status, body) {
         Some(rejection) => rejection,
         // A database that sends a count has read the request, so a sample is the likely cause.
-        None if has_count => ClassifiedRejection::partial(RejectionCause::Sample(SampleError::Unknown)),
+        None if has_count => ClassifiedDatabaseRejection::partial_write(RemoteWriteRejectionCause::Sample(
+            SampleRejectionReason::Unknown,
+        )),
         None if body.starts_with("write to WAL") => return Err(RemoteWriteError::CorruptWal(text)),
         None => {
             return Err(
-                RequestRejectedError { status, text, retry_after: parse_retry_after(response) }.into()
+                RemoteWriteStatusError { status, text, retry_after: parse_retry_after(response) }.into()
             );
         }
     };
 
-    let too_old_error = ClassifiedRejection::total(RejectionCause::AllTooOld);
+    let too_old_error = ClassifiedDatabaseRejection::whole_request(RemoteWriteRejectionCause::AllTooOld);
     let too_old_samples = body
         .lines()
-        .filter(|line| RejectionCause::classify(status, line) == Some(too_old_error))
+        .filter(|line| RemoteWriteRejectionCause::classify(status, line) == Some(too_old_error))
         .count();
 
     // Mimir and Cortex count all received samples, including rejected ones. Trust the count only with Prometheus
@@ -172,7 +176,7 @@ mod tests {
         status: u16,
         headers: &[(&str, &str)],
         text: &'static str,
-    ) -> Result<RemoteWriteOutcome, RequestRejectedError> {
+    ) -> Result<RemoteWriteOutcome, RemoteWriteStatusError> {
         let mut response = Response::builder().status(status);
         for (name, value) in headers {
             response = response.header(*name, *value);
@@ -194,10 +198,10 @@ mod tests {
             Ok(RemoteWriteOutcome::Rejected(rejection)) => rejection.cause,
             other => panic!("{other:?}"),
         };
-        assert_eq!(rejection_cause(400, "out of bounds\n"), RejectionCause::AllTooOld);
+        assert_eq!(rejection_cause(400, "out of bounds\n"), RemoteWriteRejectionCause::AllTooOld);
         assert_eq!(
             rejection_cause(400, "out of order sample\n"),
-            RejectionCause::Sample(SampleError::OutOfOrder)
+            RemoteWriteRejectionCause::Sample(SampleRejectionReason::OutOfOrder)
         );
 
         let standby_text = "replicas did not match, rejecting sample: replica=a, elected=b";

@@ -8,7 +8,7 @@ const REJECTION_REASON_PREFIX: &str = "refused by the database: ";
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::EnumString, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
-pub enum SampleError {
+pub enum SampleRejectionReason {
     /// The sample is older than the database accepts.
     TooOld,
     /// The database has a later sample of the series.
@@ -33,14 +33,14 @@ pub enum SampleError {
     Unknown,
 }
 
-impl SampleError {
+impl SampleRejectionReason {
     /// The name shown to operators.
     pub fn name(self) -> &'static str {
         self.into()
     }
 
     /// The reason under which the samples are set aside. Spools store this text.
-    pub fn reason(self) -> String {
+    pub fn set_aside_reason(self) -> String {
         format!("{REJECTION_REASON_PREFIX}{}", self.name())
     }
 
@@ -67,8 +67,11 @@ mod tests {
             .split(' ')
             .map(|name| format!("{REJECTION_REASON_PREFIX}{name}"))
         {
-            assert_eq!(SampleError::from_reason(&reason).map(SampleError::reason), Some(reason));
+            assert_eq!(
+                SampleRejectionReason::from_reason(&reason).map(SampleRejectionReason::set_aside_reason),
+                Some(reason)
+            );
         }
-        assert_eq!(SampleError::from_reason("too_old"), None);
+        assert_eq!(SampleRejectionReason::from_reason("too_old"), None);
     }
 }

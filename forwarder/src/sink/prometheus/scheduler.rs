@@ -9,7 +9,7 @@ use foldhash::{HashMap, HashSet};
 use topology::model::LabelTemplate;
 
 use crate::batch::{Batch, BatchDecodeError, Lease};
-use crate::remote_write::{self, ChunkEntry, ChunkEntryKind, RemoteWriteSenderInfo};
+use crate::remote_write::{self, RemoteWriteEntry, RemoteWriteEntryKind, RemoteWriteSenderInfo};
 use crate::sink::SinkEvent;
 
 /// How far a timestamp may be ahead of the database's clock. Prometheus 2.42 would accept later samples and then reject
@@ -19,7 +19,7 @@ pub(super) const MAX_FUTURE_OFFSET_MS: i64 = 10 * 60 * 1000;
 const MAX_TRACKED_SERIES: usize = 1 << 18;
 
 /// A batch decoded into request entries.
-pub(super) struct SampleBatch {
+pub(super) struct LeasedSampleBatch {
     pub(super) lease: Lease,
     /// All lines from one site are treated as coming from one sender.
     pub(super) sender: RemoteWriteSenderInfo,
@@ -30,7 +30,7 @@ pub(super) struct SampleBatch {
     dependencies: HashSet<u64>,
 }
 
-impl SampleBatch {
+impl LeasedSampleBatch {
     /// Retries never share a request with other batches, because Prometheus would reject those along with them.
     fn may_share_request(&self, other: &Self) -> bool {
         self.sender == other.sender && self.lease.is_retry == other.lease.is_retry
@@ -44,7 +44,7 @@ pub(super) struct OutgoingSample {
     pub(super) id: usize,
     /// The hash of its tenant and its labels.
     pub(super) series: u64,
-    pub(super) kind: ChunkEntryKind,
+    pub(super) kind: RemoteWriteEntryKind,
     pub(super) time_ms: i64,
     /// The id of its batch, and the part index within that batch.
     pub(super) batch_part: (u64, usize),
@@ -54,7 +54,7 @@ pub(super) struct OutgoingSample {
 impl OutgoingSample {
     /// Whether this is a float or histogram sample, rather than exemplars or metadata.
     pub(super) fn is_data_point(&self) -> bool {
-        self.kind != ChunkEntryKind::NoSample
+        self.kind != RemoteWriteEntryKind::NoSample
     }
 
     /// The sort key within a request: by timestamp, with exemplar and metadata entries last.
@@ -104,7 +104,7 @@ fn decode_samples(
 
     let tenant = fixed_seed_hash(&sender.tenant);
     let mut samples = Vec::with_capacity(entries.len());
-    for ChunkEntry { bytes, labels, kind, time_ms } in entries {
+    for RemoteWriteEntry { bytes, labels, kind, time_ms } in entries {
         let part_index = part_indexes.next().unwrap_or(0);
         samples.push(OutgoingSample {
             id: 0,
@@ -121,8 +121,8 @@ fn decode_samples(
 
 /// The queued batches, and the ids of the batches in flight.
 #[derive(Default)]
-pub(super) struct BatchScheduler {
-    queue: VecDeque<SampleBatch>,
+pub(super) struct RemoteWriteScheduler {
+    queue: VecDeque<LeasedSampleBatch>,
     /// All unfinished batches and their total weight.
     unfinished_ids: HashSet<u64>,
     weight: usize,
@@ -131,7 +131,7 @@ pub(super) struct BatchScheduler {
     next_id: u64,
 }
 
-impl BatchScheduler {
+impl RemoteWriteScheduler {
     pub(super) fn len(&self) -> usize {
         self.unfinished_ids.len()
     }
@@ -141,7 +141,11 @@ impl BatchScheduler {
     }
 
     /// Decodes and queues a lease. Returns a rejection event if it cannot be decoded.
-    pub(super) fn push(&mut self, mut lease: Lease, templates: &[LabelTemplate]) -> Option<SinkEvent> {
+    pub(super) fn enqueue_or_reject(
+        &mut self,
+        mut lease: Lease,
+        templates: &[LabelTemplate],
+    ) -> Option<SinkEvent> {
         let id = self.next_id;
         let (sender, samples) = match decode_samples(lease.batch(), id, templates) {
             Ok(content) => content,
@@ -170,14 +174,14 @@ impl BatchScheduler {
         self.unfinished_ids.insert(id);
         self.weight += lease.batch().weight();
         self.queue
-            .push_back(SampleBatch { lease, sender, samples, id, dependencies });
+            .push_back(LeasedSampleBatch { lease, sender, samples, id, dependencies });
         None
     }
 
     /// Dequeues the oldest unblocked batch, plus later batches from the same sender up to `max_weight`. None of them
     /// shares a series with an earlier batch that is in flight or still queued.
-    pub(super) fn take_next_job(&mut self, max_weight: usize) -> Vec<SampleBatch> {
-        let mut job = Vec::<SampleBatch>::new();
+    pub(super) fn take_next_job(&mut self, max_weight: usize) -> Vec<LeasedSampleBatch> {
+        let mut job = Vec::<LeasedSampleBatch>::new();
         let mut ids_in_job = HashSet::default();
         let mut job_weight = 0;
 
@@ -203,7 +207,7 @@ impl BatchScheduler {
     }
 
     /// Whether `batch` depends on an unfinished batch outside its job.
-    fn is_blocked(&self, batch: &SampleBatch, ids_in_job: &HashSet<u64>) -> bool {
+    fn is_blocked(&self, batch: &LeasedSampleBatch, ids_in_job: &HashSet<u64>) -> bool {
         batch
             .dependencies
             .iter()
@@ -211,7 +215,7 @@ impl BatchScheduler {
     }
 
     /// Records that every sample in `batch` has been accepted or rejected.
-    pub(super) fn on_batch_finished(&mut self, batch: &SampleBatch) {
+    pub(super) fn on_batch_finished(&mut self, batch: &LeasedSampleBatch) {
         self.unfinished_ids.remove(&batch.id);
         self.weight -= batch.lease.batch().weight();
     }

@@ -15,21 +15,23 @@ use std::time::Duration;
 use foldhash::{HashMap, HashSet};
 use tokio::time::Instant;
 
-use super::SampleError::{self, Duplicate, Histograms, NoTenant, OutOfOrder, TooLarge, TooOld, Unknown};
+use super::SampleRejectionReason::{
+    self, Duplicate, Histograms, NoTenant, OutOfOrder, TooLarge, TooOld, Unknown,
+};
 use super::client::RemoteWriteClient;
-use super::database_state::{FailedSearch, TenantStatus};
+use super::database_state::{FailedSampleSearch, TenantWriteStatus};
 use super::error::RemoteWriteError;
-use super::lookup::{self, LookupFinding};
-use super::rejection_cause::RejectionCause;
+use super::lookup::{self, SampleReadBackResult};
+use super::rejection_cause::RemoteWriteRejectionCause;
 use super::response::{RemoteWriteOutcome, SampleRejection};
 use super::scheduler::{OutgoingSample, fixed_seed_hash};
 use crate::clock::Clock;
-use crate::remote_write::ChunkEntryKind;
+use crate::remote_write::RemoteWriteEntryKind;
 
 /// Maximum splits per request, in total and since the last success. Isolating one sample among 100,000 takes 17.
-const MAX_SPLITS: SplitCounts = SplitCounts { total: 100, since_success: 20 };
+const MAX_SPLITS: BisectionCounts = BisectionCounts { total: 100, since_success: 20 };
 /// The limits for persistent per-series errors. The affected series are isolated once and then remembered.
-const MAX_PERSISTENT_ERROR_SPLITS: SplitCounts = SplitCounts { total: 256, since_success: 128 };
+const MAX_PERSISTENT_ERROR_SPLITS: BisectionCounts = BisectionCounts { total: 256, since_success: 128 };
 /// After an unsuccessful search, that sender's rejections are not searched for this long.
 const SEARCH_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// If a group is too old, the cutoff advances by the age of its oldest sample divided by this.
@@ -43,20 +45,20 @@ const CONTENT_ERROR_STATUSES: &[u16] = &[400, 403, 409, 422];
 
 /// The state of a sample in a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SampleState {
+pub(super) enum SampleDeliveryState {
     Pending,
     /// The sample was sent, and the response is pending or lost.
     Unconfirmed,
     Accepted,
-    Rejected(SampleError),
+    Rejected(SampleRejectionReason),
 }
 
 /// The samples of one request in timestamp order, followed by exemplar and metadata entries.
-type SampleGroup<'a> = Vec<&'a OutgoingSample>;
+type SamplesInRequest<'a> = Vec<&'a OutgoingSample>;
 
 /// Counts the splits in a search.
 #[derive(Clone, Copy, Default)]
-struct SplitCounts {
+struct BisectionCounts {
     total: usize,
     /// Splits since the last success.
     since_success: usize,
@@ -66,24 +68,24 @@ struct SplitCounts {
 pub(super) struct RejectedSampleSearch {
     pub(super) client: RemoteWriteClient,
     /// Indexed by sample id.
-    pub(super) states: Vec<SampleState>,
+    pub(super) states: Vec<SampleDeliveryState>,
     /// The last response text for each kind of error.
-    pub(super) response_texts: BTreeMap<SampleError, String>,
+    pub(super) response_texts: BTreeMap<SampleRejectionReason, String>,
     /// The samples that have been looked up, by id and the error that prompted it.
-    looked_up: HashSet<(usize, SampleError)>,
+    looked_up: HashSet<(usize, SampleRejectionReason)>,
     /// Whether the job has been failing for a long time. If so, nearly every error is treated as a rejection.
     is_failing: bool,
     /// An error that is treated as a rejection although it may be an outage.
     ambiguous_error: Option<RemoteWriteError>,
     /// The time of that error, or the start of the search. Only a later success proves that the database is working.
     unverified_since: Instant,
-    splits: SplitCounts,
+    splits: BisectionCounts,
     /// The series that were found to be out of order since the last success.
     unconfirmed_suspects: Vec<u64>,
 }
 
 impl RejectedSampleSearch {
-    pub(super) fn new(client: RemoteWriteClient, states: Vec<SampleState>) -> Self {
+    pub(super) fn new(client: RemoteWriteClient, states: Vec<SampleDeliveryState>) -> Self {
         Self {
             client,
             states,
@@ -92,7 +94,7 @@ impl RejectedSampleSearch {
             is_failing: false,
             ambiguous_error: None,
             unverified_since: Instant::now(),
-            splits: SplitCounts::default(),
+            splits: BisectionCounts::default(),
             unconfirmed_suspects: Vec::new(),
         }
     }
@@ -100,7 +102,7 @@ impl RejectedSampleSearch {
     /// Sends requests until each of the pending `samples` is accepted or rejected.
     pub(super) async fn run(
         &mut self,
-        samples: SampleGroup<'_>,
+        samples: SamplesInRequest<'_>,
         is_failing: bool,
     ) -> Result<(), RemoteWriteError> {
         self.is_failing = is_failing;
@@ -113,20 +115,21 @@ impl RejectedSampleSearch {
             0
         };
 
-        for request in group_into_requests(samples, &mut self.states, self.client.has_partial_writes()) {
-            self.resolve_request(&request).await?;
+        for request in dedupe_into_requests(samples, &mut self.states, self.client.has_partial_writes()) {
+            self.send_until_resolved(&request).await?;
         }
 
         if self.splits.since_success >= MAX_SPLITS.since_success {
             // An earlier failure keeps its time, so that searching resumes eventually.
-            let new_failure = FailedSearch { sender_id: self.client.sender.id, ended_at: Instant::now() };
+            let new_failure =
+                FailedSampleSearch { sender_id: self.client.sender.id, ended_at: Instant::now() };
             self.client.database.lock().last_failed_search = Some(recent_failure.unwrap_or(new_failure));
         }
         Ok(())
     }
 
     /// Removes the record of this sender's last unsuccessful search, and returns it unless it has expired.
-    fn take_recent_failed_search(&self) -> Option<FailedSearch> {
+    fn take_recent_failed_search(&self) -> Option<FailedSampleSearch> {
         let mut database = self.client.database.lock();
         let failure = database
             .last_failed_search
@@ -136,9 +139,9 @@ impl RejectedSampleSearch {
 
     /// Determines the outcome of each sample in `request`. An unrecognized error is attributed to samples only if it
     /// recurs after the database has accepted others.
-    async fn resolve_request(&mut self, request: &[&OutgoingSample]) -> Result<(), RemoteWriteError> {
+    async fn send_until_resolved(&mut self, request: &[&OutgoingSample]) -> Result<(), RemoteWriteError> {
         self.splits.total = 0;
-        self.send_and_bisect(request, SampleState::Pending).await?;
+        self.send_and_bisect(request, SampleDeliveryState::Pending).await?;
         if self.ambiguous_error.is_none() {
             return Ok(());
         }
@@ -147,7 +150,8 @@ impl RejectedSampleSearch {
         let has_accepted_others = self.has_recent_success();
         self.ambiguous_error = None;
         self.splits.total = usize::MAX;
-        self.send_and_bisect(request, SampleState::Rejected(Unknown)).await?;
+        self.send_and_bisect(request, SampleDeliveryState::Rejected(Unknown))
+            .await?;
 
         match self.ambiguous_error.take() {
             // A database with failing storage may still accept an empty request.
@@ -159,8 +163,8 @@ impl RejectedSampleSearch {
     /// Whether the database has recently accepted this tenant's samples from any job.
     fn has_recent_success(&self) -> bool {
         match self.client.database.lock().tenants.get(&self.client.tenant_hash()) {
-            Some(TenantStatus::AcceptedAt(time)) => *time >= self.unverified_since,
-            Some(TenantStatus::Rejected) | None => false,
+            Some(TenantWriteStatus::AcceptedAt(time)) => *time >= self.unverified_since,
+            Some(TenantWriteStatus::Rejected) | None => false,
         }
     }
 
@@ -168,7 +172,7 @@ impl RejectedSampleSearch {
     async fn send_and_bisect(
         &mut self,
         request: &[&OutgoingSample],
-        state: SampleState,
+        state: SampleDeliveryState,
     ) -> Result<(), RemoteWriteError> {
         // Groups are pushed in reverse, so that they are sent in order.
         let mut stack = self.separate_suspects(self.filter_by_state(request, state));
@@ -182,7 +186,7 @@ impl RejectedSampleSearch {
                 vec![group]
             };
             if let [whole_group] = &subgroups[..] {
-                subgroups = self.send_group(whole_group).await?;
+                subgroups = self.send_and_split_if_rejected(whole_group).await?;
             }
 
             stack.extend(subgroups.into_iter().filter(|subgroup| !subgroup.is_empty()).rev());
@@ -192,16 +196,16 @@ impl RejectedSampleSearch {
     }
 
     /// Sends one `group`. Returns the subgroups that the database may still accept.
-    async fn send_group<'a>(
+    async fn send_and_split_if_rejected<'a>(
         &mut self,
         group: &[&'a OutgoingSample],
-    ) -> Result<Vec<SampleGroup<'a>>, RemoteWriteError> {
+    ) -> Result<Vec<SamplesInRequest<'a>>, RemoteWriteError> {
         // This state remains if the session closes during the request.
-        self.set_state(group, SampleState::Unconfirmed);
+        self.set_state(group, SampleDeliveryState::Unconfirmed);
         self.client.has_lost_response = false;
         let result = self.client.write_samples(group).await;
         if !self.client.has_lost_response {
-            self.set_state(group, SampleState::Pending);
+            self.set_state(group, SampleDeliveryState::Pending);
         }
 
         let rejection = match result {
@@ -212,7 +216,7 @@ impl RejectedSampleSearch {
             Ok(RemoteWriteOutcome::Rejected(rejection)) => rejection,
             Err(error) => {
                 let rejection = self.attribute_error_to_samples(group, error).await?;
-                return Ok(self.on_rejected(group, rejection));
+                return Ok(self.mark_rejected_and_split(group, rejection));
             }
         };
 
@@ -230,7 +234,7 @@ impl RejectedSampleSearch {
             }
         }
 
-        Ok(self.on_rejected(group, rejection))
+        Ok(self.mark_rejected_and_split(group, rejection))
     }
 
     /// Resolves the samples of a rejected `group` that the database has or would reject, and returns the others.
@@ -239,7 +243,7 @@ impl RejectedSampleSearch {
         &mut self,
         group: &[&'a OutgoingSample],
         rejection: &SampleRejection,
-    ) -> Option<SampleGroup<'a>> {
+    ) -> Option<SamplesInRequest<'a>> {
         let error = rejection.cause.sample_error();
         if !lookup::is_explainable_by_lookup(error) {
             return None;
@@ -255,23 +259,23 @@ impl RejectedSampleSearch {
             return None;
         }
 
-        let findings = lookup::look_up_samples(&self.client, group, error).await?;
+        let findings = lookup::read_back_samples(&self.client, group, error).await?;
         self.looked_up.extend(group.iter().map(|sample| (sample.id, error)));
         self.response_texts.insert(error, rejection.text.clone());
 
         let mut database = self.client.database.lock();
         for sample in group {
             self.states[sample.id] = match findings.get(&sample.id) {
-                None => SampleState::Pending,
-                Some(LookupFinding::Stored) => SampleState::Accepted,
-                Some(&LookupFinding::WouldBeRejected(sample_error)) => {
+                None => SampleDeliveryState::Pending,
+                Some(SampleReadBackResult::Stored) => SampleDeliveryState::Accepted,
+                Some(&SampleReadBackResult::WouldBeRejected(sample_error)) => {
                     database.suspect_series.insert(sample.series, sample_error);
-                    SampleState::Rejected(sample_error)
+                    SampleDeliveryState::Rejected(sample_error)
                 }
             };
         }
 
-        Some(self.filter_by_state(group, SampleState::Pending))
+        Some(self.filter_by_state(group, SampleDeliveryState::Pending))
     }
 
     /// Treats `error` as a rejection of `group` if a sample may have caused it and the database is working.
@@ -309,14 +313,14 @@ impl RejectedSampleSearch {
     }
 
     fn on_accepted(&mut self, group: &[&OutgoingSample]) {
-        self.set_state(group, SampleState::Accepted);
+        self.set_state(group, SampleDeliveryState::Accepted);
         self.splits.since_success = 0;
         self.unconfirmed_suspects.clear();
 
         let mut database = self.client.database.lock();
         database
             .tenants
-            .insert(self.client.tenant_hash(), TenantStatus::AcceptedAt(Instant::now()));
+            .insert(self.client.tenant_hash(), TenantWriteStatus::AcceptedAt(Instant::now()));
 
         // The lowest series is enough, because it is the first witness after a lost response.
         if let Some(lowest_series) = data_points(group).map(|sample| sample.series).min() {
@@ -329,20 +333,20 @@ impl RejectedSampleSearch {
     }
 
     /// Records the rejection of `group`, and returns the subgroups that the database may still accept.
-    fn on_rejected<'a>(
+    fn mark_rejected_and_split<'a>(
         &mut self,
         group: &[&'a OutgoingSample],
         rejection: SampleRejection,
-    ) -> Vec<SampleGroup<'a>> {
+    ) -> Vec<SamplesInRequest<'a>> {
         let error = rejection.cause.sample_error();
-        self.set_state(group, SampleState::Rejected(error));
+        self.set_state(group, SampleDeliveryState::Rejected(error));
         self.response_texts.insert(error, rejection.text);
 
         if let Some(written_samples) = rejection.written_samples
             && written_samples.saturating_add(rejection.too_old_samples) == data_points(group).count()
         {
             // Only exemplars, metadata or the oldest samples were rejected.
-            self.set_state(&group[rejection.too_old_samples..], SampleState::Accepted);
+            self.set_state(&group[rejection.too_old_samples..], SampleDeliveryState::Accepted);
             return Vec::new();
         }
 
@@ -373,9 +377,9 @@ impl RejectedSampleSearch {
     /// search gives up.
     fn split_rejected_group<'a>(
         &mut self,
-        group: SampleGroup<'a>,
-        error: SampleError,
-    ) -> Vec<SampleGroup<'a>> {
+        group: SamplesInRequest<'a>,
+        error: SampleRejectionReason,
+    ) -> Vec<SamplesInRequest<'a>> {
         // A batch that is late, or that the database already has, must not take the other batches with it.
         let has_several_batches = group.iter().any(|sample| sample.batch_part != group[0].batch_part);
         if has_several_batches && matches!(error, OutOfOrder | Duplicate) {
@@ -433,7 +437,7 @@ impl RejectedSampleSearch {
     }
 
     /// Records that the database has rejected `series` in isolation.
-    fn add_suspect(&mut self, series: u64, error: SampleError) {
+    fn add_suspect(&mut self, series: u64, error: SampleRejectionReason) {
         self.client.database.lock().suspect_series.insert(series, error);
         if error == OutOfOrder {
             self.unconfirmed_suspects.push(series);
@@ -449,21 +453,25 @@ impl RejectedSampleSearch {
 
     /// Separates the series that were previously rejected in isolation, grouped by error, so that the rest need only
     /// one request.
-    fn separate_suspects<'a>(&self, group: SampleGroup<'a>) -> Vec<SampleGroup<'a>> {
+    fn separate_suspects<'a>(&self, group: SamplesInRequest<'a>) -> Vec<SamplesInRequest<'a>> {
         let database = self.client.database.lock();
 
         // The other series have the key `None`, which sorts first.
         split_by_key(group, usize::MAX, |sample| database.suspect_series.get(&sample.series))
     }
 
-    fn are_all_suspects(&self, group: &[&OutgoingSample], error: SampleError) -> bool {
+    fn are_all_suspects(&self, group: &[&OutgoingSample], error: SampleRejectionReason) -> bool {
         let database = self.client.database.lock();
         group
             .iter()
             .all(|sample| database.suspect_series.get(&sample.series) == Some(&error))
     }
 
-    fn filter_by_state<'a>(&self, group: &[&'a OutgoingSample], state: SampleState) -> SampleGroup<'a> {
+    fn filter_by_state<'a>(
+        &self,
+        group: &[&'a OutgoingSample],
+        state: SampleDeliveryState,
+    ) -> SamplesInRequest<'a> {
         group
             .iter()
             .copied()
@@ -471,7 +479,7 @@ impl RejectedSampleSearch {
             .collect()
     }
 
-    fn set_state(&mut self, group: &[&OutgoingSample], state: SampleState) {
+    fn set_state(&mut self, group: &[&OutgoingSample], state: SampleDeliveryState) {
         for sample in group {
             self.states[sample.id] = state;
         }
@@ -484,8 +492,12 @@ fn data_points<'a>(group: &[&'a OutgoingSample]) -> impl Iterator<Item = &'a Out
 
 /// Separates the samples that a rejection with this `cause` probably refers to. Returns the subgroups worth resending,
 /// or `None` if the cause does not distinguish between the samples.
-fn split_by_cause<'a>(group: &[&'a OutgoingSample], cause: RejectionCause) -> Option<Vec<SampleGroup<'a>>> {
-    let (mut candidates, remainder): (SampleGroup<'_>, SampleGroup<'_>) = match cause.sample_error() {
+fn split_by_cause<'a>(
+    group: &[&'a OutgoingSample],
+    cause: RemoteWriteRejectionCause,
+) -> Option<Vec<SamplesInRequest<'a>>> {
+    let (mut candidates, remainder): (SamplesInRequest<'_>, SamplesInRequest<'_>) = match cause.sample_error()
+    {
         TooOld => {
             let cutoff_ms = too_old_cutoff_ms(group[0].time_ms, Clock::system().now_ms());
             group
@@ -494,7 +506,7 @@ fn split_by_cause<'a>(group: &[&'a OutgoingSample], cause: RejectionCause) -> Op
         }
         Histograms => group
             .iter()
-            .partition(|sample| sample.is_data_point() && sample.kind != ChunkEntryKind::Float),
+            .partition(|sample| sample.is_data_point() && sample.kind != RemoteWriteEntryKind::Float),
         TooLarge => {
             let (first_half, second_half) = group.split_at(group.len() / 2);
             (first_half.to_vec(), second_half.to_vec())
@@ -506,13 +518,15 @@ fn split_by_cause<'a>(group: &[&'a OutgoingSample], cause: RejectionCause) -> Op
     }
 
     let affects_all_candidates =
-        matches!(cause, RejectionCause::AllTooOld | RejectionCause::Sample(Histograms));
+        matches!(cause, RemoteWriteRejectionCause::AllTooOld | RemoteWriteRejectionCause::Sample(Histograms));
     if affects_all_candidates {
         // These samples stay rejected, except for floats mixed with histograms: Prometheus 2 reports a histogram as too
         // old even if its out-of-order window accepts floats.
-        let has_histograms = candidates.iter().any(|sample| sample.kind != ChunkEntryKind::Float);
+        let has_histograms = candidates
+            .iter()
+            .any(|sample| sample.kind != RemoteWriteEntryKind::Float);
         if has_histograms {
-            candidates.retain(|sample| sample.kind == ChunkEntryKind::Float);
+            candidates.retain(|sample| sample.kind == RemoteWriteEntryKind::Float);
         } else {
             candidates.clear();
         }
@@ -534,16 +548,16 @@ fn has_repeated_series(group: &[&OutgoingSample]) -> bool {
     false
 }
 
-fn split_by_batch(group: SampleGroup<'_>) -> Vec<SampleGroup<'_>> {
+fn split_by_batch(group: SamplesInRequest<'_>) -> Vec<SamplesInRequest<'_>> {
     split_by_key(group, BATCH_SPLIT_FANOUT, |sample| sample.batch_part)
 }
 
 /// Splits a group into at most `max_subgroups`, in key order. Samples with equal keys stay together.
 fn split_by_key<K: Ord>(
-    group: SampleGroup<'_>,
+    group: SamplesInRequest<'_>,
     max_subgroups: usize,
     key: impl Fn(&OutgoingSample) -> K,
-) -> Vec<SampleGroup<'_>> {
+) -> Vec<SamplesInRequest<'_>> {
     let mut keys: Vec<K> = group.iter().map(|sample| key(sample)).collect();
     keys.sort_unstable();
     keys.dedup();
@@ -564,14 +578,14 @@ fn split_by_key<K: Ord>(
 /// are therefore sorted by timestamp, and the last value for a timestamp wins, as in Graphite. Before 3.7, Prometheus
 /// stores a request one sample kind at a time, so a series continues in the next request when its kind changes. With
 /// `has_partial_writes`, a series also continues in the next request after its first sample.
-pub(super) fn group_into_requests<'a>(
-    mut samples: SampleGroup<'a>,
-    states: &mut [SampleState],
+pub(super) fn dedupe_into_requests<'a>(
+    mut samples: SamplesInRequest<'a>,
+    states: &mut [SampleDeliveryState],
     has_partial_writes: bool,
-) -> Vec<SampleGroup<'a>> {
+) -> Vec<SamplesInRequest<'a>> {
     samples.sort_by_key(|sample| sample.sort_key());
 
-    let mut requests = BTreeMap::<u32, SampleGroup<'_>>::new();
+    let mut requests = BTreeMap::<u32, SamplesInRequest<'_>>::new();
     let mut latest_by_series = HashMap::default();
     for sample in samples {
         let (previous, request_index) = latest_by_series.entry(sample.series).or_insert((sample, 0));
@@ -580,7 +594,7 @@ pub(super) fn group_into_requests<'a>(
         if continues_series {
             // A superseded value is not sent.
             if sample.time_ms == previous.time_ms {
-                states[previous.id] = SampleState::Accepted;
+                states[previous.id] = SampleDeliveryState::Accepted;
             }
 
             let follows_first_sample = *request_index == 0 && sample.time_ms > previous.time_ms;

@@ -21,7 +21,7 @@ const ATYPICAL_RESPONSE_PROBES: usize = 32;
 
 /// The parts of a response that stay the same from one request to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct ResponseSignature {
+pub(super) struct HttpResponseFingerprint {
     hash: u64,
     has_body: bool,
     /// Whether it has the status 204 or a sample count, which maintenance pages hardly ever have.
@@ -30,7 +30,7 @@ pub(super) struct ResponseSignature {
 
 /// The sender of a success response, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ResponderKind {
+pub(super) enum SuccessResponseSender {
     Database,
     MaintenancePage,
     /// The response is the link's first success and has no body, like the responses of all common databases.
@@ -40,9 +40,9 @@ pub(super) enum ResponderKind {
 
 /// The success responses that a link has verified.
 #[derive(Debug, Default)]
-pub(super) struct SuccessSignatures(HashMap<ResponseSignature, ResponderKind>);
+pub(super) struct KnownSuccessResponses(HashMap<HttpResponseFingerprint, SuccessResponseSender>);
 
-impl ResponseSignature {
+impl HttpResponseFingerprint {
     pub(super) fn from_response(response: &Response<Bytes>) -> Self {
         let headers = [header::CONTENT_TYPE, header::SERVER].map(|name| response.headers().get(name));
 
@@ -72,39 +72,43 @@ impl ResponseSignature {
     }
 }
 
-impl SuccessSignatures {
-    pub(super) fn responder(&self, signature: ResponseSignature) -> ResponderKind {
+impl KnownSuccessResponses {
+    pub(super) fn responder(&self, signature: HttpResponseFingerprint) -> SuccessResponseSender {
         match self.0.get(&signature) {
             Some(responder) => *responder,
-            None if self.0.is_empty() && !signature.has_body => ResponderKind::ProbablyDatabase,
-            None => ResponderKind::Unknown,
+            None if self.0.is_empty() && !signature.has_body => SuccessResponseSender::ProbablyDatabase,
+            None => SuccessResponseSender::Unknown,
         }
     }
 
     /// Records that a response with this `signature` has passed the verification.
-    pub(super) fn trust(&mut self, signature: ResponseSignature) {
-        self.insert(signature, ResponderKind::Database);
+    pub(super) fn trust(&mut self, signature: HttpResponseFingerprint) {
+        self.insert(signature, SuccessResponseSender::Database);
     }
 
     /// Records that a probe got a success with this `signature`. If the database's responses may look the same, the
     /// signature is not ruled out, but must be verified again.
-    pub(super) fn distrust(&mut self, signature: ResponseSignature) {
+    pub(super) fn distrust(&mut self, signature: HttpResponseFingerprint) {
         let differs_from_database = match self.0.get(&signature) {
-            Some(responder) => *responder == ResponderKind::MaintenancePage,
+            Some(responder) => *responder == SuccessResponseSender::MaintenancePage,
             None => {
-                signature.has_body || self.0.values().any(|responder| *responder == ResponderKind::Database)
+                signature.has_body
+                    || self
+                        .0
+                        .values()
+                        .any(|responder| *responder == SuccessResponseSender::Database)
             }
         };
 
         let responder = if differs_from_database {
-            ResponderKind::MaintenancePage
+            SuccessResponseSender::MaintenancePage
         } else {
-            ResponderKind::Unknown
+            SuccessResponseSender::Unknown
         };
         self.insert(signature, responder);
     }
 
-    fn insert(&mut self, signature: ResponseSignature, responder: ResponderKind) {
+    fn insert(&mut self, signature: HttpResponseFingerprint, responder: SuccessResponseSender) {
         if self.0.len() >= MAX_SIGNATURES {
             self.0.clear();
         }

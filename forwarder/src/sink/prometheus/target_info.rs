@@ -10,12 +10,12 @@ const LOOKBACK_MS: i64 = 5 * 60 * 1000;
 
 /// The latest period in which queries find a stored sample of a series.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct SeriesCoverage {
+pub(super) struct TargetInfoCoverage {
     first_ms: i64,
     last_ms: i64,
 }
 
-impl SeriesCoverage {
+impl TargetInfoCoverage {
     /// Records a stored sample. Only the recent past is remembered, so that a replay writes the series again.
     pub(super) fn record_sample(&mut self, time_ms: i64) {
         let follows_gap = time_ms > self.last_ms + LOOKBACK_MS;
@@ -37,7 +37,7 @@ impl SeriesCoverage {
 }
 
 /// Whether a query for any of these points would find a sample at `time_ms`.
-pub(super) fn is_visible_from(points_ms: &BTreeSet<i64>, time_ms: i64) -> bool {
+pub(super) fn is_within_lookback_of_any(points_ms: &BTreeSet<i64>, time_ms: i64) -> bool {
     points_ms.range(time_ms..time_ms + LOOKBACK_MS).next().is_some()
 }
 
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn a_sample_covers_only_the_time_after_it() {
-        let mut coverage = SeriesCoverage::default();
+        let mut coverage = TargetInfoCoverage::default();
         for time_ms in [1_000_000, 2_000_000, 2_060_000] {
             coverage.record_sample(time_ms);
         }
@@ -56,8 +56,8 @@ mod tests {
         assert!(!coverage.contains(2_060_001));
 
         let points_ms = BTreeSet::from([300_000]);
-        assert!(!is_visible_from(&points_ms, 0));
-        assert!(is_visible_from(&points_ms, 1));
-        assert!(!is_visible_from(&points_ms, 300_001));
+        assert!(!is_within_lookback_of_any(&points_ms, 0));
+        assert!(is_within_lookback_of_any(&points_ms, 1));
+        assert!(!is_within_lookback_of_any(&points_ms, 300_001));
     }
 }

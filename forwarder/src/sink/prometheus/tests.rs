@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use topology::Topology;
-use topology::model::{Database, Upstream};
+use topology::model::{DatabaseUpstream, Upstream};
 
 use super::client::INVALID_REQUEST_BODY;
 use super::*;
@@ -61,10 +61,10 @@ async fn send_batches(sink: &mut PrometheusSink, batches: &[String]) -> Result<V
 }
 
 #[derive(Default)]
-struct RejectionRecorder(Mutex<Vec<(u64, SampleError)>>);
+struct RejectionRecorder(Mutex<Vec<(u64, SampleRejectionReason)>>);
 
 impl SampleRejectionObserver for RejectionRecorder {
-    fn on_samples_rejected(&self, samples: u64, error: SampleError, _: &str) {
+    fn on_samples_rejected(&self, samples: u64, error: SampleRejectionReason, _: &str) {
         self.0.lock().push((samples, error));
     }
 }
@@ -134,7 +134,7 @@ fn parse_samples(body: &[u8]) -> Vec<String> {
 struct ScriptedWriteServer {
     upstream: PrometheusUpstream,
     recorder: Arc<RejectionRecorder>,
-    database_state: SharedDatabaseState,
+    database_state: SharedRemoteDatabaseState,
     requests: Arc<AtomicUsize>,
 }
 
@@ -145,7 +145,7 @@ impl ScriptedWriteServer {
         let to = format!("prometheus+http://{}", listener.local_addr().unwrap());
         let text = format!("mesh: m\nagents: {{ a: {{ forward: {{ name: p, to: '{to}' }} }} }}");
         let link = Topology::parse(&text).unwrap().agents.remove(0).forward.remove(0);
-        let Upstream::Database(Database::Prometheus(upstream)) = link.upstream else {
+        let Upstream::Database(DatabaseUpstream::Prometheus(upstream)) = link.upstream else {
             panic!()
         };
 
@@ -172,7 +172,7 @@ impl ScriptedWriteServer {
         Self {
             upstream,
             recorder: Arc::default(),
-            database_state: SharedDatabaseState::default(),
+            database_state: SharedRemoteDatabaseState::default(),
             requests,
         }
     }
@@ -215,7 +215,7 @@ impl ScriptedWriteServer {
         self.requests.load(Ordering::Relaxed)
     }
 
-    fn rejections(&self) -> Vec<(u64, SampleError)> {
+    fn rejections(&self) -> Vec<(u64, SampleRejectionReason)> {
         self.recorder.0.lock().clone()
     }
 }
@@ -253,7 +253,7 @@ async fn a_status_of_success_is_a_receipt() {
             ["bad 1 2"]
         );
     }
-    assert_eq!(server.rejections(), [(1, SampleError::OutOfOrder)], "a sample counts once");
+    assert_eq!(server.rejections(), [(1, SampleRejectionReason::OutOfOrder)], "a sample counts once");
 
     let standby =
         ScriptedWriteServer::start_database(|_| http_response(202, "", "replicas did not match")).await;
@@ -430,7 +430,7 @@ async fn a_database_that_rejects_current_samples_loses_nothing() {
     let result = server
         .send_batch(&mut server.open_sink().await.unwrap(), "a 1 1797883190\n")
         .await;
-    assert_eq!(result, Ok(Some(SampleError::TooOld.reason())));
+    assert_eq!(result, Ok(Some(SampleRejectionReason::TooOld.set_aside_reason())));
 }
 
 /// A proxy that expects TLS responds this way, for example.
@@ -496,7 +496,7 @@ async fn a_sample_that_gets_an_error_holds_up_no_other() {
             );
         }
 
-        assert_eq!(server.rejections(), [(1, SampleError::Unknown); 3]);
+        assert_eq!(server.rejections(), [(1, SampleRejectionReason::Unknown); 3]);
     }
 }
 
@@ -623,7 +623,7 @@ async fn floats_are_delivered_when_native_histograms_are_rejected() {
         panic!("nothing was deferred")
     };
 
-    assert_eq!(reason, SampleError::Histograms.reason());
+    assert_eq!(reason, SampleRejectionReason::Histograms.set_aside_reason());
     assert_eq!(accepted_lines, 1);
     assert_eq!(lease.batch().append_lines(&mut Vec::new()).unwrap().histograms, 1);
 }
@@ -690,7 +690,7 @@ async fn a_series_limit_blocks_only_new_series() {
     let mixed_batch = |second| format_lines(names("old", 500).chain(names("new", 20)), second);
     assert_eq!(
         server.send_batch(&mut sink, &mixed_batch(1)).await,
-        Ok(Some(SampleError::SeriesLimit.reason()))
+        Ok(Some(SampleRejectionReason::SeriesLimit.set_aside_reason()))
     );
 
     let earlier_requests = server.request_count();

@@ -46,11 +46,11 @@ impl QueueRedeclarer {
         destination: &str,
         headers: &[(String, String)],
     ) {
-        let name = self.next_name(destination);
+        let name = self.next_queue_alias(destination);
         send_declaration(connection, &name, headers);
     }
 
-    fn next_name(&mut self, destination: &str) -> String {
+    fn next_queue_alias(&mut self, destination: &str) -> String {
         self.count += 1;
         if self.count == MAX_DECLARATIONS_PER_SESSION {
             self.limit_reached.cancel();
@@ -101,7 +101,7 @@ mod tests {
 
         for _ in 0..MAX_DECLARATIONS_PER_SESSION {
             assert!(!declarations.limit_reached.is_cancelled());
-            let name = declarations.next_name("a");
+            let name = declarations.next_queue_alias("a");
             assert_eq!(name.replace(['\r', '\n'], ""), "a");
             assert!(names.insert(name));
         }

@@ -8,7 +8,7 @@ use crate::batch::{Batch, BatchEncoding, BatchOrigin, BatchPart, Epoch, LeaseKey
 use crate::link_error::LinkErrorKind;
 use crate::stomp::StompClientSettings;
 use crate::stomp::mock_peer::{
-    CONNECTED, CapturedFrame, MockStompPeer, open_mock_session, open_mock_session_with,
+    CONNECTED, MockPeerFrame, MockStompPeer, open_mock_session, open_mock_session_with,
 };
 
 type InMemoryStompSink = StompSink<DuplexStream>;
@@ -56,7 +56,7 @@ fn broker_settings() -> StompSinkSettings {
         encoding: model::LinkEncoding::Plain,
         is_agent: false,
         send_headers: vec![("x-queue-type".to_owned(), "quorum".to_owned())],
-        window: LaneWindow::new(Lane::Fresh),
+        window: StompSendWindow::new(Lane::Fresh),
         window_bytes: 100_000,
         receipt_timeout: DEFAULT_RECEIPT_TIMEOUT,
         sender_status: SenderStatusFeed::empty(),
@@ -72,7 +72,7 @@ async fn connect_sink() -> (InMemoryStompSink, MockStompPeer, Arc<ReleasedLeases
     (StompSink::new(connection, broker_settings()), peer, Arc::default())
 }
 
-async fn send_receipt(peer: &mut MockStompPeer, frame: &CapturedFrame) {
+async fn send_receipt(peer: &mut MockStompPeer, frame: &MockPeerFrame) {
     let response = format!("RECEIPT\nreceipt-id:{}\n\n\0\n", frame.header("receipt").unwrap());
     peer.send_bytes(response).await;
 }
@@ -81,7 +81,7 @@ async fn next_confirmed_key(sink: &mut InMemoryStompSink) -> u64 {
     match sink.next_event().await {
         Ok(SinkEvent::Confirmed(lease, receipt)) => {
             assert_eq!(lease.key(), receipt.key());
-            lease.end().0
+            lease.end_without_release().0
         }
         other => panic!("{other:?}"),
     }
@@ -93,7 +93,7 @@ async fn send_leases(
     peer: &mut MockStompPeer,
     keys: std::ops::Range<u64>,
     releases: &Arc<ReleasedLeases>,
-) -> Vec<CapturedFrame> {
+) -> Vec<MockPeerFrame> {
     let mut frames = Vec::new();
     for key in keys {
         sink.send(one_line_lease(key, releases)).await.unwrap();
@@ -102,7 +102,7 @@ async fn send_leases(
     frames
 }
 
-async fn next_frame(sink: &mut InMemoryStompSink, peer: &mut MockStompPeer) -> CapturedFrame {
+async fn next_frame(sink: &mut InMemoryStompSink, peer: &mut MockStompPeer) -> MockPeerFrame {
     tokio::select! {
         event = sink.next_event() => panic!("{event:?}"),
         frame = peer.read_frame() => frame.unwrap(),
@@ -399,7 +399,7 @@ async fn only_an_unreadable_batch_is_rejected() {
     let Ok(SinkEvent::Rejected(rejected_lease, reason)) = sink.next_event().await else {
         panic!()
     };
-    assert_eq!(rejected_lease.end(), LeaseKey(3));
+    assert_eq!(rejected_lease.end_without_release(), LeaseKey(3));
     assert!(reason.contains("does not decode"), "{reason}");
 
     let frames = send_leases(&mut sink, &mut peer, 4..5, &releases).await;
@@ -445,7 +445,7 @@ async fn a_receipt_that_rejects_a_batch_confirms_nothing() {
     let Ok(SinkEvent::Rejected(lease, reason)) = sink.next_event().await else {
         panic!()
     };
-    assert_eq!(lease.end(), LeaseKey(0));
+    assert_eq!(lease.end_without_release(), LeaseKey(0));
     assert_eq!(reason, "a loop");
     send_receipt(&mut peer, &frames[1]).await;
     assert_eq!(next_confirmed_key(&mut sink).await, 1);
@@ -459,7 +459,7 @@ async fn a_sink_with_nothing_in_flight_sends_disconnect() {
     next_confirmed_key(&mut sink).await;
 
     let ((), frames) = tokio::join!(sink.close(), peer.confirm_all());
-    assert_eq!(frames.iter().map(CapturedFrame::command).collect::<Vec<_>>(), ["DISCONNECT"]);
+    assert_eq!(frames.iter().map(MockPeerFrame::command).collect::<Vec<_>>(), ["DISCONNECT"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -504,7 +504,7 @@ async fn a_cancelled_wait_loses_nothing() {
             tokio::select! {
                 biased;
                 event = sink.next_event() => match event {
-                    Ok(SinkEvent::Confirmed(lease, _)) => keys.push(lease.end().0),
+                    Ok(SinkEvent::Confirmed(lease, _)) => keys.push(lease.end_without_release().0),
                     other => panic!("{other:?}"),
                 },
                 () = tokio::task::yield_now() => {}

@@ -13,7 +13,7 @@ use super::{
     ANYCAST_HEADER, MAX_QUEUED_BYTES, StompSink, StompSinkSettings, borrow_headers, priority_header,
 };
 use crate::batch::Lane;
-use crate::wire::{self, MessageEnvelope};
+use crate::wire::{self, BrokerMessageEnvelope};
 
 /// How often a session checks whether heartbeats are due.
 pub const HEARTBEAT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -57,7 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         {
             let send_seq = send_seqs.peek();
             for lane in acks.due_heartbeat_lanes(is_new) {
-                let heartbeat = MessageEnvelope {
+                let heartbeat = BrokerMessageEnvelope {
                     sender: &settings.node,
                     send_seq,
                     lane,

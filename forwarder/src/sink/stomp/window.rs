@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::batch::Lane;
-use crate::window::{AckSample, FlowControlWindow, INITIAL_WINDOW_BYTES};
+use crate::window::{AckLatencySample, FlowControlWindow, INITIAL_WINDOW_BYTES};
 
 /// The round-trip time is an exponential moving average over about this many receipts.
 const ROUND_TRIP_SAMPLES: u32 = 4;
@@ -24,10 +24,10 @@ const MAX_BACKLOG_QUEUE_DELAY: Duration = Duration::from_millis(200);
 
 /// The window of one lane. Clones share it, so it outlives a session.
 #[derive(Debug, Clone)]
-pub struct LaneWindow(Arc<Mutex<LaneWindowState>>);
+pub struct StompSendWindow(Arc<Mutex<StompSendWindowState>>);
 
 #[derive(Debug)]
-struct LaneWindowState {
+struct StompSendWindowState {
     window: FlowControlWindow,
     /// The receipt latency of a batch that is not queued behind our other batches.
     round_trip: Option<Duration>,
@@ -35,7 +35,7 @@ struct LaneWindowState {
     max_queue_delay: Duration,
 }
 
-impl LaneWindow {
+impl StompSendWindow {
     /// Creates the window for `lane`. A link with strict ordering uses the fresh lane's window.
     pub fn new(lane: Lane) -> Self {
         let max_queue_delay = match lane {
@@ -43,7 +43,7 @@ impl LaneWindow {
             Lane::Backlog => MAX_BACKLOG_QUEUE_DELAY,
         };
 
-        let state = LaneWindowState {
+        let state = StompSendWindowState {
             window: FlowControlWindow::default(),
             round_trip: None,
             max_queue_delay,
@@ -56,7 +56,7 @@ impl LaneWindow {
         self.0.lock().window.bytes().max(INITIAL_WINDOW_BYTES)
     }
 
-    pub(super) fn on_ack(&self, sample: AckSample) {
+    pub(super) fn on_ack(&self, sample: AckLatencySample) {
         let mut state = self.0.lock();
         let latency = sample.latency.min(MAX_ROUND_TRIP);
         let estimate = state.round_trip.unwrap_or(latency);
@@ -91,7 +91,7 @@ mod tests {
     /// Sends batches of `bytes` over a path that needs `send_time` to transmit each. Returns the number delivered in a
     /// minute and the latency of the last batch.
     fn simulate_path(bytes: usize, send_time: Duration, round_trip: Duration) -> (u32, Duration) {
-        let window = LaneWindow::new(Lane::Backlog);
+        let window = StompSendWindow::new(Lane::Backlog);
         let mut now = Duration::ZERO;
         let mut path_free_at = Duration::ZERO;
         let mut deliveries = 0;
@@ -108,7 +108,7 @@ mod tests {
             deliveries += 1;
 
             let latency = now - sent_at;
-            window.on_ack(AckSample { bytes, in_flight: bytes_in_flight, latency });
+            window.on_ack(AckLatencySample { bytes, in_flight: bytes_in_flight, latency });
             if now >= Duration::from_secs(60) {
                 return (deliveries, latency);
             }
@@ -133,13 +133,17 @@ mod tests {
     /// One fsync covers all batches that arrived before it. One in ten is quick.
     #[test]
     fn uneven_fsync_latency_is_not_mistaken_for_queueing() {
-        let window = LaneWindow::new(Lane::Backlog);
+        let window = StompSendWindow::new(Lane::Backlog);
         let mut deliveries = 0;
 
         for fsync in 0..600 {
             let latency = Duration::from_millis(if fsync % 10 == 0 { 5 } else { 400 });
             for batch in 1..=window.bytes().div_ceil(BATCH_BYTES) {
-                window.on_ack(AckSample { bytes: BATCH_BYTES, in_flight: batch * BATCH_BYTES, latency });
+                window.on_ack(AckLatencySample {
+                    bytes: BATCH_BYTES,
+                    in_flight: batch * BATCH_BYTES,
+                    latency,
+                });
                 if fsync >= 300 {
                     deliveries += 1;
                 }

@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::MessageKey;
+use super::ReceivedMessageId;
 use crate::batch::{Batch, FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, LeaseKey, LeaseOwner};
 use crate::source::{BackoffPolicy, RetryQueue};
 
 /// A batch with its message and lane.
 struct UnconfirmedBatch {
-    message: MessageKey,
+    message: ReceivedMessageId,
     lane: Lane,
     batch: Batch,
     /// Whether this is the last batch of its message and has never been leased.
@@ -71,7 +71,7 @@ impl UnconfirmedBatches {
     }
 
     /// Appends the batches of a message to their lane.
-    pub(super) fn add_message(&mut self, message: MessageKey, batches: Vec<Batch>) {
+    pub(super) fn add_message(&mut self, message: ReceivedMessageId, batches: Vec<Batch>) {
         let last_index = batches.len().saturating_sub(1);
         for (index, batch) in batches.into_iter().enumerate() {
             let key = LeaseKey(self.next_key);
@@ -117,7 +117,7 @@ impl UnconfirmedBatches {
 
     /// Puts a leased batch into retry backoff, or requeues it immediately if too many batches are in backoff.
     pub(super) fn back_off(&mut self, lease: Lease, now: Instant) {
-        let key = lease.end();
+        let key = lease.end_without_release();
         if self.retry_queue.back_off(key, (), now).is_err() {
             tracing::debug!(batch = key.0, "retrying the batch without backoff");
             self.requeue(key);
@@ -130,12 +130,12 @@ impl UnconfirmedBatches {
     }
 
     /// Removes a finished batch. Returns its message, or `None` if the batch is not leased.
-    pub(super) fn remove_leased(&mut self, key: LeaseKey) -> Option<MessageKey> {
+    pub(super) fn remove_leased(&mut self, key: LeaseKey) -> Option<ReceivedMessageId> {
         self.leased.remove(&key).map(|batch| batch.message)
     }
 
     /// Whether `message` has batches that are not done.
-    pub(super) fn has_batches_of(&self, message: MessageKey) -> bool {
+    pub(super) fn has_batches_of(&self, message: ReceivedMessageId) -> bool {
         let queued_batches = self.queued.iter().flat_map(BTreeMap::values);
         let leased_batches = self.leased.values().map(Box::as_ref);
         queued_batches
@@ -171,7 +171,7 @@ impl UnconfirmedBatches {
         let [fresh, backlog] = &mut self.queued;
 
         if let Some((_, oldest)) = backlog.first_key_value() {
-            let fresh_quota = u64::from(FRESH_BATCHES_PER_BACKLOG_BATCH) * oldest.batch.lines();
+            let fresh_quota = u64::from(FRESH_BATCHES_PER_BACKLOG_BATCH) * oldest.batch.line_count();
             if fresh.is_empty() || self.fresh_lines >= fresh_quota {
                 self.fresh_lines = 0;
                 return backlog.pop_first();
@@ -179,7 +179,7 @@ impl UnconfirmedBatches {
         }
 
         let (key, entry) = fresh.pop_first()?;
-        self.fresh_lines += entry.batch.lines();
+        self.fresh_lines += entry.batch.line_count();
         Some((key, entry))
     }
 }

@@ -8,31 +8,31 @@ use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
 use super::duplicates::{BatchDeduplicator, DedupResult};
-use super::{MessageKey, MessageRecord, PendingDeadLetters, SubscriptionHooks};
+use super::{DeliveredMessageInfo, PendingDeadLetters, ReceivedMessageId, SubscriptionHooks};
 use crate::batch::{Batch, BatchEncoding, BatchPart, MAX_BATCH_RAW_BYTES};
 use crate::clock::Clock;
 use crate::remote_write;
 use crate::stomp::MessageFrame;
-use crate::wire::{self, DecodedBatch, ForeignMeshLogger, SendSeq, SenderStatus, WireError};
+use crate::wire::{self, DecodedWireBatch, ForeignMeshLogger, SendSeq, SenderStatus, WireDecodeError};
 
 /// The result of checking a message.
-pub(super) struct CheckedMessage {
-    pub(super) action: MessageAction,
+pub(super) struct ValidatedIncomingMessage {
+    pub(super) action: IncomingMessageAction,
     /// Its sequence numbers, if a node in this mesh sent it.
-    pub(super) record: Option<MessageRecord>,
+    pub(super) record: Option<DeliveredMessageInfo>,
     /// The number of unfinished messages whose batches it duplicates.
     pub(super) pending_originals: usize,
 }
 
-impl CheckedMessage {
+impl ValidatedIncomingMessage {
     /// The result for a message that has no sequence numbers to record.
-    fn without_record(action: MessageAction) -> Self {
+    fn without_record(action: IncomingMessageAction) -> Self {
         Self { action, record: None, pending_originals: 0 }
     }
 }
 
 /// How to handle a checked message.
-pub(super) enum MessageAction {
+pub(super) enum IncomingMessageAction {
     /// The batches to lease (several for a large message), and the future that saves the invalid lines.
     Accept(Vec<Batch>, Option<PendingDeadLetters>),
     /// The message contains only this watermark.
@@ -54,7 +54,7 @@ enum LineSender<'a> {
 }
 
 /// Checks the messages of one session.
-pub(super) struct MessageChecker {
+pub(super) struct IncomingMessageValidator {
     pub(super) hooks: SubscriptionHooks,
     /// Whether the upstream is a Packetboat node.
     pub(super) is_upstream_node: bool,
@@ -68,12 +68,16 @@ pub(super) struct MessageChecker {
     pub(super) has_warned_of_newer_version: bool,
 }
 
-impl MessageChecker {
+impl IncomingMessageValidator {
     /// Checks the message `key`.
-    pub(super) fn check(&mut self, key: MessageKey, message: &MessageFrame) -> CheckedMessage {
+    pub(super) fn decode_and_validate(
+        &mut self,
+        key: ReceivedMessageId,
+        message: &MessageFrame,
+    ) -> ValidatedIncomingMessage {
         if message.truncated_bytes > 0 {
             let reason = format!("the body is {} bytes too large", message.truncated_bytes);
-            return CheckedMessage::without_record(self.reject_message(message, reason));
+            return ValidatedIncomingMessage::without_record(self.reject_or_dead_letter(message, reason));
         }
 
         if message.body.is_empty()
@@ -82,29 +86,35 @@ impl MessageChecker {
             let watermark = wire::decode_watermark_header(header.as_bytes());
             let sender_status = SenderStatus::from_headers(|name| message.headers.get(name));
             self.hooks.observer.on_watermark_arrived(&watermark, sender_status);
-            return CheckedMessage::without_record(MessageAction::ApplyWatermark(watermark));
+            return ValidatedIncomingMessage::without_record(IncomingMessageAction::ApplyWatermark(
+                watermark,
+            ));
         }
 
         match wire::decode(|name| message.headers.get(name), &message.body, &self.mesh) {
-            Ok(Some(decoded)) => self.check_node_batch(key, message, decoded),
-            Ok(None) => CheckedMessage::without_record(self.validate_lines(message, LineSender::Producer)),
-            Err(error @ WireError::UnsupportedVersion(_)) => {
-                self.warn_of_newer_version(message, &error);
-                CheckedMessage::without_record(MessageAction::AwaitUpgrade)
+            Ok(Some(decoded)) => self.dedupe_and_validate_batch(key, message, decoded),
+            Ok(None) => {
+                ValidatedIncomingMessage::without_record(self.validate_lines(message, LineSender::Producer))
             }
-            Err(error) => CheckedMessage::without_record(self.reject_message(message, error.to_string())),
+            Err(error @ WireDecodeError::UnsupportedVersion(_)) => {
+                self.warn_of_newer_version(message, &error);
+                ValidatedIncomingMessage::without_record(IncomingMessageAction::AwaitUpgrade)
+            }
+            Err(error) => ValidatedIncomingMessage::without_record(
+                self.reject_or_dead_letter(message, error.to_string()),
+            ),
         }
     }
 
     /// Reports a batch from a node to the observer, removes its duplicate parts, and validates the rest.
-    fn check_node_batch(
+    fn dedupe_and_validate_batch(
         &mut self,
-        key: MessageKey,
+        key: ReceivedMessageId,
         message: &MessageFrame,
-        mut decoded: DecodedBatch,
-    ) -> CheckedMessage {
+        mut decoded: DecodedWireBatch,
+    ) -> ValidatedIncomingMessage {
         let Some(origin) = decoded.batch.origin.clone() else {
-            return CheckedMessage::without_record(self.validate_node_batch(message, decoded));
+            return ValidatedIncomingMessage::without_record(self.validate_node_batch(message, decoded));
         };
         self.hooks
             .observer
@@ -116,24 +126,28 @@ impl MessageChecker {
             self.deduplicator
                 .remove_duplicates(key, &mut decoded, &*self.hooks.observer)
         };
-        let record = MessageRecord {
+        let record = DeliveredMessageInfo {
             origin,
             parts: dedup.parts,
-            accepted_at: decoded.batch.accepted_period(),
-            lines: decoded.batch.lines(),
+            accepted_at: decoded.batch.accepted_time_range(),
+            lines: decoded.batch.line_count(),
             sender_backlog: decoded.sender_status.backlog,
             send_seq: message.headers.get(wire::SEND_SEQ_HEADER).and_then(SendSeq::parse),
         };
 
         let action = self.validate_node_batch(message, decoded);
-        CheckedMessage {
+        ValidatedIncomingMessage {
             action,
             record: Some(record),
             pending_originals: dedup.pending_originals,
         }
     }
 
-    fn validate_node_batch(&mut self, message: &MessageFrame, decoded: DecodedBatch) -> MessageAction {
+    fn validate_node_batch(
+        &mut self,
+        message: &MessageFrame,
+        decoded: DecodedWireBatch,
+    ) -> IncomingMessageAction {
         if let Some(mesh) = &decoded.other_mesh {
             self.foreign_mesh_logger
                 .on_batch_received(mesh, &self.describe_message(message));
@@ -141,10 +155,10 @@ impl MessageChecker {
         }
         if decoded.batch.parts.is_empty() {
             // Every part was a duplicate.
-            return MessageAction::Accept(Vec::new(), None);
+            return IncomingMessageAction::Accept(Vec::new(), None);
         }
         if self.hooks.validator.sink_validates_batches() {
-            return MessageAction::Accept(vec![decoded.into_batch()], None);
+            return IncomingMessageAction::Accept(vec![decoded.into_batch()], None);
         }
 
         self.validate_lines(message, LineSender::OwnMesh(&decoded.content, decoded.batch))
@@ -152,7 +166,7 @@ impl MessageChecker {
 
     /// Validates the lines of a message. If every line passes unchanged, a batch from this mesh is forwarded as is.
     /// Otherwise only the valid lines are forwarded, as for an ordinary producer.
-    fn validate_lines(&self, message: &MessageFrame, sender: LineSender<'_>) -> MessageAction {
+    fn validate_lines(&self, message: &MessageFrame, sender: LineSender<'_>) -> IncomingMessageAction {
         let is_from_node = !matches!(sender, LineSender::Producer);
         let (lines, node_batch) = match sender {
             LineSender::Producer => (&message.body[..], None),
@@ -177,10 +191,10 @@ impl MessageChecker {
                 split_into_batches(body.lines, &(now_ms..=now_ms))
             }
         };
-        MessageAction::Accept(valid_batches, body.dead_letters)
+        IncomingMessageAction::Accept(valid_batches, body.dead_letters)
     }
 
-    fn warn_of_newer_version(&mut self, message: &MessageFrame, error: &WireError) {
+    fn warn_of_newer_version(&mut self, message: &MessageFrame, error: &WireDecodeError) {
         if self.has_warned_of_newer_version {
             return;
         }
@@ -194,15 +208,15 @@ impl MessageChecker {
     }
 
     /// Rejects a whole message. A message from a node stays with that node. A message from a broker is stored locally.
-    fn reject_message(&self, message: &MessageFrame, reason: String) -> MessageAction {
+    fn reject_or_dead_letter(&self, message: &MessageFrame, reason: String) -> IncomingMessageAction {
         if self.is_upstream_node {
-            return MessageAction::Reject(reason);
+            return IncomingMessageAction::Reject(reason);
         }
         let dead_letter =
             self.hooks
                 .validator
                 .store_dead_letter(&message.body, &reason, &self.describe_message(message));
-        MessageAction::Accept(Vec::new(), Some(dead_letter))
+        IncomingMessageAction::Accept(Vec::new(), Some(dead_letter))
     }
 
     fn describe_message(&self, message: &MessageFrame) -> String {

@@ -15,7 +15,7 @@ const ACCEPTED_MESSAGES_PER_CREDIT: u64 = 2;
 
 /// Measures the rate at which the next hop accepts messages.
 #[derive(Debug)]
-pub(super) struct CreditController {
+pub(super) struct PrefetchCreditController {
     /// The prefetch of the first SUBSCRIBE.
     initial_prefetch: usize,
     /// Total messages accepted by the next hop.
@@ -27,7 +27,7 @@ pub(super) struct CreditController {
     accepted_in_last_interval: u64,
 }
 
-impl CreditController {
+impl PrefetchCreditController {
     pub(super) fn new(initial_prefetch: usize, now: Instant) -> Self {
         Self {
             initial_prefetch,
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn the_credit_covers_half_a_second_of_throughput() {
         let start = Instant::now();
-        let mut credit = CreditController::new(8, start);
+        let mut credit = PrefetchCreditController::new(8, start);
         let mut grant_at = |ms, total| credit.grant_credit(0, total, start + Duration::from_millis(ms));
 
         assert_eq!(grant_at(0, 0), 8);
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn while_too_many_are_buffered_two_accepted_messages_earn_one_credit() {
         let start = Instant::now();
-        let mut credit = CreditController::new(8, start);
+        let mut credit = PrefetchCreditController::new(8, start);
 
         assert_eq!(credit.grant_credit(8, 0, start), 0);
         assert_eq!([1, 2, 2, 6].map(|total| credit.grant_credit(100, total, start)), [0, 1, 0, 2]);

@@ -12,21 +12,21 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::checker::{CheckedMessage, MessageAction, MessageChecker};
-use super::credit::CreditController;
+use super::checker::{IncomingMessageAction, IncomingMessageValidator, ValidatedIncomingMessage};
+use super::credit::PrefetchCreditController;
 use super::duplicates::BatchDeduplicator;
 use super::prefetch::PrefetchSlots;
 use super::{
-    LeasedBatchOutcome, MessageGuard, MessageKey, MessageRecord, SetAsideError, SharedSubscriptionState,
-    SubscriptionHooks, SubscriptionSettings,
+    BoxedMessageInProgressGuard, DeadLetterWriteError, DeliveredMessageInfo, LeasedBatchOutcome,
+    ReceivedMessageId, SharedSubscriptionState, SubscriptionHooks, SubscriptionSettings,
 };
 use crate::batch::Batch;
 use crate::duration::RoundedDuration;
 use crate::link_error::ClassifyLinkError as _;
 use crate::source::SourceError;
 use crate::stomp::{AckToken, IncomingFrame, MessageFrame, StompClientConnection, StompSessionError};
-use crate::wire::{BACKLOG_LANE, ForeignMeshLogger, LANE_HEADER, MessageEnvelope};
-use flow_control::{INITIAL_MAX_UNACKED_BYTES, PendingSubscription, ReadPause};
+use crate::wire::{BACKLOG_LANE, BrokerMessageEnvelope, ForeignMeshLogger, LANE_HEADER};
+use flow_control::{INITIAL_MAX_UNACKED_BYTES, MemoryLimitPause, PendingSubscription};
 
 pub(super) mod flow_control;
 
@@ -70,7 +70,7 @@ pub enum SubscriptionExit {
     Idle,
     /// Invalid lines could not be saved.
     #[error("a message could not be set aside: {0}")]
-    SetAsideFailed(#[from] SetAsideError),
+    DeadLetterWriteFailed(#[from] DeadLetterWriteError),
 }
 
 impl SubscriptionExit {
@@ -108,49 +108,50 @@ struct UnackedMessage {
     /// The size of its invalid lines, until they are durable.
     dead_letter_bytes: Option<usize>,
     /// Its sequence numbers, until recording starts. Boxed, because the many small producer messages have none.
-    record: Option<Box<MessageRecord>>,
-    _guard: Option<MessageGuard>,
+    record: Option<Box<DeliveredMessageInfo>>,
+    _guard: Option<BoxedMessageInProgressGuard>,
 }
 
 /// Maintains the session of one subscription. Run it concurrently with the pump that drains the subscription.
 pub struct SubscriptionDriver<S> {
     connection: StompClientConnection<S>,
-    checker: MessageChecker,
-    messages: mpsc::Sender<(MessageKey, Vec<Batch>)>,
-    outcomes: mpsc::Receiver<(MessageKey, LeasedBatchOutcome)>,
+    checker: IncomingMessageValidator,
+    messages: mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
+    outcomes: mpsc::Receiver<(ReceivedMessageId, LeasedBatchOutcome)>,
     settings: SubscriptionSettings,
     shared: Arc<SharedSubscriptionState>,
 
     /// The combined prefetch of all subscriptions that are receiving messages.
     prefetch_slots: PrefetchSlots,
     pending_subscription: Option<PendingSubscription>,
-    credit: CreditController,
+    credit: PrefetchCreditController,
     /// The first message to arrive after the last prefetch increase.
-    first_after_increase: MessageKey,
+    first_after_increase: ReceivedMessageId,
     /// Messages that are done. Their ACKs are delayed, so that the upstream pushes less.
     delayed_acks: VecDeque<UnackedMessage>,
     /// Number of messages left unacknowledged because they have a newer wire version.
     unreadable_messages: usize,
 
     /// Unacknowledged messages, oldest first.
-    unacked: BTreeMap<MessageKey, UnackedMessage>,
+    unacked: BTreeMap<ReceivedMessageId, UnackedMessage>,
     /// The memory that those messages use, and its limit.
     unacked_bytes: usize,
     max_unacked_bytes: usize,
 
     /// Pending writes of invalid lines.
-    dead_letter_writes: FuturesUnordered<BoxFuture<'static, (MessageKey, Result<(), SetAsideError>)>>,
+    dead_letter_writes:
+        FuturesUnordered<BoxFuture<'static, (ReceivedMessageId, Result<(), DeadLetterWriteError>)>>,
     /// The messages whose sequence numbers are being recorded.
-    pending_records: FuturesUnordered<BoxFuture<'static, MessageKey>>,
+    delivery_record_writes: FuturesUnordered<BoxFuture<'static, ReceivedMessageId>>,
     /// The outcomes that duplicates inherit from their finished originals.
-    duplicate_outcomes: Vec<(MessageKey, LeasedBatchOutcome)>,
+    duplicate_outcomes: Vec<(ReceivedMessageId, LeasedBatchOutcome)>,
     /// Watermarks that are waiting for earlier messages.
-    watermarks: VecDeque<(MessageKey, Bytes)>,
+    watermarks: VecDeque<(ReceivedMessageId, Bytes)>,
 
     next_message: u64,
     /// When the last message arrived.
     last_arrival_at: Instant,
-    read_pause: Option<ReadPause>,
+    read_pause: Option<MemoryLimitPause>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
@@ -158,14 +159,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         connection: StompClientConnection<S>,
         settings: SubscriptionSettings,
         hooks: SubscriptionHooks,
-        messages: mpsc::Sender<(MessageKey, Vec<Batch>)>,
-        outcomes: mpsc::Receiver<(MessageKey, LeasedBatchOutcome)>,
+        messages: mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
+        outcomes: mpsc::Receiver<(ReceivedMessageId, LeasedBatchOutcome)>,
         shared: Arc<SharedSubscriptionState>,
     ) -> Self {
         let prefetch = settings.prefetch.max(1);
         let now = Instant::now();
         let prefetch_slots = PrefetchSlots::new(connection.connected_frame().is_artemis());
-        let checker = MessageChecker {
+        let checker = IncomingMessageValidator {
             hooks,
             is_upstream_node: connection.connected_frame().is_packetboat_node(),
             mesh: settings.mesh.clone(),
@@ -185,16 +186,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
             shared,
             prefetch_slots,
             pending_subscription: None,
-            credit: CreditController::new(prefetch.into(), now),
+            credit: PrefetchCreditController::new(prefetch.into(), now),
             // The prefetch may grow only after the first message is done.
-            first_after_increase: MessageKey(1),
+            first_after_increase: ReceivedMessageId(1),
             delayed_acks: VecDeque::new(),
             unreadable_messages: 0,
             unacked: BTreeMap::new(),
             unacked_bytes: 0,
             max_unacked_bytes: INITIAL_MAX_UNACKED_BYTES,
             dead_letter_writes: FuturesUnordered::new(),
-            pending_records: FuturesUnordered::new(),
+            delivery_record_writes: FuturesUnordered::new(),
             duplicate_outcomes: Vec::new(),
             watermarks: VecDeque::new(),
             next_message: 0,
@@ -239,16 +240,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
 
         self.shared
-            .unfinished_records
-            .get_or_init(|| self.unfinished_records());
+            .unfinished_messages
+            .get_or_init(|| self.unfinished_message_infos());
 
-        while let Some(key) = self.pending_records.next().await {
-            self.acknowledge_if_done(key);
+        while let Some(key) = self.delivery_record_writes.next().await {
+            self.record_and_queue_ack_if_done(key);
         }
     }
 
     /// What to record for each unfinished message if the sink still writes it.
-    fn unfinished_records(&self) -> HashMap<MessageKey, MessageRecord> {
+    fn unfinished_message_infos(&self) -> HashMap<ReceivedMessageId, DeliveredMessageInfo> {
         let mut records = HashMap::new();
         for (&key, message) in &self.unacked {
             // A message whose invalid lines were not saved must be read again.
@@ -261,7 +262,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
             // The send sequence number also covers the duplicates, so only the redelivered message may record it.
             let parts = self.checker.deduplicator.batches_owned_by(key, &record.parts);
-            records.insert(key, MessageRecord { parts, send_seq: None, ..record.clone() });
+            records.insert(key, DeliveredMessageInfo { parts, send_seq: None, ..record.clone() });
         }
         records
     }
@@ -277,9 +278,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
         loop {
             self.apply_duplicate_outcomes();
-            self.adjust_credit();
+            self.release_acks_and_grow_prefetch();
             self.report_blocked_state();
-            self.detect_overrun();
+            self.detect_and_report_overrun();
             self.apply_ready_watermarks();
 
             let oldest = self.unacked.values().next();
@@ -299,7 +300,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
                         self.apply_outcome(key, outcome);
                     }
                 }
-                Some(key) = self.pending_records.next() => self.acknowledge_if_done(key),
+                Some(key) = self.delivery_record_writes.next() => self.record_and_queue_ack_if_done(key),
                 Some((key, result)) = self.dead_letter_writes.next() => match result {
                     Ok(()) => self.on_dead_letters_saved(key),
                     Err(error) => return error.into(),
@@ -332,13 +333,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
         self.prefetch_slots.on_message(message.frame_bytes);
 
-        let key = MessageKey(self.next_message);
+        let key = ReceivedMessageId(self.next_message);
         self.next_message += 1;
         self.last_arrival_at = Instant::now();
 
-        let CheckedMessage { action, record, pending_originals } = self.checker.check(key, message);
-        let guard = match MessageEnvelope::from_headers(|name| message.headers.get(name), &self.settings.mesh)
-        {
+        let ValidatedIncomingMessage { action, record, pending_originals } =
+            self.checker.decode_and_validate(key, message);
+        let guard = match BrokerMessageEnvelope::from_headers(
+            |name| message.headers.get(name),
+            &self.settings.mesh,
+        ) {
             Some(envelope) => self.checker.hooks.observer.on_message_arrived(envelope),
             None => None,
         };
@@ -354,7 +358,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         };
 
         let batches = match action {
-            MessageAction::Accept(batches, dead_letters) => {
+            IncomingMessageAction::Accept(batches, dead_letters) => {
                 unacked.pending_batches = batches.len() + pending_originals;
                 if let Some(dead_letters) = dead_letters {
                     unacked.dead_letter_bytes = Some(dead_letters.bytes);
@@ -364,22 +368,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
                 self.unacked.insert(key, unacked);
                 self.set_message_memory(key, message.body.len());
-                self.acknowledge_if_done(key);
+                self.record_and_queue_ack_if_done(key);
                 batches
             }
-            MessageAction::ApplyWatermark(watermark) => {
+            IncomingMessageAction::ApplyWatermark(watermark) => {
                 if self.watermarks.len() < MAX_PENDING_WATERMARKS {
                     self.watermarks.push_back((key, watermark));
                 }
                 self.delayed_acks.push_back(unacked);
                 Vec::new()
             }
-            MessageAction::AwaitUpgrade => {
+            IncomingMessageAction::AwaitUpgrade => {
                 self.unacked.insert(key, unacked);
-                self.on_unreadable_message();
+                self.add_prefetch_for_unreadable();
                 Vec::new()
             }
-            MessageAction::Reject(reason) => {
+            IncomingMessageAction::Reject(reason) => {
                 self.send_nack(&unacked, &reason);
                 Vec::new()
             }
@@ -402,11 +406,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
     }
 
-    fn on_dead_letters_saved(&mut self, key: MessageKey) {
+    fn on_dead_letters_saved(&mut self, key: ReceivedMessageId) {
         if let Some(message) = self.unacked.get_mut(&key) {
             message.dead_letter_bytes = None;
         }
-        self.acknowledge_if_done(key);
+        self.record_and_queue_ack_if_done(key);
     }
 
     fn apply_duplicate_outcomes(&mut self) {
@@ -416,13 +420,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     }
 
     /// Applies the outcome of one batch to its message.
-    fn apply_outcome(&mut self, key: MessageKey, outcome: LeasedBatchOutcome) {
+    fn apply_outcome(&mut self, key: ReceivedMessageId, outcome: LeasedBatchOutcome) {
         match outcome {
             LeasedBatchOutcome::Accepted => {
                 if let Some(message) = self.unacked.get_mut(&key) {
                     message.pending_batches = message.pending_batches.saturating_sub(1);
                 }
-                self.acknowledge_if_done(key);
+                self.record_and_queue_ack_if_done(key);
             }
             LeasedBatchOutcome::Rejected(reason) => {
                 let Some(message) = self.remove_unacked(key) else {
@@ -431,7 +435,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
                 self.send_nack(&message, &reason);
 
                 let parts = message.record.map(|record| record.parts).unwrap_or_default();
-                for duplicate in self.checker.deduplicator.finish_message(key, &parts) {
+                for duplicate in self.checker.deduplicator.finish_and_take_duplicates(key, &parts) {
                     self.duplicate_outcomes
                         .push((duplicate, LeasedBatchOutcome::Rejected(reason.clone())));
                 }
@@ -447,7 +451,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
     /// Queues the ACK of a message once its batches are done, its invalid lines are durable, and it is recorded. Called
     /// after each of these steps.
-    fn acknowledge_if_done(&mut self, key: MessageKey) {
+    fn record_and_queue_ack_if_done(&mut self, key: ReceivedMessageId) {
         let Some(message) = self.unacked.get_mut(&key) else {
             return;
         };
@@ -461,13 +465,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
 
         if let Some(record) = message.record.take() {
-            for duplicate in self.checker.deduplicator.finish_message(key, &record.parts) {
+            for duplicate in self
+                .checker
+                .deduplicator
+                .finish_and_take_duplicates(key, &record.parts)
+            {
                 self.duplicate_outcomes
                     .push((duplicate, LeasedBatchOutcome::Accepted));
             }
-            if let Some(pending_record) = self.checker.hooks.observer.record_message(*record) {
+            if let Some(pending_record) = self.checker.hooks.observer.record_delivered_message(*record) {
                 self.set_message_memory(key, 0);
-                self.pending_records.push(pending_record.map(move |()| key).boxed());
+                self.delivery_record_writes
+                    .push(pending_record.map(move |()| key).boxed());
                 return;
             }
         }
@@ -482,14 +491,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     }
 
     /// Sets the memory accounted to a message to `bytes`.
-    fn set_message_memory(&mut self, key: MessageKey, bytes: usize) {
+    fn set_message_memory(&mut self, key: ReceivedMessageId, bytes: usize) {
         if let Some(message) = self.unacked.get_mut(&key) {
             self.unacked_bytes = self.unacked_bytes - message.memory_bytes + bytes;
             message.memory_bytes = bytes;
         }
     }
 
-    fn remove_unacked(&mut self, key: MessageKey) -> Option<UnackedMessage> {
+    fn remove_unacked(&mut self, key: ReceivedMessageId) -> Option<UnackedMessage> {
         let message = self.unacked.remove(&key)?;
         self.unacked_bytes -= message.memory_bytes;
         Some(message)
@@ -512,7 +521,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 /// the only sender, so free capacity stays available. Cancel-safe.
 async fn next_frame<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut StompClientConnection<S>,
-    messages: &mpsc::Sender<(MessageKey, Vec<Batch>)>,
+    messages: &mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
     has_memory: bool,
 ) -> Result<IncomingFrame, StompSessionError> {
     tokio::select! {

@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::{DedupKey, DeliveryObserver, MessageKey};
+use super::{DedupKey, DeliveryObserver, ReceivedMessageId};
 use crate::crc::crc32c;
-use crate::wire::DecodedBatch;
+use crate::wire::DecodedWireBatch;
 
 /// The result of removing the duplicates from a message.
 #[derive(Default)]
@@ -26,20 +26,20 @@ pub(super) struct DedupResult {
 #[derive(Default)]
 pub(super) struct BatchDeduplicator {
     /// The message that is writing each batch.
-    owners: HashMap<DedupKey, MessageKey>,
+    owners: HashMap<DedupKey, ReceivedMessageId>,
     /// For each message, the later messages that repeat some of its batches.
-    waiting_duplicates: HashMap<MessageKey, Vec<MessageKey>>,
+    waiting_duplicates: HashMap<ReceivedMessageId, Vec<ReceivedMessageId>>,
 }
 
 impl BatchDeduplicator {
     /// Removes the duplicates from the message `key`, and registers it as the writer of its other parts.
     pub(super) fn remove_duplicates(
         &mut self,
-        key: MessageKey,
-        decoded: &mut DecodedBatch,
+        key: ReceivedMessageId,
+        decoded: &mut DecodedWireBatch,
         observer: &dyn DeliveryObserver,
     ) -> DedupResult {
-        let DecodedBatch { batch, content, .. } = decoded;
+        let DecodedWireBatch { batch, content, .. } = decoded;
         let Some(origin) = &batch.origin else {
             return DedupResult::default();
         };
@@ -87,7 +87,11 @@ impl BatchDeduplicator {
     }
 
     /// Removes the `batches` of the finished message `key`. Returns the messages that were waiting for it.
-    pub(super) fn finish_message(&mut self, key: MessageKey, batches: &[DedupKey]) -> Vec<MessageKey> {
+    pub(super) fn finish_and_take_duplicates(
+        &mut self,
+        key: ReceivedMessageId,
+        batches: &[DedupKey],
+    ) -> Vec<ReceivedMessageId> {
         for id in batches {
             if self.owners.get(id) == Some(&key) {
                 self.owners.remove(id);
@@ -97,7 +101,7 @@ impl BatchDeduplicator {
     }
 
     /// Returns the `batches` that the message `key` writes itself, without its duplicates.
-    pub(super) fn batches_owned_by(&self, key: MessageKey, batches: &[DedupKey]) -> Vec<DedupKey> {
+    pub(super) fn batches_owned_by(&self, key: ReceivedMessageId, batches: &[DedupKey]) -> Vec<DedupKey> {
         batches
             .iter()
             .copied()

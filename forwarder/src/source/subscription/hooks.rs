@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 
 use crate::batch::{Batch, BatchOrigin, Epoch};
 use crate::clock::TimeRange;
-use crate::wire::{MessageEnvelope, SendSeq, SenderBacklog, SenderStatus};
+use crate::wire::{BrokerMessageEnvelope, SendSeq, SenderBacklog, SenderStatus};
 
 /// The validator and the observer of a subscription. Cheap to clone.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ pub trait LineValidator: Send + Sync {
 
     /// Stores a batch that the database currently rejects, for a later retry. Returns `None` if this node cannot store
     /// it.
-    fn store_for_retry(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), SetAsideError>>>;
+    fn store_for_retry(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), DeadLetterWriteError>>>;
 
     /// Stores a whole body as a dead letter, because it cannot be forwarded.
     fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> PendingDeadLetters;
@@ -41,7 +41,7 @@ pub trait LineValidator: Send + Sync {
 
 /// Tracks the messages of a subscription for deduplication, watermarks and end-to-end acknowledgements.
 pub trait DeliveryObserver: Send + Sync {
-    /// Whether [`Self::record_message`] has recorded this batch of `origin` before.
+    /// Whether [`Self::record_delivered_message`] has recorded this batch of `origin` before.
     fn is_written(&self, origin: &str, batch: DedupKey) -> bool;
 
     /// Called when a batch from `origin` is skipped as a duplicate.
@@ -49,7 +49,7 @@ pub trait DeliveryObserver: Send + Sync {
 
     /// Called when a broker delivers a message from an agent. The guard is dropped once the message is done or has
     /// returned to the broker.
-    fn on_message_arrived(&self, envelope: MessageEnvelope<'_>) -> Option<MessageGuard>;
+    fn on_message_arrived(&self, envelope: BrokerMessageEnvelope<'_>) -> Option<BoxedMessageInProgressGuard>;
 
     /// Called when a batch from `origin` arrives. `sender_status` describes its last hop.
     fn on_batch_arrived(&self, origin: &BatchOrigin, sender_status: SenderStatus);
@@ -61,7 +61,7 @@ pub trait DeliveryObserver: Send + Sync {
     fn apply_watermark(&self, watermark: &[u8]);
 
     /// Records a finished message. Its ACK waits for the future, which must complete within seconds.
-    fn record_message(&self, record: MessageRecord) -> Option<BoxFuture<'static, ()>>;
+    fn record_delivered_message(&self, record: DeliveredMessageInfo) -> Option<BoxFuture<'static, ()>>;
 }
 
 /// The result of checking a body.
@@ -78,13 +78,13 @@ pub struct PendingDeadLetters {
     /// The memory that the lines use until they are saved.
     pub bytes: usize,
     /// Completes once the lines are durable.
-    pub write: BoxFuture<'static, Result<(), SetAsideError>>,
+    pub write: BoxFuture<'static, Result<(), DeadLetterWriteError>>,
 }
 
 /// Dead letters, or a batch to retry later, could not be saved on this node. Their message must not be acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct SetAsideError(pub String);
+pub struct DeadLetterWriteError(pub String);
 
 /// Identifies a batch. The checksum is needed because a machine restored from a memory snapshot reuses sequence
 /// numbers.
@@ -100,7 +100,7 @@ pub struct DedupKey {
 
 /// The sequence numbers and metadata of a message from a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MessageRecord {
+pub struct DeliveredMessageInfo {
     /// The origin of its batch.
     pub origin: BatchOrigin,
     /// Its parts, including duplicates. Empty if the [sink validates batches](LineValidator::sink_validates_batches).
@@ -116,4 +116,4 @@ pub struct MessageRecord {
 }
 
 /// Lives as long as this node is working on a message.
-pub type MessageGuard = Box<dyn Send + Sync>;
+pub type BoxedMessageInProgressGuard = Box<dyn Send + Sync>;

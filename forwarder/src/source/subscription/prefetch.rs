@@ -10,7 +10,7 @@ pub(super) const MAX_PREFETCH_BYTES: usize = 8 * 1024 * 1024;
 
 /// The messages and bytes that one SUBSCRIBE allows.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct SubscribeWindow {
+pub(super) struct SubscribePrefetchLimit {
     pub(super) messages: u16,
     pub(super) bytes: usize,
 }
@@ -43,12 +43,12 @@ impl PrefetchSlots {
     }
 
     /// The window for this many messages.
-    pub(super) fn window_for(&self, messages: u16) -> SubscribeWindow {
+    pub(super) fn window_for(&self, messages: u16) -> SubscribePrefetchLimit {
         let bytes = (usize::from(messages) * self.average_frame_bytes).clamp(1, MAX_PREFETCH_BYTES);
-        SubscribeWindow { messages, bytes }
+        SubscribePrefetchLimit { messages, bytes }
     }
 
-    pub(super) fn add_window(&mut self, window: SubscribeWindow) {
+    pub(super) fn add_window(&mut self, window: SubscribePrefetchLimit) {
         self.max_messages += usize::from(window.messages);
         self.max_bytes += window.bytes;
     }

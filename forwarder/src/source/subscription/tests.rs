@@ -10,8 +10,8 @@ use topology::model;
 use super::*;
 use crate::batch::{Batch, BatchEncoding, BatchOrigin, BatchPart, Epoch, Lane, MAX_BATCH_RAW_BYTES};
 use crate::stomp::StompClientSettings;
-use crate::stomp::mock_peer::{CONNECTED, CapturedFrame, MockStompPeer, open_mock_session_with};
-use crate::wire::{self, MessageEnvelope, SenderStatus};
+use crate::stomp::mock_peer::{CONNECTED, MockPeerFrame, MockStompPeer, open_mock_session_with};
+use crate::wire::{self, BrokerMessageEnvelope, SenderStatus};
 
 mod duplicates;
 mod ending;
@@ -39,7 +39,7 @@ impl MockReaderNode {
                 free_space.notified().await;
             }
             if is_broken {
-                return Err(SetAsideError("the spool failed".to_owned()));
+                return Err(DeadLetterWriteError("the spool failed".to_owned()));
             }
             dead_letters.lock().push(entry);
             Ok(())
@@ -75,7 +75,7 @@ impl LineValidator for MockReaderNode {
         false
     }
 
-    fn store_for_retry(&self, _: &Batch) -> Option<BoxFuture<'static, Result<(), SetAsideError>>> {
+    fn store_for_retry(&self, _: &Batch) -> Option<BoxFuture<'static, Result<(), DeadLetterWriteError>>> {
         None
     }
 
@@ -91,7 +91,7 @@ impl DeliveryObserver for MockReaderNode {
 
     fn on_duplicate(&self, _: &str) {}
 
-    fn on_message_arrived(&self, _: MessageEnvelope<'_>) -> Option<MessageGuard> {
+    fn on_message_arrived(&self, _: BrokerMessageEnvelope<'_>) -> Option<BoxedMessageInProgressGuard> {
         None
     }
 
@@ -101,7 +101,7 @@ impl DeliveryObserver for MockReaderNode {
 
     fn apply_watermark(&self, _: &[u8]) {}
 
-    fn record_message(&self, record: MessageRecord) -> Option<BoxFuture<'static, ()>> {
+    fn record_delivered_message(&self, record: DeliveredMessageInfo) -> Option<BoxFuture<'static, ()>> {
         let written = Arc::clone(&self.written);
         Some(Box::pin(async move { written.lock().extend(record.parts) }))
     }

@@ -9,7 +9,7 @@ fn write_to_string(put: impl FnOnce(&mut BytesMut)) -> String {
 }
 
 fn parse_text_frame(head: &str, body: &'static str, version: StompVersion) -> UpstreamFrame {
-    let raw = RawFrame {
+    let raw = UnparsedStompFrame {
         head: head.to_owned().into(),
         body: Bytes::from_static(body.as_bytes()),
         truncated_bytes: 0,
@@ -42,7 +42,7 @@ fn tokio_stomp_omits_extra_headers_so_we_write_them() {
     assert_eq!(without_headers, "SEND\ndestination:/queue/q\n\n\0");
 
     let headers = [("receipt", "1"), ("x", "a:b\n")];
-    let mut outbox = FrameOutbox::default();
+    let mut outbox = StompFrameWriteQueue::default();
     let body = Bytes::from_static(b"a\0b");
     write_send_frame("/queue/q", headers.into_iter(), &body, StompVersion::V1_2, &mut outbox);
     assert_eq!(
@@ -118,7 +118,7 @@ fn connected_keeps_its_headers() {
 #[test]
 fn unknown_commands_and_versions_are_errors() {
     for head in ["FOO\n\n", "CONNECTED\nversion:2.0\n\n", "RECEIPT\n\n"] {
-        let raw = RawFrame { head: head.into(), body: Bytes::new(), truncated_bytes: 0 };
+        let raw = UnparsedStompFrame { head: head.into(), body: Bytes::new(), truncated_bytes: 0 };
         assert!(parse_frame(raw, StompVersion::V1_2).is_err(), "{head}");
     }
 }

@@ -30,13 +30,13 @@ const NUMBER_SPLIT_THRESHOLD: i64 = 10i64.pow(18);
 /// The shapes that one direction of a connection has used.
 #[derive(Debug, Default)]
 pub(super) struct FrameHeadDictionary {
-    chunks: Vec<FrameHeadChunk>,
+    chunks: Vec<HeaderShapeAndNumbers>,
     /// The index for the next new shape.
     next_index: u8,
 }
 
 #[derive(Debug, Default)]
-struct FrameHeadChunk {
+struct HeaderShapeAndNumbers {
     shape: Vec<u8>,
     numbers: Vec<i64>,
 }
@@ -44,7 +44,7 @@ struct FrameHeadChunk {
 impl FrameHeadDictionary {
     pub(super) fn encode(&mut self, head: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut chunk = FrameHeadChunk::default();
+        let mut chunk = HeaderShapeAndNumbers::default();
         for segment in head.split_inclusive(|byte| matches!(byte, b'\n' | b',')) {
             for text in segment.chunks(MAX_CHUNK_BYTES) {
                 chunk.parse_text(text);
@@ -54,7 +54,7 @@ impl FrameHeadDictionary {
         out
     }
 
-    fn encode_chunk(&mut self, chunk: &FrameHeadChunk, out: &mut Vec<u8>) {
+    fn encode_chunk(&mut self, chunk: &HeaderShapeAndNumbers, out: &mut Vec<u8>) {
         let cached_index = self.find_shape(&chunk.shape);
         let index = match cached_index {
             Some(index) => index,
@@ -124,7 +124,7 @@ impl FrameHeadDictionary {
     /// Caches a shape with all its numbers set to 0. Returns its index.
     fn insert_shape(&mut self, shape: &[u8]) -> u8 {
         let number_count = memchr::memchr_iter(NUMBER_PLACEHOLDER, shape).count();
-        let chunk = FrameHeadChunk { shape: shape.to_vec(), numbers: vec![0; number_count] };
+        let chunk = HeaderShapeAndNumbers { shape: shape.to_vec(), numbers: vec![0; number_count] };
 
         let index = self.next_index;
         match self.chunks.get_mut(usize::from(index)) {
@@ -136,7 +136,7 @@ impl FrameHeadDictionary {
     }
 }
 
-impl FrameHeadChunk {
+impl HeaderShapeAndNumbers {
     /// Each leading zero is parsed as a separate number, so any text round-trips.
     fn parse_text(&mut self, text: &[u8]) {
         self.shape.clear();

@@ -8,8 +8,8 @@ fn parse_in_chunks(
     stream: &[u8],
     chunk_sizes: impl IntoIterator<Item = usize>,
     limits: FrameLimits,
-) -> Result<Vec<RawFrame>, FrameParseError> {
-    let mut inbox = FrameInbox::new(limits);
+) -> Result<Vec<UnparsedStompFrame>, FrameParseError> {
+    let mut inbox = StompFrameReadBuffer::new(limits);
     let mut frames = Vec::new();
     let mut rest = stream;
     let mut chunk_sizes = chunk_sizes.into_iter();
@@ -26,8 +26,8 @@ fn parse_in_chunks(
     Ok(frames)
 }
 
-fn raw_frame(head: &str, body: &str, truncated_bytes: usize) -> RawFrame {
-    RawFrame {
+fn raw_frame(head: &str, body: &str, truncated_bytes: usize) -> UnparsedStompFrame {
+    UnparsedStompFrame {
         head: head.to_owned().into(),
         body: body.to_owned().into(),
         truncated_bytes,
@@ -35,7 +35,7 @@ fn raw_frame(head: &str, body: &str, truncated_bytes: usize) -> RawFrame {
 }
 
 #[track_caller]
-fn assert_frames(stream: &str, expected: &[RawFrame]) {
+fn assert_frames(stream: &str, expected: &[UnparsedStompFrame]) {
     for chunk_size in 1..=stream.len() {
         let frames = parse_in_chunks(stream.as_bytes(), std::iter::repeat(chunk_size), SMALL_LIMITS);
         assert_eq!(frames.as_deref(), Ok(expected), "in chunks of {chunk_size}");
@@ -86,7 +86,7 @@ fn a_body_over_the_limit_is_truncated_and_the_next_frame_is_read() {
 
 #[test]
 fn a_large_body_is_skipped_without_buffering() {
-    let mut inbox = FrameInbox::new(SMALL_LIMITS);
+    let mut inbox = StompFrameReadBuffer::new(SMALL_LIMITS);
     inbox
         .buffer_mut()
         .extend_from_slice(b"MESSAGE\ncontent-length:99999999999\n\n");
@@ -108,7 +108,7 @@ fn assert_parse_error(stream: &[u8], expected: &str) {
 
 #[test]
 fn data_other_than_stomp_is_an_error_at_once() {
-    let mut inbox = FrameInbox::new(SMALL_LIMITS);
+    let mut inbox = StompFrameReadBuffer::new(SMALL_LIMITS);
     inbox.buffer_mut().extend_from_slice(b"AMQP\0\0\x09\x01");
     assert_eq!(inbox.next_frame(), Err(FrameParseError::UnknownCommand("AMQP\\x00\\x00\\t\\x01".to_owned())));
 
@@ -183,7 +183,7 @@ proptest! {
         chunk_sizes in prop::collection::vec(1usize..40, 0..60),
     ) {
         // An error quotes the bytes that were there when it was found, so its text depends on the chunk sizes.
-        let kind = |frames: Result<Vec<RawFrame>, FrameParseError>| frames.map_err(|error| std::mem::discriminant(&error));
+        let kind = |frames: Result<Vec<UnparsedStompFrame>, FrameParseError>| frames.map_err(|error| std::mem::discriminant(&error));
         prop_assert_eq!(kind(parse_in_chunks(&stream, chunk_sizes, SMALL_LIMITS)), kind(parse_in_chunks(&stream, [], SMALL_LIMITS)));
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use socket2::SockRef;
 
 use super::{FaultProxyState, TrafficDirection};
-use crate::checks::in_flight::{InFlightMonitor, TrackedSession};
+use crate::checks::in_flight::{InFlightMonitor, TrackedStompSession};
 use crate::checks::ledger::LineRecorder;
 
 /// How long a thread may take to notice a change of its relay.
@@ -32,7 +32,7 @@ pub(super) struct ConnectionRelay {
     has_ended: AtomicBool,
     half_closed_by_client: AtomicBool,
     recorder: Mutex<LineRecorder>,
-    session: Mutex<TrackedSession>,
+    session: Mutex<TrackedStompSession>,
 }
 
 /// Makes the kernel send an RST when this socket is closed.
@@ -107,7 +107,7 @@ impl ConnectionRelay {
     }
 
     /// Its STOMP session, if the proxy records the batches in flight.
-    fn lock_tracked_session(&self) -> Option<(MutexGuard<'_, TrackedSession>, &InFlightMonitor)> {
+    fn lock_tracked_session(&self) -> Option<(MutexGuard<'_, TrackedStompSession>, &InFlightMonitor)> {
         let monitor = self.proxy.in_flight.as_deref()?;
         Some((self.session.lock().expect("no code panics while it reads"), monitor))
     }

@@ -32,7 +32,7 @@ pub fn format_lines(points: &[(String, i64, f64)]) -> String {
 }
 
 /// How many of the points carbon has not written.
-pub fn count_missing(whisper: &WhisperDir, points: &[(String, i64, f64)]) -> usize {
+pub fn count_missing_in_whisper(whisper: &WhisperDir, points: &[(String, i64, f64)]) -> usize {
     points
         .iter()
         .filter(|(name, time, value)| whisper.value(name, *time) != Some(*value))

@@ -164,7 +164,7 @@ fn a_message_with_very_large_headers_is_delivered() {
     }
 }
 
-fn encode_batch_from_other_mesh(lines: String) -> wire::EncodedBatch {
+fn encode_batch_from_other_mesh(lines: String) -> wire::WireEncodedBatch {
     let origin = BatchOrigin::new("web", Epoch([7; 16]));
     let part = BatchPart {
         seq: 1,

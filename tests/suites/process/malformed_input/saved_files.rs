@@ -74,7 +74,7 @@ fn check_all_file_formats(send: impl Fn(&AllInputsAgent, &[u8]) -> Option<String
             }
             None => poll_until(TEST_TIMEOUT, format_name, || {
                 let dead_letters = agent.dead_letters();
-                let problems = agent.problems();
+                let problems = agent.problems_text();
                 ok_if(dead_letters.contains(cause) && problems.contains(cause), dead_letters + &problems)
             }),
         }

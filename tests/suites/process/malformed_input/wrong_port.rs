@@ -32,7 +32,7 @@ fn a_client_of_http_or_stomp_learns_its_port_and_leaves_nothing_behind() {
     assert!(!lossy_text(&output.stderr).contains("login"), "{output:?}");
 
     poll_until(TEST_TIMEOUT, "a warning", || {
-        ok_if(agent.problems().contains("it speaks STOMP"), agent.problems())
+        ok_if(agent.problems_text().contains("it speaks STOMP"), agent.problems_text())
     });
     assert_eq!([agent.stored_lines(), agent.dead_letters()], ["", ""]);
 }

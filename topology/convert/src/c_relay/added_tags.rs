@@ -4,7 +4,7 @@
 use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
 use crate::expression::RegexDialect;
-use crate::{ConfigLocation, ConversionDraft};
+use crate::{RelayConfigLocation, RelayConversionDraft};
 
 /// Whether a route with this expression may select other names once they have an added tag.
 pub(super) fn tag_may_affect_match(source: &str) -> bool {
@@ -20,17 +20,19 @@ pub(super) fn tag_may_affect_match(source: &str) -> bool {
 
 /// Whether an added tag may change the text that this expression matches.
 pub(super) fn tag_may_affect_rewrite(source: &str) -> bool {
-    let Some(expression) =
-        ConversionDraft::default().translate_regex(&ConfigLocation::default(), source, RegexDialect::Posix)
-    else {
+    let Some(expression) = RelayConversionDraft::default().translate_regex(
+        &RelayConfigLocation::default(),
+        source,
+        RegexDialect::Posix,
+    ) else {
         return false;
     };
 
     let is_start_anchored = expression.tree.properties().look_set_prefix().contains(Look::Start);
-    !is_start_anchored || can_reach_tags(&expression.tree)
+    !is_start_anchored || may_match_into_tags(&expression.tree)
 }
 
-fn can_reach_tags(tree: &Hir) -> bool {
+fn may_match_into_tags(tree: &Hir) -> bool {
     match tree.kind() {
         HirKind::Look(look) => *look != Look::Start,
         HirKind::Literal(literal) => literal.0.contains(&b';'),
@@ -38,15 +40,15 @@ fn can_reach_tags(tree: &Hir) -> bool {
             class.iter().any(|range| (range.start()..=range.end()).contains(&';'))
         }
         HirKind::Class(Class::Bytes(_)) => true,
-        kind => kind.subs().iter().any(can_reach_tags),
+        kind => kind.subs().iter().any(may_match_into_tags),
     }
 }
 
 /// Reports that the statement at `location` hashes a tag from the statement at `tag_source`.
 pub(super) fn note_hashed_tag(
-    draft: &mut ConversionDraft,
-    location: &ConfigLocation,
-    tag_source: &ConfigLocation,
+    draft: &mut RelayConversionDraft,
+    location: &RelayConfigLocation,
+    tag_source: &RelayConfigLocation,
 ) {
     draft.note_routing_difference(
         location,
@@ -60,9 +62,9 @@ pub(super) fn note_hashed_tag(
 
 /// Reports that the statement at `location` may match a tag from the statement at `tag_source`.
 pub(super) fn note_matched_tag(
-    draft: &mut ConversionDraft,
-    location: &ConfigLocation,
-    tag_source: &ConfigLocation,
+    draft: &mut RelayConversionDraft,
+    location: &RelayConfigLocation,
+    tag_source: &RelayConfigLocation,
 ) {
     draft.note_routing_difference(
         location,

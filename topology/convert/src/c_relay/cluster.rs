@@ -6,8 +6,8 @@ use std::rc::Rc;
 use topology::names::escape_for_message;
 
 use super::statements::unquote;
-use crate::target::{DestinationParts, RelayTarget, split_destination};
-use crate::{ConfigLocation, ConversionDraft, RelayHost};
+use crate::target::{RelayDestinationParts, RelayTarget, split_destination};
+use crate::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment};
 
 /// The keywords that select a protocol or transport other than plaintext over TCP.
 const UNSUPPORTED_TRANSPORTS: [&str; 9] =
@@ -16,7 +16,7 @@ const UNSUPPORTED_TRANSPORTS: [&str; 9] =
 /// An unparsed cluster. It is parsed only if a route sends metrics to it.
 #[derive(Clone, Copy)]
 pub(super) struct CRelayCluster<'s> {
-    pub(super) location: &'s ConfigLocation,
+    pub(super) location: &'s RelayConfigLocation,
     pub(super) name: &'s str,
     pub(super) kind: &'s str,
     pub(super) words: &'s [&'s str],
@@ -28,7 +28,7 @@ impl<'s> CRelayCluster<'s> {
     }
 
     /// Returns the keyword, if any, that selects an output other than plaintext over TCP.
-    pub(super) fn unsupported_output(&self) -> Option<&'s str> {
+    pub(super) fn unsupported_output_keyword(&self) -> Option<&'s str> {
         if self.kind == "file" {
             return Some(self.kind);
         }
@@ -41,12 +41,12 @@ impl<'s> CRelayCluster<'s> {
     /// Returns the cluster's targets. A ring hashes the name produced by the `hash_as` rule.
     pub(super) fn build_targets(
         &self,
-        draft: &mut ConversionDraft,
-        host: &dyn RelayHost,
+        draft: &mut RelayConversionDraft,
+        host: &dyn RelayHostEnvironment,
         hash_as: Option<&str>,
     ) -> Vec<Rc<RelayTarget>> {
         let Self { location, name, kind, words } = *self;
-        match self.unsupported_output() {
+        match self.unsupported_output_keyword() {
             Some("file") if words.iter().all(|word| ["ip", "/dev/null"].contains(word)) => return Vec::new(),
             Some("file") => {
                 draft.note_untranslated(
@@ -65,7 +65,7 @@ impl<'s> CRelayCluster<'s> {
             None => {}
         }
 
-        let (mut shards, replicas) = self.parse_members(draft, host);
+        let (mut shards, replicas) = self.parse_members_and_replicas(draft, host);
         let target = match kind {
             _ if self.is_ring() => {
                 self.remove_shadowed_shards(draft, &mut shards);
@@ -99,7 +99,11 @@ impl<'s> CRelayCluster<'s> {
     }
 
     /// Returns each member as `HOST:PORT[:INSTANCE]`, and the number of replicas.
-    fn parse_members(&self, draft: &mut ConversionDraft, host: &dyn RelayHost) -> (Vec<String>, usize) {
+    fn parse_members_and_replicas(
+        &self,
+        draft: &mut RelayConversionDraft,
+        host: &dyn RelayHostEnvironment,
+    ) -> (Vec<String>, usize) {
         let mut shards: Vec<String> = Vec::new();
         let mut replicas = 1;
 
@@ -152,11 +156,11 @@ impl<'s> CRelayCluster<'s> {
     /// Expands a member for `useall`. The relay resolves names once, at startup. An unresolvable name stays one member.
     fn resolve_member(
         &self,
-        draft: &mut ConversionDraft,
-        host: &dyn RelayHost,
+        draft: &mut RelayConversionDraft,
+        host: &dyn RelayHostEnvironment,
         shard: String,
     ) -> Vec<String> {
-        let DestinationParts { host: name, port, .. } = split_destination(&shard);
+        let RelayDestinationParts { host: name, port, .. } = split_destination(&shard);
         let is_ip_address = format!("{name}:{port}").parse::<SocketAddr>().is_ok();
         if is_ip_address {
             return vec![shard];
@@ -189,7 +193,7 @@ impl<'s> CRelayCluster<'s> {
     }
 
     /// Removes shadowed shards. If shards have the same ring positions, the lowest address receives all their metrics.
-    fn remove_shadowed_shards(&self, draft: &mut ConversionDraft, shards: &mut Vec<String>) {
+    fn remove_shadowed_shards(&self, draft: &mut RelayConversionDraft, shards: &mut Vec<String>) {
         let members = std::mem::take(shards);
         let claims: Vec<_> = members
             .iter()
@@ -217,25 +221,25 @@ impl<'s> CRelayCluster<'s> {
         }
     }
 
-    fn ring_claim<'m>(&self, index: usize, shard: &'m str) -> RingClaim<'m> {
-        let DestinationParts { host, port, instance } = split_destination(shard);
+    fn ring_claim<'m>(&self, index: usize, shard: &'m str) -> RingPositionClaim<'m> {
+        let RelayDestinationParts { host, port, instance } = split_destination(shard);
         match self.kind {
-            "carbon_ch" => RingClaim {
+            "carbon_ch" => RingPositionClaim {
                 hash_key: format!("{host}{instance}"),
                 rank: ("", None, index),
             },
-            "fnv1a_ch" if !instance.is_empty() => RingClaim {
+            "fnv1a_ch" if !instance.is_empty() => RingPositionClaim {
                 hash_key: instance.to_owned(),
                 rank: (host, port.parse().ok(), index),
             },
             // The index is unique, so this member is never shadowed.
-            _ => RingClaim { hash_key: index.to_string(), rank: ("", None, index) },
+            _ => RingPositionClaim { hash_key: index.to_string(), rank: ("", None, index) },
         }
     }
 }
 
 /// A member's claim to its ring positions.
-struct RingClaim<'m> {
+struct RingPositionClaim<'m> {
     /// Members with the same key have the same positions.
     hash_key: String,
     /// The host, port and member index, as far as the relay compares them. The lowest rank wins.

@@ -7,13 +7,13 @@ use std::str::Chars;
 use regex_automata::meta::Regex;
 use topology::names::escape_for_message;
 
-use crate::{ConfigLocation, ConversionDraft, RelayHost};
+use crate::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment};
 
 const MAX_INCLUDED_FILES: usize = 10_000;
 const MAX_INCLUDE_DEPTH: usize = 16;
 
 /// A statement's location and words. A quoted word keeps its opening quote, so that it never equals a keyword.
-pub(super) type CRelayStatement = (ConfigLocation, Vec<String>);
+pub(super) type CRelayStatement = (RelayConfigLocation, Vec<String>);
 
 /// Strips the opening quote from a word.
 pub(super) fn unquote(word: &str) -> &str {
@@ -23,10 +23,10 @@ pub(super) fn unquote(word: &str) -> &str {
 /// Returns the statements of `file` and its includes. The relay resolves includes against its working directory, which
 /// is unknown here, so this tries the current directory and then the directory of `file`.
 pub(super) fn read_with_includes(
-    draft: &mut ConversionDraft,
+    draft: &mut RelayConversionDraft,
     file: &Path,
     text: &str,
-    host: &dyn RelayHost,
+    host: &dyn RelayHostEnvironment,
 ) -> Result<Vec<CRelayStatement>, String> {
     let mut statements = Vec::new();
     let mut include_stack = vec![split_statements(file, text)?.into_iter()];
@@ -77,7 +77,7 @@ pub(super) fn read_with_includes(
 }
 
 /// Expands a glob with `*`, `?` and `[…]` into sorted paths.
-fn expand_glob(path: &Path, host: &dyn RelayHost) -> Vec<PathBuf> {
+fn expand_glob(path: &Path, host: &dyn RelayHostEnvironment) -> Vec<PathBuf> {
     let mut paths = vec![PathBuf::new()];
     let mut has_wildcard = false;
 
@@ -132,12 +132,14 @@ fn split_statements(file: &Path, text: &str) -> Result<Vec<CRelayStatement>, Str
             let in_cluster = words.first().is_some_and(|keyword| keyword == "cluster");
             match char {
                 '#' => break,
-                ';' => statements.push((ConfigLocation::new(file, start_line), std::mem::take(&mut words))),
+                ';' => {
+                    statements.push((RelayConfigLocation::new(file, start_line), std::mem::take(&mut words)))
+                }
                 '"' => {
                     let Some(word) = read_quoted_word(&mut chars) else {
                         return Err(format!(
                             "{}: missing closing quote",
-                            ConfigLocation::new(file, line_number)
+                            RelayConfigLocation::new(file, line_number)
                         ));
                     };
                     words.push(word);
@@ -152,7 +154,7 @@ fn split_statements(file: &Path, text: &str) -> Result<Vec<CRelayStatement>, Str
     if !words.is_empty() {
         return Err(format!(
             "{}: missing `;` at the end of the statement",
-            ConfigLocation::new(file, start_line)
+            RelayConfigLocation::new(file, start_line)
         ));
     }
     Ok(statements)

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use crate::ConfigLocation;
+use crate::RelayConfigLocation;
 
 #[derive(Debug, Clone)]
 pub(super) struct IniSection {
     pub(super) name: String,
-    pub(super) location: ConfigLocation,
+    pub(super) location: RelayConfigLocation,
     /// In file order, after the inherited settings. The last setting for a key wins.
     pub(super) settings: Vec<IniSetting>,
 }
@@ -17,17 +17,17 @@ pub(super) struct IniSetting {
     /// The key in upper case.
     pub(super) key: String,
     value: String,
-    location: ConfigLocation,
+    location: RelayConfigLocation,
 }
 
 impl IniSection {
-    pub(super) fn get(&self, key: &str) -> Option<(&str, &ConfigLocation)> {
+    pub(super) fn get(&self, key: &str) -> Option<(&str, &RelayConfigLocation)> {
         let setting = self.settings.iter().rfind(|setting| setting.key == key)?;
         Some((&setting.value, &setting.location))
     }
 
     /// Returns the value and location of `key`, or else `default` and the location of the section.
-    pub(super) fn get_or<'s>(&'s self, key: &str, default: &'s str) -> (&'s str, &'s ConfigLocation) {
+    pub(super) fn get_or<'s>(&'s self, key: &str, default: &'s str) -> (&'s str, &'s RelayConfigLocation) {
         self.get(key).unwrap_or((default, &self.location))
     }
 
@@ -46,12 +46,12 @@ impl IniSection {
     }
 
     /// Returns the port of the receiver of this `kind`, such as `LINE`. Port 0 disables the receiver.
-    pub(super) fn receiver_port(&self, kind: &str) -> (&str, &ConfigLocation) {
+    pub(super) fn receiver_port(&self, kind: &str) -> (&str, &RelayConfigLocation) {
         let default_port = if kind == "PICKLE" { "2004" } else { "2003" };
         self.get_or(&format!("{kind}_RECEIVER_PORT"), default_port)
     }
 
-    pub(super) fn destinations(&self) -> (Vec<&str>, &ConfigLocation) {
+    pub(super) fn destinations(&self) -> (Vec<&str>, &RelayConfigLocation) {
         let (text, location) = self.get_or("DESTINATIONS", "");
         let destinations = text
             .split(',')
@@ -88,7 +88,7 @@ pub(super) fn parse_ini_sections(file: &Path, text: &str) -> Result<Vec<IniSecti
             continue;
         }
 
-        let location = ConfigLocation::new(file, number);
+        let location = RelayConfigLocation::new(file, number);
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.rsplit_once(']')) {
             sections.push(IniSection { name: name.to_owned(), location, settings: Vec::new() });
         } else if let Some((key, value)) = line.split_once(['=', ':'])
@@ -136,7 +136,7 @@ pub(super) fn daemon_instances(settings: &[IniSection], program: &str) -> Vec<In
 
     let is_base_replaced = instances
         .iter()
-        .any(|instance| instance.name == default_name || is_only_template(base, instance));
+        .any(|instance| instance.name == default_name || is_base_only_a_template(base, instance));
     if !is_base_replaced {
         instances.insert(0, base.clone());
     }
@@ -144,7 +144,7 @@ pub(super) fn daemon_instances(settings: &[IniSection], program: &str) -> Vec<In
 }
 
 /// Whether `base` does not run as a daemon itself, because `instance` uses its port or adds an essential setting.
-fn is_only_template(base: &IniSection, instance: &IniSection) -> bool {
+fn is_base_only_a_template(base: &IniSection, instance: &IniSection) -> bool {
     let shares_port = ["LINE", "PICKLE"].iter().any(|kind| {
         let (base_port, _) = base.receiver_port(kind);
         let (instance_port, _) = instance.receiver_port(kind);

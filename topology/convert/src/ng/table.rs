@@ -6,17 +6,17 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::{ConfigLocation, ConversionDraft};
+use crate::{RelayConfigLocation, RelayConversionDraft};
 
 type TomlValue<'t> = Spanned<DeValue<'t>>;
 
 /// Maps the byte offsets in a file to lines.
-struct LineLocator<'f> {
+struct ConfigLineLocator<'f> {
     file: &'f Path,
     line_ends: Vec<usize>,
 }
 
-impl<'f> LineLocator<'f> {
+impl<'f> ConfigLineLocator<'f> {
     fn new(file: &'f Path, text: &str) -> Self {
         Self {
             file,
@@ -24,26 +24,26 @@ impl<'f> LineLocator<'f> {
         }
     }
 
-    fn locate_offset(&self, offset: usize) -> ConfigLocation {
+    fn locate_offset(&self, offset: usize) -> RelayConfigLocation {
         let preceding_lines = self.line_ends.partition_point(|&end| end < offset);
-        ConfigLocation::new(self.file, preceding_lines + 1)
+        RelayConfigLocation::new(self.file, preceding_lines + 1)
     }
 
-    fn locate(&self, value: &TomlValue<'_>) -> ConfigLocation {
+    fn locate(&self, value: &TomlValue<'_>) -> RelayConfigLocation {
         self.locate_offset(value.span().start)
     }
 }
 
 /// The settings of a route, destination, rewriter or blocklist entry, defined by a TOML table or by a command.
 pub(super) struct NgTableEntry {
-    pub(super) location: ConfigLocation,
+    pub(super) location: RelayConfigLocation,
     /// The keys are lower case.
     settings: BTreeMap<String, String>,
     pub(super) destinations: Vec<NgTableEntry>,
 }
 
 impl NgTableEntry {
-    fn new(location: &ConfigLocation, settings: &[(&str, &str)], options: &[&str]) -> Self {
+    fn new(location: &RelayConfigLocation, settings: &[(&str, &str)], options: &[&str]) -> Self {
         let settings = settings
             .iter()
             .map(|(key, value)| (key.to_lowercase(), (*value).to_owned()))
@@ -57,7 +57,7 @@ impl NgTableEntry {
         entry
     }
 
-    fn from_toml(table: &TomlValue<'_>, locator: &LineLocator<'_>) -> Self {
+    fn from_toml(table: &TomlValue<'_>, locator: &ConfigLineLocator<'_>) -> Self {
         Self {
             location: locator.locate(table),
             settings: lowercase_entries(table)
@@ -71,7 +71,7 @@ impl NgTableEntry {
         }
     }
 
-    fn parse_destination(location: &ConfigLocation, text: &str) -> Option<Self> {
+    fn parse_destination(location: &RelayConfigLocation, text: &str) -> Option<Self> {
         let words: Vec<_> = text.split_whitespace().collect();
         let (address, options) = words.split_first()?;
         Some(Self::new(location, &[("addr", address)], options))
@@ -94,10 +94,10 @@ impl NgTableEntry {
 #[derive(Default)]
 pub(super) struct NgRoutingTable {
     /// The top-level and `[amqp]` settings, with lower-case keys.
-    pub(super) settings: BTreeMap<String, (ConfigLocation, String)>,
+    pub(super) settings: BTreeMap<String, (RelayConfigLocation, String)>,
     pub(super) blocklist: Vec<NgTableEntry>,
     pub(super) rewriters: Vec<NgTableEntry>,
-    pub(super) aggregations: Vec<ConfigLocation>,
+    pub(super) aggregations: Vec<RelayConfigLocation>,
     pub(super) routes: Vec<NgTableEntry>,
 }
 
@@ -105,8 +105,8 @@ pub(super) struct NgRoutingTable {
 struct InvalidNgCommandError;
 
 impl NgRoutingTable {
-    pub(super) fn parse(draft: &mut ConversionDraft, file: &Path, text: &str) -> Result<Self, String> {
-        let locator = LineLocator::new(file, text);
+    pub(super) fn parse(draft: &mut RelayConversionDraft, file: &Path, text: &str) -> Result<Self, String> {
+        let locator = ConfigLineLocator::new(file, text);
         let root = DeTable::parse(text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start);
             format!("{}: invalid TOML: {}", locator.locate_offset(offset), error.message())
@@ -160,7 +160,7 @@ impl NgRoutingTable {
         Ok(table)
     }
 
-    fn add_settings(&mut self, table: &TomlValue<'_>, locator: &LineLocator<'_>) {
+    fn add_settings(&mut self, table: &TomlValue<'_>, locator: &ConfigLineLocator<'_>) {
         for (key, value) in lowercase_entries(table) {
             self.settings
                 .insert(key, (locator.locate(value), scalar_text(value).to_owned()));
@@ -170,7 +170,7 @@ impl NgRoutingTable {
     /// Applies an `[init]` command.
     fn apply_command(
         &mut self,
-        location: &ConfigLocation,
+        location: &RelayConfigLocation,
         command: &str,
     ) -> Result<(), InvalidNgCommandError> {
         // Each destination is preceded by two spaces.

@@ -7,10 +7,10 @@ use topology::names::escape_for_message;
 
 use super::{PatternCache, simulate_relay};
 use crate::condition::MATCH_ALL;
-use crate::relay::{RelayModel, RelayStep};
+use crate::relay::{ParsedRelayConfig, RelayRoutingStep};
 
 /// Returns the index of each step of `relay` that applied to none of the `names`.
-pub(super) fn find_unused_steps(relay: &RelayModel, names: &[&str]) -> BTreeSet<usize> {
+pub(super) fn find_unused_steps(relay: &ParsedRelayConfig, names: &[&str]) -> BTreeSet<usize> {
     let mut unused_steps: BTreeSet<usize> = (0..relay.steps.len()).collect();
     let mut patterns = PatternCache::default();
 
@@ -26,10 +26,10 @@ pub(super) fn find_unused_steps(relay: &RelayModel, names: &[&str]) -> BTreeSet<
 }
 
 /// Whether `relay` routes by name, and all those routes are among the `unused_steps`.
-pub(super) fn misses_all_routes(relay: &RelayModel, unused_steps: &BTreeSet<usize>) -> bool {
+pub(super) fn misses_all_routes(relay: &ParsedRelayConfig, unused_steps: &BTreeSet<usize>) -> bool {
     let mut routes = BTreeSet::new();
     for (index, step) in relay.steps.iter().enumerate() {
-        let RelayStep::Send { condition, targets, .. } = step else {
+        let RelayRoutingStep::Send { condition, targets, .. } = step else {
             continue;
         };
         let selects_by_name = condition.required.iter().any(|pattern| pattern.as_ref() != MATCH_ALL);
@@ -42,12 +42,12 @@ pub(super) fn misses_all_routes(relay: &RelayModel, unused_steps: &BTreeSet<usiz
 }
 
 /// Returns a line for each of the `unused_steps` of `relay`.
-pub(super) fn describe_unused_steps(relay: &RelayModel, unused_steps: BTreeSet<usize>) -> Vec<String> {
+pub(super) fn describe_unused_steps(relay: &ParsedRelayConfig, unused_steps: BTreeSet<usize>) -> Vec<String> {
     unused_steps
         .into_iter()
         .map(|index| match &relay.steps[index] {
-            RelayStep::Rename(location, keys, _) => format_unexercised_note(location, keys),
-            RelayStep::Send { location, condition, .. } => format_unexercised_note(
+            RelayRoutingStep::Rename(location, keys, _) => format_unexercised_note(location, keys),
+            RelayRoutingStep::Send { location, condition, .. } => format_unexercised_note(
                 location,
                 &format!("{}{}", condition.first_pattern(), condition.format_unless_key()),
             ),
@@ -56,7 +56,11 @@ pub(super) fn describe_unused_steps(relay: &RelayModel, unused_steps: BTreeSet<u
 }
 
 /// Returns a line for each pattern that was added to the `generated_agent` and applied to none of the `names`.
-pub(super) fn describe_unused_edits(agent: &Agent, generated_agent: &Agent, names: &[&str]) -> Vec<String> {
+pub(super) fn describe_unused_added_patterns(
+    agent: &Agent,
+    generated_agent: &Agent,
+    names: &[&str],
+) -> Vec<String> {
     let mut unused_patterns = &collect_patterns(agent) - &collect_patterns(generated_agent);
     for name in names {
         if unused_patterns.is_empty() {

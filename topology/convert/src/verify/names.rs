@@ -84,7 +84,7 @@ fn parse_line_entries(text: &str) -> Result<Vec<String>, String> {
             continue;
         }
 
-        let Some(entry) = parse_line_entry(line) else {
+        let Some(entry) = extract_name_from_line(line) else {
             return Err(format!(
                 "line {number} of the names is not understood: `{}`; {SUPPORTED_FORMATS_HINT}",
                 escape_for_message(line)
@@ -96,7 +96,7 @@ fn parse_line_entries(text: &str) -> Result<Vec<String>, String> {
 }
 
 /// Reads a JSON string, a single word, or the name in a metric line.
-fn parse_line_entry(line: &str) -> Option<String> {
+fn extract_name_from_line(line: &str) -> Option<String> {
     if line.starts_with('"') {
         return serde_json::from_str(line.trim_end_matches(',')).ok();
     }

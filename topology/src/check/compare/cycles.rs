@@ -3,15 +3,15 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::check::read::agents::AgentDraft;
-use crate::check::read::consumers::ConsumerDraft;
+use crate::check::read::agents::AgentConfigDraft;
+use crate::check::read::consumers::ConsumerConfigDraft;
 use crate::check::read::drafts::MeshDraft;
-use crate::check::read::links::LinkDraft;
+use crate::check::read::links::ForwardLinkDraft;
 use crate::check::read::listeners::ListenerDraft;
 use crate::check::read::nodes::NodeDraft;
 use crate::check::read::section::ConfigSection;
 use crate::check::read::value::ConfigValue;
-use crate::model::{Database, Endpoint, ListenProtocol, ListenerIndex};
+use crate::model::{DatabaseUpstream, Endpoint, ListenProtocol, ListenerIndex};
 use crate::names::escape_for_message;
 
 /// Maximum number of nodes to list when reporting a cycle.
@@ -52,14 +52,14 @@ enum RoutingEdgeKind<'d> {
 
 /// The state of a vertex that the search has reached.
 #[derive(PartialEq)]
-enum VisitState {
+enum LoopSearchState {
     /// It is on the path from the start of the search.
     OnPath,
     Done,
 }
 
 /// A vertex on the current path of the depth-first search.
-struct SearchFrame<'e, 'd> {
+struct LoopSearchFrame<'e, 'd> {
     vertex: RoutingVertex<'d>,
     /// The edges that are not fully explored yet. The path continues along the first one.
     remaining_edges: &'e [RoutingEdge<'d>],
@@ -71,17 +71,17 @@ pub(super) fn check_routing_loops(drafts: &MeshDraft<'_>) {
     let edges = outgoing_edges(drafts);
     let new_frame = |vertex| {
         let remaining_edges = edges.get(&vertex).map(Vec::as_slice).unwrap_or_default();
-        SearchFrame { vertex, remaining_edges }
+        LoopSearchFrame { vertex, remaining_edges }
     };
 
     let mut states = HashMap::new();
-    for agent in &drafts.agents.all {
+    for agent in &drafts.agents.valid_nodes {
         let mut path = vec![new_frame(RoutingVertex::for_agent(agent.node.name))];
 
         while let Some((frame, ancestors)) = path.split_last_mut() {
-            let state = states.entry(frame.vertex).or_insert(VisitState::OnPath);
-            if *state == VisitState::Done || frame.remaining_edges.is_empty() {
-                *state = VisitState::Done;
+            let state = states.entry(frame.vertex).or_insert(LoopSearchState::OnPath);
+            if *state == LoopSearchState::Done || frame.remaining_edges.is_empty() {
+                *state = LoopSearchState::Done;
                 path.pop();
                 continue;
             }
@@ -92,7 +92,7 @@ pub(super) fn check_routing_loops(drafts: &MeshDraft<'_>) {
                 continue;
             };
 
-            if *target_state == VisitState::OnPath {
+            if *target_state == LoopSearchState::OnPath {
                 let mut cycle: Vec<_> = ancestors
                     .iter()
                     .skip_while(|ancestor| ancestor.vertex != edge.to)
@@ -139,7 +139,7 @@ struct RoutingGraphBuilder<'d> {
 impl<'d> RoutingGraphBuilder<'d> {
     fn new(drafts: &'d MeshDraft<'d>) -> Self {
         let mut all_listeners = Vec::new();
-        for agent in &drafts.agents.all {
+        for agent in &drafts.agents.valid_nodes {
             let Ok(listeners) = &agent.node.listeners else { continue };
             let Ok(host) = &agent.node.host else { continue };
             for listener in listeners.iter_valid() {
@@ -156,12 +156,12 @@ impl<'d> RoutingGraphBuilder<'d> {
 
     /// All edges that could be part of a cycle, in file order.
     fn build_edges(drafts: &'d MeshDraft<'d>) -> Vec<RoutingEdge<'d>> {
-        let agents = &drafts.agents.all;
+        let agents = &drafts.agents.valid_nodes;
         let mut builder = Self::new(drafts);
 
         // Find the readers first, because they decide which broker queues need edges from links.
         let mut consumer_edges = Vec::new();
-        for consumer in &drafts.consumers.all {
+        for consumer in &drafts.consumers.valid_nodes {
             consumer_edges.extend(builder.consumer_edges(consumer).unwrap_or_default());
         }
         let collect_edges_per_agent: Vec<_> = agents
@@ -186,13 +186,13 @@ impl<'d> RoutingGraphBuilder<'d> {
         edges
     }
 
-    fn link_edges(&self, node: &NodeDraft<'d>, link: &'d LinkDraft<'d>) -> Vec<RoutingEdge<'d>> {
+    fn link_edges(&self, node: &NodeDraft<'d>, link: &'d ForwardLinkDraft<'d>) -> Vec<RoutingEdge<'d>> {
         let from = RoutingVertex::for_agent(node.name);
-        let value = target_value(&link.connection.section);
+        let value = destination_config_value(&link.connection.section);
         let mut edges = Vec::new();
 
         for next_hop in link.next_hops() {
-            let mut queues = link.destinations(self.drafts.queues);
+            let mut queues = link.remote_queue_names(self.drafts.queues);
             if self.drafts.agents.get(next_hop.name).is_some() {
                 // An agent is one vertex for all queues.
                 if let Some(queue) = queues.next()
@@ -209,7 +209,7 @@ impl<'d> RoutingGraphBuilder<'d> {
         }
 
         // A Graphite or broker address may actually point to an agent.
-        if let Some(Database::Graphite(graphite)) = link.model.upstream.database() {
+        if let Some(DatabaseUpstream::Graphite(graphite)) = link.model.upstream.database() {
             edges.extend(self.listener_edges(
                 from,
                 node,
@@ -233,7 +233,7 @@ impl<'d> RoutingGraphBuilder<'d> {
         edges
     }
 
-    fn collect_entry_edges(&self, agent: &'d AgentDraft<'d>) -> Vec<RoutingEdge<'d>> {
+    fn collect_entry_edges(&self, agent: &'d AgentConfigDraft<'d>) -> Vec<RoutingEdge<'d>> {
         let to = RoutingVertex::for_agent(agent.node.name);
 
         let mut edges = Vec::new();
@@ -254,15 +254,15 @@ impl<'d> RoutingGraphBuilder<'d> {
         edges
     }
 
-    fn consumer_edges(&self, consumer: &'d ConsumerDraft<'d>) -> Option<Vec<RoutingEdge<'d>>> {
+    fn consumer_edges(&self, consumer: &'d ConsumerConfigDraft<'d>) -> Option<Vec<RoutingEdge<'d>>> {
         let source = consumer.from.as_ref().ok()?;
         let queue = consumer.queue(self.drafts.queues)?;
         let from = self.find_vertex(source.name, queue)?;
 
-        let Database::Graphite(graphite) = &consumer.model.as_ref()?.database else {
+        let DatabaseUpstream::Graphite(graphite) = &consumer.model.as_ref()?.database else {
             return None;
         };
-        let value = target_value(&consumer.connection.section);
+        let value = destination_config_value(&consumer.connection.section);
         Some(self.listener_edges(from, &consumer.node, &graphite.endpoints, ListenProtocol::Graphite, value))
     }
 
@@ -300,7 +300,7 @@ impl<'d> RoutingGraphBuilder<'d> {
 }
 
 /// The value that names the target of a link or a consumer.
-fn target_value<'d>(section: &'d ConfigSection<'d>) -> &'d ConfigValue<'d> {
+fn destination_config_value<'d>(section: &'d ConfigSection<'d>) -> &'d ConfigValue<'d> {
     section
         .get("to")
         .or(section.get("graphite"))

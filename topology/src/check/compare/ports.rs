@@ -6,12 +6,12 @@ use std::ptr;
 use crate::check::read::drafts::MeshDraft;
 use crate::check::read::listeners::{ListenerDraft, ListenerDrafts};
 use crate::check::read::value::ConfigValue;
-use crate::model::Machine;
+use crate::model::MachineIdentity;
 
 /// Skips nodes with an invalid `host` or `listen`.
 pub(super) fn check_listener_conflicts(drafts: &MeshDraft<'_>) {
-    let agents = drafts.agents.all.iter().map(|agent| &agent.node);
-    let consumers = drafts.consumers.all.iter().map(|consumer| &consumer.node);
+    let agents = drafts.agents.valid_nodes.iter().map(|agent| &agent.node);
+    let consumers = drafts.consumers.valid_nodes.iter().map(|consumer| &consumer.node);
 
     let mut nodes = Vec::new();
     for node in agents.chain(consumers) {
@@ -26,7 +26,7 @@ pub(super) fn check_listener_conflicts(drafts: &MeshDraft<'_>) {
     check_socket_path_conflicts(&nodes);
 }
 
-fn check_port_conflicts(nodes: &[(Machine, &ListenerDrafts<'_>)]) {
+fn check_port_conflicts(nodes: &[(MachineIdentity, &ListenerDrafts<'_>)]) {
     let mut first_on_port = HashMap::new();
     let mut first_on_address = HashMap::new();
 
@@ -49,7 +49,7 @@ fn check_port_conflicts(nodes: &[(Machine, &ListenerDrafts<'_>)]) {
     }
 }
 
-fn check_socket_path_conflicts(nodes: &[(Machine, &ListenerDrafts<'_>)]) {
+fn check_socket_path_conflicts(nodes: &[(MachineIdentity, &ListenerDrafts<'_>)]) {
     let mut first_on_path: HashMap<_, &ConfigValue<'_>> = HashMap::new();
 
     for (machine, listeners) in nodes {
@@ -64,13 +64,17 @@ fn check_socket_path_conflicts(nodes: &[(Machine, &ListenerDrafts<'_>)]) {
     }
 }
 
-fn report_port_conflict(listener: &ListenerDraft<'_>, earlier: &ListenerDraft<'_>, machine: &Machine) {
+fn report_port_conflict(
+    listener: &ListenerDraft<'_>,
+    earlier: &ListenerDraft<'_>,
+    machine: &MachineIdentity,
+) {
     let port = listener.addr.port();
     let message = format!(
         "port {port}{} is already used by {}{}",
-        listener.default_suffix(),
+        listener.default_listener_note(),
         earlier.location(),
-        earlier.value.line_suffix()
+        earlier.value.line_number_suffix()
     );
 
     if listener.owner == earlier.owner {
@@ -83,8 +87,13 @@ fn report_port_conflict(listener: &ListenerDraft<'_>, earlier: &ListenerDraft<'_
 }
 
 /// Reports that two nodes have the same `resource`: a port or a path.
-fn report_conflict_between_nodes(value: &ConfigValue<'_>, message: &str, resource: &str, machine: &Machine) {
-    if *machine == Machine::Unnamed {
+fn report_conflict_between_nodes(
+    value: &ConfigValue<'_>,
+    message: &str,
+    resource: &str,
+    machine: &MachineIdentity,
+) {
+    if *machine == MachineIdentity::Unnamed {
         value.report_error(
             format!("{message}; nodes without `host` are assumed to share a host"),
             format!("give one of them a different {resource}, or set `host` on each node"),

@@ -1,21 +1,25 @@
 //! Reports queue limits that can never be reached, and queues or metrics that an agent has no link for.
 
-use crate::check::read::agents::AgentDraft;
+use crate::check::read::agents::AgentConfigDraft;
 use crate::check::read::drafts::MeshDraft;
 use crate::check::read::queues::QUEUES_FIX;
 use crate::check::read::section::ConfigSection;
-use crate::model::{DEFAULT_SPOOL_BYTES, Queue};
+use crate::model::{DEFAULT_SPOOL_BYTES, QueueSettings};
 use crate::names::escape_for_message;
 use crate::yaml::YamlNode;
 
 /// Reports a queue limit that exceeds an agent's spool limit.
-pub(crate) fn check_queue_limits(top: &ConfigSection<'_>, queues: &[Queue], agents: &[AgentDraft<'_>]) {
+pub(crate) fn check_queue_limits(
+    top: &ConfigSection<'_>,
+    queues: &[QueueSettings],
+    agents: &[AgentConfigDraft<'_>],
+) {
     // Only the map form of `queues` has limits.
     let Some(declarations) = top.get("queues") else { return };
     if !matches!(declarations.node(), YamlNode::Map(_)) {
         return;
     }
-    let Ok(entries) = declarations.read_entries(QUEUES_FIX) else {
+    let Ok(entries) = declarations.read_map_allowing_duplicates(QUEUES_FIX) else {
         return;
     };
 
@@ -38,9 +42,9 @@ pub(crate) fn check_queue_limits(top: &ConfigSection<'_>, queues: &[Queue], agen
 
 /// The first agent whose spool limit is below `queue_limit`. The default spool limit counts only if all agents use it.
 fn find_agent_with_smaller_spool<'a, 'c>(
-    agents: &'a [AgentDraft<'c>],
+    agents: &'a [AgentConfigDraft<'c>],
     queue_limit: u64,
-) -> Option<&'a AgentDraft<'c>> {
+) -> Option<&'a AgentConfigDraft<'c>> {
     let mut fits_a_spool = queue_limit <= DEFAULT_SPOOL_BYTES;
 
     for agent in agents {
@@ -60,7 +64,7 @@ fn find_agent_with_smaller_spool<'a, 'c>(
 }
 
 /// Reports a queue that no link carries, and metrics that no link matches.
-pub(crate) fn check_route_coverage(agent: &AgentDraft<'_>, drafts: &MeshDraft<'_>) {
+pub(crate) fn check_route_coverage(agent: &AgentConfigDraft<'_>, drafts: &MeshDraft<'_>) {
     let Some(value) = &agent.forward_value else { return };
 
     // Subscribers receive all metrics.

@@ -1,12 +1,12 @@
 //! Reports spool directory conflicts between agents.
 
-use crate::check::read::agents::AgentDraft;
-use crate::check::read::spools::SpoolDraft;
+use crate::check::read::agents::AgentConfigDraft;
+use crate::check::read::spools::SpoolSettingsDraft;
 use crate::groups::group_by_key;
-use crate::model::Machine;
+use crate::model::MachineIdentity;
 
 /// Reports identical or nested spool directories on the same host.
-pub(super) fn check_spool_dir_conflicts(agents: &[AgentDraft<'_>]) {
+pub(super) fn check_spool_dir_conflicts(agents: &[AgentConfigDraft<'_>]) {
     let spools = agents
         .iter()
         .filter_map(|agent| agent.node.machine().zip(agent.spool.as_ref().ok()));
@@ -15,7 +15,7 @@ pub(super) fn check_spool_dir_conflicts(agents: &[AgentDraft<'_>]) {
         // Paths sort by component, so a directory immediately precedes its descendants.
         spools.sort_by(|a, b| a.settings.dir.cmp(&b.settings.dir));
 
-        let mut outer: Option<&SpoolDraft<'_>> = None;
+        let mut outer: Option<&SpoolSettingsDraft<'_>> = None;
         for spool in spools {
             if let Some(outer) = outer
                 && spool.settings.dir.starts_with(&outer.settings.dir)
@@ -28,7 +28,11 @@ pub(super) fn check_spool_dir_conflicts(agents: &[AgentDraft<'_>]) {
     }
 }
 
-fn report_spool_dir_conflict(spool: &SpoolDraft<'_>, outer: &SpoolDraft<'_>, machine: &Machine) {
+fn report_spool_dir_conflict(
+    spool: &SpoolSettingsDraft<'_>,
+    outer: &SpoolSettingsDraft<'_>,
+    machine: &MachineIdentity,
+) {
     let relation = if spool.settings.dir == outer.settings.dir {
         "is"
     } else {
@@ -39,7 +43,7 @@ fn report_spool_dir_conflict(spool: &SpoolDraft<'_>, outer: &SpoolDraft<'_>, mac
         format!("the spool directory {dir} {relation} the one used by {}", outer.dir_value.location());
     let mut fix = "use a separate directory for each spool".to_owned();
 
-    if *machine == Machine::Unnamed {
+    if *machine == MachineIdentity::Unnamed {
         message.push_str("; nodes without `host` are assumed to share a host");
         fix.push_str(", or set `host` on each agent");
     }

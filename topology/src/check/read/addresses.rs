@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::value::{ParseResult, invalid_text_error, parse_error};
+use super::value::{ConfigParseResult, invalid_text_error, parse_error};
 use crate::model::{Endpoint, GRAPHITE_PORT, HttpUrl, STOMP_PORT};
 use crate::names::escape_for_message;
 
@@ -22,7 +22,7 @@ pub(crate) struct BrokerUrl {
 }
 
 /// Parses `stomp://host[:port]` or `stomp+tls://host[:port]`.
-pub(crate) fn parse_broker_url(text: &str) -> ParseResult<BrokerUrl> {
+pub(crate) fn parse_broker_url(text: &str) -> ConfigParseResult<BrokerUrl> {
     let Some((scheme, rest)) = split_scheme(text)? else {
         return invalid_text_error(
             text,
@@ -49,7 +49,7 @@ pub(crate) fn parse_broker_url(text: &str) -> ParseResult<BrokerUrl> {
 }
 
 /// Parses a Graphite address: `host[:port]` or `graphite://host[:port]`.
-pub(crate) fn parse_graphite_address(text: &str) -> ParseResult<Endpoint> {
+pub(crate) fn parse_graphite_address(text: &str) -> ConfigParseResult<Endpoint> {
     match split_scheme(text)? {
         None => parse_endpoint(text, GRAPHITE_PORT),
         Some(("graphite", rest)) => parse_endpoint(rest, GRAPHITE_PORT),
@@ -61,7 +61,7 @@ pub(crate) fn parse_graphite_address(text: &str) -> ParseResult<Endpoint> {
 }
 
 /// Parses the address of a munin-node: `host[:port]`.
-pub(crate) fn parse_munin_address(text: &str) -> ParseResult<Endpoint> {
+pub(crate) fn parse_munin_address(text: &str) -> ConfigParseResult<Endpoint> {
     match split_scheme(text)? {
         None => parse_endpoint(text, MUNIN_PORT),
         Some(_) => invalid_text_error(text, "is a URL", "use HOST or HOST:PORT"),
@@ -69,7 +69,7 @@ pub(crate) fn parse_munin_address(text: &str) -> ParseResult<Endpoint> {
 }
 
 /// Parses the address of an exporter: `host[:port]`, or a URL with http:// or https://.
-pub(crate) fn parse_exporter_url(text: &str) -> ParseResult<HttpUrl> {
+pub(crate) fn parse_exporter_url(text: &str) -> ConfigParseResult<HttpUrl> {
     match split_scheme(text)? {
         None => parse_http_url(false, text, "/metrics"),
         Some((scheme @ ("http" | "https"), rest)) => parse_http_url(scheme == "https", rest, "/metrics"),
@@ -81,7 +81,7 @@ pub(crate) fn parse_exporter_url(text: &str) -> ParseResult<HttpUrl> {
 }
 
 /// Parses the part of a URL after the scheme.
-pub(crate) fn parse_http_url(is_tls: bool, rest: &str, default_path: &str) -> ParseResult<HttpUrl> {
+pub(crate) fn parse_http_url(is_tls: bool, rest: &str, default_path: &str) -> ConfigParseResult<HttpUrl> {
     let (address, path) = match rest.find('/') {
         Some(path_start) => rest.split_at(path_start),
         None => (rest, default_path),
@@ -111,7 +111,7 @@ pub(crate) fn parse_http_url(is_tls: bool, rest: &str, default_path: &str) -> Pa
 
 /// Splits a URL into its scheme and the rest, or returns `None` if it is not a URL. The error for embedded credentials
 /// does not quote the input, which may contain a passcode.
-pub(crate) fn split_scheme(text: &str) -> ParseResult<Option<(&str, &str)>> {
+pub(crate) fn split_scheme(text: &str) -> ConfigParseResult<Option<(&str, &str)>> {
     if has_credentials(text) {
         return parse_error(
             "credentials in a URL would leak into logs and process lists",
@@ -148,7 +148,7 @@ fn has_credentials(url: &str) -> bool {
     })
 }
 
-pub(super) fn parse_endpoint(text: &str, default_port: u16) -> ParseResult<Endpoint> {
+pub(super) fn parse_endpoint(text: &str, default_port: u16) -> ConfigParseResult<Endpoint> {
     if let Some(address_end) = text.find(['/', '?', '#']) {
         let fix = format!("remove `{}`", escape_for_message(&text[address_end..]));
         return invalid_text_error(text, "must contain only a host and port", fix);
@@ -163,7 +163,7 @@ pub(super) fn parse_endpoint(text: &str, default_port: u16) -> ParseResult<Endpo
 }
 
 /// `host`, `host:port`, `[v6]` or `[v6]:port`.
-fn split_port(text: &str) -> ParseResult<(&str, Option<&str>)> {
+fn split_port(text: &str) -> ConfigParseResult<(&str, Option<&str>)> {
     if text.starts_with('[') {
         let host_end = text.find(']').map_or(text.len(), |bracket| bracket + 1);
         return match text.split_at(host_end) {
@@ -188,7 +188,7 @@ fn split_port(text: &str) -> ParseResult<(&str, Option<&str>)> {
     }
 }
 
-fn parse_port(digits: &str) -> ParseResult<u16> {
+fn parse_port(digits: &str) -> ConfigParseResult<u16> {
     match digits.parse() {
         Ok(port) if port > 0 && digits.bytes().all(|byte| byte.is_ascii_digit()) => Ok(port),
         _ => invalid_text_error(digits, "is not a valid port", "use a number from 1 to 65535"),
@@ -196,7 +196,7 @@ fn parse_port(digits: &str) -> ParseResult<u16> {
 }
 
 /// Parses a DNS name or an IP address. Strips the optional brackets from an IPv6 address.
-pub(crate) fn parse_host(text: &str) -> ParseResult<String> {
+pub(crate) fn parse_host(text: &str) -> ConfigParseResult<String> {
     let inside_brackets = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let host = match inside_brackets.unwrap_or(text).parse::<Ipv6Addr>() {
         Ok(address) => address.to_string(),
@@ -234,7 +234,7 @@ fn is_dns_label(label: &str) -> bool {
 }
 
 /// Parses the address of a listener: an IP address and a port.
-pub(crate) fn parse_listen_address(text: &str) -> ParseResult<SocketAddr> {
+pub(crate) fn parse_listen_address(text: &str) -> ConfigParseResult<SocketAddr> {
     match text.parse::<SocketAddr>() {
         Ok(addr) if addr.port() == 0 => {
             parse_error("port 0 selects a different port on every start", "use a number from 1 to 65535")
@@ -261,11 +261,11 @@ fn suggest_listen_address(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::read::value::ParseValueError;
+    use crate::check::read::value::ConfigParseError;
     use crate::tests::assert_agent_errors;
 
-    fn error_text<T: std::fmt::Debug>(result: Result<T, ParseValueError>) -> String {
-        let ParseValueError { message, fix } = result.unwrap_err();
+    fn error_text<T: std::fmt::Debug>(result: Result<T, ConfigParseError>) -> String {
+        let ConfigParseError { message, fix } = result.unwrap_err();
         format!("{message}; {fix}")
     }
 

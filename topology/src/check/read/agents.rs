@@ -1,70 +1,70 @@
 //! Parses the agent settings that do not depend on other nodes.
 
-use super::collects::{self, CollectDraft};
-use super::links::{self, LinkDraft};
+use super::collects::{self, CollectLinkDraft};
+use super::links::{self, ForwardLinkDraft};
 use super::listeners::{AGENT_KEYS, ListenerDrafts};
 use super::nodes::{self, NodeDraft};
-use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape, keys};
-use super::spools::{self, SpoolDraft};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST, keys};
+use super::spools::{self, SpoolSettingsDraft};
 use super::users::{self, UserDraft};
-use super::value::{CheckResult, ConfigValue, collect_all_results};
+use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
 use super::{expected_senders, limits, name_templates, polls, rules};
-use crate::model::{Agent, ListenProtocol, Queue};
+use crate::model::{Agent, ListenProtocol, QueueSettings};
 
 keys! { Agent:
-    KeySpec::new("region", ValueShape::Text, "The region, for information only.") => region = ConfigValue::read_string,
-    KeySpec::new("host", ValueShape::Text, "The host name or address that other nodes use to reach this agent."),
+    ConfigKeySpec::new("region", ConfigValueType::Text, "The region, for information only.") => region = ConfigValue::read_string,
+    ConfigKeySpec::new("host", ConfigValueType::Text, "The host name or address that other nodes use to reach this agent."),
     nodes::OPEN,
-    KeySpec::new(
+    ConfigKeySpec::new(
         "listen",
-        ValueShape::Map(AGENT_KEYS),
+        ConfigValueType::Map(AGENT_KEYS),
         "The listeners. Default: `stomp`, `graphite` and `http` on loopback.",
     ),
     nodes::TLS,
-    KeySpec::new(
+    ConfigKeySpec::new(
         "users",
-        ValueShape::NameMap(&ValueShape::Map(users::KEYS)),
+        ConfigValueType::NameMap(&ConfigValueType::Map(users::KEYS)),
         "The STOMP users by login. By default, every client has full access.",
     ),
-    KeySpec::new("limits", ValueShape::Map(limits::KEYS), "Connection, rate and cardinality limits for clients.") => limits = limits::read_client_limits,
-    KeySpec::new("expected_senders", ValueShape::Map(expected_senders::KEYS), "The sender warnings to suppress, with their clients."),
+    ConfigKeySpec::new("limits", ConfigValueType::Map(limits::KEYS), "Connection, rate and cardinality limits for clients.") => limits = limits::read_client_limits,
+    ConfigKeySpec::new("expected_senders", ConfigValueType::Map(expected_senders::KEYS), "The sender warnings to suppress, with their clients."),
     rules::RULES => rules = rules::read_rules,
-    KeySpec::new("spool", ValueShape::Map(spools::KEYS), "The disk queue that stores metrics until the next hop confirms them."),
-    KeySpec::new("forward", links::SHAPE, "The next hop: an agent or a broker, one link, or a list of them."),
-    KeySpec::new("collect", collects::SHAPE, "The agents and brokers to fetch metrics from."),
-    KeySpec::new("poll", polls::SHAPE, "The munin-nodes and exporters to scrape.")
+    ConfigKeySpec::new("spool", ConfigValueType::Map(spools::KEYS), "The disk queue that stores metrics until the next hop confirms them."),
+    ConfigKeySpec::new("forward", links::SHAPE, "The next hop: an agent or a broker, one link, or a list of them."),
+    ConfigKeySpec::new("collect", collects::SHAPE, "The agents and brokers to fetch metrics from."),
+    ConfigKeySpec::new("poll", polls::SHAPE, "The munin-nodes and exporters to scrape.")
         => poll = polls::read_polls,
-    KeySpec::new("serve", ValueShape::Flag, "Keep a backlog for subscribers that are not in this file."),
-    KeySpec::new("otlp_names", ValueShape::Text, "How to name OpenTelemetry metrics: `prometheus`, `unchanged`, or a template.")
+    ConfigKeySpec::new("serve", ConfigValueType::Flag, "Keep a backlog for subscribers that are not in this file."),
+    ConfigKeySpec::new("otlp_names", ConfigValueType::Text, "How to name OpenTelemetry metrics: `prometheus`, `unchanged`, or a template.")
         => otlp.names = |value| value.parse(name_templates::parse_otlp_names),
-    KeySpec::new("otlp_promote_resource_attributes", TEXT_OR_LIST, "The OpenTelemetry resource attributes that become labels of every series.")
+    ConfigKeySpec::new("otlp_promote_resource_attributes", TEXT_OR_LIST, "The OpenTelemetry resource attributes that become labels of every series.")
         => otlp.promoted = |value| value.read_each("use attributes such as [host.name]", ConfigValue::read_string),
-    KeySpec::new("otlp_deltas", ValueShape::Choice(&OTLP_DELTA_MODES), "With `pass`, delta points are forwarded unchanged. Default: `refuse`.")
+    ConfigKeySpec::new("otlp_deltas", ConfigValueType::Choice(&OTLP_DELTA_MODES), "With `pass`, delta points are forwarded unchanged. Default: `refuse`.")
         => otlp.forwards_deltas = |value| value.read_choice(&OTLP_DELTA_MODES),
 }
 
 const OTLP_DELTA_MODES: [(&str, bool); 2] = [("refuse", false), ("pass", true)];
 
 /// An agent whose links are not resolved yet.
-pub(crate) struct AgentDraft<'c> {
+pub(crate) struct AgentConfigDraft<'c> {
     /// The agent without its links. Its user list is empty if any user is invalid.
     pub(crate) model: Agent,
     pub(crate) node: NodeDraft<'c>,
-    pub(crate) spool: CheckResult<SpoolDraft<'c>>,
-    pub(crate) links: Vec<LinkDraft<'c>>,
-    pub(crate) collects: Vec<CollectDraft<'c>>,
+    pub(crate) spool: ConfigCheckResult<SpoolSettingsDraft<'c>>,
+    pub(crate) links: Vec<ForwardLinkDraft<'c>>,
+    pub(crate) collects: Vec<CollectLinkDraft<'c>>,
     pub(crate) users: Vec<UserDraft<'c>>,
-    pub(crate) serve: CheckResult<Option<bool>>,
+    pub(crate) serve: ConfigCheckResult<Option<bool>>,
     /// The value of `forward`, if all its links could be parsed.
     pub(crate) forward_value: Option<ConfigValue<'c>>,
 }
 
-impl<'c> AgentDraft<'c> {
+impl<'c> AgentConfigDraft<'c> {
     pub(crate) fn read(
         name: &'c str,
         value: &ConfigValue<'c>,
-        queues: &[Queue],
-    ) -> CheckResult<AgentDraft<'c>> {
+        queues: &[QueueSettings],
+    ) -> ConfigCheckResult<AgentConfigDraft<'c>> {
         let section = ConfigSection::parse(value, KEYS)?;
         let node = NodeDraft::read(&section, name, ListenerDrafts::read_for_agent(&section, name));
         let users = section
@@ -76,18 +76,18 @@ impl<'c> AgentDraft<'c> {
         // Keep checking the other items after an invalid one.
         let mut collects = Vec::new();
         for item in section.list_items("collect") {
-            if let Ok(collect) = CollectDraft::read(&item, queues) {
+            if let Ok(collect) = CollectLinkDraft::read(&item, queues) {
                 collects.push(collect);
             }
         }
 
-        let spool = SpoolDraft::read(&section, name);
+        let spool = SpoolSettingsDraft::read(&section, name);
         let spool_settings = spool.as_ref().ok().map(|spool| &spool.settings);
 
         let mut links = Vec::new();
         let mut forward_value = section.get("forward").cloned();
         for item in section.list_items("forward") {
-            match LinkDraft::read(&item, queues, spool_settings) {
+            match ForwardLinkDraft::read(&item, queues, spool_settings) {
                 Ok(link) => links.push(link),
                 // If a link is invalid, it is unknown which queues and metrics the links cover.
                 Err(_) => forward_value = None,
@@ -115,7 +115,7 @@ impl<'c> AgentDraft<'c> {
             })
             .unwrap_or_default();
 
-        Ok(AgentDraft {
+        Ok(AgentConfigDraft {
             model,
             node,
             spool,
@@ -137,18 +137,20 @@ fn check_required_listeners(
 ) {
     let Ok(listeners) = &node.listeners else { return };
     let report_missing_stomp = |key| {
-        agent.report_error(
+        agent.report_key_error(
             key,
             "has no effect without a STOMP listener",
             "add `stomp` or `stomp+tls` to `listen`",
         )
     };
 
-    if agent.has_key("users") && !listeners.has_any(|key| key.protocol.spec().supports_logins) {
+    if agent.has_key("users") && !listeners.has_tcp_listener_where(|key| key.protocol.spec().supports_logins)
+    {
         report_missing_stomp("users");
     }
 
-    let has_tls_logins = listeners.has_any(|key| key.protocol.spec().supports_logins && key.is_tls);
+    let has_tls_logins =
+        listeners.has_tcp_listener_where(|key| key.protocol.spec().supports_logins && key.is_tls);
     let accepts_certificates = node.requests_client_certificates() && has_tls_logins;
     if !accepts_certificates {
         for value in users.iter().filter_map(|user| user.certificate.as_ref()) {
@@ -157,14 +159,14 @@ fn check_required_listeners(
         }
     }
 
-    let has_otlp = listeners.has_any(|key| key.protocol == ListenProtocol::Otlp);
+    let has_otlp = listeners.has_tcp_listener_where(|key| key.protocol == ListenProtocol::Otlp);
     for key in ["otlp_names", "otlp_promote_resource_attributes", "otlp_deltas"] {
         if agent.has_key(key) && !has_otlp {
-            agent.report_error(key, "has no effect without an OTLP listener", "add `otlp` to `listen`");
+            agent.report_key_error(key, "has no effect without an OTLP listener", "add `otlp` to `listen`");
         }
     }
 
-    if serves && !listeners.has_any(|key| key.protocol == ListenProtocol::Stomp) {
+    if serves && !listeners.has_tcp_listener_where(|key| key.protocol == ListenProtocol::Stomp) {
         report_missing_stomp("serve");
     }
 }

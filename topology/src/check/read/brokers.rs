@@ -1,32 +1,34 @@
 //! Parses brokers: STOMP servers other than Packetboat agents.
 
 use super::connections::{CredentialSettings, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
-use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape, keys};
-use super::value::{CheckResult, ConfigValue, ParseResult, collect_all_results, invalid_text_error};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST, keys};
+use super::value::{
+    ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
+};
 use super::{addresses, tls};
-use crate::model::{Broker, BrokerAckMode, HttpUrl, ManagementApi, StompUpstream, TlsClientSettings};
+use crate::model::{Broker, BrokerAckMode, HttpUrl, RabbitMqApiSettings, StompUpstream, TlsClientSettings};
 use crate::yaml::YamlNode;
 
 keys! { Broker:
-    KeySpec::required(
+    ConfigKeySpec::required(
         "urls",
-        ValueShape::List(&ValueShape::Text),
+        ConfigValueType::List(&ConfigValueType::Text),
         "The broker's STOMP URLs, in failover order: stomp://HOST:PORT or stomp+tls://HOST:PORT.",
     ),
-    KeySpec::new("vhost", ValueShape::Text, "The virtual host. Default: `/`.") => stomp.vhost = ConfigValue::read_str,
+    ConfigKeySpec::new("vhost", ConfigValueType::Text, "The virtual host. Default: `/`.") => stomp.vhost = ConfigValue::read_str,
     LOGIN,
     PASSCODE_FILE,
     TLS => stomp.tls = tls::read_client_tls,
     PREFER_FIRST => stomp.prefer_first = ConfigValue::read_bool,
-    KeySpec::new(
+    ConfigKeySpec::new(
         "acks",
-        ValueShape::Choice(&ACK_MODES),
+        ConfigValueType::Choice(&ACK_MODES),
         "With `end-to-end`, agents keep metrics until a consumer has acknowledged them, and resend what the broker loses. Default: `broker`.",
     ) => acks = |value| value.read_choice(&ACK_MODES),
-    KeySpec::new("headers", ValueShape::Map(HEADER_KEYS), "Extra headers for the broker."),
-    KeySpec::new(
+    ConfigKeySpec::new("headers", ConfigValueType::Map(HEADER_KEYS), "Extra headers for the broker."),
+    ConfigKeySpec::new(
         "management",
-        ValueShape::Map(MANAGEMENT_KEYS),
+        ConfigValueType::Map(MANAGEMENT_KEYS),
         "RabbitMQ's management API. With it, /mesh and `status -t` show queues, consumers and alarms.",
     ) => management = read_management_api,
 }
@@ -34,20 +36,32 @@ keys! { Broker:
 const ACK_MODES: [(&str, BrokerAckMode); 2] =
     [("broker", BrokerAckMode::Broker), ("end-to-end", BrokerAckMode::EndToEnd)];
 
-const MANAGEMENT_KEYS: &[KeySpec] = &[
-    KeySpec::required(
+const MANAGEMENT_KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required(
         "urls",
         TEXT_OR_LIST,
         "The API URLs, such as http://HOST:15672. The first one that responds is used.",
     ),
-    KeySpec::required("login", ValueShape::Text, "A user with the tag `monitoring`."),
-    KeySpec::required("passcode_file", ValueShape::Text, "A file whose first line is that user's passcode."),
+    ConfigKeySpec::required("login", ConfigValueType::Text, "A user with the tag `monitoring`."),
+    ConfigKeySpec::required(
+        "passcode_file",
+        ConfigValueType::Text,
+        "A file whose first line is that user's passcode.",
+    ),
     TLS,
 ];
 
-const HEADER_KEYS: &[KeySpec] = &[
-    KeySpec::new("send", ValueShape::NameMap(&ValueShape::Scalar), "Extra headers for each SEND."),
-    KeySpec::new("subscribe", ValueShape::NameMap(&ValueShape::Scalar), "Extra headers for each SUBSCRIBE."),
+const HEADER_KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::new(
+        "send",
+        ConfigValueType::NameMap(&ConfigValueType::Scalar),
+        "Extra headers for each SEND.",
+    ),
+    ConfigKeySpec::new(
+        "subscribe",
+        ConfigValueType::NameMap(&ConfigValueType::Scalar),
+        "Extra headers for each SUBSCRIBE.",
+    ),
 ];
 
 const URLS_FIX: &str = "use a list such as [stomp://mq.example.net:61613]";
@@ -75,7 +89,7 @@ const RESERVED_HEADERS: [&str; 14] = [
     "transaction",
 ];
 
-pub(crate) fn read_broker(name: &str, value: &ConfigValue<'_>) -> CheckResult<Broker> {
+pub(crate) fn read_broker(name: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<Broker> {
     let section = ConfigSection::parse(value, KEYS)?;
 
     let mut stomp = StompUpstream { vhost: DEFAULT_VHOST.to_owned(), ..StompUpstream::default() };
@@ -88,7 +102,7 @@ pub(crate) fn read_broker(name: &str, value: &ConfigValue<'_>) -> CheckResult<Br
     let other_keys = read_independent_keys(&mut broker, &section);
     if is_plain && section.has_key("tls") {
         let fix = "use stomp+tls:// in `urls`, or remove the key";
-        section.report_error("tls", "has no effect on stomp:// URLs, which are not encrypted", fix);
+        section.report_key_error("tls", "has no effect on stomp:// URLs, which are not encrypted", fix);
     }
 
     // Fail only now, so that the errors of all keys are reported.
@@ -99,11 +113,11 @@ pub(crate) fn read_broker(name: &str, value: &ConfigValue<'_>) -> CheckResult<Br
     Ok(broker)
 }
 
-fn read_credentials(broker: &ConfigSection<'_>, stomp: &mut StompUpstream) -> CheckResult<()> {
+fn read_credentials(broker: &ConfigSection<'_>, stomp: &mut StompUpstream) -> ConfigCheckResult<()> {
     CredentialSettings::read(broker)?.apply_to_upstream(stomp, broker)
 }
 
-fn read_management_api(value: &ConfigValue<'_>) -> CheckResult<ManagementApi> {
+fn read_management_api(value: &ConfigValue<'_>) -> ConfigCheckResult<RabbitMqApiSettings> {
     let section = ConfigSection::parse(value, MANAGEMENT_KEYS)?;
     let urls = section.read_required("urls", MANAGEMENT_FIX, |value| {
         value.read_each(MANAGEMENT_FIX, |item| item.parse(parse_management_url))
@@ -126,7 +140,7 @@ fn read_management_api(value: &ConfigValue<'_>) -> CheckResult<ManagementApi> {
         );
     }
 
-    Ok(ManagementApi {
+    Ok(RabbitMqApiSettings {
         urls,
         login: login?,
         passcode_file: passcode_file?,
@@ -135,7 +149,7 @@ fn read_management_api(value: &ConfigValue<'_>) -> CheckResult<ManagementApi> {
 }
 
 /// Parses a management URL. It includes a path if RabbitMQ is behind a reverse proxy or sets `management.path_prefix`.
-fn parse_management_url(text: &str) -> ParseResult<HttpUrl> {
+fn parse_management_url(text: &str) -> ConfigParseResult<HttpUrl> {
     let (is_tls, rest) = match addresses::split_scheme(text)? {
         Some((scheme @ ("http" | "https"), rest)) if !rest.contains('?') => (scheme == "https", rest),
         _ => return invalid_text_error(text, "is not a valid management API URL", MANAGEMENT_FIX),
@@ -152,8 +166,8 @@ fn parse_management_url(text: &str) -> ParseResult<HttpUrl> {
 }
 
 /// Reads the endpoints, and whether they are reached over TLS.
-fn read_broker_urls(value: &ConfigValue<'_>, stomp: &mut StompUpstream) -> CheckResult<()> {
-    let items = value.read_list(URLS_FIX)?;
+fn read_broker_urls(value: &ConfigValue<'_>, stomp: &mut StompUpstream) -> ConfigCheckResult<()> {
+    let items = value.read_non_empty_list(URLS_FIX)?;
     let urls = collect_all_results(items.iter().map(|url| url.parse(addresses::parse_broker_url)))?;
 
     let has_tls = urls.iter().any(|url| url.is_tls);
@@ -168,7 +182,7 @@ fn read_broker_urls(value: &ConfigValue<'_>, stomp: &mut StompUpstream) -> Check
     Ok(())
 }
 
-fn read_stomp_headers(broker: &ConfigSection<'_>, stomp: &mut StompUpstream) -> CheckResult<()> {
+fn read_stomp_headers(broker: &ConfigSection<'_>, stomp: &mut StompUpstream) -> ConfigCheckResult<()> {
     let section = broker.subsection("headers", HEADER_KEYS)?;
     let send = section.read("send", read_header_map);
     let subscribe = section.read("subscribe", read_header_map);
@@ -178,12 +192,12 @@ fn read_stomp_headers(broker: &ConfigSection<'_>, stomp: &mut StompUpstream) -> 
     Ok(())
 }
 
-fn read_header_map(map: &ConfigValue<'_>) -> CheckResult<Vec<(String, String)>> {
+fn read_header_map(map: &ConfigValue<'_>) -> ConfigCheckResult<Vec<(String, String)>> {
     let entries = map.read_map("use a map such as { x-queue-type: quorum }")?;
     collect_all_results(entries.iter().map(|(key, value)| read_stomp_header(key, value)))
 }
 
-fn read_stomp_header(key: &str, value: &ConfigValue<'_>) -> CheckResult<(String, String)> {
+fn read_stomp_header(key: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<(String, String)> {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && byte != b':' && byte != b'\\';
     if key.is_empty() || !key.bytes().all(is_allowed) {
         return Err(value.report_invalid_text(

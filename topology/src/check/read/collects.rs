@@ -2,23 +2,27 @@
 
 use std::collections::HashMap;
 
-use super::connections::{ConnectionDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
-use super::links::{LinkDraft, NodeReference, read_source_node};
+use super::connections::{ConnectionSettingsDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
+use super::links::{ForwardLinkDraft, LocatedNodeName, read_source_node};
 use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
-use super::section::{ConfigSection, KeySpec, ValueShape};
-use super::value::{CheckResult, ConfigValue};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
+use super::value::{ConfigCheckResult, ConfigValue};
 use super::{queues, tls};
-use crate::model::{LinkPacing, Queue};
+use crate::model::{LinkPacing, QueueSettings};
 
-const KEYS: &[KeySpec] = &[
-    KeySpec::required("from", ValueShape::Text, "The agent or broker to fetch metrics from."),
-    KeySpec::new(
+const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required("from", ConfigValueType::Text, "The agent or broker to fetch metrics from."),
+    ConfigKeySpec::new(
         "name",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "The name used in metrics and logs. Default: the source node's name.",
     ),
-    KeySpec::new("queue", ValueShape::Text, "The queue to fetch. Default: the mesh's default queue."),
+    ConfigKeySpec::new(
+        "queue",
+        ConfigValueType::Text,
+        "The queue to fetch. Default: the mesh's default queue.",
+    ),
     LOGIN,
     PASSCODE_FILE,
     TLS,
@@ -29,25 +33,25 @@ const KEYS: &[KeySpec] = &[
 ];
 
 /// A node, a map, or a list of them.
-pub(crate) const SHAPE: ValueShape = ValueShape::AnyOf(&[
-    ValueShape::Text,
-    ValueShape::Map(KEYS),
-    ValueShape::List(&ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Map(KEYS)])),
+pub(crate) const SHAPE: ConfigValueType = ConfigValueType::AnyOf(&[
+    ConfigValueType::Text,
+    ConfigValueType::Map(KEYS),
+    ConfigValueType::List(&ConfigValueType::AnyOf(&[ConfigValueType::Text, ConfigValueType::Map(KEYS)])),
 ]);
 
 const FROM_FIX: &str = "specify an agent, a broker, or a list of them";
 
 /// An entry of `collect` whose node is not resolved yet.
-pub(crate) struct CollectDraft<'c> {
-    pub(crate) from: NodeReference<'c>,
-    pub(crate) name: CheckResult<String>,
-    pub(crate) queue: CheckResult<Option<String>>,
-    pub(crate) connection: ConnectionDraft<'c>,
+pub(crate) struct CollectLinkDraft<'c> {
+    pub(crate) from: LocatedNodeName<'c>,
+    pub(crate) name: ConfigCheckResult<String>,
+    pub(crate) queue: ConfigCheckResult<Option<String>>,
+    pub(crate) connection: ConnectionSettingsDraft<'c>,
     pub(crate) pacing: LinkPacing,
 }
 
-impl<'c> CollectDraft<'c> {
-    pub(crate) fn read(value: &ConfigValue<'c>, queues: &[Queue]) -> CheckResult<Self> {
+impl<'c> CollectLinkDraft<'c> {
+    pub(crate) fn read(value: &ConfigValue<'c>, queues: &[QueueSettings]) -> ConfigCheckResult<Self> {
         let section = ConfigSection::parse_with_shorthand(value, KEYS)?;
         let from = section.read_required("from", FROM_FIX, read_source_node)?;
         let queue = section.read("queue", |value| queues::read_declared_queue_name(value, queues));
@@ -56,13 +60,13 @@ impl<'c> CollectDraft<'c> {
             None => Ok(from.name.to_owned()),
         };
 
-        let connection = ConnectionDraft::read(&section, tls::read_client_tls);
+        let connection = ConnectionSettingsDraft::read(&section, tls::read_client_tls);
         let pacing = pacing::read_pacing(&section, None);
-        Ok(CollectDraft { from, name, queue, connection, pacing })
+        Ok(CollectLinkDraft { from, name, queue, connection, pacing })
     }
 
     /// The queue to fetch. Without a `queue`, this is the default queue.
-    pub(crate) fn queue<'q>(&'q self, queues: &'q [Queue]) -> Option<&'q str> {
+    pub(crate) fn queue<'q>(&'q self, queues: &'q [QueueSettings]) -> Option<&'q str> {
         match &self.queue {
             Ok(Some(name)) => Some(name),
             Ok(None) => queues.first().map(|queue| queue.name.as_str()),
@@ -72,7 +76,7 @@ impl<'c> CollectDraft<'c> {
 }
 
 /// Reports an entry whose name is already used by a link or another entry.
-pub(crate) fn check_collect_names(links: &[LinkDraft<'_>], collects: &[CollectDraft<'_>]) {
+pub(crate) fn check_collect_names(links: &[ForwardLinkDraft<'_>], collects: &[CollectLinkDraft<'_>]) {
     // If links share a name, the first one wins.
     let mut first_uses = HashMap::new();
     for link in links {

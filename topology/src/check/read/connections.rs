@@ -2,47 +2,48 @@
 
 use std::path::PathBuf;
 
-use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
 use super::tls;
-use super::value::{CheckResult, ConfigValue, ReportedError};
+use super::value::{ConfigCheckResult, ConfigValue, ReportedConfigError};
 use crate::model::{StompUpstream, TlsClientSettings};
 
-pub(crate) const LOGIN: KeySpec = KeySpec::new("login", ValueShape::Text, "The login for the remote server.");
+pub(crate) const LOGIN: ConfigKeySpec =
+    ConfigKeySpec::new("login", ConfigValueType::Text, "The login for the remote server.");
 
-pub(crate) const PASSCODE_FILE: KeySpec = KeySpec::new(
+pub(crate) const PASSCODE_FILE: ConfigKeySpec = ConfigKeySpec::new(
     "passcode_file",
-    ValueShape::Text,
+    ConfigValueType::Text,
     "A file whose first line is the passcode. It is read on every connection attempt.",
 );
 
 /// The client-only `tls` key, for sections without listeners.
-pub(crate) const TLS: KeySpec = KeySpec::new(
+pub(crate) const TLS: ConfigKeySpec = ConfigKeySpec::new(
     "tls",
-    ValueShape::Map(tls::CLIENT_KEYS),
+    ConfigValueType::Map(tls::CLIENT_KEYS),
     "The trusted CAs, and the client certificate for mTLS.",
 );
 
-pub(crate) const PREFER_FIRST: KeySpec = KeySpec::new(
+pub(crate) const PREFER_FIRST: ConfigKeySpec = ConfigKeySpec::new(
     "prefer_first",
-    ValueShape::Flag,
+    ConfigValueType::Flag,
     "Fail back to the first address as soon as it accepts connections again. Default: false.",
 );
 
 /// The connection settings of a link, a `collect` entry or a consumer. They override the upstream node's settings.
-pub(crate) struct ConnectionDraft<'c> {
+pub(crate) struct ConnectionSettingsDraft<'c> {
     /// The map that contains the settings.
     pub(crate) section: ConfigSection<'c>,
-    pub(crate) credentials: CheckResult<CredentialSettings>,
-    pub(crate) tls: CheckResult<TlsClientSettings>,
+    pub(crate) credentials: ConfigCheckResult<CredentialSettings>,
+    pub(crate) tls: ConfigCheckResult<TlsClientSettings>,
     /// Whether a listener may also use `tls`, in which case the key is not reported as unused.
     pub(crate) is_tls_shared: bool,
     pub(crate) prefer_first: Option<bool>,
 }
 
-impl<'c> ConnectionDraft<'c> {
+impl<'c> ConnectionSettingsDraft<'c> {
     pub(crate) fn read(
         section: &ConfigSection<'c>,
-        read_tls: impl FnOnce(&ConfigValue<'c>) -> CheckResult<TlsClientSettings>,
+        read_tls: impl FnOnce(&ConfigValue<'c>) -> ConfigCheckResult<TlsClientSettings>,
     ) -> Self {
         Self {
             section: section.clone(),
@@ -62,14 +63,17 @@ pub(crate) struct CredentialSettings {
 }
 
 impl CredentialSettings {
-    pub(crate) fn read(section: &ConfigSection<'_>) -> CheckResult<CredentialSettings> {
+    pub(crate) fn read(section: &ConfigSection<'_>) -> ConfigCheckResult<CredentialSettings> {
         let login = section.read("login", ConfigValue::read_string);
         let passcode_file = section.read("passcode_file", ConfigValue::read_absolute_path);
         Ok(CredentialSettings { login: login?, passcode_file: passcode_file? })
     }
 
     /// The credentials for an HTTP server. A passcode without a login is a bearer token.
-    pub(crate) fn validate_for_http(self, section: &ConfigSection<'_>) -> CheckResult<CredentialSettings> {
+    pub(crate) fn validate_for_http(
+        self,
+        section: &ConfigSection<'_>,
+    ) -> ConfigCheckResult<CredentialSettings> {
         if self.login.is_some() && self.passcode_file.is_none() {
             return Err(report_missing_companion_key(section, "login", "passcode_file"));
         }
@@ -81,10 +85,14 @@ impl CredentialSettings {
         self,
         upstream: &mut StompUpstream,
         section: &ConfigSection<'_>,
-    ) -> CheckResult<()> {
+    ) -> ConfigCheckResult<()> {
         if self.login.is_some() && self.passcode_file.is_none() && upstream.passcode_file.is_some() {
             let message = "overrides the broker's login but not its passcode";
-            return Err(section.report_error("login", message, "add a `passcode_file` for the new login"));
+            return Err(section.report_key_error(
+                "login",
+                message,
+                "add a `passcode_file` for the new login",
+            ));
         }
 
         if self.login.is_some() {
@@ -106,8 +114,8 @@ pub(crate) fn report_missing_companion_key(
     section: &ConfigSection<'_>,
     key: &str,
     required_key: &str,
-) -> ReportedError {
-    section.report_error(
+) -> ReportedConfigError {
+    section.report_key_error(
         key,
         format!("is set without a `{required_key}`"),
         format!("add the `{required_key}`"),

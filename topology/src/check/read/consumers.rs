@@ -2,53 +2,62 @@
 
 use std::sync::Arc;
 
-use super::connections::{ConnectionDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST};
-use super::links::{NodeReference, read_source_node};
+use super::connections::{ConnectionSettingsDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST};
+use super::links::{LocatedNodeName, read_source_node};
 use super::listeners::{CONSUMER_KEYS, ListenerDrafts};
 use super::nodes::{self, NodeDraft};
 use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
-use super::section::{ConfigSection, KeySpec, ValueShape};
-use super::spools::{self, SpoolDraft};
-use super::value::{CheckResult, ConfigValue, ParseResult, invalid_text_error, parse_error};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
+use super::spools::{self, SpoolSettingsDraft};
+use super::value::{ConfigCheckResult, ConfigParseResult, ConfigValue, invalid_text_error, parse_error};
 use super::{addresses, graphite, graphite_web, prometheus, rules, tls};
 use crate::model::{
-    Consumer, Database, Endpoint, HashRing, HoldRetention, HttpUrl, LoadBalancing, Queue, StompUpstream,
+    Consumer, DatabaseUpstream, Endpoint, HashRing, HoldRetention, HttpUrl, LoadBalancing, QueueSettings,
+    StompUpstream,
 };
 use crate::names::escape_for_message;
 use crate::yaml::YamlNode;
 
-pub(crate) const KEYS: &[KeySpec] = &[
-    KeySpec::required("from", ValueShape::Text, "The broker or agent to consume from."),
-    KeySpec::new(
+pub(crate) const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required("from", ConfigValueType::Text, "The broker or agent to consume from."),
+    ConfigKeySpec::new(
         "graphite",
-        ValueShape::AnyOf(&[
-            ValueShape::Text,
-            ValueShape::List(&ValueShape::Text),
-            ValueShape::Map(graphite::RING_KEYS),
+        ConfigValueType::AnyOf(&[
+            ConfigValueType::Text,
+            ConfigValueType::List(&ConfigValueType::Text),
+            ConfigValueType::Map(graphite::RING_KEYS),
         ]),
         "Interchangeable Graphite addresses, such as 127.0.0.1:2003, or a sharded cluster with a consistent hash \
          `ring`.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "to",
-        ValueShape::AnyOf(&[
-            ValueShape::Text,
-            ValueShape::List(&ValueShape::Text),
-            ValueShape::Map(prometheus::KEYS),
+        ConfigValueType::AnyOf(&[
+            ConfigValueType::Text,
+            ConfigValueType::List(&ConfigValueType::Text),
+            ConfigValueType::Map(prometheus::KEYS),
         ]),
         "The database, instead of `graphite`: graphite://HOST:PORT or a list of those, \
          prometheus+https://HOST/api/v1/write, or a map with a `url`.",
     ),
     graphite::CONNECTIONS,
     graphite::CONFIRM,
-    KeySpec::new("spool", ValueShape::Map(spools::KEYS), "The disk queue for the shards of a `ring`."),
+    ConfigKeySpec::new(
+        "spool",
+        ConfigValueType::Map(spools::KEYS),
+        "The disk queue for the shards of a `ring`.",
+    ),
     rules::RULES,
-    KeySpec::new("queue", ValueShape::Text, "The queue to consume. Default: the mesh's default queue."),
+    ConfigKeySpec::new(
+        "queue",
+        ConfigValueType::Text,
+        "The queue to consume. Default: the mesh's default queue.",
+    ),
     LOGIN,
     PASSCODE_FILE,
     nodes::TLS,
-    KeySpec {
+    ConfigKeySpec {
         description: "The proxy for connecting to `from`: http://HOST:PORT, socks5://HOST:PORT, or a map with a `url` and a \
                 login.",
         ..PROXY
@@ -56,10 +65,10 @@ pub(crate) const KEYS: &[KeySpec] = &[
     PREFER_FIRST,
     FRESH_FIRST,
     MAX_RATE,
-    KeySpec::new("host", ValueShape::Text, "The name or address of the consumer's host."),
+    ConfigKeySpec::new("host", ConfigValueType::Text, "The name or address of the consumer's host."),
     nodes::OPEN,
-    KeySpec::new("listen", ValueShape::Map(CONSUMER_KEYS), "The listeners. Default: none."),
-    KeySpec {
+    ConfigKeySpec::new("listen", ConfigValueType::Map(CONSUMER_KEYS), "The listeners. Default: none."),
+    ConfigKeySpec {
         description: "Retain the metrics delivered to a `ring` for replay, or `off`. Default: 6h with `acks: end-to-end`.",
         ..spools::HOLD
     },
@@ -75,21 +84,21 @@ const TO_FIX: &str = "use graphite://HOST:PORT or prometheus+https://HOST/api/v1
 const DEFAULT_GRAPHITE_CONNECTIONS: usize = 4;
 
 /// A consumer whose `from` is not resolved yet.
-pub(crate) struct ConsumerDraft<'c> {
+pub(crate) struct ConsumerConfigDraft<'c> {
     /// The consumer without its source node and queue. With a ring, the database lists the addresses of all shards.
     /// `None` if the database is invalid.
     pub(crate) model: Option<Consumer>,
     pub(crate) node: NodeDraft<'c>,
-    pub(crate) connection: ConnectionDraft<'c>,
-    pub(crate) from: CheckResult<NodeReference<'c>>,
+    pub(crate) connection: ConnectionSettingsDraft<'c>,
+    pub(crate) from: ConfigCheckResult<LocatedNodeName<'c>>,
     /// Its ring, and the spool that a ring needs.
-    pub(crate) ring: Option<(Arc<HashRing>, SpoolDraft<'c>)>,
+    pub(crate) ring: Option<(Arc<HashRing>, SpoolSettingsDraft<'c>)>,
     /// The `hold` of its ring.
     pub(crate) hold: Option<HoldRetention>,
 }
 
-impl<'c> ConsumerDraft<'c> {
-    pub(crate) fn read(name: &'c str, value: &ConfigValue<'c>) -> CheckResult<ConsumerDraft<'c>> {
+impl<'c> ConsumerConfigDraft<'c> {
+    pub(crate) fn read(name: &'c str, value: &ConfigValue<'c>) -> ConfigCheckResult<ConsumerConfigDraft<'c>> {
         let section = ConfigSection::parse(value, KEYS)?;
         let node = NodeDraft::read(&section, name, ListenerDrafts::read_for_consumer(&section, name));
         let from =
@@ -97,7 +106,7 @@ impl<'c> ConsumerDraft<'c> {
 
         let ring = read_ring_and_spool(&section, name);
         let database = match &ring {
-            Ok(Some((ring, _))) => graphite::read_connection_pool(
+            Ok(Some((ring, _))) => graphite::read_graphite_database(
                 &section,
                 ring.endpoints(),
                 LoadBalancing::Failover,
@@ -124,9 +133,9 @@ impl<'c> ConsumerDraft<'c> {
         }
 
         let pacing = pacing::read_pacing(&section, database.as_ref());
-        let mut connection = ConnectionDraft::read(&section, |_| node.client_tls());
+        let mut connection = ConnectionSettingsDraft::read(&section, |_| node.client_tls());
         connection.is_tls_shared = match &node.listeners {
-            Ok(listeners) => listeners.has_any(|key| key.is_tls),
+            Ok(listeners) => listeners.has_tcp_listener_where(|key| key.is_tls),
             Err(_) => true,
         };
 
@@ -145,7 +154,7 @@ impl<'c> ConsumerDraft<'c> {
             client_tls: node.client_tls().unwrap_or_default(),
         });
 
-        Ok(ConsumerDraft {
+        Ok(ConsumerConfigDraft {
             model,
             node,
             connection,
@@ -156,7 +165,7 @@ impl<'c> ConsumerDraft<'c> {
     }
 
     /// The queue to consume, or `None` if the setting is invalid.
-    pub(crate) fn queue<'q>(&'q self, queues: &'q [Queue]) -> Option<&'q str> {
+    pub(crate) fn queue<'q>(&'q self, queues: &'q [QueueSettings]) -> Option<&'q str> {
         match self.connection.section.get("queue").map(ConfigValue::node) {
             Some(YamlNode::Text(name)) => Some(name),
             Some(_) => None,
@@ -169,13 +178,13 @@ impl<'c> ConsumerDraft<'c> {
 fn read_ring_and_spool<'c>(
     section: &ConfigSection<'c>,
     name: &str,
-) -> CheckResult<Option<(Arc<HashRing>, SpoolDraft<'c>)>> {
+) -> ConfigCheckResult<Option<(Arc<HashRing>, SpoolSettingsDraft<'c>)>> {
     if let Some(value) = section.get("graphite")
         && matches!(value.node(), YamlNode::Map(_))
         && !section.has_key("to")
     {
         let ring = graphite::read_ring(value);
-        let spool = SpoolDraft::read(section, name);
+        let spool = SpoolSettingsDraft::read(section, name);
         return Ok(Some((ring?, spool?)));
     }
 
@@ -186,13 +195,13 @@ fn read_ring_and_spool<'c>(
 }
 
 /// Parses the database of a consumer without a ring, from either `graphite` or `to`.
-fn read_consumer_database(section: &ConfigSection<'_>) -> Option<Database> {
+fn read_consumer_database(section: &ConfigSection<'_>) -> Option<DatabaseUpstream> {
     let Some(to) = section.get("to") else {
         let fix = "use a list such as [127.0.0.1:2003], or specify the database under `to`";
         let endpoints = section.read_required("graphite", fix, |value| {
             value.read_each(GRAPHITE_FIX, |item| item.parse(parse_graphite_list_item))
         });
-        return graphite::read_connection_pool(
+        return graphite::read_graphite_database(
             section,
             endpoints.unwrap_or_default(),
             LoadBalancing::InTurn,
@@ -212,7 +221,7 @@ fn read_consumer_database(section: &ConfigSection<'_>) -> Option<Database> {
     };
     if is_graphite {
         let endpoints = to.read_each(GRAPHITE_FIX, |item| item.parse(parse_graphite_url));
-        return graphite::read_connection_pool(
+        return graphite::read_graphite_database(
             section,
             endpoints.unwrap_or_default(),
             LoadBalancing::InTurn,
@@ -222,12 +231,12 @@ fn read_consumer_database(section: &ConfigSection<'_>) -> Option<Database> {
 
     let settings = ConfigSection::parse_with_shorthand(to, prometheus::KEYS).ok()?;
     let url = settings.read_required("url", "use prometheus+https://HOST/api/v1/write", |value| {
-        value.parse(parse_database_url)
+        value.parse(require_remote_write_url)
     });
-    let connection = ConnectionDraft::read(&settings, tls::read_client_tls);
+    let connection = ConnectionSettingsDraft::read(&settings, tls::read_client_tls);
     let database = prometheus::read_remote_write_database(&connection, url.ok())?;
 
-    section.reject_keys(
+    section.report_inapplicable_keys(
         &["connections", "confirm", "replay_window", "graphite_web", "fresh_first"],
         "Prometheus remote write",
     );
@@ -235,7 +244,7 @@ fn read_consumer_database(section: &ConfigSection<'_>) -> Option<Database> {
 }
 
 /// An address under `graphite`.
-fn parse_graphite_list_item(text: &str) -> ParseResult<Endpoint> {
+fn parse_graphite_list_item(text: &str) -> ConfigParseResult<Endpoint> {
     match prometheus::parse_remote_write_url(text) {
         Ok(Some(_)) => parse_error("is a remote write URL, not a Graphite address", "move it to `to`"),
         _ => addresses::parse_graphite_address(text),
@@ -243,7 +252,7 @@ fn parse_graphite_list_item(text: &str) -> ParseResult<Endpoint> {
 }
 
 /// Parses a Graphite address under `to`. As on a link, the scheme is required.
-fn parse_graphite_url(text: &str) -> ParseResult<Endpoint> {
+fn parse_graphite_url(text: &str) -> ConfigParseResult<Endpoint> {
     match addresses::split_scheme(text)? {
         Some(("graphite", _)) => addresses::parse_graphite_address(text),
         _ => invalid_text_error(
@@ -254,7 +263,7 @@ fn parse_graphite_url(text: &str) -> ParseResult<Endpoint> {
     }
 }
 
-fn parse_database_url(text: &str) -> ParseResult<HttpUrl> {
+fn require_remote_write_url(text: &str) -> ConfigParseResult<HttpUrl> {
     match prometheus::parse_remote_write_url(text)? {
         Some(url) => Ok(url),
         None if text.starts_with(GRAPHITE_URL_PREFIX) => {
@@ -271,7 +280,7 @@ mod tests {
 
     use crate::Topology;
     use crate::model::ListenProtocol::Status;
-    use crate::model::{Consumer, Database, GraphiteConfirmMode, GraphiteUpstream};
+    use crate::model::{Consumer, DatabaseUpstream, GraphiteConfirmMode, GraphiteUpstream};
     use crate::tests::assert_errors;
 
     fn topology_yaml(settings: &str) -> String {
@@ -283,7 +292,7 @@ mod tests {
     }
 
     fn graphite(consumer: &Consumer) -> &GraphiteUpstream {
-        let Database::Graphite(graphite) = &consumer.database else {
+        let DatabaseUpstream::Graphite(graphite) = &consumer.database else {
             panic!()
         };
         graphite
@@ -297,7 +306,7 @@ mod tests {
                 .consumers
                 .remove(0);
             assert!(!consumer.pacing.fresh_first, "remote write needs strict order");
-            let Database::Prometheus(prometheus) = consumer.database else {
+            let DatabaseUpstream::Prometheus(prometheus) = consumer.database else {
                 panic!()
             };
             (prometheus.url.to_string(), prometheus.passcode_file)

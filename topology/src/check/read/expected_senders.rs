@@ -2,27 +2,29 @@
 
 use std::net::IpAddr;
 
-use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST};
-use super::value::{CheckResult, ConfigValue, ParseResult, collect_all_results, invalid_text_error};
-use crate::model::{ClientSelector, ClientSet, ExpectedSenders};
+use super::section::{ConfigKeySpec, ConfigSection, TEXT_OR_LIST};
+use super::value::{
+    ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
+};
+use crate::model::{ClientSelector, ClientSelectorList, SenderWarningExemptions};
 
-pub(super) const KEYS: &[KeySpec] = &[
-    KeySpec::new(
+pub(super) const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::new(
         "stopped",
         TEXT_OR_LIST,
         "The clients that may stop sending, such as a retired host or a nightly job.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "old_timestamps",
         TEXT_OR_LIST,
         "The clients that report earlier periods, such as the previous hour.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "future_timestamps",
         TEXT_OR_LIST,
         "The clients that report forecasts. Whisper does not store them.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "new_series",
         TEXT_OR_LIST,
         "The clients that may create many series at once. Their series limit still applies.",
@@ -34,10 +36,10 @@ pub(super) const KEYS: &[KeySpec] = &[
 pub(super) fn read_expected_senders(
     value: &ConfigValue<'_>,
     source_names: &[String],
-) -> CheckResult<ExpectedSenders> {
+) -> ConfigCheckResult<SenderWarningExemptions> {
     let section = ConfigSection::parse(value, KEYS)?;
 
-    Ok(ExpectedSenders {
+    Ok(SenderWarningExemptions {
         stopped: read_client_set(&section, "stopped", &[]),
         old_timestamps: read_client_set(&section, "old_timestamps", &[]),
         future_timestamps: read_client_set(&section, "future_timestamps", &[]),
@@ -46,17 +48,17 @@ pub(super) fn read_expected_senders(
 }
 
 /// The clients under `key`. Empty if any of them is invalid.
-fn read_client_set(section: &ConfigSection<'_>, key: &str, source_names: &[String]) -> ClientSet {
+fn read_client_set(section: &ConfigSection<'_>, key: &str, source_names: &[String]) -> ClientSelectorList {
     let items = section.list_items(key);
     let selectors = collect_all_results(
         items
             .iter()
             .map(|item| item.parse(|text| parse_client_selector(text, source_names))),
     );
-    selectors.map(ClientSet).unwrap_or_default()
+    selectors.map(ClientSelectorList).unwrap_or_default()
 }
 
-fn parse_client_selector(text: &str, source_names: &[String]) -> ParseResult<ClientSelector> {
+fn parse_client_selector(text: &str, source_names: &[String]) -> ConfigParseResult<ClientSelector> {
     if let Some(digits) = text.strip_prefix("uid ")
         && let Ok(uid) = digits.parse::<u32>()
     {

@@ -4,13 +4,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
 use super::value::{
-    CheckResult, ConfigValue, ParseResult, collect_all_results, invalid_text_error, parse_error,
+    ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error, parse_error,
 };
 use super::{addresses, graphite_web, quantities, rules};
 use crate::model::{
-    Database, Endpoint, GraphiteConfirmMode, GraphiteUpstream, HashRing, LoadBalancing, RelayFlavor,
+    DatabaseUpstream, Endpoint, GraphiteConfirmMode, GraphiteUpstream, HashRing, LoadBalancing, RelayFlavor,
     RingHashFunction, Rule, RuleAction, Shard,
 };
 use crate::names::escape_for_message;
@@ -19,21 +19,21 @@ use crate::yaml::YamlNode;
 /// A larger pool does not make carbon faster.
 const MAX_CONNECTIONS: usize = 64;
 
-pub(crate) const CONNECTIONS: KeySpec = KeySpec::new(
+pub(crate) const CONNECTIONS: ConfigKeySpec = ConfigKeySpec::new(
     "connections",
-    ValueShape::Count(MAX_CONNECTIONS),
+    ConfigValueType::Count(MAX_CONNECTIONS),
     "Maximum number of connections per Graphite server that can be waiting for an acknowledgement.",
 );
 
-pub(crate) const CONFIRM: KeySpec = KeySpec::new(
+pub(crate) const CONFIRM: ConfigKeySpec = ConfigKeySpec::new(
     "confirm",
-    ValueShape::Choice(&CONFIRM_MODES),
+    ConfigValueType::Choice(&CONFIRM_MODES),
     "When delivery counts as confirmed: Graphite responds to a half-close, or its kernel acknowledges every byte.",
 );
 
-pub(crate) const REPLAY_WINDOW: KeySpec = KeySpec::new(
+pub(crate) const REPLAY_WINDOW: ConfigKeySpec = ConfigKeySpec::new(
     "replay_window",
-    ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Switch]),
+    ConfigValueType::AnyOf(&[ConfigValueType::Text, ConfigValueType::Switch]),
     "How far back to replay deliveries after a Graphite server has restarted, or `off`. Default: 10m.",
 );
 
@@ -44,33 +44,33 @@ const CONFIRM_MODES: [(&str, GraphiteConfirmMode); 2] =
     [("half-close", GraphiteConfirmMode::HalfClose), ("kernel", GraphiteConfirmMode::Kernel)];
 
 const MAX_REPLICAS: usize = 8;
-pub(crate) const RING_KEYS: &[KeySpec] = &[
-    KeySpec::required(
+pub(crate) const RING_KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required(
         "ring",
-        ValueShape::List(&ValueShape::Text),
+        ConfigValueType::List(&ConfigValueType::Text),
         "The carbon-caches as HOST:PORT or HOST:PORT:INSTANCE, in the order of the relay's DESTINATIONS, each with its line port.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "replicas",
-        ValueShape::Count(MAX_REPLICAS),
+        ConfigValueType::Count(MAX_REPLICAS),
         "The number of shards that store each metric. Default: 1.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "hash",
-        ValueShape::Choice(&HASHES),
+        ConfigValueType::Choice(&HASHES),
         "The hash function that selects the shards. Default: carbon_ch.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "relay",
-        ValueShape::Choice(&RELAYS),
+        ConfigValueType::Choice(&RELAYS),
         "The relay that previously fed the cluster. Each relay hashes slightly differently. Default: carbon-relay.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "diverse_replicas",
-        ValueShape::Flag,
+        ConfigValueType::Flag,
         "Whether to place replicas on different hosts. Default: true for carbon-relay, false for other relays.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "hash_as",
         rules::RULES.shape,
         "Rules that rewrite a name for hashing only, like `route using` in carbon-c-relay.",
@@ -95,14 +95,14 @@ const RING_FIX: &str = "list the carbon-caches, such as [a:2003:1, b:2003:1]";
 
 /// Parses the connection pool settings for `endpoints`. Returns `None` if there are no endpoints, but still validates
 /// the settings.
-pub(crate) fn read_connection_pool(
+pub(crate) fn read_graphite_database(
     section: &ConfigSection<'_>,
     endpoints: Vec<Endpoint>,
     spread: LoadBalancing,
     default_connections: usize,
-) -> Option<Database> {
+) -> Option<DatabaseUpstream> {
     let connections = section
-        .read_if_valid("connections", |value| value.read_count(MAX_CONNECTIONS))
+        .read_if_valid("connections", |value| value.read_positive_integer(MAX_CONNECTIONS))
         .unwrap_or(default_connections);
     let confirm = section
         .read_if_valid("confirm", |value| value.read_choice(&CONFIRM_MODES))
@@ -117,10 +117,17 @@ pub(crate) fn read_connection_pool(
     if endpoints.is_empty() {
         return None;
     }
-    Some(Database::Graphite(GraphiteUpstream { endpoints, spread, connections, confirm, replay_window, web }))
+    Some(DatabaseUpstream::Graphite(GraphiteUpstream {
+        endpoints,
+        spread,
+        connections,
+        confirm,
+        replay_window,
+        web,
+    }))
 }
 
-fn read_replay_window(value: &ConfigValue<'_>) -> CheckResult<Option<Duration>> {
+fn read_replay_window(value: &ConfigValue<'_>) -> ConfigCheckResult<Option<Duration>> {
     match value.node() {
         YamlNode::Bool(true) => Ok(Some(DEFAULT_REPLAY_WINDOW)),
         YamlNode::Bool(false) => Ok(None),
@@ -128,14 +135,14 @@ fn read_replay_window(value: &ConfigValue<'_>) -> CheckResult<Option<Duration>> 
     }
 }
 
-pub(crate) fn read_ring(value: &ConfigValue<'_>) -> CheckResult<Arc<HashRing>> {
+pub(crate) fn read_ring(value: &ConfigValue<'_>) -> ConfigCheckResult<Arc<HashRing>> {
     let section = ConfigSection::parse(value, RING_KEYS)?;
     let hash = section
         .read("hash", |value| value.read_choice(&HASHES))
         .map(|hash| hash.unwrap_or(RingHashFunction::Carbon));
-    let replicas = section.read("replicas", |value| value.read_count(MAX_REPLICAS));
+    let replicas = section.read("replicas", |value| value.read_positive_integer(MAX_REPLICAS));
     let is_diverse = section.read("diverse_replicas", ConfigValue::read_bool);
-    let relay = read_relay(&section, hash);
+    let relay = read_relay_flavor(&section, hash);
     let hash_as = section.read_if_valid("hash_as", read_hash_rules).unwrap_or_default();
     let shards = section.read_required("ring", RING_FIX, |value| read_shards(value, hash?, relay?))?;
 
@@ -170,7 +177,7 @@ pub(crate) fn read_ring(value: &ConfigValue<'_>) -> CheckResult<Arc<HashRing>> {
     Ok(Arc::new(ring))
 }
 
-fn read_hash_rules(value: &ConfigValue<'_>) -> CheckResult<Vec<Rule>> {
+fn read_hash_rules(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<Rule>> {
     let rules = rules::read_rules(value)?;
     if rules.iter().any(|rule| rule.action == RuleAction::Drop) {
         return Err(value.report_error("cannot drop metrics", "move the `drop` into `rules`"));
@@ -179,7 +186,10 @@ fn read_hash_rules(value: &ConfigValue<'_>) -> CheckResult<Vec<Rule>> {
 }
 
 /// Only carbon-c-relay supports the jump hash, so it is the default `relay` for that hash.
-fn read_relay(section: &ConfigSection<'_>, hash: CheckResult<RingHashFunction>) -> CheckResult<RelayFlavor> {
+fn read_relay_flavor(
+    section: &ConfigSection<'_>,
+    hash: ConfigCheckResult<RingHashFunction>,
+) -> ConfigCheckResult<RelayFlavor> {
     let Some(value) = section.get("relay") else {
         return match hash? {
             RingHashFunction::JumpFnv1a => Ok(RelayFlavor::CarbonCRelay),
@@ -206,8 +216,8 @@ fn read_shards(
     value: &ConfigValue<'_>,
     hash: RingHashFunction,
     relay: RelayFlavor,
-) -> CheckResult<Vec<Shard>> {
-    let items = value.read_list(RING_FIX)?;
+) -> ConfigCheckResult<Vec<Shard>> {
+    let items = value.read_non_empty_list(RING_FIX)?;
     if items.len() > HashRing::MAX_SHARDS {
         let message = format!("has more than {} shards", HashRing::MAX_SHARDS);
         return Err(value.report_error(message, "split the cluster with `match`"));
@@ -239,7 +249,7 @@ fn read_shards(
 }
 
 /// Parses `HOST`, `HOST:PORT` or `HOST:PORT:INSTANCE`.
-fn parse_shard(text: &str) -> ParseResult<Shard> {
+fn parse_shard(text: &str) -> ConfigParseResult<Shard> {
     if let Some((address, instance)) = text.split_once('=') {
         let fix = format!("write {}:{}", escape_for_message(address), escape_for_message(instance));
         return parse_error("uses carbon-c-relay's instance syntax", fix);

@@ -1,36 +1,40 @@
 //! Parses `graphite_web`, from which a link or a consumer reads carbon's drop counters.
 
 use super::connections::TLS;
-use super::section::{ConfigSection, KeySpec, ValueShape};
-use super::value::{CheckResult, ConfigValue, ParseResult, invalid_text_error};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
+use super::value::{ConfigCheckResult, ConfigParseResult, ConfigValue, invalid_text_error};
 use super::{addresses, tls};
-use crate::model::{GraphiteWeb, HttpUrl};
+use crate::model::{GraphiteWebSettings, HttpUrl};
 
-pub(super) const KEY: KeySpec = KeySpec::new(
+pub(super) const KEY: ConfigKeySpec = ConfigKeySpec::new(
     "graphite_web",
-    ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Map(KEYS)]),
+    ConfigValueType::AnyOf(&[ConfigValueType::Text, ConfigValueType::Map(KEYS)]),
     "The URL of graphite-web, or a map with a `url`. The node then reports the metrics that carbon drops.",
 );
 
-const KEYS: &[KeySpec] = &[
-    KeySpec::required(
+const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required(
         "url",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "The URL of graphite-web, such as http://graphite.example.net:8080.",
     ),
-    KeySpec::new("login", ValueShape::Text, "The user for basic authentication."),
-    KeySpec::new(
+    ConfigKeySpec::new("login", ConfigValueType::Text, "The user for basic authentication."),
+    ConfigKeySpec::new(
         "passcode_file",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "A file whose first line is the passcode, or a bearer token without `login`.",
     ),
     TLS,
-    KeySpec::new("prefix", ValueShape::Text, "CARBON_METRIC_PREFIX in carbon.conf. Default: carbon."),
+    ConfigKeySpec::new(
+        "prefix",
+        ConfigValueType::Text,
+        "CARBON_METRIC_PREFIX in carbon.conf. Default: carbon.",
+    ),
 ];
 
 const URL_FIX: &str = "use a URL such as http://graphite.example.net:8080";
 
-pub(super) fn read_graphite_web(value: &ConfigValue<'_>) -> CheckResult<GraphiteWeb> {
+pub(super) fn read_graphite_web(value: &ConfigValue<'_>) -> ConfigCheckResult<GraphiteWebSettings> {
     let section = ConfigSection::parse_with_shorthand(value, KEYS)?;
     let url = section.read_required("url", URL_FIX, |value| value.parse(parse_graphite_web_url));
     let login = section.read("login", ConfigValue::read_string);
@@ -38,7 +42,7 @@ pub(super) fn read_graphite_web(value: &ConfigValue<'_>) -> CheckResult<Graphite
     let tls = section.read("tls", tls::read_client_tls);
     let prefix = section.read("prefix", |value| value.parse(parse_carbon_prefix));
 
-    let web = GraphiteWeb {
+    let web = GraphiteWebSettings {
         url: url?,
         login: login?,
         passcode_file: passcode_file?,
@@ -47,14 +51,14 @@ pub(super) fn read_graphite_web(value: &ConfigValue<'_>) -> CheckResult<Graphite
     };
 
     if web.login.is_some() && web.passcode_file.is_none() {
-        return Err(section.report_error(
+        return Err(section.report_key_error(
             "passcode_file",
             "is missing",
             "specify the passcode file for `login`",
         ));
     }
     if section.has_key("tls") && !web.url.is_tls {
-        return Err(section.report_error(
+        return Err(section.report_key_error(
             "tls",
             "has no effect on http://",
             "use https:// in `url`, or remove the key",
@@ -65,7 +69,7 @@ pub(super) fn read_graphite_web(value: &ConfigValue<'_>) -> CheckResult<Graphite
 }
 
 /// The URL has a path if graphite-web sets `URL_PREFIX`.
-fn parse_graphite_web_url(text: &str) -> ParseResult<HttpUrl> {
+fn parse_graphite_web_url(text: &str) -> ConfigParseResult<HttpUrl> {
     let (is_tls, rest) = match addresses::split_scheme(text)? {
         Some((scheme @ ("http" | "https"), rest)) if !rest.contains(['?', '#']) => (scheme == "https", rest),
         _ => return invalid_text_error(text, "is not a valid graphite-web URL", URL_FIX),
@@ -79,7 +83,7 @@ fn parse_graphite_web_url(text: &str) -> ParseResult<HttpUrl> {
     })
 }
 
-fn parse_carbon_prefix(text: &str) -> ParseResult<String> {
+fn parse_carbon_prefix(text: &str) -> ConfigParseResult<String> {
     let is_valid_segment = |segment: &str| {
         !segment.is_empty()
             && segment

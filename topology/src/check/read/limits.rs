@@ -1,7 +1,7 @@
 //! Parses an agent's client limits, both per client and in total.
 
-use super::section::{ConfigSection, KeySpec, ValueShape, keys};
-use super::value::{CheckResult, ConfigValue};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, keys};
+use super::value::{ConfigCheckResult, ConfigValue};
 use crate::model::ClientLimits;
 
 const DEFAULT_CONNECTION_LIMIT: usize = 16_384;
@@ -15,24 +15,24 @@ const MAX_LINES_PER_SECOND: usize = 100_000_000;
 const MAX_SERIES_PER_CLIENT: usize = 6_000_000;
 
 keys! { ClientLimits:
-    KeySpec::new("connections", ValueShape::Count(MAX_CONNECTIONS), "Maximum number of connections per listener.")
-        => connections = |value| value.read_count::<usize>(MAX_CONNECTIONS),
-    KeySpec::new(
+    ConfigKeySpec::new("connections", ConfigValueType::Count(MAX_CONNECTIONS), "Maximum number of connections per listener.")
+        => connections = |value| value.read_positive_integer::<usize>(MAX_CONNECTIONS),
+    ConfigKeySpec::new(
         "connections_per_client",
-        ValueShape::Count(MAX_CONNECTIONS),
+        ConfigValueType::Count(MAX_CONNECTIONS),
         "Maximum number of connections per client address. Default: a quarter of `connections`.",
-    ) => connections_per_client = |value| value.read_count::<usize>(MAX_CONNECTIONS),
-    KeySpec::new(
+    ) => connections_per_client = |value| value.read_positive_integer::<usize>(MAX_CONNECTIONS),
+    ConfigKeySpec::new(
         "lines_per_second",
-        ValueShape::Count(MAX_LINES_PER_SECOND),
+        ConfigValueType::Count(MAX_LINES_PER_SECOND),
         "Rate limit per client address, in metrics per second. Faster clients get backpressure.",
-    ) => lines_per_second = |value| value.read_count::<u32>(MAX_LINES_PER_SECOND),
-    KeySpec::new(
+    ) => lines_per_second = |value| value.read_positive_integer::<u32>(MAX_LINES_PER_SECOND),
+    ConfigKeySpec::new(
         "series_per_client",
-        ValueShape::Count(MAX_SERIES_PER_CLIENT),
+        ConfigValueType::Count(MAX_SERIES_PER_CLIENT),
         "Cardinality limit per client address. New series above the limit become dead letters. Known series are \
          always accepted.",
-    ) => series_per_client = |value| value.read_count::<u32>(MAX_SERIES_PER_CLIENT),
+    ) => series_per_client = |value| value.read_positive_integer::<u32>(MAX_SERIES_PER_CLIENT),
 }
 
 impl Default for ClientLimits {
@@ -47,7 +47,7 @@ impl Default for ClientLimits {
 }
 
 /// The `limits` of an agent.
-pub(crate) fn read_client_limits(value: &ConfigValue<'_>) -> CheckResult<ClientLimits> {
+pub(crate) fn read_client_limits(value: &ConfigValue<'_>) -> ConfigCheckResult<ClientLimits> {
     let section = ConfigSection::parse(value, KEYS)?;
     let mut limits = ClientLimits::default();
     read_independent_keys(&mut limits, &section)?;
@@ -56,13 +56,13 @@ pub(crate) fn read_client_limits(value: &ConfigValue<'_>) -> CheckResult<ClientL
         if client_limit > limits.connections {
             let message = "exceeds the total connection limit";
             let fix = format!("use at most {}, or raise `connections`", limits.connections);
-            return Err(section.report_error("connections_per_client", message, fix));
+            return Err(section.report_key_error("connections_per_client", message, fix));
         }
 
         if client_limit < CONNECTIONS_PER_NODE {
             let message = "would block backlogs from other nodes, which need two connections per queue";
             let fix = format!("use at least {CONNECTIONS_PER_NODE}");
-            return Err(section.report_error("connections_per_client", message, fix));
+            return Err(section.report_key_error("connections_per_client", message, fix));
         }
     }
 

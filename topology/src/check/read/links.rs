@@ -3,50 +3,52 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::connections::{ConnectionDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
+use super::connections::{ConnectionSettingsDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
 use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::{self, PROXY};
-use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape, keys};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST, keys};
 use super::spools::{self, MAX_SIZE, WHEN_FULL};
-use super::value::{CheckResult, ConfigValue, ParseResult, borrow_result, collect_all_results, parse_error};
+use super::value::{
+    ConfigCheckResult, ConfigParseResult, ConfigValue, borrow_result, collect_all_results, parse_error,
+};
 use super::{addresses, graphite, graphite_web, prometheus, quantities, queues, rules, tls};
 use crate::groups::find_duplicates;
 use crate::model::{
-    Database, Endpoint, HashRing, HttpUrl, Link, LinkEncoding, LoadBalancing, NamePattern, Queue,
-    SpoolSettings, Upstream,
+    DatabaseUpstream, Endpoint, HashRing, HttpUrl, Link, LinkEncoding, LoadBalancing, NamePattern,
+    QueueSettings, SpoolSettings, Upstream,
 };
 use crate::names::escape_for_message;
 use crate::yaml::YamlNode;
 
 keys! { Link:
-    KeySpec::new(
+    ConfigKeySpec::new(
         "to",
         TEXT_OR_LIST,
         "The next hop: a broker, an agent, graphite://HOST:PORT, or prometheus+https://HOST/api/v1/write. List \
          several agents or Graphite servers for failover.",
     ),
-    KeySpec::new("spread", ValueShape::Choice(&SPREAD_MODES), "How to choose among Graphite servers: the first healthy one \
+    ConfigKeySpec::new("spread", ConfigValueType::Choice(&SPREAD_MODES), "How to choose among Graphite servers: the first healthy one \
         (default), or by hashing the metric name."),
-    KeySpec::new("graphite", ValueShape::Map(graphite::RING_KEYS), "A Graphite cluster with a hash ring, instead of `to`."),
-    KeySpec::new("name", ValueShape::Text, "The name of the link and its backlog. Default: the next hop's name."),
-    KeySpec::new(
+    ConfigKeySpec::new("graphite", ConfigValueType::Map(graphite::RING_KEYS), "A Graphite cluster with a hash ring, instead of `to`."),
+    ConfigKeySpec::new("name", ConfigValueType::Text, "The name of the link and its backlog. Default: the next hop's name."),
+    ConfigKeySpec::new(
         "match",
         rules::PATTERNS,
         "The metrics to route to this link, such as web.**. `*` matches within a segment. Default: all unmatched \
          metrics.",
     ) => filter.patterns = rules::read_patterns,
-    KeySpec::new("copy", ValueShape::Flag, "Mirror metrics to this link without affecting routing to other links.")
+    ConfigKeySpec::new("copy", ConfigValueType::Flag, "Mirror metrics to this link without affecting routing to other links.")
         => filter.is_copy = ConfigValue::read_bool,
-    KeySpec { description: "Rules for this link alone. They apply after `match`.", ..rules::RULES } => filter.rules = rules::read_rules,
-    KeySpec::new("queue", ValueShape::Text, "Restrict the link to one queue. Default: all queues."),
+    ConfigKeySpec { description: "Rules for this link alone. They apply after `match`.", ..rules::RULES } => filter.rules = rules::read_rules,
+    ConfigKeySpec::new("queue", ConfigValueType::Text, "Restrict the link to one queue. Default: all queues."),
     LOGIN,
     PASSCODE_FILE,
     TLS,
     PROXY,
     PREFER_FIRST,
-    KeySpec::new(
+    ConfigKeySpec::new(
         "encoding",
-        ValueShape::Choice(&ENCODINGS),
+        ConfigValueType::Choice(&ENCODINGS),
         "`zstd` is compressed and readable only by Packetboat nodes. It is the default for links to agents. \
          `remote_write` also carries native histograms, exemplars and metadata through a broker.",
     ) => encoding = |value| value.read_choice(&ENCODINGS),
@@ -58,8 +60,8 @@ keys! { Link:
     prometheus::LABELS,
     FRESH_FIRST,
     MAX_RATE,
-    KeySpec::new("max_age", ValueShape::Text, "Drop metrics queued for longer than this, such as 7d.")
-        => max_age = |value| value.parse(quantities::parse_max_age),
+    ConfigKeySpec::new("max_age", ConfigValueType::Text, "Drop metrics queued for longer than this, such as 7d.")
+        => max_age = |value| value.parse(quantities::parse_retention_time),
     spools::HOLD,
     graphite::REPLAY_WINDOW,
     graphite_web::KEY,
@@ -74,10 +76,10 @@ const SPREAD_MODES: [(&str, LoadBalancing); 2] =
     [("failover", LoadBalancing::Failover), ("by_name", LoadBalancing::ByName)];
 
 /// A next hop, a map, or a list of them.
-pub(crate) const SHAPE: ValueShape = ValueShape::AnyOf(&[
-    ValueShape::Text,
-    ValueShape::Map(KEYS),
-    ValueShape::List(&ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Map(KEYS)])),
+pub(crate) const SHAPE: ConfigValueType = ConfigValueType::AnyOf(&[
+    ConfigValueType::Text,
+    ConfigValueType::Map(KEYS),
+    ConfigValueType::List(&ConfigValueType::AnyOf(&[ConfigValueType::Text, ConfigValueType::Map(KEYS)])),
 ]);
 
 /// Default number of connections to Graphite.
@@ -111,25 +113,25 @@ const NOT_FOR_PROMETHEUS: &[&str] = &[
 const SUBSCRIBER_BACKLOG_NAME: &str = "subscribers";
 
 /// A node name, and the YAML value that contains it.
-pub(crate) struct NodeReference<'c> {
+pub(crate) struct LocatedNodeName<'c> {
     pub(crate) name: &'c str,
     pub(crate) value: ConfigValue<'c>,
 }
 
 /// A link whose target is not resolved yet.
-pub(crate) struct LinkDraft<'c> {
+pub(crate) struct ForwardLinkDraft<'c> {
     /// The link without its queues or STOMP upstream. An invalid name is left empty.
     pub(crate) model: Link,
-    pub(crate) target: CheckResult<LinkTarget<'c>>,
-    pub(crate) queue: CheckResult<Option<String>>,
-    pub(crate) connection: ConnectionDraft<'c>,
+    pub(crate) target: ConfigCheckResult<LinkTarget<'c>>,
+    pub(crate) queue: ConfigCheckResult<Option<String>>,
+    pub(crate) connection: ConnectionSettingsDraft<'c>,
 }
 
 /// The target of a link.
 pub(crate) enum LinkTarget<'c> {
     /// Node names in failover order, never empty. `resolve` checks that they exist, and that a failover list contains
     /// only agents.
-    Nodes(Vec<NodeReference<'c>>),
+    Nodes(Vec<LocatedNodeName<'c>>),
     /// The addresses of Graphite servers that share one backlog. Never empty.
     Graphite(Vec<Endpoint>),
     /// The shards of a Graphite cluster.
@@ -138,13 +140,13 @@ pub(crate) enum LinkTarget<'c> {
     Prometheus(HttpUrl),
 }
 
-impl<'c> LinkDraft<'c> {
+impl<'c> ForwardLinkDraft<'c> {
     /// Parses a link. `spool` is `None` if the spool settings are invalid.
     pub(crate) fn read(
         value: &ConfigValue<'c>,
-        queues: &[Queue],
+        queues: &[QueueSettings],
         spool: Option<&SpoolSettings>,
-    ) -> CheckResult<Self> {
+    ) -> ConfigCheckResult<Self> {
         let section = match value.node() {
             YamlNode::Text(_) => ConfigSection::parse_with_shorthand(value, KEYS)?,
             _ => ConfigSection::parse(value, KEYS)?,
@@ -160,10 +162,10 @@ impl<'c> LinkDraft<'c> {
         let queue = if queues.len() > 1 {
             section.read("queue", |value| queues::read_declared_queue_name(value, queues))
         } else {
-            section.read("queue", queues::read_destination)
+            section.read("queue", queues::read_durable_queue_name)
         };
 
-        let connection = ConnectionDraft::read(&section, tls::read_client_tls);
+        let connection = ConnectionSettingsDraft::read(&section, tls::read_client_tls);
         let database = read_link_database(&connection, &target);
         let pacing = pacing::read_pacing(&section, database.as_ref());
         let upstream = database.map(Upstream::Database).unwrap_or_default();
@@ -182,11 +184,11 @@ impl<'c> LinkDraft<'c> {
             .read_if_valid("hold", |value| spools::read_hold(value, spool))
             .flatten();
 
-        Ok(LinkDraft { model, target, queue, connection })
+        Ok(ForwardLinkDraft { model, target, queue, connection })
     }
 
     /// The next-hop nodes.
-    pub(crate) fn next_hops(&self) -> &[NodeReference<'c>] {
+    pub(crate) fn next_hops(&self) -> &[LocatedNodeName<'c>] {
         match &self.target {
             Ok(LinkTarget::Nodes(nodes)) => nodes,
             _ => &[],
@@ -195,7 +197,7 @@ impl<'c> LinkDraft<'c> {
 
     /// Whether the link carries `queue`, which is one of `queues`. A link whose `queue` key is missing or invalid
     /// carries all queues. If the mesh has only the default queue, every link carries it.
-    pub(crate) fn carries_queue(&self, queue: &Queue, queues: &[Queue]) -> bool {
+    pub(crate) fn carries_queue(&self, queue: &QueueSettings, queues: &[QueueSettings]) -> bool {
         match &self.queue {
             Ok(Some(name)) if queues.len() > 1 => *name == queue.name,
             _ => true,
@@ -203,9 +205,12 @@ impl<'c> LinkDraft<'c> {
     }
 
     /// The names of the link's queues at the next hop.
-    pub(crate) fn destinations<'q>(&'q self, queues: &'q [Queue]) -> impl Iterator<Item = &'q str> {
+    pub(crate) fn remote_queue_names<'q>(
+        &'q self,
+        queues: &'q [QueueSettings],
+    ) -> impl Iterator<Item = &'q str> {
         let mut configured_queue = None;
-        let mut mesh_queues: &[Queue] = &[];
+        let mut mesh_queues: &[QueueSettings] = &[];
         match &self.queue {
             Ok(Some(name)) if !queues.is_empty() => configured_queue = Some(name.as_str()),
             Ok(None) => mesh_queues = queues,
@@ -228,9 +233,9 @@ impl<'c> LinkDraft<'c> {
 
 /// The link's database. Validates both the Graphite and the Prometheus keys, regardless of the target.
 fn read_link_database(
-    connection: &ConnectionDraft<'_>,
-    target: &CheckResult<LinkTarget<'_>>,
-) -> Option<Database> {
+    connection: &ConnectionSettingsDraft<'_>,
+    target: &ConfigCheckResult<LinkTarget<'_>>,
+) -> Option<DatabaseUpstream> {
     let endpoints = match target {
         Ok(LinkTarget::Graphite(endpoints)) => endpoints.clone(),
         Ok(LinkTarget::Ring(ring)) => ring.endpoints(),
@@ -240,8 +245,12 @@ fn read_link_database(
         .section
         .read_if_valid("spread", |value| value.read_choice(&SPREAD_MODES))
         .unwrap_or(LoadBalancing::Failover);
-    let graphite =
-        graphite::read_connection_pool(&connection.section, endpoints, spread, DEFAULT_GRAPHITE_CONNECTIONS);
+    let graphite = graphite::read_graphite_database(
+        &connection.section,
+        endpoints,
+        spread,
+        DEFAULT_GRAPHITE_CONNECTIONS,
+    );
 
     let url = match target {
         Ok(LinkTarget::Prometheus(url)) => Some(url.clone()),
@@ -252,7 +261,7 @@ fn read_link_database(
     graphite.or(prometheus)
 }
 
-fn read_link_target<'c>(section: &ConfigSection<'c>) -> CheckResult<LinkTarget<'c>> {
+fn read_link_target<'c>(section: &ConfigSection<'c>) -> ConfigCheckResult<LinkTarget<'c>> {
     match (section.get("graphite"), section.get("to")) {
         (Some(value), None) if matches!(value.node(), YamlNode::Map(_)) => {
             graphite::read_ring(value).map(LinkTarget::Ring)
@@ -266,8 +275,8 @@ fn read_link_target<'c>(section: &ConfigSection<'c>) -> CheckResult<LinkTarget<'
     }
 }
 
-fn read_failover_list<'c>(value: &ConfigValue<'c>) -> CheckResult<LinkTarget<'c>> {
-    let items = value.read_list("list agents in failover order, such as [eu-a, eu-b]")?;
+fn read_failover_list<'c>(value: &ConfigValue<'c>) -> ConfigCheckResult<LinkTarget<'c>> {
+    let items = value.read_non_empty_list("list agents in failover order, such as [eu-a, eu-b]")?;
 
     let mut nodes = Vec::new();
     let mut endpoints = Vec::new();
@@ -304,10 +313,10 @@ fn read_failover_list<'c>(value: &ConfigValue<'c>) -> CheckResult<LinkTarget<'c>
     }
 }
 
-fn read_single_target<'c>(value: &ConfigValue<'c>) -> CheckResult<LinkTarget<'c>> {
+fn read_single_target<'c>(value: &ConfigValue<'c>) -> ConfigCheckResult<LinkTarget<'c>> {
     let name = value.read_str()?;
     value.parse(|text| match parse_target_scheme(text)? {
-        None => Ok(LinkTarget::Nodes(vec![NodeReference { name, value: value.clone() }])),
+        None => Ok(LinkTarget::Nodes(vec![LocatedNodeName { name, value: value.clone() }])),
         Some("graphite") => {
             addresses::parse_graphite_address(text).map(|endpoint| LinkTarget::Graphite(vec![endpoint]))
         }
@@ -319,10 +328,10 @@ fn read_single_target<'c>(value: &ConfigValue<'c>) -> CheckResult<LinkTarget<'c>
 }
 
 /// The name of a node to fetch from.
-pub(crate) fn read_source_node<'c>(value: &ConfigValue<'c>) -> CheckResult<NodeReference<'c>> {
+pub(crate) fn read_source_node<'c>(value: &ConfigValue<'c>) -> ConfigCheckResult<LocatedNodeName<'c>> {
     let name = value.read_str()?;
     value.parse(|text| match parse_target_scheme(text)? {
-        None => Ok(NodeReference { name, value: value.clone() }),
+        None => Ok(LocatedNodeName { name, value: value.clone() }),
         Some(scheme) => parse_error(
             format!("cannot fetch metrics over {}://", escape_for_message(scheme)),
             "specify a broker or an agent",
@@ -331,7 +340,7 @@ pub(crate) fn read_source_node<'c>(value: &ConfigValue<'c>) -> CheckResult<NodeR
 }
 
 /// The scheme of a URL. `None` for the name of a node.
-fn parse_target_scheme(text: &str) -> ParseResult<Option<&str>> {
+fn parse_target_scheme(text: &str) -> ConfigParseResult<Option<&str>> {
     let scheme = addresses::split_scheme(text)?.map(|(scheme, _)| scheme);
     if let Some("stomp" | "stomp+tls") = scheme {
         let fix = "declare it with its `urls` under `brokers`, and use its name here";
@@ -340,7 +349,10 @@ fn parse_target_scheme(text: &str) -> ParseResult<Option<&str>> {
     Ok(scheme)
 }
 
-fn read_link_name(section: &ConfigSection<'_>, target: &CheckResult<LinkTarget<'_>>) -> CheckResult<String> {
+fn read_link_name(
+    section: &ConfigSection<'_>,
+    target: &ConfigCheckResult<LinkTarget<'_>>,
+) -> ConfigCheckResult<String> {
     if let Some(value) = section.get("name") {
         return value.read_name();
     }
@@ -350,33 +362,35 @@ fn read_link_name(section: &ConfigSection<'_>, target: &CheckResult<LinkTarget<'
         LinkTarget::Ring(_) => Ok(DEFAULT_RING_LINK_NAME.to_owned()),
         LinkTarget::Graphite(_) | LinkTarget::Prometheus(_) => {
             let fix = "a link to a URL needs a name to identify its backlog and metrics";
-            Err(section.report_error("name", "is missing", fix))
+            Err(section.report_key_error("name", "is missing", fix))
         }
     }
 }
 
 fn check_keys_apply_to_target(section: &ConfigSection<'_>, target: &LinkTarget<'_>) {
     if !matches!(target, LinkTarget::Graphite(_)) {
-        section.reject_keys(&["spread"], "anything but a list of Graphite servers");
+        section.report_inapplicable_keys(&["spread"], "anything but a list of Graphite servers");
     }
 
     match target {
-        LinkTarget::Nodes(_) => section.reject_keys(NOT_FOR_STOMP, "a STOMP link"),
-        LinkTarget::Prometheus(_) => section.reject_keys(NOT_FOR_PROMETHEUS, "Prometheus remote write"),
+        LinkTarget::Nodes(_) => section.report_inapplicable_keys(NOT_FOR_STOMP, "a STOMP link"),
+        LinkTarget::Prometheus(_) => {
+            section.report_inapplicable_keys(NOT_FOR_PROMETHEUS, "Prometheus remote write")
+        }
         LinkTarget::Graphite(_) | LinkTarget::Ring(_) => {
-            section.reject_keys(NOT_FOR_GRAPHITE, "a Graphite link");
+            section.report_inapplicable_keys(NOT_FOR_GRAPHITE, "a Graphite link");
             proxies::reject_graphite_proxy(section);
         }
     }
 }
 
 /// Reports duplicate link names within an agent, and use of the name reserved for subscriber backlogs.
-pub(crate) fn check_link_names(links: &[LinkDraft<'_>]) {
+pub(crate) fn check_link_names(links: &[ForwardLinkDraft<'_>]) {
     for link in links.iter().filter(|link| link.model.name == SUBSCRIBER_BACKLOG_NAME) {
         let message = format!("`{SUBSCRIBER_BACKLOG_NAME}` is reserved for subscriber backlogs");
         link.connection
             .section
-            .report_error("name", message, "give the link a different `name`");
+            .report_key_error("name", message, "give the link a different `name`");
     }
 
     let named_links = links.iter().filter(|link| !link.model.name.is_empty());
@@ -385,7 +399,7 @@ pub(crate) fn check_link_names(links: &[LinkDraft<'_>]) {
             format!("`{}` is already used by {}", link.model.name, first.connection.section.value.location());
         link.connection
             .section
-            .report_error("name", message, "give each link a unique `name`");
+            .report_key_error("name", message, "give each link a unique `name`");
     }
 }
 

@@ -5,46 +5,46 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use super::addresses;
-use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape};
-use super::tls::NodeTls;
-use super::value::{CheckResult, ConfigValue, borrow_result};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
+use super::tls::NodeTlsSettings;
+use super::value::{ConfigCheckResult, ConfigValue, borrow_result};
 use crate::model::{
-    ListenKey, ListenProtocol, ListenSettings, ListenTransport, MAX_UNIX_PATH_BYTES, PROTOCOLS,
+    ListenProtocol, ListenSettings, ListenTransport, ListenerScheme, MAX_UNIX_PATH_BYTES, PROTOCOLS,
 };
 
-pub(crate) const AGENT_KEYS: &[KeySpec] = build_listen_keys(true).as_slice();
-pub(crate) const CONSUMER_KEYS: &[KeySpec] = build_listen_keys(false).as_slice();
+pub(crate) const AGENT_KEYS: &[ConfigKeySpec] = build_listen_keys(true).as_slice();
+pub(crate) const CONSUMER_KEYS: &[ConfigKeySpec] = build_listen_keys(false).as_slice();
 
 /// Both keys of every protocol, plus `udp`.
 const MAX_LISTEN_KEYS: usize = 2 * PROTOCOLS.len() + 1;
 
 /// A list of `listen` keys that can be built at compile time.
-struct ListenKeyList {
-    keys: [KeySpec; MAX_LISTEN_KEYS],
+struct ListenConfigKeyList {
+    keys: [ConfigKeySpec; MAX_LISTEN_KEYS],
     len: usize,
 }
 
-impl ListenKeyList {
+impl ListenConfigKeyList {
     const fn new() -> Self {
         Self {
-            keys: [KeySpec::new("", ValueShape::Text, ""); MAX_LISTEN_KEYS],
+            keys: [ConfigKeySpec::new("", ConfigValueType::Text, ""); MAX_LISTEN_KEYS],
             len: 0,
         }
     }
 
-    const fn push(&mut self, key: KeySpec) {
+    const fn push(&mut self, key: ConfigKeySpec) {
         self.keys[self.len] = key;
         self.len += 1;
     }
 
-    const fn as_slice(&self) -> &[KeySpec] {
+    const fn as_slice(&self) -> &[ConfigKeySpec] {
         self.keys.split_at(self.len).0
     }
 }
 
 /// The keys of all protocols, with or without the protocols that ingest metrics.
-const fn build_listen_keys(with_inputs: bool) -> ListenKeyList {
-    let mut keys = ListenKeyList::new();
+const fn build_listen_keys(with_inputs: bool) -> ListenConfigKeyList {
+    let mut keys = ListenConfigKeyList::new();
 
     // A `const fn` cannot use `for`.
     let mut protocols = PROTOCOLS;
@@ -57,17 +57,17 @@ const fn build_listen_keys(with_inputs: bool) -> ListenKeyList {
         let shape = if matches!(protocol.transport, ListenTransport::TcpPorts) {
             TEXT_OR_LIST
         } else {
-            ValueShape::Text
+            ConfigValueType::Text
         };
-        keys.push(KeySpec::new(protocol.plain_key.name, shape, protocol.plain_key.description));
+        keys.push(ConfigKeySpec::new(protocol.plain_key.name, shape, protocol.plain_key.description));
         if let Some(tls_key) = protocol.tls_key {
-            keys.push(KeySpec::new(tls_key.name, shape, tls_key.description));
+            keys.push(ConfigKeySpec::new(tls_key.name, shape, tls_key.description));
         }
     }
 
     if with_inputs {
         let description = "Whether the `graphite` listener also accepts UDP. Default: true.";
-        keys.push(KeySpec::new("udp", ValueShape::Flag, description));
+        keys.push(ConfigKeySpec::new("udp", ConfigValueType::Flag, description));
     }
 
     keys
@@ -77,7 +77,7 @@ const fn build_listen_keys(with_inputs: bool) -> ListenKeyList {
 pub(crate) struct ListenerDraft<'c> {
     pub(crate) value: ConfigValue<'c>,
     pub(crate) owner: &'c str,
-    pub(crate) key: ListenKey,
+    pub(crate) key: ListenerScheme,
     /// Whether it is a default listener, which the file does not mention.
     is_default: bool,
     pub(crate) addr: SocketAddr,
@@ -85,7 +85,7 @@ pub(crate) struct ListenerDraft<'c> {
 
 /// The listeners of one node. Invalid listeners have already been reported.
 pub(crate) struct ListenerDrafts<'c> {
-    ports: Vec<(ListenKey, CheckResult<ListenerDraft<'c>>)>,
+    ports: Vec<(ListenerScheme, ConfigCheckResult<ListenerDraft<'c>>)>,
     /// The Unix socket path, and its location in the file.
     pub(crate) unix: Option<(PathBuf, ConfigValue<'c>)>,
     is_udp_disabled: bool,
@@ -96,14 +96,14 @@ impl<'c> ListenerDrafts<'c> {
     pub(crate) fn read_for_agent(
         agent: &ConfigSection<'c>,
         owner: &'c str,
-    ) -> CheckResult<ListenerDrafts<'c>> {
+    ) -> ConfigCheckResult<ListenerDrafts<'c>> {
         let Some(value) = agent.get("listen") else {
             return Ok(ListenerDrafts::with_default_ports(agent, owner));
         };
         let section = ConfigSection::parse(value, AGENT_KEYS)?;
 
-        let has_input =
-            ListenKey::all().any(|key| key.protocol.spec().accepts_metrics && section.has_key(key.name()));
+        let has_input = ListenerScheme::all()
+            .any(|key| key.protocol.spec().accepts_metrics && section.has_key(key.config_key()));
         let fetches_metrics = agent.has_key("collect") || agent.has_key("poll");
         if !has_input && !fetches_metrics {
             let fix = "add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
@@ -117,7 +117,7 @@ impl<'c> ListenerDrafts<'c> {
     pub(crate) fn read_for_consumer(
         consumer: &ConfigSection<'c>,
         owner: &'c str,
-    ) -> CheckResult<ListenerDrafts<'c>> {
+    ) -> ConfigCheckResult<ListenerDrafts<'c>> {
         let section = consumer.subsection("listen", CONSUMER_KEYS)?;
         Ok(ListenerDrafts::read(&section, owner))
     }
@@ -127,7 +127,7 @@ impl<'c> ListenerDrafts<'c> {
         for row in PROTOCOLS {
             let Some(port) = row.default_port else { continue };
 
-            let key = row.protocol.plain_key();
+            let key = row.protocol.without_tls();
             let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             let listener = ListenerDraft {
                 value: agent.value.clone(),
@@ -146,8 +146,8 @@ impl<'c> ListenerDrafts<'c> {
         let is_udp_disabled = section.read_if_valid("udp", ConfigValue::read_bool) == Some(false);
         let mut listeners = ListenerDrafts { ports: Vec::new(), unix: None, is_udp_disabled };
 
-        for key in ListenKey::all() {
-            let Some(value) = section.get(key.name()).cloned() else {
+        for key in ListenerScheme::all() {
+            let Some(value) = section.get(key.config_key()).cloned() else {
                 continue;
             };
             if key.protocol.spec().transport == ListenTransport::Unix {
@@ -185,7 +185,7 @@ impl<'c> ListenerDrafts<'c> {
         }
     }
 
-    pub(crate) fn get(&self, key: ListenKey) -> CheckResult<Option<&ListenerDraft<'c>>> {
+    pub(crate) fn get(&self, key: ListenerScheme) -> ConfigCheckResult<Option<&ListenerDraft<'c>>> {
         match self.ports.iter().find(|(listener_key, _)| *listener_key == key) {
             Some((_, listener)) => borrow_result(listener).map(Some),
             None => Ok(None),
@@ -193,7 +193,7 @@ impl<'c> ListenerDrafts<'c> {
     }
 
     /// Whether the key of any TCP listener, valid or not, satisfies `predicate`.
-    pub(crate) fn has_any(&self, predicate: impl FnMut(ListenKey) -> bool) -> bool {
+    pub(crate) fn has_tcp_listener_where(&self, predicate: impl FnMut(ListenerScheme) -> bool) -> bool {
         self.ports.iter().map(|(key, _)| *key).any(predicate)
     }
 
@@ -208,7 +208,7 @@ impl<'c> ListenerDrafts<'c> {
     /// Without `open: true`, a listener must bind to loopback or authenticate clients. `users` protects the protocols
     /// that support logins, and client certificates protect TLS listeners. An invalid key counts as protection, because
     /// its meaning is unknown.
-    pub(crate) fn check_authentication(&self, has_users: bool, requests_certificates: bool) {
+    pub(crate) fn report_unauthenticated(&self, has_users: bool, requests_certificates: bool) {
         for listener in self.iter_valid().filter(|listener| !listener.is_loopback()) {
             let supports_logins = listener.key.protocol.spec().supports_logins;
             let supports_certificates = listener.key.is_tls;
@@ -238,16 +238,16 @@ impl<'c> ListenerDrafts<'c> {
     }
 
     /// Reports a TLS listener without a certificate, and a `client_ca` without a TLS listener.
-    pub(crate) fn check_tls(&self, node: &ConfigSection<'c>, tls: &NodeTls) {
+    pub(crate) fn check_tls(&self, node: &ConfigSection<'c>, tls: &NodeTlsSettings) {
         if let Some(value) = node.get("tls")
             && tls.client_ca.is_some()
-            && !self.has_any(|key| key.is_tls)
+            && !self.has_tcp_listener_where(|key| key.is_tls)
         {
             let is_consumer = node.has_key("from");
             let key = if is_consumer {
-                ListenProtocol::Status.tls_key()
+                ListenProtocol::Status.with_tls()
             } else {
-                ListenProtocol::Stomp.tls_key()
+                ListenProtocol::Stomp.with_tls()
             };
             let fix = format!("add `{key}` to `listen`, or remove the key");
             value.report_key_error("client_ca", "has no effect without a TLS listener", fix);
@@ -265,7 +265,7 @@ impl<'c> ListenerDrafts<'c> {
     }
 }
 
-fn read_socket_path(value: &ConfigValue<'_>) -> CheckResult<PathBuf> {
+fn read_socket_path(value: &ConfigValue<'_>) -> ConfigCheckResult<PathBuf> {
     let path = value.read_absolute_path()?;
     let bytes = path.as_os_str().len();
     if bytes > MAX_UNIX_PATH_BYTES {
@@ -286,11 +286,11 @@ impl ListenerDraft<'_> {
 
     /// The listener's location in the file, for error messages.
     pub(crate) fn location(&self) -> String {
-        format!("{}{}", self.value.path(), self.default_suffix())
+        format!("{}{}", self.value.path(), self.default_listener_note())
     }
 
     /// A message suffix that identifies a default listener.
-    pub(crate) fn default_suffix(&self) -> String {
+    pub(crate) fn default_listener_note(&self) -> String {
         if self.is_default {
             format!(" ({}, by default)", self.key)
         } else {

@@ -1,8 +1,9 @@
 //! Parses the name templates for polled metrics and OpenTelemetry metrics.
 
-use super::value::{ParseResult, invalid_text_error};
+use super::value::{ConfigParseResult, invalid_text_error};
 use crate::model::{
-    LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, NameTemplate, NameTemplatePart, OtlpNamingScheme,
+    LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, MetricNameTemplate, MetricNameTemplatePart,
+    OtlpNamingScheme,
 };
 use crate::names::escape_for_message;
 
@@ -10,12 +11,12 @@ use crate::names::escape_for_message;
 pub(crate) const DEFAULT_MUNIN_TEMPLATE: &str = "servers.{host}.{category}.{plugin}.{field}";
 
 /// Parses a template for the metrics of munin-nodes.
-pub(crate) fn parse_munin_template(text: &str) -> ParseResult<NameTemplate> {
+pub(crate) fn parse_munin_template(text: &str) -> ConfigParseResult<MetricNameTemplate> {
     parse_poll_template(text, Some(&["category", "plugin", "field"]), &["plugin", "field"])
 }
 
 /// Parses a template for exporter metrics. It may refer to any label.
-pub(crate) fn parse_exporter_template(text: &str) -> ParseResult<NameTemplate> {
+pub(crate) fn parse_exporter_template(text: &str) -> ConfigParseResult<MetricNameTemplate> {
     let is_as_written = text.contains(&format!("{{{LABELS_AS_WRITTEN_PLACEHOLDER}}}"));
     let labels_placeholder = if is_as_written {
         LABELS_AS_WRITTEN_PLACEHOLDER
@@ -32,14 +33,14 @@ pub(crate) fn parse_exporter_template(text: &str) -> ParseResult<NameTemplate> {
 }
 
 /// Parses `otlp_names`. A template may refer to any attribute.
-pub(crate) fn parse_otlp_names(text: &str) -> ParseResult<OtlpNamingScheme> {
+pub(crate) fn parse_otlp_names(text: &str) -> ConfigParseResult<OtlpNamingScheme> {
     match text {
         "prometheus" => Ok(OtlpNamingScheme::Prometheus),
         "unchanged" => Ok(OtlpNamingScheme::Unchanged),
         _ if text.contains("{name}") => {
             let is_attribute = |name: &str| is_target_placeholder(&name.replace(['.', '-'], "_"), None);
             let parts = split_template(text, is_attribute, &["name", "service.name"])?;
-            Ok(OtlpNamingScheme::Path(NameTemplate(parts)))
+            Ok(OtlpNamingScheme::Path(MetricNameTemplate(parts)))
         }
         _ => invalid_text_error(
             text,
@@ -54,7 +55,7 @@ fn split_template(
     text: &str,
     is_supplied: impl Fn(&str) -> bool,
     examples: &[&str],
-) -> ParseResult<Vec<NameTemplatePart>> {
+) -> ConfigParseResult<Vec<MetricNameTemplatePart>> {
     let mut parts = Vec::new();
     let mut rest = text;
 
@@ -62,7 +63,7 @@ fn split_template(
         let is_literal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
         let literal_len = rest.bytes().take_while(|byte| is_literal(*byte)).count();
         if literal_len > 0 {
-            parts.push(NameTemplatePart::Text(rest[..literal_len].to_owned()));
+            parts.push(MetricNameTemplatePart::Text(rest[..literal_len].to_owned()));
             rest = &rest[literal_len..];
             continue;
         }
@@ -87,13 +88,16 @@ fn split_template(
 }
 
 /// Splits the leading `{placeholder}` from `text`. `None` if there is none, or if it is unknown.
-fn split_placeholder(text: &str, is_supplied: impl Fn(&str) -> bool) -> Option<(NameTemplatePart, &str)> {
+fn split_placeholder(
+    text: &str,
+    is_supplied: impl Fn(&str) -> bool,
+) -> Option<(MetricNameTemplatePart, &str)> {
     let (name, rest) = text.strip_prefix('{')?.split_once('}')?;
     let part = match name {
-        "host" => NameTemplatePart::Host,
-        "short_host" => NameTemplatePart::ShortHost,
-        "reversed_host" => NameTemplatePart::ReversedHost,
-        _ if is_supplied(name) => NameTemplatePart::Placeholder(name.to_owned()),
+        "host" => MetricNameTemplatePart::Host,
+        "short_host" => MetricNameTemplatePart::ShortHost,
+        "reversed_host" => MetricNameTemplatePart::ReversedHost,
+        _ if is_supplied(name) => MetricNameTemplatePart::Placeholder(name.to_owned()),
         _ => return None,
     };
     Some((part, rest))
@@ -105,13 +109,18 @@ fn parse_poll_template(
     text: &str,
     allowed_names: Option<&[&str]>,
     required: &[&str],
-) -> ParseResult<NameTemplate> {
+) -> ConfigParseResult<MetricNameTemplate> {
     let examples = allowed_names.unwrap_or(required);
     let parts = split_template(text, |name| is_target_placeholder(name, allowed_names), examples)?;
     let has_host = parts.iter().any(|part| {
-        matches!(part, NameTemplatePart::Host | NameTemplatePart::ShortHost | NameTemplatePart::ReversedHost)
+        matches!(
+            part,
+            MetricNameTemplatePart::Host
+                | MetricNameTemplatePart::ShortHost
+                | MetricNameTemplatePart::ReversedHost
+        )
     });
-    let template = NameTemplate(parts);
+    let template = MetricNameTemplate(parts);
 
     let problem = "would give several metrics the same name";
     if !has_host {

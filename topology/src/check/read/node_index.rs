@@ -3,32 +3,32 @@
 use std::collections::HashMap;
 
 use super::section::ConfigSection;
-use super::value::{CheckResult, ConfigValue, ReportedError};
+use super::value::{ConfigCheckResult, ConfigValue, ReportedConfigError};
 use crate::names::{NAME_RULE, closest_match, escape_for_message, is_valid_name};
 
 /// Maximum number of names that a message lists.
 const MAX_LISTED_NAMES: usize = 5;
 
 /// The nodes of one kind.
-pub(crate) struct NodeTable<'c, T> {
+pub(crate) struct ParsedNodesByName<'c, T> {
     /// The nodes that could be parsed, in file order.
-    pub(crate) all: Vec<T>,
+    pub(crate) valid_nodes: Vec<T>,
     /// The position of each valid node in that list.
-    positions: HashMap<&'c str, CheckResult<usize>>,
+    positions: HashMap<&'c str, ConfigCheckResult<usize>>,
 }
 
-impl<'c, T> NodeTable<'c, T> {
+impl<'c, T> ParsedNodesByName<'c, T> {
     /// The node with this name. `None` if it is not declared, and an error if it is invalid.
-    pub(crate) fn get(&self, name: &str) -> Option<CheckResult<&T>> {
+    pub(crate) fn get(&self, name: &str) -> Option<ConfigCheckResult<&T>> {
         let position = *self.positions.get(name)?;
-        Some(position.map(|position| &self.all[position]))
+        Some(position.map(|position| &self.valid_nodes[position]))
     }
 
-    fn insert(&mut self, name: &'c str, node: CheckResult<T>) {
+    fn insert(&mut self, name: &'c str, node: ConfigCheckResult<T>) {
         match node {
             Ok(node) => {
-                self.positions.insert(name, Ok(self.all.len()));
-                self.all.push(node);
+                self.positions.insert(name, Ok(self.valid_nodes.len()));
+                self.valid_nodes.push(node);
             }
             Err(reported) => {
                 self.positions.insert(name, Err(reported));
@@ -38,7 +38,7 @@ impl<'c, T> NodeTable<'c, T> {
 }
 
 /// The entry of a node in the file.
-struct NodeDeclaration<'c> {
+struct NodeYamlEntry<'c> {
     /// Describes the node in messages.
     kind: &'static str,
     value: ConfigValue<'c>,
@@ -46,27 +46,27 @@ struct NodeDeclaration<'c> {
 
 /// The node names in use.
 #[derive(Default)]
-pub(crate) struct NodeIndex<'c> {
+pub(crate) struct NodeNameRegistry<'c> {
     /// The first node with each name.
-    declarations: HashMap<&'c str, NodeDeclaration<'c>>,
+    declarations: HashMap<&'c str, NodeYamlEntry<'c>>,
     /// The names of brokers and agents, in file order.
     servers: Vec<&'c str>,
 }
 
-impl<'c> NodeIndex<'c> {
+impl<'c> NodeNameRegistry<'c> {
     /// Parses each node under `key` with `reader`. `kind` describes the node in messages. A node with a duplicate name
     /// is parsed only to report its errors.
-    pub(crate) fn read_nodes<T>(
+    pub(crate) fn read_and_register_nodes<T>(
         &mut self,
         top: &ConfigSection<'c>,
         key: &str,
         kind: &'static str,
-        reader: impl Fn(&'c str, &ConfigValue<'c>) -> CheckResult<T>,
-    ) -> NodeTable<'c, T> {
-        let mut nodes = NodeTable { all: Vec::new(), positions: HashMap::new() };
+        reader: impl Fn(&'c str, &ConfigValue<'c>) -> ConfigCheckResult<T>,
+    ) -> ParsedNodesByName<'c, T> {
+        let mut nodes = ParsedNodesByName { valid_nodes: Vec::new(), positions: HashMap::new() };
 
         for section in top.get_all(key) {
-            let Ok(entries) = section.read_entries("use a map from names to settings") else {
+            let Ok(entries) = section.read_map_allowing_duplicates("use a map from names to settings") else {
                 continue;
             };
 
@@ -92,7 +92,7 @@ impl<'c> NodeIndex<'c> {
         name: &'c str,
         kind: &'static str,
         value: &ConfigValue<'c>,
-    ) -> CheckResult<()> {
+    ) -> ConfigCheckResult<()> {
         if !is_valid_name(name) {
             value.report_invalid_text(name, "is not a valid name", NAME_RULE);
         }
@@ -100,7 +100,7 @@ impl<'c> NodeIndex<'c> {
         match self.declarations.get(name) {
             Some(first) if first.kind == kind => Err(value.report_duplicate(&first.value)),
             Some(first) => {
-                let problem = format!("is already {}{}", first.kind, first.value.line_suffix());
+                let problem = format!("is already {}{}", first.kind, first.value.line_number_suffix());
                 Err(value.report_invalid_text(
                     name,
                     problem,
@@ -109,7 +109,7 @@ impl<'c> NodeIndex<'c> {
             }
             None => {
                 self.declarations
-                    .insert(name, NodeDeclaration { kind, value: value.clone() });
+                    .insert(name, NodeYamlEntry { kind, value: value.clone() });
                 Ok(())
             }
         }
@@ -122,7 +122,7 @@ impl<'c> NodeIndex<'c> {
         value: &ConfigValue<'_>,
         name: &str,
         owner: &str,
-    ) -> ReportedError {
+    ) -> ReportedConfigError {
         if self.declarations.contains_key(name) {
             let message = format!("`{name}` is a consumer, which only pulls metrics");
             return value.report_error(message, "specify the node that it consumes from");

@@ -2,22 +2,25 @@
 
 use super::addresses;
 use super::listeners::ListenerDrafts;
-use super::section::{ConfigSection, KeySpec, ValueShape};
-use super::tls::{self, NodeTls};
-use super::value::{CheckResult, ConfigValue};
-use crate::model::{ListenSettings, Machine, TlsClientSettings, TlsServerSettings};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
+use super::tls::{self, NodeTlsSettings};
+use super::value::{ConfigCheckResult, ConfigValue};
+use crate::model::{ListenSettings, MachineIdentity, TlsClientSettings, TlsServerSettings};
 
-pub(crate) const OPEN: KeySpec =
-    KeySpec::new("open", ValueShape::Flag, "Allow unauthenticated listeners on non-loopback addresses.");
-pub(crate) const TLS: KeySpec =
-    KeySpec::new("tls", ValueShape::Map(tls::NODE_KEYS), "The node certificate and trusted CAs.");
+pub(crate) const OPEN: ConfigKeySpec = ConfigKeySpec::new(
+    "open",
+    ConfigValueType::Flag,
+    "Allow unauthenticated listeners on non-loopback addresses.",
+);
+pub(crate) const TLS: ConfigKeySpec =
+    ConfigKeySpec::new("tls", ConfigValueType::Map(tls::NODE_KEYS), "The node certificate and trusted CAs.");
 
 /// The machine, the listeners and the certificates of an agent or a consumer.
 pub(crate) struct NodeDraft<'c> {
     pub(crate) name: &'c str,
-    pub(crate) host: CheckResult<Option<String>>,
-    pub(crate) listeners: CheckResult<ListenerDrafts<'c>>,
-    pub(crate) tls: CheckResult<NodeTls>,
+    pub(crate) host: ConfigCheckResult<Option<String>>,
+    pub(crate) listeners: ConfigCheckResult<ListenerDrafts<'c>>,
+    pub(crate) tls: ConfigCheckResult<NodeTlsSettings>,
 }
 
 impl<'c> NodeDraft<'c> {
@@ -25,7 +28,7 @@ impl<'c> NodeDraft<'c> {
     pub(crate) fn read(
         section: &ConfigSection<'c>,
         name: &'c str,
-        listeners: CheckResult<ListenerDrafts<'c>>,
+        listeners: ConfigCheckResult<ListenerDrafts<'c>>,
     ) -> Self {
         let host = section.read("host", |value| value.parse(addresses::parse_host));
         let node = Self { name, host, listeners, tls: tls::read_node_tls(section) };
@@ -33,7 +36,8 @@ impl<'c> NodeDraft<'c> {
         if let Ok(listeners) = &node.listeners {
             // An invalid `open` skips the check, because its meaning is unknown.
             if let Ok(None | Some(false)) = section.read("open", ConfigValue::read_bool) {
-                listeners.check_authentication(section.has_key("users"), node.requests_client_certificates());
+                listeners
+                    .report_unauthenticated(section.has_key("users"), node.requests_client_certificates());
             }
             if let Ok(tls) = &node.tls {
                 listeners.check_tls(section, tls);
@@ -44,9 +48,9 @@ impl<'c> NodeDraft<'c> {
     }
 
     /// `None` if `host` is invalid.
-    pub(crate) fn machine(&self) -> Option<Machine> {
+    pub(crate) fn machine(&self) -> Option<MachineIdentity> {
         let host = self.host.as_ref().ok()?;
-        Some(Machine::from_host(host.as_deref()))
+        Some(MachineIdentity::from_host(host.as_deref()))
     }
 
     /// Whether the TLS listeners request a client certificate. Returns `true` if `tls` is invalid.
@@ -66,11 +70,11 @@ impl<'c> NodeDraft<'c> {
 
     /// The settings for the listeners. `None` if there is no certificate.
     pub(crate) fn server_tls(&self) -> Option<TlsServerSettings> {
-        let NodeTls { client, client_ca } = self.tls.clone().ok()?;
+        let NodeTlsSettings { client, client_ca } = self.tls.clone().ok()?;
         Some(TlsServerSettings { identity: client.identity?, client_ca })
     }
 
-    pub(crate) fn client_tls(&self) -> CheckResult<TlsClientSettings> {
+    pub(crate) fn client_tls(&self) -> ConfigCheckResult<TlsClientSettings> {
         self.tls.clone().map(|tls| tls.client)
     }
 }

@@ -1,30 +1,33 @@
 //! Parses the rate limit and ordering of a link or a consumer.
 
 use super::quantities;
-use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
 use super::value::ConfigValue;
-use crate::model::{Database, LinkPacing};
+use crate::model::{DatabaseUpstream, LinkPacing};
 
-pub(crate) const FRESH_FIRST: KeySpec = KeySpec::new(
+pub(crate) const FRESH_FIRST: ConfigKeySpec = ConfigKeySpec::new(
     "fresh_first",
-    ValueShape::Flag,
+    ConfigValueType::Flag,
     "Send fresh metrics ahead of the backlog. `false` preserves strict order. Default: true, except on paths to \
      Prometheus.",
 );
 
-pub(crate) const MAX_RATE: KeySpec =
-    KeySpec::new("max_rate", ValueShape::Text, "Maximum number of metrics per second, such as 50000/s.");
+pub(crate) const MAX_RATE: ConfigKeySpec = ConfigKeySpec::new(
+    "max_rate",
+    ConfigValueType::Text,
+    "Maximum number of metrics per second, such as 50000/s.",
+);
 
 /// Parses `fresh_first` and `max_rate`. Forces strict order if the target `database` requires it.
-pub(crate) fn read_pacing(section: &ConfigSection<'_>, database: Option<&Database>) -> LinkPacing {
+pub(crate) fn read_pacing(section: &ConfigSection<'_>, database: Option<&DatabaseUpstream>) -> LinkPacing {
     let fresh_first = section.read_if_valid("fresh_first", ConfigValue::read_bool);
     let pacing = LinkPacing {
         fresh_first: fresh_first.unwrap_or(true),
         is_order_explicit: fresh_first.is_some(),
-        max_rate: section.read_if_valid("max_rate", |value| value.parse(quantities::parse_rate)),
+        max_rate: section.read_if_valid("max_rate", |value| value.parse(quantities::parse_lines_per_second)),
     };
 
-    if database.is_some_and(Database::requires_ordered_samples) {
+    if database.is_some_and(DatabaseUpstream::requires_ordered_samples) {
         pacing.with_strict_order()
     } else {
         pacing

@@ -4,56 +4,61 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use super::connections::CredentialSettings;
-use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape};
-use super::value::{CheckResult, ConfigValue, collect_all_results};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
+use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
 use super::{addresses, name_templates, quantities, tls};
 use crate::model::{
-    Endpoint, HttpUrl, NameTemplate, PollSettings, PollTarget, PrometheusExporter, write_name_segment,
+    Endpoint, ExporterScrapeSettings, HttpUrl, MetricNameTemplate, PollSettings, PollTarget,
+    write_sanitized_segment,
 };
 
-const KEYS: &[KeySpec] = &[
-    KeySpec::new("munin", TEXT_OR_LIST, "The munin-nodes to poll, such as web1 or web1:4949."),
-    KeySpec::new(
+const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::new("munin", TEXT_OR_LIST, "The munin-nodes to poll, such as web1 or web1:4949."),
+    ConfigKeySpec::new(
         "prometheus",
         TEXT_OR_LIST,
         "The exporters to scrape, such as web1:9100 or https://web1/metrics.",
     ),
-    KeySpec::new("every", ValueShape::Text, "The poll interval. Default: 1m."),
-    KeySpec::new(
+    ConfigKeySpec::new("every", ConfigValueType::Text, "The poll interval. Default: 1m."),
+    ConfigKeySpec::new(
         "name",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "The metric name template. The default for munin is servers.{host}.{category}.{plugin}.{field}. Exporter \
          metrics use tags by default.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "job",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "The `job` label for the exporters. Setting it also enables stale markers, as in Prometheus.",
     ),
-    KeySpec::new("rate", ValueShape::Flag, "Convert munin counters to per-second rates. Default: false."),
-    KeySpec::new(
+    ConfigKeySpec::new(
+        "rate",
+        ConfigValueType::Flag,
+        "Convert munin counters to per-second rates. Default: false.",
+    ),
+    ConfigKeySpec::new(
         "tls",
-        ValueShape::Map(tls::CLIENT_KEYS),
+        ConfigValueType::Map(tls::CLIENT_KEYS),
         "The trusted CAs and client certificate for https:// targets.",
     ),
-    KeySpec::new("login", ValueShape::Text, "The login for the exporters."),
-    KeySpec::new(
+    ConfigKeySpec::new("login", ConfigValueType::Text, "The login for the exporters."),
+    ConfigKeySpec::new(
         "passcode_file",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "A file whose first line is the passcode. Without a login, it is a bearer token. It is read on every scrape.",
     ),
 ];
 
 /// A map or a list of maps.
-pub(crate) const SHAPE: ValueShape =
-    ValueShape::AnyOf(&[ValueShape::Map(KEYS), ValueShape::List(&ValueShape::Map(KEYS))]);
+pub(crate) const SHAPE: ConfigValueType =
+    ConfigValueType::AnyOf(&[ConfigValueType::Map(KEYS), ConfigValueType::List(&ConfigValueType::Map(KEYS))]);
 
 const TARGET_FIX: &str = "use { munin: [HOST] } or { prometheus: [HOST:PORT] }, or a list of such maps";
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Parses one entry or a list of entries into one [`PollSettings`] per target.
-pub(crate) fn read_polls(value: &ConfigValue<'_>) -> CheckResult<Vec<PollSettings>> {
-    let mut registry = PollTargetRegistry::default();
+pub(crate) fn read_polls(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<PollSettings>> {
+    let mut registry = SeenPollTargets::default();
     let entries = collect_all_results(
         value
             .zero_or_more_items()
@@ -70,7 +75,7 @@ pub(crate) fn read_polls(value: &ConfigValue<'_>) -> CheckResult<Vec<PollSetting
             .or_default() += 1;
     }
     for poll in &mut polls {
-        if let PollTarget::Prometheus(PrometheusExporter { url, instance, .. }) = &mut poll.target
+        if let PollTarget::Prometheus(ExporterScrapeSettings { url, instance, .. }) = &mut poll.target
             && targets_per_endpoint[&url.endpoint] == 1
         {
             *instance = url.endpoint.to_string();
@@ -82,21 +87,23 @@ pub(crate) fn read_polls(value: &ConfigValue<'_>) -> CheckResult<Vec<PollSetting
 
 /// The targets seen so far.
 #[derive(Default)]
-struct PollTargetRegistry {
+struct SeenPollTargets {
     targets: HashSet<String>,
     /// Exporter instances, keyed by their partially expanded name template.
     instances_by_template: HashMap<String, String>,
 }
 
-impl PollTargetRegistry {
+impl SeenPollTargets {
     /// Adds a target, unless it is already polled or would produce the same metric names as another target.
-    fn register(&mut self, target: &PollTarget, value: &ConfigValue<'_>) -> CheckResult<()> {
+    fn insert_unique(&mut self, target: &PollTarget, value: &ConfigValue<'_>) -> ConfigCheckResult<()> {
         let name = target.to_string();
         if self.targets.contains(&name) {
             return Err(value.report_error(format!("`{name}` is polled twice"), "remove one of them"));
         }
 
-        if let PollTarget::Prometheus(PrometheusExporter { url, instance, name: Some(template), .. }) = target
+        if let PollTarget::Prometheus(ExporterScrapeSettings {
+            url, instance, name: Some(template), ..
+        }) = target
         {
             let expanded_template = expand_target_placeholders(template, url, instance);
             if let Some(other) = self.instances_by_template.insert(expanded_template, instance.clone()) {
@@ -112,8 +119,8 @@ impl PollTargetRegistry {
 
 fn read_poll_entry(
     value: &ConfigValue<'_>,
-    registry: &mut PollTargetRegistry,
-) -> CheckResult<Vec<PollSettings>> {
+    registry: &mut SeenPollTargets,
+) -> ConfigCheckResult<Vec<PollSettings>> {
     let section = ConfigSection::parse(value, KEYS)?;
     let interval = section
         .read("every", |value| value.parse(quantities::parse_poll_interval))?
@@ -132,7 +139,7 @@ fn read_poll_entry(
 
     let mut polls = Vec::new();
     for (item, target) in targets {
-        let registration = registry.register(&target, &item);
+        let registration = registry.insert_unique(&target, &item);
         polls.push(registration.map(|()| PollSettings { every: interval, target }));
     }
     collect_all_results(polls)
@@ -141,7 +148,7 @@ fn read_poll_entry(
 fn read_munin_targets<'c>(
     section: &ConfigSection<'c>,
     nodes: &ConfigValue<'c>,
-) -> CheckResult<Vec<(ConfigValue<'c>, PollTarget)>> {
+) -> ConfigCheckResult<Vec<(ConfigValue<'c>, PollTarget)>> {
     for key in ["job", "tls", "login", "passcode_file"] {
         if let Some(value) = section.get(key) {
             return Err(value.report_error("has no effect on munin-nodes", "remove the key"));
@@ -165,7 +172,7 @@ fn read_munin_targets<'c>(
 fn read_exporter_targets<'c>(
     section: &ConfigSection<'c>,
     urls: &ConfigValue<'c>,
-) -> CheckResult<Vec<(ConfigValue<'c>, PollTarget)>> {
+) -> ConfigCheckResult<Vec<(ConfigValue<'c>, PollTarget)>> {
     if let Some(value) = section.get("rate") {
         return Err(value
             .report_error("has no effect on exporters", "remove the key, and use perSecond() in Graphite"));
@@ -186,7 +193,7 @@ fn read_exporter_targets<'c>(
     let targets = urls.read_each("list the exporters, such as [web1:9100, web2:9100]", |value| {
         let url = value.parse(addresses::parse_exporter_url)?;
         let path = if url.path == "/metrics" { "" } else { &url.path };
-        let exporter = PrometheusExporter {
+        let exporter = ExporterScrapeSettings {
             instance: format!("{}{path}", url.endpoint),
             url,
             job: job.clone(),
@@ -203,18 +210,18 @@ fn read_exporter_targets<'c>(
         .any(|(_, target)| matches!(target, PollTarget::Prometheus(exporter) if exporter.url.is_tls));
     if section.has_key("tls") && !has_tls_target {
         let fix = "prefix the hosts with https://, or remove the key";
-        return Err(section.report_error("tls", "has no effect on http://", fix));
+        return Err(section.report_key_error("tls", "has no effect on http://", fix));
     }
 
     Ok(targets)
 }
 
 /// Expands an exporter's name template, leaving the per-metric placeholders in place.
-fn expand_target_placeholders(template: &NameTemplate, url: &HttpUrl, instance: &str) -> String {
+fn expand_target_placeholders(template: &MetricNameTemplate, url: &HttpUrl, instance: &str) -> String {
     let mut output = String::new();
     template.write_name(&url.endpoint.host, &mut output, |placeholder, output| match placeholder {
-        "port" => write_name_segment(&url.endpoint.port.to_string(), output),
-        "instance" => write_name_segment(instance, output),
+        "port" => write_sanitized_segment(&url.endpoint.port.to_string(), output),
+        "instance" => write_sanitized_segment(instance, output),
         label => output.push_str(&format!("{{{label}}}")),
     });
     output

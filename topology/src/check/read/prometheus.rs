@@ -1,32 +1,32 @@
 //! Parses Prometheus remote write settings.
 
 use super::addresses;
-use super::connections::{ConnectionDraft, CredentialSettings, LOGIN, PASSCODE_FILE, TLS};
+use super::connections::{ConnectionSettingsDraft, CredentialSettings, LOGIN, PASSCODE_FILE, TLS};
 use super::proxies::{self, PROXY};
-use super::section::{KeySpec, TEXT_OR_LIST, ValueShape};
+use super::section::{ConfigKeySpec, ConfigValueType, TEXT_OR_LIST};
 use super::value::{
-    CheckResult, ConfigValue, ParseResult, collect_all_results, invalid_text_error, parse_error,
+    ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error, parse_error,
 };
-use crate::model::{Database, HttpUrl, LabelTemplate, LabelTemplateSegment, PrometheusUpstream};
+use crate::model::{DatabaseUpstream, HttpUrl, LabelTemplate, LabelTemplateSegment, PrometheusUpstream};
 use crate::names::escape_for_message;
 
-pub(crate) const HEADERS: KeySpec = KeySpec::new(
+pub(crate) const HEADERS: ConfigKeySpec = ConfigKeySpec::new(
     "headers",
-    ValueShape::NameMap(&ValueShape::Scalar),
+    ConfigValueType::NameMap(&ConfigValueType::Scalar),
     "Extra headers for Prometheus remote write, such as { X-Scope-OrgID: acme }.",
 );
 
-pub(crate) const LABELS: KeySpec = KeySpec::new(
+pub(crate) const LABELS: ConfigKeySpec = ConfigKeySpec::new(
     "labels",
     TEXT_OR_LIST,
     "Templates that extract Prometheus labels from dotted names, such as servers.{host}.{name}. The first match wins.",
 );
 
 /// The keys of a remote write database in map form.
-pub(crate) const KEYS: &[KeySpec] = &[
-    KeySpec::required(
+pub(crate) const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required(
         "url",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "The remote write endpoint: prometheus+https://HOST/api/v1/write.",
     ),
     LOGIN,
@@ -53,7 +53,7 @@ const RESERVED_HEADERS: [&str; 8] = [
 ];
 
 /// Parses a remote write URL. Returns `None` for other schemes.
-pub(crate) fn parse_remote_write_url(text: &str) -> ParseResult<Option<HttpUrl>> {
+pub(crate) fn parse_remote_write_url(text: &str) -> ConfigParseResult<Option<HttpUrl>> {
     match addresses::split_scheme(text)? {
         Some(("prometheus+http", rest)) => {
             addresses::parse_http_url(false, rest, DEFAULT_WRITE_PATH).map(Some)
@@ -76,9 +76,9 @@ pub(crate) fn parse_remote_write_url(text: &str) -> ParseResult<Option<HttpUrl>>
 
 /// Parses the settings of the database at `url`. If `url` is `None`, only validates `headers` and `labels`.
 pub(crate) fn read_remote_write_database(
-    connection: &ConnectionDraft<'_>,
+    connection: &ConnectionSettingsDraft<'_>,
     url: Option<HttpUrl>,
-) -> Option<Database> {
+) -> Option<DatabaseUpstream> {
     let section = &connection.section;
     let headers = section
         .read_if_valid("headers", read_http_headers)
@@ -106,15 +106,23 @@ pub(crate) fn read_remote_write_database(
         );
     }
 
-    Some(Database::Prometheus(PrometheusUpstream { url, login, passcode_file, tls, headers, labels, proxy }))
+    Some(DatabaseUpstream::Prometheus(PrometheusUpstream {
+        url,
+        login,
+        passcode_file,
+        tls,
+        headers,
+        labels,
+        proxy,
+    }))
 }
 
-fn read_http_headers(value: &ConfigValue<'_>) -> CheckResult<Vec<(String, String)>> {
+fn read_http_headers(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<(String, String)>> {
     let entries = value.read_map("use a map such as { X-Scope-OrgID: acme }")?;
     collect_all_results(entries.iter().map(|(name, header)| read_http_header(name, header)))
 }
 
-fn read_http_header(name: &str, value: &ConfigValue<'_>) -> CheckResult<(String, String)> {
+fn read_http_header(name: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<(String, String)> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     if name.is_empty() || !name.bytes().all(is_allowed) {
         return Err(value.report_invalid_text(
@@ -136,7 +144,7 @@ fn read_http_header(name: &str, value: &ConfigValue<'_>) -> CheckResult<(String,
     })
 }
 
-fn parse_label_template(text: &str) -> ParseResult<LabelTemplate> {
+fn parse_label_template(text: &str) -> ConfigParseResult<LabelTemplate> {
     let mut parts = Vec::new();
     for segment in text.split('.') {
         let Some(part) = parse_template_segment(segment) else {
@@ -192,7 +200,7 @@ fn is_valid_label_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Database, Upstream};
+    use crate::model::{DatabaseUpstream, Upstream};
     use crate::tests::{assert_agent_errors, parse_agent};
 
     fn upstream(settings: &str) -> PrometheusUpstream {
@@ -200,7 +208,7 @@ mod tests {
             .forward
             .remove(0);
         assert!(!forward.pacing.fresh_first, "remote write needs strict order");
-        let Upstream::Database(Database::Prometheus(upstream)) = forward.upstream else {
+        let Upstream::Database(DatabaseUpstream::Prometheus(upstream)) = forward.upstream else {
             panic!()
         };
         upstream

@@ -2,19 +2,23 @@
 
 use super::addresses;
 use super::connections::{CredentialSettings, PASSCODE_FILE, report_missing_companion_key};
-use super::section::{ConfigSection, KeySpec, ValueShape};
-use super::value::{CheckResult, ConfigValue, ParseResult, invalid_text_error, parse_error};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
+use super::value::{ConfigCheckResult, ConfigParseResult, ConfigValue, invalid_text_error, parse_error};
 use crate::model::{Endpoint, Proxy, ProxyKind, ProxyLogin, is_loopback};
 
-pub(crate) const PROXY: KeySpec = KeySpec::new(
+pub(crate) const PROXY: ConfigKeySpec = ConfigKeySpec::new(
     "proxy",
-    ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Map(KEYS)]),
+    ConfigValueType::AnyOf(&[ConfigValueType::Text, ConfigValueType::Map(KEYS)]),
     "The proxy to connect through: http://HOST:PORT, socks5://HOST:PORT, or a map with a `url` and a login.",
 );
 
-const KEYS: &[KeySpec] = &[
-    KeySpec::required("url", ValueShape::Text, "The proxy URL: http://HOST:PORT or socks5://HOST:PORT."),
-    KeySpec::new("login", ValueShape::Text, "The proxy login."),
+const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required(
+        "url",
+        ConfigValueType::Text,
+        "The proxy URL: http://HOST:PORT or socks5://HOST:PORT.",
+    ),
+    ConfigKeySpec::new("login", ConfigValueType::Text, "The proxy login."),
     PASSCODE_FILE,
 ];
 
@@ -27,7 +31,10 @@ const MAX_SOCKS5_LOGIN_BYTES: usize = 255;
 const NO_PORT: u16 = 0;
 
 /// Reads the `proxy` of `section`, through which the node connects to `remotes`.
-pub(crate) fn read_proxy(section: &ConfigSection<'_>, remotes: &[Endpoint]) -> CheckResult<Option<Proxy>> {
+pub(crate) fn read_proxy(
+    section: &ConfigSection<'_>,
+    remotes: &[Endpoint],
+) -> ConfigCheckResult<Option<Proxy>> {
     let Some(value) = section.get("proxy") else {
         return Ok(None);
     };
@@ -57,7 +64,7 @@ pub(crate) fn reject_graphite_proxy(section: &ConfigSection<'_>) {
     }
 }
 
-fn read_proxy_settings(value: &ConfigValue<'_>) -> CheckResult<Proxy> {
+fn read_proxy_settings(value: &ConfigValue<'_>) -> ConfigCheckResult<Proxy> {
     let section = ConfigSection::parse_with_shorthand(value, KEYS)?;
     let proxy = section.read_required("url", URL_FIX, |value| value.parse(parse_proxy_url));
     let CredentialSettings { login, passcode_file } = CredentialSettings::read(&section)?;
@@ -77,16 +84,18 @@ fn read_proxy_settings(value: &ConfigValue<'_>) -> CheckResult<Proxy> {
     match proxy.kind {
         ProxyKind::Http if login.contains(':') => {
             let message = "contains a colon, which HTTP Basic authentication does not allow";
-            Err(section.report_error("login", message, "specify only the user name"))
+            Err(section.report_key_error("login", message, "specify only the user name"))
         }
-        ProxyKind::Socks5 if login.len() > MAX_SOCKS5_LOGIN_BYTES => {
-            Err(section.report_error("login", "exceeds the SOCKS5 limit of 255 bytes", "use a shorter login"))
-        }
+        ProxyKind::Socks5 if login.len() > MAX_SOCKS5_LOGIN_BYTES => Err(section.report_key_error(
+            "login",
+            "exceeds the SOCKS5 limit of 255 bytes",
+            "use a shorter login",
+        )),
         _ => Ok(Proxy { login: Some(ProxyLogin { login, passcode_file }), ..proxy }),
     }
 }
 
-fn parse_proxy_url(text: &str) -> ParseResult<Proxy> {
+fn parse_proxy_url(text: &str) -> ConfigParseResult<Proxy> {
     // Check this first: a passcode in a URL may contain any character, and other errors would quote it.
     if text.contains('@') {
         return parse_error(

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::value::{ParseResult, invalid_text_error};
+use super::value::{ConfigParseResult, invalid_text_error};
 
 const SIZE_UNITS: [(&str, u64); 9] = [
     ("B", 1),
@@ -21,9 +21,9 @@ const DURATION_UNITS: [(&str, u64); 4] = [("s", 1), ("m", 60), ("h", 3600), ("d"
 const SIZE_FIX: &str = "use an integer followed by KiB, MiB, GiB or TiB (kB, MB, GB, TB), such as 4GiB";
 
 /// A smaller spool cannot hold even a few 64 KiB batches.
-const MIN_SIZE_BYTES: u64 = 16 << 20;
+const MIN_SPOOL_LIMIT_BYTES: u64 = 16 << 20;
 /// SQLite uses signed 64-bit integers, and no disk is larger.
-const MAX_SIZE_BYTES: u64 = i64::MAX as u64;
+const MAX_SPOOL_LIMIT_BYTES: u64 = i64::MAX as u64;
 
 /// A producer may wait this long for its receipt.
 const COMMIT_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
@@ -33,8 +33,8 @@ const POLL_INTERVAL_RANGE: RangeInclusive<Duration> =
 const AGE_RANGE: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3650 * 24 * 3600);
 const REPLAY_WINDOW_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(2 * 3600);
 
-/// Parses a `max_size` such as `4GiB` into bytes. Rejects a limit below [`MIN_SIZE_BYTES`] or above [`MAX_SIZE_BYTES`].
-pub(crate) fn parse_size(text: &str) -> ParseResult<u64> {
+/// Parses a `max_size` such as `4GiB` into bytes. Rejects a limit below [`MIN_SPOOL_LIMIT_BYTES`] or above [`MAX_SPOOL_LIMIT_BYTES`].
+pub(crate) fn parse_size_in_spool_range(text: &str) -> ConfigParseResult<u64> {
     let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digit_count);
     let unit = unit.trim();
@@ -47,7 +47,7 @@ pub(crate) fn parse_size(text: &str) -> ParseResult<u64> {
     }
 
     let Some((_, factor)) = SIZE_UNITS.iter().find(|(name, _)| *name == unit) else {
-        return match suggest_unit(unit) {
+        return match suggest_size_unit(unit) {
             Some(suggestion) => {
                 invalid_text_error(text, "has an unknown unit", format!("did you mean {number}{suggestion}?"))
             }
@@ -60,10 +60,10 @@ pub(crate) fn parse_size(text: &str) -> ParseResult<u64> {
         .ok()
         .and_then(|number| number.checked_mul(*factor));
     match bytes {
-        Some(bytes) if bytes < MIN_SIZE_BYTES => {
+        Some(bytes) if bytes < MIN_SPOOL_LIMIT_BYTES => {
             invalid_text_error(text, "is too small", "use at least 16MiB")
         }
-        Some(bytes) if bytes <= MAX_SIZE_BYTES => Ok(bytes),
+        Some(bytes) if bytes <= MAX_SPOOL_LIMIT_BYTES => Ok(bytes),
         _ => invalid_text_error(text, "is too large", "use less than 8000000TiB"),
     }
 }
@@ -85,7 +85,7 @@ fn format_in_largest_unit(number: u64, units: &[(&str, u64)]) -> String {
 }
 
 /// `20gib`, `20G` and `20g` most likely mean 20GiB.
-fn suggest_unit(unit: &str) -> Option<&'static str> {
+fn suggest_size_unit(unit: &str) -> Option<&'static str> {
     SIZE_UNITS.iter().map(|(name, _)| *name).find(|name| {
         let is_binary_prefix = name.ends_with("iB") && name[..1].eq_ignore_ascii_case(unit);
         is_binary_prefix || name.eq_ignore_ascii_case(unit)
@@ -93,7 +93,7 @@ fn suggest_unit(unit: &str) -> Option<&'static str> {
 }
 
 /// Parses the commit interval: the maximum time that an open batch may wait.
-pub(crate) fn parse_commit_interval(text: &str) -> ParseResult<Duration> {
+pub(crate) fn parse_commit_interval(text: &str) -> ConfigParseResult<Duration> {
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
         return invalid_text_error(
             text,
@@ -105,12 +105,12 @@ pub(crate) fn parse_commit_interval(text: &str) -> ParseResult<Duration> {
 }
 
 /// Parses a poll interval.
-pub(crate) fn parse_poll_interval(text: &str) -> ParseResult<Duration> {
+pub(crate) fn parse_poll_interval(text: &str) -> ConfigParseResult<Duration> {
     parse_duration_in_range(text, POLL_INTERVAL_RANGE, "use 10s to 1d", "1m")
 }
 
 /// Parses a number of lines per second.
-pub(crate) fn parse_rate(text: &str) -> ParseResult<u32> {
+pub(crate) fn parse_lines_per_second(text: &str) -> ConfigParseResult<u32> {
     match text.strip_suffix("/s").map(|number| number.trim().parse()) {
         Some(Ok(rate @ 1..)) => Ok(rate),
         _ => invalid_text_error(text, "is not a valid rate", "specify metrics per second, such as 50000/s"),
@@ -118,12 +118,12 @@ pub(crate) fn parse_rate(text: &str) -> ParseResult<u32> {
 }
 
 /// Parses how long a link keeps metrics: its `max_age`, or the `for` of its `hold`.
-pub(crate) fn parse_max_age(text: &str) -> ParseResult<Duration> {
+pub(crate) fn parse_retention_time(text: &str) -> ConfigParseResult<Duration> {
     parse_duration_in_range(text, AGE_RANGE, "use 1m to 3650d", "7d")
 }
 
 /// Parses a `replay_window`. It must be well below the age up to which a node replays automatically.
-pub(crate) fn parse_replay_window(text: &str) -> ParseResult<Duration> {
+pub(crate) fn parse_replay_window(text: &str) -> ConfigParseResult<Duration> {
     parse_duration_in_range(text, REPLAY_WINDOW_RANGE, "use 10s to 2h, or `off`", "10m")
 }
 
@@ -133,7 +133,7 @@ fn parse_duration_in_range(
     range: RangeInclusive<Duration>,
     fix: &str,
     example: &str,
-) -> ParseResult<Duration> {
+) -> ConfigParseResult<Duration> {
     match humantime::parse_duration(text) {
         Ok(duration) if range.contains(&duration) => Ok(duration),
         Ok(_) => invalid_text_error(text, "is out of range", fix),
@@ -148,24 +148,24 @@ fn parse_duration_in_range(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::read::value::ParseValueError;
+    use crate::check::read::value::ConfigParseError;
 
     fn size_error(text: &str) -> String {
-        let ParseValueError { message, fix } = parse_size(text).unwrap_err();
+        let ConfigParseError { message, fix } = parse_size_in_spool_range(text).unwrap_err();
         format!("{message}; {fix}")
     }
 
     fn interval_error(text: &str) -> String {
-        let ParseValueError { message, fix } = parse_commit_interval(text).unwrap_err();
+        let ConfigParseError { message, fix } = parse_commit_interval(text).unwrap_err();
         format!("{message}; {fix}")
     }
 
     #[test]
     fn sizes_have_units() {
-        assert_eq!(parse_size("4GiB"), Ok(4 << 30));
-        assert_eq!(parse_size("16384 KiB"), Ok(16 << 20));
-        assert_eq!(parse_size("20MB"), Ok(20_000_000));
-        assert_eq!(parse_size("16777216B"), Ok(16 << 20));
+        assert_eq!(parse_size_in_spool_range("4GiB"), Ok(4 << 30));
+        assert_eq!(parse_size_in_spool_range("16384 KiB"), Ok(16 << 20));
+        assert_eq!(parse_size_in_spool_range("20MB"), Ok(20_000_000));
+        assert_eq!(parse_size_in_spool_range("16777216B"), Ok(16 << 20));
     }
 
     #[test]
@@ -192,7 +192,7 @@ mod tests {
         let message = "is too large; use less than 8000000TiB";
         assert_eq!(size_error("8388608TiB"), format!("`8388608TiB` {message}"));
         assert_eq!(size_error("99999999999999999999B"), format!("`99999999999999999999B` {message}"));
-        assert_eq!(parse_size("8388607TiB"), Ok(8_388_607 << 40));
+        assert_eq!(parse_size_in_spool_range("8388607TiB"), Ok(8_388_607 << 40));
     }
 
     #[test]

@@ -1,20 +1,20 @@
 //! Parses the mesh's queues. Each agent keeps a separate backlog per queue.
 
 use super::quantities;
-use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
 use super::spools::{MAX_SIZE, WHEN_FULL, read_overflow_policy};
-use super::value::{CheckResult, ConfigValue, collect_all_results};
+use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
 use crate::groups::find_duplicates;
-use crate::model::{OverflowPolicy, Queue};
+use crate::model::{OverflowPolicy, QueueSettings};
 use crate::names::escape_for_message;
 use crate::yaml::YamlNode;
 
-const LIMIT_KEYS: &[KeySpec] = &[MAX_SIZE, WHEN_FULL];
+const LIMIT_KEYS: &[ConfigKeySpec] = &[MAX_SIZE, WHEN_FULL];
 
 /// A list of queues, or a map from queues to their limits.
-pub(crate) const SHAPE: ValueShape = ValueShape::AnyOf(&[
-    ValueShape::List(&ValueShape::Text),
-    ValueShape::NameMap(&ValueShape::Map(LIMIT_KEYS)),
+pub(crate) const SHAPE: ConfigValueType = ConfigValueType::AnyOf(&[
+    ConfigValueType::List(&ConfigValueType::Text),
+    ConfigValueType::NameMap(&ConfigValueType::Map(LIMIT_KEYS)),
 ]);
 
 pub(crate) const QUEUES_FIX: &str = "use a list such as [/queue/graphite, /queue/billing]";
@@ -23,7 +23,10 @@ pub(crate) const QUEUES_FIX: &str = "use a list such as [/queue/graphite, /queue
 ///
 /// If `queue` or `queues` is invalid, the other checks receive an empty list. They then accept any queue name, because
 /// the intended queues are unknown.
-pub(crate) fn read_mesh_queues(top: &ConfigSection<'_>, default_queue: &str) -> CheckResult<Vec<Queue>> {
+pub(crate) fn read_mesh_queues(
+    top: &ConfigSection<'_>,
+    default_queue: &str,
+) -> ConfigCheckResult<Vec<QueueSettings>> {
     let mut queues = top.read("queues", read_queue_declarations)?.unwrap_or_default();
     if queues.iter().all(|queue| queue.name != default_queue) {
         queues.push(unlimited_queue(default_queue));
@@ -35,12 +38,12 @@ pub(crate) fn read_mesh_queues(top: &ConfigSection<'_>, default_queue: &str) -> 
 }
 
 /// Whether `name` is one of `queues`. An empty list stands for invalid settings, and accepts any name.
-pub(crate) fn is_declared_queue(queues: &[Queue], name: &str) -> bool {
+pub(crate) fn is_declared_queue(queues: &[QueueSettings], name: &str) -> bool {
     queues.is_empty() || queues.iter().any(|queue| queue.name == name)
 }
 
 /// Formats all queue names for an error message.
-pub(crate) fn format_queue_names(queues: &[Queue]) -> String {
+pub(crate) fn format_queue_names(queues: &[QueueSettings]) -> String {
     let names: Vec<_> = queues
         .iter()
         .map(|queue| format!("`{}`", escape_for_message(&queue.name)))
@@ -49,7 +52,7 @@ pub(crate) fn format_queue_names(queues: &[Queue]) -> String {
 }
 
 /// Parses a STOMP destination. Whitespace is rejected, because ActiveMQ trims it.
-pub(crate) fn read_destination(value: &ConfigValue<'_>) -> CheckResult<String> {
+pub(crate) fn read_durable_queue_name(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {
     let text = value.read_str()?;
     if text.contains(char::is_whitespace) {
         return Err(value.report_invalid_text(
@@ -64,7 +67,7 @@ pub(crate) fn read_destination(value: &ConfigValue<'_>) -> CheckResult<String> {
 }
 
 /// Rejects destinations where the broker acknowledges metrics and then drops them if no subscriber is connected.
-fn check_destination_is_durable(value: &ConfigValue<'_>, name: &str) -> CheckResult<()> {
+fn check_destination_is_durable(value: &ConfigValue<'_>, name: &str) -> ConfigCheckResult<()> {
     let transient_prefixes = ["/topic/", "/exchange/", "/temp-queue/", "/temp-topic/", "/reply-queue/"];
     if transient_prefixes.iter().any(|prefix| name.starts_with(prefix)) {
         return Err(value.report_invalid_text(
@@ -77,8 +80,11 @@ fn check_destination_is_durable(value: &ConfigValue<'_>, name: &str) -> CheckRes
 }
 
 /// Parses a queue name, which must be declared in the mesh.
-pub(crate) fn read_declared_queue_name(value: &ConfigValue<'_>, queues: &[Queue]) -> CheckResult<String> {
-    let name = read_destination(value)?;
+pub(crate) fn read_declared_queue_name(
+    value: &ConfigValue<'_>,
+    queues: &[QueueSettings],
+) -> ConfigCheckResult<String> {
+    let name = read_durable_queue_name(value)?;
     if is_declared_queue(queues, &name) {
         return Ok(name);
     }
@@ -88,7 +94,7 @@ pub(crate) fn read_declared_queue_name(value: &ConfigValue<'_>, queues: &[Queue]
     Err(value.report_invalid_text(&name, "is not a declared queue", fix))
 }
 
-fn read_queue_declarations(value: &ConfigValue<'_>) -> CheckResult<Vec<Queue>> {
+fn read_queue_declarations(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<QueueSettings>> {
     match value.node() {
         YamlNode::Map(_) => {
             let entries = value.read_map(QUEUES_FIX)?;
@@ -100,8 +106,8 @@ fn read_queue_declarations(value: &ConfigValue<'_>) -> CheckResult<Vec<Queue>> {
         }
         YamlNode::List(list) if list.is_empty() => Ok(Vec::new()),
         _ => {
-            let items = value.read_list(QUEUES_FIX)?;
-            let names = collect_all_results(items.iter().map(read_destination))?;
+            let items = value.read_non_empty_list(QUEUES_FIX)?;
+            let names = collect_all_results(items.iter().map(read_durable_queue_name))?;
             if let Some((duplicate, _)) = find_duplicates(names.iter().zip(&items)).next() {
                 return Err(duplicate.report_error("is listed twice", "remove the duplicate"));
             }
@@ -110,7 +116,7 @@ fn read_queue_declarations(value: &ConfigValue<'_>) -> CheckResult<Vec<Queue>> {
     }
 }
 
-fn read_queue_with_limit(name: &str, value: &ConfigValue<'_>) -> CheckResult<Queue> {
+fn read_queue_with_limit(name: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<QueueSettings> {
     if name.trim().is_empty() || name.contains(char::is_whitespace) || name.contains(char::is_control) {
         return Err(value.report_invalid_text(
             name,
@@ -121,7 +127,7 @@ fn read_queue_with_limit(name: &str, value: &ConfigValue<'_>) -> CheckResult<Que
     check_destination_is_durable(value, name)?;
 
     let section = ConfigSection::parse(value, LIMIT_KEYS)?;
-    let max_size = section.read("max_size", |value| value.parse(quantities::parse_size));
+    let max_size = section.read("max_size", |value| value.parse(quantities::parse_size_in_spool_range));
     let policy = section.read("when_full", read_overflow_policy)?;
     let max_size_bytes = max_size?;
 
@@ -130,15 +136,15 @@ fn read_queue_with_limit(name: &str, value: &ConfigValue<'_>) -> CheckResult<Que
         return Err(value.report_key_error("when_full", "has no effect without a `max_size`", fix));
     }
 
-    Ok(Queue {
+    Ok(QueueSettings {
         name: name.to_owned(),
         max_size_bytes,
         when_full: policy.unwrap_or(OverflowPolicy::Refuse),
     })
 }
 
-fn unlimited_queue(name: &str) -> Queue {
-    Queue {
+fn unlimited_queue(name: &str) -> QueueSettings {
+    QueueSettings {
         name: name.to_owned(),
         max_size_bytes: None,
         when_full: OverflowPolicy::Refuse,

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape};
-use super::value::{CheckResult, ConfigValue, ParseResult, collect_all_results, invalid_text_error};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
+use super::value::{
+    ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
+};
 use crate::exporter_label::TagEdits;
 use crate::exporter_label::sample::is_classic_prometheus_name;
 use crate::model::{NamePattern, RenameTemplate, Rule, RuleAction, split_final_tag_edits};
@@ -11,59 +13,62 @@ use crate::names::escape_for_message;
 use crate::text::{has_stray_invisible_char, is_invisible};
 use crate::yaml::YamlNode;
 
-pub(crate) const PATTERNS: ValueShape =
-    ValueShape::AnyOf(&[ValueShape::Scalar, ValueShape::List(&ValueShape::Scalar)]);
+pub(crate) const PATTERNS: ConfigValueType =
+    ConfigValueType::AnyOf(&[ConfigValueType::Scalar, ConfigValueType::List(&ConfigValueType::Scalar)]);
 
-const KEYS: &[KeySpec] = &[
-    KeySpec::new(
+const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::new(
         "drop",
         PATTERNS,
         "Drop the metrics with these names, such as web.debug.** or regex ^web[0-9]+.",
     ),
-    KeySpec::new("keep", PATTERNS, "Keep matching metrics and skip the remaining rules."),
-    KeySpec::new(
+    ConfigKeySpec::new("keep", PATTERNS, "Keep matching metrics and skip the remaining rules."),
+    ConfigKeySpec::new(
         "rename",
         PATTERNS,
         "Rename matching metrics as specified by `to`. Later rules see the new name.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "to",
-        ValueShape::Scalar,
+        ConfigValueType::Scalar,
         "The new name. $1 to $9 refer to the wildcards or capture groups in `rename`.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "times",
-        ValueShape::AnyOf(&[ValueShape::Count(MAX_REPLACEMENTS), ValueShape::Choice(&REPLACE_ALL)]),
+        ConfigValueType::AnyOf(&[
+            ConfigValueType::Count(MAX_REPLACEMENTS),
+            ConfigValueType::Choice(&REPLACE_ALL),
+        ]),
         "The number of regex matches that `rename` replaces. Default: 1.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "clean",
         PATTERNS,
         "Sanitize matching names like carbon-c-relay: remove empty segments and replace special characters with _.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "allow",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "Additional characters that `clean` allows, like -c in carbon-c-relay.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "sort_tags",
         PATTERNS,
         "Sort the tags of these metrics, so that tag order does not affect sharding.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "tag",
         PATTERNS,
         "Set the tags in `with` on matching metrics, replacing the sender's values.",
     ),
-    KeySpec::new(
+    ConfigKeySpec::new(
         "with",
-        ValueShape::NameMap(&ValueShape::Scalar),
+        ConfigValueType::NameMap(&ConfigValueType::Scalar),
         "The tags that `tag` sets, such as { dc: eu }.",
     ),
-    KeySpec::new("untag", PATTERNS, "Remove the tags in `names` from matching metrics."),
-    KeySpec::new("names", TEXT_OR_LIST, "The tags that `untag` removes."),
-    KeySpec::new("unless", PATTERNS, "The rule does not apply to these names."),
+    ConfigKeySpec::new("untag", PATTERNS, "Remove the tags in `names` from matching metrics."),
+    ConfigKeySpec::new("names", TEXT_OR_LIST, "The tags that `untag` removes."),
+    ConfigKeySpec::new("unless", PATTERNS, "The rule does not apply to these names."),
 ];
 
 const ACTION_KEYS: [&str; 7] = ["drop", "keep", "rename", "clean", "sort_tags", "tag", "untag"];
@@ -76,9 +81,9 @@ const REPLACE_ALL: [(&str, usize); 1] = [("all", usize::MAX)];
 /// The maximum line length in bytes, which bounds the number of matches.
 const MAX_REPLACEMENTS: usize = 4096;
 
-pub(crate) const RULES: KeySpec = KeySpec::new(
+pub(crate) const RULES: ConfigKeySpec = ConfigKeySpec::new(
     "rules",
-    ValueShape::List(&ValueShape::Map(KEYS)),
+    ConfigValueType::List(&ConfigValueType::Map(KEYS)),
     "Rules that drop, keep, rename and tag metrics, in order.",
 );
 
@@ -93,10 +98,10 @@ const NAMES_FIX: &str = "list the tag names, such as [pod]";
 const MAX_RULES: usize = 10_000;
 
 /// Parses a list of rules. An entry with several patterns expands to one rule per pattern.
-pub(crate) fn read_rules(value: &ConfigValue<'_>) -> CheckResult<Vec<Rule>> {
+pub(crate) fn read_rules(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<Rule>> {
     let items = match value.node() {
         YamlNode::List(list) if list.is_empty() => Vec::new(),
-        _ => value.read_list(&format!("use a list in which each item is {RULE_FORMS}"))?,
+        _ => value.read_non_empty_list(&format!("use a list in which each item is {RULE_FORMS}"))?,
     };
     let entries = collect_all_results(items.iter().map(read_rule_entry))?;
 
@@ -124,7 +129,7 @@ pub(crate) fn read_rules(value: &ConfigValue<'_>) -> CheckResult<Vec<Rule>> {
     Ok(rules)
 }
 
-fn read_rule_entry(value: &ConfigValue<'_>) -> CheckResult<Vec<Rule>> {
+fn read_rule_entry(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<Rule>> {
     let section = ConfigSection::parse(value, KEYS)?;
 
     let mut actions = ACTION_KEYS
@@ -167,7 +172,7 @@ fn read_rule_action(
     section: &ConfigSection<'_>,
     key: &str,
     pattern: &NamePattern,
-) -> CheckResult<RuleAction> {
+) -> ConfigCheckResult<RuleAction> {
     match key {
         "drop" => Ok(RuleAction::Drop),
         "keep" => Ok(RuleAction::Keep),
@@ -187,7 +192,10 @@ fn read_rule_action(
 }
 
 /// Parses the `to` and `times` of a `rename` rule.
-fn read_rename_options(section: &ConfigSection<'_>, pattern: &NamePattern) -> CheckResult<RenameTemplate> {
+fn read_rename_options(
+    section: &ConfigSection<'_>,
+    pattern: &NamePattern,
+) -> ConfigCheckResult<RenameTemplate> {
     let times = section
         .read("times", |value| read_replacement_count(value, pattern))?
         .unwrap_or(1);
@@ -196,26 +204,26 @@ fn read_rename_options(section: &ConfigSection<'_>, pattern: &NamePattern) -> Ch
         // A regular expression may replace its matches with nothing.
         let is_empty = matches!(value.node(), YamlNode::Text(text) if text.is_empty());
         if is_empty && pattern.is_regex() {
-            return value.report_if_error(parse_new_name("", pattern, times));
+            return value.report_if_error(parse_rename_template("", pattern, times));
         }
 
-        value.parse(|text| parse_new_name(text, pattern, times))
+        value.parse(|text| parse_rename_template(text, pattern, times))
     })
 }
 
-fn read_replacement_count(value: &ConfigValue<'_>, pattern: &NamePattern) -> CheckResult<usize> {
+fn read_replacement_count(value: &ConfigValue<'_>, pattern: &NamePattern) -> ConfigCheckResult<usize> {
     if !pattern.is_regex() {
         let message = "has no effect because a glob pattern matches the whole name";
         return Err(value.report_error(message, "use `rename: regex …`"));
     }
 
     match value.node() {
-        YamlNode::Number(_) => value.read_count(MAX_REPLACEMENTS),
+        YamlNode::Number(_) => value.read_positive_integer(MAX_REPLACEMENTS),
         _ => value.read_choice(&REPLACE_ALL),
     }
 }
 
-fn read_tags_to_set(value: &ConfigValue<'_>) -> CheckResult<TagEdits> {
+fn read_tags_to_set(value: &ConfigValue<'_>) -> ConfigCheckResult<TagEdits> {
     let entries = value.read_map(TAGS_FIX)?;
     let tags = collect_all_results(entries.iter().map(|(name, tag)| read_tag(name, tag)))?;
 
@@ -227,7 +235,7 @@ fn read_tags_to_set(value: &ConfigValue<'_>) -> CheckResult<TagEdits> {
 }
 
 /// Accepts only tags that Graphite and every Prometheus version store unchanged.
-fn read_tag(name: &str, value: &ConfigValue<'_>) -> CheckResult<(String, String)> {
+fn read_tag(name: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<(String, String)> {
     if name.is_empty() || !is_classic_prometheus_name(name.as_bytes(), b"_") {
         let fix = "use letters, digits and `_`, and start with a letter";
         return Err(value.report_error("is not a valid tag name", fix));
@@ -239,7 +247,7 @@ fn read_tag(name: &str, value: &ConfigValue<'_>) -> CheckResult<(String, String)
     Ok((name.to_owned(), value.parse(parse_tag_value)?))
 }
 
-fn parse_tag_value(text: &str) -> ParseResult<String> {
+fn parse_tag_value(text: &str) -> ConfigParseResult<String> {
     if text.starts_with(['~', '|']) || text.contains([';', ' ']) || text.contains(is_invisible) {
         return invalid_text_error(
             text,
@@ -250,7 +258,7 @@ fn parse_tag_value(text: &str) -> ParseResult<String> {
     Ok(text.to_owned())
 }
 
-fn read_tags_to_remove(value: &ConfigValue<'_>) -> CheckResult<TagEdits> {
+fn read_tags_to_remove(value: &ConfigValue<'_>) -> ConfigCheckResult<TagEdits> {
     let names = value.read_each(NAMES_FIX, |item| item.parse(parse_removed_tag_name))?;
 
     // An empty value removes the tag.
@@ -258,7 +266,7 @@ fn read_tags_to_remove(value: &ConfigValue<'_>) -> CheckResult<TagEdits> {
     Ok(TagEdits::new(tags))
 }
 
-fn parse_removed_tag_name(text: &str) -> ParseResult<String> {
+fn parse_removed_tag_name(text: &str) -> ConfigParseResult<String> {
     if text == "__name__" {
         return invalid_text_error(text, "is the metric name", "use `drop` or `rename`");
     }
@@ -268,7 +276,7 @@ fn parse_removed_tag_name(text: &str) -> ParseResult<String> {
     Ok(text.to_owned())
 }
 
-fn parse_allowed_characters(text: &str) -> ParseResult<String> {
+fn parse_allowed_characters(text: &str) -> ConfigParseResult<String> {
     if text.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(text.to_owned());
     }
@@ -276,11 +284,11 @@ fn parse_allowed_characters(text: &str) -> ParseResult<String> {
 }
 
 /// One pattern or a list of them.
-pub(crate) fn read_patterns(value: &ConfigValue<'_>) -> CheckResult<Vec<NamePattern>> {
+pub(crate) fn read_patterns(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<NamePattern>> {
     value.read_each("use patterns such as [cpu.*, disk.**]", read_pattern)
 }
 
-fn read_pattern(value: &ConfigValue<'_>) -> CheckResult<NamePattern> {
+fn read_pattern(value: &ConfigValue<'_>) -> ConfigCheckResult<NamePattern> {
     if let YamlNode::Bool(flag) = value.node() {
         let fix = if *flag {
             "write \"**\" to match every metric"
@@ -297,7 +305,7 @@ fn read_pattern(value: &ConfigValue<'_>) -> CheckResult<NamePattern> {
 
 /// Rejects Prometheus-style expressions such as `node_.*`. As a glob pattern, it would match none of the intended
 /// names.
-fn reject_regex_like_globs(value: &ConfigValue<'_>, patterns: &[NamePattern]) -> CheckResult<()> {
+fn reject_regex_like_globs(value: &ConfigValue<'_>, patterns: &[NamePattern]) -> ConfigCheckResult<()> {
     for pattern in patterns {
         if !pattern.is_regex()
             && let Some(prefix) = pattern.as_str().strip_suffix("_.*")
@@ -311,7 +319,11 @@ fn reject_regex_like_globs(value: &ConfigValue<'_>, patterns: &[NamePattern]) ->
     Ok(())
 }
 
-fn parse_new_name(text: &str, pattern: &NamePattern, times: usize) -> ParseResult<RenameTemplate> {
+fn parse_rename_template(
+    text: &str,
+    pattern: &NamePattern,
+    times: usize,
+) -> ConfigParseResult<RenameTemplate> {
     if text.contains(char::is_whitespace) || text.contains(char::is_control) || has_stray_invisible_char(text)
     {
         return invalid_text_error(text, "is not a valid metric name", "use a name without whitespace");

@@ -1,15 +1,15 @@
 //! Declares the keys allowed in a map, and parses such maps. The parser rejects undeclared keys, and the JSON Schema is
 //! generated from the same declarations.
 
-use super::value::{CheckResult, ConfigValue, ReportedError};
+use super::value::{ConfigCheckResult, ConfigValue, ReportedConfigError};
 use crate::names::{closest_match, escape_for_message};
 use crate::yaml::YamlNode;
 
 /// A key allowed in a map.
 #[derive(Clone, Copy)]
-pub(crate) struct KeySpec {
+pub(crate) struct ConfigKeySpec {
     pub(crate) name: &'static str,
-    pub(crate) shape: ValueShape,
+    pub(crate) shape: ConfigValueType,
     /// The schema description, which editors display.
     pub(crate) description: &'static str,
     pub(crate) is_required: bool,
@@ -17,7 +17,7 @@ pub(crate) struct KeySpec {
 
 /// The type of a value. A value of the right type may still be invalid.
 #[derive(Clone, Copy)]
-pub(crate) enum ValueShape {
+pub(crate) enum ConfigValueType {
     Text,
     /// A string, number or boolean, all treated as strings.
     Scalar,
@@ -27,59 +27,59 @@ pub(crate) enum ValueShape {
     /// An integer from 1 to this maximum.
     Count(usize),
     /// One of these words.
-    Choice(&'static dyn KeywordTable),
+    Choice(&'static dyn ConfigKeywordChoices),
     /// A map with these keys.
-    Map(&'static [KeySpec]),
+    Map(&'static [ConfigKeySpec]),
     /// A map from names to values.
-    NameMap(&'static ValueShape),
-    List(&'static ValueShape),
-    AnyOf(&'static [ValueShape]),
+    NameMap(&'static ConfigValueType),
+    List(&'static ConfigValueType),
+    AnyOf(&'static [ConfigValueType]),
 }
 
-impl ValueShape {
+impl ConfigValueType {
     /// Applies `select` to this shape or to its alternatives, and returns the first result.
-    pub(crate) fn find_map<T>(self, select: &impl Fn(ValueShape) -> Option<T>) -> Option<T> {
+    pub(crate) fn find_map<T>(self, select: &impl Fn(ConfigValueType) -> Option<T>) -> Option<T> {
         match self {
-            ValueShape::AnyOf(shapes) => shapes.iter().find_map(|shape| shape.find_map(select)),
+            ConfigValueType::AnyOf(shapes) => shapes.iter().find_map(|shape| shape.find_map(select)),
             shape => select(shape),
         }
     }
 
     /// The shape of a list item.
-    pub(crate) fn item_shape(self) -> Option<ValueShape> {
+    pub(crate) fn item_shape(self) -> Option<ConfigValueType> {
         self.find_map(&|shape| match shape {
-            ValueShape::List(item_shape) => Some(*item_shape),
+            ConfigValueType::List(item_shape) => Some(*item_shape),
             _ => None,
         })
     }
 
     /// The shape of each value in a map whose keys the user chooses.
-    pub(crate) fn map_value_shape(self) -> Option<ValueShape> {
+    pub(crate) fn map_value_shape(self) -> Option<ConfigValueType> {
         self.find_map(&|shape| match shape {
-            ValueShape::NameMap(value_shape) => Some(*value_shape),
+            ConfigValueType::NameMap(value_shape) => Some(*value_shape),
             _ => None,
         })
     }
 
     /// The declaration of a key in a map.
-    pub(crate) fn find_key(self, name: &str) -> Option<&'static KeySpec> {
+    pub(crate) fn find_key(self, name: &str) -> Option<&'static ConfigKeySpec> {
         self.find_map(&|shape| match shape {
-            ValueShape::Map(keys) => keys.iter().find(|key| key.name == name),
+            ConfigValueType::Map(keys) => keys.iter().find(|key| key.name == name),
             _ => None,
         })
     }
 }
 
 /// A string or a list of strings.
-pub(crate) const TEXT_OR_LIST: ValueShape =
-    ValueShape::AnyOf(&[ValueShape::Text, ValueShape::List(&ValueShape::Text)]);
+pub(crate) const TEXT_OR_LIST: ConfigValueType =
+    ConfigValueType::AnyOf(&[ConfigValueType::Text, ConfigValueType::List(&ConfigValueType::Text)]);
 
 /// A table of keywords and their values, as passed to [`ConfigValue::read_choice`].
-pub(crate) trait KeywordTable {
+pub(crate) trait ConfigKeywordChoices {
     fn keywords(&self) -> Vec<&'static str>;
 }
 
-impl<T, const N: usize> KeywordTable for [(&'static str, T); N] {
+impl<T, const N: usize> ConfigKeywordChoices for [(&'static str, T); N] {
     fn keywords(&self) -> Vec<&'static str> {
         self.iter().map(|(word, _)| *word).collect()
     }
@@ -91,9 +91,9 @@ impl<T, const N: usize> KeywordTable for [(&'static str, T); N] {
 /// value leaves the field unchanged. The calling module parses the keys without `=>` itself.
 macro_rules! keys {
     ($model:ty: $($key:expr $(=> $($field:ident).+ = $reader:expr)?,)*) => {
-        pub(crate) const KEYS: &[KeySpec] = &[$($key),*];
+        pub(crate) const KEYS: &[ConfigKeySpec] = &[$($key),*];
 
-        fn read_independent_keys(model: &mut $model, section: &ConfigSection<'_>) -> CheckResult<()> {
+        fn read_independent_keys(model: &mut $model, section: &ConfigSection<'_>) -> ConfigCheckResult<()> {
             let mut result = Ok(());
             $($(
                 match section.read(const { $key.name }, $reader) {
@@ -108,17 +108,21 @@ macro_rules! keys {
 }
 pub(crate) use keys;
 
-impl KeySpec {
-    pub(crate) const fn new(name: &'static str, shape: ValueShape, description: &'static str) -> KeySpec {
-        KeySpec { name, shape, description, is_required: false }
+impl ConfigKeySpec {
+    pub(crate) const fn new(
+        name: &'static str,
+        shape: ConfigValueType,
+        description: &'static str,
+    ) -> ConfigKeySpec {
+        ConfigKeySpec { name, shape, description, is_required: false }
     }
 
     pub(crate) const fn required(
         name: &'static str,
-        shape: ValueShape,
+        shape: ConfigValueType,
         description: &'static str,
-    ) -> KeySpec {
-        KeySpec { name, shape, description, is_required: true }
+    ) -> ConfigKeySpec {
+        ConfigKeySpec { name, shape, description, is_required: true }
     }
 }
 
@@ -135,7 +139,10 @@ pub(crate) struct ConfigSection<'c> {
 
 impl<'c> ConfigSection<'c> {
     /// Parses the map in `value`, which may contain only `keys`.
-    pub(crate) fn parse(value: &ConfigValue<'c>, keys: &[KeySpec]) -> CheckResult<ConfigSection<'c>> {
+    pub(crate) fn parse(
+        value: &ConfigValue<'c>,
+        keys: &[ConfigKeySpec],
+    ) -> ConfigCheckResult<ConfigSection<'c>> {
         let valid_keys: Vec<&str> = keys.iter().map(|key| key.name).collect();
         let fix = format!("use a map with keys like `{}`", valid_keys.join("`, `"));
 
@@ -143,7 +150,7 @@ impl<'c> ConfigSection<'c> {
         for (key, entry) in value.read_map(&fix)? {
             if valid_keys.contains(&key) {
                 entries.push((key, entry));
-            } else if !entry.is_extension() {
+            } else if !entry.is_under_extension_key() {
                 report_unknown_key(key, &entry, &valid_keys);
             }
         }
@@ -155,8 +162,8 @@ impl<'c> ConfigSection<'c> {
     /// `keys`.
     pub(crate) fn parse_with_shorthand(
         value: &ConfigValue<'c>,
-        keys: &[KeySpec],
-    ) -> CheckResult<ConfigSection<'c>> {
+        keys: &[ConfigKeySpec],
+    ) -> ConfigCheckResult<ConfigSection<'c>> {
         match value.node() {
             YamlNode::Map(_) => ConfigSection::parse(value, keys),
             _ => Ok(ConfigSection {
@@ -167,7 +174,11 @@ impl<'c> ConfigSection<'c> {
     }
 
     /// Parses the map under `key`. A missing map is treated as empty, and its errors are reported at the parent.
-    pub(crate) fn subsection(&self, key: &str, inner_keys: &[KeySpec]) -> CheckResult<ConfigSection<'c>> {
+    pub(crate) fn subsection(
+        &self,
+        key: &str,
+        inner_keys: &[ConfigKeySpec],
+    ) -> ConfigCheckResult<ConfigSection<'c>> {
         match self.get(key) {
             Some(value) => ConfigSection::parse(value, inner_keys),
             None => Ok(ConfigSection { value: self.value.clone(), entries: Vec::new() }),
@@ -179,17 +190,17 @@ impl<'c> ConfigSection<'c> {
     }
 
     /// Reports an error for a key, which need not be present.
-    pub(crate) fn report_error(
+    pub(crate) fn report_key_error(
         &self,
         key: &str,
         message: impl Into<String>,
         fix: impl Into<String>,
-    ) -> ReportedError {
+    ) -> ReportedConfigError {
         self.value.report_key_error(key, message, fix)
     }
 
     /// Reports each of `keys` that is present as having no effect on `target`.
-    pub(crate) fn reject_keys(&self, keys: &[&str], target: &str) {
+    pub(crate) fn report_inapplicable_keys(&self, keys: &[&str], target: &str) {
         for value in keys.iter().filter_map(|key| self.get(key)) {
             value.report_error(format!("has no effect on {target}"), "remove the key");
         }
@@ -217,8 +228,8 @@ impl<'c> ConfigSection<'c> {
     pub(crate) fn read<T>(
         &self,
         key: &str,
-        reader: impl FnOnce(&ConfigValue<'c>) -> CheckResult<T>,
-    ) -> CheckResult<Option<T>> {
+        reader: impl FnOnce(&ConfigValue<'c>) -> ConfigCheckResult<T>,
+    ) -> ConfigCheckResult<Option<T>> {
         self.get(key).map(reader).transpose()
     }
 
@@ -227,7 +238,7 @@ impl<'c> ConfigSection<'c> {
     pub(crate) fn read_if_valid<T>(
         &self,
         key: &str,
-        reader: impl FnOnce(&ConfigValue<'c>) -> CheckResult<T>,
+        reader: impl FnOnce(&ConfigValue<'c>) -> ConfigCheckResult<T>,
     ) -> Option<T> {
         reader(self.get(key)?).ok()
     }
@@ -237,16 +248,16 @@ impl<'c> ConfigSection<'c> {
         &self,
         key: &str,
         fix: &str,
-        reader: impl FnOnce(&ConfigValue<'c>) -> CheckResult<T>,
-    ) -> CheckResult<T> {
+        reader: impl FnOnce(&ConfigValue<'c>) -> ConfigCheckResult<T>,
+    ) -> ConfigCheckResult<T> {
         match self.get(key) {
             Some(value) => reader(value),
-            None => Err(self.report_error(key, "is missing", fix)),
+            None => Err(self.report_key_error(key, "is missing", fix)),
         }
     }
 }
 
-fn report_unknown_key(key: &str, value: &ConfigValue<'_>, valid_keys: &[&str]) -> ReportedError {
+fn report_unknown_key(key: &str, value: &ConfigValue<'_>, valid_keys: &[&str]) -> ReportedConfigError {
     if INLINE_SECRET_KEYS.contains(&key) {
         let fix = if valid_keys.contains(&"passcode_hash") {
             "create a hash with `packetboat passcode`, and set `passcode_hash` or `passcode_hash_file`"

@@ -3,43 +3,43 @@
 use std::path::Path;
 
 use super::quantities;
-use super::section::{ConfigSection, KeySpec, ValueShape, keys};
-use super::value::{CheckResult, ConfigValue};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, keys};
+use super::value::{ConfigCheckResult, ConfigValue};
 use crate::model::{DEFAULT_SPOOL_BYTES, HoldRetention, OverflowPolicy, SpoolSettings};
 use crate::yaml::YamlNode;
 
 keys! { SpoolSettings:
-    KeySpec::new("dir", ValueShape::Text, "The spool directory. Default: /var/lib/packetboat/NAME."),
+    ConfigKeySpec::new("dir", ConfigValueType::Text, "The spool directory. Default: /var/lib/packetboat/NAME."),
     MAX_SIZE,
     WHEN_FULL => when_full = read_overflow_policy,
-    KeySpec::new(
+    ConfigKeySpec::new(
         "commit_interval",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "The maximum time that metrics wait for a group commit, such as 20ms.",
     ) => commit_interval = |value| value.parse(quantities::parse_commit_interval),
 }
 
-pub(crate) const HOLD: KeySpec = KeySpec::new(
+pub(crate) const HOLD: ConfigKeySpec = ConfigKeySpec::new(
     "hold",
-    ValueShape::AnyOf(&[ValueShape::Map(HOLD_KEYS), ValueShape::Switch]),
+    ConfigValueType::AnyOf(&[ConfigValueType::Map(HOLD_KEYS), ConfigValueType::Switch]),
     "Retain delivered metrics for replay, or `off`. Default: 6h with `acks: end-to-end`, otherwise off.",
 );
 
-const HOLD_KEYS: &[KeySpec] = &[
-    KeySpec::required(
+const HOLD_KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required(
         "for",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "How long to keep metrics that the next hop has confirmed, such as 24h.",
     ),
     MAX_SIZE,
 ];
 
-pub(crate) const MAX_SIZE: KeySpec =
-    KeySpec::new("max_size", ValueShape::Text, "The size limit on disk, such as 20GiB.");
+pub(crate) const MAX_SIZE: ConfigKeySpec =
+    ConfigKeySpec::new("max_size", ConfigValueType::Text, "The size limit on disk, such as 20GiB.");
 
-pub(crate) const WHEN_FULL: KeySpec = KeySpec::new(
+pub(crate) const WHEN_FULL: ConfigKeySpec = ConfigKeySpec::new(
     "when_full",
-    ValueShape::Choice(&OVERFLOW_POLICIES),
+    ConfigValueType::Choice(&OVERFLOW_POLICIES),
     "At the limit, apply backpressure (`refuse`) or drop the oldest metrics (`drop_oldest`).",
 );
 const OVERFLOW_POLICIES: [(&str, OverflowPolicy); 2] =
@@ -49,18 +49,18 @@ const OVERFLOW_POLICIES: [(&str, OverflowPolicy); 2] =
 const DEFAULT_SPOOL_ROOT: &str = "/var/lib/packetboat";
 
 /// The settings of a spool, and the value that names its directory.
-pub(crate) struct SpoolDraft<'c> {
+pub(crate) struct SpoolSettingsDraft<'c> {
     pub(crate) settings: SpoolSettings,
     pub(crate) dir_value: ConfigValue<'c>,
 }
 
-impl<'c> SpoolDraft<'c> {
+impl<'c> SpoolSettingsDraft<'c> {
     /// Parses the `spool` of the node `name`. An invalid value fails the result only if it is the directory or the
     /// size, which other checks depend on.
-    pub(crate) fn read(node: &ConfigSection<'c>, name: &str) -> CheckResult<SpoolDraft<'c>> {
+    pub(crate) fn read(node: &ConfigSection<'c>, name: &str) -> ConfigCheckResult<SpoolSettingsDraft<'c>> {
         let section = node.subsection("spool", KEYS)?;
         let dir = section.read("dir", ConfigValue::read_absolute_path);
-        let max_size = section.read("max_size", |value| value.parse(quantities::parse_size));
+        let max_size = section.read("max_size", |value| value.parse(quantities::parse_size_in_spool_range));
 
         let mut settings = SpoolSettings::default();
         _ = read_independent_keys(&mut settings, &section);
@@ -68,11 +68,11 @@ impl<'c> SpoolDraft<'c> {
         settings.max_size_bytes = max_size?;
 
         let dir_value = section.get("dir").unwrap_or(&section.value).clone();
-        Ok(SpoolDraft { settings, dir_value })
+        Ok(SpoolSettingsDraft { settings, dir_value })
     }
 }
 
-pub(crate) fn read_overflow_policy(value: &ConfigValue<'_>) -> CheckResult<OverflowPolicy> {
+pub(crate) fn read_overflow_policy(value: &ConfigValue<'_>) -> ConfigCheckResult<OverflowPolicy> {
     value.read_choice(&OVERFLOW_POLICIES)
 }
 
@@ -81,8 +81,9 @@ pub(crate) fn read_overflow_policy(value: &ConfigValue<'_>) -> CheckResult<Overf
 fn read_max_size_within_spool(
     section: &ConfigSection<'_>,
     spool: Option<&SpoolSettings>,
-) -> CheckResult<Option<u64>> {
-    let Some(bytes) = section.read("max_size", |value| value.parse(quantities::parse_size))? else {
+) -> ConfigCheckResult<Option<u64>> {
+    let Some(bytes) = section.read("max_size", |value| value.parse(quantities::parse_size_in_spool_range))?
+    else {
         return Ok(None);
     };
 
@@ -90,7 +91,11 @@ fn read_max_size_within_spool(
         && bytes > spool.max_size_bytes.unwrap_or(DEFAULT_SPOOL_BYTES)
     {
         let message = "exceeds the spool limit and can never be reached";
-        return Err(section.report_error("max_size", message, "lower it, or raise the spool's `max_size`"));
+        return Err(section.report_key_error(
+            "max_size",
+            message,
+            "lower it, or raise the spool's `max_size`",
+        ));
     }
     Ok(Some(bytes))
 }
@@ -100,7 +105,7 @@ fn read_max_size_within_spool(
 pub(crate) fn read_link_limit(
     section: &ConfigSection<'_>,
     spool: Option<&SpoolSettings>,
-) -> CheckResult<(Option<u64>, OverflowPolicy)> {
+) -> ConfigCheckResult<(Option<u64>, OverflowPolicy)> {
     let max_size = read_max_size_within_spool(section, spool);
     let when_full = section.read("when_full", read_overflow_policy)?;
 
@@ -111,11 +116,11 @@ pub(crate) fn read_link_limit(
         }
         (None, Some(_)) => {
             let fix = "add `max_size` to the link, or move `when_full` to `spool`";
-            Err(section.report_error("when_full", "has no effect without a `max_size`", fix))
+            Err(section.report_key_error("when_full", "has no effect without a `max_size`", fix))
         }
         (Some(_), Some(OverflowPolicy::Refuse)) => {
             let fix = "use `drop_oldest`, or set `when_full: refuse` under `spool`";
-            Err(section.report_error("when_full", "would let one full link block the others", fix))
+            Err(section.report_key_error("when_full", "would let one full link block the others", fix))
         }
         (Some(bytes), _) => Ok((Some(bytes), OverflowPolicy::DropOldest)),
     }
@@ -125,7 +130,7 @@ pub(crate) fn read_link_limit(
 pub(crate) fn read_hold(
     value: &ConfigValue<'_>,
     spool: Option<&SpoolSettings>,
-) -> CheckResult<Option<HoldRetention>> {
+) -> ConfigCheckResult<Option<HoldRetention>> {
     match value.node() {
         YamlNode::Bool(true) => return Ok(Some(HoldRetention::DEFAULT)),
         YamlNode::Bool(false) => return Ok(None),
@@ -134,7 +139,7 @@ pub(crate) fn read_hold(
 
     let section = ConfigSection::parse(value, HOLD_KEYS)?;
     let fix = "specify how long to keep confirmed metrics, such as 24h";
-    let time = section.read_required("for", fix, |value| value.parse(quantities::parse_max_age));
+    let time = section.read_required("for", fix, |value| value.parse(quantities::parse_retention_time));
     let max_size = read_max_size_within_spool(&section, spool);
     Ok(Some(HoldRetention { time: time?, max_size_bytes: max_size? }))
 }

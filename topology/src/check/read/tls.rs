@@ -2,47 +2,50 @@
 
 use std::path::PathBuf;
 
-use super::section::{ConfigSection, KeySpec, ValueShape};
-use super::value::{CheckResult, ConfigValue};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
+use super::value::{ConfigCheckResult, ConfigValue};
 use crate::model::{TlsClientSettings, TlsIdentity};
 
-const CA: KeySpec = KeySpec::new("ca", ValueShape::Text, "PEM file of trusted CAs. Default: the system CAs.");
-const CERT: KeySpec = KeySpec::new("cert", ValueShape::Text, "PEM file of the certificate and its chain.");
-const KEY: KeySpec = KeySpec::new("key", ValueShape::Text, "PEM file of the private key for `cert`.");
+const CA: ConfigKeySpec =
+    ConfigKeySpec::new("ca", ConfigValueType::Text, "PEM file of trusted CAs. Default: the system CAs.");
+const CERT: ConfigKeySpec =
+    ConfigKeySpec::new("cert", ConfigValueType::Text, "PEM file of the certificate and its chain.");
+const KEY: ConfigKeySpec =
+    ConfigKeySpec::new("key", ConfigValueType::Text, "PEM file of the private key for `cert`.");
 
-pub(crate) const CLIENT_KEYS: &[KeySpec] = &[CA, CERT, KEY];
-pub(crate) const NODE_KEYS: &[KeySpec] = &[
+pub(crate) const CLIENT_KEYS: &[ConfigKeySpec] = &[CA, CERT, KEY];
+pub(crate) const NODE_KEYS: &[ConfigKeySpec] = &[
     CA,
     CERT,
     KEY,
-    KeySpec::new(
+    ConfigKeySpec::new(
         "client_ca",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "PEM file of the CAs that sign client certificates. Setting it enables mTLS.",
     ),
 ];
 
 /// A node's TLS settings, for both outbound connections and listeners.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct NodeTls {
+pub(crate) struct NodeTlsSettings {
     pub(crate) client: TlsClientSettings,
     pub(crate) client_ca: Option<PathBuf>,
 }
 
 /// Reads the `tls` of a broker or a link, which has no listener.
-pub(crate) fn read_client_tls(value: &ConfigValue<'_>) -> CheckResult<TlsClientSettings> {
+pub(crate) fn read_client_tls(value: &ConfigValue<'_>) -> ConfigCheckResult<TlsClientSettings> {
     read_ca_and_identity(&ConfigSection::parse(value, CLIENT_KEYS)?)
 }
 
 /// Reads the `tls` in the section of a node, which may have listeners.
-pub(crate) fn read_node_tls(node: &ConfigSection<'_>) -> CheckResult<NodeTls> {
+pub(crate) fn read_node_tls(node: &ConfigSection<'_>) -> ConfigCheckResult<NodeTlsSettings> {
     let section = node.subsection("tls", NODE_KEYS)?;
     let client = read_ca_and_identity(&section);
     let client_ca = section.read("client_ca", ConfigValue::read_absolute_path);
-    Ok(NodeTls { client: client?, client_ca: client_ca? })
+    Ok(NodeTlsSettings { client: client?, client_ca: client_ca? })
 }
 
-fn read_ca_and_identity(section: &ConfigSection<'_>) -> CheckResult<TlsClientSettings> {
+fn read_ca_and_identity(section: &ConfigSection<'_>) -> ConfigCheckResult<TlsClientSettings> {
     let ca = section.read("ca", ConfigValue::read_absolute_path);
     let cert = section.read("cert", ConfigValue::read_absolute_path);
     let key = section.read("key", ConfigValue::read_absolute_path);
@@ -52,11 +55,11 @@ fn read_ca_and_identity(section: &ConfigSection<'_>) -> CheckResult<TlsClientSet
         (None, None) => None,
         (Some(_), None) => {
             let fix = "specify the certificate's private key file";
-            return Err(section.report_error("key", "is required with `cert`", fix));
+            return Err(section.report_key_error("key", "is required with `cert`", fix));
         }
         (None, Some(_)) => {
             let fix = "specify the matching certificate file";
-            return Err(section.report_error("cert", "is required with `key`", fix));
+            return Err(section.report_key_error("cert", "is required with `key`", fix));
         }
     };
 

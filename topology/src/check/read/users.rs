@@ -1,29 +1,33 @@
 //! Parses the users of an agent's STOMP listeners, and their permissions.
 
 use super::queues;
-use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape};
-use super::value::{CheckResult, ConfigValue, collect_all_results};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
+use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
 use crate::groups::find_duplicates;
-use crate::model::{MAX_PASSCODE_COSTS, PasscodeHash, Queue, User};
+use crate::model::{MAX_PASSCODE_COSTS, PasscodeHash, QueueSettings, User};
 use crate::yaml::YamlNode;
 
-pub(crate) const KEYS: &[KeySpec] = &[
-    KeySpec::new("passcode_hash", ValueShape::Text, "The hash that `packetboat passcode` prints."),
-    KeySpec::new("passcode_hash_file", ValueShape::Text, "A file whose first line is the hash."),
-    KeySpec::new(
+pub(crate) const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::new("passcode_hash", ConfigValueType::Text, "The hash that `packetboat passcode` prints."),
+    ConfigKeySpec::new("passcode_hash_file", ConfigValueType::Text, "A file whose first line is the hash."),
+    ConfigKeySpec::new(
         "certificate",
-        ValueShape::Text,
+        ConfigValueType::Text,
         "A name in the client's certificate, instead of a passcode.",
     ),
-    KeySpec::new("send", TEXT_OR_LIST, "The queues that the user may send to. Default: none."),
-    KeySpec::new("prefixes", TEXT_OR_LIST, "The allowed metric name prefixes. Default: any."),
-    KeySpec::new("subscribe", TEXT_OR_LIST, "The queues that the user may subscribe to. Default: none."),
-    KeySpec::new(
+    ConfigKeySpec::new("send", TEXT_OR_LIST, "The queues that the user may send to. Default: none."),
+    ConfigKeySpec::new("prefixes", TEXT_OR_LIST, "The allowed metric name prefixes. Default: any."),
+    ConfigKeySpec::new(
+        "subscribe",
+        TEXT_OR_LIST,
+        "The queues that the user may subscribe to. Default: none.",
+    ),
+    ConfigKeySpec::new(
         "role",
-        ValueShape::Choice(&ROLES),
+        ConfigValueType::Choice(&ROLES),
         "`node`: an agent or consumer in this file logs in as this user.",
     ),
-    KeySpec::new("node", ValueShape::Text, "The node name, if it differs from the login."),
+    ConfigKeySpec::new("node", ConfigValueType::Text, "The node name, if it differs from the login."),
 ];
 
 const ROLES: [(&str, ()); 1] = [("node", ())];
@@ -43,11 +47,14 @@ pub(crate) struct UserDraft<'c> {
     pub(crate) certificate: Option<ConfigValue<'c>>,
     /// The node that logs in as this user, and the YAML value that declares it.
     pub(crate) node: Option<(String, ConfigValue<'c>)>,
-    pub(crate) user: CheckResult<User>,
+    pub(crate) user: ConfigCheckResult<User>,
 }
 
 /// The users of an agent.
-pub(crate) fn read_users<'c>(value: &ConfigValue<'c>, queues: &[Queue]) -> CheckResult<Vec<UserDraft<'c>>> {
+pub(crate) fn read_users<'c>(
+    value: &ConfigValue<'c>,
+    queues: &[QueueSettings],
+) -> ConfigCheckResult<Vec<UserDraft<'c>>> {
     let entries = value.read_map(USERS_FIX)?;
     if entries.is_empty() {
         // In the model, an empty user list gives every client full access.
@@ -68,7 +75,11 @@ pub(crate) fn read_users<'c>(value: &ConfigValue<'c>, queues: &[Queue]) -> Check
     Ok(users)
 }
 
-fn read_user<'c>(login: &'c str, value: &ConfigValue<'c>, queues: &[Queue]) -> CheckResult<UserDraft<'c>> {
+fn read_user<'c>(
+    login: &'c str,
+    value: &ConfigValue<'c>,
+    queues: &[QueueSettings],
+) -> ConfigCheckResult<UserDraft<'c>> {
     if login.trim().is_empty() || login.contains(char::is_control) {
         return Err(value.report_invalid_text(
             login,
@@ -116,16 +127,19 @@ fn read_user<'c>(login: &'c str, value: &ConfigValue<'c>, queues: &[Queue]) -> C
     Ok(UserDraft { certificate: section.get("certificate").cloned(), node, user })
 }
 
-fn read_permitted_queues(value: &ConfigValue<'_>, queues: &[Queue]) -> CheckResult<Vec<String>> {
+fn read_permitted_queues(
+    value: &ConfigValue<'_>,
+    queues: &[QueueSettings],
+) -> ConfigCheckResult<Vec<String>> {
     value.read_each("use a queue, or a list of them", |item| queues::read_declared_queue_name(item, queues))
 }
 
-fn read_passcode_hash(section: &ConfigSection<'_>) -> CheckResult<Option<PasscodeHash>> {
+fn read_passcode_hash(section: &ConfigSection<'_>) -> ConfigCheckResult<Option<PasscodeHash>> {
     let text = section.read("passcode_hash", read_inline_hash);
     let file = section.read("passcode_hash_file", ConfigValue::read_absolute_path);
 
     match (text?, file?) {
-        (Some(_), Some(_)) => Err(section.report_error(
+        (Some(_), Some(_)) => Err(section.report_key_error(
             "passcode_hash_file",
             "cannot be combined with `passcode_hash`",
             "remove one of them",
@@ -136,7 +150,7 @@ fn read_passcode_hash(section: &ConfigSection<'_>) -> CheckResult<Option<Passcod
 }
 
 /// Parses a hash. Errors never quote the value, because it may be a plaintext passcode.
-fn read_inline_hash(value: &ConfigValue<'_>) -> CheckResult<String> {
+fn read_inline_hash(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {
     let text = match value.node() {
         YamlNode::Text(text) if text.starts_with("$argon2id$") => text,
         _ => {
@@ -194,7 +208,7 @@ fn is_base64(text: &str) -> bool {
 fn read_node_role<'c>(
     section: &ConfigSection<'c>,
     login: &str,
-) -> CheckResult<Option<(String, ConfigValue<'c>)>> {
+) -> ConfigCheckResult<Option<(String, ConfigValue<'c>)>> {
     // `node` is the only role, so only its presence matters after validation.
     section.read("role", |value| value.read_choice(&ROLES))?;
 
@@ -208,7 +222,7 @@ fn read_node_role<'c>(
     }
 }
 
-fn read_metric_prefix(value: &ConfigValue<'_>) -> CheckResult<String> {
+fn read_metric_prefix(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {
     let text = value.read_string()?;
     if text.contains(char::is_whitespace) || text.contains('*') {
         let fix = "use a prefix such as `dmz.web.`, without whitespace or wildcards";

@@ -6,52 +6,52 @@ use std::collections::HashSet;
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
-use crate::diagnostic::Diagnostic;
+use crate::diagnostic::TopologyDiagnostic;
 use crate::groups::find_duplicates;
 use crate::names::{NAME_RULE, escape_for_message, is_valid_name};
-use crate::yaml::{LocatedYamlNode, YamlNode, entry_path, is_extension_path, item_path};
+use crate::yaml::{LocatedYamlNode, YamlNode, entry_path, is_extension_key_path, item_path};
 
 const UNEXPECTED_BOOLEAN_FIX: &str =
     "set a value or remove the key, and quote the word only if it is the value";
 
 /// The errors found so far.
 #[derive(Default)]
-pub(crate) struct ErrorCollector(RefCell<Vec<Diagnostic>>);
+pub(crate) struct ConfigErrorCollector(RefCell<Vec<TopologyDiagnostic>>);
 
-/// Proof that an error has been recorded. Only [`ErrorCollector::record`] creates one, so a caller that receives it has
+/// Proof that an error has been recorded. Only [`ConfigErrorCollector::record`] creates one, so a caller that receives it has
 /// nothing more to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReportedError(());
+pub(crate) struct ReportedConfigError(());
 
 /// A validated value, or proof that its error has been recorded.
-pub(crate) type CheckResult<T> = Result<T, ReportedError>;
+pub(crate) type ConfigCheckResult<T> = Result<T, ReportedConfigError>;
 
 /// An error without a location. String parsers return it, and the caller adds the location.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ParseValueError {
+pub(crate) struct ConfigParseError {
     pub(crate) message: String,
     pub(crate) fix: String,
 }
 
 /// Collects all values if all are valid. Does not short-circuit, because that would hide later errors.
 pub(crate) fn collect_all_results<T>(
-    results: impl IntoIterator<Item = CheckResult<T>>,
-) -> CheckResult<Vec<T>> {
+    results: impl IntoIterator<Item = ConfigCheckResult<T>>,
+) -> ConfigCheckResult<Vec<T>> {
     let results: Vec<_> = results.into_iter().collect();
     results.into_iter().collect()
 }
 
 /// Borrows the value that was read.
-pub(crate) fn borrow_result<T>(result: &CheckResult<T>) -> CheckResult<&T> {
+pub(crate) fn borrow_result<T>(result: &ConfigCheckResult<T>) -> ConfigCheckResult<&T> {
     result.as_ref().map_err(|reported| *reported)
 }
 
 /// The result of a string parser.
-pub(crate) type ParseResult<T> = Result<T, ParseValueError>;
+pub(crate) type ConfigParseResult<T> = Result<T, ConfigParseError>;
 
 /// Returns a parser error.
-pub(crate) fn parse_error<T>(message: impl Into<String>, fix: impl Into<String>) -> ParseResult<T> {
-    Err(ParseValueError { message: message.into(), fix: fix.into() })
+pub(crate) fn parse_error<T>(message: impl Into<String>, fix: impl Into<String>) -> ConfigParseResult<T> {
+    Err(ConfigParseError { message: message.into(), fix: fix.into() })
 }
 
 /// Returns a parser error whose message is the quoted `text` followed by `problem`.
@@ -59,28 +59,28 @@ pub(crate) fn invalid_text_error<T>(
     text: &str,
     problem: impl Display,
     fix: impl Into<String>,
-) -> ParseResult<T> {
+) -> ConfigParseResult<T> {
     parse_error(format!("`{}` {problem}", escape_for_message(text)), fix)
 }
 
-impl From<ParseValueError> for String {
-    fn from(error: ParseValueError) -> String {
-        let ParseValueError { message, fix } = error;
+impl From<ConfigParseError> for String {
+    fn from(error: ConfigParseError) -> String {
+        let ConfigParseError { message, fix } = error;
         format!("{message}; {fix}")
     }
 }
 
-impl ErrorCollector {
-    fn record(&self, error: Diagnostic) -> ReportedError {
+impl ConfigErrorCollector {
+    fn record(&self, error: TopologyDiagnostic) -> ReportedConfigError {
         self.0.borrow_mut().push(error);
-        ReportedError(())
+        ReportedConfigError(())
     }
 
     /// Returns the recorded errors, followed by the `coercion_errors` of values that have no other error.
     ///
     /// A coercion error reports a number that YAML does not preserve as written, such as `1.10`, which becomes `1.1`.
     /// If validation has also rejected that value, one error is enough.
-    pub(crate) fn into_errors(self, coercion_errors: Vec<Diagnostic>) -> Vec<Diagnostic> {
+    pub(crate) fn into_errors(self, coercion_errors: Vec<TopologyDiagnostic>) -> Vec<TopologyDiagnostic> {
         let mut errors = self.0.into_inner();
         let invalid_paths: HashSet<String> = errors.iter().map(|error| error.path.clone()).collect();
         errors.extend(
@@ -97,12 +97,12 @@ impl ErrorCollector {
 pub(crate) struct ConfigValue<'c> {
     located_node: &'c LocatedYamlNode,
     path: String,
-    collector: &'c ErrorCollector,
+    collector: &'c ConfigErrorCollector,
 }
 
 impl<'c> ConfigValue<'c> {
     /// The whole file.
-    pub(crate) fn root(node: &'c LocatedYamlNode, collector: &'c ErrorCollector) -> ConfigValue<'c> {
+    pub(crate) fn root(node: &'c LocatedYamlNode, collector: &'c ConfigErrorCollector) -> ConfigValue<'c> {
         ConfigValue { located_node: node, path: String::new(), collector }
     }
 
@@ -116,12 +116,12 @@ impl<'c> ConfigValue<'c> {
     }
 
     /// Whether it is under a top-level key that begins with `x-`. Only aliases use such a value.
-    pub(crate) fn is_extension(&self) -> bool {
-        is_extension_path(&self.path)
+    pub(crate) fn is_under_extension_key(&self) -> bool {
+        is_extension_key_path(&self.path)
     }
 
     /// ` on line 5`, or nothing if the line is unknown.
-    pub(crate) fn line_suffix(&self) -> String {
+    pub(crate) fn line_number_suffix(&self) -> String {
         match self.located_node.line {
             Some(line) => format!(" on line {line}"),
             None => String::new(),
@@ -130,14 +130,18 @@ impl<'c> ConfigValue<'c> {
 
     /// The key path and line, for use in an error about another value.
     pub(crate) fn location(&self) -> String {
-        format!("{}{}", self.path, self.line_suffix())
+        format!("{}{}", self.path, self.line_number_suffix())
     }
 
     /// Reports an error for this value.
-    pub(crate) fn report_error(&self, message: impl Into<String>, fix: impl Into<String>) -> ReportedError {
-        let error = Diagnostic {
+    pub(crate) fn report_error(
+        &self,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> ReportedConfigError {
+        let error = TopologyDiagnostic {
             line: self.located_node.line,
-            ..Diagnostic::for_key(self.path.clone(), message, fix)
+            ..TopologyDiagnostic::for_key(self.path.clone(), message, fix)
         };
         self.collector.record(error)
     }
@@ -148,13 +152,13 @@ impl<'c> ConfigValue<'c> {
         text: &str,
         problem: impl Display,
         fix: impl Into<String>,
-    ) -> ReportedError {
+    ) -> ReportedConfigError {
         self.report_error(format!("`{}` {problem}", escape_for_message(text)), fix)
     }
 
     /// Reports a duplicate key or name.
-    pub(crate) fn report_duplicate(&self, first: &ConfigValue<'_>) -> ReportedError {
-        self.report_error(format!("is already defined{}", first.line_suffix()), "remove the duplicate")
+    pub(crate) fn report_duplicate(&self, first: &ConfigValue<'_>) -> ReportedConfigError {
+        self.report_error(format!("is already defined{}", first.line_number_suffix()), "remove the duplicate")
     }
 
     /// Reports an error for one key of this map, such as a missing or disallowed key.
@@ -163,11 +167,11 @@ impl<'c> ConfigValue<'c> {
         key: &str,
         message: impl Into<String>,
         fix: impl Into<String>,
-    ) -> ReportedError {
+    ) -> ReportedConfigError {
         let line = self.line_of_key(key).or(self.located_node.line);
         let path = entry_path(&self.path, key);
         self.collector
-            .record(Diagnostic { line, ..Diagnostic::for_key(path, message, fix) })
+            .record(TopologyDiagnostic { line, ..TopologyDiagnostic::for_key(path, message, fix) })
     }
 
     /// The line of `key`, if this is a map that contains it.
@@ -179,7 +183,7 @@ impl<'c> ConfigValue<'c> {
         entry.line
     }
 
-    fn report_wrong_type(&self, expected: &str, fix: impl Into<String>) -> ReportedError {
+    fn report_wrong_type(&self, expected: &str, fix: impl Into<String>) -> ReportedConfigError {
         let actual = match self.node() {
             YamlNode::Null => "empty",
             YamlNode::Bool(flag) => &format!("the boolean {flag}"),
@@ -192,7 +196,7 @@ impl<'c> ConfigValue<'c> {
     }
 
     /// A non-empty string without control characters, which is safe to use in headers and logs.
-    pub(crate) fn read_str(&self) -> CheckResult<&'c str> {
+    pub(crate) fn read_str(&self) -> ConfigCheckResult<&'c str> {
         match self.node() {
             YamlNode::Text(text) if text.trim().is_empty() => {
                 Err(self.report_error("is empty", "set a value, or remove the key"))
@@ -212,13 +216,16 @@ impl<'c> ConfigValue<'c> {
         }
     }
 
-    pub(crate) fn read_string(&self) -> CheckResult<String> {
+    pub(crate) fn read_string(&self) -> ConfigCheckResult<String> {
         self.read_str().map(str::to_owned)
     }
 
     /// Parses a string with `parser`. Numbers are passed as strings, so that `20` is reported as missing a unit rather
     /// than quotes.
-    pub(crate) fn parse<T>(&self, parser: impl FnOnce(&'c str) -> ParseResult<T>) -> CheckResult<T> {
+    pub(crate) fn parse<T>(
+        &self,
+        parser: impl FnOnce(&'c str) -> ConfigParseResult<T>,
+    ) -> ConfigCheckResult<T> {
         let text = match self.node() {
             YamlNode::Number(number) => number,
             // The parser's remedy shows a valid value, whereas quotes would only lead to the next error.
@@ -236,11 +243,11 @@ impl<'c> ConfigValue<'c> {
     }
 
     /// Reports a parser error at this value.
-    pub(crate) fn report_if_error<T>(&self, result: ParseResult<T>) -> CheckResult<T> {
-        result.map_err(|ParseValueError { message, fix }| self.report_error(message, fix))
+    pub(crate) fn report_if_error<T>(&self, result: ConfigParseResult<T>) -> ConfigCheckResult<T> {
+        result.map_err(|ConfigParseError { message, fix }| self.report_error(message, fix))
     }
 
-    pub(crate) fn read_name(&self) -> CheckResult<String> {
+    pub(crate) fn read_name(&self) -> ConfigCheckResult<String> {
         let text = self.read_string()?;
         if !is_valid_name(&text) {
             return Err(self.report_invalid_text(&text, "is not a valid name", NAME_RULE));
@@ -250,7 +257,7 @@ impl<'c> ConfigValue<'c> {
 
     /// An absolute path without `..`. A relative path would resolve differently in a service, which runs in `/`, and in
     /// an operator's shell.
-    pub(crate) fn read_absolute_path(&self) -> CheckResult<PathBuf> {
+    pub(crate) fn read_absolute_path(&self) -> ConfigCheckResult<PathBuf> {
         self.parse(|text| {
             let path = Path::new(text);
             if !path.is_absolute() {
@@ -267,7 +274,7 @@ impl<'c> ConfigValue<'c> {
         })
     }
 
-    pub(crate) fn read_bool(&self) -> CheckResult<bool> {
+    pub(crate) fn read_bool(&self) -> ConfigCheckResult<bool> {
         match self.node() {
             YamlNode::Bool(flag) => Ok(*flag),
             _ => Err(self.report_wrong_type("a boolean", "use true or false")),
@@ -275,7 +282,7 @@ impl<'c> ConfigValue<'c> {
     }
 
     /// `on` or `off`, which YAML parses as strings. Booleans are also accepted.
-    pub(crate) fn read_on_off(&self) -> CheckResult<bool> {
+    pub(crate) fn read_on_off(&self) -> ConfigCheckResult<bool> {
         match self.node() {
             YamlNode::Bool(flag) => Ok(*flag),
             _ => self.read_choice(&[("on", true), ("off", false)]),
@@ -283,7 +290,7 @@ impl<'c> ConfigValue<'c> {
     }
 
     /// An integer from 1 to `max`.
-    pub(crate) fn read_count<T: TryFrom<usize>>(&self, max: usize) -> CheckResult<T> {
+    pub(crate) fn read_positive_integer<T: TryFrom<usize>>(&self, max: usize) -> ConfigCheckResult<T> {
         let fix = format!("use an integer from 1 to {max}");
         let YamlNode::Number(number) = self.node() else {
             return Err(self.report_wrong_type("a number", fix));
@@ -299,7 +306,7 @@ impl<'c> ConfigValue<'c> {
     }
 
     /// One of the given words.
-    pub(crate) fn read_choice<T: Copy>(&self, choices: &[(&str, T)]) -> CheckResult<T> {
+    pub(crate) fn read_choice<T: Copy>(&self, choices: &[(&str, T)]) -> ConfigCheckResult<T> {
         let text = match self.node() {
             YamlNode::Bool(flag) => &flag.to_string(),
             YamlNode::Number(number) => number,
@@ -315,7 +322,7 @@ impl<'c> ConfigValue<'c> {
     }
 
     /// The items of a non-empty list. `fix` is the remedy for any other value.
-    pub(crate) fn read_list(&self, fix: &str) -> CheckResult<Vec<ConfigValue<'c>>> {
+    pub(crate) fn read_non_empty_list(&self, fix: &str) -> ConfigCheckResult<Vec<ConfigValue<'c>>> {
         match self.node() {
             YamlNode::List(list) if list.is_empty() => Err(self.report_error("is an empty list", fix)),
             YamlNode::List(_) => Ok(self.zero_or_more_items()),
@@ -323,10 +330,10 @@ impl<'c> ConfigValue<'c> {
         }
     }
 
-    /// The items of a list, as in [`ConfigValue::read_list`]. A single value counts as a list of one item.
-    pub(crate) fn one_or_more_items(&self, fix: &str) -> CheckResult<Vec<ConfigValue<'c>>> {
+    /// The items of a list, as in [`ConfigValue::read_non_empty_list`]. A single value counts as a list of one item.
+    pub(crate) fn one_or_more_items(&self, fix: &str) -> ConfigCheckResult<Vec<ConfigValue<'c>>> {
         match self.node() {
-            YamlNode::List(_) => self.read_list(fix),
+            YamlNode::List(_) => self.read_non_empty_list(fix),
             _ => Ok(vec![self.clone()]),
         }
     }
@@ -335,8 +342,8 @@ impl<'c> ConfigValue<'c> {
     pub(crate) fn read_each<T>(
         &self,
         fix: &str,
-        reader: impl FnMut(&ConfigValue<'c>) -> CheckResult<T>,
-    ) -> CheckResult<Vec<T>> {
+        reader: impl FnMut(&ConfigValue<'c>) -> ConfigCheckResult<T>,
+    ) -> ConfigCheckResult<Vec<T>> {
         collect_all_results(self.one_or_more_items(fix)?.iter().map(reader))
     }
 
@@ -353,7 +360,10 @@ impl<'c> ConfigValue<'c> {
 
     /// The entries of a map in file order, including duplicate keys. A null value (`brokers:`) is treated as an empty
     /// map.
-    pub(crate) fn read_entries(&self, fix: &str) -> CheckResult<Vec<(&'c str, ConfigValue<'c>)>> {
+    pub(crate) fn read_map_allowing_duplicates(
+        &self,
+        fix: &str,
+    ) -> ConfigCheckResult<Vec<(&'c str, ConfigValue<'c>)>> {
         let map = match self.node() {
             YamlNode::Map(map) => map.as_slice(),
             YamlNode::Null => &[],
@@ -367,9 +377,9 @@ impl<'c> ConfigValue<'c> {
         Ok(entries.collect())
     }
 
-    /// Like [`ConfigValue::read_entries`], but also reports duplicate keys.
-    pub(crate) fn read_map(&self, fix: &str) -> CheckResult<Vec<(&'c str, ConfigValue<'c>)>> {
-        let entries = self.read_entries(fix)?;
+    /// Like [`ConfigValue::read_map_allowing_duplicates`], but also reports duplicate keys.
+    pub(crate) fn read_map(&self, fix: &str) -> ConfigCheckResult<Vec<(&'c str, ConfigValue<'c>)>> {
+        let entries = self.read_map_allowing_duplicates(fix)?;
         for (duplicate, first) in find_duplicates(entries.iter().map(|(key, value)| (key, value))) {
             duplicate.report_duplicate(first);
         }

@@ -1,8 +1,8 @@
 //! Determines the address at which a node reaches an agent's STOMP listener, without DNS lookups.
 
-use crate::check::read::agents::AgentDraft;
-use crate::check::read::value::{CheckResult, ConfigValue, borrow_result};
-use crate::model::{Endpoint, ListenProtocol, Machine};
+use crate::check::read::agents::AgentConfigDraft;
+use crate::check::read::value::{ConfigCheckResult, ConfigValue, borrow_result};
+use crate::model::{Endpoint, ListenProtocol, MachineIdentity};
 
 /// An agent's STOMP listener, as one client reaches it.
 pub(crate) struct AgentStompEndpoint {
@@ -14,14 +14,14 @@ pub(crate) struct AgentStompEndpoint {
 /// machine the address may be loopback. From another machine it is the agent's `host`, or else the IP address that it
 /// listens on.
 pub(crate) fn resolve_agent_endpoint(
-    agent: &AgentDraft<'_>,
+    agent: &AgentConfigDraft<'_>,
     client_host: Option<&str>,
     value: &ConfigValue<'_>,
-) -> CheckResult<AgentStompEndpoint> {
+) -> ConfigCheckResult<AgentStompEndpoint> {
     let name = agent.node.name;
     let listeners = borrow_result(&agent.node.listeners)?;
-    let tls_listener = listeners.get(ListenProtocol::Stomp.tls_key())?;
-    let plain_listener = listeners.get(ListenProtocol::Stomp.plain_key())?;
+    let tls_listener = listeners.get(ListenProtocol::Stomp.with_tls())?;
+    let plain_listener = listeners.get(ListenProtocol::Stomp.without_tls())?;
     let is_tls = tls_listener.is_some();
     let Some(listener) = tls_listener.or(plain_listener) else {
         let message = format!("agent `{name}` has no STOMP listener");
@@ -31,8 +31,8 @@ pub(crate) fn resolve_agent_endpoint(
     };
 
     let host = agent.node.host.clone()?;
-    let machine = Machine::from_host(host.as_deref());
-    let is_same_machine = machine == Machine::from_host(client_host);
+    let machine = MachineIdentity::from_host(host.as_deref());
+    let is_same_machine = machine == MachineIdentity::from_host(client_host);
     let port = listener.addr.port();
     let ip_endpoint = Endpoint { host: listener.ip().to_string(), port };
 
@@ -48,7 +48,7 @@ pub(crate) fn resolve_agent_endpoint(
     }
 
     if let Some(host) = host
-        && (is_same_machine || machine != Machine::Unnamed)
+        && (is_same_machine || machine != MachineIdentity::Unnamed)
     {
         return Ok(AgentStompEndpoint { endpoint: Endpoint { host, port }, is_tls });
     }

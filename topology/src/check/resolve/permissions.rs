@@ -4,21 +4,21 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::check::read::drafts::MeshDraft;
-use crate::check::read::links::{LinkDraft, NodeReference};
+use crate::check::read::links::{ForwardLinkDraft, LocatedNodeName};
 use crate::check::read::value::ConfigValue;
-use crate::model::{Queue, StompUpstream, User};
+use crate::model::{QueueSettings, StompUpstream, User};
 use crate::names::{closest_match, escape_for_message};
 
 /// The queue operations that a link performs on the remote agent.
 #[derive(Clone, Copy)]
 pub(super) enum QueueAccess<'q> {
     /// The link sends to its destinations among these queues of the mesh.
-    Send(&'q LinkDraft<'q>, &'q [Queue]),
+    Send(&'q ForwardLinkDraft<'q>, &'q [QueueSettings]),
     Subscribe(&'q str),
 }
 
 /// The users of each agent that requires authentication.
-pub(super) struct LoginIndex<'d> {
+pub(super) struct UsersByAgent<'d> {
     by_agent: HashMap<&'d str, AgentUsers<'d>>,
 }
 
@@ -28,11 +28,11 @@ struct AgentUsers<'d> {
     by_login: HashMap<&'d str, &'d User>,
 }
 
-impl<'d> LoginIndex<'d> {
+impl<'d> UsersByAgent<'d> {
     pub(super) fn from_drafts(drafts: &'d MeshDraft<'d>) -> Self {
         let mut by_agent = HashMap::new();
 
-        for draft in &drafts.agents.all {
+        for draft in &drafts.agents.valid_nodes {
             let agent = &draft.model;
             if agent.users.is_empty() {
                 continue;
@@ -50,10 +50,10 @@ impl<'d> LoginIndex<'d> {
     }
 
     /// Reports why the `remote` agent would reject the login or the queue operations of `node`'s `link`.
-    pub(super) fn check_access(
+    pub(super) fn report_denied_access(
         &self,
         node: &str,
-        remote: &NodeReference<'_>,
+        remote: &LocatedNodeName<'_>,
         link: &StompUpstream,
         access: QueueAccess<'_>,
     ) {
@@ -125,7 +125,7 @@ fn check_role_and_permissions(
 
     let (verb, key, permissions, queues) = match access {
         QueueAccess::Send(link, queues) => {
-            ("send to", "send", &user.send, link.destinations(queues).collect())
+            ("send to", "send", &user.send, link.remote_queue_names(queues).collect())
         }
         QueueAccess::Subscribe(queue) => ("subscribe to", "subscribe", &user.subscribe, vec![queue]),
     };

@@ -134,7 +134,7 @@ pub(super) fn create_views(db: &Connection, schema: SchemaVersion) -> Result<(),
 pub(crate) fn downgrade_to_format_4(db: &mut Connection) -> Result<(), rusqlite::Error> {
     let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     for link in links::all_ids(&tx)? {
-        if let Some(metrics) = evicted::total_for_link(&tx, link)? {
+        if let Some(metrics) = evicted::evicted_metrics_for_link(&tx, link)? {
             losses::record_unverified(&tx, link, metrics)?;
         }
     }

@@ -40,17 +40,17 @@ pub(super) fn convert_v1_records(
     let max_epochs = seen::max_epochs_per_source(sources.len());
     let accepted_at = TimeRange {
         first: WallTime::EPOCH,
-        last: seen::max_acceptance_time(&new_db)?,
+        last: seen::accept_time_upper_bound(&new_db)?,
     };
     if has_evictions {
-        seen::record_eviction(&new_db, seen::ANY_ORIGIN, accepted_at.last)?;
+        seen::record_seq_eviction(&new_db, seen::ANY_ORIGIN, accepted_at.last)?;
     }
 
     for (source, mut source_epochs) in sources {
         source_epochs.sort_unstable_by_key(|(_, old_epoch)| old_epoch.update_counter);
         let excess_epochs = source_epochs.len().saturating_sub(max_epochs);
         if excess_epochs > 0 {
-            seen::record_eviction(&new_db, source, accepted_at.last)?;
+            seen::record_seq_eviction(&new_db, source, accepted_at.last)?;
         }
 
         for (&epoch, old_epoch) in source_epochs.into_iter().skip(excess_epochs) {

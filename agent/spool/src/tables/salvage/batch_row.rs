@@ -19,7 +19,7 @@ const INLINE_COLUMN: usize = 16;
 pub(crate) struct SalvagedBatchRow {
     pub(crate) id: BatchRowId,
     pub(crate) columns: Vec<Value>,
-    pub(crate) identity: BatchIdentitySource,
+    pub(crate) identity: SalvagedEpochSource,
     pub(crate) seq: u64,
     /// The batch's original sequence number, if this node renumbered it.
     pub(crate) original_id: Option<String>,
@@ -34,7 +34,7 @@ pub(crate) struct SalvagedBatchRow {
 
 /// The source of a batch's origin and epoch.
 #[derive(Clone, Copy)]
-pub(crate) enum BatchIdentitySource {
+pub(crate) enum SalvagedEpochSource {
     /// A row of the table `identity` in the corrupt file.
     Stored(i64),
     /// The batch gets a new sequence number in this epoch.
@@ -42,7 +42,7 @@ pub(crate) enum BatchIdentitySource {
 }
 
 /// The columns that locate and verify the body of a batch.
-pub(crate) struct BodyColumns {
+pub(crate) struct ChecksumAndInlineBody {
     pub(crate) checksum: u32,
     pub(crate) inline: Option<Vec<u8>>,
 }
@@ -52,7 +52,7 @@ impl SalvagedBatchRow {
     pub(crate) fn read(
         corrupt_db: &Connection,
         id: BatchRowId,
-    ) -> Result<Option<(Self, BodyColumns)>, rusqlite::Error> {
+    ) -> Result<Option<(Self, ChecksumAndInlineBody)>, rusqlite::Error> {
         let mut statement = corrupt_db.prepare_cached("SELECT * FROM batch WHERE id = ?1")?;
         let result = statement.query_row([id], |row| {
             let columns = (0..row.as_ref().column_count())
@@ -61,7 +61,7 @@ impl SalvagedBatchRow {
             let batch_row = Self {
                 id,
                 columns,
-                identity: BatchIdentitySource::Stored(row.get(IDENTITY_COLUMN)?),
+                identity: SalvagedEpochSource::Stored(row.get(IDENTITY_COLUMN)?),
                 seq: row.get("seq")?,
                 original_id: row.get("part_of")?,
                 queue: row.get("queue")?,
@@ -71,7 +71,7 @@ impl SalvagedBatchRow {
                 stored_bytes: row.get("stored_bytes")?,
                 accepted_at: TimeRange::from_ms(row.get("accepted_first_ms")?, row.get("accepted_last_ms")?),
             };
-            let body_columns = BodyColumns {
+            let body_columns = ChecksumAndInlineBody {
                 checksum: row.get("checksum")?,
                 inline: row.get("inline").unwrap_or_default(),
             };

@@ -62,7 +62,7 @@ pub(crate) fn read_identity(corrupt_db: &Connection, id: i64) -> Result<(Arc<str
 }
 
 /// A delivery to create in the new file.
-pub(crate) struct DeliveryRow {
+pub(crate) struct SalvagedDelivery {
     pub(crate) link: LinkRowId,
     pub(crate) state: BatchDeliveryState,
     /// Why the batch is set aside.
@@ -71,11 +71,11 @@ pub(crate) struct DeliveryRow {
 
 /// The delivery of batch `id` over `link`, if it is unfinished. A held batch is already delivered, so it yields `None`.
 /// An unacknowledged batch is returned as queued, so that it is sent again.
-pub(crate) fn read_delivery(
+pub(crate) fn read_unfinished_delivery(
     corrupt_db: &Connection,
     link: LinkRowId,
     id: BatchRowId,
-) -> Result<Option<DeliveryRow>, rusqlite::Error> {
+) -> Result<Option<SalvagedDelivery>, rusqlite::Error> {
     let mut statement = corrupt_db
         .prepare_cached("SELECT reason FROM main.delivery WHERE link = ?1 AND state = ?2 AND batch = ?3")?;
     for state in [Queued, SetAside, Unacknowledged, Held] {
@@ -86,16 +86,16 @@ pub(crate) fn read_delivery(
         // the format cannot be recognized once the first page has been restored.
         let is_unacknowledged_in_format_4 = reason.as_ref().is_some_and(|text| text.starts_with("sent:"));
         return Ok(match state {
-            SetAside => Some(DeliveryRow { link, state: SetAside, reason }),
+            SetAside => Some(SalvagedDelivery { link, state: SetAside, reason }),
             Held if !is_unacknowledged_in_format_4 => None,
-            _ => Some(DeliveryRow { link, state: Queued, reason: None }),
+            _ => Some(SalvagedDelivery { link, state: Queued, reason: None }),
         });
     }
     Ok(None)
 }
 
 /// When `spool replay` queued batch `id` for `link`, if it did and the row is readable.
-pub(crate) fn replayed_at(corrupt_db: &Connection, link: LinkRowId, id: BatchRowId) -> Option<WallTime> {
+pub(crate) fn read_replay_time(corrupt_db: &Connection, link: LinkRowId, id: BatchRowId) -> Option<WallTime> {
     let sql = sql!("SELECT replayed_ms FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch = ?2");
     corrupt_db
         .prepare_cached(sql)

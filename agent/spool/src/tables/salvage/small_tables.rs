@@ -4,7 +4,7 @@ use forwarder::{TimeRange, WallTime};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
-use crate::UnverifiedMetrics;
+use crate::DeletedUnackedMetrics;
 use crate::ids::LinkRowId;
 use crate::sqlite::{is_constraint_violation, query_all_rows};
 use crate::tables::salvage::UNKNOWN_ORIGIN;
@@ -58,7 +58,7 @@ pub(crate) fn copy_readable_rows(
     let has_all_tallies = copy_tallies(corrupt_db, tx)?;
     let has_all_losses = copy_whole_table(corrupt_db, tx, "loss")?;
     if !has_all_losses {
-        losses::restore_from_tallies(tx)?;
+        losses::restore_losses_from_tallies(tx)?;
     }
     // Either the batch rows or the tallies are enough to count the lost lines.
     if !has_all_rows && !has_all_tallies {
@@ -92,7 +92,11 @@ fn record_unverified_metrics(tx: &Connection, now: WallTime) -> Result<(), rusql
     for (link, lines) in query_all_rows(tx, sql, [])? {
         if lines > 0 {
             let accepted_at = TimeRange { first: WallTime::EPOCH, last: now };
-            losses::record_unverified(tx, link, UnverifiedMetrics { lines, accepted_at, deleted_at: now })?;
+            losses::record_unverified(
+                tx,
+                link,
+                DeletedUnackedMetrics { lines, accepted_at, deleted_at: now },
+            )?;
         }
     }
     Ok(())

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use forwarder::{Epoch, WallTime};
 use rusqlite::{Connection, params};
 
-use super::sources::{RecordRowInfo, SourceRecordStats, read_evicted_until};
+use super::sources::{OriginSeqRecordStats, SeqRecordRowInfo, read_evicted_until};
 use super::{ANY_ORIGIN, SeqChunks, SeqRecordKind, SeqRecordStore, find_row_with_chunk};
 
 const MIB: u64 = 1024 * 1024;
@@ -55,7 +55,7 @@ pub(crate) fn max_epochs_per_source(sources: usize) -> usize {
 
 /// The limits of one source.
 #[derive(Debug, Clone, Copy)]
-struct PerSourceLimits {
+struct DedupRecordQuota {
     epochs: usize,
     rows: usize,
     bytes: u64,
@@ -64,14 +64,14 @@ struct PerSourceLimits {
 }
 
 impl SeqRecordStore {
-    fn per_source_limits(&self) -> PerSourceLimits {
+    fn per_source_limits(&self) -> DedupRecordQuota {
         let sources = self.sources.iter().len().max(1);
         let recent_bytes = MAX_RECENT_CHECKSUM_BYTES.min(self.budget_bytes / RECENT_BUDGET_DIVISOR);
 
         // Subtract the recent budget twice, because a source is trimmed only some time after its checksums stop being
         // recent.
         let bytes = (self.budget_bytes - 2 * recent_bytes) / sources as u64;
-        PerSourceLimits {
+        DedupRecordQuota {
             epochs: max_epochs_per_source(sources),
             rows: (MAX_TOTAL_ROWS / sources).clamp(MIN_ROWS_PER_SOURCE, MAX_ROWS_PER_SOURCE),
             bytes: bytes.clamp(MIN_BYTES_PER_SOURCE, MAX_BYTES_PER_SOURCE),
@@ -80,7 +80,7 @@ impl SeqRecordStore {
     }
 
     /// The sources that exceed their share, unless trimming them again would gain little.
-    fn sources_to_trim(&self) -> impl Iterator<Item = (&Arc<str>, &SourceRecordStats)> {
+    fn sources_to_trim(&self) -> impl Iterator<Item = (&Arc<str>, &OriginSeqRecordStats)> {
         let share = self.per_source_limits();
         self.sources.iter().filter(move |(_, source)| {
             let has_too_many_epochs = source.epochs.len() > share.epochs;
@@ -132,9 +132,9 @@ impl SeqRecordStore {
         &mut self,
         tx: &Connection,
         epochs: &[Epoch],
-        share: PerSourceLimits,
+        share: DedupRecordQuota,
     ) -> Result<Vec<Epoch>, rusqlite::Error> {
-        let rows = RecordRowInfo::read_seq_rows(tx, epochs)?;
+        let rows = SeqRecordRowInfo::read_seq_rows(tx, epochs)?;
         let max_bytes = share.bytes / 2;
 
         // The rows are sorted newest first, so the oldest rows exceed the limits.
@@ -179,11 +179,11 @@ impl SeqRecordStore {
         tx: &Connection,
         epochs: &[Epoch],
         max_bytes: u64,
-        share: PerSourceLimits,
+        share: DedupRecordQuota,
     ) -> Result<(), rusqlite::Error> {
         let mut delete = tx.prepare_cached("DELETE FROM content WHERE epoch = ?1 AND chunk = ?2")?;
         let mut bytes = 0;
-        for row in RecordRowInfo::read_checksum_rows(tx, epochs)? {
+        for row in SeqRecordRowInfo::read_checksum_rows(tx, epochs)? {
             bytes += row.bytes;
             let is_recent = row.update_counter.unsigned_abs() + share.recent_bytes > self.checksum_growth;
             if bytes <= max_bytes || is_recent {
@@ -196,7 +196,7 @@ impl SeqRecordStore {
     }
 
     /// Deletes rows of `seen`, and records the highest evicted chunk per record and epoch.
-    fn evict_rows(&mut self, tx: &Connection, rows: &[&RecordRowInfo]) -> Result<(), rusqlite::Error> {
+    fn evict_rows(&mut self, tx: &Connection, rows: &[&SeqRecordRowInfo]) -> Result<(), rusqlite::Error> {
         let mut highest_chunks: BTreeMap<(&str, Epoch), u64> = BTreeMap::new();
         for row in rows {
             tx.prepare_cached("DELETE FROM seen WHERE epoch = ?1 AND record = ?2 AND first = ?3")?
@@ -236,7 +236,7 @@ impl SeqRecordStore {
             return Ok(());
         };
         if let Some(accepted_at) = metadata.accepted_at {
-            record_eviction(tx, &metadata.source, accepted_at.last)?;
+            record_seq_eviction(tx, &metadata.source, accepted_at.last)?;
         }
         Ok(())
     }
@@ -271,7 +271,7 @@ impl SeqRecordStore {
 
         if let Some(until) = read_evicted_until(tx, name)? {
             tx.execute("DELETE FROM forgotten WHERE origin = ?1", [name])?;
-            record_eviction(tx, ANY_ORIGIN, until)?;
+            record_seq_eviction(tx, ANY_ORIGIN, until)?;
         }
         Ok(())
     }
@@ -291,7 +291,7 @@ impl SeqRecordStore {
             seen.write_row(tx, &marker_name, epoch, &SeqChunks::new_complete(0, last), 0)?;
         }
 
-        record_eviction(tx, ANY_ORIGIN, max_acceptance_time(tx)?)
+        record_seq_eviction(tx, ANY_ORIGIN, accept_time_upper_bound(tx)?)
     }
 
     /// Deletes rows with impossible values that were copied from a corrupt file. Returns whether there were any.
@@ -304,7 +304,11 @@ impl SeqRecordStore {
 }
 
 /// Records that entries were evicted for batches of `source` that were accepted up to `until`.
-pub(crate) fn record_eviction(tx: &Connection, source: &str, until: WallTime) -> Result<(), rusqlite::Error> {
+pub(crate) fn record_seq_eviction(
+    tx: &Connection,
+    source: &str,
+    until: WallTime,
+) -> Result<(), rusqlite::Error> {
     let origin = if SeqRecordKind::parse(source).has_unexpected_origin() {
         ANY_ORIGIN
     } else {
@@ -317,6 +321,6 @@ pub(crate) fn record_eviction(tx: &Connection, source: &str, until: WallTime) ->
 
 /// An upper bound for the unknown acceptance time of a batch that has already arrived. Allows for an hour of clock skew
 /// at the origin.
-pub(crate) fn max_acceptance_time(db: &Connection) -> Result<WallTime, rusqlite::Error> {
+pub(crate) fn accept_time_upper_bound(db: &Connection) -> Result<WallTime, rusqlite::Error> {
     db.query_row("SELECT unixepoch('now', '+1 hour') * 1000", [], |row| row.get(0).map(WallTime))
 }

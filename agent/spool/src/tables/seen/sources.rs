@@ -16,14 +16,14 @@ use crate::sqlite::{read_optional_period, read_optional_time};
 
 /// All sources that have records.
 #[derive(Debug, Default)]
-pub(super) struct RecordSourceIndex {
-    by_name: HashMap<Arc<str>, SourceRecordStats>,
-    epochs: HashMap<Epoch, EpochMetadata>,
+pub(super) struct SeqRecordIndex {
+    by_name: HashMap<Arc<str>, OriginSeqRecordStats>,
+    epochs: HashMap<Epoch, EpochSeqRecordMetadata>,
 }
 
 /// The records of one source.
 #[derive(Debug, Default)]
-pub(super) struct SourceRecordStats {
+pub(super) struct OriginSeqRecordStats {
     pub(super) epochs: Vec<Epoch>,
     pub(super) bytes: u64,
     /// Its size after the last trim.
@@ -36,7 +36,7 @@ pub(super) struct SourceRecordStats {
 
 /// An epoch's metadata. It is repeated in each `seen` row, so that a commit writes no extra page for it.
 #[derive(Debug)]
-pub(super) struct EpochMetadata {
+pub(super) struct EpochSeqRecordMetadata {
     pub(super) source: Arc<str>,
     /// By the origin's clock.
     pub(super) accepted_at: Option<TimeRange>,
@@ -47,7 +47,7 @@ pub(super) struct EpochMetadata {
 }
 
 /// The key, the age and the size of a row of `seen` or `content`.
-pub(super) struct RecordRowInfo {
+pub(super) struct SeqRecordRowInfo {
     pub(super) epoch: Epoch,
     /// Empty for a row of `content`.
     pub(super) record: String,
@@ -57,7 +57,7 @@ pub(super) struct RecordRowInfo {
     pub(super) bytes: u64,
 }
 
-impl RecordRowInfo {
+impl SeqRecordRowInfo {
     /// The `seen` rows of these epochs, newest first.
     pub(super) fn read_seq_rows(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
         let sql = "SELECT record, first, last, grown, length(record) + length(bits) + length(source)
@@ -116,7 +116,7 @@ pub(super) fn read_evicted_until(db: &Connection, source: &str) -> Result<Option
     statement.query_row([source, ANY_ORIGIN], |row| read_optional_time(row, 0))
 }
 
-impl RecordSourceIndex {
+impl SeqRecordIndex {
     pub(super) fn load(db: &Connection) -> Result<Self, rusqlite::Error> {
         let mut sources = Self::default();
         let mut statement = db.prepare("SELECT DISTINCT epoch FROM seen")?;
@@ -135,9 +135,9 @@ impl RecordSourceIndex {
         let Some(newest_row) = rows.next()? else { return Ok(()) };
         let source: Arc<str> = newest_row.get(0)?;
 
-        let seq_rows = RecordRowInfo::read_seq_rows(db, &[epoch])?;
-        let checksum_rows = RecordRowInfo::read_checksum_rows(db, &[epoch])?;
-        let metadata = EpochMetadata {
+        let seq_rows = SeqRecordRowInfo::read_seq_rows(db, &[epoch])?;
+        let checksum_rows = SeqRecordRowInfo::read_checksum_rows(db, &[epoch])?;
+        let metadata = EpochSeqRecordMetadata {
             accepted_at: read_optional_period(newest_row, 1)?,
             evicted_until: read_optional_time(newest_row, 3)?,
             last_arrival_counter: seq_rows
@@ -166,7 +166,7 @@ impl RecordSourceIndex {
 
         match (self.epochs.get(&epoch), source) {
             (None, Some(source)) => {
-                let metadata = EpochMetadata {
+                let metadata = EpochSeqRecordMetadata {
                     source: source.into(),
                     accepted_at,
                     evicted_until: read_evicted_until(db, source)?,
@@ -181,7 +181,7 @@ impl RecordSourceIndex {
                     && !SeqRecordKind::parse(source).has_unexpected_origin() =>
             {
                 if let Some(metadata) = self.remove_epoch(epoch) {
-                    self.insert_epoch(epoch, EpochMetadata { source: source.into(), ..metadata });
+                    self.insert_epoch(epoch, EpochSeqRecordMetadata { source: source.into(), ..metadata });
                 }
             }
             _ => {}
@@ -198,7 +198,7 @@ impl RecordSourceIndex {
         Ok(())
     }
 
-    fn insert_epoch(&mut self, epoch: Epoch, metadata: EpochMetadata) {
+    fn insert_epoch(&mut self, epoch: Epoch, metadata: EpochSeqRecordMetadata) {
         let source = self.by_name.entry(Arc::clone(&metadata.source)).or_default();
         source.epochs.push(epoch);
         source.bytes += metadata.bytes;
@@ -207,7 +207,7 @@ impl RecordSourceIndex {
     }
 
     /// Removes an epoch, and its source if this was the source's last epoch.
-    pub(super) fn remove_epoch(&mut self, epoch: Epoch) -> Option<EpochMetadata> {
+    pub(super) fn remove_epoch(&mut self, epoch: Epoch) -> Option<EpochSeqRecordMetadata> {
         let metadata = self.epochs.remove(&epoch)?;
         let source = self.by_name.get_mut(&metadata.source)?;
         source.epochs.retain(|source_epoch| *source_epoch != epoch);
@@ -243,20 +243,20 @@ impl RecordSourceIndex {
         }
     }
 
-    pub(super) fn epoch_metadata_mut(&mut self, epoch: Epoch) -> Option<&mut EpochMetadata> {
+    pub(super) fn epoch_metadata_mut(&mut self, epoch: Epoch) -> Option<&mut EpochSeqRecordMetadata> {
         self.epochs.get_mut(&epoch)
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&SourceRecordStats> {
+    pub(super) fn get(&self, name: &str) -> Option<&OriginSeqRecordStats> {
         self.by_name.get(name)
     }
 
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&Arc<str>, &SourceRecordStats)> {
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&Arc<str>, &OriginSeqRecordStats)> {
         self.by_name.iter()
     }
 
     /// A source's epochs, most recently active first.
-    pub(super) fn epochs_by_recency(&self, source: &SourceRecordStats) -> Vec<Epoch> {
+    pub(super) fn epochs_by_recency(&self, source: &OriginSeqRecordStats) -> Vec<Epoch> {
         let mut epochs = source.epochs.clone();
         epochs.sort_by_cached_key(|epoch| {
             Reverse(self.epochs.get(epoch).map(|metadata| metadata.last_arrival_counter))

@@ -1,6 +1,6 @@
 use topology::Topology;
 
-use spool::{EpochTimes, SeqChunks};
+use spool::{EpochAuditTimes, SeqChunks};
 
 use super::*;
 use crate::links::backlogs::AgentBacklogs;
@@ -57,7 +57,7 @@ fn healthy_records() -> AuditRecordsByNode {
 /// One line for each finding, with the unexplained numbers.
 fn format_findings(accounts: &AuditRecordsByNode) -> String {
     let mesh = Topology::parse(MESH).unwrap();
-    let findings = AuditComparison::new(&mesh, accounts, accounts).findings();
+    let findings = MeshAuditReconciler::new(&mesh, accounts, accounts).findings();
 
     let mut report = String::new();
     for finding in findings {
@@ -92,7 +92,7 @@ fn a_consumer_cannot_prove_what_it_accepted_before_it_had_a_ring() {
     let consumer = audit_records(epoch_seqs("us", []), [("us", epoch_seqs("us", [5, 6, 8, 9]))]);
     let accounts = [("us".to_owned(), us), ("c".to_owned(), consumer)].into();
 
-    let findings = AuditComparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings();
+    let findings = MeshAuditReconciler::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings();
     assert_eq!(findings[1].summary, "9 batches confirmed: 4 accepted, 4 no longer provable, 1 UNEXPLAINED");
 }
 
@@ -113,7 +113,7 @@ consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, gr
             .map(consumer)
             .chain([("us".to_owned(), us)])
             .collect();
-        AuditComparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts)
+        MeshAuditReconciler::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts)
             .findings()
             .remove(1)
             .summary
@@ -169,13 +169,13 @@ fn only_an_epoch_from_before_the_eviction_time_is_too_old() {
             .get_mut("us")
             .unwrap()
             .epochs
-            .insert("us".to_owned(), EpochTimes { first_ms, forgotten_ms: None });
+            .insert("us".to_owned(), EpochAuditTimes { first_ms, forgotten_ms: None });
         let mut eu = AuditRecords {
             forgotten_ms: [(origin.to_owned(), WallTime(50))].into(),
             ..AuditRecords::default()
         };
         if is_known {
-            eu.epochs.insert("us".to_owned(), EpochTimes::default());
+            eu.epochs.insert("us".to_owned(), EpochAuditTimes::default());
         }
         accounts.insert("eu".to_owned(), eu);
 
@@ -263,10 +263,10 @@ consumers: { d: { from: a, graphite: [g] } }";
     let no_records = AuditRecordsByNode::new();
 
     for agent in &mesh.agents {
-        let backlogs = AgentBacklogs::from_topology(&mesh.view_for_node(&agent.name), agent)
+        let backlogs = AgentBacklogs::from_topology(&mesh.context_for_node(&agent.name), agent)
             .all
             .into_iter();
         let expected: BTreeSet<_> = backlogs.map(|backlog| backlog.config.downstream_nodes).collect();
-        assert_eq!(AuditComparison::new(&mesh, &no_records, &no_records).next_hops(agent), expected);
+        assert_eq!(MeshAuditReconciler::new(&mesh, &no_records, &no_records).next_hops(agent), expected);
     }
 }

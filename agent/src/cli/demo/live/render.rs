@@ -2,10 +2,10 @@
 
 use forwarder::humanize::format_thousands;
 
-use super::view::DemoView;
-use crate::cli::status::screen::{DEFAULT_TERMINAL_SIZE, OutputScreen, TableCell, TextTone};
+use super::view::DemoScreenState;
+use crate::cli::status::screen::{DEFAULT_TERMINAL_SIZE, OutputScreen, TableCell, TerminalTextStyle};
 use crate::demo::link::ONE_WAY_LATENCY;
-use crate::demo::poller::{DemoSnapshot, NodeSnapshot};
+use crate::demo::poller::{DemoNodeSnapshot, DemoSnapshot};
 use crate::demo::size::format_size;
 
 /// Height of the backlog graph, in rows.
@@ -14,7 +14,7 @@ const GRAPH_ROWS: usize = 3;
 const BAR_CHARACTERS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// Renders the whole screen. The most recent lines of `log` fill the remaining rows.
-pub(super) fn render_screen(view: &DemoView, log: &[String], screen: &OutputScreen) -> String {
+pub(super) fn render_screen(view: &DemoScreenState, log: &[String], screen: &OutputScreen) -> String {
     let (columns, rows) = screen.size.unwrap_or(DEFAULT_TERMINAL_SIZE);
     let log_title = format!("node logs (us-east metrics: http://{}/metrics)\n", view.http_address);
     let parts = [
@@ -27,14 +27,14 @@ pub(super) fn render_screen(view: &DemoView, log: &[String], screen: &OutputScre
 
     let free_rows = rows.saturating_sub(page.lines().count() + 1);
     for line in &log[log.len().saturating_sub(free_rows)..] {
-        page += &screen.paint(TextTone::Faint, line.trim_start());
+        page += &screen.paint(TerminalTextStyle::Faint, line.trim_start());
         page.push('\n');
     }
     page
 }
 
 /// Renders the title and the key bindings.
-fn render_title(view: &DemoView, screen: &OutputScreen) -> String {
+fn render_title(view: &DemoScreenState, screen: &OutputScreen) -> String {
     let seconds = view.elapsed().as_secs();
     let title = match (view.is_finishing, view.latest_snapshot().outstanding) {
         (false, _) => "packetboat demo: a mesh on loopback".to_owned(),
@@ -51,20 +51,21 @@ fn render_title(view: &DemoView, screen: &OutputScreen) -> String {
     };
     let keys: Vec<_> = keys
         .iter()
-        .map(|(key, action)| screen.paint(TextTone::Strong, key) + " " + action)
+        .map(|(key, action)| screen.paint(TerminalTextStyle::Strong, key) + " " + action)
         .collect();
 
-    let title = screen.paint(TextTone::Strong, &format!("{}:{:02}  {title}", seconds / 60, seconds % 60));
+    let title =
+        screen.paint(TerminalTextStyle::Strong, &format!("{}:{:02}  {title}", seconds / 60, seconds % 60));
     format!("{title}\n{}\n", keys.join("   "))
 }
 
 /// Renders the data flow and the state of the simulated link.
-fn render_links(view: &DemoView, screen: &OutputScreen) -> String {
+fn render_links(view: &DemoScreenState, screen: &OutputScreen) -> String {
     let snapshot = view.latest_snapshot();
     let (tone, state, link) = match (view.link_is_cut, &*snapshot.us.link) {
-        (true, _) => (TextTone::Bad, "CUT", "════ ╳ ═══"),
-        (false, "up") => (TextTone::Good, "up", "═════════▶"),
-        (false, _) => (TextTone::Warning, "retrying", "═ ═ ═ ═ ═▶"),
+        (true, _) => (TerminalTextStyle::Bad, "CUT", "════ ╳ ═══"),
+        (false, "up") => (TerminalTextStyle::Good, "up", "═════════▶"),
+        (false, _) => (TerminalTextStyle::Warning, "retrying", "═ ═ ═ ═ ═▶"),
     };
 
     let link = screen.paint(tone, link);
@@ -78,15 +79,15 @@ fn render_links(view: &DemoView, screen: &OutputScreen) -> String {
 }
 
 /// Returns the colour for a node's outbound link.
-fn link_tone(node: &NodeSnapshot) -> TextTone {
+fn link_tone(node: &DemoNodeSnapshot) -> TerminalTextStyle {
     if node.link == "up" {
-        TextTone::Good
+        TerminalTextStyle::Good
     } else {
-        TextTone::Warning
+        TerminalTextStyle::Warning
     }
 }
 
-fn render_node_table(view: &DemoView, screen: &OutputScreen) -> String {
+fn render_node_table(view: &DemoScreenState, screen: &OutputScreen) -> String {
     let DemoSnapshot { us, eu, consumer, graphite, accepted, .. } = view.latest_snapshot();
     let rows = [
         agent_row("us-east", format!("sends to eu: {}", us.link), view, |snapshot| &snapshot.us),
@@ -104,20 +105,20 @@ fn render_node_table(view: &DemoView, screen: &OutputScreen) -> String {
     );
 
     screen.format_table(&["AGENT", "TAKEN/S", "BACKLOG", "OLDEST", "SPOOL", "LINK"], &rows)
-        + &screen.format_paragraph(TextTone::Strong, "Graphite", &graphite_summary)
+        + &screen.format_paragraph(TerminalTextStyle::Strong, "Graphite", &graphite_summary)
 }
 
 fn agent_row(
     name: &str,
     link: String,
-    view: &DemoView,
-    agent: fn(&DemoSnapshot) -> &NodeSnapshot,
+    view: &DemoScreenState,
+    agent: fn(&DemoSnapshot) -> &DemoNodeSnapshot,
 ) -> Vec<TableCell> {
     let snapshot = agent(view.latest_snapshot());
     let tone = if ["up", ""].contains(&&*snapshot.link) {
-        TextTone::Plain
+        TerminalTextStyle::Plain
     } else {
-        TextTone::Warning
+        TerminalTextStyle::Warning
     };
     vec![
         TableCell::text(name),
@@ -130,7 +131,7 @@ fn agent_row(
 }
 
 /// The backlog of us-east over time, with the latest on the right.
-fn render_backlog_graph(view: &DemoView, columns: usize, screen: &OutputScreen) -> String {
+fn render_backlog_graph(view: &DemoScreenState, columns: usize, screen: &OutputScreen) -> String {
     let backlogs = view.recent_backlogs(columns);
     let peak = backlogs.iter().copied().max().unwrap_or_default();
 
@@ -151,7 +152,7 @@ fn render_backlog_graph(view: &DemoView, columns: usize, screen: &OutputScreen) 
             .iter()
             .map(|height| BAR_CHARACTERS[height.saturating_sub(steps_below).min(steps_per_row)])
             .collect();
-        graph += &screen.paint(TextTone::Warning, format!("{bars:>columns$}").trim_end());
+        graph += &screen.paint(TerminalTextStyle::Warning, format!("{bars:>columns$}").trim_end());
         graph.push('\n');
     }
     graph

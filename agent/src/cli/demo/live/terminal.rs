@@ -23,7 +23,7 @@ pub(super) struct RawTerminal(Termios);
 
 /// The command that a key stands for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum KeyCommand {
+pub(super) enum DemoKeyboardCommand {
     ToggleLink,
     Quit,
 }
@@ -60,7 +60,7 @@ impl RawTerminal {
     }
 
     /// Reads keys on a dedicated thread until the receiver is dropped.
-    pub(super) fn spawn_key_reader(&self) -> io::Result<mpsc::Receiver<io::Result<KeyCommand>>> {
+    pub(super) fn spawn_key_reader(&self) -> io::Result<mpsc::Receiver<io::Result<DemoKeyboardCommand>>> {
         let (sender, receiver) = mpsc::channel(KEY_QUEUE_CAPACITY);
         std::thread::Builder::new()
             .name("keys".to_owned())
@@ -76,7 +76,7 @@ impl Drop for RawTerminal {
 }
 
 /// Sends the user's commands, and any read errors, until the channel is closed.
-fn read_keys(sender: &mpsc::Sender<io::Result<KeyCommand>>) {
+fn read_keys(sender: &mpsc::Sender<io::Result<DemoKeyboardCommand>>) {
     let mut buffer = [0; 1024];
     while !sender.is_closed() {
         let messages = match io::stdin().read(&mut buffer) {
@@ -101,12 +101,12 @@ fn restore_terminal(original_settings: &Termios) {
 
 /// Parses keyboard input into commands. Skips the escape sequences of special keys such as the arrows, which end with a
 /// letter or `~`.
-fn parse_key_commands(mut input: &[u8]) -> Vec<KeyCommand> {
+fn parse_key_commands(mut input: &[u8]) -> Vec<DemoKeyboardCommand> {
     let mut commands = Vec::new();
     while let [key, rest @ ..] = input {
         input = rest;
         match *key {
-            b'c' | b'C' => commands.push(KeyCommand::ToggleLink),
+            b'c' | b'C' => commands.push(DemoKeyboardCommand::ToggleLink),
             ESCAPE if !rest.is_empty() => {
                 // Skip the introducer, `[` or `O`, which does not end the sequence.
                 let sequence = &rest[1..];
@@ -118,7 +118,7 @@ fn parse_key_commands(mut input: &[u8]) -> Vec<KeyCommand> {
                     None => &[],
                 };
             }
-            b'q' | b'Q' | CTRL_C | ESCAPE => commands.push(KeyCommand::Quit),
+            b'q' | b'Q' | CTRL_C | ESCAPE => commands.push(DemoKeyboardCommand::Quit),
             _ => {}
         }
     }
@@ -131,13 +131,14 @@ mod tests {
 
     #[test]
     fn control_c_quits_and_c_cuts() {
-        let check = |input: &[u8], expected: &[KeyCommand]| assert_eq!(parse_key_commands(input), expected);
-        check(b"c", &[KeyCommand::ToggleLink]);
-        check(b"\x03", &[KeyCommand::Quit]);
-        check(b"\x1b", &[KeyCommand::Quit]);
-        check(b"Cxq", &[KeyCommand::ToggleLink, KeyCommand::Quit]);
+        let check =
+            |input: &[u8], expected: &[DemoKeyboardCommand]| assert_eq!(parse_key_commands(input), expected);
+        check(b"c", &[DemoKeyboardCommand::ToggleLink]);
+        check(b"\x03", &[DemoKeyboardCommand::Quit]);
+        check(b"\x1b", &[DemoKeyboardCommand::Quit]);
+        check(b"Cxq", &[DemoKeyboardCommand::ToggleLink, DemoKeyboardCommand::Quit]);
         check(b"\x1b[C", &[]);
-        check(b"x\x1b[A\x1bOC\x1b[1;5C\x1b[3~c", &[KeyCommand::ToggleLink]);
+        check(b"x\x1b[A\x1bOC\x1b[1;5C\x1b[3~c", &[DemoKeyboardCommand::ToggleLink]);
         check(b"", &[]);
     }
 }

@@ -15,7 +15,7 @@ const RATE_WINDOW_POLLS: usize = 4;
 
 /// The state that the demo screen displays.
 #[derive(Debug)]
-pub(super) struct DemoView {
+pub(super) struct DemoScreenState {
     /// Metrics per second that the producers send.
     pub(super) metrics_per_second: u32,
     /// The HTTP address of us-east.
@@ -28,7 +28,7 @@ pub(super) struct DemoView {
     history: VecDeque<DemoSnapshot>,
 }
 
-impl DemoView {
+impl DemoScreenState {
     pub(super) fn new(metrics_per_second: u32, http_address: SocketAddr, snapshot: DemoSnapshot) -> Self {
         Self {
             metrics_per_second,
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn a_rate_covers_the_last_second() {
         let mut snapshot = DemoSnapshot::empty(Instant::now());
-        let mut view = DemoView::new(100, HTTP, snapshot.clone());
+        let mut view = DemoScreenState::new(100, HTTP, snapshot.clone());
         let accepted = |snapshot: &DemoSnapshot| snapshot.us.accepted;
         assert_eq!(view.rate_per_second(accepted), 0);
 
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn the_history_is_bounded() {
-        let mut view = DemoView::new(100, HTTP, DemoSnapshot::empty(Instant::now()));
+        let mut view = DemoScreenState::new(100, HTTP, DemoSnapshot::empty(Instant::now()));
         for _ in 0..3 * MAX_SNAPSHOTS {
             view.push_snapshot(view.latest_snapshot().clone());
         }

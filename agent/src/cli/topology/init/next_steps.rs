@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use ::topology::Mesh;
-use ::topology::flows::RemoteServer;
+use ::topology::flows::OutboundServerSettings;
 use ::topology::model::ListenProtocol;
 use ::topology::text::shell_quote;
 
@@ -60,9 +60,9 @@ impl InitNextSteps<'_> {
 
     fn missing_passcode_file(&self) -> Option<&Path> {
         let file = match self.mesh.agents[0].outbound_connections().first()?.server {
-            RemoteServer::Stomp(broker) => broker.passcode_file.as_deref(),
-            RemoteServer::Database(database) => database.passcode_file(),
-            RemoteServer::PollTarget(_) => None,
+            OutboundServerSettings::Stomp(broker) => broker.passcode_file.as_deref(),
+            OutboundServerSettings::Database(database) => database.passcode_file(),
+            OutboundServerSettings::PollTarget(_) => None,
         };
         file.filter(|file| !file.exists())
     }

@@ -2,10 +2,10 @@
 
 use std::io::{BufRead, Write};
 
-use ::topology::starter::{NextHop, NextHopProtocol, StarterTopology, parse_name};
+use ::topology::starter::{NextHop, NextHopProtocol, StarterTopologyOptions, parse_name};
 use anyhow::{Result, bail};
 
-use super::{DEFAULT_AGENT_NAME, DEFAULT_MESH_NAME, InitArguments};
+use super::{DEFAULT_AGENT_NAME, DEFAULT_MESH_NAME, TopologyInitArguments};
 
 const NEXT_HOP_PROMPT: &str = "Where should metrics be sent?
   Graphite                  graphite.example.net:2003
@@ -23,7 +23,10 @@ impl<R: BufRead, W: Write> InitPrompter<R, W> {
         Self { input, output }
     }
 
-    pub(super) fn prompt_for_settings(&mut self, flags: &InitArguments) -> Result<StarterTopology> {
+    pub(super) fn prompt_for_settings(
+        &mut self,
+        flags: &TopologyInitArguments,
+    ) -> Result<StarterTopologyOptions> {
         let next_hop = self.prompt(NEXT_HOP_PROMPT, "127.0.0.1:2003", NextHop::parse)?;
 
         let mut login = flags.login.clone();
@@ -52,7 +55,7 @@ impl<R: BufRead, W: Write> InitPrompter<R, W> {
         };
 
         writeln!(self.output)?;
-        Ok(StarterTopology { mesh, agent, next_hop, login, consumer_database, open })
+        Ok(StarterTopologyOptions { mesh, agent, next_hop, login, consumer_database, open })
     }
 
     /// The default is no.
@@ -114,12 +117,12 @@ mod tests {
 
     use super::*;
 
-    fn run_prompts(flags: &[&str], input: &str) -> (Result<StarterTopology>, String) {
-        let matches =
-            InitArguments::augment_args(Command::new("init").no_binary_name(true)).get_matches_from(flags);
+    fn run_prompts(flags: &[&str], input: &str) -> (Result<StarterTopologyOptions>, String) {
+        let matches = TopologyInitArguments::augment_args(Command::new("init").no_binary_name(true))
+            .get_matches_from(flags);
         let mut output = Vec::new();
         let settings = InitPrompter::new(input.as_bytes(), &mut output)
-            .prompt_for_settings(&InitArguments::from_arg_matches(&matches).unwrap());
+            .prompt_for_settings(&TopologyInitArguments::from_arg_matches(&matches).unwrap());
         (settings, String::from_utf8(output).unwrap())
     }
 

@@ -3,19 +3,19 @@
 use std::collections::HashMap;
 
 use ::topology::model::{Agent, Mesh, OverflowPolicy};
-use ::topology::plan::{ChangeEffect, SpoolLimitBound, TightenedLimit};
+use ::topology::plan::{SpoolLimitBound, TightenedLimit, TopologyChangeEffect};
 use anyhow::Result;
 use forwarder::WallTime;
 use forwarder::humanize::{format_size, format_thousands};
 use spool::{
-    BatchSelection, BatchTotals, ChangeAction, LinkReport, ReadOnlySpool, SpoolChange, SpoolLimits,
+    BatchSelection, BatchTotals, LinkReport, ReadOnlySpool, SpoolChange, SpoolChangeAction, SpoolLimits,
     SpoolOpenError, SpoolUsage,
 };
 
 /// Describes the effect of `limit` on the current contents of its spool. Returns `None` if the spool is not local.
 pub(super) fn describe_limit_impact(
     old_mesh: &Mesh,
-    effect: ChangeEffect,
+    effect: TopologyChangeEffect,
     limit: &TightenedLimit,
     now_ms: i64,
 ) -> Result<Option<String>> {
@@ -33,9 +33,9 @@ pub(super) fn describe_limit_impact(
     let link = links.iter().find(|link| Some(&link.name) == limit.backlog.as_ref());
     let total = |select: fn(&LinkReport) -> BatchTotals| match limit.backlog {
         Some(_) => link.map(select).unwrap_or_default(),
-        None => deduplicated_total(agent, &old_mesh.queue, &links, select),
+        None => total_counting_shared_once(agent, &old_mesh.queue, &links, select),
     };
-    let preview = LimitPreview {
+    let preview = SpoolLimitPreview {
         spool: &spool,
         effect,
         is_per_link: limit.backlog.is_some(),
@@ -57,9 +57,9 @@ pub(super) fn describe_limit_impact(
 }
 
 /// The metrics that a new limit applies to: those of one link, or of the whole spool.
-struct LimitPreview<'a> {
+struct SpoolLimitPreview<'a> {
     spool: &'a ReadOnlySpool,
-    effect: ChangeEffect,
+    effect: TopologyChangeEffect,
     is_per_link: bool,
     /// The link that the limit applies to, if the spool has it.
     link: Option<&'a LinkReport>,
@@ -70,7 +70,7 @@ struct LimitPreview<'a> {
     held: BatchTotals,
 }
 
-impl LimitPreview<'_> {
+impl SpoolLimitPreview<'_> {
     fn describe_size_limit(&self, max_bytes: u64) -> String {
         let (excess_bytes, used_bytes) = if self.is_per_link {
             let used_bytes = self.undelivered.estimated_file_bytes();
@@ -89,13 +89,15 @@ impl LimitPreview<'_> {
         }
 
         let excess_lines = estimate_excess_lines(self.undelivered, excess_bytes, used_bytes);
-        if self.effect == ChangeEffect::Refuse && excess_lines > self.unacknowledged.lines.unsigned_abs() {
+        if self.effect == TopologyChangeEffect::Refuse
+            && excess_lines > self.unacknowledged.lines.unsigned_abs()
+        {
             return format!(
                 "backpressure starts immediately, with {} {label}",
                 format_line_count(self.undelivered)
             );
         }
-        format_excess("about ", excess_lines, self.undelivered, &label)
+        format_lines_over_limit("about ", excess_lines, self.undelivered, &label)
     }
 
     /// The count is an upper bound: a batch is kept as long as any of its timestamps is within the limit.
@@ -106,12 +108,12 @@ impl LimitPreview<'_> {
             accepted_before_ms: Some(cutoff),
             ..BatchSelection::default()
         };
-        let expired_lines = self.count_affected_lines(selection, ChangeAction::Discard)?;
-        Ok(format_excess("up to ", expired_lines, self.undelivered, "waiting metrics"))
+        let expired_lines = self.count_affected_lines(selection, SpoolChangeAction::Discard)?;
+        Ok(format_lines_over_limit("up to ", expired_lines, self.undelivered, "waiting metrics"))
     }
 
     fn describe_hold_time_limit(&self, cutoff: WallTime) -> Result<String> {
-        let replay = ChangeAction::Replay {
+        let replay = SpoolChangeAction::Replay {
             confirmed_ms: WallTime::EPOCH..=cutoff,
             pattern: None,
             only_once: false,
@@ -121,7 +123,7 @@ impl LimitPreview<'_> {
 
         // The replay also selects unacknowledged batches, which `hold` does not limit.
         let expired_lines = selected_lines.min(self.held.lines.unsigned_abs());
-        Ok(format_excess("up to ", expired_lines, self.held, "held metrics"))
+        Ok(format_lines_over_limit("up to ", expired_lines, self.held, "held metrics"))
     }
 
     fn describe_hold_size_limit(&self, max_bytes: u64) -> String {
@@ -134,11 +136,11 @@ impl LimitPreview<'_> {
             let excess_bytes = limits.soft_excess_bytes(self.usage);
             estimate_excess_lines(self.held, excess_bytes, limits.evictable_bytes(self.usage).max(1))
         };
-        format_excess("about ", excess_lines, self.held, "held metrics")
+        format_lines_over_limit("about ", excess_lines, self.held, "held metrics")
     }
 
     fn spool_limits(&self, max_bytes: u64) -> SpoolLimits {
-        let when_full = if self.effect == ChangeEffect::Refuse {
+        let when_full = if self.effect == TopologyChangeEffect::Refuse {
             OverflowPolicy::Refuse
         } else {
             OverflowPolicy::DropOldest
@@ -147,7 +149,7 @@ impl LimitPreview<'_> {
     }
 
     /// Counts the lines of the link that `action` would affect, using a dry run.
-    fn count_affected_lines(&self, selection: BatchSelection, action: ChangeAction) -> Result<u64> {
+    fn count_affected_lines(&self, selection: BatchSelection, action: SpoolChangeAction) -> Result<u64> {
         let Some(link) = self.link else { return Ok(0) };
 
         let selection = BatchSelection { link: Some(link.name.clone()), ..selection };
@@ -162,7 +164,7 @@ fn format_line_count(amount: BatchTotals) -> String {
     format_thousands(amount.lines.unsigned_abs())
 }
 
-fn format_excess(qualifier: &str, excess_lines: u64, total: BatchTotals, label: &str) -> String {
+fn format_lines_over_limit(qualifier: &str, excess_lines: u64, total: BatchTotals, label: &str) -> String {
     if total.lines == 0 {
         "currently none".to_owned()
     } else if excess_lines == 0 {
@@ -184,7 +186,7 @@ fn estimate_excess_lines(amount: BatchTotals, excess_bytes: u64, used_bytes: u64
 
 /// The metrics of one queue, grouped by how its links share batches.
 #[derive(Default)]
-struct QueueAmounts {
+struct QueueTotalsBySharing {
     subscribers: BatchTotals,
     /// The maximum over the links that share their batches.
     shared: BatchTotals,
@@ -195,13 +197,13 @@ struct QueueAmounts {
 /// Totals the queued or held metrics of a spool, as selected by `select`, counting shared batches once. Links without
 /// `match` share their batches, and subscribers share the batches of all links. A removed link is counted separately
 /// because it may have had a `match`. A batch for several shards of a ring counts once per shard.
-fn deduplicated_total(
+fn total_counting_shared_once(
     agent: &Agent,
     default_queue: &str,
     links: &[LinkReport],
     select: fn(&LinkReport) -> BatchTotals,
 ) -> BatchTotals {
-    let mut queues: HashMap<&str, QueueAmounts> = HashMap::new();
+    let mut queues: HashMap<&str, QueueTotalsBySharing> = HashMap::new();
     for report in links {
         let (name, queue) = report.name.split_once(':').unwrap_or((&report.name, default_queue));
         let shares_batches = agent
@@ -251,7 +253,8 @@ mod tests {
         let links = [link("x", 100), link("y", 70), link("gone", 5)];
         let mesh = Topology::parse(text).unwrap();
 
-        let total = deduplicated_total(&mesh.agents[0], "/queue/graphite", &links, |link| link.backlog);
+        let total =
+            total_counting_shared_once(&mesh.agents[0], "/queue/graphite", &links, |link| link.backlog);
 
         assert_eq!(total.lines, 105);
     }
@@ -283,8 +286,13 @@ mod tests {
                 backlog: Some("eu".to_owned()),
                 bound,
             };
-            describe_limit_impact(&Topology::parse(&text).unwrap(), ChangeEffect::Drop, &limit, 120_000)
-                .unwrap()
+            describe_limit_impact(
+                &Topology::parse(&text).unwrap(),
+                TopologyChangeEffect::Drop,
+                &limit,
+                120_000,
+            )
+            .unwrap()
         };
 
         assert_eq!(describe("us-east").as_deref(), Some("currently up to 3 of 5 waiting metrics"));

@@ -1,4 +1,4 @@
-use forwarder::sink::graphite::ServerEvent::{Connected, Delivered, Disconnected, Refused};
+use forwarder::sink::graphite::GraphiteServerEvent::{Connected, Delivered, Disconnected, Refused};
 use tokio::time::advance;
 
 use super::*;
@@ -14,15 +14,15 @@ struct CoordinatorFixture {
 impl CoordinatorFixture {
     /// A consumer of the site `us` that has just delivered to the server `a`.
     fn new(window: Option<Duration>) -> Self {
-        let sources = vec![ReplaySource {
+        let sources = vec![ReplaySourceBacklog {
             agent: "us".to_owned(),
             backlog: "eu".to_owned(),
             can_replay: true,
         }];
-        let plan = ReplayPlan {
+        let plan = NodeReplaySettings {
             manual_sources: sources.clone(),
             graphite_links: [("c1".to_owned(), LinkReplaySettings { window, sources })].into(),
-            ..ReplayPlan::default()
+            ..NodeReplaySettings::default()
         };
 
         let mut writer = Self {
@@ -33,7 +33,7 @@ impl CoordinatorFixture {
         writer
     }
 
-    fn observe(&mut self, server: &str, events: &[ServerEvent]) {
+    fn observe(&mut self, server: &str, events: &[GraphiteServerEvent]) {
         for &event in events {
             self.coordinator
                 .on_server_event("c1", server.to_owned(), event, self.now);
@@ -54,10 +54,10 @@ impl CoordinatorFixture {
             replays,
             ..ReplaySourceReport::default()
         };
-        self.coordinator.on_report(&report, self.now);
+        self.coordinator.on_source_report(&report, self.now);
     }
 
-    fn restart_states(&self) -> Vec<RestartState> {
+    fn restart_states(&self) -> Vec<RestartRecoveryState> {
         self.coordinator
             .state
             .restarts
@@ -81,12 +81,16 @@ fn a_closed_connection_or_an_unused_server_is_no_evidence() {
 fn a_crash_or_reboot_of_the_writer_is_evidence_but_a_clean_restart_is_not() {
     for (has_stopped_cleanly, boot_id, evidence) in [
         (true, None, None),
-        (false, None, Some(RestartEvidence::WriterCrashed)),
-        (true, Some("other".to_owned()), Some(RestartEvidence::WriterRebooted)),
+        (false, None, Some(DatabaseRestartEvidence::WriterCrashed)),
+        (true, Some("other".to_owned()), Some(DatabaseRestartEvidence::WriterRebooted)),
     ] {
         let mut coordinator = CoordinatorFixture::new(Some(WINDOW)).coordinator;
 
-        coordinator.restore(ReplayState { has_stopped_cleanly, ..coordinator.state.clone() }, boot_id, START);
+        coordinator.restore(
+            RestartAndReplayHistory { has_stopped_cleanly, ..coordinator.state.clone() },
+            boot_id,
+            START,
+        );
 
         assert_eq!(coordinator.state.restarts.first().map(|restart| restart.evidence), evidence);
     }
@@ -124,10 +128,10 @@ async fn the_range_covers_the_last_deliveries_despite_a_hang_clock_skew_and_dela
 #[tokio::test(start_paused = true)]
 async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
     for (progress, state) in [
-        (Some((false, None)), RestartState::Replaying),
-        (Some((true, None)), RestartState::Replayed),
-        (Some((true, Some(1000))), RestartState::Unverified),
-        (None, RestartState::Unverified),
+        (Some((false, None)), RestartRecoveryState::Replaying),
+        (Some((true, None)), RestartRecoveryState::Replayed),
+        (Some((true, Some(1000))), RestartRecoveryState::Unverified),
+        (None, RestartRecoveryState::Unverified),
     ] {
         let mut writer = CoordinatorFixture::new(Some(WINDOW));
         writer.observe("standby", &[Connected]);
@@ -155,7 +159,7 @@ async fn a_crash_loop_gets_no_more_replays_until_it_ends() {
     assert_eq!(writer.coordinator.state.replays.len(), 2);
 
     writer.advance_seconds(30).await;
-    assert_eq!(writer.restart_states(), [RestartState::Replaying; 3]);
+    assert_eq!(writer.restart_states(), [RestartRecoveryState::Replaying; 3]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,7 +176,7 @@ async fn nothing_is_requested_if_replays_are_off_or_too_late() {
         writer.advance_seconds(5).await;
         writer.advance_seconds(cut_off_for).await;
 
-        assert_eq!(writer.restart_states(), [RestartState::Unverified]);
+        assert_eq!(writer.restart_states(), [RestartRecoveryState::Unverified]);
         assert_eq!(writer.coordinator.requests_for("us", writer.now), []);
     }
 }
@@ -196,8 +200,8 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
         replays: Some(vec![ReplayProgress { id, is_done: true, ..ReplayProgress::default() }]),
         ..ReplaySourceReport::default()
     };
-    writer.coordinator.on_report(&report, writer.now);
+    writer.coordinator.on_source_report(&report, writer.now);
     writer.advance_seconds(1).await;
 
-    assert_eq!(writer.restart_states(), [RestartState::Unverified]);
+    assert_eq!(writer.restart_states(), [RestartRecoveryState::Unverified]);
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use forwarder::WallTime;
 use spool::SeqRangeSet;
 
-use crate::delivery::watermark::feed::{FeedCheckpoint, FeedState};
+use crate::delivery::watermark::feed::{FeedWatermarkCheckpoint, FeedWatermarkState};
 use crate::delivery::watermark::{FEED_LAG_THRESHOLD, WatermarkSnapshot, WatermarkTracker};
 
 impl WatermarkTracker {
@@ -24,7 +24,7 @@ impl WatermarkTracker {
     }
 
     /// Records that the competing consumers have been queried, and the error of each one that did not respond.
-    pub(crate) fn set_query_errors(&self, query_errors: HashMap<String, String>) {
+    pub(crate) fn set_competitor_query_errors(&self, query_errors: HashMap<String, String>) {
         let mut state = self.0.lock();
         state
             .reconciliation
@@ -61,7 +61,7 @@ impl WatermarkTracker {
         }
         drop(state);
 
-        let snapshot = self.snapshot_feeds(FeedState::checkpoint_for_competitors);
+        let snapshot = self.snapshot_feeds(FeedWatermarkState::checkpoint_for_competitors);
         WatermarkSnapshot {
             in_progress: Some(in_progress),
             backlog_written_ms,
@@ -71,7 +71,7 @@ impl WatermarkTracker {
 
     /// Marks the records from before this start as unavailable if this node has lost its directory, or if a competing
     /// consumer was removed since the `snapshot`.
-    pub(crate) fn check_for_unavailable_records(&self, snapshot: &WatermarkSnapshot, now: WallTime) {
+    pub(crate) fn mark_lost_records_unavailable(&self, snapshot: &WatermarkSnapshot, now: WallTime) {
         let plan = self.plan();
         let is_removed = |name: &String| plan.competitors.iter().all(|competitor| competitor.name != *name);
         let may_lack_records = snapshot.feeds.is_empty() || snapshot.competitors.iter().any(is_removed);
@@ -87,7 +87,7 @@ impl WatermarkTracker {
     }
 }
 
-impl FeedState {
+impl FeedWatermarkState {
     /// Records that a reader with unavailable records may have consumed messages `until` then.
     pub(crate) fn mark_records_unavailable(&mut self, until: WallTime) {
         if self
@@ -114,11 +114,11 @@ impl FeedState {
     }
 
     /// The state to share with competing consumers. `None` if the feed has none.
-    fn checkpoint_for_competitors(&self) -> Option<FeedCheckpoint> {
+    fn checkpoint_for_competitors(&self) -> Option<FeedWatermarkCheckpoint> {
         if self.config.competing_consumers.is_empty() {
             return None;
         }
-        Some(FeedCheckpoint {
+        Some(FeedWatermarkCheckpoint {
             processed_seqs: self.without_secret_runs(&self.checkpoint.processed_seqs),
             ..self.checkpoint.clone()
         })

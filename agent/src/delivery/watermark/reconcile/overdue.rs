@@ -31,7 +31,7 @@ use forwarder::{TimeRange, WallTime};
 use spool::SeqRangeSet;
 
 use crate::delivery::watermark::WatermarkTracker;
-use crate::delivery::watermark::feed::{FeedCheckpoint, FeedKey, FeedState};
+use crate::delivery::watermark::feed::{FeedWatermarkCheckpoint, FeedWatermarkState, InboundFeedKey};
 
 /// A missing message is overdue once this many newer watermarks have arrived, which takes a minute. By then the broker has
 /// redelivered the messages of a dead reader, and the other readers have exchanged their records.
@@ -68,9 +68,9 @@ pub(crate) enum OverdueOutcome {
 
 /// Decides when the missing messages of one feed are no longer expected to arrive.
 #[derive(Debug, Default)]
-pub(super) struct OverdueDetector {
-    /// The timers of the oldest pending watermarks, keyed by send time like [`FeedCheckpoint::pending`].
-    timers: BTreeMap<WallTime, OverdueTimer>,
+pub(super) struct OverdueMessageDetector {
+    /// The timers of the oldest pending watermarks, keyed by send time like [`FeedWatermarkCheckpoint::pending`].
+    timers: BTreeMap<WallTime, MissingMessageTimer>,
     /// The messages of the current incident that are already overdue. Without them, the last few messages of a long
     /// range would look like a scattered gap. Cleared once all unaccounted messages are overdue.
     ongoing_incident: SeqRangeSet,
@@ -78,7 +78,7 @@ pub(super) struct OverdueDetector {
 
 /// Measures how long none of a watermark's missing messages has turned up.
 #[derive(Debug, Clone, Copy)]
-struct OverdueTimer {
+struct MissingMessageTimer {
     /// The timer restarts if fewer messages than this are missing.
     missing_count: u64,
     /// The number of watermarks that have been sent and have arrived since the timer started.
@@ -88,7 +88,7 @@ struct OverdueTimer {
 }
 
 /// A pending watermark whose timer has expired, so that its missing messages are overdue.
-struct ExpiredWatermark {
+struct OverdueWatermark {
     sent_at: WallTime,
     missing_seqs: SeqRangeSet,
     /// An estimate of the lines in the missing messages.
@@ -97,7 +97,7 @@ struct ExpiredWatermark {
 
 /// The known state of a feed's readers, including this node.
 #[derive(Debug)]
-struct QueueReadersState {
+struct QueueReaderActivity {
     /// The messages that they are working on. `None` if a reader runs 0.2.0, which does not report them.
     in_progress: Option<SeqRangeSet>,
     /// Whether every competitor responded to the last query.
@@ -106,7 +106,7 @@ struct QueueReadersState {
 
 /// How much one sender has sent to this node.
 #[derive(Debug, Default)]
-pub(super) struct MessageTotals {
+pub(super) struct SenderMessageTotals {
     messages: u64,
     lines: u64,
 }
@@ -128,13 +128,17 @@ impl WatermarkTracker {
     ///
     /// Unverified messages are recorded here, whereas the caller must record lost messages in the spool. In both cases,
     /// the watermark stays pending until the caller passes the messages to [`Self::mark_processed`].
-    pub(crate) fn detect_overdue(&self, key: &FeedKey, now: WallTime) -> Option<OverdueMessages> {
+    pub(crate) fn give_up_on_overdue_messages(
+        &self,
+        key: &InboundFeedKey,
+        now: WallTime,
+    ) -> Option<OverdueMessages> {
         let state = &mut *self.0.lock();
         let feed = state.feeds.get_mut(key)?;
 
         let competitors = &feed.config.competing_consumers;
         let own_messages = state.in_progress.send_seqs(&key.sender);
-        let readers = QueueReadersState {
+        let readers = QueueReaderActivity {
             in_progress: in_progress_at_any_reader(
                 own_messages,
                 competitors,
@@ -150,7 +154,7 @@ impl WatermarkTracker {
         };
 
         let detector = state.reconciliation.overdue_detectors.entry(key.clone()).or_default();
-        let overdue = detector.detect_overdue(feed, &readers, average_lines, now)?;
+        let overdue = detector.give_up_on_overdue_messages(feed, &readers, average_lines, now)?;
         if overdue.outcome == OverdueOutcome::Unverified {
             feed.record_unverified(overdue.accepted_at, overdue.lines, now);
         }
@@ -158,7 +162,7 @@ impl WatermarkTracker {
     }
 }
 
-impl FeedState {
+impl FeedWatermarkState {
     /// Records that the watermark is passing messages from `period` for which there is no delivery record.
     fn record_unverified(&mut self, period: TimeRange, lines: u64, now: WallTime) {
         self.checkpoint
@@ -167,13 +171,13 @@ impl FeedState {
     }
 }
 
-impl OverdueDetector {
+impl OverdueMessageDetector {
     /// Advances the timers, and gives up on the messages of `feed` that are now overdue. `average_lines` is the average
     /// size of the sender's messages.
-    fn detect_overdue(
+    fn give_up_on_overdue_messages(
         &mut self,
-        feed: &FeedState,
-        readers: &QueueReadersState,
+        feed: &FeedWatermarkState,
+        readers: &QueueReaderActivity,
         average_lines: u64,
         now: WallTime,
     ) -> Option<OverdueMessages> {
@@ -186,7 +190,7 @@ impl OverdueDetector {
             Some(_) => OVERDUE_TIMEOUT_WATERMARKS,
             None => OVERDUE_TIMEOUT_WATERMARKS + MAX_IN_PROGRESS_WATERMARKS,
         };
-        let watermark = self.newest_expired_watermark(checkpoint, timeout_watermarks, average_lines)?;
+        let watermark = self.newest_overdue_watermark(checkpoint, timeout_watermarks, average_lines)?;
 
         // If newer messages are unaccounted too, an unreachable competitor is probably still running and receiving its
         // share of the queue. Keep waiting, because its records will account for them once it responds again.
@@ -231,7 +235,12 @@ impl OverdueDetector {
 
     /// Advances the timer of each pending watermark, up to the first one with a message that is still `in_progress`. All
     /// other timers are discarded.
-    fn advance_timers(&mut self, checkpoint: &FeedCheckpoint, in_progress: &SeqRangeSet, now: WallTime) {
+    fn advance_timers(
+        &mut self,
+        checkpoint: &FeedWatermarkCheckpoint,
+        in_progress: &SeqRangeSet,
+        now: WallTime,
+    ) {
         let previous_timers = std::mem::take(&mut self.timers);
         for (&sent_at, claim) in &checkpoint.pending {
             let missing_seqs = claim.send_seqs.difference(&checkpoint.processed_seqs);
@@ -243,7 +252,7 @@ impl OverdueDetector {
             let missing_count = missing_seqs.count();
             let mut timer = match previous_timers.get(&sent_at) {
                 Some(&timer) if timer.missing_count <= missing_count && timer.counted_until <= now => timer,
-                _ => OverdueTimer { missing_count, elapsed_watermarks: 0, counted_until: now },
+                _ => MissingMessageTimer { missing_count, elapsed_watermarks: 0, counted_until: now },
             };
 
             // Only a newly sent watermark advances the timer, so it stands still during an outage or behind a long queue.
@@ -258,12 +267,12 @@ impl OverdueDetector {
     }
 
     /// The newest pending watermark that still has missing messages after `timeout_watermarks` newer watermarks.
-    fn newest_expired_watermark(
+    fn newest_overdue_watermark(
         &self,
-        checkpoint: &FeedCheckpoint,
+        checkpoint: &FeedWatermarkCheckpoint,
         timeout_watermarks: u64,
         average_lines: u64,
-    ) -> Option<ExpiredWatermark> {
+    ) -> Option<OverdueWatermark> {
         let mut newest = None;
         let mut total_lines = 0_u64;
         let mut previous_claim = &checkpoint.effective_claim;
@@ -281,7 +290,7 @@ impl OverdueDetector {
             if timer.elapsed_watermarks >= timeout_watermarks && !missing_seqs.is_empty() {
                 // Each message has at least one line.
                 let missing_lines = total_lines.max(missing_seqs.count());
-                newest = Some(ExpiredWatermark { sent_at, missing_seqs, missing_lines });
+                newest = Some(OverdueWatermark { sent_at, missing_seqs, missing_lines });
             }
         }
         newest
@@ -297,7 +306,7 @@ impl OverdueDetector {
     ///
     /// They are about to be marked as processed. The later timers would otherwise see fewer missing messages, conclude
     /// that some have turned up, and restart.
-    fn exclude_from_timers(&mut self, checkpoint: &FeedCheckpoint, overdue_seqs: &SeqRangeSet) {
+    fn exclude_from_timers(&mut self, checkpoint: &FeedWatermarkCheckpoint, overdue_seqs: &SeqRangeSet) {
         let settled_seqs = checkpoint.processed_seqs.union(overdue_seqs);
         for (sent_at, claim) in &checkpoint.pending {
             if let Some(timer) = self.timers.get_mut(sent_at) {
@@ -308,7 +317,7 @@ impl OverdueDetector {
 }
 
 /// Whether the known readers have a record of every message that they have processed since the effective watermark.
-fn has_complete_records(checkpoint: &FeedCheckpoint) -> bool {
+fn has_complete_records(checkpoint: &FeedWatermarkCheckpoint) -> bool {
     // Messages from before the first watermark may be older than the records.
     if checkpoint.watermarks.is_empty() {
         return false;

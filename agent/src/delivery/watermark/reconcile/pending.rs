@@ -6,8 +6,8 @@ use forwarder::{Epoch, WallTime};
 use spool::SeqRangeSet;
 
 use crate::delivery::watermark::WatermarkTracker;
-use crate::delivery::watermark::feed::{FeedKey, FeedState};
-use crate::delivery::watermark::message::{DeliveryClaim, advance_watermarks};
+use crate::delivery::watermark::feed::{FeedWatermarkState, InboundFeedKey};
+use crate::delivery::watermark::message::{WatermarkClaim, advance_watermarks};
 
 /// Maximum number of pending watermarks.
 const MAX_PENDING_WATERMARKS: usize = 16;
@@ -15,8 +15,8 @@ const MAX_PENDING_WATERMARKS: usize = 16;
 const MAX_RUNS: usize = 32;
 
 /// The messages of a feed to look up in the spool's records of processed messages.
-pub(crate) struct RecordLookup {
-    pub(crate) feed: FeedKey,
+pub(crate) struct ProcessedMessageQuery {
+    pub(crate) feed: InboundFeedKey,
     pub(crate) send_seqs: SeqRangeSet,
     /// Maximum number of ranges to read per run.
     pub(crate) max_ranges: usize,
@@ -24,22 +24,30 @@ pub(crate) struct RecordLookup {
 
 impl WatermarkTracker {
     /// Returns, per feed, the messages that its watermarks are waiting for.
-    pub(crate) fn missing_messages(&self) -> Vec<RecordLookup> {
+    pub(crate) fn missing_messages(&self) -> Vec<ProcessedMessageQuery> {
         let mut lookups = Vec::new();
         for (key, feed) in &self.0.lock().feeds {
             let send_seqs = feed.missing_seqs();
             if !send_seqs.is_empty() {
-                lookups.push(RecordLookup { feed: key.clone(), send_seqs, max_ranges: feed.max_ranges });
+                lookups.push(ProcessedMessageQuery {
+                    feed: key.clone(),
+                    send_seqs,
+                    max_ranges: feed.max_ranges,
+                });
             }
         }
         lookups
     }
 
     /// Returns the messages of a feed's `runs` that later watermarks may list.
-    pub(crate) fn unreconciled_messages(&self, key: &FeedKey, runs: &[Epoch]) -> Option<RecordLookup> {
+    pub(crate) fn unreconciled_messages(
+        &self,
+        key: &InboundFeedKey,
+        runs: &[Epoch],
+    ) -> Option<ProcessedMessageQuery> {
         let state = self.0.lock();
         let feed = state.feeds.get(key)?;
-        Some(RecordLookup {
+        Some(ProcessedMessageQuery {
             feed: key.clone(),
             send_seqs: feed.unreconciled_seqs(runs),
             max_ranges: feed.max_ranges,
@@ -47,7 +55,7 @@ impl WatermarkTracker {
     }
 
     /// Marks a feed's `send_seqs` as processed, and applies the watermarks that were waiting for them.
-    pub(crate) fn mark_processed(&self, key: &FeedKey, send_seqs: &SeqRangeSet, now: WallTime) {
+    pub(crate) fn mark_processed(&self, key: &InboundFeedKey, send_seqs: &SeqRangeSet, now: WallTime) {
         if let Some(feed) = self.0.lock().feeds.get_mut(key) {
             feed.mark_processed(send_seqs);
             feed.apply_ready_watermarks(now);
@@ -65,9 +73,9 @@ impl WatermarkTracker {
     }
 }
 
-impl FeedState {
+impl FeedWatermarkState {
     /// Adds a pending watermark, or merges it into the pending watermark with the same send time.
-    pub(crate) fn add_pending(&mut self, sent_at: WallTime, claim: DeliveryClaim) {
+    pub(crate) fn add_pending_watermark(&mut self, sent_at: WallTime, claim: WatermarkClaim) {
         let pending_claim = self.checkpoint.pending.entry(sent_at).or_default();
         advance_watermarks(&mut pending_claim.times, claim.times, WallTime::MAX);
         pending_claim.add_spans(claim.spans);
@@ -91,7 +99,7 @@ impl FeedState {
         };
 
         if let Some(claim) = self.checkpoint.pending.remove(&middle) {
-            self.add_pending(successor, claim);
+            self.add_pending_watermark(successor, claim);
         }
     }
 

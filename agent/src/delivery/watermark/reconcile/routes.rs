@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 
 use crate::delivery::watermark::{
-    MetricOutlet, OutletDestination, UnverifiedRange, UnverifiedReason, WatermarkTracker,
-    WatermarkTrackerState,
+    OutletNextHop, OutletRoute, UnverifiedRange, UnverifiedReason, WatermarkTracker, WatermarkTrackerState,
 };
 
 /// Maximum number of queues per route.
@@ -19,11 +18,11 @@ const MAX_QUEUES_PER_ROUTE: usize = 8;
 
 /// The queues to verify for each route, newest first.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct QueuesToVerify(BTreeMap<String, Vec<String>>);
+pub(crate) struct BrokerQueuesToVerify(BTreeMap<String, Vec<String>>);
 
-impl QueuesToVerify {
+impl BrokerQueuesToVerify {
     /// Switches to the routes of `outlets`.
-    pub(crate) fn reconfigure(&mut self, outlets: &[MetricOutlet]) {
+    pub(crate) fn reconfigure(&mut self, outlets: &[OutletRoute]) {
         // The routes that remain keep their queues.
         let mut old_routes = std::mem::take(&mut self.0);
         for outlet in outlets {
@@ -40,7 +39,7 @@ impl QueuesToVerify {
             }
 
             let mut queues: Vec<_> = old_routes.values().flatten().cloned().collect();
-            if let OutletDestination::Broker { queue: own_queue, .. } = &outlet.destination {
+            if let OutletNextHop::Broker { queue: own_queue, .. } = &outlet.destination {
                 queues.retain(|queue| queue != own_queue);
                 queues.insert(0, own_queue.clone());
             }
@@ -49,11 +48,11 @@ impl QueuesToVerify {
         }
     }
 
-    fn queues(&self, outlet: &MetricOutlet) -> Vec<String> {
+    fn queues(&self, outlet: &OutletRoute) -> Vec<String> {
         self.0.get(&route_key(outlet)).cloned().unwrap_or_default()
     }
 
-    fn forget_queues(&mut self, outlet: &MetricOutlet) {
+    fn forget_queues(&mut self, outlet: &OutletRoute) {
         if let Some(queues) = self.0.get_mut(&route_key(outlet)) {
             queues.clear();
         }
@@ -66,12 +65,12 @@ impl QueuesToVerify {
 
 impl WatermarkTracker {
     /// The broker queues whose messages the watermarks of `outlet` must list.
-    pub(crate) fn queues_to_verify(&self, outlet: &MetricOutlet) -> Vec<String> {
+    pub(crate) fn queues_to_verify(&self, outlet: &OutletRoute) -> Vec<String> {
         self.0.lock().reconciliation.routes.queues(outlet)
     }
 
     /// Stops listing those messages.
-    pub(crate) fn stop_verifying_queues(&self, outlet: &MetricOutlet) {
+    pub(crate) fn stop_verifying_queues(&self, outlet: &OutletRoute) {
         self.0.lock().reconciliation.routes.forget_queues(outlet);
     }
 }
@@ -81,7 +80,7 @@ impl WatermarkTrackerState {
     /// readers of a broker have records of its messages.
     pub(crate) fn abandon_inherited_queues(
         &mut self,
-        outlet: &MetricOutlet,
+        outlet: &OutletRoute,
         send_seqs: &SeqRangeSet,
         now: WallTime,
     ) {
@@ -101,10 +100,10 @@ impl WatermarkTrackerState {
 }
 
 /// Identifies the route of `outlet` in the state file. A change of the acknowledgement mode makes it a new route.
-fn route_key(outlet: &MetricOutlet) -> String {
+fn route_key(outlet: &OutletRoute) -> String {
     match &outlet.destination {
-        OutletDestination::Broker { queue, awaits_acks: true } => format!("{queue} end-to-end"),
-        OutletDestination::Broker { queue, awaits_acks: false } => queue.clone(),
-        OutletDestination::Node | OutletDestination::Database(_) => outlet.backlog.clone(),
+        OutletNextHop::Broker { queue, awaits_acks: true } => format!("{queue} end-to-end"),
+        OutletNextHop::Broker { queue, awaits_acks: false } => queue.clone(),
+        OutletNextHop::Node | OutletNextHop::Database(_) => outlet.backlog.clone(),
     }
 }

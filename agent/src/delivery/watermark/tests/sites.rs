@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use SiteState::{Behind, Current, Stalled, Unknown};
+use SiteWatermarkStatus::{Behind, Current, Stalled, Unknown};
 use forwarder::Lane;
 
 use super::*;
@@ -33,7 +33,7 @@ fn simulate(
     consumer: &mut WatermarkTestNode,
     connected: &mut [&mut WatermarkTestNode],
     seconds: Range<i64>,
-) -> Vec<SiteState> {
+) -> Vec<SiteWatermarkStatus> {
     for now in seconds.clone().step_by(10).map(at_second) {
         for site in connected.iter_mut() {
             consumer.receive_from_broker(&site.update(&SeqRangeSet::default(), now), now);
@@ -73,7 +73,7 @@ fn a_site_without_watermarks_stalls_unless_its_metrics_arrive() {
     consumer
         .watermark_tracker
         .on_batch_received(&batch_origin("us"), at_second(200));
-    assert_eq!(simulate(&mut consumer, &mut [&mut sa], 200..210), [Current, SiteState::Unverified]);
+    assert_eq!(simulate(&mut consumer, &mut [&mut sa], 200..210), [Current, SiteWatermarkStatus::Unverified]);
 }
 
 #[test]
@@ -121,7 +121,8 @@ fn a_backlog_at_the_broker_is_no_stall_and_hides_no_earlier_one() {
 
         for second in (1000..1600).step_by(10) {
             let sender_backlog = (second == 1000).then_some(1_000_000);
-            let message = WrittenMessage { accepted_at: at_second(200), lines: 10_000, sender_backlog };
+            let message =
+                ConsumedMessageSummary { accepted_at: at_second(200), lines: 10_000, sender_backlog };
             consumer
                 .watermark_tracker
                 .on_message_written(&batch_origin("us"), message, at_second(second));
@@ -145,7 +146,7 @@ fn during_a_slow_catch_up_only_a_silent_site_stalls() {
     for second in (1000..outage_start + 200).step_by(10) {
         let now = at_second(second);
         if second % 60 == 0 {
-            let message = WrittenMessage {
+            let message = ConsumedMessageSummary {
                 accepted_at: at_second(200),
                 lines: 2500,
                 sender_backlog: None,
@@ -182,7 +183,7 @@ fn a_backlog_at_a_competing_consumer_is_no_stall() {
     simulate(&mut c2, &mut [&mut us], 100..110);
 
     for second in (110..900).step_by(10) {
-        let message = WrittenMessage { accepted_at: at_second(0), lines: 2500, sender_backlog: None };
+        let message = ConsumedMessageSummary { accepted_at: at_second(0), lines: 2500, sender_backlog: None };
         c2.watermark_tracker
             .on_message_written(&batch_origin("us"), message, at_second(second));
         c1.query_competitor(&c2, at_second(second));

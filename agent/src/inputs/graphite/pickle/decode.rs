@@ -10,7 +10,7 @@ use foldhash::HashMap;
 use topology::exporter_label::sample::ShortestFloat;
 
 use super::MAX_MESSAGE_BYTES;
-use crate::ingest::rules::NodeRules;
+use crate::ingest::rules::NodeMetricRules;
 
 /// The maximum decoded size of a message. A pickle needs only two bytes to repeat a long name.
 const MAX_DECODED_BYTES: usize = 4 << 20;
@@ -116,7 +116,7 @@ impl From<PickleError> for io::Error {
 /// a `clean` rule matches.
 pub(super) fn pickle_to_lines(
     pickle: &[u8],
-    rules: &NodeRules,
+    rules: &NodeMetricRules,
     lines: &mut Vec<u8>,
 ) -> Result<(), PickleError> {
     let mut decoder = PickleDecoder { input: pickle, ..PickleDecoder::default() };
@@ -126,7 +126,7 @@ pub(super) fn pickle_to_lines(
     for &metric in decoder.sequence_items(metrics)? {
         match decoder.metric_fields(metric) {
             Ok([name, value, time]) if has_blanks(name) && rules.has_clean_rule_for(name) => {
-                write_line([&replace_blanks(name), value, time], lines);
+                write_line([&blanks_to_underscores(name), value, time], lines);
             }
             Ok(fields) => write_line(fields, lines),
             // This line fails validation and becomes the item's dead letter.
@@ -146,7 +146,7 @@ fn has_blanks(name: &[u8]) -> bool {
 }
 
 /// Replaces spaces and tabs with underscores.
-fn replace_blanks(name: &[u8]) -> Vec<u8> {
+fn blanks_to_underscores(name: &[u8]) -> Vec<u8> {
     name.iter()
         .map(|&byte| if matches!(byte, b' ' | b'\t') { b'_' } else { byte })
         .collect()
@@ -214,12 +214,12 @@ impl<'p> PickleDecoder<'p> {
                 opcode::TUPLE2 => self.build_sequence(2)?,
                 opcode::TUPLE3 => self.build_sequence(3)?,
                 opcode::LIST | opcode::TUPLE => {
-                    let count = self.pop_mark()?;
+                    let count = self.pop_mark_and_count_values()?;
                     self.build_sequence(count)?;
                 }
                 opcode::APPEND => self.extend_sequence(1)?,
                 opcode::APPENDS => {
-                    let count = self.pop_mark()?;
+                    let count = self.pop_mark_and_count_values()?;
                     self.extend_sequence(count)?;
                 }
 
@@ -403,7 +403,7 @@ impl<'p> PickleDecoder<'p> {
     }
 
     /// Removes the last mark, and counts the values above it.
-    fn pop_mark(&mut self) -> Result<usize, PickleError> {
+    fn pop_mark_and_count_values(&mut self) -> Result<usize, PickleError> {
         let mark = self.marks.pop().ok_or(PickleError::Corrupt)?;
         self.stack.len().checked_sub(mark).ok_or(PickleError::Corrupt)
     }
@@ -525,7 +525,7 @@ mod tests {
 
     fn decode_to_text(pickle: &[u8]) -> Result<String, PickleError> {
         let mut lines = Vec::new();
-        let result = pickle_to_lines(pickle, &NodeRules::default(), &mut lines);
+        let result = pickle_to_lines(pickle, &NodeMetricRules::default(), &mut lines);
         assert!(result.is_ok() || lines.is_empty());
         result.map(|()| String::from_utf8_lossy(&lines).into_owned())
     }
@@ -621,7 +621,7 @@ mod tests {
     #[test]
     fn a_clean_rule_replaces_spaces() {
         let mesh = topology::Topology::parse("mesh: m\nagents: { a: { rules: [{ clean: a** }] } }").unwrap();
-        let rules = NodeRules::new(&mesh.agents[0].rules);
+        let rules = NodeMetricRules::new(&mesh.agents[0].rules);
         let mut lines = Vec::new();
 
         pickle_to_lines(b"]U\x04a b K\x02K\x01\x86\x86aU\x03b aK\x02K\x01\x86\x86a.", &rules, &mut lines)

@@ -4,14 +4,15 @@ use forwarder::tls::TlsStream;
 
 use super::*;
 use crate::tls::tests::TlsFixture;
-use crate::tls::{ClientCertPolicy, TcpListeners};
+use crate::tls::{ClientCertPolicy, PlainAndTlsListeners};
 
 /// Adds a listener with TLS to `agent`.
 async fn add_tls_listener(agent: &mut GraphiteTestAgent, tls: &TlsFixture) -> SocketAddr {
     let certificates = tls.load_certificates(&tls.server_settings()).await;
     let listener = bind::bind_tcp("graphite+tls", "127.0.0.1:0".parse().unwrap()).unwrap();
     let address = listener.local_addr().unwrap();
-    let listeners = TcpListeners::with_tls(listener, certificates.acceptor(ClientCertPolicy::Required));
+    let listeners =
+        PlainAndTlsListeners::with_tls(listener, certificates.acceptor(ClientCertPolicy::Required));
 
     let shared = agent.listener_state();
     agent

@@ -13,7 +13,7 @@ use super::*;
 /// Adds a Unix socket to `agent`.
 async fn add_unix_listener(agent: &mut GraphiteTestAgent, limits: ClientLimits) -> PathBuf {
     let path = agent.dir.path().join("edge.sock");
-    let socket = UnixSocket::bind(&path).await.unwrap();
+    let socket = GraphiteUnixListener::bind(&path).await.unwrap();
     let shared = agent.listener_state();
     agent
         .tasks
@@ -139,17 +139,17 @@ async fn only_the_socket_of_a_dead_process_is_replaced() {
     let path = dir.path().join("edge.sock");
 
     let other_listener = UnixListener::bind(&path).unwrap();
-    let error = UnixSocket::bind(&path).await.unwrap_err();
+    let error = GraphiteUnixListener::bind(&path).await.unwrap_err();
     let own_pid = i32::try_from(std::process::id()).unwrap();
     assert!(matches!(error, UnixSocketError::InUse { process: Some(id), .. } if id == own_pid), "{error}");
 
     drop(other_listener);
     assert!(path.exists(), "a socket outlives its process");
-    drop(UnixSocket::bind(&path).await.unwrap());
+    drop(GraphiteUnixListener::bind(&path).await.unwrap());
     assert!(!path.exists());
 
     fs::write(&path, "precious").unwrap();
-    let error = UnixSocket::bind(&path).await.unwrap_err();
+    let error = GraphiteUnixListener::bind(&path).await.unwrap_err();
     assert!(matches!(error, UnixSocketError::NotASocket(_)), "{error}");
     assert_eq!(fs::read(&path).unwrap(), b"precious");
 }

@@ -4,16 +4,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use topology::model::NameTemplate;
+use topology::model::MetricNameTemplate;
 
 /// Maps metric names to the munin-node that owns them. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ClaimedMetricNames(Arc<Mutex<HashMap<String, String>>>);
+pub(crate) struct MuninMetricNameOwners(Arc<Mutex<HashMap<String, String>>>);
 
-impl ClaimedMetricNames {
+impl MuninMetricNameOwners {
     /// Reserves the names that `template` generates for `host`, replacing any earlier claim by `node`. If another node
     /// owns the names, returns that node as the error.
-    pub(super) fn claim(&self, template: &NameTemplate, host: &str, node: &str) -> Result<(), String> {
+    pub(super) fn claim(&self, template: &MetricNameTemplate, host: &str, node: &str) -> Result<(), String> {
         // With the host filled in, the template stands for all metric names of the node.
         let mut pattern = String::new();
         template.write_name(host, &mut pattern, |placeholder, pattern| pattern.push_str(placeholder));
@@ -47,7 +47,7 @@ mod tests {
                 PollTarget::Prometheus(_) => panic!("not munin"),
             }
         };
-        let claims = ClaimedMetricNames::default();
+        let claims = MuninMetricNameOwners::default();
         let full = template("a.{host}.{plugin}.{field}");
         let short = template("a.{short_host}.{plugin}.{field}");
 

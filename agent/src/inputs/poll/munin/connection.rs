@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use topology::model::Endpoint;
-use topology::redact::Untrusted;
+use topology::redact::QuotedUntrustedText;
 
 /// The timeout for the greeting. The node may do a reverse DNS lookup first.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(15);
@@ -60,7 +60,7 @@ pub(crate) enum MuninQueryError {
     Closed,
     #[error("no response within {0}")]
     Timeout(RoundedDuration),
-    #[error("not a munin-node: it responded with {}", Untrusted(.0))]
+    #[error("not a munin-node: it responded with {}", QuotedUntrustedText(.0))]
     NotMunin(String),
 }
 

@@ -8,11 +8,11 @@ use std::collections::hash_map::Entry;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
 
-use topology::model::{write_dotted_path, write_name_segment};
+use topology::model::{write_dotted_path, write_sanitized_segment};
 
 use super::MuninSettings;
-use crate::clients::budget::{BudgetShare, ResourceBudget};
-use crate::inputs::poll::PollMemoryGroup;
+use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
+use crate::inputs::poll::PollMemoryQuotaGroup;
 
 /// The default graph category.
 const DEFAULT_CATEGORY: &str = "other";
@@ -31,7 +31,7 @@ const READING_EXPIRY_SECONDS: i64 = 25 * 3600;
 
 /// The latest value of each of a node's metrics. Keyed by name hash, so that long names cost no extra memory.
 #[derive(Debug, Default)]
-pub(super) struct LatestReadings {
+pub(super) struct LatestMuninReadings {
     readings: HashMap<u64, MuninReading>,
     hasher: RandomState,
 }
@@ -47,7 +47,7 @@ struct MuninReading {
 #[derive(Debug)]
 pub(super) struct MuninParser<'a> {
     settings: &'a MuninSettings,
-    latest_readings: &'a mut LatestReadings,
+    latest_readings: &'a mut LatestMuninReadings,
     host: String,
     /// The default timestamp.
     now_seconds: i64,
@@ -64,9 +64,9 @@ pub(super) struct MuninParser<'a> {
     /// The total size of the collections above.
     buffered_bytes: usize,
     /// The reservation from the shared poll budget for the first [`ORDINARY_NODE_BYTES`].
-    ordinary_memory: BudgetShare,
+    ordinary_memory: ResourceBudgetShare,
     /// The reservation for the rest.
-    excess_memory: BudgetShare,
+    excess_memory: ResourceBudgetShare,
     lines: String,
 }
 
@@ -101,7 +101,7 @@ pub(super) enum MuninLimitError {
     OutOfMemory,
 }
 
-impl LatestReadings {
+impl LatestMuninReadings {
     /// Whether the poll at this time returned any value.
     pub(super) fn has_values_since(&self, seconds: i64) -> bool {
         self.readings.values().any(|reading| reading.seconds >= seconds)
@@ -119,7 +119,7 @@ impl LatestReadings {
 impl<'a> MuninParser<'a> {
     pub(super) fn new(
         settings: &'a MuninSettings,
-        latest_readings: &'a mut LatestReadings,
+        latest_readings: &'a mut LatestMuninReadings,
         now_seconds: i64,
         memory: &ResourceBudget,
     ) -> Self {
@@ -134,7 +134,7 @@ impl<'a> MuninParser<'a> {
             field_configs: HashMap::new(),
             buffered_bytes: 0,
             ordinary_memory: memory.empty_share(None),
-            excess_memory: PollMemoryGroup::LargeMuninNodes.new_reservation(memory),
+            excess_memory: PollMemoryQuotaGroup::LargeMuninNodes.new_reservation(memory),
             lines: String::new(),
             progress: HashMap::new(),
         }
@@ -143,7 +143,7 @@ impl<'a> MuninParser<'a> {
     /// Starts the responses for `plugin` on `host`.
     pub(super) fn begin_plugin(&mut self, host: &str, plugin: &str) {
         for ((graph, field), _) in self.field_configs.drain() {
-            self.buffered_bytes -= entry_bytes(&graph, &field);
+            self.buffered_bytes -= entry_memory_bytes(&graph, &field);
         }
 
         host.clone_into(&mut self.host);
@@ -161,14 +161,14 @@ impl<'a> MuninParser<'a> {
                 value.clone_into(&mut self.graph);
             }
             None if key == "graph_category" => {
-                self.buffered_bytes += entry_bytes(&self.graph, value);
+                self.buffered_bytes += entry_memory_bytes(&self.graph, value);
                 if let Some(old_category) = self.categories.insert(self.graph.clone(), value.to_owned()) {
-                    self.buffered_bytes -= entry_bytes(&self.graph, &old_category);
+                    self.buffered_bytes -= entry_memory_bytes(&self.graph, &old_category);
                 }
             }
             Some((field, "value")) => {
                 self.values.push((field.to_owned(), value.to_owned()));
-                self.buffered_bytes += entry_bytes(field, value);
+                self.buffered_bytes += entry_memory_bytes(field, value);
             }
             Some((field, "type")) => self.field_config_mut(field).kind = MuninFieldType::from_name(value),
             Some((field, "min")) => self.field_config_mut(field).min_rate = value.parse().ok(),
@@ -204,14 +204,14 @@ impl<'a> MuninParser<'a> {
     }
 
     /// Whether the current graph has values.
-    pub(super) fn has_values(&self) -> bool {
+    pub(super) fn current_graph_has_values(&self) -> bool {
         !self.values.is_empty()
     }
 
     /// Finishes the current graph.
     pub(super) fn finish_graph(&mut self) -> Result<(), MuninLimitError> {
         for (field, value) in std::mem::take(&mut self.values) {
-            self.buffered_bytes -= entry_bytes(&field, &value);
+            self.buffered_bytes -= entry_memory_bytes(&field, &value);
             self.write_value(&field, &value);
             self.enforce_limits()?;
         }
@@ -225,9 +225,9 @@ impl<'a> MuninParser<'a> {
 
     /// Returns the latest timestamps of the least and the most advanced graph with new values. Returns `None` if there
     /// was no new value since the last call.
-    pub(super) fn take_progress(&mut self) -> Option<(i64, i64)> {
+    pub(super) fn take_graph_progress_range(&mut self) -> Option<(i64, i64)> {
         let times = std::mem::take(&mut self.progress);
-        self.buffered_bytes -= times.keys().map(|graph| entry_bytes(graph, "")).sum::<usize>();
+        self.buffered_bytes -= times.keys().map(|graph| entry_memory_bytes(graph, "")).sum::<usize>();
 
         let earliest = *times.values().min()?;
         let latest = *times.values().max()?;
@@ -238,7 +238,7 @@ impl<'a> MuninParser<'a> {
         match self.field_configs.entry((self.graph.clone(), field.to_owned())) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                self.buffered_bytes += entry_bytes(&self.graph, field);
+                self.buffered_bytes += entry_memory_bytes(&self.graph, field);
                 entry.insert(MuninFieldConfig::default())
             }
         }
@@ -269,7 +269,7 @@ impl<'a> MuninParser<'a> {
         if previous.is_some_and(|previous| previous.seconds >= seconds) {
             return;
         }
-        self.record_progress(seconds);
+        self.record_graph_progress(seconds);
 
         let config = self
             .field_configs
@@ -297,20 +297,20 @@ impl<'a> MuninParser<'a> {
             &self.host,
             &mut name,
             |placeholder, name| match placeholder {
-                "category" => write_name_segment(self.category(), name),
+                "category" => write_sanitized_segment(self.category(), name),
                 "plugin" => write_dotted_path(self.graph.split('.'), name),
-                _ => write_name_segment(field, name),
+                _ => write_sanitized_segment(field, name),
             },
         );
         name
     }
 
     /// Records that the current graph has a new value with the timestamp `seconds`.
-    fn record_progress(&mut self, seconds: i64) {
+    fn record_graph_progress(&mut self, seconds: i64) {
         if let Some(latest) = self.progress.get_mut(&self.graph) {
             *latest = seconds.max(*latest);
         } else {
-            self.buffered_bytes += entry_bytes(&self.graph, "");
+            self.buffered_bytes += entry_memory_bytes(&self.graph, "");
             self.progress.insert(self.graph.clone(), seconds);
         }
     }
@@ -331,7 +331,7 @@ impl<'a> MuninParser<'a> {
 }
 
 /// Returns the memory used by an entry with these strings.
-pub(super) fn entry_bytes(name: &str, text: &str) -> usize {
+pub(super) fn entry_memory_bytes(name: &str, text: &str) -> usize {
     name.len() + text.len() + ENTRY_OVERHEAD_BYTES
 }
 

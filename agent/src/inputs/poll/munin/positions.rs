@@ -46,7 +46,7 @@ impl MuninHistoryPositions {
     }
 
     /// Records that everything up to `seconds` is committed.
-    pub(super) async fn set(&self, node: &str, seconds: i64) {
+    pub(super) async fn set_and_save(&self, node: &str, seconds: i64) {
         let mut positions = self.0.positions.lock().await;
         positions.insert(node.to_owned(), seconds);
         if let Err(error) = write_positions(&self.0.path, &positions).await {
@@ -79,8 +79,8 @@ mod tests {
         let positions = MuninHistoryPositions::load(dir.path()).await;
         assert_eq!(positions.get("web1:4949").await, None);
 
-        positions.set("web1:4949", 5).await;
-        positions.set("web2:4949", 7).await;
+        positions.set_and_save("web1:4949", 5).await;
+        positions.set_and_save("web2:4949", 7).await;
         assert_eq!(MuninHistoryPositions::load(dir.path()).await.get("web1:4949").await, Some(5));
 
         fs::write(dir.path().join(FILE_NAME), "{ damaged").await.unwrap();
@@ -97,7 +97,7 @@ mod tests {
         let positions = MuninHistoryPositions::load(dir.path()).await;
         assert_eq!(positions.get("web2:4949").await, Some(1_700_000_300));
 
-        positions.set("web1:4949", 1_700_000_000).await;
+        positions.set_and_save("web1:4949", 1_700_000_000).await;
         let json = fs::read_to_string(&path).await.unwrap();
         assert_eq!(json, r#"{"web1:4949":1700000000,"web2:4949":1700000300}"#);
     }

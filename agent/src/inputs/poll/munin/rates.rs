@@ -4,10 +4,10 @@ use std::collections::HashMap;
 
 /// The last runs of the plugins that have an `update_rate`, by host and plugin.
 #[derive(Debug, Default)]
-pub(super) struct PluginSchedule(HashMap<(String, String), PluginRun>);
+pub(super) struct MuninPluginSchedule(HashMap<(String, String), LastMuninPluginRun>);
 
 #[derive(Debug, Clone, Copy)]
-struct PluginRun {
+struct LastMuninPluginRun {
     /// Since the Unix epoch.
     at_seconds: i64,
     rate_seconds: i64,
@@ -15,7 +15,7 @@ struct PluginRun {
 
 /// Extracts a plugin's update rate from its `config` response. The most frequently updated graph sets the rate.
 #[derive(Debug, Default)]
-pub(super) struct UpdateRateParser {
+pub(super) struct MuninUpdateRateParser {
     /// The current graph of a multigraph plugin. Nested graphs belong to their parent.
     graph: Option<String>,
     graph_rate: Option<i64>,
@@ -25,7 +25,7 @@ pub(super) struct UpdateRateParser {
     fastest_rate: Option<i64>,
 }
 
-impl UpdateRateParser {
+impl MuninUpdateRateParser {
     /// Reads a line such as `update_rate 86400 aligned`.
     pub(super) fn parse_line(&mut self, line: &str) {
         let mut words = line.split_whitespace();
@@ -75,9 +75,9 @@ impl UpdateRateParser {
     }
 }
 
-impl PluginSchedule {
+impl MuninPluginSchedule {
     /// Removes the plugins that are due at `now_seconds`, or whose last run is in the future after a clock step.
-    pub(super) fn remove_due_plugins(&mut self, now_seconds: i64) {
+    pub(super) fn forget_expired_runs(&mut self, now_seconds: i64) {
         self.0.retain(|_, run| {
             let elapsed_seconds = now_seconds - run.at_seconds;
             (0..run.rate_seconds).contains(&elapsed_seconds)
@@ -92,7 +92,7 @@ impl PluginSchedule {
     /// Records that a plugin has returned its values.
     pub(super) fn record_run(&mut self, host: &str, plugin: &str, at_seconds: i64, rate_seconds: i64) {
         self.0
-            .insert((host.to_owned(), plugin.to_owned()), PluginRun { at_seconds, rate_seconds });
+            .insert((host.to_owned(), plugin.to_owned()), LastMuninPluginRun { at_seconds, rate_seconds });
     }
 }
 
@@ -102,11 +102,11 @@ mod tests {
 
     #[test]
     fn a_daily_plugin_runs_once_a_day() {
-        let mut rates = PluginSchedule::default();
+        let mut rates = MuninPluginSchedule::default();
         let mut runs = Vec::new();
 
         for now_seconds in (0..200_000).step_by(60).chain([5]) {
-            rates.remove_due_plugins(now_seconds);
+            rates.forget_expired_runs(now_seconds);
             if !rates.has_run_recently("web1", "apt") {
                 runs.push(now_seconds);
                 rates.record_run("web1", "apt", now_seconds, 86_400);
@@ -126,7 +126,7 @@ mod tests {
             ("multigraph a\nupdate_rate 600\nmultigraph a.x\nmultigraph b\nupdate_rate 900", 600),
             ("update_rate 600\nmultigraph a\nmultigraph b", 600),
         ] {
-            let mut reader = UpdateRateParser::default();
+            let mut reader = MuninUpdateRateParser::default();
             for line in config.lines() {
                 reader.parse_line(line);
             }

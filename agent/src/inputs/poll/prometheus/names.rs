@@ -4,8 +4,8 @@
 use line::MAX_LINE_BYTES;
 use topology::exporter_label::{self, write_tag};
 use topology::model::{
-    LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, NameTemplate, PrometheusExporter, write_dotted_path,
-    write_name_segment,
+    ExporterScrapeSettings, LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, MetricNameTemplate,
+    write_dotted_path, write_sanitized_segment,
 };
 
 use super::text::ScrapedLabels;
@@ -23,14 +23,14 @@ const MAX_NAME_BYTES: usize = MAX_LINE_BYTES - 64;
 
 /// Whether a label that Graphite cannot represent exactly is carried next to its tag.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum OriginalLabels {
+enum OriginalLabelPolicy {
     Keep,
     Omit,
 }
 
 /// Appends the name of a sample of `exporter`.
 pub(super) fn write_series_name(
-    exporter: &PrometheusExporter,
+    exporter: &ExporterScrapeSettings,
     metric: &str,
     mut labels: ScrapedLabels<'_>,
     line: &mut String,
@@ -50,8 +50,8 @@ pub(super) fn write_series_name(
 }
 
 fn write_templated_name(
-    exporter: &PrometheusExporter,
-    template: &NameTemplate,
+    exporter: &ExporterScrapeSettings,
+    template: &MetricNameTemplate,
     metric: &str,
     labels: &ScrapedLabels<'_>,
     line: &mut String,
@@ -63,45 +63,45 @@ fn write_templated_name(
     };
 
     template.write_name(&exporter.url.endpoint.host, line, |placeholder, line| match placeholder {
-        METRIC_PLACEHOLDER => write_name_segment(metric, line),
-        PORT_PLACEHOLDER => write_name_segment(&exporter.url.endpoint.port.to_string(), line),
+        METRIC_PLACEHOLDER => write_sanitized_segment(metric, line),
+        PORT_PLACEHOLDER => write_sanitized_segment(&exporter.url.endpoint.port.to_string(), line),
         // A scraped `instance` label takes precedence, because the exporter may report for other hosts.
         INSTANCE_LABEL if labels.value(INSTANCE_LABEL).is_empty() => {
-            write_name_segment(&exporter.instance, line)
+            write_sanitized_segment(&exporter.instance, line)
         }
         LABELS_PLACEHOLDER | LABELS_AS_WRITTEN_PLACEHOLDER => {
             let other_labels = labels.0.iter().filter(|(label, _)| !has_own_placeholder(label));
             write_dotted_path(other_labels.map(|(_, value)| &**value), line);
         }
-        label => write_name_segment(labels.value(label), line),
+        label => write_sanitized_segment(labels.value(label), line),
     });
 }
 
 /// `name;label=value`, with the address of the exporter as `instance`.
 fn write_tagged_name(
-    exporter: &PrometheusExporter,
+    exporter: &ExporterScrapeSettings,
     metric: &str,
     labels: &ScrapedLabels<'_>,
     line: &mut String,
 ) {
     let start = line.len();
-    write_name_and_tags(exporter, metric, labels, OriginalLabels::Keep, line);
+    write_name_and_tags(exporter, metric, labels, OriginalLabelPolicy::Keep, line);
 
     // If the original labels make the name too long, omit them.
     if line.len() - start > MAX_NAME_BYTES {
         line.truncate(start);
-        write_name_and_tags(exporter, metric, labels, OriginalLabels::Omit, line);
+        write_name_and_tags(exporter, metric, labels, OriginalLabelPolicy::Omit, line);
     }
 }
 
 fn write_name_and_tags(
-    exporter: &PrometheusExporter,
+    exporter: &ExporterScrapeSettings,
     metric: &str,
     labels: &ScrapedLabels<'_>,
-    originals: OriginalLabels,
+    originals: OriginalLabelPolicy,
     line: &mut String,
 ) {
-    let keep_originals = originals == OriginalLabels::Keep;
+    let keep_originals = originals == OriginalLabelPolicy::Keep;
 
     line.push_str(metric);
     write_tag(INSTANCE_LABEL, (INSTANCE_LABEL, &exporter.instance), keep_originals, line);

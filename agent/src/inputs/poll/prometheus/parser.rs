@@ -7,16 +7,16 @@ use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
 
-use line::redact_secret;
-use topology::exporter_label::sample::write_sample;
-use topology::model::PrometheusExporter;
-use topology::redact::Untrusted;
+use line::truncate_at_secret;
+use topology::exporter_label::sample::write_value_and_timestamp;
+use topology::model::ExporterScrapeSettings;
+use topology::redact::QuotedUntrustedText;
 use topology::text::{EscapedBytes, SAVE_AS_UTF8, is_utf16, strip_byte_order_marks};
 
 use super::names;
 use super::text::{self, ScrapedSample};
-use crate::clients::budget::{BudgetShare, ResourceBudget};
-use crate::inputs::poll::PollMemoryGroup;
+use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
+use crate::inputs::poll::PollMemoryQuotaGroup;
 
 /// A longer line could not become a metric.
 const MAX_LINE_BYTES: usize = 32 * 1024;
@@ -36,7 +36,7 @@ const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
 /// Parses one scrape response.
 #[derive(Debug)]
 pub(super) struct ScrapeParser<'a> {
-    exporter: &'a PrometheusExporter,
+    exporter: &'a ExporterScrapeSettings,
     /// The default timestamp.
     due_seconds: i64,
     /// The partial line read so far.
@@ -52,19 +52,19 @@ pub(super) struct ScrapeParser<'a> {
     /// Hashes of the names and timestamps seen so far.
     sample_hashes: HashSet<u64>,
     hasher: RandomState,
-    memory: BudgetShare,
-    series: ScrapedSeries,
+    memory: ResourceBudgetShare,
+    series: ScrapedSeriesNames,
 }
 
 /// The series in a scrape. Each gets a staleness marker if it is missing from the next scrape.
 #[derive(Debug)]
-pub(super) struct ScrapedSeries {
+pub(super) struct ScrapedSeriesNames {
     names: HashSet<Box<str>>,
     bytes: usize,
-    memory: BudgetShare,
+    memory: ResourceBudgetShare,
 }
 
-impl ScrapedSeries {
+impl ScrapedSeriesNames {
     /// Tracks a name, unless the poll memory budget is exhausted.
     fn add(&mut self, name: &str) {
         let bytes = self.bytes + name.len() + SERIES_OVERHEAD_BYTES;
@@ -81,17 +81,21 @@ impl ScrapedSeries {
 pub(crate) enum ScrapeParseError {
     #[error("the response is UTF-16; {SAVE_AS_UTF8}")]
     Utf16,
-    #[error("line {0} of the response is not a metric: {text}", text = Untrusted(.1))]
+    #[error("line {0} of the response is not a metric: {text}", text = QuotedUntrustedText(.1))]
     InvalidSample(usize, String),
-    #[error("line {0} of the response is not UTF-8: {text}", text = Untrusted(.1))]
+    #[error("line {0} of the response is not UTF-8: {text}", text = QuotedUntrustedText(.1))]
     NotUtf8(usize, String),
-    #[error("line {0} of the response maps to the same name as an earlier line: {text}", text = Untrusted(.1))]
+    #[error("line {0} of the response maps to the same name as an earlier line: {text}", text = QuotedUntrustedText(.1))]
     DuplicateName(usize, String),
 }
 
 impl<'a> ScrapeParser<'a> {
     /// `memory` bounds the number of tracked names.
-    pub(super) fn new(exporter: &'a PrometheusExporter, due_seconds: i64, memory: &ResourceBudget) -> Self {
+    pub(super) fn new(
+        exporter: &'a ExporterScrapeSettings,
+        due_seconds: i64,
+        memory: &ResourceBudget,
+    ) -> Self {
         Self {
             exporter,
             due_seconds,
@@ -104,11 +108,11 @@ impl<'a> ScrapeParser<'a> {
             lines: String::new(),
             sample_hashes: HashSet::new(),
             hasher: RandomState::new(),
-            memory: PollMemoryGroup::Exporters.new_reservation(memory),
-            series: ScrapedSeries {
+            memory: PollMemoryQuotaGroup::Exporters.new_reservation(memory),
+            series: ScrapedSeriesNames {
                 names: HashSet::new(),
                 bytes: 0,
-                memory: PollMemoryGroup::Exporters.new_reservation(memory),
+                memory: PollMemoryQuotaGroup::Exporters.new_reservation(memory),
             },
         }
     }
@@ -160,16 +164,16 @@ impl<'a> ScrapeParser<'a> {
     /// series.
     pub(super) fn write_stale_markers(
         self,
-        previous: Option<ScrapedSeries>,
+        previous: Option<ScrapedSeriesNames>,
         lines: &mut String,
-    ) -> ScrapedSeries {
+    ) -> ScrapedSeriesNames {
         let Some(previous) = previous else { return self.series };
 
         for name in &previous.names {
             let is_present = self.has_sample(name) || self.series.names.contains(name);
             if !is_present {
                 lines.push_str(name);
-                write_sample(f64::from_bits(STALE_MARKER_BITS), self.due_seconds * 1000, lines);
+                write_value_and_timestamp(f64::from_bits(STALE_MARKER_BITS), self.due_seconds * 1000, lines);
             }
         }
         self.series
@@ -181,7 +185,7 @@ impl<'a> ScrapeParser<'a> {
     }
 
     /// Returns the finished lines. Fails if the response is in another format, such as HTML.
-    pub(super) fn lines_mut(&mut self) -> Result<&mut String, ScrapeParseError> {
+    pub(super) fn lines_or_format_error(&mut self) -> Result<&mut String, ScrapeParseError> {
         match &self.first_error {
             Some(error) if self.unparsable_lines > self.sample_count => Err(error.clone()),
             _ => Ok(&mut self.lines),
@@ -202,12 +206,12 @@ impl<'a> ScrapeParser<'a> {
             Ok(None) => return Ok(()),
             Ok(Some(sample)) if line.len() <= MAX_LINE_BYTES && !self.has_duplicate_label(&sample) => sample,
             _ if is_utf16(line) => return Err(ScrapeParseError::Utf16),
-            _ => return Err(ScrapeParseError::InvalidSample(line_number, line_excerpt(content))),
+            _ => return Err(ScrapeParseError::InvalidSample(line_number, redacted_line_excerpt(content))),
         };
 
         self.sample_count += 1;
         if text.as_bytes() != content {
-            return Err(ScrapeParseError::NotUtf8(line_number, line_excerpt(content)));
+            return Err(ScrapeParseError::NotUtf8(line_number, redacted_line_excerpt(content)));
         }
 
         let Ok(float) = value.parse::<f64>() else { return Ok(()) };
@@ -222,7 +226,7 @@ impl<'a> ScrapeParser<'a> {
 
         let seconds = timestamp_ms.map_or(self.due_seconds, |ms| ms.div_euclid(1000));
         let hash = self.hasher.hash_one((&self.lines[start..], seconds));
-        let is_new = self.track_sample(hash);
+        let is_new = self.record_sample_if_new(hash);
         if !is_new {
             return Err(ScrapeParseError::DuplicateName(line_number, self.lines.split_off(start)));
         }
@@ -237,7 +241,7 @@ impl<'a> ScrapeParser<'a> {
         if timestamp_ms.is_none() {
             self.series.add(&self.lines[start..]);
         }
-        write_sample(float, timestamp_ms.unwrap_or(seconds * 1000), &mut self.lines);
+        write_value_and_timestamp(float, timestamp_ms.unwrap_or(seconds * 1000), &mut self.lines);
         Ok(())
     }
 
@@ -257,7 +261,7 @@ impl<'a> ScrapeParser<'a> {
     }
 
     /// Tracks the hash of a name and timestamp, unless the poll memory budget is exhausted. Returns whether it is new.
-    fn track_sample(&mut self, hash: u64) -> bool {
+    fn record_sample_if_new(&mut self, hash: u64) -> bool {
         let reserved_names = (self.sample_hashes.len() + 1).next_multiple_of(RESERVATION_STEP_NAMES);
         let has_capacity = self.memory.try_resize(reserved_names * BYTES_PER_TRACKED_NAME);
         if has_capacity {
@@ -269,9 +273,9 @@ impl<'a> ScrapeParser<'a> {
 }
 
 /// Returns the start of an invalid line, for an error message.
-fn line_excerpt(line: &[u8]) -> String {
+fn redacted_line_excerpt(line: &[u8]) -> String {
     let mut line = line[..line.len().min(MAX_QUOTED_BYTES)].to_vec();
-    redact_secret(&mut line);
+    truncate_at_secret(&mut line);
     EscapedBytes(&line).to_string()
 }
 
@@ -288,7 +292,7 @@ pub(super) mod tests {
     const NOW: i64 = 1_700_000_000;
 
     /// The first exporter of a poll with this `prometheus`.
-    pub(crate) fn parse_exporter(settings: &str) -> PrometheusExporter {
+    pub(crate) fn parse_exporter(settings: &str) -> ExporterScrapeSettings {
         let text = format!("mesh: m\nagents: {{ a: {{ poll: {{ prometheus: {settings} }} }} }}");
         let poll = Topology::parse(&text).unwrap().agents.remove(0).poll.remove(0);
         let PollTarget::Prometheus(exporter) = poll.target else {
@@ -306,7 +310,7 @@ pub(super) mod tests {
         }
         parser.finish_line();
 
-        match parser.lines_mut().cloned() {
+        match parser.lines_or_format_error().cloned() {
             Ok(lines) => (lines, parser.describe_skipped_lines().unwrap_or_default()),
             Err(error) => (String::new(), error.to_string()),
         }

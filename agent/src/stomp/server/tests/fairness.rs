@@ -7,11 +7,11 @@ use super::*;
 fn server_context(
     rig: &TestStompServer,
     subscribers: &QueueSubscribers,
-    limits: SessionLimits,
+    limits: StompSessionLimits,
 ) -> Arc<StompServerContext> {
-    let backend = StompBackend {
+    let backend = ReloadableStompState {
         settings: Arc::new(serving_settings()),
-        users: Users::without_authentication(),
+        users: UserDirectory::without_authentication(),
         intake: rig.intake.clone(),
         subscribers: Arc::new([subscribers.clone()]),
     };
@@ -47,7 +47,7 @@ async fn a_subscriber_that_sends_without_a_pause_gets_its_messages() {
         );
         rig.append_batch("a").await;
 
-        let identity = ClientIdentity {
+        let identity = ConnectedClient {
             address: [127, 0, 0, 1].into(),
             certificate_names: Vec::new(),
             permit: None,
@@ -55,7 +55,7 @@ async fn a_subscriber_that_sends_without_a_pause_gets_its_messages() {
         let frames = CONNECT.to_owned() + &subscribe_frame("s", "");
         let reader = frames.as_bytes().chain(tokio::io::repeat(b'\n'));
         let (mut client, writer) = tokio::io::duplex(1 << 16);
-        let context = server_context(&rig, &subscribers, SessionLimits::default());
+        let context = server_context(&rig, &subscribers, StompSessionLimits::default());
         let session = run_session(reader, writer, rig.address, identity, context, 1);
 
         let message = wait_for_message(&mut client);
@@ -80,11 +80,14 @@ async fn a_subscriber_that_is_no_longer_read_keeps_no_leases() {
             observer,
             Clock::system(),
         );
-        let limits = SessionLimits { write_timeout: 10 * TEST_TIMEOUT, ..SessionLimits::default() };
+        let limits = StompSessionLimits {
+            write_timeout: 10 * TEST_TIMEOUT,
+            ..StompSessionLimits::default()
+        };
 
         for last_frame in [Some("NONSENSE\n"), Some("DISCONNECT\n\n\0"), None] {
             let context = server_context(&rig, &subscribers, limits);
-            let identity = ClientIdentity {
+            let identity = ConnectedClient {
                 address: [127, 0, 0, 1].into(),
                 certificate_names: Vec::new(),
                 permit: None,

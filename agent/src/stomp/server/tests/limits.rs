@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn a_body_of_the_largest_size_is_accepted_and_one_more_byte_is_not() {
-    let limits = SessionLimits { max_body_bytes: 300_000, ..SessionLimits::default() };
+    let limits = StompSessionLimits { max_body_bytes: 300_000, ..StompSessionLimits::default() };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
         let body = format!("{}\n", "a 1 1700000002\n".repeat(300_000 / 15 - 1) + "a 1 1700000002");
@@ -24,10 +24,10 @@ async fn a_body_of_the_largest_size_is_accepted_and_one_more_byte_is_not() {
 /// The memory budget fits only one of two large frames. One is rejected and the other is accepted.
 #[tokio::test]
 async fn many_large_frames_share_a_bounded_memory() {
-    let limits = SessionLimits {
+    let limits = StompSessionLimits {
         max_body_bytes: 600_000,
         memory_budget_bytes: 1_000_000,
-        ..SessionLimits::default()
+        ..StompSessionLimits::default()
     };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut one = rig.connect().await;
@@ -69,9 +69,9 @@ async fn large_frames_are_rejected_before_login() {
 
 #[tokio::test]
 async fn the_time_to_connect_is_limited() {
-    let limits = SessionLimits {
+    let limits = StompSessionLimits {
         connect_timeout: Duration::from_millis(50),
-        ..SessionLimits::default()
+        ..StompSessionLimits::default()
     };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut client = RawStompClient::connect_tcp(rig.address).await;
@@ -85,9 +85,9 @@ async fn the_time_to_connect_is_limited() {
 /// A client that trickles a frame is disconnected even though data keeps arriving. An idle client stays connected.
 #[tokio::test]
 async fn the_time_of_a_frame_is_limited() {
-    let limits = SessionLimits {
+    let limits = StompSessionLimits {
         frame_timeout: Duration::from_millis(60),
-        ..SessionLimits::default()
+        ..StompSessionLimits::default()
     };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut idle = rig.connect().await;
@@ -177,7 +177,7 @@ async fn a_client_that_keeps_connecting_does_not_block_others() {
         connections_per_client: Some(1),
         ..Default::default()
     });
-    let access = AccessControl { users: Users::without_authentication(), clients };
+    let access = AccessControl { users: UserDirectory::without_authentication(), clients };
     with_access_control(default_settings(), access, async |rig: TestStompServer| {
         let _first = rig.connect().await;
         let mut excess_streams = Vec::new();
@@ -313,10 +313,10 @@ async fn a_full_spool_rejects_sends_in_a_transaction() {
 /// A client that requests receipts but never reads them is disconnected, and stays within its memory limit.
 #[tokio::test]
 async fn a_client_that_does_not_read_is_disconnected() {
-    let limits = SessionLimits {
+    let limits = StompSessionLimits {
         write_timeout: Duration::from_millis(100),
         max_outstanding_bytes: 10_000,
-        ..SessionLimits::default()
+        ..StompSessionLimits::default()
     };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
@@ -334,11 +334,14 @@ async fn a_client_that_does_not_read_is_disconnected() {
 /// The queue of frames waiting for a commit or for the client is bounded. When it is full, the server stops reading.
 #[tokio::test]
 async fn a_session_with_many_receipts_outstanding_is_not_read() {
-    let limits = SessionLimits { max_outstanding_bytes: 10_000, ..SessionLimits::default() };
+    let limits = StompSessionLimits {
+        max_outstanding_bytes: 10_000,
+        ..StompSessionLimits::default()
+    };
     with_server(default_settings(), async |rig: TestStompServer| {
-        let (_, backend) = watch::channel(Arc::new(StompBackend {
+        let (_, backend) = watch::channel(Arc::new(ReloadableStompState {
             settings: Arc::new(settings_with_limits(limits)),
-            users: Users::without_authentication(),
+            users: UserDirectory::without_authentication(),
             intake: rig.intake.clone(),
             subscribers: Arc::new([]),
         }));
@@ -352,19 +355,19 @@ async fn a_session_with_many_receipts_outstanding_is_not_read() {
             stop: CancellationToken::new(),
         });
 
-        let client = ClientIdentity {
+        let client = ConnectedClient {
             address: [127, 0, 0, 1].into(),
             certificate_names: Vec::new(),
             permit: None,
         };
         let frames = CONNECT.to_owned() + &send_frame("x".repeat(1000), "a 1 1700000002").repeat(1000);
         let mut session_reader =
-            SessionReader::new(frames.as_bytes(), context, client, 1, oneshot::channel().0);
+            StompSessionReader::new(frames.as_bytes(), context, client, 1, oneshot::channel().0);
         let (commands, _command_queue) = mpsc::channel(1000);
 
         let result = timeout(Duration::from_millis(200), session_reader.run(commands)).await;
         assert!(result.is_err(), "{result:?}");
-        assert!(session_reader.into_reader().0.len() > 800_000);
+        assert!(session_reader.into_reader_and_permit().0.len() > 800_000);
         rig.stop();
     })
     .await;

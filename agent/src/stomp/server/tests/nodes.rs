@@ -83,7 +83,7 @@ pub(super) fn settings_with_peers() -> StompServerSettings {
     };
     let peers = [peer("dmz", &["dmz", "web"]), peer("bank", &["bank"])];
     StompServerSettings {
-        trusted_peers: crate::users::DeclaredPeers::new(&peers),
+        declared_peers: crate::users::DeclaredPeers::new(&peers),
         ..default_settings()
     }
 }

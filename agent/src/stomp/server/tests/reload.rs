@@ -8,18 +8,18 @@ use crate::users::quick_hash;
 
 impl TestStompServer {
     /// Gives all sessions these settings and users.
-    fn reload(&self, settings: StompServerSettings, users: Users) {
+    fn reload(&self, settings: StompServerSettings, users: UserDirectory) {
         self.reload_with_subscribers(settings, users, Arc::clone(&self.subscribers));
     }
 
     fn reload_with_subscribers(
         &self,
         settings: StompServerSettings,
-        users: Users,
+        users: UserDirectory,
         subscribers: Arc<[QueueSubscribers]>,
     ) {
         let intake = self.intake.clone();
-        self.backend.send_replace(Arc::new(StompBackend {
+        self.backend.send_replace(Arc::new(ReloadableStompState {
             settings: Arc::new(settings),
             users,
             intake,
@@ -31,7 +31,7 @@ impl TestStompServer {
 #[tokio::test]
 async fn a_reload_ends_only_the_sessions_of_users_who_may_no_longer_log_in() {
     let [web, ops, dmz] = test_users();
-    let all_users = Users::new(&[web.clone(), ops.clone(), dmz], Clock::system()).unwrap();
+    let all_users = UserDirectory::new(&[web.clone(), ops.clone(), dmz], Clock::system()).unwrap();
     with_access_control(
         serving_settings_with_peers(),
         AccessControl { users: all_users, ..open_access() },
@@ -46,7 +46,7 @@ async fn a_reload_ends_only_the_sessions_of_users_who_may_no_longer_log_in() {
             new_ops.passcode = Some(PasscodeHash::Text(quick_hash("another")));
             rig.reload(
                 serving_settings_with_peers(),
-                Users::new(&[new_web, new_ops], Clock::system()).unwrap(),
+                UserDirectory::new(&[new_web, new_ops], Clock::system()).unwrap(),
             );
 
             for client in [&mut ops_client, &mut dmz_client] {
@@ -82,7 +82,11 @@ async fn a_subscriber_of_a_changed_queue_subscribes_again_and_gets_what_it_has_n
             observer,
             Clock::system(),
         );
-        rig.reload_with_subscribers(serving(), Users::without_authentication(), Arc::new([new_subscribers]));
+        rig.reload_with_subscribers(
+            serving(),
+            UserDirectory::without_authentication(),
+            Arc::new([new_subscribers]),
+        );
         let response = subscriber.read_to_end().await;
         assert!(error_text(&response).contains("subscribe again"), "{response}");
 
@@ -110,7 +114,7 @@ async fn a_subscriber_outlives_a_reload_that_keeps_its_queue() {
             let line = format!("a {number} 1700000002");
             producer.write(&send_frame(number, &line)).await;
             subscriber.read_until(&line).await;
-            rig.reload(serving(), Users::without_authentication());
+            rig.reload(serving(), UserDirectory::without_authentication());
         }
         rig.stop();
     })
@@ -124,7 +128,7 @@ async fn a_producer_that_waits_at_a_full_spool_outlives_a_reload() {
         rig.fill_spool().await;
         producer.write(&send_frame(1, "a 1 1700000002")).await;
 
-        rig.reload(default_settings(), Users::without_authentication());
+        rig.reload(default_settings(), UserDirectory::without_authentication());
         rig.empty_spool().await;
 
         producer.read_until(&receipt_frame(1)).await;
@@ -135,7 +139,10 @@ async fn a_producer_that_waits_at_a_full_spool_outlives_a_reload() {
 
 #[tokio::test]
 async fn a_client_that_does_not_read_holds_up_no_reload() {
-    let limits = SessionLimits { max_outstanding_bytes: 10_000, ..SessionLimits::default() };
+    let limits = StompSessionLimits {
+        max_outstanding_bytes: 10_000,
+        ..StompSessionLimits::default()
+    };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut stalled_client = rig.connect().await;
         let frames = send_frame("x".repeat(1000), "a 1 1700000002").repeat(100);
@@ -145,11 +152,11 @@ async fn a_client_that_does_not_read_holds_up_no_reload() {
             .is_ok()
         {}
 
-        let pause_guard = timeout(TEST_TIMEOUT, rig.intake.pause())
+        let pause_guard = timeout(TEST_TIMEOUT, rig.intake.pause_and_flush())
             .await
             .expect("a session holds up the reload");
         drop(pause_guard);
-        rig.reload(settings_with_limits(limits), Users::without_authentication());
+        rig.reload(settings_with_limits(limits), UserDirectory::without_authentication());
         drop(stalled_client);
         rig.stop();
     })
@@ -159,11 +166,11 @@ async fn a_client_that_does_not_read_holds_up_no_reload() {
 /// A drain waits until every session has released the previous backend.
 #[tokio::test]
 async fn a_client_that_does_not_read_holds_up_a_drain_no_longer_than_a_stop() {
-    let limits = SessionLimits {
+    let limits = StompSessionLimits {
         max_outstanding_bytes: 10_000,
         write_timeout: 10 * TEST_TIMEOUT,
         shutdown_grace_period: Duration::from_millis(100),
-        ..SessionLimits::default()
+        ..StompSessionLimits::default()
     };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut stalled_client = rig.connect().await;
@@ -176,7 +183,7 @@ async fn a_client_that_does_not_read_holds_up_a_drain_no_longer_than_a_stop() {
         let old_backend = Arc::downgrade(&rig.backend.borrow());
         rig.reload(
             StompServerSettings { is_draining: true, ..settings_with_limits(limits) },
-            Users::without_authentication(),
+            UserDirectory::without_authentication(),
         );
 
         let backend_release = async {

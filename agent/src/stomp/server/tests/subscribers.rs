@@ -557,7 +557,7 @@ async fn an_agent_that_does_not_serve_rejects_subscriptions() {
 /// Each session that is not reading holds a few batches in memory, so the number of subscribers is bounded.
 #[tokio::test]
 async fn the_number_of_subscriber_sessions_is_limited() {
-    let limits = SessionLimits { max_subscribers: 1, ..SessionLimits::default() };
+    let limits = StompSessionLimits { max_subscribers: 1, ..StompSessionLimits::default() };
     with_server(StompServerSettings { limits, ..serving_settings() }, async |rig: TestStompServer| {
         let mut first = rig.connect_subscriber("").await;
         let mut second = rig.connect().await;

@@ -25,7 +25,7 @@ async fn with_both_ports_and_limits<F: Future<Output = ()>>(
     with_server(settings, async |rig: TestStompServer| {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let listeners = TcpListeners::with_tls(listener, acceptor);
+        let listeners = PlainAndTlsListeners::with_tls(listener, acceptor);
         let backend = rig.backend.subscribe();
         let server = serve(listeners, backend, clients, Clock::system(), rig.stop.clone());
         tokio::join!(server, test(rig, address));

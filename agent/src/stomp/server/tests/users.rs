@@ -37,7 +37,7 @@ pub(super) fn test_users() -> [User; 3] {
 
 fn access_with_users() -> AccessControl {
     AccessControl {
-        users: Users::new(&test_users(), Clock::system()).unwrap(),
+        users: UserDirectory::new(&test_users(), Clock::system()).unwrap(),
         ..open_access()
     }
 }
@@ -47,7 +47,7 @@ pub(super) fn serving_settings_with_peers() -> StompServerSettings {
         |name: &str| topology::model::InboundPeer { name: name.to_owned(), origins: vec![name.to_owned()] };
     StompServerSettings {
         accepts_subscribers: true,
-        trusted_peers: crate::users::DeclaredPeers::new(&[peer("dmz"), peer("bank")]),
+        declared_peers: crate::users::DeclaredPeers::new(&[peer("dmz"), peer("bank")]),
         ..default_settings()
     }
 }
@@ -278,7 +278,8 @@ async fn a_throttled_client_can_finish_its_transactions() {
     let limits = topology::model::ClientLimits { lines_per_second: Some(100), ..Default::default() };
     let access = AccessControl { clients: ClientLimiter::new(limits), ..open_access() };
     let transaction_timeout = Duration::from_secs(1);
-    let settings = settings_with_limits(SessionLimits { transaction_timeout, ..SessionLimits::default() });
+    let settings =
+        settings_with_limits(StompSessionLimits { transaction_timeout, ..StompSessionLimits::default() });
 
     with_access_control(settings, access, async |rig: TestStompServer| {
         let mut client = rig.connect().await;

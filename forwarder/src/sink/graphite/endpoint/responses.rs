@@ -6,19 +6,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 use topology::model::GraphiteConfirmMode;
 
-use super::{EndpointState, FailureReport, PoolContext, ReadPause, SLOWNESS_MEMORY_DURATION};
+use super::{
+    ConnectionFailureReport, GraphiteEndpointState, GraphitePoolContext, GraphiteReadPause,
+    SLOWNESS_MEMORY_DURATION,
+};
 use crate::connect::TcpState;
 use crate::duration::RoundedDuration;
 use crate::sink::graphite::connection::{
-    ConnectionPhase, ConnectionRole, DeadlineTracker, GraphiteConnection, PoolConnectionId, SocketAction,
-    SocketEvent, SocketRequest, is_recent,
+    GraphiteConnection, GraphiteSocketAction, GraphiteSocketEvent, NextWakeupTracker, OpenSocketCommand,
+    PoolConnectionId, PoolConnectionPhase, PoolConnectionRole, is_recent,
 };
 use crate::sink::graphite::fin::{
-    ConnectionFailure, FIN_SETTLE_DELAY, FinEvidence, LATE_RESPONSE_TIME, MIN_TRUSTED_AGE, ReceivedFin,
-    SLOW_RESPONSE_TIME, TIMEOUT_PROOF_MARGIN, classify_fin,
+    FIN_SETTLE_DELAY, FinReceiptEvidence, GraphiteConnectionFailure, LATE_RESPONSE_TIME, MIN_TRUSTED_AGE,
+    ReceivedFin, SLOW_RESPONSE_TIME, TIMEOUT_PROOF_MARGIN, check_fin_is_receipt,
 };
-use crate::sink::graphite::server_event::ServerEvent;
-use crate::window::AckSample;
+use crate::sink::graphite::server_event::GraphiteServerEvent;
+use crate::window::AckLatencySample;
 
 /// The response timeout for a connection with lines. A consumer must return its messages after 19 minutes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -43,12 +46,12 @@ const MAX_LINE_PROBE_LATENCY: Duration = Duration::from_secs(2);
 /// send another batch to find out.
 const PICKLE_PORT_TEST_LINES: &[u8] = b"\n\n\n\n";
 
-impl EndpointState {
+impl GraphiteEndpointState {
     pub(crate) fn on_socket_event(
         &mut self,
         id: PoolConnectionId,
-        event: SocketEvent,
-        context: &mut PoolContext,
+        event: GraphiteSocketEvent,
+        context: &mut GraphitePoolContext,
         now: Instant,
     ) {
         let Some(index) = self.find_connection_index(|connection| connection.id == id) else {
@@ -56,33 +59,39 @@ impl EndpointState {
         };
 
         match event {
-            SocketEvent::Opened(address) => self.on_opened(index, address, context, now),
-            SocketEvent::Written => self.session.connections[index].is_writing = false,
-            SocketEvent::TcpState(tcp_state) => self.on_tcp_state(index, tcp_state, context, now),
-            SocketEvent::Fin => self.on_fin(index, context, now),
-            SocketEvent::Failed(failure) => self.fail_connection(index, failure, context, now),
+            GraphiteSocketEvent::Opened(address) => self.on_opened(index, address, context, now),
+            GraphiteSocketEvent::Written => self.session.connections[index].is_writing = false,
+            GraphiteSocketEvent::TcpState(tcp_state) => self.on_tcp_state(index, tcp_state, context, now),
+            GraphiteSocketEvent::Fin => self.on_fin(index, context, now),
+            GraphiteSocketEvent::Failed(failure) => self.fail_connection(index, failure, context, now),
         }
     }
 
-    fn on_opened(&mut self, index: usize, address: SocketAddr, context: &mut PoolContext, now: Instant) {
+    fn on_opened(
+        &mut self,
+        index: usize,
+        address: SocketAddr,
+        context: &mut GraphitePoolContext,
+        now: Instant,
+    ) {
         let role = self.session.connections[index].role;
         let is_permanent = role == self.permanent_role() && self.permanent_connection().is_none();
 
         let connection = &mut self.session.connections[index];
         connection.round_trip = now - connection.opened_at;
-        connection.phase = ConnectionPhase::Open;
+        connection.phase = PoolConnectionPhase::Open;
         connection.opened_at = now;
 
         if is_permanent {
             let should_test_port =
-                self.is_rejecting_lines && self.settings.is_ordered && role == ConnectionRole::Witness;
+                self.is_rejecting_lines && self.settings.is_ordered && role == PoolConnectionRole::Witness;
             if should_test_port {
                 context
                     .actions
                     .push(connection.start_write(PICKLE_PORT_TEST_LINES.to_vec(), now));
             }
             self.on_permanent_connection_opened(address, context, now);
-        } else if role == ConnectionRole::Probe {
+        } else if role == PoolConnectionRole::Probe {
             self.write_probe_line_if_needed(index, context, now);
         }
     }
@@ -92,7 +101,7 @@ impl EndpointState {
     fn on_permanent_connection_opened(
         &mut self,
         address: SocketAddr,
-        context: &mut PoolContext,
+        context: &mut GraphitePoolContext,
         now: Instant,
     ) {
         let has_address_changed = self.session.address.is_some_and(|old_address| old_address != address);
@@ -102,19 +111,25 @@ impl EndpointState {
             let permanent_role = self.permanent_role();
             while let Some(index) = self.find_connection_index(|connection| connection.role != permanent_role)
             {
-                self.fail_connection(index, ConnectionFailure::PossibleShutdown, context, now);
+                self.fail_connection(index, GraphiteConnectionFailure::PossibleShutdown, context, now);
             }
         }
 
         self.session.retry_at = None;
         self.session.port_verified_at = None;
         self.session.longest_probe_wait = Duration::ZERO;
-        self.report_server_event(ServerEvent::Connected, context);
+        self.report_server_event(GraphiteServerEvent::Connected, context);
     }
 
-    fn on_tcp_state(&mut self, index: usize, tcp_state: TcpState, context: &mut PoolContext, now: Instant) {
+    fn on_tcp_state(
+        &mut self,
+        index: usize,
+        tcp_state: TcpState,
+        context: &mut GraphitePoolContext,
+        now: Instant,
+    ) {
         if tcp_state.is_path_dead() {
-            self.fail_connection(index, ConnectionFailure::HostUnresponsive, context, now);
+            self.fail_connection(index, GraphiteConnectionFailure::HostUnresponsive, context, now);
             return;
         }
 
@@ -144,13 +159,13 @@ impl EndpointState {
             .is_some_and(|verified_at| now >= verified_at)
     }
 
-    fn on_fin(&mut self, index: usize, context: &mut PoolContext, now: Instant) {
+    fn on_fin(&mut self, index: usize, context: &mut GraphitePoolContext, now: Instant) {
         let connection = &mut self.session.connections[index];
-        let ConnectionPhase::HalfClosed(half_closed_at) = connection.phase else {
-            self.fail_connection(index, ConnectionFailure::ClosedEarly, context, now);
+        let PoolConnectionPhase::HalfClosed(half_closed_at) = connection.phase else {
+            self.fail_connection(index, GraphiteConnectionFailure::ClosedEarly, context, now);
             return;
         };
-        connection.phase = ConnectionPhase::FinReceived { half_closed_at, fin_at: now };
+        connection.phase = PoolConnectionPhase::FinReceived { half_closed_at, fin_at: now };
 
         let latency = now - half_closed_at;
         let is_prompt = latency < connection.round_trip + FIN_SETTLE_DELAY;
@@ -164,7 +179,7 @@ impl EndpointState {
 
         if let Some(sample) = connection.ack_sample(now) {
             // Close only the socket. The carrier keeps its lines until the FIN is classified.
-            context.actions.push((connection.id, SocketAction::Close));
+            context.actions.push((connection.id, GraphiteSocketAction::Close));
             self.window.on_ack(sample, self.target_latency(now));
         } else {
             let probe = self.close_connection(index, context);
@@ -181,10 +196,10 @@ impl EndpointState {
         &mut self,
         probe: &GraphiteConnection,
         half_closed_at: Instant,
-        context: &mut PoolContext,
+        context: &mut GraphitePoolContext,
         now: Instant,
     ) {
-        let fin = probe.describe_fin(half_closed_at, now);
+        let fin = probe.measure_fin(half_closed_at, now);
         let latency = fin.latency;
 
         // A timeout closes every probe after the same delay, so a late response counts only if another probe has waited
@@ -204,7 +219,7 @@ impl EndpointState {
         {
             context
                 .actions
-                .push((carrier.id, SocketAction::Request(SocketRequest::QueryTcpState)));
+                .push((carrier.id, GraphiteSocketAction::Request(OpenSocketCommand::QueryTcpState)));
             self.session.port_verified_at = Some(now + FIN_SETTLE_DELAY);
         }
 
@@ -228,7 +243,7 @@ impl EndpointState {
     /// An open carrier whose oldest lines were written no later than `time`.
     fn find_carrier_written_by(&self, time: Instant) -> Option<&GraphiteConnection> {
         self.unconfirmed_carriers()
-            .filter(|carrier| carrier.phase == ConnectionPhase::Open)
+            .filter(|carrier| carrier.phase == PoolConnectionPhase::Open)
             .find(|carrier| carrier.oldest_write_at().is_some_and(|written_at| written_at <= time))
     }
 
@@ -236,7 +251,7 @@ impl EndpointState {
     /// prompt response to a non-empty probe.
     fn record_probe_on_carriers(&mut self, has_read_line: bool, now: Instant) {
         for connection in &mut self.session.connections {
-            let has_settled = matches!(connection.phase, ConnectionPhase::FinReceived { fin_at, .. } if now > fin_at + FIN_SETTLE_DELAY);
+            let has_settled = matches!(connection.phase, PoolConnectionPhase::FinReceived { fin_at, .. } if now > fin_at + FIN_SETTLE_DELAY);
             if has_settled || !connection.has_unconfirmed_lines() {
                 continue;
             }
@@ -274,12 +289,12 @@ impl EndpointState {
         self.slow_response_at = Some(now);
 
         // One short pause at most halves the estimate.
-        let min_duration = self.usual_pause(now) / 2;
-        self.last_pause = Some(ReadPause { duration: duration.max(min_duration), ended_at: now });
+        let min_duration = self.recovered_stall_duration(now) / 2;
+        self.last_pause = Some(GraphiteReadPause { duration: duration.max(min_duration), ended_at: now });
     }
 
     /// With `confirm: kernel`, confirms the writes that the peer's kernel has acknowledged.
-    fn confirm_acknowledged_writes(&mut self, index: usize, context: &mut PoolContext, now: Instant) {
+    fn confirm_acknowledged_writes(&mut self, index: usize, context: &mut GraphitePoolContext, now: Instant) {
         // A pickle port also acknowledges the first lines before it closes the connection.
         self.session.port_verified_at.get_or_insert(now + FIN_SETTLE_DELAY);
         if !self.is_port_verified(now) {
@@ -287,7 +302,7 @@ impl EndpointState {
         }
 
         while let Some(write) = self.session.connections[index].take_acknowledged() {
-            let sample = AckSample {
+            let sample = AckLatencySample {
                 bytes: write.bytes,
                 in_flight: write.in_flight,
                 latency: now - write.written_at,
@@ -295,7 +310,7 @@ impl EndpointState {
             self.window.on_ack(sample, self.target_latency(now));
 
             context.queue.confirm_chunks(&write.chunks);
-            self.report_server_event(ServerEvent::Delivered, context);
+            self.report_server_event(GraphiteServerEvent::Delivered, context);
             context.has_progress = true;
         }
     }
@@ -305,30 +320,30 @@ impl EndpointState {
     pub(crate) fn resolve_fins_and_timeouts(
         &mut self,
         is_another_reading: bool,
-        context: &mut PoolContext,
-        timer: &DeadlineTracker,
+        context: &mut GraphitePoolContext,
+        timer: &NextWakeupTracker,
     ) {
         // Closing a connection moves the next one to its index.
         let mut index = 0;
         while let Some(connection) = self.session.connections.get(index) {
-            if let Some(failure) = self.check_timeouts(connection, is_another_reading, timer) {
+            if let Some(failure) = self.timeout_failure(connection, is_another_reading, timer) {
                 self.fail_connection(index, failure, context, timer.now);
                 continue;
             }
 
-            let is_probe = connection.role == ConnectionRole::Probe;
+            let is_probe = connection.role == PoolConnectionRole::Probe;
             match connection.phase {
-                ConnectionPhase::FinReceived { half_closed_at, fin_at }
-                    if timer.poll_due(fin_at + FIN_SETTLE_DELAY) =>
+                PoolConnectionPhase::FinReceived { half_closed_at, fin_at }
+                    if timer.check_due_or_schedule(fin_at + FIN_SETTLE_DELAY) =>
                 {
-                    let fin = connection.describe_fin(half_closed_at, fin_at);
+                    let fin = connection.measure_fin(half_closed_at, fin_at);
                     let is_closed = self.try_resolve_fin(index, fin, fin_at, context, timer);
                     if !is_closed {
                         index += 1;
                     }
                 }
-                ConnectionPhase::HalfClosed(half_closed_at)
-                    if is_probe && timer.poll_due(half_closed_at + PROBE_TIMEOUT) =>
+                PoolConnectionPhase::HalfClosed(half_closed_at)
+                    if is_probe && timer.check_due_or_schedule(half_closed_at + PROBE_TIMEOUT) =>
                 {
                     self.close_connection(index, context);
                 }
@@ -338,33 +353,33 @@ impl EndpointState {
     }
 
     /// Returns the failure for `connection` if its lines have timed out while awaiting a response.
-    fn check_timeouts(
+    fn timeout_failure(
         &self,
         connection: &GraphiteConnection,
         is_another_reading: bool,
-        timer: &DeadlineTracker,
-    ) -> Option<ConnectionFailure> {
+        timer: &NextWakeupTracker,
+    ) -> Option<GraphiteConnectionFailure> {
         let silent_since = connection.silent_since()?;
-        if timer.poll_due(silent_since + RESPONSE_TIMEOUT) {
-            return Some(ConnectionFailure::Timeout(RESPONSE_TIMEOUT));
+        if timer.check_due_or_schedule(silent_since + RESPONSE_TIMEOUT) {
+            return Some(GraphiteConnectionFailure::Timeout(RESPONSE_TIMEOUT));
         }
 
         // Detect a load balancer with one hung backend. A server that resumes after a pause may also respond out of
         // order, so exclude that case.
-        let usual_pause = self.usual_pause(timer.now);
+        let usual_pause = self.recovered_stall_duration(timer.now);
         if usual_pause.is_zero()
             && let Some(overtaken_at) = connection.overtaken_at
-            && timer.poll_due(overtaken_at.max(silent_since) + LATE_RESPONSE_TIME)
+            && timer.check_due_or_schedule(overtaken_at.max(silent_since) + LATE_RESPONSE_TIME)
         {
-            return Some(ConnectionFailure::Timeout(LATE_RESPONSE_TIME));
+            return Some(GraphiteConnectionFailure::Timeout(LATE_RESPONSE_TIME));
         }
 
         // This endpoint has stopped reading, but another has not.
         if is_another_reading
             && let Some(unread_since) = connection.unread_since()
-            && timer.poll_due(unread_since + STARVATION_TIMEOUT)
+            && timer.check_due_or_schedule(unread_since + STARVATION_TIMEOUT)
         {
-            return Some(ConnectionFailure::Timeout(STARVATION_TIMEOUT));
+            return Some(GraphiteConnectionFailure::Timeout(STARVATION_TIMEOUT));
         }
 
         // Carbon can lose track of a connection that arrived just as its cache filled up, while serving all others.
@@ -373,8 +388,8 @@ impl EndpointState {
         if may_be_starved && let Some(pause) = self.last_pause {
             let latency_allowance = 2 * self.last_latency.unwrap_or(RESPONSE_TIMEOUT);
             let timeout = STARVATION_TIMEOUT + latency_allowance;
-            if timer.poll_due(silent_since.max(pause.ended_at) + timeout) {
-                return Some(ConnectionFailure::Starved(timeout));
+            if timer.check_due_or_schedule(silent_since.max(pause.ended_at) + timeout) {
+                return Some(GraphiteConnectionFailure::Starved(timeout));
             }
         }
 
@@ -387,20 +402,22 @@ impl EndpointState {
         index: usize,
         fin: ReceivedFin,
         fin_at: Instant,
-        context: &mut PoolContext,
-        timer: &DeadlineTracker,
+        context: &mut GraphitePoolContext,
+        timer: &NextWakeupTracker,
     ) -> bool {
         let evidence = self.collect_evidence(&self.session.connections[index], fin, fin_at, timer.now);
-        let Err(failure) = classify_fin(fin, evidence) else {
-            self.confirm_carrier(index, fin, context, timer.now);
+        let Err(failure) = check_fin_is_receipt(fin, evidence) else {
+            self.close_and_confirm_carrier(index, fin, context, timer.now);
             return true;
         };
 
         // A probe that started before the FIN may still rule out a timeout by waiting longer.
-        if matches!(failure, ConnectionFailure::PossiblePeerTimeout | ConnectionFailure::PossiblyStuck)
-            && let Some(probing_since) = self.probing_since()
+        if matches!(
+            failure,
+            GraphiteConnectionFailure::PossiblePeerTimeout | GraphiteConnectionFailure::PossiblyStuck
+        ) && let Some(probing_since) = self.probing_since()
             && probing_since <= fin_at
-            && !timer.poll_due(probing_since + fin.required_probe_wait())
+            && !timer.check_due_or_schedule(probing_since + fin.required_probe_wait())
         {
             return false;
         }
@@ -417,7 +434,7 @@ impl EndpointState {
         fin: ReceivedFin,
         fin_at: Instant,
         now: Instant,
-    ) -> FinEvidence {
+    ) -> FinReceiptEvidence {
         // A witness counts only if it was already open at the FIN.
         let witness_age = self
             .permanent_connection()
@@ -432,7 +449,7 @@ impl EndpointState {
         // Once empty probes complete immediately again, only a non-empty probe shows that Graphite is reading.
         let max_pause_age = (fin.silence + FIN_SETTLE_DELAY).clamp(MIN_TRUSTED_AGE, LATE_RESPONSE_TIME);
 
-        FinEvidence {
+        FinReceiptEvidence {
             is_running: witness_age.is_some() && !has_peer_closed_another,
             min_idle_timeout: witness_age
                 .unwrap_or_default()
@@ -446,7 +463,13 @@ impl EndpointState {
     }
 
     /// Closes a carrier whose FIN is a receipt, and confirms its lines.
-    fn confirm_carrier(&mut self, index: usize, fin: ReceivedFin, context: &mut PoolContext, now: Instant) {
+    fn close_and_confirm_carrier(
+        &mut self,
+        index: usize,
+        fin: ReceivedFin,
+        context: &mut GraphitePoolContext,
+        now: Instant,
+    ) {
         if fin.silence >= LATE_RESPONSE_TIME {
             self.record_pause(fin.silence, now);
         }
@@ -456,7 +479,7 @@ impl EndpointState {
 
         let carrier = self.close_connection(index, context);
         context.queue.confirm_chunks(&carrier.into_chunks());
-        self.report_server_event(ServerEvent::Delivered, context);
+        self.report_server_event(GraphiteServerEvent::Delivered, context);
         context.has_progress = true;
 
         // A receipt shows that the endpoint is healthy.
@@ -471,8 +494,8 @@ impl EndpointState {
     fn fail_connection(
         &mut self,
         index: usize,
-        failure: ConnectionFailure,
-        context: &mut PoolContext,
+        failure: GraphiteConnectionFailure,
+        context: &mut GraphitePoolContext,
         now: Instant,
     ) {
         let connection = self.close_connection(index, context);
@@ -487,14 +510,14 @@ impl EndpointState {
         );
 
         match &failure {
-            ConnectionFailure::Unreachable(error) if error.is_connection_refused() => {
-                self.report_server_event(ServerEvent::Refused, context)
+            GraphiteConnectionFailure::Unreachable(error) if error.is_connection_refused() => {
+                self.report_server_event(GraphiteServerEvent::Refused, context)
             }
-            ConnectionFailure::Io(_)
-            | ConnectionFailure::ClosedEarly
-            | ConnectionFailure::ClosedUnread(_)
-            | ConnectionFailure::HostUnresponsive => {
-                self.report_server_event(ServerEvent::Disconnected, context)
+            GraphiteConnectionFailure::Io(_)
+            | GraphiteConnectionFailure::ClosedEarly
+            | GraphiteConnectionFailure::ClosedUnread(_)
+            | GraphiteConnectionFailure::HostUnresponsive => {
+                self.report_server_event(GraphiteServerEvent::Disconnected, context)
             }
             _ => {}
         }
@@ -503,19 +526,19 @@ impl EndpointState {
         // Closing an idle connection is not a failure. If the peer is down, the next connection attempt will fail.
         let is_idle_close =
             failure.is_closed_by_peer() && !connection.has_unconfirmed_lines() && age >= MIN_IDLE_CLOSE_AGE;
-        if is_idle_close || connection.role == ConnectionRole::Probe {
+        if is_idle_close || connection.role == PoolConnectionRole::Probe {
             return;
         }
 
         let may_be_poison = failure.is_closed_by_peer() && self.may_lines_have_caused_close(&connection, now);
-        let was_port_test = connection.role == ConnectionRole::Witness && connection.bytes > 0;
+        let was_port_test = connection.role == PoolConnectionRole::Witness && connection.bytes > 0;
         let may_be_pickle_port = !self.is_port_verified(now) && (may_be_poison || was_port_test);
         if may_be_pickle_port && may_be_poison {
             self.session.port_verified_at = None;
             self.is_rejecting_lines = true;
         }
 
-        if self.settings.can_fail_over && matches!(failure, ConnectionFailure::Timeout(_)) {
+        if self.settings.can_fail_over && matches!(failure, GraphiteConnectionFailure::Timeout(_)) {
             match self.settings.confirm {
                 GraphiteConfirmMode::HalfClose => self.hung_endpoints.on_timeout(&self.endpoint),
                 GraphiteConfirmMode::Kernel => self.session.hung_at = Some(now),
@@ -526,7 +549,7 @@ impl EndpointState {
         }
 
         let chunks = connection.into_chunks();
-        context.failures.push(FailureReport {
+        context.failures.push(ConnectionFailureReport {
             error: self.format_failure(&failure, may_be_pickle_port),
             fault: failure.kind().with_endpoint(&self.endpoint),
             unconfirmed_chunks: chunks.len(),
@@ -538,7 +561,7 @@ impl EndpointState {
     fn record_failure_evidence(
         &mut self,
         connection: &GraphiteConnection,
-        failure: &ConnectionFailure,
+        failure: &GraphiteConnectionFailure,
         now: Instant,
     ) {
         if failure.is_closed_by_peer() {
@@ -549,26 +572,26 @@ impl EndpointState {
         let age = now - connection.opened_at;
         let is_early_close = failure.is_closed_by_peer() && age < MAX_EARLY_CLOSE_AGE;
         let is_first_proxy_fin =
-            matches!(failure, ConnectionFailure::PossibleProxyClose) && !self.is_proxy_suspected(now);
+            matches!(failure, GraphiteConnectionFailure::PossibleProxyClose) && !self.is_proxy_suspected(now);
         if is_early_close || is_first_proxy_fin {
             self.proxy_suspected_at = Some(now);
         }
 
         let is_timeout = matches!(
             failure,
-            ConnectionFailure::PossiblePeerTimeout
-                | ConnectionFailure::PossiblyStuck
-                | ConnectionFailure::Timeout(_)
-                | ConnectionFailure::Starved(_)
+            GraphiteConnectionFailure::PossiblePeerTimeout
+                | GraphiteConnectionFailure::PossiblyStuck
+                | GraphiteConnectionFailure::Timeout(_)
+                | GraphiteConnectionFailure::Starved(_)
         );
         match connection.role {
-            ConnectionRole::Probe => self.session.probed_at = Some(now),
-            ConnectionRole::Witness if failure.is_closed_by_peer() => self.last_witness_lifetime = age,
-            ConnectionRole::Carrier if is_timeout => {
-                self.window.on_overdue_ack(connection.bytes);
+            PoolConnectionRole::Probe => self.session.probed_at = Some(now),
+            PoolConnectionRole::Witness if failure.is_closed_by_peer() => self.last_witness_lifetime = age,
+            PoolConnectionRole::Carrier if is_timeout => {
+                self.window.shrink_after_overdue_ack(connection.bytes);
                 self.is_overdue = true;
             }
-            ConnectionRole::Witness | ConnectionRole::Carrier => {}
+            PoolConnectionRole::Witness | PoolConnectionRole::Carrier => {}
         }
     }
 
@@ -576,7 +599,8 @@ impl EndpointState {
     fn may_lines_have_caused_close(&self, connection: &GraphiteConnection, now: Instant) -> bool {
         // If an earlier witness was closed too, that indicates a proxy without a backend.
         let has_newer_witness = self.has_connection(|other| {
-            other.matches(ConnectionRole::Witness, ConnectionPhase::Open) && other.id > connection.id
+            other.has_role_and_phase(PoolConnectionRole::Witness, PoolConnectionPhase::Open)
+                && other.id > connection.id
         });
         if has_newer_witness {
             return false;
@@ -587,12 +611,12 @@ impl EndpointState {
         is_recent(last_write_at, LATE_RESPONSE_TIME, now)
     }
 
-    fn format_failure(&self, failure: &ConnectionFailure, may_be_pickle_port: bool) -> String {
+    fn format_failure(&self, failure: &GraphiteConnectionFailure, may_be_pickle_port: bool) -> String {
         match failure {
-            ConnectionFailure::Unreachable(_) => failure.to_string(),
-            ConnectionFailure::ClosedEarly
-            | ConnectionFailure::ClosedUnread(_)
-            | ConnectionFailure::Io(_)
+            GraphiteConnectionFailure::Unreachable(_) => failure.to_string(),
+            GraphiteConnectionFailure::ClosedEarly
+            | GraphiteConnectionFailure::ClosedUnread(_)
+            | GraphiteConnectionFailure::Io(_)
                 if may_be_pickle_port =>
             {
                 format!(
@@ -608,35 +632,37 @@ impl EndpointState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sink::graphite::connection::UnconfirmedWrite;
-    use crate::sink::graphite::endpoint::PoolSettings;
+    use crate::sink::graphite::connection::UnconfirmedGraphiteWrite;
+    use crate::sink::graphite::endpoint::GraphitePoolSettings;
     use crate::sink::graphite::hung::HungEndpoints;
-    use crate::sink::graphite::queue::LeaseQueue;
+    use crate::sink::graphite::queue::GraphiteLeaseQueue;
 
     /// A thread-per-connection Graphite server responds in any order when it resumes after a pause.
     #[test]
     fn a_connection_overtaken_after_a_long_wait_still_has_time_to_respond() {
         let start = Instant::now();
-        let settings = PoolSettings {
+        let settings = GraphitePoolSettings {
             confirm: GraphiteConfirmMode::HalfClose,
             max_carriers: 4,
             is_ordered: false,
             can_fail_over: false,
         };
         let address = SocketAddr::from(([127, 0, 0, 1], 2003));
-        let mut endpoint = EndpointState::new(0, address.into(), settings, HungEndpoints::default());
-        let mut context = PoolContext::new(LeaseQueue::new(1, Box::new(|_| ())));
+        let mut endpoint = GraphiteEndpointState::new(0, address.into(), settings, HungEndpoints::default());
+        let mut context = GraphitePoolContext::new(GraphiteLeaseQueue::new(1, Box::new(|_| ())));
 
-        for (serial, role, seconds) in
-            [(1, ConnectionRole::Carrier, 0), (2, ConnectionRole::Probe, 2), (3, ConnectionRole::Probe, 12)]
-        {
+        for (serial, role, seconds) in [
+            (1, PoolConnectionRole::Carrier, 0),
+            (2, PoolConnectionRole::Probe, 2),
+            (3, PoolConnectionRole::Probe, 12),
+        ] {
             let half_closed_at = start + SLOW_RESPONSE_TIME * seconds;
             let id = PoolConnectionId { endpoint_index: 0, serial };
             let mut connection = GraphiteConnection::new(id, role, half_closed_at);
-            connection.phase = ConnectionPhase::HalfClosed(half_closed_at);
+            connection.phase = PoolConnectionPhase::HalfClosed(half_closed_at);
             endpoint.session.connections.push(connection);
         }
-        let write = UnconfirmedWrite {
+        let write = UnconfirmedGraphiteWrite {
             chunks: Vec::new(),
             written_at: start,
             bytes: 100,
@@ -647,7 +673,7 @@ mod tests {
         let newest_probe = PoolConnectionId { endpoint_index: 0, serial: 3 };
         endpoint.on_socket_event(
             newest_probe,
-            SocketEvent::Fin,
+            GraphiteSocketEvent::Fin,
             &mut context,
             start + SLOW_RESPONSE_TIME * 12,
         );
@@ -656,7 +682,7 @@ mod tests {
             endpoint.resolve_fins_and_timeouts(
                 false,
                 &mut context,
-                &DeadlineTracker::new(start + SLOW_RESPONSE_TIME * seconds),
+                &NextWakeupTracker::new(start + SLOW_RESPONSE_TIME * seconds),
             );
             assert_eq!(endpoint.has_unconfirmed_lines(), is_still_waiting, "after {seconds} s");
         }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use topology::model::GraphiteConfirmMode;
 
-use super::{EndpointState, PoolContext};
+use super::{GraphiteEndpointState, GraphitePoolContext};
 use crate::batch::MAX_BATCH_RAW_BYTES;
 use crate::sink::graphite::connection::{
-    ConnectionPhase, ConnectionRole, DeadlineTracker, GraphiteConnection, SocketAction, SocketRequest,
-    UnconfirmedWrite, is_recent,
+    GraphiteConnection, GraphiteSocketAction, NextWakeupTracker, OpenSocketCommand, PoolConnectionPhase,
+    PoolConnectionRole, UnconfirmedGraphiteWrite, is_recent,
 };
 use crate::sink::graphite::fin::{
     FIN_SETTLE_DELAY, HAPROXY_CONNECT_TIMEOUT, LATE_RESPONSE_TIME, MAX_CARRIER_FILL_TIME,
@@ -47,17 +47,17 @@ const MAX_TCP_POLL_INTERVAL: Duration = SLOW_RESPONSE_TIME;
 /// With `confirm: kernel`, the poll interval is the time that the lines have waited, divided by this number.
 const TCP_POLL_BACKOFF_DIVISOR: u32 = 4;
 
-impl EndpointState {
+impl GraphiteEndpointState {
     /// The bytes sent to Graphite that are awaiting a response, except on stuck carriers.
-    fn bytes_in_flight(&self, timer: &DeadlineTracker) -> usize {
+    fn bytes_in_flight(&self, timer: &NextWakeupTracker) -> usize {
         let mut bytes = 0;
         for carrier in self.unconfirmed_carriers() {
             let Some(silent_since) = carrier.silent_since() else {
                 continue;
             };
 
-            let may_be_overtaken =
-                !self.settings.is_ordered && timer.poll_due(silent_since + STUCK_CONNECTION_TIMEOUT);
+            let may_be_overtaken = !self.settings.is_ordered
+                && timer.check_due_or_schedule(silent_since + STUCK_CONNECTION_TIMEOUT);
             if !may_be_overtaken {
                 bytes += carrier.bytes;
             }
@@ -73,14 +73,15 @@ impl EndpointState {
             .iter()
             .enumerate()
             .filter(|(_, connection)| {
-                connection.matches(ConnectionRole::Carrier, ConnectionPhase::Open) && !connection.is_full()
+                connection.has_role_and_phase(PoolConnectionRole::Carrier, PoolConnectionPhase::Open)
+                    && !connection.is_full()
             })
             .min_by_key(|(_, carrier)| (carrier.is_writing, !carrier.has_unconfirmed_lines()))
             .map(|(index, _)| index)
     }
 
     /// How many bytes the endpoint can accept now, or as soon as a carrier is connected.
-    pub(crate) fn capacity(&self, timer: &DeadlineTracker) -> usize {
+    pub(crate) fn writable_bytes(&self, timer: &NextWakeupTracker) -> usize {
         let bytes_in_flight = self.bytes_in_flight(timer);
         if !self.is_up(timer) {
             return 0;
@@ -122,7 +123,11 @@ impl EndpointState {
     }
 
     /// Writes queued lines up to the available capacity, or opens a carrier for them.
-    pub(crate) fn write_queued_lines(&mut self, context: &mut PoolContext, timer: &DeadlineTracker) {
+    pub(crate) fn write_queued_lines(
+        &mut self,
+        context: &mut GraphitePoolContext,
+        timer: &NextWakeupTracker,
+    ) {
         let writable_index = self
             .current_carrier_index()
             .filter(|&index| !self.session.connections[index].is_writing);
@@ -131,7 +136,7 @@ impl EndpointState {
             return;
         };
 
-        let mut capacity = self.capacity(timer);
+        let mut capacity = self.writable_bytes(timer);
         let bytes_in_flight = self.bytes_in_flight(timer);
         let carrier = &mut self.session.connections[index];
 
@@ -152,7 +157,7 @@ impl EndpointState {
         {
             if let Some(chunk) = context
                 .queue
-                .take_chunk(chunk_index, capacity - text.len(), &mut text)
+                .take_chunk_into(chunk_index, capacity - text.len(), &mut text)
             {
                 chunks.push(chunk);
             }
@@ -165,7 +170,7 @@ impl EndpointState {
         }
 
         let bytes = text.len();
-        carrier.writes.push_back(UnconfirmedWrite {
+        carrier.writes.push_back(UnconfirmedGraphiteWrite {
             chunks,
             written_at: timer.now,
             bytes,
@@ -179,9 +184,9 @@ impl EndpointState {
     }
 
     /// Opens a carrier, unless there already is one without lines.
-    fn ensure_spare_carrier(&mut self, context: &mut PoolContext, now: Instant) {
+    fn ensure_spare_carrier(&mut self, context: &mut GraphitePoolContext, now: Instant) {
         if self.has_connection(|connection| {
-            connection.role == ConnectionRole::Carrier && !connection.has_unconfirmed_lines()
+            connection.role == PoolConnectionRole::Carrier && !connection.has_unconfirmed_lines()
         }) {
             return;
         }
@@ -190,17 +195,17 @@ impl EndpointState {
         let is_first_carrier = self.settings.confirm == GraphiteConfirmMode::HalfClose
             && self.session.port_verified_at.is_none();
         if is_first_carrier && self.probes().next().is_none() {
-            self.open_connection(ConnectionRole::Probe, context, now);
+            self.open_connection(PoolConnectionRole::Probe, context, now);
         }
 
-        self.open_connection(ConnectionRole::Carrier, context, now);
+        self.open_connection(PoolConnectionRole::Carrier, context, now);
     }
 
     /// Writes a line to a new probe if a FIN is about to be late although empty probes complete immediately.
     pub(super) fn write_probe_line_if_needed(
         &mut self,
         index: usize,
-        context: &mut PoolContext,
+        context: &mut GraphitePoolContext,
         now: Instant,
     ) {
         let has_other_probes = self.probes().count() > 1;
@@ -214,7 +219,7 @@ impl EndpointState {
         else {
             return;
         };
-        let Some(line) = context.queue.line_to_repeat(carrier.chunks()) else {
+        let Some(line) = context.queue.line_for_probe(carrier.chunks()) else {
             return;
         };
 
@@ -227,14 +232,14 @@ impl EndpointState {
     pub(crate) fn half_close_due_connections(
         &mut self,
         has_source_stopped: bool,
-        context: &mut PoolContext,
-        timer: &DeadlineTracker,
+        context: &mut GraphitePoolContext,
+        timer: &NextWakeupTracker,
     ) {
         let needs_response = self.has_unconfirmed_lines() || self.is_hung(timer.now);
         let is_port_verified = self
             .session
             .port_verified_at
-            .is_some_and(|verified_at| timer.poll_due(verified_at));
+            .is_some_and(|verified_at| timer.check_due_or_schedule(verified_at));
         let is_dead_backend_suspected = self.is_dead_backend_suspected(timer.now);
         let should_flush = has_source_stopped && self.has_half_close_interval_passed(timer);
 
@@ -246,18 +251,18 @@ impl EndpointState {
         };
 
         for connection in &mut self.session.connections {
-            if connection.phase != ConnectionPhase::Open || connection.is_writing {
+            if connection.phase != PoolConnectionPhase::Open || connection.is_writing {
                 continue;
             }
 
             let is_due = match connection.role {
-                ConnectionRole::Witness => false,
-                ConnectionRole::Probe => {
-                    needs_response && timer.poll_due(connection.opened_at + min_probe_age)
+                PoolConnectionRole::Witness => false,
+                PoolConnectionRole::Probe => {
+                    needs_response && timer.check_due_or_schedule(connection.opened_at + min_probe_age)
                 }
-                ConnectionRole::Carrier => {
+                PoolConnectionRole::Carrier => {
                     is_port_verified
-                        && is_receipt_due(connection, should_flush, is_dead_backend_suspected, timer)
+                        && is_half_close_due(connection, should_flush, is_dead_backend_suspected, timer)
                 }
             };
             if is_due {
@@ -266,69 +271,79 @@ impl EndpointState {
         }
     }
 
-    fn has_half_close_interval_passed(&self, timer: &DeadlineTracker) -> bool {
+    fn has_half_close_interval_passed(&self, timer: &NextWakeupTracker) -> bool {
         match self
             .unconfirmed_carriers()
             .filter_map(GraphiteConnection::half_closed_at)
             .max()
         {
-            Some(last_half_close_at) => timer.poll_due(last_half_close_at + MIN_HALF_CLOSE_INTERVAL),
+            Some(last_half_close_at) => {
+                timer.check_due_or_schedule(last_half_close_at + MIN_HALF_CLOSE_INTERVAL)
+            }
             None => true,
         }
     }
 
     /// Opens missing connections, closes an unused one, and queries the kernel for bytes in transit.
-    pub(crate) fn maintain_connections(&mut self, context: &mut PoolContext, timer: &DeadlineTracker) {
+    pub(crate) fn maintain_connections(
+        &mut self,
+        context: &mut GraphitePoolContext,
+        timer: &NextWakeupTracker,
+    ) {
         let is_in_backoff = self
             .session
             .retry_at
-            .is_some_and(|retry_at| !timer.poll_due(retry_at));
+            .is_some_and(|retry_at| !timer.check_due_or_schedule(retry_at));
         if !is_in_backoff {
             let permanent_role = self.permanent_role();
             if self.permanent_connection().is_some() {
                 self.session.retry_at = None;
-            } else if !self
-                .has_connection(|connection| connection.matches(permanent_role, ConnectionPhase::Connecting))
-            {
+            } else if !self.has_connection(|connection| {
+                connection.has_role_and_phase(permanent_role, PoolConnectionPhase::Connecting)
+            }) {
                 self.open_connection(permanent_role, context, timer.now);
             }
         }
 
         if self.settings.confirm == GraphiteConfirmMode::HalfClose {
             if self.needs_probe(timer) {
-                self.open_connection(ConnectionRole::Probe, context, timer.now);
+                self.open_connection(PoolConnectionRole::Probe, context, timer.now);
             }
-            if let Some(index) = self.find_connection_index(|connection| self.is_stale(connection, timer)) {
+            if let Some(index) =
+                self.find_connection_index(|connection| self.is_unused_too_long(connection, timer))
+            {
                 self.close_connection(index, context);
             }
         }
 
         for connection in &self.session.connections {
             if let Some(interval) = self.tcp_poll_interval(connection)
-                && timer.poll_due(connection.polled_at + interval)
+                && timer.check_due_or_schedule(connection.polled_at + interval)
             {
                 context
                     .actions
-                    .push((connection.id, SocketAction::Request(SocketRequest::QueryTcpState)));
+                    .push((connection.id, GraphiteSocketAction::Request(OpenSocketCommand::QueryTcpState)));
             }
         }
     }
 
     /// Whether `connection` has been open for too long without being used.
-    fn is_stale(&self, connection: &GraphiteConnection, timer: &DeadlineTracker) -> bool {
-        if connection.phase != ConnectionPhase::Open {
+    fn is_unused_too_long(&self, connection: &GraphiteConnection, timer: &NextWakeupTracker) -> bool {
+        if connection.phase != PoolConnectionPhase::Open {
             return false;
         }
 
         match connection.role {
             // An idle timeout could fire on an old carrier just as it is half-closed.
-            ConnectionRole::Carrier => {
-                connection.bytes == 0 && timer.poll_due(connection.opened_at + UNUSED_CARRIER_TIMEOUT)
+            PoolConnectionRole::Carrier => {
+                connection.bytes == 0
+                    && timer.check_due_or_schedule(connection.opened_at + UNUSED_CARRIER_TIMEOUT)
             }
-            ConnectionRole::Probe => {
-                !self.has_unconfirmed_lines() && timer.poll_due(connection.opened_at + UNUSED_PROBE_TIMEOUT)
+            PoolConnectionRole::Probe => {
+                !self.has_unconfirmed_lines()
+                    && timer.check_due_or_schedule(connection.opened_at + UNUSED_PROBE_TIMEOUT)
             }
-            ConnectionRole::Witness => false,
+            PoolConnectionRole::Witness => false,
         }
     }
 
@@ -349,7 +364,7 @@ impl EndpointState {
         None
     }
 
-    fn needs_probe(&self, timer: &DeadlineTracker) -> bool {
+    fn needs_probe(&self, timer: &NextWakeupTracker) -> bool {
         if self.permanent_connection().is_none() {
             return false;
         }
@@ -357,7 +372,7 @@ impl EndpointState {
         // A single probe may be stuck, for example on one backend of a load balancer.
         let are_all_probes_old = self
             .probes()
-            .all(|probe| timer.poll_due(probe.opened_at + EXTRA_PROBE_DELAY));
+            .all(|probe| timer.check_due_or_schedule(probe.opened_at + EXTRA_PROBE_DELAY));
         if !are_all_probes_old || self.probes().count() >= MAX_PROBES {
             return false;
         }
@@ -374,25 +389,27 @@ impl EndpointState {
     }
 
     /// Whether `carrier` needs evidence that Graphite is reading.
-    fn is_waiting_for_probe(&self, carrier: &GraphiteConnection, timer: &DeadlineTracker) -> bool {
+    fn is_waiting_for_probe(&self, carrier: &GraphiteConnection, timer: &NextWakeupTracker) -> bool {
         match carrier.phase {
-            ConnectionPhase::Open => {
+            PoolConnectionPhase::Open => {
                 let is_first_carrier = self.session.port_verified_at.is_none();
                 let is_blocked = carrier.is_writing
-                    && carrier
-                        .silent_since()
-                        .is_some_and(|silent_since| timer.poll_due(silent_since + LATE_RESPONSE_TIME));
+                    && carrier.silent_since().is_some_and(|silent_since| {
+                        timer.check_due_or_schedule(silent_since + LATE_RESPONSE_TIME)
+                    });
                 is_first_carrier || is_blocked
             }
-            ConnectionPhase::HalfClosed(half_closed_at) => timer.poll_due(half_closed_at + PROBE_DELAY),
-            ConnectionPhase::Connecting | ConnectionPhase::FinReceived { .. } => false,
+            PoolConnectionPhase::HalfClosed(half_closed_at) => {
+                timer.check_due_or_schedule(half_closed_at + PROBE_DELAY)
+            }
+            PoolConnectionPhase::Connecting | PoolConnectionPhase::FinReceived { .. } => false,
         }
     }
 
-    fn has_probe_interval_passed(&self, interval: Duration, timer: &DeadlineTracker) -> bool {
+    fn has_probe_interval_passed(&self, interval: Duration, timer: &NextWakeupTracker) -> bool {
         self.session
             .probed_at
-            .is_none_or(|probed_at| timer.poll_due(probed_at + interval))
+            .is_none_or(|probed_at| timer.check_due_or_schedule(probed_at + interval))
     }
 }
 
@@ -406,28 +423,29 @@ fn needs_line_probe(carrier: &GraphiteConnection, now: Instant) -> bool {
 
 /// Whether `carrier` should stop waiting for more lines, and the response to a half-close could now be distinguished
 /// from the FIN of a proxy without a backend.
-fn is_receipt_due(
+fn is_half_close_due(
     carrier: &GraphiteConnection,
     should_flush: bool,
     is_dead_backend_suspected: bool,
-    timer: &DeadlineTracker,
+    timer: &NextWakeupTracker,
 ) -> bool {
     let Some(oldest_write_at) = carrier.oldest_write_at() else {
         return false;
     };
-    let is_complete =
-        carrier.is_full() || should_flush || timer.poll_due(oldest_write_at + MAX_CARRIER_FILL_TIME);
+    let is_complete = carrier.is_full()
+        || should_flush
+        || timer.check_due_or_schedule(oldest_write_at + MAX_CARRIER_FILL_TIME);
 
     // Around this time, the FIN from a proxy that gives up could look like a prompt response.
     let proxy_timeout_at = carrier.opened_at + HAPROXY_CONNECT_TIMEOUT;
-    let is_near_proxy_timeout = timer.poll_due(proxy_timeout_at - SLOW_RESPONSE_TIME)
-        && !timer.poll_due(proxy_timeout_at + MAX_TIMER_LAG + carrier.round_trip);
+    let is_near_proxy_timeout = timer.check_due_or_schedule(proxy_timeout_at - SLOW_RESPONSE_TIME)
+        && !timer.check_due_or_schedule(proxy_timeout_at + MAX_TIMER_LAG + carrier.round_trip);
 
     if !is_complete {
         return false;
     }
 
-    let has_reached_graphite =
-        carrier.bytes >= MAX_PROXY_BUFFER_BYTES || timer.poll_due(carrier.opened_at + MIN_TRUSTED_AGE);
+    let has_reached_graphite = carrier.bytes >= MAX_PROXY_BUFFER_BYTES
+        || timer.check_due_or_schedule(carrier.opened_at + MIN_TRUSTED_AGE);
     has_reached_graphite || (!is_dead_backend_suspected && !is_near_proxy_timeout)
 }

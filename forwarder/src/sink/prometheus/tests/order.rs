@@ -231,7 +231,7 @@ async fn no_sample_is_skipped_after_a_restart() {
             let batches = scrape_batches(series, 1..=40);
             database.send_in_new_session(&batches[..stored_batches]).await;
 
-            database.server.database_state = SharedDatabaseState::default();
+            database.server.database_state = SharedRemoteDatabaseState::default();
             database.send_in_new_session(&["unrelated 1 1\n".to_owned()]).await;
             let mut sink = database.server.open_sink().await.unwrap();
             database.responses_to_lose.store(lost_responses, Ordering::Relaxed);
@@ -260,11 +260,11 @@ async fn a_lost_response_to_hundreds_of_batches_sets_nothing_aside() {
 
 #[test]
 fn a_retry_shares_no_request_with_fresh_batches() {
-    let mut scheduler = BatchScheduler::default();
+    let mut scheduler = RemoteWriteScheduler::default();
     for (key, is_retry) in (0..).zip([true, true, false]) {
         let mut lease = new_lease(key, &format!("m{key} 1 1\n"));
         lease.is_retry = is_retry;
-        assert!(scheduler.push(lease, &[]).is_none());
+        assert!(scheduler.enqueue_or_reject(lease, &[]).is_none());
     }
 
     assert_eq!(scheduler.take_next_job(usize::MAX).len(), 2);
@@ -311,7 +311,7 @@ async fn every_sample_is_stored_or_set_aside() {
 
 #[test]
 fn only_batches_of_one_sender_share_a_request_and_each_waits_only_for_its_series() {
-    let mut scheduler = BatchScheduler::default();
+    let mut scheduler = RemoteWriteScheduler::default();
     for (key, (id, lines)) in
         (0..).zip([(1, "a 1 1\n"), (2, "b 1 1\n"), (1, "a 1 2\nc 1 1\n"), (2, "c 1 2\n"), (2, "b 1 2\n")])
     {
@@ -323,9 +323,9 @@ fn only_batches_of_one_sender_share_a_request_and_each_waits_only_for_its_series
             )
             .unwrap(),
         );
-        assert!(scheduler.push(lease, &[]).is_none());
+        assert!(scheduler.enqueue_or_reject(lease, &[]).is_none());
     }
-    let keys = |job: &[scheduler::SampleBatch]| -> Vec<u64> {
+    let keys = |job: &[scheduler::LeasedSampleBatch]| -> Vec<u64> {
         job.iter().map(|batch| batch.lease.key().0).collect()
     };
 
@@ -369,7 +369,7 @@ async fn a_sender_whose_samples_are_all_rejected_gets_one_search() {
 
 #[test]
 fn a_series_that_changes_its_kind_continues_in_the_next_request() {
-    use crate::remote_write::ChunkEntryKind::{Float, FloatHistogram, Histogram};
+    use crate::remote_write::RemoteWriteEntryKind::{Float, FloatHistogram, Histogram};
 
     let kinds = [(1, Histogram), (2, Float), (1, Histogram), (1, Float), (2, Float), (1, FloatHistogram)];
     let sample = |(id, (series, kind))| scheduler::OutgoingSample {
@@ -382,8 +382,11 @@ fn a_series_that_changes_its_kind_continues_in_the_next_request() {
     };
     let samples: Vec<_> = kinds.into_iter().enumerate().map(sample).collect();
 
-    let requests =
-        search::group_into_requests(samples.iter().collect(), &mut [search::SampleState::Pending; 6], false);
+    let requests = search::dedupe_into_requests(
+        samples.iter().collect(),
+        &mut [search::SampleDeliveryState::Pending; 6],
+        false,
+    );
 
     let ids: Vec<Vec<_>> = requests
         .iter()
@@ -428,6 +431,6 @@ async fn a_rejected_tenant_does_not_block_others_for_long() {
     }
     assert!(matches!(send("good").await, Ok(SinkEvent::Confirmed(..))));
     assert!(
-        matches!(send("bad").await, Ok(SinkEvent::PartiallyAccepted { reason, .. }) if reason == SampleError::Tenant.reason())
+        matches!(send("bad").await, Ok(SinkEvent::PartiallyAccepted { reason, .. }) if reason == SampleRejectionReason::Tenant.set_aside_reason())
     );
 }

@@ -10,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use super::SubscriptionDriver;
-use crate::source::subscription::prefetch::{MAX_PREFETCH_BYTES, SubscribeWindow};
-use crate::source::subscription::{MessageKey, SubscriptionSettings};
+use crate::source::subscription::prefetch::{MAX_PREFETCH_BYTES, SubscribePrefetchLimit};
+use crate::source::subscription::{ReceivedMessageId, SubscriptionSettings};
 use crate::window::MAX_UNCONFIRMED_BYTES;
 use crate::wire::{PREFETCH_BYTES_HEADER, WIRE_VERSION};
 
@@ -39,18 +39,18 @@ const EMPTY_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// receive one.
 pub(super) struct PendingSubscription {
     pub(super) id: String,
-    pub(super) window: SubscribeWindow,
+    pub(super) window: SubscribePrefetchLimit,
 }
 
 /// A period in which the memory limit keeps the session from reading what the upstream has pushed.
-pub(super) struct ReadPause {
+pub(super) struct MemoryLimitPause {
     started_at: Instant,
     /// The message number up to which the upstream had credit when the pause started.
     credit_end: u64,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
-    pub(super) fn send_subscribe(&mut self, id: &str, prefetch: u16) -> SubscribeWindow {
+    pub(super) fn send_subscribe(&mut self, id: &str, prefetch: u16) -> SubscribePrefetchLimit {
         let SubscriptionSettings { queue, subscribe_headers, .. } = &self.settings;
         let window = self.prefetch_slots.window_for(prefetch);
         let prefetch = prefetch.to_string();
@@ -87,7 +87,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
     /// Adds prefetch to compensate for messages that this node cannot acknowledge until it is upgraded. They keep their
     /// prefetch slots and would otherwise block other messages.
-    pub(super) fn on_unreadable_message(&mut self) {
+    pub(super) fn add_prefetch_for_unreadable(&mut self) {
         self.unreadable_messages += 1;
 
         // Add a subscription each time that these messages have used another half of the prefetch.
@@ -103,7 +103,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     }
 
     /// Adjusts how many messages the upstream may push, by delaying ACKs or adding subscriptions.
-    pub(super) fn adjust_credit(&mut self) {
+    pub(super) fn release_acks_and_grow_prefetch(&mut self) {
         let now = Instant::now();
         let leased_messages = self.shared.leased_messages.load(Ordering::Relaxed);
         let buffered_messages = usize::try_from(self.next_message - leased_messages).unwrap_or(usize::MAX);
@@ -149,7 +149,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         let id = format!("more-{}", self.next_message);
         let window = self.send_subscribe(&id, increase);
         self.pending_subscription = Some(PendingSubscription { id, window });
-        self.first_after_increase = MessageKey(self.next_message);
+        self.first_after_increase = ReceivedMessageId(self.next_message);
 
         let memory_limit = MEMORY_LIMIT_GROWTH_FACTOR * self.unacked_bytes;
         self.max_unacked_bytes = memory_limit.clamp(self.max_unacked_bytes, MAX_UNCONFIRMED_BYTES);
@@ -178,7 +178,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     }
 
     /// Reports an overrun if the upstream has pushed more than the session can read in time.
-    pub(super) fn detect_overrun(&mut self) {
+    pub(super) fn detect_and_report_overrun(&mut self) {
         if let Some(pause) = &self.read_pause {
             let has_freed_memory = self.unacked_bytes <= self.max_unacked_bytes / 2;
             let has_caught_up = self.next_message >= pause.credit_end;
@@ -193,7 +193,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         let credit_end = self.next_message + self.prefetch_slots.available() as u64;
         let pause = self
             .read_pause
-            .get_or_insert(ReadPause { started_at: Instant::now(), credit_end });
+            .get_or_insert(MemoryLimitPause { started_at: Instant::now(), credit_end });
         if pause.started_at.elapsed() >= READ_PAUSE_TIMEOUT {
             let safe_prefetch = u16::try_from(self.unacked.len() / 2).unwrap_or(u16::MAX);
             let is_first_report = self.shared.overrun.0.set(safe_prefetch).is_ok();

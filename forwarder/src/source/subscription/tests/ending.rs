@@ -67,7 +67,7 @@ async fn closing_sends_the_last_acks_before_disconnect() {
     let (exit, (), frames) = tokio::join!(driver.run(), pump, broker);
 
     assert_eq!(exit, SubscriptionExit::Closed);
-    let commands: Vec<_> = frames.iter().map(CapturedFrame::command).collect();
+    let commands: Vec<_> = frames.iter().map(MockPeerFrame::command).collect();
     assert_eq!(commands, ["SUBSCRIBE", "ACK", "ACK", "ACK", "UNSUBSCRIBE", "DISCONNECT"]);
 }
 
@@ -112,7 +112,7 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
         let (exit, source_error, (frames, session_duration)) = tokio::join!(driver.run(), pump, broker);
 
         assert_eq!(source_error, "the source was closed");
-        let commands: Vec<_> = frames.iter().map(CapturedFrame::command).collect();
+        let commands: Vec<_> = frames.iter().map(MockPeerFrame::command).collect();
         assert_eq!(commands, ["SUBSCRIBE", "UNSUBSCRIBE", "DISCONNECT"]);
         let expected = if hands_over {
             SubscriptionExit::HandedOver
@@ -242,7 +242,10 @@ async fn a_message_whose_invalid_lines_cannot_be_saved_is_not_acknowledged() {
 
     let (exit, lease) = tokio::join!(driver.run(), subscription.lease());
 
-    assert_eq!(exit, SubscriptionExit::SetAsideFailed(SetAsideError("the spool failed".to_owned())));
+    assert_eq!(
+        exit,
+        SubscriptionExit::DeadLetterWriteFailed(DeadLetterWriteError("the spool failed".to_owned()))
+    );
     assert!(
         lease
             .unwrap_err()
@@ -327,7 +330,7 @@ async fn only_rabbitmq_3_gets_a_new_subscription_when_no_message_comes() {
         let (_, is_closed, frames) = tokio::join!(driver.run(), pump, peer.confirm_all());
 
         assert_eq!(is_closed, is_renewed, "{server}");
-        let commands: Vec<_> = frames.iter().map(CapturedFrame::command).collect();
+        let commands: Vec<_> = frames.iter().map(MockPeerFrame::command).collect();
         assert_eq!(commands, ["SUBSCRIBE", "ACK", "UNSUBSCRIBE", "DISCONNECT"]);
     }
 }

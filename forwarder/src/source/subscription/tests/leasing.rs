@@ -31,7 +31,7 @@ async fn a_plain_message_is_leased_and_acknowledged_once_confirmed() {
         let lease = subscription.lease().await.unwrap();
         assert_eq!(leased_lines(&lease), "a 1 1\nb 2 2\n");
         let batch = lease.batch();
-        assert_eq!((batch.lines(), &batch.origin, &batch.accepted_ms), (2, &None, &(7000..=7000)));
+        assert_eq!((batch.line_count(), &batch.origin, &batch.accepted_ms), (2, &None, &(7000..=7000)));
 
         confirm(&mut subscription, lease).await;
         assert_eq!(expect_ack(&mut peer).await, "a\\c1");
@@ -434,7 +434,7 @@ async fn unacknowledged_bodies_are_bounded_in_bytes() {
             let mut lines = u64::from(MESSAGES) * 1024;
             while lines > 0 {
                 let lease = subscription.lease().await.unwrap();
-                lines -= lease.batch().lines();
+                lines -= lease.batch().line_count();
                 confirm(&mut subscription, lease).await;
             }
         };
@@ -457,7 +457,7 @@ async fn a_subscription_closes_if_it_cannot_read_what_was_pushed() {
 
         sleep(Duration::from_secs(60)).await;
         assert!(matches!(subscription.lease().await, Err(SourceError::Closed)));
-        assert_eq!(subscription.overrun().safe_prefetch(), Some(2));
+        assert_eq!(subscription.prefetch_overrun_handle().safe_prefetch(), Some(2));
     })
     .await;
 }
@@ -558,7 +558,7 @@ async fn lanes_in_lease_order(fresh_first: bool, backlog_lines: usize) -> Vec<La
         for _ in 0..20 {
             let lease = subscription.lease().await.unwrap();
             lanes.push(lease.batch().origin.as_ref().unwrap().lane);
-            lease.end();
+            lease.end_without_release();
         }
         lanes
     })

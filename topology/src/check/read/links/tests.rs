@@ -1,7 +1,7 @@
 //! Tests for link settings.
 
 use crate::Topology;
-use crate::model::{Database, GraphiteConfirmMode, OverflowPolicy, Upstream};
+use crate::model::{DatabaseUpstream, GraphiteConfirmMode, OverflowPolicy, Upstream};
 use crate::tests::{assert_agent_errors, assert_errors, parse_agent};
 
 #[test]
@@ -86,7 +86,7 @@ fn a_graphite_link_has_the_options_of_its_pool() {
         .forward
         .remove(0);
 
-    let Upstream::Database(Database::Graphite(graphite)) = link.upstream else {
+    let Upstream::Database(DatabaseUpstream::Graphite(graphite)) = link.upstream else {
         panic!()
     };
     assert_eq!(graphite.endpoints[0].to_string(), "g:7");

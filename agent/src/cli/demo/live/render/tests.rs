@@ -6,19 +6,19 @@ use tokio::time::Instant;
 
 use super::*;
 
-fn render_at_size(view: &DemoView, log: &[&str], columns: usize, rows: usize) -> String {
+fn render_at_size(view: &DemoScreenState, log: &[&str], columns: usize, rows: usize) -> String {
     let log: Vec<String> = log.iter().map(|line| (*line).to_owned()).collect();
     render_screen(view, &log, &OutputScreen { size: Some((columns, rows)), is_coloured: false })
 }
 
 /// The demo after four seconds at 20,000 metrics per second. The link was cut half a second ago.
-fn view_with_cut_link() -> DemoView {
+fn view_with_cut_link() -> DemoScreenState {
     let mut snapshot = DemoSnapshot::empty(Instant::now());
     for node in [&mut snapshot.us, &mut snapshot.eu, &mut snapshot.consumer] {
         node.link = "up".to_owned();
     }
 
-    let mut view = DemoView::new(20_000, ([127, 0, 0, 1], 9613).into(), snapshot.clone());
+    let mut view = DemoScreenState::new(20_000, ([127, 0, 0, 1], 9613).into(), snapshot.clone());
     for poll in 1..=16 {
         snapshot.at += Duration::from_millis(250);
         snapshot.us.accepted += 4_500;

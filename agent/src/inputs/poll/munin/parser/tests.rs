@@ -28,7 +28,7 @@ agents: { a: { poll: { munin: w } } }";
 /// Converts the timestamped responses in `responses` to lines, without the `servers.h.` prefix.
 fn parse_responses(rate: bool, responses: &[(i64, &str)]) -> Vec<String> {
     let settings = settings(rate);
-    let mut readings = LatestReadings::default();
+    let mut readings = LatestMuninReadings::default();
 
     let mut lines = Vec::new();
     for (now_seconds, response) in responses {
@@ -91,7 +91,7 @@ fn endless_responses_cause_an_error() {
     let settings = settings(false);
     for line in ["a.value 1", "f#.type GAUGE", "multigraph g#\ngraph_category x", "multigraph g#\na.value 1"]
     {
-        let mut readings = LatestReadings::default();
+        let mut readings = LatestMuninReadings::default();
         let mut parser = MuninParser::new(&settings, &mut readings, 1, &poll_budget());
         let line = |number: i32| line.replace('#', &format!("{number:0300}"));
         let lines = (0..).flat_map(|number| line(number).lines().map(str::to_owned).collect::<Vec<_>>());
@@ -109,7 +109,7 @@ fn endless_responses_cause_an_error() {
 fn nodes_with_endless_output_leave_memory_for_an_ordinary_node() {
     let settings = settings(false);
     let memory = poll_budget();
-    let mut readings: [LatestReadings; 6] = Default::default();
+    let mut readings: [LatestMuninReadings; 6] = Default::default();
     let mut nodes = readings
         .each_mut()
         .map(|readings| MuninParser::new(&settings, readings, 1, &memory));
@@ -159,7 +159,7 @@ fn counters_become_rates_if_wanted() {
 #[test]
 fn the_history_is_known_up_to_the_slowest_graph() {
     let settings = settings(false);
-    let mut readings = LatestReadings::default();
+    let mut readings = LatestMuninReadings::default();
     let mut parser = MuninParser::new(&settings, &mut readings, 1000, &poll_budget());
     let history = "multigraph a\nx.value 300:1\nx.value 600:1\nmultigraph b\nx.value 300:1\nmultigraph a\n";
 
@@ -168,7 +168,7 @@ fn the_history_is_known_up_to_the_slowest_graph() {
             parser.parse_line(line).unwrap();
         }
         parser.finish_graph().unwrap();
-        assert_eq!(parser.take_progress(), expected);
+        assert_eq!(parser.take_graph_progress_range(), expected);
     }
 }
 
@@ -176,7 +176,7 @@ proptest! {
     #[test]
     fn no_response_causes_a_panic(text in any::<Vec<String>>(), rate: bool) {
         let settings = settings(rate);
-        let mut readings = LatestReadings::default();
+        let mut readings = LatestMuninReadings::default();
         let mut parser = MuninParser::new(&settings, &mut readings, 1, &poll_budget());
 
         parser.begin_plugin("h", "p");
@@ -192,7 +192,7 @@ proptest! {
         rate: bool,
     ) {
         let settings = settings(rate);
-        let mut readings = LatestReadings::default();
+        let mut readings = LatestMuninReadings::default();
         let mut parser = MuninParser::new(&settings, &mut readings, 1, &poll_budget());
 
         for line in lines {

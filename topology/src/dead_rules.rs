@@ -1,8 +1,12 @@
 //! Warns about rules and link filters that never match.
 //!
-//! The analysis follows a metric through the rules, and tracks the patterns that its name can no longer match. A
-//! pattern is reported as shadowed only if `language` proves that one of those patterns covers it. Results are cached
-//! by pattern text, so agents that share rules also share the work.
+//! Rules apply in order. After `drop: a.*`, no remaining name matches `a.*`, so a later `drop: a.b` never matches. The
+//! first rule is a *shadow*, and its pattern *covers* the second: it matches every name that the second matches. A rule
+//! in between that renames `x` to `a.b` would end the shadow, because such names exist again.
+//!
+//! The analysis walks each list of rules and tracks the current shadows. A pattern is reported as shadowed only if
+//! `language` proves that a shadow covers it. Results are cached by pattern text, so agents that share rules also share
+//! the work.
 
 mod language;
 mod mistakes;
@@ -32,13 +36,15 @@ struct AnalyzedNamePattern<'m> {
     mistake: Option<PatternMistake>,
 }
 
-/// An earlier rule, after which no name matches the rule's pattern.
+/// An earlier `drop`, `keep` or `rename` rule without `unless`. Later rules never see the names that it matches: those
+/// metrics were dropped, skip the remaining rules, or have a new name.
 struct ShadowingRule<'m> {
     rule: &'m Rule,
     facts: Rc<AnalyzedNamePattern<'m>>,
 }
 
-/// A `match` pattern of an earlier link, whose metrics later links do not receive.
+/// One `match` pattern of an earlier link. Apart from links with `copy: true`, a metric goes only to the first link of
+/// its queue that matches. After a link with `match: a.*`, a link with `match: a.b` therefore receives nothing.
 struct ShadowingLink<'m> {
     link: &'m Link,
     facts: Rc<AnalyzedNamePattern<'m>>,
@@ -63,7 +69,8 @@ pub(crate) fn dead_rule_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
             .check_rules_and_collect_shadows(&format!("consumers.{}.rules", consumer.name), &consumer.rules);
     }
 
-    // The patterns of one entry share its `unless`.
+    // An entry such as `{ drop: [a, b], unless: c }` becomes one rule per pattern, each with the same `unless`. A
+    // mistake in `c` is then found once per rule, but should be reported only once.
     analysis.warnings.dedup();
     analysis.warnings
 }
@@ -79,7 +86,8 @@ impl<'m> DeadRuleAnalysis<'m> {
         let mut shadows =
             self.check_rules_and_collect_shadows(&format!("{section}.{}.rules", agent.name), &agent.rules);
 
-        // A kept name skips the other rules and reaches the links.
+        // The shadows now apply to the links' `match` patterns. But a name that matches a `keep` rule skips the later
+        // rules and still reaches the links, so remove the shadows that could match it.
         for rule in agent.rules.iter().filter(|rule| rule.action == RuleAction::Keep) {
             let facts = self.analyze_pattern(&rule.pattern);
             self.remove_shadows_for_prefix(&mut shadows, &facts.prefix);
@@ -217,6 +225,8 @@ impl<'m> DeadRuleAnalysis<'m> {
 
     /// Removes the shadows that a name with `prefix` could match.
     fn remove_shadows_for_prefix(&mut self, shadows: &mut Vec<ShadowingRule<'m>>, prefix: &str) {
+        // Discard the shadows that the comparison budget cannot cover. Discarding a shadow can only miss a warning,
+        // whereas keeping it unchecked could report a rule that does match.
         shadows.truncate(self.remaining_comparisons());
         self.comparisons += shadows.len();
         shadows.retain(|shadow| are_prefixes_disjoint(&shadow.facts.prefix, prefix));
@@ -263,7 +273,8 @@ impl<'m> DeadRuleAnalysis<'m> {
             return false;
         }
 
-        // One sample name refutes nearly every pair.
+        // A proof is expensive, so try a counterexample first. If `wide` does not match the example name of `narrow`,
+        // it is not a superset. That settles nearly every pair.
         if !narrow.sample.starts_with(&wide.prefix) || !wide.pattern.matches(&narrow.sample) {
             return false;
         }
@@ -313,6 +324,7 @@ fn has_all_queues_of(link: &Link, other: &Link) -> bool {
 
 /// Returns the name of a link, or of the ring that it belongs to.
 fn link_or_ring_name(link: &Link) -> &str {
+    // A ring is expanded into one link per shard, named `RING:SHARD`.
     link.name.split(':').next().unwrap_or_default()
 }
 

@@ -406,6 +406,7 @@ impl SpoolDirectory {
         // SQLite has closed the database. The WAL's disk space is freed only when its last descriptor is closed.
         self.wal_files = None;
 
+        // If the name is taken, try the following milliseconds.
         let corrupt_name = (now.0..)
             .map(|ms| format!("{DATABASE_FILE}.corrupt-{ms}"))
             .find(|name| !self.dir.join(name).exists())

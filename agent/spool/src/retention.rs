@@ -43,11 +43,14 @@ pub(crate) struct EndToEndAckTracker {
     ledgers: BTreeMap<LinkRowId, UnackedLedger>,
     /// The decisions that are not committed yet.
     pending_decisions: VecDeque<(LinkRowId, EndToEndAckDecision)>,
-    /// Whether they have waited a whole tick for a commit to share.
+    /// Whether decisions from an earlier tick are still pending. Decisions are normally written as part of another
+    /// commit, and get their own transaction only once they are overdue.
     are_decisions_overdue: bool,
     pub(crate) shared: Arc<Mutex<SharedEndToEndAckState>>,
-    /// The acknowledgements of the last tick. They may have overtaken the commit of the broker's receipt.
+    /// The acknowledgements of the last tick, which are applied a second time. A message enters its ledger only when
+    /// the broker's receipt is committed, and a fast reader can acknowledge it before that.
     previous_report: ReaderAckReport,
+    /// When the ledgers were last reloaded or a link was removed. `REMOVED_LINK_ACK_TIMEOUT` counts from here.
     reloaded_at: Option<Instant>,
     pub(crate) resends: BTreeMap<LinkRowId, ResendStats>,
     unlogged_lines: BTreeMap<LinkRowId, UnloggedResendsAndEvictions>,
@@ -270,7 +273,8 @@ impl Spool {
             }
 
             let decisions = retention.next_decisions();
-            // After an error, the next tick retries.
+            // Clear the flag during the transaction, so that an error delays the retry until the next tick sets it
+            // again. After a success, restore it, because more decisions may be waiting than fit into one transaction.
             retention.are_decisions_overdue = false;
             self.transact(|transaction| transaction.apply_ack_decisions(&decisions, now))?;
             self.in_memory.retention.are_decisions_overdue = true;

@@ -160,7 +160,8 @@ impl SalvageJob {
 
             let mut read_result = read_batch_to_salvage(corrupt_db, id, &mut self.bodies);
             let is_row_missing = matches!(read_result, Ok(None) | Err(CorruptRowError));
-            // A higher id is itself corrupt, and may already belong to a new batch.
+            // The corrupt file has no batch above `max_id`, so a higher id was read from a corrupt page. New batches
+            // are numbered after `max_id`, so that id may already be in use in the new file.
             let is_valid_id = id <= self.cursor.max_id;
             if is_row_missing
                 && is_valid_id

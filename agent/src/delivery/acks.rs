@@ -14,7 +14,8 @@
 //! `window` that paces each link, and what is known about the readers.
 //!
 //! Other users of the broker may be able to publish to a reply queue. A reply therefore counts only if it names one of
-//! the agent's runs. A run is 128 random bits, which only the readers of the data queue see.
+//! the agent's runs. A run is one start of a link. Its ID is 128 random bits, which only the readers of the data queue
+//! see.
 
 pub(crate) mod receiver;
 pub(crate) mod replier;
@@ -219,6 +220,9 @@ impl LinkAckState {
     }
 
     /// The heartbeats to send while the `unacked_lanes` have messages at the broker.
+    ///
+    /// The spool suspects that a message is lost only when a later message of the same lane reaches a reader.
+    /// Heartbeats serve as those later messages when the link has nothing else to send.
     ///
     /// A broker hands each message to one reader in turn, so consecutive copies reach all readers. Their number varies,
     /// so that a reader that is missing from the topology gets its turn too.

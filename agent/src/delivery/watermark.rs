@@ -433,7 +433,11 @@ impl WatermarkTracker {
     ) {
         let state = self.0.lock();
 
-        // A site that has been rerouted may still have batches here, or lines in ring batches.
+        // A site that the topology no longer routes through this node may have no input watermark, although its metrics
+        // are still in the backlog. Start its watermark at `now`, so that it is capped below like the others.
+        //
+        // Ring batches mix lines from any site. They count for each site that was still an origin when the oldest of
+        // them was accepted, with `LATE_THRESHOLD` as a margin.
         let mut sites_with_backlog: Vec<_> = backlog.by_site.keys().collect();
         if let Some(mixed_batches) = backlog.unknown_site {
             for (site, &planned_at) in &state.planned_at {

@@ -14,11 +14,14 @@ use crate::tables::salvage::{corrupt_file, progress, small_tables};
 
 /// Opens the file, even if parts of it are unreadable.
 pub(crate) fn open_corrupt_database(path: &Path) -> Result<Connection, rusqlite::Error> {
+    // Preallocate the WAL index, because SQLite memory-maps it and could get SIGBUS on a full disk (see `wal.rs`).
+    // Close the handles before SQLite opens the files: closing them later would release SQLite's locks.
     drop(WalFiles::prepare(path)?);
     let db = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     db.busy_timeout(sqlite::BUSY_TIMEOUT)?;
 
-    // The first read needs disk space for the WAL index. After that, only corruption makes a page unreadable.
+    // The salvage treats read errors as corruption and skips the affected rows. But the first read also fails if there
+    // is no disk space for the WAL index, so do that read here, where a full disk can be reported.
     if let Err(error) = corrupt_file::probe_schema_page(&db)
         && sqlite::is_disk_full(&error)
     {
@@ -58,6 +61,9 @@ pub(crate) fn begin_salvage(
     let corrupt_db = open_corrupt_database(corrupt_path)?;
     let tx = new_db.transaction()?;
     small_tables::copy_readable_rows(&corrupt_db, &tx, has_all_rows, now)?;
+
+    // Salvaged batches keep their ids, so new batches are numbered after the id that is recorded here. Prefer the
+    // highest id in the file, because `max_id` may be a much higher estimate (see `batch_id_upper_bound`).
     progress::insert_salvage(&tx, name, corrupt_file::max_readable_batch_id(&corrupt_db).unwrap_or(max_id))?;
     tx.commit()
 }

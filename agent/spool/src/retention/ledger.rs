@@ -234,14 +234,18 @@ impl UnackedLedger {
     ) {
         let has_current_run_arrived = current_run.is_some_and(|run| arrivals.highest(run).is_some());
 
-        // A long silence counts as only one heartbeat interval.
+        // While nothing arrives, the readers may simply be down, which is no evidence of a loss. Cap the elapsed time,
+        // so that the first arrival after an outage does not use up the whole grace period.
         let elapsed = match self.last_arrival_at[lane as usize] {
             Some(last_arrival) => HEARTBEAT_CHECK_INTERVAL.min(now - last_arrival),
             None => Duration::ZERO,
         };
 
-        // Readers repeat their acknowledgements only for the runs that a request names.
+        // A request names at most `MAX_RUNS` runs, and readers repeat their acknowledgements only for those. In any
+        // other run, a lost reply would look like a lost message, so those runs wait for their turn.
         for (&run, messages) in self.runs.iter_mut().take(EndToEndAckRequest::MAX_RUNS) {
+            // Each start of the link is a new run, numbered from 1, so numbers from different runs are not comparable.
+            // But any message of the current run was sent after all messages of the other runs.
             let is_superseded = has_current_run_arrived && Some(run) != current_run;
             let overtaken_below = if is_superseded {
                 u64::MAX

@@ -62,7 +62,9 @@ pub(crate) fn balance_tallies(
         }
         let mut correction = link_tallies.correction();
 
-        // What this origin is missing may have been copied under the unknown origin.
+        // A batch with an unreadable origin is copied under the unknown origin, so it looks lost to its real origin. If
+        // this origin lacks 100 lines and the link has 70 unattributed lines, only 30 count as dropped. The other 70
+        // leave this origin's accepted total, because they now count as accepted by the unknown origin.
         let unattributed = unattributed_by_link.entry(*link).or_default();
         let recovered_amount = correction.dropped.combine_fields(*unattributed, i64::min);
         *unattributed = unattributed.minus(recovered_amount);
@@ -85,7 +87,8 @@ pub(crate) fn balance_tallies(
         }
         total_loss = total_loss.plus(correction.dropped);
 
-        // A batch for several links counts once for the node.
+        // A batch for several links counts once for the node, so a sum over the links would be too high. Estimate the
+        // node's total as the largest link total.
         let link_total = link_tallies.accepted.unwrap_or_default().plus(correction.accepted);
         let origin_total = accepted_by_origin.entry(origin).or_default();
         *origin_total = origin_total.combine_fields(link_total, i64::max);
@@ -141,6 +144,14 @@ fn read_tallies(tx: &Connection) -> Result<TalliesByLink, rusqlite::Error> {
 }
 
 impl LinkTallies {
+    /// Returns the amounts that make accepted equal to the sum of the remaining accounts. For example:
+    ///
+    /// | accepted   | delivered | other accounts | correction                  |
+    /// |------------|-----------|----------------|-----------------------------|
+    /// | 100        | 60        | 30             | dropped +10                 |
+    /// | 100        | 60        | 50             | delivered -10               |
+    /// | 100        | 60        | 110            | delivered -60, accepted +10 |
+    /// | unreadable | 60        | 30             | accepted +90                |
     fn correction(self) -> TallyCorrection {
         let accounted_total = self.delivered.plus(self.other_accounts);
         let Some(accepted) = self.accepted else {

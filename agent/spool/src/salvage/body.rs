@@ -60,7 +60,8 @@ pub(super) struct SalvageSeqAllocator {
 impl SalvageSeqAllocator {
     /// Creates the sequence for the slice that starts after id `after`, in the salvage with `epoch`.
     pub(super) fn new(epoch: Epoch, after: BatchRowId) -> Self {
-        // The lower 64 bits are used to distinguish unreadable identities.
+        // `resolve_identity` derives other epochs from the same `epoch` by changing its lower 64 bits. Change the upper
+        // 64 bits here, so that the two kinds do not collide.
         let epoch_bits = u128::from_be_bytes(epoch.0) ^ (u128::from(after.0.unsigned_abs()) << 64);
         Self { epoch: Epoch(epoch_bits.to_be_bytes()), last_seq: 0 }
     }

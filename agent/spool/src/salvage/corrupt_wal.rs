@@ -1,8 +1,9 @@
 //! Detects corruption in the write-ahead log (WAL) left by a killed agent. SQLite silently treats the first corrupt
 //! frame as the end of the WAL. See "WAL File Format" in SQLite's file format.
 //!
-//! A power failure may tear the last transaction, for which no receipt was sent. Any transaction that is followed by
-//! another one was fsynced.
+//! A corrupt frame alone does not prove a loss: a power failure may tear the last transaction, for which no receipt was
+//! sent. But a transaction is fsynced before the next one starts. This module therefore looks past the corruption for a
+//! valid commit frame that is directly followed by another valid frame.
 
 use std::fs::File;
 use std::io::Read as _;

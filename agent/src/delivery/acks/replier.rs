@@ -72,7 +72,8 @@ struct ScheduledAckReply {
     processed_seqs: Vec<SendSeq>,
     /// Per lane, the latest arrival of each run.
     latest_arrivals: [BTreeMap<Epoch, u64>; 2],
-    /// For each run, the number from which to repeat.
+    /// For each run, the oldest message that the agent reports as unacknowledged. Replies can be lost, so the
+    /// acknowledgements from this number on are repeated from the spool's records.
     repeat_from: BTreeMap<Epoch, u64>,
     /// The runs whose messages arrived last, newest first.
     recent_runs: Vec<Epoch>,
@@ -469,7 +470,8 @@ fn take_send_seqs(seqs_by_run: &mut BTreeMap<Epoch, u64>) -> SeqRangeSet {
 fn add_repeated_acks(messages: &mut ReaderAckReport, processed_seqs: &SeqRangeSet) {
     messages.done = messages.done.union(processed_seqs);
 
-    // A list that reaches the limit may be truncated, and the agent must not count the rest as lost.
+    // The lookup returns at most `MAX_REPEATED_RANGES` ranges per run, so a full list may omit processed messages. The
+    // agent resends overtaken messages that are neither done nor pending, so report the rest as pending.
     for run in processed_seqs
         .lowest_per_epoch()
         .filter_map(|(run, _)| Epoch::parse(run))

@@ -190,7 +190,8 @@ impl AckWindow {
             return false;
         };
 
-        // Each probe becomes the newest message, which lengthens the next interval.
+        // Each probe becomes the newest message, so the span grows without a retry counter. If one message was
+        // confirmed at 0 s and nothing is acknowledged, probes follow at about 6 s, 18 s and 54 s.
         let unacked_span = newest.confirmed_at - oldest_confirmed_at;
         let interval = (2 * unacked_span).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
 
@@ -238,7 +239,8 @@ impl AckWindow {
             self.blocked_for = Duration::ZERO;
         }
 
-        // A message with backlog priority overtakes nothing, so its arrival counts for both priorities.
+        // The broker lets fresh messages overtake backlog messages, but never the reverse. If backlog message 9 has
+        // arrived, the fresh messages below 9 have left the queue too, so that arrival counts for both priorities.
         let [fresh, backlog] = reply.latest_arrivals.map(Option::unwrap_or_default);
         let latest_arrivals = [fresh.max(backlog), backlog];
 
@@ -280,7 +282,8 @@ impl AckWindow {
             Lane::Backlog => BACKLOG_TARGET_LATENCY.max(self.base_latency + MIN_QUEUEING_DELAY),
         };
 
-        // At the speed that this message saw, the readers acknowledge this many bytes within the target.
+        // The readers needed `latency` for the bytes that were in flight with this message. Scale that to the target:
+        // if 4 MiB took 6 s, then 2 MiB fit into 3 s.
         let fitting_bytes = message.in_flight_bytes as u128 * target.as_nanos() / latency.as_nanos().max(1);
         let fitting_bytes = usize::try_from(fitting_bytes).unwrap_or(usize::MAX);
 

@@ -161,7 +161,8 @@ impl ReplayCoordinator {
             return;
         }
 
-        // A server that hangs before it is killed loses what it confirmed before the hang.
+        // Count the window back from the last delivery rather than from `now`. A server that hangs for an hour before
+        // it is killed loses the metrics that it confirmed just before the hang.
         let first_ms = delivered_at.min(now) - settings.window.unwrap_or(UNVERIFIED_WINDOW);
         let mut restart = DatabaseRestart {
             link: link.to_owned(),

@@ -62,6 +62,8 @@ impl DuplicateAgentDetector {
                 return;
             }
 
+            // `recent` is ordered by last arrival, so these processes were seen between this process's previous
+            // watermark and this one. Two live processes keep alternating like that: A, B, A.
             let interleaved_processes = &recent[..index];
             if interleaved_processes
                 .iter()

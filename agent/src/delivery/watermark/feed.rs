@@ -124,7 +124,8 @@ impl FeedWatermarkState {
         let sent_at = watermark.sent_at;
         let mut claim = watermark.claim;
 
-        // A clock that is ahead must not hide a backlog.
+        // The sender's own watermark is on the sender's clock. If that clock is 5 minutes ahead, a backlog that is 5
+        // minutes old would look up to date here, so subtract the lead.
         if let Some(sender_watermark) = claim.times.get_mut(&self.config.sender) {
             let clock_lead = sent_at.since(now);
             *sender_watermark = *sender_watermark - clock_lead;

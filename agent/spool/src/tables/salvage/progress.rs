@@ -34,6 +34,7 @@ pub(crate) struct UnfinishedSalvage {
     pub(crate) after: BatchRowId,
     /// An upper bound on the batch ids.
     pub(crate) max_id: BatchRowId,
+    /// A random epoch, from which the replacements for unreadable batch epochs are derived.
     pub(crate) epoch: Epoch,
 }
 
@@ -75,6 +76,9 @@ pub(crate) fn record_progress(
     after: BatchRowId,
     slice_totals: SalvageTotals,
 ) -> Result<SalvageTotals, rusqlite::Error> {
+    // `first_ms` and `last_ms` are NULL until a batch has been copied, and ?7 and ?8 are NULL if this slice copied
+    // none. SQLite's scalar `min` and `max` return NULL if any argument is NULL, so each side falls back to the other:
+    // NULL and 5 give min(5, 5), whereas 3 and 5 give min(3, 5).
     let sql = "UPDATE salvage SET after = ?2, batches = batches + ?3, lines = lines + ?4, unreadable = unreadable + ?5,
             lost = lost + ?6,
             first_ms = min(coalesce(first_ms, ?7), coalesce(?7, first_ms)),

@@ -123,8 +123,8 @@ fn copy_tallies(corrupt_db: &Connection, tx: &Connection) -> Result<bool, rusqli
         return Ok(true);
     }
 
-    // The counters of the last link and origin are incomplete. Without `delivered`, everything that was ever accepted
-    // would count as lost.
+    // The copy stopped at an unreadable row, so the last link and origin may have only some of their counters. Discard
+    // them: with `accepted` but without `delivered`, everything that was ever accepted would count as lost.
     tx.execute(
         "DELETE FROM tally WHERE (link, origin) =
          (SELECT link, origin FROM tally ORDER BY link DESC, origin DESC LIMIT 1)",

@@ -1,8 +1,24 @@
 //! Shares watermarks and records of processed messages among the consumers of one queue.
 //!
-//! A broker hands each message and each watermark to only one consumer. Competing consumers therefore merge each other's
-//! snapshots, and so converge on the same watermark. If the records of a consumer are gone, the messages that it may
-//! have written count as unverified rather than lost.
+//! A broker hands each message and each watermark to only one consumer, and a watermark takes effect only once all the
+//! messages that it lists are processed. A consumer's *records* are the send sequence numbers that it has processed.
+//!
+//! Suppose that consumer A gets messages 1 and 3 and a watermark that lists 1-4, while B gets messages 2 and 4. A
+//! cannot account for 2 and 4, and B has no watermark. Each therefore fetches the other's snapshot from `/marks.json`
+//! and merges it, after which the watermark takes effect on both. `node/watermark_updater/competitors.rs` sends the
+//! queries.
+//!
+//! If B's records are gone before A has fetched them, A cannot tell whether B wrote 2 and 4 or the broker lost them.
+//! These messages then count as unverified rather than lost.
+//!
+//! # Handover at shutdown
+//!
+//! B cannot be queried once it has stopped, so it asks A to fetch its records one last time:
+//!
+//! 1. B requests `/marks.json?leaving` from A.
+//! 2. A's HTTP handler calls `fetch_departing_competitor_records`, which wakes A's watermark updater task.
+//! 3. That task, in `handle_competitor_departure`, queries all competing consumers, including B.
+//! 4. A's HTTP handler responds, and B continues its shutdown.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,6 +42,9 @@ impl WatermarkTracker {
     /// Records that the competing consumers have been queried, and the error of each one that did not respond.
     pub(crate) fn set_competitor_query_errors(&self, query_errors: HashMap<String, String>) {
         let mut state = self.0.lock();
+
+        // A message is never overdue while a consumer reports it as in progress. A consumer that does not respond may
+        // have crashed, so discard its last report, which could otherwise block the watermark forever.
         state
             .reconciliation
             .in_progress_by_competitor
@@ -33,15 +52,20 @@ impl WatermarkTracker {
         state.reconciliation.query_errors = query_errors;
     }
 
-    /// Has the competing consumers queried now, because one of them is shutting down. Waits until that is done.
+    /// The HTTP handler's side of the handover at shutdown: asks the watermark updater to query the competing consumers
+    /// now, and waits until it has done so. The caller must apply a timeout.
     pub(crate) async fn fetch_departing_competitor_records(&self) {
+        // Subscribe before waking the updater, because a receiver misses a completion from before it subscribed.
         let mut completion = self.0.lock().reconciliation.records_fetched.subscribe();
         self.0.lock().reconciliation.competitor_departing.notify_one();
         completion.changed().await.ok();
     }
 
-    /// Waits for a call to [`Self::fetch_departing_competitor_records`], and completes it by running `query`.
+    /// The watermark updater's side of the handover at shutdown: waits for a call to
+    /// [`Self::fetch_departing_competitor_records`], runs `query` to fetch the snapshots, and then lets that call
+    /// return.
     pub(crate) async fn handle_competitor_departure(&self, query: impl Future<Output = ()>) {
+        // Clone the handle, so that the lock is not held during the wait.
         let departure = Arc::clone(&self.0.lock().reconciliation.competitor_departing);
         departure.notified().await;
 
@@ -71,6 +95,8 @@ impl WatermarkTracker {
 
     /// Marks the records from before this start as unavailable if this node has lost its directory, or if a competing
     /// consumer was removed since the `snapshot`.
+    ///
+    /// `snapshot` is this node's own saved state. A snapshot without feeds is taken to mean that the directory is new.
     pub(crate) fn mark_lost_records_unavailable(&self, snapshot: &WatermarkSnapshot, now: WallTime) {
         let plan = self.plan();
         let is_removed = |name: &String| plan.competitors.iter().all(|competitor| competitor.name != *name);
@@ -88,7 +114,8 @@ impl WatermarkTracker {
 }
 
 impl FeedWatermarkState {
-    /// Records that a reader with unavailable records may have consumed messages `until` then.
+    /// Notes that messages sent before `until` may have been processed by a consumer whose records are gone. Overdue
+    /// messages count as unverified rather than lost until the effective watermark is one that was sent after that.
     pub(crate) fn mark_records_unavailable(&mut self, until: WallTime) {
         if self
             .checkpoint
@@ -124,10 +151,17 @@ impl FeedWatermarkState {
         })
     }
 
-    /// The `send_seqs` that may be shown over HTTP. With end-to-end acknowledgements a run authenticates the replies, so
-    /// it is secret until a watermark lists it.
+    /// Returns the part of `send_seqs` that may be published in `/marks.json`.
+    ///
+    /// A send sequence number includes a run ID, which the sender picks at random each time its link starts. With
+    /// end-to-end acknowledgements, the sender trusts a reply because it names one of these IDs (see `acks.rs`).
+    /// Publishing an ID would let anyone with write access to the reply queue acknowledge undelivered messages.
+    ///
+    /// Runs that the latest or a pending watermark lists are published anyway, because the other consumers need their
+    /// records to apply that watermark. This happens briefly after a switch from `acks: broker`.
     fn without_secret_runs(&self, send_seqs: &SeqRangeSet) -> SeqRangeSet {
         let listed_seqs = self.pending_seqs().union(&self.checkpoint.listed_seqs);
+        // `SeqRangeSet` groups its numbers by epoch. For send sequence numbers, the epoch is the run ID.
         send_seqs.filter_epochs(|run| {
             !self.config.has_end_to_end_acks || listed_seqs.epochs().any(|(listed_run, _)| listed_run == run)
         })

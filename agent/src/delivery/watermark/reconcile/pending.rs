@@ -90,7 +90,10 @@ impl FeedWatermarkState {
         }
     }
 
-    /// Merges the pending watermark with the closest predecessor and successor into its successor.
+    /// Reduces the number of pending watermarks by merging one into its successor.
+    ///
+    /// The merged watermark has to wait for its successor's messages too, so this picks the one whose neighbours are
+    /// closest in time. With send times 0, 40, 50 and 60, it merges 50 into 60.
     fn merge_closest_pending(&mut self) {
         let send_times: Vec<_> = self.checkpoint.pending.keys().copied().collect();
         let closest_triple = send_times.windows(3).min_by_key(|triple| triple[2].since(triple[0]));
@@ -119,8 +122,10 @@ impl FeedWatermarkState {
             }
             let (sent_at, claim) = oldest.remove_entry();
 
-            // Each link outage leaves a gap in the sequence. Close the gaps below this watermark's first number, since
-            // no later watermark lists those numbers.
+            // A resent batch gets a new number, so a link outage leaves numbers that are never processed. Each such gap
+            // splits `processed_seqs`, which keeps only `max_ranges` ranges per run. No later watermark lists the
+            // numbers below this watermark's first, so fill those gaps: if it starts at 20, then 1-7 and 10-30 become
+            // 0-30.
             let earlier_seqs: SeqRangeSet = claim
                 .send_seqs
                 .lowest_per_epoch()

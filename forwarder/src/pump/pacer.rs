@@ -122,7 +122,8 @@ impl LinkPacer {
         }
 
         rate.backlog_polled_at = Some(now);
-        // Without this allowance, only one small batch would be sent per poll interval.
+        // A waiting backlog lane wakes only every 20 ms, so it may run that far ahead of the limit. Otherwise a batch
+        // that costs 1 ms would be followed by a 20 ms sleep, and use only a twentieth of the rate.
         let has_spare_rate = rate.busy_until - POLL_INTERVAL <= now;
         let is_share_due = rate.backlog_busy_until <= now;
         let is_rate_limited = !has_spare_rate && !is_share_due;
@@ -168,7 +169,8 @@ impl LinkRateLimit {
                 self.backlog_busy_until = self.backlog_busy_until.max(now) + cost * BACKLOG_SHARE_DIVISOR
             }
             Lane::Fresh => {
-                // Fresh lines cost more while there is a backlog, which reserves its share of the rate.
+                // While there is a backlog, fresh lines are charged 10/9 of their cost. That limits them to 90% of the
+                // rate, and leaves 10% for the backlog.
                 let is_backlog_active = self
                     .backlog_polled_at
                     .is_some_and(|polled_at| now < polled_at + BACKLOG_IDLE_TIMEOUT);

@@ -6,6 +6,20 @@
 //!
 //! Rejected samples are never dropped, because the cause is usually a database setting. The job isolates them with a
 //! few more requests (`lookup.rs`, `search.rs`), and the source sets them aside.
+//!
+//! The files, in the order in which a batch reaches them:
+//!
+//! - `scheduler.rs` decodes batches into samples, and chooses the batches for the next job.
+//! - `job.rs` runs one job, and turns the outcome of its samples into one event per batch.
+//! - `target_info.rs` decides which of the `target_info` samples generated for OTLP are needed.
+//! - `search.rs` sends a job's samples, and bisects a rejected request.
+//! - `client.rs` encodes, sends and retries one request, over the HTTP connection pool in `connections.rs`.
+//! - `response.rs` parses the response, and `rejection_cause.rs` recognizes each database's error messages.
+//! - `success.rs` distinguishes a database's 2xx response from a load balancer's maintenance page.
+//! - `lookup.rs` uses remote read to find out which samples of a rejected request are already stored.
+//!
+//! `capabilities.rs` probes the database on each connect, and `database_state.rs` holds the state that outlives a
+//! session. `error.rs` lists why a whole request can fail, and `sample_error.rs` why one sample can be rejected.
 
 mod capabilities;
 mod client;

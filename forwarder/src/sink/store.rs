@@ -72,6 +72,7 @@ impl<S: BatchStore> BatchStoreSink<S> {
 impl<S: BatchStore> Sink for BatchStoreSink<S> {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
         // Even if the store has free space again, this batch must not overtake an earlier batch that failed.
+        // Returning drops the lease, which releases it to the source. `next_event` reports the error.
         if self.close_reason.is_some() {
             return Ok(());
         }

@@ -253,7 +253,8 @@ impl StompSubscription {
             self.delivery_record_writes.extend(pending_record);
         }
 
-        // Each record starts immediately, but only the last receipt waits for them, so they share a group commit.
+        // Waiting for each record in turn would take one commit per message. While other leases are outstanding, poll
+        // the writes only once, to start them. The last receipt waits for all of them, so they share a group commit.
         let finish_records = self.delivery_record_writes.by_ref().count();
         if self.batches.poll_has_leases(Instant::now()) {
             finish_records.now_or_never();

@@ -17,6 +17,9 @@ const CATCH_UP_SPEEDUP: u32 = 10;
 const MAX_CATCH_UP_DELAY: Duration = Duration::from_secs(10);
 
 /// The time at which each of the two limits allows the next batch.
+///
+/// The earlier time applies. For example, 1,000,000 samples that span 60 s cost 20 s by count and 6 s by timestamp, so
+/// they drain in 6 s.
 #[derive(Debug)]
 pub(super) struct CatchUpLimiter {
     next_send_by_count: Instant,
@@ -55,7 +58,8 @@ impl CatchUpLimiter {
             return;
         };
 
-        // A sender whose clock is ahead must not switch the limit off.
+        // Only an advance of the latest timestamp is charged. After one sample from tomorrow, later batches would
+        // advance nothing and drain without limit. Timestamps are therefore capped at the batch's ingest time.
         let accepted_seconds = batch.accepted_ms.end() / 1000;
         self.charge_samples(batch.line_count(), latest_timestamp.min(accepted_seconds), now);
     }

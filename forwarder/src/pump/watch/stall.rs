@@ -19,7 +19,8 @@ const MAX_LAGGING_SESSIONS: u32 = 2;
 /// Tracks a link's progress across sessions.
 #[derive(Debug, Default)]
 pub(super) struct LinkStallDetector {
-    /// The late lines at the last tick.
+    /// The late lines at the last tick: the size of the backlog, or 0 if none of it has been waiting long. A tick is
+    /// one call to `poll_recovered`.
     late_lines: u64,
     /// The late lines at the end of the last session. 0 if the link has caught up since.
     late_lines_at_session_end: u64,
@@ -132,7 +133,8 @@ impl OngoingStall {
         }
         let Some(probation) = &self.probation else { return false };
 
-        // On an idle link, late lines are either in retry backoff or throttled by `max_rate`.
+        // A connected link with nothing in flight is not waiting for its next hop. Any remaining late lines are in
+        // retry backoff or throttled by `max_rate`, so they do not indicate a stall.
         let has_sent_all = is_idle && (late_lines == 0 || was_on_probation);
         if has_sent_all {
             return true;

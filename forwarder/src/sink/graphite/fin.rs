@@ -177,7 +177,9 @@ pub(super) fn check_fin_is_receipt(
         return Err(GraphiteConnectionFailure::PossibleShutdown);
     }
 
-    // A proxy may have failed to reach Graphite. A load balancer may have routed the witness to another backend.
+    // A proxy without a backend accepts lines, and later closes the connection with them unread. An open witness does
+    // not rule that out, because it may be on another backend. A carrier does rule it out if it sent more than a proxy
+    // buffers, or stayed open longer than a proxy waits.
     let has_reached_graphite =
         fin.bytes >= MAX_PROXY_BUFFER_BYTES || fin.age - fin.latency >= MIN_TRUSTED_AGE;
     let looks_like_proxy_timeout = fin.matches_haproxy_timeout() && !evidence.is_slow;
@@ -185,20 +187,23 @@ pub(super) fn check_fin_is_receipt(
         return Err(GraphiteConnectionFailure::PossibleProxyClose);
     }
 
-    // An idle timeout also closes the witness.
+    // An idle timeout would close the idle witness too. For example, a witness that has stayed open for 60 s shows that
+    // no idle timeout closed a carrier at 40 s. A witness that is only 20 s old does not.
     let is_late = fin.latency >= LATE_RESPONSE_TIME;
     let is_old_enough_to_time_out = is_late || fin.age >= MIN_PEER_TIMEOUT;
     if is_old_enough_to_time_out && evidence.min_idle_timeout < fin.age {
         return Err(GraphiteConnectionFailure::PossiblePeerTimeout);
     }
 
-    // A half-close timeout also closes probes.
+    // A half-close timeout would close probes after the same delay. For example, if a probe has stayed half-closed for
+    // 20 s, a FIN after 15 s did not come from that timeout.
     if !is_late || evidence.min_half_close_timeout >= fin.latency + TIMEOUT_PROOF_MARGIN {
         return Ok(());
     }
 
-    // That timeout does not fire while Graphite is reading, but a load balancer may have routed the probes to another
-    // backend.
+    // The remaining evidence is that probes got responses: a half-close timeout does not fire while Graphite is
+    // reading. However, the probes may have reached another backend, so distrust a FIN after a round delay such as 30
+    // s, unless a pause in reading explains it.
     if fin.matches_typical_timeout() && !evidence.has_paused {
         return Err(GraphiteConnectionFailure::PossiblePeerTimeout);
     }

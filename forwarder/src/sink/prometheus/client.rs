@@ -136,7 +136,8 @@ impl RemoteWriteClient {
                 outcome = self.resend_without_metadata(samples).await?;
             }
 
-            // Such a rejection has switched the link to plain names.
+            // On an `InvalidName` rejection, `adapt_to_response` switches the link to plain names. The next iteration
+            // encodes the samples with those names, so there is at most one retry.
             let should_retry = !used_plain_names
                 && outcome.rejection_cause() == Some(RemoteWriteRejectionCause::InvalidName);
             if !should_retry {
@@ -163,7 +164,8 @@ impl RemoteWriteClient {
             return Ok(RemoteWriteOutcome::Accepted);
         }
 
-        // The database may have stored the samples even if this request fails.
+        // The first request may have stored the samples. If this check fails, `?` returns with the flag still set, so
+        // that the caller treats them as possibly stored.
         let had_lost_response = self.has_lost_response;
         self.has_lost_response = true;
         let outcome = self

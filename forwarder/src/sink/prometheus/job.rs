@@ -1,4 +1,11 @@
 //! Writes a group of batches from one sender to the database. This takes one request, or more if it is rejected.
+//!
+//! If a job completes, every sample is accepted or rejected, and `finish` returns one event per batch. If it fails, the
+//! session closes, and the source offers the same batches to a new job in the next session. Whatever that job needs to
+//! know, such as which samples are already stored, is passed on through the shared database state.
+//!
+//! `target_info` needs special handling. For OTLP input, an agent generates this series to carry the attributes of a
+//! resource. Below, "generated samples" are the samples of that series, and "points" are the sender's own samples.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +28,8 @@ use crate::window;
 
 /// The target latency: the window covers what the database accepts in this time.
 const TARGET_LATENCY: Duration = Duration::from_secs(2);
-/// If a request fails for this long while the database can be reached, a sample may be the cause.
+/// Errors such as a 503 usually mean an outage, but one bad sample can also cause them on every retry. Once a job has
+/// been failing for this long, it looks for a sample or tenant to blame.
 const MAX_TRANSIENT_FAILURE_DURATION: Duration = Duration::from_secs(30);
 /// The statuses with which a database rejects a tenant.
 const TENANT_ERROR_STATUSES: &[u16] = &[400, 401, 403, 429];
@@ -47,6 +55,8 @@ impl RemoteWriteJob {
 
         let mut states = Vec::new();
         for sample in batches.iter_mut().flat_map(|batch| &mut batch.samples) {
+            // A failed job may have stored some of these samples (see `Drop`). Resending them could get the request
+            // rejected as out of order. Only `Pending` samples are sent.
             let state = if database.take_already_stored_flag(sample) {
                 SampleDeliveryState::Accepted
             } else if sample.time_ms > max_time_ms {
@@ -57,6 +67,7 @@ impl RemoteWriteJob {
             sample.id = states.len();
             states.push(state);
         }
+        // Do this after the loop, because it may clear the record of stored samples that the loop reads.
         database.clear_oversized_caches();
 
         let sender = &batches[0].sender;
@@ -74,7 +85,8 @@ impl RemoteWriteJob {
         self.check_clock_skew()?;
         capabilities::check_wal_if_due(&mut self.search.client).await?;
 
-        // The key is stable across retries of the batch.
+        // Each retry is a new job, so failures are tracked by the fingerprint of the first sample, which stays the
+        // same. `is_failing` means that the first failure is too long ago to assume a transient error.
         let key = self.batches[0].samples.first().map_or(0, OutgoingSample::fingerprint);
         let database = self.search.client.database.clone();
         let failing_since = database.lock().failing_jobs.get(&key).copied();
@@ -89,7 +101,9 @@ impl RemoteWriteJob {
 
         let weight: usize = self.batches.iter().map(|batch| batch.lease.batch().weight()).sum();
         if result.is_ok() {
-            // Count the weight twice, because the same amount has been queued in the meantime.
+            // The window grows by at most `bytes` per response. It has to hold both the request in flight and the next
+            // request, which queues meanwhile, so count the weight twice. For example, a 1 MiB request from a full 2
+            // MiB window lets the window double to 4 MiB.
             let ack =
                 window::AckLatencySample { bytes: 2 * weight, in_flight, latency: started_at.elapsed() };
             database.lock().window.on_ack(ack, TARGET_LATENCY);
@@ -100,7 +114,8 @@ impl RemoteWriteJob {
         result
     }
 
-    /// Fails if samples are in the database's future while its clock is far behind ours.
+    /// Fails if samples are in the database's future while its clock is far behind ours. Even current samples are then
+    /// affected, so the link reports the skew and keeps its backlog instead of setting everything aside.
     fn check_clock_skew(&self) -> Result<(), RemoteWriteError> {
         let Some(skew_ms) = self.search.client.database.lock().clock_skew_ms else {
             return Ok(());
@@ -117,8 +132,9 @@ impl RemoteWriteJob {
         Ok(())
     }
 
-    /// Writes the samples. Generated ones must not get the others rejected, so they share a request only if they are
-    /// known to be in order.
+    /// Writes the samples. A generated sample can be older than the last stored sample of its series, and Prometheus
+    /// would then reject the whole request. It therefore shares a request with the points only if it is known to be
+    /// newer. It is skipped if a stored sample covers its timestamp, and otherwise goes in a second request.
     async fn write_samples(&mut self, is_failing: bool) -> Result<(), RemoteWriteError> {
         let (generated_samples, mut main_request): (Vec<_>, Vec<_>) =
             all_samples(&self.batches).partition(|sample| self.target_info_ids.contains(&sample.id));
@@ -140,7 +156,11 @@ impl RemoteWriteJob {
         Ok(())
     }
 
-    /// Records the generated samples that were stored, and gives up the rejected ones that no point needs.
+    /// Records the generated samples that were stored, and discards the rejected ones that are not worth retrying.
+    ///
+    /// A query at a point's timestamp sees `target_info` samples from the preceding five minutes. For example, a
+    /// generated sample at 10:00 that is too old is set aside along with a rejected point at 10:03, which will need it.
+    /// If the only rejected point is at 10:07, the generated sample is discarded.
     fn resolve_target_infos(&mut self) {
         let RejectedSampleSearch { client, states, .. } = &mut self.search;
         let is_generated = |sample: &&OutgoingSample| self.target_info_ids.contains(&sample.id);
@@ -149,7 +169,8 @@ impl RemoteWriteJob {
             .map(|sample| sample.time_ms)
             .collect();
 
-        // The points may be in another batch.
+        // If this job has only generated samples, their points are in another job, and may have been rejected there.
+        // Samples that are too old must then be kept.
         let has_points = self.target_info_ids.len() < states.len();
 
         for &OutgoingSample { id, series, time_ms, .. } in all_samples(&self.batches).filter(is_generated) {
@@ -173,13 +194,17 @@ impl RemoteWriteJob {
                 _ => false,
             };
             if is_redundant {
+                // The sample was not stored. Marking it as accepted keeps `finish` from setting it aside.
                 states[id] = SampleDeliveryState::Accepted;
             }
         }
     }
 
-    /// Marks all remaining samples as rejected if `error` is specific to their tenant. They would otherwise block the
-    /// other tenants.
+    /// Marks all remaining samples as rejected if `error` is specific to their tenant, and otherwise returns it.
+    ///
+    /// Tenants share the link, so retrying one tenant's batches forever would block the others. A status such as 401
+    /// could also apply to the whole link, so the tenant is blamed only if the error persists and the database has
+    /// recently accepted another tenant.
     fn reject_tenant_or_fail(
         &mut self,
         error: RemoteWriteError,
@@ -216,7 +241,8 @@ impl RemoteWriteJob {
         Ok(())
     }
 
-    /// Ends each lease, and reports the samples that were rejected for the first time.
+    /// Returns one event per batch: a confirmation, or a lease that is reduced to the entries to set aside. Also
+    /// reports new rejections to `observer`. Call this only after `run` has succeeded.
     pub(super) fn finish(&mut self, observer: &dyn SampleRejectionObserver) -> Vec<SinkEvent> {
         let RejectedSampleSearch { client, states, response_texts, .. } = &self.search;
 
@@ -231,6 +257,7 @@ impl RemoteWriteJob {
                 continue;
             }
 
+            // Set-aside samples are retried and may be rejected again, but each should be counted only once.
             let is_first_rejection = client.database.lock().counted_rejections.insert(sample.fingerprint());
             if is_first_rejection {
                 *new_rejections.entry(error).or_default() += 1;
@@ -242,12 +269,14 @@ impl RemoteWriteJob {
             observer.on_samples_rejected(sample_count, error, response);
         }
 
+        // Draining the batches leaves nothing for `Drop` to record.
         let mut events = Vec::with_capacity(self.batches.len());
         for batch in self.batches.drain(..) {
             let mut errors = Vec::with_capacity(batch.samples.len());
             for sample in &batch.samples {
                 let error = if !sample.is_data_point() {
-                    // Prometheus drops exemplars of unknown series, so they are set aside with their samples.
+                    // Exemplar and metadata entries follow their series, whatever their own state. Prometheus drops the
+                    // exemplars of an unknown series, so they must be retried along with its rejected samples.
                     rejected_series.get(&sample.series).copied()
                 } else if let SampleDeliveryState::Rejected(error) = states[sample.id] {
                     Some(error)
@@ -266,7 +295,9 @@ impl RemoteWriteJob {
     }
 }
 
-/// Records what the database has stored. If the next session resent it, it would be rejected as out of order.
+/// A job that is dropped before `finish` has failed or was cancelled, and its batches will be retried in full. The
+/// database may reject samples that it already has as out of order. This therefore records which samples were accepted,
+/// and which were sent without a response.
 impl Drop for RemoteWriteJob {
     fn drop(&mut self) {
         let client = &self.search.client;
@@ -295,7 +326,9 @@ pub(super) async fn resolve_unconfirmed_requests(client: &RemoteWriteClient) {
         samples.sort_by_key(OutgoingSample::sort_key);
         let mut client = client.for_sender(&sender);
 
-        // If the database can be read, the repeated request is looked up, which is exact.
+        // This lookup only tests whether remote read works. If it does, the request can simply be resent: should it be
+        // rejected, the search reads back exactly which samples are stored. Otherwise the outcome has to be inferred
+        // now, from probe writes.
         let is_readable =
             lookup::read_back_samples(&client, &[&samples[0]], SampleRejectionReason::OutOfOrder)
                 .await
@@ -324,8 +357,10 @@ fn all_samples(batches: &[LeasedSampleBatch]) -> impl Iterator<Item = &OutgoingS
     batches.iter().flat_map(|batch| &batch.samples)
 }
 
-/// Ends a lease. `errors` contains an error for each sample that the database did not store.
+/// Confirms a lease, or reduces it to its rejected entries. `errors` has one element per entry, in batch order, with
+/// `None` for an accepted entry.
 fn lease_outcome_event(mut lease: Lease, errors: &[Option<SampleRejectionReason>]) -> SinkEvent {
+    // A set-aside batch has only one reason. `min` selects the variant that is declared first.
     let Some(main_error) = errors.iter().flatten().min() else {
         let receipt = Receipt::for_lease(&lease);
         return SinkEvent::Confirmed(lease, receipt);
@@ -336,7 +371,8 @@ fn lease_outcome_event(mut lease: Lease, errors: &[Option<SampleRejectionReason>
     // This cannot fail, because the batch has been decoded before.
     drop(lease.batch().append_content(&mut content));
 
-    // The content is either a remote write request or lines.
+    // The content is either a remote write chunk or lines. The scheduler has already parsed it, so an error from
+    // `select_entries` means lines. Each line became one entry, so the same indexes apply to both formats.
     let is_rejected = |index: usize| errors.get(index).is_some_and(Option::is_some);
     let remainder = match remote_write::select_entries(&content, is_rejected) {
         Ok(request) => request,

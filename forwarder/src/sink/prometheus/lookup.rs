@@ -108,7 +108,8 @@ impl RejectedSampleReadBack {
             return Ok(());
         }
 
-        // For a recent sample, the first query has already covered every timestamp that the database accepts.
+        // The first query looked 15 minutes past each sample, and timestamps may be at most 10 minutes in the future.
+        // For a sample from the last 5 minutes, a second query therefore cannot find anything new.
         let recent_ms = Clock::system().now_ms() + MAX_FUTURE_OFFSET_MS - LOOK_AHEAD_MS;
         series.retain(|samples| {
             let Some(last_sample) = samples.last() else {
@@ -129,7 +130,8 @@ impl RejectedSampleReadBack {
             let (chunk, remainder) = series.split_at(chunk_len.min(series.len()));
             series = remainder;
 
-            // Repeat the request if its response shows more labels that the queries must exclude.
+            // A query for `up{job="a"}` also matches series with more labels, such as `up{job="a",env="b"}`. If the
+            // response reveals new labels of that kind, repeat the request with them excluded.
             let absent_label_count = self.absent_labels.len();
             let response_bytes = self.query_series(chunk, look_ahead_ms).await?;
             if self.absent_labels.len() > absent_label_count {
@@ -214,7 +216,8 @@ fn compare_with_stored(
         OutOfOrder | Duplicate if sample.time_ms == latest_ms => {
             Some(SampleReadBackResult::WouldBeRejected(Duplicate))
         }
-        // Only this error shows that the database has no out-of-order window.
+        // A database with an out-of-order window may accept a sample that is older than its latest. Predict a rejection
+        // only after an `OutOfOrder` error, which shows that there is no such window.
         OutOfOrder if sample.time_ms < latest_ms => Some(SampleReadBackResult::WouldBeRejected(OutOfOrder)),
         _ => None,
     }

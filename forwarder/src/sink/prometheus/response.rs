@@ -74,8 +74,9 @@ pub(super) fn parse_write_response(
     // An HTML page comes from a proxy, which has not stored the samples.
     let is_html = header_text(response, "content-type").is_some_and(|value| value.starts_with("text/html"));
     if status.is_success() && !is_html {
-        // A server that supports only version 1 finds no series in the message. Mimir responds with 202 to the standby
-        // replica of an HA pair.
+        // A server that supports only version 1 finds no series in a version 2 message, and reports success without
+        // storing anything. A version 2 success must therefore include a sample count. The exception is 202, with which
+        // Mimir responds to the standby replica of an HA pair.
         if version == RemoteWriteVersion::V2 && written_samples.is_none() && status != StatusCode::ACCEPTED {
             return Err(RemoteWriteError::Version2Unsupported);
         }

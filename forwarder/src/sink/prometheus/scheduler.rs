@@ -31,7 +31,8 @@ pub(super) struct LeasedSampleBatch {
 }
 
 impl LeasedSampleBatch {
-    /// Retries never share a request with other batches, because Prometheus would reject those along with them.
+    /// A retry contains samples that were rejected before, and Prometheus rejects a whole request because of one
+    /// sample. Retries therefore share a request only with other retries.
     fn may_share_request(&self, other: &Self) -> bool {
         self.sender == other.sender && self.lease.is_retry == other.lease.is_retry
     }

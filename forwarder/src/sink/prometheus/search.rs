@@ -8,6 +8,9 @@
 //! reject those samples, except the last of each series. The first sample of each series is therefore sent ahead in a
 //! separate request, which can be bisected. A sample never counts as accepted merely because a rejection does not
 //! mention it.
+//!
+//! A series that was identified as the cause of a rejection becomes a suspect. Later jobs send suspects in separate
+//! requests, so that the other series need no new search. A series stops being a suspect once it is accepted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -107,7 +110,8 @@ impl RejectedSampleSearch {
     ) -> Result<(), RemoteWriteError> {
         self.is_failing = is_failing;
 
-        // After a recent unsuccessful search, start at the limit. The first success resets the count.
+        // If this sender's last search found nothing that the database accepts, another is probably futile. Starting at
+        // the split limit suppresses bisection until a request succeeds and resets the count.
         let recent_failure = self.take_recent_failed_search();
         self.splits.since_success = if recent_failure.is_some() {
             MAX_SPLITS.since_success
@@ -154,7 +158,8 @@ impl RejectedSampleSearch {
             .await?;
 
         match self.ambiguous_error.take() {
-            // A database with failing storage may still accept an empty request.
+            // So far, only an empty request has succeeded, which a database with failing storage may also accept.
+            // Unless the status blames the content, treat the error as an outage.
             Some(error) if !has_accepted_others && !error.has_status(CONTENT_ERROR_STATUSES) => Err(error),
             _ => Ok(()),
         }
@@ -322,7 +327,8 @@ impl RejectedSampleSearch {
             .tenants
             .insert(self.client.tenant_hash(), TenantWriteStatus::AcceptedAt(Instant::now()));
 
-        // The lowest series is enough, because it is the first witness after a lost response.
+        // `resumed_series` reduces the probes after a lost response (`choose_witness_samples` in `client.rs`). That
+        // function visits series in hash order, so recording the lowest hash is enough.
         if let Some(lowest_series) = data_points(group).map(|sample| sample.series).min() {
             database.resumed_series.insert(lowest_series);
         }
@@ -345,7 +351,8 @@ impl RejectedSampleSearch {
         if let Some(written_samples) = rejection.written_samples
             && written_samples.saturating_add(rejection.too_old_samples) == data_points(group).count()
         {
-            // Only exemplars, metadata or the oldest samples were rejected.
+            // The counts account for every data point, for example 97 written and 3 too old out of 100. The group is
+            // sorted by timestamp, so those 3 come first. Any other error was about exemplars or metadata.
             self.set_state(&group[rejection.too_old_samples..], SampleDeliveryState::Accepted);
             return Vec::new();
         }
@@ -365,7 +372,8 @@ impl RejectedSampleSearch {
             return subgroups;
         }
 
-        // After a partial write, the database would reject all but the last stored sample of each series.
+        // After a partial write, bisection cannot distinguish stored samples from bad ones. If samples at 10 and 20 s
+        // were both stored, resending the first is rejected as out of order. The whole group stays rejected.
         if rejection.is_partial_write && has_repeated_series(group) {
             return Vec::new();
         }
@@ -612,6 +620,9 @@ pub(super) fn dedupe_into_requests<'a>(
 
 /// Estimates the timestamp up to which samples are too old, given that the sample at `oldest_ms` is. The exact limit
 /// cannot be probed: once the database accepts a later sample, the earlier ones are out of order.
+///
+/// For example, if a sample is 8 hours old, the cutoff is 7 hours ago. If the newer samples are rejected too, the
+/// cutoff advances again.
 fn too_old_cutoff_ms(oldest_ms: i64, now_ms: i64) -> i64 {
     let age_ms = now_ms.saturating_sub(oldest_ms).max(0);
     let cutoff_ms = oldest_ms.saturating_add(age_ms / CUTOFF_AGE_DIVISOR);

@@ -1,7 +1,8 @@
 //! Decides which samples of a generated `target_info` series are needed. Does no I/O.
 //!
-//! The series goes backwards whenever some points of its resource lag behind others. Its value never changes, so a
-//! sample only matters if a query for one of those points would otherwise find none.
+//! For OTLP input, an agent generates this series to carry the attributes of a resource. If some points of the resource
+//! lag behind others, the generated samples are out of order too. Their value never changes, so a sample only matters
+//! if a query for one of those points would otherwise find none.
 
 use std::collections::BTreeSet;
 

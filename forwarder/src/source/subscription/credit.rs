@@ -65,7 +65,7 @@ impl PrefetchCreditController {
             self.total_at_interval_start = total_accepted;
         }
 
-        // Dividing the totals carries the remainder over to the next call.
+        // Divide the totals, not their difference. With one accepted message per call, 1 / 2 would never earn credit.
         let earned_credit = total_accepted / ACCEPTED_MESSAGES_PER_CREDIT
             - self.total_accepted / ACCEPTED_MESSAGES_PER_CREDIT;
         self.total_accepted = total_accepted;

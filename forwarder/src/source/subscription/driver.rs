@@ -260,7 +260,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
                 continue;
             };
 
-            // The send sequence number also covers the duplicates, so only the redelivered message may record it.
+            // Recording the send sequence number would mark the whole message as delivered, including duplicate parts
+            // that another message may not have written yet. Record only its own parts, and leave the number to the
+            // redelivery.
             let parts = self.checker.deduplicator.batches_owned_by(key, &record.parts);
             records.insert(key, DeliveredMessageInfo { parts, send_seq: None, ..record.clone() });
         }

@@ -76,7 +76,9 @@ impl PrefetchSlots {
         self.unacked_messages + free_bytes.div_ceil(self.average_frame_bytes)
     }
 
-    /// Whether the prefetch is exhausted. An agent that has exceeded the message count is limiting bytes instead.
+    /// Whether the prefetch is exhausted. This uses `==` rather than `<=` because an agent may apply the byte limit
+    /// from the SUBSCRIBE instead of the message count. Once it has exceeded the count, the count cannot be what blocks
+    /// it.
     pub(super) fn is_exhausted(&self) -> bool {
         self.capacity() == self.unacked_messages
     }

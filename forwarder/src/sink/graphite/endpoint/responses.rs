@@ -23,7 +23,8 @@ use crate::sink::graphite::fin::{
 use crate::sink::graphite::server_event::GraphiteServerEvent;
 use crate::window::AckLatencySample;
 
-/// The response timeout for a connection with lines. A consumer must return its messages after 19 minutes.
+/// The response timeout for a connection with lines. It is shorter than `UNACKED_MESSAGE_TIMEOUT`, after which a
+/// consumer returns its messages to the broker.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The response timeout if Graphite is reading other connections but not this one.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -568,7 +569,8 @@ impl GraphiteEndpointState {
             self.peer_closed_at = Some(now);
         }
 
-        // The suspicion itself causes FINs to be attributed to a proxy, so those FINs do not extend it.
+        // While a proxy is suspected, even valid FINs can be classified as `PossibleProxyClose`. If those FINs renewed
+        // the suspicion, it might never expire.
         let age = now - connection.opened_at;
         let is_early_close = failure.is_closed_by_peer() && age < MAX_EARLY_CLOSE_AGE;
         let is_first_proxy_fin =
@@ -597,7 +599,8 @@ impl GraphiteEndpointState {
 
     /// Whether the peer may have closed `connection` because of the lines on it.
     fn may_lines_have_caused_close(&self, connection: &GraphiteConnection, now: Instant) -> bool {
-        // If an earlier witness was closed too, that indicates a proxy without a backend.
+        // A bad line closes only its own connection. A witness that is newer than `connection` means that the previous
+        // witness was closed too, although it carried no metrics. That indicates a proxy without a backend.
         let has_newer_witness = self.has_connection(|other| {
             other.has_role_and_phase(PoolConnectionRole::Witness, PoolConnectionPhase::Open)
                 && other.id > connection.id

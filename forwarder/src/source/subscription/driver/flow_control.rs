@@ -113,7 +113,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
         let is_queue_empty = self.unacked.is_empty() && now >= self.last_arrival_at + EMPTY_QUEUE_TIMEOUT;
         let allowed_acks = if self.connection.connected_frame().is_packetboat_node() || is_queue_empty {
-            // An agent queues fresh messages separately.
+            // ACKs are delayed so that fresh messages do not wait behind a backlog that was already pushed. That cannot
+            // happen if the queue is empty, or with an agent, which queues fresh messages separately.
             self.delayed_acks.len()
         } else {
             self.grow_prefetch_if_needed(pending_messages);

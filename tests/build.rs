@@ -1,5 +1,6 @@
-//! Sets `cfg(without = "NAME")` for each name in `PACKETBOAT_WITHOUT`, where `tests/run` lists the downloads that failed or that
-//! the caller has excluded. A test that needs one has `#[cfg_attr(without = "NAME", ignore)]`, so it is reported as skipped.
+//! Sets `cfg(without = "NAME")` for each name in `PACKETBOAT_WITHOUT`, where `tests/run` lists the downloads that
+//! failed or that the caller has excluded. A test that needs one has `#[cfg_attr(without = "NAME", ignore)]`, so it is
+//! reported as skipped.
 
 fn main() {
     println!("cargo::rerun-if-env-changed=PACKETBOAT_WITHOUT");

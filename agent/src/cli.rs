@@ -81,7 +81,7 @@ enum CliCommand {
     Topology(topology::TopologyCommand),
     /// Inspect or modify the spool of a running or stopped agent
     #[command(subcommand)]
-    Spool(spool::SpoolCommand),
+    Spool(spool::SpoolSubcommand),
     /// Stop accepting metrics on this host, deliver the backlog, and report when it is safe to shut down
     Drain(admin::DrainArguments),
     /// Pause a link on the local agent; its metrics are queued in the spool

@@ -31,7 +31,7 @@ use self::watermark::WatermarkTracker;
 
 /// The end-to-end delivery state of one node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct EndToEndTrackers {
+pub struct DeliveryTrackers {
     /// The end-to-end acknowledgements that this node awaits or sends.
     pub(crate) acks: AckTracker,
     /// The incoming and outgoing watermarks.

@@ -4,7 +4,8 @@
 //! it fails if a key is renamed or dropped. Add new keys to the file, but keep the existing ones: use `#[serde(rename)]`
 //! when a Rust name changes.
 //!
-//! Private types are tested in their own modules. `tests/released/names.txt` pins the keys of the remaining output.
+//! Private types are tested in their own modules. `tests/fixtures/released/names.txt` pins the keys of the remaining
+//! output.
 
 use std::fs;
 
@@ -20,14 +21,14 @@ use crate::delivery::acks::ReplyQueueDirection;
 use crate::delivery::acks::reply::AckReply;
 use crate::delivery::replay::message::ReplaySourceReport;
 use crate::delivery::replay::state::{
-    DatabaseRestartEvidence, ReplaySourceState, RestartAndReplayHistory, RestartRecoveryState,
+    DatabaseRecoveryHistory, DatabaseRestartEvidence, ReplaySourceState, RestartRecoveryState,
 };
 use crate::delivery::watermark::message::WatermarkMessage;
-use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedReason, WatermarkSnapshot};
+use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedDeliveryReason, WatermarkSnapshot};
 use crate::ingest::taps::TapRecordHeader;
 use crate::node::admin::DesiredAdminState;
 use crate::node::control::ControlRequest;
-use crate::status::health::HealthReport;
+use crate::status::health::PeerHealthReport;
 use crate::status::next_hop::NextHopKind;
 use crate::status::problems::{ProblemImpactTiming, Severity};
 use crate::status::{NodeKind, NodeStatus};
@@ -70,13 +71,13 @@ fn wire_messages_keep_their_format() {
     assert_round_trip::<WatermarkMessage>("watermark");
     assert_round_trip::<ReplaySourceReport>("replay_report");
     assert_round_trip::<AckReply>("ack_reply");
-    assert_round_trip::<HealthReport>("health");
+    assert_round_trip::<PeerHealthReport>("health");
 }
 
 #[test]
 fn state_files_keep_their_format() {
     assert_round_trip::<WatermarkSnapshot>("watermark_state");
-    assert_round_trip::<RestartAndReplayHistory>("replay_state");
+    assert_round_trip::<DatabaseRecoveryHistory>("replay_state");
     assert_round_trip::<DesiredAdminState>("admin_state");
 }
 
@@ -117,7 +118,7 @@ fn variants_keep_their_json_keywords() {
     assert_keywords("restart_state", read_variants::<RestartRecoveryState>("restart_state"));
     assert_keywords("source_state", read_variants::<ReplaySourceState>("source_state"));
     assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state"));
-    assert_keywords("unverified_reason", read_variants::<UnverifiedReason>("unverified_reason"));
+    assert_keywords("unverified_reason", read_variants::<UnverifiedDeliveryReason>("unverified_reason"));
     assert_keywords("node_kind", read_variants::<NodeKind>("node_kind"));
     assert_keywords("next_hop_kind", read_variants::<NextHopKind>("next_hop_kind"));
     assert_keywords("severity", read_variants::<Severity>("severity"));
@@ -132,7 +133,7 @@ fn variants_are_displayed_as_their_json_keywords() {
     assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state").map(<&str>::from));
     assert_keywords(
         "unverified_reason",
-        read_variants::<UnverifiedReason>("unverified_reason").map(<&str>::from),
+        read_variants::<UnverifiedDeliveryReason>("unverified_reason").map(<&str>::from),
     );
     assert_keywords(
         "restart_state",

@@ -21,9 +21,9 @@ pub(crate) use server::serve;
 
 use spool::ReadConsistency;
 
-use crate::http::coalescer::RequestCoalescer;
+use crate::http::coalescer::SingleFlightResponseCache;
 use crate::metrics::CONTENT_TYPE;
-use crate::status::monitor::{NodeMonitor, StatusResponseError};
+use crate::status::monitor::{NodeMonitor, StatusRenderError};
 use crate::survey::MeshSurveyor;
 
 /// The state shared by all request handlers.
@@ -31,13 +31,13 @@ struct StatusServerState {
     monitor: NodeMonitor,
     /// The surveyor for the current topology.
     surveyor: watch::Receiver<Arc<MeshSurveyor>>,
-    metrics_response: RequestCoalescer,
-    status_response: RequestCoalescer,
-    audit_response: RequestCoalescer,
-    dead_letters_response: RequestCoalescer,
+    metrics_response: SingleFlightResponseCache,
+    status_response: SingleFlightResponseCache,
+    audit_response: SingleFlightResponseCache,
+    dead_letters_response: SingleFlightResponseCache,
 }
 
-impl IntoResponse for StatusResponseError {
+impl IntoResponse for StatusRenderError {
     fn into_response(self) -> Response {
         (StatusCode::INTERNAL_SERVER_ERROR, format!("{self}\n")).into_response()
     }
@@ -48,10 +48,10 @@ pub(crate) fn status_router(monitor: NodeMonitor, surveyor: watch::Receiver<Arc<
     let state = StatusServerState {
         monitor,
         surveyor,
-        metrics_response: RequestCoalescer::default(),
-        status_response: RequestCoalescer::default(),
-        audit_response: RequestCoalescer::default(),
-        dead_letters_response: RequestCoalescer::default(),
+        metrics_response: SingleFlightResponseCache::default(),
+        status_response: SingleFlightResponseCache::default(),
+        audit_response: SingleFlightResponseCache::default(),
+        dead_letters_response: SingleFlightResponseCache::default(),
     };
 
     page::static_file_routes()
@@ -74,7 +74,7 @@ pub(crate) fn status_router(monitor: NodeMonitor, surveyor: watch::Receiver<Arc<
         .with_state(Arc::new(state))
 }
 
-async fn serve_metrics(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusResponseError> {
+async fn serve_metrics(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusRenderError> {
     let body = state
         .metrics_response
         .get_or_generate(state.monitor.render_metrics())
@@ -89,7 +89,7 @@ fn json_response(body: Bytes) -> Response {
 async fn serve_status(
     State(state): State<Arc<StatusServerState>>,
     headers: HeaderMap,
-) -> Result<Response, StatusResponseError> {
+) -> Result<Response, StatusRenderError> {
     let body = state
         .status_response
         .get_with_max_age(cache_control_max_age(&headers), status_json(&state.monitor))
@@ -97,7 +97,7 @@ async fn serve_status(
     Ok(json_response(body))
 }
 
-async fn status_json(monitor: &NodeMonitor) -> Result<Bytes, StatusResponseError> {
+async fn status_json(monitor: &NodeMonitor) -> Result<Bytes, StatusRenderError> {
     let status = monitor.read_status(ReadConsistency::Exact).await?;
     Ok(serde_json::to_vec_pretty(&status)?.into())
 }
@@ -114,7 +114,7 @@ fn cache_control_max_age(headers: &HeaderMap) -> Duration {
 
 async fn serve_mesh_overview(
     State(state): State<Arc<StatusServerState>>,
-) -> Result<Response, StatusResponseError> {
+) -> Result<Response, StatusRenderError> {
     let surveyor = Arc::clone(&state.surveyor.borrow());
     let own_status = state.monitor.read_status(ReadConsistency::Exact);
     Ok(json_response(surveyor.cached_or_new_survey_json(own_status).await?))
@@ -122,7 +122,7 @@ async fn serve_mesh_overview(
 
 async fn serve_audit_records(
     State(state): State<Arc<StatusServerState>>,
-) -> Result<Response, StatusResponseError> {
+) -> Result<Response, StatusRenderError> {
     Ok(json_response(
         state
             .audit_response
@@ -135,18 +135,18 @@ async fn serve_audit_records(
 async fn serve_watermarks(
     State(state): State<Arc<StatusServerState>>,
     uri: Uri,
-) -> Result<Response, StatusResponseError> {
+) -> Result<Response, StatusRenderError> {
     let is_peer_leaving = uri.query() == Some("leaving");
     Ok(json_response(state.monitor.watermarks_json(is_peer_leaving).await?))
 }
 
-async fn serve_history(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusResponseError> {
+async fn serve_history(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusRenderError> {
     Ok(json_response(state.monitor.history_json()?))
 }
 
 async fn serve_dead_letters(
     State(state): State<Arc<StatusServerState>>,
-) -> Result<Response, StatusResponseError> {
+) -> Result<Response, StatusRenderError> {
     Ok(json_response(
         state
             .dead_letters_response

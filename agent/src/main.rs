@@ -7,8 +7,8 @@ fn main() -> ExitCode {
     agent::cli::main()
 }
 
-/// Replaces the C library's `fsync` at link time (see `build.rs`), for SQLite. `fdatasync` does not flush file timestamps,
-/// which no database page depends on. That saves one file system journal write per commit.
+/// Replaces the C library's `fsync` at link time (see `build.rs`), for SQLite. `fdatasync` does not flush file
+/// timestamps, which no database page depends on. That saves one file system journal write per commit.
 ///
 /// SQLite has a compile-time option for this, but `cargo install --git` cannot set it. Our own files and
 /// directories need their metadata on disk, so they use [`spool::fsync`], which bypasses the C library.

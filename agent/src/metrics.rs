@@ -19,7 +19,7 @@ use prometheus::{Encoder, GaugeVec, Histogram, HistogramOpts, HistogramVec, Opts
 use serde::{Deserialize, Serialize};
 use spool::CommitObserver;
 
-use self::links::LinkMetrics;
+use self::links::LinkMetricFamilies;
 use self::usage::ProcessUsageCollector;
 
 /// An error while creating or encoding metrics.
@@ -46,7 +46,7 @@ pub struct NodeMetrics {
     rejected: IntCounterVec,
     duplicates: IntCounterVec,
     commit_seconds: Histogram,
-    links: LinkMetrics,
+    links: LinkMetricFamilies,
     /// By file.
     certificates: Mutex<BTreeMap<String, CertificateView>>,
 }
@@ -181,7 +181,7 @@ impl NodeMetrics {
                 &["origin"],
             )?,
             commit_seconds: registry.register(Histogram::with_opts(commit_options))?,
-            links: LinkMetrics::new(&registry)?,
+            links: LinkMetricFamilies::new(&registry)?,
             certificates: Mutex::default(),
             registry,
         })

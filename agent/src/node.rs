@@ -34,15 +34,15 @@ use topology::Mesh;
 
 use self::admin::AdminStateStore;
 use self::control::ControlSocketContext;
-use self::jobs::{JobRunner, NodeContext};
+use self::jobs::{NodeContext, NodeJobRunner};
 use self::listeners::{BoundSockets, ListenerAuth, ListenerBackends, NodeServers};
 use self::reload::{ReloadOutcome, TopologyReloader};
 use self::setup::NodeSetup;
 use self::task_group::TaskGroup;
 use self::watermark_updater::{CompetitorQueryConfig, WatermarkUpdater};
 use crate::clients::ClientLimiter;
-use crate::delivery::EndToEndTrackers;
-use crate::delivery::replay::state::{RestartAndReplayHistory, boot_id};
+use crate::delivery::DeliveryTrackers;
+use crate::delivery::replay::state::{DatabaseRecoveryHistory, boot_id};
 use crate::delivery::watermark::WatermarkSnapshot;
 use crate::ingest::intake::Intake;
 use crate::ingest::rules::NodeMetricRules;
@@ -147,7 +147,7 @@ async fn open_spool(setup: &NodeSetup, clock: &Clock) -> Result<Spool, SpoolOpen
 struct RunningNode {
     setup: NodeSetup,
     context: NodeContext,
-    jobs: JobRunner,
+    jobs: NodeJobRunner,
     /// The rules carry match counters, so a reload replaces them only if they changed.
     rules: Arc<NodeMetricRules>,
     clients: ClientLimiter,
@@ -198,7 +198,7 @@ impl RunningNode {
 
         let clients = ClientLimiter::new(setup.limits);
         let peers = PeerTracker::empty();
-        let delivery = EndToEndTrackers::default();
+        let delivery = DeliveryTrackers::default();
         let monitor = NodeMonitor::new(
             setup.node.clone(),
             intake.clone(),
@@ -211,7 +211,7 @@ impl RunningNode {
 
         let draining_since = admin_state.subscribe().borrow().draining_since_ms;
         Ok(Self {
-            jobs: JobRunner::new(&setup).await,
+            jobs: NodeJobRunner::new(&setup).await,
             context: NodeContext {
                 clock,
                 metrics,
@@ -250,7 +250,7 @@ impl RunningNode {
         let replays = &self.context.delivery.replays;
         replays.reconfigure(self.setup.replay_plan.clone());
         replays.restore(
-            RestartAndReplayHistory::load(&self.setup.spool.dir),
+            DatabaseRecoveryHistory::load(&self.setup.spool.dir),
             boot_id(),
             self.context.clock.now(),
         );

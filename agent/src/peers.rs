@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::wire::{SenderBacklog, SenderStatus, SenderStatusFeed};
+use forwarder::wire::{OwnStatusFeed, SenderBacklog, SenderStatus};
 use forwarder::{ClockReading, SteadyTime, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ struct PeerTrackerState {
     /// Publishes this agent's own status.
     status_publisher: watch::Sender<SenderStatus>,
     clocks: ClockSkewEstimator,
-    status_feed: SenderStatusFeed,
+    status_feed: OwnStatusFeed,
 }
 
 #[derive(Debug)]
@@ -129,7 +129,7 @@ impl PeerTracker {
     /// Creates a tracker with no peers.
     pub fn empty() -> Self {
         let status_publisher = watch::Sender::default();
-        let status_feed = SenderStatusFeed::subscribe(&status_publisher);
+        let status_feed = OwnStatusFeed::subscribe(&status_publisher);
         Self(Arc::new(PeerTrackerState {
             peers: Mutex::default(),
             status_publisher,
@@ -138,8 +138,8 @@ impl PeerTracker {
         }))
     }
 
-    /// Applies a topology loaded at `now`. Tracks the `direct_peers` and the senders of all `feeds`, preserving the state
-    /// of peers that remain.
+    /// Applies a topology loaded at `now`. Tracks the `direct_peers` and the senders of all `feeds`, preserving the
+    /// state of peers that remain.
     pub(crate) fn reconfigure(
         &self,
         direct_peers: &[model::SendingPeer],
@@ -175,7 +175,7 @@ impl PeerTracker {
     }
 
     /// Returns a feed of this agent's backlog reports, to piggyback on one connection to another node.
-    pub fn sender_status_feed(&self) -> SenderStatusFeed {
+    pub fn sender_status_feed(&self) -> OwnStatusFeed {
         self.0.status_feed.clone()
     }
 

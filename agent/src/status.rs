@@ -30,7 +30,7 @@ use crate::clients::client_errors::ClientErrorView;
 use crate::clients::producers::ProducerView;
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::delivery::acks::AcksView;
-use crate::delivery::replay::state::{DatabaseRestart, RequestedReplay};
+use crate::delivery::replay::state::{GraphiteRestartRecord, ReplayRequestProgress};
 use crate::delivery::watermark::{DeliveryGap, UnverifiedRange, WatermarkView};
 use crate::ingest::cardinality::CardinalityView;
 use crate::ingest::rules::RuleMatchCountView;
@@ -39,10 +39,10 @@ use crate::peers::PeerView;
 use crate::peers::clocks::PeerClockView;
 use crate::status::carbon::CarbonDropStatus;
 use crate::status::forecast::SpoolForecast;
-use crate::status::health::HealthReport;
+use crate::status::health::PeerHealthReport;
 use crate::status::inputs::InputActivityView;
 use crate::status::next_hop::{NextHopCertificate, NextHopDetails};
-use crate::status::problems::Problem;
+use crate::status::problems::StatusProblem;
 use crate::status::topology_file::LoadedTopologyView;
 use crate::users::UserWithUnusableHashFile;
 
@@ -73,7 +73,7 @@ pub(crate) struct NodeStatus {
     pub(crate) revision: Option<String>,
     pub(crate) now_ms: WallTime,
     /// All current problems, worst first.
-    pub(crate) problems: Vec<Problem>,
+    pub(crate) problems: Vec<StatusProblem>,
     pub(crate) forecast: SpoolForecastView,
     /// All losses recorded in the spool, newest first.
     pub(crate) losses: Vec<LossEntry>,
@@ -90,9 +90,9 @@ pub(crate) struct NodeStatus {
     /// The names under which several agents are sending to this node.
     pub(crate) duplicate_agents: Vec<String>,
     /// The restarts of the Graphite servers that the node writes to, newest first.
-    pub(crate) database_restarts: Vec<DatabaseRestart>,
+    pub(crate) database_restarts: Vec<GraphiteRestartRecord>,
     /// The replays that the node has requested, newest first.
-    pub(crate) replays: Vec<RequestedReplay>,
+    pub(crate) replays: Vec<ReplayRequestProgress>,
     /// carbon's own drops, per `graphite_web`.
     pub(crate) carbon: Vec<CarbonDropStatus>,
     /// The node's outbound connections.
@@ -104,7 +104,7 @@ pub(crate) struct NodeStatus {
     pub(crate) peers: Vec<PeerView>,
     /// The health reports received from peers in the last few minutes.
     #[serde(rename = "neighbours_health")]
-    pub(crate) peer_health: Vec<HealthReport>,
+    pub(crate) peer_health: Vec<PeerHealthReport>,
     /// The clock skew of each node whose batches arrive here.
     pub(crate) clocks: Vec<PeerClockView>,
     pub(crate) inputs: Vec<InputActivityView>,

@@ -37,7 +37,7 @@ use forwarder::wire::ForeignMeshLogger;
 pub(crate) use server::tests::serve_one_session;
 pub(crate) use server::{ReloadableStompState, serve};
 
-use crate::delivery::EndToEndTrackers;
+use crate::delivery::DeliveryTrackers;
 use crate::peers::PeerTracker;
 use crate::users::DeclaredPeers;
 
@@ -63,7 +63,7 @@ pub struct StompServerSettings {
     /// The nodes that send metrics to this one.
     pub peer_tracker: PeerTracker,
     /// Tracks the watermarks that sessions receive and send.
-    pub delivery: EndToEndTrackers,
+    pub delivery: DeliveryTrackers,
     /// Other meshes from which this node has received metrics.
     pub other_meshes: Arc<ForeignMeshLogger>,
     /// The interval at which the server can send heartbeats. `ZERO` disables them.
@@ -119,7 +119,7 @@ impl StompServerSettings {
             declared_peers: DeclaredPeers::new(&[]),
             next_hops: Vec::new(),
             peer_tracker: PeerTracker::empty(),
-            delivery: EndToEndTrackers::default(),
+            delivery: DeliveryTrackers::default(),
             other_meshes: Arc::default(),
             offered_heartbeat_interval: Duration::from_secs(1),
             requested_heartbeat_interval: Duration::from_secs(10),

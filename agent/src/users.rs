@@ -27,14 +27,14 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use tokio::time::sleep;
-use topology::model::{PasscodeHash, User};
+use topology::model::{PasscodeHashSetting, User};
 
 use crate::clients::network::client_network;
 
 pub use error::AuthenticationError;
 pub(crate) use hash_file::{UserWithUnusableHashFile, check_hash_file};
 pub(crate) use peers::self_metric_prefix;
-pub use peers::{DeclaredPeers, NodeMismatchError, TrustedPeer};
+pub use peers::{DeclaredPeers, NodeImpersonationError, TrustedPeer};
 pub use permissions::Permissions;
 pub(crate) use stored_hash::hash_passcode;
 #[cfg(test)]
@@ -100,7 +100,7 @@ pub struct LoginAttempt<'a> {
 /// An owned copy of the login and passcode, for a session that releases the CONNECT frame before it is admitted.
 /// `Debug` omits the passcode.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Credentials {
+pub struct PresentedCredentials {
     /// The `login` header.
     pub login: Option<Vec<u8>>,
     /// The `passcode` header.
@@ -393,15 +393,13 @@ impl UserAccount {
         let login = user.login.clone();
         let passcode = match &user.passcode {
             None => PasscodeHashSource::None,
-            Some(PasscodeHash::Text(text)) => match StoredPasscodeHash::parse(text) {
+            Some(PasscodeHashSetting::Text(text)) => match StoredPasscodeHash::parse(text) {
                 Ok(hash) => PasscodeHashSource::Inline(Arc::new(hash)),
                 Err(error) => return Err(LoadUsersError::InvalidHash { login, error }),
             },
-            Some(PasscodeHash::File(path)) => PasscodeHashSource::File(Box::new(PasscodeHashFile::new(
-                login.clone(),
-                path.clone(),
-                clock.clone(),
-            ))),
+            Some(PasscodeHashSetting::File(path)) => PasscodeHashSource::File(Box::new(
+                PasscodeHashFile::new(login.clone(), path.clone(), clock.clone()),
+            )),
         };
 
         Ok(Self {
@@ -433,7 +431,7 @@ impl UserAccount {
     }
 }
 
-impl Credentials {
+impl PresentedCredentials {
     /// Combines the credentials with the certificate names and the peer address into a login attempt.
     pub fn as_login_attempt<'a>(&'a self, certificate_names: &'a [String], peer: IpAddr) -> LoginAttempt<'a> {
         LoginAttempt {
@@ -452,10 +450,10 @@ impl fmt::Debug for UserDirectory {
     }
 }
 
-impl fmt::Debug for Credentials {
+impl fmt::Debug for PresentedCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let login = self.login.as_deref().map(String::from_utf8_lossy);
-        f.debug_struct("Credentials")
+        f.debug_struct("PresentedCredentials")
             .field("login", &login)
             .finish_non_exhaustive()
     }

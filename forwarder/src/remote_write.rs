@@ -33,8 +33,8 @@ pub use self::lines::labels_from_series_name;
 pub use self::message::{RemoteWriteItem, RemoteWriteParser};
 pub use self::protobuf::MalformedProtobufError;
 use self::protobuf::{ProtobufReader, ProtobufValue};
-pub use self::series::{LabelPair, NAME_LABEL, RemoteWriteSeries, SamplePoint};
-pub use self::verbatim::VerbatimSeries;
+pub use self::series::{LabelPair, NAME_LABEL, RemoteWriteSample, RemoteWriteSeries};
+pub use self::verbatim::SingleSampleRawSeries;
 
 /// The first byte of a chunk, and of its compressed form.
 pub(crate) const CHUNK_MAGIC: u8 = 0;
@@ -208,14 +208,14 @@ impl<'a> RemoteWriteEntry<'a> {
                 }
                 schema::SERIES_SAMPLES => {
                     self.kind = RemoteWriteEntryKind::Float;
-                    self.time_ms = SamplePoint::parse_float(content)?.time_ms;
+                    self.time_ms = RemoteWriteSample::parse_float(content)?.time_ms;
                 }
                 schema::V1_SERIES_HISTOGRAMS => {
                     self.kind = match ProtobufReader(content).next()? {
                         Some((schema::HISTOGRAM_FLOAT_COUNT, _)) => RemoteWriteEntryKind::FloatHistogram,
                         _ => RemoteWriteEntryKind::Histogram,
                     };
-                    self.time_ms = SamplePoint::parse_histogram(content)?.time_ms;
+                    self.time_ms = RemoteWriteSample::parse_histogram(content)?.time_ms;
                 }
                 _ => break,
             }

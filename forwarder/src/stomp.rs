@@ -29,8 +29,10 @@ pub(crate) mod mock_peer;
 mod outbox;
 mod version;
 
-pub use codec::{ConnectedFrame, ReceiptFrame};
-pub use connection::{IncomingFrame, StompClientConnection, StompHandshakeError, StompSessionError};
+pub use codec::{ConnectedFrame, UpstreamReceiptFrame};
+pub use connection::{
+    ReceiptOrMessageFrame, StompClientConnection, StompHandshakeError, UpstreamSessionError,
+};
 pub use error_text::{DRAINED_MESSAGE, GRAPHITE_PORT_MESSAGE};
 pub use head::{MissingNulError, find_body_end, parse_content_length, strip_trailing_cr, write_frame_head};
 pub use heartbeat::{negotiate_heartbeat_interval, parse_heartbeat_header};
@@ -81,13 +83,13 @@ pub enum StompConnectError {
     #[error("{}", format_endpoint_errors(failures))]
     AllEndpointsFailed {
         /// The endpoints with their errors, in failover order.
-        failures: Vec<(Endpoint, EndpointConnectError)>,
+        failures: Vec<(Endpoint, StompEndpointConnectError)>,
     },
 }
 
 /// Why connecting to one endpoint failed.
 #[derive(Debug, thiserror::Error)]
-pub enum EndpointConnectError {
+pub enum StompEndpointConnectError {
     /// The TCP connection failed.
     #[error(transparent)]
     Tcp(#[from] UnreachableError),
@@ -102,7 +104,7 @@ pub enum EndpointConnectError {
     Handshake(#[from] StompHandshakeError),
 }
 
-impl EndpointConnectError {
+impl StompEndpointConnectError {
     fn kind(&self) -> LinkErrorKind {
         match self {
             Self::Tcp(unreachable) => unreachable.classify().kind,
@@ -127,13 +129,13 @@ impl ClassifyLinkError for StompConnectError {
     }
 }
 
-fn format_endpoint_errors(failures: &[(Endpoint, EndpointConnectError)]) -> String {
+fn format_endpoint_errors(failures: &[(Endpoint, StompEndpointConnectError)]) -> String {
     let mut messages = Vec::new();
     for (endpoint, error) in failures {
         let message = match error {
             // These errors already include the endpoint.
-            EndpointConnectError::Tcp(_) | EndpointConnectError::Proxy(_) => error.to_string(),
-            EndpointConnectError::Tls(_) | EndpointConnectError::Handshake(_) => {
+            StompEndpointConnectError::Tcp(_) | StompEndpointConnectError::Proxy(_) => error.to_string(),
+            StompEndpointConnectError::Tls(_) | StompEndpointConnectError::Handshake(_) => {
                 format!("{endpoint}: {error}")
             }
         };
@@ -164,7 +166,7 @@ pub async fn connect(
         };
         tracing::debug!(%endpoint, "could not open a session with this endpoint");
 
-        let has_proxy_failed = matches!(error, EndpointConnectError::Proxy(ProxyError::ToProxy { .. }));
+        let has_proxy_failed = matches!(error, StompEndpointConnectError::Proxy(ProxyError::ToProxy { .. }));
         failures.push((endpoint.clone(), error));
         if has_proxy_failed {
             // The other endpoints use the same proxy.
@@ -188,11 +190,11 @@ impl StompConnectOptions<'_> {
     async fn connect_to_endpoint(
         &self,
         endpoint: &Endpoint,
-    ) -> Result<StompClientConnection<TcpOrTlsStream>, EndpointConnectError> {
+    ) -> Result<StompClientConnection<TcpOrTlsStream>, StompEndpointConnectError> {
         let mut last_rejection = String::new();
         for (login, escaping) in self.login.encodings_to_try() {
             match self.connect_with_login(endpoint, &login, escaping).await {
-                Err(EndpointConnectError::Handshake(StompHandshakeError::LoginRejected(text))) => {
+                Err(StompEndpointConnectError::Handshake(StompHandshakeError::LoginRejected(text))) => {
                     last_rejection = text
                 }
                 result => return result,
@@ -207,7 +209,7 @@ impl StompConnectOptions<'_> {
         endpoint: &Endpoint,
         login: &StompLogin,
         escaping: BackslashEscaping,
-    ) -> Result<StompClientConnection<TcpOrTlsStream>, EndpointConnectError> {
+    ) -> Result<StompClientConnection<TcpOrTlsStream>, StompEndpointConnectError> {
         let settings = self.settings;
         let (stream, path) = match self.proxy {
             Some(proxy) => connect::open_tunnel(proxy, endpoint, settings.connect_timeout).await?,

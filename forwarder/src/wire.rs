@@ -37,11 +37,11 @@ pub use ack::{BrokerMessageEnvelope, EndToEndAckRequest};
 pub use capabilities::{CAPABILITIES_HEADER, LOCAL_CAPABILITIES, PeerCapabilities};
 pub use decode::{DecodedWireBatch, decode};
 pub use other_meshes::ForeignMeshLogger;
-pub use sender_status::{MAX_HEALTH_REPORT_BYTES, SenderBacklog, SenderStatus, SenderStatusFeed};
+pub use sender_status::{MAX_HEALTH_REPORT_BYTES, OwnStatusFeed, SenderBacklog, SenderStatus};
 pub(crate) use watermark::SEND_SEQ_HEADER;
 pub use watermark::{
-    MAX_SEND_SEQ, MAX_WATERMARK_BYTES, SendSeq, SendSeqCounter, WATERMARK_CAPABILITY, WATERMARK_HEADER,
-    WatermarkFeed, WatermarkMessages, decode_watermark_header, encode_watermark_header,
+    MAX_SEND_SEQ, MAX_WATERMARK_BYTES, OutgoingWatermarkFeed, SendSeq, SendSeqCounter, WATERMARK_CAPABILITY,
+    WATERMARK_HEADER, WatermarkMessages, decode_watermark_header, encode_watermark_header,
 };
 
 /// The version of this wire format.
@@ -79,7 +79,7 @@ pub const ZSTD_ENCODING: &str = "zstd";
 pub const SERIES_ENCODING: &str = "series";
 
 /// The eight identity headers, plus [`LANE_HEADER`] or [`UNAWAITED_HEADER`], [`CRC_HEADER`], [`PARTS_HEADER`],
-/// [`CONTENT_ENCODING_HEADER`], a [`SenderStatusFeed`] header, the send sequence number and the acknowledgement
+/// [`CONTENT_ENCODING_HEADER`], a [`OwnStatusFeed`] header, the send sequence number and the acknowledgement
 /// request.
 const MAX_BATCH_HEADERS: usize = 8 + 7;
 

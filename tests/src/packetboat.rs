@@ -106,8 +106,8 @@ impl PacketboatProcess {
         agent
     }
 
-    /// Starts `packetboat consumer NAME -t TOPOLOGY`, like [`PacketboatProcess::start_agent`]. Does not wait for the subscription,
-    /// because the broker may be down.
+    /// Starts `packetboat consumer NAME -t TOPOLOGY`, like [`PacketboatProcess::start_agent`]. Does not wait for the
+    /// subscription, because the broker may be down.
     pub fn start_consumer(name: &str, topology: &Path, http: SocketAddr, scratch: &ScratchDir) -> Self {
         let dead_letters = scratch.path().join(format!("dead-letters-{name}"));
         Self::start_consumer_with_dead_letters(name, &dead_letters, topology, http, scratch)

@@ -35,8 +35,8 @@ pub struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// Creates a command for [`ChildProcess::spawn`] that is killed when its parent dies. It uses `setpriv`, because safe
-    /// Rust cannot set the parent-death signal between fork and exec.
+    /// Creates a command for [`ChildProcess::spawn`] that is killed when its parent dies. It uses `setpriv`, because
+    /// safe Rust cannot set the parent-death signal between fork and exec.
     pub fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--"]).arg(program);

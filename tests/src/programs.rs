@@ -87,8 +87,8 @@ pub fn package_version(package: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Creates a command for [`ChildProcess::spawn`] that runs a Debian 13 program. Debian 13's `/usr` is bind-mounted over the
-/// host's in a private mount namespace, which disappears when the program exits.
+/// Creates a command for [`ChildProcess::spawn`] that runs a Debian 13 program. Debian 13's `/usr` is bind-mounted over
+/// the host's in a private mount namespace, which disappears when the program exits.
 pub(crate) fn debian13_command(program: &str) -> Command {
     let mut command = ChildProcess::command("unshare");
     command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /usr && exec \"$@\""]);

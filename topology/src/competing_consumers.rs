@@ -10,8 +10,8 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 
 use crate::TopologyDiagnostic;
-use crate::model::{BrokerAckMode, ListenProtocol, MachineIdentity, Mesh, NodeSettingsRef, QueueFeedGraph};
-use crate::remote_write_paths::RemoteWriteReachability;
+use crate::model::{BrokerAckMode, DeclaredMachine, ListenProtocol, Mesh, NodeSettingsRef, QueueFeedGraph};
+use crate::remote_write_paths::RemoteWritePathNodes;
 
 /// The node pairs in which the first node queries the second for its watermarks.
 pub(crate) fn watermark_query_pairs(mesh: &Mesh) -> Vec<(NodeSettingsRef<'_>, NodeSettingsRef<'_>)> {
@@ -43,11 +43,11 @@ pub(crate) fn find_reachable_status_address(
     client: NodeSettingsRef<'_>,
     server: NodeSettingsRef<'_>,
 ) -> Result<SocketAddr, String> {
-    let server_machine = MachineIdentity::from_host(server.host);
-    let is_same_machine = MachineIdentity::from_host(client.host) == server_machine;
+    let server_machine = DeclaredMachine::from_host(server.host);
+    let is_same_machine = DeclaredMachine::from_host(client.host) == server_machine;
     let is_reachable = |address: &SocketAddr| {
         let ip = address.ip().to_canonical();
-        let is_address_known = server_machine != MachineIdentity::Unnamed || !ip.is_unspecified();
+        let is_address_known = server_machine != DeclaredMachine::Unnamed || !ip.is_unspecified();
         is_same_machine || (is_address_known && !ip.is_loopback())
     };
 
@@ -101,7 +101,7 @@ fn blocked_watermark_query_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
 
 /// Warns about each queue that has several readers on the path to a remote write database.
 fn prometheus_reordering_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
-    let write_paths = RemoteWriteReachability::new(mesh);
+    let write_paths = RemoteWritePathNodes::new(mesh);
     let mut warnings = Vec::new();
 
     for (source, mut readers) in QueueFeedGraph::from_mesh(mesh).competing_consumer_groups() {

@@ -40,19 +40,19 @@ struct AnalyzedNamePattern<'m> {
 /// metrics were dropped, skip the remaining rules, or have a new name.
 struct ShadowingRule<'m> {
     rule: &'m Rule,
-    facts: Rc<AnalyzedNamePattern<'m>>,
+    analyzed_pattern: Rc<AnalyzedNamePattern<'m>>,
 }
 
 /// One `match` pattern of an earlier link. Apart from links with `copy: true`, a metric goes only to the first link of
 /// its queue that matches. After a link with `match: a.*`, a link with `match: a.b` therefore receives nothing.
 struct ShadowingLink<'m> {
     link: &'m Link,
-    facts: Rc<AnalyzedNamePattern<'m>>,
+    analyzed_pattern: Rc<AnalyzedNamePattern<'m>>,
 }
 
 #[derive(Default)]
 struct DeadRuleAnalysis<'m> {
-    facts_cache: HashMap<&'m str, Rc<AnalyzedNamePattern<'m>>>,
+    pattern_cache: HashMap<&'m str, Rc<AnalyzedNamePattern<'m>>>,
     /// Whether the first pattern covers the second.
     proof_cache: HashMap<(&'m str, &'m str), bool>,
     comparisons: usize,
@@ -118,7 +118,11 @@ impl<'m> DeadRuleAnalysis<'m> {
             self.check_link_rules(&format!("{path}.rules"), &link.filter.rules, &match_patterns);
 
             if !link.filter.is_copy {
-                earlier_links.extend(match_patterns.into_iter().map(|facts| ShadowingLink { link, facts }));
+                earlier_links.extend(
+                    match_patterns
+                        .into_iter()
+                        .map(|facts| ShadowingLink { link, analyzed_pattern: facts }),
+                );
             }
         }
     }
@@ -132,7 +136,7 @@ impl<'m> DeadRuleAnalysis<'m> {
         earlier_links: &[ShadowingLink<'m>],
     ) {
         for shadow in earlier_links.iter().take(self.remaining_comparisons()) {
-            let is_covered = self.try_prove_superset(&shadow.facts, facts);
+            let is_covered = self.try_prove_superset(&shadow.analyzed_pattern, facts);
             if is_covered && has_all_queues_of(shadow.link, link) {
                 let problem = format!(
                     "never matches because the link `{}` takes those metrics first",
@@ -181,7 +185,7 @@ impl<'m> DeadRuleAnalysis<'m> {
             let consumes_names =
                 matches!(rule.action, RuleAction::Drop | RuleAction::Keep | RuleAction::Rename(_));
             if consumes_names && rule.unless.is_empty() {
-                shadows.push(ShadowingRule { rule, facts: Rc::clone(&facts) });
+                shadows.push(ShadowingRule { rule, analyzed_pattern: Rc::clone(&facts) });
             }
 
             // A changed name may match a shadowed pattern again.
@@ -229,7 +233,7 @@ impl<'m> DeadRuleAnalysis<'m> {
         // whereas keeping it unchecked could report a rule that does match.
         shadows.truncate(self.remaining_comparisons());
         self.comparisons += shadows.len();
-        shadows.retain(|shadow| are_prefixes_disjoint(&shadow.facts.prefix, prefix));
+        shadows.retain(|shadow| are_prefixes_disjoint(&shadow.analyzed_pattern.prefix, prefix));
     }
 
     /// Warns if a pattern is mistaken or shadowed, and returns whether it is.
@@ -245,7 +249,7 @@ impl<'m> DeadRuleAnalysis<'m> {
         }
 
         for shadow in shadows.iter().take(self.remaining_comparisons()) {
-            if !self.try_prove_superset(&shadow.facts, facts) {
+            if !self.try_prove_superset(&shadow.analyzed_pattern, facts) {
                 continue;
             }
 
@@ -296,7 +300,7 @@ impl<'m> DeadRuleAnalysis<'m> {
     }
 
     fn analyze_pattern(&mut self, pattern: &'m NamePattern) -> Rc<AnalyzedNamePattern<'m>> {
-        let facts = self.facts_cache.entry(pattern.as_str()).or_insert_with(|| {
+        let facts = self.pattern_cache.entry(pattern.as_str()).or_insert_with(|| {
             Rc::new(AnalyzedNamePattern {
                 pattern,
                 prefix: language::required_prefix(pattern),

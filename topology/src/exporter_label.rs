@@ -17,7 +17,7 @@ use std::ops::RangeInclusive;
 use percent_encoding::percent_decode_str;
 
 pub use self::edits::TagEdits;
-pub(crate) use self::view::{EncodedSeriesName, SeriesNameSpelling};
+pub(crate) use self::view::{NameWithInternalTags, SeriesNameSpelling};
 use crate::text::is_invisible;
 
 /// The first character of a tag value that encodes a label. It sorts after letters and digits, because nodes that do

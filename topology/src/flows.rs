@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use crate::competing_consumers;
 use crate::groups::group_by_key;
 use crate::model::{
-    Agent, AgentOrConsumer, Consumer, DatabaseUpstream, Endpoint, ListenProtocol, ListenerScheme,
-    MachineIdentity, Mesh, NodeSettingsRef, PollTarget, Proxy, StompUpstream, Upstream, is_loopback,
+    Agent, AgentOrConsumer, Consumer, DatabaseUpstream, DeclaredMachine, Endpoint, ListenProtocol,
+    ListenerScheme, Mesh, NodeSettingsRef, PollTarget, Proxy, StompUpstream, Upstream, is_loopback,
 };
 
 /// The source of optional flows. Any node can display the whole mesh, and listing every pair could produce millions of
@@ -168,7 +168,7 @@ impl Mesh {
             let Ok(address) = competing_consumers::find_reachable_status_address(client, server) else {
                 continue;
             };
-            if MachineIdentity::from_host(client.host) == MachineIdentity::from_host(server.host) {
+            if DeclaredMachine::from_host(client.host) == DeclaredMachine::from_host(server.host) {
                 continue;
             }
 
@@ -279,7 +279,7 @@ fn cross_host_flow<'m>(
     purpose: &str,
 ) -> Option<NetworkFlow<'m>> {
     if is_loopback(&endpoint.host)
-        || MachineIdentity::from_host(source.host) == MachineIdentity::from_host(Some(&endpoint.host))
+        || DeclaredMachine::from_host(source.host) == DeclaredMachine::from_host(Some(&endpoint.host))
     {
         return None;
     }

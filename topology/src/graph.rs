@@ -7,7 +7,7 @@ use std::collections::hash_map::Entry;
 use std::fmt::{self, Write};
 
 use crate::model::{Agent, Mesh};
-use crate::route::{HopKind, MetricRouteStop, RouteHop};
+use crate::route::{HopKind, MetricRouteWaypoint, RouteHop};
 use layout::{DiagramLayout, DiagramPoint, PixelSize};
 
 /// The character width for names. The font is monospaced, so the text fits its box in every browser.
@@ -89,9 +89,9 @@ pub fn render_svg(mesh: &Mesh) -> String {
 /// The boxes and arrows of a mesh.
 fn build_diagram(mesh: &Mesh) -> (Vec<DiagramNode>, Vec<DiagramArrow>) {
     let agents = mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect();
-    let mut boxes = DiagramNodeSet { mesh, agents, nodes: Vec::new(), indices: HashMap::new() };
+    let mut boxes = DiagramNodeRegistry { mesh, agents, nodes: Vec::new(), indices: HashMap::new() };
     for agent in &mesh.agents {
-        boxes.get_or_insert(&MetricRouteStop::Queue { node: &agent.name, queue: &mesh.queue });
+        boxes.get_or_insert(&MetricRouteWaypoint::Queue { node: &agent.name, queue: &mesh.queue });
     }
 
     let mut arrows: Vec<DiagramArrow> = Vec::new();
@@ -132,7 +132,7 @@ fn build_diagram(mesh: &Mesh) -> (Vec<DiagramNode>, Vec<DiagramArrow>) {
 }
 
 /// Describes the hop to `stop` for a tooltip.
-fn describe_hop(hop: &RouteHop<'_>, stop: &MetricRouteStop<'_>) -> String {
+fn describe_hop(hop: &RouteHop<'_>, stop: &MetricRouteWaypoint<'_>) -> String {
     match hop.kind {
         HopKind::Link(link) => format!("link {}", link.name),
         HopKind::Fetch => format!("{stop} fetches them"),
@@ -141,22 +141,24 @@ fn describe_hop(hop: &RouteHop<'_>, stop: &MetricRouteStop<'_>) -> String {
 }
 
 /// The boxes created so far.
-struct DiagramNodeSet<'m> {
+struct DiagramNodeRegistry<'m> {
     mesh: &'m Mesh,
     agents: HashMap<&'m str, &'m Agent>,
     nodes: Vec<DiagramNode>,
-    indices: HashMap<MetricRouteStop<'m>, usize>,
+    indices: HashMap<MetricRouteWaypoint<'m>, usize>,
 }
 
-impl<'m> DiagramNodeSet<'m> {
+impl<'m> DiagramNodeRegistry<'m> {
     /// The box index for a stop. A broker has one box per queue, because metrics never move between its queues.
-    fn get_or_insert(&mut self, stop: &MetricRouteStop<'m>) -> usize {
+    fn get_or_insert(&mut self, stop: &MetricRouteWaypoint<'m>) -> usize {
         // Clear the fields that do not distinguish boxes.
         let (agent, key) = match stop {
-            MetricRouteStop::Queue { node, .. } if self.agents.contains_key(node) => {
-                (self.agents.get(node).copied(), MetricRouteStop::Queue { node, queue: "" })
+            MetricRouteWaypoint::Queue { node, .. } if self.agents.contains_key(node) => {
+                (self.agents.get(node).copied(), MetricRouteWaypoint::Queue { node, queue: "" })
             }
-            MetricRouteStop::Database(_, endpoint) => (None, MetricRouteStop::Database("", endpoint.clone())),
+            MetricRouteWaypoint::Database(_, endpoint) => {
+                (None, MetricRouteWaypoint::Database("", endpoint.clone()))
+            }
             _ => (None, stop.clone()),
         };
 
@@ -171,12 +173,14 @@ impl<'m> DiagramNodeSet<'m> {
 }
 
 /// Creates the box for a stop, which may be a queue of `agent`.
-fn node_for_stop(mesh: &Mesh, stop: &MetricRouteStop<'_>, agent: Option<&Agent>) -> DiagramNode {
+fn node_for_stop(mesh: &Mesh, stop: &MetricRouteWaypoint<'_>, agent: Option<&Agent>) -> DiagramNode {
     let (class, note) = match stop {
-        MetricRouteStop::Consumer(_) | MetricRouteStop::Dropped(_) => ("consumer", "consumer".to_owned()),
-        MetricRouteStop::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
-        MetricRouteStop::Database(kind, _) => ("database", (*kind).to_owned()),
-        MetricRouteStop::Queue { queue, .. } | MetricRouteStop::DeadLetters { user: queue, .. } => {
+        MetricRouteWaypoint::Consumer(_) | MetricRouteWaypoint::Dropped(_) => {
+            ("consumer", "consumer".to_owned())
+        }
+        MetricRouteWaypoint::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
+        MetricRouteWaypoint::Database(kind, _) => ("database", (*kind).to_owned()),
+        MetricRouteWaypoint::Queue { queue, .. } | MetricRouteWaypoint::DeadLetters { user: queue, .. } => {
             match agent {
                 None if *queue == mesh.queue => ("broker", "broker".to_owned()),
                 None => ("broker", format!("broker, {queue}")),

@@ -37,13 +37,13 @@ pub use expected_senders::{ClientSelectorList, SenderWarningExemptions};
 pub(crate) use feeds::QueueFeedGraph;
 pub use feeds::{InboundFeed, backlog_name};
 pub(crate) use label_template::LabelTemplateSegment;
-pub use label_template::{LabelTemplate, LabeledSeries};
+pub use label_template::{LabelExtractionTemplate, LabeledSeries};
 pub use link_filter::{LinkFilter, can_inherit_backlog};
 pub use link_graph::LinkGraph;
 pub use listen::*;
 pub use lookup::UnknownNodeError;
 pub use machine::is_loopback;
-pub(crate) use machine::{ListenerIndex, MachineIdentity};
+pub(crate) use machine::{DeclaredMachine, ListenerIndex};
 pub(crate) use name_template::MetricNameTemplatePart;
 pub use name_template::{
     LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, MetricNameTemplate, write_dotted_path,
@@ -55,8 +55,8 @@ pub use pattern::{NamePattern, PatternError};
 pub use pattern_list::PatternListMatcher;
 pub use rename_template::RenameTemplate;
 pub(crate) use ring::RelayFlavor;
-pub use ring::{HashRing, RingHashFunction, RingShard, Shard, ShardMask};
-pub use roster::{DatabaseIdentity, MeshRoster, RosterBroker, RosterMember};
+pub use ring::{CarbonRingShard, HashRing, RingHashFunction, RingShard, ShardMask};
+pub use roster::{BrokerToSurvey, MeshRoster, RosterDatabase, RosterMember};
 pub use routes::{MetricLinkRouter, RoutableLink};
 pub use rule::{Rule, RuleAction, RuleOutcome, apply_rules, apply_rules_uncompiled, split_final_tag_edits};
 pub use shard_link::{ShardLinkName, find_shard_successors};
@@ -125,12 +125,12 @@ pub struct TlsClientSettings {
     /// PEM file of trusted CAs. `None`: use the system CAs.
     pub ca: Option<PathBuf>,
     /// The client certificate, if any.
-    pub identity: Option<TlsIdentity>,
+    pub identity: Option<TlsIdentityFiles>,
 }
 
 /// A certificate and its key, as PEM files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsIdentity {
+pub struct TlsIdentityFiles {
     /// The certificate chain, the leaf first.
     pub cert: PathBuf,
     /// The private key of the leaf.
@@ -141,7 +141,7 @@ pub struct TlsIdentity {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsServerSettings {
     /// The server certificate.
-    pub identity: TlsIdentity,
+    pub identity: TlsIdentityFiles,
     /// PEM file of the CAs to trust for client certificates. `None`: clients need no certificate.
     pub client_ca: Option<PathBuf>,
 }
@@ -348,7 +348,7 @@ pub struct User {
     /// The key under `users`.
     pub login: String,
     /// The hash that its passcode must match.
-    pub passcode: Option<PasscodeHash>,
+    pub passcode: Option<PasscodeHashSetting>,
     /// A name in the client certificate that logs the user in without a passcode.
     pub certificate: Option<String>,
     /// The queues that it may SEND to.
@@ -368,18 +368,18 @@ pub const MAX_PASSCODE_COSTS: [u32; 3] = [64 * 1024, 10, 16];
 
 /// A hashed passcode. Its `Debug` does not show the hash.
 #[derive(Clone, PartialEq, Eq)]
-pub enum PasscodeHash {
+pub enum PasscodeHashSetting {
     /// A PHC string of argon2.
     Text(String),
     /// A file whose first line is a PHC string. It is read again when it changes.
     File(PathBuf),
 }
 
-impl fmt::Debug for PasscodeHash {
+impl fmt::Debug for PasscodeHashSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PasscodeHash::Text(_) => f.write_str("Text(..)"),
-            PasscodeHash::File(path) => f.debug_tuple("File").field(path).finish(),
+            PasscodeHashSetting::Text(_) => f.write_str("Text(..)"),
+            PasscodeHashSetting::File(path) => f.debug_tuple("File").field(path).finish(),
         }
     }
 }

@@ -13,8 +13,8 @@ mod settings;
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use crate::model::{AgentOrConsumer, LinkGraph, MachineIdentity, Mesh, NodeMeshContext, NodeSettingsRef};
-use crate::route::{MetricRouteStop, RouteHop, RouteTracer};
+use crate::model::{AgentOrConsumer, DeclaredMachine, LinkGraph, Mesh, NodeMeshContext, NodeSettingsRef};
+use crate::route::{MetricRouteWaypoint, RouteHop, RouteTracer};
 use change::TopologyChangeEffect::{Orphan, Reload, Reroute, Restart, Start};
 use change::{ALL_NODES, NodeChangeRecorder, PlannedChanges};
 
@@ -121,7 +121,7 @@ fn plan_all_node_changes(changes: &mut PlannedChanges, versions: &OldAndNewMesh<
                 TopologyChangeEffect::Stop,
                 format!("`{}` takes over its spool: {stop_command}", new_owner.name),
             );
-            plan_node_handover(&mut changes.for_node(new_owner.name), versions, old_node, new_owner);
+            report_node_config_changes(&mut changes.for_node(new_owner.name), versions, old_node, new_owner);
             continue;
         }
 
@@ -178,7 +178,7 @@ fn plan_node_update(
         (None, None) => infrastructure::report_host_change(effects, old, new, None),
     }
 
-    plan_node_handover(effects, versions, old, new);
+    report_node_config_changes(effects, versions, old, new);
 
     if !restart_keys.is_empty() {
         effects.add(Restart, format!("{} changed: systemctl restart {unit}", restart_keys.join(" and ")));
@@ -188,7 +188,7 @@ fn plan_node_update(
 }
 
 /// Compares a node with the node that inherits its spool and clients.
-fn plan_node_handover(
+fn report_node_config_changes(
     effects: &mut NodeChangeRecorder<'_>,
     versions: &OldAndNewMesh<'_>,
     old: NodeSettingsRef<'_>,
@@ -243,7 +243,7 @@ fn plan_route_changes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh, igno
 
         // Name the queue, unless it is the only one in the mesh.
         let queue_suffix = match stop {
-            MetricRouteStop::Queue { queue, .. } if new.queues.len() > 1 || queue != new.queue => {
+            MetricRouteWaypoint::Queue { queue, .. } if new.queues.len() > 1 || queue != new.queue => {
                 format!(" of {queue}")
             }
             _ => String::new(),
@@ -315,9 +315,9 @@ fn describe_destinations(hops: &[RouteHop<'_>]) -> String {
     format!("to {}", destinations.join(" and "))
 }
 
-fn describe_stop(stop: &MetricRouteStop<'_>) -> String {
+fn describe_stop(stop: &MetricRouteWaypoint<'_>) -> String {
     match stop {
-        MetricRouteStop::DeadLetters { node, .. } => format!("the dead letters of {node}"),
+        MetricRouteWaypoint::DeadLetters { node, .. } => format!("the dead letters of {node}"),
         _ => stop.to_string(),
     }
 }
@@ -329,8 +329,8 @@ fn node_names(mesh: &Mesh) -> HashSet<&str> {
 }
 
 /// The host and directory of an agent's spool, which are unique within a mesh.
-fn spool_location(node: NodeSettingsRef<'_>) -> Option<(MachineIdentity, &Path)> {
-    Some((MachineIdentity::from_host(node.host), spool_dir(node)?))
+fn spool_location(node: NodeSettingsRef<'_>) -> Option<(DeclaredMachine, &Path)> {
+    Some((DeclaredMachine::from_host(node.host), spool_dir(node)?))
 }
 
 fn spool_dir(node: NodeSettingsRef<'_>) -> Option<&Path> {

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use crate::model::{ListenProtocol, Mesh};
 
 /// Classifies nodes by their position on remote write paths.
-pub(crate) struct RemoteWriteReachability {
+pub(crate) struct RemoteWritePathNodes {
     /// Nodes that accept remote write or OTLP, and all nodes that receive their metrics.
     after_listener: HashSet<String>,
     /// Nodes whose metrics reach a remote write database.
@@ -16,7 +16,7 @@ pub(crate) struct RemoteWriteReachability {
     before_graphite: HashSet<String>,
 }
 
-impl RemoteWriteReachability {
+impl RemoteWritePathNodes {
     pub(crate) fn new(mesh: &Mesh) -> Self {
         let mut hops = Vec::new();
         let mut listeners = Vec::new();
@@ -81,7 +81,7 @@ impl RemoteWriteReachability {
 
 /// Enables in-order delivery on each link of a remote write path, unless the link sets `fresh_first` explicitly.
 pub(crate) fn keep_order_on_remote_write_links(mesh: &mut Mesh) {
-    let write_paths = RemoteWriteReachability::new(mesh);
+    let write_paths = RemoteWritePathNodes::new(mesh);
 
     for agent in &mut mesh.agents {
         for link in &mut agent.forward {

@@ -1,7 +1,7 @@
 //! The routes that metrics take through the mesh.
 //!
-//! A route consists of [stops](MetricRouteStop), such as queues and databases, and of the [hops](RouteHop) between them.
-//! `hops` lists every hop of a mesh. [`RouteTracer`] selects those that one metric takes.
+//! A route consists of [stops](MetricRouteWaypoint), such as queues and databases, and of the [hops](RouteHop) between
+//! them. `hops` lists every hop of a mesh. [`RouteTracer`] selects those that one metric takes.
 
 mod hops;
 mod tracer;
@@ -13,7 +13,7 @@ pub use tracer::RouteTracer;
 
 /// A location on a metric's route.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum MetricRouteStop<'m> {
+pub enum MetricRouteWaypoint<'m> {
     /// A queue of an agent or a broker.
     Queue {
         /// The name of the agent or broker.
@@ -42,11 +42,11 @@ pub enum MetricRouteStop<'m> {
 #[derive(Debug, Clone, PartialEq)]
 pub struct RouteHop<'m> {
     /// The starting stop.
-    pub from: MetricRouteStop<'m>,
+    pub from: MetricRouteWaypoint<'m>,
     /// How the metric travels.
     pub kind: HopKind<'m>,
     /// The possible next stops. A metric goes to one of them, chosen by failover or in turn.
-    pub to: Vec<MetricRouteStop<'m>>,
+    pub to: Vec<MetricRouteWaypoint<'m>>,
     /// The new metric name, if the link's rules change it.
     pub new_name: Option<String>,
 }
@@ -81,7 +81,7 @@ pub struct MetricRoute<'m> {
     /// Each hop once, in the order of travel.
     pub hops: Vec<RouteHop<'m>>,
     /// The distinct final destinations.
-    pub destinations: Vec<MetricRouteStop<'m>>,
+    pub destinations: Vec<MetricRouteWaypoint<'m>>,
     /// The nodes on the route whose rules match.
     pub rule_effects: Vec<NodeRuleEffect<'m>>,
 }
@@ -118,13 +118,13 @@ impl<'m> RouteHop<'m> {
 impl MetricRoute<'_> {
     /// The worst outcome among all copies of the metric.
     pub fn outcome(&self) -> RouteOutcome {
-        let outcome = |end: &MetricRouteStop<'_>| match end {
-            MetricRouteStop::Database(..) => RouteOutcome::Delivered,
-            MetricRouteStop::Queue { .. }
-            | MetricRouteStop::Consumer(_)
-            | MetricRouteStop::Subscribers(_) => RouteOutcome::Queued,
-            MetricRouteStop::DeadLetters { .. } => RouteOutcome::Rejected,
-            MetricRouteStop::Dropped(_) => RouteOutcome::Dropped,
+        let outcome = |end: &MetricRouteWaypoint<'_>| match end {
+            MetricRouteWaypoint::Database(..) => RouteOutcome::Delivered,
+            MetricRouteWaypoint::Queue { .. }
+            | MetricRouteWaypoint::Consumer(_)
+            | MetricRouteWaypoint::Subscribers(_) => RouteOutcome::Queued,
+            MetricRouteWaypoint::DeadLetters { .. } => RouteOutcome::Rejected,
+            MetricRouteWaypoint::Dropped(_) => RouteOutcome::Dropped,
         };
         self.destinations
             .iter()
@@ -134,15 +134,15 @@ impl MetricRoute<'_> {
     }
 }
 
-impl fmt::Display for MetricRouteStop<'_> {
+impl fmt::Display for MetricRouteWaypoint<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            MetricRouteStop::Queue { node, .. }
-            | MetricRouteStop::Consumer(node)
-            | MetricRouteStop::Dropped(node)
-            | MetricRouteStop::DeadLetters { node, .. } => f.write_str(node),
-            MetricRouteStop::Subscribers(node) => write!(f, "subscribers of {node}"),
-            MetricRouteStop::Database(_, endpoint) => endpoint.fmt(f),
+            MetricRouteWaypoint::Queue { node, .. }
+            | MetricRouteWaypoint::Consumer(node)
+            | MetricRouteWaypoint::Dropped(node)
+            | MetricRouteWaypoint::DeadLetters { node, .. } => f.write_str(node),
+            MetricRouteWaypoint::Subscribers(node) => write!(f, "subscribers of {node}"),
+            MetricRouteWaypoint::Database(_, endpoint) => endpoint.fmt(f),
         }
     }
 }

@@ -15,7 +15,7 @@ const HTTP_PORTS: [u16; 4] = [HTTP_PORT, 9614, 9615, 9616];
 
 /// A broker or a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NextHop {
+pub struct StarterNextHop {
     /// The protocol of the next hop.
     pub protocol: NextHopProtocol,
     url: String,
@@ -33,7 +33,7 @@ pub enum NextHopProtocol {
     Stomp,
 }
 
-impl NextHop {
+impl StarterNextHop {
     /// Parses an address in topology syntax. The scheme defaults to Graphite.
     ///
     /// # Errors
@@ -75,7 +75,7 @@ impl NextHop {
         }
     }
 
-    /// Like [`NextHop::parse`], but accepts only databases.
+    /// Like [`StarterNextHop::parse`], but accepts only databases.
     ///
     /// # Errors
     ///
@@ -120,18 +120,18 @@ pub struct StarterTopologyOptions {
     /// The name of the agent.
     pub agent: String,
     /// The agent's next hop.
-    pub next_hop: NextHop,
+    pub next_hop: StarterNextHop,
     /// The user at the next hop.
     pub login: Option<String>,
     /// The database that a consumer writes the broker's metrics to.
-    pub consumer_database: Option<NextHop>,
+    pub consumer_database: Option<StarterNextHop>,
     /// Whether other hosts may send metrics.
     pub open: bool,
 }
 
 /// The host that the topology is generated for.
 #[derive(Clone, Copy)]
-pub struct LocalHostInfo<'a> {
+pub struct StarterTopologyHost<'a> {
     /// The spool directory.
     pub spool_dir: &'a Path,
     /// The passcode file, used if there is a login.
@@ -140,9 +140,9 @@ pub struct LocalHostInfo<'a> {
     pub is_own_hostname: &'a dyn Fn(&str) -> bool,
 }
 
-impl std::fmt::Debug for LocalHostInfo<'_> {
+impl std::fmt::Debug for StarterTopologyHost<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LocalHostInfo")
+        f.debug_struct("StarterTopologyHost")
             .field("spool_dir", &self.spool_dir)
             .finish_non_exhaustive()
     }
@@ -164,7 +164,7 @@ mesh: {mesh}
 
 impl StarterTopologyOptions {
     /// Renders the file. [`crate::Topology::parse`] detects incompatible options.
-    pub fn render(&self, local_host: LocalHostInfo<'_>) -> String {
+    pub fn render(&self, local_host: StarterTopologyHost<'_>) -> String {
         // The listeners must avoid the port of a broker or database on this host.
         let endpoints = std::iter::once(&self.next_hop)
             .chain(&self.consumer_database)
@@ -180,7 +180,7 @@ impl StarterTopologyOptions {
         text
     }
 
-    fn render_broker(&self, local_host: LocalHostInfo<'_>) -> String {
+    fn render_broker(&self, local_host: StarterTopologyHost<'_>) -> String {
         if self.next_hop.protocol != NextHopProtocol::Stomp {
             return String::new();
         }
@@ -204,7 +204,7 @@ brokers:
         )
     }
 
-    fn render_login(&self, local_host: LocalHostInfo<'_>, indent: &str) -> String {
+    fn render_login(&self, local_host: StarterTopologyHost<'_>, indent: &str) -> String {
         let Some(login) = &self.login else { return String::new() };
 
         let login = format_yaml_scalar(login);
@@ -212,7 +212,7 @@ brokers:
         format!("{indent}login: {login}\n{indent}passcode_file: {file} # its first line is the passcode\n")
     }
 
-    fn render_agent(&self, local_host: LocalHostInfo<'_>, ports: &mut UsedPorts) -> String {
+    fn render_agent(&self, local_host: StarterTopologyHost<'_>, ports: &mut UsedPorts) -> String {
         let ip = if self.open { "0.0.0.0" } else { "127.0.0.1" };
         let access = if self.open {
             "Any host that can reach these ports can send. See docs/security.md for authentication and TLS.\n    \
@@ -252,7 +252,7 @@ agents:
         )
     }
 
-    fn render_forward(&self, local_host: LocalHostInfo<'_>) -> String {
+    fn render_forward(&self, local_host: StarterTopologyHost<'_>) -> String {
         let mut forward = match self.next_hop.protocol {
             NextHopProtocol::Stomp if self.consumer_database.is_some() => format!(
                 "      to: {BROKER_NAME}\n      encoding: zstd # use `plain` if programs other than Packetboat read the \
@@ -343,7 +343,7 @@ mod tests {
     use crate::{Mesh, Topology};
 
     fn starter_topology(to: &str) -> StarterTopologyOptions {
-        let to = NextHop::parse(to).unwrap();
+        let to = StarterNextHop::parse(to).unwrap();
         StarterTopologyOptions {
             mesh: "m".into(),
             agent: "a".into(),
@@ -357,7 +357,7 @@ mod tests {
     fn render_and_parse(starter: &StarterTopologyOptions) -> Mesh {
         let spool_dir = Path::new("/my spool #1");
         let passcode_file = Path::new("/p");
-        let text = starter.render(LocalHostInfo {
+        let text = starter.render(StarterTopologyHost {
             spool_dir,
             passcode_file,
             is_own_hostname: &|host| host == "own",
@@ -394,7 +394,7 @@ mod tests {
                     continue;
                 }
                 for database in databases {
-                    let consumer = Some(NextHop::parse_database(database).unwrap());
+                    let consumer = Some(StarterNextHop::parse_database(database).unwrap());
                     assert_eq!(
                         render_and_parse(&StarterTopologyOptions {
                             consumer_database: consumer,
@@ -422,7 +422,7 @@ mod tests {
         };
 
         assert_eq!(encoding(None), LinkEncoding::Plain);
-        assert_eq!(encoding(NextHop::parse_database("g").ok()), LinkEncoding::Zstd);
+        assert_eq!(encoding(StarterNextHop::parse_database("g").ok()), LinkEncoding::Zstd);
     }
 
     #[test]
@@ -442,10 +442,10 @@ mod tests {
         for (text, fix) in
             [("amqp://mq", "stomp://HOST:PORT"), ("https://p", "prometheus+https://p"), ("g:x", "a number")]
         {
-            let error = NextHop::parse(text).unwrap_err();
+            let error = StarterNextHop::parse(text).unwrap_err();
             assert!(error.contains(fix), "{error}");
         }
 
-        assert!(NextHop::parse_database("stomp://mq").is_err());
+        assert!(StarterNextHop::parse_database("stomp://mq").is_err());
     }
 }

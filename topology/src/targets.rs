@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::check::addresses;
-use crate::model::{Endpoint, HttpUrl, ListenProtocol, ListenSettings, MachineIdentity, Mesh};
+use crate::model::{DeclaredMachine, Endpoint, HttpUrl, ListenProtocol, ListenSettings, Mesh};
 
 /// The Prometheus that scrapes a mesh.
 #[derive(Debug, Clone, Copy, Default)]
@@ -89,8 +89,8 @@ impl ScrapeTargetOptions<'_> {
 
     /// The name or address at which to reach a listener bound to `ip` on `host`.
     fn reachable_host(self, host: Option<&str>, ip: IpAddr) -> Result<String, UnscrapableReason> {
-        let machine = MachineIdentity::from_host(host);
-        let is_same_machine = self.host.is_some() && MachineIdentity::from_host(self.host) == machine;
+        let machine = DeclaredMachine::from_host(host);
+        let is_same_machine = self.host.is_some() && DeclaredMachine::from_host(self.host) == machine;
 
         if ip.is_loopback() {
             return if is_same_machine {
@@ -100,7 +100,7 @@ impl ScrapeTargetOptions<'_> {
             };
         }
         if let Some(host) = host
-            && machine != MachineIdentity::Unnamed
+            && machine != DeclaredMachine::Unnamed
         {
             return Ok(host.to_owned());
         }

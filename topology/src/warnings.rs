@@ -5,7 +5,7 @@ use crate::model::{
     Agent, Broker, BrokerAckMode, DatabaseUpstream, GraphiteConfirmMode, GraphiteUpstream, Link,
     LinkEncoding, LinkGraph, LinkPacing, Mesh, QueueFeedGraph,
 };
-use crate::remote_write_paths::RemoteWriteReachability;
+use crate::remote_write_paths::RemoteWritePathNodes;
 use crate::{TopologyDiagnostic, competing_consumers, dead_rules};
 
 const QUEUE_TYPE_HEADER: &str = "x-queue-type";
@@ -61,7 +61,7 @@ impl Mesh {
     /// Finds links to a broker that default to plain lines although all known consumers support zstd. A link that
     /// carries remote write requests gets a warning instead, which recommends another encoding.
     fn uncompressed_link_hints(&self) -> Vec<TopologyDiagnostic> {
-        let write_paths = RemoteWriteReachability::new(self);
+        let write_paths = RemoteWritePathNodes::new(self);
         let link_graph = LinkGraph::from_mesh(self);
         let mut hints = Vec::new();
 
@@ -115,7 +115,7 @@ fn ineffective_ack_warnings(mesh: &Mesh) -> impl Iterator<Item = TopologyDiagnos
     })
 }
 
-fn carries_remote_write(write_paths: &RemoteWriteReachability, agent: &Agent, link: &Link) -> bool {
+fn carries_remote_write(write_paths: &RemoteWritePathNodes, agent: &Agent, link: &Link) -> bool {
     link.to.iter().any(|to| write_paths.carries_requests(&agent.name, to))
 }
 
@@ -189,7 +189,7 @@ fn pickle_port_warnings(mesh: &Mesh) -> impl Iterator<Item = TopologyDiagnostic>
 
 /// Finds links that would lose samples between a remote write listener and its database.
 fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
-    let write_paths = RemoteWriteReachability::new(mesh);
+    let write_paths = RemoteWritePathNodes::new(mesh);
     let mut warnings = Vec::new();
 
     for agent in &mesh.agents {

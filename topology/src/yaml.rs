@@ -148,7 +148,7 @@ struct YamlParseContext<'t> {
     text_byte_budget: Cell<usize>,
     fix: Cell<Option<&'static str>>,
     /// Keyed by byte offset, because aliases repeat a value.
-    coerced_values: RefCell<BTreeMap<usize, CoercedYamlValue>>,
+    coerced_values: RefCell<BTreeMap<usize, YamlCoercionDiagnostic>>,
 }
 
 impl YamlParseContext<'_> {
@@ -400,7 +400,7 @@ impl<'de> Visitor<'de> for YamlTreeBuilder<'_> {
 }
 
 /// A value that YAML would silently change.
-struct CoercedYamlValue {
+struct YamlCoercionDiagnostic {
     error: TopologyDiagnostic,
     /// Whether it occurs outside the `x-` keys. Values under those keys only matter if an alias uses them.
     is_used: bool,
@@ -461,7 +461,7 @@ impl<'de> Visitor<'de> for YamlCoercionAndMergePass<'_> {
         let mut coerced_values = self.context.coerced_values.borrow_mut();
         let coerced_value = coerced_values
             .entry(offset)
-            .or_insert(CoercedYamlValue { error, is_used });
+            .or_insert(YamlCoercionDiagnostic { error, is_used });
         coerced_value.is_used |= is_used;
         Ok(())
     }

@@ -14,7 +14,8 @@ pub const INVALID_HISTOGRAM: &str = "invalid-histogram";
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
-/// Returns the likely cause and its remedy. `reason_name` is the name of a [`RejectionReason`], as stored in a dead letter.
+/// Returns the likely cause and its remedy. `reason_name` is the name of a [`RejectionReason`], as stored in a dead
+/// letter.
 pub fn rejection_hint(reason_name: &str, line: &[u8]) -> Option<&'static str> {
     let reason = RejectionReason::ALL
         .iter()

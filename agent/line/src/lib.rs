@@ -41,7 +41,7 @@ use memchr::memchr;
 pub use forwarder::batch::MAX_LINE_BYTES;
 pub use hint::{INVALID_HISTOGRAM, rejection_hint};
 pub use secrets::truncate_at_secret;
-pub use sender::{InputKind, InputListenerKind, SenderIdentity};
+pub use sender::{InputConnectionStyle, InputKind, LineSenderIdentity};
 pub use validated_lines::{
     LineRevisionAction, MAX_LISTED_REJECTIONS, RejectedLine, ValidatedLines, rename_rejection_reason,
 };
@@ -61,7 +61,7 @@ const MAX_PLAIN_VALUE_BYTES: usize = 300;
 
 /// The kind of sender whose lines are validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SenderRole {
+enum ProducerOrNode {
     Producer,
     Node,
 }
@@ -124,15 +124,20 @@ impl RejectionReason {
 /// Validates every line of a producer's `body`, and adds the results to `output`. The last line needs no LF.
 /// Lines without a timestamp get `now_seconds` (since the Unix epoch).
 pub fn validate_lines(body: &[u8], now_seconds: i64, output: &mut ValidatedLines) {
-    validate_lines_from(body, SenderRole::Producer, now_seconds, output);
+    validate_lines_from(body, ProducerOrNode::Producer, now_seconds, output);
 }
 
 /// Like [`validate_lines`], for lines that a node has already accepted.
 pub fn validate_accepted_lines(body: &[u8], now_seconds: i64, output: &mut ValidatedLines) {
-    validate_lines_from(body, SenderRole::Node, now_seconds, output);
+    validate_lines_from(body, ProducerOrNode::Node, now_seconds, output);
 }
 
-fn validate_lines_from(body: &[u8], sender_kind: SenderRole, now_seconds: i64, output: &mut ValidatedLines) {
+fn validate_lines_from(
+    body: &[u8],
+    sender_kind: ProducerOrNode,
+    now_seconds: i64,
+    output: &mut ValidatedLines,
+) {
     let now_seconds = now_seconds.clamp(0, MAX_TIMESTAMP);
     let mut offset = 0;
     // Consecutive canonical lines are copied in bulk, starting at this offset.
@@ -226,7 +231,7 @@ fn scan_canonical_line(bytes: &[u8]) -> Option<CanonicalLineLayout> {
 
 /// Slow path: validates one line in any allowed form. Not inlined, which keeps the fast-path loop faster.
 #[inline(never)]
-fn validate_line(line: &[u8], sender_kind: SenderRole, now_seconds: i64, output: &mut ValidatedLines) {
+fn validate_line(line: &[u8], sender_kind: ProducerOrNode, now_seconds: i64, output: &mut ValidatedLines) {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     if line.len() > MAX_LINE_BYTES {
         output.reject_and_redact(RejectionReason::TooLong, line);
@@ -234,7 +239,7 @@ fn validate_line(line: &[u8], sender_kind: SenderRole, now_seconds: i64, output:
     }
 
     let mut content = line.strip_suffix(b"\r").unwrap_or(line);
-    if sender_kind == SenderRole::Producer {
+    if sender_kind == ProducerOrNode::Producer {
         content = malformed::strip_boms(content);
     }
 
@@ -255,7 +260,7 @@ fn validate_line(line: &[u8], sender_kind: SenderRole, now_seconds: i64, output:
         }
     };
 
-    if sender_kind == SenderRole::Producer
+    if sender_kind == ProducerOrNode::Producer
         && let Some(reason) =
             malformed::find_producer_mistake(&metric, timestamp.is_none(), content, now_seconds)
     {

@@ -43,7 +43,7 @@ pub enum InputKind {
 
 /// How the clients of an input connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InputListenerKind {
+pub enum InputConnectionStyle {
     /// Each client keeps a connection open to the listener for this protocol.
     Stream(ListenProtocol),
     /// Clients send requests to the listener for this protocol.
@@ -51,15 +51,15 @@ pub enum InputListenerKind {
 }
 
 /// Each input with its label and its listener, in the order of the discriminants.
-const INPUTS: &[(InputKind, &str, Option<InputListenerKind>)] = &[
-    (InputKind::Stomp, "stomp", Some(InputListenerKind::Stream(ListenProtocol::Stomp))),
-    (InputKind::Graphite, "graphite", Some(InputListenerKind::Stream(ListenProtocol::Graphite))),
+const INPUTS: &[(InputKind, &str, Option<InputConnectionStyle>)] = &[
+    (InputKind::Stomp, "stomp", Some(InputConnectionStyle::Stream(ListenProtocol::Stomp))),
+    (InputKind::Graphite, "graphite", Some(InputConnectionStyle::Stream(ListenProtocol::Graphite))),
     (InputKind::Udp, "udp", None),
-    (InputKind::Unix, "unix", Some(InputListenerKind::Stream(ListenProtocol::Unix))),
-    (InputKind::Post, "post", Some(InputListenerKind::Http(ListenProtocol::Post))),
-    (InputKind::RemoteWrite, "remote_write", Some(InputListenerKind::Http(ListenProtocol::RemoteWrite))),
-    (InputKind::Otlp, "otlp", Some(InputListenerKind::Http(ListenProtocol::Otlp))),
-    (InputKind::Pickle, "pickle", Some(InputListenerKind::Stream(ListenProtocol::Pickle))),
+    (InputKind::Unix, "unix", Some(InputConnectionStyle::Stream(ListenProtocol::Unix))),
+    (InputKind::Post, "post", Some(InputConnectionStyle::Http(ListenProtocol::Post))),
+    (InputKind::RemoteWrite, "remote_write", Some(InputConnectionStyle::Http(ListenProtocol::RemoteWrite))),
+    (InputKind::Otlp, "otlp", Some(InputConnectionStyle::Http(ListenProtocol::Otlp))),
+    (InputKind::Pickle, "pickle", Some(InputConnectionStyle::Stream(ListenProtocol::Pickle))),
     (InputKind::Queue, "queue", None),
     (InputKind::Node, "node", None),
     (InputKind::Collect, "collect", None),
@@ -83,7 +83,7 @@ impl InputKind {
     };
 
     /// Returns the listener whose connections are attributed to this input.
-    pub fn listener(self) -> Option<InputListenerKind> {
+    pub fn listener(self) -> Option<InputConnectionStyle> {
         let (_, _, listener) = INPUTS[self as usize];
         listener
     }
@@ -109,7 +109,7 @@ impl InputKind {
 
 /// The sender of a line. It is stored with a rejected line.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct SenderIdentity {
+pub struct LineSenderIdentity {
     /// How the line was ingested.
     pub input: InputKind,
     /// The peer's IP address or uid, or the name of the queue or link.

@@ -2,8 +2,8 @@
 
 use super::{MAX_LINE_BYTES, RejectionReason, secrets};
 
-/// The number of rejected lines that a [`ValidatedLines`] keeps. Further lines are only counted, so that garbage input uses no
-/// memory.
+/// The number of rejected lines that a [`ValidatedLines`] keeps. Further lines are only counted, so that garbage input
+/// uses no memory.
 pub const MAX_LISTED_REJECTIONS: usize = 100;
 /// A low estimate of the average line length, used to size buffers.
 const ESTIMATED_LINE_BYTES: usize = 32;
@@ -15,7 +15,7 @@ pub struct ValidatedLines {
     /// [`Self::apply_revisions`] or [`Self::rename_all`].
     pub text: Vec<u8>,
     /// One entry per valid line, which avoids scanning for the names again.
-    lengths: Vec<LineLengths>,
+    lengths: Vec<NameAndLineLength>,
     /// The router's output buffers, one per link set.
     pub routed_lines: Vec<Vec<u8>>,
     /// The minimum and maximum timestamp of the valid lines, in whole seconds since the Unix epoch.
@@ -24,8 +24,8 @@ pub struct ValidatedLines {
     pub has_default_timestamp: bool,
     /// The first [`MAX_LISTED_REJECTIONS`] rejected lines.
     pub rejected: Vec<RejectedLine>,
-    /// The number of further rejected lines per reason, in the order of [`RejectionReason::ALL`]. `nan` lines are counted only
-    /// here.
+    /// The number of further rejected lines per reason, in the order of [`RejectionReason::ALL`]. `nan` lines are
+    /// counted only here.
     pub unlisted_rejection_counts: [u32; RejectionReason::ALL.len()],
 }
 
@@ -40,12 +40,12 @@ pub struct RejectedLine {
 
 /// The length of a line's name, and of the whole line including LF.
 #[derive(Debug, Clone, Copy)]
-struct LineLengths {
+struct NameAndLineLength {
     name: u16,
     line: u16,
 }
 
-impl LineLengths {
+impl NameAndLineLength {
     /// Marks a line that was dropped or rejected.
     const REMOVED: Self = Self { name: 0, line: 0 };
 
@@ -182,7 +182,7 @@ impl ValidatedLines {
             }
 
             let name_len = self.text.len() - start;
-            *lengths = LineLengths::new(name_len, name_len + rest.len());
+            *lengths = NameAndLineLength::new(name_len, name_len + rest.len());
             self.text.extend_from_slice(rest);
             true
         });
@@ -193,21 +193,26 @@ impl ValidatedLines {
     /// Applies a `revision` to `line`, appending the new name if there is one. Returns the line's new lengths. `rest`
     /// is the part after the name.
     #[inline]
-    fn apply_revision(&mut self, revision: LineRevisionAction<'_>, line: &[u8], rest: &[u8]) -> LineLengths {
+    fn apply_revision(
+        &mut self,
+        revision: LineRevisionAction<'_>,
+        line: &[u8],
+        rest: &[u8],
+    ) -> NameAndLineLength {
         let reason = match revision {
             LineRevisionAction::Rename(name) => match rename_rejection_reason(name, rest) {
                 Some(reason) => reason,
                 None => {
                     self.text.extend_from_slice(name);
-                    return LineLengths::new(name.len(), name.len() + rest.len());
+                    return NameAndLineLength::new(name.len(), name.len() + rest.len());
                 }
             },
-            LineRevisionAction::Drop => return LineLengths::REMOVED,
+            LineRevisionAction::Drop => return NameAndLineLength::REMOVED,
             LineRevisionAction::Reject(reason) => reason,
         };
 
         self.reject(reason, line.trim_ascii_end());
-        LineLengths::REMOVED
+        NameAndLineLength::REMOVED
     }
 
     /// Clears the results and keeps the allocated memory.
@@ -272,7 +277,7 @@ impl ValidatedLines {
 
     /// Records a valid line.
     pub(super) fn record_valid_line(&mut self, name_bytes: usize, line_bytes: usize, timestamp: i64) {
-        self.lengths.push(LineLengths::new(name_bytes, line_bytes));
+        self.lengths.push(NameAndLineLength::new(name_bytes, line_bytes));
 
         let (earliest, latest) = self.timestamps.unwrap_or((timestamp, timestamp));
         self.timestamps = Some((earliest.min(timestamp), latest.max(timestamp)));

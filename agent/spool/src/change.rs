@@ -138,8 +138,8 @@ pub struct SpoolChangeProgress {
     lists: Vec<LinkStatesToScan>,
     /// The last batch processed in the current list.
     cursor: BatchRowId,
-    /// Slices spent on decoding toward a batch of the current list. The number is limited, because two concurrent changes
-    /// share a reader and undo each other's progress.
+    /// Slices spent on decoding toward a batch of the current list. The number is limited, because two concurrent
+    /// changes share a reader and undo each other's progress.
     decode_slices: i64,
     /// The newest batch when the change started. Later batches are not affected.
     last_batch: BatchRowId,
@@ -309,7 +309,8 @@ fn find_target_link<'a>(
     })
 }
 
-/// Validates a move from `source`, or from all links, to `target`. Returns a [`BacklogToRingMove`] if the target is a ring.
+/// Validates a move from `source`, or from all links, to `target`. Returns a [`BacklogToRingMove`] if the target is a
+/// ring.
 fn prepare_move(
     db: &Connection,
     links: &[SpoolLinkConfig],

@@ -20,7 +20,7 @@ use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 use rustix::io::Errno;
 
 use crate::file::durable::fsync;
-use crate::file::header::DatabaseFileKind;
+use crate::file::header::SpoolFilePresence;
 use crate::file::wal::WalFiles;
 use crate::ids::BatchRowId;
 use crate::sqlite::{self, BUSY_TIMEOUT, file_len, is_disk_full, with_suffix};
@@ -378,7 +378,7 @@ impl SpoolDirectory {
         }
 
         if header::identify_file(&path, OpenOptions::new().read(true).write(true))?
-            == DatabaseFileKind::MissingOrEmpty
+            == SpoolFilePresence::MissingOrEmpty
         {
             let new_path = self.create_temp_database()?;
             self.rename_durably(&new_path, &path)?;
@@ -524,8 +524,8 @@ pub(super) fn database_path(dir: &Path) -> PathBuf {
 pub(super) fn existing_database_path(dir: &Path) -> Result<PathBuf, SpoolOpenError> {
     let path = dir.join(DATABASE_FILE);
     match header::identify_file(&path, OpenOptions::new().read(true))? {
-        DatabaseFileKind::MissingOrEmpty => Err(SpoolOpenError::Missing { dir: dir.to_owned() }),
-        DatabaseFileKind::Spool => Ok(path),
+        SpoolFilePresence::MissingOrEmpty => Err(SpoolOpenError::Missing { dir: dir.to_owned() }),
+        SpoolFilePresence::Spool => Ok(path),
     }
 }
 

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use crate::commit_policy::{MAX_GROUP_ACKS, OpenBatchTiming};
 use crate::handle::full_queues::FullQueues;
 use crate::handle::group::CommitGroup;
-use crate::handle::pending::{LeaseAck, PendingSpoolWork, ReadAheadRequest};
+use crate::handle::pending::{FinishedLease, PendingSpoolWork, ReadAheadRequest};
 use crate::handle::write_request::{CommitResultGuard, QueuedWrite, WriteMemoryPermit};
 use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
@@ -34,12 +34,12 @@ use crate::retention::SharedEndToEndAckState;
 use crate::space::budget::SpoolWritePurpose;
 use crate::tables::losses::InputLoss;
 use crate::{
-    CommitError, CommitStatus, DeliveryOutcome, DropReason, LinkSet, Outage, ReaderAckReport, Spool,
+    CommitError, DeliveryOutcome, DropReason, LinkSet, Outage, ReaderAckReport, SharedCommitResult, Spool,
     SpoolClosedError, SpoolConfig, SpoolError, SpoolLinkConfig, SpoolReadError, SpoolReport, UnackedSummary,
 };
 
 pub use crate::handle::thread::SpoolThread;
-pub use crate::handle::write_request::{CommitTrigger, WritePermit, WriteRequest};
+pub use crate::handle::write_request::{CommitTrigger, SpoolWriteRequest, WritePermit};
 
 /// Maximum number of full batches that are sealed but not yet committed. This bounds the memory between ingest and
 /// disk.
@@ -175,9 +175,9 @@ impl SpoolHandle {
     ///
     /// A batch that several senders share must survive the cancellation of one of them. For that, get a permit from
     /// [`Self::acquire_write_permit`] first, and then call [`Self::append`].
-    pub async fn write(&self, request: impl Into<WriteRequest>) -> Result<(), CommitError> {
+    pub async fn write(&self, request: impl Into<SpoolWriteRequest>) -> Result<(), CommitError> {
         let permit = self.acquire_write_permit().await;
-        let commit = Arc::<CommitStatus>::default();
+        let commit = Arc::<SharedCommitResult>::default();
         self.append(request, Arc::clone(&commit), permit);
 
         commit.wait_for_result().await
@@ -236,8 +236,8 @@ impl SpoolHandle {
         self.full_queues.borrow().clone()
     }
 
-    /// Signals each failure to commit lines, and closes when the spool thread exits. A task that waits for a [`CommitStatus`]
-    /// gets the failure from there and does not need this channel.
+    /// Signals each failure to commit lines, and closes when the spool thread exits. A task that waits for a
+    /// [`SharedCommitResult`] gets the failure from there and does not need this channel.
     pub fn watch_commit_failures(&self) -> watch::Receiver<()> {
         self.failures.clone()
     }
@@ -285,7 +285,12 @@ impl SpoolHandle {
     }
 
     /// Appends `request` in one transaction. `commit` is settled once the transaction is durable or has failed.
-    pub fn append(&self, request: impl Into<WriteRequest>, commit: Arc<CommitStatus>, permit: WritePermit) {
+    pub fn append(
+        &self,
+        request: impl Into<SpoolWriteRequest>,
+        commit: Arc<SharedCommitResult>,
+        permit: WritePermit,
+    ) {
         let WritePermit { memory, inbox } = permit;
         let request = request.into();
 
@@ -339,7 +344,8 @@ impl SpoolHandle {
         });
     }
 
-    /// Records that a broker lost about this many `lines` from the agent `sender`. Returns false if the caller must retry.
+    /// Records that a broker lost about this many `lines` from the agent `sender`. Returns false if the caller must
+    /// retry.
     pub async fn record_broker_loss(
         &self,
         sender: Arc<str>,
@@ -463,7 +469,7 @@ impl SpoolHandle {
         };
         let ack_count = self
             .pending
-            .add_ack(LeaseAck { link: self.leases(link), rows, outcome });
+            .add_ack(FinishedLease { link: self.leases(link), rows, outcome });
 
         let is_commit_urgent = ack_count >= MAX_GROUP_ACKS
             || self.links.configs[link].rejects_duplicates

@@ -16,7 +16,7 @@ use crate::change::{self, ChangedBatchTotals, SpoolChange, SpoolChangeError};
 use crate::file::{self, SpoolOpenError};
 use crate::ids::BatchDeliveryState::{self, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::report::{self, LinkReport};
+use crate::report::{self, SpoolLinkReport};
 use crate::space::limits::SpoolUsage;
 use crate::space::read_file_usage;
 use crate::tables::bodies::BatchBodyReader;
@@ -27,8 +27,8 @@ use crate::tables::{
     owner, segments,
 };
 use crate::{
-    AuditRecords, DeadLetter, HeldTimeRange, LinkSet, LossEntry, Outage, Spool, SpoolConfig, SpoolError,
-    SpoolLinkConfig, SpoolQueueConfig, StoredBatch, sqlite,
+    AuditRecords, DeadLetter, LinkSet, LossEntry, Outage, ReplayableTimeRange, Spool, SpoolConfig,
+    SpoolError, SpoolLinkConfig, SpoolQueueConfig, StoredBatch, sqlite,
 };
 
 /// Rows fetched per read.
@@ -124,7 +124,7 @@ impl ReadOnlySpool {
     }
 
     /// The tallies of every link.
-    pub fn link_reports(&self) -> Result<Vec<LinkReport>, SpoolOpenError> {
+    pub fn link_reports(&self) -> Result<Vec<SpoolLinkReport>, SpoolOpenError> {
         report::read_link_reports(&self.db, None).map_err(|cause| self.to_open_error(cause))
     }
 
@@ -140,7 +140,7 @@ impl ReadOnlySpool {
     }
 
     /// When the next hops confirmed the held batches, for each link that holds any.
-    pub fn held_time_ranges(&self) -> Result<Vec<HeldTimeRange>, SpoolOpenError> {
+    pub fn held_time_ranges(&self) -> Result<Vec<ReplayableTimeRange>, SpoolOpenError> {
         held::confirmation_times(&self.db).map_err(|cause| self.to_open_error(cause))
     }
 

@@ -217,7 +217,7 @@ impl LinkLeases {
     }
 
     /// The number of rows that are read ahead, leased, released or in backoff. `None` if other rows are also queued.
-    pub(super) fn tracked_row_count(&self) -> Option<u64> {
+    pub(super) fn queued_row_count_if_known(&self) -> Option<u64> {
         let table = self.table.lock();
         let are_all_rows_read = table.late_rows.is_empty()
             && table.is_cursor_at_end(Lane::Backlog, self.last_committed())
@@ -332,7 +332,7 @@ impl LinkLeases {
     pub(super) fn end_lease(&self, key: LeaseKey) -> Option<RangeInclusive<BatchRowId>> {
         let first = first_row_of_lease(key);
         let mut table = self.table.lock();
-        table.retry_queue.on_response(key, Instant::now());
+        table.retry_queue.end_failure_streak(key, Instant::now());
 
         let rows = table.in_flight.remove(&first)?;
         table.awaiting_commit.insert(first, rows);

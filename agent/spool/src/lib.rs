@@ -5,7 +5,7 @@
 //! | to | use |
 //! |---|---|
 //! | open a spool and run it | [`SpoolConfig`], [`Spool::open`], [`SpoolHandle::new`] |
-//! | write | [`RawBatch::seal`], [`SpoolHandle::append`], [`CommitStatus`] |
+//! | write | [`RawBatch::seal`], [`SpoolHandle::append`], [`SharedCommitResult`] |
 //! | deliver | [`SpoolSource`] for an outbound link, [`QueueSubscribers`] for competing readers |
 //! | operate | [`Spool::report`], [`SpoolHandle::apply_change`] |
 //! | read the spool of another process | [`ReadOnlySpool`] |
@@ -20,9 +20,9 @@
 //!
 //! **Format.** `tables/schema.sql` defines the tables. A batch is a narrow row in `batch` plus its compressed lines in
 //! `body`. `delivery` records the batch's state per link: queued, set aside, unacknowledged or held. The spool deletes
-//! a batch once no link needs it. `tally` keeps running counters, so that no gauge has to scan the backlog; they are updated in the
-//! same transaction as the rows they count. `seen` records the sequence numbers of batches that came from other nodes
-//! or have left the spool.
+//! a batch once no link needs it. `tally` keeps running counters, so that no gauge has to scan the backlog; they are
+//! updated in the same transaction as the rows they count. `seen` records the sequence numbers of batches that came
+//! from other nodes or have left the spool.
 //!
 //! **Writing.** [`Spool`] is synchronous and gets `now` from its caller. `handle` runs it on a dedicated thread and
 //! combines the batches of many senders into one [`SpoolTransaction`] when `commit_policy` says so. A sender gets its
@@ -94,7 +94,7 @@ use forwarder::remote_write::RemoteWriteChunk;
 use forwarder::source::subscription;
 use forwarder::wire::SendSeq;
 use forwarder::{Epoch, Lane, LogThrottle, TimeRange, WallTime};
-use line::{InputKind, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use rusqlite::{Connection, TransactionBehavior};
 
 pub use batch_totals::BatchTotals;
@@ -114,7 +114,7 @@ use file::reserve::DiskReserve;
 pub use file::reserve::disk_free_bytes;
 pub use file::{CONTROL_SOCKET, has_database, is_spool_locked};
 pub use global_batch_id::GlobalBatchId;
-pub use handle::commit::{CommitError, CommitStatus, SessionCommitChain};
+pub use handle::commit::{CommitError, SessionCommitChain, SharedCommitResult};
 pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};
 pub use handle::prefetch::{PrefetchLimit, PrefetchPermit, PrefetchWindow};
 pub use handle::source::SpoolSource;
@@ -122,7 +122,7 @@ pub use handle::subscribers::{
     QueueSubscribers, SUBSCRIBER_BACKOFF, SubscriberCountGuard, SubscriberDelivery,
 };
 pub use handle::{
-    CommitObserver, CommitTrigger, ReadConsistency, SpoolHandle, SpoolThread, WritePermit, WriteRequest,
+    CommitObserver, CommitTrigger, ReadConsistency, SpoolHandle, SpoolThread, SpoolWriteRequest, WritePermit,
 };
 use ids::LinkRowId;
 pub use ids::{BatchRowId, LinkIndex};
@@ -135,14 +135,14 @@ use maintenance::SpoolMaintenanceState;
 use maintenance::aside::SetAsideRetrySchedule;
 use maintenance::compaction::Compactor;
 pub use peer_batch::{PeerBatch, PeerBatchStorage};
-pub use report::{LinkReport, SpoolReport};
+pub use report::{SpoolLinkReport, SpoolReport};
 use retention::EndToEndAckTracker;
 pub use retention::ResendStats;
 pub use retention::ledger::ReaderAckReport;
 use salvage::SalvageJob;
 pub use seal::SealedBatch;
 pub use seq_range_set::SeqRangeSet;
-pub use skew_correction::ReportSkewCorrector;
+pub use skew_correction::SpoolReportSkewCorrector;
 use space::budget::{SpaceBudget, SpoolWritePurpose};
 use space::disk::log_full_disk;
 pub use space::limits::{SpoolLimits, SpoolUsage};
@@ -150,10 +150,10 @@ use sqlite::PAGE_BYTES;
 use startup::InitializedDatabase;
 pub use startup::generate_epoch;
 pub use tables::audit_records::{AuditRecords, EpochAuditTimes, SeqsByEpoch};
-use tables::bodies::BatchBodyReaderPool;
+use tables::bodies::BatchBodyReadersByLane;
 pub use tables::dead_letters::DeadLetter;
 use tables::dead_letters::DeadLetterStore;
-pub use tables::held::HeldTimeRange;
+pub use tables::held::ReplayableTimeRange;
 pub use tables::inspection::StoredBatch;
 pub use tables::leased_batch::LeasedBatch;
 pub use tables::links::ReplayHorizon;
@@ -205,7 +205,7 @@ pub struct NewDeadLetter {
     /// When it was rejected.
     pub rejected_at: WallTime,
     /// The sender.
-    pub sender: SenderIdentity,
+    pub sender: LineSenderIdentity,
     /// The reason.
     pub reason: Cow<'static, str>,
     /// The line, or the whole body.
@@ -251,7 +251,7 @@ struct CachedTableState {
     /// Corrupt files that are not fully copied yet.
     salvages: Vec<SalvageJob>,
     compactor: Compactor,
-    body_readers: BatchBodyReaderPool,
+    body_readers: BatchBodyReadersByLane,
 }
 
 /// State that is not stored in the database.
@@ -454,7 +454,7 @@ impl Spool {
 
         let log_rollback = |error: &rusqlite::Error| tracing::debug!(%error, "transaction rolled back");
         let output = work(&mut transaction).inspect_err(log_rollback)?;
-        let effects = transaction.finish().inspect_err(log_rollback)?;
+        let effects = transaction.prepare_commit().inspect_err(log_rollback)?;
         tx.commit().inspect_err(log_rollback)?;
 
         self.apply_commit_effects(effects);
@@ -506,8 +506,8 @@ impl Spool {
         }
     }
 
-    /// Switches to a new file. [`Spool::run_salvage_step`] then copies the readable batches from the corrupt file. Leases stay
-    /// valid.
+    /// Switches to a new file. [`Spool::run_salvage_step`] then copies the readable batches from the corrupt file.
+    /// Leases stay valid.
     fn replace_corrupt_file(&mut self, now: WallTime, cause: rusqlite::Error) -> Result<(), SpoolError> {
         if self
             .disk
@@ -524,7 +524,7 @@ impl Spool {
         let last_id = self.table_cache.next_id.previous();
         let db = match self.disk.file.replace_corrupt_database(now, last_id) {
             Err(error) if error.is_disk_full() => {
-                self.release_disk_reserve();
+                self.enter_disk_full_mode();
                 self.disk.file.replace_corrupt_database(now, last_id)?
             }
             result => result?,

@@ -23,7 +23,7 @@ use crate::salvage::MAX_SLICE_BYTES;
 use crate::space::SpaceGrant;
 use crate::space::budget::SpoolWritePurpose;
 use crate::sqlite::{self, BUSY_TIMEOUT, PAGE_BYTES, RETAINED_FREE_PAGES, checkpoint};
-use crate::tables::held::{self, HeldBatch};
+use crate::tables::held::{self, BatchHeldForReplay};
 use crate::tables::rejections::RejectionSummaryCache;
 use crate::tables::salvage::progress::SalvageTotals;
 use crate::tables::tally::{self, TallyAccount};
@@ -89,7 +89,7 @@ impl Spool {
     pub(crate) fn run_background_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         // A fast producer could fill a small spool between two ticks.
         if self.budget.is_low(0) {
-            self.update_link_overflow_flags(now)?;
+            self.update_overflow_to_broker_flags(now)?;
         }
 
         if self.commit_acks_or_load_ledger(now)? {
@@ -131,7 +131,7 @@ impl Spool {
         match self.copy_salvage_slice(now) {
             Ok(()) => Ok(true),
             Err(SpoolError::Full(_)) => {
-                self.release_disk_reserve();
+                self.enter_disk_full_mode();
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -306,7 +306,7 @@ impl Spool {
 
         // Detect and repair damage.
         self.recreate_file_if_deleted(now)?;
-        self.mark_corrupt_set_aside_batches()?;
+        self.mark_legacy_corrupt_batches()?;
         self.drop_corrupt_batches(now)?;
         self.verify_backlog_is_reachable()?;
         self.record_loss_if_rolled_back(now)?;
@@ -316,7 +316,7 @@ impl Spool {
         self.drop_expired(reading)?;
         self.evaluate_reader_acks(now)?;
         self.expire_held(reading)?;
-        self.trim_seq_records()?;
+        self.trim_bookkeeping_tables()?;
         self.tick_compaction()?;
 
         let is_idle = !std::mem::take(&mut self.maintenance.has_committed);
@@ -346,7 +346,7 @@ impl Spool {
         }
 
         for link in &self.links {
-            let Some(known_rows) = link.leases.tracked_row_count() else {
+            let Some(known_rows) = link.leases.queued_row_count_if_known() else {
                 continue;
             };
             let backlog = tally::link_total(&self.db, link.id, TallyAccount::Backlog)?;
@@ -438,7 +438,7 @@ impl Spool {
     }
 
     /// Finds corrupt batches that an earlier release set aside. Runs once after startup.
-    fn mark_corrupt_set_aside_batches(&mut self) -> Result<(), SpoolError> {
+    fn mark_legacy_corrupt_batches(&mut self) -> Result<(), SpoolError> {
         if self.maintenance.has_checked_set_aside {
             return Ok(());
         }
@@ -561,8 +561,9 @@ impl Spool {
     ) -> Result<bool, SpoolError> {
         // The clock may have been corrected while the agent was stopped.
         let recent_range = unexpired_timestamps(cutoff, now);
-        let is_expired =
-            |batch: HeldBatch| batch.confirmed_at < cutoff && !recent_range.contains(&batch.max_timestamp);
+        let is_expired = |batch: BatchHeldForReplay| {
+            batch.confirmed_at < cutoff && !recent_range.contains(&batch.max_timestamp)
+        };
 
         // Check before starting a transaction, so that an idle spool stays idle.
         let oldest = held::oldest_unpinned(&self.db, &[link], &self.replay_pinned_ids())?;

@@ -32,11 +32,11 @@ const MAX_STALL_AGE: Duration = Duration::from_secs(60);
 pub struct SpoolReport {
     /// Everything that the node has accepted.
     pub accepted: BatchTotals,
-    /// Metrics that were lost before the node accepted them, by reason. In JSON as in [`LinkReport`].
+    /// Metrics that were lost before the node accepted them, by reason. In JSON as in [`SpoolLinkReport`].
     #[serde(flatten, serialize_with = "serialize_dropped", skip_deserializing)]
     pub dropped: BTreeMap<DropReason, BatchTotals>,
     /// Every link in the file, in the order in which they were first declared.
-    pub links: Vec<LinkReport>,
+    pub links: Vec<SpoolLinkReport>,
     /// Number of stored dead letters.
     #[serde(rename = "rejects")]
     pub dead_letters: i64,
@@ -69,7 +69,7 @@ pub struct SpoolReport {
 /// The tallies of one link.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LinkReport {
+pub struct SpoolLinkReport {
     /// Its name.
     pub name: String,
     /// Whether the link is still in the topology.
@@ -143,7 +143,7 @@ impl SpoolReport {
 
     /// The usage, from fields that every release reports.
     fn usage(&self) -> SpoolUsage {
-        let total_bytes = |amount: fn(&LinkReport) -> BatchTotals| {
+        let total_bytes = |amount: fn(&SpoolLinkReport) -> BatchTotals| {
             self.links
                 .iter()
                 .map(|link| amount(link).estimated_file_bytes())
@@ -175,7 +175,7 @@ impl SpoolReport {
 
     /// Lines that are waiting for an end-to-end acknowledgement, summed over all links.
     pub fn unacknowledged_lines(&self) -> i64 {
-        self.links.iter().map(LinkReport::unacknowledged_lines).sum()
+        self.links.iter().map(SpoolLinkReport::unacknowledged_lines).sum()
     }
 
     /// When the oldest waiting line was accepted.
@@ -191,8 +191,8 @@ impl SpoolReport {
     }
 
     /// Splits the configured links into those whose backlogs are using the space and those with almost nothing to send.
-    pub fn partition_links_by_backlog(&self) -> (Vec<&LinkReport>, Vec<&LinkReport>) {
-        let undelivered_bytes = |link: &LinkReport| link.backlog.bytes + link.unacknowledged.bytes;
+    pub fn partition_links_by_backlog(&self) -> (Vec<&SpoolLinkReport>, Vec<&SpoolLinkReport>) {
+        let undelivered_bytes = |link: &SpoolLinkReport| link.backlog.bytes + link.unacknowledged.bytes;
         let largest_bytes = self.links.iter().map(undelivered_bytes).max().unwrap_or(0);
         let max_idle_bytes = largest_bytes / 10;
 
@@ -214,7 +214,7 @@ impl SpoolReport {
     }
 }
 
-impl LinkReport {
+impl SpoolLinkReport {
     /// Lines that are waiting for an end-to-end acknowledgement, whether or not they are still in the spool.
     pub fn unacknowledged_lines(&self) -> i64 {
         self.unacknowledged.lines + self.evicted_lines
@@ -313,7 +313,11 @@ impl Spool {
     }
 
     /// Adds the link state that exists only in the running agent.
-    fn add_runtime_state(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
+    fn add_runtime_state(
+        &self,
+        report: &mut SpoolLinkReport,
+        link: &SpoolLink,
+    ) -> Result<(), rusqlite::Error> {
         report.batches_in_backoff = link.leases.rows_in_backoff().len();
 
         let retention = &self.in_memory.retention;
@@ -345,7 +349,7 @@ impl Spool {
 
 /// Bytes in use, excluding the records. The records' size may be overestimated, so a lower bound keeps it from hiding
 /// batches.
-fn used_bytes(usage: SpoolUsage, links: &[LinkReport]) -> u64 {
+fn used_bytes(usage: SpoolUsage, links: &[SpoolLinkReport]) -> u64 {
     const EMPTY_TABLES_BYTES: u64 = 80 * 1024;
 
     let largest_link_bytes = links
@@ -369,12 +373,12 @@ fn used_bytes(usage: SpoolUsage, links: &[LinkReport]) -> u64 {
 pub(super) fn read_link_reports(
     db: &Connection,
     config: Option<&SpoolConfig>,
-) -> Result<Vec<LinkReport>, rusqlite::Error> {
+) -> Result<Vec<SpoolLinkReport>, rusqlite::Error> {
     let mut links = Vec::new();
     for StoredLink { id: link, name, queue, confirmed_at, .. } in links::read_all(db)? {
         let accounts = LinkTallyTotals::read(db, link)?;
         let oldest_batch = deliveries::next_queued_batch(db, link, BatchRowId::NONE)?;
-        let mut report = LinkReport {
+        let mut report = SpoolLinkReport {
             name,
             backlog: backlog_totals(&accounts),
             oldest_ms: batches::read_first_accept_time(db, oldest_batch)?,
@@ -385,7 +389,7 @@ pub(super) fn read_link_reports(
             unacknowledged: accounts.get(TallyAccount::Unacknowledged),
             evicted_lines: accounts.get(TallyAccount::Evicted).lines,
             dropped: dropped_by_reason(&accounts, &DropReason::LINK_REASONS),
-            ..LinkReport::default()
+            ..SpoolLinkReport::default()
         };
 
         if let Some(config) = config {
@@ -460,10 +464,10 @@ mod tests {
     #[test]
     fn lines_that_are_in_flight_are_no_backlog_for_the_next_nodes() {
         let backlog = BatchTotals { lines: 30, ..BatchTotals::default() };
-        let link = LinkReport {
+        let link = SpoolLinkReport {
             backlog,
             oldest_ms: Some(WallTime(5000)),
-            ..LinkReport::default()
+            ..SpoolLinkReport::default()
         };
         let report = SpoolReport { links: vec![link], ..SpoolReport::default() };
 

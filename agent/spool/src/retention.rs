@@ -6,9 +6,9 @@
 //!    '----------lost--------------'        '--overflow--> tombstone --> acknowledged, or listed as lost
 //! ```
 //!
-//! An unacknowledged batch is undelivered data, and only overflow evicts it (`space/overflow.rs`). The file is the source
-//! of truth. A bounded in-memory index of its messages (`ledger`) decides what the acknowledgements mean, and its
-//! decisions are written with the next commit. After a crash, the readers simply repeat their acknowledgements.
+//! An unacknowledged batch is undelivered data, and only overflow evicts it (`space/overflow.rs`). The file is the
+//! source of truth. A bounded in-memory index of its messages (`ledger`) decides what the acknowledgements mean, and
+//! its decisions are written with the next commit. After a crash, the readers simply repeat their acknowledgements.
 
 pub(crate) mod ledger;
 
@@ -22,7 +22,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use self::ledger::{EndToEndAckDecision, EndToEndAckOutcome, ReaderAckReport, UnackedLedger};
+use self::ledger::{AckWaitOutcome, EndToEndAckDecision, ReaderAckReport, UnackedLedger};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
 use crate::tables::{evicted, links, losses, runs};
@@ -51,7 +51,7 @@ pub(crate) struct EndToEndAckTracker {
     /// the broker's receipt is committed, and a fast reader can acknowledge it before that.
     previous_report: ReaderAckReport,
     /// When the ledgers were last reloaded or a link was removed. `REMOVED_LINK_ACK_TIMEOUT` counts from here.
-    reloaded_at: Option<Instant>,
+    removed_link_wait_started_at: Option<Instant>,
     pub(crate) resends: BTreeMap<LinkRowId, ResendStats>,
     unlogged_lines: BTreeMap<LinkRowId, UnloggedResendsAndEvictions>,
     logged_at: Option<Instant>,
@@ -129,12 +129,12 @@ impl EndToEndAckTracker {
         }
 
         self.pending_decisions.clear();
-        self.reloaded_at = Some(Instant::now());
+        self.removed_link_wait_started_at = Some(Instant::now());
     }
 
     /// Starts the wait for the last acknowledgements of a link that a reload has removed.
     pub(crate) fn on_link_removed(&mut self) {
-        self.reloaded_at = Some(Instant::now());
+        self.removed_link_wait_started_at = Some(Instant::now());
     }
 
     /// When the broker confirmed the oldest unacknowledged message of `link`.
@@ -203,7 +203,7 @@ impl Spool {
         let receives_acks = self.config.links.iter().any(|link| link.awaits_acks);
         let do_removed_links_wait = receives_acks
             && retention
-                .reloaded_at
+                .removed_link_wait_started_at
                 .is_some_and(|time| time.elapsed() < REMOVED_LINK_ACK_TIMEOUT);
 
         let report = retention.take_acknowledgements();
@@ -223,7 +223,7 @@ impl Spool {
                         ledger.take_acked_and_lost(&report, current_run, has_silent_reader, Instant::now());
                     let is_still_waiting = index.is_none() && do_removed_links_wait;
                     if !is_still_waiting {
-                        decisions.extend(ledger.resolve_all_as(EndToEndAckOutcome::Unawaited));
+                        decisions.extend(ledger.resolve_all_as(AckWaitOutcome::Unawaited));
                     }
                     decisions
                 }
@@ -235,7 +235,7 @@ impl Spool {
         }
 
         self.log_resends_and_evictions()?;
-        self.update_link_overflow_flags(now)
+        self.update_overflow_to_broker_flags(now)
     }
 
     fn log_resends_and_evictions(&mut self) -> Result<(), SpoolError> {

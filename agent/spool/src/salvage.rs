@@ -37,7 +37,7 @@ use crate::tables::salvage::batch_row::SalvagedBatchRow;
 use crate::tables::salvage::progress::{self, SalvageTotals, UnfinishedSalvage};
 use crate::tables::tally::{self, TallyChanges};
 use batch::{
-    CorruptRowError, SalvageContext, SalvagedBatch, SalvagedBatchSummary, is_kept_only_for_replay,
+    CopiedBatchInfo, CorruptRowError, SalvageContext, SalvagedBatch, is_kept_only_for_replay,
     read_batch_to_salvage,
 };
 use body::SalvageSeqAllocator;
@@ -77,7 +77,9 @@ impl SalvageJob {
     /// The unfinished salvages that are recorded in the file `db` in `dir`.
     pub(super) fn load_unfinished(db: &Connection, dir: &Path) -> Result<Vec<Self>, rusqlite::Error> {
         let mut salvages = Vec::new();
-        for UnfinishedSalvage { name, after, max_id, epoch } in progress::read_unfinished(db)? {
+        for UnfinishedSalvage { name, last_processed_id: after, max_id, epoch } in
+            progress::read_unfinished(db)?
+        {
             salvages.push(Self {
                 path: dir.join(&name),
                 name,
@@ -111,7 +113,7 @@ impl SalvageJob {
 
     /// Whether one of `rows` may still have to be copied.
     pub(super) fn has_uncopied_rows_in(&self, rows: &RangeInclusive<BatchRowId>) -> bool {
-        *rows.end() > self.cursor.after && *rows.start() <= self.cursor.max_id
+        *rows.end() > self.cursor.last_visited_id && *rows.start() <= self.cursor.max_id
     }
 
     /// Opens the corrupt file before a slice is copied. On error, the caller retries later. If the file was deleted,
@@ -140,7 +142,7 @@ impl SalvageJob {
         };
         let mut totals = SalvageTotals::default();
         let mut tallies = TallyChanges::default();
-        let mut new_seqs = SalvageSeqAllocator::new(self.epoch, self.cursor.after);
+        let mut new_seqs = SalvageSeqAllocator::new(self.epoch, self.cursor.last_visited_id);
         let mut is_finished = false;
 
         for _ in 0..MAX_IDS_PER_SLICE {
@@ -203,7 +205,7 @@ impl SalvageJob {
         }
 
         tallies.write(tx)?;
-        let file_totals = progress::record_progress(tx, &self.name, slice.cursor.after, totals)?;
+        let file_totals = progress::record_progress(tx, &self.name, slice.cursor.last_visited_id, totals)?;
         if is_finished {
             slice.final_totals = Some(finish_salvage(tx, &self.name, file_totals, now)?);
         }
@@ -217,7 +219,7 @@ impl SalvageJob {
 }
 
 impl SalvageSlice {
-    fn add_batch(&mut self, id: BatchRowId, batch: SalvagedBatchSummary) {
+    fn add_batch(&mut self, id: BatchRowId, batch: CopiedBatchInfo) {
         self.bytes += batch.bytes;
         self.set_aside.extend(batch.set_aside);
 

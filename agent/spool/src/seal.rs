@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::{CParameter, compress_bound};
 
-use crate::timestamp_bounds::TimestampBounds;
+use crate::timestamp_bounds::BatchTimestampBounds;
 use crate::{BatchTotals, NewDeadLetter, RawBatch};
 
 /// Level 1: higher ones cost more and gain nothing on metric lines.
@@ -37,7 +37,7 @@ pub struct SealedBatch {
     pub(super) plain: Option<Bytes>,
     pub(super) checksum: u32,
     pub(super) accepted_at: TimeRange,
-    pub(super) timestamps: TimestampBounds,
+    pub(super) timestamps: BatchTimestampBounds,
     pub(super) lines_by_input: [u32; InputKind::ALL.len()],
     pub(super) dead_letters: Vec<NewDeadLetter>,
     /// See [`forwarder::BatchOrigin::is_unawaited`].
@@ -113,7 +113,7 @@ impl SealedBatch {
 
     /// The minimum and maximum timestamp, unless the batch contains only metadata.
     pub fn timestamps(&self) -> Option<(i64, i64)> {
-        let TimestampBounds { earliest, latest } = self.timestamps;
+        let BatchTimestampBounds { earliest, latest } = self.timestamps;
         let has_samples = 0 < earliest && earliest <= latest;
         if has_samples { Some((earliest, latest)) } else { None }
     }

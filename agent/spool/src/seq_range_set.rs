@@ -193,15 +193,15 @@ impl SeqRangeSet {
     }
 
     /// The numbers of each epoch.
-    pub fn epochs(&self) -> impl Iterator<Item = (&String, SeqRangesView<'_>)> {
-        self.0.iter().map(|(epoch, ranges)| (epoch, SeqRangesView(ranges)))
+    pub fn epochs(&self) -> impl Iterator<Item = (&String, SeqRangesDisplay<'_>)> {
+        self.0.iter().map(|(epoch, ranges)| (epoch, SeqRangesDisplay(ranges)))
     }
 }
 
 /// Formats the numbers of an epoch, such as `3, 7-9`.
-pub struct SeqRangesView<'a>(&'a [(u64, u64)]);
+pub struct SeqRangesDisplay<'a>(&'a [(u64, u64)]);
 
-impl fmt::Display for SeqRangesView<'_> {
+impl fmt::Display for SeqRangesDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (first, last)) in self.0.iter().take(MAX_DISPLAYED_RANGES).enumerate() {
             let comma = if index == 0 { "" } else { ", " };
@@ -220,7 +220,7 @@ impl fmt::Display for SeqRangesView<'_> {
     }
 }
 
-impl SeqRangesView<'_> {
+impl SeqRangesDisplay<'_> {
     /// The number of batches.
     pub fn count(&self) -> u64 {
         self.0.iter().map(|(first, last)| last - first + 1).sum()
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn ranges_are_short() {
         let format_numbers = |numbers: &[u64]| {
-            SeqRangesView(&merge_ranges(numbers.iter().map(|&seq| (seq, seq)).collect())).to_string()
+            SeqRangesDisplay(&merge_ranges(numbers.iter().map(|&seq| (seq, seq)).collect())).to_string()
         };
         assert_eq!(format_numbers(&[9, 3, 7, 8]), "3, 7-9");
 

@@ -10,7 +10,7 @@ use crate::SpoolReport;
 
 /// The timestamps of the last report, per link.
 #[derive(Debug, Default)]
-pub struct ReportSkewCorrector(HashMap<String, LinkReportTimestamps>);
+pub struct SpoolReportSkewCorrector(HashMap<String, LinkReportTimestamps>);
 
 #[derive(Debug, Default)]
 struct LinkReportTimestamps {
@@ -27,7 +27,7 @@ struct SkewCorrectedTimestamp {
     steady: SteadyTime,
 }
 
-impl ReportSkewCorrector {
+impl SpoolReportSkewCorrector {
     /// Converts the timestamps in `report` to the wall clock setting at `now`.
     pub fn correct_timestamps(&mut self, report: &mut SpoolReport, now: ClockReading) {
         for link in &mut report.links {
@@ -76,17 +76,17 @@ mod tests {
     use forwarder::ClockOffset;
 
     use super::*;
-    use crate::LinkReport;
+    use crate::SpoolLinkReport;
 
     fn corrected_age_ms(
-        corrector: &mut ReportSkewCorrector,
+        corrector: &mut SpoolReportSkewCorrector,
         oldest_ms: i64,
         wall_ms: i64,
         offset_ms: i64,
     ) -> i64 {
-        let link = LinkReport {
+        let link = SpoolLinkReport {
             oldest_ms: Some(WallTime(oldest_ms)),
-            ..LinkReport::default()
+            ..SpoolLinkReport::default()
         };
         let mut report = SpoolReport { links: vec![link], ..SpoolReport::default() };
 
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn a_backlog_keeps_its_age_when_the_clock_is_corrected() {
-        let corrector = &mut ReportSkewCorrector::default();
+        let corrector = &mut SpoolReportSkewCorrector::default();
         assert_eq!(corrected_age_ms(corrector, 9000, 9100, 0), 100);
         assert_eq!(corrected_age_ms(corrector, 9000, 1200, -8000), 200);
         assert_eq!(corrected_age_ms(corrector, 9050, 1300, -8000), 250, "the next batch");
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_time_in_the_future_ages_from_the_start_of_the_node() {
-        let corrector = &mut ReportSkewCorrector::default();
+        let corrector = &mut SpoolReportSkewCorrector::default();
         assert_eq!(corrected_age_ms(corrector, 9000, 1000, 0), 0);
         assert_eq!(corrected_age_ms(corrector, 9000, 1700, 0), 700);
     }

@@ -86,7 +86,7 @@ impl Spool {
         let disk = if purpose == SpoolWritePurpose::Bookkeeping {
             FreeDiskSpaceLevel::Low
         } else {
-            self.preallocate_slice()
+            self.preallocate_for_slice()
         };
         self.budget.allows_write(purpose, disk)
     }

@@ -15,7 +15,7 @@ use crate::maintenance::compaction::Compactor;
 use crate::salvage::SalvageJob;
 use crate::space::budget::SpaceBudget;
 use crate::space::limits::SpoolLimits;
-use crate::tables::bodies::BatchBodyReaderPool;
+use crate::tables::bodies::BatchBodyReadersByLane;
 use crate::tables::dead_letters::DeadLetterStore;
 use crate::tables::link_rows::LinkRowAssignments;
 use crate::tables::names::QueueAndOriginTables;
@@ -117,7 +117,7 @@ impl InitializedDatabase {
             dead_letters: DeadLetterStore::load_and_trim(&tx, config, limits.max_size_bytes)?,
             salvages,
             compactor: Compactor::new(&tx)?,
-            body_readers: BatchBodyReaderPool::default(),
+            body_readers: BatchBodyReadersByLane::default(),
         };
 
         tx.commit()?;

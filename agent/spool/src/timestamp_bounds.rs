@@ -4,12 +4,12 @@
 ///
 /// The parsers and [`RawBatch`](crate::RawBatch) represent it as the pair `(earliest, latest)`.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct TimestampBounds {
+pub(crate) struct BatchTimestampBounds {
     pub(crate) earliest: i64,
     pub(crate) latest: i64,
 }
 
-impl TimestampBounds {
+impl BatchTimestampBounds {
     /// The smallest bounds that contain both `self` and `other`.
     pub(crate) fn union(self, other: Self) -> Self {
         Self {
@@ -19,14 +19,14 @@ impl TimestampBounds {
     }
 }
 
-impl From<(i64, i64)> for TimestampBounds {
+impl From<(i64, i64)> for BatchTimestampBounds {
     fn from((earliest, latest): (i64, i64)) -> Self {
         Self { earliest, latest }
     }
 }
 
-impl From<TimestampBounds> for (i64, i64) {
-    fn from(bounds: TimestampBounds) -> Self {
+impl From<BatchTimestampBounds> for (i64, i64) {
+    fn from(bounds: BatchTimestampBounds) -> Self {
         (bounds.earliest, bounds.latest)
     }
 }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use forwarder::source::subscription::DeliveredMessageInfo;
+use forwarder::source::subscription::ReceivedMessageInfo;
 use forwarder::wire::SendSeq;
 use forwarder::{Batch, BatchOrigin, BatchPart, Epoch, Lane, TimeRange, WallTime};
 use rusqlite::Connection;
@@ -75,7 +75,7 @@ pub struct SpoolTransaction<'a> {
 }
 
 /// A change to a link's set-aside batches.
-pub(super) enum SetAsideChange {
+pub(super) enum SetAsideBatchEvent {
     /// A batch was set aside for this reason, for the first time or again.
     SetAside(String),
     /// The next hop accepted a batch that had been set aside for this reason.
@@ -108,7 +108,7 @@ pub(super) struct CommitEffects {
     /// outcome is written now.
     settled_dropped: HashSet<(LinkRowId, BatchRowId)>,
     /// Changes of set-aside batches, each with its link.
-    pub(super) set_aside_changes: Vec<(LinkIndex, SetAsideChange)>,
+    pub(super) set_aside_changes: Vec<(LinkIndex, SetAsideBatchEvent)>,
     pub(super) retention: UnackedBatchChanges,
 }
 
@@ -209,7 +209,7 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Appends the joined batches, deletes empty blocks, and writes the tallies and sequence number records. The caller
     /// commits.
-    pub(super) fn finish(mut self) -> Result<CommitEffects, rusqlite::Error> {
+    pub(super) fn prepare_commit(mut self) -> Result<CommitEffects, rusqlite::Error> {
         debug_assert!(self.delivered_ids.is_empty(), "delivered batches are released before the commit");
 
         self.flush_shard_lines()?;
@@ -352,8 +352,8 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// Records a processed message: its send sequence number, and the batches that a consumer has written.
-    pub(super) fn record_processed_message(&mut self, message: &DeliveredMessageInfo) {
-        let DeliveredMessageInfo { origin, parts, accepted_at, send_seq, .. } = message;
+    pub(super) fn record_processed_message(&mut self, message: &ReceivedMessageInfo) {
+        let ReceivedMessageInfo { origin, parts, accepted_at, send_seq, .. } = message;
         if !parts.is_empty() {
             let seqs = parts.iter().map(|part| part.seq);
             self.seq_records.add_with_accept_time(
@@ -524,7 +524,7 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Removes the held or unacknowledged delivery of batch `id`. Returns `None` if `link` does not have it in `state`.
     /// The caller must then call [`Self::delete_unreferenced`] or requeue the batch.
-    fn remove_confirmed_delivery(
+    fn remove_held_or_unacked(
         &mut self,
         link: LinkRowId,
         state: BatchDeliveryState,
@@ -604,7 +604,7 @@ impl<'a> SpoolTransaction<'a> {
         tracing::debug!(batch = %id, link = self.link_name(from), to = self.link_name(to), "batch moved");
 
         if !deliveries::is_undelivered(self.tx, to, id)? {
-            self.remove_confirmed_delivery(to, Held, id)?;
+            self.remove_held_or_unacked(to, Held, id)?;
             self.add_to_backlog(to, id, &origin, amount)?;
         }
         Ok(())

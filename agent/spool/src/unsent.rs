@@ -64,7 +64,7 @@ impl BacklogScan {
     }
 
     /// Reads one slice of the next link that has undelivered batches.
-    fn read_slice(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+    fn read_next_accept_times(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
         while let Some((link, cursor)) = self.link_cursors.pop() {
             let Some(first) = deliveries::next_undelivered(db, link, cursor)? else {
                 self.read_tombstones(db, link)?;
@@ -135,7 +135,7 @@ impl Spool {
 
     /// Reads the next slice. `None` if the file turns out to be corrupt.
     pub fn continue_backlog_scan(&self, mut scan: BacklogScan) -> Result<Option<BacklogScan>, SpoolError> {
-        scan.read_slice(&self.db)?;
+        scan.read_next_accept_times(&self.db)?;
         if self.table_cache.salvages.is_empty() {
             Ok(Some(scan))
         } else {

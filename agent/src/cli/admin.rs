@@ -15,14 +15,14 @@ use tokio::time::Instant;
 use crate::cli::control::{may_agent_be_running, query_agent_with_retry, query_status_after_delay};
 use crate::cli::query::block_on;
 use crate::cli::status::problems::format_problem_with_remedy;
-use crate::cli::status::screen::OutputScreen;
+use crate::cli::status::screen::TerminalCapabilities;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
-use crate::delivery::watermark::UnverifiedReason;
+use crate::delivery::watermark::UnverifiedDeliveryReason;
 use crate::node::admin::{AdminCommand, is_same_or_parent_link};
 use crate::node::control::ControlRequest;
 use crate::status::NodeStatus;
 use crate::status::losses;
-use crate::status::problems::{Problem, ProblemSubject, Severity};
+use crate::status::problems::{ProblemSubject, Severity, StatusProblem};
 
 /// Maximum time for an agent to apply an admin command.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -231,7 +231,7 @@ fn is_admin_command_in_effect(command: &AdminCommand, status: &NodeStatus) -> bo
 /// Waits until the agent has delivered its backlog. Prints progress, and any problem that delays the drain.
 async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Duration>) -> Result<NodeStatus> {
     let started_at = Instant::now();
-    let screen = OutputScreen::from_stdout();
+    let screen = TerminalCapabilities::from_stdout();
     let mut next_print_at = started_at;
     let mut printed_remedies = HashSet::new();
     let mut last_acknowledged = 0;
@@ -307,7 +307,7 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
     }
 }
 
-fn delays_drain(problem: &Problem) -> bool {
+fn delays_drain(problem: &StatusProblem) -> bool {
     problem.severity != Severity::Info
         && matches!(problem.subject, ProblemSubject::Link(_) | ProblemSubject::Queue(_))
 }
@@ -333,7 +333,7 @@ fn verify_and_summarize_drain(status: &NodeStatus) -> Result<String> {
     }
 
     let unverified_range = status.unverified.iter().find(|range| {
-        range.reason == UnverifiedReason::Unacknowledged
+        range.reason == UnverifiedDeliveryReason::Unacknowledged
             && range.node == status.name
             && is_during_drain(range.detected_ms)
     });

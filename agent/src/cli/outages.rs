@@ -12,12 +12,12 @@ use clap::Args;
 use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration, WallTime};
 use serde::Serialize;
-use spool::{LinkReport, LossEntry, ReadOnlySpool, RejectedSamplesSummary};
+use spool::{LossEntry, ReadOnlySpool, RejectedSamplesSummary, SpoolLinkReport};
 
-use crate::cli::status::screen::{OutputScreen, TableCell, TerminalTextStyle};
+use crate::cli::status::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, STATE_ROOT_DIR, status};
-use crate::delivery::replay::state::{DatabaseRestart, RestartAndReplayHistory, RestartRecoveryState};
+use crate::delivery::replay::state::{DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState};
 use crate::delivery::watermark::{self, DeliveryGap, UnverifiedRange, WatermarkSnapshot};
 use crate::status::losses::{
     format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,
@@ -51,7 +51,7 @@ pub(super) struct OutageHistory {
     losses: Vec<LossEntry>,
     rejections: Vec<LinkDatabaseRejection>,
     unverified: Vec<UnverifiedRange>,
-    restarts: Vec<DatabaseRestart>,
+    restarts: Vec<GraphiteRestartRecord>,
     /// The history begins at this time.
     spool_created_at: Option<WallTime>,
 }
@@ -64,7 +64,7 @@ struct LinkDatabaseRejection {
     refusal: RejectedSamplesSummary,
 }
 
-fn collect_rejections(links: Vec<LinkReport>) -> Vec<LinkDatabaseRejection> {
+fn collect_rejections(links: Vec<SpoolLinkReport>) -> Vec<LinkDatabaseRejection> {
     let mut rejections = Vec::new();
     for link in links {
         for rejection in link.rejections {
@@ -85,7 +85,7 @@ enum OutageHistoryJsonLine<'a> {
     Refused(&'a LinkDatabaseRejection),
     Unverified(&'a UnverifiedRange),
     #[serde(rename = "database_restart")]
-    Restart(&'a DatabaseRestart),
+    Restart(&'a GraphiteRestartRecord),
 }
 
 pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
@@ -104,7 +104,7 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
             writeln!(out)?;
         }
     } else {
-        out.write_all(history.render(&OutputScreen::from_stdout()).as_bytes())?;
+        out.write_all(history.render(&TerminalCapabilities::from_stdout()).as_bytes())?;
     }
     out.flush()?;
     Ok(())
@@ -126,7 +126,7 @@ impl OutageHistory {
             unverified: UnverifiedRange::sort_and_dedup(spool_ranges.chain(watermarks.unverified_ranges())),
             spool_created_at: watermarks.spool_created_ms,
             gaps: watermarks.gaps,
-            restarts: RestartAndReplayHistory::load(dir).restarts,
+            restarts: DatabaseRecoveryHistory::load(dir).restarts,
             losses,
             rejections: collect_rejections(spool.link_reports()?),
         })
@@ -212,7 +212,7 @@ impl OutageHistory {
         entries
     }
 
-    pub(super) fn render(&self, screen: &OutputScreen) -> String {
+    pub(super) fn render(&self, screen: &TerminalCapabilities) -> String {
         let mut sections = Vec::new();
 
         if self.outages.is_empty() {
@@ -313,7 +313,7 @@ fn gap_row(DeliveryGap { origin, database, first_ms, last_ms, filled_ms }: &Deli
     ]
 }
 
-fn restart_row(restart: &DatabaseRestart) -> Vec<TableCell> {
+fn restart_row(restart: &GraphiteRestartRecord) -> Vec<TableCell> {
     let tone = if restart.state == RestartRecoveryState::Replayed {
         TerminalTextStyle::Plain
     } else {
@@ -413,7 +413,7 @@ mod tests {
             ..OutageHistory::default()
         };
 
-        insta::assert_snapshot!(history.render(&OutputScreen::default()), @r"
+        insta::assert_snapshot!(history.render(&TerminalCapabilities::default()), @r"
         LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR
         eu    since 2026-12-17 07:02             3,100,000  not yet        0  stalled
         eu    2026-12-17 07:02 to 09:02      2h  3,100,000    10:02  367,095  down     Connection refused

@@ -15,7 +15,7 @@ use crate::cli::query::block_on;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, load_topology};
 use crate::delivery::replay::MAX_REPLAY_AGE;
-use crate::delivery::replay::state::{ReplaySourceProgress, ReplaySourceState, RequestedReplay};
+use crate::delivery::replay::state::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use crate::node::control::ControlRequest;
 use crate::status::NodeStatus;
 use crate::status::losses::{format_date_time, format_time_range};
@@ -115,7 +115,7 @@ impl ReplayArguments {
 }
 
 /// Prints the progress of each site until the replay ends or times out.
-async fn wait_for_replay(dir: &Path, id: u32, timeout: Option<Duration>) -> Result<RequestedReplay> {
+async fn wait_for_replay(dir: &Path, id: u32, timeout: Option<Duration>) -> Result<ReplayRequestProgress> {
     let started_at = Instant::now();
     let mut printed_at = started_at;
     let mut printed_states = Vec::new();
@@ -169,7 +169,7 @@ fn describe_progress(source: &ReplaySourceProgress) -> String {
 }
 
 /// Fails unless every site has replayed the whole range.
-fn ensure_replay_succeeded(replay: &RequestedReplay) -> Result<()> {
+fn ensure_replay_succeeded(replay: &ReplayRequestProgress) -> Result<()> {
     let list_agents = |is_listed: fn(ReplaySourceState) -> bool| {
         let sources = replay.sources.iter().filter(|source| is_listed(source.state));
         let mut names: Vec<_> = sources.map(|source| &*source.agent).collect();

@@ -46,7 +46,7 @@ pub(super) fn run(arguments: &TestSinkArguments) -> Result<(), CliError> {
         let mut signals = StopSignals::new()?;
         let listener = bind::bind_tcp("the sink", listen)?;
         writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
-        serve(&listener, signals.wait_for_signal()).await
+        print_lines_until_shutdown(&listener, signals.wait_for_signal()).await
     })??;
 
     writeln!(io::stdout(), "{} metrics, {} of them duplicates", stats.metrics, stats.duplicates)?;
@@ -54,7 +54,10 @@ pub(super) fn run(arguments: &TestSinkArguments) -> Result<(), CliError> {
 }
 
 /// Prints the lines of every connection until `shutdown`.
-async fn serve(listener: &TcpListener, shutdown: impl Future<Output = ()>) -> Result<TestSinkLineStats> {
+async fn print_lines_until_shutdown(
+    listener: &TcpListener,
+    shutdown: impl Future<Output = ()>,
+) -> Result<TestSinkLineStats> {
     let mut shutdown = pin!(shutdown);
     let stats = Arc::<Mutex<TestSinkLineStats>>::default();
     let mut connections = JoinSet::new();
@@ -122,7 +125,7 @@ mod tests {
             }
         };
 
-        let stats = serve(&listener, send_twice).await.unwrap();
+        let stats = print_lines_until_shutdown(&listener, send_twice).await.unwrap();
         assert_eq!(stats.metrics, 4);
         assert_eq!(stats.duplicates, 2);
     }

@@ -22,7 +22,7 @@ use crate::cli::spool::replay::SpoolReplayArguments;
 use crate::node::control::ControlRequest;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum SpoolCommand {
+pub(super) enum SpoolSubcommand {
     /// Show the number of queued, delivered, held, set-aside, dropped and unacknowledged metrics per link
     Status(SpoolDirArgument),
     /// Verify the spool's counters and batch checksums; exits with 1 if there are errors
@@ -85,18 +85,18 @@ pub(in crate::cli) struct SpoolExportArguments {
     numbers: bool,
 }
 
-pub(super) fn run(command: &SpoolCommand) -> Result<(), CliError> {
+pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
     match command {
-        SpoolCommand::Status(spool) => print_status(&ReadOnlySpool::open(&spool.dir)?),
-        SpoolCommand::Verify(spool) => verify(&ReadOnlySpool::open(&spool.dir)?),
+        SpoolSubcommand::Status(spool) => print_status(&ReadOnlySpool::open(&spool.dir)?),
+        SpoolSubcommand::Verify(spool) => verify(&ReadOnlySpool::open(&spool.dir)?),
         // An export rescues data, so it fails if its reader closes the pipe early.
-        SpoolCommand::Export(arguments) => export(arguments),
-        SpoolCommand::Retry(arguments) => arguments.run(),
-        SpoolCommand::Replay(arguments) => arguments.run(),
-        SpoolCommand::Move(arguments) => arguments.run(),
-        SpoolCommand::Discard(arguments) => arguments.run(),
-        SpoolCommand::Downgrade(spool) => Ok(change::downgrade_spool(&spool.dir)?),
-        SpoolCommand::DeadLetters { spool, since, json } => ignore_broken_pipe(print_dead_letters(
+        SpoolSubcommand::Export(arguments) => export(arguments),
+        SpoolSubcommand::Retry(arguments) => arguments.run(),
+        SpoolSubcommand::Replay(arguments) => arguments.run(),
+        SpoolSubcommand::Move(arguments) => arguments.run(),
+        SpoolSubcommand::Discard(arguments) => arguments.run(),
+        SpoolSubcommand::Downgrade(spool) => Ok(change::downgrade_spool(&spool.dir)?),
+        SpoolSubcommand::DeadLetters { spool, since, json } => ignore_broken_pipe(print_dead_letters(
             &ReadOnlySpool::open(&spool.dir)?,
             since.unwrap_or(Duration::MAX),
             *json,

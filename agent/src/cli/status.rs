@@ -30,7 +30,7 @@ use crate::survey::results::SurveyResults;
 use check::{NagiosResult, NagiosState};
 use mesh_page::MeshStatus;
 use node_page::render_node_status;
-use screen::OutputScreen;
+use screen::TerminalCapabilities;
 
 /// The HTTP address of a node in a default package installation.
 pub(super) const DEFAULT_URL: &str = "127.0.0.1:9613";
@@ -113,14 +113,14 @@ impl StatusArguments {
 
 pub(super) fn run(arguments: &StatusArguments) -> Result<(), CliError> {
     if !arguments.watch {
-        let page = fetch_and_render_status(arguments, &OutputScreen::from_stdout())?;
+        let page = fetch_and_render_status(arguments, &TerminalCapabilities::from_stdout())?;
         io::stdout().lock().write_all(page.as_bytes())?;
         return Ok(());
     }
 
     let runtime = Builder::new_current_thread().enable_time().build()?;
     loop {
-        let screen = OutputScreen::from_stdout();
+        let screen = TerminalCapabilities::from_stdout();
         let page = match fetch_and_render_status(arguments, &screen) {
             // Keep watching, because the node may just be restarting.
             Err(CliError::Other(error)) => {
@@ -136,7 +136,10 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<(), CliError> {
     }
 }
 
-fn fetch_and_render_status(arguments: &StatusArguments, screen: &OutputScreen) -> Result<String, CliError> {
+fn fetch_and_render_status(
+    arguments: &StatusArguments,
+    screen: &TerminalCapabilities,
+) -> Result<String, CliError> {
     let max_rows = if arguments.watch { screen.usable_rows() } else { None };
 
     if let Some(topology) = &arguments.topology {

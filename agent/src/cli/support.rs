@@ -17,7 +17,7 @@ use topology::redact::{self, Redactor};
 use crate::cli::escape::EscapedLine;
 use crate::cli::outages::OutageHistory;
 use crate::cli::status::node_page::render_node_status;
-use crate::cli::status::screen::OutputScreen;
+use crate::cli::status::screen::TerminalCapabilities;
 use crate::cli::status::{DEFAULT_URL, fetch_endpoint};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE};
@@ -70,7 +70,7 @@ pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
     };
     let status_page = status
         .as_ref()
-        .map(|status| render_node_status(status, &OutputScreen::default(), None));
+        .map(|status| render_node_status(status, &TerminalCapabilities::default(), None));
 
     let sections = [
         (
@@ -125,7 +125,7 @@ fn render_outages(status: Option<NodeStatus>, redactor: &Redactor) -> Result<Str
         None => OutageHistory::read_from_local_spools()?,
     };
 
-    let page = history.render(&OutputScreen::default());
+    let page = history.render(&TerminalCapabilities::default());
     Ok(page
         .lines()
         .map(|line| redactor.redact_message(line) + "\n")

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use topology::Mesh;
-use topology::model::{TlsClientSettings, TlsIdentity};
+use topology::model::{TlsClientSettings, TlsIdentityFiles};
 
 /// The trusted CAs and the client certificate.
 #[derive(Debug, Default, Args)]
@@ -39,7 +39,7 @@ impl TlsArguments {
 
     pub(super) fn client_config(&self) -> TlsClientSettings {
         let identity = match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => Some(TlsIdentity { cert: cert.clone(), key: key.clone() }),
+            (Some(cert), Some(key)) => Some(TlsIdentityFiles { cert: cert.clone(), key: key.clone() }),
             _ => None,
         };
         TlsClientSettings { ca: self.ca.clone(), identity }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{Clock, SteadyTime, WallTime};
-use line::{InputKind, RejectedLine, SenderIdentity};
+use line::{InputKind, LineSenderIdentity, RejectedLine};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -75,7 +75,7 @@ impl ClientErrorTracker {
     }
 
     /// Records rejected lines sent by `from`. `last` is the most recent one.
-    pub(crate) fn on_lines_rejected(&self, from: &SenderIdentity, lines: u64, last: &RejectedLine) {
+    pub(crate) fn on_lines_rejected(&self, from: &LineSenderIdentity, lines: u64, last: &RejectedLine) {
         let kind = if from.input == InputKind::Link {
             ClientErrorKind::Samples
         } else {
@@ -99,7 +99,7 @@ impl ClientErrorTracker {
     }
 
     /// Records a request with an OTLP resource whose series collide with those of another, for lack of `attribute`.
-    pub(crate) fn on_resource_collision(&self, from: &SenderIdentity, attribute: &str) {
+    pub(crate) fn on_resource_collision(&self, from: &LineSenderIdentity, attribute: &str) {
         self.record_error(&from.peer, ClientErrorKind::Collisions, 1, attribute, None);
     }
 
@@ -200,7 +200,7 @@ mod tests {
     fn a_client_has_one_entry_until_it_is_quiet_for_ten_minutes() {
         let now_ms = Arc::new(AtomicI64::new(5));
         let clients = ClientErrorTracker::new(Clock::manual(Arc::clone(&now_ms)));
-        let from = SenderIdentity { input: InputKind::Graphite, peer: "192.0.2.7".into() };
+        let from = LineSenderIdentity { input: InputKind::Graphite, peer: "192.0.2.7".into() };
         let entry = |count, first_ms, last_ms| {
             vec![ClientErrorView {
                 client: "192.0.2.7".to_owned(),

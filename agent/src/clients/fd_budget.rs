@@ -2,7 +2,7 @@
 //! share the rest, so a flood of clients cannot prevent a link from connecting.
 
 use forwarder::sink::prometheus::MAX_CONCURRENT_REQUESTS;
-use line::{InputKind, InputListenerKind};
+use line::{InputConnectionStyle, InputKind};
 use rustix::process::{Resource, getrlimit};
 use topology::model::{Agent, DatabaseUpstream, Link, Upstream};
 
@@ -108,13 +108,13 @@ impl InputFdBudget {
         input: InputKind,
         open_connections: impl Fn(InputKind) -> usize,
     ) -> usize {
-        if let Some(InputListenerKind::Http(_)) = input.listener() {
+        if let Some(InputConnectionStyle::Http(_)) = input.listener() {
             return self.per_http_input;
         }
 
         let mut used_by_others = 0;
         for other in InputKind::ALL {
-            let is_stream = matches!(other.listener(), Some(InputListenerKind::Stream(_)));
+            let is_stream = matches!(other.listener(), Some(InputConnectionStyle::Stream(_)));
             if is_stream && other != input {
                 // An idle input keeps its reservation.
                 used_by_others += open_connections(other).max(self.reserved_by_input[other as usize]);
@@ -134,11 +134,11 @@ fn link_fds_per_queue(link: &Link) -> usize {
 }
 
 fn has_stream_listener(agent: &Agent, input: InputKind) -> bool {
-    matches!(input.listener(), Some(InputListenerKind::Stream(kind)) if agent.listen.has_protocol(kind))
+    matches!(input.listener(), Some(InputConnectionStyle::Stream(kind)) if agent.listen.has_protocol(kind))
 }
 
 fn has_http_listener(agent: &Agent, input: InputKind) -> bool {
-    matches!(input.listener(), Some(InputListenerKind::Http(kind)) if agent.listen.has_protocol(kind))
+    matches!(input.listener(), Some(InputConnectionStyle::Http(kind)) if agent.listen.has_protocol(kind))
 }
 
 /// Returns the number of HTTP inputs of `agent`.

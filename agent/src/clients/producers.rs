@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{ClockReading, SteadyTime};
-use line::{InputKind, SenderIdentity};
+use line::{InputKind, LineSenderIdentity};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::model::SenderWarningExemptions;
@@ -31,7 +31,7 @@ pub(crate) struct ProducerTracker(Mutex<ProducerTable>);
 
 #[derive(Debug)]
 struct ProducerTable {
-    producers: HashMap<SenderIdentity, ProducerStats>,
+    producers: HashMap<LineSenderIdentity, ProducerStats>,
     /// The lines of all producers, including evicted producers.
     lines: RecentLineCount,
     period_started_at: SteadyTime,
@@ -97,7 +97,7 @@ impl ProducerTracker {
     /// timestamps.
     pub(crate) fn record_lines(
         &self,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         lines: u64,
         text: &[u8],
         timestamps: Option<(i64, i64)>,
@@ -143,7 +143,7 @@ impl ProducerTracker {
     }
 
     /// Whether all recent clients of `input` are expected to stop.
-    pub(crate) fn is_silence_expected(&self, input: InputKind, last_metric_at: SteadyTime) -> bool {
+    pub(crate) fn are_clients_expected_to_stop(&self, input: InputKind, last_metric_at: SteadyTime) -> bool {
         let table = self.0.lock();
         let expected_to_stop = &table.expected.stopped;
         if !is_client_facing_input(input) || expected_to_stop.is_empty() {
@@ -229,7 +229,7 @@ impl ProducerTracker {
 
 impl ProducerTable {
     /// The producers that connect to an input, without nodes and poll targets.
-    fn client_producers(&self) -> impl Iterator<Item = (&SenderIdentity, &ProducerStats)> {
+    fn client_producers(&self) -> impl Iterator<Item = (&LineSenderIdentity, &ProducerStats)> {
         self.producers
             .iter()
             .filter(|(from, _)| is_client_facing_input(from.input))
@@ -248,7 +248,7 @@ impl ProducerTable {
     /// Whether `client` has sent metrics to any input after `time`.
     fn has_sent_after(&self, client: &Arc<str>, time: SteadyTime) -> bool {
         InputKind::ALL.into_iter().any(|input| {
-            let sender = SenderIdentity { input, peer: Arc::clone(client) };
+            let sender = LineSenderIdentity { input, peer: Arc::clone(client) };
             self.producers
                 .get(&sender)
                 .is_some_and(|stats| stats.pattern.last_sent_at() > time)
@@ -271,7 +271,7 @@ impl ProducerTable {
     }
 
     /// Adds a producer. If the table is full, first evicts the lower-volume half.
-    fn insert_evicting_if_full(&mut self, from: SenderIdentity) -> &mut ProducerStats {
+    fn insert_evicting_if_full(&mut self, from: LineSenderIdentity) -> &mut ProducerStats {
         if self.producers.len() >= MAX_TRACKED_PRODUCERS {
             let mut volumes: Vec<u64> = self.producers.values().map(|stats| stats.lines.total()).collect();
             let (_, &mut median, _) = volumes.select_nth_unstable(MAX_TRACKED_PRODUCERS / 2);
@@ -327,8 +327,8 @@ mod tests {
         reading_at(SteadyTime(minute * 60_000))
     }
 
-    fn graphite_sender(client: impl ToString) -> SenderIdentity {
-        SenderIdentity { input: InputKind::Graphite, peer: client.to_string().into() }
+    fn graphite_sender(client: impl ToString) -> LineSenderIdentity {
+        LineSenderIdentity { input: InputKind::Graphite, peer: client.to_string().into() }
     }
 
     #[test]
@@ -367,7 +367,7 @@ mod tests {
             } else {
                 InputKind::Graphite
             };
-            producers.record_lines(&SenderIdentity { input, ..graphite_sender("moves") }, 1, b"", None);
+            producers.record_lines(&LineSenderIdentity { input, ..graphite_sender("moves") }, 1, b"", None);
 
             for producer in producers.anomalous_producers(at_minute(minute)) {
                 reports.push((minute, producer.example));
@@ -404,7 +404,7 @@ mod tests {
             for (client, input, active_minutes, ahead_seconds) in senders.clone() {
                 let timestamp = minute * 60 + ahead_seconds;
                 producers.record_lines(
-                    &SenderIdentity { input, ..graphite_sender(client) },
+                    &LineSenderIdentity { input, ..graphite_sender(client) },
                     active_minutes.contains(&minute).into(),
                     b"",
                     Some((timestamp, timestamp)),
@@ -421,7 +421,7 @@ mod tests {
 
         let inputs = [InputKind::Unix, InputKind::Post, InputKind::Graphite, InputKind::Queue];
         assert_eq!(
-            inputs.map(|input| producers.is_silence_expected(input, at_minute(59).steady())),
+            inputs.map(|input| producers.are_clients_expected_to_stop(input, at_minute(59).steady())),
             [true, false, false, false]
         );
     }

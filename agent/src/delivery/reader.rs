@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::source::subscription::{
-    BoxedMessageInProgressGuard, DedupKey, DeliveredMessageInfo, DeliveryObserver,
+    BoxedMessageInProgressGuard, DedupKey, DeliveryObserver, ReceivedMessageInfo,
 };
 use forwarder::stomp::StompClientConnection;
 use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use topology::model::StompUpstream;
 
-use crate::delivery::EndToEndTrackers;
+use crate::delivery::DeliveryTrackers;
 use crate::delivery::acks::replier::AckReplier;
 use crate::delivery::watermark::ConsumedMessageSummary;
 use crate::ingest::intake::Intake;
@@ -27,15 +27,15 @@ use crate::peers::PeerTracker;
 
 pub(crate) mod written;
 
-use written::WrittenBatchCache;
+use written::WrittenBatchIdCache;
 
 /// How long an ACK waits for its message to be recorded. A hung disk must not stop a consumer.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kind of node that reads a queue.
-pub(crate) enum QueueReaderRole {
+pub(crate) enum ReaderNodeKind {
     /// Writes to a database, and skips the batches that it has written before.
-    Consumer(WrittenBatchCache),
+    Consumer(WrittenBatchIdCache),
     /// Writes to its spool, which deduplicates batches itself.
     Collector,
 }
@@ -45,10 +45,10 @@ pub(crate) struct ReaderDeliveryObserver {
     /// The agent or the broker that sends the messages.
     upstream_name: String,
     is_upstream_agent: bool,
-    role: QueueReaderRole,
+    role: ReaderNodeKind,
     intake: Intake,
     peers: PeerTracker,
-    delivery: EndToEndTrackers,
+    delivery: DeliveryTrackers,
     replier: AckReplier,
     clock: Clock,
 }
@@ -58,10 +58,10 @@ impl ReaderDeliveryObserver {
     pub(crate) fn new(
         upstream_name: &str,
         upstream: &StompUpstream,
-        role: QueueReaderRole,
+        role: ReaderNodeKind,
         intake: Intake,
         peers: PeerTracker,
-        delivery: EndToEndTrackers,
+        delivery: DeliveryTrackers,
         clock: Clock,
     ) -> Self {
         let replier = AckReplier::new(upstream_name, delivery.watermarks.clone(), delivery.replays.clone());
@@ -105,7 +105,7 @@ impl ReaderDeliveryObserver {
     }
 
     /// Reports to the watermark tracker that a consumer has written a message from a broker.
-    fn report_written_message(&self, record: &DeliveredMessageInfo) {
+    fn report_written_message(&self, record: &ReceivedMessageInfo) {
         let message = ConsumedMessageSummary {
             accepted_at: record.accepted_at.last,
             lines: record.lines,
@@ -118,7 +118,7 @@ impl ReaderDeliveryObserver {
 
     /// Returns a future that writes `record` to the spool. If that fails or times out, the watermark tracker still
     /// learns that the message was processed.
-    fn persist_record(&self, sender: Arc<str>, record: DeliveredMessageInfo) -> BoxFuture<'static, ()> {
+    fn persist_record(&self, sender: Arc<str>, record: ReceivedMessageInfo) -> BoxFuture<'static, ()> {
         let intake = self.intake.clone();
         let watermarks = self.delivery.watermarks.clone();
         let send_seq = record.send_seq;
@@ -136,8 +136,8 @@ impl ReaderDeliveryObserver {
 impl DeliveryObserver for ReaderDeliveryObserver {
     fn is_written(&self, origin: &str, batch: DedupKey) -> bool {
         match &self.role {
-            QueueReaderRole::Consumer(written) => written.contains(self.origin_key(origin), batch),
-            QueueReaderRole::Collector => false,
+            ReaderNodeKind::Consumer(written) => written.contains(self.origin_key(origin), batch),
+            ReaderNodeKind::Collector => false,
         }
     }
 
@@ -207,8 +207,8 @@ impl DeliveryObserver for ReaderDeliveryObserver {
             .process_watermark(direct_sender, watermark, self.clock.now());
     }
 
-    fn record_delivered_message(&self, mut record: DeliveredMessageInfo) -> Option<BoxFuture<'static, ()>> {
-        if let QueueReaderRole::Consumer(written) = &self.role {
+    fn record_delivered_message(&self, mut record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
+        if let ReaderNodeKind::Consumer(written) = &self.role {
             written.insert(self.origin_key(&record.origin.node), &record.parts);
             if !self.is_upstream_agent {
                 self.report_written_message(&record);

@@ -28,9 +28,9 @@ use tokio::time::sleep;
 
 use self::coordinator::ReplayCoordinator;
 use self::jobs::ReplayJobs;
-use self::message::{ReplayProgress, ReplayRequest};
+use self::message::{ReplayRequest, ReportedReplayProgress};
 use self::plan::NodeReplaySettings;
-use self::state::RestartAndReplayHistory;
+use self::state::DatabaseRecoveryHistory;
 
 /// Older deliveries are not replayed automatically, and a request expires after this long. Whisper writes a point that
 /// has left its finest archive straight into a coarser one, where it overwrites a correct rollup.
@@ -54,14 +54,14 @@ impl ReplayManager {
     /// Continues from the state that an earlier process has saved. Call this after [`Self::reconfigure`].
     pub(crate) fn restore(
         &self,
-        saved_state: RestartAndReplayHistory,
+        saved_state: DatabaseRecoveryHistory,
         boot_id: Option<String>,
         now: WallTime,
     ) {
         self.update_coordinator(|coordinator| coordinator.restore(saved_state, boot_id, now));
     }
 
-    pub(crate) fn state(&self) -> RestartAndReplayHistory {
+    pub(crate) fn state(&self) -> DatabaseRecoveryHistory {
         self.coordinator.lock().state.clone()
     }
 
@@ -108,7 +108,7 @@ impl ReplayManager {
     }
 
     /// The progress to include in the watermarks of `backlog`.
-    pub(crate) fn progress(&self, backlog: &str) -> Vec<ReplayProgress> {
+    pub(crate) fn progress(&self, backlog: &str) -> Vec<ReportedReplayProgress> {
         self.jobs.progress(backlog)
     }
 

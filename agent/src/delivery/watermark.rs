@@ -6,11 +6,11 @@
 //!                                                                                          '--> complete until
 //! ```
 //!
-//! A feed is another agent's backlog whose metrics come to this node. Its sender emits [`WatermarkMessage`] messages, which
-//! assert for each listed origin that the next hop has confirmed everything accepted before the given time. An origin
-//! derives its watermark from its own clock, so the watermark advances even while it is idle. Each node computes the
-//! minimum over all its feeds, and caps it at its own oldest unsent batch. The watermark is unknown until every feed
-//! has reported one.
+//! A feed is another agent's backlog whose metrics come to this node. Its sender emits [`WatermarkMessage`] messages,
+//! which assert for each listed origin that the next hop has confirmed everything accepted before the given time. An
+//! origin derives its watermark from its own clock, so the watermark advances even while it is idle. Each node computes
+//! the minimum over all its feeds, and caps it at its own oldest unsent batch. The watermark is unknown until every
+//! feed has reported one.
 //!
 //! A broker's receipt does not mean that the nodes reading from the broker have the metrics. With end-to-end
 //! acknowledgements, the sender therefore counts a batch as unsent until it is acknowledged. Without them, its watermark
@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::wire::{WatermarkFeed, WatermarkMessages};
+use forwarder::wire::{OutgoingWatermarkFeed, WatermarkMessages};
 use forwarder::{BatchOrigin, ClockReading, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,7 @@ use spool::{BacklogAcceptTimes, DeletedUnackedMetrics, SeqRangeSet};
 use tokio::sync::watch;
 use topology::model::{InboundFeed, RosterMember};
 
-use crate::delivery::replay::message::ReplayProgress;
+use crate::delivery::replay::message::ReportedReplayProgress;
 use duplicate_agents::DuplicateAgentDetector;
 use feed::FeedWatermarkState;
 pub(crate) use feed::{FeedWatermarkCheckpoint, InboundFeedKey};
@@ -58,11 +58,11 @@ use message::{WatermarkClaim, WatermarkMessage, advance_watermarks};
 pub(crate) use progress::{BEHIND_THRESHOLD, ConsumedMessageSummary, STALL_TIMEOUT, SiteWatermarkStatus};
 use progress::{OriginDatabaseKey, SiteProgressTracker};
 use reader_spools::ReaderSpoolLossDetector;
-pub(crate) use reader_spools::ReaderSpoolReport;
-use reconcile::{BrokerQueuesToVerify, BrokerReconciliationState};
-pub(crate) use reconcile::{OverdueMessages, OverdueOutcome, ProcessedMessageQuery};
+pub(crate) use reader_spools::ReaderSpoolWatermark;
+use reconcile::{BrokerQueuesToReconcile, BrokerReconciliationState};
+pub(crate) use reconcile::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
 pub(crate) use report::WatermarkView;
-pub(crate) use unverified::{UnverifiedRange, UnverifiedReason};
+pub(crate) use unverified::{UnverifiedDeliveryReason, UnverifiedRange};
 
 /// In a healthy mesh, the watermark lags by less than this.
 pub(crate) const LATE_THRESHOLD: Duration = Duration::from_secs(90);
@@ -93,7 +93,7 @@ pub(crate) struct WatermarkPlan {
     /// How long a line may wait for its commit.
     pub(crate) max_commit_delay: Duration,
     pub(crate) feeds: Vec<InboundFeed>,
-    pub(crate) outlets: Vec<OutletRoute>,
+    pub(crate) outlets: Vec<NodeEgressRoute>,
     /// The competing consumers: other nodes that read the same broker queue.
     pub(crate) competitors: Vec<RosterMember>,
     /// The number of nodes that write an origin's metrics to a database, keyed by this node's databases and by origin.
@@ -111,7 +111,7 @@ impl WatermarkPlan {
 
 /// A route by which metrics leave this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct OutletRoute {
+pub(crate) struct NodeEgressRoute {
     /// The backlog name. Empty for a consumer without a backlog.
     pub(crate) backlog: String,
     pub(crate) queue: String,
@@ -155,8 +155,8 @@ pub(crate) struct WatermarkSnapshot {
     /// The names of the competing consumers. Present only in the file, like the following fields.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) competitors: Vec<String>,
-    #[serde(skip_serializing_if = "BrokerQueuesToVerify::is_empty")]
-    pub(crate) routes: BrokerQueuesToVerify,
+    #[serde(skip_serializing_if = "BrokerQueuesToReconcile::is_empty")]
+    pub(crate) routes: BrokerQueuesToReconcile,
     #[serde(skip_serializing_if = "Option::is_none")]
     rerouted: Option<UnverifiedRange>,
     #[serde(skip_serializing_if = "ReaderSpoolLossDetector::is_empty")]
@@ -201,7 +201,7 @@ struct WatermarkTrackerState {
     spool_created_at: Option<WallTime>,
     has_backlog: bool,
     /// The replay progress for the next watermark, by backlog.
-    replay_progress: HashMap<String, Vec<ReplayProgress>>,
+    replay_progress: HashMap<String, Vec<ReportedReplayProgress>>,
 
     /// The evicted metrics for which the spool no longer expects an acknowledgement.
     abandoned_evictions: Vec<UnverifiedRange>,
@@ -257,10 +257,10 @@ impl WatermarkTracker {
     }
 
     /// Returns the stream of watermarks that the connections of `backlog` send.
-    pub(crate) fn subscribe(&self, backlog: &str) -> WatermarkFeed {
+    pub(crate) fn subscribe(&self, backlog: &str) -> OutgoingWatermarkFeed {
         let mut state = self.0.lock();
         let publisher = state.publishers.entry(backlog.to_owned()).or_default();
-        WatermarkFeed::subscribe(publisher)
+        OutgoingWatermarkFeed::subscribe(publisher)
     }
 
     /// Processes a watermark received directly from the agent `peer`, or through a broker if `peer` is `None`.
@@ -327,7 +327,7 @@ impl WatermarkTracker {
         let consumers = 1 + reachable_competitors as u64;
         state
             .progress
-            .on_message_written(origin.site(), message, consumers, now);
+            .record_backlog_progress(origin.site(), message, consumers, now);
     }
 
     /// Records progress in a replay from this node's spool. The replay holds back the watermarks, but is not a stall.
@@ -493,7 +493,7 @@ impl WatermarkTracker {
     }
 
     /// Adds the `progress` of requested replays to the next watermark of `backlog`.
-    pub(crate) fn set_replay_progress(&self, backlog: &str, progress: Vec<ReplayProgress>) {
+    pub(crate) fn set_replay_progress(&self, backlog: &str, progress: Vec<ReportedReplayProgress>) {
         self.0.lock().replay_progress.insert(backlog.to_owned(), progress);
     }
 
@@ -501,7 +501,7 @@ impl WatermarkTracker {
     /// contains the messages in [`Self::queues_to_verify`], and the number of lines that the outlet has delivered.
     pub(crate) fn advance_and_publish(
         &self,
-        outlet: &OutletRoute,
+        outlet: &NodeEgressRoute,
         watermarks: OriginWatermarks,
         sent_messages: Option<(SeqRangeSet, u64)>,
         now: WallTime,
@@ -542,7 +542,7 @@ impl WatermarkTracker {
         let views = self.views(now);
         let state = &mut *self.0.lock();
         state.gaps.update(&views, now);
-        state.reader_spools.forget_removed_readers(&state.plan.sites, now);
+        state.reader_spools.give_up_on_removed_readers(&state.plan.sites, now);
 
         let site_watermarks = views
             .into_iter()

@@ -111,7 +111,7 @@ impl DemoSnapshot {
 }
 
 /// Polls the nodes and the demo's own counters.
-pub(super) struct DemoPoller {
+pub(super) struct DemoStatusPoller {
     pub(super) ports: DemoNodePorts,
     pub(super) link: SimulatedWan,
     /// The metrics that us-east and dmz-web have acknowledged.
@@ -122,7 +122,7 @@ pub(super) struct DemoPoller {
     pub(super) producers_stopped: CancellationToken,
 }
 
-impl DemoPoller {
+impl DemoStatusPoller {
     /// Polls every component once, in data flow order, so that a metric that has left one component is counted in a
     /// later one.
     async fn poll(&self) -> Result<DemoSnapshot> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use forwarder::Clock;
-use forwarder::stomp::{self, IncomingFrame, StompClientSettings};
+use forwarder::stomp::{self, ReceiptOrMessageFrame, StompClientSettings};
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -35,7 +35,7 @@ const MAX_BYTES_PER_CONNECTION: usize = 8 * 1024 * 1024;
 
 /// The state that all producers share.
 #[derive(Debug, Clone)]
-pub(super) struct DemoProducers {
+pub(super) struct DemoProducerContext {
     /// The queue that they send to.
     pub(super) queue: String,
     /// The metrics that the agents have confirmed.
@@ -43,7 +43,7 @@ pub(super) struct DemoProducers {
     pub(super) stop: CancellationToken,
 }
 
-impl DemoProducers {
+impl DemoProducerContext {
     /// Sends one sample per second for each of `series_count` series in `region` until `stop`, then waits for `agent`
     /// to acknowledge them all.
     pub(super) async fn run(
@@ -95,7 +95,7 @@ impl DemoProducers {
                     in_flight.insert(last_receipt_id, lines);
                 }
                 incoming = connection.next_frame() => {
-                    let IncomingFrame::Receipt(receipt) = incoming? else { continue };
+                    let ReceiptOrMessageFrame::Receipt(receipt) = incoming? else { continue };
                     let Ok(receipt_id) = receipt.id.parse::<u64>() else { continue };
                     if let Some(lines) = in_flight.remove(&receipt_id) {
                         self.accepted.record_lines(&lines);

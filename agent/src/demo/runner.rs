@@ -14,8 +14,8 @@ use crate::demo::graphite;
 use crate::demo::ledger::DemoMetricLedger;
 use crate::demo::link::SimulatedWan;
 use crate::demo::outcome::DemoOutcome;
-use crate::demo::poller::{DemoPoller, DemoSnapshot};
-use crate::demo::producers::DemoProducers;
+use crate::demo::poller::{DemoSnapshot, DemoStatusPoller};
+use crate::demo::producers::DemoProducerContext;
 use crate::demo::sockets::{CONSUMER, DMZ, DemoSockets, EU, US};
 use crate::node;
 use crate::node::reload::TopologyReloader;
@@ -50,7 +50,7 @@ pub(crate) async fn run_demo(
     let dir = dir.context("cannot create a directory for the demo spools; set TMPDIR to another location")?;
     let sockets = DemoSockets::bind().await.context("cannot listen on loopback")?;
     let mesh = sockets.build_mesh(dir.path())?;
-    let poller = DemoPoller {
+    let poller = DemoStatusPoller {
         ports: sockets.nodes,
         link: SimulatedWan::default(),
         accepted: DemoMetricLedger::default(),
@@ -93,11 +93,11 @@ fn start_node(group: &mut TaskGroup, name: &str, mut setup: NodeSetup) {
 async fn run_script_under_load(
     rate: u32,
     queue: String,
-    poller: &DemoPoller,
+    poller: &DemoStatusPoller,
     script: impl AsyncFnOnce(&mut DemoControls) -> Result<()>,
 ) -> Result<()> {
-    let DemoPoller { ports, link, accepted, producers_stopped, .. } = poller;
-    let producers = DemoProducers {
+    let DemoStatusPoller { ports, link, accepted, producers_stopped, .. } = poller;
+    let producers = DemoProducerContext {
         queue,
         accepted: accepted.clone(),
         stop: CancellationToken::new(),

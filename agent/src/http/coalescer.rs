@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// The latest response of an endpoint. Each request gets a response whose generation started after the request arrived,
 /// unless it accepts an older one.
 #[derive(Debug, Default)]
-pub(super) struct RequestCoalescer {
+pub(super) struct SingleFlightResponseCache {
     latest_generation: AtomicU64,
     cache: Mutex<Option<CachedResponse>>,
 }
@@ -24,7 +24,7 @@ struct CachedResponse {
     body: Bytes,
 }
 
-impl RequestCoalescer {
+impl SingleFlightResponseCache {
     /// Returns the response. Runs `generate`, unless another request has generated a new response in the meantime.
     pub(super) async fn get_or_generate<E>(
         &self,
@@ -33,7 +33,7 @@ impl RequestCoalescer {
         self.get_with_max_age(Duration::ZERO, generate).await
     }
 
-    /// Like [`RequestCoalescer::get_or_generate`], but the response may be up to `max_age` old.
+    /// Like [`SingleFlightResponseCache::get_or_generate`], but the response may be up to `max_age` old.
     pub(super) async fn get_with_max_age<E>(
         &self,
         max_age: Duration,
@@ -68,7 +68,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_requests_share_the_next_response() {
-        let coalescer = RequestCoalescer::default();
+        let coalescer = SingleFlightResponseCache::default();
         let generations = Cell::new(0_u8);
         let get = || {
             coalescer.get_or_generate(async {
@@ -88,7 +88,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_may_accept_an_older_response() {
-        let coalescer = RequestCoalescer::default();
+        let coalescer = SingleFlightResponseCache::default();
         let get = async |max_age, text: &'static str| {
             let generate = async { Ok::<_, Infallible>(Bytes::from_static(text.as_bytes())) };
             coalescer

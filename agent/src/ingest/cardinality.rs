@@ -1,8 +1,9 @@
 //! Cardinality tracking: counts series per client and per prefix, and rejects new series from a client that has reached
 //! its limit.
 //!
-//! Most metrics cost one lookup in [`KnownSeries`]. A series is counted once per day, for the first client that sends
-//! it. Batches from other nodes are skipped, because the agent that ingested them has already counted their series.
+//! Most metrics cost one lookup in [`RecentlyIngestedSeries`]. A series is counted once per day, for the first client
+//! that sends it. Batches from other nodes are skipped, because the agent that ingested them has already counted their
+//! series.
 
 pub(crate) mod file;
 mod known_series;
@@ -12,12 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{ClockReading, SteadyTime};
-use line::{InputKind, LineRevisionAction, RejectionReason, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineRevisionAction, LineSenderIdentity, RejectionReason, ValidatedLines};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use topology::model::ClientSelectorList;
 
-use known_series::{KnownSeries, SeriesLastSeen};
+use known_series::{RecentlyIngestedSeries, SeriesLastSeen};
 pub(crate) use tally::CardinalityTallyView;
 use tally::{CardinalityTallies, FleetCardinalitySpike, MIN_FLEET_SPIKE_SERIES};
 
@@ -33,7 +34,7 @@ pub(crate) struct CardinalityTracker(Arc<Mutex<CardinalityState>>);
 
 #[derive(Debug, Default)]
 struct CardinalityState {
-    known_series: KnownSeries,
+    known_series: RecentlyIngestedSeries,
     clients: CardinalityTallies,
     /// Keyed by the first component of the metric name.
     prefixes: CardinalityTallies,
@@ -51,7 +52,7 @@ struct CardinalityState {
 /// Counts series for one sender. Holds the lock, which blocks other senders.
 pub(crate) struct SeriesAdmissionGuard<'a> {
     state: MutexGuard<'a, CardinalityState>,
-    from: &'a SenderIdentity,
+    from: &'a LineSenderIdentity,
 }
 
 /// The cardinality section of `/status.json`.
@@ -90,12 +91,12 @@ impl CardinalityTracker {
     }
 
     /// Returns a counter for a sender.
-    pub(crate) fn lock_for_sender<'a>(&'a self, from: &'a SenderIdentity) -> SeriesAdmissionGuard<'a> {
+    pub(crate) fn lock_for_sender<'a>(&'a self, from: &'a LineSenderIdentity) -> SeriesAdmissionGuard<'a> {
         SeriesAdmissionGuard { state: self.0.lock(), from }
     }
 
     /// Counts the series in `lines`, and rejects lines whose new series would exceed the limit.
-    pub(crate) fn count_and_limit_series(&self, from: &SenderIdentity, lines: &mut ValidatedLines) {
+    pub(crate) fn count_and_limit_series(&self, from: &LineSenderIdentity, lines: &mut ValidatedLines) {
         let mut counter = self.lock_for_sender(from);
 
         // Fast path: all series have been counted today. Each step has its own short loop, so that the cache misses of
@@ -184,12 +185,12 @@ impl SeriesAdmissionGuard<'_> {
         if self.is_counted_today(key) {
             return true;
         }
-        self.try_admit_uncounted(key, name)
+        self.try_admit_first_seen_today(key, name)
     }
 
     /// The slow path of [`Self::try_admit`], for a series that has not been counted today.
     #[cold]
-    fn try_admit_uncounted(&mut self, key: &[u8], name: &[u8]) -> bool {
+    fn try_admit_first_seen_today(&mut self, key: &[u8], name: &[u8]) -> bool {
         let state = &mut *self.state;
         let fingerprint = state.known_series.fingerprint(key);
         let is_known = state.known_series.last_seen(fingerprint) != SeriesLastSeen::Never;

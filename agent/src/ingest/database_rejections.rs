@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use forwarder::LogThrottle;
 use forwarder::sink::prometheus::{SampleRejectionObserver, SampleRejectionReason};
-use line::{InputKind, RejectionReason, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, RejectionReason, ValidatedLines};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ const LONG_NAME_SAMPLING_THRESHOLD: u64 = 8;
 /// Tracks rejections by one link's database.
 pub(crate) struct DatabaseRejectionTracker {
     intake: Intake,
-    link: SenderIdentity,
+    link: LineSenderIdentity,
     log_throttle: Mutex<LogThrottle>,
     long_name_count: AtomicU64,
 }
@@ -25,7 +25,7 @@ pub(crate) struct DatabaseRejectionTracker {
 impl DatabaseRejectionTracker {
     /// Creates a tracker for the link or consumer `name`.
     pub(crate) fn new(name: &str, intake: Intake) -> Self {
-        let link = SenderIdentity { input: InputKind::Link, peer: name.into() };
+        let link = LineSenderIdentity { input: InputKind::Link, peer: name.into() };
         Self {
             intake,
             link,

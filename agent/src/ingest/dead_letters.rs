@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use line::{InputKind, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
 
 /// The maximum number of dead letters per sender per second.
 pub(super) const MAX_SENDER_LINES_PER_SECOND: usize = 100;
@@ -28,7 +28,7 @@ impl DeadLetterRateLimiter {
     /// rejected at `now_seconds`.
     pub(super) fn trim_to_limit(
         &mut self,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         now_seconds: i64,
         lines: &mut ValidatedLines,
     ) {
@@ -67,8 +67,8 @@ mod tests {
 
     use super::*;
 
-    fn sender(peer: &str) -> SenderIdentity {
-        SenderIdentity { input: InputKind::Udp, peer: peer.into() }
+    fn sender(peer: &str) -> LineSenderIdentity {
+        LineSenderIdentity { input: InputKind::Udp, peer: peer.into() }
     }
 
     /// Sends `lines` invalid lines of `bytes` bytes each from `peer`, and returns how many are kept.
@@ -106,7 +106,7 @@ mod tests {
         let mut validated_lines = ValidatedLines::default();
         validate_lines(b"x\n", 0, &mut validated_lines);
         limiter.trim_to_limit(
-            &SenderIdentity { input: InputKind::Stomp, peer: "a".into() },
+            &LineSenderIdentity { input: InputKind::Stomp, peer: "a".into() },
             1,
             &mut validated_lines,
         );

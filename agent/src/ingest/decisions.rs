@@ -31,7 +31,7 @@ pub(super) struct NameDecisionCache {
     entries: Vec<DecisionCacheEntry>,
     texts: Vec<u8>,
     /// The distinct choices.
-    choices: Vec<RuleOrRouteChoice>,
+    choices: Vec<CountedRuleOrRouteList>,
     /// The position of each choice in `choices`.
     choice_positions: HashMap<Vec<usize>, u32>,
     choices_bytes: usize,
@@ -44,7 +44,7 @@ pub(super) struct NameDecisionCache {
 
 /// A list of indexes, with the number of metrics that it applied to.
 #[derive(Debug)]
-struct RuleOrRouteChoice {
+struct CountedRuleOrRouteList {
     indexes: Vec<usize>,
     metrics: u64,
 }
@@ -101,7 +101,7 @@ impl NameDecisionCache {
     ) -> NameDecisions<'_> {
         const NOT_CACHED: usize = usize::MAX;
 
-        self.evict_stale_entries();
+        self.trim_or_reset();
 
         // Each step has its own short loop, so that the CPU cache misses of many names overlap.
         let fingerprints: Vec<_> = names.clone().map(|name| self.fingerprint(queue, name)).collect();
@@ -168,7 +168,11 @@ impl NameDecisionCache {
         let choice = self.intern_choice(indexes);
 
         let is_full = self.texts.len() > MAX_TOTAL_TEXT_BYTES || self.entries.len() >= MAX_CACHED_NAMES;
-        let is_cached = if is_full { false } else { self.names.try_push(name) };
+        let is_cached = if is_full {
+            false
+        } else {
+            self.names.try_push_unique(name)
+        };
         if !is_cached {
             self.failed_insertions += 1;
         }
@@ -189,13 +193,13 @@ impl NameDecisionCache {
         // The list and the map each store a copy.
         self.choices_bytes += 2 * (CHOICE_OVERHEAD_BYTES + size_of_val(indexes.as_slice()));
         self.choices
-            .push(RuleOrRouteChoice { indexes: indexes.clone(), metrics: 0 });
+            .push(CountedRuleOrRouteList { indexes: indexes.clone(), metrics: 0 });
         self.choice_positions.insert(indexes, position);
         position
     }
 
     /// Clears the cache if it has reached a limit, and removes the temporary entries of the last lookup.
-    fn evict_stale_entries(&mut self) {
+    fn trim_or_reset(&mut self) {
         if self.failed_insertions > MAX_FAILED_INSERTIONS || self.choices_bytes > MAX_TOTAL_CHOICE_BYTES {
             *self = Self {
                 earlier_metrics: self.metric_counts_by_index(),
@@ -257,7 +261,7 @@ mod tests {
         let mut cache = NameDecisionCache::default();
         for number in 0..MAX_CACHED_NAMES {
             let name = format!("collectd.web{:03}.plugin{}.used", number / 100, number % 100);
-            assert!(cache.names.try_push(cache.fingerprint(0, name.as_bytes())));
+            assert!(cache.names.try_push_unique(cache.fingerprint(0, name.as_bytes())));
         }
     }
 }

@@ -10,8 +10,9 @@
 //! | `Intake::accept_remote_write` | a remote write request | atomically |
 //! | [`Intake::accept_peer_batch`] | another node's batch | atomically, with deduplication |
 //!
-//! Backpressure: all of these methods may wait for the commit queue, but only [`Intake::accept_with_backpressure`] also waits while
-//! the spool is at its limit. The listener stops reading meanwhile, so TCP flow control slows the producer down.
+//! Backpressure: all of these methods may wait for the commit queue, but only [`Intake::accept_with_backpressure`] also
+//! waits while the spool is at its limit. The listener stops reading meanwhile, so TCP flow control slows the producer
+//! down.
 //!
 //! A batch refers to its links by index, and a reload changes the indexes. Callers therefore hold the routing lock from
 //! routing a line until the line is in a batch, and a reload takes the lock exclusively. The lock is never held while
@@ -27,13 +28,13 @@ use std::time::Duration;
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::crc::crc32c;
 use forwarder::remote_write::{self, RemoteWriteParseError};
-use forwarder::source::subscription::DeliveredMessageInfo;
+use forwarder::source::subscription::ReceivedMessageInfo;
 use forwarder::{Batch, Clock, TimeRange, WallTime};
-use line::{InputKind, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use parking_lot::Mutex;
 use spool::{
-    CommitError, CommitStatus, DropReason, FullQueues, GlobalBatchId, PeerBatch, PeerBatchStorage, RawBatch,
-    SealedBatch, SessionCommitChain, SpoolHandle, SubscriberDelivery, WriteRequest,
+    CommitError, DropReason, FullQueues, GlobalBatchId, PeerBatch, PeerBatchStorage, RawBatch, SealedBatch,
+    SessionCommitChain, SharedCommitResult, SpoolHandle, SpoolWriteRequest, SubscriberDelivery,
 };
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::Instant;
@@ -205,7 +206,7 @@ impl Intake {
     /// queue is full. Not cancel-safe: a cancelled call may have ingested some of the lines.
     pub async fn accept_with_backpressure(
         &self,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         queue: &str,
         lines: &mut ValidatedLines,
     ) -> PendingCommit {
@@ -213,22 +214,24 @@ impl Intake {
         self.accept_without_backpressure(from, queue, lines).await
     }
 
-    /// Like [`Intake::accept_with_backpressure`], but does not wait for free space. For callers that must not block and have just checked
-    /// [`Intake::full_queues`]: the spool may fill up right after that check, and waiting would then block them.
+    /// Like [`Intake::accept_with_backpressure`], but does not wait for free space. For callers that must not block and
+    /// have just checked [`Intake::full_queues`]: the spool may fill up right after that check, and waiting would then
+    /// block them.
     pub async fn accept_without_backpressure(
         &self,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         queue: &str,
         lines: &mut ValidatedLines,
     ) -> PendingCommit {
         self.accept_in_commit_chain(None, from, queue, lines).await
     }
 
-    /// Like [`Intake::accept_without_backpressure`]. With a `chain`, the lines are committed only if the chain's earlier commits succeeded.
+    /// Like [`Intake::accept_without_backpressure`]. With a `chain`, the lines are committed only if the chain's
+    /// earlier commits succeeded.
     pub(crate) async fn accept_in_commit_chain(
         &self,
         chain: Option<&SessionCommitChain>,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         queue: &str,
         lines: &mut ValidatedLines,
     ) -> PendingCommit {
@@ -264,7 +267,7 @@ impl Intake {
     /// Counts a producer's lines, and applies the rules, the series limit and the routes.
     fn filter_and_route<'a>(
         &self,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         router: &LineRouter,
         queue: usize,
         lines: &'a mut ValidatedLines,
@@ -284,7 +287,7 @@ impl Intake {
             self.0
                 .producers
                 .record_lines(from, lines.line_count(), &lines.text, lines.timestamps);
-            invalidated_by_node = router.rules().apply(lines);
+            invalidated_by_node = router.rules().apply_and_count_invalidated(lines);
 
             let rejected_before = lines.rejected_count();
             self.0.cardinality.count_and_limit_series(from, lines);
@@ -305,7 +308,7 @@ impl Intake {
     /// `queues`. Like [`Intake::accept_without_backpressure`], does not wait for free space.
     pub async fn accept_transaction(
         &self,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         queues: &[String],
         lines_by_queue: &mut [ValidatedLines],
         acks: SubscriberAcks,
@@ -313,7 +316,7 @@ impl Intake {
         let _routing = self.0.routing_lock.read().await;
         let IntakeRoutes { router, shared_batches, .. } = &*self.routes();
 
-        let mut request = WriteRequest::default();
+        let mut request = SpoolWriteRequest::default();
         let mut total_over_limit = 0;
         for (queue, lines) in queues.iter().zip(lines_by_queue) {
             if lines.is_empty() {
@@ -352,11 +355,12 @@ impl Intake {
     }
 
     /// Accepts a batch from `peer`, skipping duplicate parts. `lines` is the decoded content. The batch is committed
-    /// only if the earlier batches in `chain` were. Like [`Intake::accept_without_backpressure`], does not wait for free space.
+    /// only if the earlier batches in `chain` were. Like [`Intake::accept_without_backpressure`], does not wait for
+    /// free space.
     pub async fn accept_peer_batch(
         &self,
         chain: &SessionCommitChain,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         queue: &str,
         peer: &TrustedPeer,
         batch: &Batch,
@@ -373,7 +377,7 @@ impl Intake {
             Some(origin) => &origin.node,
             None => &from.peer,
         };
-        let origin = SenderIdentity { input: from.input, peer: Arc::clone(origin_name) };
+        let origin = LineSenderIdentity { input: from.input, peer: Arc::clone(origin_name) };
         let first_series_name = remote_write::first_series_name(lines);
         let example = match &first_series_name {
             Some(name) => name.as_bytes(),
@@ -394,7 +398,7 @@ impl Intake {
             self.seal_dead_letters(from, 0, rejected_lines)
         });
 
-        let commit = Arc::<CommitStatus>::default();
+        let commit = Arc::<SharedCommitResult>::default();
         commit.join_chain(chain);
         let weight_bytes = lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES;
         self.append_peer_write(peer_batches.into(), weight_bytes, commit)
@@ -402,7 +406,7 @@ impl Intake {
     }
 
     /// Records the sequence numbers of a processed message. Cancel-safe.
-    pub(crate) async fn commit_message_record(&self, seqs: DeliveredMessageInfo) -> Result<(), CommitError> {
+    pub(crate) async fn commit_message_record(&self, seqs: ReceivedMessageInfo) -> Result<(), CommitError> {
         if self.full_queues().are_all_full() {
             return Err(CommitError::Full);
         }
@@ -415,9 +419,9 @@ impl Intake {
     /// commit.
     async fn append_peer_write(
         &self,
-        request: WriteRequest,
+        request: SpoolWriteRequest,
         bytes: usize,
-        commit: Arc<CommitStatus>,
+        commit: Arc<SharedCommitResult>,
     ) -> PendingCommit {
         let permit = self.0.spool.acquire_write_permit_for(bytes).await;
         self.0.spool.append(request, Arc::clone(&commit), permit);
@@ -449,7 +453,7 @@ impl Intake {
     pub(crate) async fn accept_remote_write(
         &self,
         _routing: RoutingLockGuard<'_>,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         mut batches: Vec<SealedBatch>,
         stats: &mut RemoteWriteRequestStats,
     ) -> PendingCommit {
@@ -481,7 +485,7 @@ impl Intake {
 
         let request = match &batch.origin {
             None => vec![sealed].into(),
-            Some(origin) => WriteRequest::from(vec![PeerBatch {
+            Some(origin) => SpoolWriteRequest::from(vec![PeerBatch {
                 id: GlobalBatchId {
                     origin: origin.node.clone(),
                     epoch: origin.epoch,
@@ -511,12 +515,12 @@ impl Intake {
 
     /// Commits acknowledgements without any lines.
     pub async fn commit_acks(&self, acks: SubscriberAcks) -> PendingCommit {
-        self.append_with_acks(WriteRequest::default(), acks).await
+        self.append_with_acks(SpoolWriteRequest::default(), acks).await
     }
 
     /// Passes `request` and `acks` to the spool, which commits them together.
-    async fn append_with_acks(&self, mut request: WriteRequest, acks: SubscriberAcks) -> PendingCommit {
-        let commit = Arc::<CommitStatus>::default();
+    async fn append_with_acks(&self, mut request: SpoolWriteRequest, acks: SubscriberAcks) -> PendingCommit {
+        let commit = Arc::<SharedCommitResult>::default();
         let permit = self.0.spool.acquire_write_permit().await;
         request.take_over_acked_deliveries(acks);
         self.0.spool.append(request, Arc::clone(&commit), permit);

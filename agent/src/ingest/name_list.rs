@@ -3,11 +3,11 @@
 //! Senders repeat their names in the same order. The list therefore keeps names in insertion order, and a lookup first
 //! tries the entry after the previous hit, which reads memory sequentially. Other lookups fall back to a hash index.
 //!
-//! The index uses linear probing. Unlike a standard hash table it can have any size, and it is rebuilt from the list when
-//! it grows, so the old and the new index never exist together. A long list uses 13 to 14 bytes per name.
+//! The index uses linear probing. Unlike a standard hash table it can have any size, and it is rebuilt from the list
+//! when it grows, so the old and the new index never exist together. A long list uses 13 to 14 bytes per name.
 
-/// An index slot contains a position in its low bits. Its other bits come from the fingerprint, which saves most reads of
-/// the list.
+/// An index slot contains a position in its low bits. Its other bits come from the fingerprint, which saves most reads
+/// of the list.
 const POSITION_MASK: u32 = (1 << 23) - 1;
 const EMPTY_SLOT: u32 = u32::MAX;
 /// The maximum length of a list. All positions are below [`POSITION_MASK`].
@@ -55,7 +55,7 @@ impl NameFingerprintList {
     }
 
     /// Appends a name. Returns `false` if the list already contains it or is full.
-    pub(super) fn try_push(&mut self, name: NameFingerprint) -> bool {
+    pub(super) fn try_push_unique(&mut self, name: NameFingerprint) -> bool {
         if self.is_full() {
             return false;
         }
@@ -154,8 +154,8 @@ mod tests {
         for length in 1..=20_000 {
             let new_name = NameFingerprint(rng.u64(..));
             assert!(list.find(new_name).is_none());
-            assert!(list.try_push(new_name));
-            assert!(!list.try_push(new_name));
+            assert!(list.try_push_unique(new_name));
+            assert!(!list.try_push_unique(new_name));
 
             let position = rng.usize(..length);
             assert_eq!(list.find(list.names[position]), Some(position));
@@ -167,10 +167,10 @@ mod tests {
         let names: Vec<_> = (1..).map(name).take(MAX_NAMES - 1).collect();
         let mut list = NameFingerprintList::from(names);
 
-        assert!(list.try_push(name(0)));
+        assert!(list.try_push_unique(name(0)));
 
         assert!(list.is_full());
-        assert!(!list.try_push(name(u32::MAX)));
+        assert!(!list.try_push_unique(name(u32::MAX)));
         assert_eq!(list.find(name(0)), Some(MAX_NAMES - 1));
         assert!(4 * list.index.capacity() < 35 << 20);
     }
@@ -179,7 +179,7 @@ mod tests {
     fn only_the_first_name_of_a_known_sequence_needs_the_index() {
         let mut list = NameFingerprintList::default();
         for number in 0..200 {
-            assert_eq!(list.try_push(name(number / 2)), number % 2 == 0);
+            assert_eq!(list.try_push_unique(name(number / 2)), number % 2 == 0);
         }
         assert_eq!(list.find(name(40)), Some(40));
 
@@ -193,7 +193,7 @@ mod tests {
     fn the_names_that_stay_move_up() {
         let mut list = NameFingerprintList::default();
         for number in 0..4 {
-            list.try_push(name(number));
+            list.try_push_unique(name(number));
         }
 
         let mut should_keep = [false, true, false, true].into_iter();

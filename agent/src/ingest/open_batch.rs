@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forwarder::batch::{MAX_BATCH_LINES, MAX_BATCH_RAW_BYTES};
 use forwarder::{TimeRange, WallTime};
 use line::InputKind;
-use spool::{CommitStatus, NewDeadLetter, RawBatch};
+use spool::{NewDeadLetter, RawBatch, SharedCommitResult};
 use tokio::time::Instant;
 
 use crate::ingest::route::RoutedLines;
@@ -16,7 +16,7 @@ pub(super) struct OpenBatch {
     batch: RawBatch,
     opened_at: Option<Instant>,
     /// Settled once the batch is on disk, or once its commit has failed.
-    pub(super) commit: Arc<CommitStatus>,
+    pub(super) commit: Arc<SharedCommitResult>,
 }
 
 /// One sender's lines for one link set that are not in a batch yet.

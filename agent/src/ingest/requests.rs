@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use forwarder::remote_write::{
     LabelPair, NAME_LABEL, RemoteWriteChunk, RemoteWriteChunker, RemoteWriteItem, RemoteWriteParseError,
-    RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteSeries, RemoteWriteVersion, SamplePoint,
+    RemoteWriteParser, RemoteWriteSample, RemoteWriteSenderInfo, RemoteWriteSeries, RemoteWriteVersion,
     labels_from_series_name,
 };
 use line::{
@@ -66,7 +66,7 @@ pub(crate) struct RemoteWriteSeriesRouter<'a> {
     permissions: &'a Permissions,
     sender: RemoteWriteSenderInfo,
     /// Set only on the ingesting agent, which attributes the series to their producer.
-    cardinality: Option<(&'a CardinalityTracker, &'a line::SenderIdentity)>,
+    cardinality: Option<(&'a CardinalityTracker, &'a line::LineSenderIdentity)>,
     /// The key of the last series that was counted.
     series_key: Vec<u8>,
     /// Keyed by link set index.
@@ -97,7 +97,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
     pub(crate) fn with_cardinality_tracking(
         self,
         cardinality: &'a CardinalityTracker,
-        from: &'a line::SenderIdentity,
+        from: &'a line::LineSenderIdentity,
     ) -> Self {
         Self { cardinality: Some((cardinality, from)), ..self }
     }
@@ -370,7 +370,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
             .or_insert_with(|| LinkSetChunker { chunker: RemoteWriteChunker::new(&self.sender), copies: 0 })
     }
 
-    fn reject_points(&mut self, reason: RejectionReason, name: &str, points: &[SamplePoint<'_>]) {
+    fn reject_points(&mut self, reason: RejectionReason, name: &str, points: &[RemoteWriteSample<'_>]) {
         for point in points {
             // Beyond the limit, rejections are only counted and need no text.
             let mut line = String::new();
@@ -407,7 +407,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
     }
 }
 
-fn count_floats(points: &[SamplePoint<'_>]) -> u64 {
+fn count_floats(points: &[RemoteWriteSample<'_>]) -> u64 {
     points.iter().filter(|point| point.float_bits.is_some()).count() as u64
 }
 

@@ -1,5 +1,5 @@
-//! Groups lines by destination links, according to their queue's [`MetricLinkRouter`]. Lines are routed before they are batched,
-//! so a batch belongs to one queue and one link set, and is never split. Does no I/O.
+//! Groups lines by destination links, according to their queue's [`MetricLinkRouter`]. Lines are routed before they are
+//! batched, so a batch belongs to one queue and one link set, and is never split. Does no I/O.
 
 use std::borrow::Cow;
 use std::sync::Arc;

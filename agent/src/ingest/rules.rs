@@ -74,7 +74,7 @@ impl NodeMetricRules {
     }
 
     /// Drops and renames `lines`. Rejects lines that a rename makes invalid, and returns their number.
-    pub fn apply(&self, lines: &mut ValidatedLines) -> u64 {
+    pub fn apply_and_count_invalidated(&self, lines: &mut ValidatedLines) -> u64 {
         let rejected_before = lines.rejected_count();
 
         if let Some(matcher) = &self.matcher {
@@ -266,7 +266,7 @@ mod tests {
     fn validate_and_apply(rules: &NodeMetricRules, lines: &str) -> ValidatedLines {
         let mut validated_lines = ValidatedLines::default();
         validate_lines(lines.as_bytes(), 1_700_000_000, &mut validated_lines);
-        rules.apply(&mut validated_lines);
+        rules.apply_and_count_invalidated(&mut validated_lines);
         validated_lines
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use forwarder::batch::count_metrics;
-use line::SenderIdentity;
+use line::LineSenderIdentity;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -67,7 +67,7 @@ impl TapRegistry {
     }
 
     /// Gives all taps a copy of `content`: whole lines, or a chunk of a request.
-    pub(crate) fn copy_to_all(&self, from: &SenderIdentity, content: &[u8]) {
+    pub(crate) fn copy_to_all(&self, from: &LineSenderIdentity, content: &[u8]) {
         if !self.has_open_taps.load(Ordering::Relaxed) || content.is_empty() {
             return;
         }
@@ -82,7 +82,7 @@ impl TapRegistry {
 }
 
 impl TapStream {
-    fn add_record(&self, from: &SenderIdentity, content: &[u8]) {
+    fn add_record(&self, from: &LineSenderIdentity, content: &[u8]) {
         let mut buffer = self.buffer.lock();
         if buffer.stream.len() >= MAX_BUFFERED_BYTES {
             buffer.missed_metrics += u64::from(count_metrics(content));
@@ -126,8 +126,8 @@ mod tests {
 
     use super::*;
 
-    fn web_sender() -> SenderIdentity {
-        SenderIdentity { input: InputKind::Graphite, peer: "web".into() }
+    fn web_sender() -> LineSenderIdentity {
+        LineSenderIdentity { input: InputKind::Graphite, peer: "web".into() }
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@
 use forwarder::batch::{MAX_BATCH_RAW_BYTES, count_metrics};
 use forwarder::crc::crc32c;
 use forwarder::{Batch, BatchEncoding, BatchOrigin, BatchPart, LogThrottle, WallTime};
-use line::{InputKind, RejectedLine, RejectionReason, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, RejectedLine, RejectionReason, ValidatedLines};
 use memchr::memrchr;
 use parking_lot::Mutex;
 use spool::{GlobalBatchId, PeerBatch, PeerBatchStorage, RawBatch, SealedBatch};
@@ -70,7 +70,7 @@ pub(super) struct PeerBatchRouter<'a> {
     pub(super) router: &'a LineRouter,
     pub(super) taps: &'a TapRegistry,
     /// The origin of the batch.
-    pub(super) origin: &'a SenderIdentity,
+    pub(super) origin: &'a LineSenderIdentity,
     pub(super) queue: usize,
     pub(super) peer: &'a TrustedPeer,
     pub(super) batch: &'a Batch,
@@ -157,7 +157,7 @@ impl PeerBatchRouter<'_> {
 
         line::validate_accepted_lines(content, now_seconds, lines);
         self.peer.permissions().reject_forbidden_names(lines, 0);
-        self.router.rules().apply(lines);
+        self.router.rules().apply_and_count_invalidated(lines);
         self.taps.copy_to_all(self.origin, &lines.text);
 
         let timestamps = lines.timestamps.unwrap_or_default();

@@ -34,7 +34,7 @@ use tokio::io::AsyncBufRead;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use self::collisions::{CollisionCheckSample, ResourceCollisionDetector};
+use self::collisions::{OtlpSeriesCollisionDetector, ResourceSeriesSketch};
 use self::names::ResourceAttributes;
 use self::series::OtlpSeriesWriter;
 use self::translation::{OtlpTranslationError, OtlpTranslationOutput, OtlpTranslator};
@@ -125,7 +125,7 @@ impl OtlpError {
 }
 
 /// The state that all OTLP listeners of a node share.
-pub(crate) type SharedCollisionDetector = Arc<Mutex<ResourceCollisionDetector>>;
+pub(crate) type SharedCollisionDetector = Arc<Mutex<OtlpSeriesCollisionDetector>>;
 
 /// Returns the listener's HTTP service.
 pub(crate) fn otlp_http_service(
@@ -163,7 +163,7 @@ async fn handle_request(
 /// Reads, translates and commits a request, and returns the receipt.
 async fn ingest_request(
     pipeline: &SeriesIngestPipeline,
-    collisions: &Mutex<ResourceCollisionDetector>,
+    collisions: &Mutex<OtlpSeriesCollisionDetector>,
     client: HttpClientIdentity,
     head: &Parts,
     body: &mut (impl AsyncBufRead + Unpin),
@@ -218,7 +218,7 @@ async fn ingest_request(
 
     let now = Instant::now();
     let mut attribute_to_promote = None;
-    let on_resource = |resource: &ResourceAttributes, series: &CollisionCheckSample| {
+    let on_resource = |resource: &ResourceAttributes, series: &ResourceSeriesSketch| {
         if let Some(attribute) =
             collisions
                 .lock()
@@ -259,7 +259,7 @@ fn translate_message(
     writer: OtlpSeriesWriter<'_>,
     request: &AdmittedHttpRequest,
     sealer: &mut SeriesBatchBuilder<'_>,
-    mut on_resource: impl FnMut(&ResourceAttributes, &CollisionCheckSample),
+    mut on_resource: impl FnMut(&ResourceAttributes, &ResourceSeriesSketch),
 ) -> Result<u64, OtlpError> {
     let mut buffer = TranslatedSeriesBuffer::default();
     let on_event = |event: OtlpTranslationOutput<'_>| -> Result<(), OtlpError> {

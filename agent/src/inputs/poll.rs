@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
-use line::{SenderIdentity, ValidatedLines};
+use line::{LineSenderIdentity, ValidatedLines};
 use spool::CommitError;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,8 @@ pub(crate) const MEMORY_BUDGET_BYTES: usize = 128 * 1024 * 1024;
 /// At startup, the first polls are staggered by this interval.
 const STARTUP_STAGGER_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Target groups that are each limited to a quarter of [`MEMORY_BUDGET_BYTES`], which leaves memory for ordinary munin-nodes.
+/// Target groups that are each limited to a quarter of [`MEMORY_BUDGET_BYTES`], which leaves memory for ordinary
+/// munin-nodes.
 #[derive(Debug, Clone, Copy)]
 enum PollMemoryQuotaGroup {
     Exporters,
@@ -70,7 +71,7 @@ pub(crate) enum PollOutcome {
 #[derive(Clone)]
 pub(crate) struct PollIngestContext {
     pub(crate) intake: Intake,
-    pub(crate) sender: SenderIdentity,
+    pub(crate) sender: LineSenderIdentity,
     pub(crate) clock: Clock,
     /// See [`MEMORY_BUDGET_BYTES`].
     pub(crate) memory: ResourceBudget,

@@ -20,9 +20,9 @@ use line::InputKind;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
-use self::head::{BodyCompression, RemoteWriteRequestHead};
+use self::head::{IncomingWriteOptions, RemoteWriteCompression};
 use self::pipeline::{
-    MAX_BODY_BYTES, SealedSeriesRequest, SeriesBatchBuilder, SeriesIngestError, SeriesIngestPipeline,
+    MAX_BODY_BYTES, RequestReadyToCommit, SeriesBatchBuilder, SeriesIngestError, SeriesIngestPipeline,
     block_in_place_if,
 };
 use super::post::{self, AdmittedHttpRequest, HttpClientIdentity, HttpInputBackend, HttpInputError};
@@ -139,7 +139,7 @@ async fn ingest_request(
     if head.method != Method::POST {
         return Err(RemoteWriteInputError::WrongMethod);
     }
-    let write_head = RemoteWriteRequestHead::parse(head)?;
+    let write_head = IncomingWriteOptions::parse(head)?;
     let queue = match head.uri.path().strip_prefix(REMOTE_WRITE_PATH) {
         Some("") => "/",
         Some(queue) => queue,
@@ -174,16 +174,16 @@ async fn ingest_request(
 async fn read_and_decompress_message(
     pipeline: &SeriesIngestPipeline,
     client: IpAddr,
-    compression: BodyCompression,
+    compression: RemoteWriteCompression,
     body: &mut (impl AsyncRead + Unpin),
 ) -> Result<(Vec<u8>, ResourceBudgetShare), RemoteWriteInputError> {
     let (compressed_body, _body_memory) = pipeline.read_body(client, body).await?;
 
     let message_bytes = match compression {
-        BodyCompression::Snappy => {
+        RemoteWriteCompression::Snappy => {
             snap::raw::decompress_len(&compressed_body).map_err(|_| RemoteWriteInputError::InvalidSnappy)?
         }
-        BodyCompression::Zstd => {
+        RemoteWriteCompression::Zstd => {
             match zstd::zstd_safe::get_frame_content_size(&compressed_body)
                 .map_err(|_| RemoteWriteInputError::InvalidZstd)?
             {
@@ -200,10 +200,10 @@ async fn read_and_decompress_message(
         .reserve_memory(client, message_memory_bytes(message_bytes))
         .await?;
     let message = block_in_place_if(message_bytes > MAX_INLINE_MESSAGE_BYTES, || match compression {
-        BodyCompression::Snappy => snap::raw::Decoder::new()
+        RemoteWriteCompression::Snappy => snap::raw::Decoder::new()
             .decompress_vec(&compressed_body)
             .map_err(|_| RemoteWriteInputError::InvalidSnappy),
-        BodyCompression::Zstd => zstd::bulk::decompress(&compressed_body, message_bytes)
+        RemoteWriteCompression::Zstd => zstd::bulk::decompress(&compressed_body, message_bytes)
             .map_err(|_| RemoteWriteInputError::InvalidZstd),
     })?;
     Ok((message, memory))
@@ -219,11 +219,11 @@ fn seal_message(
     pipeline: &SeriesIngestPipeline,
     request: &AdmittedHttpRequest,
     routing: &RoutingLockGuard<'_>,
-    head: &RemoteWriteRequestHead,
+    head: &IncomingWriteOptions,
     sender_hash: u64,
     message: &[u8],
     memory: ResourceBudgetShare,
-) -> Result<SealedSeriesRequest, SeriesIngestError> {
+) -> Result<RequestReadyToCommit, SeriesIngestError> {
     let mut items = RemoteWriteParser::new(message, head.version)?;
     let mut next_item = items.next_item()?;
 
@@ -256,7 +256,7 @@ fn seal_message(
 }
 
 /// Builds the response to send after the commit. It reports success only if all samples are on disk.
-fn receipt_response(request: &SealedSeriesRequest) -> Response {
+fn receipt_response(request: &RequestReadyToCommit) -> Response {
     let stats = &request.stats;
     let headers = [
         ("x-prometheus-remote-write-samples-written", HeaderValue::from(stats.floats)),

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use forwarder::humanize::to_metric_path_segment;
 use forwarder::{Clock, WallTime};
-use line::{InputKind, SenderIdentity, ValidatedLines};
-use spool::{LinkReport, ReportSkewCorrector, SpoolHandle, SpoolReport};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
+use spool::{SpoolHandle, SpoolLinkReport, SpoolReport, SpoolReportSkewCorrector};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
@@ -51,7 +51,7 @@ pub(crate) struct SelfMetricLineTotals {
 impl SelfMetricLineTotals {
     /// Combines a spool's totals with `rejected_lines`, the number of lines rejected since startup.
     pub(crate) fn from_report(report: &SpoolReport, rejected_lines: u64) -> Self {
-        let link_drops: i64 = report.links.iter().map(LinkReport::dropped_lines).sum();
+        let link_drops: i64 = report.links.iter().map(SpoolLinkReport::dropped_lines).sum();
         let intake_drops: i64 = report.dropped.values().map(|amount| amount.lines).sum();
 
         Self {
@@ -73,7 +73,7 @@ impl SelfMetricsReporter {
         let mut tick = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut minute = 0;
-        let mut skew_corrector = ReportSkewCorrector::default();
+        let mut skew_corrector = SpoolReportSkewCorrector::default();
 
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
             minute = next_report_minute(minute, self.clock.now_seconds());
@@ -83,7 +83,7 @@ impl SelfMetricsReporter {
     }
 
     /// Sends one report, unless the spool is full. In that case the next report also covers this minute.
-    async fn send_report(&mut self, minute: i64, skew_corrector: &mut ReportSkewCorrector) {
+    async fn send_report(&mut self, minute: i64, skew_corrector: &mut SpoolReportSkewCorrector) {
         if self.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
             return;
         }
@@ -101,7 +101,7 @@ impl SelfMetricsReporter {
         values.extend(self.watermark_tracker.self_metrics(self.clock.now()));
         let mut lines = format_self_metrics(&self.node, &values, minute);
 
-        let sender = SenderIdentity {
+        let sender = LineSenderIdentity {
             input: InputKind::SelfMetrics,
             peer: self.node.as_str().into(),
         };
@@ -216,14 +216,14 @@ mod tests {
     }
 
     fn spool_report(accepted: i64, delivered: i64, dropped: i64) -> SpoolReport {
-        let link = LinkReport {
+        let link = SpoolLinkReport {
             name: "subscribers:/queue/graphite".to_owned(),
             is_configured: true,
             backlog: line_amount(7),
             oldest_ms: Some(WallTime(20_500)),
             delivered: line_amount(delivered),
             dropped: [(DropReason::SpoolLimit, line_amount(dropped))].into(),
-            ..LinkReport::default()
+            ..SpoolLinkReport::default()
         };
         SpoolReport {
             accepted: line_amount(accepted),
@@ -326,7 +326,7 @@ mod tests {
         let reports = async {
             for minute in [1_700_000_040, 1_700_000_100] {
                 reporter
-                    .send_report(minute, &mut ReportSkewCorrector::default())
+                    .send_report(minute, &mut SpoolReportSkewCorrector::default())
                     .await;
                 // After this, the agent knows that the queue is full.
                 spool.run_on_thread(|_| ()).await.unwrap();

@@ -11,7 +11,7 @@ use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
     StompSinkSettings,
 };
-use forwarder::wire::{SendSeqCounter, SenderStatusFeed, WatermarkFeed};
+use forwarder::wire::{OutgoingWatermarkFeed, OwnStatusFeed, SendSeqCounter};
 use forwarder::{
     Connect, Epoch, Lane, LinkPacer, LinkWatch, PacedSource, PoisonDetector, ReconnectBackoff, Sink,
     pump_with_reconnect,
@@ -27,14 +27,14 @@ use crate::delivery::replay::observer::GraphiteRestartObserver;
 use crate::ingest::intake::Intake;
 use crate::links::failover::FailoverConnector;
 use crate::links::uplink::{
-    BacklogConnectionDemand, DatabaseConnector, DatabaseSendJob, OnDemandUplink, StompUplink,
+    BacklogConnectionTrigger, DatabaseConnector, DatabaseSendJob, OnDemandUplink, StompUplink,
 };
 
 /// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Sends one backlog over dedicated connections.
-pub(crate) struct BacklogSender {
+pub(crate) struct BacklogSendTask {
     pub(crate) mesh: String,
     pub(crate) node: String,
     pub(crate) link: Link,
@@ -46,9 +46,9 @@ pub(crate) struct BacklogSender {
     /// Stores the metrics that a database rejects.
     pub(crate) intake: Intake,
     /// This agent's backlog size and current time, reported to the next hop.
-    pub(crate) sender_status: SenderStatusFeed,
+    pub(crate) sender_status: OwnStatusFeed,
     /// Reports to the next hop the time up to which the backlog is confirmed.
-    pub(crate) watermarks: WatermarkFeed,
+    pub(crate) watermarks: OutgoingWatermarkFeed,
     /// Set if the backlog expects end-to-end acknowledgements.
     pub(crate) acks: Option<EndToEndAckLink>,
     pub(crate) watch: LinkWatch,
@@ -59,7 +59,7 @@ pub(crate) struct BacklogSender {
 
 /// Sends the lanes of a backlog to a database until `stop`.
 struct SendLanesJob<'a> {
-    sender: &'a BacklogSender,
+    sender: &'a BacklogSendTask,
     stop: CancellationToken,
 }
 
@@ -74,7 +74,7 @@ impl DatabaseSendJob for SendLanesJob<'_> {
     }
 }
 
-impl BacklogSender {
+impl BacklogSendTask {
     /// Sends the backlog until `stop`.
     pub(crate) async fn run(&self, stop: CancellationToken) -> Result<()> {
         match &self.link.upstream {
@@ -163,7 +163,7 @@ impl BacklogSender {
             watermarks: if lane == Lane::Fresh {
                 self.watermarks.clone()
             } else {
-                WatermarkFeed::default()
+                OutgoingWatermarkFeed::default()
             },
             send_seqs,
             acks: self
@@ -187,7 +187,7 @@ impl BacklogSender {
                 .await;
         }
 
-        let demand = BacklogConnectionDemand::new(self.spool.clone(), self.backlog, self.watch.clone());
+        let demand = BacklogConnectionTrigger::new(self.spool.clone(), self.backlog, self.watch.clone());
         let backlog_watch = self.watch.for_backlog();
         tokio::try_join!(
             self.send_lane(Lane::Fresh, new_uplink(Lane::Fresh), &self.watch, stop),

@@ -3,11 +3,11 @@
 
 use spool::{BacklogName, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
 use topology::model::{
-    Agent, DatabaseIdentity, DatabaseUpstream, Link, LinkEncoding, NodeMeshContext, OverflowPolicy,
-    QueueSettings, backlog_name,
+    Agent, DatabaseUpstream, Link, LinkEncoding, NodeMeshContext, OverflowPolicy, QueueSettings,
+    RosterDatabase, backlog_name,
 };
 
-use crate::delivery::watermark::{OutletNextHop, OutletRoute};
+use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
 use crate::ingest::route::{LineRouter, LinkFilter, RoutableLink};
 use crate::links::sequences;
 
@@ -30,7 +30,7 @@ impl BacklogDefinition {
         };
         let link = &agent.forward[*link_index];
 
-        if let Some(database) = DatabaseIdentity::from_link(link, agent.host.as_deref()) {
+        if let Some(database) = RosterDatabase::from_link(link, agent.host.as_deref()) {
             OutletNextHop::Database(database.name)
         } else if link.upstream.is_broker() {
             OutletNextHop::Broker {
@@ -134,7 +134,7 @@ impl AgentBacklogs {
     }
 
     /// The backlogs that lead to a database, or to a node that needs their watermarks.
-    pub(crate) fn watermark_outlets(&self, mesh: &NodeMeshContext, agent: &Agent) -> Vec<OutletRoute> {
+    pub(crate) fn watermark_outlets(&self, mesh: &NodeMeshContext, agent: &Agent) -> Vec<NodeEgressRoute> {
         let mut outlets = Vec::new();
         for backlog in &self.all {
             let name = &backlog.config.name;
@@ -142,7 +142,7 @@ impl AgentBacklogs {
 
             if matches!(destination, OutletNextHop::Database(_)) || mesh.watermarked_backlogs.contains(name) {
                 let queue = mesh.queues[backlog.queue_index].name.clone();
-                outlets.push(OutletRoute { backlog: name.clone(), queue, destination });
+                outlets.push(NodeEgressRoute { backlog: name.clone(), queue, destination });
             }
         }
         outlets

@@ -3,18 +3,18 @@
 
 use std::sync::Arc;
 
-use forwarder::sink::store::{BatchStore, BatchStoreError, BatchStoreSink, CommitFuture};
+use forwarder::sink::store::{BatchStoreError, BatchStoreSink, CommitFuture, SinkBatchStore};
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{Batch, Clock, Connect, LinkWatch, ReconnectBackoff, consume_with_reconnect};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use line::{InputKind, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::SessionCommitChain;
 use tokio_util::sync::CancellationToken;
 use topology::model::{CollectLink, InboundPeer};
 
-use crate::delivery::EndToEndTrackers;
-use crate::delivery::reader::{QueueReaderRole, ReaderDeliveryObserver};
+use crate::delivery::DeliveryTrackers;
+use crate::delivery::reader::{ReaderDeliveryObserver, ReaderNodeKind};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_for_routing_loop;
 use crate::links::failover::FailoverConnector;
@@ -47,7 +47,7 @@ impl CollectLinkTask {
         config: CollectLinkConfig<'_>,
         intake: Intake,
         peers: PeerTracker,
-        delivery: EndToEndTrackers,
+        delivery: DeliveryTrackers,
         clock: Clock,
     ) -> Self {
         let CollectLinkConfig { mesh, node, link, origins } = config;
@@ -57,7 +57,7 @@ impl CollectLinkTask {
         let observer = ReaderDeliveryObserver::new(
             &link.from,
             &link.upstream,
-            QueueReaderRole::Collector,
+            ReaderNodeKind::Collector,
             intake.clone(),
             peers,
             delivery,
@@ -79,7 +79,7 @@ impl CollectLinkTask {
         let store = CollectedBatchStore {
             intake,
             queue: link.queue.clone(),
-            sender: SenderIdentity { input: InputKind::Collect, peer: link.name.as_str().into() },
+            sender: LineSenderIdentity { input: InputKind::Collect, peer: link.name.as_str().into() },
             node: node.to_owned(),
             peer: TrustedPeer::for_collection(&peer),
             clock,
@@ -129,7 +129,7 @@ impl CollectLinkTask {
 struct CollectedBatchStore {
     intake: Intake,
     queue: String,
-    sender: SenderIdentity,
+    sender: LineSenderIdentity,
     node: String,
     /// The node that is collected from.
     peer: TrustedPeer,
@@ -138,7 +138,7 @@ struct CollectedBatchStore {
     commit_chain: SessionCommitChain,
 }
 
-impl BatchStore for CollectedBatchStore {
+impl SinkBatchStore for CollectedBatchStore {
     async fn append(&self, batch: &Batch) -> Result<CommitFuture, BatchStoreError> {
         if self.intake.full_queues().is_queue_full(&self.queue) {
             return Err(BatchStoreError::Full);

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
-use forwarder::sink::graphite::TcpSocketConnector;
+use forwarder::sink::graphite::GraphiteTcpConnector;
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{
     Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, Sink, consume_with_reconnect,
@@ -23,13 +23,13 @@ use spool::{
     SpoolSource,
 };
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, DatabaseIdentity, DatabaseUpstream, OverflowPolicy};
+use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, RosterDatabase};
 
-use crate::delivery::EndToEndTrackers;
-use crate::delivery::reader::written::WrittenBatchCache;
-use crate::delivery::reader::{QueueReaderRole, ReaderDeliveryObserver};
+use crate::delivery::DeliveryTrackers;
+use crate::delivery::reader::written::WrittenBatchIdCache;
+use crate::delivery::reader::{ReaderDeliveryObserver, ReaderNodeKind};
 use crate::delivery::replay::observer::GraphiteRestartObserver;
-use crate::delivery::watermark::{OutletNextHop, OutletRoute};
+use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::FailoverConnector;
@@ -52,8 +52,8 @@ pub(crate) struct ConsumerTask {
     /// Stores invalid lines as dead letters.
     pub(crate) intake: Intake,
     pub(crate) peers: PeerTracker,
-    pub(crate) delivery: EndToEndTrackers,
-    pub(crate) written_batches: WrittenBatchCache,
+    pub(crate) delivery: DeliveryTrackers,
+    pub(crate) written_batches: WrittenBatchIdCache,
     pub(crate) clock: Clock,
 }
 
@@ -132,7 +132,7 @@ impl ConsumerTask {
         let observer = Arc::new(ReaderDeliveryObserver::new(
             &consumer.from,
             &consumer.broker,
-            QueueReaderRole::Consumer(written_batches.clone()),
+            ReaderNodeKind::Consumer(written_batches.clone()),
             intake.clone(),
             peers.clone(),
             delivery.clone(),
@@ -172,7 +172,7 @@ impl ConsumerTask {
             name: name.clone(),
             database: database.clone(),
             pacing: *pacing,
-            network: Arc::new(TcpSocketConnector),
+            network: Arc::new(GraphiteTcpConnector),
             intake: self.intake.clone(),
             restart_observer: self.create_restart_observer(),
         };
@@ -240,12 +240,12 @@ pub(crate) fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
 }
 
 /// The outlet from `consumer` to its database.
-pub(crate) fn database_outlet(consumer: &Consumer) -> OutletRoute {
-    OutletRoute {
+pub(crate) fn database_outlet(consumer: &Consumer) -> NodeEgressRoute {
+    NodeEgressRoute {
         backlog: retry_backlog_name(consumer).unwrap_or_default().to_owned(),
         queue: consumer.queue.clone(),
         destination: OutletNextHop::Database(
-            DatabaseIdentity::from_database(&consumer.database, consumer.host.as_deref()).name,
+            RosterDatabase::from_database(&consumer.database, consumer.host.as_deref()).name,
         ),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
-use forwarder::sink::graphite::{GraphiteDestination, HungEndpoints, TcpSocketConnector};
+use forwarder::sink::graphite::{GraphitePoolHandle, GraphiteTcpConnector, HungEndpoints};
 use forwarder::{
     Batch, BatchEncoding, BatchPart, Clock, Lease, LeaseKey, LeaseOwner, LinkState, LinkWatch, Sink,
     SinkError,
@@ -52,11 +52,11 @@ pub(super) async fn run_self_metrics_writer(
         }
 
         let hung_endpoints = HungEndpoints::default();
-        let graphite = GraphiteDestination::new(
+        let graphite = GraphitePoolHandle::new(
             &consumer.name,
             upstream,
             consumer.pacing,
-            Arc::new(TcpSocketConnector),
+            Arc::new(GraphiteTcpConnector),
             &hung_endpoints,
             |_: &[u8]| (),
         );
@@ -69,7 +69,7 @@ pub(super) async fn run_self_metrics_writer(
 }
 
 async fn write_to_graphite(
-    graphite: &GraphiteDestination,
+    graphite: &GraphitePoolHandle,
     lines: Vec<u8>,
     now_ms: i64,
 ) -> Result<(), SinkError> {

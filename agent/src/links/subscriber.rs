@@ -7,7 +7,7 @@ use forwarder::source::subscription::{
     PrefetchOverrun, StompSubscription, SubscriptionExit, SubscriptionHooks, SubscriptionSettings,
     UNACKED_MESSAGE_TIMEOUT,
 };
-use forwarder::stomp::{StompClientConnection, StompConnectError, StompSessionError};
+use forwarder::stomp::{StompClientConnection, StompConnectError, UpstreamSessionError};
 use forwarder::{Connect, Lane, LinkPacer, LinkWatch, PacedSource, wire};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -113,7 +113,7 @@ impl UpstreamSubscriber {
         let was_rejected = Arc::clone(&self.was_rejected);
         let run_driver = async move {
             let exit = driver.run().await;
-            let is_error_frame = matches!(exit, SubscriptionExit::Stomp(StompSessionError::ErrorFrame(_)));
+            let is_error_frame = matches!(exit, SubscriptionExit::Stomp(UpstreamSessionError::ErrorFrame(_)));
             was_rejected.store(is_error_frame, Ordering::Relaxed);
             exit
         };
@@ -161,8 +161,8 @@ mod tests {
     use std::time::Duration;
 
     use forwarder::source::subscription::{
-        BoxedMessageInProgressGuard, DeadLetterWriteError, DedupKey, DeliveredMessageInfo, DeliveryObserver,
-        LineValidator, PendingDeadLetters, ValidatedBody,
+        BoxedMessageInProgressGuard, DeadLetterWriteError, DedupKey, DeliveryObserver, LineValidator,
+        PendingDeadLetters, ReceivedMessageInfo, ValidatedBody,
     };
     use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
     use forwarder::{Batch, BatchOrigin, Clock};
@@ -208,7 +208,7 @@ mod tests {
 
         fn apply_watermark(&self, _: &[u8]) {}
 
-        fn record_delivered_message(&self, _: DeliveredMessageInfo) -> Option<BoxFuture<'static, ()>> {
+        fn record_delivered_message(&self, _: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
             None
         }
     }
@@ -241,7 +241,7 @@ mod tests {
             .await
             .unwrap();
         let (_subscription, driver) = session.unwrap();
-        assert!(matches!(driver.await, SubscriptionExit::Stomp(StompSessionError::ErrorFrame(_))));
+        assert!(matches!(driver.await, SubscriptionExit::Stomp(UpstreamSessionError::ErrorFrame(_))));
 
         tokio::select! {
             (session, _) = async { tokio::join!(subscriber.connect(), accept_session(&second)) } => assert!(session.is_ok()),

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use forwarder::connect::wait_for_dns_change;
-use forwarder::sink::graphite::{GraphiteDestination, GraphiteSink, GraphiteSocketConnector, HungEndpoints};
+use forwarder::sink::graphite::{GraphitePoolHandle, GraphiteSink, GraphiteSocketConnector, HungEndpoints};
 use forwarder::sink::prometheus::{
     PrometheusSink, RemoteWriteError, SampleRejectionObserver, SharedRemoteDatabaseState,
 };
@@ -20,7 +20,7 @@ use crate::ingest::intake::Intake;
 mod on_demand;
 mod stomp;
 
-pub(crate) use on_demand::{BacklogConnectionDemand, OnDemandUplink};
+pub(crate) use on_demand::{BacklogConnectionTrigger, OnDemandUplink};
 pub(crate) use stomp::StompUplink;
 
 /// Connects a link or a consumer to its database. Only this type maps database kinds to uplinks.
@@ -78,7 +78,7 @@ impl DatabaseConnector {
 
 /// Connects to Graphite.
 pub(crate) struct GraphiteUplink {
-    graphite: GraphiteDestination,
+    graphite: GraphitePoolHandle,
     /// The name of the link, until its first connection is logged.
     name_to_log: Option<String>,
 }
@@ -97,9 +97,8 @@ impl GraphiteUplink {
     ) -> Self {
         let rejections = DatabaseRejectionTracker::new(name, intake);
         let on_long_name = move |line: &[u8]| rejections.record_long_name(line);
-        let graphite =
-            GraphiteDestination::new(name, upstream, pacing, network, hung_endpoints, on_long_name)
-                .with_observer(restart_observer);
+        let graphite = GraphitePoolHandle::new(name, upstream, pacing, network, hung_endpoints, on_long_name)
+            .with_observer(restart_observer);
         Self { graphite, name_to_log: Some(name.to_owned()) }
     }
 }

@@ -9,7 +9,7 @@ use forwarder::source::subscription::{
 use forwarder::{Batch, Clock, remote_write};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use line::{InputKind, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::{DropReason, NewDeadLetter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -45,8 +45,8 @@ impl IntakeLineValidator {
         }
     }
 
-    fn dead_letter_sender(&self, sender: &str) -> SenderIdentity {
-        SenderIdentity { input: self.input, peer: sender.into() }
+    fn dead_letter_sender(&self, sender: &str) -> LineSenderIdentity {
+        LineSenderIdentity { input: self.input, peer: sender.into() }
     }
 
     /// Counts the rejected lines, and stores as many as the limits allow.
@@ -116,7 +116,7 @@ impl IntakeLineValidator {
         let broken_lines = if self.sink_validates_batches() {
             0
         } else {
-            self.intake.rules().apply(&mut output)
+            self.intake.rules().apply_and_count_invalidated(&mut output)
         };
         let mut valid_lines = std::mem::take(&mut output.text);
         valid_lines.shrink_to_fit();

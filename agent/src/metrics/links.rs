@@ -11,7 +11,7 @@ use super::{AGE_BUCKETS, DURATION_BUCKETS, MetricRegistry, MetricsError};
 
 /// The metric families for all links of a node.
 #[derive(Debug)]
-pub(super) struct LinkMetrics {
+pub(super) struct LinkMetricFamilies {
     forwarded: IntCounterVec,
     delivered: IntCounterVec,
     up: GaugeVec,
@@ -63,7 +63,7 @@ impl RemoteWriteOmissionCounters {
     }
 }
 
-impl LinkMetrics {
+impl LinkMetricFamilies {
     pub(super) fn new(registry: &MetricRegistry) -> Result<Self, MetricsError> {
         let labels = &["to"];
         Ok(Self {

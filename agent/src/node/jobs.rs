@@ -5,26 +5,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::sink::graphite::TcpSocketConnector;
+use forwarder::sink::graphite::GraphiteTcpConnector;
 use forwarder::{Clock, LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
-use line::{InputKind, SenderIdentity};
+use line::{InputKind, LineSenderIdentity};
 use spool::{LinkIndex, QueueSubscribers, SUBSCRIBER_BACKOFF, SpoolHandle, SpoolReport};
 use tokio::time::{sleep, timeout};
 use topology::model::{Link, PollSettings, PollTarget, reply_queue_name};
 
 use crate::clients::budget::ResourceBudget;
-use crate::delivery::EndToEndTrackers;
-use crate::delivery::acks::receiver::AckReceiver;
+use crate::delivery::DeliveryTrackers;
+use crate::delivery::acks::receiver::AckReplyHandler;
 use crate::delivery::acks::source::EndToEndAckLink;
-use crate::delivery::reader::written::WrittenBatchCache;
+use crate::delivery::reader::written::WrittenBatchIdCache;
 use crate::ingest::intake::Intake;
 use crate::inputs::poll::munin::{MuninHistoryPositions, MuninMetricNameOwners, MuninNode, MuninSettings};
 use crate::inputs::poll::prometheus::ExporterScraper;
 use crate::inputs::poll::{self, PollIngestContext, Pollable, TargetPoller};
 use crate::inputs::self_metrics::{SelfMetricLineTotals, SelfMetricsReporter};
-use crate::links::backlog_sender::BacklogSender;
+use crate::links::backlog_sender::BacklogSendTask;
 use crate::links::collect::{CollectLinkConfig, CollectLinkTask};
 use crate::links::consume::ConsumerTask;
 use crate::links::failover::FailoverConnector;
@@ -38,8 +38,8 @@ use crate::status::monitor::MonitoredLink;
 use crate::status::next_hop::NextHopDetails;
 use crate::tls;
 
-/// How long a reload waits for the last acknowledgements from a broker queue that the agent stops using. Batches that are
-/// still unacknowledged then return to the backlog.
+/// How long a reload waits for the last acknowledgements from a broker queue that the agent stops using. Batches that
+/// are still unacknowledged then return to the backlog.
 const LAST_ACKS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a reload checks whether the last acknowledgements have arrived.
 const ACK_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,13 +53,13 @@ pub(super) struct NodeContext {
     pub(super) spool: SpoolHandle,
     pub(super) intake: Intake,
     pub(super) peers: PeerTracker,
-    pub(super) delivery: EndToEndTrackers,
+    pub(super) delivery: DeliveryTrackers,
     pub(super) auth: ListenerAuth,
     pub(super) admin_state: AdminStateStore,
 }
 
 /// The running jobs.
-pub(super) struct JobRunner {
+pub(super) struct NodeJobRunner {
     running: Vec<RunningJob>,
     /// Keyed by link name. A restarted link keeps its watch, which preserves its counters and outage state.
     link_watches: HashMap<String, LinkWatch>,
@@ -82,7 +82,7 @@ struct SharedPollerResources {
     memory_budget: ResourceBudget,
 }
 
-/// The context of one call to [`JobRunner::start_missing_jobs`].
+/// The context of one call to [`NodeJobRunner::start_missing_jobs`].
 struct JobStartContext<'a> {
     setup: &'a NodeSetup,
     node: &'a NodeContext,
@@ -92,7 +92,7 @@ struct JobStartContext<'a> {
     polls_started: u32,
 }
 
-impl JobRunner {
+impl NodeJobRunner {
     pub(super) async fn new(setup: &NodeSetup) -> Self {
         let positions = MuninHistoryPositions::load(&setup.spool.dir).await;
         Self {
@@ -230,7 +230,7 @@ impl JobRunner {
                 self.spawn_backlog_senders(link, backlogs, context, &mut tasks)
             }
             NodeJob::ReceiveAcks { broker, upstream } => {
-                let receiver = AckReceiver {
+                let receiver = AckReplyHandler {
                     acks: delivery.acks.clone(),
                     replays: delivery.replays.clone(),
                     watermark_tracker: delivery.watermarks.clone(),
@@ -275,7 +275,7 @@ impl JobRunner {
                     intake,
                     peers,
                     delivery,
-                    written_batches: WrittenBatchCache::default(),
+                    written_batches: WrittenBatchIdCache::default(),
                     clock,
                 };
                 tasks.spawn_fallible(job_name, |stop| async move {
@@ -335,7 +335,7 @@ impl JobRunner {
                 None
             };
 
-            let sender = BacklogSender {
+            let sender = BacklogSendTask {
                 mesh: setup.node.mesh.clone(),
                 node: setup.node.name.clone(),
                 link: link.clone(),
@@ -348,7 +348,7 @@ impl JobRunner {
                 watermarks: node.delivery.watermarks.subscribe(name),
                 acks,
                 watch: self.get_or_create_watch(name, context),
-                network: Arc::new(TcpSocketConnector),
+                network: Arc::new(GraphiteTcpConnector),
                 restart_observer: node.delivery.replays.new_restart_observer(
                     name,
                     link.upstream.database(),
@@ -476,7 +476,7 @@ impl SharedPollerResources {
     ) {
         let NodeContext { clock, metrics, intake, .. } = context.node.clone();
         let target = poll.target.to_string();
-        let sender = SenderIdentity { input, peer: target.as_str().into() };
+        let sender = LineSenderIdentity { input, peer: target.as_str().into() };
         let client_errors = intake.client_errors();
         let poll_context = PollIngestContext { intake, sender, clock, memory: self.memory_budget.clone() };
 

@@ -10,13 +10,13 @@ use spool::SpoolConfig;
 use topology::model::{
     Agent, ClientLimits, CollectLink, Consumer, DatabaseUpstream, GraphiteWebSettings, Link, ListenSettings,
     NodeMeshContext, OtlpSettings, OverflowPolicy, PollSettings, RosterMember, Rule, SenderWarningExemptions,
-    StompUpstream, TlsClientSettings, TlsIdentity, TlsServerSettings, Upstream, User,
+    StompUpstream, TlsClientSettings, TlsIdentityFiles, TlsServerSettings, Upstream, User,
 };
 use topology::{Mesh, UnknownNodeError};
 
 use crate::clients::fd_budget::InputFdBudget;
 use crate::delivery::replay::plan::NodeReplaySettings;
-use crate::delivery::watermark::{OutletRoute, WatermarkPlan};
+use crate::delivery::watermark::{NodeEgressRoute, WatermarkPlan};
 use crate::ingest::route::LineRouter;
 use crate::links::backlogs::{AgentBacklogs, BacklogRecipient};
 use crate::links::consume;
@@ -86,7 +86,7 @@ pub(super) enum NodeJob {
     Poll(PollSettings),
     SelfMetrics,
     /// Watch the listener certificate and the client certificates of the links.
-    WatchCertificates(Option<TlsServerSettings>, Vec<TlsIdentity>),
+    WatchCertificates(Option<TlsServerSettings>, Vec<TlsIdentityFiles>),
     /// Watch the passcode hash files of these users.
     WatchUsers(Vec<User>),
 }
@@ -470,7 +470,7 @@ fn ack_receiver_jobs(jobs: &[NodeJob]) -> Vec<NodeJob> {
 }
 
 /// The watermark plan for a `node` that is not an origin.
-fn build_watermark_plan(mesh: &NodeMeshContext, node: &str, outlets: Vec<OutletRoute>) -> WatermarkPlan {
+fn build_watermark_plan(mesh: &NodeMeshContext, node: &str, outlets: Vec<NodeEgressRoute>) -> WatermarkPlan {
     let members = &mesh.roster.members;
     let competitors: BTreeSet<_> = mesh.feeds.iter().flat_map(|feed| &feed.competing_consumers).collect();
 

@@ -63,22 +63,22 @@ fn notify_systemd(state: &[NotifyState<'_>]) {
 
 #[cfg(test)]
 mod tests {
-    use spool::{BatchTotals, LinkReport, SpoolReport};
+    use spool::{BatchTotals, SpoolLinkReport, SpoolReport};
 
     use super::*;
-    use crate::status::problems::{Problem, ProblemImpactTiming, Severity};
+    use crate::status::problems::{ProblemImpactTiming, Severity, StatusProblem};
 
     #[test]
     fn the_status_line_names_the_worst_problem_or_the_backlog() {
         let backlog = BatchTotals { lines: 3_100_000, ..BatchTotals::default() };
-        let links = vec![LinkReport { backlog, ..LinkReport::default() }];
+        let links = vec![SpoolLinkReport { backlog, ..SpoolLinkReport::default() }];
         let mut status = NodeStatus {
             spool: SpoolReport { links, ..SpoolReport::default() },
             ..NodeStatus::default()
         };
         assert_eq!(format_status_line(&status), "no problems; 3,100,000 metrics waiting");
 
-        status.problems.push(Problem {
+        status.problems.push(StatusProblem {
             severity: Severity::Critical,
             subject: "link eu".into(),
             text: "down for 2h; 3,100,000 metrics waiting".to_owned(),

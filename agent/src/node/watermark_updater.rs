@@ -19,11 +19,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::competitors::CompetitorQueryConfig;
-use crate::delivery::EndToEndTrackers;
+use crate::delivery::DeliveryTrackers;
 use crate::delivery::acks::AckTracker;
 use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::{
-    OutletNextHop, OutletRoute, SNAPSHOT_FILE, WatermarkSnapshot, WatermarkTracker,
+    NodeEgressRoute, OutletNextHop, SNAPSHOT_FILE, WatermarkSnapshot, WatermarkTracker,
 };
 use crate::state_file;
 
@@ -57,7 +57,7 @@ struct CachedBacklogScan {
 }
 
 impl WatermarkUpdater {
-    pub(crate) fn new(delivery: &EndToEndTrackers, spool: SpoolHandle, clock: Clock) -> Self {
+    pub(crate) fn new(delivery: &DeliveryTrackers, spool: SpoolHandle, clock: Clock) -> Self {
         Self {
             watermark_tracker: delivery.watermarks.clone(),
             acks: delivery.acks.clone(),
@@ -68,8 +68,8 @@ impl WatermarkUpdater {
         }
     }
 
-    /// Runs an update every [`WATERMARK_UPDATE_INTERVAL`] until `stop`. A file in `dir` preserves the watermarks across restarts, and
-    /// `saved_snapshot` is its content.
+    /// Runs an update every [`WATERMARK_UPDATE_INTERVAL`] until `stop`. A file in `dir` preserves the watermarks across
+    /// restarts, and `saved_snapshot` is its content.
     pub(super) async fn run(
         mut self,
         dir: PathBuf,
@@ -86,7 +86,7 @@ impl WatermarkUpdater {
                 tokio::select! {
                     biased;
                     _ = ticker.tick() => {}
-                    never = self.handle_competitor_departures(&query_config) => match never {},
+                    never = self.serve_next_handover_requests(&query_config) => match never {},
                 }
                 self.sync_competitors_if_needed(&query_config).await;
                 self.update().await;
@@ -113,7 +113,7 @@ impl WatermarkUpdater {
     /// Advances all watermarks as far as the spool allows.
     pub(crate) async fn update(&mut self) {
         for lookup in self.watermark_tracker.missing_messages() {
-            self.reconcile_feed(lookup).await;
+            self.settle_missing_messages(lookup).await;
         }
 
         let plan = self.watermark_tracker.plan();
@@ -149,8 +149,9 @@ impl WatermarkUpdater {
         Ok(())
     }
 
-    /// Advances the watermarks of `outlet` and publishes them. Does nothing if its backlog is not scanned in this update.
-    async fn advance_outlet_watermarks(&mut self, outlet: &OutletRoute) -> Result<(), SpoolReadError> {
+    /// Advances the watermarks of `outlet` and publishes them. Does nothing if its backlog is not scanned in this
+    /// update.
+    async fn advance_outlet_watermarks(&mut self, outlet: &NodeEgressRoute) -> Result<(), SpoolReadError> {
         // I30: read the input watermarks first. Every batch that they cover is then in the backlog or has been sent.
         let mut watermarks = self
             .watermark_tracker

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, DatabaseUpstream, Upstream};
 
 use super::network::SimulatedNetwork;
-use crate::links::backlog_sender::BacklogSender;
+use crate::links::backlog_sender::BacklogSendTask;
 use crate::links::consume::ConsumerTask;
 use crate::links::subscriber::UpstreamSubscriber;
 use crate::links::uplink::GraphiteUplink;
@@ -54,7 +54,7 @@ pub(super) async fn open_stomp_session(
 
 /// Runs a link until `stop`.
 pub(super) async fn run_link(
-    sender: BacklogSender,
+    sender: BacklogSendTask,
     connector: impl SimulatedConnect,
     stop: CancellationToken,
 ) {

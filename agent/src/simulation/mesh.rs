@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use forwarder::stomp::{StompClientConnection, StompHandshakeError};
-use forwarder::wire::SenderStatusFeed;
+use forwarder::wire::OwnStatusFeed;
 use forwarder::{Clock, Connect, LinkPacer, LinkWatch, TimeRange, WallTime};
-use spool::{LinkIndex, LinkReport, QueueSubscribers, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle};
+use spool::{LinkIndex, QueueSubscribers, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
@@ -23,11 +23,11 @@ use super::links::{open_stomp_session, run_consumer, run_link};
 use super::network::{FIRST_PORT, SimulatedNetwork};
 use super::scenario::{Scenario, ScenarioRoute, TrafficEpisode};
 use super::{LINE_BYTES, create_spool_dir};
-use crate::delivery::EndToEndTrackers;
+use crate::delivery::DeliveryTrackers;
 use crate::delivery::watermark::WatermarkTracker;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::LineRouter;
-use crate::links::backlog_sender::BacklogSender;
+use crate::links::backlog_sender::BacklogSendTask;
 use crate::links::backlogs::{AgentBacklogs, BacklogRecipient};
 use crate::links::consume::ConsumerTask;
 use crate::metrics::NodeMetrics;
@@ -60,10 +60,10 @@ struct SimulatedAgent {
     spool: SpoolHandle,
     router: LineRouter,
     intake: Intake,
-    delivery: EndToEndTrackers,
+    delivery: DeliveryTrackers,
     /// The backlog names for the first queue. The second queue is never drained.
     backlog_names: Vec<String>,
-    senders: Vec<BacklogSender>,
+    senders: Vec<BacklogSendTask>,
     server: watch::Receiver<Arc<ReloadableStompState>>,
 }
 
@@ -249,7 +249,7 @@ impl SimulatedMesh {
     }
 
     /// The counters of each agent's links.
-    async fn link_reports(&self) -> Vec<Vec<LinkReport>> {
+    async fn link_reports(&self) -> Vec<Vec<SpoolLinkReport>> {
         let mut reports = Vec::new();
         for SimulatedAgent { spool, backlog_names: backlogs, .. } in &self.agents {
             let links = spool.report().await.unwrap().links;
@@ -263,7 +263,7 @@ impl SimulatedMesh {
         reports
     }
 
-    async fn sum_over_links(&self, lines: impl Fn(&LinkReport) -> i64) -> usize {
+    async fn sum_over_links(&self, lines: impl Fn(&SpoolLinkReport) -> i64) -> usize {
         let total: i64 = self.link_reports().await.iter().flatten().map(lines).sum();
         total.try_into().unwrap()
     }
@@ -296,8 +296,8 @@ impl SimulatedMesh {
 }
 
 /// Starts the periodic watermark updates for the node with this `setup`.
-fn start_watermark_updates(setup: &NodeSetup, spool: &SpoolHandle, clock: &Clock) -> EndToEndTrackers {
-    let delivery = EndToEndTrackers::default();
+fn start_watermark_updates(setup: &NodeSetup, spool: &SpoolHandle, clock: &Clock) -> DeliveryTrackers {
+    let delivery = DeliveryTrackers::default();
     let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.watermark_plan));
     // Nobody drains the second queue.
     plan.outlets.retain(|outlet| outlet.queue == "/queue/graphite");
@@ -313,7 +313,7 @@ fn start_watermark_updates(setup: &NodeSetup, spool: &SpoolHandle, clock: &Clock
     delivery
 }
 
-fn dropped_lines(link: &LinkReport) -> i64 {
+fn dropped_lines(link: &SpoolLinkReport) -> i64 {
     link.dropped.values().map(|amount| amount.lines).sum()
 }
 
@@ -355,7 +355,7 @@ impl SimulatedAgent {
                 {
                     let name = &backlog.config.name;
                     let link = &agent.forward[*link_index];
-                    senders.push(BacklogSender {
+                    senders.push(BacklogSendTask {
                         mesh: view.name.clone(),
                         node: agent.name.clone(),
                         link: link.clone(),
@@ -364,7 +364,7 @@ impl SimulatedAgent {
                         backlog: LinkIndex(index),
                         pacer: LinkPacer::new(link.pacing.max_rate),
                         intake: intake.clone(),
-                        sender_status: SenderStatusFeed::empty(),
+                        sender_status: OwnStatusFeed::empty(),
                         acks: None,
                         watermarks: delivery.watermarks.subscribe(name),
                         watch: LinkWatch::new(name, clock.clone(), observer),

@@ -19,7 +19,9 @@ use forwarder::sink::prometheus::{PrometheusSink, RemoteWriteError, SharedRemote
 use forwarder::{
     Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, TimeRange, pump_with_reconnect,
 };
-use spool::{CommitStatus, LinkIndex, LinkReport, RawBatch, Spool, SpoolConfig, SpoolHandle, SpoolSource};
+use spool::{
+    LinkIndex, RawBatch, SharedCommitResult, Spool, SpoolConfig, SpoolHandle, SpoolLinkReport, SpoolSource,
+};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -126,13 +128,13 @@ impl RemoteWriteAgent {
             .into_iter()
             .map(|chunk| RawBatch::from_chunk(chunk, TimeRange::from_instant(Clock::system().now())).seal(0))
             .collect();
-        let commit = Arc::<CommitStatus>::default();
+        let commit = Arc::<SharedCommitResult>::default();
         self.spool
             .append(batches, Arc::clone(&commit), self.spool.acquire_write_permit().await);
         commit.wait_for_result().await.unwrap();
     }
 
-    async fn run_for(&self, duration: Duration) -> LinkReport {
+    async fn run_for(&self, duration: Duration) -> SpoolLinkReport {
         sleep(duration).await;
         self.spool.tick().await.unwrap();
         self.spool

@@ -104,12 +104,12 @@ struct RenderApiSeries {
 /// Polls the graphite-web servers of one node. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct CarbonMonitor {
-    servers: Arc<Mutex<Vec<PolledGraphiteWeb>>>,
+    servers: Arc<Mutex<Vec<CarbonDropPollState>>>,
     reconfigured: Arc<Notify>,
 }
 
 #[derive(Clone)]
-struct PolledGraphiteWeb {
+struct CarbonDropPollState {
     web: GraphiteWebSettings,
     counters: CarbonDropStatus,
     /// When it last returned counters, or when polling began.
@@ -124,7 +124,7 @@ impl CarbonMonitor {
         servers.retain(|server| configs.contains(&server.web));
         for config in configs {
             if servers.iter().all(|server| server.web != config) {
-                servers.push(PolledGraphiteWeb::new(config));
+                servers.push(CarbonDropPollState::new(config));
             }
         }
 
@@ -145,7 +145,7 @@ impl CarbonMonitor {
             timeout(POLL_INTERVAL, self.reconfigured.notified()).await.ok();
 
             let servers = self.servers.lock().clone();
-            for PolledGraphiteWeb { web, .. } in servers {
+            for CarbonDropPollState { web, .. } in servers {
                 let response = fetch_counter_series(&web).await;
                 if let Some(server) = self.servers.lock().iter_mut().find(|server| server.web == web) {
                     server.on_poll_response(response, clock.now());
@@ -155,7 +155,7 @@ impl CarbonMonitor {
     }
 }
 
-impl PolledGraphiteWeb {
+impl CarbonDropPollState {
     fn new(web: GraphiteWebSettings) -> Self {
         let counters = CarbonDropStatus {
             address: web.url.endpoint.to_string(),
@@ -437,9 +437,9 @@ mod tests {
         DROP_COUNTERS[..3].iter().map(series).collect()
     }
 
-    fn server() -> PolledGraphiteWeb {
+    fn server() -> CarbonDropPollState {
         let endpoint = SocketAddr::from(([127, 0, 0, 1], 80)).into();
-        PolledGraphiteWeb::new(GraphiteWebSettings {
+        CarbonDropPollState::new(GraphiteWebSettings {
             url: HttpUrl { is_tls: false, endpoint, path: String::new() },
             login: None,
             passcode_file: None,

@@ -5,11 +5,15 @@
 
 use forwarder::WallTime;
 
-use super::health::HealthReport;
+use super::health::PeerHealthReport;
 use crate::delivery::watermark::{LATE_THRESHOLD, SiteWatermarkStatus, WatermarkView};
 
 /// Fills in each late site's missing ETA with the drain time from the blocking node's health report.
-pub(super) fn fill_missing_etas(sites: &mut [WatermarkView], reports: &[HealthReport], now: WallTime) {
+pub(super) fn mark_sites_catching_up(
+    sites: &mut [WatermarkView],
+    reports: &[PeerHealthReport],
+    now: WallTime,
+) {
     for site in sites {
         let is_late = matches!(site.state, SiteWatermarkStatus::Stalled | SiteWatermarkStatus::Behind);
         if !is_late || site.eta_seconds.is_some() {
@@ -43,8 +47,12 @@ mod tests {
                 blocked_at: Some("sa".into()),
                 ..WatermarkView::default()
             }];
-            let report = HealthReport { name: "sa".into(), drain_seconds, ..HealthReport::default() };
-            fill_missing_etas(&mut sites, &[report], WallTime(age_seconds * 1000));
+            let report = PeerHealthReport {
+                name: "sa".into(),
+                drain_seconds,
+                ..PeerHealthReport::default()
+            };
+            mark_sites_catching_up(&mut sites, &[report], WallTime(age_seconds * 1000));
             (sites[0].state, sites[0].eta_seconds)
         };
 

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{ClockReading, SteadyTime, WallTime};
-use spool::{DropReason, LinkReport, SpoolReport};
+use spool::{DropReason, SpoolLinkReport, SpoolReport};
 
 use growth::{SpoolGrowthEstimator, SpoolSizeSample};
 
@@ -61,8 +61,8 @@ struct DailyAverageRate {
 }
 
 impl SpoolForecast {
-    /// Updates the rates with a report taken at `now`. `confirmed_by_link` contains the lines confirmed on each link since
-    /// startup.
+    /// Updates the rates with a report taken at `now`. `confirmed_by_link` contains the lines confirmed on each link
+    /// since startup.
     pub(crate) fn update<'a>(
         &mut self,
         report: &SpoolReport,
@@ -216,7 +216,7 @@ fn oldest_metric_age(report: &SpoolReport, now: WallTime) -> Duration {
 /// Whether held metrics have returned to a backlog between two reports. That does not continue, unlike ingestion.
 fn was_replay_queued_between(before: &SpoolReport, after: &SpoolReport) -> bool {
     let accepted_lines = after.accepted.lines - before.accepted.lines;
-    let undelivered_lines = |link: &LinkReport| link.backlog.lines + link.unacknowledged.lines;
+    let undelivered_lines = |link: &SpoolLinkReport| link.backlog.lines + link.unacknowledged.lines;
 
     before
         .links
@@ -281,7 +281,7 @@ mod tests {
 
     fn spool_report(used_bytes: u64, backlog_lines: i64) -> SpoolReport {
         let backlog = BatchTotals { lines: backlog_lines, ..BatchTotals::default() };
-        let link = LinkReport { name: "eu".to_owned(), backlog, ..LinkReport::default() };
+        let link = SpoolLinkReport { name: "eu".to_owned(), backlog, ..SpoolLinkReport::default() };
         SpoolReport {
             used_bytes,
             limit_bytes: LIMIT_BYTES,
@@ -325,7 +325,9 @@ mod tests {
                 let backlog = if other_waits { held } else { BatchTotals::default() };
                 let mut report = spool_report(1000 * second.unsigned_abs(), 0);
                 report.links[0].backlog = backlog;
-                report.links.push(LinkReport { held, ..LinkReport::default() });
+                report
+                    .links
+                    .push(SpoolLinkReport { held, ..SpoolLinkReport::default() });
                 forecast.update(&report, [], clock_at_ms(second * 1000));
             }
             forecast.seconds_until_full()

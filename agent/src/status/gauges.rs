@@ -16,7 +16,7 @@ use spool::SpoolReport;
 use crate::clients::ClientLimiter;
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::delivery::acks::AcksView;
-use crate::delivery::replay::state::DatabaseRestart;
+use crate::delivery::replay::state::GraphiteRestartRecord;
 use crate::delivery::watermark::{UnverifiedRange, WatermarkView};
 use crate::ingest::cardinality::CardinalityView;
 use crate::ingest::rules::RuleMatchCountView;
@@ -26,7 +26,7 @@ use crate::peers::clocks::PeerClockView;
 use crate::status::NodeKind;
 use crate::status::carbon::CarbonDropStatus;
 use crate::status::forecast::SpoolForecast;
-use crate::status::health::HealthReport;
+use crate::status::health::PeerHealthReport;
 use crate::status::next_hop::NextHopCertificate;
 
 /// A snapshot of a node at scrape time.
@@ -43,10 +43,10 @@ pub(super) struct NodeMetricsSnapshot<'a> {
     pub(super) unverified: Vec<UnverifiedRange>,
     pub(super) duplicate_agents: Vec<String>,
     pub(super) carbon: Vec<CarbonDropStatus>,
-    pub(super) database_restarts: Vec<DatabaseRestart>,
+    pub(super) database_restarts: Vec<GraphiteRestartRecord>,
     pub(super) acks: AcksView,
     pub(super) peers: Vec<PeerView>,
-    pub(super) peer_health: Vec<HealthReport>,
+    pub(super) peer_health: Vec<PeerHealthReport>,
     /// Link name and database name of each link that writes to a database.
     pub(super) databases: Vec<(&'a str, &'a str)>,
     /// The topology fingerprint.

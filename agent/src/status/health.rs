@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use spool::SpoolReport;
 
 use crate::delivery::watermark::LATE_THRESHOLD;
-use crate::status::problem::{Problem, ProblemImpactTiming, ProblemSubject, Severity};
+use crate::status::problem::{ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
 use crate::status::{LinkStatusView, NodeStatus, SpoolForecastView, truncate_text};
 
 const MAX_REPORTED_PROBLEMS: usize = 5;
@@ -24,7 +24,7 @@ const MAX_DRAIN_SECONDS: u64 = 24 * 3600;
 /// A node's health report, as sent on the wire and shown in the receiver's `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct HealthReport {
+pub(crate) struct PeerHealthReport {
     pub(crate) name: String,
     pub(crate) version: String,
     /// The time on the reporting node's clock.
@@ -48,7 +48,7 @@ pub(crate) struct HealthReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HealthReportProblem {
     #[serde(flatten)]
-    pub(crate) problem: Problem,
+    pub(crate) problem: StatusProblem,
     /// The next hops of the failing link. If the report reaches one of them, the problem is already resolved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "ends_at")]
@@ -64,7 +64,7 @@ pub(super) struct HealthReportScheduler {
 }
 
 impl HealthReportProblem {
-    fn new(problem: &Problem, links: &[LinkStatusView]) -> Self {
+    fn new(problem: &StatusProblem, links: &[LinkStatusView]) -> Self {
         let mut next_hop_names = Vec::new();
         if let ProblemSubject::Link(name) = &problem.subject
             && problem.phase == ProblemImpactTiming::Present
@@ -82,7 +82,7 @@ impl HealthReportProblem {
     }
 }
 
-fn belongs_in_health_report(problem: &Problem) -> bool {
+fn belongs_in_health_report(problem: &StatusProblem) -> bool {
     // The receivers know better whether they are consuming, and which topology they run.
     let is_known_to_receiver = matches!(
         (&problem.subject, problem.phase),
@@ -91,7 +91,7 @@ fn belongs_in_health_report(problem: &Problem) -> bool {
     problem.severity != Severity::Info && !is_known_to_receiver
 }
 
-impl HealthReport {
+impl PeerHealthReport {
     fn from_status(status: &NodeStatus) -> Self {
         let problems = status
             .problems
@@ -176,7 +176,7 @@ impl HealthReport {
 impl HealthReportScheduler {
     /// The health report for `status`, if the problems have changed or the periodic report is due.
     pub(super) fn take_report_json_if_due(&mut self, status: &NodeStatus, now: SteadyTime) -> Option<Bytes> {
-        let health = HealthReport::from_status(status);
+        let health = PeerHealthReport::from_status(status);
         let problems: Vec<_> = health
             .problems
             .iter()
@@ -231,7 +231,7 @@ mod tests {
 
     fn status_with_problems(subjects: &[&str], text: &str) -> NodeStatus {
         let problem = |subject: &&str| {
-            Problem::new(Severity::Warning, (*subject).into(), text.to_owned(), text.to_owned())
+            StatusProblem::new(Severity::Warning, (*subject).into(), text.to_owned(), text.to_owned())
         };
         let next_hops = vec![NextHopDetails { name: "eu1,eu2".to_owned(), ..NextHopDetails::default() }];
         let links = vec![LinkStatusView {
@@ -250,7 +250,7 @@ mod tests {
         let json = HealthReportScheduler::default()
             .take_report_json_if_due(status, SteadyTime(0))
             .unwrap();
-        let health = HealthReport::parse("dmz".to_owned(), &json, node).unwrap();
+        let health = PeerHealthReport::parse("dmz".to_owned(), &json, node).unwrap();
         health
             .problems
             .iter()

@@ -107,17 +107,17 @@ impl StatusChartHistory {
 #[cfg(test)]
 mod tests {
     use forwarder::{ClockOffset, WallTime};
-    use spool::{BatchTotals, LinkReport};
+    use spool::{BatchTotals, SpoolLinkReport};
 
     use super::*;
 
     const MINUTE_MS: i64 = 60_000;
 
     fn report_with_backlogs(backlogs: &[(&str, i64)]) -> SpoolReport {
-        let link = |&(name, lines): &(&str, i64)| LinkReport {
+        let link = |&(name, lines): &(&str, i64)| SpoolLinkReport {
             name: name.to_owned(),
             backlog: BatchTotals { lines, ..BatchTotals::default() },
-            ..LinkReport::default()
+            ..SpoolLinkReport::default()
         };
         SpoolReport {
             links: backlogs.iter().map(link).collect(),

@@ -14,11 +14,11 @@ use forwarder::{Clock, ClockReading, LinkState, LinkWatch, SteadyTime, WallTime}
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use spool::{
-    ReportSkewCorrector, SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, SpoolReport,
+    SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, SpoolReport, SpoolReportSkewCorrector,
 };
 
 use crate::clients::ClientLimiter;
-use crate::delivery::EndToEndTrackers;
+use crate::delivery::DeliveryTrackers;
 use crate::ingest::intake::Intake;
 use crate::metrics::MetricsError;
 use crate::peers::PeerTracker;
@@ -45,7 +45,7 @@ struct NodeMonitorInner {
     spool: SpoolHandle,
     clients: ClientLimiter,
     peers: PeerTracker,
-    delivery: EndToEndTrackers,
+    delivery: DeliveryTrackers,
     persistent_metrics: MetricsKeptAcrossScrapes,
     carbon: CarbonMonitor,
     components: Mutex<Arc<MonitoredComponents>>,
@@ -58,7 +58,7 @@ struct NodeMonitorInner {
 /// The recent state of a node, as served by its endpoints.
 #[derive(Default)]
 struct NodeMonitorState {
-    skew_corrector: ReportSkewCorrector,
+    skew_corrector: SpoolReportSkewCorrector,
     inputs: InputActivityTracker,
     forecast: SpoolForecast,
     history: StatusChartHistory,
@@ -117,7 +117,7 @@ pub(crate) struct NodeIdentity {
 
 /// An error while generating a response.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StatusResponseError {
+pub(crate) enum StatusRenderError {
     #[error(transparent)]
     SpoolClosed(#[from] SpoolClosedError),
     #[error(transparent)]
@@ -140,7 +140,7 @@ impl NodeMonitor {
         spool: SpoolHandle,
         clients: ClientLimiter,
         peers: PeerTracker,
-        delivery: EndToEndTrackers,
+        delivery: DeliveryTrackers,
         clock: Clock,
     ) -> Result<Self, MetricsError> {
         let components = MonitoredComponents {

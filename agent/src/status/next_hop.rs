@@ -7,7 +7,7 @@ use forwarder::WallTime;
 use forwarder::connect::TlsEndpoint;
 use serde::{Deserialize, Serialize};
 use topology::model::{
-    CollectLink, Consumer, DatabaseIdentity, DatabaseUpstream, Endpoint, Link, LinkEncoding, Proxy,
+    CollectLink, Consumer, DatabaseUpstream, Endpoint, Link, LinkEncoding, Proxy, RosterDatabase,
     StompUpstream, TlsClientSettings, Upstream,
 };
 
@@ -91,7 +91,7 @@ impl NextHopDetails {
             Upstream::Database(database) => Self::from_database(database, host),
         };
 
-        let database = DatabaseIdentity::from_link(link, host).map(|database| database.name);
+        let database = RosterDatabase::from_link(link, host).map(|database| database.name);
         let is_uncompressed = database.is_none() && link.encoding == LinkEncoding::Plain;
         Self {
             max_rate: link.pacing.max_rate,
@@ -144,7 +144,7 @@ impl NextHopDetails {
 
         Self {
             kind,
-            database: Some(DatabaseIdentity::from_database(database, host).name),
+            database: Some(RosterDatabase::from_database(database, host).name),
             passcode_file,
             is_behind_proxy: database.proxy().is_some(),
             has_tls: tls.is_some(),

@@ -328,7 +328,7 @@ fn measured_drain_rate(outage: &Outage) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use forwarder::ClockOffset;
-    use spool::{BatchTotals, LinkReport};
+    use spool::{BatchTotals, SpoolLinkReport};
 
     use super::*;
 
@@ -380,11 +380,11 @@ mod tests {
 
             let backlog = BatchTotals { lines: backlog_lines, ..BatchTotals::default() };
             let oldest_ms = oldest.map(|second| clock_at_second(second).wall);
-            let report = LinkReport {
+            let report = SpoolLinkReport {
                 name: "eu".to_owned(),
                 backlog,
                 oldest_ms,
-                ..LinkReport::default()
+                ..SpoolLinkReport::default()
             };
             let spool = SpoolReport { links: vec![report], ..SpoolReport::default() };
 

@@ -9,7 +9,7 @@ use crate::status::as_word;
 
 /// A condition that an operator should know about.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Problem {
+pub(crate) struct StatusProblem {
     pub(crate) severity: Severity,
     /// The affected component, such as `link eu`.
     #[serde(with = "as_word")]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use forwarder::SteadyTime;
 
-use crate::status::problems::{Problem, ProblemImpactTiming, ProblemSubject, Severity};
+use crate::status::problems::{ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
 
 /// A problem that recurs within this time is not logged again.
 const DEDUP_WINDOW: Duration = Duration::from_secs(10 * 60);
@@ -22,17 +22,17 @@ struct LoggedProblem {
 
 impl NewProblemLogger {
     /// Logs the `problems` that are new or have become more severe.
-    pub(super) fn log_new_or_worse(&mut self, problems: &[Problem], now: SteadyTime) {
-        for Problem { subject, text, remedy, .. } in self.take_new_or_worse_problems(problems, now) {
+    pub(super) fn log_new_or_worse(&mut self, problems: &[StatusProblem], now: SteadyTime) {
+        for StatusProblem { subject, text, remedy, .. } in self.take_new_or_worse_problems(problems, now) {
             tracing::warn!(remedy, "{subject}: {text}");
         }
     }
 
     fn take_new_or_worse_problems<'a>(
         &mut self,
-        problems: &'a [Problem],
+        problems: &'a [StatusProblem],
         now: SteadyTime,
-    ) -> Vec<&'a Problem> {
+    ) -> Vec<&'a StatusProblem> {
         self.0.retain(|_, entry| now.since(entry.last_seen_at) < DEDUP_WINDOW);
 
         let mut due_problems = Vec::new();
@@ -58,7 +58,7 @@ impl NewProblemLogger {
 }
 
 /// The deduplication key of a problem: its subject, and the first words of its text without any numbers.
-fn dedup_key(problem: &Problem) -> String {
+fn dedup_key(problem: &StatusProblem) -> String {
     let mut parts = problem.text.split(|char: char| char.is_ascii_digit());
     let words = parts.find(|part| part.contains(' ')).unwrap_or(&problem.text);
 
@@ -77,7 +77,7 @@ mod tests {
     fn a_problem_is_logged_when_it_appears_and_when_it_gets_worse() {
         let mut log = NewProblemLogger::default();
         let mut is_due = |severity, text: &str, minute: i64| {
-            let problem = Problem::new(severity, "link eu".into(), text.to_owned(), String::new());
+            let problem = StatusProblem::new(severity, "link eu".into(), text.to_owned(), String::new());
             !log.take_new_or_worse_problems(&[problem], SteadyTime(minute * 60_000))
                 .is_empty()
         };

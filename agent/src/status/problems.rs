@@ -25,13 +25,13 @@ use forwarder::{RoundedDuration, WallTime};
 
 use crate::status::{NodeStatus, truncate_text};
 
-pub(crate) use super::problem::{Problem, ProblemImpactTiming, ProblemSubject, Severity};
+pub(crate) use super::problem::{ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
 pub(crate) use node::local_clock_problem;
 
 /// Clients, users or nodes with the same error are grouped into one problem, which names at most this many.
 const MAX_LISTED_NAMES: usize = 3;
 
-impl Problem {
+impl StatusProblem {
     /// Creates an ongoing problem with an unknown start time.
     pub(crate) fn new(severity: Severity, subject: ProblemSubject, text: String, remedy: String) -> Self {
         Self {
@@ -73,7 +73,7 @@ impl Problem {
 }
 
 /// Returns all problems of a node, worst first.
-pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<Problem> {
+pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = spool::diagnose_losses(status);
     problems.extend(spool::diagnose_full_spool(status));
     problems.extend(links::diagnose_links(status));
@@ -81,7 +81,7 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<Problem> {
     problems.extend(node::diagnose_silent_peers(status));
     problems.extend(topologies::diagnose_topology_drift(status));
     problems.extend(node::diagnose_clock_skew(status));
-    problems.extend(clients::diagnose_locked_out_users(status));
+    problems.extend(clients::diagnose_unusable_passcode_files(status));
     problems.extend(admin::diagnose_drain_and_pauses(status));
     problems.extend(spool::diagnose_filling_spool(status));
     problems.extend(links::diagnose_backlogs(status));
@@ -99,7 +99,7 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<Problem> {
     certificates::merge_in_certificate_problems(status, &mut problems);
 
     // Problems of the same rank keep the order above.
-    problems.sort_by_key(Problem::sort_key);
+    problems.sort_by_key(StatusProblem::sort_key);
     problems
 }
 

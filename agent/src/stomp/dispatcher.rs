@@ -10,7 +10,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use forwarder::Batch;
-use forwarder::wire::{WatermarkFeed, WatermarkMessages};
+use forwarder::wire::{OutgoingWatermarkFeed, WatermarkMessages};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use spool::{PrefetchLimit, PrefetchWindow, QueueSubscribers, SubscriberCountGuard, SubscriberDelivery};
@@ -41,14 +41,14 @@ pub(super) enum BatchOrWatermarks {
 
 /// A session's handle to its dispatcher. The dispatcher starts lazily with the first subscription, because most clients
 /// never subscribe and thousands of sessions must stay cheap.
-pub(super) struct SubscriptionDispatcher {
+pub(super) struct SessionDispatcherHandle {
     /// Where to send the task. The first subscription takes it and sets `feeds`.
-    task_sender: Option<oneshot::Sender<SubscriptionDispatchTask>>,
-    feeds: Option<Box<SubscriptionFeeds>>,
+    task_sender: Option<oneshot::Sender<SessionDispatcherTask>>,
+    feeds: Option<Box<SubscriptionLeaseLoops>>,
 }
 
 /// The subscriptions of a session. Each has a feed, which is a loop that leases batches for it.
-struct SubscriptionFeeds {
+struct SubscriptionLeaseLoops {
     feed_sender: mpsc::Sender<BoxFuture<'static, ()>>,
     item_sender: mpsc::Sender<SubscriptionItem>,
     item_receiver: mpsc::Receiver<SubscriptionItem>,
@@ -65,11 +65,11 @@ struct SubscriptionFeeds {
 struct FeedClosedError;
 
 /// Drives the feeds. Must be polled concurrently with the session.
-pub(super) struct SubscriptionDispatchTask(mpsc::Receiver<BoxFuture<'static, ()>>);
+pub(super) struct SessionDispatcherTask(mpsc::Receiver<BoxFuture<'static, ()>>);
 
-impl SubscriptionDispatcher {
+impl SessionDispatcherHandle {
     /// On the first subscription, `task_sender` receives the task to run alongside the session.
-    pub(super) fn new(task_sender: oneshot::Sender<SubscriptionDispatchTask>) -> Self {
+    pub(super) fn new(task_sender: oneshot::Sender<SessionDispatcherTask>) -> Self {
         Self { task_sender: Some(task_sender), feeds: None }
     }
 
@@ -83,7 +83,7 @@ impl SubscriptionDispatcher {
     pub(super) async fn add_subscription(
         &mut self,
         subscription: &ClientSubscription,
-        watermarks: Option<WatermarkFeed>,
+        watermarks: Option<OutgoingWatermarkFeed>,
         node: Option<&[u8]>,
         queues: &[QueueSubscribers],
     ) {
@@ -93,7 +93,7 @@ impl SubscriptionDispatcher {
         };
 
         let feeds = self.feeds.get_or_insert_with(|| {
-            let (feeds, task) = SubscriptionFeeds::new(queues.len());
+            let (feeds, task) = SubscriptionLeaseLoops::new(queues.len());
             if let Some(task_sender) = self.task_sender.take() {
                 // If nobody receives the task, the session is about to end.
                 drop(task_sender.send(task));
@@ -135,8 +135,8 @@ impl SubscriptionDispatcher {
     }
 }
 
-impl SubscriptionFeeds {
-    fn new(queue_count: usize) -> (Self, SubscriptionDispatchTask) {
+impl SubscriptionLeaseLoops {
+    fn new(queue_count: usize) -> (Self, SessionDispatcherTask) {
         let (feed_sender, feed_receiver) = mpsc::channel(MAX_QUEUED_FEEDS);
         let (item_sender, item_receiver) = mpsc::channel(queue_count + EXTRA_DISPATCH_SLOTS);
         let queue_locks = std::iter::repeat_with(|| Semaphore::new(1))
@@ -151,7 +151,7 @@ impl SubscriptionFeeds {
             queue_locks,
             ordered_subscribers: HashMap::new(),
         };
-        (feeds, SubscriptionDispatchTask(feed_receiver))
+        (feeds, SessionDispatcherTask(feed_receiver))
     }
 
     /// Dispatches batches from `queue` to a subscription until it is closed.
@@ -195,7 +195,7 @@ impl SubscriptionFeeds {
     }
 
     /// Dispatches `watermarks` to a subscription until it is closed.
-    async fn add_watermark_feed(&self, subscription: u32, mut watermarks: WatermarkFeed) {
+    async fn add_watermark_feed(&self, subscription: u32, mut watermarks: OutgoingWatermarkFeed) {
         let Some(close_guard) = self.close_guards.get(&subscription) else {
             return;
         };
@@ -228,7 +228,7 @@ impl SubscriptionFeeds {
     }
 }
 
-impl SubscriptionDispatchTask {
+impl SessionDispatcherTask {
     /// Runs until the session drops its dispatcher.
     pub(super) async fn run(mut self) {
         let feeds = stream::poll_fn(|cx| self.0.poll_recv(cx));
@@ -304,7 +304,7 @@ mod tests {
         let rig = TwoBacklogSpool::new();
         let quiet = rig.subscribers(0);
         let busy = rig.subscribers(1);
-        let (mut feeds, task) = SubscriptionFeeds::new(2);
+        let (mut feeds, task) = SubscriptionLeaseLoops::new(2);
 
         let receive_first = async {
             for subscription in 0..40 {
@@ -333,8 +333,8 @@ mod tests {
         let rig = TwoBacklogSpool::new();
         let busy = rig.subscribers(1);
         rig.commit_batches(BATCHES).await;
-        let (mut silent, silent_task) = SubscriptionFeeds::new(1);
-        let (mut reader, reader_task) = SubscriptionFeeds::new(1);
+        let (mut silent, silent_task) = SubscriptionLeaseLoops::new(1);
+        let (mut reader, reader_task) = SubscriptionLeaseLoops::new(1);
 
         let test = async {
             for subscription in 0..64 {

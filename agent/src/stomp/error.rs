@@ -7,14 +7,14 @@ use std::time::Duration;
 use forwarder::RoundedDuration;
 use forwarder::stomp::DRAINED_MESSAGE;
 
-use crate::users::{AuthenticationError, NodeMismatchError};
+use crate::users::{AuthenticationError, NodeImpersonationError};
 
 use super::decode::FramingError;
 use super::frame::ClientFrame;
 
 /// The reason for closing a session with an ERROR.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum StompServerError {
+pub(crate) enum StompSessionRejection {
     #[error(transparent)]
     Malformed(#[from] FramingError),
     #[error("{0} before CONNECT: the first frame must be CONNECT or STOMP")]
@@ -45,7 +45,7 @@ pub(crate) enum StompServerError {
     #[error(transparent)]
     LoginDenied(#[from] AuthenticationError),
     #[error(transparent)]
-    NodeMismatch(#[from] NodeMismatchError),
+    NodeMismatch(#[from] NodeImpersonationError),
     #[error(
         "the user {login:?} may not {operation} {destination:?}: grant permission under `users` in the topology"
     )]
@@ -133,10 +133,10 @@ pub(crate) enum StompServerError {
 pub(super) fn required_header<'a>(
     frame: &ClientFrame<'a>,
     header: &'static str,
-) -> Result<Cow<'a, [u8]>, StompServerError> {
+) -> Result<Cow<'a, [u8]>, StompSessionRejection> {
     frame
         .header(header)
-        .ok_or_else(|| StompServerError::MissingHeader { command: frame.command.as_str(), header })
+        .ok_or_else(|| StompSessionRejection::MissingHeader { command: frame.command.as_str(), header })
 }
 
 /// Returns a node's reason for rejecting a batch, truncated to 1000 bytes.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use forwarder::stomp::{StompVersion, negotiate_heartbeat_interval, parse_heartbeat_header};
 
 use super::StompServerSettings;
-use super::error::StompServerError;
+use super::error::StompSessionRejection;
 use super::frame::{ClientFrame, redacted_excerpt};
 
 /// The maximum heartbeat interval of each side, or `None` if that side sends no heartbeats.
@@ -22,7 +22,7 @@ impl NegotiatedHeartbeats {
 
 /// Returns the highest version that both sides support (STOMP 1.2, "Protocol Negotiation"). Defaults to 1.0 if the
 /// client lists none.
-pub(crate) fn select_version(connect: &ClientFrame<'_>) -> Result<StompVersion, StompServerError> {
+pub(crate) fn select_version(connect: &ClientFrame<'_>) -> Result<StompVersion, StompSessionRejection> {
     let Some(header) = connect.header("accept-version") else {
         return Ok(StompVersion::V1_0);
     };
@@ -33,7 +33,7 @@ pub(crate) fn select_version(connect: &ClientFrame<'_>) -> Result<StompVersion, 
             return Ok(version);
         }
     }
-    Err(StompServerError::NoCommonVersion(redacted_excerpt(&header)))
+    Err(StompSessionRejection::NoCommonVersion(redacted_excerpt(&header)))
 }
 
 /// Returns the heartbeat intervals of both sides (STOMP 1.2, "Heart-beating"). STOMP 1.0 has no heartbeats.
@@ -41,7 +41,7 @@ pub(crate) fn select_heartbeats(
     connect: &ClientFrame<'_>,
     version: StompVersion,
     settings: &StompServerSettings,
-) -> Result<NegotiatedHeartbeats, StompServerError> {
+) -> Result<NegotiatedHeartbeats, StompSessionRejection> {
     if version == StompVersion::V1_0 {
         return Ok(NegotiatedHeartbeats::DISABLED);
     }
@@ -51,7 +51,7 @@ pub(crate) fn select_heartbeats(
 
     let intervals = std::str::from_utf8(&header).ok().and_then(parse_heartbeat_header);
     let Some((client_offer, client_request)) = intervals else {
-        return Err(StompServerError::InvalidHeartbeat(redacted_excerpt(&header)));
+        return Err(StompSessionRejection::InvalidHeartbeat(redacted_excerpt(&header)));
     };
 
     Ok(NegotiatedHeartbeats {

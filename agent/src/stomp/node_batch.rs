@@ -4,18 +4,18 @@ use bytes::Bytes;
 use forwarder::wire::{self, DecodedWireBatch, WireDecodeError};
 
 use super::StompServerSettings;
-use super::error::StompServerError;
+use super::error::StompSessionRejection;
 use super::frame::ClientFrame;
 use crate::ingest::transit::check_for_routing_loop;
 
 /// Returns the batch in `frame`, or `None` if the frame contains ordinary producer lines.
 ///
-/// [`StompServerError::UnsupportedWireVersion`] persists until this node is upgraded.
-/// [`StompServerError::BatchRejected`] is permanent, and the sender sets the batch aside.
+/// [`StompSessionRejection::UnsupportedWireVersion`] persists until this node is upgraded.
+/// [`StompSessionRejection::BatchRejected`] is permanent, and the sender sets the batch aside.
 pub(super) fn decode_batch(
     frame: &ClientFrame<'_>,
     settings: &StompServerSettings,
-) -> Result<Option<DecodedWireBatch>, StompServerError> {
+) -> Result<Option<DecodedWireBatch>, StompSessionRejection> {
     if frame.header("packetboat-wire").is_none() {
         return Ok(None);
     }
@@ -34,14 +34,14 @@ pub(super) fn decode_batch(
         Ok(Some(decoded)) => decoded,
         Ok(None) => return Ok(None),
         Err(error @ WireDecodeError::UnsupportedVersion(_)) => {
-            return Err(StompServerError::UnsupportedWireVersion(error.to_string()));
+            return Err(StompSessionRejection::UnsupportedWireVersion(error.to_string()));
         }
-        Err(error) => return Err(StompServerError::BatchRejected(error.to_string())),
+        Err(error) => return Err(StompSessionRejection::BatchRejected(error.to_string())),
     };
 
     if let Some(origin) = &decoded.batch.origin {
         check_for_routing_loop(origin, &settings.node)
-            .map_err(|error| StompServerError::BatchRejected(error.to_string()))?;
+            .map_err(|error| StompSessionRejection::BatchRejected(error.to_string()))?;
     }
     Ok(Some(decoded))
 }

@@ -2,7 +2,7 @@
 //! cheap, and grows for a busy producer. Any further growth for a large frame is charged to the memory budget that all
 //! sessions share.
 
-use super::error::StompServerError;
+use super::error::StompSessionRejection;
 use crate::clients::budget::ResourceBudgetShare;
 
 /// The read size of a new or idle session.
@@ -37,7 +37,7 @@ impl SessionReadBuffer {
     }
 
     /// Returns the buffer to read into, which contains the unparsed bytes followed by spare capacity.
-    pub(super) fn prepare_for_read(&mut self) -> Result<&mut Vec<u8>, StompServerError> {
+    pub(super) fn prepare_for_read(&mut self) -> Result<&mut Vec<u8>, StompSessionRejection> {
         let needed_capacity = self.bytes.len() + self.read_size;
         let is_oversized = self.bytes.is_empty() && self.bytes.capacity() > 2 * self.read_size;
 
@@ -51,7 +51,7 @@ impl SessionReadBuffer {
     }
 
     /// Grows the buffer to at least `needed_capacity`, as far as the shared budget allows.
-    fn grow(&mut self, needed_capacity: usize) -> Result<(), StompServerError> {
+    fn grow(&mut self, needed_capacity: usize) -> Result<(), StompSessionRejection> {
         // Double the size, so that a frame arriving in small chunks is not copied once per chunk.
         let doubled_size = (2 * self.bytes.len()).min(self.max_frame_bytes);
         let mut capacity = needed_capacity.max(doubled_size);
@@ -66,7 +66,7 @@ impl SessionReadBuffer {
                 // The session is about to close. Free its memory now, because another session may need it.
                 self.bytes = Vec::new();
                 self.memory_share.try_resize(0);
-                return Err(StompServerError::MemoryExhausted);
+                return Err(StompSessionRejection::MemoryExhausted);
             }
             // A normal-sized frame always fits, even if other sessions have exhausted the budget.
             capacity = MAX_UNCHARGED_CAPACITY;
@@ -195,6 +195,6 @@ mod tests {
             simulate_read(&mut buffer, 10_000);
             buffer.prepare_for_read().err()
         });
-        assert_eq!(errors.take(100).flatten().next(), Some(StompServerError::MemoryExhausted));
+        assert_eq!(errors.take(100).flatten().next(), Some(StompSessionRejection::MemoryExhausted));
     }
 }

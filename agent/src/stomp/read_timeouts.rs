@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::error::StompServerError;
+use super::error::StompSessionRejection;
 
 /// The frame timeout restarts after this many bytes, so a large frame survives a slow network but a trickle times out.
 const FRAME_TIMEOUT_RESET_BYTES: usize = 8 * 1024;
@@ -40,9 +40,9 @@ impl ReadTimeouts {
     }
 
     /// Returns the time left for the next read, and the error to send if it times out.
-    pub(super) fn next_timeout(&self, mid_frame: bool) -> Option<(Duration, StompServerError)> {
+    pub(super) fn next_timeout(&self, mid_frame: bool) -> Option<(Duration, StompSessionRejection)> {
         let heartbeat = self.heartbeat_timeout.map(|timeout| {
-            (timeout.saturating_sub(self.idle_time), StompServerError::HeartbeatTimeout(timeout))
+            (timeout.saturating_sub(self.idle_time), StompSessionRejection::HeartbeatTimeout(timeout))
         });
         if !mid_frame {
             return heartbeat;
@@ -52,7 +52,7 @@ impl ReadTimeouts {
         let frame_time_left = self.frame_timeout.saturating_sub(self.frame_wait_time);
         match heartbeat {
             Some((time_left, error)) if time_left <= frame_time_left => Some((time_left, error)),
-            _ => Some((frame_time_left, StompServerError::FrameTimeout(self.frame_timeout))),
+            _ => Some((frame_time_left, StompSessionRejection::FrameTimeout(self.frame_timeout))),
         }
     }
 
@@ -107,7 +107,7 @@ mod tests {
         }
         assert_eq!(
             timeouts.next_timeout(true),
-            Some((Duration::ZERO, StompServerError::FrameTimeout(10 * SECOND)))
+            Some((Duration::ZERO, StompSessionRejection::FrameTimeout(10 * SECOND)))
         );
 
         timeouts.reset_frame_timeout();
@@ -118,7 +118,7 @@ mod tests {
     fn heartbeats_may_be_late_but_not_missing() {
         let mut timeouts = ReadTimeouts::new(60 * SECOND);
         timeouts.expect_heartbeats(10 * SECOND);
-        let heartbeat_timeout = Some((25 * SECOND, StompServerError::HeartbeatTimeout(25 * SECOND)));
+        let heartbeat_timeout = Some((25 * SECOND, StompSessionRejection::HeartbeatTimeout(25 * SECOND)));
         assert_eq!(timeouts.next_timeout(false), heartbeat_timeout);
         assert_eq!(timeouts.next_timeout(true), heartbeat_timeout, "the shorter timeout counts");
 

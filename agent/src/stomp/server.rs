@@ -21,12 +21,12 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::StompServerSettings;
-use super::dispatcher::SubscriptionDispatchTask;
+use super::dispatcher::SessionDispatcherTask;
 use super::encode;
-use super::error::StompServerError;
+use super::error::StompSessionRejection;
 use super::reader::{ConnectionReadHalf, split_tls_stream};
 use super::session_reader::{
-    ConnectedClient, SessionReaderStopReason, StompServerContext, StompSessionReader,
+    ClientTransportIdentity, SessionReaderStopReason, StompServerContext, StompSessionReader,
 };
 use super::session_writer::{SessionWriterStopReason, StompSessionWriter};
 use super::writer::ConnectionWriteHalf;
@@ -131,14 +131,19 @@ impl StompServer {
         {
             Ok(permit) => Box::new(permit),
             Err(ConnectionLimitError::Total(limit)) => {
-                return self.reject_connection(stream, peer, kind, StompServerError::ConnectionLimit(limit));
+                return self.reject_connection(
+                    stream,
+                    peer,
+                    kind,
+                    StompSessionRejection::ConnectionLimit(limit),
+                );
             }
             Err(ConnectionLimitError::PerClient(limit)) => {
                 return self.reject_connection(
                     stream,
                     peer,
                     kind,
-                    StompServerError::PerClientConnectionLimit(limit),
+                    StompSessionRejection::PerClientConnectionLimit(limit),
                 );
             }
         };
@@ -148,7 +153,7 @@ impl StompServer {
         match kind {
             ConnectionSecurity::Plain => {
                 let silence = permit.silence_token();
-                let client = ConnectedClient {
+                let client = ClientTransportIdentity {
                     address: peer.ip(),
                     certificate_names: Vec::new(),
                     permit: Some(permit),
@@ -171,7 +176,7 @@ impl StompServer {
         stream: TcpStream,
         peer: SocketAddr,
         kind: ConnectionSecurity,
-        error: StompServerError,
+        error: StompSessionRejection,
     ) {
         self.sessions.log_rejection(peer, &error);
 
@@ -199,7 +204,7 @@ fn session_error_message(
 ) -> Option<String> {
     match writer_stop_reason {
         SessionWriterStopReason::CommitFailed(error) => {
-            return Some(StompServerError::CommitFailed(error.to_string()).to_string());
+            return Some(StompSessionRejection::CommitFailed(error.to_string()).to_string());
         }
         SessionWriterStopReason::WriteTimeout => {
             return Some("the client is not reading responses".to_owned());
@@ -212,7 +217,9 @@ fn session_error_message(
         SessionReaderStopReason::Rejected(error)
             if !matches!(
                 error,
-                StompServerError::Stopping | StompServerError::Reloaded | StompServerError::Drained
+                StompSessionRejection::Stopping
+                    | StompSessionRejection::Reloaded
+                    | StompSessionRejection::Drained
             ) =>
         {
             Some(error.to_string())
@@ -261,7 +268,7 @@ async fn run_tls_session(
 
     match handshake_result.unwrap_or(Err(TlsAcceptError::Disconnected)) {
         Ok(stream) => {
-            let client = ConnectedClient {
+            let client = ClientTransportIdentity {
                 address: peer.ip(),
                 certificate_names: client_certificate_names(&stream),
                 permit: Some(permit),
@@ -270,7 +277,7 @@ async fn run_tls_session(
             run_session(reader, writer, peer, client, context, session_number).await
         }
         Err(TlsAcceptError::NotTls(mut stream)) => {
-            close_with_error(&mut stream, StompServerError::TlsRequired).await;
+            close_with_error(&mut stream, StompSessionRejection::TlsRequired).await;
             Some((peer, TlsAcceptError::NotTls(stream).to_string()))
         }
         Err(TlsAcceptError::Disconnected) => {
@@ -286,7 +293,7 @@ async fn run_session(
     reader: impl ConnectionReadHalf,
     writer: impl ConnectionWriteHalf,
     peer: SocketAddr,
-    client: ConnectedClient,
+    client: ClientTransportIdentity,
     context: Arc<StompServerContext>,
     session_number: u64,
 ) -> ClientSessionOutcome<SocketAddr> {
@@ -323,7 +330,7 @@ async fn run_session(
 }
 
 /// Runs the dispatcher once there is a subscription. Never returns before the session ends.
-async fn run_dispatcher(task_receiver: oneshot::Receiver<SubscriptionDispatchTask>) {
+async fn run_dispatcher(task_receiver: oneshot::Receiver<SessionDispatcherTask>) {
     match task_receiver.await {
         // Boxed, because most sessions never subscribe.
         Ok(dispatcher_task) => Box::pin(dispatcher_task.run()).await,
@@ -332,7 +339,7 @@ async fn run_dispatcher(task_receiver: oneshot::Receiver<SubscriptionDispatchTas
 }
 
 /// Sends an ERROR and closes the connection.
-async fn close_with_error(mut stream: impl AsyncRead + AsyncWrite + Unpin, error: StompServerError) {
+async fn close_with_error(mut stream: impl AsyncRead + AsyncWrite + Unpin, error: StompSessionRejection) {
     let mut frame = Vec::new();
     encode::append_error_frame(StompVersion::V1_0, &error.to_string(), None, &[], &mut frame);
 
@@ -349,7 +356,7 @@ async fn close_with_error(mut stream: impl AsyncRead + AsyncWrite + Unpin, error
 async fn close_tls_with_error(
     acceptor: TlsSessionAcceptor,
     stream: TcpStream,
-    limit_error: StompServerError,
+    limit_error: StompSessionRejection,
 ) {
     match acceptor.accept(stream).await {
         Ok(stream) => close_with_error(stream, limit_error).await,

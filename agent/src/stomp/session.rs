@@ -23,21 +23,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use forwarder::remote_write::{LineConversionOmissions, chunk_to_lines, is_remote_write_chunk};
 use forwarder::stomp::StompVersion;
-use forwarder::wire::{self, DecodedWireBatch, PeerCapabilities, SenderStatusFeed};
+use forwarder::wire::{self, DecodedWireBatch, OwnStatusFeed, PeerCapabilities};
 use line::ValidatedLines;
 use spool::SubscriberDelivery;
 use tokio::time::Instant;
 
 use self::receipts::BUFFERED_RECEIPT_HEADER;
 pub(super) use self::receipts::ReceiptFrames;
-use super::error::{StompServerError, required_header};
+use super::error::{StompSessionRejection, required_header};
 use super::frame::{ClientFrame, StompClientCommand, redacted_excerpt};
 use super::negotiate::NegotiatedHeartbeats;
 use super::subscriptions::{ClientSubscription, SessionSubscriptions};
 use super::transaction::{SessionTransactions, TransactionAckOrNack};
 use super::{StompServerSettings, encode, node_batch};
 use crate::clients::budget::ResourceBudgetShare;
-use crate::users::{Credentials, Permissions, TrustedPeer};
+use crate::users::{Permissions, PresentedCredentials, TrustedPeer};
 
 /// One session, from CONNECT to its last frame.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ pub(super) struct StompServerSession {
     /// The client's name, if it is a next hop of this agent and the topology expects no metrics from it.
     next_hop: Option<String>,
     /// This agent's backlog reports, piggybacked on MESSAGE frames to a node.
-    sender_status: SenderStatusFeed,
+    sender_status: OwnStatusFeed,
     /// Lines from SEND frames that the caller has not collected yet, and their RECEIPTs.
     pub(super) buffered_lines: PendingLinesAndReceipts,
     /// Frames that can be sent to the client immediately.
@@ -109,7 +109,7 @@ pub(super) enum StompSessionAction {
     /// Continue with the next frame.
     Continue,
     /// Authenticate the client, then call [`StompServerSession::on_authenticated`] or reject it.
-    Authenticate(Credentials),
+    Authenticate(PresentedCredentials),
     /// The session is open. Start sending and expecting heartbeats.
     Open(NegotiatedHeartbeats),
     /// Commit this transaction atomically and separately from the buffered lines, then write the receipt. The share
@@ -131,7 +131,7 @@ pub(super) enum StompSessionAction {
     Close {
         final_frames: Vec<u8>,
         /// `None` if the client sent DISCONNECT.
-        error: Option<StompServerError>,
+        error: Option<StompSessionRejection>,
     },
 }
 
@@ -256,7 +256,7 @@ impl StompServerSession {
     }
 
     /// Returns the session's next deadline, and the error to send if it passes.
-    pub(super) fn next_transaction_deadline(&self) -> Option<(Instant, StompServerError)> {
+    pub(super) fn next_transaction_deadline(&self) -> Option<(Instant, StompSessionRejection)> {
         self.transactions.next_deadline()
     }
 
@@ -273,13 +273,13 @@ impl StompServerSession {
     ) -> StompSessionAction {
         let result = match frame.command {
             StompClientCommand::Connect | StompClientCommand::Stomp => self.on_connect(frame),
-            command if !self.is_connected => Err(StompServerError::NotConnected(command.as_str())),
+            command if !self.is_connected => Err(StompSessionRejection::NotConnected(command.as_str())),
             command
                 if command != StompClientCommand::Send
                     && !frame.body.is_empty()
                     && self.version > StompVersion::V1_0 =>
             {
-                Err(StompServerError::UnexpectedBody(command.as_str()))
+                Err(StompSessionRejection::UnexpectedBody(command.as_str()))
             }
             StompClientCommand::Send => self.on_send(frame, context),
             StompClientCommand::Begin => self.on_begin(frame, context),
@@ -301,10 +301,10 @@ impl StompServerSession {
     }
 
     /// Reports `error` in the RECEIPT for `frame` if the client supports that, and closes the session otherwise.
-    fn reject_frame(&mut self, frame: &ClientFrame<'_>, error: StompServerError) -> StompSessionAction {
+    fn reject_frame(&mut self, frame: &ClientFrame<'_>, error: StompSessionRejection) -> StompSessionAction {
         let receipt_id = frame.header("receipt");
 
-        if let StompServerError::BatchRejected(reason) = &error
+        if let StompSessionRejection::BatchRejected(reason) = &error
             && receipt_id.is_some()
             && self.capabilities.rejection_receipt
         {
@@ -321,14 +321,14 @@ impl StompServerSession {
     /// frame.
     pub(super) fn error_close_action(
         &self,
-        error: StompServerError,
+        error: StompSessionRejection,
         receipt_id: Option<&[u8]>,
     ) -> StompSessionAction {
         let extra_headers: &[(&str, &[u8])] = match error {
             // STOMP 1.2, "Protocol Negotiation": the ERROR lists the versions.
-            StompServerError::NoCommonVersion(_) => &[("version", b"1.0,1.1,1.2")],
+            StompSessionRejection::NoCommonVersion(_) => &[("version", b"1.0,1.1,1.2")],
             // This header makes a node set the batch aside even if it does not support rejection by RECEIPT.
-            StompServerError::BatchRejected(_) => &[("packetboat-refused", b"batch")],
+            StompSessionRejection::BatchRejected(_) => &[("packetboat-refused", b"batch")],
             _ => &[],
         };
 
@@ -373,7 +373,7 @@ impl StompServerSession {
         &mut self,
         frame: &ClientFrame<'_>,
         context: FrameHandlingContext<'_>,
-    ) -> Result<StompSessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompSessionRejection> {
         let queue = self.destination_index(frame)?;
         let destination = &self.settings.destinations[queue];
         if !self.permissions.may_send(destination) {
@@ -385,17 +385,17 @@ impl StompServerSession {
 
         if let Some(node) = &self.next_hop {
             // Metrics would loop between the two agents.
-            return Err(StompServerError::SenderIsNextHop(node.clone()));
+            return Err(StompSessionRejection::SenderIsNextHop(node.clone()));
         }
         if self.peer.is_none() && self.is_routing_loop(frame) {
-            return Err(StompServerError::RoutingLoop);
+            return Err(StompSessionRejection::RoutingLoop);
         }
 
         if self.settings.is_draining {
-            return Err(StompServerError::Drained);
+            return Err(StompSessionRejection::Drained);
         }
         if context.full_queues[queue] {
-            return Err(StompServerError::SpoolFull);
+            return Err(StompSessionRejection::SpoolFull);
         }
 
         if let Some(mesh) = frame.header("packetboat-mesh")
@@ -411,7 +411,7 @@ impl StompServerSession {
         if let Some(encoding) = frame.header("content-encoding")
             && &*encoding != b"identity"
         {
-            return Err(StompServerError::UnsupportedEncoding(redacted_excerpt(&encoding)));
+            return Err(StompSessionRejection::UnsupportedEncoding(redacted_excerpt(&encoding)));
         }
         if let Some(name) = frame.header("transaction") {
             return self.buffer_in_transaction(&name, queue, frame, context);
@@ -468,7 +468,7 @@ impl StompServerSession {
         queue: usize,
         frame: &ClientFrame<'_>,
         context: FrameHandlingContext<'_>,
-    ) -> Result<StompSessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompSessionRejection> {
         let validator = self.line_validator();
         let rejected_lines =
             self.transactions
@@ -487,7 +487,7 @@ impl StompServerSession {
         frame: &ClientFrame<'_>,
         queue: usize,
         context: FrameHandlingContext<'_>,
-    ) -> Result<Option<StompSessionAction>, StompServerError> {
+    ) -> Result<Option<StompSessionAction>, StompSessionRejection> {
         if self.claimed_node.is_none() && self.peer.is_none() {
             return Ok(None);
         }
@@ -521,7 +521,7 @@ impl StompServerSession {
 
     /// Rejects a batch if none of its lines are permitted. This indicates a missing permission, so the sending node
     /// keeps the batch until its user is granted that permission.
-    fn check_any_line_permitted(&self, body: &[u8]) -> Result<(), StompServerError> {
+    fn check_any_line_permitted(&self, body: &[u8]) -> Result<(), StompSessionRejection> {
         // Prefixes apply to lines, so a remote write request is converted first.
         let is_forbidden = if self.permissions.restricts_metric_names()
             && is_remote_write_chunk(body)
@@ -536,13 +536,13 @@ impl StompServerSession {
         }
 
         let login = self.permissions.login().unwrap_or_default();
-        Err(StompServerError::BatchRejected(format!(
+        Err(StompSessionRejection::BatchRejected(format!(
             "the `prefixes` of user `{login}` allow none of its metrics"
         )))
     }
 
     /// Returns the index of the frame's destination queue.
-    fn destination_index(&self, frame: &ClientFrame<'_>) -> Result<usize, StompServerError> {
+    fn destination_index(&self, frame: &ClientFrame<'_>) -> Result<usize, StompSessionRejection> {
         let queues = &self.settings.destinations;
         let destination = required_header(frame, "destination")?;
         if let Some(index) = queues.iter().position(|name| name.as_bytes() == &*destination) {
@@ -551,28 +551,28 @@ impl StompServerSession {
 
         let known_queues = queues.join(", ");
         if destination.starts_with(b"/topic/") {
-            Err(StompServerError::UnsupportedTopic {
+            Err(StompSessionRejection::UnsupportedTopic {
                 destination: redacted_excerpt(&destination),
                 known_queues,
             })
         } else {
-            Err(StompServerError::UnknownDestination {
+            Err(StompSessionRejection::UnknownDestination {
                 destination: redacted_excerpt(&destination),
                 known_queues,
             })
         }
     }
 
-    fn permission_error(&self, operation: &'static str, destination: &str) -> StompServerError {
+    fn permission_error(&self, operation: &'static str, destination: &str) -> StompSessionRejection {
         let login = self.permissions.login().unwrap_or_default().to_owned();
-        StompServerError::PermissionDenied { login, operation, destination: destination.to_owned() }
+        StompSessionRejection::PermissionDenied { login, operation, destination: destination.to_owned() }
     }
 
     fn on_begin(
         &mut self,
         frame: &ClientFrame<'_>,
         context: FrameHandlingContext<'_>,
-    ) -> Result<StompSessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompSessionRejection> {
         let name = required_header(frame, "transaction")?;
         self.transactions.begin(&name, context.now)?;
         self.queue_plain_receipt(frame);
@@ -583,16 +583,16 @@ impl StompServerSession {
         &mut self,
         frame: &ClientFrame<'_>,
         context: FrameHandlingContext<'_>,
-    ) -> Result<StompSessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompSessionRejection> {
         let name = required_header(frame, "transaction")?;
         let transaction = self.transactions.end(&name)?;
 
         if self.settings.is_draining && transaction.lines_by_queue.iter().any(|lines| !lines.is_empty()) {
-            return Err(StompServerError::Drained);
+            return Err(StompSessionRejection::Drained);
         }
         for (lines, &is_full) in transaction.lines_by_queue.iter().zip(context.full_queues) {
             if is_full && !lines.is_empty() {
-                return Err(StompServerError::SpoolFull);
+                return Err(StompSessionRejection::SpoolFull);
             }
         }
 
@@ -622,7 +622,7 @@ impl StompServerSession {
         ))
     }
 
-    fn on_abort(&mut self, frame: &ClientFrame<'_>) -> Result<StompSessionAction, StompServerError> {
+    fn on_abort(&mut self, frame: &ClientFrame<'_>) -> Result<StompSessionAction, StompSessionRejection> {
         let name = required_header(frame, "transaction")?;
         self.transactions.end(&name)?;
         self.queue_plain_receipt(frame);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use forwarder::Clock;
 use forwarder::wire;
-use line::{InputKind, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::{SessionCommitChain, SubscriberDelivery};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -21,9 +21,9 @@ use tokio_util::sync::CancellationToken;
 use self::events::{SessionReadError, SessionReaderEvent};
 use super::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder, SharedFrameCodec};
 use super::dispatcher::{
-    BatchOrWatermarks, SubscriptionDispatchTask, SubscriptionDispatcher, SubscriptionItem,
+    BatchOrWatermarks, SessionDispatcherHandle, SessionDispatcherTask, SubscriptionItem,
 };
-use super::error::StompServerError;
+use super::error::StompSessionRejection;
 use super::negotiate::NegotiatedHeartbeats;
 use super::read_buffer::SessionReadBuffer;
 use super::read_timeouts::ReadTimeouts;
@@ -32,14 +32,14 @@ use super::session::{
     FrameHandlingContext, PendingLinesAndReceipts, ReceiptFrames, StompServerSession, StompSessionAction,
     SubscriberDeliveryAction, TransactionToCommit,
 };
-use super::session_writer::{QueuedWriteCommand, SessionWriteCommand};
+use super::session_writer::{QueuedSessionWrite, SessionWriteCommand};
 use super::{ReloadableStompState, StompSessionLimits};
 use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::network::quota_network;
 use crate::clients::yield_budget::TaskYieldBudget;
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::ingest::intake::PendingCommit;
-use crate::users::{AuthenticatedUser, Credentials, TrustedPeer};
+use crate::users::{AuthenticatedUser, PresentedCredentials, TrustedPeer};
 
 /// Buffered lines are flushed to the intake at this size, even if more frames are ready.
 const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
@@ -47,7 +47,7 @@ const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
 const MAX_LINE_BUFFER_CAPACITY: usize = 2 * FLUSH_THRESHOLD_BYTES;
 
 /// The channel through which the reading side sends commands to the writing side.
-type WriteCommandSender = mpsc::Sender<Box<QueuedWriteCommand>>;
+type SessionWriteCommandSender = mpsc::Sender<Box<QueuedSessionWrite>>;
 
 /// The reason the reader stopped.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub(super) enum SessionReaderStopReason {
     /// The connection broke.
     ConnectionLost(io::Error),
     /// The client gets this ERROR.
-    Rejected(StompServerError),
+    Rejected(StompSessionRejection),
     /// The writer stopped first, and its result contains the reason.
     WriterStopped,
 }
@@ -78,7 +78,7 @@ pub(super) struct StompServerContext {
 
 /// The client's identity at the transport level.
 #[derive(Debug)]
-pub(super) struct ConnectedClient {
+pub(super) struct ClientTransportIdentity {
     pub(super) address: IpAddr,
     /// The names in the verified client certificate.
     pub(super) certificate_names: Vec<String>,
@@ -93,15 +93,15 @@ pub(super) struct StompSessionReader<R> {
     /// Retained until the frames already read have been processed.
     backend: Arc<ReloadableStompState>,
     backend_updates: watch::Receiver<Arc<ReloadableStompState>>,
-    sender: SenderIdentity,
-    client: ConnectedClient,
+    sender: LineSenderIdentity,
+    client: ClientTransportIdentity,
     /// `None` until the client has logged in.
     authenticated_user: Option<AuthenticatedUser>,
     session: StompServerSession,
     /// Keeps a node's batches in order. `None` for other sessions, which may be numerous.
     commit_chain: Option<SessionCommitChain>,
     /// Dispatches batches to the subscriptions. Starts with the first subscription.
-    dispatcher: SubscriptionDispatcher,
+    dispatcher: SessionDispatcherHandle,
     decoder: ClientFrameDecoder,
     buffer: SessionReadBuffer,
     timeouts: ReadTimeouts,
@@ -124,9 +124,9 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     pub(super) fn new(
         reader: R,
         context: Arc<StompServerContext>,
-        client: ConnectedClient,
+        client: ClientTransportIdentity,
         number: u64,
-        task_sender: oneshot::Sender<SubscriptionDispatchTask>,
+        task_sender: oneshot::Sender<SessionDispatcherTask>,
     ) -> Self {
         let mut backend_updates = context.backend.clone();
         let backend = Arc::clone(&backend_updates.borrow_and_update());
@@ -140,7 +140,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
 
         Self {
             reader,
-            sender: SenderIdentity {
+            sender: LineSenderIdentity {
                 input: InputKind::Stomp,
                 peer: client.address.to_string().into(),
             },
@@ -151,7 +151,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
                 subscriber_slot,
             ),
             commit_chain: None,
-            dispatcher: SubscriptionDispatcher::new(task_sender),
+            dispatcher: SessionDispatcherHandle::new(task_sender),
             decoder: ClientFrameDecoder::new(&limits),
             buffer: SessionReadBuffer::new(max_frame_bytes, new_memory_share()),
             timeouts: ReadTimeouts::new(limits.frame_timeout),
@@ -170,7 +170,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     }
 
     /// Reads until the session ends. The writing side ends once `commands` is dropped.
-    pub(super) async fn run(&mut self, commands: WriteCommandSender) -> SessionReaderStopReason {
+    pub(super) async fn run(&mut self, commands: SessionWriteCommandSender) -> SessionReaderStopReason {
         loop {
             let result = match self.wait_for_event().await {
                 // Boxed to keep idle sessions small, since there may be thousands.
@@ -198,7 +198,10 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     }
 
     /// Switches to the new topology after a reload. Disconnects a client that is no longer allowed to log in.
-    async fn on_reload(&mut self, commands: &WriteCommandSender) -> Result<(), SessionReaderStopReason> {
+    async fn on_reload(
+        &mut self,
+        commands: &SessionWriteCommandSender,
+    ) -> Result<(), SessionReaderStopReason> {
         match self.reload_and_reauthenticate().await {
             Ok(()) => self.process_frames(commands).await,
             Err(error) => {
@@ -210,7 +213,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
 
     /// Switches the session to the current backend. A session that is about to close keeps the old backend, so that it
     /// still accepts the lines already received.
-    async fn reload_and_reauthenticate(&mut self) -> Result<(), StompServerError> {
+    async fn reload_and_reauthenticate(&mut self) -> Result<(), StompSessionRejection> {
         if self.must_close_for_stop_or_drain() {
             return Ok(());
         }
@@ -218,7 +221,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         let new_backend = Arc::clone(&self.backend_updates.borrow_and_update());
         // A subscription refers to its queue by index, and cannot outlive that queue's leases.
         if self.dispatcher.has_started() && new_backend.subscribers != self.backend.subscribers {
-            return Err(StompServerError::Reloaded);
+            return Err(StompSessionRejection::Reloaded);
         }
         self.backend = new_backend;
 
@@ -244,7 +247,10 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     }
 
     /// Processes the frames in the data that was read.
-    async fn process_frames(&mut self, commands: &WriteCommandSender) -> Result<(), SessionReaderStopReason> {
+    async fn process_frames(
+        &mut self,
+        commands: &SessionWriteCommandSender,
+    ) -> Result<(), SessionReaderStopReason> {
         let now_seconds = self.context.clock.now_seconds();
         let has_cardinality_limit = self.backend.intake.cardinality().has_series_limit();
         let mut consumed_bytes = 0;
@@ -306,7 +312,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     async fn execute_action(
         &mut self,
         action: StompSessionAction,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         match action {
             StompSessionAction::Continue
@@ -324,7 +330,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     async fn execute_uncommon_action(
         &mut self,
         action: StompSessionAction,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         if let Some(permit) = &mut self.client.permit {
             permit.mark_active();
@@ -399,7 +405,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         &mut self,
         transaction: TransactionToCommit,
         memory_share: ResourceBudgetShare,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         let TransactionToCommit { mut lines, acked_deliveries } = transaction;
 
@@ -431,7 +437,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         peer: &TrustedPeer,
         decoded: &wire::DecodedWireBatch,
         receipts: ReceiptFrames,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         self.flush_lines_and_replies(commands).await?;
 
@@ -444,7 +450,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             settings.delivery.watermarks.on_batch_received(origin, now.wall);
         }
 
-        let sender = SenderIdentity { input: InputKind::Node, ..self.sender.clone() };
+        let sender = LineSenderIdentity { input: InputKind::Node, ..self.sender.clone() };
         let chain = self.commit_chain.get_or_insert_default();
         let destination = &settings.destinations[queue];
         let accept_batch =
@@ -456,7 +462,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     }
 
     /// Checks the client's credentials, and opens or rejects the session.
-    async fn authenticate(&mut self, credentials: Credentials) -> StompSessionAction {
+    async fn authenticate(&mut self, credentials: PresentedCredentials) -> StompSessionAction {
         let attempt = credentials.as_login_attempt(&self.client.certificate_names, self.client.address);
         match self.backend.users.authenticate(attempt).await {
             Ok(user) => {
@@ -472,7 +478,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     async fn open_session(
         &mut self,
         heartbeats: NegotiatedHeartbeats,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         let codec = if self.session.has_dictionary_encoding() {
             Some(SharedFrameCodec::default())
@@ -505,10 +511,10 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     async fn close_session(
         &mut self,
         final_frames: Vec<u8>,
-        error: Option<StompServerError>,
-        commands: &WriteCommandSender,
+        error: Option<StompSessionRejection>,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
-        if matches!(error, Some(StompServerError::LoginDenied(_))) {
+        if matches!(error, Some(StompSessionRejection::LoginDenied(_))) {
             self.context.clients.record_rejected_login();
         }
 
@@ -527,7 +533,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     async fn deliver_to_subscriber(
         &mut self,
         item: SubscriptionItem,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         let SubscriptionItem { subscription, content } = item;
         let action = match content {
@@ -565,7 +571,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         &mut self,
         deliveries: Vec<SubscriberDelivery>,
         receipts: ReceiptFrames,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         let deliveries = deliveries
             .into_iter()
@@ -586,7 +592,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     /// Hands the buffered lines to the intake, and the replies to the writer.
     async fn flush_lines_and_replies(
         &mut self,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         let replies = std::mem::take(&mut self.session.replies);
         if !replies.is_empty() {
@@ -657,7 +663,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         &self,
         commit: PendingCommit,
         mut receipts: ReceiptFrames,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         receipts.add_rejected_lines(self.session.version(), commit.over_series_limit);
         let bytes = receipts.frames.len();
@@ -670,13 +676,13 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         &self,
         command: SessionWriteCommand,
         bytes: usize,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         // Cap the charge at the limit, or an oversized command would wait forever.
         let charged_bytes =
-            (bytes + size_of::<QueuedWriteCommand>()).min(self.context.limits.max_outstanding_bytes);
+            (bytes + size_of::<QueuedSessionWrite>()).min(self.context.limits.max_outstanding_bytes);
         let permits = u32::try_from(charged_bytes).unwrap_or(u32::MAX);
-        let mut queued_command = Box::new(QueuedWriteCommand { command, permit: None });
+        let mut queued_command = Box::new(QueuedSessionWrite { command, permit: None });
 
         // Fast path: the writing side has capacity, so there is nothing to wait for.
         if let Ok(permit) = Arc::clone(&self.outstanding_bytes).try_acquire_many_owned(permits) {
@@ -694,9 +700,9 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     /// Waits for `permits` and a channel slot, then passes the command to the writing side.
     async fn wait_and_enqueue(
         &self,
-        mut queued_command: Box<QueuedWriteCommand>,
+        mut queued_command: Box<QueuedSessionWrite>,
         permits: u32,
-        commands: &WriteCommandSender,
+        commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         let send_command = async {
             if queued_command.permit.is_none() {

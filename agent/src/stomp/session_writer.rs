@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::decode::SharedFrameCodec;
 use super::encode;
-use super::error::StompServerError;
+use super::error::StompSessionRejection;
 use super::session::ReceiptFrames;
-use super::writer::{ConnectionWriteHalf, WriteTimeoutError, write_all_with_timeout};
+use super::writer::{ConnectionWriteHalf, WriteTimeoutError, write_all_with_stall_timeout};
 use crate::ingest::intake::PendingCommit;
 
 /// A command from the reading side.
@@ -38,7 +38,7 @@ pub(super) enum SessionWriteCommand {
 /// A command and the permit for its bytes, which is released once they are written. Commands are boxed, because each of
 /// thousands of sessions has a channel with 32 slots.
 #[derive(Debug)]
-pub(super) struct QueuedWriteCommand {
+pub(super) struct QueuedSessionWrite {
     pub(super) command: SessionWriteCommand,
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
@@ -108,7 +108,7 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
     #[expect(clippy::manual_async_fn, reason = "the future of an `async fn` would hold `self` twice")]
     pub(super) fn run(
         mut self,
-        mut commands: mpsc::Receiver<Box<QueuedWriteCommand>>,
+        mut commands: mpsc::Receiver<Box<QueuedSessionWrite>>,
     ) -> impl Future<Output = SessionWriterStopReason> {
         async move {
             let mut commit_error = None;
@@ -154,13 +154,13 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
     }
 
     /// Executes a command. `None` means that the reading side has closed the channel.
-    fn on_command(&mut self, queued_command: Option<Box<QueuedWriteCommand>>) {
+    fn on_command(&mut self, queued_command: Option<Box<QueuedSessionWrite>>) {
         let Some(queued_command) = queued_command else {
             self.start_closing();
             return;
         };
 
-        let QueuedWriteCommand { command, permit } = *queued_command;
+        let QueuedSessionWrite { command, permit } = *queued_command;
         match command {
             SessionWriteCommand::Open { version, heartbeat_interval, codec } => {
                 self.version = version;
@@ -247,7 +247,7 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
         match &result {
             Ok(()) => self.buffer_frames(self.dictionary_encode(receipts.frames), permit),
             Err(error) => {
-                let message = StompServerError::CommitFailed(error.to_string()).to_string();
+                let message = StompSessionRejection::CommitFailed(error.to_string()).to_string();
                 encode::append_error_frame(
                     self.version,
                     &message,
@@ -289,7 +289,8 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
     /// Writes the frames that are ready. If the connection is broken, discards them and still succeeds.
     async fn flush_and_confirm_auto_acks(&mut self) -> Result<(), WriteTimeoutError> {
         if self.is_writable && !self.output.is_empty() {
-            let result = write_all_with_timeout(&mut self.writer, &self.output, self.write_timeout).await?;
+            let result =
+                write_all_with_stall_timeout(&mut self.writer, &self.output, self.write_timeout).await?;
             match result {
                 Ok(()) => {
                     self.last_write_at = Instant::now();

@@ -11,7 +11,7 @@ use forwarder::stomp::StompVersion;
 use forwarder::{Lane, wire};
 use spool::PrefetchLimit;
 
-use super::error::{StompServerError, required_header};
+use super::error::{StompSessionRejection, required_header};
 use super::frame::{ClientFrame, StompClientCommand, redacted_excerpt};
 
 /// Maximum number of open subscriptions per session.
@@ -101,13 +101,13 @@ impl<D> SessionSubscriptions<D> {
         queue: usize,
         destination: &[u8],
         is_node: bool,
-    ) -> Result<ClientSubscription, StompServerError> {
+    ) -> Result<ClientSubscription, StompSessionRejection> {
         if frame.header("selector").is_some() {
-            return Err(StompServerError::UnsupportedSelector);
+            return Err(StompSessionRejection::UnsupportedSelector);
         }
         let id = frame.header("id").map(|id| id.into_owned());
         if id.is_none() && version > StompVersion::V1_0 {
-            return Err(StompServerError::MissingHeader { command: "SUBSCRIBE", header: "id" });
+            return Err(StompSessionRejection::MissingHeader { command: "SUBSCRIBE", header: "id" });
         }
 
         let is_duplicate = |subscription: &ClientSubscription| match &id {
@@ -115,12 +115,12 @@ impl<D> SessionSubscriptions<D> {
             None => subscription.id.is_none() && subscription.destination == destination,
         };
         if self.open.iter().any(is_duplicate) {
-            return Err(StompServerError::DuplicateSubscription(redacted_excerpt(
+            return Err(StompSessionRejection::DuplicateSubscription(redacted_excerpt(
                 id.as_deref().unwrap_or(destination),
             )));
         }
         if self.open.len() == MAX_SUBSCRIPTIONS {
-            return Err(StompServerError::TooManySubscriptions(MAX_SUBSCRIPTIONS));
+            return Err(StompSessionRejection::TooManySubscriptions(MAX_SUBSCRIPTIONS));
         }
 
         let ack_mode = parse_ack_mode(frame)?;
@@ -146,7 +146,10 @@ impl<D> SessionSubscriptions<D> {
 
     /// Closes the subscription that `frame` names (STOMP 1.2, "UNSUBSCRIBE"). Returns its number and its
     /// unacknowledged deliveries.
-    pub(super) fn unsubscribe(&mut self, frame: &ClientFrame<'_>) -> Result<(u32, Vec<D>), StompServerError> {
+    pub(super) fn unsubscribe(
+        &mut self,
+        frame: &ClientFrame<'_>,
+    ) -> Result<(u32, Vec<D>), StompSessionRejection> {
         let id = frame.header("id");
         let destination = frame.header("destination");
         let is_target = |subscription: &ClientSubscription| match (&id, &destination) {
@@ -160,8 +163,8 @@ impl<D> SessionSubscriptions<D> {
 
         let Some(index) = self.open.iter().position(is_target) else {
             return Err(match id.or(destination) {
-                Some(name) => StompServerError::UnknownSubscription(redacted_excerpt(&name)),
-                None => StompServerError::MissingHeader { command: "UNSUBSCRIBE", header: "id" },
+                Some(name) => StompSessionRejection::UnknownSubscription(redacted_excerpt(&name)),
+                None => StompSessionRejection::MissingHeader { command: "UNSUBSCRIBE", header: "id" },
             });
         };
 
@@ -191,10 +194,10 @@ impl<D> SessionSubscriptions<D> {
         &self,
         frame: &ClientFrame<'_>,
         version: StompVersion,
-    ) -> Result<AckedMessageNumbers, StompServerError> {
+    ) -> Result<AckedMessageNumbers, StompSessionRejection> {
         let command = frame.command.as_str();
         if frame.command == StompClientCommand::Nack && version == StompVersion::V1_0 {
-            return Err(StompServerError::UnsupportedNack);
+            return Err(StompSessionRejection::UnsupportedNack);
         }
 
         let id_header = if version == StompVersion::V1_2 {
@@ -203,7 +206,7 @@ impl<D> SessionSubscriptions<D> {
             "message-id"
         };
         let id = required_header(frame, id_header)?;
-        let unknown_message = || StompServerError::UnknownMessage { command, id: redacted_excerpt(&id) };
+        let unknown_message = || StompSessionRejection::UnknownMessage { command, id: redacted_excerpt(&id) };
         let (subscription, message) = parse_message_id(&id).ok_or_else(unknown_message)?;
         if subscription >= self.next_subscription || message >= self.next_message {
             return Err(unknown_message());
@@ -273,18 +276,18 @@ fn parse_lane(frame: &ClientFrame<'_>) -> Option<Lane> {
     }
 }
 
-fn parse_ack_mode(frame: &ClientFrame<'_>) -> Result<AckMode, StompServerError> {
+fn parse_ack_mode(frame: &ClientFrame<'_>) -> Result<AckMode, StompSessionRejection> {
     match frame.header("ack").as_deref() {
         None | Some(b"auto") => Ok(AckMode::Auto),
         Some(b"client") => Ok(AckMode::Client),
         Some(b"client-individual") => Ok(AckMode::ClientIndividual),
-        Some(other) => Err(StompServerError::UnsupportedAckMode(redacted_excerpt(other))),
+        Some(other) => Err(StompSessionRejection::UnsupportedAckMode(redacted_excerpt(other))),
     }
 }
 
 /// Returns the prefetch count that a SUBSCRIBE requests. RabbitMQ's header takes precedence over ActiveMQ's. Zero and
 /// negative numbers mean "no limit", as in RabbitMQ, and yield the maximum.
-fn parse_prefetch_count(frame: &ClientFrame<'_>) -> Result<usize, StompServerError> {
+fn parse_prefetch_count(frame: &ClientFrame<'_>) -> Result<usize, StompSessionRejection> {
     for name in ["prefetch-count", "activemq.prefetchSize"] {
         let Some(value) = frame.header(name) else { continue };
 
@@ -294,18 +297,20 @@ fn parse_prefetch_count(frame: &ClientFrame<'_>) -> Result<usize, StompServerErr
         return match count {
             Some(..=0) => Ok(MAX_PREFETCH_COUNT),
             Some(count) => Ok(usize::try_from(count).unwrap_or(usize::MAX).min(MAX_PREFETCH_COUNT)),
-            None => Err(StompServerError::InvalidPrefetchCount { name, value: redacted_excerpt(&value) }),
+            None => {
+                Err(StompSessionRejection::InvalidPrefetchCount { name, value: redacted_excerpt(&value) })
+            }
         };
     }
     Ok(DEFAULT_PREFETCH_COUNT)
 }
 
 /// Parses the prefetch size that a node requests with [`wire::PREFETCH_BYTES_HEADER`].
-fn parse_prefetch_bytes(value: &[u8]) -> Result<usize, StompServerError> {
+fn parse_prefetch_bytes(value: &[u8]) -> Result<usize, StompSessionRejection> {
     let bytes = std::str::from_utf8(value)
         .ok()
         .and_then(|text| text.parse::<u64>().ok());
-    let bytes = bytes.ok_or_else(|| StompServerError::InvalidPrefetchBytes(redacted_excerpt(value)))?;
+    let bytes = bytes.ok_or_else(|| StompSessionRejection::InvalidPrefetchBytes(redacted_excerpt(value)))?;
     Ok(usize::try_from(bytes)
         .unwrap_or(usize::MAX)
         .clamp(1, MAX_PREFETCH_BYTES))

@@ -7,7 +7,7 @@ use line::ValidatedLines;
 use tokio::time::Instant;
 
 use super::StompSessionLimits;
-use super::error::StompServerError;
+use super::error::StompSessionRejection;
 use super::frame::redacted_excerpt;
 use super::subscriptions::AckedMessageNumbers;
 use crate::clients::budget::ResourceBudgetShare;
@@ -72,9 +72,9 @@ impl SessionTransactions {
     }
 
     /// Returns the deadline of the oldest transaction, and the error to send if it passes.
-    pub(super) fn next_deadline(&self) -> Option<(Instant, StompServerError)> {
+    pub(super) fn next_deadline(&self) -> Option<(Instant, StompSessionRejection)> {
         let oldest = self.open.iter().min_by_key(|transaction| transaction.started_at)?;
-        let error = StompServerError::TransactionTimeout {
+        let error = StompSessionRejection::TransactionTimeout {
             name: redacted_excerpt(&oldest.name),
             seconds: self.timeout.as_secs(),
         };
@@ -88,12 +88,12 @@ impl SessionTransactions {
         }
     }
 
-    pub(super) fn begin(&mut self, name: &[u8], now: Instant) -> Result<(), StompServerError> {
+    pub(super) fn begin(&mut self, name: &[u8], now: Instant) -> Result<(), StompSessionRejection> {
         if self.open.iter().any(|transaction| transaction.name == name) {
-            return Err(StompServerError::DuplicateTransaction(redacted_excerpt(name)));
+            return Err(StompSessionRejection::DuplicateTransaction(redacted_excerpt(name)));
         }
         if self.open.len() == self.max_count {
-            return Err(StompServerError::TooManyTransactions(self.max_count));
+            return Err(StompSessionRejection::TooManyTransactions(self.max_count));
         }
 
         let lines_by_queue = std::iter::repeat_with(ValidatedLines::default)
@@ -116,7 +116,7 @@ impl SessionTransactions {
         queue: usize,
         body_bytes: usize,
         validate: impl FnOnce(&mut ValidatedLines) -> u64,
-    ) -> Result<u64, StompServerError> {
+    ) -> Result<u64, StompSessionRejection> {
         let index = self.find_index(name)?;
         let queue_lines = &mut self.open[index].lines_by_queue[queue];
         let bytes_before = queue_lines.text.len();
@@ -129,7 +129,11 @@ impl SessionTransactions {
     }
 
     /// Adds an ACK or a NACK.
-    pub(super) fn add_ack(&mut self, name: &[u8], ack: TransactionAckOrNack) -> Result<(), StompServerError> {
+    pub(super) fn add_ack(
+        &mut self,
+        name: &[u8],
+        ack: TransactionAckOrNack,
+    ) -> Result<(), StompSessionRejection> {
         let index = self.find_index(name)?;
         let bytes = size_of::<TransactionAckOrNack>() + size_of_val(ack.messages.as_slice());
         self.open[index].acks.push(ack);
@@ -137,22 +141,25 @@ impl SessionTransactions {
     }
 
     /// Charges `bytes` to the transaction at `index`. Fails if that exceeds the session's limit or the shared budget.
-    fn charge_bytes(&mut self, index: usize, bytes: usize) -> Result<(), StompServerError> {
+    fn charge_bytes(&mut self, index: usize, bytes: usize) -> Result<(), StompSessionRejection> {
         self.open[index].bytes += bytes;
 
         let total_bytes = self.memory_share.amount() + bytes;
         if total_bytes > self.max_bytes {
-            return Err(StompServerError::TransactionsTooLarge(self.max_bytes));
+            return Err(StompSessionRejection::TransactionsTooLarge(self.max_bytes));
         }
         if !self.memory_share.try_resize(total_bytes) {
-            return Err(StompServerError::MemoryExhausted);
+            return Err(StompSessionRejection::MemoryExhausted);
         }
         Ok(())
     }
 
     /// Remaps the open transactions after the queues have changed. `old_indexes` contains the old index of each new
     /// queue. Fails if a transaction contains lines for a removed queue.
-    pub(super) fn remap_queues(&mut self, old_indexes: &[Option<usize>]) -> Result<(), StompServerError> {
+    pub(super) fn remap_queues(
+        &mut self,
+        old_indexes: &[Option<usize>],
+    ) -> Result<(), StompSessionRejection> {
         self.queue_count = old_indexes.len();
 
         for transaction in &mut self.open {
@@ -168,14 +175,16 @@ impl SessionTransactions {
 
             // Lines that were not moved belong to a removed queue.
             if !old_queues.iter().all(ValidatedLines::is_empty) {
-                return Err(StompServerError::TransactionQueueRemoved(redacted_excerpt(&transaction.name)));
+                return Err(StompSessionRejection::TransactionQueueRemoved(redacted_excerpt(
+                    &transaction.name,
+                )));
             }
         }
         Ok(())
     }
 
     /// Ends a transaction and returns its content.
-    pub(super) fn end(&mut self, name: &[u8]) -> Result<TransactionContent, StompServerError> {
+    pub(super) fn end(&mut self, name: &[u8]) -> Result<TransactionContent, StompSessionRejection> {
         let index = self.find_index(name)?;
         let OpenTransaction { bytes, lines_by_queue, acks, .. } = self.open.swap_remove(index);
         Ok(TransactionContent {
@@ -185,8 +194,8 @@ impl SessionTransactions {
         })
     }
 
-    fn find_index(&self, name: &[u8]) -> Result<usize, StompServerError> {
+    fn find_index(&self, name: &[u8]) -> Result<usize, StompSessionRejection> {
         let index = self.open.iter().position(|transaction| transaction.name == name);
-        index.ok_or_else(|| StompServerError::UnknownTransaction(redacted_excerpt(name)))
+        index.ok_or_else(|| StompSessionRejection::UnknownTransaction(redacted_excerpt(name)))
     }
 }

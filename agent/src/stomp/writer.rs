@@ -27,7 +27,7 @@ pub(super) struct WriteTimeoutError;
 
 /// Writes and flushes `bytes`. The outer result is an error if the client reads nothing for `write_timeout`, and the
 /// inner one if the connection fails.
-pub(super) async fn write_all_with_timeout(
+pub(super) async fn write_all_with_stall_timeout(
     writer: &mut impl ConnectionWriteHalf,
     mut bytes: &[u8],
     write_timeout: Duration,
@@ -117,7 +117,7 @@ mod tests {
             }
         };
         let writes = async {
-            write_all_with_timeout(&mut writer, &vec![0; 20 * PART_BYTES], write_timeout)
+            write_all_with_stall_timeout(&mut writer, &vec![0; 20 * PART_BYTES], write_timeout)
                 .await
                 .unwrap()
                 .unwrap()

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::metrics::CertificateView;
 use crate::status::next_hop::NextHopKind;
-use crate::status::problems::{self, Problem, ProblemSubject};
+use crate::status::problems::{self, ProblemSubject, StatusProblem};
 use crate::status::{LinkStatusView, NodeKind, NodeStatus, truncate_text};
 
 /// A database restart takes less time than this.
@@ -28,7 +28,7 @@ pub(super) struct SurveyedNodeSummary {
     pub(super) clock_time: WallTime,
     pub(super) stats: SurveyedNodeStats,
     /// Worst first.
-    pub(super) problems: Vec<Problem>,
+    pub(super) problems: Vec<StatusProblem>,
     pub(super) producers: Vec<ProducerSummary>,
     pub(super) has_expired_certificate: bool,
 }
@@ -52,12 +52,12 @@ pub(crate) struct SurveyedNodeStats {
     pub(crate) full_seconds: Option<u64>,
     pub(crate) draining_since_ms: Option<WallTime>,
     /// Links that are not up come first.
-    pub(crate) links: Vec<SurveyedLinkStats>,
+    pub(crate) links: Vec<MeshLinkSummary>,
 }
 
 /// The statistics of one outbound connection.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(crate) struct SurveyedLinkStats {
+pub(crate) struct MeshLinkSummary {
     pub(crate) name: String,
     pub(crate) state: LinkState,
     /// How long the link has been in this state.
@@ -123,13 +123,13 @@ impl SurveyedNodeStats {
             draining_since_ms: status.draining_since_ms,
             links: links
                 .into_iter()
-                .map(|link| SurveyedLinkStats::from_status(link, status))
+                .map(|link| MeshLinkSummary::from_status(link, status))
                 .collect(),
         }
     }
 }
 
-fn worst_problems(status: &NodeStatus) -> Vec<Problem> {
+fn worst_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     // The first release reports neither its problems nor its spool directory.
     let is_first_release = status.problems.is_empty() && status.spool_dir.as_os_str().is_empty();
     let mut problems = if is_first_release {
@@ -142,7 +142,7 @@ fn worst_problems(status: &NodeStatus) -> Vec<Problem> {
     problems.retain(|problem| !matches!(problem.subject, ProblemSubject::Site(_)));
 
     // Other releases may sort differently.
-    problems.sort_by_key(Problem::sort_key);
+    problems.sort_by_key(StatusProblem::sort_key);
     problems
         .iter()
         .take(MAX_PROBLEMS)
@@ -170,7 +170,7 @@ fn top_producers(status: &NodeStatus) -> Vec<ProducerSummary> {
 
 /// Diagnoses a node whose release reports no problems. It does not report its next hops either, so the remedies are
 /// generic.
-fn diagnose_legacy_node(status: &NodeStatus) -> Vec<Problem> {
+fn diagnose_legacy_node(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = problems::diagnose_node(status);
     for problem in &mut problems {
         let link = status
@@ -186,7 +186,7 @@ fn diagnose_legacy_node(status: &NodeStatus) -> Vec<Problem> {
     problems
 }
 
-impl SurveyedLinkStats {
+impl MeshLinkSummary {
     fn from_status(link: &LinkStatusView, status: &NodeStatus) -> Self {
         let backlog = status.spool.links.iter().find(|report| report.name == link.name);
         let node = link

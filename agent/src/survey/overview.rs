@@ -1,4 +1,5 @@
-//! Evaluates the responses of a survey and sorts the result, worst first. It is a pure function of the [`SurveyResults`].
+//! Evaluates the responses of a survey and sorts the result, worst first. It is a pure function of the
+//! [`SurveyResults`].
 
 mod brokers;
 mod databases;
@@ -15,14 +16,14 @@ use std::time::Duration;
 
 use forwarder::{RoundedDuration, WallTime};
 use serde::Serialize;
-use topology::model::DatabaseIdentity;
+use topology::model::RosterDatabase;
 
 use self::watermarks::DatabaseWatermark;
 use super::fetch::NodeQueryErrorKind;
 use super::node_summary::{MAX_PRODUCERS, ProducerSummary, SurveyedNodeStats};
 use super::rabbitmq::BrokerQueueStats;
 use super::results::SurveyResults;
-use crate::status::problems::{Problem, ProblemSubject, Severity};
+use crate::status::problems::{ProblemSubject, Severity, StatusProblem};
 use crate::status::{NodeKind, REVISION, as_word};
 
 /// The maximum number of nodes named in one message.
@@ -53,7 +54,7 @@ pub(crate) struct MeshOverview {
 #[derive(Debug, Serialize)]
 pub(crate) struct MeshProblem {
     #[serde(flatten)]
-    pub(crate) problem: Problem,
+    pub(crate) problem: StatusProblem,
     /// The affected nodes.
     pub(crate) nodes: Vec<String>,
     #[serde(skip)]
@@ -96,7 +97,7 @@ pub(crate) struct MeshNodeView {
     sends_to: Vec<String>,
     fetches_from: Vec<String>,
     /// The databases that it writes to, according to the topology.
-    writes_to: Vec<DatabaseIdentity>,
+    writes_to: Vec<RosterDatabase>,
     /// The node's watermark in each database, earliest first.
     #[serde(rename = "complete")]
     pub(crate) watermarks: Vec<DatabaseWatermark>,
@@ -153,7 +154,7 @@ impl MeshOverview {
 
         // A database is reported with the worst of its causes.
         problems.sort_by_key(MeshProblem::sort_key);
-        databases::escalate_database_outages(&mut nodes, &mut problems);
+        databases::consolidate_database_outages(&mut nodes, &mut problems);
         brokers::add_brokers_and_queue_problems(&results, &mut nodes, &mut problems);
         sites::assess_sites_by_watermark(&results, &mut nodes, &mut problems, now);
         problems.extend(skipped_nodes_problem(&results));
@@ -224,7 +225,7 @@ impl MeshProblem {
         text: String,
         remedy: String,
     ) -> Self {
-        let problem = Problem::new(severity, ProblemSubject::Other(subject), text, remedy);
+        let problem = StatusProblem::new(severity, ProblemSubject::Other(subject), text, remedy);
         Self { problem, nodes, scope }
     }
 
@@ -298,7 +299,7 @@ fn merge_duplicate_problems(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
     let mut first_index_by_key = HashMap::new();
 
     for next in problems {
-        let Problem { severity, subject, remedy, .. } = &next.problem;
+        let StatusProblem { severity, subject, remedy, .. } = &next.problem;
         let key = (*severity as u8, subject.clone(), remedy.clone());
         let first_index = *first_index_by_key.entry(key).or_insert(merged_problems.len());
 

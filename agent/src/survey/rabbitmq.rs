@@ -8,7 +8,7 @@ use forwarder::tls::LazyTlsCredentials;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use topology::model::{HttpUrl, RabbitMqApiSettings, RosterBroker};
+use topology::model::{BrokerToSurvey, HttpUrl, RabbitMqApiSettings};
 
 use super::fetch::{NodeQueryError, NodeQueryErrorKind};
 use crate::status::problems::replace_backticks;
@@ -71,7 +71,7 @@ pub(super) struct RabbitMqResourceAlarm {
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
 #[serde(tag = "status", rename_all = "snake_case")]
-enum RabbitMqAlarmResponse {
+enum RabbitMqAlarmCheckResult {
     Ok,
     Failed { alarms: Vec<RabbitMqResourceAlarm> },
 }
@@ -96,7 +96,7 @@ struct RabbitMqApiClient<'a> {
 
 /// Tries the addresses of `management` in order. `timeout` is the timeout per request.
 pub(super) async fn query_broker(
-    broker: &RosterBroker,
+    broker: &BrokerToSurvey,
     management: &RabbitMqApiSettings,
     timeout: Duration,
 ) -> Result<RabbitMqClusterState, NodeQueryError> {
@@ -127,7 +127,7 @@ pub(super) async fn query_broker(
 impl RabbitMqApiClient<'_> {
     async fn fetch_cluster_state(
         &self,
-        broker: &RosterBroker,
+        broker: &BrokerToSurvey,
     ) -> Result<RabbitMqClusterState, NodeQueryError> {
         let login_remedy = "Write the user's passcode to `passcode_file`, and tag the user: \
                             `rabbitmqctl set_user_tags LOGIN monitoring`";
@@ -139,8 +139,8 @@ impl RabbitMqApiClient<'_> {
         })?;
 
         let alarms = match self.get_json(ALARMS_ENDPOINT, login_remedy).await? {
-            Some(RabbitMqAlarmResponse::Ok) => Vec::new(),
-            Some(RabbitMqAlarmResponse::Failed { alarms }) => alarms,
+            Some(RabbitMqAlarmCheckResult::Ok) => Vec::new(),
+            Some(RabbitMqAlarmCheckResult::Failed { alarms }) => alarms,
             None => hosts.iter().flat_map(RabbitMqNodeListEntry::alarms).collect(),
         };
 
@@ -150,7 +150,7 @@ impl RabbitMqApiClient<'_> {
     }
 
     /// Queries the queues of the mesh, and omits those that do not exist.
-    async fn fetch_queues(&self, broker: &RosterBroker) -> Result<Vec<BrokerQueueStats>, NodeQueryError> {
+    async fn fetch_queues(&self, broker: &BrokerToSurvey) -> Result<Vec<BrokerQueueStats>, NodeQueryError> {
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let vhost = &broker.vhost;
         let login_remedy = format!(
@@ -282,7 +282,7 @@ agents: {{ us: {{ forward: {{ to: mq }} }} }}"
     #[test]
     fn api_responses_keep_their_format() {
         crate::formats::assert_round_trip::<RabbitMqNodeListEntry>("rabbitmq_host");
-        crate::formats::assert_round_trip::<Vec<RabbitMqAlarmResponse>>("rabbitmq_health");
+        crate::formats::assert_round_trip::<Vec<RabbitMqAlarmCheckResult>>("rabbitmq_health");
         crate::formats::assert_round_trip::<BrokerQueueStats>("rabbitmq_queue");
     }
 }

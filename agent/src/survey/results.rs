@@ -15,7 +15,7 @@ use super::rabbitmq::{self, RabbitMqClusterState};
 use crate::delivery::watermark::{
     BEHIND_THRESHOLD, LATE_THRESHOLD, STALL_TIMEOUT, SiteWatermarkStatus, WatermarkView,
 };
-use crate::status::health::HealthReport;
+use crate::status::health::PeerHealthReport;
 use crate::status::{NodeStatus, truncate_text};
 
 /// Each broker query uses one connection at a time.
@@ -57,7 +57,7 @@ pub(super) struct PeerContactReport {
     /// `None` if the node has never reported its backlog.
     pub(super) backlog_metrics: Option<i64>,
     pub(super) oldest_seconds: Option<u64>,
-    pub(super) health: Option<HealthReport>,
+    pub(super) health: Option<PeerHealthReport>,
 }
 
 impl SurveyedNode {
@@ -223,13 +223,13 @@ fn record_node_response(
     }
 
     if let Ok(status) = response {
-        record_watermarks(nodes, name, status);
+        record_writer_watermarks(nodes, name, status);
         record_peer_reports(nodes, name, status);
     }
 }
 
 /// Records the watermarks in a writer's `status`. Ignores the nodes and databases that the topology does not list.
-fn record_watermarks(nodes: &mut HashMap<&str, SurveyedNode>, writer_name: &str, status: &NodeStatus) {
+fn record_writer_watermarks(nodes: &mut HashMap<&str, SurveyedNode>, writer_name: &str, status: &NodeStatus) {
     for watermark in &status.watermarks {
         if !nodes.contains_key(watermark.origin.as_str()) {
             continue;

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use topology::model::{TlsClientSettings, TlsIdentity, TlsServerSettings};
+use topology::model::{TlsClientSettings, TlsIdentityFiles, TlsServerSettings};
 
 use super::certificates::ListenerCertificates;
 use super::testing::{
@@ -53,7 +53,7 @@ impl TlsFixture {
     pub(crate) fn server_settings(&self) -> TlsServerSettings {
         let file = |name| self.dir.path().join(name);
         TlsServerSettings {
-            identity: TlsIdentity { cert: file("server.pem"), key: file("server.key") },
+            identity: TlsIdentityFiles { cert: file("server.pem"), key: file("server.key") },
             client_ca: None,
         }
     }

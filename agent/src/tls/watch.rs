@@ -7,7 +7,7 @@ use forwarder::Clock;
 use forwarder::tls::CertificateWithKey;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-use topology::model::TlsIdentity;
+use topology::model::TlsIdentityFiles;
 
 use super::ListenerCertificates;
 use crate::fingerprint::FileFingerprints;
@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Polls a node's certificates for changes until `stop`. A certificate shared by several links is checked once.
 pub(crate) async fn watch_certificates(
     listener_certificate: Option<ListenerCertificates>,
-    link_identities: Vec<TlsIdentity>,
+    link_identities: Vec<TlsIdentityFiles>,
     clock: Clock,
     metrics: Arc<NodeMetrics>,
     stop: CancellationToken,
@@ -49,7 +49,7 @@ pub(crate) async fn watch_certificates(
 /// time until expiry, and whether the next connect could use the certificate.
 #[derive(Debug)]
 pub(super) struct LinkCertificateMonitor {
-    files: TlsIdentity,
+    files: TlsIdentityFiles,
     /// The fingerprints of the files when they were last read.
     file_fingerprints: Option<FileFingerprints>,
     not_after_seconds: Option<i64>,
@@ -57,7 +57,7 @@ pub(super) struct LinkCertificateMonitor {
 }
 
 impl LinkCertificateMonitor {
-    pub(super) fn new(files: TlsIdentity) -> Self {
+    pub(super) fn new(files: TlsIdentityFiles) -> Self {
         Self {
             files,
             file_fingerprints: None,

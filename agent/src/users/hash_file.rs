@@ -67,7 +67,7 @@ enum PasscodeHashFileError {
 /// Checks that the file at `path` contains a valid passcode hash.
 pub(crate) async fn check_hash_file(path: &Path) -> Result<(), impl std::error::Error + Send + Sync + use<>> {
     let file = PasscodeHashFile::new(String::new(), path.to_owned(), Clock::system());
-    file.load().await.map(drop)
+    file.load_cached().await.map(drop)
 }
 
 impl PasscodeHashFile {
@@ -77,7 +77,7 @@ impl PasscodeHashFile {
 
     /// Returns the current hash. If the file is unusable, logs the reason and returns `None`.
     pub(super) async fn load_or_log_error(&self) -> Option<Arc<StoredPasscodeHash>> {
-        let result = self.load().await;
+        let result = self.load_cached().await;
 
         let mut last_read = self.last_read.lock();
         let file = self.path.display();
@@ -116,7 +116,7 @@ impl PasscodeHashFile {
     }
 
     /// Returns the hash, reading the file only if it has changed.
-    async fn load(&self) -> Result<Arc<StoredPasscodeHash>, PasscodeHashFileError> {
+    async fn load_cached(&self) -> Result<Arc<StoredPasscodeHash>, PasscodeHashFileError> {
         let metadata = tokio::fs::metadata(&self.path).await?;
         if !metadata.is_file() {
             // Opening a named pipe might block forever.
@@ -176,7 +176,7 @@ mod tests {
     async fn load_error_message(path: &Path) -> String {
         let file = hash_file(path);
         assert!(file.load_or_log_error().await.is_none());
-        file.load().await.unwrap_err().to_string()
+        file.load_cached().await.unwrap_err().to_string()
     }
 
     #[tokio::test]

@@ -45,8 +45,8 @@ impl CorrectPasscodeCache {
         self.0.lock().is_correct(tag)
     }
 
-    /// Like [`CorrectPasscodeCache::contains`], for an attempt that may be a guess. Also returns `false` if the rate limit is
-    /// exceeded.
+    /// Like [`CorrectPasscodeCache::contains`], for an attempt that may be a guess. Also returns `false` if the rate
+    /// limit is exceeded.
     pub(super) fn look_up_rate_limited(&self, tag: &HmacTag) -> bool {
         let now = Instant::now();
         let mut cache = self.0.lock();

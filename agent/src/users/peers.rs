@@ -32,7 +32,7 @@ struct DeclaredPeer {
     "the login {login:?} belongs to node {node:?}, but CONNECT contains packetboat-node:{claimed}: \
      give each node its own user"
 )]
-pub struct NodeMismatchError {
+pub struct NodeImpersonationError {
     login: String,
     node: String,
     claimed: String,
@@ -52,7 +52,7 @@ impl DeclaredPeers {
         &self,
         permissions: &Permissions,
         claimed_node: Option<&[u8]>,
-    ) -> Result<Option<TrustedPeer>, NodeMismatchError> {
+    ) -> Result<Option<TrustedPeer>, NodeImpersonationError> {
         let Some(login) = permissions.login() else {
             return Ok(claimed_node.and_then(|name| self.find(name, permissions)));
         };
@@ -63,7 +63,7 @@ impl DeclaredPeers {
         if let Some(claimed_node) = claimed_node
             && claimed_node != node.as_bytes()
         {
-            return Err(NodeMismatchError {
+            return Err(NodeImpersonationError {
                 login: login.to_owned(),
                 node: node.to_owned(),
                 claimed: escaped_excerpt(claimed_node),

@@ -1,10 +1,11 @@
-//! Tests authentication from login attempt to permissions: who is admitted, how many checks run, and that no secret leaks.
+//! Tests authentication from login attempt to permissions: who is admitted, how many checks run, and that no secret
+//! leaks.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, advance, sleep};
-use topology::model::PasscodeHash;
+use topology::model::PasscodeHashSetting;
 
 use super::*;
 use crate::users::checker::tests::{PasscodeCheckCounter, run_simultaneously};
@@ -25,7 +26,7 @@ pub(in crate::users) fn user(login: &str) -> User {
 
 fn user_with_passcode(login: &str, passcode: &str) -> User {
     User {
-        passcode: Some(PasscodeHash::Text(quick_hash(passcode))),
+        passcode: Some(PasscodeHashSetting::Text(quick_hash(passcode))),
         ..user(login)
     }
 }
@@ -217,7 +218,7 @@ async fn a_changed_hash_file_takes_effect_and_the_old_passcode_is_forgotten() {
     let path = dir.path().join("web.hash");
     std::fs::write(&path, quick_hash("old passcode")).unwrap();
     let web = User {
-        passcode: Some(PasscodeHash::File(path.clone())),
+        passcode: Some(PasscodeHashSetting::File(path.clone())),
         ..user("web")
     };
     let (users, checks) = users_with_check_counter(&[web, user_with_passcode("mail", "sesame of mail")]);
@@ -254,8 +255,10 @@ async fn a_changed_hash_file_takes_effect_and_the_old_passcode_is_forgotten() {
 #[tokio::test(start_paused = true)]
 async fn without_a_readable_hash_nobody_is_admitted() {
     let path = "/nonexistent/web.hash".into();
-    let (web, checks) =
-        users_with_check_counter(&[User { passcode: Some(PasscodeHash::File(path)), ..user("web") }]);
+    let (web, checks) = users_with_check_counter(&[User {
+        passcode: Some(PasscodeHashSetting::File(path)),
+        ..user("web")
+    }]);
     assert_eq!(
         web.authenticate(login_attempt("web", "sesame of web")).await,
         Err(AuthenticationError::InvalidCredentials)
@@ -448,15 +451,18 @@ async fn no_secret_is_shown() {
     let mail_hash = quick_hash("sesame of mail");
     std::fs::write(&path, &mail_hash).unwrap();
     let web = User {
-        passcode: Some(PasscodeHash::Text(web_hash.clone())),
+        passcode: Some(PasscodeHashSetting::Text(web_hash.clone())),
         ..user("web")
     };
-    let mail = User { passcode: Some(PasscodeHash::File(path)), ..user("mail") };
+    let mail = User {
+        passcode: Some(PasscodeHashSetting::File(path)),
+        ..user("mail")
+    };
     let users = load_users(&[web, mail]);
 
     let mut output = String::new();
     for (login, passcode) in [("web", "sesame of web"), ("mail", "sesame of mail"), ("web", "a guess")] {
-        let credentials = Credentials { login: Some(login.into()), passcode: Some(passcode.into()) };
+        let credentials = PresentedCredentials { login: Some(login.into()), passcode: Some(passcode.into()) };
         let claim = credentials.as_login_attempt(&[], [192, 0, 2, 1].into());
         output += &format!("{credentials:?}");
         let outcome = users.authenticate(claim).await;
@@ -469,7 +475,7 @@ async fn no_secret_is_shown() {
     let digest = |hash: &str| hash.rsplit('$').next().unwrap().to_owned();
     let malformed_hash = format!("{}!", web_hash);
     let invalid_user = User {
-        passcode: Some(PasscodeHash::Text(malformed_hash)),
+        passcode: Some(PasscodeHashSetting::Text(malformed_hash)),
         ..user("web")
     };
     let error = UserDirectory::new(&[invalid_user], Clock::system()).unwrap_err();

@@ -198,7 +198,7 @@ async fn send_get_request(
     if !is_acceptable(response.status()) {
         return Err(HttpGetError::Status(
             response.status(),
-            read_error_reason(&mut connection, response).await,
+            read_bad_request_reason(&mut connection, response).await,
         ));
     }
 
@@ -206,7 +206,10 @@ async fn send_get_request(
 }
 
 /// The first line of a plain text 400 response. It explains the error, such as a probe for an unknown module.
-async fn read_error_reason(connection: &mut HttpConnection, mut response: Response<Incoming>) -> String {
+async fn read_bad_request_reason(
+    connection: &mut HttpConnection,
+    mut response: Response<Incoming>,
+) -> String {
     const MAX_REASON_BYTES: usize = 100;
 
     let content_type = response.headers().get(header::CONTENT_TYPE);

@@ -16,13 +16,13 @@ use crate::batch::{Lane, LeaseKey};
 /// watch reports it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct InFlightBatchTracker {
-    state: Arc<Mutex<InFlightBatchState>>,
+    state: Arc<Mutex<InFlightBatchTrackerState>>,
     /// A lane has one session at a time.
     lane: Lane,
 }
 
 #[derive(Debug, Default)]
-struct InFlightBatchState {
+struct InFlightBatchTrackerState {
     /// Send times, kept per lane because two subscriptions use the same lease keys.
     sent_at: [HashMap<LeaseKey, Instant>; Lane::ALL.len()],
     /// When the current silence began. `None` while no batch is in flight.
@@ -133,7 +133,7 @@ impl InFlightBatchTracker {
     }
 }
 
-impl InFlightBatchState {
+impl InFlightBatchTrackerState {
     /// Stops counting silence if no batch is in flight.
     fn pause_silence_if_empty(&mut self) {
         if !self.sent_at.iter().all(HashMap::is_empty) {

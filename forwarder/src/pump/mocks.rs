@@ -148,7 +148,7 @@ impl Source for MockSource {
 
         let key = lease.end_without_release();
         batches.leased.remove(&key).expect("a confirmed batch was leased");
-        batches.in_backoff.on_response(key, Instant::now());
+        batches.in_backoff.end_failure_streak(key, Instant::now());
         batches.confirmed.push(key);
         self.0.changed.notify_one();
         Ok(())

@@ -215,7 +215,7 @@ impl LaneScheduler {
     }
 
     /// Records that the next hop confirmed a fresh batch, which is usually the oldest.
-    fn on_fresh_confirmed(&mut self, now: Instant) {
+    fn record_fresh_latency(&mut self, now: Instant) {
         let Some(waiting_since) = self.fresh_waiting_since else {
             return;
         };
@@ -277,7 +277,7 @@ impl<S: Source> Source for PacedSource<S> {
 
     async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceError> {
         if self.lane == Lane::Fresh {
-            self.pacer.lock_scheduler().on_fresh_confirmed(Instant::now());
+            self.pacer.lock_scheduler().record_fresh_latency(Instant::now());
         }
         self.source.confirm(lease, receipt).await
     }
@@ -409,7 +409,7 @@ mod tests {
         };
 
         check(SECOND, true);
-        pacer.lock_scheduler().on_fresh_confirmed(now + SECOND * 3);
+        pacer.lock_scheduler().record_fresh_latency(now + SECOND * 3);
         check(SECOND * 3, false);
         check(SECOND * 4, true);
     }

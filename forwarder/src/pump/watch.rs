@@ -23,7 +23,7 @@ use crate::log_throttle::LogThrottle;
 use crate::pump::in_flight::InFlightBatchTracker;
 use crate::remote_write::LineConversionOmissions;
 use crate::sink::FailedEndpoints;
-use lateness::LateBatchDetector;
+use lateness::LinkLagDetector;
 use stall::LinkStallDetector;
 use throughput::ThroughputMeter;
 
@@ -144,7 +144,7 @@ struct LinkWatchData {
     /// When the link became idle: connected, with nothing to send.
     idle_since: Option<Instant>,
     stall_detector: LinkStallDetector,
-    lateness: LateBatchDetector,
+    lateness: LinkLagDetector,
     throughput: ThroughputMeter,
     failed_endpoints: FailedEndpoints,
     outage_log: LogThrottle,
@@ -190,16 +190,16 @@ impl LinkWatch {
 
     /// Reports the link as paused since this time. The link must not run until [`Self::mark_resumed`] is called.
     pub fn mark_paused(&self, since: WallTime) {
-        self.reset_state(LinkState::Paused, self.inner.clock.read().to_steady(since));
+        self.reset_keeping_counters(LinkState::Paused, self.inner.clock.read().to_steady(since));
     }
 
     /// Ends a pause. The link is down until it has a session.
     pub fn mark_resumed(&self) {
-        self.reset_state(LinkState::Down, self.inner.clock.steady());
+        self.reset_keeping_counters(LinkState::Down, self.inner.clock.steady());
     }
 
     /// Clears the error state of a stopped link, but keeps its counters.
-    fn reset_state(&self, state: LinkState, since: SteadyTime) {
+    fn reset_keeping_counters(&self, state: LinkState, since: SteadyTime) {
         let mut data = self.lock_data();
         let status = LinkStatus {
             state,
@@ -275,14 +275,14 @@ impl LinkWatch {
         }
 
         if has_session && is_idle && late_lines == 0 {
-            self.clear_failure_if_long_idle(&mut data);
+            self.assume_up_after_long_idle(&mut data);
         } else {
             data.idle_since = None;
         }
     }
 
     /// Clears the `stalled` and `refused` states once the link has had nothing to send for [`IDLE_RESET_TIMEOUT`].
-    fn clear_failure_if_long_idle(&self, data: &mut LinkWatchData) {
+    fn assume_up_after_long_idle(&self, data: &mut LinkWatchData) {
         let idle_since = *data.idle_since.get_or_insert_with(Instant::now);
         if idle_since.elapsed() < IDLE_RESET_TIMEOUT {
             return;
@@ -343,7 +343,7 @@ impl LinkWatch {
         let mut data = self.lock_data();
         data.status.fault = error.classify();
         if self.lane == Lane::Backlog {
-            self.on_backlog_failure(&mut data, message, rejects_all);
+            self.on_backlog_connection_failure(&mut data, message, rejects_all);
             return;
         }
 
@@ -373,7 +373,7 @@ impl LinkWatch {
     }
 
     /// Records a failure of the backlog connection, which does not take the link down.
-    fn on_backlog_failure(&self, data: &mut LinkWatchData, message: String, rejects_all: bool) {
+    fn on_backlog_connection_failure(&self, data: &mut LinkWatchData, message: String, rejects_all: bool) {
         if data
             .backlog_outage_log
             .record_failure(Instant::now(), &message)

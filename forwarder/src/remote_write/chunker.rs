@@ -3,10 +3,10 @@
 use super::lines::max_line_bytes;
 use super::protobuf::put_bytes_field;
 use super::schema::{self, narrow_field_number};
-use super::verbatim::VerbatimSeries;
+use super::verbatim::SingleSampleRawSeries;
 use super::{
-    MalformedProtobufError, RemoteWriteEntryKind, RemoteWriteSenderInfo, RemoteWriteSeries, SamplePoint,
-    parse_entries,
+    MalformedProtobufError, RemoteWriteEntryKind, RemoteWriteSample, RemoteWriteSenderInfo,
+    RemoteWriteSeries, parse_entries,
 };
 use crate::sizes::{MAX_BATCH_LINES, MAX_BATCH_RAW_BYTES};
 
@@ -89,7 +89,7 @@ impl RemoteWriteChunker {
         &mut self,
         series: &RemoteWriteSeries<'a>,
         name_bytes: usize,
-    ) -> Vec<SamplePoint<'a>> {
+    ) -> Vec<RemoteWriteSample<'a>> {
         let mut oversized_points = Vec::new();
         for (point, exemplars) in series.split_into_entries() {
             self.entry_buffer.clear();
@@ -111,7 +111,7 @@ impl RemoteWriteChunker {
     }
 
     /// Copies a series from a message that has `unread_bytes` more bytes.
-    pub fn add_verbatim(&mut self, series: VerbatimSeries<'_>, unread_bytes: usize) {
+    pub fn add_verbatim(&mut self, series: SingleSampleRawSeries<'_>, unread_bytes: usize) {
         let entry_bytes = series.field.len();
         if !self.try_reserve_entry(entry_bytes, max_line_bytes(series.name_bytes)) {
             return;

@@ -9,8 +9,8 @@ use super::lines::sanitize_labels_if_needed;
 use super::protobuf::{put_bytes_field, put_message_field, put_varint_field};
 use super::schema::{self, narrow_field_number};
 use super::{
-    MalformedProtobufError, NAME_LABEL, RemoteWriteItem, RemoteWriteSenderInfo, RemoteWriteSeries,
-    RemoteWriteVersion, SamplePoint,
+    MalformedProtobufError, NAME_LABEL, RemoteWriteItem, RemoteWriteSample, RemoteWriteSenderInfo,
+    RemoteWriteSeries, RemoteWriteVersion,
 };
 
 /// The length of a label value that VictoriaMetrics and agents do not accept.
@@ -158,7 +158,7 @@ impl RemoteWriteEncoder {
             time_ms.cast_unsigned(),
             &mut histogram,
         );
-        let point = SamplePoint { float_bits: None, time_ms, bytes: &histogram };
+        let point = RemoteWriteSample { float_bits: None, time_ms, bytes: &histogram };
 
         // VictoriaMetrics and agents do not validate histograms, but the oversized label makes them drop it.
         let labels = vec![(NAME_LABEL, name.as_bytes()), (b"probe", &[b'x'; OVERSIZED_LABEL_BYTES])];

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use topology::exporter_label;
 use topology::exporter_label::sample::{split_non_finite_value, write_value_and_timestamp};
-use topology::model::{self, LabelTemplate};
+use topology::model::{self, LabelExtractionTemplate};
 
 use super::protobuf::{put_fixed64_field, put_varint_field};
 use super::schema::{self, narrow_field_number};
 use super::{
     LabelPair, LineConversionOmissions, MalformedProtobufError, NAME_LABEL, RemoteWriteItem,
-    RemoteWriteSeries, SamplePoint,
+    RemoteWriteSample, RemoteWriteSeries,
 };
 use crate::sizes::MAX_LINE_BYTES;
 
@@ -63,7 +63,7 @@ pub(super) fn write_item_as_lines(
 /// Appends an entry for each of the stored `lines`. `templates` extract labels from dotted names.
 pub(crate) fn encode_lines_as_entries(
     lines: &[u8],
-    templates: &[LabelTemplate],
+    templates: &[LabelExtractionTemplate],
     entries: &mut Vec<u8>,
 ) -> Result<(), MalformedProtobufError> {
     let mut bytes = Vec::new();
@@ -74,7 +74,7 @@ pub(crate) fn encode_lines_as_entries(
         // Always write the value. Otherwise -0 would be omitted as the default and arrive as 0.
         put_fixed64_field(narrow_field_number(schema::SAMPLE_VALUE), value.to_bits(), &mut bytes);
         put_varint_field(narrow_field_number(schema::SAMPLE_TIMESTAMP), time_ms.cast_unsigned(), &mut bytes);
-        let point = SamplePoint { float_bits: Some(value.to_bits()), time_ms, bytes: &bytes };
+        let point = RemoteWriteSample { float_bits: Some(value.to_bits()), time_ms, bytes: &bytes };
 
         let labels = labels_from_series_name(name, templates);
         RemoteWriteSeries::default()
@@ -113,7 +113,7 @@ fn parse_timestamp_ms(timestamp: &str) -> Option<i64> {
 /// label from the path gets a prefix, as in Prometheus. A tag can never override the metric name.
 ///
 /// Names received by remote write are preserved.
-pub fn labels_from_series_name(name: &str, templates: &[LabelTemplate]) -> Vec<(String, String)> {
+pub fn labels_from_series_name(name: &str, templates: &[LabelExtractionTemplate]) -> Vec<(String, String)> {
     let mut parts = name.split(';');
     let path = parts.next().unwrap_or_default();
     let is_verbatim = parts.clone().any(exporter_label::is_verbatim_marker_tag);
@@ -176,7 +176,9 @@ pub(crate) fn sanitize_labels_if_needed(labels: &[LabelPair<'_>]) -> Option<Vec<
 
     let (_, original_name) = labels.iter().find(|(label, _)| *label == NAME_LABEL)?;
     let original_name = String::from_utf8_lossy(original_name);
-    let metric_name = LabelTemplate::whole_name().extract_series(&original_name)?.name;
+    let metric_name = LabelExtractionTemplate::whole_name()
+        .extract_series(&original_name)?
+        .name;
 
     let other_labels = labels
         .iter()

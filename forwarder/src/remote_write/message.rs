@@ -1,7 +1,7 @@
 //! Parses a remote write 1.0 or 2.0 message.
 
 use super::protobuf::{MalformedProtobufError, ProtobufReader};
-use super::verbatim::VerbatimSeries;
+use super::verbatim::SingleSampleRawSeries;
 use super::{
     MAX_EXPANDED_MESSAGE_BYTES, RemoteWriteParseError, RemoteWriteSeries, RemoteWriteVersion, schema,
 };
@@ -71,14 +71,17 @@ impl<'a> RemoteWriteParser<'a> {
 
     /// Offers the next series to `accept`, as long as they can be copied verbatim and it returns true. It also gets the
     /// number of unread bytes. Returns the number of accepted series, each of which has one float sample.
-    pub fn copy_verbatim_while(&mut self, mut accept: impl FnMut(VerbatimSeries<'_>, usize) -> bool) -> u64 {
+    pub fn copy_verbatim_while(
+        &mut self,
+        mut accept: impl FnMut(SingleSampleRawSeries<'_>, usize) -> bool,
+    ) -> u64 {
         if self.version() == RemoteWriteVersion::V2 {
             return 0;
         }
 
         let mut lookahead = self.rest.clone();
         let mut series_count = 0;
-        while let Some(series) = VerbatimSeries::parse_next(&mut lookahead) {
+        while let Some(series) = SingleSampleRawSeries::parse_next(&mut lookahead) {
             if !accept(series, lookahead.0.len()) {
                 break;
             }

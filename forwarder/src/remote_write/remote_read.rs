@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use super::lines::sanitize_labels_if_needed;
 use super::protobuf::{ProtobufReader, put_bytes_field, put_message_field, put_varint_field};
-use super::{MalformedProtobufError, RemoteWriteItem, RemoteWriteSeries, SamplePoint};
+use super::{MalformedProtobufError, RemoteWriteItem, RemoteWriteSample, RemoteWriteSeries};
 
 // The field numbers of `ReadRequest`, `Query` and `LabelMatcher`.
 const REQUEST_QUERIES: u8 = 1;
@@ -25,7 +25,7 @@ const REGEX_MATCHER: u64 = 2;
 const MAX_ABSENT_LABELS: usize = 64;
 
 /// The names of the labels that a series must not have, unless its query has a value for them.
-pub(crate) type ExcludedLabelNames = BTreeSet<Vec<u8>>;
+pub(crate) type RequiredAbsentLabels = BTreeSet<Vec<u8>>;
 
 /// A query for the samples of one series.
 pub(crate) struct RemoteReadQuery {
@@ -34,7 +34,7 @@ pub(crate) struct RemoteReadQuery {
 }
 
 /// The samples that a query has found, in timestamp order.
-pub(crate) struct RemoteReadSamples<'a>(Vec<SamplePoint<'a>>);
+pub(crate) struct RemoteReadSamples<'a>(Vec<RemoteWriteSample<'a>>);
 
 impl RemoteReadQuery {
     /// A query for the series of `entry`, under the name that [`super::RemoteWriteEncoder`] gives it.
@@ -71,7 +71,7 @@ impl RemoteReadQuery {
     }
 
     /// Appends the query to a `ReadRequest`.
-    pub(crate) fn append_to_request(&self, absent_labels: &ExcludedLabelNames, request: &mut Vec<u8>) {
+    pub(crate) fn append_to_request(&self, absent_labels: &RequiredAbsentLabels, request: &mut Vec<u8>) {
         put_message_field(REQUEST_QUERIES, request, |out| {
             put_varint_field(QUERY_START_TIMESTAMP, self.time_range_ms.start().cast_unsigned(), out);
             put_varint_field(QUERY_END_TIMESTAMP, self.time_range_ms.end().cast_unsigned(), out);
@@ -98,8 +98,8 @@ impl RemoteReadQuery {
     pub(crate) fn parse_result<'a>(
         &self,
         response: &mut ProtobufReader<'a>,
-        absent_labels: &ExcludedLabelNames,
-        ambiguous_labels: &mut ExcludedLabelNames,
+        absent_labels: &RequiredAbsentLabels,
+        ambiguous_labels: &mut RequiredAbsentLabels,
     ) -> Result<RemoteReadSamples<'a>, MalformedProtobufError> {
         let (_, result) = response.next()?.ok_or(MalformedProtobufError)?;
         let mut result = ProtobufReader(result.bytes()?);
@@ -158,7 +158,7 @@ impl RemoteReadSamples<'_> {
         series.points.iter().any(|point| self.contains_point(point))
     }
 
-    fn contains_point(&self, point: &SamplePoint<'_>) -> bool {
+    fn contains_point(&self, point: &RemoteWriteSample<'_>) -> bool {
         match self
             .0
             .binary_search_by_key(&point.time_ms, |stored_point| stored_point.time_ms)

@@ -36,7 +36,7 @@ pub struct RemoteWriteSeries<'a> {
     /// Sorted by name. Empty labels are omitted, because Prometheus treats them as absent.
     pub labels: Vec<LabelPair<'a>>,
     /// Its floats and native histograms.
-    pub points: Vec<SamplePoint<'a>>,
+    pub points: Vec<RemoteWriteSample<'a>>,
     pub(super) exemplars: Vec<SeriesExemplar<'a>>,
     pub(super) metadata: Option<SeriesMetadata<'a>>,
     /// The start timestamp of a counter, in ms since the Unix epoch. 0 if unknown.
@@ -45,7 +45,7 @@ pub struct RemoteWriteSeries<'a> {
 
 /// A sample. Both versions use the same encoding, so its bytes are kept as received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SamplePoint<'a> {
+pub struct RemoteWriteSample<'a> {
     /// The bits of its value. `None` for a native histogram.
     pub float_bits: Option<u64>,
     /// In ms since the Unix epoch.
@@ -97,7 +97,7 @@ impl SeriesParseBudget {
     }
 }
 
-impl<'a> SamplePoint<'a> {
+impl<'a> RemoteWriteSample<'a> {
     /// Whether a database can store it. Only a native histogram can be invalid.
     pub fn is_valid(&self) -> bool {
         self.float_bits.is_some()
@@ -106,7 +106,7 @@ impl<'a> SamplePoint<'a> {
 
     /// Whether `other` has the same value. Prometheus may change the buckets of a histogram, so only its sum and count
     /// are compared.
-    pub(super) fn has_same_value(&self, other: &SamplePoint<'_>) -> bool {
+    pub(super) fn has_same_value(&self, other: &RemoteWriteSample<'_>) -> bool {
         let Some([sum, count]) = self.sum_and_count() else {
             return false;
         };
@@ -167,9 +167,13 @@ impl<'a> RemoteWriteSeries<'a> {
         let mut series = Self::default();
         series.labels = parse_labels(bytes, symbols, &mut budget, |number, value, budget| {
             match (number, value) {
-                (schema::SERIES_SAMPLES, _) => series.points.push(SamplePoint::parse_float(value.bytes()?)?),
+                (schema::SERIES_SAMPLES, _) => {
+                    series.points.push(RemoteWriteSample::parse_float(value.bytes()?)?)
+                }
                 _ if number == field_numbers.histograms => {
-                    series.points.push(SamplePoint::parse_histogram(value.bytes()?)?);
+                    series
+                        .points
+                        .push(RemoteWriteSample::parse_histogram(value.bytes()?)?);
                 }
                 _ if number == field_numbers.exemplars => {
                     series
@@ -257,7 +261,7 @@ impl<'a> RemoteWriteSeries<'a> {
     /// The sample and the exemplars of each of its entries. Exemplars stay with the last sample as far as they fit.
     pub(super) fn split_into_entries(
         &self,
-    ) -> impl Iterator<Item = (Option<&SamplePoint<'a>>, &[SeriesExemplar<'a>])> {
+    ) -> impl Iterator<Item = (Option<&RemoteWriteSample<'a>>, &[SeriesExemplar<'a>])> {
         let (attached_exemplars, excess_exemplars) = self
             .exemplars
             .split_at(self.exemplars.len().min(MAX_EXEMPLARS_PER_ENTRY));
@@ -283,7 +287,7 @@ impl<'a> RemoteWriteSeries<'a> {
     /// Appends the series with one `point` at most.
     pub(super) fn encode_entry(
         &self,
-        point: Option<&SamplePoint<'_>>,
+        point: Option<&RemoteWriteSample<'_>>,
         exemplars: &[SeriesExemplar<'_>],
         mut interner: SymbolInterner<'_>,
         out: &mut Vec<u8>,

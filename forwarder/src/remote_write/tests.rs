@@ -1,7 +1,7 @@
 //! Round-trip tests from messages of both versions to chunks and back.
 
 use proptest::prelude::*;
-use topology::model::LabelTemplate;
+use topology::model::LabelExtractionTemplate;
 
 use super::protobuf::{put_bytes_field, put_fixed64_field, put_varint_field};
 use super::*;
@@ -251,7 +251,7 @@ fn tags_become_labels_and_a_dotted_name_stays() {
         assert_eq!(format_labels(&labels_from_series_name(name, &[])), expected);
     }
     assert_eq!(
-        format_labels(&labels_from_series_name("a.b", &[LabelTemplate::whole_name()])),
+        format_labels(&labels_from_series_name("a.b", &[LabelExtractionTemplate::whole_name()])),
         "__name__=a_b"
     );
 }
@@ -347,7 +347,7 @@ fn a_copied_series_gives_the_same_chunk_as_a_parsed_series() {
         }
 
         let mut cutter = RemoteWriteChunker::new(&RemoteWriteSenderInfo::default());
-        let copy = |verbatim: VerbatimSeries<'_>, unread_bytes| {
+        let copy = |verbatim: SingleSampleRawSeries<'_>, unread_bytes| {
             let Ok(RemoteWriteItem::Series(series)) = RemoteWriteItem::from_entry(&message) else {
                 panic!()
             };

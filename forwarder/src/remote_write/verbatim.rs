@@ -52,7 +52,7 @@ const EXPORTED_NAME_TAG: &str = "exported_name";
 
 /// A valid series with one float.
 #[derive(Debug, Clone, Copy)]
-pub struct VerbatimSeries<'a> {
+pub struct SingleSampleRawSeries<'a> {
     /// Its field in the message.
     pub(super) field: &'a [u8],
     /// See [`super::RemoteWriteSeries::append_encoded_labels`].
@@ -65,7 +65,7 @@ pub struct VerbatimSeries<'a> {
     pub time_ms: i64,
 }
 
-impl<'a> VerbatimSeries<'a> {
+impl<'a> SingleSampleRawSeries<'a> {
     /// Reads the next of the message's `fields`, if it is a series that can be copied.
     pub(super) fn parse_next(fields: &mut ProtobufReader<'a>) -> Option<Self> {
         // The length must be in its shortest form.

@@ -7,14 +7,14 @@ use super::decimal::ScaledDecimal;
 use super::dictionary::SeriesDictionary;
 use super::names::NameInterner;
 use super::record::{
-    DecodedMetricWriter, MAX_RECORD_BYTES, SeriesCodecMetric, SeriesCodecName, SeriesCodecValue,
+    DecodedMetricWriter, MAX_RECORD_BYTES, SeriesCodecMetric, SeriesCodecValue, SeriesDictionaryKey,
 };
 use super::{MAX_CHUNK_BYTES, SeriesDecodeError, op};
 
 /// Decodes the chunks of one [`super::SeriesEncoder`], in order.
 #[derive(Debug, Default)]
 pub struct SeriesDecoder {
-    dictionary: SeriesDictionary<InternedName>,
+    dictionary: SeriesDictionary<DecoderNameLocation>,
     names: NameInterner,
     /// The head and tail of the name most recently read from `names`.
     name_buffer: Vec<u8>,
@@ -26,18 +26,23 @@ pub struct SeriesDecoder {
 
 /// The location and layout of a name in [`SeriesDecoder::names`].
 #[derive(Debug, Clone, Copy, Default)]
-struct InternedName {
+struct DecoderNameLocation {
     first_span: u32,
     head_bytes: u16,
     is_entry: bool,
 }
 
-impl InternedName {
+impl DecoderNameLocation {
     #[inline]
-    fn resolve<'a>(self, bytes: usize, names: &NameInterner, buffer: &'a mut Vec<u8>) -> SeriesCodecName<'a> {
+    fn resolve<'a>(
+        self,
+        bytes: usize,
+        names: &NameInterner,
+        buffer: &'a mut Vec<u8>,
+    ) -> SeriesDictionaryKey<'a> {
         names.read(self.first_span, bytes, buffer);
         let (head, tail) = buffer.split_at(self.head_bytes.into());
-        SeriesCodecName { is_entry: self.is_entry, head, tail }
+        SeriesDictionaryKey { is_entry: self.is_entry, head, tail }
     }
 }
 
@@ -120,7 +125,7 @@ impl SeriesDecoder {
 
     /// Adds the series with the last literal name. Returns its index, or `None` if the dictionary is full.
     fn add_series_for_last_name(&mut self, head_bytes: usize, is_entry: bool) -> Option<u32> {
-        let key = InternedName {
+        let key = DecoderNameLocation {
             first_span: self.names.add(&self.last_literal)?,
             head_bytes: head_bytes.try_into().ok()?,
             is_entry,
@@ -144,7 +149,7 @@ impl SeriesDecoder {
                 u32::try_from(index).ok()
             }
             op::NEW_SERIES => {
-                let name = decode_literal_name(&mut columns.names, &mut self.last_literal)?;
+                let name = decode_name_delta(&mut columns.names, &mut self.last_literal)?;
                 let head_bytes = name.head.len();
                 let is_entry = name.is_entry;
                 Some(
@@ -154,7 +159,7 @@ impl SeriesDecoder {
             }
             op::UNCACHED_SERIES => {
                 self.uncached_metrics += 1;
-                uncached_name = Some(decode_literal_name(&mut columns.names, &mut self.last_literal)?);
+                uncached_name = Some(decode_name_delta(&mut columns.names, &mut self.last_literal)?);
                 None
             }
             _ => None,
@@ -200,10 +205,10 @@ impl SeriesDecoder {
 }
 
 /// Consumes a name that is encoded as an edit of the previous literal name, and applies the edit to `literal`.
-fn decode_literal_name<'a>(
+fn decode_name_delta<'a>(
     names: &mut &[u8],
     literal: &'a mut Vec<u8>,
-) -> Result<SeriesCodecName<'a>, SeriesDecodeError> {
+) -> Result<SeriesDictionaryKey<'a>, SeriesDecodeError> {
     let layout = read_length(names)?;
     let suffix_bytes = read_length(names)?;
     let replaced_bytes = read_length(names)?;
@@ -225,7 +230,7 @@ fn decode_literal_name<'a>(
         .checked_sub(tail_bytes)
         .ok_or(SeriesDecodeError::Corrupt)?;
     let (head, tail) = literal.split_at(head_bytes);
-    Ok(SeriesCodecName { is_entry, head, tail })
+    Ok(SeriesDictionaryKey { is_entry, head, tail })
 }
 
 /// Consumes a delta and applies it to `base`. The scale is read from `scales` if given, and is otherwise unchanged.

@@ -14,7 +14,7 @@ use super::columns::{
 };
 use super::decimal::ScaledDecimal;
 use super::dictionary::SeriesDictionary;
-use super::record::{SeriesCodecInputParser, SeriesCodecMetric, SeriesCodecName, SeriesCodecValue};
+use super::record::{SeriesCodecInputParser, SeriesCodecMetric, SeriesCodecValue, SeriesDictionaryKey};
 use super::{MAX_CHUNK_BYTES, op};
 
 /// Writes chunks. A single [`super::SeriesDecoder`] must read all of them, in order.
@@ -115,7 +115,7 @@ impl SeriesEncoder {
 
     /// Returns the opcode bits, and the index of the series unless it does not fit in the dictionary.
     #[inline]
-    fn encode_series_reference(&mut self, name: SeriesCodecName<'_>) -> (u8, Option<u32>) {
+    fn encode_series_reference(&mut self, name: SeriesDictionaryKey<'_>) -> (u8, Option<u32>) {
         let successor = self.dictionary.predicted_successor();
         let next_index = self.dictionary.index_after_previous();
         let hash = self.hasher.hash_one(name);
@@ -134,7 +134,7 @@ impl SeriesEncoder {
                 (op::JUMP_TO_SERIES, Some(series))
             }
             None => {
-                self.encode_literal_name(name);
+                self.encode_name_delta(name);
                 let Some(series) = self.dictionary.add(hash, name_bytes) else {
                     return (op::UNCACHED_SERIES, None);
                 };
@@ -153,7 +153,7 @@ impl SeriesEncoder {
 
     /// Writes a literal name, omitting the prefix and suffix that it shares with the previous one. Similar hosts
     /// produce similar edits, so zstd finds one long match for all names of a host.
-    fn encode_literal_name(&mut self, name: SeriesCodecName<'_>) {
+    fn encode_name_delta(&mut self, name: SeriesDictionaryKey<'_>) {
         // The buffer holds both names while they are compared.
         let previous_bytes = self.last_literal.len();
         self.last_literal.extend_from_slice(name.head);

@@ -9,7 +9,8 @@ use hashbrown::HashTable;
 
 use super::dictionary::reserve_without_doubling;
 
-/// A word is at least twice the size of a [`InternedTextSpan`], so the span list never costs more than sharing words saves.
+/// A word is at least twice the size of a [`InternedTextSpan`], so the span list never costs more than sharing words
+/// saves.
 const MIN_WORD_BYTES: usize = 8;
 const SPAN_LENGTH_BITS: u32 = 7;
 const MAX_SPAN_BYTES: usize = (1 << SPAN_LENGTH_BITS) - 1;

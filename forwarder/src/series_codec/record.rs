@@ -29,7 +29,7 @@ const MAX_VARINT_BYTES: usize = 9;
 
 /// The bytes that all records of a series share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct SeriesCodecName<'a> {
+pub(super) struct SeriesDictionaryKey<'a> {
     /// Whether the records are entries of a request chunk, and not lines.
     pub(super) is_entry: bool,
     /// The name of a line, or the labels of an entry.
@@ -50,7 +50,7 @@ pub(super) enum SeriesCodecValue<'a> {
 /// A record that belongs to a series.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SeriesCodecMetric<'a> {
-    pub(super) name: SeriesCodecName<'a>,
+    pub(super) name: SeriesDictionaryKey<'a>,
     pub(super) value: SeriesCodecValue<'a>,
     pub(super) time: ScaledDecimal,
 }
@@ -121,7 +121,7 @@ impl<'a> SeriesCodecInputParser<'a> {
         let space = find_last_space(name_and_value)?;
         let (value, exponent) = parse_value_and_exponent(&name_and_value[space + 1..]);
 
-        let name = SeriesCodecName {
+        let name = SeriesDictionaryKey {
             is_entry: false,
             head: &name_and_value[..space],
             tail: exponent,
@@ -173,7 +173,7 @@ fn parse_entry(content: &[u8]) -> Option<SeriesCodecMetric<'_>> {
     }
 
     Some(SeriesCodecMetric {
-        name: SeriesCodecName { is_entry: true, head, tail },
+        name: SeriesDictionaryKey { is_entry: true, head, tail },
         value: SeriesCodecValue::Float(bits),
         time: ScaledDecimal { digits, scale: 0 },
     })
@@ -247,7 +247,7 @@ impl DecodedMetricWriter {
     #[inline]
     fn write_line(
         &mut self,
-        name: SeriesCodecName<'_>,
+        name: SeriesDictionaryKey<'_>,
         write_value: impl FnOnce(&mut Vec<u8>),
         time: ScaledDecimal,
         out: &mut Vec<u8>,
@@ -268,7 +268,7 @@ impl DecodedMetricWriter {
     }
 }
 
-fn write_entry(name: SeriesCodecName<'_>, bits: Option<u64>, time: u64, out: &mut Vec<u8>) {
+fn write_entry(name: SeriesDictionaryKey<'_>, bits: Option<u64>, time: u64, out: &mut Vec<u8>) {
     let value_bytes = if bits.is_some() { FLOAT_FIELD_BYTES } else { 0 };
     let time_bytes = size_of_val(&TIMESTAMP_KEY) + varint_len(time);
     let sample_bytes = value_bytes + time_bytes;

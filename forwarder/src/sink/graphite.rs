@@ -43,9 +43,9 @@ use topology::model::{Endpoint, GraphiteUpstream, LinkPacing};
 use self::connection::{GraphiteSocketAction, PoolConnectionId};
 pub use self::hung::HungEndpoints;
 use self::pool::GraphitePool;
-pub use self::server_event::{GraphiteServerEvent, GraphiteServerObserver};
+pub use self::server_event::{GraphiteUpstreamEvent, GraphiteUpstreamObserver};
 use self::socket::GraphiteSocketDriver;
-pub use self::socket::{ConnectFuture, GraphiteSocket, GraphiteSocketConnector, TcpSocketConnector};
+pub use self::socket::{ConnectFuture, GraphiteSocket, GraphiteSocketConnector, GraphiteTcpConnector};
 use crate::batch::Lease;
 use crate::connect::SendProgressCallback;
 use crate::sink::{FailedEndpoints, Sink, SinkError, SinkEvent};
@@ -55,13 +55,13 @@ const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The Graphite destination for one lane of a link. It tracks each endpoint's throughput, so reuse it across sessions.
 #[derive(Clone)]
-pub struct GraphiteDestination {
+pub struct GraphitePoolHandle {
     pool: Arc<Mutex<GraphitePool>>,
     network: Arc<dyn GraphiteSocketConnector>,
-    observer: Option<Arc<dyn GraphiteServerObserver>>,
+    observer: Option<Arc<dyn GraphiteUpstreamObserver>>,
 }
 
-impl GraphiteDestination {
+impl GraphitePoolHandle {
     /// `name` identifies the link or consumer in logs. With strict ordering, only one connection carries lines at a
     /// time. `on_long_name` is called for each line whose name is too long for whisper. Those lines are still sent,
     /// because other receivers can store them. Pass the same `hung_endpoints` to all lanes of a link.
@@ -78,7 +78,7 @@ impl GraphiteDestination {
     }
 
     /// Reports the events at each server to `observer`.
-    pub fn with_observer(self, observer: Arc<dyn GraphiteServerObserver>) -> Self {
+    pub fn with_observer(self, observer: Arc<dyn GraphiteUpstreamObserver>) -> Self {
         Self { observer: Some(observer), ..self }
     }
 
@@ -102,9 +102,9 @@ impl GraphiteDestination {
     }
 }
 
-/// The connections to a [`GraphiteDestination`]. The sink fails once all endpoints have failed.
+/// The connections to a [`GraphitePoolHandle`]. The sink fails once all endpoints have failed.
 pub struct GraphiteSink {
-    destination: GraphiteDestination,
+    destination: GraphitePoolHandle,
     sockets: BTreeMap<PoolConnectionId, GraphiteSocketDriver>,
     wakeup: Pin<Box<Sleep>>,
     progress: SendProgressCallback,

@@ -18,10 +18,12 @@ use crate::batch::{Batch, Lane, Lease, MAX_BATCH_RAW_BYTES, Receipt};
 use crate::connect::SendProgressCallback;
 use crate::link_error::ClassifyLinkError as _;
 use crate::sink::{Sink, SinkError, SinkEvent};
-use crate::stomp::{IncomingFrame, ReceiptFrame, StompClientConnection, StompSessionError};
+use crate::stomp::{
+    ReceiptOrMessageFrame, StompClientConnection, UpstreamReceiptFrame, UpstreamSessionError,
+};
 use crate::window::AckLatencySample;
 use crate::wire::{
-    self, EndToEndAckRequest, SendSeq, SendSeqCounter, SenderStatusFeed, WatermarkFeed, WireEncodedBatch,
+    self, EndToEndAckRequest, OutgoingWatermarkFeed, OwnStatusFeed, SendSeq, SendSeqCounter, WireEncodedBatch,
 };
 use declarations::QueueRedeclarer;
 pub use watermarks::HEARTBEAT_CHECK_INTERVAL;
@@ -79,9 +81,9 @@ pub struct StompSinkSettings {
     /// while bytes are still being transmitted.
     pub receipt_timeout: Duration,
     /// This node's backlog and clock.
-    pub sender_status: SenderStatusFeed,
+    pub sender_status: OwnStatusFeed,
     /// Provides the watermarks up to which the backlog is confirmed.
-    pub watermarks: WatermarkFeed,
+    pub watermarks: OutgoingWatermarkFeed,
     /// Assigns send sequence numbers to SENDs to a broker.
     pub send_seqs: Option<SendSeqCounter>,
     /// Set if the link uses end-to-end acknowledgements.
@@ -96,7 +98,7 @@ pub const DEFAULT_WINDOW_BYTES: usize = 4 * 1024 * 1024;
 pub const DEFAULT_RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A SEND to which more batches may be added.
-struct UnflushedSend {
+struct CoalescingSendFrame {
     /// Contains the parts of all `leases`.
     batch: Batch,
     leases: Vec<Lease>,
@@ -114,7 +116,7 @@ struct InFlightSend {
 
 /// What ended a wait on the session.
 enum StompSinkWakeup {
-    Frame(IncomingFrame),
+    Frame(ReceiptOrMessageFrame),
     Flushed,
     NewWatermark,
     HeartbeatDue,
@@ -143,7 +145,7 @@ pub struct StompSink<S> {
     uses_series_codec: bool,
     redeclarer: Option<QueueRedeclarer>,
     /// The next SEND. [`Sink::next_event`] flushes it, so it is delayed only while the pump has more batches ready.
-    unflushed_send: Option<UnflushedSend>,
+    unflushed_send: Option<CoalescingSendFrame>,
     /// Keyed by the number in the `receipt` header.
     in_flight: BTreeMap<u64, InFlightSend>,
     in_flight_bytes: usize,
@@ -159,16 +161,16 @@ pub struct StompSink<S> {
     heartbeat_at: Option<Instant>,
 }
 
-impl From<StompSessionError> for SinkError {
-    fn from(error: StompSessionError) -> Self {
+impl From<UpstreamSessionError> for SinkError {
+    fn from(error: UpstreamSessionError) -> Self {
         let kind = error.classify().kind;
         match error {
-            StompSessionError::Timeout(duration) => Self::Timeout(duration),
-            StompSessionError::ErrorFrame(text) | StompSessionError::BatchRejected { text, .. } => {
+            UpstreamSessionError::Timeout(duration) => Self::Timeout(duration),
+            UpstreamSessionError::ErrorFrame(text) | UpstreamSessionError::BatchRejected { text, .. } => {
                 Self::Upstream(text, kind)
             }
-            StompSessionError::Closed(cause) => Self::Closed(cause),
-            malformed @ StompSessionError::Malformed(_) => Self::Closed(malformed.to_string()),
+            UpstreamSessionError::Closed(cause) => Self::Closed(cause),
+            malformed @ UpstreamSessionError::Malformed(_) => Self::Closed(malformed.to_string()),
         }
     }
 }
@@ -189,7 +191,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             };
         }
         if settings.is_agent && !upstream.accepts_encoding(wire::WATERMARK_CAPABILITY) {
-            settings.watermarks = WatermarkFeed::default();
+            settings.watermarks = OutgoingWatermarkFeed::default();
         }
 
         Self {
@@ -248,7 +250,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             send.leases.push(lease);
         } else {
             self.flush_send();
-            self.unflushed_send = Some(UnflushedSend { batch: lease.batch().clone(), leases: vec![lease] });
+            self.unflushed_send =
+                Some(CoalescingSendFrame { batch: lease.batch().clone(), leases: vec![lease] });
         }
 
         // An agent gets one lease per SEND, because it accepts or rejects a SEND as a whole.
@@ -263,7 +266,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     }
 
     fn flush_send(&mut self) {
-        if let Some(UnflushedSend { batch, leases }) = self.unflushed_send.take() {
+        if let Some(CoalescingSendFrame { batch, leases }) = self.unflushed_send.take() {
             self.encode_and_send(&batch, leases);
         }
     }
@@ -381,14 +384,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         }
     }
 
-    fn on_session_error(&mut self, error: StompSessionError) {
+    fn on_session_error(&mut self, error: UpstreamSessionError) {
         match &error {
-            StompSessionError::BatchRejected { receipt, text } => {
+            UpstreamSessionError::BatchRejected { receipt, text } => {
                 if let Some(send) = self.take_by_receipt_header(receipt) {
                     self.reject_or_resend_singly(send.leases, text.clone());
                 }
             }
-            StompSessionError::Timeout(_) => self.settings.window.reset(),
+            UpstreamSessionError::Timeout(_) => self.settings.window.reset(),
             _ => {}
         }
 
@@ -425,7 +428,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
     /// Confirms the matching SEND, unless the receipt reports that an agent rejected the batch. Unknown and duplicate
     /// receipts are ignored.
-    fn on_receipt(&mut self, receipt: ReceiptFrame) {
+    fn on_receipt(&mut self, receipt: UpstreamReceiptFrame) {
         let Some(send) = self.take_by_receipt_header(&receipt.id) else {
             tracing::debug!(receipt.id, peer = self.connection.peer(), "ignoring an unknown receipt");
             return;
@@ -467,8 +470,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         };
 
         match result {
-            Ok(StompSinkWakeup::Frame(IncomingFrame::Receipt(receipt))) => self.on_receipt(receipt),
-            Ok(StompSinkWakeup::Frame(IncomingFrame::Message(_)) | StompSinkWakeup::Flushed) => {}
+            Ok(StompSinkWakeup::Frame(ReceiptOrMessageFrame::Receipt(receipt))) => self.on_receipt(receipt),
+            Ok(StompSinkWakeup::Frame(ReceiptOrMessageFrame::Message(_)) | StompSinkWakeup::Flushed) => {}
             Ok(StompSinkWakeup::NewWatermark) => self.send_watermarks(WatermarkTrigger::NewWatermark),
             Ok(StompSinkWakeup::HeartbeatDue) => self.send_watermarks(WatermarkTrigger::HeartbeatTimer),
             Err(error) => self.on_session_error(error),
@@ -480,7 +483,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     async fn wait_for_wakeup(
         &mut self,
         max_queued_bytes: Option<usize>,
-    ) -> Result<StompSinkWakeup, StompSessionError> {
+    ) -> Result<StompSinkWakeup, UpstreamSessionError> {
         if let Some(max_queued_bytes) = max_queued_bytes {
             return match self.connection.wait_for_flush_or_frame(max_queued_bytes).await? {
                 Some(frame) => Ok(StompSinkWakeup::Frame(frame)),
@@ -501,7 +504,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     fn extend_timeout_or_fail(&mut self) {
         match self.connection.last_in_transit_at() {
             Some(transmitted_at) if transmitted_at > self.progress_at => self.progress_at = transmitted_at,
-            _ => self.on_session_error(StompSessionError::Timeout(self.progress_at.elapsed())),
+            _ => self.on_session_error(UpstreamSessionError::Timeout(self.progress_at.elapsed())),
         }
     }
 }

@@ -15,9 +15,9 @@ use crate::sink::{Sink, SinkError, SinkEvent};
 const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
 
 /// Stores batches durably.
-pub trait BatchStore: Send + Sync + 'static {
-    /// Appends `batch`, which may be a duplicate. Once a batch has failed with [`BatchStoreError::Closed`], the store must
-    /// not keep any later batch.
+pub trait SinkBatchStore: Send + Sync + 'static {
+    /// Appends `batch`, which may be a duplicate. Once a batch has failed with [`BatchStoreError::Closed`], the store
+    /// must not keep any later batch.
     fn append(&self, batch: &Batch) -> impl Future<Output = Result<CommitFuture, BatchStoreError>> + Send;
 }
 
@@ -47,7 +47,7 @@ impl ClassifyLinkError for BatchStoreError {
     }
 }
 
-/// Puts batches into a [`BatchStore`], in order. It appends one at a time, and waits for their commits together.
+/// Puts batches into a [`SinkBatchStore`], in order. It appends one at a time, and waits for their commits together.
 pub struct BatchStoreSink<S> {
     store: Arc<S>,
     in_flight: FuturesUnordered<BoxFuture<'static, (Lease, Result<(), BatchStoreError>)>>,
@@ -57,7 +57,7 @@ pub struct BatchStoreSink<S> {
     close_reason: Option<String>,
 }
 
-impl<S: BatchStore> BatchStoreSink<S> {
+impl<S: SinkBatchStore> BatchStoreSink<S> {
     /// Creates an open sink.
     pub fn new(store: Arc<S>) -> Self {
         Self {
@@ -69,7 +69,7 @@ impl<S: BatchStore> BatchStoreSink<S> {
     }
 }
 
-impl<S: BatchStore> Sink for BatchStoreSink<S> {
+impl<S: SinkBatchStore> Sink for BatchStoreSink<S> {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
         // Even if the store has free space again, this batch must not overtake an earlier batch that failed.
         // Returning drops the lease, which releases it to the source. `next_event` reports the error.
@@ -142,7 +142,7 @@ mod tests {
         appended_seqs: Mutex<Vec<u64>>,
     }
 
-    impl BatchStore for ScriptedStore {
+    impl SinkBatchStore for ScriptedStore {
         async fn append(&self, batch: &Batch) -> Result<CommitFuture, BatchStoreError> {
             let commit_signal = Arc::clone(&self.commit_signal);
             let seq = batch.parts[0].seq;

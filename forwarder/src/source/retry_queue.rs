@@ -124,7 +124,7 @@ impl<T> RetryQueue<T> {
     }
 
     /// Records that the next hop responded to a batch.
-    pub fn on_response(&mut self, key: LeaseKey, now: Instant) {
+    pub fn end_failure_streak(&mut self, key: LeaseKey, now: Instant) {
         self.histories.remove(&key);
 
         match std::mem::take(&mut self.streak_len) {
@@ -244,11 +244,11 @@ mod tests {
             assert_eq!(queue.take_due(due), Some((LeaseKey(1), ())));
 
             // The next hop confirms another batch meanwhile.
-            queue.on_response(LeaseKey(2), due);
+            queue.end_failure_streak(LeaseKey(2), due);
             now = due;
         }
 
-        queue.on_response(LeaseKey(1), now);
+        queue.end_failure_streak(LeaseKey(1), now);
         assert!(!queue.has_failed_before(LeaseKey(1)));
         queue.back_off(LeaseKey(1), (), now).unwrap();
         assert_eq!(queue.next_retry_at(), Some(now + MINUTE));
@@ -265,7 +265,7 @@ mod tests {
         }
 
         queue.back_off(LeaseKey(1), (), now).unwrap();
-        queue.on_response(LeaseKey(2), now);
+        queue.end_failure_streak(LeaseKey(2), now);
         assert_eq!(queue.next_retry_at(), Some(now + MINUTE));
     }
 
@@ -284,7 +284,7 @@ mod tests {
 
         // The next hop also rejects a second batch.
         while queue.back_off(LeaseKey(2), (), now).is_err() {}
-        queue.on_response(LeaseKey(3), now);
+        queue.end_failure_streak(LeaseKey(3), now);
         queue.take_due(now + MINUTE).unwrap();
         queue.back_off(LeaseKey(1), (), now).unwrap();
     }
@@ -303,7 +303,7 @@ mod tests {
         }
 
         let responded_at = now + MINUTE * 60 * 4 + MINUTE / 2;
-        queue.on_response(LeaseKey(99), responded_at);
+        queue.end_failure_streak(LeaseKey(99), responded_at);
         assert_eq!(queue.len(), 10);
 
         while queue.take_due(responded_at + MINUTE).is_some() {}
@@ -340,14 +340,14 @@ mod tests {
         assert_eq!(queue.take_blameless(), Some((LeaseKey(1), ())));
 
         queue.back_off(LeaseKey(1), (), now).unwrap();
-        queue.on_response(LeaseKey(2), now);
+        queue.end_failure_streak(LeaseKey(2), now);
         assert_eq!(queue.take_blameless(), None);
 
         // The next hop also rejected other batches, so this one is no longer blamed.
         for key in 3..5 {
             queue.back_off(LeaseKey(key), (), now).unwrap();
         }
-        queue.on_response(LeaseKey(9), now);
+        queue.end_failure_streak(LeaseKey(9), now);
         assert_eq!(std::iter::from_fn(|| queue.take_blameless()).count(), 3);
         assert!(queue.has_failed_before(LeaseKey(1)), "the batch still has a retry record");
     }

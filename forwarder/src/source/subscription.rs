@@ -1,8 +1,8 @@
 //! A STOMP subscription as a source: MESSAGE -> check -> lease -> ACK.
 //!
-//! A [`StompSubscription`] leases messages as batches, and its [`SubscriptionDriver`] maintains the STOMP session. Run
-//! the driver concurrently with the pump. It sends heartbeats while leases are outstanding, so a slow receiver does not
-//! cause a disconnect.
+//! A [`StompSubscription`] leases messages as batches, and its [`SubscriptionDriver`] maintains the STOMP
+//! session. Run the driver concurrently with the pump. It sends heartbeats while leases are outstanding, so a slow
+//! receiver does not cause a disconnect.
 //!
 //! ```text
 //! socket --> driver, which checks each message --batches--> StompSubscription --Lease--> the pump
@@ -49,11 +49,11 @@ mod duplicates;
 mod hooks;
 mod prefetch;
 
-use batches::UnconfirmedBatches;
+use batches::SubscriptionBatchQueue;
 pub use driver::{SubscriptionDriver, SubscriptionExit};
 pub use hooks::{
-    BoxedMessageInProgressGuard, DeadLetterWriteError, DedupKey, DeliveredMessageInfo, DeliveryObserver,
-    LineValidator, PendingDeadLetters, SubscriptionHooks, ValidatedBody,
+    BoxedMessageInProgressGuard, DeadLetterWriteError, DedupKey, DeliveryObserver, LineValidator,
+    PendingDeadLetters, ReceivedMessageInfo, SubscriptionHooks, ValidatedBody,
 };
 
 /// How long a message may stay unacknowledged. RabbitMQ disconnects a consumer that holds a message for 30 minutes, so
@@ -112,9 +112,9 @@ struct SharedSubscriptionState {
     /// Set by the driver: the sequence numbers of the messages that were unfinished when it stopped.
     ///
     /// These messages can no longer be acknowledged, so the upstream will redeliver them. The sink may still finish
-    /// writing one. The subscription then passes its entry to [`DeliveryObserver::record_delivered_message`], so that the
-    /// redelivery is skipped as a duplicate.
-    unfinished_messages: OnceLock<HashMap<ReceivedMessageId, DeliveredMessageInfo>>,
+    /// writing one. The subscription then passes its entry to [`DeliveryObserver::record_delivered_message`], so that
+    /// the redelivery is skipped as a duplicate.
+    unfinished_messages: OnceLock<HashMap<ReceivedMessageId, ReceivedMessageInfo>>,
 }
 
 /// Reports whether a broker pushed more than a subscription can buffer. A prefetch counts messages regardless of size
@@ -137,7 +137,7 @@ pub struct StompSubscription {
     hooks: SubscriptionHooks,
     /// Whether the upstream is a Packetboat node.
     is_upstream_node: bool,
-    batches: UnconfirmedBatches,
+    batches: SubscriptionBatchQueue,
     /// Pending records for messages that were written after the driver stopped.
     delivery_record_writes: FuturesUnordered<BoxFuture<'static, ()>>,
     shared: Arc<SharedSubscriptionState>,
@@ -161,7 +161,7 @@ impl StompSubscription {
             outcomes: outcome_sender,
             hooks: hooks.clone(),
             is_upstream_node: connection.connected_frame().is_packetboat_node(),
-            batches: UnconfirmedBatches::new(settings.fresh_first),
+            batches: SubscriptionBatchQueue::new(settings.fresh_first),
             delivery_record_writes: FuturesUnordered::new(),
             shared: Arc::clone(&shared),
             _closing: shared.closing.clone().drop_guard(),

@@ -27,7 +27,7 @@ const MAX_ERROR_TEXT_CHARS: usize = 300;
 pub(super) enum UpstreamFrame {
     Connected(ConnectedFrame),
     Message(MessageFrame),
-    Receipt(ReceiptFrame),
+    Receipt(UpstreamReceiptFrame),
     /// The error text of the upstream, on one line.
     Error(String),
     /// An ERROR in which an agent rejects the batch of the SEND with this `receipt`.
@@ -39,7 +39,7 @@ pub(super) enum UpstreamFrame {
 
 /// A RECEIPT: the upstream has processed one frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReceiptFrame {
+pub struct UpstreamReceiptFrame {
     /// The `receipt` header of that frame.
     pub id: String,
     /// Why the upstream rejected the whole frame. Only agents report this.
@@ -290,13 +290,13 @@ fn parse_message_frame(
     })
 }
 
-fn parse_receipt_frame(mut headers: StompHeaders) -> Result<ReceiptFrame, FrameParseError> {
+fn parse_receipt_frame(mut headers: StompHeaders) -> Result<UpstreamReceiptFrame, FrameParseError> {
     let id = take_required_header(&mut headers, "receipt-id")?;
     let reason = headers.get("packetboat-refused").map(to_single_line);
     let line_count = headers
         .get("packetboat-refused-lines")
         .and_then(|count| count.parse().ok());
-    Ok(ReceiptFrame {
+    Ok(UpstreamReceiptFrame {
         id,
         rejection_reason: reason,
         rejected_lines: line_count.unwrap_or(0),

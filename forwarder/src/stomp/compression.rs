@@ -163,7 +163,7 @@ impl DictionaryFrameCodec {
         if has_body {
             self.decoder
                 .decode_chunk(&mut payload, MAX_BATCH_RAW_BYTES, &mut frame)?;
-            self.grant_decoder_memory();
+            self.grant_memory_to_peer();
         }
         frame.reserve_exact(1);
         frame.push(0);
@@ -178,7 +178,7 @@ impl DictionaryFrameCodec {
     }
 
     /// Grants more memory once the peer has used half of its grant.
-    fn grant_decoder_memory(&mut self) {
+    fn grant_memory_to_peer(&mut self) {
         let dictionary_bytes = self.decoder.dictionary_bytes();
         let free_bytes = self.decoder.free_bytes();
 

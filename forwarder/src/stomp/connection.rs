@@ -13,7 +13,7 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::codec::{self, ConnectedFrame, ReceiptFrame, UpstreamFrame};
+use super::codec::{self, ConnectedFrame, UpstreamFrame, UpstreamReceiptFrame};
 use super::compression::DictionaryFrameCodec;
 use super::heartbeat::{HeartbeatIntervals, HeartbeatTimer};
 use super::inbox::{FrameLimits, FrameParseError, StompFrameReadBuffer};
@@ -42,16 +42,16 @@ const UNSUBSCRIBE_RECEIPT: &str = "unsubscribe";
 
 /// A frame that an established session receives.
 #[derive(Debug)]
-pub enum IncomingFrame {
+pub enum ReceiptOrMessageFrame {
     /// The upstream has processed a frame.
-    Receipt(ReceiptFrame),
+    Receipt(UpstreamReceiptFrame),
     /// A message of the subscription.
     Message(MessageFrame),
 }
 
 /// Why a session ended. The connection cannot be used any more.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StompSessionError {
+pub enum UpstreamSessionError {
     /// Nothing was received, or nothing could be written, for this long.
     #[error("silent for {}", RoundedDuration(*.0))]
     Timeout(Duration),
@@ -74,13 +74,13 @@ pub enum StompSessionError {
     Malformed(String),
 }
 
-impl From<FrameParseError> for StompSessionError {
+impl From<FrameParseError> for UpstreamSessionError {
     fn from(error: FrameParseError) -> Self {
         Self::Malformed(error.to_string())
     }
 }
 
-impl ClassifyLinkError for StompSessionError {
+impl ClassifyLinkError for UpstreamSessionError {
     fn classify(&self) -> LinkErrorCause {
         match self {
             Self::Timeout(_) => LinkErrorKind::Unresponsive.into(),
@@ -106,7 +106,7 @@ pub enum StompHandshakeError {
     Timeout(Duration),
     /// The connection was lost before the response arrived.
     #[error("no response to CONNECT: {0}")]
-    ConnectionLost(StompSessionError),
+    ConnectionLost(UpstreamSessionError),
     /// The response is invalid.
     #[error("invalid response to CONNECT: {0}")]
     InvalidResponse(String),
@@ -123,7 +123,9 @@ impl ClassifyLinkError for StompHandshakeError {
                 .into(),
             Self::Drained => LinkErrorKind::Drained.into(),
             Self::InvalidResponse(_) => LinkErrorKind::WrongPort.into(),
-            Self::ConnectionLost(StompSessionError::Closed(_)) => LinkErrorKind::ClosedWithoutResponse.into(),
+            Self::ConnectionLost(UpstreamSessionError::Closed(_)) => {
+                LinkErrorKind::ClosedWithoutResponse.into()
+            }
             Self::ConnectionLost(error) => error.classify(),
             Self::Timeout(_) | Self::InvalidHeaderValue(_) => LinkErrorCause::default(),
         }
@@ -357,7 +359,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
     }
 
     /// Waits for the next frame, and writes queued frames meanwhile. Cancel-safe.
-    pub async fn next_frame(&mut self) -> Result<IncomingFrame, StompSessionError> {
+    pub async fn next_frame(&mut self) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
         let frame = self.read_frame().await?;
         expect_session_frame(frame)
     }
@@ -366,7 +368,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
     pub async fn wait_for_flush_or_frame(
         &mut self,
         max_queued_bytes: usize,
-    ) -> Result<Option<IncomingFrame>, StompSessionError> {
+    ) -> Result<Option<ReceiptOrMessageFrame>, UpstreamSessionError> {
         self.timer.resume_reading(Instant::now());
 
         loop {
@@ -382,7 +384,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
 
     /// Writes queued frames and heartbeats without reading, to apply backpressure. Returns only when the session has
     /// ended. Cancel-safe.
-    pub async fn run_without_reading(&mut self) -> StompSessionError {
+    pub async fn run_without_reading(&mut self) -> UpstreamSessionError {
         self.timer.pause_reading();
 
         loop {
@@ -390,21 +392,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
                 return error;
             }
             if let Some(failure) = &self.write_failure {
-                return StompSessionError::Closed(failure.error.clone());
+                return UpstreamSessionError::Closed(failure.error.clone());
             }
         }
     }
 
     /// Unsubscribes, sends DISCONNECT, waits for its receipt and closes the stream, all within `limit`. Wait for the
     /// receipts of earlier frames first, because RabbitMQ discards them.
-    pub async fn close(mut self, limit: Duration) -> Result<(), StompSessionError> {
+    pub async fn close(mut self, limit: Duration) -> Result<(), UpstreamSessionError> {
         match timeout(limit, self.disconnect()).await {
             Ok(result) => result,
-            Err(_) => Err(StompSessionError::Timeout(limit)),
+            Err(_) => Err(UpstreamSessionError::Timeout(limit)),
         }
     }
 
-    async fn disconnect(&mut self) -> Result<(), StompSessionError> {
+    async fn disconnect(&mut self) -> Result<(), UpstreamSessionError> {
         // After a DISCONNECT without UNSUBSCRIBE, Artemis counts a failed delivery for the oldest message, and may
         // withhold a message until it restarts.
         let subscriptions = std::mem::take(&mut self.subscriptions);
@@ -423,23 +425,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         self.writer
             .shutdown()
             .await
-            .map_err(|error| StompSessionError::Closed(error.to_string()))
+            .map_err(|error| UpstreamSessionError::Closed(error.to_string()))
     }
 
     /// Waits for this receipt, and ignores all other frames.
-    async fn wait_for_receipt(&mut self, id: &str) -> Result<(), StompSessionError> {
+    async fn wait_for_receipt(&mut self, id: &str) -> Result<(), UpstreamSessionError> {
         loop {
             match self.next_frame().await {
-                Ok(IncomingFrame::Receipt(receipt)) if receipt.id == id => return Ok(()),
+                Ok(ReceiptOrMessageFrame::Receipt(receipt)) if receipt.id == id => return Ok(()),
                 // RabbitMQ responds to UNSUBSCRIBE with an ERROR per in-flight message, but continues the session.
-                Ok(_) | Err(StompSessionError::ErrorFrame(_)) => {}
+                Ok(_) | Err(UpstreamSessionError::ErrorFrame(_)) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// Waits for the next frame of any kind. Cancel-safe.
-    async fn read_frame(&mut self) -> Result<UpstreamFrame, StompSessionError> {
+    async fn read_frame(&mut self) -> Result<UpstreamFrame, UpstreamSessionError> {
         self.timer.resume_reading(Instant::now());
 
         loop {
@@ -450,7 +452,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         }
     }
 
-    fn take_buffered_frame(&mut self) -> Result<Option<UpstreamFrame>, StompSessionError> {
+    fn take_buffered_frame(&mut self) -> Result<Option<UpstreamFrame>, UpstreamSessionError> {
         let raw_frame = match &mut self.frame_codec {
             Some(frame_codec) => self.inbox.next_frame_with_codec(frame_codec)?,
             None => self.inbox.next_frame()?,
@@ -462,8 +464,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
     }
 
     /// Does the first of these that is possible: write, read, or check the timers. Cancel-safe.
-    async fn drive_io_once(&mut self) -> Result<(), StompSessionError> {
-        self.check_tcp_progress()?;
+    async fn drive_io_once(&mut self) -> Result<(), UpstreamSessionError> {
+        self.track_tcp_liveness()?;
         self.queue_heartbeat_if_due();
 
         let deadline = self.next_deadline();
@@ -485,12 +487,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         Ok(())
     }
 
-    fn check_tcp_progress(&mut self) -> Result<(), StompSessionError> {
+    fn track_tcp_liveness(&mut self) -> Result<(), UpstreamSessionError> {
         let Some(path) = &mut self.path else { return Ok(()) };
 
         let now = Instant::now();
         match path.poll_activity(now) {
-            TcpPathActivity::Dead => return Err(StompSessionError::Timeout(DEAD_PATH_TIMEOUT)),
+            TcpPathActivity::Dead => return Err(UpstreamSessionError::Timeout(DEAD_PATH_TIMEOUT)),
             TcpPathActivity::Sending => {
                 self.last_in_transit_at = Some(now);
                 self.timer.reset_write_timer(now);
@@ -530,8 +532,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         }
     }
 
-    fn on_read(&mut self, result: std::io::Result<usize>) -> Result<(), StompSessionError> {
-        let bytes_read = result.map_err(|error| StompSessionError::Closed(error.to_string()))?;
+    fn on_read(&mut self, result: std::io::Result<usize>) -> Result<(), UpstreamSessionError> {
+        let bytes_read = result.map_err(|error| UpstreamSessionError::Closed(error.to_string()))?;
         if bytes_read == 0 {
             // If a write hit a connection reset, it consumed the error, and the read only sees EOF.
             let reason = match &self.write_failure {
@@ -540,7 +542,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
                 }
                 None => "the upstream closed it".to_owned(),
             };
-            return Err(StompSessionError::Closed(reason));
+            return Err(UpstreamSessionError::Closed(reason));
         }
 
         self.timer.on_peer_activity(Instant::now());
@@ -571,18 +573,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         }
     }
 
-    fn check_timeouts(&self) -> Result<(), StompSessionError> {
+    fn check_timeouts(&self) -> Result<(), UpstreamSessionError> {
         let now = Instant::now();
         if let Some(failure) = &self.write_failure {
             if failure.read_deadline <= now {
-                return Err(StompSessionError::Closed(failure.error.clone()));
+                return Err(UpstreamSessionError::Closed(failure.error.clone()));
             }
             return Ok(());
         }
 
         let is_writing = !self.outbox.is_empty();
         match self.timer.idle_time_if_expired(is_writing, now) {
-            Some(silence) => Err(StompSessionError::Timeout(silence)),
+            Some(silence) => Err(UpstreamSessionError::Timeout(silence)),
             None => Ok(()),
         }
     }
@@ -601,11 +603,11 @@ impl<S> fmt::Debug for StompClientConnection<S> {
 
 /// Interprets the response to CONNECT.
 fn expect_connected_frame(
-    response: Result<UpstreamFrame, StompSessionError>,
+    response: Result<UpstreamFrame, UpstreamSessionError>,
 ) -> Result<ConnectedFrame, StompHandshakeError> {
     let frame = match response {
         Ok(frame) => frame,
-        Err(StompSessionError::Malformed(reason)) => {
+        Err(UpstreamSessionError::Malformed(reason)) => {
             return Err(StompHandshakeError::InvalidResponse(reason));
         }
         Err(error) => return Err(StompHandshakeError::ConnectionLost(error)),
@@ -626,15 +628,15 @@ fn expect_connected_frame(
     }
 }
 
-fn expect_session_frame(frame: UpstreamFrame) -> Result<IncomingFrame, StompSessionError> {
+fn expect_session_frame(frame: UpstreamFrame) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
     match frame {
-        UpstreamFrame::Receipt(receipt) => Ok(IncomingFrame::Receipt(receipt)),
-        UpstreamFrame::Message(message) => Ok(IncomingFrame::Message(message)),
-        UpstreamFrame::Error(text) => Err(StompSessionError::ErrorFrame(text)),
+        UpstreamFrame::Receipt(receipt) => Ok(ReceiptOrMessageFrame::Receipt(receipt)),
+        UpstreamFrame::Message(message) => Ok(ReceiptOrMessageFrame::Message(message)),
+        UpstreamFrame::Error(text) => Err(UpstreamSessionError::ErrorFrame(text)),
         UpstreamFrame::BatchRejected { receipt, text } => {
-            Err(StompSessionError::BatchRejected { receipt, text })
+            Err(UpstreamSessionError::BatchRejected { receipt, text })
         }
-        UpstreamFrame::Connected(_) => Err(StompSessionError::Malformed("a second CONNECTED".to_owned())),
+        UpstreamFrame::Connected(_) => Err(UpstreamSessionError::Malformed("a second CONNECTED".to_owned())),
     }
 }
 

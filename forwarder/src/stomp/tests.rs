@@ -58,7 +58,7 @@ async fn frames_that_arrive_with_connected_are_kept() {
         .await
         .unwrap();
     assert!(
-        matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(receipt)) if receipt.id == "5")
+        matches!(connection.next_frame().await, Ok(ReceiptOrMessageFrame::Receipt(receipt)) if receipt.id == "5")
     );
 }
 

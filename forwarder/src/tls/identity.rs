@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 use rustls::{Error, InconsistentKeys};
-use topology::model::TlsIdentity;
+use topology::model::TlsIdentityFiles;
 
 use super::certificate::CertificateInfo;
 use super::crypto_provider;
@@ -24,7 +24,7 @@ pub struct CertificateWithKey {
 impl CertificateWithKey {
     /// Reads both files. Fails if the key does not belong to the certificate. The caller checks
     /// whether the certificate has expired.
-    pub async fn load(files: &TlsIdentity) -> Result<Self, PemFileError> {
+    pub async fn load(files: &TlsIdentityFiles) -> Result<Self, PemFileError> {
         let cert_file = PemFile::new("certificate", &files.cert);
         let chain = cert_file.read_certificates().await?;
         let certificate = parse_chain_leaf(&chain, cert_file)?;

@@ -8,7 +8,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, date_time_ymd,
 };
-use topology::model::TlsIdentity;
+use topology::model::TlsIdentityFiles;
 
 /// A CA.
 pub(crate) struct TestCertificateAuthority {
@@ -127,8 +127,8 @@ impl TestCertificateAuthority {
 
 impl IssuedTestCertificate {
     /// Writes the certificate and the key into files in `dir`.
-    pub(crate) fn write_files(&self, dir: &Path, name: &str) -> TlsIdentity {
-        TlsIdentity {
+    pub(crate) fn write_files(&self, dir: &Path, name: &str) -> TlsIdentityFiles {
+        TlsIdentityFiles {
             cert: write_file_atomically(dir, &format!("{name}.pem"), &self.cert_pem),
             key: write_file_atomically(dir, &format!("{name}.key"), &self.key_pem),
         }

@@ -10,14 +10,14 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
-use topology::model::{Endpoint, StompUpstream, TlsIdentity};
+use topology::model::{Endpoint, StompUpstream, TlsIdentityFiles};
 
 use super::testing::{
     CertificateSpec, IssuedTestCertificate, TestCertificateAuthority, write_file_atomically,
 };
 use super::*;
 use crate::connect::TcpOrTlsStream;
-use crate::stomp::{self, IncomingFrame, StompClientSettings};
+use crate::stomp::{self, ReceiptOrMessageFrame, StompClientSettings};
 
 const CONNECTED: &[u8] = b"CONNECTED\nversion:1.2\n\n\0\n";
 
@@ -409,7 +409,7 @@ async fn frames_go_both_ways_over_tls() {
             .unwrap();
         connection.send("/queue/a", [("receipt", "1")].into_iter(), &body);
         assert!(
-            matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(receipt)) if receipt.id == "1")
+            matches!(connection.next_frame().await, Ok(ReceiptOrMessageFrame::Receipt(receipt)) if receipt.id == "1")
         );
     };
 
@@ -454,7 +454,7 @@ async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
         (&one.cert_pem, &other.key_pem, "KEY does not match the certificate in CERT: replace both"),
         (&chain, &one.key_pem, "KEY belongs to certificate number 2 in CERT: put that one first"),
     ] {
-        let files = TlsIdentity {
+        let files = TlsIdentityFiles {
             cert: write_file_atomically(dir.path(), "cert.pem", cert),
             key: write_file_atomically(dir.path(), "cert.key", key),
         };

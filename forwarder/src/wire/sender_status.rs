@@ -91,13 +91,13 @@ fn parse_health_report(text: &str) -> Option<Bytes> {
 
 /// Supplies this node's latest status to one connection. Each connection needs its own clone.
 #[derive(Debug, Clone)]
-pub struct SenderStatusFeed {
+pub struct OwnStatusFeed {
     reports: watch::Receiver<SenderStatus>,
     /// The last health report sent on this connection.
     last_sent_health: Option<Bytes>,
 }
 
-impl SenderStatusFeed {
+impl OwnStatusFeed {
     /// Subscribes to future updates of `reports`, which the node publishes once per second.
     pub fn subscribe(reports: &watch::Sender<SenderStatus>) -> Self {
         Self { reports: reports.subscribe(), last_sent_health: None }
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn each_connection_sends_each_report_once() {
         let reports = watch::Sender::default();
-        let link = SenderStatusFeed::subscribe(&reports);
+        let link = OwnStatusFeed::subscribe(&reports);
         let mut first = link.clone();
         assert_eq!(first.take_update(), SenderStatus::default(), "there was no report yet");
 
@@ -159,7 +159,7 @@ mod tests {
             "an unchanged health report is not sent again"
         );
 
-        assert_eq!(SenderStatusFeed::empty().take_update(), SenderStatus::default());
+        assert_eq!(OwnStatusFeed::empty().take_update(), SenderStatus::default());
     }
 
     #[test]

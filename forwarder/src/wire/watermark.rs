@@ -47,9 +47,9 @@ pub type WatermarkMessages = Arc<[Bytes]>;
 
 /// Supplies the watermarks of one backlog to one connection. Each connection needs its own clone.
 #[derive(Debug, Clone, Default)]
-pub struct WatermarkFeed(Option<watch::Receiver<WatermarkMessages>>);
+pub struct OutgoingWatermarkFeed(Option<watch::Receiver<WatermarkMessages>>);
 
-impl WatermarkFeed {
+impl OutgoingWatermarkFeed {
     /// A feed that starts with the current `watermarks`.
     pub fn subscribe(watermarks: &watch::Sender<WatermarkMessages>) -> Self {
         let mut receiver = watermarks.subscribe();
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn each_connection_gets_the_present_watermarks_once() {
         let watermarks = watch::Sender::new(WatermarkMessages::from([Bytes::from("a")]));
-        let link = WatermarkFeed::subscribe(&watermarks);
+        let link = OutgoingWatermarkFeed::subscribe(&watermarks);
 
         for mut session in [link.clone(), link] {
             assert_eq!(session.next().now_or_never(), Some(watermarks.borrow().clone()));

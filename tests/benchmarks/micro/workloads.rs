@@ -12,7 +12,7 @@ use agent::stomp::StompServerSettings;
 use agent::stomp::probe::InMemoryStompSession;
 use forwarder::{Clock, Epoch, wire};
 use futures_util::FutureExt as _;
-use line::{InputKind, SenderIdentity};
+use line::{InputKind, LineSenderIdentity};
 use line::{ValidatedLines, validate_lines};
 use topology::Topology;
 use topology::model::LinkEncoding;
@@ -105,7 +105,7 @@ fn prepare_rules(last: &str) -> MeasuredWork {
     warm_up(move || {
         let mut checked = batches.next().expect("it is done twice");
         let lines = checked.valid_count() as usize;
-        rules.apply(&mut checked);
+        rules.apply_and_count_invalidated(&mut checked);
         lines
     })
 }
@@ -141,7 +141,7 @@ fn prepare_intake(known: usize, series: usize) -> MeasuredWork {
     let (spool, spool_guard) = spool_fixture::handle_without_thread();
     let metrics = Arc::new(NodeMetrics::new().expect("metrics"));
     let intake = Intake::new(LineRouter::with_one_link(), spool, metrics, Clock::system(), None);
-    let sender = SenderIdentity { input: InputKind::Stomp, peer: "192.0.2.1".into() };
+    let sender = LineSenderIdentity { input: InputKind::Stomp, peer: "192.0.2.1".into() };
 
     let checked = |count| {
         let mut checked = ValidatedLines::default();

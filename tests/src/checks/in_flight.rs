@@ -35,7 +35,8 @@ impl InFlightTotals {
 pub struct EndedSessionTotals {
     /// Batches without a receipt.
     pub unconfirmed: InFlightTotals,
-    /// Batches whose receipt came so late that a killed sender may not have acted on it ([`MAX_RECEIPT_PROCESSING_TIME`]).
+    /// Batches whose receipt came so late that a killed sender may not have acted on it
+    /// ([`MAX_RECEIPT_PROCESSING_TIME`]).
     pub recently_confirmed: InFlightTotals,
 }
 

@@ -49,7 +49,8 @@ pub enum FailingWrites {
     DatabasePages,
 }
 
-/// The image of a disk with a write cache. An fsync of the file flushes that cache. Without power, every read and write fails.
+/// The image of a disk with a write cache. An fsync of the file flushes that cache. Without power, every read and write
+/// fails.
 #[derive(Debug)]
 pub struct DiskImage {
     file: PathBuf,

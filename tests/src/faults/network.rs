@@ -86,7 +86,8 @@ impl VirtualNetwork {
         ));
     }
 
-    /// Limits the total bandwidth to `host`. Packets queue instead of being dropped; see [`VirtualHost::limit_receive_window`].
+    /// Limits the total bandwidth to `host`. Packets queue instead of being dropped; see
+    /// [`VirtualHost::limit_receive_window`].
     pub fn limit_bandwidth(&self, host: &VirtualHost, bytes_per_second: u32) {
         let rule = format!(
             "qdisc replace dev host{} root tbf rate {bytes_per_second}bps burst 3000 limit 65536",

@@ -118,7 +118,8 @@ impl FaultProxy {
         self.state.disconnect();
     }
 
-    /// As [`FaultProxy::disconnect`], but after this many more bytes to the upstream. This can cut a frame in the middle.
+    /// As [`FaultProxy::disconnect`], but after this many more bytes to the upstream. This can cut a frame in the
+    /// middle.
     pub fn disconnect_after(&self, bytes: u64) {
         self.disconnect_after_bytes(TrafficDirection::Up, bytes);
     }
@@ -158,8 +159,8 @@ impl FaultProxy {
         self.state.rejects_connections.store(true, Ordering::SeqCst);
     }
 
-    /// Simulates a killed server until [`FaultProxy::restore`]. On return, all connections have been reset and the listener
-    /// is closed.
+    /// Simulates a killed server until [`FaultProxy::restore`]. On return, all connections have been reset and the
+    /// listener is closed.
     pub fn go_offline(&self) {
         self.state.is_offline.store(true, Ordering::SeqCst);
         self.wait_for_listener_state(false);
@@ -190,7 +191,8 @@ impl FaultProxy {
         self.state.end_all_connections(ConnectionRelay::close);
     }
 
-    /// Undoes [`FaultProxy::disconnect`], [`FaultProxy::stall`], [`FaultProxy::reject_new_connections`] and [`FaultProxy::go_offline`].
+    /// Undoes [`FaultProxy::disconnect`], [`FaultProxy::stall`], [`FaultProxy::reject_new_connections`] and
+    /// [`FaultProxy::go_offline`].
     pub fn restore(&self) {
         let mut trigger = self.state.lock_trigger();
         *trigger = None;
@@ -245,8 +247,8 @@ impl FaultProxy {
         self.state.lost_lines.load(Ordering::SeqCst) + on_open_connections
     }
 
-    /// Lines confirmed by the upstream within the last [`MAX_RECEIPT_PROCESSING_TIME`], which the sender may not yet have acknowledged
-    /// to its own source. Requires [`FaultProxy::with_ledger`].
+    /// Lines confirmed by the upstream within the last [`MAX_RECEIPT_PROCESSING_TIME`], which the sender may not yet
+    /// have acknowledged to its own source. Requires [`FaultProxy::with_ledger`].
     pub fn recently_confirmed_lines(&self) -> u64 {
         let now = Instant::now();
         self.state

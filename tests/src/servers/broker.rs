@@ -1,8 +1,8 @@
 //! Runs real brokers: RabbitMQ with its STOMP plugin, ActiveMQ and Artemis. Each instance has its own temporary
 //! directory and ports, and ignores the system configuration.
 //!
-//! Startup takes seconds, so most tests share one broker of each kind ([`BrokerServer::shared`]). A test that stops or kills
-//! a broker starts its own ([`BrokerServer::start`]).
+//! Startup takes seconds, so most tests share one broker of each kind ([`BrokerServer::shared`]). A test that stops or
+//! kills a broker starts its own ([`BrokerServer::start`]).
 
 mod activemq;
 mod artemis;
@@ -34,7 +34,8 @@ pub const PASSCODE: &str = "sea:mail";
 /// A RabbitMQ user with the same passcode, limited to read-only access to the management API.
 pub const MONITORING_LOGIN: &str = "watcher";
 
-/// Runs Erlang with one unbound scheduler and without busy waiting. Otherwise RabbitMQ needs minutes to start on a busy machine.
+/// Runs Erlang with one unbound scheduler and without busy waiting. Otherwise RabbitMQ needs minutes to start on a busy
+/// machine.
 pub const ERLANG_ENVIRONMENT: [(&str, &str); 2] = [
     ("ERL_FLAGS", "+S 1:1 +SDio 1 +sbwt none +sbwtdcpu none +sbwtdio none"),
     ("RABBITMQ_SCHEDULER_BIND_TYPE", "u"),
@@ -162,8 +163,8 @@ impl BrokerServer {
         Self::launch_on_ports(kind, BrokerPorts::reserve(Arc::new(TestPort::reserve())), "")
     }
 
-    /// Starts RabbitMQ with its management API, and waits like [`BrokerServer::start`]. Also returns the API address. The
-    /// API's statistics lag by up to half a second.
+    /// Starts RabbitMQ with its management API, and waits like [`BrokerServer::start`]. Also returns the API address.
+    /// The API's statistics lag by up to half a second.
     pub fn start_with_management_api(kind: BrokerKind) -> (Self, SocketAddr) {
         let port = TestPort::reserve();
         let api = port.address();

@@ -29,8 +29,8 @@ const UNLIMITED_CACHE_SETTINGS: &str =
 const PACKAGED_CONFIG_DIR: &str = "/etc/carbon";
 const DATABASES_MANUAL: &str = include_str!("../../../docs/databases.md");
 
-/// A running carbon-cache with tags disabled. Except with [`CarbonCache::start_with_debian_defaults`], retention is `1s:1d` and file
-/// creation is not rate-limited.
+/// A running carbon-cache with tags disabled. Except with [`CarbonCache::start_with_debian_defaults`], retention is
+/// `1s:1d` and file creation is not rate-limited.
 #[derive(Debug)]
 pub struct CarbonCache {
     process: Option<ChildProcess>,

@@ -353,7 +353,8 @@ fn the_series_of_a_job_end_with_its_exporter() {
     wait_for_result("up{job=\"node\"} == 0 unless node_time_seconds");
 }
 
-/// The agent resends what the broker has not confirmed, and the broker redelivers what the consumer has not acknowledged.
+/// The agent resends what the broker has not confirmed, and the broker redelivers what the consumer has not
+/// acknowledged.
 #[test]
 fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
     let deployment = Deployment::new("repeats", &["site", "db"]);

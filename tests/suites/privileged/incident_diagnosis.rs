@@ -24,8 +24,8 @@ use tests::wait::{ok_if, poll_until};
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(120);
 const ALERT_RULES_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/prometheus/rules.yaml");
 
-/// The agents `edge` and `hub` send to a RabbitMQ, which a consumer drains into carbon. `hub` collects from `dmz`. Fields
-/// are dropped in order.
+/// The agents `edge` and `hub` send to a RabbitMQ, which a consumer drains into carbon. `hub` collects from `dmz`.
+/// Fields are dropped in order.
 struct IncidentMesh {
     edge: PacketboatProcess,
     dmz: PacketboatProcess,

@@ -3,7 +3,8 @@
 //!
 //!     disk_image FILE BYTES SOCKET
 //!
-//! Each connection to `SOCKET` sends one command and receives the disk state. [`BlockDevice::execute_command`] lists the commands.
+//! Each connection to `SOCKET` sends one command and receives the disk state. [`BlockDevice::execute_command`] lists
+//! the commands.
 //!
 //! The server is a separate process, because a killed process cannot exit while it is blocked on a file that it serves
 //! itself.

@@ -3,8 +3,8 @@
 //! One parser per relay (`c_relay`, `carbon`, `ng`) builds the intermediate model in `relay`: the listeners, and the
 //! steps applied to each metric. A step has a `condition`, translated by `expression`, and sends to a `target`.
 //! `routing` turns the steps into rules and links, and `agents` generates the file. Each stage adds a
-//! [`RelayConversionNote`] wherever the topology behaves differently from the relay. `verify` compares the two on a list of
-//! metric names.
+//! [`RelayConversionNote`] wherever the topology behaves differently from the relay. `verify` compares the two on a
+//! list of metric names.
 
 mod agents;
 mod c_relay;

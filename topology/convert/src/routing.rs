@@ -48,7 +48,7 @@ struct GeneratedLink<'r> {
 
 /// What to economize on if several steps send to the same target.
 #[derive(Clone, Copy, PartialEq)]
-enum LinkLayoutGoal {
+enum RelayConversionTradeoff {
     /// Give each target as few links as possible, even if they need long lists of rules.
     FewLinks,
     /// Use `match` where possible, even if a target then needs several links.
@@ -82,10 +82,10 @@ pub(super) fn format_rules_and_links(relay: &ParsedRelayConfig) -> String {
         link_steps.insert(0, step);
     }
 
-    let mut planned_links = build_links(&link_steps, LinkLayoutGoal::FewLinks);
+    let mut planned_links = build_links(&link_steps, RelayConversionTradeoff::FewLinks);
     let rule_count: usize = planned_links.iter().map(|link| link.rules.len()).sum();
     if rule_count > MAX_LINK_RULES {
-        planned_links = build_links(&link_steps, LinkLayoutGoal::FewRules);
+        planned_links = build_links(&link_steps, RelayConversionTradeoff::FewRules);
     }
 
     let mut text = format_rules(&agent_rules, "    ") + "    forward:\n";
@@ -154,7 +154,7 @@ fn self_metrics_step(relay: &ParsedRelayConfig, steps: &[RelayRoutingStep]) -> O
 }
 
 /// Converts `steps` to links.
-fn build_links(steps: &[RelayRoutingStep], goal: LinkLayoutGoal) -> Vec<GeneratedLink<'_>> {
+fn build_links(steps: &[RelayRoutingStep], goal: RelayConversionTradeoff) -> Vec<GeneratedLink<'_>> {
     let (mut links, converted_count) = build_first_match_links(steps, goal);
     let remaining_steps = &steps[converted_count..];
 
@@ -184,7 +184,7 @@ fn build_links(steps: &[RelayRoutingStep], goal: LinkLayoutGoal) -> Vec<Generate
 /// converted.
 fn build_first_match_links(
     steps: &[RelayRoutingStep],
-    goal: LinkLayoutGoal,
+    goal: RelayConversionTradeoff,
 ) -> (Vec<GeneratedLink<'_>>, usize) {
     let mut links: Vec<GeneratedLink<'_>> = Vec::new();
     // The link index of each converted step.
@@ -209,7 +209,7 @@ fn build_first_match_links(
         });
         let link_index = match existing_link {
             Some(index) if !overlaps_later_link => index,
-            Some(_) if goal == LinkLayoutGoal::FewLinks => break,
+            Some(_) if goal == RelayConversionTradeoff::FewLinks => break,
             _ => {
                 links.push(GeneratedLink {
                     target,
@@ -225,7 +225,7 @@ fn build_first_match_links(
         step_links.push(link_index);
     }
 
-    if goal == LinkLayoutGoal::FewLinks {
+    if goal == RelayConversionTradeoff::FewLinks {
         // Backtrack where the target of a later step would need a second link.
         for (step_index, step) in steps.iter().enumerate().rev() {
             let has_target =

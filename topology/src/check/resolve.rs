@@ -120,7 +120,8 @@ impl MeshDraftResolver<'_> {
         }
 
         if !draft.connection.section.has_key("hold") {
-            // The sites consider a batch delivered once a collecting agent has it, so that agent must be able to replay it.
+            // The sites consider a batch delivered once a collecting agent has it, so that agent must be able to replay
+            // it.
             let is_to_graphite = link
                 .upstream
                 .database()

@@ -90,7 +90,7 @@ fn agents_that_share_rules_share_the_proofs() {
         analysis.check_agent(agent);
     }
 
-    assert_eq!(analysis.facts_cache.len(), 3);
+    assert_eq!(analysis.pattern_cache.len(), 3);
     assert_eq!(analysis.proof_cache.len(), 1);
     assert_eq!(analysis.warnings.len(), 300);
 }

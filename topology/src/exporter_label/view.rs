@@ -27,14 +27,14 @@ impl SeriesNameSpelling {
 }
 
 /// A stored name that has internal tags.
-pub(crate) struct EncodedSeriesName<'a> {
+pub(crate) struct NameWithInternalTags<'a> {
     path: &'a str,
     is_verbatim: bool,
     tags: Vec<TagWithOriginalLabel<'a>>,
     value_tag: &'a str,
 }
 
-impl<'a> EncodedSeriesName<'a> {
+impl<'a> NameWithInternalTags<'a> {
     /// Returns `None` if `name` has no internal tags, and is therefore the same in every view.
     pub(crate) fn parse(name: &'a [u8]) -> Option<Self> {
         // Every internal tag contains this byte.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::{
-    Agent, AgentOrConsumer, BrokerAckMode, DatabaseIdentity, DatabaseUpstream, Link, Mesh, NodeSettingsRef,
+    Agent, AgentOrConsumer, BrokerAckMode, DatabaseUpstream, Link, Mesh, NodeSettingsRef, RosterDatabase,
 };
 
 /// Replaces the link name in the name of a subscriber backlog.
@@ -264,7 +264,7 @@ impl<'m> QueueFeedGraph<'m> {
         match node.definition {
             AgentOrConsumer::Agent(agent) => {
                 for link in &agent.forward {
-                    let Some(database) = DatabaseIdentity::from_link(link, node.host) else {
+                    let Some(database) = RosterDatabase::from_link(link, node.host) else {
                         continue;
                     };
                     for link_queue in link.queues.iter() {
@@ -274,7 +274,7 @@ impl<'m> QueueFeedGraph<'m> {
             }
             AgentOrConsumer::Consumer(consumer) => {
                 queues.insert((
-                    DatabaseIdentity::from_database(&consumer.database, node.host).name,
+                    RosterDatabase::from_database(&consumer.database, node.host).name,
                     &consumer.queue,
                 ));
             }

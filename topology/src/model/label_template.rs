@@ -2,7 +2,7 @@
 
 /// A template for Graphite names. `check` ensures that it contains exactly one `{name}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LabelTemplate {
+pub struct LabelExtractionTemplate {
     pub(crate) before_name: Vec<LabelTemplateSegment>,
     pub(crate) after_name: Vec<LabelTemplateSegment>,
 }
@@ -24,7 +24,7 @@ pub struct LabeledSeries<'a> {
     pub labels: Vec<(&'a str, &'a str)>,
 }
 
-impl LabelTemplate {
+impl LabelExtractionTemplate {
     /// The template `{name}`, which matches every name.
     pub fn whole_name() -> Self {
         Self { before_name: Vec::new(), after_name: Vec::new() }

@@ -7,21 +7,21 @@ use super::Endpoint;
 
 /// A machine, as the topology describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum MachineIdentity {
+pub(crate) enum DeclaredMachine {
     /// The machine of all nodes that have no `host`, or a loopback one.
     Unnamed,
     /// A machine with a name, in lower case.
     Named(String),
 }
 
-impl MachineIdentity {
+impl DeclaredMachine {
     /// The machine that a node with this `host` runs on.
-    pub(crate) fn from_host(host: Option<&str>) -> MachineIdentity {
+    pub(crate) fn from_host(host: Option<&str>) -> DeclaredMachine {
         match host {
             Some(host) if !is_loopback(host) => {
-                MachineIdentity::Named(host.trim_end_matches('.').to_ascii_lowercase())
+                DeclaredMachine::Named(host.trim_end_matches('.').to_ascii_lowercase())
             }
-            _ => MachineIdentity::Unnamed,
+            _ => DeclaredMachine::Unnamed,
         }
     }
 }
@@ -43,7 +43,7 @@ fn reaches_listener(
 
     if is_loopback(target) {
         let is_same_machine =
-            MachineIdentity::from_host(client_host) == MachineIdentity::from_host(server_host);
+            DeclaredMachine::from_host(client_host) == DeclaredMachine::from_host(server_host);
         let is_same_address = match target_ip {
             Some(ip) => ip == bound_ip,
             None => bound_ip.is_loopback(),
@@ -55,18 +55,18 @@ fn reaches_listener(
         return true;
     }
     !bound_ip.is_loopback()
-        && MachineIdentity::from_host(Some(target)) == MachineIdentity::from_host(server_host)
+        && DeclaredMachine::from_host(Some(target)) == DeclaredMachine::from_host(server_host)
 }
 
 /// Looks up listeners by address without a linear search. `T` describes a listener.
 pub(crate) struct ListenerIndex<'h, T> {
-    listeners: Vec<IndexedListener<'h, T>>,
-    by_machine: HashMap<(MachineIdentity, u16), Vec<usize>>,
+    listeners: Vec<ListenerIndexEntry<'h, T>>,
+    by_machine: HashMap<(DeclaredMachine, u16), Vec<usize>>,
     by_address: HashMap<(IpAddr, u16), Vec<usize>>,
 }
 
 /// A listener with its address and the host of its node.
-struct IndexedListener<'h, T> {
+struct ListenerIndexEntry<'h, T> {
     description: T,
     ip: IpAddr,
     host: Option<&'h str>,
@@ -84,7 +84,7 @@ impl<'h, T> ListenerIndex<'h, T> {
             let ip = address.ip().to_canonical();
             index
                 .by_machine
-                .entry((MachineIdentity::from_host(host), address.port()))
+                .entry((DeclaredMachine::from_host(host), address.port()))
                 .or_default()
                 .push(position);
             index
@@ -92,7 +92,7 @@ impl<'h, T> ListenerIndex<'h, T> {
                 .entry((ip, address.port()))
                 .or_default()
                 .push(position);
-            index.listeners.push(IndexedListener { description, ip, host });
+            index.listeners.push(ListenerIndexEntry { description, ip, host });
         }
         index
     }
@@ -122,9 +122,9 @@ impl<'h, T> ListenerIndex<'h, T> {
         let Endpoint { host, port } = endpoint;
         let is_local = is_loopback(host);
         let machine = if is_local {
-            MachineIdentity::from_host(client_host)
+            DeclaredMachine::from_host(client_host)
         } else {
-            MachineIdentity::from_host(Some(host))
+            DeclaredMachine::from_host(Some(host))
         };
 
         let mut candidates = self.by_machine.get(&(machine, *port)).cloned().unwrap_or_default();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use smallvec::{SmallVec, smallvec};
 
 use super::name_regex::NameRegex;
-use crate::exporter_label::{EncodedSeriesName, SeriesNameSpelling};
+use crate::exporter_label::{NameWithInternalTags, SeriesNameSpelling};
 
 /// The byte ranges captured by a pattern's wildcards or groups.
 pub(super) type CaptureRanges = SmallVec<[Range<usize>; 4]>;
@@ -108,14 +108,14 @@ impl NamePattern {
 
         // A path without escapes is the same in every view.
         let may_differ = memchr::memchr2(b'|', b'%', self.searched_part(name)).is_some();
-        if may_differ && let Some(encoded_name) = EncodedSeriesName::parse(name) {
+        if may_differ && let Some(encoded_name) = NameWithInternalTags::parse(name) {
             return self.matching_view(&encoded_name).is_some();
         }
         self.matches_text(name)
     }
 
     /// The first view of `name` that matches.
-    pub(super) fn matching_view(&self, name: &EncodedSeriesName<'_>) -> Option<SeriesNameSpelling> {
+    pub(super) fn matching_view(&self, name: &NameWithInternalTags<'_>) -> Option<SeriesNameSpelling> {
         SeriesNameSpelling::ALL
             .into_iter()
             .find(|&view| self.matches_text(name.render(view).as_bytes()))

@@ -9,7 +9,7 @@ use regex_automata::{Anchored, MatchKind};
 
 use super::NamePattern;
 use super::pattern::strip_tags;
-use crate::exporter_label::{EncodedSeriesName, SeriesNameSpelling};
+use crate::exporter_label::{NameWithInternalTags, SeriesNameSpelling};
 
 /// Each DFA state lists all patterns that can still match, so memory grows quadratically with the group size.
 const MAX_PATTERNS_PER_GROUP: usize = 64;
@@ -47,7 +47,7 @@ impl PatternListMatcher {
 
         // A path with escapes may also match in the form in which it was sent.
         if path.contains(&b'%')
-            && let Some(encoded_name) = EncodedSeriesName::parse(name)
+            && let Some(encoded_name) = NameWithInternalTags::parse(name)
         {
             let sent_name = encoded_name.render(SeriesNameSpelling::Original);
             if let Some(index) = self.first_matching_glob(min_index, strip_tags(sent_name.as_bytes())) {

@@ -28,7 +28,7 @@ pub type ShardMask = u64;
 /// The shards of a Graphite cluster, and the hashing scheme that selects among them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HashRing {
-    shards: Vec<Shard>,
+    shards: Vec<CarbonRingShard>,
     replicas: usize,
     hash: RingHashFunction,
     relay: RelayFlavor,
@@ -56,7 +56,7 @@ struct RingSegment {
 
 /// One carbon-cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shard {
+pub struct CarbonRingShard {
     /// Its line receiver.
     pub endpoint: Endpoint,
     /// Distinguishes it from other caches on the same host.
@@ -106,7 +106,7 @@ impl HashRing {
     /// Creates a ring that assigns each name to `replicas` shards, on different hosts if `is_diverse` is set. The
     /// caller must ensure that there are enough shards and hosts.
     pub(crate) fn new(
-        shards: Vec<Shard>,
+        shards: Vec<CarbonRingShard>,
         replicas: usize,
         hash: RingHashFunction,
         relay: RelayFlavor,
@@ -163,7 +163,7 @@ impl HashRing {
     }
 
     /// The shards, in file order.
-    pub fn shards(&self) -> &[Shard] {
+    pub fn shards(&self) -> &[CarbonRingShard] {
         &self.shards
     }
 
@@ -238,7 +238,11 @@ fn xorshift64_star(mut state: u64) -> u64 {
 }
 
 /// The points of all shards, sorted by position.
-fn build_ring_points(shards: &[Shard], hash: RingHashFunction, relay: RelayFlavor) -> Vec<RingPoint> {
+fn build_ring_points(
+    shards: &[CarbonRingShard],
+    hash: RingHashFunction,
+    relay: RelayFlavor,
+) -> Vec<RingPoint> {
     let mut points = Vec::new();
     for (index, shard) in shards.iter().enumerate() {
         for point in 0..POINTS_PER_SHARD {
@@ -277,7 +281,7 @@ fn build_ring_points(shards: &[Shard], hash: RingHashFunction, relay: RelayFlavo
 }
 
 /// The shard indices, sorted by instance. Shards without an instance come last, in their original order.
-fn jump_bucket_order(shards: &[Shard]) -> Vec<usize> {
+fn jump_bucket_order(shards: &[CarbonRingShard]) -> Vec<usize> {
     // Use insertion sort, because `sort_by` requires a total order and this is not one: 9 < 10 < 1a < 9.
     let mut buckets: Vec<usize> = Vec::new();
     for (index, shard) in shards.iter().enumerate() {
@@ -290,7 +294,7 @@ fn jump_bucket_order(shards: &[Shard]) -> Vec<usize> {
 }
 
 /// Compares two instances as numbers if both are numeric, and otherwise as text.
-fn compare_instances(one: &Shard, other: &Shard) -> Ordering {
+fn compare_instances(one: &CarbonRingShard, other: &CarbonRingShard) -> Ordering {
     match (&one.instance, &other.instance) {
         (Some(one), Some(other)) => match (one.parse::<i64>(), other.parse::<i64>()) {
             (Ok(one), Ok(other)) => one.cmp(&other),
@@ -345,7 +349,7 @@ pub(super) fn fnv1a(text: &[u8], relay: RelayFlavor) -> u32 {
     hash
 }
 
-impl Shard {
+impl CarbonRingShard {
     /// The hash key for one of the shard's points. carbon hashes the Python string representation of a tuple.
     pub(crate) fn point_hash_key(&self, hash: RingHashFunction, relay: RelayFlavor, point: usize) -> String {
         let Endpoint { host, port } = &self.endpoint;
@@ -372,7 +376,7 @@ impl Shard {
 }
 
 /// Formats the shard in topology syntax: `HOST:PORT` or `HOST:PORT:INSTANCE`.
-impl fmt::Display for Shard {
+impl fmt::Display for CarbonRingShard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.endpoint.fmt(f)?;
         if let Some(instance) = &self.instance {
@@ -387,7 +391,7 @@ mod tests {
     use super::*;
 
     fn build_ring(hosts: &[&str], replicas: usize, hash: RingHashFunction) -> HashRing {
-        let shard = |(number, host): (usize, &&str)| Shard {
+        let shard = |(number, host): (usize, &&str)| CarbonRingShard {
             endpoint: Endpoint { host: (*host).to_owned(), port: 2003 },
             instance: Some(number.to_string()),
         };
@@ -419,7 +423,7 @@ mod tests {
     /// The sum comes from `hashing.py` of carbon 0.9.15.
     #[test]
     fn the_old_ring_of_carbon_keeps_points_that_collide() {
-        let shard = |number: usize| Shard {
+        let shard = |number: usize| CarbonRingShard {
             endpoint: Endpoint { host: format!("h{}", number / 4), port: 2003 },
             instance: Some((number % 4).to_string()),
         };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use super::{
-    AgentOrConsumer, DatabaseUpstream, Endpoint, Link, ListenProtocol, MachineIdentity, Mesh,
+    AgentOrConsumer, DatabaseUpstream, DeclaredMachine, Endpoint, Link, ListenProtocol, Mesh,
     NodeSettingsRef, QueueFeedGraph, RabbitMqApiSettings, Upstream,
 };
 
@@ -14,7 +14,7 @@ pub struct MeshRoster {
     /// The agents, then the consumers.
     pub members: Vec<RosterMember>,
     /// The brokers.
-    pub brokers: Vec<RosterBroker>,
+    pub brokers: Vec<BrokerToSurvey>,
 }
 
 /// An agent or a consumer.
@@ -39,7 +39,7 @@ pub struct RosterMember {
     /// The (agent or broker, queue) pairs that it subscribes to.
     pub subscriptions: Box<[(String, String)]>,
     /// The databases that it writes to, sorted.
-    pub databases: Box<[DatabaseIdentity]>,
+    pub databases: Box<[RosterDatabase]>,
     /// The origins whose metrics it writes, keyed by database name.
     pub origins_by_database: BTreeMap<String, BTreeSet<String>>,
     /// Identifies the broker queue of a consumer that stores no metrics itself. The watermark of any one consumer in
@@ -49,14 +49,14 @@ pub struct RosterMember {
 
 /// A database. A ring counts as one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-pub struct DatabaseIdentity {
+pub struct RosterDatabase {
     /// See [`DatabaseUpstream::kind_name`].
     pub kind: &'static str,
     /// Its address. It is the same for all nodes that write there.
     pub name: String,
 }
 
-impl DatabaseIdentity {
+impl RosterDatabase {
     /// Describes an unsharded database that a node on `host` writes to.
     pub fn from_database(database: &DatabaseUpstream, host: Option<&str>) -> Self {
         let addresses: BTreeSet<_> = database
@@ -86,8 +86,8 @@ impl DatabaseIdentity {
 
 /// The mesh-wide address of `endpoint` as used by a node on `host`. Loopback is replaced with the host name.
 fn mesh_wide_address(endpoint: &Endpoint, host: Option<&str>) -> String {
-    match (MachineIdentity::from_host(Some(&endpoint.host)), MachineIdentity::from_host(host)) {
-        (MachineIdentity::Unnamed, MachineIdentity::Named(host)) => {
+    match (DeclaredMachine::from_host(Some(&endpoint.host)), DeclaredMachine::from_host(host)) {
+        (DeclaredMachine::Unnamed, DeclaredMachine::Named(host)) => {
             Endpoint { host, port: endpoint.port }.to_string()
         }
         _ => endpoint.to_string(),
@@ -96,7 +96,7 @@ fn mesh_wide_address(endpoint: &Endpoint, host: Option<&str>) -> String {
 
 /// A broker.
 #[derive(Debug, Clone, PartialEq)]
-pub struct RosterBroker {
+pub struct BrokerToSurvey {
     /// Its name.
     pub name: String,
     /// Its virtual host.
@@ -134,7 +134,7 @@ impl Mesh {
             }
         }
 
-        let brokers = self.brokers.iter().map(|broker| RosterBroker {
+        let brokers = self.brokers.iter().map(|broker| BrokerToSurvey {
             name: broker.name.clone(),
             vhost: broker.stomp.vhost.clone(),
             management: broker.management.clone(),
@@ -147,9 +147,9 @@ impl Mesh {
 impl RosterMember {
     /// The name of its machine, in lower case. `None`: the machine of all nodes that have no `host`, or a loopback one.
     pub fn machine_name(&self) -> Option<String> {
-        match MachineIdentity::from_host(self.host.as_deref()) {
-            MachineIdentity::Named(name) => Some(name),
-            MachineIdentity::Unnamed => None,
+        match DeclaredMachine::from_host(self.host.as_deref()) {
+            DeclaredMachine::Named(name) => Some(name),
+            DeclaredMachine::Unnamed => None,
         }
     }
 
@@ -161,7 +161,7 @@ impl RosterMember {
             AgentOrConsumer::Agent(agent) => {
                 for link in &agent.forward {
                     next_hops.extend(link.to.iter().cloned());
-                    if let Some(database) = DatabaseIdentity::from_link(link, node.host) {
+                    if let Some(database) = RosterDatabase::from_link(link, node.host) {
                         databases.insert(database);
                     }
                 }
@@ -171,7 +171,7 @@ impl RosterMember {
             }
             AgentOrConsumer::Consumer(consumer) => {
                 subscriptions.push((consumer.from.clone(), consumer.queue.clone()));
-                databases.insert(DatabaseIdentity::from_database(&consumer.database, node.host));
+                databases.insert(RosterDatabase::from_database(&consumer.database, node.host));
             }
         }
 

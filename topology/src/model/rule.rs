@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::pattern::strip_tags;
 use super::{NamePattern, RenameTemplate};
-use crate::exporter_label::{EncodedSeriesName, SeriesNameSpelling, TagEdits};
+use crate::exporter_label::{NameWithInternalTags, SeriesNameSpelling, TagEdits};
 
 /// One rule of an agent, a consumer or a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -138,10 +138,10 @@ pub fn split_final_tag_edits(rules: &[Rule]) -> (&[Rule], TagEdits) {
 /// Applies `edit` to a stored name. If the name has internal tags, `edit` gets the view that `choose_view` returns.
 fn edit_stored_name(
     name: &[u8],
-    choose_view: impl FnOnce(&EncodedSeriesName<'_>) -> Option<SeriesNameSpelling>,
+    choose_view: impl FnOnce(&NameWithInternalTags<'_>) -> Option<SeriesNameSpelling>,
     edit: impl FnOnce(&[u8]) -> Vec<u8>,
 ) -> Vec<u8> {
-    let Some(encoded_name) = EncodedSeriesName::parse(name) else {
+    let Some(encoded_name) = NameWithInternalTags::parse(name) else {
         return edit(name);
     };
 

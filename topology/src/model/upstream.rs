@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::pattern::strip_tags;
 use super::ring::{RelayFlavor, fnv1a};
-use super::{LabelTemplate, TlsClientSettings};
+use super::{LabelExtractionTemplate, TlsClientSettings};
 
 /// How to connect to a STOMP upstream, and which headers to send there.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -240,7 +240,7 @@ pub struct PrometheusUpstream {
     /// Extra headers for each request.
     pub headers: Vec<(String, String)>,
     /// Label templates. The first match wins. A name that matches none is left unchanged.
-    pub labels: Vec<LabelTemplate>,
+    pub labels: Vec<LabelExtractionTemplate>,
     /// `None`: the node connects directly to the database. Boxed to keep [`DatabaseUpstream`] small.
     pub proxy: Option<Box<Proxy>>,
 }

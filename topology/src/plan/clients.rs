@@ -19,7 +19,7 @@ pub(super) fn report_removed_queues(effects: &mut NodeChangeRecorder<'_>, old: &
 
 /// Compares the users of an agent, and the limits on its clients.
 pub(super) fn report_client_access_changes(effects: &mut NodeChangeRecorder<'_>, old: &Agent, new: &Agent) {
-    report_user_changes(effects, &old.users, &new.users);
+    report_user_access_changes(effects, &old.users, &new.users);
 
     if old.serve && !new.serve {
         effects.add(Refuse, "rejects subscribers");
@@ -104,7 +104,7 @@ fn is_covered_by_listener(key: ListenerScheme, address: SocketAddr, listeners: &
     })
 }
 
-fn report_user_changes(effects: &mut NodeChangeRecorder<'_>, old: &[User], new: &[User]) {
+fn report_user_access_changes(effects: &mut NodeChangeRecorder<'_>, old: &[User], new: &[User]) {
     if old.is_empty() && !new.is_empty() {
         effects.add(
             Refuse,

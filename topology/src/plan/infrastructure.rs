@@ -7,7 +7,7 @@ use super::change::TopologyChangeEffect::{Note, Orphan, Refuse};
 use super::change::{NodeChangeRecorder, PlannedChanges};
 use crate::flows::ANY_NODE;
 use crate::groups::group_by_key;
-use crate::model::{Broker, Endpoint, MachineIdentity, Mesh, NodeSettingsRef, StompUpstream};
+use crate::model::{Broker, DeclaredMachine, Endpoint, Mesh, NodeSettingsRef, StompUpstream};
 use crate::targets::{ScrapeTarget, ScrapeTargetOptions};
 
 /// Compares the `host` of a node. `spool_dir` is the directory that an agent leaves behind.
@@ -17,8 +17,8 @@ pub(super) fn report_host_change(
     new: NodeSettingsRef<'_>,
     spool_dir: Option<&Path>,
 ) {
-    let old_machine = MachineIdentity::from_host(old.host);
-    let new_machine = MachineIdentity::from_host(new.host);
+    let old_machine = DeclaredMachine::from_host(old.host);
+    let new_machine = DeclaredMachine::from_host(new.host);
     if old_machine == new_machine {
         return;
     }
@@ -27,7 +27,7 @@ pub(super) fn report_host_change(
     let new_host = new.host.unwrap_or("none");
     let intro = format!("its host changes from {old_host} to {new_host}. If that is another machine,");
 
-    let are_both_named = old_machine != MachineIdentity::Unnamed && new_machine != MachineIdentity::Unnamed;
+    let are_both_named = old_machine != DeclaredMachine::Unnamed && new_machine != DeclaredMachine::Unnamed;
     if are_both_named && let Some(dir) = spool_dir {
         let fix = "let it drain first, or move that directory while the agent is stopped";
         effects.add(Orphan, format!("{intro} its backlog stays in {} on {old_host}; {fix}", dir.display()));
@@ -73,7 +73,7 @@ fn is_same_vhost(old: &StompUpstream, new: &StompUpstream) -> bool {
         stomp
             .endpoints
             .iter()
-            .map(|endpoint| MachineIdentity::from_host(Some(&endpoint.host)))
+            .map(|endpoint| DeclaredMachine::from_host(Some(&endpoint.host)))
             .collect()
     };
     old.vhost == new.vhost && !machines(old).is_disjoint(&machines(new))

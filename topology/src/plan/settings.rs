@@ -36,7 +36,7 @@ pub(super) fn report_agent_setting_changes(effects: &mut NodeChangeRecorder<'_>,
         }
     }
 
-    report_poll_changes(effects, old, new);
+    report_disrupted_polls(effects, old, new);
     report_rule_changes(effects, "", &old.rules, &new.rules);
 
     let is_preserved = |old_ring| hash_rings(new).any(|new_ring| new_ring.has_same_placement(old_ring));
@@ -151,7 +151,7 @@ fn is_dropped_by(rules: &[Rule], name: &str) -> bool {
     outcome == RuleOutcome::Dropped
 }
 
-fn report_poll_changes(effects: &mut NodeChangeRecorder<'_>, old_agent: &Agent, new_agent: &Agent) {
+fn report_disrupted_polls(effects: &mut NodeChangeRecorder<'_>, old_agent: &Agent, new_agent: &Agent) {
     let new_polls: HashMap<_, _> = new_agent
         .poll
         .iter()

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::{HopKind, MetricRouteStop, RouteHop};
+use super::{HopKind, MetricRouteWaypoint, RouteHop};
 use crate::groups::group_by_key;
 use crate::model::{
     Agent, DatabaseUpstream, Endpoint, Link, LinkQueueMapping, ListenProtocol, ListenerIndex, Mesh,
@@ -21,7 +21,7 @@ impl Mesh {
             .consumers
             .iter()
             .map(|consumer| RouteHop {
-                from: MetricRouteStop::Consumer(&consumer.name),
+                from: MetricRouteWaypoint::Consumer(&consumer.name),
                 kind: HopKind::Write,
                 to: self.database_stops(&listeners, &consumer.database, consumer.host.as_deref()),
                 new_name: None,
@@ -53,13 +53,13 @@ impl Mesh {
         link.queues
             .iter()
             .map(move |LinkQueueMapping { queue, destination }| {
-                let from = MetricRouteStop::Queue { node: &agent.name, queue };
+                let from = MetricRouteWaypoint::Queue { node: &agent.name, queue };
                 let to = match &database_stops {
                     Some(stops) => stops.clone(),
                     None => link
                         .to
                         .iter()
-                        .map(|node| MetricRouteStop::Queue { node, queue: destination })
+                        .map(|node| MetricRouteWaypoint::Queue { node, queue: destination })
                         .collect(),
                 };
                 RouteHop { from, kind: HopKind::Link(link), to, new_name: None }
@@ -71,14 +71,14 @@ impl Mesh {
         let mut subscriptions = Vec::new();
         for agent in &self.agents {
             for collect in &agent.collect {
-                let source = MetricRouteStop::Queue { node: &collect.from, queue: &collect.queue };
+                let source = MetricRouteWaypoint::Queue { node: &collect.from, queue: &collect.queue };
                 subscriptions
-                    .push((source, MetricRouteStop::Queue { node: &agent.name, queue: &collect.queue }));
+                    .push((source, MetricRouteWaypoint::Queue { node: &agent.name, queue: &collect.queue }));
             }
         }
         for consumer in &self.consumers {
-            let source = MetricRouteStop::Queue { node: &consumer.from, queue: &consumer.queue };
-            subscriptions.push((source, MetricRouteStop::Consumer(&consumer.name)));
+            let source = MetricRouteWaypoint::Queue { node: &consumer.from, queue: &consumer.queue };
+            subscriptions.push((source, MetricRouteWaypoint::Consumer(&consumer.name)));
         }
 
         let readers_by_source = group_by_key(subscriptions);
@@ -105,9 +105,9 @@ impl Mesh {
             .filter(|agent| agent.serve && !agent.forward.is_empty());
         serving_agents.flat_map(|agent| {
             self.queues.iter().map(|queue| RouteHop {
-                from: MetricRouteStop::Queue { node: &agent.name, queue: &queue.name },
+                from: MetricRouteWaypoint::Queue { node: &agent.name, queue: &queue.name },
                 kind: HopKind::Fetch,
-                to: vec![MetricRouteStop::Subscribers(&agent.name)],
+                to: vec![MetricRouteWaypoint::Subscribers(&agent.name)],
                 new_name: None,
             })
         })
@@ -119,14 +119,14 @@ impl Mesh {
         listeners: &ListenerIndex<'_, &'m str>,
         database: &DatabaseUpstream,
         host: Option<&str>,
-    ) -> Vec<MetricRouteStop<'m>> {
+    ) -> Vec<MetricRouteWaypoint<'m>> {
         let is_graphite = matches!(database, DatabaseUpstream::Graphite(_));
 
         let mut stops = Vec::new();
         for endpoint in database.endpoints() {
             let agents = listeners.find_reachable(std::slice::from_ref(endpoint), host);
             if is_graphite && let Some(node) = agents.first() {
-                stops.push(MetricRouteStop::Queue { node, queue: &self.queue });
+                stops.push(MetricRouteWaypoint::Queue { node, queue: &self.queue });
                 continue;
             }
 
@@ -136,7 +136,7 @@ impl Mesh {
                 }
                 _ => endpoint.clone(),
             };
-            stops.push(MetricRouteStop::Database(database.kind_name(), endpoint));
+            stops.push(MetricRouteWaypoint::Database(database.kind_name(), endpoint));
         }
         stops
     }

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, HashSet};
 use std::mem::discriminant;
 
-use super::{HopKind, MetricRoute, MetricRouteStop, NodeRuleEffect, RouteHop};
+use super::{HopKind, MetricRoute, MetricRouteWaypoint, NodeRuleEffect, RouteHop};
 use crate::groups::group_by_key;
 use crate::model::{
     DatabaseUpstream, Link, LinkGraph, Mesh, MetricLinkRouter, RoutableLink, Rule, RuleOutcome, Upstream,
@@ -17,7 +17,7 @@ use crate::model::{
 pub struct RouteTracer<'m> {
     /// By agent and login.
     users: HashMap<(&'m str, &'m str), &'m User>,
-    by_stop: HashMap<MetricRouteStop<'m>, OutgoingHops<'m>>,
+    by_stop: HashMap<MetricRouteWaypoint<'m>, OutgoingHops<'m>>,
     link_graph: LinkGraph<'m>,
     /// By agent or consumer.
     rules: HashMap<&'m str, &'m [Rule]>,
@@ -34,7 +34,7 @@ struct OutgoingHops<'m> {
 /// A step of the depth-first search that traces a metric.
 enum RouteTraceStep<'m> {
     /// The metric arrives at `stop` with this name.
-    Enter { stop: MetricRouteStop<'m>, name: String },
+    Enter { stop: MetricRouteWaypoint<'m>, name: String },
     /// All stops behind these hops have been visited.
     Leave(Vec<RouteHop<'m>>),
 }
@@ -64,7 +64,7 @@ impl<'m> RouteTracer<'m> {
     }
 
     /// Every hop that some metric can take from `stop`.
-    pub(crate) fn all_hops_from(&self, stop: &MetricRouteStop<'m>) -> &[RouteHop<'m>] {
+    pub(crate) fn all_hops_from(&self, stop: &MetricRouteWaypoint<'m>) -> &[RouteHop<'m>] {
         match self.by_stop.get(stop) {
             Some(outgoing) => &outgoing.hops,
             None => &[],
@@ -73,7 +73,7 @@ impl<'m> RouteTracer<'m> {
 
     /// Whether every metric takes the same hops from `stop` as in `other`. Patterns are compared as strings, so false
     /// negatives are possible.
-    pub(crate) fn has_same_hops_from(&self, stop: &MetricRouteStop<'m>, other: &Self) -> bool {
+    pub(crate) fn has_same_hops_from(&self, stop: &MetricRouteWaypoint<'m>, other: &Self) -> bool {
         let hops = self.all_hops_from(stop);
         let other_hops = other.all_hops_from(stop);
         if hops.len() != other_hops.len() {
@@ -92,16 +92,16 @@ impl<'m> RouteTracer<'m> {
     }
 
     /// The `prefixes` of the user that a hop logs in as on the agent `to`.
-    fn allowed_prefixes(&self, hop: &RouteHop<'m>, to: &MetricRouteStop<'m>) -> Option<&'m [String]> {
+    fn allowed_prefixes(&self, hop: &RouteHop<'m>, to: &MetricRouteWaypoint<'m>) -> Option<&'m [String]> {
         Some(&self.login_user(hop, to)?.prefixes)
     }
 
     /// The user that a hop logs in as on the agent `to`.
-    fn login_user(&self, hop: &RouteHop<'m>, to: &MetricRouteStop<'m>) -> Option<&'m User> {
+    fn login_user(&self, hop: &RouteHop<'m>, to: &MetricRouteWaypoint<'m>) -> Option<&'m User> {
         let HopKind::Link(Link { upstream: Upstream::Stomp(upstream), .. }) = hop.kind else {
             return None;
         };
-        let MetricRouteStop::Queue { node, .. } = to else {
+        let MetricRouteWaypoint::Queue { node, .. } = to else {
             return None;
         };
         let login = upstream.login.as_deref()?;
@@ -111,7 +111,7 @@ impl<'m> RouteTracer<'m> {
     /// Traces the metric `name` from `starts`.
     pub fn trace(
         &self,
-        starts: impl IntoIterator<Item = MetricRouteStop<'m>>,
+        starts: impl IntoIterator<Item = MetricRouteWaypoint<'m>>,
         name: &str,
     ) -> MetricRoute<'m> {
         let mut route = MetricRoute {
@@ -152,7 +152,7 @@ impl<'m> RouteTracer<'m> {
     /// Applies the rules at `stop`. Then either ends the route there, or pushes the next stops onto `stack`.
     fn visit_stop(
         &self,
-        stop: MetricRouteStop<'m>,
+        stop: MetricRouteWaypoint<'m>,
         mut name: String,
         route: &mut MetricRoute<'m>,
         stack: &mut Vec<RouteTraceStep<'m>>,
@@ -160,7 +160,7 @@ impl<'m> RouteTracer<'m> {
         if let Some(effect) = self.evaluate_rules(&stop, &name) {
             route.rule_effects.push(effect.clone());
             let Some(new_name) = effect.new_name else {
-                route.destinations.push(MetricRouteStop::Dropped(effect.node));
+                route.destinations.push(MetricRouteWaypoint::Dropped(effect.node));
                 return;
             };
             name = new_name;
@@ -170,8 +170,8 @@ impl<'m> RouteTracer<'m> {
         if hops.is_empty() {
             let destination = match stop {
                 // The queue has hops, but none of them carries this metric.
-                MetricRouteStop::Queue { node, .. } if self.by_stop.contains_key(&stop) => {
-                    MetricRouteStop::Dropped(node)
+                MetricRouteWaypoint::Queue { node, .. } if self.by_stop.contains_key(&stop) => {
+                    MetricRouteWaypoint::Dropped(node)
                 }
                 _ => stop,
             };
@@ -191,8 +191,8 @@ impl<'m> RouteTracer<'m> {
     }
 
     /// The effect of the rules at `stop` on the metric `name`. `None` if no rule matches.
-    fn evaluate_rules(&self, stop: &MetricRouteStop<'m>, name: &str) -> Option<NodeRuleEffect<'m>> {
-        let (MetricRouteStop::Queue { node, .. } | MetricRouteStop::Consumer(node)) = *stop else {
+    fn evaluate_rules(&self, stop: &MetricRouteWaypoint<'m>, name: &str) -> Option<NodeRuleEffect<'m>> {
+        let (MetricRouteWaypoint::Queue { node, .. } | MetricRouteWaypoint::Consumer(node)) = *stop else {
             return None;
         };
         let node_rules = *self.rules.get(node)?;
@@ -211,7 +211,7 @@ impl<'m> RouteTracer<'m> {
     }
 
     /// The hops that the metric `name` takes from `stop`.
-    pub fn next_hops(&self, stop: &MetricRouteStop<'m>, name: &str) -> Vec<RouteHop<'m>> {
+    pub fn next_hops(&self, stop: &MetricRouteWaypoint<'m>, name: &str) -> Vec<RouteHop<'m>> {
         let Some(outgoing) = self.by_stop.get(stop) else {
             return Vec::new();
         };
@@ -243,7 +243,7 @@ impl<'m> RouteTracer<'m> {
     fn divert_denied_to_dead_letters(&self, hop: &RouteHop<'m>, name: &str) -> RouteHop<'m> {
         let mut new_hop = hop.clone();
         for stop in &mut new_hop.to {
-            let MetricRouteStop::Queue { node, .. } = *stop else {
+            let MetricRouteWaypoint::Queue { node, .. } = *stop else {
                 continue;
             };
             let Some(user) = self.login_user(hop, stop) else {
@@ -254,7 +254,7 @@ impl<'m> RouteTracer<'m> {
                 || user.prefixes.iter().any(|prefix| name.starts_with(prefix))
                 || self.is_self_metric(&hop.from, name);
             if !is_allowed {
-                *stop = MetricRouteStop::DeadLetters { node, user: &user.login };
+                *stop = MetricRouteWaypoint::DeadLetters { node, user: &user.login };
             }
         }
         new_hop
@@ -262,7 +262,7 @@ impl<'m> RouteTracer<'m> {
 
     /// Whether `name` is a self-metric of the agent at `from`, or of an agent that sends through it. The next agent
     /// accepts those names from any user.
-    fn is_self_metric(&self, from: &MetricRouteStop<'m>, name: &str) -> bool {
+    fn is_self_metric(&self, from: &MetricRouteWaypoint<'m>, name: &str) -> bool {
         let Some(suffix) = name.strip_prefix("carbon.packetboat.") else {
             return false;
         };
@@ -316,7 +316,7 @@ mod tests {
         outcome: RouteOutcome,
     ) {
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
-        let starts = agents.iter().map(|agent| MetricRouteStop::Queue {
+        let starts = agents.iter().map(|agent| MetricRouteWaypoint::Queue {
             node: &mesh.agent(agent).unwrap().name,
             queue: &mesh.queue,
         });

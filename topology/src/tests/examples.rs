@@ -8,8 +8,8 @@ use crate::Topology;
 use crate::model::{
     Agent, Broker, ClientLimits, DatabaseUpstream, Endpoint, GraphiteConfirmMode, GraphiteUpstream, Link,
     LinkEncoding, LinkGraph, LinkPacing, LinkQueueMapping, ListenProtocol, ListenSettings, Mesh,
-    OverflowPolicy, PasscodeHash, QueueSettings, SenderWarningExemptions, SpoolSettings, StompUpstream,
-    Upstream,
+    OverflowPolicy, PasscodeHashSetting, QueueSettings, SenderWarningExemptions, SpoolSettings,
+    StompUpstream, Upstream,
 };
 
 fn load_example(name: &str) -> Mesh {
@@ -79,7 +79,9 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
     assert_eq!(us.forward[0].queues.len(), 2);
     assert_eq!(us.forward[0].encoding, LinkEncoding::Zstd);
     assert_eq!(us.users[0].prefixes, ["us.shop.", "us.web."]);
-    assert!(matches!(&us.users[0].passcode, Some(PasscodeHash::Text(hash)) if hash.ends_with("qetpuY")));
+    assert!(
+        matches!(&us.users[0].passcode, Some(PasscodeHashSetting::Text(hash)) if hash.ends_with("qetpuY"))
+    );
 
     let dmz = mesh.agent("dmz-web").unwrap();
     assert!(dmz.forward.is_empty() && dmz.serve && !us.serve);

@@ -21,7 +21,7 @@ const APPLICATION_ID_OFFSET: usize = 68;
 
 /// The kind of a file, according to its first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DatabaseFileKind {
+pub(crate) enum SpoolFilePresence {
     /// There is no file, or it is empty.
     MissingOrEmpty,
     /// A spool of a supported version, or a corrupt spool.
@@ -30,15 +30,17 @@ pub(crate) enum DatabaseFileKind {
 
 /// Reads `user_version` and `application_id` without SQLite. A file with a corrupt first page counts as a spool if it
 /// contains the magic number.
-pub(crate) fn identify_file(path: &Path, options: &OpenOptions) -> Result<DatabaseFileKind, SpoolOpenError> {
+pub(crate) fn identify_file(path: &Path, options: &OpenOptions) -> Result<SpoolFilePresence, SpoolOpenError> {
     let file = match options.open(path) {
         Ok(file) => file,
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(DatabaseFileKind::MissingOrEmpty),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
+            return Ok(SpoolFilePresence::MissingOrEmpty);
+        }
         Err(cause) => return Err(SpoolOpenError::from_io(path, cause)),
     };
     let prefix = read_file_prefix(&file).map_err(|cause| SpoolOpenError::from_io(path, cause))?;
     if prefix.is_empty() {
-        return Ok(DatabaseFileKind::MissingOrEmpty);
+        return Ok(SpoolFilePresence::MissingOrEmpty);
     }
 
     if read_i32(&prefix, APPLICATION_ID_OFFSET) != Some(schema::APPLICATION_ID) {
@@ -46,7 +48,7 @@ pub(crate) fn identify_file(path: &Path, options: &OpenOptions) -> Result<Databa
             .windows(schema::MAGIC.len())
             .any(|bytes| bytes == schema::MAGIC);
         if has_magic {
-            return Ok(DatabaseFileKind::Spool);
+            return Ok(SpoolFilePresence::Spool);
         }
         return Err(SpoolOpenError::NotASpool { path: path.to_owned() });
     }
@@ -56,7 +58,7 @@ pub(crate) fn identify_file(path: &Path, options: &OpenOptions) -> Result<Databa
     {
         return Err(SpoolOpenError::NewerSchema { path: path.to_owned(), found: version });
     }
-    Ok(DatabaseFileKind::Spool)
+    Ok(SpoolFilePresence::Spool)
 }
 
 fn read_i32(bytes: &[u8], offset: usize) -> Option<i32> {

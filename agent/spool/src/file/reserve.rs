@@ -39,8 +39,8 @@ pub(crate) struct DiskReserve {
 }
 
 impl DiskReserve {
-    /// Allocates `target_bytes`, unless the file already has that size. A full disk is not an error: [`Self::grow`] retries
-    /// later.
+    /// Allocates `target_bytes`, unless the file already has that size. A full disk is not an error:
+    /// [`Self::grow_to_target_size`] retries later.
     pub(crate) fn create(path: PathBuf, target_bytes: u64) -> Self {
         let mut reserve = Self {
             path,
@@ -49,17 +49,17 @@ impl DiskReserve {
             last_allocated_bytes: 0,
             is_quota_limited: false,
         };
-        reserve.grow();
+        reserve.grow_to_target_size();
         reserve
     }
 
-    /// Sets the target size for [`Self::grow`].
+    /// Sets the target size for [`Self::grow_to_target_size`].
     pub(crate) fn set_target_bytes(&mut self, bytes: u64) {
         self.target_bytes = bytes;
     }
 
     /// Grows the file to its full size, or failing that to the minimum size, if twice as much space is available.
-    pub(crate) fn grow(&mut self) {
+    pub(crate) fn grow_to_target_size(&mut self) {
         let current_bytes = self.allocated_bytes();
         let available_bytes = current_bytes + disk_free_bytes(&self.path).unwrap_or(0);
         let fallback_bytes = current_bytes.max(MIN_RESERVE_BYTES.min(self.target_bytes));

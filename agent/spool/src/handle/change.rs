@@ -20,8 +20,8 @@ struct ChangeSliceOutcome {
 }
 
 impl SpoolHandle {
-    /// Applies a change once earlier ones are done. Producers and links are served between slices. If the future is dropped, the
-    /// change stops after the current slice.
+    /// Applies a change once earlier ones are done. Producers and links are served between slices. If the future is
+    /// dropped, the change stops after the current slice.
     pub async fn apply_change(
         &self,
         change: SpoolChange,

@@ -9,7 +9,7 @@ use tokio::sync::SetOnce;
 /// The result of a commit. It is settled once the lines are fsynced, or once it is certain
 /// that they never will be.
 #[derive(Debug, Default)]
-pub struct CommitStatus {
+pub struct SharedCommitResult {
     result: SetOnce<Result<(), CommitError>>,
     /// Set once a sender is waiting for the result. Until then the lines wait for a group commit.
     awaited: SetOnce<()>,
@@ -52,7 +52,7 @@ pub enum CommitError {
     Failed(String),
 }
 
-impl CommitStatus {
+impl SharedCommitResult {
     /// Waits for the result without requesting an early commit. Cancel-safe.
     pub async fn wait_for_result(&self) -> Result<(), CommitError> {
         self.result.wait().await.clone()

@@ -1,6 +1,6 @@
 //! The writes of one group commit.
 
-use super::pending::LeaseAck;
+use super::pending::FinishedLease;
 use super::write_request::{QueuedWrite, WriteMemoryPermit};
 use crate::CommitError;
 
@@ -8,7 +8,7 @@ use crate::CommitError;
 #[derive(Default)]
 pub(super) struct CommitGroup {
     pub(super) writes: Vec<QueuedWrite>,
-    pub(super) acks: Vec<LeaseAck>,
+    pub(super) acks: Vec<FinishedLease>,
     /// The permits of the writes. They are freed only once senders can see whether the commit has filled the spool.
     pub(super) permits: Vec<WriteMemoryPermit>,
 }

@@ -26,7 +26,7 @@ use crate::{DeliveryOutcome, DropReason};
 /// The outcome of a lease. The link is resolved to its index only inside a transaction, because a reload changes link
 /// indices.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct LeaseAck<Link = Arc<LinkLeases>> {
+pub(super) struct FinishedLease<Link = Arc<LinkLeases>> {
     pub(super) link: Link,
     pub(super) rows: RangeInclusive<BatchRowId>,
     pub(super) outcome: DeliveryOutcome,
@@ -46,7 +46,7 @@ pub(super) struct PendingSpoolWork {
     /// Decides when the pending work is committed.
     pub(super) commit_policy: Mutex<CommitPolicy>,
     /// The acks, and when the first of them arrived.
-    acks: Mutex<Option<(Vec<LeaseAck>, Instant)>>,
+    acks: Mutex<Option<(Vec<FinishedLease>, Instant)>>,
     /// Notified when a lease request is made or served.
     pub(super) lease_activity: Notify,
     /// Send sequence numbers that a broker has confirmed, each with its queue.
@@ -57,14 +57,14 @@ pub(super) struct PendingSpoolWork {
 
 impl PendingSpoolWork {
     /// Adds an ack. Returns how many there are.
-    pub(super) fn add_ack(&self, ack: LeaseAck) -> usize {
+    pub(super) fn add_ack(&self, ack: FinishedLease) -> usize {
         let mut guard = self.acks.lock();
         let (acks, _) = guard.get_or_insert_with(|| (Vec::new(), Instant::now()));
         acks.push(ack);
         acks.len()
     }
 
-    pub(super) fn take_acks(&self) -> Option<(Vec<LeaseAck>, Instant)> {
+    pub(super) fn take_acks(&self) -> Option<(Vec<FinishedLease>, Instant)> {
         self.acks.lock().take()
     }
 
@@ -102,7 +102,7 @@ impl PendingSpoolWork {
 }
 
 /// Coalesces acks that have the same outcome and adjacent rows.
-pub(super) fn coalesce_acks(mut acks: Vec<LeaseAck<LinkIndex>>) -> Vec<LeaseAck<LinkIndex>> {
+pub(super) fn coalesce_acks(mut acks: Vec<FinishedLease<LinkIndex>>) -> Vec<FinishedLease<LinkIndex>> {
     acks.sort_unstable_by_key(|ack| (ack.link, *ack.rows.start()));
 
     acks.dedup_by(|ack, previous| {
@@ -123,12 +123,12 @@ mod tests {
 
     #[test]
     fn equal_outcomes_of_consecutive_leases_are_coalesced() {
-        let delivered = |link, rows| LeaseAck {
+        let delivered = |link, rows| FinishedLease {
             link: LinkIndex(link),
             rows: row_ids(rows),
             outcome: DeliveryOutcome::Delivered,
         };
-        let aside = |rows| LeaseAck {
+        let aside = |rows| FinishedLease {
             link: LinkIndex::FIRST,
             rows: row_ids(rows),
             outcome: DeliveryOutcome::SetAside("bad".to_owned()),

@@ -35,7 +35,7 @@ pub const SUBSCRIBER_BACKOFF: BackoffPolicy = BackoffPolicy {
 /// The subscribers of one queue. Clones share their state.
 #[derive(Clone)]
 pub struct QueueSubscribers {
-    shared: Arc<SharedSubscriberState>,
+    shared: Arc<QueueSubscribersInner>,
     /// The lane to lease from. `None` means both lanes, in order.
     lane: Option<Lane>,
     session_lock: Option<Arc<SubscriberSessionLock>>,
@@ -55,7 +55,7 @@ struct SubscriberSessionLock {
     guard: OnceCell<OwnedMutexGuard<()>>,
 }
 
-struct SharedSubscriberState {
+struct QueueSubscribersInner {
     handle: SpoolHandle,
     /// The link that represents the subscribers.
     link: LinkIndex,
@@ -104,7 +104,7 @@ impl QueueSubscribers {
         let leases = handle.leases(link);
         leases.set_backoff_policy(backoff_policy);
 
-        let shared = Arc::new(SharedSubscriberState {
+        let shared = Arc::new(QueueSubscribersInner {
             leases,
             sources: Lane::ALL.map(|lane| SpoolSource::new(handle.clone(), link, lane).into()),
             handle,
@@ -192,7 +192,7 @@ impl QueueSubscribers {
     }
 }
 
-impl SharedSubscriberState {
+impl QueueSubscribersInner {
     fn report_confirmation(&self, delivery: &SubscriberDelivery) {
         let age = self.clock.now().since(delivery.accepted_at);
         self.observer

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::group::CommitGroup;
 use super::inbox::receive_until;
-use super::pending::{LeaseAck, PendingSpoolWork, ReadAheadRequest, coalesce_acks};
+use super::pending::{FinishedLease, PendingSpoolWork, ReadAheadRequest, coalesce_acks};
 use super::write_request::QueuedWrite;
 use super::{CommitObserver, CommitTrigger, FullQueues, ReadConsistency, SpoolThreadCommand};
 use crate::commit_policy::PendingWriteKind;
@@ -67,9 +67,9 @@ impl SpoolThread {
                 self.commit_deadline()
             };
             match receive_until(&mut self.inbox, deadline) {
-                Poll::Ready(Some(command)) => self.serve_commands_once(command)?,
+                Poll::Ready(Some(command)) => self.run_loop_iteration(command)?,
                 Poll::Ready(None) => return self.finish(),
-                Poll::Pending => self.serve_commands_once(SpoolThreadCommand::Wake)?,
+                Poll::Pending => self.run_loop_iteration(SpoolThreadCommand::Wake)?,
             }
         }
     }
@@ -101,7 +101,7 @@ impl SpoolThread {
             };
 
             let Some(command) = command else { return self.finish() };
-            self.serve_commands_once(command)?;
+            self.run_loop_iteration(command)?;
         }
     }
 
@@ -110,7 +110,7 @@ impl SpoolThread {
     }
 
     /// Serves `first_command` and the commands queued behind it, then runs one slice of background work.
-    fn serve_commands_once(&mut self, first_command: SpoolThreadCommand) -> Result<(), SpoolError> {
+    fn run_loop_iteration(&mut self, first_command: SpoolThreadCommand) -> Result<(), SpoolError> {
         let deferred_commands = self.collect_commands(first_command);
         self.collect_acks();
 
@@ -211,7 +211,7 @@ impl SpoolThread {
     }
 
     /// Whether the next hop would reject the batches if a crash made the link resend them.
-    fn is_ack_urgent(&self, ack: &LeaseAck) -> bool {
+    fn is_ack_urgent(&self, ack: &FinishedLease) -> bool {
         ack.link
             .index()
             .is_some_and(|link| self.spool.config.links[link].rejects_duplicates)
@@ -324,8 +324,8 @@ impl SpoolThread {
         Ok(())
     }
 
-    /// Writes the losses in [`PendingSpoolWork`] to the loss list. If that fails, for example on a full disk, the next tick
-    /// retries.
+    /// Writes the losses in [`PendingSpoolWork`] to the loss list. If that fails, for example on a full disk, the next
+    /// tick retries.
     fn write_pending_losses(&mut self) -> Result<(), SpoolError> {
         if self.spool.is_without_file() {
             return Ok(());
@@ -491,7 +491,7 @@ impl SpoolThread {
     fn recover(&mut self, error: SpoolError) -> Result<(), SpoolError> {
         match error {
             SpoolError::Full(_) => {
-                self.spool.release_disk_reserve();
+                self.spool.enter_disk_full_mode();
                 self.publish_full_queues();
                 Ok(())
             }
@@ -539,13 +539,13 @@ fn lines_lost_on_rejection(write: &QueuedWrite, batch: &SealedBatch) -> u32 {
 }
 
 /// The acks from links and subscribers in `group`, with their current link indices, sorted and coalesced.
-fn coalesced_acks_by_link(group: &CommitGroup) -> Vec<LeaseAck<LinkIndex>> {
+fn coalesced_acks_by_link(group: &CommitGroup) -> Vec<FinishedLease<LinkIndex>> {
     let mut acks = Vec::new();
 
     for ack in &group.acks {
         // A link has no index once a reload has stopped it.
         if let Some(link) = ack.link.index() {
-            acks.push(LeaseAck { link, rows: ack.rows.clone(), outcome: ack.outcome.clone() });
+            acks.push(FinishedLease { link, rows: ack.rows.clone(), outcome: ack.outcome.clone() });
         }
     }
 
@@ -556,7 +556,7 @@ fn coalesced_acks_by_link(group: &CommitGroup) -> Vec<LeaseAck<LinkIndex>> {
             .iter()
             .filter_map(SubscriberDelivery::acked_rows)
         {
-            acks.push(LeaseAck { link, rows, outcome: DeliveryOutcome::Delivered });
+            acks.push(FinishedLease { link, rows, outcome: DeliveryOutcome::Delivered });
         }
     }
 
@@ -566,7 +566,7 @@ fn coalesced_acks_by_link(group: &CommitGroup) -> Vec<LeaseAck<LinkIndex>> {
 /// Writes `acks`, which are sorted by link. Returns whether any of them confirms a batch.
 fn write_acks(
     transaction: &mut SpoolTransaction<'_>,
-    acks: &[LeaseAck<LinkIndex>],
+    acks: &[FinishedLease<LinkIndex>],
     now: WallTime,
 ) -> Result<bool, rusqlite::Error> {
     // Record the confirmation time once per link.

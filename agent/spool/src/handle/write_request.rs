@@ -3,20 +3,20 @@
 use std::sync::Arc;
 
 use forwarder::batch::{BATCH_OVERHEAD_BYTES, MAX_BATCH_RAW_BYTES};
-use forwarder::source::subscription::DeliveredMessageInfo;
+use forwarder::source::subscription::ReceivedMessageInfo;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 
 use super::SpoolThreadCommand;
 use crate::commit_policy::PendingWriteKind;
-use crate::{CommitError, CommitStatus, PeerBatch, SealedBatch, SpoolClosedError, SubscriberDelivery};
+use crate::{CommitError, PeerBatch, SealedBatch, SharedCommitResult, SpoolClosedError, SubscriberDelivery};
 
 /// Batches from another node count as part of a burst if their request weighs more than this.
 const BURST_THRESHOLD_BYTES: usize = MAX_BATCH_RAW_BYTES / 2;
 
 /// Batches and acknowledgements that are committed atomically.
 #[derive(Debug, Default)]
-pub struct WriteRequest {
+pub struct SpoolWriteRequest {
     /// Lines that this node ingested.
     pub own_batches: Vec<SealedBatch>,
     /// Batches from other nodes.
@@ -24,12 +24,12 @@ pub struct WriteRequest {
     /// Deliveries that subscribers have acknowledged.
     pub(crate) acked_deliveries: Vec<SubscriberDelivery>,
     /// The sequence numbers of a message, which must be recorded before its ACK is sent.
-    pub(crate) processed_message: Option<Box<DeliveredMessageInfo>>,
+    pub(crate) processed_message: Option<Box<ReceivedMessageInfo>>,
     /// Why the request is submitted now.
     pub trigger: CommitTrigger,
 }
 
-/// Why a [`WriteRequest`] is handed to the spool now.
+/// Why a [`SpoolWriteRequest`] is handed to the spool now.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CommitTrigger {
     /// A single sender is waiting for the result, and resends if the request is rejected.
@@ -43,26 +43,26 @@ pub enum CommitTrigger {
     FlushInterval,
 }
 
-impl From<SealedBatch> for WriteRequest {
+impl From<SealedBatch> for SpoolWriteRequest {
     fn from(sealed: SealedBatch) -> Self {
         Self::from(vec![sealed])
     }
 }
 
-impl From<Vec<SealedBatch>> for WriteRequest {
+impl From<Vec<SealedBatch>> for SpoolWriteRequest {
     fn from(own_batches: Vec<SealedBatch>) -> Self {
         Self { own_batches, ..Self::default() }
     }
 }
 
-impl From<Vec<PeerBatch>> for WriteRequest {
+impl From<Vec<PeerBatch>> for SpoolWriteRequest {
     fn from(peer_batches: Vec<PeerBatch>) -> Self {
         Self { peer_batches, ..Self::default() }
     }
 }
 
-impl From<DeliveredMessageInfo> for WriteRequest {
-    fn from(message: DeliveredMessageInfo) -> Self {
+impl From<ReceivedMessageInfo> for SpoolWriteRequest {
+    fn from(message: ReceivedMessageInfo) -> Self {
         Self {
             processed_message: Some(Box::new(message)),
             ..Self::default()
@@ -70,7 +70,7 @@ impl From<DeliveredMessageInfo> for WriteRequest {
     }
 }
 
-impl WriteRequest {
+impl SpoolWriteRequest {
     /// Adds deliveries that subscribers have acknowledged. Do not await between this call and
     /// [`SpoolHandle::append`](super::SpoolHandle::append): from here on, only a successful commit ends their leases,
     /// and only a failed commit releases the batches.
@@ -90,7 +90,7 @@ impl WriteRequest {
     }
 
     /// Classifies the request for the commit policy.
-    pub(super) fn write_kind(&self, commit: &CommitStatus) -> PendingWriteKind {
+    pub(super) fn write_kind(&self, commit: &SharedCommitResult) -> PendingWriteKind {
         if self.is_unawaited_relay() {
             return PendingWriteKind::Relayed { weight: self.weight() };
         }
@@ -156,17 +156,17 @@ pub(super) struct WriteMemoryPermit(
 
 /// A write request that is waiting for its commit.
 pub(super) struct QueuedWrite {
-    pub(super) request: WriteRequest,
+    pub(super) request: SpoolWriteRequest,
     guard: CommitResultGuard,
 }
 
 impl QueuedWrite {
-    pub(super) fn new(request: WriteRequest, guard: CommitResultGuard) -> Self {
+    pub(super) fn new(request: SpoolWriteRequest, guard: CommitResultGuard) -> Self {
         Self { request, guard }
     }
 
     /// The commit that the senders wait for.
-    pub(super) fn commit_status(&self) -> &CommitStatus {
+    pub(super) fn commit_status(&self) -> &SharedCommitResult {
         &self.guard.0
     }
 
@@ -180,7 +180,7 @@ impl QueuedWrite {
 /// Guarantees that the senders of a commit get a result. If it is dropped without one, it reports that the spool is
 /// closed, so that no sender waits forever.
 #[derive(Debug)]
-pub(super) struct CommitResultGuard(pub(super) Arc<CommitStatus>);
+pub(super) struct CommitResultGuard(pub(super) Arc<SharedCommitResult>);
 
 impl Drop for CommitResultGuard {
     fn drop(&mut self) {

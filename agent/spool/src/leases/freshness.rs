@@ -19,11 +19,11 @@ const MAX_NEWEST_BATCH_FRESH_AGE: Duration = Duration::from_secs(60);
 /// Recent samples of the newest row id, one per second.
 #[derive(Debug, Default)]
 pub(crate) struct LaneBorderTracker {
-    samples: VecDeque<LastRowSample>,
+    samples: VecDeque<LaneBorderSample>,
 }
 
 #[derive(Debug)]
-struct LastRowSample {
+struct LaneBorderSample {
     time: Instant,
     last_row: BatchRowId,
 }
@@ -35,7 +35,7 @@ impl LaneBorderTracker {
             self.samples.back().is_none_or(|sample| sample.last_row <= last_row),
             "batch ids are not reused"
         );
-        self.samples.push_back(LastRowSample { time: now, last_row });
+        self.samples.push_back(LaneBorderSample { time: now, last_row });
 
         // Of the expired samples, only the newest is still needed.
         while self

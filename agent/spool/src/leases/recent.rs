@@ -88,8 +88,8 @@ impl RecentBatchCache {
         span.is_open_ended() && *span.rows.start() >= self.first
     }
 
-    /// Adds the batches in `span` that are queued for `link` to `collector`. Returns false if some of them may no longer be
-    /// cached.
+    /// Adds the batches in `span` that are queued for `link` to `collector`. Returns false if some of them may no
+    /// longer be cached.
     pub(crate) fn try_lease_from_cache(
         &self,
         link: LinkIndex,

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::ids::BatchDeliveryState::SetAside;
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::{leased_batch, set_aside};
-use crate::transaction::SetAsideChange;
+use crate::transaction::SetAsideBatchEvent;
 use crate::{LeasedBatch, Spool, SpoolError, SpoolLink};
 
 /// The exponential backoff between retries of set-aside batches.
@@ -37,10 +37,10 @@ const MAX_REQUEUES_PER_TRANSACTION: i64 = 1000;
 
 /// The retry schedule of one link's set-aside batches, per reason. Pure: the caller passes the time.
 #[derive(Debug, Default)]
-pub(crate) struct SetAsideRetrySchedule(HashMap<String, SetAsideRetry>);
+pub(crate) struct SetAsideRetrySchedule(HashMap<String, SetAsideRetryBackoff>);
 
 #[derive(Debug)]
-struct SetAsideRetry {
+struct SetAsideRetryBackoff {
     /// Number of retries that the next hop rejected.
     rejections: u32,
     due_at: Instant,
@@ -62,7 +62,7 @@ impl SetAsideRetrySchedule {
     /// Records that the next hop rejected a batch for this reason, on the first attempt or on a retry.
     pub(crate) fn on_rejection(&mut self, reason: &str, now: Instant) {
         let backoff = backoff_for_reason(reason);
-        let first_retry = SetAsideRetry {
+        let first_retry = SetAsideRetryBackoff {
             rejections: 0,
             due_at: now + backoff.initial_delay,
             is_in_flight: false,
@@ -173,12 +173,12 @@ impl Spool {
     }
 
     /// Updates the retry schedules after a commit.
-    pub(crate) fn apply_set_aside_changes(&mut self, changes: Vec<(LinkIndex, SetAsideChange)>) {
+    pub(crate) fn apply_set_aside_changes(&mut self, changes: Vec<(LinkIndex, SetAsideBatchEvent)>) {
         for (link, change) in changes {
             let retries = &mut self.links[link].retries;
             match change {
-                SetAsideChange::SetAside(reason) => retries.on_rejection(&reason, Instant::now()),
-                SetAsideChange::Delivered(reason) => {
+                SetAsideBatchEvent::SetAside(reason) => retries.on_rejection(&reason, Instant::now()),
+                SetAsideBatchEvent::Delivered(reason) => {
                     retries.remove_reason(&reason);
                     self.maintenance.pending_requeues.push(SetAsideRequeue {
                         link,

@@ -14,7 +14,7 @@ use rusqlite::Connection;
 use crate::block::{BlockWriter, MAX_SEGMENTS_PER_BLOCK, SegmentContents};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::space::budget::SpoolWritePurpose;
-use crate::tables::bodies::{self, BatchBodyReaderPool};
+use crate::tables::bodies::{self, BatchBodyReadersByLane};
 use crate::tables::compaction::{self, CompactionCandidate};
 use crate::tables::{segments, tally};
 use crate::{Spool, SpoolError};
@@ -228,7 +228,7 @@ impl Compactor {
     /// Writing a block and reading one both keep its dictionary in memory. They share one budget, in which the readers
     /// take precedence. Closing a block loses nothing: its segments are already in the file, and the next segment of
     /// its group starts a new block.
-    fn close_blocks_if_memory_is_short(&mut self, readers: &BatchBodyReaderPool) {
+    fn close_blocks_if_memory_is_short(&mut self, readers: &BatchBodyReadersByLane) {
         let available_bytes = MAX_TOTAL_DICTIONARY_BYTES.saturating_sub(readers.dictionary_bytes());
         if self.dictionary_bytes() > available_bytes {
             for group in self.groups.values_mut() {
@@ -238,7 +238,7 @@ impl Compactor {
     }
 
     /// Bytes by which the dictionaries of the growing blocks may still grow.
-    fn spare_dictionary_bytes(&self, readers: &BatchBodyReaderPool) -> usize {
+    fn spare_dictionary_bytes(&self, readers: &BatchBodyReadersByLane) -> usize {
         MAX_TOTAL_DICTIONARY_BYTES.saturating_sub(readers.dictionary_bytes() + self.dictionary_bytes())
     }
 
@@ -307,12 +307,13 @@ impl CompactionGroup {
         self.block.as_ref().map_or(0, |block| block.writer.dictionary_bytes())
     }
 
-    /// Reads the batches for a segment. Skips batches that are corrupt or no longer queued or held for any of the `links`.
+    /// Reads the batches for a segment. Skips batches that are corrupt or no longer queued or held for any of the
+    /// `links`.
     fn read_segment_input(
         &mut self,
         db: &Connection,
         links: &[LinkRowId],
-        readers: &mut BatchBodyReaderPool,
+        readers: &mut BatchBodyReadersByLane,
     ) -> Result<BatchesToCompact, rusqlite::Error> {
         // Otherwise each query locks and unlocks the file.
         let _read_transaction = db.unchecked_transaction()?;

@@ -28,7 +28,7 @@ impl Default for RemovedNodePurge {
 
 impl Spool {
     /// Trims the records and deletes unused identities. Skipped on a full disk, which has space only for confirmations.
-    pub(super) fn trim_seq_records(&mut self) -> Result<(), SpoolError> {
+    pub(super) fn trim_bookkeeping_tables(&mut self) -> Result<(), SpoolError> {
         if !self.try_reserve_space(SpoolWritePurpose::Bookkeeping) || !self.table_cache.salvages.is_empty() {
             return Ok(());
         }

@@ -72,7 +72,7 @@ impl ReaderAckReport {
 
 /// The outcome of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EndToEndAckOutcome {
+pub(crate) enum AckWaitOutcome {
     Acknowledged,
     /// It has left the broker, and all readers are replying without reporting it.
     Lost,
@@ -87,14 +87,14 @@ pub(crate) enum EndToEndAckOutcome {
 pub(crate) struct EndToEndAckDecision {
     pub(crate) send_seq: SendSeq,
     pub(crate) rows: RangeInclusive<BatchRowId>,
-    pub(crate) outcome: EndToEndAckOutcome,
+    pub(crate) outcome: AckWaitOutcome,
 }
 
 /// The unacknowledged messages of one link.
 #[derive(Debug, Default)]
 pub(crate) struct UnackedLedger {
     /// By run and send sequence number. No run is empty.
-    runs: BTreeMap<Epoch, BTreeMap<u64, UnackedBrokerMessage>>,
+    runs: BTreeMap<Epoch, BTreeMap<u64, SentMessageAwaitingAck>>,
     /// The first batch that may be missing from `runs`.
     first_unloaded: Option<BatchRowId>,
     /// For each lane, when a message last arrived at a reader.
@@ -102,7 +102,7 @@ pub(crate) struct UnackedLedger {
 }
 
 #[derive(Debug)]
-struct UnackedBrokerMessage {
+struct SentMessageAwaitingAck {
     rows: RangeInclusive<BatchRowId>,
     lane: Lane,
     resends: u32,
@@ -111,7 +111,7 @@ struct UnackedBrokerMessage {
     suspect_for: Option<Duration>,
 }
 
-impl UnackedBrokerMessage {
+impl SentMessageAwaitingAck {
     fn is_lost(&self) -> bool {
         let Some(suspect_for) = self.suspect_for else {
             return false;
@@ -133,7 +133,7 @@ impl UnackedLedger {
         self.runs.values().map(BTreeMap::len).sum()
     }
 
-    fn messages(&self) -> impl Iterator<Item = &UnackedBrokerMessage> {
+    fn messages(&self) -> impl Iterator<Item = &SentMessageAwaitingAck> {
         self.runs.values().flat_map(BTreeMap::values)
     }
 
@@ -146,7 +146,7 @@ impl UnackedLedger {
         }
 
         let messages = self.runs.entry(send_seq.run).or_default();
-        let new_message = UnackedBrokerMessage {
+        let new_message = SentMessageAwaitingAck {
             rows: id..=id,
             lane,
             resends,
@@ -202,13 +202,13 @@ impl UnackedLedger {
                 }
 
                 let outcome = if ranges_contain(acknowledged_ranges, number) {
-                    EndToEndAckOutcome::Acknowledged
+                    AckWaitOutcome::Acknowledged
                 } else if !message.is_lost() {
                     return true;
                 } else if has_silent_reader {
-                    EndToEndAckOutcome::Unreported
+                    AckWaitOutcome::Unreported
                 } else {
-                    EndToEndAckOutcome::Lost
+                    AckWaitOutcome::Lost
                 };
 
                 decisions.push(EndToEndAckDecision {
@@ -269,7 +269,7 @@ impl UnackedLedger {
     }
 
     /// Removes and returns all loaded messages.
-    pub(crate) fn resolve_all_as(&mut self, outcome: EndToEndAckOutcome) -> Vec<EndToEndAckDecision> {
+    pub(crate) fn resolve_all_as(&mut self, outcome: AckWaitOutcome) -> Vec<EndToEndAckDecision> {
         let mut decisions = Vec::new();
         for (run, messages) in std::mem::take(&mut self.runs) {
             for (number, message) in messages {

@@ -20,7 +20,7 @@ use crate::{BatchTotals, DropReason};
 
 /// The tallies of one link and origin before the correction.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct LinkTallies {
+struct TalliesBeforeRebalance {
     /// `None` if it could not be read.
     accepted: Option<BatchTotals>,
     delivered: BatchTotals,
@@ -29,9 +29,9 @@ struct LinkTallies {
 }
 
 /// The tallies by link and origin.
-type TalliesByLink = BTreeMap<(LinkRowId, Arc<str>), LinkTallies>;
+type TalliesByLinkAndOrigin = BTreeMap<(LinkRowId, Arc<str>), TalliesBeforeRebalance>;
 
-/// The amounts to add to the accounts so that [`LinkTallies`] balance.
+/// The amounts to add to the accounts so that [`TalliesBeforeRebalance`] balance.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct TallyCorrection {
     accepted: BatchTotals,
@@ -101,7 +101,7 @@ pub(crate) fn balance_tallies(
 
 /// Replaces the node's unreadable accepted totals with the totals that were derived from its links.
 fn restore_node_totals(
-    tallies: &TalliesByLink,
+    tallies: &TalliesByLinkAndOrigin,
     accepted_by_origin: BTreeMap<&Arc<str>, BatchTotals>,
     changes: &mut TallyChanges,
 ) {
@@ -121,8 +121,8 @@ fn restore_node_totals(
     }
 }
 
-fn read_tallies(tx: &Connection) -> Result<TalliesByLink, rusqlite::Error> {
-    let mut tallies = TalliesByLink::new();
+fn read_tallies(tx: &Connection) -> Result<TalliesByLinkAndOrigin, rusqlite::Error> {
+    let mut tallies = TalliesByLinkAndOrigin::new();
     tally::visit_tallies(tx, |link, origin, account_name, amount| {
         if TallyAccount::PARTS_OF_DELIVERED
             .iter()
@@ -143,7 +143,7 @@ fn read_tallies(tx: &Connection) -> Result<TalliesByLink, rusqlite::Error> {
     Ok(tallies)
 }
 
-impl LinkTallies {
+impl TalliesBeforeRebalance {
     /// Returns the amounts that make accepted equal to the sum of the remaining accounts. For example:
     ///
     /// | accepted   | delivered | other accounts | correction                  |
@@ -182,7 +182,7 @@ mod tests {
     }
 
     fn assert_correction(accepted: Option<i64>, delivered: i64, rest: i64, expected: (i64, i64, i64)) {
-        let link_tallies = LinkTallies {
+        let link_tallies = TalliesBeforeRebalance {
             accepted: accepted.map(lines),
             delivered: lines(delivered),
             other_accounts: lines(rest),

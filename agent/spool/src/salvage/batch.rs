@@ -24,7 +24,7 @@ use super::routing::{self, LinkWithConfig};
 use crate::ids::BatchDeliveryState::{Held, Queued};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::bodies::{self, BatchBodyReader};
-use crate::tables::held::{self, ReplayHistory};
+use crate::tables::held::{self, DeliveryReplayTimes};
 use crate::tables::losses::{self, DroppedMetrics};
 use crate::tables::names::QueueAndOriginTables;
 use crate::tables::salvage::UNKNOWN_ORIGIN;
@@ -118,7 +118,7 @@ pub(super) fn read_batch_to_salvage(
 }
 
 /// A batch that was copied into the new file.
-pub(super) struct SalvagedBatchSummary {
+pub(super) struct CopiedBatchInfo {
     pub(super) lines: u64,
     pub(super) accepted_at: TimeRange,
     pub(super) bytes: u64,
@@ -181,7 +181,7 @@ impl SalvagedBatchRow {
         body: &[u8],
         context: SalvageContext<'_>,
         tallies: &mut TallyChanges,
-    ) -> Result<SalvagedBatchSummary, rusqlite::Error> {
+    ) -> Result<CopiedBatchInfo, rusqlite::Error> {
         let SalvageContext { corrupt_db, new_db, .. } = context;
         let (origin, epoch) = self.resolve_identity(context)?;
         let identity_id = QueueAndOriginTables::find_or_insert_identity(new_db, &origin, epoch)?;
@@ -207,7 +207,8 @@ impl SalvagedBatchRow {
 
             // The replay time exempts a replayed batch from `max_age`.
             if let Some(time) = corrupt_file::read_replay_time(corrupt_db, link, self.id) {
-                let history = ReplayHistory { replayed_at: Some(time), ..ReplayHistory::default() };
+                let history =
+                    DeliveryReplayTimes { replayed_at: Some(time), ..DeliveryReplayTimes::default() };
                 held::set_replay_history(new_db, link, self.id, history)?;
             }
 
@@ -227,7 +228,7 @@ impl SalvagedBatchRow {
             }
         }
 
-        Ok(SalvagedBatchSummary {
+        Ok(CopiedBatchInfo {
             lines: self.lines.unsigned_abs(),
             accepted_at: self.accepted_at,
             bytes: body.len() as u64,

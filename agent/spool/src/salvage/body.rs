@@ -6,14 +6,14 @@ use line::ValidatedLines;
 
 use crate::ids::BatchRowId;
 use crate::tables::encoding;
-use crate::timestamp_bounds::TimestampBounds;
+use crate::timestamp_bounds::BatchTimestampBounds;
 
 /// The metadata that can be derived from a body.
 pub(super) struct BatchBodyMetadata {
     pub(super) encoding: BatchEncoding,
     pub(super) lines: u32,
     pub(super) raw_bytes: u32,
-    pub(super) timestamps: TimestampBounds,
+    pub(super) timestamps: BatchTimestampBounds,
 }
 
 impl BatchBodyMetadata {

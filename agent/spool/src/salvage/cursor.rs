@@ -8,13 +8,13 @@ use rusqlite::Connection;
 
 use super::batch::CorruptRowError;
 use crate::ids::BatchRowId;
-use crate::tables::salvage::corrupt_file::{self, BatchIdTable};
+use crate::tables::salvage::corrupt_file::{self, SalvageBatchIdSource};
 
 /// Iterates over every id that may be in the file, in ascending order. If the next id cannot be looked up, it probes
 /// consecutive ids, so that a corrupt page hides only its own rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SalvageCursor {
-    pub(super) after: BatchRowId,
+    pub(super) last_visited_id: BatchRowId,
     /// The highest id to probe.
     pub(super) max_id: BatchRowId,
     /// Number of ids probed since the last successful lookup.
@@ -27,24 +27,27 @@ impl SalvageCursor {
     const MAX_PROBES: u32 = 65_536;
 
     pub(super) fn new(after: BatchRowId, max_id: BatchRowId) -> Self {
-        Self { after, max_id, probe_count: 0 }
+        Self { last_visited_id: after, max_id, probe_count: 0 }
     }
 
     /// The next id that may be in `corrupt_db`.
     pub(super) fn advance(&mut self, corrupt_db: &Connection) -> Option<BatchRowId> {
-        let next = match self.look_up_next_id(corrupt_db, self.after) {
+        let next = match self.look_up_next_id(corrupt_db, self.last_visited_id) {
             Ok(next) => {
                 self.probe_count = 0;
                 next?
             }
             Err(CorruptRowError) if self.probe_count < Self::MAX_PROBES => {
                 self.probe_count += 1;
-                self.after.checked_add(1).filter(|next| *next <= self.max_id)?
+                self.last_visited_id
+                    .checked_add(1)
+                    .filter(|next| *next <= self.max_id)?
             }
             Err(CorruptRowError) => {
                 self.probe_count = 0;
                 let next_body =
-                    next_id_in_table(corrupt_db, BatchIdTable::Bodies, self.after).unwrap_or_default();
+                    next_id_in_table(corrupt_db, SalvageBatchIdSource::Bodies, self.last_visited_id)
+                        .unwrap_or_default();
                 match (self.find_id_after_corruption(corrupt_db), next_body) {
                     (Some(batch), Some(body)) => batch.min(body),
                     (Some(id), None) | (None, Some(id)) => id,
@@ -53,7 +56,7 @@ impl SalvageCursor {
             }
         };
 
-        self.after = next;
+        self.last_visited_id = next;
         Some(next)
     }
 
@@ -63,11 +66,11 @@ impl SalvageCursor {
         corrupt_db: &Connection,
         after: BatchRowId,
     ) -> Result<Option<BatchRowId>, CorruptRowError> {
-        let next_batch = match next_id_in_table(corrupt_db, BatchIdTable::Batches, after) {
+        let next_batch = match next_id_in_table(corrupt_db, SalvageBatchIdSource::Batches, after) {
             Ok(id) => id,
-            Err(CorruptRowError) => next_id_in_table(corrupt_db, BatchIdTable::Deliveries, after)?,
+            Err(CorruptRowError) => next_id_in_table(corrupt_db, SalvageBatchIdSource::Deliveries, after)?,
         };
-        let next_body = next_id_in_table(corrupt_db, BatchIdTable::Bodies, after);
+        let next_body = next_id_in_table(corrupt_db, SalvageBatchIdSource::Bodies, after);
 
         match (next_batch, next_body) {
             (Some(batch), Ok(Some(body))) => Ok(Some(batch.min(body))),
@@ -79,7 +82,7 @@ impl SalvageCursor {
     /// Finds the smallest id after the corrupt range by exponential search.
     fn find_id_after_corruption(&self, corrupt_db: &Connection) -> Option<BatchRowId> {
         // Double the step until a lookup succeeds.
-        let mut corrupt_id = self.after;
+        let mut corrupt_id = self.last_visited_id;
         let mut step = 1_i64;
         let mut readable_id = loop {
             let candidate = corrupt_id.checked_add(step)?;
@@ -109,7 +112,7 @@ impl SalvageCursor {
 /// The id that follows `after` in `table`.
 fn next_id_in_table(
     corrupt_db: &Connection,
-    table: BatchIdTable,
+    table: SalvageBatchIdSource,
     after: BatchRowId,
 ) -> Result<Option<BatchRowId>, CorruptRowError> {
     match corrupt_file::next_id(corrupt_db, table, after)? {

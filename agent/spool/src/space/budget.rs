@@ -19,7 +19,8 @@ pub(crate) struct SpaceBudget {
     pub(crate) is_disk_full: bool,
     /// Whether new metrics have arrived since the spool was last within its limit. Only they justify drops.
     pub(super) may_drop: bool,
-    /// Whether a move into a ring may exceed the limit by two slices. That causes no drops until the shards have drained.
+    /// Whether a move into a ring may exceed the limit by two slices. That causes no drops until the shards have
+    /// drained.
     pub(crate) is_headroom_lent: bool,
     /// New file bytes per link that have not been checked against the link's own limit yet.
     pub(super) unchecked_link_bytes: BTreeMap<LinkIndex, u64>,

@@ -42,9 +42,9 @@ impl Spool {
 
     /// Preallocates space for one slice of a large operation. On a full disk, the slice may borrow from the released
     /// reserve as long as a whole WAL still fits.
-    pub(super) fn preallocate_slice(&mut self) -> FreeDiskSpaceLevel {
+    pub(super) fn preallocate_for_slice(&mut self) -> FreeDiskSpaceLevel {
         if !self.budget.is_disk_full && self.preallocate_growth().is_err() {
-            self.release_disk_reserve();
+            self.enter_disk_full_mode();
         }
 
         let SpaceBudget { limits, usage, is_disk_full, .. } = self.budget;
@@ -77,7 +77,7 @@ impl Spool {
 
     /// Releases the reserve on a full disk, so that confirmations, deletes and checkpoints succeed. The spool accepts
     /// nothing more until [`Spool::resume_if_disk_has_space`] finds free space.
-    pub(crate) fn release_disk_reserve(&mut self) {
+    pub(crate) fn enter_disk_full_mode(&mut self) {
         if !self.budget.is_disk_full {
             self.budget.is_disk_full = true;
             let release_result = self.disk.reserve.release();
@@ -151,7 +151,7 @@ impl Spool {
         }
 
         self.raise_default_limit(free_bytes)?;
-        self.disk.reserve.grow();
+        self.disk.reserve.grow_to_target_size();
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::sqlite::{self, PAGE_BYTES, RETAINED_FREE_PAGES};
 use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{batches, deliveries, links, unacknowledged};
-use crate::{BatchTotals, LinkReport, Spool, SpoolError, SpoolReport};
+use crate::{BatchTotals, Spool, SpoolError, SpoolLinkReport, SpoolReport};
 
 /// Overflow starts when the free space falls below this, or below an eighth of a small spool.
 const MAX_OVERFLOW_HEADROOM_BYTES: u64 = 64 * 1024 * 1024;
@@ -33,7 +33,7 @@ const MAX_TOMBSTONES: u64 = 128 * 1024;
 
 impl Spool {
     /// Updates [`crate::UnackedSummary::is_overflowing`] for all links.
-    pub(crate) fn update_link_overflow_flags(&mut self, now: WallTime) -> Result<(), SpoolError> {
+    pub(crate) fn update_overflow_to_broker_flags(&mut self, now: WallTime) -> Result<(), SpoolError> {
         if self
             .maintenance
             .overflow_updated_at
@@ -62,7 +62,7 @@ impl Spool {
     fn is_overflowing(
         &self,
         index: LinkIndex,
-        link: &LinkReport,
+        link: &SpoolLinkReport,
         spool: &SpoolReport,
         now: WallTime,
     ) -> bool {
@@ -83,7 +83,8 @@ impl Spool {
             return false;
         }
 
-        // The broker gets only as much as the spool may soon have to evict. The factor allows for the error of the estimate.
+        // The broker gets only as much as the spool may soon have to evict. The factor allows for the error of the
+        // estimate.
         let headroom = MAX_OVERFLOW_HEADROOM_BYTES.min(spool.limit_bytes / 8);
         let shortfall = headroom.saturating_sub(spool.free_bytes());
         spool.is_full || link.unacknowledged.estimated_file_bytes() < 2 * shortfall

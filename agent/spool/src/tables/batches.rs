@@ -24,7 +24,7 @@ pub(crate) struct BatchIdentity<'a> {
 }
 
 /// The batch columns needed for the tallies, the loss list and the sequence number records.
-pub(crate) struct BatchSummary {
+pub(crate) struct BatchAccountingColumns {
     pub(crate) identity: i64,
     pub(crate) seq: u64,
     pub(crate) amount: BatchTotals,
@@ -70,10 +70,13 @@ pub(crate) fn insert_batch(
     Ok(())
 }
 
-pub(crate) fn read_summary(db: &Connection, id: BatchRowId) -> Result<BatchSummary, rusqlite::Error> {
+pub(crate) fn read_summary(
+    db: &Connection,
+    id: BatchRowId,
+) -> Result<BatchAccountingColumns, rusqlite::Error> {
     let sql = "SELECT identity, lines, stored_bytes, accepted_first_ms, accepted_last_ms, seq FROM batch WHERE id = ?1";
     db.prepare_cached(sql)?.query_row([id], |row| {
-        Ok(BatchSummary {
+        Ok(BatchAccountingColumns {
             amount: BatchTotals { batches: 1, lines: row.get(1)?, bytes: row.get(2)? },
             identity: row.get(0)?,
             accepted_at: TimeRange::from_ms(row.get(3)?, row.get(4)?),

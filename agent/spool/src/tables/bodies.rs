@@ -78,7 +78,7 @@ struct LaneBodyReaderKey {
 
 /// A spool's readers. Each lane has its own, because links are at different positions in a backlog.
 #[derive(Default)]
-pub(crate) struct BatchBodyReaderPool {
+pub(crate) struct BatchBodyReadersByLane {
     lanes: HashMap<LaneBodyReaderKey, BatchBodyReader>,
     /// For set-aside batches, replays and maintenance.
     pub(crate) general: BatchBodyReader,
@@ -86,7 +86,7 @@ pub(crate) struct BatchBodyReaderPool {
     pub(crate) expansion: BatchBodyReader,
 }
 
-impl BatchBodyReaderPool {
+impl BatchBodyReadersByLane {
     /// The reader for a lane, or for the released lease that starts at batch `retry_id`. They are separate so that a
     /// repeatedly retried batch does not rewind the lane's reader.
     pub(crate) fn lane_reader(

@@ -18,7 +18,7 @@ use crate::{GlobalBatchId, RawBatch};
 
 /// The replay history of a delivery.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct ReplayHistory {
+pub(crate) struct DeliveryReplayTimes {
     /// When the next hop first confirmed its lines.
     pub(crate) sent_at: Option<WallTime>,
     /// When any replay last queued it.
@@ -34,7 +34,7 @@ pub(crate) fn set_replay_history(
     tx: &Connection,
     link: LinkRowId,
     id: BatchRowId,
-    history: ReplayHistory,
+    history: DeliveryReplayTimes,
 ) -> Result<(), rusqlite::Error> {
     let sql = sql!(
         "UPDATE delivery SET sent_ms = ?3, replayed_ms = ?4, copy_of = ?5, requeued_ms = ?6
@@ -73,7 +73,7 @@ pub(crate) fn read_hold_duration(
 
 /// A held batch.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct HeldBatch {
+pub(crate) struct BatchHeldForReplay {
     pub(crate) batch: BatchRowId,
     pub(crate) link: LinkRowId,
     /// When the next hop confirmed it.
@@ -113,16 +113,16 @@ pub(crate) fn oldest_unpinned(
     db: &Connection,
     links: &[LinkRowId],
     pinned: &Range<BatchRowId>,
-) -> Result<Option<HeldBatch>, rusqlite::Error> {
+) -> Result<Option<BatchHeldForReplay>, rusqlite::Error> {
     let mut statement = db.prepare_cached(sql!(
         "SELECT batch, confirmed_ms, coalesce((SELECT timestamp_max FROM batch WHERE id = delivery.batch), 0)
          FROM delivery WHERE link = ?1 AND state = " HELD " AND batch >= ?2 ORDER BY batch LIMIT 1"
     ))?;
 
-    let mut oldest: Option<HeldBatch> = None;
+    let mut oldest: Option<BatchHeldForReplay> = None;
     for &link in links {
         let read_row = |row: &Row<'_>| {
-            Ok(HeldBatch {
+            Ok(BatchHeldForReplay {
                 batch: row.get(0)?,
                 link,
                 confirmed_at: WallTime(row.get(1)?),
@@ -247,7 +247,7 @@ pub(crate) fn mark_held(
 
 /// The time range in which the next hop confirmed a link's held batches.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HeldTimeRange {
+pub struct ReplayableTimeRange {
     /// The name of the link.
     pub link: String,
     /// The first and the last confirmation.
@@ -257,14 +257,14 @@ pub struct HeldTimeRange {
 }
 
 /// The confirmation times for each link that holds batches.
-pub(crate) fn confirmation_times(db: &Connection) -> Result<Vec<HeldTimeRange>, rusqlite::Error> {
+pub(crate) fn confirmation_times(db: &Connection) -> Result<Vec<ReplayableTimeRange>, rusqlite::Error> {
     let sql = sql!(
         "SELECT name, min(coalesce(sent_ms, delivery.confirmed_ms)), max(delivery.confirmed_ms), declared
          FROM link CROSS JOIN delivery ON delivery.link = link.id AND delivery.state = " HELD " GROUP BY link.id"
     );
     let mut statement = db.prepare(sql)?;
     let periods = statement.query_map([], |row| {
-        Ok(HeldTimeRange {
+        Ok(ReplayableTimeRange {
             link: row.get(0)?,
             confirmed_at: TimeRange::from_ms(row.get(1)?, row.get(2)?),
             is_declared: row.get(3)?,

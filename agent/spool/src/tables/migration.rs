@@ -86,22 +86,22 @@ impl SchemaVersion {
     }
 
     /// The name and the statement of each table.
-    fn table_definitions(self) -> Vec<TableDefinition> {
+    fn table_definitions(self) -> Vec<CreateTableStatement> {
         self.sql()
             .split(';')
             .map(str::trim)
-            .filter_map(TableDefinition::parse)
+            .filter_map(CreateTableStatement::parse)
             .collect()
     }
 }
 
 /// A `CREATE TABLE` statement.
-struct TableDefinition {
+struct CreateTableStatement {
     name: String,
     sql: String,
 }
 
-impl TableDefinition {
+impl CreateTableStatement {
     /// Returns `None` for any other statement.
     fn parse(sql: &str) -> Option<Self> {
         let name = sql.strip_prefix("CREATE TABLE ")?.split([' ', '(']).next()?;
@@ -223,7 +223,7 @@ fn apply_table_definitions(tx: &Connection, schema: SchemaVersion) -> Result<(),
     tx.pragma_update(None, "writable_schema", "ON")?;
 
     let mut missing_tables = Vec::new();
-    for TableDefinition { name, sql } in schema.table_definitions() {
+    for CreateTableStatement { name, sql } in schema.table_definitions() {
         let updated_rows =
             tx.execute("UPDATE main.sqlite_schema SET sql = ?2 WHERE name = ?1", [&name, &sql])?;
         if updated_rows == 0 {

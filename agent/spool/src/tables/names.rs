@@ -41,7 +41,8 @@ impl QueueAndOriginTables {
             queue_ids.push(find_or_insert_queue(db, queue)?);
         }
 
-        // Finding the epochs that a backlog refers to is slow, so `Self::sweep_unused_identities` handles that case later.
+        // Finding the epochs that a backlog refers to is slow, so `Self::sweep_unused_identities` handles that case
+        // later.
         db.execute(
             "DELETE FROM identity WHERE NOT EXISTS (SELECT 1 FROM batch) AND NOT EXISTS (SELECT 1 FROM salvage)",
             [],

@@ -100,7 +100,8 @@ impl CachedRejectionSummaries {
 }
 
 impl RejectionSummaryCache {
-    /// A cached [`read_summaries`] for a link with this amount set `aside`. With many batches, the result may be slightly stale.
+    /// A cached [`read_summaries`] for a link with this amount set `aside`. With many batches, the result may be
+    /// slightly stale.
     pub(crate) fn get_or_refresh(
         &mut self,
         db: &Connection,

@@ -23,8 +23,8 @@ pub(crate) enum TallyAccount {
     Aside,
     /// Currently held for replay. Also counted as delivered.
     Held,
-    /// Currently waiting for an end-to-end acknowledgement. Also counted in [`TallyAccount::Delivered`], which the broker's
-    /// receipt increases.
+    /// Currently waiting for an end-to-end acknowledgement. Also counted in [`TallyAccount::Delivered`], which the
+    /// broker's receipt increases.
     Unacknowledged,
     /// Like [`TallyAccount::Unacknowledged`], but evicted. `batches` counts rows of `evicted`, and the origin is empty.
     Evicted,

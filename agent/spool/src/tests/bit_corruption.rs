@@ -192,7 +192,7 @@ fn corrupt_first_batch(spool: &Spool) {
 
 /// Each link's lines that are lost to corruption, queued, and set aside.
 fn line_counts_per_link(spool: &Spool) -> Vec<[i64; 3]> {
-    let line_counts = |link: &LinkReport| {
+    let line_counts = |link: &SpoolLinkReport| {
         [link.dropped(DropReason::Corrupt), link.backlog, link.set_aside].map(|totals| totals.lines)
     };
     spool.report().unwrap().links.iter().map(line_counts).collect()

@@ -308,7 +308,7 @@ fn small_leases_are_read_ahead_by_the_thousand() {
         Ok(())
     });
     result.unwrap();
-    assert_eq!(spool.links[0].leases.tracked_row_count(), Some(0));
+    assert_eq!(spool.links[0].leases.queued_row_count_if_known(), Some(0));
 }
 
 const RING: &str = "graphite: { ring: [x:1, y:1, z:1], replicas: 2 }";

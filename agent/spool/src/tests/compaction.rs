@@ -483,7 +483,7 @@ fn without_space_nothing_is_compacted() {
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     append_batches(&mut spool, 0..BATCHES_PER_ROUND);
 
-    spool.release_disk_reserve();
+    spool.enter_disk_full_mode();
     file::small_disk::SIZE.set(Some(0));
     spool.compact_all();
     assert_eq!(count_blocks(&spool), 0);

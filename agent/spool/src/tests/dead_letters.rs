@@ -5,7 +5,7 @@ use super::*;
 fn dead_letter(peer: &str, bytes: usize) -> NewDeadLetter {
     NewDeadLetter {
         rejected_at: WallTime(0),
-        sender: SenderIdentity { input: InputKind::Graphite, peer: peer.into() },
+        sender: LineSenderIdentity { input: InputKind::Graphite, peer: peer.into() },
         reason: "not a line".into(),
         line: vec![b'x'; bytes],
     }

@@ -72,7 +72,7 @@ async fn after_a_failed_commit_the_spool_accepts_no_later_batch_of_that_session(
     with_spool_thread(spool, async |handle| {
         let chain = SessionCommitChain::default();
         let append_in_chain = async |lines: String| {
-            let commit = Arc::<CommitStatus>::default();
+            let commit = Arc::<SharedCommitResult>::default();
             commit.join_chain(&chain);
             handle.append(
                 vec![raw_batch(&lines).seal(0)],
@@ -346,7 +346,7 @@ fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
         .db
         .execute_batch("CREATE TABLE drained AS SELECT zeroblob(1000000)")
         .unwrap();
-    spool.release_disk_reserve();
+    spool.enter_disk_full_mode();
     assert!(spool.disk.file.database_bytes() > 1_000_000);
 
     spool.db.execute_batch("DROP TABLE drained").unwrap();

@@ -84,7 +84,7 @@ impl SpaceModel {
         )
     }
 
-    fn sum_lines(&mut self, select: impl Fn(&LinkReport) -> BatchTotals) -> i64 {
+    fn sum_lines(&mut self, select: impl Fn(&SpoolLinkReport) -> BatchTotals) -> i64 {
         self.spool()
             .report()
             .unwrap()
@@ -187,7 +187,7 @@ impl SpaceModel {
         if !self.spool().is_full() {
             let preallocation = self.spool().preallocate_growth();
             if preallocation.is_err() {
-                self.run_and_check(Spool::release_disk_reserve);
+                self.run_and_check(Spool::enter_disk_full_mode);
             }
         }
         if self.spool().is_full() {

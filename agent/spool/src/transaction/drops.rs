@@ -7,7 +7,7 @@ use forwarder::WallTime;
 use super::{MAX_DELETIONS_PER_TRANSACTION, SpoolTransaction};
 use crate::ids::BatchDeliveryState::{Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::tables::batches::{self, BatchSummary};
+use crate::tables::batches::{self, BatchAccountingColumns};
 use crate::tables::losses::{self, DroppedMetrics, InputLoss};
 use crate::tables::names::OriginEpoch;
 use crate::tables::seen::SeqRecordKind;
@@ -27,8 +27,8 @@ enum DroppableBatches {
 }
 
 impl SpoolTransaction<'_> {
-    /// Drops the oldest batches across all links, up to about `bytes` of file space. Queued batches go first, then leased
-    /// batches. Batches that are only set aside go last, because they have their own allowance.
+    /// Drops the oldest batches across all links, up to about `bytes` of file space. Queued batches go first, then
+    /// leased batches. Batches that are only set aside go last, because they have their own allowance.
     pub(crate) fn drop_oldest(&mut self, bytes: u64, now: WallTime) -> Result<BatchTotals, rusqlite::Error> {
         // Links that are no longer configured have backlogs, too.
         let links = links::all_ids(self.tx)?;
@@ -133,7 +133,8 @@ impl SpoolTransaction<'_> {
     }
 
     /// Drops batch `id` for `link`, whether it is queued or set aside. Every drop of accepted metrics goes through
-    /// here, so that the tallies and the loss list are complete. The caller must then call [`Self::delete_unreferenced`].
+    /// here, so that the tallies and the loss list are complete. The caller must then call
+    /// [`Self::delete_unreferenced`].
     pub(super) fn drop_delivery(
         &mut self,
         link: LinkRowId,
@@ -286,7 +287,8 @@ impl SpoolTransaction<'_> {
         reason: DropReason,
         dropped_at: WallTime,
     ) -> Result<DroppedMetrics, rusqlite::Error> {
-        let BatchSummary { identity, seq, amount, accepted_at } = batches::read_summary(self.tx, id)?;
+        let BatchAccountingColumns { identity, seq, amount, accepted_at } =
+            batches::read_summary(self.tx, id)?;
         let OriginEpoch { origin, epoch } = self.table_cache.names.look_up_identity(self.tx, identity)?;
         self.seq_records.add(SeqRecordKind::Dropped, epoch, [seq]);
         Ok(DroppedMetrics { origin, reason, amount, accepted_at, dropped_at })

@@ -8,7 +8,7 @@ use forwarder::WallTime;
 use super::{MAX_DELETIONS_PER_TRANSACTION, SpoolTransaction};
 use crate::ids::BatchDeliveryState::{Held, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::tables::held::{self, HeldBatch};
+use crate::tables::held::{self, BatchHeldForReplay};
 use crate::tables::tally::TallyAccount;
 use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
 use crate::tables::{batches, evicted, links, losses};
@@ -34,14 +34,14 @@ impl SpoolTransaction<'_> {
     pub(crate) fn evict_held_while(
         &mut self,
         links: &[LinkRowId],
-        should_evict: impl Fn(&BatchTotals, HeldBatch) -> bool,
+        should_evict: impl Fn(&BatchTotals, BatchHeldForReplay) -> bool,
     ) -> Result<BatchTotals, rusqlite::Error> {
         let mut total = BatchTotals::default();
         while let Some(oldest) = held::oldest_unpinned(self.tx, links, &self.pinned_ids)?
             && total.batches < MAX_DELETIONS_PER_TRANSACTION
             && should_evict(&total, oldest)
         {
-            if let Some(delivery) = self.remove_confirmed_delivery(oldest.link, Held, oldest.batch)? {
+            if let Some(delivery) = self.remove_held_or_unacked(oldest.link, Held, oldest.batch)? {
                 total = total.plus(delivery.amount);
             }
 
@@ -91,7 +91,7 @@ impl SpoolTransaction<'_> {
             let summary = batches::read_summary(self.tx, batch.id)?;
             amount = amount.plus(summary.amount);
             accepted_at = accepted_at.union(summary.accepted_at);
-            self.remove_confirmed_delivery(link, Unacknowledged, batch.id)?;
+            self.remove_held_or_unacked(link, Unacknowledged, batch.id)?;
             tracing::debug!(batch = %batch.id, link = self.link_name(link), "unacknowledged batch evicted");
         }
 

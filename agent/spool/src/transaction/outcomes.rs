@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use forwarder::wire::SendSeq;
 use forwarder::{Lane, TimeRange, WallTime};
 
-use super::{OutcomeAwaitingSalvage, SameEpochDeliveries, SetAsideChange, SpoolTransaction};
+use super::{OutcomeAwaitingSalvage, SameEpochDeliveries, SetAsideBatchEvent, SpoolTransaction};
 use crate::ids::BatchDeliveryState::{self, Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::tables::batches::{self, BatchIdentity, BatchProvenance};
@@ -15,8 +15,8 @@ use crate::tables::{deliveries, held, links, runs, set_aside, unacknowledged};
 use crate::{BatchTotals, DeliveryOutcome, RawBatch};
 
 impl SpoolTransaction<'_> {
-    /// Records that the next hop of `link` confirmed a batch. Call this before [`Self::apply_outcome`], which stamps held
-    /// batches with this time.
+    /// Records that the next hop of `link` confirmed a batch. Call this before [`Self::apply_outcome`], which stamps
+    /// held batches with this time.
     pub(crate) fn record_confirmation_time(
         &self,
         link: LinkIndex,
@@ -38,8 +38,8 @@ impl SpoolTransaction<'_> {
         self.apply_outcomes([(link, rows, outcome)])
     }
 
-    /// Like [`Self::apply_outcome`], for several outcomes. The rows of a ring's shards are interleaved, and together form a
-    /// range that is cheap to delete.
+    /// Like [`Self::apply_outcome`], for several outcomes. The rows of a ring's shards are interleaved, and together
+    /// form a range that is cheap to delete.
     pub(crate) fn apply_outcomes<'v>(
         &mut self,
         outcomes: impl IntoIterator<Item = (LinkIndex, RangeInclusive<BatchRowId>, &'v DeliveryOutcome)>,
@@ -202,7 +202,7 @@ impl SpoolTransaction<'_> {
             tracing::debug!(first = %rows.start(), last = %rows.end(), link = name, reason, "batches set aside");
             self.effects
                 .set_aside_changes
-                .push((link, SetAsideChange::SetAside(reason.to_owned())));
+                .push((link, SetAsideBatchEvent::SetAside(reason.to_owned())));
         }
         Ok(count)
     }
@@ -244,7 +244,7 @@ impl SpoolTransaction<'_> {
             for reason in set_aside::reasons_in_range(self.tx, link_id, rows)? {
                 self.effects
                     .set_aside_changes
-                    .push((link, SetAsideChange::Delivered(reason)));
+                    .push((link, SetAsideBatchEvent::Delivered(reason)));
             }
         }
         Ok(())

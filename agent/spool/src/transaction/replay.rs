@@ -11,7 +11,7 @@ use crate::ids::BatchDeliveryState::Held;
 use crate::ids::LinkIndex;
 use crate::tables::batches::{self, BatchIdentity};
 use crate::tables::deliveries::DeliveryToChange;
-use crate::tables::held::{self, LinesToReplay, ReplayHistory};
+use crate::tables::held::{self, DeliveryReplayTimes, LinesToReplay};
 use crate::tables::names::{self, OriginEpoch, QueueAndOriginTables};
 use crate::tables::seen::SeqRecordKind;
 use crate::{CachedTableState, DropReason, GlobalBatchId, RawBatch};
@@ -38,9 +38,9 @@ impl ReplaySeqAllocator {
 }
 
 impl SpoolTransaction<'_> {
-    /// Requeues `delivery` for `link`, with the next sequence number from `sequence`. With a `pattern`, only the matching
-    /// lines are copied and the original stays. If another link shares the batch, all lines are copied. A corrupt batch
-    /// is lost as a whole.
+    /// Requeues `delivery` for `link`, with the next sequence number from `sequence`. With a `pattern`, only the
+    /// matching lines are copied and the original stays. If another link shares the batch, all lines are copied. A
+    /// corrupt batch is lost as a whole.
     pub(crate) fn replay_delivery(
         &mut self,
         link: LinkIndex,
@@ -61,7 +61,7 @@ impl SpoolTransaction<'_> {
             .read_by_id(self.tx, id)?
             .is_none()
         {
-            self.drop_corrupt_delivery(delivery, now)?;
+            self.drop_corrupt_replay_batch(delivery, now)?;
             return Ok(BatchReplayOutcome { lines: 0, is_in_place: false });
         }
 
@@ -70,10 +70,10 @@ impl SpoolTransaction<'_> {
         } else {
             delivery.replayed_at
         };
-        let mut history = ReplayHistory {
+        let mut history = DeliveryReplayTimes {
             requeued_at: Some(now),
             replayed_at,
-            ..ReplayHistory::default()
+            ..DeliveryReplayTimes::default()
         };
         if let Some(pattern) = pattern {
             history.copy_of = Some(id);
@@ -103,12 +103,12 @@ impl SpoolTransaction<'_> {
         if held::is_used_by_other_link(self.tx, link_id, id)? {
             let lines = self.append_replay_copy(link, delivery, None, accepted_at, history, sequence)?;
             if lines > 0 {
-                self.remove_confirmed_delivery(link_id, state, id)?;
+                self.remove_held_or_unacked(link_id, state, id)?;
             }
             return Ok(BatchReplayOutcome { lines, is_in_place: false });
         }
 
-        let Some(SameEpochDeliveries { amount, .. }) = self.remove_confirmed_delivery(link_id, state, id)?
+        let Some(SameEpochDeliveries { amount, .. }) = self.remove_held_or_unacked(link_id, state, id)?
         else {
             return Ok(BatchReplayOutcome { lines: 0, is_in_place: false });
         };
@@ -128,14 +128,14 @@ impl SpoolTransaction<'_> {
     }
 
     /// Counts the corrupt batch of `delivery` as accepted again and then lost.
-    fn drop_corrupt_delivery(
+    fn drop_corrupt_replay_batch(
         &mut self,
         delivery: &DeliveryToChange,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let &DeliveryToChange { link, state, batch: id, .. } = delivery;
         let Some(SameEpochDeliveries { origin, amount, .. }) =
-            self.remove_confirmed_delivery(link, state, id)?
+            self.remove_held_or_unacked(link, state, id)?
         else {
             return Ok(());
         };
@@ -152,7 +152,7 @@ impl SpoolTransaction<'_> {
         delivery: &DeliveryToChange,
         pattern: Option<&NamePattern>,
         accepted_at: TimeRange,
-        history: ReplayHistory,
+        history: DeliveryReplayTimes,
         sequence: &mut ReplaySeqAllocator,
     ) -> Result<u64, rusqlite::Error> {
         let CachedTableState { names, body_readers, .. } = &mut *self.table_cache;

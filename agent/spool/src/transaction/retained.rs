@@ -9,7 +9,7 @@ use super::{SameEpochDeliveries, SpoolTransaction};
 use crate::ids::BatchDeliveryState::Unacknowledged;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::retention::ResentBatch;
-use crate::retention::ledger::{EndToEndAckDecision, EndToEndAckOutcome};
+use crate::retention::ledger::{AckWaitOutcome, EndToEndAckDecision};
 use crate::tables::losses::{self, InputLoss};
 use crate::tables::tally::TallyAccount;
 use crate::tables::{evicted, links, runs, unacknowledged};
@@ -28,7 +28,7 @@ impl<'a> SpoolTransaction<'a> {
 
             for batch in unacknowledged::find_by_send_seq(self.tx, link, &decision.rows, decision.send_seq)? {
                 tracing::debug!(batch = %batch.id, link = self.link_name(link), ?outcome, "retention ended");
-                if outcome == EndToEndAckOutcome::Acknowledged {
+                if outcome == AckWaitOutcome::Acknowledged {
                     self.hold_or_remove_acked(link, batch.id, now)?;
                     delivered_ids.push(batch.id);
                 } else {
@@ -58,13 +58,13 @@ impl<'a> SpoolTransaction<'a> {
         &mut self,
         link: LinkRowId,
         decision: &EndToEndAckDecision,
-    ) -> Result<EndToEndAckOutcome, rusqlite::Error> {
-        if decision.outcome == EndToEndAckOutcome::Unawaited
+    ) -> Result<AckWaitOutcome, rusqlite::Error> {
+        if decision.outcome == AckWaitOutcome::Unawaited
             && let Some(SpoolLinkConfig { broker_queue: Some(queue), .. }) = self.link_config(link)
             && runs::was_sent_to(self.tx, decision.send_seq.run, queue)?
         {
             self.record_confirmed_send_seq(queue, decision.send_seq);
-            return Ok(EndToEndAckOutcome::Acknowledged);
+            return Ok(AckWaitOutcome::Acknowledged);
         }
         Ok(decision.outcome)
     }
@@ -77,7 +77,7 @@ impl<'a> SpoolTransaction<'a> {
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         if self.link_config(link).is_some_and(|config| config.hold.is_none()) {
-            self.remove_confirmed_delivery(link, Unacknowledged, id)?;
+            self.remove_held_or_unacked(link, Unacknowledged, id)?;
             return links::advance_replay_horizon(self.tx, link, now);
         }
 
@@ -119,7 +119,7 @@ impl<'a> SpoolTransaction<'a> {
         &mut self,
         link: LinkRowId,
         decision: &EndToEndAckDecision,
-        outcome: EndToEndAckOutcome,
+        outcome: AckWaitOutcome,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         // There is rarely a tombstone, and a lookup is much cheaper than a deletion.
@@ -132,8 +132,8 @@ impl<'a> SpoolTransaction<'a> {
             self.tallies.add(link, &Arc::default(), TallyAccount::Evicted, change);
 
             match outcome {
-                EndToEndAckOutcome::Acknowledged => links::advance_replay_horizon(self.tx, link, now)?,
-                EndToEndAckOutcome::Lost => {
+                AckWaitOutcome::Acknowledged => links::advance_replay_horizon(self.tx, link, now)?,
+                AckWaitOutcome::Lost => {
                     let lines = metrics.lines.unsigned_abs();
                     let loss = InputLoss {
                         reason: DropReason::AtBroker,
@@ -142,7 +142,7 @@ impl<'a> SpoolTransaction<'a> {
                     };
                     self.record_loss_for_origin(&loss, self.config.node.as_str().into(), now)?;
                 }
-                EndToEndAckOutcome::Unreported | EndToEndAckOutcome::Unawaited => losses::record_unverified(
+                AckWaitOutcome::Unreported | AckWaitOutcome::Unawaited => losses::record_unverified(
                     self.tx,
                     link,
                     DeletedUnackedMetrics { deleted_at: now, ..metrics },

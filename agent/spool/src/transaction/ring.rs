@@ -14,7 +14,7 @@ use super::{ReplaySeqAllocator, SameEpochDeliveries, SpoolTransaction};
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::deliveries;
 use crate::tables::seen::SeqRecordKind;
-use crate::timestamp_bounds::TimestampBounds;
+use crate::timestamp_bounds::BatchTimestampBounds;
 use crate::{DropReason, RawBatch, SealedBatch};
 
 /// Only lines of similar age are joined, because `max_age` and `--older-than` use a batch's newest line.
@@ -152,7 +152,7 @@ fn distribute_to_shards(
         for (shard, share) in shares.iter_mut().enumerate() {
             if has_shard(shards, shard) {
                 // The timestamps are read from the lines before the batch is sealed.
-                share.add(line, 1, accepted_at, TimestampBounds::default());
+                share.add(line, 1, accepted_at, BatchTimestampBounds::default());
             }
         }
     }
@@ -169,7 +169,7 @@ impl ShardBatches {
         raw: &[u8],
         lines: u32,
         accepted_at: TimeRange,
-        timestamps: TimestampBounds,
+        timestamps: BatchTimestampBounds,
     ) -> &mut RawBatch {
         if !self.fits_in_last_batch(raw, lines, accepted_at) {
             self.0.push(RawBatch {
@@ -216,7 +216,7 @@ mod tests {
                 b"a 1 1\n",
                 1,
                 TimeRange::from_ms(first, last),
-                TimestampBounds { earliest: 1, latest: 1 },
+                BatchTimestampBounds { earliest: 1, latest: 1 },
             );
         }
 

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::terminal::{DemoKeyboardCommand, RawTerminal};
 use self::view::DemoScreenState;
-use crate::cli::status::screen::OutputScreen;
+use crate::cli::status::screen::TerminalCapabilities;
 use crate::demo::log_tail::LogTail;
 use crate::demo::outcome::DemoOutcome;
 use crate::demo::runner::{self, DemoControls};
@@ -47,7 +47,7 @@ async fn run_event_loop(
 
     while !(view.is_finishing && view.latest_snapshot().is_finished()) {
         // The window may have been resized.
-        let screen = OutputScreen::from_stdout();
+        let screen = TerminalCapabilities::from_stdout();
         terminal.write(&screen.format_redraw(&render::render_screen(&view, &log.lines(), &screen)))?;
 
         let command = tokio::select! {

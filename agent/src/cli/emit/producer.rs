@@ -7,7 +7,8 @@ use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
 use forwarder::batch::MAX_BATCH_RAW_BYTES;
 use forwarder::stomp::{
-    self, EndpointConnectError, IncomingFrame, StompClientConnection, StompClientSettings, StompConnectError,
+    self, ReceiptOrMessageFrame, StompClientConnection, StompClientSettings, StompConnectError,
+    StompEndpointConnectError,
 };
 use forwarder::{RoundedDuration, TcpOrTlsStream};
 use memchr::{memchr_iter, memrchr};
@@ -119,7 +120,7 @@ impl EmitStompSession {
         let incoming = result.map_err(|error| anyhow!("{endpoint}: {error}"))?;
 
         // Ignore other frames, and receipts with an unknown ID.
-        let IncomingFrame::Receipt(receipt) = incoming else {
+        let ReceiptOrMessageFrame::Receipt(receipt) = incoming else {
             return Ok(());
         };
         let Ok(id) = receipt.id.parse::<u64>() else {
@@ -153,7 +154,7 @@ fn connect_error_remedy(error: &StompConnectError) -> &'static str {
         StompConnectError::AllEndpointsFailed { failures }
             if failures
                 .iter()
-                .all(|(_, error)| matches!(error, EndpointConnectError::Tcp(_))) =>
+                .all(|(_, error)| matches!(error, StompEndpointConnectError::Tcp(_))) =>
         {
             "; check that an agent is running there, or set the address with --to HOST:PORT"
         }

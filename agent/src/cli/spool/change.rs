@@ -37,7 +37,7 @@ const FREE_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether the dry run of a change selected any batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SpoolChangeMatch {
+pub(super) enum DryRunSelection {
     NoBatches,
     SomeBatches,
 }
@@ -211,7 +211,7 @@ fn run_spool_change_command(
     preview_suffix: &str,
 ) -> Result<(), CliError> {
     let change_match = preview_and_apply(spool, change, preview_suffix)?;
-    if change_match == SpoolChangeMatch::NoBatches {
+    if change_match == DryRunSelection::NoBatches {
         writeln!(PipeTolerantWriter(io::stdout()), "there is nothing to change")?;
     }
     Ok(())
@@ -224,11 +224,11 @@ pub(super) fn preview_and_apply(
     spool: &SpoolDirArgument,
     change: &SpoolChange,
     preview_suffix: &str,
-) -> Result<SpoolChangeMatch> {
+) -> Result<DryRunSelection> {
     let plan = apply_via_agent_or_directly(&spool.dir, &SpoolChange { is_dry_run: true, ..change.clone() })?;
     let mut out = PipeTolerantWriter(io::stdout().lock());
     if plan.is_empty() {
-        return Ok(SpoolChangeMatch::NoBatches);
+        return Ok(DryRunSelection::NoBatches);
     }
 
     for affected in &plan {
@@ -236,7 +236,7 @@ pub(super) fn preview_and_apply(
     }
     out.flush()?;
     if change.is_dry_run {
-        return Ok(SpoolChangeMatch::SomeBatches);
+        return Ok(DryRunSelection::SomeBatches);
     }
 
     let lines = apply_until_complete(&spool.dir, change, &mut out)?;
@@ -252,7 +252,7 @@ pub(super) fn preview_and_apply(
     }
 
     writeln!(out, "done: {} metrics", format_thousands(lines))?;
-    Ok(SpoolChangeMatch::SomeBatches)
+    Ok(DryRunSelection::SomeBatches)
 }
 
 /// Repeats `change` until it is complete. Returns the number of lines affected.

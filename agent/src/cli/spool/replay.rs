@@ -13,7 +13,7 @@ use crate::cli::CliError;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
 use crate::cli::spool::SpoolDirArgument;
-use crate::cli::spool::change::{SpoolChangeMatch, apply_via_agent_or_directly, preview_and_apply};
+use crate::cli::spool::change::{DryRunSelection, apply_via_agent_or_directly, preview_and_apply};
 use crate::status::losses::{format_date_time, format_time_range};
 
 const ENABLE_HOLD_REMEDY: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
@@ -86,7 +86,7 @@ impl SpoolReplayArguments {
                 "skipped {} metrics because {reason}",
                 format_thousands(skipped_lines)
             )?;
-        } else if change_match == SpoolChangeMatch::NoBatches {
+        } else if change_match == DryRunSelection::NoBatches {
             self.fail_with_empty_replay_reason()?;
         }
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use crate::cli::escape::EscapedLine;
 use crate::status::NodeKind;
-use crate::status::problems::{Problem, Severity};
+use crate::status::problems::{Severity, StatusProblem};
 use crate::survey::overview::{MeshOverview, format_name_list};
 
 /// The Nagios plugin states and their exit codes.
@@ -40,7 +40,7 @@ impl NagiosResult {
     /// their remedies are listed below the summary line.
     pub(super) fn from_problems<'a>(
         target: &str,
-        problems: impl Iterator<Item = &'a Problem>,
+        problems: impl Iterator<Item = &'a StatusProblem>,
         backlog: Option<i64>,
     ) -> Self {
         let urgent_problems: Vec<_> = problems
@@ -48,7 +48,7 @@ impl NagiosResult {
             .collect();
         let (state, summary) = match urgent_problems.first() {
             None => (NagiosState::Ok, "no problems".to_owned()),
-            Some(Problem { severity, subject, text, .. }) => {
+            Some(StatusProblem { severity, subject, text, .. }) => {
                 let state = if *severity == Severity::Critical {
                     NagiosState::Critical
                 } else {
@@ -66,7 +66,7 @@ impl NagiosResult {
             "PACKETBOAT {state} - {} | {performance_data}\n",
             escape_plugin_output(format_args!("{target}: {summary}"))
         );
-        for Problem { subject, text: description, remedy, .. } in urgent_problems {
+        for StatusProblem { subject, text: description, remedy, .. } in urgent_problems {
             text += &escape_plugin_output(format_args!("{subject}: {description}; remedy: {remedy}"));
             text.push('\n');
         }
@@ -119,8 +119,9 @@ mod tests {
     use super::*;
 
     fn result_for_severities(severities: &[Severity]) -> NagiosResult {
-        let problem =
-            |&severity| Problem::new(severity, "link eu".into(), "a|b".to_owned(), "fix\nit".to_owned());
+        let problem = |&severity| {
+            StatusProblem::new(severity, "link eu".into(), "a|b".to_owned(), "fix\nit".to_owned())
+        };
         let problems: Vec<_> = severities.iter().map(problem).collect();
         NagiosResult::from_problems("agent edge", problems.iter(), Some(7))
     }

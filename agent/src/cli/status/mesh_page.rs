@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::node_page::{format_seconds, watermark_age_cell};
 use super::problems::format_problem_list;
-use super::screen::{OutputScreen, TableCell, TerminalTextStyle};
+use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::status::losses::format_date_time;
 use crate::status::{NodeKind, NodeStatus};
 use crate::survey::overview::{HealthLevel, MeshNodeView, MeshOverview};
@@ -27,7 +27,7 @@ pub(super) struct MeshStatus {
 
 impl MeshStatus {
     /// Formats the problems and nodes, shortened to fit `max_rows`.
-    pub(super) fn render(&self, screen: &OutputScreen, max_rows: Option<usize>) -> String {
+    pub(super) fn render(&self, screen: &TerminalCapabilities, max_rows: Option<usize>) -> String {
         let MeshOverview { mesh, now_ms: now, problems, nodes, .. } = &self.overview;
         let node_count = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
         let response_count = node_count - self.unreachable.len();

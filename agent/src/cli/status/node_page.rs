@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use forwarder::humanize::{ShellWord, format_size, format_thousands};
 use forwarder::{LinkState, RoundedDuration, WallTime};
-use spool::LinkReport;
+use spool::SpoolLinkReport;
 
 use super::problems::format_problem_list;
-use super::screen::{OutputScreen, TableCell, TerminalTextStyle};
+use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
 use crate::delivery::watermark::LATE_THRESHOLD;
 use crate::ingest::cardinality::CardinalityTallyView;
@@ -50,7 +50,7 @@ struct StatusTable {
 /// Formats the full status of a node. The problems, links and spool come first, and are shortened to fit `max_rows`.
 pub(in crate::cli) fn render_node_status(
     status: &NodeStatus,
-    screen: &OutputScreen,
+    screen: &TerminalCapabilities,
     max_rows: Option<usize>,
 ) -> String {
     let NodeStatus { kind, name, mesh, version, revision, now_ms: now, .. } = status;
@@ -98,7 +98,7 @@ pub(in crate::cli) fn render_node_status(
     page
 }
 
-fn render_links(status: &NodeStatus, screen: &OutputScreen, is_worst_first: bool) -> String {
+fn render_links(status: &NodeStatus, screen: &TerminalCapabilities, is_worst_first: bool) -> String {
     let mut links: Vec<_> = status.links.iter().collect();
     if is_worst_first {
         // Links that are up sort last.
@@ -124,7 +124,11 @@ fn render_links(status: &NodeStatus, screen: &OutputScreen, is_worst_first: bool
     screen.format_table(&LINK_HEADINGS, &rows)
 }
 
-fn outbound_link_row(link: &LinkStatusView, report: Option<&LinkReport>, now: WallTime) -> Vec<TableCell> {
+fn outbound_link_row(
+    link: &LinkStatusView,
+    report: Option<&SpoolLinkReport>,
+    now: WallTime,
+) -> Vec<TableCell> {
     let tone = match link.state {
         LinkState::Up => TerminalTextStyle::Good,
         LinkState::Paused => TerminalTextStyle::Warning,
@@ -147,7 +151,7 @@ fn outbound_link_row(link: &LinkStatusView, report: Option<&LinkReport>, now: Wa
 }
 
 /// Returns the row for a backlog that is served to subscribers, or whose link was removed from the topology.
-fn served_or_removed_backlog_row(report: &LinkReport, status: &NodeStatus) -> Vec<TableCell> {
+fn served_or_removed_backlog_row(report: &SpoolLinkReport, status: &NodeStatus) -> Vec<TableCell> {
     let state = if report.is_configured {
         TableCell::text("served")
     } else {
@@ -158,7 +162,7 @@ fn served_or_removed_backlog_row(report: &LinkReport, status: &NodeStatus) -> Ve
 }
 
 fn backlog_row(
-    report: &LinkReport,
+    report: &SpoolLinkReport,
     state: TableCell,
     drain_seconds: Option<u64>,
     rate: TableCell,
@@ -326,7 +330,7 @@ fn rule_table(status: &NodeStatus) -> StatusTable {
 }
 
 /// The usage and forecast of the spool.
-fn render_spool_usage(status: &NodeStatus, screen: &OutputScreen) -> String {
+fn render_spool_usage(status: &NodeStatus, screen: &TerminalCapabilities) -> String {
     let NodeStatus { spool, forecast, .. } = status;
     let mut text = format!("{} of {} used", format_size(spool.used_bytes), format_size(spool.limit_bytes));
 
@@ -350,7 +354,7 @@ fn render_spool_usage(status: &NodeStatus, screen: &OutputScreen) -> String {
 }
 
 /// The dead letters, and the activity of each input.
-fn render_ingest_summary(status: &NodeStatus, screen: &OutputScreen) -> String {
+fn render_ingest_summary(status: &NodeStatus, screen: &TerminalCapabilities) -> String {
     let mut page = String::new();
     if status.spool.dead_letters > 0 {
         let letter_count = format_thousands(non_negative(status.spool.dead_letters));
@@ -398,7 +402,7 @@ mod tests {
     use crate::clients::producers::ProducerView;
     use crate::status::SpoolForecastView;
     use crate::status::inputs::InputActivityView;
-    use crate::status::problems::{Problem, ProblemImpactTiming, Severity};
+    use crate::status::problems::{ProblemImpactTiming, Severity, StatusProblem};
 
     const NOW_MS: i64 = 1_797_490_920_000;
     const HOUR_MS: i64 = 3_600_000;
@@ -428,8 +432,8 @@ mod tests {
         }
     }
 
-    fn link_report(name: &str, backlog: i64, held: i64) -> LinkReport {
-        LinkReport {
+    fn link_report(name: &str, backlog: i64, held: i64) -> SpoolLinkReport {
+        SpoolLinkReport {
             name: name.to_owned(),
             is_configured: true,
             backlog: amount(backlog),
@@ -440,13 +444,13 @@ mod tests {
             },
             delivered: amount(9_000_000),
             held: amount(held),
-            ..LinkReport::default()
+            ..SpoolLinkReport::default()
         }
     }
 
     #[test]
     fn an_agent_with_a_problem() {
-        let problem = Problem {
+        let problem = StatusProblem {
             severity: Severity::Critical,
             subject: "link eu".into(),
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
@@ -502,7 +506,7 @@ mod tests {
             ..empty_status("agent")
         };
 
-        insta::assert_snapshot!(render_node_status(&status, &OutputScreen::default(), None), @r"
+        insta::assert_snapshot!(render_node_status(&status, &TerminalCapabilities::default(), None), @r"
         agent us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
 
         CRITICAL  link eu: down for 2h; 3,100,000 metrics wait (since 05:02)
@@ -527,9 +531,10 @@ mod tests {
 
     #[test]
     fn problems_links_and_spool_stay_visible_on_a_small_terminal() {
-        let screen = OutputScreen { size: Some((80, 24)), is_coloured: true };
+        let screen = TerminalCapabilities { size: Some((80, 24)), is_coloured: true };
         let remedy = format!("run `packetboat spool retry --dir /{}`", "x".repeat(90));
-        let problem = Problem::new(Severity::Warning, "link eu".into(), "down for 2h".to_owned(), remedy);
+        let problem =
+            StatusProblem::new(Severity::Warning, "link eu".into(), "down for 2h".to_owned(), remedy);
         for (problems, links, is_clipped) in
             [(1, 1, false), (8, 4, false), (40, 1, true), (1, 64, true), (40, 64, true)]
         {
@@ -559,7 +564,7 @@ mod tests {
         };
         let status = NodeStatus { links: vec![link], ..empty_status("consumer") };
 
-        insta::assert_snapshot!(render_node_status(&status, &OutputScreen::default(), None), @r"
+        insta::assert_snapshot!(render_node_status(&status, &TerminalCapabilities::default(), None), @r"
         consumer us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
 
         OK        no problems

@@ -2,17 +2,17 @@
 
 use forwarder::WallTime;
 
-use super::screen::{OutputScreen, TerminalTextStyle};
+use super::screen::{TerminalCapabilities, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
 use crate::status::losses::{format_date, format_time_range};
-use crate::status::problems::{Problem, Severity};
+use crate::status::problems::{Severity, StatusProblem};
 
 /// Formats `problems`, which are sorted worst first. To fit `max_rows`, it omits remedies and then whole problems from
 /// the end, but never the worst problem.
 pub(super) fn format_problem_list(
-    problems: &[&Problem],
+    problems: &[&StatusProblem],
     now: WallTime,
-    screen: &OutputScreen,
+    screen: &TerminalCapabilities,
     max_rows: usize,
 ) -> String {
     let mut paragraphs: Vec<_> = problems
@@ -44,15 +44,15 @@ pub(super) fn format_problem_list(
 
 /// Formats a problem with its remedy below it.
 pub(in crate::cli) fn format_problem_with_remedy(
-    problem: &Problem,
+    problem: &StatusProblem,
     now: WallTime,
-    screen: &OutputScreen,
+    screen: &TerminalCapabilities,
 ) -> String {
     format_problem_summary(problem, now, screen)
         + &screen.format_paragraph(TerminalTextStyle::Plain, "", &EscapedLine(&problem.remedy).to_string())
 }
 
-fn format_problem_summary(problem: &Problem, now: WallTime, screen: &OutputScreen) -> String {
+fn format_problem_summary(problem: &StatusProblem, now: WallTime, screen: &TerminalCapabilities) -> String {
     let (tone, label) = match problem.severity {
         Severity::Critical => (TerminalTextStyle::Bad, "CRITICAL"),
         Severity::Warning => (TerminalTextStyle::Warning, "WARNING"),
@@ -62,7 +62,7 @@ fn format_problem_summary(problem: &Problem, now: WallTime, screen: &OutputScree
     let since = problem
         .since_ms
         .map(|since| format!(" (since {})", format_time_range(since, since, &format_date(now))));
-    let Problem { subject, text, .. } = problem;
+    let StatusProblem { subject, text, .. } = problem;
     let text = format!("{subject}: {text}{}", since.unwrap_or_default());
     screen.format_paragraph(tone, label, &EscapedLine(text).to_string())
 }

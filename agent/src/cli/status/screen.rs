@@ -21,7 +21,7 @@ const ELLIPSIS: &str = "...";
 
 /// The capabilities of the output device.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::cli) struct OutputScreen {
+pub(in crate::cli) struct TerminalCapabilities {
     /// The terminal size as (columns, rows), or `None` if the output is not a terminal.
     pub(in crate::cli) size: Option<(usize, usize)>,
     pub(in crate::cli) is_coloured: bool,
@@ -53,7 +53,7 @@ struct NonEmptyTableColumn {
     width: usize,
 }
 
-impl OutputScreen {
+impl TerminalCapabilities {
     /// Detects the capabilities of standard output.
     pub(in crate::cli) fn from_stdout() -> Self {
         let stdout = io::stdout();
@@ -357,7 +357,7 @@ fn split_words_keeping_commands(text: &str) -> Vec<&str> {
 mod tests {
     use super::*;
 
-    const TERMINAL: OutputScreen = OutputScreen { size: Some((30, 4)), is_coloured: false };
+    const TERMINAL: TerminalCapabilities = TerminalCapabilities { size: Some((30, 4)), is_coloured: false };
 
     #[test]
     fn a_command_stays_on_one_line() {
@@ -366,7 +366,8 @@ mod tests {
             TERMINAL.format_paragraph(TerminalTextStyle::Bad, "CRITICAL", text),
             "CRITICAL  does it run? On eu:\n          `systemctl status packetboat@eu`,\n          then look again\n"
         );
-        let plain = OutputScreen::default().format_paragraph(TerminalTextStyle::Bad, "CRITICAL", text);
+        let plain =
+            TerminalCapabilities::default().format_paragraph(TerminalTextStyle::Bad, "CRITICAL", text);
         assert_eq!(plain, format!("CRITICAL  {text}\n"));
     }
 
@@ -389,7 +390,7 @@ mod tests {
 
     #[test]
     fn colours_replace_backticks_on_a_terminal() {
-        let screen = OutputScreen { is_coloured: true, ..OutputScreen::default() };
+        let screen = TerminalCapabilities { is_coloured: true, ..TerminalCapabilities::default() };
         assert_eq!(screen.highlight_commands("run `df -h` now"), "run \x1b[1mdf -h\x1b[0m now");
     }
 

@@ -52,7 +52,7 @@ pub(super) fn run(arguments: &RelayConvertArguments) -> Result<()> {
         agent,
         spool_dir: &init::default_spool_dir(output.as_deref(), agent),
     };
-    let conversion = convert_relay_config(file, &LocalRelayHost, choices).map_err(Error::msg)?;
+    let conversion = convert_relay_config(file, &LocalRelayEnvironment, choices).map_err(Error::msg)?;
     for note in &conversion.notes {
         writeln!(PipeTolerantWriter(io::stderr()), "{note}")?;
     }
@@ -113,9 +113,9 @@ fn verify_routing(conversion: &RelayConversion, mesh: &Mesh, names_file: &Path) 
     }
 }
 
-struct LocalRelayHost;
+struct LocalRelayEnvironment;
 
-impl RelayHostEnvironment for LocalRelayHost {
+impl RelayHostEnvironment for LocalRelayEnvironment {
     /// Decodes lossily, because only comments are likely to contain invalid UTF-8.
     fn read_file(&self, file: &Path) -> io::Result<String> {
         let mut bytes = Vec::new();

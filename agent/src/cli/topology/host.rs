@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use ::topology::flows::{OutboundConnection, OutboundServerSettings};
 use ::topology::model::{
-    AgentOrConsumer, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, Mesh, NodeSettingsRef, PasscodeHash,
-    PollTarget, StompUpstream, TlsServerSettings, Upstream, reply_queue_name,
+    AgentOrConsumer, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, Mesh, NodeSettingsRef,
+    PasscodeHashSetting, PollTarget, StompUpstream, TlsServerSettings, Upstream, reply_queue_name,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
 use forwarder::connect::{CONNECT_TIMEOUT, connect_tcp};
 use forwarder::sink::prometheus;
-use forwarder::stomp::{self, StompClientSettings, StompSessionError};
+use forwarder::stomp::{self, StompClientSettings, UpstreamSessionError};
 use forwarder::tls::{CertificateWithKey, TrustStore};
 use futures_util::future::{LocalBoxFuture, join_all};
 use rustix::fs::{Access, access};
@@ -151,7 +151,7 @@ fn build_host_checks(node: NodeSettingsRef<'_>) -> Vec<PreflightCheck<'_>> {
     }
 
     for user in users {
-        let Some(PasscodeHash::File(path)) = &user.passcode else {
+        let Some(PasscodeHashSetting::File(path)) = &user.passcode else {
             continue;
         };
         checks.push(PreflightCheck::new("user", path.display(), async move {
@@ -246,7 +246,7 @@ async fn check_reply_queue(
 
     let is_rabbitmq = connection.connected_frame().is_rabbitmq();
     match timeout(REPLY_RECEIPT_TIMEOUT, connection.next_frame()).await {
-        Ok(Err(StompSessionError::ErrorFrame(error))) => {
+        Ok(Err(UpstreamSessionError::ErrorFrame(error))) => {
             bail!("{error}. {}", reply::reply_queue_remedy(&error))
         }
         Ok(response) => response?,
@@ -255,7 +255,7 @@ async fn check_reply_queue(
             return Ok("not rejected, but not confirmed either; the queue exists once its agent has started"
                 .to_owned());
         }
-        Err(_) => bail!(StompSessionError::Timeout(REPLY_RECEIPT_TIMEOUT)),
+        Err(_) => bail!(UpstreamSessionError::Timeout(REPLY_RECEIPT_TIMEOUT)),
     };
 
     connection.close(CONNECT_TIMEOUT).await.ok();

@@ -9,7 +9,9 @@ use std::net::{IpAddr, UdpSocket};
 use std::path::{self, Path, PathBuf};
 
 use ::topology::plan::{TopologyChangeEffect, plan_changes};
-use ::topology::starter::{LocalHostInfo, NextHop, NextHopProtocol, StarterTopologyOptions, parse_name};
+use ::topology::starter::{
+    NextHopProtocol, StarterNextHop, StarterTopologyHost, StarterTopologyOptions, parse_name,
+};
 use ::topology::{Mesh, Topology};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
@@ -31,14 +33,14 @@ pub(super) const DEFAULT_AGENT_NAME: &str = "edge";
 pub(in crate::cli) struct TopologyInitArguments {
     /// Where to send metrics: graphite://HOST:PORT, prometheus+https://HOST/api/v1/write, or a broker at
     /// stomp://HOST:PORT or stomp+tls://HOST:PORT. If omitted, the command runs interactively
-    #[arg(long, value_name = "URL", value_parser = NextHop::parse)]
-    to: Option<NextHop>,
+    #[arg(long, value_name = "URL", value_parser = StarterNextHop::parse)]
+    to: Option<StarterNextHop>,
     /// The user name for the broker or remote write endpoint
     #[arg(long, value_name = "USER")]
     login: Option<String>,
     /// Add a consumer that writes metrics from the broker to this database
-    #[arg(long, value_name = "URL", value_parser = NextHop::parse_database)]
-    consumer: Option<NextHop>,
+    #[arg(long, value_name = "URL", value_parser = StarterNextHop::parse_database)]
+    consumer: Option<StarterNextHop>,
     /// Allow other hosts to send metrics and read the status without authentication
     #[arg(long)]
     open: bool,
@@ -210,7 +212,7 @@ fn generate_topology(settings: &StarterTopologyOptions, output: Option<&Path>) -
     let output = output.unwrap_or(Path::new(DEFAULT_TOPOLOGY_FILE));
     let spool_dir = default_spool_dir(Some(output), &settings.agent);
     let passcode_file = output.with_file_name(format!("{}.passcode", settings.next_hop.name()));
-    let text = settings.render(LocalHostInfo {
+    let text = settings.render(StarterTopologyHost {
         spool_dir: &spool_dir,
         passcode_file: &passcode_file,
         is_own_hostname: &is_local_host,

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, Write};
 
 use ::topology::model::Mesh;
 use ::topology::route::{
-    HopKind, MetricRoute, MetricRouteStop, NodeRuleEffect, RouteHop, RouteOutcome, RouteTracer,
+    HopKind, MetricRoute, MetricRouteWaypoint, NodeRuleEffect, RouteHop, RouteOutcome, RouteTracer,
 };
 use ::topology::text::strip_byte_order_marks;
 use anyhow::{Context, anyhow};
@@ -50,7 +50,7 @@ pub(super) fn run(arguments: &RouteTraceArguments) -> Result<(), CliError> {
         hops.trace(
             agents
                 .iter()
-                .map(|agent| MetricRouteStop::Queue { node: &agent.name, queue }),
+                .map(|agent| MetricRouteWaypoint::Queue { node: &agent.name, queue }),
             name,
         )
     };
@@ -166,20 +166,20 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
 
     for end in &route.destinations {
         match end {
-            MetricRouteStop::Queue { node, queue } => writeln!(
+            MetricRouteWaypoint::Queue { node, queue } => writeln!(
                 out,
                 "WAITS    in {queue} of {node}: no link forwards it, and no node in this topology consumes it"
             )?,
-            MetricRouteStop::DeadLetters { node, user } => writeln!(
+            MetricRouteWaypoint::DeadLetters { node, user } => writeln!(
                 out,
                 "REFUSED  by {node}: user `{user}` is not allowed to send this name; add a matching prefix to the \
                  user's `prefixes`"
             )?,
-            MetricRouteStop::Subscribers(node) => writeln!(
+            MetricRouteWaypoint::Subscribers(node) => writeln!(
                 out,
                 "KEPT     by {node}: a copy is queued for subscribers; if there are none, remove `serve` from {node}"
             )?,
-            MetricRouteStop::Dropped(node) => {
+            MetricRouteWaypoint::Dropped(node) => {
                 let is_explained = route
                     .rule_effects
                     .iter()
@@ -188,7 +188,7 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
                     writeln!(out, "DROPPED  by {node}: the `rules` of its links leave no route for it")?;
                 }
             }
-            MetricRouteStop::Database(..) | MetricRouteStop::Consumer(_) => {}
+            MetricRouteWaypoint::Database(..) | MetricRouteWaypoint::Consumer(_) => {}
         }
     }
     Ok(())
@@ -196,8 +196,8 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
 
 /// Writes the hops in aligned columns. A queue is named only if it differs from `initial_queue`.
 fn write_hops(out: &mut impl Write, initial_queue: &str, hops: &[RouteHop<'_>]) -> io::Result<()> {
-    let format_stop = |stop: &MetricRouteStop<'_>| match stop {
-        MetricRouteStop::Queue { node, queue } if *queue != initial_queue => format!("{node} ({queue})"),
+    let format_stop = |stop: &MetricRouteWaypoint<'_>| match stop {
+        MetricRouteWaypoint::Queue { node, queue } if *queue != initial_queue => format!("{node} ({queue})"),
         _ => stop.to_string(),
     };
 
@@ -247,7 +247,7 @@ mod tests {
             .unwrap();
         let hops = RouteTracer::new(&mesh);
         let ends = |name: String| {
-            hops.trace([MetricRouteStop::Queue { node: "a", queue: &mesh.queue }], &name)
+            hops.trace([MetricRouteWaypoint::Queue { node: "a", queue: &mesh.queue }], &name)
                 .destinations
         };
 
@@ -288,7 +288,7 @@ agents:
                 });
 
                 let next_hops =
-                    hops.next_hops(&MetricRouteStop::Queue { node: "a", queue: &queue.name }, name);
+                    hops.next_hops(&MetricRouteWaypoint::Queue { node: "a", queue: &queue.name }, name);
                 let traced_links = next_hops.iter().filter_map(|hop| match hop.kind {
                     HopKind::Link(link) => Some(&link.name),
                     HopKind::Fetch | HopKind::Write => None,

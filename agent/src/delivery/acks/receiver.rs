@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use forwarder::stomp::{IncomingFrame, StompClientConnection, StompSessionError};
+use forwarder::stomp::{ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError};
 use forwarder::{Clock, Connect};
 use spool::SpoolHandle;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -20,7 +20,7 @@ use crate::delivery::watermark::WatermarkTracker;
 const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Passes the replies from one broker to the spool and the links.
-pub(crate) struct AckReceiver {
+pub(crate) struct AckReplyHandler {
     pub(crate) acks: AckTracker,
     pub(crate) spool: SpoolHandle,
     pub(crate) watermark_tracker: WatermarkTracker,
@@ -32,7 +32,7 @@ pub(crate) struct AckReceiver {
     pub(crate) send_headers: Vec<(String, String)>,
 }
 
-impl AckReceiver {
+impl AckReplyHandler {
     /// Reads replies until `stop`.
     pub(crate) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
@@ -57,14 +57,14 @@ impl AckReceiver {
         &self,
         connection: &mut StompClientConnection<S>,
         sessions: &mut AckSessionConnector<'_, impl Connect>,
-    ) -> Result<(), StompSessionError> {
+    ) -> Result<(), UpstreamSessionError> {
         reply::subscribe_to_replies(connection, &self.queue, &self.send_headers);
         let mut incoming = reply::wait_for_broker_response(connection).await?;
         sessions.reset_failures();
 
         let mut failback = pin!(sessions.wait_for_preferred_endpoint());
         loop {
-            if let IncomingFrame::Message(message) = incoming {
+            if let ReceiptOrMessageFrame::Message(message) = incoming {
                 connection.ack(&message.ack);
                 if let Some(reply) = AckReply::decode(&message.body) {
                     self.apply_reply(&reply);

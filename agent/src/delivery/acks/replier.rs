@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::stomp::{StompClientConnection, StompSessionError};
+use forwarder::stomp::{StompClientConnection, UpstreamSessionError};
 use forwarder::wire::{BrokerMessageEnvelope, MAX_SEND_SEQ, SendSeq};
 use forwarder::{Clock, Connect, Epoch};
 use parking_lot::Mutex;
@@ -61,13 +61,13 @@ pub(crate) struct AckReplier {
     watermark_tracker: WatermarkTracker,
     replays: ReplayManager,
     /// By agent name.
-    senders: Arc<Mutex<BTreeMap<String, ScheduledAckReply>>>,
+    senders: Arc<Mutex<BTreeMap<String, PendingEndToEndAckReply>>>,
     /// Notified when a reply becomes due earlier than planned.
     schedule_changed: Arc<Notify>,
 }
 
 /// The content and schedule of the next reply to one agent.
-struct ScheduledAckReply {
+struct PendingEndToEndAckReply {
     /// The messages to acknowledge.
     processed_seqs: Vec<SendSeq>,
     /// Per lane, the latest arrival of each run.
@@ -102,7 +102,7 @@ enum AckReplyRecipients {
     Due,
 }
 
-impl ScheduledAckReply {
+impl PendingEndToEndAckReply {
     fn new(now: Instant) -> Self {
         Self {
             processed_seqs: Vec::new(),
@@ -167,7 +167,7 @@ impl AckReplier {
         let mut senders = BTreeMap::new();
         for feed in &watermark_tracker.plan().feeds {
             if feed.has_end_to_end_acks && feed.broker.as_deref() == Some(broker) {
-                senders.insert(feed.sender.clone(), ScheduledAckReply::new(Instant::now()));
+                senders.insert(feed.sender.clone(), PendingEndToEndAckReply::new(Instant::now()));
             }
         }
 
@@ -196,7 +196,7 @@ impl AckReplier {
             Entry::Vacant(entry) => {
                 // The first reply is due at once.
                 self.schedule_changed.notify_one();
-                entry.insert(ScheduledAckReply::new(now))
+                entry.insert(PendingEndToEndAckReply::new(now))
             }
         };
         state.last_request_at = now;
@@ -306,7 +306,7 @@ impl AckReplier {
         spool: &SpoolHandle,
         clock: &Clock,
         stop: &CancellationToken,
-    ) -> Result<(), StompSessionError> {
+    ) -> Result<(), UpstreamSessionError> {
         if let Some(result) = stop
             .run_until_cancelled(self.send_initial_replies(&mut connection, spool, clock))
             .await
@@ -321,7 +321,7 @@ impl AckReplier {
                 biased;
                 () = stop.cancelled() => break,
                 () = &mut failback => break,
-                result = self.send_until_receipt(&mut connection, RECEIPT_TIMEOUT, spool, clock) => result?,
+                result = self.send_due_replies_until_receipt(&mut connection, RECEIPT_TIMEOUT, spool, clock) => result?,
             }
         }
 
@@ -344,23 +344,23 @@ impl AckReplier {
         connection: &mut StompClientConnection<S>,
         spool: &SpoolHandle,
         clock: &Clock,
-    ) -> Result<(), StompSessionError> {
+    ) -> Result<(), UpstreamSessionError> {
         let expected_receipts = self.queue_replies_to_all_agents(connection, spool, clock).await;
         for _ in 0..expected_receipts {
-            self.send_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock)
+            self.send_due_replies_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock)
                 .await?;
         }
         Ok(())
     }
 
     /// Sends the replies as they become due, until a receipt arrives or no agent wants any. Fails after `timeout`.
-    async fn send_until_receipt<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn send_due_replies_until_receipt<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         connection: &mut StompClientConnection<S>,
         timeout: Duration,
         spool: &SpoolHandle,
         clock: &Clock,
-    ) -> Result<(), StompSessionError> {
+    ) -> Result<(), UpstreamSessionError> {
         let started_at = Instant::now();
         while let Some(reply_at) = self.prune_and_find_next_reply_time() {
             let receipt = tokio::select! {
@@ -374,7 +374,7 @@ impl AckReplier {
                 }
                 () = self.schedule_changed.notified() => None,
                 incoming = connection.next_frame() => Some(incoming?),
-                () = sleep_until(started_at + timeout) => return Err(StompSessionError::Timeout(timeout)),
+                () = sleep_until(started_at + timeout) => return Err(UpstreamSessionError::Timeout(timeout)),
             };
 
             if receipt.is_some() {

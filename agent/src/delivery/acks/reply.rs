@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use forwarder::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKind};
-use forwarder::stomp::{IncomingFrame, StompClientConnection, StompSessionError};
+use forwarder::stomp::{ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError};
 use forwarder::{Epoch, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::ReaderAckReport;
@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use crate::delivery::replay::message::ReplayRequest;
-use crate::delivery::watermark::ReaderSpoolReport;
+use crate::delivery::watermark::ReaderSpoolWatermark;
 
 /// Maximum size of a decompressed reply.
 const MAX_JSON_BYTES: u64 = 4 * 1024 * 1024;
@@ -21,8 +21,8 @@ const ZSTD_LEVEL: i32 = 1;
 const REPLY_TTL: Duration = Duration::from_secs(6 * 3600);
 /// The timeout for the broker's response to a SUBSCRIBE or SEND.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// RabbitMQ keeps replies for ten minutes, and deletes the queue of an agent that has been gone for a week. With a length
-/// limit, a `reject-publish` policy would close the connection that carries the replies to all agents.
+/// RabbitMQ keeps replies for ten minutes, and deletes the queue of an agent that has been gone for a week. With a
+/// length limit, a `reject-publish` policy would close the connection that carries the replies to all agents.
 const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
     ("x-message-ttl", "600000"),
     ("x-expires", "604800000"),
@@ -45,7 +45,7 @@ pub(crate) struct AckReply {
     pub(super) runs: Vec<String>,
     /// Present if the reader acknowledges metrics that are only in its own spool.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) spool: Option<ReaderSpoolReport>,
+    pub(super) spool: Option<ReaderSpoolWatermark>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) replays: Vec<ReplayRequest>,
     #[serde(flatten)]
@@ -107,7 +107,8 @@ impl AckReply {
     }
 }
 
-/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call [`wait_for_broker_response`] next.
+/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call
+/// [`wait_for_broker_response`] next.
 pub(crate) fn subscribe_to_replies<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut StompClientConnection<S>,
     queue: &str,
@@ -123,16 +124,16 @@ pub(crate) fn subscribe_to_replies<S: AsyncRead + AsyncWrite + Unpin>(
 /// Waits for the broker's next frame. Only the first response counts, because RabbitMQ follows an ERROR with a RECEIPT.
 pub(crate) async fn wait_for_broker_response<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut StompClientConnection<S>,
-) -> Result<IncomingFrame, StompSessionError> {
+) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
     match timeout(RESPONSE_TIMEOUT, connection.next_frame()).await {
         Ok(result) => result,
-        Err(_timed_out) => Err(StompSessionError::Timeout(RESPONSE_TIMEOUT)),
+        Err(_timed_out) => Err(UpstreamSessionError::Timeout(RESPONSE_TIMEOUT)),
     }
 }
 
 /// The fix for the `error` with which a broker rejects the use of a reply queue.
 pub(crate) fn reply_queue_remedy(error: &str) -> &'static str {
-    match StompSessionError::ErrorFrame(error.to_owned()).classify().kind {
+    match UpstreamSessionError::ErrorFrame(error.to_owned()).classify().kind {
         LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => {
             "With `rabbitmqctl set_permissions`, add '^packetboat\\.acks\\.' to the configure and read patterns of the \
              agent's user, and '^amq\\.default$' to the write pattern of the consumers' users"

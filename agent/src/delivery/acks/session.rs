@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use forwarder::stomp::StompSessionError;
+use forwarder::stomp::UpstreamSessionError;
 use forwarder::{Connect, ReconnectBackoff};
 use tokio::time::sleep;
 
@@ -85,11 +85,11 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
     }
 
     /// Records why a session closed. After a timeout or a repeated failure, the next session uses the next endpoint.
-    pub(super) fn on_session_failed(&mut self, cause: StompSessionError) {
+    pub(super) fn on_session_failed(&mut self, cause: UpstreamSessionError) {
         tracing::debug!(broker = self.broker, end = %cause, "the session for acknowledgements ended");
         self.delay = self.backoff.next_delay();
 
-        let has_timed_out = matches!(cause, StompSessionError::Timeout(_));
+        let has_timed_out = matches!(cause, UpstreamSessionError::Timeout(_));
         if self.has_failed || has_timed_out {
             tracing::debug!(broker = self.broker, "trying the next endpoint for acknowledgements");
             self.connector.on_stopped_confirming();
@@ -97,7 +97,7 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
         self.has_failed = true;
 
         // A single ERROR may only mean that the broker is shutting down.
-        if let StompSessionError::ErrorFrame(error) = cause {
+        if let UpstreamSessionError::ErrorFrame(error) = cause {
             if self.had_error {
                 tracing::debug!(broker = self.broker, "the broker rejects the reply queue; backing off");
                 self.acks

@@ -39,8 +39,8 @@ const OVERTAKEN_MESSAGE_TIMEOUT: Duration = READER_STALL_TIMEOUT;
 /// The bounds of the interval between the single batches that probe stalled readers.
 const MIN_PROBE_INTERVAL: Duration = READER_STALL_TIMEOUT;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
-/// Readers that cannot acknowledge look like stopped readers, so the window is no longer enforced once it has been closed
-/// for this long without a reply.
+/// Readers that cannot acknowledge look like stopped readers, so the window is no longer enforced once it has been
+/// closed for this long without a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The same timeout before the first reply of a run.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -67,14 +67,14 @@ pub(super) struct AckWindow {
 struct LaneAckWindow {
     limit_bytes: usize,
     /// The messages that the broker has confirmed, by send sequence number.
-    messages: BTreeMap<u64, AckWindowEntry>,
+    messages: BTreeMap<u64, MessageAwaitingReaderAck>,
     confirmed_bytes: usize,
     /// The bytes that are still on their way to the broker.
     unconfirmed_bytes: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct AckWindowEntry {
+struct MessageAwaitingReaderAck {
     /// Its priority at the broker. A link in strict order sends both priorities in one lane.
     priority: Lane,
     bytes: usize,
@@ -222,7 +222,8 @@ impl AckWindow {
         window.unconfirmed_bytes = window.unconfirmed_bytes.saturating_sub(bytes);
         window.confirmed_bytes += bytes;
 
-        let empty_message = AckWindowEntry { priority, bytes: 0, in_flight_bytes: 0, confirmed_at: now };
+        let empty_message =
+            MessageAwaitingReaderAck { priority, bytes: 0, in_flight_bytes: 0, confirmed_at: now };
         let message = window.messages.entry(number).or_insert(empty_message);
         message.bytes += bytes;
         message.in_flight_bytes = window.confirmed_bytes;
@@ -259,8 +260,8 @@ impl AckWindow {
         }
     }
 
-    /// Removes the latest message of `lane` that is in the `acked_ranges`, and adapts the lane's limit to its latency. The
-    /// earlier messages leave the window too, so that one slow reader does not throttle the others.
+    /// Removes the latest message of `lane` that is in the `acked_ranges`, and adapts the lane's limit to its latency.
+    /// The earlier messages leave the window too, so that one slow reader does not throttle the others.
     fn acknowledge_and_adapt_limit(&mut self, lane: Lane, acked_ranges: &[(u64, u64)], now: Instant) {
         let window = &mut self.lanes[lane as usize];
         let latest_entry = acked_ranges
@@ -306,7 +307,7 @@ impl LaneAckWindow {
     }
 
     /// Removes the oldest messages while `should_remove` returns true. Returns their size.
-    fn remove_while(&mut self, should_remove: impl Fn(u64, &AckWindowEntry) -> bool) -> usize {
+    fn remove_while(&mut self, should_remove: impl Fn(u64, &MessageAwaitingReaderAck) -> bool) -> usize {
         let mut removed_bytes = 0;
         while let Some(oldest) = self.messages.first_entry()
             && should_remove(*oldest.key(), oldest.get())

@@ -19,7 +19,7 @@ const MAX_BATCHES_PER_ORIGIN: usize = 28 * 1024;
 
 /// The recently written batches. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct WrittenBatchCache {
+pub(crate) struct WrittenBatchIdCache {
     origins: Arc<Mutex<HashMap<String, RecentBatchIdHashes>>>,
     hasher: RandomState,
 }
@@ -31,7 +31,7 @@ struct RecentBatchIdHashes {
     older: HashSet<u64>,
 }
 
-impl WrittenBatchCache {
+impl WrittenBatchIdCache {
     pub(crate) fn contains(&self, origin: &str, batch: DedupKey) -> bool {
         let hash = self.hasher.hash_one(batch);
         let origins = self.origins.lock();
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn a_busy_origin_displaces_only_its_own_batches() {
         let id = |seq: usize| DedupKey { epoch: Epoch([1; 16]), seq: seq as u64, checksum: 7 };
-        let written = WrittenBatchCache::default();
+        let written = WrittenBatchIdCache::default();
 
         written.insert("quiet", &[id(0)]);
         written.insert("busy", &(0..=2 * MAX_BATCHES_PER_ORIGIN).map(id).collect::<Vec<_>>());

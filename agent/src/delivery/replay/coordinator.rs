@@ -1,22 +1,22 @@
 //! Decides when a Graphite server has restarted and what to replay, and tracks each replay. No I/O.
 //!
 //! A server that has confirmed lines and then refuses a connection has restarted. Its replay starts once it has been up
-//! again for a delay. That delay grows with each replay that is followed by another restart, so a crash loop soon gets no
-//! more replays until it ends.
+//! again for a delay. That delay grows with each replay that is followed by another restart, so a crash loop soon gets
+//! no more replays until it ends.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::sink::graphite::GraphiteServerEvent;
+use forwarder::sink::graphite::GraphiteUpstreamEvent;
 use forwarder::{TimeRange, WallTime};
 use tokio::time::Instant;
 
 use super::MAX_REPLAY_AGE;
-use super::message::{ReplayProgress, ReplayRequest, ReplaySourceReport, saturating_millis};
+use super::message::{ReplayRequest, ReplaySourceReport, ReportedReplayProgress, saturating_millis};
 use super::plan::{LinkReplaySettings, NodeReplaySettings, ReplaySourceBacklog};
 use super::state::{
-    AgentSpoolIdentity, DatabaseRestart, DatabaseRestartEvidence, ReplaySourceProgress, ReplaySourceState,
-    RequestedReplay, RestartAndReplayHistory, RestartRecoveryState,
+    AgentSpoolTimes, DatabaseRecoveryHistory, DatabaseRestartEvidence, GraphiteRestartRecord,
+    ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
 };
 
 /// The first delay lets the receipts from before the restart reach the spools.
@@ -33,7 +33,7 @@ const MAX_MANUAL_REPLAYS: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct ReplayCoordinator {
     pub(super) plan: NodeReplaySettings,
-    pub(super) state: RestartAndReplayHistory,
+    pub(super) state: DatabaseRecoveryHistory,
     pub(super) needs_saving: bool,
     /// By link name.
     uptimes: BTreeMap<String, GraphiteServerUptime>,
@@ -81,13 +81,13 @@ impl ReplayCoordinator {
     /// Continues from `saved_state`. After a crash or reboot of the writer, its servers count as restarted too.
     pub(super) fn restore(
         &mut self,
-        saved_state: RestartAndReplayHistory,
+        saved_state: DatabaseRecoveryHistory,
         boot_id: Option<String>,
         now: WallTime,
     ) {
         let has_rebooted = saved_state.boot_id != boot_id;
         let has_crashed = !saved_state.has_stopped_cleanly;
-        self.state = RestartAndReplayHistory { boot_id, has_stopped_cleanly: false, ..saved_state };
+        self.state = DatabaseRecoveryHistory { boot_id, has_stopped_cleanly: false, ..saved_state };
         if !has_rebooted && !has_crashed {
             return;
         }
@@ -108,15 +108,15 @@ impl ReplayCoordinator {
         &mut self,
         link: &str,
         server: String,
-        event: GraphiteServerEvent,
+        event: GraphiteUpstreamEvent,
         now: WallTime,
     ) {
         let uptime = self.uptimes.entry(link.to_owned()).or_default();
         match event {
-            GraphiteServerEvent::Connected => {
+            GraphiteUpstreamEvent::Connected => {
                 uptime.up_since.entry(server).or_insert_with(Instant::now);
             }
-            GraphiteServerEvent::Delivered => {
+            GraphiteUpstreamEvent::Delivered => {
                 let servers = self.state.delivered_ms.entry(link.to_owned()).or_default();
                 let is_first_delivery = servers.insert(server, now).is_none();
                 if is_first_delivery {
@@ -124,8 +124,8 @@ impl ReplayCoordinator {
                 }
             }
             // This alone may be an idle timeout or a network outage.
-            GraphiteServerEvent::Disconnected => {}
-            GraphiteServerEvent::Refused => {
+            GraphiteUpstreamEvent::Disconnected => {}
+            GraphiteUpstreamEvent::Refused => {
                 let was_up = uptime.up_since.remove(&server).is_some();
                 if was_up {
                     uptime.failed_at = Some(Instant::now());
@@ -164,7 +164,7 @@ impl ReplayCoordinator {
         // Count the window back from the last delivery rather than from `now`. A server that hangs for an hour before
         // it is killed loses the metrics that it confirmed just before the hang.
         let first_ms = delivered_at.min(now) - settings.window.unwrap_or(UNVERIFIED_WINDOW);
-        let mut restart = DatabaseRestart {
+        let mut restart = GraphiteRestartRecord {
             link: link.to_owned(),
             server: server.to_owned(),
             evidence,
@@ -211,7 +211,7 @@ impl ReplayCoordinator {
         }
 
         trim_history(&mut self.state.restarts, |restart| restart.state.is_pending());
-        trim_history(&mut self.state.replays, RequestedReplay::is_pending);
+        trim_history(&mut self.state.replays, ReplayRequestProgress::is_pending);
     }
 
     fn start_replay_if_due(&mut self, index: usize, now: WallTime) {
@@ -247,7 +247,7 @@ impl ReplayCoordinator {
             return;
         }
 
-        let replay = RequestedReplay {
+        let replay = ReplayRequestProgress {
             link: Some(restart.link.clone()),
             failed_attempts,
             ..new_replay(TimeRange { first: restart.first_ms, last: restart.last_ms }, sources, now)
@@ -386,7 +386,7 @@ impl ReplayCoordinator {
         let is_new_spool = previous_spool.is_none_or(|spool| spool.created_ms != report.spool_created_ms);
         if is_new_spool {
             let replaced_ms = if previous_spool.is_some() { Some(now) } else { None };
-            let spool = AgentSpoolIdentity { created_ms: report.spool_created_ms, replaced_ms };
+            let spool = AgentSpoolTimes { created_ms: report.spool_created_ms, replaced_ms };
             self.state.agent_spools.insert(report.sender.clone(), spool);
             self.needs_saving = true;
         }
@@ -404,7 +404,7 @@ impl ReplayCoordinator {
         }
     }
 
-    pub(super) fn on_progress(&mut self, agent: &str, backlog: &str, reports: &[ReplayProgress]) {
+    pub(super) fn on_progress(&mut self, agent: &str, backlog: &str, reports: &[ReportedReplayProgress]) {
         let spool_replaced_at = self.state.agent_spools.get(agent).and_then(|spool| spool.replaced_ms);
 
         for replay in &mut self.state.replays {
@@ -443,7 +443,7 @@ impl ReplayCoordinator {
     }
 }
 
-impl RequestedReplay {
+impl ReplayRequestProgress {
     /// Whether an operator started the replay.
     fn is_manual(&self) -> bool {
         self.link.is_none()
@@ -460,7 +460,7 @@ impl RequestedReplay {
     }
 }
 
-impl DatabaseRestart {
+impl GraphiteRestartRecord {
     fn mark_unverified(&mut self, reason: String, now: WallTime) {
         tracing::info!(
             link = self.link,
@@ -479,7 +479,7 @@ impl DatabaseRestart {
 /// Why `restart` cannot be replayed automatically over its `link`.
 fn obstacle_to_replay(
     link: Option<&LinkReplaySettings>,
-    restart: &DatabaseRestart,
+    restart: &GraphiteRestartRecord,
     now: WallTime,
 ) -> Option<&'static str> {
     let Some(link) = link else {
@@ -497,7 +497,7 @@ fn obstacle_to_replay(
     }
 }
 
-fn new_replay(range: TimeRange, sources: &[ReplaySourceBacklog], now: WallTime) -> RequestedReplay {
+fn new_replay(range: TimeRange, sources: &[ReplaySourceBacklog], now: WallTime) -> ReplayRequestProgress {
     let initial_progress = |source: &ReplaySourceBacklog| ReplaySourceProgress {
         agent: source.agent.clone(),
         backlog: source.backlog.clone(),
@@ -511,7 +511,7 @@ fn new_replay(range: TimeRange, sources: &[ReplaySourceBacklog], now: WallTime) 
         covered_since_ms: None,
     };
 
-    RequestedReplay {
+    ReplayRequestProgress {
         id: fastrand::u32(..),
         link: None,
         started_ms: now,

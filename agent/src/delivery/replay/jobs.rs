@@ -15,7 +15,7 @@ use spool::{
 use tokio::time::{Instant, sleep};
 
 use super::TICK_INTERVAL;
-use super::message::{ReplayProgress, ReplayRequest, saturating_millis};
+use super::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
 
 /// The spool may record a receipt this much later than the database has read the batch.
 const MAX_RECEIPT_DELAY: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ struct ReplayJob {
     queued_through: Option<BatchRowId>,
     /// The fewest undelivered metrics that the backlog has had since then, and when.
     lowest_undelivered: Option<(i64, Instant)>,
-    progress: ReplayProgress,
+    progress: ReportedReplayProgress,
 }
 
 impl ReplayJobs {
@@ -89,13 +89,13 @@ impl ReplayJobs {
             is_throttled: false,
             queued_through: None,
             lowest_undelivered: None,
-            progress: ReplayProgress { id: request.id, ..ReplayProgress::default() },
+            progress: ReportedReplayProgress { id: request.id, ..ReportedReplayProgress::default() },
         };
         jobs.insert(key, job);
     }
 
     /// The progress of the most recently requested jobs of `backlog`.
-    pub(super) fn progress(&self, backlog: &str) -> Vec<ReplayProgress> {
+    pub(super) fn progress(&self, backlog: &str) -> Vec<ReportedReplayProgress> {
         let all_jobs = self.jobs.lock();
         let mut jobs: Vec<_> = all_jobs
             .iter()

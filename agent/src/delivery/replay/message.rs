@@ -1,11 +1,11 @@
 //! The wire format of replay requests and of their progress.
 //!
 //! The clocks of two nodes may differ, and a reply may wait in its queue. A request therefore gives its range as ages,
-//! together with a lower bound on the agent's own clock, which the writer derives from a watermark. The time of arrival is
-//! an upper bound. The agent widens the range to both bounds, so a delay can only make it replay more.
+//! together with a lower bound on the agent's own clock, which the writer derives from a watermark. The time of arrival
+//! is an upper bound. The agent widens the range to both bounds, so a delay can only make it replay more.
 //!
-//! For example, a request for "10 minutes ago until 1 minute ago" has the lower bound 12:00:00, and arrives at 12:00:20 on
-//! the agent's clock. The start counts back from the lower bound and the end from the arrival: 11:50:00 to 11:59:20.
+//! For example, a request for "10 minutes ago until 1 minute ago" has the lower bound 12:00:00, and arrives at 12:00:20
+//! on the agent's clock. The start counts back from the lower bound and the end from the arrival: 11:50:00 to 11:59:20.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl ReplayRequest {
 /// How far an agent has got with a request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ReplayProgress {
+pub(crate) struct ReportedReplayProgress {
     pub(super) id: u32,
     /// The number of metrics that the request has queued.
     pub(super) metrics: u64,
@@ -71,7 +71,7 @@ pub(crate) struct ReplaySourceReport {
     pub(super) sent_ms: WallTime,
     pub(super) spool_created_ms: Option<WallTime>,
     /// `None` if the agent's release cannot replay on request.
-    pub(super) replays: Option<Vec<ReplayProgress>>,
+    pub(super) replays: Option<Vec<ReportedReplayProgress>>,
 }
 
 pub(super) fn saturating_millis(duration: Duration) -> u64 {

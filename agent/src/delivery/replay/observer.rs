@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
-use forwarder::sink::graphite::{GraphiteServerEvent, GraphiteServerObserver, GraphiteSocketConnector};
+use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteUpstreamEvent, GraphiteUpstreamObserver};
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -61,17 +61,17 @@ impl ReplayManager {
     }
 }
 
-impl GraphiteServerObserver for GraphiteRestartObserver {
-    fn on_event(&self, server: &Endpoint, event: GraphiteServerEvent) {
+impl GraphiteUpstreamObserver for GraphiteRestartObserver {
+    fn on_event(&self, server: &Endpoint, event: GraphiteUpstreamEvent) {
         self.replays.update_coordinator(|coordinator| {
             coordinator.on_server_event(&self.link, server.to_string(), event, self.clock.now())
         });
 
-        if event == GraphiteServerEvent::Refused && self.replays.has_restart_awaiting_replay() {
+        if event == GraphiteUpstreamEvent::Refused && self.replays.has_restart_awaiting_replay() {
             (self.on_restart)();
         }
 
-        if event == GraphiteServerEvent::Disconnected
+        if event == GraphiteUpstreamEvent::Disconnected
             && let Some((_, disconnected)) = self.servers.iter().find(|(endpoint, _)| endpoint == server)
         {
             disconnected.notify_one();
@@ -124,7 +124,7 @@ impl GraphiteRestartObserver {
                         sleep(PROBE_INTERVAL).await;
                     }
                     Ok(Err(error)) if error.is_connection_refused() => {
-                        self.on_event(server, GraphiteServerEvent::Refused)
+                        self.on_event(server, GraphiteUpstreamEvent::Refused)
                     }
                     Ok(Err(_)) => sleep(UNREACHABLE_PROBE_INTERVAL).await,
                     Err(_timed_out) => {}

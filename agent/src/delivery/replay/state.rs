@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::ReplayManager;
 use crate::state_file;
 
-/// The file in the spool directory that contains the [`RestartAndReplayHistory`].
+/// The file in the spool directory that contains the [`DatabaseRecoveryHistory`].
 const STATE_FILE: &str = "restarts.json";
 /// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -21,22 +21,22 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// What a writer knows about deliveries, restarts and replays. All times are on the writer's clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct RestartAndReplayHistory {
+pub(crate) struct DatabaseRecoveryHistory {
     pub(super) boot_id: Option<String>,
     pub(crate) has_stopped_cleanly: bool,
     /// The latest delivery since each server's last restart, by link and server.
     pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, WallTime>>,
     /// By agent name.
-    pub(super) agent_spools: BTreeMap<String, AgentSpoolIdentity>,
+    pub(super) agent_spools: BTreeMap<String, AgentSpoolTimes>,
     /// Newest first.
-    pub(crate) restarts: Vec<DatabaseRestart>,
+    pub(crate) restarts: Vec<GraphiteRestartRecord>,
     /// Newest first.
-    pub(crate) replays: Vec<RequestedReplay>,
+    pub(crate) replays: Vec<ReplayRequestProgress>,
 }
 
 /// The spool that an agent is using.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct AgentSpoolIdentity {
+pub(super) struct AgentSpoolTimes {
     /// Identifies the spool. This time is on the agent's clock.
     pub(super) created_ms: Option<WallTime>,
     /// When it was seen to replace another spool. It holds none of the earlier deliveries.
@@ -46,7 +46,7 @@ pub(super) struct AgentSpoolIdentity {
 /// A Graphite server that has or may have restarted, and so lost its cache. Further restarts before the replay starts
 /// extend the entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DatabaseRestart {
+pub(crate) struct GraphiteRestartRecord {
     pub(crate) link: String,
     pub(crate) server: String,
     pub(crate) evidence: DatabaseRestartEvidence,
@@ -104,7 +104,7 @@ impl RestartRecoveryState {
 
 /// A replay of the deliveries from `first_ms` to `last_ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RequestedReplay {
+pub(crate) struct ReplayRequestProgress {
     pub(crate) id: u32,
     /// The link whose server has restarted. `None` if an operator started the replay.
     pub(crate) link: Option<String>,
@@ -116,7 +116,7 @@ pub(crate) struct RequestedReplay {
     pub(crate) sources: Vec<ReplaySourceProgress>,
 }
 
-impl RequestedReplay {
+impl ReplayRequestProgress {
     pub(crate) fn is_pending(&self) -> bool {
         self.sources.iter().any(|source| source.state.is_pending())
     }
@@ -166,7 +166,7 @@ impl ReplaySourceState {
     }
 }
 
-impl RestartAndReplayHistory {
+impl DatabaseRecoveryHistory {
     /// Reads the state in `dir`. Without a readable file, no earlier delivery is known.
     pub(crate) fn load(dir: &Path) -> Self {
         let json = fs::read(dir.join(STATE_FILE)).unwrap_or_default();
@@ -196,11 +196,11 @@ pub(crate) fn boot_id() -> Option<String> {
 impl ReplayManager {
     /// Saves the state to `dir` until `stop`, and then records a clean stop.
     pub(crate) async fn save_until_stopped(self, dir: PathBuf, stop: CancellationToken) {
-        let mut saved_state = RestartAndReplayHistory::default();
+        let mut saved_state = DatabaseRecoveryHistory::default();
         let mut warnings = LogThrottle::default();
 
         loop {
-            let state = RestartAndReplayHistory { has_stopped_cleanly: stop.is_cancelled(), ..self.state() };
+            let state = DatabaseRecoveryHistory { has_stopped_cleanly: stop.is_cancelled(), ..self.state() };
             if state != saved_state && !state.is_empty() {
                 match state.save(&dir).await {
                     Ok(()) => saved_state = state.clone(),

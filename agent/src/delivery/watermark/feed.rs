@@ -132,7 +132,7 @@ impl FeedWatermarkState {
         }
 
         if let Some(&lowest_watermark) = claim.times.values().min() {
-            self.checkpoint.unverified.on_watermark(
+            self.checkpoint.unverified.track_sender_spool(
                 watermark.spool_created_ms,
                 lowest_watermark,
                 sent_at,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 
 use super::unverified::UnverifiedRange;
-use crate::delivery::replay::message::ReplayProgress;
+use crate::delivery::replay::message::ReportedReplayProgress;
 
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
 /// header.
@@ -41,18 +41,18 @@ pub(super) struct WatermarkClaim {
     pub(super) lines: Option<u64>,
     /// The ranges of origin names that these parts of a split watermark cover. Empty if it is not split.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) spans: BTreeSet<OriginNameSpan>,
+    pub(super) spans: BTreeSet<AlphabeticalOriginRange>,
 }
 
 /// The origin names, in sort order, for which one part of a split watermark is responsible.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct OriginNameSpan {
+pub(super) struct AlphabeticalOriginRange {
     start: String,
     /// Exclusive. `None` in the last part.
     end: Option<String>,
 }
 
-impl OriginNameSpan {
+impl AlphabeticalOriginRange {
     fn contains(&self, origin: &str) -> bool {
         self.start.as_str() <= origin && self.end.as_deref().is_none_or(|end| origin < end)
     }
@@ -65,7 +65,7 @@ impl WatermarkClaim {
     }
 
     /// Adds the spans of other parts of the same watermark.
-    pub(super) fn add_spans(&mut self, spans: BTreeSet<OriginNameSpan>) {
+    pub(super) fn add_spans(&mut self, spans: BTreeSet<AlphabeticalOriginRange>) {
         for span in spans {
             if self.spans.len() < MAX_SPANS {
                 self.spans.insert(span);
@@ -109,7 +109,7 @@ pub(crate) struct WatermarkMessage {
     pub(super) unverified: Option<UnverifiedRange>,
     /// The progress of requested replays. `None` if the backlog accepts no requests.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) replays: Option<Vec<ReplayProgress>>,
+    pub(super) replays: Option<Vec<ReportedReplayProgress>>,
     #[serde(flatten)]
     pub(super) claim: WatermarkClaim,
 }
@@ -136,7 +136,7 @@ impl WatermarkMessage {
         while let Some(part) = parts.next() {
             if is_split {
                 let end = parts.peek().and_then(|next| next.keys().next().cloned());
-                self.claim.spans = [OriginNameSpan { start, end: end.clone() }].into();
+                self.claim.spans = [AlphabeticalOriginRange { start, end: end.clone() }].into();
                 start = end.unwrap_or_default();
             }
 

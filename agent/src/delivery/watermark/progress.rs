@@ -61,14 +61,14 @@ pub(super) struct SiteProgressTracker {
     pub(super) backlog_written_at: Option<WallTime>,
     /// The latest send time of the watermarks that a broker has delivered.
     queue_time: WallTime,
-    last_update: Option<WatermarkUpdateTimes>,
+    last_update: Option<WallAndQueueTime>,
     /// The sum of the clock steps already applied to the timers.
     applied_clock_steps: ClockOffset,
 }
 
 /// The wall time and the queue time of an update.
 #[derive(Debug, Clone, Copy)]
-struct WatermarkUpdateTimes {
+struct WallAndQueueTime {
     wall_time: WallTime,
     queue_time: WallTime,
 }
@@ -156,7 +156,7 @@ impl SiteProgressTracker {
     }
 
     /// Records a written `message` from `origin`. `consumers` is the number of consumers reading its queue.
-    pub(super) fn on_message_written(
+    pub(super) fn record_backlog_progress(
         &mut self,
         origin: &str,
         message: ConsumedMessageSummary,
@@ -212,7 +212,7 @@ impl SiteProgressTracker {
 
         let last_update = self
             .last_update
-            .replace(WatermarkUpdateTimes { wall_time: now, queue_time: self.queue_time });
+            .replace(WallAndQueueTime { wall_time: now, queue_time: self.queue_time });
         let mut previous_sites = std::mem::take(&mut self.sites);
         for (key, watermark) in watermarks {
             let mut site = previous_sites

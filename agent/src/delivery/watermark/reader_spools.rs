@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::{LATE_THRESHOLD, UnverifiedRange, UnverifiedReason, WatermarkTracker};
+use super::{LATE_THRESHOLD, UnverifiedDeliveryReason, UnverifiedRange, WatermarkTracker};
 
 /// Maximum number of unverified ranges that are kept.
 const MAX_UNVERIFIED_RANGES: usize = 8;
 
 /// The spool of a reader, as a reply describes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReaderSpoolReport {
+pub(crate) struct ReaderSpoolWatermark {
     /// Identifies the spool. `None` if an earlier release created it.
     created_ms: Option<WallTime>,
     /// The reader's watermark for the agent's metrics, or [`WallTime::EPOCH`] while that is unknown. `None` if all
@@ -29,7 +29,7 @@ pub(crate) struct ReaderSpoolReport {
 #[serde(default)]
 pub(crate) struct ReaderSpoolLossDetector {
     /// The latest description of each reader's spool, and when it arrived.
-    latest: BTreeMap<String, (ReaderSpoolReport, WallTime)>,
+    latest: BTreeMap<String, (ReaderSpoolWatermark, WallTime)>,
     /// Newest first.
     pub(super) unverified: Vec<UnverifiedRange>,
 }
@@ -39,7 +39,7 @@ impl ReaderSpoolLossDetector {
         self.latest.is_empty() && self.unverified.is_empty()
     }
 
-    fn record_and_detect_replacement(&mut self, reader: &str, spool: ReaderSpoolReport, now: WallTime) {
+    fn record_and_detect_replacement(&mut self, reader: &str, spool: ReaderSpoolWatermark, now: WallTime) {
         let Some((previous_spool, replied_at)) = self.latest.insert(reader.to_owned(), (spool, now)) else {
             return;
         };
@@ -52,7 +52,7 @@ impl ReaderSpoolLossDetector {
 
     /// Forgets the readers that are not among the `nodes` of the topology. A reader that was behind may have taken its
     /// backlog with it.
-    pub(super) fn forget_removed_readers(&mut self, nodes: &BTreeSet<String>, now: WallTime) {
+    pub(super) fn give_up_on_removed_readers(&mut self, nodes: &BTreeSet<String>, now: WallTime) {
         for (reader, (spool, replied_at)) in std::mem::take(&mut self.latest) {
             if nodes.contains(&reader) {
                 self.latest.insert(reader, (spool, replied_at));
@@ -66,14 +66,14 @@ impl ReaderSpoolLossDetector {
 
     fn record_unverified(&mut self, reader: &str, period: TimeRange, now: WallTime) {
         self.unverified
-            .insert(0, UnverifiedRange::new(reader, UnverifiedReason::ReaderReplaced, period, now));
+            .insert(0, UnverifiedRange::new(reader, UnverifiedDeliveryReason::ReaderReplaced, period, now));
         self.unverified.truncate(MAX_UNVERIFIED_RANGES);
     }
 }
 
 impl WatermarkTracker {
     /// Describes this node's spool for a reply to `sender`. `None` if the node never stores metrics.
-    pub(crate) fn describe_own_spool(&self, sender: &str) -> Option<ReaderSpoolReport> {
+    pub(crate) fn describe_own_spool(&self, sender: &str) -> Option<ReaderSpoolWatermark> {
         let state = self.0.lock();
 
         let mut watermarks = Vec::new();
@@ -88,14 +88,19 @@ impl WatermarkTracker {
 
         let watermark = watermarks.into_iter().min()?;
         let may_have_metrics = state.plan.spools_all_metrics || state.has_backlog;
-        Some(ReaderSpoolReport {
+        Some(ReaderSpoolWatermark {
             created_ms: state.spool_created_at,
             undelivered_since_ms: may_have_metrics.then_some(watermark),
         })
     }
 
     /// Records the `spool` that a reply from `reader` describes.
-    pub(crate) fn record_reader_spool(&self, reader: &str, spool: Option<ReaderSpoolReport>, now: WallTime) {
+    pub(crate) fn record_reader_spool(
+        &self,
+        reader: &str,
+        spool: Option<ReaderSpoolWatermark>,
+        now: WallTime,
+    ) {
         let mut state = self.0.lock();
         if let Some(spool) = spool
             && state.plan.sites.contains(reader)
@@ -114,8 +119,8 @@ impl WatermarkTracker {
 mod tests {
     use super::*;
 
-    fn spool(created_ms: i64, undelivered_since_ms: Option<i64>) -> ReaderSpoolReport {
-        ReaderSpoolReport {
+    fn spool(created_ms: i64, undelivered_since_ms: Option<i64>) -> ReaderSpoolWatermark {
+        ReaderSpoolWatermark {
             created_ms: Some(WallTime(created_ms)),
             undelivered_since_ms: undelivered_since_ms.map(WallTime),
         }
@@ -146,7 +151,7 @@ mod tests {
         spools.record_and_detect_replacement("behind", spool(1, Some(1000)), WallTime(200_000));
         spools.record_and_detect_replacement("current", spool(1, Some(180_000)), WallTime(200_000));
 
-        spools.forget_removed_readers(&BTreeSet::new(), WallTime(300_000));
+        spools.give_up_on_removed_readers(&BTreeSet::new(), WallTime(300_000));
 
         assert_eq!(ranges(&spools), [("behind", 1000, 200_000)]);
     }

@@ -1,7 +1,7 @@
 //! Reconciles the messages that an agent has sent to a broker with those that the readers have processed.
 //!
-//! With `acks: broker`, an agent counts a batch as delivered at the broker's receipt. Its watermark then proves only that
-//! the broker had the metrics, which may still be queued, be with a competing consumer, or be lost. The watermark
+//! With `acks: broker`, an agent counts a batch as delivered at the broker's receipt. Its watermark then proves only
+//! that the broker had the metrics, which may still be queued, be with a competing consumer, or be lost. The watermark
 //! therefore lists the send sequence numbers of the messages, and each reader checks them:
 //!
 //! ```text
@@ -32,13 +32,13 @@ use spool::SeqRangeSet;
 use tokio::sync::{Notify, watch};
 
 use super::feed::{FeedWatermarkState, InboundFeedKey};
-use super::{OutletRoute, UnverifiedRange};
+use super::{NodeEgressRoute, UnverifiedRange};
 #[cfg(test)]
 pub(super) use overdue::OVERDUE_TIMEOUT_WATERMARKS;
-use overdue::{OverdueMessageDetector, SenderMessageTotals};
-pub(crate) use overdue::{OverdueMessages, OverdueOutcome};
+use overdue::{FeedLossDetector, SenderMessageTotals};
+pub(crate) use overdue::{OverdueLossVerdict, OverdueMessages};
 pub(crate) use pending::ProcessedMessageQuery;
-pub(super) use routes::BrokerQueuesToVerify;
+pub(super) use routes::BrokerQueuesToReconcile;
 
 /// The reconciliation state of one node, apart from what is in the feeds' checkpoints.
 #[derive(Debug, Default)]
@@ -52,18 +52,18 @@ pub(super) struct BrokerReconciliationState {
     /// Notified once the records of that consumer have been fetched.
     records_fetched: watch::Sender<()>,
 
-    overdue_detectors: BTreeMap<InboundFeedKey, OverdueMessageDetector>,
+    overdue_detectors: BTreeMap<InboundFeedKey, FeedLossDetector>,
     /// By sender.
     message_totals: HashMap<String, SenderMessageTotals>,
 
-    pub(super) routes: BrokerQueuesToVerify,
+    pub(super) routes: BrokerQueuesToReconcile,
     /// The range that this node could not verify when it last stopped using a broker.
     pub(super) rerouted_range: Option<UnverifiedRange>,
 }
 
 impl BrokerReconciliationState {
     /// Switches to the routes of `outlets`, and restarts the timers of all missing messages.
-    pub(super) fn reconfigure(&mut self, outlets: &[OutletRoute]) {
+    pub(super) fn reconfigure(&mut self, outlets: &[NodeEgressRoute]) {
         self.overdue_detectors.clear();
         self.routes.reconfigure(outlets);
     }

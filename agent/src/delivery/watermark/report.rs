@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::feed::FeedWatermarkState;
 use super::progress::OriginDatabaseKey;
 use super::{
-    FEED_LAG_THRESHOLD, LATE_THRESHOLD, OutletNextHop, OutletRoute, SiteWatermarkStatus, WatermarkTracker,
-    WatermarkTrackerState,
+    FEED_LAG_THRESHOLD, LATE_THRESHOLD, NodeEgressRoute, OutletNextHop, SiteWatermarkStatus,
+    WatermarkTracker, WatermarkTrackerState,
 };
 
 /// The watermark of one origin in one database, in `/status.json`.
@@ -184,7 +184,7 @@ impl WatermarkTrackerState {
     }
 
     /// The watermark of `origin` at `outlet`, if it is known.
-    pub(super) fn outgoing_watermark(&self, outlet: &OutletRoute, origin: &str) -> Option<WallTime> {
+    pub(super) fn outgoing_watermark(&self, outlet: &NodeEgressRoute, origin: &str) -> Option<WallTime> {
         self.outgoing_watermarks.get(&outlet.backlog)?.get(origin).copied()
     }
 

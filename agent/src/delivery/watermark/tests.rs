@@ -203,7 +203,7 @@ fn many_origins_need_several_watermarks() {
 
     let unverified = Some(UnverifiedRange::new(
         &name,
-        UnverifiedReason::Unacknowledged,
+        UnverifiedDeliveryReason::Unacknowledged,
         TimeRange::from_instant(now),
         now,
     ));
@@ -347,7 +347,7 @@ fn simulate_missing_messages(
     let lost_lines = c1
         .overdue
         .iter()
-        .filter(|overdue| overdue.outcome == OverdueOutcome::Lost)
+        .filter(|overdue| overdue.outcome == OverdueLossVerdict::Lost)
         .map(|overdue| overdue.lines)
         .sum();
     let unverified_lines = c1
@@ -464,7 +464,7 @@ fn a_new_route_does_not_pass_the_messages_in_the_old_queue_silently() {
         at_second(10),
     );
 
-    assert_eq!(hub.watermark_tracker.unverified_ranges()[0].reason, UnverifiedReason::Rerouted);
+    assert_eq!(hub.watermark_tracker.unverified_ranges()[0].reason, UnverifiedDeliveryReason::Rerouted);
 }
 
 #[test]

@@ -23,7 +23,7 @@ const RANGE_MERGE_WINDOW: Duration = Duration::from_secs(24 * 3600);
 pub(crate) struct UnverifiedRange {
     /// The agent that had accepted or relayed the metrics.
     pub(crate) node: String,
-    pub(crate) reason: UnverifiedReason,
+    pub(crate) reason: UnverifiedDeliveryReason,
     pub(crate) first_ms: WallTime,
     pub(crate) last_ms: WallTime,
     pub(crate) detected_ms: WallTime,
@@ -37,7 +37,7 @@ pub(crate) struct UnverifiedRange {
 )]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
-pub(crate) enum UnverifiedReason {
+pub(crate) enum UnverifiedDeliveryReason {
     SpoolReplaced,
     /// A reader had acknowledged the metrics from its own spool, and was replaced or removed.
     ReaderReplaced,
@@ -53,14 +53,18 @@ pub(crate) enum UnverifiedReason {
 impl UnverifiedRange {
     /// Describes metrics that the spool of `node` has deleted.
     pub(crate) fn from_evicted_metrics(node: &str, metrics: DeletedUnackedMetrics) -> Self {
-        let range =
-            Self::new(node, UnverifiedReason::Unacknowledged, metrics.accepted_at, metrics.deleted_at);
+        let range = Self::new(
+            node,
+            UnverifiedDeliveryReason::Unacknowledged,
+            metrics.accepted_at,
+            metrics.deleted_at,
+        );
         Self { metrics: Some(metrics.lines.unsigned_abs()), ..range }
     }
 
     pub(super) fn new(
         node: &str,
-        reason: UnverifiedReason,
+        reason: UnverifiedDeliveryReason,
         period: TimeRange,
         detected_ms: WallTime,
     ) -> Self {
@@ -93,7 +97,7 @@ impl UnverifiedRange {
     }
 }
 
-impl UnverifiedReason {
+impl UnverifiedDeliveryReason {
     fn describe(self) -> &'static str {
         match self {
             Self::SpoolReplaced => "its spool was replaced",
@@ -110,7 +114,7 @@ impl UnverifiedReason {
 #[serde(default)]
 pub(super) struct FeedUnverifiedRanges {
     /// By creation time. [`WallTime::EPOCH`] stands for a spool that was created before 0.3.0.
-    spools: BTreeMap<WallTime, SenderSpoolLifetime>,
+    spools: BTreeMap<WallTime, SenderSpoolGeneration>,
     /// The latest range with unrecorded messages.
     unrecorded: Option<UnverifiedRange>,
     /// The latest range that the sender has reported.
@@ -120,7 +124,7 @@ pub(super) struct FeedUnverifiedRanges {
 
 /// A spool that the feed's sender has used.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-struct SenderSpoolLifetime {
+struct SenderSpoolGeneration {
     #[serde(rename = "first_heard_ms")]
     first_seen_at: WallTime,
     /// The spool had forwarded everything that was accepted before this time.
@@ -132,7 +136,7 @@ struct SenderSpoolLifetime {
 impl FeedUnverifiedRanges {
     /// Records a watermark message. `spool_created_at` identifies the sender's spool, and `watermark` is the minimum
     /// across its origins.
-    pub(super) fn on_watermark(
+    pub(super) fn track_sender_spool(
         &mut self,
         spool_created_at: Option<WallTime>,
         watermark: WallTime,
@@ -148,7 +152,7 @@ impl FeedUnverifiedRanges {
             }
         }
 
-        let spool = SenderSpoolLifetime {
+        let spool = SenderSpoolGeneration {
             first_seen_at: now,
             forwarded_ms: watermark,
             abandoned_ms: None,
@@ -171,7 +175,7 @@ impl FeedUnverifiedRanges {
             metrics = metrics.saturating_add(previous.metrics.unwrap_or(0));
         }
 
-        let range = UnverifiedRange::new(node, UnverifiedReason::Unrecorded, period, now);
+        let range = UnverifiedRange::new(node, UnverifiedDeliveryReason::Unrecorded, period, now);
         self.unrecorded = Some(UnverifiedRange { metrics: Some(metrics), ..range });
     }
 
@@ -188,7 +192,7 @@ impl FeedUnverifiedRanges {
         keep_latest_range(&mut self.reported, range);
     }
 
-    fn add_spool(&mut self, created_at: WallTime, spool: SenderSpoolLifetime) {
+    fn add_spool(&mut self, created_at: WallTime, spool: SenderSpoolGeneration) {
         let record = self.spools.entry(created_at).or_insert(spool);
         record.first_seen_at = record.first_seen_at.min(spool.first_seen_at);
         record.forwarded_ms = record.forwarded_ms.max(spool.forwarded_ms);
@@ -227,7 +231,7 @@ impl FeedUnverifiedRanges {
     }
 }
 
-impl SenderSpoolLifetime {
+impl SenderSpoolGeneration {
     /// The range whose metrics may still have been in this spool of `node` when it was replaced, if any.
     fn unforwarded_range(
         &self,
@@ -240,7 +244,7 @@ impl SenderSpoolLifetime {
         }
 
         let period = TimeRange { first: self.forwarded_ms, last: replaced_at };
-        Some(UnverifiedRange::new(node, UnverifiedReason::SpoolReplaced, period, detected_at))
+        Some(UnverifiedRange::new(node, UnverifiedDeliveryReason::SpoolReplaced, period, detected_at))
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) enum SeriesLastSeen {
 
 /// The fingerprints of recently ingested series, with their ages.
 #[derive(Debug)]
-pub(super) struct KnownSeries {
+pub(super) struct RecentlyIngestedSeries {
     names: NameFingerprintList,
     /// For each name, the days since its last metric.
     ages: Vec<u8>,
@@ -51,7 +51,7 @@ pub(super) struct KnownSeries {
     has_stale_ages: bool,
 }
 
-impl Default for KnownSeries {
+impl Default for RecentlyIngestedSeries {
     fn default() -> Self {
         let key = [0, 1].map(|half| RandomState::new().hash_one(half));
         Self {
@@ -65,7 +65,7 @@ impl Default for KnownSeries {
     }
 }
 
-impl KnownSeries {
+impl RecentlyIngestedSeries {
     /// Parses a file. Returns `None` if it is corrupt.
     pub(super) fn read_from(mut file: impl BufRead) -> Option<Self> {
         let mut content = read_file_part(&mut file)?;
@@ -144,7 +144,7 @@ impl KnownSeries {
                 self.has_stale_ages = true;
             }
             self.ages[position] = 0;
-        } else if self.names.try_push(series) {
+        } else if self.names.try_push_unique(series) {
             self.ages.push(0);
         }
     }
@@ -279,19 +279,19 @@ fn folded_product(one: u64, other: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn mark_seen(series: &mut KnownSeries, name: &str) {
+    fn mark_seen(series: &mut RecentlyIngestedSeries, name: &str) {
         series.mark_seen(series.fingerprint(name.as_bytes()));
     }
 
-    fn last_seen(series: &mut KnownSeries, name: &str) -> SeriesLastSeen {
+    fn last_seen(series: &mut RecentlyIngestedSeries, name: &str) -> SeriesLastSeen {
         series.last_seen(series.fingerprint(name.as_bytes()))
     }
 
     #[test]
     fn the_fingerprints_of_a_file_stay_the_same() {
-        let series = KnownSeries {
+        let series = RecentlyIngestedSeries {
             hash_key: [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344],
-            ..KnownSeries::default()
+            ..RecentlyIngestedSeries::default()
         };
         let fingerprints =
             ["a.b", "collectd.web001.cpu-0.percent-idle"].map(|name| series.fingerprint(name.as_bytes()).0);
@@ -315,7 +315,7 @@ mod tests {
         ];
         let file = [header.concat(), records.concat()].concat();
 
-        let mut series = KnownSeries::read_from(&file[..]).unwrap();
+        let mut series = RecentlyIngestedSeries::read_from(&file[..]).unwrap();
         assert_eq!(series.hash_key, [0x0102_0304_0506_0708, 0x1112_1314_1516_1718]);
         assert_eq!(series.day, 20_000);
         assert_eq!(
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn similar_names_are_different_series() {
-        let mut series = KnownSeries::default();
+        let mut series = RecentlyIngestedSeries::default();
         for number in 0..200_000 {
             mark_seen(
                 &mut series,
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn a_file_contains_its_appended_series_and_any_corruption_is_detected() {
-        let mut series = KnownSeries::default();
+        let mut series = RecentlyIngestedSeries::default();
         mark_seen(&mut series, "a");
         let header = series.begin_rewrite_if_needed().unwrap();
         let first_save = [header.clone(), series.take_unsaved_file_part().unwrap()].concat();
@@ -354,7 +354,7 @@ mod tests {
         let appended_part = series.take_unsaved_file_part().unwrap();
         let file = [&first_save[..], &appended_part].concat();
 
-        let mut loaded_series = KnownSeries::read_from(&file[..]).unwrap();
+        let mut loaded_series = RecentlyIngestedSeries::read_from(&file[..]).unwrap();
         assert_eq!(
             ["a", "b", "c"].map(|name| last_seen(&mut loaded_series, name)),
             [SeriesLastSeen::Earlier, SeriesLastSeen::Earlier, SeriesLastSeen::Never]
@@ -365,10 +365,10 @@ mod tests {
             let mut flipped = file.clone();
             flipped[offset] ^= 1;
             let zeroed = [&file[..offset], &[0; 64]].concat();
-            assert!(KnownSeries::read_from(&flipped[..]).is_none(), "{offset}");
-            assert!(KnownSeries::read_from(&zeroed[..]).is_none(), "{offset}");
+            assert!(RecentlyIngestedSeries::read_from(&flipped[..]).is_none(), "{offset}");
+            assert!(RecentlyIngestedSeries::read_from(&zeroed[..]).is_none(), "{offset}");
             assert_eq!(
-                KnownSeries::read_from(&file[..offset]).is_some(),
+                RecentlyIngestedSeries::read_from(&file[..offset]).is_some(),
                 offset == header.len() || offset == first_save.len()
             );
         }
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_host_that_is_off_each_night_keeps_its_series() {
-        let mut series = KnownSeries::default();
+        let mut series = RecentlyIngestedSeries::default();
         let mut file = Vec::new();
 
         for day in 1..=50 {
@@ -395,13 +395,13 @@ mod tests {
                 file.extend(series.take_unsaved_file_part().unwrap_or_default());
                 mark_seen(&mut series, "a");
             }
-            series = KnownSeries::read_from(&file[..]).unwrap();
+            series = RecentlyIngestedSeries::read_from(&file[..]).unwrap();
         }
     }
 
     #[test]
     fn a_series_is_forgotten_after_35_days_without_a_metric() {
-        let mut series = KnownSeries::default();
+        let mut series = RecentlyIngestedSeries::default();
         mark_seen(&mut series, "gone");
 
         for day in 1..=36 {

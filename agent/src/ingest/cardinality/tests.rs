@@ -24,7 +24,7 @@ fn send_series(cardinality: &CardinalityTracker, client: &str, name: &str, numbe
     validate_lines(lines.as_bytes(), 1_700_000_000, &mut validated_lines);
 
     cardinality.count_and_limit_series(
-        &SenderIdentity { input: InputKind::Graphite, peer: client.into() },
+        &LineSenderIdentity { input: InputKind::Graphite, peer: client.into() },
         &mut validated_lines,
     );
     assert!(

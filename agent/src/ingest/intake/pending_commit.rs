@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use spool::{CommitError, CommitStatus};
+use spool::{CommitError, SharedCommitResult};
 
 /// Completes when the lines of one [`super::Intake::accept_with_backpressure`] call are on disk. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct PendingCommit {
-    pub(super) commits: Vec<Arc<CommitStatus>>,
+    pub(super) commits: Vec<Arc<SharedCommitResult>>,
     /// The number of valid lines that the cardinality limit rejected. The sender's receipt must count them.
     pub(crate) over_series_limit: u64,
 }
 
 impl PendingCommit {
-    pub(super) fn new(commits: Vec<Arc<CommitStatus>>) -> Self {
+    pub(super) fn new(commits: Vec<Arc<SharedCommitResult>>) -> Self {
         Self { commits, over_series_limit: 0 }
     }
 
@@ -70,7 +70,7 @@ impl PendingCommit {
 
     /// Returns a failed handle, for lines that were not accepted.
     pub(super) fn from_error(error: CommitError) -> Self {
-        let commit = Arc::<CommitStatus>::default();
+        let commit = Arc::<SharedCommitResult>::default();
         commit.set_result(Err(error));
         Self::new(vec![commit])
     }

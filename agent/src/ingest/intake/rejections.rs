@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use line::{RejectionReason, SenderIdentity, ValidatedLines};
-use spool::{CommitError, CommitStatus, DropReason, NewDeadLetter, RawBatch, SealedBatch};
+use line::{LineSenderIdentity, RejectionReason, ValidatedLines};
+use spool::{CommitError, DropReason, NewDeadLetter, RawBatch, SealedBatch, SharedCommitResult};
 use tokio::time::Instant;
 
 use super::{DEAD_LETTER_LINK_SET, Intake, PendingCommit};
@@ -12,7 +12,7 @@ impl Intake {
     /// Counts the rejected lines, and returns the dead letters to store.
     pub fn count_and_take_dead_letters(
         &self,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         lines: &mut ValidatedLines,
     ) -> Vec<NewDeadLetter> {
         self.count_rejections(from, lines);
@@ -36,7 +36,7 @@ impl Intake {
     }
 
     /// Reports the rejected lines in the status and in the self-metrics.
-    fn count_rejections(&self, from: &SenderIdentity, lines: &ValidatedLines) {
+    fn count_rejections(&self, from: &LineSenderIdentity, lines: &ValidatedLines) {
         if let Some(last) = lines.rejected.last() {
             self.0
                 .client_errors
@@ -59,7 +59,7 @@ impl Intake {
     /// letters as a batch.
     pub(super) fn seal_dead_letters(
         &self,
-        from: &SenderIdentity,
+        from: &LineSenderIdentity,
         invalidated_count: u64,
         lines: &mut ValidatedLines,
     ) -> Option<SealedBatch> {
@@ -89,7 +89,8 @@ impl Intake {
     }
 
     /// Counts up to `invalidated_count` lines as lost: they were valid as sent, but a rule made them invalid and they
-    /// exceeded the dead letter limit. Call this after [`Intake::count_and_take_dead_letters`], which leaves their count in `lines`.
+    /// exceeded the dead letter limit. Call this after [`Intake::count_and_take_dead_letters`], which leaves their
+    /// count in `lines`.
     pub(crate) fn record_invalidated_lines_as_lost(&self, invalidated_count: u64, lines: &ValidatedLines) {
         let lost_lines = invalidated_count.min(lines.rejected_count());
         if lost_lines > 0 {
@@ -105,7 +106,7 @@ impl Intake {
     }
 
     /// Adds dead letters to an open batch. They belong to no link, so they need not wait for a reload.
-    fn add_dead_letters_to_batch(&self, dead_letters: Vec<NewDeadLetter>) -> Arc<CommitStatus> {
+    fn add_dead_letters_to_batch(&self, dead_letters: Vec<NewDeadLetter>) -> Arc<SharedCommitResult> {
         self.0.routes.borrow().shared_batches[DEAD_LETTER_LINK_SET]
             .add_dead_letters(dead_letters, Instant::now())
     }

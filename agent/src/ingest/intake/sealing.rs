@@ -6,7 +6,8 @@ use std::sync::Arc;
 use forwarder::Clock;
 use parking_lot::Mutex;
 use spool::{
-    CommitStatus, CommitTrigger, NewDeadLetter, OpenBatchTiming, RawBatch, SessionCommitChain, WriteRequest,
+    CommitTrigger, NewDeadLetter, OpenBatchTiming, RawBatch, SessionCommitChain, SharedCommitResult,
+    SpoolWriteRequest,
 };
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
@@ -30,7 +31,7 @@ pub(super) struct SharedOpenBatch {
 struct BatchFillOutcome {
     /// The size of the added lines. Zero if no line fitted.
     added_bytes: usize,
-    commit: Arc<CommitStatus>,
+    commit: Arc<SharedCommitResult>,
     /// Whether the next line would not fit.
     is_full: bool,
     /// When the batch got its first line.
@@ -44,7 +45,7 @@ impl Intake {
         shared_batch: &SharedOpenBatch,
         mut incoming: UnbatchedLines<'_>,
         chain: Option<&SessionCommitChain>,
-        commits: &mut Vec<Arc<CommitStatus>>,
+        commits: &mut Vec<Arc<SharedCommitResult>>,
     ) {
         let mut outcome = shared_batch.add_lines(&mut incoming, chain, &self.0.clock);
         loop {
@@ -175,7 +176,7 @@ impl Intake {
     async fn seal_if_open(
         &self,
         shared_batch: &SharedOpenBatch,
-        commit: &Arc<CommitStatus>,
+        commit: &Arc<SharedCommitResult>,
         trigger: CommitTrigger,
     ) {
         if !shared_batch.is_open_for_commit(commit) {
@@ -202,11 +203,11 @@ impl Intake {
         batch: RawBatch,
         shared_batch: &SharedOpenBatch,
         trigger: CommitTrigger,
-    ) -> WriteRequest {
+    ) -> SpoolWriteRequest {
         let mut sealed = batch.seal(shared_batch.link_set);
         sealed.is_unawaited = trigger == CommitTrigger::FlushInterval;
 
-        let mut request = WriteRequest::from(vec![sealed]);
+        let mut request = SpoolWriteRequest::from(vec![sealed]);
         request.trigger = trigger;
         request
     }
@@ -220,7 +221,7 @@ impl IntakeRoutes {
         shared_batch: &SharedOpenBatch,
         opened_at: Instant,
         last_sealed_at: Option<Instant>,
-        commit: &CommitStatus,
+        commit: &SharedCommitResult,
     ) -> CommitTrigger {
         let mut is_awaited = false;
         loop {
@@ -297,7 +298,7 @@ impl SharedOpenBatch {
         &self,
         dead_letters: Vec<NewDeadLetter>,
         now: Instant,
-    ) -> Arc<CommitStatus> {
+    ) -> Arc<SharedCommitResult> {
         let mut batch = self.batch.lock();
         if batch.is_empty() {
             self.first_line_added.notify_one();
@@ -307,19 +308,19 @@ impl SharedOpenBatch {
     }
 
     /// Returns when the open batch got its first line, and its commit. `None` if the batch is empty.
-    fn open_time_and_commit(&self) -> Option<(Instant, Arc<CommitStatus>)> {
+    fn open_time_and_commit(&self) -> Option<(Instant, Arc<SharedCommitResult>)> {
         let batch = self.batch.lock();
         let opened_at = batch.opened_at()?;
         Some((opened_at, Arc::clone(&batch.commit)))
     }
 
     /// Whether the batch that belongs to `commit` is still being filled.
-    fn is_open_for_commit(&self, commit: &Arc<CommitStatus>) -> bool {
+    fn is_open_for_commit(&self, commit: &Arc<SharedCommitResult>) -> bool {
         Arc::ptr_eq(&self.batch.lock().commit, commit)
     }
 
     /// Removes the open batch if it belongs to `commit`.
-    fn take_if_open(&self, commit: &Arc<CommitStatus>) -> Option<RawBatch> {
+    fn take_if_open(&self, commit: &Arc<SharedCommitResult>) -> Option<RawBatch> {
         let mut batch = self.batch.lock();
         if !Arc::ptr_eq(&batch.commit, commit) {
             return None;

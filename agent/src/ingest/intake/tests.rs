@@ -59,8 +59,8 @@ fn validated_lines(lines: usize) -> ValidatedLines {
     validated_lines
 }
 
-fn sender(peer: &str) -> SenderIdentity {
-    SenderIdentity { input: InputKind::Stomp, peer: peer.into() }
+fn sender(peer: &str) -> LineSenderIdentity {
+    LineSenderIdentity { input: InputKind::Stomp, peer: peer.into() }
 }
 
 /// A session may be dropped at any await, and the open batch that it was about to seal contains lines from other
@@ -121,7 +121,7 @@ async fn waiting_sessions_get_an_error_when_the_spool_stops() {
 async fn datagrams_do_not_wait_for_free_space_in_the_spool() {
     let IntakeFixture { intake, worker: _worker, spool: _spool, _dir } = IntakeFixture::with_limit(1);
     assert!(intake.full_queues().are_all_full());
-    let from = SenderIdentity { input: InputKind::Udp, peer: "udp".into() };
+    let from = LineSenderIdentity { input: InputKind::Udp, peer: "udp".into() };
 
     assert!(
         intake
@@ -501,7 +501,7 @@ async fn no_batch_overtakes_one_of_its_session_whose_commit_has_failed() {
     let from = sender("eu");
 
     let chain = SessionCommitChain::default();
-    let failed_commit = CommitStatus::default();
+    let failed_commit = SharedCommitResult::default();
     failed_commit.join_chain(&chain);
     failed_commit.set_result(Err(CommitError::Full));
 

@@ -1,5 +1,5 @@
-//! Carbon's pickle protocol: each message is a 4-byte length followed by a pickle. [`PickleTransport`] converts messages to
-//! lines, so everything else, including the receipt, works as for Graphite plaintext.
+//! Carbon's pickle protocol: each message is a 4-byte length followed by a pickle. [`InboundPickleConnection`] converts
+//! messages to lines, so everything else, including the receipt, works as for Graphite plaintext.
 
 pub(super) mod decode;
 
@@ -21,7 +21,7 @@ use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::ingest::intake::Intake;
 use crate::inputs::graphite::server::{AcceptedGraphiteConnection, serve_connections};
 use crate::inputs::graphite::session::{self, GraphiteListenerState, set_keepalive_and_reset_on_close};
-use crate::inputs::graphite::transport::{ClientStreamState, GraphiteTransport};
+use crate::inputs::graphite::transport::{GraphiteInputStream, StreamEofStatus};
 use crate::tls::PlainAndTlsListeners;
 use decode::PickleError;
 
@@ -53,11 +53,11 @@ struct PickleListener {
 }
 
 impl ConnectionAcceptor for PickleListener {
-    type Connection = (PickleTransport, SocketAddr);
+    type Connection = (InboundPickleConnection, SocketAddr);
 
     async fn accept(&self) -> io::Result<Self::Connection> {
         let (stream, peer, _) = self.listener.accept().await?;
-        let transport = PickleTransport {
+        let transport = InboundPickleConnection {
             stream,
             budget: self.budget.clone(),
             intake: self.intake.clone(),
@@ -69,7 +69,7 @@ impl ConnectionAcceptor for PickleListener {
     }
 }
 
-impl AcceptedGraphiteConnection for (PickleTransport, SocketAddr) {
+impl AcceptedGraphiteConnection for (InboundPickleConnection, SocketAddr) {
     type Peer = SocketAddr;
 
     fn peer(&self) -> SocketAddr {
@@ -96,7 +96,7 @@ impl AcceptedGraphiteConnection for (PickleTransport, SocketAddr) {
 }
 
 /// A connection that sends pickles. It holds no buffer between two messages.
-struct PickleTransport {
+struct InboundPickleConnection {
     stream: TcpStream,
     budget: ResourceBudget,
     intake: Intake,
@@ -107,11 +107,11 @@ struct PickleTransport {
     message: Option<(Vec<u8>, ResourceBudgetShare)>,
 }
 
-impl PickleTransport {
+impl InboundPickleConnection {
     /// Reads until `message` is complete. Returns `Ended` if the stream ends between two messages. Cancel-safe.
-    async fn receive_message(&mut self) -> io::Result<ClientStreamState> {
+    async fn buffer_next_message(&mut self) -> io::Result<StreamEofStatus> {
         let Some(length) = self.read_length_prefix().await? else {
-            return Ok(ClientStreamState::Ended);
+            return Ok(StreamEofStatus::Ended);
         };
 
         // A valid length starts with a zero byte. Plaintext and TLS do not.
@@ -140,7 +140,7 @@ impl PickleTransport {
                 return Err(PickleError::Truncated.into());
             }
         }
-        Ok(ClientStreamState::Open)
+        Ok(StreamEofStatus::Open)
     }
 
     /// Reads until the length prefix is complete. Returns `None` if the stream ends between two messages. Cancel-safe.
@@ -165,9 +165,9 @@ async fn read_up_to(stream: &mut TcpStream, buffer: &mut Vec<u8>, length: usize)
     stream.take(missing_bytes as u64).read_buf(buffer).await
 }
 
-impl GraphiteTransport for PickleTransport {
+impl GraphiteInputStream for InboundPickleConnection {
     async fn wait_for_data(&mut self) -> io::Result<()> {
-        self.receive_message().await?;
+        self.buffer_next_message().await?;
         Ok(())
     }
 
@@ -176,12 +176,12 @@ impl GraphiteTransport for PickleTransport {
     }
 
     /// Appends the lines of one message, growing `buffer` as needed.
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState> {
-        let Some(result) = self.receive_message().now_or_never() else {
-            return Ok(ClientStreamState::Open);
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<StreamEofStatus> {
+        let Some(result) = self.buffer_next_message().now_or_never() else {
+            return Ok(StreamEofStatus::Open);
         };
-        if result? == ClientStreamState::Ended {
-            return Ok(ClientStreamState::Ended);
+        if result? == StreamEofStatus::Ended {
+            return Ok(StreamEofStatus::Ended);
         }
 
         self.length_prefix.clear();
@@ -198,7 +198,7 @@ impl GraphiteTransport for PickleTransport {
 
         // The session treats an empty read as an empty socket, so even a message without metrics must add a line.
         buffer.push(b'\n');
-        Ok(ClientStreamState::Open)
+        Ok(StreamEofStatus::Open)
     }
 
     async fn send_receipt(&mut self, rejected_lines: u64) -> io::Result<()> {

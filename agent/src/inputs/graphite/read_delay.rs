@@ -1,8 +1,8 @@
 //! Coalesces the reads of a connection to save wake-ups. Pure: the caller passes the time.
 //!
 //! collectd sends a report in a dozen small writes, and a wake-up costs more than processing one write. The lines would
-//! wait for the next group commit anyway, so they stay in the socket buffer. While a session delays its reads, the kernel
-//! wakes it only for a large amount of data or at the end of the stream.
+//! wait for the next group commit anyway, so they stay in the socket buffer. While a session delays its reads, the
+//! kernel wakes it only for a large amount of data or at the end of the stream.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ pub(super) struct SocketReadCoalescer {
 }
 
 impl SocketReadCoalescer {
-    /// Records a read of `bytes` bytes. If more data is likely in this flush interval, returns when the read delay should
-    /// end.
+    /// Records a read of `bytes` bytes. If more data is likely in this flush interval, returns when the read delay
+    /// should end.
     pub(super) fn schedule_next_read(
         &mut self,
         bytes: usize,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use forwarder::Clock;
 use futures_util::future::OptionFuture;
 use line::partial_line::PartialLine;
-use line::{SenderIdentity, ValidatedLines};
+use line::{LineSenderIdentity, ValidatedLines};
 use socket2::{SockRef, TcpKeepalive};
 use spool::{CommitError, DropReason};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
@@ -26,7 +26,7 @@ use crate::inputs::graphite::buffer_pool::{GraphiteReadBuffers, MAX_READ_BYTES, 
 use crate::inputs::graphite::commits::ConnectionPendingCommits;
 use crate::inputs::graphite::pickle::decode::PickleError;
 use crate::inputs::graphite::read_delay::{SocketReadCoalescer, WAKE_THRESHOLD_BYTES};
-use crate::inputs::graphite::transport::{ClientStreamState, GraphiteTransport};
+use crate::inputs::graphite::transport::{GraphiteInputStream, StreamEofStatus};
 use crate::inputs::graphite::wrong_port::WrongPortProtocol;
 use crate::inputs::graphite::{SHUTDOWN_IDLE_TIMEOUT, SHUTDOWN_READ_TIMEOUT, wait_for_shutdown_deadline};
 
@@ -74,7 +74,7 @@ pub(super) struct GraphiteSession<W> {
     read_delay: SocketReadCoalescer,
     /// Ends the read delay. Boxed, because few sessions delay their reads at any time.
     read_delay_timer: Option<Pin<Box<Sleep>>>,
-    sender: SenderIdentity,
+    sender: LineSenderIdentity,
     /// The number of rejected lines.
     rejected_lines: u64,
     permit: ConnectionPermit,
@@ -86,7 +86,7 @@ pub(super) struct GraphiteSession<W> {
 
 /// Why a client got no receipt.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum GraphiteSessionError {
+pub(super) enum GraphiteInputSessionError {
     /// The lines were not committed, so the client must keep them.
     #[error("the lines were not committed: {0}")]
     NotCommitted(#[from] CommitError),
@@ -115,7 +115,7 @@ pub(super) fn set_keepalive_and_reset_on_close(socket: SockRef<'_>) -> io::Resul
 
 /// Runs the session for one connection. A TCP socket must first be configured with [`set_keepalive_and_reset_on_close`].
 pub(super) async fn run_session<P>(
-    transport: impl GraphiteTransport,
+    transport: impl GraphiteInputStream,
     peer: P,
     permit: ConnectionPermit,
     shared: GraphiteListenerState,
@@ -128,8 +128,8 @@ where
         .await
     {
         Ok(()) => None,
-        Err(GraphiteSessionError::WrongPort(_, advice)) => Some((peer, advice)),
-        Err(GraphiteSessionError::ConnectionLost(error))
+        Err(GraphiteInputSessionError::WrongPort(_, advice)) => Some((peer, advice)),
+        Err(GraphiteInputSessionError::ConnectionLost(error))
             if error.get_ref().is_some_and(|cause| cause.is::<PickleError>()) =>
         {
             Some((peer, error.to_string()))
@@ -141,7 +141,7 @@ where
     }
 }
 
-impl<W: GraphiteTransport> GraphiteSession<W> {
+impl<W: GraphiteInputStream> GraphiteSession<W> {
     pub(super) fn new(
         transport: W,
         peer: ClientAddress,
@@ -155,7 +155,7 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
             throttled_until: permit.charge_rate_limit(0, Instant::now()),
             read_delay: SocketReadCoalescer::default(),
             read_delay_timer: None,
-            sender: SenderIdentity { input: permit.input(), peer: peer.to_string().into() },
+            sender: LineSenderIdentity { input: permit.input(), peer: peer.to_string().into() },
             rejected_lines: 0,
             permit,
             partial_line: PartialLine::default(),
@@ -166,17 +166,17 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
     }
 
     /// Passes everything that the client sends to the intake. Returns `Ok` if the receipt was sent.
-    pub(super) async fn run(mut self) -> Result<(), GraphiteSessionError> {
+    pub(super) async fn run(mut self) -> Result<(), GraphiteInputSessionError> {
         let stop = self.shared.stop.clone();
         let result = tokio::select! {
             result = self.ingest_until_end(&stop) => result,
-            () = wait_for_shutdown_deadline(&stop) => Err(GraphiteSessionError::ShuttingDown),
+            () = wait_for_shutdown_deadline(&stop) => Err(GraphiteInputSessionError::ShuttingDown),
         };
 
         match result {
             Ok(()) => Ok(self.transport.send_receipt(self.rejected_lines).await?),
             Err(error) => {
-                if let GraphiteSessionError::WrongPort(protocol, advice) = &error
+                if let GraphiteInputSessionError::WrongPort(protocol, advice) = &error
                     && let Some(response) = protocol.error_response(advice)
                 {
                     Box::pin(self.transport.send_wrong_port_response(&response)).await;
@@ -189,7 +189,7 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
     }
 
     /// Reads to the end of the stream, then waits for the commits.
-    async fn ingest_until_end(&mut self, stop: &CancellationToken) -> Result<(), GraphiteSessionError> {
+    async fn ingest_until_end(&mut self, stop: &CancellationToken) -> Result<(), GraphiteInputSessionError> {
         let mut shutdown = std::pin::pin!(stop.cancelled());
         loop {
             tokio::select! {
@@ -208,7 +208,7 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
             }
 
             let stream_state = self.read_and_ingest().await?;
-            if stream_state == ClientStreamState::Ended {
+            if stream_state == StreamEofStatus::Ended {
                 self.commits.wait_for_all().await?;
                 return Ok(());
             }
@@ -219,8 +219,8 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
         self.ingest_during_shutdown().await
     }
 
-    /// Starts a read delay after a read of `bytes` bytes, if that saves wake-ups. Never delays reads during shutdown, which would
-    /// lose the last lines.
+    /// Starts a read delay after a read of `bytes` bytes, if that saves wake-ups. Never delays reads during shutdown,
+    /// which would lose the last lines.
     fn maybe_delay_next_read(&mut self, bytes: usize) {
         if self.read_delay_timer.is_some() || self.shared.stop.is_cancelled() {
             return;
@@ -285,7 +285,7 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
     }
 
     /// Reads buffered and in-flight lines during shutdown, to minimize loss for clients that do not use receipts.
-    async fn ingest_during_shutdown(&mut self) -> Result<(), GraphiteSessionError> {
+    async fn ingest_during_shutdown(&mut self) -> Result<(), GraphiteInputSessionError> {
         let deadline = Instant::now() + SHUTDOWN_READ_TIMEOUT;
         let mut is_end = false;
         while !is_end && Instant::now() < deadline {
@@ -298,7 +298,7 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
                 break;
             };
             result?;
-            is_end = self.read_and_ingest().await? == ClientStreamState::Ended;
+            is_end = self.read_and_ingest().await? == StreamEofStatus::Ended;
         }
 
         if !is_end && self.shared.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
@@ -309,13 +309,13 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
         if is_end {
             Ok(())
         } else {
-            Err(GraphiteSessionError::ShuttingDown)
+            Err(GraphiteInputSessionError::ShuttingDown)
         }
     }
 
     /// Reads once and passes the complete lines to the intake. At the end of the stream, also passes a final line
     /// without LF. Returns whether the stream has ended.
-    async fn read_and_ingest(&mut self) -> Result<ClientStreamState, GraphiteSessionError> {
+    async fn read_and_ingest(&mut self) -> Result<StreamEofStatus, GraphiteInputSessionError> {
         let mut guard = self.shared.buffer_pool.acquire().await;
         let GraphiteReadBuffers { input: buffer, lines } = &mut guard.buffers;
         self.partial_line.move_into(buffer);
@@ -324,7 +324,7 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
 
         if self.is_first_line {
             if let Some(protocol) = WrongPortProtocol::detect(buffer) {
-                return Err(GraphiteSessionError::WrongPort(
+                return Err(GraphiteInputSessionError::WrongPort(
                     protocol,
                     protocol.wrong_port_advice(&self.shared.listen),
                 ));
@@ -335,7 +335,7 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
         let buffered_bytes = buffer.len();
         let now_seconds = self.shared.clock.now_seconds();
         self.partial_line.validate_complete_lines(buffer, now_seconds, lines);
-        if stream_state == ClientStreamState::Ended {
+        if stream_state == StreamEofStatus::Ended {
             line::validate_unterminated_line(&self.partial_line.take_unterminated_line(), now_seconds, lines);
         }
 
@@ -371,7 +371,7 @@ impl<W: GraphiteTransport> GraphiteSession<W> {
 async fn wait_for_next_read(
     throttled_until: Option<Instant>,
     intake: &Intake,
-    transport: &mut impl GraphiteTransport,
+    transport: &mut impl GraphiteInputStream,
 ) -> io::Result<()> {
     if let Some(throttled_until) = throttled_until {
         sleep_until(throttled_until).await;

@@ -13,7 +13,7 @@ use crate::clients::sessions::{ClientSessionOutcome, ListenerSessions};
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::inputs::graphite::server::{AcceptedGraphiteConnection, serve_connections};
 use crate::inputs::graphite::session::{self, GraphiteListenerState, set_keepalive_and_reset_on_close};
-use crate::inputs::graphite::transport::TlsGraphiteTransport;
+use crate::inputs::graphite::transport::TlsGraphiteInputStream;
 use crate::tls::{ConnectionSecurity, PlainAndTlsListeners, TlsAcceptError, TlsSessionAcceptor};
 
 /// Ingests metrics from the plaintext connections on `listeners` until shutdown. Returns once every session has closed.
@@ -75,7 +75,7 @@ async fn run_tls_session(
 
     match outcome {
         Some(Ok(stream)) => {
-            session::run_session(TlsGraphiteTransport::new(stream), peer, permit, shared).await
+            session::run_session(TlsGraphiteInputStream::new(stream), peer, permit, shared).await
         }
         // A shutdown or a client that disconnects is not an error to report.
         None | Some(Err(TlsAcceptError::Disconnected)) => None,

@@ -670,7 +670,7 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
     let end = timeout(STEP_TIMEOUT, running)
         .await
         .expect("the closed connection is not noticed");
-    assert!(matches!(end, Err(session::GraphiteSessionError::ConnectionLost(_))), "{end:?}");
+    assert!(matches!(end, Err(session::GraphiteInputSessionError::ConnectionLost(_))), "{end:?}");
 
     agent.spool.tick().await.unwrap();
     let losses = agent.losses().await;

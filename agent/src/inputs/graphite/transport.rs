@@ -19,7 +19,7 @@ const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the client may send more data after a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ClientStreamState {
+pub(super) enum StreamEofStatus {
     /// More data may follow, even if the read found none.
     Open,
     /// The client has closed its side of the connection.
@@ -27,7 +27,7 @@ pub(super) enum ClientStreamState {
 }
 
 /// The operations that a session needs from its stream.
-pub(super) trait GraphiteTransport: Send {
+pub(super) trait GraphiteInputStream: Send {
     /// Waits until there is something to read. Cancel-safe.
     fn wait_for_data(&mut self) -> impl Future<Output = io::Result<()>> + Send;
 
@@ -37,7 +37,7 @@ pub(super) trait GraphiteTransport: Send {
 
     /// Reads available bytes into the spare capacity of `buffer`, which must not be zero. Returns whether the
     /// client has ended its stream.
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState>;
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<StreamEofStatus>;
 
     /// Sets the receive low-water mark: the stream becomes readable only with `bytes` bytes buffered, or at its end.
     /// Returns whether this is supported.
@@ -70,15 +70,15 @@ pub(super) async fn respond_and_wait_for_close(
     }
 }
 
-/// Reads available bytes, as [`GraphiteTransport::read_available`] does.
+/// Reads available bytes, as [`GraphiteInputStream::read_available`] does.
 pub(super) fn read_available(
     stream: &mut (impl AsyncRead + Unpin),
     buffer: &mut Vec<u8>,
-) -> io::Result<ClientStreamState> {
+) -> io::Result<StreamEofStatus> {
     // Unlike `try_read_buf`, this infers from a short read that the socket is empty, which saves a system call.
     match stream.read_buf(buffer).now_or_never() {
-        Some(Ok(0)) => Ok(ClientStreamState::Ended),
-        Some(Ok(_)) | None => Ok(ClientStreamState::Open),
+        Some(Ok(0)) => Ok(StreamEofStatus::Ended),
+        Some(Ok(_)) | None => Ok(StreamEofStatus::Open),
         Some(Err(error)) => Err(error),
     }
 }
@@ -128,7 +128,7 @@ fn set_low_water_mark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
     }
 }
 
-impl GraphiteTransport for TcpStream {
+impl GraphiteInputStream for TcpStream {
     fn wait_for_error(&self) -> impl Future<Output = io::Error> + Send {
         wait_for_socket_error(self)
     }
@@ -137,7 +137,7 @@ impl GraphiteTransport for TcpStream {
         Self::readable(self).await
     }
 
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState> {
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<StreamEofStatus> {
         read_available(self, buffer)
     }
 
@@ -160,13 +160,13 @@ impl GraphiteTransport for TcpStream {
 }
 
 /// A TLS session.
-pub(super) struct TlsGraphiteTransport {
+pub(super) struct TlsGraphiteInputStream {
     stream: ServerTlsStream,
     /// An error that is deferred until the bytes received before it have been read.
     deferred_error: Option<io::Error>,
 }
 
-impl TlsGraphiteTransport {
+impl TlsGraphiteInputStream {
     pub(super) fn new(stream: ServerTlsStream) -> Self {
         Self { stream, deferred_error: None }
     }
@@ -184,7 +184,7 @@ impl TlsGraphiteTransport {
     }
 }
 
-impl GraphiteTransport for TlsGraphiteTransport {
+impl GraphiteInputStream for TlsGraphiteInputStream {
     fn wait_for_error(&self) -> impl Future<Output = io::Error> + Send {
         wait_for_socket_error(self.stream.get_ref().0.as_ref())
     }
@@ -199,21 +199,21 @@ impl GraphiteTransport for TlsGraphiteTransport {
 
     /// The stream ends with the client's `close_notify`. A close without it is an error, because an attacker could have
     /// truncated the stream, even in the middle of a number.
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState> {
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<StreamEofStatus> {
         let initial_length = buffer.len();
         if self.deferred_error.is_some() {
             self.read_buffered_plaintext(buffer);
         } else {
             match self.stream.read_buf(buffer).now_or_never() {
-                Some(Ok(0)) => return Ok(ClientStreamState::Ended),
-                Some(Ok(_)) | None => return Ok(ClientStreamState::Open),
+                Some(Ok(0)) => return Ok(StreamEofStatus::Ended),
+                Some(Ok(_)) | None => return Ok(StreamEofStatus::Open),
                 Some(Err(error)) => self.deferred_error = Some(error),
             }
         }
 
         // Report the error only once everything before it has been read.
         if buffer.len() != initial_length {
-            return Ok(ClientStreamState::Open);
+            return Ok(StreamEofStatus::Open);
         }
 
         match self.deferred_error.take() {
@@ -222,7 +222,7 @@ impl GraphiteTransport for TlsGraphiteTransport {
                 "closed without a TLS close_notify, so the data may be truncated",
             )),
             Some(error) => Err(error),
-            None => Ok(ClientStreamState::Open),
+            None => Ok(StreamEofStatus::Open),
         }
     }
 

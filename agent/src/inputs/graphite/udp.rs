@@ -6,7 +6,7 @@ use std::time::Duration;
 use forwarder::Clock;
 use futures_util::future::OptionFuture;
 use line::datagrams::DatagramValidator;
-use line::{InputKind, SenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::DropReason;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
@@ -45,7 +45,7 @@ struct UdpIngester {
     intake: Intake,
     clock: Clock,
     /// The sender of the latest datagram.
-    sender: SenderIdentity,
+    sender: LineSenderIdentity,
     sender_address: IpAddr,
     datagrams: DatagramValidator,
     lines: ValidatedLines,
@@ -131,8 +131,8 @@ impl UdpIngester {
     }
 }
 
-fn udp_sender_identity(address: IpAddr) -> SenderIdentity {
-    SenderIdentity {
+fn udp_sender_identity(address: IpAddr) -> LineSenderIdentity {
+    LineSenderIdentity {
         input: InputKind::Udp,
         peer: address.to_canonical().to_string().into(),
     }

@@ -18,7 +18,7 @@ use crate::inputs::graphite::buffer_pool::MAX_READ_BYTES;
 use crate::inputs::graphite::server::{AcceptedGraphiteConnection, serve_connections};
 use crate::inputs::graphite::session::{self, GraphiteListenerState};
 use crate::inputs::graphite::transport::{
-    ClientStreamState, GraphiteTransport, read_available, respond_and_wait_for_close,
+    GraphiteInputStream, StreamEofStatus, read_available, respond_and_wait_for_close,
 };
 
 /// Every local user may connect, as to a port on loopback.
@@ -144,7 +144,7 @@ impl AcceptedGraphiteConnection for (UnixStream, ClientAddress) {
     }
 }
 
-impl GraphiteTransport for UnixStream {
+impl GraphiteInputStream for UnixStream {
     /// Never completes: a client's lines remain readable after it has closed the socket.
     fn wait_for_error(&self) -> impl Future<Output = io::Error> + Send {
         pending()
@@ -154,7 +154,7 @@ impl GraphiteTransport for UnixStream {
         Self::readable(self).await
     }
 
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState> {
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<StreamEofStatus> {
         read_available(self, buffer)
     }
 

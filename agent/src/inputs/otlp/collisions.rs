@@ -15,7 +15,8 @@ use super::names::ResourceAttributes;
 
 /// The number of series that are checked per resource and request.
 const MAX_SAMPLED_SERIES: usize = 64;
-/// The approximate memory limit. A full table ignores new resources and series, and is cleared after [`FULL_TABLE_RESET_DELAY`].
+/// The approximate memory limit. A full table ignores new resources and series, and is cleared after
+/// [`FULL_TABLE_RESET_DELAY`].
 const MAX_TABLE_BYTES: usize = 8 << 20;
 /// The approximate memory per series or attribute, excluding strings.
 const ENTRY_OVERHEAD_BYTES: usize = 80;
@@ -36,9 +37,9 @@ fn fixed_seed_hash(value: impl Hash) -> u64 {
 /// The series of a resource that have the lowest hashes, with their timestamps. Resources with the same series therefore
 /// have the same sample.
 #[derive(Debug, Default)]
-pub(super) struct CollisionCheckSample(BTreeMap<u64, u64>);
+pub(super) struct ResourceSeriesSketch(BTreeMap<u64, u64>);
 
-impl CollisionCheckSample {
+impl ResourceSeriesSketch {
     pub(super) fn add(&mut self, series: impl Hash, time_ms: u64) {
         let series_hash = fixed_seed_hash(series);
         let is_among_lowest = self.0.len() < MAX_SAMPLED_SERIES
@@ -58,30 +59,30 @@ impl CollisionCheckSample {
 
 /// Remembers which resource wrote each sampled series last.
 #[derive(Debug, Default)]
-pub(crate) struct ResourceCollisionDetector {
+pub(crate) struct OtlpSeriesCollisionDetector {
     /// The resources by hash, each with the time when it was first seen.
     resources: HashMap<u64, (ResourceAttributes, Instant)>,
-    last_writes: HashMap<u64, LastSeriesWrite>,
+    last_writes: HashMap<u64, LastOtlpSeriesArrival>,
     used_bytes: usize,
     full_since: Option<Instant>,
 }
 
 /// The latest write to a series.
 #[derive(Debug, Clone, Copy)]
-struct LastSeriesWrite {
+struct LastOtlpSeriesArrival {
     resource_hash: u64,
     time_ms: u64,
     received_at: Instant,
 }
 
-impl ResourceCollisionDetector {
+impl OtlpSeriesCollisionDetector {
     /// Records the series of a `resource`. Returns the attribute to promote if another resource writes them too. Series
     /// with different `destination`s never collide.
     pub(super) fn record_and_suggest_attribute(
         &mut self,
         destination: u64,
         resource: &ResourceAttributes,
-        sample: &CollisionCheckSample,
+        sample: &ResourceSeriesSketch,
         now: Instant,
     ) -> Option<String> {
         self.clear_if_full_too_long(now);
@@ -105,7 +106,7 @@ impl ResourceCollisionDetector {
                 continue;
             }
 
-            let write = LastSeriesWrite { resource_hash, time_ms, received_at: now };
+            let write = LastOtlpSeriesArrival { resource_hash, time_ms, received_at: now };
             let Some(previous) = self.last_writes.insert(key, write) else {
                 self.used_bytes += ENTRY_OVERHEAD_BYTES;
                 continue;
@@ -165,7 +166,7 @@ mod tests {
 
     /// Checks requests with a host, the first of its 1,000 series, and a time in seconds. Returns the last result.
     fn detect_collision(requests: &[(&str, u32, u64)]) -> Option<String> {
-        let mut detector = ResourceCollisionDetector::default();
+        let mut detector = OtlpSeriesCollisionDetector::default();
         let start = Instant::now();
 
         let mut attribute = None;
@@ -173,7 +174,7 @@ mod tests {
             let resource = ["host.id", "host.name"]
                 .map(|key| (key.to_owned(), host.to_owned()))
                 .into();
-            let mut sample = CollisionCheckSample::default();
+            let mut sample = ResourceSeriesSketch::default();
             for series in first..first + 1000 {
                 sample.add(series, seconds * 1000);
             }

@@ -9,16 +9,16 @@ use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
 
-use self::ProtobufFieldType::{Base64, Double, Fixed64, Flag, Id, Nested, Signed, Temporality, Text, Varint};
+use self::OtlpJsonFieldType::{Base64, Double, Fixed64, Flag, Id, Nested, Signed, Temporality, Text, Varint};
 use super::{MAX_BODY_BYTES, OtlpError};
 
 /// The fields of a message that [`super::translation`] reads.
 struct OtlpMessageSchema(&'static [OtlpFieldSchema]);
 /// The JSON name, the protobuf field number, and the type.
-type OtlpFieldSchema = (&'static str, u8, ProtobufFieldType);
+type OtlpFieldSchema = (&'static str, u8, OtlpJsonFieldType);
 
 #[derive(Clone, Copy)]
-enum ProtobufFieldType {
+enum OtlpJsonFieldType {
     Text,
     Base64,
     /// A trace ID or span ID in hexadecimal.
@@ -200,7 +200,7 @@ impl<'de> Visitor<'de> for JsonObjectTranscoder<'_> {
 struct JsonFieldTranscoder<'a> {
     name: &'static str,
     number: u8,
-    kind: ProtobufFieldType,
+    kind: OtlpJsonFieldType,
     out: &'a mut Vec<u8>,
 }
 

@@ -17,7 +17,7 @@ use prost::Message;
 use topology::model::{OtlpNamingScheme, OtlpSettings};
 
 use super::attributes::{OtlpAttributeTranslator, TranslatedAttributes, put_joined_label};
-use super::collisions::CollisionCheckSample;
+use super::collisions::ResourceSeriesSketch;
 use super::messages::{
     AggregationTemporality, ExponentialHistogramDataPoint, HistogramDataPoint, NumberDataPoint, OtlpExemplar,
     SummaryDataPoint, ValueAtQuantile, otlp_field, prometheus_field,
@@ -77,7 +77,7 @@ pub(super) struct OtlpSeriesWriter<'a> {
     /// The resource attributes that every point gets, unless it has its own value.
     promoted_attributes: TranslatedAttributes,
     /// The series that are checked for collisions with other resources.
-    pub(super) sampled_series: CollisionCheckSample,
+    pub(super) sampled_series: ResourceSeriesSketch,
     /// The earliest and latest timestamp of the resource's points.
     time_range_ms: Option<(u64, u64)>,
 
@@ -118,7 +118,7 @@ impl<'a> OtlpSeriesWriter<'a> {
             resource: ResourceAttributes::new(),
             identity_labels: TranslatedAttributes::new(),
             promoted_attributes: TranslatedAttributes::new(),
-            sampled_series: CollisionCheckSample::default(),
+            sampled_series: ResourceSeriesSketch::default(),
             time_range_ms: None,
             metric_name: String::new(),
             metadata: Vec::new(),
@@ -166,7 +166,7 @@ impl<'a> OtlpSeriesWriter<'a> {
             .map(|(key, value)| self.attribute_translator.translate(key.clone(), value.clone()))
             .collect();
 
-        self.sampled_series = CollisionCheckSample::default();
+        self.sampled_series = ResourceSeriesSketch::default();
         self.resource = resource;
         self.time_range_ms = None;
     }

@@ -5,7 +5,7 @@ use forwarder::remote_write::protobuf::{MalformedProtobufError, ProtobufReader, 
 use line::RejectionReason;
 use prost::Message as _;
 
-use super::collisions::CollisionCheckSample;
+use super::collisions::ResourceSeriesSketch;
 use super::messages::{AggregationTemporality, OtlpKeyValue, otlp_field};
 use super::names::ResourceAttributes;
 use super::series::{OtlpMetricType, OtlpSeriesWriter};
@@ -66,7 +66,7 @@ pub(super) enum OtlpTranslationOutput<'a> {
     /// A sample of `target_info`.
     TargetInfo(&'a [u8]),
     /// A resource whose points are complete.
-    ResourceComplete(&'a ResourceAttributes, &'a CollisionCheckSample),
+    ResourceComplete(&'a ResourceAttributes, &'a ResourceSeriesSketch),
     /// A permanently rejected point, with its metric name.
     RejectedPoint(RejectionReason, &'a str),
 }

@@ -43,7 +43,7 @@ pub(crate) struct MuninNode {
     positions: MuninHistoryPositions,
     claimed_names: MuninMetricNameOwners,
     latest_readings: LatestMuninReadings,
-    plugins: MuninPluginRunner,
+    plugins: MuninPluginPollState,
 }
 
 /// Releases the node's metric names, because a reload may assign them to another node.
@@ -55,7 +55,7 @@ impl Drop for MuninNode {
 
 /// The state of a node's plugins.
 #[derive(Debug, Default)]
-struct MuninPluginRunner {
+struct MuninPluginPollState {
     /// The plugins that have timed out.
     slow_plugins: HashSet<String>,
     schedule: MuninPluginSchedule,
@@ -133,7 +133,7 @@ impl MuninNode {
             positions,
             claimed_names,
             latest_readings: LatestMuninReadings::default(),
-            plugins: MuninPluginRunner::default(),
+            plugins: MuninPluginPollState::default(),
         }
     }
 
@@ -217,7 +217,7 @@ fn metric_host_name<'a>(host: &'a str, address: &'a Endpoint) -> &'a str {
     }
 }
 
-impl MuninPluginRunner {
+impl MuninPluginPollState {
     /// Queries all due plugins on all hosts, slow plugins last. A node may also report for hosts that it monitors over
     /// SNMP.
     async fn query_all(
@@ -249,7 +249,7 @@ impl MuninPluginRunner {
         for (host, plugin) in plugins {
             plugin.clone_into(&mut self.current_plugin);
             parser.begin_plugin(&host, &plugin);
-            match query_plugin(&plugin, connection, parser, context).await {
+            match query_values_and_update_rate(&plugin, connection, parser, context).await {
                 Ok(0) => {}
                 Ok(rate_seconds) => self.schedule.record_run(&host, &plugin, due_seconds, rate_seconds),
                 // A failing plugin must not keep the others from running.
@@ -273,7 +273,7 @@ impl MuninPluginRunner {
 }
 
 /// Queries one plugin for its configuration and values. Returns its `update_rate` in seconds, or 0.
-async fn query_plugin(
+async fn query_values_and_update_rate(
     plugin: &str,
     connection: &mut MuninConnection,
     parser: &mut MuninParser<'_>,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, header};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use line::{InputKind, SenderIdentity};
+use line::{InputKind, LineSenderIdentity};
 use percent_encoding::percent_decode_str;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -47,7 +47,7 @@ pub(crate) struct AdmittedHttpRequest {
     user: AuthenticatedUser,
     path: String,
     pub(crate) queue: String,
-    pub(crate) sender: SenderIdentity,
+    pub(crate) sender: LineSenderIdentity,
     pub(crate) permit: ConnectionPermit,
     /// The client exceeded its rate limit, so further lines are delayed until this time.
     pub(super) throttled_until: Option<Instant>,
@@ -100,7 +100,7 @@ impl AdmittedHttpRequest {
         }
 
         Ok(Self {
-            sender: SenderIdentity {
+            sender: LineSenderIdentity {
                 input,
                 peer: client.address.to_canonical().to_string().into(),
             },

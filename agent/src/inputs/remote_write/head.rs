@@ -9,7 +9,7 @@ use super::RemoteWriteInputError;
 
 /// The compression of a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BodyCompression {
+pub(super) enum RemoteWriteCompression {
     Snappy,
     /// vmagent prefers it.
     Zstd,
@@ -17,16 +17,16 @@ pub(super) enum BodyCompression {
 
 /// What the headers and URL of a remote write request declare.
 #[derive(Debug)]
-pub(super) struct RemoteWriteRequestHead {
+pub(super) struct IncomingWriteOptions {
     pub(super) version: RemoteWriteVersion,
-    pub(super) compression: BodyCompression,
+    pub(super) compression: RemoteWriteCompression,
     /// See [`forwarder::remote_write::RemoteWriteSenderInfo::tenant`].
     pub(super) tenant: Vec<Vec<u8>>,
     /// Labels to add to every series, from `extra_label=NAME=VALUE` query parameters, as in VictoriaMetrics.
     pub(super) extra_labels: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-impl RemoteWriteRequestHead {
+impl IncomingWriteOptions {
     pub(super) fn parse(head: &Parts) -> Result<Self, RemoteWriteInputError> {
         let Parts { headers, uri, .. } = head;
 
@@ -34,8 +34,8 @@ impl RemoteWriteRequestHead {
             .get(header::CONTENT_ENCODING)
             .map(|value| value.as_bytes().to_ascii_lowercase());
         let compression = match encoding.as_deref() {
-            None | Some(b"snappy") => BodyCompression::Snappy,
-            Some(b"zstd") => BodyCompression::Zstd,
+            None | Some(b"snappy") => RemoteWriteCompression::Snappy,
+            Some(b"zstd") => RemoteWriteCompression::Zstd,
             Some(_) => return Err(RemoteWriteInputError::UnsupportedEncoding),
         };
         let tenant = super::pipeline::parse_tenant(headers)?;

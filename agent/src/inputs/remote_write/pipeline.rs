@@ -230,9 +230,9 @@ impl SeriesIngestPipeline {
         request: &mut AdmittedHttpRequest,
         routing: RoutingLockGuard<'_>,
         hash: u64,
-        sealed_request: SealedSeriesRequest,
+        sealed_request: RequestReadyToCommit,
     ) -> Result<(), SeriesIngestError> {
-        let SealedSeriesRequest { chunks, mut stats, _memory } = sealed_request;
+        let RequestReadyToCommit { chunks, mut stats, _memory } = sealed_request;
         let samples = stats.floats + stats.histograms;
 
         // Do not deduplicate metadata-only requests: databases expire metadata unless it is resent periodically.
@@ -272,7 +272,7 @@ pub(crate) struct SeriesBatchBuilder<'a> {
 }
 
 /// A request that is ready to commit.
-pub(crate) struct SealedSeriesRequest {
+pub(crate) struct RequestReadyToCommit {
     chunks: Vec<SealedBatch>,
     pub(crate) stats: RemoteWriteRequestStats,
     _memory: ResourceBudgetShare,
@@ -334,10 +334,10 @@ impl<'a> SeriesBatchBuilder<'a> {
         &mut self.router.stats.rejections
     }
 
-    pub(crate) fn finish(mut self) -> Result<SealedSeriesRequest, SeriesIngestError> {
+    pub(crate) fn finish(mut self) -> Result<RequestReadyToCommit, SeriesIngestError> {
         self.router.complete_partial_chunks();
         self.seal_completed_chunks()?;
-        Ok(SealedSeriesRequest {
+        Ok(RequestReadyToCommit {
             chunks: self.chunks,
             stats: self.router.stats,
             _memory: self.memory,
@@ -364,7 +364,7 @@ impl<'a> SeriesBatchBuilder<'a> {
     }
 }
 
-impl SealedSeriesRequest {
+impl RequestReadyToCommit {
     /// Summarizes the rejected samples on one line, because senders log only the first line. Returns an empty string if
     /// there are none.
     pub(crate) fn describe_rejections(&self) -> String {

@@ -18,11 +18,11 @@ pub(crate) struct OnDemandUplink<C> {
     /// The upstream.
     pub uplink: C,
     /// Decides when the connection is needed.
-    pub demand: BacklogConnectionDemand,
+    pub demand: BacklogConnectionTrigger,
 }
 
 /// Decides when a link needs a backlog connection in addition to its connection for fresh batches.
-pub(crate) struct BacklogConnectionDemand {
+pub(crate) struct BacklogConnectionTrigger {
     spool: SpoolHandle,
     /// The index of the backlog in the spool.
     backlog: LinkIndex,
@@ -34,7 +34,7 @@ pub(crate) struct BacklogConnectionDemand {
     connect_failures: u32,
 }
 
-impl BacklogConnectionDemand {
+impl BacklogConnectionTrigger {
     /// `backlog` is the index of the backlog in `spool`. `link` watches the first connection.
     pub(crate) fn new(spool: SpoolHandle, backlog: LinkIndex, link: LinkWatch) -> Self {
         Self { spool, backlog, link, connect_failures: 0 }
@@ -42,7 +42,7 @@ impl BacklogConnectionDemand {
 
     /// Records the result of a connection attempt. If the next hop accepts only the first connection, that connection
     /// also carries the backlog.
-    fn on_connect_attempt(&mut self, is_connected: bool) {
+    fn update_connection_fallback(&mut self, is_connected: bool) {
         if is_connected || !self.link.has_session() {
             self.connect_failures = 0;
         } else {
@@ -93,7 +93,7 @@ impl<C: Connect + Sync> Connect for OnDemandUplink<C> {
     async fn connect(&mut self) -> Result<C::Session, C::Error> {
         self.demand.wait_for_backlog().await;
         let result = self.uplink.connect().await;
-        self.demand.on_connect_attempt(result.is_ok());
+        self.demand.update_connection_fallback(result.is_ok());
         result
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use forwarder::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use forwarder::sink::stomp::queue::{self, QueueExistence};
 use forwarder::sink::stomp::{StompSink, StompSinkSettings};
-use forwarder::stomp::{StompConnectError, StompSessionError};
+use forwarder::stomp::{StompConnectError, UpstreamSessionError};
 use forwarder::{Connect, TcpOrTlsStream};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -35,7 +35,7 @@ pub(crate) enum StompUplinkError {
     #[error(transparent)]
     Connect(#[from] StompConnectError),
     #[error("the queue lookup failed: {0}")]
-    QueueLookup(#[from] StompSessionError),
+    QueueLookup(#[from] UpstreamSessionError),
     #[error("RabbitMQ has no queue `{0}`, and would lose metrics for {EXISTING_QUEUE_PREFIX}{0}")]
     NoQueue(String),
 }
@@ -106,7 +106,7 @@ impl StompUplink {
             let result =
                 queue::declare_queue(connection, &self.sink_settings.queue, &self.sink_settings.send_headers)
                     .await;
-            if let Err(StompSessionError::ErrorFrame(_)) = result {
+            if let Err(UpstreamSessionError::ErrorFrame(_)) = result {
                 return;
             }
         }
@@ -153,7 +153,7 @@ mod tests {
     use std::sync::Arc;
 
     use forwarder::sink::stomp::{DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, StompSendWindow};
-    use forwarder::wire::{SenderStatusFeed, WatermarkFeed};
+    use forwarder::wire::{OutgoingWatermarkFeed, OwnStatusFeed};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use topology::model::LinkEncoding;
@@ -188,8 +188,8 @@ mod tests {
             window: StompSendWindow::new(forwarder::Lane::Fresh),
             window_bytes: DEFAULT_WINDOW_BYTES,
             receipt_timeout: DEFAULT_RECEIPT_TIMEOUT,
-            sender_status: SenderStatusFeed::empty(),
-            watermarks: WatermarkFeed::default(),
+            sender_status: OwnStatusFeed::empty(),
+            watermarks: OutgoingWatermarkFeed::default(),
             send_seqs: None,
             acks: None,
             batch_sent: Arc::default(),

@@ -43,13 +43,13 @@ impl WatermarkUpdater {
     }
 
     /// Queries the competing consumers whenever one of them is shutting down.
-    pub(super) async fn handle_competitor_departures(
+    pub(super) async fn serve_next_handover_requests(
         &self,
         config: &watch::Receiver<CompetitorQueryConfig>,
     ) -> Infallible {
         loop {
             let query = self.sync_competitor_snapshots(config, SNAPSHOT_ENDPOINT);
-            self.watermark_tracker.handle_competitor_departure(query).await;
+            self.watermark_tracker.serve_next_handover_request(query).await;
             sleep(MIN_DEPARTURE_QUERY_INTERVAL).await;
         }
     }

@@ -4,11 +4,11 @@
 use spool::SpoolReadError;
 
 use super::WatermarkUpdater;
-use crate::delivery::watermark::{OverdueMessages, OverdueOutcome, ProcessedMessageQuery};
+use crate::delivery::watermark::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
 
 impl WatermarkUpdater {
     /// Looks up the missing messages of a feed in the spool, and gives up on those that are overdue.
-    pub(super) async fn reconcile_feed(&self, lookup: ProcessedMessageQuery) {
+    pub(super) async fn settle_missing_messages(&self, lookup: ProcessedMessageQuery) {
         let feed = lookup.feed.clone();
 
         // Without this node's own records, messages that it has processed would look overdue.
@@ -23,7 +23,7 @@ impl WatermarkUpdater {
         };
 
         // I30: the watermark may pass lost messages only once they are listed.
-        if overdue.outcome == OverdueOutcome::Lost {
+        if overdue.outcome == OverdueLossVerdict::Lost {
             let is_recorded = self.try_record_broker_loss(&feed.sender, &overdue).await;
             if !is_recorded {
                 return;
@@ -31,8 +31,8 @@ impl WatermarkUpdater {
         }
 
         let outcome = match overdue.outcome {
-            OverdueOutcome::Lost => "lost",
-            OverdueOutcome::Unverified => "unverified",
+            OverdueLossVerdict::Lost => "lost",
+            OverdueLossVerdict::Unverified => "unverified",
         };
         tracing::debug!(
             sender = feed.sender,

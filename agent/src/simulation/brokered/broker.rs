@@ -1,5 +1,5 @@
-//! A STOMP broker that redelivers, reorders, expires and forgets. `tests/suites/interop/end_to_end_acks.rs` shows that the real
-//! brokers behave the same way.
+//! A STOMP broker that redelivers, reorders, expires and forgets. `tests/suites/interop/end_to_end_acks.rs` shows that
+//! the real brokers behave the same way.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

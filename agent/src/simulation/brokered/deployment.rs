@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::{Mutex, MutexGuard};
-use spool::{DropReason, LinkReport, LossEntry, RawBatch, ReadConsistency, Spool};
+use spool::{DropReason, LossEntry, RawBatch, ReadConsistency, Spool, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until};
 use topology::Topology;
@@ -16,7 +16,7 @@ use topology::model::Mesh;
 
 use super::broker::{BrokerBehaviour, SimulatedBroker, SimulatedBrokerConnector};
 use super::node::{SimulatedHost, SimulatedNode};
-use crate::delivery::replay::state::{DatabaseRestart, RestartAndReplayHistory, RestartRecoveryState};
+use crate::delivery::replay::state::{DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState};
 use crate::delivery::watermark::{UnverifiedRange, WatermarkSnapshot, WatermarkTracker};
 use crate::simulation::graphite::{GraphiteReadLedger, incompressible_sample, site_sample};
 use crate::simulation::mesh::START_TIME_MS;
@@ -112,7 +112,7 @@ impl SimulatedDeployment {
                     LARGE_SPOOL_BYTES
                 },
                 watermark_snapshot: WatermarkSnapshot::default(),
-                replay_state: RestartAndReplayHistory::default(),
+                replay_state: DatabaseRecoveryHistory::default(),
             };
             hosts.insert(name, host);
         }
@@ -200,7 +200,7 @@ impl SimulatedDeployment {
         let host = self.hosts.get_mut(name).unwrap();
         std::fs::remove_dir_all(&host.dir).ok();
         host.watermark_snapshot = WatermarkSnapshot::default();
-        host.replay_state = RestartAndReplayHistory::default();
+        host.replay_state = DatabaseRecoveryHistory::default();
     }
 
     pub(super) async fn reload_node(&mut self, name: &str) {
@@ -451,7 +451,7 @@ impl SimulatedDeployment {
         self.graphite.with_ledger(|ledger| ledger.lost_lines.len())
     }
 
-    pub(super) fn restarts(&self) -> Vec<DatabaseRestart> {
+    pub(super) fn restarts(&self) -> Vec<GraphiteRestartRecord> {
         self.running_nodes
             .values()
             .flat_map(|node| node.delivery.replays.state().restarts)
@@ -475,7 +475,7 @@ impl SimulatedDeployment {
         self.graphite.with_ledger(GraphiteReadLedger::duplicates)
     }
 
-    pub(super) async fn link_reports(&self) -> Vec<LinkReport> {
+    pub(super) async fn link_reports(&self) -> Vec<SpoolLinkReport> {
         let mut links = Vec::new();
         for node in self.running_nodes.values() {
             links.extend(node.spool.report().await.unwrap().links);
@@ -522,7 +522,8 @@ impl SimulatedDeployment {
         }
     }
 
-    /// Like [`Self::drain_and_verify`], if the broker may have lost evicted batches. The sites must report each missing line.
+    /// Like [`Self::drain_and_verify`], if the broker may have lost evicted batches. The sites must report each missing
+    /// line.
     pub(super) async fn drain_and_verify_losses(&mut self, seconds: u32) {
         self.settings.site_rate = 0;
         self.wait_for_watermarks(seconds).await;

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use forwarder::wire::SenderStatusFeed;
+use forwarder::wire::OwnStatusFeed;
 use forwarder::{Clock, Epoch, LinkPacer, LinkWatch};
 use spool::{LinkIndex, Spool, SpoolConfig, SpoolHandle};
 use tokio::task::JoinSet;
@@ -12,14 +12,14 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Mesh, reply_queue_name};
 
 use super::broker::SimulatedBrokerConnector;
-use crate::delivery::EndToEndTrackers;
-use crate::delivery::acks::receiver::AckReceiver;
+use crate::delivery::DeliveryTrackers;
+use crate::delivery::acks::receiver::AckReplyHandler;
 use crate::delivery::acks::source::EndToEndAckLink;
-use crate::delivery::replay::state::RestartAndReplayHistory;
+use crate::delivery::replay::state::DatabaseRecoveryHistory;
 use crate::delivery::watermark::WatermarkSnapshot;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::LineRouter;
-use crate::links::backlog_sender::BacklogSender;
+use crate::links::backlog_sender::BacklogSendTask;
 use crate::links::consume::ConsumerTask;
 use crate::metrics::NodeMetrics;
 use crate::node::setup::NodeSetup;
@@ -38,13 +38,13 @@ pub(super) struct SimulatedHost {
     pub(super) spool_bytes: u64,
     /// The content of its watermark file.
     pub(super) watermark_snapshot: WatermarkSnapshot,
-    pub(super) replay_state: RestartAndReplayHistory,
+    pub(super) replay_state: DatabaseRecoveryHistory,
 }
 
 pub(super) struct SimulatedNode {
     host: SimulatedHost,
     pub(super) spool: SpoolHandle,
-    pub(super) delivery: EndToEndTrackers,
+    pub(super) delivery: DeliveryTrackers,
     pub(super) updater: WatermarkUpdater,
     pub(super) is_draining: bool,
     intake: Intake,
@@ -77,7 +77,7 @@ impl SimulatedNode {
         let spool = Spool::open_with_epoch(node_setup(mesh, &host).spool, clock.now(), epoch).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
 
-        let delivery = EndToEndTrackers::default();
+        let delivery = DeliveryTrackers::default();
         let mut background = JoinSet::new();
         background.spawn_local(async { thread.run_as_task().await.unwrap() });
         background.spawn_local(delivery.replays.clone().run(spool.clone(), clock.clone()));
@@ -148,7 +148,7 @@ impl SimulatedNode {
 
     fn start_reply_receiver(&mut self, mesh: &Mesh, link: &EndToEndAckLink) {
         let connector = self.host.connector.clone();
-        let receiver = AckReceiver {
+        let receiver = AckReplyHandler {
             replays: self.delivery.replays.clone(),
             watermark_tracker: self.delivery.watermarks.clone(),
             clock: self.host.clock.clone(),
@@ -167,11 +167,11 @@ impl SimulatedNode {
     fn start_sender(&mut self, mesh: &Mesh, acked_link: Option<EndToEndAckLink>, watch: LinkWatch) {
         let connector = self.host.connector.clone();
         let link = mesh.agent(&connector.node).unwrap().forward[0].clone();
-        let sender = BacklogSender {
+        let sender = BacklogSendTask {
             mesh: mesh.name.clone(),
             destination: mesh.queue.clone(),
             pacer: LinkPacer::new(None),
-            sender_status: SenderStatusFeed::empty(),
+            sender_status: OwnStatusFeed::empty(),
             watermarks: self.delivery.watermarks.subscribe(&link.name),
             network: Arc::new(self.host.graphite.clone()),
             restart_observer: self.delivery.replays.new_restart_observer(

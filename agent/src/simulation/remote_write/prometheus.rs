@@ -1,5 +1,5 @@
-//! A Prometheus without an out-of-order window. `tests/suites/interop/remote_write_input/rejections.rs` shows that the real
-//! one behaves the same way.
+//! A Prometheus without an out-of-order window. `tests/suites/interop/remote_write_input/rejections.rs` shows that the
+//! real one behaves the same way.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

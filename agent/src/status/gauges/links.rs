@@ -1,13 +1,13 @@
 //! Gauges for each link: its backlog, state, acknowledgements and next hops.
 
 use forwarder::{LinkState, LinkStatus};
-use spool::LinkReport;
+use spool::SpoolLinkReport;
 
 use super::{LabeledGaugeSpec, NodeMetricsSnapshot};
 use crate::metrics::{MetricRegistry, MetricsError};
 
 /// Each has the label `to`.
-const BACKLOG_GAUGES: [LabeledGaugeSpec<LinkReport>; 12] = [
+const BACKLOG_GAUGES: [LabeledGaugeSpec<SpoolLinkReport>; 12] = [
     LabeledGaugeSpec {
         name: "packetboat_backlog_metrics",
         help: "Metrics waiting for the next hop's receipt.",

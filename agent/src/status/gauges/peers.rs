@@ -3,7 +3,7 @@
 use super::{LabeledGaugeSpec, NodeMetricsSnapshot, unix_seconds};
 use crate::metrics::{MetricRegistry, MetricsError};
 use crate::peers::{PEER_SILENCE_TIMEOUT, PeerView};
-use crate::status::health::{HealthReport, HealthReportProblem};
+use crate::status::health::{HealthReportProblem, PeerHealthReport};
 
 /// Each has the label `node`.
 const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 3] = [
@@ -38,7 +38,7 @@ const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 3] = [
 ];
 
 /// Each has the label `node`.
-const PEER_HEALTH_GAUGES: [LabeledGaugeSpec<HealthReport, Option<f64>>; 3] = [
+const PEER_HEALTH_GAUGES: [LabeledGaugeSpec<PeerHealthReport, Option<f64>>; 3] = [
     LabeledGaugeSpec {
         name: "packetboat_node_spool_full_seconds",
         help: "Time until the peer's spool is full; +Inf if it is not filling.",

@@ -8,7 +8,7 @@ use serde::Serialize;
 use spool::{AuditRecords, ReadOnlySpool, Spool};
 use tokio::time::timeout;
 
-use super::{NodeIdentity, NodeMonitor, StatusResponseError};
+use super::{NodeIdentity, NodeMonitor, StatusRenderError};
 use crate::delivery::watermark::UnverifiedRange;
 
 /// Limits for the recent dead letters on the web page.
@@ -30,7 +30,7 @@ struct AuditResponse {
 
 impl NodeMonitor {
     /// The recent history, as JSON.
-    pub(crate) fn history_json(&self) -> Result<Bytes, StatusResponseError> {
+    pub(crate) fn history_json(&self) -> Result<Bytes, StatusRenderError> {
         let history = self.lock_state().history.to_json(self.0.clock.read());
         encode_json(&history)
     }
@@ -39,9 +39,9 @@ impl NodeMonitor {
     pub(crate) async fn watermarks_json(
         &self,
         is_requester_stopping: bool,
-    ) -> Result<Bytes, StatusResponseError> {
+    ) -> Result<Bytes, StatusRenderError> {
         if is_requester_stopping {
-            timeout(LAST_RECORDS_TIMEOUT, self.0.delivery.watermarks.fetch_departing_competitor_records())
+            timeout(LAST_RECORDS_TIMEOUT, self.0.delivery.watermarks.request_handover_and_wait())
                 .await
                 .ok();
         }
@@ -49,7 +49,7 @@ impl NodeMonitor {
     }
 
     /// The latest dead letters, as JSON.
-    pub(crate) async fn dead_letters_json(&self) -> Result<Bytes, StatusResponseError> {
+    pub(crate) async fn dead_letters_json(&self) -> Result<Bytes, StatusRenderError> {
         let read = |spool: &mut Spool| {
             spool.latest_dead_letters(MAX_LISTED_DEAD_LETTERS, MAX_DEAD_LETTER_PREVIEW_BYTES)
         };
@@ -59,7 +59,7 @@ impl NodeMonitor {
 
     /// The sequence number records, as JSON. Reads the file outside the spool thread, because a million batches take
     /// about a second.
-    pub(crate) async fn audit_records_json(&self) -> Result<Bytes, StatusResponseError> {
+    pub(crate) async fn audit_records_json(&self) -> Result<Bytes, StatusRenderError> {
         let node = self.components().node.clone();
         let dir = self.0.spool.run_on_thread(|spool| spool.dir().to_owned()).await?;
         let unverified = self.0.delivery.watermarks.unverified_ranges();
@@ -78,6 +78,6 @@ impl NodeMonitor {
     }
 }
 
-fn encode_json(value: &impl Serialize) -> Result<Bytes, StatusResponseError> {
+fn encode_json(value: &impl Serialize) -> Result<Bytes, StatusRenderError> {
     Ok(serde_json::to_vec(value)?.into())
 }

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use forwarder::{ClockReading, LinkState, WallTime};
 use spool::{ReadConsistency, Spool, SpoolReport};
 
-use super::{MonitoredComponents, NodeMonitor, StatusResponseError};
+use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
 use crate::clients::client_errors::ClientErrorKind;
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::delivery::watermark::WatermarkView;
 use crate::status::gauges::NodeMetricsSnapshot;
-use crate::status::health::HealthReport;
+use crate::status::health::PeerHealthReport;
 use crate::status::inputs::InputActivityView;
 use crate::status::next_hop::NextHopCertificate;
 use crate::status::{
@@ -23,7 +23,7 @@ const PRODUCER_RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 impl NodeMonitor {
     /// All metrics in the Prometheus text format.
-    pub(crate) async fn render_metrics(&self) -> Result<Bytes, StatusResponseError> {
+    pub(crate) async fn render_metrics(&self) -> Result<Bytes, StatusRenderError> {
         let mut report = self.0.spool.report().await?;
         let forecast = self.lock_state().forecast.clone();
         let now = self.read_clock_and_adjust_report(&mut report);
@@ -94,7 +94,7 @@ impl NodeMonitor {
     pub(crate) async fn read_status(
         &self,
         consistency: ReadConsistency,
-    ) -> Result<NodeStatus, StatusResponseError> {
+    ) -> Result<NodeStatus, StatusRenderError> {
         let read = |spool: &mut Spool| {
             let report = spool.report()?;
             let losses = spool.losses(WallTime::MIN)?;
@@ -187,12 +187,12 @@ impl NodeMonitor {
         Some(reload)
     }
 
-    fn peer_health_reports(&self, now: ClockReading) -> Vec<HealthReport> {
+    fn peer_health_reports(&self, now: ClockReading) -> Vec<PeerHealthReport> {
         let reports = self.0.peers.health_reports(now.steady());
         let components = self.components();
         reports
             .into_iter()
-            .filter_map(|(peer, json)| HealthReport::parse(peer, &json, &components.node.name))
+            .filter_map(|(peer, json)| PeerHealthReport::parse(peer, &json, &components.node.name))
             .collect()
     }
 
@@ -204,16 +204,16 @@ impl NodeMonitor {
 
         // This node's own backlog can block a site too.
         let mut reports = self.peer_health_reports(now);
-        reports.push(HealthReport {
+        reports.push(PeerHealthReport {
             name: self.components().node.name.clone(),
             now_ms: now.wall,
             drain_seconds,
-            ..HealthReport::default()
+            ..PeerHealthReport::default()
         });
 
         self.0.delivery.watermarks.adjust_for_clock_steps(now);
         let mut sites = self.0.delivery.watermarks.views(now.wall);
-        catch_up::fill_missing_etas(&mut sites, &reports, now.wall);
+        catch_up::mark_sites_catching_up(&mut sites, &reports, now.wall);
         sites
     }
 
@@ -238,7 +238,12 @@ impl NodeMonitor {
         let inputs: Vec<_> = self.lock_state().inputs.last_arrival_times().collect();
         inputs
             .into_iter()
-            .filter(|&(input, received_at)| self.0.intake.producers().is_silence_expected(input, received_at))
+            .filter(|&(input, received_at)| {
+                self.0
+                    .intake
+                    .producers()
+                    .are_clients_expected_to_stop(input, received_at)
+            })
             .map(|(input, _)| input.as_str())
             .collect()
     }

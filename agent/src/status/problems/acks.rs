@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use forwarder::LinkState;
-use spool::LinkReport;
+use spool::SpoolLinkReport;
 
 use super::{
-    Problem, ProblemImpactTiming, ProblemSubject, Severity, format_age, format_metric_count,
+    ProblemImpactTiming, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count,
     format_name_list, replace_backticks,
 };
 use crate::delivery::acks::{ReplyQueueDirection, ReplyQueueRejection, reply};
@@ -19,7 +19,7 @@ const RESEND_DISPLAY_DURATION: Duration = Duration::from_secs(3600);
 /// Metrics keep going missing if a resend was lost within this time.
 const RECURRING_LOSS_WINDOW: Duration = Duration::from_secs(5 * 60);
 
-pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems: Vec<_> = status.acks.refusals.iter().map(ack_rejection_problem).collect();
     for link in &status.spool.links {
         problems.extend(diagnose_overdue_acks(status, link));
@@ -28,7 +28,7 @@ pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<Problem> {
     problems
 }
 
-fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> Problem {
+fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> StatusProblem {
     let ReplyQueueRejection { broker, direction, error } = rejection;
     let text = match direction {
         ReplyQueueDirection::Send => "cannot send acknowledgements; metrics are still delivered",
@@ -38,7 +38,7 @@ fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> Problem {
     };
 
     let remedy = format!("{}. {}", replace_backticks(error), reply::reply_queue_remedy(error));
-    Problem::new(
+    StatusProblem::new(
         Severity::Warning,
         ProblemSubject::Other(format!("broker {broker}")),
         text.to_owned(),
@@ -47,7 +47,7 @@ fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> Problem {
 }
 
 /// Names the readers of `link` that send no replies, with the possible causes.
-fn silent_readers_remedy(status: &NodeStatus, link: &LinkReport) -> Option<String> {
+fn silent_readers_remedy(status: &NodeStatus, link: &SpoolLinkReport) -> Option<String> {
     let readers = status.acks.silent_readers.get(&link.name)?;
     if readers.is_empty() {
         return None;
@@ -60,7 +60,7 @@ fn silent_readers_remedy(status: &NodeStatus, link: &LinkReport) -> Option<Strin
     ))
 }
 
-pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
+pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
     let link = status
         .links
         .iter()
@@ -97,10 +97,10 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &LinkReport) ->
     let remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
         "the consumers are running, but have not written them yet. Run `packetboat status` there".to_owned()
     });
-    Some(Problem::new(Severity::Warning, link_subject(report), text, remedy).with_start_time(since))
+    Some(StatusProblem::new(Severity::Warning, link_subject(report), text, remedy).with_start_time(since))
 }
 
-fn diagnose_resends(status: &NodeStatus, link: &LinkReport) -> Option<Problem> {
+fn diagnose_resends(status: &NodeStatus, link: &SpoolLinkReport) -> Option<StatusProblem> {
     let resent_at = link.resent.last_ms?;
     if status.now_ms.since(resent_at) >= RESEND_DISPLAY_DURATION {
         return None;
@@ -118,7 +118,7 @@ fn diagnose_resends(status: &NodeStatus, link: &LinkReport) -> Option<Problem> {
              later. If other programs must read it, set 'acks: broker'"
                 .to_owned()
         });
-        return Some(Problem::new(Severity::Warning, link_subject(link), text, remedy));
+        return Some(StatusProblem::new(Severity::Warning, link_subject(link), text, remedy));
     }
 
     let text = format!(
@@ -127,9 +127,12 @@ fn diagnose_resends(status: &NodeStatus, link: &LinkReport) -> Option<Problem> {
     );
     let remedy =
         "no action is needed if the queue was purged, or if the broker or a consumer failed".to_owned();
-    Some(Problem::new(Severity::Info, link_subject(link), text, remedy).with_phase(ProblemImpactTiming::Past))
+    Some(
+        StatusProblem::new(Severity::Info, link_subject(link), text, remedy)
+            .with_phase(ProblemImpactTiming::Past),
+    )
 }
 
-fn link_subject(link: &LinkReport) -> ProblemSubject {
+fn link_subject(link: &SpoolLinkReport) -> ProblemSubject {
     ProblemSubject::Link(link.name.clone())
 }

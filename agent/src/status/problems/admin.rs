@@ -5,12 +5,12 @@ use std::time::Duration;
 use forwarder::humanize::ShellWord;
 use forwarder::{LinkState, WallTime};
 
-use super::{Problem, ProblemSubject, Severity, format_age, format_metric_count, links};
+use super::{ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, links};
 use crate::status::{LinkStatusView, NodeStatus};
 
 const WARNING_DELAY: Duration = Duration::from_secs(4 * 3600);
 
-pub(super) fn diagnose_drain_and_pauses(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_drain_and_pauses(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     if let Some(since) = status.draining_since_ms {
         problems.push(drain_problem(status, since));
@@ -24,7 +24,7 @@ pub(super) fn diagnose_drain_and_pauses(status: &NodeStatus) -> Vec<Problem> {
     problems
 }
 
-fn drain_problem(status: &NodeStatus, since: WallTime) -> Problem {
+fn drain_problem(status: &NodeStatus, since: WallTime) -> StatusProblem {
     let progress = match (status.spool.unsent_lines(), status.spool.unacknowledged_lines()) {
         (0, 0) => "backlog empty, safe to shut down".to_owned(),
         (0, lines) => format!("{} at the broker still unacknowledged", format_metric_count(lines)),
@@ -37,7 +37,7 @@ fn drain_problem(status: &NodeStatus, since: WallTime) -> Problem {
     admin_command_problem(status, ProblemSubject::Other("drain".to_owned()), text, since, remedy)
 }
 
-fn pause_problem(status: &NodeStatus, link: &LinkStatusView) -> Problem {
+fn pause_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusProblem {
     let text = format!(
         "paused for {}{}",
         format_age(status, link.since_ms),
@@ -71,12 +71,12 @@ fn admin_command_problem(
     text: String,
     since: WallTime,
     remedy: String,
-) -> Problem {
+) -> StatusProblem {
     let seems_forgotten = status.now_ms.since(since) >= WARNING_DELAY;
     let severity = if seems_forgotten {
         Severity::Warning
     } else {
         Severity::Info
     };
-    Problem::new(severity, subject, text, remedy).with_start_time(since)
+    StatusProblem::new(severity, subject, text, remedy).with_start_time(since)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use forwarder::connect::EXPIRY_WARNING_PERIOD;
 use forwarder::{LinkState, RoundedDuration};
 
-use super::{MAX_LISTED_NAMES, Problem, ProblemImpactTiming, ProblemSubject, Severity};
+use super::{MAX_LISTED_NAMES, ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
 use crate::metrics::CertificateView;
 use crate::status::next_hop::NextHopCertificate;
 use crate::status::{LinkStatusView, NodeStatus};
@@ -16,7 +16,7 @@ const EXPIRY_CRITICAL_SECONDS: i64 = 2 * SECONDS_PER_DAY;
 const EXPIRY_WARNING_SECONDS: i64 = EXPIRY_WARNING_PERIOD.as_secs().cast_signed();
 
 /// Adds the certificate problems to `problems`.
-pub(super) fn merge_in_certificate_problems(status: &NodeStatus, problems: &mut Vec<Problem>) {
+pub(super) fn merge_in_certificate_problems(status: &NodeStatus, problems: &mut Vec<StatusProblem>) {
     for certificate in &status.certificates {
         let Some(mut problem) = diagnose_local_certificate(certificate, status) else {
             continue;
@@ -24,7 +24,7 @@ pub(super) fn merge_in_certificate_problems(status: &NodeStatus, problems: &mut 
 
         if certificate.has_expired() {
             let effects = take_problems_caused_by(&certificate.file, status, problems);
-            for Problem { subject, text, .. } in effects.iter().take(MAX_LISTED_NAMES) {
+            for StatusProblem { subject, text, .. } in effects.iter().take(MAX_LISTED_NAMES) {
                 problem.text += &format!("; {subject}: {text}");
             }
             if effects.len() > MAX_LISTED_NAMES {
@@ -44,10 +44,14 @@ pub(super) fn merge_in_certificate_problems(status: &NodeStatus, problems: &mut 
 
 /// Removes and returns the problems of links that present the certificate in `file`, and of nodes and clients that
 /// reject it.
-fn take_problems_caused_by(file: &str, status: &NodeStatus, problems: &mut Vec<Problem>) -> Vec<Problem> {
+fn take_problems_caused_by(
+    file: &str,
+    status: &NodeStatus,
+    problems: &mut Vec<StatusProblem>,
+) -> Vec<StatusProblem> {
     let is_rejected = status.client_errors.iter().any(|client| client.reason.contains(file));
 
-    let is_effect = |problem: &mut Problem| match (&problem.subject, problem.phase) {
+    let is_effect = |problem: &mut StatusProblem| match (&problem.subject, problem.phase) {
         (ProblemSubject::Link(name), ProblemImpactTiming::Present) => status.links.iter().any(|link| {
             link.name == *name && link.state == LinkState::Down && presents_certificate(link, file)
         }),
@@ -66,7 +70,7 @@ fn presents_certificate(link: &LinkStatusView, file: &str) -> bool {
 }
 
 /// A certificate of this node that cannot be reloaded, expires soon, or has expired.
-fn diagnose_local_certificate(certificate: &CertificateView, status: &NodeStatus) -> Option<Problem> {
+fn diagnose_local_certificate(certificate: &CertificateView, status: &NodeStatus) -> Option<StatusProblem> {
     let subject = ProblemSubject::Other(format!("certificate {}", certificate.file));
     let phase = if certificate.has_expired() {
         ProblemImpactTiming::Present
@@ -77,7 +81,7 @@ fn diagnose_local_certificate(certificate: &CertificateView, status: &NodeStatus
     if certificate.is_stale {
         let text = "changed on disk but cannot be loaded".to_owned();
         let remedy = format!("run `journalctl -u {} -g certificate` to see the error", status.systemd_unit);
-        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_phase(phase));
+        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_phase(phase));
     }
 
     let seconds_left = certificate.expiry_seconds?;
@@ -90,10 +94,13 @@ fn diagnose_local_certificate(certificate: &CertificateView, status: &NodeStatus
     };
 
     let remedy = "replace the certificate; no restart is needed".to_owned();
-    Some(Problem::new(severity, subject, format_expiry(seconds_left), remedy).with_phase(phase))
+    Some(StatusProblem::new(severity, subject, format_expiry(seconds_left), remedy).with_phase(phase))
 }
 
-fn diagnose_next_hop_certificate(certificate: &NextHopCertificate, status: &NodeStatus) -> Option<Problem> {
+fn diagnose_next_hop_certificate(
+    certificate: &NextHopCertificate,
+    status: &NodeStatus,
+) -> Option<StatusProblem> {
     let address = &certificate.address;
     let seconds_left = certificate.expiry_seconds;
     if seconds_left >= EXPIRY_WARNING_SECONDS {
@@ -115,7 +122,7 @@ fn diagnose_next_hop_certificate(certificate: &NextHopCertificate, status: &Node
     let remedy =
         "renew it on that host. Open connections keep working after it expires, but new ones fail".to_owned();
     Some(
-        Problem::new(Severity::Warning, subject, format_expiry(seconds_left), remedy)
+        StatusProblem::new(Severity::Warning, subject, format_expiry(seconds_left), remedy)
             .with_phase(ProblemImpactTiming::Future),
     )
 }

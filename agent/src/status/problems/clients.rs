@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use forwarder::humanize::{ShellWord, format_thousands};
 use line::{InputKind, RejectionReason};
 
-use super::{Problem, ProblemSubject, Severity, format_age, format_name_list, replace_backticks};
+use super::{ProblemSubject, Severity, StatusProblem, format_age, format_name_list, replace_backticks};
 use crate::clients::client_errors::{ClientErrorKind, ClientErrorView};
 use crate::status::NodeStatus;
 use crate::status::inputs::InputActivityView;
@@ -24,7 +24,7 @@ struct ClientErrorKey<'a> {
 }
 
 /// Clients that send invalid lines or whose sessions fail, grouped by error.
-pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut groups: BTreeMap<_, Vec<&ClientErrorView>> = BTreeMap::new();
     for client in status.client_errors.iter().chain(&status.otlp_collisions) {
         // A client at its cardinality limit is reported separately.
@@ -50,7 +50,7 @@ fn client_group_problem(
     status: &NodeStatus,
     error: ClientErrorKey<'_>,
     mut clients: Vec<&ClientErrorView>,
-) -> Problem {
+) -> StatusProblem {
     clients.sort_by_key(|client| Reverse(client.count));
     let names = format_name_list(clients.iter().map(|client| client.client.as_str()));
     let subject = match error.kind {
@@ -68,7 +68,7 @@ fn client_group_problem(
     let (text, remedy) = client_text_and_remedy(status, error, &count);
 
     let start = clients.iter().map(|client| client.first_ms).min();
-    let mut problem = Problem::new(Severity::Warning, subject, text, remedy).with_start_time(start);
+    let mut problem = StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(start);
 
     // Listeners record their errors only as text. This text is our own, so no other version depends on it.
     problem.is_tls_failure = error.kind == ClientErrorKind::Sessions
@@ -126,7 +126,7 @@ fn client_text_and_remedy(status: &NodeStatus, error: ClientErrorKey<'_>, count:
 }
 
 /// Users whose `passcode_hash_file` is unusable. Becomes critical once a login attempt fails.
-pub(super) fn diagnose_locked_out_users(status: &NodeStatus) -> Option<Problem> {
+pub(super) fn diagnose_unusable_passcode_files(status: &NodeStatus) -> Option<StatusProblem> {
     let first_user = status.locked_out_users.first()?;
 
     let has_failed_login = status
@@ -142,7 +142,7 @@ pub(super) fn diagnose_locked_out_users(status: &NodeStatus) -> Option<Problem> 
     let subject = ProblemSubject::Other(format!("user {}", format_locked_out_users(status)));
     let text = "cannot log in because its passcode_hash_file is unusable".to_owned();
     let remedy = format!("{} {}; no restart is needed", first_user.file, first_user.fault);
-    Some(Problem::new(severity, subject, text, remedy))
+    Some(StatusProblem::new(severity, subject, text, remedy))
 }
 
 fn format_locked_out_users(status: &NodeStatus) -> String {
@@ -160,7 +160,7 @@ fn normalize_rejection_reason(reason: &str) -> &str {
 
 /// Inputs that received metrics steadily and have stopped. Not reported while the spool is full or the agent is
 /// draining.
-pub(super) fn diagnose_quiet_inputs(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_quiet_inputs(status: &NodeStatus) -> Vec<StatusProblem> {
     if status.spool.is_full || status.draining_since_ms.is_some() {
         return Vec::new();
     }
@@ -173,7 +173,7 @@ pub(super) fn diagnose_quiet_inputs(status: &NodeStatus) -> Vec<Problem> {
         .collect()
 }
 
-fn quiet_input_problem(status: &NodeStatus, input: &InputActivityView) -> Option<Problem> {
+fn quiet_input_problem(status: &NodeStatus, input: &InputActivityView) -> Option<StatusProblem> {
     let kind = InputKind::ALL.into_iter().find(|kind| kind.as_str() == input.name)?;
     let mut remedy = match kind {
         InputKind::Stomp
@@ -217,5 +217,5 @@ fn quiet_input_problem(status: &NodeStatus, input: &InputActivityView) -> Option
     }
 
     let subject = ProblemSubject::Other(format!("input {}", input.name));
-    Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(input.last_ms))
+    Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(input.last_ms))
 }

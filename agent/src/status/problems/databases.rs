@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use forwarder::humanize::{ShellWord, format_thousands};
 use forwarder::sink::prometheus::SampleRejectionReason;
-use spool::{LinkReport, RejectedSamplesSummary};
+use spool::{RejectedSamplesSummary, SpoolLinkReport};
 
 use super::spool::SECONDS_PER_HOUR;
-use super::{Problem, ProblemSubject, Severity, format_metric_count, format_name_list};
+use super::{ProblemSubject, Severity, StatusProblem, format_metric_count, format_name_list};
 use crate::status::losses::{format_date, format_time_range};
 use crate::status::next_hop::NextHopKind;
 use crate::status::{LinkStatusView, NodeStatus};
@@ -18,7 +18,7 @@ const SKIP_DISPLAY_DURATION: Duration = Duration::from_secs(10 * 60);
 /// The margin of a suggested out-of-order window. The samples keep ageing until the operator acts.
 const WINDOW_MARGIN_HOURS: u64 = 2;
 
-pub(super) fn diagnose_databases(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_databases(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     for link in status.spool.links.iter().filter(|link| link.is_configured) {
         problems.extend(diagnose_rejected_samples(status, link));
@@ -30,7 +30,7 @@ pub(super) fn diagnose_databases(status: &NodeStatus) -> Vec<Problem> {
 }
 
 /// One problem for each reason.
-fn diagnose_rejected_samples(status: &NodeStatus, link: &LinkReport) -> Vec<Problem> {
+fn diagnose_rejected_samples(status: &NodeStatus, link: &SpoolLinkReport) -> Vec<StatusProblem> {
     let mut by_reason = BTreeMap::<_, Vec<&RejectedSamplesSummary>>::new();
     for rejection in &link.rejections {
         by_reason
@@ -48,10 +48,10 @@ fn diagnose_rejected_samples(status: &NodeStatus, link: &LinkReport) -> Vec<Prob
 /// `None` if this release does not recognize `reason`.
 fn rejected_samples_problem(
     status: &NodeStatus,
-    link: &LinkReport,
+    link: &SpoolLinkReport,
     reason: &str,
     rejections: &[&RejectedSamplesSummary],
-) -> Option<Problem> {
+) -> Option<StatusProblem> {
     let error = reason.parse().ok()?;
     let earliest = rejections.iter().map(|rejection| rejection.first_ms).min()?;
     let latest = rejections.iter().map(|rejection| rejection.last_ms).max()?;
@@ -71,7 +71,7 @@ fn rejected_samples_problem(
         rejected_samples_advice(error, status.now_ms.since(earliest))
     );
 
-    Some(Problem::new(Severity::Warning, ProblemSubject::Link(link.name.clone()), text, remedy))
+    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Link(link.name.clone()), text, remedy))
 }
 
 /// The remedy for samples rejected with `error`. `age` is the age of the oldest sample.
@@ -129,7 +129,7 @@ fn out_of_order_window_advice(age: Duration) -> String {
 }
 
 /// A link that has recently skipped samples because they cannot be written as lines.
-fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkStatusView) -> Option<Problem> {
+fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkStatusView) -> Option<StatusProblem> {
     let skipped_at = link.last_skipped_ms?;
     if status.now_ms.since(skipped_at) >= SKIP_DISPLAY_DURATION {
         return None;
@@ -154,5 +154,5 @@ fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkStatusView) -> Optio
     let subject = ProblemSubject::Link(link.name.clone());
     let text =
         format!("supports only lines; skipped {count} native histograms or samples with very long labels");
-    Some(Problem::new(severity, subject, text, remedy.to_owned()))
+    Some(StatusProblem::new(severity, subject, text, remedy.to_owned()))
 }

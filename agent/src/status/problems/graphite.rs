@@ -7,9 +7,10 @@ use forwarder::humanize::ShellWord;
 
 use super::spool::LOSS_DISPLAY_DURATION;
 use super::{
-    Problem, ProblemImpactTiming, ProblemSubject, Severity, format_age, format_name_list, replace_backticks,
+    ProblemImpactTiming, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
+    replace_backticks,
 };
-use crate::delivery::replay::state::{DatabaseRestart, RestartRecoveryState};
+use crate::delivery::replay::state::{GraphiteRestartRecord, RestartRecoveryState};
 use crate::status::NodeStatus;
 use crate::status::carbon::{
     CarbonCounterGap, MAX_TIME_IN_CACHE, RecentCarbonDrops, STALE_COUNTER_THRESHOLD,
@@ -21,8 +22,8 @@ const REPLAY_OVERDUE_THRESHOLD: Duration = Duration::from_secs(15 * 60);
 /// Restarts that span this long without a replay are a crash loop, rather than one slow shutdown.
 const CRASH_LOOP_THRESHOLD: Duration = Duration::from_secs(120);
 
-pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<Problem> {
-    let mut problems: Vec<Problem> = Vec::new();
+pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<StatusProblem> {
+    let mut problems: Vec<StatusProblem> = Vec::new();
     for problem in status
         .database_restarts
         .iter()
@@ -65,7 +66,7 @@ pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<Problem> {
     problems
 }
 
-fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Problem> {
+fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Option<StatusProblem> {
     let subject = ProblemSubject::Other(format!("Graphite {}", restart.server));
     let cause = format!(
         "may have lost its cache {} ago, because {}",
@@ -98,7 +99,7 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
             };
 
             let text = format!("{cause}; {deliveries} are replayed once it stays up");
-            Problem::new(severity, subject, text, remedy.to_owned())
+            StatusProblem::new(severity, subject, text, remedy.to_owned())
         }
         RestartRecoveryState::Replaying => {
             let replay = status
@@ -118,7 +119,7 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
             } else {
                 (Severity::Info, "no action is needed")
             };
-            Problem::new(severity, subject, text, remedy.to_owned())
+            StatusProblem::new(severity, subject, text, remedy.to_owned())
         }
         RestartRecoveryState::Unverified => {
             let is_recent = restart
@@ -134,7 +135,7 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
             let remedy = format!(
                 "{reason}. Check the graphs for that period. To resend what the spools still hold, run {command}"
             );
-            Problem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
+            StatusProblem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
         }
         RestartRecoveryState::Replayed => return None,
     };
@@ -142,14 +143,18 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
     Some(problem.with_start_time(restart.detected_ms))
 }
 
-fn carbon_drops_problem(status: &NodeStatus, drops: &RecentCarbonDrops, replay_from: WallTime) -> Problem {
+fn carbon_drops_problem(
+    status: &NodeStatus,
+    drops: &RecentCarbonDrops,
+    replay_from: WallTime,
+) -> StatusProblem {
     let instances = format_name_list(drops.instances.iter().map(String::as_str));
     let subject = ProblemSubject::Other(format!("carbon {}", replace_backticks(&instances)));
     let remedy = format!("{}. Then run {}", drops.remedy, format_replay_command(status, replay_from));
 
     if status.now_ms.since(drops.last_ms) < STALE_COUNTER_THRESHOLD {
         let text = format!("is dropping delivered metrics: {} is rising", drops.counter);
-        return Problem::new(Severity::Critical, subject, text, remedy)
+        return StatusProblem::new(Severity::Critical, subject, text, remedy)
             .with_phase(ProblemImpactTiming::Losing);
     }
 
@@ -158,10 +163,10 @@ fn carbon_drops_problem(status: &NodeStatus, drops: &RecentCarbonDrops, replay_f
         format_age(status, drops.last_ms),
         drops.counter
     );
-    Problem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
+    StatusProblem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
 }
 
-fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> Problem {
+fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> StatusProblem {
     let text = "carbon's counters are not arriving, so it may be dropping metrics".to_owned();
     let remedy = format!(
         "{}. Check 'graphite_web' in the topology, its CARBONLINK_HOSTS, that carbon can write to \
@@ -170,7 +175,12 @@ fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> 
         replace_backticks(error),
         ShellWord::from_path(&status.spool_dir)
     );
-    Problem::new(Severity::Warning, ProblemSubject::Other(format!("graphite-web {address}")), text, remedy)
+    StatusProblem::new(
+        Severity::Warning,
+        ProblemSubject::Other(format!("graphite-web {address}")),
+        text,
+        remedy,
+    )
 }
 
 /// Whether `gap` is too long to be explained by the outages of the links.
@@ -190,7 +200,7 @@ fn has_delivered_during(status: &NodeStatus, gap: CarbonCounterGap) -> bool {
     gap.last_ms.since(gap.first_ms) >= downtime + STALE_COUNTER_THRESHOLD
 }
 
-fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CarbonCounterGap) -> Problem {
+fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CarbonCounterGap) -> StatusProblem {
     let text = format!(
         "carbon wrote no counters from {} UTC, so it may have dropped metrics",
         format_time_range(gap.first_ms, gap.last_ms, &format_date(status.now_ms))
@@ -200,7 +210,7 @@ fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CarbonCounterGap
         format_replay_command(status, gap.first_ms - MAX_TIME_IN_CACHE)
     );
     let subject = ProblemSubject::Other(format!("graphite-web {address}"));
-    Problem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
+    StatusProblem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
 }
 
 fn format_replay_command(status: &NodeStatus, from: WallTime) -> String {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use forwarder::humanize::ShellWord;
 use forwarder::link_error::{LinkErrorCause, LinkErrorKind};
 use forwarder::{LinkState, RoundedDuration};
-use spool::{BacklogName, LinkReport};
+use spool::{BacklogName, SpoolLinkReport};
 
 use super::link_advisor::LinkRemedyAdvisor;
-use super::{Problem, ProblemSubject, Severity, format_age, format_metric_count, replace_backticks};
+use super::{ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, replace_backticks};
 use crate::status::{LinkStatusView, NodeKind, NodeStatus};
 
 /// A shorter failure may be a simple reconnect, and needs no action yet.
@@ -30,7 +30,7 @@ const SLOW_RECEIPT_THRESHOLD: Duration = Duration::from_secs(10);
 const NOT_CONNECTED_YET: &str = "no response to the first connection attempt yet";
 
 /// Links that are failing or too slow.
-pub(super) fn diagnose_links(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_links(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     for link in &status.links {
         match link.state {
@@ -47,7 +47,7 @@ pub(super) fn diagnose_links(status: &NodeStatus) -> Vec<Problem> {
 }
 
 /// A link that is up although some of its Graphite endpoints are down.
-fn diagnose_failed_endpoints(status: &NodeStatus, link: &LinkStatusView) -> Option<Problem> {
+fn diagnose_failed_endpoints(status: &NodeStatus, link: &LinkStatusView) -> Option<StatusProblem> {
     let endpoints: Vec<_> = link
         .failed_endpoints
         .iter()
@@ -65,18 +65,18 @@ fn diagnose_failed_endpoints(status: &NodeStatus, link: &LinkStatusView) -> Opti
          `systemctl status carbon-cache` there"
     );
     Some(
-        Problem::new(Severity::Warning, ProblemSubject::Link(link.name.clone()), text, remedy)
+        StatusProblem::new(Severity::Warning, ProblemSubject::Link(link.name.clone()), text, remedy)
             .with_start_time(since),
     )
 }
 
 /// A link that is neither up nor paused.
-fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> Problem {
+fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusProblem {
     let subject = ProblemSubject::Link(link.name.clone());
     let duration = status.now_ms.since(link.since_ms);
     if duration < RECONNECT_GRACE_PERIOD {
         let remedy = "no action needed yet; it retries automatically".to_owned();
-        return Problem::new(Severity::Info, subject, "is connecting".to_owned(), remedy);
+        return StatusProblem::new(Severity::Info, subject, "is connecting".to_owned(), remedy);
     }
 
     let severity = if duration >= CRITICAL_OUTAGE_THRESHOLD {
@@ -103,7 +103,7 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> Problem {
         _ => format!("{error}. {}", advisor.advice_when_down()),
     };
 
-    let mut problem = Problem::new(severity, subject, text, remedy).with_start_time(link.since_ms);
+    let mut problem = StatusProblem::new(severity, subject, text, remedy).with_start_time(link.since_ms);
     problem.is_tls_failure =
         link.state == LinkState::Down && link.error_cause.kind == LinkErrorKind::Credentials;
     problem
@@ -131,14 +131,14 @@ pub(super) fn backlog_lines(status: &NodeStatus, link: &LinkStatusView) -> i64 {
     source.and_then(|peer| peer.backlog_metrics).unwrap_or(0)
 }
 
-fn find_link_report<'a>(status: &'a NodeStatus, link: &str) -> Option<&'a LinkReport> {
+fn find_link_report<'a>(status: &'a NodeStatus, link: &str) -> Option<&'a SpoolLinkReport> {
     status.spool.links.iter().find(|report| report.name == link)
 }
 
 /// A link that is up but has a backlog.
-fn diagnose_lagging_link(status: &NodeStatus, link: &LinkStatusView) -> Option<Problem> {
+fn diagnose_lagging_link(status: &NodeStatus, link: &LinkStatusView) -> Option<StatusProblem> {
     let Some(report) = find_link_report(status, &link.name) else {
-        return diagnose_remote_backlog(status, link);
+        return diagnose_slow_inbound_link(status, link);
     };
 
     let mut problem = diagnose_local_backlog(status, link, report)?;
@@ -147,7 +147,7 @@ fn diagnose_lagging_link(status: &NodeStatus, link: &LinkStatusView) -> Option<P
 }
 
 /// A link that reads from another node, and therefore has no backlog in the local spool.
-fn diagnose_remote_backlog(status: &NodeStatus, link: &LinkStatusView) -> Option<Problem> {
+fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Option<StatusProblem> {
     let subject = ProblemSubject::Link(link.name.clone());
     let remedy = slow_link_remedy(status, link);
 
@@ -160,7 +160,7 @@ fn diagnose_remote_backlog(status: &NodeStatus, link: &LinkStatusView) -> Option
         let text = format!("behind: metrics are arriving {} late", rounded_seconds(seconds));
         let text = prepend_slow_rate(link, text);
         let since = status.now_ms - Duration::from_secs(seconds);
-        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(since));
+        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(since));
     }
 
     let sent_at = link.oldest_in_flight_ms?;
@@ -171,13 +171,13 @@ fn diagnose_remote_backlog(status: &NodeStatus, link: &LinkStatusView) -> Option
         {
             text += &format!("; sending {} per second", format_metric_count(rate.cast_signed()));
         }
-        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(sent_at));
+        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(sent_at));
     }
 
     if link.slow_metrics_per_second.is_some() {
         let text = format!("delivering as fast as possible{}", format_backlog_suffix(status, link));
         let text = prepend_slow_rate(link, text);
-        return Some(Problem::new(Severity::Info, subject, text, remedy).with_start_time(sent_at));
+        return Some(StatusProblem::new(Severity::Info, subject, text, remedy).with_start_time(sent_at));
     }
     None
 }
@@ -186,8 +186,8 @@ fn diagnose_remote_backlog(status: &NodeStatus, link: &LinkStatusView) -> Option
 fn diagnose_local_backlog(
     status: &NodeStatus,
     link: &LinkStatusView,
-    report: &LinkReport,
-) -> Option<Problem> {
+    report: &SpoolLinkReport,
+) -> Option<StatusProblem> {
     let oldest = report.oldest_ms?;
     let is_old = status.now_ms.since(oldest) >= OLD_BACKLOG_THRESHOLD;
     let is_slow = link.slow_metrics_per_second.is_some();
@@ -204,7 +204,7 @@ fn diagnose_local_backlog(
         let text =
             format!("{backlog} in retry backoff: the next hop closed the connection on receiving them");
         let remedy = "they are retried automatically; check the next hop's log for the cause".to_owned();
-        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(oldest));
+        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(oldest));
     }
 
     // The problem about overdue acknowledgements already includes the backlog.
@@ -222,7 +222,7 @@ fn diagnose_local_backlog(
         } else {
             slow_link_remedy(status, link)
         };
-        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(oldest));
+        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(oldest));
     }
 
     let mut text = format!("catching up: {backlog} waiting");
@@ -236,7 +236,7 @@ fn diagnose_local_backlog(
         "new metrics are sent first".to_owned()
     };
     let remedy = format!("no action needed; {order}");
-    Some(Problem::new(Severity::Info, subject, text, remedy).with_start_time(oldest))
+    Some(StatusProblem::new(Severity::Info, subject, text, remedy).with_start_time(oldest))
 }
 
 /// Prefixes `text` with the next hop's throughput, if the next hop is slow.
@@ -257,7 +257,7 @@ fn rounded_seconds(seconds: u64) -> RoundedDuration {
 }
 
 /// Backlogs that no link is draining, and batches that the next hop rejected.
-pub(super) fn diagnose_backlogs(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_backlogs(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     for report in &status.spool.links {
         problems.extend(diagnose_subscriber_backlog(status, report));
@@ -268,7 +268,7 @@ pub(super) fn diagnose_backlogs(status: &NodeStatus) -> Vec<Problem> {
 }
 
 /// Checks a backlog that other nodes or clients are expected to consume.
-fn diagnose_subscriber_backlog(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
+fn diagnose_subscriber_backlog(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
     let has_link = status.links.iter().any(|link| link.name == report.name);
     let is_for_subscribers = report.is_configured && status.kind != NodeKind::Consumer && !has_link;
     if !is_for_subscribers {
@@ -279,7 +279,7 @@ fn diagnose_subscriber_backlog(status: &NodeStatus, report: &LinkReport) -> Opti
 }
 
 /// An old backlog that is not shrinking although subscribers are consuming it.
-fn diagnose_slow_subscribers(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
+fn diagnose_slow_subscribers(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
     let oldest = report.oldest_ms?;
     let is_old = status.now_ms.since(oldest) >= SLOW_SUBSCRIBER_THRESHOLD;
     let is_shrinking = status.forecast.drain_seconds.contains_key(&report.name);
@@ -291,11 +291,11 @@ fn diagnose_slow_subscribers(status: &NodeStatus, report: &LinkReport) -> Option
     let text =
         format!("subscribers are not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
     let remedy = "run `packetboat status` on the collecting node, and check its `max_rate`".to_owned();
-    Some(Problem::new(Severity::Warning, queue_subject(report), text, remedy).with_start_time(oldest))
+    Some(StatusProblem::new(Severity::Warning, queue_subject(report), text, remedy).with_start_time(oldest))
 }
 
 /// A backlog that no subscriber is consuming.
-fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
+fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
     let oldest = report.oldest_ms?;
     let idle_since = match report.confirmed_ms {
         Some(confirmed_at) => confirmed_at.max(oldest),
@@ -313,16 +313,16 @@ fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &LinkReport) -> Opti
     };
     let text = format!("not being consumed: {backlog} waiting, oldest {}", format_age(status, oldest));
     let remedy = "start the collecting node, or add a `forward` link to this agent".to_owned();
-    Some(Problem::new(severity, queue_subject(report), text, remedy).with_start_time(idle_since))
+    Some(StatusProblem::new(severity, queue_subject(report), text, remedy).with_start_time(idle_since))
 }
 
 /// The queue that serves the backlog of `report` to subscribers.
-fn queue_subject(report: &LinkReport) -> ProblemSubject {
+fn queue_subject(report: &SpoolLinkReport) -> ProblemSubject {
     let (BacklogName::Subscribers(name) | BacklogName::Link(name)) = BacklogName::parse(&report.name);
     ProblemSubject::Queue(name.to_owned())
 }
 
-fn diagnose_orphaned_backlog(report: &LinkReport) -> Option<Problem> {
+fn diagnose_orphaned_backlog(report: &SpoolLinkReport) -> Option<StatusProblem> {
     let command = report.remedy.as_ref()?;
 
     let subject = ProblemSubject::Link(report.name.clone());
@@ -336,10 +336,10 @@ fn diagnose_orphaned_backlog(report: &LinkReport) -> Option<Problem> {
         targets => format!("replace LINK with {} and ", targets.join(" or ")),
     };
     let remedy = format!("to send them over another link, {choice}run `{command}`");
-    Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(report.oldest_ms))
+    Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(report.oldest_ms))
 }
 
-fn diagnose_set_aside_batches(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
+fn diagnose_set_aside_batches(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
     // Database rejections are reported separately.
     let rejected_by_database: i64 = report.rejections.iter().map(|rejection| rejection.lines).sum();
     let lines = report.set_aside.lines - rejected_by_database;
@@ -356,5 +356,5 @@ fn diagnose_set_aside_batches(status: &NodeStatus, report: &LinkReport) -> Optio
         ShellWord::from_path(&status.spool_dir),
         ShellWord::new(&report.name)
     );
-    Some(Problem::new(Severity::Warning, ProblemSubject::Link(report.name.clone()), text, remedy))
+    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Link(report.name.clone()), text, remedy))
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use forwarder::{ClockOffset, LinkState, RoundedDuration};
 
 use super::{
-    Problem, ProblemSubject, Severity, format_age, format_metric_count, format_name_list, replace_backticks,
+    ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, format_name_list,
+    replace_backticks,
 };
 use crate::status::NodeStatus;
 
@@ -15,7 +16,7 @@ const SET_CLOCK_ADVICE: &str = "run `timedatectl`, and turn on NTP with `timedat
 
 /// Peers that have stopped sending. If this node collects from the peer and cannot reach it, the link reports that
 /// instead.
-pub(super) fn diagnose_silent_peers(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_silent_peers(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     for peer in &status.peers {
         let Some(since) = peer.silent_since_ms else { continue };
@@ -31,7 +32,7 @@ pub(super) fn diagnose_silent_peers(status: &NodeStatus) -> Vec<Problem> {
         let subject = ProblemSubject::Node(peer.name.clone());
         let remedy =
             format!("on its host, run `systemctl status packetboat@{}` and `packetboat status`", peer.name);
-        problems.push(Problem::new(Severity::Critical, subject, text, remedy).with_start_time(since));
+        problems.push(StatusProblem::new(Severity::Critical, subject, text, remedy).with_start_time(since));
     }
     problems
 }
@@ -47,7 +48,7 @@ fn has_inactive_link_to(status: &NodeStatus, peer: &str) -> bool {
 }
 
 /// Clock skew between this node and its peers. If all peers agree with each other, the local clock is blamed.
-pub(super) fn diagnose_clock_skew(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_clock_skew(status: &NodeStatus) -> Vec<StatusProblem> {
     let skewed_clocks: Vec<_> = status.clocks.iter().filter(|clock| clock.is_skewed()).collect();
     let are_all_skewed = skewed_clocks.len() == status.clocks.len();
 
@@ -81,7 +82,7 @@ pub(super) fn diagnose_clock_skew(status: &NodeStatus) -> Vec<Problem> {
 }
 
 /// The problem of a host whose clock is `offset` ahead of `others`.
-pub(crate) fn local_clock_problem(offset: ClockOffset, others: &str) -> Problem {
+pub(crate) fn local_clock_problem(offset: ClockOffset, others: &str) -> StatusProblem {
     clock_skew_problem(
         ProblemSubject::Clock,
         format!("this host is {} {others}", format_clock_offset(offset)),
@@ -89,9 +90,9 @@ pub(crate) fn local_clock_problem(offset: ClockOffset, others: &str) -> Problem 
     )
 }
 
-fn clock_skew_problem(subject: ProblemSubject, text: String, location: &str) -> Problem {
+fn clock_skew_problem(subject: ProblemSubject, text: String, location: &str) -> StatusProblem {
     let remedy = format!("clock skew gives metrics incorrect timestamps. {location}, {SET_CLOCK_ADVICE}");
-    Problem::new(Severity::Warning, subject, text, remedy)
+    StatusProblem::new(Severity::Warning, subject, text, remedy)
 }
 
 /// Formats a clock offset.

@@ -9,7 +9,8 @@ use line::InputKind;
 
 use super::node::format_clock_offset;
 use super::{
-    Problem, ProblemSubject, Severity, format_age, format_metric_count, format_name_list, replace_backticks,
+    ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, format_name_list,
+    replace_backticks,
 };
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::ingest::cardinality::CardinalityTallyView;
@@ -18,7 +19,7 @@ use crate::status::NodeStatus;
 /// A stopped producer is a warning only for this long, because it may have been decommissioned.
 const STOP_WARNING_DURATION: Duration = Duration::from_secs(3600);
 
-pub(super) fn diagnose_producers(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_producers(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems: Vec<_> = status
         .series
         .clients
@@ -53,7 +54,7 @@ fn format_tap_command(status: &NodeStatus, prefix: &str, client: &str) -> String
 }
 
 /// A client that has reached its cardinality limit, or that is causing a cardinality spike.
-fn diagnose_client_cardinality(status: &NodeStatus, client: &CardinalityTallyView) -> Option<Problem> {
+fn diagnose_client_cardinality(status: &NodeStatus, client: &CardinalityTallyView) -> Option<StatusProblem> {
     let subject = ProblemSubject::Client(client.name.clone());
     let prefix = client.growing.as_deref().unwrap_or_default();
     let prefix_note = format_growing_prefix_note(prefix);
@@ -71,7 +72,7 @@ fn diagnose_client_cardinality(status: &NodeStatus, client: &CardinalityTallyVie
              `limits.series_per_client`, or fix the sender and restart the agent; without a restart, its \
              series count toward the limit until the end of tomorrow (UTC)"
         );
-        return Some(Problem::new(Severity::Warning, subject, text, remedy));
+        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy));
     }
 
     if !client.is_spiking() {
@@ -81,10 +82,10 @@ fn diagnose_client_cardinality(status: &NodeStatus, client: &CardinalityTallyVie
     let count = format_thousands(client.new_series.into());
     let text = format!("cardinality spike: {count} new series in the last few minutes{prefix_note}");
     let remedy = cardinality_spike_remedy(status, prefix, &client.name);
-    Some(Problem::new(Severity::Warning, subject, text, remedy))
+    Some(StatusProblem::new(Severity::Warning, subject, text, remedy))
 }
 
-fn diagnose_fleet_spike(status: &NodeStatus) -> Option<Problem> {
+fn diagnose_fleet_spike(status: &NodeStatus) -> Option<StatusProblem> {
     let spike = status.series.fleet_spike.as_ref()?;
     let prefix = spike.growing.as_deref().unwrap_or_default();
 
@@ -95,7 +96,7 @@ fn diagnose_fleet_spike(status: &NodeStatus) -> Option<Problem> {
         format_growing_prefix_note(prefix)
     );
     let remedy = cardinality_spike_remedy(status, prefix, &spike.top_client);
-    Some(Problem::new(Severity::Warning, ProblemSubject::Other("series".to_owned()), text, remedy))
+    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Other("series".to_owned()), text, remedy))
 }
 
 fn format_growing_prefix_note(prefix: &str) -> String {
@@ -116,7 +117,7 @@ fn cardinality_spike_remedy(status: &NodeStatus, prefix: &str, client: &str) -> 
 }
 
 /// The cardinality tracker is at capacity.
-fn diagnose_full_cardinality_tracker(status: &NodeStatus) -> Option<Problem> {
+fn diagnose_full_cardinality_tracker(status: &NodeStatus) -> Option<StatusProblem> {
     if !status.series.is_full {
         return None;
     }
@@ -130,11 +131,11 @@ fn diagnose_full_cardinality_tracker(status: &NodeStatus) -> Option<Problem> {
          and delete {}",
         status.spool_dir.join("series.bin").display()
     );
-    Some(Problem::new(Severity::Warning, ProblemSubject::Other("series".to_owned()), text, remedy))
+    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Other("series".to_owned()), text, remedy))
 }
 
 /// The producers whose timestamps are off in one direction.
-fn diagnose_skewed_timestamps(status: &NodeStatus, is_ahead: bool) -> Option<Problem> {
+fn diagnose_skewed_timestamps(status: &NodeStatus, is_ahead: bool) -> Option<StatusProblem> {
     let group: Vec<_> = status
         .anomalous_producers
         .iter()
@@ -168,13 +169,13 @@ fn diagnose_skewed_timestamps(status: &NodeStatus, is_ahead: bool) -> Option<Pro
         }
     );
     Some(
-        Problem::new(Severity::Warning, client_group_subject(&group), text, remedy)
+        StatusProblem::new(Severity::Warning, client_group_subject(&group), text, remedy)
             .with_start_time(group[0].since_ms),
     )
 }
 
 /// The producers that have stopped, grouped by severity and input.
-fn diagnose_stopped_producers(status: &NodeStatus) -> impl Iterator<Item = Problem> {
+fn diagnose_stopped_producers(status: &NodeStatus) -> impl Iterator<Item = StatusProblem> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for producer in &status.anomalous_producers {
         let has_stopped = producer.has_stopped();
@@ -203,7 +204,7 @@ fn stopped_group_problem(
     severity: Severity,
     input: &str,
     group: &[&AnomalousProducer],
-) -> Problem {
+) -> StatusProblem {
     let latest_stop = group[0].since_ms;
     let text = format!(
         "stopped sending: no metrics for {}{} ({})",
@@ -221,7 +222,7 @@ fn stopped_group_problem(
         "check that the client is running and can reach `listen.{listener}`. If it stopped on purpose, list \
          it in `expected_senders.stopped`, or wait a day"
     );
-    Problem::new(severity, client_group_subject(group), text, remedy).with_start_time(latest_stop)
+    StatusProblem::new(severity, client_group_subject(group), text, remedy).with_start_time(latest_stop)
 }
 
 /// Qualifies the minimum of a group, so that the text is true of each member.

@@ -7,15 +7,18 @@ use forwarder::{LinkState, RoundedDuration, WallTime};
 
 use super::spool::LOSS_DISPLAY_DURATION;
 use super::{
-    MAX_LISTED_NAMES, Problem, ProblemImpactTiming, ProblemSubject, Severity, format_name_list,
+    MAX_LISTED_NAMES, ProblemImpactTiming, ProblemSubject, Severity, StatusProblem, format_name_list,
     replace_backticks,
 };
-use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedReason, WatermarkView};
+use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedDeliveryReason, WatermarkView};
 use crate::status::losses::{format_date, format_unverified_range};
 use crate::status::{LinkStatusView, NodeStatus};
 
 /// The late sites that neither a pause nor one of the node's `other_problems` explains.
-pub(super) fn diagnose_late_sites(status: &NodeStatus, other_problems: &[Problem]) -> Vec<Problem> {
+pub(super) fn diagnose_late_sites(
+    status: &NodeStatus,
+    other_problems: &[StatusProblem],
+) -> Vec<StatusProblem> {
     let late_sites = status
         .watermarks
         .iter()
@@ -28,7 +31,11 @@ pub(super) fn diagnose_late_sites(status: &NodeStatus, other_problems: &[Problem
         .collect()
 }
 
-fn has_unexplained_delay(site: &WatermarkView, status: &NodeStatus, other_problems: &[Problem]) -> bool {
+fn has_unexplained_delay(
+    site: &WatermarkView,
+    status: &NodeStatus,
+    other_problems: &[StatusProblem],
+) -> bool {
     let Some(site_severity) = severity_for_state(site.state) else {
         return false;
     };
@@ -101,7 +108,7 @@ pub(crate) fn group_sites_by_delay_cause(mut watermarks: Vec<&WatermarkView>) ->
 }
 
 /// The problem of a group of `sites`, with the details of the first one.
-pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Option<Problem> {
+pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Option<StatusProblem> {
     let WatermarkView {
         origin,
         database,
@@ -152,11 +159,11 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
     names.sort_unstable();
     let subject = ProblemSubject::Site(format_name_list(names.into_iter()));
 
-    Some(Problem::new(severity, subject, text, remedy).with_start_time(*until_ms))
+    Some(StatusProblem::new(severity, subject, text, remedy).with_start_time(*until_ms))
 }
 
 /// The unverified ranges that were detected within the last day.
-pub(super) fn diagnose_unverified_ranges(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_unverified_ranges(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     for range in &status.unverified {
         if status.now_ms.since(range.detected_ms) >= LOSS_DISPLAY_DURATION {
@@ -168,7 +175,7 @@ pub(super) fn diagnose_unverified_ranges(status: &NodeStatus) -> Vec<Problem> {
         let text = format!("{}; metrics accepted {period} UTC are unverified", range.describe());
         let remedy = unverified_remedy(range.reason).to_owned();
 
-        let problem = Problem::new(Severity::Warning, subject, text, remedy);
+        let problem = StatusProblem::new(Severity::Warning, subject, text, remedy);
         problems.push(
             problem
                 .with_start_time(range.detected_ms)
@@ -178,41 +185,41 @@ pub(super) fn diagnose_unverified_ranges(status: &NodeStatus) -> Vec<Problem> {
     problems
 }
 
-fn unverified_remedy(reason: UnverifiedReason) -> &'static str {
+fn unverified_remedy(reason: UnverifiedDeliveryReason) -> &'static str {
     match reason {
-        UnverifiedReason::SpoolReplaced => {
+        UnverifiedDeliveryReason::SpoolReplaced => {
             "any backlog in the old spool has not been delivered. If you still have the old directory, \
              `packetboat spool export` prints its metrics. Nothing is missing if the agent was drained first"
         }
-        UnverifiedReason::Unrecorded => {
+        UnverifiedDeliveryReason::Unrecorded => {
             "either the broker lost them, or a subscriber with unavailable records read them, such as a \
              consumer that crashed or was replaced. Check the graphs for that period. `acks: end-to-end` on \
              the broker prevents this"
         }
-        UnverifiedReason::Unacknowledged => {
+        UnverifiedDeliveryReason::Unacknowledged => {
             "the broker had confirmed them, but the spool was full or corrupt. The range is cleared when the \
              consumers acknowledge them. If it stays after they have caught up, check the graphs for that \
              period"
         }
-        UnverifiedReason::ReaderReplaced => {
+        UnverifiedDeliveryReason::ReaderReplaced => {
             "it had acknowledged them from its own spool. If the link has `hold`, resend that period from \
              this agent with `packetboat spool replay`. Nothing is missing if the reader was drained first"
         }
-        UnverifiedReason::Rerouted => {
+        UnverifiedDeliveryReason::Rerouted => {
             "keep a consumer on the old queue until it is empty. Nothing is missing after that"
         }
     }
 }
 
 /// The names under which several agents are running.
-pub(super) fn diagnose_duplicate_agents(status: &NodeStatus) -> impl Iterator<Item = Problem> {
+pub(super) fn diagnose_duplicate_agents(status: &NodeStatus) -> impl Iterator<Item = StatusProblem> {
     let text = "several hosts are running an agent with this name, so its watermark is unreliable";
     let remedy = "a host was probably cloned. Give each agent its own name in the topology, or drain and \
                   stop the clone. This warning ends 15 minutes later";
 
     status.duplicate_agents.iter().map(move |name| {
         let subject = ProblemSubject::Other(format!("agent {name}"));
-        Problem::new(Severity::Warning, subject, text.to_owned(), remedy.to_owned())
+        StatusProblem::new(Severity::Warning, subject, text.to_owned(), remedy.to_owned())
     })
 }
 

@@ -6,7 +6,7 @@ use forwarder::humanize::{ShellWord, format_size};
 use forwarder::{LinkState, RoundedDuration};
 use spool::{DropReason, LossEntry};
 
-use super::{Problem, ProblemImpactTiming, ProblemSubject, Severity};
+use super::{ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
 use crate::status::NodeStatus;
 use crate::status::losses::{
     drop_reason, format_accepted_range, format_date, format_lost_count, loss_cause, loss_remedy,
@@ -30,7 +30,7 @@ const FULL_CRITICAL_SECONDS: u64 = 4 * SECONDS_PER_HOUR;
 const FULL_WARNING_SECONDS: u64 = 12 * SECONDS_PER_HOUR;
 
 /// The losses of the last day.
-pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<StatusProblem> {
     let cutoff = status.now_ms - LOSS_DISPLAY_DURATION;
     let recent_losses: Vec<_> = status.losses.iter().filter(|loss| loss.ended_ms > cutoff).collect();
     let mut problems: Vec<_> = recent_losses
@@ -45,13 +45,13 @@ pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<Problem> {
         let remedy = "`packetboat outages` lists every loss".to_owned();
         let start = recent_losses.last().map(|loss| loss.began_ms);
 
-        let summary = Problem::new(Severity::Warning, spool_subject(), text, remedy);
+        let summary = StatusProblem::new(Severity::Warning, spool_subject(), text, remedy);
         problems.push(summary.with_start_time(start).with_phase(ProblemImpactTiming::Past));
     }
     problems
 }
 
-fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> Problem {
+fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> StatusProblem {
     let now = status.now_ms;
     let severity = if drop_reason(loss) == Some(DropReason::Discarded) {
         Severity::Info
@@ -84,7 +84,7 @@ fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> Problem {
     } else {
         ProblemImpactTiming::Past
     };
-    Problem::new(severity, subject, text, remedy)
+    StatusProblem::new(severity, subject, text, remedy)
         .with_start_time(loss.began_ms)
         .with_phase(phase)
 }
@@ -94,9 +94,9 @@ fn spool_subject() -> ProblemSubject {
 }
 
 /// A spool or queue that is full.
-pub(super) fn diagnose_full_spool(status: &NodeStatus) -> Vec<Problem> {
+pub(super) fn diagnose_full_spool(status: &NodeStatus) -> Vec<StatusProblem> {
     let new_problem = |subject, text: &str, remedy| {
-        Problem::new(Severity::Critical, subject, text.to_owned(), remedy)
+        StatusProblem::new(Severity::Critical, subject, text.to_owned(), remedy)
             .with_start_time(status.forecast.full_since_ms)
             .with_phase(ProblemImpactTiming::Losing)
     };
@@ -186,7 +186,7 @@ fn is_limited_by_disk(status: &NodeStatus) -> bool {
 }
 
 /// A spool that will be full soon, and a disk that cannot hold the whole spool.
-pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> Option<Problem> {
+pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> Option<StatusProblem> {
     let spool = &status.spool;
     if spool.is_full {
         return None;
@@ -224,5 +224,5 @@ pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> Option<Problem> {
         "fix the link that is behind, or raise the spool's `max_size`".to_owned()
     };
 
-    Some(Problem::new(severity, spool_subject(), text, remedy).with_phase(ProblemImpactTiming::Future))
+    Some(StatusProblem::new(severity, spool_subject(), text, remedy).with_phase(ProblemImpactTiming::Future))
 }

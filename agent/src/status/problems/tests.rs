@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use ::spool::{BatchTotals, LinkReport, LossEntry, SpoolReport};
+use ::spool::{BatchTotals, LossEntry, SpoolLinkReport, SpoolReport};
 use forwarder::link_error::{ClassifyLinkError, LinkErrorKind};
 use forwarder::sink::store::BatchStoreError;
 use forwarder::source::subscription::SubscriptionExit;
-use forwarder::stomp::StompSessionError;
+use forwarder::stomp::UpstreamSessionError;
 use forwarder::{SinkError, SourceError, WallTime};
 use topology::model::Endpoint;
 
@@ -36,7 +36,7 @@ fn assert_problems(status: NodeStatus, expected: &[&str]) {
 
     let lines: Vec<_> = problems
         .iter()
-        .map(|Problem { severity, subject, text, remedy, .. }| {
+        .map(|StatusProblem { severity, subject, text, remedy, .. }| {
             format!("{severity:?} {subject}: {text} | {remedy}")
         })
         .collect();
@@ -56,7 +56,7 @@ fn status_with_link(state: &str, duration_ms: i64, last_error: &str, next_hop: N
     };
 
     let backlog = BatchTotals { lines: 3_100_000, batches: 3100, bytes: 0 };
-    let report = LinkReport {
+    let report = SpoolLinkReport {
         backlog,
         is_configured: true,
         oldest_ms: Some(since_ms),
@@ -83,8 +83,8 @@ fn status_with_failed_link(
     status
 }
 
-fn link_report(name: &str) -> LinkReport {
-    LinkReport { name: name.to_owned(), ..LinkReport::default() }
+fn link_report(name: &str) -> SpoolLinkReport {
+    SpoolLinkReport { name: name.to_owned(), ..SpoolLinkReport::default() }
 }
 
 fn next_hop(kind: NextHopKind, name: &str, address: &str) -> NextHopDetails {
@@ -272,7 +272,7 @@ fn a_frozen_graphite_and_a_full_broker() {
     ] {
         let status = status_with_failed_link(
             "refused",
-            &SinkError::from(StompSessionError::ErrorFrame(error.to_owned())),
+            &SinkError::from(UpstreamSessionError::ErrorFrame(error.to_owned())),
             broker_next_hop(),
         );
         let problems = diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status });
@@ -290,7 +290,8 @@ fn a_consumer_without_broker_permissions_does_not_blame_carbon() {
         ("not_found: NOT_FOUND - no queue 'zz' in vhost '/'", "Create the queue on the broker"),
         ("connection closed", "Is the broker running on mq.example.net?"),
     ] {
-        let end = SourceError::from(SubscriptionExit::Stomp(StompSessionError::ErrorFrame(error.to_owned())));
+        let end =
+            SourceError::from(SubscriptionExit::Stomp(UpstreamSessionError::ErrorFrame(error.to_owned())));
         let mut status = status_with_failed_link("down", &end, graphite_next_hop());
         status.links[0].next_hops.push(broker_next_hop());
 
@@ -585,7 +586,7 @@ fn a_backlog_that_could_go_to_several_links_lists_them() {
     let backlog = BatchTotals { lines: 7, ..BatchTotals::default() };
     let remedy = Some("move --to LINK".to_owned());
     let move_targets = vec!["billing".into(), "graphite".into()];
-    let links = vec![LinkReport { backlog, remedy, move_targets, ..link_report("old") }];
+    let links = vec![SpoolLinkReport { backlog, remedy, move_targets, ..link_report("old") }];
 
     assert_problems(
         NodeStatus {
@@ -605,19 +606,19 @@ fn backlogs_that_no_link_carries() {
     let oldest_ms = Some(WallTime(NOW_MS - HOUR_MS));
     let move_command = "packetboat spool move --dir /spool --from old --to eu".to_owned();
     let links = vec![
-        LinkReport {
+        SpoolLinkReport {
             backlog,
             oldest_ms,
             remedy: Some(move_command),
             ..link_report("old")
         },
-        LinkReport {
+        SpoolLinkReport {
             backlog,
             oldest_ms,
             is_configured: true,
             ..link_report("subscribers:/queue/graphite")
         },
-        LinkReport {
+        SpoolLinkReport {
             set_aside: backlog,
             is_configured: true,
             ..link_report("hub")

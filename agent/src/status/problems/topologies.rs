@@ -2,20 +2,20 @@
 
 use forwarder::humanize::ShellWord;
 
-use super::{Problem, ProblemSubject, Severity, format_name_list, replace_backticks};
+use super::{ProblemSubject, Severity, StatusProblem, format_name_list, replace_backticks};
 use crate::status::NodeStatus;
-use crate::status::health::HealthReport;
+use crate::status::health::PeerHealthReport;
 use crate::status::topology_file::ROLLOUT_GRACE_PERIOD;
 
 /// Returns only the first problem found, because it causes the later ones.
-pub(super) fn diagnose_topology_drift(status: &NodeStatus) -> Option<Problem> {
+pub(super) fn diagnose_topology_drift(status: &NodeStatus) -> Option<StatusProblem> {
     diagnose_incomplete_reload(status)
         .or_else(|| diagnose_overdue_reload(status))
         .or_else(|| diagnose_peer_topologies(status))
 }
 
 /// A topology file that the last reload did not fully apply.
-fn diagnose_incomplete_reload(status: &NodeStatus) -> Option<Problem> {
+fn diagnose_incomplete_reload(status: &NodeStatus) -> Option<StatusProblem> {
     let reload = status.stale_topology.as_ref()?;
     let unit = &status.systemd_unit;
 
@@ -37,12 +37,12 @@ fn diagnose_incomplete_reload(status: &NodeStatus) -> Option<Problem> {
     };
 
     Some(
-        Problem::new(Severity::Warning, ProblemSubject::Topology, text, remedy)
+        StatusProblem::new(Severity::Warning, ProblemSubject::Topology, text, remedy)
             .with_start_time(reload.since_ms),
     )
 }
 
-fn diagnose_overdue_reload(status: &NodeStatus) -> Option<Problem> {
+fn diagnose_overdue_reload(status: &NodeStatus) -> Option<StatusProblem> {
     let topology = status.topology.as_ref()?;
     let since = topology.changed_ms?;
 
@@ -52,16 +52,16 @@ fn diagnose_overdue_reload(status: &NodeStatus) -> Option<Problem> {
         "run `packetboat topology check {file} --node {}`, then `systemctl reload {}`",
         status.name, status.systemd_unit
     );
-    Some(Problem::new(Severity::Warning, ProblemSubject::Topology, text, remedy).with_start_time(since))
+    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Topology, text, remedy).with_start_time(since))
 }
 
-fn diagnose_peer_topologies(status: &NodeStatus) -> Option<Problem> {
+fn diagnose_peer_topologies(status: &NodeStatus) -> Option<StatusProblem> {
     let topology = status.topology.as_ref()?;
     if status.now_ms.since(topology.loaded_ms) < ROLLOUT_GRACE_PERIOD {
         return None;
     }
 
-    let has_drifted = |peer: &&HealthReport| {
+    let has_drifted = |peer: &&PeerHealthReport| {
         let differs = peer
             .topology
             .as_ref()
@@ -82,5 +82,5 @@ fn diagnose_peer_topologies(status: &NodeStatus) -> Option<Problem> {
 
     let text = format!("the topology on {names} differs from this node's");
     let remedy = "install the same file on all hosts, and reload the nodes whose file changed".to_owned();
-    Some(Problem::new(Severity::Warning, ProblemSubject::Mesh, text, remedy))
+    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Mesh, text, remedy))
 }

@@ -3,7 +3,7 @@
 
 use forwarder::WallTime;
 
-use super::Problem;
+use super::StatusProblem;
 
 /// Allowlist of the commands in our own remedies. `_` matches one argument, and trailing words may be omitted.
 const ALLOWED_COMMANDS: &[&str] = &[
@@ -45,7 +45,7 @@ const ALLOWED_COMMANDS: &[&str] = &[
 /// Browsers cannot format arbitrary times. This is the end of the year 9999.
 const MAX_FORMATTABLE_TIME: WallTime = WallTime(253_402_300_799_000);
 
-impl Problem {
+impl StatusProblem {
     /// Sanitizes a problem from a queried node's status. Only allowlisted commands remain copyable.
     pub(crate) fn sanitize_from_queried_node(&self, max_chars: usize) -> Self {
         self.sanitize_with(max_chars, |code| {
@@ -138,8 +138,8 @@ mod tests {
     use super::*;
     use crate::status::problems::Severity;
 
-    fn problem_with_remedy(remedy: &str) -> Problem {
-        Problem::new(Severity::Warning, "spool".into(), "full".to_owned(), remedy.to_owned())
+    fn problem_with_remedy(remedy: &str) -> StatusProblem {
+        StatusProblem::new(Severity::Warning, "spool".into(), "full".to_owned(), remedy.to_owned())
     }
 
     #[test]

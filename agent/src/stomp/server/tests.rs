@@ -3,7 +3,7 @@
 use std::sync::mpsc::sync_channel;
 
 use forwarder::BackoffPolicy;
-use line::{InputKind, SenderIdentity};
+use line::{InputKind, LineSenderIdentity};
 use spool::{DeliveryOutcome, LinkIndex, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, SpoolReport};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -45,7 +45,7 @@ pub(crate) async fn serve_one_session(
     };
 
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
-    let client = ConnectedClient {
+    let client = ClientTransportIdentity {
         address: peer.ip(),
         certificate_names: Vec::new(),
         permit: None,
@@ -226,7 +226,7 @@ impl TestStompServer {
 
     /// Fills the spool up to its limit.
     async fn fill_spool(&self) {
-        let sender = SenderIdentity { input: InputKind::Stomp, peer: "test".into() };
+        let sender = LineSenderIdentity { input: InputKind::Stomp, peer: "test".into() };
         let mut random = 1_u64;
         while !self.intake.full_queues().are_all_full() {
             let mut lines = String::new();

@@ -6,18 +6,18 @@ use forwarder::stomp::StompVersion;
 use forwarder::wire::{self, PeerCapabilities};
 
 use super::{PendingLinesAndReceipts, StompServerSession, StompSessionAction};
-use crate::stomp::error::StompServerError;
+use crate::stomp::error::StompSessionRejection;
 use crate::stomp::frame::ClientFrame;
 use crate::stomp::{StompServerSettings, encode, negotiate};
-use crate::users::{Credentials, DeclaredPeers, NodeMismatchError, Permissions};
+use crate::users::{DeclaredPeers, NodeImpersonationError, Permissions, PresentedCredentials};
 
 impl StompServerSession {
     pub(super) fn on_connect(
         &mut self,
         frame: &ClientFrame<'_>,
-    ) -> Result<StompSessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompSessionRejection> {
         if self.is_connected || self.negotiated.is_some() {
-            return Err(StompServerError::AlreadyConnected(frame.command.as_str()));
+            return Err(StompSessionRejection::AlreadyConnected(frame.command.as_str()));
         }
 
         // During a drain, admit only clients that may fetch the backlog. A producer that cannot connect keeps its
@@ -25,7 +25,7 @@ impl StompServerSession {
         let is_node = frame.header("packetboat-node").is_some();
         let may_fetch = self.settings.accepts_subscribers && (is_node || self.settings.needs_subscribers);
         if self.settings.is_draining && !may_fetch {
-            return Err(StompServerError::Drained);
+            return Err(StompSessionRejection::Drained);
         }
 
         let version = negotiate::select_version(frame)?;
@@ -36,7 +36,7 @@ impl StompServerSession {
         self.capabilities =
             PeerCapabilities::parse(&owned_header(wire::CAPABILITIES_HEADER).unwrap_or_default());
         self.negotiated = Some((version, heartbeats));
-        Ok(StompSessionAction::Authenticate(Credentials {
+        Ok(StompSessionAction::Authenticate(PresentedCredentials {
             login: owned_header("login"),
             passcode: owned_header("passcode"),
         }))
@@ -106,7 +106,7 @@ impl StompServerSession {
     }
 
     /// Determines whether the client is a node, and its effective permissions.
-    fn set_peer_and_permissions(&mut self, permissions: Permissions) -> Result<(), NodeMismatchError> {
+    fn set_peer_and_permissions(&mut self, permissions: Permissions) -> Result<(), NodeImpersonationError> {
         let node = self.claimed_node.as_deref();
         self.is_node = DeclaredPeers::is_node(&permissions, node);
         self.peer = self.settings.declared_peers.identify_peer(&permissions, node)?;
@@ -134,7 +134,7 @@ impl StompServerSession {
         &mut self,
         settings: Arc<StompServerSettings>,
         permissions: Option<Permissions>,
-    ) -> Result<(), StompServerError> {
+    ) -> Result<(), StompSessionRejection> {
         let old_settings = std::mem::replace(&mut self.settings, settings);
         let queues = &self.settings.destinations;
         let old_indexes: Vec<_> = queues
@@ -153,11 +153,11 @@ impl StompServerSession {
 
         let has_new_permissions = self.permissions != old_permissions;
         if self.subscriptions.is_any_open() && (has_new_permissions || self.is_peer() != was_peer) {
-            return Err(StompServerError::Reloaded);
+            return Err(StompSessionRejection::Reloaded);
         }
         // An open transaction may contain lines that are no longer permitted.
         if self.transactions.is_any_open() && has_new_permissions {
-            return Err(StompServerError::PermissionsChanged);
+            return Err(StompSessionRejection::PermissionsChanged);
         }
         Ok(())
     }

@@ -1,13 +1,13 @@
 //! Serves a subscriber: SUBSCRIBE, UNSUBSCRIBE, ACK, NACK and MESSAGE.
 
 use bytes::Bytes;
-use forwarder::wire::{self, WatermarkFeed, WireEncodedBatch};
+use forwarder::wire::{self, OutgoingWatermarkFeed, WireEncodedBatch};
 use forwarder::{Batch, Lane};
 use spool::{BacklogName, SubscriberDelivery};
 
 use super::receipts::BUFFERED_RECEIPT_HEADER;
 use super::{StompServerSession, StompSessionAction, SubscriberDeliveryAction};
-use crate::stomp::error::{StompServerError, truncate_rejection_reason};
+use crate::stomp::error::{StompSessionRejection, truncate_rejection_reason};
 use crate::stomp::frame::{ClientFrame, StompClientCommand};
 use crate::stomp::message;
 use crate::stomp::subscriptions::{AckMode, ClientSubscription};
@@ -22,17 +22,17 @@ impl StompServerSession {
     pub(super) fn on_subscribe(
         &mut self,
         frame: &ClientFrame<'_>,
-    ) -> Result<StompSessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompSessionRejection> {
         let queue = self.destination_index(frame)?;
         let destination = &self.settings.destinations[queue];
         if !self.permissions.may_subscribe(destination) {
             return Err(self.permission_error("SUBSCRIBE to", destination));
         }
         if !self.settings.accepts_subscribers {
-            return Err(StompServerError::SubscribersDisabled(destination.clone()));
+            return Err(StompSessionRejection::SubscribersDisabled(destination.clone()));
         }
         if !self.subscriber_slot.try_resize(1) {
-            return Err(StompServerError::TooManySubscribers);
+            return Err(StompSessionRejection::TooManySubscribers);
         }
 
         let subscription =
@@ -45,7 +45,7 @@ impl StompServerSession {
     pub(super) fn on_unsubscribe(
         &mut self,
         frame: &ClientFrame<'_>,
-    ) -> Result<StompSessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompSessionRejection> {
         let (number, unacked_deliveries) = self.subscriptions.unsubscribe(frame)?;
         // Dropping a delivery releases its lease.
         drop(unacked_deliveries);
@@ -61,7 +61,7 @@ impl StompServerSession {
     pub(super) fn on_ack_or_nack(
         &mut self,
         frame: &ClientFrame<'_>,
-    ) -> Result<StompSessionAction, StompServerError> {
+    ) -> Result<StompSessionAction, StompSessionRejection> {
         let messages = self.subscriptions.messages_covered_by(frame, self.version)?;
         let is_ack = frame.command == StompClientCommand::Ack;
 
@@ -97,7 +97,7 @@ impl StompServerSession {
     pub(in crate::stomp) fn watermark_feed(
         &self,
         subscription: &ClientSubscription,
-    ) -> Option<WatermarkFeed> {
+    ) -> Option<OutgoingWatermarkFeed> {
         let wants_watermarks = subscription.uses_wire_format
             && self.capabilities.watermarks
             && subscription.lane != Some(Lane::Backlog);

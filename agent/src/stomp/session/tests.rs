@@ -553,9 +553,10 @@ fn an_open_transaction_outlives_a_reload_unless_its_queue_is_gone() {
     let queues = |names: &[&str]| {
         StompServerSettings::new("acme", "us-east", names.iter().map(|&name| name.to_owned()).collect())
     };
-    for (remaining_queue, expected) in
-        [("/queue/b", Ok(())), ("/queue/a", Err(StompServerError::TransactionQueueRemoved("t".to_owned())))]
-    {
+    for (remaining_queue, expected) in [
+        ("/queue/b", Ok(())),
+        ("/queue/a", Err(StompSessionRejection::TransactionQueueRemoved("t".to_owned()))),
+    ] {
         let mut client = SessionFixture::with_settings(queues(&["/queue/a", "/queue/b"]));
         client.context.full_queues = &[false, false];
         client.feed_input(

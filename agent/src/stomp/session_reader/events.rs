@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{SessionReaderStopReason, StompSessionReader};
 use crate::stomp::decode::ClientFrameDecodeOutcome;
-use crate::stomp::dispatcher::{SubscriptionDispatcher, SubscriptionItem};
-use crate::stomp::error::StompServerError;
+use crate::stomp::dispatcher::{SessionDispatcherHandle, SubscriptionItem};
+use crate::stomp::error::StompSessionRejection;
 use crate::stomp::frame::StompClientCommand;
 use crate::stomp::reader::ConnectionReadHalf;
 
@@ -44,7 +44,7 @@ pub(super) enum SessionReaderEvent {
 /// The action to take when a read times out.
 #[derive(Debug)]
 enum ReadTimeoutAction {
-    Close(StompServerError),
+    Close(StompSessionRejection),
     ReleaseMemory,
 }
 
@@ -127,11 +127,11 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     }
 
     /// The error for a session closed by a shutdown or a drain.
-    fn shutdown_error(&self) -> StompServerError {
+    fn shutdown_error(&self) -> StompSessionRejection {
         if self.context.stop.is_cancelled() {
-            StompServerError::Stopping
+            StompSessionRejection::Stopping
         } else {
-            StompServerError::Drained
+            StompSessionRejection::Drained
         }
     }
 
@@ -146,7 +146,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         let error = loop {
             if self.backend.settings.is_draining {
                 self.record_unread_as_lost(DropReason::Drained).await;
-                return Err(StompServerError::Drained.into());
+                return Err(StompSessionRejection::Drained.into());
             }
 
             let destination = &self.backend.settings.destinations[queue];
@@ -157,7 +157,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
                 Ok(()) = self.backend_updates.changed() => return Ok(SessionReaderEvent::Reloaded),
                 // This batch was already dispatched when the last subscription closed. Dropping it releases the lease.
                 orphaned_item = self.dispatcher.wait_for_item() => drop(orphaned_item),
-                () = self.reader.wait_for_disconnect() => break StompServerError::SpoolFull,
+                () = self.reader.wait_for_disconnect() => break StompSessionRejection::SpoolFull,
             }
         };
 
@@ -218,7 +218,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         let mut earliest = None;
 
         if !self.session.is_connected() {
-            let error = StompServerError::ConnectTimeout(self.context.limits.connect_timeout);
+            let error = StompSessionRejection::ConnectTimeout(self.context.limits.connect_timeout);
             keep_earliest(&mut earliest, self.connect_deadline, ReadTimeoutAction::Close(error));
         }
         if let Some((time_left, error)) = self.timeouts.next_timeout(self.decoder.is_mid_frame()) {
@@ -240,11 +240,11 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
 #[derive(Debug)]
 pub(super) enum SessionReadError {
     Ended(SessionReaderStopReason),
-    Rejected(StompServerError),
+    Rejected(StompSessionRejection),
 }
 
-impl From<StompServerError> for SessionReadError {
-    fn from(error: StompServerError) -> Self {
+impl From<StompSessionRejection> for SessionReadError {
+    fn from(error: StompSessionRejection) -> Self {
         Self::Rejected(error)
     }
 }
@@ -267,7 +267,7 @@ fn keep_earliest(
 async fn read_or_wait_for_item(
     reader: &mut impl ConnectionReadHalf,
     buffer: &mut Vec<u8>,
-    dispatcher: &mut SubscriptionDispatcher,
+    dispatcher: &mut SessionDispatcherHandle,
     prefers_reading: bool,
 ) -> ReadWaitOutcome {
     if prefers_reading {

@@ -28,7 +28,7 @@ impl SubscriptionsFixture {
         }
     }
 
-    fn subscribe(&mut self, headers: &str) -> Result<ClientSubscription, StompServerError> {
+    fn subscribe(&mut self, headers: &str) -> Result<ClientSubscription, StompSessionRejection> {
         let Self { version, subscriptions, is_node } = self;
         with_frame(*version, &format!("SUBSCRIBE\ndestination:/queue/graphite\n{headers}"), |frame| {
             subscriptions.subscribe(frame, *version, 0, QUEUE, *is_node)
@@ -36,14 +36,14 @@ impl SubscriptionsFixture {
     }
 
     /// The deliveries that the frame acknowledges.
-    fn acknowledge(&mut self, frame: &str) -> Result<Vec<&'static str>, StompServerError> {
+    fn acknowledge(&mut self, frame: &str) -> Result<Vec<&'static str>, StompSessionRejection> {
         let messages = with_frame(self.version, frame, |frame| {
             self.subscriptions.messages_covered_by(frame, self.version)
         })?;
         Ok(self.subscriptions.take_deliveries(&messages))
     }
 
-    fn unsubscribe(&mut self, headers: &str) -> Result<(u32, Vec<&'static str>), StompServerError> {
+    fn unsubscribe(&mut self, headers: &str) -> Result<(u32, Vec<&'static str>), StompSessionRejection> {
         let subscriptions = &mut self.subscriptions;
         with_frame(self.version, &format!("UNSUBSCRIBE\n{headers}"), |frame| subscriptions.unsubscribe(frame))
     }
@@ -87,10 +87,10 @@ fn version_1_1_names_message_and_subscription() {
     let number = client.subscribe("id:s\nack:client-individual\n").unwrap().number;
     client.subscriptions.number_and_track_delivery(number, "a");
 
-    let missing = |header| Err(StompServerError::MissingHeader { command: "ACK", header });
+    let missing = |header| Err(StompSessionRejection::MissingHeader { command: "ACK", header });
     assert_eq!(client.acknowledge("ACK\nsubscription:s\n"), missing("message-id"));
     assert_eq!(client.acknowledge("ACK\nmessage-id:0-0\n"), missing("subscription"));
-    let unknown = StompServerError::UnknownMessage { command: "ACK", id: "0-0".to_owned() };
+    let unknown = StompSessionRejection::UnknownMessage { command: "ACK", id: "0-0".to_owned() };
     assert_eq!(client.acknowledge("ACK\nmessage-id:0-0\nsubscription:t\n"), Err(unknown));
     assert_eq!(client.acknowledge("ACK\nmessage-id:0-0\nsubscription:s\n"), Ok(vec!["a"]));
 }
@@ -103,7 +103,7 @@ fn version_1_0_needs_no_id() {
     client.subscriptions.number_and_track_delivery(number, "a");
     client.subscriptions.number_and_track_delivery(number, "b");
 
-    assert_eq!(client.acknowledge("NACK\nmessage-id:0-0\n"), Err(StompServerError::UnsupportedNack));
+    assert_eq!(client.acknowledge("NACK\nmessage-id:0-0\n"), Err(StompSessionRejection::UnsupportedNack));
     assert_eq!(client.acknowledge("ACK\nmessage-id:0-0\nsubscription:undefined\n"), Ok(vec!["a"]));
     assert_eq!(client.unsubscribe("destination:/queue/graphite\n"), Ok((0, vec!["b"])));
 }
@@ -115,12 +115,12 @@ fn a_message_that_was_never_sent_cannot_be_acknowledged() {
     client.subscriptions.number_and_track_delivery(number, "a");
 
     for id in ["0-1", "1-0", "x", "", "0-", "-0", "99999999999-0", "0-0-0"] {
-        let unknown = StompServerError::UnknownMessage { command: "ACK", id: id.to_owned() };
+        let unknown = StompSessionRejection::UnknownMessage { command: "ACK", id: id.to_owned() };
         assert_eq!(client.acknowledge(&format!("ACK\nid:{id}\n")), Err(unknown));
     }
     assert_eq!(
         client.acknowledge("ACK\n"),
-        Err(StompServerError::MissingHeader { command: "ACK", header: "id" })
+        Err(StompSessionRejection::MissingHeader { command: "ACK", header: "id" })
     );
 }
 
@@ -219,7 +219,10 @@ fn errors_for_invalid_input_name_the_remedy() {
     for id in 0..MAX_SUBSCRIPTIONS {
         client.subscribe(&format!("id:{id}\n")).unwrap();
     }
-    assert_eq!(client.subscribe("id:more\n"), Err(StompServerError::TooManySubscriptions(MAX_SUBSCRIPTIONS)));
+    assert_eq!(
+        client.subscribe("id:more\n"),
+        Err(StompSessionRejection::TooManySubscriptions(MAX_SUBSCRIPTIONS))
+    );
 }
 
 #[test]

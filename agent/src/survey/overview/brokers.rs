@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forwarder::LinkState;
 use forwarder::humanize::format_thousands;
-use topology::model::{RosterBroker, RosterMember};
+use topology::model::{BrokerToSurvey, RosterMember};
 
 use super::members::{host_label, systemd_unit};
 use super::{
@@ -13,7 +13,7 @@ use super::{
 use crate::status::problems::{Severity, replace_backticks};
 use crate::status::{NodeKind, truncate_text};
 use crate::survey::fetch::NodeQueryErrorKind;
-use crate::survey::node_summary::SurveyedLinkStats;
+use crate::survey::node_summary::MeshLinkSummary;
 use crate::survey::rabbitmq::{BrokerQueueStats, RabbitMqClusterState};
 use crate::survey::results::SurveyResults;
 
@@ -23,7 +23,7 @@ const ALARM_REMEDIES: [(&str, &str); 2] =
     [("disk", "Free up disk space there"), ("memory", "Drain its queues, or give it more memory")];
 
 /// The links that lead to a broker, each with its node.
-type LinksToBroker<'a> = Vec<(&'a MeshNodeView, &'a SurveyedLinkStats)>;
+type LinksToBroker<'a> = Vec<(&'a MeshNodeView, &'a MeshLinkSummary)>;
 
 /// What a survey knows about one queue of a broker or an agent.
 #[derive(Default)]
@@ -81,7 +81,7 @@ pub(super) fn add_brokers_and_queue_problems(
 }
 
 /// Rates a broker by the links that connect to it.
-fn broker_view_from_links(broker: &RosterBroker, links: LinksToBroker<'_>) -> MeshNodeView {
+fn broker_view_from_links(broker: &BrokerToSurvey, links: LinksToBroker<'_>) -> MeshNodeView {
     let up_count = links.iter().filter(|(_, link)| link.state == LinkState::Up).count();
 
     // Only agents count, because a consumer's link also fails when its database does.
@@ -121,7 +121,7 @@ fn broker_view_from_links(broker: &RosterBroker, links: LinksToBroker<'_>) -> Me
 /// Adds the data from the management API.
 fn apply_management_api_state(
     view: &mut MeshNodeView,
-    broker: &RosterBroker,
+    broker: &BrokerToSurvey,
     results: &SurveyResults<'_>,
 ) -> Vec<MeshProblem> {
     let Some(management) = &broker.management else {
@@ -151,7 +151,7 @@ fn apply_management_api_state(
 }
 
 /// The problems for the alarms and the stopped hosts of a cluster.
-fn cluster_problems(broker: &RosterBroker, state: &RabbitMqClusterState) -> Vec<MeshProblem> {
+fn cluster_problems(broker: &BrokerToSurvey, state: &RabbitMqClusterState) -> Vec<MeshProblem> {
     let mut problems = Vec::new();
 
     for (resource, remedy) in ALARM_REMEDIES {
@@ -181,7 +181,7 @@ fn cluster_problems(broker: &RosterBroker, state: &RabbitMqClusterState) -> Vec<
 }
 
 fn broker_problem(
-    broker: &RosterBroker,
+    broker: &BrokerToSurvey,
     scope: ProblemScope,
     severity: Severity,
     text: String,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use topology::model::DatabaseIdentity;
+use topology::model::RosterDatabase;
 
 use super::{HealthLevel, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope};
 use crate::status::NodeKind;
@@ -10,8 +10,8 @@ use crate::status::problems::{ProblemImpactTiming, ProblemSubject, Severity};
 
 /// Merges the problems that cut all writers off from a database into one critical problem. `problems` is sorted worst
 /// first.
-pub(super) fn escalate_database_outages(nodes: &mut [MeshNodeView], problems: &mut Vec<MeshProblem>) {
-    let mut writers_by_database: BTreeMap<DatabaseIdentity, Vec<usize>> = BTreeMap::new();
+pub(super) fn consolidate_database_outages(nodes: &mut [MeshNodeView], problems: &mut Vec<MeshProblem>) {
+    let mut writers_by_database: BTreeMap<RosterDatabase, Vec<usize>> = BTreeMap::new();
     for (index, node) in nodes.iter().enumerate() {
         for database in &node.writes_to {
             writers_by_database.entry(database.clone()).or_default().push(index);
@@ -56,7 +56,7 @@ pub(super) fn escalate_database_outages(nodes: &mut [MeshNodeView], problems: &m
 /// Builds the problem of a `database` from the first of its `causes`. `None` if there is no cause.
 fn merge_into_database_outage(
     causes: Vec<MeshProblem>,
-    database: &DatabaseIdentity,
+    database: &RosterDatabase,
     writers: &[&MeshNodeView],
 ) -> Option<MeshProblem> {
     let mut causes = causes.into_iter();

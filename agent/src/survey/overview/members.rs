@@ -15,7 +15,7 @@ use super::{
 use crate::delivery::watermark::LATE_THRESHOLD;
 use crate::peers::PEER_SILENCE_TIMEOUT;
 use crate::status::NodeKind;
-use crate::status::problems::{Problem, ProblemSubject, Severity, replace_backticks};
+use crate::status::problems::{ProblemSubject, Severity, StatusProblem, replace_backticks};
 use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
 use crate::survey::node_summary::SurveyedNodeSummary;
 use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
@@ -88,8 +88,8 @@ fn assess_responding_node(
 }
 
 /// Rates a node by its own `problems`, which are sorted worst first. Returns the problems that require action.
-fn set_health_from_problems(view: &mut MeshNodeView, problems: Vec<Problem>) -> Vec<MeshProblem> {
-    let Some(Problem { severity, subject, text, .. }) = problems.first() else {
+fn set_health_from_problems(view: &mut MeshNodeView, problems: Vec<StatusProblem>) -> Vec<MeshProblem> {
+    let Some(StatusProblem { severity, subject, text, .. }) = problems.first() else {
         view.set_level(HealthLevel::Ok, String::new());
         return Vec::new();
     };
@@ -122,7 +122,7 @@ fn set_health_from_peer_report(view: &mut MeshNodeView, report: &PeerContactRepo
                 "it reports: \"{}\". Run `packetboat status` on its host for details",
                 entry.problem.remedy
             );
-            reported_problems.push(Problem { remedy, ..entry.problem.clone() });
+            reported_problems.push(StatusProblem { remedy, ..entry.problem.clone() });
         }
     }
 
@@ -262,7 +262,7 @@ pub(super) fn merge_node_outages(problems: Vec<MeshProblem>, nodes: &[MeshNodeVi
 
 /// Rewrites the `outage` of the first node in `names` so that it covers all of them.
 fn extend_outage_to_nodes(outage: &mut MeshProblem, names: Vec<String>, state: MeshNodeState) {
-    let Problem { subject, text, remedy, .. } = &mut outage.problem;
+    let StatusProblem { subject, text, remedy, .. } = &mut outage.problem;
     *remedy = format!("For {}: {text}. {remedy}", names[0]);
     *subject = ProblemSubject::Other(format!(
         "{} nodes {}",

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forwarder::{LinkState, WallTime};
 
-use crate::status::problems::{self, Problem, ProblemImpactTiming, ProblemSubject, Severity};
+use crate::status::problems::{self, ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
 use crate::survey::fetch::NodeQueryErrorKind;
 use crate::survey::node_summary::SurveyedNodeSummary;
 use crate::survey::results::SurveyResults;
@@ -60,7 +60,7 @@ impl<'s> RootCauseAnalysis<'s> {
     }
 
     /// The problems that belong to the node `name`, worst first.
-    pub(super) fn own_problems(&self, name: &str, summary: &SurveyedNodeSummary) -> Vec<Problem> {
+    pub(super) fn own_problems(&self, name: &str, summary: &SurveyedNodeSummary) -> Vec<StatusProblem> {
         let mut own_problems: Vec<_> = summary
             .problems
             .iter()
@@ -76,13 +76,17 @@ impl<'s> RootCauseAnalysis<'s> {
                 summary.clock_time.offset_from(self.median_clock),
                 "the mesh",
             ));
-            own_problems.sort_by_key(Problem::sort_key);
+            own_problems.sort_by_key(StatusProblem::sort_key);
         }
         own_problems
     }
 
     /// Whether another node's expired certificate causes `problem`.
-    pub(super) fn is_caused_by_certificate(&self, problem: &Problem, summary: &SurveyedNodeSummary) -> bool {
+    pub(super) fn is_caused_by_certificate(
+        &self,
+        problem: &StatusProblem,
+        summary: &SurveyedNodeSummary,
+    ) -> bool {
         match &problem.subject {
             ProblemSubject::Link(name) if problem.is_tls_failure => {
                 let links = summary.stats.links.iter().filter(|link| link.name == *name);
@@ -101,7 +105,7 @@ impl<'s> RootCauseAnalysis<'s> {
     /// Whether `problem` concerns a link that is down and whose next hops are all dead.
     pub(super) fn is_caused_by_dead_next_hop(
         &self,
-        problem: &Problem,
+        problem: &StatusProblem,
         summary: &SurveyedNodeSummary,
     ) -> bool {
         let (ProblemSubject::Link(name), ProblemImpactTiming::Present) = (&problem.subject, problem.phase)
@@ -132,7 +136,7 @@ impl<'s> RootCauseAnalysis<'s> {
     }
 
     /// Whether the state of another node explains this problem of the node `name`.
-    fn is_explained_by_peer(&self, name: &str, problem: &Problem) -> bool {
+    fn is_explained_by_peer(&self, name: &str, problem: &StatusProblem) -> bool {
         let peer_name = match &problem.subject {
             ProblemSubject::Queue(_) => return self.uncollected_agents.contains(name),
             // The survey compares the topologies of all nodes.

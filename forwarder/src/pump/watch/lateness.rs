@@ -12,7 +12,7 @@ const MIN_LATE_STREAK_DURATION: Duration = Duration::from_secs(120);
 
 /// The current streak of late batches.
 #[derive(Debug, Default)]
-pub(super) struct LateBatchDetector {
+pub(super) struct LinkLagDetector {
     streak: Option<LateBatchStreak>,
 }
 
@@ -24,7 +24,7 @@ struct LateBatchStreak {
     age: Duration,
 }
 
-impl LateBatchDetector {
+impl LinkLagDetector {
     /// Records that the next hop confirmed a batch of this `age`.
     pub(super) fn on_confirmed(&mut self, age: Duration, now: Instant) {
         if age < LATE_BATCH_AGE {
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn a_link_is_late_while_it_confirms_only_old_batches() {
-        let mut lateness = LateBatchDetector::default();
+        let mut lateness = LinkLagDetector::default();
         let start = Instant::now();
         let batch_age = Duration::from_secs(600);
         let at = |seconds| start + Duration::from_secs(seconds);

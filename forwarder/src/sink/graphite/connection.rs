@@ -25,13 +25,13 @@ pub(super) struct PoolConnectionId {
 #[derive(Debug)]
 pub(super) enum GraphiteSocketAction {
     Connect(Endpoint),
-    Request(OpenSocketCommand),
+    Request(GraphiteSocketOperation),
     Close,
 }
 
 /// An action on an open socket.
 #[derive(Debug)]
-pub(super) enum OpenSocketCommand {
+pub(super) enum GraphiteSocketOperation {
     /// Completed by [`GraphiteSocketEvent::Written`]. No further write or half-close is requested until then.
     Write(Vec<u8>),
     HalfClose,
@@ -54,8 +54,8 @@ pub(super) enum GraphiteSocketEvent {
 /// The current time. It records the earliest pending deadline that was checked, so the pool needs no timer list.
 ///
 /// Each time the pool advances, it evaluates its rules with a new tracker, and then sleeps until `next_deadline`. A
-/// rule that must fire without a socket event therefore has to use [`Self::check_due_or_schedule`]. Comparing a time with `now`
-/// schedules no wakeup.
+/// rule that must fire without a socket event therefore has to use [`Self::check_due_or_schedule`]. Comparing a time
+/// with `now` schedules no wakeup.
 pub(super) struct NextWakeupTracker {
     pub(super) now: Instant,
     pub(super) next_deadline: Cell<Option<Instant>>,
@@ -237,14 +237,14 @@ impl GraphiteConnection {
         self.bytes += text.len();
         self.is_writing = true;
         self.mark_sending(now);
-        (self.id, GraphiteSocketAction::Request(OpenSocketCommand::Write(text)))
+        (self.id, GraphiteSocketAction::Request(GraphiteSocketOperation::Write(text)))
     }
 
     /// Returns the action that half-closes the socket.
     pub(super) fn start_half_close(&mut self, now: Instant) -> (PoolConnectionId, GraphiteSocketAction) {
         self.phase = PoolConnectionPhase::HalfClosed(now);
         self.mark_sending(now);
-        (self.id, GraphiteSocketAction::Request(OpenSocketCommand::HalfClose))
+        (self.id, GraphiteSocketAction::Request(GraphiteSocketOperation::HalfClose))
     }
 
     /// Records that data or a FIN was passed to the kernel.

@@ -19,7 +19,7 @@ use super::connection::{
 use super::fin::{LATE_RESPONSE_TIME, MIN_TRUSTED_AGE, SLOW_RESPONSE_TIME};
 use super::hung::HungEndpoints;
 use super::queue::GraphiteLeaseQueue;
-use super::server_event::GraphiteServerEvent;
+use super::server_event::GraphiteUpstreamEvent;
 use crate::link_error::LinkErrorCause;
 use crate::window::FlowControlWindow;
 
@@ -52,7 +52,7 @@ pub(super) struct GraphitePoolContext {
     pub(super) queue: GraphiteLeaseQueue,
     pub(super) actions: Vec<(PoolConnectionId, GraphiteSocketAction)>,
     pub(super) failures: Vec<ConnectionFailureReport>,
-    pub(super) server_events: Vec<(Endpoint, GraphiteServerEvent)>,
+    pub(super) server_events: Vec<(Endpoint, GraphiteUpstreamEvent)>,
     /// Whether any lines have made progress, even if no lease is complete.
     pub(super) has_progress: bool,
 }
@@ -79,7 +79,7 @@ pub(super) struct ConnectionFailureReport {
 
 /// A period in which Graphite did not read, and after which it resumed.
 #[derive(Clone, Copy)]
-struct GraphiteReadPause {
+struct PastGraphiteServerPause {
     duration: Duration,
     ended_at: Instant,
 }
@@ -104,7 +104,7 @@ pub(super) struct GraphiteEndpointState {
     /// When Graphite last sent a slow but valid response.
     slow_response_at: Option<Instant>,
     /// Graphite's last pause in reading.
-    last_pause: Option<GraphiteReadPause>,
+    last_pause: Option<PastGraphiteServerPause>,
     /// The latency of the last valid response.
     last_latency: Option<Duration>,
     /// Whether lines timed out and none have been confirmed since. Probe responses then do not count as progress.
@@ -322,7 +322,7 @@ impl GraphiteEndpointState {
         context.actions.push((id, GraphiteSocketAction::Connect(endpoint)));
     }
 
-    fn report_server_event(&self, event: GraphiteServerEvent, context: &mut GraphitePoolContext) {
+    fn report_server_event(&self, event: GraphiteUpstreamEvent, context: &mut GraphitePoolContext) {
         context.server_events.push((self.endpoint.clone(), event));
     }
 

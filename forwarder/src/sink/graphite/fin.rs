@@ -149,7 +149,7 @@ impl ReceivedFin {
 
 /// Evidence from the other connections to the same address, collected [`FIN_SETTLE_DELAY`] after a FIN.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct FinReceiptEvidence {
+pub(super) struct FinWitnessEvidence {
     /// The witness has been open since before the FIN, and the peer closed no other connection around that time.
     pub(super) is_running: bool,
     /// The peer leaves an idle connection open for at least this long.
@@ -170,7 +170,7 @@ pub(super) struct FinReceiptEvidence {
 /// same FIN with data still unread.
 pub(super) fn check_fin_is_receipt(
     fin: ReceivedFin,
-    evidence: FinReceiptEvidence,
+    evidence: FinWitnessEvidence,
 ) -> Result<(), GraphiteConnectionFailure> {
     // On SIGTERM, carbon closes all its connections.
     if !evidence.is_running {
@@ -230,7 +230,7 @@ mod tests {
 
     const SMALL_CARRIER_BYTES: usize = 100;
     const LARGE_CARRIER_BYTES: usize = MAX_PROXY_BUFFER_BYTES;
-    const HEALTHY_EVIDENCE: FinReceiptEvidence = FinReceiptEvidence {
+    const HEALTHY_EVIDENCE: FinWitnessEvidence = FinWitnessEvidence {
         is_running: true,
         min_idle_timeout: Duration::from_secs(600),
         min_half_close_timeout: Duration::ZERO,
@@ -243,11 +243,11 @@ mod tests {
     #[test]
     fn each_fin_is_classified_by_its_evidence() {
         let seconds = Duration::from_secs;
-        let slow = FinReceiptEvidence { is_slow: true, has_paused: true, ..HEALTHY_EVIDENCE };
-        let suspected_proxy = FinReceiptEvidence { is_proxy_suspected: true, ..HEALTHY_EVIDENCE };
-        let idle_lasts = |time| FinReceiptEvidence { min_idle_timeout: seconds(time), ..HEALTHY_EVIDENCE };
+        let slow = FinWitnessEvidence { is_slow: true, has_paused: true, ..HEALTHY_EVIDENCE };
+        let suspected_proxy = FinWitnessEvidence { is_proxy_suspected: true, ..HEALTHY_EVIDENCE };
+        let idle_lasts = |time| FinWitnessEvidence { min_idle_timeout: seconds(time), ..HEALTHY_EVIDENCE };
         let probe_waits =
-            |time| FinReceiptEvidence { min_half_close_timeout: seconds(time), ..HEALTHY_EVIDENCE };
+            |time| FinWitnessEvidence { min_half_close_timeout: seconds(time), ..HEALTHY_EVIDENCE };
 
         // The times are `age`, `latency` and `silence`.
         for (case, bytes, times, evidence, expected) in [
@@ -256,7 +256,7 @@ mod tests {
                 "SIGTERM",
                 LARGE_CARRIER_BYTES,
                 [5.0, 0.0, 0.0],
-                FinReceiptEvidence { is_running: false, ..HEALTHY_EVIDENCE },
+                FinWitnessEvidence { is_running: false, ..HEALTHY_EVIDENCE },
                 Err(GraphiteConnectionFailure::PossibleShutdown),
             ),
             (
@@ -324,7 +324,7 @@ mod tests {
                 "threads that are stuck",
                 LARGE_CARRIER_BYTES,
                 [32.5, 32.5, 1.0],
-                FinReceiptEvidence { has_read_probe_line: false, ..HEALTHY_EVIDENCE },
+                FinWitnessEvidence { has_read_probe_line: false, ..HEALTHY_EVIDENCE },
                 Err(GraphiteConnectionFailure::PossiblyStuck),
             ),
             ("a pause after some reading", LARGE_CARRIER_BYTES, [62.5, 62.5, 20.0], probe_waits(21), Ok(())),

@@ -17,8 +17,8 @@ use super::endpoint::{
 };
 use super::fin::MAX_CARRIER_FILL_TIME;
 use super::hung::HungEndpoints;
-use super::queue::{GraphiteLeaseQueue, LineCallback};
-use super::server_event::GraphiteServerEvent;
+use super::queue::{GraphiteLeaseQueue, LongNameCallback};
+use super::server_event::GraphiteUpstreamEvent;
 use crate::batch::{Lease, MAX_BATCH_RAW_BYTES};
 use crate::duration::RoundedDuration;
 use crate::link_error::LinkErrorCause;
@@ -61,7 +61,7 @@ impl GraphitePool {
         upstream: &GraphiteUpstream,
         pacing: LinkPacing,
         hung_endpoints: &HungEndpoints,
-        on_long_name: LineCallback,
+        on_long_name: LongNameCallback,
     ) -> Self {
         let is_ordered = !pacing.fresh_first;
         let max_carriers = if is_ordered {
@@ -331,7 +331,7 @@ impl GraphitePool {
         std::mem::take(&mut self.context.actions)
     }
 
-    pub(super) fn take_server_events(&mut self) -> Vec<(Endpoint, GraphiteServerEvent)> {
+    pub(super) fn take_server_events(&mut self) -> Vec<(Endpoint, GraphiteUpstreamEvent)> {
         std::mem::take(&mut self.context.server_events)
     }
 

@@ -13,7 +13,7 @@ use crate::batch::{Lease, Receipt};
 use crate::sink::SinkEvent;
 
 /// A callback that receives a line.
-pub(super) type LineCallback = Box<dyn Fn(&[u8]) + Send>;
+pub(super) type LongNameCallback = Box<dyn Fn(&[u8]) + Send>;
 
 /// Whole lines of one lease. Most leases are one chunk.
 #[derive(Debug)]
@@ -67,14 +67,14 @@ pub(super) struct GraphiteLeaseQueue {
     weight: usize,
     /// Chunks not yet assigned to a connection, oldest first.
     unsent_chunks: VecDeque<LeaseLineRange>,
-    on_long_name: LineCallback,
+    on_long_name: LongNameCallback,
     /// Events that the pump has not read yet.
     pub(super) events: VecDeque<SinkEvent>,
 }
 
 impl GraphiteLeaseQueue {
     /// Creates a queue that spreads lines by name across this many partitions.
-    pub(super) fn new(partition_count: usize, on_long_name: LineCallback) -> Self {
+    pub(super) fn new(partition_count: usize, on_long_name: LongNameCallback) -> Self {
         Self {
             leases: BTreeMap::new(),
             assigned_endpoints: (0..partition_count).collect(),

@@ -4,7 +4,7 @@ use topology::model::Endpoint;
 
 /// An event at one Graphite server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GraphiteServerEvent {
+pub enum GraphiteUpstreamEvent {
     /// It has accepted a connection that stays open.
     Connected,
     /// It has confirmed lines.
@@ -16,7 +16,7 @@ pub enum GraphiteServerEvent {
 }
 
 /// Receives the events of a link's servers.
-pub trait GraphiteServerObserver: Send + Sync {
+pub trait GraphiteUpstreamObserver: Send + Sync {
     /// Must not block.
-    fn on_event(&self, server: &Endpoint, event: GraphiteServerEvent);
+    fn on_event(&self, server: &Endpoint, event: GraphiteUpstreamEvent);
 }

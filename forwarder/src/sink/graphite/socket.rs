@@ -1,4 +1,5 @@
-//! Socket I/O for a pool. A [`GraphiteSocketDriver`] executes the pool's requests for one connection and reports socket events.
+//! Socket I/O for a pool. A [`GraphiteSocketDriver`] executes the pool's requests for one connection and reports socket
+//! events.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -12,14 +13,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use topology::model::Endpoint;
 
-use super::connection::{GraphiteSocketEvent, OpenSocketCommand};
+use super::connection::{GraphiteSocketEvent, GraphiteSocketOperation};
 use super::fin::GraphiteConnectionFailure;
 use crate::connect::{self, CONNECT_TIMEOUT, TcpState, UnreachableError};
 
 /// Completes with a connection and its peer address.
 pub type ConnectFuture = BoxFuture<'static, Result<(Box<dyn GraphiteSocket>, SocketAddr), UnreachableError>>;
 
-/// Opens connections. Implemented by [`TcpSocketConnector`] and by the simulated network.
+/// Opens connections. Implemented by [`GraphiteTcpConnector`] and by the simulated network.
 pub trait GraphiteSocketConnector: Send + Sync {
     /// Connects to `endpoint`, with a timeout.
     fn connect(&self, endpoint: Endpoint) -> ConnectFuture;
@@ -38,9 +39,9 @@ pub trait GraphiteSocket: AsyncRead + AsyncWrite + Unpin + Send {
 
 /// The network of this host.
 #[derive(Debug, Clone, Copy)]
-pub struct TcpSocketConnector;
+pub struct GraphiteTcpConnector;
 
-impl GraphiteSocketConnector for TcpSocketConnector {
+impl GraphiteSocketConnector for GraphiteTcpConnector {
     fn connect(&self, endpoint: Endpoint) -> ConnectFuture {
         Box::pin(async move {
             let (stream, address) = connect::resolve_and_connect(&endpoint, CONNECT_TIMEOUT).await?;
@@ -88,20 +89,20 @@ pub(super) struct OpenGraphiteSocket {
 }
 
 impl GraphiteSocketDriver {
-    pub(super) fn execute_request(&mut self, request: OpenSocketCommand) {
+    pub(super) fn execute_request(&mut self, request: GraphiteSocketOperation) {
         let Self::Open(open_socket) = self else { return };
 
         let event = match request {
-            OpenSocketCommand::Write(text) => {
+            GraphiteSocketOperation::Write(text) => {
                 open_socket.write_buffer = text;
                 open_socket.written_bytes = 0;
                 return;
             }
-            OpenSocketCommand::HalfClose => match open_socket.half_close() {
+            GraphiteSocketOperation::HalfClose => match open_socket.half_close() {
                 Ok(()) => None,
                 Err(failure) => Some(GraphiteSocketEvent::Failed(failure)),
             },
-            OpenSocketCommand::QueryTcpState => match open_socket.socket.tcp_state() {
+            GraphiteSocketOperation::QueryTcpState => match open_socket.socket.tcp_state() {
                 Ok(tcp_state) => Some(GraphiteSocketEvent::TcpState(tcp_state)),
                 Err(error) => Some(GraphiteSocketEvent::Failed(error.into())),
             },
@@ -258,9 +259,9 @@ mod tests {
     }
 
     async fn send_and_half_close(driver: &mut GraphiteSocketDriver) {
-        driver.execute_request(OpenSocketCommand::Write(b"a 1 2\n".to_vec()));
+        driver.execute_request(GraphiteSocketOperation::Write(b"a 1 2\n".to_vec()));
         assert!(matches!(next_event(driver).await, GraphiteSocketEvent::Written));
-        driver.execute_request(OpenSocketCommand::HalfClose);
+        driver.execute_request(GraphiteSocketOperation::HalfClose);
     }
 
     fn close_with_reset(remote: StdStream) {
@@ -295,7 +296,7 @@ mod tests {
         wait_for_close(&local);
         assert_eq!(local.shutdown(Shutdown::Write).unwrap_err().kind(), io::ErrorKind::NotConnected);
 
-        driver.execute_request(OpenSocketCommand::HalfClose);
+        driver.execute_request(GraphiteSocketOperation::HalfClose);
         assert!(matches!(next_event(&mut driver).await, GraphiteSocketEvent::Failed(_)));
     }
 
@@ -307,7 +308,7 @@ mod tests {
             wait_for_close(&local);
 
             if half_closes {
-                driver.execute_request(OpenSocketCommand::HalfClose);
+                driver.execute_request(GraphiteSocketOperation::HalfClose);
             }
             let event = poll_fn(|cx| Poll::Ready(driver.poll(cx, !half_closes))).await;
 
@@ -326,7 +327,7 @@ mod tests {
         let (mut driver, mut local, remote) = connected_sockets();
         while local.write(&[b'x'; 65536]).is_ok() {}
 
-        driver.execute_request(OpenSocketCommand::HalfClose);
+        driver.execute_request(GraphiteSocketOperation::HalfClose);
         remote.shutdown(Shutdown::Write).unwrap();
 
         assert!(matches!(

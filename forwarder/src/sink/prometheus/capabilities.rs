@@ -51,7 +51,7 @@ pub(super) async fn probe_and_record_capabilities(
     let has_query_api = has_version_field(&build_info);
     let now = Instant::now();
     client.database.lock().next_wal_poll_at = if prometheus_version.is_some() { Some(now) } else { None };
-    client.database.lock().readable_at = if has_query_api { Some(now) } else { None };
+    client.database.lock().next_lookup_allowed_at = if has_query_api { Some(now) } else { None };
 
     let drops_dots = match prometheus_version {
         Some(version) => drops_dotted_names(version),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::http::request::Builder;
-use topology::model::{LabelTemplate, PrometheusUpstream};
+use topology::model::{LabelExtractionTemplate, PrometheusUpstream};
 
 use super::connections::HttpTransport;
 use super::database_state::TenantWriteStatus;
@@ -14,7 +14,7 @@ use super::error::{REQUEST_TIMEOUT, RemoteWriteError, RemoteWriteStatusError};
 use super::rejection_cause::RemoteWriteRejectionCause;
 use super::response::{self, RemoteWriteOutcome};
 use super::scheduler::{OutgoingSample, fixed_seed_hash};
-use super::success::{HttpResponseFingerprint, SuccessResponseSender};
+use super::success::{SuccessResponderGuess, SuccessResponseFingerprint};
 use super::{SampleRejectionReason, SharedRemoteDatabaseState};
 use crate::connect::passcode;
 use crate::connect::path::SendProgressCallback;
@@ -54,7 +54,7 @@ pub(super) struct RemoteWriteClient {
     /// Whether the database may have received a request whose response was lost. The caller clears this flag.
     pub(super) has_lost_response: bool,
     /// The signature of the last response to a POST, if it had a 2xx status.
-    last_success: Option<HttpResponseFingerprint>,
+    last_success: Option<SuccessResponseFingerprint>,
     transport: Arc<dyn HttpTransport>,
 }
 
@@ -97,7 +97,7 @@ impl RemoteWriteClient {
     /// Whether characters that only some databases accept in names are replaced with `_`.
     pub(super) fn has_plain_names(&self) -> bool {
         self.database.lock().needs_plain_names
-            || self.upstream.labels.last() == Some(&LabelTemplate::whole_name())
+            || self.upstream.labels.last() == Some(&LabelExtractionTemplate::whole_name())
     }
 
     pub(super) async fn try_empty_request(&mut self) -> bool {
@@ -133,7 +133,7 @@ impl RemoteWriteClient {
 
             let mut outcome = self.post_and_verify_responder(version, writer.finish()).await?;
             if outcome.rejection_cause() == Some(RemoteWriteRejectionCause::ExemplarOrMetadata) {
-                outcome = self.resend_without_metadata(samples).await?;
+                outcome = self.probe_for_masked_sample_error(samples).await?;
             }
 
             // On an `InvalidName` rejection, `adapt_to_response` switches the link to plain names. The next iteration
@@ -148,7 +148,7 @@ impl RemoteWriteClient {
 
     /// Checks whether an exemplar or metadata error masks an error about `samples`. Resends the last sample of each
     /// series without exemplars or metadata. The database accepts it again if it has stored it.
-    async fn resend_without_metadata(
+    async fn probe_for_masked_sample_error(
         &mut self,
         samples: &[&OutgoingSample],
     ) -> Result<RemoteWriteOutcome, RemoteWriteError> {
@@ -156,7 +156,7 @@ impl RemoteWriteClient {
         let mut writer =
             RemoteWriteEncoder::new(&self.sender, self.protocol_version(), self.has_plain_names());
         for sample in samples.iter().rev().filter(|sample| sample.is_data_point()) {
-            if seen_series.insert(sample.series) {
+            if seen_series.insert(sample.series_hash) {
                 writer.add_sample_only(&sample.entry)?;
             }
         }
@@ -189,7 +189,7 @@ impl RemoteWriteClient {
     ) -> Result<bool, RemoteWriteError> {
         let mut by_series = BTreeMap::<_, Vec<&OutgoingSample>>::new();
         for sample in request.iter().filter(|sample| sample.is_data_point()) {
-            by_series.entry(sample.series).or_default().push(sample);
+            by_series.entry(sample.series_hash).or_default().push(sample);
         }
 
         let mut last_samples = Vec::new();
@@ -238,9 +238,9 @@ impl RemoteWriteClient {
 
             let responder = self.database.lock().signatures.responder(signature);
             match responder {
-                SuccessResponseSender::Database => return Ok(outcome),
-                SuccessResponseSender::MaintenancePage => continue,
-                SuccessResponseSender::ProbablyDatabase | SuccessResponseSender::Unknown => {}
+                SuccessResponderGuess::Database => return Ok(outcome),
+                SuccessResponderGuess::MaintenancePage => continue,
+                SuccessResponderGuess::ProbablyDatabase | SuccessResponderGuess::Unknown => {}
             }
 
             // The database may have the samples, and would then reject the repeat as out of order.
@@ -248,7 +248,7 @@ impl RemoteWriteClient {
             self.probe_and_distrust_if_accepted(signature.required_probes() + attempt)
                 .await?;
 
-            if responder == SuccessResponseSender::ProbablyDatabase || previous_signature == Some(signature) {
+            if responder == SuccessResponderGuess::ProbablyDatabase || previous_signature == Some(signature) {
                 self.database.lock().signatures.trust(signature);
                 return Ok(outcome);
             }
@@ -321,7 +321,7 @@ impl RemoteWriteClient {
 
         self.database.lock().clock_skew_ms = response::clock_skew_ms(&response);
         self.last_success = if response.status().is_success() {
-            Some(HttpResponseFingerprint::from_response(&response))
+            Some(SuccessResponseFingerprint::from_response(&response))
         } else {
             None
         };
@@ -479,7 +479,7 @@ fn choose_witness_samples<'a>(
             oldest_samples.push(samples[0]);
             newest_samples.push(samples[samples.len() - 1]);
         }
-        if !resumed_series.contains(&samples[0].series) {
+        if !resumed_series.contains(&samples[0].series_hash) {
             per_batch_samples.extend(new_batch_samples);
         }
     }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use super::SampleRejectionReason;
 use super::scheduler::OutgoingSample;
 use super::success::KnownSuccessResponses;
-use super::target_info::TargetInfoCoverage;
+use super::target_info::TargetInfoQueryablePeriod;
 use crate::remote_write::RemoteWriteSenderInfo;
 use crate::window::FlowControlWindow;
 
@@ -26,10 +26,10 @@ const MAX_THROTTLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Database state shared by all sessions of a link.
 #[derive(Debug, Clone, Default)]
-pub struct SharedRemoteDatabaseState(Arc<Mutex<RemoteDatabaseState>>);
+pub struct SharedRemoteDatabaseState(Arc<Mutex<LearnedDatabaseProfile>>);
 
 #[derive(Debug, Default)]
-pub(super) struct RemoteDatabaseState {
+pub(super) struct LearnedDatabaseProfile {
     pub(super) address: Option<SocketAddr>,
     /// How far the database's clock is ahead of ours, if it reports its time.
     pub(super) clock_skew_ms: Option<i64>,
@@ -41,9 +41,9 @@ pub(super) struct RemoteDatabaseState {
     /// When to poll the WAL status next. `None` if the database is not Prometheus.
     pub(super) next_wal_poll_at: Option<Instant>,
     /// From when samples may be looked up. `None` if the database has no Prometheus query API.
-    pub(super) readable_at: Option<Instant>,
+    pub(super) next_lookup_allowed_at: Option<Instant>,
     /// The stored part of each `target_info` series that an agent generates.
-    pub(super) target_infos: HashMap<u64, TargetInfoCoverage>,
+    pub(super) target_infos: HashMap<u64, TargetInfoQueryablePeriod>,
     pub(super) window: FlowControlWindow,
     /// The size of the smallest request that was too large.
     min_oversized_bytes: Option<usize>,
@@ -57,7 +57,7 @@ pub(super) struct RemoteDatabaseState {
     pub(super) resumed_series: HashSet<u64>,
     pub(super) last_failed_search: Option<FailedSampleSearch>,
     /// When each failing job first failed, keyed by its first batch.
-    pub(super) failing_jobs: HashMap<u64, Instant>,
+    pub(super) first_failure_by_job: HashMap<u64, Instant>,
     /// Series that the database rejected in isolation, with their errors.
     pub(super) suspect_series: HashMap<u64, SampleRejectionReason>,
     /// Fingerprints of stored samples whose batches will be retried.
@@ -85,7 +85,7 @@ pub(super) struct FailedSampleSearch {
 }
 
 impl SharedRemoteDatabaseState {
-    pub(super) fn lock(&self) -> MutexGuard<'_, RemoteDatabaseState> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, LearnedDatabaseProfile> {
         self.0.lock()
     }
 
@@ -141,7 +141,7 @@ impl SharedRemoteDatabaseState {
 
     /// Records the outcome of the job whose first batch is `key`. A job is complete if each of its samples was either
     /// accepted or rejected.
-    pub(super) fn record_job_outcome(&self, key: u64, is_complete: bool) {
+    pub(super) fn adapt_to_job_outcome(&self, key: u64, is_complete: bool) {
         let mut state = self.lock();
         if is_complete {
             state.request_interval = if state.request_interval > MIN_THROTTLE_INTERVAL {
@@ -149,9 +149,9 @@ impl SharedRemoteDatabaseState {
             } else {
                 Duration::ZERO
             };
-            state.failing_jobs.remove(&key);
+            state.first_failure_by_job.remove(&key);
         } else {
-            state.failing_jobs.entry(key).or_insert_with(Instant::now);
+            state.first_failure_by_job.entry(key).or_insert_with(Instant::now);
         }
     }
 
@@ -165,7 +165,7 @@ impl SharedRemoteDatabaseState {
     }
 }
 
-impl RemoteDatabaseState {
+impl LearnedDatabaseProfile {
     /// Returns when a request may be sent, and schedules the next one after it.
     fn reserve_send_time(&mut self, now: Instant) -> Instant {
         let send_at = match self.next_request_at {
@@ -189,12 +189,12 @@ impl RemoteDatabaseState {
     /// Empties the collections that have grown too large. Each job calls this before it adds its entries.
     pub(super) fn clear_oversized_caches(&mut self) {
         let map_entries = self.tenants.len()
-            + self.failing_jobs.len()
+            + self.first_failure_by_job.len()
             + self.suspect_series.len()
             + self.target_infos.len();
         if map_entries > MAX_CACHE_ENTRIES {
             self.tenants = HashMap::default();
-            self.failing_jobs = HashMap::default();
+            self.first_failure_by_job = HashMap::default();
             self.suspect_series = HashMap::default();
             self.target_infos = HashMap::default();
         }

@@ -41,7 +41,7 @@ pub(super) struct RemoteWriteJob {
     pub(super) batches: Vec<LeasedSampleBatch>,
     search: RejectedSampleSearch,
     /// The ids of the `target_info` samples that an agent has generated.
-    target_info_ids: HashSet<usize>,
+    generated_sample_ids: HashSet<usize>,
 }
 
 impl RemoteWriteJob {
@@ -77,7 +77,7 @@ impl RemoteWriteJob {
             .collect();
         let search = RejectedSampleSearch::new(client.for_sender(sender), states);
 
-        Self { batches, search, target_info_ids }
+        Self { batches, search, generated_sample_ids: target_info_ids }
     }
 
     /// Sends requests until every sample is accepted or rejected. `in_flight` is the total batch weight in the sink.
@@ -89,7 +89,7 @@ impl RemoteWriteJob {
         // same. `is_failing` means that the first failure is too long ago to assume a transient error.
         let key = self.batches[0].samples.first().map_or(0, OutgoingSample::fingerprint);
         let database = self.search.client.database.clone();
-        let failing_since = database.lock().failing_jobs.get(&key).copied();
+        let failing_since = database.lock().first_failure_by_job.get(&key).copied();
         let is_failing = failing_since.is_some_and(|start| start.elapsed() >= MAX_TRANSIENT_FAILURE_DURATION);
 
         let started_at = Instant::now();
@@ -97,7 +97,7 @@ impl RemoteWriteJob {
             Ok(()) => Ok(()),
             Err(error) => self.reject_tenant_or_fail(error, is_failing),
         };
-        database.record_job_outcome(key, result.is_ok());
+        database.adapt_to_job_outcome(key, result.is_ok());
 
         let weight: usize = self.batches.iter().map(|batch| batch.lease.batch().weight()).sum();
         if result.is_ok() {
@@ -137,11 +137,18 @@ impl RemoteWriteJob {
     /// newer. It is skipped if a stored sample covers its timestamp, and otherwise goes in a second request.
     async fn write_samples(&mut self, is_failing: bool) -> Result<(), RemoteWriteError> {
         let (generated_samples, mut main_request): (Vec<_>, Vec<_>) =
-            all_samples(&self.batches).partition(|sample| self.target_info_ids.contains(&sample.id));
+            all_samples(&self.batches).partition(|sample| self.generated_sample_ids.contains(&sample.id));
 
         let mut separate_request = Vec::new();
         for sample in generated_samples {
-            match self.search.client.database.lock().target_infos.get(&sample.series) {
+            match self
+                .search
+                .client
+                .database
+                .lock()
+                .target_infos
+                .get(&sample.series_hash)
+            {
                 Some(coverage) if coverage.ends_before(sample.time_ms) => main_request.push(sample),
                 Some(coverage) if coverage.contains(sample.time_ms) => {
                     self.search.states[sample.id] = SampleDeliveryState::Accepted;
@@ -152,7 +159,7 @@ impl RemoteWriteJob {
 
         self.search.run(main_request, is_failing).await?;
         self.search.run(separate_request, is_failing).await?;
-        self.resolve_target_infos();
+        self.settle_sent_target_infos();
         Ok(())
     }
 
@@ -161,9 +168,9 @@ impl RemoteWriteJob {
     /// A query at a point's timestamp sees `target_info` samples from the preceding five minutes. For example, a
     /// generated sample at 10:00 that is too old is set aside along with a rejected point at 10:03, which will need it.
     /// If the only rejected point is at 10:07, the generated sample is discarded.
-    fn resolve_target_infos(&mut self) {
+    fn settle_sent_target_infos(&mut self) {
         let RejectedSampleSearch { client, states, .. } = &mut self.search;
-        let is_generated = |sample: &&OutgoingSample| self.target_info_ids.contains(&sample.id);
+        let is_generated = |sample: &&OutgoingSample| self.generated_sample_ids.contains(&sample.id);
         let rejected_times_ms = all_samples(&self.batches)
             .filter(|sample| states[sample.id] != SampleDeliveryState::Accepted && !is_generated(sample))
             .map(|sample| sample.time_ms)
@@ -171,9 +178,11 @@ impl RemoteWriteJob {
 
         // If this job has only generated samples, their points are in another job, and may have been rejected there.
         // Samples that are too old must then be kept.
-        let has_points = self.target_info_ids.len() < states.len();
+        let has_points = self.generated_sample_ids.len() < states.len();
 
-        for &OutgoingSample { id, series, time_ms, .. } in all_samples(&self.batches).filter(is_generated) {
+        for &OutgoingSample { id, series_hash: series, time_ms, .. } in
+            all_samples(&self.batches).filter(is_generated)
+        {
             if states[id] == SampleDeliveryState::Accepted {
                 client
                     .database
@@ -252,7 +261,7 @@ impl RemoteWriteJob {
             let SampleDeliveryState::Rejected(error) = states[sample.id] else {
                 continue;
             };
-            rejected_series.insert(sample.series, error);
+            rejected_series.insert(sample.series_hash, error);
             if !sample.is_data_point() {
                 continue;
             }
@@ -277,7 +286,7 @@ impl RemoteWriteJob {
                 let error = if !sample.is_data_point() {
                     // Exemplar and metadata entries follow their series, whatever their own state. Prometheus drops the
                     // exemplars of an unknown series, so they must be retried along with its rejected samples.
-                    rejected_series.get(&sample.series).copied()
+                    rejected_series.get(&sample.series_hash).copied()
                 } else if let SampleDeliveryState::Rejected(error) = states[sample.id] {
                     Some(error)
                 } else {

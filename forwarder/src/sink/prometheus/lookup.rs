@@ -14,7 +14,7 @@ use super::client::RemoteWriteClient;
 use super::scheduler::{MAX_FUTURE_OFFSET_MS, OutgoingSample};
 use crate::clock::Clock;
 use crate::remote_write::protobuf::ProtobufReader;
-use crate::remote_write::remote_read::{ExcludedLabelNames, RemoteReadQuery, RemoteReadSamples};
+use crate::remote_write::remote_read::{RemoteReadQuery, RemoteReadSamples, RequiredAbsentLabels};
 use crate::remote_write::snappy_compress;
 
 /// The number of series in the first request, and in each later one. The first shows whether more are worthwhile.
@@ -54,7 +54,7 @@ pub(super) async fn read_back_samples(
     samples: &[&OutgoingSample],
     error: SampleRejectionReason,
 ) -> Option<ReadBackResultsBySample> {
-    let readable_at = client.database.lock().readable_at?;
+    let readable_at = client.database.lock().next_lookup_allowed_at?;
     if Instant::now() < readable_at {
         return None;
     }
@@ -62,12 +62,12 @@ pub(super) async fn read_back_samples(
     let mut lookup = RejectedSampleReadBack {
         client: client.clone(),
         error,
-        absent_labels: ExcludedLabelNames::new(),
+        absent_labels: RequiredAbsentLabels::new(),
         findings: ReadBackResultsBySample::default(),
     };
     if lookup.run(group_by_series(samples)).await.is_err() {
         tracing::debug!("remote read failed; pausing lookups of rejected samples");
-        client.database.lock().readable_at = Some(Instant::now() + LOOKUP_RETRY_DELAY);
+        client.database.lock().next_lookup_allowed_at = Some(Instant::now() + LOOKUP_RETRY_DELAY);
         return None;
     }
 
@@ -78,7 +78,7 @@ pub(super) async fn read_back_samples(
 fn group_by_series<'a>(samples: &[&'a OutgoingSample]) -> Vec<Vec<&'a OutgoingSample>> {
     let mut samples_by_series = HashMap::<_, Vec<_>>::default();
     for &sample in samples.iter().filter(|sample| sample.is_data_point()) {
-        samples_by_series.entry(sample.series).or_default().push(sample);
+        samples_by_series.entry(sample.series_hash).or_default().push(sample);
     }
 
     let mut groups: Vec<_> = samples_by_series.into_values().collect();
@@ -96,7 +96,7 @@ struct RemoteReadError;
 struct RejectedSampleReadBack {
     client: RemoteWriteClient,
     error: SampleRejectionReason,
-    absent_labels: ExcludedLabelNames,
+    absent_labels: RequiredAbsentLabels,
     findings: ReadBackResultsBySample,
 }
 
@@ -185,7 +185,7 @@ impl RejectedSampleReadBack {
             .map_err(|_| RemoteReadError)?;
 
         let mut results = ProtobufReader(&response);
-        let mut extra_labels = ExcludedLabelNames::new();
+        let mut extra_labels = RequiredAbsentLabels::new();
         for (query, samples) in queries.iter().zip(series) {
             let stored_series = query
                 .parse_result(&mut results, &self.absent_labels, &mut extra_labels)

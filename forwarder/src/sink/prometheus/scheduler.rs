@@ -6,7 +6,7 @@ use std::hash::{BuildHasher as _, Hash};
 use bytes::Bytes;
 use foldhash::quality::FixedState;
 use foldhash::{HashMap, HashSet};
-use topology::model::LabelTemplate;
+use topology::model::LabelExtractionTemplate;
 
 use crate::batch::{Batch, BatchDecodeError, Lease};
 use crate::remote_write::{self, RemoteWriteEntry, RemoteWriteEntryKind, RemoteWriteSenderInfo};
@@ -44,7 +44,7 @@ pub(super) struct OutgoingSample {
     /// The sample's index in its job.
     pub(super) id: usize,
     /// The hash of its tenant and its labels.
-    pub(super) series: u64,
+    pub(super) series_hash: u64,
     pub(super) kind: RemoteWriteEntryKind,
     pub(super) time_ms: i64,
     /// The id of its batch, and the part index within that batch.
@@ -64,7 +64,7 @@ impl OutgoingSample {
     }
 
     pub(super) fn fingerprint(&self) -> u64 {
-        fixed_seed_hash((self.series, &self.entry))
+        fixed_seed_hash((self.series_hash, &self.entry))
     }
 }
 
@@ -75,7 +75,7 @@ pub(super) fn fixed_seed_hash(value: impl Hash) -> u64 {
 fn decode_samples(
     batch: &Batch,
     batch_id: u64,
-    templates: &[LabelTemplate],
+    templates: &[LabelExtractionTemplate],
 ) -> Result<(RemoteWriteSenderInfo, Vec<OutgoingSample>), BatchDecodeError> {
     let mut content = Vec::new();
     batch.append_content(&mut content)?;
@@ -109,7 +109,7 @@ fn decode_samples(
         let part_index = part_indexes.next().unwrap_or(0);
         samples.push(OutgoingSample {
             id: 0,
-            series: fixed_seed_hash((tenant, labels)),
+            series_hash: fixed_seed_hash((tenant, labels)),
             kind,
             time_ms,
             batch_part: (batch_id, part_index),
@@ -145,7 +145,7 @@ impl RemoteWriteScheduler {
     pub(super) fn enqueue_or_reject(
         &mut self,
         mut lease: Lease,
-        templates: &[LabelTemplate],
+        templates: &[LabelExtractionTemplate],
     ) -> Option<SinkEvent> {
         let id = self.next_id;
         let (sender, samples) = match decode_samples(lease.batch(), id, templates) {
@@ -163,7 +163,7 @@ impl RemoteWriteScheduler {
 
         let mut dependencies = HashSet::default();
         for sample in &samples {
-            let Some(previous_id) = self.last_batch_by_series.insert(sample.series, id) else {
+            let Some(previous_id) = self.last_batch_by_series.insert(sample.series_hash, id) else {
                 continue;
             };
             if self.unfinished_ids.contains(&previous_id) {

@@ -77,7 +77,7 @@ pub(super) struct RejectedSampleSearch {
     /// The samples that have been looked up, by id and the error that prompted it.
     looked_up: HashSet<(usize, SampleRejectionReason)>,
     /// Whether the job has been failing for a long time. If so, nearly every error is treated as a rejection.
-    is_failing: bool,
+    is_failure_persistent: bool,
     /// An error that is treated as a rejection although it may be an outage.
     ambiguous_error: Option<RemoteWriteError>,
     /// The time of that error, or the start of the search. Only a later success proves that the database is working.
@@ -94,7 +94,7 @@ impl RejectedSampleSearch {
             states,
             response_texts: BTreeMap::new(),
             looked_up: HashSet::default(),
-            is_failing: false,
+            is_failure_persistent: false,
             ambiguous_error: None,
             unverified_since: Instant::now(),
             splits: BisectionCounts::default(),
@@ -108,7 +108,7 @@ impl RejectedSampleSearch {
         samples: SamplesInRequest<'_>,
         is_failing: bool,
     ) -> Result<(), RemoteWriteError> {
-        self.is_failing = is_failing;
+        self.is_failure_persistent = is_failing;
 
         // If this sender's last search found nothing that the database accepts, another is probably futile. Starting at
         // the split limit suppresses bisection until a request succeeds and resets the count.
@@ -274,7 +274,7 @@ impl RejectedSampleSearch {
                 None => SampleDeliveryState::Pending,
                 Some(SampleReadBackResult::Stored) => SampleDeliveryState::Accepted,
                 Some(&SampleReadBackResult::WouldBeRejected(sample_error)) => {
-                    database.suspect_series.insert(sample.series, sample_error);
+                    database.suspect_series.insert(sample.series_hash, sample_error);
                     SampleDeliveryState::Rejected(sample_error)
                 }
             };
@@ -290,7 +290,7 @@ impl RejectedSampleSearch {
         error: RemoteWriteError,
     ) -> Result<SampleRejection, RemoteWriteError> {
         let is_suspect = self.are_all_suspects(group, Unknown);
-        let is_recurring = self.is_failing || is_suspect;
+        let is_recurring = self.is_failure_persistent || is_suspect;
         let may_be_sample_error = error.has_status(CONTENT_ERROR_STATUSES)
             || error.has_status(&[500])
             || (is_recurring && error.may_be_caused_by_sample());
@@ -329,12 +329,12 @@ impl RejectedSampleSearch {
 
         // `resumed_series` reduces the probes after a lost response (`choose_witness_samples` in `client.rs`). That
         // function visits series in hash order, so recording the lowest hash is enough.
-        if let Some(lowest_series) = data_points(group).map(|sample| sample.series).min() {
+        if let Some(lowest_series) = data_points(group).map(|sample| sample.series_hash).min() {
             database.resumed_series.insert(lowest_series);
         }
 
         for sample in data_points(group) {
-            database.suspect_series.remove(&sample.series);
+            database.suspect_series.remove(&sample.series_hash);
         }
     }
 
@@ -410,9 +410,9 @@ impl RejectedSampleSearch {
         };
         let is_unsuccessful = self.splits.since_success >= limits.since_success;
 
-        let is_one_series = group.iter().all(|sample| sample.series == group[0].series);
+        let is_one_series = group.iter().all(|sample| sample.series_hash == group[0].series_hash);
         if is_one_series {
-            self.add_suspect(group[0].series, error);
+            self.add_suspect(group[0].series_hash, error);
         } else if is_unsuccessful {
             // Whole batches are out of order, as after a restart, so these series are no exception. Sending them
             // separately would let the next crash leave half a batch in the database.
@@ -441,7 +441,7 @@ impl RejectedSampleSearch {
         // Each job splits differently, so that a series that has recovered does not stay grouped with rejected ones.
         // An odd multiplier keeps different series distinct.
         let salt = fixed_seed_hash(group[group.len() - 1].time_ms) | 1;
-        split_by_key(group, 2, |sample| sample.series.wrapping_mul(salt))
+        split_by_key(group, 2, |sample| sample.series_hash.wrapping_mul(salt))
     }
 
     /// Records that the database has rejected `series` in isolation.
@@ -465,14 +465,14 @@ impl RejectedSampleSearch {
         let database = self.client.database.lock();
 
         // The other series have the key `None`, which sorts first.
-        split_by_key(group, usize::MAX, |sample| database.suspect_series.get(&sample.series))
+        split_by_key(group, usize::MAX, |sample| database.suspect_series.get(&sample.series_hash))
     }
 
     fn are_all_suspects(&self, group: &[&OutgoingSample], error: SampleRejectionReason) -> bool {
         let database = self.client.database.lock();
         group
             .iter()
-            .all(|sample| database.suspect_series.get(&sample.series) == Some(&error))
+            .all(|sample| database.suspect_series.get(&sample.series_hash) == Some(&error))
     }
 
     fn filter_by_state<'a>(
@@ -549,7 +549,7 @@ fn split_by_cause<'a>(
 fn has_repeated_series(group: &[&OutgoingSample]) -> bool {
     let mut seen_series = HashSet::default();
     for sample in data_points(group) {
-        if !seen_series.insert(sample.series) {
+        if !seen_series.insert(sample.series_hash) {
             return true;
         }
     }
@@ -596,7 +596,7 @@ pub(super) fn dedupe_into_requests<'a>(
     let mut requests = BTreeMap::<u32, SamplesInRequest<'_>>::new();
     let mut latest_by_series = HashMap::default();
     for sample in samples {
-        let (previous, request_index) = latest_by_series.entry(sample.series).or_insert((sample, 0));
+        let (previous, request_index) = latest_by_series.entry(sample.series_hash).or_insert((sample, 0));
 
         let continues_series = sample.is_data_point() && sample.id != previous.id;
         if continues_series {

@@ -21,7 +21,7 @@ const ATYPICAL_RESPONSE_PROBES: usize = 32;
 
 /// The parts of a response that stay the same from one request to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct HttpResponseFingerprint {
+pub(super) struct SuccessResponseFingerprint {
     hash: u64,
     has_body: bool,
     /// Whether it has the status 204 or a sample count, which maintenance pages hardly ever have.
@@ -30,7 +30,7 @@ pub(super) struct HttpResponseFingerprint {
 
 /// The sender of a success response, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SuccessResponseSender {
+pub(super) enum SuccessResponderGuess {
     Database,
     MaintenancePage,
     /// The response is the link's first success and has no body, like the responses of all common databases.
@@ -40,9 +40,9 @@ pub(super) enum SuccessResponseSender {
 
 /// The success responses that a link has verified.
 #[derive(Debug, Default)]
-pub(super) struct KnownSuccessResponses(HashMap<HttpResponseFingerprint, SuccessResponseSender>);
+pub(super) struct KnownSuccessResponses(HashMap<SuccessResponseFingerprint, SuccessResponderGuess>);
 
-impl HttpResponseFingerprint {
+impl SuccessResponseFingerprint {
     pub(super) fn from_response(response: &Response<Bytes>) -> Self {
         let headers = [header::CONTENT_TYPE, header::SERVER].map(|name| response.headers().get(name));
 
@@ -73,42 +73,42 @@ impl HttpResponseFingerprint {
 }
 
 impl KnownSuccessResponses {
-    pub(super) fn responder(&self, signature: HttpResponseFingerprint) -> SuccessResponseSender {
+    pub(super) fn responder(&self, signature: SuccessResponseFingerprint) -> SuccessResponderGuess {
         match self.0.get(&signature) {
             Some(responder) => *responder,
-            None if self.0.is_empty() && !signature.has_body => SuccessResponseSender::ProbablyDatabase,
-            None => SuccessResponseSender::Unknown,
+            None if self.0.is_empty() && !signature.has_body => SuccessResponderGuess::ProbablyDatabase,
+            None => SuccessResponderGuess::Unknown,
         }
     }
 
     /// Records that a response with this `signature` has passed the verification.
-    pub(super) fn trust(&mut self, signature: HttpResponseFingerprint) {
-        self.insert(signature, SuccessResponseSender::Database);
+    pub(super) fn trust(&mut self, signature: SuccessResponseFingerprint) {
+        self.insert(signature, SuccessResponderGuess::Database);
     }
 
     /// Records that a probe got a success with this `signature`. If the database's responses may look the same, the
     /// signature is not ruled out, but must be verified again.
-    pub(super) fn distrust(&mut self, signature: HttpResponseFingerprint) {
+    pub(super) fn distrust(&mut self, signature: SuccessResponseFingerprint) {
         let differs_from_database = match self.0.get(&signature) {
-            Some(responder) => *responder == SuccessResponseSender::MaintenancePage,
+            Some(responder) => *responder == SuccessResponderGuess::MaintenancePage,
             None => {
                 signature.has_body
                     || self
                         .0
                         .values()
-                        .any(|responder| *responder == SuccessResponseSender::Database)
+                        .any(|responder| *responder == SuccessResponderGuess::Database)
             }
         };
 
         let responder = if differs_from_database {
-            SuccessResponseSender::MaintenancePage
+            SuccessResponderGuess::MaintenancePage
         } else {
-            SuccessResponseSender::Unknown
+            SuccessResponderGuess::Unknown
         };
         self.insert(signature, responder);
     }
 
-    fn insert(&mut self, signature: HttpResponseFingerprint, responder: SuccessResponseSender) {
+    fn insert(&mut self, signature: SuccessResponseFingerprint, responder: SuccessResponderGuess) {
         if self.0.len() >= MAX_SIGNATURES {
             self.0.clear();
         }

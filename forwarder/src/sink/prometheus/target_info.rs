@@ -11,12 +11,12 @@ const LOOKBACK_MS: i64 = 5 * 60 * 1000;
 
 /// The latest period in which queries find a stored sample of a series.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct TargetInfoCoverage {
+pub(super) struct TargetInfoQueryablePeriod {
     first_ms: i64,
     last_ms: i64,
 }
 
-impl TargetInfoCoverage {
+impl TargetInfoQueryablePeriod {
     /// Records a stored sample. Only the recent past is remembered, so that a replay writes the series again.
     pub(super) fn record_sample(&mut self, time_ms: i64) {
         let follows_gap = time_ms > self.last_ms + LOOKBACK_MS;
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn a_sample_covers_only_the_time_after_it() {
-        let mut coverage = TargetInfoCoverage::default();
+        let mut coverage = TargetInfoQueryablePeriod::default();
         for time_ms in [1_000_000, 2_000_000, 2_060_000] {
             coverage.record_sample(time_ms);
         }

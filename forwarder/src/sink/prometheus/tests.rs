@@ -206,7 +206,7 @@ impl ScriptedWriteServer {
 
     /// Makes the failing jobs look as if they had been failing for 30 s longer.
     fn backdate_failures(&self) {
-        for failing_since in self.database_state.lock().failing_jobs.values_mut() {
+        for failing_since in self.database_state.lock().first_failure_by_job.values_mut() {
             *failing_since -= Duration::from_secs(30);
         }
     }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::{CLOSE_TIMEOUT, borrow_headers};
 use crate::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKind};
-use crate::stomp::{StompClientConnection, StompSessionError, error_text};
+use crate::stomp::{StompClientConnection, UpstreamSessionError, error_text};
 
 /// How long to wait for an ERROR after a declaration. RabbitMQ does not respond on success.
 const DECLARATION_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,12 +19,12 @@ const DECLARATION_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 const QUEUE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates the queue if it does not exist, without publishing a message. `headers` are the link's SEND headers.
-/// [`StompSessionError::ErrorFrame`] means that the broker rejects SENDs with these headers.
+/// [`UpstreamSessionError::ErrorFrame`] means that the broker rejects SENDs with these headers.
 pub async fn declare_queue<S: AsyncRead + AsyncWrite + Unpin>(
     mut connection: StompClientConnection<S>,
     destination: &str,
     headers: &[(String, String)],
-) -> Result<(), StompSessionError> {
+) -> Result<(), UpstreamSessionError> {
     send_declaration(&mut connection, destination, headers);
 
     match timeout(DECLARATION_ERROR_TIMEOUT, connection.next_frame()).await {
@@ -58,24 +58,24 @@ pub enum QueueExistence {
 pub async fn check_queue_exists<S: AsyncRead + AsyncWrite + Unpin>(
     mut connection: StompClientConnection<S>,
     destination: &str,
-) -> Result<QueueExistence, StompSessionError> {
+) -> Result<QueueExistence, UpstreamSessionError> {
     // Only streams support this option, and they retain delivered messages. RabbitMQ rejects it for other queue types,
     // but checks first that the queue exists.
     let headers = [("x-stream-offset", "next"), ("prefetch-count", "1"), ("receipt", "found")];
     connection.subscribe(destination, "found", headers.into_iter());
 
     let Ok(response) = timeout(QUEUE_LOOKUP_TIMEOUT, connection.next_frame()).await else {
-        return Err(StompSessionError::Timeout(QUEUE_LOOKUP_TIMEOUT));
+        return Err(UpstreamSessionError::Timeout(QUEUE_LOOKUP_TIMEOUT));
     };
 
     match response {
-        Err(StompSessionError::ErrorFrame(text)) if error_text::is_queue_not_found(&text) => {
+        Err(UpstreamSessionError::ErrorFrame(text)) if error_text::is_queue_not_found(&text) => {
             Ok(QueueExistence::Missing)
         }
         Err(error) if error.classify().kind == LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => {
             Ok(QueueExistence::Forbidden)
         }
-        Ok(_) | Err(StompSessionError::ErrorFrame(_)) => Ok(QueueExistence::Exists),
+        Ok(_) | Err(UpstreamSessionError::ErrorFrame(_)) => Ok(QueueExistence::Exists),
         Err(error) => Err(error),
     }
 }
@@ -110,7 +110,7 @@ mod tests {
             };
 
             let (result, ()) = tokio::join!(declare_queue(connection, "/queue/graphite", &headers), broker);
-            assert_eq!(matches!(result, Err(StompSessionError::ErrorFrame(_))), is_rejected, "{result:?}");
+            assert_eq!(matches!(result, Err(UpstreamSessionError::ErrorFrame(_))), is_rejected, "{result:?}");
         }
     }
 

@@ -59,8 +59,8 @@ fn broker_settings() -> StompSinkSettings {
         window: StompSendWindow::new(Lane::Fresh),
         window_bytes: 100_000,
         receipt_timeout: DEFAULT_RECEIPT_TIMEOUT,
-        sender_status: SenderStatusFeed::empty(),
-        watermarks: WatermarkFeed::default(),
+        sender_status: OwnStatusFeed::empty(),
+        watermarks: OutgoingWatermarkFeed::default(),
         send_seqs: None,
         acks: None,
         batch_sent: Arc::default(),
@@ -519,7 +519,7 @@ async fn a_cancelled_wait_loses_nothing() {
 #[tokio::test]
 async fn agents_and_brokers_get_each_health_report_once() {
     let reports = tokio::sync::watch::Sender::default();
-    let status_feed = SenderStatusFeed::subscribe(&reports);
+    let status_feed = OwnStatusFeed::subscribe(&reports);
     let backlog = Some(wire::SenderBacklog { lines: 12, oldest: crate::WallTime(7000) });
     reports.send_replace(wire::SenderStatus {
         backlog,

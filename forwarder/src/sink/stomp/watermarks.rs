@@ -26,7 +26,7 @@ pub(super) enum WatermarkTrigger {
 }
 
 /// The lane and the extra headers with which each watermark is sent.
-struct WatermarkEnvelope {
+struct WatermarkSendOptions {
     lane: Lane,
     headers: Vec<(&'static str, String)>,
 }
@@ -64,8 +64,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
                     is_heartbeat: true,
                     ack_request: acks.ack_request(),
                 };
-                envelopes
-                    .push(WatermarkEnvelope { lane, headers: heartbeat.heartbeat_headers(&settings.mesh) });
+                envelopes.push(WatermarkSendOptions {
+                    lane,
+                    headers: heartbeat.heartbeat_headers(&settings.mesh),
+                });
             }
 
             // Heartbeats are needed even while the watermark is unknown.
@@ -73,7 +75,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
                 watermarks.push(wire::encode_watermark_header(b"{}"));
             }
         } else {
-            envelopes.push(WatermarkEnvelope { lane: Lane::Backlog, headers: Vec::new() });
+            envelopes.push(WatermarkSendOptions { lane: Lane::Backlog, headers: Vec::new() });
         }
 
         let includes_sender_status = is_new && !settings.is_agent;
@@ -90,7 +92,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         }
     }
 
-    fn send_watermark(&mut self, watermark: &str, envelope: &WatermarkEnvelope) {
+    fn send_watermark(&mut self, watermark: &str, envelope: &WatermarkSendOptions) {
         let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
         let default_headers: &[_] = if *is_agent {
             &[]

@@ -15,7 +15,7 @@ use crate::batch::{Batch, FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, LeaseKey
 use crate::source::{BackoffPolicy, RetryQueue};
 
 /// A batch with its message and lane.
-struct UnconfirmedBatch {
+struct UnconfirmedInboundBatch {
     message: ReceivedMessageId,
     lane: Lane,
     batch: Batch,
@@ -24,12 +24,12 @@ struct UnconfirmedBatch {
 }
 
 /// The unconfirmed batches. Keys are assigned in arrival order and never change.
-pub(super) struct UnconfirmedBatches {
+pub(super) struct SubscriptionBatchQueue {
     fresh_first: bool,
     /// Unleased batches per [`Lane`]. Strict ordering uses only the first lane.
-    queued: [BTreeMap<LeaseKey, UnconfirmedBatch>; 2],
+    queued: [BTreeMap<LeaseKey, UnconfirmedInboundBatch>; 2],
     /// Batches that are leased or in retry backoff. Boxed to keep the map's empty slots small.
-    leased: HashMap<LeaseKey, Box<UnconfirmedBatch>>,
+    leased: HashMap<LeaseKey, Box<UnconfirmedInboundBatch>>,
     /// Suspected poison batches in retry backoff.
     retry_queue: RetryQueue<()>,
     /// Number of fresh lines leased since the last backlog batch.
@@ -52,7 +52,7 @@ impl LeaseOwner for DroppedLeases {
     }
 }
 
-impl UnconfirmedBatches {
+impl SubscriptionBatchQueue {
     pub(super) fn new(fresh_first: bool) -> Self {
         let policy = if fresh_first {
             BackoffPolicy::LINK
@@ -82,7 +82,7 @@ impl UnconfirmedBatches {
                 _ => Lane::Fresh,
             };
             let ends_message = index == last_index;
-            self.enqueue(key, UnconfirmedBatch { message, lane, batch, ends_message });
+            self.enqueue(key, UnconfirmedInboundBatch { message, lane, batch, ends_message });
         }
     }
 
@@ -126,7 +126,7 @@ impl UnconfirmedBatches {
 
     /// Records that the next hop accepted a batch.
     pub(super) fn on_confirmed(&mut self, key: LeaseKey, now: Instant) {
-        self.retry_queue.on_response(key, now);
+        self.retry_queue.end_failure_streak(key, now);
     }
 
     /// Removes a finished batch. Returns its message, or `None` if the batch is not leased.
@@ -161,13 +161,13 @@ impl UnconfirmedBatches {
         }
     }
 
-    fn enqueue(&mut self, key: LeaseKey, batch: UnconfirmedBatch) {
+    fn enqueue(&mut self, key: LeaseKey, batch: UnconfirmedInboundBatch) {
         self.queued[batch.lane as usize].insert(key, batch);
     }
 
     /// The next batch to lease. Fresh batches have priority, because a broker may have pushed a large backlog. The
     /// backlog's one-tenth share is counted in lines, because its batches are often much larger.
-    fn dequeue(&mut self) -> Option<(LeaseKey, UnconfirmedBatch)> {
+    fn dequeue(&mut self) -> Option<(LeaseKey, UnconfirmedInboundBatch)> {
         let [fresh, backlog] = &mut self.queued;
 
         if let Some((_, oldest)) = backlog.first_key_value() {

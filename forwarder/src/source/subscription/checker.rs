@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
-use super::duplicates::{BatchDeduplicator, DedupResult};
-use super::{DeliveredMessageInfo, PendingDeadLetters, ReceivedMessageId, SubscriptionHooks};
+use super::duplicates::{DedupResult, InFlightDuplicateTracker};
+use super::{PendingDeadLetters, ReceivedMessageId, ReceivedMessageInfo, SubscriptionHooks};
 use crate::batch::{Batch, BatchEncoding, BatchPart, MAX_BATCH_RAW_BYTES};
 use crate::clock::Clock;
 use crate::remote_write;
@@ -19,7 +19,7 @@ use crate::wire::{self, DecodedWireBatch, ForeignMeshLogger, SendSeq, SenderStat
 pub(super) struct ValidatedIncomingMessage {
     pub(super) action: IncomingMessageAction,
     /// Its sequence numbers, if a node in this mesh sent it.
-    pub(super) record: Option<DeliveredMessageInfo>,
+    pub(super) record: Option<ReceivedMessageInfo>,
     /// The number of unfinished messages whose batches it duplicates.
     pub(super) pending_originals: usize,
 }
@@ -44,7 +44,7 @@ pub(super) enum IncomingMessageAction {
 }
 
 /// Who sent the lines of a message.
-enum LineSender<'a> {
+enum MessageProvenance<'a> {
     /// An ordinary producer. The lines are the body of the message.
     Producer,
     /// A node of another mesh, with the decoded lines.
@@ -63,7 +63,7 @@ pub(super) struct IncomingMessageValidator {
     /// Names the queue and the upstream, for logs and dead letters.
     pub(super) source_description: String,
     pub(super) clock: Clock,
-    pub(super) deduplicator: BatchDeduplicator,
+    pub(super) deduplicator: InFlightDuplicateTracker,
     /// Whether this session has warned about a newer wire version.
     pub(super) has_warned_of_newer_version: bool,
 }
@@ -93,9 +93,9 @@ impl IncomingMessageValidator {
 
         match wire::decode(|name| message.headers.get(name), &message.body, &self.mesh) {
             Ok(Some(decoded)) => self.dedupe_and_validate_batch(key, message, decoded),
-            Ok(None) => {
-                ValidatedIncomingMessage::without_record(self.validate_lines(message, LineSender::Producer))
-            }
+            Ok(None) => ValidatedIncomingMessage::without_record(
+                self.validate_lines(message, MessageProvenance::Producer),
+            ),
             Err(error @ WireDecodeError::UnsupportedVersion(_)) => {
                 self.warn_of_newer_version(message, &error);
                 ValidatedIncomingMessage::without_record(IncomingMessageAction::AwaitUpgrade)
@@ -126,7 +126,7 @@ impl IncomingMessageValidator {
             self.deduplicator
                 .remove_duplicates(key, &mut decoded, &*self.hooks.observer)
         };
-        let record = DeliveredMessageInfo {
+        let record = ReceivedMessageInfo {
             origin,
             parts: dedup.parts,
             accepted_at: decoded.batch.accepted_time_range(),
@@ -151,7 +151,7 @@ impl IncomingMessageValidator {
         if let Some(mesh) = &decoded.other_mesh {
             self.foreign_mesh_logger
                 .on_batch_received(mesh, &self.describe_message(message));
-            return self.validate_lines(message, LineSender::OtherMesh(&decoded.content));
+            return self.validate_lines(message, MessageProvenance::OtherMesh(&decoded.content));
         }
         if decoded.batch.parts.is_empty() {
             // Every part was a duplicate.
@@ -161,17 +161,17 @@ impl IncomingMessageValidator {
             return IncomingMessageAction::Accept(vec![decoded.into_batch()], None);
         }
 
-        self.validate_lines(message, LineSender::OwnMesh(&decoded.content, decoded.batch))
+        self.validate_lines(message, MessageProvenance::OwnMesh(&decoded.content, decoded.batch))
     }
 
     /// Validates the lines of a message. If every line passes unchanged, a batch from this mesh is forwarded as is.
     /// Otherwise only the valid lines are forwarded, as for an ordinary producer.
-    fn validate_lines(&self, message: &MessageFrame, sender: LineSender<'_>) -> IncomingMessageAction {
-        let is_from_node = !matches!(sender, LineSender::Producer);
+    fn validate_lines(&self, message: &MessageFrame, sender: MessageProvenance<'_>) -> IncomingMessageAction {
+        let is_from_node = !matches!(sender, MessageProvenance::Producer);
         let (lines, node_batch) = match sender {
-            LineSender::Producer => (&message.body[..], None),
-            LineSender::OtherMesh(lines) => (lines, None),
-            LineSender::OwnMesh(lines, batch) => (lines, Some(batch)),
+            MessageProvenance::Producer => (&message.body[..], None),
+            MessageProvenance::OtherMesh(lines) => (lines, None),
+            MessageProvenance::OwnMesh(lines, batch) => (lines, Some(batch)),
         };
 
         let body = self

@@ -14,19 +14,21 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::checker::{IncomingMessageAction, IncomingMessageValidator, ValidatedIncomingMessage};
 use super::credit::PrefetchCreditController;
-use super::duplicates::BatchDeduplicator;
+use super::duplicates::InFlightDuplicateTracker;
 use super::prefetch::PrefetchSlots;
 use super::{
-    BoxedMessageInProgressGuard, DeadLetterWriteError, DeliveredMessageInfo, LeasedBatchOutcome,
-    ReceivedMessageId, SharedSubscriptionState, SubscriptionHooks, SubscriptionSettings,
+    BoxedMessageInProgressGuard, DeadLetterWriteError, LeasedBatchOutcome, ReceivedMessageId,
+    ReceivedMessageInfo, SharedSubscriptionState, SubscriptionHooks, SubscriptionSettings,
 };
 use crate::batch::Batch;
 use crate::duration::RoundedDuration;
 use crate::link_error::ClassifyLinkError as _;
 use crate::source::SourceError;
-use crate::stomp::{AckToken, IncomingFrame, MessageFrame, StompClientConnection, StompSessionError};
+use crate::stomp::{
+    AckToken, MessageFrame, ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError,
+};
 use crate::wire::{BACKLOG_LANE, BrokerMessageEnvelope, ForeignMeshLogger, LANE_HEADER};
-use flow_control::{INITIAL_MAX_UNACKED_BYTES, MemoryLimitPause, PendingSubscription};
+use flow_control::{INITIAL_MAX_UNACKED_BYTES, SubscriptionAwaitingMessage, SubscriptionMemoryPause};
 
 pub(super) mod flow_control;
 
@@ -58,7 +60,7 @@ pub enum SubscriptionExit {
     Closed,
     /// The session failed.
     #[error(transparent)]
-    Stomp(#[from] StompSessionError),
+    Stomp(#[from] UpstreamSessionError),
     /// A message stayed unacknowledged for too long and returns to the upstream.
     #[error("a message was not acknowledged within {} and was requeued", RoundedDuration(*.0))]
     AckTimeout(Duration),
@@ -87,7 +89,7 @@ impl From<SubscriptionExit> for SourceError {
         }
 
         match &exit {
-            SubscriptionExit::Stomp(error @ StompSessionError::ErrorFrame(_)) => {
+            SubscriptionExit::Stomp(error @ UpstreamSessionError::ErrorFrame(_)) => {
                 Self::Upstream(exit.to_string(), error.classify().kind)
             }
             _ => Self::Failed(exit.to_string()),
@@ -96,7 +98,7 @@ impl From<SubscriptionExit> for SourceError {
 }
 
 /// An unacknowledged message.
-struct UnackedMessage {
+struct UnackedInboundMessage {
     token: AckToken,
     /// When the message arrived or, once it is done, when its ACK delay began.
     waiting_since: Instant,
@@ -108,14 +110,14 @@ struct UnackedMessage {
     /// The size of its invalid lines, until they are durable.
     dead_letter_bytes: Option<usize>,
     /// Its sequence numbers, until recording starts. Boxed, because the many small producer messages have none.
-    record: Option<Box<DeliveredMessageInfo>>,
+    record: Option<Box<ReceivedMessageInfo>>,
     _guard: Option<BoxedMessageInProgressGuard>,
 }
 
 /// Maintains the session of one subscription. Run it concurrently with the pump that drains the subscription.
 pub struct SubscriptionDriver<S> {
     connection: StompClientConnection<S>,
-    checker: IncomingMessageValidator,
+    validator: IncomingMessageValidator,
     messages: mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
     outcomes: mpsc::Receiver<(ReceivedMessageId, LeasedBatchOutcome)>,
     settings: SubscriptionSettings,
@@ -123,17 +125,17 @@ pub struct SubscriptionDriver<S> {
 
     /// The combined prefetch of all subscriptions that are receiving messages.
     prefetch_slots: PrefetchSlots,
-    pending_subscription: Option<PendingSubscription>,
+    pending_subscription: Option<SubscriptionAwaitingMessage>,
     credit: PrefetchCreditController,
     /// The first message to arrive after the last prefetch increase.
     first_after_increase: ReceivedMessageId,
     /// Messages that are done. Their ACKs are delayed, so that the upstream pushes less.
-    delayed_acks: VecDeque<UnackedMessage>,
+    delayed_acks: VecDeque<UnackedInboundMessage>,
     /// Number of messages left unacknowledged because they have a newer wire version.
     unreadable_messages: usize,
 
     /// Unacknowledged messages, oldest first.
-    unacked: BTreeMap<ReceivedMessageId, UnackedMessage>,
+    unacked: BTreeMap<ReceivedMessageId, UnackedInboundMessage>,
     /// The memory that those messages use, and its limit.
     unacked_bytes: usize,
     max_unacked_bytes: usize,
@@ -151,7 +153,7 @@ pub struct SubscriptionDriver<S> {
     next_message: u64,
     /// When the last message arrived.
     last_arrival_at: Instant,
-    read_pause: Option<MemoryLimitPause>,
+    read_pause: Option<SubscriptionMemoryPause>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
@@ -173,13 +175,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
             foreign_mesh_logger: ForeignMeshLogger::default(),
             source_description: format!("{} at {}", settings.queue, connection.peer()),
             clock: settings.clock.clone(),
-            deduplicator: BatchDeduplicator::default(),
+            deduplicator: InFlightDuplicateTracker::default(),
             has_warned_of_newer_version: false,
         };
 
         let mut driver = Self {
             connection,
-            checker,
+            validator: checker,
             messages,
             outcomes,
             settings,
@@ -249,7 +251,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     }
 
     /// What to record for each unfinished message if the sink still writes it.
-    fn unfinished_message_infos(&self) -> HashMap<ReceivedMessageId, DeliveredMessageInfo> {
+    fn unfinished_message_infos(&self) -> HashMap<ReceivedMessageId, ReceivedMessageInfo> {
         let mut records = HashMap::new();
         for (&key, message) in &self.unacked {
             // A message whose invalid lines were not saved must be read again.
@@ -263,8 +265,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
             // Recording the send sequence number would mark the whole message as delivered, including duplicate parts
             // that another message may not have written yet. Record only its own parts, and leave the number to the
             // redelivery.
-            let parts = self.checker.deduplicator.batches_owned_by(key, &record.parts);
-            records.insert(key, DeliveredMessageInfo { parts, send_seq: None, ..record.clone() });
+            let parts = self.validator.deduplicator.batches_owned_by(key, &record.parts);
+            records.insert(key, ReceivedMessageInfo { parts, send_seq: None, ..record.clone() });
         }
         records
     }
@@ -282,7 +284,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
             self.apply_duplicate_outcomes();
             self.release_acks_and_grow_prefetch();
             self.report_blocked_state();
-            self.detect_and_report_overrun();
+            self.check_for_memory_overrun();
             self.apply_ready_watermarks();
 
             let oldest = self.unacked.values().next();
@@ -312,8 +314,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
                     return SubscriptionExit::AckTimeout(self.settings.unacked_timeout);
                 }
                 frame = next_frame(&mut self.connection, &self.messages, has_memory) => match frame {
-                    Ok(IncomingFrame::Message(message)) => self.on_message(&message),
-                    Ok(IncomingFrame::Receipt(_)) => {}
+                    Ok(ReceiptOrMessageFrame::Message(message)) => self.on_message(&message),
+                    Ok(ReceiptOrMessageFrame::Receipt(_)) => {}
                     Err(error) => return error.into(),
                 },
 
@@ -340,15 +342,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         self.last_arrival_at = Instant::now();
 
         let ValidatedIncomingMessage { action, record, pending_originals } =
-            self.checker.decode_and_validate(key, message);
+            self.validator.decode_and_validate(key, message);
         let guard = match BrokerMessageEnvelope::from_headers(
             |name| message.headers.get(name),
             &self.settings.mesh,
         ) {
-            Some(envelope) => self.checker.hooks.observer.on_message_arrived(envelope),
+            Some(envelope) => self.validator.hooks.observer.on_message_arrived(envelope),
             None => None,
         };
-        let mut unacked = UnackedMessage {
+        let mut unacked = UnackedInboundMessage {
             token: message.ack.clone(),
             waiting_since: self.last_arrival_at,
             frame_bytes: message.frame_bytes,
@@ -404,7 +406,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         };
 
         for (_, watermark) in self.watermarks.drain(..ready_count) {
-            self.checker.hooks.observer.apply_watermark(&watermark);
+            self.validator.hooks.observer.apply_watermark(&watermark);
         }
     }
 
@@ -437,7 +439,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
                 self.send_nack(&message, &reason);
 
                 let parts = message.record.map(|record| record.parts).unwrap_or_default();
-                for duplicate in self.checker.deduplicator.finish_and_take_duplicates(key, &parts) {
+                for duplicate in self.validator.deduplicator.finish_and_take_duplicates(key, &parts) {
                     self.duplicate_outcomes
                         .push((duplicate, LeasedBatchOutcome::Rejected(reason.clone())));
                 }
@@ -445,7 +447,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
     }
 
-    fn send_nack(&mut self, message: &UnackedMessage, reason: &str) {
+    fn send_nack(&mut self, message: &UnackedInboundMessage, reason: &str) {
         tracing::debug!(queue = self.settings.queue, "rejecting a message, so that its sender sets it aside");
         self.connection.nack(&message.token, reason);
         self.prefetch_slots.on_ack(message.frame_bytes);
@@ -468,14 +470,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
         if let Some(record) = message.record.take() {
             for duplicate in self
-                .checker
+                .validator
                 .deduplicator
                 .finish_and_take_duplicates(key, &record.parts)
             {
                 self.duplicate_outcomes
                     .push((duplicate, LeasedBatchOutcome::Accepted));
             }
-            if let Some(pending_record) = self.checker.hooks.observer.record_delivered_message(*record) {
+            if let Some(pending_record) = self.validator.hooks.observer.record_delivered_message(*record) {
                 self.set_message_memory(key, 0);
                 self.delivery_record_writes
                     .push(pending_record.map(move |()| key).boxed());
@@ -484,7 +486,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
 
         if let Some(message) = self.remove_unacked(key) {
-            self.delayed_acks.push_back(UnackedMessage {
+            self.delayed_acks.push_back(UnackedInboundMessage {
                 waiting_since: Instant::now(),
                 _guard: None,
                 ..message
@@ -500,7 +502,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
     }
 
-    fn remove_unacked(&mut self, key: ReceivedMessageId) -> Option<UnackedMessage> {
+    fn remove_unacked(&mut self, key: ReceivedMessageId) -> Option<UnackedInboundMessage> {
         let message = self.unacked.remove(&key)?;
         self.unacked_bytes -= message.memory_bytes;
         Some(message)
@@ -525,7 +527,7 @@ async fn next_frame<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut StompClientConnection<S>,
     messages: &mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
     has_memory: bool,
-) -> Result<IncomingFrame, StompSessionError> {
+) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
     tokio::select! {
         biased;
         Ok(_) = messages.reserve(), if has_memory => connection.next_frame().await,

@@ -24,14 +24,14 @@ pub(super) struct DedupResult {
 
 /// The batches that one session is writing, and the duplicates that wait for them.
 #[derive(Default)]
-pub(super) struct BatchDeduplicator {
+pub(super) struct InFlightDuplicateTracker {
     /// The message that is writing each batch.
     owners: HashMap<DedupKey, ReceivedMessageId>,
     /// For each message, the later messages that repeat some of its batches.
     waiting_duplicates: HashMap<ReceivedMessageId, Vec<ReceivedMessageId>>,
 }
 
-impl BatchDeduplicator {
+impl InFlightDuplicateTracker {
     /// Removes the duplicates from the message `key`, and registers it as the writer of its other parts.
     pub(super) fn remove_duplicates(
         &mut self,

@@ -61,7 +61,7 @@ pub trait DeliveryObserver: Send + Sync {
     fn apply_watermark(&self, watermark: &[u8]);
 
     /// Records a finished message. Its ACK waits for the future, which must complete within seconds.
-    fn record_delivered_message(&self, record: DeliveredMessageInfo) -> Option<BoxFuture<'static, ()>>;
+    fn record_delivered_message(&self, record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>>;
 }
 
 /// The result of checking a body.
@@ -100,7 +100,7 @@ pub struct DedupKey {
 
 /// The sequence numbers and metadata of a message from a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeliveredMessageInfo {
+pub struct ReceivedMessageInfo {
     /// The origin of its batch.
     pub origin: BatchOrigin,
     /// Its parts, including duplicates. Empty if the [sink validates batches](LineValidator::sink_validates_batches).

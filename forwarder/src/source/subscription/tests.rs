@@ -101,7 +101,7 @@ impl DeliveryObserver for MockReaderNode {
 
     fn apply_watermark(&self, _: &[u8]) {}
 
-    fn record_delivered_message(&self, record: DeliveredMessageInfo) -> Option<BoxFuture<'static, ()>> {
+    fn record_delivered_message(&self, record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
         let written = Arc::clone(&self.written);
         Some(Box::pin(async move { written.lock().extend(record.parts) }))
     }

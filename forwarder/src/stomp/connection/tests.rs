@@ -7,7 +7,9 @@ use tokio::time::{advance, timeout};
 const CONNECTED_WITH_HEARTBEATS: &str = "CONNECTED\nversion:1.2\nheart-beat:10000,10000\n\n\0\n";
 
 /// Waits for the end of a session. No frame may come before it.
-async fn wait_for_session_error(connection: &mut StompClientConnection<DuplexStream>) -> StompSessionError {
+async fn wait_for_session_error(
+    connection: &mut StompClientConnection<DuplexStream>,
+) -> UpstreamSessionError {
     connection.next_frame().await.unwrap_err()
 }
 
@@ -44,7 +46,7 @@ async fn a_peer_is_dead_only_after_three_intervals() {
     };
 
     let (error, ()) = tokio::join!(wait_for_session_error(&mut connection), late_heartbeat);
-    assert!(matches!(error, StompSessionError::Timeout(_)), "{error}");
+    assert!(matches!(error, UpstreamSessionError::Timeout(_)), "{error}");
     assert_eq!(start.elapsed().as_secs(), 59);
 }
 
@@ -59,7 +61,7 @@ async fn a_part_of_a_frame_is_a_sign_of_life() {
     };
 
     let (incoming, ()) = tokio::join!(connection.next_frame(), slow_peer);
-    assert!(matches!(incoming, Ok(IncomingFrame::Receipt(receipt)) if receipt.id == "7"));
+    assert!(matches!(incoming, Ok(ReceiptOrMessageFrame::Receipt(receipt)) if receipt.id == "7"));
 }
 
 /// ActiveMQ sends nothing while it works through thousands of ACKs.
@@ -79,7 +81,7 @@ async fn a_peer_that_reads_queued_data_is_alive() {
 
     let start = Instant::now();
     let (error, ()) = tokio::join!(wait_for_session_error(&mut connection), slow_peer);
-    assert!(matches!(error, StompSessionError::Timeout(_)), "{error}");
+    assert!(matches!(error, UpstreamSessionError::Timeout(_)), "{error}");
     assert_eq!(start.elapsed().as_secs(), 5 * 25 + 30);
 }
 
@@ -89,7 +91,7 @@ async fn a_delayed_process_reads_before_it_declares_the_peer_dead() {
     peer.send_bytes("RECEIPT\nreceipt-id:7\n\n\0").await;
     advance(Duration::from_secs(1000)).await;
 
-    assert!(matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(_))));
+    assert!(matches!(connection.next_frame().await, Ok(ReceiptOrMessageFrame::Receipt(_))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,7 +122,7 @@ async fn a_receiver_applying_backpressure_sends_heartbeats_and_never_times_out()
     );
 
     // The peer's silence counts from here on only.
-    assert!(matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(_))));
+    assert!(matches!(connection.next_frame().await, Ok(ReceiptOrMessageFrame::Receipt(_))));
     drop(connection);
     assert_eq!(count_heartbeats_until_eof(peer).await, 20);
 }
@@ -133,7 +135,7 @@ async fn a_peer_with_a_stalled_write_counts_as_silent() {
 
     assert_eq!(
         wait_for_session_error(&mut connection).await,
-        StompSessionError::Timeout(settings.write_timeout)
+        UpstreamSessionError::Timeout(settings.write_timeout)
     );
 }
 
@@ -153,7 +155,9 @@ async fn the_connection_reads_while_it_writes() {
     };
     let client = async {
         let mut receipts = 0;
-        while let Some(IncomingFrame::Receipt(_)) = connection.wait_for_flush_or_frame(0).await.unwrap() {
+        while let Some(ReceiptOrMessageFrame::Receipt(_)) =
+            connection.wait_for_flush_or_frame(0).await.unwrap()
+        {
             receipts += 1;
         }
         receipts
@@ -170,10 +174,10 @@ async fn an_error_frame_ends_the_connection_with_the_text_of_the_peer() {
     peer.send_bytes("RECEIPT\nreceipt-id:1\n\n\0\nERROR\nmessage:stop\n\nnot here\0\n")
         .await;
 
-    assert!(matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(_))));
+    assert!(matches!(connection.next_frame().await, Ok(ReceiptOrMessageFrame::Receipt(_))));
     assert_eq!(
         wait_for_session_error(&mut connection).await,
-        StompSessionError::ErrorFrame("stop: not here".to_owned())
+        UpstreamSessionError::ErrorFrame("stop: not here".to_owned())
     );
 }
 
@@ -184,8 +188,8 @@ async fn frames_before_the_end_are_returned_first() {
     drop(peer);
     connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
 
-    assert!(matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(_))));
-    assert!(matches!(wait_for_session_error(&mut connection).await, StompSessionError::Closed(_)));
+    assert!(matches!(connection.next_frame().await, Ok(ReceiptOrMessageFrame::Receipt(_))));
+    assert!(matches!(wait_for_session_error(&mut connection).await, UpstreamSessionError::Closed(_)));
 }
 
 /// Writes fail but data is still readable, as when a broker closes the connection after an ERROR.
@@ -197,7 +201,7 @@ async fn an_error_frame_is_read_after_a_failed_write() {
     connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
 
     let error = connection.next_frame().await.unwrap_err();
-    assert_eq!(error, StompSessionError::ErrorFrame("queue is full".to_owned()));
+    assert_eq!(error, UpstreamSessionError::ErrorFrame("queue is full".to_owned()));
 }
 
 #[tokio::test]
@@ -212,7 +216,7 @@ async fn an_end_after_a_failed_write_reports_why_the_write_failed() {
     let error = connection.next_frame().await.unwrap_err();
     assert_eq!(
         error,
-        StompSessionError::Closed("the upstream closed it, and writing failed: broken pipe".to_owned())
+        UpstreamSessionError::Closed("the upstream closed it, and writing failed: broken pipe".to_owned())
     );
 }
 
@@ -257,7 +261,7 @@ async fn a_failed_write_without_an_error_frame_ends_the_connection_soon() {
         .await
         .unwrap()
         .unwrap_err();
-    assert!(matches!(error, StompSessionError::Closed(_)), "{error}");
+    assert!(matches!(error, UpstreamSessionError::Closed(_)), "{error}");
 }
 
 #[tokio::test]
@@ -300,7 +304,7 @@ async fn close_ends_the_subscriptions_before_the_session() {
 async fn close_has_a_time_limit() {
     let (connection, _peer) = open_mock_session(CONNECTED).await;
     let limit = Duration::from_secs(5);
-    assert_eq!(connection.close(limit).await, Err(StompSessionError::Timeout(limit)));
+    assert_eq!(connection.close(limit).await, Err(UpstreamSessionError::Timeout(limit)));
 }
 
 #[tokio::test]
@@ -310,7 +314,7 @@ async fn a_small_message_does_not_keep_a_whole_read_buffer_in_memory() {
     for _ in 0..1000 {
         peer.send_bytes("MESSAGE\ndestination:/q\nmessage-id:1\nsubscription:0\n\na 1 1\0\n")
             .await;
-        let Ok(IncomingFrame::Message(message)) = connection.next_frame().await else {
+        let Ok(ReceiptOrMessageFrame::Message(message)) = connection.next_frame().await else {
             panic!()
         };
         bodies.push(message.body);

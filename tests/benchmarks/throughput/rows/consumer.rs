@@ -20,8 +20,8 @@ const LINES: usize = 4_000_000;
 /// The total line count for the run with one line per message.
 const SINGLE_LINES: usize = 100_000;
 const DISTINCT_LINES: usize = 200_000;
-/// A consumer keeps at most 64 MiB (1.1 million of these lines) in flight, and releases lines only 250 ms after Graphite's
-/// FIN. The baseline does not wait.
+/// A consumer keeps at most 64 MiB (1.1 million of these lines) in flight, and releases lines only 250 ms after
+/// Graphite's FIN. The baseline does not wait.
 const RATE_TARGET: BenchTarget = BenchTarget::AtLeast(1_500_000.0);
 /// The agent's memory target plus the 64 MiB in flight.
 const PEAK_RSS_TARGET: BenchTarget = BenchTarget::AtMost(96.0);

@@ -57,8 +57,8 @@ impl CarbonRelayProcess {
         Self::from_process(process, line_port, scratch)
     }
 
-    /// Starts carbon-c-relay with this configuration and no self-metrics. `extra_chars` lists extra characters to allow in
-    /// names.
+    /// Starts carbon-c-relay with this configuration and no self-metrics. `extra_chars` lists extra characters to allow
+    /// in names.
     pub fn start_carbon_c_relay(configuration: &str, extra_chars: &str) -> Self {
         let scratch = ScratchDir::new("carbon-c-relay");
         let line_port = TestPort::reserve();

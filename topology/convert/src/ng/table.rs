@@ -11,12 +11,12 @@ use crate::{RelayConfigLocation, RelayConversionDraft};
 type TomlValue<'t> = Spanned<DeValue<'t>>;
 
 /// Maps the byte offsets in a file to lines.
-struct ConfigLineLocator<'f> {
+struct OffsetToLineIndex<'f> {
     file: &'f Path,
     line_ends: Vec<usize>,
 }
 
-impl<'f> ConfigLineLocator<'f> {
+impl<'f> OffsetToLineIndex<'f> {
     fn new(file: &'f Path, text: &str) -> Self {
         Self {
             file,
@@ -57,7 +57,7 @@ impl NgTableEntry {
         entry
     }
 
-    fn from_toml(table: &TomlValue<'_>, locator: &ConfigLineLocator<'_>) -> Self {
+    fn from_toml(table: &TomlValue<'_>, locator: &OffsetToLineIndex<'_>) -> Self {
         Self {
             location: locator.locate(table),
             settings: lowercase_entries(table)
@@ -106,7 +106,7 @@ struct InvalidNgCommandError;
 
 impl NgRoutingTable {
     pub(super) fn parse(draft: &mut RelayConversionDraft, file: &Path, text: &str) -> Result<Self, String> {
-        let locator = ConfigLineLocator::new(file, text);
+        let locator = OffsetToLineIndex::new(file, text);
         let root = DeTable::parse(text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start);
             format!("{}: invalid TOML: {}", locator.locate_offset(offset), error.message())
@@ -160,7 +160,7 @@ impl NgRoutingTable {
         Ok(table)
     }
 
-    fn add_settings(&mut self, table: &TomlValue<'_>, locator: &ConfigLineLocator<'_>) {
+    fn add_settings(&mut self, table: &TomlValue<'_>, locator: &OffsetToLineIndex<'_>) {
         for (key, value) in lowercase_entries(table) {
             self.settings
                 .insert(key, (locator.locate(value), scalar_text(value).to_owned()));

@@ -6,7 +6,7 @@ use std::ptr;
 use crate::check::read::drafts::MeshDraft;
 use crate::check::read::listeners::{ListenerDraft, ListenerDrafts};
 use crate::check::read::value::ConfigValue;
-use crate::model::MachineIdentity;
+use crate::model::DeclaredMachine;
 
 /// Skips nodes with an invalid `host` or `listen`.
 pub(super) fn check_listener_conflicts(drafts: &MeshDraft<'_>) {
@@ -26,7 +26,7 @@ pub(super) fn check_listener_conflicts(drafts: &MeshDraft<'_>) {
     check_socket_path_conflicts(&nodes);
 }
 
-fn check_port_conflicts(nodes: &[(MachineIdentity, &ListenerDrafts<'_>)]) {
+fn check_port_conflicts(nodes: &[(DeclaredMachine, &ListenerDrafts<'_>)]) {
     let mut first_on_port = HashMap::new();
     let mut first_on_address = HashMap::new();
 
@@ -49,7 +49,7 @@ fn check_port_conflicts(nodes: &[(MachineIdentity, &ListenerDrafts<'_>)]) {
     }
 }
 
-fn check_socket_path_conflicts(nodes: &[(MachineIdentity, &ListenerDrafts<'_>)]) {
+fn check_socket_path_conflicts(nodes: &[(DeclaredMachine, &ListenerDrafts<'_>)]) {
     let mut first_on_path: HashMap<_, &ConfigValue<'_>> = HashMap::new();
 
     for (machine, listeners) in nodes {
@@ -67,7 +67,7 @@ fn check_socket_path_conflicts(nodes: &[(MachineIdentity, &ListenerDrafts<'_>)])
 fn report_port_conflict(
     listener: &ListenerDraft<'_>,
     earlier: &ListenerDraft<'_>,
-    machine: &MachineIdentity,
+    machine: &DeclaredMachine,
 ) {
     let port = listener.addr.port();
     let message = format!(
@@ -91,9 +91,9 @@ fn report_conflict_between_nodes(
     value: &ConfigValue<'_>,
     message: &str,
     resource: &str,
-    machine: &MachineIdentity,
+    machine: &DeclaredMachine,
 ) {
-    if *machine == MachineIdentity::Unnamed {
+    if *machine == DeclaredMachine::Unnamed {
         value.report_error(
             format!("{message}; nodes without `host` are assumed to share a host"),
             format!("give one of them a different {resource}, or set `host` on each node"),

@@ -3,7 +3,7 @@
 use crate::check::read::agents::AgentConfigDraft;
 use crate::check::read::spools::SpoolSettingsDraft;
 use crate::groups::group_by_key;
-use crate::model::MachineIdentity;
+use crate::model::DeclaredMachine;
 
 /// Reports identical or nested spool directories on the same host.
 pub(super) fn check_spool_dir_conflicts(agents: &[AgentConfigDraft<'_>]) {
@@ -31,7 +31,7 @@ pub(super) fn check_spool_dir_conflicts(agents: &[AgentConfigDraft<'_>]) {
 fn report_spool_dir_conflict(
     spool: &SpoolSettingsDraft<'_>,
     outer: &SpoolSettingsDraft<'_>,
-    machine: &MachineIdentity,
+    machine: &DeclaredMachine,
 ) {
     let relation = if spool.settings.dir == outer.settings.dir {
         "is"
@@ -43,7 +43,7 @@ fn report_spool_dir_conflict(
         format!("the spool directory {dir} {relation} the one used by {}", outer.dir_value.location());
     let mut fix = "use a separate directory for each spool".to_owned();
 
-    if *machine == MachineIdentity::Unnamed {
+    if *machine == DeclaredMachine::Unnamed {
         message.push_str("; nodes without `host` are assumed to share a host");
         fix.push_str(", or set `host` on each agent");
     }

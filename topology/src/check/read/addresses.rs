@@ -261,11 +261,11 @@ fn suggest_listen_address(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::read::value::ConfigParseError;
+    use crate::check::read::value::UnlocatedConfigError;
     use crate::tests::assert_agent_errors;
 
-    fn error_text<T: std::fmt::Debug>(result: Result<T, ConfigParseError>) -> String {
-        let ConfigParseError { message, fix } = result.unwrap_err();
+    fn error_text<T: std::fmt::Debug>(result: Result<T, UnlocatedConfigError>) -> String {
+        let UnlocatedConfigError { message, fix } = result.unwrap_err();
         format!("{message}; {fix}")
     }
 

@@ -10,8 +10,8 @@ use super::value::{
 };
 use super::{addresses, graphite_web, quantities, rules};
 use crate::model::{
-    DatabaseUpstream, Endpoint, GraphiteConfirmMode, GraphiteUpstream, HashRing, LoadBalancing, RelayFlavor,
-    RingHashFunction, Rule, RuleAction, Shard,
+    CarbonRingShard, DatabaseUpstream, Endpoint, GraphiteConfirmMode, GraphiteUpstream, HashRing,
+    LoadBalancing, RelayFlavor, RingHashFunction, Rule, RuleAction,
 };
 use crate::names::escape_for_message;
 use crate::yaml::YamlNode;
@@ -216,7 +216,7 @@ fn read_shards(
     value: &ConfigValue<'_>,
     hash: RingHashFunction,
     relay: RelayFlavor,
-) -> ConfigCheckResult<Vec<Shard>> {
+) -> ConfigCheckResult<Vec<CarbonRingShard>> {
     let items = value.read_non_empty_list(RING_FIX)?;
     if items.len() > HashRing::MAX_SHARDS {
         let message = format!("has more than {} shards", HashRing::MAX_SHARDS);
@@ -249,7 +249,7 @@ fn read_shards(
 }
 
 /// Parses `HOST`, `HOST:PORT` or `HOST:PORT:INSTANCE`.
-fn parse_shard(text: &str) -> ConfigParseResult<Shard> {
+fn parse_shard(text: &str) -> ConfigParseResult<CarbonRingShard> {
     if let Some((address, instance)) = text.split_once('=') {
         let fix = format!("write {}:{}", escape_for_message(address), escape_for_message(instance));
         return parse_error("uses carbon-c-relay's instance syntax", fix);
@@ -265,7 +265,7 @@ fn parse_shard(text: &str) -> ConfigParseResult<Shard> {
     }
 
     let endpoint = addresses::parse_graphite_address(address)?;
-    Ok(Shard { endpoint, instance: instance.map(str::to_owned) })
+    Ok(CarbonRingShard { endpoint, instance: instance.map(str::to_owned) })
 }
 
 /// Splits `HOST:PORT:INSTANCE` into the address and the optional instance.

@@ -5,7 +5,7 @@ use super::listeners::ListenerDrafts;
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
 use super::tls::{self, NodeTlsSettings};
 use super::value::{ConfigCheckResult, ConfigValue};
-use crate::model::{ListenSettings, MachineIdentity, TlsClientSettings, TlsServerSettings};
+use crate::model::{DeclaredMachine, ListenSettings, TlsClientSettings, TlsServerSettings};
 
 pub(crate) const OPEN: ConfigKeySpec = ConfigKeySpec::new(
     "open",
@@ -48,9 +48,9 @@ impl<'c> NodeDraft<'c> {
     }
 
     /// `None` if `host` is invalid.
-    pub(crate) fn machine(&self) -> Option<MachineIdentity> {
+    pub(crate) fn machine(&self) -> Option<DeclaredMachine> {
         let host = self.host.as_ref().ok()?;
-        Some(MachineIdentity::from_host(host.as_deref()))
+        Some(DeclaredMachine::from_host(host.as_deref()))
     }
 
     /// Whether the TLS listeners request a client certificate. Returns `true` if `tls` is invalid.

@@ -7,7 +7,9 @@ use super::section::{ConfigKeySpec, ConfigValueType, TEXT_OR_LIST};
 use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error, parse_error,
 };
-use crate::model::{DatabaseUpstream, HttpUrl, LabelTemplate, LabelTemplateSegment, PrometheusUpstream};
+use crate::model::{
+    DatabaseUpstream, HttpUrl, LabelExtractionTemplate, LabelTemplateSegment, PrometheusUpstream,
+};
 use crate::names::escape_for_message;
 
 pub(crate) const HEADERS: ConfigKeySpec = ConfigKeySpec::new(
@@ -144,7 +146,7 @@ fn read_http_header(name: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<(S
     })
 }
 
-fn parse_label_template(text: &str) -> ConfigParseResult<LabelTemplate> {
+fn parse_label_template(text: &str) -> ConfigParseResult<LabelExtractionTemplate> {
     let mut parts = Vec::new();
     for segment in text.split('.') {
         let Some(part) = parse_template_segment(segment) else {
@@ -172,7 +174,7 @@ fn parse_label_template(text: &str) -> ConfigParseResult<LabelTemplate> {
 
     let after_name = parts.split_off(name_index + 1);
     parts.truncate(name_index);
-    Ok(LabelTemplate { before_name: parts, after_name })
+    Ok(LabelExtractionTemplate { before_name: parts, after_name })
 }
 
 /// Parses a `{label}` or a literal word.

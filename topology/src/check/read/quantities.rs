@@ -33,7 +33,8 @@ const POLL_INTERVAL_RANGE: RangeInclusive<Duration> =
 const AGE_RANGE: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3650 * 24 * 3600);
 const REPLAY_WINDOW_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(2 * 3600);
 
-/// Parses a `max_size` such as `4GiB` into bytes. Rejects a limit below [`MIN_SPOOL_LIMIT_BYTES`] or above [`MAX_SPOOL_LIMIT_BYTES`].
+/// Parses a `max_size` such as `4GiB` into bytes. Rejects a limit below [`MIN_SPOOL_LIMIT_BYTES`] or above
+/// [`MAX_SPOOL_LIMIT_BYTES`].
 pub(crate) fn parse_size_in_spool_range(text: &str) -> ConfigParseResult<u64> {
     let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digit_count);
@@ -148,15 +149,15 @@ fn parse_duration_in_range(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::read::value::ConfigParseError;
+    use crate::check::read::value::UnlocatedConfigError;
 
     fn size_error(text: &str) -> String {
-        let ConfigParseError { message, fix } = parse_size_in_spool_range(text).unwrap_err();
+        let UnlocatedConfigError { message, fix } = parse_size_in_spool_range(text).unwrap_err();
         format!("{message}; {fix}")
     }
 
     fn interval_error(text: &str) -> String {
-        let ConfigParseError { message, fix } = parse_commit_interval(text).unwrap_err();
+        let UnlocatedConfigError { message, fix } = parse_commit_interval(text).unwrap_err();
         format!("{message}; {fix}")
     }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
 use super::value::{ConfigCheckResult, ConfigValue};
-use crate::model::{TlsClientSettings, TlsIdentity};
+use crate::model::{TlsClientSettings, TlsIdentityFiles};
 
 const CA: ConfigKeySpec =
     ConfigKeySpec::new("ca", ConfigValueType::Text, "PEM file of trusted CAs. Default: the system CAs.");
@@ -51,7 +51,7 @@ fn read_ca_and_identity(section: &ConfigSection<'_>) -> ConfigCheckResult<TlsCli
     let key = section.read("key", ConfigValue::read_absolute_path);
 
     let identity = match (cert?, key?) {
-        (Some(cert), Some(key)) => Some(TlsIdentity { cert, key }),
+        (Some(cert), Some(key)) => Some(TlsIdentityFiles { cert, key }),
         (None, None) => None,
         (Some(_), None) => {
             let fix = "specify the certificate's private key file";

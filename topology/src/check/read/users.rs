@@ -4,7 +4,7 @@ use super::queues;
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
 use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
 use crate::groups::find_duplicates;
-use crate::model::{MAX_PASSCODE_COSTS, PasscodeHash, QueueSettings, User};
+use crate::model::{MAX_PASSCODE_COSTS, PasscodeHashSetting, QueueSettings, User};
 use crate::yaml::YamlNode;
 
 pub(crate) const KEYS: &[ConfigKeySpec] = &[
@@ -134,7 +134,7 @@ fn read_permitted_queues(
     value.read_each("use a queue, or a list of them", |item| queues::read_declared_queue_name(item, queues))
 }
 
-fn read_passcode_hash(section: &ConfigSection<'_>) -> ConfigCheckResult<Option<PasscodeHash>> {
+fn read_passcode_hash(section: &ConfigSection<'_>) -> ConfigCheckResult<Option<PasscodeHashSetting>> {
     let text = section.read("passcode_hash", read_inline_hash);
     let file = section.read("passcode_hash_file", ConfigValue::read_absolute_path);
 
@@ -144,8 +144,8 @@ fn read_passcode_hash(section: &ConfigSection<'_>) -> ConfigCheckResult<Option<P
             "cannot be combined with `passcode_hash`",
             "remove one of them",
         )),
-        (Some(text), None) => Ok(Some(PasscodeHash::Text(text))),
-        (None, file) => Ok(file.map(PasscodeHash::File)),
+        (Some(text), None) => Ok(Some(PasscodeHashSetting::Text(text))),
+        (None, file) => Ok(file.map(PasscodeHashSetting::File)),
     }
 }
 
@@ -234,7 +234,7 @@ fn read_metric_prefix(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {
 #[cfg(test)]
 mod tests {
     use crate::Topology;
-    use crate::model::PasscodeHash;
+    use crate::model::PasscodeHashSetting;
     use crate::tests::{assert_agent_errors, assert_errors, parse_agent};
 
     const HASH: &str = "'$argon2id$v=19$m=19456,t=2,p=1$c2FsdHNhbHQ$aGFzaGhhc2hoYXNoaGFzaA'";
@@ -265,7 +265,7 @@ mod tests {
         let user = parse_agent("users: { web: { passcode_hash_file: /etc/web } }")
             .users
             .remove(0);
-        assert_eq!(user.passcode, Some(PasscodeHash::File("/etc/web".into())));
+        assert_eq!(user.passcode, Some(PasscodeHashSetting::File("/etc/web".into())));
     }
 
     #[test]

@@ -18,8 +18,8 @@ const UNEXPECTED_BOOLEAN_FIX: &str =
 #[derive(Default)]
 pub(crate) struct ConfigErrorCollector(RefCell<Vec<TopologyDiagnostic>>);
 
-/// Proof that an error has been recorded. Only [`ConfigErrorCollector::record`] creates one, so a caller that receives it has
-/// nothing more to report.
+/// Proof that an error has been recorded. Only [`ConfigErrorCollector::record`] creates one, so a caller that receives
+/// it has nothing more to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReportedConfigError(());
 
@@ -28,7 +28,7 @@ pub(crate) type ConfigCheckResult<T> = Result<T, ReportedConfigError>;
 
 /// An error without a location. String parsers return it, and the caller adds the location.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ConfigParseError {
+pub(crate) struct UnlocatedConfigError {
     pub(crate) message: String,
     pub(crate) fix: String,
 }
@@ -47,11 +47,11 @@ pub(crate) fn borrow_result<T>(result: &ConfigCheckResult<T>) -> ConfigCheckResu
 }
 
 /// The result of a string parser.
-pub(crate) type ConfigParseResult<T> = Result<T, ConfigParseError>;
+pub(crate) type ConfigParseResult<T> = Result<T, UnlocatedConfigError>;
 
 /// Returns a parser error.
 pub(crate) fn parse_error<T>(message: impl Into<String>, fix: impl Into<String>) -> ConfigParseResult<T> {
-    Err(ConfigParseError { message: message.into(), fix: fix.into() })
+    Err(UnlocatedConfigError { message: message.into(), fix: fix.into() })
 }
 
 /// Returns a parser error whose message is the quoted `text` followed by `problem`.
@@ -63,9 +63,9 @@ pub(crate) fn invalid_text_error<T>(
     parse_error(format!("`{}` {problem}", escape_for_message(text)), fix)
 }
 
-impl From<ConfigParseError> for String {
-    fn from(error: ConfigParseError) -> String {
-        let ConfigParseError { message, fix } = error;
+impl From<UnlocatedConfigError> for String {
+    fn from(error: UnlocatedConfigError) -> String {
+        let UnlocatedConfigError { message, fix } = error;
         format!("{message}; {fix}")
     }
 }
@@ -244,7 +244,7 @@ impl<'c> ConfigValue<'c> {
 
     /// Reports a parser error at this value.
     pub(crate) fn report_if_error<T>(&self, result: ConfigParseResult<T>) -> ConfigCheckResult<T> {
-        result.map_err(|ConfigParseError { message, fix }| self.report_error(message, fix))
+        result.map_err(|UnlocatedConfigError { message, fix }| self.report_error(message, fix))
     }
 
     pub(crate) fn read_name(&self) -> ConfigCheckResult<String> {

@@ -2,7 +2,7 @@
 
 use crate::check::read::agents::AgentConfigDraft;
 use crate::check::read::value::{ConfigCheckResult, ConfigValue, borrow_result};
-use crate::model::{Endpoint, ListenProtocol, MachineIdentity};
+use crate::model::{DeclaredMachine, Endpoint, ListenProtocol};
 
 /// An agent's STOMP listener, as one client reaches it.
 pub(crate) struct AgentStompEndpoint {
@@ -31,8 +31,8 @@ pub(crate) fn resolve_agent_endpoint(
     };
 
     let host = agent.node.host.clone()?;
-    let machine = MachineIdentity::from_host(host.as_deref());
-    let is_same_machine = machine == MachineIdentity::from_host(client_host);
+    let machine = DeclaredMachine::from_host(host.as_deref());
+    let is_same_machine = machine == DeclaredMachine::from_host(client_host);
     let port = listener.addr.port();
     let ip_endpoint = Endpoint { host: listener.ip().to_string(), port };
 
@@ -48,7 +48,7 @@ pub(crate) fn resolve_agent_endpoint(
     }
 
     if let Some(host) = host
-        && (is_same_machine || machine != MachineIdentity::Unnamed)
+        && (is_same_machine || machine != DeclaredMachine::Unnamed)
     {
         return Ok(AgentStompEndpoint { endpoint: Endpoint { host, port }, is_tls });
     }

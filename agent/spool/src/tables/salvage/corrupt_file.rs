@@ -106,7 +106,7 @@ pub(crate) fn read_replay_time(corrupt_db: &Connection, link: LinkRowId, id: Bat
 
 /// A table that contains batch ids.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum BatchIdTable {
+pub(crate) enum SalvageBatchIdSource {
     Batches,
     Bodies,
     /// Needs one primary key lookup per link and state.
@@ -116,7 +116,7 @@ pub(crate) enum BatchIdTable {
 /// The id that follows `after` in `table`. A corrupt page may yield a lower id.
 pub(crate) fn next_id(
     corrupt_db: &Connection,
-    table: BatchIdTable,
+    table: SalvageBatchIdSource,
     after: BatchRowId,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let deliveries_sql = sql!(
@@ -124,9 +124,9 @@ pub(crate) fn next_id(
          FROM " ALL_STATES " CROSS JOIN link"
     );
     let sql = match table {
-        BatchIdTable::Batches => "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1",
-        BatchIdTable::Bodies => "SELECT id FROM body WHERE id > ?1 ORDER BY id LIMIT 1",
-        BatchIdTable::Deliveries => deliveries_sql,
+        SalvageBatchIdSource::Batches => "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1",
+        SalvageBatchIdSource::Bodies => "SELECT id FROM body WHERE id > ?1 ORDER BY id LIMIT 1",
+        SalvageBatchIdSource::Deliveries => deliveries_sql,
     };
 
     let next_id = corrupt_db

@@ -31,7 +31,7 @@ pub(crate) struct UnfinishedSalvage {
     /// The name of the corrupt file.
     pub(crate) name: String,
     /// Batches up to this one are done.
-    pub(crate) after: BatchRowId,
+    pub(crate) last_processed_id: BatchRowId,
     /// An upper bound on the batch ids.
     pub(crate) max_id: BatchRowId,
     /// A random epoch, from which the replacements for unreadable batch epochs are derived.
@@ -51,7 +51,7 @@ pub(crate) fn read_unfinished(db: &Connection) -> Result<Vec<UnfinishedSalvage>,
     let salvages = statement.query_map([], |row| {
         Ok(UnfinishedSalvage {
             name: row.get(0)?,
-            after: row.get(1)?,
+            last_processed_id: row.get(1)?,
             max_id: row.get(2)?,
             epoch: Epoch(row.get(3)?),
         })

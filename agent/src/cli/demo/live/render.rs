@@ -3,7 +3,7 @@
 use forwarder::humanize::format_thousands;
 
 use super::view::DemoScreenState;
-use crate::cli::status::screen::{DEFAULT_TERMINAL_SIZE, OutputScreen, TableCell, TerminalTextStyle};
+use crate::cli::status::screen::{DEFAULT_TERMINAL_SIZE, TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::demo::link::ONE_WAY_LATENCY;
 use crate::demo::poller::{DemoNodeSnapshot, DemoSnapshot};
 use crate::demo::size::format_size;
@@ -14,7 +14,7 @@ const GRAPH_ROWS: usize = 3;
 const BAR_CHARACTERS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// Renders the whole screen. The most recent lines of `log` fill the remaining rows.
-pub(super) fn render_screen(view: &DemoScreenState, log: &[String], screen: &OutputScreen) -> String {
+pub(super) fn render_screen(view: &DemoScreenState, log: &[String], screen: &TerminalCapabilities) -> String {
     let (columns, rows) = screen.size.unwrap_or(DEFAULT_TERMINAL_SIZE);
     let log_title = format!("node logs (us-east metrics: http://{}/metrics)\n", view.http_address);
     let parts = [
@@ -34,7 +34,7 @@ pub(super) fn render_screen(view: &DemoScreenState, log: &[String], screen: &Out
 }
 
 /// Renders the title and the key bindings.
-fn render_title(view: &DemoScreenState, screen: &OutputScreen) -> String {
+fn render_title(view: &DemoScreenState, screen: &TerminalCapabilities) -> String {
     let seconds = view.elapsed().as_secs();
     let title = match (view.is_finishing, view.latest_snapshot().outstanding) {
         (false, _) => "packetboat demo: a mesh on loopback".to_owned(),
@@ -60,7 +60,7 @@ fn render_title(view: &DemoScreenState, screen: &OutputScreen) -> String {
 }
 
 /// Renders the data flow and the state of the simulated link.
-fn render_links(view: &DemoScreenState, screen: &OutputScreen) -> String {
+fn render_links(view: &DemoScreenState, screen: &TerminalCapabilities) -> String {
     let snapshot = view.latest_snapshot();
     let (tone, state, link) = match (view.link_is_cut, &*snapshot.us.link) {
         (true, _) => (TerminalTextStyle::Bad, "CUT", "════ ╳ ═══"),
@@ -87,7 +87,7 @@ fn link_tone(node: &DemoNodeSnapshot) -> TerminalTextStyle {
     }
 }
 
-fn render_node_table(view: &DemoScreenState, screen: &OutputScreen) -> String {
+fn render_node_table(view: &DemoScreenState, screen: &TerminalCapabilities) -> String {
     let DemoSnapshot { us, eu, consumer, graphite, accepted, .. } = view.latest_snapshot();
     let rows = [
         agent_row("us-east", format!("sends to eu: {}", us.link), view, |snapshot| &snapshot.us),
@@ -131,7 +131,7 @@ fn agent_row(
 }
 
 /// The backlog of us-east over time, with the latest on the right.
-fn render_backlog_graph(view: &DemoScreenState, columns: usize, screen: &OutputScreen) -> String {
+fn render_backlog_graph(view: &DemoScreenState, columns: usize, screen: &TerminalCapabilities) -> String {
     let backlogs = view.recent_backlogs(columns);
     let peak = backlogs.iter().copied().max().unwrap_or_default();
 

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, Write};
 
-use ::topology::starter::{NextHop, NextHopProtocol, StarterTopologyOptions, parse_name};
+use ::topology::starter::{NextHopProtocol, StarterNextHop, StarterTopologyOptions, parse_name};
 use anyhow::{Result, bail};
 
 use super::{DEFAULT_AGENT_NAME, DEFAULT_MESH_NAME, TopologyInitArguments};
@@ -27,7 +27,7 @@ impl<R: BufRead, W: Write> InitPrompter<R, W> {
         &mut self,
         flags: &TopologyInitArguments,
     ) -> Result<StarterTopologyOptions> {
-        let next_hop = self.prompt(NEXT_HOP_PROMPT, "127.0.0.1:2003", NextHop::parse)?;
+        let next_hop = self.prompt(NEXT_HOP_PROMPT, "127.0.0.1:2003", StarterNextHop::parse)?;
 
         let mut login = flags.login.clone();
         if login.is_none() && next_hop.protocol != NextHopProtocol::Graphite {
@@ -37,7 +37,7 @@ impl<R: BufRead, W: Write> InitPrompter<R, W> {
         let mut consumer_database = flags.consumer.clone();
         if consumer_database.is_none() && next_hop.protocol == NextHopProtocol::Stomp {
             let question = "Graphite address, to run a consumer for the broker on this host";
-            consumer_database = self.prompt_optional(question, NextHop::parse_database)?;
+            consumer_database = self.prompt_optional(question, StarterNextHop::parse_database)?;
         }
 
         let open = if flags.open {

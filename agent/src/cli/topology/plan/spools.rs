@@ -8,7 +8,7 @@ use anyhow::Result;
 use forwarder::WallTime;
 use forwarder::humanize::{format_size, format_thousands};
 use spool::{
-    BatchSelection, BatchTotals, LinkReport, ReadOnlySpool, SpoolChange, SpoolChangeAction, SpoolLimits,
+    BatchSelection, BatchTotals, ReadOnlySpool, SpoolChange, SpoolChangeAction, SpoolLimits, SpoolLinkReport,
     SpoolOpenError, SpoolUsage,
 };
 
@@ -31,7 +31,7 @@ pub(super) fn describe_limit_impact(
 
     let links = spool.link_reports()?;
     let link = links.iter().find(|link| Some(&link.name) == limit.backlog.as_ref());
-    let total = |select: fn(&LinkReport) -> BatchTotals| match limit.backlog {
+    let total = |select: fn(&SpoolLinkReport) -> BatchTotals| match limit.backlog {
         Some(_) => link.map(select).unwrap_or_default(),
         None => total_counting_shared_once(agent, &old_mesh.queue, &links, select),
     };
@@ -62,7 +62,7 @@ struct SpoolLimitPreview<'a> {
     effect: TopologyChangeEffect,
     is_per_link: bool,
     /// The link that the limit applies to, if the spool has it.
-    link: Option<&'a LinkReport>,
+    link: Option<&'a SpoolLinkReport>,
     usage: SpoolUsage,
     /// The backlog plus the unacknowledged metrics.
     undelivered: BatchTotals,
@@ -200,8 +200,8 @@ struct QueueTotalsBySharing {
 fn total_counting_shared_once(
     agent: &Agent,
     default_queue: &str,
-    links: &[LinkReport],
-    select: fn(&LinkReport) -> BatchTotals,
+    links: &[SpoolLinkReport],
+    select: fn(&SpoolLinkReport) -> BatchTotals,
 ) -> BatchTotals {
     let mut queues: HashMap<&str, QueueTotalsBySharing> = HashMap::new();
     for report in links {
@@ -245,10 +245,10 @@ mod tests {
     #[test]
     fn the_backlog_of_a_removed_link_is_counted_separately() {
         let text = "mesh: m\nagents: { a: { forward: [{ name: x, to: 'graphite://x' }, { name: y, to: 'graphite://y' }] } }";
-        let link = |name: &str, lines: i64| LinkReport {
+        let link = |name: &str, lines: i64| SpoolLinkReport {
             name: name.to_owned(),
             backlog: BatchTotals { batches: 1, lines, bytes: lines },
-            ..LinkReport::default()
+            ..SpoolLinkReport::default()
         };
         let links = [link("x", 100), link("y", 70), link("gone", 5)];
         let mesh = Topology::parse(text).unwrap();

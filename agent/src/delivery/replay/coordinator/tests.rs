@@ -1,4 +1,4 @@
-use forwarder::sink::graphite::GraphiteServerEvent::{Connected, Delivered, Disconnected, Refused};
+use forwarder::sink::graphite::GraphiteUpstreamEvent::{Connected, Delivered, Disconnected, Refused};
 use tokio::time::advance;
 
 use super::*;
@@ -33,7 +33,7 @@ impl CoordinatorFixture {
         writer
     }
 
-    fn observe(&mut self, server: &str, events: &[GraphiteServerEvent]) {
+    fn observe(&mut self, server: &str, events: &[GraphiteUpstreamEvent]) {
         for &event in events {
             self.coordinator
                 .on_server_event("c1", server.to_owned(), event, self.now);
@@ -46,7 +46,7 @@ impl CoordinatorFixture {
         self.coordinator.tick(self.now);
     }
 
-    fn receive_report(&mut self, sent_ms: WallTime, replays: Option<Vec<ReplayProgress>>) {
+    fn receive_report(&mut self, sent_ms: WallTime, replays: Option<Vec<ReportedReplayProgress>>) {
         let report = ReplaySourceReport {
             sender: "us".to_owned(),
             backlog: "eu".to_owned(),
@@ -87,7 +87,7 @@ fn a_crash_or_reboot_of_the_writer_is_evidence_but_a_clean_restart_is_not() {
         let mut coordinator = CoordinatorFixture::new(Some(WINDOW)).coordinator;
 
         coordinator.restore(
-            RestartAndReplayHistory { has_stopped_cleanly, ..coordinator.state.clone() },
+            DatabaseRecoveryHistory { has_stopped_cleanly, ..coordinator.state.clone() },
             boot_id,
             START,
         );
@@ -140,7 +140,12 @@ async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
 
         let id = writer.coordinator.state.replays[0].id;
         let progress = progress.map(|(is_done, uncovered_ms)| {
-            vec![ReplayProgress { id, is_done, uncovered_ms, ..ReplayProgress::default() }]
+            vec![ReportedReplayProgress {
+                id,
+                is_done,
+                uncovered_ms,
+                ..ReportedReplayProgress::default()
+            }]
         });
         writer.receive_report(writer.now, progress);
         writer.advance_seconds(1).await;
@@ -197,7 +202,11 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
         sender: "us".to_owned(),
         backlog: "eu".to_owned(),
         spool_created_ms: Some(START),
-        replays: Some(vec![ReplayProgress { id, is_done: true, ..ReplayProgress::default() }]),
+        replays: Some(vec![ReportedReplayProgress {
+            id,
+            is_done: true,
+            ..ReportedReplayProgress::default()
+        }]),
         ..ReplaySourceReport::default()
     };
     writer.coordinator.on_source_report(&report, writer.now);

@@ -16,8 +16,8 @@
 //! B cannot be queried once it has stopped, so it asks A to fetch its records one last time:
 //!
 //! 1. B requests `/marks.json?leaving` from A.
-//! 2. A's HTTP handler calls `fetch_departing_competitor_records`, which wakes A's watermark updater task.
-//! 3. That task, in `handle_competitor_departure`, queries all competing consumers, including B.
+//! 2. A's HTTP handler calls `request_handover_and_wait`, which wakes A's watermark updater task.
+//! 3. That task, in `serve_next_handover_request`, queries all competing consumers, including B.
 //! 4. A's HTTP handler responds, and B continues its shutdown.
 
 use std::collections::HashMap;
@@ -54,7 +54,7 @@ impl WatermarkTracker {
 
     /// The HTTP handler's side of the handover at shutdown: asks the watermark updater to query the competing consumers
     /// now, and waits until it has done so. The caller must apply a timeout.
-    pub(crate) async fn fetch_departing_competitor_records(&self) {
+    pub(crate) async fn request_handover_and_wait(&self) {
         // Subscribe before waking the updater, because a receiver misses a completion from before it subscribed.
         let mut completion = self.0.lock().reconciliation.records_fetched.subscribe();
         self.0.lock().reconciliation.competitor_departing.notify_one();
@@ -62,9 +62,9 @@ impl WatermarkTracker {
     }
 
     /// The watermark updater's side of the handover at shutdown: waits for a call to
-    /// [`Self::fetch_departing_competitor_records`], runs `query` to fetch the snapshots, and then lets that call
+    /// [`Self::request_handover_and_wait`], runs `query` to fetch the snapshots, and then lets that call
     /// return.
-    pub(crate) async fn handle_competitor_departure(&self, query: impl Future<Output = ()>) {
+    pub(crate) async fn serve_next_handover_request(&self, query: impl Future<Output = ()>) {
         // Clone the handle, so that the lock is not held during the wait.
         let departure = Arc::clone(&self.0.lock().reconciliation.competitor_departing);
         departure.notified().await;

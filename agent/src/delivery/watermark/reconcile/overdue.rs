@@ -8,7 +8,7 @@
 //! 2. It is *unaccounted* if it is missing, and no reader is working on it either.
 //! 3. It is *overdue* once the timer of that watermark has expired. A timer counts newer watermarks instead of seconds,
 //!    because their arrival shows that the broker is delivering.
-//! 4. It is then reported as *lost* or as *unverified* (see [`OverdueOutcome`]), and the watermark takes effect.
+//! 4. It is then reported as *lost* or as *unverified* (see [`OverdueLossVerdict`]), and the watermark takes effect.
 //!
 //! # Example
 //!
@@ -33,8 +33,8 @@ use spool::SeqRangeSet;
 use crate::delivery::watermark::WatermarkTracker;
 use crate::delivery::watermark::feed::{FeedWatermarkCheckpoint, FeedWatermarkState, InboundFeedKey};
 
-/// A missing message is overdue once this many newer watermarks have arrived, which takes a minute. By then the broker has
-/// redelivered the messages of a dead reader, and the other readers have exchanged their records.
+/// A missing message is overdue once this many newer watermarks have arrived, which takes a minute. By then the broker
+/// has redelivered the messages of a dead reader, and the other readers have exchanged their records.
 pub(crate) const OVERDUE_TIMEOUT_WATERMARKS: u64 = 6;
 /// The number of watermarks, at one per 10 s, for which a reader can keep a message.
 const MAX_IN_PROGRESS_WATERMARKS: u64 = UNACKED_MESSAGE_TIMEOUT.as_secs() / 10;
@@ -54,12 +54,12 @@ pub(crate) struct OverdueMessages {
     pub(crate) accepted_at: TimeRange,
     /// The estimated number of lines in the messages.
     pub(crate) lines: u64,
-    pub(crate) outcome: OverdueOutcome,
+    pub(crate) outcome: OverdueLossVerdict,
 }
 
 /// How overdue messages are reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OverdueOutcome {
+pub(crate) enum OverdueLossVerdict {
     /// The records of all readers show that the broker never delivered the messages.
     Lost,
     /// The messages may have been processed by a reader that is unreachable or unknown, or whose records are gone.
@@ -68,7 +68,7 @@ pub(crate) enum OverdueOutcome {
 
 /// Decides when the missing messages of one feed are no longer expected to arrive.
 #[derive(Debug, Default)]
-pub(super) struct OverdueMessageDetector {
+pub(super) struct FeedLossDetector {
     /// The timers of the oldest pending watermarks, keyed by send time like [`FeedWatermarkCheckpoint::pending`].
     timers: BTreeMap<WallTime, MissingMessageTimer>,
     /// The messages of the current incident that are already overdue. Without them, the last few messages of a long
@@ -97,7 +97,7 @@ struct OverdueWatermark {
 
 /// The known state of a feed's readers, including this node.
 #[derive(Debug)]
-struct QueueReaderActivity {
+struct QueueReadersSnapshot {
     /// The messages that they are working on. `None` if a reader runs 0.2.0, which does not report them.
     in_progress: Option<SeqRangeSet>,
     /// Whether every competitor responded to the last query.
@@ -138,7 +138,7 @@ impl WatermarkTracker {
 
         let competitors = &feed.config.competing_consumers;
         let own_messages = state.in_progress.send_seqs(&key.sender);
-        let readers = QueueReaderActivity {
+        let readers = QueueReadersSnapshot {
             in_progress: in_progress_at_any_reader(
                 own_messages,
                 competitors,
@@ -155,7 +155,7 @@ impl WatermarkTracker {
 
         let detector = state.reconciliation.overdue_detectors.entry(key.clone()).or_default();
         let overdue = detector.give_up_on_overdue_messages(feed, &readers, average_lines, now)?;
-        if overdue.outcome == OverdueOutcome::Unverified {
+        if overdue.outcome == OverdueLossVerdict::Unverified {
             feed.record_unverified(overdue.accepted_at, overdue.lines, now);
         }
         Some(overdue)
@@ -171,13 +171,13 @@ impl FeedWatermarkState {
     }
 }
 
-impl OverdueMessageDetector {
+impl FeedLossDetector {
     /// Advances the timers, and gives up on the messages of `feed` that are now overdue. `average_lines` is the average
     /// size of the sender's messages.
     fn give_up_on_overdue_messages(
         &mut self,
         feed: &FeedWatermarkState,
-        readers: &QueueReaderActivity,
+        readers: &QueueReadersSnapshot,
         average_lines: u64,
         now: WallTime,
     ) -> Option<OverdueMessages> {
@@ -203,9 +203,9 @@ impl OverdueMessageDetector {
 
         let has_all_records = readers.are_all_reachable && has_complete_records(checkpoint);
         let outcome = if has_all_records && self.is_incident_consecutive(&unaccounted_seqs) {
-            OverdueOutcome::Lost
+            OverdueLossVerdict::Lost
         } else {
-            OverdueOutcome::Unverified
+            OverdueLossVerdict::Unverified
         };
 
         self.exclude_from_timers(checkpoint, &overdue_seqs);
@@ -255,7 +255,8 @@ impl OverdueMessageDetector {
                 _ => MissingMessageTimer { missing_count, elapsed_watermarks: 0, counted_until: now },
             };
 
-            // Only a newly sent watermark advances the timer, so it stands still during an outage or behind a long queue.
+            // Only a newly sent watermark advances the timer, so it stands still during an outage or behind a long
+            // queue.
             if let Some(latest_sent_at) = checkpoint.latest_sent_at
                 && latest_sent_at > timer.counted_until
             {

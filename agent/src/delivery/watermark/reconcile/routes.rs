@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 
 use crate::delivery::watermark::{
-    OutletNextHop, OutletRoute, UnverifiedRange, UnverifiedReason, WatermarkTracker, WatermarkTrackerState,
+    NodeEgressRoute, OutletNextHop, UnverifiedDeliveryReason, UnverifiedRange, WatermarkTracker,
+    WatermarkTrackerState,
 };
 
 /// Maximum number of queues per route.
@@ -18,11 +19,11 @@ const MAX_QUEUES_PER_ROUTE: usize = 8;
 
 /// The queues to verify for each route, newest first.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct BrokerQueuesToVerify(BTreeMap<String, Vec<String>>);
+pub(crate) struct BrokerQueuesToReconcile(BTreeMap<String, Vec<String>>);
 
-impl BrokerQueuesToVerify {
+impl BrokerQueuesToReconcile {
     /// Switches to the routes of `outlets`.
-    pub(crate) fn reconfigure(&mut self, outlets: &[OutletRoute]) {
+    pub(crate) fn reconfigure(&mut self, outlets: &[NodeEgressRoute]) {
         // The routes that remain keep their queues.
         let mut old_routes = std::mem::take(&mut self.0);
         for outlet in outlets {
@@ -48,11 +49,11 @@ impl BrokerQueuesToVerify {
         }
     }
 
-    fn queues(&self, outlet: &OutletRoute) -> Vec<String> {
+    fn queues(&self, outlet: &NodeEgressRoute) -> Vec<String> {
         self.0.get(&route_key(outlet)).cloned().unwrap_or_default()
     }
 
-    fn forget_queues(&mut self, outlet: &OutletRoute) {
+    fn forget_queues(&mut self, outlet: &NodeEgressRoute) {
         if let Some(queues) = self.0.get_mut(&route_key(outlet)) {
             queues.clear();
         }
@@ -65,22 +66,22 @@ impl BrokerQueuesToVerify {
 
 impl WatermarkTracker {
     /// The broker queues whose messages the watermarks of `outlet` must list.
-    pub(crate) fn queues_to_verify(&self, outlet: &OutletRoute) -> Vec<String> {
+    pub(crate) fn queues_to_verify(&self, outlet: &NodeEgressRoute) -> Vec<String> {
         self.0.lock().reconciliation.routes.queues(outlet)
     }
 
     /// Stops listing those messages.
-    pub(crate) fn stop_verifying_queues(&self, outlet: &OutletRoute) {
+    pub(crate) fn stop_verifying_queues(&self, outlet: &NodeEgressRoute) {
         self.0.lock().reconciliation.routes.forget_queues(outlet);
     }
 }
 
 impl WatermarkTrackerState {
-    /// Lists the `send_seqs` that `outlet` has inherited as unverified. The outlet does not lead to a broker, and only the
-    /// readers of a broker have records of its messages.
+    /// Lists the `send_seqs` that `outlet` has inherited as unverified. The outlet does not lead to a broker, and only
+    /// the readers of a broker have records of its messages.
     pub(crate) fn abandon_inherited_queues(
         &mut self,
-        outlet: &OutletRoute,
+        outlet: &NodeEgressRoute,
         send_seqs: &SeqRangeSet,
         now: WallTime,
     ) {
@@ -95,12 +96,12 @@ impl WatermarkTrackerState {
         );
         let period = TimeRange { first: WallTime::EPOCH, last: now };
         self.reconciliation.rerouted_range =
-            Some(UnverifiedRange::new(&self.plan.node, UnverifiedReason::Rerouted, period, now));
+            Some(UnverifiedRange::new(&self.plan.node, UnverifiedDeliveryReason::Rerouted, period, now));
     }
 }
 
 /// Identifies the route of `outlet` in the state file. A change of the acknowledgement mode makes it a new route.
-fn route_key(outlet: &OutletRoute) -> String {
+fn route_key(outlet: &NodeEgressRoute) -> String {
     match &outlet.destination {
         OutletNextHop::Broker { queue, awaits_acks: true } => format!("{queue} end-to-end"),
         OutletNextHop::Broker { queue, awaits_acks: false } => queue.clone(),

@@ -212,7 +212,7 @@ fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
 
         let expected = [UnverifiedRange {
             node: "us".to_owned(),
-            reason: UnverifiedReason::SpoolReplaced,
+            reason: UnverifiedDeliveryReason::SpoolReplaced,
             first_ms: at_second(99),
             last_ms: at_second(900),
             detected_ms: at_second(910),

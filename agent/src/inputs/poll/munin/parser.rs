@@ -175,17 +175,17 @@ impl<'a> MuninParser<'a> {
             _ => {}
         }
 
-        self.enforce_limits()
+        self.check_limit_and_reserve_memory()
     }
 
     /// Accounts for `bytes` more buffered bytes in this poll, and checks the limits.
     pub(super) fn reserve_memory(&mut self, bytes: usize) -> Result<(), MuninLimitError> {
         self.buffered_bytes += bytes;
-        self.enforce_limits()
+        self.check_limit_and_reserve_memory()
     }
 
     /// Checks the number of metrics, and reserves memory for everything that is buffered.
-    fn enforce_limits(&mut self) -> Result<(), MuninLimitError> {
+    fn check_limit_and_reserve_memory(&mut self) -> Result<(), MuninLimitError> {
         if self.latest_readings.readings.len() > MAX_METRICS_PER_NODE {
             return Err(MuninLimitError::TooManyMetrics);
         }
@@ -213,7 +213,7 @@ impl<'a> MuninParser<'a> {
         for (field, value) in std::mem::take(&mut self.values) {
             self.buffered_bytes -= entry_memory_bytes(&field, &value);
             self.write_value(&field, &value);
-            self.enforce_limits()?;
+            self.check_limit_and_reserve_memory()?;
         }
         Ok(())
     }

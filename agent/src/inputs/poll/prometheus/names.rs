@@ -23,7 +23,7 @@ const MAX_NAME_BYTES: usize = MAX_LINE_BYTES - 64;
 
 /// Whether a label that Graphite cannot represent exactly is carried next to its tag.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum OriginalLabelPolicy {
+enum LossyLabelPolicy {
     Keep,
     Omit,
 }
@@ -85,12 +85,12 @@ fn write_tagged_name(
     line: &mut String,
 ) {
     let start = line.len();
-    write_name_and_tags(exporter, metric, labels, OriginalLabelPolicy::Keep, line);
+    write_name_and_tags(exporter, metric, labels, LossyLabelPolicy::Keep, line);
 
     // If the original labels make the name too long, omit them.
     if line.len() - start > MAX_NAME_BYTES {
         line.truncate(start);
-        write_name_and_tags(exporter, metric, labels, OriginalLabelPolicy::Omit, line);
+        write_name_and_tags(exporter, metric, labels, LossyLabelPolicy::Omit, line);
     }
 }
 
@@ -98,10 +98,10 @@ fn write_name_and_tags(
     exporter: &ExporterScrapeSettings,
     metric: &str,
     labels: &ScrapedLabels<'_>,
-    originals: OriginalLabelPolicy,
+    originals: LossyLabelPolicy,
     line: &mut String,
 ) {
-    let keep_originals = originals == OriginalLabelPolicy::Keep;
+    let keep_originals = originals == LossyLabelPolicy::Keep;
 
     line.push_str(metric);
     write_tag(INSTANCE_LABEL, (INSTANCE_LABEL, &exporter.instance), keep_originals, line);

@@ -47,7 +47,7 @@ async fn a_subscriber_that_sends_without_a_pause_gets_its_messages() {
         );
         rig.append_batch("a").await;
 
-        let identity = ConnectedClient {
+        let identity = ClientTransportIdentity {
             address: [127, 0, 0, 1].into(),
             certificate_names: Vec::new(),
             permit: None,
@@ -87,7 +87,7 @@ async fn a_subscriber_that_is_no_longer_read_keeps_no_leases() {
 
         for last_frame in [Some("NONSENSE\n"), Some("DISCONNECT\n\n\0"), None] {
             let context = server_context(&rig, &subscribers, limits);
-            let identity = ConnectedClient {
+            let identity = ClientTransportIdentity {
                 address: [127, 0, 0, 1].into(),
                 certificate_names: Vec::new(),
                 permit: None,

@@ -355,7 +355,7 @@ async fn a_session_with_many_receipts_outstanding_is_not_read() {
             stop: CancellationToken::new(),
         });
 
-        let client = ConnectedClient {
+        let client = ClientTransportIdentity {
             address: [127, 0, 0, 1].into(),
             certificate_names: Vec::new(),
             permit: None,

@@ -1,6 +1,6 @@
 //! Session behaviour during a topology reload.
 
-use topology::model::PasscodeHash;
+use topology::model::PasscodeHashSetting;
 
 use super::users::{serving_settings_with_peers, test_users};
 use super::*;
@@ -43,7 +43,7 @@ async fn a_reload_ends_only_the_sessions_of_users_who_may_no_longer_log_in() {
             let mut dmz_client = rig.connect_as_user("dmz", "").await;
 
             new_web.prefixes = vec!["mail.".to_owned()];
-            new_ops.passcode = Some(PasscodeHash::Text(quick_hash("another")));
+            new_ops.passcode = Some(PasscodeHashSetting::Text(quick_hash("another")));
             rig.reload(
                 serving_settings_with_peers(),
                 UserDirectory::new(&[new_web, new_ops], Clock::system()).unwrap(),

@@ -44,7 +44,7 @@ impl TestStompServer {
     }
 
     /// Waits until the report on the subscribers' link is as `expected`.
-    async fn wait_for_counters(&self, expected: impl Fn(&spool::LinkReport) -> bool) {
+    async fn wait_for_counters(&self, expected: impl Fn(&spool::SpoolLinkReport) -> bool) {
         let counters = async {
             while !expected(&self.report().await.links[0]) {
                 tokio::task::yield_now().await;

@@ -1,7 +1,7 @@
 //! Authentication and user permissions over STOMP.
 
 use spool::DropReason;
-use topology::model::{PasscodeHash, User};
+use topology::model::{PasscodeHashSetting, User};
 
 use super::*;
 use crate::users::quick_hash;
@@ -20,7 +20,7 @@ pub(super) fn test_users() -> [User; 3] {
         };
         User {
             login: login.to_owned(),
-            passcode: Some(PasscodeHash::Text(quick_hash(&format!("passcode of {login}")))),
+            passcode: Some(PasscodeHashSetting::Text(quick_hash(&format!("passcode of {login}")))),
             certificate: None,
             send: queues(send),
             prefixes: prefixes.iter().map(|&prefix| prefix.to_owned()).collect(),

@@ -7,20 +7,20 @@ use tokio::time::Instant;
 use topology::model::GraphiteConfirmMode;
 
 use super::{
-    ConnectionFailureReport, GraphiteEndpointState, GraphitePoolContext, GraphiteReadPause,
+    ConnectionFailureReport, GraphiteEndpointState, GraphitePoolContext, PastGraphiteServerPause,
     SLOWNESS_MEMORY_DURATION,
 };
 use crate::connect::TcpState;
 use crate::duration::RoundedDuration;
 use crate::sink::graphite::connection::{
-    GraphiteConnection, GraphiteSocketAction, GraphiteSocketEvent, NextWakeupTracker, OpenSocketCommand,
-    PoolConnectionId, PoolConnectionPhase, PoolConnectionRole, is_recent,
+    GraphiteConnection, GraphiteSocketAction, GraphiteSocketEvent, GraphiteSocketOperation,
+    NextWakeupTracker, PoolConnectionId, PoolConnectionPhase, PoolConnectionRole, is_recent,
 };
 use crate::sink::graphite::fin::{
-    FIN_SETTLE_DELAY, FinReceiptEvidence, GraphiteConnectionFailure, LATE_RESPONSE_TIME, MIN_TRUSTED_AGE,
+    FIN_SETTLE_DELAY, FinWitnessEvidence, GraphiteConnectionFailure, LATE_RESPONSE_TIME, MIN_TRUSTED_AGE,
     ReceivedFin, SLOW_RESPONSE_TIME, TIMEOUT_PROOF_MARGIN, check_fin_is_receipt,
 };
-use crate::sink::graphite::server_event::GraphiteServerEvent;
+use crate::sink::graphite::server_event::GraphiteUpstreamEvent;
 use crate::window::AckLatencySample;
 
 /// The response timeout for a connection with lines. It is shorter than `UNACKED_MESSAGE_TIMEOUT`, after which a
@@ -119,7 +119,7 @@ impl GraphiteEndpointState {
         self.session.retry_at = None;
         self.session.port_verified_at = None;
         self.session.longest_probe_wait = Duration::ZERO;
-        self.report_server_event(GraphiteServerEvent::Connected, context);
+        self.report_server_event(GraphiteUpstreamEvent::Connected, context);
     }
 
     fn on_tcp_state(
@@ -220,7 +220,7 @@ impl GraphiteEndpointState {
         {
             context
                 .actions
-                .push((carrier.id, GraphiteSocketAction::Request(OpenSocketCommand::QueryTcpState)));
+                .push((carrier.id, GraphiteSocketAction::Request(GraphiteSocketOperation::QueryTcpState)));
             self.session.port_verified_at = Some(now + FIN_SETTLE_DELAY);
         }
 
@@ -291,7 +291,8 @@ impl GraphiteEndpointState {
 
         // One short pause at most halves the estimate.
         let min_duration = self.recovered_stall_duration(now) / 2;
-        self.last_pause = Some(GraphiteReadPause { duration: duration.max(min_duration), ended_at: now });
+        self.last_pause =
+            Some(PastGraphiteServerPause { duration: duration.max(min_duration), ended_at: now });
     }
 
     /// With `confirm: kernel`, confirms the writes that the peer's kernel has acknowledged.
@@ -311,7 +312,7 @@ impl GraphiteEndpointState {
             self.window.on_ack(sample, self.target_latency(now));
 
             context.queue.confirm_chunks(&write.chunks);
-            self.report_server_event(GraphiteServerEvent::Delivered, context);
+            self.report_server_event(GraphiteUpstreamEvent::Delivered, context);
             context.has_progress = true;
         }
     }
@@ -435,7 +436,7 @@ impl GraphiteEndpointState {
         fin: ReceivedFin,
         fin_at: Instant,
         now: Instant,
-    ) -> FinReceiptEvidence {
+    ) -> FinWitnessEvidence {
         // A witness counts only if it was already open at the FIN.
         let witness_age = self
             .permanent_connection()
@@ -450,7 +451,7 @@ impl GraphiteEndpointState {
         // Once empty probes complete immediately again, only a non-empty probe shows that Graphite is reading.
         let max_pause_age = (fin.silence + FIN_SETTLE_DELAY).clamp(MIN_TRUSTED_AGE, LATE_RESPONSE_TIME);
 
-        FinReceiptEvidence {
+        FinWitnessEvidence {
             is_running: witness_age.is_some() && !has_peer_closed_another,
             min_idle_timeout: witness_age
                 .unwrap_or_default()
@@ -480,7 +481,7 @@ impl GraphiteEndpointState {
 
         let carrier = self.close_connection(index, context);
         context.queue.confirm_chunks(&carrier.into_chunks());
-        self.report_server_event(GraphiteServerEvent::Delivered, context);
+        self.report_server_event(GraphiteUpstreamEvent::Delivered, context);
         context.has_progress = true;
 
         // A receipt shows that the endpoint is healthy.
@@ -512,13 +513,13 @@ impl GraphiteEndpointState {
 
         match &failure {
             GraphiteConnectionFailure::Unreachable(error) if error.is_connection_refused() => {
-                self.report_server_event(GraphiteServerEvent::Refused, context)
+                self.report_server_event(GraphiteUpstreamEvent::Refused, context)
             }
             GraphiteConnectionFailure::Io(_)
             | GraphiteConnectionFailure::ClosedEarly
             | GraphiteConnectionFailure::ClosedUnread(_)
             | GraphiteConnectionFailure::HostUnresponsive => {
-                self.report_server_event(GraphiteServerEvent::Disconnected, context)
+                self.report_server_event(GraphiteUpstreamEvent::Disconnected, context)
             }
             _ => {}
         }

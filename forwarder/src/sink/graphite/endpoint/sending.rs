@@ -8,8 +8,8 @@ use topology::model::GraphiteConfirmMode;
 use super::{GraphiteEndpointState, GraphitePoolContext};
 use crate::batch::MAX_BATCH_RAW_BYTES;
 use crate::sink::graphite::connection::{
-    GraphiteConnection, GraphiteSocketAction, NextWakeupTracker, OpenSocketCommand, PoolConnectionPhase,
-    PoolConnectionRole, UnconfirmedGraphiteWrite, is_recent,
+    GraphiteConnection, GraphiteSocketAction, GraphiteSocketOperation, NextWakeupTracker,
+    PoolConnectionPhase, PoolConnectionRole, UnconfirmedGraphiteWrite, is_recent,
 };
 use crate::sink::graphite::fin::{
     FIN_SETTLE_DELAY, HAPROXY_CONNECT_TIMEOUT, LATE_RESPONSE_TIME, MAX_CARRIER_FILL_TIME,
@@ -320,9 +320,10 @@ impl GraphiteEndpointState {
             if let Some(interval) = self.tcp_poll_interval(connection)
                 && timer.check_due_or_schedule(connection.polled_at + interval)
             {
-                context
-                    .actions
-                    .push((connection.id, GraphiteSocketAction::Request(OpenSocketCommand::QueryTcpState)));
+                context.actions.push((
+                    connection.id,
+                    GraphiteSocketAction::Request(GraphiteSocketOperation::QueryTcpState),
+                ));
             }
         }
     }

@@ -374,7 +374,7 @@ fn a_series_that_changes_its_kind_continues_in_the_next_request() {
     let kinds = [(1, Histogram), (2, Float), (1, Histogram), (1, Float), (2, Float), (1, FloatHistogram)];
     let sample = |(id, (series, kind))| scheduler::OutgoingSample {
         id,
-        series,
+        series_hash: series,
         kind,
         time_ms: i64::try_from(id).unwrap(),
         batch_part: (0, 0),

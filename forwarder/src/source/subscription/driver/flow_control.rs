@@ -37,13 +37,13 @@ const EMPTY_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An added subscription that has not received a message yet. On a queue with a single active consumer, it may never
 /// receive one.
-pub(super) struct PendingSubscription {
+pub(super) struct SubscriptionAwaitingMessage {
     pub(super) id: String,
     pub(super) window: SubscribePrefetchLimit,
 }
 
 /// A period in which the memory limit keeps the session from reading what the upstream has pushed.
-pub(super) struct MemoryLimitPause {
+pub(super) struct SubscriptionMemoryPause {
     started_at: Instant,
     /// The message number up to which the upstream had credit when the pause started.
     credit_end: u64,
@@ -149,7 +149,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
         let id = format!("more-{}", self.next_message);
         let window = self.send_subscribe(&id, increase);
-        self.pending_subscription = Some(PendingSubscription { id, window });
+        self.pending_subscription = Some(SubscriptionAwaitingMessage { id, window });
         self.first_after_increase = ReceivedMessageId(self.next_message);
 
         let memory_limit = MEMORY_LIMIT_GROWTH_FACTOR * self.unacked_bytes;
@@ -179,7 +179,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     }
 
     /// Reports an overrun if the upstream has pushed more than the session can read in time.
-    pub(super) fn detect_and_report_overrun(&mut self) {
+    pub(super) fn check_for_memory_overrun(&mut self) {
         if let Some(pause) = &self.read_pause {
             let has_freed_memory = self.unacked_bytes <= self.max_unacked_bytes / 2;
             let has_caught_up = self.next_message >= pause.credit_end;
@@ -194,7 +194,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         let credit_end = self.next_message + self.prefetch_slots.available() as u64;
         let pause = self
             .read_pause
-            .get_or_insert(MemoryLimitPause { started_at: Instant::now(), credit_end });
+            .get_or_insert(SubscriptionMemoryPause { started_at: Instant::now(), credit_end });
         if pause.started_at.elapsed() >= READ_PAUSE_TIMEOUT {
             let safe_prefetch = u16::try_from(self.unacked.len() / 2).unwrap_or(u16::MAX);
             let is_first_report = self.shared.overrun.0.set(safe_prefetch).is_ok();

@@ -223,7 +223,7 @@ async fn an_error_frame_closes_the_source_with_the_broker_message() {
 
     assert_eq!(
         exit,
-        SubscriptionExit::Stomp(crate::stomp::StompSessionError::ErrorFrame("not_found: no queue".into()))
+        SubscriptionExit::Stomp(crate::stomp::UpstreamSessionError::ErrorFrame("not_found: no queue".into()))
     );
     assert_eq!(
         lease.unwrap_err().to_string(),
@@ -301,7 +301,7 @@ async fn a_driver_and_a_pump_can_run_as_spawned_tasks() {
         drop(peer);
     });
 
-    assert!(matches!(exit, SubscriptionExit::Stomp(crate::stomp::StompSessionError::Closed(_))), "{exit}");
+    assert!(matches!(exit, SubscriptionExit::Stomp(crate::stomp::UpstreamSessionError::Closed(_))), "{exit}");
     assert!(matches!(lease, Err(SourceError::Failed(_))));
 }
 

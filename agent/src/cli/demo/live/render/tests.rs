@@ -8,7 +8,7 @@ use super::*;
 
 fn render_at_size(view: &DemoScreenState, log: &[&str], columns: usize, rows: usize) -> String {
     let log: Vec<String> = log.iter().map(|line| (*line).to_owned()).collect();
-    render_screen(view, &log, &OutputScreen { size: Some((columns, rows)), is_coloured: false })
+    render_screen(view, &log, &TerminalCapabilities { size: Some((columns, rows)), is_coloured: false })
 }
 
 /// The demo after four seconds at 20,000 metrics per second. The link was cut half a second ago.

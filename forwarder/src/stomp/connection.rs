@@ -593,7 +593,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
 /// Does not show the queued bytes, because CONNECT contains the passcode.
 impl<S> fmt::Debug for StompClientConnection<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connection")
+        f.debug_struct("StompClientConnection")
             .field("peer", &self.peer)
             .field("connected", &self.connected)
             .field("queued_bytes", &self.outbox.remaining())

@@ -193,7 +193,7 @@ impl<'a> ReferenceHosts<'a> {
         node["level"].clone()
     }
 
-    /// The firing alerts, each formatted as `NAME NODE` without the `PacketboatProcess` prefix.
+    /// The firing alerts, each formatted as `NAME NODE` without the `Packetboat` prefix.
     pub(crate) fn alerts(&self) -> BTreeSet<String> {
         let mut alerts = BTreeSet::new();
         for alert in self.query_prometheus("ALERTS{alertstate='firing'}") {

@@ -22,7 +22,7 @@ struct ExpediteCommitCallback(Box<dyn FnOnce() + Send>);
 
 impl fmt::Debug for ExpediteCommitCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Callback")
+        f.write_str("ExpediteCommitCallback")
     }
 }
 

@@ -294,7 +294,7 @@ impl SubscriberDelivery {
 
 impl fmt::Debug for SubscriberDelivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Delivery")
+        f.debug_struct("SubscriberDelivery")
             .field("key", &self.key)
             .field("lines", &self.lines)
             .finish_non_exhaustive()

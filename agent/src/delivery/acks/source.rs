@@ -28,7 +28,7 @@ pub(crate) struct EndToEndAckLink {
 
 impl fmt::Debug for EndToEndAckLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("AckedLink").field(&self.name).finish()
+        f.debug_tuple("EndToEndAckLink").field(&self.name).finish()
     }
 }
 

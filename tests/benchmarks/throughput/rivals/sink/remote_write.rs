@@ -55,7 +55,7 @@ fn first_request(bytes: &[u8]) -> Result<Option<(&[u8], usize)>> {
     Ok(bytes.get(body_start..end).map(|body| (body, end)))
 }
 
-/// Records the points of a `SpoolWriteRequest`, which has this form:
+/// Records the points of a `WriteRequest`, which has this form:
 /// `WriteRequest { 1: TimeSeries { 1: Label { 1: name, 2: value }, 2: Sample { 2: milliseconds } } }`
 fn record_samples(write_request: &[u8], state: &RivalSinkState) -> Result<()> {
     let mut arrivals = state.arrivals();

@@ -122,6 +122,7 @@ fn build_mesh(root: &ConfigValue<'_>) -> ConfigCheckResult<Mesh> {
         queues: queues?,
     };
 
+    // A remote write path can span several nodes, so this default needs the complete mesh.
     crate::remote_write_paths::keep_order_on_remote_write_links(&mut mesh);
     Ok(mesh)
 }

@@ -199,17 +199,17 @@ impl EndToEndAckTracker {
 impl Spool {
     /// Evaluates the acknowledgements that have arrived. Call this about once per second.
     pub(crate) fn evaluate_reader_acks(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        let retention = &mut self.in_memory.retention;
+        let tracker = &mut self.in_memory.retention;
         let receives_acks = self.config.links.iter().any(|link| link.awaits_acks);
-        let do_removed_links_wait = receives_acks
-            && retention
+        let is_in_removal_grace_period = receives_acks
+            && tracker
                 .removed_link_wait_started_at
                 .is_some_and(|time| time.elapsed() < REMOVED_LINK_ACK_TIMEOUT);
 
-        let report = retention.take_acknowledgements();
-        retention.are_decisions_overdue = !retention.pending_decisions.is_empty();
+        let report = tracker.take_acknowledgements();
+        tracker.are_decisions_overdue = !tracker.pending_decisions.is_empty();
 
-        for (&id, ledger) in &mut retention.ledgers {
+        for (&id, ledger) in &mut tracker.ledgers {
             let index = SpoolLink::index_of(&self.links, id);
             let decisions = match index {
                 Some(index) if self.config.links[index].awaits_acks => {
@@ -221,7 +221,7 @@ impl Spool {
                     let has_silent_reader = false;
                     let mut decisions =
                         ledger.take_acked_and_lost(&report, current_run, has_silent_reader, Instant::now());
-                    let is_still_waiting = index.is_none() && do_removed_links_wait;
+                    let is_still_waiting = index.is_none() && is_in_removal_grace_period;
                     if !is_still_waiting {
                         decisions.extend(ledger.resolve_all_as(AckWaitOutcome::Unawaited));
                     }
@@ -229,7 +229,7 @@ impl Spool {
                 }
             };
 
-            retention
+            tracker
                 .pending_decisions
                 .extend(decisions.into_iter().map(|decision| (id, decision)));
         }
@@ -263,25 +263,35 @@ impl Spool {
         Ok(())
     }
 
-    /// Writes decisions that have found no commit to share, or loads messages. Returns whether it did anything.
+    /// Does one step of the tracker's background work. Returns whether it did anything.
     pub(crate) fn commit_acks_or_load_ledger(&mut self, now: WallTime) -> Result<bool, SpoolError> {
-        let retention = &mut self.in_memory.retention;
-
-        if !retention.pending_decisions.is_empty() {
-            if !retention.are_decisions_overdue {
-                return Ok(false);
-            }
-
-            let decisions = retention.next_decisions();
-            // Clear the flag during the transaction, so that an error delays the retry until the next tick sets it
-            // again. After a success, restore it, because more decisions may be waiting than fit into one transaction.
-            retention.are_decisions_overdue = false;
-            self.transact(|transaction| transaction.apply_ack_decisions(&decisions, now))?;
-            self.in_memory.retention.are_decisions_overdue = true;
-            return Ok(true);
+        let tracker = &self.in_memory.retention;
+        if tracker.pending_decisions.is_empty() {
+            return self.load_next_ledger_slice();
+        }
+        if !tracker.are_decisions_overdue {
+            return Ok(false);
         }
 
-        for (&link, ledger) in &mut retention.ledgers {
+        self.commit_overdue_ack_decisions(now)?;
+        Ok(true)
+    }
+
+    /// Writes the next pending decisions in a transaction of their own.
+    fn commit_overdue_ack_decisions(&mut self, now: WallTime) -> Result<(), SpoolError> {
+        let decisions = self.in_memory.retention.next_decisions();
+
+        // Clear the flag during the transaction, so that an error delays the retry until the next tick sets it
+        // again. After a success, restore it, because more decisions may be waiting than fit into one transaction.
+        self.in_memory.retention.are_decisions_overdue = false;
+        self.transact(|transaction| transaction.apply_ack_decisions(&decisions, now))?;
+        self.in_memory.retention.are_decisions_overdue = true;
+        Ok(())
+    }
+
+    /// Reads more batches into the first ledger that needs them. Returns false if none does.
+    fn load_next_ledger_slice(&mut self) -> Result<bool, SpoolError> {
+        for (&link, ledger) in &mut self.in_memory.retention.ledgers {
             let Some(first_id) = ledger.next_batch_to_load() else {
                 continue;
             };

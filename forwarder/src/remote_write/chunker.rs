@@ -13,7 +13,7 @@ use crate::sizes::{MAX_BATCH_LINES, MAX_BATCH_RAW_BYTES};
 /// The content of one batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemoteWriteChunk {
-    /// See [`super`].
+    /// A prefix that describes the sender, followed by protobuf entries. [`super`] documents the format.
     pub content: Vec<u8>,
     samples: u32,
     /// The earliest and latest sample timestamps, in ms since the Unix epoch.
@@ -32,7 +32,8 @@ impl RemoteWriteChunk {
         }
     }
 
-    /// Reads the sample count and time range of the chunk in `content`.
+    /// Reads the sample count and time range of the chunk in `content`. The bytes are not copied, so the result's own
+    /// `content` is empty.
     pub fn parse_summary(content: &[u8]) -> Result<Self, MalformedProtobufError> {
         let (_, message) = RemoteWriteSenderInfo::split_from_chunk(content)?;
 
@@ -90,30 +91,31 @@ impl RemoteWriteChunker {
         series: &RemoteWriteSeries<'a>,
         name_bytes: usize,
     ) -> Vec<RemoteWriteSample<'a>> {
-        let mut oversized_points = Vec::new();
-        for (point, exemplars) in series.split_into_entries() {
+        let mut oversized_samples = Vec::new();
+        for (sample, exemplars) in series.split_into_entries() {
             self.entry_buffer.clear();
-            series.encode_entry(point, exemplars, None, &mut self.entry_buffer);
+            series.encode_entry(sample, exemplars, None, &mut self.entry_buffer);
 
             // Only a float sample can be converted to a line.
-            let has_line = point.is_some_and(|point| point.float_bits.is_some());
+            let has_line = sample.is_some_and(|sample| sample.float_bits.is_some());
             let line_bytes = if has_line { max_line_bytes(name_bytes) } else { 0 };
             let was_added = self.try_append_buffered_entry(line_bytes);
 
-            let Some(point) = point else { continue };
+            let Some(sample) = sample else { continue };
             if was_added {
-                self.open_chunk.record_sample(point.time_ms);
+                self.open_chunk.record_sample(sample.time_ms);
             } else {
-                oversized_points.push(*point);
+                oversized_samples.push(*sample);
             }
         }
-        oversized_points
+        oversized_samples
     }
 
     /// Copies a series from a message that has `unread_bytes` more bytes.
     pub fn add_verbatim(&mut self, series: SingleSampleRawSeries<'_>, unread_bytes: usize) {
         let entry_bytes = series.field.len();
         if !self.try_reserve_entry(entry_bytes, max_line_bytes(series.name_bytes)) {
+            // The parser passes on only small series verbatim (`MAX_VERBATIM_SERIES_BYTES`), so this is not expected.
             return;
         }
 

@@ -12,7 +12,6 @@ pub struct ForeignMeshLogger(Mutex<LogThrottle>);
 impl ForeignMeshLogger {
     /// Records that a batch of `mesh` came from `sender`.
     pub fn on_batch_received(&self, mesh: &str, sender: &str) {
-        // The state is only counters and strings, so it remains usable after a panic.
         let mut throttle = self.0.lock();
         if throttle.record_failure(Instant::now(), mesh).is_some() {
             tracing::warn!(

@@ -67,8 +67,12 @@ impl LinkFilter {
 
     /// Reads the [stored](Self::stored_form) form. `None` if that is a hash.
     pub fn from_stored_form(text: &str) -> Option<Self> {
-        let patterns = text.split_whitespace().map(|text| NamePattern::parse(text).ok());
-        patterns.collect::<Option<Vec<_>>>().map(Self::from_patterns)
+        let mut patterns = Vec::new();
+        for word in text.split_whitespace() {
+            // A hash fails to parse, because a glob cannot contain braces.
+            patterns.push(NamePattern::parse(word).ok()?);
+        }
+        Some(Self::from_patterns(patterns))
     }
 }
 

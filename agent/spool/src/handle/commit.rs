@@ -80,12 +80,17 @@ impl SharedCommitResult {
         *self.expedite_callback.lock() = Some(ExpediteCommitCallback(Box::new(callback)));
     }
 
-    /// Whether a sender is or will be waiting for the result. A session with a chain confirms all its lines.
+    /// Whether a sender is or will be waiting for the result.
     pub(super) fn is_awaited(&self) -> bool {
-        self.awaited.initialized() || !self.chains.lock().is_empty()
+        if self.awaited.initialized() {
+            return true;
+        }
+
+        // A session with a chain confirms all its lines to its sender, so it is going to wait for this result.
+        !self.chains.lock().is_empty()
     }
 
-    /// Waits for [`Self::expedite`]. Cancel-safe.
+    /// Waits until a sender calls [`Self::expedite`]. Unlike `is_awaited`, this ignores chains. Cancel-safe.
     pub async fn wait_until_expedited(&self) {
         self.awaited.wait().await;
     }

@@ -1,5 +1,5 @@
-//! Tallies are counters per link and origin: accepted, queued, delivered, dropped, set aside and held. They are updated
-//! in the same transaction as the rows they count.
+//! Tallies count batches, lines and bytes per link, origin and [`TallyAccount`]. They are updated in the same
+//! transaction as the rows they count. The counters of the node as a whole are stored under [`LinkRowId::NODE`].
 
 use std::sync::Arc;
 
@@ -29,13 +29,16 @@ pub(crate) enum TallyAccount {
     /// Like [`TallyAccount::Unacknowledged`], but evicted. `batches` counts rows of `evicted`, and the origin is empty.
     Evicted,
     /// Unconfirmed and not yet copied from a corrupt file. Reported as part of the backlog.
+    ///
+    /// Under [`LinkRowId::NODE`], the row is only a flag: it means that the tallies themselves were corrupt.
     Salvage,
     /// Total dropped.
     Dropped(DropReason),
 }
 
 impl TallyAccount {
-    /// The accounts that break down [`TallyAccount::Delivered`], and so are not part of the balance (I3).
+    /// The accounts that break down [`TallyAccount::Delivered`], and so are not part of the balance (invariant I3 in
+    /// ARCHITECTURE.md).
     pub(crate) const PARTS_OF_DELIVERED: [Self; 3] = [Self::Held, Self::Unacknowledged, Self::Evicted];
 
     /// The account that counts the deliveries in `state`.
@@ -145,6 +148,7 @@ impl TallyChanges {
 
 /// The lines that the node has accepted plus the lines that its links have delivered.
 pub(crate) fn accepted_plus_delivered_lines(db: &Connection) -> Result<i64, rusqlite::Error> {
+    // Link 0 is `LinkRowId::NODE`.
     let sql = "SELECT CAST(total(lines) AS INTEGER) FROM tally WHERE reason = iif(link = 0, 'accepted', 'delivered')";
     db.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }

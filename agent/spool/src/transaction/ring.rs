@@ -1,6 +1,10 @@
-//! Builds per-shard batches for a ring, from a moved backlog or from other nodes' batches.
+//! Builds the batches for the shards of a ring. A shard gets only a few lines from each batch, so `ShardBatches` joins
+//! the lines of consecutive batches. It has two independent users:
 //!
-//! A shard gets only a few lines from each batch, so the lines of consecutive batches are joined.
+//! - **Receiving from other nodes.** The lines are already split by shard. They collect in `PendingShardLines` until
+//!   `flush_shard_lines` appends them, within the same transaction.
+//! - **Moving a backlog.** `move_into_ring` reads the stored batches of a link, splits their lines by shard, and
+//!   replaces the batches with new ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,15 +32,17 @@ struct ShardBatches(Vec<RawBatch>);
 #[derive(Default)]
 pub(super) struct PendingShardLines {
     lane: Lane,
-    /// By link set.
     by_link_set: BTreeMap<usize, ShardBatches>,
 }
 
 impl PendingShardLines {
     pub(super) fn add(&mut self, sealed: &SealedBatch) {
-        let share = self.by_link_set.entry(sealed.link_set).or_default();
-        let batch = share.add(&sealed.body, sealed.lines, sealed.accepted_at, sealed.timestamps);
-        batch.copies += sealed.lines - sealed.original_lines;
+        let shard_batches = self.by_link_set.entry(sealed.link_set).or_default();
+        let batch = shard_batches.add(&sealed.body, sealed.lines, sealed.accepted_at, sealed.timestamps);
+
+        // A line that goes to several shards counts as accepted in only one of their batches.
+        let copied_lines = sealed.lines - sealed.original_lines;
+        batch.copies += copied_lines;
     }
 }
 
@@ -50,8 +56,9 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
+    /// Appends the lines from other nodes that have been joined so far.
     pub(super) fn flush_shard_lines(&mut self) -> Result<(), rusqlite::Error> {
-        let first = self.effects.next_id;
+        let first_id = self.effects.next_id;
         let lane = self.pending_shard_lines.lane;
 
         for (link_set, ShardBatches(batches)) in std::mem::take(&mut self.pending_shard_lines.by_link_set) {
@@ -63,12 +70,12 @@ impl SpoolTransaction<'_> {
             }
         }
 
-        self.record_arrival_lane(first, lane);
+        self.record_arrival_lane(first_id, lane);
         Ok(())
     }
 
-    /// Removes `batches`, which are in `state`, from `from`, and queues their lines for the ring of `shards`. A shard
-    /// gets no copy of a batch that it already has. A corrupt batch is lost.
+    /// Removes `batches`, which are in `state`, from the link `from`, and queues their lines for the ring that consists
+    /// of `shard_links`. A shard gets no copy of a batch that it already has. A corrupt batch is lost.
     ///
     /// The new batches are numbered as in a replay, so that the next hops of other links see no gaps.
     pub(crate) fn move_into_ring(
@@ -76,16 +83,17 @@ impl SpoolTransaction<'_> {
         from: LinkRowId,
         state: BatchDeliveryState,
         batches: &[(BatchRowId, TimeRange)],
-        shards: &[LinkIndex],
+        shard_links: &[LinkIndex],
         sequence: &mut ReplaySeqAllocator,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let config = self.config;
-        let Some(RingShard { ring, .. }) = &config.links[shards[0]].ring else {
+        let Some(RingShard { ring, .. }) = &config.links[shard_links[0]].ring else {
+            // `BacklogToRingMove::begin` selects only links of a ring, and reports an unknown ring itself.
             return Ok(());
         };
 
-        let mut shares: Vec<ShardBatches> = shards.iter().map(|_| ShardBatches::default()).collect();
+        let mut batches_by_shard: Vec<_> = shard_links.iter().map(|_| ShardBatches::default()).collect();
         for &(id, accepted_at) in batches {
             let body = self.table_cache.body_readers.general.read_by_id(self.tx, id)?;
             let Some(content) = body.and_then(|body| body.decode_content()) else {
@@ -98,22 +106,24 @@ impl SpoolTransaction<'_> {
                 tracing::debug!(batch = %id, link = self.link_name(from), "batch moved into a ring");
             }
 
-            let mut target_shards: ShardMask = 0;
-            for (shard, &link) in shards.iter().enumerate() {
-                if !deliveries::is_undelivered(self.tx, self.links[link].id, id)? {
-                    target_shards |= 1 << shard;
+            let mut target_mask: ShardMask = 0;
+            for (shard_index, &link) in shard_links.iter().enumerate() {
+                let already_has_batch = deliveries::is_undelivered(self.tx, self.links[link].id, id)?;
+                if !already_has_batch {
+                    target_mask |= 1 << shard_index;
                 }
             }
 
-            distribute_to_shards(&content, accepted_at, ring, target_shards, &mut shares);
+            distribute_to_shards(&content, accepted_at, ring, target_mask, &mut batches_by_shard);
             self.delete_unreferenced(&[id])?;
         }
 
-        for (&link, ShardBatches(batches)) in shards.iter().zip(shares) {
-            for RawBatch { raw, accepted_at, .. } in batches {
+        for (&link, ShardBatches(new_batches)) in shard_links.iter().zip(batches_by_shard) {
+            for RawBatch { raw, accepted_at, .. } in new_batches {
                 let sealed = RawBatch::from_content(raw, accepted_at).seal(config.link_set_index(link));
                 let identity = self.allocate_replay_seq(sequence)?;
 
+                // The row is new but its metrics are old, so it is sent in the backlog lane.
                 let id = self.effects.next_id;
                 self.effects.late_rows.push(id..=id);
                 self.append_for_links(&[link], &sealed, identity)?;
@@ -123,43 +133,48 @@ impl SpoolTransaction<'_> {
     }
 }
 
-/// Distributes a batch's `content` to the `shares` of the `target_shards`. Remote write content keeps its format.
+/// Distributes a batch's `content` to the shards in `target_mask`. Remote write content keeps its format.
+///
+/// Only `raw` and `accepted_at` of the resulting batches are final. The caller derives the line counts and timestamps
+/// with [`RawBatch::from_content`].
 fn distribute_to_shards(
     content: &[u8],
     accepted_at: TimeRange,
     ring: &HashRing,
-    target_shards: ShardMask,
-    shares: &mut [ShardBatches],
+    target_mask: ShardMask,
+    batches_by_shard: &mut [ShardBatches],
 ) {
-    let shards_of =
-        |name: &[u8]| target_shards & ring.shards_for_name(&exporter_label::to_graphite_name(name));
+    let mask_for_name =
+        |name: &[u8]| target_mask & ring.shards_for_name(&exporter_label::to_graphite_name(name));
 
     if remote_write::is_remote_write_chunk(content) {
-        for (shard, ShardBatches(batches)) in shares.iter_mut().enumerate() {
-            if let Some(raw) =
-                remote_write::select_entries_by_name(content, |name| has_shard(shards_of(name), shard))
-            {
+        // Chunks are not joined: each shard's entries become a batch of their own.
+        for (shard_index, ShardBatches(batches)) in batches_by_shard.iter_mut().enumerate() {
+            let shard_chunk = remote_write::select_entries_by_name(content, |name| {
+                has_shard(mask_for_name(name), shard_index)
+            });
+            if let Some(raw) = shard_chunk {
                 batches.push(RawBatch { raw, accepted_at, ..RawBatch::default() });
             }
         }
         return;
     }
 
+    let placeholder_timestamps = BatchTimestampBounds::default();
     for line in content.split_inclusive(|&byte| byte == b'\n') {
         let name_end = memchr::memchr(b' ', line).unwrap_or(line.len());
-        let shards = shards_of(&line[..name_end]);
+        let line_mask = mask_for_name(&line[..name_end]);
 
-        for (shard, share) in shares.iter_mut().enumerate() {
-            if has_shard(shards, shard) {
-                // The timestamps are read from the lines before the batch is sealed.
-                share.add(line, 1, accepted_at, BatchTimestampBounds::default());
+        for (shard_index, shard_batches) in batches_by_shard.iter_mut().enumerate() {
+            if has_shard(line_mask, shard_index) {
+                shard_batches.add(line, 1, accepted_at, placeholder_timestamps);
             }
         }
     }
 }
 
-fn has_shard(shards: ShardMask, shard: usize) -> bool {
-    shards & (1 << shard) != 0
+fn has_shard(mask: ShardMask, shard_index: usize) -> bool {
+    mask & (1 << shard_index) != 0
 }
 
 impl ShardBatches {
@@ -184,7 +199,9 @@ impl ShardBatches {
         batch.raw.extend_from_slice(raw);
         batch.lines += lines;
         batch.accepted_at = batch.accepted_at.union(accepted_at);
-        batch.timestamps = timestamps.union(batch.timestamps.into()).into();
+
+        let joined_bounds = timestamps.union(BatchTimestampBounds::from(batch.timestamps));
+        batch.timestamps = (joined_bounds.earliest, joined_bounds.latest);
         batch
     }
 
@@ -208,11 +225,11 @@ mod tests {
 
     #[test]
     fn only_lines_of_about_the_same_age_share_a_batch() {
-        let mut share = ShardBatches::default();
+        let mut shard_batches = ShardBatches::default();
         let periods = [(0, 250), (100, 9000), (60_000, 60_000), (0, 0), (70_000, 130_000), (70_000, 130_000)];
 
         for (first, last) in periods {
-            share.add(
+            shard_batches.add(
                 b"a 1 1\n",
                 1,
                 TimeRange::from_ms(first, last),
@@ -220,7 +237,7 @@ mod tests {
             );
         }
 
-        let line_counts: Vec<_> = share.0.iter().map(|batch| batch.lines).collect();
+        let line_counts: Vec<_> = shard_batches.0.iter().map(|batch| batch.lines).collect();
         assert_eq!(line_counts, [2, 1, 1, 2]);
     }
 }

@@ -12,10 +12,11 @@ use tokio::time::{Instant, timeout};
 use super::window::POLL_INTERVAL;
 use super::{AckTracker, LinkAckState, ReplyQueueDirection};
 
-/// A link in strict order has no backlog lane, so its batches count as backlog from this age.
+/// A batch of this age counts as delayed, even if it is marked as fresh. This matters for a link in strict order, which
+/// leases all its batches, new or old, from [`Lane::Backlog`].
 const MIN_BACKLOG_AGE: Duration = Duration::from_secs(10);
 
-/// A backlog that expects acknowledgements.
+/// A link to a broker that expects end-to-end acknowledgements for one of its queues.
 #[derive(Clone)]
 pub(crate) struct EndToEndAckLink {
     pub(crate) acks: AckTracker,
@@ -61,14 +62,14 @@ impl EndToEndAckLink {
     }
 
     /// Waits until `lane` may send more. Cancel-safe.
-    async fn wait_for_window(&self, lane: Lane, is_sending_backlog: bool) {
+    async fn wait_for_window(&self, lane: Lane, is_catching_up: bool) {
         loop {
             // Subscribe before polling, so that a reply in between is not missed.
             let next_reply = self.acks.reply_received.notified();
 
             let is_open = self.with_state(|state| {
                 // Fresh metrics never wait for readers that may be unable to acknowledge.
-                if !is_sending_backlog && !state.window.has_replies() {
+                if !is_catching_up && !state.window.has_replies() {
                     return true;
                 }
                 state.window.poll_may_send(lane, Instant::now())
@@ -121,7 +122,7 @@ pub(crate) struct AckPacedSource<'a, S> {
     source: S,
     lane: Lane,
     link: Option<&'a EndToEndAckLink>,
-    /// Whether the last batch was backlog.
+    /// Whether the last batch that was leased held delayed metrics. Always false in the fresh lane.
     is_sending_backlog: bool,
 }
 
@@ -148,12 +149,13 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
         if let Some(link) = self.link
             && let Some(send_seq) = receipt.send_seq
         {
-            let priority = lease.batch().lane();
+            // The batch's own lane sets its priority at the broker. In strict order it can differ from `self.lane`.
+            let batch_lane = lease.batch().lane();
             let bytes = lease.batch().weight();
             link.with_state(|state| {
                 state
                     .window
-                    .on_broker_receipt(self.lane, send_seq.number, priority, bytes, Instant::now())
+                    .on_broker_receipt(self.lane, send_seq.number, batch_lane, bytes, Instant::now())
             });
         }
 

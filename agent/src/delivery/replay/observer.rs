@@ -28,13 +28,14 @@ pub(crate) struct GraphiteRestartObserver {
     replays: ReplayManager,
     link: String,
     clock: Clock,
-    /// Each server is notified after a disconnect.
+    /// Each server, with the signal that wakes its probe loop after a disconnect.
     servers: Vec<(Endpoint, Notify)>,
     on_restart: Box<dyn Fn() + Send + Sync>,
 }
 
 impl ReplayManager {
-    /// Creates the observer for `link`. It calls `on_restart` while a server that is going to get a replay is down.
+    /// Creates the observer for `link`. It calls `on_restart` each time a server refuses a connection while a restart
+    /// awaits its replay, so possibly several times for one restart.
     pub(crate) fn new_restart_observer(
         &self,
         link: &str,
@@ -124,6 +125,7 @@ impl GraphiteRestartObserver {
                         sleep(PROBE_INTERVAL).await;
                     }
                     Ok(Err(error)) if error.is_connection_refused() => {
+                        // This records the restart and forgets the server's deliveries, which ends the inner loop.
                         self.on_event(server, GraphiteUpstreamEvent::Refused)
                     }
                     Ok(Err(_)) => sleep(UNREACHABLE_PROBE_INTERVAL).await,

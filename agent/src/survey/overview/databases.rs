@@ -63,6 +63,7 @@ fn merge_into_database_outage(
     let MeshProblem { mut problem, nodes, scope } = causes.next()?;
     let other_causes = causes.len();
 
+    // A component's subject, such as `link eu`, does not name its node. Every cause has exactly one node.
     let node_prefix = if scope == ProblemScope::Component {
         format!("{}, ", nodes[0])
     } else {
@@ -86,12 +87,14 @@ fn is_cause_of_database_outage(candidate: &MeshProblem, node: &MeshNodeView, dat
     }
 
     match (&candidate.problem.subject, candidate.problem.phase) {
+        // A link that is failing now is a cause if it leads to this database.
         (ProblemSubject::Link(name), ProblemImpactTiming::Present) => {
             let links = &node.stats.links;
             links
                 .iter()
                 .any(|link| link.name == *name && link.database_name.as_ref() == Some(database))
         }
+        // Any other problem is a cause only if it concerns the node as a whole.
         _ => candidate.scope == ProblemScope::Node,
     }
 }

@@ -1,5 +1,5 @@
-//! Socket I/O for a pool. A [`GraphiteSocketDriver`] executes the pool's requests for one connection and reports socket
-//! events.
+//! Socket I/O for a pool. A [`GraphiteSocketDriver`] executes the pool's operations on one connection and reports
+//! socket events.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -33,7 +33,7 @@ pub trait GraphiteSocket: AsyncRead + AsyncWrite + Unpin + Send {
     fn peek(&self) -> io::Result<usize>;
     /// Sends a FIN after the bytes that were written.
     fn half_close(&mut self) -> io::Result<()>;
-    /// The state of the connection, or its pending error.
+    /// The state of the connection, or its pending error. Reading the error clears it, so the caller must report it.
     fn tcp_state(&self) -> io::Result<TcpState>;
 }
 
@@ -84,15 +84,15 @@ pub(super) struct OpenGraphiteSocket {
     /// How much of `write_buffer` the kernel has accepted.
     written_bytes: usize,
     is_half_closed: bool,
-    /// The result of the last request, until the pool reads it.
+    /// The result of the last operation, until the pool reads it.
     pending_event: Option<GraphiteSocketEvent>,
 }
 
 impl GraphiteSocketDriver {
-    pub(super) fn execute_request(&mut self, request: GraphiteSocketOperation) {
+    pub(super) fn execute_request(&mut self, operation: GraphiteSocketOperation) {
         let Self::Open(open_socket) = self else { return };
 
-        let event = match request {
+        let event = match operation {
             GraphiteSocketOperation::Write(text) => {
                 open_socket.write_buffer = text;
                 open_socket.written_bytes = 0;
@@ -224,6 +224,7 @@ impl OpenGraphiteSocket {
     fn half_close(&mut self) -> Result<(), GraphiteConnectionFailure> {
         // A FIN that has already arrived must not be mistaken for the response.
         if let Some(bytes) = self.peek()? {
+            // This always returns an error, because the socket is not half-closed yet.
             self.classify_read(bytes)?;
         }
 

@@ -2,7 +2,8 @@
 //!
 //! After a lost connection, an agent resends its unconfirmed batches and a broker redelivers its unacknowledged
 //! messages. Prometheus rejects the duplicates as out of order, together with the new samples in the same request. An
-//! agent may group the batches differently the second time, so each part of a message is looked up separately.
+//! agent may group the batches differently the second time, so each batch is looked up separately. A decoded message
+//! lists its batches in `parts`.
 //!
 //! If the original is still being written, the duplicate's ACK waits for it. Otherwise the watermark could pass
 //! unwritten metrics.
@@ -16,7 +17,7 @@ use crate::wire::DecodedWireBatch;
 /// The result of removing the duplicates from a message.
 #[derive(Default)]
 pub(super) struct DedupResult {
-    /// All parts of the message, including the duplicates.
+    /// The keys of all batches in the message, including the duplicates.
     pub(super) parts: Vec<DedupKey>,
     /// The number of unfinished messages whose batches it duplicates.
     pub(super) pending_originals: usize,
@@ -32,10 +33,10 @@ pub(super) struct InFlightDuplicateTracker {
 }
 
 impl InFlightDuplicateTracker {
-    /// Removes the duplicates from the message `key`, and registers it as the writer of its other parts.
+    /// Removes the duplicates from a message, and registers it as the writer of its other batches.
     pub(super) fn remove_duplicates(
         &mut self,
-        key: ReceivedMessageId,
+        message_id: ReceivedMessageId,
         decoded: &mut DecodedWireBatch,
         observer: &dyn DeliveryObserver,
     ) -> DedupResult {
@@ -44,24 +45,24 @@ impl InFlightDuplicateTracker {
             return DedupResult::default();
         };
 
-        let mut all_parts = Vec::new();
+        let mut batch_keys = Vec::new();
         let mut originals = BTreeSet::new();
         let mut start = 0;
         batch.parts.retain(|part| {
             let end = content.len().min(start + part.raw_bytes as usize);
-            let id = DedupKey {
+            let batch_key = DedupKey {
                 epoch: origin.epoch,
                 seq: part.seq,
                 checksum: crc32c(&content[start..end]),
             };
-            all_parts.push(id);
+            batch_keys.push(batch_key);
 
-            let is_duplicate = match self.owners.get(&id) {
+            let is_duplicate = match self.owners.get(&batch_key) {
                 Some(&original) => {
                     originals.insert(original);
                     true
                 }
-                None => observer.is_written(&origin.node, id),
+                None => observer.is_written(&origin.node, batch_key),
             };
             if is_duplicate {
                 // This moves the content of the next part to `start`.
@@ -70,42 +71,46 @@ impl InFlightDuplicateTracker {
                 return false;
             }
 
-            self.owners.insert(id, key);
+            self.owners.insert(batch_key, message_id);
             start = end;
             true
         });
 
-        let duplicates = all_parts.len() - batch.parts.len();
+        let duplicates = batch_keys.len() - batch.parts.len();
         if duplicates > 0 {
             tracing::debug!(origin = &*origin.node, batches = duplicates, "skipping duplicate batches");
         }
 
         for &original in &originals {
-            self.waiting_duplicates.entry(original).or_default().push(key);
+            self.waiting_duplicates.entry(original).or_default().push(message_id);
         }
-        DedupResult { parts: all_parts, pending_originals: originals.len() }
+        DedupResult { parts: batch_keys, pending_originals: originals.len() }
     }
 
-    /// Removes the `batches` of the finished message `key`. Returns the messages that were waiting for it.
+    /// Forgets the batches that a finished message was writing. Returns the messages that were waiting for it.
     pub(super) fn finish_and_take_duplicates(
         &mut self,
-        key: ReceivedMessageId,
-        batches: &[DedupKey],
+        message_id: ReceivedMessageId,
+        batch_keys: &[DedupKey],
     ) -> Vec<ReceivedMessageId> {
-        for id in batches {
-            if self.owners.get(id) == Some(&key) {
-                self.owners.remove(id);
+        for batch_key in batch_keys {
+            if self.owners.get(batch_key) == Some(&message_id) {
+                self.owners.remove(batch_key);
             }
         }
-        self.waiting_duplicates.remove(&key).unwrap_or_default()
+        self.waiting_duplicates.remove(&message_id).unwrap_or_default()
     }
 
-    /// Returns the `batches` that the message `key` writes itself, without its duplicates.
-    pub(super) fn batches_owned_by(&self, key: ReceivedMessageId, batches: &[DedupKey]) -> Vec<DedupKey> {
-        batches
+    /// Returns those of `batch_keys` that the message writes itself, without its duplicates.
+    pub(super) fn batches_owned_by(
+        &self,
+        message_id: ReceivedMessageId,
+        batch_keys: &[DedupKey],
+    ) -> Vec<DedupKey> {
+        batch_keys
             .iter()
             .copied()
-            .filter(|id| self.owners.get(id) == Some(&key))
+            .filter(|batch_key| self.owners.get(batch_key) == Some(&message_id))
             .collect()
     }
 }

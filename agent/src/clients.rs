@@ -74,7 +74,7 @@ pub struct ConnectionPermit {
     input: InputKind,
     /// When the connection would have finished sending its lines with its share of the rate.
     finish_time: Option<Instant>,
-    /// Held from [`ConnectionPermit::silence_token`] until the client sends a line or frame.
+    /// Held from [`ConnectionPermit::start_tracking_silence`] until the client sends a line or frame.
     silence_token: Option<Arc<()>>,
 }
 
@@ -214,14 +214,14 @@ impl ConnectionPermit {
         self.input
     }
 
-    /// Returns a reference that stays alive until the connection sends a line, is [marked active](Self::mark_active), or
+    /// Returns a reference that stays alive until the connection sends a line, is [marked active](Self::mark_no_longer_silent), or
     /// closes.
-    pub(crate) fn silence_token(&mut self) -> Weak<()> {
+    pub(crate) fn start_tracking_silence(&mut self) -> Weak<()> {
         Arc::downgrade(self.silence_token.get_or_insert_default())
     }
 
     /// Marks the connection as active, even though it may never send a line.
-    pub(crate) fn mark_active(&mut self) {
+    pub(crate) fn mark_no_longer_silent(&mut self) {
         self.silence_token = None;
     }
 
@@ -229,7 +229,7 @@ impl ConnectionPermit {
     /// connection below its fair share of the rate is not throttled because of the client's other connections.
     pub fn charge_rate_limit(&mut self, lines: u64, now: Instant) -> Option<Instant> {
         if lines > 0 {
-            self.mark_active();
+            self.mark_no_longer_silent();
         }
 
         // The cost is the time that the lines would take at the allowed rate.

@@ -77,7 +77,7 @@ pub(crate) fn status_router(monitor: NodeMonitor, surveyor: watch::Receiver<Arc<
 async fn serve_metrics(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusRenderError> {
     let body = state
         .metrics_response
-        .get_or_generate(state.monitor.render_metrics())
+        .generate_coalesced(state.monitor.render_metrics())
         .await?;
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], body).into_response())
 }
@@ -126,7 +126,7 @@ async fn serve_audit_records(
     Ok(json_response(
         state
             .audit_response
-            .get_or_generate(state.monitor.audit_records_json())
+            .generate_coalesced(state.monitor.audit_records_json())
             .await?,
     ))
 }
@@ -137,7 +137,7 @@ async fn serve_watermarks(
     uri: Uri,
 ) -> Result<Response, StatusRenderError> {
     let is_peer_leaving = uri.query() == Some("leaving");
-    Ok(json_response(state.monitor.watermarks_json(is_peer_leaving).await?))
+    Ok(json_response(state.monitor.serve_watermark_query(is_peer_leaving).await?))
 }
 
 async fn serve_history(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusRenderError> {
@@ -150,7 +150,7 @@ async fn serve_dead_letters(
     Ok(json_response(
         state
             .dead_letters_response
-            .get_or_generate(state.monitor.dead_letters_json())
+            .generate_coalesced(state.monitor.dead_letters_json())
             .await?,
     ))
 }

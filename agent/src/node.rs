@@ -311,7 +311,7 @@ impl RunningNode {
 
         // Before the links stop, flush the lines that are still waiting for a group commit or a tick.
         drop(self.context.intake.pause_and_flush().await);
-        self.context.spool.commit_and_wait_for_leasing().await?;
+        self.context.spool.flush_to_links().await?;
 
         self.jobs.shut_down().await?;
         sealing_tasks.shut_down().await?;
@@ -331,7 +331,7 @@ impl RunningNode {
         sealing_tasks.spawn("batch sealing", |stop| async move { sealer.run_batch_sealers(stop).await });
 
         let mut tasks = TaskGroup::default();
-        tasks.spawn("problem reporting", |stop| maintenance::report_problems(monitor.clone(), stop));
+        tasks.spawn("problem reporting", |stop| maintenance::publish_problems(monitor.clone(), stop));
         tasks.spawn("the topology watcher", |stop| {
             maintenance::watch_topology_fingerprint(monitor.clone(), stop)
         });
@@ -388,7 +388,10 @@ impl RunningNode {
         let is_draining = draining_since.is_some();
 
         self.clients.set_limits(setup.limits);
-        context.intake.cardinality().set_limit(setup.limits.series_per_client);
+        context
+            .intake
+            .cardinality()
+            .set_per_client_limit(setup.limits.series_per_client);
         context
             .intake
             .cardinality()
@@ -396,7 +399,7 @@ impl RunningNode {
         context
             .intake
             .producers()
-            .set_expected_senders(setup.expected_senders.clone());
+            .set_warning_exemptions(setup.expected_senders.clone());
         self.clients.set_fd_budget(setup.fd_budget);
 
         context

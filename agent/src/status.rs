@@ -364,7 +364,7 @@ impl SpoolForecastView {
             .is_some_and(|oldest| now.wall.since(oldest) >= MIN_AGE_FOR_FILL_FORECAST);
         let is_a_tenth_full = spool.unevictable_bytes() >= spool.limit_bytes / 10;
         let full_seconds = if has_backlog || is_a_tenth_full {
-            whole_seconds(forecast.seconds_until_full())
+            floor_seconds(forecast.seconds_until_full())
                 .filter(|&seconds| seconds < MAX_FILL_FORECAST_SECONDS)
         } else {
             None
@@ -375,7 +375,7 @@ impl SpoolForecastView {
             let is_recent = link
                 .oldest_ms
                 .is_some_and(|oldest| now.wall.since(oldest) < MIN_AGE_FOR_DRAIN_FORECAST);
-            if !is_recent && let Some(seconds) = whole_seconds(forecast.drain_seconds(&link.name)) {
+            if !is_recent && let Some(seconds) = floor_seconds(forecast.drain_seconds(&link.name)) {
                 drain_seconds.insert(link.name.clone(), seconds);
             }
         }
@@ -383,7 +383,7 @@ impl SpoolForecastView {
         Self {
             full_since_ms: forecast.full_since().map(|since| now.to_wall(since)),
             full_seconds,
-            capacity_seconds: whole_seconds(forecast.bufferable_outage_seconds()),
+            capacity_seconds: floor_seconds(forecast.bufferable_outage_seconds()),
             drain_seconds,
         }
     }
@@ -398,7 +398,7 @@ pub(crate) fn truncate_text(text: &str, max_chars: usize) -> String {
 }
 
 /// Rounds down to whole seconds. `None` for infinity.
-fn whole_seconds(seconds: f64) -> Option<u64> {
+fn floor_seconds(seconds: f64) -> Option<u64> {
     let duration = Duration::try_from_secs_f64(seconds).ok()?;
     Some(duration.as_secs())
 }

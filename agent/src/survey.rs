@@ -87,7 +87,7 @@ impl SurveyHistory {
         let member = mesh.roster.members.iter().find(|member| member.name == node_name);
 
         // A node with unauthenticated endpoints must not expose data that other nodes protect with mTLS.
-        let identity = if member.is_some_and(has_unauthenticated_endpoints) {
+        let identity = if member.is_some_and(is_status_publicly_readable) {
             None
         } else {
             tls.identity.clone()
@@ -110,7 +110,7 @@ impl SurveyHistory {
 }
 
 /// Whether other hosts can read the endpoints of `member` without a client certificate.
-fn has_unauthenticated_endpoints(member: &RosterMember) -> bool {
+fn is_status_publicly_readable(member: &RosterMember) -> bool {
     let is_public = |listener: SocketAddr| !listener.ip().to_canonical().is_loopback();
     let has_open_http = member.http.is_some_and(is_public);
     let has_open_https = member.https.is_some_and(is_public) && !member.requires_client_certificate;
@@ -181,7 +181,7 @@ impl MeshSurveyor {
 
         // A query that timed out has not reached this step itself.
         results.discount_remote_loopback_failures(&client);
-        results.record_response(&self.node_name, own_result.as_ref());
+        results.record_local_response(&self.node_name, own_result.as_ref());
 
         let now = self.clock.now();
         self.history.record_results_and_fill_gaps(&mut results, now);

@@ -348,7 +348,7 @@ impl Authenticator {
             .await?;
         match candidate.user {
             Some(user) if is_match => {
-                user.passcode_cache.insert(candidate.tag);
+                user.passcode_cache.replace(candidate.tag);
                 self.backoff.record_success(&scopes);
                 Ok(user.to_authenticated(Some(candidate.hash)))
             }

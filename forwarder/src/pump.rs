@@ -91,7 +91,7 @@ pub async fn pump<S: Source, K: Sink>(
     };
     let grace_period = async {
         closing.cancelled().await;
-        drop(timeout(STOP_GRACE_PERIOD, wait_for_receipt_timeout(watch)).await);
+        drop(timeout(STOP_GRACE_PERIOD, wait_until_receipts_stall(watch)).await);
     };
     let end = tokio::select! {
         biased;
@@ -114,7 +114,7 @@ pub async fn pump<S: Source, K: Sink>(
 }
 
 /// Completes once the next hop has confirmed nothing for [`STOP_RECEIPT_TIMEOUT`].
-async fn wait_for_receipt_timeout(watch: &LinkWatch) {
+async fn wait_until_receipts_stall(watch: &LinkWatch) {
     loop {
         let confirmed_before = watch.status().confirmed_batches;
         sleep(STOP_RECEIPT_TIMEOUT).await;
@@ -170,7 +170,7 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
             return self.send(lease_result).await;
         }
 
-        if !is_below_limit || self.source.needs_receipts() {
+        if !is_below_limit || self.source.is_blocked_on_receipts() {
             self.sink.request_receipts();
         }
 

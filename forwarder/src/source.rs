@@ -61,7 +61,7 @@ pub trait Source: Send {
     fn hand_over_batches(&mut self) {}
 
     /// Whether the source is blocked until some leased batches are confirmed.
-    fn needs_receipts(&self) -> bool {
+    fn is_blocked_on_receipts(&self) -> bool {
         false
     }
 

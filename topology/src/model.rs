@@ -297,7 +297,7 @@ pub struct LinkPacing {
 
 impl LinkPacing {
     /// Whether order is preserved only per site, so that one site does not wait for another site's backlog.
-    pub fn is_ordered_per_site(self) -> bool {
+    pub fn is_ordered_only_per_site(self) -> bool {
         !self.fresh_first && !self.is_order_explicit
     }
 

@@ -128,12 +128,12 @@ impl DatagramValidator {
     }
 
     /// Returns when the oldest buffered line times out.
-    pub fn next_deadline(&self) -> Option<Instant> {
+    pub fn partial_line_deadline(&self) -> Option<Instant> {
         self.tails.front().map(|tail| tail.deadline)
     }
 
     /// Whether the oldest line must be processed before another can be buffered.
-    pub fn is_full(&self) -> bool {
+    pub fn is_at_partial_line_limit(&self) -> bool {
         self.tails.len() >= MAX_SOCKETS
     }
 

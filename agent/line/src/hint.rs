@@ -2,7 +2,7 @@
 
 use topology::text::is_utf16;
 
-use super::malformed::{BOM_AS_LATIN1, has_invisible_chars};
+use super::malformed::{BOM_AS_LATIN1, has_stray_invisible_utf8};
 use super::secrets::REDACTION_MARKER;
 use super::{
     MIN_TIMESTAMP, RejectionReason, TIMESTAMP_DIGITS, is_finite_decimal, parse_whole_seconds, split_fields,
@@ -69,7 +69,7 @@ fn encoding_hint(line: &[u8]) -> Option<&'static str> {
         Some("the text is not UTF-8; save it as UTF-8")
     } else if line.contains(&b'\r') {
         Some("CR alone is not a line ending; end each line with LF")
-    } else if has_invisible_chars(line) {
+    } else if has_stray_invisible_utf8(line) {
         Some("the line contains an invisible character or a no-break space")
     } else {
         None

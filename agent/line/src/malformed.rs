@@ -27,7 +27,9 @@ pub(super) fn find_producer_mistake(
 ) -> Option<RejectionReason> {
     let LineFields { name, value, seconds, .. } = *fields;
 
-    if is_comment_or_quote(name) || has_invisible_chars(name) || (has_two_fields && is_key_or_list_item(name))
+    if is_comment_or_quote(name)
+        || has_stray_invisible_utf8(name)
+        || (has_two_fields && is_key_or_list_item(name))
     {
         Some(RejectionReason::Name)
     } else if has_two_fields && is_value_missing(line, value, now_seconds) {
@@ -39,7 +41,7 @@ pub(super) fn find_producer_mistake(
     }
 }
 
-pub(super) fn has_invisible_chars(text: &[u8]) -> bool {
+pub(super) fn has_stray_invisible_utf8(text: &[u8]) -> bool {
     !text.is_ascii()
         && text
             .utf8_chunks()

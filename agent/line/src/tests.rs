@@ -211,7 +211,7 @@ fn a_line_without_a_value_is_only_counted() {
     let output = validate_now(b"a nan 1\nb -NaN 1\r\nc +nan\nd 1 1\ne --nan 1\n");
 
     assert_eq!(output.text, b"d 1 1\n");
-    assert_eq!(output.line_count(), 5);
+    assert_eq!(output.total_line_count(), 5);
     assert_eq!(output.nan_count(), 3);
     assert_eq!(output.rejected_count(), 1);
     assert_eq!(

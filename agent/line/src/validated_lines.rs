@@ -227,11 +227,11 @@ impl ValidatedLines {
 
     /// Whether there was no line at all.
     pub fn is_empty(&self) -> bool {
-        self.line_count() == 0
+        self.total_line_count() == 0
     }
 
     /// Returns the total number of lines: valid, rejected and `nan`.
-    pub fn line_count(&self) -> u64 {
+    pub fn total_line_count(&self) -> u64 {
         u64::from(self.valid_count()) + self.rejected_count() + self.nan_count()
     }
 

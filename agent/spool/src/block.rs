@@ -168,7 +168,7 @@ impl BlockWriter {
     }
 
     /// Memory used by or granted to the dictionary, as a reader counts it.
-    pub(super) fn dictionary_bytes(&self) -> usize {
+    pub(super) fn reserved_dictionary_bytes(&self) -> usize {
         self.encoder.dictionary_bytes() + self.encoder.free_bytes()
     }
 
@@ -276,6 +276,6 @@ mod tests {
             .unwrap();
         writer.encode_segment(&single_batch_contents(2, &lines), 0).unwrap();
 
-        assert!((9000..=10_000).contains(&writer.dictionary_bytes()));
+        assert!((9000..=10_000).contains(&writer.reserved_dictionary_bytes()));
     }
 }

@@ -708,7 +708,7 @@ impl Spool {
         self.on_batches_requeued(first_set_aside);
 
         if let Some(link) = self.links.iter().find(|link| link.id == target) {
-            link.leases.on_rows_queued(first.batch, last.batch);
+            link.leases.rewind_for_requeued_rows(first.batch, last.batch);
         }
         Ok(())
     }

@@ -56,7 +56,7 @@ impl SpoolConfig {
 
     /// The index of a link set that contains `link`. Every link is in at least one set, and all its sets carry the same
     /// queue.
-    pub(super) fn link_set_index(&self, link: LinkIndex) -> usize {
+    pub(super) fn first_link_set_containing(&self, link: LinkIndex) -> usize {
         self.link_sets
             .iter()
             .position(|set| set.links.contains(&link))
@@ -65,7 +65,7 @@ impl SpoolConfig {
 
     /// The name of the queue that `link` carries.
     pub(super) fn queue_name(&self, link: LinkIndex) -> &str {
-        let link_set = self.link_sets.get(self.link_set_index(link));
+        let link_set = self.link_sets.get(self.first_link_set_containing(link));
         let queue_index = link_set.map_or(0, |set| set.queue);
         &self.queues[queue_index].name
     }

@@ -248,7 +248,7 @@ impl SpoolDirectory {
     }
 
     /// Reacquires the lock if the lock file or the whole directory was deleted.
-    pub(super) fn ensure_locked(&mut self) -> Result<(), SpoolOpenError> {
+    pub(super) fn relock_if_deleted(&mut self) -> Result<(), SpoolOpenError> {
         if !self.is_placeholder() && !self.has_lock() {
             self.lock = Self::lock(&self.dir)?.lock;
         }
@@ -257,7 +257,7 @@ impl SpoolDirectory {
 
     /// Deletes the stale control socket if the disk is out of inodes. SQLite needs two inodes to open the database, and
     /// releasing the reserve frees only one.
-    pub(super) fn free_inode_if_needed(&self) {
+    pub(super) fn delete_socket_if_out_of_inodes(&self) {
         if is_out_of_inodes(&self.dir) {
             drop(fs::remove_file(self.dir.join(CONTROL_SOCKET)));
         }
@@ -377,7 +377,7 @@ impl SpoolDirectory {
             self.install_replacement(&replacement)?;
         }
 
-        if header::identify_file(&path, OpenOptions::new().read(true).write(true))?
+        if header::check_spool_file_header(&path, OpenOptions::new().read(true).write(true))?
             == SpoolFilePresence::MissingOrEmpty
         {
             let new_path = self.create_temp_database()?;
@@ -523,7 +523,7 @@ pub(super) fn database_path(dir: &Path) -> PathBuf {
 /// The path of the database in `dir`, if there is one that this release can read.
 pub(super) fn existing_database_path(dir: &Path) -> Result<PathBuf, SpoolOpenError> {
     let path = dir.join(DATABASE_FILE);
-    match header::identify_file(&path, OpenOptions::new().read(true))? {
+    match header::check_spool_file_header(&path, OpenOptions::new().read(true))? {
         SpoolFilePresence::MissingOrEmpty => Err(SpoolOpenError::Missing { dir: dir.to_owned() }),
         SpoolFilePresence::Spool => Ok(path),
     }

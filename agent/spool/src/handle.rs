@@ -54,7 +54,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Sends work to the spool thread. Cheap to clone. The thread exits when all clones are dropped, or after
-/// [`SpoolHandle::close`].
+/// [`SpoolHandle::request_close`].
 ///
 /// A handle uses the link indices from when it was created. It stays valid for all links that a reload leaves running.
 #[derive(Clone)]
@@ -65,7 +65,7 @@ pub struct SpoolHandle {
     failures: watch::Receiver<()>,
     pending: Arc<PendingSpoolWork>,
     links: Arc<ConfiguredLinks>,
-    retention: Arc<Mutex<SharedEndToEndAckState>>,
+    shared_ack_state: Arc<Mutex<SharedEndToEndAckState>>,
     /// Locked during a change, because the spool has only one replay pin.
     change_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -102,7 +102,7 @@ impl ConfiguredLinks {
 }
 
 /// Work to run on the spool between transactions. Its errors are handled like transaction errors.
-type SpoolJob = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
+type SpoolThreadCallback = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
 
 /// Which next-hop confirmations a read must see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,7 +122,7 @@ enum SpoolThreadCommand {
     /// Reports that a sender has started to wait for a batch in the group.
     ExpediteCommit,
     /// Runs a closure between two transactions.
-    RunJob(SpoolJob, ReadConsistency),
+    RunJob(SpoolThreadCallback, ReadConsistency),
     /// Runs periodic maintenance.
     Tick,
     /// Stops accepting commands.
@@ -152,7 +152,7 @@ impl SpoolHandle {
             failures,
             pending: Arc::default(),
             links: ConfiguredLinks::from_spool(&spool),
-            retention: Arc::clone(&spool.in_memory.retention.shared),
+            shared_ack_state: Arc::clone(&spool.in_memory.ack_tracker.shared),
             change_lock: Arc::default(),
         };
 
@@ -317,12 +317,12 @@ impl SpoolHandle {
     }
 
     /// When the commit policy wants an open batch to be sealed and appended.
-    pub fn seal_deadline(&self, lines: OpenBatchTiming) -> Instant {
+    pub fn schedule_seal(&self, lines: OpenBatchTiming) -> Instant {
         self.pending.commit_policy.lock().schedule_seal(lines, Instant::now())
     }
 
     /// Commits all write requests, then waits briefly for links without a backlog to lease their fresh batches.
-    pub async fn commit_and_wait_for_leasing(&self) -> Result<(), SpoolClosedError> {
+    pub async fn flush_to_links(&self) -> Result<(), SpoolClosedError> {
         // The thread commits everything before it runs the closure.
         self.run_on_thread(|_| ()).await?;
 
@@ -336,7 +336,7 @@ impl SpoolHandle {
 
     /// Counts `lines` that arrived at `now` and were lost without their sender knowing. The next tick adds them to the
     /// loss list.
-    pub fn record_loss(&self, reason: DropReason, lines: u32, now: WallTime) {
+    pub fn record_input_loss(&self, reason: DropReason, lines: u32, now: WallTime) {
         self.pending.add_loss(InputLoss {
             reason,
             lines: u64::from(lines),
@@ -447,7 +447,7 @@ impl SpoolHandle {
     }
 
     /// Stops the thread after it has finished the work that was already sent.
-    pub async fn close(&self) {
+    pub async fn request_close(&self) {
         // If this fails, the thread has already exited.
         self.send_command(SpoolThreadCommand::Close).await.ok();
     }
@@ -488,18 +488,18 @@ impl SpoolHandle {
 
     /// Passes on a report from a reader of a broker queue. The next tick applies it to all links.
     pub fn submit_reader_ack_report(&self, acknowledgement: &ReaderAckReport) {
-        self.retention.lock().inbox.merge(acknowledgement);
+        self.shared_ack_state.lock().inbox.merge(acknowledgement);
     }
 
     /// Records that the messages of `run` come after all earlier messages of `link`.
     pub fn record_link_run_start(&self, link: LinkIndex, run: Epoch) {
         self.links.leases[link].unacked_summary.lock().run = Some(run);
-        self.retention.lock().runs.insert(run);
+        self.shared_ack_state.lock().runs.insert(run);
     }
 
     /// Whether `run` is a current or recent run of one of this spool's links.
     pub fn is_own_run(&self, run: Epoch) -> bool {
-        self.retention.lock().runs.contains(&run)
+        self.shared_ack_state.lock().runs.contains(&run)
     }
 
     /// Records whether a reader of `link` is not replying. If so, a missing message is not proven to be lost.
@@ -509,7 +509,7 @@ impl SpoolHandle {
 
     /// Records whether the agent has stopped accepting metrics. If so, the spool needs no space for new ones.
     pub fn set_draining(&self, is_draining: bool) {
-        self.retention.lock().is_draining = is_draining;
+        self.shared_ack_state.lock().is_draining = is_draining;
     }
 
     /// The unacknowledged messages of `link`, as of the last tick.
@@ -530,8 +530,8 @@ impl SpoolHandle {
 
     /// Records whether the next hop of `link` refuses the backlog connection. If so, the fresh connection also carries
     /// the backlog.
-    pub fn set_backlog_disconnected(&self, link: LinkIndex, is_disconnected: bool) {
-        self.links.leases[link].set_backlog_disconnected(is_disconnected);
+    pub fn set_backlog_lane_disconnected(&self, link: LinkIndex, is_disconnected: bool) {
+        self.links.leases[link].set_backlog_lane_disconnected(is_disconnected);
     }
 
     /// Requests read-ahead in a lane of `link`. The receiver completes once a batch has become available in that lane,

@@ -67,7 +67,7 @@ pub struct BatchInBackoff {
 }
 
 /// Deliveries of one link in one state.
-struct DeliveryRowRange {
+struct SameStateDeliveries {
     link: LinkRowId,
     state: BatchDeliveryState,
     rows: RangeInclusive<BatchRowId>,
@@ -140,7 +140,7 @@ impl ReadOnlySpool {
     }
 
     /// When the next hops confirmed the held batches, for each link that holds any.
-    pub fn held_time_ranges(&self) -> Result<Vec<ReplayableTimeRange>, SpoolOpenError> {
+    pub fn held_confirmation_times(&self) -> Result<Vec<ReplayableTimeRange>, SpoolOpenError> {
         held::confirmation_times(&self.db).map_err(|cause| self.to_open_error(cause))
     }
 
@@ -179,10 +179,10 @@ impl ReadOnlySpool {
 
     /// A configuration for opening the spool while its agent is stopped, with the links and queues stored in the file.
     pub fn config(&self) -> Result<SpoolConfig, SpoolOpenError> {
-        self.read_config().map_err(|cause| self.to_open_error(cause))
+        self.reconstruct_config().map_err(|cause| self.to_open_error(cause))
     }
 
-    fn read_config(&self) -> Result<SpoolConfig, rusqlite::Error> {
+    fn reconstruct_config(&self) -> Result<SpoolConfig, rusqlite::Error> {
         let queues = names::queue_names(&self.db)?;
 
         // Each link gets a link set of its own.
@@ -261,7 +261,7 @@ impl ReadOnlySpool {
 
     fn find_inconsistencies(&self) -> Result<Vec<String>, rusqlite::Error> {
         let mut errors = inspection::find_tally_mismatches(&self.db)?;
-        errors.extend(inspection::find_unbalanced_links(&self.db)?);
+        errors.extend(inspection::describe_unbalanced_links(&self.db)?);
 
         let mut cursor = BatchRowId::NONE;
         let mut bodies = BatchBodyReader::default();
@@ -305,7 +305,7 @@ impl ReadOnlySpool {
     fn matching_ranges(
         &self,
         filter: &StoredBatchFilter<'_>,
-    ) -> Result<Vec<DeliveryRowRange>, rusqlite::Error> {
+    ) -> Result<Vec<SameStateDeliveries>, rusqlite::Error> {
         const ALL_ROWS: RangeInclusive<BatchRowId> = BatchRowId::NONE..=BatchRowId::MAX;
 
         let mut ranges = Vec::new();
@@ -315,17 +315,21 @@ impl ReadOnlySpool {
             }
 
             if filter.queued {
-                ranges.push(DeliveryRowRange { link, state: Queued, rows: ALL_ROWS });
+                ranges.push(SameStateDeliveries { link, state: Queued, rows: ALL_ROWS });
             }
             if filter.set_aside {
-                ranges.push(DeliveryRowRange { link, state: SetAside, rows: ALL_ROWS });
+                ranges.push(SameStateDeliveries { link, state: SetAside, rows: ALL_ROWS });
             }
             if filter.unacknowledged {
-                ranges.push(DeliveryRowRange { link, state: Unacknowledged, rows: ALL_ROWS });
+                ranges.push(SameStateDeliveries { link, state: Unacknowledged, rows: ALL_ROWS });
             }
 
             for batch in filter.in_backoff.iter().filter(|batch| batch.link == name) {
-                ranges.push(DeliveryRowRange { link, state: Queued, rows: batch.first_row..=batch.last_row });
+                ranges.push(SameStateDeliveries {
+                    link,
+                    state: Queued,
+                    rows: batch.first_row..=batch.last_row,
+                });
             }
         }
         Ok(ranges)
@@ -334,12 +338,12 @@ impl ReadOnlySpool {
     /// The first batch after `cursor` that is in one of `ranges`.
     fn next_batch_in(
         &self,
-        ranges: &[DeliveryRowRange],
+        ranges: &[SameStateDeliveries],
         cursor: BatchRowId,
     ) -> Result<Option<BatchRowId>, rusqlite::Error> {
         let mut lowest_id = None;
 
-        for DeliveryRowRange { link, state, rows } in ranges {
+        for SameStateDeliveries { link, state, rows } in ranges {
             let unread_rows = cursor.next().max(*rows.start())..=*rows.end();
             let Some(id) = deliveries::first_batch_in_state(&self.db, *link, *state, &unread_rows)? else {
                 continue;

@@ -177,7 +177,7 @@ impl LinkLeases {
 
     /// Records that some rows between `first` and `last` are now queued, although later rows may already have been
     /// leased. Existing leases are kept.
-    pub(super) fn on_rows_queued(&self, first: BatchRowId, last: BatchRowId) {
+    pub(super) fn rewind_for_requeued_rows(&self, first: BatchRowId, last: BatchRowId) {
         let mut table = self.table.lock();
         table.cancel_overtaking(first, last.max(self.last_committed()));
 
@@ -210,7 +210,7 @@ impl LinkLeases {
             self.assign_to_backlog_lane(&(row..=row));
         }
         if let (Some(&first), Some(&last)) = (old_rows.first(), old_rows.last()) {
-            self.on_rows_queued(first, last);
+            self.rewind_for_requeued_rows(first, last);
         }
 
         self.on_commit(rows.last().copied().unwrap_or(BatchRowId::NONE));
@@ -362,7 +362,7 @@ impl LinkLeases {
     /// Whether the link has the lines of row `id` in memory, because they are read ahead or in flight.
     pub(super) fn is_in_memory(&self, id: BatchRowId) -> bool {
         let table = self.table.lock();
-        table.is_in_flight(id) || table.find_ready_batch(id).is_some()
+        table.is_in_flight(id) || table.find_read_ahead_batch(id).is_some()
     }
 }
 

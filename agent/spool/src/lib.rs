@@ -163,7 +163,7 @@ pub use tables::outages::MAX_OUTAGES;
 pub use tables::outages::Outage;
 pub use tables::rejections::RejectedSamplesSummary;
 pub use tables::seen::SeqChunks;
-pub use tables::seen::SeqRecordKind;
+pub use tables::seen::SeqRecordKey;
 use tables::seen::SeqRecordStore;
 use tables::{losses, outages};
 pub use transaction::SpoolTransaction;
@@ -192,7 +192,7 @@ pub struct RawBatch {
     /// Bounds of the lines' timestamps, in seconds since the Unix epoch.
     pub timestamps: (i64, i64),
     /// Number of lines that are counted as accepted in another batch, such as ring replicas.
-    pub copies: u32,
+    pub copied_lines: u32,
     /// Number of remaining lines per [`InputKind`], for the counters.
     pub lines_by_input: [u32; InputKind::ALL.len()],
     /// Rejected lines that arrived with the batch.
@@ -263,7 +263,7 @@ struct VolatileSpoolState {
     /// Rows with a corrupt body that have not been dropped yet.
     corrupt_batches: BTreeSet<BatchRowId>,
     replay_pin: Option<ReplayPin>,
-    retention: EndToEndAckTracker,
+    ack_tracker: EndToEndAckTracker,
 }
 
 /// A configured link: its id, its leases, and the retries of its set-aside batches.
@@ -316,7 +316,7 @@ impl RawBatch {
     pub fn count_lines_for_input(&mut self, lines: u32, input: InputKind, copies: &mut u32) {
         let copy_count = lines.min(*copies);
         *copies -= copy_count;
-        self.copies += copy_count;
+        self.copied_lines += copy_count;
         self.lines_by_input[input as usize] += lines - copy_count;
     }
 
@@ -383,7 +383,7 @@ impl Spool {
         // On a full disk, try again with the space of the reserve.
         let is_disk_full = open_result.as_ref().is_err_and(SpoolOpenError::is_disk_full);
         if is_disk_full {
-            file.free_inode_if_needed();
+            file.delete_socket_if_out_of_inodes();
             let release_result = reserve.release();
             open_result = InitializedDatabase::open(&mut file, &config, &limits, epoch, now);
             if open_result.is_ok() {
@@ -398,7 +398,7 @@ impl Spool {
         if was_wal_corrupt {
             spool.record_wal_corruption(now);
         }
-        spool.measure_usage();
+        spool.refresh_usage();
         spool.preallocate_wal();
         Ok(spool)
     }
@@ -414,7 +414,7 @@ impl Spool {
             replay_pin: ReplayPin::load(&config.dir),
             ..VolatileSpoolState::default()
         };
-        in_memory.retention.reload(&db);
+        in_memory.ack_tracker.reload(&db);
 
         Self {
             config,
@@ -481,7 +481,11 @@ impl Spool {
             }
         }
         for (link, last_id) in self.links.iter().zip(effects.last_appended) {
-            for rows in effects.late_rows.iter().filter(|rows| *rows.start() <= last_id) {
+            for rows in effects
+                .backlog_lane_rows
+                .iter()
+                .filter(|rows| *rows.start() <= last_id)
+            {
                 link.leases.assign_to_backlog_lane(rows);
             }
             link.leases.on_commit(last_id);
@@ -492,7 +496,9 @@ impl Spool {
         for (link, rows) in effects.settled_leases {
             self.links[link].leases.on_outcomes_committed(&rows);
         }
-        self.in_memory.retention.on_commit(effects.retention, &self.links);
+        self.in_memory
+            .ack_tracker
+            .on_commit(effects.unacked_changes, &self.links);
         let has_set_aside_changes = !effects.set_aside_changes.is_empty();
         self.apply_set_aside_changes(effects.set_aside_changes);
 
@@ -502,7 +508,7 @@ impl Spool {
             self.budget.record_ingested(link, bytes);
         }
         if has_set_aside_changes || self.budget.needs_measurement() {
-            self.measure_usage();
+            self.refresh_usage();
         }
     }
 
@@ -553,8 +559,8 @@ impl Spool {
             link.retries = new_link.retries;
         }
 
-        self.in_memory.retention.reload(&self.db);
-        self.measure_usage();
+        self.in_memory.ack_tracker.reload(&self.db);
+        self.refresh_usage();
         Ok(())
     }
 
@@ -619,7 +625,7 @@ impl Spool {
 
         let has_removed_link = old_ids.iter().any(|&id| SpoolLink::index_of(&links, id).is_none());
         if has_removed_link {
-            self.in_memory.retention.on_link_removed();
+            self.in_memory.ack_tracker.start_removed_link_ack_wait();
         }
 
         table_cache.dead_letters.evicted_count += self.table_cache.dead_letters.evicted_count;
@@ -637,7 +643,7 @@ impl Spool {
         self.maintenance.reset_link_state();
         self.budget.reset_link_state();
         self.clear_batch_cache();
-        self.measure_usage();
+        self.refresh_usage();
         Ok(())
     }
 

@@ -92,7 +92,7 @@ impl Spool {
             self.update_overflow_to_broker_flags(now)?;
         }
 
-        if self.commit_acks_or_load_ledger(now)? {
+        if self.run_ack_tracker_step(now)? {
             return Ok(true);
         }
         if self.run_space_reclaim_step(0, now)? {
@@ -161,7 +161,7 @@ impl Spool {
 
         for (link_id, batches) in &slice.queued_ranges {
             for link in self.links.iter().filter(|link| link.id == *link_id) {
-                link.leases.on_rows_queued(*batches.start(), *batches.end());
+                link.leases.rewind_for_requeued_rows(*batches.start(), *batches.end());
             }
         }
         for (link_id, reason) in &slice.set_aside {
@@ -173,7 +173,7 @@ impl Spool {
         if let Some(totals) = slice.final_totals {
             self.end_salvage(totals);
         }
-        self.measure_usage();
+        self.refresh_usage();
         self.apply_postponed_outcomes()
     }
 
@@ -228,7 +228,7 @@ impl Spool {
     /// Recreates the file if it was deleted or replaced while the agent is running. Until then the spool keeps using
     /// the unlinked file, which exists as long as it is open.
     pub(super) fn recreate_file_if_deleted(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        let lock_result = self.disk.file.ensure_locked();
+        let lock_result = self.disk.file.relock_if_deleted();
         if !self.disk.file.is_database_unlinked() {
             return Ok(());
         }
@@ -328,7 +328,7 @@ impl Spool {
             self.shrink_file_if_large()?;
         }
 
-        self.measure_usage();
+        self.refresh_usage();
         self.update_link_size_targets()?;
 
         let has_idle_oversized_wal = is_idle && self.budget.is_wal_oversized();
@@ -369,7 +369,7 @@ impl Spool {
         self.preallocate_wal();
         checkpoint_result?;
 
-        self.measure_usage();
+        self.refresh_usage();
         if self.budget.limits.is_filled_by_wal(self.budget.usage) {
             self.warn_about_blocking_reader();
         }

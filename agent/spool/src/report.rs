@@ -123,7 +123,7 @@ impl SpoolReport {
     }
 
     /// Bytes by which the backlog can grow before the spool or its disk is full.
-    pub fn free_bytes(&self) -> u64 {
+    pub fn backlog_headroom_bytes(&self) -> u64 {
         let free_on_disk = self
             .disk_available_bytes
             .unwrap_or(u64::MAX)
@@ -191,7 +191,7 @@ impl SpoolReport {
     }
 
     /// Splits the configured links into those whose backlogs are using the space and those with almost nothing to send.
-    pub fn partition_links_by_backlog(&self) -> (Vec<&SpoolLinkReport>, Vec<&SpoolLinkReport>) {
+    pub fn partition_busy_and_idle_links(&self) -> (Vec<&SpoolLinkReport>, Vec<&SpoolLinkReport>) {
         let undelivered_bytes = |link: &SpoolLinkReport| link.backlog.bytes + link.unacknowledged.bytes;
         let largest_bytes = self.links.iter().map(undelivered_bytes).max().unwrap_or(0);
         let max_idle_bytes = largest_bytes / 10;
@@ -288,20 +288,20 @@ impl Spool {
             dropped: dropped_by_reason(&node_accounts, &DropReason::NODE_REASONS),
             dead_letters: dead_letters::count_dead_letters(db)?,
             evicted_dead_letters: table_cache.dead_letters.evicted_count,
-            missing: self.count_missing_batches()?,
+            missing: self.count_unreceived_by_origin()?,
             file_bytes,
-            used_bytes: used_bytes(usage, &links),
+            used_bytes: used_bytes_without_seq_records(usage, &links),
             wal_bytes: usage.wal_bytes,
             limit_bytes: self.budget.limits.max_size_bytes,
             disk_available_bytes: available_bytes,
-            disk_shortfall_bytes: self.disk_shortfall_bytes(),
+            disk_shortfall_bytes: self.disk_bytes_needed_to_resume(),
             is_full: self.is_full(),
             full_queues,
             links,
         })
     }
 
-    fn count_missing_batches(&self) -> Result<BTreeMap<String, i64>, rusqlite::Error> {
+    fn count_unreceived_by_origin(&self) -> Result<BTreeMap<String, i64>, rusqlite::Error> {
         let mut counts = BTreeMap::new();
         for origin in &self.config.fully_routed_origins {
             counts.insert(
@@ -320,7 +320,7 @@ impl Spool {
     ) -> Result<(), rusqlite::Error> {
         report.batches_in_backoff = link.leases.rows_in_backoff().len();
 
-        let retention = &self.in_memory.retention;
+        let retention = &self.in_memory.ack_tracker;
         if report.unacknowledged_lines() > 0 {
             report.unacknowledged_since_ms = retention.oldest_confirmation(link.id);
         }
@@ -349,7 +349,7 @@ impl Spool {
 
 /// Bytes in use, excluding the records. The records' size may be overestimated, so a lower bound keeps it from hiding
 /// batches.
-fn used_bytes(usage: SpoolUsage, links: &[SpoolLinkReport]) -> u64 {
+fn used_bytes_without_seq_records(usage: SpoolUsage, links: &[SpoolLinkReport]) -> u64 {
     const EMPTY_TABLES_BYTES: u64 = 80 * 1024;
 
     let largest_link_bytes = links

@@ -133,7 +133,7 @@ impl EndToEndAckTracker {
     }
 
     /// Starts the wait for the last acknowledgements of a link that a reload has removed.
-    pub(crate) fn on_link_removed(&mut self) {
+    pub(crate) fn start_removed_link_ack_wait(&mut self) {
         self.removed_link_wait_started_at = Some(Instant::now());
     }
 
@@ -143,7 +143,7 @@ impl EndToEndAckTracker {
     }
 
     /// The decisions for the next transaction.
-    pub(crate) fn next_decisions(&self) -> Vec<(LinkRowId, EndToEndAckDecision)> {
+    pub(crate) fn peek_pending_decisions(&self) -> Vec<(LinkRowId, EndToEndAckDecision)> {
         let mut decisions = Vec::new();
         let mut batch_count = 0;
 
@@ -199,7 +199,7 @@ impl EndToEndAckTracker {
 impl Spool {
     /// Evaluates the acknowledgements that have arrived. Call this about once per second.
     pub(crate) fn evaluate_reader_acks(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        let tracker = &mut self.in_memory.retention;
+        let tracker = &mut self.in_memory.ack_tracker;
         let receives_acks = self.config.links.iter().any(|link| link.awaits_acks);
         let is_in_removal_grace_period = receives_acks
             && tracker
@@ -239,7 +239,7 @@ impl Spool {
     }
 
     fn log_resends_and_evictions(&mut self) -> Result<(), SpoolError> {
-        let EndToEndAckTracker { unlogged_lines, logged_at, .. } = &mut self.in_memory.retention;
+        let EndToEndAckTracker { unlogged_lines, logged_at, .. } = &mut self.in_memory.ack_tracker;
         if unlogged_lines.is_empty() || logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
             return Ok(());
         }
@@ -264,8 +264,8 @@ impl Spool {
     }
 
     /// Does one step of the tracker's background work. Returns whether it did anything.
-    pub(crate) fn commit_acks_or_load_ledger(&mut self, now: WallTime) -> Result<bool, SpoolError> {
-        let tracker = &self.in_memory.retention;
+    pub(crate) fn run_ack_tracker_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
+        let tracker = &self.in_memory.ack_tracker;
         if tracker.pending_decisions.is_empty() {
             return self.load_next_ledger_slice();
         }
@@ -279,19 +279,19 @@ impl Spool {
 
     /// Writes the next pending decisions in a transaction of their own.
     fn commit_overdue_ack_decisions(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        let decisions = self.in_memory.retention.next_decisions();
+        let decisions = self.in_memory.ack_tracker.peek_pending_decisions();
 
         // Clear the flag during the transaction, so that an error delays the retry until the next tick sets it
         // again. After a success, restore it, because more decisions may be waiting than fit into one transaction.
-        self.in_memory.retention.are_decisions_overdue = false;
+        self.in_memory.ack_tracker.are_decisions_overdue = false;
         self.transact(|transaction| transaction.apply_ack_decisions(&decisions, now))?;
-        self.in_memory.retention.are_decisions_overdue = true;
+        self.in_memory.ack_tracker.are_decisions_overdue = true;
         Ok(())
     }
 
     /// Reads more batches into the first ledger that needs them. Returns false if none does.
     fn load_next_ledger_slice(&mut self) -> Result<bool, SpoolError> {
-        for (&link, ledger) in &mut self.in_memory.retention.ledgers {
+        for (&link, ledger) in &mut self.in_memory.ack_tracker.ledgers {
             let Some(first_id) = ledger.next_batch_to_load() else {
                 continue;
             };

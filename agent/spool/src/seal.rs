@@ -90,7 +90,7 @@ impl SealedBatch {
         Self {
             link_set,
             lines: batch.lines,
-            original_lines: batch.lines - batch.copies,
+            original_lines: batch.lines - batch.copied_lines,
             raw_bytes: u32::try_from(raw.len()).unwrap_or(u32::MAX),
             encoding,
             checksum: crc32c(&body),

@@ -67,7 +67,7 @@ impl SeqRangeSet {
     }
 
     /// The lowest `count` ranges of each epoch.
-    pub fn lowest_ranges(self, count: usize) -> Self {
+    pub fn lowest_ranges_per_epoch(self, count: usize) -> Self {
         self.0
             .into_iter()
             .map(|(epoch, ranges)| (epoch, ranges.into_iter().take(count).collect()))
@@ -75,7 +75,7 @@ impl SeqRangeSet {
     }
 
     /// The highest `count` ranges of each epoch.
-    pub fn highest_ranges(self, count: usize) -> Self {
+    pub fn highest_ranges_per_epoch(self, count: usize) -> Self {
         self.0
             .into_iter()
             .map(|(epoch, ranges)| (epoch, ranges.into_iter().rev().take(count).collect()))

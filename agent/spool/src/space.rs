@@ -63,7 +63,7 @@ pub(crate) fn read_file_usage(
 
 impl Spool {
     /// Measures disk usage. This costs a tenth of a small commit, so the spool measures only when it needs the result.
-    pub(crate) fn measure_usage(&mut self) {
+    pub(crate) fn refresh_usage(&mut self) {
         // If the usage cannot be read, the next transaction reports the error.
         if let Ok(usage) = self.usage() {
             self.budget.usage = usage;
@@ -97,7 +97,7 @@ impl Spool {
         purpose: SpoolWritePurpose,
         now: WallTime,
     ) -> Result<SpaceGrant, SpoolError> {
-        self.measure_usage();
+        self.refresh_usage();
         let changes_before = self.db.total_changes();
 
         for _ in 0..reclaim::reclaim_steps_after_commit(0) {
@@ -119,7 +119,7 @@ impl Spool {
     }
 
     /// Whether a command may add to the backlog of `link`. Half of the link's own limit stays free for fresh metrics.
-    pub(crate) fn link_has_space(&self, link: LinkIndex) -> Result<bool, rusqlite::Error> {
+    pub(crate) fn link_has_space_for_command(&self, link: LinkIndex) -> Result<bool, rusqlite::Error> {
         // A link with end-to-end acknowledgements overflows at half of its limit, which a command must not cause.
         if self.config.links[link].awaits_acks
             && let Some(limit) = self.max_link_bytes(link)

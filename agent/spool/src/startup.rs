@@ -193,7 +193,7 @@ impl Spool {
 
     /// Creates the file if there is enough free space now.
     pub(crate) fn try_create_file(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        if self.disk_shortfall_bytes() != Some(0) {
+        if self.disk_bytes_needed_to_resume() != Some(0) {
             return Ok(());
         }
 
@@ -207,7 +207,7 @@ impl Spool {
         for (new_link, current_link) in new_spool.links.iter_mut().zip(&self.links) {
             current_link
                 .leases
-                .on_rows_queued(BatchRowId::FIRST, new_link.leases.last_committed());
+                .rewind_for_requeued_rows(BatchRowId::FIRST, new_link.leases.last_committed());
             new_link.leases = Arc::clone(&current_link.leases);
         }
 

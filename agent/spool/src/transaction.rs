@@ -29,7 +29,7 @@ use crate::tables::dead_letters::DeadLetterStore;
 use crate::tables::deliveries::{self, DeliverySeqAndTotals};
 use crate::tables::losses::{DroppedMetrics, InputLoss};
 use crate::tables::names::{OriginEpoch, QueueAndOriginTables};
-use crate::tables::seen::{DedupOutcome, SeqRecordKind};
+use crate::tables::seen::{DedupOutcome, SeqRecordKey};
 use crate::tables::segments;
 use crate::tables::tally::{TallyAccount, TallyChanges};
 use crate::{
@@ -91,7 +91,7 @@ pub(super) struct CommitEffects {
     /// For each link, the last row appended for it; [`BatchRowId::NONE`] if none was.
     pub(super) last_appended: Vec<BatchRowId>,
     /// Appended rows that came from other nodes in the backlog lane.
-    pub(super) late_rows: Vec<RangeInclusive<BatchRowId>>,
+    pub(super) backlog_lane_rows: Vec<RangeInclusive<BatchRowId>>,
     pub(super) site_ordered_rows: Vec<SiteOrderedBatchRef>,
     /// The appended batches, for the cache. `None` if no link needs them, or if a batch was dropped or moved.
     pub(super) batches_to_cache: Option<Vec<RecentBatch>>,
@@ -109,7 +109,7 @@ pub(super) struct CommitEffects {
     settled_dropped: HashSet<(LinkRowId, BatchRowId)>,
     /// Changes of set-aside batches, each with its link.
     pub(super) set_aside_changes: Vec<(LinkIndex, SetAsideBatchEvent)>,
-    pub(super) retention: UnackedBatchChanges,
+    pub(super) unacked_changes: UnackedBatchChanges,
 }
 
 /// Batches that a limit dropped while they were leased, by link and row. A late receipt still counts them as delivered.
@@ -248,7 +248,7 @@ impl<'a> SpoolTransaction<'a> {
                 let OriginEpoch { origin, epoch } =
                     names.look_up_identity(self.tx, names.own_identity_ids[sequence])?;
                 self.seq_records
-                    .add(SeqRecordKind::NumberedBy(&origin), epoch, first..next);
+                    .add(SeqRecordKey::NumberedBy(&origin), epoch, first..next);
             }
         }
         Ok(())
@@ -325,7 +325,7 @@ impl<'a> SpoolTransaction<'a> {
     fn append_renumbered(&mut self, peer_batch: &PeerBatch) -> Result<(), rusqlite::Error> {
         let PeerBatch { id: global_id, hops, .. } = peer_batch;
         self.seq_records
-            .add(SeqRecordKind::Renumbered, global_id.epoch, [global_id.seq]);
+            .add(SeqRecordKey::Renumbered, global_id.epoch, [global_id.seq]);
         tracing::debug!(
             number = global_id.to_public_string(),
             from = &*peer_batch.sent_by,
@@ -335,7 +335,7 @@ impl<'a> SpoolTransaction<'a> {
         let original_id = global_id.to_string();
         for sealed in peer_batch.sealed_batches() {
             if sealed.is_to_be_joined {
-                self.pending_shard_lines.add(sealed);
+                self.pending_shard_lines.append_batch_lines(sealed);
             } else {
                 self.append_with_own_seq(sealed, Some(hops.as_str()), Some(&original_id), peer_batch.lane)?;
             }
@@ -357,7 +357,7 @@ impl<'a> SpoolTransaction<'a> {
         if !parts.is_empty() {
             let seqs = parts.iter().map(|part| part.seq);
             self.seq_records.add_with_accept_time(
-                SeqRecordKind::Origin(&origin.node),
+                SeqRecordKey::Origin(&origin.node),
                 origin.epoch,
                 seqs,
                 *accepted_at,
@@ -369,20 +369,22 @@ impl<'a> SpoolTransaction<'a> {
             && let Some(send_seq) = send_seq
         {
             self.seq_records
-                .add(SeqRecordKind::ProcessedFrom(sender), send_seq.run, [send_seq.number]);
+                .add(SeqRecordKey::ProcessedFrom(sender), send_seq.run, [send_seq.number]);
         }
     }
 
     /// Records a send sequence number that a broker has confirmed for `queue`.
     pub(super) fn record_confirmed_send_seq(&mut self, queue: &str, send_seq: SendSeq) {
         self.seq_records
-            .add(SeqRecordKind::SentTo(queue), send_seq.run, [send_seq.number]);
+            .add(SeqRecordKey::SentTo(queue), send_seq.run, [send_seq.number]);
     }
 
     /// Records that the rows from `first` onward arrived from other nodes in `lane`.
     fn record_arrival_lane(&mut self, first: BatchRowId, lane: Lane) {
         if lane == Lane::Backlog && first < self.effects.next_id {
-            self.effects.late_rows.push(first..=self.effects.next_id.previous());
+            self.effects
+                .backlog_lane_rows
+                .push(first..=self.effects.next_id.previous());
         }
     }
 
@@ -622,7 +624,7 @@ impl<'a> SpoolTransaction<'a> {
             return Ok(None);
         };
 
-        self.try_recall_lease(link, id);
+        self.try_prevent_send(link, id);
         deliveries::delete_delivery(self.tx, link, state, id)?;
 
         for account in [TallyAccount::Accepted, TallyAccount::from_state(state)] {
@@ -639,7 +641,7 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// Prevents `link` from sending batch `id`, even from memory. Returns false if it is already in flight.
-    fn try_recall_lease(&self, link: LinkRowId, id: BatchRowId) -> bool {
+    fn try_prevent_send(&self, link: LinkRowId, id: BatchRowId) -> bool {
         match SpoolLink::index_of(self.links, link) {
             Some(index) => self.links[index].leases.try_recall(id),
             // A link that is no longer in the topology sends nothing.

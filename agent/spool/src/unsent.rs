@@ -9,7 +9,7 @@ use rusqlite::Connection;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::seq_range_set::SeqRangeSet;
 use crate::tables::links;
-use crate::tables::seen::{self, SeqRecordKind};
+use crate::tables::seen::{self, SeqRecordKey};
 use crate::tables::tally::{self, LinkTallyTotals, TallyAccount};
 use crate::tables::{deliveries, evicted};
 use crate::{Spool, SpoolError};
@@ -33,7 +33,7 @@ pub struct BacklogAcceptTimes {
 
 impl BacklogAcceptTimes {
     /// Extends the period of the first site in `hops` to include `accepted_at`.
-    fn extend_period(&mut self, hops: Option<&str>, accepted_at: TimeRange) {
+    fn extend_origin_period(&mut self, hops: Option<&str>, accepted_at: TimeRange) {
         let site = hops.and_then(|hops| hops.split(',').next());
         let period = match site {
             None | Some("") => self.unknown_site.get_or_insert(accepted_at),
@@ -75,7 +75,7 @@ impl BacklogScan {
                 .checked_add(MAX_BATCHES_PER_SLICE - 1)
                 .unwrap_or(BatchRowId::MAX);
             deliveries::visit_undelivered_by_hops(db, link, &(first..=last), |hops, accepted_at| {
-                self.accept_times.extend_period(hops, accepted_at);
+                self.accept_times.extend_origin_period(hops, accepted_at);
             })?;
 
             if deliveries::next_undelivered(db, link, last)?.is_some() {
@@ -91,7 +91,7 @@ impl BacklogScan {
     /// Call this after the batches of `link`, so that an eviction during the scan hides nothing.
     fn read_tombstones(&mut self, db: &Connection, link: LinkRowId) -> Result<(), rusqlite::Error> {
         if let Some(tombstones) = evicted::evicted_metrics_for_link(db, link)? {
-            self.accept_times.extend_period(None, tombstones.accepted_at);
+            self.accept_times.extend_origin_period(None, tombstones.accepted_at);
         }
         Ok(())
     }
@@ -145,14 +145,14 @@ impl Spool {
 
     /// The latest send sequence numbers that brokers have confirmed for `queues`, and the number of lines that `backlog`
     /// has delivered.
-    pub fn confirmed_send_seqs(
+    pub fn send_seqs_and_delivered_lines(
         &self,
         backlog: &str,
         queues: &[String],
     ) -> Result<(SeqRangeSet, u64), SpoolError> {
         let mut runs = Vec::new();
         for queue in queues {
-            let record = SeqRecordKind::SentTo(queue).to_string();
+            let record = SeqRecordKey::SentTo(queue).to_string();
             for run in self.table_cache.seq_records.run_epochs(&record) {
                 runs.push((record.clone(), run));
             }
@@ -162,7 +162,8 @@ impl Spool {
         let mut remaining_ranges = MAX_WATERMARK_RANGES;
         for (record, run) in runs.into_iter().take(MAX_WATERMARK_RUNS) {
             let ranges = seen::read_seq_ranges(&self.db, &record, run, 0, usize::MAX)?;
-            let latest_seqs = SeqRangeSet::from_ranges(run, ranges).highest_ranges(remaining_ranges);
+            let latest_seqs =
+                SeqRangeSet::from_ranges(run, ranges).highest_ranges_per_epoch(remaining_ranges);
             remaining_ranges -= latest_seqs.range_count();
             send_seqs = send_seqs.union(&latest_seqs);
         }
@@ -178,7 +179,7 @@ impl Spool {
 
     /// The latest runs of `sender` from which messages have been processed here.
     pub fn processed_runs(&self, sender: &str) -> Vec<Epoch> {
-        let record = SeqRecordKind::ProcessedFrom(sender).to_string();
+        let record = SeqRecordKey::ProcessedFrom(sender).to_string();
         self.table_cache
             .seq_records
             .run_epochs(&record)
@@ -194,7 +195,7 @@ impl Spool {
         send_seqs: &SeqRangeSet,
         max_ranges: usize,
     ) -> Result<SeqRangeSet, SpoolError> {
-        let record = SeqRecordKind::ProcessedFrom(sender).to_string();
+        let record = SeqRecordKey::ProcessedFrom(sender).to_string();
 
         let mut processed_seqs = SeqRangeSet::default();
         for (run, first_seq) in send_seqs.lowest_per_epoch() {

@@ -259,7 +259,7 @@ impl OutageHistory {
             sections.push(screen.format_table(&headings, &rows));
         }
 
-        sections.join(&screen.separator())
+        sections.join(&screen.section_divider())
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) struct ReplayArguments {
 pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
     let now = Clock::system().now();
     let period = arguments.range.to_time_range(now)?;
-    let dir = arguments.find_node_dir()?;
+    let dir = arguments.find_database_writer_dir()?;
     if !may_agent_be_running(&dir) {
         return Err(anyhow!("no node is running with the directory {}; start it first", dir.display()).into());
     }
@@ -71,14 +71,14 @@ pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
         )?;
 
         let replay = wait_for_replay(&dir, id, arguments.timeout).await?;
-        ensure_replay_succeeded(&replay)
+        report_replay_result(&replay)
     })??;
     Ok(())
 }
 
 impl ReplayArguments {
     /// The directory of the local node that writes to the database.
-    fn find_node_dir(&self) -> Result<PathBuf, CliError> {
+    fn find_database_writer_dir(&self) -> Result<PathBuf, CliError> {
         if let Some(dir) = &self.dir {
             return Ok(dir.clone());
         }
@@ -169,7 +169,7 @@ fn describe_progress(source: &ReplaySourceProgress) -> String {
 }
 
 /// Fails unless every site has replayed the whole range.
-fn ensure_replay_succeeded(replay: &ReplayRequestProgress) -> Result<()> {
+fn report_replay_result(replay: &ReplayRequestProgress) -> Result<()> {
     let list_agents = |is_listed: fn(ReplaySourceState) -> bool| {
         let sources = replay.sources.iter().filter(|source| is_listed(source.state));
         let mut names: Vec<_> = sources.map(|source| &*source.agent).collect();

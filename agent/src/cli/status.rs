@@ -152,7 +152,7 @@ fn fetch_and_render_status(
 
     let url = arguments.single_node_url();
     if arguments.json {
-        return Ok(fetch_endpoint(url, &arguments.tls, "status.json")?);
+        return Ok(fetch_node_page(url, &arguments.tls, "status.json")?);
     }
     let status = fetch_status(url, &arguments.tls)?;
     Ok(render_node_status(&status, screen, max_rows))
@@ -160,12 +160,12 @@ fn fetch_and_render_status(
 
 /// Fetches the status of the node at `url`.
 pub(super) fn fetch_status(url: &str, tls: &TlsArguments) -> anyhow::Result<NodeStatus> {
-    let page = fetch_endpoint(url, tls, "status.json")?;
+    let page = fetch_node_page(url, tls, "status.json")?;
     serde_json::from_str(&page).with_context(|| format!("{url} did not return a valid packetboat status"))
 }
 
 /// Fetches the endpoint `page` from the node at `url`.
-pub(super) fn fetch_endpoint(url: &str, tls: &TlsArguments, page: &str) -> anyhow::Result<String> {
+pub(super) fn fetch_node_page(url: &str, tls: &TlsArguments, page: &str) -> anyhow::Result<String> {
     let fetcher = NodeHttpFetcher::new(
         NodeQueryTimeouts { liveness: RESPONSE_TIMEOUT, response: RESPONSE_TIMEOUT },
         LazyTlsCredentials::new(tls.client_config()),

@@ -18,7 +18,7 @@ use crate::cli::escape::EscapedLine;
 use crate::cli::outages::OutageHistory;
 use crate::cli::status::node_page::render_node_status;
 use crate::cli::status::screen::TerminalCapabilities;
-use crate::cli::status::{DEFAULT_URL, fetch_endpoint};
+use crate::cli::status::{DEFAULT_URL, fetch_node_page};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE};
 use crate::status::losses::format_date_time;
@@ -47,7 +47,7 @@ pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
 
     let topology_text = Topology::read_text(topology).map_err(anyhow::Error::from);
     let raw_status = fetch_status_json(url, tls);
-    let metrics = fetch_endpoint(url, tls, "metrics");
+    let metrics = fetch_node_page(url, tls, "metrics");
 
     // A secret from one section can appear in another, so collect them all first.
     let mut redactor = Redactor::new(topology, url);
@@ -114,7 +114,7 @@ pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
 }
 
 fn fetch_status_json(url: &str, tls: &TlsArguments) -> Result<Value> {
-    let response = fetch_endpoint(url, tls, "status.json")?;
+    let response = fetch_node_page(url, tls, "status.json")?;
     Ok(serde_json::from_str(&response)?)
 }
 

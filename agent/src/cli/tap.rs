@@ -71,7 +71,7 @@ fn read_tap_chunk(stream: &mut impl BufRead) -> Option<(TapRecordHeader, Vec<u8>
 }
 
 /// Formats part of a remote write request as one line per sample.
-fn remote_write_to_lines(chunk: &[u8]) -> Result<Vec<u8>> {
+fn format_chunk_for_display(chunk: &[u8]) -> Result<Vec<u8>> {
     let (_, body) = RemoteWriteSenderInfo::split_from_chunk(chunk)?;
     let mut message = RemoteWriteParser::new(body, RemoteWriteVersion::V1)?;
 
@@ -104,7 +104,7 @@ impl TapArguments {
         }
 
         let lines = if is_remote_write_chunk(&content) {
-            remote_write_to_lines(&content)?
+            format_chunk_for_display(&content)?
         } else {
             content
         };

@@ -91,7 +91,7 @@ impl ClientErrorTracker {
     }
 
     /// Records that `client` has opened a session, which clears its session problem until the next rejection.
-    pub(crate) fn on_session_started(&self, client: impl Into<ClientAddress>) {
+    pub(crate) fn mark_sessions_recovered(&self, client: impl Into<ClientAddress>) {
         let key = (client.into().to_string(), ClientErrorKind::Sessions);
         if let Some(history) = self.histories.lock().get_mut(&key) {
             history.has_recovered = true;
@@ -238,7 +238,7 @@ mod tests {
         };
 
         clients.on_session_error(web, "the client rejected our certificate");
-        clients.on_session_started(web);
+        clients.mark_sessions_recovered(web);
         assert!(!is_shown_after(5));
 
         clients.on_session_error(web, "wrong login");

@@ -89,7 +89,7 @@ impl ProducerTracker {
     }
 
     /// Sets the warnings that are suppressed.
-    pub(crate) fn set_expected_senders(&self, expected: SenderWarningExemptions) {
+    pub(crate) fn set_warning_exemptions(&self, expected: SenderWarningExemptions) {
         self.0.lock().expected = expected;
     }
 
@@ -174,7 +174,7 @@ impl ProducerTracker {
             let Some(anomaly) = stats.pattern.detect_anomaly(regular_after, now.steady()) else {
                 continue;
             };
-            if table.is_anomaly_expected(&from.peer, &anomaly) {
+            if table.is_anomaly_suppressed(&from.peer, &anomaly) {
                 continue;
             }
 
@@ -236,7 +236,7 @@ impl ProducerTable {
     }
 
     /// Whether `expected_senders` suppresses this kind of `anomaly` for `client`.
-    fn is_anomaly_expected(&self, client: &str, anomaly: &ProducerAnomaly) -> bool {
+    fn is_anomaly_suppressed(&self, client: &str, anomaly: &ProducerAnomaly) -> bool {
         let expected_clients = match anomaly.kind {
             ProducerAnomalyKind::Stopped => &self.expected.stopped,
             ProducerAnomalyKind::Skewed { ahead_seconds: ..0 } => &self.expected.old_timestamps,
@@ -382,7 +382,7 @@ mod tests {
     fn only_the_listed_warning_of_a_listed_client_is_suppressed() {
         let producers = ProducerTracker::new(at_minute(0));
         let text = "mesh: m\nagents: { a: { serve: true, expected_senders: { stopped: uid 1, old_timestamps: [uid 2, uid 3, uid 4] } } }";
-        producers.set_expected_senders(
+        producers.set_warning_exemptions(
             topology::Topology::parse(text)
                 .unwrap()
                 .agent("a")

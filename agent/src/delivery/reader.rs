@@ -33,7 +33,7 @@ use written::WrittenBatchIdCache;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kind of node that reads a queue.
-pub(crate) enum ReaderNodeKind {
+pub(crate) enum ReaderDedupStrategy {
     /// Writes to a database, and skips the batches that it has written before.
     Consumer(WrittenBatchIdCache),
     /// Writes to its spool, which deduplicates batches itself.
@@ -45,7 +45,7 @@ pub(crate) struct ReaderDeliveryObserver {
     /// The agent or the broker that sends the messages.
     upstream_name: String,
     is_upstream_agent: bool,
-    role: ReaderNodeKind,
+    role: ReaderDedupStrategy,
     intake: Intake,
     peers: PeerTracker,
     delivery: DeliveryTrackers,
@@ -58,7 +58,7 @@ impl ReaderDeliveryObserver {
     pub(crate) fn new(
         upstream_name: &str,
         upstream: &StompUpstream,
-        role: ReaderNodeKind,
+        role: ReaderDedupStrategy,
         intake: Intake,
         peers: PeerTracker,
         delivery: DeliveryTrackers,
@@ -136,8 +136,8 @@ impl ReaderDeliveryObserver {
 impl DeliveryObserver for ReaderDeliveryObserver {
     fn is_written(&self, origin: &str, batch: DedupKey) -> bool {
         match &self.role {
-            ReaderNodeKind::Consumer(written) => written.contains(self.origin_key(origin), batch),
-            ReaderNodeKind::Collector => false,
+            ReaderDedupStrategy::Consumer(written) => written.contains(self.origin_key(origin), batch),
+            ReaderDedupStrategy::Collector => false,
         }
     }
 
@@ -208,7 +208,7 @@ impl DeliveryObserver for ReaderDeliveryObserver {
     }
 
     fn record_delivered_message(&self, mut record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
-        if let ReaderNodeKind::Consumer(written) = &self.role {
+        if let ReaderDedupStrategy::Consumer(written) = &self.role {
             written.insert(self.origin_key(&record.origin.node), &record.parts);
             if !self.is_upstream_agent {
                 self.report_written_message(&record);

@@ -498,7 +498,7 @@ impl WatermarkTracker {
     }
 
     /// Advances the outgoing watermarks of `outlet` to `watermarks` and publishes them to its next hop. `sent_messages`
-    /// contains the messages in [`Self::queues_to_verify`], and the number of lines that the outlet has delivered.
+    /// contains the messages in [`Self::queues_listed_in_watermarks`], and the number of lines that the outlet has delivered.
     pub(crate) fn advance_and_publish(
         &self,
         outlet: &NodeEgressRoute,

@@ -91,7 +91,7 @@ impl DemoProducerContext {
                     last_receipt_id += 1;
                     let receipt = last_receipt_id.to_string();
                     let headers = [("receipt", &*receipt), ("persistent", "true"), ("content-type", "text/plain")];
-                    connection.send(&self.queue, headers.into_iter(), &Bytes::copy_from_slice(body));
+                    connection.queue_send_frame(&self.queue, headers.into_iter(), &Bytes::copy_from_slice(body));
                     in_flight.insert(last_receipt_id, lines);
                 }
                 incoming = connection.next_frame() => {

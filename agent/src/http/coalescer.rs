@@ -26,14 +26,14 @@ struct CachedResponse {
 
 impl SingleFlightResponseCache {
     /// Returns the response. Runs `generate`, unless another request has generated a new response in the meantime.
-    pub(super) async fn get_or_generate<E>(
+    pub(super) async fn generate_coalesced<E>(
         &self,
         generate: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<Bytes, E> {
         self.get_with_max_age(Duration::ZERO, generate).await
     }
 
-    /// Like [`SingleFlightResponseCache::get_or_generate`], but the response may be up to `max_age` old.
+    /// Like [`SingleFlightResponseCache::generate_coalesced`], but the response may be up to `max_age` old.
     pub(super) async fn get_with_max_age<E>(
         &self,
         max_age: Duration,
@@ -71,7 +71,7 @@ mod tests {
         let coalescer = SingleFlightResponseCache::default();
         let generations = Cell::new(0_u8);
         let get = || {
-            coalescer.get_or_generate(async {
+            coalescer.generate_coalesced(async {
                 generations.set(generations.get() + 1);
                 let generation = generations.get();
                 tokio::task::yield_now().await;

@@ -1,7 +1,7 @@
 //! Cardinality tracking: counts series per client and per prefix, and rejects new series from a client that has reached
 //! its limit.
 //!
-//! Most metrics cost one lookup in [`RecentlyIngestedSeries`]. A series is counted once per day, for the first client
+//! Most metrics cost one lookup in [`KnownSeriesSet`]. A series is counted once per day, for the first client
 //! that sends it. Batches from other nodes are skipped, because the agent that ingested them has already counted their
 //! series.
 
@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use topology::model::ClientSelectorList;
 
-use known_series::{RecentlyIngestedSeries, SeriesLastSeen};
+use known_series::{KnownSeriesSet, SeriesLastSeen};
 pub(crate) use tally::CardinalityTallyView;
 use tally::{CardinalityTallies, FleetCardinalitySpike, MIN_FLEET_SPIKE_SERIES};
 
@@ -34,7 +34,7 @@ pub(crate) struct CardinalityTracker(Arc<Mutex<CardinalityState>>);
 
 #[derive(Debug, Default)]
 struct CardinalityState {
-    known_series: RecentlyIngestedSeries,
+    known_series: KnownSeriesSet,
     clients: CardinalityTallies,
     /// Keyed by the first component of the metric name.
     prefixes: CardinalityTallies,
@@ -77,7 +77,7 @@ impl CardinalityTracker {
     }
 
     /// Sets the per-client series limit.
-    pub(crate) fn set_limit(&self, limit: Option<u32>) {
+    pub(crate) fn set_per_client_limit(&self, limit: Option<u32>) {
         let mut state = self.0.lock();
         if state.limit != limit {
             state.limit = limit;
@@ -199,7 +199,9 @@ impl SeriesAdmissionGuard<'_> {
         let random = fingerprint.0;
 
         let client = state.clients.get_or_insert(self.from.peer.as_bytes());
-        let is_at_limit = state.limit.is_some_and(|limit| client.series_count() >= limit);
+        let is_at_limit = state
+            .limit
+            .is_some_and(|limit| client.recent_peak_series_count() >= limit);
         // Collected metrics are exempt, because a broker carries series from many clients.
         let is_exempt = self.from.input == InputKind::Collect;
         if is_new && is_at_limit && !is_exempt {
@@ -216,7 +218,7 @@ impl SeriesAdmissionGuard<'_> {
         let prefix_end = memchr::memchr2(b'.', b';', name).unwrap_or(name.len());
         let prefix = state.prefixes.get_or_insert(&name[..prefix_end]);
         for tally in [client, prefix] {
-            tally.count_series();
+            tally.increment_series_today();
             if is_new {
                 tally.count_as_new(name, random);
             }

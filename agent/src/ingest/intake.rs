@@ -1,5 +1,5 @@
 //! Accepts validated lines from all listeners, batches them, and passes the sealed batches to the spool. Each caller
-//! gets a [`PendingCommit`] that completes when its lines are on disk. The intake is protocol-independent.
+//! gets a [`CommitWaiter`] that completes when its lines are on disk. The intake is protocol-independent.
 //!
 //! | method | what it accepts | how it is committed |
 //! |---|---|---|
@@ -18,7 +18,7 @@
 //! routing a line until the line is in a batch, and a reload takes the lock exclusively. The lock is never held while
 //! waiting for a client.
 
-mod pending_commit;
+mod commit_waiter;
 mod rejections;
 mod sealing;
 
@@ -53,7 +53,7 @@ use crate::ingest::transit::{PeerBatchRouter, PeerRejectedLineLog};
 use crate::metrics::NodeMetrics;
 use crate::users::{Permissions, TrustedPeer};
 
-pub use self::pending_commit::PendingCommit;
+pub use self::commit_waiter::CommitWaiter;
 pub use spool::DEFAULT_QUEUE;
 
 /// The link set whose batches carry dead letters. They belong to no link, so any set would do.
@@ -199,7 +199,7 @@ impl Intake {
 
     /// Counts lines that were dropped without notifying their sender.
     pub fn record_loss(&self, reason: DropReason, lines: u32) {
-        self.0.spool.record_loss(reason, lines, self.0.clock.now());
+        self.0.spool.record_input_loss(reason, lines, self.0.clock.now());
     }
 
     /// Ingests all `lines`, both valid and rejected, into a queue, and clears them. Waits while the
@@ -209,7 +209,7 @@ impl Intake {
         from: &LineSenderIdentity,
         queue: &str,
         lines: &mut ValidatedLines,
-    ) -> PendingCommit {
+    ) -> CommitWaiter {
         self.wait_for_capacity(queue).await;
         self.accept_without_backpressure(from, queue, lines).await
     }
@@ -222,7 +222,7 @@ impl Intake {
         from: &LineSenderIdentity,
         queue: &str,
         lines: &mut ValidatedLines,
-    ) -> PendingCommit {
+    ) -> CommitWaiter {
         self.accept_in_commit_chain(None, from, queue, lines).await
     }
 
@@ -234,12 +234,12 @@ impl Intake {
         from: &LineSenderIdentity,
         queue: &str,
         lines: &mut ValidatedLines,
-    ) -> PendingCommit {
+    ) -> CommitWaiter {
         let routing = match self.lock_routing(queue).await {
             Ok(routing) => routing,
             Err(error) => {
                 lines.clear();
-                return PendingCommit::from_error(error);
+                return CommitWaiter::from_error(error);
             }
         };
 
@@ -261,7 +261,7 @@ impl Intake {
         }
 
         lines.clear();
-        PendingCommit { commits, over_series_limit }
+        CommitWaiter { commits, over_series_limit }
     }
 
     /// Counts a producer's lines, and applies the rules, the series limit and the routes.
@@ -286,7 +286,7 @@ impl Intake {
         if from.input != InputKind::SelfMetrics {
             self.0
                 .producers
-                .record_lines(from, lines.line_count(), &lines.text, lines.timestamps);
+                .record_lines(from, lines.total_line_count(), &lines.text, lines.timestamps);
             invalidated_by_node = router.rules().apply_and_count_invalidated(lines);
 
             let rejected_before = lines.rejected_count();
@@ -312,7 +312,7 @@ impl Intake {
         queues: &[String],
         lines_by_queue: &mut [ValidatedLines],
         acks: SubscriberAcks,
-    ) -> PendingCommit {
+    ) -> CommitWaiter {
         let _routing = self.0.routing_lock.read().await;
         let IntakeRoutes { router, shared_batches, .. } = &*self.routes();
 
@@ -324,7 +324,7 @@ impl Intake {
             }
             let queue_index = match self.queue_index(queue) {
                 Ok(index) => index,
-                Err(error) => return PendingCommit::from_error(error),
+                Err(error) => return CommitWaiter::from_error(error),
             };
 
             let LineRoutingOutcome { groups, invalidated_count, over_series_limit } =
@@ -343,7 +343,7 @@ impl Intake {
                 }
             }
 
-            if let Some(dead_letters) = self.seal_dead_letters(from, invalidated_count, lines) {
+            if let Some(dead_letters) = self.count_and_seal_dead_letters(from, invalidated_count, lines) {
                 request.own_batches.push(dead_letters);
             }
             lines.clear();
@@ -365,11 +365,11 @@ impl Intake {
         peer: &TrustedPeer,
         batch: &Batch,
         lines: &[u8],
-    ) -> PendingCommit {
+    ) -> CommitWaiter {
         let IntakeState { clock, peer_rejection_log, producers, taps, .. } = &*self.0;
         let routing = match self.lock_routing(queue).await {
             Ok(routing) => routing,
-            Err(error) => return PendingCommit::from_error(error),
+            Err(error) => return CommitWaiter::from_error(error),
         };
 
         // Attribute the metrics to the node that numbered the batch, rather than to the last hop.
@@ -395,7 +395,7 @@ impl Intake {
         };
         let peer_batches = batch_router.route_parts(lines, clock.now_seconds(), |rejected_lines| {
             peer_rejection_log.log_rejections(peer.name(), rejected_lines);
-            self.seal_dead_letters(from, 0, rejected_lines)
+            self.count_and_seal_dead_letters(from, 0, rejected_lines)
         });
 
         let commit = Arc::<SharedCommitResult>::default();
@@ -422,10 +422,10 @@ impl Intake {
         request: SpoolWriteRequest,
         bytes: usize,
         commit: Arc<SharedCommitResult>,
-    ) -> PendingCommit {
+    ) -> CommitWaiter {
         let permit = self.0.spool.acquire_write_permit_for(bytes).await;
         self.0.spool.append(request, Arc::clone(&commit), permit);
-        PendingCommit::new(vec![commit])
+        CommitWaiter::new(vec![commit])
     }
 
     /// Applies the rules to a `chunk` of a request that goes to only one link.
@@ -456,7 +456,7 @@ impl Intake {
         from: &LineSenderIdentity,
         mut batches: Vec<SealedBatch>,
         stats: &mut RemoteWriteRequestStats,
-    ) -> PendingCommit {
+    ) -> CommitWaiter {
         let samples = stats.floats + stats.histograms;
         let timestamps = batches.first().and_then(SealedBatch::timestamps);
         self.0
@@ -464,7 +464,7 @@ impl Intake {
             .record_lines(from, samples, stats.example_name.as_bytes(), timestamps);
 
         if let Some(dead_letters) =
-            self.seal_dead_letters(from, stats.invalidated_count, &mut stats.rejections)
+            self.count_and_seal_dead_letters(from, stats.invalidated_count, &mut stats.rejections)
         {
             batches.push(dead_letters);
         }
@@ -514,17 +514,17 @@ impl Intake {
     }
 
     /// Commits acknowledgements without any lines.
-    pub async fn commit_acks(&self, acks: SubscriberAcks) -> PendingCommit {
+    pub async fn commit_acks(&self, acks: SubscriberAcks) -> CommitWaiter {
         self.append_with_acks(SpoolWriteRequest::default(), acks).await
     }
 
     /// Passes `request` and `acks` to the spool, which commits them together.
-    async fn append_with_acks(&self, mut request: SpoolWriteRequest, acks: SubscriberAcks) -> PendingCommit {
+    async fn append_with_acks(&self, mut request: SpoolWriteRequest, acks: SubscriberAcks) -> CommitWaiter {
         let commit = Arc::<SharedCommitResult>::default();
         let permit = self.0.spool.acquire_write_permit().await;
         request.take_over_acked_deliveries(acks);
         self.0.spool.append(request, Arc::clone(&commit), permit);
-        PendingCommit::new(vec![commit])
+        CommitWaiter::new(vec![commit])
     }
 
     /// The clients with rejected lines. The listeners add clients whose sessions fail.

@@ -242,7 +242,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
             .collect();
         self.reject_points(RejectionReason::Timestamp, name, &out_of_range);
 
-        for point in series.points.extract_if(.., |point| !point.is_valid()) {
+        for point in series.points.extract_if(.., |point| !point.is_storable()) {
             let value_and_time = format!(" {INVALID_HISTOGRAM} {}", point.time_ms / 1000);
             let line = [&to_graphite_name(name.as_bytes()), value_and_time.as_bytes()].concat();
             self.stats.rejections.reject(RejectionReason::Value, &line);
@@ -442,7 +442,7 @@ fn truncate_and_escape(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use forwarder::remote_write::protobuf::{put_message_field, put_varint_field};
+    use forwarder::remote_write::protobuf::{put_message_field, put_nonzero_varint_field};
     use proptest::prelude::*;
     use topology::Topology;
 
@@ -459,7 +459,7 @@ mod tests {
                 RemoteWriteSeries::default()
                     .with_labels(&labels)
                     .append_encoded_labels(out);
-                put_message_field(2, out, |out| put_varint_field(2, time_ms, out));
+                put_message_field(2, out, |out| put_nonzero_varint_field(2, time_ms, out));
             });
         }
         chunk

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::client_errors::ClientErrorTracker;
-use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
+use crate::ingest::intake::{CommitWaiter, DEFAULT_QUEUE, Intake};
 use crate::metrics::NodeMetrics;
 
 /// The size of the chunks passed to the intake.
@@ -162,7 +162,7 @@ fn next_poll_due_ms(target: &str, interval: Duration, now_ms: i64) -> i64 {
 
 impl PollIngestContext {
     /// Passes `lines` to the intake and clears the buffer.
-    async fn ingest_lines(&self, lines: &mut String) -> PendingCommit {
+    async fn ingest_lines(&self, lines: &mut String) -> CommitWaiter {
         let mut validated_lines = ValidatedLines::default();
         line::validate_lines(lines.as_bytes(), self.clock.now_seconds(), &mut validated_lines);
         let pending = self

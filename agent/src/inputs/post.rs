@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
 
 pub(super) use self::body::{
-    GZIP_DECODER_BYTES, READ_CHUNK_BYTES, discard_body, read_body_chunk, split_request,
+    GZIP_DECODER_BYTES, READ_CHUNK_BYTES, discard_body, read_chunk_and_check_eof, split_request,
 };
 pub(crate) use self::request::{AdmittedHttpRequest, HttpClientIdentity, HttpInputBackend};
 pub(super) use self::response::{HttpIngestSummary, HttpInputError, error_response};
@@ -35,7 +35,7 @@ use crate::clients::ClientLimiter;
 use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::network::quota_network;
 use crate::clients::yield_budget::TaskYieldBudget;
-use crate::ingest::intake::PendingCommit;
+use crate::ingest::intake::CommitWaiter;
 
 /// How long a request waits while the spool is full.
 const SPOOL_FULL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -116,12 +116,12 @@ async fn ingest_request(
     let mut partial_line = PartialLine::default();
     let mut yield_budget = TaskYieldBudget::default();
     let mut summary = HttpIngestSummary::default();
-    let mut pending = PendingCommit::default();
+    let mut pending = CommitWaiter::default();
     let mut chunk_count: u32 = 0;
     loop {
         let mut chunk = Vec::new();
         partial_line.move_into(&mut chunk);
-        let is_end = read_body_chunk(&mut body, &mut chunk).await?;
+        let is_end = read_chunk_and_check_eof(&mut body, &mut chunk).await?;
 
         let now_seconds = state.clock.now_seconds();
         let mut lines = ValidatedLines::default();
@@ -155,8 +155,8 @@ async fn ingest_lines(
     request: &mut AdmittedHttpRequest,
     lines: &mut ValidatedLines,
     summary: &mut HttpIngestSummary,
-) -> Result<PendingCommit, HttpInputError> {
-    request.charge_rate_limit(lines.line_count());
+) -> Result<CommitWaiter, HttpInputError> {
+    request.charge_rate_limit(lines.total_line_count());
     request.wait_for_capacity_and_reauthorize(SPOOL_FULL_TIMEOUT).await?;
 
     request.permissions().reject_forbidden_names(lines, 0);

@@ -163,7 +163,7 @@ async fn ingest_request(
     let target = head.uri.path_and_query().map(|target| target.as_str());
     let request_hash = pipeline.hash((sender_hash, target, &write_head.tenant, message));
 
-    let response = receipt_response(&sealed_request);
+    let response = samples_written_response(&sealed_request);
     pipeline
         .commit_unless_duplicate(&mut request, routing, request_hash, sealed_request)
         .await?;
@@ -256,7 +256,7 @@ fn seal_message(
 }
 
 /// Builds the response to send after the commit. It reports success only if all samples are on disk.
-fn receipt_response(request: &RequestReadyToCommit) -> Response {
+fn samples_written_response(request: &RequestReadyToCommit) -> Response {
     let stats = &request.stats;
     let headers = [
         ("x-prometheus-remote-write-samples-written", HeaderValue::from(stats.floats)),

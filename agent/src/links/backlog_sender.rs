@@ -58,12 +58,12 @@ pub(crate) struct BacklogSendTask {
 }
 
 /// Sends the lanes of a backlog to a database until `stop`.
-struct SendLanesJob<'a> {
+struct BacklogLaneSender<'a> {
     sender: &'a BacklogSendTask,
     stop: CancellationToken,
 }
 
-impl DatabaseSendJob for SendLanesJob<'_> {
+impl DatabaseSendJob for BacklogLaneSender<'_> {
     type Output = Result<()>;
 
     async fn run<C: Connect<Session: Sink> + Sync>(
@@ -104,7 +104,7 @@ impl BacklogSendTask {
                     intake: self.intake.clone(),
                     restart_observer: Arc::clone(&self.restart_observer),
                 };
-                connector.run_send_job(SendLanesJob { sender: self, stop }).await
+                connector.run_send_job(BacklogLaneSender { sender: self, stop }).await
             }
         }
     }
@@ -214,8 +214,8 @@ impl BacklogSendTask {
 
         let pacing = self.link.pacing;
         let has_flow_control = pacing.max_rate.is_some() || self.acks.is_some();
-        if self.link.upstream.is_broker() && pacing.is_ordered_per_site() && !has_flow_control {
-            source.limit_catch_up_rate();
+        if self.link.upstream.is_broker() && pacing.is_ordered_only_per_site() && !has_flow_control {
+            source.enable_catch_up_limit();
         }
 
         let is_ordered = !pacing.fresh_first;

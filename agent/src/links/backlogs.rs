@@ -188,9 +188,9 @@ fn link_backlog_config(
         sequence: 0,
         filter: link.filter.clone(),
         ring: link.ring.clone(),
-        max_size_bytes: stricter_limit(link.max_size_bytes, backlog_size_limit(queue)),
+        max_size_bytes: stricter_limit(link.max_size_bytes, drop_oldest_limit_bytes(queue)),
         fresh_first: link.pacing.fresh_first,
-        is_ordered_per_site: link.pacing.is_ordered_per_site(),
+        is_ordered_per_site: link.pacing.is_ordered_only_per_site(),
         rejects_duplicates: database.is_some_and(DatabaseUpstream::requires_ordered_samples),
         is_uncompressed: database.is_none() && link.encoding == LinkEncoding::Plain,
         max_age: link.max_age,
@@ -208,14 +208,14 @@ fn subscriber_backlog_config(mesh: &NodeMeshContext, queue_index: usize) -> Spoo
     SpoolLinkConfig {
         name: BacklogName::Subscribers(&queue.name).to_string(),
         downstream_nodes: reader_names.join(","),
-        max_size_bytes: backlog_size_limit(queue),
+        max_size_bytes: drop_oldest_limit_bytes(queue),
         fresh_first: readers.iter().any(|(_, pacing)| pacing.fresh_first),
         ..SpoolLinkConfig::default()
     }
 }
 
 /// If a queue drops its oldest batches, its limit applies to each of its backlogs.
-fn backlog_size_limit(queue: &QueueSettings) -> Option<u64> {
+fn drop_oldest_limit_bytes(queue: &QueueSettings) -> Option<u64> {
     if queue.when_full == OverflowPolicy::DropOldest {
         queue.max_size_bytes
     } else {

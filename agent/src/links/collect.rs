@@ -14,11 +14,11 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{CollectLink, InboundPeer};
 
 use crate::delivery::DeliveryTrackers;
-use crate::delivery::reader::{ReaderDeliveryObserver, ReaderNodeKind};
+use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_for_routing_loop;
 use crate::links::failover::FailoverConnector;
-use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, UpstreamSubscriber};
+use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::validator::IntakeLineValidator;
 use crate::peers::PeerTracker;
 use crate::users::TrustedPeer;
@@ -57,7 +57,7 @@ impl CollectLinkTask {
         let observer = ReaderDeliveryObserver::new(
             &link.from,
             &link.upstream,
-            ReaderNodeKind::Collector,
+            ReaderDedupStrategy::Collector,
             intake.clone(),
             peers,
             delivery,
@@ -103,7 +103,8 @@ impl CollectLinkTask {
             validator: self.validator.clone(),
             observer: self.observer.clone(),
         };
-        let subscribers = UpstreamSubscriber::for_all_lanes(upstream, node, &self.settings, &hooks, *pacing);
+        let subscribers =
+            SubscriptionConnector::for_all_lanes(upstream, node, &self.settings, &hooks, *pacing);
 
         let lanes = join_all(subscribers.into_iter().map(async |subscriber| {
             let watch = subscriber.lane_watch(watch);

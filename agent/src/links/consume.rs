@@ -27,13 +27,13 @@ use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, RosterDatabase
 
 use crate::delivery::DeliveryTrackers;
 use crate::delivery::reader::written::WrittenBatchIdCache;
-use crate::delivery::reader::{ReaderDeliveryObserver, ReaderNodeKind};
+use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::delivery::replay::observer::GraphiteRestartObserver;
 use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::FailoverConnector;
-use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, UpstreamSubscriber};
+use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::uplink::{DatabaseConnector, DatabaseSendJob, PrometheusUplink};
 use crate::links::validator::IntakeLineValidator;
 use crate::peers::PeerTracker;
@@ -106,7 +106,7 @@ impl ConsumerTask {
     }
 
     /// The subscriptions to the queue, one for each lane, and the observer that they share.
-    pub(crate) fn create_subscribers(&self) -> (Vec<UpstreamSubscriber>, Arc<ReaderDeliveryObserver>) {
+    pub(crate) fn create_subscribers(&self) -> (Vec<SubscriptionConnector>, Arc<ReaderDeliveryObserver>) {
         let Self {
             mesh,
             consumer,
@@ -132,7 +132,7 @@ impl ConsumerTask {
         let observer = Arc::new(ReaderDeliveryObserver::new(
             &consumer.from,
             &consumer.broker,
-            ReaderNodeKind::Consumer(written_batches.clone()),
+            ReaderDedupStrategy::Consumer(written_batches.clone()),
             intake.clone(),
             peers.clone(),
             delivery.clone(),
@@ -140,7 +140,7 @@ impl ConsumerTask {
         ));
         let hooks = SubscriptionHooks { validator: Arc::new(validator), observer: observer.clone() };
 
-        let subscribers = UpstreamSubscriber::for_all_lanes(
+        let subscribers = SubscriptionConnector::for_all_lanes(
             &consumer.broker,
             &consumer.name,
             &settings,
@@ -162,7 +162,7 @@ impl ConsumerTask {
 
     async fn consume_lane(
         &self,
-        subscriber: UpstreamSubscriber,
+        subscriber: SubscriptionConnector,
         watch: &LinkWatch,
         stop: &CancellationToken,
     ) {
@@ -177,7 +177,7 @@ impl ConsumerTask {
             restart_observer: self.create_restart_observer(),
         };
         connector
-            .run_send_job(ConsumeLaneJob { subscriber, watch, stop: stop.clone() })
+            .run_send_job(LaneConsumer { subscriber, watch, stop: stop.clone() })
             .await;
     }
 
@@ -209,13 +209,13 @@ impl ConsumerTask {
 }
 
 /// Drains a subscription into the database until `stop`, as a consumer does.
-struct ConsumeLaneJob {
-    subscriber: UpstreamSubscriber,
+struct LaneConsumer {
+    subscriber: SubscriptionConnector,
     watch: LinkWatch,
     stop: CancellationToken,
 }
 
-impl DatabaseSendJob for ConsumeLaneJob {
+impl DatabaseSendJob for LaneConsumer {
     type Output = ();
 
     async fn run<C: Connect<Session: Sink> + Sync>(self, new_uplink: impl Fn() -> C + Send + Sync) {

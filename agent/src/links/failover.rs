@@ -142,7 +142,7 @@ impl FailoverConnector {
 
     /// Waits until the link should reconnect: the first endpoint has recovered, or the current endpoint resolves to a
     /// different address.
-    pub(crate) async fn wait_for_preferred_endpoint(&self) {
+    pub(crate) async fn wait_until_should_reconnect(&self) {
         tokio::select! {
             () = self.wait_for_first_endpoint() => {}
             () = wait_for_dns_change(|| self.resolved_peer.iter().cloned().collect()) => {}
@@ -181,7 +181,7 @@ impl Connect for FailoverConnector {
     }
 
     async fn wait_for_preferred_endpoint(&mut self) {
-        Self::wait_for_preferred_endpoint(self).await;
+        Self::wait_until_should_reconnect(self).await;
     }
 
     fn on_stopped_confirming(&mut self) {

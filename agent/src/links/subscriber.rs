@@ -24,7 +24,7 @@ pub(crate) const MAX_PREFETCH: u16 = 16 * 1024;
 const LINES_PER_FULL_BATCH: u64 = 1500;
 
 /// Connects to a broker or an agent and subscribes to a queue.
-pub(crate) struct UpstreamSubscriber {
+pub(crate) struct SubscriptionConnector {
     upstream: FailoverConnector,
     settings: SubscriptionSettings,
     hooks: SubscriptionHooks,
@@ -36,7 +36,7 @@ pub(crate) struct UpstreamSubscriber {
     pacer: LinkPacer,
 }
 
-impl UpstreamSubscriber {
+impl SubscriptionConnector {
     /// Creates a subscriber at `upstream`. `hooks` handle the messages that arrive.
     pub(crate) fn new(
         upstream: FailoverConnector,
@@ -135,7 +135,7 @@ fn prefetch_for_rate(max_rate: Option<u32>, default_prefetch: u16) -> u16 {
     }
 }
 
-impl Connect for UpstreamSubscriber {
+impl Connect for SubscriptionConnector {
     type Session = (PacedSource<StompSubscription>, BoxFuture<'static, SubscriptionExit>);
     type Error = StompConnectError;
 
@@ -152,7 +152,7 @@ impl Connect for UpstreamSubscriber {
     }
 
     async fn wait_for_preferred_endpoint(&mut self) {
-        self.upstream.wait_for_preferred_endpoint().await;
+        self.upstream.wait_until_should_reconnect().await;
     }
 }
 
@@ -161,8 +161,8 @@ mod tests {
     use std::time::Duration;
 
     use forwarder::source::subscription::{
-        BoxedMessageInProgressGuard, DeadLetterWriteError, DedupKey, DeliveryObserver, LineValidator,
-        PendingDeadLetters, ReceivedMessageInfo, ValidatedBody,
+        BoxedMessageInProgressGuard, DeadLetterWrite, DeadLetterWriteError, DedupKey, DeliveryObserver,
+        LineValidator, ReceivedMessageInfo, ValidatedBody,
     };
     use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
     use forwarder::{Batch, BatchOrigin, Clock};
@@ -186,7 +186,7 @@ mod tests {
             None
         }
 
-        fn store_dead_letter(&self, _: &[u8], _: &str, _: &str) -> PendingDeadLetters {
+        fn store_dead_letter(&self, _: &[u8], _: &str, _: &str) -> DeadLetterWrite {
             unreachable!("no message comes in this test")
         }
     }
@@ -233,7 +233,7 @@ mod tests {
             observer: Arc::new(UnusedHooks),
         };
         let mut subscriber =
-            UpstreamSubscriber::new(new_failover(&[first_port, second_port], false), settings, hooks);
+            SubscriptionConnector::new(new_failover(&[first_port, second_port], false), settings, hooks);
 
         let (session, mut stream) = tokio::join!(subscriber.connect(), accept_session(&first));
         stream

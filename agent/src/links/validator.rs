@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forwarder::source::subscription::{
-    DeadLetterWriteError, LineValidator, PendingDeadLetters, ValidatedBody,
-};
+use forwarder::source::subscription::{DeadLetterWrite, DeadLetterWriteError, LineValidator, ValidatedBody};
 use forwarder::{Batch, Clock, remote_write};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -50,8 +48,8 @@ impl IntakeLineValidator {
     }
 
     /// Counts the rejected lines, and stores as many as the limits allow.
-    fn store_rejected_lines(&self, sender: &str, lines: &mut ValidatedLines) -> Option<PendingDeadLetters> {
-        let are_all_valid = lines.line_count() == u64::from(lines.valid_count());
+    fn store_rejected_lines(&self, sender: &str, lines: &mut ValidatedLines) -> Option<DeadLetterWrite> {
+        let are_all_valid = lines.total_line_count() == u64::from(lines.valid_count());
         if are_all_valid {
             return None;
         }
@@ -68,15 +66,15 @@ impl IntakeLineValidator {
         if dead_letters.is_empty() {
             return None;
         }
-        Some(self.write_dead_letters(dead_letters, permit))
+        Some(self.prepare_dead_letter_write(dead_letters, permit))
     }
 
     /// Prepares the write of `dead_letters`, which holds `permit` until it completes.
-    fn write_dead_letters(
+    fn prepare_dead_letter_write(
         &self,
         dead_letters: Vec<NewDeadLetter>,
         permit: Option<OwnedSemaphorePermit>,
-    ) -> PendingDeadLetters {
+    ) -> DeadLetterWrite {
         let intake = self.intake.clone();
         let bytes = dead_letters.iter().map(|dead_letter| dead_letter.line.len()).sum();
 
@@ -87,11 +85,11 @@ impl IntakeLineValidator {
                 .await
                 .map_err(|error| DeadLetterWriteError(error.to_string()))
         };
-        PendingDeadLetters { bytes, write: write.boxed() }
+        DeadLetterWrite { bytes, write: write.boxed() }
     }
 
     /// Validates a remote write request. Returns `None` if `body` cannot be parsed as one.
-    fn validate_remote_write(&self, body: &[u8], sender: &str) -> Option<ValidatedBody> {
+    fn validate_and_filter_chunk(&self, body: &[u8], sender: &str) -> Option<ValidatedBody> {
         let (chunks, mut stats) = self.intake.apply_rules_to_chunk(body).ok()?;
 
         let dead_letters = self.store_rejected_lines(sender, &mut stats.rejections);
@@ -129,7 +127,7 @@ impl IntakeLineValidator {
 
 impl LineValidator for IntakeLineValidator {
     fn validate(&self, body: &[u8], sender: &str, is_from_node: bool) -> ValidatedBody {
-        if is_from_node && let Some(request) = self.validate_remote_write(body, sender) {
+        if is_from_node && let Some(request) = self.validate_and_filter_chunk(body, sender) {
             return request;
         }
         self.validate_plaintext(body, sender, is_from_node)
@@ -153,7 +151,7 @@ impl LineValidator for IntakeLineValidator {
         Some(write.boxed())
     }
 
-    fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> PendingDeadLetters {
+    fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> DeadLetterWrite {
         let permit = Arc::clone(&self.write_permits).try_acquire_owned().ok();
         if permit.is_none() && self.intake.full_queues().are_all_full() {
             let lines = body
@@ -162,7 +160,7 @@ impl LineValidator for IntakeLineValidator {
                 .count();
             self.intake
                 .record_loss(DropReason::Refused, u32::try_from(lines).unwrap_or(u32::MAX));
-            return PendingDeadLetters { bytes: 0, write: async { Ok(()) }.boxed() };
+            return DeadLetterWrite { bytes: 0, write: async { Ok(()) }.boxed() };
         }
 
         let dead_letter = NewDeadLetter {
@@ -171,6 +169,6 @@ impl LineValidator for IntakeLineValidator {
             reason: reason.to_owned().into(),
             line: body.to_vec(),
         };
-        self.write_dead_letters(vec![dead_letter], permit)
+        self.prepare_dead_letter_write(vec![dead_letter], permit)
     }
 }

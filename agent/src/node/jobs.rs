@@ -31,7 +31,7 @@ use crate::links::failover::FailoverConnector;
 use crate::metrics::NodeMetrics;
 use crate::node::admin::{AdminStateStore, run_unless_paused};
 use crate::node::listeners::ListenerAuth;
-use crate::node::setup::{NodeJob, NodeSetup};
+use crate::node::setup::{NodeJobSpec, NodeSetup};
 use crate::node::task_group::TaskGroup;
 use crate::peers::PeerTracker;
 use crate::status::monitor::MonitoredLink;
@@ -71,7 +71,7 @@ pub(super) struct NodeJobRunner {
 }
 
 struct RunningJob {
-    job: NodeJob,
+    job: NodeJobSpec,
     tasks: TaskGroup,
 }
 
@@ -123,11 +123,11 @@ impl NodeJobRunner {
         // Each link sends the mesh name to its next hop, so renaming the mesh restarts all jobs.
         let is_same_mesh = old.mesh.name == new.mesh.name;
         let keeps_running =
-            |job: &NodeJob| is_same_mesh && new.active_jobs(is_draining).any(|new_job| new_job == job);
+            |job: &NodeJobSpec| is_same_mesh && new.active_jobs(is_draining).any(|new_job| new_job == job);
         let (ack_receivers, other_jobs): (Vec<_>, Vec<_>) = self
             .running
             .extract_if(.., |entry| !keeps_running(&entry.job))
-            .partition(|entry| matches!(entry.job, NodeJob::ReceiveAcks { .. }));
+            .partition(|entry| matches!(entry.job, NodeJobSpec::ReceiveAcks { .. }));
 
         // The receivers stop last, so that they can still read the acknowledgements for the last batches.
         shut_down_jobs(other_jobs).await?;
@@ -208,7 +208,7 @@ impl NodeJobRunner {
             .collect()
     }
 
-    fn start_job(&mut self, job: &NodeJob, context: &mut JobStartContext<'_>) -> TaskGroup {
+    fn start_job(&mut self, job: &NodeJobSpec, context: &mut JobStartContext<'_>) -> TaskGroup {
         let JobStartContext { setup, node, .. } = *context;
         let NodeContext {
             clock,
@@ -226,10 +226,10 @@ impl NodeJobRunner {
         let mut tasks = TaskGroup::default();
 
         match job {
-            NodeJob::Forward { link, backlogs, .. } => {
+            NodeJobSpec::Forward { link, backlogs, .. } => {
                 self.spawn_backlog_senders(link, backlogs, context, &mut tasks)
             }
-            NodeJob::ReceiveAcks { broker, upstream } => {
+            NodeJobSpec::ReceiveAcks { broker, upstream } => {
                 let receiver = AckReplyHandler {
                     acks: delivery.acks.clone(),
                     replays: delivery.replays.clone(),
@@ -243,7 +243,7 @@ impl NodeJobRunner {
                 let failover = FailoverConnector::new(upstream.clone(), node_name);
                 tasks.spawn(job_name, |stop| async move { receiver.run(failover, stop).await });
             }
-            NodeJob::ServeSubscribers { backlog, .. } => {
+            NodeJobSpec::ServeSubscribers { backlog, .. } => {
                 let observer = metrics.link_observer(backlog, &setup.node.kind.to_string());
                 observer.on_up_changed(false);
 
@@ -252,7 +252,7 @@ impl NodeJobRunner {
                     QueueSubscribers::new(spool, link_index, SUBSCRIBER_BACKOFF, observer, clock);
                 self.subscribers.insert(backlog.clone(), subscribers);
             }
-            NodeJob::Collect { from, origins } => {
+            NodeJobSpec::Collect { from, origins } => {
                 let config = CollectLinkConfig {
                     mesh: mesh_name,
                     node: node_name,
@@ -266,7 +266,7 @@ impl NodeJobRunner {
                     run_unless_paused(run_collector, &watch, admin_state.subscribe(), stop).await
                 });
             }
-            NodeJob::Consume(consumer) => {
+            NodeJobSpec::Consume(consumer) => {
                 let watch = self.get_or_create_watch(&consumer.name, context);
                 let mesh = setup.node.mesh.clone();
                 let consumer_task = ConsumerTask {
@@ -282,8 +282,8 @@ impl NodeJobRunner {
                     consumer_task.run(spool, &watch, &stop).await
                 });
             }
-            NodeJob::Poll(poll) => self.polls.start_poll(poll, context, &mut tasks),
-            NodeJob::SelfMetrics => {
+            NodeJobSpec::Poll(poll) => self.polls.start_poll(poll, context, &mut tasks),
+            NodeJobSpec::SelfMetrics => {
                 let initial_totals =
                     SelfMetricLineTotals::from_report(&context.report, metrics.total_rejected_lines());
                 let self_metrics = SelfMetricsReporter {
@@ -297,12 +297,12 @@ impl NodeJobRunner {
                 };
                 tasks.spawn(job_name, |stop| self_metrics.run(stop));
             }
-            NodeJob::WatchCertificates(_, identities) => {
+            NodeJobSpec::WatchCertificates(_, identities) => {
                 tasks.spawn(job_name, |stop| {
                     tls::watch_certificates(auth.certificates, identities.clone(), clock, metrics, stop)
                 });
             }
-            NodeJob::WatchUsers(_) => {
+            NodeJobSpec::WatchUsers(_) => {
                 tasks.spawn_cancellable(job_name, async move { auth.users.poll_hash_files().await });
             }
         }
@@ -328,7 +328,7 @@ impl NodeJobRunner {
                     name: name.clone(),
                     broker: link.to.concat(),
                     spool: node.spool.clone(),
-                    backlog: link_index,
+                    link_index,
                     clock: node.clock.clone(),
                 })
             } else {
@@ -417,14 +417,16 @@ async fn wait_for_acks(spool: &SpoolHandle, backlogs: &[&str]) {
 }
 
 /// The links of `job` that the status shows, with their next hops. `host` is this node's host.
-fn links_with_next_hops<'j>(job: &'j NodeJob, host: Option<&str>) -> Vec<(&'j str, Vec<NextHopDetails>)> {
+fn links_with_next_hops<'j>(job: &'j NodeJobSpec, host: Option<&str>) -> Vec<(&'j str, Vec<NextHopDetails>)> {
     match job {
-        NodeJob::Forward { link, backlogs, .. } => backlogs
+        NodeJobSpec::Forward { link, backlogs, .. } => backlogs
             .iter()
             .map(|(name, _)| (&**name, vec![NextHopDetails::from_link(link, host)]))
             .collect(),
-        NodeJob::Collect { from, .. } => vec![(&from.name, vec![NextHopDetails::from_collect(from)])],
-        NodeJob::Consume(consumer) => vec![(&consumer.name, NextHopDetails::for_consumer(consumer, host))],
+        NodeJobSpec::Collect { from, .. } => vec![(&from.name, vec![NextHopDetails::from_collect(from)])],
+        NodeJobSpec::Consume(consumer) => {
+            vec![(&consumer.name, NextHopDetails::for_consumer(consumer, host))]
+        }
         _ => Vec::new(),
     }
 }

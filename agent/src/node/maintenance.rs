@@ -31,7 +31,7 @@ pub(super) async fn supervise_spool_thread(
 ) -> Result<()> {
     let close_on_stop = async {
         stop.cancelled().await;
-        spool.close().await;
+        spool.request_close().await;
         pending().await
     };
 
@@ -91,7 +91,7 @@ pub(super) async fn watch_topology_fingerprint(monitor: NodeMonitor, stop: Cance
 }
 
 /// Reports the node's problems to the log, to systemd and to the next hops until `stop`.
-pub(super) async fn report_problems(monitor: NodeMonitor, stop: CancellationToken) {
+pub(super) async fn publish_problems(monitor: NodeMonitor, stop: CancellationToken) {
     let mut status_line = systemd::SystemdStatusLine::default();
     let mut ticker = interval(SELF_CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);

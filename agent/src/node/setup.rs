@@ -47,7 +47,7 @@ pub(crate) struct NodeSetup {
     pub(super) expected_senders: SenderWarningExemptions,
     pub(super) commit_interval: Option<Duration>,
     pub(crate) spool: SpoolConfig,
-    pub(super) jobs: Vec<NodeJob>,
+    pub(super) jobs: Vec<NodeJobSpec>,
     pub(crate) watermark_plan: Arc<WatermarkPlan>,
     pub(crate) replay_plan: NodeReplaySettings,
     /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
@@ -58,7 +58,7 @@ pub(crate) struct NodeSetup {
 /// equal job.
 #[derive(Debug, Clone, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "most jobs of a large node are links")]
-pub(super) enum NodeJob {
+pub(super) enum NodeJobSpec {
     /// Send the backlogs of a link, given as pairs of backlog name and destination at the next hop.
     Forward {
         link: Link,
@@ -91,7 +91,7 @@ pub(super) enum NodeJob {
     WatchUsers(Vec<User>),
 }
 
-impl NodeJob {
+impl NodeJobSpec {
     /// Its name in the log.
     pub(super) fn name(&self) -> String {
         match self {
@@ -180,7 +180,7 @@ impl NodeSetup {
         let unit = format!("packetboat-consumer@{name}");
         let identity = consumer.broker.tls.as_ref().and_then(|tls| tls.identity.clone());
         let certificate_job =
-            NodeJob::WatchCertificates(consumer.tls.clone(), identity.into_iter().collect());
+            NodeJobSpec::WatchCertificates(consumer.tls.clone(), identity.into_iter().collect());
 
         // Move out the settings that the job does not need, so that changing them does not restart it.
         Ok(Self {
@@ -210,7 +210,7 @@ impl NodeSetup {
             )),
             spool: consume::spool_config(&consumer, dir),
             replay_plan: NodeReplaySettings::for_consumer(&mesh, &consumer),
-            jobs: vec![NodeJob::Consume(Consumer { host: None, ..consumer }), certificate_job],
+            jobs: vec![NodeJobSpec::Consume(Consumer { host: None, ..consumer }), certificate_job],
             mesh,
         })
     }
@@ -238,8 +238,8 @@ impl NodeSetup {
         let mut webs = Vec::new();
         for job in &self.jobs {
             let database = match job {
-                NodeJob::Forward { link, .. } => link.upstream.database(),
-                NodeJob::Consume(consumer) => Some(&consumer.database),
+                NodeJobSpec::Forward { link, .. } => link.upstream.database(),
+                NodeJobSpec::Consume(consumer) => Some(&consumer.database),
                 _ => None,
             };
             let Some(graphite) = database.and_then(DatabaseUpstream::graphite) else {
@@ -274,15 +274,15 @@ impl NodeSetup {
     }
 
     /// The jobs to run. A drain stops the jobs that ingest metrics.
-    pub(super) fn active_jobs(&self, is_draining: bool) -> impl Iterator<Item = &NodeJob> {
+    pub(super) fn active_jobs(&self, is_draining: bool) -> impl Iterator<Item = &NodeJobSpec> {
         self.jobs.iter().filter(move |job| !(is_draining && job.is_input()))
     }
 
     /// The names of the links that an operator can pause.
     pub(super) fn pausable_link_names(&self) -> Vec<&str> {
         let names = self.jobs.iter().filter_map(|job| match job {
-            NodeJob::Forward { link, .. } => Some(link.name.as_str()),
-            NodeJob::Collect { from, .. } => Some(from.name.as_str()),
+            NodeJobSpec::Forward { link, .. } => Some(link.name.as_str()),
+            NodeJobSpec::Collect { from, .. } => Some(from.name.as_str()),
             _ => None,
         });
         names.collect()
@@ -296,7 +296,7 @@ impl NodeSetup {
         let is_new = |tls: &&TlsClientSettings| old.jobs.iter().all(|job| job.tls() != Some(tls));
         self.jobs
             .iter()
-            .filter_map(NodeJob::tls)
+            .filter_map(NodeJobSpec::tls)
             .filter(|tls| **tls != TlsClientSettings::default())
             .filter(is_new)
     }
@@ -331,8 +331,8 @@ impl NodeSetup {
 
         for job in &mut self.jobs {
             match job {
-                NodeJob::WatchCertificates(tls, _) => tls.clone_from(&old.tls),
-                NodeJob::WatchUsers(users) => users.clone_from(&old.users),
+                NodeJobSpec::WatchCertificates(tls, _) => tls.clone_from(&old.tls),
+                NodeJobSpec::WatchUsers(users) => users.clone_from(&old.users),
                 _ => {}
             }
         }
@@ -371,8 +371,8 @@ impl NodeSetup {
 
     /// Summarizes the changes from `old`.
     pub(super) fn describe_changes(&self, old: &Self) -> Vec<String> {
-        let old_names: Vec<_> = old.jobs.iter().map(NodeJob::name).collect();
-        let new_names: Vec<_> = self.jobs.iter().map(NodeJob::name).collect();
+        let old_names: Vec<_> = old.jobs.iter().map(NodeJobSpec::name).collect();
+        let new_names: Vec<_> = self.jobs.iter().map(NodeJobSpec::name).collect();
 
         let mut differences = Vec::new();
         for (name, job) in old_names.iter().zip(&old.jobs) {
@@ -409,53 +409,55 @@ impl NodeSetup {
     }
 }
 
-fn agent_jobs(mesh: &NodeMeshContext, agent: &Agent, backlogs: &AgentBacklogs) -> Vec<NodeJob> {
+fn agent_jobs(mesh: &NodeMeshContext, agent: &Agent, backlogs: &AgentBacklogs) -> Vec<NodeJobSpec> {
     // A link inherits `when_full`, but only the spool uses it. Normalize it, so a change does not restart the job.
-    let forward_job = |link: &Link| NodeJob::Forward {
+    let forward_job = |link: &Link| NodeJobSpec::Forward {
         link: Link { when_full: OverflowPolicy::Refuse, ..link.clone() },
         backlogs: Vec::new(),
         acknowledged: Vec::new(),
     };
-    let mut jobs: Vec<NodeJob> = agent.forward.iter().map(forward_job).collect();
+    let mut jobs: Vec<NodeJobSpec> = agent.forward.iter().map(forward_job).collect();
 
     // At this point, the index of a link is also the index of its job.
     for backlog in &backlogs.all {
         let name = backlog.config.name.clone();
         match &backlog.drained_by {
             BacklogRecipient::Link { link, destination } => {
-                if let NodeJob::Forward { backlogs, acknowledged, .. } = &mut jobs[*link] {
+                if let NodeJobSpec::Forward { backlogs, acknowledged, .. } = &mut jobs[*link] {
                     if backlog.config.awaits_acks {
                         acknowledged.push(name.clone());
                     }
                     backlogs.push((name, destination.clone()));
                 }
             }
-            BacklogRecipient::Subscribers => jobs
-                .push(NodeJob::ServeSubscribers { backlog: name, fresh_first: backlog.config.fresh_first }),
+            BacklogRecipient::Subscribers => jobs.push(NodeJobSpec::ServeSubscribers {
+                backlog: name,
+                fresh_first: backlog.config.fresh_first,
+            }),
         }
     }
 
     jobs.extend(ack_receiver_jobs(&jobs));
     for from in &agent.collect {
         let origins = mesh.collected_origins.get(&from.from).cloned().unwrap_or_default();
-        jobs.push(NodeJob::Collect { from: from.clone(), origins });
+        jobs.push(NodeJobSpec::Collect { from: from.clone(), origins });
     }
-    jobs.extend(agent.poll.iter().cloned().map(NodeJob::Poll));
+    jobs.extend(agent.poll.iter().cloned().map(NodeJobSpec::Poll));
     if mesh.self_metrics {
-        jobs.push(NodeJob::SelfMetrics);
+        jobs.push(NodeJobSpec::SelfMetrics);
     }
 
     let identities = jobs.iter().filter_map(|job| job.tls()?.identity.clone()).collect();
-    jobs.push(NodeJob::WatchCertificates(agent.tls.clone(), identities));
-    jobs.push(NodeJob::WatchUsers(agent.users.clone()));
+    jobs.push(NodeJobSpec::WatchCertificates(agent.tls.clone(), identities));
+    jobs.push(NodeJobSpec::WatchUsers(agent.users.clone()));
     jobs
 }
 
 /// One job for each broker through which `jobs` expect acknowledgements. It logs in like the first such link.
-fn ack_receiver_jobs(jobs: &[NodeJob]) -> Vec<NodeJob> {
+fn ack_receiver_jobs(jobs: &[NodeJobSpec]) -> Vec<NodeJobSpec> {
     let mut brokers = BTreeMap::new();
     for job in jobs {
-        if let NodeJob::Forward { link, acknowledged, .. } = job
+        if let NodeJobSpec::Forward { link, acknowledged, .. } = job
             && let Upstream::Stomp(upstream) = &link.upstream
             && !acknowledged.is_empty()
         {
@@ -465,7 +467,7 @@ fn ack_receiver_jobs(jobs: &[NodeJob]) -> Vec<NodeJob> {
 
     brokers
         .into_iter()
-        .map(|(broker, upstream)| NodeJob::ReceiveAcks { broker, upstream })
+        .map(|(broker, upstream)| NodeJobSpec::ReceiveAcks { broker, upstream })
         .collect()
 }
 

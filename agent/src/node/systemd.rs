@@ -34,7 +34,7 @@ pub(crate) struct SystemdStatusLine(String);
 impl SystemdStatusLine {
     /// Updates the line if it has changed.
     pub(crate) fn update(&mut self, status: &NodeStatus) {
-        let line = format_status_line(status);
+        let line = format_systemd_status(status);
         if line != self.0 {
             notify_systemd(&[NotifyState::Status(&line)]);
             self.0 = line;
@@ -43,7 +43,7 @@ impl SystemdStatusLine {
 }
 
 /// The most severe problem, or the number of queued and unacknowledged metrics if there are no problems.
-fn format_status_line(status: &NodeStatus) -> String {
+fn format_systemd_status(status: &NodeStatus) -> String {
     if let Some(worst_problem) = status.problems.first() {
         return format!("{}: {}", worst_problem.subject, worst_problem.text);
     }
@@ -76,7 +76,7 @@ mod tests {
             spool: SpoolReport { links, ..SpoolReport::default() },
             ..NodeStatus::default()
         };
-        assert_eq!(format_status_line(&status), "no problems; 3,100,000 metrics waiting");
+        assert_eq!(format_systemd_status(&status), "no problems; 3,100,000 metrics waiting");
 
         status.problems.push(StatusProblem {
             severity: Severity::Critical,
@@ -87,6 +87,6 @@ mod tests {
             phase: ProblemImpactTiming::Present,
             is_tls_failure: false,
         });
-        assert_eq!(format_status_line(&status), "link eu: down for 2h; 3,100,000 metrics waiting");
+        assert_eq!(format_systemd_status(&status), "link eu: down for 2h; 3,100,000 metrics waiting");
     }
 }

@@ -175,13 +175,13 @@ impl WatermarkUpdater {
         }
 
         // Read the sent messages last, so that they include every batch that left the backlog before the scan.
-        let queues = self.watermark_tracker.queues_to_verify(outlet);
+        let queues = self.watermark_tracker.queues_listed_in_watermarks(outlet);
         let sent_messages = if queues.is_empty() {
             None
         } else {
             let backlog = outlet.backlog.clone();
             Some(
-                self.read_spool(move |spool| spool.confirmed_send_seqs(&backlog, &queues))
+                self.read_spool(move |spool| spool.send_seqs_and_delivered_lines(&backlog, &queues))
                     .await?,
             )
         };

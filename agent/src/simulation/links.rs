@@ -18,7 +18,7 @@ use topology::model::{Consumer, DatabaseUpstream, Upstream};
 use super::network::SimulatedNetwork;
 use crate::links::backlog_sender::BacklogSendTask;
 use crate::links::consume::ConsumerTask;
-use crate::links::subscriber::UpstreamSubscriber;
+use crate::links::subscriber::SubscriptionConnector;
 use crate::links::uplink::GraphiteUplink;
 
 /// Opens sessions with a simulated agent or broker.
@@ -102,7 +102,7 @@ pub(super) async fn run_consumer(
         );
 
         let watch = subscriber.lane_watch(&watch);
-        let source = SimulatedSubscriber { subscriber, connector: connector.clone() };
+        let source = SimulatedSubscriptionConnector { subscriber, connector: connector.clone() };
         let consume_lane = consume_with_reconnect(
             graphite,
             ReconnectBackoff::default(),
@@ -120,12 +120,12 @@ pub(super) async fn run_consumer(
 }
 
 /// Subscribes over simulated connections.
-struct SimulatedSubscriber<D> {
-    subscriber: UpstreamSubscriber,
+struct SimulatedSubscriptionConnector<D> {
+    subscriber: SubscriptionConnector,
     connector: D,
 }
 
-impl<D: SimulatedConnect> Connect for SimulatedSubscriber<D> {
+impl<D: SimulatedConnect> Connect for SimulatedSubscriptionConnector<D> {
     type Session = (PacedSource<StompSubscription>, BoxFuture<'static, SubscriptionExit>);
     type Error = StompHandshakeError;
 

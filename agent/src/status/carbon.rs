@@ -283,7 +283,7 @@ impl RenderApiSeries {
     }
 
     /// The age of the data point at `index`.
-    fn datapoint_age(&self, index: usize) -> Duration {
+    fn age_relative_to_newest(&self, index: usize) -> Duration {
         let (_, newest) = self.datapoints[self.datapoints.len() - 1];
         let (_, timestamp) = self.datapoints[index];
         Duration::from_secs(newest.abs_diff(timestamp))
@@ -321,7 +321,7 @@ fn find_recent_drops(
         let Some(last) = points.iter().rposition(is_drop) else {
             continue;
         };
-        if series.datapoint_age(last) >= DISPLAY_DURATION {
+        if series.age_relative_to_newest(last) >= DISPLAY_DURATION {
             continue;
         }
 
@@ -331,8 +331,8 @@ fn find_recent_drops(
         }
         drops.first_ms = drops
             .first_ms
-            .min(now - series.datapoint_age(first) - MAX_TIME_IN_CACHE);
-        drops.last_ms = drops.last_ms.max(now - series.datapoint_age(last));
+            .min(now - series.age_relative_to_newest(first) - MAX_TIME_IN_CACHE);
+        drops.last_ms = drops.last_ms.max(now - series.age_relative_to_newest(last));
         drops.instances.push(series.instance_name(prefix).to_owned());
     }
 
@@ -358,7 +358,7 @@ fn find_counter_gap(
     for series in cache_series {
         let mut missing_from = None;
         for (index, (value, _)) in series.datapoints.iter().enumerate() {
-            let time = now - series.datapoint_age(index);
+            let time = now - series.age_relative_to_newest(index);
             if value.is_none() {
                 missing_from.get_or_insert(time.max(since));
                 continue;
@@ -390,14 +390,14 @@ fn caches_with_stale_counters<'a>(
             };
 
             // An instance that stopped long ago has been retired.
-            if series.datapoint_age(latest) >= DISPLAY_DURATION {
+            if series.age_relative_to_newest(latest) >= DISPLAY_DURATION {
                 continue;
             }
             has_recent_value = true;
 
             let missed_intervals = series.datapoints.len() - 1 - latest;
             if missed_intervals >= STALE_MISSED_INTERVALS
-                && series.datapoint_age(latest) >= STALE_COUNTER_THRESHOLD
+                && series.age_relative_to_newest(latest) >= STALE_COUNTER_THRESHOLD
             {
                 stale_caches.insert(series.instance_name(prefix));
             }

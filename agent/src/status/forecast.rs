@@ -69,7 +69,7 @@ impl SpoolForecast {
         confirmed_by_link: impl IntoIterator<Item = (&'a str, u64)>,
         now: ClockReading,
     ) {
-        let backlog_age = oldest_metric_age(report, now.wall);
+        let backlog_age = undelivered_age_upper_bound(report, now.wall);
         let now = now.steady();
 
         let elapsed_seconds = self.updated_at.map(|updated_at| now.since(updated_at).as_secs_f64());
@@ -80,7 +80,7 @@ impl SpoolForecast {
 
         self.update_full_since(report, now);
         self.update_growth(report, backlog_age, now);
-        self.free_bytes = report.free_bytes() as f64;
+        self.free_bytes = report.backlog_headroom_bytes() as f64;
         self.accepted_bytes
             .update(report.accepted.estimated_file_bytes() as f64, elapsed_seconds);
 
@@ -91,7 +91,7 @@ impl SpoolForecast {
                 .backlogs
                 .entry(link.name.clone())
                 .or_insert(SmoothedRate { amount, per_second: 0.0 });
-            rate.update(amount, elapsed_seconds);
+            rate.update_from_total(amount, elapsed_seconds);
         }
 
         for (link, lines) in confirmed_by_link {
@@ -101,7 +101,7 @@ impl SpoolForecast {
             if amount < rate.amount {
                 rate.amount = 0.0;
             }
-            rate.update(amount, elapsed_seconds);
+            rate.update_from_total(amount, elapsed_seconds);
         }
     }
 
@@ -202,7 +202,7 @@ impl SpoolForecast {
 }
 
 /// The age of the oldest undelivered metric. Zero if there is none.
-fn oldest_metric_age(report: &SpoolReport, now: WallTime) -> Duration {
+fn undelivered_age_upper_bound(report: &SpoolReport, now: WallTime) -> Duration {
     // Set-aside batches have no age in the report.
     if report.links.iter().any(|link| link.set_aside.lines > 0) {
         return Duration::MAX;
@@ -231,7 +231,7 @@ fn was_replay_queued_between(before: &SpoolReport, after: &SpoolReport) -> bool 
 
 impl SmoothedRate {
     /// Sets the amount and updates the rate. `elapsed_seconds` is the time since the previous update, if any.
-    fn update(&mut self, amount: f64, elapsed_seconds: Option<f64>) {
+    fn update_from_total(&mut self, amount: f64, elapsed_seconds: Option<f64>) {
         if let Some(seconds) = elapsed_seconds {
             let decay = DECAY_PER_MINUTE.powf(seconds / SECONDS_PER_MINUTE);
             let current_rate = (amount - self.amount) / seconds;

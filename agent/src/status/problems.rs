@@ -84,8 +84,8 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
     problems.extend(clients::diagnose_unusable_passcode_files(status));
     problems.extend(admin::diagnose_drain_and_pauses(status));
     problems.extend(spool::diagnose_filling_spool(status));
-    problems.extend(links::diagnose_backlogs(status));
-    problems.extend(databases::diagnose_databases(status));
+    problems.extend(links::diagnose_stuck_backlogs(status));
+    problems.extend(databases::diagnose_unwritten_samples(status));
     problems.extend(graphite::diagnose_graphite(status));
     problems.extend(clients::diagnose_client_errors(status));
     problems.extend(clients::diagnose_quiet_inputs(status));

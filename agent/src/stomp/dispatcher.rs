@@ -74,7 +74,7 @@ impl SessionDispatcherHandle {
     }
 
     /// Whether the session has ever subscribed.
-    pub(super) fn has_started(&self) -> bool {
+    pub(super) fn has_ever_subscribed(&self) -> bool {
         self.feeds.is_some()
     }
 
@@ -179,7 +179,7 @@ impl SubscriptionLeaseLoops {
                 let slot = item_sender.reserve().await.map_err(|_| FeedClosedError)?;
 
                 let (delivery, batch) = subscribers.lease().await.map_err(|_| FeedClosedError)?;
-                let delivery = delivery.with_prefetch_permit(window.acquire_permit(&batch));
+                let delivery = delivery.with_prefetch_permit(window.charge_delivery(&batch));
                 slot.send(SubscriptionItem {
                     subscription,
                     content: BatchOrWatermarks::Batch(delivery, batch),

@@ -140,7 +140,7 @@ pub(super) fn required_header<'a>(
 }
 
 /// Returns a node's reason for rejecting a batch, truncated to 1000 bytes.
-pub(super) fn truncate_rejection_reason(bytes: &[u8]) -> String {
+pub(super) fn truncate_peer_rejection_reason(bytes: &[u8]) -> String {
     const MAX_REASON_BYTES: usize = 1000;
     String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_REASON_BYTES)]).into_owned()
 }

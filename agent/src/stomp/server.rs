@@ -152,7 +152,7 @@ impl StompServer {
         let context = Arc::clone(&self.context);
         match kind {
             ConnectionSecurity::Plain => {
-                let silence = permit.silence_token();
+                let silence = permit.start_tracking_silence();
                 let client = ClientTransportIdentity {
                     address: peer.ip(),
                     certificate_names: Vec::new(),

@@ -160,7 +160,7 @@ impl PendingLinesAndReceipts {
     }
 
     /// Total size of the valid lines.
-    pub(super) fn total_bytes(&self) -> usize {
+    pub(super) fn valid_line_bytes(&self) -> usize {
         self.lines_by_queue.iter().map(|buffer| buffer.text.len()).sum()
     }
 
@@ -172,7 +172,7 @@ impl PendingLinesAndReceipts {
     }
 
     /// Frees the empty buffers.
-    pub(super) fn release_memory(&mut self) {
+    pub(super) fn free_empty_buffers(&mut self) {
         for buffer in self.lines_by_queue.iter_mut().filter(|buffer| buffer.is_empty()) {
             *buffer = ValidatedLines::default();
         }
@@ -610,7 +610,7 @@ impl StompServerSession {
                 acked_deliveries.extend(deliveries);
             } else {
                 for delivery in deliveries {
-                    delivery.reject();
+                    delivery.back_off();
                 }
             }
         }

@@ -38,7 +38,7 @@ use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::network::quota_network;
 use crate::clients::yield_budget::TaskYieldBudget;
 use crate::clients::{ClientLimiter, ConnectionPermit};
-use crate::ingest::intake::PendingCommit;
+use crate::ingest::intake::CommitWaiter;
 use crate::users::{AuthenticatedUser, PresentedCredentials, TrustedPeer};
 
 /// Buffered lines are flushed to the intake at this size, even if more frames are ready.
@@ -181,7 +181,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
                 Ok(SessionReaderEvent::Reloaded) => Box::pin(self.on_reload(&commands)).await,
                 Ok(SessionReaderEvent::Idle) => {
                     self.buffer.release_memory();
-                    self.session.buffered_lines.release_memory();
+                    self.session.buffered_lines.free_empty_buffers();
                     Ok(())
                 }
                 Err(SessionReadError::Ended(reason)) => Err(reason),
@@ -220,7 +220,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
 
         let new_backend = Arc::clone(&self.backend_updates.borrow_and_update());
         // A subscription refers to its queue by index, and cannot outlive that queue's leases.
-        if self.dispatcher.has_started() && new_backend.subscribers != self.backend.subscribers {
+        if self.dispatcher.has_ever_subscribed() && new_backend.subscribers != self.backend.subscribers {
             return Err(StompSessionRejection::Reloaded);
         }
         self.backend = new_backend;
@@ -316,7 +316,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     ) -> Result<(), SessionReaderStopReason> {
         match action {
             StompSessionAction::Continue
-                if self.session.buffered_lines.total_bytes() < FLUSH_THRESHOLD_BYTES =>
+                if self.session.buffered_lines.valid_line_bytes() < FLUSH_THRESHOLD_BYTES =>
             {
                 Ok(())
             }
@@ -333,7 +333,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         if let Some(permit) = &mut self.client.permit {
-            permit.mark_active();
+            permit.mark_no_longer_silent();
         }
 
         match action {
@@ -360,7 +360,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             }
             StompSessionAction::Subscribe(subscription) => {
                 self.flush_lines_and_replies(commands).await?;
-                let watermarks = self.session.watermark_feed(&subscription);
+                let watermarks = self.session.open_watermark_feed(&subscription);
                 self.dispatcher
                     .add_subscription(
                         &subscription,
@@ -416,7 +416,11 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             .into_iter()
             .map(SubscriberDelivery::release_prefetch_permit)
             .collect();
-        let line_count = lines.lines_by_queue.iter().map(ValidatedLines::line_count).sum();
+        let line_count = lines
+            .lines_by_queue
+            .iter()
+            .map(ValidatedLines::total_line_count)
+            .sum();
         let ReloadableStompState { settings, intake, .. } = &*self.backend;
         let commit = intake
             .accept_transaction(&self.sender, &settings.destinations, &mut lines.lines_by_queue, acks)
@@ -488,7 +492,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         self.backend
             .intake
             .client_errors()
-            .on_session_started(self.client.address);
+            .mark_sessions_recovered(self.client.address);
         self.decoder.on_session_open(codec.clone());
         if let Some(interval) = heartbeats.client_interval {
             self.timeouts.expect_heartbeats(interval);
@@ -608,13 +612,13 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         }
 
         let PendingLinesAndReceipts { lines_by_queue, receipts } = &mut self.session.buffered_lines;
-        let line_count = lines_by_queue.iter().map(ValidatedLines::line_count).sum();
+        let line_count = lines_by_queue.iter().map(ValidatedLines::total_line_count).sum();
         // Receipts for empty frames must still follow the receipts for earlier frames.
         if lines_by_queue.iter().all(ValidatedLines::is_empty) && receipts.frames.is_empty() {
             return Ok(());
         }
 
-        let mut commit = PendingCommit::default();
+        let mut commit = CommitWaiter::default();
         for (destination, lines) in self.backend.settings.destinations.iter().zip(lines_by_queue) {
             if lines.is_empty() {
                 continue;
@@ -661,7 +665,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     /// Queues `receipts`, to be written once `commit` is on disk.
     async fn enqueue_receipts(
         &self,
-        commit: PendingCommit,
+        commit: CommitWaiter,
         mut receipts: ReceiptFrames,
         commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {

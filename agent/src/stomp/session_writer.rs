@@ -18,7 +18,7 @@ use super::encode;
 use super::error::StompSessionRejection;
 use super::session::ReceiptFrames;
 use super::writer::{ConnectionWriteHalf, WriteTimeoutError, write_all_with_stall_timeout};
-use crate::ingest::intake::PendingCommit;
+use crate::ingest::intake::CommitWaiter;
 
 /// A command from the reading side.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) enum SessionWriteCommand {
     /// Write immediately, then confirm the delivery, if any, so that the spool may delete the batch.
     Message { frame: Vec<u8>, needs_encoded_frame: bool, auto_ack: Option<SubscriberDelivery> },
     /// Write once the pending commit is on disk.
-    AfterCommit(PendingCommit, ReceiptFrames),
+    AfterCommit(CommitWaiter, ReceiptFrames),
     /// Write after all earlier frames, then close.
     Close(Vec<u8>),
 }
@@ -80,7 +80,7 @@ pub(super) struct StompSessionWriter<W> {
 /// Frames waiting for a commit. An entry without lines waits only for the entries before it.
 #[derive(Debug)]
 struct FramesAwaitingCommit {
-    commit: PendingCommit,
+    commit: CommitWaiter,
     receipts: ReceiptFrames,
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -186,7 +186,7 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
                 self.start_closing();
                 let receipts = ReceiptFrames { frames, first_id: None, first_rejected_lines: 0 };
                 self.awaiting_commit.push_back(FramesAwaitingCommit {
-                    commit: PendingCommit::default(),
+                    commit: CommitWaiter::default(),
                     receipts,
                     permit,
                 });
@@ -198,7 +198,7 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
     /// merged with the next entry, so only the last entry can lack receipts.
     fn queue_until_commit(
         &mut self,
-        commit: PendingCommit,
+        commit: CommitWaiter,
         receipts: ReceiptFrames,
         mut permit: Option<OwnedSemaphorePermit>,
     ) {

@@ -164,7 +164,11 @@ impl<'r> SurveyResults<'r> {
     }
 
     /// Records a result that was obtained without a connection.
-    pub(super) fn record_response(&mut self, name: &str, response: Result<&NodeStatus, &NodeQueryError>) {
+    pub(super) fn record_local_response(
+        &mut self,
+        name: &str,
+        response: Result<&NodeStatus, &NodeQueryError>,
+    ) {
         record_node_response(&mut self.nodes, name, response);
     }
 
@@ -196,7 +200,7 @@ impl<'r> SurveyResults<'r> {
 
         for member in loopback_members {
             if !local_machines.contains(&member.machine_name()) {
-                self.record_response(&member.name, Err(&loopback_only_error()));
+                self.record_local_response(&member.name, Err(&loopback_only_error()));
             }
         }
     }

@@ -62,7 +62,7 @@ impl CorrectPasscodeCache {
     }
 
     /// Caches `tag` as correct.
-    pub(super) fn insert(&self, tag: HmacTag) {
+    pub(super) fn replace(&self, tag: HmacTag) {
         self.0.lock().correct_tag = Some(tag);
     }
 }
@@ -115,10 +115,10 @@ mod tests {
         let cache = CorrectPasscodeCache::default();
         assert!(!cache.contains(&old));
 
-        cache.insert(old);
+        cache.replace(old);
         assert!(cache.contains(&old) && !cache.contains(&new));
 
-        cache.insert(new);
+        cache.replace(new);
         assert!(cache.contains(&new) && !cache.contains(&old));
     }
 
@@ -126,7 +126,7 @@ mod tests {
     async fn guesses_get_a_hundred_cache_lookups_per_second() {
         let correct_tag = HmacKey::generate().unwrap().compute_tag(&[b"right"]);
         let cache = CorrectPasscodeCache::default();
-        cache.insert(correct_tag);
+        cache.replace(correct_tag);
         let count_hits = || {
             (0..10_000)
                 .filter(|_| cache.look_up_rate_limited(&correct_tag))

@@ -74,13 +74,13 @@ impl Permissions {
         let Some(prefixes) = self.allowed_prefixes() else {
             return true;
         };
-        has_prefix(name, prefixes) || self.is_self_metric(name)
+        has_any_prefix(name, prefixes) || self.is_permitted_self_metric(name)
     }
 
-    fn is_self_metric(&self, name: &[u8]) -> bool {
+    fn is_permitted_self_metric(&self, name: &[u8]) -> bool {
         self.0
             .as_ref()
-            .is_some_and(|grants| has_prefix(name, &grants.self_metric_prefixes))
+            .is_some_and(|grants| has_any_prefix(name, &grants.self_metric_prefixes))
     }
 
     /// Whether the user's prefixes allow none of these LF-terminated lines. The node's self-metrics are ignored,
@@ -92,10 +92,10 @@ impl Permissions {
 
         let mut has_forbidden_name = false;
         for name in lines.split(|&byte| byte == b'\n').filter_map(metric_name) {
-            if self.is_self_metric(name) {
+            if self.is_permitted_self_metric(name) {
                 continue;
             }
-            if has_prefix(name, prefixes) {
+            if has_any_prefix(name, prefixes) {
                 return false;
             }
             has_forbidden_name = true;
@@ -130,7 +130,7 @@ impl Permissions {
     }
 }
 
-fn has_prefix(name: &[u8], prefixes: &[String]) -> bool {
+fn has_any_prefix(name: &[u8], prefixes: &[String]) -> bool {
     prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 

@@ -48,11 +48,11 @@ impl TlsEndpoint {
         }
 
         // The link itself reports connection errors.
-        _ = timeout(REFRESH_TIMEOUT, self.probe_certificate()).await;
+        _ = timeout(REFRESH_TIMEOUT, self.probe_and_record_expiry()).await;
     }
 
     /// Opens and closes a TLS session. The handshake records the certificate expiry.
-    async fn probe_certificate(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    async fn probe_and_record_expiry(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let credentials = TlsClientCredentials::load(&self.client).await?;
         let (stream, _) = match &self.proxy {
             Some(proxy) => open_tunnel(proxy, &self.endpoint, CONNECT_TIMEOUT).await?,

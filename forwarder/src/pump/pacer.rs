@@ -246,7 +246,7 @@ impl<S> PacedSource<S> {
     }
 
     /// Also limits the catch-up rate of a remote write backlog, so that it does not pile up in a broker.
-    pub fn limit_catch_up_rate(&mut self) {
+    pub fn enable_catch_up_limit(&mut self) {
         self.catch_up = Some(CatchUpLimiter::new(Instant::now()));
     }
 }
@@ -294,8 +294,8 @@ impl<S: Source> Source for PacedSource<S> {
         self.source.defer_remainder(lease, reason).await
     }
 
-    fn needs_receipts(&self) -> bool {
-        self.source.needs_receipts()
+    fn is_blocked_on_receipts(&self) -> bool {
+        self.source.is_blocked_on_receipts()
     }
 
     fn hand_over_batches(&mut self) {

@@ -155,7 +155,7 @@ impl PoisonDetector {
     }
 
     /// Whether the current or most recent session confirmed a batch.
-    pub(super) fn has_confirmed(&self) -> bool {
+    pub(super) fn has_confirmed_in_session(&self) -> bool {
         self.session.has_confirmed
     }
 

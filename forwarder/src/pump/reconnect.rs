@@ -109,7 +109,7 @@ pub async fn pump_with_reconnect<S: Source, C: Connect<Session: Sink>>(
             let pumping = pump(source, &mut sink, &mut poison_detector, watch, &stop_session);
             run_with_failback(pumping, &mut upstream.connector, &stop_session).await
         };
-        if poison_detector.has_confirmed() {
+        if poison_detector.has_confirmed_in_session() {
             upstream.backoff.on_delivery();
         }
 
@@ -131,7 +131,7 @@ pub async fn pump_with_reconnect<S: Source, C: Connect<Session: Sink>>(
                 if poison_detector.has_upstream_stopped_accepting() {
                     tracing::debug!(link = watch.name(), "the endpoint has stopped confirming batches");
                     upstream.connector.on_stopped_confirming();
-                } else if poison_detector.has_confirmed() {
+                } else if poison_detector.has_confirmed_in_session() {
                     upstream.connector.on_delivery();
                 }
                 watch.on_failure(&end, poison_detector.is_every_batch_rejected());
@@ -194,7 +194,7 @@ pub async fn consume_with_reconnect<O, C, S, F>(
                 let consuming = run_with_subscription_driver(pumping, driver, watch, &stop_session);
                 let end = run_with_failback(consuming, &mut sources.connector, &stop_session).await;
 
-                if poison_detector.has_confirmed() {
+                if poison_detector.has_confirmed_in_session() {
                     sinks.reconnector.backoff.on_delivery();
                     sources.backoff.on_delivery();
                     sources.connector.on_delivery();
@@ -273,7 +273,7 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
                 return end;
             }
 
-            if poison_detector.has_confirmed() {
+            if poison_detector.has_confirmed_in_session() {
                 self.reconnector.backoff.on_delivery();
                 stuck_since = None;
             }

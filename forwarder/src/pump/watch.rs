@@ -234,7 +234,7 @@ impl LinkWatch {
     pub fn status(&self) -> LinkStatus {
         let data = self.lock_data();
         LinkStatus {
-            is_trickling: data.stall_detector.is_trickling(),
+            is_trickling: data.stall_detector.is_trickling_while_stalled(),
             since: self.inner.clock.read().to_wall(data.since),
             in_flight_batches: self.inner.in_flight.len(),
             oldest_in_flight: self.inner.in_flight.oldest_age(),

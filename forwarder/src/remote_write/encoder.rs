@@ -6,7 +6,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 
 use super::lines::sanitize_labels_if_needed;
-use super::protobuf::{put_bytes_field, put_message_field, put_varint_field};
+use super::protobuf::{put_bytes_field, put_message_field, put_nonzero_varint_field};
 use super::schema::{self, narrow_field_number};
 use super::{
     MalformedProtobufError, NAME_LABEL, RemoteWriteItem, RemoteWriteSample, RemoteWriteSenderInfo,
@@ -151,9 +151,9 @@ impl RemoteWriteEncoder {
     pub(crate) fn invalid_probe_request(name: &str, time_ms: i64) -> Bytes {
         let mut histogram = Vec::new();
         put_message_field(narrow_field_number(schema::HISTOGRAM_POSITIVE_SPANS), &mut histogram, |span| {
-            put_varint_field(narrow_field_number(schema::SPAN_LENGTH), 1, span);
+            put_nonzero_varint_field(narrow_field_number(schema::SPAN_LENGTH), 1, span);
         });
-        put_varint_field(
+        put_nonzero_varint_field(
             narrow_field_number(schema::HISTOGRAM_TIMESTAMP),
             time_ms.cast_unsigned(),
             &mut histogram,

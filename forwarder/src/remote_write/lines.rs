@@ -7,7 +7,7 @@ use topology::exporter_label;
 use topology::exporter_label::sample::{split_non_finite_value, write_value_and_timestamp};
 use topology::model::{self, LabelExtractionTemplate};
 
-use super::protobuf::{put_fixed64_field, put_varint_field};
+use super::protobuf::{put_fixed64_field, put_nonzero_varint_field};
 use super::schema::{self, narrow_field_number};
 use super::{
     LabelPair, LineConversionOmissions, MalformedProtobufError, NAME_LABEL, RemoteWriteItem,
@@ -73,7 +73,11 @@ pub(crate) fn encode_lines_as_entries(
         bytes.clear();
         // Always write the value. Otherwise -0 would be omitted as the default and arrive as 0.
         put_fixed64_field(narrow_field_number(schema::SAMPLE_VALUE), value.to_bits(), &mut bytes);
-        put_varint_field(narrow_field_number(schema::SAMPLE_TIMESTAMP), time_ms.cast_unsigned(), &mut bytes);
+        put_nonzero_varint_field(
+            narrow_field_number(schema::SAMPLE_TIMESTAMP),
+            time_ms.cast_unsigned(),
+            &mut bytes,
+        );
         let point = RemoteWriteSample { float_bits: Some(value.to_bits()), time_ms, bytes: &bytes };
 
         let labels = labels_from_series_name(name, templates);

@@ -123,7 +123,7 @@ pub fn put_varint(mut number: u64, out: &mut Vec<u8>) {
 }
 
 /// Appends a varint field, unless it has the default value.
-pub fn put_varint_field(field: u8, number: u64, out: &mut Vec<u8>) {
+pub fn put_nonzero_varint_field(field: u8, number: u64, out: &mut Vec<u8>) {
     if number != 0 {
         out.push(field_key(field, WIRE_TYPE_VARINT));
         put_varint(number, out);

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::lines::sanitize_labels_if_needed;
-use super::protobuf::{ProtobufReader, put_bytes_field, put_message_field, put_varint_field};
+use super::protobuf::{ProtobufReader, put_bytes_field, put_message_field, put_nonzero_varint_field};
 use super::{MalformedProtobufError, RemoteWriteItem, RemoteWriteSample, RemoteWriteSeries};
 
 // The field numbers of `ReadRequest`, `Query` and `LabelMatcher`.
@@ -73,12 +73,12 @@ impl RemoteReadQuery {
     /// Appends the query to a `ReadRequest`.
     pub(crate) fn append_to_request(&self, absent_labels: &RequiredAbsentLabels, request: &mut Vec<u8>) {
         put_message_field(REQUEST_QUERIES, request, |out| {
-            put_varint_field(QUERY_START_TIMESTAMP, self.time_range_ms.start().cast_unsigned(), out);
-            put_varint_field(QUERY_END_TIMESTAMP, self.time_range_ms.end().cast_unsigned(), out);
+            put_nonzero_varint_field(QUERY_START_TIMESTAMP, self.time_range_ms.start().cast_unsigned(), out);
+            put_nonzero_varint_field(QUERY_END_TIMESTAMP, self.time_range_ms.end().cast_unsigned(), out);
 
             for (name, value) in &self.labels {
                 put_message_field(QUERY_MATCHERS, out, |matcher| {
-                    put_varint_field(MATCHER_TYPE, REGEX_MATCHER, matcher);
+                    put_nonzero_varint_field(MATCHER_TYPE, REGEX_MATCHER, matcher);
                     put_bytes_field(MATCHER_NAME, name, matcher);
                     put_bytes_field(MATCHER_VALUE, &escape_regex(value), matcher);
                 });

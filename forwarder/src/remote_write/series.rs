@@ -7,7 +7,7 @@ use super::RemoteWriteParseError;
 use super::histogram::RemoteWriteHistogram;
 use super::protobuf::{
     MalformedProtobufError, ProtobufReader, ProtobufValue, put_bytes_field, put_fixed64_field,
-    put_message_field, put_varint, put_varint_field, read_varint,
+    put_message_field, put_nonzero_varint_field, put_varint, read_varint,
 };
 use super::schema::{self, narrow_field_number};
 
@@ -99,7 +99,7 @@ impl SeriesParseBudget {
 
 impl<'a> RemoteWriteSample<'a> {
     /// Whether a database can store it. Only a native histogram can be invalid.
-    pub fn is_valid(&self) -> bool {
+    pub fn is_storable(&self) -> bool {
         self.float_bits.is_some()
             || RemoteWriteHistogram::parse(self.bytes).is_some_and(|histogram| histogram.is_valid())
     }
@@ -316,7 +316,7 @@ impl<'a> RemoteWriteSeries<'a> {
                     metadata.encode(&mut interner, out)
                 });
             }
-            put_varint_field(narrow_field_number(schema::SERIES_START_TIMESTAMP), self.start_ms, out);
+            put_nonzero_varint_field(narrow_field_number(schema::SERIES_START_TIMESTAMP), self.start_ms, out);
         });
     }
 }
@@ -342,7 +342,7 @@ impl<'a> SeriesExemplar<'a> {
     fn encode(&self, interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
         write_labels(&self.labels, interner, out);
         put_fixed64_field(narrow_field_number(schema::EXEMPLAR_VALUE), self.value_bits, out);
-        put_varint_field(narrow_field_number(schema::EXEMPLAR_TIMESTAMP), self.time_ms, out);
+        put_nonzero_varint_field(narrow_field_number(schema::EXEMPLAR_TIMESTAMP), self.time_ms, out);
     }
 }
 
@@ -376,11 +376,11 @@ impl<'a> SeriesMetadata<'a> {
     }
 
     pub(super) fn encode(self, interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
-        put_varint_field(narrow_field_number(schema::METADATA_TYPE), self.metric_type, out);
+        put_nonzero_varint_field(narrow_field_number(schema::METADATA_TYPE), self.metric_type, out);
 
         if let Some(intern) = interner {
-            put_varint_field(narrow_field_number(schema::V2_METADATA_HELP), intern(self.help), out);
-            put_varint_field(narrow_field_number(schema::V2_METADATA_UNIT), intern(self.unit), out);
+            put_nonzero_varint_field(narrow_field_number(schema::V2_METADATA_HELP), intern(self.help), out);
+            put_nonzero_varint_field(narrow_field_number(schema::V2_METADATA_UNIT), intern(self.unit), out);
         } else {
             put_bytes_field(narrow_field_number(schema::V1_METADATA_HELP), self.help, out);
             put_bytes_field(narrow_field_number(schema::V1_METADATA_UNIT), self.unit, out);
@@ -396,7 +396,7 @@ struct LabelCollector<'a> {
 }
 
 impl<'a> LabelCollector<'a> {
-    fn push_symbol(&mut self, text: &'a [u8]) {
+    fn push_name_or_value(&mut self, text: &'a [u8]) {
         match self.pending_name.take() {
             Some(name) => self.labels.push((name, text)),
             None => self.pending_name = Some(text),
@@ -428,14 +428,14 @@ fn parse_labels<'a>(
         match (symbols, value) {
             (None, _) => collector.labels.push(parse_label(value.bytes()?)?),
             (Some(symbols), ProtobufValue::Varint(index)) => {
-                collector.push_symbol(resolve_symbol(symbols, index)?)
+                collector.push_name_or_value(resolve_symbol(symbols, index)?)
             }
             (Some(symbols), _) => {
                 let mut packed_indices = value.bytes()?;
                 while !packed_indices.is_empty() {
                     budget.spend_one()?;
                     let index = read_varint(&mut packed_indices)?;
-                    collector.push_symbol(resolve_symbol(symbols, index)?);
+                    collector.push_name_or_value(resolve_symbol(symbols, index)?);
                 }
             }
         }

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use topology::model::LabelExtractionTemplate;
 
-use super::protobuf::{put_bytes_field, put_fixed64_field, put_varint_field};
+use super::protobuf::{put_bytes_field, put_fixed64_field, put_nonzero_varint_field};
 use super::*;
 use crate::sizes::MAX_BATCH_RAW_BYTES;
 
@@ -18,13 +18,13 @@ fn bytes_field(number: u8, content: &[u8]) -> Vec<u8> {
 fn sample_field(value: f64, time_ms: i64) -> Vec<u8> {
     let mut bytes = Vec::new();
     put_fixed64_field(1, value.to_bits(), &mut bytes);
-    put_varint_field(2, time_ms.cast_unsigned(), &mut bytes);
+    put_nonzero_varint_field(2, time_ms.cast_unsigned(), &mut bytes);
     bytes_field(2, &bytes)
 }
 
 fn histogram_field(number: u8, time_ms: i64) -> Vec<u8> {
     let mut bytes = vec![8, 7];
-    put_varint_field(15, time_ms.cast_unsigned(), &mut bytes);
+    put_nonzero_varint_field(15, time_ms.cast_unsigned(), &mut bytes);
     bytes_field(number, &bytes)
 }
 

@@ -149,7 +149,7 @@ fn take_labels_and_measure_name(rest: &mut &[u8]) -> Option<usize> {
     let mut has_exported_name = false;
     while rest.first() == Some(&LABEL_KEY) {
         let (label, value) = take_label(rest)?;
-        if !is_simple_name(label) || value.is_empty() {
+        if !is_plain_lowercase_name(label) || value.is_empty() {
             return None;
         }
 
@@ -286,10 +286,10 @@ fn take_short_field<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8
 }
 
 fn is_classic_metric_name(text: &[u8]) -> bool {
-    is_simple_name(text) || (!text.is_empty() && is_classic_prometheus_name(text, b"_:"))
+    is_plain_lowercase_name(text) || (!text.is_empty() && is_classic_prometheus_name(text, b"_:"))
 }
 
-fn is_simple_name(text: &[u8]) -> bool {
+fn is_plain_lowercase_name(text: &[u8]) -> bool {
     matches!(text, [b'a'..=b'z', ..]) && needs_no_escaping(text, SAFE_IN_NAME)
 }
 

@@ -113,7 +113,7 @@ impl SeriesDecoder {
     /// Compacts `names`, dropping the names of evicted series.
     fn compact_names(&mut self) -> Result<(), SeriesDecodeError> {
         let old_names = std::mem::take(&mut self.names);
-        for (key, name_bytes) in self.dictionary.keys_mut() {
+        for (key, name_bytes) in self.dictionary.keys_mut_with_name_lengths() {
             old_names.read(key.first_span, name_bytes, &mut self.name_buffer);
             key.first_span = self
                 .names

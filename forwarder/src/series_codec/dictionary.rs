@@ -71,7 +71,7 @@ impl<K: Copy + Default> SeriesDictionary<K> {
     }
 
     /// The keys and name lengths of all series, in index order.
-    pub(super) fn keys_mut(&mut self) -> impl Iterator<Item = (&mut K, usize)> {
+    pub(super) fn keys_mut_with_name_lengths(&mut self) -> impl Iterator<Item = (&mut K, usize)> {
         self.rows.iter_mut().map(|row| (&mut row.key, row.name_bytes.into()))
     }
 
@@ -174,7 +174,10 @@ impl<K: Copy + Default> SeriesDictionary<K> {
             row.successor = next_index;
         }
 
-        self.name_bytes = self.keys_mut().map(|(_, name_bytes)| name_bytes).sum();
+        self.name_bytes = self
+            .keys_mut_with_name_lengths()
+            .map(|(_, name_bytes)| name_bytes)
+            .sum();
         self.rows.shrink_to_fit();
         self.previous_series = 0;
     }

@@ -157,7 +157,7 @@ impl GraphiteSink {
                     }
                     GraphiteSocketAction::Request(request) => {
                         if let Some(driver) = self.sockets.get_mut(&id) {
-                            driver.execute_request(request);
+                            driver.execute_operation(request);
                         }
                     }
                     GraphiteSocketAction::Close => {

@@ -75,7 +75,9 @@ pub trait SampleRejectionObserver: Send + Sync {
 
 /// Checks that the address is a database that accepts writes from this login. Returns its `out_of_order_time_window`,
 /// if it reports one.
-pub async fn check_database(upstream: &PrometheusUpstream) -> Result<Option<Duration>, RemoteWriteError> {
+pub async fn check_database_write_access(
+    upstream: &PrometheusUpstream,
+) -> Result<Option<Duration>, RemoteWriteError> {
     let database = SharedRemoteDatabaseState::default();
     let transport = Arc::new(HttpConnectionPool::new(upstream, &database));
     let mut client = RemoteWriteClient::new(upstream, database, transport).await?;

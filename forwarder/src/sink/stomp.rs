@@ -55,7 +55,7 @@ pub trait EndToEndAckRequester: fmt::Debug + Send + Sync {
 
     /// The lane of each heartbeat to send now. Called for each new watermark, and every [`HEARTBEAT_CHECK_INTERVAL`] in
     /// between.
-    fn due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane>;
+    fn take_due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane>;
 }
 
 /// The destination, the headers and the limits of a sink.
@@ -379,7 +379,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             self.connection.send_encoded(queue, headers, &message.body);
             self.connection.queued_bytes() - bytes_before
         } else {
-            self.connection.send(queue, headers, &message.body);
+            self.connection.queue_send_frame(queue, headers, &message.body);
             message.body.len()
         }
     }
@@ -566,7 +566,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
             .map_or(0, |send| total_weight(&send.leases));
         self.fatal_error.is_none()
             && self.events.is_empty()
-            && self.in_flight_weight + next_weight < self.settings.window.bytes()
+            && self.in_flight_weight + next_weight < self.settings.window.limit_bytes()
             && self.in_flight_bytes < self.settings.window_bytes
     }
 

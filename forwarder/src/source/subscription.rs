@@ -42,18 +42,18 @@ use crate::source::{Source, SourceError};
 use crate::stomp::StompClientConnection;
 
 mod batches;
-mod checker;
 mod credit;
 mod driver;
 mod duplicates;
 mod hooks;
 mod prefetch;
+mod processor;
 
 use batches::SubscriptionBatchQueue;
 pub use driver::{SubscriptionDriver, SubscriptionExit};
 pub use hooks::{
-    BoxedMessageInProgressGuard, DeadLetterWriteError, DedupKey, DeliveryObserver, LineValidator,
-    PendingDeadLetters, ReceivedMessageInfo, SubscriptionHooks, ValidatedBody,
+    BoxedMessageInProgressGuard, DeadLetterWrite, DeadLetterWriteError, DedupKey, DeliveryObserver,
+    LineValidator, ReceivedMessageInfo, SubscriptionHooks, ValidatedBody,
 };
 
 /// How long a message may stay unacknowledged. RabbitMQ disconnects a consumer that holds a message for 30 minutes, so
@@ -202,7 +202,7 @@ impl StompSubscription {
     /// probe the next hop, and only that batch can be duplicated.
     fn try_lease(&mut self) -> Option<Lease> {
         let now = Instant::now();
-        if self.has_returned_messages() && self.batches.poll_has_leases(now) {
+        if self.has_returned_messages() && self.batches.poll_has_batches_in_flight(now) {
             return None;
         }
 
@@ -256,7 +256,7 @@ impl StompSubscription {
         // Waiting for each record in turn would take one commit per message. While other leases are outstanding, poll
         // the writes only once, to start them. The last receipt waits for all of them, so they share a group commit.
         let finish_records = self.delivery_record_writes.by_ref().count();
-        if self.batches.poll_has_leases(Instant::now()) {
+        if self.batches.poll_has_batches_in_flight(Instant::now()) {
             finish_records.now_or_never();
         } else {
             finish_records.await;
@@ -286,7 +286,7 @@ impl Source for StompSubscription {
             }
 
             let has_returned_messages = self.has_returned_messages();
-            if has_returned_messages && !self.batches.poll_has_leases(Instant::now()) {
+            if has_returned_messages && !self.batches.poll_has_batches_in_flight(Instant::now()) {
                 // No batch is available to probe the next hop.
                 return Err(self.exit_error());
             }
@@ -314,7 +314,7 @@ impl Source for StompSubscription {
             )));
         }
 
-        self.batches.on_confirmed(lease.key(), Instant::now());
+        self.batches.end_failure_streak(lease.key(), Instant::now());
         self.finish_batch(lease.end_without_release(), LeasedBatchOutcome::Accepted)
             .await
     }
@@ -323,7 +323,7 @@ impl Source for StompSubscription {
         self.shared.handover.cancel();
     }
 
-    fn needs_receipts(&self) -> bool {
+    fn is_blocked_on_receipts(&self) -> bool {
         self.shared.is_blocked.load(Ordering::Relaxed) || self.has_returned_messages()
     }
 

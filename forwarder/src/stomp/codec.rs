@@ -85,7 +85,7 @@ impl ConnectedFrame {
     }
 
     /// Whether the upstream is RabbitMQ. An unidentified broker counts as RabbitMQ, which can hide its name.
-    pub fn is_rabbitmq(&self) -> bool {
+    pub fn may_be_rabbitmq(&self) -> bool {
         self.server
             .as_deref()
             .is_none_or(|server| server.starts_with("RabbitMQ"))
@@ -168,7 +168,7 @@ pub(super) fn write_nack_frame(token: &AckToken, reason: &str, version: StompVer
     write_ack_or_nack(
         "NACK",
         token,
-        &[("packetboat-reason", to_single_line(reason).as_bytes())],
+        &[("packetboat-reason", single_line_excerpt(reason).as_bytes())],
         version,
         out,
     );
@@ -292,7 +292,7 @@ fn parse_message_frame(
 
 fn parse_receipt_frame(mut headers: StompHeaders) -> Result<UpstreamReceiptFrame, FrameParseError> {
     let id = take_required_header(&mut headers, "receipt-id")?;
-    let reason = headers.get("packetboat-refused").map(to_single_line);
+    let reason = headers.get("packetboat-refused").map(single_line_excerpt);
     let line_count = headers
         .get("packetboat-refused-lines")
         .and_then(|count| count.parse().ok());
@@ -339,7 +339,7 @@ fn format_error_text(message: Option<String>, body: &Bytes) -> String {
         None => detail.to_owned(),
     };
 
-    let line = to_single_line(&text);
+    let line = single_line_excerpt(&text);
     if line.is_empty() {
         return "ERROR without a message".to_owned();
     }
@@ -347,7 +347,7 @@ fn format_error_text(message: Option<String>, body: &Bytes) -> String {
 }
 
 /// Puts the text on one line, with at most [`MAX_ERROR_TEXT_CHARS`] characters.
-fn to_single_line(text: &str) -> String {
+fn single_line_excerpt(text: &str) -> String {
     let words = text
         .split(|c: char| c.is_whitespace() || c.is_control())
         .filter(|word| !word.is_empty());

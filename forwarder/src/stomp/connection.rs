@@ -272,7 +272,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
     }
 
     /// Queues a SEND.
-    pub fn send<'a>(
+    pub fn queue_send_frame<'a>(
         &mut self,
         destination: &str,
         headers: impl Iterator<Item = (&'a str, &'a str)>,

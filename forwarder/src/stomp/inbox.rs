@@ -164,7 +164,7 @@ impl StompFrameReadBuffer {
 
         let mut end = self.find_head_end();
         if end.unwrap_or(self.buffer.len()) > self.limits.max_head_bytes {
-            end = self.shorten_head(end);
+            end = self.strip_unused_headers(end);
             if end.unwrap_or(self.buffer.len()) > self.limits.max_head_bytes {
                 return Err(FrameParseError::HeadTooLong(self.limits.max_head_bytes));
             }
@@ -181,7 +181,7 @@ impl StompFrameReadBuffer {
 
     /// Strips unused headers from the head, which ends at `end` or is incomplete if that is `None`. Returns the new
     /// end.
-    fn shorten_head(&mut self, end: Option<usize>) -> Option<usize> {
+    fn strip_unused_headers(&mut self, end: Option<usize>) -> Option<usize> {
         let rest = self.buffer.split_off(end.unwrap_or(self.buffer.len()));
         self.buffer = head::strip_unused_headers(&self.buffer);
         self.searched_bytes = 0;

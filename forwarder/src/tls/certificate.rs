@@ -96,13 +96,16 @@ impl CertificateInfo {
     /// Why the certificate is not valid at `now_seconds`. `None` if it is.
     pub fn validity_period_error(&self, now_seconds: i64) -> Option<String> {
         if now_seconds > self.not_after_seconds {
-            return Some(format!("has expired: it was valid until {}", format_date(self.not_after_seconds)));
+            return Some(format!(
+                "has expired: it was valid until {}",
+                format_rfc3339(self.not_after_seconds)
+            ));
         }
         if now_seconds < self.not_before_seconds {
             return Some(format!(
                 "is not valid yet: it becomes valid at {} (check this host's clock, which shows {})",
-                format_date(self.not_before_seconds),
-                format_date(now_seconds)
+                format_rfc3339(self.not_before_seconds),
+                format_rfc3339(now_seconds)
             ));
         }
         None
@@ -135,7 +138,7 @@ fn sanitize_for_log(text: &str) -> String {
 }
 
 /// Formats a Unix timestamp in seconds as a date.
-pub(super) fn format_date(seconds: i64) -> String {
+pub(super) fn format_rfc3339(seconds: i64) -> String {
     let Ok(seconds) = u64::try_from(seconds) else {
         return "a time before 1970".to_owned();
     };
@@ -171,7 +174,7 @@ mod tests {
         assert_eq!(certificate.subject_names(), ["a.test", "*.b.test", "10.0.0.1", "::1", "leaf"]);
         assert!(!certificate.is_ca);
 
-        assert_eq!(format_date(certificate.not_before_seconds), "2020-01-01T00:00:00Z");
+        assert_eq!(format_rfc3339(certificate.not_before_seconds), "2020-01-01T00:00:00Z");
         let end = certificate.not_after_seconds;
         assert_eq!(certificate.validity_period_error(end), None);
         let expired = "has expired: it was valid until 2021-01-01T00:00:00Z";
@@ -228,8 +231,8 @@ mod tests {
 
     #[test]
     fn every_time_has_a_date() {
-        assert_eq!(format_date(0), "1970-01-01T00:00:00Z");
-        assert_eq!(format_date(-1), "a time before 1970");
-        assert_eq!(format_date(i64::MAX), "9999-12-31T23:59:59Z");
+        assert_eq!(format_rfc3339(0), "1970-01-01T00:00:00Z");
+        assert_eq!(format_rfc3339(-1), "a time before 1970");
+        assert_eq!(format_rfc3339(i64::MAX), "9999-12-31T23:59:59Z");
     }
 }

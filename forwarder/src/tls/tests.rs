@@ -407,7 +407,7 @@ async fn frames_go_both_ways_over_tls() {
         let mut connection = stomp::connect(&upstream, None, &StompClientSettings::default())
             .await
             .unwrap();
-        connection.send("/queue/a", [("receipt", "1")].into_iter(), &body);
+        connection.queue_send_frame("/queue/a", [("receipt", "1")].into_iter(), &body);
         assert!(
             matches!(connection.next_frame().await, Ok(ReceiptOrMessageFrame::Receipt(receipt)) if receipt.id == "1")
         );

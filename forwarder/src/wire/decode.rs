@@ -57,7 +57,7 @@ pub fn decode<'h>(
     match header(WIRE_VERSION_HEADER) {
         None => return Ok(None),
         Some(WIRE_VERSION | REQUEST_WIRE_VERSION) => {}
-        Some(other) if is_newer_version(other) => {
+        Some(other) if is_newer_wire_version(other) => {
             return Err(WireDecodeError::UnsupportedVersion(other.to_owned()));
         }
         Some(other) => {
@@ -134,7 +134,7 @@ fn check_remote_write_chunk(chunk: &[u8], batch: &Batch) -> Result<(), WireDecod
     )))
 }
 
-fn is_newer_version(version: &str) -> bool {
+fn is_newer_wire_version(version: &str) -> bool {
     version
         .parse::<u32>()
         .is_ok_and(|version| version.to_string() != WIRE_VERSION && version > 0)
@@ -227,7 +227,11 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
         let parts = match self.get(PARTS_HEADER) {
             Some(_) => self.parse_required(PARTS_HEADER, parts::parse_parts_header)?,
             None => {
-                vec![BatchPartHeaderEntry { seq: first, raw_bytes: single_part_bytes(body_bytes)?, lines }]
+                vec![BatchPartHeaderEntry {
+                    seq: first,
+                    raw_bytes: require_decoded_size(body_bytes)?,
+                    lines,
+                }]
             }
         };
 
@@ -260,7 +264,7 @@ pub(super) fn frame_content_size(encoding: BatchEncoding, body: &[u8]) -> Option
 }
 
 /// The decoded size of a body without the header `packetboat-parts`. Such a body is a single part.
-fn single_part_bytes(body_bytes: Option<u64>) -> Result<u32, WireDecodeError> {
+fn require_decoded_size(body_bytes: Option<u64>) -> Result<u32, WireDecodeError> {
     body_bytes
         .and_then(|bytes| u32::try_from(bytes).ok())
         .ok_or_else(|| WireDecodeError::Inconsistent("the body does not declare its decoded size".to_owned()))
@@ -275,11 +279,11 @@ fn parse_name(text: &str) -> Option<Arc<str>> {
 
 fn parse_range(text: &str) -> Option<(u64, u64)> {
     let (first, last) = text.split_once('-')?;
-    Some((parse_number(first)?, parse_number(last)?))
+    Some((parse_storable_number(first)?, parse_storable_number(last)?))
 }
 
 /// Parses a number. Both it and its successor must fit in the signed 64-bit integers that a spool stores.
-fn parse_number(text: &str) -> Option<u64> {
+fn parse_storable_number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|&number| number < i64::MAX.unsigned_abs())
 }
 

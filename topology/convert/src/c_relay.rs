@@ -18,7 +18,7 @@ use super::relay::{InstalledRelay, ParsedRelayConfig, RelayListener};
 use super::target::{RelayDestinationParts, RelayTarget, split_destination};
 use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment, quote_yaml};
 use cluster::CRelayCluster;
-use statements::unquote;
+use statements::strip_opening_quote;
 
 /// The words that begin a statement.
 pub(super) const STATEMENT_KEYWORDS: [&str; 8] =
@@ -83,7 +83,7 @@ pub(super) fn read_c_relay_config(
         match words[..] {
             [] => {}
             ["cluster", name, kind, ref words @ ..] => {
-                let name = unquote(name);
+                let name = strip_opening_quote(name);
                 let previous = reader
                     .clusters
                     .insert(name, CRelayCluster { location, name, kind, words });
@@ -97,9 +97,8 @@ pub(super) fn read_c_relay_config(
             ["aggregate", ..] => {
                 actions.push((location, CRelayAction::Aggregate(reader.parse_destinations(location, words)?)))
             }
-            ["rewrite", old, "into", new] => {
-                actions.push((location, CRelayAction::Rewrite(unquote(old), unquote(new))))
-            }
+            ["rewrite", old, "into", new] => actions
+                .push((location, CRelayAction::Rewrite(strip_opening_quote(old), strip_opening_quote(new)))),
             ["send", "statistics", ..] | ["statistics", ..] => {
                 statistics = Some((location, reader.parse_destinations(location, words)?))
             }
@@ -157,7 +156,7 @@ impl CRelayRoute<'_> {
             && self
                 .expressions
                 .iter()
-                .any(|word| matches!(unquote(word), "*" | ".*" | "^.*" | "^.*$"))
+                .any(|word| matches!(strip_opening_quote(word), "*" | ".*" | "^.*" | "^.*$"))
     }
 }
 
@@ -193,7 +192,7 @@ impl<'s> CRelayConfigReader<'s> {
                 continue;
             }
 
-            let name = unquote(word);
+            let name = strip_opening_quote(word);
             let Some(cluster) = self.clusters.get(name) else {
                 return Err(format!(
                     "{location}: cluster `{}` is not defined before this statement",
@@ -218,11 +217,11 @@ impl<'s> CRelayConfigReader<'s> {
         let mut route = CRelayRoute { expressions, ..self.parse_destinations(location, rest)? };
 
         if let ["validate", expression, "else", _, tail @ ..] = rest {
-            route.validate = Some(unquote(expression));
+            route.validate = Some(strip_opening_quote(expression));
             rest = tail;
         }
         if let ["route", "using", name, tail @ ..] = rest {
-            route.route_using = Some(unquote(name));
+            route.route_using = Some(strip_opening_quote(name));
             rest = tail;
         }
 
@@ -286,7 +285,7 @@ impl<'s> CRelayConfigReader<'s> {
             hashed_tag_source = Some(location);
         }
 
-        for expression in route.expressions.iter().map(|word| unquote(word)) {
+        for expression in route.expressions.iter().map(|word| strip_opening_quote(word)) {
             if let Some(tag_source) = tag_source
                 && added_tags::tag_may_affect_match(expression)
             {
@@ -520,7 +519,7 @@ impl<'s> CRelayConfigReader<'s> {
             let &[address, "proto", protocol] = window else {
                 continue;
             };
-            let RelayDestinationParts { host, port, .. } = split_destination(unquote(address));
+            let RelayDestinationParts { host, port, .. } = split_destination(strip_opening_quote(address));
             let (host, port) = match port {
                 // A bare number is a port on all addresses.
                 "" if host.parse::<u16>().is_ok() => ("", host),
@@ -603,7 +602,7 @@ fn listener_tls_to_yaml(
 }
 
 fn absolute_path(word: &str) -> String {
-    path::absolute(unquote(word))
+    path::absolute(strip_opening_quote(word))
         .unwrap_or_default()
         .display()
         .to_string()

@@ -497,7 +497,7 @@ impl CarbonConfigReader<'_> {
         {
             return self
                 .draft
-                .add_graphite_target(location, "graphite", &shards[0], 1)
+                .intern_graphite_target(location, "graphite", &shards[0], 1)
                 .into_iter()
                 .collect();
         }
@@ -600,7 +600,7 @@ impl CarbonConfigReader<'_> {
         for destination in &destinations {
             if relay_destinations.is_empty() || relay_destinations.contains(destination) {
                 let shard = self.build_plaintext_destination(settings, location, destination);
-                targets.extend(self.draft.add_graphite_target(
+                targets.extend(self.draft.intern_graphite_target(
                     location,
                     &rule.name,
                     &shard,

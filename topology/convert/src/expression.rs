@@ -76,7 +76,7 @@ impl RelayConversionDraft {
             );
         }
 
-        let text = tokenize_regex(source, dialect).concat();
+        let text = translate_regex_to_tokens(source, dialect).concat();
         let reason = match regex_syntax::parse(&text) {
             Ok(tree) => return Some(TranslatedRegex { text, tree }),
             Err(regex_syntax::Error::Parse(error)) => error.kind().to_string(),
@@ -111,7 +111,7 @@ impl RelayConversionDraft {
     ) -> Option<NameCondition> {
         let mut source = source.to_owned();
         let mut exclusions = Vec::new();
-        while let Some((rest, exclusion)) = split_negative_lookahead(&source) {
+        while let Some((rest, exclusion)) = split_into_match_and_exclusion(&source) {
             exclusions.push(self.translate_pattern(location, &exclusion, dialect)?);
             source = rest;
         }
@@ -133,7 +133,7 @@ impl RelayConversionDraft {
             && let Some(name) = find_name_with_shorter_match(&expression.text)
         {
             let reordered_text =
-                sort_alternatives_longest_first(&tokenize_regex(source, RegexDialect::Posix));
+                sort_alternatives_longest_first(&translate_regex_to_tokens(source, RegexDialect::Posix));
             if find_name_with_shorter_match(&reordered_text).is_none() {
                 expression.text = reordered_text;
             } else {
@@ -157,9 +157,9 @@ fn has_perl_syntax(source: &str) -> bool {
 }
 
 /// Splits `^a\.(?!b)c` into `^a\.c` and `^a\.(?:b)`. Also supports `^((?!b).)*$`.
-fn split_negative_lookahead(source: &str) -> Option<(String, String)> {
+fn split_into_match_and_exclusion(source: &str) -> Option<(String, String)> {
     let (prefix, tail) = source.split_once("(?!")?;
-    let tail_tokens = tokenize_regex(tail, RegexDialect::Python);
+    let tail_tokens = translate_regex_to_tokens(tail, RegexDialect::Python);
 
     let mut depth = 1_i32;
     let mut closing_index = None;
@@ -196,7 +196,7 @@ fn split_negative_lookahead(source: &str) -> Option<(String, String)> {
 }
 
 /// Splits `source` into characters, escapes and character classes, each translated to the topology's syntax.
-fn tokenize_regex(source: &str, dialect: RegexDialect) -> Vec<String> {
+fn translate_regex_to_tokens(source: &str, dialect: RegexDialect) -> Vec<String> {
     let dialect = if dialect == RegexDialect::Posix && has_perl_syntax(source) {
         RegexDialect::Go
     } else {

@@ -430,7 +430,7 @@ fn add_route_steps(draft: &mut RelayConversionDraft, relay: &mut ParsedRelayConf
         note_whole_line_matching(draft, destination);
 
         let shard = to_plaintext_destination(draft, destination);
-        let target = draft.add_graphite_target(location, key, &shard, route.destinations.len());
+        let target = draft.intern_graphite_target(location, key, &shard, route.destinations.len());
         for condition in intersect_alternatives(&route_conditions, &destination_conditions) {
             relay.add_send_step(location, condition, target.as_slice().to_vec(), stops);
         }

@@ -78,7 +78,7 @@ pub(super) fn format_rules_and_links(relay: &ParsedRelayConfig) -> String {
         .collect();
 
     let mut link_steps = link_steps.to_vec();
-    if let Some(step) = self_metrics_step(relay, &link_steps) {
+    if let Some(step) = agent_self_metrics_step(relay, &link_steps) {
         link_steps.insert(0, step);
     }
 
@@ -109,7 +109,10 @@ pub(super) fn format_rules_and_links(relay: &ParsedRelayConfig) -> String {
 
 /// Returns a step that routes the agent's self-metrics, unless they already have a route. They go to the destination of
 /// the relay's statistics, or else to the first destination.
-fn self_metrics_step(relay: &ParsedRelayConfig, steps: &[RelayRoutingStep]) -> Option<RelayRoutingStep> {
+fn agent_self_metrics_step(
+    relay: &ParsedRelayConfig,
+    steps: &[RelayRoutingStep],
+) -> Option<RelayRoutingStep> {
     let self_metrics = NameCondition::from(NameConditionPattern::from_prefix(SELF_METRICS_PREFIX));
 
     let mut current_targets = Vec::new();

@@ -66,7 +66,7 @@ impl RelayConversionDraft {
 
     /// Returns the target for one Graphite server at `HOST:PORT[:INSTANCE]`. `member_count` is the number of
     /// destinations in the route `name`.
-    pub(super) fn add_graphite_target(
+    pub(super) fn intern_graphite_target(
         &mut self,
         location: &RelayConfigLocation,
         name: &str,

@@ -25,7 +25,7 @@ pub(super) fn normalize_value(node: &mut YamlNode, shape: ConfigValueType) {
             }
 
             // Remove an unset key, so that its default applies.
-            !key.is_some_and(|key| selects_default_value(key, &entry.node))
+            !key.is_some_and(|key| is_unset_value(key, &entry.node))
         }),
         YamlNode::List(items) => {
             let Some(item_shape) = shape.item_shape() else { return };
@@ -70,7 +70,7 @@ fn coerce_scalar(text: &str, shape: ConfigValueType) -> Option<YamlNode> {
     }
 }
 
-fn selects_default_value(key: &ConfigKeySpec, node: &YamlNode) -> bool {
+fn is_unset_value(key: &ConfigKeySpec, node: &YamlNode) -> bool {
     let has_default = NULLABLE_KEYS.contains(&key.name)
         || matches!(
             key.shape,

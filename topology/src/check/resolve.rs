@@ -131,9 +131,9 @@ impl MeshDraftResolver<'_> {
                 agent
                     .collects
                     .iter()
-                    .find_map(|collect| self.default_hold(collect.from.name))
+                    .find_map(|collect| self.default_hold_for_broker(collect.from.name))
             } else {
-                link.to.iter().find_map(|name| self.default_hold(name))
+                link.to.iter().find_map(|name| self.default_hold_for_broker(name))
             };
         }
 
@@ -161,7 +161,7 @@ impl MeshDraftResolver<'_> {
 
     /// The default `hold` for the metrics that pass through `node`, if that is a broker with end-to-end
     /// acknowledgements.
-    fn default_hold(&self, node: &str) -> Option<HoldRetention> {
+    fn default_hold_for_broker(&self, node: &str) -> Option<HoldRetention> {
         let broker = self.drafts.brokers.get(node)?.ok()?;
         match broker.acks {
             Some(BrokerAckMode::EndToEnd) => Some(HoldRetention::DEFAULT),
@@ -315,7 +315,7 @@ impl MeshDraftResolver<'_> {
             hold: if draft.connection.section.has_key("hold") {
                 draft.hold
             } else {
-                self.default_hold(&from)
+                self.default_hold_for_broker(&from)
             },
             pacing,
             ..Link::default()

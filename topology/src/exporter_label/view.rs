@@ -101,7 +101,7 @@ impl<'a> NameWithInternalTags<'a> {
             .collect();
 
         let mut parts = edited_name.split(';');
-        let mut name = self.encode_name(parts.next().unwrap_or_default(), view);
+        let mut name = self.encode_metric_or_label_name(parts.next().unwrap_or_default(), view);
         if self.is_verbatim {
             name.extend([";", VERBATIM_TAG]);
         }
@@ -112,7 +112,7 @@ impl<'a> NameWithInternalTags<'a> {
             } else if view == SeriesNameSpelling::Original
                 && let Some((label, value)) = part.split_once('=')
             {
-                let label = self.encode_name(label, view);
+                let label = self.encode_metric_or_label_name(label, view);
                 // Graphite reserves the tag `name`.
                 let is_taken = |tag: &str| edited_name.contains(&format!(";{tag}="));
                 let tag = if label == "name" {
@@ -131,7 +131,7 @@ impl<'a> NameWithInternalTags<'a> {
     }
 
     /// Encodes a metric or label name. It may contain text that a rule has copied from a label value.
-    fn encode_name(&self, name: &str, view: SeriesNameSpelling) -> String {
+    fn encode_metric_or_label_name(&self, name: &str, view: SeriesNameSpelling) -> String {
         match view {
             SeriesNameSpelling::Original if self.is_verbatim => {
                 percent_encode_name(&self.unescape_semicolons(name)).into()

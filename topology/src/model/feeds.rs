@@ -169,7 +169,7 @@ impl<'m> QueueFeedGraph<'m> {
     }
 
     /// The backlogs of `agent` that reach another node, directly or through a broker.
-    pub(crate) fn outbound_backlogs(&self, agent: &'m Agent) -> BTreeSet<String> {
+    pub(crate) fn backlogs_reaching_nodes(&self, agent: &'m Agent) -> BTreeSet<String> {
         let mut backlogs = BTreeSet::new();
         for link in &agent.forward {
             for link_queue in link.queues.iter() {
@@ -240,7 +240,7 @@ impl<'m> QueueFeedGraph<'m> {
     }
 
     /// See [`super::RosterMember::consumer_group`].
-    pub(crate) fn consumer_group(&self, node: NodeSettingsRef<'m>) -> Option<String> {
+    pub(crate) fn stateless_consumer_group(&self, node: NodeSettingsRef<'m>) -> Option<String> {
         let AgentOrConsumer::Consumer(consumer) = node.definition else {
             return None;
         };

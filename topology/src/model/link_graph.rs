@@ -108,7 +108,7 @@ impl<'m> LinkGraph<'m> {
                 .iter()
                 .filter_map(|name| self.agent(name))
             {
-                if sender.name == agent || !self.sends_all_queues(sender, receiver) {
+                if sender.name == agent || !self.sends_all_queues_unfiltered(sender, receiver) {
                     continue;
                 }
 
@@ -145,7 +145,7 @@ impl<'m> LinkGraph<'m> {
 
     /// The nodes that connect to `agent` over a declared link, sorted by name. Each lists the origins whose batches it
     /// may send: none if it only subscribes.
-    pub fn inbound_peers(&self, agent: &str) -> Vec<InboundPeer> {
+    pub fn peers_connecting_to(&self, agent: &str) -> Vec<InboundPeer> {
         let Some(clients) = self.clients.get(agent) else {
             return Vec::new();
         };
@@ -167,7 +167,7 @@ impl<'m> LinkGraph<'m> {
     }
 
     /// Whether `sender` sends the metrics of every queue to `receiver`.
-    fn sends_all_queues(&self, sender: &Agent, receiver: &str) -> bool {
+    fn sends_all_queues_unfiltered(&self, sender: &Agent, receiver: &str) -> bool {
         // A link with `match` or rules may split a batch, and the parts get new sequence numbers.
         if sender.forward.iter().any(|link| link.filter.depends_on_names()) {
             return false;
@@ -224,7 +224,7 @@ consumers: { c: { from: web, graphite: [g] } }";
 
         let peers = |name: &str| -> Vec<(String, String)> {
             graph
-                .inbound_peers(name)
+                .peers_connecting_to(name)
                 .iter()
                 .map(|peer| (peer.name.clone(), peer.origins.join(" ")))
                 .collect()

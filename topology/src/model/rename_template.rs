@@ -99,7 +99,7 @@ impl RenameTemplate {
                     RenameTemplatePart::Group(index, modifiers) => {
                         let start = name.len();
                         name.extend_from_slice(&old_name[groups[*index].clone()]);
-                        apply_modifiers(modifiers, &mut name[start..]);
+                        apply_capture_modifiers(modifiers, &mut name[start..]);
                     }
                 }
             }
@@ -121,7 +121,7 @@ fn split_group_reference(text: &str) -> Option<(&str, &str)> {
     }
 }
 
-fn apply_modifiers(modifiers: &[usize], bytes: &mut [u8]) {
+fn apply_capture_modifiers(modifiers: &[usize], bytes: &mut [u8]) {
     for &index in modifiers {
         let (_, modify) = GROUP_MODIFIERS[index];
         for byte in &mut *bytes {

@@ -187,7 +187,7 @@ impl RosterMember {
             subscriptions: subscriptions.into(),
             databases: databases.into_iter().collect(),
             origins_by_database: feeds.origins_by_database(node),
-            consumer_group: feeds.consumer_group(node),
+            consumer_group: feeds.stateless_consumer_group(node),
         }
     }
 }

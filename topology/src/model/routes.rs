@@ -62,7 +62,7 @@ impl MetricLinkRouter {
 
         // Default links come first, then links with an exclusive `match`, and then optional links.
         let mut links: Vec<_> = links.iter().collect();
-        links.sort_by_key(|link| (is_optional_branch(&link.filter), link.filter.is_exclusive()));
+        links.sort_by_key(|link| (is_additional_branch(&link.filter), link.filter.is_exclusive()));
         for link in links {
             routes.add_links(&link.filter, link.ring.as_ref(), vec![link.index]);
         }
@@ -104,7 +104,7 @@ impl MetricLinkRouter {
         for branch in self.branches.iter().filter(|branch| branch.ring.is_none()) {
             // Apart from rings, a metric follows only one non-optional branch, so those branches need no unions with
             // each other.
-            if is_optional_branch(&branch.filter) {
+            if is_additional_branch(&branch.filter) {
                 let union_count = earlier_sets.len().min(MAX_UNION_SETS - self.unions.len());
                 for index in 0..union_count {
                     let earlier_set = earlier_sets[index];
@@ -220,7 +220,7 @@ impl MetricLinkRouter {
 }
 
 /// Whether a metric can follow a branch with this filter in addition to its default or exclusive branch.
-fn is_optional_branch(filter: &LinkFilter) -> bool {
+fn is_additional_branch(filter: &LinkFilter) -> bool {
     !filter.is_exclusive() && *filter != LinkFilter::default()
 }
 

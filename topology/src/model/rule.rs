@@ -93,7 +93,7 @@ pub fn apply_rules<'n>(
                 |encoded_name| rule.pattern.matching_view(encoded_name),
                 |old_name| template.replace_matches(old_name, &rule.pattern),
             ),
-            RuleAction::Clean(allowed_chars) => sanitize_name(&name, allowed_chars),
+            RuleAction::Clean(allowed_chars) => clean_metric_path(&name, allowed_chars),
             RuleAction::SortTags => {
                 edit_stored_name(&name, |_| Some(SeriesNameSpelling::Graphite), sort_tags)
             }
@@ -153,7 +153,7 @@ fn edit_stored_name(
 
 /// Removes empty segments and replaces disallowed bytes with `_`. Like carbon-c-relay, preserves tags and a dot
 /// directly before them.
-fn sanitize_name(name: &[u8], allowed_chars: &str) -> Vec<u8> {
+fn clean_metric_path(name: &[u8], allowed_chars: &str) -> Vec<u8> {
     let (path, tags) = name.split_at(strip_tags(name).len());
     let is_allowed = |byte: &u8| {
         byte.is_ascii_alphanumeric() || b".-_:#".contains(byte) || allowed_chars.as_bytes().contains(byte)

@@ -26,7 +26,7 @@ pub struct NodeMeshContext {
     pub end_to_end_backlogs: BTreeMap<String, Vec<String>>,
     /// The names of all agents and brokers.
     pub nodes: Vec<String>,
-    /// See [`LinkGraph::inbound_peers`].
+    /// See [`LinkGraph::peers_connecting_to`].
     pub inbound_peers: Vec<InboundPeer>,
     /// See [`LinkGraph::sending_peers`].
     pub sending_peers: Vec<SendingPeer>,
@@ -50,7 +50,7 @@ impl Mesh {
         }
 
         if let Some(agent) = link_graph.agent(node_name) {
-            view.watermarked_backlogs = feeds.outbound_backlogs(agent);
+            view.watermarked_backlogs = feeds.backlogs_reaching_nodes(agent);
             view.end_to_end_backlogs = feeds.end_to_end_backlogs(agent);
 
             let agents = self.agents.iter().map(|agent| &agent.name);
@@ -96,7 +96,7 @@ impl LinkGraph<'_> {
         }
 
         NodeMeshContext {
-            inbound_peers: self.inbound_peers(node),
+            inbound_peers: self.peers_connecting_to(node),
             sending_peers: self.sending_peers(node),
             complete_origins: self.origins_with_gapless_sequence(node),
             collected_origins,

@@ -51,14 +51,15 @@ pub(super) fn report_broker_changes(changes: &mut PlannedChanges, old: &Mesh, ne
         // The broker may have been renamed. Try its old name first, even if no node uses that entry.
         let same_name = new.brokers.iter().filter(|broker| broker.name == old_broker.name);
         let mut candidates = same_name.chain(brokers_in_use.iter().copied());
-        let Some(new_broker) = candidates.find(|broker| is_same_vhost(old_stomp, &broker.stomp)) else {
+        let Some(new_broker) = candidates.find(|broker| is_same_broker_vhost(old_stomp, &broker.stomp))
+        else {
             let location = format!("vhost {} of {}", old_stomp.vhost, old_stomp.endpoints[0]);
             let fix = "If metrics are queued there, let them drain first";
             effects.add(Orphan, format!("no node uses {location} any more. {fix}"));
             continue;
         };
 
-        if queue_argument_headers(old_stomp) != queue_argument_headers(&new_broker.stomp) {
+        if queue_arguments_by_direction(old_stomp) != queue_arguments_by_direction(&new_broker.stomp) {
             let fix = "let the queue drain, and delete it";
             let text =
                 format!("RabbitMQ rejects `headers` that differ from those of the existing queue; {fix}");
@@ -68,7 +69,7 @@ pub(super) fn report_broker_changes(changes: &mut PlannedChanges, old: &Mesh, ne
 }
 
 /// Whether two upstreams have the same vhost and at least one machine in common.
-fn is_same_vhost(old: &StompUpstream, new: &StompUpstream) -> bool {
+fn is_same_broker_vhost(old: &StompUpstream, new: &StompUpstream) -> bool {
     let machines = |stomp: &StompUpstream| -> HashSet<_> {
         stomp
             .endpoints
@@ -93,7 +94,7 @@ fn used_brokers(mesh: &Mesh) -> Vec<&Broker> {
 }
 
 /// RabbitMQ treats these headers as queue arguments, and rejects values that differ from those of the existing queue.
-fn queue_argument_headers(stomp: &StompUpstream) -> [HashSet<&(String, String)>; 2] {
+fn queue_arguments_by_direction(stomp: &StompUpstream) -> [HashSet<&(String, String)>; 2] {
     let is_setting = |(name, _): &&(String, String)| {
         name.starts_with("x-") || ["durable", "auto-delete", "exclusive"].contains(&&**name)
     };

@@ -69,7 +69,7 @@ fn split_scheme(address: &str) -> (&str, &str) {
 }
 
 /// Redacts each address in a text. A node percent-encodes `"` and backticks in its URLs, so they end an address.
-pub(super) fn redact_addresses(text: &str) -> String {
+pub(super) fn redact_secrets_in_addresses(text: &str) -> String {
     let ends_word = |character: char| character.is_whitespace() || ['"', '`'].contains(&character);
 
     let mut output = String::new();
@@ -77,7 +77,7 @@ pub(super) fn redact_addresses(text: &str) -> String {
         let word = chunk
             .trim_end_matches(ends_word)
             .trim_end_matches([',', ';', ':', '.']);
-        if is_address(word) {
+        if looks_like_url(word) {
             let punctuation = &chunk[word.len()..];
             output.push_str(&redact_address(word).text);
             output.push_str(punctuation);
@@ -88,7 +88,7 @@ pub(super) fn redact_addresses(text: &str) -> String {
     output
 }
 
-fn is_address(word: &str) -> bool {
+fn looks_like_url(word: &str) -> bool {
     let has_port = word.split(':').skip(1).any(|rest| {
         rest.split_once(['/', '?'])
             .is_some_and(|(port, _)| port.parse::<u16>().is_ok())
@@ -112,9 +112,9 @@ mod tests {
             ("w/probe?token=a&target=https://shop/@b", "w/probe?(hidden)"),
             ("`[::1]:9100/a/metrics`", "`[::1]:9100/(hidden)/metrics`"),
         ] {
-            assert_eq!(redact_addresses(text), expected);
+            assert_eq!(redact_secrets_in_addresses(text), expected);
         }
         let public = "packetboat@edge g:a:2003:/queue/x /etc/ca.pem (?i);dc=eu https://db/api/v1/write: up?";
-        assert_eq!(redact_addresses(public), public);
+        assert_eq!(redact_secrets_in_addresses(public), public);
     }
 }

@@ -129,7 +129,7 @@ impl RedactingYamlWriter {
             // A pattern for the `instance` label may contain an exporter address.
             YamlNode::Text(text) => self
                 .output
-                .extend([" ", &quote_if_needed(&address::redact_addresses(text))]),
+                .extend([" ", &quote_if_needed(&address::redact_secrets_in_addresses(text))]),
         }
     }
 
@@ -165,7 +165,7 @@ impl RedactingYamlWriter {
     /// Starts a line with a key, which is hidden if it has no `public_name`.
     fn write_key(&mut self, public_name: Option<&str>, depth: usize) {
         let key = match public_name {
-            Some(name) => quote_if_needed(&address::redact_addresses(name)),
+            Some(name) => quote_if_needed(&address::redact_secrets_in_addresses(name)),
             None => HIDDEN.to_owned(),
         };
         self.output.extend(["\n", &"  ".repeat(depth), &key, ":"]);

@@ -141,7 +141,7 @@ impl Redactor {
 
     fn redact_field(&self, field: &str, text: &str) -> String {
         if contains_word(NAME_FIELDS, field) {
-            address::redact_addresses(text)
+            address::redact_secrets_in_addresses(text)
         } else if contains_word(MESSAGE_FIELDS, field) {
             self.redact_message(text)
         } else {
@@ -188,7 +188,7 @@ impl Redactor {
         let first_cutoff = cutoffs.into_iter().min();
 
         let trusted_text = truncate_at_char_boundary(text, first_cutoff.unwrap_or(text.len()));
-        let mut output = self.hide_secrets(&address::redact_addresses(trusted_text));
+        let mut output = self.hide_secrets(&address::redact_secrets_in_addresses(trusted_text));
         if first_cutoff.is_some() {
             output.push_str(HIDDEN);
         }

@@ -99,7 +99,7 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
     );
 
     let peers: Vec<_> = LinkGraph::from_mesh(&mesh)
-        .inbound_peers("eu-hub")
+        .peers_connecting_to("eu-hub")
         .into_iter()
         .map(|peer| (peer.name, peer.origins))
         .collect();
@@ -155,7 +155,7 @@ fn the_failover_agents_example_has_pairs() {
         assert!(eu.prefer_first);
         assert!(eu.tls.as_ref().is_some_and(|tls| tls.identity.is_none()));
         let peers: Vec<_> = LinkGraph::from_mesh(&mesh)
-            .inbound_peers(name)
+            .peers_connecting_to(name)
             .into_iter()
             .map(|peer| peer.name)
             .collect();

@@ -41,7 +41,7 @@ impl ReplayPin {
 impl Spool {
     /// Pins the held batches that were confirmed at `from` or later.
     pub(super) fn pin_for_replay(&mut self, from: WallTime) -> Result<(), SpoolError> {
-        let first = held::first_held_batch_since(&self.db, from)?.unwrap_or(BatchRowId::MAX);
+        let first = held::first_held_confirmed_since(&self.db, from)?.unwrap_or(BatchRowId::MAX);
         let ids = first..self.table_cache.next_id;
 
         // Only the running agent exceeds the limit for held batches.

@@ -185,7 +185,7 @@ impl Spool {
     }
 
     /// Whether `link` has no queued or unacknowledged batch up to `last`.
-    pub fn has_sent_through(&self, link: &str, last: BatchRowId) -> Result<bool, SpoolError> {
+    pub fn has_drained_through(&self, link: &str, last: BatchRowId) -> Result<bool, SpoolError> {
         let Some(link_id) = links::find_id_by_name(&self.db, link)? else {
             return Ok(false);
         };
@@ -207,7 +207,7 @@ impl Spool {
         deliveries: &[DeliveryToChange],
         now: WallTime,
     ) -> Result<SpaceGrant, SpoolError> {
-        if self.is_full() || !self.link_has_space(link)? {
+        if self.is_full() || !self.link_has_space_for_command(link)? {
             return Ok(SpaceGrant::AfterDelivery);
         }
 

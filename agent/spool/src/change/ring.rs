@@ -59,7 +59,7 @@ impl Spool {
         };
 
         for &shard in &ring.shards {
-            if !self.link_has_space(shard)? {
+            if !self.link_has_space_for_command(shard)? {
                 return Ok(SpaceGrant::AfterDelivery);
             }
         }

@@ -30,7 +30,10 @@ pub(crate) enum SpoolFilePresence {
 
 /// Reads `user_version` and `application_id` without SQLite. A file with a corrupt first page counts as a spool if it
 /// contains the magic number.
-pub(crate) fn identify_file(path: &Path, options: &OpenOptions) -> Result<SpoolFilePresence, SpoolOpenError> {
+pub(crate) fn check_spool_file_header(
+    path: &Path,
+    options: &OpenOptions,
+) -> Result<SpoolFilePresence, SpoolOpenError> {
     let file = match options.open(path) {
         Ok(file) => file,
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {

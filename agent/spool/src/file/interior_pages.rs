@@ -127,7 +127,7 @@ impl BTreeRepairer {
             if !self.is_table_page_number(number) {
                 return None;
             }
-            let (max_row_id, _) = read_varint(&cell[PAGE_NUMBER_BYTES..])?;
+            let (max_row_id, _) = read_sqlite_varint(&cell[PAGE_NUMBER_BYTES..])?;
             children.push(BTreeChildPage { number, max_row_id });
         }
 
@@ -175,8 +175,8 @@ fn max_row_id_in_leaf(page: &SqlitePage) -> Option<u64> {
     }
 
     let last_cell = page_cells(page, LEAF_HEADER_BYTES)?.pop()?;
-    let (_row_bytes, rest) = read_varint(last_cell)?;
-    let (row_id, _) = read_varint(rest)?;
+    let (_row_bytes, rest) = read_sqlite_varint(last_cell)?;
+    let (row_id, _) = read_sqlite_varint(rest)?;
     Some(row_id)
 }
 
@@ -193,7 +193,7 @@ fn build_interior_page(children: &[BTreeChildPage]) -> Option<SqlitePage> {
     let mut content_start = PAGE_LEN;
     let mut page = [0; PAGE_LEN];
     for (index, child) in others.iter().enumerate() {
-        let cell = [&child.number.to_be_bytes()[..], &encode_varint(child.max_row_id)].concat();
+        let cell = [&child.number.to_be_bytes()[..], &encode_sqlite_varint(child.max_row_id)].concat();
         content_start = content_start.checked_sub(cell.len())?;
         if content_start < pointers_end {
             return None;
@@ -245,7 +245,7 @@ fn write_bytes(page: &mut SqlitePage, offset: usize, bytes: &[u8]) {
 
 /// Reads an SQLite varint: up to eight bytes of seven bits each, and a ninth of eight bits. Also returns the remaining
 /// bytes.
-fn read_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
+fn read_sqlite_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0;
     for (index, &byte) in bytes.iter().enumerate() {
         let rest = &bytes[index + 1..];
@@ -261,8 +261,8 @@ fn read_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     None
 }
 
-/// The inverse of [`read_varint`].
-fn encode_varint(mut value: u64) -> Vec<u8> {
+/// The inverse of [`read_sqlite_varint`].
+fn encode_sqlite_varint(mut value: u64) -> Vec<u8> {
     let low_byte = |value: u64| value.to_le_bytes()[0];
     let needs_ninth_byte = value >> 56 != 0;
 

@@ -196,7 +196,7 @@ pub fn disk_free_bytes(path: &Path) -> io::Result<u64> {
         path.parent().unwrap_or(path)
     };
     #[cfg(test)]
-    if let Some(free) = super::small_disk::free_bytes(dir) {
+    if let Some(free) = super::small_disk::simulated_free_bytes(dir) {
         return Ok(free);
     }
 

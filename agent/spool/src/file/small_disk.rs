@@ -20,12 +20,12 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
         .sum()
 }
 
-pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
+pub(super) fn simulated_free_bytes(dir: &Path) -> Option<u64> {
     Some(SIZE.get()?.saturating_sub(used_bytes(dir)))
 }
 
 pub(super) fn check_free_space(dir: &Path, bytes: u64) -> io::Result<()> {
-    if free_bytes(dir).is_some_and(|free| free < bytes) {
+    if simulated_free_bytes(dir).is_some_and(|free| free < bytes) {
         Err(io::ErrorKind::StorageFull.into())
     } else {
         Ok(())

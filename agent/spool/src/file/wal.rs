@@ -28,14 +28,14 @@ impl WalFiles {
     /// Creates the files before SQLite opens `database`. Fails if the disk is out of space or inodes. Returns `None` on
     /// any other error, which SQLite will report.
     pub(crate) fn prepare(database: &Path) -> Result<Option<Self>, rusqlite::Error> {
-        match Self::open(database) {
+        match Self::open_or_create(database) {
             Ok(files) => Ok(Some(files)),
             Err(error) if is_out_of_space(&error) => Err(sqlite::disk_full_error()),
             Err(_) => Ok(None),
         }
     }
 
-    fn open(database: &Path) -> io::Result<Self> {
+    fn open_or_create(database: &Path) -> io::Result<Self> {
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o644);
         let files = Self {

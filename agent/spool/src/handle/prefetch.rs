@@ -86,7 +86,7 @@ impl PrefetchWindow {
     }
 
     /// Counts the delivery of `batch`.
-    pub fn acquire_permit(&self, batch: &Batch) -> PrefetchPermit {
+    pub fn charge_delivery(&self, batch: &Batch) -> PrefetchPermit {
         let usage = match self.limit {
             PrefetchLimit::Count(_) => 1,
             PrefetchLimit::Bytes(_) => batch.weight(),
@@ -153,7 +153,7 @@ mod tests {
 
         let mut permits = VecDeque::new();
         while window.wait_for_capacity().now_or_never().is_some() {
-            permits.push_back(window.acquire_permit(&batch));
+            permits.push_back(window.charge_delivery(&batch));
         }
         permits
     }

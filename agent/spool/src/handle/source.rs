@@ -123,7 +123,7 @@ impl Source for SpoolSource {
 
     /// The tail of a backlog needs its receipt immediately. A low-volume stream waits for more lines to share a
     /// receipt.
-    fn needs_receipts(&self) -> bool {
+    fn is_blocked_on_receipts(&self) -> bool {
         self.lane != self.leases.lane_for_new_batches() && !self.leases.has_unsent(self.lane)
     }
 

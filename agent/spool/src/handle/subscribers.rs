@@ -224,7 +224,7 @@ impl SubscriberDelivery {
     }
 
     /// Puts the batch into retry backoff, because the subscriber rejected it without a reason.
-    pub fn reject(mut self) {
+    pub fn back_off(mut self) {
         // `self` is dropped here, which starts the backoff.
         self.is_delivered = true;
     }

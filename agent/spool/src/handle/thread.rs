@@ -411,7 +411,7 @@ impl SpoolThread {
         } else {
             Vec::new()
         };
-        let decisions = self.spool.in_memory.retention.next_decisions();
+        let decisions = self.spool.in_memory.ack_tracker.peek_pending_decisions();
 
         let batches = self.spool.transact(|transaction| {
             transaction.apply_ack_decisions(&decisions, now)?;

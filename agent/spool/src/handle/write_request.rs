@@ -132,7 +132,7 @@ impl SpoolWriteRequest {
         self.all_batches().next().is_some()
     }
 
-    pub(super) fn end_leases(self, is_committed: bool) {
+    pub(super) fn finish_subscriber_acks(self, is_committed: bool) {
         for delivery in self.acked_deliveries {
             delivery.finish_ack(is_committed);
         }
@@ -172,7 +172,7 @@ impl QueuedWrite {
 
     /// Ends or releases the acknowledged leases, and reports `result` to the senders.
     pub(super) fn respond(self, result: Result<(), CommitError>) {
-        self.request.end_leases(result.is_ok());
+        self.request.finish_subscriber_acks(result.is_ok());
         self.guard.0.set_result(result);
     }
 }

@@ -126,12 +126,12 @@ impl LinkLeases {
     }
 
     /// Records whether the next hop refuses the backlog connection.
-    pub(crate) fn set_backlog_disconnected(&self, is_disconnected: bool) {
+    pub(crate) fn set_backlog_lane_disconnected(&self, is_disconnected: bool) {
         self.is_backlog_disconnected.store(is_disconnected, Ordering::Relaxed);
         self.wake_sources();
     }
 
-    pub(super) fn is_backlog_disconnected(&self) -> bool {
+    pub(super) fn is_backlog_lane_disconnected(&self) -> bool {
         self.is_backlog_disconnected.load(Ordering::Relaxed)
     }
 
@@ -142,7 +142,7 @@ impl LinkLeases {
             return Lane::Fresh;
         }
 
-        let carries_backlog = self.is_backlog_disconnected()
+        let carries_backlog = self.is_backlog_lane_disconnected()
             && !self.has_leasable_batch(Lane::Fresh)
             && self.has_leasable_batch(Lane::Backlog);
         if carries_backlog { Lane::Backlog } else { lane }

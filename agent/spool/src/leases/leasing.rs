@@ -206,7 +206,7 @@ impl Spool {
             bodies,
             link_id,
             &span.rows,
-            |id| span.is_leasable(id),
+            |id| span.is_outside_excluded_ranges(id),
             on_batch,
         )?;
         Ok(())

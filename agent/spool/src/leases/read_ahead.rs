@@ -36,7 +36,7 @@ impl LinkLeases {
         }
 
         // The fresh lane's source may be waiting for batches that the other source requested.
-        if self.is_backlog_disconnected() {
+        if self.is_backlog_lane_disconnected() {
             self.wake_sources();
         }
     }
@@ -67,7 +67,7 @@ impl LinkLeases {
     pub(crate) fn take_ready(&self, lane: Lane) -> Option<(LeaseKey, Batch)> {
         let mut table = self.table.lock();
 
-        let carries_backlog = self.is_backlog_disconnected() && table.ready[lane].is_empty();
+        let carries_backlog = self.is_backlog_lane_disconnected() && table.ready[lane].is_empty();
         let lane = if table.has_overtaking_rows() {
             Lane::Fresh
         } else if carries_backlog {
@@ -121,7 +121,7 @@ impl LinkLeases {
         let mut table = self.table.lock();
         table.retried_rows.remove(&id);
 
-        if let Some((lane, first)) = table.find_ready_batch(id)
+        if let Some((lane, first)) = table.find_read_ahead_batch(id)
             && let Some(ready) = table.ready[lane].remove(&first)
         {
             table.release(first, ready.rows);
@@ -137,7 +137,7 @@ impl LinkLeases {
     }
 
     /// Releases the read-ahead batches that contain a line accepted before `cutoff`.
-    pub(crate) fn recall_older_than(&self, cutoff: WallTime) {
+    pub(crate) fn recall_read_ahead_older_than(&self, cutoff: WallTime) {
         let mut table = self.table.lock();
         for lane in Lane::ALL {
             if table.recall_read_ahead(lane, |_, ready| ready.batch.accepted_time_range().first < cutoff) {

@@ -104,8 +104,8 @@ impl RecentBatchCache {
         let start = self.batches.partition_point(|entry| entry.id < *span.rows.start());
         for entry in self.batches.range(start..) {
             let is_queued = link_sets[entry.link_set].links.contains(&link)
-                && span.accepts_lane(entry.batch.lane())
-                && span.is_leasable(entry.id);
+                && span.may_contain_batch_from(entry.batch.lane())
+                && span.is_outside_excluded_ranges(entry.id);
             if !is_queued {
                 continue;
             }

@@ -117,7 +117,7 @@ impl LinkLeases {
         let mut table = self.table.lock();
         table.retried_rows.extend(rows);
         for &row in rows {
-            let is_leased = table.is_in_flight(row) || table.find_ready_batch(row).is_some();
+            let is_leased = table.is_in_flight(row) || table.find_read_ahead_batch(row).is_some();
             if !is_leased {
                 table.release(row, LeasedRows { last: row, lane: Lane::Backlog });
             }

@@ -38,12 +38,12 @@ impl LeasableRowSpan {
     }
 
     /// Whether a batch that recently arrived in `lane` may belong to the span.
-    pub(crate) fn accepts_lane(&self, lane: Lane) -> bool {
+    pub(crate) fn may_contain_batch_from(&self, lane: Lane) -> bool {
         self.lane == Lane::Backlog || lane == Lane::Fresh
     }
 
     /// Whether row `id` of the span may be leased.
-    pub(crate) fn is_leasable(&self, id: BatchRowId) -> bool {
+    pub(crate) fn is_outside_excluded_ranges(&self, id: BatchRowId) -> bool {
         let next = self.excluded_ranges.partition_point(|&(_, last)| last < id);
         self.excluded_ranges.get(next).is_none_or(|&(first, _)| id < first)
     }

@@ -152,7 +152,7 @@ impl LeaseTable {
     }
 
     /// The lane and first row of the read-ahead batch that contains row `id`.
-    pub(super) fn find_ready_batch(&self, id: BatchRowId) -> Option<(Lane, BatchRowId)> {
+    pub(super) fn find_read_ahead_batch(&self, id: BatchRowId) -> Option<(Lane, BatchRowId)> {
         for lane in Lane::ALL {
             if let Some((first, _)) =
                 overlapping_ranges(&self.ready[lane], id, id, |ready| ready.rows.last).next()

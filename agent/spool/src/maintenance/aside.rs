@@ -90,7 +90,7 @@ impl SetAsideRetrySchedule {
     }
 
     /// A reason whose next retry is due.
-    pub(crate) fn due_reason(&self, now: Instant) -> Option<&str> {
+    pub(crate) fn rejection_due_for_retry(&self, now: Instant) -> Option<&str> {
         self.0
             .iter()
             .find(|(_, retry)| retry.due_at <= now)
@@ -136,14 +136,15 @@ impl Spool {
     pub(crate) fn can_lease(&self, link: LinkIndex, lane: Lane) -> bool {
         let SpoolLink { leases, retries, .. } = &self.links[link];
         leases.has_leasable_batch(lane)
-            || (lane == leases.lane_for_new_batches() && retries.due_reason(Instant::now()).is_some())
+            || (lane == leases.lane_for_new_batches()
+                && retries.rejection_due_for_retry(Instant::now()).is_some())
     }
 
     /// Leases a set-aside batch that is due. It counts as set aside until the next hop responds.
     pub(crate) fn lease_set_aside(&mut self, link: LinkIndex) -> Result<Option<LeasedBatch>, SpoolError> {
         let now = Instant::now();
         let SpoolLink { id: link_id, leases, retries } = &mut self.links[link];
-        let Some(reason) = retries.due_reason(now).map(str::to_owned) else {
+        let Some(reason) = retries.rejection_due_for_retry(now).map(str::to_owned) else {
             return Ok(None);
         };
 
@@ -218,7 +219,7 @@ impl Spool {
             self.table_cache.compactor.schedule_rescan_from(first);
         }
         self.budget.reset_link_state();
-        self.measure_usage();
+        self.refresh_usage();
     }
 
     /// Moves the next batches of `requeue` to the backlog. Returns the last id, or `None` if none were left.
@@ -303,18 +304,18 @@ mod tests {
             // More batches with the same reason change nothing.
             retries.on_rejection("loop", now + MINUTE);
             let due = now + MINUTE * minutes;
-            assert_eq!(retries.due_reason(due - MINUTE), None);
-            assert_eq!(retries.due_reason(due), Some("loop"));
+            assert_eq!(retries.rejection_due_for_retry(due - MINUTE), None);
+            assert_eq!(retries.rejection_due_for_retry(due), Some("loop"));
 
             retries.on_retry("loop", due);
-            assert_eq!(retries.due_reason(due), None, "only one batch is sent at first");
+            assert_eq!(retries.rejection_due_for_retry(due), None, "only one batch is sent at first");
 
             retries.on_rejection("loop", due);
             now = due;
         }
 
         retries.remove_reason("loop");
-        assert_eq!(retries.due_reason(now + MINUTE * 10_000), None);
+        assert_eq!(retries.rejection_due_for_retry(now + MINUTE * 10_000), None);
     }
 
     #[test]
@@ -325,6 +326,6 @@ mod tests {
         retries.on_rejection("loop", now);
         retries.on_retry("loop", now + MINUTE * 10);
 
-        assert_eq!(retries.due_reason(now + MINUTE * 20), Some("loop"));
+        assert_eq!(retries.rejection_due_for_retry(now + MINUTE * 20), Some("loop"));
     }
 }

@@ -304,7 +304,9 @@ impl CompactionGroup {
 
     /// Memory used by the series dictionary of the group's open block.
     fn dictionary_bytes(&self) -> usize {
-        self.block.as_ref().map_or(0, |block| block.writer.dictionary_bytes())
+        self.block
+            .as_ref()
+            .map_or(0, |block| block.writer.reserved_dictionary_bytes())
     }
 
     /// Reads the batches for a segment. Skips batches that are corrupt or no longer queued or held for any of the
@@ -480,7 +482,7 @@ impl Spool {
             }
         };
 
-        let max_growth = max_dictionary_bytes - block.writer.dictionary_bytes();
+        let max_growth = max_dictionary_bytes - block.writer.reserved_dictionary_bytes();
         let Some(segment) = block.writer.encode_segment(&contents, max_growth) else {
             tracing::warn!(
                 batches = batches.len(),
@@ -498,7 +500,7 @@ impl Spool {
         block.idle_ticks = 0;
         group.block = Some(block);
 
-        self.measure_usage();
+        self.refresh_usage();
         Ok(())
     }
 
@@ -566,7 +568,7 @@ impl Spool {
                 .count();
             let ids: Vec<_> = batches.drain(..count.min(batches.len())).collect();
             self.transact(|transaction| transaction.restore_bodies_from_block(block, &ids))?;
-            self.measure_usage();
+            self.refresh_usage();
         }
 
         self.table_cache.compactor.expanding = if batches.is_empty() {

@@ -53,7 +53,7 @@ impl Spool {
             let Some(cutoff) = self.expiry_cutoff(link, now.wall) else {
                 continue;
             };
-            self.links[link].leases.recall_older_than(cutoff);
+            self.links[link].leases.recall_read_ahead_older_than(cutoff);
 
             // Always check the head of the backlog, where old batches usually are.
             let previous_cursor = self

@@ -58,7 +58,7 @@ impl Spool {
         let tx = self.db.transaction()?;
         for name in removed_nodes.iter().take(MAX_PURGED_NODES_PER_TICK) {
             self.table_cache.seq_records.evict_source(&tx, name)?;
-            tally::merge_origin_into_node(&tx, name, &self.config.node)?;
+            tally::merge_drained_origin_tallies(&tx, name, &self.config.node)?;
         }
         tx.commit()?;
 

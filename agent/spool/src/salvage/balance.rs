@@ -20,7 +20,7 @@ use crate::{BatchTotals, DropReason};
 
 /// The tallies of one link and origin before the correction.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct TalliesBeforeRebalance {
+struct UnbalancedSalvageTallies {
     /// `None` if it could not be read.
     accepted: Option<BatchTotals>,
     delivered: BatchTotals,
@@ -29,9 +29,9 @@ struct TalliesBeforeRebalance {
 }
 
 /// The tallies by link and origin.
-type TalliesByLinkAndOrigin = BTreeMap<(LinkRowId, Arc<str>), TalliesBeforeRebalance>;
+type TalliesByLinkAndOrigin = BTreeMap<(LinkRowId, Arc<str>), UnbalancedSalvageTallies>;
 
-/// The amounts to add to the accounts so that [`TalliesBeforeRebalance`] balance.
+/// The amounts to add to the accounts so that [`UnbalancedSalvageTallies`] balance.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct TallyCorrection {
     accepted: BatchTotals,
@@ -143,7 +143,7 @@ fn read_tallies(tx: &Connection) -> Result<TalliesByLinkAndOrigin, rusqlite::Err
     Ok(tallies)
 }
 
-impl TalliesBeforeRebalance {
+impl UnbalancedSalvageTallies {
     /// Returns the amounts that make accepted equal to the sum of the remaining accounts. For example:
     ///
     /// | accepted   | delivered | other accounts | correction                  |
@@ -182,7 +182,7 @@ mod tests {
     }
 
     fn assert_correction(accepted: Option<i64>, delivered: i64, rest: i64, expected: (i64, i64, i64)) {
-        let link_tallies = TalliesBeforeRebalance {
+        let link_tallies = UnbalancedSalvageTallies {
             accepted: accepted.map(lines),
             delivered: lines(delivered),
             other_accounts: lines(rest),

@@ -106,7 +106,7 @@ impl Spool {
     }
 
     /// Bytes that must be freed before the spool accepts metrics again. `None` if the disk is not full.
-    pub(crate) fn disk_shortfall_bytes(&self) -> Option<u64> {
+    pub(crate) fn disk_bytes_needed_to_resume(&self) -> Option<u64> {
         if !self.budget.is_disk_full {
             return None;
         }
@@ -135,7 +135,7 @@ impl Spool {
         };
         if self.budget.is_disk_full {
             self.disk.reserve.record_free_space(free_bytes);
-            if self.disk_shortfall_bytes() != Some(0) {
+            if self.disk_bytes_needed_to_resume() != Some(0) {
                 return Ok(());
             }
 

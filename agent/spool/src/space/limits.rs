@@ -133,7 +133,7 @@ impl SpoolLimits {
     }
 
     /// The part of [`Self::unevictable_bytes`] that belongs to unacknowledged batches.
-    pub(crate) fn unacknowledged_share(&self, usage: SpoolUsage) -> u64 {
+    pub(crate) fn unacknowledged_file_bytes(&self, usage: SpoolUsage) -> u64 {
         let unacknowledged = u128::from(usage.unacknowledged_bytes);
         let undelivered =
             unacknowledged + u128::from(usage.backlog_bytes) + u128::from(usage.set_aside_bytes);

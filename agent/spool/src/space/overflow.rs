@@ -79,26 +79,27 @@ impl Spool {
             return true;
         }
 
-        if !self.needs_space_for_new_metrics() {
+        if !self.should_keep_ingest_headroom() {
             return false;
         }
 
         // The broker gets only as much as the spool may soon have to evict. The factor allows for the error of the
         // estimate.
         let headroom = MAX_OVERFLOW_HEADROOM_BYTES.min(spool.limit_bytes / 8);
-        let shortfall = headroom.saturating_sub(spool.free_bytes());
+        let shortfall = headroom.saturating_sub(spool.backlog_headroom_bytes());
         spool.is_full || link.unacknowledged.estimated_file_bytes() < 2 * shortfall
     }
 
     /// A draining agent has no producers to block, but its self-metrics could still cause drops.
-    fn needs_space_for_new_metrics(&self) -> bool {
-        !self.in_memory.retention.shared.lock().is_draining
+    fn should_keep_ingest_headroom(&self) -> bool {
+        !self.in_memory.ack_tracker.shared.lock().is_draining
             || self.config.when_full == OverflowPolicy::DropOldest
     }
 
     /// The `max_size` of `link` or of its queue, whichever is smaller.
     pub(super) fn max_link_bytes(&self, link: LinkIndex) -> Option<u64> {
-        let queue = &self.config.queues[self.config.link_sets[self.config.link_set_index(link)].queue];
+        let queue =
+            &self.config.queues[self.config.link_sets[self.config.first_link_set_containing(link)].queue];
         match (self.config.links[link].max_size_bytes, queue.reject_at_bytes) {
             (Some(link_limit), Some(queue_limit)) => Some(link_limit.min(queue_limit)),
             (Some(limit), None) | (None, Some(limit)) => Some(limit),
@@ -127,7 +128,7 @@ impl Spool {
         now: WallTime,
     ) -> Result<BatchTotals, SpoolError> {
         let links = [self.links[link].id];
-        let candidates = self.oldest_unacknowledged(&links)?;
+        let candidates = self.unacked_eviction_candidates(&links)?;
         self.evict_unacknowledged(&links, candidates, bytes, now)
     }
 
@@ -142,29 +143,31 @@ impl Spool {
         let missing_bytes = self.bytes_to_free()?;
         let slice_bytes = self.budget.limits.max_slice_bytes();
         let can_free_enough =
-            self.budget.limits.unacknowledged_share(self.budget.usage) >= missing_bytes + slice_bytes;
-        if missing_bytes == 0 || !can_free_enough || !self.needs_space_for_new_metrics() {
+            self.budget.limits.unacknowledged_file_bytes(self.budget.usage) >= missing_bytes + slice_bytes;
+        if missing_bytes == 0 || !can_free_enough || !self.should_keep_ingest_headroom() {
             return Ok(false);
         }
 
         // A batch that another link has yet to send would stay in the file.
         let links = links::all_ids(&self.db)?;
         let mut candidates = Vec::new();
-        for id in self.oldest_unacknowledged(&links)? {
-            if candidates.len() < MAX_EVICTIONS_PER_TRANSACTION && !deliveries::is_unsent(&self.db, id)? {
+        for id in self.unacked_eviction_candidates(&links)? {
+            if candidates.len() < MAX_EVICTIONS_PER_TRANSACTION
+                && !deliveries::is_unsent_on_any_link(&self.db, id)?
+            {
                 candidates.push(id);
             }
         }
 
         let bytes = self.budget.limits.reclaim_step_bytes(missing_bytes);
         let evicted_amount = self.evict_unacknowledged(&links, candidates, bytes, now)?;
-        self.measure_usage();
+        self.refresh_usage();
         Ok(evicted_amount.batches > 0)
     }
 
     /// The bytes that must be freed before the spool stops blocking or dropping.
     fn bytes_to_free(&self) -> Result<u64, SpoolError> {
-        let mut missing_on_disk = self.disk_shortfall_bytes().unwrap_or(0);
+        let mut missing_on_disk = self.disk_bytes_needed_to_resume().unwrap_or(0);
         if missing_on_disk > 0 {
             // Earlier evictions may not have shrunk the file yet.
             let (_, free_pages) = sqlite::page_counts(&self.db)?;
@@ -174,7 +177,7 @@ impl Spool {
         Ok(self.budget.excess_bytes().max(missing_on_disk))
     }
 
-    fn oldest_unacknowledged(&self, links: &[LinkRowId]) -> Result<Vec<BatchRowId>, SpoolError> {
+    fn unacked_eviction_candidates(&self, links: &[LinkRowId]) -> Result<Vec<BatchRowId>, SpoolError> {
         let mut ids = BTreeSet::new();
         for &link in links {
             let batches = unacknowledged::find(

@@ -78,7 +78,7 @@ impl Spool {
                 self.transact(|transaction| transaction.drop_oldest(bytes, now))?
             }
         };
-        self.measure_usage();
+        self.refresh_usage();
 
         if freed_amount.batches > 0 {
             return Ok(true);
@@ -172,7 +172,7 @@ impl Spool {
             self.lift_compaction_limits();
 
             let report = self.report()?;
-            let (_, idle_links) = report.partition_links_by_backlog();
+            let (_, idle_links) = report.partition_busy_and_idle_links();
             is_starving_a_link = !idle_links.is_empty();
         }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::global_batch_id::public_epoch_name;
 use crate::sqlite::read_optional_time;
 use crate::tables::salvage::progress;
-use crate::tables::seen::{self, SeqChunks, SeqRecordKind};
+use crate::tables::seen::{self, SeqChunks, SeqRecordKey};
 
 /// The batches that a node accepted, and the outcome of each.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -71,14 +71,14 @@ pub(crate) fn read_audit_records(db: &Connection) -> Result<AuditRecords, rusqli
     let is_salvaging = progress::has_unfinished_salvage(&tx)?;
 
     let lost_chunks = collect_into_chunks(tx.prepare("SELECT epoch, seq FROM lost")?.query([])?)?;
-    records.insert(SeqRecordKind::Lost.to_string(), group_by_epoch(lost_chunks, |epoch| Some(Epoch(epoch))));
+    records.insert(SeqRecordKey::Lost.to_string(), group_by_epoch(lost_chunks, |epoch| Some(Epoch(epoch))));
 
     Ok(AuditRecords {
         is_salvaging,
         records,
         kept: read_stored_seqs(&tx)?,
         epochs: read_epoch_times(&tx)?,
-        forgotten_ms: read_eviction_times(&tx)?,
+        forgotten_ms: read_seq_record_eviction_times(&tx)?,
     })
 }
 
@@ -107,7 +107,7 @@ fn read_epoch_times(tx: &Connection) -> Result<BTreeMap<String, EpochAuditTimes>
     epochs.collect()
 }
 
-fn read_eviction_times(tx: &Connection) -> Result<BTreeMap<String, WallTime>, rusqlite::Error> {
+fn read_seq_record_eviction_times(tx: &Connection) -> Result<BTreeMap<String, WallTime>, rusqlite::Error> {
     let mut statement = tx.prepare("SELECT origin, until_ms FROM forgotten")?;
     statement
         .query_map([], |row| Ok((row.get(0)?, WallTime(row.get(1)?))))?

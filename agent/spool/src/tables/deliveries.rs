@@ -139,7 +139,7 @@ pub(crate) fn is_undelivered(
 }
 
 /// Whether any link has yet to send batch `id`.
-pub(crate) fn is_unsent(db: &Connection, id: BatchRowId) -> Result<bool, rusqlite::Error> {
+pub(crate) fn is_unsent_on_any_link(db: &Connection, id: BatchRowId) -> Result<bool, rusqlite::Error> {
     let sql = sql!(
         "SELECT 1 FROM link CROSS JOIN delivery WHERE link = link.id AND state IN (" WAITING ", " ASIDE ") AND batch = ?1"
     );

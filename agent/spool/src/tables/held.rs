@@ -97,7 +97,7 @@ pub(crate) fn is_used_by_other_link(
 }
 
 /// The first held batch of any link that was confirmed at `since` or later.
-pub(crate) fn first_held_batch_since(
+pub(crate) fn first_held_confirmed_since(
     db: &Connection,
     since: WallTime,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {

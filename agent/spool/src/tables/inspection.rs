@@ -65,7 +65,7 @@ pub(crate) fn find_tally_mismatches(db: &Connection) -> Result<Vec<String>, rusq
 
 /// Checks that everything each link has accepted is delivered, dropped or still in the spool. Skipped during a
 /// salvage, when this does not hold.
-pub(crate) fn find_unbalanced_links(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
+pub(crate) fn describe_unbalanced_links(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
     let mut statement = db.prepare(
         "SELECT name, total(lines) FILTER (WHERE reason = 'accepted') AS accepted,
                 total(lines) FILTER (WHERE reason NOT IN ('accepted', 'held', 'unacknowledged', 'evicted')) AS rest

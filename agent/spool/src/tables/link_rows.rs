@@ -230,7 +230,7 @@ impl LinkRowAssignments {
             .collect();
         let [(row_index, orphan)] = orphans[..] else { return };
 
-        if orphan.is_covered_by(links, new_link) {
+        if orphan.can_be_inherited_by(links, new_link) {
             self.transfer_row(row_index, links, new_link);
         }
     }
@@ -341,7 +341,7 @@ impl LinkRow {
     }
 
     /// Whether `successor` would get the metrics of this row's link.
-    fn is_covered_by(&self, links: &[DeclaredLink<'_>], successor: LinkIndex) -> bool {
+    fn can_be_inherited_by(&self, links: &[DeclaredLink<'_>], successor: LinkIndex) -> bool {
         // Shards have their own rules.
         if ShardLinkName::parse(&self.name).is_some() || ShardLinkName::parse(links[successor].name).is_some()
         {

@@ -24,7 +24,7 @@ use crate::GlobalBatchId;
 pub(crate) use bounds::{accept_time_upper_bound, max_epochs_per_source, record_seq_eviction};
 pub(crate) use checksums::visit_dedup_keys;
 pub use chunks::SeqChunks;
-pub use record::SeqRecordKind;
+pub use record::SeqRecordKey;
 use sources::SeqRecordIndex;
 
 /// Number of epochs per origin in which missing batches are counted: the current epoch, and the epoch whose backlog
@@ -132,13 +132,13 @@ impl SeqRecordStore {
         accepted_at: Option<TimeRange>,
     ) -> Result<(), rusqlite::Error> {
         self.sources
-            .upsert_epoch(tx, epoch, SeqRecordKind::source_name(record), accepted_at)?;
+            .upsert_epoch(tx, epoch, SeqRecordKey::source_name(record), accepted_at)?;
 
         for chunk_seqs in
             seqs.chunk_by(|seq, next| SeqChunks::chunk_index(*seq) == SeqChunks::chunk_index(*next))
         {
             let chunk = SeqChunks::chunk_index(chunk_seqs[0]);
-            let (mut chunks, mut replaced_bytes) = find_row_with_chunk(tx, record, epoch, chunk)?
+            let (mut chunks, mut replaced_bytes) = find_chunk_row_with_size(tx, record, epoch, chunk)?
                 .unwrap_or_else(|| (SeqChunks::empty(chunk), 0));
 
             let mut has_changed = false;
@@ -170,7 +170,7 @@ impl SeqRecordStore {
     ) -> Result<(), rusqlite::Error> {
         if chunks.is_complete() {
             self.sources
-                .upsert_epoch(tx, epoch, SeqRecordKind::source_name(record), Some(accepted_at))?;
+                .upsert_epoch(tx, epoch, SeqRecordKey::source_name(record), Some(accepted_at))?;
             return self.write_row(tx, record, epoch, chunks, 0);
         }
 
@@ -272,7 +272,7 @@ pub(crate) fn read_chunks(row: &Row<'_>) -> Result<Option<SeqChunks>, rusqlite::
 }
 
 /// The row that contains `chunk`, and its size, unless the row is corrupt.
-fn find_row_with_chunk(
+fn find_chunk_row_with_size(
     db: &Connection,
     record: &str,
     epoch: Epoch,
@@ -308,7 +308,7 @@ fn coalesce_complete_chunks(
     let mut last = chunk;
     let mut deleted_bytes = 0;
     for adjacent_chunk in [chunk.saturating_sub(1), chunk + 1] {
-        let Some((chunks, bytes)) = find_row_with_chunk(tx, record, epoch, adjacent_chunk)? else {
+        let Some((chunks, bytes)) = find_chunk_row_with_size(tx, record, epoch, adjacent_chunk)? else {
             continue;
         };
         if chunks.is_complete() {
@@ -333,7 +333,7 @@ pub(crate) fn read_seq_ranges(
     max_ranges: usize,
 ) -> Result<Vec<(u64, u64)>, rusqlite::Error> {
     let start_chunk = SeqChunks::chunk_index(start_seq);
-    let row_start = match find_row_with_chunk(db, record, epoch, start_chunk)? {
+    let row_start = match find_chunk_row_with_size(db, record, epoch, start_chunk)? {
         Some((chunks, _)) => chunks.first,
         None => start_chunk,
     };
@@ -367,10 +367,10 @@ pub(crate) fn visit_batch_seq_rows(
 ) -> Result<(), rusqlite::Error> {
     let mut statement =
         db.prepare("SELECT first, last, bits, checksum, record, epoch, source FROM seen WHERE record <> ?1")?;
-    let mut rows = statement.query([SeqRecordKind::NoChecksum.to_string()])?;
+    let mut rows = statement.query([SeqRecordKey::NoChecksum.to_string()])?;
 
     while let Some(row) = rows.next()? {
-        let source = SeqRecordKind::parse(row.get_ref(6)?.as_str()?);
+        let source = SeqRecordKey::parse(row.get_ref(6)?.as_str()?);
         let Some(chunks) = read_chunks(row)? else { continue };
         if !source.has_send_seqs() {
             visit(row.get(4)?, Epoch(row.get(5)?), chunks);
@@ -380,7 +380,7 @@ pub(crate) fn visit_batch_seq_rows(
 }
 
 fn is_in_record(db: &Connection, record: &str, batch_id: &GlobalBatchId) -> Result<bool, rusqlite::Error> {
-    let row = find_row_with_chunk(db, record, batch_id.epoch, SeqChunks::chunk_index(batch_id.seq))?;
+    let row = find_chunk_row_with_size(db, record, batch_id.epoch, SeqChunks::chunk_index(batch_id.seq))?;
     Ok(row.is_some_and(|(chunks, _)| chunks.contains(batch_id.seq)))
 }
 
@@ -391,7 +391,7 @@ fn has_same_content(
     checksum: u32,
 ) -> Result<bool, rusqlite::Error> {
     Ok(checksums::has_checksum(db, batch_id, checksum)?
-        || is_in_record(db, &SeqRecordKind::NoChecksum.to_string(), batch_id)?)
+        || is_in_record(db, &SeqRecordKey::NoChecksum.to_string(), batch_id)?)
 }
 
 /// Records that a batch was lost to corruption, so that the spool accepts it if it is resent.

@@ -155,7 +155,7 @@ pub(crate) fn accepted_plus_delivered_lines(db: &Connection) -> Result<i64, rusq
 
 /// Folds the tallies of `origin` into the tallies of `node`, unless the spool still has batches from `origin`. The
 /// totals do not change.
-pub(crate) fn merge_origin_into_node(
+pub(crate) fn merge_drained_origin_tallies(
     tx: &Connection,
     origin: &str,
     node: &str,

@@ -492,7 +492,7 @@ fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
     let mut batches = (0..).map(super::faults::incompressible_lines);
     while spool.budget.usage.pages_bytes + 100_000 < spool.budget.limits.full_at_bytes {
         append_to_link(&mut spool, "a", raw_batch(&batches.by_ref().take(4).collect::<String>()));
-        spool.measure_usage();
+        spool.refresh_usage();
         run_background_work(&mut spool);
     }
 
@@ -527,7 +527,7 @@ fn a_move_into_a_ring_waits_before_a_shard_reaches_its_own_limit() {
     let mut batches = (0..).map(super::faults::incompressible_lines);
     while spool.budget.usage.pages_bytes < 2 * LIMIT_BYTES {
         append_to_link(&mut spool, "a", raw_batch(&batches.by_ref().take(4).collect::<String>()));
-        spool.measure_usage();
+        spool.refresh_usage();
     }
 
     drop(spool);

@@ -120,10 +120,10 @@ async fn losses_over_udp_are_listed_once_a_full_disk_has_space() {
                 .collect::<Vec<_>>()
         };
 
-        handle.record_loss(DropReason::SpoolFull, 2, WallTime(1000));
+        handle.record_input_loss(DropReason::SpoolFull, 2, WallTime(1000));
         assert_eq!(read_losses().await, []);
 
-        handle.record_loss(DropReason::SpoolFull, 3, WallTime(3000));
+        handle.record_input_loss(DropReason::SpoolFull, 3, WallTime(3000));
         allow_file_growth(&handle).await;
 
         let [loss] = &read_losses().await[..] else {

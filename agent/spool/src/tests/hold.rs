@@ -243,7 +243,13 @@ fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
     spool.tick(clock_at(1000), || false).unwrap();
     drop(spool);
 
-    assert!(!ReadOnlySpool::open(dir.path()).unwrap().held_time_ranges().unwrap()[0].is_declared);
+    assert!(
+        !ReadOnlySpool::open(dir.path())
+            .unwrap()
+            .held_confirmation_times()
+            .unwrap()[0]
+            .is_declared
+    );
     assert_eq!(line_counts(&Spool::open(both_links, WallTime(0)).unwrap(), 0), [3, 0, 3]);
 }
 
@@ -279,7 +285,7 @@ fn held_batches_are_deleted_by_age_and_by_size() {
         spool.report().unwrap().links[0].held
     };
 
-    spool.measure_usage();
+    spool.refresh_usage();
     assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 3);
     let two_batches = held_after_maintenance(&mut spool, HOUR_MS + 1);
     assert_eq!(two_batches.batches, 2);
@@ -369,7 +375,7 @@ fn a_full_disk_gets_the_space_of_held_batches() {
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
     append_many(&mut spool, 5..7, 0);
 
-    spool.measure_usage();
+    spool.refresh_usage();
     run_maintenance(&mut spool, clock_at(0));
     assert_eq!(line_counts(&spool, 0), [5, 2, 5]);
 
@@ -430,7 +436,7 @@ fn a_full_spool_rejects_a_replay() {
 
     for number in 0.. {
         append_text(&mut spool, &incompressible_lines(number));
-        spool.measure_usage();
+        spool.refresh_usage();
         if spool.budget.excess_bytes() > 0 {
             break;
         }

@@ -213,7 +213,7 @@ async fn the_connection_for_fresh_batches_carries_a_backlog_that_has_none() {
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Fresh);
         assert!(timeout(Duration::from_millis(10), source.lease()).await.is_err(), "nothing is fresh");
 
-        handle.set_backlog_disconnected(LINK, true);
+        handle.set_backlog_lane_disconnected(LINK, true);
         let old = source.lease().await.unwrap();
         append_via_handle(&handle, &metric_line(2)).await;
         let fresh = source.lease().await.unwrap();

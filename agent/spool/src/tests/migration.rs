@@ -216,7 +216,7 @@ fn commands_read_an_old_file_and_leave_it_alone() {
         let reader = ReadOnlySpool::open(dir.path()).unwrap();
         assert_eq!(reader.link_reports().unwrap()[1].backlog.lines, 5);
         assert_eq!(reader.verify().unwrap(), [""; 0]);
-        assert!(reader.held_time_ranges().unwrap().is_empty());
+        assert!(reader.held_confirmation_times().unwrap().is_empty());
         assert!(reader.losses().unwrap().is_empty());
         assert!(reader.outages().unwrap().is_empty());
 

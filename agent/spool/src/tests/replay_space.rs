@@ -21,7 +21,7 @@ fn spool_with_held_batches(dir: &Path, adjust: fn(&mut SpoolLinkConfig)) -> (Spo
     let mut spool = compacted_spool(config, 30);
     let lines = deliver_all(&mut spool, 0, Lane::Backlog, 0).lines().count();
     deliver_all(&mut spool, 1, Lane::Backlog, 0);
-    spool.measure_usage();
+    spool.refresh_usage();
     (spool, lines)
 }
 
@@ -155,7 +155,7 @@ fn new_metrics_take_precedence_over_a_pinned_selection() {
 
     for number in 0..170 {
         append_text(&mut spool, &incompressible_lines(number));
-        spool.measure_usage();
+        spool.refresh_usage();
         run_maintenance(&mut spool, clock_at(0));
     }
 

@@ -49,7 +49,7 @@ fn spool_with_sent_messages(config: SpoolConfig, count: u64) -> Spool {
 async fn receive_replies(spool: &mut Spool, reply: &ReaderAckReport, seconds: u32) {
     for _ in 0..seconds {
         tokio::time::advance(Duration::from_secs(1)).await;
-        spool.in_memory.retention.shared.lock().inbox.merge(reply);
+        spool.in_memory.ack_tracker.shared.lock().inbox.merge(reply);
         run_maintenance(spool, clock_at(0));
     }
 }
@@ -177,7 +177,7 @@ async fn a_link_without_acks_leaves_its_messages_to_the_readers_or_sends_them_el
         assert_eq!(line_counts(&spool), [queued_lines, 0, 0, 0]);
         assert_eq!(
             spool
-                .confirmed_send_seqs("eu", &["eu /queue/graphite".to_owned()])
+                .send_seqs_and_delivered_lines("eu", &["eu /queue/graphite".to_owned()])
                 .unwrap()
                 .0
                 .count(),
@@ -406,11 +406,11 @@ fn a_command_that_fills_a_limited_link_causes_no_overflow() {
 
     let mut spool = spool_with_sent_messages(config, 0);
     for number in 1..=300 {
-        if spool.link_has_space(LINK).unwrap() {
+        if spool.link_has_space_for_command(LINK).unwrap() {
             ingest(&mut spool, &raw_batch(&incompressible_lines(number)).seal(0));
         }
     }
-    assert!(!spool.link_has_space(LINK).unwrap());
+    assert!(!spool.link_has_space_for_command(LINK).unwrap());
 
     spool.maintenance.overflow_updated_at = None;
     spool.update_overflow_to_broker_flags(WallTime(0)).unwrap();

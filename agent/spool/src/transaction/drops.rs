@@ -10,7 +10,7 @@ use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::batches::{self, BatchAccountingColumns};
 use crate::tables::losses::{self, DroppedMetrics, InputLoss};
 use crate::tables::names::OriginEpoch;
-use crate::tables::seen::SeqRecordKind;
+use crate::tables::seen::SeqRecordKey;
 use crate::tables::tally::TallyAccount;
 use crate::tables::{deliveries, links, set_aside};
 use crate::{BatchTotals, DropReason, SpoolLink};
@@ -52,7 +52,7 @@ impl SpoolTransaction<'_> {
                 if pass == DroppableBatches::NotInFlight && is_in_flight {
                     continue;
                 }
-                if !deliveries::is_unsent(self.tx, id)? {
+                if !deliveries::is_unsent_on_any_link(self.tx, id)? {
                     continue;
                 }
 
@@ -161,7 +161,7 @@ impl SpoolTransaction<'_> {
             tracing::debug!(batch = %id, link = self.link_name(link), %reason, "batch dropped");
 
             // The next hop may still confirm a batch that is in flight.
-            let is_in_flight = !self.try_recall_lease(link, id);
+            let is_in_flight = !self.try_prevent_send(link, id);
             if is_in_flight {
                 self.effects.dropped_while_leased.insert((link, id), loss);
             }
@@ -290,7 +290,7 @@ impl SpoolTransaction<'_> {
         let BatchAccountingColumns { identity, seq, amount, accepted_at } =
             batches::read_summary(self.tx, id)?;
         let OriginEpoch { origin, epoch } = self.table_cache.names.look_up_identity(self.tx, identity)?;
-        self.seq_records.add(SeqRecordKind::Dropped, epoch, [seq]);
+        self.seq_records.add(SeqRecordKey::Dropped, epoch, [seq]);
         Ok(DroppedMetrics { origin, reason, amount, accepted_at, dropped_at })
     }
 }

@@ -106,7 +106,7 @@ impl SpoolTransaction<'_> {
         }
 
         links::advance_replay_horizon(self.tx, link, now)?;
-        self.effects.retention.evicted_lines.push((link, amount.lines));
+        self.effects.unacked_changes.evicted_lines.push((link, amount.lines));
         Ok(amount)
     }
 }

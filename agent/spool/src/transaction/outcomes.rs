@@ -9,7 +9,7 @@ use super::{OutcomeAwaitingSalvage, SameEpochDeliveries, SetAsideBatchEvent, Spo
 use crate::ids::BatchDeliveryState::{self, Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::tables::batches::{self, BatchIdentity, BatchProvenance};
-use crate::tables::seen::SeqRecordKind;
+use crate::tables::seen::SeqRecordKey;
 use crate::tables::tally::TallyAccount;
 use crate::tables::{deliveries, held, links, runs, set_aside, unacknowledged};
 use crate::{BatchTotals, DeliveryOutcome, RawBatch};
@@ -100,7 +100,7 @@ impl SpoolTransaction<'_> {
         let link_id = self.links[link].id;
         if let DeliveryOutcome::Retained(send_seq, _) = *outcome {
             for batch in unacknowledged::find_by_send_seq(self.tx, link_id, &rows, send_seq)? {
-                self.effects.retention.added.push((link_id, batch));
+                self.effects.unacked_changes.added.push((link_id, batch));
             }
         }
 
@@ -230,7 +230,7 @@ impl SpoolTransaction<'_> {
                 self.tallies.add(link_id, &origin, account, amount);
             }
 
-            let record = SeqRecordKind::ConfirmedBy(&self.config.links[link].downstream_nodes);
+            let record = SeqRecordKey::ConfirmedBy(&self.config.links[link].downstream_nodes);
             self.seq_records.add_with_accept_time(
                 record,
                 epoch,
@@ -265,7 +265,7 @@ impl SpoolTransaction<'_> {
     ) -> Result<(), rusqlite::Error> {
         let (lines, accepted_at) = batches::lines_and_period(self.tx, &rows)?;
         let remainder = RawBatch::from_content(rejected_lines.to_vec(), accepted_at)
-            .seal(self.config.link_set_index(link));
+            .seal(self.config.first_link_set_containing(link));
 
         let is_fully_rejected = lines <= remainder.lines;
         if is_fully_rejected

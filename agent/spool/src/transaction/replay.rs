@@ -13,7 +13,7 @@ use crate::tables::batches::{self, BatchIdentity};
 use crate::tables::deliveries::DeliveryToChange;
 use crate::tables::held::{self, DeliveryReplayTimes, LinesToReplay};
 use crate::tables::names::{self, OriginEpoch, QueueAndOriginTables};
-use crate::tables::seen::SeqRecordKind;
+use crate::tables::seen::SeqRecordKey;
 use crate::{CachedTableState, DropReason, GlobalBatchId, RawBatch};
 
 /// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
@@ -160,7 +160,7 @@ impl SpoolTransaction<'_> {
         let Some(LinesToReplay { global_id, hops, batch }) = lines else {
             return Ok(0);
         };
-        let sealed = RawBatch { accepted_at, ..batch }.seal(self.config.link_set_index(link));
+        let sealed = RawBatch { accepted_at, ..batch }.seal(self.config.first_link_set_containing(link));
 
         let identity = self.allocate_replay_seq(sequence)?;
         let original_id = global_id.to_string();
@@ -171,7 +171,7 @@ impl SpoolTransaction<'_> {
         };
 
         let copy = self.effects.next_id;
-        self.effects.late_rows.push(copy..=copy);
+        self.effects.backlog_lane_rows.push(copy..=copy);
         self.append_for_links(&[link], &sealed, identity)?;
         held::set_replay_history(self.tx, delivery.link, copy, history)?;
         tracing::debug!(batch = %delivery.batch, link = self.config.links[link].name, %copy, "batch replayed");
@@ -192,7 +192,7 @@ impl SpoolTransaction<'_> {
         let seq = sequence.next_seq;
         sequence.next_seq += 1;
         self.seq_records
-            .add(SeqRecordKind::NumberedBy(&origin), sequence.epoch, [seq]);
+            .add(SeqRecordKey::NumberedBy(&origin), sequence.epoch, [seq]);
 
         Ok(BatchIdentity {
             identity_id,

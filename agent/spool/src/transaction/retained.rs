@@ -34,7 +34,7 @@ impl<'a> SpoolTransaction<'a> {
                 } else {
                     let lines = self.requeue_unacknowledged(link, batch.id)?;
                     let is_repeated = batch.resends > 0;
-                    self.effects.retention.resent.push(ResentBatch {
+                    self.effects.unacked_changes.resent.push(ResentBatch {
                         link,
                         lines,
                         is_repeated,
@@ -45,7 +45,7 @@ impl<'a> SpoolTransaction<'a> {
 
             self.resolve_tombstones(link, decision, outcome, now)?;
         }
-        self.effects.retention.decision_count = decisions.len();
+        self.effects.unacked_changes.decision_count = decisions.len();
 
         delivered_ids.sort_unstable();
         delivered_ids.dedup();
@@ -110,7 +110,12 @@ impl<'a> SpoolTransaction<'a> {
 
         // The link rewinds to this batch, and later batches in the cache may already be delivered.
         self.effects.batches_to_cache = None;
-        self.effects.retention.requeued.entry(link).or_default().push(id);
+        self.effects
+            .unacked_changes
+            .requeued
+            .entry(link)
+            .or_default()
+            .push(id);
         Ok(amount.lines)
     }
 

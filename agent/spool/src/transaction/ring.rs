@@ -17,7 +17,7 @@ use topology::model::{HashRing, RingShard, ShardMask};
 use super::{ReplaySeqAllocator, SameEpochDeliveries, SpoolTransaction};
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::deliveries;
-use crate::tables::seen::SeqRecordKind;
+use crate::tables::seen::SeqRecordKey;
 use crate::timestamp_bounds::BatchTimestampBounds;
 use crate::{DropReason, RawBatch, SealedBatch};
 
@@ -36,13 +36,13 @@ pub(super) struct PendingShardLines {
 }
 
 impl PendingShardLines {
-    pub(super) fn add(&mut self, sealed: &SealedBatch) {
+    pub(super) fn append_batch_lines(&mut self, sealed: &SealedBatch) {
         let shard_batches = self.by_link_set.entry(sealed.link_set).or_default();
         let batch = shard_batches.add(&sealed.body, sealed.lines, sealed.accepted_at, sealed.timestamps);
 
         // A line that goes to several shards counts as accepted in only one of their batches.
         let copied_lines = sealed.lines - sealed.original_lines;
-        batch.copies += copied_lines;
+        batch.copied_lines += copied_lines;
     }
 }
 
@@ -102,7 +102,7 @@ impl SpoolTransaction<'_> {
             };
 
             if let Some(SameEpochDeliveries { epoch, seqs, .. }) = self.withdraw_delivery(from, state, id)? {
-                self.seq_records.add(SeqRecordKind::Renumbered, epoch, seqs);
+                self.seq_records.add(SeqRecordKey::Renumbered, epoch, seqs);
                 tracing::debug!(batch = %id, link = self.link_name(from), "batch moved into a ring");
             }
 
@@ -120,12 +120,13 @@ impl SpoolTransaction<'_> {
 
         for (&link, ShardBatches(new_batches)) in shard_links.iter().zip(batches_by_shard) {
             for RawBatch { raw, accepted_at, .. } in new_batches {
-                let sealed = RawBatch::from_content(raw, accepted_at).seal(config.link_set_index(link));
+                let sealed =
+                    RawBatch::from_content(raw, accepted_at).seal(config.first_link_set_containing(link));
                 let identity = self.allocate_replay_seq(sequence)?;
 
                 // The row is new but its metrics are old, so it is sent in the backlog lane.
                 let id = self.effects.next_id;
-                self.effects.late_rows.push(id..=id);
+                self.effects.backlog_lane_rows.push(id..=id);
                 self.append_for_links(&[link], &sealed, identity)?;
             }
         }

@@ -9,7 +9,7 @@ use forwarder::WallTime;
 use forwarder::humanize::format_thousands;
 use serde::Serialize;
 use spool::SeqRangeSet;
-use spool::{AuditRecords, SeqChunks, SeqRecordKind, SeqsByEpoch};
+use spool::{AuditRecords, SeqChunks, SeqRecordKey, SeqsByEpoch};
 use topology::model::{Agent, LinkGraph, Mesh};
 
 /// The records of each reachable agent, by name.
@@ -91,7 +91,10 @@ impl<'a> MeshAuditReconciler<'a> {
             let receiver = ReceiverAuditRecords {
                 audit,
                 accepted: union_of_seq_records(records_in_category(audit, AuditRecordCategory::Received)),
-                evicted: union_of_seq_records(evicted_records(audit, AuditRecordCategory::Received)),
+                evicted: union_of_seq_records(seqs_evicted_from_records(
+                    audit,
+                    AuditRecordCategory::Received,
+                )),
             };
             receivers.insert(name.as_str(), receiver);
         }
@@ -116,9 +119,9 @@ impl<'a> MeshAuditReconciler<'a> {
             };
             findings.push(audit_agent(&agent.name, audit));
 
-            let mut next_hops = self.next_hops(agent);
+            let mut next_hops = self.next_hop_lists(agent);
             for name in audit.records.keys() {
-                if let SeqRecordKind::ConfirmedBy(to) = SeqRecordKind::parse(name) {
+                if let SeqRecordKey::ConfirmedBy(to) = SeqRecordKey::parse(name) {
                     next_hops.insert(to.to_owned());
                 }
             }
@@ -129,7 +132,7 @@ impl<'a> MeshAuditReconciler<'a> {
     }
 
     /// Returns the next hops of each of the agent's backlogs, comma-separated as in its record names.
-    fn next_hops(&self, agent: &Agent) -> BTreeSet<String> {
+    fn next_hop_lists(&self, agent: &Agent) -> BTreeSet<String> {
         let mut next_hops: BTreeSet<_> = agent.forward.iter().map(|link| link.to.join(",")).collect();
         if agent.serve {
             for queue in &self.paths.mesh().queues {
@@ -147,7 +150,7 @@ impl<'a> MeshAuditReconciler<'a> {
 
     /// Compares the batches that the next hops `to` confirmed with the batches that they recorded as accepted.
     fn audit_link(&self, agent: &str, to: &str, audit: &AuditRecords) -> AuditFinding {
-        let confirmed = union_of_seq_records(audit.records.get(&SeqRecordKind::ConfirmedBy(to).to_string()));
+        let confirmed = union_of_seq_records(audit.records.get(&SeqRecordKey::ConfirmedBy(to).to_string()));
         let mut finding = AuditFinding {
             agent: agent.to_owned(),
             to: Some(to.to_owned()),
@@ -221,7 +224,7 @@ impl<'a> MeshAuditReconciler<'a> {
 
             all_responded = false;
             if let Some(unreachable_agent) = self.paths.agent(name) {
-                for to in self.next_hops(unreachable_agent) {
+                for to in self.next_hop_lists(unreachable_agent) {
                     names.extend(to.split(',').map(str::to_owned));
                 }
             }
@@ -272,7 +275,7 @@ impl<'a> MeshAuditReconciler<'a> {
         complete_origins: &mut CompleteOriginsCache,
     ) -> Vec<AuditFinding> {
         let mut findings = Vec::new();
-        for to in self.next_hops(agent) {
+        for to in self.next_hop_lists(agent) {
             let Some(receiver) = self.receivers.get(to.as_str()) else {
                 continue;
             };
@@ -342,11 +345,11 @@ fn audit_agent(name: &str, audit: &AuditRecords) -> AuditFinding {
     let accepted = received.union(&numbered).union(&in_spool);
 
     let dropped = union_of_seq_records(
-        [SeqRecordKind::Dropped, SeqRecordKind::Lost]
+        [SeqRecordKey::Dropped, SeqRecordKey::Lost]
             .iter()
             .filter_map(|record| audit.records.get(&record.to_string())),
     );
-    let renumbered = union_of_seq_records(audit.records.get(&SeqRecordKind::Renumbered.to_string()));
+    let renumbered = union_of_seq_records(audit.records.get(&SeqRecordKey::Renumbered.to_string()));
     let merged = numbered.intersection(&renumbered).difference(&dropped);
     let forwarded = accepted
         .intersection(&departed)
@@ -358,7 +361,10 @@ fn audit_agent(name: &str, audit: &AuditRecords) -> AuditFinding {
     let (reason, unprovable) = if audit.is_salvaging {
         ("not provable until its corrupt spool is salvaged", missing.clone())
     } else {
-        ("no longer provable", union_of_seq_records(evicted_records(audit, AuditRecordCategory::Departed)))
+        (
+            "no longer provable",
+            union_of_seq_records(seqs_evicted_from_records(audit, AuditRecordCategory::Departed)),
+        )
     };
     let not_provable = missing.intersection(&unprovable);
     let unexplained = missing.difference(&unprovable);
@@ -388,9 +394,7 @@ pub(super) fn origins_by_epoch<'a>(
 ) -> BTreeMap<String, String> {
     let mut origins = BTreeMap::new();
     for (record, numbers) in accounts.into_iter().flat_map(|audit| &audit.records) {
-        if let Some(SeqRecordKind::Origin(name)) =
-            SeqRecordKind::source_name(record).map(SeqRecordKind::parse)
-        {
+        if let Some(SeqRecordKey::Origin(name)) = SeqRecordKey::source_name(record).map(SeqRecordKey::parse) {
             origins.extend(numbers.keys().map(|epoch| (epoch.clone(), name.to_owned())));
         }
     }
@@ -408,13 +412,13 @@ fn union_of_seq_records<'a>(records: impl IntoIterator<Item = &'a SeqsByEpoch>) 
 }
 
 fn audit_record_category(record: &str) -> Option<AuditRecordCategory> {
-    match SeqRecordKind::parse(record) {
-        SeqRecordKind::EvictedFrom(_) => None,
-        SeqRecordKind::NumberedBy(_) => Some(AuditRecordCategory::Numbered),
-        SeqRecordKind::ConfirmedBy(_)
-        | SeqRecordKind::Dropped
-        | SeqRecordKind::Renumbered
-        | SeqRecordKind::Lost => Some(AuditRecordCategory::Departed),
+    match SeqRecordKey::parse(record) {
+        SeqRecordKey::EvictedFrom(_) => None,
+        SeqRecordKey::NumberedBy(_) => Some(AuditRecordCategory::Numbered),
+        SeqRecordKey::ConfirmedBy(_)
+        | SeqRecordKey::Dropped
+        | SeqRecordKey::Renumbered
+        | SeqRecordKey::Lost => Some(AuditRecordCategory::Departed),
         _ => Some(AuditRecordCategory::Received),
     }
 }
@@ -431,12 +435,12 @@ fn records_in_category(
 }
 
 /// Returns the sequence numbers that may have been evicted from records of this kind. Corruption affects every kind.
-fn evicted_records(
+fn seqs_evicted_from_records(
     audit: &AuditRecords,
     wanted_kind: AuditRecordCategory,
 ) -> impl Iterator<Item = &SeqsByEpoch> {
-    let is_wanted = move |record: &str| match SeqRecordKind::parse(record) {
-        SeqRecordKind::EvictedFrom(original) => {
+    let is_wanted = move |record: &str| match SeqRecordKey::parse(record) {
+        SeqRecordKey::EvictedFrom(original) => {
             original.is_empty() || audit_record_category(original) == Some(wanted_kind)
         }
         _ => false,

@@ -98,8 +98,11 @@ impl EmitStompSession {
         let headers = [("receipt", receipt.as_str()), ("persistent", "true"), ("content-type", "text/plain")];
         // Consumers that write a body into Graphite's socket add the last LF themselves.
         let body = lines.strip_suffix(b"\n").unwrap_or(lines);
-        self.connection
-            .send(&self.destination, headers.into_iter(), &Bytes::copy_from_slice(body));
+        self.connection.queue_send_frame(
+            &self.destination,
+            headers.into_iter(),
+            &Bytes::copy_from_slice(body),
+        );
     }
 
     /// Waits for the next receipt. If none is outstanding, it only keeps the session alive. Cancel-safe.

@@ -24,7 +24,7 @@ const FIELDS_WITH_TIMESTAMP: usize = 3;
 
 /// Counts of the lines read, accepted and rejected.
 #[derive(Debug, Default)]
-pub(super) struct EmittedLineCounts {
+pub(super) struct EmitCommandSummary {
     read: u64,
     accepted: u64,
     /// Lines that passed local validation but were rejected by the agent.
@@ -41,14 +41,14 @@ pub(super) async fn stream_lines(
     prefix: Option<&str>,
     clock: &Clock,
     input: impl Read + Send + 'static,
-) -> Result<EmittedLineCounts> {
+) -> Result<EmitCommandSummary> {
     let (chunk_sender, mut chunks) = mpsc::channel(MAX_QUEUED_READS);
     // Use a detached thread: a runtime may join its own threads at shutdown, and this one can block on input.
     std::thread::spawn(move || read_chunks(input, &chunk_sender));
 
     let mut sender = StdinLineSender { prefix, ..StdinLineSender::default() };
     let result = sender.send_all(&mut chunks, &mut producer, clock).await;
-    let counts = EmittedLineCounts {
+    let counts = EmitCommandSummary {
         accepted: producer.accepted_lines,
         rejected_by_agent: producer.rejected_lines,
         ..sender.counts
@@ -85,7 +85,7 @@ struct StdinLineSender<'a> {
     partial_line: PartialLine,
     /// Whether the last whole line had a timestamp.
     has_timestamps: bool,
-    counts: EmittedLineCounts,
+    counts: EmitCommandSummary,
 }
 
 impl StdinLineSender<'_> {
@@ -154,7 +154,7 @@ impl StdinLineSender<'_> {
         producer: &mut EmitStompSession,
         now_seconds: i64,
     ) {
-        self.counts.read += validated.line_count();
+        self.counts.read += validated.total_line_count();
         self.counts.record_rejections(&validated);
 
         if let Some(prefix) = self.prefix {
@@ -180,7 +180,7 @@ fn prefix_lines(prefix: &str, lines: &[u8], now_seconds: i64) -> ValidatedLines 
     validated
 }
 
-impl EmittedLineCounts {
+impl EmitCommandSummary {
     /// The number of lines with the value `nan`, which do not count as an error.
     fn nan_lines(&self) -> u64 {
         self.rejected_locally[RejectionReason::Nan as usize]
@@ -201,7 +201,7 @@ impl EmittedLineCounts {
     }
 }
 
-impl fmt::Display for EmittedLineCounts {
+impl fmt::Display for EmitCommandSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "accepted {} of {}", self.accepted, self.read)?;
         if self.nan_lines() > 0 {

@@ -132,7 +132,7 @@ impl SpoolReplayArguments {
     fn fail_with_empty_replay_reason(&self) -> Result<()> {
         let spool = ReadOnlySpool::open(&self.spool.dir)?;
         let is_selected = |name: &str| self.link.as_ref().is_none_or(|link| link == name);
-        let mut held_ranges = spool.held_time_ranges()?;
+        let mut held_ranges = spool.held_confirmation_times()?;
         held_ranges.retain(|held| is_selected(&held.link));
 
         if held_ranges.is_empty() {

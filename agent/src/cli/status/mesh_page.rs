@@ -42,7 +42,7 @@ impl MeshStatus {
         let mut table = if problems.is_empty() {
             String::new()
         } else {
-            screen.separator()
+            screen.section_divider()
         };
         table += &screen.format_table(
             &["NODE", "STATE", "COMPLETE UNTIL", "WAITING", "OLDEST", "FULL IN", "WHAT"],

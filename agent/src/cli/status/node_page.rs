@@ -63,8 +63,8 @@ pub(in crate::cli) fn render_node_status(
         format_date_time(*now)
     );
     let title = screen.format_title(&EscapedLine(title).to_string());
-    let links = screen.separator() + &render_links(status, screen, max_rows.is_some());
-    let spool = screen.separator() + &render_spool_usage(status, screen);
+    let links = screen.section_divider() + &render_links(status, screen, max_rows.is_some());
+    let spool = screen.section_divider() + &render_spool_usage(status, screen);
 
     let free_rows = max_rows
         .unwrap_or(usize::MAX)
@@ -91,7 +91,7 @@ pub(in crate::cli) fn render_node_status(
     ];
     for StatusTable { headings, rows } in tables {
         if !rows.is_empty() {
-            page += &screen.separator();
+            page += &screen.section_divider();
             page += &screen.format_table(headings, &rows);
         }
     }

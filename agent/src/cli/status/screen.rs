@@ -102,11 +102,11 @@ impl TerminalCapabilities {
             title += &self.paint(TerminalTextStyle::Strong, &line);
             title.push('\n');
         }
-        title + &self.separator()
+        title + &self.section_divider()
     }
 
     /// Returns the line that separates two sections.
-    pub(in crate::cli) fn separator(&self) -> String {
+    pub(in crate::cli) fn section_divider(&self) -> String {
         match self.size {
             Some((columns, _)) => self.paint(TerminalTextStyle::Faint, &"\u{2500}".repeat(columns)) + "\n",
             None => "\n".to_owned(),

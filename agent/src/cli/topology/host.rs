@@ -142,7 +142,7 @@ fn build_host_checks(node: NodeSettingsRef<'_>) -> Vec<PreflightCheck<'_>> {
         checks.push(PreflightCheck::new(
             "listener",
             format!("unix {}", path.display()),
-            check_unix_socket(path, pid),
+            check_unix_socket_available(path, pid),
         ));
     }
 
@@ -244,7 +244,7 @@ async fn check_reply_queue(
         }
     }
 
-    let is_rabbitmq = connection.connected_frame().is_rabbitmq();
+    let is_rabbitmq = connection.connected_frame().may_be_rabbitmq();
     match timeout(REPLY_RECEIPT_TIMEOUT, connection.next_frame()).await {
         Ok(Err(UpstreamSessionError::ErrorFrame(error))) => {
             bail!("{error}. {}", reply::reply_queue_remedy(&error))
@@ -331,7 +331,7 @@ fn try_bind(address: SocketAddr, has_udp: bool) -> io::Result<()> {
 }
 
 /// Checks that a Unix socket can be created or is in use by this node.
-async fn check_unix_socket(path: &Path, pid: String) -> Result<String> {
+async fn check_unix_socket_available(path: &Path, pid: String) -> Result<String> {
     match is_stale_socket(path).await {
         Ok(_) => {}
         Err(UnixSocketError::InUse { process: Some(id), .. }) if id.to_string() == pid => {
@@ -429,7 +429,7 @@ async fn check_upstream(
             format!("accepts connections{GRAPHITE_DURABILITY_NOTE}")
         }
         OutboundServerSettings::Database(DatabaseUpstream::Prometheus(upstream)) => {
-            describe_backfill_window(prometheus::check_database(upstream).await?)
+            describe_backfill_window(prometheus::check_database_write_access(upstream).await?)
         }
         OutboundServerSettings::PollTarget(PollTarget::Munin { .. }) => {
             format!("is the munin-node for {}", MuninConnection::open(&endpoint).await?.host)

@@ -119,7 +119,7 @@ impl PendingEndToEndAckReply {
     }
 
     /// Sends the next reply at most `interval` after the last.
-    fn schedule_reply_within(&mut self, interval: Duration, schedule_changed: &Notify) {
+    fn cap_reply_interval(&mut self, interval: Duration, schedule_changed: &Notify) {
         let deadline = self.last_reply_at + interval;
         if deadline < self.next_reply_at {
             self.next_reply_at = deadline;
@@ -217,7 +217,7 @@ impl AckReplier {
         for oldest_unacked in request.oldest_unacked {
             record_highest_seq(&mut state.repeat_from, oldest_unacked);
         }
-        state.schedule_reply_within(REPLY_INTERVAL, &self.schedule_changed);
+        state.cap_reply_interval(REPLY_INTERVAL, &self.schedule_changed);
     }
 
     /// Records that a message from `sender` is in the database or in this node's spool.
@@ -239,7 +239,7 @@ impl AckReplier {
         } else {
             REPLY_INTERVAL
         };
-        state.schedule_reply_within(interval, &self.schedule_changed);
+        state.cap_reply_interval(interval, &self.schedule_changed);
     }
 
     /// Sends replies while `subscription` runs, and the last ones once it has finished.

@@ -90,7 +90,7 @@ impl AckReply {
         let broker = connection.connected_frame();
         let mut prefix = "";
         let mut headers = Vec::new();
-        if broker.is_rabbitmq() {
+        if broker.may_be_rabbitmq() {
             // This form does not declare the queue, so readers need no permission on it.
             prefix = "/amq";
         } else if broker.is_artemis() {
@@ -103,7 +103,7 @@ impl AckReply {
         if wants_receipt {
             headers.push(("receipt", "sent"));
         }
-        connection.send(&format!("{prefix}{queue}"), headers.into_iter(), &body.into());
+        connection.queue_send_frame(&format!("{prefix}{queue}"), headers.into_iter(), &body.into());
     }
 }
 

@@ -14,7 +14,7 @@ use super::{AckTracker, LinkAckState, ReplyQueueDirection};
 
 /// A batch of this age counts as delayed, even if it is marked as fresh. This matters for a link in strict order, which
 /// leases all its batches, new or old, from [`Lane::Backlog`].
-const MIN_BACKLOG_AGE: Duration = Duration::from_secs(10);
+const MIN_DELAYED_BATCH_AGE: Duration = Duration::from_secs(10);
 
 /// A link to a broker that expects end-to-end acknowledgements for one of its queues.
 #[derive(Clone)]
@@ -23,7 +23,7 @@ pub(crate) struct EndToEndAckLink {
     pub(crate) name: String,
     pub(crate) broker: String,
     pub(crate) spool: SpoolHandle,
-    pub(crate) backlog: LinkIndex,
+    pub(crate) link_index: LinkIndex,
     pub(crate) clock: Clock,
 }
 
@@ -36,7 +36,7 @@ impl fmt::Debug for EndToEndAckLink {
 impl EndToEndAckLink {
     /// Call this before the first message of `run` is sent.
     pub(crate) fn start_run(&self, run: Epoch) {
-        self.spool.record_link_run_start(self.backlog, run);
+        self.spool.record_link_run_start(self.link_index, run);
 
         // Only what is known about the readers carries over from the previous run.
         self.with_state(|state| {
@@ -79,7 +79,7 @@ impl EndToEndAckLink {
             }
 
             // The window is not enforced while no reply can arrive, or while the spool is overflowing.
-            if self.is_reply_queue_rejected() || self.spool.unacked_summary(self.backlog).is_overflowing {
+            if self.is_reply_queue_rejected() || self.spool.unacked_summary(self.link_index).is_overflowing {
                 return;
             }
 
@@ -87,31 +87,31 @@ impl EndToEndAckLink {
         }
     }
 
-    fn is_backlog(&self, batch: &Batch) -> bool {
+    fn is_batch_delayed(&self, batch: &Batch) -> bool {
         batch.lane() == Lane::Backlog
-            || self.clock.now().since(batch.accepted_time_range().last) >= MIN_BACKLOG_AGE
+            || self.clock.now().since(batch.accepted_time_range().last) >= MIN_DELAYED_BATCH_AGE
     }
 }
 
 impl EndToEndAckRequester for EndToEndAckLink {
     /// Requests nothing while the reply queue cannot be read, because it would only fill up.
     fn ack_request(&self) -> Option<EndToEndAckRequest> {
-        let is_urgent = self.with_state(|state| state.window.is_nearly_full())?;
+        let is_urgent = self.with_state(|state| state.window.is_over_half_full())?;
         if self.is_reply_queue_rejected() {
             return None;
         }
 
         Some(EndToEndAckRequest {
             is_urgent,
-            oldest_unacked: self.spool.unacked_summary(self.backlog).oldest,
+            oldest_unacked: self.spool.unacked_summary(self.link_index).oldest,
         })
     }
 
-    fn due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane> {
+    fn take_due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane> {
         let has_silent_reader = self.with_state(|state| state.has_silent_reader()).unwrap_or(true);
-        self.spool.set_silent_reader(self.backlog, has_silent_reader);
+        self.spool.set_silent_reader(self.link_index, has_silent_reader);
 
-        let unacked_lanes = self.spool.unacked_summary(self.backlog).lanes;
+        let unacked_lanes = self.spool.unacked_summary(self.link_index).lanes;
         self.with_state(|state| state.take_due_heartbeats(has_new_watermark, unacked_lanes))
             .unwrap_or_default()
     }
@@ -123,12 +123,12 @@ pub(crate) struct AckPacedSource<'a, S> {
     lane: Lane,
     link: Option<&'a EndToEndAckLink>,
     /// Whether the last batch that was leased held delayed metrics. Always false in the fresh lane.
-    is_sending_backlog: bool,
+    is_catching_up: bool,
 }
 
 impl<'a, S> AckPacedSource<'a, S> {
     pub(crate) fn new(source: S, lane: Lane, link: Option<&'a EndToEndAckLink>) -> Self {
-        Self { source, lane, link, is_sending_backlog: false }
+        Self { source, lane, link, is_catching_up: false }
     }
 }
 
@@ -137,10 +137,10 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
         let Some(link) = self.link else {
             return self.source.lease().await;
         };
-        link.wait_for_window(self.lane, self.is_sending_backlog).await;
+        link.wait_for_window(self.lane, self.is_catching_up).await;
 
         let lease = self.source.lease().await?;
-        self.is_sending_backlog = self.lane == Lane::Backlog && link.is_backlog(lease.batch());
+        self.is_catching_up = self.lane == Lane::Backlog && link.is_batch_delayed(lease.batch());
         link.with_state(|state| state.window.on_leased(self.lane, lease.batch().weight()));
         Ok(lease)
     }
@@ -171,8 +171,8 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
         self.source.set_waiting_since(since);
     }
 
-    fn needs_receipts(&self) -> bool {
-        self.source.needs_receipts()
+    fn is_blocked_on_receipts(&self) -> bool {
+        self.source.is_blocked_on_receipts()
     }
 
     fn back_off(&mut self, lease: Lease) {

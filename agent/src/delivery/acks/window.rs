@@ -117,7 +117,7 @@ impl AckWindow {
     }
 
     /// Whether a delayed acknowledgement could slow the link down.
-    pub(super) fn is_nearly_full(&self) -> bool {
+    pub(super) fn is_over_half_full(&self) -> bool {
         self.lanes
             .iter()
             .any(|lane| lane.unacked_bytes() > lane.limit_bytes / 2)
@@ -135,7 +135,7 @@ impl AckWindow {
         let is_open = if self.is_stalled(now) {
             // The readers' speed after the stall is unknown, so the backlog returns to slow start.
             self.lanes[Lane::Backlog as usize].limit_bytes = MIN_LIMIT_BYTES;
-            self.is_probe_due(now)
+            self.is_probe_batch_due(now)
         } else {
             let window = &self.lanes[lane as usize];
             window.unacked_bytes() < window.limit_bytes
@@ -181,7 +181,7 @@ impl AckWindow {
 
     /// Readers that have received everything may be stuck on those particular messages. One more batch finds out, with
     /// exponential backoff.
-    fn is_probe_due(&self, now: Instant) -> bool {
+    fn is_probe_batch_due(&self, now: Instant) -> bool {
         let newest_per_lane = self.lanes.iter().filter_map(|lane| lane.messages.last_key_value());
         let Some((&number, newest)) = newest_per_lane.max_by_key(|(number, _)| **number) else {
             return false;
@@ -252,7 +252,7 @@ impl AckWindow {
 
             // An idle reader has capacity. The messages that it has overtaken are lost, or another reader is stuck.
             if !reply.is_busy {
-                self.lanes[index].remove_while(|number, message| {
+                self.lanes[index].release_bytes_while(|number, message| {
                     let is_overtaken = number < latest_arrivals[message.priority as usize];
                     is_overtaken && now - message.confirmed_at >= OVERTAKEN_MESSAGE_TIMEOUT
                 });
@@ -271,7 +271,7 @@ impl AckWindow {
         let Some((&latest_number, &message)) = latest_entry else {
             return;
         };
-        let acknowledged_bytes = window.remove_while(|number, _| number <= latest_number);
+        let acknowledged_bytes = window.release_bytes_while(|number, _| number <= latest_number);
 
         let latency = now - message.confirmed_at;
         self.base_latency = self.base_latency.min(latency);
@@ -307,7 +307,10 @@ impl LaneAckWindow {
     }
 
     /// Removes the oldest messages while `should_remove` returns true. Returns their size.
-    fn remove_while(&mut self, should_remove: impl Fn(u64, &MessageAwaitingReaderAck) -> bool) -> usize {
+    fn release_bytes_while(
+        &mut self,
+        should_remove: impl Fn(u64, &MessageAwaitingReaderAck) -> bool,
+    ) -> usize {
         let mut removed_bytes = 0;
         while let Some(oldest) = self.messages.first_entry()
             && should_remove(*oldest.key(), oldest.get())
@@ -364,7 +367,7 @@ mod tests {
             },
             now,
         );
-        assert!(!window.is_nearly_full() && window.poll_may_send(Lane::Backlog, now));
+        assert!(!window.is_over_half_full() && window.poll_may_send(Lane::Backlog, now));
     }
 
     #[test]

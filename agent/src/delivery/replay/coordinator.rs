@@ -74,7 +74,9 @@ impl ReplayCoordinator {
         self.state
             .delivered_ms
             .retain(|link, _| plan.graphite_links.contains_key(link));
-        self.state.agent_spools.retain(|agent, _| plan.has_source(agent));
+        self.state
+            .agent_spools
+            .retain(|agent, _| plan.has_manual_source(agent));
         self.plan = plan;
     }
 
@@ -375,7 +377,7 @@ impl ReplayCoordinator {
     }
 
     pub(super) fn on_source_report(&mut self, report: &ReplaySourceReport, now: WallTime) {
-        if report.mesh != self.plan.mesh || !self.plan.has_source(&report.sender) {
+        if report.mesh != self.plan.mesh || !self.plan.has_manual_source(&report.sender) {
             return;
         }
 

@@ -36,14 +36,14 @@ const MAX_JOBS_PER_WATERMARK: usize = 8;
 #[derive(Debug, Clone, Default)]
 pub(super) struct ReplayJobs {
     /// By backlog and request ID.
-    jobs: Arc<Mutex<BTreeMap<(String, u32), ReplayJob>>>,
+    jobs: Arc<Mutex<BTreeMap<(String, u32), ReplayJobState>>>,
     /// By backlog.
     pacers: Arc<Mutex<BTreeMap<String, LinkPacer>>>,
 }
 
 /// The state of one replay request at its source.
 #[derive(Debug, Clone, Copy)]
-struct ReplayJob {
+struct ReplayJobState {
     range: TimeRange,
     lost_at: WallTime,
     requested_at: Instant,
@@ -82,7 +82,7 @@ impl ReplayJobs {
             return;
         };
 
-        let job = ReplayJob {
+        let job = ReplayJobState {
             range,
             lost_at,
             requested_at: Instant::now(),
@@ -111,7 +111,7 @@ impl ReplayJobs {
     }
 
     pub(super) fn is_advancing(&self) -> bool {
-        self.jobs.lock().values().any(ReplayJob::is_advancing)
+        self.jobs.lock().values().any(ReplayJobState::is_advancing)
     }
 
     /// Advances all unfinished jobs once per tick. Never returns.
@@ -135,14 +135,14 @@ impl ReplayJobs {
 
                 // The writer may have repeated its request in the meantime.
                 if let Some(stored_job) = self.jobs.lock().get_mut(&key) {
-                    *stored_job = ReplayJob { requested_at: stored_job.requested_at, ..job };
+                    *stored_job = ReplayJobState { requested_at: stored_job.requested_at, ..job };
                 }
             }
         }
     }
 }
 
-impl ReplayJob {
+impl ReplayJobState {
     fn is_advancing(&self) -> bool {
         let has_shrunk_recently = self
             .lowest_undelivered
@@ -165,7 +165,8 @@ impl ReplayJob {
         self.queued_through = Some(last_batch);
 
         let name = backlog.to_owned();
-        let read = move |spool: &mut Spool| Ok((spool.has_sent_through(&name, last_batch)?, spool.report()?));
+        let read =
+            move |spool: &mut Spool| Ok((spool.has_drained_through(&name, last_batch)?, spool.report()?));
         let (is_sent, report) = spool.read_with_consistency(ReadConsistency::Recent, read).await?;
 
         let undelivered_lines = match report.links.iter().find(|link| link.name == backlog) {

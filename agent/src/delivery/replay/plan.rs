@@ -99,7 +99,7 @@ impl NodeReplaySettings {
     }
 
     /// Whether a backlog of `agent` is among the sources for `packetboat replay`.
-    pub(super) fn has_source(&self, agent: &str) -> bool {
+    pub(super) fn has_manual_source(&self, agent: &str) -> bool {
         self.manual_sources.iter().any(|source| source.agent == agent)
     }
 }

@@ -105,7 +105,7 @@ impl FeedWatermarkState {
     /// Returns the part of the state to persist.
     pub(super) fn checkpoint_for_file(&self, max_ranges: usize) -> FeedWatermarkCheckpoint {
         let mut checkpoint = self.checkpoint.clone();
-        checkpoint.processed_seqs = checkpoint.processed_seqs.lowest_ranges(max_ranges);
+        checkpoint.processed_seqs = checkpoint.processed_seqs.lowest_ranges_per_epoch(max_ranges);
 
         // The next watermark lists the pending messages again, unless the sender has switched to acknowledgements.
         if !self.config.has_end_to_end_acks && !checkpoint.listed_seqs.is_empty() {

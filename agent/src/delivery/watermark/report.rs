@@ -57,7 +57,7 @@ impl WatermarkTracker {
         }
 
         let mut views = Vec::new();
-        for ((database, origin), writers) in state.writer_counts() {
+        for ((database, origin), writers) in state.writers_per_database_origin() {
             let feeds = feeds_by_origin.get(&origin).map(Vec::as_slice).unwrap_or_default();
             views.push(state.site_view(&OriginDatabaseKey { origin, database }, writers, feeds, now));
         }
@@ -137,7 +137,7 @@ impl WatermarkTrackerState {
     }
 
     /// Returns the plan's writer counts, plus former origins that still have metrics in transit.
-    fn writer_counts(&self) -> BTreeMap<(String, String), usize> {
+    fn writers_per_database_origin(&self) -> BTreeMap<(String, String), usize> {
         let mut writers = self.plan.writer_counts.clone();
         for outlet in &self.plan.outlets {
             let OutletNextHop::Database(database) = &outlet.destination else {

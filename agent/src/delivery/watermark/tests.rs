@@ -450,7 +450,7 @@ fn a_new_route_does_not_pass_the_messages_in_the_old_queue_silently() {
         .restore(us.watermark_tracker.snapshot_for_file(), at_second(0));
     let outlet = &moved.watermark_tracker.plan().outlets[0];
     assert_eq!(
-        moved.watermark_tracker.queues_to_verify(outlet),
+        moved.watermark_tracker.queues_listed_in_watermarks(outlet),
         ["other /queue/graphite", "mq /queue/graphite"]
     );
 
@@ -580,7 +580,7 @@ fn the_gaps_of_many_outages_use_no_memory() {
     for outage in 1..=2 * MIN_RANGES_PER_FEED as u64 {
         let now = at_second(outage.cast_signed());
         feed.mark_processed(&send_seqs([2 * outage]));
-        let send_seqs = send_seqs((1..=outage).map(|number| 2 * number)).highest_ranges(48);
+        let send_seqs = send_seqs((1..=outage).map(|number| 2 * number)).highest_ranges_per_epoch(48);
         let claim = message::WatermarkClaim {
             times: [("us".to_owned(), now)].into(),
             send_seqs,

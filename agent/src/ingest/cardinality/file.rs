@@ -11,7 +11,7 @@ use forwarder::ClockReading;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::known_series::RecentlyIngestedSeries;
+use super::known_series::KnownSeriesSet;
 use super::{CardinalityTracker, LEARNING_PERIOD};
 use crate::state_file;
 
@@ -28,13 +28,11 @@ impl CardinalityTracker {
     /// starts a learning period.
     pub(crate) async fn load_or_start_learning(&self, dir: &Path, has_accepted: bool, now: ClockReading) {
         let path = dir.join(FILE_NAME);
-        let read = |path| Ok(RecentlyIngestedSeries::read_from(BufReader::new(File::open(path)?)));
+        let read = |path| Ok(KnownSeriesSet::read_from(BufReader::new(File::open(path)?)));
         // An unreadable file is treated like a corrupt file.
         let known_series = state_file::run_on_blocking_thread(&path, read).await.unwrap_or(None);
 
-        let may_be_incomplete = known_series
-            .as_ref()
-            .is_none_or(RecentlyIngestedSeries::may_be_incomplete);
+        let may_be_incomplete = known_series.as_ref().is_none_or(KnownSeriesSet::may_be_incomplete);
         if may_be_incomplete && has_accepted {
             tracing::info!(
                 file = %path.display(),

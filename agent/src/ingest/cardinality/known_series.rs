@@ -37,7 +37,7 @@ pub(super) enum SeriesLastSeen {
 
 /// The fingerprints of recently ingested series, with their ages.
 #[derive(Debug)]
-pub(super) struct RecentlyIngestedSeries {
+pub(super) struct KnownSeriesSet {
     names: NameFingerprintList,
     /// For each name, the days since its last metric.
     ages: Vec<u8>,
@@ -51,7 +51,7 @@ pub(super) struct RecentlyIngestedSeries {
     has_stale_ages: bool,
 }
 
-impl Default for RecentlyIngestedSeries {
+impl Default for KnownSeriesSet {
     fn default() -> Self {
         let key = [0, 1].map(|half| RandomState::new().hash_one(half));
         Self {
@@ -65,7 +65,7 @@ impl Default for RecentlyIngestedSeries {
     }
 }
 
-impl RecentlyIngestedSeries {
+impl KnownSeriesSet {
     /// Parses a file. Returns `None` if it is corrupt.
     pub(super) fn read_from(mut file: impl BufRead) -> Option<Self> {
         let mut content = read_file_part(&mut file)?;
@@ -200,7 +200,7 @@ impl RecentlyIngestedSeries {
 
         let header =
             [MAGIC, self.hash_key[0].to_le_bytes(), self.hash_key[1].to_le_bytes(), self.day.to_le_bytes()];
-        encode_file_part(header.as_flattened())
+        add_length_and_checksum(header.as_flattened())
     }
 
     /// Returns the next part to append, and marks its series as saved.
@@ -221,7 +221,7 @@ impl RecentlyIngestedSeries {
             records.extend_from_slice(&fingerprint.0.to_le_bytes());
             records.push(age);
         }
-        encode_file_part(&records)
+        add_length_and_checksum(&records)
     }
 
     /// Makes the next save rewrite the file if any saved age is more than a day too high.
@@ -238,7 +238,7 @@ impl RecentlyIngestedSeries {
 }
 
 /// Prefixes `content` with its length and checksum.
-fn encode_file_part(content: &[u8]) -> Option<Vec<u8>> {
+fn add_length_and_checksum(content: &[u8]) -> Option<Vec<u8>> {
     let length = u32::try_from(content.len()).ok()?;
     let header = [length.to_le_bytes(), crc32c(content).to_le_bytes()];
     Some([header.as_flattened(), content].concat())
@@ -279,19 +279,19 @@ fn folded_product(one: u64, other: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn mark_seen(series: &mut RecentlyIngestedSeries, name: &str) {
+    fn mark_seen(series: &mut KnownSeriesSet, name: &str) {
         series.mark_seen(series.fingerprint(name.as_bytes()));
     }
 
-    fn last_seen(series: &mut RecentlyIngestedSeries, name: &str) -> SeriesLastSeen {
+    fn last_seen(series: &mut KnownSeriesSet, name: &str) -> SeriesLastSeen {
         series.last_seen(series.fingerprint(name.as_bytes()))
     }
 
     #[test]
     fn the_fingerprints_of_a_file_stay_the_same() {
-        let series = RecentlyIngestedSeries {
+        let series = KnownSeriesSet {
             hash_key: [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344],
-            ..RecentlyIngestedSeries::default()
+            ..KnownSeriesSet::default()
         };
         let fingerprints =
             ["a.b", "collectd.web001.cpu-0.percent-idle"].map(|name| series.fingerprint(name.as_bytes()).0);
@@ -315,7 +315,7 @@ mod tests {
         ];
         let file = [header.concat(), records.concat()].concat();
 
-        let mut series = RecentlyIngestedSeries::read_from(&file[..]).unwrap();
+        let mut series = KnownSeriesSet::read_from(&file[..]).unwrap();
         assert_eq!(series.hash_key, [0x0102_0304_0506_0708, 0x1112_1314_1516_1718]);
         assert_eq!(series.day, 20_000);
         assert_eq!(
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn similar_names_are_different_series() {
-        let mut series = RecentlyIngestedSeries::default();
+        let mut series = KnownSeriesSet::default();
         for number in 0..200_000 {
             mark_seen(
                 &mut series,
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn a_file_contains_its_appended_series_and_any_corruption_is_detected() {
-        let mut series = RecentlyIngestedSeries::default();
+        let mut series = KnownSeriesSet::default();
         mark_seen(&mut series, "a");
         let header = series.begin_rewrite_if_needed().unwrap();
         let first_save = [header.clone(), series.take_unsaved_file_part().unwrap()].concat();
@@ -354,7 +354,7 @@ mod tests {
         let appended_part = series.take_unsaved_file_part().unwrap();
         let file = [&first_save[..], &appended_part].concat();
 
-        let mut loaded_series = RecentlyIngestedSeries::read_from(&file[..]).unwrap();
+        let mut loaded_series = KnownSeriesSet::read_from(&file[..]).unwrap();
         assert_eq!(
             ["a", "b", "c"].map(|name| last_seen(&mut loaded_series, name)),
             [SeriesLastSeen::Earlier, SeriesLastSeen::Earlier, SeriesLastSeen::Never]
@@ -365,10 +365,10 @@ mod tests {
             let mut flipped = file.clone();
             flipped[offset] ^= 1;
             let zeroed = [&file[..offset], &[0; 64]].concat();
-            assert!(RecentlyIngestedSeries::read_from(&flipped[..]).is_none(), "{offset}");
-            assert!(RecentlyIngestedSeries::read_from(&zeroed[..]).is_none(), "{offset}");
+            assert!(KnownSeriesSet::read_from(&flipped[..]).is_none(), "{offset}");
+            assert!(KnownSeriesSet::read_from(&zeroed[..]).is_none(), "{offset}");
             assert_eq!(
-                RecentlyIngestedSeries::read_from(&file[..offset]).is_some(),
+                KnownSeriesSet::read_from(&file[..offset]).is_some(),
                 offset == header.len() || offset == first_save.len()
             );
         }
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_host_that_is_off_each_night_keeps_its_series() {
-        let mut series = RecentlyIngestedSeries::default();
+        let mut series = KnownSeriesSet::default();
         let mut file = Vec::new();
 
         for day in 1..=50 {
@@ -395,13 +395,13 @@ mod tests {
                 file.extend(series.take_unsaved_file_part().unwrap_or_default());
                 mark_seen(&mut series, "a");
             }
-            series = RecentlyIngestedSeries::read_from(&file[..]).unwrap();
+            series = KnownSeriesSet::read_from(&file[..]).unwrap();
         }
     }
 
     #[test]
     fn a_series_is_forgotten_after_35_days_without_a_metric() {
-        let mut series = RecentlyIngestedSeries::default();
+        let mut series = KnownSeriesSet::default();
         mark_seen(&mut series, "gone");
 
         for day in 1..=36 {

@@ -106,9 +106,13 @@ impl CardinalityTallies {
     }
 
     fn evict_smaller_half(&mut self) {
-        let mut series_counts: Vec<_> = self.0.values().map(CardinalityTally::series_count).collect();
+        let mut series_counts: Vec<_> = self
+            .0
+            .values()
+            .map(CardinalityTally::recent_peak_series_count)
+            .collect();
         let (_, &mut median, _) = series_counts.select_nth_unstable(MAX_TALLIES / 2);
-        self.0.retain(|_, tally| tally.series_count() > median);
+        self.0.retain(|_, tally| tally.recent_peak_series_count() > median);
     }
 
     pub(super) fn start_next_period(&mut self) {
@@ -135,7 +139,7 @@ impl CardinalityTallies {
         for tally in self.0.values_mut() {
             tally.series.start_next_interval();
         }
-        self.0.retain(|_, tally| tally.series_count() > 0);
+        self.0.retain(|_, tally| tally.recent_peak_series_count() > 0);
     }
 
     /// Returns the top tallies, sorted by growth that is not `expected`, then by series count.
@@ -147,7 +151,7 @@ impl CardinalityTallies {
             .collect();
         ranking.sort_unstable_by_key(|&(name, tally, is_expected)| {
             let unexpected_series = if is_expected { 0 } else { tally.new_series.total() };
-            let rank = (tally.rejected_metrics.total(), unexpected_series, tally.series_count());
+            let rank = (tally.rejected_metrics.total(), unexpected_series, tally.recent_peak_series_count());
             (Reverse(rank), name)
         });
 
@@ -156,7 +160,7 @@ impl CardinalityTallies {
             .take(MAX_TALLIES_SHOWN)
             .map(|(name, tally, is_expected)| CardinalityTallyView {
                 name: String::from_utf8_lossy(name).into_owned(),
-                series: tally.series_count(),
+                series: tally.recent_peak_series_count(),
                 new_series: tally.new_series.total(),
                 refused_metrics: tally.rejected_metrics.total(),
                 growing: longest_majority_prefix(&tally.examples),
@@ -177,7 +181,8 @@ impl CardinalityTallies {
         for (name, tally) in &self.0 {
             let new_series = tally.new_series.total();
             let is_small_increase = (1..MIN_SPIKE_SERIES).contains(&new_series);
-            let is_new_host = new_series >= tally.series_count() && new_series <= MAX_ORDINARY_HOST_SERIES;
+            let is_new_host =
+                new_series >= tally.recent_peak_series_count() && new_series <= MAX_ORDINARY_HOST_SERIES;
             let is_joining_new_site = is_new_site && is_new_host;
             if is_small_increase && !is_joining_new_site && !contains_client(expected, name) {
                 clients.push((name, tally));
@@ -213,12 +218,12 @@ fn contains_client(clients: &ClientSelectorList, name: &[u8]) -> bool {
 
 impl CardinalityTally {
     /// Today's or yesterday's series count, whichever is larger.
-    pub(super) fn series_count(&self) -> u32 {
+    pub(super) fn recent_peak_series_count(&self) -> u32 {
         self.series.current.max(self.series.previous)
     }
 
     /// Counts a series for today.
-    pub(super) fn count_series(&mut self) {
+    pub(super) fn increment_series_today(&mut self) {
         self.series.current += 1;
     }
 
@@ -280,8 +285,10 @@ mod tests {
     fn many_small_tallies_do_not_evict_a_large_one() {
         let mut tallies = CardinalityTallies::default();
         for number in 0..5 * MAX_TALLIES {
-            tallies.get_or_insert(number.to_string().as_bytes()).count_series();
-            tallies.get_or_insert(b"large").count_series();
+            tallies
+                .get_or_insert(number.to_string().as_bytes())
+                .increment_series_today();
+            tallies.get_or_insert(b"large").increment_series_today();
         }
 
         assert!(tallies.0.len() <= MAX_TALLIES);

@@ -64,12 +64,12 @@ fn the_client_and_the_prefix_that_grow_come_first() {
 #[test]
 fn a_client_at_its_limit_keeps_its_known_series_and_regains_quota_when_they_stop() {
     let cardinality = CardinalityTracker::default();
-    cardinality.set_limit(Some(100));
+    cardinality.set_per_client_limit(Some(100));
     assert_eq!(send_series(&cardinality, "web", "a.#", 0..150), 100);
     assert_eq!(send_series(&cardinality, "db", "b.#", 0..100), 100);
     assert_eq!(cardinality.view().clients[0].refused_metrics, 50);
 
-    cardinality.set_limit(Some(10));
+    cardinality.set_per_client_limit(Some(10));
     assert_eq!(cardinality.view().clients[0].refused_metrics, 0, "changing the limit clears the problem");
 
     cardinality.tick(reading_at(SECONDS_PER_DAY));
@@ -97,7 +97,7 @@ async fn known_series_pass_after_a_restart() {
     after
         .load_or_start_learning(dir.path(), true, reading_at(SECONDS_PER_DAY))
         .await;
-    after.set_limit(Some(10));
+    after.set_per_client_limit(Some(10));
     assert_eq!(send_series(&after, "web", "a.#", 0..150), 100);
     assert_eq!(counts(&after.view().clients), [("web", 100, 0)]);
 }
@@ -110,7 +110,7 @@ async fn an_upgraded_agent_learns_its_series_before_it_rejects_any() {
         cardinality
             .load_or_start_learning(dir.path(), true, reading_at(0))
             .await;
-        cardinality.set_limit(Some(10));
+        cardinality.set_per_client_limit(Some(10));
         assert_eq!(send_series(&cardinality, "web", "a.#", 0..100), 100);
         assert_eq!(counts(&cardinality.view().clients), [("web", 100, 0)]);
 
@@ -168,7 +168,7 @@ fn an_expected_client_causes_no_spike_but_keeps_its_limit() {
     let topology = topology::Topology::parse(text).unwrap();
     cardinality
         .set_clients_expected_to_grow(topology.agent("a").unwrap().expected_senders.new_series.clone());
-    cardinality.set_limit(Some(11_000));
+    cardinality.set_per_client_limit(Some(11_000));
 
     assert_eq!(send_from_hosts(&cardinality, 0..7, "ci", 3000), None);
     assert_eq!(send_from_hosts(&cardinality, 7..9, "ci", 11_500), None);
@@ -189,7 +189,7 @@ async fn limits_and_spikes_work_with_millions_of_series_also_after_a_restart() {
 
     let after = CardinalityTracker::default();
     after.load_or_start_learning(dir.path(), true, reading_at(0)).await;
-    after.set_limit(Some(20_000));
+    after.set_per_client_limit(Some(20_000));
 
     assert_eq!(send_series(&after, "flood", "b.#", 0..30_000), 20_000);
     assert_eq!(send_series(&after, "flood", "a.h199.#", 0..10_000), 10_000, "known series pass");

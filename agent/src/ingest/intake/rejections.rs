@@ -6,7 +6,7 @@ use line::{LineSenderIdentity, RejectionReason, ValidatedLines};
 use spool::{CommitError, DropReason, NewDeadLetter, RawBatch, SealedBatch, SharedCommitResult};
 use tokio::time::Instant;
 
-use super::{DEAD_LETTER_LINK_SET, Intake, PendingCommit};
+use super::{CommitWaiter, DEAD_LETTER_LINK_SET, Intake};
 
 impl Intake {
     /// Counts the rejected lines, and returns the dead letters to store.
@@ -57,7 +57,7 @@ impl Intake {
 
     /// Counts the rejected `lines`, of which `invalidated_count` were made invalid by a rule. Returns their dead
     /// letters as a batch.
-    pub(super) fn seal_dead_letters(
+    pub(super) fn count_and_seal_dead_letters(
         &self,
         from: &LineSenderIdentity,
         invalidated_count: u64,
@@ -79,7 +79,7 @@ impl Intake {
             self.0.spool.wait_for_any_capacity().await;
 
             let commit = self.add_dead_letters_to_batch(dead_letters.clone());
-            match PendingCommit::new(vec![commit]).expedite_and_wait().await {
+            match CommitWaiter::new(vec![commit]).expedite_and_wait().await {
                 Err(CommitError::Full) => {
                     tracing::debug!(lines = dead_letters.len(), "no space for dead letters, retrying");
                 }

@@ -90,7 +90,7 @@ impl Intake {
 
     /// Returns when lines that arrive now will be sealed, unless a sender is waiting for them.
     pub(crate) fn flush_deadline(&self) -> Instant {
-        self.0.spool.seal_deadline(OpenBatchTiming {
+        self.0.spool.schedule_seal(OpenBatchTiming {
             first_line_at: Instant::now(),
             previous_sealed_at: None,
             is_awaited: false,
@@ -226,7 +226,7 @@ impl IntakeRoutes {
         let mut is_awaited = false;
         loop {
             let is_behind_backlog = self.spool.has_lagging_link(shared_batch.link_set);
-            let seal_at = self.spool.seal_deadline(OpenBatchTiming {
+            let seal_at = self.spool.schedule_seal(OpenBatchTiming {
                 first_line_at: opened_at,
                 previous_sealed_at: last_sealed_at,
                 is_awaited,

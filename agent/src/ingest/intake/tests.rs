@@ -239,11 +239,11 @@ async fn run_and_count_commits(
         .unwrap()
 }
 
-async fn send_line(intake: &Intake, letter: char) -> PendingCommit {
+async fn send_line(intake: &Intake, letter: char) -> CommitWaiter {
     send_lines(intake, letter, 1).await
 }
 
-async fn send_lines(intake: &Intake, letter: char, lines: usize) -> PendingCommit {
+async fn send_lines(intake: &Intake, letter: char, lines: usize) -> CommitWaiter {
     let mut validated_lines = ValidatedLines::default();
     line::validate_lines(
         format!("{letter}.load 1 1700000001\n").repeat(lines).as_bytes(),
@@ -371,7 +371,7 @@ async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
 }
 
 /// Accepts a batch of `lines` lines with sequence number `seq` from a site.
-async fn accept_site_batch(intake: &Intake, seq: u64, lines: u32, is_unawaited: bool) -> PendingCommit {
+async fn accept_site_batch(intake: &Intake, seq: u64, lines: u32, is_unawaited: bool) -> CommitWaiter {
     let peer =
         TrustedPeer::for_collection(&InboundPeer { name: "site".into(), origins: vec!["site".into()] });
     let body = bytes::Bytes::from("a.load 1 1700000001\n".repeat(lines as usize));

@@ -3,22 +3,22 @@
 use spool::CommitError;
 use tokio::sync::watch;
 
-use crate::ingest::intake::PendingCommit;
+use crate::ingest::intake::CommitWaiter;
 
 /// The commits of one connection.
 pub(super) struct ConnectionPendingCommits {
-    pending: PendingCommit,
+    pending: CommitWaiter,
     /// Notified when any spool commit fails.
     failures: watch::Receiver<()>,
 }
 
 impl ConnectionPendingCommits {
     pub(super) fn new(failures: watch::Receiver<()>) -> Self {
-        Self { pending: PendingCommit::default(), failures }
+        Self { pending: CommitWaiter::default(), failures }
     }
 
     /// Adds `pending`. Fails if a commit has failed.
-    pub(super) fn add_and_check_failure(&mut self, pending: PendingCommit) -> Result<(), CommitError> {
+    pub(super) fn add_and_check_failure(&mut self, pending: CommitWaiter) -> Result<(), CommitError> {
         self.pending.merge(pending);
         match self.pending.failure() {
             Some(error) => Err(error),
@@ -27,7 +27,7 @@ impl ConnectionPendingCommits {
     }
 
     /// Waits until every line is committed, or until a commit has failed. Cancel-safe.
-    pub(super) async fn wait_for_all(&self) -> Result<(), CommitError> {
+    pub(super) async fn expedite_and_wait(&self) -> Result<(), CommitError> {
         self.pending.expedite_and_wait().await
     }
 
@@ -41,7 +41,7 @@ impl ConnectionPendingCommits {
         }
 
         // The spool has stopped.
-        match self.wait_for_all().await {
+        match self.expedite_and_wait().await {
             Ok(()) => std::future::pending().await,
             Err(error) => error,
         }

@@ -90,7 +90,10 @@ impl AcceptedGraphiteConnection for (InboundPickleConnection, SocketAddr) {
     ) {
         let (transport, peer) = self;
         if set_keepalive_and_reset_on_close(SockRef::from(&transport.stream)).is_ok() {
-            sessions.spawn(permit.silence_token(), session::run_session(transport, peer, permit, shared));
+            sessions.spawn(
+                permit.start_tracking_silence(),
+                session::run_session(transport, peer, permit, shared),
+            );
         }
     }
 }
@@ -132,7 +135,7 @@ impl InboundPickleConnection {
 
         while message.len() < length {
             let Ok(result) =
-                timeout(MESSAGE_IDLE_TIMEOUT, read_up_to(&mut self.stream, message, length)).await
+                timeout(MESSAGE_IDLE_TIMEOUT, read_once_up_to(&mut self.stream, message, length)).await
             else {
                 return Err(PickleError::Truncated.into());
             };
@@ -150,7 +153,7 @@ impl InboundPickleConnection {
                 return Ok(Some(u32::from_be_bytes(prefix) as usize));
             }
 
-            match read_up_to(&mut self.stream, &mut self.length_prefix, size_of::<u32>()).await? {
+            match read_once_up_to(&mut self.stream, &mut self.length_prefix, size_of::<u32>()).await? {
                 0 if self.length_prefix.is_empty() => return Ok(None),
                 0 => return Err(PickleError::Truncated.into()),
                 _ => {}
@@ -160,7 +163,7 @@ impl InboundPickleConnection {
 }
 
 /// Reads once, filling `buffer` to at most `length` bytes. Returns 0 at the end of the stream. Cancel-safe.
-async fn read_up_to(stream: &mut TcpStream, buffer: &mut Vec<u8>, length: usize) -> io::Result<usize> {
+async fn read_once_up_to(stream: &mut TcpStream, buffer: &mut Vec<u8>, length: usize) -> io::Result<usize> {
     let missing_bytes = length - buffer.len();
     stream.take(missing_bytes as u64).read_buf(buffer).await
 }

@@ -209,7 +209,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
 
             let stream_state = self.read_and_ingest().await?;
             if stream_state == StreamEofStatus::Ended {
-                self.commits.wait_for_all().await?;
+                self.commits.expedite_and_wait().await?;
                 return Ok(());
             }
         }
@@ -305,7 +305,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
             self.record_unread_as_lost().await;
         }
 
-        self.commits.wait_for_all().await?;
+        self.commits.expedite_and_wait().await?;
         if is_end {
             Ok(())
         } else {
@@ -342,7 +342,9 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
         if !lines.is_empty() {
             self.rejected_lines += lines.rejected_count();
             self.read_delay.has_default_timestamp |= lines.has_default_timestamp;
-            self.throttled_until = self.permit.charge_rate_limit(lines.line_count(), Instant::now());
+            self.throttled_until = self
+                .permit
+                .charge_rate_limit(lines.total_line_count(), Instant::now());
 
             // Report a failed commit immediately. A later reset would discard everything sent during the wait.
             tokio::select! {

@@ -51,9 +51,8 @@ impl AcceptedGraphiteConnection for (TcpStream, SocketAddr, ConnectionSecurity) 
         }
 
         match kind {
-            ConnectionSecurity::Plain => {
-                sessions.spawn(permit.silence_token(), session::run_session(stream, peer, permit, shared))
-            }
+            ConnectionSecurity::Plain => sessions
+                .spawn(permit.start_tracking_silence(), session::run_session(stream, peer, permit, shared)),
             // Exempt from idle eviction: a handshake takes several round trips and has its own timeout.
             ConnectionSecurity::Tls(acceptor) => {
                 sessions.spawn(Weak::new(), run_tls_session(acceptor, stream, peer, permit, shared))

@@ -59,7 +59,7 @@ impl UdpIngester {
         drop_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
-            let due_at = self.datagrams.next_deadline();
+            let due_at = self.datagrams.partial_line_deadline();
             tokio::select! {
                 result = socket.recv_from(&mut datagram) => match result {
                     Ok((bytes, peer)) => self.on_datagram(&datagram[..bytes], peer).await,
@@ -82,7 +82,7 @@ impl UdpIngester {
             self.on_datagram(&datagram[..bytes], peer).await;
         }
 
-        while self.datagrams.next_deadline().is_some() {
+        while self.datagrams.partial_line_deadline().is_some() {
             self.flush_oldest_tail().await;
         }
         self.intake
@@ -90,7 +90,7 @@ impl UdpIngester {
     }
 
     async fn on_datagram(&mut self, datagram: &[u8], peer: SocketAddr) {
-        if self.datagrams.is_full() {
+        if self.datagrams.is_at_partial_line_limit() {
             self.flush_oldest_tail().await;
         }
 

@@ -140,7 +140,7 @@ impl AcceptedGraphiteConnection for (UnixStream, ClientAddress) {
         sessions: &mut ListenerSessions<impl ConnectionAcceptor, ClientAddress>,
     ) {
         let (stream, peer) = self;
-        sessions.spawn(permit.silence_token(), session::run_session(stream, peer, permit, shared));
+        sessions.spawn(permit.start_tracking_silence(), session::run_session(stream, peer, permit, shared));
     }
 }
 
@@ -166,7 +166,7 @@ impl GraphiteInputStream for UnixStream {
                 "{rejected_lines} lines refused, the others are on disk; see `packetboat spool dead-letters`"
             ),
         };
-        send_response_line(self, &text);
+        send_response_to_producer(self, &text);
         Ok(())
     }
 
@@ -185,12 +185,12 @@ fn send_error_line(stream: &UnixStream, reason: &str) {
     let mut socket = &*SockRef::from(stream);
     drop(socket.read(&mut vec![0; MAX_READ_BYTES]));
 
-    send_response_line(stream, &format!("error: {reason}"));
+    send_response_to_producer(stream, &format!("error: {reason}"));
 }
 
 /// Sends the one-line response, which always fits in the empty socket buffer. Errors are ignored, because a client that
 /// has closed its socket expects no response.
-fn send_response_line(stream: &UnixStream, text: &str) {
+fn send_response_to_producer(stream: &UnixStream, text: &str) {
     let mut socket = &*SockRef::from(stream);
     drop(socket.write_all(format!("{text}\n").as_bytes()));
 }

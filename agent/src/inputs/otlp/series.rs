@@ -10,7 +10,7 @@ use std::rc::Rc;
 use forwarder::WallTime;
 use forwarder::remote_write::TARGET_INFO;
 use forwarder::remote_write::protobuf::{
-    put_bytes_field, put_fixed64_field, put_message_field, put_varint_field,
+    put_bytes_field, put_fixed64_field, put_message_field, put_nonzero_varint_field,
 };
 use line::{MIN_TIMESTAMP, RejectionReason};
 use prost::Message;
@@ -207,7 +207,7 @@ impl<'a> OtlpSeriesWriter<'a> {
             OtlpMetricType::Summary => PrometheusMetricType::Summary,
         };
         put_message_field(prometheus_field::SERIES_METADATA, &mut self.metadata, |out| {
-            put_varint_field(prometheus_field::METADATA_TYPE, metric_type as u64, out);
+            put_nonzero_varint_field(prometheus_field::METADATA_TYPE, metric_type as u64, out);
             put_bytes_field(prometheus_field::METADATA_HELP, help.as_bytes(), out);
             put_bytes_field(prometheus_field::METADATA_UNIT, names::prometheus_unit(unit).as_bytes(), out);
         });
@@ -510,7 +510,7 @@ impl<'a> OtlpSeriesWriter<'a> {
         let put_sample = |out: &mut Vec<u8>| {
             put_message_field(prometheus_field::SERIES_SAMPLES, out, |out| {
                 put_fixed64_field(prometheus_field::SAMPLE_VALUE, bits, out);
-                put_varint_field(prometheus_field::SAMPLE_TIMESTAMP, time_ms, out);
+                put_nonzero_varint_field(prometheus_field::SAMPLE_TIMESTAMP, time_ms, out);
             });
         };
         self.write_series(suffix, bound, put_sample, exemplars)
@@ -550,7 +550,7 @@ impl<'a> OtlpSeriesWriter<'a> {
             out.extend_from_slice(&self.metadata);
             // The start time of a delta changes with each point.
             if self.temporality == AggregationTemporality::Cumulative {
-                put_varint_field(prometheus_field::SERIES_START_TIMESTAMP, self.start_ms, out);
+                put_nonzero_varint_field(prometheus_field::SERIES_START_TIMESTAMP, self.start_ms, out);
             }
         });
 

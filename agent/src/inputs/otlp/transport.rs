@@ -12,7 +12,7 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use bytes::Bytes;
-use forwarder::remote_write::protobuf::{put_bytes_field, put_message_field, put_varint_field};
+use forwarder::remote_write::protobuf::{put_bytes_field, put_message_field, put_nonzero_varint_field};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -200,7 +200,7 @@ fn encode_protobuf_receipt(rejected_points: u64, warning: &str) -> Vec<u8> {
     let mut message = Vec::new();
     if !warning.is_empty() {
         put_message_field(field::RESPONSE_PARTIAL_SUCCESS, &mut message, |out| {
-            put_varint_field(field::PARTIAL_SUCCESS_REJECTED_DATA_POINTS, rejected_points, out);
+            put_nonzero_varint_field(field::PARTIAL_SUCCESS_REJECTED_DATA_POINTS, rejected_points, out);
             put_bytes_field(field::PARTIAL_SUCCESS_ERROR_MESSAGE, warning.as_bytes(), out);
         });
     }
@@ -261,7 +261,7 @@ fn grpc_status_code(status: StatusCode) -> u64 {
 /// Encodes a `google.rpc.Status`, including the retry delay if the error is retryable.
 fn encode_rpc_status(status: StatusCode, text: &str) -> Vec<u8> {
     let mut message = Vec::new();
-    put_varint_field(field::STATUS_CODE, grpc_status_code(status), &mut message);
+    put_nonzero_varint_field(field::STATUS_CODE, grpc_status_code(status), &mut message);
     put_bytes_field(field::STATUS_MESSAGE, text.as_bytes(), &mut message);
 
     if status == StatusCode::SERVICE_UNAVAILABLE {
@@ -276,7 +276,7 @@ fn encode_rpc_status(status: StatusCode, text: &str) -> Vec<u8> {
 fn encode_retry_info() -> Vec<u8> {
     let mut info = Vec::new();
     put_message_field(field::RETRY_INFO_RETRY_DELAY, &mut info, |delay| {
-        put_varint_field(field::DURATION_SECONDS, BACKPRESSURE_TIMEOUT.as_secs(), delay);
+        put_nonzero_varint_field(field::DURATION_SECONDS, BACKPRESSURE_TIMEOUT.as_secs(), delay);
     });
     info
 }

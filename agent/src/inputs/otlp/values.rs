@@ -6,7 +6,7 @@ use std::ops::Range;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use forwarder::remote_write::protobuf::{
-    put_bytes_field, put_fixed64_field, put_message_field, put_varint_field,
+    put_bytes_field, put_fixed64_field, put_message_field, put_nonzero_varint_field,
 };
 
 use super::messages::{
@@ -134,7 +134,11 @@ impl OtlpExemplar {
                 put_label(&name, [&text, ""], out);
             }
             put_fixed64_field(prometheus_field::EXEMPLAR_VALUE, value.to_bits(), out);
-            put_varint_field(prometheus_field::EXEMPLAR_TIMESTAMP, self.time_unix_nano / NS_PER_MS, out);
+            put_nonzero_varint_field(
+                prometheus_field::EXEMPLAR_TIMESTAMP,
+                self.time_unix_nano / NS_PER_MS,
+                out,
+            );
         });
     }
 }

@@ -348,7 +348,7 @@ async fn fetch_and_ingest_history(
         parser.finish_graph()?;
         context.ingest_and_commit(parser.lines_mut()).await?;
 
-        position = match parser.take_graph_progress_range() {
+        position = match parser.take_latest_timestamp_range() {
             Some((earliest, latest)) => {
                 newest_timestamp = newest_timestamp.max(latest);
                 earliest

@@ -24,7 +24,7 @@ use self::parser::{ScrapeParseError, ScrapeParser, ScrapedSeriesNames};
 use self::text::ScrapedLabels;
 use crate::clients::budget::ResourceBudget;
 use crate::clients::yield_budget::TaskYieldBudget;
-use crate::ingest::intake::PendingCommit;
+use crate::ingest::intake::CommitWaiter;
 use crate::inputs::poll::{
     INGEST_CHUNK_BYTES, MEMORY_BUDGET_BYTES, PollIngestContext, PollOutcome, Pollable,
 };
@@ -115,7 +115,7 @@ impl Pollable for ExporterScraper {
     async fn poll_metrics(&mut self, due_seconds: i64, context: &PollIngestContext) -> PollOutcome {
         let started_at = Instant::now();
         let mut parser = ScrapeParser::new(&self.exporter, due_seconds, &context.memory);
-        let mut pending = PendingCommit::default();
+        let mut pending = CommitWaiter::default();
         let scrape_result = self.scrape(&mut parser, context, &mut pending).await;
 
         let is_up = scrape_result.is_ok();
@@ -164,7 +164,7 @@ impl ExporterScraper {
         &self,
         parser: &mut ScrapeParser<'_>,
         context: &PollIngestContext,
-        pending: &mut PendingCommit,
+        pending: &mut CommitWaiter,
     ) -> Result<(), ScrapeError> {
         let mut response = send_scrape_request(&self.exporter, self.timeout).await?;
 

@@ -36,7 +36,7 @@ pub(crate) async fn discard_body(head: &Parts, body: &mut (impl AsyncBufRead + U
 }
 
 /// Reads the next chunk of `body`. Returns whether the body has ended.
-pub(crate) async fn read_body_chunk(
+pub(crate) async fn read_chunk_and_check_eof(
     body: &mut (impl AsyncRead + Unpin),
     buffer: &mut Vec<u8>,
 ) -> Result<bool, HttpInputError> {

@@ -94,7 +94,7 @@ impl AdmittedHttpRequest {
             }
         };
 
-        let queue = backend.resolve_queue(path, &admission.permissions)?;
+        let queue = backend.admit_to_queue(path, &admission.permissions)?;
         if backend.intake.full_queues().is_queue_full(&queue) {
             return Err(HttpInputError::SpoolFull);
         }
@@ -140,7 +140,7 @@ impl AdmittedHttpRequest {
                 .users
                 .reauthenticate(&self.user, &self.client.certificate_names)
                 .await?;
-            self.queue = backend.resolve_queue(&self.path, &self.user.permissions)?;
+            self.queue = backend.admit_to_queue(&self.path, &self.user.permissions)?;
         }
 
         if has_capacity {
@@ -153,7 +153,7 @@ impl AdmittedHttpRequest {
 
 impl HttpInputBackend {
     /// Resolves `path` to a queue. Fails if the agent is draining or `permissions` do not allow the queue.
-    fn resolve_queue(&self, path: &str, permissions: &Permissions) -> Result<String, HttpInputError> {
+    fn admit_to_queue(&self, path: &str, permissions: &Permissions) -> Result<String, HttpInputError> {
         if self.is_draining {
             return Err(HttpInputError::Draining);
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::ingest::intake::PendingCommit;
+use crate::ingest::intake::CommitWaiter;
 
 /// The deduplication window. An identical request after this time may be an intentional resend.
 const DEDUP_WINDOW: Duration = Duration::from_secs(10 * 60);
@@ -15,14 +15,14 @@ const MAX_RECENT_REQUESTS: usize = 16 * 1024;
 /// The commits of recent requests, keyed by request hash.
 #[derive(Debug, Default)]
 pub(super) struct RequestDedupCache {
-    commits: HashMap<u64, PendingCommit>,
+    commits: HashMap<u64, CommitWaiter>,
     /// Each hash with the time when it was recorded, oldest first.
     insertion_order: VecDeque<(u64, Instant)>,
 }
 
 impl RequestDedupCache {
     /// The commit of an earlier request with this hash.
-    pub(super) fn find_commit(&mut self, hash: u64, now: Instant) -> Option<PendingCommit> {
+    pub(super) fn find_commit(&mut self, hash: u64, now: Instant) -> Option<CommitWaiter> {
         self.evict_old_requests(now);
         self.commits.get(&hash).cloned()
     }
@@ -40,7 +40,7 @@ impl RequestDedupCache {
         }
     }
 
-    pub(super) fn record_commit(&mut self, hash: u64, commit: PendingCommit, now: Instant) {
+    pub(super) fn record_commit(&mut self, hash: u64, commit: CommitWaiter, now: Instant) {
         let is_new = self.commits.insert(hash, commit).is_none();
         if is_new {
             self.insertion_order.push_back((hash, now));
@@ -59,7 +59,7 @@ mod tests {
 
         for hash in 0..=MAX_RECENT_REQUESTS as u64 {
             assert!(requests.find_commit(hash, now).is_none());
-            requests.record_commit(hash, PendingCommit::default(), now);
+            requests.record_commit(hash, CommitWaiter::default(), now);
         }
 
         assert!(requests.find_commit(0, now).is_none());

@@ -185,7 +185,7 @@ impl SeriesIngestPipeline {
                 buffer.reserve_exact(capacity - buffer.len());
             }
 
-            let is_end = post::read_body_chunk(body, &mut buffer).await?;
+            let is_end = post::read_chunk_and_check_eof(body, &mut buffer).await?;
             if is_end {
                 return Ok((buffer, memory));
             }

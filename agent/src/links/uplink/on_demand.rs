@@ -58,7 +58,7 @@ impl BacklogConnectionTrigger {
         }
         let is_single_connection = self.connect_failures >= MAX_CONNECT_FAILURES;
         self.spool
-            .set_backlog_disconnected(self.backlog, is_single_connection);
+            .set_backlog_lane_disconnected(self.backlog, is_single_connection);
     }
 
     /// Completes once there is a backlog and the first connection is up.

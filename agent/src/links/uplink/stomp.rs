@@ -119,7 +119,7 @@ impl Connect for StompUplink {
 
     async fn connect(&mut self) -> Result<Self::Session, StompUplinkError> {
         let connection = self.upstream.connect().await?;
-        self.is_rabbitmq = connection.connected_frame().is_rabbitmq();
+        self.is_rabbitmq = connection.connected_frame().may_be_rabbitmq();
 
         if let Err(error) = self.check_queue_exists().await {
             // Another endpoint may have the queue.
@@ -142,7 +142,7 @@ impl Connect for StompUplink {
 
     async fn wait_for_preferred_endpoint(&mut self) {
         tokio::select! {
-            () = self.upstream.wait_for_preferred_endpoint() => {}
+            () = self.upstream.wait_until_should_reconnect() => {}
             () = self.keep_queue_declared() => {}
         }
     }

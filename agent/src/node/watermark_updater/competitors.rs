@@ -56,7 +56,7 @@ impl WatermarkUpdater {
 
     /// Has the competing consumers fetch this node's records before it shuts down.
     pub(super) async fn hand_over_records(&self, config: &watch::Receiver<CompetitorQueryConfig>) {
-        let are_records_needed = self.load_records_for_handover().await;
+        let are_records_needed = self.load_handover_if_needed().await;
         if are_records_needed {
             self.sync_competitor_snapshots(config, DEPARTURE_ENDPOINT).await;
         }
@@ -64,7 +64,7 @@ impl WatermarkUpdater {
 
     /// Loads the records of the messages that no watermark has listed yet, so that the competing consumers can continue
     /// without this node. Returns whether they need them.
-    pub(crate) async fn load_records_for_handover(&self) -> bool {
+    pub(crate) async fn load_handover_if_needed(&self) -> bool {
         let plan = self.watermark_tracker.plan();
         let shared_feeds: Vec<_> = plan
             .feeds

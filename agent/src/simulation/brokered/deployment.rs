@@ -187,7 +187,7 @@ impl SimulatedDeployment {
         };
         node.stop_jobs().await;
 
-        node.updater.load_records_for_handover().await;
+        node.updater.load_handover_if_needed().await;
         self.hosts.get_mut(name).unwrap().watermark_snapshot = node.delivery.watermarks.snapshot_for_file();
         self.query_competitors();
 
@@ -246,7 +246,7 @@ impl SimulatedDeployment {
                     .await
                     .unwrap();
                 // An eviction may already have freed a batch or two.
-                if report.free_bytes() < SMALL_SPOOL_BYTES / 16 {
+                if report.backlog_headroom_bytes() < SMALL_SPOOL_BYTES / 16 {
                     self.overflowed_sites.insert(SITES[site]);
                 }
             }

@@ -120,7 +120,7 @@ impl SimulatedNode {
             name: broker.clone(),
             broker,
             spool: self.spool.clone(),
-            backlog: LinkIndex::FIRST,
+            link_index: LinkIndex::FIRST,
             clock: self.host.clock.clone(),
         });
         if let Some(link) = &acked_link {
@@ -199,7 +199,7 @@ impl SimulatedNode {
     pub(super) async fn stop_jobs(&mut self) {
         std::mem::take(&mut self.stop).cancel();
         std::mem::take(&mut self.jobs).join_all().await;
-        self.spool.commit_and_wait_for_leasing().await.unwrap();
+        self.spool.flush_to_links().await.unwrap();
     }
 
     pub(super) async fn reload(&mut self, mesh: &Mesh) {

@@ -58,7 +58,7 @@ impl GraphiteSocket for SimulatedSocket {
         })
     }
 
-    fn tcp_state(&self) -> io::Result<TcpState> {
+    fn take_error_or_tcp_state(&self) -> io::Result<TcpState> {
         self.with_connection(|connection, _| connection.state)
     }
 }

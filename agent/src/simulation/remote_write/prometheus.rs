@@ -8,7 +8,7 @@ use bytes::Bytes;
 use forwarder::connect::SendProgressCallback;
 use forwarder::http::{HttpError, Request, Response};
 use forwarder::remote_write::protobuf::{
-    ProtobufReader, ProtobufValue, put_fixed64_field, put_message_field, put_varint_field,
+    ProtobufReader, ProtobufValue, put_fixed64_field, put_message_field, put_nonzero_varint_field,
 };
 use forwarder::remote_write::{
     NAME_LABEL, RemoteWriteItem, RemoteWriteParser, RemoteWriteSeries, RemoteWriteVersion,
@@ -134,7 +134,7 @@ pub(super) fn encode_series<'a>(
         for (time_ms, value_bits) in samples {
             put_message_field(SAMPLE_FIELD, out, |out| {
                 put_fixed64_field(VALUE_FIELD, *value_bits, out);
-                put_varint_field(TIMESTAMP_FIELD, time_ms.cast_unsigned(), out);
+                put_nonzero_varint_field(TIMESTAMP_FIELD, time_ms.cast_unsigned(), out);
             });
         }
     });

@@ -36,12 +36,12 @@ impl NodeMonitor {
     }
 
     /// The watermarks and send sequence numbers that competing consumers of a broker queue need, as JSON.
-    pub(crate) async fn watermarks_json(
+    pub(crate) async fn serve_watermark_query(
         &self,
         is_requester_stopping: bool,
     ) -> Result<Bytes, StatusRenderError> {
         if is_requester_stopping {
-            timeout(LAST_RECORDS_TIMEOUT, self.0.delivery.watermarks.request_handover_and_wait())
+            timeout(LAST_RECORDS_TIMEOUT, self.0.delivery.watermarks.sync_with_departing_competitor())
                 .await
                 .ok();
         }

@@ -218,7 +218,7 @@ impl NodeMonitor {
     }
 
     /// Whether the agent rejected metrics recently enough to explain why producers are silent.
-    fn has_rejected_recently(&self, now: ClockReading) -> bool {
+    fn was_ingest_blocked_recently(&self, now: ClockReading) -> bool {
         self.lock_state()
             .last_rejected_at
             .is_some_and(|rejected_at| now.steady().since(rejected_at) < PRODUCER_RECONNECT_GRACE_PERIOD)
@@ -226,7 +226,7 @@ impl NodeMonitor {
 
     fn anomalous_producers(&self, now: ClockReading) -> Vec<AnomalousProducer> {
         let mut producers = self.0.intake.producers().anomalous_producers(now);
-        if self.has_rejected_recently(now) {
+        if self.was_ingest_blocked_recently(now) {
             // Only skewed timestamps are still unexplained.
             producers.retain(|producer| !producer.has_stopped());
         }
@@ -249,7 +249,7 @@ impl NodeMonitor {
     }
 
     fn input_views(&self, now: ClockReading) -> Vec<InputActivityView> {
-        let has_rejected_metrics = self.has_rejected_recently(now);
+        let has_rejected_metrics = self.was_ingest_blocked_recently(now);
         let stopped_inputs = self.inputs_with_expected_silence();
 
         let mut inputs = self.lock_state().inputs.views(now);

@@ -18,7 +18,7 @@ const SKIP_DISPLAY_DURATION: Duration = Duration::from_secs(10 * 60);
 /// The margin of a suggested out-of-order window. The samples keep ageing until the operator acts.
 const WINDOW_MARGIN_HOURS: u64 = 2;
 
-pub(super) fn diagnose_databases(status: &NodeStatus) -> Vec<StatusProblem> {
+pub(super) fn diagnose_unwritten_samples(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     for link in status.spool.links.iter().filter(|link| link.is_configured) {
         problems.extend(diagnose_rejected_samples(status, link));

@@ -257,7 +257,7 @@ fn rounded_seconds(seconds: u64) -> RoundedDuration {
 }
 
 /// Backlogs that no link is draining, and batches that the next hop rejected.
-pub(super) fn diagnose_backlogs(status: &NodeStatus) -> Vec<StatusProblem> {
+pub(super) fn diagnose_stuck_backlogs(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     for report in &status.spool.links {
         problems.extend(diagnose_subscriber_backlog(status, report));

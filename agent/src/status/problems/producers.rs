@@ -26,7 +26,7 @@ pub(super) fn diagnose_producers(status: &NodeStatus) -> Vec<StatusProblem> {
         .iter()
         .filter_map(|client| diagnose_client_cardinality(status, client))
         .collect();
-    problems.extend(diagnose_fleet_spike(status));
+    problems.extend(diagnose_fleet_cardinality_spike(status));
     problems.extend(diagnose_full_cardinality_tracker(status));
     for is_ahead in [true, false] {
         problems.extend(diagnose_skewed_timestamps(status, is_ahead));
@@ -85,7 +85,7 @@ fn diagnose_client_cardinality(status: &NodeStatus, client: &CardinalityTallyVie
     Some(StatusProblem::new(Severity::Warning, subject, text, remedy))
 }
 
-fn diagnose_fleet_spike(status: &NodeStatus) -> Option<StatusProblem> {
+fn diagnose_fleet_cardinality_spike(status: &NodeStatus) -> Option<StatusProblem> {
     let spike = status.series.fleet_spike.as_ref()?;
     let prefix = spike.growing.as_deref().unwrap_or_default();
 

@@ -49,7 +49,7 @@ fn has_unexplained_delay(
         })
     };
 
-    for link in status.links.iter().filter(|link| link_carries_site(link, site)) {
+    for link in status.links.iter().filter(|link| link_may_block_site(link, site)) {
         let has_reported_failure =
             link.state.is_failing() && is_reported(ProblemSubject::Link(link.name.clone()));
         if link.state == LinkState::Paused || has_reported_failure {
@@ -64,7 +64,7 @@ fn has_unexplained_delay(
 }
 
 /// Whether `link` connects to the site's database, or to the node that blocks the site.
-fn link_carries_site(link: &LinkStatusView, site: &WatermarkView) -> bool {
+fn link_may_block_site(link: &LinkStatusView, site: &WatermarkView) -> bool {
     link.next_hops.iter().any(|next_hop| {
         next_hop.database.as_ref() == Some(&site.database) || site.blocked_at.as_ref() == Some(&next_hop.name)
     })

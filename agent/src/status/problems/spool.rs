@@ -130,15 +130,15 @@ fn full_spool_remedy(status: &NodeStatus) -> String {
             "the disk is full, not the spool: free up {} to resume ingestion (`df -h {dir}`)",
             format_size(bytes.next_multiple_of(MIB))
         ),
-        None => starved_link_remedy(status).unwrap_or_else(|| {
+        None => links_filling_spool_remedy(status).unwrap_or_else(|| {
             format!("fix the link that is behind, or raise the spool's `max_size` above {limit}")
         }),
     }
 }
 
 /// The remedy when failed or slow links fill the spool and starve a healthy link.
-fn starved_link_remedy(status: &NodeStatus) -> Option<String> {
-    let (mut lagging_links, idle_links) = status.spool.partition_links_by_backlog();
+fn links_filling_spool_remedy(status: &NodeStatus) -> Option<String> {
+    let (mut lagging_links, idle_links) = status.spool.partition_busy_and_idle_links();
     let find_link = |name: &str| status.links.iter().find(|link| link.name == name);
     let starved_link = idle_links
         .iter()

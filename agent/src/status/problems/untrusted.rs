@@ -48,7 +48,7 @@ const MAX_FORMATTABLE_TIME: WallTime = WallTime(253_402_300_799_000);
 impl StatusProblem {
     /// Sanitizes a problem from a queried node's status. Only allowlisted commands remain copyable.
     pub(crate) fn sanitize_from_queried_node(&self, max_chars: usize) -> Self {
-        self.sanitize_with(max_chars, |code| {
+        self.sanitize_rewriting_commands(max_chars, |code| {
             if is_allowed_command(code) {
                 format!("`{code}`")
             } else {
@@ -63,7 +63,7 @@ impl StatusProblem {
             word.chars()
                 .all(|char| char.is_ascii_alphanumeric() || "_.".contains(char))
         };
-        self.sanitize_with(max_chars, |code| {
+        self.sanitize_rewriting_commands(max_chars, |code| {
             if code.split(": ").all(is_key) {
                 code.to_owned()
             } else {
@@ -73,7 +73,7 @@ impl StatusProblem {
     }
 
     /// Bounds the texts and the timestamp, and rewrites each backticked span of the remedy.
-    fn sanitize_with(&self, max_chars: usize, rewrite: impl Fn(&str) -> String) -> Self {
+    fn sanitize_rewriting_commands(&self, max_chars: usize, rewrite: impl Fn(&str) -> String) -> Self {
         let mut problem = self.with_truncated_texts(max_chars);
         problem.since_ms = self
             .since_ms
@@ -110,7 +110,7 @@ fn matches_command_pattern(code: &str, pattern: &str) -> bool {
     let mut pattern_words = pattern.split(' ');
     for word in code.split(' ') {
         let is_match = match pattern_words.next() {
-            Some("_") => is_safe_argument(word),
+            Some("_") => is_inert_shell_operand(word),
             Some(literal) => word == literal,
             None => false,
         };
@@ -122,7 +122,7 @@ fn matches_command_pattern(code: &str, pattern: &str) -> bool {
 }
 
 /// Whether `word` is neither an option nor shell syntax.
-fn is_safe_argument(word: &str) -> bool {
+fn is_inert_shell_operand(word: &str) -> bool {
     if let Some(quoted_text) = word.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
         return !quoted_text.starts_with('-') && !quoted_text.contains('\'');
     }

@@ -7,7 +7,7 @@ use spool::{BacklogName, SubscriberDelivery};
 
 use super::receipts::BUFFERED_RECEIPT_HEADER;
 use super::{StompServerSession, StompSessionAction, SubscriberDeliveryAction};
-use crate::stomp::error::{StompSessionRejection, truncate_rejection_reason};
+use crate::stomp::error::{StompSessionRejection, truncate_peer_rejection_reason};
 use crate::stomp::frame::{ClientFrame, StompClientCommand};
 use crate::stomp::message;
 use crate::stomp::subscriptions::{AckMode, ClientSubscription};
@@ -84,17 +84,17 @@ impl StompServerSession {
         {
             return Ok(StompSessionAction::SetAside {
                 deliveries,
-                reason: truncate_rejection_reason(&header),
+                reason: truncate_peer_rejection_reason(&header),
             });
         }
         for delivery in deliveries {
-            delivery.reject();
+            delivery.back_off();
         }
         Ok(StompSessionAction::Continue)
     }
 
     /// Returns the watermark feed for `subscription`, if the subscriber is a node that supports watermarks.
-    pub(in crate::stomp) fn watermark_feed(
+    pub(in crate::stomp) fn open_watermark_feed(
         &self,
         subscription: &ClientSubscription,
     ) -> Option<OutgoingWatermarkFeed> {

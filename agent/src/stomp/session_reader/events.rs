@@ -91,7 +91,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         let outcome = tokio::select! {
             biased;
             outcome = input => outcome,
-            () = wait_for_stop_and_idle(must_end, &self.context.stop) => return Err(self.shutdown_error().into()),
+            () = wait_for_shutdown_idle_timeout(must_end, &self.context.stop) => return Err(self.shutdown_error().into()),
             Ok(()) = self.backend_updates.changed(), if !must_end => return Ok(SessionReaderEvent::Reloaded),
             action = wait_for_timeout(next_timeout) => ReadWaitOutcome::TimedOut(action),
         };
@@ -123,7 +123,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
     pub(super) fn must_close_for_stop_or_drain(&self) -> bool {
         let has_drain_started =
             self.backend_updates.borrow().settings.is_draining && !self.backend.settings.is_draining;
-        self.context.stop.is_cancelled() || (has_drain_started && !self.dispatcher.has_started())
+        self.context.stop.is_cancelled() || (has_drain_started && !self.dispatcher.has_ever_subscribed())
     }
 
     /// The error for a session closed by a shutdown or a drain.
@@ -293,7 +293,7 @@ async fn wait_for_stop(must_end: bool, stop: &CancellationToken) {
 }
 
 /// Waits for `stop` unless `must_end` is set, and then for the quiet period.
-async fn wait_for_stop_and_idle(must_end: bool, stop: &CancellationToken) {
+async fn wait_for_shutdown_idle_timeout(must_end: bool, stop: &CancellationToken) {
     wait_for_stop(must_end, stop).await;
     Box::pin(sleep(SHUTDOWN_IDLE_TIMEOUT)).await;
 }

@@ -118,11 +118,14 @@ impl<'s> RootCauseAnalysis<'s> {
             .links
             .iter()
             .filter(|link| link.name == *name && link.database_name.is_none())
-            .any(|link| link.state == LinkState::Down && link.node.split(',').all(|node| self.is_dead(node)))
+            .any(|link| {
+                link.state == LinkState::Down
+                    && link.node.split(',').all(|node| self.has_refused_connection(node))
+            })
     }
 
     /// Whether the host of the node `name` refused the connection.
-    fn is_dead(&self, name: &str) -> bool {
+    fn has_refused_connection(&self, name: &str) -> bool {
         let Some(node) = self.results.nodes.get(name) else {
             return false;
         };

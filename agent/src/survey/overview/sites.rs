@@ -16,7 +16,7 @@ pub(super) fn assess_sites_by_watermark(
     problems: &mut Vec<MeshProblem>,
     now: WallTime,
 ) {
-    let paused_hops: HashSet<_> = nodes.iter().flat_map(hops_blocked_by_pause).collect();
+    let paused_hops: HashSet<_> = nodes.iter().flat_map(blockages_explained_by_pause).collect();
     let mut worst_by_site: HashMap<&str, &WatermarkView> = HashMap::new();
     let mut unexplained_watermarks = Vec::new();
 
@@ -96,7 +96,7 @@ fn is_cause_of_delay(
 
 /// The `blocked_at` and `blocked_link` values that a paused link of `node` explains. A pause never hides a failing
 /// link.
-fn hops_blocked_by_pause(node: &MeshNodeView) -> Vec<(&String, Option<&str>)> {
+fn blockages_explained_by_pause(node: &MeshNodeView) -> Vec<(&String, Option<&str>)> {
     let links = &node.stats.links;
     if links.iter().any(|link| link.state.is_failing()) {
         return Vec::new();

@@ -41,11 +41,11 @@ fn record_status(results: &mut SurveyResults<'_>, name: &str, mut status: Value)
     status["name"] = name.into();
     status["now_ms"] = NOW_MS.into();
     status["spool_dir"] = "/spool".into();
-    results.record_response(name, Ok(&serde_json::from_value(status).unwrap()));
+    results.record_local_response(name, Ok(&serde_json::from_value(status).unwrap()));
 }
 
 fn record_failure(results: &mut SurveyResults<'_>, name: &str, kind: NodeQueryErrorKind) {
-    results.record_response(name, Err(&NodeQueryError { kind, text: "why".to_owned() }));
+    results.record_local_response(name, Err(&NodeQueryError { kind, text: "why".to_owned() }));
 }
 
 fn problem_json(severity: &str, tense: &str, subject: &str, minutes: i64) -> Value {
@@ -296,7 +296,7 @@ fn a_release_that_reports_no_problems_is_diagnosed_here() {
     let mut results = healthy_results(&roster);
     let link = json!({ "name": "mq", "state": "down", "since_ms": NOW_MS - 60 * MINUTE_MS });
     let status = json!({ "name": "us", "now_ms": NOW_MS, "links": [link] });
-    results.record_response("us", Ok(&serde_json::from_value(status).unwrap()));
+    results.record_local_response("us", Ok(&serde_json::from_value(status).unwrap()));
 
     assert_eq!(overview_lines(results)[0], "us, link mq: down for 1h");
 }
@@ -309,7 +309,7 @@ fn clock_skew_is_attributed_to_its_node() {
     skew_problem["text"] = "its clock is 2h behind this host's".into();
     record_status(&mut results, "eu", json!({ "problems": [skew_problem] }));
     let skewed_status = json!({ "name": "dmz", "now_ms": NOW_MS - 120 * MINUTE_MS, "spool_dir": "/spool" });
-    results.record_response("dmz", Ok(&serde_json::from_value(skewed_status).unwrap()));
+    results.record_local_response("dmz", Ok(&serde_json::from_value(skewed_status).unwrap()));
 
     assert_eq!(
         overview_lines(results),

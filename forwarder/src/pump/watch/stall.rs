@@ -54,7 +54,7 @@ impl LinkStallDetector {
     }
 
     /// Whether some batches are getting through although the link is stalled.
-    pub(super) fn is_trickling(&self) -> bool {
+    pub(super) fn is_trickling_while_stalled(&self) -> bool {
         self.stall.as_ref().is_some_and(|stall| stall.is_trickling)
     }
 
@@ -196,7 +196,7 @@ mod tests {
             }
 
             assert_eq!(detector.stalled_since(), Some(SteadyTime(7)));
-            assert!(detector.is_trickling());
+            assert!(detector.is_trickling_while_stalled());
         }
     }
 

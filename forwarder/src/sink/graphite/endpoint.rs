@@ -254,7 +254,7 @@ impl GraphiteEndpointState {
     }
 
     /// A lower bound on how long the peer keeps a half-closed connection open.
-    fn min_half_close_timeout(&self, now: Instant) -> Duration {
+    fn min_peer_half_close_timeout(&self, now: Instant) -> Duration {
         match self.probing_since() {
             Some(probing_since) => self.session.longest_probe_wait.max(now - probing_since),
             None => self.session.longest_probe_wait,

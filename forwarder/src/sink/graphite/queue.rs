@@ -133,7 +133,7 @@ impl GraphiteLeaseQueue {
 
     /// Appends the lines queued at `index` to `text`, and returns their chunk. The chunk ends with the line that
     /// reaches `capacity` bytes. A lease that cannot be decoded is rejected.
-    pub(super) fn take_chunk_into(
+    pub(super) fn take_chunk_or_reject(
         &mut self,
         index: usize,
         capacity: usize,

@@ -34,7 +34,7 @@ pub trait GraphiteSocket: AsyncRead + AsyncWrite + Unpin + Send {
     /// Sends a FIN after the bytes that were written.
     fn half_close(&mut self) -> io::Result<()>;
     /// The state of the connection, or its pending error. Reading the error clears it, so the caller must report it.
-    fn tcp_state(&self) -> io::Result<TcpState>;
+    fn take_error_or_tcp_state(&self) -> io::Result<TcpState>;
 }
 
 /// The network of this host.
@@ -60,7 +60,7 @@ impl GraphiteSocket for TcpStream {
         SockRef::from(&*self).shutdown(Shutdown::Write)
     }
 
-    fn tcp_state(&self) -> io::Result<TcpState> {
+    fn take_error_or_tcp_state(&self) -> io::Result<TcpState> {
         let state = TcpState::from_socket(self)?;
         match self.take_error()? {
             Some(error) => Err(error),
@@ -89,7 +89,7 @@ pub(super) struct OpenGraphiteSocket {
 }
 
 impl GraphiteSocketDriver {
-    pub(super) fn execute_request(&mut self, operation: GraphiteSocketOperation) {
+    pub(super) fn execute_operation(&mut self, operation: GraphiteSocketOperation) {
         let Self::Open(open_socket) = self else { return };
 
         let event = match operation {
@@ -102,7 +102,7 @@ impl GraphiteSocketDriver {
                 Ok(()) => None,
                 Err(failure) => Some(GraphiteSocketEvent::Failed(failure)),
             },
-            GraphiteSocketOperation::QueryTcpState => match open_socket.socket.tcp_state() {
+            GraphiteSocketOperation::QueryTcpState => match open_socket.socket.take_error_or_tcp_state() {
                 Ok(tcp_state) => Some(GraphiteSocketEvent::TcpState(tcp_state)),
                 Err(error) => Some(GraphiteSocketEvent::Failed(error.into())),
             },
@@ -207,7 +207,7 @@ impl OpenGraphiteSocket {
             return Err(GraphiteConnectionFailure::ClosedEarly);
         }
 
-        match self.socket.tcp_state()?.unacknowledged_bytes {
+        match self.socket.take_error_or_tcp_state()?.unacknowledged_bytes {
             0 => Ok(GraphiteSocketEvent::Fin),
             unread_bytes => Err(GraphiteConnectionFailure::ClosedUnread(unread_bytes)),
         }
@@ -260,9 +260,9 @@ mod tests {
     }
 
     async fn send_and_half_close(driver: &mut GraphiteSocketDriver) {
-        driver.execute_request(GraphiteSocketOperation::Write(b"a 1 2\n".to_vec()));
+        driver.execute_operation(GraphiteSocketOperation::Write(b"a 1 2\n".to_vec()));
         assert!(matches!(next_event(driver).await, GraphiteSocketEvent::Written));
-        driver.execute_request(GraphiteSocketOperation::HalfClose);
+        driver.execute_operation(GraphiteSocketOperation::HalfClose);
     }
 
     fn close_with_reset(remote: StdStream) {
@@ -297,7 +297,7 @@ mod tests {
         wait_for_close(&local);
         assert_eq!(local.shutdown(Shutdown::Write).unwrap_err().kind(), io::ErrorKind::NotConnected);
 
-        driver.execute_request(GraphiteSocketOperation::HalfClose);
+        driver.execute_operation(GraphiteSocketOperation::HalfClose);
         assert!(matches!(next_event(&mut driver).await, GraphiteSocketEvent::Failed(_)));
     }
 
@@ -309,7 +309,7 @@ mod tests {
             wait_for_close(&local);
 
             if half_closes {
-                driver.execute_request(GraphiteSocketOperation::HalfClose);
+                driver.execute_operation(GraphiteSocketOperation::HalfClose);
             }
             let event = poll_fn(|cx| Poll::Ready(driver.poll(cx, !half_closes))).await;
 
@@ -328,7 +328,7 @@ mod tests {
         let (mut driver, mut local, remote) = connected_sockets();
         while local.write(&[b'x'; 65536]).is_ok() {}
 
-        driver.execute_request(GraphiteSocketOperation::HalfClose);
+        driver.execute_operation(GraphiteSocketOperation::HalfClose);
         remote.shutdown(Shutdown::Write).unwrap();
 
         assert!(matches!(

@@ -86,7 +86,7 @@ pub(super) async fn check_wal_if_due(client: &mut RemoteWriteClient) -> Result<(
     client.database.lock().next_wal_poll_at = Some(Instant::now() + interval);
 
     match metrics {
-        Some(metrics) if has_corrupt_wal(&metrics) => {
+        Some(metrics) if has_wal_write_failures(&metrics) => {
             Err(RemoteWriteError::CorruptWal(WAL_FAILURES_METRIC.into()))
         }
         _ => Ok(()),
@@ -194,7 +194,7 @@ fn drops_dotted_names(version: (u32, u32)) -> bool {
 
 /// Whether a WAL write has failed since Prometheus started, usually because of a full disk. That can leave a torn
 /// record. On restart, Prometheus then deletes everything after it, including samples that it acknowledged.
-fn has_corrupt_wal(metrics: &[u8]) -> bool {
+fn has_wal_write_failures(metrics: &[u8]) -> bool {
     let metrics = String::from_utf8_lossy(metrics);
     let failure_count = metrics
         .lines()
@@ -226,7 +226,9 @@ mod tests {
     fn a_failed_write_corrupts_the_wal() {
         let metrics = |failed| format!("# TYPE x counter\n{WAL_FAILURES_METRIC} {failed}\nup 1\n");
 
-        assert!(has_corrupt_wal(metrics(2).as_bytes()));
-        assert!(!has_corrupt_wal(metrics(0).as_bytes()) && !has_corrupt_wal(b"404 page not found"));
+        assert!(has_wal_write_failures(metrics(2).as_bytes()));
+        assert!(
+            !has_wal_write_failures(metrics(0).as_bytes()) && !has_wal_write_failures(b"404 page not found")
+        );
     }
 }

@@ -200,7 +200,7 @@ impl RemoteWriteClient {
         }
 
         // If no series has earlier samples, the database simply accepts the request again.
-        let witnesses = choose_witness_samples(by_series.values(), &self.database.lock().resumed_series);
+        let witnesses = choose_witnesses_to_resend(by_series.values(), &self.database.lock().resumed_series);
         if witnesses.is_empty() {
             return Ok(false);
         }
@@ -294,7 +294,7 @@ impl RemoteWriteClient {
         let mut attempts = 1;
         loop {
             match self.post_once(version, body.clone()).await {
-                Err(error) if error.is_retryable() && attempts < MAX_ATTEMPTS => {
+                Err(error) if error.is_immediately_retryable() && attempts < MAX_ATTEMPTS => {
                     tracing::debug!(attempts, "retrying a failed remote write request");
                     attempts += 1;
                 }
@@ -430,7 +430,7 @@ impl RemoteWriteClient {
         let timeout = base_timeout + transfer_time;
         let request = request.body(body)?;
 
-        self.database.wait_for_send_time().await;
+        self.database.acquire_send_slot().await;
         let result = self
             .transport
             .send_request(request, timeout, self.progress.clone())
@@ -458,7 +458,7 @@ impl RemoteWriteClient {
 /// series for ever. The oldest samples therefore go first. Unless a series is in `resumed_series`, the database may
 /// have only the first batches of the request, so its witnesses advance one batch at a time. Returns none if too many
 /// series are needed.
-fn choose_witness_samples<'a>(
+fn choose_witnesses_to_resend<'a>(
     series: impl Iterator<Item = &'a Vec<&'a OutgoingSample>>,
     resumed_series: &foldhash::HashSet<u64>,
 ) -> Vec<&'a OutgoingSample> {

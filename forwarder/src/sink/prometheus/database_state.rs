@@ -117,7 +117,7 @@ impl SharedRemoteDatabaseState {
     }
 
     /// Completes once the next request may be sent.
-    pub(super) async fn wait_for_send_time(&self) {
+    pub(super) async fn acquire_send_slot(&self) {
         let send_at = self.lock().reserve_send_time(Instant::now());
         if send_at > Instant::now() {
             sleep_until(send_at).await;

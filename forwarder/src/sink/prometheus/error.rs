@@ -82,7 +82,7 @@ impl RemoteWriteError {
     }
 
     /// Whether an immediate retry may succeed on another load balancer backend.
-    pub(super) fn is_retryable(&self) -> bool {
+    pub(super) fn is_immediately_retryable(&self) -> bool {
         if let Self::Rejected(RemoteWriteStatusError { retry_after: Some(_), .. }) = self {
             return false;
         }

@@ -65,7 +65,7 @@ pub(super) async fn read_back_samples(
         absent_labels: RequiredAbsentLabels::new(),
         findings: ReadBackResultsBySample::default(),
     };
-    if lookup.run(group_by_series(samples)).await.is_err() {
+    if lookup.run(group_series_in_lookup_order(samples)).await.is_err() {
         tracing::debug!("remote read failed; pausing lookups of rejected samples");
         client.database.lock().next_lookup_allowed_at = Some(Instant::now() + LOOKUP_RETRY_DELAY);
         return None;
@@ -75,7 +75,7 @@ pub(super) async fn read_back_samples(
 }
 
 /// Groups samples by series. The first request gets some of the oldest series, and some that differ on each retry.
-fn group_by_series<'a>(samples: &[&'a OutgoingSample]) -> Vec<Vec<&'a OutgoingSample>> {
+fn group_series_in_lookup_order<'a>(samples: &[&'a OutgoingSample]) -> Vec<Vec<&'a OutgoingSample>> {
     let mut samples_by_series = HashMap::<_, Vec<_>>::default();
     for &sample in samples.iter().filter(|sample| sample.is_data_point()) {
         samples_by_series.entry(sample.series_hash).or_default().push(sample);

@@ -293,7 +293,7 @@ async fn a_server_error_closes_the_sink_and_starts_a_backoff() {
     assert!(busy_server.rejections().is_empty());
 
     let start = Instant::now();
-    busy_server.database_state.wait_for_send_time().await;
+    busy_server.database_state.acquire_send_slot().await;
     assert!(start.elapsed() > Duration::from_millis(500), "the server asked for a second");
 
     let closing_server = ScriptedWriteServer::start_database(|_| String::new()).await;
@@ -451,7 +451,7 @@ async fn a_server_that_rejects_everything_loses_nothing() {
 
     assert!(server.rejections().is_empty());
     assert!(
-        check_database(&server.upstream)
+        check_database_write_access(&server.upstream)
             .await
             .unwrap_err()
             .to_string()
@@ -671,8 +671,8 @@ async fn rejected_samples_reset_the_request_backoff() {
 
     server.send_batch(&mut sink, "a 1 1\nb 1 1\n").await.unwrap();
 
-    server.database_state.wait_for_send_time().await;
-    assert_eq!(futures_util::FutureExt::now_or_never(server.database_state.wait_for_send_time()), Some(()));
+    server.database_state.acquire_send_slot().await;
+    assert_eq!(futures_util::FutureExt::now_or_never(server.database_state.acquire_send_slot()), Some(()));
 }
 
 /// Mimir stores samples of existing series, and responds with 429 for new series.

@@ -56,7 +56,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             && let Some(send_seqs) = &settings.send_seqs
         {
             let send_seq = send_seqs.peek();
-            for lane in acks.due_heartbeat_lanes(is_new) {
+            for lane in acks.take_due_heartbeat_lanes(is_new) {
                 let heartbeat = BrokerMessageEnvelope {
                     sender: &settings.node,
                     send_seq,
@@ -105,6 +105,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             .chain(borrow_headers(send_headers))
             .chain(default_headers.iter().copied());
 
-        self.connection.send(queue, headers, &Bytes::new());
+        self.connection.queue_send_frame(queue, headers, &Bytes::new());
     }
 }

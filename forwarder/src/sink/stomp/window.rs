@@ -52,7 +52,7 @@ impl StompSendWindow {
     }
 
     /// The window size. It always fits a full batch, because a message cannot be split.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn limit_bytes(&self) -> usize {
         self.0.lock().window.bytes().max(INITIAL_WINDOW_BYTES)
     }
 
@@ -98,7 +98,7 @@ mod tests {
         let mut in_flight = VecDeque::new();
 
         loop {
-            while in_flight.len() * bytes < window.bytes() {
+            while in_flight.len() * bytes < window.limit_bytes() {
                 path_free_at = path_free_at.max(now) + send_time;
                 in_flight.push_back((now, path_free_at + round_trip, (in_flight.len() + 1) * bytes));
             }
@@ -138,7 +138,7 @@ mod tests {
 
         for fsync in 0..600 {
             let latency = Duration::from_millis(if fsync % 10 == 0 { 5 } else { 400 });
-            for batch in 1..=window.bytes().div_ceil(BATCH_BYTES) {
+            for batch in 1..=window.limit_bytes().div_ceil(BATCH_BYTES) {
                 window.on_ack(AckLatencySample {
                     bytes: BATCH_BYTES,
                     in_flight: batch * BATCH_BYTES,

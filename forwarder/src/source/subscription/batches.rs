@@ -110,7 +110,7 @@ impl SubscriptionBatchQueue {
     }
 
     /// Whether any batches are in flight to the next hop.
-    pub(super) fn poll_has_leases(&mut self, now: Instant) -> bool {
+    pub(super) fn poll_has_batches_in_flight(&mut self, now: Instant) -> bool {
         self.requeue_due_batches(now);
         self.leased.len() > self.retry_queue.len()
     }
@@ -125,7 +125,7 @@ impl SubscriptionBatchQueue {
     }
 
     /// Records that the next hop accepted a batch.
-    pub(super) fn on_confirmed(&mut self, key: LeaseKey, now: Instant) {
+    pub(super) fn end_failure_streak(&mut self, key: LeaseKey, now: Instant) {
         self.retry_queue.end_failure_streak(key, now);
     }
 

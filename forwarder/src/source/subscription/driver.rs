@@ -12,10 +12,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::checker::{IncomingMessageAction, IncomingMessageValidator, ValidatedIncomingMessage};
 use super::credit::PrefetchCreditController;
 use super::duplicates::InFlightDuplicateTracker;
 use super::prefetch::PrefetchSlots;
+use super::processor::{IncomingMessageAction, IncomingMessageProcessor, ValidatedIncomingMessage};
 use super::{
     BoxedMessageInProgressGuard, DeadLetterWriteError, LeasedBatchOutcome, ReceivedMessageId,
     ReceivedMessageInfo, SharedSubscriptionState, SubscriptionHooks, SubscriptionSettings,
@@ -117,7 +117,7 @@ struct UnackedInboundMessage {
 /// Maintains the session of one subscription. Run it concurrently with the pump that drains the subscription.
 pub struct SubscriptionDriver<S> {
     connection: StompClientConnection<S>,
-    validator: IncomingMessageValidator,
+    validator: IncomingMessageProcessor,
     messages: mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
     outcomes: mpsc::Receiver<(ReceivedMessageId, LeasedBatchOutcome)>,
     settings: SubscriptionSettings,
@@ -168,7 +168,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         let prefetch = settings.prefetch.max(1);
         let now = Instant::now();
         let prefetch_slots = PrefetchSlots::new(connection.connected_frame().is_artemis());
-        let checker = IncomingMessageValidator {
+        let checker = IncomingMessageProcessor {
             hooks,
             is_upstream_node: connection.connected_frame().is_packetboat_node(),
             mesh: settings.mesh.clone(),
@@ -283,7 +283,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         loop {
             self.apply_duplicate_outcomes();
             self.release_acks_and_grow_prefetch();
-            self.report_blocked_state();
+            self.update_blocked_flag();
             self.check_for_memory_overrun();
             self.apply_ready_watermarks();
 
@@ -393,7 +393,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
             }
         };
 
-        self.report_blocked_state();
+        self.update_blocked_flag();
         // `next_frame` waited for channel capacity, so this fails only if the subscription was dropped.
         drop(self.messages.try_send((key, batches)));
     }

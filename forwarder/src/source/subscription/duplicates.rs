@@ -18,7 +18,7 @@ use crate::wire::DecodedWireBatch;
 #[derive(Default)]
 pub(super) struct DedupResult {
     /// The keys of all batches in the message, including the duplicates.
-    pub(super) parts: Vec<DedupKey>,
+    pub(super) batch_keys: Vec<DedupKey>,
     /// The number of unfinished messages whose batches it duplicates.
     pub(super) pending_originals: usize,
 }
@@ -84,7 +84,7 @@ impl InFlightDuplicateTracker {
         for &original in &originals {
             self.waiting_duplicates.entry(original).or_default().push(message_id);
         }
-        DedupResult { parts: batch_keys, pending_originals: originals.len() }
+        DedupResult { batch_keys, pending_originals: originals.len() }
     }
 
     /// Forgets the batches that a finished message was writing. Returns the messages that were waiting for it.

@@ -36,7 +36,7 @@ pub trait LineValidator: Send + Sync {
     fn store_for_retry(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), DeadLetterWriteError>>>;
 
     /// Stores a whole body as a dead letter, because it cannot be forwarded.
-    fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> PendingDeadLetters;
+    fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> DeadLetterWrite;
 }
 
 /// Tracks the messages of a subscription for deduplication, watermarks and end-to-end acknowledgements.
@@ -69,12 +69,12 @@ pub struct ValidatedBody {
     /// The valid lines, each terminated by LF, or the valid part of a remote write chunk. Empty if nothing is valid.
     pub lines: Bytes,
     /// Saves the invalid lines. `None` if there are none to save.
-    pub dead_letters: Option<PendingDeadLetters>,
+    pub dead_letters: Option<DeadLetterWrite>,
 }
 
 /// Invalid lines that are being written to disk. Their message is acknowledged afterwards, which can take hours if the
 /// disk is full.
-pub struct PendingDeadLetters {
+pub struct DeadLetterWrite {
     /// The memory that the lines use until they are saved.
     pub bytes: usize,
     /// Completes once the lines are durable.

@@ -28,7 +28,7 @@ struct MockReaderNode {
 }
 
 impl MockReaderNode {
-    fn write_dead_letter(&self, body: &[u8], reason: &str) -> PendingDeadLetters {
+    fn write_dead_letter(&self, body: &[u8], reason: &str) -> DeadLetterWrite {
         let entry = (String::from_utf8_lossy(body).into_owned(), reason.to_owned());
         let dead_letters = Arc::clone(&self.dead_letters);
         let free_space = self.free_space.clone();
@@ -44,7 +44,7 @@ impl MockReaderNode {
             dead_letters.lock().push(entry);
             Ok(())
         });
-        PendingDeadLetters { bytes: body.len(), write }
+        DeadLetterWrite { bytes: body.len(), write }
     }
 
     fn dead_letter_reasons(&self) -> Vec<String> {
@@ -79,7 +79,7 @@ impl LineValidator for MockReaderNode {
         None
     }
 
-    fn store_dead_letter(&self, body: &[u8], reason: &str, _: &str) -> PendingDeadLetters {
+    fn store_dead_letter(&self, body: &[u8], reason: &str, _: &str) -> DeadLetterWrite {
         self.write_dead_letter(body, reason)
     }
 }

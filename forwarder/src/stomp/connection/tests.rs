@@ -71,7 +71,7 @@ async fn a_peer_that_reads_queued_data_is_alive() {
         open_mock_session_with(1000, CONNECTED_WITH_HEARTBEATS, &StompClientSettings::default())
             .await
             .unwrap();
-    connection.send("/queue/q", std::iter::empty(), &vec![b'x'; 10_000].into());
+    connection.queue_send_frame("/queue/q", std::iter::empty(), &vec![b'x'; 10_000].into());
     let slow_peer = async {
         for _ in 0..5 {
             tokio::time::sleep(Duration::from_secs(25)).await;
@@ -131,7 +131,7 @@ async fn a_receiver_applying_backpressure_sends_heartbeats_and_never_times_out()
 async fn a_peer_with_a_stalled_write_counts_as_silent() {
     let settings = StompClientSettings::default();
     let (mut connection, _peer) = open_mock_session_with(1000, CONNECTED, &settings).await.unwrap();
-    connection.send("/queue/q", std::iter::empty(), &vec![b'x'; 5000].into());
+    connection.queue_send_frame("/queue/q", std::iter::empty(), &vec![b'x'; 5000].into());
 
     assert_eq!(
         wait_for_session_error(&mut connection).await,
@@ -144,7 +144,7 @@ async fn the_connection_reads_while_it_writes() {
     let (mut connection, mut peer) = open_mock_session_with(1000, CONNECTED, &StompClientSettings::default())
         .await
         .unwrap();
-    connection.send("/queue/q", std::iter::empty(), &vec![b'x'; 500_000].into());
+    connection.queue_send_frame("/queue/q", std::iter::empty(), &vec![b'x'; 500_000].into());
 
     // The peer reads only once all its receipts went out, and both pipes hold 1000 bytes.
     let server = async {
@@ -186,7 +186,7 @@ async fn frames_before_the_end_are_returned_first() {
     let (mut connection, mut peer) = open_mock_session(CONNECTED).await;
     peer.send_bytes("RECEIPT\nreceipt-id:1\n\n\0\nRECEIPT\nrec").await;
     drop(peer);
-    connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
+    connection.queue_send_frame("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
 
     assert!(matches!(connection.next_frame().await, Ok(ReceiptOrMessageFrame::Receipt(_))));
     assert!(matches!(wait_for_session_error(&mut connection).await, UpstreamSessionError::Closed(_)));
@@ -198,7 +198,7 @@ async fn an_error_frame_is_read_after_a_failed_write() {
     let stream = stream_with_failing_writes("ERROR\nmessage:queue is full\n\n\0");
     let mut connection =
         StompClientConnection::from_stream(stream, "mq1:61613", &StompClientSettings::default());
-    connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
+    connection.queue_send_frame("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
 
     let error = connection.next_frame().await.unwrap_err();
     assert_eq!(error, UpstreamSessionError::ErrorFrame("queue is full".to_owned()));
@@ -211,7 +211,7 @@ async fn an_end_after_a_failed_write_reports_why_the_write_failed() {
         "mq1:61613",
         &StompClientSettings::default(),
     );
-    connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
+    connection.queue_send_frame("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
 
     let error = connection.next_frame().await.unwrap_err();
     assert_eq!(
@@ -255,7 +255,7 @@ async fn a_failed_write_without_an_error_frame_ends_the_connection_soon() {
     let stream = tokio::io::join(tokio::io::duplex(1).0, FailingWriter);
     let mut connection =
         StompClientConnection::from_stream(stream, "mq1:61613", &StompClientSettings::default());
-    connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
+    connection.queue_send_frame("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
 
     let error = timeout(Duration::from_secs(10), connection.next_frame())
         .await

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use topology::names::escape_for_message;
 
-use super::statements::unquote;
+use super::statements::strip_opening_quote;
 use crate::target::{RelayDestinationParts, RelayTarget, split_destination};
 use crate::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment};
 
@@ -80,7 +80,7 @@ impl<'s> CRelayCluster<'s> {
             "forward" | "any_of" | "failover" if !shards.is_empty() => {
                 let mut targets = Vec::new();
                 for shard in &shards {
-                    targets.extend(draft.add_graphite_target(location, name, shard, shards.len()));
+                    targets.extend(draft.intern_graphite_target(location, name, shard, shards.len()));
                 }
                 return targets;
             }
@@ -119,7 +119,7 @@ impl<'s> CRelayCluster<'s> {
                     #[expect(clippy::cast_possible_truncation, reason = "`atoi` does the same")]
                     match instance.parse::<u64>() {
                         Ok(number) => *shard += &format!(":{}", number as i32),
-                        Err(_) => *shard += &format!(":{}", unquote(instance)),
+                        Err(_) => *shard += &format!(":{}", strip_opening_quote(instance)),
                     }
                 }
                 // Skip the argument.
@@ -136,9 +136,9 @@ impl<'s> CRelayCluster<'s> {
                     "metrics for an unreachable shard are queued, not rerouted; size the spool accordingly",
                 ),
                 _ if split_destination(word).port.is_empty() => {
-                    shards.push(format!("{}:2003", unquote(word)))
+                    shards.push(format!("{}:2003", strip_opening_quote(word)))
                 }
-                _ => shards.push(unquote(word).to_owned()),
+                _ => shards.push(strip_opening_quote(word).to_owned()),
             }
         }
 

@@ -16,7 +16,7 @@ const MAX_INCLUDE_DEPTH: usize = 16;
 pub(super) type CRelayStatement = (RelayConfigLocation, Vec<String>);
 
 /// Strips the opening quote from a word.
-pub(super) fn unquote(word: &str) -> &str {
+pub(super) fn strip_opening_quote(word: &str) -> &str {
     word.strip_prefix('"').unwrap_or(word)
 }
 
@@ -38,7 +38,7 @@ pub(super) fn read_with_includes(
             continue;
         };
         let path = match &words[..] {
-            [keyword, path] if keyword == "include" => unquote(path),
+            [keyword, path] if keyword == "include" => strip_opening_quote(path),
             _ => {
                 statements.push((location, words));
                 continue;

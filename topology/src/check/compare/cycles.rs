@@ -166,7 +166,7 @@ impl<'d> RoutingGraphBuilder<'d> {
         }
         let collect_edges_per_agent: Vec<_> = agents
             .iter()
-            .map(|agent| builder.collect_entry_edges(agent))
+            .map(|agent| builder.edges_for_collect_links(agent))
             .collect();
 
         for edge in collect_edges_per_agent.iter().flatten().chain(&consumer_edges) {
@@ -233,7 +233,7 @@ impl<'d> RoutingGraphBuilder<'d> {
         edges
     }
 
-    fn collect_entry_edges(&self, agent: &'d AgentConfigDraft<'d>) -> Vec<RoutingEdge<'d>> {
+    fn edges_for_collect_links(&self, agent: &'d AgentConfigDraft<'d>) -> Vec<RoutingEdge<'d>> {
         let to = RoutingVertex::for_agent(agent.node.name);
 
         let mut edges = Vec::new();

@@ -184,15 +184,15 @@ fn read_broker_urls(value: &ConfigValue<'_>, stomp: &mut StompUpstream) -> Confi
 
 fn read_stomp_headers(broker: &ConfigSection<'_>, stomp: &mut StompUpstream) -> ConfigCheckResult<()> {
     let section = broker.subsection("headers", HEADER_KEYS)?;
-    let send = section.read("send", read_header_map);
-    let subscribe = section.read("subscribe", read_header_map);
+    let send = section.read("send", read_stomp_header_map);
+    let subscribe = section.read("subscribe", read_stomp_header_map);
 
     stomp.send_headers = send?.unwrap_or_default();
     stomp.subscribe_headers = subscribe?.unwrap_or_default();
     Ok(())
 }
 
-fn read_header_map(map: &ConfigValue<'_>) -> ConfigCheckResult<Vec<(String, String)>> {
+fn read_stomp_header_map(map: &ConfigValue<'_>) -> ConfigCheckResult<Vec<(String, String)>> {
     let entries = map.read_map("use a map such as { x-queue-type: quorum }")?;
     collect_all_results(entries.iter().map(|(key, value)| read_stomp_header(key, value)))
 }

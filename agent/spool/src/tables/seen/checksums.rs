@@ -32,7 +32,7 @@ pub(super) fn has_checksum(
     batch_id: &GlobalBatchId,
     checksum: u32,
 ) -> Result<bool, rusqlite::Error> {
-    let entries = read_entries(db, batch_id.epoch, batch_id.seq)?;
+    let entries = read_checksum_row(db, batch_id.epoch, batch_id.seq)?;
     Ok(contains_entry(&entries, encode_entry(batch_id.seq, checksum)))
 }
 
@@ -49,7 +49,7 @@ pub(super) fn add_checksums_to_row(
     let Some(&subscription::DedupKey { epoch, seq, .. }) = batches.first() else {
         return Ok(0);
     };
-    let mut entries = read_entries(tx, epoch, seq)?;
+    let mut entries = read_checksum_row(tx, epoch, seq)?;
     let old_bytes = estimate_row_bytes(entries.len());
 
     for batch in batches {
@@ -119,7 +119,7 @@ fn contains_entry(entries: &[u8], entry: [u8; ENTRY_BYTES]) -> bool {
     entries.contains(&entry)
 }
 
-fn read_entries(db: &Connection, epoch: Epoch, seq: u64) -> Result<Vec<u8>, rusqlite::Error> {
+fn read_checksum_row(db: &Connection, epoch: Epoch, seq: u64) -> Result<Vec<u8>, rusqlite::Error> {
     let mut statement = db.prepare_cached("SELECT entries FROM content WHERE epoch = ?1 AND chunk = ?2")?;
     let entries = statement.query_row(params![epoch.0, seq / SEQS_PER_ROW], |row| row.get(0));
     Ok(entries.optional()?.unwrap_or_default())

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// A set of sequence numbers. Node names contain no spaces, so the names of different kinds never collide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SeqRecordKind<'a> {
+pub enum SeqRecordKey<'a> {
     /// Batches from this origin that were received from other nodes.
     Origin(&'a str),
     /// Batches with an unexpected origin that the named node sent.
@@ -35,7 +35,7 @@ pub enum SeqRecordKind<'a> {
     Unknown(&'a str),
 }
 
-impl<'a> SeqRecordKind<'a> {
+impl<'a> SeqRecordKey<'a> {
     /// Parses a record name.
     pub fn parse(name: &'a str) -> Self {
         let Some(words) = name.split_once(' ') else {
@@ -85,7 +85,7 @@ impl<'a> SeqRecordKind<'a> {
     }
 }
 
-impl fmt::Display for SeqRecordKind<'_> {
+impl fmt::Display for SeqRecordKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, name) = match *self {
             Self::Origin(name) | Self::Unknown(name) => ("", name),
@@ -113,26 +113,26 @@ mod tests {
     #[test]
     fn each_record_has_its_released_name() {
         for (name, record, source) in [
-            ("us", SeqRecordKind::Origin("us"), Some("us")),
-            ("via eu", SeqRecordKind::Via("eu"), Some("via eu")),
-            ("again us", SeqRecordKind::Returned("us"), Some("us")),
-            ("again via eu", SeqRecordKind::Returned("via eu"), Some("via eu")),
-            ("numbered by us", SeqRecordKind::NumberedBy("us"), Some("us")),
-            ("confirmed by a,b", SeqRecordKind::ConfirmedBy("a,b"), None),
-            ("confirmed by ", SeqRecordKind::ConfirmedBy(""), None),
-            ("forgotten from confirmed by a", SeqRecordKind::EvictedFrom("confirmed by a"), None),
-            ("forgotten from ", SeqRecordKind::EvictedFrom(""), None),
-            ("issued for mq /queue/a", SeqRecordKind::SentTo("mq /queue/a"), Some("issued for mq /queue/a")),
-            ("redeemed from us", SeqRecordKind::ProcessedFrom("us"), Some("redeemed from us")),
-            ("dropped here", SeqRecordKind::Dropped, None),
-            ("lost here", SeqRecordKind::Lost, None),
-            ("renumbered here", SeqRecordKind::Renumbered, None),
-            ("content unknown", SeqRecordKind::NoChecksum, None),
-            ("numbered anew", SeqRecordKind::Unknown("numbered anew"), None),
+            ("us", SeqRecordKey::Origin("us"), Some("us")),
+            ("via eu", SeqRecordKey::Via("eu"), Some("via eu")),
+            ("again us", SeqRecordKey::Returned("us"), Some("us")),
+            ("again via eu", SeqRecordKey::Returned("via eu"), Some("via eu")),
+            ("numbered by us", SeqRecordKey::NumberedBy("us"), Some("us")),
+            ("confirmed by a,b", SeqRecordKey::ConfirmedBy("a,b"), None),
+            ("confirmed by ", SeqRecordKey::ConfirmedBy(""), None),
+            ("forgotten from confirmed by a", SeqRecordKey::EvictedFrom("confirmed by a"), None),
+            ("forgotten from ", SeqRecordKey::EvictedFrom(""), None),
+            ("issued for mq /queue/a", SeqRecordKey::SentTo("mq /queue/a"), Some("issued for mq /queue/a")),
+            ("redeemed from us", SeqRecordKey::ProcessedFrom("us"), Some("redeemed from us")),
+            ("dropped here", SeqRecordKey::Dropped, None),
+            ("lost here", SeqRecordKey::Lost, None),
+            ("renumbered here", SeqRecordKey::Renumbered, None),
+            ("content unknown", SeqRecordKey::NoChecksum, None),
+            ("numbered anew", SeqRecordKey::Unknown("numbered anew"), None),
         ] {
-            assert_eq!(SeqRecordKind::parse(name), record);
+            assert_eq!(SeqRecordKey::parse(name), record);
             assert_eq!(record.to_string(), name);
-            assert_eq!(SeqRecordKind::source_name(name), source, "{name}");
+            assert_eq!(SeqRecordKey::source_name(name), source, "{name}");
         }
     }
 }

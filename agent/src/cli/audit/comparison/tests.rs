@@ -225,7 +225,7 @@ fn merged_batches_are_not_reported_as_forwarded() {
     let us = accounts.get_mut("us").unwrap();
     us.kept = [epoch_seqs("us", [12])].into();
     us.records
-        .insert(SeqRecordKind::Renumbered.to_string(), [epoch_seqs("us", 10..=11)].into());
+        .insert(SeqRecordKey::Renumbered.to_string(), [epoch_seqs("us", 10..=11)].into());
 
     let report = format_findings(&accounts);
     let expected = "us: 12 batches accepted: 9 forwarded, 2 merged into other batches, 1 in its spool\n";
@@ -267,6 +267,6 @@ consumers: { d: { from: a, graphite: [g] } }";
             .all
             .into_iter();
         let expected: BTreeSet<_> = backlogs.map(|backlog| backlog.config.downstream_nodes).collect();
-        assert_eq!(MeshAuditReconciler::new(&mesh, &no_records, &no_records).next_hops(agent), expected);
+        assert_eq!(MeshAuditReconciler::new(&mesh, &no_records, &no_records).next_hop_lists(agent), expected);
     }
 }

@@ -19,11 +19,11 @@ pub(super) fn render_screen(view: &DemoScreenState, log: &[String], screen: &Ter
     let log_title = format!("node logs (us-east metrics: http://{}/metrics)\n", view.http_address);
     let parts = [
         render_title(view, screen),
-        render_links(view, screen),
+        render_flow_diagram(view, screen),
         render_node_table(view, screen),
         render_backlog_graph(view, columns, screen),
     ];
-    let mut page = parts.join(&screen.separator()) + &screen.separator() + &log_title;
+    let mut page = parts.join(&screen.section_divider()) + &screen.section_divider() + &log_title;
 
     let free_rows = rows.saturating_sub(page.lines().count() + 1);
     for line in &log[log.len().saturating_sub(free_rows)..] {
@@ -60,7 +60,7 @@ fn render_title(view: &DemoScreenState, screen: &TerminalCapabilities) -> String
 }
 
 /// Renders the data flow and the state of the simulated link.
-fn render_links(view: &DemoScreenState, screen: &TerminalCapabilities) -> String {
+fn render_flow_diagram(view: &DemoScreenState, screen: &TerminalCapabilities) -> String {
     let snapshot = view.latest_snapshot();
     let (tone, state, link) = match (view.link_is_cut, &*snapshot.us.link) {
         (true, _) => (TerminalTextStyle::Bad, "CUT", "════ ╳ ═══"),

@@ -33,7 +33,7 @@ impl fmt::Display for InitNextSteps<'_> {
         }
 
         let start_command = if self.uses_systemd {
-            self.systemd_start_command()
+            self.systemd_restart_command()
         } else {
             self.manual_start_command()
         };
@@ -69,9 +69,9 @@ impl InitNextSteps<'_> {
 
     /// Restarts the units, because a running unit still has its old listeners. Units removed from the topology are
     /// stopped first, because they may hold the same ports.
-    fn systemd_start_command(&self) -> String {
-        let new_units = local_systemd_units(self.mesh);
-        let old_units = self.old_mesh.map(local_systemd_units).unwrap_or_default();
+    fn systemd_restart_command(&self) -> String {
+        let new_units = hostless_systemd_units(self.mesh);
+        let old_units = self.old_mesh.map(hostless_systemd_units).unwrap_or_default();
         let removed_units: Vec<&str> = old_units
             .iter()
             .filter(|unit| !new_units.contains(unit))
@@ -108,7 +108,7 @@ impl InitNextSteps<'_> {
 }
 
 /// Returns the units of the nodes that have no `host`.
-fn local_systemd_units(mesh: &Mesh) -> Vec<String> {
+fn hostless_systemd_units(mesh: &Mesh) -> Vec<String> {
     mesh.nodes()
         .filter(|node| node.host.is_none())
         .map(|node| node.systemd_unit())
@@ -132,7 +132,7 @@ mod tests {
                 file: Path::new(DEFAULT_TOPOLOGY_FILE),
                 uses_systemd: true,
             }
-            .systemd_start_command()
+            .systemd_restart_command()
         };
 
         assert_eq!(start("edge"), "systemctl enable packetboat@edge && systemctl restart packetboat@edge");

@@ -54,7 +54,7 @@ impl WatermarkTracker {
 
     /// The HTTP handler's side of the handover at shutdown: asks the watermark updater to query the competing consumers
     /// now, and waits until it has done so. The caller must apply a timeout.
-    pub(crate) async fn request_handover_and_wait(&self) {
+    pub(crate) async fn sync_with_departing_competitor(&self) {
         // Subscribe before waking the updater, because a receiver misses a completion from before it subscribed.
         let mut completion = self.0.lock().reconciliation.records_fetched.subscribe();
         self.0.lock().reconciliation.competitor_departing.notify_one();
@@ -62,7 +62,7 @@ impl WatermarkTracker {
     }
 
     /// The watermark updater's side of the handover at shutdown: waits for a call to
-    /// [`Self::request_handover_and_wait`], runs `query` to fetch the snapshots, and then lets that call
+    /// [`Self::sync_with_departing_competitor`], runs `query` to fetch the snapshots, and then lets that call
     /// return.
     pub(crate) async fn serve_next_handover_request(&self, query: impl Future<Output = ()>) {
         // Clone the handle, so that the lock is not held during the wait.
@@ -160,7 +160,7 @@ impl FeedWatermarkState {
     /// Runs that the latest or a pending watermark lists are published anyway, because the other consumers need their
     /// records to apply that watermark. This happens briefly after a switch from `acks: broker`.
     fn without_secret_runs(&self, send_seqs: &SeqRangeSet) -> SeqRangeSet {
-        let listed_seqs = self.pending_seqs().union(&self.checkpoint.listed_seqs);
+        let listed_seqs = self.pending_watermark_seqs().union(&self.checkpoint.listed_seqs);
         // `SeqRangeSet` groups its numbers by epoch. For send sequence numbers, the epoch is the run ID.
         send_seqs.filter_epochs(|run| {
             !self.config.has_end_to_end_acks || listed_seqs.epochs().any(|(listed_run, _)| listed_run == run)

@@ -202,7 +202,7 @@ impl FeedLossDetector {
         }
 
         let has_all_records = readers.are_all_reachable && has_complete_records(checkpoint);
-        let outcome = if has_all_records && self.is_incident_consecutive(&unaccounted_seqs) {
+        let outcome = if has_all_records && self.has_long_missing_ranges(&unaccounted_seqs) {
             OverdueLossVerdict::Lost
         } else {
             OverdueLossVerdict::Unverified
@@ -212,7 +212,7 @@ impl FeedLossDetector {
         self.ongoing_incident = if is_incident_ongoing {
             self.ongoing_incident
                 .union(&overdue_seqs)
-                .highest_ranges(MAX_INCIDENT_RANGES)
+                .highest_ranges_per_epoch(MAX_INCIDENT_RANGES)
         } else {
             SeqRangeSet::default()
         };
@@ -298,7 +298,7 @@ impl FeedLossDetector {
     }
 
     /// Whether the messages of this incident are missing in long ranges. See [`MIN_LOST_RANGE_LENGTH`].
-    fn is_incident_consecutive(&self, unaccounted_seqs: &SeqRangeSet) -> bool {
+    fn has_long_missing_ranges(&self, unaccounted_seqs: &SeqRangeSet) -> bool {
         let incident = unaccounted_seqs.union(&self.ongoing_incident);
         incident.count() >= MIN_LOST_RANGE_LENGTH * incident.range_count() as u64
     }

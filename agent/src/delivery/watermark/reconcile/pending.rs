@@ -108,7 +108,7 @@ impl FeedWatermarkState {
 
     /// Marks `send_seqs` as processed.
     pub(crate) fn mark_processed(&mut self, send_seqs: &SeqRangeSet) {
-        let needed_seqs = self.pending_seqs().union(&self.checkpoint.listed_seqs);
+        let needed_seqs = self.pending_watermark_seqs().union(&self.checkpoint.listed_seqs);
         let processed_seqs = self.checkpoint.processed_seqs.union(send_seqs);
         self.checkpoint.processed_seqs = truncate_send_seqs(processed_seqs, self.max_ranges, &needed_seqs);
     }
@@ -138,7 +138,7 @@ impl FeedWatermarkState {
     }
 
     /// All send sequence numbers that the pending watermarks list.
-    pub(super) fn pending_seqs(&self) -> SeqRangeSet {
+    pub(super) fn pending_watermark_seqs(&self) -> SeqRangeSet {
         let mut send_seqs = SeqRangeSet::default();
         for claim in self.checkpoint.pending.values() {
             send_seqs = send_seqs.union(&claim.send_seqs);
@@ -148,7 +148,8 @@ impl FeedWatermarkState {
 
     /// Returns the send sequence numbers that pending watermarks are waiting for.
     pub(super) fn missing_seqs(&self) -> SeqRangeSet {
-        self.pending_seqs().difference(&self.checkpoint.processed_seqs)
+        self.pending_watermark_seqs()
+            .difference(&self.checkpoint.processed_seqs)
     }
 
     /// The missing send sequence numbers, and those of `runs` that come after the latest effective watermark.
@@ -179,5 +180,5 @@ fn truncate_send_seqs(
             .collect();
         send_seqs = send_seqs.filter_epochs(|run| needed_runs.contains(&run));
     }
-    send_seqs.lowest_ranges(max_ranges)
+    send_seqs.lowest_ranges_per_epoch(max_ranges)
 }

@@ -66,7 +66,7 @@ impl BrokerQueuesToReconcile {
 
 impl WatermarkTracker {
     /// The broker queues whose messages the watermarks of `outlet` must list.
-    pub(crate) fn queues_to_verify(&self, outlet: &NodeEgressRoute) -> Vec<String> {
+    pub(crate) fn queues_listed_in_watermarks(&self, outlet: &NodeEgressRoute) -> Vec<String> {
         self.0.lock().reconciliation.routes.queues(outlet)
     }
 

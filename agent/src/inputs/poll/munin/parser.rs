@@ -225,7 +225,7 @@ impl<'a> MuninParser<'a> {
 
     /// Returns the latest timestamps of the least and the most advanced graph with new values. Returns `None` if there
     /// was no new value since the last call.
-    pub(super) fn take_graph_progress_range(&mut self) -> Option<(i64, i64)> {
+    pub(super) fn take_latest_timestamp_range(&mut self) -> Option<(i64, i64)> {
         let times = std::mem::take(&mut self.progress);
         self.buffered_bytes -= times.keys().map(|graph| entry_memory_bytes(graph, "")).sum::<usize>();
 

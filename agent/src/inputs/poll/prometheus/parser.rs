@@ -66,7 +66,7 @@ pub(super) struct ScrapedSeriesNames {
 
 impl ScrapedSeriesNames {
     /// Tracks a name, unless the poll memory budget is exhausted.
-    fn add(&mut self, name: &str) {
+    fn add_within_budget(&mut self, name: &str) {
         let bytes = self.bytes + name.len() + SERIES_OVERHEAD_BYTES;
         let has_capacity = self.memory.try_resize(bytes.next_multiple_of(RESERVATION_STEP_BYTES));
         if has_capacity {
@@ -239,7 +239,7 @@ impl<'a> ScrapeParser<'a> {
 
         // As in Prometheus, a sample with an explicit timestamp gets no staleness marker.
         if timestamp_ms.is_none() {
-            self.series.add(&self.lines[start..]);
+            self.series.add_within_budget(&self.lines[start..]);
         }
         write_value_and_timestamp(float, timestamp_ms.unwrap_or(seconds * 1000), &mut self.lines);
         Ok(())

@@ -206,7 +206,7 @@ impl GraphiteEndpointState {
         // A timeout closes every probe after the same delay, so a late response counts only if another probe has waited
         // longer. A carrier cannot prove this, because a proxy resets its timer while it forwards data.
         let may_be_timeout = latency >= LATE_RESPONSE_TIME
-            && latency + TIMEOUT_PROOF_MARGIN > self.min_half_close_timeout(now);
+            && latency + TIMEOUT_PROOF_MARGIN > self.min_peer_half_close_timeout(now);
 
         self.session.probed_at = Some(now);
         self.session.longest_probe_wait = self.session.longest_probe_wait.max(latency);
@@ -328,7 +328,7 @@ impl GraphiteEndpointState {
         // Closing a connection moves the next one to its index.
         let mut index = 0;
         while let Some(connection) = self.session.connections.get(index) {
-            if let Some(failure) = self.timeout_failure(connection, is_another_reading, timer) {
+            if let Some(failure) = self.poll_response_timeout(connection, is_another_reading, timer) {
                 self.fail_connection(index, failure, context, timer.now);
                 continue;
             }
@@ -355,7 +355,7 @@ impl GraphiteEndpointState {
     }
 
     /// Returns the failure for `connection` if its lines have timed out while awaiting a response.
-    fn timeout_failure(
+    fn poll_response_timeout(
         &self,
         connection: &GraphiteConnection,
         is_another_reading: bool,
@@ -456,7 +456,7 @@ impl GraphiteEndpointState {
             min_idle_timeout: witness_age
                 .unwrap_or_default()
                 .max(self.last_witness_lifetime.saturating_sub(TIMEOUT_PROOF_MARGIN)),
-            min_half_close_timeout: self.min_half_close_timeout(now),
+            min_half_close_timeout: self.min_peer_half_close_timeout(now),
             is_slow: is_recent(self.slow_response_at, SLOWNESS_MEMORY_DURATION, now),
             is_proxy_suspected: self.is_dead_backend_suspected(now) || is_young_and_unwitnessed,
             has_paused: self.has_paused_recently(max_pause_age, fin_at),

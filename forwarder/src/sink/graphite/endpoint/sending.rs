@@ -155,9 +155,10 @@ impl GraphiteEndpointState {
         while text.len() < capacity
             && let Some(chunk_index) = context.queue.next_chunk_index(self.index)
         {
-            if let Some(chunk) = context
-                .queue
-                .take_chunk_into(chunk_index, capacity - text.len(), &mut text)
+            if let Some(chunk) =
+                context
+                    .queue
+                    .take_chunk_or_reject(chunk_index, capacity - text.len(), &mut text)
             {
                 chunks.push(chunk);
             }
@@ -241,7 +242,7 @@ impl GraphiteEndpointState {
             .port_verified_at
             .is_some_and(|verified_at| timer.check_due_or_schedule(verified_at));
         let is_dead_backend_suspected = self.is_dead_backend_suspected(timer.now);
-        let should_flush = has_source_stopped && self.has_half_close_interval_passed(timer);
+        let should_flush = has_source_stopped && self.poll_half_close_interval(timer);
 
         // A proxy sends its own FIN if the half-close arrives before it has connected to Graphite.
         let min_probe_age = if self.session.port_verified_at.is_some() {
@@ -271,7 +272,7 @@ impl GraphiteEndpointState {
         }
     }
 
-    fn has_half_close_interval_passed(&self, timer: &NextWakeupTracker) -> bool {
+    fn poll_half_close_interval(&self, timer: &NextWakeupTracker) -> bool {
         match self
             .unconfirmed_carriers()
             .filter_map(GraphiteConnection::half_closed_at)
@@ -379,14 +380,15 @@ impl GraphiteEndpointState {
         }
 
         for carrier in self.unconfirmed_carriers() {
-            if self.is_waiting_for_probe(carrier, timer) && self.has_probe_interval_passed(PROBE_DELAY, timer)
+            if self.is_waiting_for_probe(carrier, timer)
+                && self.check_probe_due_or_schedule(PROBE_DELAY, timer)
             {
                 return true;
             }
         }
 
         // A probe also detects the recovery of a hung endpoint.
-        self.is_hung(timer.now) && self.has_probe_interval_passed(HUNG_PROBE_INTERVAL, timer)
+        self.is_hung(timer.now) && self.check_probe_due_or_schedule(HUNG_PROBE_INTERVAL, timer)
     }
 
     /// Whether `carrier` needs evidence that Graphite is reading.
@@ -407,7 +409,7 @@ impl GraphiteEndpointState {
         }
     }
 
-    fn has_probe_interval_passed(&self, interval: Duration, timer: &NextWakeupTracker) -> bool {
+    fn check_probe_due_or_schedule(&self, interval: Duration, timer: &NextWakeupTracker) -> bool {
         self.session
             .probed_at
             .is_none_or(|probed_at| timer.check_due_or_schedule(probed_at + interval))

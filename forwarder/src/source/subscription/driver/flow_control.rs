@@ -172,7 +172,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     }
 
     /// Reports to the subscription whether delivery is blocked until some messages are acknowledged.
-    pub(super) fn report_blocked_state(&self) {
+    pub(super) fn update_blocked_flag(&self) {
         let is_prefetch_exhausted = self.delayed_acks.is_empty() && self.prefetch_slots.is_exhausted();
         let is_blocked = is_prefetch_exhausted || self.is_at_memory_limit();
         self.shared.is_blocked.store(is_blocked, Ordering::Relaxed);

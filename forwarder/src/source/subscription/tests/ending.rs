@@ -95,7 +95,7 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
             drop(first);
             let lease = subscription.lease().await.unwrap();
             assert_eq!(leased_lines(&lease), "a 1 1\n");
-            assert!(subscription.needs_receipts());
+            assert!(subscription.is_blocked_on_receipts());
 
             let receipt = Receipt::for_lease(&lease);
             let error = subscription.confirm(lease, receipt).await.unwrap_err();

@@ -609,17 +609,17 @@ async fn a_subscription_whose_prefetch_is_used_up_needs_receipts() {
     run_with_driver(driver, async {
         peer.read_frame().await.unwrap();
         let mut leases = lease_all(&mut subscription, &mut peer, 0..7, "a 1 1").await;
-        assert!(!subscription.needs_receipts());
+        assert!(!subscription.is_blocked_on_receipts());
 
         leases.extend(lease_all(&mut subscription, &mut peer, 7..8, "a 1 1").await);
-        assert!(subscription.needs_receipts());
+        assert!(subscription.is_blocked_on_receipts());
 
         confirm(&mut subscription, leases.pop_front().unwrap()).await;
         expect_ack(&mut peer).await;
         confirm(&mut subscription, leases.pop_front().unwrap()).await;
         expect_ack(&mut peer).await;
         leases.extend(lease_all(&mut subscription, &mut peer, 8..9, "a 1 1").await);
-        assert!(!subscription.needs_receipts());
+        assert!(!subscription.is_blocked_on_receipts());
     })
     .await;
 }

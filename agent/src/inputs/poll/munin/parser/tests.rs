@@ -168,7 +168,7 @@ fn the_history_is_known_up_to_the_slowest_graph() {
             parser.parse_line(line).unwrap();
         }
         parser.finish_graph().unwrap();
-        assert_eq!(parser.take_graph_progress_range(), expected);
+        assert_eq!(parser.take_latest_timestamp_range(), expected);
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
 use super::duplicates::{DedupResult, InFlightDuplicateTracker};
-use super::{PendingDeadLetters, ReceivedMessageId, ReceivedMessageInfo, SubscriptionHooks};
+use super::{DeadLetterWrite, ReceivedMessageId, ReceivedMessageInfo, SubscriptionHooks};
 use crate::batch::{Batch, BatchEncoding, BatchPart, MAX_BATCH_RAW_BYTES};
 use crate::clock::Clock;
 use crate::remote_write;
@@ -34,7 +34,7 @@ impl ValidatedIncomingMessage {
 /// How to handle a checked message.
 pub(super) enum IncomingMessageAction {
     /// The batches to lease (several for a large message), and the future that saves the invalid lines.
-    Accept(Vec<Batch>, Option<PendingDeadLetters>),
+    Accept(Vec<Batch>, Option<DeadLetterWrite>),
     /// The message contains only this watermark.
     ApplyWatermark(Bytes),
     /// The node that sent the message must keep it, for this reason.
@@ -54,7 +54,7 @@ enum MessageProvenance<'a> {
 }
 
 /// Checks the messages of one session.
-pub(super) struct IncomingMessageValidator {
+pub(super) struct IncomingMessageProcessor {
     pub(super) hooks: SubscriptionHooks,
     /// Whether the upstream is a Packetboat node.
     pub(super) is_upstream_node: bool,
@@ -68,7 +68,7 @@ pub(super) struct IncomingMessageValidator {
     pub(super) has_warned_of_newer_version: bool,
 }
 
-impl IncomingMessageValidator {
+impl IncomingMessageProcessor {
     /// Checks the message `key`.
     pub(super) fn decode_and_validate(
         &mut self,
@@ -128,7 +128,7 @@ impl IncomingMessageValidator {
         };
         let record = ReceivedMessageInfo {
             origin,
-            parts: dedup.parts,
+            parts: dedup.batch_keys,
             accepted_at: decoded.batch.accepted_time_range(),
             lines: decoded.batch.line_count(),
             sender_backlog: decoded.sender_status.backlog,

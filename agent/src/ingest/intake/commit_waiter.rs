@@ -6,13 +6,13 @@ use spool::{CommitError, SharedCommitResult};
 
 /// Completes when the lines of one [`super::Intake::accept_with_backpressure`] call are on disk. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct PendingCommit {
+pub struct CommitWaiter {
     pub(super) commits: Vec<Arc<SharedCommitResult>>,
     /// The number of valid lines that the cardinality limit rejected. The sender's receipt must count them.
     pub(crate) over_series_limit: u64,
 }
 
-impl PendingCommit {
+impl CommitWaiter {
     pub(super) fn new(commits: Vec<Arc<SharedCommitResult>>) -> Self {
         Self { commits, over_series_limit: 0 }
     }

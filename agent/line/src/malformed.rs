@@ -49,8 +49,10 @@ pub(super) fn has_stray_invisible_utf8(text: &[u8]) -> bool {
 }
 
 /// Whether the name begins a comment or a quoted string, as in `#web.load 1 1797524628`, `; 5` or `"users": 3`.
+/// A wrongly decoded byte-order mark also counts. Panics if `name` is empty.
 fn is_comment_or_quote(name: &[u8]) -> bool {
     let prefixes = ["#", ";", "//", "/*", "\"", "'", "“", "„", "‘", BOM_AS_LATIN1];
+    // No prefix starts with an ASCII letter or digit, so ordinary names skip the search.
     !name[0].is_ascii_alphanumeric() && prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
@@ -59,6 +61,7 @@ fn is_key_or_list_item(name: &[u8]) -> bool {
     match name {
         // Windows names a drive like this: `disk.free.C:`.
         [.., b'.' | b'_' | b'=', drive, b':'] if drive.is_ascii_uppercase() => false,
+        // `password 123456` would parse as a name and a value, and the secret would be stored as a metric.
         b"password" | b"passwd" | b"passcode" => true,
         [b'{' | b'[' | b'<', ..] | [.., b':' | b'=' | b','] => true,
         _ => name.iter().all(u8::is_ascii_punctuation) || is_finite_decimal(name),

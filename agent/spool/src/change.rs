@@ -453,7 +453,8 @@ impl SpoolChangeProgress {
         let Some(list) = self.lists.last() else {
             return Ok(SpoolChangeSlice::default());
         };
-        // The link is looked up by name each time, because the file may have been replaced since the last slice.
+        // The file may have been replaced since the last slice, and a link's id is valid only within one file. The link
+        // is therefore looked up by name each time.
         let Some(link) = links::find_id_by_name(db, &list.link)? else {
             return Ok(SpoolChangeSlice::default());
         };

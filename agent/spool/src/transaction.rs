@@ -219,7 +219,7 @@ impl<'a> SpoolTransaction<'a> {
         self.record_allocated_seqs()?;
         self.seq_records.write(self.tx, &mut self.table_cache.seq_records)?;
 
-        // Only a transaction that appends has preallocated disk space.
+        // Trimming writes to the file, so it needs disk space. Only a transaction that appends has preallocated any.
         if self.effects.appended_bytes > 0 {
             self.table_cache.seq_records.trim_to_budget(self.tx)?;
         }

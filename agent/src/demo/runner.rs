@@ -40,8 +40,8 @@ pub(crate) struct DemoControls {
     pub(crate) accepted: DemoMetricLedger,
 }
 
-/// Starts the mesh with `rate` metrics per second, runs `script`, and shuts the mesh down gracefully. Returns whether
-/// every metric arrived.
+/// Starts the mesh with `rate` metrics per second, runs `script`, and shuts the mesh down gracefully. Returns how many
+/// metrics were accepted, arrived, went missing and were duplicated. Missing metrics do not cause an error.
 pub(crate) async fn run_demo(
     rate: u32,
     script: impl AsyncFnOnce(&mut DemoControls) -> Result<()>,
@@ -119,6 +119,7 @@ async fn run_script_under_load(
             producers.run("us", us_rate, &ports.us),
             producers.run("dmz", dmz_rate, &ports.dmz)
         )?;
+        // This token stops nothing. Cancelling it signals to the poller that both producers have finished.
         producers_stopped.cancel();
         Ok(())
     };

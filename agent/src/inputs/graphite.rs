@@ -60,7 +60,8 @@ pub(crate) fn bind_tcp_and_udp(address: SocketAddr) -> Result<(TcpListener, UdpS
     Ok((listener, socket))
 }
 
-/// Waits until `SHUTDOWN_GRACE_PERIOD` has passed since `stop`. Cancel-safe.
+/// Waits until `stop` is cancelled, and then for `SHUTDOWN_GRACE_PERIOD`. The period starts when this future sees the
+/// cancellation, so dropping the future and calling this again restarts it.
 async fn wait_for_shutdown_deadline(stop: &CancellationToken) {
     stop.cancelled().await;
     tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;

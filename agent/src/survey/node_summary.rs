@@ -207,6 +207,7 @@ impl MeshLinkSummary {
                 NextHopKind::Agent | NextHopKind::Broker => None,
             }),
             database_name: database_name(link),
+            // A link that sends from the spool has a backlog entry there, even if empty. One that pulls has none.
             fetches: backlog.is_none(),
             metrics_per_second: link.confirmed_per_second,
             waiting_metrics: backlog.map(|report| report.backlog.lines),
@@ -222,6 +223,7 @@ fn unreachable_databases(status: &NodeStatus) -> Vec<String> {
 
     for link in &status.links {
         let Some(database) = database_name(link) else { continue };
+        // A link that "trickles" is stalled but still delivers a few batches, so its database is reachable.
         let has_failed = link.state.is_failing()
             && !link.trickles
             && status.now_ms.since(link.since_ms) >= DATABASE_OUTAGE_THRESHOLD;

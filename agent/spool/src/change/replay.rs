@@ -1,8 +1,18 @@
-//! Resends held and unacknowledged batches.
+//! Resends batches that the next hop has confirmed but the spool still has: held batches, which are kept for this
+//! purpose, and batches that await an end-to-end acknowledgement.
 //!
-//! A replay copies the batches that it filters or that several links share, and a copy is about five times as large as
-//! a compacted original. The replay therefore pins its selection against eviction and, when space is low, copies only
-//! as fast as the link delivers.
+//! There are two actions. `Replay` is an operator's command, with a time range and an optional name pattern. `Restore`
+//! resends what a database may have lost. Both work through one link at a time, in slices of one transaction each:
+//!
+//! 1. `filter_deliveries` selects the batches in the time range, and can skip those that an earlier run has sent.
+//! 2. `make_space_for_replay` checks the space budget. If there is no space, the slice has to wait.
+//! 3. `replay_deliveries` returns the batches to the backlog. They get new sequence numbers, because the next hop would
+//!    discard the old ones as duplicates.
+//!
+//! A batch is requeued in place unless a pattern filters its lines or another link shares it. In those cases it is
+//! copied, and a copy is about five times as large as a compacted original. Making space for copies could evict held
+//! batches that have yet to be replayed. The replay therefore pins its selection against eviction and, when space is
+//! low, copies only as fast as the link delivers.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -35,13 +45,16 @@ const CLOCK_AHEAD_THRESHOLD: Duration = Duration::from_secs(60);
 pub(super) struct SpoolReplay {
     pub(super) time_range: RangeInclusive<WallTime>,
     pattern: Option<NamePattern>,
+    /// Whether to skip batches that an earlier run has sent, so that repeating an interrupted replay resumes it.
     only_once: bool,
+    /// Whether `time_range` extends to the time of the request, rather than ending at a fixed time in the past.
     until_now: bool,
-    /// Set for [`SpoolChangeAction::Restore`].
+    /// When the database lost its metrics. Set only for [`SpoolChangeAction::Restore`].
     lost_at: Option<WallTime>,
     /// The sequence numbers for the current link, allocated when its first batch is replayed.
     sequence: Option<ReplaySeqAllocator>,
-    /// The number of lines that the link has delivered so far, if the replay is blocked waiting for space.
+    /// The link's total of delivered lines, if the last slice must wait for deliveries to free space. The caller
+    /// compares it between attempts, and gives up if it stays the same for too long.
     pub(super) delivered_lines_if_blocked: Option<i64>,
 }
 
@@ -100,6 +113,8 @@ impl SpoolReplay {
     fn overlaps_time_range(&self, period: TimeRange) -> bool {
         let end = *self.time_range.end();
         let overlaps = period.first <= end && period.last >= *self.time_range.start();
+        // A batch that was confirmed while the clock was ahead has a timestamp in the future. The confirmation really
+        // happened in the past, so a range that extends to now includes it.
         overlaps || (self.until_now && period.first > end + CLOCK_AHEAD_THRESHOLD)
     }
 
@@ -118,7 +133,9 @@ impl SpoolReplay {
             return true;
         }
 
-        // A replay within a closed range is one of the deliveries to repeat.
+        // A batch records when it was last replayed, but not by which command. If the range has a fixed end, earlier
+        // runs of this command came after that end, and a replay inside the range is just another delivery to repeat.
+        // If the range extends to now, it contains the earlier runs, so any replay since its start counts as one.
         let earlier_runs_since = if self.until_now {
             self.time_range.start()
         } else {
@@ -184,7 +201,8 @@ impl Spool {
         self.table_cache.next_id.previous()
     }
 
-    /// Whether `link` has no queued or unacknowledged batch up to `last`.
+    /// Whether `link` has no queued or unacknowledged batch up to `last`. Returns false for an unknown link, and while
+    /// a corrupt file is being salvaged, because that file may contain more batches for the link.
     pub fn has_drained_through(&self, link: &str, last: BatchRowId) -> Result<bool, SpoolError> {
         let Some(link_id) = links::find_id_by_name(&self.db, link)? else {
             return Ok(false);
@@ -212,7 +230,8 @@ impl Spool {
         }
 
         let makes_copies = replay.has_pattern() || self.has_shared_batch(deliveries)?;
-        // Only the links of a running agent drain.
+        // When space is low, the budget allows more copies only once the link has nearly emptied its backlog. If the
+        // configuration came from the spool file, no agent is running to deliver the copies, so this does not apply.
         let is_drained = !self.config.is_from_spool_file
             && self.backlog_bytes(link)? < self.budget.limits.max_slice_bytes();
 
@@ -280,6 +299,8 @@ impl Spool {
             None => ReplaySeqAllocator::with_random_epoch(&self.db)?,
         };
         let pattern = replay.pattern.as_ref();
+        // Only `Restore` sets `lost_at`. It leaves a batch's `replayed_at` unchanged, so that an operator's replay does
+        // not mistake the restore for an earlier run of its own.
         let is_by_spool_command = replay.lost_at.is_none();
 
         let mut requeued_ids = Vec::new();

@@ -31,7 +31,8 @@ impl Spool {
         let leases = Arc::clone(&self.links[link].leases);
         let needed_before = leases.read_ahead_bound(lane);
 
-        // Each released lease needs a separate read, and there may be thousands.
+        // Each released lease needs a separate read, so one read may not be enough. There may be thousands of them, so
+        // stop once enough is buffered.
         let mut total_weight = 0;
         while total_weight < SUFFICIENT_READ_AHEAD_BYTES {
             let has_needed_rows = match needed_before {

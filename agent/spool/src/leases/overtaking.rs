@@ -57,10 +57,13 @@ impl SiteOvertakingTracker {
         now: Instant,
     ) -> bool {
         if self.sites.len() >= MAX_SITES {
+            // Clearing the table forgets which sites have queued rows. Any row up to this one could then be from the
+            // same site as a new row, so nothing overtakes until they have all been sent.
             self.reset(row, row);
         }
         if !has_backlog {
-            // Any unsent rows must have been dropped.
+            // The backlog is empty, so every row of an unknown site was either sent or dropped. Dropped rows never
+            // reach `on_sent`, so skip past them here, or they would keep new rows from overtaking.
             self.last_sent_in_order = self.last_sent_in_order.max(self.last_row_of_unknown_site);
         }
 

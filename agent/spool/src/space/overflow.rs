@@ -135,7 +135,7 @@ impl Spool {
     /// Evicts some unacknowledged batches if the spool or the disk is full, and if they can free enough space. Returns
     /// whether it evicted any.
     pub(super) fn evict_unacked_if_full(&mut self, now: WallTime) -> Result<bool, SpoolError> {
-        // Only the running agent knows the limits.
+        // The topology sets the limits. A configuration from the spool file has only an estimate, so evict nothing.
         if self.config.is_from_spool_file || self.budget.usage.unacknowledged_bytes == 0 {
             return Ok(false);
         }
@@ -148,7 +148,7 @@ impl Spool {
             return Ok(false);
         }
 
-        // A batch that another link has yet to send would stay in the file.
+        // Links share one stored copy of a batch, so evicting a batch that another link has yet to send frees no space.
         let links = links::all_ids(&self.db)?;
         let mut candidates = Vec::new();
         for id in self.unacked_eviction_candidates(&links)? {

@@ -95,7 +95,7 @@ impl Spool {
     fn plan_reclaim_step(&mut self, wanted_bytes: u64) -> Result<Option<SpaceReclaimStep>, SpoolError> {
         let link_excess = self.find_exceeded_link_limit()?;
 
-        // Only the running agent knows the limits.
+        // The topology sets the limits. A configuration from the spool file has only an estimate, so enforce none.
         if self.config.is_from_spool_file {
             return Ok(None);
         }
@@ -103,7 +103,8 @@ impl Spool {
             return Ok(None);
         }
 
-        // One large commit also leaves a long WAL. Only a WAL that cannot be truncated indicates a reader.
+        // An oversized WAL is taken to mean that a reader prevents its reuse, but one large commit also leaves a long
+        // WAL. Try to truncate it first, so that it stays oversized only if there is such a reader.
         if self.budget.is_wal_oversized() && self.budget.may_drop && !self.budget.is_disk_full {
             self.truncate_wal()?;
         }
@@ -183,7 +184,8 @@ impl Spool {
                     .insert(LinkSizeLimitKind::Held(link), max_bytes);
             }
 
-            // Nothing arrives at a full spool, so a limit on a dead link would never free it for the healthy links.
+            // A link's `max_size` is normally checked when its backlog grows, but nothing arrives at a full spool.
+            // Check it here too, or the backlog of a dead link would keep the spool full and starve the healthy links.
             if is_starving_a_link && let Some(max_bytes) = config.max_size_bytes {
                 self.budget.lower_backlog_target(
                     link,

@@ -91,8 +91,8 @@ impl SpoolTransaction<'_> {
             return Ok(BatchReplayOutcome { lines, is_in_place: false });
         }
 
-        // A held batch counts as accepted now, so that no later hop drops it for its age. An unacknowledged batch must
-        // keep holding back the watermark.
+        // A held batch counts as accepted now, so that no later hop drops it for its age. An unacknowledged batch may
+        // not have reached the database, so it keeps its original time, which holds back the watermark.
         let accepted_at = if state == Held {
             TimeRange::from_instant(now)
         } else {

@@ -108,7 +108,8 @@ impl<'a> SpoolTransaction<'a> {
             .transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Backlog, amount);
         self.tallies.add(link, &origin, TallyAccount::Accepted, amount);
 
-        // The link rewinds to this batch, and later batches in the cache may already be delivered.
+        // The link rewinds to this batch and reads on from there. The cache may still contain later batches that are
+        // already delivered, so clear it to avoid sending them again.
         self.effects.batches_to_cache = None;
         self.effects
             .unacked_changes

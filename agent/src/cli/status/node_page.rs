@@ -147,6 +147,8 @@ fn outbound_link_row(
     let delivered = number_cell(link.confirmed_lines);
     let in_flight = number_cell(link.in_flight_batches as u64);
     let empty = TableCell::default;
+    // The cells follow `LINK_HEADINGS`. The empty ones come from the spool: the backlog's size, age and drain time, and
+    // then the unacknowledged, set-aside and held lines.
     vec![name, state, empty(), empty(), empty(), rate, delivered, empty(), empty(), empty(), in_flight]
 }
 
@@ -181,6 +183,7 @@ fn backlog_row(
         _ => String::new(),
     };
 
+    // The cells follow `LINK_HEADINGS`. The last column, batches in flight, is only for links without a local backlog.
     vec![
         TableCell::text(&report.name),
         state,

@@ -118,7 +118,8 @@ impl GraphiteRestartObserver {
             while successful_probes < REQUIRED_SUCCESSFUL_PROBES && self.has_deliveries(server) {
                 let probe = timeout(UNREACHABLE_PROBE_INTERVAL, network.connect(server.clone())).await;
 
-                // Close the connection before sleeping.
+                // The outer result is the timeout's, and the inner one is the connection attempt's. `map(drop)` closes
+                // a successful connection at once, so that it does not stay open during the sleep.
                 match probe.map(|connection| connection.map(drop)) {
                     Ok(Ok(())) => {
                         successful_probes += 1;

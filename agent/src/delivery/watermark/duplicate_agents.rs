@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use forwarder::WallTime;
 
-/// How long a duplicate is reported after the last evidence. The clone may only be cut off.
+/// How long a duplicate is still reported after two processes were last seen running side by side. When the watermarks
+/// of one stop arriving, it may have lost its connection rather than exited, so the report does not end at once.
 const DUPLICATE_REPORT_DURATION: Duration = Duration::from_secs(15 * 60);
 /// Two processes must have run side by side for this long, which allows for a clock correction at a restart.
 const MIN_OVERLAP: Duration = Duration::from_secs(5);

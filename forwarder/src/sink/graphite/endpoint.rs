@@ -1,5 +1,12 @@
 //! One Graphite endpoint: its connections and the evidence gathered from their responses. Does no I/O.
 //!
+//! Graphite sends no acknowledgements. A *response* is the FIN with which it closes a connection that the sink has
+//! half-closed. A connection has one of three roles:
+//!
+//! - A *carrier* sends lines.
+//! - The *witness* stays open and idle. If it closes too, a carrier's FIN may mean that Graphite has exited.
+//! - A *probe* is half-closed to test whether Graphite responds.
+//!
 //! The witness connects by hostname and the other connections reuse its address, so that all of them reach the same
 //! host.
 
@@ -40,7 +47,7 @@ const ORDERED_TARGET_READ_TIME: Duration = TARGET_READ_TIME.saturating_mul(3);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct GraphitePoolSettings {
     pub(super) confirm: GraphiteConfirmMode,
-    /// Maximum number of carriers per endpoint.
+    /// Maximum number of carriers (connections that send lines) per endpoint.
     pub(super) max_carriers: usize,
     pub(super) is_ordered: bool,
     /// Whether there are other endpoints that take over an endpoint's lines only after it has failed.
@@ -107,7 +114,8 @@ pub(super) struct GraphiteEndpointState {
     last_pause: Option<PastGraphiteServerPause>,
     /// The latency of the last valid response.
     last_latency: Option<Duration>,
-    /// Whether lines timed out and none have been confirmed since. Probe responses then do not count as progress.
+    /// Whether a carrier timed out and no lines have been confirmed since. A response to a probe normally counts as
+    /// progress while lines await confirmation, but not while this is set.
     is_overdue: bool,
     /// Whether the peer closed a connection on its first lines and none have been confirmed since.
     is_rejecting_lines: bool,
@@ -165,7 +173,8 @@ impl GraphiteEndpointState {
         self.has_connection(GraphiteConnection::has_unconfirmed_lines)
     }
 
-    /// Whether the endpoint is connected and has not failed.
+    /// Whether the endpoint is connected and has not failed. If its connection is still too new to trust, this returns
+    /// false and schedules a wakeup on `timer` for when it is old enough.
     pub(super) fn is_up(&self, timer: &NextWakeupTracker) -> bool {
         if self.session.retry_at.is_some() {
             return false;
@@ -186,6 +195,7 @@ impl GraphiteEndpointState {
     }
 
     /// Whether traffic should fail over to another endpoint. Opening the first connection does not count as a failure.
+    /// Like `is_up`, this may schedule a wakeup on `timer`.
     pub(super) fn has_failed(&self, timer: &NextWakeupTracker) -> bool {
         self.session.retry_at.is_some() || (self.is_proxy_suspected(timer.now) && !self.is_up(timer))
     }
@@ -199,7 +209,8 @@ impl GraphiteEndpointState {
         }
     }
 
-    /// Whether the endpoint is up and appears to be reading all lines sent to it.
+    /// Whether the endpoint is up and appears to be reading all lines sent to it. May schedule a wakeup on `timer`, as
+    /// in `is_up` or for when unread lines become late.
     pub(super) fn is_reading(&self, timer: &NextWakeupTracker) -> bool {
         if !self.is_up(timer) || self.is_hung(timer.now) {
             return false;
@@ -212,7 +223,8 @@ impl GraphiteEndpointState {
         !has_late_lines
     }
 
-    /// The length of recent pauses after which Graphite resumed reading.
+    /// An estimate of how long Graphite pauses before it resumes reading, based on its recent pauses. Zero if none has
+    /// ended within `SLOWNESS_MEMORY_DURATION`.
     pub(super) fn recovered_stall_duration(&self, now: Instant) -> Duration {
         match self.last_pause {
             Some(pause) if now < pause.ended_at + SLOWNESS_MEMORY_DURATION => pause.duration,

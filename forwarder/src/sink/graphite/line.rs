@@ -6,10 +6,12 @@
 use memchr::{memchr, memchr_iter, memmem};
 use topology::exporter_label;
 
-/// Every line that needs rewriting contains one of these patterns. Few other lines do.
+/// Byte sequences that suggest a line needs rewriting: a number with a leading `+` or a bare decimal point, or an
+/// internal tag (`=|`). `may_need_rewriting` also looks for tags that start with a symbol.
 const REWRITE_PATTERNS: [&[u8]; 6] = [b" +", b" .", b" -.", b". ", b".\n", b"=|"];
 
-/// Rewrites the lines in `text[start..]` without changing their numeric values.
+/// Rewrites the lines in `text[start..]` for Graphite. Numbers are reformatted but keep their values, internal tags are
+/// removed, and a tag that resembles `__name__` gets a `_` prefix. Lines that carry a non-finite value are removed.
 pub(super) fn normalize_lines(text: &mut Vec<u8>, start: usize) {
     if !may_need_rewriting(&text[start..]) {
         return;
@@ -37,9 +39,11 @@ fn may_need_rewriting(lines: &[u8]) -> bool {
     })
 }
 
-/// The last line of `text` with the same name and timestamp as its first line.
+/// The last line of `text` with the same name and timestamp as its first line. This is the first line itself if no
+/// later one matches. Returns `None` only if `text` is empty.
 pub(super) fn last_line_for_first_point(text: &[u8]) -> Option<&[u8]> {
     fn name_and_timestamp(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+        // A line is `name value timestamp`, so taking every second field skips the value.
         line.split(|&byte| byte == b' ').step_by(2)
     }
 

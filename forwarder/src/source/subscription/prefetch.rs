@@ -8,14 +8,16 @@ const ASSUMED_FRAME_BYTES: usize = 4096;
 /// The largest byte window that a subscription requests.
 pub(super) const MAX_PREFETCH_BYTES: usize = 8 * 1024 * 1024;
 
-/// The messages and bytes that one SUBSCRIBE allows.
+/// The window of one subscription: how much the upstream may push before it must wait for an ACK. It is given in both
+/// messages and bytes, because upstreams differ in which they count.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SubscribePrefetchLimit {
     pub(super) messages: u16,
     pub(super) bytes: usize,
 }
 
-/// The prefetch slots of all subscriptions in a session.
+/// The prefetch slots of all subscriptions in a session. A message occupies one slot from its arrival until its ACK or
+/// NACK.
 #[derive(Debug)]
 pub(super) struct PrefetchSlots {
     /// Whether the upstream limits bytes rather than messages.
@@ -26,7 +28,7 @@ pub(super) struct PrefetchSlots {
     /// The number of unacknowledged messages and their total frame size.
     unacked_messages: usize,
     unacked_bytes: usize,
-    /// The average frame size.
+    /// The average frame size of the unacknowledged messages as of the last arrival. Converts between bytes and slots.
     average_frame_bytes: usize,
 }
 
@@ -42,7 +44,7 @@ impl PrefetchSlots {
         }
     }
 
-    /// The window for this many messages.
+    /// The window to request for this many messages. Its byte limit assumes that they have the average frame size.
     pub(super) fn window_for(&self, messages: u16) -> SubscribePrefetchLimit {
         let bytes = (usize::from(messages) * self.average_frame_bytes).clamp(1, MAX_PREFETCH_BYTES);
         SubscribePrefetchLimit { messages, bytes }
@@ -76,9 +78,11 @@ impl PrefetchSlots {
         self.unacked_messages + free_bytes.div_ceil(self.average_frame_bytes)
     }
 
-    /// Whether the prefetch is exhausted. This uses `==` rather than `<=` because an agent may apply the byte limit
-    /// from the SUBSCRIBE instead of the message count. Once it has exceeded the count, the count cannot be what blocks
-    /// it.
+    /// Whether the upstream must wait for an ACK before it can push more.
+    ///
+    /// An upstream that enforces the message limit stops exactly at the capacity. An upstream agent may enforce the
+    /// byte limit of the SUBSCRIBE instead, and so push more messages than that. Exceeding the capacity thus shows that
+    /// the message limit does not block the upstream, which is why this uses `==` rather than `<=`.
     pub(super) fn is_exhausted(&self) -> bool {
         self.capacity() == self.unacked_messages
     }

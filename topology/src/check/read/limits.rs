@@ -11,7 +11,8 @@ const MAX_CONNECTIONS: usize = 60_000;
 const CONNECTIONS_PER_NODE: usize = 2;
 /// A higher limit would make no difference.
 const MAX_LINES_PER_SECOND: usize = 100_000_000;
-/// An agent tracks 8,000,000 series across all clients.
+/// The highest valid `series_per_client`. An agent tracks at most 8,000,000 series across all clients, so this leaves a
+/// quarter of them for other clients.
 const MAX_SERIES_PER_CLIENT: usize = 6_000_000;
 
 keys! { ClientLimits:
@@ -48,6 +49,7 @@ impl Default for ClientLimits {
 
 /// The `limits` of an agent.
 pub(crate) fn read_client_limits(value: &ConfigValue<'_>) -> ConfigCheckResult<ClientLimits> {
+    // The `keys!` table above generates `KEYS` and `read_independent_keys`, which parses each key into its field.
     let section = ConfigSection::parse(value, KEYS)?;
     let mut limits = ClientLimits::default();
     read_independent_keys(&mut limits, &section)?;

@@ -281,7 +281,7 @@ impl SpoolDirectory {
     /// Preallocates `bytes` for the WAL, regardless of its current length.
     pub(super) fn preallocate_wal(&self, bytes: u64) -> io::Result<()> {
         #[cfg(test)]
-        small_disk::check_free_space(&self.dir, self.bytes_to_preallocate(0, bytes))?;
+        small_disk::check_simulated_free_space(&self.dir, self.bytes_to_preallocate(0, bytes))?;
 
         let Some(wal_files) = &self.wal_files else {
             return Ok(());
@@ -306,7 +306,7 @@ impl SpoolDirectory {
         }
 
         #[cfg(test)]
-        small_disk::check_free_space(&self.dir, bytes - file_capacity_bytes(&metadata))?;
+        small_disk::check_simulated_free_space(&self.dir, bytes - file_capacity_bytes(&metadata))?;
         preallocate_range(database, metadata.len(), bytes - metadata.len())
     }
 

@@ -163,8 +163,8 @@ pub use tables::outages::MAX_OUTAGES;
 pub use tables::outages::Outage;
 pub use tables::rejections::RejectedSamplesSummary;
 pub use tables::seen::SeqChunks;
-pub use tables::seen::SeqRecordKey;
 use tables::seen::SeqRecordStore;
+pub use tables::seen::SeqSetName;
 use tables::{losses, outages};
 pub use transaction::SpoolTransaction;
 use transaction::{

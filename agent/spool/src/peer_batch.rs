@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use forwarder::{Lane, TimeRange, WallTime};
 
-use crate::tables::seen::SeqRecordKey;
+use crate::tables::seen::SeqSetName;
 use crate::{GlobalBatchId, SealedBatch};
 
 /// A batch from another node. Its sequence number is recorded in the transaction that stores it, so that resends are
@@ -64,13 +64,13 @@ impl PeerBatch {
     /// already contains it if the batch arrived earlier under a different topology. A batch that returns to `node` on a
     /// new route is not a duplicate, so it uses separate records.
     pub(super) fn dedup_record_names(&self, node: &str) -> (String, String) {
-        let mut origin_record = SeqRecordKey::Origin(&self.id.origin).to_string();
-        let mut sender_record = SeqRecordKey::Via(&self.sent_by).to_string();
+        let mut origin_record = SeqSetName::Origin(&self.id.origin).to_string();
+        let mut sender_record = SeqSetName::Via(&self.sent_by).to_string();
 
         let has_returned = self.hops.split(',').any(|hop| hop == node);
         if has_returned {
-            origin_record = SeqRecordKey::Returned(&origin_record).to_string();
-            sender_record = SeqRecordKey::Returned(&sender_record).to_string();
+            origin_record = SeqSetName::Returned(&origin_record).to_string();
+            sender_record = SeqSetName::Returned(&sender_record).to_string();
         }
 
         if self.is_on_expected_route {

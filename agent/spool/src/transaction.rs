@@ -29,7 +29,7 @@ use crate::tables::dead_letters::DeadLetterStore;
 use crate::tables::deliveries::{self, DeliverySeqAndTotals};
 use crate::tables::losses::{DroppedMetrics, InputLoss};
 use crate::tables::names::{OriginEpoch, QueueAndOriginTables};
-use crate::tables::seen::{DedupOutcome, SeqRecordKey};
+use crate::tables::seen::{DedupOutcome, SeqSetName};
 use crate::tables::segments;
 use crate::tables::tally::{TallyAccount, TallyChanges};
 use crate::{
@@ -216,7 +216,7 @@ impl<'a> SpoolTransaction<'a> {
         self.delete_empty_blocks()?;
         self.tallies.write(self.tx)?;
 
-        self.record_allocated_seqs()?;
+        self.record_allocated_seq_ranges()?;
         self.seq_records.write(self.tx, &mut self.table_cache.seq_records)?;
 
         // Trimming writes to the file, so it needs disk space. Only a transaction that appends has preallocated any.
@@ -241,14 +241,14 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// Records the numbers that this transaction has allocated from this node's sequences.
-    fn record_allocated_seqs(&mut self) -> Result<(), rusqlite::Error> {
+    fn record_allocated_seq_ranges(&mut self) -> Result<(), rusqlite::Error> {
         let CachedTableState { names, next_seqs, .. } = &mut *self.table_cache;
         for (sequence, (&first, &next)) in next_seqs.iter().zip(&self.effects.next_seqs).enumerate() {
             if first < next {
                 let OriginEpoch { origin, epoch } =
                     names.look_up_identity(self.tx, names.own_identity_ids[sequence])?;
                 self.seq_records
-                    .add(SeqRecordKey::NumberedBy(&origin), epoch, first..next);
+                    .add(SeqSetName::NumberedBy(&origin), epoch, first..next);
             }
         }
         Ok(())
@@ -325,7 +325,7 @@ impl<'a> SpoolTransaction<'a> {
     fn append_renumbered(&mut self, peer_batch: &PeerBatch) -> Result<(), rusqlite::Error> {
         let PeerBatch { id: global_id, hops, .. } = peer_batch;
         self.seq_records
-            .add(SeqRecordKey::Renumbered, global_id.epoch, [global_id.seq]);
+            .add(SeqSetName::Renumbered, global_id.epoch, [global_id.seq]);
         tracing::debug!(
             number = global_id.to_public_string(),
             from = &*peer_batch.sent_by,
@@ -357,7 +357,7 @@ impl<'a> SpoolTransaction<'a> {
         if !parts.is_empty() {
             let seqs = parts.iter().map(|part| part.seq);
             self.seq_records.add_with_accept_time(
-                SeqRecordKey::Origin(&origin.node),
+                SeqSetName::Origin(&origin.node),
                 origin.epoch,
                 seqs,
                 *accepted_at,
@@ -369,14 +369,14 @@ impl<'a> SpoolTransaction<'a> {
             && let Some(send_seq) = send_seq
         {
             self.seq_records
-                .add(SeqRecordKey::ProcessedFrom(sender), send_seq.run, [send_seq.number]);
+                .add(SeqSetName::ProcessedFrom(sender), send_seq.run, [send_seq.number]);
         }
     }
 
     /// Records a send sequence number that a broker has confirmed for `queue`.
     pub(super) fn record_confirmed_send_seq(&mut self, queue: &str, send_seq: SendSeq) {
         self.seq_records
-            .add(SeqRecordKey::SentTo(queue), send_seq.run, [send_seq.number]);
+            .add(SeqSetName::SentTo(queue), send_seq.run, [send_seq.number]);
     }
 
     /// Records that the rows from `first` onward arrived from other nodes in `lane`.

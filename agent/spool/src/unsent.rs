@@ -9,7 +9,7 @@ use rusqlite::Connection;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::seq_range_set::SeqRangeSet;
 use crate::tables::links;
-use crate::tables::seen::{self, SeqRecordKey};
+use crate::tables::seen::{self, SeqSetName};
 use crate::tables::tally::{self, LinkTallyTotals, TallyAccount};
 use crate::tables::{deliveries, evicted};
 use crate::{Spool, SpoolError};
@@ -152,7 +152,7 @@ impl Spool {
     ) -> Result<(SeqRangeSet, u64), SpoolError> {
         let mut runs = Vec::new();
         for queue in queues {
-            let record = SeqRecordKey::SentTo(queue).to_string();
+            let record = SeqSetName::SentTo(queue).to_string();
             for run in self.table_cache.seq_records.run_epochs(&record) {
                 runs.push((record.clone(), run));
             }
@@ -179,7 +179,7 @@ impl Spool {
 
     /// The latest runs of `sender` from which messages have been processed here.
     pub fn processed_runs(&self, sender: &str) -> Vec<Epoch> {
-        let record = SeqRecordKey::ProcessedFrom(sender).to_string();
+        let record = SeqSetName::ProcessedFrom(sender).to_string();
         self.table_cache
             .seq_records
             .run_epochs(&record)
@@ -195,7 +195,7 @@ impl Spool {
         send_seqs: &SeqRangeSet,
         max_ranges: usize,
     ) -> Result<SeqRangeSet, SpoolError> {
-        let record = SeqRecordKey::ProcessedFrom(sender).to_string();
+        let record = SeqSetName::ProcessedFrom(sender).to_string();
 
         let mut processed_seqs = SeqRangeSet::default();
         for (run, first_seq) in send_seqs.lowest_per_epoch() {

@@ -38,12 +38,12 @@ pub(crate) struct ClockSkewEstimator(Mutex<ClockSkewState>);
 struct ClockSkewState {
     nodes: BTreeMap<Arc<str>, ClockOffsetEstimate>,
     /// The last frame that was on time, by broker.
-    on_time_frames: HashMap<String, UndelayedFrameArrival>,
+    on_time_frames: HashMap<String, PromptBrokerDelivery>,
 }
 
 /// A frame that has passed through a broker without delay.
 #[derive(Debug)]
-struct UndelayedFrameArrival {
+struct PromptBrokerDelivery {
     sender: Arc<str>,
     arrived_at: SteadyTime,
 }
@@ -102,7 +102,7 @@ impl ClockSkewEstimator {
         }
 
         if is_on_time {
-            let frame = UndelayedFrameArrival { sender: Arc::clone(node), arrived_at: now.steady() };
+            let frame = PromptBrokerDelivery { sender: Arc::clone(node), arrived_at: now.steady() };
             state.on_time_frames.insert(broker.to_owned(), frame);
         }
     }

@@ -86,7 +86,7 @@ impl<'a> SingleSampleRawSeries<'a> {
         let mut rest = content;
         let name_bytes = take_labels_and_measure_name(&mut rest)?;
         let (key, sample) = content.split_at(content.len() - rest.len());
-        let time_ms = parse_sample_timestamp(take_short_field(SAMPLE_KEY, &mut rest)?)?;
+        let time_ms = decode_plain_sample_timestamp(take_short_field(SAMPLE_KEY, &mut rest)?)?;
 
         let has_other_fields = !rest.is_empty() && !is_metadata_and_start_timestamp(rest);
         if has_other_fields || field.len() > MAX_VERBATIM_SERIES_BYTES {
@@ -252,7 +252,7 @@ fn take_long_field<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]
 
 /// The timestamp of a sample that contains only a float and a timestamp, in that order. A zero float may be omitted.
 #[inline]
-fn parse_sample_timestamp(sample: &[u8]) -> Option<i64> {
+fn decode_plain_sample_timestamp(sample: &[u8]) -> Option<i64> {
     let mut rest = match sample {
         [SAMPLE_VALUE_KEY, _, _, _, _, _, _, _, _, SAMPLE_TIMESTAMP_KEY, timestamp @ ..] => timestamp,
         [SAMPLE_TIMESTAMP_KEY, timestamp @ ..] => timestamp,

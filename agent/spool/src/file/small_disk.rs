@@ -24,7 +24,7 @@ pub(super) fn simulated_free_bytes(dir: &Path) -> Option<u64> {
     Some(SIZE.get()?.saturating_sub(used_bytes(dir)))
 }
 
-pub(super) fn check_free_space(dir: &Path, bytes: u64) -> io::Result<()> {
+pub(super) fn check_simulated_free_space(dir: &Path, bytes: u64) -> io::Result<()> {
     if simulated_free_bytes(dir).is_some_and(|free| free < bytes) {
         Err(io::ErrorKind::StorageFull.into())
     } else {

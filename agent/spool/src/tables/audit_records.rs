@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::global_batch_id::public_epoch_name;
 use crate::sqlite::read_optional_time;
 use crate::tables::salvage::progress;
-use crate::tables::seen::{self, SeqChunks, SeqRecordKey};
+use crate::tables::seen::{self, SeqChunks, SeqSetName};
 
 /// The batches that a node accepted, and the outcome of each.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ pub(crate) fn read_audit_records(db: &Connection) -> Result<AuditRecords, rusqli
     let is_salvaging = progress::has_unfinished_salvage(&tx)?;
 
     let lost_chunks = collect_into_chunks(tx.prepare("SELECT epoch, seq FROM lost")?.query([])?)?;
-    records.insert(SeqRecordKey::Lost.to_string(), group_by_epoch(lost_chunks, |epoch| Some(Epoch(epoch))));
+    records.insert(SeqSetName::Lost.to_string(), group_by_epoch(lost_chunks, |epoch| Some(Epoch(epoch))));
 
     Ok(AuditRecords {
         is_salvaging,

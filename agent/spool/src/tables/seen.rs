@@ -24,7 +24,7 @@ use crate::GlobalBatchId;
 pub(crate) use bounds::{accept_time_upper_bound, max_epochs_per_source, record_seq_eviction};
 pub(crate) use checksums::visit_dedup_keys;
 pub use chunks::SeqChunks;
-pub use record::SeqRecordKey;
+pub use record::SeqSetName;
 use sources::SeqRecordIndex;
 
 /// Number of epochs per origin in which missing batches are counted: the current epoch, and the epoch whose backlog
@@ -132,7 +132,7 @@ impl SeqRecordStore {
         accepted_at: Option<TimeRange>,
     ) -> Result<(), rusqlite::Error> {
         self.sources
-            .upsert_epoch(tx, epoch, SeqRecordKey::source_name(record), accepted_at)?;
+            .upsert_epoch(tx, epoch, SeqSetName::source_name(record), accepted_at)?;
 
         for chunk_seqs in
             seqs.chunk_by(|seq, next| SeqChunks::chunk_index(*seq) == SeqChunks::chunk_index(*next))
@@ -170,7 +170,7 @@ impl SeqRecordStore {
     ) -> Result<(), rusqlite::Error> {
         if chunks.is_complete() {
             self.sources
-                .upsert_epoch(tx, epoch, SeqRecordKey::source_name(record), Some(accepted_at))?;
+                .upsert_epoch(tx, epoch, SeqSetName::source_name(record), Some(accepted_at))?;
             return self.write_row(tx, record, epoch, chunks, 0);
         }
 
@@ -367,10 +367,10 @@ pub(crate) fn visit_batch_seq_rows(
 ) -> Result<(), rusqlite::Error> {
     let mut statement =
         db.prepare("SELECT first, last, bits, checksum, record, epoch, source FROM seen WHERE record <> ?1")?;
-    let mut rows = statement.query([SeqRecordKey::NoChecksum.to_string()])?;
+    let mut rows = statement.query([SeqSetName::NoChecksum.to_string()])?;
 
     while let Some(row) = rows.next()? {
-        let source = SeqRecordKey::parse(row.get_ref(6)?.as_str()?);
+        let source = SeqSetName::parse(row.get_ref(6)?.as_str()?);
         let Some(chunks) = read_chunks(row)? else { continue };
         if !source.has_send_seqs() {
             visit(row.get(4)?, Epoch(row.get(5)?), chunks);
@@ -391,7 +391,7 @@ fn has_same_content(
     checksum: u32,
 ) -> Result<bool, rusqlite::Error> {
     Ok(checksums::has_checksum(db, batch_id, checksum)?
-        || is_in_record(db, &SeqRecordKey::NoChecksum.to_string(), batch_id)?)
+        || is_in_record(db, &SeqSetName::NoChecksum.to_string(), batch_id)?)
 }
 
 /// Records that a batch was lost to corruption, so that the spool accepts it if it is resent.

@@ -449,7 +449,7 @@ impl SpoolModel {
         let mut assigned_seqs = BTreeSet::new();
         let mut accounted_seqs = BTreeSet::new();
         for (record, epochs) in records.into_iter().chain([("kept".to_owned(), stored_seqs)]) {
-            let target = if matches!(SeqRecordKey::parse(&record), SeqRecordKey::NumberedBy(_)) {
+            let target = if matches!(SeqSetName::parse(&record), SeqSetName::NumberedBy(_)) {
                 &mut assigned_seqs
             } else {
                 &mut accounted_seqs

@@ -10,7 +10,7 @@ use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::batches::{self, BatchAccountingColumns};
 use crate::tables::losses::{self, DroppedMetrics, InputLoss};
 use crate::tables::names::OriginEpoch;
-use crate::tables::seen::SeqRecordKey;
+use crate::tables::seen::SeqSetName;
 use crate::tables::tally::TallyAccount;
 use crate::tables::{deliveries, links, set_aside};
 use crate::{BatchTotals, DropReason, SpoolLink};
@@ -290,7 +290,7 @@ impl SpoolTransaction<'_> {
         let BatchAccountingColumns { identity, seq, amount, accepted_at } =
             batches::read_summary(self.tx, id)?;
         let OriginEpoch { origin, epoch } = self.table_cache.names.look_up_identity(self.tx, identity)?;
-        self.seq_records.add(SeqRecordKey::Dropped, epoch, [seq]);
+        self.seq_records.add(SeqSetName::Dropped, epoch, [seq]);
         Ok(DroppedMetrics { origin, reason, amount, accepted_at, dropped_at })
     }
 }

@@ -9,7 +9,7 @@ use super::{OutcomeAwaitingSalvage, SameEpochDeliveries, SetAsideBatchEvent, Spo
 use crate::ids::BatchDeliveryState::{self, Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::tables::batches::{self, BatchIdentity, BatchProvenance};
-use crate::tables::seen::SeqRecordKey;
+use crate::tables::seen::SeqSetName;
 use crate::tables::tally::TallyAccount;
 use crate::tables::{deliveries, held, links, runs, set_aside, unacknowledged};
 use crate::{BatchTotals, DeliveryOutcome, RawBatch};
@@ -230,7 +230,7 @@ impl SpoolTransaction<'_> {
                 self.tallies.add(link_id, &origin, account, amount);
             }
 
-            let record = SeqRecordKey::ConfirmedBy(&self.config.links[link].downstream_nodes);
+            let record = SeqSetName::ConfirmedBy(&self.config.links[link].downstream_nodes);
             self.seq_records.add_with_accept_time(
                 record,
                 epoch,

@@ -13,7 +13,7 @@ use crate::tables::batches::{self, BatchIdentity};
 use crate::tables::deliveries::DeliveryToChange;
 use crate::tables::held::{self, DeliveryReplayTimes, LinesToReplay};
 use crate::tables::names::{self, OriginEpoch, QueueAndOriginTables};
-use crate::tables::seen::SeqRecordKey;
+use crate::tables::seen::SeqSetName;
 use crate::{CachedTableState, DropReason, GlobalBatchId, RawBatch};
 
 /// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
@@ -192,7 +192,7 @@ impl SpoolTransaction<'_> {
         let seq = sequence.next_seq;
         sequence.next_seq += 1;
         self.seq_records
-            .add(SeqRecordKey::NumberedBy(&origin), sequence.epoch, [seq]);
+            .add(SeqSetName::NumberedBy(&origin), sequence.epoch, [seq]);
 
         Ok(BatchIdentity {
             identity_id,

@@ -17,7 +17,7 @@ use topology::model::{HashRing, RingShard, ShardMask};
 use super::{ReplaySeqAllocator, SameEpochDeliveries, SpoolTransaction};
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::deliveries;
-use crate::tables::seen::SeqRecordKey;
+use crate::tables::seen::SeqSetName;
 use crate::timestamp_bounds::BatchTimestampBounds;
 use crate::{DropReason, RawBatch, SealedBatch};
 
@@ -102,7 +102,7 @@ impl SpoolTransaction<'_> {
             };
 
             if let Some(SameEpochDeliveries { epoch, seqs, .. }) = self.withdraw_delivery(from, state, id)? {
-                self.seq_records.add(SeqRecordKey::Renumbered, epoch, seqs);
+                self.seq_records.add(SeqSetName::Renumbered, epoch, seqs);
                 tracing::debug!(batch = %id, link = self.link_name(from), "batch moved into a ring");
             }
 

@@ -6,7 +6,7 @@ use forwarder::source::subscription;
 use forwarder::{Epoch, TimeRange};
 use rusqlite::Connection;
 
-use crate::tables::seen::{SeqRecordKey, SeqRecordStore};
+use crate::tables::seen::{SeqRecordStore, SeqSetName};
 
 /// The sequence numbers that a transaction adds to [`SeqRecordStore`], by record and epoch.
 #[derive(Debug, Default)]
@@ -25,12 +25,7 @@ struct SeqsToRecord {
 
 impl PendingSeqRecords {
     /// Adds sequence numbers of one epoch to a record.
-    pub(super) fn add(
-        &mut self,
-        record: SeqRecordKey<'_>,
-        epoch: Epoch,
-        seqs: impl IntoIterator<Item = u64>,
-    ) {
+    pub(super) fn add(&mut self, record: SeqSetName<'_>, epoch: Epoch, seqs: impl IntoIterator<Item = u64>) {
         self.numbers
             .entry((record.to_string(), epoch))
             .or_default()
@@ -41,7 +36,7 @@ impl PendingSeqRecords {
     /// Adds the sequence numbers of batches that were accepted within `accepted_at`.
     pub(super) fn add_with_accept_time(
         &mut self,
-        record: SeqRecordKey<'_>,
+        record: SeqSetName<'_>,
         epoch: Epoch,
         seqs: impl IntoIterator<Item = u64>,
         accepted_at: TimeRange,
@@ -62,7 +57,7 @@ impl PendingSeqRecords {
     ) -> Result<(), rusqlite::Error> {
         let mut records: Vec<_> = self.numbers.iter_mut().collect();
         // Write the records that have a source first, because only they can create an epoch.
-        records.sort_by_key(|((record, _), _)| SeqRecordKey::source_name(record).is_none());
+        records.sort_by_key(|((record, _), _)| SeqSetName::source_name(record).is_none());
 
         for ((record, epoch), SeqsToRecord { seqs, accepted_at }) in records {
             seqs.sort_unstable();

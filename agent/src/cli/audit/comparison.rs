@@ -9,7 +9,7 @@ use forwarder::WallTime;
 use forwarder::humanize::format_thousands;
 use serde::Serialize;
 use spool::SeqRangeSet;
-use spool::{AuditRecords, SeqChunks, SeqRecordKey, SeqsByEpoch};
+use spool::{AuditRecords, SeqChunks, SeqSetName, SeqsByEpoch};
 use topology::model::{Agent, LinkGraph, Mesh};
 
 /// The records of each reachable agent, by name.
@@ -121,7 +121,7 @@ impl<'a> MeshAuditReconciler<'a> {
 
             let mut next_hops = self.next_hop_lists(agent);
             for name in audit.records.keys() {
-                if let SeqRecordKey::ConfirmedBy(to) = SeqRecordKey::parse(name) {
+                if let SeqSetName::ConfirmedBy(to) = SeqSetName::parse(name) {
                     next_hops.insert(to.to_owned());
                 }
             }
@@ -150,7 +150,7 @@ impl<'a> MeshAuditReconciler<'a> {
 
     /// Compares the batches that the next hops `to` confirmed with the batches that they recorded as accepted.
     fn audit_link(&self, agent: &str, to: &str, audit: &AuditRecords) -> AuditFinding {
-        let confirmed = union_of_seq_records(audit.records.get(&SeqRecordKey::ConfirmedBy(to).to_string()));
+        let confirmed = union_of_seq_records(audit.records.get(&SeqSetName::ConfirmedBy(to).to_string()));
         let mut finding = AuditFinding {
             agent: agent.to_owned(),
             to: Some(to.to_owned()),
@@ -345,11 +345,11 @@ fn audit_agent(name: &str, audit: &AuditRecords) -> AuditFinding {
     let accepted = received.union(&numbered).union(&in_spool);
 
     let dropped = union_of_seq_records(
-        [SeqRecordKey::Dropped, SeqRecordKey::Lost]
+        [SeqSetName::Dropped, SeqSetName::Lost]
             .iter()
             .filter_map(|record| audit.records.get(&record.to_string())),
     );
-    let renumbered = union_of_seq_records(audit.records.get(&SeqRecordKey::Renumbered.to_string()));
+    let renumbered = union_of_seq_records(audit.records.get(&SeqSetName::Renumbered.to_string()));
     let merged = numbered.intersection(&renumbered).difference(&dropped);
     let forwarded = accepted
         .intersection(&departed)
@@ -394,7 +394,7 @@ pub(super) fn origins_by_epoch<'a>(
 ) -> BTreeMap<String, String> {
     let mut origins = BTreeMap::new();
     for (record, numbers) in accounts.into_iter().flat_map(|audit| &audit.records) {
-        if let Some(SeqRecordKey::Origin(name)) = SeqRecordKey::source_name(record).map(SeqRecordKey::parse) {
+        if let Some(SeqSetName::Origin(name)) = SeqSetName::source_name(record).map(SeqSetName::parse) {
             origins.extend(numbers.keys().map(|epoch| (epoch.clone(), name.to_owned())));
         }
     }
@@ -412,13 +412,12 @@ fn union_of_seq_records<'a>(records: impl IntoIterator<Item = &'a SeqsByEpoch>) 
 }
 
 fn audit_record_category(record: &str) -> Option<AuditRecordCategory> {
-    match SeqRecordKey::parse(record) {
-        SeqRecordKey::EvictedFrom(_) => None,
-        SeqRecordKey::NumberedBy(_) => Some(AuditRecordCategory::Numbered),
-        SeqRecordKey::ConfirmedBy(_)
-        | SeqRecordKey::Dropped
-        | SeqRecordKey::Renumbered
-        | SeqRecordKey::Lost => Some(AuditRecordCategory::Departed),
+    match SeqSetName::parse(record) {
+        SeqSetName::EvictedFrom(_) => None,
+        SeqSetName::NumberedBy(_) => Some(AuditRecordCategory::Numbered),
+        SeqSetName::ConfirmedBy(_) | SeqSetName::Dropped | SeqSetName::Renumbered | SeqSetName::Lost => {
+            Some(AuditRecordCategory::Departed)
+        }
         _ => Some(AuditRecordCategory::Received),
     }
 }
@@ -439,8 +438,8 @@ fn seqs_evicted_from_records(
     audit: &AuditRecords,
     wanted_kind: AuditRecordCategory,
 ) -> impl Iterator<Item = &SeqsByEpoch> {
-    let is_wanted = move |record: &str| match SeqRecordKey::parse(record) {
-        SeqRecordKey::EvictedFrom(original) => {
+    let is_wanted = move |record: &str| match SeqSetName::parse(record) {
+        SeqSetName::EvictedFrom(original) => {
             original.is_empty() || audit_record_category(original) == Some(wanted_kind)
         }
         _ => false,

@@ -322,7 +322,7 @@ fn truncate_with_ellipsis(text: &str, max_width: usize) -> String {
 /// Wraps `text` at `max_width` characters, but never inside backticks.
 fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
-    for word in split_words_keeping_commands(text) {
+    for word in split_words_outside_backticks(text) {
         match lines.last_mut() {
             Some(line) if line.is_empty() => line.push_str(word),
             Some(line) if line.chars().count() + 1 + word.chars().count() <= max_width => {
@@ -336,7 +336,7 @@ fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
 }
 
 /// Splits `text` at spaces. A command in backticks counts as one word.
-fn split_words_keeping_commands(text: &str) -> Vec<&str> {
+fn split_words_outside_backticks(text: &str) -> Vec<&str> {
     let mut words = Vec::new();
     let mut word_start = 0;
     let mut is_command = false;

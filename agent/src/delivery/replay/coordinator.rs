@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::MAX_REPLAY_AGE;
 use super::message::{ReplayRequest, ReplaySourceReport, ReportedReplayProgress, saturating_millis};
-use super::plan::{LinkReplaySettings, NodeReplaySettings, ReplaySourceBacklog};
+use super::plan::{LinkReplaySettings, NodeReplaySettings, UpstreamBacklogRef};
 use super::state::{
     AgentSpoolTimes, DatabaseRecoveryHistory, DatabaseRestartEvidence, GraphiteRestartRecord,
     ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
@@ -499,8 +499,8 @@ fn obstacle_to_replay(
     }
 }
 
-fn new_replay(range: TimeRange, sources: &[ReplaySourceBacklog], now: WallTime) -> ReplayRequestProgress {
-    let initial_progress = |source: &ReplaySourceBacklog| ReplaySourceProgress {
+fn new_replay(range: TimeRange, sources: &[UpstreamBacklogRef], now: WallTime) -> ReplayRequestProgress {
+    let initial_progress = |source: &UpstreamBacklogRef| ReplaySourceProgress {
         agent: source.agent.clone(),
         backlog: source.backlog.clone(),
         state: if source.can_replay {

@@ -13,7 +13,7 @@ pub(crate) struct NodeReplaySettings {
     /// By link name.
     pub(super) graphite_links: BTreeMap<String, LinkReplaySettings>,
     /// The sources for `packetboat replay`.
-    pub(super) manual_sources: Vec<ReplaySourceBacklog>,
+    pub(super) manual_sources: Vec<UpstreamBacklogRef>,
 }
 
 /// A link or a consumer that writes to Graphite.
@@ -21,12 +21,12 @@ pub(crate) struct NodeReplaySettings {
 pub(super) struct LinkReplaySettings {
     /// `None` if automatic replays are off.
     pub(super) window: Option<Duration>,
-    pub(super) sources: Vec<ReplaySourceBacklog>,
+    pub(super) sources: Vec<UpstreamBacklogRef>,
 }
 
 /// A backlog whose metrics this node writes.
 #[derive(Debug, Clone)]
-pub(super) struct ReplaySourceBacklog {
+pub(super) struct UpstreamBacklogRef {
     pub(super) agent: String,
     pub(super) backlog: String,
     /// Whether this node's link has `hold`, or another agent has a reply queue.
@@ -71,7 +71,7 @@ impl NodeReplaySettings {
 
             for link_queue in link.queues.iter() {
                 let backlog = backlog_name(&link.name, &link_queue.queue, &mesh.queues[0].name);
-                let source = ReplaySourceBacklog {
+                let source = UpstreamBacklogRef {
                     agent: agent.name.clone(),
                     backlog: backlog.clone(),
                     can_replay: link.hold.is_some(),
@@ -104,10 +104,10 @@ impl NodeReplaySettings {
     }
 }
 
-fn sources_from_feeds(mesh: &NodeMeshContext) -> Vec<ReplaySourceBacklog> {
+fn sources_from_feeds(mesh: &NodeMeshContext) -> Vec<UpstreamBacklogRef> {
     let mut sources = Vec::new();
     for feed in &mesh.feeds {
-        sources.push(ReplaySourceBacklog {
+        sources.push(UpstreamBacklogRef {
             agent: feed.sender.clone(),
             backlog: feed.backlog.clone(),
             can_replay: feed.has_end_to_end_acks,

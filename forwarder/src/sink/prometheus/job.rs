@@ -294,7 +294,7 @@ impl RemoteWriteJob {
                 };
                 errors.push(error);
             }
-            events.push(lease_outcome_event(batch.lease, &errors));
+            events.push(confirm_or_reduce_to_rejected(batch.lease, &errors));
         }
         events
     }
@@ -368,7 +368,7 @@ fn all_samples(batches: &[LeasedSampleBatch]) -> impl Iterator<Item = &OutgoingS
 
 /// Confirms a lease, or reduces it to its rejected entries. `errors` has one element per entry, in batch order, with
 /// `None` for an accepted entry.
-fn lease_outcome_event(mut lease: Lease, errors: &[Option<SampleRejectionReason>]) -> SinkEvent {
+fn confirm_or_reduce_to_rejected(mut lease: Lease, errors: &[Option<SampleRejectionReason>]) -> SinkEvent {
     // A set-aside batch has only one reason. `min` selects the variant that is declared first.
     let Some(main_error) = errors.iter().flatten().min() else {
         let receipt = Receipt::for_lease(&lease);

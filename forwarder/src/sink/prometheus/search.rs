@@ -327,7 +327,7 @@ impl RejectedSampleSearch {
             .tenants
             .insert(self.client.tenant_hash(), TenantWriteStatus::AcceptedAt(Instant::now()));
 
-        // `resumed_series` reduces the probes after a lost response (`choose_witness_samples` in `client.rs`). That
+        // `resumed_series` reduces the probes after a lost response (`choose_witnesses_to_resend` in `client.rs`). That
         // function visits series in hash order, so recording the lowest hash is enough.
         if let Some(lowest_series) = data_points(group).map(|sample| sample.series_hash).min() {
             database.resumed_series.insert(lowest_series);

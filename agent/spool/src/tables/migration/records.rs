@@ -8,7 +8,7 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, params, params_from_iter};
 
 use super::SchemaVersion;
-use crate::tables::seen::{self, SeqChunks, SeqRecordKey, SeqRecordStore};
+use crate::tables::seen::{self, SeqChunks, SeqRecordStore, SeqSetName};
 
 /// The old records that contain sequence numbers of one epoch.
 #[derive(Default)]
@@ -33,7 +33,7 @@ pub(super) fn convert_v1_records(
     let has_evictions = epochs
         .values()
         .flat_map(|epoch| &epoch.records)
-        .any(|name| matches!(SeqRecordKey::parse(name), SeqRecordKey::EvictedFrom(_)));
+        .any(|name| matches!(SeqSetName::parse(name), SeqSetName::EvictedFrom(_)));
     let lacks_outcomes = has_evictions || schema == SchemaVersion::V1Early;
 
     let sources = group_by_source(&epochs);
@@ -77,7 +77,7 @@ fn group_by_source(
         if let Some(source) = old_epoch
             .records
             .first()
-            .and_then(|record| SeqRecordKey::source_name(record))
+            .and_then(|record| SeqSetName::source_name(record))
         {
             sources.entry(source).or_default().push((epoch, old_epoch));
         }
@@ -88,17 +88,17 @@ fn group_by_source(
 /// The records that get the sequence numbers of `old_record`.
 fn converted_record_names(old_record: &str, lacks_outcomes: bool) -> Vec<String> {
     let mut names = vec![old_record.to_owned()];
-    if SeqRecordKey::source_name(old_record).is_none() {
+    if SeqSetName::source_name(old_record).is_none() {
         return names;
     }
 
     // Version 1 stored no checksums for the batches that it received.
-    let is_from_other_node = !matches!(SeqRecordKey::parse(old_record), SeqRecordKey::NumberedBy(_));
+    let is_from_other_node = !matches!(SeqSetName::parse(old_record), SeqSetName::NumberedBy(_));
     if is_from_other_node {
-        names.push(SeqRecordKey::NoChecksum.to_string());
+        names.push(SeqSetName::NoChecksum.to_string());
     }
     if lacks_outcomes {
-        names.push(SeqRecordKey::EvictedFrom("").to_string());
+        names.push(SeqSetName::EvictedFrom("").to_string());
     }
     names
 }
@@ -124,7 +124,7 @@ fn read_v1_epochs(
         names.insert(Arc::clone(&record));
 
         let epoch = epochs.entry(Epoch(row.get(1)?)).or_default();
-        if SeqRecordKey::source_name(&record).is_some() {
+        if SeqSetName::source_name(&record).is_some() {
             epoch.update_counter = epoch.update_counter.max(row.get(2)?);
             epoch.records.insert(0, record);
         } else {

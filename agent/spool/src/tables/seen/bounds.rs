@@ -14,7 +14,7 @@ use forwarder::{Epoch, WallTime};
 use rusqlite::{Connection, params};
 
 use super::sources::{OriginSeqRecordStats, SeqRecordRowInfo, read_evicted_until};
-use super::{ANY_ORIGIN, SeqChunks, SeqRecordKey, SeqRecordStore, find_chunk_row_with_size};
+use super::{ANY_ORIGIN, SeqChunks, SeqRecordStore, SeqSetName, find_chunk_row_with_size};
 
 const MIB: u64 = 1024 * 1024;
 const MAX_BUDGET_BYTES: u64 = 64 * MIB;
@@ -203,9 +203,9 @@ impl SeqRecordStore {
                 .execute(params![row.epoch.0, row.record, row.first])?;
             self.sources.update_epoch_size(row.epoch, row.bytes, 0);
 
-            let record = match SeqRecordKey::parse(&row.record) {
-                SeqRecordKey::NoChecksum => continue,
-                SeqRecordKey::EvictedFrom(record) => record,
+            let record = match SeqSetName::parse(&row.record) {
+                SeqSetName::NoChecksum => continue,
+                SeqSetName::EvictedFrom(record) => record,
                 _ => &row.record,
             };
             let last = highest_chunks.entry((record, row.epoch)).or_default();
@@ -213,7 +213,7 @@ impl SeqRecordStore {
         }
 
         for ((record, epoch), last) in highest_chunks {
-            let marker_name = SeqRecordKey::EvictedFrom(record).to_string();
+            let marker_name = SeqSetName::EvictedFrom(record).to_string();
             let (marker_end, replaced_bytes) = match find_chunk_row_with_size(tx, &marker_name, epoch, 0)? {
                 Some((old_marker, bytes)) => (last.max(old_marker.last), bytes),
                 None => (last, 0),
@@ -243,11 +243,11 @@ impl SeqRecordStore {
 
     /// The sources that belong to none of `nodes`.
     pub(crate) fn sources_excluding_nodes(&self, nodes: &[String]) -> Vec<Arc<str>> {
-        let is_obsolete = |name: &&Arc<str>| match SeqRecordKey::parse(name) {
-            SeqRecordKey::Origin(node) | SeqRecordKey::Via(node) | SeqRecordKey::ProcessedFrom(node) => {
+        let is_obsolete = |name: &&Arc<str>| match SeqSetName::parse(name) {
+            SeqSetName::Origin(node) | SeqSetName::Via(node) | SeqSetName::ProcessedFrom(node) => {
                 nodes.iter().all(|known_node| known_node != node)
             }
-            SeqRecordKey::SentTo(_) => false,
+            SeqSetName::SentTo(_) => false,
             _ => true,
         };
         self.sources
@@ -286,7 +286,7 @@ impl SeqRecordStore {
             .prepare("SELECT epoch, max(last) FROM seen GROUP BY epoch")?
             .query_map([], |row| Ok((Epoch(row.get(0)?), row.get(1)?)))?
             .collect::<Result<_, _>>()?;
-        let marker_name = SeqRecordKey::EvictedFrom("").to_string();
+        let marker_name = SeqSetName::EvictedFrom("").to_string();
         for (epoch, last) in highest_chunks {
             seen.write_row(tx, &marker_name, epoch, &SeqChunks::new_complete(0, last), 0)?;
         }
@@ -309,7 +309,7 @@ pub(crate) fn record_seq_eviction(
     source: &str,
     until: WallTime,
 ) -> Result<(), rusqlite::Error> {
-    let origin = if SeqRecordKey::parse(source).has_unexpected_origin() {
+    let origin = if SeqSetName::parse(source).has_unexpected_origin() {
         ANY_ORIGIN
     } else {
         source

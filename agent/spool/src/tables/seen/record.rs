@@ -4,7 +4,7 @@ use std::fmt;
 
 /// A set of sequence numbers. Node names contain no spaces, so the names of different kinds never collide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SeqRecordKey<'a> {
+pub enum SeqSetName<'a> {
     /// Batches from this origin that were received from other nodes.
     Origin(&'a str),
     /// Batches with an unexpected origin that the named node sent.
@@ -35,7 +35,7 @@ pub enum SeqRecordKey<'a> {
     Unknown(&'a str),
 }
 
-impl<'a> SeqRecordKey<'a> {
+impl<'a> SeqSetName<'a> {
     /// Parses a record name.
     pub fn parse(name: &'a str) -> Self {
         let Some(words) = name.split_once(' ') else {
@@ -85,7 +85,7 @@ impl<'a> SeqRecordKey<'a> {
     }
 }
 
-impl fmt::Display for SeqRecordKey<'_> {
+impl fmt::Display for SeqSetName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, name) = match *self {
             Self::Origin(name) | Self::Unknown(name) => ("", name),
@@ -113,26 +113,26 @@ mod tests {
     #[test]
     fn each_record_has_its_released_name() {
         for (name, record, source) in [
-            ("us", SeqRecordKey::Origin("us"), Some("us")),
-            ("via eu", SeqRecordKey::Via("eu"), Some("via eu")),
-            ("again us", SeqRecordKey::Returned("us"), Some("us")),
-            ("again via eu", SeqRecordKey::Returned("via eu"), Some("via eu")),
-            ("numbered by us", SeqRecordKey::NumberedBy("us"), Some("us")),
-            ("confirmed by a,b", SeqRecordKey::ConfirmedBy("a,b"), None),
-            ("confirmed by ", SeqRecordKey::ConfirmedBy(""), None),
-            ("forgotten from confirmed by a", SeqRecordKey::EvictedFrom("confirmed by a"), None),
-            ("forgotten from ", SeqRecordKey::EvictedFrom(""), None),
-            ("issued for mq /queue/a", SeqRecordKey::SentTo("mq /queue/a"), Some("issued for mq /queue/a")),
-            ("redeemed from us", SeqRecordKey::ProcessedFrom("us"), Some("redeemed from us")),
-            ("dropped here", SeqRecordKey::Dropped, None),
-            ("lost here", SeqRecordKey::Lost, None),
-            ("renumbered here", SeqRecordKey::Renumbered, None),
-            ("content unknown", SeqRecordKey::NoChecksum, None),
-            ("numbered anew", SeqRecordKey::Unknown("numbered anew"), None),
+            ("us", SeqSetName::Origin("us"), Some("us")),
+            ("via eu", SeqSetName::Via("eu"), Some("via eu")),
+            ("again us", SeqSetName::Returned("us"), Some("us")),
+            ("again via eu", SeqSetName::Returned("via eu"), Some("via eu")),
+            ("numbered by us", SeqSetName::NumberedBy("us"), Some("us")),
+            ("confirmed by a,b", SeqSetName::ConfirmedBy("a,b"), None),
+            ("confirmed by ", SeqSetName::ConfirmedBy(""), None),
+            ("forgotten from confirmed by a", SeqSetName::EvictedFrom("confirmed by a"), None),
+            ("forgotten from ", SeqSetName::EvictedFrom(""), None),
+            ("issued for mq /queue/a", SeqSetName::SentTo("mq /queue/a"), Some("issued for mq /queue/a")),
+            ("redeemed from us", SeqSetName::ProcessedFrom("us"), Some("redeemed from us")),
+            ("dropped here", SeqSetName::Dropped, None),
+            ("lost here", SeqSetName::Lost, None),
+            ("renumbered here", SeqSetName::Renumbered, None),
+            ("content unknown", SeqSetName::NoChecksum, None),
+            ("numbered anew", SeqSetName::Unknown("numbered anew"), None),
         ] {
-            assert_eq!(SeqRecordKey::parse(name), record);
+            assert_eq!(SeqSetName::parse(name), record);
             assert_eq!(record.to_string(), name);
-            assert_eq!(SeqRecordKey::source_name(name), source, "{name}");
+            assert_eq!(SeqSetName::source_name(name), source, "{name}");
         }
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use forwarder::{Epoch, TimeRange, WallTime};
 use rusqlite::Connection;
 
-use super::{ANY_ORIGIN, SeqRecordKey, checksums, estimate_row_bytes};
+use super::{ANY_ORIGIN, SeqSetName, checksums, estimate_row_bytes};
 use crate::sqlite::{read_optional_period, read_optional_time};
 
 /// All sources that have records.
@@ -102,13 +102,13 @@ impl SeqRecordRowInfo {
 
     /// Whether the row is a record's eviction marker, which is kept as long as its epoch.
     pub(super) fn is_eviction_marker(&self) -> bool {
-        matches!(SeqRecordKey::parse(&self.record), SeqRecordKey::EvictedFrom(_)) && self.first == 0
+        matches!(SeqSetName::parse(&self.record), SeqSetName::EvictedFrom(_)) && self.first == 0
     }
 }
 
 /// The time up to which entries for batches of `source` may have been evicted.
 pub(super) fn read_evicted_until(db: &Connection, source: &str) -> Result<Option<WallTime>, rusqlite::Error> {
-    if SeqRecordKey::parse(source).has_unexpected_origin() {
+    if SeqSetName::parse(source).has_unexpected_origin() {
         return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| read_optional_time(row, 0));
     }
 
@@ -177,8 +177,8 @@ impl SeqRecordIndex {
             }
             // The topology now expects this origin.
             (Some(metadata), Some(source))
-                if SeqRecordKey::parse(&metadata.source).has_unexpected_origin()
-                    && !SeqRecordKey::parse(source).has_unexpected_origin() =>
+                if SeqSetName::parse(&metadata.source).has_unexpected_origin()
+                    && !SeqSetName::parse(source).has_unexpected_origin() =>
             {
                 if let Some(metadata) = self.remove_epoch(epoch) {
                     self.insert_epoch(epoch, EpochSeqRecordMetadata { source: source.into(), ..metadata });

@@ -163,11 +163,11 @@ fn a_busy_source_is_bounded_and_displaces_no_other() {
     assert!(!fixture.accept_if_new("a", 1, 29 * 29_999));
     assert!(fixture.accept_if_new("a", 1, 0), "a duplicate may pass");
     assert_eq!(
-        fixture.row_count(&super::SeqRecordKey::EvictedFrom("a").to_string()),
+        fixture.row_count(&super::SeqSetName::EvictedFrom("a").to_string()),
         1,
         "the record has an eviction marker"
     );
-    assert_eq!(fixture.row_count(&super::SeqRecordKey::EvictedFrom("b").to_string()), 0);
+    assert_eq!(fixture.row_count(&super::SeqSetName::EvictedFrom("b").to_string()), 0);
 }
 
 #[test]

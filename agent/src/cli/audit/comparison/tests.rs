@@ -225,7 +225,7 @@ fn merged_batches_are_not_reported_as_forwarded() {
     let us = accounts.get_mut("us").unwrap();
     us.kept = [epoch_seqs("us", [12])].into();
     us.records
-        .insert(SeqRecordKey::Renumbered.to_string(), [epoch_seqs("us", 10..=11)].into());
+        .insert(SeqSetName::Renumbered.to_string(), [epoch_seqs("us", 10..=11)].into());
 
     let report = format_findings(&accounts);
     let expected = "us: 12 batches accepted: 9 forwarded, 2 merged into other batches, 1 in its spool\n";

@@ -14,7 +14,7 @@ struct CoordinatorFixture {
 impl CoordinatorFixture {
     /// A consumer of the site `us` that has just delivered to the server `a`.
     fn new(window: Option<Duration>) -> Self {
-        let sources = vec![ReplaySourceBacklog {
+        let sources = vec![UpstreamBacklogRef {
             agent: "us".to_owned(),
             backlog: "eu".to_owned(),
             can_replay: true,

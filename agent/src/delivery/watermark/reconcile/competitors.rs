@@ -16,7 +16,7 @@
 //! B cannot be queried once it has stopped, so it asks A to fetch its records one last time:
 //!
 //! 1. B requests `/marks.json?leaving` from A.
-//! 2. A's HTTP handler calls `request_handover_and_wait`, which wakes A's watermark updater task.
+//! 2. A's HTTP handler calls `sync_with_departing_competitor`, which wakes A's watermark updater task.
 //! 3. That task, in `serve_next_handover_request`, queries all competing consumers, including B.
 //! 4. A's HTTP handler responds, and B continues its shutdown.
 

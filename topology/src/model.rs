@@ -378,7 +378,7 @@ pub enum PasscodeHashSetting {
 impl fmt::Debug for PasscodeHashSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PasscodeHashSetting::Text(_) => f.write_str("PasscodeHashSetting(..)"),
+            PasscodeHashSetting::Text(_) => f.write_str("Text(..)"),
             PasscodeHashSetting::File(path) => f.debug_tuple("File").field(path).finish(),
         }
     }

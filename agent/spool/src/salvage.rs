@@ -16,6 +16,7 @@
 pub(super) mod balance;
 mod batch;
 mod body;
+mod context;
 pub(super) mod corrupt_wal;
 mod cursor;
 mod rollback;
@@ -37,12 +38,11 @@ use crate::tables::salvage::batch_row::SalvagedBatchRow;
 use crate::tables::salvage::progress::{self, SalvageTotals, UnfinishedSalvage};
 use crate::tables::tally::{self, TallyChanges};
 use batch::{
-    CopiedBatchInfo, CorruptRowError, SalvageContext, SalvagedBatch, is_kept_only_for_replay,
-    read_batch_to_salvage,
+    CopiedBatchInfo, CorruptRowError, SalvagedBatch, is_kept_only_for_replay, read_batch_to_salvage,
 };
 use body::SalvageSeqAllocator;
+use context::{LinkWithConfig, SalvageContext};
 use cursor::SalvageCursor;
-use routing::LinkWithConfig;
 
 /// A slice ends after this many bytes of bodies.
 pub(super) const MAX_SLICE_BYTES: u64 = 1024 * 1024;

@@ -16,11 +16,12 @@ use std::sync::Arc;
 
 use forwarder::crc::crc32c;
 use forwarder::{Epoch, TimeRange, WallTime};
+use rusqlite::Connection;
 use rusqlite::types::Value;
-use rusqlite::{Connection, Transaction};
 
 use super::body::{BatchBodyMetadata, SalvageSeqAllocator};
-use super::routing::{self, LinkWithConfig};
+use super::context::SalvageContext;
+use super::routing;
 use crate::ids::BatchDeliveryState::{Held, Queued};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::bodies::{self, BatchBodyReader};
@@ -33,19 +34,6 @@ use crate::tables::salvage::corrupt_file::{self, SalvagedDelivery};
 use crate::tables::tally::{self, TallyAccount, TallyChanges};
 use crate::tables::{deliveries, encoding, links, seen, segments};
 use crate::{BatchTotals, DropReason};
-
-/// The two files of a salvage, and the settings that apply to all of its batches.
-#[derive(Clone, Copy)]
-pub(super) struct SalvageContext<'a> {
-    /// The file to copy from. It is only read, and any read may fail.
-    pub(super) corrupt_db: &'a Connection,
-    /// The open transaction on the new file. The links and the tallies have already been copied into that file.
-    pub(super) new_db: &'a Transaction<'a>,
-    /// The configured links, in the order of the topology.
-    pub(super) links: &'a [LinkWithConfig<'a>],
-    /// A random epoch, from which the replacements for unreadable epochs are derived.
-    pub(super) salvage_epoch: Epoch,
-}
 
 /// A batch in the corrupt file.
 pub(super) enum SalvagedBatch {

@@ -6,16 +6,13 @@ use std::collections::BTreeSet;
 use rusqlite::Connection;
 use topology::model::{LinkFilter, MetricLinkRouter, RingShard, RoutableLink, Rule};
 
-use super::batch::SalvageContext;
 use super::body;
+use super::context::{LinkWithConfig, SalvageContext};
 use crate::SpoolLinkConfig;
 use crate::ids::BatchDeliveryState::Queued;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::links::{self, StoredLinkFilter};
 use crate::tables::salvage::corrupt_file::{self, SalvagedDelivery};
-
-/// A link of the topology: its id, and its settings.
-pub(super) type LinkWithConfig<'c> = (LinkRowId, &'c SpoolLinkConfig);
 
 /// A link that may have had the batch.
 struct SalvageTargetLink<'c> {

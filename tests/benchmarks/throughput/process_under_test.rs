@@ -44,7 +44,7 @@ pub(crate) struct BaselineProcess {
 impl BaselineProcess {
     /// Starts a baseline process that forwards to `upstream`.
     pub(crate) fn start(upstream: SocketAddr) -> Result<Self> {
-        let scratch = ScratchDir::new("yardstick");
+        let scratch = ScratchDir::new("baseline");
         let listen = TestPort::reserve();
         let mut command = ChildProcess::command(std::env::current_exe()?);
         command

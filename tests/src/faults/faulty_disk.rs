@@ -122,7 +122,7 @@ impl DiskImage {
 
     /// Restores the power and clears all injected faults.
     pub fn restore(&self) {
-        self.send_command("mend");
+        self.send_command("restore");
     }
 
     fn send_command(&self, command: &str) -> DiskImageState {

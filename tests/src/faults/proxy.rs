@@ -406,7 +406,7 @@ fn run_accept_loop(port: &TestPort, upstream: SocketAddr, state: &Arc<FaultProxy
         if let Some(listener) = &listener
             && let Ok((client, _)) = listener.accept()
         {
-            // A client that cannot be served is reset. The client sees that, and so does the test.
+            // A client that cannot be served is reset, which makes the failure visible to the test.
             start_relay(client, upstream, state).ok();
         } else {
             std::thread::sleep(ACCEPT_POLL_INTERVAL);

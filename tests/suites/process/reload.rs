@@ -203,7 +203,7 @@ fn frequent_reloads_do_not_delay_self_metrics() {
 
     let mut rate = 1000;
     let mut agent = deployment.start_agent("edge", &write_topology(rate));
-    poll_until(TEST_TIMEOUT, "the agent's own figures", || {
+    poll_until(TEST_TIMEOUT, "the agent's self-metrics", || {
         rate += 1;
         write_topology(rate);
         agent.reload(TEST_TIMEOUT);

@@ -57,7 +57,7 @@ impl BlockDevice {
     /// | `cut PERCENT SEED FLUSHES` | lets `FLUSHES` flushes succeed, and cuts the power during the next flush |
     /// | `fail batches WRITES` | fails the next `WRITES` writes that contain a batch |
     /// | `fail pages WRITES` | fails the next `WRITES` writes that contain a database page with a batch |
-    /// | `mend` | restores the power and clears all injected faults |
+    /// | `restore` | restores the power and clears all injected faults |
     /// | `state` | none |
     pub(crate) fn execute_command(&mut self, command: &str) -> anyhow::Result<String> {
         match command.split(' ').collect::<Vec<_>>()[..] {
@@ -82,7 +82,7 @@ impl BlockDevice {
                 });
                 self.failed_writes = 0;
             }
-            ["mend"] => {
+            ["restore"] => {
                 self.is_off = false;
                 self.scheduled_cut = None;
                 self.write_fault = None;

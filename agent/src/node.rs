@@ -158,7 +158,7 @@ struct RunningNode {
     draining_since: Option<WallTime>,
 }
 
-/// What the main loop of a node has to handle next.
+/// An event for a node's main loop.
 enum NodeMainLoopEvent {
     /// The topology `file` was loaded again, with this result.
     Reload {

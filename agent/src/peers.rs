@@ -47,7 +47,7 @@ struct PeerState {
     latest: LatestPeerStatus,
 }
 
-/// What this node has last received from a peer.
+/// The latest status received from a peer.
 #[derive(Debug, Clone)]
 struct LatestPeerStatus {
     /// When the peer was last seen. Initially the time this agent started.

@@ -44,7 +44,7 @@ struct ProducerTable {
     evicted_last_sent_at: [Option<SteadyTime>; InputKind::ALL.len()],
 }
 
-/// What is known about one producer.
+/// The statistics of one producer.
 #[derive(Debug)]
 struct ProducerStats {
     lines: RecentLineCount,

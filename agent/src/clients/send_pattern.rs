@@ -66,7 +66,7 @@ pub(super) struct ProducerAnomaly {
     pub(super) kind: ProducerAnomalyKind,
 }
 
-/// What is wrong with a producer.
+/// The kind of anomaly that a producer shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProducerAnomalyKind {
     Stopped,

@@ -23,7 +23,7 @@ use crate::links::validator::IntakeLineValidator;
 use crate::peers::PeerTracker;
 use crate::users::TrustedPeer;
 
-/// What the topology says about one `collect` entry.
+/// The topology settings for one `collect` entry.
 pub(crate) struct CollectLinkConfig<'a> {
     pub(crate) mesh: &'a str,
     /// The name of the collecting agent.

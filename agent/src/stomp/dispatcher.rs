@@ -32,7 +32,7 @@ pub(super) struct SubscriptionItem {
     pub(super) content: BatchOrWatermarks,
 }
 
-/// What a subscription can receive.
+/// An item to deliver to a subscription.
 #[expect(clippy::large_enum_variant, reason = "nearly all are batches")]
 pub(super) enum BatchOrWatermarks {
     Batch(SubscriberDelivery, Batch),

@@ -33,7 +33,7 @@ struct InFlightBatchTrackerState {
     sinks: [SinkBackpressure; Lane::ALL.len()],
 }
 
-/// What the sink of one lane last reported.
+/// The state that one lane's sink last reported.
 #[derive(Debug, Default)]
 struct SinkBackpressure {
     is_full: bool,

@@ -114,7 +114,7 @@ struct InFlightSend {
     sent_at: Instant,
 }
 
-/// What ended a wait on the session.
+/// The event that ended a wait on the session.
 enum StompSinkWakeup {
     Frame(ReceiptOrMessageFrame),
     Flushed,

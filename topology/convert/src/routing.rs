@@ -46,7 +46,7 @@ struct GeneratedLink<'r> {
     rules: Vec<GeneratedRule<'r>>,
 }
 
-/// What to economize on if several steps send to the same target.
+/// The cost to minimize if several steps send to the same target.
 #[derive(Clone, Copy, PartialEq)]
 enum RelayConversionTradeoff {
     /// Give each target as few links as possible, even if they need long lists of rules.

@@ -1,4 +1,4 @@
-//! What a sender submits to the spool thread: a write request, and the permit that bounds its memory.
+//! Write requests for the spool thread, and the permits that bound their memory.
 
 use std::sync::Arc;
 

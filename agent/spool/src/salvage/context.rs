@@ -1,4 +1,4 @@
-//! What all steps of copying a batch share.
+//! The databases and settings that a salvage needs to copy a batch.
 
 use forwarder::Epoch;
 use rusqlite::{Connection, Transaction};

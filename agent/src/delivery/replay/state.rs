@@ -18,7 +18,7 @@ const STATE_FILE: &str = "restarts.json";
 /// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a writer knows about deliveries, restarts and replays. All times are on the writer's clock.
+/// A writer's record of deliveries, restarts and replays. All times are on the writer's clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct DatabaseRecoveryHistory {

@@ -15,7 +15,7 @@ pub(super) enum RemoteWriteCompression {
     Zstd,
 }
 
-/// What the headers and URL of a remote write request declare.
+/// The options in the headers and URL of a remote write request.
 #[derive(Debug)]
 pub(super) struct IncomingWriteOptions {
     pub(super) version: RemoteWriteVersion,

@@ -25,7 +25,7 @@ const ALARM_REMEDIES: [(&str, &str); 2] =
 /// The links that lead to a broker, each with its node.
 type LinksToBroker<'a> = Vec<(&'a MeshNodeView, &'a MeshLinkSummary)>;
 
-/// What a survey knows about one queue of a broker or an agent.
+/// The survey results for one queue of a broker or an agent.
 #[derive(Default)]
 struct SurveyedQueue<'a> {
     /// The nodes that should drain the queue, according to the topology.

@@ -24,7 +24,7 @@ pub(super) enum RemoteWriteRejectionCause {
 
 use RemoteWriteRejectionCause::{AllTooOld, ExemplarOrMetadata, InvalidName, Sample};
 
-/// What an error response says about the samples of a request.
+/// The meaning of an error response for a request's samples.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ClassifiedDatabaseRejection {
     pub(super) cause: RemoteWriteRejectionCause,

@@ -250,7 +250,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
     }
 
-    /// What to record for each unfinished message if the sink still writes it.
+    /// Returns the record to store for each unfinished message if the sink still writes it.
     fn unfinished_message_infos(&self) -> HashMap<ReceivedMessageId, ReceivedMessageInfo> {
         let mut records = HashMap::new();
         for (&key, message) in &self.unacked {

@@ -72,8 +72,10 @@ pub(crate) struct NodeStatus {
     /// The commit that the program was built from. Releases before 0.2.0 do not report it.
     pub(crate) revision: Option<String>,
     pub(crate) now_ms: WallTime,
-    /// All current problems, worst first.
+    /// The current problems that no other problem explains, worst first.
     pub(crate) problems: Vec<StatusProblem>,
+    /// The problems that follow from those in `problems`, worst first.
+    pub(crate) consequences: Vec<StatusProblem>,
     pub(crate) forecast: SpoolForecastView,
     /// All losses recorded in the spool, newest first.
     pub(crate) losses: Vec<LossEntry>,

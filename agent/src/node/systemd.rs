@@ -66,7 +66,7 @@ mod tests {
     use spool::{BatchTotals, SpoolLinkReport, SpoolReport};
 
     use super::*;
-    use crate::status::problems::{ProblemImpactTiming, Severity, StatusProblem};
+    use crate::status::problems::{ProblemKind, Severity, StatusProblem};
 
     #[test]
     fn the_status_line_names_the_worst_problem_or_the_backlog() {
@@ -78,15 +78,14 @@ mod tests {
         };
         assert_eq!(format_systemd_status(&status), "no problems; 3,100,000 metrics waiting");
 
-        status.problems.push(StatusProblem {
-            severity: Severity::Critical,
-            subject: "link eu".into(),
-            text: "down for 2h; 3,100,000 metrics waiting".to_owned(),
-            since_ms: None,
-            remedy: String::new(),
-            phase: ProblemImpactTiming::Present,
-            is_tls_failure: false,
-        });
+        let text = "down for 2h; 3,100,000 metrics waiting".to_owned();
+        status.problems.push(StatusProblem::new(
+            ProblemKind::LinkDown,
+            Severity::Critical,
+            "link eu".into(),
+            text,
+            String::new(),
+        ));
         assert_eq!(format_systemd_status(&status), "link eu: down for 2h; 3,100,000 metrics waiting");
     }
 }

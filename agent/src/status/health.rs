@@ -52,7 +52,7 @@ pub(crate) struct HealthReportProblem {
     /// The next hops of the failing link. If the report reaches one of them, the problem is already resolved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "ends_at")]
-    next_hop_names: Vec<String>,
+    pub(crate) next_hop_names: Vec<String>,
 }
 
 /// Decides when to send a health report.
@@ -67,7 +67,7 @@ impl HealthReportProblem {
     fn new(problem: &StatusProblem, links: &[LinkStatusView]) -> Self {
         let mut next_hop_names = Vec::new();
         if let ProblemSubject::Link(name) = &problem.subject
-            && problem.phase == ProblemImpactTiming::Present
+            && problem.kind.is_link_outage()
             && let Some(link) = links
                 .iter()
                 .find(|link| link.name == *name && link.state.is_failing())
@@ -228,10 +228,17 @@ mod tests {
     use super::*;
     use crate::status::LinkStatusView;
     use crate::status::next_hop::NextHopDetails;
+    use crate::status::problems::ProblemKind;
 
     fn status_with_problems(subjects: &[&str], text: &str) -> NodeStatus {
         let problem = |subject: &&str| {
-            StatusProblem::new(Severity::Warning, (*subject).into(), text.to_owned(), text.to_owned())
+            StatusProblem::new(
+                ProblemKind::LinkDown,
+                Severity::Warning,
+                (*subject).into(),
+                text.to_owned(),
+                text.to_owned(),
+            )
         };
         let next_hops = vec![NextHopDetails { name: "eu1,eu2".to_owned(), ..NextHopDetails::default() }];
         let links = vec![LinkStatusView {

@@ -11,6 +11,8 @@ use topology::model::{
     StompUpstream, TlsClientSettings, Upstream,
 };
 
+use crate::status::problem::Component;
+
 /// The remote node of a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -112,6 +114,28 @@ impl NextHopDetails {
             Self::from_database(&consumer.database, host),
             Self::from_stomp_upstream(&consumer.from, &consumer.broker),
         ]
+    }
+
+    /// The components behind this next hop. A failover list of agents has several.
+    pub(crate) fn components(&self) -> Vec<Component> {
+        match (self.kind, &self.database) {
+            (NextHopKind::Agent, _) => self.name.split(',').map(Component::node).collect(),
+            (NextHopKind::Broker, _) => self.name.split(',').map(Component::broker).collect(),
+            (_, Some(database)) => vec![Component::database(database)],
+            // Releases before 0.2.0 report only the addresses.
+            (_, None) => vec![Component::database(&self.addresses.join(", "))],
+        }
+    }
+
+    /// The component that listens on `address`. Each agent in a failover list has exactly one address.
+    pub(crate) fn component_at(&self, address: &str) -> Component {
+        let components = self.components();
+        let index = self.addresses.iter().position(|other| other == address).unwrap_or(0);
+        components
+            .get(index)
+            .or(components.first())
+            .cloned()
+            .unwrap_or_default()
     }
 
     fn from_stomp_upstream(name: &str, upstream: &StompUpstream) -> Self {

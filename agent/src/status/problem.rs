@@ -1,5 +1,8 @@
 //! A diagnosed problem, as shown in the status and sent to other nodes.
 
+mod component;
+mod kind;
+
 use std::fmt;
 
 use forwarder::WallTime;
@@ -7,11 +10,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::status::as_word;
 
+pub(crate) use component::{Component, ComponentKind};
+pub(crate) use kind::ProblemKind;
+
 /// A condition that an operator should know about.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StatusProblem {
+    /// What is wrong. Releases before 0.4.0 report neither the kind nor the component.
+    #[serde(default)]
+    pub(crate) kind: ProblemKind,
+    /// The component at fault.
+    #[serde(default)]
+    pub(crate) component: Component,
+    /// The component whose fault explains this problem. `None` if this problem is a cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) caused_by: Option<Component>,
     pub(crate) severity: Severity,
-    /// The affected component, such as `link eu`.
+    /// Where the problem was observed, such as `link eu`.
     #[serde(with = "as_word")]
     pub(crate) subject: ProblemSubject,
     /// A short summary, such as `down for 2h; 3,100,000 metrics waiting`.
@@ -23,12 +38,12 @@ pub(crate) struct StatusProblem {
     #[serde(default)]
     #[serde(rename = "tense")]
     pub(crate) phase: ProblemImpactTiming,
-    /// Whether another node's expired certificate could explain this problem. Releases before 0.3.0 do not report it.
+    /// Whether another node's expired certificate could explain this problem. Release 0.3.0 uses it instead of `kind`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_tls_failure: bool,
 }
 
-/// The component that a problem affects. Variants carry the component's name.
+/// Where a problem was observed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum ProblemSubject {
     Link(String),

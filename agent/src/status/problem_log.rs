@@ -72,12 +72,19 @@ fn dedup_key(problem: &StatusProblem) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::status::problems::ProblemKind;
 
     #[test]
     fn a_problem_is_logged_when_it_appears_and_when_it_gets_worse() {
         let mut log = NewProblemLogger::default();
         let mut is_due = |severity, text: &str, minute: i64| {
-            let problem = StatusProblem::new(severity, "link eu".into(), text.to_owned(), String::new());
+            let problem = StatusProblem::new(
+                ProblemKind::LinkDown,
+                severity,
+                "link eu".into(),
+                text.to_owned(),
+                String::new(),
+            );
             !log.take_new_or_worse_problems(&[problem], SteadyTime(minute * 60_000))
                 .is_empty()
         };

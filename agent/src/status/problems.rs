@@ -15,6 +15,7 @@ mod node;
 mod producers;
 pub(crate) mod sites;
 mod spool;
+mod suspects;
 mod topologies;
 mod untrusted;
 
@@ -25,7 +26,9 @@ use forwarder::{RoundedDuration, WallTime};
 
 use crate::status::{NodeStatus, truncate_text};
 
-pub(crate) use super::problem::{ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
+pub(crate) use super::problem::{
+    Component, ComponentKind, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem,
+};
 pub(crate) use node::local_clock_problem;
 
 /// Clients, users or nodes with the same error are grouped into one problem, which names at most this many.
@@ -33,8 +36,17 @@ const MAX_LISTED_NAMES: usize = 3;
 
 impl StatusProblem {
     /// Creates an ongoing problem with an unknown start time.
-    pub(crate) fn new(severity: Severity, subject: ProblemSubject, text: String, remedy: String) -> Self {
+    pub(crate) fn new(
+        kind: ProblemKind,
+        severity: Severity,
+        subject: ProblemSubject,
+        text: String,
+        remedy: String,
+    ) -> Self {
         Self {
+            kind,
+            component: Component::default(),
+            caused_by: None,
             severity,
             subject,
             text,
@@ -43,6 +55,11 @@ impl StatusProblem {
             phase: ProblemImpactTiming::Present,
             is_tls_failure: false,
         }
+    }
+
+    /// Sets the component at fault. Otherwise, [`suspects`] derives it from the kind and the subject.
+    pub(crate) fn with_component(self, component: Component) -> Self {
+        Self { component, ..self }
     }
 
     /// Sets the start time.
@@ -60,6 +77,11 @@ impl StatusProblem {
         let subject = truncate_text(&self.subject.to_string(), max_chars).as_str().into();
         Self {
             subject,
+            component: self.component.with_truncated_names(max_chars),
+            caused_by: self
+                .caused_by
+                .as_ref()
+                .map(|cause| cause.with_truncated_names(max_chars)),
             text: truncate_text(&self.text, max_chars),
             remedy: truncate_text(&self.remedy, max_chars),
             ..*self
@@ -97,6 +119,10 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
     let late_sites = sites::diagnose_late_sites(status, &problems);
     problems.extend(late_sites);
     certificates::merge_in_certificate_problems(status, &mut problems);
+
+    for problem in &mut problems {
+        suspects::set_suspected_component(problem, status);
+    }
 
     // Problems of the same rank keep the order above.
     problems.sort_by_key(StatusProblem::sort_key);

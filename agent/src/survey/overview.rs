@@ -23,7 +23,7 @@ use super::fetch::NodeQueryErrorKind;
 use super::node_summary::{MAX_PRODUCERS, ProducerSummary, SurveyedNodeStats};
 use super::rabbitmq::BrokerQueueStats;
 use super::results::SurveyResults;
-use crate::status::problems::{ProblemSubject, Severity, StatusProblem};
+use crate::status::problems::{ProblemKind, ProblemSubject, Severity, StatusProblem};
 use crate::status::{NodeKind, REVISION, as_word};
 
 /// The maximum number of nodes named in one message.
@@ -218,6 +218,7 @@ fn top_producers(results: SurveyResults<'_>) -> Vec<ProducerSummary> {
 
 impl MeshProblem {
     fn new(
+        kind: ProblemKind,
         scope: ProblemScope,
         severity: Severity,
         nodes: Vec<String>,
@@ -225,7 +226,7 @@ impl MeshProblem {
         text: String,
         remedy: String,
     ) -> Self {
-        let problem = StatusProblem::new(severity, ProblemSubject::Other(subject), text, remedy);
+        let problem = StatusProblem::new(kind, severity, ProblemSubject::Other(subject), text, remedy);
         Self { problem, nodes, scope }
     }
 
@@ -342,6 +343,7 @@ fn skipped_nodes_problem(results: &SurveyResults<'_>) -> Option<MeshProblem> {
     let remedy = "Many nodes are slow or silent, so they are queried in rotation. \
                   Run `packetboat status -t FILE` to query all at once";
     Some(MeshProblem::new(
+        ProblemKind::SurveyIncomplete,
         ProblemScope::Node,
         Severity::Warning,
         Vec::new(),

@@ -117,10 +117,17 @@ fn escape_plugin_output(text: impl Display) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::status::problems::ProblemKind;
 
     fn result_for_severities(severities: &[Severity]) -> NagiosResult {
         let problem = |&severity| {
-            StatusProblem::new(severity, "link eu".into(), "a|b".to_owned(), "fix\nit".to_owned())
+            StatusProblem::new(
+                ProblemKind::LinkDown,
+                severity,
+                "link eu".into(),
+                "a|b".to_owned(),
+                "fix\nit".to_owned(),
+            )
         };
         let problems: Vec<_> = severities.iter().map(problem).collect();
         NagiosResult::from_problems("agent edge", problems.iter(), Some(7))

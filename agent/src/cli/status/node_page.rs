@@ -405,7 +405,7 @@ mod tests {
     use crate::clients::producers::ProducerView;
     use crate::status::SpoolForecastView;
     use crate::status::inputs::InputActivityView;
-    use crate::status::problems::{ProblemImpactTiming, Severity, StatusProblem};
+    use crate::status::problems::{ProblemKind, Severity, StatusProblem};
 
     const NOW_MS: i64 = 1_797_490_920_000;
     const HOUR_MS: i64 = 3_600_000;
@@ -453,15 +453,14 @@ mod tests {
 
     #[test]
     fn an_agent_with_a_problem() {
-        let problem = StatusProblem {
-            severity: Severity::Critical,
-            subject: "link eu".into(),
-            text: "down for 2h; 3,100,000 metrics wait".to_owned(),
-            since_ms: Some(WallTime(NOW_MS - 2 * HOUR_MS)),
-            remedy: "try `nc -vz mq 61613`".to_owned(),
-            phase: ProblemImpactTiming::Present,
-            is_tls_failure: false,
-        };
+        let problem = StatusProblem::new(
+            ProblemKind::LinkDown,
+            Severity::Critical,
+            "link eu".into(),
+            "down for 2h; 3,100,000 metrics wait".to_owned(),
+            "try `nc -vz mq 61613`".to_owned(),
+        )
+        .with_start_time(WallTime(NOW_MS - 2 * HOUR_MS));
         let spool = SpoolReport {
             used_bytes: 2 << 30,
             limit_bytes: 4 << 30,
@@ -536,8 +535,13 @@ mod tests {
     fn problems_links_and_spool_stay_visible_on_a_small_terminal() {
         let screen = TerminalCapabilities { size: Some((80, 24)), is_coloured: true };
         let remedy = format!("run `packetboat spool retry --dir /{}`", "x".repeat(90));
-        let problem =
-            StatusProblem::new(Severity::Warning, "link eu".into(), "down for 2h".to_owned(), remedy);
+        let problem = StatusProblem::new(
+            ProblemKind::LinkDown,
+            Severity::Warning,
+            "link eu".into(),
+            "down for 2h".to_owned(),
+            remedy,
+        );
         for (problems, links, is_clipped) in
             [(1, 1, false), (8, 4, false), (40, 1, true), (1, 64, true), (40, 64, true)]
         {

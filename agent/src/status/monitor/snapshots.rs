@@ -140,6 +140,7 @@ impl NodeMonitor {
             revision: Some(REVISION.to_owned()),
             now_ms: now.wall,
             problems: Vec::new(),
+            consequences: Vec::new(),
             links,
             forecast,
             outages: OutageView::attribute_losses(outages, &losses),

@@ -6,8 +6,8 @@ use forwarder::LinkState;
 use spool::SpoolLinkReport;
 
 use super::{
-    ProblemImpactTiming, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count,
-    format_name_list, replace_backticks,
+    Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age,
+    format_metric_count, format_name_list, replace_backticks,
 };
 use crate::delivery::acks::{ReplyQueueDirection, ReplyQueueRejection, reply};
 use crate::status::NodeStatus;
@@ -39,11 +39,13 @@ fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> StatusProblem {
 
     let remedy = format!("{}. {}", replace_backticks(error), reply::reply_queue_remedy(error));
     StatusProblem::new(
+        ProblemKind::AcksRejected,
         Severity::Warning,
         ProblemSubject::Other(format!("broker {broker}")),
         text.to_owned(),
         remedy,
     )
+    .with_component(Component::broker(broker))
 }
 
 /// Names the readers of `link` that send no replies, with the possible causes.
@@ -97,7 +99,10 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkRepor
     let remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
         "the consumers are running, but have not written them yet. Run `packetboat status` there".to_owned()
     });
-    Some(StatusProblem::new(Severity::Warning, link_subject(report), text, remedy).with_start_time(since))
+    Some(
+        StatusProblem::new(ProblemKind::AcksOverdue, Severity::Warning, link_subject(report), text, remedy)
+            .with_start_time(since),
+    )
 }
 
 fn diagnose_resends(status: &NodeStatus, link: &SpoolLinkReport) -> Option<StatusProblem> {
@@ -118,7 +123,13 @@ fn diagnose_resends(status: &NodeStatus, link: &SpoolLinkReport) -> Option<Statu
              later. If other programs must read it, set 'acks: broker'"
                 .to_owned()
         });
-        return Some(StatusProblem::new(Severity::Warning, link_subject(link), text, remedy));
+        return Some(StatusProblem::new(
+            ProblemKind::MetricsResent,
+            Severity::Warning,
+            link_subject(link),
+            text,
+            remedy,
+        ));
     }
 
     let text = format!(
@@ -128,7 +139,7 @@ fn diagnose_resends(status: &NodeStatus, link: &SpoolLinkReport) -> Option<Statu
     let remedy =
         "no action is needed if the queue was purged, or if the broker or a consumer failed".to_owned();
     Some(
-        StatusProblem::new(Severity::Info, link_subject(link), text, remedy)
+        StatusProblem::new(ProblemKind::MetricsResent, Severity::Info, link_subject(link), text, remedy)
             .with_phase(ProblemImpactTiming::Past),
     )
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use forwarder::humanize::ShellWord;
 use forwarder::{LinkState, WallTime};
 
-use super::{ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, links};
+use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, links};
 use crate::status::{LinkStatusView, NodeStatus};
 
 const WARNING_DELAY: Duration = Duration::from_secs(4 * 3600);
@@ -34,7 +34,14 @@ fn drain_problem(status: &NodeStatus, since: WallTime) -> StatusProblem {
 
     let dir = ShellWord::from_path(&status.spool_dir);
     let remedy = format!("to accept metrics again, run `packetboat drain --cancel --dir {dir}`");
-    admin_command_problem(status, ProblemSubject::Other("drain".to_owned()), text, since, remedy)
+    admin_command_problem(
+        status,
+        ProblemKind::Draining,
+        ProblemSubject::Other("drain".to_owned()),
+        text,
+        since,
+        remedy,
+    )
 }
 
 fn pause_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusProblem {
@@ -55,8 +62,14 @@ fn pause_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusProblem {
     let name = ShellWord::new(&link_to_resume.name);
     let dir = ShellWord::from_path(&status.spool_dir);
     let remedy = format!("to continue, run `packetboat resume {name} --dir {dir}`");
-    let mut problem =
-        admin_command_problem(status, ProblemSubject::Link(link.name.clone()), text, link.since_ms, remedy);
+    let mut problem = admin_command_problem(
+        status,
+        ProblemKind::LinkPaused,
+        ProblemSubject::Link(link.name.clone()),
+        text,
+        link.since_ms,
+        remedy,
+    );
 
     // The pause prevents the drain from finishing.
     if status.draining_since_ms.is_some() && links::backlog_lines(status, link) > 0 {
@@ -67,6 +80,7 @@ fn pause_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusProblem {
 
 fn admin_command_problem(
     status: &NodeStatus,
+    kind: ProblemKind,
     subject: ProblemSubject,
     text: String,
     since: WallTime,
@@ -78,5 +92,5 @@ fn admin_command_problem(
     } else {
         Severity::Info
     };
-    StatusProblem::new(severity, subject, text, remedy).with_start_time(since)
+    StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(since)
 }

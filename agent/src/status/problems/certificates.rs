@@ -6,7 +6,8 @@ use std::time::Duration;
 use forwarder::connect::EXPIRY_WARNING_PERIOD;
 use forwarder::{LinkState, RoundedDuration};
 
-use super::{MAX_LISTED_NAMES, ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
+use super::suspects::component_at;
+use super::{MAX_LISTED_NAMES, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};
 use crate::metrics::CertificateView;
 use crate::status::next_hop::NextHopCertificate;
 use crate::status::{LinkStatusView, NodeStatus};
@@ -63,7 +64,7 @@ fn take_problems_caused_by(
     problems.extract_if(.., is_effect).collect()
 }
 
-fn presents_certificate(link: &LinkStatusView, file: &str) -> bool {
+pub(super) fn presents_certificate(link: &LinkStatusView, file: &str) -> bool {
     link.next_hops
         .iter()
         .any(|next_hop| next_hop.client_certificate_file.as_deref() == Some(Path::new(file)))
@@ -78,10 +79,18 @@ fn diagnose_local_certificate(certificate: &CertificateView, status: &NodeStatus
         ProblemImpactTiming::Future
     };
 
+    let kind = if certificate.has_expired() {
+        ProblemKind::CertificateExpired
+    } else if certificate.is_stale {
+        ProblemKind::CertificateUnusable
+    } else {
+        ProblemKind::CertificateExpiring
+    };
+
     if certificate.is_stale {
         let text = "changed on disk but cannot be loaded".to_owned();
         let remedy = format!("run `journalctl -u {} -g certificate` to see the error", status.systemd_unit);
-        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_phase(phase));
+        return Some(StatusProblem::new(kind, Severity::Warning, subject, text, remedy).with_phase(phase));
     }
 
     let seconds_left = certificate.expiry_seconds?;
@@ -94,7 +103,7 @@ fn diagnose_local_certificate(certificate: &CertificateView, status: &NodeStatus
     };
 
     let remedy = "replace the certificate; no restart is needed".to_owned();
-    Some(StatusProblem::new(severity, subject, format_expiry(seconds_left), remedy).with_phase(phase))
+    Some(StatusProblem::new(kind, severity, subject, format_expiry(seconds_left), remedy).with_phase(phase))
 }
 
 fn diagnose_next_hop_certificate(
@@ -118,11 +127,17 @@ fn diagnose_next_hop_certificate(
         return None;
     }
 
+    let kind = if seconds_left < 0 {
+        ProblemKind::NextHopCertificateExpired
+    } else {
+        ProblemKind::NextHopCertificateExpiring
+    };
     let subject = ProblemSubject::Other(format!("certificate of {address}"));
     let remedy =
         "renew it on that host. Open connections keep working after it expires, but new ones fail".to_owned();
     Some(
-        StatusProblem::new(Severity::Warning, subject, format_expiry(seconds_left), remedy)
+        StatusProblem::new(kind, Severity::Warning, subject, format_expiry(seconds_left), remedy)
+            .with_component(component_at(status, address).unwrap_or_default())
             .with_phase(ProblemImpactTiming::Future),
     )
 }

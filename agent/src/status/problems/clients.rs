@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use forwarder::humanize::{ShellWord, format_thousands};
 use line::{InputKind, RejectionReason};
 
-use super::{ProblemSubject, Severity, StatusProblem, format_age, format_name_list, replace_backticks};
+use super::{
+    ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list, replace_backticks,
+};
 use crate::clients::client_errors::{ClientErrorKind, ClientErrorView};
 use crate::status::NodeStatus;
 use crate::status::inputs::InputActivityView;
@@ -67,14 +69,35 @@ fn client_group_problem(
     }
     let (text, remedy) = client_text_and_remedy(status, error, &count);
 
+    let kind = client_problem_kind(status, error);
     let start = clients.iter().map(|client| client.first_ms).min();
-    let mut problem = StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(start);
-
-    // Listeners record their errors only as text. This text is our own, so no other version depends on it.
-    problem.is_tls_failure = error.kind == ClientErrorKind::Sessions
-        && error.reason.contains("certificate")
-        && error.reason.contains("expired");
+    let mut problem =
+        StatusProblem::new(kind, Severity::Warning, subject, text, remedy).with_start_time(start);
+    problem.is_tls_failure = kind == ProblemKind::ClientTlsFailed;
     problem
+}
+
+fn client_problem_kind(status: &NodeStatus, error: ClientErrorKey<'_>) -> ProblemKind {
+    match error.kind {
+        ClientErrorKind::Lines => ProblemKind::InvalidLines,
+        ClientErrorKind::Samples => ProblemKind::SamplesRejected,
+        ClientErrorKind::Collisions => ProblemKind::SeriesCollision,
+        ClientErrorKind::Polls => ProblemKind::PollFailed,
+        ClientErrorKind::Sessions if error.reason == WRONG_LOGIN_REASON => ProblemKind::ClientLoginRejected,
+        ClientErrorKind::Sessions if names_expired_certificate(status, error.reason) => {
+            ProblemKind::ClientTlsFailed
+        }
+        ClientErrorKind::Sessions => ProblemKind::ClientSessionsFailing,
+    }
+}
+
+/// Whether a listener's error is about an expired certificate. Listeners record their errors only as text.
+fn names_expired_certificate(status: &NodeStatus, reason: &str) -> bool {
+    let names_own_certificate = status
+        .certificates
+        .iter()
+        .any(|certificate| certificate.has_expired() && reason.contains(&certificate.file));
+    names_own_certificate || (reason.contains("certificate") && reason.contains("expired"))
 }
 
 fn client_text_and_remedy(status: &NodeStatus, error: ClientErrorKey<'_>, count: &str) -> (String, String) {
@@ -142,7 +165,7 @@ pub(super) fn diagnose_unusable_passcode_files(status: &NodeStatus) -> Option<St
     let subject = ProblemSubject::Other(format!("user {}", format_locked_out_users(status)));
     let text = "cannot log in because its passcode_hash_file is unusable".to_owned();
     let remedy = format!("{} {}; no restart is needed", first_user.file, first_user.fault);
-    Some(StatusProblem::new(severity, subject, text, remedy))
+    Some(StatusProblem::new(ProblemKind::UserLockedOut, severity, subject, text, remedy))
 }
 
 fn format_locked_out_users(status: &NodeStatus) -> String {
@@ -216,6 +239,14 @@ fn quiet_input_problem(status: &NodeStatus, input: &InputActivityView) -> Option
         text += &format!("; {} stopped sending", format_name_list(stopped_clients.into_iter()));
     }
 
+    let problem_kind = if kind == InputKind::Queue {
+        ProblemKind::QueueQuiet
+    } else {
+        ProblemKind::InputQuiet
+    };
     let subject = ProblemSubject::Other(format!("input {}", input.name));
-    Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(input.last_ms))
+    Some(
+        StatusProblem::new(problem_kind, Severity::Warning, subject, text, remedy)
+            .with_start_time(input.last_ms),
+    )
 }

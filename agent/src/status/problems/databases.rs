@@ -8,7 +8,7 @@ use forwarder::sink::prometheus::SampleRejectionReason;
 use spool::{RejectedSamplesSummary, SpoolLinkReport};
 
 use super::spool::SECONDS_PER_HOUR;
-use super::{ProblemSubject, Severity, StatusProblem, format_metric_count, format_name_list};
+use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_metric_count, format_name_list};
 use crate::status::losses::{format_date, format_time_range};
 use crate::status::next_hop::NextHopKind;
 use crate::status::{LinkStatusView, NodeStatus};
@@ -71,7 +71,13 @@ fn rejected_samples_problem(
         rejected_samples_advice(error, status.now_ms.since(earliest))
     );
 
-    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Link(link.name.clone()), text, remedy))
+    Some(StatusProblem::new(
+        ProblemKind::SamplesRejected,
+        Severity::Warning,
+        ProblemSubject::Link(link.name.clone()),
+        text,
+        remedy,
+    ))
 }
 
 /// The remedy for samples rejected with `error`. `age` is the age of the oldest sample.
@@ -154,5 +160,5 @@ fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkStatusView) -> Optio
     let subject = ProblemSubject::Link(link.name.clone());
     let text =
         format!("supports only lines; skipped {count} native histograms or samples with very long labels");
-    Some(StatusProblem::new(severity, subject, text, remedy.to_owned()))
+    Some(StatusProblem::new(ProblemKind::SamplesSkipped, severity, subject, text, remedy.to_owned()))
 }

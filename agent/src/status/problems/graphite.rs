@@ -6,8 +6,9 @@ use forwarder::WallTime;
 use forwarder::humanize::ShellWord;
 
 use super::spool::LOSS_DISPLAY_DURATION;
+use super::suspects::receiving_end;
 use super::{
-    ProblemImpactTiming, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
+    ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
     replace_backticks,
 };
 use crate::delivery::replay::state::{GraphiteRestartRecord, RestartRecoveryState};
@@ -99,7 +100,7 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
             };
 
             let text = format!("{cause}; {deliveries} are replayed once it stays up");
-            StatusProblem::new(severity, subject, text, remedy.to_owned())
+            StatusProblem::new(ProblemKind::DatabaseRestarted, severity, subject, text, remedy.to_owned())
         }
         RestartRecoveryState::Replaying => {
             let replay = status
@@ -119,7 +120,7 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
             } else {
                 (Severity::Info, "no action is needed")
             };
-            StatusProblem::new(severity, subject, text, remedy.to_owned())
+            StatusProblem::new(ProblemKind::DatabaseRestarted, severity, subject, text, remedy.to_owned())
         }
         RestartRecoveryState::Unverified => {
             let is_recent = restart
@@ -135,12 +136,15 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
             let remedy = format!(
                 "{reason}. Check the graphs for that period. To resend what the spools still hold, run {command}"
             );
-            StatusProblem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
+            StatusProblem::new(ProblemKind::DatabaseRestarted, Severity::Warning, subject, text, remedy)
+                .with_phase(ProblemImpactTiming::Past)
         }
         RestartRecoveryState::Replayed => return None,
     };
 
-    Some(problem.with_start_time(restart.detected_ms))
+    let link = status.links.iter().find(|link| link.name == restart.link);
+    let database = link.and_then(receiving_end).unwrap_or_default();
+    Some(problem.with_component(database).with_start_time(restart.detected_ms))
 }
 
 fn carbon_drops_problem(
@@ -154,7 +158,7 @@ fn carbon_drops_problem(
 
     if status.now_ms.since(drops.last_ms) < STALE_COUNTER_THRESHOLD {
         let text = format!("is dropping delivered metrics: {} is rising", drops.counter);
-        return StatusProblem::new(Severity::Critical, subject, text, remedy)
+        return StatusProblem::new(ProblemKind::DatabaseDropping, Severity::Critical, subject, text, remedy)
             .with_phase(ProblemImpactTiming::Losing);
     }
 
@@ -163,7 +167,8 @@ fn carbon_drops_problem(
         format_age(status, drops.last_ms),
         drops.counter
     );
-    StatusProblem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
+    StatusProblem::new(ProblemKind::DatabaseDropping, Severity::Warning, subject, text, remedy)
+        .with_phase(ProblemImpactTiming::Past)
 }
 
 fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> StatusProblem {
@@ -176,6 +181,7 @@ fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> 
         ShellWord::from_path(&status.spool_dir)
     );
     StatusProblem::new(
+        ProblemKind::DatabaseCountersMissing,
         Severity::Warning,
         ProblemSubject::Other(format!("graphite-web {address}")),
         text,
@@ -210,7 +216,8 @@ fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CarbonCounterGap
         format_replay_command(status, gap.first_ms - MAX_TIME_IN_CACHE)
     );
     let subject = ProblemSubject::Other(format!("graphite-web {address}"));
-    StatusProblem::new(Severity::Warning, subject, text, remedy).with_phase(ProblemImpactTiming::Past)
+    StatusProblem::new(ProblemKind::DatabaseCountersMissing, Severity::Warning, subject, text, remedy)
+        .with_phase(ProblemImpactTiming::Past)
 }
 
 fn format_replay_command(status: &NodeStatus, from: WallTime) -> String {

@@ -88,7 +88,7 @@ impl LinkRemedyAdvisor {
                 NextHopKind::Agent => {
                     format!(
                         "Is the agent running? On {host}: `systemctl status packetboat@{}`",
-                        self.agent_name()
+                        next_hop.component_at(&self.address).name
                     )
                 }
                 NextHopKind::Broker => format!("Is the broker running on {host}? Try {probe_command}"),
@@ -115,15 +115,6 @@ impl LinkRemedyAdvisor {
             advice += &format!(". If the passcode is correct, run `packetboat status` on {host}");
         }
         advice
-    }
-
-    /// The agent's name. Each agent in a failover list has exactly one address.
-    fn agent_name(&self) -> &str {
-        let NextHopDetails { name, addresses, .. } = &self.next_hop;
-        match addresses.iter().position(|address| *address == self.address) {
-            Some(index) => name.split(',').nth(index).unwrap_or(name),
-            None => name,
-        }
     }
 
     /// Advice for a next hop that receives batches but confirms none. With several addresses, any of them may be the
@@ -269,7 +260,7 @@ impl LinkRemedyAdvisor {
 }
 
 /// The next hop and address that `error` most likely refers to. `None` if the link has no addresses.
-fn find_failed_endpoint<'a>(
+pub(super) fn find_failed_endpoint<'a>(
     link: &'a LinkStatusView,
     error: &LinkErrorCause,
 ) -> Option<(&'a NextHopDetails, &'a str)> {

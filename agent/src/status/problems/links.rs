@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use forwarder::humanize::ShellWord;
-use forwarder::link_error::{LinkErrorCause, LinkErrorKind};
+use forwarder::link_error::{BrokerErrorKind, LinkErrorCause, LinkErrorKind};
 use forwarder::{LinkState, RoundedDuration};
 use spool::{BacklogName, SpoolLinkReport};
 
+use super::certificates::presents_certificate;
 use super::link_advisor::LinkRemedyAdvisor;
-use super::{ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, replace_backticks};
+use super::{
+    ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, replace_backticks,
+};
 use crate::status::{LinkStatusView, NodeKind, NodeStatus};
 
 /// A shorter failure may be a simple reconnect, and needs no action yet.
@@ -65,8 +68,14 @@ fn diagnose_failed_endpoints(status: &NodeStatus, link: &LinkStatusView) -> Opti
          `systemctl status carbon-cache` there"
     );
     Some(
-        StatusProblem::new(Severity::Warning, ProblemSubject::Link(link.name.clone()), text, remedy)
-            .with_start_time(since),
+        StatusProblem::new(
+            ProblemKind::EndpointDown,
+            Severity::Warning,
+            ProblemSubject::Link(link.name.clone()),
+            text,
+            remedy,
+        )
+        .with_start_time(since),
     )
 }
 
@@ -76,7 +85,13 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
     let duration = status.now_ms.since(link.since_ms);
     if duration < RECONNECT_GRACE_PERIOD {
         let remedy = "no action needed yet; it retries automatically".to_owned();
-        return StatusProblem::new(Severity::Info, subject, "is connecting".to_owned(), remedy);
+        return StatusProblem::new(
+            ProblemKind::LinkConnecting,
+            Severity::Info,
+            subject,
+            "is connecting".to_owned(),
+            remedy,
+        );
     }
 
     let severity = if duration >= CRITICAL_OUTAGE_THRESHOLD {
@@ -103,10 +118,41 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
         _ => format!("{error}. {}", advisor.advice_when_down()),
     };
 
-    let mut problem = StatusProblem::new(severity, subject, text, remedy).with_start_time(link.since_ms);
+    let kind = link_outage_kind(status, link);
+    let mut problem =
+        StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(link.since_ms);
     problem.is_tls_failure =
         link.state == LinkState::Down && link.error_cause.kind == LinkErrorKind::Credentials;
     problem
+}
+
+/// Classifies the outage of a failing `link`.
+pub(super) fn link_outage_kind(status: &NodeStatus, link: &LinkStatusView) -> ProblemKind {
+    let has_expired_certificate = status
+        .certificates
+        .iter()
+        .any(|certificate| certificate.has_expired() && presents_certificate(link, &certificate.file));
+
+    match link.error_cause.kind {
+        // The last error of a stalled link may be from an earlier outage.
+        _ if link.state == LinkState::Stalled => ProblemKind::LinkStalled,
+        _ if link.state == LinkState::Down && has_expired_certificate => ProblemKind::LinkCertificateExpired,
+        LinkErrorKind::LoginRejected
+        | LinkErrorKind::Database(401 | 403)
+        | LinkErrorKind::Broker(BrokerErrorKind::NoPermission | BrokerErrorKind::AccessRefused) => {
+            ProblemKind::LoginRejected
+        }
+        LinkErrorKind::WrongPath
+        | LinkErrorKind::WrongPort
+        | LinkErrorKind::QueueNotFound
+        | LinkErrorKind::Broker(
+            BrokerErrorKind::QueueArgumentsMismatch | BrokerErrorKind::VhostUnavailable,
+        ) => ProblemKind::LinkMisconfigured,
+        LinkErrorKind::Credentials => ProblemKind::LinkTlsFailed,
+        LinkErrorKind::SpoolFull => ProblemKind::LinkBackpressure,
+        _ if link.state == LinkState::Refused => ProblemKind::LinkRejected,
+        _ => ProblemKind::LinkDown,
+    }
 }
 
 /// A suffix for a problem's text that gives the backlog of `link`.
@@ -160,7 +206,10 @@ fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Opt
         let text = format!("behind: metrics are arriving {} late", rounded_seconds(seconds));
         let text = prepend_slow_rate(link, text);
         let since = status.now_ms - Duration::from_secs(seconds);
-        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(since));
+        return Some(
+            StatusProblem::new(ProblemKind::LinkSlow, Severity::Warning, subject, text, remedy)
+                .with_start_time(since),
+        );
     }
 
     let sent_at = link.oldest_in_flight_ms?;
@@ -171,13 +220,19 @@ fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Opt
         {
             text += &format!("; sending {} per second", format_metric_count(rate.cast_signed()));
         }
-        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(sent_at));
+        return Some(
+            StatusProblem::new(ProblemKind::LinkSlow, Severity::Warning, subject, text, remedy)
+                .with_start_time(sent_at),
+        );
     }
 
     if link.slow_metrics_per_second.is_some() {
         let text = format!("delivering as fast as possible{}", format_backlog_suffix(status, link));
         let text = prepend_slow_rate(link, text);
-        return Some(StatusProblem::new(Severity::Info, subject, text, remedy).with_start_time(sent_at));
+        return Some(
+            StatusProblem::new(ProblemKind::LinkCatchingUp, Severity::Info, subject, text, remedy)
+                .with_start_time(sent_at),
+        );
     }
     None
 }
@@ -204,7 +259,10 @@ fn diagnose_local_backlog(
         let text =
             format!("{backlog} in retry backoff: the next hop closed the connection on receiving them");
         let remedy = "they are retried automatically; check the next hop's log for the cause".to_owned();
-        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(oldest));
+        return Some(
+            StatusProblem::new(ProblemKind::BatchesInBackoff, Severity::Warning, subject, text, remedy)
+                .with_start_time(oldest),
+        );
     }
 
     // The problem about overdue acknowledgements already includes the backlog.
@@ -217,12 +275,19 @@ fn diagnose_local_backlog(
     let is_grace_period_over = status.now_ms.since(link.since_ms) >= CATCH_UP_GRACE_PERIOD;
     if drain_seconds.is_none() && is_old && is_grace_period_over {
         let text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
+        let kind = if is_paced {
+            ProblemKind::ReadersSlow
+        } else {
+            ProblemKind::LinkSlow
+        };
         let remedy = if is_paced {
             "the consumers or their database are too slow. Run `packetboat status` there".to_owned()
         } else {
             slow_link_remedy(status, link)
         };
-        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(oldest));
+        return Some(
+            StatusProblem::new(kind, Severity::Warning, subject, text, remedy).with_start_time(oldest),
+        );
     }
 
     let mut text = format!("catching up: {backlog} waiting");
@@ -236,7 +301,10 @@ fn diagnose_local_backlog(
         "new metrics are sent first".to_owned()
     };
     let remedy = format!("no action needed; {order}");
-    Some(StatusProblem::new(Severity::Info, subject, text, remedy).with_start_time(oldest))
+    Some(
+        StatusProblem::new(ProblemKind::LinkCatchingUp, Severity::Info, subject, text, remedy)
+            .with_start_time(oldest),
+    )
 }
 
 /// Prefixes `text` with the next hop's throughput, if the next hop is slow.
@@ -291,7 +359,10 @@ fn diagnose_slow_subscribers(status: &NodeStatus, report: &SpoolLinkReport) -> O
     let text =
         format!("subscribers are not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
     let remedy = "run `packetboat status` on the collecting node, and check its `max_rate`".to_owned();
-    Some(StatusProblem::new(Severity::Warning, queue_subject(report), text, remedy).with_start_time(oldest))
+    Some(
+        StatusProblem::new(ProblemKind::ReadersSlow, Severity::Warning, queue_subject(report), text, remedy)
+            .with_start_time(oldest),
+    )
 }
 
 /// A backlog that no subscriber is consuming.
@@ -313,7 +384,10 @@ fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &SpoolLinkReport) ->
     };
     let text = format!("not being consumed: {backlog} waiting, oldest {}", format_age(status, oldest));
     let remedy = "start the collecting node, or add a `forward` link to this agent".to_owned();
-    Some(StatusProblem::new(severity, queue_subject(report), text, remedy).with_start_time(idle_since))
+    Some(
+        StatusProblem::new(ProblemKind::QueueUnconsumed, severity, queue_subject(report), text, remedy)
+            .with_start_time(idle_since),
+    )
 }
 
 /// The queue that serves the backlog of `report` to subscribers.
@@ -336,7 +410,10 @@ fn diagnose_orphaned_backlog(report: &SpoolLinkReport) -> Option<StatusProblem> 
         targets => format!("replace LINK with {} and ", targets.join(" or ")),
     };
     let remedy = format!("to send them over another link, {choice}run `{command}`");
-    Some(StatusProblem::new(Severity::Warning, subject, text, remedy).with_start_time(report.oldest_ms))
+    Some(
+        StatusProblem::new(ProblemKind::BacklogOrphaned, Severity::Warning, subject, text, remedy)
+            .with_start_time(report.oldest_ms),
+    )
 }
 
 fn diagnose_set_aside_batches(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
@@ -356,5 +433,11 @@ fn diagnose_set_aside_batches(status: &NodeStatus, report: &SpoolLinkReport) -> 
         ShellWord::from_path(&status.spool_dir),
         ShellWord::new(&report.name)
     );
-    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Link(report.name.clone()), text, remedy))
+    Some(StatusProblem::new(
+        ProblemKind::BatchesSetAside,
+        Severity::Warning,
+        ProblemSubject::Link(report.name.clone()),
+        text,
+        remedy,
+    ))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use forwarder::{ClockOffset, LinkState, RoundedDuration};
 
 use super::{
-    ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, format_name_list,
+    ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, format_name_list,
     replace_backticks,
 };
 use crate::status::NodeStatus;
@@ -32,7 +32,10 @@ pub(super) fn diagnose_silent_peers(status: &NodeStatus) -> Vec<StatusProblem> {
         let subject = ProblemSubject::Node(peer.name.clone());
         let remedy =
             format!("on its host, run `systemctl status packetboat@{}` and `packetboat status`", peer.name);
-        problems.push(StatusProblem::new(Severity::Critical, subject, text, remedy).with_start_time(since));
+        problems.push(
+            StatusProblem::new(ProblemKind::PeerSilent, Severity::Critical, subject, text, remedy)
+                .with_start_time(since),
+        );
     }
     problems
 }
@@ -73,6 +76,7 @@ pub(super) fn diagnose_clock_skew(status: &NodeStatus) -> Vec<StatusProblem> {
     for clock in skewed_clocks {
         let text = format!("its clock is {} this host's", format_clock_offset(clock.ahead_ms));
         problems.push(clock_skew_problem(
+            ProblemKind::PeerClockSkew,
             ProblemSubject::Node(replace_backticks(&clock.node)),
             text,
             location,
@@ -84,15 +88,21 @@ pub(super) fn diagnose_clock_skew(status: &NodeStatus) -> Vec<StatusProblem> {
 /// The problem of a host whose clock is `offset` ahead of `others`.
 pub(crate) fn local_clock_problem(offset: ClockOffset, others: &str) -> StatusProblem {
     clock_skew_problem(
+        ProblemKind::ClockSkew,
         ProblemSubject::Clock,
         format!("this host is {} {others}", format_clock_offset(offset)),
         "On this host",
     )
 }
 
-fn clock_skew_problem(subject: ProblemSubject, text: String, location: &str) -> StatusProblem {
+fn clock_skew_problem(
+    kind: ProblemKind,
+    subject: ProblemSubject,
+    text: String,
+    location: &str,
+) -> StatusProblem {
     let remedy = format!("clock skew gives metrics incorrect timestamps. {location}, {SET_CLOCK_ADVICE}");
-    StatusProblem::new(Severity::Warning, subject, text, remedy)
+    StatusProblem::new(kind, Severity::Warning, subject, text, remedy)
 }
 
 /// Formats a clock offset.

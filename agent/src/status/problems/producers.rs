@@ -9,7 +9,7 @@ use line::InputKind;
 
 use super::node::format_clock_offset;
 use super::{
-    ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, format_name_list,
+    ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, format_name_list,
     replace_backticks,
 };
 use crate::clients::send_pattern::AnomalousProducer;
@@ -72,7 +72,13 @@ fn diagnose_client_cardinality(status: &NodeStatus, client: &CardinalityTallyVie
              `limits.series_per_client`, or fix the sender and restart the agent; without a restart, its \
              series count toward the limit until the end of tomorrow (UTC)"
         );
-        return Some(StatusProblem::new(Severity::Warning, subject, text, remedy));
+        return Some(StatusProblem::new(
+            ProblemKind::CardinalityLimit,
+            Severity::Warning,
+            subject,
+            text,
+            remedy,
+        ));
     }
 
     if !client.is_spiking() {
@@ -82,7 +88,7 @@ fn diagnose_client_cardinality(status: &NodeStatus, client: &CardinalityTallyVie
     let count = format_thousands(client.new_series.into());
     let text = format!("cardinality spike: {count} new series in the last few minutes{prefix_note}");
     let remedy = cardinality_spike_remedy(status, prefix, &client.name);
-    Some(StatusProblem::new(Severity::Warning, subject, text, remedy))
+    Some(StatusProblem::new(ProblemKind::CardinalitySpike, Severity::Warning, subject, text, remedy))
 }
 
 fn diagnose_fleet_cardinality_spike(status: &NodeStatus) -> Option<StatusProblem> {
@@ -96,7 +102,13 @@ fn diagnose_fleet_cardinality_spike(status: &NodeStatus) -> Option<StatusProblem
         format_growing_prefix_note(prefix)
     );
     let remedy = cardinality_spike_remedy(status, prefix, &spike.top_client);
-    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Other("series".to_owned()), text, remedy))
+    Some(StatusProblem::new(
+        ProblemKind::CardinalitySpike,
+        Severity::Warning,
+        ProblemSubject::Other("series".to_owned()),
+        text,
+        remedy,
+    ))
 }
 
 fn format_growing_prefix_note(prefix: &str) -> String {
@@ -131,7 +143,13 @@ fn diagnose_full_cardinality_tracker(status: &NodeStatus) -> Option<StatusProble
          and delete {}",
         status.spool_dir.join("series.bin").display()
     );
-    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Other("series".to_owned()), text, remedy))
+    Some(StatusProblem::new(
+        ProblemKind::CardinalityTrackerFull,
+        Severity::Warning,
+        ProblemSubject::Other("series".to_owned()),
+        text,
+        remedy,
+    ))
 }
 
 /// The producers whose timestamps are off in one direction.
@@ -169,8 +187,14 @@ fn diagnose_skewed_timestamps(status: &NodeStatus, is_ahead: bool) -> Option<Sta
         }
     );
     Some(
-        StatusProblem::new(Severity::Warning, client_group_subject(&group), text, remedy)
-            .with_start_time(group[0].since_ms),
+        StatusProblem::new(
+            ProblemKind::ClientClockSkew,
+            Severity::Warning,
+            client_group_subject(&group),
+            text,
+            remedy,
+        )
+        .with_start_time(group[0].since_ms),
     )
 }
 
@@ -222,7 +246,8 @@ fn stopped_group_problem(
         "check that the client is running and can reach `listen.{listener}`. If it stopped on purpose, list \
          it in `expected_senders.stopped`, or wait a day"
     );
-    StatusProblem::new(severity, client_group_subject(group), text, remedy).with_start_time(latest_stop)
+    StatusProblem::new(ProblemKind::ClientStopped, severity, client_group_subject(group), text, remedy)
+        .with_start_time(latest_stop)
 }
 
 /// Qualifies the minimum of a group, so that the text is true of each member.

@@ -7,8 +7,8 @@ use forwarder::{LinkState, RoundedDuration, WallTime};
 
 use super::spool::LOSS_DISPLAY_DURATION;
 use super::{
-    MAX_LISTED_NAMES, ProblemImpactTiming, ProblemSubject, Severity, StatusProblem, format_name_list,
-    replace_backticks,
+    Component, MAX_LISTED_NAMES, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem,
+    format_name_list, replace_backticks,
 };
 use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedDeliveryReason, WatermarkView};
 use crate::status::losses::{format_date, format_unverified_range};
@@ -130,6 +130,12 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
     let node = replace_backticks(blocked_at.as_ref().unwrap_or(origin));
     let status_advice = format!("Run `packetboat status` on the host of {node}");
 
+    let kind = match (state, eta_seconds) {
+        (SiteWatermarkStatus::Stalled, _) => ProblemKind::SiteStalled,
+        (SiteWatermarkStatus::Unverified, _) => ProblemKind::SiteUnverified,
+        (_, Some(_)) => ProblemKind::SiteCatchingUp,
+        (_, None) => ProblemKind::SiteBehind,
+    };
     let (text, advice) = match (state, eta_seconds) {
         (SiteWatermarkStatus::Stalled, _) => (
             format!("stalled; {progress}"),
@@ -159,7 +165,11 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
     names.sort_unstable();
     let subject = ProblemSubject::Site(format_name_list(names.into_iter()));
 
-    Some(StatusProblem::new(severity, subject, text, remedy).with_start_time(*until_ms))
+    Some(
+        StatusProblem::new(kind, severity, subject, text, remedy)
+            .with_component(Component::node(&node))
+            .with_start_time(*until_ms),
+    )
 }
 
 /// The unverified ranges that were detected within the last day.
@@ -175,9 +185,11 @@ pub(super) fn diagnose_unverified_ranges(status: &NodeStatus) -> Vec<StatusProbl
         let text = format!("{}; metrics accepted {period} UTC are unverified", range.describe());
         let remedy = unverified_remedy(range.reason).to_owned();
 
-        let problem = StatusProblem::new(Severity::Warning, subject, text, remedy);
+        let problem =
+            StatusProblem::new(ProblemKind::RangeUnverified, Severity::Warning, subject, text, remedy);
         problems.push(
             problem
+                .with_component(Component::node(&range.node))
                 .with_start_time(range.detected_ms)
                 .with_phase(ProblemImpactTiming::Past),
         );
@@ -219,7 +231,14 @@ pub(super) fn diagnose_duplicate_agents(status: &NodeStatus) -> impl Iterator<It
 
     status.duplicate_agents.iter().map(move |name| {
         let subject = ProblemSubject::Other(format!("agent {name}"));
-        StatusProblem::new(Severity::Warning, subject, text.to_owned(), remedy.to_owned())
+        StatusProblem::new(
+            ProblemKind::DuplicateAgent,
+            Severity::Warning,
+            subject,
+            text.to_owned(),
+            remedy.to_owned(),
+        )
+        .with_component(Component::node(name))
     })
 }
 

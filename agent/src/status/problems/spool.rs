@@ -1,16 +1,18 @@
 //! Spool problems: losses and low free space.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forwarder::humanize::{ShellWord, format_size};
 use forwarder::{LinkState, RoundedDuration};
 use spool::{DropReason, LossEntry};
 
-use super::{ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
+use super::{Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};
 use crate::status::NodeStatus;
 use crate::status::losses::{
     drop_reason, format_accepted_range, format_date, format_lost_count, loss_cause, loss_remedy,
 };
+use crate::status::next_hop::NextHopKind;
 
 const MIB: u64 = 1024 * 1024;
 pub(super) const SECONDS_PER_HOUR: u64 = 3600;
@@ -45,7 +47,8 @@ pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<StatusProblem> {
         let remedy = "`packetboat outages` lists every loss".to_owned();
         let start = recent_losses.last().map(|loss| loss.began_ms);
 
-        let summary = StatusProblem::new(Severity::Warning, spool_subject(), text, remedy);
+        let summary =
+            StatusProblem::new(ProblemKind::DataLost, Severity::Warning, spool_subject(), text, remedy);
         problems.push(summary.with_start_time(start).with_phase(ProblemImpactTiming::Past));
     }
     problems
@@ -84,9 +87,28 @@ fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> StatusProblem {
     } else {
         ProblemImpactTiming::Past
     };
-    StatusProblem::new(severity, subject, text, remedy)
+    StatusProblem::new(ProblemKind::DataLost, severity, subject, text, remedy)
+        .with_component(losing_component(status, loss))
         .with_start_time(loss.began_ms)
         .with_phase(phase)
+}
+
+/// The component that lost the metrics. A loss record does not name its broker, so a node with several names itself.
+fn losing_component(status: &NodeStatus, loss: &LossEntry) -> Component {
+    let brokers: BTreeSet<_> = status
+        .links
+        .iter()
+        .flat_map(|link| &link.next_hops)
+        .filter(|next_hop| next_hop.kind == NextHopKind::Broker)
+        .map(|next_hop| &next_hop.name)
+        .collect();
+
+    match brokers.first() {
+        Some(broker) if brokers.len() == 1 && drop_reason(loss) == Some(DropReason::AtBroker) => {
+            Component::broker(broker)
+        }
+        _ => Component::node(&status.name),
+    }
 }
 
 fn spool_subject() -> ProblemSubject {
@@ -96,7 +118,7 @@ fn spool_subject() -> ProblemSubject {
 /// A spool or queue that is full.
 pub(super) fn diagnose_full_spool(status: &NodeStatus) -> Vec<StatusProblem> {
     let new_problem = |subject, text: &str, remedy| {
-        StatusProblem::new(Severity::Critical, subject, text.to_owned(), remedy)
+        StatusProblem::new(ProblemKind::SpoolFull, Severity::Critical, subject, text.to_owned(), remedy)
             .with_start_time(status.forecast.full_since_ms)
             .with_phase(ProblemImpactTiming::Losing)
     };
@@ -224,5 +246,8 @@ pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> Option<StatusProble
         "fix the link that is behind, or raise the spool's `max_size`".to_owned()
     };
 
-    Some(StatusProblem::new(severity, spool_subject(), text, remedy).with_phase(ProblemImpactTiming::Future))
+    Some(
+        StatusProblem::new(ProblemKind::SpoolFilling, severity, spool_subject(), text, remedy)
+            .with_phase(ProblemImpactTiming::Future),
+    )
 }

@@ -2,7 +2,7 @@
 
 use forwarder::humanize::ShellWord;
 
-use super::{ProblemSubject, Severity, StatusProblem, format_name_list, replace_backticks};
+use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_name_list, replace_backticks};
 use crate::status::NodeStatus;
 use crate::status::health::PeerHealthReport;
 use crate::status::topology_file::ROLLOUT_GRACE_PERIOD;
@@ -37,8 +37,14 @@ fn diagnose_incomplete_reload(status: &NodeStatus) -> Option<StatusProblem> {
     };
 
     Some(
-        StatusProblem::new(Severity::Warning, ProblemSubject::Topology, text, remedy)
-            .with_start_time(reload.since_ms),
+        StatusProblem::new(
+            ProblemKind::TopologyNotApplied,
+            Severity::Warning,
+            ProblemSubject::Topology,
+            text,
+            remedy,
+        )
+        .with_start_time(reload.since_ms),
     )
 }
 
@@ -52,7 +58,16 @@ fn diagnose_overdue_reload(status: &NodeStatus) -> Option<StatusProblem> {
         "run `packetboat topology check {file} --node {}`, then `systemctl reload {}`",
         status.name, status.systemd_unit
     );
-    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Topology, text, remedy).with_start_time(since))
+    Some(
+        StatusProblem::new(
+            ProblemKind::TopologyNotApplied,
+            Severity::Warning,
+            ProblemSubject::Topology,
+            text,
+            remedy,
+        )
+        .with_start_time(since),
+    )
 }
 
 fn diagnose_peer_topologies(status: &NodeStatus) -> Option<StatusProblem> {
@@ -82,5 +97,11 @@ fn diagnose_peer_topologies(status: &NodeStatus) -> Option<StatusProblem> {
 
     let text = format!("the topology on {names} differs from this node's");
     let remedy = "install the same file on all hosts, and reload the nodes whose file changed".to_owned();
-    Some(StatusProblem::new(Severity::Warning, ProblemSubject::Mesh, text, remedy))
+    Some(StatusProblem::new(
+        ProblemKind::TopologyMismatch,
+        Severity::Warning,
+        ProblemSubject::Mesh,
+        text,
+        remedy,
+    ))
 }

@@ -136,10 +136,16 @@ fn is_inert_shell_operand(word: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::problems::Severity;
+    use crate::status::problems::{ProblemKind, Severity};
 
     fn problem_with_remedy(remedy: &str) -> StatusProblem {
-        StatusProblem::new(Severity::Warning, "spool".into(), "full".to_owned(), remedy.to_owned())
+        StatusProblem::new(
+            ProblemKind::SpoolFull,
+            Severity::Warning,
+            "spool".into(),
+            "full".to_owned(),
+            remedy.to_owned(),
+        )
     }
 
     #[test]

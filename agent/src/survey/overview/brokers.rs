@@ -10,7 +10,7 @@ use super::members::{host_label, systemd_unit};
 use super::{
     HealthLevel, MAX_LISTED_NAMES, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope, format_name_list,
 };
-use crate::status::problems::{Severity, replace_backticks};
+use crate::status::problems::{ProblemKind, Severity, replace_backticks};
 use crate::status::{NodeKind, truncate_text};
 use crate::survey::fetch::NodeQueryErrorKind;
 use crate::survey::node_summary::MeshLinkSummary;
@@ -140,7 +140,14 @@ fn apply_management_api_state(
         Some(Err(error)) if error.kind == NodeQueryErrorKind::UnexpectedResponse => {
             let text = "its queues cannot be read".to_owned();
             let remedy = error.text.replace("LOGIN", &format!("'{}'", management.login));
-            return vec![broker_problem(broker, ProblemScope::Node, Severity::Warning, text, remedy)];
+            return vec![broker_problem(
+                broker,
+                ProblemKind::NodeStatusInvalid,
+                ProblemScope::Node,
+                Severity::Warning,
+                text,
+                remedy,
+            )];
         }
         Some(Err(error)) => error.text.as_str(),
         None => "timed out",
@@ -167,14 +174,28 @@ fn cluster_problems(broker: &BrokerToSurvey, state: &RabbitMqClusterState) -> Ve
         let remedy = format!(
             "{remedy}; `rabbitmq-diagnostics status` shows the limit. The agents spool their metrics in the meantime"
         );
-        problems.push(broker_problem(broker, ProblemScope::Queue, Severity::Critical, text, remedy));
+        problems.push(broker_problem(
+            broker,
+            ProblemKind::BrokerAlarm,
+            ProblemScope::Queue,
+            Severity::Critical,
+            text,
+            remedy,
+        ));
     }
 
     let stopped_hosts = state.hosts.iter().filter(|host| host.running == Some(false));
     if let Some(hosts) = format_hosts(stopped_hosts.map(|host| host.name.as_str())) {
         let text = format!("the cluster is running without {hosts}");
         let remedy = "Run `systemctl start rabbitmq-server` there".to_owned();
-        problems.push(broker_problem(broker, ProblemScope::Node, Severity::Warning, text, remedy));
+        problems.push(broker_problem(
+            broker,
+            ProblemKind::BrokerDegraded,
+            ProblemScope::Node,
+            Severity::Warning,
+            text,
+            remedy,
+        ));
     }
 
     problems
@@ -182,13 +203,14 @@ fn cluster_problems(broker: &BrokerToSurvey, state: &RabbitMqClusterState) -> Ve
 
 fn broker_problem(
     broker: &BrokerToSurvey,
+    kind: ProblemKind,
     scope: ProblemScope,
     severity: Severity,
     text: String,
     remedy: String,
 ) -> MeshProblem {
     let subject = format!("broker {}", broker.name);
-    MeshProblem::new(scope, severity, vec![broker.name.clone()], subject, text, remedy)
+    MeshProblem::new(kind, scope, severity, vec![broker.name.clone()], subject, text, remedy)
 }
 
 /// Formats untrusted host names as a list. `None` if there are none.
@@ -285,7 +307,15 @@ fn unconsumed_queue_problem(owner: &str, queue_name: &str, queue: &SurveyedQueue
 
     let mut nodes: Vec<_> = readers.iter().map(|(member, _)| member.name.clone()).collect();
     nodes.push(owner.to_owned());
-    Some(MeshProblem::new(ProblemScope::Queue, severity, nodes, subject, text, remedy))
+    Some(MeshProblem::new(
+        ProblemKind::QueueUnconsumed,
+        ProblemScope::Queue,
+        severity,
+        nodes,
+        subject,
+        text,
+        remedy,
+    ))
 }
 
 /// The instructions to run `systemctl` with this `verb` for the first few `readers`.

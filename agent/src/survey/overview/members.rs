@@ -15,7 +15,7 @@ use super::{
 use crate::delivery::watermark::LATE_THRESHOLD;
 use crate::peers::PEER_SILENCE_TIMEOUT;
 use crate::status::NodeKind;
-use crate::status::problems::{ProblemSubject, Severity, StatusProblem, replace_backticks};
+use crate::status::problems::{ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks};
 use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
 use crate::survey::node_summary::SurveyedNodeSummary;
 use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
@@ -201,8 +201,20 @@ fn assess_unresponsive_node(
     view.set_state(severity.into(), state, text.clone());
 
     let subject = format!("{} {} {}", view.kind, member.name, singular_state_phrase(state));
-    let mut outage =
-        MeshProblem::new(ProblemScope::Node, severity, vec![member.name.clone()], subject, text, remedy);
+    let kind = if state == MeshNodeState::NoStatus {
+        ProblemKind::NodeStatusInvalid
+    } else {
+        ProblemKind::NodeDown
+    };
+    let mut outage = MeshProblem::new(
+        kind,
+        ProblemScope::Node,
+        severity,
+        vec![member.name.clone()],
+        subject,
+        text,
+        remedy,
+    );
     outage.problem.since_ms = match state {
         MeshNodeState::Dead => node.failed_at.or(last_contact_at),
         MeshNodeState::Silent => last_contact_at,

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
 use super::{HealthLevel, MeshNodeView, MeshProblem, ProblemScope, format_name_list};
-use crate::status::problems::{ProblemSubject, Severity};
+use crate::status::problems::{ProblemKind, ProblemSubject, Severity};
 use crate::status::topology_file::ROLLOUT_GRACE_PERIOD;
 
 /// How widely and for how long a topology has been in use.
@@ -55,6 +55,7 @@ pub(super) fn report_topology_mismatches(nodes: &mut [MeshNodeView], problems: &
     let remedy = "Install the same file on all hosts, then run \
                   `systemctl reload 'packetboat@*' 'packetboat-consumer@*'` there";
     problems.push(MeshProblem::new(
+        ProblemKind::TopologyMismatch,
         ProblemScope::Mesh,
         Severity::Warning,
         outliers,

@@ -1,0 +1,129 @@
+//! The kinds of problems. Logic branches on these, and never on a problem's severity or text.
+
+use serde::{Deserialize, Serialize};
+
+/// What is wrong. The snake-case names appear in JSON, so a variant must not be renamed.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum ProblemKind {
+    /// A link has been down for only a few seconds.
+    LinkConnecting,
+    LinkDown,
+    LinkStalled,
+    /// The next hop rejects every batch.
+    LinkRejected,
+    /// The next hop rejects this node's login, or denies it a permission.
+    LoginRejected,
+    /// A link has the wrong port, path or queue.
+    LinkMisconfigured,
+    /// The TLS handshake fails, or a link cannot read its credentials.
+    LinkTlsFailed,
+    /// A link is down, and the client certificate that it presents has expired.
+    LinkCertificateExpired,
+    /// A link cannot collect metrics because the local spool is full.
+    LinkBackpressure,
+    /// A link works, although some of its endpoints are down.
+    EndpointDown,
+    LinkSlow,
+    LinkCatchingUp,
+    LinkPaused,
+    Draining,
+
+    BatchesInBackoff,
+    BatchesSetAside,
+    BacklogOrphaned,
+    QueueUnconsumed,
+    /// The subscribers of a queue, or the consumers behind a broker, are not keeping up.
+    ReadersSlow,
+    AcksOverdue,
+    /// A broker denies access to a reply queue.
+    AcksRejected,
+    MetricsResent,
+
+    DataLost,
+    SpoolFull,
+    SpoolFilling,
+
+    SamplesRejected,
+    SamplesSkipped,
+    DatabaseRestarted,
+    DatabaseDropping,
+    DatabaseCountersMissing,
+
+    SiteStalled,
+    SiteBehind,
+    SiteCatchingUp,
+    SiteUnverified,
+    RangeUnverified,
+    DuplicateAgent,
+    PeerSilent,
+    /// The clock of the reporting node is wrong.
+    ClockSkew,
+    /// A peer's clock differs from the clock of the reporting node.
+    PeerClockSkew,
+
+    InvalidLines,
+    ClientLoginRejected,
+    /// Sessions fail because either end has an expired certificate.
+    ClientTlsFailed,
+    ClientSessionsFailing,
+    ClientStopped,
+    ClientClockSkew,
+    SeriesCollision,
+    PollFailed,
+    UserLockedOut,
+    InputQuiet,
+    /// A consumer receives no metrics from its queue.
+    QueueQuiet,
+    CardinalityLimit,
+    CardinalitySpike,
+    CardinalityTrackerFull,
+
+    CertificateExpired,
+    CertificateExpiring,
+    CertificateUnusable,
+    NextHopCertificateExpired,
+    NextHopCertificateExpiring,
+    /// The running topology differs from the node's file.
+    TopologyNotApplied,
+    /// Nodes run different topologies.
+    TopologyMismatch,
+
+    /// A node is dead, hung, silent or lost.
+    NodeDown,
+    /// A node or a management API returns an unexpected response.
+    NodeStatusInvalid,
+    BrokerAlarm,
+    /// A broker cluster runs without some of its hosts.
+    BrokerDegraded,
+    /// No writer delivers to a database.
+    DatabaseUnreached,
+    /// A link has just reconnected, and the metrics that waited for it are still late.
+    Recovering,
+    SurveyIncomplete,
+
+    /// Another release reported no kind, or one that this release does not support.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl ProblemKind {
+    /// Whether a link with this problem delivers nothing.
+    pub(crate) fn is_link_outage(self) -> bool {
+        matches!(
+            self,
+            Self::LinkDown
+                | Self::LinkStalled
+                | Self::LinkRejected
+                | Self::LoginRejected
+                | Self::LinkMisconfigured
+                | Self::LinkTlsFailed
+                | Self::LinkCertificateExpired
+                | Self::LinkBackpressure
+        )
+    }
+}

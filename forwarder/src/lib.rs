@@ -11,6 +11,7 @@ mod cases;
 mod clock;
 pub mod connect;
 mod duration;
+pub mod endpoints;
 pub mod http;
 pub mod humanize;
 pub mod link_error;
@@ -39,4 +40,4 @@ pub use pump::{
     pump_with_reconnect,
 };
 pub use sink::{Sink, SinkError, SinkEvent};
-pub use source::{BackoffPolicy, RetryQueue, Source, SourceError};
+pub use source::{BackoffPolicy, RetryQueue, SharedSource, Source, SourceError};

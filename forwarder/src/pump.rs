@@ -7,6 +7,7 @@
 //! The pump is generic over its source and sink, and does not open connections. It keeps as many batches in flight as
 //! the sink has capacity for. After a loss, [`PoisonDetector`] may lower that limit.
 
+mod handover;
 mod in_flight;
 #[cfg(test)]
 pub(crate) mod mocks;
@@ -78,7 +79,6 @@ pub async fn pump<S: Source, K: Sink>(
     poison_detector.on_session_started();
     let flight = watch.in_flight_tracker();
     sink.report_progress_to(SendProgressCallback::new(move || flight.reset_silence()));
-    watch.set_failed_endpoints(sink.failed_endpoints());
 
     let closing = stop.child_token();
     let mut session = PumpSession {
@@ -219,7 +219,11 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         let sent_at = self.in_flight.remove(&key);
         self.watch.record_omitted_data(lease.omitted);
 
-        self.source.confirm(lease, receipt).await?;
+        match self.source.confirm(lease, receipt).await {
+            // The next hop has recovered after a handover. Collecting its other receipts avoids duplicates.
+            Err(SourceError::Closed) => self.closing.cancel(),
+            result => result?,
+        }
         self.record_accepted(key, &batch, sent_at);
         Ok(())
     }

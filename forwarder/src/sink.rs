@@ -3,7 +3,6 @@
 //! A sink is already connected when the pump gets it, and is not reused after it fails. The caller reconnects and
 //! retries.
 
-mod failed_endpoints;
 pub mod graphite;
 pub mod prometheus;
 pub mod stomp;
@@ -14,7 +13,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub use self::failed_endpoints::FailedEndpoints;
 use crate::batch::{Lease, Receipt};
 use crate::connect::SendProgressCallback;
 use crate::duration::RoundedDuration;
@@ -98,11 +96,6 @@ pub trait Sink: Send {
 
     /// Registers `progress`, which the sink notifies while batches are in transit over a slow path.
     fn report_progress_to(&mut self, _progress: SendProgressCallback) {}
-
-    /// A live view of the endpoints that have failed, for a sink that has several.
-    fn failed_endpoints(&self) -> FailedEndpoints {
-        FailedEndpoints::default()
-    }
 
     /// Whether one more lease fits into the window. Capacity only returns together with a [`SinkEvent`], so a caller
     /// that waits for events cannot miss it.

@@ -41,6 +41,8 @@ impl ClassifyLinkError for SourceError {
 ///
 /// If the same source leases a batch again, the batch keeps its [`crate::LeaseKey`]. The spool uses the id of
 /// the batch's first part as the key.
+///
+/// No method has a default, so that a wrapper cannot forget to pass one on.
 pub trait Source: Send {
     /// Waits for the next batch and leases it. Cancel-safe: the batch is leased
     /// only once the future is ready.
@@ -54,16 +56,10 @@ pub trait Source: Send {
     ) -> impl Future<Output = Result<(), SourceError>> + Send;
 
     /// Reports when the oldest batch started waiting for the next hop, or `None` if no batch is waiting.
-    fn set_waiting_since(&mut self, _since: Option<Instant>) {}
-
-    /// Called when the next hop has accepted nothing for a while. A shared source releases its batches to competing
-    /// consumers.
-    fn hand_over_batches(&mut self) {}
+    fn set_waiting_since(&mut self, since: Option<Instant>);
 
     /// Whether the source is blocked until some leased batches are confirmed.
-    fn is_blocked_on_receipts(&self) -> bool {
-        false
-    }
+    fn is_blocked_on_receipts(&self) -> bool;
 
     /// Returns a batch that may have caused a failure. The source leases it again after a retry backoff; see
     /// [`RetryQueue`].
@@ -81,9 +77,15 @@ pub trait Source: Send {
     fn defer_remainder(
         &mut self,
         lease: Lease,
-        _reason: &str,
-    ) -> impl Future<Output = Result<(), SourceError>> + Send {
-        self.back_off(lease);
-        std::future::ready(Ok(()))
-    }
+        reason: &str,
+    ) -> impl Future<Output = Result<(), SourceError>> + Send;
 }
+
+/// A source that competes with other consumers for its batches.
+pub trait SharedSource: Source {
+    /// Returns a function that releases all batches to the other consumers. It works even while the pump is blocked.
+    fn handover_trigger(&self) -> HandoverTrigger;
+}
+
+/// The function that [`SharedSource::handover_trigger`] returns.
+pub type HandoverTrigger = Box<dyn FnOnce() + Send>;

@@ -25,7 +25,7 @@ use topology::model::{Link, StompUpstream, Upstream};
 use crate::delivery::acks::source::{AckPacedSource, EndToEndAckLink};
 use crate::delivery::replay::observer::GraphiteRestartObserver;
 use crate::ingest::intake::Intake;
-use crate::links::failover::FailoverConnector;
+use crate::links::failover::{FailoverConnector, StompDialer, TcpStompDialer};
 use crate::links::uplink::{
     BacklogConnectionTrigger, DatabaseConnector, DatabaseSendJob, OnDemandUplink, StompUplink,
 };
@@ -79,27 +79,15 @@ impl BacklogSendTask {
     pub(crate) async fn run(&self, stop: CancellationToken) -> Result<()> {
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {
-                let failover = FailoverConnector::new(upstream.clone(), &self.node);
-                let send_seqs = if upstream.is_agent {
-                    None
-                } else {
-                    Some(self.start_send_seq_run(generate_epoch()?))
-                };
-                let new_uplink = |lane| {
-                    StompUplink::new(failover.clone(), self.stomp_settings(upstream, lane, send_seqs.clone()))
-                };
-
-                tokio::select! {
-                    biased;
-                    result = self.send_lanes(new_uplink, &stop) => result,
-                    never = self.send_failover_watermarks(upstream) => match never {},
-                }
+                self.send_over_stomp(TcpStompDialer, upstream, generate_epoch()?, &stop)
+                    .await
             }
             Upstream::Database(database) => {
                 let connector = DatabaseConnector {
                     name: self.watch.name().to_owned(),
                     database: database.clone(),
                     pacing: self.link.pacing,
+                    health: self.watch.endpoint_health().clone(),
                     network: Arc::clone(&self.network),
                     intake: self.intake.clone(),
                     restart_observer: Arc::clone(&self.restart_observer),
@@ -109,8 +97,32 @@ impl BacklogSendTask {
         }
     }
 
+    /// Sends the backlog to a broker or an agent until `stop`. `run` identifies this start of the link.
+    pub(crate) async fn send_over_stomp(
+        &self,
+        dialer: impl StompDialer,
+        upstream: &StompUpstream,
+        run: Epoch,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let failover = FailoverConnector::new(dialer, upstream, &self.node, self.watch.endpoint_health());
+        let send_seqs = if upstream.is_agent {
+            None
+        } else {
+            Some(self.start_send_seq_run(run))
+        };
+        let settings = |lane| self.stomp_settings(upstream, lane, send_seqs.clone());
+        let new_uplink = |lane| StompUplink::new(failover.clone(), settings(lane), settings(Lane::Fresh));
+
+        tokio::select! {
+            biased;
+            result = self.send_lanes(new_uplink, stop) => result,
+            never = self.send_failover_watermarks(&failover, upstream) => match never {},
+        }
+    }
+
     /// Starts a new `run` of send sequence numbers. It must be unguessable, because it authenticates the replies.
-    pub(crate) fn start_send_seq_run(&self, run: Epoch) -> SendSeqCounter {
+    fn start_send_seq_run(&self, run: Epoch) -> SendSeqCounter {
         if let Some(acks) = &self.acks {
             acks.start_run(run);
         }
@@ -119,13 +131,16 @@ impl BacklogSendTask {
 
     /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know
     /// that no older batches will arrive.
-    async fn send_failover_watermarks(&self, upstream: &StompUpstream) -> Infallible {
+    async fn send_failover_watermarks(
+        &self,
+        failover: &FailoverConnector<impl StompDialer>,
+        upstream: &StompUpstream,
+    ) -> Infallible {
         let has_standby_agents = upstream.is_agent && self.link.to.len() > 1;
         if !has_standby_agents {
             return pending().await;
         }
 
-        let failover = FailoverConnector::new(upstream.clone(), &self.node);
         let send_to_endpoint = async |index| {
             loop {
                 if let Ok(connection) = failover.connect_to_endpoint(index).await {
@@ -143,7 +158,7 @@ impl BacklogSendTask {
         pending().await
     }
 
-    pub(crate) fn stomp_settings(
+    fn stomp_settings(
         &self,
         upstream: &StompUpstream,
         lane: Lane,

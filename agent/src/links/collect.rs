@@ -17,7 +17,7 @@ use crate::delivery::DeliveryTrackers;
 use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_for_routing_loop;
-use crate::links::failover::FailoverConnector;
+use crate::links::failover::{FailoverConnector, StompDialer, TcpStompDialer};
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::validator::IntakeLineValidator;
 use crate::peers::PeerTracker;
@@ -97,14 +97,24 @@ impl CollectLinkTask {
 
     /// Collects until `stop`.
     pub(crate) async fn run(&self, watch: &LinkWatch, stop: CancellationToken) {
+        self.run_with_dialer(TcpStompDialer, watch, stop).await;
+    }
+
+    /// Like [`Self::run`], over the sessions that `dialer` opens.
+    pub(crate) async fn run_with_dialer(
+        &self,
+        dialer: impl StompDialer,
+        watch: &LinkWatch,
+        stop: CancellationToken,
+    ) {
         let CollectLink { upstream, pacing, .. } = &self.link;
         let node = &self.spool_connector.store.node;
         let hooks = SubscriptionHooks {
             validator: self.validator.clone(),
             observer: self.observer.clone(),
         };
-        let subscribers =
-            SubscriptionConnector::for_all_lanes(upstream, node, &self.settings, &hooks, *pacing);
+        let failover = FailoverConnector::new(dialer, upstream, node, watch.endpoint_health());
+        let subscribers = SubscriptionConnector::for_all_lanes(&failover, &self.settings, &hooks, *pacing);
 
         let lanes = join_all(subscribers.into_iter().map(async |subscriber| {
             let watch = subscriber.lane_watch(watch);
@@ -120,8 +130,9 @@ impl CollectLinkTask {
             .await;
         }));
 
-        let reply_broker = FailoverConnector::new(upstream.clone(), node);
-        self.observer.run_with_acks(lanes.map(drop), reply_broker).await;
+        self.observer
+            .run_with_acks(lanes.map(drop), failover.for_replies())
+            .await;
     }
 }
 
@@ -216,5 +227,14 @@ impl Connect for SpoolSinkConnector {
             ..self.store.clone()
         };
         Ok(BatchStoreSink::new(Arc::new(store)))
+    }
+
+    // A spool has no endpoints to choose from.
+    fn on_stopped_confirming(&mut self) {}
+
+    fn on_delivery(&mut self) {}
+
+    async fn wait_for_preferred_endpoint(&mut self) {
+        std::future::pending().await
     }
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
-use forwarder::sink::graphite::GraphiteTcpConnector;
+use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteTcpConnector};
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{
     Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, Sink, consume_with_reconnect,
@@ -32,7 +32,7 @@ use crate::delivery::replay::observer::GraphiteRestartObserver;
 use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
-use crate::links::failover::FailoverConnector;
+use crate::links::failover::{FailoverConnector, StompDialer, TcpStompDialer};
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::uplink::{DatabaseConnector, DatabaseSendJob, PrometheusUplink};
 use crate::links::validator::IntakeLineValidator;
@@ -72,22 +72,37 @@ impl ConsumerTask {
             self.load_written_batches(&spool).await?;
         }
 
-        let (subscribers, observer) = self.create_subscribers();
-        let lanes = join_all(
-            subscribers
-                .into_iter()
-                .map(|subscriber| self.consume_lane(subscriber, watch, stop)),
-        );
-        let reply_broker = FailoverConnector::new(consumer.broker.clone(), &consumer.name);
         let self_metrics =
             consumer_self_metrics::run_self_metrics_writer(consumer, &delivery.watermarks, watch, clock);
 
         tokio::try_join!(
-            observer.run_with_acks(lanes.map(drop), reply_broker).map(Ok),
+            self.consume_queue(TcpStompDialer, Arc::new(GraphiteTcpConnector), watch, stop)
+                .map(Ok),
             self.retry_rejected_samples(spool, stop),
             stop.run_until_cancelled(self_metrics).map(Ok),
         )?;
         Ok(())
+    }
+
+    /// Runs the lanes and the reply session until `stop`. `network` opens the connections to Graphite.
+    pub(crate) async fn consume_queue(
+        &self,
+        dialer: impl StompDialer,
+        network: Arc<dyn GraphiteSocketConnector>,
+        watch: &LinkWatch,
+        stop: &CancellationToken,
+    ) {
+        let Consumer { name, broker, .. } = &self.consumer;
+        let failover = FailoverConnector::new(dialer, broker, name, watch.endpoint_health());
+
+        let (subscribers, observer) = self.create_subscribers(&failover);
+        let mut lanes = Vec::new();
+        for subscriber in subscribers {
+            lanes.push(self.consume_lane(subscriber, Arc::clone(&network), watch, stop));
+        }
+        observer
+            .run_with_acks(join_all(lanes).map(drop), failover.for_replies())
+            .await;
     }
 
     /// Fills the deduplication cache from the records in `spool`.
@@ -106,7 +121,10 @@ impl ConsumerTask {
     }
 
     /// The subscriptions to the queue, one for each lane, and the observer that they share.
-    pub(crate) fn create_subscribers(&self) -> (Vec<SubscriptionConnector>, Arc<ReaderDeliveryObserver>) {
+    fn create_subscribers<D: StompDialer>(
+        &self,
+        failover: &FailoverConnector<D>,
+    ) -> (Vec<SubscriptionConnector<D>>, Arc<ReaderDeliveryObserver>) {
         let Self {
             mesh,
             consumer,
@@ -140,19 +158,13 @@ impl ConsumerTask {
         ));
         let hooks = SubscriptionHooks { validator: Arc::new(validator), observer: observer.clone() };
 
-        let subscribers = SubscriptionConnector::for_all_lanes(
-            &consumer.broker,
-            &consumer.name,
-            &settings,
-            &hooks,
-            consumer.pacing,
-        );
+        let subscribers = SubscriptionConnector::for_all_lanes(failover, &settings, &hooks, consumer.pacing);
         (subscribers, observer)
     }
 
     /// Creates the observer for Graphite restarts. Once Graphite has lost its cache, a batch that was written before is
     /// no longer a duplicate.
-    pub(crate) fn create_restart_observer(&self) -> Arc<GraphiteRestartObserver> {
+    fn create_restart_observer(&self) -> Arc<GraphiteRestartObserver> {
         let Consumer { name, database, .. } = &self.consumer;
         let cache = self.written_batches.clone();
         self.delivery
@@ -162,7 +174,8 @@ impl ConsumerTask {
 
     async fn consume_lane(
         &self,
-        subscriber: SubscriptionConnector,
+        subscriber: SubscriptionConnector<impl StompDialer>,
+        network: Arc<dyn GraphiteSocketConnector>,
         watch: &LinkWatch,
         stop: &CancellationToken,
     ) {
@@ -172,7 +185,8 @@ impl ConsumerTask {
             name: name.clone(),
             database: database.clone(),
             pacing: *pacing,
-            network: Arc::new(GraphiteTcpConnector),
+            health: watch.endpoint_health().clone(),
+            network,
             intake: self.intake.clone(),
             restart_observer: self.create_restart_observer(),
         };
@@ -209,13 +223,13 @@ impl ConsumerTask {
 }
 
 /// Drains a subscription into the database until `stop`, as a consumer does.
-struct LaneConsumer {
-    subscriber: SubscriptionConnector,
+struct LaneConsumer<D> {
+    subscriber: SubscriptionConnector<D>,
     watch: LinkWatch,
     stop: CancellationToken,
 }
 
-impl DatabaseSendJob for LaneConsumer {
+impl<D: StompDialer> DatabaseSendJob for LaneConsumer<D> {
     type Output = ();
 
     async fn run<C: Connect<Session: Sink> + Sync>(self, new_uplink: impl Fn() -> C + Send + Sync) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
-use forwarder::sink::graphite::{GraphitePoolHandle, GraphiteTcpConnector, HungEndpoints};
+use forwarder::sink::graphite::{GraphitePoolHandle, GraphiteTcpConnector};
 use forwarder::{
     Batch, BatchEncoding, BatchPart, Clock, Lease, LeaseKey, LeaseOwner, LinkState, LinkWatch, Sink,
     SinkError,
@@ -51,13 +51,12 @@ pub(super) async fn run_self_metrics_writer(
             continue;
         }
 
-        let hung_endpoints = HungEndpoints::default();
         let graphite = GraphitePoolHandle::new(
             &consumer.name,
             upstream,
             consumer.pacing,
             Arc::new(GraphiteTcpConnector),
-            &hung_endpoints,
+            watch.endpoint_health(),
             |_: &[u8]| (),
         );
         if let Ok(Err(error)) =

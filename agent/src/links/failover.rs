@@ -1,110 +1,118 @@
 //! Decides which endpoint of an upstream to connect to next, and when to fail back to the first endpoint.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
 
 use forwarder::connect::wait_for_dns_change;
+use forwarder::endpoints::{ENDPOINT_RETRY_DELAY, EndpointHealth, TrafficKind};
+use forwarder::sink::stomp::{StompSinkSettings, probe_with_empty_watermarks};
 use forwarder::stomp::{self, StompClientConnection, StompClientSettings, StompConnectError};
 use forwarder::{Connect, TcpOrTlsStream};
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, sleep, sleep_until};
 use topology::model::{Endpoint, StompUpstream};
 
-/// How often a preferred first endpoint is probed while another endpoint is in use.
-const FAILBACK_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// The maximum failback delay. The delay doubles whenever the first endpoint accepts a session but no messages.
-const MAX_FAILBACK_DELAY: Duration = Duration::from_secs(30 * 60);
+/// Opens STOMP sessions. The simulation implements it without a network.
+pub(crate) trait StompDialer: Clone + Send + Sync + 'static {
+    type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
-/// The endpoints of one upstream, in failover order.
-///
-/// After a lost session, the link tries the same endpoint first, unless it accepted no messages. With `prefer_first`,
-/// the link fails back as soon as the first endpoint accepts a session. If that endpoint then accepts no messages,
-/// further failbacks are delayed with exponential backoff.
-///
-/// Each lane of a link has a clone. Clones share the endpoint choice, so that a batch that times out and ages into the
-/// backlog lane is not sent to the same endpoint again.
+    /// Logs in as `node` at the first endpoint of `upstream` that accepts a session.
+    fn dial(
+        &self,
+        upstream: &StompUpstream,
+        node: &str,
+    ) -> impl Future<Output = Result<StompClientConnection<Self::Stream>, StompConnectError>> + Send;
+}
+
+/// Opens STOMP sessions over TCP or TLS.
 #[derive(Clone)]
-pub(crate) struct FailoverConnector {
+pub(crate) struct TcpStompDialer;
+
+impl StompDialer for TcpStompDialer {
+    type Stream = TcpOrTlsStream;
+
+    async fn dial(
+        &self,
+        upstream: &StompUpstream,
+        node: &str,
+    ) -> Result<StompClientConnection<TcpOrTlsStream>, StompConnectError> {
+        stomp::connect(upstream, Some(node), &StompClientSettings::default()).await
+    }
+}
+
+/// Chooses the endpoint for one connection of a link, from the link's [`EndpointHealth`].
+///
+/// A link stays with the endpoint that works, and tries failed endpoints only as a last resort. With `prefer_first`,
+/// it probes the first endpoint on a separate session, and fails back once that endpoint responds.
+#[derive(Clone)]
+pub(crate) struct FailoverConnector<D> {
+    dialer: D,
     upstream: StompUpstream,
     node: String,
-    /// The index of the endpoint that was used last, or of the next one to try.
+    health: EndpointHealth,
+    traffic: TrafficKind,
+    /// The index of the last session's endpoint.
     current_index: usize,
     /// The name and resolved address of the last session's endpoint, or of the proxy if there is one.
     resolved_peer: Option<(Endpoint, SocketAddr)>,
-    /// Whether the previous endpoint accepted no messages.
-    is_failing_over: bool,
-    /// The backoff to apply the next time the first endpoint accepts no messages.
-    failback_delay: Duration,
-    choice: Arc<Mutex<SharedFailoverState>>,
 }
 
-/// The endpoint choice that the lanes of a link share.
-struct SharedFailoverState {
-    /// The index of the endpoint to which a lane last connected.
-    latest_index: usize,
-    /// The earliest time to fail back to the first endpoint.
-    failback_at: Instant,
-}
-
-impl FailoverConnector {
-    /// Creates the state for `upstream`, before the first connection. `node` is our own name.
-    pub(crate) fn new(upstream: StompUpstream, node: &str) -> Self {
+impl<D: StompDialer> FailoverConnector<D> {
+    /// Creates a connector for metrics. `node` is our own name.
+    pub(crate) fn new(dialer: D, upstream: &StompUpstream, node: &str, health: &EndpointHealth) -> Self {
         Self {
-            upstream,
+            dialer,
+            upstream: upstream.clone(),
             node: node.to_owned(),
+            health: health.clone(),
+            traffic: TrafficKind::Metrics,
             current_index: 0,
             resolved_peer: None,
-            is_failing_over: false,
-            failback_delay: FAILBACK_PROBE_INTERVAL,
-            choice: Arc::new(Mutex::new(SharedFailoverState {
-                latest_index: 0,
-                failback_at: Instant::now(),
-            })),
         }
     }
 
-    /// Tries each endpoint once, in order, until one accepts a session.
-    pub(crate) async fn connect(
-        &mut self,
-    ) -> Result<StompClientConnection<TcpOrTlsStream>, StompConnectError> {
-        let mut rotated_upstream = self.upstream.clone();
-        rotated_upstream.endpoints.rotate_left(self.first_endpoint_to_try());
-        let connection =
-            stomp::connect(&rotated_upstream, Some(&self.node), &StompClientSettings::default()).await?;
-
-        let is_connected = |endpoint: &Endpoint| endpoint.to_string() == connection.peer();
-        self.current_index = self.upstream.endpoints.iter().position(is_connected).unwrap_or(0);
-        self.choice.lock().latest_index = self.current_index;
-        self.is_failing_over = false;
-
-        // With a proxy, this node resolves only the proxy's name.
-        let resolved_endpoint = match &self.upstream.proxy {
-            Some(proxy) => Some(&proxy.endpoint),
-            None => self.upstream.endpoints.get(self.current_index),
-        };
-        self.resolved_peer = resolved_endpoint.cloned().zip(connection.remote_address());
-        Ok(connection)
+    /// Returns a connector for the reply sessions of the same link.
+    pub(crate) fn for_replies(&self) -> Self {
+        Self { traffic: TrafficKind::Replies, ..self.clone() }
     }
 
-    fn first_endpoint_to_try(&self) -> usize {
-        if self.is_failing_over {
-            self.current_index
-        } else if self.may_fail_back() {
-            0
-        } else {
-            self.choice.lock().latest_index
+    /// Whether the upstream is an agent rather than a broker.
+    pub(crate) fn is_agent(&self) -> bool {
+        self.upstream.is_agent
+    }
+
+    fn current_endpoint(&self) -> &Endpoint {
+        &self.upstream.endpoints[self.current_index]
+    }
+
+    /// The healthy endpoints in failover order, and then the failed ones, starting with the oldest failure.
+    fn endpoints_by_preference(&self) -> Vec<Endpoint> {
+        let mut endpoints = self.upstream.endpoints.clone();
+        if !self.upstream.prefer_first
+            && let Some(active_index) = endpoints.iter().position(|endpoint| self.health.is_active(endpoint))
+        {
+            endpoints.rotate_left(active_index);
         }
+
+        // `None`, for a healthy endpoint, sorts first.
+        endpoints.sort_by_cached_key(|endpoint| self.last_failure_at(endpoint));
+        endpoints
     }
 
-    fn may_fail_back(&self) -> bool {
-        self.upstream.prefer_first && self.choice.lock().failback_at <= Instant::now()
+    /// When `endpoint` has last failed, unless it has recovered. Replies avoid an endpoint that accepts no metrics, but
+    /// a rejected reply queue does not move the metrics.
+    fn last_failure_at(&self, endpoint: &Endpoint) -> Option<Instant> {
+        let failures = [
+            self.health.down_at(endpoint),
+            self.health.stalled_at(endpoint, TrafficKind::Metrics),
+            self.health.stalled_at(endpoint, self.traffic),
+        ];
+        failures.into_iter().flatten().max()
     }
 
     /// Opens one more session with the endpoint in use.
     pub(crate) async fn open_extra_session(
         &self,
-    ) -> Result<StompClientConnection<TcpOrTlsStream>, StompConnectError> {
+    ) -> Result<StompClientConnection<D::Stream>, StompConnectError> {
         self.connect_to_endpoint(self.current_index).await
     }
 
@@ -112,85 +120,126 @@ impl FailoverConnector {
     pub(crate) async fn connect_to_endpoint(
         &self,
         index: usize,
-    ) -> Result<StompClientConnection<TcpOrTlsStream>, StompConnectError> {
-        let endpoints = vec![self.upstream.endpoints[index].clone()];
+    ) -> Result<StompClientConnection<D::Stream>, StompConnectError> {
+        self.dial_and_record(vec![self.upstream.endpoints[index].clone()])
+            .await
+    }
+
+    /// Tries `endpoints` in order until one accepts a session, and records the outcome for each.
+    async fn dial_and_record(
+        &self,
+        endpoints: Vec<Endpoint>,
+    ) -> Result<StompClientConnection<D::Stream>, StompConnectError> {
         let upstream = StompUpstream { endpoints, ..self.upstream.clone() };
-        stomp::connect(&upstream, Some(&self.node), &StompClientSettings::default()).await
-    }
+        let result = self.dialer.dial(&upstream, &self.node).await;
 
-    /// Selects the next endpoint, because the current one accepts a session but no messages, as with a full queue.
-    pub(crate) fn fail_over(&mut self) {
-        if self.current_index == 0 {
-            let mut choice = self.choice.lock();
-            choice.failback_at = choice.failback_at.max(Instant::now() + self.failback_delay);
-            self.failback_delay = MAX_FAILBACK_DELAY.min(self.failback_delay * 2);
+        let now = Instant::now();
+        for endpoint in &upstream.endpoints {
+            if let Ok(connection) = &result
+                && connection.peer() == endpoint.to_string()
+            {
+                self.health.record_up(endpoint);
+                break;
+            }
+            self.health.record_down(endpoint, now);
         }
-
-        self.current_index = (self.current_index + 1) % self.upstream.endpoints.len().max(1);
-        self.is_failing_over = true;
-        if self.upstream.endpoints.len() > 1 {
-            tracing::debug!(to = %self.upstream.endpoints[self.current_index], "the endpoint accepts no messages; failing over");
-        }
-    }
-
-    /// Records that the current endpoint has accepted messages.
-    pub(crate) fn on_delivery(&mut self) {
-        if self.current_index == 0 {
-            self.failback_delay = FAILBACK_PROBE_INTERVAL;
-        }
+        result
     }
 
     /// Waits until the link should reconnect: the first endpoint has recovered, or the current endpoint resolves to a
-    /// different address.
-    pub(crate) async fn wait_until_should_reconnect(&self) {
+    /// different address. A link that sends batches passes the settings of its `sink`.
+    pub(crate) async fn wait_until_should_reconnect(&self, sink: Option<&StompSinkSettings>) {
         tokio::select! {
-            () = self.wait_for_first_endpoint() => {}
+            biased;
+            () = self.wait_for_first_endpoint(sink) => {}
             () = wait_for_dns_change(|| self.resolved_peer.iter().cloned().collect()) => {}
         }
     }
 
-    /// Waits until the first endpoint accepts a session again. Never completes if it is in use or not preferred.
-    async fn wait_for_first_endpoint(&self) {
+    /// Waits until the first endpoint has recovered. Never completes if it is in use or not preferred.
+    async fn wait_for_first_endpoint(&self, sink: Option<&StompSinkSettings>) {
         if !self.upstream.prefer_first || self.current_index == 0 {
             return std::future::pending().await;
         }
 
-        loop {
-            sleep(FAILBACK_PROBE_INTERVAL).await;
-            if !self.may_fail_back() {
-                continue;
-            }
-
-            if let Ok(connection) = self.connect_to_endpoint(0).await {
-                let from = &self.upstream.endpoints[self.current_index];
-                let to = &self.upstream.endpoints[0];
-                tracing::info!(%from, %to, "the first endpoint has recovered; failing back to it");
-                drop(connection);
-                return;
+        let first = &self.upstream.endpoints[0];
+        while self.last_failure_at(first).is_some() {
+            match self.health.retry_at(first, self.traffic) {
+                Some(retry_at) if retry_at > Instant::now() => sleep_until(retry_at).await,
+                Some(_) => self.probe_first_endpoint(sink).await,
+                // Replies wait for the metrics to fail back.
+                None => sleep(ENDPOINT_RETRY_DELAY).await,
             }
         }
+        tracing::info!(from = %self.current_endpoint(), to = %first, "the first endpoint has recovered; failing back to it");
+    }
+
+    /// Tests the first endpoint without sending it any metrics, and records the outcome.
+    async fn probe_first_endpoint(&self, sink: Option<&StompSinkSettings>) {
+        let first = &self.upstream.endpoints[0];
+        let Ok(connection) = self.connect_to_endpoint(0).await else {
+            return;
+        };
+
+        let is_stalled = self.health.stalled_at(first, self.traffic).is_some();
+        if is_stalled
+            && let Some(sink) = sink
+            && let Err(error) = probe_with_empty_watermarks(connection, sink).await
+        {
+            tracing::debug!(endpoint = %first, %error, "the endpoint still accepts no messages");
+            self.health.record_stall(first, self.traffic, Instant::now());
+            return;
+        }
+        self.health.end_stall(first, self.traffic);
     }
 }
 
-impl Connect for FailoverConnector {
-    type Session = StompClientConnection<TcpOrTlsStream>;
+impl<D: StompDialer> Connect for FailoverConnector<D> {
+    type Session = StompClientConnection<D::Stream>;
     type Error = StompConnectError;
 
     async fn connect(&mut self) -> Result<Self::Session, StompConnectError> {
-        Self::connect(self).await
-    }
+        let connection = self.dial_and_record(self.endpoints_by_preference()).await?;
+        let is_connected = |endpoint: &Endpoint| endpoint.to_string() == connection.peer();
+        self.current_index = self.upstream.endpoints.iter().position(is_connected).unwrap_or(0);
 
-    async fn wait_for_preferred_endpoint(&mut self) {
-        Self::wait_until_should_reconnect(self).await;
+        // A stalled endpoint is chosen only as a last resort. This session will show whether it stalls again.
+        let endpoint = self.current_endpoint();
+        self.health.end_stall(endpoint, self.traffic);
+        if self.traffic == TrafficKind::Metrics {
+            self.health.set_active(endpoint);
+        }
+
+        // With a proxy, this node resolves only the proxy's name.
+        let resolved_endpoint = match &self.upstream.proxy {
+            Some(proxy) => &proxy.endpoint,
+            None => endpoint,
+        };
+        self.resolved_peer = connection
+            .remote_address()
+            .map(|address| (resolved_endpoint.clone(), address));
+        Ok(connection)
     }
 
     fn on_stopped_confirming(&mut self) {
-        self.fail_over();
+        tracing::debug!(endpoint = %self.current_endpoint(), "the endpoint accepts no messages");
+        self.health
+            .record_stall(self.current_endpoint(), self.traffic, Instant::now());
+    }
+
+    fn on_delivery(&mut self) {
+        self.health.record_delivery(self.current_endpoint(), self.traffic);
+    }
+
+    async fn wait_for_preferred_endpoint(&mut self) {
+        self.wait_until_should_reconnect(None).await;
     }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::time::Duration;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::time::timeout;
@@ -222,7 +271,7 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn new_failover(ports: &[u16], prefer_first: bool) -> FailoverConnector {
+    pub(crate) fn new_failover(ports: &[u16], prefer_first: bool) -> FailoverConnector<TcpStompDialer> {
         let endpoint = |&port: &u16| Endpoint { host: "127.0.0.1".to_owned(), port };
         let upstream = StompUpstream {
             endpoints: ports.iter().map(endpoint).collect(),
@@ -236,10 +285,14 @@ pub(crate) mod tests {
             prefer_first,
             tls: None,
         };
-        FailoverConnector::new(upstream, "us-east")
+        FailoverConnector::new(TcpStompDialer, &upstream, "us-east", &EndpointHealth::default())
     }
 
-    async fn assert_connects_to(failover: &mut FailoverConnector, listener: &TcpListener, port: u16) {
+    async fn assert_connects_to(
+        failover: &mut FailoverConnector<TcpStompDialer>,
+        listener: &TcpListener,
+        port: u16,
+    ) {
         let connection = tokio::select! {
             connection = failover.connect() => connection.unwrap(),
             never = accept_all_sessions(listener) => match never {},
@@ -262,7 +315,7 @@ pub(crate) mod tests {
         drop(second);
         assert_connects_to(&mut failover, &first, first_port).await;
         assert_eq!(
-            timeout(Duration::from_millis(50), failover.wait_for_first_endpoint())
+            timeout(Duration::from_millis(50), failover.wait_for_first_endpoint(None))
                 .await
                 .ok(),
             None
@@ -303,10 +356,10 @@ pub(crate) mod tests {
             let mut failover = new_failover(&[first_port, second_port], prefer_first);
             assert_connects_to(&mut failover, &first, first_port).await;
 
-            failover.fail_over();
+            failover.on_stopped_confirming();
             assert_connects_to(&mut failover, &second, second_port).await;
 
-            failover.fail_over();
+            failover.on_stopped_confirming();
             assert_connects_to(&mut failover, &first, first_port).await;
         }
     }
@@ -320,7 +373,7 @@ pub(crate) mod tests {
             let mut backlog = fresh.clone();
 
             assert_connects_to(&mut fresh, &first, first_port).await;
-            fresh.fail_over();
+            fresh.on_stopped_confirming();
             assert_connects_to(&mut fresh, &second, second_port).await;
 
             tokio::select! {
@@ -340,7 +393,7 @@ pub(crate) mod tests {
         }
 
         for lane in &mut lanes {
-            lane.fail_over();
+            lane.on_stopped_confirming();
             tokio::select! {
                 () = assert_connects_to(lane, &second, second_port) => {}
                 never = accept_all_sessions(&first) => match never {},
@@ -356,32 +409,58 @@ pub(crate) mod tests {
         let mut failover = new_failover(&[first_port, second_port], true);
 
         assert_connects_to(&mut failover, &first, first_port).await;
-        failover.fail_over();
+        failover.on_stopped_confirming();
         assert_connects_to(&mut failover, &second, second_port).await;
 
         // A lost session does not trigger a failback either.
         assert_connects_to(&mut failover, &second, second_port).await;
 
-        for factor in [2, 4, 8, 16, 32, 60, 60] {
-            failover.current_index = 0;
-            failover.fail_over();
-            let delay = failover.choice.lock().failback_at - Instant::now();
-            assert!(delay > FAILBACK_PROBE_INTERVAL * (factor - 1), "{delay:?}");
-            assert!(delay <= FAILBACK_PROBE_INTERVAL * factor, "{delay:?}");
+        let endpoint = &failover.upstream.endpoints[0];
+        for _ in 0..3 {
+            failover.health.end_stall(endpoint, TrafficKind::Metrics);
+            failover
+                .health
+                .record_stall(endpoint, TrafficKind::Metrics, Instant::now());
         }
 
         tokio::time::pause();
         let start = Instant::now();
         tokio::select! {
-            () = failover.wait_for_first_endpoint() => {}
+            () = failover.wait_for_first_endpoint(None) => {}
             never = accept_all_sessions(&first) => match never {},
         }
-        assert!(start.elapsed() > MAX_FAILBACK_DELAY - FAILBACK_PROBE_INTERVAL);
+        assert!(start.elapsed() > ENDPOINT_RETRY_DELAY * 7);
 
         tokio::time::resume();
         assert_connects_to(&mut failover, &first, first_port).await;
-        failover.on_delivery();
-        assert_eq!(failover.failback_delay, FAILBACK_PROBE_INTERVAL);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_working_reply_session_resets_the_failback_delay() {
+        let mut replies = new_failover(&[1, 2], true).for_replies();
+        let first = replies.upstream.endpoints[0].clone();
+
+        for _ in 0..3 {
+            replies.on_stopped_confirming();
+            assert_eq!(
+                replies.health.retry_at(&first, TrafficKind::Replies),
+                Some(Instant::now() + ENDPOINT_RETRY_DELAY)
+            );
+            replies.health.end_stall(&first, TrafficKind::Replies);
+            replies.on_delivery();
+        }
+    }
+
+    #[test]
+    fn replies_follow_the_metrics_but_do_not_move_them() {
+        let mut metrics = new_failover(&[1, 2], true);
+        metrics.on_stopped_confirming();
+        assert_eq!(metrics.for_replies().endpoints_by_preference()[0].port, 2);
+
+        let metrics = new_failover(&[1, 2], true);
+        metrics.for_replies().on_stopped_confirming();
+        assert_eq!(metrics.for_replies().endpoints_by_preference()[0].port, 2);
+        assert_eq!(metrics.endpoints_by_preference()[0].port, 1);
     }
 
     #[tokio::test]
@@ -395,7 +474,7 @@ pub(crate) mod tests {
         let first = TcpListener::bind(("127.0.0.1", first_port)).await.unwrap();
         tokio::time::pause();
         tokio::select! {
-            result = timeout(TEST_TIMEOUT, failover.wait_for_first_endpoint()) => result.unwrap(),
+            result = timeout(TEST_TIMEOUT, failover.wait_for_first_endpoint(None)) => result.unwrap(),
             never = accept_all_sessions(&first) => match never {},
         }
 

@@ -11,10 +11,9 @@ use forwarder::stomp::{StompClientConnection, StompConnectError, UpstreamSession
 use forwarder::{Connect, Lane, LinkPacer, LinkWatch, PacedSource, wire};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
-use topology::model::{LinkPacing, StompUpstream};
+use topology::model::LinkPacing;
 
-use crate::links::failover::FailoverConnector;
+use crate::links::failover::{FailoverConnector, StompDialer};
 
 /// The initial limit on unacknowledged messages per subscription. With full batches that is 8 MiB.
 pub(crate) const INITIAL_PREFETCH: u16 = 128;
@@ -24,8 +23,8 @@ pub(crate) const MAX_PREFETCH: u16 = 16 * 1024;
 const LINES_PER_FULL_BATCH: u64 = 1500;
 
 /// Connects to a broker or an agent and subscribes to a queue.
-pub(crate) struct SubscriptionConnector {
-    upstream: FailoverConnector,
+pub(crate) struct SubscriptionConnector<D> {
+    upstream: FailoverConnector<D>,
     settings: SubscriptionSettings,
     hooks: SubscriptionHooks,
     /// Whether the upstream responded to the last subscription with ERROR.
@@ -36,10 +35,10 @@ pub(crate) struct SubscriptionConnector {
     pacer: LinkPacer,
 }
 
-impl SubscriptionConnector {
+impl<D: StompDialer> SubscriptionConnector<D> {
     /// Creates a subscriber at `upstream`. `hooks` handle the messages that arrive.
     pub(crate) fn new(
-        upstream: FailoverConnector,
+        upstream: FailoverConnector<D>,
         settings: SubscriptionSettings,
         hooks: SubscriptionHooks,
     ) -> Self {
@@ -54,17 +53,16 @@ impl SubscriptionConnector {
         }
     }
 
-    /// Creates the subscribers that `node` needs at `upstream`. An agent serves fresh batches separately from its
+    /// Creates the subscribers that a reader needs at `upstream`. An agent serves fresh batches separately from its
     /// backlog, so it gets one subscriber per lane.
     pub(crate) fn for_all_lanes(
-        upstream: &StompUpstream,
-        node: &str,
+        upstream: &FailoverConnector<D>,
         settings: &SubscriptionSettings,
         hooks: &SubscriptionHooks,
         pacing: LinkPacing,
     ) -> Vec<Self> {
         let pacer = LinkPacer::new(pacing.max_rate);
-        let has_lanes = upstream.is_agent && pacing.fresh_first;
+        let has_lanes = upstream.is_agent() && pacing.fresh_first;
         let lanes = if has_lanes { &Lane::ALL[..] } else { &[Lane::Fresh] };
 
         let mut subscribers = Vec::new();
@@ -81,8 +79,7 @@ impl SubscriptionConnector {
                     .push((wire::LANE_HEADER.to_owned(), lane_name.to_owned()));
             }
 
-            let failover = FailoverConnector::new(upstream.clone(), node);
-            let subscriber = Self::new(failover, settings, hooks.clone());
+            let subscriber = Self::new(upstream.clone(), settings, hooks.clone());
             subscribers.push(Self { lane, pacer: pacer.clone(), ..subscriber });
         }
         subscribers
@@ -98,9 +95,9 @@ impl SubscriptionConnector {
     }
 
     /// Subscribes over an established session.
-    pub(crate) fn subscribe<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    fn subscribe(
         &mut self,
-        connection: StompClientConnection<S>,
+        connection: StompClientConnection<D::Stream>,
     ) -> (PacedSource<StompSubscription>, BoxFuture<'static, SubscriptionExit>) {
         let mut settings = self.settings.clone();
         if let Some(safe_prefetch) = self.overrun.safe_prefetch() {
@@ -135,16 +132,20 @@ fn prefetch_for_rate(max_rate: Option<u32>, default_prefetch: u16) -> u16 {
     }
 }
 
-impl Connect for SubscriptionConnector {
+impl<D: StompDialer> Connect for SubscriptionConnector<D> {
     type Session = (PacedSource<StompSubscription>, BoxFuture<'static, SubscriptionExit>);
     type Error = StompConnectError;
 
     async fn connect(&mut self) -> Result<Self::Session, StompConnectError> {
         if self.was_rejected.swap(false, Ordering::Relaxed) {
-            self.upstream.fail_over();
+            self.upstream.on_stopped_confirming();
         }
         let connection = self.upstream.connect().await?;
         Ok(self.subscribe(connection))
+    }
+
+    fn on_stopped_confirming(&mut self) {
+        self.upstream.on_stopped_confirming();
     }
 
     fn on_delivery(&mut self) {
@@ -152,7 +153,7 @@ impl Connect for SubscriptionConnector {
     }
 
     async fn wait_for_preferred_endpoint(&mut self) {
-        self.upstream.wait_until_should_reconnect().await;
+        self.upstream.wait_for_preferred_endpoint().await;
     }
 }
 

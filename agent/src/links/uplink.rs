@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use forwarder::connect::wait_for_dns_change;
-use forwarder::sink::graphite::{GraphitePoolHandle, GraphiteSink, GraphiteSocketConnector, HungEndpoints};
+use forwarder::endpoints::EndpointHealth;
+use forwarder::sink::graphite::{GraphitePoolHandle, GraphiteSink, GraphiteSocketConnector};
 use forwarder::sink::prometheus::{
     PrometheusSink, RemoteWriteError, SampleRejectionObserver, SharedRemoteDatabaseState,
 };
@@ -29,6 +30,7 @@ pub(crate) struct DatabaseConnector {
     pub(crate) name: String,
     pub(crate) database: DatabaseUpstream,
     pub(crate) pacing: LinkPacing,
+    pub(crate) health: EndpointHealth,
     /// Opens connections to Graphite.
     pub(crate) network: Arc<dyn GraphiteSocketConnector>,
     /// Stores the metrics that the database rejects.
@@ -51,17 +53,24 @@ pub(crate) trait DatabaseSendJob {
 impl DatabaseConnector {
     /// Runs `job` with uplinks to the database.
     pub(crate) async fn run_send_job<J: DatabaseSendJob>(&self, job: J) -> J::Output {
-        let Self { name, database, pacing, network, intake, restart_observer } = self;
+        let Self {
+            name,
+            database,
+            pacing,
+            health,
+            network,
+            intake,
+            restart_observer,
+        } = self;
         match database {
             DatabaseUpstream::Graphite(upstream) => {
-                let hung_endpoints = HungEndpoints::default();
                 let new_uplink = || {
                     GraphiteUplink::new(
                         name,
                         upstream,
                         *pacing,
                         Arc::clone(network),
-                        &hung_endpoints,
+                        health,
                         intake.clone(),
                         Arc::clone(restart_observer),
                     )
@@ -91,13 +100,13 @@ impl GraphiteUplink {
         upstream: &GraphiteUpstream,
         pacing: LinkPacing,
         network: Arc<dyn GraphiteSocketConnector>,
-        hung_endpoints: &HungEndpoints,
+        health: &EndpointHealth,
         intake: Intake,
         restart_observer: Arc<GraphiteRestartObserver>,
     ) -> Self {
         let rejections = DatabaseRejectionTracker::new(name, intake);
         let on_long_name = move |line: &[u8]| rejections.record_long_name(line);
-        let graphite = GraphitePoolHandle::new(name, upstream, pacing, network, hung_endpoints, on_long_name)
+        let graphite = GraphitePoolHandle::new(name, upstream, pacing, network, health, on_long_name)
             .with_observer(restart_observer);
         Self { graphite, name_to_log: Some(name.to_owned()) }
     }
@@ -118,6 +127,11 @@ impl Connect for GraphiteUplink {
     async fn wait_for_preferred_endpoint(&mut self) {
         wait_for_dns_change(|| self.graphite.peer_addresses()).await;
     }
+
+    // The pool records the health of each endpoint itself.
+    fn on_stopped_confirming(&mut self) {}
+
+    fn on_delivery(&mut self) {}
 }
 
 /// Connects to a database that accepts Prometheus remote write.
@@ -170,4 +184,9 @@ impl Connect for PrometheusUplink {
         };
         wait_for_dns_change(connected_peers).await;
     }
+
+    // There is no other endpoint, and `connect` succeeds only if the database responds.
+    fn on_stopped_confirming(&mut self) {}
+
+    fn on_delivery(&mut self) {}
 }

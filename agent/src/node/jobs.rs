@@ -27,7 +27,7 @@ use crate::inputs::self_metrics::{SelfMetricLineTotals, SelfMetricsReporter};
 use crate::links::backlog_sender::BacklogSendTask;
 use crate::links::collect::{CollectLinkConfig, CollectLinkTask};
 use crate::links::consume::ConsumerTask;
-use crate::links::failover::FailoverConnector;
+use crate::links::failover::{FailoverConnector, TcpStompDialer};
 use crate::metrics::NodeMetrics;
 use crate::node::admin::{AdminStateStore, run_unless_paused};
 use crate::node::listeners::ListenerAuth;
@@ -229,7 +229,7 @@ impl NodeJobRunner {
             NodeJobSpec::Forward { link, backlogs, .. } => {
                 self.spawn_backlog_senders(link, backlogs, context, &mut tasks)
             }
-            NodeJobSpec::ReceiveAcks { broker, upstream } => {
+            NodeJobSpec::ReceiveAcks { broker, upstream, backlog } => {
                 let receiver = AckReplyHandler {
                     acks: delivery.acks.clone(),
                     replays: delivery.replays.clone(),
@@ -240,7 +240,10 @@ impl NodeJobRunner {
                     queue: reply_queue_name(mesh_name, node_name),
                     send_headers: upstream.send_headers.clone(),
                 };
-                let failover = FailoverConnector::new(upstream.clone(), node_name);
+                let watch = self.get_or_create_watch(backlog, context);
+                let failover =
+                    FailoverConnector::new(TcpStompDialer, upstream, node_name, watch.endpoint_health())
+                        .for_replies();
                 tasks.spawn(job_name, |stop| async move { receiver.run(failover, stop).await });
             }
             NodeJobSpec::ServeSubscribers { backlog, .. } => {

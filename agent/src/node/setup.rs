@@ -70,6 +70,8 @@ pub(super) enum NodeJobSpec {
     ReceiveAcks {
         broker: String,
         upstream: StompUpstream,
+        /// The backlog whose endpoint health the reply session shares.
+        backlog: String,
     },
     /// Keep the backlog with this name for subscribers.
     ServeSubscribers {
@@ -459,16 +461,19 @@ fn ack_receiver_jobs(jobs: &[NodeJobSpec]) -> Vec<NodeJobSpec> {
     for job in jobs {
         if let NodeJobSpec::Forward { link, acknowledged, .. } = job
             && let Upstream::Stomp(upstream) = &link.upstream
-            && !acknowledged.is_empty()
+            && let Some(backlog) = acknowledged.first()
         {
-            brokers.entry(link.to.concat()).or_insert_with(|| upstream.clone());
+            brokers
+                .entry(link.to.concat())
+                .or_insert_with(|| NodeJobSpec::ReceiveAcks {
+                    broker: link.to.concat(),
+                    upstream: upstream.clone(),
+                    backlog: backlog.clone(),
+                });
         }
     }
 
-    brokers
-        .into_iter()
-        .map(|(broker, upstream)| NodeJobSpec::ReceiveAcks { broker, upstream })
-        .collect()
+    brokers.into_values().collect()
 }
 
 /// The watermark plan for a `node` that is not an origin.

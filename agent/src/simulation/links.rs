@@ -1,55 +1,65 @@
-//! Runs links and consumers over simulated STOMP connections.
+//! Runs links and consumers over simulated STOMP connections. Only the dialing is simulated: endpoint selection and
+//! failover are the production code.
 
 use std::sync::Arc;
 
-use forwarder::sink::graphite::HungEndpoints;
-use forwarder::sink::stomp::{StompSink, StompSinkSettings};
-use forwarder::source::subscription::{StompSubscription, SubscriptionExit};
 use forwarder::stomp::{
-    BackslashEscaping, StompClientConnection, StompClientSettings, StompHandshakeError, StompLogin,
+    BackslashEscaping, StompClientConnection, StompClientSettings, StompConnectError,
+    StompEndpointConnectError, StompLogin,
 };
-use forwarder::{Connect, Epoch, LinkWatch, PacedSource, ReconnectBackoff, consume_with_reconnect};
-use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, join_all};
+use forwarder::{Epoch, LinkWatch};
 use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, DatabaseUpstream, Upstream};
+use topology::model::{Endpoint, StompUpstream, Upstream};
 
 use super::network::SimulatedNetwork;
 use crate::links::backlog_sender::BacklogSendTask;
 use crate::links::consume::ConsumerTask;
-use crate::links::subscriber::SubscriptionConnector;
-use crate::links::uplink::GraphiteUplink;
+use crate::links::failover::StompDialer;
 
-/// Opens sessions with a simulated agent or broker.
-pub(super) trait SimulatedConnect:
-    Connect<Session = StompClientConnection<DuplexStream>, Error = StompHandshakeError> + Clone + Sync
-{
+/// Opens connections to a simulated agent or broker.
+pub(super) trait SimulatedConnect: Clone + Send + Sync + 'static {
+    fn open_stream(
+        &self,
+        endpoint: &Endpoint,
+    ) -> impl Future<Output = Result<DuplexStream, StompEndpointConnectError>> + Send;
 }
 
-impl<T: Connect<Session = StompClientConnection<DuplexStream>, Error = StompHandshakeError> + Clone + Sync>
-    SimulatedConnect for T
-{
+impl<C: SimulatedConnect> StompDialer for C {
+    type Stream = DuplexStream;
+
+    async fn dial(
+        &self,
+        upstream: &StompUpstream,
+        node: &str,
+    ) -> Result<StompClientConnection<DuplexStream>, StompConnectError> {
+        let mut failures = Vec::new();
+        for endpoint in &upstream.endpoints {
+            match open_stomp_session(self, endpoint, node).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => failures.push((endpoint.clone(), error)),
+            }
+        }
+        Err(StompConnectError::AllEndpointsFailed { failures })
+    }
 }
 
-pub(super) async fn open_stomp_session(
-    stream: DuplexStream,
+async fn open_stomp_session(
+    connector: &impl SimulatedConnect,
+    endpoint: &Endpoint,
     node: &str,
-) -> Result<StompClientConnection<DuplexStream>, StompHandshakeError> {
+) -> Result<StompClientConnection<DuplexStream>, StompEndpointConnectError> {
+    let stream = connector.open_stream(endpoint).await?;
+
     let login = StompLogin {
         host: "/".to_owned(),
         login: None,
         passcode: None,
         node: Some(node.to_owned()),
     };
-    StompClientConnection::open(
-        stream,
-        "upstream",
-        &login,
-        BackslashEscaping::Unescaped,
-        &StompClientSettings::default(),
-    )
-    .await
+    let peer = endpoint.to_string();
+    let settings = StompClientSettings::default();
+    Ok(StompClientConnection::open(stream, &peer, &login, BackslashEscaping::Unescaped, &settings).await?)
 }
 
 /// Runs a link until `stop`.
@@ -61,18 +71,8 @@ pub(super) async fn run_link(
     let Upstream::Stomp(upstream) = &sender.link.upstream else {
         unreachable!("databases need no STOMP connector")
     };
-    let send_seqs = if upstream.is_agent {
-        None
-    } else {
-        let run = Epoch(fastrand::u128(..).to_be_bytes());
-        Some(sender.start_send_seq_run(run))
-    };
-
-    let new_uplink = |lane| SimulatedUplink {
-        settings: sender.stomp_settings(upstream, lane, send_seqs.clone()),
-        connector: connector.clone(),
-    };
-    sender.send_lanes(new_uplink, &stop).await.unwrap();
+    let run = Epoch(fastrand::u128(..).to_be_bytes());
+    sender.send_over_stomp(connector, upstream, run, &stop).await.unwrap();
 }
 
 /// Runs a consumer until `stop`. It writes to the Graphite of `world`.
@@ -83,70 +83,5 @@ pub(super) async fn run_consumer(
     watch: LinkWatch,
     stop: CancellationToken,
 ) {
-    let Consumer { name, database, pacing, .. } = &task.consumer;
-    let DatabaseUpstream::Graphite(upstream) = database else {
-        unreachable!("the topology has no other")
-    };
-    let (subscribers, delivery_observer) = task.create_subscribers();
-
-    let lanes = subscribers.into_iter().map(async |subscriber| {
-        let restart_observer = task.create_restart_observer();
-        let graphite = GraphiteUplink::new(
-            name,
-            upstream,
-            *pacing,
-            Arc::new(world.clone()),
-            &HungEndpoints::default(),
-            task.intake.clone(),
-            Arc::clone(&restart_observer),
-        );
-
-        let watch = subscriber.lane_watch(&watch);
-        let source = SimulatedSubscriptionConnector { subscriber, connector: connector.clone() };
-        let consume_lane = consume_with_reconnect(
-            graphite,
-            ReconnectBackoff::default(),
-            source,
-            ReconnectBackoff::default(),
-            &watch,
-            &stop,
-        );
-        restart_observer.probe_during(consume_lane, &world).await;
-    });
-
-    delivery_observer
-        .run_with_acks(join_all(lanes).map(drop), connector.clone())
-        .await;
-}
-
-/// Subscribes over simulated connections.
-struct SimulatedSubscriptionConnector<D> {
-    subscriber: SubscriptionConnector,
-    connector: D,
-}
-
-impl<D: SimulatedConnect> Connect for SimulatedSubscriptionConnector<D> {
-    type Session = (PacedSource<StompSubscription>, BoxFuture<'static, SubscriptionExit>);
-    type Error = StompHandshakeError;
-
-    async fn connect(&mut self) -> Result<Self::Session, StompHandshakeError> {
-        let connection = self.connector.connect().await?;
-        Ok(self.subscriber.subscribe(connection))
-    }
-}
-
-/// Sends over simulated connections.
-struct SimulatedUplink<D> {
-    settings: StompSinkSettings,
-    connector: D,
-}
-
-impl<D: SimulatedConnect> Connect for SimulatedUplink<D> {
-    type Session = StompSink<DuplexStream>;
-    type Error = StompHandshakeError;
-
-    async fn connect(&mut self) -> Result<Self::Session, StompHandshakeError> {
-        let connection = self.connector.connect().await?;
-        Ok(StompSink::new(connection, self.settings.clone()))
-    }
+    task.consume_queue(connector, Arc::new(world), &watch, &stop).await;
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use forwarder::stomp::{StompClientConnection, StompHandshakeError};
+use forwarder::stomp::StompEndpointConnectError;
 use forwarder::wire::OwnStatusFeed;
-use forwarder::{Clock, Connect, LinkPacer, LinkWatch, TimeRange, WallTime};
+use forwarder::{Clock, LinkPacer, LinkWatch, TimeRange, WallTime};
 use spool::{LinkIndex, QueueSubscribers, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
@@ -16,10 +16,10 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::Topology;
-use topology::model;
+use topology::model::{self, Endpoint};
 
 use super::graphite::numbered_line;
-use super::links::{open_stomp_session, run_consumer, run_link};
+use super::links::{SimulatedConnect, run_consumer, run_link};
 use super::network::{FIRST_PORT, SimulatedNetwork};
 use super::scenario::{Scenario, ScenarioRoute, TrafficEpisode};
 use super::{LINE_BYTES, create_spool_dir};
@@ -124,10 +124,9 @@ impl SimulatedMesh {
             agents.push(agent);
         }
 
-        let connector = |agent: &SimulatedAgent, node: &str| SimulatedAgentConnector {
+        let connector = |agent: &SimulatedAgent| SimulatedAgentConnector {
             network: network.clone(),
             server: agent.server.clone(),
-            node: node.to_owned(),
             clock: clock.clone(),
         };
         let mut watches = Vec::new();
@@ -135,7 +134,7 @@ impl SimulatedMesh {
             watches.push(sender.watch.clone());
             if scenario.route == ScenarioRoute::Hub && sender.node == "edge" {
                 let hub = &agents[1];
-                spawn_local(run_link(sender, connector(hub, "edge"), CancellationToken::new()));
+                spawn_local(run_link(sender, connector(hub), CancellationToken::new()));
             } else {
                 spawn_local(async move { sender.run(CancellationToken::new()).await.unwrap() });
             }
@@ -164,7 +163,7 @@ impl SimulatedMesh {
             };
             spawn_local(run_consumer(
                 task,
-                connector(&agents[0], "c"),
+                connector(&agents[0]),
                 network.clone(),
                 watch.clone(),
                 CancellationToken::new(),
@@ -414,22 +413,18 @@ impl SimulatedAgent {
     }
 }
 
-/// Opens STOMP sessions with an agent, as `node`.
+/// Opens connections to an agent.
 #[derive(Clone)]
 struct SimulatedAgentConnector {
     network: SimulatedNetwork,
     server: watch::Receiver<Arc<ReloadableStompState>>,
-    node: String,
     clock: Clock,
 }
 
-impl Connect for SimulatedAgentConnector {
-    type Session = StompClientConnection<DuplexStream>;
-    type Error = StompHandshakeError;
-
-    async fn connect(&mut self) -> Result<Self::Session, StompHandshakeError> {
+impl SimulatedConnect for SimulatedAgentConnector {
+    async fn open_stream(&self, _: &Endpoint) -> Result<DuplexStream, StompEndpointConnectError> {
         let [client_stream, server_stream] = self.network.open_stream_pair();
         spawn_local(stomp::serve_one_session(server_stream, self.server.clone(), self.clock.clone()));
-        open_stomp_session(client_stream, &self.node).await
+        Ok(client_stream)
     }
 }

@@ -57,6 +57,14 @@ impl Connect for SimulatedPrometheusUplink {
         )
         .await
     }
+
+    fn on_stopped_confirming(&mut self) {}
+
+    fn on_delivery(&mut self) {}
+
+    async fn wait_for_preferred_endpoint(&mut self) {
+        std::future::pending().await
+    }
 }
 
 struct RemoteWriteAgent {

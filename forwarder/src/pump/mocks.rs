@@ -176,6 +176,17 @@ impl Source for MockSource {
         self.0.changed.notify_one();
         Ok(())
     }
+
+    fn set_waiting_since(&mut self, _: Option<Instant>) {}
+
+    fn is_blocked_on_receipts(&self) -> bool {
+        false
+    }
+
+    async fn defer_remainder(&mut self, lease: Lease, _: &str) -> Result<(), SourceError> {
+        self.back_off(lease);
+        Ok(())
+    }
 }
 
 fn one_line_batch(number: u64) -> Batch {
@@ -265,6 +276,14 @@ impl Connect for MockUpstream {
             return Err(SinkError::Closed("connection refused".into()));
         }
         Ok(self.open_session())
+    }
+
+    fn on_stopped_confirming(&mut self) {}
+
+    fn on_delivery(&mut self) {}
+
+    async fn wait_for_preferred_endpoint(&mut self) {
+        std::future::pending().await
     }
 }
 

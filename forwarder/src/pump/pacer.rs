@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use self::catch_up::CatchUpLimiter;
 use crate::batch::{FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, Receipt};
-use crate::source::{Source, SourceError};
+use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
 
 /// Burst allowance: how far fresh batches may run ahead of the rate limit.
 const BURST_ALLOWANCE: Duration = Duration::from_millis(250);
@@ -298,15 +298,17 @@ impl<S: Source> Source for PacedSource<S> {
         self.source.is_blocked_on_receipts()
     }
 
-    fn hand_over_batches(&mut self) {
-        self.source.hand_over_batches();
-    }
-
     fn set_waiting_since(&mut self, since: Option<Instant>) {
         if self.lane == Lane::Fresh {
             self.pacer.lock_scheduler().fresh_waiting_since = since;
         }
         self.source.set_waiting_since(since);
+    }
+}
+
+impl<S: SharedSource> SharedSource for PacedSource<S> {
+    fn handover_trigger(&self) -> HandoverTrigger {
+        self.source.handover_trigger()
     }
 }
 

@@ -5,7 +5,8 @@
 //! subscribes once the pool is connected. The subscription then outlives the pool, because some brokers drop a message
 //! after too many redeliveries.
 
-use std::future::Future;
+use std::convert::Infallible;
+use std::future::{Future, pending};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -15,20 +16,18 @@ use tokio_util::sync::CancellationToken;
 
 use crate::duration::RoundedDuration;
 use crate::link_error::ClassifyLinkError;
+use crate::pump::handover::HandoverSchedule;
 use crate::pump::{LinkWatch, PoisonDetector, PumpExit, ReconnectBackoff, pump};
 use crate::sink::{Sink, SinkError};
-use crate::source::{Source, SourceError};
+use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
 
 /// How long the driver of a dropped source may take to send its last confirmations. The driver has its own shorter
 /// timeout, so this only guards against a hung driver.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// If no sink accepts anything for this long, the messages are handed over to other consumers.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval between handovers starts at one minute and doubles up to this limit. Otherwise a sink that occasionally
-/// accepts a few messages would push the rest over the broker's redelivery limit.
-const MAX_HANDOVER_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Opens one end of a link: a session with a broker, or a pool of connections to Graphite.
+///
+/// No method has a default, so that a wrapper cannot forget to pass one on.
 pub trait Connect: Send {
     /// The opened session or pool.
     type Session: Send;
@@ -40,16 +39,14 @@ pub trait Connect: Send {
     fn connect(&mut self) -> impl Future<Output = Result<Self::Session, Self::Error>> + Send;
 
     /// Called if the last session was sent batches but confirmed none or timed out. Another endpoint may accept them.
-    fn on_stopped_confirming(&mut self) {}
+    fn on_stopped_confirming(&mut self);
 
     /// Called if the last session confirmed batches before it closed.
-    fn on_delivery(&mut self) {}
+    fn on_delivery(&mut self);
 
     /// Completes once [`Connect::connect`] would open a session preferable to the last one. The caller then closes the
-    /// old session gracefully. By default this never completes. Cancel-safe.
-    fn wait_for_preferred_endpoint(&mut self) -> impl Future<Output = ()> + Send {
-        std::future::pending()
-    }
+    /// old session gracefully. Cancel-safe.
+    fn wait_for_preferred_endpoint(&mut self) -> impl Future<Output = ()> + Send;
 }
 
 /// A connector with its retry delays.
@@ -111,6 +108,11 @@ pub async fn pump_with_reconnect<S: Source, C: Connect<Session: Sink>>(
         };
         if poison_detector.has_confirmed_in_session() {
             upstream.backoff.on_delivery();
+
+            // A broker with a resource alarm confirms a batch or two in each session.
+            if !poison_detector.has_upstream_stopped_accepting() {
+                upstream.connector.on_delivery();
+            }
         }
 
         match end {
@@ -131,8 +133,6 @@ pub async fn pump_with_reconnect<S: Source, C: Connect<Session: Sink>>(
                 if poison_detector.has_upstream_stopped_accepting() {
                     tracing::debug!(link = watch.name(), "the endpoint has stopped confirming batches");
                     upstream.connector.on_stopped_confirming();
-                } else if poison_detector.has_confirmed_in_session() {
-                    upstream.connector.on_delivery();
                 }
                 watch.on_failure(&end, poison_detector.is_every_batch_rejected());
             }
@@ -150,9 +150,10 @@ pub async fn pump_with_reconnect<S: Source, C: Connect<Session: Sink>>(
 /// slow sink does not cause a disconnect. The driver closes the session if a message stays unacknowledged for too long.
 /// After the source is dropped, the driver exits once the upstream has received all confirmations.
 ///
-/// If the sink fails, the subscription keeps its messages for the next sink. After 30 s it hands them over to other
-/// consumers. If the subscription is lost, the sink gets a grace period to finish its writes, so that their redelivery
-/// can be skipped. The sink is then dropped, because its leases must not be confirmed in the next session.
+/// If the sink fails, the subscription keeps its messages for the next sink. If sinks keep failing or one hangs, it
+/// hands them over to other consumers. If the subscription is lost, the sink gets a grace period to finish its writes,
+/// so that their redelivery can be skipped. The sink is then dropped, because its leases must not be confirmed in the
+/// next session.
 pub async fn consume_with_reconnect<O, C, S, F>(
     open_sink: O,
     sink_retry: ReconnectBackoff,
@@ -163,14 +164,13 @@ pub async fn consume_with_reconnect<O, C, S, F>(
 ) where
     O: Connect<Session: Sink>,
     C: Connect<Session = (S, F)>,
-    S: Source,
+    S: SharedSource,
     F: Future<Output: Into<SourceError>> + Send,
 {
     let mut sinks = SinkSupervisor {
         reconnector: Reconnector::new(open_sink, sink_retry),
         watch,
-        handed_over_at: None,
-        handover_interval: HANDOVER_TIMEOUT,
+        handovers: HandoverSchedule::default(),
     };
     let mut sources = Reconnector::new(subscribe, subscribe_retry);
 
@@ -236,36 +236,41 @@ async fn run_with_failback<T, C: Connect>(
 struct SinkSupervisor<'a, O> {
     reconnector: Reconnector<O>,
     watch: &'a LinkWatch,
-    /// When messages were last handed over to other consumers because no sink accepted them.
-    handed_over_at: Option<Instant>,
-    /// The minimum interval between that handover and the next.
-    handover_interval: Duration,
+    handovers: HandoverSchedule,
 }
 
 impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
     /// Pumps one subscription into `sink`, reopening the sink whenever it fails. Returns why the subscription closed.
-    async fn pump_subscription<S: Source>(
+    async fn pump_subscription<S: SharedSource>(
         &mut self,
         mut source: S,
         mut sink: O::Session,
         poison_detector: &mut PoisonDetector,
         stop: &CancellationToken,
     ) -> PumpExit {
-        let subscribed_at = Instant::now();
+        let mut handover = Some(source.handover_trigger());
         let mut stuck_since = None;
 
         loop {
             // After a handover, the subscription has no session and only probes the sink.
-            let has_session = self
-                .handed_over_at
-                .is_none_or(|handover_at| handover_at < subscribed_at);
-            if has_session {
+            if handover.is_some() {
                 self.watch.on_connected(poison_detector.is_every_batch_rejected());
             }
 
             let stop_session = stop.child_token();
             let pumping = pump(&mut source, &mut sink, poison_detector, self.watch, &stop_session);
-            let end = run_with_failback(pumping, &mut self.reconnector.connector, &stop_session).await;
+            let hand_over_if_hung = async {
+                if handover.is_some() {
+                    self.handovers.wait_for_hung_sink(self.watch).await;
+                    hand_over_messages(&mut handover, &mut self.handovers, self.watch);
+                }
+                pending::<Infallible>().await
+            };
+            let end = tokio::select! {
+                biased;
+                end = run_with_failback(pumping, &mut self.reconnector.connector, &stop_session) => end,
+                never = hand_over_if_hung => match never {},
+            };
 
             // Dropping the sink returns its leases to the subscription.
             drop(sink);
@@ -281,9 +286,8 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
             self.watch.on_failure(&end, poison_detector.is_every_batch_rejected());
 
             let stuck_since = *stuck_since.get_or_insert_with(Instant::now);
-            let source_to_hand_over = if has_session { Some(&mut source) } else { None };
             match stop
-                .run_until_cancelled(self.reopen_sink_with_handover(source_to_hand_over, stuck_since))
+                .run_until_cancelled(self.reopen_sink_with_handover(&mut handover, stuck_since))
                 .await
             {
                 Some(next_sink) => sink = next_sink,
@@ -292,32 +296,36 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
         }
     }
 
-    /// Opens the next sink, and hands over the messages of `source` if that takes too long. No sink has accepted
-    /// anything since `stuck_since`. `source` is `None` if its messages were already handed over.
-    async fn reopen_sink_with_handover<S: Source>(
+    /// Opens the next sink, and hands over the messages if that takes too long. No sink has accepted anything since
+    /// `stuck_since`.
+    async fn reopen_sink_with_handover(
         &mut self,
-        source: Option<&mut S>,
+        handover: &mut Option<HandoverTrigger>,
         stuck_since: Instant,
     ) -> O::Session {
-        let mut handover_at = stuck_since + HANDOVER_TIMEOUT;
-        if let Some(last_handover_at) = self.handed_over_at {
-            handover_at = handover_at.max(last_handover_at + self.handover_interval);
-        }
-
         let mut connecting = pin!(self.reconnector.connect_with_backoff(self.watch));
-        let Some(source) = source else { return connecting.await };
         tokio::select! {
             biased;
             sink = &mut connecting => return sink,
-            () = sleep_until(handover_at) => {}
+            () = sleep_until(self.handovers.deadline_after_failure(stuck_since)) => {}
         }
 
-        tracing::debug!(link = self.watch.name(), "handing the messages over to other consumers");
-        source.hand_over_batches();
-        self.handed_over_at = Some(Instant::now());
-        self.handover_interval = MAX_HANDOVER_INTERVAL.min(self.handover_interval * 2);
+        hand_over_messages(handover, &mut self.handovers, self.watch);
         connecting.await
     }
+}
+
+/// Hands a subscription's messages over to other consumers, unless its `trigger` was already used.
+fn hand_over_messages(
+    trigger: &mut Option<HandoverTrigger>,
+    schedule: &mut HandoverSchedule,
+    watch: &LinkWatch,
+) {
+    let Some(hand_over) = trigger.take() else { return };
+
+    tracing::debug!(link = watch.name(), "handing the messages over to other consumers");
+    hand_over();
+    schedule.record_handover(Instant::now());
 }
 
 /// Runs a subscription's driver concurrently with `pumping`, which drops the subscription when it completes. Cancelling

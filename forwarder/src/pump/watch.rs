@@ -18,11 +18,11 @@ use tokio::time::Instant;
 use crate::batch::{Batch, Lane};
 use crate::clock::{Clock, SteadyTime, WallTime};
 use crate::duration::RoundedDuration;
+use crate::endpoints::EndpointHealth;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause};
 use crate::log_throttle::LogThrottle;
 use crate::pump::in_flight::InFlightBatchTracker;
 use crate::remote_write::LineConversionOmissions;
-use crate::sink::FailedEndpoints;
 use lateness::LinkLagDetector;
 use stall::LinkStallDetector;
 use throughput::ThroughputMeter;
@@ -126,6 +126,7 @@ struct SharedLinkWatch {
     clock: Clock,
     observer: Arc<dyn LinkObserver>,
     in_flight: InFlightBatchTracker,
+    endpoint_health: EndpointHealth,
     data: Mutex<LinkWatchData>,
     session_started: Notify,
 }
@@ -146,7 +147,6 @@ struct LinkWatchData {
     stall_detector: LinkStallDetector,
     lateness: LinkLagDetector,
     throughput: ThroughputMeter,
-    failed_endpoints: FailedEndpoints,
     outage_log: LogThrottle,
     stall_log: LogThrottle,
     set_aside_log: LogThrottle,
@@ -165,6 +165,7 @@ impl LinkWatch {
             clock,
             observer,
             in_flight: InFlightBatchTracker::default(),
+            endpoint_health: EndpointHealth::default(),
             data,
             session_started: Notify::new(),
         });
@@ -239,7 +240,7 @@ impl LinkWatch {
             in_flight_batches: self.inner.in_flight.len(),
             oldest_in_flight: self.inner.in_flight.oldest_age(),
             late_by: data.lateness.late_by(Instant::now()),
-            failed_endpoints: data.failed_endpoints.list(),
+            failed_endpoints: self.inner.endpoint_health.outages_for_status(Instant::now()),
             slow_rate: data.throughput.lines_per_second_if_slow(),
             ..data.status.clone()
         }
@@ -295,11 +296,9 @@ impl LinkWatch {
         self.set_up_or_stalled(data);
     }
 
-    /// Reports the failed `endpoints` of a new session.
-    pub(crate) fn set_failed_endpoints(&self, endpoints: FailedEndpoints) {
-        if self.lane == Lane::Fresh {
-            self.lock_data().failed_endpoints = endpoints;
-        }
+    /// The record that all connections of this link share.
+    pub fn endpoint_health(&self) -> &EndpointHealth {
+        &self.inner.endpoint_health
     }
 
     /// The batches in flight, for the link's pump.
@@ -398,6 +397,9 @@ impl LinkWatch {
         if self.lane == Lane::Backlog {
             return;
         }
+
+        // The link may restart with other endpoints.
+        self.inner.endpoint_health.clear();
 
         let mut data = self.lock_data();
         data.has_session = false;

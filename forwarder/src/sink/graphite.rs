@@ -20,7 +20,6 @@
 mod connection;
 mod endpoint;
 mod fin;
-mod hung;
 mod line;
 mod long_names;
 mod pool;
@@ -41,14 +40,14 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use topology::model::{Endpoint, GraphiteUpstream, LinkPacing};
 
 use self::connection::{GraphiteSocketAction, PoolConnectionId};
-pub use self::hung::HungEndpoints;
 use self::pool::GraphitePool;
 pub use self::server_event::{GraphiteUpstreamEvent, GraphiteUpstreamObserver};
 use self::socket::GraphiteSocketDriver;
 pub use self::socket::{ConnectFuture, GraphiteSocket, GraphiteSocketConnector, GraphiteTcpConnector};
 use crate::batch::Lease;
 use crate::connect::SendProgressCallback;
-use crate::sink::{FailedEndpoints, Sink, SinkError, SinkEvent};
+use crate::endpoints::EndpointHealth;
+use crate::sink::{Sink, SinkError, SinkEvent};
 
 /// How long the sink sleeps if the pool has no deadline.
 const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(3600);
@@ -64,16 +63,16 @@ pub struct GraphitePoolHandle {
 impl GraphitePoolHandle {
     /// `name` identifies the link or consumer in logs. With strict ordering, only one connection carries lines at a
     /// time. `on_long_name` is called for each line whose name is too long for whisper. Those lines are still sent,
-    /// because other receivers can store them. Pass the same `hung_endpoints` to all lanes of a link.
+    /// because other receivers can store them. Pass the same `health` to all lanes of a link.
     pub fn new(
         name: &str,
         upstream: &GraphiteUpstream,
         pacing: LinkPacing,
         network: Arc<dyn GraphiteSocketConnector>,
-        hung_endpoints: &HungEndpoints,
+        health: &EndpointHealth,
         on_long_name: impl Fn(&[u8]) + Send + 'static,
     ) -> Self {
-        let pool = GraphitePool::new(name, upstream, pacing, hung_endpoints, Box::new(on_long_name));
+        let pool = GraphitePool::new(name, upstream, pacing, health, Box::new(on_long_name));
         Self { pool: Arc::new(Mutex::new(pool)), network, observer: None }
     }
 
@@ -190,10 +189,6 @@ impl Sink for GraphiteSink {
 
     fn report_progress_to(&mut self, progress: SendProgressCallback) {
         self.progress = progress;
-    }
-
-    fn failed_endpoints(&self) -> FailedEndpoints {
-        self.destination.pool.lock().failed_endpoints.clone()
     }
 
     fn request_receipts(&mut self) {

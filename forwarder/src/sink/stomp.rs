@@ -26,8 +26,8 @@ use crate::wire::{
     self, EndToEndAckRequest, OutgoingWatermarkFeed, OwnStatusFeed, SendSeq, SendSeqCounter, WireEncodedBatch,
 };
 use declarations::QueueRedeclarer;
-pub use watermarks::HEARTBEAT_CHECK_INTERVAL;
 use watermarks::WatermarkTrigger;
+pub use watermarks::{HEARTBEAT_CHECK_INTERVAL, probe_with_empty_watermarks};
 pub use window::StompSendWindow;
 
 mod declarations;

@@ -38,7 +38,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::batch::{Batch, Lease, LeaseKey, Receipt};
 use crate::clock::Clock;
-use crate::source::{Source, SourceError};
+use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
 use crate::stomp::StompClientConnection;
 
 mod batches;
@@ -270,6 +270,13 @@ impl StompSubscription {
     }
 }
 
+impl SharedSource for StompSubscription {
+    fn handover_trigger(&self) -> HandoverTrigger {
+        let handover = self.shared.handover.clone();
+        Box::new(move || handover.cancel())
+    }
+}
+
 impl Source for StompSubscription {
     async fn lease(&mut self) -> Result<Lease, SourceError> {
         loop {
@@ -319,9 +326,7 @@ impl Source for StompSubscription {
             .await
     }
 
-    fn hand_over_batches(&mut self) {
-        self.shared.handover.cancel();
-    }
+    fn set_waiting_since(&mut self, _: Option<Instant>) {}
 
     fn is_blocked_on_receipts(&self) -> bool {
         self.shared.is_blocked.load(Ordering::Relaxed) || self.has_returned_messages()

@@ -150,4 +150,6 @@ impl Source for SpoolSource {
             },
         )
     }
+
+    fn set_waiting_since(&mut self, _: Option<Instant>) {}
 }

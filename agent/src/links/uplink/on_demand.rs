@@ -107,6 +107,7 @@ impl<C: Connect + Sync> Connect for OnDemandUplink<C> {
 
     async fn wait_for_preferred_endpoint(&mut self) {
         tokio::select! {
+            biased;
             () = self.uplink.wait_for_preferred_endpoint() => {}
             () = self.demand.wait_for_idle() => {}
         }

@@ -3,15 +3,15 @@
 use std::future::pending;
 use std::time::Duration;
 
+use forwarder::Connect;
 use forwarder::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use forwarder::sink::stomp::queue::{self, QueueExistence};
 use forwarder::sink::stomp::{StompSink, StompSinkSettings};
 use forwarder::stomp::{StompConnectError, UpstreamSessionError};
-use forwarder::{Connect, TcpOrTlsStream};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::links::failover::FailoverConnector;
+use crate::links::failover::{FailoverConnector, StompDialer};
 
 /// If a session cannot declare the queue itself, a separate session declares it this long after a SEND. Each attempt
 /// costs RabbitMQ a one-second connection and two log lines.
@@ -20,9 +20,11 @@ const QUEUE_DECLARE_DELAY: Duration = Duration::from_secs(10);
 const EXISTING_QUEUE_PREFIX: &str = "/amq/queue/";
 
 /// A link to a broker, or to another agent.
-pub(crate) struct StompUplink {
-    upstream: FailoverConnector,
+pub(crate) struct StompUplink<D> {
+    upstream: FailoverConnector<D>,
     sink_settings: StompSinkSettings,
+    /// The settings of the fresh lane, which has the watermarks that probes need.
+    probe_settings: StompSinkSettings,
     /// Whether the last session was with RabbitMQ.
     is_rabbitmq: bool,
     /// See [`StompSink::session_renewal_token`].
@@ -50,12 +52,17 @@ impl ClassifyLinkError for StompUplinkError {
     }
 }
 
-impl StompUplink {
+impl<D: StompDialer> StompUplink<D> {
     /// Creates an uplink to the endpoints of `upstream` that sends batches with `sink_settings`.
-    pub(crate) fn new(upstream: FailoverConnector, sink_settings: StompSinkSettings) -> Self {
+    pub(crate) fn new(
+        upstream: FailoverConnector<D>,
+        sink_settings: StompSinkSettings,
+        probe_settings: StompSinkSettings,
+    ) -> Self {
         Self {
             upstream,
             sink_settings,
+            probe_settings,
             is_rabbitmq: false,
             declarations_exhausted: None,
         }
@@ -113,8 +120,8 @@ impl StompUplink {
     }
 }
 
-impl Connect for StompUplink {
-    type Session = StompSink<TcpOrTlsStream>;
+impl<D: StompDialer> Connect for StompUplink<D> {
+    type Session = StompSink<D::Stream>;
     type Error = StompUplinkError;
 
     async fn connect(&mut self) -> Result<Self::Session, StompUplinkError> {
@@ -123,7 +130,7 @@ impl Connect for StompUplink {
 
         if let Err(error) = self.check_queue_exists().await {
             // Another endpoint may have the queue.
-            self.upstream.fail_over();
+            self.upstream.on_stopped_confirming();
             return Err(error);
         }
 
@@ -133,7 +140,7 @@ impl Connect for StompUplink {
     }
 
     fn on_stopped_confirming(&mut self) {
-        self.upstream.fail_over();
+        self.upstream.on_stopped_confirming();
     }
 
     fn on_delivery(&mut self) {
@@ -142,7 +149,8 @@ impl Connect for StompUplink {
 
     async fn wait_for_preferred_endpoint(&mut self) {
         tokio::select! {
-            () = self.upstream.wait_until_should_reconnect() => {}
+            biased;
+            () = self.upstream.wait_until_should_reconnect(Some(&self.probe_settings)) => {}
             () = self.keep_queue_declared() => {}
         }
     }
@@ -194,7 +202,8 @@ mod tests {
             acks: None,
             batch_sent: Arc::default(),
         };
-        let mut uplink = StompUplink::new(new_failover(&[first_port, second_port], false), sink);
+        let mut uplink =
+            StompUplink::new(new_failover(&[first_port, second_port], false), sink.clone(), sink);
 
         let connect_twice = async {
             assert!(matches!(uplink.connect().await, Err(StompUplinkError::NoQueue(_))));

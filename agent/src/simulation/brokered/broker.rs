@@ -5,16 +5,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::Connect;
-use forwarder::stomp::{StompClientConnection, StompHandshakeError};
+use forwarder::stomp::StompEndpointConnectError;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
-use topology::model::reply_queue_name;
+use topology::model::{Endpoint, reply_queue_name};
 
-use crate::simulation::links::open_stomp_session;
+use crate::simulation::links::SimulatedConnect;
 use crate::simulation::network::SimulatedNetwork;
 
 const DATA_QUEUE: &str = "/queue/graphite";
@@ -376,13 +375,10 @@ impl SimulatedBrokerConnector {
     }
 }
 
-impl Connect for SimulatedBrokerConnector {
-    type Session = StompClientConnection<DuplexStream>;
-    type Error = StompHandshakeError;
-
-    async fn connect(&mut self) -> Result<Self::Session, StompHandshakeError> {
+impl SimulatedConnect for SimulatedBrokerConnector {
+    async fn open_stream(&self, _: &Endpoint) -> Result<DuplexStream, StompEndpointConnectError> {
         let [client_stream, server_stream] = self.path.open_stream_pair();
         spawn_local(self.clone().serve_session(server_stream));
-        open_stomp_session(client_stream, &self.node).await
+        Ok(client_stream)
     }
 }

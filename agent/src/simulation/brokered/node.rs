@@ -9,7 +9,7 @@ use forwarder::{Clock, Epoch, LinkPacer, LinkWatch};
 use spool::{LinkIndex, Spool, SpoolConfig, SpoolHandle};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, Mesh, reply_queue_name};
+use topology::model::{Consumer, Mesh, Upstream, reply_queue_name};
 
 use super::broker::SimulatedBrokerConnector;
 use crate::delivery::DeliveryTrackers;
@@ -21,6 +21,7 @@ use crate::ingest::intake::Intake;
 use crate::ingest::route::LineRouter;
 use crate::links::backlog_sender::BacklogSendTask;
 use crate::links::consume::ConsumerTask;
+use crate::links::failover::FailoverConnector;
 use crate::metrics::NodeMetrics;
 use crate::node::setup::NodeSetup;
 use crate::node::watermark_updater::WatermarkUpdater;
@@ -124,7 +125,7 @@ impl SimulatedNode {
             clock: self.host.clock.clone(),
         });
         if let Some(link) = &acked_link {
-            self.start_reply_receiver(mesh, link);
+            self.start_reply_receiver(mesh, link, &watch);
         }
         self.start_sender(mesh, acked_link, watch);
     }
@@ -146,7 +147,7 @@ impl SimulatedNode {
             .spawn_local(run_consumer(task, connector, graphite, watch, self.stop.clone()));
     }
 
-    fn start_reply_receiver(&mut self, mesh: &Mesh, link: &EndToEndAckLink) {
+    fn start_reply_receiver(&mut self, mesh: &Mesh, link: &EndToEndAckLink, watch: &LinkWatch) {
         let connector = self.host.connector.clone();
         let receiver = AckReplyHandler {
             replays: self.delivery.replays.clone(),
@@ -158,6 +159,13 @@ impl SimulatedNode {
             queue: reply_queue_name(&mesh.name, &connector.node),
             send_headers: Vec::new(),
         };
+
+        let node = &self.host.connector.node;
+        let Upstream::Stomp(upstream) = &mesh.agent(node).unwrap().forward[0].upstream else {
+            unreachable!("only brokers carry replies")
+        };
+        let connector =
+            FailoverConnector::new(connector, upstream, node, watch.endpoint_health()).for_replies();
 
         let stop = self.stop.clone();
         self.jobs

@@ -11,6 +11,7 @@ use super::*;
 use crate::batch::{Lease, LeaseKey, Receipt};
 use crate::link_error::LinkErrorKind;
 use crate::pump::LinkState;
+use crate::pump::handover::{HANDOVER_TIMEOUT, HUNG_SINK_TIMEOUT, MAX_HANDOVER_INTERVAL};
 use crate::pump::mocks::{
     MockSource, MockUpstream, MockUpstreamAction, MockUpstreamScript, MockUpstreamSession, new_link_watch,
 };
@@ -144,6 +145,17 @@ impl Source for FailingSource {
     async fn set_aside(&mut self, _: Lease, _: &str) -> Result<(), SourceError> {
         Err(SourceError::Failed("disk I/O error".into()))
     }
+
+    fn set_waiting_since(&mut self, _: Option<Instant>) {}
+
+    fn is_blocked_on_receipts(&self) -> bool {
+        false
+    }
+
+    async fn defer_remainder(&mut self, lease: Lease, _: &str) -> Result<(), SourceError> {
+        self.back_off(lease);
+        Ok(())
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -218,8 +230,23 @@ impl Source for MockSubscription {
         self.model.set_aside(lease, reason).await
     }
 
-    fn hand_over_batches(&mut self) {
-        record_event(&self.log, self.begin, "handed over");
+    fn set_waiting_since(&mut self, _: Option<Instant>) {}
+
+    fn is_blocked_on_receipts(&self) -> bool {
+        false
+    }
+
+    async fn defer_remainder(&mut self, lease: Lease, _: &str) -> Result<(), SourceError> {
+        self.back_off(lease);
+        Ok(())
+    }
+}
+
+impl SharedSource for MockSubscription {
+    fn handover_trigger(&self) -> HandoverTrigger {
+        let log = self.log.clone();
+        let begin = self.begin;
+        Box::new(move || record_event(&log, begin, "handed over"))
     }
 }
 
@@ -247,6 +274,14 @@ impl Connect for MockSubscriptionConnector {
         let subscription = MockSubscription { model, log, begin: start, dropped: Arc::default() };
         let dropped = subscription.dropped.clone();
         Ok((subscription, Box::pin(drive_subscription(broker, start, dropped))))
+    }
+
+    fn on_stopped_confirming(&mut self) {}
+
+    fn on_delivery(&mut self) {}
+
+    async fn wait_for_preferred_endpoint(&mut self) {
+        std::future::pending().await
     }
 }
 
@@ -290,6 +325,14 @@ impl Connect for MockPoolConnector {
     async fn connect(&mut self) -> Result<MockUpstreamSession, SinkError> {
         record_event(&self.log, self.start, "connect");
         self.upstream.connect().await
+    }
+
+    fn on_stopped_confirming(&mut self) {}
+
+    fn on_delivery(&mut self) {}
+
+    async fn wait_for_preferred_endpoint(&mut self) {
+        std::future::pending().await
     }
 }
 
@@ -569,8 +612,8 @@ impl MockUpstreamScript for SlowUpstream {
 
 #[tokio::test(start_paused = true)]
 async fn with_a_slow_graphite_the_session_stays_open_and_sends_heartbeats() {
-    // Five batches are in flight, so each is confirmed after 1000 s. All 20 are confirmed after 4000 s.
-    let run = drain_for(Duration::from_secs(4100), &[], SlowUpstream::from_secs(200)).await;
+    // Five batches are in flight, so each is confirmed after 200 s.
+    let run = drain_for(Duration::from_secs(4100), &[], SlowUpstream::from_secs(40)).await;
 
     assert_eq!(run.events(), ["connect", "subscribed", "closed"]);
     assert_eq!(run.model.batches().confirmed.len(), 20);
@@ -603,7 +646,7 @@ async fn the_sink_finishes_its_writes_before_a_lost_subscription_is_renewed() {
 async fn a_session_lost_while_graphite_hangs_releases_all_leases() {
     let run = drain_for(TEST_TIMEOUT / 2, &[1200], UnresponsiveUpstream).await;
 
-    assert_eq!(run.log[2], ("lost", 1200));
+    assert_eq!(run.log[2..4], [("handed over", HUNG_SINK_TIMEOUT.as_secs()), ("lost", 1200)]);
     assert_eq!(run.count("connect"), 2);
     assert_eq!(run.count("subscribed"), 2);
     assert_eq!(run.model.batches().queued.len(), 20);

@@ -24,9 +24,9 @@ use super::connection::{
     PoolConnectionRole, is_recent,
 };
 use super::fin::{LATE_RESPONSE_TIME, MIN_TRUSTED_AGE, SLOW_RESPONSE_TIME};
-use super::hung::HungEndpoints;
 use super::queue::GraphiteLeaseQueue;
 use super::server_event::GraphiteUpstreamEvent;
+use crate::endpoints::{ENDPOINT_RETRY_DELAY, EndpointHealth, TrafficKind};
 use crate::link_error::LinkErrorCause;
 use crate::window::FlowControlWindow;
 
@@ -34,6 +34,8 @@ use crate::window::FlowControlWindow;
 const PROXY_SUSPICION_DURATION: Duration = Duration::from_secs(60);
 /// How long a slow response or a pause is remembered.
 const SLOWNESS_MEMORY_DURATION: Duration = Duration::from_secs(600);
+/// An outage that another pool of the link has recorded ends after this long, unless that pool records it again.
+const OUTAGE_REPORT_LIFETIME: Duration = ENDPOINT_RETRY_DELAY.saturating_mul(2);
 /// Extra round trips that the window covers, to allow for connection setup and teardown.
 const EXTRA_ROUND_TRIPS: u32 = 10;
 /// The most that those round trips add to the target latency.
@@ -50,7 +52,7 @@ pub(super) struct GraphitePoolSettings {
     /// Maximum number of carriers (connections that send lines) per endpoint.
     pub(super) max_carriers: usize,
     pub(super) is_ordered: bool,
-    /// Whether there are other endpoints that take over an endpoint's lines only after it has failed.
+    /// Whether there are other endpoints that can take over an endpoint's lines.
     pub(super) can_fail_over: bool,
 }
 
@@ -95,7 +97,9 @@ struct PastGraphiteServerPause {
 pub(super) struct GraphiteEndpointState {
     pub(super) endpoint: Endpoint,
     settings: GraphitePoolSettings,
-    hung_endpoints: HungEndpoints,
+    health: EndpointHealth,
+    /// Whether this pool has recorded the endpoint as down.
+    has_reported_outage: bool,
     /// The position of this endpoint in the pool.
     index: usize,
     /// The serial number of the newest connection.
@@ -136,8 +140,6 @@ pub(super) struct GraphiteEndpointSession {
     probed_at: Option<Instant>,
     /// The longest time that a probe has waited since the witness was opened.
     longest_probe_wait: Duration,
-    /// With `confirm: kernel`, when traffic failed over because Graphite stopped reading.
-    hung_at: Option<Instant>,
     /// The minimum response latency.
     min_latency: Option<Duration>,
 }
@@ -147,12 +149,17 @@ impl GraphiteEndpointState {
         index: usize,
         endpoint: Endpoint,
         settings: GraphitePoolSettings,
-        hung_endpoints: HungEndpoints,
+        health: EndpointHealth,
     ) -> Self {
+        if settings.can_fail_over {
+            health.show_in_status(&endpoint);
+        }
+
         Self {
             endpoint,
             settings,
-            hung_endpoints,
+            health,
+            has_reported_outage: false,
             index,
             last_serial: 0,
             session: GraphiteEndpointSession::default(),
@@ -201,12 +208,46 @@ impl GraphiteEndpointState {
     }
 
     /// Whether Graphite is considered hung. Its kernel still accepts connections, so only a response clears this state.
-    /// With `confirm: kernel` there are no responses, so the state expires, at the latest with the session.
+    /// With `confirm: kernel` there are no responses, so the state expires.
     pub(super) fn is_hung(&self, now: Instant) -> bool {
-        match self.settings.confirm {
-            GraphiteConfirmMode::HalfClose => self.hung_endpoints.contains(&self.endpoint),
-            GraphiteConfirmMode::Kernel => is_recent(self.session.hung_at, SLOWNESS_MEMORY_DURATION, now),
+        if !self.settings.can_fail_over {
+            return false;
         }
+
+        let stalled_at = self.health.stalled_at(&self.endpoint, TrafficKind::Metrics);
+        match self.settings.confirm {
+            GraphiteConfirmMode::HalfClose => stalled_at.is_some(),
+            GraphiteConfirmMode::Kernel => is_recent(stalled_at, SLOWNESS_MEMORY_DURATION, now),
+        }
+    }
+
+    /// Forgets a hang whose end no probe can detect. Call this after all endpoints have failed.
+    pub(super) fn forget_unverifiable_hang(&self) {
+        if self.settings.confirm == GraphiteConfirmMode::Kernel {
+            self.health.end_stall(&self.endpoint, TrafficKind::Metrics);
+        }
+    }
+
+    /// Records whether the endpoint is down. `is_in_use` is whether the pool assigns lines to it.
+    pub(super) fn update_health(&mut self, is_in_use: bool, timer: &NextWakeupTracker) {
+        // Kernel receipts cannot prove a recovery. If an endpoint in use still hangs, the link reports a stall.
+        let may_have_recovered = self.settings.confirm == GraphiteConfirmMode::Kernel && is_in_use;
+        if self.has_failed(timer) || (self.is_hung(timer.now) && !may_have_recovered) {
+            self.health.record_down(&self.endpoint, timer.now);
+            self.has_reported_outage = true;
+            return;
+        }
+        if !self.is_up(timer) {
+            return;
+        }
+
+        // An idle lane must not overrule a lane whose lines keep failing.
+        if let Some(down_at) = self.health.down_at(&self.endpoint)
+            && (self.has_reported_outage || timer.check_due_or_schedule(down_at + OUTAGE_REPORT_LIFETIME))
+        {
+            self.health.record_up(&self.endpoint);
+        }
+        self.has_reported_outage = false;
     }
 
     /// Whether the endpoint is up and appears to be reading all lines sent to it. May schedule a wakeup on `timer`, as

@@ -16,14 +16,14 @@ use super::endpoint::{
     GraphitePoolSettings,
 };
 use super::fin::MAX_CARRIER_FILL_TIME;
-use super::hung::HungEndpoints;
 use super::queue::{GraphiteLeaseQueue, LongNameCallback};
 use super::server_event::GraphiteUpstreamEvent;
 use crate::batch::{Lease, MAX_BATCH_RAW_BYTES};
 use crate::duration::RoundedDuration;
+use crate::endpoints::EndpointHealth;
 use crate::link_error::LinkErrorCause;
 use crate::log_throttle::{LogThrottle, OutageLogSummary};
-use crate::sink::{FailedEndpoints, SinkError, SinkEvent};
+use crate::sink::{SinkError, SinkEvent};
 use crate::window::MAX_UNCONFIRMED_BYTES;
 
 /// The source is idle if the next lease is overdue by this time.
@@ -51,7 +51,6 @@ pub(super) struct GraphitePool {
     last_error: String,
     last_fault: LinkErrorCause,
     error_log: LogThrottle,
-    pub(super) failed_endpoints: FailedEndpoints,
     fatal_error: Option<SinkError>,
 }
 
@@ -60,7 +59,7 @@ impl GraphitePool {
         name: &str,
         upstream: &GraphiteUpstream,
         pacing: LinkPacing,
-        hung_endpoints: &HungEndpoints,
+        health: &EndpointHealth,
         on_long_name: LongNameCallback,
     ) -> Self {
         let is_ordered = !pacing.fresh_first;
@@ -76,7 +75,7 @@ impl GraphitePool {
             confirm: upstream.confirm,
             max_carriers,
             is_ordered,
-            can_fail_over: upstream.spread != LoadBalancing::InTurn && upstream.endpoints.len() > 1,
+            can_fail_over: upstream.endpoints.len() > 1,
         };
 
         let endpoints = upstream
@@ -84,7 +83,7 @@ impl GraphitePool {
             .iter()
             .enumerate()
             .map(|(index, endpoint)| {
-                GraphiteEndpointState::new(index, endpoint.clone(), settings, hung_endpoints.clone())
+                GraphiteEndpointState::new(index, endpoint.clone(), settings, health.clone())
             })
             .collect();
 
@@ -108,7 +107,6 @@ impl GraphitePool {
             last_error: String::new(),
             last_fault: LinkErrorCause::default(),
             error_log: LogThrottle::default(),
-            failed_endpoints: FailedEndpoints::default(),
             fatal_error: None,
         }
     }
@@ -168,7 +166,7 @@ impl GraphitePool {
             .iter()
             .map(|endpoint| endpoint.recovered_stall_duration(now));
         self.recovered_stall_duration = pauses.max().unwrap_or_default();
-        self.update_failed_endpoints(&timer);
+        self.update_endpoint_health(&timer);
         self.log_errors_or_end_session(now);
 
         timer.next_deadline.get()
@@ -220,7 +218,19 @@ impl GraphitePool {
         let indexes_from = |start: usize| (start..endpoints.len()).chain(0..start);
         match self.spread {
             LoadBalancing::InTurn => {
-                indexes_from(current_index).find(|&index| endpoints[index].writable_bytes(timer) > 0)
+                let is_healthy = |&index: &usize| {
+                    !endpoints[index].has_failed(timer) && !endpoints[index].is_hung(timer.now)
+                };
+                let is_writable = |&index: &usize| endpoints[index].writable_bytes(timer) > 0;
+
+                // Lines wait for a busy endpoint rather than go to a hung one, which is the last resort.
+                match indexes_from(current_index).find(is_healthy) {
+                    Some(healthy_index) => indexes_from(healthy_index)
+                        .filter(is_healthy)
+                        .find(is_writable)
+                        .or(Some(healthy_index)),
+                    None => indexes_from(current_index).find(is_writable),
+                }
             }
             // Use the first endpoint that has not failed, but a hung one only as a last resort.
             LoadBalancing::Failover | LoadBalancing::ByName => indexes_from(partition)
@@ -276,22 +286,15 @@ impl GraphitePool {
         self.context.queue.weight() + MAX_BURST_BYTES > MAX_UNCONFIRMED_BYTES
     }
 
-    /// Updates the list of failed endpoints. A single endpoint is not listed, because the link state covers it.
-    fn update_failed_endpoints(&self, timer: &NextWakeupTracker) {
-        if self.endpoints.len() == 1 {
+    /// Records which endpoints are down. The link state covers a single endpoint.
+    fn update_endpoint_health(&mut self, timer: &NextWakeupTracker) {
+        if !self.settings.can_fail_over {
             return;
         }
 
-        for (index, state) in self.endpoints.iter().enumerate() {
-            // Kernel receipts cannot prove a recovery. If an endpoint in use still hangs, the link reports a stall.
-            let may_have_recovered = self.settings.confirm == GraphiteConfirmMode::Kernel
-                && self.context.queue.assigned_endpoints.contains(&index);
-
-            if state.has_failed(timer) || (state.is_hung(timer.now) && !may_have_recovered) {
-                self.failed_endpoints.record_failure(&state.endpoint, timer.now);
-            } else if state.is_up(timer) {
-                self.failed_endpoints.record_recovery(&state.endpoint);
-            }
+        for (index, endpoint) in self.endpoints.iter_mut().enumerate() {
+            let is_in_use = self.context.queue.assigned_endpoints.contains(&index);
+            endpoint.update_health(is_in_use, timer);
         }
     }
 
@@ -380,6 +383,9 @@ impl GraphitePool {
     pub(super) fn end_session(&mut self) {
         for endpoint in &mut self.endpoints {
             endpoint.session = GraphiteEndpointSession::default();
+            if self.fatal_error.is_some() {
+                endpoint.forget_unverifiable_hang();
+            }
         }
         self.context.queue.clear();
         self.context.actions.clear();

@@ -7,16 +7,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{
-    ANYCAST_HEADER, MAX_QUEUED_BYTES, StompSink, StompSinkSettings, borrow_headers, priority_header,
+    ANYCAST_HEADER, CLOSE_TIMEOUT, MAX_QUEUED_BYTES, StompSink, StompSinkSettings, borrow_headers,
+    priority_header,
 };
 use crate::batch::Lane;
+use crate::stomp::{StompClientConnection, UpstreamSessionError};
 use crate::wire::{self, BrokerMessageEnvelope};
 
 /// How often a session checks whether heartbeats are due.
 pub const HEARTBEAT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of messages in a probe. During a resource alarm, RabbitMQ confirms one or two in each session.
+const PROBE_MESSAGES: usize = 4;
+const PROBE_RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why watermarks are sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -87,24 +92,56 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
         for watermark in &watermarks {
             for envelope in &envelopes {
-                self.send_watermark(watermark, envelope);
+                queue_watermark(&mut self.connection, settings, watermark, envelope);
             }
         }
     }
+}
 
-    fn send_watermark(&mut self, watermark: &str, envelope: &WatermarkSendOptions) {
-        let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
-        let default_headers: &[_] = if *is_agent {
-            &[]
-        } else {
-            &[("persistent", "true"), priority_header(envelope.lane), ANYCAST_HEADER]
-        };
-        let headers = [(wire::WATERMARK_HEADER, watermark)]
-            .into_iter()
-            .chain(borrow_headers(&envelope.headers))
-            .chain(borrow_headers(send_headers))
-            .chain(default_headers.iter().copied());
-
-        self.connection.queue_send_frame(queue, headers, &Bytes::new());
+/// Checks that a broker confirms messages for the link's queue, without sending it any metrics.
+pub async fn probe_with_empty_watermarks<S: AsyncRead + AsyncWrite + Unpin>(
+    mut connection: StompClientConnection<S>,
+    settings: &StompSinkSettings,
+) -> Result<(), UpstreamSessionError> {
+    // An agent does not store watermarks, and the readers of a link that sends none may not expect them.
+    let sends_watermarks = settings.acks.is_some() || !settings.watermarks.latest().is_empty();
+    if settings.is_agent || !sends_watermarks {
+        return Ok(());
     }
+
+    let watermark = wire::encode_watermark_header(b"{}");
+    for number in 0..PROBE_MESSAGES {
+        let options = WatermarkSendOptions {
+            lane: Lane::Backlog,
+            headers: vec![("receipt", number.to_string())],
+        };
+        queue_watermark(&mut connection, settings, &watermark, &options);
+
+        let Ok(receipt) = timeout(PROBE_RECEIPT_TIMEOUT, connection.next_frame()).await else {
+            return Err(UpstreamSessionError::Timeout(PROBE_RECEIPT_TIMEOUT));
+        };
+        receipt?;
+    }
+    connection.close(CLOSE_TIMEOUT).await
+}
+
+fn queue_watermark<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut StompClientConnection<S>,
+    settings: &StompSinkSettings,
+    watermark: &str,
+    envelope: &WatermarkSendOptions,
+) {
+    let StompSinkSettings { queue, send_headers, is_agent, .. } = settings;
+    let default_headers: &[_] = if *is_agent {
+        &[]
+    } else {
+        &[("persistent", "true"), priority_header(envelope.lane), ANYCAST_HEADER]
+    };
+    let headers = [(wire::WATERMARK_HEADER, watermark)]
+        .into_iter()
+        .chain(borrow_headers(&envelope.headers))
+        .chain(borrow_headers(send_headers))
+        .chain(default_headers.iter().copied());
+
+    connection.queue_send_frame(queue, headers, &Bytes::new());
 }

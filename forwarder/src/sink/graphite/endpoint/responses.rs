@@ -12,6 +12,7 @@ use super::{
 };
 use crate::connect::TcpState;
 use crate::duration::RoundedDuration;
+use crate::endpoints::{ENDPOINT_RETRY_DELAY, TrafficKind};
 use crate::sink::graphite::connection::{
     GraphiteConnection, GraphiteSocketAction, GraphiteSocketEvent, GraphiteSocketOperation,
     NextWakeupTracker, PoolConnectionId, PoolConnectionPhase, PoolConnectionRole, is_recent,
@@ -30,8 +31,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The response timeout for a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(RESPONSE_TIMEOUT.as_secs() / 3);
-/// How long a failed endpoint is avoided. If all endpoints have failed, the session closes immediately.
-const ENDPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// A peer that closes a connection before this age may be a proxy without a backend. A later close is an idle timeout.
 const MAX_EARLY_CLOSE_AGE: Duration = Duration::from_secs(30);
 /// From this age, the peer may close a connection without lines, and that is not a failure.
@@ -224,14 +223,18 @@ impl GraphiteEndpointState {
             self.session.port_verified_at = Some(now + FIN_SETTLE_DELAY);
         }
 
-        if self.has_unconfirmed_lines() && !self.is_overdue {
+        // A stuck thread-per-connection server still completes empty probes, but not a probe with a line.
+        let has_late_line_probe = self
+            .probes()
+            .any(|other| other.bytes > 0 && other.opened_at + LATE_RESPONSE_TIME <= half_closed_at);
+        if self.has_unconfirmed_lines() && !self.is_overdue && !has_late_line_probe {
             context.has_progress = true;
         }
         if may_be_timeout {
             return;
         }
 
-        self.hung_endpoints.on_response(&self.endpoint);
+        self.health.end_stall(&self.endpoint, TrafficKind::Metrics);
         let has_read_line = probe.bytes > 0 && latency < MAX_LINE_PROBE_LATENCY + probe.round_trip;
         self.record_probe_on_carriers(has_read_line, now);
 
@@ -489,7 +492,7 @@ impl GraphiteEndpointState {
         self.last_latency = Some(fin.latency);
         self.is_overdue = false;
         self.is_rejecting_lines = false;
-        self.hung_endpoints.on_response(&self.endpoint);
+        self.health.end_stall(&self.endpoint, TrafficKind::Metrics);
     }
 
     /// Closes a connection without a receipt. Its lines will be resent.
@@ -541,10 +544,7 @@ impl GraphiteEndpointState {
         }
 
         if self.settings.can_fail_over && matches!(failure, GraphiteConnectionFailure::Timeout(_)) {
-            match self.settings.confirm {
-                GraphiteConfirmMode::HalfClose => self.hung_endpoints.on_timeout(&self.endpoint),
-                GraphiteConfirmMode::Kernel => self.session.hung_at = Some(now),
-            }
+            self.health.record_stall(&self.endpoint, TrafficKind::Metrics, now);
         }
         if failure.is_endpoint_failure() {
             self.session.retry_at = Some(now + ENDPOINT_RETRY_DELAY);
@@ -636,9 +636,9 @@ impl GraphiteEndpointState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::endpoints::EndpointHealth;
     use crate::sink::graphite::connection::UnconfirmedGraphiteWrite;
     use crate::sink::graphite::endpoint::GraphitePoolSettings;
-    use crate::sink::graphite::hung::HungEndpoints;
     use crate::sink::graphite::queue::GraphiteLeaseQueue;
 
     /// A thread-per-connection Graphite server responds in any order when it resumes after a pause.
@@ -652,7 +652,7 @@ mod tests {
             can_fail_over: false,
         };
         let address = SocketAddr::from(([127, 0, 0, 1], 2003));
-        let mut endpoint = GraphiteEndpointState::new(0, address.into(), settings, HungEndpoints::default());
+        let mut endpoint = GraphiteEndpointState::new(0, address.into(), settings, EndpointHealth::default());
         let mut context = GraphitePoolContext::new(GraphiteLeaseQueue::new(1, Box::new(|_| ())));
 
         for (serial, role, seconds) in [

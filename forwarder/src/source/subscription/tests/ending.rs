@@ -82,7 +82,7 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
             let first = subscription.lease().await.unwrap();
             let second = subscription.lease().await.unwrap();
             if hands_over {
-                subscription.hand_over_batches();
+                subscription.handover_trigger()();
             }
             sleep(UNACKED_MESSAGE_TIMEOUT * 100).await;
 

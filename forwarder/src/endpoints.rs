@@ -1,0 +1,221 @@
+//! Records the health of a link's endpoints. Does no I/O, and never reads the clock.
+//!
+//! Finding out that an endpoint hangs takes a timeout. All connections of a link therefore share one record, which
+//! outlives their sessions, so that the link waits for each timeout only once. An endpoint can fail in two ways:
+//!
+//! - It is *down* if a connection cannot use it. That ends when a connection succeeds.
+//! - It is *stalled* if it accepts connections but no data. The kernel of a hung process still accepts connections, so
+//!   neither a new connection nor the passing of time ends a stall.
+//!
+//! The selection policy belongs to the caller: a STOMP link uses one endpoint, and a Graphite pool uses several.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use topology::model::Endpoint;
+
+/// How long after its last failure an endpoint is tried again.
+pub const ENDPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The limit of the retry delay, which doubles with each stall until the endpoint accepts data.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30 * 60);
+
+/// What a connection carries. Each kind stalls separately, because a broker may accept one and reject the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TrafficKind {
+    /// Batches, in either direction.
+    Metrics,
+    /// End-to-end acknowledgements.
+    Replies,
+}
+
+/// The health of the endpoints of one link. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct EndpointHealth(Arc<Mutex<LinkEndpoints>>);
+
+#[derive(Debug, Default)]
+struct LinkEndpoints {
+    records: HashMap<Endpoint, EndpointRecord>,
+    /// The endpoint of the latest STOMP session for metrics.
+    active: Option<Endpoint>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct EndpointRecord {
+    is_shown_in_status: bool,
+    outage: Option<EndpointOutage>,
+    /// Indexed by [`TrafficKind`].
+    stalls: [StallHistory; 2],
+}
+
+#[derive(Debug, Clone, Copy)]
+struct EndpointOutage {
+    since: Instant,
+    last_seen_at: Instant,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct StallHistory {
+    /// When the current stall was last observed.
+    stalled_at: Option<Instant>,
+    retry_delay: Duration,
+}
+
+impl EndpointHealth {
+    /// Records that a connection cannot use `endpoint`.
+    pub fn record_down(&self, endpoint: &Endpoint, now: Instant) {
+        self.update(endpoint, |record| {
+            let since = record.outage.map_or(now, |outage| outage.since);
+            record.outage = Some(EndpointOutage { since, last_seen_at: now });
+        });
+    }
+
+    /// Records that a connection to `endpoint` has succeeded. This does not end a stall.
+    pub fn record_up(&self, endpoint: &Endpoint) {
+        self.update(endpoint, |record| record.outage = None);
+    }
+
+    /// Records that `endpoint` accepts connections but no `traffic`.
+    pub fn record_stall(&self, endpoint: &Endpoint, traffic: TrafficKind, now: Instant) {
+        self.update(endpoint, |record| {
+            let stall = &mut record.stalls[traffic as usize];
+            // Several connections may report the same stall.
+            if stall.stalled_at.is_none() {
+                stall.retry_delay = (stall.retry_delay * 2).clamp(ENDPOINT_RETRY_DELAY, MAX_RETRY_DELAY);
+            }
+            stall.stalled_at = Some(now);
+        });
+    }
+
+    /// Ends a stall, but keeps the retry delay in case `endpoint` stalls again before it has accepted any data.
+    pub fn end_stall(&self, endpoint: &Endpoint, traffic: TrafficKind) {
+        self.update(endpoint, |record| record.stalls[traffic as usize].stalled_at = None);
+    }
+
+    /// Records that `endpoint` has accepted `traffic`, which resets its retry delay. A session may report this long
+    /// afterwards, so a current stall remains.
+    pub fn record_delivery(&self, endpoint: &Endpoint, traffic: TrafficKind) {
+        self.update(endpoint, |record| record.stalls[traffic as usize].retry_delay = Duration::ZERO);
+    }
+
+    /// Records that the link has chosen `endpoint` for its metrics.
+    pub fn set_active(&self, endpoint: &Endpoint) {
+        self.0.lock().active = Some(endpoint.clone());
+    }
+
+    /// Whether the link has last chosen `endpoint` for its metrics.
+    pub fn is_active(&self, endpoint: &Endpoint) -> bool {
+        self.0.lock().active.as_ref() == Some(endpoint)
+    }
+
+    /// When `endpoint` was last seen to be down, unless it has recovered.
+    pub fn down_at(&self, endpoint: &Endpoint) -> Option<Instant> {
+        self.get(endpoint).outage.map(|outage| outage.last_seen_at)
+    }
+
+    /// When `endpoint` was last seen to stall `traffic`, unless it has recovered.
+    pub fn stalled_at(&self, endpoint: &Endpoint, traffic: TrafficKind) -> Option<Instant> {
+        self.get(endpoint).stalls[traffic as usize].stalled_at
+    }
+
+    /// When `endpoint` may be probed for `traffic`. `None` if it has not failed.
+    pub fn retry_at(&self, endpoint: &Endpoint, traffic: TrafficKind) -> Option<Instant> {
+        let record = self.get(endpoint);
+        let stall = record.stalls[traffic as usize];
+
+        let after_outage = record.outage.map(|outage| outage.last_seen_at + ENDPOINT_RETRY_DELAY);
+        let after_stall = stall
+            .stalled_at
+            .map(|time| time + stall.retry_delay.max(ENDPOINT_RETRY_DELAY));
+        [after_outage, after_stall].into_iter().flatten().max()
+    }
+
+    /// Makes the status list `endpoint` while it is down. That suits only endpoints that should all be up: the standby
+    /// of a broker pair refuses connections by design.
+    pub(crate) fn show_in_status(&self, endpoint: &Endpoint) {
+        self.update(endpoint, |record| record.is_shown_in_status = true);
+    }
+
+    /// The sorted addresses that the status lists as down, each with the length of its outage.
+    pub(crate) fn outages_for_status(&self, now: Instant) -> Vec<(String, Duration)> {
+        let mut outages = Vec::new();
+        for (endpoint, record) in &self.0.lock().records {
+            if record.is_shown_in_status
+                && let Some(outage) = record.outage
+            {
+                outages.push((endpoint.to_string(), now - outage.since));
+            }
+        }
+
+        outages.sort_unstable();
+        outages
+    }
+
+    /// Forgets all endpoints.
+    pub(crate) fn clear(&self) {
+        *self.0.lock() = LinkEndpoints::default();
+    }
+
+    fn get(&self, endpoint: &Endpoint) -> EndpointRecord {
+        self.0.lock().records.get(endpoint).copied().unwrap_or_default()
+    }
+
+    fn update(&self, endpoint: &Endpoint, change: impl FnOnce(&mut EndpointRecord)) {
+        change(self.0.lock().records.entry(endpoint.clone()).or_default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::TrafficKind::{Metrics, Replies};
+    use super::*;
+
+    fn endpoint() -> Endpoint {
+        Endpoint { host: "a".to_owned(), port: 1 }
+    }
+
+    #[test]
+    fn neither_a_connection_nor_other_traffic_ends_a_stall() {
+        let health = EndpointHealth::default();
+        let now = Instant::now();
+        health.record_stall(&endpoint(), Metrics, now);
+
+        health.record_up(&endpoint());
+        health.end_stall(&endpoint(), Replies);
+        assert_eq!(health.stalled_at(&endpoint(), Metrics), Some(now));
+    }
+
+    #[test]
+    fn the_retry_delay_doubles_once_per_stall_until_a_delivery() {
+        let health = EndpointHealth::default();
+        let now = Instant::now();
+
+        for _ in 0..2 {
+            for factor in [1, 2, 4, 8, 16, 32, 60, 60] {
+                health.record_stall(&endpoint(), Metrics, now);
+                health.record_stall(&endpoint(), Metrics, now);
+                assert_eq!(health.retry_at(&endpoint(), Metrics), Some(now + ENDPOINT_RETRY_DELAY * factor));
+                health.end_stall(&endpoint(), Metrics);
+            }
+            health.record_delivery(&endpoint(), Metrics);
+        }
+    }
+
+    #[test]
+    fn the_status_counts_an_outage_from_its_first_failure() {
+        let health = EndpointHealth::default();
+        let start = Instant::now();
+        let later = start + ENDPOINT_RETRY_DELAY;
+        health.record_down(&endpoint(), start);
+        health.record_down(&endpoint(), later);
+        assert_eq!(health.outages_for_status(later), []);
+
+        health.show_in_status(&endpoint());
+        assert_eq!(health.outages_for_status(later), [("a:1".to_owned(), ENDPOINT_RETRY_DELAY)]);
+
+        health.record_up(&endpoint());
+        assert_eq!(health.outages_for_status(later), []);
+    }
+}

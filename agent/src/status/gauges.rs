@@ -27,7 +27,7 @@ use crate::status::NodeKind;
 use crate::status::carbon::CarbonDropStatus;
 use crate::status::forecast::SpoolForecast;
 use crate::status::health::PeerHealthReport;
-use crate::status::next_hop::NextHopCertificate;
+use crate::status::next_hop::{NextHopCertificate, NextHopDetails};
 
 /// A snapshot of a node at scrape time.
 pub(super) struct NodeMetricsSnapshot<'a> {
@@ -38,6 +38,8 @@ pub(super) struct NodeMetricsSnapshot<'a> {
     pub(super) spool: &'a SpoolReport,
     pub(super) forecast: &'a SpoolForecast,
     pub(super) links: Vec<(&'a str, LinkStatus)>,
+    /// The next hops of each entry in `links`. A consumer has its database first and its source last.
+    pub(super) next_hops: Vec<&'a [NextHopDetails]>,
     pub(super) next_hop_certificates: Vec<NextHopCertificate>,
     pub(super) watermarks: Vec<WatermarkView>,
     pub(super) unverified: Vec<UnverifiedRange>,

@@ -5,6 +5,7 @@ use spool::SpoolLinkReport;
 
 use super::{LabeledGaugeSpec, NodeMetricsSnapshot};
 use crate::metrics::{MetricRegistry, MetricsError};
+use crate::status::next_hop::NextHopDetails;
 
 /// Each has the label `to`.
 const BACKLOG_GAUGES: [LabeledGaugeSpec<SpoolLinkReport>; 12] = [
@@ -154,6 +155,18 @@ impl NodeMetricsSnapshot<'_> {
     }
 
     pub(super) fn register_next_hop_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        let help =
+            "Whether the link is failing at this broker, agent or database. A consumer has two next hops.";
+        let failing =
+            registry.register_gauge_vec("packetboat_next_hop_failing", help, &["to", "next_hop"])?;
+        for ((link_name, link), next_hops) in self.links.iter().zip(&self.next_hops) {
+            for next_hop in *next_hops {
+                let name = next_hop.database.as_ref().unwrap_or(&next_hop.name);
+                let is_failing = failing_next_hop(link, next_hops) == Some(next_hop);
+                failing.with_label_values(&[*link_name, name]).set(is_failing.into());
+            }
+        }
+
         let help = "1 for each of a link's Graphite endpoints that is down.";
         let endpoint_down =
             registry.register_gauge_vec("packetboat_link_endpoint_down", help, &["to", "address"])?;
@@ -171,5 +184,27 @@ impl NodeMetricsSnapshot<'_> {
                 .iter()
                 .map(|certificate| (&*certificate.address, certificate.expiry_seconds as f64)),
         )
+    }
+}
+
+/// The next hop that keeps the link from delivering.
+fn failing_next_hop<'a>(link: &LinkStatus, next_hops: &'a [NextHopDetails]) -> Option<&'a NextHopDetails> {
+    match link.state {
+        LinkState::Up | LinkState::Paused => None,
+        // The last error may predate these states, which only the destination can cause.
+        LinkState::Stalled | LinkState::Refused => next_hops.first(),
+        _ if link.fault.is_at_source => next_hops.last(),
+        _ => {
+            let address = link
+                .fault
+                .endpoint
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            next_hops
+                .iter()
+                .find(|next_hop| next_hop.addresses.contains(&address))
+                .or(next_hops.first())
+        }
     }
 }

@@ -60,6 +60,7 @@ impl NodeMonitor {
                 .iter()
                 .map(|link| (link.watch.name(), link.watch.status()))
                 .collect(),
+            next_hops: links.iter().map(|link| link.next_hops.as_slice()).collect(),
             next_hop_certificates: NextHopCertificate::for_endpoints(
                 self.components().tls_endpoints(),
                 now.wall,

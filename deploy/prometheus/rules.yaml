@@ -1,5 +1,8 @@
 # Prometheus rules for Packetboat. docs/runbook.md has a section for each alert.
 #
+# An alert is critical if data is being lost, is not arriving, or soon will be lost. Its label `at_fault` names the component
+# to repair. ../alertmanager/alertmanager.yaml uses that label to send one notification per fault.
+#
 # To set your own runbook and Grafana URLs, record `packetboat:runbook:info` and `packetboat:grafana:info` with a `url` label
 # in a separate rule file. docs/monitoring.md has an example.
 #
@@ -62,34 +65,192 @@ groups:
           or last_over_time(mesh_origin_database:packetboat_complete_until:timestamp[1h])
           and on (mesh, origin, database) last_over_time(packetboat_complete_writers[1h])
 
-      # No link to a database works or is paused, at any node that writes there.
-      - alert: PacketboatDatabaseUnreached
+      # The following series separate causes from consequences. Their order matters.
+      #
+      # A node that Prometheus does not scrape is compared with its next hop, if the next hop's clock is correct.
+      - record: mesh_node:packetboat_wrong_clock:seconds
         expr: >-
-          group without (to) (
-            packetboat_link_database_info or last_over_time(packetboat_link_database_info[1d]) and on (job, instance) up == 0
-          )
+          (abs(last_over_time(job_instance:packetboat_clock:ahead_seconds[5m])) > 30)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
-          unless on (mesh, database) (
+          or (
+            max by (mesh, node) (
+              (abs(last_over_time(packetboat_node_clock_ahead_seconds[5m])) > 120)
+              * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
+              and on (job, instance) abs(last_over_time(job_instance:packetboat_clock:ahead_seconds[5m])) <= 30
+            )
+            unless on (mesh, node) job_instance:packetboat_node:info
+          )
+
+      # A consumer whose link is not working reads no messages, so all sites look silent to it.
+      - record: job_instance:packetboat_failing_consumer:info
+        expr: >-
+          group by (job, instance) (
+            last_over_time(packetboat_link_up[5m]) == 0 and on (job, instance, to) last_over_time(packetboat_link_database_info[5m])
+          )
+          and on (job, instance) last_over_time(packetboat_node_info{kind="consumer"}[5m])
+
+      # A consumer whose work a competing consumer can take over.
+      - record: job_instance:packetboat_redundant_consumer:info
+        expr: >-
+          group by (job, instance) (
+            packetboat_complete_writers > 1 and packetboat_complete_writers_needed == 1
+            or last_over_time(job_instance:packetboat_redundant_consumer:info[1h]) and on (job, instance) up == 0
+          )
+
+      # The nodes that write to each database. The value is 1 if the node's link works or is paused.
+      - record: job_instance_database:packetboat_writer:up
+        expr: >-
+          max without (to) (
             packetboat_link_database_info and on (job, instance, to) (packetboat_link_up == 1 or packetboat_link_paused == 1)
+            or 0 * (packetboat_link_database_info or last_over_time(packetboat_link_database_info[1d]) and on (job, instance) up == 0)
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          summary: No metrics are reaching the database.
-          description: >-
-            Neither {{ $labels.node }} nor any other node can write to {{ $labels.database }}.
-          runbook_url: >-
-            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatabaseunreached
-          dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+      - record: mesh_database:packetboat_writer:up
+        expr: max by (mesh, database) (job_instance_database:packetboat_writer:up)
+
+      # The writers of a database that none of them has reached for two minutes. A `for` would restart whenever `at_fault` changes.
+      # At fault is, in order of precedence:
+      #   1. the next hop at which the writer's link fails, which for a consumer may be its broker
+      #   2. the database, if the writers are too old to report that next hop
+      #   3. the writers, if all are down
+      - record: job_instance_database:packetboat_database_fault:info
+        expr: >-
+          group without () (
+            job_instance_database:packetboat_writer:up * on (job, instance, database) group_left (at_fault) topk by (job, instance, database) (1,
+              label_replace(last_over_time(packetboat_next_hop_failing[2m]) == 1, "at_fault", "$1", "next_hop", "(.+)")
+              * on (job, instance, to) group_left (database) topk by (job, instance, to) (1, last_over_time(packetboat_link_database_info[2m]))
+            )
+            or on (mesh, database) label_replace(job_instance_database:packetboat_writer:up, "at_fault", "$1", "database", "(.+)")
+              and on (job, instance) last_over_time(packetboat_link_up[2m]) == 0
+            or on (mesh, database) label_replace(job_instance_database:packetboat_writer:up, "at_fault", "$1", "node", "(.+)")
+          )
+          and on (mesh, database) max_over_time(mesh_database:packetboat_writer:up[2m]) == 0
+          and on (mesh, database) mesh_database:packetboat_writer:up offset 2m == 0
+
+      # A database outage, from its first sign until the sites have had two minutes to reconnect.
+      - record: mesh_database:packetboat_database_outage:info
+        expr: >-
+          group by (mesh, database) (
+            mesh_database:packetboat_writer:up == 0 or last_over_time(job_instance_database:packetboat_database_fault:info[2m])
+          )
+
+      # The sites whose watermark is not current. A node that is down keeps its last state for two minutes, so that a restart
+      # resolves no alert. Nodes of 0.2.0 do not rate their watermarks, so the last part does that.
+      # A site is left out if it is blocked at a paused link, or at an unknown link of a node with a pause and no failing link.
+      # Among competing consumers, one that works overrules the others.
+      - record: mesh_origin_database:packetboat_late_site:info
+        expr: >-
+          label_replace(
+            group by (mesh, origin, database, state, blocked_at, blocked_link) (
+              packetboat_site_state{state=~"stalled|behind|unverified"}
+                unless on (job, instance) (job_instance:packetboat_failing_consumer:info and job_instance:packetboat_redundant_consumer:info)
+              or last_over_time(packetboat_site_state{state=~"stalled|behind|unverified"}[2m]) and on (job, instance) up == 0
+                and topk by (job, instance, origin, database) (1, max_over_time(timestamp(packetboat_site_state)[2m:10s]))
+              or label_replace(label_replace(
+                changes(packetboat_complete_until_timestamp_seconds[3m]) == 0
+                and packetboat_complete_until_timestamp_seconds offset 3m
+                and packetboat_complete_until_timestamp_seconds < time() - 180
+                unless on (job, instance) packetboat_site_state,
+              "state", "stalled", "", ""), "blocked_at", "$1", "origin", "(.+)")
+            ),
+          "node", "$1", "origin", "(.+)")
+          unless on (mesh, origin, database) (
+            packetboat_site_state{state="current"} and on (job, instance) job_instance:packetboat_redundant_consumer:info
+            unless on (job, instance) mesh_node:packetboat_wrong_clock:seconds
+          )
+          unless on (mesh, blocked_at, blocked_link) label_replace(label_replace(
+            (packetboat_link_paused == 1) * on (job, instance) group_left (mesh, node) topk by (job, instance) (1, job_instance:packetboat_node:info),
+          "blocked_at", "$1", "node", "(.+)"), "blocked_link", "$1", "to", "([^:]+).*")
+          unless on (mesh, blocked_at, blocked_link) (
+            label_replace(job_instance:packetboat_node:info, "blocked_at", "$1", "node", "(.+)")
+            and on (job, instance) packetboat_link_paused == 1
+            unless on (job, instance) (packetboat_link_up == 0 and packetboat_link_paused == 0)
+          )
+
+      # The stalled sites, except those explained by a database outage or by another node on the path that is down.
+      - record: mesh_origin_database:packetboat_stalled_site:info
+        expr: >-
+          mesh_origin_database:packetboat_late_site:info{state="stalled"}
+          unless on (mesh, database) mesh_database:packetboat_database_outage:info
+          unless (
+            mesh_origin_database:packetboat_late_site:info
+            and on (mesh, blocked_at) label_replace(
+              job_instance:packetboat_node:info and on (job, instance) up == 0
+              or last_over_time(ALERTS{alertname="PacketboatDown", alertstate="firing"}[2m]),
+            "blocked_at", "$1", "node", "(.+)")
+            unless on (mesh, node, blocked_at) label_replace(job_instance:packetboat_node:info, "blocked_at", "$1", "node", "(.+)")
+          )
+
+      # A next hop that fails for several nodes while no site is current, such as a broker that blocks publishers.
+      - record: mesh:packetboat_shared_fault:info
+        expr: >-
+          group by (mesh, at_fault) (
+            count by (mesh, at_fault) (
+              label_replace(packetboat_next_hop_failing == 1, "at_fault", "$1", "next_hop", "(.+)")
+              * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
+              unless on (job, instance, to) packetboat_link_database_info
+            ) > 1
+          )
+          unless on (mesh) packetboat_site_state{state="current"}
+
+      # At fault for a stalled site is, in order of precedence:
+      #   1. whatever was at fault before a database outage made the site unobservable
+      #   2. the next hop that fails for all sites
+      #   3. the agent that blocks the site, if that agent is late too
+      #   4. the site
+      - record: mesh_origin_database:packetboat_site_fault:info
+        expr: >-
+          group by (mesh, node, origin, database, at_fault) (
+            mesh_origin_database:packetboat_site_fault:info == 1
+              and on (mesh, database) last_over_time(mesh_database:packetboat_database_outage:info[3m])
+              unless on (mesh, origin, database) packetboat_site_state{state="current"}
+            or on (mesh, origin, database) mesh_origin_database:packetboat_stalled_site:info
+              * on (mesh) group_left (at_fault) topk by (mesh) (1, last_over_time(mesh:packetboat_shared_fault:info[2m]))
+            or on (mesh, origin, database) label_replace(mesh_origin_database:packetboat_stalled_site:info, "at_fault", "$1", "blocked_at", "(.+)")
+              and on (mesh, at_fault) label_replace(mesh_origin_database:packetboat_late_site:info, "at_fault", "$1", "origin", "(.+)")
+            or on (mesh, origin, database) label_replace(mesh_origin_database:packetboat_stalled_site:info, "at_fault", "$1", "origin", "(.+)")
+          )
+
+      # A site whose PacketboatDataLate resolves in this evaluation. The alerts that it inhibited resolve with it, and notify
+      # only if their condition lasts for another `for`.
+      - record: mesh_node:packetboat_recovered_site:info
+        expr: >-
+          group by (mesh, node) (ALERTS{alertname="PacketboatDataLate"} == 1)
+          unless on (mesh, node) mesh_origin_database:packetboat_site_fault:info
+
+      # The severity of a failure of each node or its links. It is a warning if another consumer does the work.
+      - record: job_instance:packetboat_outage_severity:info
+        expr: >-
+          label_replace(job_instance:packetboat_node:info, "severity", "warning", "", "")
+            and on (job, instance) job_instance:packetboat_redundant_consumer:info
+            unless on (mesh, node) label_replace(mesh_origin_database:packetboat_late_site:info{state="stalled"}, "node", "$1", "blocked_at", "(.+)")
+          or on (job, instance) label_replace(job_instance:packetboat_node:info, "severity", "critical", "", "")
+
+      # At fault for a link is its next hop if that has an alert, and otherwise its own node. When the next hop recovers, the label
+      # changes and restarts the `for` of the link's alerts, so the link has time to reconnect.
+      - record: job_instance_to:packetboat_link_fault:info
+        expr: >-
+          group by (job, instance, to, at_fault) (
+            label_replace(last_over_time(packetboat_next_hop_failing[5m]) == 1, "at_fault", "$1", "next_hop", "(.+)")
+              * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
+              and on (mesh, at_fault) (
+                job_instance_database:packetboat_database_fault:info
+                or mesh_origin_database:packetboat_site_fault:info
+                or ALERTS{alertname="PacketboatDown", alertstate="firing"} and on (job, instance) up == 0
+              )
+            or on (job, instance, to) last_over_time(packetboat_link_database_info[5m])
+              * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
+              * on (mesh, database) group_left (at_fault) topk by (mesh, database) (1, job_instance_database:packetboat_database_fault:info)
+            or on (job, instance, to) last_over_time(packetboat_link_up[5m])
+          )
+          * on (job, instance) group_left (mesh, node, region, severity) topk by (job, instance) (1, job_instance:packetboat_outage_severity:info)
 
       # Metrics are lost, or will be soon.
       - alert: PacketboatLosesMetrics
         expr: >-
           (sum by (job, instance, to, reason) (increase(packetboat_dropped_metrics_total{reason!="discarded"}[5m])) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
-        labels: { severity: critical }
+        labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: Packetboat is losing metrics.
           description: >-
@@ -105,7 +266,7 @@ groups:
           (last_over_time(packetboat_spool_full_seconds[5m]) < 4 * 3600)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
-        labels: { severity: critical }
+        labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A spool is full, or will be within 4 hours.
           description: The spool of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}.
@@ -119,7 +280,7 @@ groups:
           (last_over_time(packetboat_spool_full_seconds[5m]) < 12 * 3600)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A spool will be full within 12 hours.
           description: The spool of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}.
@@ -136,7 +297,7 @@ groups:
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: The disk has less free space than the spool may need.
           description: >-
@@ -150,9 +311,10 @@ groups:
       - alert: PacketboatDown
         expr: >-
           (up == 0)
-          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          * on (job, instance) group_left (mesh, node, region, severity) topk by (job, instance) (1, job_instance:packetboat_outage_severity:info)
+          unless on (mesh, node) mesh_node:packetboat_recovered_site:info
         for: 3m
-        labels: { severity: critical }
+        labels: { severity: "{{ $labels.severity }}", at_fault: "{{ $labels.node }}" }
         annotations:
           summary: An agent or consumer is not responding.
           description: >-
@@ -171,10 +333,12 @@ groups:
               or last_over_time(packetboat_node_last_seen_timestamp_seconds[3m]) and on (job, instance) up == 0
             )
             * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
+            unless on (job, instance) (job_instance:packetboat_failing_consumer:info or mesh_node:packetboat_wrong_clock:seconds)
           ) > 180
+          unless on (mesh, node) mesh_node:packetboat_recovered_site:info
           unless on (mesh, node) (job_instance:packetboat_node:info and on (job, instance) last_over_time(packetboat_link_paused[5m]) == 1)
         for: 2m
-        labels: { severity: critical }
+        labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: An agent has stopped sending to its next hop.
           description: >-
@@ -193,7 +357,7 @@ groups:
           )
           unless on (mesh, node) job_instance:packetboat_node:info
         for: 5m
-        labels: { severity: "{{ $labels.severity }}" }
+        labels: { severity: "{{ $labels.severity }}", at_fault: "{{ $labels.node }}" }
         annotations:
           summary: An agent that cannot be scraped has a problem.
           description: >-
@@ -203,21 +367,16 @@ groups:
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=3
 
-      # Clocks. A node that Prometheus does not scrape is compared with its next hop, if the next hop's clock is correct.
+      # If all nodes agree with each other, the wrong clock is on the Prometheus host.
       - alert: PacketboatClockWrong
         expr: >-
-          (abs(last_over_time(job_instance:packetboat_clock:ahead_seconds[5m])) > 30)
-          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
-          or (
-            max by (mesh, node) (
-              (abs(last_over_time(packetboat_node_clock_ahead_seconds[5m])) > 120)
-              * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
-              and on (job, instance) abs(last_over_time(job_instance:packetboat_clock:ahead_seconds[5m])) <= 30
-            )
-            unless on (mesh, node) job_instance:packetboat_node:info
-          )
+          label_replace(mesh_node:packetboat_wrong_clock:seconds, "at_fault", "prometheus", "", "")
+          and on () count(job_instance:packetboat_clock:ahead_seconds) > 1
+          and on () min(abs(job_instance:packetboat_clock:ahead_seconds)) > 30
+          and on () stddev(job_instance:packetboat_clock:ahead_seconds) < 10
+          or ignoring (at_fault) mesh_node:packetboat_wrong_clock:seconds
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ or $labels.at_fault $labels.node }}" }
         annotations:
           summary: A host has clock skew, which affects its metric timestamps.
           description: >-
@@ -235,9 +394,11 @@ groups:
             unless last_over_time(packetboat_link_stalled[5m]) == 1
             unless last_over_time(packetboat_link_paused[5m]) == 1
           )
-          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          * on (job, instance, to) group_left (mesh, node, region, severity, at_fault)
+          topk by (job, instance, to) (1, job_instance_to:packetboat_link_fault:info)
+          unless on (mesh, node) mesh_node:packetboat_recovered_site:info
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: "{{ $labels.severity }}", at_fault: "{{ or $labels.at_fault $labels.node }}" }
         annotations:
           summary: A link is down, or its next hop is rejecting everything.
           description: >-
@@ -250,9 +411,11 @@ groups:
       - alert: PacketboatLinkStalled
         expr: >-
           ((packetboat_link_stalled or last_over_time(packetboat_link_stalled[5m]) and on (job, instance) up == 0) == 1)
-          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          * on (job, instance, to) group_left (mesh, node, region, severity, at_fault)
+          topk by (job, instance, to) (1, job_instance_to:packetboat_link_fault:info)
+          unless on (mesh, node) mesh_node:packetboat_recovered_site:info
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: "{{ $labels.severity }}", at_fault: "{{ or $labels.at_fault $labels.node }}" }
         annotations:
           summary: A next hop is connected but is not acknowledging metrics.
           description: >-
@@ -269,7 +432,7 @@ groups:
           ((packetboat_acks_refused or last_over_time(packetboat_acks_refused[5m]) and on (job, instance) up == 0) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.broker }}" }
         annotations:
           summary: A broker denies access to a reply queue.
           description: >-
@@ -285,7 +448,7 @@ groups:
           (increase(packetboat_resent_metrics_total[5m]) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: Messages keep leaving a broker unacknowledged.
           description: >-
@@ -303,7 +466,7 @@ groups:
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.address }}" }
         annotations:
           summary: One of several Graphite servers is down.
           description: >-
@@ -322,7 +485,7 @@ groups:
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 4h
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A pause or a drain has lasted for four hours.
           description: >-
@@ -345,8 +508,9 @@ groups:
             and max_over_time(packetboat_link_up[2m]) == 1
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          unless on (mesh) job_instance_database:packetboat_database_fault:info
         for: 10m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A next hop cannot keep up with the ingest rate.
           description: >-
@@ -365,8 +529,9 @@ groups:
             unless ignoring (le) rate(packetboat_delivery_age_seconds_bucket{le=~"60|60.0"}[5m]) > 0
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          unless on (mesh, node) mesh_node:packetboat_wrong_clock:seconds
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: All metrics are arriving late, so graphs are lagging.
           description: >-
@@ -381,7 +546,7 @@ groups:
           (last_over_time(packetboat_orphaned_metrics[5m]) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A backlog belongs to a link that is no longer in the topology.
           description: >-
@@ -396,7 +561,7 @@ groups:
           (last_over_time(packetboat_set_aside_metrics[5m]) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A next hop is rejecting some metrics.
           description: >-
@@ -418,7 +583,7 @@ groups:
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 1m
-        labels: { severity: warning }
+        labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: Producers have stopped sending.
           description: >-
@@ -436,7 +601,7 @@ groups:
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 6m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A producer has stopped sending.
           description: >-
@@ -450,8 +615,9 @@ groups:
         expr: >-
           (abs(last_over_time(packetboat_client_timestamps_ahead_seconds[2m])) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          unless on (mesh, node) mesh_node:packetboat_wrong_clock:seconds
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A producer is sending wrong timestamps.
           description: >-
@@ -468,7 +634,7 @@ groups:
             or max by (job, instance, growing) (last_over_time(packetboat_fleet_new_series[2m]))
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A producer is causing a cardinality spike.
           description: >-
@@ -483,7 +649,7 @@ groups:
         expr: >-
           (last_over_time(packetboat_known_series_full[5m]) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: Cardinality tracking is full.
           description: >-
@@ -498,7 +664,7 @@ groups:
           (sum by (job, instance, input, reason) (increase(packetboat_rejected_metrics_total{reason!="nan"}[5m])) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: Metric lines are being rejected.
           description: >-
@@ -517,7 +683,7 @@ groups:
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A client is repeatedly failing to log in.
           description: >-
@@ -532,7 +698,7 @@ groups:
           (last_over_time(packetboat_locked_out_users[5m]) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: An agent cannot load a user's passcode_hash_file.
           description: >-
@@ -547,7 +713,7 @@ groups:
           ((packetboat_poll_up or last_over_time(packetboat_poll_up[5m]) and on (job, instance) up == 0) == 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A munin-node or exporter is not returning metrics.
           description: >-
@@ -563,7 +729,7 @@ groups:
           (last_over_time(packetboat_certificate_expiry_seconds[5m]) < 14 * 86400)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A TLS certificate expires within two weeks.
           description: "{{ $labels.file }} of {{ $labels.node }} expires in {{ $value | humanizeDuration }}."
@@ -577,7 +743,7 @@ groups:
           (last_over_time(packetboat_next_hop_certificate_expiry_seconds[5m]) < 14 * 86400)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.address }}" }
         annotations:
           summary: A next hop's TLS certificate expires within two weeks.
           description: >-
@@ -592,7 +758,7 @@ groups:
           (last_over_time(packetboat_certificate_stale[5m]) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A new TLS certificate cannot be used.
           description: "{{ $labels.file }} of {{ $labels.node }} has changed, and the old certificate is still in use."
@@ -606,7 +772,7 @@ groups:
           (last_over_time(packetboat_topology_stale[5m]) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A topology change has not been applied.
           description: >-
@@ -627,7 +793,7 @@ groups:
             > on (mesh) group_left count by (mesh) (mesh_node_topology:packetboat_topology:info) / 2
           )
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: Nodes are running different topologies.
           description: >-
@@ -637,51 +803,28 @@ groups:
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=1
 
-      # The sites whose watermark is not current. A node that is down keeps its last state for two minutes, so that a restart
-      # resolves no alert. Nodes of 0.2.0 do not rate their watermarks, so the last part does that.
-      # A site is left out if it is blocked at a paused link, or at an unknown link of a node with a pause and no failing link.
-      - record: mesh_origin_database:packetboat_late_site:info
-        expr: >-
-          label_replace(
-            group by (mesh, origin, database, state, blocked_at, blocked_link) (
-              packetboat_site_state{state=~"stalled|behind|unverified"}
-              or last_over_time(packetboat_site_state{state=~"stalled|behind|unverified"}[2m]) and on (job, instance) up == 0
-                and topk by (job, instance, origin, database) (1, max_over_time(timestamp(packetboat_site_state)[2m:10s]))
-              or label_replace(label_replace(
-                changes(packetboat_complete_until_timestamp_seconds[3m]) == 0
-                and packetboat_complete_until_timestamp_seconds offset 3m
-                and packetboat_complete_until_timestamp_seconds < time() - 180
-                unless on (job, instance) packetboat_site_state,
-              "state", "stalled", "", ""), "blocked_at", "$1", "origin", "(.+)")
-            ),
-          "node", "$1", "origin", "(.+)")
-          unless on (mesh, blocked_at, blocked_link) label_replace(label_replace(
-            (packetboat_link_paused == 1) * on (job, instance) group_left (mesh, node) topk by (job, instance) (1, job_instance:packetboat_node:info),
-          "blocked_at", "$1", "node", "(.+)"), "blocked_link", "$1", "to", "([^:]+).*")
-          unless on (mesh, blocked_at, blocked_link) (
-            label_replace(job_instance:packetboat_node:info, "blocked_at", "$1", "node", "(.+)")
-            and on (job, instance) packetboat_link_paused == 1
-            unless on (job, instance) (packetboat_link_up == 0 and packetboat_link_paused == 0)
-          )
+      # These two alerts come after the alerts that they inhibit, so that Alertmanager sees them resolve last.
+      - alert: PacketboatDatabaseUnreached
+        expr: job_instance_database:packetboat_database_fault:info == 1
+        labels: { severity: critical }
+        annotations:
+          summary: No metrics are reaching the database.
+          description: >-
+            Neither {{ $labels.node }} nor any other node is delivering metrics to {{ $labels.database }}. Check {{ $labels.at_fault }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatabaseunreached
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
-      # The nodes have already waited for 150 s, so this alert has no `for`. Only a shared cause suppresses it: a database that
-      # nobody reaches, or another node on the path that is down.
+      # The nodes have already waited for 150 s, so this alert has no `for`.
       - alert: PacketboatDataLate
-        expr: >-
-          group by (mesh, node, origin, database) (
-            mesh_origin_database:packetboat_late_site:info{state="stalled"}
-            unless on (mesh, database) ALERTS{alertname="PacketboatDatabaseUnreached", alertstate="firing"}
-            unless (
-              mesh_origin_database:packetboat_late_site:info
-              and on (mesh, blocked_at) label_replace(ALERTS{alertname="PacketboatDown"}, "blocked_at", "$1", "node", "(.+)")
-              unless on (mesh, node) ALERTS{alertname="PacketboatDown"}
-            )
-          )
+        expr: mesh_origin_database:packetboat_site_fault:info == 1
         labels: { severity: critical }
         annotations:
           summary: A site's watermark has stalled.
           description: >-
             The watermark of {{ $labels.node }} in {{ $labels.database }} has stopped advancing, so recent metrics may be missing.
+            Check {{ $labels.at_fault }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatalate
           dashboard_url: >-
@@ -693,8 +836,10 @@ groups:
           * on (mesh, origin, database) group_right group by (mesh, node, origin, database) (
             mesh_origin_database:packetboat_late_site:info{state!="stalled"}
           )
+          unless on (mesh, database) job_instance_database:packetboat_database_fault:info
+          unless on (mesh, node) mesh_node:packetboat_wrong_clock:seconds
         for: 2m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A site is catching up, or has no watermark.
           description: >-
@@ -710,7 +855,7 @@ groups:
           time() - max by (mesh, node, reason) (
             label_replace(last_over_time(packetboat_unverified_timestamp_seconds[5m]), "node", "$1", "origin", "(.+)")
           ) < 3600
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: Metrics from a past time range may be missing.
           description: >-
@@ -725,7 +870,7 @@ groups:
           ((packetboat_carbon_dropped_since_timestamp_seconds
             or last_over_time(packetboat_carbon_dropped_since_timestamp_seconds[5m]) and on (job, instance) up == 0) > 0)
           * on (job, instance) group_left (node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
-        labels: { severity: critical }
+        labels: { severity: critical, at_fault: "{{ $labels.address }}" }
         annotations:
           summary: carbon has dropped metrics that were delivered to it.
           description: >-
@@ -742,7 +887,8 @@ groups:
           ((packetboat_carbon_counters_missing
             or last_over_time(packetboat_carbon_counters_missing[5m]) and on (job, instance) up == 0) == 1)
           * on (job, instance) group_left (node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
-        labels: { severity: warning }
+          unless on (job, instance) last_over_time(job_instance_database:packetboat_database_fault:info[5m])
+        labels: { severity: warning, at_fault: "{{ $labels.address }}" }
         annotations:
           summary: carbon's own counters are not arriving.
           description: >-
@@ -754,7 +900,7 @@ groups:
 
       - alert: PacketboatDuplicateAgent
         expr: max by (mesh, node) (label_replace(packetboat_duplicate_agent, "node", "$1", "origin", "(.+)")) == 1
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: Several hosts run an agent with the same name.
           description: >-
@@ -775,7 +921,7 @@ groups:
           "node", "$1", "packetboat_origin", "(.+)")
           > 5 * 60
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
           summary: A scrape target at a remote site is down.
           description: >-

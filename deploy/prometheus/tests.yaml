@@ -437,7 +437,7 @@ tests:
       - eval_time: 30m
         alertname: PacketboatDown
         exp_alerts:
-          - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us-east }
+          - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us-east, at_fault: us-east }
             exp_annotations:
               summary: An agent or consumer is not responding.
               description: Prometheus cannot reach us-east at a:9613. If the process is down, it is not accepting metrics.
@@ -454,7 +454,7 @@ tests:
       - eval_time: 5m
         alertname: PacketboatDown
         exp_alerts:
-          - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us-east, packetboat_node: us-east }
+          - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us-east, packetboat_node: us-east, at_fault: us-east }
             exp_annotations:
               summary: An agent or consumer is not responding.
               description: Prometheus cannot reach us-east at a:9613. If the process is down, it is not accepting metrics.
@@ -928,3 +928,50 @@ tests:
         exp_samples:
           - { labels: '{database="graphite"}', value: 4140 }
           - { labels: '{database="prometheus"}', value: 4130 }
+
+  - name: the clock of the Prometheus host is wrong
+    interval: 1m
+    input_series:
+      - { series: 'packetboat_node_info{instance="a:9613", mesh="acme", node="us"}', values: 1x9 }
+      - { series: 'packetboat_node_info{instance="b:9613", mesh="acme", node="sa"}', values: 1x9 }
+      - { series: 'packetboat_clock_timestamp_seconds{instance="a:9613"}', values: -600+60x9 }
+      - { series: 'packetboat_clock_timestamp_seconds{instance="b:9613"}', values: -601+60x9 }
+      - { series: 'packetboat_node_last_seen_timestamp_seconds{instance="a:9613", node="dmz"}', values: -600+60x9 }
+    promql_expr_test:
+      - eval_time: 9m
+        expr: &blamed count by (alertname, at_fault) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="PacketboatClockWrong", at_fault="prometheus"}', value: 2 }]
+
+  - name: a stalled site keeps its alert when the database fails too
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - { series: 'packetboat_link_database_info{instance="a:9613", to="g", database="db"}', values: 1x20 }
+      - { series: 'packetboat_link_up{instance="a:9613", to="g"}', values: 1x9 0x10 }
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="sa", state="stalled", blocked_at="sa"}
+        values: 1x20
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="us", state="stalled", blocked_at="us"}
+        values: _x12 1x8
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *blamed
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataLate", at_fault="sa"}', value: 1 }
+          - { labels: '{alertname="PacketboatDatabaseUnreached", at_fault="db"}', value: 1 }
+          - { labels: '{alertname="PacketboatLinkDown", at_fault="db"}', value: 1 }
+
+  - name: a dead relay is at fault for the links to it
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - { series: 'up{instance="b:9613", mesh="acme", packetboat_node="hub"}', values: 0x15 }
+      - { series: 'packetboat_link_up{instance="a:9613", to="hub"}', values: 0x15 }
+      - { series: 'packetboat_next_hop_failing{instance="a:9613", to="hub", next_hop="hub"}', values: 1x15 }
+    promql_expr_test:
+      - eval_time: 15m
+        expr: *blamed
+        exp_samples:
+          - { labels: '{alertname="PacketboatDown", at_fault="hub"}', value: 1 }
+          - { labels: '{alertname="PacketboatLinkDown", at_fault="hub"}', value: 1 }

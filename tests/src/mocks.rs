@@ -2,5 +2,6 @@
 
 pub(crate) mod failing_http_server;
 pub mod graphite;
+pub(crate) mod http_request;
 pub mod mimir;
 pub mod upstream;

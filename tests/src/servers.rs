@@ -1,5 +1,6 @@
 //! Runs real brokers, databases and exporters, each with its own files and ports.
 
+pub mod alertmanager;
 pub mod broker;
 pub mod carbon;
 pub mod exporter;

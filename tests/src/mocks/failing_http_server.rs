@@ -1,10 +1,12 @@
 //! A database stub that responds to every request with HTTP 500.
 
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{self, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
+
+use super::http_request::read_request_body;
 
 const ERROR_RESPONSE: &[u8] =
     b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
@@ -64,22 +66,6 @@ impl Drop for FailingHttpServer {
 }
 
 fn reject_request(mut stream: &TcpStream) -> io::Result<()> {
-    stream.set_read_timeout(Some(crate::servers::remote_write::HTTP_TIMEOUT))?;
-    let mut reader = BufReader::new(stream);
-
-    let mut body_bytes = 0;
-    loop {
-        let mut line = String::new();
-        reader.read_line(&mut line)?;
-        let line = line.trim_end().to_ascii_lowercase();
-        if line.is_empty() {
-            break;
-        }
-        if let Some(length) = line.strip_prefix("content-length:") {
-            body_bytes = length.trim().parse().map_err(io::Error::other)?;
-        }
-    }
-
-    io::copy(&mut reader.take(body_bytes), &mut io::sink())?;
+    read_request_body(stream)?;
     stream.write_all(ERROR_RESPONSE)
 }

@@ -3,7 +3,9 @@
 
 mod dashboards;
 mod discovery;
+mod fault_series;
 mod mesh;
+mod notifications;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -110,6 +112,9 @@ fn assert_every_query_finds_data(mesh: &MonitoredMesh, prometheus: &PrometheusSe
     let description = down["annotations"]["description"].as_str().unwrap();
     assert!(description.starts_with("Link archive on edge is not delivering."), "{description}");
 
+    let failing = prometheus.query(&format!("packetboat_next_hop_failing{{to='{CUT_LINK}'}} == 1"));
+    assert_eq!(failing.len(), 1, "{failing:?}");
+
     for panel in dashboards.iter().flat_map(Dashboard::panels) {
         for target in panel.json["targets"].as_array().unwrap() {
             let legend = target["legendFormat"].as_str().unwrap_or_default();
@@ -156,7 +161,7 @@ fn expand_variables(query: &str) -> String {
 
 /// Whether the query returns nothing while the mesh is healthy.
 fn is_error_query(query: &str) -> bool {
-    let compares = ["> ", ">= ", "< ", "== 0", "== 1", "state=\"stalled\""]
+    let compares = ["> ", ">= ", "< ", "== 0", "== 1", "state=\"stalled\"", "packetboat_wrong_clock"]
         .iter()
         .any(|comparison| query.contains(comparison));
     compares && !query.ends_with("or vector(0)")
@@ -167,6 +172,11 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
     let prometheus =
         PrometheusServer::start(PrometheusVersion::Two, &[], &deploy_path("prometheus/rules.yaml"));
     let runbook = std::fs::read_to_string(deploy_path("../docs/runbook.md")).unwrap();
+    let manual = std::fs::read_to_string(deploy_path("../docs/monitoring.md")).unwrap();
+    let paging_alerts = manual
+        .split("\n### ")
+        .find(|section| section.starts_with("Which alerts wake someone"))
+        .unwrap();
     let mut sections: Vec<&str> = runbook.split("\n## ").skip(1).collect();
     let panels: Vec<String> = ["mesh", "node"]
         .iter()
@@ -192,6 +202,10 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
 
         let description = annotations["description"].as_str().unwrap();
         assert!(description.contains("$labels.node"), "{name} does not name its node");
+
+        let can_page = alert["labels"]["severity"] != "warning";
+        let is_listed = paging_alerts.contains(&format!("`{}`", name.trim_start_matches("Packetboat")));
+        assert_eq!(is_listed, can_page, "the manual has the wrong severity for {name}");
 
         let [runbook, panel] = ["runbook_url", "dashboard_url"].map(|key| annotations[key].as_str().unwrap());
         assert!(

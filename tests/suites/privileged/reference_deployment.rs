@@ -1,4 +1,4 @@
-//! Checks the status and alerts of the reference deployment, with and without faults.
+//! Checks the status, alerts and notifications of the reference deployment, with and without faults.
 
 #![expect(clippy::disallowed_methods, reason = "the processes run in real time")]
 #![expect(clippy::print_stderr, reason = "the timelines are the result of the rehearsal")]
@@ -14,8 +14,8 @@ use crate::reference_hosts::{AGENTS, NODES, ReferenceHosts};
 use crate::site::WAIT_TIMEOUT;
 
 const EU_HOSTS: &[&str] = &["mq", "consumer-1", "consumer-2", "graphite"];
-/// The slowest of the expected alerts takes six minutes to fire.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(8 * 60);
+/// The slowest of the expected notifications takes eight minutes.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy)]
@@ -24,21 +24,33 @@ enum DeploymentFault {
     Kill(&'static str),
 }
 
-/// Each fault, with the expected `status --check` text and the alert that must fire.
+/// Each fault, with the expected `status --check` text and the only notification.
 const LINK_FAULTS: [(DeploymentFault, &str, &str); 5] = [
-    (DeploymentFault::Cut("sa", EU_HOSTS), "site sa: stalled", "DataLate sa"),
-    (DeploymentFault::Cut("us", &["mq"]), "us, link eu", "DataLate us"),
-    (DeploymentFault::Cut("dmz", &["mq"]), "site dmz: stalled", "DataLate dmz"),
-    (DeploymentFault::Cut("consumer-2", &["mq"]), "consumer-2, link consumer-2", "LinkDown consumer-2"),
+    (DeploymentFault::Cut("sa", EU_HOSTS), "site sa: stalled", "page DataLate sa"),
+    (DeploymentFault::Cut("us", &["mq"]), "us, link eu", "page DataLate us"),
+    (DeploymentFault::Cut("dmz", &["mq"]), "site dmz: stalled", "page DataLate dmz"),
+    (
+        DeploymentFault::Cut("consumer-2", &["mq"]),
+        "consumer-2, link consumer-2",
+        "ticket LinkDown consumer-2",
+    ),
     // Prometheus runs on that host too.
-    (DeploymentFault::Cut("consumer-2", &["graphite"]), "consumer-2, link consumer-2", "Down consumer-2"),
+    (
+        DeploymentFault::Cut("consumer-2", &["graphite"]),
+        "consumer-2, link consumer-2",
+        "ticket Down consumer-2",
+    ),
 ];
 const PROCESS_FAULTS: [(DeploymentFault, &str, &str); 5] = [
-    (DeploymentFault::Kill("consumer-2"), "consumer consumer-2 is dead", "Down consumer-2"),
-    (DeploymentFault::Kill("us"), "agent us is dead", "DataLate us"),
-    (DeploymentFault::Kill("dmz"), "site dmz: stalled", "DataLate dmz"),
-    (DeploymentFault::Kill("mq"), "cannot reach mq.example.net", "DatabaseUnreached consumer-1"),
-    (DeploymentFault::Kill("graphite"), "no metric reaches Graphite", "DatabaseUnreached consumer-1"),
+    (
+        DeploymentFault::Kill("graphite"),
+        "no metric reaches Graphite",
+        "page DatabaseUnreached graphite.example.net:2003",
+    ),
+    (DeploymentFault::Kill("consumer-2"), "consumer consumer-2 is dead", "ticket Down consumer-2"),
+    (DeploymentFault::Kill("us"), "agent us is dead", "page DataLate us"),
+    (DeploymentFault::Kill("dmz"), "site dmz: stalled", "page DataLate dmz"),
+    (DeploymentFault::Kill("mq"), "cannot reach mq.example.net", "page DatabaseUnreached eu"),
 ];
 
 fn poll_until(what: &str, probe: impl FnMut() -> Result<(), String>) {
@@ -67,8 +79,9 @@ fn wait_until_healthy(deployment: &ReferenceHosts<'_>) {
 
 /// Injects each fault in turn, and prints a timeline of what the operator sees. No metric may be lost.
 fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFault, &str, &str)]) {
-    for (number, &(fault, words, alert)) in faults.iter().enumerate() {
+    for (number, &(fault, words, notification)) in faults.iter().enumerate() {
         wait_until_healthy(deployment);
+        let mut alertmanager = deployment.start_alertmanager();
         match fault {
             DeploymentFault::Cut(host, others) => deployment.cut_links(host, others),
             DeploymentFault::Kill(host) => drop(deployment.main_processes.remove(host)),
@@ -99,8 +112,10 @@ fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFau
             }
 
             let is_reported = check.starts_with("PACKETBOAT CRITICAL") && check.contains(words);
-            ok_if(is_reported && alerts.contains(alert), check)
+            let is_notified = !alertmanager.receive_notifications("acme").is_empty();
+            ok_if(is_reported && is_notified, check)
         });
+        eprintln!("{fault:?} after {} s: notified", started_at.elapsed().as_secs());
 
         if let Some(site) = words
             .strip_prefix("site ")
@@ -122,6 +137,15 @@ fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFau
         for agent in &running_agents {
             deployment.wait_for_metric(&format!("{agent}.fault{number}"));
         }
+        assert_eq!(alertmanager.receive_notifications("acme"), [notification], "{fault:?}");
+
+        // An alert about another component could still be waiting in Alertmanager.
+        let at_fault = notification.rsplit(' ').next().unwrap();
+        let seconds = started_at.elapsed().as_secs();
+        let others = deployment.query_prometheus(&format!(
+            "last_over_time(ALERTS{{alertstate='firing', at_fault!='{at_fault}'}}[{seconds}s])"
+        ));
+        assert!(others.is_empty(), "{fault:?}: {others:?}");
     }
 }
 
@@ -163,7 +187,7 @@ fn every_dead_process_shows_in_the_eu() {
     });
 
     deployment.start("dmz");
-    rehearse_faults(&mut deployment, short_or_full(&[][..], &PROCESS_FAULTS[..]));
+    rehearse_faults(&mut deployment, &PROCESS_FAULTS[..short_or_full(1, PROCESS_FAULTS.len())]);
     wait_until_healthy(&deployment);
 
     // The DMZ host is reinstalled, with a topology that does not fit its disk.

@@ -2,6 +2,7 @@
 //! dashboard to the tests.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::TcpListener;
 use std::path::Path;
 
 use serde_json::Value;
@@ -10,6 +11,7 @@ use tests::faults::network::{VirtualHost, VirtualNetwork};
 use tests::manual::{ManualPage, REPOSITORY_ROOT};
 use tests::process::ChildProcess;
 use tests::scratch::ScratchDir;
+use tests::servers::alertmanager::{AlertmanagerServer, bundled_alertmanager_config};
 use tests::servers::carbon::recommended_carbon_settings;
 use tests::wait::poll_until;
 
@@ -113,6 +115,21 @@ impl<'a> ReferenceHosts<'a> {
         ));
         self.site("graphite")
             .wait_for_output("promtool query instant http://127.0.0.1:9090 1", "1");
+    }
+
+    /// Starts an Alertmanager with the bundled configuration, at the address that Prometheus sends to.
+    pub(crate) fn start_alertmanager(&self) -> AlertmanagerServer {
+        let webhook =
+            self.hosts[host_index("graphite")].run_inside(|| TcpListener::bind("127.0.0.1:0").unwrap());
+        let command = self
+            .site("graphite")
+            .shell_command(r#"exec prometheus-alertmanager "$@""#);
+        AlertmanagerServer::start(
+            command,
+            &bundled_alertmanager_config(),
+            "127.0.0.1:9093".parse().unwrap(),
+            webhook,
+        )
     }
 
     /// A block of commands from the page.

@@ -11,6 +11,7 @@
 pub(crate) mod admin;
 pub(crate) mod control;
 mod heap;
+mod heartbeat;
 mod jobs;
 mod listeners;
 mod maintenance;
@@ -246,6 +247,14 @@ impl RunningNode {
         let watermark_tracker = &self.context.delivery.watermarks;
         watermark_tracker.reconfigure(Arc::clone(&self.setup.watermark_plan));
         watermark_tracker.restore(snapshot.clone(), self.context.clock.now());
+        if self.setup.is_agent() {
+            heartbeat::record_downtime_before_start(
+                &self.setup.spool.dir,
+                watermark_tracker,
+                self.context.clock.now(),
+            )
+            .await;
+        }
 
         let replays = &self.context.delivery.replays;
         replays.reconfigure(self.setup.replay_plan.clone());
@@ -348,6 +357,10 @@ impl RunningNode {
         });
 
         if self.setup.is_agent() {
+            tasks.spawn("the heartbeat", |stop| {
+                heartbeat::run(spool_dir.clone(), delivery.watermarks.clone(), clock.clone(), stop)
+            });
+
             let intake = intake.clone();
             let spool_dir = spool_dir.clone();
             tasks.spawn("saving the known series", |stop| async move {

@@ -23,6 +23,8 @@ use crate::peers::clocks::ClockSkewEstimator;
 pub(crate) const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// If only seemingly stale reports arrive for this long, the peer's clock must have been set back.
 const STALE_REPORT_TIMEOUT: Duration = Duration::from_secs(PEER_SILENCE_TIMEOUT.as_secs() / 2);
+/// A longer interval between two ticks means that this node was suspended.
+const MAX_TICK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The sending peers of one node. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -52,6 +54,9 @@ struct PeerState {
 struct LatestPeerStatus {
     /// When the peer was last seen. Initially the time this agent started.
     received_at: SteadyTime,
+    /// The time since then in which this node could have received from the peer, up to `counted_until`.
+    silence: Duration,
+    counted_until: SteadyTime,
     /// The peer's clock reading in its latest report.
     sent_at: Option<WallTime>,
     /// The last known backlog of the node.
@@ -83,7 +88,7 @@ impl PeerState {
     fn view(&self, name: &str, now: ClockReading) -> PeerView {
         let last_seen_ms = now.to_wall(self.latest.received_at);
         let is_silent =
-            self.sends_self_metrics && now.steady().since(self.latest.received_at) >= PEER_SILENCE_TIMEOUT;
+            self.sends_self_metrics && self.latest.silence_at(now.steady()) >= PEER_SILENCE_TIMEOUT;
         let backlog = self.latest.backlog;
 
         PeerView {
@@ -101,12 +106,26 @@ impl PeerState {
 
 impl LatestPeerStatus {
     fn new(now: SteadyTime) -> Self {
-        Self { received_at: now, sent_at: None, backlog: None, health: None }
+        Self {
+            received_at: now,
+            silence: Duration::ZERO,
+            counted_until: now,
+            sent_at: None,
+            backlog: None,
+            health: None,
+        }
+    }
+
+    fn silence_at(&self, now: SteadyTime) -> Duration {
+        self.silence + now.since(self.counted_until).min(MAX_TICK_INTERVAL)
     }
 
     /// Records a frame from the peer. Whatever its `status` omits keeps its last known value.
     fn update(&mut self, status: SenderStatus, now: ClockReading) {
         self.received_at = now.steady();
+        self.silence = Duration::ZERO;
+        self.counted_until = now.steady();
+
         if let Some(sent_at) = status.clock {
             self.sent_at = Some(sent_at);
         }
@@ -172,6 +191,26 @@ impl PeerTracker {
                 state.latest = previous_state.latest;
             }
         }
+    }
+
+    /// Advances the silence timers of the peers that this node `can_receive_from`. Call this about once per second.
+    pub(crate) fn tick(&self, can_receive_from: impl Fn(&str) -> bool, now: SteadyTime) {
+        for (name, peer) in self.0.peers.lock().iter_mut() {
+            if can_receive_from(name) {
+                peer.latest.silence = peer.latest.silence_at(now);
+            }
+            peer.latest.counted_until = now;
+        }
+    }
+
+    /// Whether the peer `name` is overdue only because this node could not receive from it.
+    pub(crate) fn is_silence_excused(&self, name: &str, now: SteadyTime) -> bool {
+        let peers = self.0.peers.lock();
+        let Some(peer) = peers.get(name) else { return false };
+
+        let silence = peer.latest.silence_at(now);
+        let excused_time = now.since(peer.latest.received_at).saturating_sub(silence);
+        !peer.is_indirect && excused_time > MAX_TICK_INTERVAL && silence < PEER_SILENCE_TIMEOUT
     }
 
     /// Returns a feed of this agent's backlog reports, to piggyback on one connection to another node.
@@ -279,8 +318,16 @@ mod tests {
         peers.on_direct_batch(name, SenderStatus { backlog, ..SenderStatus::default() }, clock_reading(wall));
     }
 
+    fn tick_until(peers: &PeerTracker, end: SteadyTime) {
+        let start = peers.0.peers.lock()["dmz"].latest.counted_until;
+        for time in (start.0..end.0).step_by(1000) {
+            peers.tick(|_| true, SteadyTime(time));
+        }
+    }
+
     /// Checks when the nodes `dmz` and `standby` are shown as silent at `now`.
     fn assert_silent_since(peers: &PeerTracker, now: WallTime, expected: Option<WallTime>) {
+        tick_until(peers, clock_reading(now).steady());
         let silent_since: Vec<_> = peers
             .views(clock_reading(now))
             .iter()
@@ -300,6 +347,21 @@ mod tests {
         assert_silent_since(&peers, seen_at, None);
         assert_silent_since(&peers, seen_at + PEER_SILENCE_TIMEOUT, Some(seen_at));
         assert_silent_since(&peers, WallTime(0), None);
+    }
+
+    #[test]
+    fn an_outage_of_this_node_is_not_silence_of_a_peer() {
+        let resumed_at = START + 2 * PEER_SILENCE_TIMEOUT;
+        for was_suspended in [false, true] {
+            let peers = example_peers();
+            peers.tick(|_| was_suspended, clock_reading(resumed_at).steady());
+            assert_silent_since(&peers, resumed_at, None);
+            assert!(peers.is_silence_excused("dmz", clock_reading(resumed_at).steady()));
+
+            let deadline = resumed_at + PEER_SILENCE_TIMEOUT;
+            assert_silent_since(&peers, deadline, Some(START));
+            assert!(!peers.is_silence_excused("dmz", clock_reading(deadline).steady()));
+        }
     }
 
     #[test]
@@ -380,7 +442,9 @@ mod tests {
             wall: WallTime(7) + PEER_SILENCE_TIMEOUT,
             wall_offset: WallTime(7).offset_from(START),
         };
-        assert_eq!(example_peers().views(now)[0].silent_since_ms, Some(WallTime(7)));
+        let peers = example_peers();
+        tick_until(&peers, now.steady());
+        assert_eq!(peers.views(now)[0].silent_since_ms, Some(WallTime(7)));
     }
 
     #[test]

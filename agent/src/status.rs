@@ -31,7 +31,7 @@ use crate::clients::producers::ProducerView;
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::delivery::acks::AcksView;
 use crate::delivery::replay::state::{GraphiteRestartRecord, ReplayRequestProgress};
-use crate::delivery::watermark::{DeliveryGap, UnverifiedRange, WatermarkView};
+use crate::delivery::watermark::{AgentDowntime, DeliveryGap, UnverifiedRange, WatermarkView};
 use crate::ingest::cardinality::CardinalityView;
 use crate::ingest::rules::RuleMatchCountView;
 use crate::metrics::CertificateView;
@@ -87,6 +87,8 @@ pub(crate) struct NodeStatus {
     /// The time ranges whose metrics arrived late, newest first.
     #[serde(rename = "holes")]
     pub(crate) gaps: Vec<DeliveryGap>,
+    /// The periods in which this agent, or one whose metrics arrive here, was not running. Newest first.
+    pub(crate) downtimes: Vec<AgentDowntime>,
     /// The ranges in which metrics from other nodes may be missing, newest first.
     pub(crate) unverified: Vec<UnverifiedRange>,
     /// The names under which several agents are sending to this node.

@@ -18,7 +18,9 @@ use crate::cli::status::screen::{TableCell, TerminalCapabilities, TerminalTextSt
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, STATE_ROOT_DIR, status};
 use crate::delivery::replay::state::{DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState};
-use crate::delivery::watermark::{self, DeliveryGap, UnverifiedRange, WatermarkSnapshot};
+use crate::delivery::watermark::{
+    self, AgentDowntime, DeliveryGap, LATE_THRESHOLD, UnverifiedRange, WatermarkSnapshot,
+};
 use crate::status::losses::{
     format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,
     format_time_range, format_unverified_range, loss_cause,
@@ -48,6 +50,7 @@ pub(super) struct OutagesArguments {
 pub(super) struct OutageHistory {
     outages: Vec<OutageView>,
     gaps: Vec<DeliveryGap>,
+    downtimes: Vec<AgentDowntime>,
     losses: Vec<LossEntry>,
     rejections: Vec<LinkDatabaseRejection>,
     unverified: Vec<UnverifiedRange>,
@@ -81,6 +84,7 @@ enum OutageHistoryJsonLine<'a> {
     Outage(&'a OutageView),
     #[serde(rename = "hole")]
     Gap(&'a DeliveryGap),
+    Downtime(&'a AgentDowntime),
     Loss(&'a LossEntry),
     Refused(&'a LinkDatabaseRejection),
     Unverified(&'a UnverifiedRange),
@@ -126,6 +130,7 @@ impl OutageHistory {
             unverified: UnverifiedRange::sort_and_dedup(spool_ranges.chain(watermarks.unverified_ranges())),
             spool_created_at: watermarks.spool_created_ms,
             gaps: watermarks.gaps,
+            downtimes: watermarks.downtimes,
             restarts: DatabaseRecoveryHistory::load(dir).restarts,
             losses,
             rejections: collect_rejections(spool.link_reports()?),
@@ -136,6 +141,7 @@ impl OutageHistory {
         Self {
             outages: status.outages,
             gaps: status.gaps,
+            downtimes: status.downtimes,
             restarts: status.database_restarts,
             unverified: status.unverified,
             spool_created_at: status.spool_created_ms,
@@ -168,6 +174,7 @@ impl OutageHistory {
             let history = Self::read_from_spool(&dir)?;
             merged.outages.extend(history.outages);
             merged.gaps.extend(history.gaps);
+            merged.downtimes.extend(history.downtimes);
             merged.restarts.extend(history.restarts);
             merged.unverified.extend(history.unverified);
             merged.losses.extend(history.losses);
@@ -191,7 +198,8 @@ impl OutageHistory {
         self.outages
             .retain(|view| view.outage.drained_ms.is_none_or(|time| time >= cutoff));
         self.gaps
-            .retain(|gap| gap.filled_ms.is_none_or(|time| time >= cutoff));
+            .retain(|gap| gap.closed_at().is_none_or(|time| time >= cutoff));
+        self.downtimes.retain(|downtime| downtime.last_ms >= cutoff);
         self.unverified.retain(|range| range.detected_ms >= cutoff);
         self.restarts
             .retain(|restart| restart.ended_ms.is_none_or(|time| time >= cutoff));
@@ -205,6 +213,7 @@ impl OutageHistory {
         let mut entries = Vec::new();
         entries.extend(self.outages.iter().map(OutageHistoryJsonLine::Outage));
         entries.extend(self.gaps.iter().map(OutageHistoryJsonLine::Gap));
+        entries.extend(self.downtimes.iter().map(OutageHistoryJsonLine::Downtime));
         entries.extend(self.unverified.iter().map(OutageHistoryJsonLine::Unverified));
         entries.extend(self.losses.iter().map(OutageHistoryJsonLine::Loss));
         entries.extend(self.rejections.iter().map(OutageHistoryJsonLine::Refused));
@@ -230,9 +239,23 @@ impl OutageHistory {
             sections.push(screen.format_table(&headings, &rows));
         }
 
-        if !self.gaps.is_empty() {
+        if !self.downtimes.is_empty() {
+            let headings = ["AGENT", "NOT RUNNING (UTC)", "LASTED"];
+            let rows: Vec<_> = self.downtimes.iter().map(downtime_row).collect();
+            sections.push(screen.format_table(&headings, &rows));
+        }
+
+        let (permanent_gaps, delays): (Vec<_>, Vec<_>) =
+            self.gaps.iter().partition(|gap| gap.resumed_ms.is_some());
+        if !permanent_gaps.is_empty() {
+            let headings = ["ORIGIN", "DATABASE", "PERMANENT GAP (UTC)", "WHY"];
+            let rows: Vec<_> = permanent_gaps.into_iter().map(permanent_gap_row).collect();
+            sections.push(screen.format_table(&headings, &rows));
+        }
+
+        if !delays.is_empty() {
             let headings = ["ORIGIN", "DATABASE", "METRICS CAME LATE (UTC)", "FILLED"];
-            let rows: Vec<_> = self.gaps.iter().map(gap_row).collect();
+            let rows: Vec<_> = delays.into_iter().map(gap_row).collect();
             sections.push(screen.format_table(&headings, &rows));
         }
 
@@ -298,7 +321,33 @@ fn outage_row(OutageView { outage, lost_lines }: &OutageView) -> Vec<TableCell> 
     ]
 }
 
-fn gap_row(DeliveryGap { origin, database, first_ms, last_ms, filled_ms }: &DeliveryGap) -> Vec<TableCell> {
+fn downtime_row(AgentDowntime { node, first_ms, last_ms }: &AgentDowntime) -> Vec<TableCell> {
+    vec![
+        TableCell::text(node),
+        TableCell::text(format_time_range(*first_ms, *last_ms, "")),
+        TableCell::number(RoundedDuration(last_ms.since(*first_ms)).to_string()),
+    ]
+}
+
+fn permanent_gap_row(gap: &DeliveryGap) -> Vec<TableCell> {
+    let downtime = Duration::from_secs(gap.downtime_seconds);
+    let mut explanation = format!("the agent was down for {}", RoundedDuration(downtime));
+    if gap.last_ms.since(gap.first_ms + downtime) >= LATE_THRESHOLD {
+        explanation += "; the rest came late";
+    }
+
+    vec![
+        TableCell::text(&gap.origin),
+        TableCell::text(&gap.database),
+        TableCell::text(format_time_range(gap.first_ms, gap.last_ms, ""))
+            .with_tone(TerminalTextStyle::Warning),
+        TableCell::text(explanation),
+    ]
+}
+
+fn gap_row(
+    DeliveryGap { origin, database, first_ms, last_ms, filled_ms, .. }: &DeliveryGap,
+) -> Vec<TableCell> {
     let filled_at = match *filled_ms {
         Some(filled_at) => {
             TableCell::number(format_time_range(filled_at, filled_at, &format_date(*first_ms)))
@@ -398,6 +447,14 @@ mod tests {
             first_ms: WallTime(outage.began_ms),
             last_ms: WallTime(outage.ended_ms.unwrap()),
             filled_ms: outage.drained_ms.map(WallTime),
+            ..DeliveryGap::default()
+        };
+        let permanent_gap = DeliveryGap {
+            origin: "dmz".to_owned(),
+            filled_ms: None,
+            resumed_ms: gap.filled_ms,
+            downtime_seconds: 360,
+            ..gap.clone()
         };
         assert!(
             serde_json::json!(OutageHistoryJsonLine::Gap(&gap))["hole"].is_object(),
@@ -409,7 +466,7 @@ mod tests {
             outages.map(|(outage, lost_lines)| OutageView { outage: outage.map_times(WallTime), lost_lines });
         let history = OutageHistory {
             outages: outages.into(),
-            gaps: vec![gap],
+            gaps: vec![gap, permanent_gap],
             ..OutageHistory::default()
         };
 
@@ -417,6 +474,9 @@ mod tests {
         LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR
         eu    since 2026-12-17 07:02             3,100,000  not yet        0  stalled
         eu    2026-12-17 07:02 to 09:02      2h  3,100,000    10:02  367,095  down     Connection refused
+
+        ORIGIN  DATABASE       PERMANENT GAP (UTC)        WHY
+        dmz     graphite:2003  2026-12-17 07:02 to 09:02  the agent was down for 6m; the rest came late
 
         ORIGIN  DATABASE       METRICS CAME LATE (UTC)    FILLED
         us      graphite:2003  2026-12-17 07:02 to 09:02   10:02
@@ -440,6 +500,7 @@ mod tests {
             }),
             OutageHistoryJsonLine::Unverified(&deserialize(&snapshot[4]["unverified"])),
             OutageHistoryJsonLine::Restart(&deserialize(&snapshot[5]["database_restart"])),
+            OutageHistoryJsonLine::Downtime(&deserialize(&snapshot[6]["downtime"])),
         ];
 
         assert_eq!(serde_json::json!(entries), snapshot);

@@ -12,7 +12,7 @@ use forwarder::source::subscription::{
 };
 use forwarder::stomp::StompClientConnection;
 use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
-use forwarder::{BatchOrigin, Clock, Connect};
+use forwarder::{BatchOrigin, Clock, Connect, Lane};
 use futures_util::future::BoxFuture;
 use spool::CommitObserver as _;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -185,15 +185,27 @@ impl DeliveryObserver for ReaderDeliveryObserver {
             return;
         }
 
-        if let Some(sender) = self
-            .delivery
-            .watermarks
-            .record_watermark_arrival(watermark, self.clock.now())
-        {
-            self.peers
-                .on_status_through_broker(&sender, sender_status, self.clock.read());
-            self.delivery.replays.on_watermark(watermark, self.clock.now());
+        let now = self.clock.read();
+        let Some(sender) = self.delivery.watermarks.record_watermark_arrival(watermark, now.wall) else {
+            return;
+        };
+
+        if let Some(sent_at) = sender_status.clock {
+            let clocks = self.peers.clocks();
+            clocks.on_frame_through_broker(
+                &self.upstream_name,
+                &sender.name.as_str().into(),
+                Lane::Backlog,
+                sent_at,
+                now,
+            );
+            if let Some(reply_offset) = sender.reply_offset {
+                clocks.on_round_trip(&sender.name, reply_offset, sent_at, now);
+            }
         }
+
+        self.peers.on_status_through_broker(&sender.name, sender_status, now);
+        self.delivery.replays.on_watermark(watermark, now.wall);
     }
 
     fn apply_watermark(&self, watermark: &[u8]) {

@@ -21,6 +21,7 @@
 //!
 //! This module does no I/O. `node/watermark_updater.rs` reads the spool and queries other nodes on its behalf.
 
+mod downtime;
 mod duplicate_agents;
 mod feed;
 mod gaps;
@@ -30,16 +31,20 @@ mod progress;
 mod reader_spools;
 mod reconcile;
 mod report;
+mod sites;
+mod skew;
+mod stall_timer;
 #[cfg(test)]
 mod tests;
 mod unverified;
+mod visibility;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::WallTime;
 use forwarder::wire::{OutgoingWatermarkFeed, WatermarkMessages};
-use forwarder::{BatchOrigin, ClockReading, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use spool::{BacklogAcceptTimes, DeletedUnackedMetrics, SeqRangeSet};
@@ -47,6 +52,8 @@ use tokio::sync::watch;
 use topology::model::{InboundFeed, RosterMember};
 
 use crate::delivery::replay::message::ReportedReplayProgress;
+pub(crate) use downtime::AgentDowntime;
+use downtime::DowntimeHistory;
 use duplicate_agents::DuplicateAgentDetector;
 use feed::FeedWatermarkState;
 pub(crate) use feed::{FeedWatermarkCheckpoint, InboundFeedKey};
@@ -55,14 +62,17 @@ use gaps::DeliveryGapHistory;
 use in_progress::InProgressMessages;
 pub(crate) use message::OriginWatermarks;
 use message::{WatermarkClaim, WatermarkMessage, advance_watermarks};
-pub(crate) use progress::{BEHIND_THRESHOLD, ConsumedMessageSummary, STALL_TIMEOUT, SiteWatermarkStatus};
-use progress::{OriginDatabaseKey, SiteProgressTracker};
+use progress::SiteProgressTracker;
+pub(crate) use progress::{BEHIND_THRESHOLD, ConsumedMessageSummary, SiteWatermarkStatus};
 use reader_spools::ReaderSpoolLossDetector;
 pub(crate) use reader_spools::ReaderSpoolWatermark;
 use reconcile::{BrokerQueuesToReconcile, BrokerReconciliationState};
 pub(crate) use reconcile::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
-pub(crate) use report::WatermarkView;
+pub(crate) use report::{WatermarkView, WriterDelay};
+use skew::KnownClockSkew;
+pub(crate) use stall_timer::STALL_TIMEOUT;
 pub(crate) use unverified::{UnverifiedDeliveryReason, UnverifiedRange};
+pub(crate) use visibility::LocalOutages;
 
 /// In a healthy mesh, the watermark lags by less than this.
 pub(crate) const LATE_THRESHOLD: Duration = Duration::from_secs(90);
@@ -143,6 +153,12 @@ pub(crate) struct WatermarkSnapshot {
     /// Newest first.
     #[serde(rename = "holes")]
     pub(crate) gaps: Vec<DeliveryGap>,
+    /// Newest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) downtimes: Vec<AgentDowntime>,
+    /// The running stall timers, by origin. Present only in the file.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) stall_seconds: BTreeMap<String, u64>,
     /// When this node's spool was created. Present only in the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) spool_created_ms: Option<WallTime>,
@@ -213,6 +229,9 @@ struct WatermarkTrackerState {
     agent_processes: DuplicateAgentDetector,
     gaps: DeliveryGapHistory,
     progress: SiteProgressTracker,
+    downtimes: DowntimeHistory,
+    skew: KnownClockSkew,
+    local_outages: LocalOutages,
 
     /// The state for links with `acks: broker`.
     reconciliation: BrokerReconciliationState,
@@ -292,47 +311,12 @@ impl WatermarkTracker {
                 .agent_processes
                 .record_watermark(&watermark.sender, started_at, watermark.sent_at, now);
         }
-        feed.on_watermark(watermark, now);
-    }
-
-    /// Records that a broker has delivered a watermark. Returns the sending agent, if it belongs to this mesh.
-    pub(crate) fn record_watermark_arrival(&self, json: &[u8], now: WallTime) -> Option<String> {
-        let watermark = WatermarkMessage::decode(json)?;
-        if watermark.mesh != self.plan().mesh {
-            return None;
+        for downtime in watermark.downtimes.drain(..) {
+            if feed.config.origins.contains(&downtime.node) {
+                state.downtimes.insert(downtime);
+            }
         }
-
-        self.0.lock().progress.on_watermark_received(&watermark, now);
-        Some(watermark.sender)
-    }
-
-    /// Records the arrival of a batch from `origin`.
-    pub(crate) fn on_batch_received(&self, origin: &BatchOrigin, now: WallTime) {
-        self.0.lock().progress.on_batch_received(origin.site(), now);
-    }
-
-    /// Records that this consumer has written a broker `message` from `origin`.
-    pub(crate) fn on_message_written(
-        &self,
-        origin: &BatchOrigin,
-        message: ConsumedMessageSummary,
-        now: WallTime,
-    ) {
-        let mut state = self.0.lock();
-        let reachable_competitors = state
-            .plan
-            .competitors
-            .len()
-            .saturating_sub(state.reconciliation.query_errors.len());
-        let consumers = 1 + reachable_competitors as u64;
-        state
-            .progress
-            .record_backlog_progress(origin.site(), message, consumers, now);
-    }
-
-    /// Records progress in a replay from this node's spool. The replay holds back the watermarks, but is not a stall.
-    pub(crate) fn on_replay_progress(&self, now: WallTime) {
-        self.0.lock().progress.restart_stall_timers(now);
+        feed.on_watermark(watermark, now);
     }
 
     /// When this node's spool was created, if that is known.
@@ -374,7 +358,14 @@ impl WatermarkTracker {
             }
         }
 
+        for downtime in snapshot.downtimes {
+            if is_own || state.origins.contains(&downtime.node) {
+                state.downtimes.insert(downtime);
+            }
+        }
+
         if is_own {
+            state.progress.restored_stall_seconds = snapshot.stall_seconds;
             state.gaps = DeliveryGapHistory::from_saved(snapshot.gaps);
             state.planned_at = snapshot.planned_ms;
             state.reader_spools = snapshot.reader_spools;
@@ -532,29 +523,6 @@ impl WatermarkTracker {
         }
     }
 
-    /// Prevents a clock step from being counted as a stall. Call this before classifying the sites at `now`.
-    pub(crate) fn adjust_for_clock_steps(&self, now: ClockReading) {
-        self.0.lock().progress.adjust_for_clock_steps(now.wall_offset);
-    }
-
-    /// Completes an update: records the current origins, their progress, and any gaps that opened or were filled.
-    pub(crate) fn update_gaps_and_progress(&self, now: WallTime) {
-        let views = self.views(now);
-        let state = &mut *self.0.lock();
-        state.gaps.update(&views, now);
-        state.reader_spools.give_up_on_removed_readers(&state.plan.sites, now);
-
-        let site_watermarks = views
-            .into_iter()
-            .map(|view| (OriginDatabaseKey { origin: view.origin, database: view.database }, view.until_ms));
-        state.progress.update_sites(site_watermarks, now);
-
-        state.planned_at.retain(|site, _| state.plan.sites.contains(site));
-        for origin in &state.origins {
-            state.planned_at.insert(origin.clone(), now);
-        }
-    }
-
     /// Returns the gaps, newest first.
     pub(crate) fn gaps(&self) -> Vec<DeliveryGap> {
         self.0.lock().gaps.to_vec()
@@ -585,6 +553,7 @@ impl WatermarkTracker {
             planned_ms: state.planned_at.clone(),
             spool_created_ms: state.spool_created_at,
             gaps: state.gaps.to_vec(),
+            stall_seconds: state.progress.stall_seconds(),
             competitors: state
                 .plan
                 .competitors
@@ -607,6 +576,7 @@ impl WatermarkTracker {
         let mut snapshot = WatermarkSnapshot {
             mesh: state.plan.mesh.clone(),
             name: state.plan.node.clone(),
+            downtimes: state.downtimes.entries.clone(),
             ..WatermarkSnapshot::default()
         };
 
@@ -631,7 +601,7 @@ impl WatermarkTrackerState {
             .chain(&self.reconciliation.rerouted_range);
         let latest_unverified = own_ranges.max_by_key(|range| range.detected_ms);
 
-        let watermark = WatermarkMessage {
+        let mut watermark = WatermarkMessage {
             mesh: self.plan.mesh.clone(),
             sender: self.plan.node.clone(),
             backlog: backlog.to_owned(),
@@ -640,8 +610,11 @@ impl WatermarkTrackerState {
             spool_created_ms: self.spool_created_at,
             unverified: latest_unverified.cloned(),
             replays,
+            downtimes: self.downtimes.announcements(&claim.times, now),
             claim,
+            ..WatermarkMessage::default()
         };
+        self.describe_slow_clocks(&mut watermark);
 
         let publisher = self.publishers.entry(backlog.to_owned()).or_default();
         publisher.send_replace(watermark.encode());

@@ -134,7 +134,7 @@ impl WatermarkUpdater {
         let now = self.clock.read();
         self.watermark_tracker.adjust_for_clock_steps(now);
         if self.replays.is_advancing() {
-            self.watermark_tracker.on_replay_progress(now.wall);
+            self.watermark_tracker.on_replay_progress();
         }
         self.watermark_tracker.update_gaps_and_progress(now.wall);
     }
@@ -277,6 +277,8 @@ async fn save_snapshot_if_changed(
 ) {
     let is_unchanged = snapshot.feeds == saved_snapshot.feeds
         && snapshot.gaps == saved_snapshot.gaps
+        && snapshot.downtimes == saved_snapshot.downtimes
+        && snapshot.stall_seconds == saved_snapshot.stall_seconds
         && snapshot.routes == saved_snapshot.routes
         && snapshot.competitors == saved_snapshot.competitors
         && snapshot.spool_created_ms == saved_snapshot.spool_created_ms

@@ -4,7 +4,7 @@
 //! uses the frame with the lowest delay.
 //!
 //! A frame can be queued in a broker for hours. A clock seen through a broker is therefore considered behind only if
-//! frames from other nodes are arriving on time.
+//! the node has measured the same offset in the opposite direction, or if frames from other nodes are arriving on time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -104,6 +104,24 @@ impl ClockSkewEstimator {
         if is_on_time {
             let frame = PromptBrokerDelivery { sender: Arc::clone(node), arrived_at: now.steady() };
             state.on_time_frames.insert(broker.to_owned(), frame);
+        }
+    }
+
+    /// Records the timestamp of a frame from `node`, which has measured its own clock at `reply_offset` from a reply.
+    ///
+    /// As in NTP, a delay lowers one measurement and raises the other, so both are correct if they agree.
+    pub(crate) fn on_round_trip(
+        &self,
+        node: &str,
+        reply_offset: ClockOffset,
+        sent_at: WallTime,
+        now: ClockReading,
+    ) {
+        let round_trip_time = (reply_offset - sent_at.offset_from(now.wall)).abs();
+        if round_trip_time <= ON_TIME_TOLERANCE {
+            let mut state = self.0.lock();
+            state.nodes.remove(node);
+            state.record_timestamp(node, sent_at, now);
         }
     }
 
@@ -242,6 +260,16 @@ mod tests {
 
         receive("asia", Lane::Fresh, 2, 122);
         assert_eq!(skewed_clocks(&clocks, at_minute(122)), [("asia".to_owned(), -HOURS_MS)]);
+    }
+
+    #[test]
+    fn a_round_trip_distinguishes_a_slow_clock_from_a_delay() {
+        let clocks = ClockSkewEstimator::default();
+        clocks.on_round_trip("us", ClockOffset(-MINUTE_MS), at_minute(0).wall, at_minute(120));
+        assert_eq!(skewed_clocks(&clocks, at_minute(120)), []);
+
+        clocks.on_round_trip("us", ClockOffset(-HOURS_MS), at_minute(0).wall, at_minute(120));
+        assert_eq!(skewed_clocks(&clocks, at_minute(120)), [("us".to_owned(), -HOURS_MS)]);
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use forwarder::WallTime;
 
 use super::health::PeerHealthReport;
-use crate::delivery::watermark::{LATE_THRESHOLD, SiteWatermarkStatus, WatermarkView};
+use crate::delivery::watermark::{LATE_THRESHOLD, SiteWatermarkStatus, WatermarkView, WriterDelay};
 
 /// Fills in each late site's missing ETA with the drain time from the blocking node's health report.
 pub(super) fn mark_sites_catching_up(
@@ -16,7 +16,7 @@ pub(super) fn mark_sites_catching_up(
 ) {
     for site in sites {
         let is_late = matches!(site.state, SiteWatermarkStatus::Stalled | SiteWatermarkStatus::Behind);
-        if !is_late || site.eta_seconds.is_some() {
+        if !is_late || site.eta_seconds.is_some() || site.delayed_by == Some(WriterDelay::WriterOutage) {
             continue;
         }
 

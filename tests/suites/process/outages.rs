@@ -1,5 +1,6 @@
 //! A node diagnoses its own problems, suggests remedies, and keeps a history of link outages.
 
+use std::fs::File;
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::Duration;
@@ -144,4 +145,27 @@ fn clients_that_send_garbage_are_named() {
         .unwrap();
     wait_for_problem(&agent, "client 127.0.0.1", "sessions failing: 1 rejected");
     assert!(agent.terminate(TEST_TIMEOUT).success());
+}
+
+#[test]
+fn the_downtime_of_a_killed_agent_is_recorded() {
+    let fixture = AgentFixture::new("downtime");
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
+    let mut agent = fixture.start_agent(&topology);
+    let heartbeat =
+        poll_until(TEST_TIMEOUT, "a heartbeat", || File::open(fixture.spool_dir().join("heartbeat")));
+    assert_eq!(agent.status()["downtimes"], serde_json::json!([]));
+
+    agent.kill();
+    let killed_at = heartbeat.metadata().unwrap().modified().unwrap();
+    heartbeat
+        .set_modified(killed_at - Duration::from_secs(6 * 3600))
+        .unwrap();
+    agent.restart();
+    agent.wait_until_ready();
+    assert!(agent.terminate(TEST_TIMEOUT).success());
+
+    let output = run_packetboat(&["outages", "--dir", &fixture.spool_dir().display().to_string()]);
+    let output = String::from_utf8(output.stdout).unwrap();
+    assert!(output.contains("NOT RUNNING") && output.contains(" 6h"), "{output}");
 }

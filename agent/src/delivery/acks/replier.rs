@@ -422,6 +422,7 @@ impl AckReplier {
         let mut replies = Vec::new();
         for (sender, AckReplyDraft { mut reply, repeat_from }) in drafts {
             let queue = reply_queue_name(&plan.mesh, &sender);
+            reply.sent_ms = Some(clock.now());
             reply.spool = self.watermark_tracker.describe_own_spool(&sender);
             reply.replays = self.replays.requests_for(&sender, clock.now());
 

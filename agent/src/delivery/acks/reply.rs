@@ -38,6 +38,9 @@ const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
 #[serde(default)]
 pub(crate) struct AckReply {
     pub(super) reader: String,
+    /// The send time, on the reader's clock. Releases before 0.4.0 do not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) sent_ms: Option<WallTime>,
     /// Whether the agent's recent watermarks have all gone to other readers.
     pub(super) wants_watermark: bool,
     /// The agent's latest runs, if `messages` names none. They show that the reply is from a reader.

@@ -53,7 +53,7 @@ pub(crate) struct ReportedReplayProgress {
     /// The number of metrics that the request has queued.
     pub(super) metrics: u64,
     /// An upper bound on how many of them are undelivered.
-    pub(super) remaining: u64,
+    pub(crate) remaining: u64,
     pub(super) is_done: bool,
     /// The length of the start of the range that the spool no longer had.
     #[serde(skip_serializing_if = "Option::is_none")]

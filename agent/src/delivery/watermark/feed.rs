@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use forwarder::{RoundedDuration, WallTime};
+use forwarder::{ClockOffset, RoundedDuration, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 use topology::model::InboundFeed;
@@ -76,11 +76,21 @@ pub(super) struct FeedWatermarkState {
     pub(super) checkpoint: FeedWatermarkCheckpoint,
     /// Maximum number of ranges kept per run. Ranges coalesce as the numbers from all competing consumers are merged.
     pub(super) max_ranges: usize,
+    /// The time that the sender last claimed for each origin, even if it is before the effective watermark.
+    pub(super) latest_claims: OriginWatermarks,
+    /// The origins whose clocks are behind the sender's, with their offsets.
+    pub(super) slow_origins: BTreeMap<String, ClockOffset>,
 }
 
 impl FeedWatermarkState {
     pub(super) fn new(config: InboundFeed, checkpoint: FeedWatermarkCheckpoint, max_ranges: usize) -> Self {
-        Self { config, checkpoint, max_ranges }
+        Self {
+            config,
+            checkpoint,
+            max_ranges,
+            latest_claims: OriginWatermarks::new(),
+            slow_origins: BTreeMap::new(),
+        }
     }
 
     /// Returns the state to carry over when the feed is reconfigured as `new_config`.
@@ -119,6 +129,12 @@ impl FeedWatermarkState {
         self.checkpoint.watermarks.get(origin).copied()
     }
 
+    /// Whether the watermark of `origin` is unknown, or has missed several updates.
+    pub(super) fn is_late(&self, origin: &str, now: WallTime) -> bool {
+        self.effective_watermark(origin)
+            .is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
+    }
+
     /// Processes a `watermark` from the feed's sender.
     pub(super) fn on_watermark(&mut self, watermark: WatermarkMessage, now: WallTime) {
         let sent_at = watermark.sent_at;
@@ -130,6 +146,11 @@ impl FeedWatermarkState {
             let clock_lead = sent_at.since(now);
             *sender_watermark = *sender_watermark - clock_lead;
         }
+
+        self.latest_claims
+            .retain(|origin, _| self.config.origins.binary_search(origin).is_ok());
+        self.latest_claims.extend(claim.times.clone());
+        self.slow_origins = watermark.slow_origins_ms;
 
         if let Some(&lowest_watermark) = claim.times.values().min() {
             self.checkpoint.unverified.track_sender_spool(

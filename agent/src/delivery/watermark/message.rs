@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::WallTime;
-use forwarder::wire::WatermarkMessages;
+use forwarder::wire::{MAX_WATERMARK_BYTES, WatermarkMessages};
+use forwarder::{ClockOffset, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 
+use super::AgentDowntime;
 use super::unverified::UnverifiedRange;
 use crate::delivery::replay::message::ReportedReplayProgress;
 
@@ -110,6 +111,15 @@ pub(crate) struct WatermarkMessage {
     /// The progress of requested replays. `None` if the backlog accepts no requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) replays: Option<Vec<ReportedReplayProgress>>,
+    /// The sender's clock offset from each reader whose clock is ahead of it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) reader_offsets_ms: BTreeMap<String, ClockOffset>,
+    /// The origins whose clocks are behind the sender's, with their offsets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) slow_origins_ms: BTreeMap<String, ClockOffset>,
+    /// Recent downtimes of the origins.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) downtimes: Vec<AgentDowntime>,
     #[serde(flatten)]
     pub(super) claim: WatermarkClaim,
 }
@@ -141,11 +151,24 @@ impl WatermarkMessage {
             }
 
             self.claim.times = part;
-            if let Ok(json) = serde_json::to_vec(&self) {
+            if let Ok(json) = self.serialize_within_limit() {
                 messages.push(Bytes::from(json));
             }
         }
         messages.into()
+    }
+
+    /// Serializes one message. Drops the diagnostic keys if they would make the receiver discard it as too large.
+    fn serialize_within_limit(&mut self) -> serde_json::Result<Vec<u8>> {
+        let json = serde_json::to_vec(self)?;
+        if json.len() <= MAX_WATERMARK_BYTES {
+            return Ok(json);
+        }
+
+        self.reader_offsets_ms.clear();
+        self.slow_origins_ms.clear();
+        self.downtimes.clear();
+        serde_json::to_vec(self)
     }
 }
 

@@ -2,28 +2,31 @@
 //!
 //! A site is stalled if its watermark has not advanced for [`STALL_TIMEOUT`]. This needs no connection to the site, so
 //! it detects a link outage, a dead agent, and a broker that the consumers are not reading.
+//! Only the time in which this node could have observed progress counts.
 //!
 //! When a site reconnects to a broker, all watermarks queue behind its backlog until a slow database has ingested it.
 //! While the consumers are writing backlog, any sign of life from a site therefore counts as progress. A site's
 //! messages may still be further back in the queue, so its silence is then measured in queue time: the send time of the
 //! watermarks that the broker is delivering.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use forwarder::{ClockOffset, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::{LATE_THRESHOLD, WatermarkMessage};
+use super::skew::MIN_CORRECTED_SKEW;
+use super::stall_timer::{STALL_TIMEOUT, StallTimer};
+use super::{InboundFeedKey, LATE_THRESHOLD, WatermarkMessage};
 
-/// This leaves time for one scrape and one rule evaluation within five minutes of an outage.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(150);
 /// A watermark of this age triggers a warning.
 pub(crate) const BEHIND_THRESHOLD: Duration = Duration::from_secs(120);
-/// Maximum advance of queue time per update. The messages in a larger jump may have gone to a competing consumer.
-const MAX_QUEUE_TIME_STEP: Duration = Duration::from_secs(30);
 /// The ETA is based on the progress within this time.
 const ETA_WINDOW: Duration = Duration::from_secs(120);
+/// A lag varies by up to this much without any trend, because watermarks are sent and applied at intervals.
+const LAG_JITTER: Duration = Duration::from_secs(20);
+/// A backlog is shrinking if it falls by more than one in this many written lines.
+const WRITTEN_LINES_PER_DRAINED_LINE: u64 = 10;
 
 /// The state of a site's watermark, worst first.
 #[derive(
@@ -51,12 +54,26 @@ pub(super) struct OriginDatabaseKey {
     pub(super) database: String,
 }
 
+/// What an update knows about one site.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SiteObservation {
+    /// The watermark, on the site's clock.
+    pub(super) watermark: Option<WallTime>,
+    /// How far that clock is behind this node's.
+    pub(super) clock_lag: Duration,
+    pub(super) is_hidden_by_local_outage: bool,
+}
+
 /// The progress of all sites whose metrics a node writes.
 #[derive(Debug, Default)]
 pub(super) struct SiteProgressTracker {
     sites: HashMap<OriginDatabaseKey, SiteWatermarkProgress>,
     /// By origin.
     traffic: HashMap<String, OriginArrivalStats>,
+    /// The stall timers that the previous process has saved, by origin. The first update resumes them.
+    pub(super) restored_stall_seconds: BTreeMap<String, u64>,
+    /// The undelivered lines of the replays that each feed last reported.
+    replay_lines: BTreeMap<InboundFeedKey, u64>,
     /// When this consumer or a competing one last wrote backlog.
     pub(super) backlog_written_at: Option<WallTime>,
     /// The latest send time of the watermarks that a broker has delivered.
@@ -76,8 +93,9 @@ struct WallAndQueueTime {
 #[derive(Debug)]
 struct SiteWatermarkProgress {
     watermark: Option<WallTime>,
-    /// When the site last made progress, shifted forward by any time since then in which queue time did not advance.
-    last_progress_at: WallTime,
+    /// The watermark on this node's clock. It keeps its age when either clock is stepped.
+    local_watermark: Option<WallTime>,
+    stall_timer: StallTimer,
     /// When the watermark last changed.
     advanced_at: WallTime,
     /// The updates that made progress within [`ETA_WINDOW`], oldest first.
@@ -91,6 +109,7 @@ struct CatchUpProgressSample {
     /// The accept time that the delivery had reached.
     position: WallTime,
     written_lines: u64,
+    remaining_lines: u64,
 }
 
 /// The batches of one origin that have reached this node.
@@ -99,6 +118,8 @@ struct OriginArrivalStats {
     last_batch_at: Option<WallTime>,
     /// Whether a batch or a watermark has arrived since the last update.
     is_alive: bool,
+    /// Whether a replay that holds back the watermark has advanced since the last update.
+    has_replay_advanced: bool,
     /// The earliest accept time of the backlog written since the last update.
     backlog_position: Option<WallTime>,
     /// An estimate for all competing consumers together.
@@ -117,14 +138,19 @@ pub(crate) struct ConsumedMessageSummary {
 }
 
 impl SiteProgressTracker {
-    /// Adjusts the stall timers for clock steps. `total_steps` is the sum of all steps so far.
+    /// Adjusts the recorded times for clock steps. `total_steps` is the sum of all steps so far.
     pub(super) fn adjust_for_clock_steps(&mut self, total_steps: ClockOffset) {
         let step = total_steps - self.applied_clock_steps;
         self.applied_clock_steps = total_steps;
+        if step == ClockOffset::default() {
+            return;
+        }
 
         let shift = |time: WallTime| WallTime(time.0.saturating_add(step.0));
         for site in self.sites.values_mut() {
-            site.last_progress_at = shift(site.last_progress_at);
+            site.local_watermark = site.local_watermark.map(shift);
+            site.advanced_at = shift(site.advanced_at);
+            site.samples.clear();
         }
         for traffic in self.traffic.values_mut() {
             traffic.last_batch_at = traffic.last_batch_at.map(shift);
@@ -143,14 +169,29 @@ impl SiteProgressTracker {
     }
 
     /// Records that a broker has delivered a `watermark`, which may still have to wait for earlier messages.
-    pub(super) fn on_watermark_received(&mut self, watermark: &WatermarkMessage, now: WallTime) {
-        self.queue_time = self.queue_time.max(watermark.sent_at).min(now);
+    /// `sent_at` is its send time on this node's clock.
+    pub(super) fn on_watermark_received(
+        &mut self,
+        watermark: &WatermarkMessage,
+        sent_at: WallTime,
+        now: WallTime,
+    ) {
+        self.queue_time = self.queue_time.max(sent_at).min(now);
 
-        for (origin, time) in &watermark.claim.times {
-            // A relay keeps repeating the last watermark of a site that is down.
-            let was_current = watermark.sent_at.since(*time) < LATE_THRESHOLD;
-            if was_current && let Some(traffic) = self.traffic.get_mut(origin) {
+        let replays = watermark.replays.iter().flatten();
+        let replay_lines = replays.map(|replay| replay.remaining).fold(0, u64::saturating_add);
+        let feed = InboundFeedKey::new(&watermark.sender, &watermark.backlog);
+        let previous_replay_lines = self.replay_lines.insert(feed, replay_lines).unwrap_or(0);
+
+        // A relay keeps repeating the last watermark of a site that is down, which then falls behind the relay's own.
+        let times = &watermark.claim.times;
+        let sender_watermark = times.get(&watermark.sender).unwrap_or(&watermark.sent_at);
+        for (origin, time) in times {
+            if sender_watermark.since(*time) < LATE_THRESHOLD
+                && let Some(traffic) = self.traffic.get_mut(origin)
+            {
                 traffic.is_alive = true;
+                traffic.has_replay_advanced |= replay_lines < previous_replay_lines;
             }
         }
     }
@@ -194,67 +235,114 @@ impl SiteProgressTracker {
     }
 
     /// Restarts the stall timers of all sites.
-    pub(super) fn restart_stall_timers(&mut self, now: WallTime) {
+    pub(super) fn restart_stall_timers(&mut self) {
         for site in self.sites.values_mut() {
-            site.last_progress_at = now;
+            site.stall_timer.restart();
         }
     }
 
-    /// Completes an update with the current `watermarks` of all sites.
+    /// The running stall timers to save, by origin. An origin with several databases has its lowest timer.
+    pub(super) fn stall_seconds(&self) -> BTreeMap<String, u64> {
+        let mut timers = self.restored_stall_seconds.clone();
+        for (key, site) in &self.sites {
+            let seconds = site.stall_timer.elapsed().as_secs();
+            let lowest = timers.entry(key.origin.clone()).or_insert(seconds);
+            *lowest = seconds.min(*lowest);
+        }
+
+        timers.retain(|_, seconds| *seconds > 0);
+        timers
+    }
+
+    /// Completes an update with the current `observations` of all sites.
     pub(super) fn update_sites(
         &mut self,
-        watermarks: impl Iterator<Item = (OriginDatabaseKey, Option<WallTime>)>,
+        observations: Vec<(OriginDatabaseKey, SiteObservation)>,
         now: WallTime,
     ) {
         // The time may come from a clock that is ahead.
         self.backlog_written_at = self.backlog_written_at.map(|time| time.min(now));
         let is_writing_backlog = self.is_writing_backlog(now);
 
-        let last_update = self
-            .last_update
-            .replace(WallAndQueueTime { wall_time: now, queue_time: self.queue_time });
-        let mut previous_sites = std::mem::take(&mut self.sites);
-        for (key, watermark) in watermarks {
-            let mut site = previous_sites
+        let mut sites = HashMap::new();
+        for (key, observation) in observations {
+            let stall_timer = self.stall_timer(&key, observation, now);
+            let mut site = self
+                .sites
                 .remove(&key)
-                .unwrap_or_else(|| SiteWatermarkProgress::new(watermark, now));
-            let traffic = self.traffic.entry(key.origin.clone()).or_default();
+                .unwrap_or_else(|| SiteWatermarkProgress::new(observation.watermark, stall_timer, now));
+            site.stall_timer = stall_timer;
 
-            // Behind a backlog, any sign of life is progress, and silence grows only with queue time.
-            if is_writing_backlog && let Some(last_update) = last_update {
-                let queue_step = self.queue_time.since(last_update.queue_time).min(MAX_QUEUE_TIME_STEP);
-                let silence = last_update.wall_time.since(site.last_progress_at) + queue_step;
-                site.last_progress_at = if traffic.is_alive { now } else { now - silence };
+            // Behind a backlog, any sign of life is progress.
+            let traffic = self.traffic.entry(key.origin.clone()).or_default();
+            if (is_writing_backlog && traffic.is_alive) || traffic.has_replay_advanced {
+                site.stall_timer.restart();
             }
 
-            site.update(watermark, traffic, now);
-            self.sites.insert(key, site);
+            site.update(observation, traffic, now);
+            sites.insert(key, site);
         }
+        self.sites = sites;
+        self.restored_stall_seconds.clear();
+        self.last_update = Some(WallAndQueueTime { wall_time: now, queue_time: self.queue_time });
 
         for traffic in self.traffic.values_mut() {
             traffic.backlog_position = None;
             traffic.is_alive = false;
+            traffic.has_replay_advanced = false;
         }
     }
 
-    /// Classifies a site that has this `watermark`.
+    /// The site's stall timer, advanced from the last update to `now`.
+    pub(super) fn stall_timer(
+        &self,
+        key: &OriginDatabaseKey,
+        observation: SiteObservation,
+        now: WallTime,
+    ) -> StallTimer {
+        let (Some(site), Some(last_update)) = (self.sites.get(key), self.last_update) else {
+            let seconds = self.restored_stall_seconds.get(&key.origin).copied().unwrap_or(0);
+            return StallTimer::resume(Duration::from_secs(seconds));
+        };
+
+        let mut timer = site.stall_timer;
+        let interval = now.since(last_update.wall_time);
+        if observation.is_hidden_by_local_outage {
+            timer.count_outage(interval);
+        } else if self.is_writing_backlog(now) {
+            timer.count_observed(interval, self.queue_time.since(last_update.queue_time));
+        } else {
+            timer.count_observed(interval, interval);
+        }
+        timer
+    }
+
+    /// The site's watermark on this node's clock.
+    pub(super) fn local_watermark(
+        &self,
+        key: &OriginDatabaseKey,
+        observation: SiteObservation,
+        now: WallTime,
+    ) -> Option<WallTime> {
+        let previous = self.sites.get(key).and_then(|site| site.local_watermark);
+        observation.local_watermark(previous, now)
+    }
+
+    /// Classifies a site.
     pub(super) fn classify_site(
         &self,
         key: &OriginDatabaseKey,
-        watermark: Option<WallTime>,
+        observation: SiteObservation,
         now: WallTime,
     ) -> SiteWatermarkStatus {
-        let is_progressing = self
-            .sites
-            .get(key)
-            .is_none_or(|site| now.since(site.last_progress_at) < STALL_TIMEOUT);
+        let is_progressing = !self.stall_timer(key, observation, now).has_expired();
         let last_arrival = self
             .traffic
             .get(&key.origin)
             .and_then(|traffic| traffic.last_batch_at);
         let has_traffic = last_arrival.is_some_and(|time| now.since(time) < STALL_TIMEOUT);
 
-        match watermark {
+        match self.local_watermark(key, observation, now) {
             Some(watermark) if now.since(watermark) < BEHIND_THRESHOLD => SiteWatermarkStatus::Current,
             Some(_) if is_progressing => SiteWatermarkStatus::Behind,
             Some(_) => SiteWatermarkStatus::Stalled,
@@ -270,7 +358,7 @@ impl SiteProgressTracker {
         let Some(site) = self.sites.get(key) else { return false };
 
         let is_watermark_stuck = now.since(site.advanced_at) >= LATE_THRESHOLD;
-        let is_progressing = now.since(site.last_progress_at) < LATE_THRESHOLD;
+        let is_progressing = site.stall_timer.elapsed() < LATE_THRESHOLD;
         self.is_writing_backlog(now) && is_watermark_stuck && is_progressing
     }
 
@@ -288,39 +376,59 @@ impl SiteProgressTracker {
     }
 }
 
+impl SiteObservation {
+    /// Converts the watermark to this node's clock. The result is never before the `previous` one.
+    fn local_watermark(self, previous: Option<WallTime>, now: WallTime) -> Option<WallTime> {
+        let mut watermark = self.watermark?;
+
+        // A result in the future means that the watermark and the lag are from different sides of a clock step.
+        if watermark + self.clock_lag <= now + MIN_CORRECTED_SKEW {
+            watermark = watermark + self.clock_lag;
+        }
+        if let Some(previous) = previous {
+            watermark = watermark.max(previous);
+        }
+        Some(watermark.min(now))
+    }
+}
+
 impl SiteWatermarkProgress {
     /// A watermark restored after a restart is treated as not having advanced since its own timestamp.
-    fn new(watermark: Option<WallTime>, now: WallTime) -> Self {
+    fn new(watermark: Option<WallTime>, stall_timer: StallTimer, now: WallTime) -> Self {
         let advanced_at = watermark.unwrap_or(now);
         Self {
             watermark,
-            last_progress_at: advanced_at,
+            local_watermark: None,
+            stall_timer,
             advanced_at,
             samples: VecDeque::new(),
             eta: None,
         }
     }
 
-    fn update(&mut self, watermark: Option<WallTime>, traffic: &OriginArrivalStats, now: WallTime) {
-        let has_advanced = watermark.is_some() && watermark != self.watermark;
+    fn update(&mut self, observation: SiteObservation, traffic: &OriginArrivalStats, now: WallTime) {
+        // A new estimate of the clock skew changes only one of the two, and is not progress.
+        let local_watermark = observation.local_watermark(self.local_watermark, now);
+        let has_advanced = local_watermark.is_some()
+            && observation.watermark != self.watermark
+            && local_watermark != self.local_watermark;
         if has_advanced {
             self.advanced_at = now;
         }
-        self.watermark = watermark;
+        self.watermark = observation.watermark;
+        self.local_watermark = local_watermark;
 
-        // The clock may have been set back.
-        self.last_progress_at = self.last_progress_at.min(now);
         self.samples
             .retain(|sample| now.since(sample.sampled_at) <= ETA_WINDOW);
 
         // Written backlog shows progress even while the watermark stands still.
         let new_position = match traffic.backlog_position {
             Some(position) => Some(position),
-            None if has_advanced => watermark,
+            None if has_advanced => local_watermark,
             None => None,
         };
         if let Some(position) = new_position {
-            self.last_progress_at = now;
+            self.stall_timer.restart();
             if now.since(position) < LATE_THRESHOLD {
                 self.samples.clear();
             } else {
@@ -328,30 +436,33 @@ impl SiteWatermarkProgress {
                     sampled_at: now,
                     position,
                     written_lines: traffic.written_lines,
+                    remaining_lines: traffic.remaining_lines,
                 });
             }
         }
 
-        self.eta = self.estimate_catch_up_time(traffic.remaining_lines, now);
+        self.eta = self.estimate_catch_up_time(now);
     }
 
     /// Extrapolates from the remaining lines if they are known, because a backlog may have been accepted in bursts.
-    /// Otherwise extrapolates the rate at which the lag shrinks.
-    fn estimate_catch_up_time(&self, remaining_lines: u64, now: WallTime) -> Option<Duration> {
+    /// Otherwise extrapolates the rate at which the lag shrinks. `None` if neither is shrinking.
+    fn estimate_catch_up_time(&self, now: WallTime) -> Option<Duration> {
         let first = self.samples.front()?;
         let last = self.samples.back()?;
         let window = last.sampled_at.since(first.sampled_at);
         let written_lines = last.written_lines - first.written_lines;
+        let drained_lines = first.remaining_lines.saturating_sub(last.remaining_lines);
+        let is_draining =
+            last.remaining_lines > 0 && drained_lines > written_lines / WRITTEN_LINES_PER_DRAINED_LINE;
+        let lag_reduction = last.position.since(first.position).saturating_sub(window);
 
-        let remaining_windows = if remaining_lines > 0 && written_lines > 0 {
-            remaining_lines as f64 / written_lines as f64
+        let remaining_windows = if is_draining {
+            last.remaining_lines as f64 / drained_lines as f64
+        } else if lag_reduction > LAG_JITTER {
+            now.since(last.position).div_duration_f64(lag_reduction)
         } else {
-            let lag = now.since(last.position);
-            let lag_reduction = last.position.since(first.position).saturating_sub(window);
-            lag.div_duration_f64(lag_reduction)
+            return None;
         };
-
-        // If the lag is not shrinking, the result is not finite and there is no ETA.
         Duration::try_from_secs_f64(remaining_windows * window.as_secs_f64()).ok()
     }
 }

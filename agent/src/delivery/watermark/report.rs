@@ -7,10 +7,11 @@ use forwarder::humanize::to_metric_path_segment;
 use serde::{Deserialize, Serialize};
 
 use super::feed::FeedWatermarkState;
-use super::progress::OriginDatabaseKey;
+use super::progress::{OriginDatabaseKey, SiteObservation};
+use super::skew::cap_at_latest_claims;
 use super::{
-    FEED_LAG_THRESHOLD, LATE_THRESHOLD, NodeEgressRoute, OutletNextHop, SiteWatermarkStatus,
-    WatermarkTracker, WatermarkTrackerState,
+    LATE_THRESHOLD, NodeEgressRoute, OutletNextHop, SiteWatermarkStatus, WatermarkTracker,
+    WatermarkTrackerState,
 };
 
 /// The watermark of one origin in one database, in `/status.json`.
@@ -36,6 +37,19 @@ pub(crate) struct WatermarkView {
     pub(crate) state: SiteWatermarkStatus,
     /// The estimated time until a site that is behind has caught up.
     pub(crate) eta_seconds: Option<u64>,
+    /// Set if the site is late through no fault of its own.
+    pub(crate) delayed_by: Option<WriterDelay>,
+}
+
+/// A delay that the reporting node has caused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum WriterDelay {
+    /// The node's outage has just ended, or the node has just started.
+    Recovery,
+    /// The node cannot receive or write the site's metrics.
+    #[serde(other)]
+    WriterOutage,
 }
 
 /// Why a watermark is late or unknown.
@@ -49,12 +63,7 @@ impl WatermarkTracker {
     pub(crate) fn views(&self, now: WallTime) -> Vec<WatermarkView> {
         let state = self.0.lock();
 
-        let mut feeds_by_origin = HashMap::<_, Vec<_>>::new();
-        for feed in state.feeds.values() {
-            for origin in feed.origins() {
-                feeds_by_origin.entry(origin).or_default().push(feed);
-            }
-        }
+        let feeds_by_origin = state.feeds_by_origin();
 
         let mut views = Vec::new();
         for ((database, origin), writers) in state.writers_per_database_origin() {
@@ -85,6 +94,49 @@ impl WatermarkTracker {
 }
 
 impl WatermarkTrackerState {
+    fn feeds_by_origin(&self) -> HashMap<&String, Vec<&FeedWatermarkState>> {
+        let mut feeds_by_origin = HashMap::<_, Vec<_>>::new();
+        for feed in self.feeds.values() {
+            for origin in feed.origins() {
+                feeds_by_origin.entry(origin).or_default().push(feed);
+            }
+        }
+        feeds_by_origin
+    }
+
+    /// Observes each origin in each of this node's databases.
+    pub(super) fn observe_sites(&self, now: WallTime) -> Vec<(OriginDatabaseKey, SiteObservation)> {
+        let feeds_by_origin = self.feeds_by_origin();
+
+        let mut observations = Vec::new();
+        for (database, origin) in self.writers_per_database_origin().into_keys() {
+            let feeds = feeds_by_origin.get(&origin).map(Vec::as_slice).unwrap_or_default();
+            let key = OriginDatabaseKey { origin, database };
+            let observation = self.observe_site(&key, feeds, now);
+            observations.push((key, observation));
+        }
+        observations
+    }
+
+    fn observe_site(
+        &self,
+        key: &OriginDatabaseKey,
+        feeds: &[&FeedWatermarkState],
+        now: WallTime,
+    ) -> SiteObservation {
+        let clock_lag = self.clock_lag(&key.origin);
+        let mut watermark = self.complete_until(&key.database, &key.origin, feeds);
+        if !clock_lag.is_zero() {
+            watermark = watermark.map(|time| cap_at_latest_claims(time, &key.origin, feeds.iter().copied()));
+        }
+
+        SiteObservation {
+            watermark,
+            clock_lag,
+            is_hidden_by_local_outage: self.is_hidden_by_local_outage(key, feeds, now),
+        }
+    }
+
     /// Describes the watermark of a site whose metrics arrive on `feeds`.
     fn site_view(
         &self,
@@ -95,6 +147,7 @@ impl WatermarkTrackerState {
     ) -> WatermarkView {
         let OriginDatabaseKey { origin, database } = key;
         let watermark = self.complete_until(database, origin, feeds).map(|time| time.min(now));
+        let observation = self.observe_site(key, feeds, now);
         let mut view = WatermarkView {
             origin: origin.clone(),
             database: database.clone(),
@@ -104,30 +157,48 @@ impl WatermarkTrackerState {
                 .plan
                 .written_by_one_group
                 .contains(&(database.clone(), origin.clone())),
-            state: self.progress.classify_site(key, watermark, now),
+            state: self.progress.classify_site(key, observation, now),
             ..WatermarkView::default()
         };
 
         let is_behind = view.state == SiteWatermarkStatus::Behind;
-        if is_behind {
+        if is_behind && observation.is_hidden_by_local_outage {
+            view.delayed_by = Some(WriterDelay::WriterOutage);
+        } else if is_behind {
             view.eta_seconds = self.progress.eta(key, now).map(|eta| eta.as_secs());
+            if self.progress.stall_timer(key, observation, now).is_recovering() {
+                view.delayed_by = Some(WriterDelay::Recovery);
+            }
         }
 
-        let is_late = watermark.is_none_or(|time| now.since(time) >= LATE_THRESHOLD);
-        let delay = if is_behind && self.progress.is_queued_behind_backlog(key, now) {
+        let local_watermark = self.progress.local_watermark(key, observation, now);
+        let is_late = local_watermark.is_none_or(|time| now.since(time) >= LATE_THRESHOLD);
+        let site_time = now - observation.clock_lag;
+        let node = &self.plan.node;
+
+        let delay = if let Some(writer_delay) = view.delayed_by {
+            let reason = match writer_delay {
+                WriterDelay::WriterOutage => format!("{node} cannot receive or write its metrics"),
+                WriterDelay::Recovery => format!("{node} has just resumed delivery"),
+            };
+            WatermarkDelayCause { reason, blocking_node: node.clone() }
+        } else if is_behind && self.progress.is_queued_behind_backlog(key, now) {
             WatermarkDelayCause {
                 reason: "the consumers are working through a backlog".to_owned(),
                 blocking_node: self.plan.node.clone(),
             }
         } else if is_late {
-            self.explain_delay(origin, feeds, now)
+            self.explain_delay(origin, feeds, site_time)
         } else {
+            if !observation.clock_lag.is_zero() {
+                view.waits_for = Some(format!("its clock is behind the clock of {node}"));
+            }
             return view;
         };
 
-        let mut silent_feeds = feeds
-            .iter()
-            .filter(|feed| feed.config.sender == delay.blocking_node && !feed.has_recent_watermark(now));
+        let mut silent_feeds = feeds.iter().filter(|feed| {
+            feed.config.sender == delay.blocking_node && !feed.has_recent_watermark(site_time)
+        });
         view.blocked_link = silent_feeds
             .find_map(|feed| feed.config.link_name())
             .map(str::to_owned);
@@ -198,9 +269,7 @@ impl WatermarkTrackerState {
         // A feed with an unknown watermark counts as the slowest, because `None` sorts first.
         let slowest_feed = feeds.iter().min_by_key(|feed| feed.effective_watermark(origin));
         if let Some(feed) = slowest_feed
-            && feed
-                .effective_watermark(origin)
-                .is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
+            && feed.is_late(origin, now)
         {
             let query_errors = &self.reconciliation.query_errors;
             return WatermarkDelayCause {

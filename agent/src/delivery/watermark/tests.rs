@@ -3,7 +3,7 @@
 mod sites;
 
 use forwarder::wire::SendSeq;
-use forwarder::{Epoch, TimeRange};
+use forwarder::{BatchOrigin, Epoch, TimeRange};
 use futures_util::FutureExt as _;
 use topology::Topology;
 
@@ -214,6 +214,9 @@ fn many_origins_need_several_watermarks() {
         ..WatermarkClaim::default()
     };
     let watermarks = WatermarkMessage {
+        downtimes: vec![AgentDowntime { node: name.clone(), first_ms: now, last_ms: now }; 4],
+        reader_offsets_ms: BTreeMap::new(),
+        slow_origins_ms: BTreeMap::new(),
         started_ms: None,
         replays: None,
         mesh: name.clone(),
@@ -473,12 +476,12 @@ fn a_gap_has_its_range_and_the_time_at_which_it_was_filled() {
     for (now, until) in
         [(100, 90), (150, 90), (200, 90), (300, 90), (310, 150), (320, 200), (330, 320), (340, 330)]
     {
-        let view = WatermarkView {
-            origin: "us".to_owned(),
-            until_ms: Some(at_second(until)),
-            ..WatermarkView::default()
+        let site = gaps::LocalSiteWatermark {
+            key: progress::OriginDatabaseKey { origin: "us".to_owned(), database: String::new() },
+            watermark: Some(at_second(until)),
+            clock_lag: Duration::ZERO,
         };
-        gaps.update(&[view], at_second(now));
+        gaps.update(vec![site], at_second(now));
 
         // The node restarts while the gap is open.
         if now == 200 {
@@ -492,6 +495,7 @@ fn a_gap_has_its_range_and_the_time_at_which_it_was_filled() {
         first_ms: at_second(90),
         last_ms: at_second(300),
         filled_ms: Some(at_second(330)),
+        ..DeliveryGap::default()
     };
     assert_eq!(gaps.to_vec(), [expected]);
 }

@@ -31,6 +31,7 @@ impl NodeMonitor {
 
         let mut peers = self.0.peers.views(now);
         peers.retain(|peer| !self.has_paused_link_to(&peer.name));
+        peers.retain(|peer| !self.0.peers.is_silence_excused(&peer.name, now.steady()));
 
         let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
         let is_reload_overdue = topology
@@ -151,6 +152,7 @@ impl NodeMonitor {
             duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
             spool_created_ms: self.0.delivery.watermarks.spool_created_at(),
             gaps: self.0.delivery.watermarks.gaps(),
+            downtimes: self.0.delivery.watermarks.downtimes(),
             database_restarts: replay_state.restarts,
             replays: replay_state.replays,
             carbon: self.0.carbon.counters(),

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use forwarder::{ClockReading, WallTime};
+use forwarder::{ClockReading, LinkState, WallTime};
 use line::InputKind;
 use spool::{ReadConsistency, Spool, SpoolClosedError, SpoolReadError, SpoolReport};
 
 use super::{MonitoredComponents, MonitoredLink, NodeMonitor};
+use crate::delivery::watermark::LocalOutages;
 use crate::ingest::intake::DEFAULT_QUEUE;
+use crate::status::next_hop::NextHopKind;
 use crate::status::outages::OutageTracker;
 use crate::status::{NodeKind, NodeStatus, losses};
 
@@ -29,11 +31,49 @@ impl NodeMonitor {
         self.0.intake.producers().tick(now);
         self.0.intake.cardinality().tick(now);
 
-        if self.is_draining() || self.0.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
+        let is_rejecting = self.is_draining() || self.0.intake.full_queues().is_queue_full(DEFAULT_QUEUE);
+        if is_rejecting {
             self.lock_state().last_rejected_at = Some(now.steady());
         }
 
+        self.report_local_outages(is_rejecting, now);
+        self.report_sender_clocks(now);
         self.update_from_spool_report(MonitorTickKind::Periodic).await
+    }
+
+    /// Stops the stall and silence timers of the sites that this node cannot observe.
+    fn report_local_outages(&self, is_rejecting: bool, now: ClockReading) {
+        let components = self.components();
+
+        // A consumer's metrics bypass its spool.
+        let is_rejecting = is_rejecting && components.node.kind == NodeKind::Agent;
+        let mut outages = LocalOutages { is_rejecting, ..LocalOutages::default() };
+        for link in &components.links {
+            let state = link.watch.status().state;
+            if state == LinkState::Up {
+                continue;
+            }
+
+            // An unreachable agent is not a local outage, because it may be the site that has failed.
+            for next_hop in &link.next_hops {
+                if let Some(database) = &next_hop.database {
+                    outages.databases.insert(database.clone());
+                } else if next_hop.kind == NextHopKind::Broker || state == LinkState::Paused {
+                    outages.sources.insert(next_hop.name.clone());
+                }
+            }
+        }
+
+        self.0
+            .peers
+            .tick(|peer| !is_rejecting && !outages.sources.contains(peer), now.steady());
+        self.0.delivery.watermarks.set_local_outages(outages);
+    }
+
+    fn report_sender_clocks(&self, now: ClockReading) {
+        let clocks = self.0.peers.clocks().prune_and_list_clocks(now);
+        let offsets = clocks.into_iter().map(|clock| (clock.node, clock.ahead_ms)).collect();
+        self.0.delivery.watermarks.set_sender_clocks(&offsets);
     }
 
     /// Updates the forecasts one last time before shutdown, and logs every loss that has not been logged yet.

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use SiteWatermarkStatus::{Behind, Current, Stalled, Unknown};
-use forwarder::Lane;
+use forwarder::{ClockOffset, ClockReading, Lane};
 
 use super::*;
 
@@ -81,7 +81,7 @@ fn a_replay_that_holds_back_the_watermarks_is_no_stall_while_it_advances() {
     let [mut sa, mut us, mut writer] = mesh();
     simulate(&mut writer, &mut [&mut sa, &mut us], 10..100);
 
-    writer.watermark_tracker.on_replay_progress(at_second(400));
+    writer.watermark_tracker.on_replay_progress();
     assert_eq!(simulate(&mut writer, &mut [], 400..500), [Behind; 2]);
     assert_eq!(simulate(&mut writer, &mut [], 500..600), [Stalled; 2]);
 }
@@ -104,7 +104,7 @@ fn a_site_that_drains_its_own_backlog_has_an_eta() {
     let [_, mut us, mut consumer] = mesh();
     for second in (3600..3800).step_by(10) {
         us.backlog.unknown_site = Some(TimeRange::from_instant(at_second(4 * (second - 3600))));
-        assert_eq!(simulate(&mut consumer, &mut [&mut us], second..second + 1)[1] == Behind, second > 3600);
+        assert_eq!(simulate(&mut consumer, &mut [&mut us], second..second + 1)[1], Behind);
     }
 
     assert_eq!(consumer.watermark_tracker.views(at_second(3790))[1].eta_seconds, Some(1010));
@@ -241,4 +241,186 @@ fn a_spool_that_is_abandoned_for_the_earlier_one_is_unverified() {
         .map(|range| (range.first_ms, range.last_ms))
         .collect();
     assert_eq!(ranges, [(at_second(199), at_second(900))]);
+}
+
+fn set_database_down(writer: &WatermarkTestNode, is_down: bool) {
+    let mut outages = LocalOutages::default();
+    if is_down {
+        outages
+            .databases
+            .insert(writer.watermark_tracker.views(at_second(0)).remove(0).database);
+    }
+    writer.watermark_tracker.set_local_outages(outages);
+}
+
+#[test]
+fn only_a_dead_site_stalls_after_an_outage_of_the_consumer() {
+    for fault in ["link", "suspension", "restart"] {
+        let [mut sa, mut us, mut consumer] = mesh();
+        simulate(&mut consumer, &mut [&mut sa, &mut us], 10..200);
+
+        if fault == "link" {
+            simulate(&mut consumer, &mut [], 200..290);
+            set_database_down(&consumer, true);
+            assert_eq!(simulate(&mut consumer, &mut [], 290..900), [Behind; 2]);
+            set_database_down(&consumer, false);
+        } else if fault == "restart" {
+            let snapshot = consumer.watermark_tracker.snapshot_for_file();
+            consumer = WatermarkTestNode::new(TWO_SITE_TOPOLOGY, "c");
+            consumer.watermark_tracker.restore(snapshot, at_second(900));
+        }
+
+        assert_eq!(simulate(&mut consumer, &mut [], 900..960), [Behind; 2], "{fault}");
+        assert_eq!(consumer.update_and_view(at_second(960)).delayed_by, Some(WriterDelay::Recovery));
+        assert_eq!(simulate(&mut consumer, &mut [&mut sa], 970..1060), [Current, Stalled], "{fault}");
+
+        set_database_down(&consumer, true);
+        assert_eq!(simulate(&mut consumer, &mut [], 1060..1500), [Behind, Stalled], "{fault}");
+    }
+}
+
+#[test]
+fn brief_reconnects_do_not_hide_a_dead_site() {
+    let [mut sa, mut us, mut consumer] = mesh();
+    simulate(&mut consumer, &mut [&mut sa, &mut us], 10..100);
+
+    for second in (100..360).step_by(10) {
+        set_database_down(&consumer, second % 60 == 0);
+        simulate(&mut consumer, &mut [&mut sa], second..second + 1);
+    }
+    assert_eq!(consumer.update_and_view(at_second(360)).state, Stalled);
+}
+
+#[test]
+fn a_site_does_not_stall_while_its_replay_advances() {
+    let [_, mut us, mut consumer] = mesh();
+    simulate(&mut consumer, &mut [&mut us], 10..100);
+    us.backlog.unknown_site = Some(TimeRange::from_instant(at_second(50)));
+    let backlog = us.watermark_tracker.plan().outlets[0].backlog.clone();
+
+    for second in (100..900).step_by(10) {
+        let mut progress = ReportedReplayProgress::default();
+        progress.remaining = 1000 - i64::unsigned_abs(second).min(600);
+        us.watermark_tracker.set_replay_progress(&backlog, vec![progress]);
+
+        let state = simulate(&mut consumer, &mut [&mut us], second..second + 1)[1];
+        assert_eq!(state == Stalled, second >= 750, "{second}");
+    }
+}
+
+fn set_sender_clock(receiver: &WatermarkTestNode, sender: &str, ahead_seconds: i64) {
+    let offsets = [(sender.to_owned(), ClockOffset(ahead_seconds * 1000))].into();
+    receiver.watermark_tracker.set_sender_clocks(&offsets);
+}
+
+#[test]
+fn a_clock_that_is_stepped_and_corrected_causes_no_delay_and_no_gap() {
+    for (site_error, consumer_error) in [(-600, 0), (600, 0), (0, 600), (0, -600)] {
+        let [_, mut us, mut consumer] = mesh();
+        for second in (1000..3000).step_by(10) {
+            let is_wrong = i64::from((1200..2400).contains(&second));
+            let now = at_second(second + is_wrong * consumer_error);
+            let wall_offset = now.offset_from(at_second(second));
+            consumer
+                .watermark_tracker
+                .adjust_for_clock_steps(ClockReading { wall: now, wall_offset });
+
+            let is_measured = i64::from((1230..2400).contains(&second));
+            set_sender_clock(&consumer, "us", is_measured * (site_error - consumer_error));
+            let is_late = consumer.watermark_tracker.views(now)[1].state <= Behind;
+            assert!(!is_late, "{site_error} {consumer_error} {second}");
+
+            let site_time = at_second(second + is_wrong * site_error);
+            consumer.receive_from_broker(&us.update(&SeqRangeSet::default(), site_time), now);
+            assert_eq!(
+                consumer.update_and_view(now).state,
+                Current,
+                "{site_error} {consumer_error} {second}"
+            );
+        }
+        assert_eq!(consumer.watermark_tracker.gaps(), []);
+    }
+}
+
+#[test]
+fn a_slow_clock_behind_a_hub_is_current_until_the_site_dies() {
+    let topology = HUB_TOPOLOGY.replace("[h1, h2]", "h1");
+    let [mut us, mut hub, mut eu] = ["us", "h1", "eu"].map(|name| WatermarkTestNode::new(&topology, name));
+
+    for second in (9000..9800).step_by(10) {
+        let now = at_second(second);
+        let error = if second < 9100 { 0 } else { -3600 };
+        if second <= 9500 {
+            let watermarks = us.update(&SeqRangeSet::default(), at_second(second + error));
+            hub.watermark_tracker
+                .process_watermark(Some("us"), &watermarks[0], now);
+        }
+        set_sender_clock(&hub, "us", error);
+        hub.send_watermarks(&eu, now);
+        set_sender_clock(&eu, "h1", 0);
+
+        let expected = match second {
+            ..9620 => Current,
+            9620..9650 => Behind,
+            _ => Stalled,
+        };
+        assert_eq!(eu.update_and_view(now).state, expected, "{second}");
+    }
+}
+
+#[test]
+fn a_constant_lag_has_no_eta_and_leaves_no_gap_if_it_was_clock_skew() {
+    let [_, mut us, mut consumer] = mesh();
+    for second in (1000..1500).step_by(10) {
+        let site_time = at_second(second - 600 + second % 7);
+        consumer.receive_from_broker(&us.update(&SeqRangeSet::default(), site_time), at_second(second));
+
+        let view = consumer.update_and_view(at_second(second));
+        assert_eq!((view.state, view.eta_seconds), (Behind, None));
+    }
+
+    set_sender_clock(&consumer, "us", -600);
+    assert_eq!(consumer.update_and_view(at_second(1500)).state, Current);
+    assert_eq!(consumer.watermark_tracker.gaps(), []);
+}
+
+#[test]
+fn a_watermark_returns_the_clock_offset_from_a_reply() {
+    let [_, mut us, consumer] = mesh();
+    for (reply_second, expected) in [(700, Some(ClockOffset(-600_000))), (100, None)] {
+        us.watermark_tracker
+            .record_reader_clock("c", at_second(reply_second), at_second(100));
+        let watermarks = us.update(&SeqRangeSet::default(), at_second(100));
+
+        let sender = consumer
+            .watermark_tracker
+            .record_watermark_arrival(&watermarks[0], at_second(reply_second));
+        assert_eq!(sender.unwrap().reply_offset, expected);
+    }
+}
+
+#[test]
+fn the_gap_of_a_dead_agent_is_permanent_and_the_gap_of_a_cut_link_is_filled() {
+    let [mut sa, mut us, mut consumer] = mesh();
+    simulate(&mut consumer, &mut [&mut sa, &mut us], 10..100);
+    simulate(&mut consumer, &mut [], 100..460);
+    us.watermark_tracker
+        .record_own_downtime(TimeRange { first: at_second(90), last: at_second(450) });
+    simulate(&mut consumer, &mut [&mut sa, &mut us], 460..470);
+
+    let mut restarted = WatermarkTestNode::new(TWO_SITE_TOPOLOGY, "c");
+    restarted
+        .watermark_tracker
+        .restore(consumer.watermark_tracker.snapshot_for_file(), at_second(470));
+    simulate(&mut restarted, &mut [&mut sa, &mut us], 470..500);
+
+    for node in [consumer, restarted] {
+        let gaps = node.watermark_tracker.gaps();
+        let outcomes: Vec<_> = gaps
+            .iter()
+            .map(|gap| (gap.origin.as_str(), gap.filled_ms, gap.downtime_seconds))
+            .collect();
+        assert_eq!(outcomes, [("us", None, 360), ("sa", Some(at_second(460)), 0)]);
+        assert_eq!(node.watermark_tracker.downtimes(), us.watermark_tracker.downtimes());
+    }
 }

@@ -1,0 +1,74 @@
+//! Detects an agent's own downtime, from the modification time of a file that it touches while it runs.
+//!
+//! The file is empty and never synced, so it needs no free space and delays no commit. After a power failure its time
+//! may be too early, which only lengthens the recorded downtime.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
+use tokio::fs;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::delivery::watermark::WatermarkTracker;
+use crate::state_file;
+
+const HEARTBEAT_FILE: &str = "heartbeat";
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// A shorter interruption is an ordinary restart.
+const MIN_DOWNTIME: Duration = Duration::from_secs(30);
+
+/// Records the time since an agent last ran in the spool directory `dir`. Call this before the first watermark is sent.
+pub(super) async fn record_downtime_before_start(dir: &Path, tracker: &WatermarkTracker, now: WallTime) {
+    if let Some(last_heartbeat) = read_modification_time(&dir.join(HEARTBEAT_FILE)).await {
+        record_if_downtime(TimeRange { first: last_heartbeat, last: now }, tracker);
+    }
+}
+
+/// Touches the file in `dir` until `stop`, and records the periods in which the process was suspended.
+pub(super) async fn run(dir: PathBuf, tracker: WatermarkTracker, clock: Clock, stop: CancellationToken) {
+    let file = dir.join(HEARTBEAT_FILE);
+    touch(&file, clock.now()).await;
+
+    while !stop.is_cancelled() {
+        let slept_at = clock.steady();
+        stop.run_until_cancelled(sleep(HEARTBEAT_INTERVAL)).await;
+
+        let now = clock.read();
+        record_if_downtime(TimeRange { first: now.to_wall(slept_at), last: now.wall }, &tracker);
+        touch(&file, now.wall).await;
+    }
+}
+
+fn record_if_downtime(period: TimeRange, tracker: &WatermarkTracker) {
+    let duration = period.last.since(period.first);
+    if duration >= MIN_DOWNTIME {
+        tracing::info!(
+            "the agent was not running for {}, and accepted no metrics in that time",
+            RoundedDuration(duration)
+        );
+        tracker.record_own_downtime(period);
+    }
+}
+
+async fn read_modification_time(file: &Path) -> Option<WallTime> {
+    let modified_at = fs::metadata(file).await.ok()?.modified().ok()?;
+    Some(WallTime::EPOCH + modified_at.duration_since(UNIX_EPOCH).ok()?)
+}
+
+async fn touch(file: &Path, now: WallTime) {
+    let time = UNIX_EPOCH + now.since(WallTime::EPOCH);
+    let set_time = move |path| {
+        File::options()
+            .create(true)
+            .append(true)
+            .open(path)?
+            .set_modified(time)
+    };
+
+    if let Err(error) = state_file::run_on_blocking_thread(file, set_time).await {
+        tracing::debug!(file = %file.display(), %error, "cannot record that the agent is running");
+    }
+}

@@ -85,6 +85,14 @@ impl ReplayManager {
         self.update_coordinator(|coordinator| coordinator.start_manual(range, site, now))
     }
 
+    /// Whether an operator has successfully replayed the deliveries from `first` to `last`, from all sites.
+    pub(crate) fn was_replayed_manually(&self, first: WallTime, last: WallTime) -> bool {
+        self.coordinator
+            .lock()
+            .find_complete_manual_replay(TimeRange { first, last })
+            .is_some()
+    }
+
     /// The requests to include in a reply to `agent`.
     pub(crate) fn requests_for(&self, agent: &str, now: WallTime) -> Vec<ReplayRequest> {
         self.coordinator.lock().requests_for(agent, now)

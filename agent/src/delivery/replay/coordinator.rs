@@ -204,7 +204,8 @@ impl ReplayCoordinator {
             match previous_state {
                 RestartRecoveryState::Waiting => self.start_replay_if_due(index, now),
                 RestartRecoveryState::Replaying => self.finish_recovery_if_done(index, now),
-                RestartRecoveryState::Replayed | RestartRecoveryState::Unverified => {}
+                RestartRecoveryState::Unverified => self.verify_if_replayed_manually(index, now),
+                RestartRecoveryState::Replayed => {}
             }
 
             if self.state.restarts[index].state != previous_state {
@@ -297,6 +298,39 @@ impl ReplayCoordinator {
             reason += &format!(", and {other_failures} more failed");
         }
         restart.mark_unverified(reason, now);
+    }
+
+    fn verify_if_replayed_manually(&mut self, index: usize, now: WallTime) {
+        let restart = &self.state.restarts[index];
+        let range = TimeRange { first: restart.first_ms, last: restart.last_ms };
+        let Some(replay) = self.find_complete_manual_replay(range) else {
+            return;
+        };
+
+        let restart = &mut self.state.restarts[index];
+        restart.state = RestartRecoveryState::Replayed;
+        restart.replay = Some(replay);
+        restart.ended_ms = Some(now);
+        restart.reason = None;
+    }
+
+    /// The ID of an operator's replay in which every source has delivered all of `range` again.
+    pub(super) fn find_complete_manual_replay(&self, range: TimeRange) -> Option<u32> {
+        for replay in self.state.replays.iter().filter(|replay| replay.is_manual()) {
+            let covers_range =
+                replay.first_ms <= range.first && range.last <= replay.last_ms.min(replay.started_ms);
+            let covers_all_sites = replay.sources.len() >= self.plan.manual_sources.len();
+            if covers_range
+                && covers_all_sites
+                && replay
+                    .sources
+                    .iter()
+                    .all(|source| source.state == ReplaySourceState::Done)
+            {
+                return Some(replay.id);
+            }
+        }
+        None
     }
 
     pub(super) fn start_manual(

@@ -10,6 +10,7 @@ use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
 use crate::clients::client_errors::ClientErrorKind;
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::delivery::watermark::WatermarkView;
+use crate::status::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
 use crate::status::gauges::NodeMetricsSnapshot;
 use crate::status::health::PeerHealthReport;
 use crate::status::inputs::InputActivityView;
@@ -18,6 +19,8 @@ use crate::status::{
     IncompleteTopologyReload, NodeStatus, OutageView, REVISION, SpoolForecastView, catch_up, health, problems,
 };
 
+/// The estimated start of carbon's drops varies by up to this much between polls.
+const DROP_START_TOLERANCE: Duration = Duration::from_secs(60);
 /// Rejected producers may take this long to reconnect.
 const PRODUCER_RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
@@ -67,7 +70,7 @@ impl NodeMonitor {
                 now.wall,
             ),
             databases,
-            carbon: self.0.carbon.counters(),
+            carbon: self.unrepaired_carbon_drops(),
             database_restarts: self.0.delivery.replays.state().restarts,
             watermarks: self.site_watermarks(&report, now),
             unverified: self.0.delivery.watermarks.unverified_ranges(),
@@ -155,7 +158,7 @@ impl NodeMonitor {
             downtimes: self.0.delivery.watermarks.downtimes(),
             database_restarts: replay_state.restarts,
             replays: replay_state.replays,
-            carbon: self.0.carbon.counters(),
+            carbon: self.unrepaired_carbon_drops(),
             acks: self.0.delivery.acks.view(),
             peers: self.0.peers.views(now),
             peer_health: self.peer_health_reports(now),
@@ -182,6 +185,22 @@ impl NodeMonitor {
 
         status.problems = problems::diagnose_node(&status);
         Ok(status)
+    }
+
+    /// carbon's drops and counter gaps, except those that a replay has repaired.
+    fn unrepaired_carbon_drops(&self) -> Vec<CarbonDropStatus> {
+        let replays = &self.0.delivery.replays;
+
+        let mut servers = self.0.carbon.counters();
+        for server in &mut servers {
+            server.drops.retain(|drops| {
+                !replays.was_replayed_manually(drops.first_ms + DROP_START_TOLERANCE, drops.last_ms)
+            });
+            server
+                .gap
+                .take_if(|gap| replays.was_replayed_manually(gap.first_ms - MAX_TIME_IN_CACHE, gap.last_ms));
+        }
+        servers
     }
 
     /// The last reload, if it did not fully apply the topology file.

@@ -214,3 +214,28 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
 
     assert_eq!(writer.restart_states(), [RestartRecoveryState::Unverified]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_complete_manual_replay_verifies_a_restart() {
+    let mut writer = CoordinatorFixture::new(None);
+    writer.observe("a", &[Refused, Connected]);
+
+    for (first, uncovered_ms, expected) in [
+        (START, None, RestartRecoveryState::Unverified),
+        (START - WINDOW, Some(1000), RestartRecoveryState::Unverified),
+        (START - WINDOW, None, RestartRecoveryState::Replayed),
+    ] {
+        let range = TimeRange { first, last: writer.now };
+        let id = writer.coordinator.start_manual(range, None, writer.now).unwrap();
+        let progress = ReportedReplayProgress {
+            id,
+            is_done: true,
+            uncovered_ms,
+            ..ReportedReplayProgress::default()
+        };
+        writer.receive_report(writer.now, Some(vec![progress]));
+        writer.advance_seconds(1).await;
+
+        assert_eq!(writer.restart_states(), [expected]);
+    }
+}

@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::path::Path;
 
+use topology::text::pluralize;
+
 /// Formats a number with thousands separators.
 pub fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
@@ -17,6 +19,11 @@ pub fn format_thousands(number: u64) -> String {
         text.push(digit);
     }
     text
+}
+
+/// Formats a count with thousands separators and its noun: `1 batch` or `1,200 batches`.
+pub fn format_count(count: u64, singular: &str, plural: &str) -> String {
+    format!("{} {}", format_thousands(count), pluralize(count, singular, plural))
 }
 
 /// Formats a number of bytes.
@@ -72,6 +79,12 @@ mod tests {
     fn thousands_are_separated_by_commas() {
         let texts = [0, 12, 999, 1000, 12_345, 999_999, 1_000_000].map(format_thousands);
         assert_eq!(texts, ["0", "12", "999", "1,000", "12,345", "999,999", "1,000,000"]);
+    }
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        let texts = [0, 1, 1001].map(|count| format_count(count, "batch", "batches"));
+        assert_eq!(texts, ["0 batches", "1 batch", "1,001 batches"]);
     }
 
     #[test]

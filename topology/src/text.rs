@@ -1,4 +1,4 @@
-//! Handles byte-order marks, UTF-16 and invisible characters in user-supplied text.
+//! Handles byte-order marks, UTF-16 and invisible characters in user-supplied text, and formats words for messages.
 
 use std::fmt::{self, Display, Write};
 
@@ -121,6 +121,15 @@ pub fn shell_quote(path: &std::path::Path) -> String {
         text.into_owned()
     } else {
         format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
+/// Returns the form of a word or phrase that agrees with `count`.
+pub fn pluralize<'a>(count: impl TryInto<u64>, singular: &'a str, plural: &'a str) -> &'a str {
+    if matches!(count.try_into(), Ok(1)) {
+        singular
+    } else {
+        plural
     }
 }
 

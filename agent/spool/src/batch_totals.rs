@@ -4,6 +4,7 @@ use std::fmt;
 
 use rusqlite::Row;
 use serde::{Deserialize, Serialize};
+use topology::text::pluralize;
 
 /// The approximate file space of one batch's rows, excluding its body.
 const ROW_BYTES_PER_BATCH: u64 = 150;
@@ -22,7 +23,9 @@ pub struct BatchTotals {
 
 impl fmt::Display for BatchTotals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} lines in {} batches of {} bytes", self.lines, self.batches, self.bytes)
+        let lines = pluralize(self.lines, "line", "lines");
+        let batches = pluralize(self.batches, "batch", "batches");
+        write!(f, "{} {lines} in {} {batches} of {} bytes", self.lines, self.batches, self.bytes)
     }
 }
 

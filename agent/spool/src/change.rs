@@ -9,7 +9,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use forwarder::WallTime;
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::format_count;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, ShardLinkName};
@@ -212,8 +212,8 @@ pub enum SpoolChangeError {
     Spool(#[from] SpoolError),
     /// A replay has run out of space, and its link is not freeing any.
     #[error(
-        "the replay stopped after {} metrics, because the spool or the link is near its `max_size` and the link is not \
-         delivering: run the command again once the agent is running and the link is up, or choose another `--link`", format_thousands(*lines)
+        "the replay stopped after {}, because the spool or the link is near its `max_size` and the link is not \
+         delivering: run the command again once the agent is running and the link is up, or choose another `--link`", format_count(*lines, "metric", "metrics")
     )]
     OutOfSpace {
         /// Number of metrics replayed so far.

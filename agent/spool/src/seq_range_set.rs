@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use forwarder::Epoch;
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::format_count;
 use forwarder::wire::{MAX_SEND_SEQ, SendSeq};
 use serde::{Deserialize, Serialize};
 
@@ -214,7 +214,11 @@ impl fmt::Display for SeqRangesDisplay<'_> {
 
         let omitted_count = self.0.len().saturating_sub(MAX_DISPLAYED_RANGES);
         if omitted_count > 0 {
-            write!(f, ", and {} more ranges (--json lists all)", format_thousands(omitted_count as u64))?;
+            write!(
+                f,
+                ", and {} (--json lists all)",
+                format_count(omitted_count as u64, "more range", "more ranges")
+            )?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
-use forwarder::humanize::{ShellWord, format_thousands};
+use forwarder::humanize::{ShellWord, format_count, format_thousands};
 use forwarder::{LinkState, WallTime};
 use spool::{DropReason, LossEntry};
 use tokio::time::Instant;
@@ -262,9 +262,9 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
             progressed_at = Instant::now();
         } else if timeout.is_none() && progressed_at.elapsed() >= ACK_TIMEOUT {
             bail!(
-                "no consumer has acknowledged {} metrics; check the consumers and their database, and run this command \
+                "no consumer has acknowledged {}; check the consumers and their database, and run this command \
                  again. Keep this spool, because it may have the only copy",
-                format_thousands(unsent + unacknowledged)
+                format_count(unsent + unacknowledged, "metric", "metrics")
             );
         }
 
@@ -283,10 +283,10 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
 
         let remaining = match unsent {
             0 => format!(
-                "{} metrics waiting for a consumer's acknowledgement",
-                format_thousands(unacknowledged)
+                "{} waiting for a consumer's acknowledgement",
+                format_count(unacknowledged, "metric", "metrics")
             ),
-            _ => format!("{} metrics left to send", format_thousands(unsent)),
+            _ => format!("{} left to send", format_count(unsent, "metric", "metrics")),
         };
         if Instant::now() >= next_print_at {
             next_print_at = Instant::now() + PROGRESS_INTERVAL;
@@ -362,7 +362,7 @@ fn verify_and_summarize_drain(status: &NodeStatus) -> Result<String> {
         return Ok(message);
     }
     Ok(format!(
-        "{message}; if you delete its spool, {} held metrics can no longer be replayed",
-        format_thousands(held_lines)
+        "{message}; if you delete its spool, {} can no longer be replayed",
+        format_count(held_lines, "held metric", "held metrics")
     ))
 }

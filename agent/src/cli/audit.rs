@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::{format_count, format_thousands};
 use serde::Serialize;
 use spool::SeqRangeSet;
 
@@ -229,7 +229,7 @@ impl AuditReport {
         match self.unexplained_batch_count() {
             0 => Ok(()),
             1 => Err(anyhow!("1 batch is unexplained").into()),
-            count => Err(anyhow!("{} batches are unexplained", format_thousands(count)).into()),
+            count => Err(anyhow!("{} unexplained", format_count(count, "batch is", "batches are")).into()),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::{format_count, format_thousands};
 use forwarder::{Clock, RoundedDuration};
 use tokio::time::{Instant, sleep};
 
@@ -151,15 +151,15 @@ async fn wait_for_replay(dir: &Path, id: u32, timeout: Option<Duration>) -> Resu
 }
 
 fn describe_progress(source: &ReplaySourceProgress) -> String {
-    let metrics = format_thousands(source.metrics);
+    let metrics = format_count(source.metrics, "metric", "metrics");
     let details = match (source.state, source.covered_since_ms) {
         (ReplaySourceState::Sending, _) if source.metrics > 0 => {
-            format!(": {} of {metrics} metrics left", format_thousands(source.remaining))
+            format!(": {} of {metrics} left", format_thousands(source.remaining))
         }
-        (ReplaySourceState::Done, _) => format!(": {metrics} metrics"),
+        (ReplaySourceState::Done, _) => format!(": {metrics}"),
         (ReplaySourceState::Partial, Some(since)) => {
             format!(
-                ": replayed {metrics} metrics, but deliveries until {} UTC may be missing",
+                ": replayed {metrics}, but deliveries until {} UTC may be missing",
                 format_date_time(since)
             )
         }
@@ -192,6 +192,6 @@ fn report_replay_result(replay: &ReplayRequestProgress) -> Result<()> {
         .iter()
         .map(|source| source.metrics)
         .fold(0, u64::saturating_add);
-    writeln!(io::stdout(), "done: {} metrics", format_thousands(metrics))?;
+    writeln!(io::stdout(), "done: {}", format_count(metrics, "metric", "metrics"))?;
     Ok(())
 }

@@ -16,6 +16,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use topology::text::EscapedBytes;
+use topology::text::pluralize;
 
 use crate::cli::query::block_on;
 use crate::cli::{CliError, StopSignals};
@@ -49,7 +50,9 @@ pub(super) fn run(arguments: &TestSinkArguments) -> Result<(), CliError> {
         print_lines_until_shutdown(&listener, signals.wait_for_signal()).await
     })??;
 
-    writeln!(io::stdout(), "{} metrics, {} of them duplicates", stats.metrics, stats.duplicates)?;
+    let metrics = pluralize(stats.metrics, "metric", "metrics");
+    let duplicates = pluralize(stats.duplicates, "a duplicate", "duplicates");
+    writeln!(io::stdout(), "{} {metrics}, {} of them {duplicates}", stats.metrics, stats.duplicates)?;
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Subcommand;
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::{format_count, format_thousands};
 use forwarder::{Clock, WallTime};
 use spool::{BatchInBackoff, DeadLetter, ReadOnlySpool, SpoolChangeError, StoredBatch, StoredBatchFilter};
 
@@ -142,7 +142,7 @@ fn verify(spool: &ReadOnlySpool) -> Result<(), CliError> {
     for error in &errors {
         writeln!(out, "{error}")?;
     }
-    Err(anyhow!("found {} errors in the spool", errors.len()).into())
+    Err(anyhow!("found {} in the spool", format_count(errors.len() as u64, "error", "errors")).into())
 }
 
 fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
@@ -210,8 +210,10 @@ fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
 
     // Report corruption even if writing has failed too.
     if unreadable_batches > 0 {
-        let error =
-            anyhow!("{unreadable_batches} batches cannot be read; run `packetboat spool verify` for details");
+        let error = anyhow!(
+            "{} cannot be read; run `packetboat spool verify` for details",
+            format_count(unreadable_batches, "batch", "batches")
+        );
         return Err(error.into());
     }
     result?;

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufWriter, Read as _, Write};
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::{format_count};
 use forwarder::remote_write::{
     RemoteWriteItem, RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion, is_remote_write_chunk,
 };
@@ -43,10 +43,10 @@ pub(super) fn run(arguments: &TapArguments) -> Result<(), CliError> {
     let mut out = BufWriter::new(io::stdout().lock());
     while let Some((header, content)) = read_tap_chunk(&mut stream) {
         if header.missed_metrics > 0 {
-            let missed_metrics = format_thousands(header.missed_metrics);
+            let missed_metrics = format_count(header.missed_metrics, "metric", "metrics");
             writeln!(
                 io::stderr(),
-                "output is too slow: skipped {missed_metrics} metrics; delivery is not affected"
+                "output is too slow: skipped {missed_metrics}; delivery is not affected"
             )?;
         }
         arguments.print_matching_lines(&header, content, &mut out)?;

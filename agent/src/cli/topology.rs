@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use ::topology::Mesh;
 use clap::{Args, Subcommand};
+use forwarder::humanize::format_count;
 
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
@@ -104,12 +105,12 @@ fn check_topology(
         topology.require_node(&mesh, name)?;
     }
 
-    let brokers = mesh.brokers.len();
-    let agents = mesh.agents.len();
-    let consumers = mesh.consumers.len();
+    let brokers = format_count(mesh.brokers.len() as u64, "broker", "brokers");
+    let agents = format_count(mesh.agents.len() as u64, "agent", "agents");
+    let consumers = format_count(mesh.consumers.len() as u64, "consumer", "consumers");
     writeln!(
         PipeTolerantWriter(io::stdout()),
-        "{}: mesh {} is valid: {brokers} brokers, {agents} agents, {consumers} consumers",
+        "{}: mesh {} is valid: {brokers}, {agents}, {consumers}",
         file.display(),
         mesh.name
     )?;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use topology::text::pluralize;
+
 use crate::demo::ledger::{DemoMetricCounts, DemoMetricLedger};
 
 /// Totals of accepted and delivered metrics.
@@ -49,7 +51,8 @@ impl fmt::Display for DemoOutcome {
 
         write!(
             f,
-            "{summary}: {accepted} metrics accepted, {arrived} in Graphite, {missing} missing, {duplicates} duplicates"
+            "{summary}: {accepted} metrics accepted, {arrived} in Graphite, {missing} missing, {duplicates} {}",
+            pluralize(*duplicates, "duplicate", "duplicates")
         )
     }
 }
@@ -83,7 +86,7 @@ mod tests {
             two,
             twice,
             true,
-            "nothing lost: 2 metrics accepted, 3 in Graphite, 0 missing, 1 duplicates",
+            "nothing lost: 2 metrics accepted, 3 in Graphite, 0 missing, 1 duplicate",
         );
 
         let other = b"a 1 1\nb 1 2\n";

@@ -2,7 +2,7 @@
 //!
 //! There is no watchdog, because a slow disk would cause a restart loop.
 
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::format_count;
 use sd_notify::NotifyState;
 
 use crate::status::NodeStatus;
@@ -50,8 +50,8 @@ fn format_systemd_status(status: &NodeStatus) -> String {
 
     let undelivered_lines = status.spool.backlog_lines() + status.spool.unacknowledged_lines();
     format!(
-        "no problems; {} metrics waiting",
-        format_thousands(u64::try_from(undelivered_lines).unwrap_or(0))
+        "no problems; {} waiting",
+        format_count(u64::try_from(undelivered_lines).unwrap_or(0), "metric", "metrics")
     )
 }
 

@@ -204,7 +204,7 @@ fn init_replaces_only_the_packaged_example_without_force() {
     assert!(
         run_topology_command(&["check", file.to_str().unwrap()], "")
             .1
-            .ends_with("1 brokers, 1 agents, 1 consumers\n")
+            .ends_with("1 broker, 1 agent, 1 consumer\n")
     );
 
     let first_topology = read("");

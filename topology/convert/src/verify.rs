@@ -15,6 +15,7 @@ use topology::model::{
     apply_rules_uncompiled,
 };
 use topology::names::escape_for_message;
+use topology::text::pluralize;
 use topology::{Mesh, Topology};
 
 use super::condition::{NameCondition, NameConditionPattern};
@@ -70,9 +71,12 @@ impl RelayConversion {
             .and_then(|text| Topology::parse(text).ok());
 
         let mut report = RelayComparisonReport::default();
-        report
-            .notes
-            .push(format!("read {} names, such as `{}`", names.len(), escape_for_message(names[0])));
+        report.notes.push(format!(
+            "read {} {}, such as `{}`",
+            names.len(),
+            pluralize(names.len(), "name", "names"),
+            escape_for_message(names[0])
+        ));
 
         let mut is_any_routed = false;
         for (agent_name, relay) in &self.agents {

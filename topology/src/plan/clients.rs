@@ -9,6 +9,7 @@ use super::change::{NodeChangeRecorder, tightened_limit};
 use crate::model::{
     Agent, ClientLimits, ListenProtocol, ListenSettings, ListenerScheme, Mesh, NodeSettingsRef, User,
 };
+use crate::text::pluralize;
 
 pub(super) fn report_removed_queues(effects: &mut NodeChangeRecorder<'_>, old: &Mesh, new: &Mesh) {
     let new_queues: HashSet<&str> = new.queues.iter().map(|queue| &*queue.name).collect();
@@ -30,19 +31,35 @@ pub(super) fn report_client_access_changes(effects: &mut NodeChangeRecorder<'_>,
 
 fn report_tighter_client_limits(effects: &mut NodeChangeRecorder<'_>, old: ClientLimits, new: ClientLimits) {
     if new.connections < old.connections {
-        effects.add(Refuse, format!("accepts at most {} connections per listener", new.connections));
+        effects.add(
+            Refuse,
+            format!(
+                "accepts at most {} {} per listener",
+                new.connections,
+                pluralize(new.connections, "connection", "connections")
+            ),
+        );
     }
 
     // Without an explicit limit, a remote client gets a quarter of the connections.
     let default_limit = new.connections / 4;
     if let Some(limit) = tightened_limit(old.connections_per_client, new.connections_per_client) {
-        effects.add(Refuse, format!("accepts at most {limit} connections per client"));
+        effects.add(
+            Refuse,
+            format!("accepts at most {limit} {} per client", pluralize(limit, "connection", "connections")),
+        );
     } else if new.connections_per_client.is_none()
         && old
             .connections_per_client
             .is_some_and(|old_limit| old_limit > default_limit)
     {
-        effects.add(Refuse, format!("accepts at most {default_limit} connections per remote client"));
+        effects.add(
+            Refuse,
+            format!(
+                "accepts at most {default_limit} {} per remote client",
+                pluralize(default_limit, "connection", "connections")
+            ),
+        );
     }
 
     if let Some(limit) = tightened_limit(old.lines_per_second, new.lines_per_second) {

@@ -78,7 +78,7 @@ pub(crate) fn describe_unbalanced_links(db: &Connection) -> Result<Vec<String>, 
         let accepted: f64 = row.get(1)?;
         let rest: f64 = row.get(2)?;
         Ok(format!(
-            "link {link}: accepted {accepted} lines, but {rest} are delivered, dropped or still in the spool"
+            "link {link}: the accepted line count is {accepted}, but delivered, dropped and stored lines add up to {rest}"
         ))
     })?;
     errors.collect()

@@ -424,8 +424,11 @@ fn incorrect_counters_are_found() {
         .unwrap();
     let errors = verify();
     assert_eq!(errors.len(), 2);
-    assert_eq!(errors[1], "link eu: accepted 1 lines, but 7 are delivered, dropped or still in the spool");
-    assert!(errors[0].starts_with("link eu, backlog: found 1 lines in 1 batches"), "{errors:?}");
+    assert_eq!(
+        errors[1],
+        "link eu: the accepted line count is 1, but delivered, dropped and stored lines add up to 7"
+    );
+    assert!(errors[0].starts_with("link eu, backlog: found 1 line in 1 batch"), "{errors:?}");
     assert!(errors[0].contains("but the counters show 7 lines"), "{errors:?}");
 }
 

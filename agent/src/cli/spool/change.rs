@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::Args;
 use forwarder::Clock;
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::{format_count, format_thousands};
 use rustix::process::geteuid;
 use spool::{
     BatchSelection, ChangedBatchTotals, ReadOnlySpool, Spool, SpoolChange, SpoolChangeAction, SpoolHandle,
@@ -171,9 +171,13 @@ pub(super) fn ensure_no_unacked_evicted(dir: &Path, link: Option<&str>) -> Resul
     for report in ReadOnlySpool::open(dir)?.link_reports().unwrap_or_default() {
         if report.evicted_lines > 0 && link.is_none_or(|name| name == report.name) {
             bail!(
-                "{} unacknowledged metrics of link {} are not included, because they were evicted from the full spool. \
+                "{} of link {} cannot be included after eviction from the full spool. \
                  The broker has the only copy, so keep its queue until the consumers have read it",
-                format_thousands(report.evicted_lines.unsigned_abs()),
+                format_count(
+                    report.evicted_lines.unsigned_abs(),
+                    "unacknowledged metric",
+                    "unacknowledged metrics"
+                ),
                 report.name
             );
         }
@@ -197,9 +201,9 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
     let requeued_lines = Spool::open(config, now)?.downgrade(now)?;
     writeln!(
         PipeTolerantWriter(io::stdout()),
-        "the spool has format 4, and {} unacknowledged metrics are queued again; install the older release before you \
+        "the spool has format 4, and {} queued again; install the older release before you \
          start the node",
-        format_thousands(requeued_lines)
+        format_count(requeued_lines, "unacknowledged metric is", "unacknowledged metrics are")
     )?;
     Ok(())
 }
@@ -251,7 +255,7 @@ pub(super) fn preview_and_apply(
         );
     }
 
-    writeln!(out, "done: {} metrics", format_thousands(lines))?;
+    writeln!(out, "done: {}", format_count(lines, "metric", "metrics"))?;
     Ok(DryRunSelection::SomeBatches)
 }
 
@@ -282,9 +286,9 @@ fn describe_batches(affected: &ChangedBatchTotals) -> String {
         link, batches, lines, accepted_first_ms, accepted_last_ms, ..
     } = affected;
     let accepted = format_time_range(*accepted_first_ms, *accepted_last_ms, "");
-    let lines = format_thousands(*lines);
-    let batches = format_thousands(*batches);
-    format!("{lines} metrics in {batches} batches of link {link}, accepted {accepted} UTC,")
+    let lines = format_count(*lines, "metric", "metrics");
+    let batches = format_count(*batches, "batch", "batches");
+    format!("{lines} in {batches} of link {link}, accepted {accepted} UTC,")
 }
 
 /// Sends `change` to the running agent, or applies it directly if the agent is stopped.

@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::format_count;
 use forwarder::{Clock, TimeRange, WallTime};
 use spool::{BatchSelection, ReadOnlySpool, ReplayHorizon, SpoolChange, SpoolChangeAction};
 use topology::model::NamePattern;
@@ -83,8 +83,8 @@ impl SpoolReplayArguments {
             let reason = "they were already replayed; use --again to include them";
             writeln!(
                 PipeTolerantWriter(io::stdout()),
-                "skipped {} metrics because {reason}",
-                format_thousands(skipped_lines)
+                "skipped {} because {reason}",
+                format_count(skipped_lines, "metric", "metrics")
             )?;
         } else if change_match == DryRunSelection::NoBatches {
             self.fail_with_empty_replay_reason()?;
@@ -147,9 +147,9 @@ impl SpoolReplayArguments {
             match links.map(|link| link.backlog.lines.unsigned_abs()).sum() {
                 0 => bail!("{link} hold confirmed metrics: {ENABLE_HOLD_REMEDY}"),
                 lines => bail!(
-                    "{link} currently hold confirmed metrics; {} metrics are still queued, including any from an \
+                    "{link} currently hold confirmed metrics; {} still queued, including any from an \
                      earlier replay. If the link has no `hold`, {ENABLE_HOLD_REMEDY}",
-                    format_thousands(lines)
+                    format_count(lines, "metric is", "metrics are")
                 ),
             }
         }

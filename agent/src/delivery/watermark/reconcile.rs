@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use forwarder::WallTime;
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::format_count;
 use spool::SeqRangeSet;
 use tokio::sync::{Notify, watch};
 
@@ -92,7 +92,10 @@ impl FeedWatermarkState {
         let reason = match missing_seqs.count() {
             1 => format!("the broker has not delivered a message from {sender}"),
             count => {
-                format!("the broker has not delivered {} messages from {sender}", format_thousands(count))
+                format!(
+                    "the broker has not delivered {} from {sender}",
+                    format_count(count, "message", "messages")
+                )
             }
         };
         Some(reason)

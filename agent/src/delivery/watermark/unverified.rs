@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::format_count;
 use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::DeletedUnackedMetrics;
@@ -82,7 +82,7 @@ impl UnverifiedRange {
     pub(crate) fn describe(&self) -> String {
         let reason = self.reason.describe();
         match self.metrics {
-            Some(metrics) => format!("{reason} (about {} metrics)", format_thousands(metrics)),
+            Some(metrics) => format!("{reason} (about {})", format_count(metrics, "metric", "metrics")),
             None => reason.to_owned(),
         }
     }

@@ -19,6 +19,7 @@ use forwarder::tls::LazyTlsCredentials;
 use spool::CommitError;
 use tokio::time::Instant;
 use topology::model::ExporterScrapeSettings;
+use topology::text::pluralize;
 
 use self::parser::{ScrapeParseError, ScrapeParser, ScrapedSeriesNames};
 use self::text::ScrapedLabels;
@@ -79,7 +80,8 @@ pub(crate) async fn run_trial_scrape(exporter: &ExporterScrapeSettings) -> Resul
         .describe_skipped_lines()
         .map(|summary| format!("; {summary}"))
         .unwrap_or_default();
-    Ok(format!("it exposes {} samples{warning}", parser.sample_count()))
+    let count = parser.sample_count();
+    Ok(format!("it exposes {count} {}{warning}", pluralize(count, "sample", "samples")))
 }
 
 /// Sends the scrape request to `exporter`.

@@ -1,6 +1,6 @@
 //! Draws the mesh: its links, a table of its nodes, the backlog of us-east, and the log.
 
-use forwarder::humanize::format_thousands;
+use forwarder::humanize::{format_count, format_thousands};
 
 use super::view::DemoScreenState;
 use crate::cli::status::screen::{DEFAULT_TERMINAL_SIZE, TableCell, TerminalCapabilities, TerminalTextStyle};
@@ -40,7 +40,7 @@ fn render_title(view: &DemoScreenState, screen: &TerminalCapabilities) -> String
         (false, _) => "packetboat demo: a mesh on loopback".to_owned(),
         (true, None) => "finishing: producers are waiting for their last receipts".to_owned(),
         (true, Some(in_transit)) => {
-            format!("finishing: {} metrics still in transit", format_thousands(in_transit))
+            format!("finishing: {} still in transit", format_count(in_transit, "metric", "metrics"))
         }
     };
 
@@ -96,11 +96,11 @@ fn render_node_table(view: &DemoScreenState, screen: &TerminalCapabilities) -> S
     ];
 
     let graphite_summary = format!(
-        "{} metrics, {} per second, {} in transit, {} duplicates; consumer graphite-eu is {} and confirms about every 5 s",
-        format_thousands(graphite.metrics),
+        "{}, {} per second, {} in transit, {}; consumer graphite-eu is {} and confirms about every 5 s",
+        format_count(graphite.metrics, "metric", "metrics"),
         format_thousands(view.rate_per_second(|snapshot| snapshot.graphite.metrics)),
         format_thousands(accepted.saturating_sub(graphite.metrics)),
-        format_thousands(graphite.duplicates),
+        format_count(graphite.duplicates, "duplicate", "duplicates"),
         consumer.link,
     );
 

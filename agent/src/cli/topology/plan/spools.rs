@@ -11,6 +11,7 @@ use spool::{
     BatchSelection, BatchTotals, ReadOnlySpool, SpoolChange, SpoolChangeAction, SpoolLimits, SpoolLinkReport,
     SpoolOpenError, SpoolUsage,
 };
+use topology::text::pluralize;
 
 /// Describes the effect of `limit` on the current contents of its spool. Returns `None` if the spool is not local.
 pub(super) fn describe_limit_impact(
@@ -83,8 +84,9 @@ impl SpoolLimitPreview<'_> {
         let mut label = format!("waiting metrics ({})", format_size(used_bytes));
         if self.unacknowledged.lines > 0 {
             label += &format!(
-                ", including {} unacknowledged metrics, which are evicted first",
-                format_line_count(self.unacknowledged)
+                ", including {} unacknowledged {} evicted first",
+                format_line_count(self.unacknowledged),
+                pluralize(self.unacknowledged.lines, "metric, which is", "metrics, which are")
             );
         }
 

@@ -27,7 +27,7 @@ mod tap;
 mod tls;
 mod topology;
 
-use std::io::{self, Write};
+use std::io;
 use std::num::NonZero;
 use std::path::Path;
 use std::pin::pin;
@@ -275,7 +275,6 @@ fn raise_open_file_limit() {
 
 /// Prints why a command failed, and returns its exit code.
 fn print_error(text: &str, code: u8) -> ExitCode {
-    // If standard error is closed, the exit code still reports the failure.
-    drop(writeln!(io::stderr(), "{text}"));
+    log::print_fatal_error(text);
     ExitCode::from(code)
 }

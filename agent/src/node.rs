@@ -26,8 +26,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use forwarder::humanize::format_size;
 use forwarder::{Clock, LogThrottle, WallTime};
-use spool::{Spool, SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, has_database};
+use spool::{
+    Spool, SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, SpoolReport, has_database,
+};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -144,6 +147,18 @@ async fn open_spool(setup: &NodeSetup, clock: &Clock) -> Result<Spool, SpoolOpen
     }
 }
 
+fn log_spool(setup: &NodeSetup, report: &SpoolReport) {
+    let dir = setup.spool.dir.display();
+    if setup.is_agent() {
+        let usage = format!("{} of {}", format_size(report.used_bytes), format_size(report.limit_bytes));
+        let backlog = report.backlog_lines();
+        let unacknowledged = report.unacknowledged_lines();
+        tracing::info!(%dir, usage, backlog, unacknowledged, "spool: opened");
+    } else {
+        tracing::info!(%dir, "state directory: opened");
+    }
+}
+
 /// A running node.
 struct RunningNode {
     setup: NodeSetup,
@@ -184,7 +199,10 @@ impl RunningNode {
             Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), setup.commit_interval);
 
         let has_accepted = match spool.report().await {
-            Ok(report) => report.accepted.lines > 0,
+            Ok(report) => {
+                log_spool(&setup, &report);
+                report.accepted.lines > 0
+            }
             Err(SpoolReadError::Failed(_)) => false,
             Err(SpoolReadError::Closed(error)) => return Err(error.into()),
         };

@@ -42,7 +42,7 @@ pub(super) fn run(arguments: &DemoArguments) -> ExitCode {
     } else {
         let tail = LogTail::default();
         let writer = tail.clone();
-        log::init_logging("info", move || writer.clone(), log::LogStyle::default());
+        log::init_logging("info", move || writer.clone(), log::LogStyle::Compact);
 
         let result = run_until_hangup(async |quit| live::run(arguments.rate, &quit, &tail).await);
         if !result.as_ref().is_ok_and(DemoOutcome::is_success) {

@@ -145,6 +145,21 @@ fn is_closed_during_drain(protocol: ListenProtocol) -> bool {
     protocol.spec().accepts_metrics && !protocol.spec().supports_logins
 }
 
+fn log_listeners(listen: &ListenSettings, protocol: ListenProtocol) {
+    for scheme in [protocol.without_tls(), protocol.with_tls()] {
+        let transport = if listen.has_udp(scheme) { " (TCP and UDP)" } else { "" };
+        for address in listen.addresses_for_scheme(scheme) {
+            tracing::info!("listener {scheme}: listening on {address}{transport}");
+        }
+    }
+
+    if protocol == ListenProtocol::Unix
+        && let Some(path) = &listen.unix
+    {
+        tracing::info!("listener unix: listening on {}", path.display());
+    }
+}
+
 impl BoundSockets {
     /// Binds all configured sockets, except those that an active drain keeps closed.
     pub(super) async fn bind_all(listen: &ListenSettings, is_draining: bool) -> Result<Vec<Self>> {
@@ -226,6 +241,7 @@ impl NodeServers {
         };
 
         for protocol_sockets in sockets {
+            log_listeners(&setup.listen, protocol_sockets.protocol);
             servers.start_server(protocol_sockets);
         }
         servers

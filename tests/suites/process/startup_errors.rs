@@ -3,11 +3,13 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use tests::deployment::single_agent::{AgentFixture, assert_contains_all, expect_startup_failure};
+use tests::packetboat::binary_path;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_FAILURE: i32 = 1;
@@ -147,4 +149,34 @@ fn a_file_in_place_of_the_spool_directory_is_named_in_the_error() {
     );
     assert_contains_all(&error, &[&fixture.spool_dir().display().to_string(), "is not a directory"]);
     assert_eq!(fs::read_to_string(fixture.spool_dir()).unwrap(), "not a folder");
+}
+
+#[test]
+fn errors_have_syslog_priorities_only_if_standard_error_is_the_journal_stream() {
+    let fixture = AgentFixture::new("journal");
+    let topology = fixture
+        .scratch()
+        .write("invalid.yaml", "mesh: test\nqeue: a\nagnets: b\n");
+    let journal = fixture.scratch().write("journal", "");
+    let metadata = fs::metadata(&journal).unwrap();
+
+    let run_with_stderr = |path: &Path| {
+        let status = Command::new(binary_path())
+            .args(["agent", "edge", "-t"])
+            .arg(&topology)
+            .env("JOURNAL_STREAM", format!("{}:{}", metadata.dev(), metadata.ino()))
+            .env("PACKETBOAT_LOG", "invalid")
+            .stderr(fs::File::create(path).unwrap())
+            .status()
+            .unwrap();
+        assert_eq!(status.code(), Some(EXIT_INVALID_TOPOLOGY));
+        fs::read_to_string(path).unwrap()
+    };
+
+    let log = run_with_stderr(&journal);
+    assert!(log.starts_with("<4> WARN the log filter is not valid"), "{log}");
+    assert!(log.lines().count() > 2 && log.lines().skip(1).all(|line| line.starts_with("<3>")), "{log}");
+
+    let log = run_with_stderr(&fixture.scratch().path().join("redirected"));
+    assert!(log.contains("Z  WARN") && !log.lines().any(|line| line.starts_with('<')), "{log}");
 }

@@ -21,7 +21,7 @@ const LOG_FIELDS: &str = "age aside attempts backlog backoff batch batches batch
     code connection connections copy dir end endpoint epoch evidence failures files fin first from held \
     in_flight_batches keys lane last lasted lines links log_bytes loss lost_lines metrics needed_bytes number offset \
     order other outcome path peer receipt reset samples seconds sender seq sessions signal silence status step times \
-    unreadable usage user wanted";
+    unacknowledged unreadable usage user wanted";
 /// The phrases after which released versions write untrusted text without a delimiter, each with the number of
 /// following bytes that are safe to keep. The journal, the spool and a running node may all contain their errors.
 ///

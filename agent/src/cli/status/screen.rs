@@ -210,6 +210,30 @@ impl TerminalCapabilities {
         line
     }
 
+    /// Truncates a line, which may contain colour codes, to the width of the terminal.
+    #[cfg(feature = "demo")]
+    pub(in crate::cli) fn truncate_line(&self, line: &str) -> String {
+        if visible_width(line) <= self.width() {
+            return line.to_owned();
+        }
+
+        let ellipsis = &ELLIPSIS[..ELLIPSIS.len().min(self.width())];
+        let mut free_width = self.width() - ellipsis.len();
+        let mut output = String::new();
+        let mut is_in_colour_code = false;
+        for character in line.chars() {
+            // All colour codes are kept, so that each colour ends on this line.
+            if is_in_colour_code || character == '\x1b' {
+                is_in_colour_code = character != 'm';
+                output.push(character);
+            } else if free_width > 0 {
+                free_width -= 1;
+                output.push(character);
+            }
+        }
+        output + ellipsis
+    }
+
     /// The number of rows that can be written without scrolling, or `None` if the output is not a terminal.
     pub(in crate::cli) fn usable_rows(&self) -> Option<usize> {
         self.size.map(|(_, rows)| rows.saturating_sub(1))
@@ -320,7 +344,7 @@ fn truncate_with_ellipsis(text: &str, max_width: usize) -> String {
 }
 
 /// Wraps `text` at `max_width` characters, but never inside backticks.
-fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
+pub(in crate::cli) fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in split_words_outside_backticks(text) {
         match lines.last_mut() {

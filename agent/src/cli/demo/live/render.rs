@@ -3,13 +3,17 @@
 use forwarder::humanize::{format_count, format_thousands};
 
 use super::view::DemoScreenState;
-use crate::cli::status::screen::{DEFAULT_TERMINAL_SIZE, TableCell, TerminalCapabilities, TerminalTextStyle};
+use crate::cli::status::screen::{
+    DEFAULT_TERMINAL_SIZE, TableCell, TerminalCapabilities, TerminalTextStyle, wrap_text,
+};
 use crate::demo::link::ONE_WAY_LATENCY;
 use crate::demo::poller::{DemoNodeSnapshot, DemoSnapshot};
 use crate::demo::size::format_size;
 
 /// Height of the backlog graph, in rows.
 const GRAPH_ROWS: usize = 3;
+/// The indent of a wrapped log line, which is the width of its level.
+const LOG_INDENT: &str = "     ";
 /// Bar characters, from empty to full.
 const BAR_CHARACTERS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
@@ -25,12 +29,24 @@ pub(super) fn render_screen(view: &DemoScreenState, log: &[String], screen: &Ter
     ];
     let mut page = parts.join(&screen.section_divider()) + &screen.section_divider() + &log_title;
 
+    let log_rows: Vec<_> = log.iter().flat_map(|line| wrap_log_line(line, columns)).collect();
     let free_rows = rows.saturating_sub(page.lines().count() + 1);
-    for line in &log[log.len().saturating_sub(free_rows)..] {
-        page += &screen.paint(TerminalTextStyle::Faint, line.trim_start());
+    for row in &log_rows[log_rows.len().saturating_sub(free_rows)..] {
+        page += &screen.paint(TerminalTextStyle::Faint, row);
         page.push('\n');
     }
-    page
+
+    // Line wrapping is off, so the terminal would write the rest of a long line into the last column.
+    page.lines().map(|line| screen.truncate_line(line) + "\n").collect()
+}
+
+/// Wraps a log line with a hanging indent.
+fn wrap_log_line(line: &str, columns: usize) -> Vec<String> {
+    let mut rows = wrap_text(line.trim_start(), columns.saturating_sub(LOG_INDENT.len()));
+    for row in rows.iter_mut().skip(1) {
+        row.insert_str(0, LOG_INDENT);
+    }
+    rows
 }
 
 /// Renders the title and the key bindings.

@@ -109,13 +109,23 @@ fn finishing() {
                                                    ▂▂
                                                   ▅██
     ──────────────────────────────────────────────────
-    node logs (us-east metrics: http://127.0.0.1:9613/metrics)
+    node logs (us-east metrics: http://127.0.0.1:96...
     ");
 }
 
 #[test]
-fn any_size_is_drawn() {
-    for (columns, rows) in [(1, 1), (20, 3), (80, 22), (300, 80)] {
-        render_at_size(&view_with_cut_link(), &["x".repeat(500).as_str(), "é\u{200d}▲"], columns, rows);
+fn no_line_is_wider_than_the_terminal() {
+    for (columns, rows) in [(1, 1), (20, 3), (50, 40), (80, 22), (300, 80)] {
+        let page =
+            render_at_size(&view_with_cut_link(), &["x".repeat(500).as_str(), "é\u{200d}▲"], columns, rows);
+        assert!(page.lines().all(|line| line.chars().count() <= columns), "{page}");
     }
+}
+
+#[test]
+fn long_log_lines_do_not_hide_the_latest_one() {
+    let long_line = "word ".repeat(100);
+    let page = render_at_size(&view_with_cut_link(), &[&long_line, "WARN latest"], 80, 24);
+    assert_eq!(page.lines().count(), 23);
+    assert_eq!(page.lines().last(), Some("WARN latest"));
 }

@@ -10,6 +10,7 @@ const ALLOWED_COMMANDS: &[&str] = &[
     "df -h _",
     "df -i _",
     "dmesg",
+    "fuser -v _",
     "getent hosts _",
     "iostat -x 5",
     "journalctl -u _ -g certificate",
@@ -17,6 +18,7 @@ const ALLOWED_COMMANDS: &[&str] = &[
     "packetboat drain --cancel --dir _",
     "packetboat outages",
     "packetboat passcode",
+    "packetboat replay --dir _ --from _",
     "packetboat resume _ --dir _",
     "packetboat spool dead-letters --dir _",
     "packetboat spool discard --dir _ --link _",
@@ -24,65 +26,67 @@ const ALLOWED_COMMANDS: &[&str] = &[
     "packetboat spool export",
     "packetboat spool replay",
     "packetboat spool retry --dir _ --link _",
-    "packetboat status",
+    "packetboat status -t _",
     "packetboat tap --from _ --dir _ -- _",
     "packetboat topology check _ --node _",
     "packetboat topology check --node _",
+    "packetboat topology flows",
     "quota -s",
     "rabbitmq-diagnostics alarms",
+    "rabbitmq-diagnostics status",
     "rabbitmqctl list_permissions",
     "rabbitmqctl list_queues name _ _ _",
     "rabbitmqctl list_user_permissions _",
     "ss -tn",
     "sysctl -w net.core.rmem_max=4194304",
-    "systemctl reload _",
+    "systemctl reload _ _",
     "systemctl restart _",
+    "systemctl start _",
     "systemctl status _",
     "tcpdump -n udp",
     "timedatectl set-ntp true",
     "top",
 ];
+/// Fragments in our own remedies that are neither commands nor simple settings.
+const ALLOWED_FRAGMENTS: &[&str] = &["headers: { X-Scope-OrgID: NAME }", "move --to LINK"];
+/// The replacement for an unknown command in a health report, which may come from a newer release.
+const UNKNOWN_COMMAND: &str = "the command that `packetboat status` shows on that node";
 /// Browsers cannot format arbitrary times. This is the end of the year 9999.
 const MAX_FORMATTABLE_TIME: WallTime = WallTime(253_402_300_799_000);
 
 impl StatusProblem {
     /// Sanitizes a problem from a queried node's status. Only allowlisted commands remain copyable.
     pub(crate) fn sanitize_from_queried_node(&self, max_chars: usize) -> Self {
-        self.sanitize_rewriting_commands(max_chars, |code| {
-            if is_allowed_command(code) {
-                format!("`{code}`")
-            } else {
-                format!("'{code}'")
-            }
-        })
+        self.sanitize_rewriting_commands(max_chars, |code| format!("'{code}'"))
     }
 
-    /// Sanitizes a problem from a health report, which any sender can push. Removes commands and keeps topology keys.
+    /// Sanitizes a problem from a health report, which any sender can push. Unknown commands are removed.
     pub(crate) fn sanitize_from_health_report(&self, max_chars: usize) -> Self {
-        let is_key = |word: &str| {
-            word.chars()
-                .all(|char| char.is_ascii_alphanumeric() || "_.".contains(char))
-        };
         self.sanitize_rewriting_commands(max_chars, |code| {
-            if code.split(": ").all(is_key) {
+            if is_setting(code) || ALLOWED_FRAGMENTS.contains(&code) {
                 code.to_owned()
             } else {
-                "[command]".to_owned()
+                UNKNOWN_COMMAND.to_owned()
             }
         })
     }
 
-    /// Bounds the texts and the timestamp, and rewrites each backticked span of the remedy.
+    /// Bounds the texts and the timestamp, and rewrites each backticked span of the remedy that is not allowlisted.
     fn sanitize_rewriting_commands(&self, max_chars: usize, rewrite: impl Fn(&str) -> String) -> Self {
         let mut problem = self.with_truncated_texts(max_chars);
         problem.since_ms = self
             .since_ms
             .filter(|since| (WallTime::EPOCH..=MAX_FORMATTABLE_TIME).contains(since));
 
+        let backtick_count = problem.remedy.matches('`').count();
         let mut remedy = String::new();
         for (index, span) in problem.remedy.split('`').enumerate() {
             let is_code = index % 2 == 1;
-            if is_code {
+            // A truncated command could do something else than the complete one.
+            let is_complete = index < backtick_count;
+            if is_code && is_complete && is_allowed_command(span) {
+                remedy += &format!("`{span}`");
+            } else if is_code {
                 remedy.push_str(&rewrite(span));
             } else {
                 remedy.push_str(span);
@@ -93,10 +97,19 @@ impl StatusProblem {
     }
 }
 
+/// Whether `code` is a single word, such as a key, a flag or a queue, or has the form `key: value`.
+fn is_setting(code: &str) -> bool {
+    let is_plain = |char: char| char.is_ascii_alphanumeric() || "/._-+:@=".contains(char);
+    code.splitn(2, ": ").all(|word| word.chars().all(is_plain))
+}
+
 fn is_allowed_command(code: &str) -> bool {
-    // The prefix covers both `reload` and `restart`.
-    let affects_other_unit = code.starts_with("systemctl re") && !code.contains(" packetboat");
-    if affects_other_unit {
+    let words: Vec<_> = code.split(' ').collect();
+    if let ["systemctl", "reload" | "restart" | "start", units @ ..] = &words[..]
+        && !units
+            .iter()
+            .all(|unit| unit.trim_start_matches('\'').starts_with("packetboat"))
+    {
         return false;
     }
 
@@ -135,6 +148,9 @@ fn is_inert_shell_operand(word: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::path::Path;
+
     use super::*;
     use crate::status::problems::{ProblemKind, Severity};
 
@@ -158,6 +174,8 @@ mod tests {
             "df -h 'a';id;'b'",
             "nc -vz -e sh",
             "systemctl restart reboot.target",
+            "systemctl start reboot.target",
+            "systemctl reload packetboat@a sshd",
         ] {
             for remedy in [format!("run `{command}`"), format!("run `{command}")] {
                 assert!(
@@ -171,6 +189,7 @@ mod tests {
                     !problem_with_remedy(&remedy)
                         .sanitize_from_health_report(99)
                         .remedy
+                        .replace(UNKNOWN_COMMAND, "")
                         .contains('`'),
                     "{remedy}"
                 );
@@ -184,8 +203,71 @@ mod tests {
         );
         assert_eq!(
             genuine_problem.sanitize_from_health_report(99).remedy,
-            "run [command], or lower max_size"
+            "run `df -h /spool`, or lower max_size"
         );
+    }
+
+    #[test]
+    fn a_truncated_command_is_not_offered() {
+        let problem = problem_with_remedy("run `packetboat spool discard --dir /spool/edge --link old`");
+        assert_eq!(problem.sanitize_from_health_report(44).remedy, format!("run {UNKNOWN_COMMAND}"));
+    }
+
+    /// The source code at or below `path`, without tests and comments.
+    fn read_product_code(path: &Path) -> String {
+        if ["tests", "untrusted"]
+            .iter()
+            .any(|name| path.file_stem().unwrap() == *name)
+        {
+            return String::new();
+        }
+        if path.is_dir() {
+            return fs::read_dir(path)
+                .unwrap()
+                .map(|entry| read_product_code(&entry.unwrap().path()))
+                .collect();
+        }
+
+        let text = fs::read_to_string(path).unwrap();
+        let lines = text.lines().map(str::trim).take_while(|line| *line != "mod tests {");
+        let code: Vec<_> = lines.filter(|line| !line.starts_with("//")).collect();
+        code.join("\n").replace("\\\n", "")
+    }
+
+    /// Replaces each placeholder of a format string with a word that is valid as any argument.
+    fn fill_placeholders(span: &str) -> String {
+        let span = span.replace("{{", "{").replace("}}", "}");
+        match span.split_once('{').zip(span.split_once('}')) {
+            Some(((before, inside), (_, after))) if !inside.starts_with(' ') => {
+                format!("{before}packetboat{}", fill_placeholders(after))
+            }
+            _ => span,
+        }
+    }
+
+    /// Reads the source code, so that it also covers a remedy that no scenario produces.
+    #[test]
+    fn every_command_in_our_remedies_survives_a_health_report() {
+        let status_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/status");
+        let code = ["problems", "losses.rs"]
+            .map(|name| read_product_code(&status_dir.join(name)))
+            .concat();
+        let code = code.replace("{verb}", "restart").replace("'`'", "");
+
+        let spans: Vec<_> = code.split('`').skip(1).step_by(2).map(fill_placeholders).collect();
+        assert!(spans.iter().any(|span| span == "packetboat outages"), "{spans:?}");
+
+        let mut removed_spans = Vec::new();
+        for span in spans {
+            // The receiver sanitizes a report, and so does the node that queries the receiver.
+            let problem = problem_with_remedy(&format!("`{span}`"))
+                .sanitize_from_health_report(500)
+                .sanitize_from_health_report(500);
+            if problem.remedy.trim_matches('`') != span {
+                removed_spans.push(span);
+            }
+        }
+        assert_eq!(removed_spans, [""; 0], "add these to ALLOWED_COMMANDS");
     }
 
     #[test]

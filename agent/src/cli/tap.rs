@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufWriter, Read as _, Write};
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use forwarder::humanize::{format_count};
+use forwarder::humanize::format_count;
 use forwarder::remote_write::{
     RemoteWriteItem, RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion, is_remote_write_chunk,
 };
@@ -44,10 +44,7 @@ pub(super) fn run(arguments: &TapArguments) -> Result<(), CliError> {
     while let Some((header, content)) = read_tap_chunk(&mut stream) {
         if header.missed_metrics > 0 {
             let missed_metrics = format_count(header.missed_metrics, "metric", "metrics");
-            writeln!(
-                io::stderr(),
-                "output is too slow: skipped {missed_metrics}; delivery is not affected"
-            )?;
+            writeln!(io::stderr(), "output is too slow: skipped {missed_metrics}; delivery is not affected")?;
         }
         arguments.print_matching_lines(&header, content, &mut out)?;
         out.flush()?;

@@ -88,8 +88,6 @@ impl DatabaseConnector {
 /// Connects to Graphite.
 pub(crate) struct GraphiteUplink {
     graphite: GraphitePoolHandle,
-    /// The name of the link, until its first connection is logged.
-    name_to_log: Option<String>,
 }
 
 impl GraphiteUplink {
@@ -108,7 +106,7 @@ impl GraphiteUplink {
         let on_long_name = move |line: &[u8]| rejections.record_long_name(line);
         let graphite = GraphitePoolHandle::new(name, upstream, pacing, network, health, on_long_name)
             .with_observer(restart_observer);
-        Self { graphite, name_to_log: Some(name.to_owned()) }
+        Self { graphite }
     }
 }
 
@@ -117,11 +115,7 @@ impl Connect for GraphiteUplink {
     type Error = SinkError;
 
     async fn connect(&mut self) -> Result<GraphiteSink, SinkError> {
-        let sink = self.graphite.open_sink().await?;
-        if let Some(link) = self.name_to_log.take() {
-            tracing::info!(link, "connected to Graphite");
-        }
-        Ok(sink)
+        self.graphite.open_sink().await
     }
 
     async fn wait_for_preferred_endpoint(&mut self) {

@@ -167,6 +167,7 @@ impl NodeJobRunner {
         for job in setup.active_jobs(is_draining) {
             let is_running = self.running.iter().any(|entry| entry.job == *job);
             if !is_running {
+                log_next_hops(job, setup);
                 let tasks = self.start_job(job, &mut context);
                 self.running.push(RunningJob { job: job.clone(), tasks });
             }
@@ -392,6 +393,16 @@ impl NodeJobRunner {
 
         self.link_watches.insert(name.to_owned(), watch.clone());
         watch
+    }
+}
+
+fn log_next_hops(job: &NodeJobSpec, setup: &NodeSetup) {
+    for (name, next_hops) in links_with_next_hops(job, setup.host()) {
+        let addresses: Vec<_> = next_hops
+            .into_iter()
+            .flat_map(|next_hop| next_hop.addresses)
+            .collect();
+        tracing::info!(addresses = addresses.join(", "), "link {name}: starting");
     }
 }
 

@@ -31,7 +31,7 @@ use crate::status::inputs::InputActivityTracker;
 use crate::status::losses::LossWarningLimiter;
 use crate::status::next_hop::NextHopDetails;
 use crate::status::outages::OutageTracker;
-use crate::status::problem_log::NewProblemLogger;
+use crate::status::problem_log::ProblemLogger;
 use crate::status::topology_file::TopologyFileTracker;
 use crate::status::{IncompleteTopologyReload, LinkStatusView, NodeKind};
 use crate::users::UserDirectory;
@@ -65,7 +65,7 @@ struct NodeMonitorState {
     /// `None` until the outage list has been read from the spool.
     outages: Option<OutageTracker>,
     loss_warnings: LossWarningLimiter,
-    problem_log: NewProblemLogger,
+    problem_log: ProblemLogger,
     /// When the agent last rejected metrics because it was draining or full.
     last_rejected_at: Option<SteadyTime>,
     health_reporter: HealthReportScheduler,

@@ -1,105 +1,312 @@
-//! Logs each problem with its remedy when it first appears, and again when its severity increases.
+//! Logs each outage or other problem twice: a warning with its remedy when it starts, and a notice when it ends.
+//!
+//! Only causes are logged. The components themselves log their failed attempts at debug level.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use forwarder::SteadyTime;
+use forwarder::{LinkState, RoundedDuration, SteadyTime};
 
-use crate::status::problems::{ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
+use crate::status::NodeStatus;
+use crate::status::problems::{ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};
 
-/// A problem that recurs within this time is not logged again.
-const DEDUP_WINDOW: Duration = Duration::from_secs(10 * 60);
+/// A consequence may outlast its cause by this long before it is logged as a problem of its own.
+const CONSEQUENCE_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// A problem is flapping once it has started more often than this, with gaps shorter than [`FLAP_WINDOW`].
+const MAX_STARTS: u32 = 3;
+/// A flapping problem ends only after it has been absent for this long.
+const FLAP_WINDOW: Duration = Duration::from_secs(10 * 60);
+/// The minimum interval between two notices about a link's brief disconnects.
+const RECONNECT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The problems already logged, by deduplication key.
+/// The logger of a node's problems.
 #[derive(Debug, Default)]
-pub(super) struct NewProblemLogger(HashMap<String, LoggedProblem>);
-
-#[derive(Debug)]
-struct LoggedProblem {
-    worst_severity: Severity,
-    last_seen_at: SteadyTime,
+pub(super) struct ProblemLogger {
+    problems: BTreeMap<ProblemKey, TrackedProblem>,
+    links: HashMap<String, LoggedReconnects>,
 }
 
-impl NewProblemLogger {
-    /// Logs the `problems` that are new or have become more severe.
-    pub(super) fn log_new_or_worse(&mut self, problems: &[StatusProblem], now: SteadyTime) {
-        for StatusProblem { subject, text, remedy, .. } in self.take_new_or_worse_problems(problems, now) {
-            tracing::warn!(remedy, "{subject}: {text}");
+/// The identity of a problem, which stays the same while its text and severity change.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ProblemKey {
+    kind: ProblemKind,
+    name: String,
+}
+
+#[derive(Debug, Default)]
+struct TrackedProblem {
+    /// The start that was logged, until the end is logged too.
+    start: Option<LoggedStart>,
+    start_count: u32,
+    last_seen_at: SteadyTime,
+    last_consequence_at: Option<SteadyTime>,
+}
+
+#[derive(Debug)]
+struct LoggedStart {
+    subject: ProblemSubject,
+    /// The kinds that were logged, in order. Only a link outage can have several.
+    kinds: Vec<ProblemKind>,
+    began_at: SteadyTime,
+}
+
+#[derive(Debug, Default)]
+struct LoggedReconnects {
+    count: u64,
+    logged_at: Option<SteadyTime>,
+}
+
+impl ProblemLogger {
+    /// Logs what has started or ended since the last call.
+    pub(super) fn log_changes(&mut self, status: &NodeStatus, now: SteadyTime) {
+        for consequence in &status.consequences {
+            self.mark_seen(consequence, now).last_consequence_at = Some(now);
         }
+
+        for problem in &status.problems {
+            if should_log(problem) && !is_first_attempt_pending(problem, status) {
+                let age = problem
+                    .since_ms
+                    .map_or(Duration::ZERO, |since| status.now_ms.since(since));
+                self.mark_seen(problem, now).log_start_if_new(problem, age, now);
+            } else if problem.kind == ProblemKind::LinkConnecting {
+                // A link that changes from stalled to down is briefly reported as connecting.
+                self.mark_seen(problem, now);
+            }
+        }
+
+        self.log_brief_disconnects(status, now);
+
+        for problem in self.problems.values_mut() {
+            problem.log_end_if_over(now);
+        }
+        self.problems
+            .retain(|_, problem| now.since(problem.last_seen_at) < FLAP_WINDOW);
     }
 
-    fn take_new_or_worse_problems<'a>(
-        &mut self,
-        problems: &'a [StatusProblem],
-        now: SteadyTime,
-    ) -> Vec<&'a StatusProblem> {
-        self.0.retain(|_, entry| now.since(entry.last_seen_at) < DEDUP_WINDOW);
+    fn mark_seen(&mut self, problem: &StatusProblem, now: SteadyTime) -> &mut TrackedProblem {
+        let tracked = self.problems.entry(ProblemKey::new(problem)).or_default();
+        tracked.last_seen_at = now;
+        tracked
+    }
 
-        let mut due_problems = Vec::new();
-        for problem in problems {
-            if problem.severity == Severity::Info || problem.phase == ProblemImpactTiming::Past {
+    /// Logs the reconnects that are not part of a logged outage.
+    fn log_brief_disconnects(&mut self, status: &NodeStatus, now: SteadyTime) {
+        self.links
+            .retain(|name, _| status.links.iter().any(|link| link.name == *name));
+
+        for link in &status.links {
+            let subject = ProblemSubject::Link(link.name.clone());
+            let key = ProblemKey { kind: ProblemKind::LinkDown, name: subject.to_string() };
+            let has_outage = self.problems.get(&key).is_some_and(|problem| problem.start.is_some());
+
+            let logged = self.links.entry(link.name.clone()).or_default();
+            let times = link.reconnects.saturating_sub(logged.count);
+            if has_outage || times == 0 {
+                logged.count = link.reconnects;
                 continue;
             }
 
-            let entry = self
-                .0
-                .entry(dedup_key(problem))
-                .or_insert(LoggedProblem { worst_severity: Severity::Info, last_seen_at: now });
-            entry.last_seen_at = now;
-
-            // Severities are ordered worst first.
-            if problem.severity < entry.worst_severity {
-                entry.worst_severity = problem.severity;
-                due_problems.push(problem);
+            // A single reconnect of a failing link may be the start of an outage.
+            let is_undecided = times == 1 && link.state != LinkState::Up;
+            let is_due = logged
+                .logged_at
+                .is_none_or(|time| now.since(time) >= RECONNECT_LOG_INTERVAL);
+            if is_due && !is_undecided {
+                tracing::info!(times, last_error = link.last_error, "{subject}: reconnected");
+                *logged = LoggedReconnects { count: link.reconnects, logged_at: Some(now) };
             }
         }
-        due_problems
     }
 }
 
-/// The deduplication key of a problem: its subject, and the first words of its text without any numbers.
-fn dedup_key(problem: &StatusProblem) -> String {
-    let mut parts = problem.text.split(|char: char| char.is_ascii_digit());
-    let words = parts.find(|part| part.contains(' ')).unwrap_or(&problem.text);
+impl ProblemKey {
+    fn new(problem: &StatusProblem) -> Self {
+        let is_link_outage = problem.kind.is_link_outage() || problem.kind == ProblemKind::LinkConnecting;
+        let kind = if is_link_outage {
+            ProblemKind::LinkDown
+        } else {
+            problem.kind
+        };
 
-    match &problem.subject {
-        // The list of affected clients changes often.
-        ProblemSubject::Client(_) => format!("client: {words}"),
-        subject => format!("{subject}: {words}"),
+        // The lists of clients and sites in a subject change often.
+        let name = match &problem.subject {
+            ProblemSubject::Client(_) => String::new(),
+            ProblemSubject::Site(_) => problem.component.to_string(),
+            subject => subject.to_string(),
+        };
+        Self { kind, name }
     }
+}
+
+impl TrackedProblem {
+    fn log_start_if_new(&mut self, problem: &StatusProblem, age: Duration, now: SteadyTime) {
+        if self
+            .last_consequence_at
+            .is_some_and(|time| now.since(time) < CONSEQUENCE_GRACE_PERIOD)
+        {
+            return;
+        }
+
+        let StatusProblem { kind, subject, text, remedy, .. } = problem;
+        if let Some(start) = &mut self.start {
+            // A hung next hop alternates between down and stalled. Another kind, such as a rejected login, is a new
+            // fault with its own remedy.
+            if start.kinds.contains(kind) || matches!(kind, ProblemKind::LinkDown | ProblemKind::LinkStalled)
+            {
+                return;
+            }
+            start.kinds.push(*kind);
+        } else {
+            self.start = Some(LoggedStart {
+                subject: subject.clone(),
+                kinds: vec![*kind],
+                began_at: now - age,
+            });
+            self.start_count += 1;
+        }
+        tracing::warn!(%kind, remedy, "{subject}: {text}");
+    }
+
+    fn log_end_if_over(&mut self, now: SteadyTime) {
+        let absence = now.since(self.last_seen_at);
+        let is_flapping = self.start_count > MAX_STARTS;
+        if absence.is_zero() || (is_flapping && absence < FLAP_WINDOW) {
+            return;
+        }
+
+        if let Some(LoggedStart { subject, kinds, began_at }) = self.start.take() {
+            let duration = RoundedDuration(self.last_seen_at.since(began_at));
+            let kind = kinds.first().copied().unwrap_or_default();
+            tracing::info!(%kind, "{subject}: problem ended after {duration}");
+        }
+    }
+}
+
+fn should_log(problem: &StatusProblem) -> bool {
+    // These events are logged when they happen, with details that the status lacks.
+    let is_logged_at_source = matches!(
+        problem.kind,
+        ProblemKind::DataLost
+            | ProblemKind::BatchesSetAside
+            | ProblemKind::BacklogOrphaned
+            | ProblemKind::MetricsResent
+    );
+    let is_over = problem.phase == ProblemImpactTiming::Past || problem.kind == ProblemKind::Recovering;
+    problem.severity != Severity::Info && !is_over && !is_logged_at_source
+}
+
+/// Whether `problem` is about a link that has not failed yet. After a restart, such a link counts as down since its last
+/// delivery.
+fn is_first_attempt_pending(problem: &StatusProblem, status: &NodeStatus) -> bool {
+    let ProblemSubject::Link(name) = &problem.subject else {
+        return false;
+    };
+    problem.kind.is_link_outage()
+        && status
+            .links
+            .iter()
+            .any(|link| link.name == *name && link.state == LinkState::Down && link.last_error.is_none())
 }
 
 #[cfg(test)]
 mod tests {
+    use super::ProblemKind::*;
     use super::*;
-    use crate::status::problems::ProblemKind;
+    use crate::demo::log_tail::LogTail;
+    use crate::status::LinkStatusView;
+
+    fn status(causes: &[ProblemKind], consequences: &[ProblemKind], reconnects: u64) -> NodeStatus {
+        let problem = |&kind: &ProblemKind| {
+            let severity = if kind == LinkConnecting {
+                Severity::Info
+            } else {
+                Severity::Warning
+            };
+            StatusProblem::new(kind, severity, "link eu".into(), "broken".to_owned(), "fix it".to_owned())
+        };
+        NodeStatus {
+            problems: causes.iter().map(problem).collect(),
+            consequences: consequences.iter().map(problem).collect(),
+            links: vec![LinkStatusView {
+                name: "eu".to_owned(),
+                state: LinkState::Up,
+                reconnects,
+                ..LinkStatusView::default()
+            }],
+            ..NodeStatus::default()
+        }
+    }
+
+    /// The log of a node that has each of `statuses` for 10 s.
+    fn log_of(statuses: impl IntoIterator<Item = NodeStatus>) -> Vec<String> {
+        let tail = LogTail::default();
+        let writer = tail.clone();
+        let subscriber = tracing_subscriber::fmt()
+            .with_writer(move || writer.clone())
+            .with_ansi(false)
+            .with_target(false)
+            .without_time()
+            .finish();
+
+        tracing::subscriber::with_default(subscriber, || {
+            let mut logger = ProblemLogger::default();
+            for (step, status) in (0..).zip(statuses) {
+                logger.log_changes(&status, SteadyTime(step * 10_000));
+            }
+        });
+        tail.lines()
+    }
 
     #[test]
-    fn a_problem_is_logged_when_it_appears_and_when_it_gets_worse() {
-        let mut log = NewProblemLogger::default();
-        let mut is_due = |severity, text: &str, minute: i64| {
-            let problem = StatusProblem::new(
-                ProblemKind::LinkDown,
-                severity,
-                "link eu".into(),
-                text.to_owned(),
-                String::new(),
-            );
-            !log.take_new_or_worse_problems(&[problem], SteadyTime(minute * 60_000))
-                .is_empty()
-        };
+    fn an_outage_is_logged_at_its_start_and_end_without_its_consequences() {
+        let log = log_of([
+            status(&[LinkStalled], &[], 0),
+            status(&[LinkConnecting], &[], 1),
+            status(&[LinkDown], &[AcksOverdue], 1),
+            status(&[AcksOverdue], &[], 2),
+            status(&[], &[], 2),
+        ]);
+        assert_eq!(
+            log,
+            [
+                " WARN link eu: broken kind=link_stalled remedy=\"fix it\"",
+                " INFO link eu: problem ended after 20s kind=link_stalled"
+            ]
+        );
+    }
 
-        assert!(is_due(Severity::Warning, "down for 10s", 0));
-        assert!(!is_due(Severity::Warning, "down for 1m", 1));
-        assert!(is_due(Severity::Critical, "down for 2m", 2));
-        assert!(!is_due(Severity::Info, "catching up", 3));
+    #[test]
+    fn a_consequence_that_outlasts_its_cause_is_logged() {
+        let later = (0..6).map(|_| status(&[AcksOverdue], &[], 0));
+        let log = log_of([status(&[LinkDown], &[AcksOverdue], 0)].into_iter().chain(later));
+        assert!(log.len() == 3 && log[2].contains("kind=acks_overdue"), "{log:?}");
+    }
 
-        assert!(!is_due(Severity::Warning, "down for 10s", 9), "it comes back");
-        assert!(is_due(Severity::Warning, "stalled for 30s", 9));
-        assert!(is_due(Severity::Warning, "down for 10s", 19));
+    #[test]
+    fn a_second_fault_during_an_outage_is_logged_once() {
+        let log =
+            log_of([LinkDown, LoginRejected, LinkDown, LoginRejected].map(|kind| status(&[kind], &[], 0)));
+        assert!(log.len() == 2 && log[1].contains("kind=login_rejected"), "{log:?}");
+    }
 
-        assert!(is_due(Severity::Warning, "1,200 metrics set aside", 19));
-        assert!(!is_due(Severity::Warning, "35 metrics set aside", 19));
-        assert!(is_due(Severity::Warning, "1,200 metrics orphaned", 19));
+    #[test]
+    fn a_restart_is_no_outage() {
+        let mut restarted = status(&[LinkDown], &[], 0);
+        restarted.links[0].state = LinkState::Down;
+        assert_eq!(log_of([restarted, status(&[], &[], 0)]), [""; 0]);
+    }
+
+    #[test]
+    fn a_flapping_problem_becomes_one_outage() {
+        let flapping = (0..40).flat_map(|_| [status(&[LinkDown], &[], 0), status(&[], &[], 0)]);
+        let log = log_of(flapping.chain((0..60).map(|_| status(&[], &[], 0))));
+        assert!(log.len() == 8 && log[7].contains("ended after 12m"), "{log:?}");
+    }
+
+    #[test]
+    fn brief_disconnects_are_counted_once_per_minute() {
+        let log = log_of((0..8).map(|reconnects| status(&[], &[], reconnects)));
+        assert_eq!(log, [" INFO link eu: reconnected times=1", " INFO link eu: reconnected times=6"]);
     }
 }

@@ -1,6 +1,6 @@
 //! Tracks and reports the state of a link. Status pages read a [`LinkStatus`], counters are updated through a
-//! [`LinkObserver`], and the link's log messages are written here. This module does not depend on the `prometheus`
-//! crate.
+//! [`LinkObserver`], and the first connection is logged here. The node logs outages from the status, because it knows
+//! their causes. This module does not depend on the `prometheus` crate.
 
 mod lateness;
 mod stall;
@@ -17,7 +17,6 @@ use tokio::time::Instant;
 
 use crate::batch::{Batch, Lane};
 use crate::clock::{Clock, SteadyTime, WallTime};
-use crate::duration::RoundedDuration;
 use crate::endpoints::EndpointHealth;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause};
 use crate::log_throttle::LogThrottle;
@@ -34,6 +33,8 @@ const MAX_TOLERATED_PAUSE: Duration = Duration::from_secs(5 * 60);
 /// The `stalled` and `refused` states clear once a link has had nothing to send for this long, for example because a
 /// limit dropped its backlog.
 const IDLE_RESET_TIMEOUT: Duration = Duration::from_secs(120);
+/// A single failure of the backlog connection may only be the first sign of an outage of the whole link.
+const BACKLOG_FAILURES_TO_LOG: u64 = 2;
 
 /// Receives a link's events. It must neither block nor call the link's [`LinkWatch`].
 pub trait LinkObserver: Send + Sync {
@@ -147,11 +148,9 @@ struct LinkWatchData {
     stall_detector: LinkStallDetector,
     lateness: LinkLagDetector,
     throughput: ThroughputMeter,
-    outage_log: LogThrottle,
-    stall_log: LogThrottle,
     set_aside_log: LogThrottle,
-    /// Failures of the connection that drains the backlog.
-    backlog_outage_log: LogThrottle,
+    /// The failures of the backlog connection since its last delivery, not counting those during an outage of the link.
+    backlog_failures: u64,
     /// The confirmed batch count of both lanes when the backlog connection last failed.
     confirmed_batches_at_failure: Option<u64>,
 }
@@ -266,13 +265,8 @@ impl LinkWatch {
         let has_recovered =
             data.stall_detector
                 .poll_recovered(late_lines, has_session && is_idle, Instant::now());
-        if has_recovered {
-            if let Some(stall) = data.stall_log.record_recovery(Instant::now()) {
-                tracing::info!(link = self.name(), lasted = %RoundedDuration(stall.duration), "the next hop is responding again");
-            }
-            if has_session && data.status.state == LinkState::Stalled {
-                self.set_up_or_stalled(&mut data);
-            }
+        if has_recovered && has_session && data.status.state == LinkState::Stalled {
+            self.set_up_or_stalled(&mut data);
         }
 
         if has_session && is_idle && late_lines == 0 {
@@ -292,7 +286,6 @@ impl LinkWatch {
         data.idle_since = None;
         self.inner.in_flight.reset_silence();
         data.stall_detector = LinkStallDetector::default();
-        data.stall_log.record_recovery(Instant::now());
         self.set_up_or_stalled(data);
     }
 
@@ -311,13 +304,14 @@ impl LinkWatch {
     pub(crate) fn on_connected(&self, rejects_all: bool) {
         let mut data = self.lock_data();
         if self.lane == Lane::Backlog {
-            data.backlog_outage_log.record_recovery(Instant::now());
             return;
         }
 
         if data.has_connected_before {
             data.status.reconnects += 1;
             self.inner.observer.on_reconnected();
+        } else {
+            tracing::info!("link {}: connected", self.name());
         }
         data.has_connected_before = true;
         data.has_session = true;
@@ -346,11 +340,15 @@ impl LinkWatch {
             return;
         }
 
-        if let Some(outage) = data.outage_log.record_failure(Instant::now(), &message) {
-            let link = self.name();
-            let attempts = outage.attempts;
-            let lasted = RoundedDuration(outage.duration);
-            tracing::warn!(link, attempts, %lasted, error = message, "the link is down");
+        let is_first_attempt = !data.has_connected_before && data.status.last_error.is_none();
+        if is_first_attempt {
+            tracing::info!(
+                error = message,
+                "link {}: the first connection attempt failed; retrying",
+                self.name()
+            );
+        } else {
+            tracing::debug!(error = message, "link {}: the connection failed", self.name());
         }
         data.status.last_error = Some(message);
 
@@ -373,12 +371,11 @@ impl LinkWatch {
 
     /// Records a failure of the backlog connection, which does not take the link down.
     fn on_backlog_connection_failure(&self, data: &mut LinkWatchData, message: String, rejects_all: bool) {
-        if data
-            .backlog_outage_log
-            .record_failure(Instant::now(), &message)
-            .is_some()
-        {
-            tracing::warn!(link = self.name(), error = message, "the backlog connection failed");
+        if data.status.state == LinkState::Up {
+            data.backlog_failures += 1;
+            if data.backlog_failures == BACKLOG_FAILURES_TO_LOG {
+                tracing::warn!(error = message, "link {}: the backlog connection is failing", self.name());
+            }
         }
         data.status.last_error = Some(message);
 
@@ -428,6 +425,13 @@ impl LinkWatch {
         let now = self.inner.clock.read();
         data.confirmed_at = Some(now.steady());
 
+        if self.lane == Lane::Backlog {
+            if data.backlog_failures >= BACKLOG_FAILURES_TO_LOG {
+                tracing::info!("link {}: the backlog connection works again", self.name());
+            }
+            data.backlog_failures = 0;
+        }
+
         self.on_response(&mut data);
         if data.status.state == LinkState::Refused {
             self.set_up_or_stalled(&mut data);
@@ -462,18 +466,6 @@ impl LinkWatch {
 
     fn on_unresponsive(&self, data: &mut LinkWatchData) {
         let silence = self.inner.in_flight.silence_duration();
-        if data.status.state == LinkState::Up {
-            let should_log = data.stall_log.record_failure(Instant::now(), "stalled").is_some();
-            if should_log {
-                tracing::warn!(
-                    link = self.name(),
-                    in_flight_batches = self.inner.in_flight.len(),
-                    silence = %RoundedDuration(silence),
-                    "the next hop is not acknowledging batches; check whether it is hung or its disk is full"
-                );
-            }
-        }
-
         let stalled_since = data
             .confirmed_at
             .unwrap_or_else(|| self.inner.clock.steady() - silence);
@@ -499,12 +491,6 @@ impl LinkWatch {
             return;
         }
 
-        if let Some(outage) = data.outage_log.record_recovery(Instant::now()) {
-            let link = self.name();
-            let attempts = outage.attempts;
-            let lasted = RoundedDuration(outage.duration);
-            tracing::info!(link, attempts, %lasted, "the link is up again");
-        }
         self.set_state(data, LinkState::Up);
     }
 

@@ -78,8 +78,10 @@ fn a_frozen_carbon_is_shown_as_stalled() {
     };
 
     assert_stalled(&edge);
-    let warning_count = edge.agent.log().matches("is not acknowledging batches").count();
-    assert_eq!(warning_count, 1, "{}", edge.agent.log());
+    poll_until(WAIT_TIMEOUT, "one warning", || {
+        let log = edge.agent.log();
+        ok_if(log.matches("kind=link_stalled remedy=").count() == 1, log)
+    });
 
     edge.agent.kill();
     edge.agent.restart();

@@ -22,8 +22,8 @@ use tests::wait::{ok_if, poll_until};
 /// Longer than both the maximum reconnect backoff and three heartbeat intervals of 10 s.
 const TEST_TIMEOUT: Duration = Duration::from_secs(100);
 const LINK: &str = "eu";
-/// Maximum number of log lines about failures. The agent logs each kind of failure once, then a summary every minute.
-const MAX_FAILURE_LOG_LINES: usize = 4;
+/// The maximum length of a log with the startup messages and one outage.
+const MAX_LOG_LINES: usize = 16;
 
 /// An agent whose link leads to these addresses, in failover order.
 fn start_agent(fixture: &AgentFixture, addresses: &[SocketAddr], login: &str) -> PacketboatProcess {
@@ -77,9 +77,8 @@ fn assert_received_without_invalid_lines(upstream: &MockStompUpstream, points: &
 
 fn assert_log_is_short(agent: &PacketboatProcess) {
     let log = agent.log();
-    let failures = log.lines().filter(|line| line.contains("the link is down")).count();
-    assert!((1..=MAX_FAILURE_LOG_LINES).contains(&failures), "{failures} times: {log}");
-    assert!(log.lines().count() <= 3 * MAX_FAILURE_LOG_LINES, "{log}");
+    assert!(log.matches(" WARN ").count() <= 1, "{log}");
+    assert!(log.lines().count() <= MAX_LOG_LINES, "{log}");
 }
 
 #[test]
@@ -108,6 +107,29 @@ fn a_stalled_link_is_reconnected() {
     assert!(agent.terminate(TEST_TIMEOUT).success());
 }
 
+#[test]
+#[ignore = "waits for real timeouts; tests/run includes it"]
+fn the_log_has_the_startup_and_one_line_for_each_end_of_an_outage() {
+    let fixture = AgentFixture::new("outage-log");
+    let upstream = MockStompUpstream::accepting_all();
+    let proxy = FaultProxy::new(upstream.address());
+    let agent = start_agent(&fixture, &[proxy.address()], "");
+    let wait_for_log =
+        |text: &str| poll_until(TEST_TIMEOUT, text, || ok_if(agent.log().contains(text), agent.log()));
+
+    wait_for_log(&format!("spool: opened dir={}", fixture.spool_dir().display()));
+    wait_for_log(&format!("listener graphite: listening on {}", fixture.graphite_address()));
+    wait_for_log(&format!("link {LINK}: connected"));
+    wait_for_log("INFO ready");
+    let startup_lines = agent.log().lines().count();
+
+    proxy.disconnect();
+    wait_for_log(&format!("WARN link {LINK}: down for"));
+    proxy.restore();
+    wait_for_log(&format!("INFO link {LINK}: problem ended after"));
+    assert_eq!(agent.log().lines().count(), startup_lines + 2, "{}", agent.log());
+}
+
 /// The upstream sends heartbeats but no receipts. The receipt timeout is one minute.
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
@@ -131,7 +153,7 @@ fn a_session_without_receipts_is_closed_and_reconnected() {
     assert_received_without_invalid_lines(&upstream, &points);
     // After a minute the batch becomes backlog, which gets its own connection if the reconnect comes later.
     assert!((2..=3).contains(&upstream.connection_count()), "{}", upstream.connection_count());
-    assert!(agent.log().contains("the link is down"), "{}", agent.log());
+    assert_eq!(agent.log().matches("kind=link_stalled remedy=").count(), 1, "{}", agent.log());
     assert!(agent.terminate(TEST_TIMEOUT).success());
 }
 

@@ -195,11 +195,11 @@ impl NodeMonitor {
         Ok(())
     }
 
-    /// Logs new problems, and sends a health report downstream if one is due.
+    /// Logs the problems that have started or ended, and sends a health report downstream if one is due.
     pub(crate) fn log_problems_and_send_health(&self, status: &NodeStatus) {
         let mut state = self.lock_state();
         let now = self.0.clock.steady();
-        state.problem_log.log_new_or_worse(&status.problems, now);
+        state.problem_log.log_changes(status, now);
 
         if let Some(report) = state.health_reporter.take_report_json_if_due(status, now) {
             self.0.peers.set_own_health(report);

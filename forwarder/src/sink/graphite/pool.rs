@@ -19,10 +19,9 @@ use super::fin::MAX_CARRIER_FILL_TIME;
 use super::queue::{GraphiteLeaseQueue, LongNameCallback};
 use super::server_event::GraphiteUpstreamEvent;
 use crate::batch::{Lease, MAX_BATCH_RAW_BYTES};
-use crate::duration::RoundedDuration;
 use crate::endpoints::EndpointHealth;
 use crate::link_error::LinkErrorCause;
-use crate::log_throttle::{LogThrottle, OutageLogSummary};
+use crate::log_throttle::LogThrottle;
 use crate::sink::{SinkError, SinkEvent};
 use crate::window::MAX_UNCONFIRMED_BYTES;
 
@@ -303,18 +302,17 @@ impl GraphitePool {
         let are_all_down = self.endpoints.iter().all(GraphiteEndpointState::is_down);
 
         for ConnectionFailureReport { error, fault, unconfirmed_chunks } in self.context.failures.drain(..) {
-            if !are_all_down
-                && let Some(OutageLogSummary { duration, attempts }) =
-                    self.error_log.record_failure(now, &error)
+            // The node logs the outage of an endpoint. This explains the duplicates.
+            if !are_all_down && unconfirmed_chunks > 0 && self.error_log.record_failure(now, &error).is_some()
             {
-                tracing::warn!(
-                    link = self.name,
+                tracing::info!(
                     error,
-                    attempts,
-                    lasted = %RoundedDuration(duration),
-                    batches_to_send_again = unconfirmed_chunks,
-                    "a connection to Graphite failed"
+                    batches = unconfirmed_chunks,
+                    "link {}: resending unconfirmed batches",
+                    self.name
                 );
+            } else {
+                tracing::debug!(error, "link {}: a connection to Graphite failed", self.name);
             }
 
             self.last_error = if unconfirmed_chunks == 0 {

@@ -42,6 +42,9 @@ fn a_wrong_passcode_is_reported(kind: BrokerKind) {
     let expected_error = format!("{}: the login was rejected: ", group.broker.address());
     assert!(error.contains(&expected_error) && error.contains("passcode_file"), "{error}");
 
+    poll_until(WAIT_TIMEOUT, "the warning", || {
+        ok_if(consumer.process.log().contains(" WARN "), consumer.process.log())
+    });
     let log = consumer.process.log();
     let warning = log
         .lines()

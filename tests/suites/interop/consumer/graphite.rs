@@ -78,8 +78,7 @@ fn without_graphite_messages_go_to_other_consumers(kind: BrokerKind, start_outag
     group.stop_and_assert_empty();
 }
 
-/// The number of causes varies, because a reset may interrupt a connect, a read or a write. "connected to Graphite" is
-/// logged once more, before `since`.
+/// The number of causes varies, because a reset may interrupt a connect, a read or a write.
 fn check_each_cause_is_logged_once_a_minute(log: &str, since: Instant) {
     let causes: Vec<Vec<&str>> = log.lines().map(cause_words).collect();
     for cause in &causes {

@@ -139,6 +139,7 @@ impl MeshSurveyor {
         let mut overview = self.run_survey(own_status).await;
         overview.seen_from = Some(self.node_name.clone());
         overview.problems.truncate(MAX_PROBLEMS);
+        overview.consequences.truncate(MAX_PROBLEMS);
 
         let body = Bytes::from(serde_json::to_vec(&overview)?);
         cache.response = Some((body.clone(), Instant::now()));

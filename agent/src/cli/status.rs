@@ -89,7 +89,11 @@ fn nagios_check_for_node(url: &str, tls: &TlsArguments) -> NagiosResult {
     match fetch_status(url, tls) {
         Ok(node) => {
             let target = format!("{} {}", node.kind, node.name);
-            NagiosResult::from_problems(&target, node.problems.iter(), Some(node.spool.backlog_lines()))
+            NagiosResult::from_problems(
+                &target,
+                node.problems.iter().chain(&node.consequences),
+                Some(node.spool.backlog_lines()),
+            )
         }
         Err(error) => {
             // An invalid URL says nothing about the node.

@@ -5,10 +5,14 @@
 
 mod acks;
 mod admin;
+mod causes;
 mod certificates;
 mod clients;
 mod databases;
+mod finding;
+mod graph;
 mod graphite;
+mod legacy;
 mod link_advisor;
 mod links;
 mod node;
@@ -20,6 +24,7 @@ mod topologies;
 mod untrusted;
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 
 use forwarder::humanize::format_thousands;
 use forwarder::{RoundedDuration, WallTime};
@@ -29,6 +34,10 @@ use crate::status::{NodeStatus, truncate_text};
 pub(crate) use super::problem::{
     Component, ComponentKind, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem,
 };
+pub(crate) use causes::attribute;
+pub(crate) use finding::{Finding, group_late_sites};
+pub(crate) use graph::{DeliveryGraph, Edge};
+pub(crate) use legacy::infer_kind_and_component;
 pub(crate) use node::local_clock_problem;
 
 /// Clients, users or nodes with the same error are grouped into one problem, which names at most this many.
@@ -88,14 +97,42 @@ impl StatusProblem {
         }
     }
 
-    /// The sort key: worst first, then newest first.
+    /// The sort key: causes first, then worst first, then newest first.
     pub(crate) fn sort_key(&self) -> impl Ord + use<> {
-        (self.severity, self.phase, Reverse(self.since_ms))
+        (self.caused_by.is_some(), self.severity, self.phase, Reverse(self.since_ms))
     }
 }
 
-/// Returns all problems of a node, worst first.
+/// Returns all problems of a node: the causes and then their consequences, each worst first.
 pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
+    let now = status.now_ms;
+    let mut findings = Vec::new();
+    for mut problem in observe_problems(status) {
+        suspects::set_suspected_component(&mut problem, status);
+        findings.push(Finding::new(Component::node(&status.name), problem, now));
+    }
+    for watermark in &status.watermarks {
+        findings.extend(Finding::from_watermark(&status.name, watermark, now));
+    }
+
+    let edges: Vec<_> = status
+        .links
+        .iter()
+        .flat_map(|link| Edge::from_link(link, status))
+        .collect();
+    let attribution = attribute(findings, &DeliveryGraph::new(&edges, HashSet::new()));
+
+    // Problems of the same rank keep the order in which they were observed.
+    let mut problems: Vec<_> = group_late_sites(attribution.findings, now)
+        .into_iter()
+        .map(|finding| finding.problem)
+        .collect();
+    problems.sort_by_key(StatusProblem::sort_key);
+    problems
+}
+
+/// Returns everything that is wrong apart from late sites, whatever its cause.
+fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = spool::diagnose_losses(status);
     problems.extend(spool::diagnose_full_spool(status));
     problems.extend(links::diagnose_links(status));
@@ -114,18 +151,7 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
     problems.extend(producers::diagnose_producers(status));
     problems.extend(sites::diagnose_unverified_ranges(status));
     problems.extend(sites::diagnose_duplicate_agents(status));
-
-    // These two come last, because they depend on the problems above.
-    let late_sites = sites::diagnose_late_sites(status, &problems);
-    problems.extend(late_sites);
-    certificates::merge_in_certificate_problems(status, &mut problems);
-
-    for problem in &mut problems {
-        suspects::set_suspected_component(problem, status);
-    }
-
-    // Problems of the same rank keep the order above.
-    problems.sort_by_key(StatusProblem::sort_key);
+    problems.extend(certificates::diagnose_certificates(status));
     problems
 }
 

@@ -7,15 +7,15 @@ use forwarder::{LinkState, WallTime};
 use line::InputKind;
 use serde::Serialize;
 
-use crate::metrics::CertificateView;
 use crate::status::next_hop::NextHopKind;
-use crate::status::problems::{self, ProblemSubject, StatusProblem};
+use crate::status::problems::{self, Edge, ProblemKind, ProblemSubject, StatusProblem};
 use crate::status::{LinkStatusView, NodeKind, NodeStatus, truncate_text};
 
 /// A database restart takes less time than this.
 const DATABASE_OUTAGE_THRESHOLD: Duration = Duration::from_secs(60);
 const MAX_PROBLEMS: usize = 16;
 const MAX_LINKS: usize = 16;
+const MAX_EDGES: usize = 4 * MAX_LINKS;
 /// The number of top producers listed per node, and for the whole mesh.
 pub(super) const MAX_PRODUCERS: usize = 10;
 const MAX_NAME_CHARS: usize = 128;
@@ -30,7 +30,7 @@ pub(super) struct SurveyedNodeSummary {
     /// Worst first.
     pub(super) problems: Vec<StatusProblem>,
     pub(super) producers: Vec<ProducerSummary>,
-    pub(super) has_expired_certificate: bool,
+    pub(super) edges: Vec<Edge>,
 }
 
 /// A node's statistics. Ages are measured by the node's own clock.
@@ -92,7 +92,7 @@ impl SurveyedNodeSummary {
             stats: SurveyedNodeStats::from_status(status),
             problems: worst_problems(status),
             producers: top_producers(status),
-            has_expired_certificate: status.certificates.iter().any(CertificateView::has_expired),
+            edges: bounded_edges(status),
         }
     }
 }
@@ -106,11 +106,6 @@ impl SurveyedNodeStats {
             _ => Some(status.spool.backlog_lines()),
         };
 
-        // Links that are up sort last, so that the limit removes them first.
-        let mut links: Vec<_> = status.links.iter().collect();
-        links.sort_by_key(|link| link.state == LinkState::Up);
-        links.truncate(MAX_LINKS);
-
         Self {
             version: Some(truncate_text(&status.version, MAX_NAME_CHARS)),
             topology: topology.map(|topology| truncate_text(&topology.fingerprint, MAX_NAME_CHARS)),
@@ -121,12 +116,33 @@ impl SurveyedNodeStats {
             oldest_seconds: status.spool.oldest_accepted_at().map(age_seconds),
             full_seconds: status.forecast.full_seconds,
             draining_since_ms: status.draining_since_ms,
-            links: links
+            links: worst_links(status)
                 .into_iter()
                 .map(|link| MeshLinkSummary::from_status(link, status))
                 .collect(),
         }
     }
+}
+
+fn worst_links(status: &NodeStatus) -> Vec<&LinkStatusView> {
+    // Links that are up sort last, so that the limit removes them first.
+    let mut links: Vec<_> = status.links.iter().collect();
+    links.sort_by_key(|link| link.state == LinkState::Up);
+    links.truncate(MAX_LINKS);
+    links
+}
+
+fn bounded_edges(status: &NodeStatus) -> Vec<Edge> {
+    let mut edges: Vec<_> = worst_links(status)
+        .into_iter()
+        .flat_map(|link| Edge::from_link(link, status))
+        .take(MAX_EDGES)
+        .collect();
+    for edge in &mut edges {
+        edge.remote = edge.remote.with_truncated_names(MAX_TEXT_CHARS);
+        edge.link = edge.link.as_ref().map(|name| truncate_text(name, MAX_NAME_CHARS));
+    }
+    edges
 }
 
 fn worst_problems(status: &NodeStatus) -> Vec<StatusProblem> {
@@ -135,11 +151,16 @@ fn worst_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = if is_first_release {
         diagnose_legacy_node(status)
     } else {
-        status.problems.clone()
+        [&status.problems[..], &status.consequences[..]].concat()
     };
+    for problem in &mut problems {
+        problems::infer_kind_and_component(problem, status);
+    }
 
-    // The survey rates each site by the watermarks of all its writers.
-    problems.retain(|problem| !matches!(problem.subject, ProblemSubject::Site(_)));
+    // The survey rates each site by the watermarks of all its writers, and compares all topologies.
+    problems.retain(|problem| {
+        !matches!(problem.subject, ProblemSubject::Site(_)) && problem.kind != ProblemKind::TopologyMismatch
+    });
 
     // Other releases may sort differently.
     problems.sort_by_key(StatusProblem::sort_key);

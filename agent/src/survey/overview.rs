@@ -3,27 +3,36 @@
 
 mod brokers;
 mod databases;
+mod edges;
+mod listing;
 mod members;
-mod root_causes;
+mod ratings;
+mod reported;
 mod sites;
 #[cfg(test)]
 mod tests;
 mod topologies;
 mod watermarks;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use forwarder::{RoundedDuration, WallTime};
 use serde::Serialize;
 use topology::model::RosterDatabase;
 
+use self::databases::MeshDatabaseView;
+use self::edges::MeshEdgeView;
+use self::ratings::{Impact, Ratings};
 use self::watermarks::DatabaseWatermark;
 use super::fetch::NodeQueryErrorKind;
 use super::node_summary::{MAX_PRODUCERS, ProducerSummary, SurveyedNodeStats};
 use super::rabbitmq::BrokerQueueStats;
 use super::results::SurveyResults;
-use crate::status::problems::{ProblemKind, ProblemSubject, Severity, StatusProblem};
+use crate::status::problems::{
+    Component, DeliveryGraph, ProblemKind, ProblemSubject, Severity, StatusProblem, attribute,
+    group_late_sites,
+};
 use crate::status::{NodeKind, REVISION, as_word};
 
 /// The maximum number of nodes named in one message.
@@ -40,12 +49,18 @@ pub(crate) struct MeshOverview {
     /// Its commit.
     revision: &'static str,
     pub(crate) now_ms: WallTime,
+    /// How many nodes respond, and how many are only heard through other nodes.
+    pub(crate) summary: String,
     /// The total number of problems, including unlisted ones.
     problem_count: usize,
     /// The problems that require action, worst first.
     pub(crate) problems: Vec<MeshProblem>,
+    /// The problems that follow from those in `problems`, worst first.
+    pub(crate) consequences: Vec<MeshProblem>,
     /// All agents, brokers and consumers, worst first.
     pub(crate) nodes: Vec<MeshNodeView>,
+    pub(crate) databases: Vec<MeshDatabaseView>,
+    pub(crate) edges: Vec<MeshEdgeView>,
     /// The top producers across all responding agents, largest first.
     producers: Vec<ProducerSummary>,
 }
@@ -55,13 +70,17 @@ pub(crate) struct MeshOverview {
 pub(crate) struct MeshProblem {
     #[serde(flatten)]
     pub(crate) problem: StatusProblem,
-    /// The affected nodes.
+    /// The nodes on which the problem appears.
     pub(crate) nodes: Vec<String>,
+    /// The components at fault. There are several if they have failed in the same way.
+    pub(crate) components: BTreeSet<Component>,
+    /// The nodes, brokers and databases that suffer from the problem.
+    pub(crate) affected: BTreeSet<String>,
     #[serde(skip)]
     scope: ProblemScope,
 }
 
-/// The blast radius of a problem, largest first. At equal severity, a cause sorts before its effects.
+/// The blast radius of a problem, largest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ProblemScope {
     /// No metric reaches a database.
@@ -85,6 +104,8 @@ pub(crate) struct MeshNodeView {
     pub(crate) kind: NodeKind,
     pub(crate) region: Option<String>,
     pub(crate) level: HealthLevel,
+    #[serde(flatten)]
+    pub(crate) impact: Impact,
     #[serde(with = "as_word")]
     pub(crate) state: MeshNodeState,
     /// Whether the node responded to the query.
@@ -148,20 +169,51 @@ pub(crate) enum MeshNodeState {
 impl MeshOverview {
     /// Evaluates a survey that finished at `now`.
     pub(crate) fn from_results(mesh: &str, results: SurveyResults<'_>, now: WallTime) -> Self {
-        let (mut nodes, mut problems) = members::member_views_and_problems(&results, now);
+        let edges = edges::collect_edges(&results);
+        let responding_nodes = results
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.response.is_ok())
+            .map(|(name, _)| Component::node(name))
+            .collect();
+        let graph = DeliveryGraph::new(&edges, responding_nodes);
+
+        // Observe.
+        let (mut nodes, mut findings) = members::member_views_and_findings(&results, &graph, now);
         watermarks::set_site_watermarks(&results, &mut nodes, now);
+        findings.extend(sites::assess_sites_by_watermark(&results, &mut nodes));
+        findings.extend(databases::find_unreached_databases(&nodes, now));
+        let summary = format_summary(&nodes);
+        findings.extend(brokers::add_brokers(&results, &mut nodes, now));
+
+        // Attribute and rate.
+        let attribution = attribute(findings, &graph);
+        let mut findings = group_late_sites(attribution.findings, now);
+        findings.sort_by_key(|finding| finding.problem.sort_key());
+        let ratings = Ratings::new(results.roster, &findings, attribution.blocked, now);
+        for node in &mut nodes {
+            ratings.apply_to_node(node);
+        }
+
+        // List.
+        let mut problems: Vec<_> = findings
+            .into_iter()
+            .filter(|finding| finding.problem.severity != Severity::Info)
+            .map(|finding| MeshProblem::from_finding(finding, now))
+            .collect();
         topologies::report_topology_mismatches(&mut nodes, &mut problems);
-
-        // A database is reported with the worst of its causes.
-        problems.sort_by_key(MeshProblem::sort_key);
-        databases::consolidate_database_outages(&mut nodes, &mut problems);
-        brokers::add_brokers_and_queue_problems(&results, &mut nodes, &mut problems);
-        sites::assess_sites_by_watermark(&results, &mut nodes, &mut problems, now);
+        brokers::report_unconsumed_queues(&results, &mut nodes, &mut problems);
         problems.extend(skipped_nodes_problem(&results));
-
         problems.sort_by_key(MeshProblem::sort_key);
+
         let problems = members::merge_node_outages(problems, &nodes);
-        let problems = merge_duplicate_problems(problems);
+        let mut problems = listing::merge_duplicate_problems(problems);
+        let mut consequences = problems
+            .extract_if(.., |entry| entry.problem.caused_by.is_some())
+            .collect();
+        listing::title_outages(&mut problems, &mut consequences, &ratings);
+        problems.sort_by_key(MeshProblem::sort_key);
+        listing::list_affected(&mut problems, &ratings);
         sort_worst_first(&mut nodes, &problems);
 
         Self {
@@ -171,11 +223,31 @@ impl MeshOverview {
             revision: REVISION,
             now_ms: now,
             problem_count: problems.len(),
+            summary,
             problems,
+            consequences,
+            databases: databases::database_views(&nodes, &ratings),
+            edges: edges::edge_views(&nodes, &graph, &ratings),
             nodes,
             producers: top_producers(results),
         }
     }
+}
+
+/// Counts the agents and consumers. A node that by design can only be heard, such as one in a DMZ, is not missing.
+fn format_summary(nodes: &[MeshNodeView]) -> String {
+    let total = nodes.len();
+    let responding = nodes.iter().filter(|node| node.has_responded).count();
+    let heard = nodes.iter().filter(|node| node.state == MeshNodeState::Heard).count();
+    if heard == 0 {
+        return format!("{responding} of {total} nodes responding");
+    }
+
+    let mut summary = format!("{total} nodes: {responding} responding, {heard} heard indirectly");
+    if responding + heard < total {
+        summary += &format!(", {} not responding", total - responding - heard);
+    }
+    summary
 }
 
 /// Sorts `nodes` by level, and then by their first mention in `problems`.
@@ -198,7 +270,7 @@ fn sort_worst_first(nodes: &mut [MeshNodeView], problems: &[MeshProblem]) {
             .unwrap_or(NOT_MENTIONED);
         // A healthy node with a remark, such as a pause, comes before the other healthy ones.
         let has_remark = node.has_responded && !node.description.is_empty();
-        (node.level, first_mention, !has_remark)
+        (node.level, node.impact.is_affected, first_mention, !has_remark)
     });
 }
 
@@ -226,8 +298,23 @@ impl MeshProblem {
         text: String,
         remedy: String,
     ) -> Self {
-        let problem = StatusProblem::new(kind, severity, ProblemSubject::Other(subject), text, remedy);
-        Self { problem, nodes, scope }
+        let problem = StatusProblem::new(kind, severity, ProblemSubject::Other(subject), text, remedy)
+            .with_component(Component::mesh());
+        Self {
+            problem,
+            nodes,
+            components: BTreeSet::new(),
+            affected: BTreeSet::new(),
+            scope,
+        }
+    }
+
+    /// Sets the components at fault.
+    fn with_components(mut self, components: BTreeSet<Component>) -> Self {
+        if let Some(first) = components.first() {
+            self.problem.component = first.clone();
+        }
+        Self { components, ..self }
     }
 
     /// Lower is worse. An ongoing loss sorts before a node that is down, but after the queue that may be causing it.
@@ -248,6 +335,7 @@ impl MeshNodeView {
             region: None,
             level: HealthLevel::Unknown,
             state: MeshNodeState::Rated(HealthLevel::Unknown),
+            impact: Impact::default(),
             has_responded: false,
             description: String::new(),
             sends_to: Vec::new(),
@@ -256,6 +344,13 @@ impl MeshNodeView {
             watermarks: Vec::new(),
             stats: SurveyedNodeStats::default(),
             queues: Vec::new(),
+        }
+    }
+
+    fn component(&self) -> Component {
+        match self.kind {
+            NodeKind::Broker => Component::broker(&self.name),
+            _ => Component::node(&self.name),
         }
     }
 
@@ -277,6 +372,7 @@ impl MeshNodeView {
     }
 
     fn set_state(&mut self, level: HealthLevel, state: MeshNodeState, description: String) {
+        self.impact.is_affected = false;
         self.level = level;
         self.state = state;
         self.description = description;
@@ -291,41 +387,6 @@ impl From<Severity> for HealthLevel {
             Severity::Info => Self::Ok,
         }
     }
-}
-
-/// Merges problems with the same subject and remedy, as when a hundred agents lose their broker. Prefixes each subject
-/// with its node's name, and preserves the order.
-fn merge_duplicate_problems(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
-    let mut merged_problems: Vec<MeshProblem> = Vec::new();
-    let mut first_index_by_key = HashMap::new();
-
-    for next in problems {
-        let StatusProblem { severity, subject, remedy, .. } = &next.problem;
-        let key = (*severity as u8, subject.clone(), remedy.clone());
-        let first_index = *first_index_by_key.entry(key).or_insert(merged_problems.len());
-
-        match merged_problems.get_mut(first_index) {
-            // Two losses on the same node remain separate problems.
-            Some(first) if next.scope == ProblemScope::Component && first.nodes[0] != next.nodes[0] => {
-                if !first.nodes.contains(&next.nodes[0]) {
-                    first.nodes.extend(next.nodes);
-                }
-            }
-            _ => merged_problems.push(next),
-        }
-    }
-
-    for MeshProblem { problem, nodes, scope } in &mut merged_problems {
-        if *scope != ProblemScope::Component {
-            continue;
-        }
-
-        problem.subject = ProblemSubject::Other(format!("{}, {}", nodes[0], problem.subject));
-        if nodes.len() > 1 {
-            problem.text += &format!("; also on {}", format_name_list(&nodes[1..]));
-        }
-    }
-    merged_problems
 }
 
 /// Reports the nodes that the survey ran out of time for, because they cannot be assumed healthy.

@@ -43,9 +43,9 @@ impl NagiosResult {
         problems: impl Iterator<Item = &'a StatusProblem>,
         backlog: Option<i64>,
     ) -> Self {
-        let urgent_problems: Vec<_> = problems
+        let (consequences, urgent_problems): (Vec<_>, Vec<_>) = problems
             .filter(|problem| problem.severity != Severity::Info)
-            .collect();
+            .partition(|problem| problem.caused_by.is_some());
         let (state, summary) = match urgent_problems.first() {
             None => (NagiosState::Ok, "no problems".to_owned()),
             Some(StatusProblem { severity, subject, text, .. }) => {
@@ -70,11 +70,17 @@ impl NagiosResult {
             text += &escape_plugin_output(format_args!("{subject}: {description}; remedy: {remedy}"));
             text.push('\n');
         }
+        for StatusProblem { subject, text: description, .. } in consequences {
+            text += &escape_plugin_output(format_args!("consequence: {subject}: {description}"));
+            text.push('\n');
+        }
         Self { state, text }
     }
 
     /// Creates the result for a whole mesh. It is OK only if the state of every agent is known.
-    pub(super) fn from_overview(MeshOverview { mesh, problems, nodes, .. }: &MeshOverview) -> Self {
+    pub(super) fn from_overview(
+        MeshOverview { mesh, problems, consequences, nodes, .. }: &MeshOverview,
+    ) -> Self {
         if problems.is_empty() && nodes.iter().all(|node| !node.has_responded) {
             return Self::new(NagiosState::Unknown, "no node is reachable from this host");
         }
@@ -99,7 +105,11 @@ impl NagiosResult {
         let backlog = agents
             .map(|agent| agent.stats.waiting_metrics)
             .try_fold(0_i64, |sum, lines| Some(sum.saturating_add(lines?)));
-        Self::from_problems(&format!("mesh {mesh}"), problems.iter().map(|entry| &entry.problem), backlog)
+        Self::from_problems(
+            &format!("mesh {mesh}"),
+            problems.iter().chain(consequences).map(|entry| &entry.problem),
+            backlog,
+        )
     }
 
     pub(in crate::cli) fn print(&self) -> ExitCode {

@@ -28,16 +28,17 @@ pub(super) struct MeshStatus {
 impl MeshStatus {
     /// Formats the problems and nodes, shortened to fit `max_rows`.
     pub(super) fn render(&self, screen: &TerminalCapabilities, max_rows: Option<usize>) -> String {
-        let MeshOverview { mesh, now_ms: now, problems, nodes, .. } = &self.overview;
-        let node_count = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
-        let response_count = node_count - self.unreachable.len();
-        let title = format!(
-            "mesh {mesh}, at {} UTC: {response_count} of {node_count} nodes responding",
-            format_date_time(*now)
-        );
+        let MeshOverview {
+            mesh, now_ms: now, summary, problems, consequences, nodes, ..
+        } = &self.overview;
+        let title = format!("mesh {mesh}, at {} UTC: {summary}", format_date_time(*now));
         let title = screen.format_title(&title);
 
-        let problems: Vec<_> = problems.iter().map(|entry| &entry.problem).collect();
+        let problems: Vec<_> = problems
+            .iter()
+            .chain(consequences)
+            .map(|entry| &entry.problem)
+            .collect();
         let rows: Vec<_> = nodes.iter().map(|node| node_row(node, *now)).collect();
         let mut table = if problems.is_empty() {
             String::new()
@@ -63,6 +64,7 @@ impl MeshStatus {
 
 fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
     let state = match node.level {
+        _ if node.impact.is_affected => TableCell::text("affected"),
         HealthLevel::Critical => {
             TableCell::text(node.state.to_string().to_uppercase()).with_tone(TerminalTextStyle::Bad)
         }

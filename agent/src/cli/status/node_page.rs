@@ -73,7 +73,7 @@ pub(in crate::cli) fn render_node_status(
         if status.problems.is_empty() {
             return screen.format_paragraph(TerminalTextStyle::Good, "OK", "no problems");
         }
-        let problems: Vec<_> = status.problems.iter().collect();
+        let problems: Vec<_> = status.problems.iter().chain(&status.consequences).collect();
         format_problem_list(&problems, *now, screen, rows)
     };
 

@@ -21,6 +21,12 @@ pub(super) fn format_problem_list(
         .collect();
     let mut rows: usize = paragraphs.iter().map(|text| screen.text_height(text)).sum();
 
+    // Omit consequences first. They come last.
+    while rows > max_rows && problems[paragraphs.len() - 1].caused_by.is_some() {
+        let last = paragraphs.pop().unwrap_or_default();
+        rows -= screen.text_height(&last);
+    }
+
     // Omit remedies, starting with the least severe problem.
     for (text, problem) in paragraphs.iter_mut().zip(problems).rev() {
         if rows > max_rows {
@@ -42,17 +48,27 @@ pub(super) fn format_problem_list(
     paragraphs.concat()
 }
 
-/// Formats a problem with its remedy below it.
+/// Formats a problem with its remedy below it. A consequence needs no remedy of its own.
 pub(in crate::cli) fn format_problem_with_remedy(
     problem: &StatusProblem,
     now: WallTime,
     screen: &TerminalCapabilities,
 ) -> String {
+    if problem.caused_by.is_some() {
+        return format_problem_summary(problem, now, screen);
+    }
+
     format_problem_summary(problem, now, screen)
         + &screen.format_paragraph(TerminalTextStyle::Plain, "", &EscapedLine(&problem.remedy).to_string())
 }
 
 fn format_problem_summary(problem: &StatusProblem, now: WallTime, screen: &TerminalCapabilities) -> String {
+    let StatusProblem { subject, text, caused_by, .. } = problem;
+    if let Some(cause) = caused_by {
+        let text = format!("{subject}: {text} (caused by {})", cause.describe_as_cause());
+        return screen.format_paragraph(TerminalTextStyle::Faint, "affected", &EscapedLine(text).to_string());
+    }
+
     let (tone, label) = match problem.severity {
         Severity::Critical => (TerminalTextStyle::Bad, "CRITICAL"),
         Severity::Warning => (TerminalTextStyle::Warning, "WARNING"),
@@ -62,7 +78,6 @@ fn format_problem_summary(problem: &StatusProblem, now: WallTime, screen: &Termi
     let since = problem
         .since_ms
         .map(|since| format!(" (since {})", format_time_range(since, since, &format_date(now))));
-    let StatusProblem { subject, text, .. } = problem;
     let text = format!("{subject}: {text}{}", since.unwrap_or_default());
     screen.format_paragraph(tone, label, &EscapedLine(text).to_string())
 }

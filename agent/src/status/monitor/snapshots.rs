@@ -184,6 +184,10 @@ impl NodeMonitor {
         };
 
         status.problems = problems::diagnose_node(&status);
+        status.consequences = status
+            .problems
+            .extract_if(.., |problem| problem.caused_by.is_some())
+            .collect();
         Ok(status)
     }
 

@@ -62,8 +62,24 @@ impl Component {
         Self::new(ComponentKind::Client, name)
     }
 
+    /// The path over which `node` connects to `remote`.
+    pub(crate) fn path(node: &str, remote: &str) -> Self {
+        Self {
+            to: Some(remote.to_owned()),
+            ..Self::new(ComponentKind::Path, node)
+        }
+    }
+
     pub(crate) fn mesh() -> Self {
         Self::new(ComponentKind::Mesh, "")
+    }
+
+    /// Completes "caused by". A delay that remains after a repair has no component at fault.
+    pub(crate) fn describe_as_cause(&self) -> String {
+        match self.kind {
+            ComponentKind::Mesh => "a recent outage".to_owned(),
+            _ => self.to_string(),
+        }
     }
 
     /// Returns a copy with each name truncated to `max_chars` characters.

@@ -39,8 +39,10 @@ pub(crate) enum ProblemKind {
     /// The subscribers of a queue, or the consumers behind a broker, are not keeping up.
     ReadersSlow,
     AcksOverdue,
-    /// A broker denies access to a reply queue.
+    /// A broker does not let this node send acknowledgements.
     AcksRejected,
+    /// A broker does not let this node receive acknowledgements.
+    AcksUnreadable,
     MetricsResent,
 
     DataLost,
@@ -112,6 +114,20 @@ pub(crate) enum ProblemKind {
 }
 
 impl ProblemKind {
+    /// Whether only a survey can find this problem, so that no node reports it.
+    pub(crate) fn is_found_by_survey(self) -> bool {
+        matches!(
+            self,
+            Self::NodeDown
+                | Self::NodeStatusInvalid
+                | Self::BrokerAlarm
+                | Self::BrokerDegraded
+                | Self::DatabaseUnreached
+                | Self::Recovering
+                | Self::SurveyIncomplete
+        )
+    }
+
     /// Whether a link with this problem delivers nothing.
     pub(crate) fn is_link_outage(self) -> bool {
         matches!(

@@ -37,9 +37,13 @@ fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> StatusProblem {
         }
     };
 
+    let kind = match direction {
+        ReplyQueueDirection::Send => ProblemKind::AcksRejected,
+        ReplyQueueDirection::Receive => ProblemKind::AcksUnreadable,
+    };
     let remedy = format!("{}. {}", replace_backticks(error), reply::reply_queue_remedy(error));
     StatusProblem::new(
-        ProblemKind::AcksRejected,
+        kind,
         Severity::Warning,
         ProblemSubject::Other(format!("broker {broker}")),
         text.to_owned(),
@@ -72,21 +76,6 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkRepor
     // Only the time since the link came up counts.
     let waiting_since = since.max(link.since_ms);
     if status.now_ms.since(waiting_since) < ACK_OVERDUE_THRESHOLD {
-        return None;
-    }
-
-    // A broker that does not let this node receive acknowledgements is reported separately.
-    let is_explained = status
-        .acks
-        .refusals
-        .iter()
-        .filter(|rejection| rejection.direction == ReplyQueueDirection::Receive)
-        .any(|rejection| {
-            link.next_hops
-                .iter()
-                .any(|next_hop| next_hop.name == rejection.broker)
-        });
-    if is_explained {
         return None;
     }
 

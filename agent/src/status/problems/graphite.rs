@@ -39,8 +39,6 @@ pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<StatusProblem> {
         }
     }
 
-    // A carbon that is down writes no counters, and the link already reports it.
-    let is_down = status.links.iter().all(|link| link.state.is_failing());
     for counters in &status.carbon {
         let gap = counters.gap.filter(|gap| has_delivered_during(status, *gap));
         for entry in &counters.drops {
@@ -58,9 +56,7 @@ pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<StatusProblem> {
             problems.push(counter_gap_problem(status, &counters.address, gap));
         }
 
-        if let Some(error) = &counters.error
-            && !is_down
-        {
+        if let Some(error) = &counters.error {
             problems.push(missing_counters_problem(status, &counters.address, error));
         }
     }
@@ -81,14 +77,6 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
 
     let problem = match restart.state {
         RestartRecoveryState::Waiting => {
-            let is_down = status
-                .links
-                .iter()
-                .any(|link| link.name == restart.link && link.state.is_failing());
-            if is_down {
-                return None;
-            }
-
             let is_looping = restart.last_ms > restart.detected_ms + CRASH_LOOP_THRESHOLD;
             let (severity, remedy) = if is_looping {
                 (

@@ -15,7 +15,7 @@ use super::{
 use crate::status::{LinkStatusView, NodeKind, NodeStatus};
 
 /// A shorter failure may be a simple reconnect, and needs no action yet.
-const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub(super) const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A link that delivers nothing for this long is critical.
 const CRITICAL_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
 /// After a link recovers, its backlog has this long to start shrinking.
@@ -27,7 +27,7 @@ const UNCONSUMED_BACKLOG_THRESHOLD: Duration = CRITICAL_OUTAGE_THRESHOLD;
 /// A link is behind once its oldest metric is this old.
 const OLD_BACKLOG_THRESHOLD: Duration = Duration::from_secs(60);
 /// A batch that is in flight for longer than this shows that the next hop is slow.
-const SLOW_RECEIPT_THRESHOLD: Duration = Duration::from_secs(10);
+pub(super) const SLOW_RECEIPT_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Shown instead of an error if the link has not had one yet.
 const NOT_CONNECTED_YET: &str = "no response to the first connection attempt yet";
@@ -127,7 +127,7 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
 }
 
 /// Classifies the outage of a failing `link`.
-pub(super) fn link_outage_kind(status: &NodeStatus, link: &LinkStatusView) -> ProblemKind {
+fn link_outage_kind(status: &NodeStatus, link: &LinkStatusView) -> ProblemKind {
     let has_expired_certificate = status
         .certificates
         .iter()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forwarder::{ClockOffset, LinkState, RoundedDuration};
+use forwarder::{ClockOffset, RoundedDuration};
 
 use super::{
     ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, format_name_list,
@@ -14,15 +14,11 @@ use crate::status::NodeStatus;
 const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(60);
 const SET_CLOCK_ADVICE: &str = "run `timedatectl`, and turn on NTP with `timedatectl set-ntp true`";
 
-/// Peers that have stopped sending. If this node collects from the peer and cannot reach it, the link reports that
-/// instead.
+/// Peers that have stopped sending.
 pub(super) fn diagnose_silent_peers(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     for peer in &status.peers {
         let Some(since) = peer.silent_since_ms else { continue };
-        if has_inactive_link_to(status, &peer.name) {
-            continue;
-        }
 
         let mut text = format!("has sent nothing for {}", format_age(status, since));
         if let Some(lines) = peer.backlog_metrics {
@@ -38,16 +34,6 @@ pub(super) fn diagnose_silent_peers(status: &NodeStatus) -> Vec<StatusProblem> {
         );
     }
     problems
-}
-
-/// Whether a link to `peer` is not up.
-fn has_inactive_link_to(status: &NodeStatus, peer: &str) -> bool {
-    status
-        .links
-        .iter()
-        .filter(|link| link.state != LinkState::Up)
-        .flat_map(|link| &link.next_hops)
-        .any(|next_hop| next_hop.name == peer)
 }
 
 /// Clock skew between this node and its peers. If all peers agree with each other, the local clock is blamed.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use forwarder::{LinkState, RoundedDuration, WallTime};
+use forwarder::{RoundedDuration, WallTime};
 
 use super::spool::LOSS_DISPLAY_DURATION;
 use super::{
@@ -11,67 +11,11 @@ use super::{
     format_name_list, replace_backticks,
 };
 use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedDeliveryReason, WatermarkView};
+use crate::status::NodeStatus;
 use crate::status::losses::{format_date, format_unverified_range};
-use crate::status::{LinkStatusView, NodeStatus};
-
-/// The late sites that neither a pause nor one of the node's `other_problems` explains.
-pub(super) fn diagnose_late_sites(
-    status: &NodeStatus,
-    other_problems: &[StatusProblem],
-) -> Vec<StatusProblem> {
-    let late_sites = status
-        .watermarks
-        .iter()
-        .filter(|site| has_unexplained_delay(site, status, other_problems))
-        .collect();
-
-    group_sites_by_delay_cause(late_sites)
-        .iter()
-        .filter_map(|sites| site_group_problem(sites, status.now_ms))
-        .collect()
-}
-
-fn has_unexplained_delay(
-    site: &WatermarkView,
-    status: &NodeStatus,
-    other_problems: &[StatusProblem],
-) -> bool {
-    let Some(site_severity) = severity_for_state(site.state) else {
-        return false;
-    };
-
-    // Only a current problem that is at least as severe explains the delay.
-    let is_reported = |subject: ProblemSubject| {
-        other_problems.iter().any(|problem| {
-            problem.subject == subject
-                && problem.phase == ProblemImpactTiming::Present
-                && problem.severity <= site_severity
-        })
-    };
-
-    for link in status.links.iter().filter(|link| link_may_block_site(link, site)) {
-        let has_reported_failure =
-            link.state.is_failing() && is_reported(ProblemSubject::Link(link.name.clone()));
-        if link.state == LinkState::Paused || has_reported_failure {
-            return false;
-        }
-    }
-
-    match &site.blocked_at {
-        Some(node) => !is_reported(ProblemSubject::Node(node.clone())),
-        None => true,
-    }
-}
-
-/// Whether `link` connects to the site's database, or to the node that blocks the site.
-fn link_may_block_site(link: &LinkStatusView, site: &WatermarkView) -> bool {
-    link.next_hops.iter().any(|next_hop| {
-        next_hop.database.as_ref() == Some(&site.database) || site.blocked_at.as_ref() == Some(&next_hop.name)
-    })
-}
 
 /// `None` if the state needs no action.
-pub(crate) fn severity_for_state(state: SiteWatermarkStatus) -> Option<Severity> {
+fn severity_for_state(state: SiteWatermarkStatus) -> Option<Severity> {
     match state {
         SiteWatermarkStatus::Stalled => Some(Severity::Critical),
         SiteWatermarkStatus::Behind | SiteWatermarkStatus::Unverified => Some(Severity::Warning),

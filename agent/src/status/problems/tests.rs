@@ -29,6 +29,7 @@ const HOUR_MS: i64 = 60 * MINUTE_MS;
 fn assert_problems(status: NodeStatus, expected: &[&str]) {
     let problems = diagnose_node(&NodeStatus {
         now_ms: WallTime(NOW_MS),
+        name: "edge".into(),
         spool_dir: "/spool".into(),
         systemd_unit: "packetboat@edge".into(),
         ..status
@@ -36,8 +37,9 @@ fn assert_problems(status: NodeStatus, expected: &[&str]) {
 
     let lines: Vec<_> = problems
         .iter()
-        .map(|StatusProblem { severity, subject, text, remedy, .. }| {
-            format!("{severity:?} {subject}: {text} | {remedy}")
+        .map(|StatusProblem { severity, subject, text, remedy, caused_by, .. }| match caused_by {
+            None => format!("{severity:?} {subject}: {text} | {remedy}"),
+            Some(cause) => format!("{subject} follows from {cause}"),
         })
         .collect();
     assert_eq!(lines, expected);
@@ -476,8 +478,11 @@ fn a_dead_agent_in_a_dmz() {
     status.spool.links.clear();
     assert_problems(
         NodeStatus { peers, ..status },
-        &["Critical link eu: down for 10m; 1,234 metrics waiting | closed. Is the agent running? On dmz: \
-             `systemctl status packetboat@dmz`"],
+        &[
+            "Critical link eu: down for 10m; 1,234 metrics waiting | closed. Is the agent running? On dmz: \
+             `systemctl status packetboat@dmz`",
+            "node dmz follows from node dmz",
+        ],
     );
 }
 
@@ -770,9 +775,10 @@ fn an_expired_certificate_is_one_problem() {
     assert_problems(
         status,
         &[
-            "Critical certificate /c.pem: expired 1h ago; link eu: down for 1h; 3,100,000 metrics waiting; node \
-             dmz: has sent nothing for 1h; client 192.0.2.7: sessions failing: 9 rejected | replace the \
-             certificate; no restart is needed",
+            "Critical certificate /c.pem: expired 1h ago | replace the certificate; no restart is needed",
+            "link eu follows from node edge",
+            "node dmz follows from node edge",
+            "client 192.0.2.7 follows from node edge",
         ],
     );
 }

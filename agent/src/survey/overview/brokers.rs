@@ -1,19 +1,20 @@
 //! Rates the brokers, and finds queues that are not being consumed.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use forwarder::LinkState;
 use forwarder::humanize::format_thousands;
+use forwarder::{LinkState, WallTime};
 use topology::model::{BrokerToSurvey, RosterMember};
 
 use super::members::{host_label, systemd_unit};
 use super::{
     HealthLevel, MAX_LISTED_NAMES, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope, format_name_list,
 };
-use crate::status::problems::{ProblemKind, Severity, replace_backticks};
+use crate::status::problems::{
+    Component, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks,
+};
 use crate::status::{NodeKind, truncate_text};
 use crate::survey::fetch::NodeQueryErrorKind;
-use crate::survey::node_summary::MeshLinkSummary;
 use crate::survey::rabbitmq::{BrokerQueueStats, RabbitMqClusterState};
 use crate::survey::results::SurveyResults;
 
@@ -21,9 +22,6 @@ const MAX_HOST_CHARS: usize = 128;
 /// The RabbitMQ alarms that block publishers: the first word of the resource, and the remedy.
 const ALARM_REMEDIES: [(&str, &str); 2] =
     [("disk", "Free up disk space there"), ("memory", "Drain its queues, or give it more memory")];
-
-/// The links that lead to a broker, each with its node.
-type LinksToBroker<'a> = Vec<(&'a MeshNodeView, &'a MeshLinkSummary)>;
 
 /// The survey results for one queue of a broker or an agent.
 #[derive(Default)]
@@ -35,77 +33,60 @@ struct SurveyedQueue<'a> {
 }
 
 /// Appends the brokers to `nodes`, which contains the members in roster order.
-pub(super) fn add_brokers_and_queue_problems(
+/// Returns what their management APIs report.
+pub(super) fn add_brokers(
     results: &SurveyResults<'_>,
     nodes: &mut Vec<MeshNodeView>,
-    problems: &mut Vec<MeshProblem>,
-) {
-    let mut new_problems = find_unconsumed_queues(results, nodes);
-
-    // The queue's problem already covers the nodes that are down.
-    let covered_nodes: HashSet<_> = new_problems.iter().flat_map(|problem| &problem.nodes).collect();
-    problems.retain(|entry| {
-        let is_node_down = entry.scope == ProblemScope::Node && entry.problem.severity == Severity::Critical;
-        !(is_node_down && covered_nodes.contains(&entry.nodes[0]))
-    });
-
-    let mut links_by_remote: HashMap<&str, LinksToBroker<'_>> = HashMap::new();
-    for node in nodes.iter() {
-        for link in &node.stats.links {
-            links_by_remote.entry(&link.node).or_default().push((node, link));
-        }
+    now: WallTime,
+) -> Vec<Finding> {
+    let mut states_by_remote = HashMap::<_, Vec<_>>::new();
+    for link in nodes.iter().flat_map(|node| &node.stats.links) {
+        states_by_remote
+            .entry(link.node.clone())
+            .or_default()
+            .push(link.state);
     }
 
-    let mut brokers = Vec::new();
+    let mut findings = Vec::new();
     for broker in &results.roster.brokers {
-        let links = links_by_remote.remove(broker.name.as_str()).unwrap_or_default();
-        let mut view = broker_view_from_links(broker, links);
-        new_problems.extend(apply_management_api_state(&mut view, broker, results));
-
-        let worst_problem = new_problems
-            .iter()
-            .filter(|entry| entry.nodes.contains(&broker.name))
-            .map(|entry| &entry.problem)
-            .min_by_key(|problem| problem.severity);
-        if let Some(problem) = worst_problem {
-            let level = HealthLevel::from(problem.severity);
-            if level <= view.level {
-                view.set_level(level, problem.text.clone());
-            }
+        let links = states_by_remote.remove(&broker.name).unwrap_or_default();
+        let mut view = broker_view_from_links(broker, &links);
+        for problem in apply_management_api_state(&mut view, broker, results) {
+            findings.push(Finding::new(view.component(), problem, now));
         }
-        brokers.push(view);
+        nodes.push(view);
     }
-
-    nodes.extend(brokers);
-    problems.extend(new_problems);
+    findings
 }
 
-/// Rates a broker by the links that connect to it.
-fn broker_view_from_links(broker: &BrokerToSurvey, links: LinksToBroker<'_>) -> MeshNodeView {
-    let up_count = links.iter().filter(|(_, link)| link.state == LinkState::Up).count();
+/// Adds a problem for each queue that nothing consumes. If its consumers are down, it replaces their problems.
+pub(super) fn report_unconsumed_queues(
+    results: &SurveyResults<'_>,
+    nodes: &mut [MeshNodeView],
+    problems: &mut Vec<MeshProblem>,
+) {
+    for outage in find_unconsumed_queues(results, nodes) {
+        let StatusProblem { kind, component, severity, text, .. } = &outage.problem;
+        let level = HealthLevel::from(*severity);
 
-    // Only agents count, because a consumer's link also fails when its database does.
-    let agent_links: Vec<_> = links
-        .iter()
-        .filter(|(node, _)| node.kind == NodeKind::Agent)
-        .collect();
-    let is_up_for_agents = agent_links.iter().any(|(_, link)| link.state == LinkState::Up);
-    let worst_failure = agent_links
-        .iter()
-        .filter(|(node, link)| node.level < HealthLevel::Unknown && link.state.is_failing())
-        .min_by_key(|(node, _)| node.level);
+        if *kind == ProblemKind::NodeDown {
+            problems.retain(|entry| {
+                entry.problem.kind != *kind || !outage.components.contains(&entry.problem.component)
+            });
+        } else if let Some(broker) = nodes.iter_mut().find(|node| node.component() == *component)
+            && level <= broker.level
+        {
+            broker.set_level(level, text.clone());
+        }
+        problems.push(outage);
+    }
+}
+
+/// The view that a broker has unless a problem concerns it. `links` are the states of the links to it.
+fn broker_view_from_links(broker: &BrokerToSurvey, links: &[LinkState]) -> MeshNodeView {
+    let up_count = links.iter().filter(|&&state| state == LinkState::Up).count();
 
     let mut view = MeshNodeView::unknown(&broker.name, NodeKind::Broker);
-    if let Some((node, link)) = worst_failure {
-        let blocks_agents = link.state != LinkState::Down && !is_up_for_agents;
-        if up_count == 0 || blocks_agents {
-            let description =
-                format!("no agent can deliver to it: link {} of {} is {}", link.name, node.name, link.state);
-            view.set_level(node.level, description);
-            return view;
-        }
-    }
-
     if up_count > 0 {
         view.set_state(
             HealthLevel::Ok,
@@ -123,7 +104,7 @@ fn apply_management_api_state(
     view: &mut MeshNodeView,
     broker: &BrokerToSurvey,
     results: &SurveyResults<'_>,
-) -> Vec<MeshProblem> {
+) -> Vec<StatusProblem> {
     let Some(management) = &broker.management else {
         return Vec::new();
     };
@@ -132,9 +113,7 @@ fn apply_management_api_state(
         Some(Ok(state)) => {
             view.has_responded = true;
             view.queues = state.queues.clone();
-            if view.level >= HealthLevel::Unknown {
-                view.set_level(HealthLevel::Ok, String::new());
-            }
+            view.set_level(HealthLevel::Ok, String::new());
             return cluster_problems(broker, state);
         }
         Some(Err(error)) if error.kind == NodeQueryErrorKind::UnexpectedResponse => {
@@ -143,7 +122,6 @@ fn apply_management_api_state(
             return vec![broker_problem(
                 broker,
                 ProblemKind::NodeStatusInvalid,
-                ProblemScope::Node,
                 Severity::Warning,
                 text,
                 remedy,
@@ -158,7 +136,7 @@ fn apply_management_api_state(
 }
 
 /// The problems for the alarms and the stopped hosts of a cluster.
-fn cluster_problems(broker: &BrokerToSurvey, state: &RabbitMqClusterState) -> Vec<MeshProblem> {
+fn cluster_problems(broker: &BrokerToSurvey, state: &RabbitMqClusterState) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
 
     for (resource, remedy) in ALARM_REMEDIES {
@@ -174,28 +152,14 @@ fn cluster_problems(broker: &BrokerToSurvey, state: &RabbitMqClusterState) -> Ve
         let remedy = format!(
             "{remedy}; `rabbitmq-diagnostics status` shows the limit. The agents spool their metrics in the meantime"
         );
-        problems.push(broker_problem(
-            broker,
-            ProblemKind::BrokerAlarm,
-            ProblemScope::Queue,
-            Severity::Critical,
-            text,
-            remedy,
-        ));
+        problems.push(broker_problem(broker, ProblemKind::BrokerAlarm, Severity::Critical, text, remedy));
     }
 
     let stopped_hosts = state.hosts.iter().filter(|host| host.running == Some(false));
     if let Some(hosts) = format_hosts(stopped_hosts.map(|host| host.name.as_str())) {
         let text = format!("the cluster is running without {hosts}");
         let remedy = "Run `systemctl start rabbitmq-server` there".to_owned();
-        problems.push(broker_problem(
-            broker,
-            ProblemKind::BrokerDegraded,
-            ProblemScope::Node,
-            Severity::Warning,
-            text,
-            remedy,
-        ));
+        problems.push(broker_problem(broker, ProblemKind::BrokerDegraded, Severity::Warning, text, remedy));
     }
 
     problems
@@ -204,13 +168,13 @@ fn cluster_problems(broker: &BrokerToSurvey, state: &RabbitMqClusterState) -> Ve
 fn broker_problem(
     broker: &BrokerToSurvey,
     kind: ProblemKind,
-    scope: ProblemScope,
     severity: Severity,
     text: String,
     remedy: String,
-) -> MeshProblem {
+) -> StatusProblem {
     let subject = format!("broker {}", broker.name);
-    MeshProblem::new(kind, scope, severity, vec![broker.name.clone()], subject, text, remedy)
+    StatusProblem::new(kind, severity, ProblemSubject::Other(subject), text, remedy)
+        .with_component(Component::broker(&broker.name))
 }
 
 /// Formats untrusted host names as a list. `None` if there are none.
@@ -270,6 +234,9 @@ fn unconsumed_queue_problem(owner: &str, queue_name: &str, queue: &SurveyedQueue
     let consumers = queue.stats.and_then(|stats| stats.consumers);
     let is_abandoned = consumers == Some(0) && messages > 0;
 
+    let mut kind = ProblemKind::QueueUnconsumed;
+    let mut components = BTreeSet::from([Component::broker(owner)]);
+
     let no_consumer = format!("{owner} has no consumer");
     let (severity, subject, remedy) = if readers.is_empty() {
         if !is_abandoned {
@@ -281,6 +248,9 @@ fn unconsumed_queue_problem(owner: &str, queue_name: &str, queue: &SurveyedQueue
         .iter()
         .all(|(member, node)| member.is_consumer && node.is_down())
     {
+        kind = ProblemKind::NodeDown;
+        components = readers.iter().map(|(_, node)| node.component()).collect();
+
         let prefix = match readers.len() {
             1 => format!("the only consumer of {owner} is"),
             2 => format!("both consumers of {owner} are"),
@@ -307,15 +277,10 @@ fn unconsumed_queue_problem(owner: &str, queue_name: &str, queue: &SurveyedQueue
 
     let mut nodes: Vec<_> = readers.iter().map(|(member, _)| member.name.clone()).collect();
     nodes.push(owner.to_owned());
-    Some(MeshProblem::new(
-        ProblemKind::QueueUnconsumed,
-        ProblemScope::Queue,
-        severity,
-        nodes,
-        subject,
-        text,
-        remedy,
-    ))
+    Some(
+        MeshProblem::new(kind, ProblemScope::Queue, severity, nodes, subject, text, remedy)
+            .with_components(components),
+    )
 }
 
 /// The instructions to run `systemctl` with this `verb` for the first few `readers`.

@@ -1,4 +1,4 @@
-//! Rates the agents and consumers.
+//! Observes the agents and consumers: whether they respond, and what they report.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use forwarder::humanize::format_thousands;
 use forwarder::{LinkState, WallTime};
 use topology::model::RosterMember;
 
-use super::root_causes::RootCauseAnalysis;
+use super::reported;
 use super::{
     HealthLevel, MAX_LISTED_NAMES, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope, format_name_list,
     rounded_duration,
@@ -15,7 +15,10 @@ use super::{
 use crate::delivery::watermark::LATE_THRESHOLD;
 use crate::peers::PEER_SILENCE_TIMEOUT;
 use crate::status::NodeKind;
-use crate::status::problems::{ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks};
+use crate::status::problems::{
+    Component, DeliveryGraph, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem,
+    replace_backticks,
+};
 use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
 use crate::survey::node_summary::SurveyedNodeSummary;
 use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
@@ -23,14 +26,15 @@ use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
 /// A node that is unresponsive for this long is critical. Links use the same threshold.
 const CRITICAL_OUTAGE_SECONDS: u64 = 120;
 
-/// Returns all members in roster order, and their problems.
-pub(super) fn member_views_and_problems(
+/// Returns all members in roster order, and their findings.
+pub(super) fn member_views_and_findings(
     results: &SurveyResults<'_>,
+    graph: &DeliveryGraph<'_>,
     now: WallTime,
-) -> (Vec<MeshNodeView>, Vec<MeshProblem>) {
-    let causes = RootCauseAnalysis::from_results(results, now);
+) -> (Vec<MeshNodeView>, Vec<Finding>) {
+    let median_clock = reported::median_clock(results, now);
     let mut nodes = Vec::new();
-    let mut problems = Vec::new();
+    let mut findings = Vec::new();
 
     for member in &results.roster.members {
         let kind = if member.is_consumer {
@@ -48,99 +52,56 @@ pub(super) fn member_views_and_problems(
 
         let node = &results.nodes[&*member.name];
         match &node.response {
-            Ok(summary) => problems.extend(assess_responding_node(&mut view, summary, &causes)),
-            Err(error) => problems.extend(assess_unresponsive_node(&mut view, member, node, error, now)),
+            Ok(summary) => {
+                set_state_from_status(&mut view, summary);
+                findings.extend(reported::findings_from_status(&member.name, summary, median_clock));
+            }
+            Err(error) => {
+                findings.extend(assess_unresponsive_node(&mut view, member, node, error, graph, now))
+            }
         }
         nodes.push(view);
     }
 
-    (nodes, problems)
+    (nodes, findings)
 }
 
-/// Rates a node by the status that it returned. Returns the problems that no other node explains.
-fn assess_responding_node(
-    view: &mut MeshNodeView,
-    summary: &SurveyedNodeSummary,
-    causes: &RootCauseAnalysis<'_>,
-) -> Vec<MeshProblem> {
+/// Sets the state that a responding node has unless a problem concerns it.
+fn set_state_from_status(view: &mut MeshNodeView, summary: &SurveyedNodeSummary) {
     view.has_responded = true;
     view.stats = summary.stats.clone();
-    let mut problems = set_health_from_problems(view, causes.own_problems(&view.name, summary));
+    view.set_level(HealthLevel::Ok, String::new());
 
-    if view.level == HealthLevel::Ok {
-        let links = &summary.stats.links;
-        if links.iter().any(|link| link.state.is_failing()) {
-            view.level = HealthLevel::Unknown;
-            view.state = MeshNodeState::Connecting;
-        } else if summary.stats.draining_since_ms.is_some() {
-            view.state = MeshNodeState::Draining;
-        } else if links.iter().any(|link| link.state == LinkState::Paused) {
-            view.state = MeshNodeState::Paused;
-        }
+    let links = &summary.stats.links;
+    if links.iter().any(|link| link.state.is_failing()) {
+        view.level = HealthLevel::Unknown;
+        view.state = MeshNodeState::Connecting;
+    } else if summary.stats.draining_since_ms.is_some() {
+        view.state = MeshNodeState::Draining;
+    } else if links.iter().any(|link| link.state == LinkState::Paused) {
+        view.state = MeshNodeState::Paused;
     }
-
-    // These problems count towards the node's level, but only their cause is listed.
-    problems.retain(|MeshProblem { problem, .. }| {
-        !causes.is_caused_by_certificate(problem, summary)
-            && !causes.is_caused_by_dead_next_hop(problem, summary)
-    });
-    problems
 }
 
-/// Rates a node by its own `problems`, which are sorted worst first. Returns the problems that require action.
-fn set_health_from_problems(view: &mut MeshNodeView, problems: Vec<StatusProblem>) -> Vec<MeshProblem> {
-    let Some(StatusProblem { severity, subject, text, .. }) = problems.first() else {
-        view.set_level(HealthLevel::Ok, String::new());
-        return Vec::new();
-    };
-
-    let description = match problems.len() {
-        1 => format!("{subject}: {text}"),
-        count => format!("(1 of {count}) {subject}: {text}"),
-    };
-    view.set_level(HealthLevel::from(*severity), description);
-
-    problems
-        .into_iter()
-        .filter(|problem| problem.severity != Severity::Info)
-        .map(|problem| MeshProblem {
-            problem,
-            nodes: vec![view.name.clone()],
-            scope: ProblemScope::Component,
-        })
-        .collect()
-}
-
-/// Rates a node that cannot be queried, using the health report that it sent to a peer.
-fn set_health_from_peer_report(view: &mut MeshNodeView, report: &PeerContactReport) -> Vec<MeshProblem> {
+/// Assesses a node that cannot be queried, using the health report that it sent to a peer.
+fn assess_heard_node(
+    view: &mut MeshNodeView,
+    report: &PeerContactReport,
+    graph: &DeliveryGraph<'_>,
+) -> Vec<Finding> {
     let PeerContactReport { reporter, age_seconds, health, .. } = report;
+    let description =
+        format!("unreachable from here; {reporter} heard from it {} ago", rounded_duration(*age_seconds));
+    view.set_state(HealthLevel::Ok, MeshNodeState::Heard, description);
 
-    let mut reported_problems = Vec::new();
-    if let Some(health) = health {
-        for entry in &health.problems {
-            let remedy = format!(
-                "it reports: \"{}\". Run `packetboat status` on its host for details",
-                entry.problem.remedy
-            );
-            reported_problems.push(StatusProblem { remedy, ..entry.problem.clone() });
-        }
-    }
+    let Some(health) = health else { return Vec::new() };
+    let stats = &mut view.stats;
+    stats.version = Some(health.version.clone());
+    stats.full_seconds = health.full_seconds;
+    stats.topology.clone_from(&health.topology);
+    stats.topology_age_seconds = health.now_ms.since(health.loaded_ms).as_secs();
 
-    let problems = set_health_from_problems(view, reported_problems);
-    if problems.is_empty() {
-        let description =
-            format!("unreachable from here; {reporter} heard from it {} ago", rounded_duration(*age_seconds));
-        view.set_state(HealthLevel::Ok, MeshNodeState::Heard, description);
-    }
-
-    if let Some(health) = health {
-        let stats = &mut view.stats;
-        stats.version = Some(health.version.clone());
-        stats.full_seconds = health.full_seconds;
-        stats.topology.clone_from(&health.topology);
-        stats.topology_age_seconds = health.now_ms.since(health.loaded_ms).as_secs();
-    }
-    problems
+    reported::findings_from_health_report(health, reporter, graph)
 }
 
 /// Rates a node that returned no status, by the `error` of its query and by what its peers report.
@@ -149,8 +110,9 @@ fn assess_unresponsive_node(
     member: &RosterMember,
     node: &SurveyedNode,
     error: &NodeQueryError,
+    graph: &DeliveryGraph<'_>,
     now: WallTime,
-) -> Vec<MeshProblem> {
+) -> Vec<Finding> {
     let peer_report = node.peer_report.as_ref();
     let last_contact_at = peer_report.map(|report| now - Duration::from_secs(report.age_seconds));
 
@@ -187,7 +149,7 @@ fn assess_unresponsive_node(
             (Severity::Warning, MeshNodeState::NoStatus, text, error_text)
         }
         (_, Some(report)) if is_proof_of_life(report, lost_seconds) => {
-            return set_health_from_peer_report(view, report);
+            return assess_heard_node(view, report, graph);
         }
         _ if lost_seconds.is_some() => {
             let remedy = format!("Check that its host is up and reachable. {check} ({error_text})");
@@ -206,21 +168,14 @@ fn assess_unresponsive_node(
     } else {
         ProblemKind::NodeDown
     };
-    let mut outage = MeshProblem::new(
-        kind,
-        ProblemScope::Node,
-        severity,
-        vec![member.name.clone()],
-        subject,
-        text,
-        remedy,
-    );
-    outage.problem.since_ms = match state {
+    let mut outage = StatusProblem::new(kind, severity, ProblemSubject::Other(subject), text, remedy)
+        .with_component(view.component());
+    outage.since_ms = match state {
         MeshNodeState::Dead => node.failed_at.or(last_contact_at),
         MeshNodeState::Silent => last_contact_at,
         _ => node.failed_at,
     };
-    vec![outage]
+    vec![Finding::new(view.component(), outage, now)]
 }
 
 /// Whether a peer's `report` shows that a node is alive, although it has not responded for `lost_seconds`.
@@ -282,6 +237,7 @@ fn extend_outage_to_nodes(outage: &mut MeshProblem, names: Vec<String>, state: M
         plural_state_phrase(state)
     ));
     *text = format_name_list(&names);
+    outage.components = names.iter().map(|name| Component::node(name)).collect();
     outage.nodes = names;
 }
 

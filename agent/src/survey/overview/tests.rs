@@ -1,5 +1,7 @@
 //! Tests the mesh evaluation with synthetic responses.
 
+mod attribution;
+
 use forwarder::WallTime;
 use serde_json::{Value, json};
 use topology::Topology;
@@ -67,6 +69,15 @@ fn status_with_dmz_contact(minutes: i64) -> Value {
     json!({ "neighbours": [dmz], "problems": problems })
 }
 
+/// The status of an agent that has paused its link to `next_hop`, which is of this `kind`.
+fn paused_status(next_hop: &str, kind: &str) -> Value {
+    json!({
+        "links": [{ "name": next_hop, "state": "paused", "next_hops": [{ "name": next_hop, "kind": kind }] }],
+        "spool": { "links": [{ "name": next_hop }] },
+        "problems": [problem_json("info", "present", &format!("link {next_hop}"), 6)],
+    })
+}
+
 fn broker_with_queue(messages: u64, consumers: u64) -> RabbitMqClusterState {
     let name = "/queue/graphite".to_owned();
     RabbitMqClusterState {
@@ -85,7 +96,13 @@ fn overview_lines(results: SurveyResults<'_>) -> Vec<String> {
     let nodes = nodes
         .iter()
         .filter(|node| node.state.to_string() != "ok")
-        .map(|node| format!("{} {}", node.name, node.state));
+        .map(|node| {
+            if node.impact.is_affected {
+                format!("{} affected", node.name)
+            } else {
+                format!("{} {}", node.name, node.state)
+            }
+        });
     problems.chain([nodes.collect::<Vec<_>>().join(", ")]).collect()
 }
 
@@ -108,7 +125,7 @@ fn dead_consumers_come_before_everything_else() {
         "us, spool: bad",
         "agent dmz is dead: connection refused",
         "us, certificate /c: bad",
-        "one dead, two dead, mq critical, us critical, dmz dead",
+        "one dead, two dead, us critical, dmz dead, mq affected, eu affected",
     ];
     assert_eq!(overview_lines(results), expected);
 }
@@ -164,9 +181,10 @@ fn an_old_loss_hides_no_live_outage_and_equal_problems_are_one() {
         "us",
         json!({ "problems": [problem_json("warning", "past", "spool", 0), outage(2)], "links": links }),
     );
-    record_status(&mut results, "eu", json!({ "problems": [outage(1)] }));
+    record_status(&mut results, "eu", json!({ "problems": [outage(1)], "links": links }));
 
-    let expected = ["eu, link mq: bad; also on us", "us, spool: bad", "eu warning, us warning, mq warning"];
+    let expected =
+        ["broker mq: eu, link mq: bad; also on us", "us, spool: bad", "us warning, mq warning, eu affected"];
     assert_eq!(overview_lines(results), expected);
 }
 
@@ -257,7 +275,7 @@ fn the_broker_reports_consumers_that_cannot_be_queried() {
     let expected = [
         "broker mq: disk alarm on 'b': not accepting metrics",
         "broker mq: the cluster is running without a",
-        critical,
+        "mq critical, us affected, eu affected, one unknown, two unknown",
     ];
     check(RabbitMqClusterState { hosts, alarms, ..broker_with_queue(0, 2) }, &expected);
 }
@@ -323,12 +341,9 @@ fn a_pause_is_no_problem_of_the_other_end() {
     let mut results = healthy_results(&roster);
     let paused =
         |to: &str| json!([{ "name": to, "state": "paused", "next_hops": [{ "name": to, "kind": "agent" }] }]);
-    record_status(
-        &mut results,
-        "us",
-        json!({ "links": paused("eu"), "spool": { "links": [{ "name": "eu" }] } }),
-    );
-    let silence = [problem_json("critical", "present", "node us", 4)];
+    record_status(&mut results, "us", paused_status("eu", "agent"));
+    let silence =
+        [problem_json("critical", "present", "node us", 4), problem_json("info", "present", "link dmz", 4)];
     record_status(&mut results, "eu", json!({ "links": paused("dmz"), "problems": silence }));
     record_status(
         &mut results,
@@ -373,9 +388,9 @@ fn a_database_that_no_writer_reaches_comes_first() {
     assert_eq!(worst_problem(Some("up")), "us, spool: bad");
     assert_eq!(
         worst_problem(Some("stalled")),
-        "no metric reaches Graphite g:2003: one, link g: bad; 1 more of its links or writers failing"
+        "no metric reaches Graphite g:2003: one, link g: bad; also on two"
     );
-    assert!(worst_problem(None).starts_with("no metric reaches Graphite g:2003: consumer two is dead"));
+    assert_eq!(worst_problem(None), "no metric reaches Graphite g:2003: one, link g: bad");
 }
 
 #[test]
@@ -435,7 +450,7 @@ fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
         json!({ "problems": [expired], "certificates": [{ "file": "/c", "expiry_seconds": -9, "is_stale": false }] }),
     );
 
-    assert_eq!(overview_lines(results), ["eu, certificate /c: bad", "eu critical, us critical, mq unknown"]);
+    assert_eq!(overview_lines(results), ["eu, certificate /c: bad", "eu critical, us affected, mq unknown"]);
 }
 
 #[test]
@@ -450,9 +465,15 @@ fn an_expired_certificate_explains_only_tls_failures() {
                 json!([{ "name": "eu", "state": "down", "next_hops": [{ "kind": "agent", "name": "eu" }] }]);
             record_status(&mut results, "us", json!({ "problems": [own_problem], "links": links }));
             let certificates = json!([{ "file": "/c", "expiry_seconds": -9, "is_stale": false }]);
-            record_status(&mut results, "eu", json!({ "certificates": certificates }));
+            let expired = problem_json("critical", "present", "certificate /c", 9);
+            record_status(&mut results, "eu", json!({ "certificates": certificates, "problems": [expired] }));
 
-            assert_eq!(overview_lines(results).contains(&format!("us, {subject}: bad")), !is_tls_failure);
+            assert_eq!(
+                overview_lines(results)
+                    .concat()
+                    .contains(&format!("us, {subject}: bad")),
+                !is_tls_failure
+            );
         }
     }
 }
@@ -470,7 +491,7 @@ fn a_dead_node_and_the_links_to_it_are_one_problem() {
     record_failure(&mut results, "eu", NodeQueryErrorKind::ConnectionRefused);
     results.brokers.insert("mq", Ok(broker_with_queue(0, 2)));
 
-    assert_eq!(overview_lines(results), ["agent eu is dead: connection refused", "eu dead, us warning"]);
+    assert_eq!(overview_lines(results), ["agent eu is dead: connection refused", "eu dead, us affected"]);
 }
 
 /// Both consumers report this `state` for the watermark of `us`, which is six minutes old unless it is current.
@@ -531,7 +552,7 @@ fn only_its_own_cause_explains_a_stalled_site() {
     assert_eq!(problems("us"), 2);
 
     let mut paused = results_with_watermark(&roster, Some("stalled"), "us");
-    record_status(&mut paused, "us", json!({ "links": [{ "name": "mq", "state": "paused" }] }));
+    record_status(&mut paused, "us", paused_status("mq", "broker"));
     assert_eq!(overview_lines(paused), ["us paused"]);
 }
 
@@ -547,7 +568,7 @@ fn a_pause_of_another_link_does_not_hide_a_stalled_site() {
         for watermark in watermarks {
             watermark.blocked_link = Some("mq".to_owned());
         }
-        record_status(&mut results, "us", json!({ "links": [{ "name": paused, "state": "paused" }] }));
+        record_status(&mut results, "us", paused_status(paused, "broker"));
         overview_lines(results).contains(&"us critical".to_owned())
     };
 

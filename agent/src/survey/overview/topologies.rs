@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
 use super::{HealthLevel, MeshNodeView, MeshProblem, ProblemScope, format_name_list};
-use crate::status::problems::{ProblemKind, ProblemSubject, Severity};
+use crate::status::problems::{Component, ProblemKind, Severity};
 use crate::status::topology_file::ROLLOUT_GRACE_PERIOD;
 
 /// How widely and for how long a topology has been in use.
@@ -22,7 +22,7 @@ pub(super) fn report_topology_mismatches(nodes: &mut [MeshNodeView], problems: &
     };
     let nodes_with_topology_problem: HashSet<_> = problems
         .iter()
-        .filter(|entry| entry.problem.subject == ProblemSubject::Topology)
+        .filter(|entry| entry.problem.kind == ProblemKind::TopologyNotApplied)
         .flat_map(|entry| &entry.nodes)
         .collect();
 
@@ -42,7 +42,7 @@ pub(super) fn report_topology_mismatches(nodes: &mut [MeshNodeView], problems: &
         }
 
         outliers.push(node.name.clone());
-        if node.level > HealthLevel::Warning {
+        if node.level > HealthLevel::Warning || node.impact.is_affected {
             node.set_level(HealthLevel::Warning, "runs a different topology".to_owned());
         }
     }
@@ -54,15 +54,19 @@ pub(super) fn report_topology_mismatches(nodes: &mut [MeshNodeView], problems: &
     let text = format!("differs between {} and the other nodes", format_name_list(&outliers));
     let remedy = "Install the same file on all hosts, then run \
                   `systemctl reload 'packetboat@*' 'packetboat-consumer@*'` there";
-    problems.push(MeshProblem::new(
-        ProblemKind::TopologyMismatch,
-        ProblemScope::Mesh,
-        Severity::Warning,
-        outliers,
-        subject,
-        text,
-        remedy.to_owned(),
-    ));
+    let components = outliers.iter().map(|name| Component::node(name)).collect();
+    problems.push(
+        MeshProblem::new(
+            ProblemKind::TopologyMismatch,
+            ProblemScope::Mesh,
+            Severity::Warning,
+            outliers,
+            subject,
+            text,
+            remedy.to_owned(),
+        )
+        .with_components(components),
+    );
 }
 
 /// The fingerprint that most nodes report, with its usage.

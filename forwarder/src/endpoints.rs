@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use topology::model::Endpoint;
@@ -42,12 +43,13 @@ struct LinkEndpoints {
     active: Option<Endpoint>,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 struct EndpointRecord {
     is_shown_in_status: bool,
     outage: Option<EndpointOutage>,
     /// Indexed by [`TrafficKind`].
     stalls: [StallHistory; 2],
+    probe_line: Option<Bytes>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -132,6 +134,17 @@ impl EndpointHealth {
         [after_outage, after_stall].into_iter().flatten().max()
     }
 
+    /// Sets the line that a stalled Graphite must read to prove its recovery, or `None` if an empty probe suffices.
+    pub(crate) fn set_probe_line(&self, endpoint: &Endpoint, line: Option<Bytes>) {
+        self.update(endpoint, |record| record.probe_line = line);
+    }
+
+    /// The line of [`Self::set_probe_line`], while the stall lasts.
+    pub(crate) fn probe_line(&self, endpoint: &Endpoint) -> Option<Bytes> {
+        self.stalled_at(endpoint, TrafficKind::Metrics)?;
+        self.get(endpoint).probe_line
+    }
+
     /// Makes the status list `endpoint` while it is down. That suits only endpoints that should all be up: the standby
     /// of a broker pair refuses connections by design.
     pub(crate) fn show_in_status(&self, endpoint: &Endpoint) {
@@ -159,7 +172,7 @@ impl EndpointHealth {
     }
 
     fn get(&self, endpoint: &Endpoint) -> EndpointRecord {
-        self.0.lock().records.get(endpoint).copied().unwrap_or_default()
+        self.0.lock().records.get(endpoint).cloned().unwrap_or_default()
     }
 
     fn update(&self, endpoint: &Endpoint, change: impl FnOnce(&mut EndpointRecord)) {

@@ -301,6 +301,15 @@ impl GraphiteEndpointState {
             .filter(|connection| connection.role == PoolConnectionRole::Probe)
     }
 
+    /// When the oldest unanswered probe with a line was opened. A stuck thread-per-connection server leaves such a probe
+    /// unanswered, although it completes empty ones.
+    fn line_probing_since(&self) -> Option<Instant> {
+        self.probes()
+            .filter(|probe| probe.bytes > 0)
+            .map(|probe| probe.opened_at)
+            .min()
+    }
+
     /// When the oldest probe started waiting for its response.
     fn probing_since(&self) -> Option<Instant> {
         self.probes().filter_map(GraphiteConnection::awaiting_fin_since).min()

@@ -223,10 +223,9 @@ impl GraphiteEndpointState {
             self.session.port_verified_at = Some(now + FIN_SETTLE_DELAY);
         }
 
-        // A stuck thread-per-connection server still completes empty probes, but not a probe with a line.
         let has_late_line_probe = self
-            .probes()
-            .any(|other| other.bytes > 0 && other.opened_at + LATE_RESPONSE_TIME <= half_closed_at);
+            .line_probing_since()
+            .is_some_and(|since| since + LATE_RESPONSE_TIME <= half_closed_at);
         if self.has_unconfirmed_lines() && !self.is_overdue && !has_late_line_probe {
             context.has_progress = true;
         }
@@ -234,7 +233,10 @@ impl GraphiteEndpointState {
             return;
         }
 
-        self.health.end_stall(&self.endpoint, TrafficKind::Metrics);
+        if probe.bytes > 0 || self.health.probe_line(&self.endpoint).is_none() {
+            self.health.end_stall(&self.endpoint, TrafficKind::Metrics);
+        }
+
         let has_read_line = probe.bytes > 0 && latency < MAX_LINE_PROBE_LATENCY + probe.round_trip;
         self.record_probe_on_carriers(has_read_line, now);
 
@@ -383,6 +385,15 @@ impl GraphiteEndpointState {
         if is_another_reading
             && let Some(unread_since) = connection.unread_since()
             && timer.check_due_or_schedule(unread_since + STARVATION_TIMEOUT)
+        {
+            return Some(GraphiteConnectionFailure::Timeout(STARVATION_TIMEOUT));
+        }
+
+        // This endpoint serves only empty connections.
+        if is_another_reading
+            && let Some(probing_since) = self.line_probing_since()
+            && timer.check_due_or_schedule(probing_since + 2 * LATE_RESPONSE_TIME)
+            && timer.check_due_or_schedule(silent_since + STARVATION_TIMEOUT)
         {
             return Some(GraphiteConnectionFailure::Timeout(STARVATION_TIMEOUT));
         }
@@ -544,6 +555,13 @@ impl GraphiteEndpointState {
         }
 
         if self.settings.can_fail_over && matches!(failure, GraphiteConnectionFailure::Timeout(_)) {
+            if self.health.probe_line(&self.endpoint).is_none() {
+                let line = match self.line_probing_since() {
+                    Some(_) => context.queue.line_for_probe(connection.chunks()),
+                    None => None,
+                };
+                self.health.set_probe_line(&self.endpoint, line.map(Into::into));
+            }
             self.health.record_stall(&self.endpoint, TrafficKind::Metrics, now);
         }
         if failure.is_endpoint_failure() {

@@ -202,13 +202,20 @@ impl GraphiteEndpointState {
         self.open_connection(PoolConnectionRole::Carrier, context, now);
     }
 
-    /// Writes a line to a new probe if a FIN is about to be late although empty probes complete immediately.
+    /// Writes a line to a new probe if a FIN is late, or about to be, although empty probes complete immediately.
     pub(super) fn write_probe_line_if_needed(
         &mut self,
         index: usize,
         context: &mut GraphitePoolContext,
         now: Instant,
     ) {
+        if let Some(line) = self.health.probe_line(&self.endpoint) {
+            context
+                .actions
+                .push(self.session.connections[index].start_write(line.to_vec(), now));
+            return;
+        }
+
         let has_other_probes = self.probes().count() > 1;
         if has_other_probes || self.has_paused_recently(MAX_RECENT_PAUSE_AGE, now) {
             return;

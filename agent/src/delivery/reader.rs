@@ -81,7 +81,7 @@ impl ReaderDeliveryObserver {
     pub(crate) async fn run_with_acks<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         subscription: impl Future<Output = ()>,
-        broker: impl Connect<Session = StompClientConnection<S>>,
+        broker: impl Connect<Session = StompClientConnection<S>> + Clone,
     ) {
         self.replier
             .run_with_subscription(

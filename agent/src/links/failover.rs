@@ -171,7 +171,10 @@ impl<D: StompDialer> FailoverConnector<D> {
                 None => sleep(ENDPOINT_RETRY_DELAY).await,
             }
         }
-        tracing::info!(from = %self.current_endpoint(), to = %first, "the first endpoint has recovered; failing back to it");
+
+        if self.traffic == TrafficKind::Metrics {
+            tracing::info!(from = %self.current_endpoint(), to = %first, "the first endpoint has recovered; failing back to it");
+        }
     }
 
     /// Tests the first endpoint without sending it any metrics, and records the outcome.

@@ -27,7 +27,7 @@ use crate::wire::{
 };
 use declarations::QueueRedeclarer;
 use watermarks::WatermarkTrigger;
-pub use watermarks::{HEARTBEAT_CHECK_INTERVAL, probe_with_empty_watermarks};
+pub use watermarks::{HEARTBEAT_CHECK_INTERVAL, PROBE_MESSAGES, probe_with_empty_watermarks};
 pub use window::StompSendWindow;
 
 mod declarations;

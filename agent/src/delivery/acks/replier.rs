@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::sink::stomp::PROBE_MESSAGES;
 use forwarder::stomp::{StompClientConnection, UpstreamSessionError};
 use forwarder::wire::{BrokerMessageEnvelope, MAX_SEND_SEQ, SendSeq};
 use forwarder::{Clock, Connect, Epoch};
@@ -246,7 +247,7 @@ impl AckReplier {
     pub(crate) async fn run_with_subscription<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         subscription: impl Future<Output = ()>,
-        connect: impl Connect<Session = StompClientConnection<S>>,
+        connect: impl Connect<Session = StompClientConnection<S>> + Clone,
         acks: &AckTracker,
         spool: &SpoolHandle,
         clock: &Clock,
@@ -302,7 +303,7 @@ impl AckReplier {
     async fn run_session<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut connection: StompClientConnection<S>,
-        sessions: &mut AckSessionConnector<'_, impl Connect>,
+        sessions: &mut AckSessionConnector<'_, impl Connect<Session = StompClientConnection<S>> + Clone>,
         spool: &SpoolHandle,
         clock: &Clock,
         stop: &CancellationToken,
@@ -315,7 +316,7 @@ impl AckReplier {
             sessions.reset_failures();
         }
 
-        let mut failback = pin!(sessions.wait_for_preferred_endpoint());
+        let mut failback = pin!(self.wait_for_failback(sessions, spool, clock));
         while self.prune_and_find_next_reply_time().is_some() {
             tokio::select! {
                 biased;
@@ -335,6 +336,48 @@ impl AckReplier {
             receipt?;
         }
         connection.close(CLOSE_TIMEOUT).await
+    }
+
+    /// Completes once a preferred endpoint has confirmed replies on a trial session. A login proves too little: the
+    /// agents would stop sending while their acknowledgements wait at a blocked broker.
+    async fn wait_for_failback<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        sessions: &mut AckSessionConnector<'_, impl Connect<Session = StompClientConnection<S>> + Clone>,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) {
+        loop {
+            sessions.wait_for_preferred_endpoint().await;
+
+            let mut connector = sessions.trial_connector();
+            let Ok(connection) = connector.connect().await else {
+                continue;
+            };
+            if self.send_trial_replies(connection, spool, clock).await.is_ok() {
+                return;
+            }
+            connector.on_stopped_confirming();
+        }
+    }
+
+    /// Checks that the broker keeps confirming replies. The current session repeats any that are lost.
+    async fn send_trial_replies<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        mut connection: StompClientConnection<S>,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> Result<(), UpstreamSessionError> {
+        for _ in 0..PROBE_MESSAGES {
+            self.queue_replies_to_all_agents(&mut connection, spool, clock).await;
+            let Ok(receipt) = tokio::time::timeout(reply::RESPONSE_TIMEOUT, connection.next_frame()).await
+            else {
+                return Err(UpstreamSessionError::Timeout(reply::RESPONSE_TIMEOUT));
+            };
+            receipt?;
+        }
+
+        drop(connection.close(CLOSE_TIMEOUT).await);
+        Ok(())
     }
 
     /// Sends a reply to every agent, and returns once the broker has sent that many receipts. RabbitMQ 4.4 sends none

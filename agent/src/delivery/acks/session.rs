@@ -74,6 +74,14 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
         self.connector.wait_for_preferred_endpoint().await;
     }
 
+    /// Returns a connector for a trial session beside the current one.
+    pub(super) fn trial_connector(&self) -> C
+    where
+        C: Clone,
+    {
+        self.connector.clone()
+    }
+
     /// Records that nothing prevents the use of the reply queues.
     pub(super) fn reset_failures(&mut self) {
         self.had_error = false;

@@ -20,7 +20,7 @@ use crate::wire::{self, BrokerMessageEnvelope};
 /// How often a session checks whether heartbeats are due.
 pub const HEARTBEAT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of messages in a probe. During a resource alarm, RabbitMQ confirms one or two in each session.
-const PROBE_MESSAGES: usize = 4;
+pub const PROBE_MESSAGES: usize = 4;
 const PROBE_RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why watermarks are sent.

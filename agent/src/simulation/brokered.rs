@@ -12,6 +12,7 @@
 
 mod broker;
 mod deployment;
+mod failover;
 mod node;
 mod restarts;
 mod situations;
@@ -146,6 +147,7 @@ impl DeploymentEvent {
 fn random_settings(rng: &mut Rng, has_acks: bool) -> DeploymentSettings {
     DeploymentSettings {
         has_acks,
+        is_redundant: false,
         can_query_competitors: !has_acks,
         link_keys: rng
             .choice(["", "encoding: zstd", "hold: { for: 10m }", "fresh_first: false"])

@@ -39,6 +39,10 @@ pub(super) struct BrokerBehaviour {
 #[derive(Default)]
 pub(super) struct SimulatedBroker {
     pub(super) behaviour: BrokerBehaviour,
+    /// A command to which the first node of the cluster does not respond.
+    pub(super) ignored_at_first_node: Option<&'static str>,
+    /// The most times that a message of the data queue was requeued.
+    pub(super) max_redeliveries: u32,
     /// The nodes that cannot connect.
     unreachable_nodes: BTreeSet<String>,
     queues: BTreeMap<String, VecDeque<BrokerFrame>>,
@@ -51,6 +55,7 @@ pub(super) struct SimulatedBroker {
 #[derive(Clone)]
 struct BrokerSession {
     node: String,
+    is_at_second_node: bool,
     outgoing: mpsc::Sender<Vec<u8>>,
 }
 
@@ -89,6 +94,7 @@ struct BrokerFrame {
     headers: BTreeMap<String, String>,
     body: Vec<u8>,
     received_at: Instant,
+    redeliveries: u32,
 }
 
 impl BrokerFrame {
@@ -102,6 +108,7 @@ impl BrokerFrame {
                 headers: BTreeMap::new(),
                 body: Vec::new(),
                 received_at: Instant::now(),
+                redeliveries: 0,
             });
         }
 
@@ -122,7 +129,13 @@ impl BrokerFrame {
         let terminator = reader.read_u8().await.ok()?;
         assert_eq!(terminator, 0);
 
-        Some(Self { command, headers, body, received_at: Instant::now() })
+        Some(Self {
+            command,
+            headers,
+            body,
+            received_at: Instant::now(),
+            redeliveries: 0,
+        })
     }
 
     fn header(&self, name: &str) -> &str {
@@ -152,6 +165,10 @@ impl SimulatedBroker {
             .sum()
     }
 
+    pub(super) fn has_sessions_at_second_node(&self) -> bool {
+        self.sessions.values().any(|session| session.is_at_second_node)
+    }
+
     /// Deletes the queued messages of all queues.
     pub(super) fn purge(&mut self) {
         self.queues.clear();
@@ -171,6 +188,7 @@ impl SimulatedBroker {
                 headers,
                 body,
                 received_at: Instant::now(),
+                redeliveries: 0,
             },
             true,
         );
@@ -212,7 +230,12 @@ impl SimulatedBroker {
             }
         }
 
-        for message in unacked_messages.into_values().rev() {
+        for mut message in unacked_messages.into_values().rev() {
+            message.redeliveries += 1;
+            if message.header("destination") == DATA_QUEUE {
+                self.max_redeliveries = self.max_redeliveries.max(message.redeliveries);
+            }
+
             let queue = self
                 .queues
                 .entry(message.header("destination").to_owned())
@@ -242,6 +265,7 @@ impl SimulatedBroker {
             .is_some_and(|agent| destination.ends_with(agent));
 
         match frame.command.as_str() {
+            command if !session.is_at_second_node && self.ignored_at_first_node == Some(command) => return,
             _ if is_forbidden => session.respond("ERROR\nmessage:ACCESS_REFUSED"),
             "CONNECT" => session.respond("CONNECTED\nversion:1.2\nserver:simulated"),
             "SEND" if is_queue_missing => return,
@@ -341,7 +365,7 @@ pub(super) struct SimulatedBrokerConnector {
 }
 
 impl SimulatedBrokerConnector {
-    async fn serve_session(self, stream: DuplexStream) {
+    async fn serve_session(self, stream: DuplexStream, is_at_second_node: bool) {
         let (reader, mut writer) = tokio::io::split(stream);
         let (outgoing, mut frames) = mpsc::channel(1_000_000);
         let mut reader = BufReader::new(reader);
@@ -353,7 +377,7 @@ impl SimulatedBrokerConnector {
         self.broker
             .lock()
             .sessions
-            .insert(session_id, BrokerSession { node: self.node, outgoing });
+            .insert(session_id, BrokerSession { node: self.node, is_at_second_node, outgoing });
 
         let read_loop = async {
             while let Some(frame) = BrokerFrame::read(&mut reader).await {
@@ -376,9 +400,9 @@ impl SimulatedBrokerConnector {
 }
 
 impl SimulatedConnect for SimulatedBrokerConnector {
-    async fn open_stream(&self, _: &Endpoint) -> Result<DuplexStream, StompEndpointConnectError> {
+    async fn open_stream(&self, endpoint: &Endpoint) -> Result<DuplexStream, StompEndpointConnectError> {
         let [client_stream, server_stream] = self.path.open_stream_pair();
-        spawn_local(self.clone().serve_session(server_stream));
+        spawn_local(self.clone().serve_session(server_stream, endpoint.host == "eu-2"));
         Ok(client_stream)
     }
 }

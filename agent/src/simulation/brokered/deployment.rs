@@ -43,6 +43,8 @@ pub(super) struct DeploymentSettings {
     pub(super) has_acks: bool,
     /// Whether the consumers can query each other.
     pub(super) can_query_competitors: bool,
+    /// Whether the broker has a second node, and each consumer has its own Graphite server.
+    pub(super) is_redundant: bool,
     /// Extra topology keys for the links.
     pub(super) link_keys: &'static str,
     /// The lines per second that each site accepts, and that Graphite reads.
@@ -85,6 +87,7 @@ impl SimulatedDeployment {
         let now_ms = Arc::new(AtomicI64::new(START_TIME_MS));
         let graphite = SimulatedNetwork::start(&Scenario {
             graphite_rate: settings.graphite_rate,
+            endpoints: if settings.is_redundant { 2 } else { 1 },
             ..Scenario::default()
         });
         let lan = SimulatedNetwork::start(&Scenario { latency: LAN_LATENCY, ..Scenario::default() });
@@ -142,12 +145,21 @@ impl SimulatedDeployment {
         let agents = SITES
             .map(|name| format!("{name}: {{ host: {name}, forward: {{ to: eu, {keys} }} }}"))
             .join(", ");
+        let is_redundant = self.settings.is_redundant;
+        let urls = if is_redundant {
+            "[stomp://eu, stomp://eu-2], prefer_first: true"
+        } else {
+            "[stomp://eu]"
+        };
+        let port = |name| FIRST_PORT + u16::from(is_redundant && name == CONSUMERS[1]);
         let consumers = CONSUMERS
-            .map(|name| format!("{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{FIRST_PORT}'] }}"))
+            .map(|name| {
+                format!("{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{}'] }}", port(name))
+            })
             .join(", ");
 
         let text = format!(
-            "mesh: sim\nbrokers: {{ eu: {{ urls: [stomp://eu], acks: {acks} }} }}\nagents: {{ {agents} }}\nconsumers: {{ {consumers} }}"
+            "mesh: sim\nbrokers: {{ eu: {{ urls: {urls}, acks: {acks} }} }}\nagents: {{ {agents} }}\nconsumers: {{ {consumers} }}"
         );
         Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors}"))
     }

@@ -13,6 +13,7 @@ pub(super) fn settings_with_acks() -> DeploymentSettings {
     DeploymentSettings {
         has_acks: true,
         can_query_competitors: false,
+        is_redundant: false,
         link_keys: "",
         site_rate: 10,
         graphite_rate: 10_000,

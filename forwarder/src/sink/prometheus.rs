@@ -11,6 +11,7 @@
 //!
 //! - `scheduler.rs` decodes batches into samples, and chooses the batches for the next job.
 //! - `job.rs` runs one job, and turns the outcome of its samples into one event per batch.
+//! - `future_samples.rs` decides which samples have to wait because of their timestamps.
 //! - `target_info.rs` decides which of the `target_info` samples generated for OTLP are needed.
 //! - `search.rs` sends a job's samples, and bisects a rejected request.
 //! - `client.rs` encodes, sends and retries one request, over the HTTP connection pool in `connections.rs`.
@@ -26,6 +27,7 @@ mod client;
 mod connections;
 mod database_state;
 mod error;
+mod future_samples;
 mod job;
 mod lookup;
 mod rejection_cause;

@@ -204,8 +204,13 @@ impl DatabaseServer {
 
     /// All samples from the last day, excluding the database's self-metrics.
     pub fn samples(&self) -> SamplesBySeries {
+        self.query_samples("{__name__!=\"\"}[1d]")
+    }
+
+    /// The samples that a range `selector` returns.
+    pub fn query_samples(&self, selector: &str) -> SamplesBySeries {
         let url = format!("http://{}/api/v1/query", self.address());
-        let query = [("query", "{__name__!=\"\"}[1d]")];
+        let query = [("query", selector)];
         let request = ureq::get(url)
             .query_pairs(query)
             .config()

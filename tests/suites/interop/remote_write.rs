@@ -162,6 +162,32 @@ fn only_the_rejected_samples_are_set_aside() {
     wait_for_samples(&database, &[single_sample("after", time)].into());
 }
 
+/// VictoriaMetrics reports success for a sample that is more than two days ahead, but drops it.
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn victoriametrics_gets_the_future_samples_that_it_stores() {
+    for product in [DatabaseProduct::VictoriaMetrics, DatabaseProduct::NewVictoriaMetrics] {
+        let deployment = Deployment::new("future", &["edge"]);
+        let database = DatabaseServer::start(product);
+        let forward = forward_to_databases(&[(product, database.address())]);
+        let edge = deployment.start_sole_agent("edge", &[&forward]);
+
+        let stored = now_seconds() + 47 * 3600;
+        let too_far = now_seconds() + 49 * 3600;
+        send_lines(
+            deployment.node("edge").graphite_address(),
+            &format!("ahead 1 {stored}\nahead 2 {too_far}\n"),
+        );
+
+        let expected = BTreeMap::from([(stored * 1000, 1.0)]);
+        poll_until(WAIT_TIMEOUT, "the future sample", || {
+            let samples = database.query_samples("ahead[3d] offset -3d");
+            ok_if(samples.get("ahead") == Some(&expected), format!("{samples:?}"))
+        });
+        wait_for_one_rejection(&edge, "in_future");
+    }
+}
+
 /// An agent in a DMZ scrapes an exporter while its links are down. The databases have every scrape afterwards.
 #[test]
 #[cfg_attr(without = "testing", ignore)]

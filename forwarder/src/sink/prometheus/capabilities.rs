@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::client::RemoteWriteClient;
 use super::error::{IMPORT_PATH, RemoteWriteError, RemoteWriteStatusError};
+use super::future_samples::FutureSamplePolicy;
 use super::response::RemoteWriteOutcome;
 use crate::clock::Clock;
 use crate::http::{Request, StatusCode};
@@ -52,6 +53,7 @@ pub(super) async fn probe_and_record_capabilities(
     let now = Instant::now();
     client.database.lock().next_wal_poll_at = if prometheus_version.is_some() { Some(now) } else { None };
     client.database.lock().next_lookup_allowed_at = if has_query_api { Some(now) } else { None };
+    client.database.lock().future_samples = FutureSamplePolicy::from_build_info(&build_info);
 
     let drops_dots = match prometheus_version {
         Some(version) => drops_dotted_names(version),

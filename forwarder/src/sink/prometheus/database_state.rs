@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use super::SampleRejectionReason;
+use super::future_samples::FutureSamplePolicy;
 use super::scheduler::OutgoingSample;
 use super::success::KnownSuccessResponses;
 use super::target_info::TargetInfoQueryablePeriod;
@@ -33,6 +34,7 @@ pub(super) struct LearnedDatabaseProfile {
     pub(super) address: Option<SocketAddr>,
     /// How far the database's clock is ahead of ours, if it reports its time.
     pub(super) clock_skew_ms: Option<i64>,
+    pub(super) future_samples: FutureSamplePolicy,
     pub(super) signatures: KnownSuccessResponses,
     pub(super) supports_version_2: bool,
     pub(super) needs_plain_names: bool,

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::client::RemoteWriteClient;
 use super::database_state::TenantWriteStatus;
 use super::error::RemoteWriteError;
-use super::scheduler::{LeasedSampleBatch, MAX_FUTURE_OFFSET_MS, OutgoingSample};
+use super::scheduler::{LeasedSampleBatch, OutgoingSample};
 use super::search::{RejectedSampleSearch, SampleDeliveryState};
 use super::target_info::is_within_lookback_of_any;
 use super::{SampleRejectionObserver, SampleRejectionReason, capabilities, lookup};
@@ -48,24 +48,29 @@ impl RemoteWriteJob {
     /// `batches` must not be empty. Numbers their samples, so that each `id` is an index into the states of the search.
     pub(super) fn new(mut batches: Vec<LeasedSampleBatch>, client: &RemoteWriteClient) -> Self {
         let mut database = client.database.lock();
-        let max_time_ms = match database.clock_skew_ms {
-            Some(skew_ms) => Clock::system().now_ms() + skew_ms + MAX_FUTURE_OFFSET_MS,
-            None => i64::MAX,
-        };
+        let now_ms = Clock::system().now_ms();
 
         let mut states = Vec::new();
-        for sample in batches.iter_mut().flat_map(|batch| &mut batch.samples) {
-            // A failed job may have stored some of these samples (see `Drop`). Resending them could get the request
-            // rejected as out of order. Only `Pending` samples are sent.
-            let state = if database.take_already_stored_flag(sample) {
-                SampleDeliveryState::Accepted
-            } else if sample.time_ms > max_time_ms {
-                SampleDeliveryState::Rejected(SampleRejectionReason::InFuture)
-            } else {
-                SampleDeliveryState::Pending
+        for batch in &mut batches {
+            let accepted_ms = *batch.lease.batch().accepted_ms.end();
+            let max_time_ms = match database.clock_skew_ms {
+                Some(skew_ms) => database.future_samples.max_timestamp_ms(accepted_ms, now_ms, skew_ms),
+                None => i64::MAX,
             };
-            sample.id = states.len();
-            states.push(state);
+
+            for sample in &mut batch.samples {
+                // A failed job may have stored some of these samples (see `Drop`). Resending them could get the request
+                // rejected as out of order. Only `Pending` samples are sent.
+                let state = if database.take_already_stored_flag(sample) {
+                    SampleDeliveryState::Accepted
+                } else if sample.time_ms > max_time_ms {
+                    SampleDeliveryState::Rejected(SampleRejectionReason::InFuture)
+                } else {
+                    SampleDeliveryState::Pending
+                };
+                sample.id = states.len();
+                states.push(state);
+            }
         }
         // Do this after the loop, because it may clear the record of stored samples that the loop reads.
         database.clear_oversized_caches();
@@ -117,11 +122,12 @@ impl RemoteWriteJob {
     /// Fails if samples are in the database's future while its clock is far behind ours. Even current samples are then
     /// affected, so the link reports the skew and keeps its backlog instead of setting everything aside.
     fn check_clock_skew(&self) -> Result<(), RemoteWriteError> {
-        let Some(skew_ms) = self.search.client.database.lock().clock_skew_ms else {
+        let database = self.search.client.database.lock();
+        let Some(skew_ms) = database.clock_skew_ms else {
             return Ok(());
         };
 
-        if skew_ms < -MAX_FUTURE_OFFSET_MS
+        if skew_ms < -database.future_samples.max_offset_ms()
             && self
                 .search
                 .states

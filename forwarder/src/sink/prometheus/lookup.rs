@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use super::SampleRejectionReason::{self, Duplicate, OutOfOrder, TooOld};
 use super::client::RemoteWriteClient;
-use super::scheduler::{MAX_FUTURE_OFFSET_MS, OutgoingSample};
+use super::future_samples::MAX_FUTURE_OFFSET_MS;
+use super::scheduler::OutgoingSample;
 use crate::clock::Clock;
 use crate::remote_write::protobuf::ProtobufReader;
 use crate::remote_write::remote_read::{RemoteReadQuery, RemoteReadSamples, RequiredAbsentLabels};

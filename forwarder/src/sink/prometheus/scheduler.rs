@@ -12,9 +12,6 @@ use crate::batch::{Batch, BatchDecodeError, Lease};
 use crate::remote_write::{self, RemoteWriteEntry, RemoteWriteEntryKind, RemoteWriteSenderInfo};
 use crate::sink::SinkEvent;
 
-/// How far a timestamp may be ahead of the database's clock. Prometheus 2.42 would accept later samples and then reject
-/// current ones.
-pub(super) const MAX_FUTURE_OFFSET_MS: i64 = 10 * 60 * 1000;
 /// Above this many tracked series, the series of finished batches are evicted.
 const MAX_TRACKED_SERIES: usize = 1 << 18;
 

@@ -12,6 +12,8 @@ use clap::Args;
 use forwarder::humanize::{format_count, format_thousands};
 use serde::Serialize;
 use spool::SeqRangeSet;
+use tokio::time::Instant;
+use topology::model::Mesh;
 
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
@@ -21,10 +23,13 @@ use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 use crate::delivery::watermark::UnverifiedRange;
 use crate::status::losses::format_unverified_range;
 use crate::survey::fetch::NodeQueryTimeouts;
-use comparison::{AuditFinding, MeshAuditReconciler, origins_by_epoch};
+use comparison::{AuditFinding, AuditRecordsByNode, MeshAuditReconciler, origins_by_epoch};
 
 /// Response timeout for a reachable agent, which has to read one row per stored batch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long batches may take from a broker into a reader's records. Graphite can take several seconds to confirm them.
+const TRANSIT_TIMEOUT: Duration = Duration::from_secs(15);
+const TRANSIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of epochs per origin and finding in the text output.
 const MAX_LISTED_EPOCHS: usize = 3;
 
@@ -102,11 +107,11 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
 
     let unverified =
         UnverifiedRange::sort_and_dedup(responses.values().flat_map(|response| response.unverified.clone()));
-    let receiver_records = responses
+    let mut receiver_records = responses
         .into_iter()
         .map(|(node, response)| (node, response.account))
         .collect();
-    let findings = MeshAuditReconciler::new(&mesh, &sender_records, &receiver_records).findings();
+    let findings = reconcile_after_transit(&mesh, &options, &sender_records, &mut receiver_records)?;
     let audit = AuditReport {
         findings,
         origins: origins_by_epoch(receiver_records.values()),
@@ -126,10 +131,39 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
     audit.ensure_passed()
 }
 
+/// Compares the records. A broker confirms a batch before its readers have it, so they are queried again until they
+/// have recorded everything in `sender_records`, or until [`TRANSIT_TIMEOUT`].
+fn reconcile_after_transit(
+    mesh: &Mesh,
+    options: &NodeQueryOptions<'_>,
+    sender_records: &AuditRecordsByNode,
+    receiver_records: &mut AuditRecordsByNode,
+) -> Result<Vec<AuditFinding>, CliError> {
+    let deadline = Instant::now() + TRANSIT_TIMEOUT;
+    loop {
+        let findings = MeshAuditReconciler::new(mesh, sender_records, receiver_records).findings();
+        let mut readers = mesh.roster().members;
+        readers.retain(|member| {
+            findings
+                .iter()
+                .any(|finding| finding.awaited_readers.contains(&member.name))
+        });
+        if readers.is_empty() || Instant::now() >= deadline {
+            return Ok(findings);
+        }
+
+        #[expect(clippy::disallowed_methods, reason = "the command polls outside a runtime")]
+        std::thread::sleep(TRANSIT_POLL_INTERVAL);
+        // A reader that stops responding keeps its previous records.
+        let (newer_records, _errors) = options.query_all(mesh, &readers, "numbers.json")?;
+        receiver_records.extend(newer_records);
+    }
+}
+
 impl AuditReport {
     /// Prints one line per agent and per link, each followed by any sequence numbers that need investigating.
     fn write_text(&self, out: &mut impl Write) -> io::Result<()> {
-        for AuditFinding { agent, to, summary, unexplained, not_provable } in &self.findings {
+        for AuditFinding { agent, to, summary, unexplained, not_provable, .. } in &self.findings {
             match to.as_deref() {
                 None => writeln!(out, "{agent}: {summary}")?,
                 Some("") => writeln!(out, "{agent} -> Graphite or a client: {summary}")?,

@@ -28,6 +28,9 @@ pub(super) struct AuditFinding {
     pub(super) unexplained: SeqRangeSet,
     /// Batches that cannot be verified because a record was evicted or a node is unreachable.
     pub(super) not_provable: SeqRangeSet,
+    /// The reachable readers of a broker that may still be delivering some of the batches.
+    #[serde(skip)]
+    pub(super) awaited_readers: Vec<String>,
 }
 
 /// The meaning of a record for its batches.
@@ -166,16 +169,26 @@ impl<'a> MeshAuditReconciler<'a> {
                 None => receiver_names.push(name),
             }
         }
+
+        let is_broker = to.split(',').any(|name| self.readers_by_broker.contains_key(name));
+        let (receivers, all_responded) = self.find_receivers(agent, &receiver_names);
+        let accepted = confirmed.intersection_with_any(receivers.iter().map(|receiver| &receiver.accepted));
+        let missing = confirmed.difference(&accepted);
+        let evicted = missing.intersection_with_any(receivers.iter().map(|receiver| &receiver.evicted));
+        let mut too_old = seqs_in_evicted_epochs(&missing, audit, &receivers);
+        if is_broker {
+            // A number that a reader has evicted from its records is no sign of a batch at the broker.
+            too_old = too_old.union(&evicted);
+        }
+        let missing = missing.difference(&too_old);
+        if is_broker && all_responded && !missing.is_empty() {
+            finding.awaited_readers = receiver_names.iter().map(|&name| name.to_owned()).collect();
+        }
+
         if let Some(reason) = self.unprovable_reason(to, &receiver_names) {
             finding.summary += &format!("; not provable, because {reason}");
             return finding;
         }
-
-        let (receivers, all_responded) = self.find_receivers(agent, &receiver_names);
-        let accepted = confirmed.intersection_with_any(receivers.iter().map(|receiver| &receiver.accepted));
-        let missing = confirmed.difference(&accepted);
-        let too_old = seqs_in_evicted_epochs(&missing, audit, &receivers);
-        let missing = missing.difference(&too_old);
 
         // Consumers from older releases keep records only while they have a ring.
         let has_ring = to
@@ -189,13 +202,12 @@ impl<'a> MeshAuditReconciler<'a> {
 
         let (reason, unprovable) = if !all_responded {
             ("not provable, because a node cannot be reached", missing.clone())
-        } else if to.split(',').any(|name| self.readers_by_broker.contains_key(name)) {
+        } else if is_broker {
             ("not consumed (queued or lost at the broker)", missing.clone())
         } else if receiver_names.iter().any(|name| self.paths.agent(name).is_none()) {
             // A consumer keeps running without updating its record while its disk is full.
             ("not recorded by a consumer", missing.clone())
         } else {
-            let evicted = missing.intersection_with_any(receivers.iter().map(|receiver| &receiver.evicted));
             ("no longer provable", evicted.union(&before_ring))
         };
         finding.not_provable = missing.intersection(&unprovable);
@@ -385,6 +397,7 @@ fn audit_agent(name: &str, audit: &AuditRecords) -> AuditFinding {
         summary,
         unexplained,
         not_provable,
+        awaited_readers: Vec::new(),
     }
 }
 

@@ -270,3 +270,26 @@ consumers: { d: { from: a, graphite: [g] } }";
         assert_eq!(MeshAuditReconciler::new(&mesh, &no_records, &no_records).next_hop_lists(agent), expected);
     }
 }
+
+#[test]
+fn only_batches_that_may_be_at_the_broker_are_awaited() {
+    let mesh = "mesh: m\nbrokers: { mq: { urls: [stomp://mq] } }\nagents: { us: { forward: { to: mq } } }
+consumers: { c: { host: c, from: mq, graphite: [g] } }";
+    let audit_link = |last_consumed| {
+        let us = audit_records(epoch_seqs("us", []), [("confirmed by mq", epoch_seqs("us", 1..=5))]);
+        let consumer = audit_records(
+            epoch_seqs("us", []),
+            [("forgotten from us", epoch_seqs("us", 1..=2)), ("us", epoch_seqs("us", 3..=last_consumed))],
+        );
+        let accounts = [("us".to_owned(), us), ("c".to_owned(), consumer)].into();
+        MeshAuditReconciler::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts)
+            .findings()
+            .remove(1)
+    };
+
+    assert_eq!(audit_link(4).awaited_readers, ["c"]);
+
+    let finding = audit_link(5);
+    assert!(finding.awaited_readers.is_empty());
+    assert_eq!(finding.summary, "5 batches confirmed: 3 accepted, 2 older than the receiver's records");
+}

@@ -115,7 +115,7 @@ pub use file::reserve::disk_free_bytes;
 pub use file::{CONTROL_SOCKET, has_database, is_spool_locked};
 pub use global_batch_id::GlobalBatchId;
 pub use handle::commit::{CommitError, SessionCommitChain, SharedCommitResult};
-pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};
+pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues, SpoolFullCause};
 pub use handle::prefetch::{PrefetchLimit, PrefetchPermit, PrefetchWindow};
 pub use handle::source::SpoolSource;
 pub use handle::subscribers::{

@@ -370,7 +370,7 @@ impl Spool {
         checkpoint_result?;
 
         self.refresh_usage();
-        if self.budget.limits.is_filled_by_wal(self.budget.usage) {
+        if self.is_full() && self.budget.is_wal_oversized() {
             self.warn_about_blocking_reader();
         }
         Ok(())

@@ -136,6 +136,11 @@ impl SpoolReport {
         self.limits().evictable_bytes(self.usage())
     }
 
+    /// Whether the write-ahead log has outgrown its normal size, because another process holds a read transaction.
+    pub fn is_wal_oversized(&self) -> bool {
+        self.limits().is_wal_oversized(self.wal_bytes)
+    }
+
     /// `drop_oldest` starts to drop at the size at which `refuse` starts to block.
     fn limits(&self) -> SpoolLimits {
         SpoolLimits::with_max_size(self.limit_bytes, OverflowPolicy::Refuse)

@@ -2,6 +2,7 @@
 //! sent metrics.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 
 use forwarder::{Epoch, TimeRange};
 use rusqlite::Connection;
@@ -49,6 +50,12 @@ impl BacklogAcceptTimes {
 pub struct BacklogScan {
     /// The acceptance times found so far.
     pub accept_times: BacklogAcceptTimes,
+    /// Like `accept_times`, without the batches that are set aside, in retry backoff or orphaned. These stay in the
+    /// spool even if the link works.
+    pub sendable_accept_times: BacklogAcceptTimes,
+    orphaned_links: Vec<LinkRowId>,
+    /// In ascending order.
+    rows_in_backoff: Vec<RangeInclusive<BatchRowId>>,
     /// The remaining links, each with the last batch read. The last entry is read next.
     link_cursors: Vec<(LinkRowId, BatchRowId)>,
     /// Lines accepted before the first slice.
@@ -74,9 +81,7 @@ impl BacklogScan {
             let last = first
                 .checked_add(MAX_BATCHES_PER_SLICE - 1)
                 .unwrap_or(BatchRowId::MAX);
-            deliveries::visit_undelivered_by_hops(db, link, &(first..=last), |hops, accepted_at| {
-                self.accept_times.extend_origin_period(hops, accepted_at);
-            })?;
+            self.read_slice(db, link, first..=last)?;
 
             if deliveries::next_undelivered(db, link, last)?.is_some() {
                 self.link_cursors.push((link, last));
@@ -88,10 +93,45 @@ impl BacklogScan {
         Ok(())
     }
 
+    /// Reads the `rows` of `link`, in parts that are either all in retry backoff or not at all.
+    fn read_slice(
+        &mut self,
+        db: &Connection,
+        link: LinkRowId,
+        rows: RangeInclusive<BatchRowId>,
+    ) -> Result<(), rusqlite::Error> {
+        let is_orphaned = self.orphaned_links.contains(&link);
+
+        let mut next_row = Some(*rows.start());
+        while let Some(first) = next_row
+            && rows.contains(&first)
+        {
+            let next_backoff = self.rows_in_backoff.iter().find(|backoff| *backoff.end() >= first);
+            let is_in_backoff = next_backoff.is_some_and(|backoff| backoff.contains(&first));
+            let part_end = match next_backoff {
+                Some(backoff) if is_in_backoff => *backoff.end(),
+                Some(backoff) => backoff.start().previous(),
+                None => BatchRowId::MAX,
+            };
+
+            let part = first..=part_end.min(*rows.end());
+            deliveries::visit_undelivered_by_hops(db, link, &part, |hops, accepted_at, is_set_aside| {
+                self.accept_times.extend_origin_period(hops, accepted_at);
+                if !is_set_aside && !is_in_backoff && !is_orphaned {
+                    self.sendable_accept_times.extend_origin_period(hops, accepted_at);
+                }
+            })?;
+            next_row = part.end().checked_add(1);
+        }
+        Ok(())
+    }
+
     /// Call this after the batches of `link`, so that an eviction during the scan hides nothing.
     fn read_tombstones(&mut self, db: &Connection, link: LinkRowId) -> Result<(), rusqlite::Error> {
         if let Some(tombstones) = evicted::evicted_metrics_for_link(db, link)? {
             self.accept_times.extend_origin_period(None, tombstones.accepted_at);
+            self.sendable_accept_times
+                .extend_origin_period(None, tombstones.accepted_at);
         }
         Ok(())
     }
@@ -113,6 +153,12 @@ impl Spool {
             .filter(|link| !link.is_declared && link.queue == owner.queue);
 
         let mut scan = BacklogScan::default();
+        scan.orphaned_links.extend(orphans.clone().map(|link| link.id));
+        if let Some(link) = self.links.iter().find(|link| link.id == owner.id) {
+            scan.rows_in_backoff = link.leases.rows_in_backoff();
+            scan.rows_in_backoff.sort_by_key(|rows| *rows.start());
+        }
+
         for link in std::iter::once(owner).chain(orphans) {
             let accounts = LinkTallyTotals::read(&self.db, link.id)?;
             let accepted = accounts.get(TallyAccount::Accepted);

@@ -99,7 +99,9 @@ pub(crate) enum StompSessionRejection {
     TransactionsTooLarge(usize),
     #[error("the transaction {name:?} has been open for more than {seconds} s: COMMIT earlier")]
     TransactionTimeout { name: String, seconds: u64 },
-    #[error("the spool is full, so the metrics were not accepted: resend them later")]
+    #[error(
+        "the spool is full, so the metrics were not accepted: resend them later; the agent's status shows the cause"
+    )]
     SpoolFull,
     #[error("the memory for large frames and transactions is exhausted: send less at a time")]
     MemoryExhausted,

@@ -7,24 +7,57 @@ use crate::Spool;
 /// An alias for the topology's first queue, which receives metrics that do not specify a queue.
 pub const DEFAULT_QUEUE: &str = "";
 
+/// Why a queue accepts no metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SpoolFullCause {
+    /// The write-ahead log cannot shrink.
+    #[error("another process, such as a backup, holds a read transaction on it")]
+    Reader,
+    /// The disk is full, over quota or out of inodes.
+    #[error("its disk has no free space")]
+    Disk,
+    /// The spool or the queue is at its limit.
+    #[error("the backlog has reached `max_size`")]
+    Limit,
+}
+
+impl SpoolFullCause {
+    fn from_spool(spool: &Spool) -> Self {
+        if spool.is_disk_full() {
+            Self::Disk
+        } else if spool.is_full() && spool.budget.is_wal_oversized() {
+            Self::Reader
+        } else {
+            Self::Limit
+        }
+    }
+}
+
 /// A spool's queues, and whether each is full. A queue is full if it or the spool is at its limit, or if the disk is
 /// full. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct FullQueues {
     names: Arc<[String]>,
     is_full: Arc<[bool]>,
+    cause: SpoolFullCause,
 }
 
 impl FullQueues {
     pub(super) fn from_spool(spool: &Spool) -> Self {
         let names = spool.config.queues.iter().map(|queue| queue.name.clone()).collect();
-        Self { names, is_full: spool.full_queues() }
+        Self {
+            names,
+            is_full: spool.full_queues(),
+            cause: SpoolFullCause::from_spool(spool),
+        }
     }
 
     /// Updates the state from `spool`. Returns whether it changed.
     pub(super) fn update(&mut self, spool: &Spool) -> bool {
         let names = spool.config.queues.iter().map(|queue| &queue.name);
-        let has_changed = self.is_full != spool.full_queues() || !self.names.iter().eq(names);
+        let has_changed = self.is_full != spool.full_queues()
+            || self.cause != SpoolFullCause::from_spool(spool)
+            || !self.names.iter().eq(names);
         if has_changed {
             *self = Self::from_spool(spool);
         }
@@ -51,6 +84,11 @@ impl FullQueues {
         } else {
             queues.iter().map(|queue| self.is_queue_full(queue)).collect()
         }
+    }
+
+    /// Why the full queues are full.
+    pub fn cause(&self) -> SpoolFullCause {
+        self.cause
     }
 
     /// Whether every queue is full.

@@ -120,7 +120,7 @@ impl SpaceBudget {
 
     /// Whether a reader is preventing the WAL from being reused.
     pub(crate) fn is_wal_oversized(&self) -> bool {
-        self.usage.wal_bytes > 2 * self.limits.normal_wal_bytes()
+        self.limits.is_wal_oversized(self.usage.wal_bytes)
     }
 
     /// Whether a decision could depend on a new measurement.

@@ -206,6 +206,11 @@ impl SpoolLimits {
         self.max_size_bytes / 8
     }
 
+    /// Whether a reader is preventing the WAL from being reused.
+    pub(crate) fn is_wal_oversized(&self, wal_bytes: u64) -> bool {
+        wal_bytes > 2 * self.normal_wal_bytes()
+    }
+
     /// Whether an oversized WAL fills the remaining space. This happens only while another process is reading the file.
     pub(crate) fn is_filled_by_wal(&self, usage: SpoolUsage) -> bool {
         if usage.wal_bytes <= self.normal_wal_bytes() {

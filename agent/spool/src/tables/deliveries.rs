@@ -262,19 +262,19 @@ pub(crate) fn next_undelivered(
     db.prepare_cached(sql)?.query_row((link, after), |row| row.get(0))
 }
 
-/// Groups the queued, set-aside and unacknowledged `rows` by their hops. Calls `visit` with the hops of each group, and
-/// the period in which the first lines of its batches were accepted.
+/// Groups the queued, set-aside and unacknowledged `rows` by their hops. Calls `visit` with the hops of each group, the
+/// period in which the first lines of its batches were accepted, and whether they are set aside.
 pub(crate) fn visit_undelivered_by_hops(
     db: &Connection,
     link: LinkRowId,
     rows: &RangeInclusive<BatchRowId>,
-    mut visit: impl FnMut(Option<&str>, TimeRange),
+    mut visit: impl FnMut(Option<&str>, TimeRange, bool),
 ) -> Result<(), rusqlite::Error> {
     let sql = sql!(
-        "SELECT hops, min(accepted_first_ms), max(accepted_first_ms)
+        "SELECT hops, min(accepted_first_ms), max(accepted_first_ms), state = " ASIDE " AS is_aside
          FROM delivery JOIN batch ON batch.id = delivery.batch
          WHERE link = ?1 AND state IN " UNDELIVERED " AND delivery.batch BETWEEN ?2 AND ?3
-         GROUP BY hops"
+         GROUP BY hops, is_aside"
     );
     let mut statement = db.prepare_cached(sql)?;
 
@@ -282,7 +282,7 @@ pub(crate) fn visit_undelivered_by_hops(
     while let Some(row) = groups.next()? {
         let accepted_at = TimeRange::from_ms(row.get(1)?, row.get(2)?);
         let hops = row.get_ref(0)?.as_str_or_null()?;
-        visit(hops, accepted_at);
+        visit(hops, accepted_at, row.get(3)?);
     }
     Ok(())
 }

@@ -13,7 +13,9 @@ use crate::BatchTotals;
 use crate::ids::LinkRowId;
 use crate::tables::sql::sql;
 
-/// Maximum number of summaries per link.
+/// The site of a summary that combines the sites beyond [`MAX_SUMMARIES_PER_LINK`].
+const OTHER_SITES: &str = "other sites";
+/// Maximum number of single-site summaries per link.
 const MAX_SUMMARIES_PER_LINK: usize = 100;
 /// Cache lifetime per set-aside batch. The query reads every row, so this limits it to about 2% of the time.
 const CACHE_TTL_PER_BATCH: Duration = Duration::from_micros(100);
@@ -48,11 +50,34 @@ pub(crate) fn read_summaries(
     link: LinkRowId,
 ) -> Result<Vec<RejectedSamplesSummary>, rusqlite::Error> {
     let mut statement = db.prepare_cached(SUMMARIES_SQL)?;
-    statement
-        .query_map([link], summary_from_row)?
-        .filter_map(Result::transpose)
-        .take(MAX_SUMMARIES_PER_LINK)
-        .collect()
+
+    let mut summaries = Vec::new();
+    for summary in statement.query_map([link], summary_from_row)? {
+        if let Some(summary) = summary? {
+            add_summary(&mut summaries, summary);
+        }
+    }
+    Ok(summaries)
+}
+
+/// Adds a `summary`. Beyond the limit, summaries are combined by reason, so that the totals stay correct.
+fn add_summary(summaries: &mut Vec<RejectedSamplesSummary>, summary: RejectedSamplesSummary) {
+    let Some(combined_summaries) = summaries.get_mut(MAX_SUMMARIES_PER_LINK..) else {
+        summaries.push(summary);
+        return;
+    };
+
+    match combined_summaries
+        .iter_mut()
+        .find(|combined| combined.reason == summary.reason)
+    {
+        Some(combined) => {
+            combined.lines += summary.lines;
+            combined.first_ms = combined.first_ms.min(summary.first_ms);
+            combined.last_ms = combined.last_ms.max(summary.last_ms);
+        }
+        None => summaries.push(RejectedSamplesSummary { site: OTHER_SITES.to_owned(), ..summary }),
+    }
 }
 
 /// Returns `None` if the batches were set aside for another reason than rejected samples.
@@ -122,5 +147,26 @@ impl RejectionSummaryCache {
         };
         self.0.insert(link, entry);
         Ok(summaries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sites_beyond_the_limit_count_towards_the_total() {
+        let mut summaries = Vec::new();
+        for site in 0..674 {
+            let summary = RejectedSamplesSummary {
+                site: site.to_string(),
+                lines: 1,
+                ..RejectedSamplesSummary::default()
+            };
+            add_summary(&mut summaries, summary);
+        }
+
+        assert_eq!(summaries.len(), MAX_SUMMARIES_PER_LINK + 1);
+        assert_eq!(summaries.iter().map(|summary| summary.lines).sum::<i64>(), 674);
     }
 }

@@ -335,3 +335,24 @@ async fn set_aside_batches_are_retried_after_a_failed_requeue() {
     advance(MINUTE * 10).await;
     assert_eq!(spool.lease(LINK, Lane::Backlog, 1).unwrap().len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_set_aside_batch_is_undelivered_but_not_sendable() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    let has_undelivered_and_sendable = |spool: &Spool| {
+        let scan = spool
+            .begin_backlog_scan(&spool.config.links[LINK].name)
+            .unwrap()
+            .unwrap();
+        let scan = spool.continue_backlog_scan(scan).unwrap().unwrap();
+        (scan.accept_times.unknown_site.is_some(), scan.sendable_accept_times.unknown_site.is_some())
+    };
+
+    append_and_set_aside(&mut spool, "looped 1 1\n", "loop");
+    assert_eq!(has_undelivered_and_sendable(&spool), (true, false));
+
+    let sealed = raw_batch("queued 1 1\n").seal(0);
+    spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+    assert_eq!(has_undelivered_and_sendable(&spool), (true, true));
+}

@@ -185,6 +185,7 @@ fn a_spool_that_is_full_only_of_its_wal_truncates_it() {
         spool.tick(clock_at(0), || false).unwrap();
     }
     assert!(spool.is_full(), "the log stays while a reader needs it");
+    assert!(spool.report().unwrap().is_wal_oversized());
 
     drop(snapshot);
     spool.tick(clock_at(0), || false).unwrap();

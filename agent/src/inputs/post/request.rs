@@ -95,8 +95,9 @@ impl AdmittedHttpRequest {
         };
 
         let queue = backend.admit_to_queue(path, &admission.permissions)?;
-        if backend.intake.full_queues().is_queue_full(&queue) {
-            return Err(HttpInputError::SpoolFull);
+        let full_queues = backend.intake.full_queues();
+        if full_queues.is_queue_full(&queue) {
+            return Err(HttpInputError::SpoolFull(full_queues.cause()));
         }
 
         Ok(Self {
@@ -146,7 +147,7 @@ impl AdmittedHttpRequest {
         if has_capacity {
             Ok(())
         } else {
-            Err(HttpInputError::SpoolFull)
+            Err(HttpInputError::SpoolFull(self.intake.full_queues().cause()))
         }
     }
 }

@@ -41,8 +41,8 @@ pub(crate) enum HttpInputError {
     TooManyRequests(usize),
     #[error("too many concurrent {0} requests; try again later, or send without compression")]
     DecodersBusy(&'static str),
-    #[error("the spool is full; try again later")]
-    SpoolFull,
+    #[error("the spool is full: {0}; try again later")]
+    SpoolFull(spool::SpoolFullCause),
     #[error("{DRAINED_MESSAGE}: send them to another agent")]
     Draining,
     #[error("the body ended early: {0}")]
@@ -76,7 +76,7 @@ impl HttpInputError {
             Self::UnknownQueue(..) => StatusCode::NOT_FOUND,
             Self::NotAllowed(..) | Self::BrowserRequest => StatusCode::FORBIDDEN,
             Self::UnsupportedEncoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Self::SpoolFull | Self::Draining | Self::NotCommitted(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::SpoolFull(_) | Self::Draining | Self::NotCommitted(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::TruncatedBody(_) => StatusCode::BAD_REQUEST,
             Self::BodyTimeout => StatusCode::REQUEST_TIMEOUT,
         }

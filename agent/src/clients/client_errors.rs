@@ -13,7 +13,7 @@ use crate::clients::network::ClientAddress;
 use crate::clients::recurring_event::{MAX_EVENT_GAP, RecurrenceTracker};
 
 /// Maximum number of entries. The least recently updated entry is evicted first.
-const MAX_ERROR_HISTORIES: usize = 100;
+pub(crate) const MAX_ERROR_HISTORIES: usize = 2048;
 /// A history is kept only while another rejection could still continue its sequence.
 const HISTORY_RETENTION: Duration = MAX_EVENT_GAP;
 /// A problem clears once two expected rejections have not occurred, but no sooner than this.
@@ -22,8 +22,30 @@ const MIN_CLEAR_DELAY: Duration = Duration::from_secs(2 * 60);
 /// The clients with recent errors, shared by all listeners of a node.
 #[derive(Debug)]
 pub(crate) struct ClientErrorTracker {
-    histories: Mutex<BTreeMap<(String, ClientErrorKind), ClientErrorHistory>>,
+    histories: Mutex<BTreeMap<ErrorHistoryKey, ClientErrorHistory>>,
     clock: Clock,
+}
+
+/// A queue that this node reads. Its messages do not identify their producers.
+#[derive(Debug)]
+pub(crate) struct UpstreamQueue {
+    pub(crate) name: String,
+    /// The broker or agent that has the queue.
+    pub(crate) node: String,
+}
+
+/// The fields of [`ClientErrorView`] that identify a history.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ErrorHistoryKey {
+    client: String,
+    kind: ClientErrorKind,
+    queue_at: Option<String>,
+}
+
+impl ErrorHistoryKey {
+    fn new(client: &str, kind: ClientErrorKind) -> Self {
+        Self { client: client.to_owned(), kind, queue_at: None }
+    }
 }
 
 /// The rejections of one kind for one client.
@@ -42,6 +64,9 @@ struct ClientErrorHistory {
 pub(crate) struct ClientErrorView {
     /// Its address, its uid, or the queue, node or link that the lines came from.
     pub(crate) client: String,
+    /// The broker or agent that has the queue, if `client` is a queue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) queue_at: Option<String>,
     #[serde(rename = "trouble")]
     pub(crate) kind: ClientErrorKind,
     /// The number of rejected lines or sessions.
@@ -82,17 +107,35 @@ impl ClientErrorTracker {
             ClientErrorKind::Lines
         };
         let reason = last.reason.as_str();
-        self.record_error(&from.peer, kind, lines, reason, line::rejection_hint(reason, &last.line));
+        let key = ErrorHistoryKey::new(&from.peer, kind);
+        self.record_error(key, lines, reason, line::rejection_hint(reason, &last.line));
+    }
+
+    /// Records that `count` lines or whole messages from `queue` were rejected.
+    pub(crate) fn on_queue_rejection(
+        &self,
+        queue: &UpstreamQueue,
+        count: u64,
+        reason: &str,
+        hint: Option<&str>,
+    ) {
+        let key = ErrorHistoryKey {
+            client: queue.name.clone(),
+            kind: ClientErrorKind::Lines,
+            queue_at: Some(queue.node.clone()),
+        };
+        self.record_error(key, count, reason, hint);
     }
 
     /// Records that a session of `client` closed with an error.
     pub(crate) fn on_session_error(&self, client: impl Into<ClientAddress>, reason: &str) {
-        self.record_error(&client.into().to_string(), ClientErrorKind::Sessions, 1, reason, None);
+        let key = ErrorHistoryKey::new(&client.into().to_string(), ClientErrorKind::Sessions);
+        self.record_error(key, 1, reason, None);
     }
 
     /// Records that `client` has opened a session, which clears its session problem until the next rejection.
     pub(crate) fn mark_sessions_recovered(&self, client: impl Into<ClientAddress>) {
-        let key = (client.into().to_string(), ClientErrorKind::Sessions);
+        let key = ErrorHistoryKey::new(&client.into().to_string(), ClientErrorKind::Sessions);
         if let Some(history) = self.histories.lock().get_mut(&key) {
             history.has_recovered = true;
         }
@@ -100,19 +143,19 @@ impl ClientErrorTracker {
 
     /// Records a request with an OTLP resource whose series collide with those of another, for lack of `attribute`.
     pub(crate) fn on_resource_collision(&self, from: &LineSenderIdentity, attribute: &str) {
-        self.record_error(&from.peer, ClientErrorKind::Collisions, 1, attribute, None);
+        self.record_error(ErrorHistoryKey::new(&from.peer, ClientErrorKind::Collisions), 1, attribute, None);
     }
 
     /// Records a failed poll of `node`.
     pub(crate) fn on_poll_failed(&self, node: &str, reason: &str) {
-        self.record_error(node, ClientErrorKind::Polls, 1, reason, None);
+        self.record_error(ErrorHistoryKey::new(node, ClientErrorKind::Polls), 1, reason, None);
     }
 
     /// Clears the poll failures of `node`.
     pub(crate) fn clear_poll_failures(&self, node: &str) {
         self.histories
             .lock()
-            .remove(&(node.to_owned(), ClientErrorKind::Polls));
+            .remove(&ErrorHistoryKey::new(node, ClientErrorKind::Polls));
     }
 
     /// Returns the clients that currently have errors.
@@ -124,9 +167,10 @@ impl ClientErrorTracker {
         histories
             .iter()
             .filter(|(_, history)| history.is_ongoing(now.steady()))
-            .map(|((client, kind), history)| ClientErrorView {
-                client: client.clone(),
-                kind: *kind,
+            .map(|(key, history)| ClientErrorView {
+                client: key.client.clone(),
+                queue_at: key.queue_at.clone(),
+                kind: key.kind,
                 count: history.count,
                 reason: history.reason.clone(),
                 hint: history.hint.clone(),
@@ -136,16 +180,8 @@ impl ClientErrorTracker {
             .collect()
     }
 
-    fn record_error(
-        &self,
-        client: &str,
-        kind: ClientErrorKind,
-        count: u64,
-        reason: &str,
-        hint: Option<&str>,
-    ) {
+    fn record_error(&self, key: ErrorHistoryKey, count: u64, reason: &str, hint: Option<&str>) {
         let now = self.clock.steady();
-        let key = (client.to_owned(), kind);
         let mut history = ClientErrorHistory {
             count,
             reason: reason.to_owned(),
@@ -204,6 +240,7 @@ mod tests {
         let entry = |count, first_ms, last_ms| {
             vec![ClientErrorView {
                 client: "192.0.2.7".to_owned(),
+                queue_at: None,
                 kind: ClientErrorKind::Lines,
                 count,
                 reason: "fields".to_owned(),

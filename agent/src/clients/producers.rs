@@ -16,7 +16,6 @@ use crate::clients::send_pattern::{
 };
 
 const MAX_PRODUCERS_SHOWN: usize = 10;
-const MAX_ANOMALIES_SHOWN: usize = 100;
 /// At this many producers, the lower-volume half is evicted.
 const MAX_TRACKED_PRODUCERS: usize = 16_384;
 /// Rates cover the current and the previous period.
@@ -197,7 +196,6 @@ impl ProducerTracker {
         }
 
         producers.sort_unstable_by(|a, b| b.since_ms.cmp(&a.since_ms).then_with(|| a.client.cmp(&b.client)));
-        producers.truncate(MAX_ANOMALIES_SHOWN);
         producers
     }
 

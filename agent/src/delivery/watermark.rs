@@ -31,6 +31,7 @@ mod progress;
 mod reader_spools;
 mod reconcile;
 mod report;
+mod set_aside;
 mod sites;
 mod skew;
 mod stall_timer;
@@ -69,6 +70,7 @@ pub(crate) use reader_spools::ReaderSpoolWatermark;
 use reconcile::{BrokerQueuesToReconcile, BrokerReconciliationState};
 pub(crate) use reconcile::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
 pub(crate) use report::{WatermarkView, WriterDelay};
+use set_aside::SendableWatermark;
 use skew::KnownClockSkew;
 pub(crate) use stall_timer::STALL_TIMEOUT;
 pub(crate) use unverified::{UnverifiedDeliveryReason, UnverifiedRange};
@@ -209,6 +211,8 @@ struct WatermarkTrackerState {
     planned_at: OriginWatermarks,
     /// The outgoing watermarks, by backlog.
     outgoing_watermarks: HashMap<String, OriginWatermarks>,
+    /// By backlog and origin.
+    sendable_watermarks: HashMap<String, BTreeMap<String, SendableWatermark>>,
     /// Publishes the outgoing watermarks to the connections of each backlog.
     publishers: HashMap<String, watch::Sender<WatermarkMessages>>,
 
@@ -264,6 +268,9 @@ impl WatermarkTracker {
             .outgoing_watermarks
             .retain(|backlog, _| plan.has_outlet(backlog));
         state
+            .sendable_watermarks
+            .retain(|backlog, _| plan.has_outlet(backlog));
+        state
             .publishers
             .retain(|backlog, publisher| plan.has_outlet(backlog) || publisher.receiver_count() > 0);
 
@@ -293,6 +300,9 @@ impl WatermarkTracker {
             .claim
             .times
             .retain(|origin, _| state.plan.sites.contains(origin));
+        watermark.claim.set_aside.retain(|origin, delay| {
+            watermark.claim.times.contains_key(origin) && state.plan.sites.contains(&delay.node)
+        });
 
         let key = InboundFeedKey::new(&watermark.sender, &watermark.backlog);
         let Some(feed) = state.feeds.get_mut(&key) else { return };
@@ -519,6 +529,7 @@ impl WatermarkTracker {
         // The path ends at a database, where the watermarks are only reported.
         if !matches!(outlet.destination, OutletNextHop::Database(_)) {
             claim.times = outgoing.clone();
+            claim.set_aside = state.set_aside_delays(outlet);
             state.publish_watermark(&outlet.backlog, claim, now);
         }
     }

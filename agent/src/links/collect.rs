@@ -52,8 +52,13 @@ impl CollectLinkTask {
     ) -> Self {
         let CollectLinkConfig { mesh, node, link, origins } = config;
 
-        let validator =
-            IntakeLineValidator::new(&link.from, intake.clone(), InputKind::Collect, clock.clone());
+        let validator = IntakeLineValidator::new(
+            &link.from,
+            &link.queue,
+            intake.clone(),
+            InputKind::Collect,
+            clock.clone(),
+        );
         let observer = ReaderDeliveryObserver::new(
             &link.from,
             &link.upstream,

@@ -145,8 +145,13 @@ impl ConsumerTask {
             clock: clock.clone(),
         };
 
-        let validator =
-            IntakeLineValidator::new(&consumer.from, intake.clone(), InputKind::Queue, clock.clone());
+        let validator = IntakeLineValidator::new(
+            &consumer.from,
+            &consumer.queue,
+            intake.clone(),
+            InputKind::Queue,
+            clock.clone(),
+        );
         let observer = Arc::new(ReaderDeliveryObserver::new(
             &consumer.from,
             &consumer.broker,

@@ -11,11 +11,14 @@ use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::{DropReason, NewDeadLetter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::clients::client_errors::UpstreamQueue;
 use crate::ingest::intake::Intake;
 
 /// The maximum number of messages with invalid lines that may wait for free disk space. The upstream limits
 /// unacknowledged messages, so more would block the valid lines. Beyond this limit, invalid lines are only counted.
 const MAX_PENDING_DEAD_LETTER_WRITES: usize = 256;
+/// The reason that the status shows for a message that is rejected as a whole. Its dead letter has the details.
+const WHOLE_MESSAGE_REASON: &str = "unusable_message";
 
 /// Validates lines, and stores rejected lines as dead letters. In a collecting agent it skips batches from nodes,
 /// because [`Intake::accept_peer_batch`] validates them.
@@ -25,21 +28,26 @@ pub(crate) struct IntakeLineValidator {
     clock: Clock,
     /// One permit for each message whose dead letters are being written.
     write_permits: Arc<Semaphore>,
-    /// The agent or the broker that sends the messages.
-    upstream_name: String,
+    queue: UpstreamQueue,
 }
 
 impl IntakeLineValidator {
-    /// Creates a validator for messages from the node `upstream_name`. It stores dead letters through `intake`, and
+    /// Creates a validator for messages from `queue` at `upstream_name`. It stores dead letters through `intake`, and
     /// attributes them to `input`.
-    pub(crate) fn new(upstream_name: &str, intake: Intake, input: InputKind, clock: Clock) -> Self {
+    pub(crate) fn new(
+        upstream_name: &str,
+        queue: &str,
+        intake: Intake,
+        input: InputKind,
+        clock: Clock,
+    ) -> Self {
         let write_permits = Arc::new(Semaphore::new(MAX_PENDING_DEAD_LETTER_WRITES));
         Self {
             intake,
             input,
             clock,
             write_permits,
-            upstream_name: upstream_name.to_owned(),
+            queue: UpstreamQueue { name: queue.to_owned(), node: upstream_name.to_owned() },
         }
     }
 
@@ -55,14 +63,15 @@ impl IntakeLineValidator {
         }
 
         let permit = Arc::clone(&self.write_permits).try_acquire_owned().ok();
-        if permit.is_none() && self.intake.full_queues().are_all_full() {
-            // Too many messages already wait for disk space, so these lines are only counted.
-            lines.truncate_rejected(0);
-        }
+        // If too many messages already wait for disk space, the lines are only counted.
+        let can_store = permit.is_some() || !self.intake.full_queues().are_all_full();
 
-        let dead_letters = self
-            .intake
-            .count_and_take_dead_letters(&self.dead_letter_sender(sender), lines);
+        let dead_letters = self.intake.count_and_take_queue_dead_letters(
+            &self.queue,
+            &self.dead_letter_sender(sender),
+            lines,
+            can_store,
+        );
         if dead_letters.is_empty() {
             return None;
         }
@@ -140,7 +149,7 @@ impl LineValidator for IntakeLineValidator {
     fn store_for_retry(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), DeadLetterWriteError>>> {
         let intake = self.intake.clone();
         let batch = batch.clone();
-        let upstream_name = self.upstream_name.clone();
+        let upstream_name = self.queue.node.clone();
 
         let write = async move {
             intake
@@ -152,6 +161,10 @@ impl LineValidator for IntakeLineValidator {
     }
 
     fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> DeadLetterWrite {
+        self.intake
+            .client_errors()
+            .on_queue_rejection(&self.queue, 1, WHOLE_MESSAGE_REASON, None);
+
         let permit = Arc::clone(&self.write_permits).try_acquire_owned().ok();
         if permit.is_none() && self.intake.full_queues().are_all_full() {
             let lines = body

@@ -156,13 +156,21 @@ impl WatermarkUpdater {
         let mut watermarks = self
             .watermark_tracker
             .input_watermarks(&outlet.queue, self.clock.now());
+        let mut scan = BacklogScan::default();
         if !outlet.backlog.is_empty() {
-            let Some(scan) = self.scan_backlog(&outlet.backlog).await? else {
-                return Ok(());
+            scan = match self.scan_backlog(&outlet.backlog).await? {
+                Some(scan) => scan,
+                None => return Ok(()),
             };
             self.watermark_tracker
                 .cap_at_backlog(&mut watermarks, &scan.accept_times, self.clock.now());
         }
+        self.watermark_tracker.advance_sendable_watermarks(
+            outlet,
+            &scan.accept_times,
+            &scan.sendable_accept_times,
+            self.clock.now(),
+        );
 
         // A watermark that passes evicted batches must also report them.
         if matches!(outlet.destination, OutletNextHop::Broker { .. }) {

@@ -16,7 +16,11 @@ pub(super) fn mark_sites_catching_up(
 ) {
     for site in sites {
         let is_late = matches!(site.state, SiteWatermarkStatus::Stalled | SiteWatermarkStatus::Behind);
-        if !is_late || site.eta_seconds.is_some() || site.delayed_by == Some(WriterDelay::WriterOutage) {
+        if !is_late
+            || site.is_set_aside
+            || site.eta_seconds.is_some()
+            || site.delayed_by == Some(WriterDelay::WriterOutage)
+        {
             continue;
         }
 

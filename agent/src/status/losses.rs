@@ -199,7 +199,8 @@ fn cause_and_remedy(loss: &LossEntry) -> (&str, &'static str) {
         ),
         Some(DropReason::SpoolFull) => (
             "spool full and the sender did not wait, as with UDP",
-            "raise the spool's `max_size`, or send over STOMP and wait for the receipt",
+            "the log shows why the spool was full: a backlog, a full disk, or a process that was reading it. Senders \
+             that use STOMP and wait for the receipt lose nothing",
         ),
         Some(DropReason::Drained) => (
             "sent without a receipt during a drain",

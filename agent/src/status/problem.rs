@@ -31,6 +31,9 @@ pub(crate) struct StatusProblem {
     pub(crate) subject: ProblemSubject,
     /// A short summary, such as `down for 2h; 3,100,000 metrics waiting`.
     pub(crate) text: String,
+    /// The number in `text`, if a survey adds it up across nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) count: Option<u64>,
     /// When the problem began, if known.
     pub(crate) since_ms: Option<WallTime>,
     /// The cause, and the suggested action or command.

@@ -59,6 +59,7 @@ impl StatusProblem {
             severity,
             subject,
             text,
+            count: None,
             since_ms: None,
             remedy,
             phase: ProblemImpactTiming::Present,

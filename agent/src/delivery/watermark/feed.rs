@@ -226,6 +226,7 @@ impl FeedWatermarkState {
             });
             if !is_new {
                 claim.add_spans(std::mem::take(&mut checkpoint.effective_claim.spans));
+                claim.set_aside.append(&mut checkpoint.effective_claim.set_aside);
             }
             checkpoint.effective_sent_at = sent_at;
             checkpoint.effective_claim = claim;

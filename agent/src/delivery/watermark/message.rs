@@ -18,6 +18,8 @@ use crate::delivery::replay::message::ReportedReplayProgress;
 const MAX_TIMESTAMP_BYTES_PER_MESSAGE: usize = 3000;
 /// The JSON size of one timestamp entry, excluding the origin name.
 const TIMESTAMP_ENTRY_BYTES: usize = 18;
+/// The JSON size of one set-aside entry, excluding the names.
+const SET_ASIDE_ENTRY_BYTES: usize = 40;
 /// Bounds the memory per watermark. That many parts hold thousands of origins.
 const MAX_SPANS: usize = 256;
 
@@ -43,6 +45,28 @@ pub(super) struct WatermarkClaim {
     /// The ranges of origin names that these parts of a split watermark cover. Empty if it is not split.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) spans: BTreeSet<AlphabeticalOriginRange>,
+    /// The origins whose `times` are held back by set-aside batches. Releases before 0.4.0 do not report them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) set_aside: BTreeMap<String, SetAsideDelay>,
+}
+
+/// How far a watermark is held back by batches that are set aside, in retry backoff or orphaned.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SetAsideDelay {
+    /// The node that has the batches.
+    pub(super) node: String,
+    pub(super) delay_ms: u64,
+}
+
+impl SetAsideDelay {
+    pub(super) fn duration(&self) -> Duration {
+        Duration::from_millis(self.delay_ms)
+    }
+
+    /// Where `watermark` would be without this delay.
+    pub(super) fn add_to(&self, watermark: WallTime) -> WallTime {
+        WallTime(watermark.0.saturating_add_unsigned(self.delay_ms))
+    }
 }
 
 /// The origin names, in sort order, for which one part of a split watermark is responsible.
@@ -132,9 +156,13 @@ impl WatermarkMessage {
     /// Serializes the watermark, with its times split across as many messages as necessary.
     pub(super) fn encode(mut self) -> WatermarkMessages {
         let mut parts = BTreeMap::<usize, OriginWatermarks>::new();
+        let mut delays = std::mem::take(&mut self.claim.set_aside);
         let mut total_bytes = 0;
         for (origin, time) in std::mem::take(&mut self.claim.times) {
             total_bytes += origin.len() + TIMESTAMP_ENTRY_BYTES;
+            if let Some(delay) = delays.get(&origin) {
+                total_bytes += origin.len() + delay.node.len() + SET_ASIDE_ENTRY_BYTES;
+            }
             let part_index = total_bytes / MAX_TIMESTAMP_BYTES_PER_MESSAGE;
             parts.entry(part_index).or_default().insert(origin, time);
         }
@@ -150,6 +178,7 @@ impl WatermarkMessage {
                 start = end.unwrap_or_default();
             }
 
+            self.claim.set_aside = part.keys().filter_map(|origin| delays.remove_entry(origin)).collect();
             self.claim.times = part;
             if let Ok(json) = self.serialize_within_limit() {
                 messages.push(Bytes::from(json));

@@ -57,7 +57,7 @@ pub(super) struct OriginDatabaseKey {
 /// What an update knows about one site.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SiteObservation {
-    /// The watermark, on the site's clock.
+    /// The sendable watermark (see `set_aside`), on the site's clock.
     pub(super) watermark: Option<WallTime>,
     /// How far that clock is behind this node's.
     pub(super) clock_lag: Duration,

@@ -10,7 +10,7 @@ use super::feed::FeedWatermarkState;
 use super::progress::{OriginDatabaseKey, SiteObservation};
 use super::skew::cap_at_latest_claims;
 use super::{
-    LATE_THRESHOLD, NodeEgressRoute, OutletNextHop, SiteWatermarkStatus, WatermarkTracker,
+    BEHIND_THRESHOLD, LATE_THRESHOLD, NodeEgressRoute, OutletNextHop, SiteWatermarkStatus, WatermarkTracker,
     WatermarkTrackerState,
 };
 
@@ -35,6 +35,9 @@ pub(crate) struct WatermarkView {
     /// That node's link, if the cause is that no watermarks are arriving over it.
     pub(crate) blocked_link: Option<String>,
     pub(crate) state: SiteWatermarkStatus,
+    /// Whether the site is late only because of batches at `blocked_at` that are set aside, in retry backoff or orphaned.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_set_aside: bool,
     /// The estimated time until a site that is behind has caught up.
     pub(crate) eta_seconds: Option<u64>,
     /// Set if the site is late through no fault of its own.
@@ -129,6 +132,9 @@ impl WatermarkTrackerState {
         if !clock_lag.is_zero() {
             watermark = watermark.map(|time| cap_at_latest_claims(time, &key.origin, feeds.iter().copied()));
         }
+        if let Some(delay) = self.set_aside_delay_at_database(&key.database, &key.origin) {
+            watermark = watermark.map(|time| delay.add_to(time));
+        }
 
         SiteObservation {
             watermark,
@@ -172,6 +178,17 @@ impl WatermarkTrackerState {
         }
 
         let local_watermark = self.progress.local_watermark(key, observation, now);
+        if view.state == SiteWatermarkStatus::Current
+            && let Some(delay) = self.set_aside_delay_at_database(database, origin)
+            && local_watermark.is_some_and(|time| now.since(time) + delay.duration() >= BEHIND_THRESHOLD)
+        {
+            view.state = SiteWatermarkStatus::Behind;
+            view.is_set_aside = true;
+            view.waits_for = Some(format!("some metrics are set aside at {}", delay.node));
+            view.blocked_at = Some(delay.node);
+            return view;
+        }
+
         let is_late = local_watermark.is_none_or(|time| now.since(time) >= LATE_THRESHOLD);
         let site_time = now - observation.clock_lag;
         let node = &self.plan.node;

@@ -83,7 +83,11 @@ impl WatermarkTracker {
 
         let mut watermarks = Vec::new();
         for (key, observation) in &observations {
-            let watermark = state.progress.local_watermark(key, *observation, now);
+            let mut watermark = state.progress.local_watermark(key, *observation, now);
+            // A gap is not filled while some of its metrics are set aside.
+            if let Some(delay) = state.set_aside_delay_at_database(&key.database, &key.origin) {
+                watermark = watermark.map(|time| time - delay.duration());
+            }
             watermarks.push(LocalSiteWatermark {
                 key: key.clone(),
                 watermark,

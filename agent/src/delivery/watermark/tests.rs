@@ -1,5 +1,6 @@
 //! Tests watermark propagation in simulated meshes, without I/O.
 
+mod set_aside;
 mod sites;
 
 use forwarder::wire::SendSeq;
@@ -39,6 +40,7 @@ struct WatermarkTestNode {
     processed_seqs: SeqRangeSet,
     overdue: Vec<OverdueMessages>,
     backlog: BacklogAcceptTimes,
+    is_backlog_set_aside: bool,
 }
 
 impl WatermarkTestNode {
@@ -55,6 +57,7 @@ impl WatermarkTestNode {
             processed_seqs: SeqRangeSet::default(),
             overdue: Vec::new(),
             backlog: BacklogAcceptTimes::default(),
+            is_backlog_set_aside: false,
         }
     }
 
@@ -73,6 +76,12 @@ impl WatermarkTestNode {
         let outlet = &watermark_tracker.plan().outlets[0];
         let mut watermarks = watermark_tracker.input_watermarks(&outlet.queue, now);
         watermark_tracker.cap_at_backlog(&mut watermarks, &self.backlog, now);
+        let sendable = if self.is_backlog_set_aside {
+            &BacklogAcceptTimes::default()
+        } else {
+            &self.backlog
+        };
+        watermark_tracker.advance_sendable_watermarks(outlet, &self.backlog, sendable, now);
         watermark_tracker.advance_and_publish(
             outlet,
             watermarks,

@@ -7,6 +7,7 @@ use spool::{CommitError, DropReason, NewDeadLetter, RawBatch, SealedBatch, Share
 use tokio::time::Instant;
 
 use super::{CommitWaiter, DEAD_LETTER_LINK_SET, Intake};
+use crate::clients::client_errors::UpstreamQueue;
 
 impl Intake {
     /// Counts the rejected lines, and returns the dead letters to store.
@@ -15,6 +16,38 @@ impl Intake {
         from: &LineSenderIdentity,
         lines: &mut ValidatedLines,
     ) -> Vec<NewDeadLetter> {
+        if let Some(last) = lines.rejected.last() {
+            self.0
+                .client_errors
+                .on_lines_rejected(from, lines.rejected_count(), last);
+        }
+        self.take_dead_letters(from, lines)
+    }
+
+    /// Like [`Self::count_and_take_dead_letters`], for a `message` from `queue`. The dead letters name the message, and
+    /// the status names the queue.
+    pub(crate) fn count_and_take_queue_dead_letters(
+        &self,
+        queue: &UpstreamQueue,
+        message: &LineSenderIdentity,
+        lines: &mut ValidatedLines,
+        can_store: bool,
+    ) -> Vec<NewDeadLetter> {
+        if let Some(last) = lines.rejected.last() {
+            let reason = last.reason.as_str();
+            let hint = line::rejection_hint(reason, &last.line);
+            self.0
+                .client_errors
+                .on_queue_rejection(queue, lines.rejected_count(), reason, hint);
+        }
+
+        if !can_store {
+            lines.truncate_rejected(0);
+        }
+        self.take_dead_letters(message, lines)
+    }
+
+    fn take_dead_letters(&self, from: &LineSenderIdentity, lines: &mut ValidatedLines) -> Vec<NewDeadLetter> {
         self.count_rejections(from, lines);
 
         let now = self.0.clock.now();
@@ -35,14 +68,8 @@ impl Intake {
             .collect()
     }
 
-    /// Reports the rejected lines in the status and in the self-metrics.
+    /// Reports the rejected lines in the self-metrics.
     fn count_rejections(&self, from: &LineSenderIdentity, lines: &ValidatedLines) {
-        if let Some(last) = lines.rejected.last() {
-            self.0
-                .client_errors
-                .on_lines_rejected(from, lines.rejected_count(), last);
-        }
-
         for rejection in &lines.rejected {
             self.0.metrics.record_rejected_lines(from.input, rejection.reason, 1);
         }

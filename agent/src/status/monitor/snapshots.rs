@@ -9,12 +9,13 @@ use spool::{ReadConsistency, Spool, SpoolReport};
 use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
 use crate::clients::client_errors::ClientErrorKind;
 use crate::clients::send_pattern::AnomalousProducer;
-use crate::delivery::watermark::WatermarkView;
+use crate::delivery::watermark::{STALL_TIMEOUT, WatermarkView};
 use crate::status::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
 use crate::status::gauges::NodeMetricsSnapshot;
 use crate::status::health::PeerHealthReport;
 use crate::status::inputs::InputActivityView;
 use crate::status::next_hop::NextHopCertificate;
+use crate::status::rejected_sites::mark_rejected_sites_stalled;
 use crate::status::{
     IncompleteTopologyReload, NodeStatus, OutageView, REVISION, SpoolForecastView, catch_up, health, problems,
 };
@@ -23,6 +24,9 @@ use crate::status::{
 const DROP_START_TOLERANCE: Duration = Duration::from_secs(60);
 /// Rejected producers may take this long to reconnect.
 const PRODUCER_RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
+
+/// Maximum number of clients in each list of the status, and in the gauges.
+const MAX_LISTED_CLIENTS: usize = 100;
 
 impl NodeMonitor {
     /// All metrics in the Prometheus text format.
@@ -82,7 +86,11 @@ impl NodeMonitor {
             clocks: self.0.peers.clocks().prune_and_list_clocks(now),
             clients: &self.0.clients,
             inputs_with_expected_silence: self.inputs_with_expected_silence(),
-            anomalous_producers: self.anomalous_producers(now),
+            anomalous_producers: self
+                .anomalous_producers(now)
+                .into_iter()
+                .take(MAX_LISTED_CLIENTS)
+                .collect(),
             cardinality: self.0.intake.cardinality().view(),
             rules: self.0.intake.rules().match_counts(),
             locked_out_users: users.users_with_unusable_hash_file().len(),
@@ -188,6 +196,15 @@ impl NodeMonitor {
             .problems
             .extract_if(.., |problem| problem.caused_by.is_some())
             .collect();
+
+        // The problems have counted all clients.
+        status.anomalous_producers.truncate(MAX_LISTED_CLIENTS);
+        for clients in [&mut status.client_errors, &mut status.otlp_collisions] {
+            if clients.len() > MAX_LISTED_CLIENTS {
+                clients.sort_by_key(|client| std::cmp::Reverse(client.last_ms));
+                clients.truncate(MAX_LISTED_CLIENTS);
+            }
+        }
         Ok(status)
     }
 
@@ -241,6 +258,14 @@ impl NodeMonitor {
         self.0.delivery.watermarks.adjust_for_clock_steps(now);
         let mut sites = self.0.delivery.watermarks.views(now.wall);
         catch_up::mark_sites_catching_up(&mut sites, &reports, now.wall);
+
+        let mut idle_links = self.link_views(now.wall);
+        idle_links.retain(|link| {
+            self.lock_state()
+                .forecast
+                .has_confirmed_nothing_for(&link.name, STALL_TIMEOUT)
+        });
+        mark_rejected_sites_stalled(&mut sites, spool, &idle_links);
         sites
     }
 

@@ -48,8 +48,12 @@ pub(crate) enum ProblemKind {
     DataLost,
     SpoolFull,
     SpoolFilling,
+    /// Another process holds a read transaction on the spool, so its write-ahead log fills the space.
+    SpoolBlockedByReader,
 
     SamplesRejected,
+    /// Samples are set aside because their timestamps are in the future.
+    SamplesInFuture,
     SamplesSkipped,
     DatabaseRestarted,
     DatabaseDropping,
@@ -58,6 +62,8 @@ pub(crate) enum ProblemKind {
     SiteStalled,
     SiteBehind,
     SiteCatchingUp,
+    /// Only set-aside batches hold the watermark back.
+    SiteSetAside,
     SiteUnverified,
     RangeUnverified,
     DuplicateAgent,
@@ -68,6 +74,8 @@ pub(crate) enum ProblemKind {
     PeerClockSkew,
 
     InvalidLines,
+    /// A queue that this node reads contains invalid messages.
+    InvalidMessages,
     ClientLoginRejected,
     /// Sessions fail because either end has an expired certificate.
     ClientTlsFailed,

@@ -7,11 +7,13 @@ use forwarder::humanize::{ShellWord, format_thousands};
 use line::{InputKind, RejectionReason};
 
 use super::{
-    ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list, replace_backticks,
+    Component, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
+    replace_backticks,
 };
-use crate::clients::client_errors::{ClientErrorKind, ClientErrorView};
+use crate::clients::client_errors::{ClientErrorKind, ClientErrorView, MAX_ERROR_HISTORIES};
 use crate::status::NodeStatus;
 use crate::status::inputs::InputActivityView;
+use crate::status::next_hop::NextHopKind;
 
 /// The rejection reason for an invalid passcode. Do not change it: it appears in `/status.json`, and released nodes
 /// give a survey no other way to identify this error.
@@ -27,10 +29,16 @@ struct ClientErrorKey<'a> {
 
 /// Clients that send invalid lines or whose sessions fail, grouped by error.
 pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<StatusProblem> {
+    let mut problems = Vec::new();
     let mut groups: BTreeMap<_, Vec<&ClientErrorView>> = BTreeMap::new();
     for client in status.client_errors.iter().chain(&status.otlp_collisions) {
         // A client at its cardinality limit is reported separately.
         if client.reason == RejectionReason::TooManySeries.as_str() {
+            continue;
+        }
+
+        if let Some(node) = &client.queue_at {
+            problems.push(invalid_messages_problem(status, client, node));
             continue;
         }
 
@@ -42,10 +50,64 @@ pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<StatusProblem> 
         groups.entry(error).or_default().push(client);
     }
 
-    groups
-        .into_iter()
-        .map(|(error, clients)| client_group_problem(status, error, clients))
-        .collect()
+    for (error, clients) in groups {
+        problems.push(client_group_problem(status, error, clients));
+    }
+    problems
+}
+
+/// Invalid messages in a `queue` at `node`. They do not identify their producer, so the problem belongs to the queue.
+fn invalid_messages_problem(status: &NodeStatus, queue: &ClientErrorView, node: &str) -> StatusProblem {
+    let is_broker = status
+        .links
+        .iter()
+        .flat_map(|link| &link.next_hops)
+        .any(|next_hop| next_hop.kind == NextHopKind::Broker && next_hop.name == node);
+    let component = if is_broker {
+        Component::broker(node)
+    } else {
+        Component::node(node)
+    };
+
+    let subject = ProblemSubject::Queue(format!("{} at {node}", queue.client));
+    let remedy = format!(
+        "fix the producer that publishes them to this queue; latest reason: {}. Inspect them on {} with `packetboat \
+         spool dead-letters --dir {}`",
+        queue.hint.as_ref().unwrap_or(&queue.reason),
+        status.name,
+        ShellWord::from_path(&status.spool_dir)
+    );
+
+    let mut problem = StatusProblem::new(
+        ProblemKind::InvalidMessages,
+        Severity::Warning,
+        subject,
+        invalid_messages_text(queue.count),
+        remedy,
+    );
+    problem.count = Some(queue.count);
+    problem.with_component(component).with_start_time(queue.first_ms)
+}
+
+fn invalid_messages_text(count: u64) -> String {
+    format!("contains invalid lines or messages: {} rejected", format_thousands(count))
+}
+
+impl StatusProblem {
+    /// Adds the count of `other` if both are about invalid messages in the same queue, of which each competing consumer
+    /// sees only its share.
+    pub(crate) fn add_invalid_messages(&mut self, other: &Self) {
+        let is_same_queue = self.kind == ProblemKind::InvalidMessages
+            && other.kind == self.kind
+            && other.subject == self.subject;
+        if !is_same_queue {
+            return;
+        }
+
+        let total = self.count.unwrap_or(0).saturating_add(other.count.unwrap_or(0));
+        self.count = Some(total);
+        self.text = invalid_messages_text(total);
+    }
 }
 
 fn client_group_problem(
@@ -63,11 +125,16 @@ fn client_group_problem(
         }
     };
 
-    let mut count = format_thousands(clients.iter().map(|client| client.count).sum());
-    if clients.len() > 1 {
+    let total = clients.iter().map(|client| client.count).sum();
+    let mut count = format_thousands(total);
+    let may_have_evicted_clients =
+        status.client_errors.len() + status.otlp_collisions.len() >= MAX_ERROR_HISTORIES;
+    if may_have_evicted_clients {
+        count = format!("at least {count}");
+    } else if clients.len() > 1 {
         count = format!("a total of {count}");
     }
-    let (text, remedy) = client_text_and_remedy(status, error, &count);
+    let (text, remedy) = client_text_and_remedy(status, error, &count, total == 1);
 
     let kind = client_problem_kind(status, error);
     let start = clients.iter().map(|client| client.first_ms).min();
@@ -100,9 +167,16 @@ fn names_expired_certificate(status: &NodeStatus, reason: &str) -> bool {
     names_own_certificate || (reason.contains("certificate") && reason.contains("expired"))
 }
 
-fn client_text_and_remedy(status: &NodeStatus, error: ClientErrorKey<'_>, count: &str) -> (String, String) {
+fn client_text_and_remedy(
+    status: &NodeStatus,
+    error: ClientErrorKey<'_>,
+    count: &str,
+    is_single: bool,
+) -> (String, String) {
     let ClientErrorKey { reason, kind, hint } = error;
     let dir = ShellWord::from_path(&status.spool_dir);
+    let attempts = if is_single { "attempt" } else { "attempts" };
+    let polls = if is_single { "poll" } else { "polls" };
 
     match kind {
         ClientErrorKind::Lines => (
@@ -120,14 +194,14 @@ fn client_text_and_remedy(status: &NodeStatus, error: ClientErrorKey<'_>, count:
             ),
         ),
         ClientErrorKind::Sessions if reason == WRONG_LOGIN_REASON && !status.locked_out_users.is_empty() => (
-            format!("cannot log in: {count} attempts"),
+            format!("cannot log in: {count} {attempts}"),
             format!(
                 "it may be logging in as {}: fix that user's `passcode_hash_file` first",
                 format_locked_out_users(status)
             ),
         ),
         ClientErrorKind::Sessions if reason == WRONG_LOGIN_REASON => (
-            format!("cannot log in: {count} attempts"),
+            format!("cannot log in: {count} {attempts}"),
             format!(
                 "{reason}: give the client the current passcode, or hash the one it uses with `packetboat passcode`"
             ),
@@ -143,7 +217,7 @@ fn client_text_and_remedy(status: &NodeStatus, error: ClientErrorKey<'_>, count:
             ),
         ),
         ClientErrorKind::Polls => {
-            (format!("metrics missing: {count} polls failed"), replace_backticks(reason))
+            (format!("metrics missing: {count} {polls} failed"), replace_backticks(reason))
         }
     }
 }
@@ -249,4 +323,54 @@ fn quiet_input_problem(status: &NodeStatus, input: &InputActivityView) -> Option
         StatusProblem::new(problem_kind, Severity::Warning, subject, text, remedy)
             .with_start_time(input.last_ms),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use forwarder::Clock;
+
+    use super::*;
+    use crate::clients::client_errors::{ClientErrorTracker, UpstreamQueue};
+
+    /// The only problem after `count` errors, each of which `record` adds.
+    fn problem_after(count: u32, record: impl Fn(&ClientErrorTracker, u32)) -> StatusProblem {
+        let tracker = ClientErrorTracker::new(Clock::system());
+        for number in 0..count {
+            record(&tracker, number);
+        }
+
+        let mut problems = diagnose_client_errors(&NodeStatus {
+            client_errors: tracker.current_errors(),
+            ..NodeStatus::default()
+        });
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        problems.remove(0)
+    }
+
+    #[test]
+    fn the_invalid_messages_of_all_consumers_are_one_problem_of_their_queue() {
+        let queue = UpstreamQueue { name: "/queue/graphite".to_owned(), node: "eu".to_owned() };
+        let [mut first, second] = [300, 374].map(|count| {
+            problem_after(count, |tracker, _| tracker.on_queue_rejection(&queue, 1, "fields", None))
+        });
+
+        first.add_invalid_messages(&second);
+        assert_eq!(first.subject.to_string(), "queue /queue/graphite at eu");
+        assert_eq!(first.text, "contains invalid lines or messages: 674 rejected");
+    }
+
+    #[test]
+    fn a_total_is_exact_or_marked_as_a_lower_bound() {
+        let text = |count| {
+            problem_after(count, |tracker, number| {
+                tracker.on_session_error(IpAddr::V4(number.into()), WRONG_LOGIN_REASON)
+            })
+            .text
+        };
+
+        assert_eq!(text(674), "cannot log in: a total of 674 attempts");
+        assert_eq!(text(2100), "cannot log in: at least 2,048 attempts");
+    }
 }

@@ -8,7 +8,9 @@ use forwarder::sink::prometheus::SampleRejectionReason;
 use spool::{RejectedSamplesSummary, SpoolLinkReport};
 
 use super::spool::SECONDS_PER_HOUR;
-use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_metric_count, format_name_list};
+use super::{
+    Component, ProblemKind, ProblemSubject, Severity, StatusProblem, format_metric_count, format_name_list,
+};
 use crate::status::losses::{format_date, format_time_range};
 use crate::status::next_hop::NextHopKind;
 use crate::status::{LinkStatusView, NodeStatus};
@@ -59,25 +61,32 @@ fn rejected_samples_problem(
     let count = format_metric_count(rejections.iter().map(|rejection| rejection.lines).sum());
     let sites = format_name_list(rejections.iter().map(|rejection| rejection.site.as_str()));
     let period = format_time_range(earliest, latest, &format_date(status.now_ms));
-    let text = format!(
-        "the database rejected {count} from {sites} for {period} UTC, reason {reason}; they are set aside"
-    );
 
     let dir = ShellWord::from_path(&status.spool_dir);
     let name = ShellWord::new(&link.name);
+    let mut advice = rejected_samples_advice(error, status.now_ms.since(earliest));
+    if error == SampleRejectionReason::InFuture {
+        advice += &format!("; `packetboat spool export --dir {dir} --set-aside` prints the samples");
+    }
     let remedy = format!(
-        "{}. The metrics are retried automatically; to delete them, run `packetboat spool discard --dir \
-         {dir} --link {name}`",
-        rejected_samples_advice(error, status.now_ms.since(earliest))
+        "{advice}. The metrics are retried automatically; to delete them, run `packetboat spool discard --dir \
+         {dir} --link {name}`"
     );
+    let subject = ProblemSubject::Link(link.name.clone());
 
-    Some(StatusProblem::new(
-        ProblemKind::SamplesRejected,
-        Severity::Warning,
-        ProblemSubject::Link(link.name.clone()),
-        text,
-        remedy,
-    ))
+    if error == SampleRejectionReason::InFuture {
+        let text = format!(
+            "{count} from {sites} dated in the future ({period} UTC), reason {reason}; set aside until then"
+        );
+        let problem =
+            StatusProblem::new(ProblemKind::SamplesInFuture, Severity::Warning, subject, text, remedy);
+        return Some(problem.with_component(Component::client(&format!("at {sites}"))));
+    }
+
+    let text = format!(
+        "the database rejected {count} from {sites} for {period} UTC, reason {reason}; they are set aside"
+    );
+    Some(StatusProblem::new(ProblemKind::SamplesRejected, Severity::Warning, subject, text, remedy))
 }
 
 /// The remedy for samples rejected with `error`. `age` is the age of the oldest sample.
@@ -100,7 +109,9 @@ fn rejected_samples_advice(error: SampleRejectionReason, age: Duration) -> Strin
         }
         SampleRejectionReason::Labels => "raise the database's label limits (the response is in the log)",
         SampleRejectionReason::TooLarge => "raise the request size limit of the database or its proxy",
-        SampleRejectionReason::InFuture => "the timestamps are in the future: fix the sender's clock",
+        SampleRejectionReason::InFuture => {
+            "fix the sender's clock (`timedatectl` on its host) or its timestamps"
+        }
         SampleRejectionReason::Duplicate => {
             "the database already has different values for these timestamps: check for two senders writing \
              the same series"

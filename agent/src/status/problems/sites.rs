@@ -27,7 +27,7 @@ fn severity_for_state(state: SiteWatermarkStatus) -> Option<Severity> {
 /// groups, they are merged.
 pub(crate) fn group_sites_by_delay_cause(mut watermarks: Vec<&WatermarkView>) -> Vec<Vec<&WatermarkView>> {
     // A site without an ETA must not share the advice to wait.
-    let state_key = |site: &WatermarkView| (site.state, site.eta_seconds.is_none());
+    let state_key = |site: &WatermarkView| (site.state, site.is_set_aside, site.eta_seconds.is_none());
 
     // Sort the worst first, where a missing watermark counts as the oldest. Then keep the first of each site.
     watermarks.sort_by_key(|site| (state_key(site), site.until_ms));
@@ -61,6 +61,7 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
         blocked_at,
         state,
         eta_seconds,
+        is_set_aside,
         ..
     } = sites.first()?;
     let severity = severity_for_state(*state)?;
@@ -75,12 +76,14 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
     let status_advice = format!("Run `packetboat status` on the host of {node}");
 
     let kind = match (state, eta_seconds) {
+        _ if *is_set_aside => ProblemKind::SiteSetAside,
         (SiteWatermarkStatus::Stalled, _) => ProblemKind::SiteStalled,
         (SiteWatermarkStatus::Unverified, _) => ProblemKind::SiteUnverified,
         (_, Some(_)) => ProblemKind::SiteCatchingUp,
         (_, None) => ProblemKind::SiteBehind,
     };
     let (text, advice) = match (state, eta_seconds) {
+        _ if *is_set_aside => (format!("incomplete because of set-aside metrics; {progress}"), status_advice),
         (SiteWatermarkStatus::Stalled, _) => (
             format!("stalled; {progress}"),
             format!(

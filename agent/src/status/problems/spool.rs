@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, format_size};
+use forwarder::humanize::{ShellWord, format_count, format_size};
 use forwarder::{LinkState, RoundedDuration};
 use spool::{DropReason, LossEntry};
 
@@ -43,7 +43,8 @@ pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<StatusProblem> {
 
     if recent_losses.len() > MAX_LISTED_LOSSES {
         let more = recent_losses.len() - MAX_LISTED_LOSSES;
-        let text = format!("lost metrics {more} more times in the last day");
+        let text =
+            format!("lost metrics {} in the last day", format_count(more as u64, "more time", "more times"));
         let remedy = "`packetboat outages` lists every loss".to_owned();
         let start = recent_losses.last().map(|loss| loss.began_ms);
 
@@ -73,13 +74,19 @@ fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> StatusProblem {
     let cause = loss_cause(loss);
     let text = match loss.lines {
         0 => format!("may have lost metrics, count unknown ({cause})"),
-        _ => format!(
-            "lost {} metrics from {} ({cause})",
+        lines => format!(
+            "lost {} {} from {} ({cause})",
             format_lost_count(loss),
+            if lines == 1 { "metric" } else { "metrics" },
             format_accepted_range(loss, &format_date(now))
         ),
     };
-    let remedy = loss_remedy(loss, &status.spool_dir);
+    let is_spool_still_full = status.spool.is_full && loss.ended_ms > now - ONGOING_LOSS_WINDOW;
+    let remedy = if is_spool_still_full && drop_reason(loss) == Some(DropReason::SpoolFull) {
+        full_spool_remedy(status)
+    } else {
+        loss_remedy(loss, &status.spool_dir)
+    };
 
     let is_ongoing = loss.ended_ms > now - ONGOING_LOSS_WINDOW;
     let phase = if is_ongoing {
@@ -124,7 +131,11 @@ pub(super) fn diagnose_full_spool(status: &NodeStatus) -> Vec<StatusProblem> {
     };
 
     if status.spool.is_full {
-        let text = "full: producers are blocked, UDP metrics are lost";
+        let text = if status.spool.is_wal_oversized() {
+            "full because another process holds a read transaction: producers are blocked, UDP metrics are lost"
+        } else {
+            "full: producers are blocked, UDP metrics are lost"
+        };
         return vec![new_problem(spool_subject(), text, full_spool_remedy(status))];
     }
 
@@ -140,14 +151,57 @@ pub(super) fn diagnose_full_spool(status: &NodeStatus) -> Vec<StatusProblem> {
     problems
 }
 
+/// The remedy when a reader keeps the write-ahead log from being reused.
+fn blocking_reader_remedy(status: &NodeStatus) -> String {
+    let file = status.spool_dir.join("spool.db");
+    format!(
+        "a reader, such as a backup or sqlite3, has made the write-ahead log grow to {}. Find it with `fuser -v {}`, and \
+         stop it or let it finish; the agent then frees the space. Do not delete spool.db-wal",
+        format_size(status.spool.wal_bytes),
+        ShellWord::from_path(&file)
+    )
+}
+
+/// A reader whose write-ahead log has taken a quarter of the space that the backlog leaves free.
+fn diagnose_blocking_reader(status: &NodeStatus) -> Option<StatusProblem> {
+    let spool = &status.spool;
+    let bytes_until_limit = spool.limit_bytes.saturating_sub(spool.used_bytes + spool.wal_bytes);
+    let free_bytes = bytes_until_limit.min(spool.disk_available_bytes.unwrap_or(u64::MAX));
+    if spool.is_full || !spool.is_wal_oversized() || spool.wal_bytes < free_bytes / 3 {
+        return None;
+    }
+
+    let text = format!(
+        "filling up because another process holds a read transaction; {} left",
+        format_size(free_bytes)
+    );
+    let problem = StatusProblem::new(
+        ProblemKind::SpoolBlockedByReader,
+        Severity::Warning,
+        spool_subject(),
+        text,
+        blocking_reader_remedy(status),
+    );
+    Some(problem.with_phase(ProblemImpactTiming::Future))
+}
+
 fn full_spool_remedy(status: &NodeStatus) -> String {
+    if status.spool.is_wal_oversized() {
+        let mut remedy = blocking_reader_remedy(status);
+        if status.spool.disk_shortfall_bytes.is_some() {
+            remedy += ". The disk is full too";
+        }
+        return remedy;
+    }
+
     let dir = ShellWord::from_path(&status.spool_dir);
     let limit = format_size(status.spool.limit_bytes);
 
     match status.spool.disk_shortfall_bytes {
-        Some(0) => "the disk has free space again; if this persists, raise the disk quota of the agent's \
-                    user (`quota -s`)"
-            .to_owned(),
+        Some(0) => format!(
+            "the disk has free space again; if this persists, raise the disk quota of the agent's user (`quota -s`), \
+             or free up inodes (`df -i {dir}`)"
+        ),
         Some(bytes) => format!(
             "the disk is full, not the spool: free up {} to resume ingestion (`df -h {dir}`)",
             format_size(bytes.next_multiple_of(MIB))
@@ -207,8 +261,15 @@ fn is_limited_by_disk(status: &NodeStatus) -> bool {
         .is_some_and(|free_bytes| free_bytes < bytes_until_limit)
 }
 
+/// A spool that is running out of space.
+pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> impl Iterator<Item = StatusProblem> {
+    diagnose_blocking_reader(status)
+        .into_iter()
+        .chain(diagnose_low_space(status))
+}
+
 /// A spool that will be full soon, and a disk that cannot hold the whole spool.
-pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> Option<StatusProblem> {
+fn diagnose_low_space(status: &NodeStatus) -> Option<StatusProblem> {
     let spool = &status.spool;
     if spool.is_full {
         return None;
@@ -250,4 +311,46 @@ pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> Option<StatusProble
         StatusProblem::new(ProblemKind::SpoolFilling, severity, spool_subject(), text, remedy)
             .with_phase(ProblemImpactTiming::Future),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_cause_of_a_full_spool_has_its_own_remedy() {
+        let remedies = ["`max_size`", "`df -h ", "`df -i ", "`fuser -v "];
+        let cases = [
+            (MIB, None, "`max_size`"),
+            (MIB, Some(MIB), "`df -h "),
+            (MIB, Some(0), "`df -i "),
+            (16 * MIB, None, "`fuser -v "),
+            (8 * MIB, Some(MIB), "`fuser -v "),
+        ];
+
+        for (wal_bytes, disk_shortfall_bytes, expected) in cases {
+            let spool = spool::SpoolReport {
+                is_full: true,
+                limit_bytes: 16 * MIB,
+                wal_bytes,
+                disk_shortfall_bytes,
+                ..Default::default()
+            };
+            let problem = diagnose_full_spool(&NodeStatus { spool, ..NodeStatus::default() }).remove(0);
+
+            for remedy in remedies {
+                assert_eq!(problem.remedy.contains(remedy), remedy == expected, "{problem:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_read_is_reported_before_it_fills_the_spool() {
+        let is_reported = |wal_bytes| {
+            let spool = spool::SpoolReport { limit_bytes: 1024 * MIB, wal_bytes, ..Default::default() };
+            diagnose_blocking_reader(&NodeStatus { spool, ..NodeStatus::default() }).is_some()
+        };
+
+        assert_eq!([20 * MIB, 300 * MIB].map(is_reported), [false, true]);
+    }
 }

@@ -23,7 +23,7 @@ const ALLOWED_COMMANDS: &[&str] = &[
     "packetboat spool dead-letters --dir _",
     "packetboat spool discard --dir _ --link _",
     "packetboat spool move --dir _ --from _ --to _",
-    "packetboat spool export",
+    "packetboat spool export --dir _ --set-aside",
     "packetboat spool replay",
     "packetboat spool retry --dir _ --link _",
     "packetboat status -t _",

@@ -16,6 +16,7 @@ enum MergeKey {
     Consequence(ProblemKind, Component),
     Outage(Component),
     Recovery,
+    InvalidMessages(ProblemSubject),
     Advice(Severity, ProblemSubject, String),
 }
 
@@ -58,6 +59,8 @@ fn merge_key(problem: &StatusProblem) -> MergeKey {
         MergeKey::Outage(problem.component.clone())
     } else if problem.kind == ProblemKind::Recovering {
         MergeKey::Recovery
+    } else if problem.kind == ProblemKind::InvalidMessages {
+        MergeKey::InvalidMessages(problem.subject.clone())
     } else {
         MergeKey::Advice(problem.severity, problem.subject.clone(), problem.remedy.clone())
     }
@@ -81,6 +84,7 @@ pub(super) fn merge_duplicate_problems(problems: Vec<MeshProblem>) -> Vec<MeshPr
         match merged_problems.get_mut(first_index) {
             // Two losses on the same node remain separate problems.
             Some(first) if first.nodes[0] != next.nodes[0] => {
+                first.problem.add_invalid_messages(&next.problem);
                 first.components.extend(next.components);
                 if !first.nodes.contains(&next.nodes[0]) {
                     first.nodes.extend(next.nodes);
@@ -92,6 +96,11 @@ pub(super) fn merge_duplicate_problems(problems: Vec<MeshProblem>) -> Vec<MeshPr
 
     for MeshProblem { problem, nodes, scope, .. } in &mut merged_problems {
         if *scope != ProblemScope::Component {
+            continue;
+        }
+
+        if problem.kind == ProblemKind::InvalidMessages {
+            problem.text += &format!(" by {}", format_name_list(nodes));
             continue;
         }
 

@@ -78,6 +78,7 @@ impl FeedWatermarkState {
     pub(crate) fn add_pending_watermark(&mut self, sent_at: WallTime, claim: WatermarkClaim) {
         let pending_claim = self.checkpoint.pending.entry(sent_at).or_default();
         advance_watermarks(&mut pending_claim.times, claim.times, WallTime::MAX);
+        pending_claim.set_aside.extend(claim.set_aside);
         pending_claim.add_spans(claim.spans);
         if let Some(lines) = claim.lines {
             pending_claim.lines = Some(lines.max(pending_claim.lines.unwrap_or(0)));
@@ -101,7 +102,9 @@ impl FeedWatermarkState {
             return;
         };
 
-        if let Some(claim) = self.checkpoint.pending.remove(&middle) {
+        if let Some(mut claim) = self.checkpoint.pending.remove(&middle) {
+            // Its delays do not apply to the later times.
+            claim.set_aside.clear();
             self.add_pending_watermark(successor, claim);
         }
     }

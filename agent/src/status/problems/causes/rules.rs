@@ -200,6 +200,10 @@ fn cause_of_late_site(finding: &Finding, site: &WatermarkView, faults: &FaultInd
     let blocking_node = Component::node(site.blocked_at.as_ref().unwrap_or(&site.origin));
     let writer = &finding.observer;
 
+    if site.is_set_aside {
+        return cause_of_set_aside_batches(&blocking_node, faults);
+    }
+
     for node in [&origin, &blocking_node] {
         if let Some(fault) = faults.at(node, &[ProblemKind::NodeDown, ProblemKind::PeerSilent]) {
             return Some(fault);
@@ -240,6 +244,21 @@ fn cause_of_late_site(finding: &Finding, site: &WatermarkView, faults: &FaultInd
         .at(&origin, &[ProblemKind::ClockSkew, ProblemKind::PeerClockSkew])
         .or_else(|| faults.at(writer, &[ProblemKind::ClockSkew]));
     clock_skew.or_else(|| cause_of_slow_route(finding, &origin, &database, faults))
+}
+
+/// Explains why `node` has batches that it does not send.
+fn cause_of_set_aside_batches(node: &Component, faults: &FaultIndex<'_>) -> Option<usize> {
+    let kinds = [
+        ProblemKind::SamplesRejected,
+        ProblemKind::SamplesInFuture,
+        ProblemKind::BatchesSetAside,
+        ProblemKind::BatchesInBackoff,
+        ProblemKind::BacklogOrphaned,
+    ];
+    faults
+        .findings
+        .iter()
+        .position(|finding| finding.observer == *node && kinds.contains(&finding.problem.kind))
 }
 
 /// A slow or recovering link between `origin` and `database`.

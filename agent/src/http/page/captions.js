@@ -11,9 +11,10 @@ const NAME_CHARS_MAX = 22;
 /** Labels a collapsed graph: each box and arrow gets two `lines` and a `hint`, and each group a `title`. */
 export function captioned({ groups, arrows }) {
   const fetched = new Set(arrows.filter(({ isFetch }) => isFetch).map(({ from }) => from));
+  const databaseCount = groups.flatMap(({ members }) => members).filter(({ isDatabase }) => isDatabase).length;
   for (const group of groups) {
     group.title = titleOf(group);
-    for (const box of group.boxes) Object.assign(box, ofBox(box, fetched.has(box)));
+    for (const box of group.boxes) Object.assign(box, ofBox(box, fetched.has(box), databaseCount));
   }
   for (const arrow of arrows) Object.assign(arrow, ofArrow(arrow));
   return { groups, arrows };
@@ -25,7 +26,7 @@ function titleOf({ name, members, canFold, isOpen }) {
 }
 
 /** A small `aside` may follow the first line, and a large `figure` the second. */
-function ofBox({ members, level }, isFetched) {
+function ofBox({ members, level }, isFetched, databaseCount) {
   const [{ name, kind, what, isDatabase }] = members;
   const states = new Set(members.map(({ state }) => state));
   const state = states.size === 1 ? members[0].state : level;
@@ -36,8 +37,24 @@ function ofBox({ members, level }, isFetched) {
   const title = isAlone ? short(name) : `${count(members.length)} ${isDatabase ? "databases" : `${kind}s`}`;
   const hint = isAlone ? plain(joined(name, kind, remark && state, what)) : joined(title, remark && state, "collapsed");
   const figure = completeOf(members);
+  if (level === "affected") {
+    const causes = [...new Set(members.map(({ cause_text }) => plain(cause_text)))];
+    const cause = causes.length > 1 ? `${causes.length} faults` : shortCause(members[0], databaseCount);
+    return {
+      lines: [title, `${MARKS.affected} affected by ${cause}`],
+      aside: joined(figure && `delivered ${figure}`, backlog),
+      hint: joined(isAlone ? plain(name) : title, isAlone ? kind : "collapsed", `affected by ${causes.join(", ")}`),
+    };
+  }
   if (figure) return { lines: [title, "delivered"], aside: joined(remark, backlog), figure, hint };
-  return { lines: [title, joined(remark || (isAlone ? kind : "collapsed"), backlog)], hint };
+  return { lines: [title, joined(isAlone && isDatabase && remark && kind, remark || (isAlone ? kind : "collapsed"), backlog)], hint };
+}
+
+/** The name of a cause, short enough for a box. The only database of a mesh needs no address. */
+function shortCause({ cause, cause_text }, databaseCount) {
+  if (cause.kind === "path") return short(`${cause.name}→${cause.to}`);
+  if (cause.kind === "database" && databaseCount === 1) return short(cause_text.replace(cause.name, "").trim() || cause.name);
+  return short(cause.kind === "mesh" ? cause_text : cause.name);
 }
 
 /** The age of the earliest watermark among `members`, if all watermarks are known. */
@@ -55,7 +72,7 @@ function backlogOf(members) {
 
 function ofArrow({ from, to, ways }) {
   const links = [...new Set(ways.flatMap((way) => (isSpare(way) ? [] : way.links)))];
-  const { level, state } = links.length > 0 ? stateOf(links, ways) : untold(ways);
+  const { level, state } = conditionOf(links, ways);
   // The rate is a moving average, which decays slowly after a link stops. A stalled link may still trickle.
   const perSecond = sum(links.filter((link) => ["up", "stalled"].includes(link.state)), "metrics_per_second");
   const flow = links.length > 0 && (perSecond < 1000 ? rate(perSecond) : `${brief(perSecond)}/s`);
@@ -63,7 +80,8 @@ function ofArrow({ from, to, ways }) {
   const backlog = links.some((link) => link.waiting_metrics != null) && `${bound}${brief(sum(links, "waiting_metrics"))} waiting`;
   const note = links.some(isFailover) && "failover";
   const lines = level === "ok" && state === "up" ? [joined(state, flow), joined(backlog, note)] : [joined(state, note), joined(flow, backlog)];
-  return { level, lines, hint: `${from.lines[0]} to ${to.lines[0]}: ${joined(...lines)}` };
+  const cause = level === "affected" && ways.find(({ rating }) => rating?.affected).rating.cause_text;
+  return { level, lines, hint: `${from.lines[0]} to ${to.lines[0]}: ${joined(...lines, cause && `affected by ${plain(cause)}`)}` };
 }
 
 const isFailover = ({ node }) => node.includes(",");
@@ -73,24 +91,38 @@ function isSpare({ to, links }) {
   return to.state === "dead" && links.length > 0 && links.every((link) => isFailover(link) && !isBroken(link));
 }
 
-function stateOf(links, ways) {
-  const broken = links.filter(isBroken);
-  const halted = broken.length > 0 ? broken : links.filter(({ state }) => state === "paused");
-  if (halted.length === 0) return { level: "ok", state: "up" };
-  const word = halted.every(({ state }) => state === halted[0].state) ? plain(halted[0].state) : "broken";
-  const state = links.length > 1 ? `${halted.length} of ${links.length} ${word}` : `${word} ${duration(halted[0].state_seconds * 1000)}`;
-  if (broken.length === 0) return { level: "ok", state };
-  const level = ways.some((way) => way.owner.level === "critical" && way.links.some(isBroken)) ? "critical" : "warning";
-  return { level, state: `${MARKS[level]} ${state}` };
+/** The level of an arrow is the survey's verdict, and its state is what the links report. */
+function conditionOf(links, ways) {
+  if (ways.every(isSpare)) return { level: "unknown", state: "not in use" };
+
+  const rated = LEVELS.find((level) => ways.some(({ rating }) => (rating?.level ?? "unknown") === level));
+  const marked = (level, state) => ({ level, state: `${MARKS[level]} ${state}` });
+  if (links.some(isBroken) && ways.every(isIdleSide)) return marked("affected", "idle");
+  if (rated === "affected" || isTrouble({ level: rated })) {
+    if (links.length > 0) return marked(rated, stateOf(links));
+    return marked(rated, ways.every(({ owner }) => owner.state === "dead") ? "down" : rated);
+  }
+
+  if (links.length === 0) return rated === "ok" ? { level: "ok", state: "up" } : marked("unknown", "not seen");
+  if (!links.some(isBroken)) return { level: "ok", state: stateOf(links) };
+
+  // A link may be down for a few seconds before it counts as a problem.
+  return marked("warning", stateOf(links));
 }
 
-/** The state of edges without link statistics. */
-function untold(ways) {
-  if (ways.every(isSpare)) return { level: "unknown", state: "not in use" };
-  if (ways.every(({ owner }) => owner.state === "dead")) return { level: "critical", state: `${MARKS.critical} down` };
-  // A node's link list is truncated, and links that are up sort last.
-  if (ways.every(({ owner }) => owner.links.at(-1)?.state === "up")) return { level: "ok", state: "up" };
-  return { level: "unknown", state: `${MARKS.unknown} not seen` };
+/** Whether a consumer's edge only waits for its other side. The consumer reports one link state for both. */
+function isIdleSide({ owner, rating }) {
+  if (owner.kind !== "consumer" || !rating?.affected) return false;
+  const atFault = rating.cause.to ?? rating.cause.name;
+  return atFault !== rating.remote.name && atFault !== owner.name;
+}
+
+function stateOf(links) {
+  const broken = links.filter(isBroken);
+  const halted = broken.length > 0 ? broken : links.filter(({ state }) => state === "paused");
+  if (halted.length === 0) return "up";
+  const word = halted.every(({ state }) => state === halted[0].state) ? plain(halted[0].state) : "broken";
+  return links.length > 1 ? `${halted.length} of ${links.length} ${word}` : `${word} ${duration(halted[0].state_seconds * 1000)}`;
 }
 
 /** `2 critical, 1 unknown, 6 ok` */

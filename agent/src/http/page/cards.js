@@ -10,15 +10,16 @@ const ON_THEIR_WAY = 60;
 
 /** The card of a node. */
 export function card(node) {
-  const { name, kind, region, level, state, what, links, queues, draining_since_ms } = node;
+  const { kind, region, level, state, what, links, queues, draining_since_ms } = node;
   const notes = [kind, region, node.version, draining_since_ms != null && state !== "draining" && "draining", node.waiting_metrics === 0 && !node.unacknowledged_metrics && "no backlog"];
   return html(
     "div",
     { class: `card ${level}` },
-    html("h2", {}, html("span", {}, plain(name)), " ", html("span", { class: "state" }, mark(level), ` ${state}`)),
+    heading(node),
     html("p", { class: "kind" }, notes.filter(Boolean).map(plain).join(" · ")),
+    causeOf(node),
     node.complete.slice(0, 1).map(completeUntil),
-    what ? html("p", { class: "what" }, plain(what)) : null,
+    what && level !== "affected" ? html("p", { class: "what" }, plain(what)) : null,
     figures(ofSpool(node)),
     queues.map(queue),
     html("ul", { class: "links" }, links.length > 0 ? links.map(link) : planned(node)),
@@ -26,10 +27,27 @@ export function card(node) {
 }
 
 /** The card of a database. A database reports no status, so this lists the links on its incoming edges, `ways`. */
-export function databaseCard({ name, kind }, ways) {
+export function databaseCard(database, ways) {
+  const { kind, level, what } = database;
   const writer = ({ from, links }) =>
     links.length > 0 ? links.map((it) => link({ ...it, fetches: true, database: null, node: `${from.name}, link ${it.name}` })) : way(true, from.name, "");
-  return html("div", { class: "card" }, html("h2", {}, plain(name)), html("p", { class: "kind" }, kind), html("ul", { class: "links" }, ways.map(writer)));
+  return html(
+    "div",
+    { class: `card ${level}` },
+    heading(database),
+    html("p", { class: "kind" }, kind),
+    causeOf(database),
+    what && level !== "affected" ? html("p", { class: "what" }, plain(what)) : null,
+    html("ul", { class: "links" }, ways.map(writer)),
+  );
+}
+
+function heading({ name, level, state }) {
+  return html("h2", {}, html("span", {}, plain(name)), " ", html("span", { class: "state" }, mark(level), ` ${state}`));
+}
+
+function causeOf({ cause_text }) {
+  return cause_text ? html("p", { class: "cause" }, `affected by ${plain(cause_text)}`) : null;
 }
 
 /** A site's earliest watermark across its databases. */
@@ -57,7 +75,7 @@ function figures(all) {
 
 function link({ name, node, database, state, state_seconds, fetches, metrics_per_second, waiting_metrics, drain_seconds }) {
   const isUp = state === "up";
-  const drains = isUp && drain_seconds >= ON_THEIR_WAY ? `, drained in ${duration(drain_seconds * 1000)}` : "";
+  const drains = isUp && drain_seconds >= ON_THEIR_WAY ? `, drains in ${duration(drain_seconds * 1000)}` : "";
   const waits = waiting_metrics > 0 ? `, ${count(waiting_metrics)} waiting` : "";
   const how = isUp ? rate(metrics_per_second) + drains : `${plain(state)} ${duration(state_seconds * 1000)}${waits}`;
   return way(fetches, node && database ? `${node} to ${database}` : node || name, how, isBroken({ state }) ? "broken" : null);

@@ -2,30 +2,49 @@
 // that metrics flow between. Edges come from the topology, so a dead node keeps its edges. Their statistics come from
 // the links that the nodes report.
 
-/** Worst first. */
-export const LEVELS = ["critical", "warning", "unknown", "ok"];
+/** Worst first. An `affected` component only suffers from a fault elsewhere. */
+export const LEVELS = ["critical", "warning", "affected", "unknown", "ok"];
 
 /** Whether a link is failing. A pause is intentional. */
 export const isBroken = ({ state }) => state !== "up" && state !== "paused";
 
+/** Whether a component is itself at fault. */
 export const isTrouble = ({ level }) => level === "critical" || level === "warning";
+
+/** Gives an affected node, database or edge its own level. */
+const withImpact = (it) => (it.affected ? { ...it, level: "affected", state: "affected" } : it);
 
 /** A node with a failing link is never ok, even before it reports a problem. */
 export function judged(node) {
   const broken = node.level === "ok" && node.links.find(isBroken);
-  return broken ? { ...node, level: "warning", state: `link ${broken.state}` } : node;
+  return broken ? { ...node, level: "warning", state: `link ${broken.state}` } : withImpact(node);
 }
 
 /** `places` keep the order of `nodes`, and have an `id` and a `column`. `ways` lead `from` one place `to` another. */
-export function graphOf(nodes) {
+export function graphOf({ nodes, databases, edges }) {
   const places = new Map(nodes.map((node) => [`node ${node.name}`, { ...node, id: `node ${node.name}` }]));
   const place = (id, rest) => places.get(id) ?? places.set(id, { id, links: [], queues: [], complete: [], ...rest }).get(id);
   const node = (name) => place(`node ${name}`, { name, kind: "node", level: "unknown", state: "unknown" });
-  const database = ({ kind, name }) => place(`${kind} ${name}`, { name, kind, level: "ok", state: "ok", isDatabase: true });
+  const ratedDatabases = new Map(databases.map((it) => [`${it.kind} ${it.name}`, withImpact({ ...it, state: it.level })]));
+  const database = ({ kind, name }) => {
+    const id = `${kind} ${name}`;
+    return place(id, { name, kind, level: "unknown", state: "unknown", isDatabase: true, ...ratedDatabases.get(id) });
+  };
   const ways = nodes.flatMap((it) => waysOf(node(it.name), node, database)).filter(({ from, to }) => from !== to);
   const all = [...places.values()];
   setColumns(all, ways);
+  setRatings(ways, edges);
   return { places: all, ways };
+}
+
+/** Gives each way the survey's `rating` of its edge, if there is one. */
+function setRatings(ways, edges) {
+  const key = (...parts) => JSON.stringify(parts);
+  const ratings = new Map(edges.map((edge) => [key(edge.node, edge.remote.name, edge.fetches), withImpact(edge)]));
+  for (const way of ways) {
+    const remote = way.isFetch ? way.from : way.to;
+    way.rating = ratings.get(key(way.owner.name, remote.name, way.isFetch));
+  }
 }
 
 /** The edges whose connections `owner` opens, including links that are missing from the surveyor's topology. */

@@ -1,30 +1,44 @@
 // Renders the lists of problems, producers, outages and losses, and dead letters.
 
 import { html } from "./elements.js";
-import { count, duration, moment, plain, rate } from "./words.js";
+import { count, counted, duration, moment, plain, rate } from "./words.js";
 
 const EVENTS_MAX = 20;
-export const MARKS = { critical: "✕", warning: "▲", info: "i", unknown: "?", ok: "✓" };
+/** A cause lists this many consequences or affected components, and counts the others. */
+const EFFECTS_MAX = 8;
+export const MARKS = { critical: "✕", warning: "▲", affected: "↳", info: "i", unknown: "?", ok: "✓" };
 
 /** The icon for a severity or level. */
 export function mark(severity) {
   return html("span", { "aria-hidden": "true" }, MARKS[severity]);
 }
 
-/** The problems that the node reports, worst first. */
-export function problems({ problems, now_ms }) {
+/** The causes, worst first. Beneath each are its `consequences` on a node, or the `affected` components in a mesh. */
+export function problems({ problems, consequences = [], now_ms }) {
   if (problems.length === 0) return html("p", {}, "✓ No problems");
-  const problem = ({ severity, subject, text, since_ms, remedy }) =>
-    html(
+  const item = (problem) => {
+    const { severity, subject, text, since_ms, remedy, affected = [] } = problem;
+    const effects = capped(consequences.filter((it) => findCause(it, problems) === problem).map((it) => `${it.subject}: ${it.text}`));
+    if (affected.length > 0) effects.push(`affects ${capped(affected).join(", ")}`);
+    return html(
       "li",
       { class: severity },
       html("p", { class: "severity" }, mark(severity), ` ${severity}`),
       html("h2", {}, plain(subject), " ", html("span", {}, plain(text))),
       since_ms == null ? null : html("p", { class: "since" }, `since ${moment(since_ms, now_ms)}`),
       html("p", { class: "remedy" }, withCommands(remedy)),
+      effects.length > 0 ? html("div", { class: "effects" }, effects.map((it) => html("p", {}, mark("affected"), ` ${plain(it)}`))) : null,
     );
-  return html("ul", {}, problems.map(problem));
+  };
+  return html("ul", {}, problems.map(item));
 }
+
+/** The worst of the `problems` of the component that has caused a consequence. */
+export function findCause({ caused_by }, problems) {
+  return problems.find(({ component }) => ["kind", "name", "to"].every((key) => component[key] === caused_by[key]));
+}
+
+const capped = (all) => (all.length > EFFECTS_MAX ? [...all.slice(0, EFFECTS_MAX), `and ${count(all.length - EFFECTS_MAX)} more`] : all);
 
 /** Renders backticked commands as code. One click selects a command. */
 function withCommands(text) {
@@ -46,18 +60,19 @@ export function producers(all) {
 }
 
 /** Outages and losses, the latest first. */
-export function events({ outages, losses, now_ms }) {
+export function events({ outages, losses, downtimes = [], now_ms }) {
   const outage = ({ link, state, began_ms, ended_ms, waited_lines }) => {
     const lasted = ended_ms == null ? `is ${state}` : `was ${state} for ${duration(ended_ms - began_ms)}`;
-    const waited = waited_lines > 0 ? `; peak backlog ${count(waited_lines)} metrics` : "";
+    const waited = waited_lines > 0 ? `; peak backlog ${counted(waited_lines, "metric")}` : "";
     return { began_ms, text: `${link ? `link ${link}` : "the agent"} ${lasted}${waited}` };
   };
   const loss = ({ link, reason, began_ms, lines }) => {
     const loser = link ? `link ${link}` : "the node";
-    const lost = lines > 0 ? count(lines) : "an unknown number of";
-    return { began_ms, text: `${loser} lost ${lost} metrics: ${reason.replaceAll("_", " ")}` };
+    const lost = lines > 0 ? counted(lines, "metric") : "an unknown number of metrics";
+    return { began_ms, text: `${loser} lost ${lost}: ${reason.replaceAll("_", " ")}` };
   };
-  const all = [...outages.map(outage), ...losses.map(loss)].sort((one, other) => other.began_ms - one.began_ms);
+  const downtime = ({ node, first_ms, last_ms }) => ({ began_ms: first_ms, text: `agent ${node} was not running for ${duration(last_ms - first_ms)}` });
+  const all = [...outages.map(outage), ...downtimes.map(downtime), ...losses.map(loss)].sort((one, other) => other.began_ms - one.began_ms);
   const row = ({ began_ms, text }) =>
     html("li", {}, html("time", {}, began_ms ? moment(began_ms, now_ms) : "earlier"), " ", plain(text));
   return [
@@ -78,7 +93,7 @@ export function deadLetters(letters, { spool, now_ms }) {
       html("code", {}, plain(line)),
       hint ? ` (${plain(hint)})` : null,
     );
-  const kept = `${count(spool.rejects)} rejected lines stored. Most recent, truncated to 200 bytes:`;
+  const kept = `${counted(spool.rejects, "rejected line")} stored. Most recent, truncated to 200 bytes:`;
   return [
     html("h2", {}, "Dead letters"),
     html("p", {}, letters.length === 0 ? "no rejected lines" : kept),

@@ -28,7 +28,7 @@ function showAll() {
   const { problem_count, now_ms, nodes } = mesh;
   document.title = `${problem_count > 0 ? `(${problem_count}) ` : ""}mesh ${plain(mesh.mesh)} · Packetboat`;
   show(at("name"), `mesh ${plain(mesh.mesh)}`);
-  show(at("identity"), tally(nodes));
+  show(at("identity"), tally(graph.places));
   show(at("other"), `seen from ${plain(mesh.seen_from)}`);
   show(at("time"), `packetboat ${plain(mesh.version)} (${plain(mesh.revision)}), ${second(now_ms)} UTC`);
   show(at("problems"), problem_count > 0 ? [problems({ problems: first("problems"), now_ms }), more("problems", problem_count)] : calm(nodes));
@@ -110,7 +110,7 @@ addEventListener("resize", () => graph && showDrawing());
 await keepAsking(async () => {
   const answer = await ask("mesh.json");
   mesh = { ...answer, nodes: answer.nodes.map(judged) };
-  graph = graphOf(mesh.nodes);
+  graph = graphOf(mesh);
   showAll();
   return { name: mesh.seen_from, version: mesh.version, now_ms: mesh.now_ms };
 }, PATIENCE);

@@ -1,13 +1,14 @@
 // Draws the mesh around this node: the senders, the node with its spool, and the next hops.
 
 import { html, svg } from "./elements.js";
-import { count, duration, moment, plain, rate, size } from "./words.js";
+import { findCause, mark } from "./lists.js";
+import { count, counted, duration, moment, plain, rate, size } from "./words.js";
 
 /** Metrics younger than this, in ms, are treated as in transit. */
 const ON_THEIR_WAY = 60_000;
 /** The mesh-internal inputs. Any other input counts as a producer input, including inputs added by later releases. */
 const OF_THE_MESH = new Set(["node", "collect", "queue", "self", "link"]);
-const INPUTS = { stomp: "STOMP", graphite: "Graphite", udp: "UDP", unix: "Unix socket", post: "POST", munin: "Munin", prometheus: "exporters" };
+const INPUTS = { stomp: "STOMP", graphite: "Graphite", udp: "UDP", unix: "Unix socket", post: "POST", munin: "Munin", prometheus: "exporters", remote_write: "remote write", otlp: "OTLP" };
 
 /** The picture of a node with this `/status.json`. */
 export function picture(status) {
@@ -24,20 +25,23 @@ function draining({ draining_since_ms, now_ms }) {
 }
 
 /** A consumer has one link, from the node that it consumes from to its database. */
-function aroundConsumer({ links: [link], now_ms }) {
-  const [database, drained] = link.next_hops;
-  const figures = { "in flight": `${count(link.in_flight_batches)} batches`, sent: rate(link.confirmed_per_second) };
-  const known = condition(link, now_ms);
-  // If the link is broken, its error names the end that cannot be reached.
-  const isDrainedAtFault = drained.addresses.some((address) => known.error?.includes(address));
+function aroundConsumer(status) {
+  const [link] = status.links;
+  const [database, source] = link.next_hops;
+  const figures = { "in flight": counted(link.in_flight_batches, "batch", "batches"), sent: rate(link.confirmed_per_second) };
+  const known = condition(link, status);
+  // If the consumer itself is at fault, as with a wrong password, only the error names the side.
+  const isBlamed = (name) => status.problems.some(({ subject, component }) => subject === `link ${link.name}` && component.name === name);
+  const isInError = link.state === "down" && source.addresses.some((address) => known.error?.includes(address));
+  const isSourceSide = known.trouble && (isBlamed(source.name) || isInError);
   return {
-    senders: [neighbour({ name: drained.name, detail: place(drained), ...(isDrainedAtFault ? known : {}) })],
-    hops: [neighbour({ name: database.kind === "graphite" ? "Graphite" : "Database", detail: place(database), figures, ...(isDrainedAtFault ? {} : known) })],
+    senders: [neighbour({ name: source.name, detail: place(source), ...(isSourceSide ? known : {}) })],
+    hops: [neighbour({ name: database.kind === "graphite" ? "Graphite" : "Database", detail: place(database), figures, ...(isSourceSide ? {} : known) })],
   };
 }
 
 function aroundAgent(status) {
-  const { spool, links, neighbours, now_ms } = status;
+  const { spool, links, neighbours } = status;
   const backlogs = spool.links.filter((it) => it.is_configured || it.backlog.lines > 0 || it.unacknowledged?.lines > 0);
   const linkOf = (backlog) => links.find(({ name }) => backlog.is_configured && name === backlog.name);
   const forwards = backlogs.map(linkOf);
@@ -47,9 +51,9 @@ function aroundAgent(status) {
   return {
     senders: [
       producers(status),
-      neighbours.map((node) => sender(node, collectOf(node), now_ms)),
+      neighbours.map((node) => sender(node, collectOf(node), status)),
       brokers.map((link) =>
-        neighbour({ name: link.name, detail: place(link.next_hops[0]), ...condition(link, now_ms) }),
+        neighbour({ name: link.name, detail: place(link.next_hops[0]), ...condition(link, status) }),
       ),
     ],
     hops: backlogs.map((backlog) => hop(backlog, linkOf(backlog), status)),
@@ -68,35 +72,37 @@ function producers({ inputs, draining_since_ms, now_ms }) {
 }
 
 /** A sending agent. `link` is set if this node collects from it. */
-function sender(node, link, now_ms) {
+function sender(node, link, status) {
+  const { now_ms } = status;
   const { name, last_seen_ms, silent_since_ms, backlog_metrics, backlog_oldest_ms } = node;
   const figures = backlog_metrics == null ? {} : waiting(backlog_metrics, backlog_oldest_ms, now_ms);
   const known = { name, detail: "agent", figures };
-  if (link && link.state !== "up") return neighbour({ ...known, ...condition(link, now_ms) });
+  if (link && link.state !== "up") return neighbour({ ...known, ...condition(link, status) });
   if (silent_since_ms != null) {
-    return neighbour({ ...known, trouble: true, state: `silent for ${duration(now_ms - silent_since_ms)}` });
+    return neighbour({ ...known, trouble: true, cause: causeOf(`node ${name}`, status), state: `silent for ${duration(now_ms - silent_since_ms)}` });
   }
   const heard = backlog_metrics == null ? "nothing heard yet" : `heard ${duration(now_ms - last_seen_ms)} ago`;
   return neighbour({ ...known, state: heard });
 }
 
 /** A backlog and the link that drains it. Subscriber backlogs and orphaned backlogs have no link. */
-function hop(backlog, link, { forecast, now_ms }) {
+function hop(backlog, link, status) {
+  const { forecast, now_ms } = status;
   const { name, is_configured, oldest_ms } = backlog;
-  const figures = { ...waiting(backlog.backlog.lines, oldest_ms, now_ms), "drained in": "–", sent: "–" };
+  const figures = { ...waiting(backlog.backlog.lines, oldest_ms, now_ms), "drains in": "–", sent: "–" };
   const seconds = link ? link.drain_seconds : forecast.drain_seconds[name];
-  const drained = seconds == null ? "not shrinking" : duration(seconds * 1000);
+  const drained = seconds == null ? "not shrinking" : duration(Math.max(seconds, 1) * 1000);
   const isSmall = backlog.backlog.lines === 0 || now_ms - oldest_ms < ON_THEIR_WAY;
   const isBroken = link != null && link.state !== "up";
-  if (!isSmall && !isBroken) figures["drained in"] = drained;
+  if (!isSmall && !isBroken) figures["drains in"] = drained;
   if (!link) {
     const unknown = is_configured ? { state: "kept for subscribers" } : { trouble: true, state: "no such link" };
     return neighbour({ name, ...unknown, figures });
   }
   figures.sent = rate(link.confirmed_per_second);
   if (backlog.unacknowledged?.lines > 0) figures.unacknowledged = count(backlog.unacknowledged.lines);
-  const known = condition(link, now_ms);
-  if (!isSmall && isBroken) known.state += `; once it is up, drained in ${drained}`;
+  const known = condition(link, status);
+  if (isBroken && seconds * 1000 >= ON_THEIR_WAY) known.state += `; once it is up, the backlog drains in ${drained}`;
   return neighbour({ name, detail: place(link.next_hops[0]), ...known, figures });
 }
 
@@ -104,9 +110,17 @@ function waiting(lines, oldest_ms, now_ms) {
   return { waiting: count(lines), oldest: oldest_ms == null ? "–" : duration(now_ms - oldest_ms) };
 }
 
-function condition(link, now_ms) {
+function condition(link, status) {
+  const { now_ms } = status;
   const state = `${link.state} for ${duration(now_ms - link.since_ms)}`;
-  return link.state === "up" || link.state === "paused" ? { state } : { trouble: true, state, error: link.last_error };
+  return link.state === "up" || link.state === "paused" ? { state } : { trouble: true, state, error: link.last_error, cause: causeOf(`link ${link.name}`, status) };
+}
+
+/** The subject of the problem that explains the trouble of `subject`, unless `subject` is itself a cause. */
+function causeOf(subject, { problems, consequences = [] }) {
+  if (problems.some((it) => it.subject === subject)) return null;
+  const consequence = consequences.find((it) => it.subject === subject);
+  return consequence && findCause(consequence, problems)?.subject;
 }
 
 function place({ kind, addresses: [first, ...others] }) {
@@ -114,17 +128,18 @@ function place({ kind, addresses: [first, ...others] }) {
 }
 
 /** A box, and the wire between it and this node. */
-function neighbour({ name, detail, trouble, state, error, figures = {} }) {
+function neighbour({ name, detail, trouble, cause, state, error, figures = {} }) {
   const figure = ([what, value]) => html("div", {}, html("dt", {}, what), html("dd", {}, value));
   return html(
     "li",
-    { class: trouble ? "broken" : null },
-    html("span", { class: "wire", "aria-hidden": "true" }, trouble ? "✕" : null),
+    { class: cause ? "affected" : trouble && "broken" },
+    html("span", { class: "wire", "aria-hidden": "true" }, trouble && !cause ? "✕" : null),
     html(
       "div",
       { class: "box" },
       html("h3", {}, plain(name), detail ? html("small", {}, " ", plain(detail)) : null),
       state ? html("p", { class: "state" }, state) : null,
+      cause ? html("p", { class: "cause" }, mark("affected"), ` affected by ${plain(cause)}`) : null,
       error ? html("p", { class: "error" }, plain(error)) : null,
       Object.keys(figures).length > 0 ? html("dl", {}, Object.entries(figures).map(figure)) : null,
     ),

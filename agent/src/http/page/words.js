@@ -13,6 +13,11 @@ export function count(number) {
   return grouped.format(Math.round(number));
 }
 
+/** `1 batch` or `1,200 batches` */
+export function counted(number, singular, plural = `${singular}s`) {
+  return `${count(number)} ${number === 1 ? singular : plural}`;
+}
+
 /** `3.1M` */
 export function brief(number) {
   return compact.format(number);

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, format_size, format_thousands};
+use forwarder::humanize::{ShellWord, format_count, format_size, format_thousands};
 use forwarder::{LinkState, RoundedDuration, WallTime};
 use spool::SpoolLinkReport;
 
@@ -360,9 +360,10 @@ fn render_spool_usage(status: &NodeStatus, screen: &TerminalCapabilities) -> Str
 fn render_ingest_summary(status: &NodeStatus, screen: &TerminalCapabilities) -> String {
     let mut page = String::new();
     if status.spool.dead_letters > 0 {
-        let letter_count = format_thousands(non_negative(status.spool.dead_letters));
+        let letter_count =
+            format_count(non_negative(status.spool.dead_letters), "dead letter", "dead letters");
         let dir = ShellWord::from_path(&status.spool_dir);
-        let text = format!("{letter_count} dead letters: `packetboat spool dead-letters --dir {dir}`");
+        let text = format!("{letter_count}: `packetboat spool dead-letters --dir {dir}`");
         page += &screen.format_paragraph(TerminalTextStyle::Plain, "", &EscapedLine(text).to_string());
     }
 

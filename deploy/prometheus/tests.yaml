@@ -461,14 +461,6 @@ tests:
               runbook_url: https://wiki.example.net/runbook#packetboatdown
               dashboard_url: https://dashboards.example.net/d/packetboat-mesh?viewPanel=1
 
-  - name: a dead node keeps its name and its alert for more than a day
-    interval: 1m
-    input_series:
-      - { series: 'up{instance="a:9613"}', values: 1 0x1500 }
-      - { series: 'packetboat_node_info{instance="a:9613", node="edge"}', values: 1 stale }
-    promql_expr_test:
-      - { eval_time: 25h, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatDown", node="edge"}', value: 1 }] }
-
   - name: a listed node has never answered, and neither has another program
     interval: 1m
     input_series:

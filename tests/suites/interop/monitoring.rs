@@ -51,7 +51,7 @@ fn run_promtool(arguments: &[&str], input: &str) {
 #[test]
 fn each_alert_fires_resolves_and_survives_a_failed_scrape() {
     run_promtool(&["check", "rules", "--lint=all", "--lint-fatal", "rules.yaml"], "");
-    run_promtool(&["test", "rules", "tests.yaml"], "");
+    run_promtool(&["test", "rules", "tests.yaml", "long-outage-tests.yaml"], "");
 }
 
 #[test]

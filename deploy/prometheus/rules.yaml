@@ -348,12 +348,18 @@ groups:
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=3
 
-      # An agent that Prometheus does not scrape reports its problems to its next hop.
+      # An agent that Prometheus does not scrape reports its problems to its next hop. As on scraped agents, overdue
+      # acknowledgements raise no alert, and neither does a slow link during a database outage. Older versions report no `kind`.
       - alert: PacketboatAgentTellsProblem
         expr: >-
           max by (mesh, node, severity, subject) (
             (packetboat_node_problem or last_over_time(packetboat_node_problem[5m]) and on (job, instance) up == 0)
             * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
+            unless on (job, instance, node, severity, subject, kind) (
+              last_over_time(packetboat_node_problem{kind="acks_overdue"}[5m])
+              or last_over_time(packetboat_node_problem{kind=~"link_slow|readers_slow|unknown|", severity="warning", subject=~"link .+"}[5m])
+                and on (job, instance) job_instance_database:packetboat_database_fault:info
+            )
           )
           unless on (mesh, node) job_instance:packetboat_node:info
         for: 5m

@@ -945,10 +945,16 @@ tests:
         values: 1x20
       - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="us", state="stalled", blocked_at="us"}
         values: _x12 1x8
+      # The outage explains the warning of an older agent about its link, but not a loss.
+      - series: packetboat_node_problem{instance="a:9613", node="old", severity="warning", subject="link eu", kind="unknown"}
+        values: _x12 1x8
+      - series: packetboat_node_problem{instance="a:9613", node="dmz", severity="critical", subject="link eu", kind="data_lost"}
+        values: _x12 1x8
     promql_expr_test:
       - eval_time: 20m
         expr: *blamed
         exp_samples:
+          - { labels: '{alertname="PacketboatAgentTellsProblem", at_fault="dmz"}', value: 1 }
           - { labels: '{alertname="PacketboatDataLate", at_fault="sa"}', value: 1 }
           - { labels: '{alertname="PacketboatDatabaseUnreached", at_fault="db"}', value: 1 }
           - { labels: '{alertname="PacketboatLinkDown", at_fault="db"}', value: 1 }

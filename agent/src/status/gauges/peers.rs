@@ -104,8 +104,8 @@ impl NodeMetricsSnapshot<'_> {
             &["node", "version", "topology"],
         )?;
         let help = "1 for each problem that the peer reported; `subject` is the affected component.";
-        let problems =
-            registry.register_gauge_vec("packetboat_node_problem", help, &["node", "severity", "subject"])?;
+        let labels = ["node", "severity", "subject", "kind"];
+        let problems = registry.register_gauge_vec("packetboat_node_problem", help, &labels)?;
 
         for report in &self.peer_health {
             let topology = report.topology.as_deref().unwrap_or_default();
@@ -117,7 +117,7 @@ impl NodeMetricsSnapshot<'_> {
                 let severity = problem.severity.to_string();
                 let subject = problem.subject.to_string();
                 problems
-                    .with_label_values(&[&report.name, &severity, &subject])
+                    .with_label_values(&[&report.name, &severity, &subject, &problem.kind.to_string()])
                     .set(1.0);
             }
         }

@@ -123,6 +123,11 @@ impl SimulatedScrape<'_> {
         self.add("packetboat_node_clock_ahead_seconds", &peer, skew);
 
         let silence = self.time - last_seen;
+        if silence >= 60 {
+            let problem = format!("{peer}, severity='warning', subject='link eu', kind='acks_overdue'");
+            self.add("packetboat_node_problem", &problem, 1);
+        }
+
         let state = if silence >= 150 {
             format!("state='stalled', blocked_at='{site}'")
         } else if silence - skew >= 120 {

@@ -213,7 +213,8 @@ def ask(binary, mesh, status, real=0, has_silent=False):
         stack.enter_context(Played(mesh, status).serving([*range(HUBS), *range(HUBS + real, answering)]))
         (page, of_status), (findings, of_audit) = run(binary, "status", "-t", file), run(binary, "audit", "-t", file)
     audited = findings.count(" batch accepted") + findings.count(" batches accepted")
-    are_right = [f"{answering} of {mesh.agents + 1} nodes responding" in page, audited == answering]
+    summaries = [f"{answering} of {mesh.agents + 1} nodes responding", f"{mesh.agents + 1} nodes: {answering} responding"]
+    are_right = [any(summary in page for summary in summaries), audited == answering]
     return [cost + ("" if is_right else "  WRONG") for cost, is_right in zip([of_status, of_audit], are_right, strict=True)]
 
 

@@ -46,7 +46,8 @@ fn mesh_problems_are_reported_and_end_with_their_causes() {
             send_plaintext(dmz.graphite_address(), &points, points.all()).unwrap();
             let page = String::from_utf8(run_packetboat(&["status", "-t", outside.to_str().unwrap()]).stdout)
                 .unwrap();
-            assert!(page.contains("1 of 2 nodes responding"), "{page}");
+            let summaries = ["1 of 2 nodes responding", "2 nodes: 1 responding, 1 heard indirectly"];
+            assert!(summaries.iter().any(|summary| page.contains(summary)), "{page}");
             ok_if(is_expected(&page), page)
         })
     };

@@ -158,9 +158,10 @@ fn every_cut_link_shows_in_the_eu() {
     }
 
     wait_until_healthy(&deployment);
-    deployment
-        .site("consumer-1")
-        .wait_for_output(&deployment.script("5. Start the nodes", 1), "4 of 5 nodes responding");
+    deployment.site("consumer-1").wait_for_output(
+        &deployment.script("5. Start the nodes", 1),
+        "5 nodes: 4 responding, 1 heard indirectly",
+    );
     assert_eq!(["Sites stalled", "Links down"].map(|title| deployment.panel_value(title)), [Some(0.0); 2]);
     assert!(
         deployment.panel_value("Backlog").is_some(),

@@ -10,7 +10,7 @@ use super::{
     Component, MAX_LISTED_NAMES, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem,
     format_name_list, replace_backticks,
 };
-use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedDeliveryReason, WatermarkView};
+use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedDeliveryReason, WatermarkView, WriterDelay};
 use crate::status::NodeStatus;
 use crate::status::losses::{format_date, format_unverified_range};
 
@@ -62,6 +62,7 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
         state,
         eta_seconds,
         is_set_aside,
+        delayed_by,
         ..
     } = sites.first()?;
     let severity = severity_for_state(*state)?;
@@ -75,11 +76,20 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
     let node = replace_backticks(blocked_at.as_ref().unwrap_or(origin));
     let status_advice = format!("Run `packetboat status` on the host of {node}");
 
+    // Once the writer has recovered, no component is at fault.
+    let is_recovering = *delayed_by == Some(WriterDelay::Recovery) && !is_set_aside;
+    let component = if is_recovering {
+        Component::mesh()
+    } else {
+        Component::node(&node)
+    };
+
     let kind = match (state, eta_seconds) {
         _ if *is_set_aside => ProblemKind::SiteSetAside,
         (SiteWatermarkStatus::Stalled, _) => ProblemKind::SiteStalled,
         (SiteWatermarkStatus::Unverified, _) => ProblemKind::SiteUnverified,
         (_, Some(_)) => ProblemKind::SiteCatchingUp,
+        (_, None) if is_recovering => ProblemKind::SiteCatchingUp,
         (_, None) => ProblemKind::SiteBehind,
     };
     let (text, advice) = match (state, eta_seconds) {
@@ -101,7 +111,13 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
             format!("catching up, ETA {}; {progress}", RoundedDuration(Duration::from_secs(*eta.max(&1)))),
             "No action is needed while the ETA keeps falling".to_owned(),
         ),
-        (_, None) => (format!("behind, no ETA; {progress}"), status_advice),
+        (_, None) if is_recovering => {
+            (format!("catching up after an outage; {progress}"), "No action is needed yet".to_owned())
+        }
+        (_, None) => (
+            format!("behind, no ETA; {progress}"),
+            format!("{status_advice}. If the delay stays constant, compare the clocks with `timedatectl`"),
+        ),
     };
     let remedy = match waits_for {
         Some(cause) => format!("{}. {advice}", replace_backticks(cause)),
@@ -114,7 +130,7 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
 
     Some(
         StatusProblem::new(kind, severity, subject, text, remedy)
-            .with_component(Component::node(&node))
+            .with_component(component)
             .with_start_time(*until_ms),
     )
 }

@@ -31,8 +31,10 @@ fn find_other_suspect(problem: &StatusProblem, status: &NodeStatus) -> Option<Co
 fn suspected_link_end(kind: ProblemKind, link: &LinkStatusView, status: &NodeStatus) -> Option<Component> {
     match kind {
         ProblemKind::LinkConnecting | ProblemKind::LinkDown => {
-            let (next_hop, address) = find_failed_endpoint(link, &link.error_cause)?;
-            Some(next_hop.component_at(address))
+            match find_failed_endpoint(link, &link.error_cause) {
+                Some((next_hop, address)) => Some(next_hop.component_at(address)),
+                None => receiving_end(link),
+            }
         }
         ProblemKind::LinkTlsFailed => {
             let (next_hop, address) = find_failed_endpoint(link, &link.error_cause)?;

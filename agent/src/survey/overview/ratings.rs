@@ -8,7 +8,7 @@ use topology::model::MeshRoster;
 
 use super::{HealthLevel, MeshNodeState, MeshNodeView};
 use crate::status::problems::{
-    Component, ComponentKind, Edge, Finding, ProblemKind, Severity, StatusProblem, sites,
+    Component, ComponentKind, Edge, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, sites,
 };
 
 /// The state of a component.
@@ -93,7 +93,14 @@ impl Ratings {
             self.link_causes
                 .insert((observer.clone(), link.to_owned()), cause.clone());
         }
-        if *severity != Severity::Info && (caused_by.is_some() || finding.link().is_some()) {
+
+        // A node that only notices the problem of a peer or client is not affected by it.
+        let affects_observer = match subject {
+            ProblemSubject::Link(_) => true,
+            ProblemSubject::Node(_) | ProblemSubject::Client(_) => false,
+            _ => caused_by.is_some(),
+        };
+        if affects_observer && *severity != Severity::Info {
             self.causes.entry(observer.clone()).or_insert(cause.clone());
         }
         if caused_by.is_some() || *kind == ProblemKind::Recovering {

@@ -13,6 +13,8 @@ const RECONNECT_WINDOW: Duration = Duration::from_secs(60);
 
 /// Corrects the component of each link problem by comparing the links of different nodes.
 pub(super) fn locate_link_faults(findings: &mut [Finding], graph: &DeliveryGraph<'_>) {
+    locate_shared_tls_failures(findings, graph);
+
     let working_edges = working_edges_by_remote(findings, graph);
 
     for finding in findings.iter_mut() {
@@ -21,6 +23,44 @@ pub(super) fn locate_link_faults(findings: &mut [Finding], graph: &DeliveryGraph
         if *remote != finding.observer && is_path_at_fault(finding, edges, graph) {
             finding.problem.component = Component::path(&finding.observer.name, &remote.name);
         }
+    }
+}
+
+/// Blames a broker or an agent if TLS fails on all links to it, and these belong to several nodes.
+fn locate_shared_tls_failures(findings: &mut [Finding], graph: &DeliveryGraph<'_>) {
+    let mut failures = HashMap::new();
+    for (index, finding) in findings.iter().enumerate() {
+        if finding.problem.kind == ProblemKind::LinkTlsFailed {
+            failures.insert((&finding.observer, finding.link()), index);
+        }
+    }
+
+    let mut edges_by_remote = HashMap::<_, Vec<_>>::new();
+    for edge in graph.edges {
+        if edge.link.is_some() && edge.remote.kind != ComponentKind::Database {
+            edges_by_remote.entry(&edge.remote).or_default().push(edge);
+        }
+    }
+
+    let mut corrections = Vec::new();
+    for (remote, edges) in edges_by_remote {
+        let indexes: Vec<_> = edges
+            .iter()
+            .filter_map(|edge| failures.get(&(&edge.node, edge.link.as_deref())))
+            .collect();
+        let has_several_nodes = edges.iter().any(|edge| edge.node != edges[0].node);
+        // The failure of a consumer may be on its database side.
+        let has_sender = edges.iter().any(|edge| !edge.fetches);
+
+        if indexes.len() == edges.len() && has_several_nodes && has_sender {
+            corrections.extend(indexes.into_iter().map(|&index| (index, remote)));
+        }
+    }
+
+    // Sorting makes the choice among the members of a failover list repeatable.
+    corrections.sort();
+    for (index, remote) in corrections {
+        findings[index].problem.component = remote.clone();
     }
 }
 

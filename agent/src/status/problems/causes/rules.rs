@@ -1,7 +1,7 @@
 //! The rules that say which fault explains which kind of problem. Each returns the index of the explaining finding.
 
 use super::faults::FaultIndex;
-use crate::delivery::watermark::{STALL_TIMEOUT, WatermarkView};
+use crate::delivery::watermark::{STALL_TIMEOUT, WatermarkView, WriterDelay};
 use crate::status::problems::finding::Finding;
 use crate::status::problems::graph::Edge;
 use crate::status::problems::{Component, ComponentKind, ProblemImpactTiming, ProblemKind, ProblemSubject};
@@ -69,7 +69,11 @@ pub(super) fn find_cause(finding: &Finding, faults: &FaultIndex<'_>) -> Option<u
 /// The edges of the link on which `finding` appears.
 fn link_edges<'a>(finding: &Finding, faults: &FaultIndex<'a>) -> Vec<&'a Edge> {
     let mut edges = faults.graph.opened_by(&finding.observer);
-    edges.retain(|edge| edge.link.is_none() || edge.link.as_deref() == finding.link());
+
+    // The edges of a node that cannot be queried have no link names.
+    if edges.iter().any(|edge| edge.link.is_some()) {
+        edges.retain(|edge| edge.link.as_deref() == finding.link());
+    }
     edges
 }
 
@@ -236,6 +240,12 @@ fn cause_of_late_site(finding: &Finding, site: &WatermarkView, faults: &FaultInd
         }
     }
 
+    if site.delayed_by == Some(WriterDelay::WriterOutage)
+        && let Some(fault) = cause_of_writer_outage(writer, faults)
+    {
+        return Some(fault);
+    }
+
     // The remaining faults delay a watermark, but do not stop it.
     if !matches!(finding.problem.kind, ProblemKind::SiteBehind | ProblemKind::SiteCatchingUp) {
         return None;
@@ -259,6 +269,20 @@ fn cause_of_set_aside_batches(node: &Component, faults: &FaultIndex<'_>) -> Opti
         .findings
         .iter()
         .position(|finding| finding.observer == *node && kinds.contains(&finding.problem.kind))
+}
+
+/// Explains why `writer` can neither receive nor write metrics.
+fn cause_of_writer_outage(writer: &Component, faults: &FaultIndex<'_>) -> Option<usize> {
+    if let Some(fault) = faults.at(writer, &[ProblemKind::SpoolFull, ProblemKind::Draining]) {
+        return Some(fault);
+    }
+
+    let is_not_up = |kind: ProblemKind| kind.is_link_outage() || kind == ProblemKind::LinkConnecting;
+    faults
+        .graph
+        .opened_by(writer)
+        .iter()
+        .find_map(|edge| faults.on_link(edge, is_not_up))
 }
 
 /// A slow or recovering link between `origin` and `database`.

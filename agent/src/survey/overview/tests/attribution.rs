@@ -134,6 +134,8 @@ fn a_link_outage_belongs_to_the_remote_the_path_or_the_node() {
         (&["two"], "mq", LinkErrorKind::Unreachable, "path from two to mq"),
         (&["us"], "mq", LinkErrorKind::LoginRejected, "node us"),
         (&["one"], "mq", LinkErrorKind::LoginRejected, "node one"),
+        (&["us"], "mq", LinkErrorKind::Credentials, "node us"),
+        (&["us", "eu", "one", "two"], "mq", LinkErrorKind::Credentials, "broker mq"),
     ] {
         Mesh::healthy()
             .with_outage(nodes, remote, error)

@@ -240,7 +240,8 @@ fn format_summary(nodes: &[MeshNodeView]) -> String {
     let responding = nodes.iter().filter(|node| node.has_responded).count();
     let heard = nodes.iter().filter(|node| node.state == MeshNodeState::Heard).count();
     if heard == 0 {
-        return format!("{responding} of {total} nodes responding");
+        let noun = if total == 1 { "node" } else { "nodes" };
+        return format!("{responding} of {total} {noun} responding");
     }
 
     let mut summary = format!("{total} nodes: {responding} responding, {heard} heard indirectly");

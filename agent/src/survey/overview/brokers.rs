@@ -91,7 +91,7 @@ fn broker_view_from_links(broker: &BrokerToSurvey, links: &[LinkState]) -> MeshN
         view.set_state(
             HealthLevel::Ok,
             MeshNodeState::Heard,
-            format!("{up_count} of {} links to it are up", links.len()),
+            format!("links up: {up_count} of {}", links.len()),
         );
     } else {
         view.description = "no responding node has a working link to it".to_owned();

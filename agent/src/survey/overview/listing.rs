@@ -15,6 +15,7 @@ use crate::status::problems::{
 enum MergeKey {
     Consequence(ProblemKind, Component),
     Outage(Component),
+    Peer(ProblemKind, Component),
     Recovery,
     InvalidMessages(ProblemSubject),
     Advice(Severity, ProblemSubject, String),
@@ -57,6 +58,8 @@ fn merge_key(problem: &StatusProblem) -> MergeKey {
         MergeKey::Consequence(problem.kind, cause.clone())
     } else if is_server_outage(problem) {
         MergeKey::Outage(problem.component.clone())
+    } else if matches!(problem.subject, ProblemSubject::Node(_)) {
+        MergeKey::Peer(problem.kind, problem.component.clone())
     } else if problem.kind == ProblemKind::Recovering {
         MergeKey::Recovery
     } else if problem.kind == ProblemKind::InvalidMessages {
@@ -104,6 +107,12 @@ pub(super) fn merge_duplicate_problems(problems: Vec<MeshProblem>) -> Vec<MeshPr
             continue;
         }
 
+        // The subject already names the node at fault.
+        if matches!(problem.subject, ProblemSubject::Node(_)) {
+            problem.text += &format!(" (reported by {})", format_name_list(nodes));
+            continue;
+        }
+
         problem.subject = ProblemSubject::Other(format!("{}, {}", nodes[0], problem.subject));
         if nodes.len() > 1 {
             problem.text += &format!("; also on {}", format_name_list(&nodes[1..]));
@@ -121,7 +130,7 @@ pub(super) fn title_outages(
 ) {
     for MeshProblem { problem, scope, components, .. } in causes {
         let is_single_path = problem.component.kind == ComponentKind::Path && components.len() == 1;
-        if !is_server_outage(problem) && !is_single_path {
+        if !is_server_outage(problem) && !is_single_path && problem.kind != ProblemKind::Recovering {
             continue;
         }
 

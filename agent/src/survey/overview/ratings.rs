@@ -55,6 +55,8 @@ pub(super) struct Ratings {
     link_causes: HashMap<(Component, String), Component>,
     /// The components through which nothing passes.
     failed: BTreeSet<Component>,
+    /// The faults that other nodes have noticed. Each counts once, however many nodes report it.
+    noticed_faults: BTreeSet<(Component, ProblemKind)>,
 }
 
 impl Ratings {
@@ -117,10 +119,16 @@ impl Ratings {
         } else {
             observer
         };
+        if owner != observer && !self.noticed_faults.insert((owner.clone(), *kind)) {
+            return;
+        }
+
         let description = if kind.is_found_by_survey() {
             text.clone()
         } else if owner == observer {
             format!("{subject}: {text}")
+        } else if matches!(subject, ProblemSubject::Node(_)) {
+            format!("{text} (reported by {})", observer.name)
         } else {
             format!("{}, {subject}: {text}", observer.name)
         };

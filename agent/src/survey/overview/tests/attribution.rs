@@ -208,3 +208,17 @@ fn a_health_report_cannot_shift_the_blame_and_may_have_unknown_kinds() {
         assert_eq!(mesh.survey(false).summary, "5 nodes: 4 responding, 1 heard indirectly");
     }
 }
+
+#[test]
+fn a_clock_that_both_consumers_notice_is_one_fault_of_its_host() {
+    let mut mesh = Mesh::healthy();
+    for name in ["one", "two"] {
+        mesh.status(name).clocks =
+            serde_json::from_value(json!([{ "node": "dmz", "ahead_ms": 10 * MINUTE_MS }])).unwrap();
+    }
+    mesh.assert_at_fault(&["node dmz"]);
+
+    let overview = mesh.survey(false);
+    assert_eq!(overview.problems[0].problem.subject.to_string(), "node dmz");
+    assert_eq!(overview.nodes[0].description, "its clock is 10m ahead of this host's (reported by one)");
+}

@@ -52,7 +52,7 @@ function ofBox({ members, level }, isFetched, databaseCount) {
 
 /** The name of a cause, short enough for a box. The only database of a mesh needs no address. */
 function shortCause({ cause, cause_text }, databaseCount) {
-  if (cause.kind === "path") return short(`${cause.name}→${cause.to}`);
+  if (cause.kind === "path") return `path to ${short(cause.to)}`;
   if (cause.kind === "database" && databaseCount === 1) return short(cause_text.replace(cause.name, "").trim() || cause.name);
   return short(cause.kind === "mesh" ? cause_text : cause.name);
 }

@@ -6,7 +6,7 @@ import { card, databaseCard } from "./cards.js";
 import { drawing } from "./drawing.js";
 import { at, html, show } from "./elements.js";
 import { fold } from "./folding.js";
-import { graphOf, isBroken, judged } from "./graph.js";
+import { graphOf, isBroken, isTrouble, judged } from "./graph.js";
 import { problems, producers } from "./lists.js";
 import { count, plain, second } from "./words.js";
 
@@ -28,7 +28,8 @@ function showAll() {
   const { problem_count, now_ms, nodes } = mesh;
   document.title = `${problem_count > 0 ? `(${problem_count}) ` : ""}mesh ${plain(mesh.mesh)} · Packetboat`;
   show(at("name"), `mesh ${plain(mesh.mesh)}`);
-  show(at("identity"), tally(graph.places));
+  const faultyPaths = mesh.edges.filter((edge) => isTrouble(edge) && !edge.affected);
+  show(at("identity"), tally([...graph.places, ...faultyPaths]));
   show(at("other"), `seen from ${plain(mesh.seen_from)}`);
   show(at("time"), `packetboat ${plain(mesh.version)} (${plain(mesh.revision)}), ${second(now_ms)} UTC`);
   show(at("problems"), problem_count > 0 ? [problems({ problems: first("problems"), now_ms }), more("problems", problem_count)] : calm(nodes));

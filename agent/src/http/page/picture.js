@@ -36,7 +36,7 @@ function aroundConsumer(status) {
   const isSourceSide = known.trouble && (isBlamed(source.name) || isInError);
   return {
     senders: [neighbour({ name: source.name, detail: place(source), ...(isSourceSide ? known : {}) })],
-    hops: [neighbour({ name: database.kind === "graphite" ? "Graphite" : "Database", detail: place(database), figures, ...(isSourceSide ? {} : known) })],
+    hops: [neighbour({ name: database.kind === "graphite" ? "Graphite" : "Database", detail: addressesOf(database), figures, ...(isSourceSide ? {} : known) })],
   };
 }
 
@@ -89,12 +89,12 @@ function sender(node, link, status) {
 function hop(backlog, link, status) {
   const { forecast, now_ms } = status;
   const { name, is_configured, oldest_ms } = backlog;
-  const figures = { ...waiting(backlog.backlog.lines, oldest_ms, now_ms), "drains in": "–", sent: "–" };
+  const figures = { ...waiting(backlog.backlog.lines, oldest_ms, now_ms), "drain time": "–", sent: "–" };
   const seconds = link ? link.drain_seconds : forecast.drain_seconds[name];
   const drained = seconds == null ? "not shrinking" : duration(Math.max(seconds, 1) * 1000);
   const isSmall = backlog.backlog.lines === 0 || now_ms - oldest_ms < ON_THEIR_WAY;
   const isBroken = link != null && link.state !== "up";
-  if (!isSmall && !isBroken) figures["drains in"] = drained;
+  if (!isSmall && !isBroken) figures["drain time"] = drained;
   if (!link) {
     const unknown = is_configured ? { state: "kept for subscribers" } : { trouble: true, state: "no such link" };
     return neighbour({ name, ...unknown, figures });
@@ -123,8 +123,10 @@ function causeOf(subject, { problems, consequences = [] }) {
   return consequence && findCause(consequence, problems)?.subject;
 }
 
-function place({ kind, addresses: [first, ...others] }) {
-  return `${kind} ${first ?? ""}${others.length > 0 ? ` and ${others.length} more` : ""}`;
+const place = (nextHop) => `${nextHop.kind} ${addressesOf(nextHop)}`;
+
+function addressesOf({ addresses: [first, ...others] }) {
+  return `${first ?? ""}${others.length > 0 ? ` and ${others.length} more` : ""}`;
 }
 
 /** A box, and the wire between it and this node. */

@@ -45,7 +45,7 @@ struct TrackedProblem {
 #[derive(Debug)]
 struct LoggedStart {
     subject: ProblemSubject,
-    /// The kinds that were logged, in order. Only a link outage can have several.
+    /// The kinds that were logged, in order.
     kinds: Vec<ProblemKind>,
     began_at: SteadyTime,
 }
@@ -122,11 +122,15 @@ impl ProblemLogger {
 
 impl ProblemKey {
     fn new(problem: &StatusProblem) -> Self {
-        let is_link_outage = problem.kind.is_link_outage() || problem.kind == ProblemKind::LinkConnecting;
-        let kind = if is_link_outage {
-            ProblemKind::LinkDown
-        } else {
-            problem.kind
+        // A problem that gets worse changes its kind, but has not ended.
+        let kind = match problem.kind {
+            kind if kind.is_link_outage() => ProblemKind::LinkDown,
+            ProblemKind::LinkConnecting => ProblemKind::LinkDown,
+            ProblemKind::SiteBehind => ProblemKind::SiteStalled,
+            ProblemKind::SpoolFilling => ProblemKind::SpoolFull,
+            ProblemKind::CertificateExpiring => ProblemKind::CertificateExpired,
+            ProblemKind::NextHopCertificateExpiring => ProblemKind::NextHopCertificateExpired,
+            kind => kind,
         };
 
         // The lists of clients and sites in a subject change often.
@@ -150,10 +154,15 @@ impl TrackedProblem {
 
         let StatusProblem { kind, subject, text, remedy, .. } = problem;
         if let Some(start) = &mut self.start {
-            // A hung next hop alternates between down and stalled. Another kind, such as a rejected login, is a new
-            // fault with its own remedy.
-            if start.kinds.contains(kind) || matches!(kind, ProblemKind::LinkDown | ProblemKind::LinkStalled)
-            {
+            // These kinds are stages of one outage. Any other, such as a rejected login, has its own remedy.
+            let is_same_outage = matches!(
+                kind,
+                ProblemKind::LinkDown
+                    | ProblemKind::LinkStalled
+                    | ProblemKind::SiteBehind
+                    | ProblemKind::SiteStalled
+            );
+            if is_same_outage || start.kinds.contains(kind) {
                 return;
             }
             start.kinds.push(*kind);
@@ -288,6 +297,15 @@ mod tests {
         let log =
             log_of([LinkDown, LoginRejected, LinkDown, LoginRejected].map(|kind| status(&[kind], &[], 0)));
         assert!(log.len() == 2 && log[1].contains("kind=login_rejected"), "{log:?}");
+    }
+
+    #[test]
+    fn a_problem_that_gets_worse_has_not_ended() {
+        let log = log_of([SiteBehind, SiteStalled].map(|kind| status(&[kind], &[], 0)));
+        assert_eq!(log.len(), 1, "{log:?}");
+
+        let log = log_of([SpoolFilling, SpoolFull].map(|kind| status(&[kind], &[], 0)));
+        assert!(log.len() == 2 && log[1].contains("kind=spool_full"), "{log:?}");
     }
 
     #[test]

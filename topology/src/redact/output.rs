@@ -11,7 +11,7 @@ use crate::model::write_sanitized_segment;
 
 /// The status keys, metric labels and log fields that hold a keyword, a configured name, a path or an address.
 const NAME_FIELDS: &str = "action address addresses after_restart blocked_at blocked_link broker client database direction \
-    ends_at file fingerprint full_queues input kind le link mesh move_targets name node origin queue queue_at revision rule \
+    delayed_by ends_at file fingerprint full_queues input kind le link mesh move_targets name node origin queue queue_at revision rule \
     severity silent_readers site spool_dir state subject target tense to top_client topology trouble version \
     waits_for login duplicate_agents paced_links agent backlog counter evidence instances server setting stale_instances";
 /// The fields that hold free text or metric names.

@@ -26,6 +26,8 @@ const SAMPLING_PERIOD: Duration = Duration::from_secs(45);
 const PROMPT_BROKER_WINDOW: Duration = Duration::from_secs(90);
 /// A node is evicted if it has not reported its time for this long.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// Batches still carry the times of a slow clock for this long after it is corrected.
+const CLOCK_LAG_RETENTION: Duration = Duration::from_secs(60);
 /// Limits on the number and length of node names received through a broker.
 const MAX_NODES: usize = 4096;
 const MAX_NAME_BYTES: usize = 128;
@@ -62,6 +64,31 @@ pub(crate) struct PeerClockView {
     pub(crate) node: String,
     /// How far it is ahead of this node's clock. Negative if it is behind.
     pub(crate) ahead_ms: ClockOffset,
+}
+
+/// The largest recent lag among the senders' clocks. Their batches look that much older than they are.
+#[derive(Debug, Default)]
+pub(crate) struct RecentClockLag {
+    lag: Duration,
+    seen_at: SteadyTime,
+}
+
+impl RecentClockLag {
+    pub(crate) fn update(&mut self, clocks: &[PeerClockView], now: SteadyTime) {
+        let slow_clocks = clocks
+            .iter()
+            .filter(|clock| clock.ahead_ms.is_behind() && clock.is_skewed());
+        if let Some(lag) = slow_clocks.map(|clock| clock.ahead_ms.abs()).max() {
+            *self = Self { lag, seen_at: now };
+        } else if now.since(self.seen_at) >= CLOCK_LAG_RETENTION {
+            self.lag = Duration::ZERO;
+        }
+    }
+
+    /// Whether a batch of this apparent `age` may be on time.
+    pub(crate) fn explains(&self, age: Duration) -> bool {
+        age <= self.lag + ON_TIME_TOLERANCE
+    }
 }
 
 impl PeerClockView {
@@ -270,6 +297,24 @@ mod tests {
 
         clocks.on_round_trip("us", ClockOffset(-HOURS_MS), at_minute(0).wall, at_minute(120));
         assert_eq!(skewed_clocks(&clocks, at_minute(120)), [("us".to_owned(), -HOURS_MS)]);
+    }
+
+    #[test]
+    fn a_slow_clock_explains_old_batches_until_a_minute_after_its_correction() {
+        let age = Duration::from_secs(601);
+        let clock = PeerClockView {
+            node: "us".to_owned(),
+            ahead_ms: ClockOffset(-10 * MINUTE_MS),
+        };
+        let mut lag = RecentClockLag::default();
+
+        lag.update(&[clock], SteadyTime(0));
+        lag.update(&[], SteadyTime(1000));
+        assert!(lag.explains(age));
+        assert!(!lag.explains(2 * age));
+
+        lag.update(&[], SteadyTime(MINUTE_MS));
+        assert!(!lag.explains(age));
     }
 
     #[test]

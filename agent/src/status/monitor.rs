@@ -7,6 +7,7 @@ mod tick;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forwarder::connect::TlsEndpoint;
 use forwarder::stomp::DRAINED_MESSAGE;
@@ -22,6 +23,7 @@ use crate::delivery::DeliveryTrackers;
 use crate::ingest::intake::Intake;
 use crate::metrics::MetricsError;
 use crate::peers::PeerTracker;
+use crate::peers::clocks::RecentClockLag;
 use crate::status::carbon::CarbonMonitor;
 use crate::status::forecast::SpoolForecast;
 use crate::status::gauges::persistent::MetricsKeptAcrossScrapes;
@@ -59,6 +61,7 @@ struct NodeMonitorInner {
 #[derive(Default)]
 struct NodeMonitorState {
     skew_corrector: SpoolReportSkewCorrector,
+    sender_clock_lag: RecentClockLag,
     inputs: InputActivityTracker,
     forecast: SpoolForecast,
     history: StatusChartHistory,
@@ -242,11 +245,15 @@ impl NodeMonitor {
 
     fn link_views(&self, now: WallTime) -> Vec<LinkStatusView> {
         let state = self.lock_state();
-        self.components()
-            .links
-            .iter()
-            .map(|link| LinkStatusView::new(&link.watch, &link.next_hops, &state.forecast, now))
-            .collect()
+
+        let mut views = Vec::new();
+        for link in &self.components().links {
+            let mut view = LinkStatusView::new(&link.watch, &link.next_hops, &state.forecast, now);
+            view.late_seconds
+                .take_if(|seconds| state.sender_clock_lag.explains(Duration::from_secs(*seconds)));
+            views.push(view);
+        }
+        views
     }
 
     fn is_draining(&self) -> bool {

@@ -72,6 +72,8 @@ impl NodeMonitor {
 
     fn report_sender_clocks(&self, now: ClockReading) {
         let clocks = self.0.peers.clocks().prune_and_list_clocks(now);
+        self.lock_state().sender_clock_lag.update(&clocks, now.steady());
+
         let offsets = clocks.into_iter().map(|clock| (clock.node, clock.ahead_ms)).collect();
         self.0.delivery.watermarks.set_sender_clocks(&offsets);
     }

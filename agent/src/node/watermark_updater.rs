@@ -280,9 +280,13 @@ pub(super) async fn load_watermark_snapshot(dir: &Path) -> WatermarkSnapshot {
 /// replaced atomically, because an empty file would lose the spool creation time.
 async fn save_snapshot_if_changed(
     dir: &Path,
-    snapshot: WatermarkSnapshot,
+    mut snapshot: WatermarkSnapshot,
     saved_snapshot: &mut WatermarkSnapshot,
 ) {
+    for gap in &mut snapshot.gaps {
+        gap.prepare_for_file();
+    }
+
     let is_unchanged = snapshot.feeds == saved_snapshot.feeds
         && snapshot.gaps == saved_snapshot.gaps
         && snapshot.downtimes == saved_snapshot.downtimes

@@ -37,6 +37,11 @@ impl DeliveryGap {
     pub(crate) fn closed_at(&self) -> Option<WallTime> {
         self.filled_ms.or(self.resumed_ms)
     }
+
+    /// Gives a permanent gap a `filled_ms`, because releases before 0.4.0 would otherwise reopen it.
+    pub(crate) fn prepare_for_file(&mut self) {
+        self.filled_ms = self.closed_at();
+    }
 }
 
 /// A site's watermark on this node's clock.
@@ -67,7 +72,11 @@ struct OpenDeliveryGap {
 impl DeliveryGapHistory {
     pub(super) fn from_saved(saved_gaps: Vec<DeliveryGap>) -> Self {
         let mut history = Self::default();
-        for gap in saved_gaps {
+        for mut gap in saved_gaps {
+            if gap.resumed_ms.is_some() {
+                gap.filled_ms = None;
+            }
+
             if gap.closed_at().is_none() {
                 let key = OriginDatabaseKey { origin: gap.origin.clone(), database: gap.database.clone() };
                 history
@@ -172,5 +181,20 @@ impl OpenDeliveryGap {
             Some(watermark) if watermark > self.filled_until => self.filled_until = watermark,
             _ => self.gap.last_ms = now,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_saved_permanent_gap_is_closed_for_older_releases() {
+        let gaps = vec![DeliveryGap { resumed_ms: Some(WallTime(9)), ..DeliveryGap::default() }];
+        let mut saved_gaps = gaps.clone();
+        saved_gaps[0].prepare_for_file();
+
+        assert_eq!(saved_gaps[0].filled_ms, Some(WallTime(9)));
+        assert_eq!(DeliveryGapHistory::from_saved(saved_gaps).to_vec(), gaps);
     }
 }

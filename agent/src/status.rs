@@ -15,7 +15,6 @@ pub(crate) mod outages;
 mod problem;
 mod problem_log;
 pub(crate) mod problems;
-mod rejected_sites;
 pub(crate) mod topology_file;
 
 use std::collections::BTreeMap;

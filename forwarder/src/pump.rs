@@ -224,6 +224,7 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
             Err(SourceError::Closed) => self.closing.cancel(),
             result => result?,
         }
+        self.watch.record_site_outcome(&batch, 0);
         self.record_accepted(key, &batch, sent_at);
         Ok(())
     }
@@ -246,6 +247,8 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         let key = lease.key();
         let sent_at = self.in_flight.remove(&key);
 
+        self.watch
+            .record_site_outcome(&accepted_batch, lease.batch().line_count());
         self.source.defer_remainder(lease, reason).await?;
         if accepted_lines > 0 {
             self.record_accepted(key, &accepted_batch, sent_at);

@@ -50,8 +50,6 @@ pub(crate) struct SpoolForecast {
 struct SmoothedRate {
     amount: f64,
     per_second: f64,
-    /// How long ago `amount` last changed.
-    unchanged_seconds: f64,
 }
 
 /// The average rate over the last day, or since startup if that is more recent.
@@ -92,7 +90,7 @@ impl SpoolForecast {
             let rate = self
                 .backlogs
                 .entry(link.name.clone())
-                .or_insert(SmoothedRate { amount, ..SmoothedRate::default() });
+                .or_insert(SmoothedRate { amount, per_second: 0.0 });
             rate.update_from_total(amount, elapsed_seconds);
         }
 
@@ -201,13 +199,6 @@ impl SpoolForecast {
     pub(crate) fn confirmed_per_second(&self, link: &str) -> f64 {
         self.confirmed_lines.get(link).map_or(0.0, |rate| rate.per_second)
     }
-
-    /// Whether the next hop of `link` has confirmed no metric for `duration`.
-    pub(crate) fn has_confirmed_nothing_for(&self, link: &str, duration: Duration) -> bool {
-        self.confirmed_lines
-            .get(link)
-            .is_some_and(|rate| rate.unchanged_seconds >= duration.as_secs_f64())
-    }
 }
 
 /// The age of the oldest undelivered metric. Zero if there is none.
@@ -245,11 +236,6 @@ impl SmoothedRate {
             let decay = DECAY_PER_MINUTE.powf(seconds / SECONDS_PER_MINUTE);
             let current_rate = (amount - self.amount) / seconds;
             self.per_second = self.per_second * decay + current_rate * (1.0 - decay);
-            self.unchanged_seconds = if current_rate == 0.0 {
-                self.unchanged_seconds + seconds
-            } else {
-                0.0
-            };
         }
         self.amount = amount;
     }

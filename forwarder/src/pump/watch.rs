@@ -3,6 +3,7 @@
 //! their causes. This module does not depend on the `prometheus` crate.
 
 mod lateness;
+mod rejections;
 mod stall;
 mod throughput;
 
@@ -23,6 +24,7 @@ use crate::log_throttle::LogThrottle;
 use crate::pump::in_flight::InFlightBatchTracker;
 use crate::remote_write::LineConversionOmissions;
 use lateness::LinkLagDetector;
+use rejections::{RejectedSiteDetector, SiteBatchId};
 use stall::LinkStallDetector;
 use throughput::ThroughputMeter;
 
@@ -148,6 +150,7 @@ struct LinkWatchData {
     stall_detector: LinkStallDetector,
     lateness: LinkLagDetector,
     throughput: ThroughputMeter,
+    rejected_sites: RejectedSiteDetector,
     set_aside_log: LogThrottle,
     /// The failures of the backlog connection since its last delivery, not counting those during an outage of the link.
     backlog_failures: u64,
@@ -442,6 +445,23 @@ impl LinkWatch {
         self.inner.observer.on_confirmed(batch.lines, latency, age);
     }
 
+    /// Records for the site of a batch that the next hop took its `accepted` lines, and not its `rejected_lines`.
+    pub(crate) fn record_site_outcome(&self, accepted: &SentBatchSummary, rejected_lines: u64) {
+        if let Some(id) = &accepted.id {
+            self.lock_data().rejected_sites.record_outcome(
+                id,
+                accepted.lines,
+                rejected_lines,
+                Instant::now(),
+            );
+        }
+    }
+
+    /// Whether the database keeps rejecting most of the new metrics from `site`.
+    pub fn is_site_rejected(&self, site: &str) -> bool {
+        self.lock_data().rejected_sites.is_rejected(site)
+    }
+
     /// Records that a batch was set aside.
     pub(crate) fn on_set_aside(&self, reason: &str) {
         let mut data = self.lock_data();
@@ -517,10 +537,11 @@ impl LinkWatch {
 }
 
 /// The batch metadata that is still needed after the lease has ended.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct SentBatchSummary {
     pub(crate) lines: u64,
     accepted_at: WallTime,
+    id: Option<SiteBatchId>,
 }
 
 impl SentBatchSummary {
@@ -528,6 +549,7 @@ impl SentBatchSummary {
         Self {
             lines: batch.line_count(),
             accepted_at: batch.accepted_time_range().first,
+            id: SiteBatchId::from_batch(batch),
         }
     }
 }

@@ -9,13 +9,12 @@ use spool::{ReadConsistency, Spool, SpoolReport};
 use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
 use crate::clients::client_errors::ClientErrorKind;
 use crate::clients::send_pattern::AnomalousProducer;
-use crate::delivery::watermark::{STALL_TIMEOUT, WatermarkView};
+use crate::delivery::watermark::{SiteWatermarkStatus, WatermarkView};
 use crate::status::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
 use crate::status::gauges::NodeMetricsSnapshot;
 use crate::status::health::PeerHealthReport;
 use crate::status::inputs::InputActivityView;
 use crate::status::next_hop::NextHopCertificate;
-use crate::status::rejected_sites::mark_rejected_sites_stalled;
 use crate::status::{
     IncompleteTopologyReload, NodeStatus, OutageView, REVISION, SpoolForecastView, catch_up, health, problems,
 };
@@ -258,15 +257,25 @@ impl NodeMonitor {
         self.0.delivery.watermarks.adjust_for_clock_steps(now);
         let mut sites = self.0.delivery.watermarks.views(now.wall);
         catch_up::mark_sites_catching_up(&mut sites, &reports, now.wall);
-
-        let mut idle_links = self.link_views(now.wall);
-        idle_links.retain(|link| {
-            self.lock_state()
-                .forecast
-                .has_confirmed_nothing_for(&link.name, STALL_TIMEOUT)
-        });
-        mark_rejected_sites_stalled(&mut sites, spool, &idle_links);
+        self.mark_rejected_sites_stalled(&mut sites);
         sites
+    }
+
+    /// Marks the `sites` whose metrics are mostly rejected. Set-aside metrics are otherwise only a warning.
+    fn mark_rejected_sites_stalled(&self, sites: &mut [WatermarkView]) {
+        let components = self.components();
+        for site in sites.iter_mut().filter(|site| site.is_set_aside) {
+            for link in &components.links {
+                let writes_to_database = link
+                    .next_hops
+                    .iter()
+                    .any(|next_hop| next_hop.database.as_ref() == Some(&site.database));
+                if writes_to_database && link.watch.is_site_rejected(&site.origin) {
+                    site.state = SiteWatermarkStatus::Stalled;
+                    site.waits_for = Some("most of its new metrics are rejected".to_owned());
+                }
+            }
+        }
     }
 
     /// Whether the agent rejected metrics recently enough to explain why producers are silent.

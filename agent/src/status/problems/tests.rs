@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ::spool::{BatchTotals, LossEntry, SpoolLinkReport, SpoolReport};
+use ::spool::{BatchTotals, LossEntry, RejectedSamplesSummary, SpoolLinkReport, SpoolReport};
 use forwarder::link_error::{ClassifyLinkError, LinkErrorKind};
 use forwarder::sink::store::BatchStoreError;
 use forwarder::source::subscription::SubscriptionExit;
@@ -14,6 +14,7 @@ use super::spool::SECONDS_PER_HOUR;
 use super::*;
 use crate::clients::client_errors::{ClientErrorKind, ClientErrorView};
 use crate::clients::send_pattern::AnomalousProducer;
+use crate::delivery::watermark::{SiteWatermarkStatus, WatermarkView};
 use crate::metrics::CertificateView;
 use crate::peers::PeerView;
 use crate::status::inputs::InputActivityView;
@@ -717,6 +718,33 @@ fn the_newer_of_two_outages_comes_first() {
             .to_string(),
         "link us"
     );
+}
+
+#[test]
+fn a_rejected_site_is_not_blamed_on_the_future_sample_of_another() {
+    let mut status = status_with_link("up", HOUR_MS, "", broker_next_hop());
+    status.spool.links[0].oldest_ms = None;
+    for (site, reason) in [("sa", "in_future"), ("us", "too_old")] {
+        status.spool.links[0].set_aside.lines += 1;
+        status.spool.links[0].rejections.push(RejectedSamplesSummary {
+            site: site.into(),
+            reason: reason.into(),
+            lines: 1,
+            ..Default::default()
+        });
+    }
+    status.watermarks = vec![WatermarkView {
+        origin: "us".into(),
+        blocked_at: Some("edge".into()),
+        state: SiteWatermarkStatus::Stalled,
+        is_set_aside: true,
+        ..Default::default()
+    }];
+
+    let problems = diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), name: "edge".into(), ..status });
+    let severity_of = |kind| problems.iter().find(|problem| problem.kind == kind).unwrap().severity;
+    assert_eq!(severity_of(ProblemKind::SamplesInFuture), Severity::Warning);
+    assert_eq!(severity_of(ProblemKind::SiteSetAside), Severity::Critical);
 }
 
 #[test]

@@ -265,10 +265,17 @@ fn cause_of_set_aside_batches(node: &Component, faults: &FaultIndex<'_>) -> Opti
         ProblemKind::BatchesInBackoff,
         ProblemKind::BacklogOrphaned,
     ];
-    faults
-        .findings
-        .iter()
-        .position(|finding| finding.observer == *node && kinds.contains(&finding.problem.kind))
+    let is_candidate = |finding: &Finding| finding.observer == *node && kinds.contains(&finding.problem.kind);
+    let index = faults.findings.iter().position(is_candidate)?;
+
+    // A guess could blame one site's stray sample for another site's outage.
+    let component = &faults.findings[index].problem.component;
+    for finding in faults.findings {
+        if is_candidate(finding) && finding.problem.component != *component {
+            return None;
+        }
+    }
+    Some(index)
 }
 
 /// Explains why `writer` can neither receive nor write metrics.

@@ -398,9 +398,9 @@ impl WatermarkTracker {
     }
 
     /// Returns the input watermark per origin: the time before which all its metrics for `queue` have reached the
-    /// spool.
+    /// spool. Each feed notes what was read.
     pub(crate) fn input_watermarks(&self, queue: &str, now: WallTime) -> OriginWatermarks {
-        let state = self.0.lock();
+        let mut state = self.0.lock();
 
         let mut watermarks = OriginWatermarks::new();
         if state.plan.is_origin {
@@ -409,7 +409,8 @@ impl WatermarkTracker {
         }
 
         let mut unknown_origins = BTreeSet::new();
-        for feed in state.feeds.values().filter(|feed| feed.config.queue == queue) {
+        for feed in state.feeds.values_mut().filter(|feed| feed.config.queue == queue) {
+            feed.last_read = Some((now, feed.checkpoint.watermarks.clone()));
             for origin in feed.origins() {
                 let Some(feed_watermark) = feed.effective_watermark(origin) else {
                     unknown_origins.insert(origin);

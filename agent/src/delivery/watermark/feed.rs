@@ -78,6 +78,8 @@ pub(super) struct FeedWatermarkState {
     pub(super) max_ranges: usize,
     /// The time that the sender last claimed for each origin, even if it is before the effective watermark.
     pub(super) latest_claims: OriginWatermarks,
+    /// When an update last read the effective watermarks, and their values then.
+    pub(super) last_read: Option<(WallTime, OriginWatermarks)>,
     /// The origins whose clocks are behind the sender's, with their offsets.
     pub(super) slow_origins: BTreeMap<String, ClockOffset>,
 }
@@ -89,6 +91,7 @@ impl FeedWatermarkState {
             checkpoint,
             max_ranges,
             latest_claims: OriginWatermarks::new(),
+            last_read: None,
             slow_origins: BTreeMap::new(),
         }
     }

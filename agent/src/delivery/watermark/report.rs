@@ -10,8 +10,8 @@ use super::feed::FeedWatermarkState;
 use super::progress::{OriginDatabaseKey, SiteObservation};
 use super::skew::cap_at_latest_claims;
 use super::{
-    BEHIND_THRESHOLD, LATE_THRESHOLD, NodeEgressRoute, OutletNextHop, SiteWatermarkStatus, WatermarkTracker,
-    WatermarkTrackerState,
+    BEHIND_THRESHOLD, FEED_LAG_THRESHOLD, LATE_THRESHOLD, NodeEgressRoute, OutletNextHop,
+    SiteWatermarkStatus, WatermarkTracker, WatermarkTrackerState,
 };
 
 /// The watermark of one origin in one database, in `/status.json`.
@@ -48,7 +48,7 @@ pub(crate) struct WatermarkView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum WriterDelay {
-    /// The node's outage has just ended, or the node has just started.
+    /// The node's outage has just ended, the node has just started, or its next update will end the delay.
     Recovery,
     /// The node cannot receive or write the site's metrics.
     #[serde(other)]
@@ -94,6 +94,23 @@ impl WatermarkTracker {
         }
         metrics
     }
+}
+
+/// Whether the `feeds` of `origin` are current, but were behind when the last update read them.
+fn has_caught_up_since_update(
+    origin: &str,
+    feeds: &[&FeedWatermarkState],
+    site_time: WallTime,
+    now: WallTime,
+) -> bool {
+    let was_behind = feeds.iter().any(|feed| match &feed.last_read {
+        // If the updates have stopped, the delay is on this node.
+        Some((read_at, watermarks)) if now.since(*read_at) < FEED_LAG_THRESHOLD => watermarks
+            .get(origin)
+            .is_none_or(|&time| site_time.since(time) >= BEHIND_THRESHOLD),
+        _ => false,
+    });
+    was_behind && feeds.iter().all(|feed| !feed.is_late(origin, site_time))
 }
 
 impl WatermarkTrackerState {
@@ -192,6 +209,15 @@ impl WatermarkTrackerState {
         let is_late = local_watermark.is_none_or(|time| now.since(time) >= LATE_THRESHOLD);
         let site_time = now - observation.clock_lag;
         let node = &self.plan.node;
+
+        let is_overdue = is_behind || view.state == SiteWatermarkStatus::Stalled;
+        if is_overdue
+            && !observation.is_hidden_by_local_outage
+            && has_caught_up_since_update(origin, feeds, site_time, now)
+        {
+            view.state = SiteWatermarkStatus::Behind;
+            view.delayed_by = Some(WriterDelay::Recovery);
+        }
 
         let delay = if let Some(writer_delay) = view.delayed_by {
             let reason = match writer_delay {

@@ -28,6 +28,7 @@ struct NodeQueryHistory {
     /// The error of that query, if it failed.
     failure: Option<NodeQueryError>,
     responded_at: Option<WallTime>,
+    last_failure_at: Option<WallTime>,
     /// The time of the first failure since the last response.
     lost_since: Option<WallTime>,
 }
@@ -36,6 +37,7 @@ impl NodeQueryHistory {
     fn record_failure(&mut self, error: &NodeQueryError, now: WallTime) {
         self.queried_at = now;
         self.failure = Some(error.clone());
+        self.last_failure_at = Some(now);
 
         // Only a node that has responded before can be lost.
         if self.responded_at.is_some() {
@@ -56,16 +58,17 @@ impl SurveyHistory {
     }
 
     /// Records the results of a survey, and supplements them with earlier results.
-    pub(super) fn record_results_and_fill_gaps(&self, results: &mut SurveyResults<'_>, now: WallTime) {
+    pub(crate) fn record_results_and_fill_gaps(&self, results: &mut SurveyResults<'_>, now: WallTime) {
         let mut histories = self.0.lock();
         histories.retain(|name, _| results.nodes.contains_key(&**name));
 
         for (name, node) in &mut results.nodes {
             let previous = histories.remove(*name);
             let history = match (&mut node.response, previous) {
-                (Ok(_), _) => NodeQueryHistory {
+                (Ok(_), previous) => NodeQueryHistory {
                     queried_at: now,
                     responded_at: Some(now),
+                    last_failure_at: previous.and_then(|history| history.last_failure_at),
                     ..NodeQueryHistory::default()
                 },
                 (Err(error), _) if error.kind == NodeQueryErrorKind::NotExposed => continue,
@@ -84,6 +87,7 @@ impl SurveyHistory {
                 }
             };
 
+            node.last_failure_at = history.last_failure_at;
             node.lost_since = history
                 .lost_since
                 .filter(|&since| now.since(since) < MAX_LOST_DURATION);

@@ -176,7 +176,14 @@ impl MeshOverview {
             .filter(|(_, node)| node.response.is_ok())
             .map(|(name, _)| Component::node(name))
             .collect();
-        let graph = DeliveryGraph::new(&edges, responding_nodes);
+        let mut graph = DeliveryGraph::new(&edges, responding_nodes);
+        for (name, node) in &results.nodes {
+            if let (Ok(_), Some(failed_at)) = (&node.response, node.last_failure_at) {
+                graph
+                    .time_since_return
+                    .insert(Component::node(name), now.since(failed_at));
+            }
+        }
 
         // Observe.
         let (mut nodes, mut findings) = members::member_views_and_findings(&results, &graph, now);

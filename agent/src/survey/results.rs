@@ -40,6 +40,8 @@ pub(super) struct SurveyedNode {
     pub(super) peer_report: Option<PeerContactReport>,
     /// When surveys stopped getting a response, if an earlier survey got one.
     pub(super) lost_since: Option<WallTime>,
+    /// When a survey last got no response.
+    pub(super) last_failure_at: Option<WallTime>,
     /// When the node failed. Only known if a survey got a response shortly before.
     pub(super) failed_at: Option<WallTime>,
     /// The watermark for each origin and database that the topology assigns to this node, and for former origins that
@@ -77,6 +79,7 @@ impl SurveyedNode {
             )),
             peer_report: None,
             lost_since: None,
+            last_failure_at: None,
             failed_at: None,
             watermarks,
         }
@@ -164,7 +167,7 @@ impl<'r> SurveyResults<'r> {
     }
 
     /// Records a result that was obtained without a connection.
-    pub(super) fn record_local_response(
+    pub(crate) fn record_local_response(
         &mut self,
         name: &str,
         response: Result<&NodeStatus, &NodeQueryError>,

@@ -72,6 +72,8 @@ pub(crate) struct DeliveryGraph<'e> {
     by_source: HashMap<&'e Component, Vec<&'e Edge>>,
     /// The nodes that have returned their status.
     pub(super) responding_nodes: HashSet<Component>,
+    /// For each of them that an earlier survey could not reach, the time since that survey.
+    pub(crate) time_since_return: HashMap<Component, Duration>,
 }
 
 impl<'e> DeliveryGraph<'e> {

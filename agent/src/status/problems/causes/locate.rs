@@ -21,9 +21,23 @@ pub(super) fn locate_link_faults(findings: &mut [Finding], graph: &DeliveryGraph
         let remote = &finding.problem.component;
         let edges = working_edges.get(remote).map(Vec::as_slice).unwrap_or_default();
         if *remote != finding.observer && is_path_at_fault(finding, edges, graph) {
-            finding.problem.component = Component::path(&finding.observer.name, &remote.name);
+            finding.problem.component = returning_end_or_path(&finding.observer, remote, graph);
         }
     }
+}
+
+/// The path from `node` to `remote`, unless one of them has returned so recently that the link may still be in backoff.
+fn returning_end_or_path(node: &Component, remote: &Component, graph: &DeliveryGraph<'_>) -> Component {
+    for end in [node, remote] {
+        if graph
+            .time_since_return
+            .get(end)
+            .is_some_and(|&time| time < RECONNECT_WINDOW)
+        {
+            return end.clone();
+        }
+    }
+    Component::path(&node.name, &remote.name)
 }
 
 /// Blames a broker or an agent if TLS fails on all links to it, and these belong to several nodes.

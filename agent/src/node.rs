@@ -11,10 +11,10 @@
 pub(crate) mod admin;
 pub(crate) mod control;
 mod heap;
-mod heartbeat;
+pub(crate) mod heartbeat;
 mod jobs;
 mod listeners;
-mod maintenance;
+pub(crate) mod maintenance;
 pub(crate) mod reload;
 pub(crate) mod setup;
 mod systemd;

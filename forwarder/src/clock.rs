@@ -199,7 +199,8 @@ impl Clock {
         Self::new(read_ms.clone(), read_ms)
     }
 
-    pub(crate) fn new(
+    /// A clock with these sources, in ms since the Unix epoch. A change in their difference is a step.
+    pub fn new(
         wall_ms: impl Fn() -> i64 + Send + Sync + 'static,
         monotonic_ms: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Self {

@@ -21,14 +21,14 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_DOWNTIME: Duration = Duration::from_secs(30);
 
 /// Records the time since an agent last ran in the spool directory `dir`. Call this before the first watermark is sent.
-pub(super) async fn record_downtime_before_start(dir: &Path, tracker: &WatermarkTracker, now: WallTime) {
+pub(crate) async fn record_downtime_before_start(dir: &Path, tracker: &WatermarkTracker, now: WallTime) {
     if let Some(last_heartbeat) = read_modification_time(&dir.join(HEARTBEAT_FILE)).await {
         record_if_downtime(TimeRange { first: last_heartbeat, last: now }, tracker);
     }
 }
 
 /// Touches the file in `dir` until `stop`, and records the periods in which the process was suspended.
-pub(super) async fn run(dir: PathBuf, tracker: WatermarkTracker, clock: Clock, stop: CancellationToken) {
+pub(crate) async fn run(dir: PathBuf, tracker: WatermarkTracker, clock: Clock, stop: CancellationToken) {
     let file = dir.join(HEARTBEAT_FILE);
     touch(&file, clock.now()).await;
 

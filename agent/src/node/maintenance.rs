@@ -42,7 +42,7 @@ pub(super) async fn supervise_spool_thread(
 }
 
 /// Runs spool maintenance and updates the forecasts until `stop`.
-pub(super) async fn run_spool_maintenance(
+pub(crate) async fn run_spool_maintenance(
     spool: SpoolHandle,
     monitor: NodeMonitor,
     stop: CancellationToken,
@@ -91,7 +91,7 @@ pub(super) async fn watch_topology_fingerprint(monitor: NodeMonitor, stop: Cance
 }
 
 /// Reports the node's problems to the log, to systemd and to the next hops until `stop`.
-pub(super) async fn publish_problems(monitor: NodeMonitor, stop: CancellationToken) {
+pub(crate) async fn publish_problems(monitor: NodeMonitor, stop: CancellationToken) {
     let mut status_line = systemd::SystemdStatusLine::default();
     let mut ticker = interval(SELF_CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);

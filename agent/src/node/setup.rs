@@ -32,7 +32,7 @@ const TYPICAL_COMMIT_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub(crate) struct NodeSetup {
     pub(super) mesh: NodeMeshContext,
-    pub(super) node: monitor::NodeIdentity,
+    pub(crate) node: monitor::NodeIdentity,
     pub(super) listen: ListenSettings,
     pub(super) tls: Option<TlsServerSettings>,
     pub(super) client_tls: TlsClientSettings,

@@ -13,6 +13,8 @@
 mod broker;
 mod deployment;
 mod failover;
+mod faults;
+mod gate;
 mod node;
 mod restarts;
 mod situations;

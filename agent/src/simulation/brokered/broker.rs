@@ -2,26 +2,34 @@
 //! the real brokers behave the same way.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::connect::{CONNECT_TIMEOUT, UnreachableError};
 use forwarder::stomp::StompEndpointConnectError;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use topology::model::{Endpoint, reply_queue_name};
 
+use super::gate::Gate;
 use crate::simulation::links::SimulatedConnect;
 use crate::simulation::network::SimulatedNetwork;
 
 const DATA_QUEUE: &str = "/queue/graphite";
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// A broker with heartbeats closes a session that is silent for this long.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings and current faults of the broker.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BrokerBehaviour {
     pub(super) has_priorities: bool,
+    pub(super) has_heartbeats: bool,
     /// Whether unacknowledged messages return to the back of the queue, as in RabbitMQ 3 quorum queues.
     pub(super) requeues_at_back: bool,
     /// Whether a message may overtake a few others.
@@ -43,6 +51,10 @@ pub(super) struct SimulatedBroker {
     pub(super) ignored_at_first_node: Option<&'static str>,
     /// The most times that a message of the data queue was requeued.
     pub(super) max_redeliveries: u32,
+    /// The gate is closed while the broker hangs.
+    pub(super) process: Gate,
+    is_dead: bool,
+    revoked_logins: BTreeSet<String>,
     /// The nodes that cannot connect.
     unreachable_nodes: BTreeSet<String>,
     queues: BTreeMap<String, VecDeque<BrokerFrame>>,
@@ -198,11 +210,26 @@ impl SimulatedBroker {
     /// Closes the sessions of `node`, and rejects new ones until [`Self::restore_connectivity`].
     pub(super) fn disconnect_node(&mut self, node: &str) {
         self.unreachable_nodes.insert(node.to_owned());
+        self.close_sessions(|session| session.node == node);
+    }
 
+    /// Closes the sessions of `node`, and rejects its login until [`Self::restore_connectivity`].
+    pub(super) fn revoke_login(&mut self, node: &str) {
+        self.revoked_logins.insert(node.to_owned());
+        self.close_sessions(|session| session.node == node);
+    }
+
+    /// Closes all sessions, and refuses connections until [`Self::restore_connectivity`]. The queues are durable.
+    pub(super) fn kill(&mut self) {
+        self.is_dead = true;
+        self.close_sessions(|_| true);
+    }
+
+    fn close_sessions(&mut self, should_close: impl Fn(&BrokerSession) -> bool) {
         let session_ids: Vec<u64> = self
             .sessions
             .iter()
-            .filter(|(_, session)| session.node == node)
+            .filter(|(_, session)| should_close(session))
             .map(|(&id, _)| id)
             .collect();
         for session_id in session_ids {
@@ -212,6 +239,8 @@ impl SimulatedBroker {
 
     pub(super) fn restore_connectivity(&mut self) {
         self.unreachable_nodes.clear();
+        self.revoked_logins.clear();
+        self.is_dead = false;
     }
 
     fn close_session(&mut self, session_id: u64) {
@@ -267,6 +296,15 @@ impl SimulatedBroker {
         match frame.command.as_str() {
             command if !session.is_at_second_node && self.ignored_at_first_node == Some(command) => return,
             _ if is_forbidden => session.respond("ERROR\nmessage:ACCESS_REFUSED"),
+            "CONNECT" if self.revoked_logins.contains(&session.node) => {
+                session.respond("ERROR\nmessage:Bad CONNECT")
+            }
+            "CONNECT" if self.behaviour.has_heartbeats => {
+                let interval_ms = HEARTBEAT_INTERVAL.as_millis();
+                session.respond(&format!(
+                    "CONNECTED\nversion:1.2\nserver:simulated\nheart-beat:{interval_ms},{interval_ms}"
+                ));
+            }
             "CONNECT" => session.respond("CONNECTED\nversion:1.2\nserver:simulated"),
             "SEND" if is_queue_missing => return,
             "SEND" => self.publish(frame, is_reply),
@@ -359,12 +397,23 @@ impl SimulatedBroker {
 /// Opens the sessions of `node`, with the latency of `path`.
 #[derive(Clone)]
 pub(super) struct SimulatedBrokerConnector {
-    pub(super) broker: Arc<Mutex<SimulatedBroker>>,
-    pub(super) path: SimulatedNetwork,
+    broker: Arc<Mutex<SimulatedBroker>>,
+    path: SimulatedNetwork,
+    /// The firewall drops all packets while it is closed.
+    pub(super) firewall: Gate,
     pub(super) node: String,
 }
 
 impl SimulatedBrokerConnector {
+    pub(super) fn new(broker: Arc<Mutex<SimulatedBroker>>, path: SimulatedNetwork, node: &str) -> Self {
+        Self {
+            broker,
+            path,
+            firewall: Gate::default(),
+            node: node.to_owned(),
+        }
+    }
+
     async fn serve_session(self, stream: DuplexStream, is_at_second_node: bool) {
         let (reader, mut writer) = tokio::io::split(stream);
         let (outgoing, mut frames) = mpsc::channel(1_000_000);
@@ -379,13 +428,30 @@ impl SimulatedBrokerConnector {
             .sessions
             .insert(session_id, BrokerSession { node: self.node, is_at_second_node, outgoing });
 
+        let has_heartbeats = self.broker.lock().behaviour.has_heartbeats;
         let read_loop = async {
-            while let Some(frame) = BrokerFrame::read(&mut reader).await {
+            let max_silence = if has_heartbeats {
+                HEARTBEAT_TIMEOUT
+            } else {
+                Duration::MAX
+            };
+            loop {
+                let read = self.firewall.clone().run(BrokerFrame::read(&mut reader));
+                let Ok(Some(frame)) = timeout(max_silence, read).await else {
+                    break;
+                };
                 self.broker.lock().handle_frame(session_id, frame);
             }
         };
         let write_loop = async {
-            while let Some(frame) = frames.recv().await {
+            loop {
+                let frame = match timeout(HEARTBEAT_INTERVAL, frames.recv()).await {
+                    Ok(Some(frame)) => frame,
+                    Ok(None) => break,
+                    Err(_) if has_heartbeats => b"\n".to_vec(),
+                    Err(_) => continue,
+                };
+                self.firewall.wait_until_open().await;
                 writer.write_all(&frame).await.ok();
             }
         };
@@ -396,13 +462,31 @@ impl SimulatedBrokerConnector {
         }
 
         self.broker.lock().close_session(session_id);
+
+        // The client sees the end of the connection only once packets reach it.
+        self.firewall.wait_until_open().await;
     }
 }
 
 impl SimulatedConnect for SimulatedBrokerConnector {
     async fn open_stream(&self, endpoint: &Endpoint) -> Result<DuplexStream, StompEndpointConnectError> {
+        let unreachable = |kind: ErrorKind| UnreachableError {
+            endpoint: endpoint.clone(),
+            attempts: vec![(Some(SocketAddr::from(([127, 0, 0, 1], endpoint.port))), kind.into())],
+        };
+        if timeout(CONNECT_TIMEOUT, self.firewall.wait_until_open())
+            .await
+            .is_err()
+        {
+            return Err(unreachable(ErrorKind::TimedOut).into());
+        }
+        if self.broker.lock().is_dead {
+            return Err(unreachable(ErrorKind::ConnectionRefused).into());
+        }
+
+        let process = self.broker.lock().process.clone();
         let [client_stream, server_stream] = self.path.open_stream_pair();
-        spawn_local(self.clone().serve_session(server_stream, endpoint.host == "eu-2"));
+        spawn_local(process.run(self.clone().serve_session(server_stream, endpoint.host == "eu-2")));
         Ok(client_stream)
     }
 }

@@ -32,9 +32,9 @@ pub(super) const LARGE_SPOOL_BYTES: u64 = 32 << 20;
 pub(super) const SMALL_SPOOL_BYTES: u64 = 1 << 20;
 const MAX_BATCH_LINES: usize = 1000;
 /// The one-way latency between a consumer and the broker.
-const LAN_LATENCY: Duration = Duration::from_millis(1);
+pub(super) const LAN_LATENCY: Duration = Duration::from_millis(1);
 /// The one-way latency between a site and the broker.
-const WAN_LATENCY: Duration = Duration::from_millis(50);
+pub(super) const WAN_LATENCY: Duration = Duration::from_millis(50);
 const WATERMARK_UPDATE_INTERVAL_SECONDS: u32 = 10;
 const WATERMARK_SAVE_INTERVAL_SECONDS: u32 = 60;
 
@@ -101,11 +101,7 @@ impl SimulatedDeployment {
             let is_site = SITES.contains(&name);
             let path = if is_site { wan.clone() } else { lan.clone() };
             let host = SimulatedHost {
-                connector: SimulatedBrokerConnector {
-                    broker: Arc::clone(&broker),
-                    path,
-                    node: name.to_owned(),
-                },
+                connector: SimulatedBrokerConnector::new(Arc::clone(&broker), path, name),
                 graphite: graphite.clone(),
                 clock: Clock::manual(Arc::clone(&now_ms)),
                 dir: dir.path().join(name),

@@ -1,0 +1,138 @@
+//! Breaks each component of the reference deployment in turn, and checks what an operator sees. The links, watermarks,
+//! health reports, status monitors and the survey's evaluation are production code. Each row asserts:
+//!
+//! - `/mesh` never blames a healthy component.
+//! - After [`DETECTION_TIME`], it shows exactly one problem and one box or edge at fault per broken component.
+//! - After the repair, neither `/mesh` nor any node's status raises anything new.
+//! - The deployment ends up healthy, and Graphite has every line.
+
+mod checks;
+mod deployment;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use self::checks::Timeline;
+use self::deployment::Fault::{
+    self, CutOff, CutOffFromBroker, CutOffFromGraphite, Dead, FastClock, Hung, SlowClock, WrongPassword,
+};
+use self::deployment::{BROKER, CONSUMER_1, CONSUMER_2, DMZ, GRAPHITE, ReferenceDeployment, SA, US};
+use crate::simulation::{number_from_env, run_in_virtual_time};
+use crate::status::problems::Component;
+
+const STARTUP_TIME: Duration = Duration::from_secs(90);
+const DETECTION_TIME: Duration = Duration::from_secs(4 * 60);
+const FAULT_DURATION: Duration = Duration::from_secs(6 * 60);
+const RECOVERY_TIME: Duration = Duration::from_secs(4 * 60);
+
+/// Defines one test per row: `name: [faults] => [components at fault];`.
+macro_rules! fault_table {
+    ($($name:ident: $faults:expr => $culprits:expr;)*) => {$(
+        #[test]
+        #[ignore = "slow; tests/run includes it"]
+        fn $name() {
+            let seed = number_from_env("PACKETBOAT_SEED").unwrap_or_default();
+            run_in_virtual_time(seed, break_and_repair(&$faults, BTreeSet::from($culprits)));
+        }
+    )*};
+}
+
+fault_table! {
+    healthy:                        []                               => [];
+
+    site_dead:                      [Dead(US)]                       => [node(US)];
+    site_hung:                      [Hung(US)]                       => [node(US)];
+    site_cut_off:                   [CutOff(US)]                     => [node(US)];
+    site_cut_off_from_broker:       [CutOffFromBroker(US)]           => [path(US, BROKER)];
+    site_wrong_password:            [WrongPassword(US)]              => [node(US)];
+    site_slow_clock:                [SlowClock(US)]                  => [node(US)];
+    site_fast_clock:                [FastClock(US)]                  => [node(US)];
+
+    dmz_dead:                       [Dead(DMZ)]                      => [node(DMZ)];
+    dmz_hung:                       [Hung(DMZ)]                      => [node(DMZ)];
+    dmz_cut_off:                    [CutOff(DMZ)]                    => [node(DMZ)];
+    dmz_wrong_password:             [WrongPassword(DMZ)]             => [node(DMZ)];
+    dmz_slow_clock:                 [SlowClock(DMZ)]                 => [node(DMZ)];
+    dmz_fast_clock:                 [FastClock(DMZ)]                 => [node(DMZ)];
+
+    broker_dead:                    [Dead(BROKER)]                   => [broker()];
+    broker_hung:                    [Hung(BROKER)]                   => [broker()];
+    broker_cut_off:                 [CutOff(BROKER)]                 => [broker()];
+
+    consumer_dead:                  [Dead(CONSUMER_2)]               => [node(CONSUMER_2)];
+    consumer_hung:                  [Hung(CONSUMER_2)]               => [node(CONSUMER_2)];
+    consumer_cut_off:               [CutOff(CONSUMER_2)]             => [node(CONSUMER_2)];
+    consumer_cut_off_from_broker:   [CutOffFromBroker(CONSUMER_2)]   => [path(CONSUMER_2, BROKER)];
+    consumer_cut_off_from_graphite: [CutOffFromGraphite(CONSUMER_2)] => [path(CONSUMER_2, GRAPHITE)];
+    consumer_wrong_password:        [WrongPassword(CONSUMER_2)]      => [node(CONSUMER_2)];
+    consumer_slow_clock:            [SlowClock(CONSUMER_2)]          => [node(CONSUMER_2)];
+    consumer_fast_clock:            [FastClock(CONSUMER_2)]          => [node(CONSUMER_2)];
+    surveyor_fast_clock:            [FastClock(CONSUMER_1)]          => [node(CONSUMER_1)];
+
+    graphite_dead:                  [Dead(GRAPHITE)]                 => [graphite()];
+    graphite_hung:                  [Hung(GRAPHITE)]                 => [graphite()];
+    graphite_cut_off:               [CutOff(GRAPHITE)]               => [graphite()];
+
+    two_sites:             [WrongPassword(US), CutOff(DMZ)]       => [node(US), node(DMZ)];
+    site_and_graphite:     [Dead(SA), Dead(GRAPHITE)]             => [node(SA), graphite()];
+    path_and_graphite:     [CutOffFromBroker(US), Hung(GRAPHITE)] => [path(US, BROKER), graphite()];
+    dmz_and_consumer:      [Dead(DMZ), Hung(CONSUMER_2)]          => [node(DMZ), node(CONSUMER_2)];
+    clock_and_broker:      [SlowClock(SA), Dead(BROKER)]          => [node(SA), broker()];
+    broker_and_graphite:   [Dead(BROKER), Dead(GRAPHITE)]         => [broker(), graphite()];
+}
+
+fn node(name: &str) -> Component {
+    Component::node(name)
+}
+
+fn path(node: &str, remote: &str) -> Component {
+    Component::path(node, remote)
+}
+
+fn broker() -> Component {
+    Component::broker(BROKER)
+}
+
+fn graphite() -> Component {
+    Component::database(GRAPHITE)
+}
+
+async fn break_and_repair(faults: &[Fault], culprits: BTreeSet<Component>) {
+    let mut deployment = ReferenceDeployment::start().await;
+    let mut timeline = Timeline::default();
+
+    let started_at = Instant::now();
+    let mut seen = deployment.tick().await;
+    while started_at.elapsed() < STARTUP_TIME {
+        seen = deployment.tick().await;
+    }
+    timeline.record("start", started_at, &seen, checks::check_healthy(&seen));
+
+    let broken_at = Instant::now();
+    for &fault in faults {
+        deployment.inject(fault, FAULT_DURATION).await;
+    }
+    while broken_at.elapsed() < FAULT_DURATION {
+        seen = deployment.tick().await;
+        let violations = if broken_at.elapsed() < DETECTION_TIME {
+            checks::check_blames_only(&seen, &culprits)
+        } else {
+            checks::check_blames_exactly(&seen, &culprits)
+        };
+        timeline.record("fault", broken_at, &seen, violations);
+    }
+
+    let repaired_at = Instant::now();
+    deployment.repair().await;
+    while repaired_at.elapsed() < RECOVERY_TIME {
+        let previous = seen;
+        seen = deployment.tick().await;
+        timeline.record("repair", repaired_at, &seen, checks::check_nothing_new(&previous, &seen));
+    }
+    timeline.record("end", repaired_at, &seen, checks::check_healthy(&seen));
+
+    timeline.assert_no_violations();
+    assert_eq!(deployment.missing_lines(), 0);
+}

@@ -1,0 +1,211 @@
+//! The rules for what an operator may see. Each check returns its violations, so that a failure can show the whole run.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+
+use super::deployment::Observation;
+use crate::delivery::watermark::SiteWatermarkStatus;
+use crate::status::NodeKind;
+use crate::status::problems::{Component, ProblemKind, Severity, StatusProblem};
+use crate::survey::overview::HealthLevel;
+
+const MESH_PAGE: &str = "/mesh";
+
+/// A warning or critical problem that blames one component.
+struct Alarm<'a> {
+    /// [`MESH_PAGE`], or the node whose status shows it.
+    shown_by: &'static str,
+    component: &'a Component,
+    problem: &'a StatusProblem,
+}
+
+impl Alarm<'_> {
+    fn summary(&self) -> String {
+        let StatusProblem { severity, kind, .. } = self.problem;
+        format!("{}: {severity} {kind} of {}", self.shown_by, self.component)
+    }
+}
+
+fn alarms(seen: &Observation) -> Vec<Alarm<'_>> {
+    let mut alarms = Vec::new();
+    for entry in &seen.mesh.problems {
+        for component in &entry.components {
+            alarms.push(Alarm { shown_by: MESH_PAGE, component, problem: &entry.problem });
+        }
+    }
+    for (name, status) in &seen.statuses {
+        for problem in &status.problems {
+            alarms.push(Alarm { shown_by: name, component: &problem.component, problem });
+        }
+    }
+
+    alarms.retain(|alarm| alarm.problem.severity != Severity::Info);
+    alarms
+}
+
+/// The components that the problems on `/mesh` blame, sorted, once per problem.
+fn blamed_components(seen: &Observation) -> Vec<&Component> {
+    let mut components: Vec<_> = seen
+        .mesh
+        .problems
+        .iter()
+        .flat_map(|entry| &entry.components)
+        .collect();
+    components.sort();
+    components
+}
+
+/// The boxes and edges that `/mesh` draws as being at fault.
+fn drawn_at_fault(seen: &Observation) -> BTreeSet<Component> {
+    let mut components = BTreeSet::new();
+    for node in &seen.mesh.nodes {
+        if node.level <= HealthLevel::Warning && !node.impact.is_affected {
+            components.insert(match node.kind {
+                NodeKind::Broker => Component::broker(&node.name),
+                _ => Component::node(&node.name),
+            });
+        }
+    }
+    for database in &seen.mesh.databases {
+        if database.rating.level <= HealthLevel::Warning && !database.rating.impact.is_affected {
+            components.insert(Component::database(&database.database.name));
+        }
+    }
+    for edge in &seen.mesh.edges {
+        if edge.rating.level <= HealthLevel::Warning && !edge.rating.impact.is_affected {
+            components.insert(Component::path(&edge.node, &edge.remote.name));
+        }
+    }
+    components
+}
+
+/// The sites that a consumer reports as stalled, which is what fires `PacketboatDataLate`.
+fn stalled_sites(seen: &Observation) -> BTreeSet<&str> {
+    seen.statuses
+        .values()
+        .flat_map(|status| &status.watermarks)
+        .filter(|watermark| watermark.state == SiteWatermarkStatus::Stalled)
+        .map(|watermark| watermark.origin.as_str())
+        .collect()
+}
+
+/// Checks that nothing is raised anywhere, and that every node is known to be healthy.
+pub(super) fn check_healthy(seen: &Observation) -> Vec<String> {
+    let mut violations: Vec<_> = alarms(seen).iter().map(Alarm::summary).collect();
+    for node in &seen.mesh.nodes {
+        if node.level != HealthLevel::Ok {
+            violations.push(format!("{} is {}", node.name, node.level));
+        }
+    }
+    violations
+}
+
+/// Checks that `/mesh` blames nothing but the `culprits`, which it may not have detected yet.
+pub(super) fn check_blames_only(seen: &Observation, culprits: &BTreeSet<Component>) -> Vec<String> {
+    let mut blamed = drawn_at_fault(seen);
+    blamed.extend(blamed_components(seen).into_iter().cloned());
+    blamed.extend(seen.mesh.nodes.iter().filter_map(|node| node.impact.cause.clone()));
+
+    blamed
+        .difference(culprits)
+        .map(|component| format!("{component} is blamed"))
+        .collect()
+}
+
+/// Checks that `/mesh` has one problem and one box or edge at fault for each of the `culprits`, and no others.
+pub(super) fn check_blames_exactly(seen: &Observation, culprits: &BTreeSet<Component>) -> Vec<String> {
+    let blamed = blamed_components(seen);
+    let drawn = drawn_at_fault(seen);
+
+    let mut violations = check_blames_only(seen, culprits);
+    for culprit in culprits {
+        let problem_count = blamed.iter().filter(|&&component| component == culprit).count();
+        if problem_count != 1 {
+            violations.push(format!("{culprit} has {problem_count} problems"));
+        }
+        if !drawn.contains(culprit) {
+            violations.push(format!("{culprit} is not drawn at fault"));
+        }
+    }
+    violations
+}
+
+/// Checks that nothing has appeared or become worse since the `previous` tick. A problem may turn into the warning that
+/// the mesh is catching up, which blames no component.
+pub(super) fn check_nothing_new(previous: &Observation, seen: &Observation) -> Vec<String> {
+    let previous_alarms = alarms(previous);
+    let mut violations = Vec::new();
+
+    for alarm in alarms(seen) {
+        let is_recovering =
+            matches!(alarm.problem.kind, ProblemKind::Recovering | ProblemKind::SiteCatchingUp)
+                && alarm.problem.severity == Severity::Warning
+                && *alarm.component == Component::mesh();
+        let is_known = previous_alarms.iter().any(|earlier| {
+            earlier.shown_by == alarm.shown_by
+                && (is_recovering || earlier.component == alarm.component)
+                && earlier.problem.severity <= alarm.problem.severity
+        });
+        // A node that was dead or hung showed nothing. Its problem was that it was down.
+        let was_down = alarm.shown_by != MESH_PAGE && !previous.statuses.contains_key(alarm.shown_by);
+        let is_back_from_downtime = was_down && is_recovering;
+        if !is_known && !is_back_from_downtime {
+            violations.push(format!("new on {}", alarm.summary()));
+        }
+    }
+
+    for component in drawn_at_fault(seen).difference(&drawn_at_fault(previous)) {
+        violations.push(format!("{component} is newly drawn at fault"));
+    }
+    for site in stalled_sites(seen).difference(&stalled_sites(previous)) {
+        violations.push(format!("{site} is newly stalled"));
+    }
+    violations
+}
+
+/// The timeline lists when each alarm and each violation appeared and disappeared during a run.
+#[derive(Default)]
+pub(super) struct Timeline {
+    lines: Vec<String>,
+    active: BTreeSet<String>,
+    has_violations: bool,
+}
+
+impl Timeline {
+    /// Records one tick of the `phase` that began at `start`.
+    pub(super) fn record(
+        &mut self,
+        phase: &str,
+        start: Instant,
+        seen: &Observation,
+        violations: Vec<String>,
+    ) {
+        let time = format!("{phase} +{}s", start.elapsed().as_secs());
+        self.has_violations |= !violations.is_empty();
+
+        let previous = std::mem::take(&mut self.active);
+        for alarm in alarms(seen) {
+            let summary = alarm.summary();
+            if !previous.contains(&summary) {
+                self.lines.push(format!("{time} {summary}: {}", alarm.problem.text));
+            }
+            self.active.insert(summary);
+        }
+        for violation in violations {
+            let summary = format!("VIOLATION: {violation}");
+            if !previous.contains(&summary) {
+                self.lines.push(format!("{time} {summary}"));
+            }
+            self.active.insert(summary);
+        }
+
+        for summary in previous.difference(&self.active) {
+            self.lines.push(format!("{time} cleared {summary}"));
+        }
+    }
+
+    pub(super) fn assert_no_violations(&self) {
+        assert!(!self.has_violations, "{}", self.lines.join("\n"));
+    }
+}

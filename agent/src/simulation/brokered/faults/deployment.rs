@@ -1,0 +1,341 @@
+//! The deployment of `docs/reference-deployment.md` with running status monitors, and the faults that it can have.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use forwarder::{Clock, TimeRange, WallTime};
+use parking_lot::Mutex;
+use spool::{RawBatch, ReadConsistency};
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
+use topology::Topology;
+use topology::model::Mesh;
+
+use crate::node::watermark_updater::WATERMARK_UPDATE_INTERVAL;
+use crate::simulation::brokered::broker::{SimulatedBroker, SimulatedBrokerConnector};
+use crate::simulation::brokered::deployment::{LAN_LATENCY, LARGE_SPOOL_BYTES, WAN_LATENCY};
+use crate::simulation::brokered::node::{SimulatedHost, SimulatedNode};
+use crate::simulation::create_spool_dir;
+use crate::simulation::graphite::site_sample;
+use crate::simulation::mesh::START_TIME_MS;
+use crate::simulation::network::SimulatedNetwork;
+use crate::simulation::scenario::{InjectedFaultKind, Scenario};
+use crate::status::NodeStatus;
+use crate::survey::SurveyHistory;
+use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
+use crate::survey::overview::MeshOverview;
+use crate::survey::results::SurveyResults;
+
+pub(super) const US: &str = "us";
+pub(super) const SA: &str = "sa";
+pub(super) const DMZ: &str = "dmz";
+pub(super) const BROKER: &str = "eu";
+/// The first consumer also serves `/mesh`.
+pub(super) const CONSUMER_1: &str = "consumer-1";
+pub(super) const CONSUMER_2: &str = "consumer-2";
+pub(super) const GRAPHITE: &str = "graphite:3000";
+
+const SITES: [&str; 3] = [US, SA, DMZ];
+const CONSUMERS: [&str; 2] = [CONSUMER_1, CONSUMER_2];
+
+const TOPOLOGY: &str = "
+mesh: acme
+brokers:
+  eu: { urls: [stomp://mq], acks: end-to-end }
+agents:
+  us: { host: us, forward: { to: eu, encoding: zstd } }
+  sa: { host: sa, forward: { to: eu, encoding: zstd } }
+  dmz: { host: dmz, forward: { to: eu, encoding: zstd } }
+consumers:
+  consumer-1: { host: consumer-1, from: eu, graphite: ['graphite:3000'] }
+  consumer-2: { host: consumer-2, from: eu, graphite: ['graphite:3000'] }
+";
+
+/// In each tick, every site accepts one batch and every node updates its watermarks.
+pub(super) const TICK: Duration = WATERMARK_UPDATE_INTERVAL;
+const LINES_PER_BATCH: usize = 10;
+const CLOCK_ERROR_MS: i64 = 10 * 60 * 1000;
+
+/// A fault, with the name of the component that has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    /// The process is killed, and its host refuses connections.
+    Dead(&'static str),
+    /// The process is suspended, and its host still accepts connections.
+    Hung(&'static str),
+    /// All packets to and from the host are dropped.
+    CutOff(&'static str),
+    /// Only the packets between the node and the broker are dropped.
+    CutOffFromBroker(&'static str),
+    CutOffFromGraphite(&'static str),
+    /// The broker closes the node's sessions and rejects its login.
+    WrongPassword(&'static str),
+    /// The host's clock is stepped by ten minutes.
+    SlowClock(&'static str),
+    FastClock(&'static str),
+}
+
+/// What an operator can see at one time.
+pub(super) struct Observation {
+    /// `/mesh.json` on the first consumer.
+    pub(super) mesh: MeshOverview,
+    /// `/status.json` of each node that responds on its own host.
+    pub(super) statuses: BTreeMap<&'static str, NodeStatus>,
+}
+
+pub(super) struct ReferenceDeployment {
+    topology: Mesh,
+    broker: Arc<Mutex<SimulatedBroker>>,
+    /// Each host has its own path to Graphite, which also records the lines that arrive through it.
+    hosts: BTreeMap<&'static str, SimulatedHost>,
+    clock_errors_ms: BTreeMap<&'static str, Arc<AtomicI64>>,
+    nodes: BTreeMap<&'static str, SimulatedNode>,
+    faults: Vec<Fault>,
+    survey_history: SurveyHistory,
+    accepted_lines: usize,
+    _dir: TempDir,
+}
+
+/// Creates a clock that follows virtual time, and whose wall time is off by `error_ms`.
+fn steppable_clock(error_ms: Arc<AtomicI64>) -> Clock {
+    let started_at = Instant::now();
+    let true_ms = move || (WallTime(START_TIME_MS) + started_at.elapsed()).0;
+    Clock::new(move || true_ms() + error_ms.load(Ordering::Relaxed), true_ms)
+}
+
+impl ReferenceDeployment {
+    pub(super) async fn start() -> Self {
+        let dir = create_spool_dir();
+        let broker = Arc::new(Mutex::new(SimulatedBroker::default()));
+        broker.lock().behaviour.has_heartbeats = true;
+
+        let mut hosts = BTreeMap::new();
+        let mut clock_errors_ms = BTreeMap::new();
+        for name in CONSUMERS.into_iter().chain(SITES) {
+            let latency = if SITES.contains(&name) {
+                WAN_LATENCY
+            } else {
+                LAN_LATENCY
+            };
+            let network = SimulatedNetwork::start(&Scenario { latency, ..Scenario::default() });
+            let path_to_broker = SimulatedNetwork::start(&Scenario { latency, ..Scenario::default() });
+            let clock_error_ms = Arc::default();
+
+            let host = SimulatedHost {
+                connector: SimulatedBrokerConnector::new(Arc::clone(&broker), path_to_broker, name),
+                graphite: network,
+                clock: steppable_clock(Arc::clone(&clock_error_ms)),
+                dir: dir.path().join(name),
+                spool_bytes: LARGE_SPOOL_BYTES,
+                watermark_snapshot: Default::default(),
+                replay_state: Default::default(),
+            };
+            hosts.insert(name, host);
+            clock_errors_ms.insert(name, clock_error_ms);
+        }
+
+        let mut deployment = Self {
+            topology: Topology::parse(TOPOLOGY).unwrap(),
+            broker,
+            hosts,
+            clock_errors_ms,
+            nodes: BTreeMap::new(),
+            faults: Vec::new(),
+            survey_history: SurveyHistory::default(),
+            accepted_lines: 0,
+            _dir: dir,
+        };
+        deployment.start_missing_nodes().await;
+        deployment
+    }
+
+    async fn start_missing_nodes(&mut self) {
+        for (name, host) in &self.hosts {
+            if !self.nodes.contains_key(name) {
+                let mut node = SimulatedNode::start(host.clone(), &self.topology);
+                node.start_monitoring().await;
+                self.nodes.insert(name, node);
+            }
+        }
+    }
+
+    /// Starts `fault`. The caller must call [`Self::repair`] after `duration`.
+    pub(super) async fn inject(&mut self, fault: Fault, duration: Duration) {
+        self.faults.push(fault);
+        let break_graphite_for = |nodes: &[&str], kind| {
+            for name in nodes {
+                self.hosts[name].graphite.inject_fault(kind, duration);
+            }
+        };
+
+        match fault {
+            Fault::Dead(GRAPHITE) => break_graphite_for(&CONSUMERS, InjectedFaultKind::Kill),
+            Fault::Hung(GRAPHITE) => break_graphite_for(&CONSUMERS, InjectedFaultKind::Freeze),
+            Fault::CutOff(GRAPHITE) => break_graphite_for(&CONSUMERS, InjectedFaultKind::NetworkOutage),
+
+            Fault::Dead(BROKER) => self.broker.lock().kill(),
+            Fault::Hung(BROKER) => self.broker.lock().process.set_closed(true),
+            Fault::CutOff(BROKER) => {
+                for host in self.hosts.values() {
+                    host.connector.firewall.set_closed(true);
+                }
+            }
+
+            Fault::Dead(name) => self.kill_node(name).await,
+            Fault::Hung(name) => self.nodes[name].process.set_closed(true),
+            Fault::CutOff(name) => {
+                self.hosts[name].connector.firewall.set_closed(true);
+                break_graphite_for(&[name], InjectedFaultKind::NetworkOutage);
+            }
+            Fault::CutOffFromBroker(name) => self.hosts[name].connector.firewall.set_closed(true),
+            Fault::CutOffFromGraphite(name) => break_graphite_for(&[name], InjectedFaultKind::NetworkOutage),
+            Fault::WrongPassword(name) => self.broker.lock().revoke_login(name),
+            Fault::SlowClock(name) => self.clock_errors_ms[name].store(-CLOCK_ERROR_MS, Ordering::Relaxed),
+            Fault::FastClock(name) => self.clock_errors_ms[name].store(CLOCK_ERROR_MS, Ordering::Relaxed),
+        }
+    }
+
+    async fn kill_node(&mut self, name: &str) {
+        let node = self.nodes.remove(name).unwrap();
+        let host = self.hosts.get_mut(name).unwrap();
+        host.watermark_snapshot = node.delivery.watermarks.snapshot_for_file();
+        host.replay_state = node.delivery.replays.state();
+        node.kill().await;
+    }
+
+    /// Ends all faults.
+    pub(super) async fn repair(&mut self) {
+        self.faults.clear();
+        self.broker.lock().restore_connectivity();
+        self.broker.lock().process.set_closed(false);
+        self.start_missing_nodes().await;
+
+        for (name, host) in &self.hosts {
+            host.connector.firewall.set_closed(false);
+            self.clock_errors_ms[name].store(0, Ordering::Relaxed);
+            self.nodes[name].process.set_closed(false);
+        }
+    }
+
+    /// The node `name`, unless it is dead or hung.
+    fn live_node(&self, name: &str) -> Option<&SimulatedNode> {
+        self.nodes.get(name).filter(|node| !node.process.is_closed())
+    }
+
+    /// Runs for one [`TICK`], and returns what an operator sees then.
+    pub(super) async fn tick(&mut self) -> Observation {
+        let end = sleep(TICK);
+        for site in 0..SITES.len() {
+            self.accept_batch(site).await;
+        }
+
+        sleep(TICK / 2).await;
+        self.query_competitor(CONSUMER_1, CONSUMER_2);
+        self.query_competitor(CONSUMER_2, CONSUMER_1);
+        for node in self.nodes.values_mut() {
+            if !node.process.is_closed() {
+                node.updater.update().await;
+            }
+        }
+
+        end.await;
+        self.observe().await
+    }
+
+    async fn accept_batch(&mut self, site: usize) {
+        let Some(node) = self.live_node(SITES[site]) else {
+            return;
+        };
+
+        let numbers = self.accepted_lines..self.accepted_lines + LINES_PER_BATCH;
+        let text: String = numbers.map(|number| site_sample(site, number)).collect();
+        let batch = RawBatch {
+            raw: text.into_bytes(),
+            lines: LINES_PER_BATCH.try_into().unwrap(),
+            accepted_at: TimeRange::from_instant(self.hosts[SITES[site]].clock.now()),
+            ..RawBatch::default()
+        };
+        node.spool.write(batch.seal(0)).await.unwrap();
+        self.accepted_lines += LINES_PER_BATCH;
+    }
+
+    /// The error of an HTTP request from the node `client` to the node `server`, if it fails.
+    fn query_error(&self, client: &str, server: &'static str) -> Option<NodeQueryError> {
+        let is_cut_off = self
+            .faults
+            .iter()
+            .any(|fault| matches!(fault, Fault::CutOff(name) if [client, server].contains(name)));
+
+        let (kind, text) = if server == DMZ {
+            (NodeQueryErrorKind::NotExposed, "it listens on loopback only, on another machine")
+        } else if is_cut_off {
+            (NodeQueryErrorKind::Unreachable, "no response within 3s")
+        } else if self.faults.contains(&Fault::Dead(server)) {
+            (NodeQueryErrorKind::ConnectionRefused, "connection refused")
+        } else if self.faults.contains(&Fault::Hung(server)) {
+            (NodeQueryErrorKind::Unresponsive, "no response within 3s")
+        } else {
+            return None;
+        };
+        Some(NodeQueryError { kind, text: text.to_owned() })
+    }
+
+    fn query_competitor(&self, consumer: &str, competitor: &'static str) {
+        let Some(node) = self.live_node(consumer) else { return };
+        let tracker = &node.delivery.watermarks;
+        let now = self.hosts[consumer].clock.now();
+        if !tracker.should_query_competitors(now) {
+            return;
+        }
+
+        if let Some(error) = self.query_error(consumer, competitor) {
+            tracker.set_competitor_query_errors([(competitor.to_owned(), error.text)].into());
+        } else {
+            tracker
+                .merge_snapshot(self.nodes[competitor].delivery.watermarks.snapshot_for_competitors(), now);
+            tracker.set_competitor_query_errors(Default::default());
+        }
+    }
+
+    async fn observe(&self) -> Observation {
+        let mut statuses = BTreeMap::new();
+        for &name in self.hosts.keys() {
+            if let Some(node) = self.live_node(name) {
+                statuses.insert(name, node.monitor.read_status(ReadConsistency::Recent).await.unwrap());
+            }
+        }
+
+        let roster = self.topology.roster();
+        let mut results = SurveyResults::new(&roster);
+        for &name in self.hosts.keys() {
+            if name == CONSUMER_1 {
+                results.record_local_response(name, Ok(&statuses[name]));
+            } else if let Some(error) = self.query_error(CONSUMER_1, name) {
+                results.record_local_response(name, Err(&error));
+            } else {
+                // The survey sees only the fields that are serialized.
+                let json = serde_json::to_string(&statuses[name]).unwrap();
+                results.record_local_response(name, Ok(&serde_json::from_str(&json).unwrap()));
+            }
+        }
+
+        let now = self.hosts[CONSUMER_1].clock.now();
+        self.survey_history.record_results_and_fill_gaps(&mut results, now);
+        let mesh = MeshOverview::from_results(&self.topology.name, results, now);
+        Observation { mesh, statuses }
+    }
+
+    /// The number of accepted lines that Graphite has not read, or has lost with its cache.
+    pub(super) fn missing_lines(&self) -> usize {
+        let is_stored = |number| {
+            CONSUMERS.iter().any(|name| {
+                self.hosts[name].graphite.with_ledger(|ledger| {
+                    ledger.contains_line(number) && !ledger.lost_lines.contains(&number)
+                })
+            })
+        };
+        (0..self.accepted_lines).filter(|&number| !is_stored(number)).count()
+    }
+}

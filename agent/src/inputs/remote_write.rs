@@ -19,7 +19,6 @@ use forwarder::remote_write::{
 use line::InputKind;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
-use topology::text::pluralize;
 
 use self::head::{IncomingWriteOptions, RemoteWriteCompression};
 use self::pipeline::{
@@ -269,11 +268,7 @@ fn samples_written_response(request: &RequestReadyToCommit) -> Response {
         return (StatusCode::NO_CONTENT, headers).into_response();
     }
 
-    let count = stats.floats + stats.histograms;
-    let text = format!(
-        "{}; {count} {} accepted\n",
-        request.describe_rejections(),
-        pluralize(count, "sample", "samples")
-    );
+    let text =
+        format!("{}; {} samples accepted\n", request.describe_rejections(), stats.floats + stats.histograms);
     (StatusCode::BAD_REQUEST, headers, text).into_response()
 }

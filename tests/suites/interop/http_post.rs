@@ -140,7 +140,10 @@ fn a_bad_request_gets_a_helpful_response() {
     let fixture = HttpPostAgent::start(&[]);
 
     let (status, text) = fixture.post_with_curl("/", &[], b"good 1 1700000000\nbad one two\n");
-    assert_eq!((status, &*text), (200, "1 metric accepted\n1 line rejected, such as:\nvalue: bad one two\n"));
+    assert_eq!(
+        (status, &*text),
+        (200, "1 metrics accepted\n1 lines rejected, such as:\nvalue: bad one two\n")
+    );
     assert_eq!(fixture.post_with_curl("/", &[], b"nonsense\n").0, 400);
 
     let (status, text) = fixture.post_with_curl("/queue/x", &[], b"a 1\n");

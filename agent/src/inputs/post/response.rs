@@ -9,7 +9,6 @@ use forwarder::stomp::DRAINED_MESSAGE;
 use line::{RejectedLine, ValidatedLines};
 use spool::CommitError;
 use topology::text::EscapedBytes;
-use topology::text::pluralize;
 
 use super::body::BODY_IDLE_TIMEOUT;
 use crate::users::AuthenticationError;
@@ -136,12 +135,7 @@ impl HttpIngestSummary {
         }
 
         // Writing into a String cannot fail.
-        _ = writeln!(
-            text,
-            "{} {} rejected, such as:",
-            self.rejected_lines,
-            pluralize(self.rejected_lines, "line", "lines")
-        );
+        _ = writeln!(text, "{} lines rejected, such as:", self.rejected_lines);
         for RejectedLine { reason, line } in &self.rejected_examples {
             let hint = line::rejection_hint(reason.as_str(), line)
                 .map(|hint| format!(" ({hint})"))
@@ -156,14 +150,12 @@ impl HttpIngestSummary {
         let accepted_lines = self.accepted_lines.saturating_sub(self.over_limit_lines);
         let rejected_lines = self.rejected_lines + self.over_limit_lines;
 
-        let metrics = pluralize(accepted_lines, "metric", "metrics");
-        let mut text = format!("{accepted_lines} {metrics} accepted\n{}", self.describe_rejections());
+        let mut text = format!("{accepted_lines} metrics accepted\n{}", self.describe_rejections());
         if self.over_limit_lines > 0 {
             _ = writeln!(
                 text,
-                "{} {} rejected: new series over `limits.series_per_client`",
-                self.over_limit_lines,
-                pluralize(self.over_limit_lines, "line", "lines")
+                "{} lines rejected: new series over `limits.series_per_client`",
+                self.over_limit_lines
             );
         }
 

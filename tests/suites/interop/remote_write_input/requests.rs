@@ -264,7 +264,7 @@ fn data_that_can_never_be_accepted_get_4xx_and_are_counted() {
         response
             .0
             .body()
-            .starts_with("1 line rejected, such as: too_long: long;a=xxx"),
+            .starts_with("1 lines rejected, such as: too_long: long;a=xxx"),
         "{}",
         response.0.body()
     );

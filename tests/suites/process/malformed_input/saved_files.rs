@@ -184,7 +184,10 @@ fn a_text_in_blocks_over_udp_makes_no_wrong_metric() {
 fn each_queue_has_a_path() {
     let agent = AllInputsAgent::start(ScratchDir::new("paths"), &[]);
     for path in ["/billing", "/queue/gr%C3%B6%C3%9Fe"] {
-        assert!(send_post(agent.post_address(), path, "", b"a 1").ends_with("1 metric accepted\n"), "{path}");
+        assert!(
+            send_post(agent.post_address(), path, "", b"a 1").ends_with("1 metrics accepted\n"),
+            "{path}"
+        );
     }
 
     assert!(

@@ -175,6 +175,10 @@ impl FeedWatermarkState {
     pub(super) fn merge_checkpoint(&mut self, checkpoint: FeedWatermarkCheckpoint, now: WallTime) {
         self.checkpoint.unverified.merge(checkpoint.unverified);
 
+        // A competitor with a later watermark has received a later claim.
+        self.latest_claims
+            .retain(|origin, _| checkpoint.watermarks.get(origin) <= self.checkpoint.watermarks.get(origin));
+
         let effective_claim = WatermarkClaim { times: checkpoint.watermarks, ..checkpoint.effective_claim };
         self.apply_watermark(checkpoint.effective_sent_at, effective_claim, now);
 

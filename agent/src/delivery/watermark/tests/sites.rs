@@ -424,3 +424,17 @@ fn the_gap_of_a_dead_agent_is_permanent_and_the_gap_of_a_cut_link_is_filled() {
         assert_eq!(node.watermark_tracker.downtimes(), us.watermark_tracker.downtimes());
     }
 }
+
+#[test]
+fn a_site_with_a_slow_clock_is_current_if_a_competitor_gets_its_watermarks() {
+    let [mut us, mut c1, c2] = ["us", "c1", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
+    set_sender_clock(&c1, "us", -600);
+    c1.receive_from_broker(&us.update(&SeqRangeSet::default(), at_second(400)), at_second(1000));
+
+    for second in (1010..1400).step_by(10) {
+        let now = at_second(second);
+        c2.receive_from_broker(&us.update(&SeqRangeSet::default(), at_second(second - 600)), now);
+        c1.query_competitor(&c2, now);
+        assert_eq!(c1.update_and_view(now).state, Current, "{second}");
+    }
+}

@@ -54,6 +54,8 @@ struct LoggedStart {
 struct LoggedReconnects {
     count: u64,
     logged_at: Option<SteadyTime>,
+    /// The error of the last outage. A link keeps it over later reconnects that have no error.
+    outage_error: Option<String>,
 }
 
 impl ProblemLogger {
@@ -63,15 +65,26 @@ impl ProblemLogger {
             self.mark_seen(consequence, now).last_consequence_at = Some(now);
         }
 
+        let mut causes = Vec::new();
         for problem in &status.problems {
             if should_log(problem) && !is_first_attempt_pending(problem, status) {
+                self.mark_seen(problem, now);
+                causes.push(problem);
+            } else if problem.kind == ProblemKind::LinkConnecting {
+                // A link that changes from stalled to down is briefly reported as connecting.
+                self.mark_seen(problem, now);
+            }
+        }
+
+        for problem in causes {
+            if problem.kind.is_link_outage() {
+                self.merge_slowness_into_outage(&problem.subject, now);
+            }
+            if !self.is_backlog_of_recovered_site(problem, now) {
                 let age = problem
                     .since_ms
                     .map_or(Duration::ZERO, |since| status.now_ms.since(since));
                 self.mark_seen(problem, now).log_start_if_new(problem, age, now);
-            } else if problem.kind == ProblemKind::LinkConnecting {
-                // A link that changes from stalled to down is briefly reported as connecting.
-                self.mark_seen(problem, now);
             }
         }
 
@@ -90,6 +103,30 @@ impl ProblemLogger {
         tracked
     }
 
+    /// Treats the slowness of a failing `link` as a consequence. A hung next hop first looks slow, and the end of that
+    /// problem is no recovery.
+    fn merge_slowness_into_outage(&mut self, link: &ProblemSubject, now: SteadyTime) {
+        let key = ProblemKey { kind: ProblemKind::LinkSlow, name: link.to_string() };
+        let slowness = TrackedProblem {
+            last_seen_at: now,
+            last_consequence_at: Some(now),
+            ..TrackedProblem::default()
+        };
+        self.problems.insert(key, slowness);
+    }
+
+    /// Whether `problem` is a lag that directly follows a site's outage.
+    fn is_backlog_of_recovered_site(&self, problem: &StatusProblem, now: SteadyTime) -> bool {
+        if !matches!(problem.kind, ProblemKind::SiteBehind | ProblemKind::SiteCatchingUp) {
+            return false;
+        }
+
+        self.problems.iter().any(|(key, tracked)| {
+            let absence = now.since(tracked.last_seen_at);
+            key.kind == ProblemKind::SiteStalled && !absence.is_zero() && absence < CONSEQUENCE_GRACE_PERIOD
+        })
+    }
+
     /// Logs the reconnects that are not part of a logged outage.
     fn log_brief_disconnects(&mut self, status: &NodeStatus, now: SteadyTime) {
         self.links
@@ -102,6 +139,9 @@ impl ProblemLogger {
 
             let logged = self.links.entry(link.name.clone()).or_default();
             let times = link.reconnects.saturating_sub(logged.count);
+            if has_outage {
+                logged.outage_error.clone_from(&link.last_error);
+            }
             if has_outage || times == 0 {
                 logged.count = link.reconnects;
                 continue;
@@ -113,8 +153,14 @@ impl ProblemLogger {
                 .logged_at
                 .is_none_or(|time| now.since(time) >= RECONNECT_LOG_INTERVAL);
             if is_due && !is_undecided {
-                tracing::info!(times, last_error = link.last_error, "{subject}: reconnected");
-                *logged = LoggedReconnects { count: link.reconnects, logged_at: Some(now) };
+                let last_error = if link.last_error == logged.outage_error {
+                    None
+                } else {
+                    link.last_error.as_deref()
+                };
+                tracing::info!(times, last_error, "{subject}: reconnected");
+                logged.count = link.reconnects;
+                logged.logged_at = Some(now);
             }
         }
     }
@@ -306,6 +352,30 @@ mod tests {
 
         let log = log_of([SpoolFilling, SpoolFull].map(|kind| status(&[kind], &[], 0)));
         assert!(log.len() == 2 && log[1].contains("kind=spool_full"), "{log:?}");
+    }
+
+    #[test]
+    fn a_slow_link_that_stalls_has_not_recovered() {
+        let log = log_of([LinkSlow, LinkStalled, LinkStalled, LinkSlow].map(|kind| status(&[kind], &[], 0)));
+        assert_eq!(log[2..], [" INFO link eu: problem ended after 10s kind=link_stalled"]);
+    }
+
+    #[test]
+    fn the_backlog_of_a_recovered_site_is_logged_only_if_it_lasts() {
+        for (updates, expected_warnings) in [(5, 1), (6, 2)] {
+            let recovery = (0..updates).map(|_| status(&[SiteCatchingUp], &[], 0));
+            let log = log_of([status(&[SiteStalled], &[], 0)].into_iter().chain(recovery));
+            assert_eq!(log.concat().matches("WARN").count(), expected_warnings, "{log:?}");
+        }
+    }
+
+    #[test]
+    fn a_reconnect_does_not_quote_the_error_of_an_earlier_outage() {
+        let mut statuses = [status(&[LinkDown], &[], 0), status(&[], &[], 1), status(&[], &[], 2)];
+        for status in &mut statuses {
+            status.links[0].last_error = Some("connection refused".to_owned());
+        }
+        assert_eq!(log_of(statuses)[2..], [" INFO link eu: reconnected times=1"]);
     }
 
     #[test]

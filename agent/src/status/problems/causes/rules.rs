@@ -305,7 +305,21 @@ fn cause_of_slow_route(
     let slow_link = route
         .iter()
         .find_map(|edge| faults.on_link(edge, |kind| kind == ProblemKind::LinkSlow));
-    slow_link.or_else(|| recovery_on(&route, delay, faults))
+    if let Some(cause) = slow_link.or_else(|| recovery_on(&route, delay, faults)) {
+        return Some(cause);
+    }
+
+    // A site that waits for the writer also queues behind the backlog of any other site that has reconnected.
+    if delay.problem.component != delay.observer {
+        return None;
+    }
+    let shared_routes: Vec<_> = faults
+        .graph
+        .edges
+        .iter()
+        .filter(|edge| faults.graph.leads_to(edge, database))
+        .collect();
+    recovery_on(&shared_routes, delay, faults)
 }
 
 /// Whether `edge` may be the link over which the watermarks of `site` no longer arrive.

@@ -6,6 +6,7 @@ use forwarder::LinkState;
 use forwarder::link_error::{LinkErrorCause, LinkErrorKind};
 
 use super::*;
+use crate::delivery::watermark::SiteWatermarkStatus;
 use crate::status::NodeStatus;
 use crate::status::problems::diagnose_node;
 
@@ -177,6 +178,20 @@ fn a_link_that_is_still_in_backoff_is_no_new_fault() {
     mesh.status("two").links[0].since_ms = WallTime(NOW_MS - MINUTE_MS / 3);
 
     mesh.assert_at_fault(&["database g:2003"]);
+}
+
+#[test]
+fn the_backlog_of_another_site_is_no_fault_of_the_consumer() {
+    for (blocked_at, expected) in [("one", &[][..]), ("us", &["node us"])] {
+        let mut mesh = Mesh::healthy().with_stalled_site(3);
+        mesh.status("eu").links[0].since_ms = WallTime(NOW_MS - MINUTE_MS / 6);
+
+        let site = &mut mesh.status("one").watermarks[0];
+        site.state = SiteWatermarkStatus::Behind;
+        site.blocked_at = Some(blocked_at.to_owned());
+
+        assert_eq!(shown_at_fault(&mesh.survey(false)), expected);
+    }
 }
 
 #[test]

@@ -1,0 +1,32 @@
+//! The inputs and the result of generating a bundle for RabbitMQ or Prometheus.
+
+use std::collections::BTreeMap;
+
+use super::archive::BundleFile;
+
+/// The TLS files of one host, in PEM format.
+#[derive(Clone)]
+pub(super) struct TlsFiles {
+    /// The trusted CAs.
+    pub(super) ca: String,
+    /// The certificate chain, the leaf first.
+    pub(super) cert: String,
+    pub(super) key: String,
+}
+
+/// The credentials of one broker.
+pub(super) struct BrokerSecrets {
+    /// The passcode of each login that the topology uses at this broker, including the management login.
+    pub(super) passcodes: BTreeMap<String, String>,
+    /// `None` if neither STOMP nor the management API uses TLS.
+    pub(super) tls: Option<TlsFiles>,
+}
+
+/// The bundle for a program other than Packetboat.
+pub(super) struct ServerBundle {
+    pub(super) files: Vec<BundleFile>,
+    /// The shell command that installs the bundle, run as root in the directory that contains it.
+    pub(super) command: String,
+    /// What the operator must know or do besides.
+    pub(super) notes: Vec<String>,
+}

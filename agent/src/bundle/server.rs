@@ -30,3 +30,19 @@ pub(super) struct ServerBundle {
     /// What the operator must know or do besides.
     pub(super) notes: Vec<String>,
 }
+
+impl ServerBundle {
+    /// Starts a bundle with its installation script and TLS files. `archive` is the bundle's file name.
+    pub(super) fn new(script: &str, tls: Option<&TlsFiles>, archive: &str) -> Self {
+        let mut files = vec![BundleFile::public("install", script)];
+        if let Some(tls) = tls {
+            files.push(BundleFile::public("ca.pem", tls.ca.as_str()));
+            files.push(BundleFile::public("cert.pem", tls.cert.as_str()));
+            files.push(BundleFile::secret("key.pem", tls.key.as_str()));
+        }
+
+        // The script unpacks the archive itself, so that no unpacked secrets are left behind.
+        let command = format!("tar -xOf {archive} install | sh -s {archive}");
+        Self { files, command, notes: Vec::new() }
+    }
+}

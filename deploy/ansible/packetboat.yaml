@@ -1,6 +1,6 @@
 ---
 # Installs or upgrades Packetboat on the hosts in the `packetboat` group, and applies the topology.
-# See docs/rollout.md for usage.
+# See docs/reference/platforms.md for usage.
 - name: Roll out Packetboat
   hosts: packetboat
   become: true

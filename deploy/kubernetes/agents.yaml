@@ -65,7 +65,7 @@ spec:
           lifecycle:
             preStop:
               sleep: { seconds: 5 }
-          # An agent needs about 20 MiB. 3 GiB covers the worst case with default limits; see docs/limits.md.
+          # An agent needs about 20 MiB. 3 GiB covers the worst case with default limits; see docs/internals/limits.md.
           resources:
             requests: { cpu: 100m, memory: 128Mi }
             limits: { memory: 3Gi }

@@ -1,4 +1,4 @@
-# Runs two agents that accept metrics from the pods in a cluster. See docs/rollout.md for usage.
+# Runs two agents that accept metrics from the pods in a cluster. See docs/reference/platforms.md for usage.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: packetboat

@@ -4,7 +4,7 @@
 # to repair. ../alertmanager/alertmanager.yaml uses that label to send one notification per fault.
 #
 # To set your own runbook and Grafana URLs, record `packetboat:runbook:info` and `packetboat:grafana:info` with a `url` label
-# in a separate rule file. docs/monitoring.md has an example.
+# in a separate rule file. docs/reference/status.md has an example.
 #
 # `last_over_time(x[5m])` bridges a failed scrape, so that it neither fires nor resolves an alert. Links, peers and poll targets
 # can be removed from the topology. Their series are bridged only while `up` is 0, so that their alerts resolve immediately.

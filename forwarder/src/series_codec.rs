@@ -6,7 +6,7 @@
 //! compresses each column. Lines and remote write chunks compress well, and any other input also round-trips exactly.
 //!
 //! A connection keeps one dictionary for its lifetime. Spools store this encoding in blocks, each with its own
-//! dictionary, so the format must not change. `docs/formats.md` describes it.
+//! dictionary, so the format must not change. `docs/internals/formats.md` describes it.
 
 mod columns;
 mod decimal;

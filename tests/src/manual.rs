@@ -33,7 +33,9 @@ impl ManualPage {
     /// README.md and all pages in `docs/`.
     pub fn all() -> Vec<Self> {
         let mut pages = vec![Self::read(Path::new(REPOSITORY_ROOT).join("README.md"))];
-        pages.extend(Self::read_dir("docs"));
+        for dir in ["docs", "docs/reference", "docs/internals"] {
+            pages.extend(Self::read_dir(dir));
+        }
         pages
     }
 

@@ -154,7 +154,7 @@ pub fn render_file_header(mesh: &str) -> String {
     format!(
         "# yaml-language-server: $schema=/usr/share/packetboat/topology.schema.json
 # The topology of a Packetboat mesh. It describes the whole mesh, so every host can use the same file.
-# After a change, run `packetboat topology check`. Reference: /usr/share/doc/packetboat/docs/topology.md
+# After a change, run `packetboat topology check`. Reference: /usr/share/doc/packetboat/docs/reference/topology.md
 
 # The mesh name, included in every batch.
 mesh: {mesh}
@@ -189,7 +189,7 @@ impl StarterTopologyOptions {
         let login = self.render_login(local_host, "    ");
         let acks = match self.consumer_database {
             Some(_) => {
-                "    # The agent keeps each metric until the consumer has written it. See docs/acknowledgements.md for the permissions.\n    acks: end-to-end\n"
+                "    # The agent keeps each metric until the consumer has written it. See docs/reference/brokers.md for the permissions.\n    acks: end-to-end\n"
             }
             None => "",
         };
@@ -215,7 +215,7 @@ brokers:
     fn render_agent(&self, local_host: StarterTopologyHost<'_>, ports: &mut UsedPorts) -> String {
         let ip = if self.open { "0.0.0.0" } else { "127.0.0.1" };
         let access = if self.open {
-            "Any host that can reach these ports can send. See docs/security.md for authentication and TLS.\n    \
+            "Any host that can reach these ports can send. See docs/reference/security.md for authentication and TLS.\n    \
              open: true"
         } else {
             "Only this host may send. For other hosts, listen on 0.0.0.0 and add `open: true` or `users`."

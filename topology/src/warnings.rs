@@ -49,7 +49,7 @@ impl Mesh {
         for broker in &self.brokers {
             if broker.acks.is_none() && feeds.has_queue_with_sender_and_reader(&broker.name) {
                 let message = "metrics are lost if this broker loses messages that it has confirmed";
-                let fix = "set `acks: end-to-end` (see docs/acknowledgements.md), or `acks: broker` if programs other than Packetboat read its queues";
+                let fix = "set `acks: end-to-end` (see docs/reference/brokers.md), or `acks: broker` if programs other than Packetboat read its queues";
                 hints.push(TopologyDiagnostic::for_key(format!("brokers.{}", broker.name), message, fix));
             }
         }

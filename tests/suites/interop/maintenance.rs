@@ -1,4 +1,5 @@
-//! The recipes in `docs/maintenance.md` lose no metric, keep the watermarks advancing, and leave no warning behind.
+//! The recipes in `docs/maintenance.md` and `docs/reference/upgrade.md` lose no metric, keep the watermarks advancing,
+//! and leave no warning behind.
 
 mod deployment;
 mod host;
@@ -20,9 +21,17 @@ const NODES: [&str; 5] = ["us", "sa", "dmz", "consumer-1", "consumer-2"];
 const ROLLBACK_HEADING: &str = "Roll back an upgrade";
 const RENEWAL_HEADING: &str = "Renew certificates";
 
-/// Returns a block of commands from the page.
 fn maintenance_recipe(heading: &str, number: usize) -> String {
-    ManualPage::from_docs("maintenance.md")
+    recipe("maintenance.md", heading, number)
+}
+
+fn upgrade_recipe(heading: &str, number: usize) -> String {
+    recipe("reference/upgrade.md", heading, number)
+}
+
+/// Returns a block of commands from a page.
+fn recipe(page: &str, heading: &str, number: usize) -> String {
+    ManualPage::from_docs(page)
         .section(heading)
         .code_blocks()
         .swap_remove(number)
@@ -104,7 +113,7 @@ fn prepare_rollback(deployment: &mut MaintenanceHosts, commit: &str) {
     for host in deployment.hosts.values_mut() {
         host.package_binary = released_binary(commit);
     }
-    deployment.run_on_hosts(&["us"], &maintenance_recipe(ROLLBACK_HEADING, 0));
+    deployment.run_on_hosts(&["us"], &upgrade_recipe(ROLLBACK_HEADING, 0));
 }
 
 #[test]
@@ -186,13 +195,13 @@ fn all_nodes_roll_back_to_0_2_0_and_upgrade_again() {
     prepare_rollback(&mut deployment, "7ddb9be");
     simulate_broker_loss(&mut deployment, &AGENTS);
 
-    deployment.run_on_hosts(&["sa", "dmz"], &maintenance_recipe(ROLLBACK_HEADING, 1));
+    deployment.run_on_hosts(&["sa", "dmz"], &upgrade_recipe(ROLLBACK_HEADING, 1));
     deployment.brokers["eu"].proxy.restore();
     deployment.wait_for_watermarks();
 
-    deployment.run_on_hosts(&["us", "consumer-1"], &maintenance_recipe(ROLLBACK_HEADING, 1));
+    deployment.run_on_hosts(&["us", "consumer-1"], &upgrade_recipe(ROLLBACK_HEADING, 1));
     deployment.wait_for_watermarks();
-    deployment.run_on_hosts(&["consumer-2"], &maintenance_recipe(ROLLBACK_HEADING, 1));
+    deployment.run_on_hosts(&["consumer-2"], &upgrade_recipe(ROLLBACK_HEADING, 1));
     deployment.wait_until_healthy();
 
     for host in deployment.hosts.values_mut() {
@@ -210,7 +219,7 @@ fn all_nodes_roll_back_to_0_2_0_and_upgrade_again() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn all_nodes_roll_back_to_spool_format_2_with_the_link_down() {
-    let [roll_back, export] = [0, 1].map(|number| maintenance_recipe("Roll back to 0.1.0", number));
+    let [roll_back, export] = [0, 1].map(|number| upgrade_recipe("Roll back to 0.1.0", number));
     let mut deployment = start_deployment();
     prepare_rollback(&mut deployment, "4ca7728");
     simulate_broker_loss(&mut deployment, &AGENTS);

@@ -17,7 +17,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 #[cfg_attr(without = "debian13", ignore)]
 fn the_recipe_for_rabbitmq_works_on_debian_12_and_13() {
-    let recipe = ManualPage::from_docs("brokers.md")
+    let recipe = ManualPage::from_docs("reference/brokers.md")
         .section("Set up RabbitMQ")
         .code_blocks();
     // The second block is for RabbitMQ 4 only.

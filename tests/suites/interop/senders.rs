@@ -1,4 +1,4 @@
-//! Common programs send metrics to an agent, configured as in `docs/senders.md`. The values and timestamps are read
+//! Common programs send metrics to an agent, configured as in `docs/reference/inputs.md`. The values and timestamps are read
 //! back from whisper.
 
 use std::io::{Read as _, Write as _};

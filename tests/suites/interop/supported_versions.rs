@@ -6,8 +6,10 @@ use tests::programs::package_version;
 use tests::servers::broker::{self, BrokerServer};
 use tests::servers::remote_write;
 
-const PAGES: [&str; 2] =
-    [include_str!("../../../docs/brokers.md"), include_str!("../../../docs/databases.md")];
+const PAGES: [&str; 2] = [
+    include_str!("../../../docs/reference/brokers.md"),
+    include_str!("../../../docs/reference/databases.md"),
+];
 
 /// Major and minor, such as 3.10.
 type MajorMinorVersion = (u32, u32);

@@ -133,7 +133,7 @@ fn every_documented_command_parses() {
 /// Topology queries need no running node, so they run verbatim.
 #[test]
 fn topology_queries_print_the_documented_output() {
-    let page = ManualPage::from_docs("topology.md");
+    let page = ManualPage::from_docs("reference/topology.md");
     let console_blocks = page.code_blocks().into_iter().filter(|block| block.kind == "console");
 
     let mut count = 0;
@@ -174,22 +174,18 @@ fn every_link_leads_to_a_page_and_a_heading() {
 }
 
 #[test]
-fn the_readme_lists_every_page() {
-    let readme_links = ManualPage::read(Path::new(REPOSITORY_ROOT).join("README.md"))
-        .section("Manual")
-        .links();
-    let name = |page: ManualPage| format!("docs/{}", page.path.file_name().unwrap().display());
-    let missing: Vec<String> = ManualPage::read_dir("docs")
-        .map(name)
-        .filter(|page| !readme_links.contains(page))
-        .collect();
-    assert_eq!(missing, [""; 0]);
+fn the_index_lists_every_page() {
+    let index_links = ManualPage::from_docs("README.md").links();
+    for page in ManualPage::all() {
+        let is_listed = index_links.iter().any(|link| page.path.ends_with(link));
+        assert!(is_listed || page.path.ends_with("README.md"), "the index lacks {}", page.path.display());
+    }
 }
 
 /// One table maps releases to commits. All other text uses release names.
 #[test]
 fn only_the_table_of_versions_names_commits() {
-    let table = ManualPage::from_docs("formats.md").section("Versions").text;
+    let table = ManualPage::from_docs("reference/upgrade.md").section("Versions").text;
     for commit in include_str!("../../fixtures/released/commits.txt").lines() {
         assert!(table.contains(commit), "the table of versions lacks {commit}");
     }
@@ -256,8 +252,8 @@ fn every_key_of_a_topology_is_explained() {
     collect_keys(&serde_json::from_str(&schema).unwrap(), &mut missing);
     assert!(missing.len() > 50, "{missing:?}");
 
-    for page in ["topology.md", "senders.md", "security.md", "rules.md", "clusters.md"] {
-        let page = ManualPage::from_docs(page);
+    for page in ["topology.md", "inputs.md", "security.md", "rules.md", "databases.md"] {
+        let page = ManualPage::from_docs(&format!("reference/{page}"));
         let words = page.inline_code().join(" ");
         let words: BTreeSet<&str> = words.split([' ', ':', ',']).collect();
         missing.retain(|key| !words.contains(key.as_str()));
@@ -267,7 +263,7 @@ fn every_key_of_a_topology_is_explained() {
 
 #[test]
 fn the_sum_of_the_limits_fits_into_the_unit() {
-    let page = include_str!("../../../docs/limits.md");
+    let page = include_str!("../../../docs/internals/limits.md");
     let unit = include_str!("../../../deploy/systemd/packetboat@.service");
 
     let section = page
@@ -298,7 +294,7 @@ fn cargo_the_packages_and_the_changelog_agree_on_the_version() {
     assert!(read("deploy/kubernetes/kustomization.yaml").contains(&format!("newTag: {version}\n")));
 
     // The manual names packages and images, such as `packetboat_1.2.3-1_amd64.deb`.
-    for page in ["install", "reference-deployment", "rollout", "three-sites"] {
+    for page in ["install", "reference-deployment", "reference/platforms"] {
         for suffix in read(&format!("docs/{page}.md")).split("packetboat").skip(1) {
             if let [b'_' | b'-' | b':', b'0'..=b'9', b'.', b'0'..=b'9', ..] = suffix.as_bytes() {
                 assert!(suffix[1..].starts_with(version), "{page}: packetboat{suffix}");

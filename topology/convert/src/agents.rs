@@ -168,7 +168,8 @@ pub(super) fn format_topology(
     options: RelayConversionOptions<'_>,
 ) -> String {
     let mut text = render_file_header(options.mesh);
-    text += &format!("\n# Converted from {relay_name}; see /usr/share/doc/packetboat/docs/switching.md\n");
+    text +=
+        &format!("\n# Converted from {relay_name}; see /usr/share/doc/packetboat/docs/reference/rules.md\n");
     for note in notes {
         text += &format!("# {note}\n");
     }

@@ -408,7 +408,7 @@ impl<'s> CRelayConfigReader<'s> {
     fn set_self_metrics_targets(&mut self, location: &RelayConfigLocation, route: &CRelayRoute<'s>) {
         self.draft.note_for_review(
             location,
-            "an agent's self-metrics differ from the relay's statistics; see docs/monitoring.md to update \
+            "an agent's self-metrics differ from the relay's statistics; see docs/reference/status.md to update \
              your dashboards",
         );
 

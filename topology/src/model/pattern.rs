@@ -56,7 +56,7 @@ impl NamePattern {
         let expression =
             NameRegex::parse(source.trim_start(), includes_tags).map_err(|cause| PatternError {
                 reason: format!("is not a valid regular expression: {cause}"),
-                fix: "see docs/rules.md for the syntax",
+                fix: "see docs/reference/rules.md for the syntax",
             })?;
         Ok(NamePattern {
             text: text.to_owned(),

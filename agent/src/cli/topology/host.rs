@@ -49,7 +49,7 @@ const MAX_CONCURRENT_CHECKS: usize = 32;
 const REPLY_RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The Graphite protocol does not identify the server implementation.
 const GRAPHITE_DURABILITY_NOTE: &str = "; durability depends on the receiver and its settings, see \
-     \"Graphite acknowledgements\" in /usr/share/doc/packetboat/docs/databases.md";
+     \"Graphite acknowledgements\" in /usr/share/doc/packetboat/docs/reference/databases.md";
 /// The columns of `/proc/net/tcp`.
 const LOCAL_ADDRESS_COLUMN: usize = 1;
 const INODE_COLUMN: usize = 9;

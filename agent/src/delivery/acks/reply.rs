@@ -148,7 +148,7 @@ pub(crate) fn reply_queue_remedy(error: &str) -> &'static str {
             "In broker.xml, copy the 'security-setting' of the metrics queue to the match '/queue/packetboat.acks.#'"
         }
         _ => {
-            "Allow the user to create, read and write the queues 'packetboat.acks.>'; see docs/acknowledgements.md"
+            "Allow the user to create, read and write the queues 'packetboat.acks.>'; see docs/reference/brokers.md"
         }
     }
 }

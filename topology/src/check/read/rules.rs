@@ -94,7 +94,7 @@ const MAX_ADDED_TAG_BYTES: usize = 2048;
 const TAGS_FIX: &str = "list the tags, such as { dc: eu }";
 const NAMES_FIX: &str = "list the tag names, such as [pod]";
 
-/// `docs/limits.md` lists the memory usage at this limit.
+/// `docs/internals/limits.md` lists the memory usage at this limit.
 const MAX_RULES: usize = 10_000;
 
 /// Parses a list of rules. An entry with several patterns expands to one rule per pattern.
@@ -370,7 +370,7 @@ mod tests {
             ("[{ keep: [up, node_.*] }]", "[0].keep: `node_.*` is a regular expression; write `node_*`"),
             (
                 "[{ drop: regex (a }]",
-                "[0].drop: `regex (a` is not a valid regular expression: unclosed group; see docs/rules.md for the \
+                "[0].drop: `regex (a` is not a valid regular expression: unclosed group; see docs/reference/rules.md for the \
                  syntax",
             ),
             (

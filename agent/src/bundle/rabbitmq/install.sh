@@ -36,7 +36,7 @@ remove_conflicting_settings() {
 install_files() {
     [ -d /etc/rabbitmq/conf.d ] || install -d -m 0755 /etc/rabbitmq/conf.d
     [ -d "$directory" ] || install -d -m 0750 -g rabbitmq "$directory"
-    for file in *.pem definitions.json; do
+    for file in *.pem; do
         [ ! -f "$file" ] || install -m 0640 -g rabbitmq "$file" "$directory/"
     done
 }
@@ -73,12 +73,23 @@ apply_settings() {
     fail "RabbitMQ did not start, so its previous settings were restored; see /var/log/rabbitmq"
 }
 
+import_definitions() {
+    install -m 0640 -g rabbitmq "$1" "$directory/"
+    rabbitmqctl -q import_definitions "$directory/$1"
+}
+
 import_users() {
     if ! $needs_guest && rabbitmqctl authenticate_user guest guest >/dev/null 2>&1; then
         rabbitmqctl -q delete_user guest
         echo "Deleted the user guest, which had the default password."
     fi
-    rabbitmqctl -q import_definitions "$directory/definitions.json"
+
+    # Importing an existing virtual host would erase its description and tags.
+    vhosts=$(rabbitmqctl -s list_vhosts)
+    if printf '%s\n' "$vhosts" | grep -qxF -e "$vhost"; then
+        sed -i '/^  "vhosts": \[$/,/^  \]/{/^    /d}' definitions.json
+    fi
+    import_definitions definitions.json
 }
 
 # RabbitMQ 4 drops a message from a quorum queue after 20 redeliveries. RabbitMQ 3 has no such limit, and rejects the policy.
@@ -86,8 +97,7 @@ configure_queues() {
     version=$(rabbitmqctl version)
     [ "${version%%.*}" -ge 4 ] || return 0
 
-    install -m 0640 -g rabbitmq policies.json "$directory/"
-    rabbitmqctl -q import_definitions "$directory/policies.json"
+    import_definitions policies.json
     if rabbitmqctl -s list_policies -p "$vhost" | grep -qv '"delivery-limit":-1'; then
         echo 'warning: if one of your policies matches a metrics queue, add "delivery-limit": -1 to it, or RabbitMQ can drop metrics' >&2
     fi

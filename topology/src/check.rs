@@ -13,8 +13,9 @@ mod read;
 mod resolve;
 
 use read::drafts::MeshDraft;
+use read::errors::ConfigErrorCollector;
 use read::section::ConfigSection;
-use read::value::{ConfigCheckResult, ConfigErrorCollector, ConfigValue};
+use read::value::{ConfigCheckResult, ConfigValue};
 use read::{agents, brokers, consumers, queues};
 
 pub(crate) use read::section::{ConfigKeySpec, ConfigValueType};
@@ -64,6 +65,13 @@ pub(crate) fn validate_document(document: YamlDocument) -> Result<Mesh, Vec<Topo
 
     let collector = ConfigErrorCollector::default();
     let result = build_mesh(&ConfigValue::root(&root, &collector));
+
+    // A misspelled key also causes errors about its absence. Omit the errors that correcting it would fix.
+    if collector.has_misspelled_key.get() {
+        let after_correction = ConfigErrorCollector::correcting_keys();
+        _ = build_mesh(&ConfigValue::root(&root, &after_correction));
+        collector.retain_common_errors(after_correction);
+    }
     let errors = collector.into_errors(coercion_errors);
 
     match result {

@@ -1,7 +1,12 @@
 //! Generates a commented starter topology: one agent, its next hop, and optionally a consumer behind a broker.
 
+mod deployment;
+
 use std::path::Path;
 
+use md5::{Digest as _, Md5};
+
+pub use self::deployment::{DeploymentNode, DeploymentOptions};
 use crate::check::{addresses, prometheus};
 use crate::model::{Endpoint, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT, is_loopback};
 use crate::names::{NAME_RULE, escape_for_message, is_valid_name};
@@ -12,6 +17,23 @@ const BROKER_NAME: &str = "mq";
 const STOMP_PORTS: [u16; 3] = [STOMP_PORT, 61623, 61633];
 const GRAPHITE_PORTS: [u16; 3] = [GRAPHITE_PORT, 2113, 2213];
 const HTTP_PORTS: [u16; 4] = [HTTP_PORT, 9614, 9615, 9616];
+
+/// The topology that the package installs.
+pub const PACKAGED_EXAMPLE: &str = include_str!("../../deploy/topology.yaml");
+/// The MD5 digests of that file in earlier releases.
+const RELEASED_EXAMPLE_DIGESTS: [u128; 5] = [
+    0x92af_5220_2187_16ba_1539_ad67_7061_21d4,
+    0xd66b_5028_d6bd_58e1_115b_d1cc_9db3_b35d,
+    0x2d98_292a_7c40_e9ff_ce35_154f_2da1_b321,
+    0x0740_868a_6f74_cd7a_ceae_e098_50a2_c579,
+    0x1471_5a1e_cbb6_751c_24ef_974c_e9a3_968f,
+];
+
+/// Whether `contents` are the unmodified packaged topology of any release, which is safe to overwrite.
+pub fn is_packaged_example(contents: &[u8]) -> bool {
+    let digest = u128::from_be_bytes(Md5::digest(contents).into());
+    contents == PACKAGED_EXAMPLE.as_bytes() || RELEASED_EXAMPLE_DIGESTS.contains(&digest)
+}
 
 /// A broker or a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -218,7 +240,7 @@ brokers:
             "Any host that can reach these ports can send. See docs/reference/security.md for authentication and TLS.\n    \
              open: true"
         } else {
-            "Only this host may send. For other hosts, listen on 0.0.0.0 and add `open: true` or `users`."
+            "Only this host may send. For plaintext from other hosts, listen on 0.0.0.0 and add `open: [graphite]`."
         };
 
         let stomp = ports.reserve_first_free(&STOMP_PORTS);

@@ -350,7 +350,7 @@ mesh: emca
          TiB (kB, MB, GB, TB), such as 4GiB",
         "7: agents.us-east.listen.picle: unknown key `picle`; did you mean `pickle`?",
         "7: agents.us-east.listen.stomp: 0.0.0.0:61613 is reachable from other hosts without authentication; listen \
-         on 127.0.0.1, add `users` to `us-east`, or set `open: true` for `us-east`",
+         on 127.0.0.1, add `users` to `us-east`, or set `open: [stomp]` for `us-east`",
         "9: agents.us-east.forward[0].to: unknown broker or agent `eu-hb`; did you mean `eu`?",
         "12: agents.us-west.listen.stomp: port 61613 is already used by agents.us-east.listen.stomp on line 7; nodes \
          without `host` are assumed to share a host; give one of them a different port, or set `host` on each node",

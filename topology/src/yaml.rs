@@ -32,8 +32,16 @@ const TOO_MANY_ALIASES_FIX: &str = "use fewer aliases (`*name`) of this value";
 #[derive(Debug)]
 pub(crate) struct YamlDocument {
     pub(crate) root: LocatedYamlNode,
-    /// An error for each value that YAML would silently change, such as `1.10`, which becomes the number 1.1.
-    pub(crate) coercion_errors: Vec<TopologyDiagnostic>,
+    /// An error for each value that YAML would silently change, such as `1.10`, which becomes the number 1.1. The key is
+    /// the byte offset of the value.
+    pub(crate) coercion_errors: BTreeMap<usize, TopologyDiagnostic>,
+}
+
+/// The place where a key or value is written. For the contents of an alias, it is inside the anchor.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct SourcePosition {
+    pub(crate) offset: usize,
+    pub(crate) line: usize,
 }
 
 /// A value and its 1-based line number: the line of its key or, for a list item, of its first string. Empty items and
@@ -41,7 +49,26 @@ pub(crate) struct YamlDocument {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LocatedYamlNode {
     pub(crate) line: Option<usize>,
+    /// The position of its key, if it is a map entry.
+    pub(crate) key_source: Option<SourcePosition>,
+    /// The position of its first key or scalar. Empty values and strings with escapes have none.
+    pub(crate) value_source: Option<SourcePosition>,
     pub(crate) node: YamlNode,
+}
+
+impl LocatedYamlNode {
+    fn new(line: Option<usize>, node: YamlNode) -> Self {
+        Self { line, key_source: None, value_source: None, node }
+    }
+
+    /// The place to correct the value: the anchor if the value is an alias, and otherwise its key.
+    pub(crate) fn source(&self) -> Option<SourcePosition> {
+        match (self.key_source, self.value_source) {
+            (Some(key), Some(value)) if value.offset < key.offset => Some(value),
+            (Some(key), _) => Some(key),
+            (None, value) => value,
+        }
+    }
 }
 
 /// One value of the file.
@@ -94,7 +121,7 @@ pub(crate) fn parse_document(text: &str) -> Result<YamlDocument, TopologyDiagnos
             let first_pass = YamlTreeBuilder { context: &context, enclosing_line: None, is_key: false };
             first_pass.deserialize(document).map_err(convert_error)?
         }
-        None => LocatedYamlNode { line: None, node: YamlNode::Null },
+        None => LocatedYamlNode::new(None, YamlNode::Null),
     };
     if documents.next().is_some() {
         return Err(TopologyDiagnostic::for_file(
@@ -109,10 +136,10 @@ pub(crate) fn parse_document(text: &str) -> Result<YamlDocument, TopologyDiagnos
         .deserialize(serde_yaml::Deserializer::from_str(text))
         .map_err(convert_error)?;
 
-    let coerced_values = context.coerced_values.into_inner().into_values();
+    let coerced_values = context.coerced_values.into_inner().into_iter();
     let coercion_errors = coerced_values
-        .filter(|value| value.is_used)
-        .map(|value| value.error)
+        .filter(|(_, value)| value.is_used)
+        .map(|(offset, value)| (offset, value.error))
         .collect();
     Ok(YamlDocument { root, coercion_errors })
 }
@@ -168,10 +195,15 @@ impl YamlParseContext<'_> {
         slice.as_ptr().addr() - self.text.as_ptr().addr()
     }
 
-    /// The line number of a slice of the input.
-    fn line_number(&self, slice: &str, enclosing_line: Option<usize>) -> Option<usize> {
+    fn position_of(&self, slice: &str) -> SourcePosition {
         let offset = self.offset_of(slice);
         let line = 1 + self.line_ends.partition_point(|end| *end < offset);
+        SourcePosition { offset, line }
+    }
+
+    /// The line number of a slice of the input.
+    fn line_number(&self, slice: &str, enclosing_line: Option<usize>) -> Option<usize> {
+        let line = self.position_of(slice).line;
 
         match enclosing_line {
             // An alias yields the text of its anchor, which is earlier in the file.
@@ -278,7 +310,7 @@ struct YamlTreeBuilder<'r> {
 
 impl YamlTreeBuilder<'_> {
     fn attach_line<E: Error>(self, node: YamlNode) -> Result<LocatedYamlNode, E> {
-        Ok(LocatedYamlNode { line: self.enclosing_line, node })
+        Ok(LocatedYamlNode::new(self.enclosing_line, node))
     }
 }
 
@@ -354,11 +386,11 @@ impl<'de> Visitor<'de> for YamlTreeBuilder<'_> {
     }
 
     fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<LocatedYamlNode, E> {
-        YamlTreeBuilder {
-            enclosing_line: self.context.line_number(text, self.enclosing_line),
-            ..self
-        }
-        .visit_str(text)
+        Ok(LocatedYamlNode {
+            line: self.context.line_number(text, self.enclosing_line),
+            value_source: Some(self.context.position_of(text)),
+            ..self.visit_str::<E>(text)?
+        })
     }
 
     /// A value with a tag. Ansible's `!unsafe` only disables templating.
@@ -381,21 +413,34 @@ impl<'de> Visitor<'de> for YamlTreeBuilder<'_> {
         }
 
         let line = list.first().map_or(self.enclosing_line, |first| first.line);
-        Ok(LocatedYamlNode { line, node: YamlNode::List(list) })
+        let value_source = list.first().and_then(|first| first.value_source);
+        Ok(LocatedYamlNode {
+            line,
+            key_source: None,
+            value_source,
+            node: YamlNode::List(list),
+        })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<LocatedYamlNode, A::Error> {
         let mut map: Vec<(String, LocatedYamlNode)> = Vec::new();
         let next_key = YamlTreeBuilder { is_key: true, ..self };
-        while let Some(LocatedYamlNode { line, node: YamlNode::Text(key) }) =
-            entries.next_key_seed(next_key)?
+        while let Some(LocatedYamlNode {
+            line, value_source: key_source, node: YamlNode::Text(key), ..
+        }) = entries.next_key_seed(next_key)?
         {
             let value = entries.next_value_seed(YamlTreeBuilder { enclosing_line: line, ..self })?;
-            map.push((key, LocatedYamlNode { line, ..value }));
+            map.push((key, LocatedYamlNode { line, key_source, ..value }));
         }
 
         let line = map.first().map_or(self.enclosing_line, |(_, first)| first.line);
-        Ok(LocatedYamlNode { line, node: YamlNode::Map(map) })
+        let value_source = map.first().and_then(|(_, first)| first.key_source);
+        Ok(LocatedYamlNode {
+            line,
+            key_source: None,
+            value_source,
+            node: YamlNode::Map(map),
+        })
     }
 }
 
@@ -440,6 +485,7 @@ impl<'de> Visitor<'de> for YamlCoercionAndMergePass<'_> {
 
     fn visit_borrowed_str<E: Error>(self, source_text: &'de str) -> Result<(), E> {
         self.value.line = self.context.line_number(source_text, self.value.line);
+        self.value.value_source = Some(self.context.position_of(source_text));
 
         let YamlNode::Number(number) = &self.value.node else {
             return Ok(());
@@ -498,117 +544,4 @@ pub(crate) fn to_json(text: &str) -> serde_json::Value {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn text(text: &str) -> YamlNode {
-        YamlNode::Text(text.to_owned())
-    }
-
-    fn check(yaml: &str, expected: YamlNode) {
-        assert_eq!(parse_document(yaml).unwrap().root.node, expected, "{yaml}");
-    }
-
-    #[test]
-    fn scalars_are_those_of_yaml_1_2() {
-        check("~", YamlNode::Null);
-        check("true", YamlNode::Bool(true));
-        check("yes", text("yes"));
-        check("NO", text("NO"));
-        check("12", YamlNode::Number("12".to_owned()));
-        check("-1.5", YamlNode::Number("-1.5".to_owned()));
-        check("'12'", text("12"));
-        check("127.0.0.1:2003", text("127.0.0.1:2003"));
-        check("2001:20", text("2001:20"));
-    }
-
-    #[test]
-    fn a_scalar_is_reported_if_yaml_changes_its_text() {
-        let check = |scalar, expected: Option<&str>| {
-            let fixes: Vec<_> = parse_document(scalar)
-                .unwrap()
-                .coercion_errors
-                .into_iter()
-                .map(|error| error.fix)
-                .collect();
-            let expected =
-                expected.map(|number| format!("write {number} for a number, or quote it for a string"));
-            assert_eq!(fixes, expected.as_slice(), "{scalar}");
-        };
-
-        check("1.10", Some("1.1"));
-        check("0x10", Some("16"));
-        check("+5", Some("5"));
-        check("1e3", Some("1000.0"));
-        check("-.INF", Some("-.inf"));
-        check("+99999999999999999999999", Some("99999999999999999999999"));
-        check("True", None);
-        check("!unsafe 1.10", Some("1.1"));
-
-        for scalar in [
-            "1",
-            "-1.5",
-            "1.0",
-            "007",
-            "1.2.3",
-            "1_000",
-            "true",
-            "yes",
-            "~",
-            "Null",
-            "-",
-            "",
-            "a b",
-            "!!bool True",
-            "!!int 0x2",
-        ] {
-            check(scalar, None);
-        }
-    }
-
-    #[test]
-    fn repeated_keys_are_kept_and_keys_are_strings() {
-        let number = |number: &str| YamlNode::Number(number.to_owned());
-        let entry = |line, key: &str, node| (key.to_owned(), LocatedYamlNode { line: Some(line), node });
-        let entries = vec![
-            entry(1, "a", number("1")),
-            entry(2, "01", number("2")),
-            entry(3, "a", number("3")),
-            entry(4, "true", text("x")),
-        ];
-
-        check("a: 1\n01: 2\na: 3\ntrue: x\n", YamlNode::Map(entries));
-    }
-
-    /// The line at the end of a path of keys and indices, such as `agents 0 to`.
-    fn line_at_path(yaml: &str, path: &str) -> Option<usize> {
-        let root = parse_document(yaml).unwrap().root;
-        let value = path.split_whitespace().fold(&root, |value, step| match &value.node {
-            YamlNode::Map(map) => &map.iter().rfind(|(key, _)| key == step).unwrap().1,
-            YamlNode::List(list) => &list[step.parse::<usize>().unwrap()],
-            node => panic!("{node:?} has no {step}"),
-        });
-        value.line
-    }
-
-    #[test]
-    fn each_value_has_a_line() {
-        let text = "# a comment\nmesh: m\nagents:\n  us: &us\n    forward:\n      - { to: eu }\n      -\n        to:\n          \
-                    eu\n      - 7\n      - {}\n  eu: *us\n  it:\n    <<: *us\n    'host': h\nmesh: twice\n";
-        let check = |path, expected| assert_eq!(line_at_path(text, path), Some(expected), "{path}");
-
-        check("", 2);
-        check("agents", 3);
-        check("agents us forward", 5);
-        check("agents us forward 0 to", 6);
-        check("agents us forward 1", 8);
-        check("agents us forward 1 to", 8);
-        check("agents us forward 2", 10);
-        check("agents us forward 3", 5);
-        check("agents eu forward 0", 12);
-        check("agents it forward", 14);
-        check("agents it host", 15);
-        check("mesh", 16);
-        assert_eq!(line_at_path("# nothing yet", ""), None);
-    }
-}
+mod tests;

@@ -99,7 +99,7 @@ fn each_subcommand_accepts_its_file_with_and_without_the_flag() {
 #[test]
 fn every_shipped_topology_fits_the_json_schema() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let shipped = fs::read_to_string(root.join("deploy/topology.yaml")).unwrap();
+    let catalogue = fs::read_to_string(root.join("topology/examples/catalogue.yaml")).unwrap();
     let scratch = ScratchDir::new("schema");
     let wrong = scratch.write("wrong.yaml", "mesh: m\nagents: { edge: { forwrad: { to: eu } } }\n");
     let schema = root.join("deploy/topology.schema.json");
@@ -119,7 +119,7 @@ fn every_shipped_topology_fits_the_json_schema() {
         .map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = examples.collect();
     // A `#` that is not followed by a space starts an example.
-    let with_examples: String = shipped
+    let with_examples: String = catalogue
         .lines()
         .map(|line| {
             let (indent, rest) = line.split_at(line.len() - line.trim_start().len());

@@ -68,10 +68,8 @@ fn verify_unit(unit: &Path) -> Result<()> {
 /// Validates the shipped topology, both unchanged and with all examples enabled.
 fn check_topology(installation: &PackageInstallation) -> Result<()> {
     let shipped_topology = installation.read_file(TOPOLOGY_PATH)?;
-    let examples: String = shipped_topology
-        .lines()
-        .map(|line| uncomment_example(line) + "\n")
-        .collect();
+    let catalogue = installation.read_file("/usr/share/doc/packetboat/topology/examples/catalogue.yaml")?;
+    let examples: String = catalogue.lines().map(|line| uncomment_example(line) + "\n").collect();
     ensure!(examples.contains("\nconsumers:"), "the examples have no consumer");
 
     let schema = shipped_topology

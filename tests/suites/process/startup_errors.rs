@@ -49,10 +49,7 @@ fn all_errors_of_a_topology_are_reported_at_once() {
 
     let error = expect_startup_failure(&fixture, &topology, EXIT_INVALID_TOPOLOGY);
     let path = topology.display().to_string();
-    assert_contains_all(
-        &error,
-        &[&path, "qeue", "open: true", "relative", "without a unit", "nobody", ":7: "],
-    );
+    assert_contains_all(&error, &[&path, "qeue", "`open: [", "relative", "without a unit", "nobody", ":7: "]);
     assert!(!error.contains("panicked"), "{error}");
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod collects;
 pub(crate) mod connections;
 pub(crate) mod consumers;
 pub(crate) mod drafts;
+pub(crate) mod errors;
 mod expected_senders;
 pub(crate) mod graphite;
 mod graphite_web;

@@ -24,6 +24,7 @@ fn endpoint(host: &str, port: u16) -> Endpoint {
 fn every_example_is_tested_below() {
     let names: Vec<_> = examples().into_keys().collect();
     let expected = [
+        "catalogue.yaml",
         "direct.yaml",
         "dmz.yaml",
         "failover-agents.yaml",
@@ -43,11 +44,10 @@ fn uncomment_example(line: &str) -> String {
     }
 }
 
-/// Checks the shipped file both unchanged and with all examples uncommented. An example has no space after its `#`.
+/// Checks the catalogue both unchanged and with all examples uncommented. An example has no space after its `#`.
 #[test]
-fn the_shipped_topology_is_valid_with_all_its_examples() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/topology.yaml");
-    let text = std::fs::read_to_string(&path).unwrap();
+fn the_catalogue_is_valid_with_all_its_examples() {
+    let text = std::fs::read_to_string(&examples()["catalogue.yaml"]).unwrap();
     let text_with_examples: String = text.lines().map(uncomment_example).collect();
     let section_sizes = |text: &str| {
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
@@ -56,6 +56,13 @@ fn the_shipped_topology_is_valid_with_all_its_examples() {
 
     assert_eq!(section_sizes(&text), (1, 1, 1, 0));
     assert_eq!(section_sizes(&text_with_examples), (2, 2, 5, 2));
+}
+
+/// An upgrade replaces the unmodified file, so the agent must keep its ports, spool and link.
+#[test]
+fn the_packaged_topology_has_the_agent_of_the_catalogue() {
+    let packaged = Topology::parse(crate::starter::PACKAGED_EXAMPLE).unwrap();
+    assert_eq!(packaged.agents, load_example("catalogue.yaml").agents);
 }
 
 #[test]

@@ -10,48 +10,63 @@ use std::path::{self, Path, PathBuf};
 
 use ::topology::plan::{TopologyChangeEffect, plan_changes};
 use ::topology::starter::{
-    NextHopProtocol, StarterNextHop, StarterTopologyHost, StarterTopologyOptions, parse_name,
+    DeploymentNode, DeploymentOptions, NextHopProtocol, StarterNextHop, StarterTopologyHost,
+    StarterTopologyOptions, is_packaged_example, parse_name,
 };
 use ::topology::{Mesh, Topology};
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use clap::Args;
+use clap::builder::ArgPredicate;
+use clap::{ArgGroup, Args};
 use rustix::process::geteuid;
 
-use self::next_steps::InitNextSteps;
+use self::next_steps::{DeploymentNextSteps, InitNextSteps, describe_open_listeners};
 pub(super) use self::prompter::InitPrompter;
 use super::file;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::{DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
 
-/// The example topology installed by the package. It is safe to overwrite if unmodified.
-const EXAMPLE_TOPOLOGY: &str = include_str!("../../../../deploy/topology.yaml");
 pub(super) const DEFAULT_MESH_NAME: &str = "metrics";
 /// The package enables the unit of this agent.
 pub(super) const DEFAULT_AGENT_NAME: &str = "edge";
 
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("deployment").multiple(true)))]
 pub(in crate::cli) struct TopologyInitArguments {
     /// Where to send metrics: graphite://HOST:PORT, prometheus+https://HOST/api/v1/write, or a broker at
     /// stomp://HOST:PORT or stomp+tls://HOST:PORT. If omitted, the command runs interactively
     #[arg(long, value_name = "URL", value_parser = StarterNextHop::parse)]
     to: Option<StarterNextHop>,
     /// The user name for the broker or remote write endpoint
-    #[arg(long, value_name = "USER")]
+    #[arg(long, value_name = "USER", conflicts_with = "deployment")]
     login: Option<String>,
     /// Add a consumer that writes metrics from the broker to this database
     #[arg(long, value_name = "URL", value_parser = StarterNextHop::parse_database)]
     consumer: Option<StarterNextHop>,
+    /// Write a whole deployment, with an agent on HOST that accepts plaintext from its network. Repeat for each site
+    #[arg(long, value_name = "[NAME=]HOST", value_parser = DeploymentNode::parse, group = "deployment")]
+    site: Vec<DeploymentNode>,
+    /// Like --site, for an agent that Prometheus and other nodes cannot connect to
+    #[arg(long, value_name = "[NAME=]HOST", value_parser = DeploymentNode::parse, group = "deployment")]
+    dmz: Vec<DeploymentNode>,
+    /// A host that runs a consumer for the sites; defaults to the database host. Repeat for each consumer
+    #[arg(long, value_name = "[NAME=]HOST", value_parser = DeploymentNode::parse)]
+    consumer_host: Vec<DeploymentNode>,
+    /// The name of the sites' broker; defaults to the first label of its host name
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    broker: Option<String>,
     /// Allow other hosts to send metrics and read the status without authentication
-    #[arg(long)]
+    #[arg(long, conflicts_with = "deployment")]
     open: bool,
     /// The agent name; defaults to edge
-    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name, conflicts_with = "deployment")]
     agent: Option<String>,
     /// The mesh name; defaults to metrics
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     mesh: Option<String>,
-    /// The output file, or `-` for standard output
+    /// The output file, or `-` for standard output. With --site or --dmz, it defaults to ./topology.yaml
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
+    #[arg(default_value_if("site", ArgPredicate::IsPresent, "topology.yaml"))]
+    #[arg(default_value_if("dmz", ArgPredicate::IsPresent, "topology.yaml"))]
     output: PathBuf,
     /// Overwrite an existing file, keeping a backup. Not needed for the unmodified example from the package
     #[arg(long)]
@@ -74,19 +89,33 @@ pub(super) fn run(arguments: &TopologyInitArguments) -> Result<()> {
         confirm_overwrite_and_read(&arguments.output, arguments.force, prompter.as_mut())?
     };
 
-    let settings = match &mut prompter {
-        Some(prompter) => prompter.prompt_for_settings(arguments)?,
-        None => settings_from_flags(arguments)?,
+    let output = path::absolute(&arguments.output)?;
+    let is_deployment = !arguments.site.is_empty() || !arguments.dmz.is_empty();
+    let text = if is_deployment {
+        render_deployment(arguments)?
+    } else {
+        ensure!(
+            arguments.consumer_host.is_empty() && arguments.broker.is_none(),
+            "--consumer-host and --broker require --site or --dmz"
+        );
+        let settings = match &mut prompter {
+            Some(prompter) => prompter.prompt_for_settings(arguments)?,
+            None => settings_from_flags(arguments)?,
+        };
+        let file = if is_stdout {
+            Path::new(DEFAULT_TOPOLOGY_FILE)
+        } else {
+            &output
+        };
+        render_single_host(&settings, file)?
     };
+    let mesh = validate(&text)?;
 
     if is_stdout {
-        let (text, _) = generate_topology(&settings, None)?;
         io::stdout().write_all(text.as_bytes())?;
         return Ok(());
     }
 
-    let output = path::absolute(&arguments.output)?;
-    let (text, mesh) = generate_topology(&settings, Some(&output))?;
     let mut out = io::stdout().lock();
     let old_contents = old_contents.filter(|contents| contents != text.as_bytes());
     save_with_backup(&output, &text, old_contents.as_deref())?;
@@ -99,6 +128,12 @@ pub(super) fn run(arguments: &TopologyInitArguments) -> Result<()> {
                 writeln!(out, "If metrics are queued on `{}`: {}.", change.node, change.description)?;
             }
         }
+    }
+
+    write!(out, "{}", describe_open_listeners(&mesh))?;
+    if is_deployment {
+        write!(out, "{}", DeploymentNextSteps { mesh: &mesh, file: &arguments.output })?;
+        return Ok(());
     }
 
     let has_units = output == Path::new(DEFAULT_TOPOLOGY_FILE) && has_systemd_units();
@@ -169,7 +204,7 @@ pub(super) fn confirm_overwrite_and_read(
         return Ok(None);
     }
 
-    let may_overwrite = if force || old_contents == EXAMPLE_TOPOLOGY.as_bytes() {
+    let may_overwrite = if force || is_packaged_example(&old_contents) {
         true
     } else if let Some(prompter) = prompter {
         prompter.confirm(&format!("{name} already exists. Overwrite it and keep a backup?"))?
@@ -199,8 +234,29 @@ fn settings_from_flags(arguments: &TopologyInitArguments) -> Result<StarterTopol
     })
 }
 
-/// Generates the topology for the file `output`, and validates it as a node would.
-fn generate_topology(settings: &StarterTopologyOptions, output: Option<&Path>) -> Result<(String, Mesh)> {
+fn render_deployment(arguments: &TopologyInitArguments) -> Result<String> {
+    let options = DeploymentOptions {
+        mesh: arguments.mesh.clone().unwrap_or_else(|| DEFAULT_MESH_NAME.to_owned()),
+        sites: arguments.site.clone(),
+        dmzs: arguments.dmz.clone(),
+        broker: arguments
+            .to
+            .clone()
+            .context("no broker given; add --to stomp+tls://HOST")?,
+        broker_name: arguments.broker.clone(),
+        consumers: arguments.consumer_host.clone(),
+        database: arguments
+            .consumer
+            .clone()
+            .context("no database given; add --consumer graphite://HOST:2003")?,
+    };
+    options
+        .render()
+        .map_err(|error| anyhow!("nothing was written: {error}"))
+}
+
+/// Renders the topology of one agent for the file `output`.
+fn render_single_host(settings: &StarterTopologyOptions, output: &Path) -> Result<String> {
     let protocol = settings.next_hop.protocol;
     ensure!(
         settings.login.is_none() || protocol != NextHopProtocol::Graphite,
@@ -209,20 +265,21 @@ fn generate_topology(settings: &StarterTopologyOptions, output: Option<&Path>) -
     let no_broker = "a consumer requires a broker; remove --consumer, or use --to stomp://HOST:PORT";
     ensure!(settings.consumer_database.is_none() || protocol == NextHopProtocol::Stomp, no_broker);
 
-    let output = output.unwrap_or(Path::new(DEFAULT_TOPOLOGY_FILE));
     let spool_dir = default_spool_dir(Some(output), &settings.agent);
     let passcode_file = output.with_file_name(format!("{}.passcode", settings.next_hop.name()));
-    let text = settings.render(StarterTopologyHost {
+    Ok(settings.render(StarterTopologyHost {
         spool_dir: &spool_dir,
         passcode_file: &passcode_file,
         is_own_hostname: &is_local_host,
-    });
+    }))
+}
 
-    let mesh = Topology::parse(&text).map_err(|errors| {
+/// Validates the generated topology as a node would.
+fn validate(text: &str) -> Result<Mesh> {
+    Topology::parse(text).map_err(|errors| {
         let errors: Vec<String> = errors.errors().iter().map(ToString::to_string).collect();
         anyhow!("nothing was written: {}", errors.join(". "))
-    })?;
-    Ok((text, mesh))
+    })
 }
 
 /// Whether `host` is the name or an address of this machine. Does no DNS lookup.
@@ -240,7 +297,7 @@ fn is_local_host(host: &str) -> bool {
 
 /// Backs up `file`, which contains `old_contents`, in the same directory without overwriting a different backup.
 fn create_backup(file: &Path, old_contents: &[u8]) -> io::Result<PathBuf> {
-    let extension = if old_contents == EXAMPLE_TOPOLOGY.as_bytes() {
+    let extension = if is_packaged_example(old_contents) {
         "example"
     } else {
         "old"

@@ -80,7 +80,7 @@ fn report_port_conflict(
     if listener.owner == earlier.owner {
         listener
             .value
-            .report_error(message, "give one of them a different port");
+            .report_conflict(message, "give one of them a different port");
     } else {
         report_conflict_between_nodes(&listener.value, &message, "port", machine);
     }
@@ -94,12 +94,12 @@ fn report_conflict_between_nodes(
     machine: &DeclaredMachine,
 ) {
     if *machine == DeclaredMachine::Unnamed {
-        value.report_error(
+        value.report_conflict(
             format!("{message}; nodes without `host` are assumed to share a host"),
             format!("give one of them a different {resource}, or set `host` on each node"),
         );
     } else {
-        value.report_error(
+        value.report_conflict(
             format!("{message}, on the same host"),
             format!("give one of them a different {resource}"),
         );

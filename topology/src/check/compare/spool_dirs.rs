@@ -1,6 +1,9 @@
-//! Reports spool directory conflicts between agents.
+//! Reports spool directory conflicts between nodes.
+
+use std::collections::HashMap;
 
 use crate::check::read::agents::AgentConfigDraft;
+use crate::check::read::drafts::MeshDraft;
 use crate::check::read::spools::SpoolSettingsDraft;
 use crate::groups::group_by_key;
 use crate::model::DeclaredMachine;
@@ -28,6 +31,30 @@ pub(super) fn check_spool_dir_conflicts(agents: &[AgentConfigDraft<'_>]) {
     }
 }
 
+/// Reports a consumer with a ring whose spool directory belongs to another node on the same host. Nested directories
+/// stay valid for consumers, because released versions run them.
+pub(super) fn check_consumer_spool_dirs(drafts: &MeshDraft<'_>) {
+    let mut owners = HashMap::new();
+    for agent in &drafts.agents.valid_nodes {
+        if let Some(machine) = agent.node.machine()
+            && let Ok(spool) = &agent.spool
+        {
+            owners.insert((machine, &spool.settings.dir), spool);
+        }
+    }
+
+    for consumer in &drafts.consumers.valid_nodes {
+        let Some(machine) = consumer.node.machine() else {
+            continue;
+        };
+        let Some((_, spool)) = &consumer.ring else { continue };
+
+        if let Some(owner) = owners.insert((machine.clone(), &spool.settings.dir), spool) {
+            report_spool_dir_conflict(spool, owner, &machine);
+        }
+    }
+}
+
 fn report_spool_dir_conflict(
     spool: &SpoolSettingsDraft<'_>,
     outer: &SpoolSettingsDraft<'_>,
@@ -45,10 +72,10 @@ fn report_spool_dir_conflict(
 
     if *machine == DeclaredMachine::Unnamed {
         message.push_str("; nodes without `host` are assumed to share a host");
-        fix.push_str(", or set `host` on each agent");
+        fix.push_str(", or set `host` on each node");
     }
 
-    spool.dir_value.report_error(message, fix);
+    spool.dir_value.report_conflict(message, fix);
 }
 
 #[cfg(test)]
@@ -63,7 +90,7 @@ mod tests {
     #[test]
     fn two_spools_in_one_directory_are_an_error() {
         let message = "nodes without `host` are assumed to share a host; use a separate directory for each spool, or set \
-                    `host` on each agent";
+                    `host` on each node";
         assert_errors(
             &two_agents_yaml("spool: { dir: /s/x }", "spool: { dir: /s//x/. }"),
             &format!(
@@ -108,5 +135,24 @@ mod tests {
             ))
             .is_ok()
         );
+    }
+
+    #[test]
+    fn a_ring_consumer_needs_its_own_spool_directory() {
+        let text = |host| {
+            format!(
+                "mesh: m
+brokers: {{ mq: {{ urls: [stomp://mq] }} }}
+agents: {{ a: {{ host: h, spool: {{ dir: /s }} }} }}
+consumers: {{ c: {{ host: {host}, from: mq, graphite: {{ ring: [x:1, y:1] }}, spool: {{ dir: /s }} }} }}"
+            )
+        };
+
+        assert_errors(
+            &text("h"),
+            "line 4: consumers.c.spool.dir: the spool directory /s is the one used by agents.a.spool.dir on line 3; use \
+             a separate directory for each spool",
+        );
+        crate::Topology::parse(&text("other")).unwrap();
     }
 }

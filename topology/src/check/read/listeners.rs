@@ -1,5 +1,5 @@
 //! Parses listeners. Each needs its own port. A listener that other hosts can reach requires authentication or
-//! `open: true`.
+//! an entry in `open`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -205,16 +205,21 @@ impl<'c> ListenerDrafts<'c> {
         plaintext.chain(tls)
     }
 
-    /// Without `open: true`, a listener must bind to loopback or authenticate clients. `users` protects the protocols
+    /// Unless it is `open`, a listener must bind to loopback or authenticate clients. `users` protects the protocols
     /// that support logins, and client certificates protect TLS listeners. An invalid key counts as protection, because
     /// its meaning is unknown.
-    pub(crate) fn report_unauthenticated(&self, has_users: bool, requests_certificates: bool) {
+    pub(crate) fn report_unauthenticated(
+        &self,
+        open: &[ListenerScheme],
+        has_users: bool,
+        requests_certificates: bool,
+    ) {
         for listener in self.iter_valid().filter(|listener| !listener.is_loopback()) {
             let supports_logins = listener.key.protocol.spec().supports_logins;
             let supports_certificates = listener.key.is_tls;
             let is_protected =
                 (supports_logins && has_users) || (supports_certificates && requests_certificates);
-            if is_protected {
+            if is_protected || open.contains(&listener.key) {
                 continue;
             }
 
@@ -232,7 +237,15 @@ impl<'c> ListenerDrafts<'c> {
                 (false, true) => format!("add `tls.client_ca` to `{owner}`, "),
                 (false, false) => String::new(),
             };
-            let fix = format!("listen on 127.0.0.1, {auth_fix}or set `open: true` for `{owner}`");
+            let open_keys: Vec<_> = open
+                .iter()
+                .chain([&listener.key])
+                .map(|key| key.config_key())
+                .collect();
+            let fix = format!(
+                "listen on 127.0.0.1, {auth_fix}or set `open: [{}]` for `{owner}`",
+                open_keys.join(", ")
+            );
             listener.value.report_error(message, fix);
         }
     }
@@ -357,7 +370,7 @@ mod tests {
     fn unauthenticated_error(key: &str, addr: &str, reason: &str, auth_fix: &str) -> String {
         format!(
             "line 4: agents.a.listen.{key}: {addr} is reachable from other hosts without authentication{reason}; listen \
-             on 127.0.0.1, {auth_fix}or set `open: true` for `a`"
+             on 127.0.0.1, {auth_fix}or set `open: [{key}]` for `a`"
         )
     }
 
@@ -439,8 +452,31 @@ mod tests {
         assert_errors(
             &text(""),
             "line 4: consumers.c.listen.http: 0.0.0.0:1 is reachable from other hosts without authentication; listen \
-             on 127.0.0.1, or set `open: true` for `c`",
+             on 127.0.0.1, or set `open: [http]` for `c`",
         );
         assert!(crate::Topology::parse(&text("open: true,")).is_ok());
+    }
+
+    #[test]
+    fn an_open_list_allows_only_its_listeners() {
+        let listen = "listen: { graphite: 0.0.0.0:1, http: 0.0.0.0:2 }";
+        parse_agent(&format!("open: [graphite, http], {listen}"));
+
+        let error = unauthenticated_error("http", "0.0.0.0:2", "", "");
+        assert_agent_errors(
+            &format!("open: [graphite], {listen}"),
+            &error.replace("[http]", "[graphite, http]"),
+        );
+        for nothing in ["[]", "~", "None", "no"] {
+            assert_agent_errors(
+                &format!("open: {nothing}, listen: {{ stomp: 127.0.0.1:1, http: 0.0.0.0:2 }}"),
+                &error,
+            );
+        }
+
+        assert_agent_errors(
+            &format!("open: [grahpite], {listen}"),
+            "line 4: agents.a.open[0]: `grahpite` is not a listener; did you mean `graphite`?",
+        );
     }
 }

@@ -2,15 +2,20 @@
 
 use super::addresses;
 use super::listeners::ListenerDrafts;
-use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
+use super::section::{ConfigKeySpec, ConfigKeywordChoices, ConfigSection, ConfigValueType};
 use super::tls::{self, NodeTlsSettings};
-use super::value::{ConfigCheckResult, ConfigValue};
-use crate::model::{DeclaredMachine, ListenSettings, TlsClientSettings, TlsServerSettings};
+use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
+use crate::model::{DeclaredMachine, ListenSettings, ListenerScheme, TlsClientSettings, TlsServerSettings};
+use crate::names::closest_match;
+use crate::yaml::YamlNode;
 
 pub(crate) const OPEN: ConfigKeySpec = ConfigKeySpec::new(
     "open",
-    ConfigValueType::Flag,
-    "Allow unauthenticated listeners on non-loopback addresses.",
+    ConfigValueType::AnyOf(&[
+        ConfigValueType::Flag,
+        ConfigValueType::List(&ConfigValueType::Choice(&ListenerKeywords)),
+    ]),
+    "The listeners that other hosts may use without authentication, such as [graphite], or true for all.",
 );
 pub(crate) const TLS: ConfigKeySpec =
     ConfigKeySpec::new("tls", ConfigValueType::Map(tls::NODE_KEYS), "The node certificate and trusted CAs.");
@@ -35,9 +40,12 @@ impl<'c> NodeDraft<'c> {
 
         if let Ok(listeners) = &node.listeners {
             // An invalid `open` skips the check, because its meaning is unknown.
-            if let Ok(None | Some(false)) = section.read("open", ConfigValue::read_bool) {
-                listeners
-                    .report_unauthenticated(section.has_key("users"), node.requests_client_certificates());
+            if let Ok(open) = section.read("open", read_open_listeners) {
+                listeners.report_unauthenticated(
+                    &open.unwrap_or_default(),
+                    section.has_key("users"),
+                    node.requests_client_certificates(),
+                );
             }
             if let Ok(tls) = &node.tls {
                 listeners.check_tls(section, tls);
@@ -77,4 +85,35 @@ impl<'c> NodeDraft<'c> {
     pub(crate) fn client_tls(&self) -> ConfigCheckResult<TlsClientSettings> {
         self.tls.clone().map(|tls| tls.client)
     }
+}
+
+/// The values that an `open` list may contain.
+struct ListenerKeywords;
+
+impl ConfigKeywordChoices for ListenerKeywords {
+    fn keywords(&self) -> Vec<&'static str> {
+        ListenerScheme::all().map(ListenerScheme::config_key).collect()
+    }
+}
+
+fn read_open_listeners(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<ListenerScheme>> {
+    match value.node() {
+        YamlNode::Bool(true) => Ok(ListenerScheme::all().collect()),
+        YamlNode::Bool(false) => Ok(Vec::new()),
+        YamlNode::List(_) => collect_all_results(value.zero_or_more_items().iter().map(read_listener_key)),
+        _ => Err(value.report_wrong_type("a list or a boolean", "list the listeners, such as [graphite]")),
+    }
+}
+
+fn read_listener_key(value: &ConfigValue<'_>) -> ConfigCheckResult<ListenerScheme> {
+    let text = value.read_str()?;
+    if let Some(key) = ListenerScheme::all().find(|key| key.config_key() == text) {
+        return Ok(key);
+    }
+
+    let fix = match closest_match(text, ListenerKeywords.keywords()) {
+        Some(suggestion) => format!("did you mean `{suggestion}`?"),
+        None => "use a key of `listen`, such as `graphite`".to_owned(),
+    };
+    Err(value.report_invalid_text(text, "is not a listener", fix))
 }

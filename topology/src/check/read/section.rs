@@ -147,12 +147,25 @@ impl<'c> ConfigSection<'c> {
         let fix = format!("use a map with keys like `{}`", valid_keys.join("`, `"));
 
         let mut entries = Vec::new();
+        let mut corrected_entries = Vec::new();
         for (key, entry) in value.read_map(&fix)? {
             if valid_keys.contains(&key) {
                 entries.push((key, entry));
             } else if !entry.is_under_extension_key() {
-                report_unknown_key(key, &entry, &valid_keys);
+                let similar_key = closest_match(key, valid_keys.iter().copied());
+                report_unknown_key(key, &entry, similar_key, &valid_keys);
+                if let Some(similar_key) = similar_key {
+                    corrected_entries.push((similar_key, entry));
+                }
             }
+        }
+
+        if !corrected_entries.is_empty() {
+            value.collector.has_misspelled_key.set(true);
+        }
+        // Corrected keys come last, so that they do not override keys that are spelled correctly.
+        if value.collector.corrects_keys {
+            entries.extend(corrected_entries);
         }
 
         Ok(ConfigSection { value: value.clone(), entries })
@@ -202,7 +215,7 @@ impl<'c> ConfigSection<'c> {
     /// Reports each of `keys` that is present as having no effect on `target`.
     pub(crate) fn report_inapplicable_keys(&self, keys: &[&str], target: &str) {
         for value in keys.iter().filter_map(|key| self.get(key)) {
-            value.report_error(format!("has no effect on {target}"), "remove the key");
+            value.report_at_key(format!("has no effect on {target}"), "remove the key");
         }
     }
 
@@ -257,21 +270,26 @@ impl<'c> ConfigSection<'c> {
     }
 }
 
-fn report_unknown_key(key: &str, value: &ConfigValue<'_>, valid_keys: &[&str]) -> ReportedConfigError {
+fn report_unknown_key(
+    key: &str,
+    value: &ConfigValue<'_>,
+    similar_key: Option<&str>,
+    valid_keys: &[&str],
+) -> ReportedConfigError {
     if INLINE_SECRET_KEYS.contains(&key) {
         let fix = if valid_keys.contains(&"passcode_hash") {
             "create a hash with `packetboat passcode`, and set `passcode_hash` or `passcode_hash_file`"
         } else {
             "put the secret in a file that only packetboat can read, and set `passcode_file`"
         };
-        return value.report_error("secrets are not allowed in the topology", fix);
+        return value.report_at_key("secrets are not allowed in the topology", fix);
     }
 
-    let fix = match closest_match(key, valid_keys.iter().copied()) {
+    let fix = match similar_key {
         Some(suggestion) => format!("did you mean `{suggestion}`?"),
         None => format!("valid keys are `{}`", valid_keys.join("`, `")),
     };
-    value.report_error(format!("unknown key `{}`", escape_for_message(key)), fix)
+    value.report_at_key(format!("unknown key `{}`", escape_for_message(key)), fix)
 }
 
 #[cfg(test)]

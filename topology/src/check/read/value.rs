@@ -1,27 +1,18 @@
 //! A YAML value and its location. Each accessor returns the requested type, or records an error in a shared list so
 //! that validation can continue.
 
-use std::cell::RefCell;
-use std::collections::HashSet;
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
+pub(crate) use super::errors::ReportedConfigError;
+use super::errors::{ConfigErrorCollector, RecordedConfigError};
 use crate::diagnostic::TopologyDiagnostic;
 use crate::groups::find_duplicates;
 use crate::names::{NAME_RULE, escape_for_message, is_valid_name};
-use crate::yaml::{LocatedYamlNode, YamlNode, entry_path, is_extension_key_path, item_path};
+use crate::yaml::{LocatedYamlNode, SourcePosition, YamlNode, entry_path, is_extension_key_path, item_path};
 
 const UNEXPECTED_BOOLEAN_FIX: &str =
     "set a value or remove the key, and quote the word only if it is the value";
-
-/// The errors found so far.
-#[derive(Default)]
-pub(crate) struct ConfigErrorCollector(RefCell<Vec<TopologyDiagnostic>>);
-
-/// Proof that an error has been recorded. Only [`ConfigErrorCollector::record`] creates one, so a caller that receives
-/// it has nothing more to report.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReportedConfigError(());
 
 /// A validated value, or proof that its error has been recorded.
 pub(crate) type ConfigCheckResult<T> = Result<T, ReportedConfigError>;
@@ -70,34 +61,12 @@ impl From<UnlocatedConfigError> for String {
     }
 }
 
-impl ConfigErrorCollector {
-    fn record(&self, error: TopologyDiagnostic) -> ReportedConfigError {
-        self.0.borrow_mut().push(error);
-        ReportedConfigError(())
-    }
-
-    /// Returns the recorded errors, followed by the `coercion_errors` of values that have no other error.
-    ///
-    /// A coercion error reports a number that YAML does not preserve as written, such as `1.10`, which becomes `1.1`.
-    /// If validation has also rejected that value, one error is enough.
-    pub(crate) fn into_errors(self, coercion_errors: Vec<TopologyDiagnostic>) -> Vec<TopologyDiagnostic> {
-        let mut errors = self.0.into_inner();
-        let invalid_paths: HashSet<String> = errors.iter().map(|error| error.path.clone()).collect();
-        errors.extend(
-            coercion_errors
-                .into_iter()
-                .filter(|error| !invalid_paths.contains(&error.path)),
-        );
-        errors
-    }
-}
-
 /// A value, its location, and the list that collects its errors.
 #[derive(Clone)]
 pub(crate) struct ConfigValue<'c> {
     located_node: &'c LocatedYamlNode,
     path: String,
-    collector: &'c ConfigErrorCollector,
+    pub(super) collector: &'c ConfigErrorCollector,
 }
 
 impl<'c> ConfigValue<'c> {
@@ -139,11 +108,49 @@ impl<'c> ConfigValue<'c> {
         message: impl Into<String>,
         fix: impl Into<String>,
     ) -> ReportedConfigError {
-        let error = TopologyDiagnostic {
+        self.collector
+            .record(self.error_at(self.located_node.source(), message, fix))
+    }
+
+    /// Reports an error at the key of this value, even if the value is an alias.
+    pub(crate) fn report_at_key(
+        &self,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> ReportedConfigError {
+        self.collector.record(self.error_at(self.key_source(), message, fix))
+    }
+
+    /// Reports a conflict with another value. A shared anchor is not at fault, so each alias gets its own error.
+    pub(crate) fn report_conflict(
+        &self,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> ReportedConfigError {
+        self.collector.record(self.error_at(None, message, fix))
+    }
+
+    /// The position of its key, or of the value itself if it is a list item.
+    fn key_source(&self) -> Option<SourcePosition> {
+        self.located_node.key_source.or(self.located_node.value_source)
+    }
+
+    fn error_at(
+        &self,
+        source: Option<SourcePosition>,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> RecordedConfigError {
+        let diagnostic = TopologyDiagnostic {
             line: self.located_node.line,
             ..TopologyDiagnostic::for_key(self.path.clone(), message, fix)
         };
-        self.collector.record(error)
+        RecordedConfigError {
+            diagnostic,
+            source,
+            missing_key: None,
+            value_source: self.located_node.value_source,
+        }
     }
 
     /// Reports an error whose message is the quoted `text` followed by `problem`.
@@ -158,7 +165,13 @@ impl<'c> ConfigValue<'c> {
 
     /// Reports a duplicate key or name.
     pub(crate) fn report_duplicate(&self, first: &ConfigValue<'_>) -> ReportedConfigError {
-        self.report_error(format!("is already defined{}", first.line_number_suffix()), "remove the duplicate")
+        let fix = "remove the duplicate";
+        if let Some(source) = first.key_source()
+            && Some(source) != self.key_source()
+        {
+            return self.report_at_key(format!("is already defined on line {}", source.line), fix);
+        }
+        self.report_conflict(format!("is already defined{}", first.line_number_suffix()), fix)
     }
 
     /// Reports an error for one key of this map, such as a missing or disallowed key.
@@ -168,22 +181,27 @@ impl<'c> ConfigValue<'c> {
         message: impl Into<String>,
         fix: impl Into<String>,
     ) -> ReportedConfigError {
-        let line = self.line_of_key(key).or(self.located_node.line);
         let path = entry_path(&self.path, key);
-        self.collector
-            .record(TopologyDiagnostic { line, ..TopologyDiagnostic::for_key(path, message, fix) })
+        if let Some(entry) = self.find_entry(key) {
+            return self.child(entry, path).report_at_key(message, fix);
+        }
+
+        let mut error = self.error_at(self.located_node.source(), message, fix);
+        error.diagnostic.path = path;
+        error.missing_key = Some(key.to_owned());
+        self.collector.record(error)
     }
 
-    /// The line of `key`, if this is a map that contains it.
-    fn line_of_key(&self, key: &str) -> Option<usize> {
+    /// The value of `key`, if this is a map that contains it.
+    fn find_entry(&self, key: &str) -> Option<&'c LocatedYamlNode> {
         let YamlNode::Map(entries) = self.node() else {
             return None;
         };
         let (_, entry) = entries.iter().find(|(entry_key, _)| entry_key == key)?;
-        entry.line
+        Some(entry)
     }
 
-    fn report_wrong_type(&self, expected: &str, fix: impl Into<String>) -> ReportedConfigError {
+    pub(super) fn report_wrong_type(&self, expected: &str, fix: impl Into<String>) -> ReportedConfigError {
         let actual = match self.node() {
             YamlNode::Null => "empty",
             YamlNode::Bool(flag) => &format!("the boolean {flag}"),
@@ -192,7 +210,13 @@ impl<'c> ConfigValue<'c> {
             YamlNode::List(_) => "a list",
             YamlNode::Map(_) => "a map",
         };
-        self.report_error(format!("is {actual}, but must be {expected}"), fix)
+        let message = format!("is {actual}, but must be {expected}");
+
+        match self.node() {
+            // If this is an alias, it probably names the wrong anchor.
+            YamlNode::List(_) | YamlNode::Map(_) => self.report_at_key(message, fix),
+            _ => self.report_error(message, fix),
+        }
     }
 
     /// A non-empty string without control characters, which is safe to use in headers and logs.
@@ -426,8 +450,8 @@ mod tests {
     #[test]
     fn a_boolean_is_true_or_false() {
         assert_agent_errors(
-            "open: maybe",
-            "line 4: agents.a.open: is the string `maybe`, but must be a boolean; use true or false",
+            "serve: maybe",
+            "line 4: agents.a.serve: is the string `maybe`, but must be a boolean; use true or false",
         );
     }
 

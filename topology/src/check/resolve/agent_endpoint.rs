@@ -43,7 +43,8 @@ pub(crate) fn resolve_agent_endpoint(
 
         let message =
             format!("agent `{name}` is on another host and accepts STOMP on {} only", listener.addr);
-        let fix = format!("make `{name}` listen on 0.0.0.0:{port}, with `users` or `open: true`");
+        let fix =
+            format!("make `{name}` listen on 0.0.0.0:{port}, with `users` or `open: [{}]`", listener.key);
         return Err(value.report_error(message, fix));
     }
 
@@ -104,7 +105,7 @@ mod tests {
         assert_errors(
             &two_agents_yaml("host: a.net,", "host: b.net, listen: { stomp: 127.0.0.1:7 }"),
             "line 3: agents.a.forward.to: agent `b` is on another host and accepts STOMP on 127.0.0.1:7 only; make \
-             `b` listen on 0.0.0.0:7, with `users` or `open: true`",
+             `b` listen on 0.0.0.0:7, with `users` or `open: [stomp]`",
         );
     }
 
@@ -144,7 +145,7 @@ mod tests {
                 &format!("host: b.net, listen: {{ stomp: 0.0.0.0:7, stomp+tls: 127.0.0.1:8 }}, {tls}"),
             ),
             "line 3: agents.a.forward.to: agent `b` is on another host and accepts STOMP on 127.0.0.1:8 only; make \
-             `b` listen on 0.0.0.0:8, with `users` or `open: true`",
+             `b` listen on 0.0.0.0:8, with `users` or `open: [stomp+tls]`",
         );
     }
 

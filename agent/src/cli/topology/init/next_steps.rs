@@ -107,6 +107,56 @@ impl InitNextSteps<'_> {
     }
 }
 
+/// The warnings and the next command for the topology of a whole deployment.
+pub(super) struct DeploymentNextSteps<'a> {
+    pub(super) mesh: &'a Mesh,
+    pub(super) file: &'a Path,
+}
+
+impl fmt::Display for DeploymentNextSteps<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.mesh.brokers.iter().any(|broker| broker.stomp.tls.is_none()) {
+            writeln!(
+                f,
+                "Metrics and passcodes reach the broker unencrypted. For TLS, use --to stomp+tls://HOST."
+            )?;
+        }
+        for warning in self.mesh.warnings() {
+            writeln!(f, "warning: {warning}")?;
+        }
+
+        writeln!(f, "\nCreate the certificates, the passcodes and one bundle per host:\n")?;
+        writeln!(f, "  packetboat bundle create -t {}", shell_quote(self.file))
+    }
+}
+
+/// Describes the listeners that other hosts can use without authentication. A generated topology has no `users`, and
+/// all its agents open the same ports.
+pub(super) fn describe_open_listeners(mesh: &Mesh) -> String {
+    let mut ports = Vec::new();
+    for (protocol, purpose) in [
+        (ListenProtocol::Graphite, "Graphite plaintext, TCP and UDP"),
+        (ListenProtocol::Stomp, "STOMP"),
+        (ListenProtocol::Status, "status"),
+    ] {
+        if let Some(address) = mesh.agents[0].listen.plain_address(protocol)
+            && !address.ip().is_loopback()
+        {
+            ports.push(format!("port {} ({purpose})", address.port()));
+        }
+    }
+    if ports.is_empty() {
+        return String::new();
+    }
+
+    let agents: Vec<&str> = mesh.agents.iter().map(|agent| agent.name.as_str()).collect();
+    format!(
+        "Open without authentication on all interfaces of {}: {}.\nUse a firewall to restrict access to your own network.\n",
+        agents.join(", "),
+        ports.join(", ")
+    )
+}
+
 /// Returns the units of the nodes that have no `host`.
 fn hostless_systemd_units(mesh: &Mesh) -> Vec<String> {
     mesh.nodes()
@@ -123,7 +173,7 @@ mod tests {
 
     #[test]
     fn the_default_agent_is_disabled_if_the_new_agent_has_another_name() {
-        let old = Topology::parse(super::super::EXAMPLE_TOPOLOGY).unwrap();
+        let old = Topology::parse(::topology::starter::PACKAGED_EXAMPLE).unwrap();
         let start = |name| {
             let mesh = Topology::parse(&format!("mesh: m\nagents: {{ {name}: {{}} }}")).unwrap();
             InitNextSteps {

@@ -1,0 +1,321 @@
+//! Generates the topology of the reference deployment: sites and DMZs, a broker, and consumers that write to a database.
+
+use std::net::IpAddr;
+
+use super::{
+    BROKER_NAME, NextHopProtocol, StarterNextHop, format_yaml_scalar, parse_name, render_file_header,
+};
+use crate::check::addresses;
+use crate::model::{DeclaredMachine, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT, is_loopback};
+
+const HTTPS_PORT: u16 = 9614;
+
+/// A node and the host that it runs on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeploymentNode {
+    name: String,
+    host: String,
+}
+
+impl DeploymentNode {
+    /// Parses `[NAME=]HOST`. The name defaults to the first label of the host name.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message with the problem and its remedy.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        if let Some((name, host)) = text.split_once('=') {
+            return Ok(Self { name: parse_name(name)?, host: addresses::parse_host(host)? });
+        }
+
+        let host = addresses::parse_host(text)?;
+        match name_from_host(&host) {
+            Some(name) => Ok(Self { name, host }),
+            None => Err(format!("the node on {host} needs a name; use NAME={host}")),
+        }
+    }
+
+    fn runs_on(&self, host: &str) -> bool {
+        DeclaredMachine::from_host(Some(&self.host)) == DeclaredMachine::from_host(Some(host))
+    }
+}
+
+fn name_from_host(host: &str) -> Option<String> {
+    if host.parse::<IpAddr>().is_ok() {
+        return None;
+    }
+    parse_name(host.split('.').next()?).ok()
+}
+
+/// The options for the topology of a whole deployment.
+#[derive(Debug, Clone)]
+pub struct DeploymentOptions {
+    /// The name of the mesh.
+    pub mesh: String,
+    /// The agents that Prometheus can scrape.
+    pub sites: Vec<DeploymentNode>,
+    /// The agents that accept no connections from outside their network.
+    pub dmzs: Vec<DeploymentNode>,
+    /// The broker that all agents send to.
+    pub broker: StarterNextHop,
+    /// The broker name. It defaults to the first label of the broker's host name.
+    pub broker_name: Option<String>,
+    /// The consumers. If the list is empty, one consumer runs on the database host.
+    pub consumers: Vec<DeploymentNode>,
+    /// The database that the consumers write to.
+    pub database: StarterNextHop,
+}
+
+impl DeploymentOptions {
+    /// Renders the file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the next hop is not a broker, or if names, hosts or ports conflict.
+    pub fn render(&self) -> Result<String, String> {
+        if self.broker.protocol != NextHopProtocol::Stomp {
+            return Err("sites send to a broker; use --to stomp+tls://HOST, and --consumer for the database"
+                .to_owned());
+        }
+
+        let broker_name = match &self.broker_name {
+            Some(name) => name.clone(),
+            None => name_from_host(&self.broker.endpoint.host).unwrap_or_else(|| BROKER_NAME.to_owned()),
+        };
+        let consumers = self.consumers_or_default()?;
+        let nodes: Vec<_> = self.sites.iter().chain(&self.dmzs).chain(&consumers).collect();
+        check_names_and_hosts(&nodes, &broker_name)?;
+        self.check_agent_ports()?;
+
+        let mut text = render_file_header(&self.mesh);
+        text += &self.render_anchors(&broker_name);
+        text += &self.render_broker(&broker_name)?;
+        text += &self.render_nodes(&consumers);
+        Ok(text)
+    }
+
+    fn consumers_or_default(&self) -> Result<Vec<DeploymentNode>, String> {
+        if !self.consumers.is_empty() {
+            return Ok(self.consumers.clone());
+        }
+
+        let host = self.database.endpoint.host.clone();
+        if is_loopback(&host) {
+            return Err("the host of the consumer is unknown; add --consumer-host HOST".to_owned());
+        }
+        Ok(vec![DeploymentNode { name: "consumer".to_owned(), host }])
+    }
+
+    /// Rejects an agent that would take the port of the broker or the database.
+    fn check_agent_ports(&self) -> Result<(), String> {
+        for agent in self.sites.iter().chain(&self.dmzs) {
+            for server in [&self.broker, &self.database] {
+                if agent.runs_on(&server.endpoint.host)
+                    && [GRAPHITE_PORT, STOMP_PORT].contains(&server.endpoint.port)
+                {
+                    return Err(format!(
+                        "agent `{}` needs the port of {}; run the agent on another host",
+                        agent.name, server.url
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn render_anchors(&self, broker_name: &str) -> String {
+        let broker = format_yaml_scalar(broker_name);
+        let passcode = format!("passcode_file: /etc/packetboat/{broker_name}.passcode");
+        let inputs = format!("graphite: 0.0.0.0:{GRAPHITE_PORT}, stomp: 127.0.0.1:{STOMP_PORT}");
+        let http = format!("http: 127.0.0.1:{HTTP_PORT}");
+        let https = format!("https: 0.0.0.0:{HTTPS_PORT}");
+        let open = format!("open: [graphite] # any host that can reach port {GRAPHITE_PORT} may send");
+        let database = match self.database.protocol {
+            NextHopProtocol::Graphite => {
+                format!("graphite: [{}]", format_address(&self.database.endpoint.to_string()))
+            }
+            _ => format!("to: {}", format_yaml_scalar(&self.database.url)),
+        };
+
+        let mut text = format!(
+            "
+# Shared settings. `packetboat bundle create` generates the certificates and passcodes.
+x-tls: &tls # mTLS for the status endpoints
+  cert: /etc/packetboat/node.pem
+  key: /etc/packetboat/node.key
+  ca: /etc/packetboat/ca.pem
+  client_ca: /etc/packetboat/ca.pem
+x-link: &link {{ to: {broker}, encoding: zstd, {passcode} }}
+"
+        );
+        if !self.sites.is_empty() {
+            text += &format!(
+                "x-site: &site
+  {open}
+  listen: {{ {inputs}, {http}, {https} }}
+  tls: *tls
+"
+            );
+        }
+        if !self.dmzs.is_empty() {
+            text += &format!(
+                "x-dmz: &dmz # not scraped: its health reports travel with its metrics
+  {open}
+  listen: {{ {inputs}, {http} }}
+"
+            );
+        }
+        text += &format!(
+            "x-consumer: &consumer
+  from: {broker}
+  {passcode}
+  {database}
+  listen: {{ {http}, {https} }}
+  tls: *tls
+"
+        );
+        text
+    }
+
+    fn render_broker(&self, name: &str) -> Result<String, String> {
+        let is_tls = addresses::parse_broker_url(&self.broker.url)?.is_tls;
+        let scheme = if is_tls { "stomp+tls" } else { "stomp" };
+        let url = format_address(&format!("{scheme}://{}", self.broker.endpoint));
+
+        let mut text = format!("\nbrokers:\n  {}:\n    urls: [{url}]\n", format_yaml_scalar(name));
+        if is_tls {
+            text += "    tls: { ca: /etc/packetboat/ca.pem }\n";
+        }
+        text += "    acks: end-to-end # agents keep each metric until a consumer has written it\n";
+        Ok(text)
+    }
+
+    fn render_nodes(&self, consumers: &[DeploymentNode]) -> String {
+        let mut text = "\nagents:\n".to_owned();
+        for (anchor, agents) in [("site", &self.sites), ("dmz", &self.dmzs)] {
+            for agent in agents {
+                let name = format_yaml_scalar(&agent.name);
+                let host = format_yaml_scalar(&agent.host);
+                text += &format!(
+                    "  {name}: {{ <<: *{anchor}, host: {host}, forward: {{ <<: *link, login: {name} }} }}\n"
+                );
+            }
+        }
+
+        text += "\nconsumers:\n";
+        for consumer in consumers {
+            let name = format_yaml_scalar(&consumer.name);
+            let host = format_yaml_scalar(&consumer.host);
+            text += &format!("  {name}: {{ <<: *consumer, host: {host}, login: {name} }}\n");
+        }
+        text
+    }
+}
+
+/// Each node needs its own name, and its own host because all nodes use the same ports and file names.
+fn check_names_and_hosts(nodes: &[&DeploymentNode], broker_name: &str) -> Result<(), String> {
+    for (index, node) in nodes.iter().enumerate() {
+        let DeploymentNode { name, host } = node;
+        if name.eq_ignore_ascii_case(broker_name) {
+            return Err(format!(
+                "a node and the broker are both named `{name}`; use NAME={host} or --broker NAME"
+            ));
+        }
+
+        for earlier in &nodes[..index] {
+            if earlier.runs_on(host) {
+                return Err(format!(
+                    "`{}` and `{name}` would both run on {host}; give each node its own host",
+                    earlier.name
+                ));
+            }
+            if earlier.name.eq_ignore_ascii_case(name) {
+                return Err(format!(
+                    "the nodes on {} and {host} are both named `{name}`; rename one with NAME=HOST",
+                    earlier.host
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Formats a validated address as a YAML list item. Only the brackets of an IPv6 address need quotes.
+fn format_address(address: &str) -> String {
+    if address.contains('[') {
+        return format_yaml_scalar(address);
+    }
+    address.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Mesh, Topology};
+
+    fn nodes(list: &str) -> Vec<DeploymentNode> {
+        list.split_whitespace()
+            .map(|text| DeploymentNode::parse(text).unwrap())
+            .collect()
+    }
+
+    fn with_sites(sites: &str) -> DeploymentOptions {
+        DeploymentOptions {
+            mesh: "acme".to_owned(),
+            sites: nodes(sites),
+            dmzs: nodes("dmz.example.net"),
+            broker: StarterNextHop::parse("stomp+tls://mq.example.net").unwrap(),
+            broker_name: None,
+            consumers: nodes("c1.example.net c2.example.net"),
+            database: StarterNextHop::parse("graphite.example.net").unwrap(),
+        }
+    }
+
+    fn parse_without_warnings(options: &DeploymentOptions) -> Mesh {
+        let text = options.render().unwrap();
+        let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}\n{text}"));
+        assert_eq!(mesh.warnings(), []);
+        assert_eq!(mesh.improvement_hints(), []);
+        mesh
+    }
+
+    #[test]
+    fn names_that_look_like_yaml_stay_names() {
+        let options = with_sites("no.example.net 1e3=192.0.2.1 null=2001:db8::1 0x10=true");
+        let mesh =
+            parse_without_warnings(&DeploymentOptions { broker_name: Some("7".to_owned()), ..options });
+
+        let names: Vec<_> = mesh.nodes().map(|node| node.name).collect();
+        assert_eq!(names, ["no", "1e3", "null", "0x10", "dmz", "c1", "c2"]);
+    }
+
+    #[test]
+    fn the_default_consumer_runs_on_the_database_host() {
+        for database in ["[2001:db8::2]:2003", "prometheus+https://[2001:db8::2]/push?a=b"] {
+            let mesh = parse_without_warnings(&DeploymentOptions {
+                broker: StarterNextHop::parse("stomp://[2001:db8::1]").unwrap(),
+                consumers: Vec::new(),
+                database: StarterNextHop::parse(database).unwrap(),
+                ..with_sites("")
+            });
+            assert_eq!(mesh.consumers[0].host.as_deref(), Some("2001:db8::2"));
+        }
+    }
+
+    #[test]
+    fn invalid_and_conflicting_nodes_are_rejected() {
+        for text in ["", "=h", "a=", "../a=h", "*a", "a=h, open: true", "a=h\nb", "192.0.2.1", "a=0.0.0.0"] {
+            assert!(DeploymentNode::parse(text).is_err(), "{text}");
+        }
+
+        for (sites, fix) in [
+            ("metrics.us.net Metrics.sa.net", "NAME=HOST"),
+            ("mq.us.net", "--broker NAME"),
+            ("eu=C1.example.net.", "its own host"),
+            ("eu=graphite.example.net", "another host"),
+        ] {
+            let error = with_sites(sites).render().unwrap_err();
+            assert!(error.contains(fix), "{error}");
+        }
+    }
+}

@@ -11,6 +11,7 @@ mod control;
 mod demo;
 mod emit;
 mod escape;
+mod local_node;
 mod log;
 mod node;
 mod outages;
@@ -235,7 +236,7 @@ pub fn main() -> ExitCode {
         CliCommand::Demo(arguments) => return demo::run(&arguments),
         CliCommand::Agent(arguments) => node::run_agent(&arguments),
         CliCommand::Consumer(arguments) => node::run_consumer(&arguments),
-        CliCommand::Emit(arguments) => return emit::run(&arguments),
+        CliCommand::Emit(arguments) => return emit::run(arguments),
         CliCommand::Topology(command) => ignore_broken_pipe(topology::run(&command)),
         CliCommand::Spool(command) => spool::run(&command),
         // A broken pipe must not be mistaken for a completed drain.

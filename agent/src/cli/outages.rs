@@ -13,10 +13,13 @@ use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration, WallTime};
 use serde::Serialize;
 use spool::{LossEntry, ReadOnlySpool, RejectedSamplesSummary, SpoolLinkReport};
+use topology::Topology;
 
+use crate::cli::local_node::{find_local_nodes, list_default_spool_dirs, node_dir};
 use crate::cli::status::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
+use crate::cli::status::source::NodeStatusSource;
 use crate::cli::tls::TlsArguments;
-use crate::cli::{CliError, STATE_ROOT_DIR, status};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
 use crate::delivery::replay::state::{DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState};
 use crate::delivery::watermark::{
     self, AgentDowntime, DeliveryGap, LATE_THRESHOLD, UnverifiedRange, WatermarkSnapshot,
@@ -32,7 +35,7 @@ pub(super) struct OutagesArguments {
     /// Read the history from this spool directory (`spool.dir` in the topology); also works if the agent is stopped
     #[arg(long, value_name = "DIR", conflicts_with = "url")]
     dir: Option<PathBuf>,
-    /// The node's HTTP address [default: the local node, or the spools in /var/lib/packetboat if none is running]
+    /// The node's HTTP address [default: the local node, or its spool if it is stopped]
     #[arg(long)]
     url: Option<String>,
     #[command(flatten)]
@@ -94,10 +97,9 @@ enum OutageHistoryJsonLine<'a> {
 
 pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
     let since = Clock::system().now() - arguments.since.unwrap_or(Duration::MAX);
-    let mut history = match (&arguments.dir, &arguments.url) {
-        (Some(dir), _) => OutageHistory::read_from_spool(dir)?,
-        (None, Some(url)) => OutageHistory::from_status(status::fetch_status(url, &arguments.tls)?),
-        (None, None) => OutageHistory::load_for_local_host(&arguments.tls)?,
+    let mut history = match &arguments.dir {
+        Some(dir) => OutageHistory::read_from_spool(dir)?,
+        None => OutageHistory::fetch(arguments.url.as_deref(), &arguments.tls)?,
     };
     history.remove_events_before(since);
 
@@ -150,23 +152,28 @@ impl OutageHistory {
         }
     }
 
-    /// Queries the local node. Falls back to the spools in [`STATE_ROOT_DIR`] if it does not respond.
-    fn load_for_local_host(tls: &TlsArguments) -> anyhow::Result<Self> {
-        let query_error = match status::fetch_status(status::DEFAULT_URL, tls) {
+    /// Queries the node at `url`, or the local node. Falls back to the local spools if the local node does not respond.
+    fn fetch(url: Option<&str>, tls: &TlsArguments) -> anyhow::Result<Self> {
+        let topology = Path::new(DEFAULT_TOPOLOGY_FILE);
+        let query_error = match NodeStatusSource::select(url, topology, tls).fetch_status() {
             Ok(status) => return Ok(Self::from_status(status)),
+            Err(error) if url.is_some() => return Err(error),
             Err(error) => error,
         };
-        Self::read_from_local_spools()
+        Self::read_from_local_spools(topology)
             .map_err(|error| anyhow!("{query_error:#}; {error:#}; specify one with --dir"))
     }
 
-    /// Reads the spools in [`STATE_ROOT_DIR`].
-    pub(super) fn read_from_local_spools() -> anyhow::Result<Self> {
-        let mut spools: Vec<PathBuf> = match fs::read_dir(STATE_ROOT_DIR) {
-            Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
-            Err(_) => Vec::new(),
-        };
-        spools.retain(|dir| dir.join("spool.db").exists());
+    /// Reads the spools of the local nodes of `topology`. If there are none, reads the spools in [`STATE_ROOT_DIR`].
+    pub(super) fn read_from_local_spools(topology: &Path) -> anyhow::Result<Self> {
+        let mut spools = Vec::new();
+        if let Ok(mesh) = Topology::load(topology) {
+            spools.extend(find_local_nodes(&mesh).into_iter().map(node_dir));
+            spools.dedup();
+        }
+        if spools.is_empty() {
+            spools = list_default_spool_dirs();
+        }
         ensure!(!spools.is_empty(), "no readable spool found in {STATE_ROOT_DIR}");
 
         let mut merged = Self::default();

@@ -9,11 +9,13 @@ use clap::Args;
 use forwarder::humanize::{format_count, format_thousands};
 use forwarder::{Clock, RoundedDuration};
 use tokio::time::{Instant, sleep};
+use topology::model::AgentOrConsumer;
 
 use crate::cli::control::{may_agent_be_running, query_agent_with_retry};
+use crate::cli::local_node::{find_local_nodes, node_dir};
 use crate::cli::query::block_on;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, load_topology};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 use crate::delivery::replay::MAX_REPLAY_AGE;
 use crate::delivery::replay::state::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use crate::node::control::ControlRequest;
@@ -85,12 +87,15 @@ impl ReplayArguments {
 
         let mesh = load_topology(&self.topology)?;
         let mut writers = Vec::new();
-        for consumer in &mesh.consumers {
-            writers.push((&*consumer.name, Path::new(STATE_ROOT_DIR).join(&consumer.name)));
-        }
-        for agent in &mesh.agents {
-            if agent.forward.iter().any(|link| link.upstream.database().is_some()) {
-                writers.push((&*agent.name, agent.spool.dir.clone()));
+        for node in find_local_nodes(&mesh) {
+            let writes_to_database = match node.definition {
+                AgentOrConsumer::Agent(agent) => {
+                    agent.forward.iter().any(|link| link.upstream.database().is_some())
+                }
+                AgentOrConsumer::Consumer(_) => true,
+            };
+            if writes_to_database {
+                writers.push((node.name, node_dir(node)));
             }
         }
         writers.retain(|(name, dir)| {

@@ -2,9 +2,9 @@
 
 mod change;
 mod replay;
+mod selector;
 
 use std::io::{self, Write};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -19,14 +19,15 @@ use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::{PipeTolerantWriter, ignore_broken_pipe};
 use crate::cli::spool::change::{SpoolDiscardArguments, SpoolMoveArguments, SpoolRetryArguments};
 use crate::cli::spool::replay::SpoolReplayArguments;
+use crate::cli::spool::selector::SpoolSelectorArguments;
 use crate::node::control::ControlRequest;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolSubcommand {
     /// Show the number of queued, delivered, held, set-aside, dropped and unacknowledged metrics per link
-    Status(SpoolDirArgument),
+    Status(SpoolSelectorArguments),
     /// Verify the spool's counters and batch checksums; exits with 1 if there are errors
-    Verify(SpoolDirArgument),
+    Verify(SpoolSelectorArguments),
     /// Print the undelivered metrics in Graphite plaintext format, oldest first
     Export(SpoolExportArguments),
     /// Retry set-aside (quarantined) batches now, without waiting for the next scheduled retry
@@ -38,12 +39,12 @@ pub(super) enum SpoolSubcommand {
     /// Delete set-aside or queued batches; their metrics count as dropped
     Discard(SpoolDiscardArguments),
     /// Convert the spool of a stopped node to format 4, before a rollback to 0.3.0 or 0.2.0
-    Downgrade(SpoolDirArgument),
+    Downgrade(SpoolSelectorArguments),
     /// Show rejected lines with their time, sender and reason
     #[command(alias = "rejects")]
     DeadLetters {
         #[command(flatten)]
-        spool: SpoolDirArgument,
+        spool: SpoolSelectorArguments,
         /// Show only rejections newer than this, such as 15m or 2h
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         since: Option<Duration>,
@@ -53,18 +54,11 @@ pub(super) enum SpoolSubcommand {
     },
 }
 
-#[derive(Debug, clap::Args)]
-pub(in crate::cli) struct SpoolDirArgument {
-    /// The spool directory (`spool.dir` in the topology)
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
-}
-
 /// Exports all undelivered batches unless an option selects a state.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SpoolExportArguments {
     #[command(flatten)]
-    spool: SpoolDirArgument,
+    spool: SpoolSelectorArguments,
     /// Export only batches for this link
     #[arg(long)]
     link: Option<String>,
@@ -87,17 +81,17 @@ pub(in crate::cli) struct SpoolExportArguments {
 
 pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
     match command {
-        SpoolSubcommand::Status(spool) => print_status(&ReadOnlySpool::open(&spool.dir)?),
-        SpoolSubcommand::Verify(spool) => verify(&ReadOnlySpool::open(&spool.dir)?),
+        SpoolSubcommand::Status(spool) => print_status(&ReadOnlySpool::open(&spool.find_dir_to_read()?)?),
+        SpoolSubcommand::Verify(spool) => verify(&ReadOnlySpool::open(&spool.find_dir_to_read()?)?),
         // An export rescues data, so it fails if its reader closes the pipe early.
         SpoolSubcommand::Export(arguments) => export(arguments),
         SpoolSubcommand::Retry(arguments) => arguments.run(),
         SpoolSubcommand::Replay(arguments) => arguments.run(),
         SpoolSubcommand::Move(arguments) => arguments.run(),
         SpoolSubcommand::Discard(arguments) => arguments.run(),
-        SpoolSubcommand::Downgrade(spool) => Ok(change::downgrade_spool(&spool.dir)?),
+        SpoolSubcommand::Downgrade(spool) => Ok(change::downgrade_spool(&spool.find_dir()?)?),
         SpoolSubcommand::DeadLetters { spool, since, json } => ignore_broken_pipe(print_dead_letters(
-            &ReadOnlySpool::open(&spool.dir)?,
+            &ReadOnlySpool::open(&spool.find_dir_to_read()?)?,
             since.unwrap_or(Duration::MAX),
             *json,
         )),
@@ -155,7 +149,8 @@ fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
         resting,
         numbers,
     } = arguments;
-    let spool_file = ReadOnlySpool::open(&spool.dir)?;
+    let dir = spool.find_dir_to_read()?;
+    let spool_file = ReadOnlySpool::open(&dir)?;
     if let Some(name) = link {
         // An empty export would suggest that the link has no backlog.
         let known_links: Vec<String> = spool_file.link_reports()?.into_iter().map(|link| link.name).collect();
@@ -171,7 +166,7 @@ fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
     let exports_all = !(*waiting || *unacknowledged || *set_aside || *resting);
     // Retry backoff state exists only in a running agent.
     let batches_in_backoff: Option<Vec<BatchInBackoff>> = if *resting {
-        query_agent(&spool.dir, &ControlRequest::ListBatchesInBackoff)?
+        query_agent(&dir, &ControlRequest::ListBatchesInBackoff)?
     } else {
         None
     };
@@ -220,7 +215,7 @@ fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
     out.flush()?;
 
     if filter.unacknowledged {
-        change::ensure_no_unacked_evicted(&spool.dir, link.as_deref())?;
+        change::ensure_no_unacked_evicted(&dir, link.as_deref())?;
     }
     Ok(())
 }

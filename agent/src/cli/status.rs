@@ -6,47 +6,44 @@ mod mesh_page;
 pub(super) mod node_page;
 pub(super) mod problems;
 pub(super) mod screen;
+pub(super) mod source;
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use clap::Args;
 use forwarder::Clock;
-use forwarder::tls::LazyTlsCredentials;
 use tokio::runtime::Builder;
 
 use crate::cli::escape::EscapedLine;
 use crate::cli::query::{self, NodeQueryOptions, parse_timeout, parse_url_override};
 use crate::cli::tls::TlsArguments;
-use crate::cli::{CliError, load_topology};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 use crate::status::NodeStatus;
 use crate::survey;
-use crate::survey::fetch::{NodeHttpFetcher, NodeQueryError, NodeQueryTimeouts, endpoint_url};
+use crate::survey::fetch::{NodeQueryError, NodeQueryTimeouts, endpoint_url};
 use crate::survey::overview::MeshOverview;
 use crate::survey::results::SurveyResults;
 use check::{NagiosResult, NagiosState};
 use mesh_page::MeshStatus;
 use node_page::render_node_status;
 use screen::TerminalCapabilities;
+use source::{NodeStatusSource, NodeStoppedError};
 
-/// The HTTP address of a node in a default package installation.
-pub(super) const DEFAULT_URL: &str = "127.0.0.1:9613";
-/// Response timeout when querying a single node.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Refresh interval for `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArguments {
-    /// Show the whole mesh defined in this topology file. Queries every node, and uses reports from peers for
-    /// unreachable nodes
-    #[arg(short, long, value_name = "FILE")]
+    /// Show the whole mesh defined in this topology file, or in the installed one. Queries every node, and uses reports
+    /// from peers for unreachable nodes
+    #[arg(short, long, value_name = "FILE", num_args = 0..=1, default_missing_value = DEFAULT_TOPOLOGY_FILE)]
     topology: Option<PathBuf>,
-    /// The node's HTTP address [default: 127.0.0.1:9613]; use https:// for TLS. With `-t`, overrides a node's address,
-    /// such as eu=127.0.0.1:9700 for an SSH tunnel
+    /// The node's HTTP address [default: the only node on this host, or 127.0.0.1:9613]; use https:// for TLS. With
+    /// `-t`, overrides a node's address, such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long)]
     url: Vec<String>,
     /// With `-t`, treat a node as unreachable if it does not respond within this time
@@ -73,7 +70,7 @@ pub(super) fn run_nagios_check(arguments: &StatusArguments) -> NagiosResult {
     }
 
     let Some(topology) = &arguments.topology else {
-        return nagios_check_for_node(arguments.single_node_url(), &arguments.tls);
+        return nagios_check_for_node(&arguments.single_node(), &arguments.tls);
     };
     match fetch_mesh_status(topology, arguments) {
         Ok(mesh) => NagiosResult::from_overview(&mesh.overview),
@@ -84,9 +81,9 @@ pub(super) fn run_nagios_check(arguments: &StatusArguments) -> NagiosResult {
     }
 }
 
-/// Returns the result of `--check` for the node at `url`.
-fn nagios_check_for_node(url: &str, tls: &TlsArguments) -> NagiosResult {
-    match fetch_status(url, tls) {
+/// Returns the result of `--check` for one node.
+fn nagios_check_for_node(source: &NodeStatusSource<'_>, tls: &TlsArguments) -> NagiosResult {
+    match source.fetch_status() {
         Ok(node) => {
             let target = format!("{} {}", node.kind, node.name);
             NagiosResult::from_problems(
@@ -97,8 +94,8 @@ fn nagios_check_for_node(url: &str, tls: &TlsArguments) -> NagiosResult {
         }
         Err(error) => {
             // An invalid URL says nothing about the node.
-            let is_valid_url = endpoint_url(&tls.url_with_scheme(url), "").is_ok();
-            let state = if error.is::<NodeQueryError>() && is_valid_url {
+            let is_valid_url = endpoint_url(&tls.url_with_scheme(&source.url), "").is_ok();
+            let state = if (error.is::<NodeQueryError>() && is_valid_url) || error.is::<NodeStoppedError>() {
                 NagiosState::Critical
             } else {
                 NagiosState::Unknown
@@ -110,8 +107,12 @@ fn nagios_check_for_node(url: &str, tls: &TlsArguments) -> NagiosResult {
 
 impl StatusArguments {
     /// The node to query when no topology is given.
-    fn single_node_url(&self) -> &str {
-        self.url.last().map_or(DEFAULT_URL, String::as_str)
+    fn single_node(&self) -> NodeStatusSource<'_> {
+        NodeStatusSource::select(
+            self.url.last().map(String::as_str),
+            Path::new(DEFAULT_TOPOLOGY_FILE),
+            &self.tls,
+        )
     }
 }
 
@@ -154,29 +155,12 @@ fn fetch_and_render_status(
         return Ok(mesh.render(screen, max_rows));
     }
 
-    let url = arguments.single_node_url();
+    let source = arguments.single_node();
     if arguments.json {
-        return Ok(fetch_node_page(url, &arguments.tls, "status.json")?);
+        return Ok(source.fetch_status_json()?);
     }
-    let status = fetch_status(url, &arguments.tls)?;
+    let status = source.fetch_status()?;
     Ok(render_node_status(&status, screen, max_rows))
-}
-
-/// Fetches the status of the node at `url`.
-pub(super) fn fetch_status(url: &str, tls: &TlsArguments) -> anyhow::Result<NodeStatus> {
-    let page = fetch_node_page(url, tls, "status.json")?;
-    serde_json::from_str(&page).with_context(|| format!("{url} did not return a valid packetboat status"))
-}
-
-/// Fetches the endpoint `page` from the node at `url`.
-pub(super) fn fetch_node_page(url: &str, tls: &TlsArguments, page: &str) -> anyhow::Result<String> {
-    let fetcher = NodeHttpFetcher::new(
-        NodeQueryTimeouts { liveness: RESPONSE_TIMEOUT, response: RESPONSE_TIMEOUT },
-        LazyTlsCredentials::new(tls.client_config()),
-    );
-    let url = tls.single_node_url(url)?;
-    let body = query::block_on(fetcher.fetch(&url, page))??;
-    Ok(body)
 }
 
 /// Queries all nodes in a mesh.

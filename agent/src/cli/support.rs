@@ -18,7 +18,7 @@ use crate::cli::escape::EscapedLine;
 use crate::cli::outages::OutageHistory;
 use crate::cli::status::node_page::render_node_status;
 use crate::cli::status::screen::TerminalCapabilities;
-use crate::cli::status::{DEFAULT_URL, fetch_node_page};
+use crate::cli::status::source::NodeStatusSource;
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE};
 use crate::status::losses::format_date_time;
@@ -34,9 +34,9 @@ pub(super) struct SupportBundleArguments {
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     topology: PathBuf,
-    /// The node's HTTP address
-    #[arg(long, default_value = DEFAULT_URL)]
-    url: String,
+    /// The node's HTTP address [default: the only node on this host, or 127.0.0.1:9613]
+    #[arg(long)]
+    url: Option<String>,
     #[command(flatten)]
     tls: TlsArguments,
 }
@@ -46,8 +46,10 @@ pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
     let now = Clock::system().now();
 
     let topology_text = Topology::read_text(topology).map_err(anyhow::Error::from);
-    let raw_status = fetch_status_json(url, tls);
-    let metrics = fetch_node_page(url, tls, "metrics");
+    let source = NodeStatusSource::select(url.as_deref(), topology, tls);
+    let url = &source.url;
+    let raw_status = fetch_status_json(&source);
+    let metrics = source.fetch_page("metrics");
 
     // A secret from one section can appear in another, so collect them all first.
     let mut redactor = Redactor::new(topology, url);
@@ -78,7 +80,7 @@ pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
             Ok(format!("packetboat {RELEASE} on {}, at {} UTC\n", describe_system(), format_date_time(now))),
         ),
         ("status", status_page.with_context(|| format!("no status from {url}"))),
-        ("outages", render_outages(status, &redactor)),
+        ("outages", render_outages(status, topology, &redactor)),
         ("topology", render_redacted_topology(topology_text)),
         ("log", read_redacted_journal(&redactor)),
         ("status.json", status_json),
@@ -113,16 +115,16 @@ pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
     Ok(())
 }
 
-fn fetch_status_json(url: &str, tls: &TlsArguments) -> Result<Value> {
-    let response = fetch_node_page(url, tls, "status.json")?;
+fn fetch_status_json(source: &NodeStatusSource<'_>) -> Result<Value> {
+    let response = source.fetch_status_json()?;
     Ok(serde_json::from_str(&response)?)
 }
 
 /// Renders the outage history from the status, or from the local spools if there is no status.
-fn render_outages(status: Option<NodeStatus>, redactor: &Redactor) -> Result<String> {
+fn render_outages(status: Option<NodeStatus>, topology: &Path, redactor: &Redactor) -> Result<String> {
     let history = match status {
         Some(status) => OutageHistory::from_status(status),
-        None => OutageHistory::read_from_local_spools()?,
+        None => OutageHistory::read_from_local_spools(topology)?,
     };
 
     let page = history.render(&TerminalCapabilities::default());

@@ -16,6 +16,7 @@ use ::topology::Mesh;
 use clap::{Args, Subcommand};
 use forwarder::humanize::format_count;
 
+use crate::cli::local_node::find_only_node;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 
@@ -45,9 +46,10 @@ pub(super) enum TopologyCommand {
 pub(super) struct TopologyCheckArguments {
     #[command(flatten)]
     topology: TopologyFileArguments,
-    /// Also check that this agent or consumer can run on this host: files, ports, disk space and upstream connections
+    /// Also check that this agent or consumer can run on this host: files, ports, disk space and upstream connections.
+    /// NAME defaults to the only node on this host
     #[arg(long, value_name = "NAME")]
-    node: Option<String>,
+    node: Option<Option<String>>,
 }
 
 #[derive(Debug, Args)]
@@ -101,9 +103,14 @@ fn check_topology(
 ) -> Result<(), CliError> {
     let file = topology.path();
     let mesh = load_topology(file)?;
-    if let Some(name) = node {
-        topology.require_node(&mesh, name)?;
-    }
+    let local_node = match node {
+        Some(Some(name)) => {
+            topology.require_node(&mesh, name)?;
+            mesh.nodes().find(|candidate| candidate.name == name)
+        }
+        Some(None) => Some(find_only_node(&mesh)?),
+        None => None,
+    };
 
     let brokers = format_count(mesh.brokers.len() as u64, "broker", "brokers");
     let agents = format_count(mesh.agents.len() as u64, "agent", "agents");
@@ -121,9 +128,7 @@ fn check_topology(
         }
     }
 
-    if let Some(name) = node
-        && let Some(local_node) = mesh.nodes().find(|candidate| candidate.name == name)
-    {
+    if let Some(local_node) = local_node {
         host::run_preflight_checks(&mesh, local_node)?;
     }
     Ok(())

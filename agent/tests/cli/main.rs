@@ -4,6 +4,7 @@
 
 #[cfg(feature = "demo")]
 mod demo;
+mod local_node;
 mod output;
 mod passcode;
 mod topology;

@@ -236,3 +236,42 @@ fn the_kubernetes_topology_is_valid() {
     let (code, _, error) = run_topology_command(&["check", "../../deploy/kubernetes/topology.yaml"], "");
     assert_eq!(code, Some(0), "{error}");
 }
+
+#[test]
+fn init_writes_a_whole_deployment_and_says_what_it_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = "--site us.example.net --dmz web=dmz.example.net --to stomp+tls://mq.example.net --consumer g.example.net";
+    let file = dir.path().join("topology.yaml").display().to_string();
+    let mut arguments = vec!["init", "-o", &file];
+    arguments.extend(flags.split(' '));
+
+    let (code, stdout, stderr) = run_topology_command(&arguments, "");
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stdout.contains("of us, web: port 2003 (Graphite plaintext, TCP and UDP)."), "{stdout}");
+    assert_output(
+        &["check", &file],
+        "",
+        &format!("{file}: mesh metrics is valid: 1 broker, 2 agents, 1 consumer\n"),
+    );
+
+    arguments.push("--open");
+    assert_eq!(run_topology_command(&arguments, "").0, Some(2));
+}
+
+#[test]
+fn a_plan_accepts_an_invalid_current_file_but_not_a_missing_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let broken = dir.path().join("broken.yaml").display().to_string();
+    assert_eq!(run_topology_command(&["plan", &broken, "smallest.yaml"], "").0, Some(78));
+
+    std::fs::write(&broken, "mesh: [").unwrap();
+    let (code, stdout, stderr) = run_topology_command(&["plan", &broken, "smallest.yaml"], "");
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stderr.contains("cannot be read as YAML"), "{stderr}");
+    assert!(
+        stdout.contains("are unknown") && stdout.ends_with("systemctl restart packetboat@edge\n"),
+        "{stdout}"
+    );
+
+    assert_eq!(run_topology_command(&["plan", "smallest.yaml", &broken], "").0, Some(78));
+}

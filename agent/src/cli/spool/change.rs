@@ -27,7 +27,7 @@ use crate::cli::CliError;
 use crate::cli::control::query_agent;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
-use crate::cli::spool::SpoolDirArgument;
+use crate::cli::spool::selector::SpoolSelectorArguments;
 use crate::metrics::NodeMetrics;
 use crate::node::control::ControlRequest;
 use crate::status::losses::format_time_range;
@@ -45,7 +45,7 @@ pub(super) enum DryRunSelection {
 #[derive(Debug, Args)]
 pub(in crate::cli) struct SpoolMoveArguments {
     #[command(flatten)]
-    spool: SpoolDirArgument,
+    spool: SpoolSelectorArguments,
     /// The source link
     #[arg(long, value_name = "LINK")]
     from: String,
@@ -60,7 +60,7 @@ pub(in crate::cli) struct SpoolMoveArguments {
 #[derive(Debug, Args)]
 pub(in crate::cli) struct SpoolRetryArguments {
     #[command(flatten)]
-    spool: SpoolDirArgument,
+    spool: SpoolSelectorArguments,
     /// Retry only batches for this link
     #[arg(long)]
     link: Option<String>,
@@ -75,7 +75,7 @@ pub(in crate::cli) struct SpoolRetryArguments {
 #[derive(Debug, Args)]
 pub(in crate::cli) struct SpoolDiscardArguments {
     #[command(flatten)]
-    spool: SpoolDirArgument,
+    spool: SpoolSelectorArguments,
     /// Discard queued and unacknowledged batches instead of set-aside batches
     #[arg(long)]
     waiting: bool,
@@ -103,8 +103,9 @@ impl SpoolMoveArguments {
         let action = SpoolChangeAction::MoveTo(self.to.clone());
         let change = SpoolChange { selection, action, is_dry_run: self.dry_run };
 
-        run_spool_change_command(&self.spool, &change, &preview_suffix)?;
-        Ok(ensure_no_unacked_evicted(&self.spool.dir, Some(&self.from))?)
+        let dir = self.spool.find_dir()?;
+        run_spool_change_command(&dir, &change, &preview_suffix)?;
+        Ok(ensure_no_unacked_evicted(&dir, Some(&self.from))?)
     }
 }
 
@@ -127,8 +128,9 @@ impl SpoolRetryArguments {
             is_dry_run: self.dry_run,
         };
 
-        run_spool_change_command(&self.spool, &change, "to be queued again")?;
-        Ok(ensure_no_unacked_evicted(&self.spool.dir, self.link.as_deref())?)
+        let dir = self.spool.find_dir()?;
+        run_spool_change_command(&dir, &change, "to be queued again")?;
+        Ok(ensure_no_unacked_evicted(&dir, self.link.as_deref())?)
     }
 
     /// Sends the batches again that were set aside because the next hop rejected them.
@@ -143,7 +145,8 @@ impl SpoolRetryArguments {
             action: SpoolChangeAction::RetrySetAside,
             is_dry_run: self.dry_run,
         };
-        run_spool_change_command(&self.spool, &change, "to be retried")
+        let dir = self.spool.find_dir()?;
+        run_spool_change_command(&dir, &change, "to be retried")
     }
 }
 
@@ -161,7 +164,8 @@ impl SpoolDiscardArguments {
             action: SpoolChangeAction::Discard,
             is_dry_run: self.dry_run,
         };
-        run_spool_change_command(&self.spool, &change, "to be discarded")
+        let dir = self.spool.find_dir()?;
+        run_spool_change_command(&dir, &change, "to be discarded")
     }
 }
 
@@ -209,12 +213,8 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
 }
 
 /// Previews and applies `change`, or prints that it affects no batches.
-fn run_spool_change_command(
-    spool: &SpoolDirArgument,
-    change: &SpoolChange,
-    preview_suffix: &str,
-) -> Result<(), CliError> {
-    let change_match = preview_and_apply(spool, change, preview_suffix)?;
+fn run_spool_change_command(dir: &Path, change: &SpoolChange, preview_suffix: &str) -> Result<(), CliError> {
+    let change_match = preview_and_apply(dir, change, preview_suffix)?;
     if change_match == DryRunSelection::NoBatches {
         writeln!(PipeTolerantWriter(io::stdout()), "there is nothing to change")?;
     }
@@ -225,11 +225,11 @@ fn run_spool_change_command(
 ///
 /// The preview has one line per link. Each ends with `preview_suffix`, such as "to be discarded".
 pub(super) fn preview_and_apply(
-    spool: &SpoolDirArgument,
+    dir: &Path,
     change: &SpoolChange,
     preview_suffix: &str,
 ) -> Result<DryRunSelection> {
-    let plan = apply_via_agent_or_directly(&spool.dir, &SpoolChange { is_dry_run: true, ..change.clone() })?;
+    let plan = apply_via_agent_or_directly(dir, &SpoolChange { is_dry_run: true, ..change.clone() })?;
     let mut out = PipeTolerantWriter(io::stdout().lock());
     if plan.is_empty() {
         return Ok(DryRunSelection::NoBatches);
@@ -243,7 +243,7 @@ pub(super) fn preview_and_apply(
         return Ok(DryRunSelection::SomeBatches);
     }
 
-    let lines = apply_until_complete(&spool.dir, change, &mut out)?;
+    let lines = apply_until_complete(dir, change, &mut out)?;
     let planned_lines: u64 = plan.iter().map(|affected| affected.lines).sum();
     // Only a replay must match its preview. The other changes select from a backlog, which may drain in the meantime.
     if matches!(change.action, SpoolChangeAction::Replay { .. }) && lines < planned_lines {

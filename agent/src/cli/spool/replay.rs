@@ -1,6 +1,7 @@
 //! `packetboat spool replay`: resends metrics that the next hop has confirmed, for example after a Graphite disk loss.
 
 use std::io::{self, Write as _};
+use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
@@ -12,8 +13,8 @@ use topology::model::NamePattern;
 use crate::cli::CliError;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
-use crate::cli::spool::SpoolDirArgument;
 use crate::cli::spool::change::{DryRunSelection, apply_via_agent_or_directly, preview_and_apply};
+use crate::cli::spool::selector::SpoolSelectorArguments;
 use crate::status::losses::{format_date_time, format_time_range};
 
 const ENABLE_HOLD_REMEDY: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
@@ -30,7 +31,7 @@ enum ReplayBatchScope {
 #[derive(Debug, Args)]
 pub(in crate::cli) struct SpoolReplayArguments {
     #[command(flatten)]
-    spool: SpoolDirArgument,
+    spool: SpoolSelectorArguments,
     #[command(flatten)]
     range: ReplayRangeArguments,
     /// Replay only metrics whose names match this pattern, such as 'web.**'
@@ -51,6 +52,7 @@ impl SpoolReplayArguments {
     pub(super) fn run(&self) -> Result<(), CliError> {
         let now = Clock::system().now();
         let TimeRange { first: from, last: to } = self.range.to_time_range(now)?;
+        let dir = &self.spool.find_dir()?;
         warn_and_wait_if_old(from, now, self.dry_run)?;
 
         let replay_change = |scope: ReplayBatchScope| SpoolChange {
@@ -63,13 +65,13 @@ impl SpoolReplayArguments {
             },
             is_dry_run: self.dry_run,
         };
-        let horizons = ReadOnlySpool::open(&self.spool.dir)?.replay_horizons()?;
+        let horizons = ReadOnlySpool::open(dir)?.replay_horizons()?;
 
         let mut skipped_lines = 0;
         if !self.again {
-            let all_lines = self.count_lines_in_dry_run(replay_change(ReplayBatchScope::All))?;
+            let all_lines = Self::count_lines_in_dry_run(dir, replay_change(ReplayBatchScope::All))?;
             let unreplayed_lines =
-                self.count_lines_in_dry_run(replay_change(ReplayBatchScope::NotYetReplayed))?;
+                Self::count_lines_in_dry_run(dir, replay_change(ReplayBatchScope::NotYetReplayed))?;
             skipped_lines = all_lines.saturating_sub(unreplayed_lines);
         }
 
@@ -78,7 +80,7 @@ impl SpoolReplayArguments {
         } else {
             ReplayBatchScope::NotYetReplayed
         };
-        let change_match = preview_and_apply(&self.spool, &replay_change(scope), "to be replayed")?;
+        let change_match = preview_and_apply(dir, &replay_change(scope), "to be replayed")?;
         if skipped_lines > 0 {
             let reason = "they were already replayed; use --again to include them";
             writeln!(
@@ -87,16 +89,15 @@ impl SpoolReplayArguments {
                 format_count(skipped_lines, "metric", "metrics")
             )?;
         } else if change_match == DryRunSelection::NoBatches {
-            self.fail_with_empty_replay_reason()?;
+            self.fail_with_empty_replay_reason(dir)?;
         }
 
         Ok(self.ensure_range_covered(horizons, from)?)
     }
 
     /// Returns the number of lines that `change` selects, without applying it.
-    fn count_lines_in_dry_run(&self, change: SpoolChange) -> Result<u64> {
-        let links =
-            apply_via_agent_or_directly(&self.spool.dir, &SpoolChange { is_dry_run: true, ..change })?;
+    fn count_lines_in_dry_run(dir: &Path, change: SpoolChange) -> Result<u64> {
+        let links = apply_via_agent_or_directly(dir, &SpoolChange { is_dry_run: true, ..change })?;
         Ok(links.iter().map(|link| link.lines).sum())
     }
 
@@ -129,8 +130,8 @@ impl SpoolReplayArguments {
     }
 
     /// Returns an error that explains why there is nothing to replay.
-    fn fail_with_empty_replay_reason(&self) -> Result<()> {
-        let spool = ReadOnlySpool::open(&self.spool.dir)?;
+    fn fail_with_empty_replay_reason(&self, dir: &Path) -> Result<()> {
+        let spool = ReadOnlySpool::open(dir)?;
         let is_selected = |name: &str| self.link.as_ref().is_none_or(|link| link == name);
         let mut held_ranges = spool.held_confirmation_times()?;
         held_ranges.retain(|held| is_selected(&held.link));

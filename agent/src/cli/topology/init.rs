@@ -5,7 +5,6 @@ mod prompter;
 
 use std::fs;
 use std::io::{self, IsTerminal, Write};
-use std::net::{IpAddr, UdpSocket};
 use std::path::{self, Path, PathBuf};
 
 use ::topology::plan::{TopologyChangeEffect, plan_changes};
@@ -22,6 +21,7 @@ use rustix::process::geteuid;
 use self::next_steps::{DeploymentNextSteps, InitNextSteps, describe_open_listeners};
 pub(super) use self::prompter::InitPrompter;
 use super::file;
+use crate::cli::local_node::is_local_host;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::{DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
 
@@ -280,19 +280,6 @@ fn validate(text: &str) -> Result<Mesh> {
         let errors: Vec<String> = errors.errors().iter().map(ToString::to_string).collect();
         anyhow!("nothing was written: {}", errors.join(". "))
     })
-}
-
-/// Whether `host` is the name or an address of this machine. Does no DNS lookup.
-fn is_local_host(host: &str) -> bool {
-    let name = rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .to_ascii_lowercase();
-    let host = host.to_ascii_lowercase();
-    match host.parse::<IpAddr>() {
-        Ok(ip) => UdpSocket::bind((ip, 0)).is_ok(),
-        Err(_) => name.split('.').next() == host.split('.').next(),
-    }
 }
 
 /// Backs up `file`, which contains `old_contents`, in the same directory without overwriting a different backup.

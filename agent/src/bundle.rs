@@ -1,5 +1,19 @@
 //! Deployment bundles: one archive per host, with the files that the topology implies for it.
+//!
+//! `needs` derives the required credentials from the topology. `certificates` and `passcodes` load them from the
+//! `output` directory, and generate those that are missing. `node`, `rabbitmq` and `prometheus` assemble the bundles,
+//! and `create` runs these steps. Creating and installing a bundle share `archive` and `node_files`.
 
 pub(crate) mod archive;
+mod certificates;
+pub(crate) mod create;
+mod needs;
+mod node;
 pub(crate) mod node_files;
+mod output;
+mod passcodes;
+mod prometheus;
+mod rabbitmq;
+pub(crate) mod report;
 mod server;
+mod x509;

@@ -5,6 +5,7 @@
 
 mod admin;
 mod audit;
+mod bundle;
 mod completions;
 mod control;
 #[cfg(feature = "demo")]
@@ -80,6 +81,9 @@ enum CliCommand {
     /// Create, validate and inspect topology files
     #[command(subcommand)]
     Topology(topology::TopologyCommand),
+    /// Create and install deployment bundles, which contain a host's configuration and credentials
+    #[command(subcommand)]
+    Bundle(bundle::BundleCommand),
     /// Inspect or modify the spool of a running or stopped agent
     #[command(subcommand)]
     Spool(spool::SpoolSubcommand),
@@ -238,6 +242,7 @@ pub fn main() -> ExitCode {
         CliCommand::Consumer(arguments) => node::run_consumer(&arguments),
         CliCommand::Emit(arguments) => return emit::run(arguments),
         CliCommand::Topology(command) => ignore_broken_pipe(topology::run(&command)),
+        CliCommand::Bundle(command) => bundle::run(&command),
         CliCommand::Spool(command) => spool::run(&command),
         // A broken pipe must not be mistaken for a completed drain.
         CliCommand::Drain(arguments) => admin::drain(&arguments),

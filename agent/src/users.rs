@@ -36,7 +36,7 @@ pub(crate) use hash_file::{UserWithUnusableHashFile, check_hash_file};
 pub(crate) use peers::self_metric_prefix;
 pub use peers::{DeclaredPeers, NodeImpersonationError, TrustedPeer};
 pub use permissions::Permissions;
-pub(crate) use stored_hash::hash_passcode;
+pub(crate) use stored_hash::{hash_passcode, is_hash_of_passcode};
 #[cfg(test)]
 pub(crate) use stored_hash::tests::quick_hash;
 pub use stored_hash::{HashPasscodeError, ParsePasscodeHashError};

@@ -36,8 +36,12 @@ impl NodeFile<'_> {
 
     /// Whether another program provides it, so that a bundle must not replace it.
     pub(crate) fn is_managed_by_host(&self) -> bool {
-        HOST_MANAGED_DIRS.iter().any(|dir| self.path.starts_with(dir))
+        is_managed_by_host(self.path)
     }
+}
+
+pub(super) fn is_managed_by_host(path: &Path) -> bool {
+    HOST_MANAGED_DIRS.iter().any(|dir| path.starts_with(dir))
 }
 
 /// One reason to read a file.

@@ -107,6 +107,11 @@ impl StoredPasscodeHash {
     }
 }
 
+/// Whether `hash` is a usable PHC string that `passcode` matches.
+pub(crate) fn is_hash_of_passcode(hash: &str, passcode: &str) -> bool {
+    StoredPasscodeHash::parse(hash).is_ok_and(|hash| hash.verify_passcode(passcode.as_bytes()))
+}
+
 /// Hashes a new passcode. Returns one PHC line, which takes 19 MiB and about 20 ms to check.
 pub(crate) fn hash_passcode(passcode: &[u8]) -> Result<String, HashPasscodeError> {
     hash_with_cost(passcode, DEFAULT_HASH_COST)

@@ -1,0 +1,19 @@
+//! `packetboat bundle`: the commands that take a topology to its hosts.
+
+mod create;
+
+use clap::Subcommand;
+
+use crate::cli::CliError;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum BundleCommand {
+    /// Generate certificates and passcodes, and write one bundle per node and broker, and one for Prometheus
+    Create(create::CreateArguments),
+}
+
+pub(super) fn run(command: &BundleCommand) -> Result<(), CliError> {
+    match command {
+        BundleCommand::Create(arguments) => create::run(arguments),
+    }
+}

@@ -1,0 +1,105 @@
+//! `packetboat bundle create`: writes the bundles, and prints the next command for each host.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use ::topology::Topology;
+use forwarder::Clock;
+
+use crate::bundle::create::{CreateRequest, create};
+use crate::bundle::report::{Change, Report};
+use crate::cli::escape::EscapedLine;
+use crate::cli::pipe::PipeTolerantWriter;
+use crate::cli::query::block_on;
+use crate::cli::{CliError, load_topology};
+
+const SECRETS_HELP: &str = "\
+Later runs reuse the credentials in DIR/secrets. To bring your own, put them there:
+  ca.pem, ca.key                   the CA; its key is only needed to issue certificates
+  certificates/NAME.pem, NAME.key  the certificate of a node, a broker or `prometheus.scraper`
+  passcodes/SERVER/LOGIN.passcode  the passcode of a login at a broker or agent
+  supplied/NODE/FILE               a credential for a database, exporter or proxy";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = SECRETS_HELP)]
+pub(in crate::cli) struct CreateArguments {
+    /// The topology file
+    #[arg(short, long, value_name = "FILE", default_value = "topology.yaml")]
+    topology: PathBuf,
+    /// The directory for the bundles and their secrets
+    #[arg(short, long, value_name = "DIR", default_value = "bundles")]
+    output: PathBuf,
+    /// Reissue the generated certificates for another year; keeps the CA, the keys and the passcodes
+    #[arg(long)]
+    renew: bool,
+}
+
+pub(super) fn run(arguments: &CreateArguments) -> Result<(), CliError> {
+    let text = Topology::read_text(&arguments.topology).map_err(|error| CliError::InvalidTopology(error.to_string()))?;
+    let mesh = load_topology(&arguments.topology)?;
+    let request = CreateRequest {
+        mesh: &mesh,
+        topology_text: &text,
+        output: &arguments.output,
+        renew: arguments.renew,
+        now_seconds: Clock::system().now_seconds(),
+    };
+
+    let mut report = Report::default();
+    let result = block_on(create(request, &mut report))?;
+
+    let mut out = PipeTolerantWriter(io::stdout().lock());
+    print_changes(&mut out, &report, &arguments.output)?;
+    result?;
+
+    print_next_steps(&mut out, &report)?;
+    for note in &report.notes {
+        writeln!(out, "note: {}", EscapedLine(note))?;
+    }
+    for warning in &report.warnings {
+        writeln!(PipeTolerantWriter(io::stderr()), "warning: {}", EscapedLine(warning))?;
+    }
+    Ok(())
+}
+
+fn print_changes(out: &mut impl Write, report: &Report, dir: &Path) -> io::Result<()> {
+    let mut created = Vec::new();
+    if report.has_new_ca {
+        created.push("a new CA".to_owned());
+    }
+    for (count, noun) in [(report.new_certificates, "certificate"), (report.new_passcodes, "passcode")] {
+        match count {
+            0 => {}
+            1 => created.push(format!("1 {noun}")),
+            _ => created.push(format!("{count} {noun}s")),
+        }
+    }
+    if !created.is_empty() {
+        let secrets = dir.join("secrets");
+        writeln!(out, "Created in {}: {}. Keep this directory private, and back it up.", secrets.display(), created.join(", "))?;
+    }
+    for certificate in &report.reissued {
+        writeln!(out, "Reissued the certificate of {certificate}")?;
+    }
+
+    for bundle in &report.bundles {
+        let change = match &bundle.change {
+            Change::New => "new".to_owned(),
+            Change::Files(names) => format!("changed ({})", names.join(", ")),
+            Change::Unchanged => "unchanged".to_owned(),
+        };
+        writeln!(out, "{}: {change}", dir.join(&bundle.archive).display())?;
+    }
+    Ok(())
+}
+
+fn print_next_steps(out: &mut impl Write, report: &Report) -> io::Result<()> {
+    let changed: Vec<_> = report.bundles.iter().filter(|bundle| bundle.change != Change::Unchanged).collect();
+    let Some(width) = changed.iter().map(|bundle| bundle.hosts.len()).max() else { return Ok(()) };
+
+    writeln!(out, "\nCopy each new or changed bundle to its host, and run this there as root:")?;
+    for bundle in changed {
+        writeln!(out, "  {:width$}  {}", bundle.hosts, bundle.command)?;
+    }
+    Ok(())
+}

@@ -12,8 +12,10 @@ mod node;
 pub(crate) mod node_files;
 mod output;
 mod passcodes;
-mod prometheus;
+pub(crate) mod prometheus;
 mod rabbitmq;
 pub(crate) mod report;
 mod server;
+#[cfg(test)]
+mod tests;
 mod x509;

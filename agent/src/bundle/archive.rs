@@ -138,7 +138,8 @@ impl Bundle {
         }
 
         let json = self.get(MANIFEST_FILE).context(
-            "this is not the bundle of an agent or consumer; unpack a broker or Prometheus bundle with tar",
+            "this is not the bundle of an agent or consumer; install a broker or Prometheus bundle with \
+             `tar -xOf FILE install | sh -s FILE`",
         )?;
         let invalid = || format!("{MANIFEST_FILE} is invalid");
 

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
+mod bundle;
 #[cfg(feature = "demo")]
 mod demo;
 mod local_node;

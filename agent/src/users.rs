@@ -36,10 +36,10 @@ pub(crate) use hash_file::{UserWithUnusableHashFile, check_hash_file};
 pub(crate) use peers::self_metric_prefix;
 pub use peers::{DeclaredPeers, NodeImpersonationError, TrustedPeer};
 pub use permissions::Permissions;
-pub(crate) use stored_hash::{hash_passcode, is_hash_of_passcode};
 #[cfg(test)]
 pub(crate) use stored_hash::tests::quick_hash;
 pub use stored_hash::{HashPasscodeError, ParsePasscodeHashError};
+pub(crate) use stored_hash::{hash_passcode, is_hash_of_passcode};
 
 use checker::{PasscodeChecker, VerifyPasscodeFn};
 use hash_file::PasscodeHashFile;

@@ -167,7 +167,9 @@ mod tests {
 
     #[test]
     fn only_a_complete_archive_is_read() {
-        let bundle = Bundle { files: vec![BundleFile::public("a.pem", "a"), BundleFile::secret("a.key", "b")] };
+        let bundle = Bundle {
+            files: vec![BundleFile::public("a.pem", "a"), BundleFile::secret("a.key", "b")],
+        };
         let bytes = bundle.to_tar().unwrap();
         assert!(Bundle::from_tar(&bytes).unwrap() == bundle);
 

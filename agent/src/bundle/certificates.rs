@@ -50,11 +50,19 @@ impl CertificateStore<'_> {
         }
         let authorities = self.load_authorities().await?;
 
-        let mut certificates = Certificates { authorities: authorities.to_pem(), by_holder: BTreeMap::new() };
+        let mut certificates = Certificates {
+            authorities: authorities.to_pem(),
+            by_holder: BTreeMap::new(),
+        };
         for needs in &needs.certificates {
             // Nodes that start to share a certificate keep the one that exists.
-            let existing = needs.holders.iter().find(|holder| self.dir.contains(&cert_file(holder)));
-            let Some(&name) = existing.or(needs.holders.first()) else { continue };
+            let existing = needs
+                .holders
+                .iter()
+                .find(|holder| self.dir.contains(&cert_file(holder)));
+            let Some(&name) = existing.or(needs.holders.first()) else {
+                continue;
+            };
 
             let chain = if self.is_own(name)? {
                 self.load_own(name, needs, &authorities).await?
@@ -70,7 +78,11 @@ impl CertificateStore<'_> {
                 self.dir.display(&key_file(name))
             );
 
-            let files = TlsFiles { ca: certificates.authorities.clone(), cert: chain.to_pem(), key };
+            let files = TlsFiles {
+                ca: certificates.authorities.clone(),
+                cert: chain.to_pem(),
+                key,
+            };
             for &holder in &needs.holders {
                 certificates.by_holder.insert(holder, files.clone());
             }
@@ -122,26 +134,46 @@ impl CertificateStore<'_> {
         Ok(content.is_some_and(|content| !content.starts_with(GENERATED_MARK.as_bytes())))
     }
 
-    async fn load_own(&mut self, name: &str, needs: &CertificateNeeds<'_>, authorities: &Chain) -> Result<Chain> {
+    async fn load_own(
+        &mut self,
+        name: &str,
+        needs: &CertificateNeeds<'_>,
+        authorities: &Chain,
+    ) -> Result<Chain> {
         let file = cert_file(name);
         let path = self.dir.display(&file);
         let chain = self.load_pair(&file, &key_file(name)).await?;
 
-        let with_remedy = |problem| anyhow!("{path} {problem}; replace it, or delete it and its key to have one generated");
+        let with_remedy =
+            |problem| anyhow!("{path} {problem}; replace it, or delete it and its key to have one generated");
         chain.verify_names(needs, self.now_seconds).map_err(with_remedy)?;
         // The CAs of the other hosts are unknown here.
         if !needs.needs_public_ca {
-            chain.verify_trust(authorities, needs, self.now_seconds).map_err(with_remedy)?;
+            chain
+                .verify_trust(authorities, needs, self.now_seconds)
+                .map_err(with_remedy)?;
         }
 
         if self.renew {
-            self.report.notes.push(format!("{path} is your own certificate, and was not renewed"));
+            self.report
+                .notes
+                .push(format!("{path} is your own certificate, and was not renewed"));
         }
-        self.warn_if_expiring(&file, &chain, CERTIFICATE_WARNING_DAYS, "replace it with a new one from your CA");
+        self.warn_if_expiring(
+            &file,
+            &chain,
+            CERTIFICATE_WARNING_DAYS,
+            "replace it with a new one from your CA",
+        );
         Ok(chain)
     }
 
-    async fn keep_or_issue(&mut self, name: &str, needs: &CertificateNeeds<'_>, authorities: &Chain) -> Result<Chain> {
+    async fn keep_or_issue(
+        &mut self,
+        name: &str,
+        needs: &CertificateNeeds<'_>,
+        authorities: &Chain,
+    ) -> Result<Chain> {
         let file = cert_file(name);
         if needs.needs_public_ca {
             self.report.warn(format!(
@@ -164,9 +196,16 @@ impl CertificateStore<'_> {
             Ok(chain) if chain.info.validity_period_error(self.now_seconds).is_some() => {
                 "it was outside its validity period"
             }
-            Ok(chain) if chain.verify_trust(authorities, needs, self.now_seconds).is_err() => "the CA changed",
+            Ok(chain) if chain.verify_trust(authorities, needs, self.now_seconds).is_err() => {
+                "the CA changed"
+            }
             Ok(chain) => {
-                self.warn_if_expiring(&file, &chain, CERTIFICATE_WARNING_DAYS, "run this command with --renew");
+                self.warn_if_expiring(
+                    &file,
+                    &chain,
+                    CERTIFICATE_WARNING_DAYS,
+                    "run this command with --renew",
+                );
                 return Ok(chain);
             }
         };
@@ -178,7 +217,10 @@ impl CertificateStore<'_> {
 
     async fn issue(&self, name: &str, needs: &CertificateNeeds<'_>, authorities: &Chain) -> Result<Chain> {
         let key_file = key_file(name);
-        let alternative = format!("put your own certificate in {} and its key in {name}.key", self.dir.display(&cert_file(name)));
+        let alternative = format!(
+            "put your own certificate in {} and its key in {name}.key",
+            self.dir.display(&cert_file(name))
+        );
         ensure!(
             self.dir.contains(CA_KEY_FILE),
             "`{name}` needs a new certificate, but the CA key {} is missing; restore it, or {alternative}",
@@ -193,7 +235,11 @@ impl CertificateStore<'_> {
         let ca_key = self.read_key(CA_KEY_FILE)?;
 
         let has_key = self.dir.contains(&key_file);
-        let key = if has_key { self.read_key(&key_file)? } else { Key::generate()? };
+        let key = if has_key {
+            self.read_key(&key_file)?
+        } else {
+            Key::generate()?
+        };
 
         let chain = x509::issue(&Names::needed(name, needs), &key, authorities, &ca_key, self.now_seconds)
             .map_err(|error| anyhow!("cannot issue a certificate for `{name}`: {error}; {alternative}"))?;
@@ -206,7 +252,8 @@ impl CertificateStore<'_> {
         if !has_key {
             self.dir.write(&key_file, key.to_pem().as_bytes())?;
         }
-        self.dir.write(&cert_file(name), format!("{GENERATED_MARK}{}", chain.to_pem()).as_bytes())?;
+        self.dir
+            .write(&cert_file(name), format!("{GENERATED_MARK}{}", chain.to_pem()).as_bytes())?;
         Ok(chain)
     }
 
@@ -218,7 +265,11 @@ impl CertificateStore<'_> {
     }
 
     fn read_key(&self, file: &str) -> Result<Key> {
-        self.read(file, Key::parse, "an unencrypted PKCS #8 key; convert it with `openssl pkey -in FILE -out NEW`")
+        self.read(
+            file,
+            Key::parse,
+            "an unencrypted PKCS #8 key; convert it with `openssl pkey -in FILE -out NEW`",
+        )
     }
 
     fn read<T>(&self, file: &str, parse: fn(&[u8]) -> Option<T>, expected: &str) -> Result<T> {
@@ -232,11 +283,18 @@ impl CertificateStore<'_> {
             0 | 1 => "less than 2 days".to_owned(),
             days => format!("{days} days"),
         };
-        self.report.warn(format!("{} expires in {time_left}; {remedy}", self.dir.display(file)));
+        self.report
+            .warn(format!("{} expires in {time_left}; {remedy}", self.dir.display(file)));
     }
 
     /// Warns if a certificate logs in as another node, which happens if that node is identified by a shared host name.
-    fn warn_about_foreign_logins(&mut self, mesh: &Mesh, needs: &CertificateNeeds<'_>, chain: &Chain, name: &str) {
+    fn warn_about_foreign_logins(
+        &mut self,
+        mesh: &Mesh,
+        needs: &CertificateNeeds<'_>,
+        chain: &Chain,
+        name: &str,
+    ) {
         let names = chain.info.subject_names();
         for agent in mesh.agents.iter().filter(|agent| agent.name != name) {
             for user in &agent.users {
@@ -258,7 +316,9 @@ impl CertificateStore<'_> {
 /// Whether the private key in `pem` is the CA key.
 pub(super) fn contains_ca_key(dir: &OutputDir, pem: &[u8]) -> bool {
     // The CA key may be offline.
-    let Ok(Some(ca_key)) = dir.read(CA_KEY_FILE) else { return false };
+    let Ok(Some(ca_key)) = dir.read(CA_KEY_FILE) else {
+        return false;
+    };
     let key = x509::extract_key(pem);
     key.is_some() && key == x509::extract_key(&ca_key)
 }

@@ -48,18 +48,29 @@ pub(crate) async fn create(request: CreateRequest<'_>, report: &mut Report) -> R
     let mut previous = read_previous_bundles(mesh, dir)?;
 
     let passcodes = &Passcodes::provide(mesh, &needs.passcodes, dir, report)?;
-    let certificates = &CertificateStore { dir, report, now_seconds, renew }.provide(mesh, &needs).await?;
+    let certificates = &CertificateStore { dir, report, now_seconds, renew }
+        .provide(mesh, &needs)
+        .await?;
     note_client_passcodes(mesh, passcodes, dir, report);
 
     let mut pending = Vec::new();
     for broker in &mesh.brokers {
         pending.push(broker_bundle(mesh, broker, passcodes, certificates, report)?);
     }
-    let mut bundler = NodeBundler { mesh, topology_text, dir, certificates, passcodes, contents: BTreeMap::new() };
+    let mut bundler = NodeBundler {
+        mesh,
+        topology_text,
+        dir,
+        certificates,
+        passcodes,
+        contents: BTreeMap::new(),
+    };
     for node in mesh.nodes() {
         let archive = format!("{}.tar", node.name);
         pending.push(PendingBundle {
-            hosts: node.host.map_or_else(|| format!("the host of {}", node.name), str::to_owned),
+            hosts: node
+                .host
+                .map_or_else(|| format!("the host of {}", node.name), str::to_owned),
             command: format!("packetboat bundle install {archive}"),
             bundle: bundler.bundle(node, report)?,
             archive,
@@ -91,7 +102,9 @@ fn read_previous_bundles(mesh: &Mesh, dir: &OutputDir) -> Result<BTreeMap<String
     let mut bundles = BTreeMap::new();
     for archive in dir.archives()? {
         // A damaged bundle is simply written again.
-        let Ok(bundle) = Bundle::read(&dir.path(&archive)) else { continue };
+        let Ok(bundle) = Bundle::read(&dir.path(&archive)) else {
+            continue;
+        };
 
         if let Ok(manifest) = bundle.manifest() {
             ensure!(
@@ -135,9 +148,19 @@ fn broker_bundle(
     let ServerBundle { files, command, notes } = rabbitmq::bundle(mesh, broker, &secrets, &archive)?;
     report.notes.extend(notes);
 
-    let mut hosts: Vec<_> = broker.stomp.endpoints.iter().map(|endpoint| endpoint.host.as_str()).collect();
+    let mut hosts: Vec<_> = broker
+        .stomp
+        .endpoints
+        .iter()
+        .map(|endpoint| endpoint.host.as_str())
+        .collect();
     hosts.dedup();
-    Ok(PendingBundle { archive, hosts: hosts.join(", "), command, bundle: Bundle { files } })
+    Ok(PendingBundle {
+        archive,
+        hosts: hosts.join(", "),
+        command,
+        bundle: Bundle { files },
+    })
 }
 
 fn prometheus_bundle(
@@ -147,13 +170,22 @@ fn prometheus_bundle(
     report: &mut Report,
 ) -> Result<PendingBundle> {
     let mut archive = "prometheus.tar".to_owned();
-    if others.iter().any(|other| other.archive.eq_ignore_ascii_case(&archive)) {
+    if others
+        .iter()
+        .any(|other| other.archive.eq_ignore_ascii_case(&archive))
+    {
         archive = format!("{SCRAPER}.tar");
     }
 
-    let ServerBundle { files, command, notes } = prometheus::bundle(mesh, certificates.by_holder.get(SCRAPER), &archive)?;
+    let ServerBundle { files, command, notes } =
+        prometheus::bundle(mesh, certificates.by_holder.get(SCRAPER), &archive)?;
     report.notes.extend(notes);
-    Ok(PendingBundle { archive, hosts: "the Prometheus host".to_owned(), command, bundle: Bundle { files } })
+    Ok(PendingBundle {
+        archive,
+        hosts: "the Prometheus host".to_owned(),
+        command,
+        bundle: Bundle { files },
+    })
 }
 
 fn compare(old: Option<Bundle>, new: &Bundle) -> Change {
@@ -166,7 +198,11 @@ fn compare(old: Option<Bundle>, new: &Bundle) -> Change {
         }
     }
 
-    if names.is_empty() { Change::Unchanged } else { Change::Files(names.into_iter().collect()) }
+    if names.is_empty() {
+        Change::Unchanged
+    } else {
+        Change::Files(names.into_iter().collect())
+    }
 }
 
 /// Says where the passcodes of producers are, because producers get no bundle.
@@ -190,7 +226,11 @@ fn warn_about_inline_secrets(mesh: &Mesh, report: &mut Report) {
     }
 
     for agent in &mesh.agents {
-        if agent.users.iter().any(|user| matches!(user.passcode, Some(PasscodeHashSetting::Text(_)))) {
+        if agent
+            .users
+            .iter()
+            .any(|user| matches!(user.passcode, Some(PasscodeHashSetting::Text(_))))
+        {
             report.warn(format!(
                 "agents.{}.users has a `passcode_hash`, which every node gets with the topology; use \
                  `passcode_hash_file` to keep it on its own host",
@@ -201,7 +241,8 @@ fn warn_about_inline_secrets(mesh: &Mesh, report: &mut Report) {
 
     for node in mesh.nodes() {
         for connection in node.outbound_connections() {
-            if let OutboundServerSettings::Database(DatabaseUpstream::Prometheus(database)) = connection.server
+            if let OutboundServerSettings::Database(DatabaseUpstream::Prometheus(database)) =
+                connection.server
                 && !database.headers.is_empty()
             {
                 report.warn(format!(

@@ -10,7 +10,8 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use topology::flows::OutboundServerSettings;
 use topology::model::{
-    Agent, Endpoint, ListenProtocol, Mesh, NodeSettingsRef, StompUpstream, TlsClientSettings, User, is_loopback,
+    Agent, Endpoint, ListenProtocol, Mesh, NodeSettingsRef, StompUpstream, TlsClientSettings, User,
+    is_loopback,
 };
 
 use super::node_files::{Content, NodeFile, Server, is_managed_by_host, node_files};
@@ -164,18 +165,28 @@ impl<'m> Needs<'m> {
     }
 
     fn certificate_of(&mut self, holder: &str) -> Option<&mut CertificateNeeds<'m>> {
-        self.certificates.iter_mut().find(|needs| needs.holders.contains(holder))
+        self.certificates
+            .iter_mut()
+            .find(|needs| needs.holders.contains(holder))
     }
 
     fn add_brokers(&mut self, mesh: &'m Mesh) {
         for broker in &mesh.brokers {
-            let mut needs = CertificateNeeds { holders: [broker.name.as_str()].into(), ..CertificateNeeds::default() };
+            let mut needs = CertificateNeeds {
+                holders: [broker.name.as_str()].into(),
+                ..CertificateNeeds::default()
+            };
             if broker.stomp.tls.is_some() {
-                needs.hosts.extend(broker.stomp.endpoints.iter().map(|endpoint| endpoint.host.clone()));
+                needs
+                    .hosts
+                    .extend(broker.stomp.endpoints.iter().map(|endpoint| endpoint.host.clone()));
             }
 
             if let Some(api) = &broker.management {
-                merge_group(&mut self.passcodes, [Account { server: &broker.name, login: &api.login }].into());
+                merge_group(
+                    &mut self.passcodes,
+                    [Account { server: &broker.name, login: &api.login }].into(),
+                );
                 for url in api.urls.iter().filter(|url| url.is_tls) {
                     needs.hosts.insert(url.endpoint.host.clone());
                     needs.needs_public_ca |= !trusts_bundled_ca(&api.tls);
@@ -190,9 +201,14 @@ impl<'m> Needs<'m> {
         // Brokers with a common address are virtual hosts of one server, where a login has one passcode.
         let mut accounts_by_address: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for &account in self.passcodes.iter().flatten() {
-            let Some(broker) = mesh.brokers.iter().find(|broker| broker.name == account.server) else { continue };
+            let Some(broker) = mesh.brokers.iter().find(|broker| broker.name == account.server) else {
+                continue;
+            };
             for endpoint in &broker.stomp.endpoints {
-                accounts_by_address.entry((endpoint.to_string(), account.login)).or_default().insert(account);
+                accounts_by_address
+                    .entry((endpoint.to_string(), account.login))
+                    .or_default()
+                    .insert(account);
             }
         }
         for accounts in accounts_by_address.into_values() {
@@ -201,7 +217,10 @@ impl<'m> Needs<'m> {
     }
 
     fn add_scraper(&mut self, mesh: &Mesh) {
-        if mesh.nodes().any(|node| node.listen.tls_address(ListenProtocol::Status).is_some()) {
+        if mesh
+            .nodes()
+            .any(|node| node.listen.tls_address(ListenProtocol::Status).is_some())
+        {
             self.certificates.push(CertificateNeeds {
                 holders: [SCRAPER].into(),
                 is_client: true,
@@ -211,7 +230,9 @@ impl<'m> Needs<'m> {
     }
 
     fn add_listeners(&mut self, node: NodeSettingsRef<'m>) {
-        let Some(needs) = self.certificate_of(node.name) else { return };
+        let Some(needs) = self.certificate_of(node.name) else {
+            return;
+        };
         needs.optional_hosts.extend(node.host.map(str::to_owned));
 
         for (_, address) in node.listen.ports.iter().filter(|(scheme, _)| scheme.is_tls) {
@@ -222,14 +243,18 @@ impl<'m> Needs<'m> {
 
             match machine(node) {
                 Some(host) if !ip.is_loopback() => _ = needs.hosts.insert(host),
-                _ => needs.optional_hosts.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned)),
+                _ => needs
+                    .optional_hosts
+                    .extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned)),
             }
         }
     }
 
     fn add_connections(&mut self, mesh: &'m Mesh, node: NodeSettingsRef<'m>) {
         for connection in node.outbound_connections() {
-            let OutboundServerSettings::Stomp(upstream) = connection.server else { continue };
+            let OutboundServerSettings::Stomp(upstream) = connection.server else {
+                continue;
+            };
             let Some(tls) = &upstream.tls else { continue };
 
             // Each agent in a failover list has one endpoint.
@@ -245,7 +270,9 @@ impl<'m> Needs<'m> {
                     match mesh.agents.iter().find(|agent| agent.name == server) {
                         Some(agent) => {
                             needs.is_client |= agent.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
-                            needs.user_names.extend(certificate_name_at(agent, node.name, upstream));
+                            needs
+                                .user_names
+                                .extend(certificate_name_at(agent, node.name, upstream));
                         }
                         None => needs.is_client = true,
                     }
@@ -299,7 +326,9 @@ fn accounts_of<'m>(file: &NodeFile<'m>) -> Vec<Account<'m>> {
     for usage in &file.uses {
         let Server::InMesh(server) = usage.server else { continue };
         match usage.content {
-            Content::Passcode { login } => accounts.push(Account { server, login: login.unwrap_or_default() }),
+            Content::Passcode { login } => {
+                accounts.push(Account { server, login: login.unwrap_or_default() })
+            }
             Content::PasscodeHash { login } => accounts.push(Account { server, login }),
             Content::Authorities | Content::Certificate | Content::Key => {}
         }
@@ -318,7 +347,11 @@ fn certificate_name_at<'m>(agent: &'m Agent, client: &str, upstream: &StompUpstr
         (None, Some(node)) => node == client,
         (None, None) => user.login == client,
     };
-    agent.users.iter().filter(is_client).find_map(|user| user.certificate.as_deref())
+    agent
+        .users
+        .iter()
+        .filter(is_client)
+        .find_map(|user| user.certificate.as_deref())
 }
 
 /// Adds `group` to the disjoint `groups`, and merges it with those that it overlaps.

@@ -40,9 +40,14 @@ impl<'a> NodeBundler<'a> {
 
         let mut files = vec![BundleFile::public(TOPOLOGY_FILE, self.topology_text)];
         for file in node_files(self.mesh, node) {
-            let Some(content) = self.content(node.name, &file, report)? else { continue };
+            let Some(content) = self.content(node.name, &file, report)? else {
+                continue;
+            };
 
-            let first_content = self.contents.entry((machine(node), file.path)).or_insert_with(|| content.clone());
+            let first_content = self
+                .contents
+                .entry((machine(node), file.path))
+                .or_insert_with(|| content.clone());
             ensure!(
                 *first_content == content,
                 "`{}` and another node on its host need different content in {}; give each its own path in the topology",
@@ -50,7 +55,9 @@ impl<'a> NodeBundler<'a> {
                 file.path.display()
             );
 
-            manifest.files.insert(file.name.clone(), file.path.display().to_string());
+            manifest
+                .files
+                .insert(file.name.clone(), file.path.display().to_string());
             if file.is_secret() {
                 files.push(BundleFile::secret(file.name, content));
             } else {
@@ -69,8 +76,12 @@ impl<'a> NodeBundler<'a> {
 
         if file.is_managed_by_host() {
             let remedy = match source {
-                Source::Passcode(account) => format!("provide {} there", self.dir.display(&passcode_file(account))),
-                Source::PasscodeHash(account) => format!("provide {} there", self.dir.display(&hash_file(account))),
+                Source::Passcode(account) => {
+                    format!("provide {} there", self.dir.display(&passcode_file(account)))
+                }
+                Source::PasscodeHash(account) => {
+                    format!("provide {} there", self.dir.display(&hash_file(account)))
+                }
                 _ => "provide it on the host".to_owned(),
             };
             report.warn(format!(
@@ -87,7 +98,9 @@ impl<'a> NodeBundler<'a> {
             Source::Key => tls.map(|tls| tls.key.clone()),
             Source::CertificateAndKey => tls.map(|tls| format!("{}{}", tls.cert, tls.key)),
             Source::Passcode(account) => self.passcodes.plain.get(&account).map(|line| format!("{line}\n")),
-            Source::PasscodeHash(account) => self.passcodes.hashes.get(&account).map(|line| format!("{line}\n")),
+            Source::PasscodeHash(account) => {
+                self.passcodes.hashes.get(&account).map(|line| format!("{line}\n"))
+            }
             Source::Supplied(server) => {
                 let name = format!("{SECRETS_DIR}/supplied/{node}/{}", file.name);
                 let supplied = self.dir.display(&name);
@@ -100,7 +113,10 @@ impl<'a> NodeBundler<'a> {
                 };
 
                 ensure!(!content.is_empty(), "{supplied} is empty; fill it in or delete it");
-                ensure!(!contains_ca_key(self.dir, &content), "{supplied} contains the CA key; remove the key from it");
+                ensure!(
+                    !contains_ca_key(self.dir, &content),
+                    "{supplied} contains the CA key; remove the key from it"
+                );
                 return Ok(Some(content));
             }
         };

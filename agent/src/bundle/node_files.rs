@@ -147,7 +147,11 @@ impl<'m> UsesByPath<'m> {
         if let Some(proxy) = connection.server.proxy()
             && let Some(user) = &proxy.login
         {
-            self.add_passcode(Some(&user.passcode_file), Some(&user.login), Server::ThirdParty(&proxy.endpoint));
+            self.add_passcode(
+                Some(&user.passcode_file),
+                Some(&user.login),
+                Server::ThirdParty(&proxy.endpoint),
+            );
         }
 
         match connection.server {

@@ -95,7 +95,11 @@ impl OutputDir {
         drop(fs::remove_file(&temp_path));
 
         let write_and_rename = || -> io::Result<()> {
-            let mut file = File::options().write(true).create_new(true).mode(FILE_MODE).open(&temp_path)?;
+            let mut file = File::options()
+                .write(true)
+                .create_new(true)
+                .mode(FILE_MODE)
+                .open(&temp_path)?;
             file.write_all(content)?;
             fsync(&file)?;
             fs::rename(&temp_path, &path)?;
@@ -117,7 +121,9 @@ impl OutputDir {
     /// Returns the names of the tar files, sorted.
     pub(super) fn archives(&self) -> Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.root).with_context(|| format!("cannot list {}", self.root.display()))? {
+        for entry in
+            fs::read_dir(&self.root).with_context(|| format!("cannot list {}", self.root.display()))?
+        {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.ends_with(".tar") && entry.file_type()?.is_file() {
@@ -137,6 +143,10 @@ fn ensure_private_dir(path: &Path) -> Result<()> {
 
     let metadata = fs::symlink_metadata(path).with_context(|| format!("cannot read {shown}"))?;
     ensure!(metadata.is_dir(), "{shown} is a symbolic link or a file; replace it with a directory");
-    ensure!(metadata.uid() == geteuid().as_raw(), "{shown} belongs to another user; run this command as that user");
-    fs::set_permissions(path, Permissions::from_mode(DIR_MODE)).with_context(|| format!("cannot make {shown} private"))
+    ensure!(
+        metadata.uid() == geteuid().as_raw(),
+        "{shown} belongs to another user; run this command as that user"
+    );
+    fs::set_permissions(path, Permissions::from_mode(DIR_MODE))
+        .with_context(|| format!("cannot make {shown} private"))
 }

@@ -79,7 +79,11 @@ impl<'m> Passcodes<'m> {
         for &account in accounts {
             stored_hashes.push(read_first_line(&hash_file(account), dir)?);
         }
-        let hash = match stored_hashes.iter().flatten().find(|hash| is_hash_of_passcode(hash, passcode)) {
+        let hash = match stored_hashes
+            .iter()
+            .flatten()
+            .find(|hash| is_hash_of_passcode(hash, passcode))
+        {
             Some(hash) => hash.clone(),
             None => hash_passcode(passcode.as_bytes())?,
         };
@@ -130,7 +134,9 @@ fn load_shared(accounts: &BTreeSet<Account<'_>>, dir: &OutputDir) -> Result<Opti
 }
 
 fn read_first_line(file: &str, dir: &OutputDir) -> Result<Option<String>> {
-    let Some(content) = dir.read(file)? else { return Ok(None) };
+    let Some(content) = dir.read(file)? else {
+        return Ok(None);
+    };
 
     let text = str::from_utf8(&content).unwrap_or_default();
     let line = trim_invisible(text.lines().next().unwrap_or_default());

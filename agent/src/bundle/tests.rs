@@ -34,7 +34,11 @@ struct Workstation {
 
 impl Workstation {
     fn new() -> Self {
-        Self { dir: TempDir::new().unwrap(), renew: false, now_seconds: 1_800_000_000 }
+        Self {
+            dir: TempDir::new().unwrap(),
+            renew: false,
+            now_seconds: 1_800_000_000,
+        }
     }
 
     fn after_first_run(text: &str) -> Self {
@@ -52,7 +56,9 @@ impl Workstation {
             now_seconds: self.now_seconds,
         };
         let mut report = Report::default();
-        tokio::runtime::Builder::new_current_thread().build()?.block_on(create(request, &mut report))?;
+        tokio::runtime::Builder::new_current_thread()
+            .build()?
+            .block_on(create(request, &mut report))?;
         Ok(report)
     }
 
@@ -94,7 +100,11 @@ impl Workstation {
 }
 
 fn changed_files(report: &Report, archive: &str) -> String {
-    let bundle = report.bundles.iter().find(|bundle| bundle.archive == archive).unwrap();
+    let bundle = report
+        .bundles
+        .iter()
+        .find(|bundle| bundle.archive == archive)
+        .unwrap();
     match &bundle.change {
         Change::Files(names) => names.join(" "),
         other => format!("{other:?}"),
@@ -222,7 +232,13 @@ fn agents_get_the_hashes_and_names_that_their_users_need() {
     let report = host.run(&text).unwrap();
     assert_eq!(changed_files(&report, "dmz-web.tar"), "Unchanged");
     assert!(report.notes.concat().contains("passcodes/dmz-web/web.passcode"), "{report:?}");
-    assert!(report.warnings.concat().contains("agents.us-east.users has a `passcode_hash`"), "{report:?}");
+    assert!(
+        report
+            .warnings
+            .concat()
+            .contains("agents.us-east.users has a `passcode_hash`"),
+        "{report:?}"
+    );
 }
 
 #[test]
@@ -259,12 +275,16 @@ fn a_path_on_a_host_has_one_content() {
     host.assert_fails(&BROKERED.replace("/p/mq.passcode", "/p/ca.pem"), "different kinds of credential");
 
     host.run(&BROKERED.replace("node.key", "node.pem")).unwrap();
-    assert!(host.bundled("us", "node.pem").contains("END CERTIFICATE-----\n-----BEGIN PRIVATE KEY"));
+    assert!(
+        host.bundled("us", "node.pem")
+            .contains("END CERTIFICATE-----\n-----BEGIN PRIVATE KEY")
+    );
 }
 
 #[test]
 fn credentials_that_cannot_be_generated_are_requested() {
-    let text = "mesh: m\nagents: { a: { forward: { to: 'prometheus+https://db/write', passcode_file: /p/token } } }";
+    let text =
+        "mesh: m\nagents: { a: { forward: { to: 'prometheus+https://db/write', passcode_file: /p/token } } }";
     let host = Workstation::new();
     host.assert_warns(text, "secrets/supplied/a/token");
     host.write("secrets/supplied/a/token", "bearer");
@@ -288,7 +308,11 @@ fn names_neither_collide_nor_leave_the_directory() {
 
     assert_eq!(fs::read_dir(host.dir.path()).unwrap().count(), 1);
     assert!(!host.read("ca.tar").contains(&host.read("secrets/ca.key")));
-    assert!(!host.read("prometheus.scraper.tar").contains(&host.bundled("prometheus", "node.key")));
+    assert!(
+        !host
+            .read("prometheus.scraper.tar")
+            .contains(&host.bundled("prometheus", "node.key"))
+    );
     assert_eq!(host.bundled("eu", "2-bundle.json"), host.read("secrets/passcodes/mq/eu.passcode").trim());
 }
 

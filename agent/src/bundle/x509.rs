@@ -9,8 +9,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use forwarder::tls::CertificateInfo;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyIdMethod, KeyPair, KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::ring::default_provider;
@@ -48,7 +48,9 @@ impl Chain {
     }
 
     pub(super) fn to_pem(&self) -> String {
-        self.certificates().map(|der| encode_pem("CERTIFICATE", der)).collect()
+        self.certificates()
+            .map(|der| encode_pem("CERTIFICATE", der))
+            .collect()
     }
 
     fn certificates(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
@@ -73,13 +75,21 @@ impl Chain {
 
         let names = self.info.subject_names();
         for name in &needs.user_names {
-            ensure!(names.iter().any(|own| own == name), "lacks the name `{name}`, which its user's `certificate` expects");
+            ensure!(
+                names.iter().any(|own| own == name),
+                "lacks the name `{name}`, which its user's `certificate` expects"
+            );
         }
         Ok(())
     }
 
     /// Checks the signatures and key usages as a peer would. The error continues a sentence about the certificate.
-    pub(super) fn verify_trust(&self, authorities: &Self, needs: &CertificateNeeds<'_>, now_seconds: i64) -> Result<()> {
+    pub(super) fn verify_trust(
+        &self,
+        authorities: &Self,
+        needs: &CertificateNeeds<'_>,
+        now_seconds: i64,
+    ) -> Result<()> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities.certificates().cloned());
         let provider = Arc::new(default_provider());
@@ -89,11 +99,14 @@ impl Chain {
         if is_server {
             let leaf = ParsedCertificate::try_from(&self.first).map_err(explain)?;
             let algorithms = provider.signature_verification_algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&leaf, &roots, &self.rest, now, algorithms).map_err(explain)?;
+            verify_server_cert_signed_by_trust_anchor(&leaf, &roots, &self.rest, now, algorithms)
+                .map_err(explain)?;
         }
         if needs.is_client {
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
-            verifier.verify_client_cert(&self.first, &self.rest, now).map_err(explain)?;
+            verifier
+                .verify_client_cert(&self.first, &self.rest, now)
+                .map_err(explain)?;
         }
         Ok(())
     }
@@ -101,7 +114,9 @@ impl Chain {
 
 fn explain(error: rustls::Error) -> anyhow::Error {
     match error {
-        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+        rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        ) => {
             anyhow!("is not signed by a CA in ca.pem")
         }
         rustls::Error::InvalidCertificate(error) => anyhow!("would be rejected: {error}"),
@@ -120,7 +135,11 @@ impl Names {
     pub(super) fn needed(holder: &str, needs: &CertificateNeeds<'_>) -> Self {
         let mut names = Self {
             common_name: holder.to_owned(),
-            alt_names: needs.hosts.union(&needs.optional_hosts).map(|host| canonical_host(host)).collect(),
+            alt_names: needs
+                .hosts
+                .union(&needs.optional_hosts)
+                .map(|host| canonical_host(host))
+                .collect(),
         };
         for &name in &needs.user_names {
             if ServerName::try_from(name).is_ok() {
@@ -182,21 +201,31 @@ pub(super) fn extract_key(pem: &[u8]) -> Option<String> {
 pub(super) fn create_authority(mesh: &str, key: &Key, now_seconds: i64) -> Result<String> {
     let names = Names { common_name: mesh.to_owned(), alt_names: BTreeSet::new() };
     let mut params = base_params(&names, now_seconds, CA_LIFETIME_DAYS)?;
-    params.distinguished_name.push(DnType::OrganizationName, "Packetboat CA");
+    params
+        .distinguished_name
+        .push(DnType::OrganizationName, "Packetboat CA");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params.self_signed(&key.0)?.pem())
 }
 
 /// Issues a server and client certificate, signed by the first of `authorities`.
-pub(super) fn issue(names: &Names, key: &Key, authorities: &Chain, ca_key: &Key, now_seconds: i64) -> Result<Chain> {
+pub(super) fn issue(
+    names: &Names,
+    key: &Key,
+    authorities: &Chain,
+    ca_key: &Key,
+    now_seconds: i64,
+) -> Result<Chain> {
     let mut params = base_params(names, now_seconds, CERTIFICATE_LIFETIME_DAYS)?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
 
-    let issuer_params = issuer_params(&authorities.first).context("the CA subject repeats an attribute or has an unsupported encoding")?;
+    let issuer_params = issuer_params(&authorities.first)
+        .context("the CA subject repeats an attribute or has an unsupported encoding")?;
     let certificate = params.signed_by(&key.0, &Issuer::new(issuer_params, &ca_key.0))?;
     let mut chain = Chain::parse(certificate.pem().as_bytes()).context("the new certificate is invalid")?;
 
@@ -210,7 +239,9 @@ pub(super) fn issue(names: &Names, key: &Key, authorities: &Chain, ca_key: &Key,
 fn base_params(names: &Names, now_seconds: i64, lifetime_days: i64) -> Result<CertificateParams> {
     let mut params = CertificateParams::new(Vec::from_iter(names.alt_names.iter().cloned()))?;
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, names.common_name.as_str());
+    params
+        .distinguished_name
+        .push(DnType::CommonName, names.common_name.as_str());
 
     // The certificate is backdated for hosts whose clock is behind.
     let epoch = date_time_ymd(1970, 1, 1);
@@ -260,10 +291,16 @@ fn since_epoch(seconds: i64) -> Duration {
 }
 
 fn without_byte_order_marks(pem: &[u8]) -> Vec<u8> {
-    pem.split_inclusive(|&byte| byte == b'\n').flat_map(strip_byte_order_marks).copied().collect()
+    pem.split_inclusive(|&byte| byte == b'\n')
+        .flat_map(strip_byte_order_marks)
+        .copied()
+        .collect()
 }
 
 fn encode_pem(label: &str, der: &[u8]) -> String {
-    let lines: Vec<_> = der.chunks(PEM_LINE_BYTES).map(|chunk| BASE64_STANDARD.encode(chunk)).collect();
+    let lines: Vec<_> = der
+        .chunks(PEM_LINE_BYTES)
+        .map(|chunk| BASE64_STANDARD.encode(chunk))
+        .collect();
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }

@@ -17,13 +17,18 @@ fn create_prints_the_command_for_each_changed_host() {
     assert_eq!(create().status.code(), Some(78));
     assert!(!dir.path().join("bundles").exists());
 
-    fs::write(dir.path().join("topology.yaml"), "mesh: m\nagents: { us: { host: metrics.us.example.net } }").unwrap();
+    fs::write(dir.path().join("topology.yaml"), "mesh: m\nagents: { us: { host: metrics.us.example.net } }")
+        .unwrap();
     let first = String::from_utf8(create().stdout).unwrap();
     assert!(first.contains("metrics.us.example.net  packetboat bundle install us.tar"), "{first}");
 
     let second = String::from_utf8(create().stdout).unwrap();
     assert!(second.contains("bundles/us.tar: unchanged") && !second.contains("bundle install"), "{second}");
 
-    let listing = Command::new("tar").args(["-tf", "bundles/us.tar"]).current_dir(&dir).output().unwrap();
+    let listing = Command::new("tar")
+        .args(["-tf", "bundles/us.tar"])
+        .current_dir(&dir)
+        .output()
+        .unwrap();
     assert_eq!(listing.stdout, b"bundle.json\ntopology.yaml\n");
 }

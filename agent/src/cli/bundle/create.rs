@@ -35,7 +35,8 @@ pub(in crate::cli) struct CreateArguments {
 }
 
 pub(super) fn run(arguments: &CreateArguments) -> Result<(), CliError> {
-    let text = Topology::read_text(&arguments.topology).map_err(|error| CliError::InvalidTopology(error.to_string()))?;
+    let text = Topology::read_text(&arguments.topology)
+        .map_err(|error| CliError::InvalidTopology(error.to_string()))?;
     let mesh = load_topology(&arguments.topology)?;
     let request = CreateRequest {
         mesh: &mesh,
@@ -76,7 +77,12 @@ fn print_changes(out: &mut impl Write, report: &Report, dir: &Path) -> io::Resul
     }
     if !created.is_empty() {
         let secrets = dir.join("secrets");
-        writeln!(out, "Created in {}: {}. Keep this directory private, and back it up.", secrets.display(), created.join(", "))?;
+        writeln!(
+            out,
+            "Created in {}: {}. Keep this directory private, and back it up.",
+            secrets.display(),
+            created.join(", ")
+        )?;
     }
     for certificate in &report.reissued {
         writeln!(out, "Reissued the certificate of {certificate}")?;
@@ -94,8 +100,14 @@ fn print_changes(out: &mut impl Write, report: &Report, dir: &Path) -> io::Resul
 }
 
 fn print_next_steps(out: &mut impl Write, report: &Report) -> io::Result<()> {
-    let changed: Vec<_> = report.bundles.iter().filter(|bundle| bundle.change != Change::Unchanged).collect();
-    let Some(width) = changed.iter().map(|bundle| bundle.hosts.len()).max() else { return Ok(()) };
+    let changed: Vec<_> = report
+        .bundles
+        .iter()
+        .filter(|bundle| bundle.change != Change::Unchanged)
+        .collect();
+    let Some(width) = changed.iter().map(|bundle| bundle.hosts.len()).max() else {
+        return Ok(());
+    };
 
     writeln!(out, "\nCopy each new or changed bundle to its host, and run this there as root:")?;
     for bundle in changed {

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use ::topology::Mesh;
 use ::topology::model::{HttpUrl, LinkGraph};
-use ::topology::targets::{ScrapeTarget, ScrapeTargetOptions, UnscrapableReason, parse_node_url};
+use ::topology::targets::{ScrapeTargetOptions, UnscrapableReason, parse_node_url};
 use anyhow::{Context, bail};
 use clap::Args;
-use serde::Serialize;
 
+use crate::bundle::prometheus::ScrapeTargetGroup;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::topology::{TopologyFileArguments, file};
 use crate::cli::{CliError, load_topology, query};
@@ -35,13 +35,6 @@ pub(in crate::cli) struct ScrapeTargetsArguments {
     /// Use `https` for nodes that have both `http` and `https` listeners
     #[arg(long)]
     prefer_tls: bool,
-}
-
-/// A Prometheus target group.
-#[derive(Debug, Serialize)]
-struct ScrapeTargetGroup<'m> {
-    targets: [String; 1],
-    labels: BTreeMap<&'static str, &'m str>,
 }
 
 fn parse_node_url_override(text: &str) -> Result<(String, HttpUrl), String> {
@@ -105,22 +98,12 @@ fn build_target_groups<'m>(
                 let address = &url.endpoint;
                 bail!("`{other}` and `{name}` have the same address, {address}; give each its own --url");
             }
-            groups.push(build_target_group(mesh, target, url));
+            groups.push(ScrapeTargetGroup::new(mesh, target, url));
         }
     }
 
     anyhow::ensure!(!groups.is_empty(), "no node is reachable from Prometheus, so no targets were written");
     Ok(groups)
-}
-
-fn build_target_group<'m>(mesh: &'m Mesh, target: &ScrapeTarget<'m>, url: &HttpUrl) -> ScrapeTargetGroup<'m> {
-    // A `node` label would collide with the `node` label of the peer metrics.
-    let mut labels = BTreeMap::from([("mesh", &*mesh.name), ("packetboat_node", target.name)]);
-    if let Some(region) = target.region {
-        labels.insert("region", region);
-    }
-    labels.insert("__scheme__", if url.is_tls { "https" } else { "http" });
-    ScrapeTargetGroup { targets: [url.endpoint.to_string()], labels }
 }
 
 /// Maps each agent to a peer that reports its backlog and detects when it goes silent.

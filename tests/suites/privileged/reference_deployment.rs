@@ -27,7 +27,7 @@ enum DeploymentFault {
 /// Each fault, with the expected `status --check` text and the only notification.
 const LINK_FAULTS: [(DeploymentFault, &str, &str); 5] = [
     (DeploymentFault::Cut("sa", EU_HOSTS), "site sa: stalled", "page DataLate sa"),
-    (DeploymentFault::Cut("us", &["mq"]), "us, link eu", "page DataLate us"),
+    (DeploymentFault::Cut("us", &["mq"]), "us, link mq", "page DataLate us"),
     (DeploymentFault::Cut("dmz", &["mq"]), "site dmz: stalled", "page DataLate dmz"),
     (
         DeploymentFault::Cut("consumer-2", &["mq"]),
@@ -50,7 +50,7 @@ const PROCESS_FAULTS: [(DeploymentFault, &str, &str); 5] = [
     (DeploymentFault::Kill("consumer-2"), "consumer consumer-2 is dead", "ticket Down consumer-2"),
     (DeploymentFault::Kill("us"), "agent us is dead", "page DataLate us"),
     (DeploymentFault::Kill("dmz"), "site dmz: stalled", "page DataLate dmz"),
-    (DeploymentFault::Kill("mq"), "cannot reach mq.example.net", "page DatabaseUnreached eu"),
+    (DeploymentFault::Kill("mq"), "cannot reach mq.example.net", "page DatabaseUnreached mq"),
 ];
 
 fn poll_until(what: &str, probe: impl FnMut() -> Result<(), String>) {
@@ -159,7 +159,7 @@ fn every_cut_link_shows_in_the_eu() {
 
     wait_until_healthy(&deployment);
     deployment.site("consumer-1").wait_for_output(
-        &deployment.script("5. Start the nodes", 1),
+        &deployment.script("9. Check the result", 1),
         "5 nodes: 4 responding, 1 heard indirectly",
     );
     assert_eq!(["Sites stalled", "Links down"].map(|title| deployment.panel_value(title)), [Some(0.0); 2]);
@@ -193,7 +193,7 @@ fn every_dead_process_shows_in_the_eu() {
 
     // The DMZ host is reinstalled, with a topology that does not fit its disk.
     deployment.main_processes.remove("dmz");
-    deployment.site("dmz").run("rm -r /var/lib/packetboat/dmz/*; sed -i '/host: dmz/a\\    spool: { max_size: 99GiB }' /etc/packetboat/topology.yaml");
+    deployment.site("dmz").run("rm -r /var/lib/packetboat/dmz/*; sed -i 's/host: dmz/spool: { max_size: 99GiB }, &/' /etc/packetboat/topology.yaml");
     deployment.start("dmz");
     wait_for_status_text(
         &deployment,
@@ -217,11 +217,11 @@ fn reloads_restarts_and_older_nodes_raise_nothing() {
     let scratch = ScratchDir::new("reference-healthy");
     let mut deployment = ReferenceHosts::install(&scratch);
 
-    // Release 0.2.0 does not know this key.
+    // Release 0.2.0 knows neither `acks` nor a list in `open`.
     for node in NODES {
         deployment
             .site(node)
-            .run("sed -i '/acks:/d' /etc/packetboat/topology.yaml");
+            .run("sed -i '/acks:/d; s/open: .graphite./open: true/' /etc/packetboat/topology.yaml");
     }
     for node in ["sa", "consumer-2"] {
         deployment.downgrade(node, &released);
@@ -260,11 +260,11 @@ fn reloads_restarts_and_older_nodes_raise_nothing() {
     }
 
     // The broker gets a certificate that expires tomorrow.
-    let certificates = deployment
-        .script("3. Create certificates and passcodes", 0)
-        .replace("-days 365 ", "-days 1 ");
-    let script = certificates.replace("$new -days 3650", ": ") + "cp mq.pem mq.key /etc/rabbitmq/";
-    deployment.site("mq").run(&script);
+    deployment.site("mq").run(
+        "openssl req -x509 -days 1 -subj /CN=mq -CA bundles/secrets/ca.pem -CAkey bundles/secrets/ca.key \
+         -key /etc/rabbitmq/packetboat/key.pem -out /etc/rabbitmq/packetboat/cert.pem \
+         -addext subjectAltName=DNS:mq.example.net -addext basicConstraints=CA:FALSE",
+    );
     deployment.main_processes.remove("mq");
     deployment.start("mq");
 

@@ -15,14 +15,20 @@ use tests::servers::alertmanager::{AlertmanagerServer, bundled_alertmanager_conf
 use tests::servers::carbon::recommended_carbon_settings;
 use tests::wait::poll_until;
 
-use crate::site::{ScriptedSite, WAIT_TIMEOUT, open_the_firewalls, start_prometheus};
+use crate::site::{ScriptedSite, WAIT_TIMEOUT, open_the_firewalls};
 
 pub(crate) const AGENTS: [&str; 3] = ["us", "sa", "dmz"];
 pub(crate) const NODES: [&str; 5] = ["us", "sa", "dmz", "consumer-1", "consumer-2"];
-const HOSTS: [&str; 7] = ["us", "sa", "dmz", "consumer-1", "consumer-2", "mq", "graphite"];
+const HOSTS: [&str; 8] = ["us", "sa", "dmz", "consumer-1", "consumer-2", "mq", "graphite", "web"];
 /// Sends 25 metrics per second, as long as the agent runs.
 const TRAFFIC_SCRIPT: &str =
     r#"bash -c 'while sleep 2; do printf "NAME.m%d 1\n" {1..50} >/dev/tcp/127.0.0.1/2003; done'"#;
+/// The bundles' scripts get this `systemctl`, which waits until the test has started RabbitMQ.
+const SYSTEMCTL_SCRIPT: &str = r#"#!/bin/sh
+[ "$2" = rabbitmq-server ] || exit 0
+touch /var/lib/start-requested
+exec timeout 180 sh -c 'until [ -e /var/lib/started ]; do sleep 0.1; done'
+"#;
 
 pub(crate) struct ReferenceHosts<'a> {
     /// The main program of each host.
@@ -43,10 +49,10 @@ impl<'a> ReferenceHosts<'a> {
         open_the_firewalls(&page.section("2. Open the firewalls"), &network, &HOSTS, &hosts);
         let sites = ScriptedSite::install_all(HOSTS, &hosts, scratch);
 
-        scratch.write("topology.yaml", &page.first_code_block("yaml"));
-        let console = page.first_code_block("console");
-        let (command_line, documented_output) = console.strip_prefix("$ ").unwrap().split_once('\n').unwrap();
-        assert_eq!(sites[0].run(&format!("{command_line} 2>&1")), documented_output);
+        scratch.write("systemctl", SYSTEMCTL_SCRIPT);
+        for name in ["mq", "graphite"] {
+            sites[host_index(name)].run("install systemctl /var/lib/bin/");
+        }
 
         let whisper = WhisperDir::new(scratch.path().join("graphite/lib/graphite/whisper"));
         let mut deployment = Self {
@@ -58,17 +64,15 @@ impl<'a> ReferenceHosts<'a> {
             page,
             whisper,
         };
-        deployment
-            .site("us")
-            .run(&deployment.script("3. Create certificates and passcodes", 0));
+        deployment.create_bundles();
         deployment.install_broker();
         deployment.install_graphite();
         for name in NODES {
-            deployment.site(name).run(
-                &deployment
-                    .script("5. Start the nodes", 0)
-                    .replace("node=us", &format!("node={name}")),
-            );
+            // These hosts have no systemd.
+            let script = deployment
+                .script("6. Start the nodes", 0)
+                .replace("bundle install", "bundle install --no-start");
+            deployment.site(name).run(&format!("cd {name}\n{script}"));
         }
 
         let traffic = AGENTS.map(|name| {
@@ -80,6 +84,14 @@ impl<'a> ReferenceHosts<'a> {
         deployment
     }
 
+    /// Runs the workstation's commands, and copies each bundle to the directory that is named after its host.
+    fn create_bundles(&self) {
+        let scp = r#"scp() { local host=${*: -1}; host=${host#*@}; cp "${@: -2:1}" "${host%%.*}"; }"#;
+        let workstation = self.site("web");
+        workstation.run(&self.script("1. Write the topology", 0));
+        workstation.run(&format!("{scp}\n{}", self.script("3. Create the bundles", 0)));
+    }
+
     fn install_broker(&mut self) {
         self.site("mq").run(
             "install -d -o rabbitmq /var/lib/rabbitmq; mount --bind /var/lib/rabbitmq /var/log/rabbitmq",
@@ -89,30 +101,32 @@ impl<'a> ReferenceHosts<'a> {
         self.helpers.push(self.site("mq").start("epmd", "epmd"));
         self.site("mq").wait_for_output("epmd -names", "up and running");
 
-        self.site("mq").run(&self.script("4. Set up RabbitMQ", 0));
+        let script = format!("cd mq\n{}", self.script("4. Set up RabbitMQ", 0));
+        let mut installer = self.site("mq").shell_command(&script).spawn().unwrap();
+        self.site("mq").wait_for_output("ls /var/lib", "start-requested");
         self.start("mq");
-        self.site("mq").run(&self.script("4. Set up RabbitMQ", 1));
+        self.site("mq").run("touch /var/lib/started");
+        assert!(installer.wait().unwrap().success(), "{script}");
     }
 
     fn install_graphite(&mut self) {
-        let settings = recommended_carbon_settings()
-            + "USER =\nLOG_DIR = /var/lib/graphite\nLINE_RECEIVER_INTERFACE = 0.0.0.0";
-        for setting in settings.lines() {
-            let key = setting.split(' ').next().unwrap();
-            self.site("graphite")
-                .run(&format!("sed -i 's|^{key} .*|{setting}|' /etc/carbon/carbon.conf"));
+        let graphite = self.site("graphite");
+        graphite.run(&self.script("5. Set up Graphite", 0));
+        for setting in recommended_carbon_settings().lines() {
+            graphite.run(&format!("grep -x '{setting}' /etc/carbon/carbon.conf"));
         }
 
-        self.site("graphite").run("mkdir -p /var/lib/graphite/whisper");
+        graphite.run(
+            "sed -i 's|^USER .*|USER =|; s|^LOG_DIR .*|LOG_DIR = /var/lib/graphite|' /etc/carbon/carbon.conf",
+        );
+        graphite.run("mkdir -p /var/lib/graphite/whisper");
         self.start("graphite");
 
-        self.site("graphite").run(&self.script("6. Add the alerts", 0));
-        // Debian's configuration has this interval.
-        self.helpers.push(start_prometheus(
-            self.site("graphite"),
-            &self.page.first_code_block("yaml prometheus.yml"),
-            "15s",
-        ));
+        self.site("graphite")
+            .run(&format!("cd graphite\n{}", self.script("7. Add the alerts", 0)));
+        let prometheus = "prometheus --config.file=/etc/prometheus/prometheus.yml --storage.tsdb.path=data";
+        self.helpers
+            .push(self.site("graphite").start("prometheus", prometheus));
         self.site("graphite")
             .wait_for_output("promtool query instant http://127.0.0.1:9090 1", "1");
     }
@@ -197,7 +211,7 @@ impl<'a> ReferenceHosts<'a> {
     pub(crate) fn run_status_check(&self) -> String {
         let output = self
             .site("consumer-1")
-            .shell_command(&self.script("7. Rehearse an outage", 0))
+            .shell_command("packetboat status --check -t")
             .output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     }

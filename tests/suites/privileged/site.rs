@@ -31,6 +31,7 @@ const INSTALL_SCRIPT: &str = r#"
     mount -t tmpfs tmpfs "$1/etc"
     mkdir "$1/etc/upper" "$1/etc/work"
     mount -t overlay overlay -o "lowerdir=/etc,upperdir=$1/etc/upper,workdir=$1/etc/work" /etc
+    install -D -m 0644 /var/lib/dpkg/status "$1/lib/dpkg/status"
     touch "$1/lib/bin/packetboat"
     mount --bind "$2" "$1/lib/bin/packetboat"
     mount --rbind "$1/lib" /var/lib

@@ -366,9 +366,7 @@ mod tests {
         assert_agent_errors(
             "users: { web: { passcode: geheim } }",
             "line 4: agents.a.users.web.passcode: secrets are not allowed in the topology; create a hash with \
-             `packetboat passcode`, and set `passcode_hash` or `passcode_hash_file`\n\
-             line 4: agents.a.users.web: has no credentials; add a `passcode_hash` (see `packetboat passcode`) or a \
-             `certificate`",
+             `packetboat passcode`, and set `passcode_hash` or `passcode_hash_file`",
         );
     }
 

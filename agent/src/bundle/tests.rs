@@ -16,7 +16,7 @@ use crate::users::is_hash_of_passcode;
 const BROKERED: &str = "mesh: acme
 x-site: &site
   tls: { cert: /p/node.pem, key: /p/node.key, ca: /p/ca.pem, client_ca: /p/ca.pem }
-  listen: { https: 0.0.0.0:9614 }
+  listen: { stomp: 127.0.0.1:61613, https: 0.0.0.0:9614 }
 brokers:
   mq: { urls: [stomp+tls://mq1, stomp+tls://192.0.2.1], tls: { ca: /p/ca.pem } }
 consumers:

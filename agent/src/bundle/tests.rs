@@ -283,8 +283,7 @@ fn a_path_on_a_host_has_one_content() {
 
 #[test]
 fn credentials_that_cannot_be_generated_are_requested() {
-    let text =
-        "mesh: m\nagents: { a: { forward: { to: 'prometheus+https://db/write', passcode_file: /p/token } } }";
+    let text = "mesh: m\nagents: { a: { forward: { name: db, to: 'prometheus+https://db/write', passcode_file: /p/token } } }";
     let host = Workstation::new();
     host.assert_warns(text, "secrets/supplied/a/token");
     host.write("secrets/supplied/a/token", "bearer");

@@ -1,8 +1,8 @@
 //! Logs each outage or other problem twice: a warning with its remedy when it starts, and a notice when it ends.
 //!
-//! Only causes are logged. The components themselves log their failed attempts at debug level.
+//! Only causes are logged. A link itself logs why it lost a connection, and its failed attempts at debug level.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forwarder::{LinkState, RoundedDuration, SteadyTime};
@@ -16,14 +16,11 @@ const CONSEQUENCE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 const MAX_STARTS: u32 = 3;
 /// A flapping problem ends only after it has been absent for this long.
 const FLAP_WINDOW: Duration = Duration::from_secs(10 * 60);
-/// The minimum interval between two notices about a link's brief disconnects.
-const RECONNECT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The logger of a node's problems.
 #[derive(Debug, Default)]
 pub(super) struct ProblemLogger {
     problems: BTreeMap<ProblemKey, TrackedProblem>,
-    links: HashMap<String, LoggedReconnects>,
 }
 
 /// The identity of a problem, which stays the same while its text and severity change.
@@ -48,14 +45,6 @@ struct LoggedStart {
     /// The kinds that were logged, in order.
     kinds: Vec<ProblemKind>,
     began_at: SteadyTime,
-}
-
-#[derive(Debug, Default)]
-struct LoggedReconnects {
-    count: u64,
-    logged_at: Option<SteadyTime>,
-    /// The error of the last outage. A link keeps it over later reconnects that have no error.
-    outage_error: Option<String>,
 }
 
 impl ProblemLogger {
@@ -87,8 +76,6 @@ impl ProblemLogger {
                 self.mark_seen(problem, now).log_start_if_new(problem, age, now);
             }
         }
-
-        self.log_brief_disconnects(status, now);
 
         for problem in self.problems.values_mut() {
             problem.log_end_if_over(now);
@@ -125,44 +112,6 @@ impl ProblemLogger {
             let absence = now.since(tracked.last_seen_at);
             key.kind == ProblemKind::SiteStalled && !absence.is_zero() && absence < CONSEQUENCE_GRACE_PERIOD
         })
-    }
-
-    /// Logs the reconnects that are not part of a logged outage.
-    fn log_brief_disconnects(&mut self, status: &NodeStatus, now: SteadyTime) {
-        self.links
-            .retain(|name, _| status.links.iter().any(|link| link.name == *name));
-
-        for link in &status.links {
-            let subject = ProblemSubject::Link(link.name.clone());
-            let key = ProblemKey { kind: ProblemKind::LinkDown, name: subject.to_string() };
-            let has_outage = self.problems.get(&key).is_some_and(|problem| problem.start.is_some());
-
-            let logged = self.links.entry(link.name.clone()).or_default();
-            let times = link.reconnects.saturating_sub(logged.count);
-            if has_outage {
-                logged.outage_error.clone_from(&link.last_error);
-            }
-            if has_outage || times == 0 {
-                logged.count = link.reconnects;
-                continue;
-            }
-
-            // A single reconnect of a failing link may be the start of an outage.
-            let is_undecided = times == 1 && link.state != LinkState::Up;
-            let is_due = logged
-                .logged_at
-                .is_none_or(|time| now.since(time) >= RECONNECT_LOG_INTERVAL);
-            if is_due && !is_undecided {
-                let last_error = if link.last_error == logged.outage_error {
-                    None
-                } else {
-                    link.last_error.as_deref()
-                };
-                tracing::info!(times, last_error, "{subject}: reconnected");
-                logged.count = link.reconnects;
-                logged.logged_at = Some(now);
-            }
-        }
     }
 }
 
@@ -271,7 +220,7 @@ mod tests {
     use crate::demo::log_tail::LogTail;
     use crate::status::LinkStatusView;
 
-    fn status(causes: &[ProblemKind], consequences: &[ProblemKind], reconnects: u64) -> NodeStatus {
+    fn status(causes: &[ProblemKind], consequences: &[ProblemKind]) -> NodeStatus {
         let problem = |&kind: &ProblemKind| {
             let severity = if kind == LinkConnecting {
                 Severity::Info
@@ -286,7 +235,6 @@ mod tests {
             links: vec![LinkStatusView {
                 name: "eu".to_owned(),
                 state: LinkState::Up,
-                reconnects,
                 ..LinkStatusView::default()
             }],
             ..NodeStatus::default()
@@ -316,11 +264,11 @@ mod tests {
     #[test]
     fn an_outage_is_logged_at_its_start_and_end_without_its_consequences() {
         let log = log_of([
-            status(&[LinkStalled], &[], 0),
-            status(&[LinkConnecting], &[], 1),
-            status(&[LinkDown], &[AcksOverdue], 1),
-            status(&[AcksOverdue], &[], 2),
-            status(&[], &[], 2),
+            status(&[LinkStalled], &[]),
+            status(&[LinkConnecting], &[]),
+            status(&[LinkDown], &[AcksOverdue]),
+            status(&[AcksOverdue], &[]),
+            status(&[], &[]),
         ]);
         assert_eq!(
             log,
@@ -333,68 +281,52 @@ mod tests {
 
     #[test]
     fn a_consequence_that_outlasts_its_cause_is_logged() {
-        let later = (0..6).map(|_| status(&[AcksOverdue], &[], 0));
-        let log = log_of([status(&[LinkDown], &[AcksOverdue], 0)].into_iter().chain(later));
+        let later = (0..6).map(|_| status(&[AcksOverdue], &[]));
+        let log = log_of([status(&[LinkDown], &[AcksOverdue])].into_iter().chain(later));
         assert!(log.len() == 3 && log[2].contains("kind=acks_overdue"), "{log:?}");
     }
 
     #[test]
     fn a_second_fault_during_an_outage_is_logged_once() {
-        let log =
-            log_of([LinkDown, LoginRejected, LinkDown, LoginRejected].map(|kind| status(&[kind], &[], 0)));
+        let log = log_of([LinkDown, LoginRejected, LinkDown, LoginRejected].map(|kind| status(&[kind], &[])));
         assert!(log.len() == 2 && log[1].contains("kind=login_rejected"), "{log:?}");
     }
 
     #[test]
     fn a_problem_that_gets_worse_has_not_ended() {
-        let log = log_of([SiteBehind, SiteStalled].map(|kind| status(&[kind], &[], 0)));
+        let log = log_of([SiteBehind, SiteStalled].map(|kind| status(&[kind], &[])));
         assert_eq!(log.len(), 1, "{log:?}");
 
-        let log = log_of([SpoolFilling, SpoolFull].map(|kind| status(&[kind], &[], 0)));
+        let log = log_of([SpoolFilling, SpoolFull].map(|kind| status(&[kind], &[])));
         assert!(log.len() == 2 && log[1].contains("kind=spool_full"), "{log:?}");
     }
 
     #[test]
     fn a_slow_link_that_stalls_has_not_recovered() {
-        let log = log_of([LinkSlow, LinkStalled, LinkStalled, LinkSlow].map(|kind| status(&[kind], &[], 0)));
+        let log = log_of([LinkSlow, LinkStalled, LinkStalled, LinkSlow].map(|kind| status(&[kind], &[])));
         assert_eq!(log[2..], [" INFO link eu: problem ended after 10s kind=link_stalled"]);
     }
 
     #[test]
     fn the_backlog_of_a_recovered_site_is_logged_only_if_it_lasts() {
         for (updates, expected_warnings) in [(5, 1), (6, 2)] {
-            let recovery = (0..updates).map(|_| status(&[SiteCatchingUp], &[], 0));
-            let log = log_of([status(&[SiteStalled], &[], 0)].into_iter().chain(recovery));
+            let recovery = (0..updates).map(|_| status(&[SiteCatchingUp], &[]));
+            let log = log_of([status(&[SiteStalled], &[])].into_iter().chain(recovery));
             assert_eq!(log.concat().matches("WARN").count(), expected_warnings, "{log:?}");
         }
     }
 
     #[test]
-    fn a_reconnect_does_not_quote_the_error_of_an_earlier_outage() {
-        let mut statuses = [status(&[LinkDown], &[], 0), status(&[], &[], 1), status(&[], &[], 2)];
-        for status in &mut statuses {
-            status.links[0].last_error = Some("connection refused".to_owned());
-        }
-        assert_eq!(log_of(statuses)[2..], [" INFO link eu: reconnected times=1"]);
-    }
-
-    #[test]
     fn a_restart_is_no_outage() {
-        let mut restarted = status(&[LinkDown], &[], 0);
+        let mut restarted = status(&[LinkDown], &[]);
         restarted.links[0].state = LinkState::Down;
-        assert_eq!(log_of([restarted, status(&[], &[], 0)]), [""; 0]);
+        assert_eq!(log_of([restarted, status(&[], &[])]), [""; 0]);
     }
 
     #[test]
     fn a_flapping_problem_becomes_one_outage() {
-        let flapping = (0..40).flat_map(|_| [status(&[LinkDown], &[], 0), status(&[], &[], 0)]);
-        let log = log_of(flapping.chain((0..60).map(|_| status(&[], &[], 0))));
+        let flapping = (0..40).flat_map(|_| [status(&[LinkDown], &[]), status(&[], &[])]);
+        let log = log_of(flapping.chain((0..60).map(|_| status(&[], &[]))));
         assert!(log.len() == 8 && log[7].contains("ended after 12m"), "{log:?}");
-    }
-
-    #[test]
-    fn brief_disconnects_are_counted_once_per_minute() {
-        let log = log_of((0..8).map(|reconnects| status(&[], &[], reconnects)));
-        assert_eq!(log, [" INFO link eu: reconnected times=1", " INFO link eu: reconnected times=6"]);
     }
 }

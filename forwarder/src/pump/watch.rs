@@ -1,6 +1,6 @@
 //! Tracks and reports the state of a link. Status pages read a [`LinkStatus`], counters are updated through a
-//! [`LinkObserver`], and the first connection is logged here. The node logs outages from the status, because it knows
-//! their causes. This module does not depend on the `prometheus` crate.
+//! [`LinkObserver`], and first and lost connections are logged here. The node logs outages from the status, because it
+//! knows their causes. This module does not depend on the `prometheus` crate.
 
 mod lateness;
 mod rejections;
@@ -152,6 +152,7 @@ struct LinkWatchData {
     throughput: ThroughputMeter,
     rejected_sites: RejectedSiteDetector,
     set_aside_log: LogThrottle,
+    disconnect_log: LogThrottle,
     /// The failures of the backlog connection since its last delivery, not counting those during an outage of the link.
     backlog_failures: u64,
     /// The confirmed batch count of both lanes when the backlog connection last failed.
@@ -306,6 +307,7 @@ impl LinkWatch {
     /// The link then keeps that state until a batch is confirmed.
     pub(crate) fn on_connected(&self, rejects_all: bool) {
         let mut data = self.lock_data();
+        data.disconnect_log.record_recovery(Instant::now());
         if self.lane == Lane::Backlog {
             return;
         }
@@ -350,6 +352,8 @@ impl LinkWatch {
                 "link {}: the first connection attempt failed; retrying",
                 self.name()
             );
+        } else if data.status.state == LinkState::Up {
+            self.log_disconnect(&mut data, &message);
         } else {
             tracing::debug!(error = message, "link {}: the connection failed", self.name());
         }
@@ -372,11 +376,27 @@ impl LinkWatch {
         }
     }
 
+    /// Logs why a working link lost a connection. If it reconnects quickly, no outage is logged.
+    fn log_disconnect(&self, data: &mut LinkWatchData, error: &str) {
+        let link = self.name();
+        if let Some(summary) = data.disconnect_log.record_failure(Instant::now(), error) {
+            tracing::info!(
+                times = summary.attempts,
+                error,
+                "link {link}: the connection failed; reconnecting"
+            );
+        } else {
+            tracing::debug!(error, "link {link}: the connection failed");
+        }
+    }
+
     /// Records a failure of the backlog connection, which does not take the link down.
     fn on_backlog_connection_failure(&self, data: &mut LinkWatchData, message: String, rejects_all: bool) {
         if data.status.state == LinkState::Up {
             data.backlog_failures += 1;
-            if data.backlog_failures == BACKLOG_FAILURES_TO_LOG {
+            if data.backlog_failures < BACKLOG_FAILURES_TO_LOG {
+                self.log_disconnect(data, &message);
+            } else if data.backlog_failures == BACKLOG_FAILURES_TO_LOG {
                 tracing::warn!(error = message, "link {}: the backlog connection is failing", self.name());
             }
         }

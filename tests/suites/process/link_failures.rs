@@ -109,7 +109,7 @@ fn a_stalled_link_is_reconnected() {
 
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
-fn the_log_has_the_startup_and_one_line_for_each_end_of_an_outage() {
+fn the_log_has_the_startup_the_disconnect_and_each_end_of_an_outage() {
     let fixture = AgentFixture::new("outage-log");
     let upstream = MockStompUpstream::accepting_all();
     let proxy = FaultProxy::new(upstream.address());
@@ -124,10 +124,11 @@ fn the_log_has_the_startup_and_one_line_for_each_end_of_an_outage() {
     let startup_lines = agent.log().lines().count();
 
     proxy.disconnect();
+    wait_for_log(&format!("INFO link {LINK}: the connection failed; reconnecting times=1 error="));
     wait_for_log(&format!("WARN link {LINK}: down for"));
     proxy.restore();
     wait_for_log(&format!("INFO link {LINK}: problem ended after"));
-    assert_eq!(agent.log().lines().count(), startup_lines + 2, "{}", agent.log());
+    assert_eq!(agent.log().lines().count(), startup_lines + 3, "{}", agent.log());
 }
 
 /// The upstream sends heartbeats but no receipts. The receipt timeout is one minute.

@@ -75,13 +75,18 @@ fn messages_in_flight_when_the_broker_dies_are_redelivered(kind: BrokerKind) {
     let mut group = ConsumerGroupConfig::new(BrokerServer::start(kind), 1).start_and_subscribe();
     let points = TestPoints::new(&format!("died.{kind}"), 100, LINES_EXCEEDING_PREFETCH);
 
-    group.consumers[0].sink.proxy().stall_after(5_000);
+    // The queue is filled first, because that can take longer than a consumer stays subscribed with a hung Graphite.
+    let queue = group.queue.clone();
+    group.consumers[0].process.kill();
     group.fill_queue(&points, points.all());
+    group.broker.wait_for_queue_on_disk(&queue);
+
+    group.consumers[0].sink.proxy().stall_after(5_000);
+    group.consumers[0].process.restart();
+    group.consumers[0].process.wait_until_healthy();
     let consumer = &group.consumers[0];
     poll_until(WAIT_TIMEOUT, "lines in flight", || ok_if(consumer.sink.proxy().is_stalled(), "not yet"));
 
-    let queue = group.queue.clone();
-    group.broker.wait_for_queue_on_disk(&queue);
     group.broker.kill();
     poll_until(WAIT_TIMEOUT, "the consumer to notice", || {
         let link = consumer.link_status();

@@ -58,10 +58,12 @@ fn without_graphite_messages_go_to_other_consumers(kind: BrokerKind, start_outag
 
     affected_consumer.sink.proxy().restore();
     affected_consumer.wait_for_subscription();
+    // The consumer has tested Graphite with a batch that the other consumer has delivered too.
+    let probe_lines = affected_consumer.delivered_count();
     group.fill_queue(&points, POINT_COUNT..2 * POINT_COUNT);
 
     poll_until(WAIT_TIMEOUT, "the rest at both", || {
-        let affected_count = affected_consumer.delivered_count();
+        let affected_count = affected_consumer.delivered_count() - probe_lines;
         let healthy_count = healthy_consumer.delivered_count();
         let is_complete = affected_count + healthy_count == 2 * POINT_COUNT;
         ok_if(is_complete && affected_count > 0, format!("{:?}", (affected_count, healthy_count)))

@@ -36,6 +36,8 @@ pub(crate) struct PeerHealthReport {
     pub(crate) full_seconds: Option<u64>,
     /// The time until its longest backlog has drained.
     pub(crate) drain_seconds: Option<u64>,
+    /// The metrics at a broker that no reader has acknowledged. Releases before 0.4.0 do not report them.
+    pub(crate) unacknowledged_metrics: Option<i64>,
     #[serde(rename = "disk_room_bytes")]
     pub(crate) disk_available_bytes: Option<u64>,
     /// The time until the earliest certificate expiry.
@@ -119,6 +121,7 @@ impl PeerHealthReport {
                 &status.links,
                 status.now_ms,
             ),
+            unacknowledged_metrics: Some(status.spool.unacknowledged_lines()),
             disk_available_bytes: status.spool.disk_available_bytes,
             certificate_expiry_seconds,
             problems,

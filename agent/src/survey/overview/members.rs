@@ -119,6 +119,8 @@ fn assess_unresponsive_node(
     // The backlog of a node that is cut off grows, so an old report would understate it.
     let recent_report = peer_report.filter(|report| report.age_seconds < LATE_THRESHOLD.as_secs());
     view.stats.waiting_metrics = recent_report.and_then(|report| report.backlog_metrics);
+    let recent_health = recent_report.and_then(|report| report.health.as_ref());
+    view.stats.unacknowledged_metrics = recent_health.and_then(|health| health.unacknowledged_metrics);
     view.stats.oldest_seconds = recent_report.and_then(|report| report.oldest_seconds);
 
     let lost_seconds = node.lost_since.map(|since| now.since(since).as_secs());

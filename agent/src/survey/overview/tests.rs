@@ -416,6 +416,21 @@ fn a_node_that_cannot_be_queried_has_the_problems_that_it_reported() {
 }
 
 #[test]
+fn a_node_that_cannot_be_queried_has_the_unacknowledged_metrics_that_it_reported() {
+    let roster = roster();
+    let mut results = healthy_results(&roster);
+    let mut status = status_with_dmz_contact(0);
+    status["neighbours_health"] = json!([{ "name": "dmz", "unacknowledged_metrics": 40 }]);
+    record_status(&mut results, "eu", status);
+    record_failure(&mut results, "dmz", NodeQueryErrorKind::Unreachable);
+
+    let overview = MeshOverview::from_results("m", results, WallTime(NOW_MS));
+    let dmz = overview.nodes.iter().find(|node| node.name == "dmz").unwrap();
+    assert_eq!(dmz.stats.waiting_metrics, Some(7));
+    assert_eq!(dmz.stats.unacknowledged_metrics, Some(40));
+}
+
+#[test]
 fn a_node_with_another_topology_is_named_after_the_rollout() {
     let roster = roster();
     let first_line = |minutes: i64| {

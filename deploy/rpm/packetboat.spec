@@ -29,6 +29,7 @@ AutoReqProv: no
 # Dependencies are paths, because package names differ between distributions. The units reload with `kill`.
 Requires: /usr/bin/kill
 Requires(pre): /usr/bin/getent /usr/sbin/groupadd /usr/sbin/useradd
+Requires(post): /usr/bin/grep
 Requires(post,preun,postun): /usr/bin/systemctl
 
 %description
@@ -43,8 +44,27 @@ getent passwd packetboat >/dev/null ||
     useradd --system --gid packetboat --home-dir /nonexistent --no-create-home --shell /usr/sbin/nologin packetboat
 
 %post
+# Reports the first port of the packaged topology that is in use, on any address. Fails if all ports are free.
+# The kernel lists ports and states in hexadecimal: 0A is a TCP listener, and 07 an unconnected UDP socket.
+report_port_conflict() {
+    while read -r protocol port state; do
+        pattern="^ *[0-9]+: [0-9A-F]+:$(printf %%04X "$port") [0-9A-F:]+ $state "
+        if grep -Eqs "$pattern" "/proc/net/$protocol" "/proc/net/${protocol}6"; then
+            echo "packetboat: did not enable packetboat@edge, because another program uses port $port/$protocol."
+            echo "packetboat: install a bundle, or edit /etc/packetboat/topology.yaml and run: systemctl enable --now packetboat@edge"
+            return 0
+        fi
+    done <<PORTS
+tcp 2003 0A
+udp 2003 07
+tcp 61613 0A
+tcp 9613 0A
+PORTS
+    return 1
+}
+
 # The argument is 1 on the first installation, and greater on an upgrade or a downgrade.
-if [ "$1" = 1 ]; then
+if [ "$1" = 1 ] && ! report_port_conflict; then
     systemctl --quiet --no-reload enable packetboat@edge.service || true
 fi
 # An invalid topology must not fail the installation. The errors are logged to the journal.

@@ -43,7 +43,7 @@ Release: 1
 Summary: Base system
 License: none
 BuildArch: noarch
-Provides: system-release /bin/sh /usr/bin/getent /usr/bin/kill /usr/bin/systemctl /usr/sbin/groupadd /usr/sbin/useradd
+Provides: system-release /bin/sh /usr/bin/getent /usr/bin/grep /usr/bin/kill /usr/bin/systemctl /usr/sbin/groupadd /usr/sbin/useradd
 %description
 %files
 SPEC

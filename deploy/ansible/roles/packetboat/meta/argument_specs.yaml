@@ -7,10 +7,15 @@ argument_specs:
         description: Path to the Debian or RPM package on the Ansible control machine.
         type: path
         required: true
+      packetboat_bundles:
+        description: >-
+          Paths to the bundles of this host's nodes on the Ansible control machine. They replace packetboat_topology,
+          packetboat_agents, packetboat_consumers and packetboat_secrets.
+        type: list
+        elements: path
       packetboat_topology:
-        description: Path to the mesh's topology file on the Ansible control machine.
+        description: Path to the mesh's topology file on the Ansible control machine. Required without bundles.
         type: path
-        required: true
       packetboat_agents:
         description: The agents to run on this host. The role stops all other agents, but keeps their spools.
         type: list
@@ -24,4 +29,7 @@ argument_specs:
         type: dict
       packetboat_allow_loss:
         description: Apply a change even if it may orphan or drop metrics.
+        type: bool
+      packetboat_ignore_connection_errors:
+        description: Install the bundles even if a next hop rejects the connection test.
         type: bool

@@ -27,17 +27,18 @@
         name: xz-utils
         update_cache: true
 
-    # Prevent the package from starting or restarting services. nodes.yaml does that once the topology is installed.
+    # Prevent the package from starting or restarting services. A later task does that once the topology is installed.
     - name: Install the package
       ansible.builtin.apt:
         deb: "{{ packetboat_new.path }}/packetboat.deb"
         policy_rc_d: 101
 
 # rpm needs no repository, and refuses to downgrade. SYSTEMD_OFFLINE prevents the package from starting services.
+# The package is not signed, and RPM 6 requires a signature by default. Its digests are still verified.
 - name: Install the new RPM package
   when: packetboat_format == 'rpm' and packetboat_version is changed and not ansible_check_mode
   ansible.builtin.command: # noqa: command-instead-of-module
-    cmd: rpm --upgrade packetboat.rpm
+    cmd: rpm --upgrade --define "_pkgverify_level digest" packetboat.rpm
     chdir: "{{ packetboat_new.path }}"
   environment:
     SYSTEMD_OFFLINE: "1"
@@ -47,23 +48,3 @@
   when: packetboat_format == 'rpm' and (packetboat_version is changed or packetboat_broken_off.stat.exists)
   ansible.builtin.systemd:
     daemon_reload: true
-
-- name: Install the secrets
-  ansible.builtin.copy:
-    content: "{{ packetboat_secrets[item] }}"
-    dest: /etc/packetboat/{{ item }}
-    owner: root
-    group: packetboat
-    mode: "0640"
-  loop: "{{ packetboat_secrets | list }}"
-  diff: false
-  register: packetboat_secrets_copied
-
-- name: Install the topology
-  ansible.builtin.copy:
-    src: "{{ packetboat_topology }}"
-    dest: "{{ packetboat_file }}"
-    owner: root
-    group: root
-    mode: "0644"
-  register: packetboat_topology_copied

@@ -1,5 +1,15 @@
 ---
+- name: Check that this host has either bundles or a topology
+  ansible.builtin.assert:
+    that: >-
+      (packetboat_agents | length + packetboat_consumers | length + packetboat_secrets | length == 0)
+      if packetboat_has_bundles | bool else packetboat_topology is defined
+    fail_msg: >-
+      set either packetboat_bundles, or packetboat_topology with packetboat_agents, packetboat_consumers and packetboat_secrets
+    quiet: true
+
 - name: Check that the topology defines this host's nodes
+  when: not packetboat_has_bundles | bool
   vars:
     packetboat_mesh: "{{ lookup('ansible.builtin.file', packetboat_topology) | from_yaml }}"
     packetboat_unknown: >-
@@ -29,14 +39,34 @@
 
 - name: Roll out
   block:
-    - name: Validate the change before applying it
-      ansible.builtin.import_tasks: check.yaml
+    - name: Unpack the package
+      ansible.builtin.import_tasks: unpack.yaml
 
-    - name: Install the files
+    - name: Validate the topology before applying it
+      ansible.builtin.import_tasks: check.yaml
+      when: not packetboat_has_bundles | bool
+
+    - name: Validate the bundles before applying them
+      ansible.builtin.import_tasks: check-bundles.yaml
+      when: packetboat_has_bundles | bool
+
+    - name: Install the package
       ansible.builtin.import_tasks: install.yaml
 
-    - name: Run the nodes
+    - name: Install the topology and run the nodes
       ansible.builtin.import_tasks: nodes.yaml
+      when: not packetboat_has_bundles | bool
+
+    - name: Install the bundles and run the nodes
+      ansible.builtin.import_tasks: bundles.yaml
+      when: packetboat_has_bundles | bool
+
+    - name: Mark the rollout as complete
+      ansible.builtin.file:
+        path: "{{ packetboat_unfinished }}"
+        state: absent
+      changed_when: false
+      diff: false
   always:
     - name: Remove the staging directory
       ansible.builtin.file:

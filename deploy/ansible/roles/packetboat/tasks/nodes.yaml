@@ -1,4 +1,24 @@
 ---
+- name: Install the secrets
+  ansible.builtin.copy:
+    content: "{{ packetboat_secrets[item] }}"
+    dest: /etc/packetboat/{{ item }}
+    owner: root
+    group: packetboat
+    mode: "0640"
+  loop: "{{ packetboat_secrets | list }}"
+  diff: false
+  register: packetboat_secrets_copied
+
+- name: Install the topology
+  ansible.builtin.copy:
+    src: "{{ packetboat_topology }}"
+    dest: "{{ packetboat_file }}"
+    owner: root
+    group: root
+    mode: "0644"
+  register: packetboat_topology_copied
+
 - name: Find the enabled nodes
   ansible.builtin.find:
     paths: /etc/systemd/system/multi-user.target.wants
@@ -31,10 +51,3 @@
   loop: "{{ packetboat_units }}"
   # With --check, a new host has no units yet.
   when: packetboat_old.stat.exists or not ansible_check_mode
-
-- name: Mark the rollout as complete
-  ansible.builtin.file:
-    path: "{{ packetboat_unfinished }}"
-    state: absent
-  changed_when: false
-  diff: false

@@ -5,6 +5,13 @@ packetboat_unfinished: /run/packetboat-rollout
 packetboat_units: >-
   {{ packetboat_agents | map('regex_replace', '^(.+)$', 'packetboat@\1.service') | list
      + packetboat_consumers | map('regex_replace', '^(.+)$', 'packetboat-consumer@\1.service') | list }}
+# Argument validation also accepts a single path in place of a list.
+packetboat_bundle_files: "{{ [packetboat_bundles] | flatten }}"
+packetboat_has_bundles: "{{ packetboat_bundle_files | length > 0 }}"
+packetboat_install_arguments: >-
+  {{ '--allow-loss' if packetboat_allow_loss | bool else '' }}
+  {{ '--ignore-connection-errors' if packetboat_ignore_connection_errors | bool else '' }}
+  -- {{ packetboat_bundle_files | map('basename') | map('quote') | join(' ') }}
 packetboat_debian_architectures: { x86_64: amd64, aarch64: arm64 }
 # An inventory can use this variable in the name of a Debian package.
 packetboat_architecture: "{{ packetboat_debian_architectures.get(ansible_facts.architecture, ansible_facts.architecture) }}"

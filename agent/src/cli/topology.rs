@@ -3,7 +3,7 @@
 mod convert;
 mod file;
 mod flows;
-mod host;
+pub(super) mod host;
 mod init;
 mod plan;
 mod route;

@@ -57,26 +57,12 @@ const MIB: u64 = 1 << 20;
 
 /// Runs the checks and prints the results. Failures come last, where they are most visible.
 pub(super) fn run_preflight_checks(mesh: &Mesh, node: NodeSettingsRef<'_>) -> Result<(), CliError> {
-    let mut all_checks = build_host_checks(node);
-    all_checks.extend(build_reply_queue_checks(mesh, node));
-
-    let semaphore = Semaphore::new(MAX_CONCURRENT_CHECKS);
-    let tasks = all_checks
-        .into_iter()
-        .map(async |PreflightCheck { kind, subject, result }| {
-            let _permit = semaphore.acquire().await;
-            (kind, subject, result.await)
-        });
-    let mut results = block_on(join_all(tasks))?;
-    results.sort_by_key(|(.., result)| result.is_err());
+    let results = collect_check_outcomes(mesh, node, None)?;
 
     let mut out = PipeTolerantWriter(io::stdout().lock());
-    for (kind, subject, result) in &results {
-        let (label, text) = match result {
-            Ok(text) => ("ok", EscapedLine(text).to_string()),
-            Err(error) => ("FAULT", EscapedLine(format_args!("{error:#}")).to_string()),
-        };
-        writeln!(out, "{label:5}  {kind:11}  {}: {text}", EscapedLine(subject))?;
+    for outcome in &results {
+        let label = if outcome.result.is_ok() { "ok" } else { "FAULT" };
+        writeln!(out, "{}", EscapedLine(outcome.format(label)))?;
     }
 
     if geteuid().is_root() {
@@ -86,17 +72,74 @@ pub(super) fn run_preflight_checks(mesh: &Mesh, node: NodeSettingsRef<'_>) -> Re
         )?;
     }
 
-    let failures = results.iter().filter(|(.., result)| result.is_err()).count();
+    let failures = results.iter().filter(|outcome| outcome.result.is_err()).count();
     if failures > 0 {
         return Err(anyhow!("{failures} of {} checks failed", results.len()).into());
     }
     Ok(())
 }
 
+/// Runs the checks, and returns the failures last. The ports of the process `replaced_pid` count as free.
+pub(in crate::cli) fn collect_check_outcomes(mesh: &Mesh, node: NodeSettingsRef<'_>, replaced_pid: Option<&str>) -> Result<Vec<CheckOutcome>> {
+    let mut all_checks = build_host_checks(node, replaced_pid);
+    all_checks.extend(build_reply_queue_checks(mesh, node));
+
+    let semaphore = Semaphore::new(MAX_CONCURRENT_CHECKS);
+    let tasks = all_checks
+        .into_iter()
+        .map(async |PreflightCheck { kind, subject, result }| {
+            let _permit = semaphore.acquire().await;
+            CheckOutcome { kind, subject, result: result.await }
+        });
+    let mut outcomes = block_on(join_all(tasks))?;
+    outcomes.sort_by_key(|outcome| outcome.result.is_err());
+    Ok(outcomes)
+}
+
+/// Returns the directory that holds the spool and the control socket of `node` when systemd runs it.
+pub(in crate::cli) fn state_dir(node: NodeSettingsRef<'_>) -> PathBuf {
+    match node.definition {
+        AgentOrConsumer::Agent(agent) => agent.spool.dir.clone(),
+        AgentOrConsumer::Consumer(_) => Path::new(STATE_ROOT_DIR).join(node.name),
+    }
+}
+
+/// The type of resource that a check tests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+pub(in crate::cli) enum CheckKind {
+    Spool,
+    Listener,
+    Certificate,
+    User,
+    Upstream,
+    #[strum(serialize = "upstream")]
+    PollTarget,
+    #[strum(serialize = "reply queue")]
+    ReplyQueue,
+}
+
+/// A finished check.
+pub(in crate::cli) struct CheckOutcome {
+    pub(in crate::cli) kind: CheckKind,
+    pub(in crate::cli) subject: String,
+    pub(in crate::cli) result: Result<String>,
+}
+
+impl CheckOutcome {
+    /// Formats a table row that starts with `label`. The row is not escaped.
+    pub(in crate::cli) fn format(&self, label: &str) -> String {
+        let text = match &self.result {
+            Ok(text) => text.clone(),
+            Err(error) => format!("{error:#}"),
+        };
+        format!("{label:5}  {:11}  {}: {text}", self.kind, self.subject)
+    }
+}
+
 /// One check.
 struct PreflightCheck<'m> {
-    /// The type of resource being checked.
-    kind: &'static str,
+    kind: CheckKind,
     /// The resource, such as a path or an address.
     subject: String,
     /// A success message, or the error and its remedy.
@@ -105,7 +148,7 @@ struct PreflightCheck<'m> {
 
 impl<'m> PreflightCheck<'m> {
     fn new(
-        kind: &'static str,
+        kind: CheckKind,
         subject: impl ToString,
         result: impl Future<Output = Result<String>> + 'm,
     ) -> Self {
@@ -114,13 +157,13 @@ impl<'m> PreflightCheck<'m> {
 }
 
 /// Returns a check for each host-dependent setting of `node`.
-fn build_host_checks(node: NodeSettingsRef<'_>) -> Vec<PreflightCheck<'_>> {
+fn build_host_checks<'m>(node: NodeSettingsRef<'m>, replaced_pid: Option<&str>) -> Vec<PreflightCheck<'m>> {
     let (dir, max_size_bytes, users) = match node.definition {
         AgentOrConsumer::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
         AgentOrConsumer::Consumer(_) => {
             let dir = match std::env::var_os("STATE_DIRECTORY") {
                 Some(dir) => PathBuf::from(dir),
-                None => Path::new(STATE_ROOT_DIR).join(node.name),
+                None => state_dir(node),
             };
             (dir, Some(MAX_DEAD_LETTER_SPOOL_BYTES), &[][..])
         }
@@ -132,29 +175,29 @@ fn build_host_checks(node: NodeSettingsRef<'_>) -> Vec<PreflightCheck<'_>> {
         .trim()
         .to_owned();
     let mut checks =
-        vec![PreflightCheck::new("spool", dir.display(), ready(check_spool_dir(&dir, max_size_bytes)))];
+        vec![PreflightCheck::new(CheckKind::Spool, dir.display(), ready(check_spool_dir(&dir, max_size_bytes)))];
 
     for &(key, address) in &node.listen.ports {
-        let result = check_port_available(address, node.listen.has_udp(key), &pid);
-        checks.push(PreflightCheck::new("listener", format!("{key} {address}"), ready(result)));
+        let result = check_port_available(address, node.listen.has_udp(key), &pid, replaced_pid);
+        checks.push(PreflightCheck::new(CheckKind::Listener, format!("{key} {address}"), ready(result)));
     }
     if let Some(path) = &node.listen.unix {
         checks.push(PreflightCheck::new(
-            "listener",
+            CheckKind::Listener,
             format!("unix {}", path.display()),
             check_unix_socket_available(path, pid),
         ));
     }
 
     if let Some(tls) = node.tls {
-        checks.push(PreflightCheck::new("certificate", tls.identity.cert.display(), check_certificate(tls)));
+        checks.push(PreflightCheck::new(CheckKind::Certificate, tls.identity.cert.display(), check_certificate(tls)));
     }
 
     for user in users {
         let Some(PasscodeHashSetting::File(path)) = &user.passcode else {
             continue;
         };
-        checks.push(PreflightCheck::new("user", path.display(), async move {
+        checks.push(PreflightCheck::new(CheckKind::User, path.display(), async move {
             check_hash_file(path).await?;
             Ok(format!("contains the passcode hash for `{}`", user.login))
         }));
@@ -165,10 +208,14 @@ fn build_host_checks(node: NodeSettingsRef<'_>) -> Vec<PreflightCheck<'_>> {
             .proxy()
             .map(|proxy| format!(" through {proxy}"))
             .unwrap_or_default();
+        let kind = match server {
+            OutboundServerSettings::PollTarget(_) => CheckKind::PollTarget,
+            _ => CheckKind::Upstream,
+        };
         for endpoint in server.endpoints() {
             let result = check_upstream(server, endpoint.clone(), node.name);
             checks.push(PreflightCheck::new(
-                "upstream",
+                kind,
                 format!("{endpoint}{via_proxy} ({purpose})"),
                 result,
             ));
@@ -221,7 +268,7 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<P
     for ((broker, queue, direction), upstream) in queues {
         let subject = format!("{queue} on {broker}");
         let result = check_reply_queue(upstream, queue, direction, node.name);
-        checks.push(PreflightCheck::new("reply queue", subject, result));
+        checks.push(PreflightCheck::new(CheckKind::ReplyQueue, subject, result));
     }
     checks
 }
@@ -309,11 +356,14 @@ fn directory_size_bytes(dir: &Path) -> u64 {
 }
 
 /// Checks that a port is free or in use by this node.
-fn check_port_available(address: SocketAddr, has_udp: bool, pid: &str) -> Result<String> {
+fn check_port_available(address: SocketAddr, has_udp: bool, pid: &str, replaced_pid: Option<&str>) -> Result<String> {
     match try_bind(address, has_udp) {
         Ok(()) => Ok("is free".to_owned()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let is_own = is_process_listening(pid, address.port());
+            if !is_own && replaced_pid.is_some_and(|pid| is_process_listening(pid, address.port())) {
+                return Ok("is in use by the agent that this node replaces".to_owned());
+            }
             ensure!(is_own, "another program is using this port; stop it or choose another port");
             Ok(format!("is in use by this node, process {pid}"))
         }

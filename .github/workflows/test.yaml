@@ -1,4 +1,4 @@
-# Runs the two test commands of the README.
+# Runs the unprivileged and the complete tests, and builds with the oldest supported Rust version.
 name: Test
 
 on:
@@ -19,20 +19,33 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - run: cargo test --locked
+
+  rust-version:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal
+          cargo "+$version" build --locked --workspace --all-targets
 
   complete:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1-bookworm
+      # Warnings fail this job, and each Rust release adds some. Keep the version equal to that in release.yaml.
+      image: rust:1.95-bookworm
       # The tests create network namespaces and loop devices. A container's own /dev would not show new devices.
       options: --privileged --init --volume /dev:/dev
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
           # The tests build the released versions from the git history.
@@ -40,7 +53,7 @@ jobs:
       # The container's user does not own the checkout.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # Debian 12's Go is too old to build the current Prometheus.
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v6
         with:
           go-version: stable
           cache: false

@@ -1,6 +1,7 @@
 //! `packetboat bundle`: the commands that take a topology to its hosts.
 
 mod create;
+mod install;
 
 use clap::Subcommand;
 
@@ -10,10 +11,13 @@ use crate::cli::CliError;
 pub(super) enum BundleCommand {
     /// Generate certificates and passcodes, and write one bundle per node and broker, and one for Prometheus
     Create(create::CreateArguments),
+    /// Check a node's bundle and its connections, install its files, and start or reload the node; run this as root
+    Install(install::InstallArguments),
 }
 
 pub(super) fn run(command: &BundleCommand) -> Result<(), CliError> {
     match command {
         BundleCommand::Create(arguments) => create::run(arguments),
+        BundleCommand::Install(arguments) => install::run(arguments),
     }
 }

@@ -5,7 +5,7 @@ mod file;
 mod flows;
 pub(super) mod host;
 mod init;
-mod plan;
+pub(super) mod plan;
 mod route;
 mod targets;
 

@@ -93,8 +93,11 @@ fn require_root() -> Result<()> {
 
 /// Keeps other installations out until the returned file is closed.
 fn lock_config_dir() -> Result<Option<File>> {
-    let Ok(dir) = File::open(CONFIG_DIR) else { return Ok(None) };
-    dir.try_lock().context("another bundle is being installed; wait for it to finish")?;
+    let Ok(dir) = File::open(CONFIG_DIR) else {
+        return Ok(None);
+    };
+    dir.try_lock()
+        .context("another bundle is being installed; wait for it to finish")?;
     Ok(Some(dir))
 }
 
@@ -111,7 +114,11 @@ fn prepare<'m>(
         "the user packetboat does not exist; install the Packetboat package first"
     );
 
-    let existing_units = if arguments.no_start { Vec::new() } else { units::list_units()? };
+    let existing_units = if arguments.no_start {
+        Vec::new()
+    } else {
+        units::list_units()?
+    };
     let nodes = LocalNodes::find(contents, old_mesh, existing_units)?;
     if !arguments.no_start && !arguments.dry_run {
         for node in &nodes.nodes {
@@ -129,22 +136,21 @@ fn prepare<'m>(
     // The topology is placed last, so that it never names a file that is still missing.
     let topology_file = Path::new(DEFAULT_TOPOLOGY_FILE);
     let is_private = files::is_private(topology_file);
-    let deployed_mesh = old_mesh.filter(|mesh| !local_nodes::is_packaged_example(mesh));
+    let is_example = old_mesh.is_some_and(local_nodes::is_packaged_example);
+    let deployed_mesh = if is_example { None } else { old_mesh };
     if let Ok(old_text) = fs::read(topology_file)
         && old_text != contents.topology.as_bytes()
-        && !old_mesh.is_some_and(local_nodes::is_packaged_example)
+        && !is_example
     {
         files.add(Path::new(PREVIOUS_TOPOLOGY_FILE), &old_text, is_private)?;
     }
     files.add(topology_file, contents.topology.as_bytes(), is_private)?;
 
-    if let Some(deployed_mesh) = deployed_mesh {
+    if topology_file.exists() && !is_example {
         nodes.check_plan(deployed_mesh, &contents.mesh, arguments.allow_loss)?;
     }
-    let mut warnings = preflight::check_nodes(contents, deployed_mesh, &nodes, arguments.ignore_connection_errors)?;
-    if old_mesh.is_none() && topology_file.exists() {
-        warnings.push("the previous topology is invalid, so the change was not checked for data loss".to_owned());
-    }
+    let warnings =
+        preflight::check_nodes(contents, deployed_mesh, &nodes, arguments.ignore_connection_errors)?;
 
     let mut units = Vec::new();
     if !arguments.no_start {
@@ -171,7 +177,9 @@ impl Installation<'_> {
         }
 
         for (index, change) in self.units.iter().enumerate() {
-            let Err(error) = change.apply(fingerprint) else { continue };
+            let Err(error) = change.apply(fingerprint) else {
+                continue;
+            };
             if change.action != Action::Retire {
                 units::report_journal(&change.unit.name);
             }
@@ -193,4 +201,3 @@ impl Installation<'_> {
         results.into_iter().collect()
     }
 }
-

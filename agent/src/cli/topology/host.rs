@@ -28,6 +28,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::cli::escape::EscapedLine;
+use crate::cli::local_node::node_dir;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::{CliError, STATE_ROOT_DIR};
@@ -80,7 +81,11 @@ pub(super) fn run_preflight_checks(mesh: &Mesh, node: NodeSettingsRef<'_>) -> Re
 }
 
 /// Runs the checks, and returns the failures last. The ports of the process `replaced_pid` count as free.
-pub(in crate::cli) fn collect_check_outcomes(mesh: &Mesh, node: NodeSettingsRef<'_>, replaced_pid: Option<&str>) -> Result<Vec<CheckOutcome>> {
+pub(in crate::cli) fn collect_check_outcomes(
+    mesh: &Mesh,
+    node: NodeSettingsRef<'_>,
+    replaced_pid: Option<&str>,
+) -> Result<Vec<CheckOutcome>> {
     let mut all_checks = build_host_checks(node, replaced_pid);
     all_checks.extend(build_reply_queue_checks(mesh, node));
 
@@ -94,14 +99,6 @@ pub(in crate::cli) fn collect_check_outcomes(mesh: &Mesh, node: NodeSettingsRef<
     let mut outcomes = block_on(join_all(tasks))?;
     outcomes.sort_by_key(|outcome| outcome.result.is_err());
     Ok(outcomes)
-}
-
-/// Returns the directory that holds the spool and the control socket of `node` when systemd runs it.
-pub(in crate::cli) fn state_dir(node: NodeSettingsRef<'_>) -> PathBuf {
-    match node.definition {
-        AgentOrConsumer::Agent(agent) => agent.spool.dir.clone(),
-        AgentOrConsumer::Consumer(_) => Path::new(STATE_ROOT_DIR).join(node.name),
-    }
 }
 
 /// The type of resource that a check tests.
@@ -163,7 +160,7 @@ fn build_host_checks<'m>(node: NodeSettingsRef<'m>, replaced_pid: Option<&str>) 
         AgentOrConsumer::Consumer(_) => {
             let dir = match std::env::var_os("STATE_DIRECTORY") {
                 Some(dir) => PathBuf::from(dir),
-                None => state_dir(node),
+                None => node_dir(node),
             };
             (dir, Some(MAX_DEAD_LETTER_SPOOL_BYTES), &[][..])
         }
@@ -174,8 +171,11 @@ fn build_host_checks<'m>(node: NodeSettingsRef<'m>, replaced_pid: Option<&str>) 
         .unwrap_or_default()
         .trim()
         .to_owned();
-    let mut checks =
-        vec![PreflightCheck::new(CheckKind::Spool, dir.display(), ready(check_spool_dir(&dir, max_size_bytes)))];
+    let mut checks = vec![PreflightCheck::new(
+        CheckKind::Spool,
+        dir.display(),
+        ready(check_spool_dir(&dir, max_size_bytes)),
+    )];
 
     for &(key, address) in &node.listen.ports {
         let result = check_port_available(address, node.listen.has_udp(key), &pid, replaced_pid);
@@ -190,7 +190,11 @@ fn build_host_checks<'m>(node: NodeSettingsRef<'m>, replaced_pid: Option<&str>) 
     }
 
     if let Some(tls) = node.tls {
-        checks.push(PreflightCheck::new(CheckKind::Certificate, tls.identity.cert.display(), check_certificate(tls)));
+        checks.push(PreflightCheck::new(
+            CheckKind::Certificate,
+            tls.identity.cert.display(),
+            check_certificate(tls),
+        ));
     }
 
     for user in users {
@@ -214,11 +218,7 @@ fn build_host_checks<'m>(node: NodeSettingsRef<'m>, replaced_pid: Option<&str>) 
         };
         for endpoint in server.endpoints() {
             let result = check_upstream(server, endpoint.clone(), node.name);
-            checks.push(PreflightCheck::new(
-                kind,
-                format!("{endpoint}{via_proxy} ({purpose})"),
-                result,
-            ));
+            checks.push(PreflightCheck::new(kind, format!("{endpoint}{via_proxy} ({purpose})"), result));
         }
     }
     checks
@@ -356,7 +356,12 @@ fn directory_size_bytes(dir: &Path) -> u64 {
 }
 
 /// Checks that a port is free or in use by this node.
-fn check_port_available(address: SocketAddr, has_udp: bool, pid: &str, replaced_pid: Option<&str>) -> Result<String> {
+fn check_port_available(
+    address: SocketAddr,
+    has_udp: bool,
+    pid: &str,
+    replaced_pid: Option<&str>,
+) -> Result<String> {
     match try_bind(address, has_udp) {
         Ok(()) => Ok("is free".to_owned()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {

@@ -1,6 +1,6 @@
 //! `packetboat topology plan`: previews the effects of a topology change.
 
-mod repair;
+pub(in crate::cli) mod repair;
 mod spools;
 
 use std::fs::File;

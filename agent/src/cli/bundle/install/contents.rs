@@ -51,10 +51,14 @@ impl BundleContents {
     fn from_topology(bundle: &Bundle, path: &Path) -> Result<Self, CliError> {
         let path = path.display();
         let Some(Ok(topology)) = bundle.get(TOPOLOGY_FILE).map(str::from_utf8) else {
-            return Err(anyhow!("{path}: {TOPOLOGY_FILE} is missing or not UTF-8; create the bundle again").into());
+            return Err(
+                anyhow!("{path}: {TOPOLOGY_FILE} is missing or not UTF-8; create the bundle again").into()
+            );
         };
         let mesh = Topology::parse(topology).map_err(|errors| {
-            CliError::InvalidTopology(format!("{path}: {TOPOLOGY_FILE} is invalid in this release:\n{errors}"))
+            CliError::InvalidTopology(format!(
+                "{path}: {TOPOLOGY_FILE} is invalid in this release:\n{errors}"
+            ))
         })?;
 
         Ok(Self {
@@ -72,7 +76,8 @@ impl BundleContents {
             "its topology differs from the first bundle's; use bundles from one run of `packetboat bundle create`"
         );
         let node = self.mesh.nodes().find(|node| node.name == name);
-        let node = node.with_context(|| format!("its topology has no node {name:?}; create the bundle again"))?;
+        let node =
+            node.with_context(|| format!("its topology has no node {name:?}; create the bundle again"))?;
 
         let files = node_files(&self.mesh, node);
         for entry in &bundle.files {
@@ -80,7 +85,8 @@ impl BundleContents {
                 continue;
             }
             let file = files.iter().find(|file| file.name == entry.name);
-            let file = file.with_context(|| format!("{name} does not use {}; create the bundle again", entry.name))?;
+            let file =
+                file.with_context(|| format!("{name} does not use {}; create the bundle again", entry.name))?;
             let destination = file.path.display();
 
             if !is_allowed_destination(file.path) {
@@ -124,7 +130,12 @@ mod tests {
         for path in ["/etc/packetboat/node.key", "/etc/packetboat/us/node.key"] {
             assert!(is_allowed_destination(Path::new(path)), "{path}");
         }
-        for path in ["/etc/packetboat", "/etc/packetboat2/a", "/etc/packetboat/../a", "/etc/packetboat/./topology.yaml"] {
+        for path in [
+            "/etc/packetboat",
+            "/etc/packetboat2/a",
+            "/etc/packetboat/../a",
+            "/etc/packetboat/./topology.yaml",
+        ] {
             assert!(!is_allowed_destination(Path::new(path)), "{path}");
         }
     }

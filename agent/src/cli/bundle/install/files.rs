@@ -39,7 +39,10 @@ struct FileVersion {
 
 impl FileChanges {
     pub(super) fn new(service_group: Option<u32>) -> Self {
-        Self { service_group: service_group.unwrap_or(getegid().as_raw()), changes: Vec::new() }
+        Self {
+            service_group: service_group.unwrap_or(getegid().as_raw()),
+            changes: Vec::new(),
+        }
     }
 
     /// Records the change, unless `path` already has this content and the right permissions.
@@ -48,7 +51,11 @@ impl FileChanges {
             content: content.to_vec(),
             mode: if is_secret { SECRET_MODE } else { PUBLIC_MODE },
             owner: geteuid().as_raw(),
-            group: if is_secret { self.service_group } else { getegid().as_raw() },
+            group: if is_secret {
+                self.service_group
+            } else {
+                getegid().as_raw()
+            },
         };
 
         let old = FileVersion::read(path).with_context(|| format!("cannot replace {}", path.display()))?;
@@ -65,7 +72,11 @@ impl FileChanges {
     /// Whether `path` exists and gets other content.
     pub(super) fn overwrites(&self, path: &Path) -> bool {
         self.changes.iter().any(|change| {
-            change.path == path && change.old.as_ref().is_some_and(|old| old.content != change.new.content)
+            change.path == path
+                && change
+                    .old
+                    .as_ref()
+                    .is_some_and(|old| old.content != change.new.content)
         })
     }
 
@@ -111,7 +122,10 @@ impl FileVersion {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             result => result?,
         };
-        ensure!(metadata.is_file(), "it is a link or directory, which another program may manage; remove it first");
+        ensure!(
+            metadata.is_file(),
+            "it is a link or directory, which another program may manage; remove it first"
+        );
 
         Ok(Some(Self {
             content: fs::read(path)?,
@@ -137,7 +151,9 @@ impl FileVersion {
 
 /// Creates `dir` and its parents regardless of the umask, because the node must be able to enter them.
 fn create_public_dir(dir: &Path) -> io::Result<()> {
-    if !dir.exists() && let Some(parent) = dir.parent() {
+    if !dir.exists()
+        && let Some(parent) = dir.parent()
+    {
         create_public_dir(parent)?;
         fs::create_dir(dir)?;
         fs::set_permissions(dir, Permissions::from_mode(DIRECTORY_MODE))?;
@@ -158,7 +174,10 @@ pub(super) fn is_private(path: &Path) -> bool {
 
 /// Returns the service user's group, or `None` if the user does not exist. A static binary cannot query NSS itself.
 pub(super) fn find_service_group() -> Result<Option<u32>> {
-    let output = Command::new("id").args(["-g", SERVICE_USER]).output().context("cannot run id")?;
+    let output = Command::new("id")
+        .args(["-g", SERVICE_USER])
+        .output()
+        .context("cannot run id")?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().parse().ok())
 }
 

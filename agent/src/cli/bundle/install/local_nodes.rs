@@ -13,7 +13,8 @@ use super::files::{FileChanges, can_service_user_access};
 use super::output::report;
 use super::units::{Action, Unit, UnitChange, query_status, runs_topology};
 use crate::bundle::node_files::node_files;
-use crate::cli::topology::host::state_dir;
+use crate::cli::local_node::node_dir;
+use crate::cli::topology::plan::repair::plan_repair;
 
 /// The unit that the package enables.
 const EXAMPLE_UNIT: &str = "packetboat@edge";
@@ -33,20 +34,34 @@ pub(super) struct LocalNodes<'m> {
 pub(super) fn is_packaged_example(mesh: &Mesh) -> bool {
     let [agent] = mesh.agents.as_slice() else { return false };
     let connections = agent.outbound_connections();
-    let [connection] = connections.as_slice() else { return false };
+    let [connection] = connections.as_slice() else {
+        return false;
+    };
 
     agent.systemd_unit() == EXAMPLE_UNIT
         && !agent.serve
         && mesh.consumers.is_empty()
-        && connection.server.endpoints().iter().all(|endpoint| endpoint.host.ends_with(".invalid"))
+        && connection
+            .server
+            .endpoints()
+            .iter()
+            .all(|endpoint| endpoint.host.ends_with(".invalid"))
 }
 
 impl<'m> LocalNodes<'m> {
     /// Fails if the new topology lacks a node that one of `units` runs.
-    pub(super) fn find(contents: &'m BundleContents, old_mesh: Option<&Mesh>, units: Vec<Unit>) -> Result<Self> {
-        let mut nodes: Vec<_> = contents.mesh.nodes().filter(|node| contents.node_names.contains(node.name)).collect();
-        let is_example_unused =
-            old_mesh.is_some_and(|mesh| is_packaged_example(mesh) || find_by_unit(mesh, EXAMPLE_UNIT).is_none());
+    pub(super) fn find(
+        contents: &'m BundleContents,
+        old_mesh: Option<&Mesh>,
+        units: Vec<Unit>,
+    ) -> Result<Self> {
+        let mut nodes: Vec<_> = contents
+            .mesh
+            .nodes()
+            .filter(|node| contents.node_names.contains(node.name))
+            .collect();
+        let is_example_unused = old_mesh
+            .is_some_and(|mesh| is_packaged_example(mesh) || find_by_unit(mesh, EXAMPLE_UNIT).is_none());
 
         let mut example = None;
         for unit in &units {
@@ -127,13 +142,27 @@ impl<'m> LocalNodes<'m> {
     }
 
     /// Prints the effects of the topology change on this host. Fails if one may lose metrics.
-    pub(super) fn check_plan(&self, old_mesh: &Mesh, new_mesh: &Mesh, allow_loss: bool) -> Result<()> {
+    pub(super) fn check_plan(
+        &self,
+        old_mesh: Option<&Mesh>,
+        new_mesh: &Mesh,
+        allow_loss: bool,
+    ) -> Result<()> {
         use TopologyChangeEffect::{Drop, Note, Orphan, Refuse, Reroute};
 
+        let plan = match old_mesh {
+            Some(old_mesh) => plan_changes(old_mesh, new_mesh),
+            None => plan_repair(new_mesh),
+        };
+
         let mut may_lose_metrics = false;
-        for PlannedChange { effect, node: name, description, .. } in plan_changes(old_mesh, new_mesh) {
+        for PlannedChange { effect, node: name, description, .. } in plan {
             // Effects on brokers and on the whole mesh concern every host.
-            let is_node = old_mesh.nodes().chain(new_mesh.nodes()).any(|node| node.name == name);
+            let is_node = old_mesh
+                .into_iter()
+                .flat_map(Mesh::nodes)
+                .chain(new_mesh.nodes())
+                .any(|node| node.name == name);
             if is_node && !self.nodes.iter().any(|node| node.name == name) {
                 continue;
             }
@@ -152,12 +181,25 @@ impl<'m> LocalNodes<'m> {
     }
 
     /// Returns the unit changes in order. The example agent stops first, because it holds the default ports.
-    pub(super) fn plan_units(&self, contents: &BundleContents, old_mesh: Option<&Mesh>, files: &FileChanges, restarts_all: bool) -> Vec<UnitChange<'m>> {
-        let plan = old_mesh.map(|mesh| plan_changes(mesh, &contents.mesh)).unwrap_or_default();
+    pub(super) fn plan_units(
+        &self,
+        contents: &BundleContents,
+        old_mesh: Option<&Mesh>,
+        files: &FileChanges,
+        restarts_all: bool,
+    ) -> Vec<UnitChange<'m>> {
+        let plan = old_mesh
+            .map(|mesh| plan_changes(mesh, &contents.mesh))
+            .unwrap_or_default();
 
         let mut changes = Vec::new();
         if let Some(unit) = self.example.clone() {
-            changes.push(UnitChange { unit, action: Action::Retire, should_enable: false, node: None });
+            changes.push(UnitChange {
+                unit,
+                action: Action::Retire,
+                should_enable: false,
+                node: None,
+            });
         }
 
         for &node in &self.nodes {
@@ -172,10 +214,13 @@ impl<'m> LocalNodes<'m> {
                 .iter()
                 .any(|file| files.paths().any(|path| path == file.path));
 
-            let must_restart = restarts_all || plan.iter().any(|change| change.node == node.name && change.effect == TopologyChangeEffect::Restart);
+            let must_restart = restarts_all
+                || plan
+                    .iter()
+                    .any(|change| change.node == node.name && change.effect == TopologyChangeEffect::Restart);
             let action = if !unit.is_active {
                 Action::Start
-            } else if !must_restart && let Some(status) = query_status(&state_dir(node)) {
+            } else if !must_restart && let Some(status) = query_status(&node_dir(node)) {
                 if runs_topology(&status, &contents.fingerprint) && !has_new_files && !should_enable {
                     continue;
                 }

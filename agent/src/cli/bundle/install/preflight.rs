@@ -68,7 +68,9 @@ pub(super) fn check_nodes(
                 lacks_systemd_credentials(&mesh, node),
                 "{name} has an unusable certificate, key or passcode; fix the faults above and create the bundle again"
             );
-            warnings.push(format!("the systemd credentials of {name} were not tested; check `packetboat status`"));
+            warnings.push(format!(
+                "the systemd credentials of {name} were not tested; check `packetboat status`"
+            ));
         }
 
         if failures.contains(&Failure::Rejected) {
@@ -116,13 +118,17 @@ fn report_outcomes(outcomes: &[CheckOutcome], staged: &StagedCredentials) -> Vec
 }
 
 fn lacks_systemd_credentials(mesh: &Mesh, node: NodeSettingsRef<'_>) -> bool {
-    node_files(mesh, node).iter().any(|file| file.path.starts_with(SYSTEMD_CREDENTIALS_DIR) && !file.path.exists())
+    node_files(mesh, node)
+        .iter()
+        .any(|file| file.path.starts_with(SYSTEMD_CREDENTIALS_DIR) && !file.path.exists())
 }
 
 /// Whether the node of `unit` has next hops in the installed topology, and can use all of them.
 fn has_working_connections(old_mesh: Option<&Mesh>, unit: &str) -> Result<bool> {
     let Some(mesh) = old_mesh else { return Ok(false) };
-    let Some(node) = find_by_unit(mesh, unit) else { return Ok(false) };
+    let Some(node) = find_by_unit(mesh, unit) else {
+        return Ok(false);
+    };
 
     let mut outcomes = collect_check_outcomes(mesh, node, None)?;
     outcomes.retain(|outcome| matches!(outcome.kind, CheckKind::Upstream | CheckKind::ReplyQueue));
@@ -138,10 +144,14 @@ async fn check_client_certificates(node: NodeSettingsRef<'_>) -> Vec<CheckOutcom
             OutboundServerSettings::Database(DatabaseUpstream::Prometheus(upstream)) => Some(&upstream.tls),
             _ => None,
         };
-        let Some(files) = tls.and_then(|tls| tls.identity.as_ref()) else { continue };
+        let Some(files) = tls.and_then(|tls| tls.identity.as_ref()) else {
+            continue;
+        };
 
         let error = match CertificateWithKey::load(files).await {
-            Ok(identity) => identity.certificate().validity_period_error(Clock::system().now_seconds()),
+            Ok(identity) => identity
+                .certificate()
+                .validity_period_error(Clock::system().now_seconds()),
             Err(error) => Some(error.to_string()),
         };
         if let Some(error) = error {
@@ -167,7 +177,9 @@ fn classify_outcome(outcome: &CheckOutcome) -> Option<Failure> {
 
 fn classify_connection_error(error: &anyhow::Error) -> Failure {
     if let Some(error) = error.downcast_ref::<StompConnectError>() {
-        let StompConnectError::AllEndpointsFailed { failures } = error else { return Failure::CredentialFile };
+        let StompConnectError::AllEndpointsFailed { failures } = error else {
+            return Failure::CredentialFile;
+        };
         return match failures.as_slice() {
             [(_, StompEndpointConnectError::Tls(TlsConnectError::Timeout(_)))] => Failure::Unavailable,
             _ => classify_link_error(error.classify().kind),
@@ -175,7 +187,9 @@ fn classify_connection_error(error: &anyhow::Error) -> Failure {
     }
 
     match error.downcast_ref::<RemoteWriteError>() {
-        Some(RemoteWriteError::Passcode(_) | RemoteWriteError::Http(HttpError::TlsFile(_))) => Failure::CredentialFile,
+        Some(RemoteWriteError::Passcode(_) | RemoteWriteError::Http(HttpError::TlsFile(_))) => {
+            Failure::CredentialFile
+        }
         Some(RemoteWriteError::Http(HttpError::Tls(TlsConnectError::Timeout(_)))) => Failure::Unavailable,
         Some(RemoteWriteError::AcceptsInvalidData) => Failure::Rejected,
         Some(error) => classify_link_error(error.classify().kind),

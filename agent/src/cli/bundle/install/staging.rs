@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use ::topology::Mesh;
 use ::topology::model::{
-    DatabaseUpstream, PasscodeHashSetting, PollTarget, Proxy, StompUpstream, TlsClientSettings, TlsServerSettings, Upstream,
+    DatabaseUpstream, PasscodeHashSetting, PollTarget, Proxy, StompUpstream, TlsClientSettings,
+    TlsServerSettings, Upstream,
 };
 use anyhow::{Context, Result};
 use tempfile::TempDir;

@@ -1,7 +1,6 @@
 //! Reports the spools on this host that still contain metrics, but that no node delivers.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
 
 use ::topology::Mesh;
@@ -10,26 +9,28 @@ use forwarder::humanize::format_count;
 use spool::{ReadOnlySpool, SpoolOpenError, StoredBatchFilter};
 
 use super::output::report;
-use crate::cli::STATE_ROOT_DIR;
 use crate::cli::control::may_agent_be_running;
-use crate::cli::topology::host::state_dir;
+use crate::cli::local_node::{list_default_spool_dirs, node_dir};
 use crate::users::self_metric_prefix;
 
 /// Prints a warning for each such spool, with the commands that deliver its metrics. Every installation repeats it.
 pub(super) fn report_stranded_spools(old_mesh: Option<&Mesh>, nodes: &[NodeSettingsRef<'_>]) {
-    let mut dirs = BTreeSet::new();
-    if let Ok(entries) = fs::read_dir(STATE_ROOT_DIR) {
-        dirs.extend(entries.flatten().map(|entry| entry.path()));
-    }
+    let mut dirs = BTreeSet::from_iter(list_default_spool_dirs());
     if let Some(mesh) = old_mesh {
-        dirs.extend(mesh.nodes().map(state_dir));
+        dirs.extend(mesh.nodes().map(node_dir));
     }
     for &node in nodes {
-        dirs.remove(&state_dir(node));
+        dirs.remove(&node_dir(node));
     }
 
-    let has_agent = nodes.iter().any(|node| matches!(node.definition, AgentOrConsumer::Agent(agent) if !agent.is_consumer));
-    let emit = if has_agent { "packetboat emit" } else { "ssh AGENT_HOST packetboat emit" };
+    let has_agent = nodes
+        .iter()
+        .any(|node| matches!(node.definition, AgentOrConsumer::Agent(agent) if !agent.is_consumer));
+    let emit = if has_agent {
+        "packetboat emit"
+    } else {
+        "ssh AGENT_HOST packetboat emit"
+    };
 
     for path in dirs {
         if !path.is_dir() || may_agent_be_running(&path) {
@@ -46,7 +47,9 @@ pub(super) fn report_stranded_spools(old_mesh: Option<&Mesh>, nodes: &[NodeSetti
                 ));
                 report(format_args!("  packetboat spool export --dir {dir} | {emit} --timeout 60s -"));
             }
-            Err(error) => report(format_args!("warning: no node uses {dir}, which may contain undelivered metrics: {error}")),
+            Err(error) => report(format_args!(
+                "warning: no node uses {dir}, which may contain undelivered metrics: {error}"
+            )),
         }
     }
 }
@@ -55,7 +58,13 @@ pub(super) fn report_stranded_spools(old_mesh: Option<&Mesh>, nodes: &[NodeSetti
 fn count_undelivered_metrics(dir: &Path) -> Result<u64, SpoolOpenError> {
     let spool = ReadOnlySpool::open(dir)?;
     let own_prefix = self_metric_prefix(&spool.owner()?);
-    let filter = StoredBatchFilter { link: None, queued: true, unacknowledged: true, set_aside: true, in_backoff: &[] };
+    let filter = StoredBatchFilter {
+        link: None,
+        queued: true,
+        unacknowledged: true,
+        set_aside: true,
+        in_backoff: &[],
+    };
 
     let mut count = 0;
     spool.visit_batches(&filter, |batch| {

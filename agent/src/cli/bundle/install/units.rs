@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use super::output::report;
 use crate::cli::control::query_agent;
+use crate::cli::local_node::node_dir;
 use crate::cli::query::block_on;
-use crate::cli::topology::host::state_dir;
 use crate::node::control::ControlRequest;
 use crate::status::NodeStatus;
 
@@ -75,7 +75,7 @@ impl UnitChange<'_> {
             systemctl(&["enable", name])?;
         }
 
-        let dir = state_dir(node);
+        let dir = node_dir(node);
         let started_at = Clock::system().now();
         if self.action == Action::Reload {
             systemctl(&["reload", name])?;
@@ -88,7 +88,11 @@ impl UnitChange<'_> {
 
         systemctl(&["restart", name])?;
         block_on(wait_for_topology(name, &dir, fingerprint, started_at))??;
-        let verb = if self.action == Action::Start { "started" } else { "restarted" };
+        let verb = if self.action == Action::Start {
+            "started"
+        } else {
+            "restarted"
+        };
         report(format_args!("{verb} {name}; it is running"));
         Ok(())
     }
@@ -121,7 +125,11 @@ pub(super) fn query_status(dir: &Path) -> Option<NodeStatus> {
 
 /// Whether a node has applied all of the topology with this fingerprint.
 pub(super) fn runs_topology(status: &NodeStatus, fingerprint: &str) -> bool {
-    status.stale_topology.is_none() && status.topology.as_ref().is_some_and(|topology| topology.fingerprint == fingerprint)
+    status.stale_topology.is_none()
+        && status
+            .topology
+            .as_ref()
+            .is_some_and(|topology| topology.fingerprint == fingerprint)
 }
 
 /// Waits until the node has applied the topology, or reports that it needs a restart. Fails if the node rejects it.
@@ -134,7 +142,9 @@ async fn wait_for_topology(unit: &str, dir: &Path, fingerprint: &str, since: Wal
             return Ok(status);
         }
 
-        if let Some(reload) = &status.stale_topology && reload.since_ms >= since {
+        if let Some(reload) = &status.stale_topology
+            && reload.since_ms >= since
+        {
             if let Some(error) = &reload.error {
                 bail!("{unit} rejected the new topology: {error}");
             }
@@ -153,7 +163,9 @@ pub(super) fn list_units() -> Result<Vec<Unit>> {
 
     // `list-units` omits the units that are enabled but not loaded.
     let mut file_names = BTreeSet::new();
-    for line in systemctl(&["list-units", "--all", "--plain", "--no-legend", "--full", "packetboat*"])?.lines() {
+    for line in
+        systemctl(&["list-units", "--all", "--plain", "--no-legend", "--full", "packetboat*"])?.lines()
+    {
         file_names.extend(line.split_whitespace().next().map(str::to_owned));
     }
     if let Ok(entries) = fs::read_dir(ENABLED_UNITS_DIR) {
@@ -164,7 +176,9 @@ pub(super) fn list_units() -> Result<Vec<Unit>> {
 
     let mut units = Vec::new();
     for file_name in &file_names {
-        let Some(name) = file_name.strip_suffix(".service") else { continue };
+        let Some(name) = file_name.strip_suffix(".service") else {
+            continue;
+        };
         if !UNIT_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             continue;
         }
@@ -187,14 +201,18 @@ pub(super) fn require_unit_file(unit: &str) -> Result<()> {
     match read_property(unit, "LoadState")?.as_str() {
         "loaded" => Ok(()),
         "masked" => bail!("{unit} is masked; run: systemctl unmask {unit}"),
-        state => bail!("systemd cannot load {unit} ({state}); install the Packetboat package, or add --no-start"),
+        state => {
+            bail!("systemd cannot load {unit} ({state}); install the Packetboat package, or add --no-start")
+        }
     }
 }
 
 /// Prints the end of the unit's log, which explains a failed start.
 pub(super) fn report_journal(unit: &str) {
     let arguments = ["--no-pager", "--quiet", "--output=cat", "--lines=10", "--unit", unit];
-    let Ok(output) = Command::new("journalctl").args(arguments).output() else { return };
+    let Ok(output) = Command::new("journalctl").args(arguments).output() else {
+        return;
+    };
     for line in String::from_utf8_lossy(&output.stdout).lines() {
         report(format_args!("journal: {line}"));
     }
@@ -205,7 +223,10 @@ fn read_property(unit: &str, property: &str) -> Result<String> {
 }
 
 fn systemctl(arguments: &[&str]) -> Result<String> {
-    let output = Command::new("systemctl").args(arguments).output().context("cannot run systemctl")?;
+    let output = Command::new("systemctl")
+        .args(arguments)
+        .output()
+        .context("cannot run systemctl")?;
     let errors = String::from_utf8_lossy(&output.stderr);
     let reason = errors.lines().next().unwrap_or_default().trim_end_matches('.');
     ensure!(output.status.success(), "`systemctl {}` failed: {reason}", arguments.join(" "));

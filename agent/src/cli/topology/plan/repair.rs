@@ -17,7 +17,7 @@ use crate::links::backlogs::AgentBacklogs;
 
 const ALL_NODES: &str = "(all)";
 
-pub(super) fn plan_repair(mesh: &Mesh) -> Vec<PlannedChange> {
+pub(in crate::cli) fn plan_repair(mesh: &Mesh) -> Vec<PlannedChange> {
     let note = "the current file is invalid, so changes to routes, limits and access are unknown; only the backlogs on \
                 this host were checked";
     let mut changes = vec![change(TopologyChangeEffect::Note, ALL_NODES, note.to_owned())];

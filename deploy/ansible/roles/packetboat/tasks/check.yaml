@@ -22,7 +22,7 @@
         path: "{{ packetboat_file }}"
       register: packetboat_old
 
-    # Exit code 78 means that the installed topology is invalid, which must not prevent replacing it.
+    # Exit code 78 means that the installed topology is unreadable, which must not prevent replacing it.
     - name: Plan the change
       ansible.builtin.command:
         cmd: package/usr/bin/packetboat topology plan {{ packetboat_file }} topology.yaml

@@ -2,8 +2,8 @@
 - name: Check that this host has either bundles or a topology
   ansible.builtin.assert:
     that: >-
-      (packetboat_agents | length + packetboat_consumers | length + packetboat_secrets | length == 0)
-      if packetboat_has_bundles | bool else packetboat_topology is defined
+      (packetboat_agents | length + packetboat_consumers | length + packetboat_secrets | length == 0
+       if packetboat_has_bundles | bool else packetboat_topology is defined)
     fail_msg: >-
       set either packetboat_bundles, or packetboat_topology with packetboat_agents, packetboat_consumers and packetboat_secrets
     quiet: true

@@ -19,7 +19,7 @@ const AGENTS: [&str; 3] = ["us", "sa", "dmz"];
 const CONSUMERS: [&str; 2] = ["consumer-1", "consumer-2"];
 const NODES: [&str; 5] = ["us", "sa", "dmz", "consumer-1", "consumer-2"];
 const ROLLBACK_HEADING: &str = "Roll back an upgrade";
-const RENEWAL_HEADING: &str = "Renew certificates";
+const APPLY_HEADING: &str = "Apply a topology";
 
 fn maintenance_recipe(heading: &str, number: usize) -> String {
     recipe("maintenance.md", heading, number)
@@ -44,8 +44,16 @@ fn start_deployment() -> MaintenanceHosts {
     deployment
 }
 
+/// Creates the bundles, and installs them on these brokers and nodes in order.
 fn apply_topology(deployment: &mut MaintenanceHosts, names: &[&str]) {
-    deployment.run_on_hosts(names, &maintenance_recipe("Apply a topology", 0));
+    deployment.create_bundles();
+    for &name in names {
+        if deployment.brokers.contains_key(name) {
+            deployment.install_broker_bundle(name);
+        } else {
+            deployment.run_on_hosts(&[name], &maintenance_recipe(APPLY_HEADING, 2));
+        }
+    }
 }
 
 fn add_node(deployment: &mut MaintenanceHosts, name: &'static str, broker: &'static str) {
@@ -54,11 +62,7 @@ fn add_node(deployment: &mut MaintenanceHosts, name: &'static str, broker: &'sta
     others.sort_by_key(|name| is_consumer(name));
 
     deployment.hosts.insert(name, EmulatedHost::new(name, broker));
-    deployment.run_on_workstation(name, &maintenance_recipe(RENEWAL_HEADING, 0));
-    deployment.install_config(&[name]);
-
-    apply_topology(deployment, &others);
-    deployment.run_on_hosts(&[name], &maintenance_recipe("Add a site or a consumer", 0));
+    apply_topology(deployment, &[&[broker], &others[..], &[name]].concat());
 }
 
 fn retire_node(deployment: &mut MaintenanceHosts, name: &str) {
@@ -81,19 +85,19 @@ fn retire_node(deployment: &mut MaintenanceHosts, name: &str) {
     }
 }
 
-/// Makes the broker `eu` unreachable, after it has lost messages that it had confirmed to the `sites`.
+/// Makes the broker `mq` unreachable, after it has lost messages that it had confirmed to the `sites`.
 fn simulate_broker_loss(deployment: &mut MaintenanceHosts, sites: &[&str]) {
     deployment.run_on_hosts(&CONSUMERS, "systemctl stop $unit");
     for site in sites {
         deployment.wait_under_load("unacknowledged metrics", |deployment| {
-            let lines = deployment.node(site).link_status("eu")["unacknowledged"]["lines"].as_i64();
+            let lines = deployment.node(site).link_status("mq")["unacknowledged"]["lines"].as_i64();
             ok_if(lines.is_some_and(|count| count > 0), (*site).to_owned())
         });
     }
-    deployment.brokers["eu"].proxy.go_offline();
+    deployment.brokers["mq"].proxy.go_offline();
 
     // Purge the queue by consuming it up to a sentinel message.
-    let mut purge = deployment.brokers["eu"].server.connect();
+    let mut purge = deployment.brokers["mq"].server.connect();
     purge.send("/queue/graphite", b"last").unwrap();
     purge
         .write_frame(
@@ -120,8 +124,8 @@ fn prepare_rollback(deployment: &mut MaintenanceHosts, commit: &str) {
 fn sites_and_consumers_are_added_and_retired() {
     let mut deployment = start_deployment();
 
-    add_node(&mut deployment, "asia", "eu");
-    add_node(&mut deployment, "consumer-3", "eu");
+    add_node(&mut deployment, "asia", "mq");
+    add_node(&mut deployment, "consumer-3", "mq");
     deployment.wait_until_healthy();
 
     retire_node(&mut deployment, "sa");
@@ -135,13 +139,19 @@ fn sites_move_away_from_a_working_and_from_a_lost_broker() {
     deployment.add_broker("america");
     add_node(&mut deployment, "consumer-3", "america");
     deployment.host_mut("us").broker = "america";
-    apply_topology(&mut deployment, &["consumer-3", "us", "consumer-1", "consumer-2", "sa", "dmz"]);
+    apply_topology(
+        &mut deployment,
+        &["america", "consumer-3", "us", "consumer-1", "consumer-2", "sa", "dmz"],
+    );
     deployment.wait_until_healthy();
 
     simulate_broker_loss(&mut deployment, &["sa"]);
     deployment.host_mut("sa").broker = "america";
-    apply_topology(&mut deployment, &["consumer-3", "sa", "consumer-1", "consumer-2", "us", "dmz"]);
-    deployment.brokers["eu"].proxy.restore();
+    apply_topology(
+        &mut deployment,
+        &["america", "consumer-3", "sa", "consumer-1", "consumer-2", "us", "dmz"],
+    );
+    deployment.brokers["mq"].proxy.restore();
     deployment.wait_until_healthy();
 }
 
@@ -153,26 +163,25 @@ fn every_certificate_and_the_ca_are_renewed() {
         ok_if(problems.contains("node.pem") && problems.contains("certificate of localhost"), problems)
     });
 
-    let [create, trust, finish] = [0, 1, 2].map(|number| maintenance_recipe("Replace the CA", number));
+    let [create, finish] = [0, 1].map(|number| recipe("reference/security.md", "Replace the CA", number));
+    let all_hosts = [&["mq"], &NODES[..]].concat();
     deployment.run_on_workstation("ca", &create);
-    deployment.run_on_hosts(&NODES, &trust);
+    apply_topology(&mut deployment, &all_hosts);
 
-    for name in NODES.into_iter().chain(["mq"]) {
-        deployment.run_on_workstation(name, &maintenance_recipe(RENEWAL_HEADING, 0));
-    }
-    for name in NODES {
-        deployment.run_on_hosts(&[name], &maintenance_recipe(RENEWAL_HEADING, 1));
+    deployment.run_on_workstation("ca", &maintenance_recipe("Renew certificates", 0));
+    for &name in &all_hosts {
+        apply_topology(&mut deployment, &[name]);
         wait_for_working_mtls(&mut deployment);
     }
-    deployment.run_on_broker_host("mq", &maintenance_recipe(RENEWAL_HEADING, 2));
+    deployment.run_on_hosts(&NODES, "packetboat topology check etc/topology.yaml --node $node");
 
     deployment.run_on_workstation("ca", &finish);
-    deployment.run_on_hosts(&NODES, &trust);
+    apply_topology(&mut deployment, &all_hosts);
     wait_for_working_mtls(&mut deployment);
     deployment.wait_for_delivery_without_warnings();
 
     // Only a new connection proves that a link accepts the new broker certificate.
-    deployment.brokers["eu"].proxy.reset_all();
+    deployment.brokers["mq"].proxy.reset_all();
     deployment.wait_until_healthy();
 }
 
@@ -196,7 +205,7 @@ fn all_nodes_roll_back_to_0_2_0_and_upgrade_again() {
     simulate_broker_loss(&mut deployment, &AGENTS);
 
     deployment.run_on_hosts(&["sa", "dmz"], &upgrade_recipe(ROLLBACK_HEADING, 1));
-    deployment.brokers["eu"].proxy.restore();
+    deployment.brokers["mq"].proxy.restore();
     deployment.wait_for_watermarks();
 
     deployment.run_on_hosts(&["us", "consumer-1"], &upgrade_recipe(ROLLBACK_HEADING, 1));
@@ -225,12 +234,12 @@ fn all_nodes_roll_back_to_spool_format_2_with_the_link_down() {
     simulate_broker_loss(&mut deployment, &AGENTS);
     deployment.run_on_hosts(&NODES, &roll_back);
 
-    let export = export.replace("mq.example.net:61614", &deployment.broker_address("eu"));
+    let export = export.replace("mq.example.net:61614", &deployment.broker_addresses["mq"]);
     deployment.hosts["us"].run_script(&export).unwrap_err();
 
-    deployment.brokers["eu"].proxy.restore();
+    deployment.brokers["mq"].proxy.restore();
     let typo = deployment.hosts["us"]
-        .run_script(&export.replace("--link eu", "--link typo"))
+        .run_script(&export.replace("--link mq", "--link typo"))
         .unwrap_err();
     assert!(typo.contains("no link `typo`"), "{typo}");
 

@@ -1,4 +1,4 @@
-//! Follows "Deployment without a broker" (`docs/three-sites.md`) and "Find a missing metric"
+//! Follows "Deployment without a broker" (`docs/reference/security.md`) and "Find a missing metric"
 //! (`docs/troubleshooting.md`).
 
 use tests::faults::network::VirtualNetwork;
@@ -12,23 +12,17 @@ const SITE_NAMES: [&str; 3] = ["us", "dmz", "eu"];
 
 #[test]
 fn the_mesh_of_three_sites_works_as_the_page_says() {
-    let page = ManualPage::from_docs("three-sites.md");
-    let script = |heading: &str| page.section(heading).first_code_block("sh");
+    let page = ManualPage::from_docs("reference/security.md").section("Deployment without a broker");
     let scratch = ScratchDir::new("three-sites");
     let (network, hosts) = VirtualNetwork::with_hosts(SITE_NAMES);
-    open_the_firewalls(&page.section("2. Open the firewalls"), &network, &SITE_NAMES, &hosts);
+    open_the_firewalls(&page, &network, &SITE_NAMES, &hosts);
     let sites = ScriptedSite::install_all(SITE_NAMES, &hosts, &scratch);
     let [us, dmz, eu] = &sites;
 
     scratch.write("topology.yaml", &page.first_code_block("yaml"));
-    for example in page.first_code_block("console").split("$ ").skip(1) {
-        let (command_line, expected_output) = example.split_once('\n').unwrap();
-        assert_eq!(us.run(command_line), expected_output);
-    }
-
-    us.run(&script("3. Create the certificates"));
+    us.run("packetboat bundle create");
     let [_us, _dmz, eu_agent] = sites.each_ref().map(|site| {
-        site.run(&script("4. Start the agents").replace("site=us", &format!("site={}", site.name)));
+        site.run(&format!("packetboat bundle install --no-start bundles/{}.tar", site.name));
         site.start_agent()
     });
     let graphite = eu.start("graphite", "packetboat sink");
@@ -36,14 +30,17 @@ fn the_mesh_of_three_sites_works_as_the_page_says() {
         poll_until(WAIT_TIMEOUT, metric, || ok_if(graphite.log().contains(metric), graphite.log()))
     };
 
-    us.wait_for_output(&script("5. Send a metric"), "login succeeded");
-    dmz.wait_for_output(&script("5. Send a metric").replace("site=us", "site=dmz"), "valid");
+    let check = "sudo -u packetboat packetboat topology check --node";
+    us.wait_for_output(&format!("{check} us; packetboat emit --no-host us.load 0.5"), "login succeeded");
+    dmz.wait_for_output(&format!("{check} dmz; packetboat emit --no-host dmz.load 0.5"), "valid");
     wait_for_metric("us.load 0.5 ");
     wait_for_metric("dmz.load 0.5 ");
-    eu.wait_for_output(&script("6. Watch the mesh"), "3 of 3 nodes responding");
+    eu.wait_for_output("packetboat status -t", "3 of 3 nodes responding");
 
-    eu.run(&script("7. Add the alerts"));
-    let _prometheus = start_prometheus(eu, &page.first_code_block("yaml prometheus.yml"), "2s");
+    let dir = "/etc/prometheus/packetboat/acme";
+    let job = eu.run(&format!("mkdir -p {dir}; tar -xf bundles/prometheus.tar -C {dir}; cat {dir}/job.yaml"));
+    let config = format!("rule_files: [{dir}/rules.yaml]\nscrape_configs:\n{job}");
+    let _prometheus = start_prometheus(eu, &config, "2s");
     let wait_for_series = |query: &str| {
         eu.wait_for_output(&format!("promtool query instant http://127.0.0.1:9090 \"{query}\""), "=>")
     };
@@ -57,7 +54,7 @@ fn the_mesh_of_three_sites_works_as_the_page_says() {
     let _eu_agent = eu.start_agent();
     wait_for_metric("web.load 0.7 ");
     wait_for_metric("web.test 1 ");
-    eu.wait_for_output(&script("8. Rehearse an outage"), "No unexplained batches");
+    eu.wait_for_output("packetboat audit", "No unexplained batches");
 }
 
 /// Follows the troubleshooting steps on an agent whose link is down. One line of the metric is queued, and one was

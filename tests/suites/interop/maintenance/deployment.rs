@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use forwarder::Clock;
 use serde_json::{Value, json};
 use tests::clients::load::send_lines;
 use tests::faults::proxy::FaultProxy;
-use tests::manual::ManualPage;
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, binary_path};
 use tests::points::now_seconds;
@@ -19,10 +19,8 @@ use tests::servers::broker::{BrokerServer, LOGIN, PASSCODE};
 use tests::wait::{ok_if, poll_with_interval};
 
 use super::host::{CONFIG_DIR, EmulatedHost, is_consumer, run_shell_script};
-use super::{AGENTS, CONSUMERS, WAIT_TIMEOUT, maintenance_recipe};
+use super::{AGENTS, APPLY_HEADING, CONSUMERS, WAIT_TIMEOUT, maintenance_recipe};
 
-/// The brokers also have users for these nodes, which tests can add.
-const ADDED_NODES: [&str; 2] = ["asia", "consumer-3"];
 const SERIES_COUNT: usize = 5000;
 const POINTS_PER_SEND: usize = 10;
 
@@ -37,19 +35,14 @@ pub(super) struct MaintenanceHosts {
     pub(super) hosts: BTreeMap<&'static str, EmulatedHost>,
     pub(super) brokers: BTreeMap<&'static str, ProxiedTlsBroker>,
     pub(super) has_acks: bool,
+    /// A broker's address is in the topology before the broker starts, because its bundle depends on it.
+    pub(super) broker_addresses: BTreeMap<&'static str, String>,
+    certificate_days: u32,
     graphite: MockGraphite,
     /// Each point that has a receipt is listed with its name and timestamp.
     sent_points: Vec<(String, i64)>,
     /// The workstation also serves as the host `mq`.
     workstation: ScratchDir,
-}
-
-fn reference_deployment_block(heading: &str, number: usize) -> String {
-    ManualPage::from_docs("reference-deployment.md")
-        .section(heading)
-        .code_blocks()
-        .swap_remove(number)
-        .text
 }
 
 /// Returns a list from a status. Older releases lack some lists.
@@ -73,95 +66,98 @@ impl MaintenanceHosts {
         let mut deployment = Self {
             hosts: names
                 .iter()
-                .map(|&name| (name, EmulatedHost::new(name, "eu")))
+                .map(|&name| (name, EmulatedHost::new(name, "mq")))
                 .collect(),
             brokers: BTreeMap::new(),
             has_acks: true,
+            broker_addresses: BTreeMap::new(),
+            certificate_days: days,
             graphite: MockGraphite::standalone(),
             sent_points: Vec::new(),
             workstation: ScratchDir::new("maintenance"),
         };
 
-        let create = reference_deployment_block("3. Create certificates and passcodes", 0);
-        deployment.run_on_workstation("mq", &create.replace("-days 365 ", &format!("-days {days} ")));
-        deployment.run_on_workstation("mq", "mkdir etc; cp ca.pem mq.pem mq.key etc");
-        for name in ADDED_NODES {
-            deployment.run_on_workstation(name, "openssl rand -hex 16 >$node.passcode");
-        }
-
-        deployment.add_broker("eu");
-        deployment.install_config(&names);
-        deployment.run_on_hosts(&names, "systemctl start $unit");
+        deployment.add_broker("mq");
+        deployment.run_on_hosts(&names, &maintenance_recipe(APPLY_HEADING, 2));
         deployment
     }
 
+    /// Adds a broker to the topology, and starts it with the TLS files and users from its bundle.
     pub(super) fn add_broker(&mut self, name: &'static str) {
         let port = TestPort::reserve();
-        let etc = self.workstation.path().join("etc");
-        let setup = reference_deployment_block("4. Set up RabbitMQ", 0);
-        let tls: String = setup
+        let proxy = FaultProxy::new(port.address());
+        self.broker_addresses
+            .insert(name, format!("localhost:{}", proxy.address().port()));
+
+        self.create_bundles();
+        self.set_certificate_lifetimes();
+        self.create_bundles();
+        let dir = self.unpack_broker_bundle(name);
+
+        // The test itself connects without TLS, as a user with all permissions.
+        let mut definitions: Value =
+            serde_json::from_slice(&fs::read(dir.join("definitions.json")).unwrap()).unwrap();
+        let user = json!({ "name": LOGIN, "password": PASSCODE, "tags": "" });
+        let permission = json!({ "user": LOGIN, "vhost": "/", "configure": ".", "write": ".", "read": "." });
+        definitions["users"].as_array_mut().unwrap().push(user);
+        definitions["permissions"].as_array_mut().unwrap().push(permission);
+        let users = self.workstation.write("users.json", &definitions.to_string());
+
+        let mut settings =
+            format!("stomp.listeners.ssl.1 = {}\nload_definitions = {}\n", port.address(), users.display());
+        for line in fs::read_to_string(dir.join("rabbitmq.conf"))
+            .unwrap()
             .split_inclusive('\n')
-            .filter(|line| line.contains("ssl"))
-            .collect();
-        let tls = tls
-            .replace("61614", &port.address().to_string())
-            .replace("/etc/rabbitmq", etc.to_str().unwrap());
-
-        let users = self.workstation.write("users.json", &self.broker_definitions());
-        let server = BrokerServer::start_rabbitmq_with_settings(&format!(
-            "{tls}load_definitions = {}\n",
-            users.display()
-        ));
-        self.brokers
-            .insert(name, ProxiedTlsBroker { server, proxy: FaultProxy::new(port.address()), _port: port });
-    }
-
-    /// Returns users with the manual's permissions. The broker loads them at startup, because each run of `rabbitmqctl`
-    /// takes seconds of CPU time.
-    fn broker_definitions(&self) -> String {
-        let names = [&AGENTS[..], &CONSUMERS, &ADDED_NODES].concat();
-        let (consumers, agents): (Vec<&str>, Vec<&str>) = names.iter().partition(|name| is_consumer(name));
-        let script = reference_deployment_block("4. Set up RabbitMQ", 1)
-            .replace(&AGENTS.join(" "), &agents.join(" "))
-            .replace(&CONSUMERS.join(" "), &consumers.join(" "));
-        let script = format!(
-            "{script}rabbitmqctl add_user {LOGIN} {PASSCODE}; rabbitmqctl set_permissions {LOGIN} . . ."
-        );
-
-        let mut users = Vec::new();
-        let mut permissions = Vec::new();
-        for line in self.run_on_workstation("mq", &script).lines() {
-            match line.split('\t').collect::<Vec<_>>()[..] {
-                ["add_user", name, password] => users.push(json!({ "name": name, "password": password, "tags": "" })),
-                ["set_permissions", user, configure, write, read] => permissions.push(
-                    json!({ "user": user, "vhost": "/", "configure": configure, "write": write, "read": read }),
-                ),
-                _ => {}
+        {
+            if line.contains(".pem") {
+                settings += &line.replace("/etc/rabbitmq/packetboat", dir.to_str().unwrap());
             }
         }
 
-        json!({ "vhosts": [{ "name": "/" }], "users": users, "permissions": permissions }).to_string()
+        settings += "ssl_options.verify = verify_none\n";
+        let server = BrokerServer::start_rabbitmq_with_settings(&settings);
+        self.brokers
+            .insert(name, ProxiedTlsBroker { server, proxy, _port: port });
     }
 
-    /// Installs the topology and the secrets on new hosts.
-    pub(super) fn install_config(&mut self, names: &[&str]) {
-        let script = reference_deployment_block("5. Start the nodes", 0);
-        let script: String = script
-            .split_inclusive('\n')
-            .filter(|line| line.starts_with("install "))
-            .collect();
-        self.run_on_hosts(names, &script);
+    pub(super) fn create_bundles(&self) {
+        self.workstation.write("topology.yaml", &self.topology_yaml());
+        self.run_on_workstation("mq", &maintenance_recipe(APPLY_HEADING, 0));
     }
 
-    pub(super) fn broker_address(&self, name: &str) -> String {
-        format!("localhost:{}", self.brokers[name].proxy.address().port())
+    /// Signs each certificate again. Its first line is kept, because that marks it as generated.
+    fn set_certificate_lifetimes(&self) {
+        let days = self.certificate_days;
+        let script = format!(
+            "cd bundles/secrets
+            for file in certificates/*.pem; do
+                head -n 1 $file >signed
+                openssl x509 -x509toreq -in $file -key ${{file%.pem}}.key -copy_extensions copy |
+                    openssl x509 -req -copy_extensions copy -CA ca.pem -CAkey ca.key -days {days} >>signed
+                mv signed $file
+            done"
+        );
+        self.run_on_workstation("mq", &script);
+    }
+
+    /// Returns the directory with the bundle's files.
+    fn unpack_broker_bundle(&self, name: &str) -> PathBuf {
+        self.run_on_workstation(name, "mkdir -p $node; tar -xmf bundles/$node.tar -C $node");
+        self.workstation.path().join(name)
+    }
+
+    /// Updates the users and TLS files of a running broker, as the bundle's script does for the system's RabbitMQ.
+    pub(super) fn install_broker_bundle(&mut self, name: &str) {
+        let definitions = self.unpack_broker_bundle(name).join("definitions.json");
+        let server = &mut self.brokers.get_mut(name).unwrap().server;
+        server.rabbitmqctl(&["eval", "ssl:clear_pem_cache()."]);
+        server.rabbitmqctl(&["import_definitions", definitions.to_str().unwrap()]);
     }
 
     fn topology_yaml(&self) -> String {
         let acks = if self.has_acks { ", acks: end-to-end" } else { "" };
         let mut brokers = String::new();
-        for name in self.brokers.keys() {
-            let address = self.broker_address(name);
+        for (name, address) in &self.broker_addresses {
             brokers += &format!(
                 "  {name}: {{ urls: ['stomp+tls://{address}'], tls: {{ ca: {CONFIG_DIR}/ca.pem }}{acks} }}\n"
             );
@@ -180,7 +176,7 @@ impl MaintenanceHosts {
 
         format!(
             "mesh: acme\n\
-             x-tls: &tls {{ cert: {CONFIG_DIR}/node.pem, key: {CONFIG_DIR}/node.key, ca: {CONFIG_DIR}/ca.pem, client_ca: {CONFIG_DIR}/ca.pem }}\n\
+             x-trust: &trust {{ ca: {CONFIG_DIR}/ca.pem, client_ca: {CONFIG_DIR}/ca.pem }}\n\
              brokers:\n{brokers}agents:\n{agents}consumers:\n{consumers}"
         )
     }
@@ -189,11 +185,11 @@ impl MaintenanceHosts {
         run_shell_script(self.workstation.path(), &binary_path(), node, script).unwrap()
     }
 
-    /// Runs a script on the host of the broker `eu`.
+    /// Runs a script on the host of the broker `mq`.
     pub(super) fn run_on_broker_host(&mut self, node: &str, script: &str) {
         for line in self.run_on_workstation(node, script).lines() {
             self.brokers
-                .get_mut("eu")
+                .get_mut("mq")
                 .unwrap()
                 .server
                 .rabbitmqctl(&line.split('\t').collect::<Vec<_>>());
@@ -205,10 +201,9 @@ impl MaintenanceHosts {
         for name in names {
             let home = &self.hosts[name].scratch;
             home.write("topology.yaml", &self.topology_yaml());
-            for template in ["ca.pem", "NODE.pem", "NODE.key", "NODE.passcode"] {
-                let file = template.replace("NODE", name);
-                fs::copy(self.workstation.path().join(&file), home.path().join(&file)).unwrap();
-            }
+            let bundle = format!("{name}.tar");
+            fs::copy(self.workstation.path().join("bundles").join(&bundle), home.path().join(&bundle))
+                .unwrap();
 
             for line in script.lines() {
                 self.send_points();
@@ -314,7 +309,7 @@ impl MaintenanceHosts {
         self.wait_for_watermarks();
         self.wait_for_delivery_without_warnings();
 
-        let check = maintenance_recipe("Apply a topology", 1);
+        let check = maintenance_recipe(APPLY_HEADING, 3);
         self.wait_under_load("the manual's check", |deployment| {
             deployment.hosts["consumer-1"].run_script(&check).map(drop)
         });

@@ -1,4 +1,5 @@
-//! A host runs the manual's commands in its own directory. The test stands in for systemd and the package manager.
+//! A host runs the manual's commands in its own directory. The test stands in for systemd and the package manager,
+//! and for `bundle install`, which writes only to the real `/etc/packetboat`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,14 +29,9 @@ pub(super) fn run_shell_script(
     script: &str,
 ) -> Result<String, String> {
     let replacements = [
-        (" -g packetboat", ""),
-        (" -g rabbitmq", ""),
         ("/etc/packetboat", "etc"),
-        ("/etc/rabbitmq", "etc"),
         ("/var/lib/packetboat", "lib"),
         ("cp /usr/bin/packetboat", "ln -s $binary"),
-        ("$node.example.net", "localhost,IP:127.0.0.1"),
-        ("$name.example.net", "localhost,IP:127.0.0.1"),
     ];
     let mut script = script.to_owned();
     for (original, replacement) in replacements {
@@ -103,13 +99,17 @@ impl EmulatedHost {
     /// Returns the node's entry in the topology.
     pub(super) fn topology_entry(&self, database: &str) -> String {
         let Self { name, broker, .. } = self;
-        let login = format!("login: {name}, passcode_file: {CONFIG_DIR}/eu.passcode");
+        // Nodes on one machine get separate credentials only if their paths differ.
+        let etc = format!("{}/etc", self.scratch.path().display());
+        let login = format!("login: {name}, passcode_file: {etc}/mq.passcode");
         let mut listen = vec![format!("http: '{}'", self.http.address())];
         let mut settings = Vec::new();
 
         if *name != "dmz" {
             listen.push(format!("https: '{}'", self.https.address()));
-            settings.push("host: localhost, tls: *tls".to_owned());
+            settings.push(format!(
+                "host: localhost, tls: {{ <<: *trust, cert: {etc}/node.pem, key: {etc}/node.key }}"
+            ));
         }
         if is_consumer(name) {
             settings.push(format!("from: {broker}, {login}, graphite: '{database}'"));
@@ -133,7 +133,7 @@ impl EmulatedHost {
             ["systemctl", "stop" | "disable", .., "$unit"] => {
                 assert!(self.node.take().unwrap().terminate(WAIT_TIMEOUT).success());
             }
-            ["systemctl", "reload", "$unit"] => self.reload_node(),
+            ["packetboat", "bundle", "install", "$node.tar"] => self.install_bundle(),
             ["apt", "install", ..] => self.binary.clone_from(&self.package_binary),
             ["dpkg", "--extract", _, target_dir] => {
                 self.run_command(&format!(
@@ -174,7 +174,17 @@ impl EmulatedHost {
         self.node = Some(node);
     }
 
-    fn reload_node(&mut self) {
-        self.node.as_mut().unwrap().reload(WAIT_TIMEOUT);
+    fn install_bundle(&mut self) {
+        let topology_file = self.scratch.path().join("etc/topology.yaml");
+        let old_topology = fs::read(&topology_file).unwrap_or_default();
+        self.run_script("tar -xmf $node.tar -C etc").unwrap();
+
+        let Some(node) = &mut self.node else {
+            self.start_node();
+            return;
+        };
+        if fs::read(&topology_file).unwrap() != old_topology {
+            node.reload(WAIT_TIMEOUT);
+        }
     }
 }

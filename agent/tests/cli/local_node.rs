@@ -51,6 +51,9 @@ agents:
     check("discard --waiting", 1, "one of dmz, us");
     check("status --node dmz", 0, "link-of-dmz");
 
+    fs::write(&topology, format!("mesh: m\nagents: {{ sa: {{ spool: {{ dir: {root}/site }} }} }}")).unwrap();
+    check("discard --waiting", 1, "belongs to us");
+
     fs::write(&topology, "mesh: [").unwrap();
     check("discard --waiting", 78, "pass --dir");
 }

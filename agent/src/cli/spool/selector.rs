@@ -52,7 +52,7 @@ impl SpoolSelectorArguments {
             )
             .into());
         }
-        Ok(node_dir(require_one_node(&nodes)?))
+        Ok(self.find_named_node_dir(&mesh, require_one_node(&nodes)?.name)?)
     }
 
     /// Like [`Self::find_dir`], for a command that changes nothing. If the installed topology is invalid, it falls back
@@ -90,7 +90,7 @@ impl SpoolSelectorArguments {
         if let Some(owner) = read_spool_owner(&dir) {
             ensure!(
                 owner == name,
-                "{} belongs to {owner} on this host; run the command on the host of {name}",
+                "{} belongs to {owner} on this host; run the command on the host of {name}, or pass --dir",
                 dir.display()
             );
         }

@@ -40,6 +40,8 @@ impl<'m> Passcodes<'m> {
                 None => generate()?,
             };
 
+            passcodes.warn_if_reused(accounts, &passcode, dir, report);
+
             let mut hashed_accounts = Vec::new();
             for &account in accounts {
                 match account.user(mesh).and_then(|user| user.passcode.as_ref()) {
@@ -67,6 +69,27 @@ impl<'m> Passcodes<'m> {
             passcodes.provide_hash(&hashed_accounts, &passcode, dir)?;
         }
         Ok(passcodes)
+    }
+
+    /// Warns if another login has `passcode`. Logins keep a shared passcode after the topology separates them.
+    fn warn_if_reused(
+        &self,
+        accounts: &BTreeSet<Account<'m>>,
+        passcode: &str,
+        dir: &OutputDir,
+        report: &mut Report,
+    ) {
+        let Some(&account) = accounts.first() else { return };
+        for (&other, other_passcode) in &self.plain {
+            if other_passcode == passcode && other.login != account.login {
+                report.warn(format!(
+                    "{} and {} contain the same passcode; delete them to give each login its own",
+                    dir.display(&passcode_file(other)),
+                    dir.display(&passcode_file(account))
+                ));
+                return;
+            }
+        }
     }
 
     /// Provides one hash for `accounts`. It is stored, because a new salt would change their bundles.

@@ -268,6 +268,7 @@ fn a_path_on_a_host_has_one_content() {
     let host = Workstation::new();
     host.assert_warns(&shared_host, "`eu` and `us` share one passcode");
     assert_eq!(host.archives_with(&host.bundled("us", "mq.passcode")), ["us", "eu"]);
+    host.assert_warns(BROKERED, "contain the same passcode");
 
     let host = Workstation::after_first_run(BROKERED);
     host.assert_fails(&shared_host, "us.passcode differ");

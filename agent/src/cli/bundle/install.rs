@@ -115,7 +115,7 @@ fn prepare<'m>(
     );
 
     let existing_units = if arguments.no_start {
-        Vec::new()
+        local_nodes::infer_units(contents, old_mesh)
     } else {
         units::list_units()?
     };
@@ -128,6 +128,13 @@ fn prepare<'m>(
 
     let mut files = FileChanges::new(group);
     for (path, file) in &contents.credentials {
+        // A credential that no bundle created may have no other copy.
+        if let Ok(old_content) = fs::read(path)
+            && old_content != file.content
+        {
+            let backup = format!("{}.previous", path.display());
+            files.add(Path::new(&backup), &old_content, file.is_secret || files::is_private(path))?;
+        }
         files.add(path, &file.content, file.is_secret)?;
     }
     nodes.check_shared_files(contents, &files)?;

@@ -13,7 +13,8 @@ use super::files::{FileChanges, can_service_user_access};
 use super::output::report;
 use super::units::{Action, Unit, UnitChange, query_status, runs_topology};
 use crate::bundle::node_files::node_files;
-use crate::cli::local_node::node_dir;
+use crate::cli::control::may_agent_be_running;
+use crate::cli::local_node::{find_local_nodes, node_dir};
 use crate::cli::topology::plan::repair::plan_repair;
 
 /// The unit that the package enables.
@@ -232,6 +233,27 @@ impl<'m> LocalNodes<'m> {
         }
         changes
     }
+}
+
+/// Infers the units from the spools, for a host without systemd. A stopped node counts only if the new topology puts it
+/// on the host of a bundle's node.
+pub(super) fn infer_units(contents: &BundleContents, old_mesh: Option<&Mesh>) -> Vec<Unit> {
+    let mesh = &contents.mesh;
+    let hosts: Vec<_> = mesh
+        .nodes()
+        .filter(|node| contents.node_names.contains(node.name))
+        .map(|node| node.host)
+        .collect();
+
+    let mut units = Vec::new();
+    for node in find_local_nodes(old_mesh.unwrap_or(mesh)) {
+        let name = node.systemd_unit();
+        let stays_here = find_by_unit(mesh, &name).is_some_and(|node| hosts.contains(&node.host));
+        if stays_here || may_agent_be_running(&node_dir(node)) {
+            units.push(Unit { name, ..Unit::default() });
+        }
+    }
+    units
 }
 
 /// Returns the node that `unit` runs.

@@ -240,7 +240,7 @@ pub fn main() -> ExitCode {
         CliCommand::Demo(arguments) => return demo::run(&arguments),
         CliCommand::Agent(arguments) => node::run_agent(&arguments),
         CliCommand::Consumer(arguments) => node::run_consumer(&arguments),
-        CliCommand::Emit(arguments) => return emit::run(arguments),
+        CliCommand::Emit(arguments) => return emit::run(&arguments),
         CliCommand::Topology(command) => ignore_broken_pipe(topology::run(&command)),
         CliCommand::Bundle(command) => bundle::run(&command),
         CliCommand::Spool(command) => spool::run(&command),

@@ -6,7 +6,7 @@ mod stream;
 
 use std::io::{self, Read as _, Write};
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -16,17 +16,15 @@ use forwarder::{Clock, RoundedDuration};
 use line::{RejectionReason, ValidatedLines};
 use rustix::fs::{FileType, fstat};
 use tokio::time::timeout;
-use topology::Topology;
-use topology::model::{Endpoint, ListenProtocol, StompUpstream};
+use topology::model::{Endpoint, StompUpstream};
 use topology::text::BYTE_ORDER_MARK;
 
 use crate::cli::emit::producer::EmitStompSession;
 use crate::cli::emit::stream::stream_lines;
 use crate::cli::escape::EscapedLine;
-use crate::cli::local_node::{find_local_nodes, local_address};
 use crate::cli::query::block_on;
 use crate::cli::tls::TlsArguments;
-use crate::cli::{DEFAULT_TOPOLOGY_FILE, EXIT_FAILURE, EXIT_USAGE, print_error};
+use crate::cli::{EXIT_FAILURE, EXIT_USAGE, print_error};
 
 /// The default ports of STOMP and of STOMP over TLS.
 const STOMP_PORT: u16 = 61613;
@@ -41,10 +39,9 @@ pub(super) struct EmitArguments {
     /// The metric value, as a decimal number
     #[arg(allow_hyphen_values = true)]
     value: Option<String>,
-    /// The agent or broker to send to [default: the only agent on this host, or 127.0.0.1]; the default port is 61613,
-    /// or 61614 over TLS
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
-    to: Option<EmitTargetAddress>,
+    /// The agent or broker to send to; the default port is 61613, or 61614 over TLS
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1", value_parser = parse_address)]
+    to: EmitTargetAddress,
     /// Connect over TLS; implied by `--ca` and `--cert`
     #[arg(long)]
     tls: bool,
@@ -91,17 +88,14 @@ enum EmitError {
 
 /// Sends the metric or lines given by `args`. The exit code is 0 if all were accepted, 2 for a usage error, and 1
 /// otherwise. A failure prints one line to standard error.
-pub(super) fn run(mut args: EmitArguments) -> ExitCode {
-    if args.to.is_none() && !args.is_tls() {
-        args.to = find_local_agent_address();
-    }
+pub(super) fn run(args: &EmitArguments) -> ExitCode {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
 
     let is_file = fstat(io::stdin()).is_ok_and(|status| FileType::from_raw_mode(status.st_mode).is_file());
     // In a regular file, EOF terminates the last line. In a pipe it does not: the writer may have died mid-line.
     let input = io::stdin().chain(if is_file { &b"\n"[..] } else { b"" });
 
-    let result = match block_on(emit(&args, &host, &Clock::system(), input)) {
+    let result = match block_on(emit(args, &host, &Clock::system(), input)) {
         Ok(result) => result,
         Err(error) => return print_error(&format!("packetboat: cannot start: {error}"), EXIT_FAILURE),
     };
@@ -218,12 +212,9 @@ impl EmitArguments {
 
     fn endpoint(&self) -> Endpoint {
         let default_port = if self.is_tls() { STOMP_TLS_PORT } else { STOMP_PORT };
-        match &self.to {
-            Some(to) => Endpoint {
-                host: to.host.clone(),
-                port: to.port.map_or(default_port, NonZero::get),
-            },
-            None => Endpoint { host: "127.0.0.1".to_owned(), port: default_port },
+        Endpoint {
+            host: self.to.host.clone(),
+            port: self.to.port.map_or(default_port, NonZero::get),
         }
     }
 
@@ -250,21 +241,6 @@ impl EmitArguments {
 struct EmitTargetAddress {
     host: String,
     port: Option<NonZero<u16>>,
-}
-
-/// Returns the STOMP address of the local agent, if exactly one has a STOMP listener.
-fn find_local_agent_address() -> Option<EmitTargetAddress> {
-    let mesh = Topology::load(Path::new(DEFAULT_TOPOLOGY_FILE)).ok()?;
-    let addresses: Vec<_> = find_local_nodes(&mesh)
-        .into_iter()
-        .filter_map(|node| local_address(node, ListenProtocol::Stomp))
-        .collect();
-
-    let [address] = addresses[..] else { return None };
-    Some(EmitTargetAddress {
-        host: address.ip().to_string(),
-        port: NonZero::new(address.port()),
-    })
 }
 
 /// Parses `HOST`, `HOST:PORT`, `[IPV6]` and `[IPV6]:PORT`.

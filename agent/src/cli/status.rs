@@ -42,7 +42,8 @@ pub(super) struct StatusArguments {
     /// from peers for unreachable nodes
     #[arg(short, long, value_name = "FILE", num_args = 0..=1, default_missing_value = DEFAULT_TOPOLOGY_FILE)]
     topology: Option<PathBuf>,
-    /// The node's HTTP address [default: the only node on this host, or 127.0.0.1:9613]; use https:// for TLS. With
+    /// The node's HTTP address [default: 127.0.0.1:9613]; if nothing listens at the default address, the only node on
+    /// this host. Use https:// for TLS. With
     /// `-t`, overrides a node's address, such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long)]
     url: Vec<String>,

@@ -34,7 +34,8 @@ pub(super) struct SupportBundleArguments {
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     topology: PathBuf,
-    /// The node's HTTP address [default: the only node on this host, or 127.0.0.1:9613]
+    /// The node's HTTP address [default: 127.0.0.1:9613]; if nothing listens at the default address, the only node on
+    /// this host
     #[arg(long)]
     url: Option<String>,
     #[command(flatten)]

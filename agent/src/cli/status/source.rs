@@ -1,5 +1,6 @@
 //! Fetches the status of one node: the node at `--url`, or the only node on this host.
 
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ pub(in crate::cli) struct NodeStatusSource<'a> {
 }
 
 impl<'a> NodeStatusSource<'a> {
-    /// Selects the node at `url`, or else the only local node of `topology`, or else the node at the default address.
+    /// Selects the node at `url`, or else the node at the default address, or else the only local node of `topology`.
     pub(in crate::cli) fn select(url: Option<&str>, topology: &Path, tls: &'a TlsArguments) -> Self {
         let mut source = Self {
             url: url.unwrap_or(DEFAULT_URL).to_owned(),
@@ -49,6 +50,8 @@ impl<'a> NodeStatusSource<'a> {
             && let [node] = find_local_nodes(&mesh)[..]
         {
             match local_address(node, ListenProtocol::Status) {
+                Some(address) if address.to_string() == DEFAULT_URL => {}
+                _ if is_default_address_in_use() => {}
                 Some(address) => source.url = address.to_string(),
                 None => source.control_dir = Some(node_dir(node)),
             }
@@ -85,4 +88,10 @@ impl<'a> NodeStatusSource<'a> {
         let url = self.tls.single_node_url(&self.url)?;
         Ok(query::block_on(fetcher.fetch(&url, page))??)
     }
+}
+
+fn is_default_address_in_use() -> bool {
+    DEFAULT_URL
+        .parse()
+        .is_ok_and(|address| TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT).is_ok())
 }

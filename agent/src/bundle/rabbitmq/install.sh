@@ -16,11 +16,39 @@ is_plugin_enabled() {
     grep -qsw "$1" /etc/rabbitmq/enabled_plugins
 }
 
-# The operator's own listener and TLS settings take precedence, because other clients may depend on them.
+# Looks at the existing users and clients, before a restart disconnects them. `users` is empty if RabbitMQ is stopped.
+inspect_broker() {
+    users=$(rabbitmqctl -s list_users 2>/dev/null) || users=
+    [ -n "$users" ] || return 0
+
+    printf '%s\n' "$users" | grep '\[.*administrator' | cut -f 1 >administrators
+    while read -r user; do
+        case ", $logins, " in
+            *", $user, "*) fail "the bundle would replace the administrator \`$user\`; choose another \`login\` in the topology" ;;
+        esac
+    done <administrators
+
+    # Other applications on this host often log in as guest.
+    if grep -qx guest administrators; then
+        usage=$(rabbitmqctl -s list_connections user; rabbitmqctl -s list_queues name 2>/dev/null || true)
+        [ -z "$usage" ] || needs_guest=true
+    fi
+}
+
+# has_setting FILE KEY. TLS options count only with a certificate, and plugins such as LDAP have their own.
+has_setting() {
+    case $1:$2 in
+        *.config:ssl_options) grep -qs '^[^%]*ssl_options' "$1" && grep -qs '^[^%]*{ *certfile' "$1" ;;
+        *:ssl_options) grep -qs '^[[:space:]]*ssl_options\.certfile' "$1" ;;
+        *) grep -qs "^[[:space:]]*$2" "$1" ;;
+    esac
+}
+
+# The operator's own listeners and certificate take precedence, because other clients may depend on them.
 remove_conflicting_settings() {
     for file in /etc/rabbitmq/*.conf /etc/rabbitmq/*.config /etc/rabbitmq/conf.d/*.conf; do
-        for key in ssl_options stomp.listeners.tcp stomp.listeners.ssl; do
-            if [ "$file" != "$settings" ] && grep -qs "^[^#%]*$key" "$file" && grep -q "^$key" rabbitmq.conf; then
+        for key in ssl_options ssl_options.cacertfile ssl_options.verify stomp.listeners.tcp stomp.listeners.ssl; do
+            if [ "$file" != "$settings" ] && has_setting "$file" "$key" && grep -q "^$key" rabbitmq.conf; then
                 echo "warning: $file sets $key, so these settings were not applied:" >&2
                 grep "^$key" rabbitmq.conf >&2
                 sed -i "/^$key/d" rabbitmq.conf
@@ -79,9 +107,13 @@ import_definitions() {
 }
 
 import_users() {
-    if ! $needs_guest && rabbitmqctl authenticate_user guest guest >/dev/null 2>&1; then
-        rabbitmqctl -q delete_user guest
-        echo "Deleted the user guest, which had the default password."
+    if rabbitmqctl authenticate_user guest guest >/dev/null 2>&1; then
+        if $needs_guest; then
+            echo "warning: the user guest has the default password; if no client needs it, run: rabbitmqctl delete_user guest" >&2
+        else
+            rabbitmqctl -q delete_user guest
+            echo "Deleted the user guest, which had the default password."
+        fi
     fi
 
     # Importing an existing virtual host would erase its description and tags.
@@ -122,9 +154,11 @@ main() {
     [ -f definitions.json ] || fail "$1 is not a broker's bundle"
     . ./variables
 
+    inspect_broker
     remove_conflicting_settings
     install_files
     apply_settings
+    [ -n "$users" ] || inspect_broker
     import_users
     configure_queues
     echo "RabbitMQ is running, with these users from the bundle: $logins"

@@ -2,6 +2,8 @@
 # Installs a Packetboat bundle on a RabbitMQ 3 or 4 host. Run it as root, and again whenever the bundle changes:
 #
 #   tar -xOf BUNDLE install | sh -s BUNDLE
+#
+# shellcheck disable=SC1091,SC2154 # The bundle's `variables` file sets the values that depend on the topology.
 set -eu
 
 directory=/etc/rabbitmq/packetboat

@@ -1,5 +1,6 @@
 //! Graphite is down, is slow, or does not respond to a half-close.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use tests::deployment::consumer_group::{ConsumerGroupConfig, WAIT_TIMEOUT};
@@ -161,8 +162,9 @@ fn without_a_response_to_the_half_close_no_message_is_acknowledged() {
     group.fill_queue(&points, points.all());
     let consumer = &mut group.consumers[0];
     let sink = &consumer.sink;
-    poll_until(WAIT_TIMEOUT, "all lines", || {
-        ok_if(sink.ledger().distinct_count() == points.count(), sink.ledger().distinct_count())
+    // The later messages may never be sent, because a Graphite that does not respond gets no more data.
+    poll_until(WAIT_TIMEOUT, "the first message", || {
+        ok_if(sink.ledger().distinct_count() >= 5, sink.ledger().distinct_count())
     });
     poll_until(WAIT_TIMEOUT, "the half-close, which comes once a successor is open", || {
         ok_if(sink.proxy().accepted_connections() > connections, sink.proxy().accepted_connections())
@@ -173,6 +175,10 @@ fn without_a_response_to_the_half_close_no_message_is_acknowledged() {
 
     let mut session = group.broker.connect();
     session.subscribe(&group.queue, 1_000).unwrap();
-    let first_message = session.read_message().unwrap();
-    assert_eq!(first_message.body_text(), points.lines(0..5), "the first message was not acknowledged");
+    let mut queued_lines = HashSet::new();
+    while queued_lines.len() < points.count() {
+        let message = session.read_message().expect("every message is still in the queue");
+        queued_lines.extend(message.body_text().lines().map(str::to_owned));
+    }
+    assert_eq!(queued_lines, points.lines(points.all()).lines().map(str::to_owned).collect());
 }

@@ -122,10 +122,15 @@ fn dead_graphites_in_a_list_are_named_until_they_return() {
     poll_until(WAIT_TIMEOUT, "the warning", || {
         ok_if(problems().contains("2 of 3 Graphite endpoints down"), problems())
     });
+
+    // The component at fault is the database, whose name lists every endpoint.
+    let problem = &agent.status()["problems"][0];
+    assert_eq!(problem["component"]["kind"], "database");
+    let message = format!("{} {}", problem["text"], problem["remedy"]);
     assert_eq!(
         sinks
             .each_ref()
-            .map(|sink| problems().contains(&sink.address().to_string())),
+            .map(|sink| message.contains(&sink.address().to_string())),
         [false, true, true]
     );
     assert_eq!(agent.metrics().sum("packetboat_link_endpoint_down"), Some(2.0));

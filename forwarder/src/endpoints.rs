@@ -23,7 +23,7 @@ pub const ENDPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The limit of the retry delay, which doubles with each stall until the endpoint accepts data.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30 * 60);
 
-/// What a connection carries. Each kind stalls separately, because a broker may accept one and reject the other.
+/// A connection's traffic. Each kind stalls separately, because a broker may accept one and reject the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrafficKind {
     /// Batches, in either direction.

@@ -84,7 +84,7 @@ impl<'m> Source<'m> {
     }
 }
 
-/// What one certificate must be valid for.
+/// The requirements for one certificate.
 #[derive(Debug, Default)]
 pub(super) struct CertificateNeeds<'m> {
     /// The nodes that share it, or one broker, or [`SCRAPER`].

@@ -22,7 +22,7 @@ pub(crate) struct NodeFile<'m> {
     pub(crate) path: &'m Path,
     /// Its name in the node's bundle.
     pub(crate) name: String,
-    /// What the node reads it for. Never empty.
+    /// The node's uses of the file. Never empty.
     pub(super) uses: Vec<FileUse<'m>>,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct FileUse<'m> {
     pub(super) server: Server<'m>,
 }
 
-/// What a file must contain.
+/// The required content of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Content<'m> {
     Authorities,

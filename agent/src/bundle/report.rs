@@ -1,4 +1,4 @@
-//! What a run of `bundle create` has done, and what the operator must do next.
+//! The result of `bundle create`, and the operator's next steps.
 
 /// The outcome of a run. It also lists the changes that a failed run has made.
 #[derive(Debug, Default)]

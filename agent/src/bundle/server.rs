@@ -27,7 +27,7 @@ pub(super) struct ServerBundle {
     pub(super) files: Vec<BundleFile>,
     /// The shell command that installs the bundle, run as root in the directory that contains it.
     pub(super) command: String,
-    /// What the operator must know or do besides.
+    /// Additional notes and manual steps for the operator.
     pub(super) notes: Vec<String>,
 }
 

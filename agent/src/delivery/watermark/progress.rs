@@ -54,7 +54,7 @@ pub(super) struct OriginDatabaseKey {
     pub(super) database: String,
 }
 
-/// What an update knows about one site.
+/// The state of one site at a watermark update.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SiteObservation {
     /// The sendable watermark (see `set_aside`), on the site's clock.

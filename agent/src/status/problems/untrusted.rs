@@ -259,7 +259,7 @@ mod tests {
 
         let mut removed_spans = Vec::new();
         for span in spans {
-            // The receiver sanitizes a report, and so does the node that queries the receiver.
+            // A report is sanitized twice: by its receiver, and by the node that queries the receiver.
             let problem = problem_with_remedy(&format!("`{span}`"))
                 .sanitize_from_health_report(500)
                 .sanitize_from_health_report(500);

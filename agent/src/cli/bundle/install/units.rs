@@ -38,7 +38,7 @@ pub(super) struct Unit {
     pub(super) pid: Option<String>,
 }
 
-/// What an installation does with a unit.
+/// The action that an installation applies to a systemd unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub(super) enum Action {

@@ -77,7 +77,7 @@ pub(super) enum Fault {
     FastClock(&'static str),
 }
 
-/// What an operator can see at one time.
+/// A snapshot of the status pages.
 pub(super) struct Observation {
     /// `/mesh.json` on the first consumer.
     pub(super) mesh: MeshOverview,

@@ -95,6 +95,44 @@ def table(title, head, rows):
     return (f"### {title}\n\n" if title else "") + "\n".join(lines) + "\n\n" if rows else ""
 
 
+def reference(lines):
+    """Formats the results of `tests/bench reference`, with ratios to vmagent for the same workload."""
+    results = lines[1:]
+    vmagent = {result["workload"]: result for result in results if result["site"] == "vmagent"}
+
+    def compared(result, figure):
+        if result["site"] == "vmagent":
+            return short(result[figure])
+        return f"{short(result[figure])} (ratio {result[figure] / vmagent[result['workload']][figure]:.2f})"
+
+    traffic = []
+    cost = []
+    catch_up = []
+    for result in results:
+        names = [result["workload"], result["site"]]
+        traffic.append([*names, compared(result, "wire"), result["wire_return"], result["p50_ms"], result["p99_ms"]])
+        cost.append([*names, compared(result, "site_cpu"), result["site_memory"], result["receiver_cpu"]])
+        if "backlog" in result:
+            rate = compared(result, "catch_up")
+            catch_up.append([*names, result["backlog"], rate, result["catch_up_wire"], f"{result['link_utilization']:.0%}"])
+
+    duplicates = sum(result["duplicates"] for result in results)
+    text = f"Each workload was measured for {lines[0]['seconds']} s. Ratios are relative to vmagent. "
+    if lines[0]["failed"]:
+        text += f"**These workloads failed: {', '.join(lines[0]['failed'])}.**\n\n"
+    else:
+        text += f"Packetboat delivered every metric, with {duplicates:,} duplicates.\n\n"
+    for workload, result in vmagent.items():
+        if result["pace"] < 0.95:
+            text += f"**The machine was too busy for {workload}: the producers reached {result['pace']:.0%} of the rate.**\n\n"
+
+    head = ["workload", "site"]
+    text += table("Traffic to a broker", [*head, "WAN bytes per metric", "of which inbound", "median latency, ms", "99th percentile"], traffic)
+    text += table("CPU and memory", [*head, "site CPU seconds per million", "site peak memory, MiB", "receiver CPU seconds per million"], cost)
+    text += table("Catch-up through a broker", [*head, "backlog", "metrics per second over 1 Mbit/s", "bytes per metric", "link utilization"], catch_up)
+    return text
+
+
 class Row:
     """The figures of one row of `tests/bench everyday`."""
 

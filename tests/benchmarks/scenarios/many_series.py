@@ -36,6 +36,12 @@ class Template(fleet.Plaintext):
         return b"".join(readings[0]).replace(b" 0\n", b" TIME\n")
 
 
+def host_report(host: int, reports: list[bytes], now: float) -> bytes:
+    """Fills in the placeholders for one host. `reports` has one report per template."""
+    name = b"%s%d_example_net" % ((b"web", b"db", b"cache")[host % 3], host * 7919 % 1_000_003)
+    return reports[host % DISTINCT_HOSTS].replace(b"HOST", name).replace(b"TIME", b"%d" % now)
+
+
 async def relays_in(folder):
     """Returns the relays that get their metrics from other relays, and those that get them from the hosts."""
     ours, theirs = Agent(folder, "hub", FarEnd(), "stomp", None), Vmagent(folder, "hub", FarEnd(), "remote_write")
@@ -55,8 +61,7 @@ async def play(rounds, hosts, connections):
     for number, reports in enumerate(rounds):
         for host in range(hosts):
             await asyncio.sleep(began + (number + host / hosts) * INTERVAL - time.monotonic())
-            name = b"%s%d_example_net" % ((b"web", b"db", b"cache")[host % 3], host * 7919 % 1_000_003)
-            report = reports[host % DISTINCT_HOSTS].replace(b"HOST", name).replace(b"TIME", b"%d" % time.time())
+            report = host_report(host, reports, time.time())
             for connection in in_turns(connections[host % CONNECTIONS]):
                 connection.sendall(report)
 

@@ -16,7 +16,7 @@ MAX_REQUEST_BYTES = 8 << 20
 # A probe is a metric whose value is its sequence number.
 PROBE_LINE = re.compile(rb"probe_\d+ (\S+)")
 PROBE_SAMPLE = re.compile(rb"probe_\d+\x12.\x09(.{8})", re.DOTALL)
-SELF_METRICS_PREFIX = b"packetboat."
+SELF_METRICS_PREFIX = b"carbon.packetboat."
 
 
 class WanLink(FarEnd):

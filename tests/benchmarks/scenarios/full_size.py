@@ -16,6 +16,7 @@ import signal
 import socket
 import socketserver
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -117,17 +118,17 @@ class Agent:
         stop.set()
         probe.join()
         peak_kib = int(re.search(r"VmHWM:\s*(\d+)", (proc / "status").read_text())[1])
-        counts = ", ".join(f"{it} {self.lines(it):,}" for it in ("backlog", "held", "dropped_spool_limit"))
         print(
-            f"{name}: {time.monotonic() - began:.0f} s, slowest receipt {1000 * max(latencies):.0f} ms, "
-            f"peak memory {peak_kib >> 10} MiB; then {self.spool()['used_bytes'] >> 20} MiB used, {counts}",
+            f"| {name} | {time.monotonic() - began:.0f} s | {1000 * max(latencies):.0f} ms | {peak_kib >> 10} MiB "
+            f"| {self.lines('backlog'):,} | {self.lines('held'):,} |",
             flush=True,
         )
 
 
 def measure(agent, mib):
     traffic = itertools.cycle(list(reports()))
-    with agent.phase("fill"), socket.create_connection((HOST, agent.plaintext)) as connection:
+    print("| phase | duration | slowest receipt | peak memory | backlog afterwards | held afterwards |\n|---|---|---|---|---|---|")
+    with agent.phase(f"fill {mib:,} MiB at full speed"), socket.create_connection((HOST, agent.plaintext)) as connection:
         while agent.lines("dropped_spool_limit") == 0:
             for report in itertools.islice(traffic, 10):
                 connection.sendall(report)
@@ -136,14 +137,17 @@ def measure(agent, mib):
     agent.stop()
     began = time.monotonic()
     agent.start()
-    print(f"startup: {1000 * (time.monotonic() - began):.0f} ms", flush=True)
-    with agent.phase("deliver and hold an hour"):
+    print(f"| start with the full spool | {1000 * (time.monotonic() - began):.0f} ms | – | – | – | – |", flush=True)
+    with agent.phase("deliver and hold"):
         agent.configure(mib, is_link_up=True)
         until(lambda: agent.lines("held") >= HOUR * mib // DEFAULT_MIB)
         agent.configure(mib, is_link_up=False)
         time.sleep(5)
-    with agent.phase("replay it"):
-        subprocess.run([PACKETBOAT, "spool", "replay", "--dir", agent.folder / "spool", "--from", "1h"], check=True)
+    with agent.phase("replay the held metrics"):
+        expected_backlog = agent.lines("backlog") + agent.lines("held")
+        # The full spool evicted the first held metrics, so the command reports a partial replay and exits with 1.
+        subprocess.run([PACKETBOAT, "spool", "replay", "--dir", agent.folder / "spool", "--from", "1h"], check=False, stdout=sys.stderr)
+        assert agent.lines("backlog") >= 0.99 * expected_backlog, "the held metrics were not replayed"
     with agent.phase("halve the limit"):
         agent.configure(mib // 2, is_link_up=False)
         until(lambda: agent.spool()["used_bytes"] >> 20 < mib // 2)
@@ -157,6 +161,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=DEFAULT_MIB, help="the spool size (%(default)s)")
     mib = parser.parse_args().mib
+    if mib < 32:
+        parser.error("--mib must be at least 32, because the limit is halved and a spool needs 16 MiB")
+
     with tempfile.TemporaryDirectory() as folder, socketserver.ThreadingTCPServer((HOST, 0), Graphite) as graphite:
         threading.Thread(target=graphite.serve_forever, daemon=True).start()
         agent = Agent(Path(folder), graphite.server_address[1])

@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Measures time and memory of an agent under crowds of producers and exporters, for `docs/benchmarks.md`.
 
-    cargo build --release && tests/benchmarks/scenarios/crowds.py target/release/packetboat
-
 Each row starts an agent of its own, with a crowd of 1x and of 10x the size. Meanwhile another producer sends a metric ten
 times a second, and the row shows how long the slowest one took to reach Graphite.
 """
@@ -187,21 +185,21 @@ async def row(name, work, keys=(), poll="[]"):
 
 
 async def main():
-    print("| crowd | time | CPU | peak memory | slowest other metric |\n|---|---|---|---|---|")
+    print("| clients | duration | CPU time | peak memory | worst latency |\n|---|---|---|---|---|")
     for keys in [*([key] for key in PLAIN), PLAIN, OVER_TLS]:
         # The agent keeps an eighth of its files for other work.
         most = min(5000, (files * 7 // 8 - 200) // len(keys) // 100 * 100)
         for count in [most // 10, most]:
-            await row(f"{count} producers on {', '.join(keys)}", lambda it, k=keys, n=count: producers(it, k, n), keys)
+            await row(f"{count:,} producers per input: {', '.join(keys)}", lambda it, k=keys, n=count: producers(it, k, n), keys)
     for count in [200, 2000]:
-        await row(f"{count} POSTs that stall after 200 kB", lambda it, n=count: stalled_posts(it, n), ["post"])
+        await row(f"{count:,} POSTs that stall after 200 kB", lambda it, n=count: stalled_posts(it, n), ["post"])
     for count, lines in [(30, 2000), (300, 2000), (3, 200_000), (30, 200_000)]:
         poll = await exporters(count, lines)
-        await row(f"{count} exporters of {lines} lines", lambda it, n=count * lines: until(lambda: it.arrived >= n), poll=poll)
+        await row(f"{count} exporters with {lines:,} lines", lambda it, n=count * lines: until(lambda: it.arrived >= n), poll=poll)
     for count in [1, 10]:
         ended = []
         poll = await endless_munin_nodes(count, ended)
-        await row(f"{count} munin-nodes without an end", lambda _, e=ended, n=count: until(lambda: len(e) >= n), poll=poll)
+        await row(f"munin-nodes with endless responses: {count}", lambda _, e=ended, n=count: until(lambda: len(e) >= n), poll=poll)
 
 
 if len(sys.argv) != 2:

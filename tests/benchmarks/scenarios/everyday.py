@@ -35,7 +35,7 @@ TURNS = [
     [("collectd", 20_000), ("node_exporter", 20_000)],
     [("small senders", 20_000), ("closing senders", 200), ("random floats", 1000)],
 ]
-# Rows of this rate also measure the way to a broker and a backlog on a slow link. That of collectd measures rings and hubs.
+# Rows of this rate also measure a backlog on a slow link. That of collectd measures rings and hubs.
 FULL_RATE = 2000
 # These first rounds count only for the spool, because each name is new in them.
 WARM_UP_ROUNDS = 2
@@ -81,23 +81,6 @@ class FarEnd(Port):
     async def answer(self, reader, _):
         while data := await reader.read(1 << 16):
             self.bytes += len(data)
-
-
-class Broker(FarEnd):
-    """Confirms each frame of STOMP at once."""
-
-    async def answer(self, reader, writer):
-        while True:
-            head = await reader.readuntil(b"\n\n")
-            length = re.search(rb"\ncontent-length:(\d+)", head)
-            body = await (reader.readexactly(int(length[1]) + 1) if length else reader.readuntil(b"\0"))
-            answer = b""
-            if head.lstrip().startswith((b"CONNECT", b"STOMP")):
-                answer = b"CONNECTED\nversion:1.2\nheart-beat:0,0\n\n\0"
-            elif receipt := re.search(rb"\nreceipt:(.*)", head):
-                answer = b"RECEIPT\nreceipt-id:%s\n\n\0" % receipt[1]
-            writer.write(answer)
-            self.bytes += len(head) + len(body) + len(answer)
 
 
 class Proxy(FarEnd):
@@ -178,9 +161,7 @@ class Agent(Relay):
         self.input, topology = Port(), self.data.with_suffix(".yaml")
         own = {"listen": {listener: str(self.input), "http": str(self.page)}, "spool": {"dir": str(self.data)}}
         mesh = {"mesh": "everyday", "agents": {"edge": {"forward": link or "hub"}}}
-        if isinstance(far_end, Broker):
-            mesh["brokers"] = {"mq": {"urls": [f"stomp://{far_end}"]}}
-        elif link in ("hub", None):
+        if link in ("hub", None):
             mesh["agents"]["hub"] = {"listen": {"stomp": str(far_end)}}
         node = "edge" if link else "hub"
         mesh["agents"][node] |= own
@@ -236,7 +217,7 @@ async def sites_and_hubs(folder):
 
 async def relays_of(traffic, rate, folder):
     """Returns the next hops by their program, the relays that are measured, and the sites. A next hop keeps what it takes."""
-    listener, packed = ("remote_write",) * 2 if traffic == "node_exporter" else ("graphite", "zstd")
+    listener = "remote_write" if traffic == "node_exporter" else "graphite"
     ours, theirs = Agent(folder, "hub", FarEnd(), "stomp", None), Vmagent(folder, "hub", FarEnd(), "remote_write")
 
     def agent(name, far_end, link):
@@ -248,9 +229,6 @@ async def relays_of(traffic, rate, folder):
         Vmagent(folder, "up", await Proxy(theirs.input).open(), listener),
         Vmagent(folder, "down", Proxy(theirs.input, SLOW_BYTES_A_SECOND), listener),
     ]
-    if rate == FULL_RATE:
-        relays.append(agent("broker-plain", await Broker().open(), {"to": "mq", "encoding": "plain"}))
-        relays.append(agent("broker-packed", await Broker().open(), {"to": "mq", "encoding": packed}))
     if (traffic, rate) == ("collectd", FULL_RATE):
         sites, hubs = await sites_and_hubs(folder)
         ways, hold = await ways_to_graphite([1, 2]), {"hold": {"for": "24h"}}

@@ -1,18 +1,9 @@
-#!/usr/bin/env python3
-"""Writes the page of figures of `docs/benchmarks.md` as Markdown. `tests/bench page` measures and then runs it.
+"""Formats benchmark results as Markdown."""
 
-    tests/benchmarks/scenarios/figures.py EVERYDAY SPEED RIVALS
-
-The files have the JSON lines of `tests/bench everyday`, `tests/bench` and `tests/bench rivals`. The marks of ordinary
-traffic go to standard error.
-"""
-
-import json
 import math
 import os
 import re
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -28,13 +19,14 @@ SPEEDS = {
     "backlog to a broker stub": "drain to an answering stub",
     "backlog to an agent": "drain agent to agent, zstd",
     "backlog to RabbitMQ": "drain to rabbitmq",
+    "RabbitMQ through one consumer": "consumer of rabbitmq, 500 lines a message",
 }
 # Single figures of `tests/bench`, by group and unit.
 OTHERS = {
     "% of a core, idle": ("idle", "% of a core"),
     "MiB, idle": ("idle", "RSS MiB"),
     "MiB, idle, excluding the executable": ("idle", "own MiB"),
-    "MiB, draining 20 million metrics": ("with a backlog of 20 M lines", "peak RSS MiB, draining"),
+    "MiB, draining {backlog:g} million metrics": ("with a backlog of 20 M lines", "peak RSS MiB, draining"),
     "seconds from startup to first delivery, with that backlog": ("with a backlog of 20 M lines", "s from start to first line"),
     "ms of latency with receipts at 10,000 per second, median": ("latency at 10,000 lines/s", "p50 ms"),
     "ms of latency with receipts at 10,000 per second, 99th percentile": ("latency at 10,000 lines/s", "p99 ms"),
@@ -123,8 +115,8 @@ def reference(lines):
     else:
         text += f"Packetboat delivered every metric, with {duplicates:,} duplicates.\n\n"
     for workload, result in vmagent.items():
-        if result["pace"] < 0.95:
-            text += f"**The machine was too busy for {workload}: the producers reached {result['pace']:.0%} of the rate.**\n\n"
+        if result["producer_lag"] > 1:
+            text += f"**The machine was too busy for {workload}: the producers fell {result['producer_lag']:.1f} s behind.**\n\n"
 
     head = ["workload", "site"]
     text += table("Traffic to a broker", [*head, "WAN bytes per metric", "of which inbound", "median latency, ms", "99th percentile"], traffic)
@@ -164,8 +156,7 @@ class Row:
 
 def everyday(lines):
     rows, name = Row.all(lines), "workload, metrics per second"
-    text = "Measured on {date} with {packetboat} and vmagent {vmagent}, on {cores} cores of {cpu} with {disk}.\n"
-    text = text.format(**lines[0]["machine"]) + f"Each typical workload ran for {lines[0]['seconds']} s. "
+    text = f"Each workload was measured for {lines[0]['seconds']} s. "
     text += "The vmagent result is in parentheses, followed by the ratio of Packetboat to vmagent.\n\n"
     for it in rows:
         if (reached := it.ours["up"]["reached_rate"]) < 0.95 * it.rate:
@@ -194,16 +185,11 @@ def everyday(lines):
             for it in Row.all(lines, is_costly=True)
         ],
     )
-    full = [it for it in rows if "broker-plain" in it.ours]
+    full = [it for it in rows if "drain" in it.ours["down"]]
     text += table(
         "Catch-up over 1 Mbit/s",
         ["workload, metrics per second", "metrics delivered per second"],
         [[it.name, it.compared("down", "drain")] for it in full],
-    )
-    text += table(
-        "Traffic to a broker",
-        [name, "bytes per metric, `plain`", "`zstd` or `remote_write`"],
-        [[it.name, it.ours["broker-plain"]["wire"], it.ours["broker-packed"]["wire"]] for it in full],
     )
     return text + "".join(ring(it) for it in rows if "ring1-up" in it.ours)
 
@@ -262,25 +248,24 @@ def full_speed(lines):
 
     head = ["generated lines", "metrics per second", "relative to the baseline", "CPU seconds per million"]
     text = table("Throughput and latency", head, [speed(*it) for it in SPEEDS.items()])
-    return text + table("", ["", "measured"], [[name, find(lines, *key).get("median")] for name, key in OTHERS.items()])
+
+    # The group names do not reflect `--scale`.
+    backlog = 20 * lines[0]["machine"]["scale"]
+    rows = [[name.format(backlog=backlog), find(lines, *key).get("median")] for name, key in OTHERS.items()]
+    return text + table("", ["", "measured"], rows)
 
 
 def rivals(lines):
     def title(rival):
+        # The results have the version of the benchmark program, which may differ from the measured binary.
+        if rival == RIVALS[0]:
+            return "Packetboat"
         version = next((it["version"] for it in lines if it["rival"] == rival), "")
         return f"{rival.split(',')[0]} {upstream_version(version)}".strip()
 
     rows = [[name, *(find(lines, *key, it).get("median") for it in RIVALS)] for name, key in COMPARED.items()]
-    return table("Comparison with other programs", ["maximum throughput", *map(title, RIVALS)], rows)
-
-
-def main():
-    if len(sys.argv) != 4:
-        sys.exit(__doc__)
-    ordinary, speed, others = ([json.loads(it) for it in Path(file).read_text().splitlines() if it] for file in sys.argv[1:])
-    print((everyday(ordinary) + full_speed(speed) + rivals(others)).rstrip())
-    print(marks(ordinary), file=sys.stderr)
-
-
-if __name__ == "__main__":
-    main()
+    text = table("", ["maximum throughput", *map(title, RIVALS)], rows)
+    for line in lines:
+        if "not_measured" in line:
+            text += f"**The measurement of {title(line['rival'])} failed.**\n\n"
+    return text

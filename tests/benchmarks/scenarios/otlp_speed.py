@@ -1,17 +1,15 @@
 """Measures the input for OTLP beside that of vmagent, for `docs/benchmarks.md`.
 
-    target/python/bin/python tests/benchmarks/scenarios/otlp_speed.py target/dist/packetboat
-
 Both get the same requests with their links down, and translate names as Prometheus does. A connection waits for each answer.
 """
 
+import argparse
 import concurrent.futures
 import http.client
 import random
 import socket
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -21,7 +19,7 @@ from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import (
 )
 
 VMAGENT = "/var/cache/packetboat-tests/testing/usr/bin/vmagent"
-RUNS, POINTS, SERIES = 5, 500_000, 20_000
+SERIES = 20_000
 # Connections, points in a request, and whether some are histograms.
 LOADS = [(8, 100, True), (64, 100, True), (8, 1000, True), (8, 10_000, True), (8, 1000, False), (8, 10_000, False)]
 BOUNDS = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10]
@@ -51,9 +49,9 @@ def resource(host, with_histograms):
     return ExportMetricsServiceRequest(resource_metrics=[request]).SerializeToString()
 
 
-def requests(points, with_histograms):
+def requests(points, with_histograms, rounds):
     hosts = [resource(host, with_histograms) for host in range(SERIES // 100)]
-    times = [(TIME_NS + 10**10 * it).to_bytes(8, "little") for it in range(POINTS // SERIES)]
+    times = [(TIME_NS + 10**10 * it).to_bytes(8, "little") for it in range(rounds)]
     parts = [host.replace(times[0], now) for now in times for host in hosts]
     return [b"".join(parts[first : first + points // 100]) for first in range(0, len(parts), points // 100)]
 
@@ -77,13 +75,13 @@ def cpu_seconds(process):
     return sum(map(int, Path(f"/proc/{process.pid}/stat").read_text().split()[13:15])) / 100
 
 
-def measure(is_vmagent, connections, bodies):
+def measure(options, is_vmagent, connections, bodies):
     (own, address), (away, nobody) = reserved(), reserved()
     with own, away, tempfile.TemporaryDirectory() as folder:
         agent = f"listen: {{ otlp: {address} }}, spool: {{ dir: {folder}/a }}, "
         agent += f"forward: {{ name: p, to: 'prometheus+http://{nobody}' }}"
         Path(folder, "t.yaml").write_text(f"mesh: m\nagents: {{ a: {{ {agent} }} }}")
-        command, path = [sys.argv[1], "agent", "a", "-t", f"{folder}/t.yaml"], "/v1/metrics"
+        command, path = [options.binary, "agent", "a", "-t", f"{folder}/t.yaml"], "/v1/metrics"
         if is_vmagent:
             command = [VMAGENT, f"-httpListenAddr={address}", f"-remoteWrite.url=http://{nobody}/api/v1/write"]
             command += [f"-remoteWrite.tmpDataPath={folder}", "-opentelemetry.usePrometheusNaming"]
@@ -94,20 +92,33 @@ def measure(is_vmagent, connections, bodies):
             began, before = time.monotonic(), cpu_seconds(process)
             with concurrent.futures.ThreadPoolExecutor(connections) as pool:
                 list(pool.map(lambda it: send(address, path, bodies[it::connections]), range(connections)))
-            return POINTS / (time.monotonic() - began), (cpu_seconds(process) - before) / POINTS * 1e6
+            points = options.rounds * SERIES
+            return points / (time.monotonic() - began), (cpu_seconds(process) - before) / points * 1e6
         finally:
             process.kill()
             process.wait()
 
 
-print("| connections | points in a request | points a second | CPU seconds for a million |\n|---|---|---|---|")
-for connections, points, with_histograms in LOADS:
-    bodies = requests(points, with_histograms)
-    runs = [measure(False, connections, bodies) + measure(True, connections, bodies) for _ in range(RUNS)]
-    rate, cpu, other_rate, other_cpu = map(statistics.median, zip(*runs, strict=True))
-    print(
-        f"| {connections} | {points:,}, {'a fifth are histograms' if with_histograms else 'only sums'} "
-        f"| {round(rate, -3):,.0f} ({round(other_rate, -3):,.0f}) × {rate / other_rate:.2f} "
-        f"| {cpu:.2f} ({other_cpu:.2f}) × {cpu / other_cpu:.2f} |",
-        flush=True,
-    )
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary")
+    parser.add_argument("--rounds", type=int, default=25, help=f"points per run for each of the {SERIES:,} series (%(default)s)")
+    parser.add_argument("--runs", type=int, default=5)
+    options = parser.parse_args()
+
+    print(f"Each run sends {options.rounds * SERIES:,} points. The vmagent result is in parentheses.\n")
+    print("| connections | points per request | points per second | CPU seconds per million |\n|---|---|---|---|")
+    for connections, points, with_histograms in LOADS:
+        bodies = requests(points, with_histograms, options.rounds)
+        runs = [measure(options, False, connections, bodies) + measure(options, True, connections, bodies) for _ in range(options.runs)]
+        rate, cpu, other_rate, other_cpu = map(statistics.median, zip(*runs, strict=True))
+        print(
+            f"| {connections} | {points:,}, {'20% histograms' if with_histograms else 'only sums'} "
+            f"| {round(rate, -3):,.0f} ({round(other_rate, -3):,.0f}; ratio {rate / other_rate:.2f}) "
+            f"| {cpu:.2f} ({other_cpu:.2f}; ratio {cpu / other_cpu:.2f}) |",
+            flush=True,
+        )
+
+
+if __name__ == "__main__":
+    main()

@@ -152,9 +152,13 @@ class Run:
         self.began = time.monotonic()
         self.reports = self.workload.reports(time.time())
 
-    async def send_until(self, seconds: float) -> None:
+    async def send_until(self, seconds: float) -> float:
+        """Sends reports until this time after the start. Returns the longest delay behind the schedule."""
+        max_lag = 0.0
         for report in self.reports:
             await asyncio.sleep(self.began + report.due - time.monotonic())
+            max_lag = max(max_lag, time.monotonic() - self.began - report.due)
+
             if report.has_probe:
                 sequence = len(self.probe_times) + 1
                 report.metrics.insert(0, self.workload.probe(report.sender, sequence))
@@ -167,7 +171,8 @@ class Run:
                 self.backlog += len(report.metrics)
 
             if report.due >= seconds:
-                return
+                break
+        return max_lag
 
     async def measure_steady_state(self, warm_up: int, seconds: int) -> None:
         await self.send_until(warm_up)
@@ -179,11 +184,11 @@ class Run:
         warm_up_probes = len(self.probe_times)
         usage_before = {deployment.name: deployment.usage() for deployment in self.deployments}
         arrived_before = {deployment.name: deployment.receiver.count for deployment in self.deployments}
-        await self.send_until(warm_up + seconds)
+        max_lag = await self.send_until(warm_up + seconds)
 
         for deployment in self.deployments:
             results = self.results[deployment.name]
-            results["pace"] = (warm_up + seconds) / (time.monotonic() - self.began)
+            results["producer_lag"] = max_lag
             results["site_memory"] = deployment.live_site.proc("status", "VmHWM") / 1024
 
             # Metrics that a site is still buffering have not caused any traffic yet.

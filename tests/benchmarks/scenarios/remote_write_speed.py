@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the way to a distant Prometheus, beside vmagent, for `docs/benchmarks.md`.
 
-    sudo tests/tools/programs testing && cargo build --release && tests/benchmarks/scenarios/remote_write_speed.py 0 80 300
+    tests/bench remote-write 0 80 300
 
 Each relay takes the same requests while the database is away, and stops. Then its folder is measured. For each round
 trip in milliseconds, it starts on a copy of that folder and delivers to a new Prometheus. Both relays have their
@@ -26,7 +26,9 @@ import time
 import urllib.request
 from pathlib import Path
 
-PACKETBOAT = os.environ.get("PACKETBOAT", Path(__file__).parents[3] / "target/release/packetboat")
+import figures
+
+PACKETBOAT = os.environ.get("PACKETBOAT_BINARY", "packetboat")
 PROGRAMS = Path("/var/cache/packetboat-tests/testing/usr/bin")
 # Prometheus' `max_samples_per_send`.
 SAMPLES_PER_REQUEST = 2000
@@ -191,16 +193,23 @@ def main():
     bodies = list(requests(options.series, options.samples))
     with tempfile.TemporaryDirectory() as name:
         folders = {relay: Path(name) / relay.__name__ for relay in (packetboat, vmagent)}
+        sizes = []
         for relay, folder in folders.items():
             folder.mkdir()
-            print(f"{relay.__name__}: {store(relay, folder, bodies, distance) / options.samples:.1f} bytes a sample")
+            sizes.append(store(relay, folder, bodies, distance) / options.samples)
+
+        rows = [["disk space, bytes per sample", *sizes]]
         for ms in options.round_trips:
             distance.seconds, runs = ms / 1000, {relay: [] for relay in folders}
             for relay in list(folders) * options.runs:
                 runs[relay].append(deliver(relay, folders[relay], options.samples, distance))
-            for relay, results in runs.items():
+
+            row = [f"samples per second at {ms} ms RTT"]
+            for results in runs.values():
                 rate, sent = map(statistics.median, zip(*results, strict=True))
-                print(f"{ms} ms, {relay.__name__}: {rate:,.0f} samples a second, {sent:.0f} requests", flush=True)
+                row.append(f"{figures.short(rate)} ({sent:.0f} requests)")
+            rows.append(row)
+    print(figures.table("", ["", "Packetboat", "vmagent"], rows))
 
 
 if __name__ == "__main__":

@@ -1,28 +1,28 @@
 #!/usr/bin/env python3
 """Measures the CPU time that rules cost, for `docs/benchmarks.md`.
 
-    cargo build --profile dist && tests/benchmarks/scenarios/rule_cost.py target/dist/packetboat [OTHER_BINARY]
-
 Each case has an agent that writes to a Graphite with `confirm: kernel`. The agents take turns with a million lines each, because
 the speed of a shared machine changes within seconds. A row has the medians of the rounds, and of the ratios within each round.
 The second case shows the error of the method. A second binary adds a row without rules, to compare two versions.
 """
 
+import argparse
 import contextlib
 import json
 import random
 import socket
 import statistics
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 import urllib.request
 from pathlib import Path
 
+import figures
+
 HOST = "127.0.0.1"
-ROUNDS, LINES = 30, 1_000_000
+LINES = 1_000_000
 # The number of series, and whether they come in another order each time.
 LOADS = ((100_000, False), (1_000_000, False), (100_000, True))
 IDLE = [{"drop": rf"regex \.debug{number}\.[0-9]+$"} for number in range(25)]
@@ -30,18 +30,18 @@ IDLE += [{"rename": rf"regex ^servers{number}\.([^.]+)\.cpu\.", "to": "cpu.$1."}
 # The new names are as long as the old ones, so that they cost as much on their further way.
 CASES = {
     "no rules": [],
-    "no rules again": [],
-    "50 expressions that change no name": IDLE,
-    "the last one renames 1 %": [*IDLE[1:], {"rename": r"regex \.plugin(7)\.", "to": ".module$1."}],
-    "the last one drops all": [*IDLE[1:], {"drop": r"regex ^collectd\."}],
-    "the last one renames all": [*IDLE[1:], {"rename": r"regex ^collectd\.([^.]+)", "to": "machines.${1:upper}"}],
+    "no rules (control)": [],
+    "change no names": IDLE,
+    "rename 1%": [*IDLE[1:], {"rename": r"regex \.plugin(7)\.", "to": ".module$1."}],
+    "drop all": [*IDLE[1:], {"drop": r"regex ^collectd\."}],
+    "rename all": [*IDLE[1:], {"rename": r"regex ^collectd\.([^.]+)", "to": "machines.${1:upper}"}],
 }
 
 
-def lines(series, is_shuffled):
+def lines(series, is_shuffled, count=LINES):
     chance, now = random.Random(1), int(time.time())
     names = [f"collectd.web{number // 100:03}.plugin{number % 100}.gauge-used" for number in range(series)]
-    orders = ((at, chance.sample(names, series) if is_shuffled else names) for at in range(now - LINES // series, now))
+    orders = ((at, chance.sample(names, series) if is_shuffled else names) for at in range(now - count // series, now))
     return "".join(f"{name} {chance.uniform(0, 1000):.2f} {at}\n" for at, order in orders for name in order).encode()
 
 
@@ -105,20 +105,30 @@ class Agent:
         return self.cpu_seconds() - before
 
 
-def main(binary, *others):
-    cases = {name: (binary, rules) for name, rules in CASES.items()} | {f"no rules, {other}": (other, []) for other in others}
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary")
+    parser.add_argument("others", nargs="*", metavar="OTHER_BINARY")
+    parser.add_argument("--rounds", type=int, default=30)
+    options = parser.parse_args()
+
+    cases = {name: (options.binary, rules) for name, rules in CASES.items()} | {f"no rules, {other}": (other, []) for other in options.others}
     server = socket.create_server((HOST, 0))
     threading.Thread(target=graphite, args=(server,), daemon=True).start()
+
+    head = ["CPU seconds per million (ratio), peak memory"]
+    rows = {name: [name] for name in cases}
     for series, is_shuffled in LOADS:
-        print(f"{series:,} series{', shuffled' * is_shuffled}")
+        head.append(f"{series:,} series{', shuffled' * is_shuffled}")
         with contextlib.ExitStack() as stack:
             agents, load = {name: Agent(stack, *case, server.getsockname()[1]) for name, case in cases.items()}, lines(series, is_shuffled)
-            rounds = [{name: agents[name].cost(load) for name in random.sample(list(cases), len(cases))} for _ in range(ROUNDS)]
+            rounds = [{name: agents[name].cost(load) for name in random.sample(list(cases), len(cases))} for _ in range(options.rounds)]
             for name, agent in agents.items():
                 seconds = statistics.median(costs[name] for costs in rounds)
                 ratio = statistics.median(costs[name] / costs["no rules"] for costs in rounds)
-                print(f"| {name} | {seconds:.3f} | {ratio:.3f} | {agent.peak_mib():.0f} |", flush=True)
+                rows[name].append(f"{seconds:.2f} ({ratio:.2f}), {agent.peak_mib():.0f} MiB")
+    print(figures.table("", head, rows.values()))
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

@@ -1,9 +1,7 @@
 #!/usr/bin/env python3
 """Measures how time and memory grow with the mesh, for `docs/benchmarks.md`.
 
-    cargo build --release && tests/benchmarks/scenarios/scale.py target/release/packetboat [--real AGENTS]
-
-It runs each command for 500 and 5,000 agents. Then it starts single nodes of these meshes. Last it asks a mesh
+It runs each command for 500 and 5,000 agents. It starts single nodes of these meshes, and queries a mesh
 of 5,000 agents of which 600 are real, a third is silent, and the others are played by this script. All of it stays on loopback.
 It needs GNU time.
 """
@@ -80,11 +78,16 @@ def run(binary, *words):
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         seconds, user, system, kib = map(float, usage.read().splitlines()[-1].split())
     failed = f"  FAILED: {done.stderr[:200].strip()}" if done.returncode else ""
-    return done.stdout, f"{seconds:6.2f} s {user + system:6.2f} s CPU {kib / MIB:4.0f} MiB{failed}"
+    return done.stdout, f"{seconds:.2f} s ({user + system:.2f} s CPU), {kib / MIB:.0f} MiB{failed}"
 
 
 def show(what, cells):
-    print(f"{what:44}" + " | ".join(f"{cell:30}" for cell in cells), flush=True)
+    print(f"| {what} | {' | '.join(cells)} |", flush=True)
+
+
+def show_head(title):
+    show(title, [f"{agents:,} agents" for agents in SIZES])
+    print("|---" * (len(SIZES) + 1) + "|")
 
 
 def topology_commands(mesh):
@@ -139,7 +142,7 @@ def node_memory(binary, mesh, words):
         for _ in range(3):
             node.send_signal(signal.SIGHUP)
             wait_for(node, "topology reloaded")
-        return f"{seconds:6.2f} s {started:4.1f}/{memory_mib(node, 'RssAnon'):4.1f}/{memory_mib(node, 'VmHWM'):3.0f} MiB"
+        return f"{seconds:.2f} s; {started:.1f} and {memory_mib(node, 'RssAnon'):.1f} MiB; {memory_mib(node, 'VmHWM'):.0f} MiB"
 
 
 class Played:
@@ -220,23 +223,25 @@ def ask(binary, mesh, status, real=0, has_silent=False):
 
 def commands(options, folder):
     binary, meshes = options.binary, [Mesh(folder, agents) for agents in SIZES]
-    show("agents", [f"{agents:6}" for agents in SIZES])
+    show_head("command")
     tables = [topology_commands(mesh) for mesh in meshes]
     for what in tables[0]:
         show(f"topology {what}", [run(binary, "topology", *table[what])[1] for table in tables])
-    print("time to start; own memory at the start / after three reloads / peak of all memory")
-    consumer = ["consumer", "writer", "--dead-letters", folder / "dead-letters"]
-    for what, words in {"agent": ["agent", f"agent-{HUBS}"], "hub": ["agent", "agent-0"], "consumer": consumer}.items():
-        show(what, [node_memory(binary, mesh, words) for mesh in meshes])
     status = real_status(binary, meshes[0])
-    for how, has_silent in (("all answer", False), ("a third is silent", True)):
+    for how, has_silent in (("all nodes reachable", False), ("a third unreachable", True)):
         costs = [ask(binary, mesh, status, has_silent=has_silent) for mesh in meshes]
         for what, cells in zip(["status -t", "audit"], zip(*costs, strict=True), strict=True):
             show(f"{what}, {how}", cells)
     if options.real:
         costs = ask(binary, meshes[-1], status, options.real, has_silent=True)
         for what, cost in zip(["status -t", "audit"], costs, strict=True):
-            show(f"{what}, also {options.real} real ones", ["", cost])
+            show(f"{what}, also {options.real} real agents", ["–", cost])
+
+    print()
+    show_head("startup time; private memory before and after three reloads; peak memory")
+    consumer = ["consumer", "writer", "--dead-letters", folder / "dead-letters"]
+    for what, words in {"agent": ["agent", f"agent-{HUBS}"], "hub": ["agent", "agent-0"], "consumer": consumer}.items():
+        show(what, [node_memory(binary, mesh, words) for mesh in meshes])
 
 
 def main():

@@ -18,6 +18,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import figures
 import fleet
 from everyday import HOST, PACKETBOAT, WAIT_SECONDS, FarEnd, Port, Proxy
 from rabbitmq import RabbitMq, Server, start_epmd
@@ -25,6 +26,13 @@ from rabbitmq import RabbitMq, Server, start_epmd
 LINES_PER_MESSAGE = 500
 # The producer sends this many messages ahead of their receipts.
 WINDOW = 200
+MEASUREMENTS = [
+    "metrics per second, end to end",
+    "CPU seconds per million at the site",
+    "CPU seconds per million at the EU broker",
+    "peak memory at the site, MiB",
+    "bytes per metric on the WAN",
+]
 
 
 class Graphite(FarEnd):
@@ -38,11 +46,11 @@ class Graphite(FarEnd):
 class Node(Server):
     program = "Packetboat"
 
-    def __init__(self, folder, queue, name, broker, graphite):
+    def __init__(self, folder, queue, name, broker, graphite, encoding):
         """The agent `us` or a consumer. Each has its own topology file, because only the agent uses the proxy."""
         super().__init__(folder, f"{queue}-{name}", broker)
         ports = {node: Port() for node in ("us", "c1", "c2")}
-        agent = {"listen": {"stomp": str(ports["us"])}, "spool": {"dir": str(self.data)}, "forward": {"to": "eu", "encoding": "zstd"}}
+        agent = {"listen": {"stomp": str(ports["us"])}, "spool": {"dir": str(self.data)}, "forward": {"to": "eu", "encoding": encoding}}
         mesh = {
             "mesh": queue,
             "queue": f"/queue/{queue}",
@@ -73,7 +81,7 @@ async def produce(port, queue, bodies, messages):
 
 
 async def run(queue, site, eu, graphite, bodies, messages):
-    """Returns one row of the table."""
+    """Returns the values of `MEASUREMENTS`."""
     lines = messages * LINES_PER_MESSAGE
     expected, began, before = graphite.lines + lines, time.monotonic(), [site.used(), eu.used()]
     await produce(site.input, queue, bodies, messages)
@@ -99,26 +107,28 @@ async def measure(options, stack):
     eu = await start(RabbitMq(folder, "eu", None, epmd))
     eu.far_end = graphite
     sites = {
-        "agent": await start(Node(folder, "agent", "us", await Proxy(eu.input).open(), graphite)),
+        "agent": await start(Node(folder, "agent", "us", await Proxy(eu.input).open(), graphite, options.encoding)),
         "shovel": await start(RabbitMq(folder, "us", await Proxy(eu.amqp).open(), epmd)),
     }
     for queue, name in itertools.product(sites, ("c1", "c2")):
-        await start(Node(folder, queue, name, eu.input, graphite))
+        await start(Node(folder, queue, name, eu.input, graphite, options.encoding))
     lines = (line for sender in fleet.senders("collectd", 20_000) for line in sender.report(time.time()))
     bodies = [b"".join(body) for body in zip(*[lines] * LINES_PER_MESSAGE)]
     rows = {queue: [] for queue in sites}
     for _, (queue, site) in itertools.product(range(options.runs), sites.items()):
         rows[queue].append(await run(queue, site, eu, graphite, bodies, options.metrics // LINES_PER_MESSAGE))
-    print("| site | metrics per second | site CPU seconds per million | EU broker CPU | site peak memory, MiB | WAN bytes per metric |")
-    print("|---|---|---|---|---|---|")
-    for queue, runs in rows.items():
-        print("| {} | {:,.0f} | {:.2f} | {:.2f} | {:.0f} | {:.1f} |".format(queue, *map(statistics.median, zip(*runs))))
+
+    medians = []
+    for index, name in enumerate(MEASUREMENTS):
+        medians.append([name, *(statistics.median(values[index] for values in runs) for runs in rows.values())])
+    print(figures.table("", ["", f"Packetboat agent, `{options.encoding}`", "RabbitMQ with a shovel"], medians))
 
 
 async def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--metrics", type=int, default=5_000_000, help="per run")
     parser.add_argument("--runs", type=int, default=5)
+    parser.add_argument("--encoding", choices=["columnar", "zstd", "plain"], default="columnar")
     with contextlib.ExitStack() as stack:
         await measure(parser.parse_args(), stack)
 

@@ -17,7 +17,9 @@ use zstd::zstd_safe::DParameter;
 use crate::clock::TimeRange;
 use crate::remote_write::{self, LineConversionOmissions, MalformedProtobufError, RemoteWriteChunk};
 
-pub use crate::sizes::{MAX_BATCH_LINES, MAX_BATCH_PARTS, MAX_BATCH_RAW_BYTES, MAX_LINE_BYTES};
+pub use crate::sizes::{
+    MAX_BATCH_LINES, MAX_BATCH_PARTS, MAX_BATCH_RAW_BYTES, MAX_COLUMNAR_RAW_BYTES, MAX_LINE_BYTES,
+};
 pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt, SendSeq};
 
 /// The fixed overhead in a batch's weight. It approximates the batch's bookkeeping memory or frame headers.
@@ -246,6 +248,14 @@ impl Batch {
         self.parts.iter().map(|part| part.raw_bytes as usize).sum()
     }
 
+    /// The approximate memory that its parts use. A body is small compared with its cached content.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.parts
+            .iter()
+            .map(|part| part.plain.as_ref().unwrap_or(&part.body).len())
+            .sum()
+    }
+
     /// Its size in bytes for flow control. Windows never count batches, because most contain only a few lines.
     pub fn weight(&self) -> usize {
         self.raw_bytes() + BATCH_OVERHEAD_BYTES
@@ -254,23 +264,25 @@ impl Batch {
     /// Appends the parts of `next` if the sequence numbers are consecutive and both batches fit in one SEND. Returns
     /// whether it did.
     pub fn try_merge(&mut self, next: &Self) -> bool {
+        // A request chunk is always the only part of its batch.
+        self.encoding != BatchEncoding::Request && self.try_merge_up_to(next, MAX_BATCH_RAW_BYTES)
+    }
+
+    /// Like [`Self::try_merge`], but up to `max_raw_bytes`, and also for request chunks. The result may exceed the
+    /// limits of a batch, and must then only be encoded as a columnar message.
+    pub(crate) fn try_merge_up_to(&mut self, next: &Self, max_raw_bytes: usize) -> bool {
         let is_consecutive = match (self.parts.last(), next.parts.first()) {
             (Some(last), Some(first)) => last.seq.checked_add(1) == Some(first.seq),
             _ => false,
         };
         let has_same_origin = self.origin.is_some() && self.origin == next.origin;
-        if !is_consecutive || !has_same_origin {
-            return false;
-        }
-
-        // A request chunk is always the only part of its batch.
-        if self.encoding != next.encoding || self.encoding == BatchEncoding::Request {
+        if !is_consecutive || !has_same_origin || self.encoding != next.encoding {
             return false;
         }
 
         let total_parts = self.parts.len() + next.parts.len();
         let total_bytes = self.raw_bytes() + next.raw_bytes();
-        if total_parts > MAX_BATCH_PARTS || total_bytes > MAX_BATCH_RAW_BYTES {
+        if total_parts > MAX_BATCH_PARTS || total_bytes > max_raw_bytes {
             return false;
         }
 
@@ -345,13 +357,8 @@ impl Batch {
     /// Decodes and caches the parts, so the sink does not have to. Decoding errors are left for the sink to report.
     pub fn cache_plain_content(&mut self) {
         for part in &mut self.parts {
-            if part.plain_content(self.encoding).is_some() {
-                continue;
-            }
-
-            let mut content = Vec::with_capacity(part.raw_bytes as usize);
-            if decode_zstd(part, self.encoding, ZstdFrameTrust::Verified, &mut content).is_ok() {
-                part.plain = Some(content.into());
+            if part.plain_content(self.encoding).is_none() {
+                part.plain = part.decode_content(self.encoding).ok();
             }
         }
     }
@@ -365,6 +372,17 @@ impl Batch {
 }
 
 impl BatchPart {
+    /// Returns its content, which is decoded unless it is cached.
+    pub(crate) fn decode_content(&self, encoding: BatchEncoding) -> Result<Bytes, BatchDecodeError> {
+        if let Some(content) = self.plain_content(encoding) {
+            return Ok(content.clone());
+        }
+
+        let mut content = Vec::with_capacity(self.raw_bytes as usize);
+        decode_zstd(self, encoding, ZstdFrameTrust::Verified, &mut content)?;
+        Ok(content.into())
+    }
+
     /// Its content; `None` if that must be decoded first.
     pub(crate) fn plain_content(&self, encoding: BatchEncoding) -> Option<&Bytes> {
         match encoding {

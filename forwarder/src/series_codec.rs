@@ -5,8 +5,9 @@
 //! its input into `record`s, one per metric, and distributes their fields over the `columns` of a chunk. zstd then
 //! compresses each column. Lines and remote write chunks compress well, and any other input also round-trips exactly.
 //!
-//! A connection keeps one dictionary for its lifetime. Spools store this encoding in blocks, each with its own
-//! dictionary, so the format must not change. `docs/internals/formats.md` describes it.
+//! A connection keeps one dictionary for its lifetime, and a columnar message to a broker has none. Spools store this
+//! encoding in blocks, each with its own dictionary, so the format must not change. `docs/internals/formats.md`
+//! describes it.
 
 mod columns;
 mod decimal;

@@ -1,11 +1,12 @@
 //! The wire format for batches between nodes: the `packetboat-*` headers and the body.
 //!
-//! This module is independent of the transport, and treats headers as name-value pairs. A body has one of three forms:
+//! This module is independent of the transport, and treats headers as name-value pairs. A body has one of four forms:
 //! - plain: the lines of all parts, joined by LF, without a final LF. Consumers that write each body into
 //!   Graphite's socket depend on this.
 //! - zstd: the stored zstd frames of the parts, concatenated.
 //! - series: the decoded content of all parts. It is sent in an [encoded frame](crate::stomp::compression), which compresses
 //!   it and carries the checksum. The receiver recompresses the parts.
+//! - columnar: several batches for a broker, encoded together. See the `columnar` module.
 //!
 //! A remote write chunk is sent as stored, with wire version 2, if the receiver supports that. Other receivers get it
 //! as lines, with its sender in the `packetboat-sender` header.
@@ -22,9 +23,11 @@ use topology::model;
 use crate::batch::crc::crc32c;
 use crate::batch::{Batch, BatchDecodeError, BatchEncoding, BatchOrigin, Lane, MAX_BATCH_RAW_BYTES};
 use crate::remote_write::{self, LineConversionOmissions, RemoteWriteSenderInfo};
+use crate::series_codec::SeriesDecodeError;
 
 mod ack;
 mod capabilities;
+mod columnar;
 mod cpu_budget;
 mod decode;
 mod other_meshes;
@@ -35,7 +38,7 @@ mod watermark;
 pub(crate) use ack::ACK_REQUEST_HEADER;
 pub use ack::{BrokerMessageEnvelope, EndToEndAckRequest};
 pub use capabilities::{CAPABILITIES_HEADER, LOCAL_CAPABILITIES, PeerCapabilities};
-pub use decode::{DecodedWireBatch, decode};
+pub use decode::{DecodedWireBatch, decode, decode_message};
 pub use other_meshes::ForeignMeshLogger;
 pub use sender_status::{MAX_HEALTH_REPORT_BYTES, OwnStatusFeed, SenderBacklog, SenderStatus};
 pub(crate) use watermark::SEND_SEQ_HEADER;
@@ -48,6 +51,9 @@ pub use watermark::{
 pub const WIRE_VERSION: &str = "1";
 /// The wire version for a body that is a remote write chunk.
 const REQUEST_WIRE_VERSION: &str = "2";
+/// The wire version for a columnar body. Nodes that cannot read a version leave its messages in the queue.
+const COLUMNAR_WIRE_VERSION: &str = "3";
+const COLUMNAR_ENCODING: &str = "columnar";
 /// The encoding name for a remote write chunk. Nodes advertise support under the same name.
 pub const REMOTE_WRITE_ENCODING: &str = "remote-write";
 const SENDER_HEADER: &str = "packetboat-sender";
@@ -88,7 +94,7 @@ const MAX_BATCH_HEADERS: usize = 8 + 7;
 pub struct WireEncodedBatch {
     /// The headers to send with the body.
     pub headers: Vec<(&'static str, String)>,
-    /// The lines, plain or as zstd frames.
+    /// The encoded content of all parts.
     pub body: Bytes,
     /// The remote write data that was omitted from the body.
     pub omitted: LineConversionOmissions,
@@ -121,6 +127,9 @@ pub enum WireDecodeError {
     /// The headers and the body do not agree.
     #[error("{0}")]
     Inconsistent(String),
+    /// A columnar body could not be decoded.
+    #[error("the columnar body is invalid: {0}")]
+    Columnar(#[from] SeriesDecodeError),
     /// A part could not be decoded.
     #[error(transparent)]
     Decode(#[from] BatchDecodeError),
@@ -134,13 +143,19 @@ fn describe_bad_value(value: Option<&str>) -> String {
 }
 
 /// Encodes `batch` as `node` of `mesh` sends it over a link with `link_encoding`. A batch without an origin
-/// gets no `packetboat-*` headers. A batch that is stored plain is sent plain.
+/// gets no `packetboat-*` headers. On a zstd link, a batch that is stored plain is sent plain.
 pub fn encode(
     batch: &Batch,
     mesh: &str,
     node: &str,
     link_encoding: model::LinkEncoding,
 ) -> Result<WireEncodedBatch, BatchDecodeError> {
+    if link_encoding == model::LinkEncoding::Columnar
+        && let Some(origin) = &batch.origin
+    {
+        return encode_columnar(batch, origin, mesh, node);
+    }
+
     let has_origin = batch.origin.is_some();
     let is_request = batch.encoding == BatchEncoding::Request;
     let can_send_request = link_encoding == model::LinkEncoding::RemoteWrite && has_origin;
@@ -158,6 +173,7 @@ pub fn encode(
 
     let mut headers = Vec::with_capacity(MAX_BATCH_HEADERS);
     if let Some(origin) = &batch.origin {
+        headers.push((WIRE_VERSION_HEADER, wire_version(batch).to_owned()));
         push_identity_headers(batch, origin, mesh, node, &mut headers);
         headers.push((CRC_HEADER, format!("{:08x}", crc32c(&body))));
 
@@ -202,6 +218,7 @@ pub fn encode_for_series_codec(
     batch.append_content(&mut content)?;
 
     let mut headers = Vec::with_capacity(MAX_BATCH_HEADERS);
+    headers.push((WIRE_VERSION_HEADER, wire_version(batch).to_owned()));
     push_identity_headers(batch, origin, mesh, node, &mut headers);
     if batch.parts.len() > 1 {
         headers.push((PARTS_HEADER, parts::format_parts_header(&batch.parts)));
@@ -214,6 +231,26 @@ pub fn encode_for_series_codec(
         omitted: LineConversionOmissions::default(),
         needs_encoded_frame: true,
     })
+}
+
+fn encode_columnar(
+    batch: &Batch,
+    origin: &BatchOrigin,
+    mesh: &str,
+    node: &str,
+) -> Result<WireEncodedBatch, BatchDecodeError> {
+    let body = columnar::encode_body(batch)?;
+
+    let mut headers = Vec::with_capacity(MAX_BATCH_HEADERS);
+    headers.push((WIRE_VERSION_HEADER, COLUMNAR_WIRE_VERSION.to_owned()));
+    push_identity_headers(batch, origin, mesh, node, &mut headers);
+    headers.push((CRC_HEADER, format!("{:08x}", crc32c(&body))));
+    if batch.parts.len() > 1 {
+        headers.push((PARTS_HEADER, parts::format_parts_header(&batch.parts)));
+    }
+    headers.push((CONTENT_ENCODING_HEADER, COLUMNAR_ENCODING.to_owned()));
+
+    Ok(WireEncodedBatch { headers, body, ..WireEncodedBatch::default() })
 }
 
 /// Encodes a remote write chunk as lines.
@@ -246,6 +283,14 @@ fn encode_as_lines(
     })
 }
 
+/// The oldest wire version that can carry `batch` in its stored form.
+fn wire_version(batch: &Batch) -> &'static str {
+    match batch.encoding {
+        BatchEncoding::Plain | BatchEncoding::Zstd => WIRE_VERSION,
+        BatchEncoding::Request => REQUEST_WIRE_VERSION,
+    }
+}
+
 /// Appends the headers that identify `batch`, and the header that states its urgency.
 fn push_identity_headers(
     batch: &Batch,
@@ -254,16 +299,10 @@ fn push_identity_headers(
     node: &str,
     headers: &mut Vec<(&'static str, String)>,
 ) {
-    let version = if batch.encoding == BatchEncoding::Request {
-        REQUEST_WIRE_VERSION
-    } else {
-        WIRE_VERSION
-    };
     let first_seq = batch.parts.first().map_or(0, |part| part.seq);
     let last_seq = batch.parts.last().map_or(0, |part| part.seq);
 
     headers.extend([
-        (WIRE_VERSION_HEADER, version.to_owned()),
         (MESH_HEADER, mesh.to_owned()),
         (ORIGIN_HEADER, origin.node.to_string()),
         (EPOCH_HEADER, origin.epoch.to_string()),

@@ -154,7 +154,7 @@ agents:
       #passcode_file: /etc/packetboat/branch.passcode
       #tls: { ca: /etc/packetboat/ca.pem }
       #proxy: http://proxy.example.net:3128 # or socks5://
-      #encoding: zstd # the default for agents. Use it with a broker only if all consumers are Packetboat nodes
+      #encoding: columnar # compresses a link to a broker. Use it only if all consumers are Packetboat nodes
       # After an outage, a link prioritizes fresh metrics and drains the backlog in parallel. `fresh_first: false`
       # preserves strict order. `max_rate` limits the combined rate. `max_age` drops metrics that have been queued for
       # longer. These keys are available under every `forward`.

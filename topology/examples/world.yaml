@@ -51,7 +51,7 @@ agents:
       - name: world
         to: eu
         match: world.**
-        encoding: zstd              # all consumers of `eu` are Packetboat consumers
+        encoding: columnar          # all consumers of `eu` are Packetboat consumers
         # This broker has a separate user for agents in other regions.
         login: packetboat-us
         passcode_file: /etc/packetboat/eu-from-us.passcode
@@ -66,7 +66,7 @@ agents:
     open: true
     listen: { stomp: "[::]:61613", graphite: "[::]:2003", http: "[::]:9613" }
     spool: { dir: /srv/packetboat/eu-central, max_size: 40GiB }
-    forward: { to: eu, encoding: zstd }
+    forward: { to: eu, encoding: columnar }
 
   ap-south:
     <<: *agent
@@ -78,7 +78,7 @@ agents:
       - name: world
         to: eu
         match: [world.**]
-        encoding: zstd
+        encoding: columnar
         max_size: 4GiB              # this link may use less than half of the spool
         when_full: drop_oldest
 

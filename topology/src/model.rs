@@ -477,6 +477,9 @@ pub enum LinkEncoding {
     /// Like `Zstd`, but remote write requests are not converted to lines. Releases up to `4ca7728` leave such messages
     /// in the broker.
     RemoteWrite,
+    /// Like `RemoteWrite`, but several batches are compressed together, column by column. Releases before 0.4.0 leave such
+    /// messages in the broker.
+    Columnar,
 }
 
 /// A process that reads a queue from a broker or agent and writes the metrics to a database.

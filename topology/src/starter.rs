@@ -277,7 +277,7 @@ agents:
     fn render_forward(&self, local_host: StarterTopologyHost<'_>) -> String {
         let mut forward = match self.next_hop.protocol {
             NextHopProtocol::Stomp if self.consumer_database.is_some() => format!(
-                "      to: {BROKER_NAME}\n      encoding: zstd # use `plain` if programs other than Packetboat read the \
+                "      to: {BROKER_NAME}\n      encoding: columnar # use `plain` if programs other than Packetboat read the \
                  queue\n"
             ),
             NextHopProtocol::Stomp => format!("      to: {BROKER_NAME}\n"),
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_gets_zstd_only_if_its_reader_is_known() {
+    fn a_broker_gets_columnar_messages_only_if_its_reader_is_known() {
         let encoding = |consumer| {
             render_and_parse(&StarterTopologyOptions {
                 consumer_database: consumer,
@@ -444,7 +444,7 @@ mod tests {
         };
 
         assert_eq!(encoding(None), LinkEncoding::Plain);
-        assert_eq!(encoding(StarterNextHop::parse_database("g").ok()), LinkEncoding::Zstd);
+        assert_eq!(encoding(StarterNextHop::parse_database("g").ok()), LinkEncoding::Columnar);
     }
 
     #[test]

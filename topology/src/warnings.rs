@@ -58,8 +58,8 @@ impl Mesh {
         hints
     }
 
-    /// Finds links to a broker that default to plain lines although all known consumers support zstd. A link that
-    /// carries remote write requests gets a warning instead, which recommends another encoding.
+    /// Finds links to a broker that default to plain lines although all known readers are Packetboat nodes. A link
+    /// that carries remote write requests gets a warning instead.
     fn uncompressed_link_hints(&self) -> Vec<TopologyDiagnostic> {
         let write_paths = RemoteWritePathNodes::new(self);
         let link_graph = LinkGraph::from_mesh(self);
@@ -76,10 +76,10 @@ impl Mesh {
                 }
 
                 let message = format!(
-                    "`{}` sends plain lines, and zstd would cut traffic by more than half",
+                    "`{}` sends plain lines, and compression would cut traffic by more than half",
                     link.name
                 );
-                let fix = "set `encoding: zstd`, or `encoding: plain` if programs other than Packetboat read its metrics";
+                let fix = "set `encoding: columnar`, or `encoding: plain` if programs other than Packetboat read its metrics";
                 hints.push(TopologyDiagnostic::for_key(
                     format!("agents.{}.forward", agent.name),
                     message,
@@ -208,12 +208,12 @@ fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
             let carries_only_lines = match link.encoding {
                 LinkEncoding::Plain => true,
                 LinkEncoding::Zstd => !link.upstream.is_agent(),
-                LinkEncoding::RemoteWrite => false,
+                LinkEncoding::RemoteWrite | LinkEncoding::Columnar => false,
             };
             if carries_only_lines {
                 let message =
                     format!("`{name}` carries only lines, without native histograms, exemplars and metadata");
-                let fix = "set `encoding: remote_write` after upgrading all nodes that read its metrics";
+                let fix = "set `encoding: columnar` after upgrading all nodes that read its metrics";
                 warnings.push(TopologyDiagnostic::for_key(path("forward"), message, fix));
             }
         }
@@ -395,8 +395,8 @@ consumers: {{ db: {{ {reader}, to: 'prometheus+http://db' }} }}"
                 .collect::<Vec<_>>()
         };
 
-        assert_eq!(suggestions("post", "to: eu", "from: eu"), ["encoding: zstd"]);
-        assert_eq!(suggestions("remote_write", "to: eu", "from: eu"), ["encoding: remote_write"]);
+        assert_eq!(suggestions("post", "to: eu", "from: eu"), ["encoding: columnar"]);
+        assert_eq!(suggestions("remote_write", "to: eu", "from: eu"), ["encoding: columnar"]);
 
         for (link, reader) in [
             ("to: eu, encoding: zstd", "from: eu"),

@@ -17,6 +17,7 @@
 //! the agent's runs. A run is one start of a link. Its ID is 128 random bits, which only the readers of the data queue
 //! see.
 
+mod columnar;
 pub(crate) mod receiver;
 pub(crate) mod replier;
 pub(crate) mod reply;
@@ -34,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::columnar::ReaderColumnarSupport;
 use self::reply::AckReply;
 use self::window::{AckWindow, ReaderAckProgress};
 
@@ -95,6 +97,7 @@ pub(crate) struct ReplyQueueRejection {
 struct LinkAckState {
     /// The readers in the topology, each with the time of its last reply.
     readers: BTreeMap<String, Option<Instant>>,
+    columnar_support: ReaderColumnarSupport,
     /// The current run, once the link has started.
     run: Option<Epoch>,
     window: AckWindow,
@@ -186,6 +189,8 @@ impl LinkAckState {
             None => return,
         }
 
+        self.columnar_support
+            .on_reply(&reply.reader, reply.reads_columnar, now);
         if reply.wants_watermark {
             self.is_watermark_wanted = true;
         }

@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
 
-use crate::delivery::acks::source::{AckPacedSource, EndToEndAckLink};
+use crate::delivery::acks::source::{AckPacedSource, EndToEndAckLink, LaneAckRequester};
 use crate::delivery::replay::observer::GraphiteRestartObserver;
 use crate::ingest::intake::Intake;
 use crate::links::failover::{FailoverConnector, StompDialer, TcpStompDialer};
@@ -181,12 +181,20 @@ impl BacklogSendTask {
                 OutgoingWatermarkFeed::default()
             },
             send_seqs,
-            acks: self
-                .acks
-                .clone()
-                .map(|acks| Arc::new(acks) as Arc<dyn EndToEndAckRequester>),
+            acks: self.ack_requester(lane),
             batch_sent: Arc::default(),
         }
+    }
+
+    fn ack_requester(&self, uplink_lane: Lane) -> Option<Arc<dyn EndToEndAckRequester>> {
+        let link = self.acks.clone()?;
+        // With strict ordering, all batches are leased from the backlog lane.
+        let lane = if self.link.pacing.fresh_first {
+            uplink_lane
+        } else {
+            Lane::Backlog
+        };
+        Some(Arc::new(LaneAckRequester { link, lane }))
     }
 
     /// Sends each lane over its own uplink. The backlog lane is connected only while there is a backlog. With strict

@@ -19,8 +19,8 @@ use crate::links::failover::{FailoverConnector, StompDialer};
 pub(crate) const INITIAL_PREFETCH: u16 = 128;
 /// The maximum prefetch. With a lower limit, receipt latency would cap the throughput of small messages.
 pub(crate) const MAX_PREFETCH: u16 = 16 * 1024;
-/// The approximate number of lines in a 64 KiB batch.
-const LINES_PER_FULL_BATCH: u64 = 1500;
+/// The approximate number of lines in the largest message of a link that is not paced by its readers.
+const LINES_PER_FULL_MESSAGE: u64 = 3000;
 
 /// Connects to a broker or an agent and subscribes to a queue.
 pub(crate) struct SubscriptionConnector<D> {
@@ -126,8 +126,8 @@ fn prefetch_for_rate(max_rate: Option<u32>, default_prefetch: u16) -> u16 {
     };
 
     let lines_in_half_timeout = u64::from(lines_per_second) * UNACKED_MESSAGE_TIMEOUT.as_secs() / 2;
-    match u16::try_from(lines_in_half_timeout / LINES_PER_FULL_BATCH) {
-        Ok(batches) => batches.clamp(1, default_prefetch),
+    match u16::try_from(lines_in_half_timeout / LINES_PER_FULL_MESSAGE) {
+        Ok(messages) => messages.clamp(1, default_prefetch),
         Err(_) => default_prefetch,
     }
 }

@@ -152,7 +152,12 @@ fn random_settings(rng: &mut Rng, has_acks: bool) -> DeploymentSettings {
         is_redundant: false,
         can_query_competitors: !has_acks,
         link_keys: rng
-            .choice(["", "encoding: zstd", "hold: { for: 10m }", "fresh_first: false"])
+            .choice([
+                "",
+                "encoding: columnar",
+                "encoding: zstd, hold: { for: 10m }",
+                "encoding: columnar, fresh_first: false",
+            ])
             .unwrap(),
         site_rate: rng.choice([0, 1, 50, 50]).unwrap(),
         graphite_rate: rng.choice([300, 2000, 100_000]).unwrap(),

@@ -116,6 +116,12 @@ impl SeriesEncoder {
     /// Returns the opcode bits, and the index of the series unless it does not fit in the dictionary.
     #[inline]
     fn encode_series_reference(&mut self, name: SeriesDictionaryKey<'_>) -> (u8, Option<u32>) {
+        let has_dictionary = self.dictionary.len() > 0 || self.dictionary.free_bytes > 0;
+        if !has_dictionary {
+            self.encode_name_delta(name);
+            return (op::UNCACHED_SERIES, None);
+        }
+
         let successor = self.dictionary.predicted_successor();
         let next_index = self.dictionary.index_after_previous();
         let hash = self.hasher.hash_one(name);

@@ -1,5 +1,5 @@
-//! The STOMP sink. Each SEND is persistent, and only its own RECEIPT confirms it. Brokers have a per-message cost, so
-//! small batches with consecutive sequence numbers are combined into one SEND for them.
+//! The STOMP sink. Each SEND is persistent, and only its own RECEIPT confirms it. A SEND to a broker may combine
+//! several batches.
 //!
 //! This sink does not retry. Once the session has closed, dropping the sink releases its leases.
 
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use topology::model;
 
-use crate::batch::{Batch, Lane, Lease, MAX_BATCH_RAW_BYTES, Receipt};
+use crate::batch::{Batch, Lane, Lease, MAX_COLUMNAR_RAW_BYTES, Receipt};
 use crate::connect::SendProgressCallback;
 use crate::link_error::ClassifyLinkError as _;
 use crate::sink::{Sink, SinkError, SinkEvent};
@@ -25,11 +25,13 @@ use crate::window::AckLatencySample;
 use crate::wire::{
     self, EndToEndAckRequest, OutgoingWatermarkFeed, OwnStatusFeed, SendSeq, SendSeqCounter, WireEncodedBatch,
 };
+use coalescing::CoalescingSend;
 use declarations::QueueRedeclarer;
 use watermarks::WatermarkTrigger;
 pub use watermarks::{HEARTBEAT_CHECK_INTERVAL, PROBE_MESSAGES, probe_with_empty_watermarks};
 pub use window::StompSendWindow;
 
+mod coalescing;
 mod declarations;
 pub mod queue;
 mod watermarks;
@@ -45,8 +47,8 @@ const OVERTAKEN_SEND_TIMEOUT: Duration = Duration::from_secs(60);
 const ANYCAST_HEADER: (&str, &str) = ("destination-type", "ANYCAST");
 /// `send` returns once at most this many bytes are waiting to be written, so several full batches can share one write.
 const MAX_QUEUED_BYTES: usize = 256 * 1024;
-/// A SEND is flushed once it is half full.
-const FLUSH_THRESHOLD_BYTES: usize = MAX_BATCH_RAW_BYTES / 2;
+/// The size of columnar messages without end-to-end acknowledgements, where the readers' speed is unknown.
+const UNPACED_COLUMNAR_RAW_BYTES: usize = MAX_COLUMNAR_RAW_BYTES / 2;
 
 /// Decides what a session requests from the nodes that read its broker queue.
 pub trait EndToEndAckRequester: fmt::Debug + Send + Sync {
@@ -56,6 +58,9 @@ pub trait EndToEndAckRequester: fmt::Debug + Send + Sync {
     /// The lane of each heartbeat to send now. Called for each new watermark, and every [`HEARTBEAT_CHECK_INTERVAL`] in
     /// between.
     fn take_due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane>;
+
+    /// The raw size of a columnar message that suits the readers' speed, or `None` if a reader may be unable to decode it.
+    fn columnar_message_bytes(&self) -> Option<usize>;
 }
 
 /// The destination, the headers and the limits of a sink.
@@ -96,13 +101,6 @@ pub struct StompSinkSettings {
 pub const DEFAULT_WINDOW_BYTES: usize = 4 * 1024 * 1024;
 /// The default [`StompSinkSettings::receipt_timeout`].
 pub const DEFAULT_RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A SEND to which more batches may be added.
-struct CoalescingSendFrame {
-    /// Contains the parts of all `leases`.
-    batch: Batch,
-    leases: Vec<Lease>,
-}
 
 /// A SEND that is awaiting its receipt.
 struct InFlightSend {
@@ -145,7 +143,7 @@ pub struct StompSink<S> {
     uses_series_codec: bool,
     redeclarer: Option<QueueRedeclarer>,
     /// The next SEND. [`Sink::next_event`] flushes it, so it is delayed only while the pump has more batches ready.
-    unflushed_send: Option<CoalescingSendFrame>,
+    unflushed_send: Option<CoalescingSend>,
     /// Keyed by the number in the `receipt` header.
     in_flight: BTreeMap<u64, InFlightSend>,
     in_flight_bytes: usize,
@@ -189,6 +187,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             } else {
                 model::LinkEncoding::Zstd
             };
+        }
+        // An agent accepts only one batch per SEND, even if the topology lists it as a broker.
+        if settings.encoding == model::LinkEncoding::Columnar && upstream.is_packetboat_node() {
+            settings.encoding = model::LinkEncoding::RemoteWrite;
         }
         if settings.is_agent && !upstream.accepts_encoding(wire::WATERMARK_CAPABILITY) {
             settings.watermarks = OutgoingWatermarkFeed::default();
@@ -245,39 +247,52 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Adds a lease to the next SEND, or flushes that SEND and starts another.
     fn add_to_unflushed_send(&mut self, lease: Lease) {
         if let Some(send) = &mut self.unflushed_send
-            && send.batch.try_merge(lease.batch())
+            && send.try_merge(lease.batch())
         {
             send.leases.push(lease);
         } else {
             self.flush_send();
-            self.unflushed_send =
-                Some(CoalescingSendFrame { batch: lease.batch().clone(), leases: vec![lease] });
+            self.unflushed_send = Some(self.start_send(lease));
         }
 
         // An agent gets one lease per SEND, because it accepts or rejects a SEND as a whole.
-        let should_flush = self.settings.is_agent
-            || self
-                .unflushed_send
-                .as_ref()
-                .is_some_and(|send| send.batch.raw_bytes() > FLUSH_THRESHOLD_BYTES);
-        if should_flush {
+        let is_full = self.unflushed_send.as_ref().is_some_and(CoalescingSend::is_full);
+        if self.settings.is_agent || is_full {
             self.flush_send();
         }
     }
 
-    fn flush_send(&mut self) {
-        if let Some(CoalescingSendFrame { batch, leases }) = self.unflushed_send.take() {
-            self.encode_and_send(&batch, leases);
+    /// Chooses the encoding and the size limit of the SEND that starts with `lease`.
+    fn start_send(&self, lease: Lease) -> CoalescingSend {
+        let StompSinkSettings { encoding, acks, window, .. } = &self.settings;
+        if *encoding != model::LinkEncoding::Columnar {
+            return CoalescingSend::new(lease, *encoding);
+        }
+
+        let reader_limit = match acks {
+            Some(acks) => acks.columnar_message_bytes(),
+            None => Some(UNPACED_COLUMNAR_RAW_BYTES),
+        };
+        match reader_limit {
+            // On a slow path, a message larger than the window would delay fresh metrics.
+            Some(max_bytes) => CoalescingSend::columnar(lease, max_bytes.min(window.limit_bytes())),
+            None => CoalescingSend::new(lease, model::LinkEncoding::RemoteWrite),
         }
     }
 
-    /// Sends `batch`, which contains the parts of `leases`.
-    fn encode_and_send(&mut self, batch: &Batch, leases: Vec<Lease>) {
-        let StompSinkSettings { mesh, node, encoding, .. } = &self.settings;
+    fn flush_send(&mut self) {
+        if let Some(send) = self.unflushed_send.take() {
+            self.encode_and_send(send);
+        }
+    }
+
+    fn encode_and_send(&mut self, send: CoalescingSend) {
+        let CoalescingSend { batch, leases, encoding, .. } = send;
+        let StompSinkSettings { mesh, node, .. } = &self.settings;
         let result = if self.uses_series_codec {
-            wire::encode_for_series_codec(batch, mesh, node)
+            wire::encode_for_series_codec(&batch, mesh, node)
         } else {
-            wire::encode(batch, mesh, node, *encoding)
+            wire::encode(&batch, mesh, node, encoding)
         };
         let mut message = match result {
             Ok(message) => message,
@@ -301,7 +316,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             message.headers.push((wire::ACK_REQUEST_HEADER, request.to_string()));
         }
 
-        self.send_and_track(batch, leases, &message, send_seq);
+        self.send_and_track(&batch, leases, &message, send_seq);
     }
 
     /// Handles a rejection. It counts only if the lease was sent alone; combined leases are resent individually.
@@ -313,8 +328,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
         tracing::debug!(batches = leases.len(), "a combined SEND failed; resending its batches individually");
         for lease in leases {
-            let batch = lease.batch().clone();
-            self.encode_and_send(&batch, vec![lease]);
+            self.encode_and_send(self.start_send(lease));
         }
     }
 
@@ -560,10 +574,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
     }
 
     fn has_capacity(&self) -> bool {
-        let next_weight = self
-            .unflushed_send
-            .as_ref()
-            .map_or(0, |send| total_weight(&send.leases));
+        // A columnar SEND may fill up beyond the window. Otherwise each small opening would produce a small message.
+        let next_weight = match &self.unflushed_send {
+            Some(send) if send.encoding != model::LinkEncoding::Columnar => total_weight(&send.leases),
+            _ => 0,
+        };
         self.fatal_error.is_none()
             && self.events.is_empty()
             && self.in_flight_weight + next_weight < self.settings.window.limit_bytes()

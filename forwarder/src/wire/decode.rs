@@ -1,4 +1,4 @@
-//! Decodes a body with `packetboat-*` headers into a batch, validating every header.
+//! Decodes a body with `packetboat-*` headers into batches, validating every header.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::parts::{self, BatchPartHeaderEntry};
 use super::*;
-use crate::batch::{BatchPart, Epoch, ZstdFrameTrust};
+use crate::batch::{BatchPart, Epoch, MAX_BATCH_PARTS, MAX_COLUMNAR_RAW_BYTES, ZstdFrameTrust};
 
 /// Maximum length of a name.
 const MAX_NAME_BYTES: usize = 255;
@@ -70,8 +70,44 @@ pub fn decode<'h>(
 
     let headers = BatchHeaderParser { lookup: header };
     let sender_mesh = headers.parse_required(MESH_HEADER, parse_name)?;
-    let is_own_mesh = *sender_mesh == *mesh;
     let (encoding, parts) = headers.split_parts(body)?;
+    decode_parts(&headers, encoding, parts, &sender_mesh, mesh).map(Some)
+}
+
+/// Like [`decode`], for a message from a queue. A columnar message yields several batches, each within the usual limits.
+pub fn decode_message<'h>(
+    header: impl Fn(&'static str) -> Option<&'h str>,
+    body: &Bytes,
+    mesh: &str,
+) -> Result<Option<Vec<DecodedWireBatch>>, WireDecodeError> {
+    if header(WIRE_VERSION_HEADER) != Some(COLUMNAR_WIRE_VERSION) {
+        let decoded = decode(header, body, mesh)?;
+        return Ok(decoded.map(|decoded| vec![decoded]));
+    }
+
+    let headers = BatchHeaderParser { lookup: header };
+    let sender_mesh = headers.parse_required(MESH_HEADER, parse_name)?;
+    let (encoding, parts) = headers.split_columnar_parts(body)?;
+
+    let mut batches = Vec::new();
+    for batch_parts in parts::group_into_batches(encoding, parts) {
+        let mut decoded = decode_parts(&headers, encoding, batch_parts, &sender_mesh, mesh)?;
+        // A consumer buffers many messages, so their batches wait in compressed form.
+        decoded.batch.drop_plain_content();
+        batches.push(decoded);
+    }
+    Ok(Some(batches))
+}
+
+/// Builds a batch from `parts`, and checks its content.
+fn decode_parts<'h>(
+    headers: &BatchHeaderParser<impl Fn(&'static str) -> Option<&'h str>>,
+    encoding: BatchEncoding,
+    parts: Vec<BatchPart>,
+    sender_mesh: &str,
+    mesh: &str,
+) -> Result<DecodedWireBatch, WireDecodeError> {
+    let is_own_mesh = sender_mesh == mesh;
     let origin = if is_own_mesh { Some(headers.origin()?) } else { None };
     let accepted_ms = headers.parse_required(ACCEPTED_HEADER, parse_time_range)?;
     let mut batch = Batch { origin, encoding, parts, accepted_ms };
@@ -97,14 +133,14 @@ pub fn decode<'h>(
     let other_mesh = if is_own_mesh {
         None
     } else {
-        Some(sender_mesh.to_string())
+        Some(sender_mesh.to_owned())
     };
-    Ok(Some(DecodedWireBatch {
+    Ok(DecodedWireBatch {
         batch,
         content,
         other_mesh,
         sender_status: SenderStatus::from_headers(&headers.lookup),
-    }))
+    })
 }
 
 /// Checks that the decoded `content` has the encoding and the metric counts that `batch` announces.
@@ -166,7 +202,7 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
     fn split_parts(&self, body: &Bytes) -> Result<(BatchEncoding, Vec<BatchPart>), WireDecodeError> {
         // An encoded frame has its own checksum, and its body is already decoded.
         if self.get(CONTENT_ENCODING_HEADER) == Some(SERIES_ENCODING) {
-            let announced_parts = self.announced_parts(Some(body.len() as u64))?;
+            let announced_parts = self.announced_parts(Some(body.len() as u64), MAX_BATCH_RAW_BYTES)?;
             return parts::split_and_compress(body, &announced_parts);
         }
 
@@ -178,9 +214,27 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
             BatchEncoding::Zstd | BatchEncoding::Request => frame_content_size(encoding, body),
         };
 
-        let announced_parts = self.announced_parts(body_bytes)?;
+        let announced_parts = self.announced_parts(body_bytes, MAX_BATCH_RAW_BYTES)?;
         let parts = parts::split_body(body, encoding, &announced_parts)?;
         Ok((encoding, parts))
+    }
+
+    /// Like [`Self::split_parts`], for a columnar body.
+    fn split_columnar_parts(&self, body: &[u8]) -> Result<(BatchEncoding, Vec<BatchPart>), WireDecodeError> {
+        self.check_crc(body)?;
+        let content = columnar::decode_body(body)?;
+        let announced_parts = self.announced_parts(Some(content.len() as u64), MAX_COLUMNAR_RAW_BYTES)?;
+
+        let has_oversized_part = announced_parts
+            .iter()
+            .any(|part| part.raw_bytes as usize > MAX_BATCH_RAW_BYTES);
+        if has_oversized_part || announced_parts.len() > MAX_BATCH_PARTS {
+            return Err(WireDecodeError::Inconsistent(format!(
+                "a message must have at most {MAX_BATCH_PARTS} parts of at most {MAX_BATCH_RAW_BYTES} bytes"
+            )));
+        }
+
+        parts::split_and_compress(&content, &announced_parts)
     }
 
     fn check_crc(&self, body: &[u8]) -> Result<(), WireDecodeError> {
@@ -221,7 +275,11 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
 
     /// Returns the parts that the headers announce, after checking that their sizes are within the limits and their
     /// sequence numbers are consecutive. `body_bytes` is the decoded size according to the body.
-    fn announced_parts(&self, body_bytes: Option<u64>) -> Result<Vec<BatchPartHeaderEntry>, WireDecodeError> {
+    fn announced_parts(
+        &self,
+        body_bytes: Option<u64>,
+        max_raw_bytes: usize,
+    ) -> Result<Vec<BatchPartHeaderEntry>, WireDecodeError> {
         let (first, last) = self.parse_required(SEQ_HEADER, parse_range)?;
         let lines: u32 = self.parse_required(COUNT_HEADER, |text| text.parse().ok())?;
         let parts = match self.get(PARTS_HEADER) {
@@ -236,9 +294,9 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
         };
 
         let raw_bytes: u64 = parts.iter().map(|part| u64::from(part.raw_bytes)).sum();
-        if raw_bytes > MAX_BATCH_RAW_BYTES as u64 || parts.iter().any(|part| part.raw_bytes == 0) {
+        if raw_bytes > max_raw_bytes as u64 || parts.iter().any(|part| part.raw_bytes == 0) {
             return Err(WireDecodeError::Inconsistent(format!(
-                "a batch must contain 1 to {MAX_BATCH_RAW_BYTES} bytes, not {raw_bytes}"
+                "a batch must contain 1 to {max_raw_bytes} bytes, not {raw_bytes}"
             )));
         }
 

@@ -116,6 +116,25 @@ pub(super) fn split_and_compress(
     Ok((encoding, parts))
 }
 
+/// Groups consecutive parts so that each group is within the limits of a batch.
+pub(super) fn group_into_batches(encoding: BatchEncoding, parts: Vec<BatchPart>) -> Vec<Vec<BatchPart>> {
+    let mut groups: Vec<Vec<BatchPart>> = Vec::new();
+    let mut group_bytes = 0;
+
+    for part in parts {
+        let part_bytes = part.raw_bytes as usize;
+        let fits = encoding != BatchEncoding::Request && group_bytes + part_bytes <= MAX_BATCH_RAW_BYTES;
+        if fits && let Some(group) = groups.last_mut() {
+            group.push(part);
+            group_bytes += part_bytes;
+        } else {
+            groups.push(vec![part]);
+            group_bytes = part_bytes;
+        }
+    }
+    groups
+}
+
 fn compress_part(content: &[u8]) -> io::Result<Vec<u8>> {
     thread_local! {
         static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();

@@ -4,6 +4,8 @@ use super::*;
 use crate::batch::{BatchPart, Epoch, MAX_BATCH_PARTS};
 use proptest::prelude::*;
 
+mod columnar;
+
 fn example_origin() -> BatchOrigin {
     BatchOrigin::new("us-east", Epoch([7; 16]))
 }
@@ -235,7 +237,7 @@ fn assert_rejected(encoded: WireEncodedBatch, expected: &str) {
 fn each_header_is_checked() {
     let zstd = || encode_batch(&two_part_batch(BatchEncoding::Zstd), model::LinkEncoding::Zstd);
     for (name, bad_value, expected) in [
-        (WIRE_VERSION_HEADER, "3", "wire version `3` is not supported"),
+        (WIRE_VERSION_HEADER, "4", "wire version `4` is not supported"),
         (MESH_HEADER, "", "header packetboat-mesh is invalid: ``"),
         (ORIGIN_HEADER, "", "header packetboat-origin is invalid: ``"),
         (EPOCH_HEADER, "07", "header packetboat-epoch is invalid: `07`"),

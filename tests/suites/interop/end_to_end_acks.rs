@@ -39,6 +39,8 @@ struct AckedMesh {
     graphite: MockGraphite,
     /// The topology keys of each consumer. By default, they write to `graphite`.
     consumer_settings: [String; 2],
+    /// The encoding of the sites' links.
+    encoding: &'static str,
     queue: String,
     points: TestPoints,
     /// The number of points that have a receipt.
@@ -52,6 +54,11 @@ impl AckedMesh {
         Self::new_stopped(broker).launch(settings)
     }
 
+    /// Like [`Self::start`], with an encoding that older releases know.
+    fn start_with_zstd(broker: &BrokerServer, settings: &[&str]) -> Self {
+        Self { encoding: "zstd", ..Self::new_stopped(broker) }.launch(settings)
+    }
+
     fn new_stopped(broker: &BrokerServer) -> Self {
         let graphite = MockGraphite::standalone();
         Self {
@@ -60,6 +67,7 @@ impl AckedMesh {
             broker_proxy: FaultProxy::new(broker.address()),
             consumer_settings: CONSUMERS.map(|_| graphite_output(graphite.address())),
             graphite,
+            encoding: "columnar",
             queue: unique_queue("acked"),
             points: TestPoints::new("acked", 1000, 1_000_000),
             sent_count: 0,
@@ -90,7 +98,8 @@ impl AckedMesh {
         );
 
         for name in SITES {
-            topology = topology.agent(name, &["forward: { to: eu, encoding: zstd }"]);
+            topology =
+                topology.agent(name, &[&format!("forward: {{ to: eu, encoding: {} }}", self.encoding)]);
         }
         for (name, settings) in CONSUMERS.iter().zip(&self.consumer_settings) {
             topology = topology.consumer(name, "eu", &[settings]);
@@ -413,7 +422,7 @@ fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
 #[cfg_attr(without = "released", ignore)]
 fn a_consumer_of_0_2_0_is_named_in_a_warning() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
-    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
+    let mut mesh = AckedMesh::start_with_zstd(&broker, &[END_TO_END_ACKS_SETTING]);
 
     mesh.consumers[1].kill();
     assert!(
@@ -444,7 +453,7 @@ fn spool_move_includes_the_unacknowledged_batches() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
     mesh.stop_consumers();
-    let link = "{ to: eu, encoding: zstd }";
+    let link = "{ to: eu, encoding: columnar }";
     let links = format!(
         "[{link}, {{ name: direct, to: 'graphite://{}', match: other.** }}]",
         mesh.graphite.address()

@@ -2,6 +2,7 @@
 //! one. `tests/fixtures/released/` contains a directory per released commit, and its `commits.txt` lists them in order.
 
 mod chain;
+mod columnar;
 mod links;
 mod mesh;
 mod names;

@@ -145,7 +145,7 @@ x-tls: &tls # mTLS for the status endpoints
   key: /etc/packetboat/node.key
   ca: /etc/packetboat/ca.pem
   client_ca: /etc/packetboat/ca.pem
-x-link: &link {{ to: {broker}, encoding: zstd, {passcode} }}
+x-link: &link {{ to: {broker}, encoding: columnar, {passcode} }}
 "
         );
         if !self.sites.is_empty() {

@@ -150,6 +150,7 @@ impl PendingEndToEndAckReply {
         let mut reply = AckReply {
             reader: reader.to_owned(),
             wants_watermark,
+            reads_columnar: true,
             messages,
             ..AckReply::default()
         };

@@ -43,6 +43,8 @@ pub(crate) struct AckReply {
     pub(super) sent_ms: Option<WallTime>,
     /// Whether the agent's recent watermarks have all gone to other readers.
     pub(super) wants_watermark: bool,
+    /// Whether the reader decodes columnar messages. Releases before 0.4.0 do not.
+    pub(super) reads_columnar: bool,
     /// The agent's latest runs, if `messages` names none. They show that the reply is from a reader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) runs: Vec<String>,

@@ -15,6 +15,8 @@ use super::{AckTracker, LinkAckState, ReplyQueueDirection};
 /// A batch of this age counts as delayed, even if it is marked as fresh. This matters for a link in strict order, which
 /// leases all its batches, new or old, from [`Lane::Backlog`].
 const MIN_DELAYED_BATCH_AGE: Duration = Duration::from_secs(10);
+/// A window holds at least this many columnar messages per reader, so that all readers stay busy and acknowledge often.
+const MESSAGES_PER_READER: usize = 4;
 
 /// A link to a broker that expects end-to-end acknowledgements for one of its queues.
 #[derive(Clone)]
@@ -41,7 +43,13 @@ impl EndToEndAckLink {
         // Only what is known about the readers carries over from the previous run.
         self.with_state(|state| {
             let readers = std::mem::take(&mut state.readers);
-            *state = LinkAckState { readers, run: Some(run), ..LinkAckState::default() };
+            let columnar_support = std::mem::take(&mut state.columnar_support);
+            *state = LinkAckState {
+                readers,
+                columnar_support,
+                run: Some(run),
+                ..LinkAckState::default()
+            };
         });
     }
 
@@ -93,27 +101,54 @@ impl EndToEndAckLink {
     }
 }
 
-impl EndToEndAckRequester for EndToEndAckLink {
+/// Supplies the requests for the session that carries one lane of a link.
+#[derive(Debug)]
+pub(crate) struct LaneAckRequester {
+    pub(crate) link: EndToEndAckLink,
+    pub(crate) lane: Lane,
+}
+
+impl EndToEndAckRequester for LaneAckRequester {
     /// Requests nothing while the reply queue cannot be read, because it would only fill up.
     fn ack_request(&self) -> Option<EndToEndAckRequest> {
-        let is_urgent = self.with_state(|state| state.window.is_over_half_full())?;
-        if self.is_reply_queue_rejected() {
+        let is_urgent = self.link.with_state(|state| state.window.is_over_half_full())?;
+        if self.link.is_reply_queue_rejected() {
             return None;
         }
 
         Some(EndToEndAckRequest {
             is_urgent,
-            oldest_unacked: self.spool.unacked_summary(self.link_index).oldest,
+            oldest_unacked: self.link.spool.unacked_summary(self.link.link_index).oldest,
         })
     }
 
     fn take_due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane> {
-        let has_silent_reader = self.with_state(|state| state.has_silent_reader()).unwrap_or(true);
-        self.spool.set_silent_reader(self.link_index, has_silent_reader);
+        let has_silent_reader = self
+            .link
+            .with_state(|state| state.has_silent_reader())
+            .unwrap_or(true);
+        self.link
+            .spool
+            .set_silent_reader(self.link.link_index, has_silent_reader);
 
-        let unacked_lanes = self.spool.unacked_summary(self.link_index).lanes;
-        self.with_state(|state| state.take_due_heartbeats(has_new_watermark, unacked_lanes))
+        let unacked_lanes = self.link.spool.unacked_summary(self.link.link_index).lanes;
+        self.link
+            .with_state(|state| state.take_due_heartbeats(has_new_watermark, unacked_lanes))
             .unwrap_or_default()
+    }
+
+    fn columnar_message_bytes(&self) -> Option<usize> {
+        self.link.with_state(|state| {
+            if !state
+                .columnar_support
+                .poll_is_supported(&self.link.name, &state.readers, Instant::now())
+            {
+                return None;
+            }
+
+            let messages_per_window = MESSAGES_PER_READER * state.readers.len().max(1);
+            Some(state.window.limit_bytes(self.lane) / messages_per_window)
+        })?
     }
 }
 

@@ -116,6 +116,10 @@ impl AckWindow {
         self.has_replies
     }
 
+    pub(super) fn limit_bytes(&self, lane: Lane) -> usize {
+        self.lanes[lane as usize].limit_bytes
+    }
+
     /// Whether a delayed acknowledgement could slow the link down.
     pub(super) fn is_over_half_full(&self) -> bool {
         self.lanes

@@ -14,7 +14,7 @@ pub(super) fn settings_with_acks() -> DeploymentSettings {
         has_acks: true,
         can_query_competitors: false,
         is_redundant: false,
-        link_keys: "",
+        link_keys: "encoding: columnar",
         site_rate: 10,
         graphite_rate: 10_000,
         spool_bytes: LARGE_SPOOL_BYTES,

@@ -155,7 +155,7 @@ fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkStatusView) -> Optio
     let (severity, remedy) = match link.next_hops.first()?.kind {
         NextHopKind::Broker => (
             Severity::Warning,
-            "upgrade all consumers of the queue, then set `encoding: remote_write` on the link",
+            "upgrade all consumers of the queue, then set `encoding: columnar` on the link",
         ),
         NextHopKind::Agent => {
             (Severity::Warning, "upgrade the next hop, and remove `encoding: plain` from the link")

@@ -823,8 +823,8 @@ fn the_remedy_for_a_slow_plain_link_suggests_compression() {
             .remedy
     };
 
-    assert!(remedy(true).contains("`encoding: zstd`"));
-    assert!(!remedy(false).contains("`encoding: zstd`"));
+    assert!(remedy(true).contains("`encoding: columnar`"));
+    assert!(!remedy(false).contains("`encoding: columnar`"));
 }
 
 #[test]

@@ -131,6 +131,35 @@ async fn ready_batches_with_consecutive_sequence_numbers_share_a_send() {
     assert_eq!(*releases.0.lock(), [5]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn columnar_messages_grow_with_the_window_and_then_stay_full() {
+    let (connection, mut peer) = open_mock_session(CONNECTED).await;
+    let settings = StompSinkSettings { encoding: model::LinkEncoding::Columnar, ..broker_settings() };
+    let mut sink = StompSink::new(connection, settings);
+    let mut next_key = 0;
+    let mut batches_per_message = Vec::new();
+
+    for _ in 0..12 {
+        while sink.has_capacity() {
+            sink.send(lease_with_body(next_key, vec![b'a'; 65_500], &Arc::default()))
+                .await
+                .unwrap();
+            next_key += 1;
+        }
+
+        let frame = next_frame(&mut sink, &mut peer).await;
+        let batches: usize = frame.header("packetboat-count").unwrap().parse().unwrap();
+        send_receipt(&mut peer, &frame).await;
+        for _ in 0..batches {
+            next_confirmed_key(&mut sink).await;
+        }
+        batches_per_message.push(batches);
+    }
+
+    assert_eq!(batches_per_message[0], 1);
+    assert_eq!(batches_per_message[4..], [4; 8]);
+}
+
 /// An agent would accept a batch that the node's permissions forbid if it shared a SEND with a permitted batch.
 #[tokio::test]
 async fn an_agent_gets_each_lease_alone() {

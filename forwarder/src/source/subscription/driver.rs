@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -15,7 +15,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::credit::PrefetchCreditController;
 use super::duplicates::InFlightDuplicateTracker;
 use super::prefetch::PrefetchSlots;
-use super::processor::{IncomingMessageAction, IncomingMessageProcessor, ValidatedIncomingMessage};
+use super::processor::{
+    AcceptedContent, IncomingMessageAction, IncomingMessageProcessor, ValidatedIncomingMessage,
+};
 use super::{
     BoxedMessageInProgressGuard, DeadLetterWriteError, LeasedBatchOutcome, ReceivedMessageId,
     ReceivedMessageInfo, SharedSubscriptionState, SubscriptionHooks, SubscriptionSettings,
@@ -103,7 +105,7 @@ struct UnackedInboundMessage {
     /// When the message arrived or, once it is done, when its ACK delay began.
     waiting_since: Instant,
     frame_bytes: usize,
-    /// The memory that the message uses: initially its body, later only its invalid lines.
+    /// The memory that the message uses: initially its batches, later only its invalid lines.
     memory_bytes: usize,
     /// Number of unfinished batches, plus the unfinished messages whose batches it duplicates.
     pending_batches: usize,
@@ -362,16 +364,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         };
 
         let batches = match action {
-            IncomingMessageAction::Accept(batches, dead_letters) => {
+            IncomingMessageAction::Accept(AcceptedContent { batches, dead_letters }) => {
                 unacked.pending_batches = batches.len() + pending_originals;
-                if let Some(dead_letters) = dead_letters {
-                    unacked.dead_letter_bytes = Some(dead_letters.bytes);
+                if !dead_letters.is_empty() {
+                    unacked.dead_letter_bytes = Some(dead_letters.iter().map(|lines| lines.bytes).sum());
+                    let writes = try_join_all(dead_letters.into_iter().map(|lines| lines.write));
                     self.dead_letter_writes
-                        .push(dead_letters.write.map(move |result| (key, result)).boxed());
+                        .push(writes.map(move |result| (key, result.map(drop))).boxed());
                 }
 
+                // Decoding can make a message much larger than its body.
+                let decoded_bytes = batches.iter().map(Batch::memory_bytes).sum();
                 self.unacked.insert(key, unacked);
-                self.set_message_memory(key, message.body.len());
+                self.set_message_memory(key, message.body.len().max(decoded_bytes));
                 self.record_and_queue_ack_if_done(key);
                 batches
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
-use super::duplicates::{DedupResult, InFlightDuplicateTracker};
+use super::duplicates::InFlightDuplicateTracker;
 use super::{DeadLetterWrite, ReceivedMessageId, ReceivedMessageInfo, SubscriptionHooks};
 use crate::batch::{Batch, BatchEncoding, BatchPart, MAX_BATCH_RAW_BYTES};
 use crate::clock::Clock;
@@ -33,14 +33,23 @@ impl ValidatedIncomingMessage {
 
 /// How to handle a checked message.
 pub(super) enum IncomingMessageAction {
-    /// The batches to lease (several for a large message), and the future that saves the invalid lines.
-    Accept(Vec<Batch>, Option<DeadLetterWrite>),
+    /// The message is acknowledged once this content is delivered or saved.
+    Accept(AcceptedContent),
     /// The message contains only this watermark.
     ApplyWatermark(Bytes),
     /// The node that sent the message must keep it, for this reason.
     Reject(String),
     /// This node cannot read the message until it is upgraded.
     AwaitUpgrade,
+}
+
+/// The valid and the invalid lines of a message.
+#[derive(Default)]
+pub(super) struct AcceptedContent {
+    /// The batches to lease. A large message has several.
+    pub(super) batches: Vec<Batch>,
+    /// The writes that save the invalid lines.
+    pub(super) dead_letters: Vec<DeadLetterWrite>,
 }
 
 /// Who sent the lines of a message.
@@ -91,11 +100,13 @@ impl IncomingMessageProcessor {
             ));
         }
 
-        match wire::decode(|name| message.headers.get(name), &message.body, &self.mesh) {
-            Ok(Some(decoded)) => self.dedupe_and_validate_batch(key, message, decoded),
-            Ok(None) => ValidatedIncomingMessage::without_record(
-                self.validate_lines(message, MessageProvenance::Producer),
-            ),
+        match wire::decode_message(|name| message.headers.get(name), &message.body, &self.mesh) {
+            Ok(Some(batches)) => self.dedupe_and_validate_batches(key, message, batches),
+            Ok(None) => {
+                let mut content = AcceptedContent::default();
+                self.validate_lines(message, MessageProvenance::Producer, &mut content);
+                ValidatedIncomingMessage::without_record(IncomingMessageAction::Accept(content))
+            }
             Err(error @ WireDecodeError::UnsupportedVersion(_)) => {
                 self.warn_of_newer_version(message, &error);
                 ValidatedIncomingMessage::without_record(IncomingMessageAction::AwaitUpgrade)
@@ -106,67 +117,94 @@ impl IncomingMessageProcessor {
         }
     }
 
-    /// Reports a batch from a node to the observer, removes its duplicate parts, and validates the rest.
-    fn dedupe_and_validate_batch(
+    /// Removes the duplicate parts from the `batches` of a node's message, and validates the rest.
+    fn dedupe_and_validate_batches(
         &mut self,
         key: ReceivedMessageId,
         message: &MessageFrame,
-        mut decoded: DecodedWireBatch,
+        batches: Vec<DecodedWireBatch>,
     ) -> ValidatedIncomingMessage {
-        let Some(origin) = decoded.batch.origin.clone() else {
-            return ValidatedIncomingMessage::without_record(self.validate_node_batch(message, decoded));
-        };
+        let mut record = batches.first().and_then(|first| self.report_arrival(message, first));
+        let mut pending_originals = 0;
+        let mut content = AcceptedContent::default();
+
+        for mut decoded in batches {
+            if let Some(record) = &mut record {
+                if !self.hooks.validator.sink_validates_batches() {
+                    let dedup = self
+                        .deduplicator
+                        .remove_duplicates(key, &mut decoded, &*self.hooks.observer);
+                    record.parts.extend(dedup.batch_keys);
+                    pending_originals += dedup.pending_originals;
+                }
+                record.lines += decoded.batch.line_count();
+            }
+
+            self.validate_node_batch(message, decoded, &mut content);
+        }
+
+        ValidatedIncomingMessage {
+            action: IncomingMessageAction::Accept(content),
+            record,
+            pending_originals,
+        }
+    }
+
+    /// Reports a message to the observer, and returns its record without any parts. Returns `None` for another mesh.
+    fn report_arrival(
+        &self,
+        message: &MessageFrame,
+        decoded: &DecodedWireBatch,
+    ) -> Option<ReceivedMessageInfo> {
+        let origin = decoded.batch.origin.clone()?;
         self.hooks
             .observer
             .on_batch_arrived(&origin, decoded.sender_status.clone());
 
-        let dedup = if self.hooks.validator.sink_validates_batches() {
-            DedupResult::default()
-        } else {
-            self.deduplicator
-                .remove_duplicates(key, &mut decoded, &*self.hooks.observer)
-        };
-        let record = ReceivedMessageInfo {
+        Some(ReceivedMessageInfo {
             origin,
-            parts: dedup.batch_keys,
+            parts: Vec::new(),
             accepted_at: decoded.batch.accepted_time_range(),
-            lines: decoded.batch.line_count(),
+            lines: 0,
             sender_backlog: decoded.sender_status.backlog,
             send_seq: message.headers.get(wire::SEND_SEQ_HEADER).and_then(SendSeq::parse),
-        };
-
-        let action = self.validate_node_batch(message, decoded);
-        ValidatedIncomingMessage {
-            action,
-            record: Some(record),
-            pending_originals: dedup.pending_originals,
-        }
+        })
     }
 
     fn validate_node_batch(
         &mut self,
         message: &MessageFrame,
         decoded: DecodedWireBatch,
-    ) -> IncomingMessageAction {
+        content: &mut AcceptedContent,
+    ) {
+        let has_only_duplicates = decoded.batch.parts.is_empty();
+        if has_only_duplicates {
+            return;
+        }
+
         if let Some(mesh) = &decoded.other_mesh {
             self.foreign_mesh_logger
                 .on_batch_received(mesh, &self.describe_message(message));
-            return self.validate_lines(message, MessageProvenance::OtherMesh(&decoded.content));
+            self.validate_lines(message, MessageProvenance::OtherMesh(&decoded.content), content);
+        } else if self.hooks.validator.sink_validates_batches() {
+            content.batches.push(decoded.into_batch());
+        } else {
+            self.validate_lines(
+                message,
+                MessageProvenance::OwnMesh(&decoded.content, decoded.batch),
+                content,
+            );
         }
-        if decoded.batch.parts.is_empty() {
-            // Every part was a duplicate.
-            return IncomingMessageAction::Accept(Vec::new(), None);
-        }
-        if self.hooks.validator.sink_validates_batches() {
-            return IncomingMessageAction::Accept(vec![decoded.into_batch()], None);
-        }
-
-        self.validate_lines(message, MessageProvenance::OwnMesh(&decoded.content, decoded.batch))
     }
 
     /// Validates the lines of a message. If every line passes unchanged, a batch from this mesh is forwarded as is.
     /// Otherwise only the valid lines are forwarded, as for an ordinary producer.
-    fn validate_lines(&self, message: &MessageFrame, sender: MessageProvenance<'_>) -> IncomingMessageAction {
+    fn validate_lines(
+        &self,
+        message: &MessageFrame,
+        sender: MessageProvenance<'_>,
+        content: &mut AcceptedContent,
+    ) {
         let is_from_node = !matches!(sender, MessageProvenance::Producer);
         let (lines, node_batch) = match sender {
             MessageProvenance::Producer => (&message.body[..], None),
@@ -191,7 +229,8 @@ impl IncomingMessageProcessor {
                 split_into_batches(body.lines, &(now_ms..=now_ms))
             }
         };
-        IncomingMessageAction::Accept(valid_batches, body.dead_letters)
+        content.batches.extend(valid_batches);
+        content.dead_letters.extend(body.dead_letters);
     }
 
     fn warn_of_newer_version(&mut self, message: &MessageFrame, error: &WireDecodeError) {
@@ -216,7 +255,10 @@ impl IncomingMessageProcessor {
             self.hooks
                 .validator
                 .store_dead_letter(&message.body, &reason, &self.describe_message(message));
-        IncomingMessageAction::Accept(Vec::new(), Some(dead_letter))
+        IncomingMessageAction::Accept(AcceptedContent {
+            batches: Vec::new(),
+            dead_letters: vec![dead_letter],
+        })
     }
 
     fn describe_message(&self, message: &MessageFrame) -> String {

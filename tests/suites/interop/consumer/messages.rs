@@ -114,7 +114,7 @@ fn batches_of_another_mesh_are_delivered_and_those_of_a_later_version_stay() {
         session.read_receipt().unwrap();
     };
 
-    send(&[("packetboat-wire", "3")], b"later");
+    send(&[("packetboat-wire", "4")], b"later");
     send(&[], points.lines(0..50).as_bytes());
     let foreign_batch = encode_batch_from_other_mesh(points.lines(50..100));
     let headers: Vec<_> = foreign_batch
@@ -128,7 +128,7 @@ fn batches_of_another_mesh_are_delivered_and_those_of_a_later_version_stay() {
     consumer.wait_for_all_confirmed(&points);
     assert_eq!(consumer.reconnects(), 0);
     let log = consumer.process.log();
-    assert!(log.contains("wire version `3` is not supported: upgrade this node"), "{log}");
+    assert!(log.contains("wire version `4` is not supported: upgrade this node"), "{log}");
     assert!(log.contains("accepted metrics from another mesh") && log.contains("mesh=\"other\""), "{log}");
 
     assert!(consumer.process.terminate(WAIT_TIMEOUT).success());

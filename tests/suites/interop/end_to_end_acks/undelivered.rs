@@ -107,7 +107,7 @@ fn evicted_metrics_end_as_delivered_or_as_a_loss() {
 fn a_replay_without_hold_fails_for_what_it_cannot_cover() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
-    mesh.edit_topology("encoding: zstd", "encoding: zstd, hold: off");
+    mesh.edit_topology("encoding: columnar", "encoding: columnar, hold: off");
     mesh.send_to_each_site(6000);
     mesh.wait_for_all_acks();
 
@@ -181,7 +181,7 @@ fn a_cloned_agent_is_reported() {
 #[cfg_attr(without = "released", ignore)]
 fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
     let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
-    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
+    let mut mesh = AckedMesh::start_with_zstd(&broker, &[END_TO_END_ACKS_SETTING]);
     let old_binary = programs::released_binary("0e37ac4c");
     let topology = PathBuf::from(mesh.file_path("topology.yaml"));
     mesh.stop_consumers();

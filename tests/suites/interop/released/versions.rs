@@ -17,11 +17,14 @@ impl Version {
         Self { name: "today".to_owned(), binary: packetboat::binary_path() }
     }
 
+    pub(crate) fn of_commit(commit: String) -> Self {
+        Self { binary: programs::released_binary(&commit), name: commit }
+    }
+
     /// The released versions to test against: the newest three, and in the full form all.
     pub(crate) fn released() -> Vec<Self> {
-        let built = |name: String| Self { binary: programs::released_binary(&name), name };
         let count = short_or_full(3, usize::MAX);
-        commits().into_iter().rev().take(count).map(built).collect()
+        commits().into_iter().rev().take(count).map(Self::of_commit).collect()
     }
 }
 

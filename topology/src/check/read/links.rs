@@ -49,8 +49,8 @@ keys! { Link:
     ConfigKeySpec::new(
         "encoding",
         ConfigValueType::Choice(&ENCODINGS),
-        "`zstd` is compressed and readable only by Packetboat nodes. It is the default for links to agents. \
-         `remote_write` also carries native histograms, exemplars and metadata through a broker.",
+        "Only Packetboat nodes can read encodings other than `plain`. For a broker, `columnar` needs the least bandwidth. \
+         Like `remote_write`, it also carries native histograms, exemplars and metadata. Links to agents default to `zstd`.",
     ) => encoding = |value| value.read_choice(&ENCODINGS),
     MAX_SIZE,
     WHEN_FULL,
@@ -67,10 +67,11 @@ keys! { Link:
     graphite_web::KEY,
 }
 
-const ENCODINGS: [(&str, LinkEncoding); 3] = [
+const ENCODINGS: [(&str, LinkEncoding); 4] = [
     ("plain", LinkEncoding::Plain),
     ("zstd", LinkEncoding::Zstd),
     ("remote_write", LinkEncoding::RemoteWrite),
+    ("columnar", LinkEncoding::Columnar),
 ];
 const SPREAD_MODES: [(&str, LoadBalancing); 2] =
     [("failover", LoadBalancing::Failover), ("by_name", LoadBalancing::ByName)];

@@ -480,7 +480,7 @@ mod tests {
         );
         assert_agent_errors(
             "forward: { to: eu, encoding: gzip }",
-            "line 4: agents.a.forward.encoding: `gzip` is not a valid value; use `plain` or `zstd` or `remote_write`",
+            "line 4: agents.a.forward.encoding: `gzip` is not a valid value; use `plain` or `zstd` or `remote_write` or `columnar`",
         );
         assert_agent_errors(
             "forward: { name: g, to: graphite://g, confirm: fin }",

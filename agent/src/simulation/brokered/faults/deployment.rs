@@ -45,9 +45,9 @@ mesh: acme
 brokers:
   eu: { urls: [stomp://mq], acks: end-to-end }
 agents:
-  us: { host: us, forward: { to: eu, encoding: zstd } }
-  sa: { host: sa, forward: { to: eu, encoding: zstd } }
-  dmz: { host: dmz, forward: { to: eu, encoding: zstd } }
+  us: { host: us, forward: { to: eu, encoding: columnar } }
+  sa: { host: sa, forward: { to: eu, encoding: columnar } }
+  dmz: { host: dmz, forward: { to: eu, encoding: columnar } }
 consumers:
   consumer-1: { host: consumer-1, from: eu, graphite: ['graphite:3000'] }
   consumer-2: { host: consumer-2, from: eu, graphite: ['graphite:3000'] }

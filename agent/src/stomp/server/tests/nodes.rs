@@ -358,10 +358,10 @@ async fn a_corrupt_batch_is_rejected() {
 
         let mut node = rig.connect_as_dmz().await;
         let future_frame = batch_frame(&plain_batch("web", 1, &["web"], "a 1 1700000001\n"), "1")
-            .replace("-wire:1", "-wire:3");
+            .replace("-wire:1", "-wire:4");
         node.write(&future_frame).await;
         let response = node.read_to_end().await;
-        assert!(error_text(&response).contains("wire version `3` is not supported"), "{response}");
+        assert!(error_text(&response).contains("wire version `4` is not supported"), "{response}");
         assert_eq!(rig.report().await.accepted.lines, 0);
         rig.stop();
     })

@@ -1,12 +1,16 @@
 use super::*;
 
 /// A message from the agent `us` with one part per line, numbered from `first_seq`.
-fn numbered_message(id: u32, first_seq: u64, lines: &[&'static str]) -> Vec<u8> {
-    let part = |(seq, line): (u64, &&'static str)| BatchPart {
+fn numbered_message(id: u32, first_seq: u64, lines: &[&str]) -> Vec<u8> {
+    encoded_message(model::LinkEncoding::Plain, id, first_seq, lines)
+}
+
+fn encoded_message(encoding: model::LinkEncoding, id: u32, first_seq: u64, lines: &[&str]) -> Vec<u8> {
+    let part = |(seq, line): (u64, &&str)| BatchPart {
         seq,
         lines: 1,
         raw_bytes: line.len().try_into().unwrap(),
-        body: Bytes::from(*line),
+        body: Bytes::copy_from_slice(line.as_bytes()),
         plain: None,
     };
     let origin = BatchOrigin {
@@ -23,7 +27,7 @@ fn numbered_message(id: u32, first_seq: u64, lines: &[&'static str]) -> Vec<u8> 
         accepted_ms: 1..=1,
     };
 
-    let encoded = wire::encode(&batch, "acme", "us", model::LinkEncoding::Plain).unwrap();
+    let encoded = wire::encode(&batch, "acme", "us", encoding).unwrap();
     let headers: String = encoded
         .headers
         .iter()
@@ -102,4 +106,33 @@ async fn batches_that_are_confirmed_after_a_lost_session_count_as_written() {
     confirm(&mut subscription, third).await;
     let written_seqs: Vec<_> = node.written.lock().iter().map(|id| id.seq).collect();
     assert_eq!(written_seqs, [2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_columnar_message_is_acknowledged_once_all_its_batches_are_written_or_saved() {
+    let SubscriptionFixture { mut subscription, driver, mut peer, node } = broker_fixture().await;
+    // Each line is so long that it needs its own batch.
+    let lines = ["a", "b", "bad1", "c", "bad2"].map(|name| format!("{name:_<40000} 1 1\n"));
+    let lines = lines.each_ref().map(String::as_str);
+
+    run_with_driver(driver, async {
+        peer.read_frame().await.unwrap();
+        peer.send_bytes(encoded_message(model::LinkEncoding::Columnar, 1, 1, &lines[..2]))
+            .await;
+        peer.send_bytes(encoded_message(model::LinkEncoding::Columnar, 2, 1, &lines))
+            .await;
+
+        let first_lease = subscription.lease().await.unwrap();
+        for expected_line in [lines[1], lines[3]] {
+            let lease = subscription.lease().await.unwrap();
+            assert_eq!(leased_lines(&lease), expected_line);
+            confirm(&mut subscription, lease).await;
+        }
+        timeout(Duration::from_secs(5), peer.read_frame()).await.unwrap_err();
+
+        confirm(&mut subscription, first_lease).await;
+        assert_eq!([expect_ack(&mut peer).await, expect_ack(&mut peer).await], ["a\\c1", "a\\c2"]);
+        assert_eq!(node.dead_letter_reasons().len(), 2);
+    })
+    .await;
 }

@@ -158,7 +158,7 @@ async fn if_only_a_suspected_message_went_back_the_source_is_closed_at_once() {
 async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
     for fixture in [broker_fixture().await, agent_fixture().await] {
         let SubscriptionFixture { mut subscription, driver, mut peer, node } = fixture;
-        for (id, headers) in [(1, ""), (2, "packetboat-wire:3\n"), (3, "")] {
+        for (id, headers) in [(1, ""), (2, "packetboat-wire:4\n"), (3, "")] {
             peer.send_bytes(message_frame(id, headers, b"a 1 1")).await;
         }
 

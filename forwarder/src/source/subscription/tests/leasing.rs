@@ -98,7 +98,7 @@ async fn an_unsaved_invalid_line_blocks_only_its_own_message() {
 #[tokio::test]
 async fn large_messages_waiting_for_disk_space_or_an_upgrade_do_not_block_others() {
     let large_line = "a 1 1 ".repeat(700_000) + "\n";
-    let newer_version = ("packetboat-wire:3\n", large_line.clone());
+    let newer_version = ("packetboat-wire:4\n", large_line.clone());
     let with_invalid_line = ("", large_line + "bad\n");
 
     for (headers, body) in [newer_version, with_invalid_line] {

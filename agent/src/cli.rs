@@ -29,6 +29,7 @@ mod tap;
 mod tls;
 mod topology;
 
+use std::ffi::OsString;
 use std::io;
 use std::num::NonZero;
 use std::path::Path;
@@ -216,16 +217,16 @@ pub fn check_arguments(words: &[String]) -> Result<(), String> {
     }
 }
 
-/// Parses the arguments, runs the command, and reports any error.
-pub fn main() -> ExitCode {
-    let arguments = match CliArguments::try_parse() {
+/// Parses a command line, runs the command, and reports any error. The first word is the program name.
+pub fn run(words: &[OsString]) -> ExitCode {
+    let arguments = match CliArguments::try_parse_from(words) {
         Ok(arguments) => arguments,
         // Nagios would interpret exit code 2 (usage error) as CRITICAL.
-        Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--check") => {
+        Err(error) if error.use_stderr() && words.iter().any(|word| word == "--check") => {
             let message = error.to_string();
             let first_paragraph = message.split("\n\n").next().unwrap_or_default();
-            let words: Vec<_> = first_paragraph.split_whitespace().collect();
-            return NagiosResult::new(NagiosState::Unknown, words.join(" ")).print();
+            let summary: Vec<_> = first_paragraph.split_whitespace().collect();
+            return NagiosResult::new(NagiosState::Unknown, summary.join(" ")).print();
         }
         Err(error) => error.exit(),
     };

@@ -4,7 +4,8 @@ use std::ffi::c_int;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    agent::cli::main()
+    let words: Vec<_> = std::env::args_os().collect();
+    agent::cli::run(&words)
 }
 
 /// Replaces the C library's `fsync` at link time (see `build.rs`), for SQLite. `fdatasync` does not flush file

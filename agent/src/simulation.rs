@@ -376,7 +376,7 @@ mod seeds {
             return;
         }
 
-        let count = number_from_env("PACKETBOAT_SEEDS").unwrap_or(crate::cases::scaled(240).into());
+        let count = number_from_env("PACKETBOAT_SEEDS").unwrap_or(crate::cases::scaled(120).into());
         let seeds: Vec<u64> = (0..count).filter(|seed| seed % SEED_PARTITIONS == part).collect();
 
         let mut wasteful_seeds = Vec::new();

@@ -155,11 +155,10 @@ impl ReceiptCounter {
                 Ok(length) => {
                     let bytes = &buffer[..length];
                     let is_error = memchr::memmem::find(bytes, b"ERROR\n").is_some();
-                    let receipts = memchr::memchr_iter(0, bytes).count();
-                    self.lock().count += receipts;
                     if is_error {
                         break bytes.escape_ascii().to_string();
                     }
+                    self.lock().count += memchr::memchr_iter(0, bytes).count();
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => break error.to_string(),

@@ -17,6 +17,10 @@ use super::dictionary::SeriesDictionary;
 use super::record::{SeriesCodecInputParser, SeriesCodecMetric, SeriesCodecValue, SeriesDictionaryKey};
 use super::{MAX_CHUNK_BYTES, op};
 
+/// After this many consecutive series that are not in a full dictionary, only every [`LOOKUP_INTERVAL`]th is looked up.
+const MISSES_BEFORE_SKIPPING: usize = 256;
+const LOOKUP_INTERVAL: usize = 16;
+
 /// Writes chunks. A single [`super::SeriesDecoder`] must read all of them, in order.
 #[derive(Debug, Default)]
 pub struct SeriesEncoder {
@@ -26,6 +30,8 @@ pub struct SeriesEncoder {
     /// Series indexes, keyed by name hash.
     index: HashTable<u32>,
     hasher: RandomState,
+    /// The number of consecutive metrics whose series did not fit in the dictionary.
+    consecutive_misses: usize,
     /// The open chunk, and its decoded size.
     columns: SeriesCodecColumns<Vec<u8>>,
     decoded_bytes: usize,
@@ -36,6 +42,9 @@ impl SeriesEncoder {
     /// encoder has no grant.
     pub fn grant_memory(&mut self, bytes: usize) {
         self.dictionary.free_bytes += bytes;
+        if bytes > 0 {
+            self.consecutive_misses = 0;
+        }
     }
 
     /// The unused part of the grant, in bytes.
@@ -105,6 +114,11 @@ impl SeriesEncoder {
     #[inline]
     fn encode_metric(&mut self, metric: SeriesCodecMetric<'_>) -> u8 {
         let (series_op, series) = self.encode_series_reference(metric.name);
+        match series {
+            Some(_) => self.consecutive_misses = 0,
+            None => self.consecutive_misses = self.consecutive_misses.wrapping_add(1),
+        }
+
         let (last_value, predicted_time) = self.dictionary.predict_value_and_time(series);
         let (value_op, value) = self.encode_value(metric.value, last_value);
         let time_op = self.encode_time(metric.time, predicted_time);
@@ -116,8 +130,9 @@ impl SeriesEncoder {
     /// Returns the opcode bits, and the index of the series unless it does not fit in the dictionary.
     #[inline]
     fn encode_series_reference(&mut self, name: SeriesDictionaryKey<'_>) -> (u8, Option<u32>) {
-        let has_dictionary = self.dictionary.len() > 0 || self.dictionary.free_bytes > 0;
-        if !has_dictionary {
+        // At a large site, most hosts are not in the dictionary, and each futile lookup is a CPU cache miss.
+        let misses = self.consecutive_misses;
+        if misses >= MISSES_BEFORE_SKIPPING && !misses.is_multiple_of(LOOKUP_INTERVAL) {
             self.encode_name_delta(name);
             return (op::UNCACHED_SERIES, None);
         }

@@ -16,6 +16,9 @@ mod demo;
 mod fingerprint;
 #[cfg(test)]
 mod formats;
+#[cfg(any(fuzzing, clippy))]
+#[path = "../../tests/fuzz/agent/mod.rs"]
+pub mod fuzz;
 mod http;
 pub mod ingest;
 pub mod inputs;

@@ -7,7 +7,7 @@
 //!
 //! `decode`, `encode` and `session` do no I/O and never read the clock.
 
-mod decode;
+pub(crate) mod decode;
 mod dispatcher;
 mod encode;
 mod error;
@@ -15,7 +15,7 @@ mod frame;
 mod message;
 mod negotiate;
 mod node_batch;
-#[cfg(feature = "probe")]
+#[cfg(any(feature = "probe", fuzzing, clippy))]
 pub mod probe;
 mod read_buffer;
 mod read_timeouts;

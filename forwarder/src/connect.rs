@@ -7,7 +7,7 @@ mod dns;
 pub(crate) mod kernel;
 pub mod passcode;
 pub(crate) mod path;
-mod proxy;
+pub(crate) mod proxy;
 mod tls_endpoint;
 
 use std::fmt;

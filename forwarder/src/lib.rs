@@ -12,6 +12,9 @@ mod clock;
 pub mod connect;
 mod duration;
 pub mod endpoints;
+#[cfg(any(fuzzing, clippy))]
+#[path = "../../tests/fuzz/forwarder/mod.rs"]
+pub mod fuzz;
 pub mod http;
 pub mod humanize;
 pub mod link_error;

@@ -15,13 +15,13 @@ use crate::connect::{self, ProxyError, TcpOrTlsStream, UnreachableError};
 use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::tls::{PemFileError, TlsClientCredentials, TlsConnectError};
 
-mod codec;
+pub(crate) mod codec;
 pub mod compression;
 mod connection;
 pub(crate) mod error_text;
 mod head;
 mod heartbeat;
-mod inbox;
+pub(crate) mod inbox;
 mod login;
 mod message;
 #[cfg(test)]

@@ -135,7 +135,7 @@ impl BlockReader {
 
     /// The checksum of the next segment. It is chained to the earlier segments, because the same bytes would decode to
     /// different metrics at any other position.
-    fn chained_checksum(&self, bytes: &[u8]) -> u32 {
+    pub(super) fn chained_checksum(&self, bytes: &[u8]) -> u32 {
         self.checksum.rotate_left(1) ^ crc32c(bytes)
     }
 }

@@ -3,7 +3,7 @@
 pub(super) mod corrupt;
 pub(super) mod durable;
 pub(super) mod header;
-mod interior_pages;
+pub(super) mod interior_pages;
 pub(super) mod reserve;
 #[cfg(test)]
 pub(super) mod small_disk;

@@ -61,6 +61,9 @@ mod config;
 mod downgrade;
 mod error;
 mod file;
+#[cfg(any(fuzzing, clippy))]
+#[path = "../../../tests/fuzz/spool/mod.rs"]
+pub mod fuzz;
 mod global_batch_id;
 mod handle;
 mod ids;

@@ -6,7 +6,7 @@
 //! series.
 
 pub(crate) mod file;
-mod known_series;
+pub(crate) mod known_series;
 mod tally;
 
 use std::sync::Arc;

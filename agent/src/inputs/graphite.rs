@@ -20,7 +20,7 @@
 
 mod buffer_pool;
 mod commits;
-mod pickle;
+pub(crate) mod pickle;
 mod read_delay;
 mod server;
 mod session;

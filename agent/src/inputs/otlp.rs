@@ -9,14 +9,14 @@
 
 mod attributes;
 mod collisions;
-mod json;
+pub(crate) mod json;
 mod messages;
 mod names;
-mod series;
+pub(crate) mod series;
 #[cfg(test)]
 mod tests;
-mod translation;
-mod transport;
+pub(crate) mod translation;
+pub(crate) mod transport;
 mod values;
 
 use std::sync::Arc;
@@ -59,7 +59,7 @@ const SERIES_BUFFER_BYTES: usize = 16 << 10;
 
 /// Why an entire request was rejected.
 #[derive(Debug, thiserror::Error)]
-enum OtlpError {
+pub(crate) enum OtlpError {
     #[error("this port accepts OTLP: use gRPC, or POST to /v1/metrics")]
     WrongMethod,
     #[error("the path must be /v1/metrics")]

@@ -3,7 +3,7 @@
 
 mod dedup;
 mod head;
-pub(super) mod pipeline;
+pub(crate) mod pipeline;
 
 use std::net::IpAddr;
 use std::time::Duration;

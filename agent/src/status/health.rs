@@ -130,7 +130,7 @@ impl PeerHealthReport {
     }
 
     /// Parses the report that the peer `sender` sent to the node `receiver`.
-    pub(super) fn parse(sender: String, json: &[u8], receiver: &str) -> Option<Self> {
+    pub(crate) fn parse(sender: String, json: &[u8], receiver: &str) -> Option<Self> {
         let mut health: Self = serde_json::from_slice(json).ok()?;
         health.name = sender;
 

@@ -142,7 +142,7 @@ impl ClientFrameDecoder {
 
     /// Allows full-size bodies once the client is admitted. Unauthenticated clients must not be able to consume memory.
     /// Passing a `codec` also enables dictionary-encoded frames.
-    pub(super) fn on_session_open(&mut self, codec: Option<SharedFrameCodec>) {
+    pub(crate) fn on_session_open(&mut self, codec: Option<SharedFrameCodec>) {
         self.is_session_open = true;
         self.dictionary = codec
             .map(|codec| Box::new(DictionaryDecodeState { codec, last_frame: None, is_put_back: false }));
@@ -247,7 +247,7 @@ impl ClientFrameDecoder {
 
     /// Returns the command and the headers parsed so far of an incomplete or invalid frame. `input` must be the same as
     /// in the previous call.
-    pub(super) fn partial_head<'a>(
+    pub(crate) fn partial_head<'a>(
         &'a self,
         version: StompVersion,
         input: &'a [u8],

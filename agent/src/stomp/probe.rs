@@ -1,5 +1,5 @@
-//! A session without a connection, for benchmarks. It covers the path from a producer's bytes to lines that are ready
-//! for the intake. `StompSessionReader` does the same work on a socket.
+//! A session without a connection, for benchmarks and fuzzing. It covers the path from a producer's bytes to lines
+//! that are ready for the intake. `StompSessionReader` does the same work on a socket.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder};
 use super::session::{FrameHandlingContext, StompServerSession, StompSessionAction};
 use crate::clients::budget::ResourceBudget;
 
-/// An open STOMP 1.2 producer session with full permissions.
+/// A STOMP session with full permissions.
 pub struct InMemoryStompSession {
     decoder: ClientFrameDecoder,
     session: StompServerSession,
@@ -20,16 +20,21 @@ pub struct InMemoryStompSession {
 }
 
 impl InMemoryStompSession {
-    /// Opens a session with these settings.
+    /// Opens a STOMP 1.2 session with these settings.
     pub fn new(settings: StompServerSettings) -> Self {
+        let mut probe = Self::before_connect(settings);
+        probe.process_frames(b"CONNECT\naccept-version:1.2\nhost:probe\n\n\0");
+        probe
+    }
+
+    /// A session that still expects its CONNECT frame.
+    pub(crate) fn before_connect(settings: StompServerSettings) -> Self {
         let decoder = ClientFrameDecoder::new(&settings.limits);
         let memory_share = ResourceBudget::new(settings.limits.memory_budget_bytes).empty_share(None);
         let subscriber_slot = ResourceBudget::new(settings.limits.max_subscribers).empty_share(None);
         let session = StompServerSession::new(Arc::new(settings), 0, memory_share, subscriber_slot);
 
-        let mut probe = Self { decoder, session, opened_at: Instant::now() };
-        probe.process_frames(b"CONNECT\naccept-version:1.2\nhost:probe\n\n\0");
-        probe
+        Self { decoder, session, opened_at: Instant::now() }
     }
 
     /// Parses `bytes` and returns the number of complete frames.

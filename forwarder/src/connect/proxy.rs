@@ -52,7 +52,7 @@ pub enum ProxyError {
 
 /// The leg that failed, with the cause and the remedy.
 #[derive(Debug, PartialEq, Eq)]
-enum ProxyTunnelLegError {
+pub(crate) enum ProxyTunnelLegError {
     ToProxy(String),
     FromProxy(String),
 }
@@ -83,7 +83,7 @@ impl From<io::Error> for ProxyTunnelLegError {
 }
 
 /// The proxy credentials, with the current passcode from the file.
-struct ProxyCredentials<'a> {
+pub(crate) struct ProxyCredentials<'a> {
     name: &'a str,
     passcode: Passcode,
     file: &'a std::path::Path,
@@ -142,7 +142,7 @@ async fn connect_and_handshake(
 }
 
 /// Requests the tunnel, without consuming any bytes from the target.
-async fn negotiate_tunnel(
+pub(crate) async fn negotiate_tunnel(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     kind: ProxyKind,
     login: Option<&ProxyCredentials<'_>>,

@@ -31,7 +31,7 @@ mod future_samples;
 mod job;
 mod lookup;
 mod rejection_cause;
-mod response;
+pub(crate) mod response;
 mod sample_error;
 mod scheduler;
 mod search;

@@ -24,7 +24,7 @@ const MAX_ERROR_TEXT_CHARS: usize = 300;
 
 /// A frame from an upstream.
 #[derive(Debug)]
-pub(super) enum UpstreamFrame {
+pub(crate) enum UpstreamFrame {
     Connected(ConnectedFrame),
     Message(MessageFrame),
     Receipt(UpstreamReceiptFrame),
@@ -231,7 +231,7 @@ fn write_client_frame<'a>(
 }
 
 /// Reads a raw frame and unescapes its headers.
-pub(super) fn parse_frame(
+pub(crate) fn parse_frame(
     frame: UnparsedStompFrame,
     version: StompVersion,
 ) -> Result<UpstreamFrame, FrameParseError> {

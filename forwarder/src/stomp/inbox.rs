@@ -15,27 +15,27 @@ const MAX_COMMAND_BYTES: usize = 16;
 
 /// The size limits of one frame.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct FrameLimits {
+pub(crate) struct FrameLimits {
     /// A longer head is shortened; see [`head::strip_unused_headers`].
-    pub(super) max_head_bytes: usize,
+    pub(crate) max_head_bytes: usize,
     /// A longer body is truncated.
-    pub(super) max_body_bytes: usize,
+    pub(crate) max_body_bytes: usize,
 }
 
 /// One frame as it was received.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct UnparsedStompFrame {
+pub(crate) struct UnparsedStompFrame {
     /// The command line, the headers and the blank line.
-    pub(super) head: Bytes,
+    pub(crate) head: Bytes,
     /// The body without the NUL.
-    pub(super) body: Bytes,
+    pub(crate) body: Bytes,
     /// Bytes of the body that were skipped because of the limit.
-    pub(super) truncated_bytes: usize,
+    pub(crate) truncated_bytes: usize,
 }
 
 /// The bytes are not STOMP. The stream cannot be used any more.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum FrameParseError {
+pub(crate) enum FrameParseError {
     #[error("`{0}` is not a STOMP command")]
     UnknownCommand(String),
     #[error("the frame headers exceed {0} bytes")]
@@ -61,7 +61,7 @@ struct PartialFrame {
 
 /// Buffers received bytes until they form a complete frame.
 #[derive(Debug)]
-pub(super) struct StompFrameReadBuffer {
+pub(crate) struct StompFrameReadBuffer {
     buffer: BytesMut,
     /// Bytes of the buffer that were already searched for the end of the head or the body.
     searched_bytes: usize,
@@ -70,7 +70,7 @@ pub(super) struct StompFrameReadBuffer {
 }
 
 impl StompFrameReadBuffer {
-    pub(super) fn new(limits: FrameLimits) -> Self {
+    pub(crate) fn new(limits: FrameLimits) -> Self {
         Self {
             buffer: BytesMut::new(),
             searched_bytes: 0,
@@ -80,13 +80,13 @@ impl StompFrameReadBuffer {
     }
 
     /// The buffer to which the next bytes of the stream are appended.
-    pub(super) fn buffer_mut(&mut self) -> &mut BytesMut {
+    pub(crate) fn buffer_mut(&mut self) -> &mut BytesMut {
         &mut self.buffer
     }
 
     /// Returns the next whole frame, if there is one. Call this until it returns
     /// `None`, and then append more bytes.
-    pub(super) fn next_frame(&mut self) -> Result<Option<UnparsedStompFrame>, FrameParseError> {
+    pub(crate) fn next_frame(&mut self) -> Result<Option<UnparsedStompFrame>, FrameParseError> {
         if self.partial_frame.is_none() {
             self.partial_frame = self.take_head()?;
         }
@@ -127,7 +127,7 @@ impl StompFrameReadBuffer {
     }
 
     /// Like [`Self::next_frame`], for a connection that may carry encoded frames.
-    pub(super) fn next_frame_with_codec(
+    pub(crate) fn next_frame_with_codec(
         &mut self,
         frame_codec: &mut DictionaryFrameCodec,
     ) -> Result<Option<UnparsedStompFrame>, FrameParseError> {

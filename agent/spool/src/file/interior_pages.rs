@@ -61,7 +61,7 @@ struct BTreeRepairer {
 }
 
 /// Repairs the file at `path`, which SQLite must not have open. A rebuilt page omits its corrupt children.
-pub(super) fn rebuild_interior_pages(path: &Path) -> io::Result<()> {
+pub(crate) fn rebuild_interior_pages(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let page_count = u32::try_from(file.metadata()?.len() / PAGE_BYTES).unwrap_or(u32::MAX);
     let mut pages = BTreeRepairer { file, page_count, orphans: BTreeMap::new() };

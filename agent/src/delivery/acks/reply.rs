@@ -58,7 +58,7 @@ pub(crate) struct AckReply {
 }
 
 impl AckReply {
-    pub(super) fn decode(body: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let decoder = zstd::Decoder::with_buffer(body).ok()?;
         let mut json = Vec::new();
         decoder.take(MAX_JSON_BYTES).read_to_end(&mut json).ok()?;

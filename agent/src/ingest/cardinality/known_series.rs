@@ -37,7 +37,7 @@ pub(super) enum SeriesLastSeen {
 
 /// The fingerprints of recently ingested series, with their ages.
 #[derive(Debug)]
-pub(super) struct KnownSeriesSet {
+pub(crate) struct KnownSeriesSet {
     names: NameFingerprintList,
     /// For each name, the days since its last metric.
     ages: Vec<u8>,
@@ -67,7 +67,7 @@ impl Default for KnownSeriesSet {
 
 impl KnownSeriesSet {
     /// Parses a file. Returns `None` if it is corrupt.
-    pub(super) fn read_from(mut file: impl BufRead) -> Option<Self> {
+    pub(crate) fn read_from(mut file: impl BufRead) -> Option<Self> {
         let mut content = read_file_part(&mut file)?;
         let (header_fields, _) = content.as_chunks::<8>();
         let &[MAGIC, first_key, second_key, day, ..] = header_fields else {
@@ -238,7 +238,7 @@ impl KnownSeriesSet {
 }
 
 /// Prefixes `content` with its length and checksum.
-fn add_length_and_checksum(content: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn add_length_and_checksum(content: &[u8]) -> Option<Vec<u8>> {
     let length = u32::try_from(content.len()).ok()?;
     let header = [length.to_le_bytes(), crc32c(content).to_le_bytes()];
     Some([header.as_flattened(), content].concat())

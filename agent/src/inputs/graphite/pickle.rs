@@ -1,7 +1,7 @@
 //! Carbon's pickle protocol: each message is a 4-byte length followed by a pickle. [`InboundPickleConnection`] converts
 //! messages to lines, so everything else, including the receipt, works as for Graphite plaintext.
 
-pub(super) mod decode;
+pub(crate) mod decode;
 
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};

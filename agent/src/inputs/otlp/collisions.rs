@@ -37,7 +37,7 @@ fn fixed_seed_hash(value: impl Hash) -> u64 {
 /// The series of a resource that have the lowest hashes, with their timestamps. Resources with the same series therefore
 /// have the same sample.
 #[derive(Debug, Default)]
-pub(super) struct ResourceSeriesSketch(BTreeMap<u64, u64>);
+pub(crate) struct ResourceSeriesSketch(BTreeMap<u64, u64>);
 
 impl ResourceSeriesSketch {
     pub(super) fn add(&mut self, series: impl Hash, time_ms: u64) {

@@ -142,11 +142,11 @@ const TEMPORALITY_NAMES: [&str; 3] = ["UNSPECIFIED", "DELTA", "CUMULATIVE"];
 const MAX_ERROR_CHARS: usize = 200;
 
 /// Returns the maximum protobuf size for `bytes` bytes of JSON. The two bytes `0,` can expand to nine.
-pub(super) fn max_protobuf_bytes_for_json(bytes: usize) -> usize {
+pub(crate) fn max_protobuf_bytes_for_json(bytes: usize) -> usize {
     MAX_BODY_BYTES.min(5 * bytes)
 }
 
-pub(super) fn otlp_json_to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
+pub(crate) fn otlp_json_to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
     let mut out = Vec::new();
     let mut reader = serde_json::Deserializer::from_slice(json);
     let result = reader

@@ -60,7 +60,7 @@ pub(super) enum OtlpMetricType {
 }
 
 /// Writes series, and holds the state of the current resource, metric and point.
-pub(super) struct OtlpSeriesWriter<'a> {
+pub(crate) struct OtlpSeriesWriter<'a> {
     pub(super) settings: &'a OtlpSettings,
     /// The default for `host.name`.
     default_host: &'a str,
@@ -108,7 +108,7 @@ pub(super) struct OtlpSeriesWriter<'a> {
 }
 
 impl<'a> OtlpSeriesWriter<'a> {
-    pub(super) fn new(settings: &'a OtlpSettings, default_host: &'a str, now: WallTime) -> Self {
+    pub(crate) fn new(settings: &'a OtlpSettings, default_host: &'a str, now: WallTime) -> Self {
         Self {
             settings,
             default_host,

@@ -37,13 +37,13 @@ const TEMPORALITY_DELTA: u64 = 1;
 const TEMPORALITY_CUMULATIVE: u64 = 2;
 
 /// Returns the maximum memory needed to translate a message of `bytes` bytes.
-pub(super) fn translation_memory_bytes(bytes: usize) -> usize {
+pub(crate) fn translation_memory_bytes(bytes: usize) -> usize {
     DECODED_SIZE_FACTOR * bytes.min(MAX_POINT_BYTES) + expected_chunk_bytes(bytes)
 }
 
 /// Why an entire request was rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum OtlpTranslationError {
+pub(crate) enum OtlpTranslationError {
     #[error("the request body is not an OTLP ExportMetricsServiceRequest")]
     Malformed,
     #[error("the request expands to more than {} MiB of series; send fewer data points per request", MAX_REQUEST_SERIES_BYTES >> 20)]
@@ -60,7 +60,7 @@ impl From<MalformedProtobufError> for OtlpTranslationError {
 
 /// A result of the translation.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum OtlpTranslationOutput<'a> {
+pub(crate) enum OtlpTranslationOutput<'a> {
     /// The series of one point.
     Point(&'a [u8]),
     /// A sample of `target_info`.
@@ -72,7 +72,7 @@ pub(super) enum OtlpTranslationOutput<'a> {
 }
 
 /// Translates one request, and passes each [`OtlpTranslationOutput`] to a callback.
-pub(super) struct OtlpTranslator<'a, F> {
+pub(crate) struct OtlpTranslator<'a, F> {
     on_event: F,
     writer: OtlpSeriesWriter<'a>,
     /// The total size of all labels and series so far.
@@ -82,11 +82,11 @@ pub(super) struct OtlpTranslator<'a, F> {
 impl<'a, E: From<OtlpTranslationError>, F: FnMut(OtlpTranslationOutput<'_>) -> Result<(), E>>
     OtlpTranslator<'a, F>
 {
-    pub(super) fn new(writer: OtlpSeriesWriter<'a>, on_event: F) -> Self {
+    pub(crate) fn new(writer: OtlpSeriesWriter<'a>, on_event: F) -> Self {
         Self { on_event, writer, output_bytes: 0 }
     }
 
-    pub(super) fn translate_request(mut self, message: &[u8]) -> Result<(), E> {
+    pub(crate) fn translate_request(mut self, message: &[u8]) -> Result<(), E> {
         visit_fields_with_number(message, otlp_field::REQUEST_RESOURCE_METRICS, |resource_metrics| {
             self.translate_resource(resource_metrics)
         })

@@ -45,7 +45,7 @@ mod field {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OtlpTransport {
+pub(crate) enum OtlpTransport {
     Grpc,
     Protobuf,
     Json,
@@ -89,7 +89,7 @@ impl OtlpTransport {
     }
 
     /// Reads and decompresses the request message. Also returns its memory reservation.
-    pub(super) async fn read_body(
+    pub(crate) async fn read_body(
         self,
         pipeline: &SeriesIngestPipeline,
         client: IpAddr,

@@ -5,7 +5,7 @@
 
 mod claimed_names;
 pub(crate) mod connection;
-mod parser;
+pub(crate) mod parser;
 mod positions;
 mod rates;
 

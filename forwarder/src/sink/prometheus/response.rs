@@ -21,7 +21,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
 
 /// The result of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum RemoteWriteOutcome {
+pub(crate) enum RemoteWriteOutcome {
     /// The database accepted the samples.
     Accepted,
     Rejected(SampleRejection),
@@ -38,7 +38,7 @@ impl RemoteWriteOutcome {
 
 /// A rejection caused by some of the samples in a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct SampleRejection {
+pub(crate) struct SampleRejection {
     pub(super) cause: RemoteWriteRejectionCause,
     /// Whether the database stored the other samples.
     pub(super) is_partial_write: bool,
@@ -64,7 +64,7 @@ impl SampleRejection {
 }
 
 /// Parses the response to a request of this `version`.
-pub(super) fn parse_write_response(
+pub(crate) fn parse_write_response(
     response: &Response<Bytes>,
     version: RemoteWriteVersion,
 ) -> Result<RemoteWriteOutcome, RemoteWriteError> {

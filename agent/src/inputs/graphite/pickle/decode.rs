@@ -114,7 +114,7 @@ impl From<PickleError> for io::Error {
 /// Appends one line per metric in `pickle`, or nothing on error. The fields are validated later, like any other line. A
 /// name that contains whitespace would fail validation before it reaches the `rules`, so whitespace is replaced here if
 /// a `clean` rule matches.
-pub(super) fn pickle_to_lines(
+pub(crate) fn pickle_to_lines(
     pickle: &[u8],
     rules: &NodeMetricRules,
     lines: &mut Vec<u8>,

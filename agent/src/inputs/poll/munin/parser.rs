@@ -31,7 +31,7 @@ const READING_EXPIRY_SECONDS: i64 = 25 * 3600;
 
 /// The latest value of each of a node's metrics. Keyed by name hash, so that long names cost no extra memory.
 #[derive(Debug, Default)]
-pub(super) struct LatestMuninReadings {
+pub(crate) struct LatestMuninReadings {
     readings: HashMap<u64, MuninReading>,
     hasher: RandomState,
 }
@@ -45,7 +45,7 @@ struct MuninReading {
 
 /// Parses one node's responses.
 #[derive(Debug)]
-pub(super) struct MuninParser<'a> {
+pub(crate) struct MuninParser<'a> {
     settings: &'a MuninSettings,
     latest_readings: &'a mut LatestMuninReadings,
     host: String,
@@ -92,7 +92,7 @@ enum MuninFieldType {
 
 /// The responses exceed a memory limit.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum MuninLimitError {
+pub(crate) enum MuninLimitError {
     #[error("it has more than {MAX_METRICS_PER_NODE} metrics")]
     TooManyMetrics,
     #[error(
@@ -117,7 +117,7 @@ impl LatestMuninReadings {
 }
 
 impl<'a> MuninParser<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         settings: &'a MuninSettings,
         latest_readings: &'a mut LatestMuninReadings,
         now_seconds: i64,
@@ -141,7 +141,7 @@ impl<'a> MuninParser<'a> {
     }
 
     /// Starts the responses for `plugin` on `host`.
-    pub(super) fn begin_plugin(&mut self, host: &str, plugin: &str) {
+    pub(crate) fn begin_plugin(&mut self, host: &str, plugin: &str) {
         for ((graph, field), _) in self.field_configs.drain() {
             self.buffered_bytes -= entry_memory_bytes(&graph, &field);
         }
@@ -151,7 +151,7 @@ impl<'a> MuninParser<'a> {
     }
 
     /// Parses one response line.
-    pub(super) fn parse_line(&mut self, line: &str) -> Result<(), MuninLimitError> {
+    pub(crate) fn parse_line(&mut self, line: &str) -> Result<(), MuninLimitError> {
         let (key, value) = line.trim_start().split_once([' ', '\t']).unwrap_or((line, ""));
         let value = value.trim();
 
@@ -219,7 +219,7 @@ impl<'a> MuninParser<'a> {
     }
 
     /// The finished lines.
-    pub(super) fn lines_mut(&mut self) -> &mut String {
+    pub(crate) fn lines_mut(&mut self) -> &mut String {
         &mut self.lines
     }
 

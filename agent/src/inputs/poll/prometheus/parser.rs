@@ -35,7 +35,7 @@ const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
 
 /// Parses one scrape response.
 #[derive(Debug)]
-pub(super) struct ScrapeParser<'a> {
+pub(crate) struct ScrapeParser<'a> {
     exporter: &'a ExporterScrapeSettings,
     /// The default timestamp.
     due_seconds: i64,
@@ -91,7 +91,7 @@ pub(crate) enum ScrapeParseError {
 
 impl<'a> ScrapeParser<'a> {
     /// `memory` bounds the number of tracked names.
-    pub(super) fn new(
+    pub(crate) fn new(
         exporter: &'a ExporterScrapeSettings,
         due_seconds: i64,
         memory: &ResourceBudget,
@@ -118,7 +118,7 @@ impl<'a> ScrapeParser<'a> {
     }
 
     /// Parses the next chunk of the response.
-    pub(super) fn parse_chunk(&mut self, chunk: &[u8]) {
+    pub(crate) fn parse_chunk(&mut self, chunk: &[u8]) {
         for part in chunk.split_inclusive(|byte| *byte == b'\n') {
             // One byte beyond the limit is enough to show that the line is too long.
             let free_bytes = (MAX_LINE_BYTES + 1).saturating_sub(self.partial_line.len());
@@ -132,7 +132,7 @@ impl<'a> ScrapeParser<'a> {
     }
 
     /// Finishes the current line.
-    pub(super) fn finish_line(&mut self) {
+    pub(crate) fn finish_line(&mut self) {
         let mut line = std::mem::take(&mut self.partial_line);
         self.line_number += 1;
 
@@ -185,7 +185,7 @@ impl<'a> ScrapeParser<'a> {
     }
 
     /// Returns the finished lines. Fails if the response is in another format, such as HTML.
-    pub(super) fn lines_or_format_error(&mut self) -> Result<&mut String, ScrapeParseError> {
+    pub(crate) fn lines_or_format_error(&mut self) -> Result<&mut String, ScrapeParseError> {
         match &self.first_error {
             Some(error) if self.unparsable_lines > self.sample_count => Err(error.clone()),
             _ => Ok(&mut self.lines),

@@ -5,6 +5,7 @@ use topology::model::LabelExtractionTemplate;
 
 use super::protobuf::{put_bytes_field, put_fixed64_field, put_nonzero_varint_field};
 use super::*;
+use crate::series_codec::tests::{corrupt, for_each_seed};
 use crate::sizes::MAX_BATCH_RAW_BYTES;
 
 const TIME_MS: i64 = 1_700_000_000_001;
@@ -305,22 +306,66 @@ proptest! {
         let chunk = split_into_chunks(&message, RemoteWriteVersion::V1).unwrap().remove(0).content;
         prop_assert_eq!(chunk_from_lines(&RemoteWriteSenderInfo::default(), &chunk_to_lines(&chunk).unwrap().0), Ok(chunk));
     }
+}
 
-    #[test]
-    fn a_corrupt_message_gives_an_error_or_valid_chunks(changes in prop::collection::vec((any::<usize>(), 0..50_u8), 1..4)) {
-        for (mut bytes, version) in message_in_both_versions().into_iter().zip([RemoteWriteVersion::V1, RemoteWriteVersion::V2]) {
-            for (position, byte) in &changes {
-                let position = position % bytes.len();
-                bytes[position] = *byte;
-            }
+/// Corrupts the content of a field at any depth. The enclosing lengths stay correct, so that the parser gets there.
+fn corrupt_nested_field(message: &mut Vec<u8>, rng: &mut fastrand::Rng) {
+    let mut fields = ProtobufReader(message);
+    let mut candidates = Vec::new();
+    let mut start = 0;
+    while let Ok(Some((number, value))) = fields.next() {
+        let end = message.len() - fields.0.len();
+        if let (Ok(number), Ok(content)) = (u8::try_from(number), value.bytes()) {
+            candidates.push((start..end, number, content.to_vec()));
+        }
+        start = end;
+    }
+
+    match rng.choice(candidates) {
+        Some((range, number, mut content)) if rng.u8(..4) > 0 => {
+            corrupt_nested_field(&mut content, rng);
+            message.splice(range, bytes_field(number, &content));
+        }
+        _ => corrupt(message, rng),
+    }
+}
+
+#[test]
+fn a_corrupt_message_gives_an_error_or_valid_chunks() {
+    for (message, version) in message_in_both_versions()
+        .into_iter()
+        .zip([RemoteWriteVersion::V1, RemoteWriteVersion::V2])
+    {
+        for_each_seed(|rng| {
+            let mut bytes = message.clone();
+            corrupt_nested_field(&mut bytes, rng);
 
             for chunk in split_into_chunks(&bytes, version).unwrap_or_default() {
-                prop_assert_eq!(RemoteWriteChunk::parse_summary(&chunk.content).map(|summary| summary.metric_count()), Ok(chunk.metric_count()));
+                let summary = RemoteWriteChunk::parse_summary(&chunk.content).unwrap();
+                assert_eq!(summary.metric_count(), chunk.metric_count());
                 chunk_to_lines(&chunk.content).unwrap();
                 encode_for_database(&chunk.content, version, true);
             }
-        }
+        });
     }
+}
+
+#[test]
+fn a_truncated_series_or_an_unterminated_varint_is_malformed() {
+    let assert_malformed = |bytes: &[u8]| {
+        assert_eq!(parse_items(bytes, RemoteWriteVersion::V1), Err(MalformedProtobufError.into()));
+        let mut parser = RemoteWriteParser::new(bytes, RemoteWriteVersion::V1).unwrap();
+        assert_eq!(parser.copy_verbatim_while(|_, _| true), 0);
+    };
+
+    let mut message = series_message(&[(NAME_LABEL, b"a")], &sample_field(1.5, TIME_MS));
+    for end in 1..message.len() {
+        assert_malformed(&message[..end]);
+    }
+
+    // The last byte ends the timestamp.
+    *message.last_mut().unwrap() |= protobuf::CONTINUATION_BIT;
+    assert_malformed(&message);
 }
 
 #[test]

@@ -76,6 +76,20 @@ pub(crate) fn random_input(rng: &mut Rng) -> Vec<u8> {
     text
 }
 
+/// Truncates `bytes`, turns a run of them into a long varint, or edits them.
+pub(crate) fn corrupt(bytes: &mut Vec<u8>, rng: &mut Rng) {
+    let offset = rng.usize(..=bytes.len());
+    match rng.u8(..4) {
+        0 => bytes.truncate(offset),
+        1 => {
+            for byte in bytes[offset..].iter_mut().take(rng.choice([1, 1, 2, 9, 10]).unwrap()) {
+                *byte |= 0x80;
+            }
+        }
+        _ => mutate(bytes, rng),
+    }
+}
+
 pub(crate) fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
     for _ in 0..rng.usize(1..4) {
         let offset = rng.usize(..=bytes.len());
@@ -259,7 +273,7 @@ fn corrupt_input_stays_within_the_granted_memory() {
 
         for _ in 0..8 {
             let mut chunks = pair.encode(&random_input(rng));
-            mutate(&mut chunks, rng);
+            corrupt(&mut chunks, rng);
 
             output.clear();
             let result = pair.decoder.decode_chunk(&mut &chunks[..], 3000, &mut output);

@@ -243,6 +243,20 @@ fn a_corrupt_request_gives_valid_series_or_an_error() {
 }
 
 #[test]
+fn a_truncated_request_is_malformed_and_a_longer_varint_gives_valid_series_or_an_error() {
+    let settings = OtlpSettings::default();
+    let protobuf = json::otlp_json_to_protobuf(request_with_every_type().as_bytes()).unwrap();
+
+    for position in 1..protobuf.len() {
+        assert_eq!(translate(&protobuf[..position], &settings), Err(OtlpTranslationError::Malformed));
+
+        let mut message = protobuf.clone();
+        message[position] ^= 0x80;
+        assert!(matches!(translate(&message, &settings), Ok(_) | Err(OtlpTranslationError::Malformed)));
+    }
+}
+
+#[test]
 fn two_series_never_share_a_path() {
     let metrics = ["<5", ">5"]
         .map(|size| json_metric("sum", json!({ "asInt": 1, "attributes": [json_attribute("k", size)] })));

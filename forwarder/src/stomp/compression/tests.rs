@@ -2,7 +2,7 @@ use fastrand::Rng;
 
 use super::budget::DictionaryMemoryBudget;
 use super::*;
-use crate::series_codec::tests::{for_each_seed, host_reports, mutate, random_input};
+use crate::series_codec::tests::{corrupt, for_each_seed, host_reports, random_input};
 
 /// A SEND as a node writes it.
 fn send_frame(number: u32, body: &[u8]) -> Vec<u8> {
@@ -163,7 +163,7 @@ fn a_corrupt_frame_never_becomes_another_one() {
         link.send_batch(&random_input(rng));
 
         link.sender.encode_frame(&frame, &mut encoded);
-        mutate(&mut encoded, rng);
+        corrupt(&mut encoded, rng);
 
         if let Ok(Some(restored)) = link.receiver.decode_frame(&encoded) {
             assert_eq!(restored.frame, frame);

@@ -2,6 +2,7 @@
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "this is test code")]
 
+pub mod columnar;
 #[path = "../harness.rs"]
 pub mod harness;
 pub mod node_batch;

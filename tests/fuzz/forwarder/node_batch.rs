@@ -6,7 +6,7 @@ use topology::model::LinkEncoding;
 
 use super::harness::{KIB, LINES, Seeds, assert_memory_within};
 use super::remote_write::example_chunk;
-use crate::batch::MAX_BATCH_RAW_BYTES;
+use crate::batch::{MAX_BATCH_RAW_BYTES, MAX_COLUMNAR_RAW_BYTES};
 use crate::crc::crc32c;
 use crate::wire::{self, BrokerMessageEnvelope, DecodedWireBatch, SenderStatus, WireEncodedBatch};
 use crate::{Batch, BatchEncoding, BatchOrigin, Epoch, WallTime};
@@ -16,8 +16,8 @@ const MESSAGE: u8 = 0;
 const CONTENT: u8 = 1;
 
 const ENCODINGS: [LinkEncoding; 3] = [LinkEncoding::Plain, LinkEncoding::Zstd, LinkEncoding::RemoteWrite];
-/// A batch may be in memory as lines, as a request chunk, and as a list of entries.
-const MEMORY_BYTES: usize = 64 * MAX_BATCH_RAW_BYTES;
+/// Columns take up to eight times the decoded size of a message. The content and its batches take the rest.
+pub(super) const MEMORY_BYTES: usize = (8 + 4) * MAX_COLUMNAR_RAW_BYTES;
 
 pub fn seeds() -> Seeds {
     let mut joined_batch = new_batch(LINES, 1);
@@ -95,7 +95,11 @@ pub(super) fn serialize(message: &WireEncodedBatch) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn decode(message: &[u8], mesh: &str) -> Option<DecodedWireBatch> {
+fn decode(message: &[u8], mesh: &str) -> Option<DecodedWireBatch> {
+    decode_message(message, mesh)?.pop()
+}
+
+pub(super) fn decode_message(message: &[u8], mesh: &str) -> Option<Vec<DecodedWireBatch>> {
     let head_end = memchr::memmem::find(message, b"\n\n")?;
     let head = String::from_utf8_lossy(&message[..head_end]);
     let body = Bytes::copy_from_slice(&message[head_end + 2..]);
@@ -116,7 +120,7 @@ pub(super) fn decode(message: &[u8], mesh: &str) -> Option<DecodedWireBatch> {
         assert_eq!(restored, Some(BrokerMessageEnvelope { is_heartbeat: false, ..envelope }));
     }
 
-    wire::decode(header, &body, mesh).ok()?
+    wire::decode_message(header, &body, mesh).ok()?
 }
 
 fn find_header<'a>(headers: &'a [(&str, impl AsRef<str>)], name: &str) -> Option<&'a str> {

@@ -200,8 +200,15 @@ impl<'a> RemoteWriteEntry<'a> {
     /// Sets the labels, kind and timestamp from an encoded `series`, whose labels precede its sample.
     fn fill_from_series(&mut self, series: &'a [u8]) -> Result<(), MalformedProtobufError> {
         let mut fields = ProtobufReader(series);
-        while let Some((number, ProtobufValue::Bytes(content))) = fields.next()? {
+        while let Some((number, value)) = fields.next()? {
+            let ProtobufValue::Bytes(content) = value else { continue };
             match number {
+                // Each further sample would repeat the labels, so a chunk could expand a thousandfold.
+                schema::SERIES_SAMPLES | schema::V1_SERIES_HISTOGRAMS
+                    if self.kind != RemoteWriteEntryKind::NoSample =>
+                {
+                    return Err(MalformedProtobufError);
+                }
                 schema::LABELS => {
                     let labels_end = series.len() - fields.0.len();
                     self.labels = &series[..labels_end];
@@ -217,7 +224,7 @@ impl<'a> RemoteWriteEntry<'a> {
                     };
                     self.time_ms = RemoteWriteSample::parse_histogram(content)?.time_ms;
                 }
-                _ => break,
+                _ => {}
             }
         }
         Ok(())

@@ -207,6 +207,23 @@ fn a_small_message_may_not_stand_for_too_many_entries() {
 }
 
 #[test]
+fn an_entry_with_two_samples_is_malformed() {
+    let float = sample_field(1.5, TIME_MS);
+    let exemplar = bytes_field(3, b"");
+    let start_timestamp = vec![6 << 3, 1];
+
+    for between in [Vec::new(), exemplar, start_timestamp] {
+        for second in [float.clone(), histogram_field(4, TIME_MS)] {
+            let entry = series_message(&[(NAME_LABEL, b"a")], &[&float[..], &between, &second].concat());
+            let chunk = [RemoteWriteSenderInfo::default().chunk_prefix(), entry].concat();
+
+            assert_eq!(RemoteWriteChunk::parse_summary(&chunk), Err(MalformedProtobufError));
+            assert_eq!(chunk_to_lines(&chunk), Err(MalformedProtobufError));
+        }
+    }
+}
+
+#[test]
 fn labels_must_be_pairs_of_known_symbols() {
     for labels in [&[0][..], &[0, 1]] {
         let bytes = [bytes_field(4, b""), bytes_field(5, &bytes_field(1, labels))].concat();

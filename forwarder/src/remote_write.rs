@@ -124,16 +124,16 @@ impl RemoteWriteSenderInfo {
         let mut rest = chunk.strip_prefix(&[CHUNK_MAGIC]).ok_or(MalformedProtobufError)?;
         let sender = Self::decode_length_delimited(&mut rest).map_err(|_| MalformedProtobufError)?;
 
-        if sender.tenant.len() > TENANT_HEADERS.len() {
+        if !sender.has_valid_tenant() {
             return Err(MalformedProtobufError);
         }
-        for value in &sender.tenant {
-            if value.len() > MAX_TENANT_BYTES || HeaderValue::from_bytes(value).is_err() {
-                return Err(MalformedProtobufError);
-            }
-        }
-
         Ok((sender, rest))
+    }
+
+    fn has_valid_tenant(&self) -> bool {
+        let is_valid =
+            |value: &Vec<u8>| value.len() <= MAX_TENANT_BYTES && HeaderValue::from_bytes(value).is_ok();
+        self.tenant.len() <= TENANT_HEADERS.len() && self.tenant.iter().all(is_valid)
     }
 
     pub(crate) fn to_header(&self) -> String {
@@ -142,7 +142,7 @@ impl RemoteWriteSenderInfo {
 
     pub(crate) fn from_header(text: &str) -> Option<Self> {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
-        Self::decode(bytes.as_slice()).ok()
+        Self::decode(bytes.as_slice()).ok().filter(Self::has_valid_tenant)
     }
 }
 

@@ -224,6 +224,20 @@ fn an_entry_with_two_samples_is_malformed() {
 }
 
 #[test]
+fn a_sender_header_and_a_chunk_accept_the_same_tenants() {
+    for (tenant, is_valid) in [
+        (vec![vec![b'x'; MAX_TENANT_BYTES]; 4], true),
+        (vec![vec![b'x'; MAX_TENANT_BYTES + 1]], false),
+        (vec![b"a".to_vec(); 5], false),
+        (vec![b"a\n".to_vec()], false),
+    ] {
+        let sender = RemoteWriteSenderInfo::for_otlp_tenant(tenant);
+        assert_eq!(RemoteWriteSenderInfo::from_header(&sender.to_header()).is_some(), is_valid);
+        assert_eq!(RemoteWriteSenderInfo::split_from_chunk(&sender.chunk_prefix()).is_ok(), is_valid);
+    }
+}
+
+#[test]
 fn labels_must_be_pairs_of_known_symbols() {
     for labels in [&[0][..], &[0, 1]] {
         let bytes = [bytes_field(4, b""), bytes_field(5, &bytes_field(1, labels))].concat();

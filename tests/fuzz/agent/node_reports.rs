@@ -24,8 +24,8 @@ const KNOWN_SERIES: u8 = 4;
 
 /// The name of the mesh, and of every node, queue and backlog in the seeds.
 const NAME: &str = "eu";
-/// A reply has at most 4 MiB of JSON, in a vector that may have twice that capacity.
-const REPLY_MEMORY_BYTES: usize = 16 * MIB;
+/// A reply has at most 4 MiB of JSON, in which a range takes six bytes. It takes up to 48 while ranges are merged.
+const REPLY_MEMORY_BYTES: usize = 40 * MIB;
 
 pub fn seeds() -> Seeds {
     let reply = compact(include_str!("../../../agent/src/formats/ack_reply.json"));
@@ -35,6 +35,7 @@ pub fn seeds() -> Seeds {
 
     let mut seeds = vec![
         (COMPRESSED_REPLY, compress(reply.as_bytes())),
+        (COMPRESSED_REPLY, compress(format!("{{\"x\":[{}0]}}", "[0],".repeat(300_000)).as_bytes())),
         (REPLY, reply.into()),
         (HEALTH, health.into()),
         (KNOWN_SERIES, [&b"PKTBSER1"[..], &[1; 24 + 2 * 9]].concat()),

@@ -7,7 +7,7 @@ use forwarder::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKi
 use forwarder::stomp::{ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError};
 use forwarder::{Epoch, WallTime};
 use serde::{Deserialize, Serialize};
-use spool::ReaderAckReport;
+use spool::{ReaderAckReport, SeqRangeSet};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
@@ -16,6 +16,8 @@ use crate::delivery::watermark::ReaderSpoolWatermark;
 
 /// Maximum size of a decompressed reply.
 const MAX_JSON_BYTES: u64 = 4 * 1024 * 1024;
+/// Maximum number of keys and strings in a reply. Each takes far more memory than JSON.
+const MAX_JSON_STRINGS: usize = 32 * 1024;
 const ZSTD_LEVEL: i32 = 1;
 /// ActiveMQ Classic drops a reply after this long. The value allows for clock skew.
 const REPLY_TTL: Duration = Duration::from_secs(6 * 3600);
@@ -35,7 +37,7 @@ const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
 
 /// A message from a reader to an agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(from = "FlatAckReply")]
 pub(crate) struct AckReply {
     pub(super) reader: String,
     /// The send time, on the reader's clock. Releases before 0.4.0 do not report it.
@@ -57,12 +59,50 @@ pub(crate) struct AckReply {
     pub(super) messages: ReaderAckReport,
 }
 
+/// The keys of an [`AckReply`]. To read a flattened field, serde would buffer the JSON at 60 times its size.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct FlatAckReply {
+    reader: String,
+    sent_ms: Option<WallTime>,
+    wants_watermark: bool,
+    reads_columnar: bool,
+    runs: Vec<String>,
+    spool: Option<ReaderSpoolWatermark>,
+    replays: Vec<ReplayRequest>,
+    done: SeqRangeSet,
+    pending: SeqRangeSet,
+    arrived: [SeqRangeSet; 2],
+}
+
+impl From<FlatAckReply> for AckReply {
+    fn from(flat: FlatAckReply) -> Self {
+        Self {
+            reader: flat.reader,
+            sent_ms: flat.sent_ms,
+            wants_watermark: flat.wants_watermark,
+            reads_columnar: flat.reads_columnar,
+            runs: flat.runs,
+            spool: flat.spool,
+            replays: flat.replays,
+            messages: ReaderAckReport {
+                done: flat.done,
+                pending: flat.pending,
+                arrived: flat.arrived,
+            },
+        }
+    }
+}
+
 impl AckReply {
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let decoder = zstd::Decoder::with_buffer(body).ok()?;
         let mut json = Vec::new();
         decoder.take(MAX_JSON_BYTES).read_to_end(&mut json).ok()?;
 
+        if memchr::memchr_iter(b'"', &json).count() > 2 * MAX_JSON_STRINGS {
+            return None;
+        }
         serde_json::from_slice(&json).ok()
     }
 
@@ -152,5 +192,28 @@ pub(crate) fn reply_queue_remedy(error: &str) -> &'static str {
         _ => {
             "Allow the user to create, read and write the queues 'packetboat.acks.>'; see docs/reference/brokers.md"
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decode(json: &str) -> Option<AckReply> {
+        AckReply::decode(&zstd::bulk::compress(json.as_bytes(), ZSTD_LEVEL).unwrap())
+    }
+
+    #[test]
+    fn an_unknown_key_is_skipped_without_buffering() {
+        // serde_json can skip this many levels, but cannot buffer them.
+        let json = format!(r#"{{"new":{}{},"reader":"c1"}}"#, "[".repeat(200), "]".repeat(200));
+        assert_eq!(decode(&json).unwrap().reader, "c1");
+    }
+
+    #[test]
+    fn a_reply_with_too_many_strings_is_ignored() {
+        let with_runs = |count| serde_json::json!({ "runs": vec![""; count] }).to_string();
+        assert!(decode(&with_runs(MAX_JSON_STRINGS - 1)).is_some());
+        assert!(decode(&with_runs(MAX_JSON_STRINGS)).is_none());
     }
 }

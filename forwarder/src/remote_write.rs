@@ -33,6 +33,7 @@ pub use self::lines::labels_from_series_name;
 pub use self::message::{RemoteWriteItem, RemoteWriteParser};
 pub use self::protobuf::MalformedProtobufError;
 use self::protobuf::{ProtobufReader, ProtobufValue};
+use self::series::MAX_EXEMPLARS_PER_ENTRY;
 pub use self::series::{LabelPair, NAME_LABEL, RemoteWriteSample, RemoteWriteSeries};
 pub use self::verbatim::SingleSampleRawSeries;
 
@@ -200,6 +201,7 @@ impl<'a> RemoteWriteEntry<'a> {
     /// Sets the labels, kind and timestamp from an encoded `series`, whose labels precede its sample.
     fn fill_from_series(&mut self, series: &'a [u8]) -> Result<(), MalformedProtobufError> {
         let mut fields = ProtobufReader(series);
+        let mut exemplar_count = 0;
         while let Some((number, value)) = fields.next()? {
             let ProtobufValue::Bytes(content) = value else { continue };
             match number {
@@ -224,8 +226,13 @@ impl<'a> RemoteWriteEntry<'a> {
                     };
                     self.time_ms = RemoteWriteSample::parse_histogram(content)?.time_ms;
                 }
+                schema::V1_SERIES_EXEMPLARS => exemplar_count += 1,
                 _ => {}
             }
+        }
+
+        if exemplar_count > MAX_EXEMPLARS_PER_ENTRY {
+            return Err(MalformedProtobufError);
         }
         Ok(())
     }

@@ -16,7 +16,9 @@ pub const NAME_LABEL: &[u8] = b"__name__";
 /// The maximum total number of labels, samples and exemplars per series. This bounds memory use.
 const MAX_SERIES_ELEMENTS: usize = 1 << 18;
 /// The maximum number of exemplars per entry.
-const MAX_EXEMPLARS_PER_ENTRY: usize = 64;
+pub(super) const MAX_EXEMPLARS_PER_ENTRY: usize = 64;
+/// Most series have at most this many labels.
+const TYPICAL_LABEL_COUNT: usize = 8;
 /// The approximate size of an entry without its labels and metadata texts.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 /// The approximate size of a label without its name and value.
@@ -165,29 +167,30 @@ impl<'a> RemoteWriteSeries<'a> {
         let mut budget = SeriesParseBudget { remaining: MAX_SERIES_ELEMENTS };
 
         let mut series = Self::default();
-        series.labels = parse_labels(bytes, symbols, &mut budget, |number, value, budget| {
-            match (number, value) {
-                (schema::SERIES_SAMPLES, _) => {
-                    series.points.push(RemoteWriteSample::parse_float(value.bytes()?)?)
+        series.labels =
+            parse_labels(bytes, symbols, TYPICAL_LABEL_COUNT, &mut budget, |number, value, budget| {
+                match (number, value) {
+                    (schema::SERIES_SAMPLES, _) => {
+                        series.points.push(RemoteWriteSample::parse_float(value.bytes()?)?)
+                    }
+                    _ if number == field_numbers.histograms => {
+                        series
+                            .points
+                            .push(RemoteWriteSample::parse_histogram(value.bytes()?)?);
+                    }
+                    _ if number == field_numbers.exemplars => {
+                        series
+                            .exemplars
+                            .push(SeriesExemplar::parse(value.bytes()?, symbols, budget)?);
+                    }
+                    (schema::SERIES_METADATA, ProtobufValue::Bytes(bytes)) => {
+                        series.metadata = SeriesMetadata::parse(bytes, symbols)?;
+                    }
+                    (schema::SERIES_START_TIMESTAMP, ProtobufValue::Varint(ms)) => series.start_ms = ms,
+                    _ => {}
                 }
-                _ if number == field_numbers.histograms => {
-                    series
-                        .points
-                        .push(RemoteWriteSample::parse_histogram(value.bytes()?)?);
-                }
-                _ if number == field_numbers.exemplars => {
-                    series
-                        .exemplars
-                        .push(SeriesExemplar::parse(value.bytes()?, symbols, budget)?);
-                }
-                (schema::SERIES_METADATA, ProtobufValue::Bytes(bytes)) => {
-                    series.metadata = SeriesMetadata::parse(bytes, symbols)?;
-                }
-                (schema::SERIES_START_TIMESTAMP, ProtobufValue::Varint(ms)) => series.start_ms = ms,
-                _ => {}
-            }
-            Ok(())
-        })?;
+                Ok(())
+            })?;
 
         series.labels.retain(|(_, value)| !value.is_empty());
         series.labels.sort_unstable();
@@ -328,7 +331,7 @@ impl<'a> SeriesExemplar<'a> {
         budget: &mut SeriesParseBudget,
     ) -> Result<Self, RemoteWriteParseError> {
         let mut exemplar = Self::default();
-        exemplar.labels = parse_labels(bytes, symbols, budget, |number, value, _| {
+        exemplar.labels = parse_labels(bytes, symbols, 0, budget, |number, value, _| {
             match (number, value) {
                 (schema::EXEMPLAR_VALUE, ProtobufValue::Fixed64(bits)) => exemplar.value_bits = bits,
                 (schema::EXEMPLAR_TIMESTAMP, ProtobufValue::Varint(ms)) => exemplar.time_ms = ms,
@@ -409,6 +412,7 @@ impl<'a> LabelCollector<'a> {
 fn parse_labels<'a>(
     bytes: &'a [u8],
     symbols: RemoteWriteSymbolTable<'_, 'a>,
+    expected_labels: usize,
     budget: &mut SeriesParseBudget,
     mut on_other_field: impl FnMut(
         u64,
@@ -416,7 +420,10 @@ fn parse_labels<'a>(
         &mut SeriesParseBudget,
     ) -> Result<(), RemoteWriteParseError>,
 ) -> Result<Vec<LabelPair<'a>>, RemoteWriteParseError> {
-    let mut collector = LabelCollector { labels: Vec::with_capacity(8), pending_name: None };
+    let mut collector = LabelCollector {
+        labels: Vec::with_capacity(expected_labels),
+        pending_name: None,
+    };
     let mut fields = ProtobufReader(bytes);
     while let Some((number, value)) = fields.next()? {
         budget.spend_one()?;
@@ -495,5 +502,16 @@ pub(super) fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolIntern
             put_bytes_field(narrow_field_number(schema::V1_LABEL_NAME), name, out);
             put_bytes_field(narrow_field_number(schema::V1_LABEL_VALUE), value, out);
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exemplar_without_labels_reserves_no_memory_for_them() {
+        let series = RemoteWriteSeries::parse(b"\x1a\0", None).unwrap();
+        assert_eq!(series.exemplars[0].labels.capacity(), 0);
     }
 }

@@ -238,6 +238,16 @@ fn a_sender_header_and_a_chunk_accept_the_same_tenants() {
 }
 
 #[test]
+fn an_entry_has_no_more_exemplars_than_the_chunker_writes() {
+    let exemplars = bytes_field(3, b"").repeat(MAX_EXEMPLARS_PER_ENTRY + 1);
+    let message = series_message(&[(NAME_LABEL, b"a")], &exemplars);
+    assert!(parse_entries(&message).is_err());
+
+    let chunk = split_into_chunks(&message, RemoteWriteVersion::V1).unwrap().remove(0);
+    assert_eq!(chunk_to_lines(&chunk.content).unwrap().1.exemplars, 65);
+}
+
+#[test]
 fn labels_must_be_pairs_of_known_symbols() {
     for labels in [&[0][..], &[0, 1]] {
         let bytes = [bytes_field(4, b""), bytes_field(5, &bytes_field(1, labels))].concat();

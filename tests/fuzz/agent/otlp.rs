@@ -118,8 +118,8 @@ fn translate(message: &[u8], settings: &OtlpSettings) {
         Ok::<_, OtlpTranslationError>(())
     };
 
-    // The reservation excludes the vector for a point's series, which are limited to 1 MiB.
-    let _result = assert_memory_within(translation_memory_bytes(message.len()) + 2 * MIB, || {
+    // The reservation excludes a copy of a point's exemplars, and the vector for its 1 MiB of series.
+    let _result = assert_memory_within(2 * translation_memory_bytes(message.len()) + 2 * MIB, || {
         let writer = OtlpSeriesWriter::new(settings, "host", WallTime(NOW_SECONDS * 1000));
         OtlpTranslator::new(writer, check_output).translate_request(message)
     });

@@ -92,7 +92,7 @@ impl SeriesDecoder {
         while out.len() < end {
             let opcode = *columns.ops.split_off_first().ok_or(SeriesDecodeError::Corrupt)?;
             if opcode == op::RAW_RECORD {
-                out.extend_from_slice(read_length_prefixed(&mut columns.texts)?);
+                out.extend_from_slice(read_text(&mut columns.texts)?);
             } else {
                 self.decode_metric(opcode, &mut columns, out)?;
             }
@@ -180,7 +180,7 @@ impl SeriesDecoder {
                 SeriesCodecValue::Number(read_decimal_delta(last_value, Some(scales), values)?)
             }
             op::ZERO_VALUE => SeriesCodecValue::Number(ScaledDecimal { digits: 0, ..last_value }),
-            op::VALUE_TEXT => SeriesCodecValue::Text(read_length_prefixed(texts)?),
+            op::VALUE_TEXT => SeriesCodecValue::Text(read_text(texts)?),
             _ => return Err(SeriesDecodeError::Corrupt),
         };
         let time = match opcode & op::TIME_MASK {
@@ -202,6 +202,15 @@ impl SeriesDecoder {
         self.dictionary.update_predictions(series, stored_value, time);
         Ok(())
     }
+}
+
+/// Consumes a raw record or a value. The limit keeps the output from growing far beyond its announced size.
+fn read_text<'a>(texts: &mut &'a [u8]) -> Result<&'a [u8], SeriesDecodeError> {
+    let text = read_length_prefixed(texts)?;
+    if text.len() > MAX_RECORD_BYTES {
+        return Err(SeriesDecodeError::Corrupt);
+    }
+    Ok(text)
 }
 
 /// Consumes a name that is encoded as an edit of the previous literal name, and applies the edit to `literal`.

@@ -283,6 +283,23 @@ fn corrupt_input_stays_within_the_granted_memory() {
     });
 }
 
+#[test]
+fn an_oversized_record_is_not_copied_to_the_output() {
+    let mut texts = Vec::new();
+    write_length_prefixed(&vec![b'a'; 70_000], &mut texts);
+    let mut chunk = Vec::new();
+    write_length(10_000, &mut chunk);
+    for column in [&[op::RAW_RECORD][..], &[], &[], &[], &[], &[], &texts] {
+        columns::write_column(column, &mut chunk);
+    }
+
+    let mut output = Vec::new();
+    let result = SeriesDecoder::default().decode_chunk(&mut &chunk[..], 10_000, &mut output);
+
+    assert_eq!(result, Err(SeriesDecodeError::Corrupt));
+    assert!(output.is_empty());
+}
+
 /// Spools store this format, so this chunk must stay readable. It covers most opcodes and a compressed column.
 #[test]
 fn a_stored_chunk_stays_readable() {

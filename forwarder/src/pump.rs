@@ -130,7 +130,7 @@ struct PumpSession<'a, S, K> {
     sink: &'a mut K,
     poison_detector: &'a mut PoisonDetector,
     watch: &'a LinkWatch,
-    /// Cancelled once no more batches may be leased, because a stop was requested or the source is closed.
+    /// Cancelled once no new message may be started, because a stop was requested or the source is closed.
     closing: CancellationToken,
     in_flight: InFlightBatchTracker,
 }
@@ -152,25 +152,23 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
     /// Sends one batch or handles one sink event.
     async fn send_or_handle_event(&mut self) -> Result<(), PumpExit> {
         let is_closing = self.closing.is_cancelled();
-        if is_closing {
-            if self.in_flight.len_in_lane() == 0 {
-                return Err(PumpExit::Stopped);
-            }
-            self.sink.request_receipts();
+        let may_lease = !is_closing || self.source.has_partly_leased_message();
+        if !may_lease && self.in_flight.len_in_lane() == 0 {
+            return Err(PumpExit::Stopped);
         }
 
         let is_below_limit = self.in_flight.len_in_lane() < self.poison_detector.max_in_flight();
         let has_capacity = self.sink.has_capacity();
         self.in_flight
             .record_sink_state(!has_capacity, self.sink.recovered_stall_duration());
-        let may_send = !is_closing && is_below_limit && has_capacity;
+        let may_send = may_lease && is_below_limit && has_capacity;
 
         // Ready batches take priority over sink events, so that the sink can coalesce writes.
         if may_send && let Some(lease_result) = self.source.lease().now_or_never() {
             return self.send(lease_result).await;
         }
 
-        if !is_below_limit || self.source.is_blocked_on_receipts() {
+        if is_closing || !is_below_limit || self.source.is_blocked_on_receipts() {
             self.sink.request_receipts();
         }
 

@@ -61,6 +61,12 @@ pub trait Source: Send {
     /// Whether the source is blocked until some leased batches are confirmed.
     fn is_blocked_on_receipts(&self) -> bool;
 
+    /// Whether only some batches of a message have been leased. A stopping pump sends the rest, because the upstream would
+    /// otherwise redeliver the whole message.
+    fn has_partly_leased_message(&self) -> bool {
+        false
+    }
+
     /// Returns a batch that may have caused a failure. The source leases it again after a retry backoff; see
     /// [`RetryQueue`].
     fn back_off(&mut self, lease: Lease);

@@ -294,6 +294,10 @@ impl<S: Source> Source for PacedSource<S> {
         self.source.defer_remainder(lease, reason).await
     }
 
+    fn has_partly_leased_message(&self) -> bool {
+        self.source.has_partly_leased_message()
+    }
+
     fn is_blocked_on_receipts(&self) -> bool {
         self.source.is_blocked_on_receipts()
     }

@@ -281,7 +281,7 @@ impl Source for StompSubscription {
     async fn lease(&mut self) -> Result<Lease, SourceError> {
         loop {
             let is_overrun = self.shared.overrun.safe_prefetch().is_some();
-            if is_overrun {
+            if is_overrun && !self.has_partly_leased_message() {
                 return Err(SourceError::Closed);
             }
 
@@ -327,6 +327,11 @@ impl Source for StompSubscription {
     }
 
     fn set_waiting_since(&mut self, _: Option<Instant>) {}
+
+    /// Without its driver, the subscription cannot acknowledge the message anyway.
+    fn has_partly_leased_message(&self) -> bool {
+        self.shared.driver_exit.get().is_none() && self.batches.has_partly_leased_message()
+    }
 
     fn is_blocked_on_receipts(&self) -> bool {
         self.shared.is_blocked.load(Ordering::Relaxed) || self.has_returned_messages()

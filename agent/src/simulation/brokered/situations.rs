@@ -105,6 +105,24 @@ fn a_large_backlog_keeps_graphite_busy_and_delays_no_fresh_metric() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
+fn a_stopping_consumer_finishes_the_message_that_it_has_started() {
+    simulate(settings_without_acks(), async |mesh| {
+        reconnect_with_backlog(mesh, 400_000).await;
+
+        for consumer in CONSUMERS.repeat(2) {
+            mesh.run_for_seconds(3).await;
+            assert!(mesh.unread_lines() > 10_000, "the backlog is still draining");
+            mesh.stop_node(consumer).await;
+            mesh.start_nodes();
+        }
+
+        mesh.drain_and_verify(300).await;
+        assert_eq!(mesh.duplicates(), 0);
+    });
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
 fn half_an_hour_without_consumers_or_graphite_causes_no_resend() {
     for kind in [None, Some(InjectedFaultKind::Kill), Some(InjectedFaultKind::Freeze)] {
         simulate(DeploymentSettings { graphite_rate: 200, ..settings_with_acks() }, async |mesh| {

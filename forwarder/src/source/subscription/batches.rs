@@ -19,6 +19,8 @@ struct UnconfirmedInboundBatch {
     message: ReceivedMessageId,
     lane: Lane,
     batch: Batch,
+    /// Whether this is the first batch of its message.
+    starts_message: bool,
     /// Whether this is the last batch of its message and has never been leased.
     ends_message: bool,
 }
@@ -81,8 +83,9 @@ impl SubscriptionBatchQueue {
                 Some(origin) if self.fresh_first => origin.lane,
                 _ => Lane::Fresh,
             };
+            let starts_message = index == 0;
             let ends_message = index == last_index;
-            self.enqueue(key, UnconfirmedInboundBatch { message, lane, batch, ends_message });
+            self.enqueue(key, UnconfirmedInboundBatch { message, lane, batch, starts_message, ends_message });
         }
     }
 
@@ -132,6 +135,12 @@ impl SubscriptionBatchQueue {
     /// Removes a finished batch. Returns its message, or `None` if the batch is not leased.
     pub(super) fn remove_leased(&mut self, key: LeaseKey) -> Option<ReceivedMessageId> {
         self.leased.remove(&key).map(|batch| batch.message)
+    }
+
+    /// Whether the next batch of a lane continues a message.
+    pub(super) fn has_partly_leased_message(&self) -> bool {
+        let mut next_batches = self.queued.iter().filter_map(|lane| lane.values().next());
+        next_batches.any(|batch| !batch.starts_message)
     }
 
     /// Whether `message` has batches that are not done.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use topology::model;
 
-use crate::batch::{Batch, Lane, Lease, MAX_COLUMNAR_RAW_BYTES, Receipt};
+use crate::batch::{Batch, Lane, Lease, MAX_BATCH_RAW_BYTES, MAX_COLUMNAR_RAW_BYTES, Receipt};
 use crate::connect::SendProgressCallback;
 use crate::link_error::ClassifyLinkError as _;
 use crate::sink::{Sink, SinkError, SinkEvent};
@@ -287,20 +287,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     }
 
     fn encode_and_send(&mut self, send: CoalescingSend) {
-        let CoalescingSend { batch, leases, encoding, .. } = send;
         let StompSinkSettings { mesh, node, .. } = &self.settings;
         let result = if self.uses_series_codec {
-            wire::encode_for_series_codec(&batch, mesh, node)
+            wire::encode_for_series_codec(&send.batch, mesh, node)
         } else {
-            wire::encode(&batch, mesh, node, encoding)
+            wire::encode(&send.batch, mesh, node, send.encoding)
         };
         let mut message = match result {
             Ok(message) => message,
             Err(error) => {
-                self.reject_or_resend_singly(leases, error.to_string());
+                self.reject_or_resend_singly(send.leases, error.to_string());
                 return;
             }
         };
+
+        // A broker's message size limit only has to allow for one plain batch, however badly the metrics compress.
+        if message.body.len() > MAX_BATCH_RAW_BYTES && send.leases.len() > 1 {
+            for half in send.split_in_half() {
+                self.encode_and_send(half);
+            }
+            return;
+        }
 
         message
             .headers
@@ -316,7 +323,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             message.headers.push((wire::ACK_REQUEST_HEADER, request.to_string()));
         }
 
-        self.send_and_track(&batch, leases, &message, send_seq);
+        self.send_and_track(&send.batch, send.leases, &message, send_seq);
     }
 
     /// Handles a rejection. It counts only if the lease was sent alone; combined leases are resent individually.

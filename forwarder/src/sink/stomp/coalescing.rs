@@ -42,6 +42,17 @@ impl CoalescingSend {
         }
     }
 
+    /// Splits a SEND of several leases into two. Each half keeps the time range of the whole.
+    pub(super) fn split_in_half(mut self) -> [Self; 2] {
+        let leases = self.leases.split_off(self.leases.len() / 2);
+        let kept_parts = self.leases.iter().map(|lease| lease.batch().parts.len()).sum();
+        let parts = self.batch.parts.split_off(kept_parts);
+
+        let batch = Batch { parts, ..self.batch.clone() };
+        let second_half = Self { batch, leases, ..self };
+        [self, second_half]
+    }
+
     /// Whether it is more than half full, and another full batch would not fit.
     pub(super) fn is_full(&self) -> bool {
         let raw_bytes = self.batch.raw_bytes();

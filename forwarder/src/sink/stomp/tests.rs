@@ -160,6 +160,33 @@ async fn columnar_messages_grow_with_the_window_and_then_stay_full() {
     assert_eq!(batches_per_message[4..], [4; 8]);
 }
 
+#[tokio::test]
+async fn a_columnar_message_that_compresses_badly_is_split() {
+    let (connection, mut peer) = open_mock_session(CONNECTED).await;
+    let settings = StompSinkSettings { encoding: model::LinkEncoding::Columnar, ..broker_settings() };
+    let bytes = MAX_COLUMNAR_RAW_BYTES;
+    settings
+        .window
+        .on_ack(AckLatencySample { bytes, in_flight: bytes, latency: Duration::from_millis(1) });
+    let mut sink = StompSink::new(connection, settings);
+
+    let mut rng = fastrand::Rng::with_seed(1);
+    for key in 1..=4 {
+        let noise = (0..30_000).map(|_| rng.u8(b' '..)).collect();
+        sink.send(lease_with_body(key, noise, &Arc::default())).await.unwrap();
+    }
+
+    for (seqs, keys) in [("1-2", [1, 2]), ("3-4", [3, 4])] {
+        let frame = next_frame(&mut sink, &mut peer).await;
+        assert_eq!(frame.header("packetboat-seq"), Some(seqs));
+
+        send_receipt(&mut peer, &frame).await;
+        for key in keys {
+            assert_eq!(next_confirmed_key(&mut sink).await, key);
+        }
+    }
+}
+
 /// An agent would accept a batch that the node's permissions forbid if it shared a SEND with a permitted batch.
 #[tokio::test]
 async fn an_agent_gets_each_lease_alone() {

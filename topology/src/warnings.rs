@@ -79,7 +79,8 @@ impl Mesh {
                     "`{}` sends plain lines, and compression would cut traffic by more than half",
                     link.name
                 );
-                let fix = "set `encoding: columnar`, or `encoding: plain` if programs other than Packetboat read its metrics";
+                let fix = "set `encoding: columnar` once all readers have version 0.4.0 or later, or `encoding: plain` if \
+                           programs other than Packetboat read its metrics";
                 hints.push(TopologyDiagnostic::for_key(
                     format!("agents.{}.forward", agent.name),
                     message,

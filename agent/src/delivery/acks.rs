@@ -25,7 +25,7 @@ mod session;
 pub(crate) mod source;
 mod window;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,6 +81,9 @@ pub(crate) struct AcksView {
     pub(crate) silent_readers: BTreeMap<String, Vec<String>>,
     /// The links that are waiting for acknowledgements before they send more.
     pub(crate) paced_links: Vec<String>,
+    /// The readers of `columnar` links that cannot decode that encoding.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) outdated_readers: BTreeSet<String>,
     pub(crate) refusals: Vec<ReplyQueueRejection>,
 }
 
@@ -147,6 +150,8 @@ impl AckTracker {
             }
             view.silent_readers
                 .insert(name.clone(), link.silent_readers().cloned().collect());
+            view.outdated_readers
+                .extend(link.columnar_support.blocking_readers().cloned());
         }
 
         for ((broker, direction), error) in state.rejections.clone() {

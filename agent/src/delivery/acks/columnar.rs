@@ -31,6 +31,13 @@ impl ReaderColumnarSupport {
         }
     }
 
+    /// The readers that keep the link from sending columnar messages. Empty if it has never tried to send one.
+    pub(super) fn blocking_readers(&self) -> impl Iterator<Item = &String> {
+        self.outdated_readers
+            .keys()
+            .filter(|_| self.first_polled_at.is_some())
+    }
+
     /// Whether the next message may be columnar. `readers` has the last reply of each reader in the topology.
     pub(super) fn poll_is_supported(
         &mut self,
@@ -88,6 +95,7 @@ mod tests {
 
         support.on_reply("listed", false, start);
         assert!(!support.poll_is_supported("eu", &readers, later));
+        assert!(support.blocking_readers().eq(["listed"]));
 
         support.on_reply("listed", true, later);
         assert!(support.poll_is_supported("eu", &readers, later));

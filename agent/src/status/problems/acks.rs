@@ -85,9 +85,15 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkRepor
         text += &format!("; {} waiting", format_metric_count(report.backlog.lines));
     }
 
-    let remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
+    let mut remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
         "the consumers are running, but have not written them yet. Run `packetboat status` there".to_owned()
     });
+    if !status.acks.outdated_readers.is_empty() {
+        let readers = format_name_list(status.acks.outdated_readers.iter().map(String::as_str));
+        remedy +=
+            &format!(". Upgrade or stop {readers}, which cannot decode the columnar messages in the queue");
+    }
+
     Some(
         StatusProblem::new(ProblemKind::AcksOverdue, Severity::Warning, link_subject(report), text, remedy)
             .with_start_time(since),

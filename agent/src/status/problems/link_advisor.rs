@@ -248,7 +248,8 @@ impl LinkRemedyAdvisor {
             }
             NextHopKind::Broker if self.next_hop.is_uncompressed => format!(
                 "the bottleneck is {host}, the network, or the link's `max_rate`. If bandwidth is limited, set \
-                 `encoding: columnar` on the link: it cuts traffic to 1/10 or less, but only Packetboat can read it"
+                 `encoding: columnar` on the link: it cuts traffic to 1/10 or less, but only Packetboat 0.4.0 and \
+                 later can read it"
             ),
             NextHopKind::Agent if self.next_hop.is_uncompressed => format!(
                 "the bottleneck is {host}, the network, or the link's `max_rate`. If bandwidth is limited, remove \

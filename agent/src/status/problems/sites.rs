@@ -98,7 +98,7 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
             format!("stalled; {progress}"),
             format!(
                 "{status_advice}. If that shows no problem, check the firewalls against `packetboat topology flows`, and \
-                 that all 'urls' of a broker belong to one cluster"
+                 that all 'urls' of a broker belong to one cluster. With 'encoding: columnar', all consumers need 0.4.0 or later"
             ),
         ),
         (SiteWatermarkStatus::Unverified, _) => (

@@ -84,7 +84,7 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
     assert_eq!(tls.ca.as_deref(), Some(Path::new("/etc/packetboat/ca.pem")));
     assert_eq!(tls.identity.as_ref().unwrap().cert, Path::new("/etc/packetboat/us-east.pem"));
     assert_eq!(us.forward[0].queues.len(), 2);
-    assert_eq!(us.forward[0].encoding, LinkEncoding::Columnar);
+    assert_eq!(us.forward[0].encoding, LinkEncoding::Zstd);
     assert_eq!(us.users[0].prefixes, ["us.shop.", "us.web."]);
     assert!(
         matches!(&us.users[0].passcode, Some(PasscodeHashSetting::Text(hash)) if hash.ends_with("qetpuY"))

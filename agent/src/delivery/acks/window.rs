@@ -32,6 +32,9 @@ const MAX_MESSAGES_PER_LANE: usize = 32 * 1024;
 
 /// The readers have stalled if a message has waited this long and they have acknowledged nothing in that time.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// The same timeout for the fresh lane. After a Graphite restart, consumers take five seconds to reconnect and five more
+/// to confirm a trickle. Fresh metrics that waited for that would end up behind the replay.
+const FRESH_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A link is reported as blocked for this long after a poll last found it blocked.
 const BLOCKED_REPORT_DURATION: Duration = READER_STALL_TIMEOUT;
 /// A message of this age leaves the window if an idle reader has received a later message.
@@ -136,9 +139,16 @@ impl AckWindow {
 
     /// Whether `lane` may send another batch.
     pub(super) fn poll_may_send(&mut self, lane: Lane, now: Instant) -> bool {
-        let is_open = if self.is_stalled(now) {
+        if self.is_stalled(READER_STALL_TIMEOUT, now) {
             // The readers' speed after the stall is unknown, so the backlog returns to slow start.
             self.lanes[Lane::Backlog as usize].limit_bytes = MIN_LIMIT_BYTES;
+        }
+
+        let stall_timeout = match lane {
+            Lane::Fresh => FRESH_STALL_TIMEOUT,
+            Lane::Backlog => READER_STALL_TIMEOUT,
+        };
+        let is_open = if self.is_stalled(stall_timeout, now) {
             self.is_probe_batch_due(now)
         } else {
             let window = &self.lanes[lane as usize];
@@ -175,11 +185,9 @@ impl AckWindow {
         oldest_messages.map(|message| message.confirmed_at).min()
     }
 
-    fn is_stalled(&self, now: Instant) -> bool {
-        let has_old_message = self
-            .oldest_confirmation()
-            .is_some_and(|time| now - time >= READER_STALL_TIMEOUT);
-        let has_recent_ack = self.last_ack_at.is_some_and(|time| now - time < READER_STALL_TIMEOUT);
+    fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
+        let has_old_message = self.oldest_confirmation().is_some_and(|time| now - time >= timeout);
+        let has_recent_ack = self.last_ack_at.is_some_and(|time| now - time < timeout);
         has_old_message && !has_recent_ack
     }
 
@@ -412,7 +420,11 @@ mod tests {
         window.on_broker_receipt(Lane::Fresh, 1, Lane::Fresh, 100, now);
 
         assert_eq!(Lane::ALL.map(|lane| window.poll_may_send(lane, now)), [true; 2]);
-        assert_eq!(Lane::ALL.map(|lane| window.poll_may_send(lane, now + READER_STALL_TIMEOUT)), [false; 2]);
+        assert_eq!(
+            Lane::ALL.map(|lane| window.poll_may_send(lane, now + READER_STALL_TIMEOUT)),
+            [true, false]
+        );
+        assert_eq!(Lane::ALL.map(|lane| window.poll_may_send(lane, now + FRESH_STALL_TIMEOUT)), [false; 2]);
     }
 
     #[test]

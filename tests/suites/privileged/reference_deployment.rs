@@ -217,11 +217,11 @@ fn reloads_restarts_and_older_nodes_raise_nothing() {
     let scratch = ScratchDir::new("reference-healthy");
     let mut deployment = ReferenceHosts::install(&scratch);
 
-    // Release 0.2.0 knows neither `acks` nor a list in `open`.
+    // Release 0.2.0 knows neither `acks`, `columnar` nor a list in `open`.
     for node in NODES {
         deployment
             .site(node)
-            .run("sed -i '/acks:/d; s/open: .graphite./open: true/' /etc/packetboat/topology.yaml");
+            .run("sed -i '/acks:/d; s/open: .graphite./open: true/; s/columnar/remote_write/' /etc/packetboat/topology.yaml");
     }
     for node in ["sa", "consumer-2"] {
         deployment.downgrade(node, &released);

@@ -275,7 +275,7 @@ fn dropped_creates_are_reported_and_one_command_repairs_them() {
 fn a_mesh_replay_fails_for_a_site_that_cannot_cover_the_range() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
-    mesh.edit_topology("zstd }\n  asia", "zstd, hold: off }\n  asia");
+    mesh.edit_topology("columnar }\n  asia", "columnar, hold: off }\n  asia");
     mesh.send_and_wait_for_acks(1000);
 
     let single_site_replay = mesh.run_on_c1("replay --from 30m --site asia");

@@ -74,7 +74,7 @@ pub fn decode<'h>(
     decode_parts(&headers, encoding, parts, &sender_mesh, mesh).map(Some)
 }
 
-/// Like [`decode`], for a message from a queue. A columnar message yields several batches, each within the usual limits.
+/// Like [`decode()`], for a message from a queue. A columnar message yields several batches, each within the usual limits.
 pub fn decode_message<'h>(
     header: impl Fn(&'static str) -> Option<&'h str>,
     body: &Bytes,

@@ -1,4 +1,4 @@
-//! What nodes report to each other or save: acknowledgement replies, watermarks and their state file, health reports,
+//! The reports that nodes exchange or save: acknowledgement replies, watermarks and their state file, health reports,
 //! and the list of known series. The JSON seeds are the snapshots of our serializers.
 
 use std::hint::black_box;

@@ -3,6 +3,7 @@
 //! Node names are already resolved: a [`Link`] contains the addresses of its next hop. No other code looks them up.
 
 mod acks;
+mod aggregate;
 mod expected_senders;
 mod feeds;
 mod label_template;
@@ -32,6 +33,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use acks::{BrokerAckMode, reply_queue_name};
+pub use aggregate::{
+    Aggregate, AggregateFunction, AggregateOutput, DEFAULT_AGGREGATE_MEMORY_BYTES, ResultTimestamp,
+    aggregation_delay, is_cumulative_series_name, longest_wait,
+};
 pub(crate) use expected_senders::ClientSelector;
 pub use expected_senders::{ClientSelectorList, SenderWarningExemptions};
 pub(crate) use feeds::QueueFeedGraph;
@@ -181,6 +186,10 @@ pub struct Agent {
     pub serve: bool,
     /// The rules applied to all incoming metrics, in order.
     pub rules: Vec<Rule>,
+    /// The aggregates of the metrics that producers send to it. They apply after `rules`.
+    pub aggregates: Vec<Aggregate>,
+    /// The memory limit for their output series. `None` means [`DEFAULT_AGGREGATE_MEMORY_BYTES`].
+    pub aggregate_memory_bytes: Option<u64>,
     /// Whether it is declared under `consumers`. A consumer with a ring needs a spool, so it runs as an agent with
     /// `collect`.
     pub is_consumer: bool,

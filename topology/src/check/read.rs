@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod agents;
+mod aggregates;
 pub(crate) mod brokers;
 pub(crate) mod collects;
 pub(crate) mod connections;

@@ -1,6 +1,7 @@
-//! The `to` template of a rename rule: literal text and capture groups from the old name.
+//! The `to` template of a rename rule, or the output name of an aggregate: literal text and capture groups from the old name.
 
 use std::fmt;
+use std::ops::Range;
 
 use super::NamePattern;
 use crate::names::escape_for_message;
@@ -93,20 +94,34 @@ impl RenameTemplate {
             name.extend_from_slice(&old_name[consumed_len..whole_match.start]);
             consumed_len = whole_match.end;
 
-            for part in &self.parts {
-                match part {
-                    RenameTemplatePart::Text(text) => name.extend_from_slice(text.as_bytes()),
-                    RenameTemplatePart::Group(index, modifiers) => {
-                        let start = name.len();
-                        name.extend_from_slice(&old_name[groups[*index].clone()]);
-                        apply_capture_modifiers(modifiers, &mut name[start..]);
-                    }
-                }
-            }
+            self.append_expansion(old_name, &groups, &mut name);
         }
 
         name.extend_from_slice(&old_name[consumed_len..]);
         name
+    }
+
+    /// Expands the template for the first match of `pattern` in `old_name`, without the surrounding text and the tags.
+    pub(super) fn expand_first_match(&self, old_name: &[u8], pattern: &NamePattern) -> Vec<u8> {
+        let mut name = Vec::with_capacity(old_name.len() + self.text.len());
+        if let Some(groups) = pattern.find_captures(old_name, 1).first() {
+            self.append_expansion(old_name, groups, &mut name);
+        }
+        name
+    }
+
+    /// Appends the template to `name`. `groups` are the captures in `old_name`.
+    fn append_expansion(&self, old_name: &[u8], groups: &[Range<usize>], name: &mut Vec<u8>) {
+        for part in &self.parts {
+            match part {
+                RenameTemplatePart::Text(text) => name.extend_from_slice(text.as_bytes()),
+                RenameTemplatePart::Group(index, modifiers) => {
+                    let start = name.len();
+                    name.extend_from_slice(&old_name[groups[*index].clone()]);
+                    apply_capture_modifiers(modifiers, &mut name[start..]);
+                }
+            }
+        }
     }
 }
 

@@ -136,7 +136,7 @@ pub fn split_final_tag_edits(rules: &[Rule]) -> (&[Rule], TagEdits) {
 }
 
 /// Applies `edit` to a stored name. If the name has internal tags, `edit` gets the view that `choose_view` returns.
-fn edit_stored_name(
+pub(super) fn edit_stored_name(
     name: &[u8],
     choose_view: impl FnOnce(&NameWithInternalTags<'_>) -> Option<SeriesNameSpelling>,
     edit: impl FnOnce(&[u8]) -> Vec<u8>,

@@ -209,6 +209,8 @@ fn the_smallest_example_uses_the_defaults() {
     };
 
     let edge = Agent {
+        aggregates: Vec::new(),
+        aggregate_memory_bytes: None,
         name: "edge".to_owned(),
         region: None,
         host: None,

@@ -8,7 +8,7 @@ use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST
 use super::spools::{self, SpoolSettingsDraft};
 use super::users::{self, UserDraft};
 use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
-use super::{expected_senders, limits, name_templates, polls, rules};
+use super::{aggregates, expected_senders, limits, name_templates, polls, quantities, rules};
 use crate::model::{Agent, ListenProtocol, QueueSettings};
 
 keys! { Agent:
@@ -29,6 +29,9 @@ keys! { Agent:
     ConfigKeySpec::new("limits", ConfigValueType::Map(limits::KEYS), "Connection, rate and cardinality limits for clients.") => limits = limits::read_client_limits,
     ConfigKeySpec::new("expected_senders", ConfigValueType::Map(expected_senders::KEYS), "The sender warnings to suppress, with their clients."),
     rules::RULES => rules = rules::read_rules,
+    aggregates::AGGREGATES => aggregates = aggregates::read_aggregates,
+    ConfigKeySpec::new("aggregate_memory", ConfigValueType::Text, "The memory limit for the output series of all aggregates. Default: 64MiB.")
+        => aggregate_memory_bytes = |value| value.parse(quantities::parse_size_in_spool_range),
     ConfigKeySpec::new("spool", ConfigValueType::Map(spools::KEYS), "The disk queue that stores metrics until the next hop confirms them."),
     ConfigKeySpec::new("forward", links::SHAPE, "The next hop: an agent or a broker, one link, or a list of them."),
     ConfigKeySpec::new("collect", collects::SHAPE, "The agents and brokers to fetch metrics from."),

@@ -32,6 +32,9 @@ const POLL_INTERVAL_RANGE: RangeInclusive<Duration> =
 /// The minimum leaves a margin so that fresh metrics do not expire.
 const AGE_RANGE: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3650 * 24 * 3600);
 const REPLAY_WINDOW_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(2 * 3600);
+const AGGREGATE_INTERVAL_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(24 * 3600);
+const AGGREGATE_WAIT_RANGE: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(24 * 3600);
 
 /// Parses a `max_size` such as `4GiB` into bytes. Rejects a limit below [`MIN_SPOOL_LIMIT_BYTES`] or above
 /// [`MAX_SPOOL_LIMIT_BYTES`].
@@ -126,6 +129,25 @@ pub(crate) fn parse_retention_time(text: &str) -> ConfigParseResult<Duration> {
 /// Parses a `replay_window`. It must be well below the age up to which a node replays automatically.
 pub(crate) fn parse_replay_window(text: &str) -> ConfigParseResult<Duration> {
     parse_duration_in_range(text, REPLAY_WINDOW_RANGE, "use 10s to 2h, or `off`", "10m")
+}
+
+/// Parses the `every` of an aggregate.
+pub(crate) fn parse_aggregate_interval(text: &str) -> ConfigParseResult<Duration> {
+    let interval = parse_duration_in_range(text, AGGREGATE_INTERVAL_RANGE, "use 1s to 1d", "1m")?;
+    require_whole_seconds(text, interval)
+}
+
+/// Parses the `wait` of an aggregate.
+pub(crate) fn parse_aggregate_wait(text: &str) -> ConfigParseResult<Duration> {
+    let wait = parse_duration_in_range(text, AGGREGATE_WAIT_RANGE, "use 0s to 1d", "30s")?;
+    require_whole_seconds(text, wait)
+}
+
+fn require_whole_seconds(text: &str, duration: Duration) -> ConfigParseResult<Duration> {
+    if duration.subsec_nanos() > 0 {
+        return invalid_text_error(text, "includes a fraction of a second", "use whole seconds");
+    }
+    Ok(duration)
 }
 
 /// Parses a duration within `range`. `fix` describes the range to the user.

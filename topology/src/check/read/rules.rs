@@ -305,7 +305,10 @@ fn read_pattern(value: &ConfigValue<'_>) -> ConfigCheckResult<NamePattern> {
 
 /// Rejects Prometheus-style expressions such as `node_.*`. As a glob pattern, it would match none of the intended
 /// names.
-fn reject_regex_like_globs(value: &ConfigValue<'_>, patterns: &[NamePattern]) -> ConfigCheckResult<()> {
+pub(super) fn reject_regex_like_globs(
+    value: &ConfigValue<'_>,
+    patterns: &[NamePattern],
+) -> ConfigCheckResult<()> {
     for pattern in patterns {
         if !pattern.is_regex()
             && let Some(prefix) = pattern.as_str().strip_suffix("_.*")
@@ -319,7 +322,7 @@ fn reject_regex_like_globs(value: &ConfigValue<'_>, patterns: &[NamePattern]) ->
     Ok(())
 }
 
-fn parse_rename_template(
+pub(super) fn parse_rename_template(
     text: &str,
     pattern: &NamePattern,
     times: usize,

@@ -285,6 +285,11 @@ fn report_unknown_key(
         return value.report_at_key("secrets are not allowed in the topology", fix);
     }
 
+    if key.starts_with("aggregat") && !valid_keys.contains(&"aggregates") {
+        let fix = "list it in the `aggregates` of the agent that the producers send to; see docs/reference/aggregation.md";
+        return value.report_at_key("aggregation is not supported here", fix);
+    }
+
     let fix = match similar_key {
         Some(suggestion) => format!("did you mean `{suggestion}`?"),
         None => format!("valid keys are `{}`", valid_keys.join("`, `")),

@@ -1,0 +1,188 @@
+//! Parses the `aggregates` of an agent.
+
+use std::time::Duration;
+
+use strum::VariantArray as _;
+
+use super::quantities::{format_duration, parse_aggregate_interval, parse_aggregate_wait};
+use super::rules::{PATTERNS, parse_rename_template, read_patterns, reject_regex_like_globs};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
+use super::value::{
+    ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
+};
+use crate::model::{
+    Aggregate, AggregateFunction, AggregateOutput, NamePattern, RenameTemplate, ResultTimestamp,
+};
+use crate::yaml::YamlNode;
+
+pub(super) const AGGREGATES: ConfigKeySpec = ConfigKeySpec::new(
+    "aggregates",
+    ConfigValueType::List(&ConfigValueType::Map(KEYS)),
+    "Combines the series that producers send to this agent, after `rules`.",
+);
+
+const KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::required("match", PATTERNS, "The input series, such as web.*.requests."),
+    ConfigKeySpec::new("unless", PATTERNS, "The aggregate does not apply to these names."),
+    ConfigKeySpec::required("every", ConfigValueType::Text, "The length of a bucket, such as 1m."),
+    ConfigKeySpec::new(
+        "wait",
+        ConfigValueType::Text,
+        "How long a bucket accepts points after its end. Default: 30s.",
+    ),
+    ConfigKeySpec::required(
+        "outputs",
+        ConfigValueType::Map(FUNCTION_KEYS),
+        "The output name for each function. $1 to $9 refer to the wildcards or capture groups in `match`.",
+    ),
+    ConfigKeySpec::new(
+        "timestamp",
+        ConfigValueType::Choice(&TIMESTAMPS),
+        "The timestamp of a result within its bucket. Default: `start`.",
+    ),
+    ConfigKeySpec::new("keep_inputs", ConfigValueType::Flag, "Also forward the input series. Default: true."),
+];
+
+const FUNCTION_KEYS: &[ConfigKeySpec] = &[
+    ConfigKeySpec::new("sum", TEXT_OR_LIST, "The sum of the values."),
+    ConfigKeySpec::new("count", TEXT_OR_LIST, "The number of points."),
+    ConfigKeySpec::new("min", TEXT_OR_LIST, "The lowest value."),
+    ConfigKeySpec::new("max", TEXT_OR_LIST, "The highest value."),
+    ConfigKeySpec::new("avg", TEXT_OR_LIST, "The arithmetic mean."),
+    ConfigKeySpec::new("range", TEXT_OR_LIST, "The highest minus the lowest value."),
+    ConfigKeySpec::new("stddev", TEXT_OR_LIST, "The population standard deviation."),
+    ConfigKeySpec::new("variance", TEXT_OR_LIST, "The population variance."),
+    ConfigKeySpec::new("last", TEXT_OR_LIST, "The value that was accepted last."),
+];
+
+const TIMESTAMPS: [(&str, ResultTimestamp); 3] =
+    [("start", ResultTimestamp::Start), ("middle", ResultTimestamp::Middle), ("end", ResultTimestamp::End)];
+
+const DEFAULT_WAIT: Duration = Duration::from_secs(30);
+/// Bounds the number of buckets that are open at a time.
+const MAX_WAIT_INTERVALS: u32 = 600;
+/// Each new input name is compared with every pattern.
+const MAX_PATTERNS: usize = 10_000;
+/// Each output stores its own copy of a point.
+const MAX_OUTPUTS: usize = 100;
+
+const OUTPUTS_FIX: &str = "name the result of each function, such as { sum: web.all.requests }";
+
+pub(super) fn read_aggregates(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<Aggregate>> {
+    let items = match value.node() {
+        YamlNode::List(list) if list.is_empty() => Vec::new(),
+        _ => value.read_non_empty_list("use a list in which each item has `match`, `every` and `outputs`")?,
+    };
+    let aggregates = collect_all_results(items.iter().map(read_aggregate))?;
+
+    let pattern_count: usize = aggregates.iter().map(|aggregate| aggregate.patterns.len()).sum();
+    if pattern_count > MAX_PATTERNS {
+        return Err(value.report_error(
+            format!("has more than {MAX_PATTERNS} patterns"),
+            "combine them with `*` or `**`",
+        ));
+    }
+    Ok(aggregates)
+}
+
+fn read_aggregate(value: &ConfigValue<'_>) -> ConfigCheckResult<Aggregate> {
+    let section = ConfigSection::parse(value, KEYS)?;
+
+    let unless = section.read_if_valid("unless", read_patterns).unwrap_or_default();
+    let timestamp = section
+        .read_if_valid("timestamp", |value| value.read_choice(&TIMESTAMPS))
+        .unwrap_or_default();
+    let keeps_inputs = section
+        .read_if_valid("keep_inputs", ConfigValue::read_bool)
+        .unwrap_or(true);
+    let timing = read_interval_and_wait(&section);
+
+    let patterns = section.read_required("match", "select the inputs, such as web.*.requests", |value| {
+        let patterns = read_patterns(value)?;
+        reject_regex_like_globs(value, &patterns)?;
+        Ok(patterns)
+    })?;
+    let outputs = section.read_required("outputs", OUTPUTS_FIX, |value| read_outputs(value, &patterns))?;
+
+    let (interval, wait) = timing?;
+    Ok(Aggregate {
+        patterns,
+        unless,
+        interval,
+        wait,
+        outputs,
+        timestamp,
+        keeps_inputs,
+    })
+}
+
+fn read_interval_and_wait(section: &ConfigSection<'_>) -> ConfigCheckResult<(Duration, Duration)> {
+    let wait = section
+        .read_if_valid("wait", |value| value.parse(parse_aggregate_wait))
+        .unwrap_or(DEFAULT_WAIT);
+    let interval = section.read_required("every", "specify the length of a bucket, such as 1m", |value| {
+        value.parse(parse_aggregate_interval)
+    })?;
+
+    let max_wait = interval * MAX_WAIT_INTERVALS;
+    if wait > max_wait {
+        let message = format!("would keep more than {MAX_WAIT_INTERVALS} buckets open");
+        let fix = format!("use at most {}, or raise `every`", format_duration(max_wait));
+        return Err(section.report_key_error("wait", message, fix));
+    }
+    Ok((interval, wait))
+}
+
+fn read_outputs(
+    value: &ConfigValue<'_>,
+    patterns: &[NamePattern],
+) -> ConfigCheckResult<Vec<AggregateOutput>> {
+    if value.read_map(OUTPUTS_FIX)?.is_empty() {
+        return Err(value.report_error("is empty", OUTPUTS_FIX));
+    }
+    let section = ConfigSection::parse(value, FUNCTION_KEYS)?;
+
+    let mut outputs: Vec<AggregateOutput> = Vec::new();
+    for &function in AggregateFunction::VARIANTS {
+        let Some(names) = section.get(&function.to_string()) else {
+            continue;
+        };
+        for item in names.one_or_more_items(OUTPUTS_FIX)? {
+            let name = item.parse(|text| parse_output_name(text, patterns))?;
+            if let Some(other) = outputs.iter().find(|output| output.name == name) {
+                let message = format!("would overwrite the result of `{}`", other.function);
+                return Err(item.report_error(message, "give each output its own name"));
+            }
+            if outputs.len() == MAX_OUTPUTS {
+                return Err(
+                    value.report_error(format!("has more than {MAX_OUTPUTS} names"), "remove some of them")
+                );
+            }
+            outputs.push(AggregateOutput { function, name });
+        }
+    }
+    Ok(outputs)
+}
+
+/// Parses a name that all `patterns` share. There is at least one pattern.
+fn parse_output_name(text: &str, patterns: &[NamePattern]) -> ConfigParseResult<RenameTemplate> {
+    if text.starts_with(';') {
+        return invalid_text_error(text, "consists only of tags", "start with a metric name");
+    }
+    if text.contains('<') && text.contains('>') {
+        return invalid_text_error(
+            text,
+            "uses the syntax of carbon-aggregator",
+            "use $1 for the first wildcard or group",
+        );
+    }
+
+    let template = parse_rename_template(text, &patterns[0], 1)?;
+    for pattern in &patterns[1..] {
+        if parse_rename_template(text, pattern, 1)? != template {
+            let message = "refers to a named group whose position differs between the patterns";
+            return invalid_text_error(text, message, "use a separate aggregate for each pattern");
+        }
+    }
+    Ok(template)
+}

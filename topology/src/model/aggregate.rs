@@ -1,0 +1,160 @@
+//! Aggregates combine many input series into few output series, one bucket of time after another.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::pattern::strip_tags;
+use super::rule::edit_stored_name;
+use super::{NamePattern, RenameTemplate, Rule, RuleAction};
+
+/// The default of `aggregate_memory`.
+pub const DEFAULT_AGGREGATE_MEMORY_BYTES: u64 = 64 << 20;
+
+/// The name suffixes of Prometheus counters, histograms and summaries.
+const CUMULATIVE_SUFFIXES: [&str; 4] = ["_total", "_bucket", "_count", "_sum"];
+
+/// One entry in an agent's `aggregates`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Aggregate {
+    /// The names of the inputs. The first matching pattern provides the captures.
+    pub patterns: Vec<NamePattern>,
+    /// The names to exclude.
+    pub unless: Vec<NamePattern>,
+    /// The length of a bucket, in whole seconds.
+    pub interval: Duration,
+    /// How long a bucket accepts points after its end, in whole seconds.
+    pub wait: Duration,
+    /// The series that each input contributes to.
+    pub outputs: Vec<AggregateOutput>,
+    /// The timestamp of a result.
+    pub timestamp: ResultTimestamp,
+    /// Whether the inputs are also forwarded.
+    pub keeps_inputs: bool,
+}
+
+/// A function, and the name of its results.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AggregateOutput {
+    /// Combines the points of one bucket.
+    pub function: AggregateFunction,
+    /// The whole name. Inputs for which it has the same expansion are combined.
+    pub name: RenameTemplate,
+}
+
+/// A function of the points in a bucket. The spool stores the discriminants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::FromRepr, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
+#[repr(u8)]
+pub enum AggregateFunction {
+    /// The sum of the values.
+    Sum = 0,
+    /// The number of points.
+    Count = 1,
+    /// The lowest value.
+    Min = 2,
+    /// The highest value.
+    Max = 3,
+    /// The arithmetic mean.
+    Avg = 4,
+    /// The highest minus the lowest value.
+    Range = 5,
+    /// The population standard deviation.
+    Stddev = 6,
+    /// The population variance.
+    Variance = 7,
+    /// The value that was accepted last.
+    Last = 8,
+}
+
+/// The position of a result's timestamp in its bucket. The spool stores the discriminants.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum::Display, strum::FromRepr)]
+#[strum(serialize_all = "lowercase")]
+#[repr(u8)]
+pub enum ResultTimestamp {
+    /// The first second of the bucket.
+    #[default]
+    Start = 0,
+    /// Half an interval later, rounded down.
+    Middle = 1,
+    /// The first second of the next bucket.
+    End = 2,
+}
+
+impl Aggregate {
+    /// Returns the series that the input `name` contributes to, or nothing if it does not match. `rules` are the agent's
+    /// rules, of which only `tag` applies to results.
+    pub fn output_series(&self, name: &[u8], rules: &[Rule]) -> Vec<(AggregateFunction, Vec<u8>)> {
+        let Some(pattern) = self.patterns.iter().find(|pattern| pattern.matches(name)) else {
+            return Vec::new();
+        };
+        if self.unless.iter().any(|pattern| pattern.matches(name)) {
+            return Vec::new();
+        }
+
+        let mut series = Vec::with_capacity(self.outputs.len());
+        for output in &self.outputs {
+            let output_name = edit_stored_name(
+                name,
+                |encoded_name| pattern.matching_view(encoded_name),
+                |input_name| output.name.expand_first_match(input_name, pattern),
+            );
+            series.push((output.function, apply_tag_rules(rules, output_name)));
+        }
+        series
+    }
+}
+
+fn apply_tag_rules(rules: &[Rule], mut name: Vec<u8>) -> Vec<u8> {
+    for rule in rules {
+        if let RuleAction::Tag(edits) = &rule.action
+            && !edits.new_tags().is_empty()
+            && rule.applies_to(&name)
+        {
+            name = edits.apply(&name);
+        }
+    }
+    name
+}
+
+/// Returns how long after its end a bucket of this `interval` is closed, or `None` if no aggregate uses the interval.
+///
+/// Aggregates with the same interval share their buckets, so that no edit of an aggregate can split a result in two.
+pub fn longest_wait(aggregates: &[Aggregate], interval: Duration) -> Option<Duration> {
+    aggregates
+        .iter()
+        .filter(|aggregate| aggregate.interval == interval)
+        .map(|aggregate| aggregate.wait)
+        .max()
+}
+
+/// Returns the longest time from the start of a bucket to its results.
+pub fn aggregation_delay(aggregates: &[Aggregate]) -> Duration {
+    let delays = aggregates.iter().map(|aggregate| aggregate.interval + aggregate.wait);
+    delays.max().unwrap_or_default()
+}
+
+/// Whether a Prometheus series with this `name` is, by convention, part of a counter, histogram or summary.
+pub fn is_cumulative_series_name(name: &[u8]) -> bool {
+    let metric_name = strip_tags(name);
+    CUMULATIVE_SUFFIXES
+        .iter()
+        .any(|suffix| metric_name.ends_with(suffix.as_bytes()))
+}
+
+/// Formats the aggregate as shown in metrics, status and routes, such as `sum web.all.$2 of web.*.** every 1m`.
+impl fmt::Display for Aggregate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let outputs: Vec<_> = self
+            .outputs
+            .iter()
+            .map(|output| format!("{} {}", output.function, output.name))
+            .collect();
+        let patterns: Vec<_> = self.patterns.iter().map(NamePattern::as_str).collect();
+        write!(f, "{} of {}", outputs.join(", "), patterns.join(", "))?;
+
+        for exclusion in &self.unless {
+            write!(f, " unless {exclusion}")?;
+        }
+        write!(f, " every {}", humantime::format_duration(self.interval))
+    }
+}

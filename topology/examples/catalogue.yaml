@@ -127,6 +127,7 @@ agents:
     #rules:
       #- { drop: app.debug.** }
       #- { rename: "servers.*.cpu.**", to: "cpu.$1.$2" }
+      #- { untag: "**", names: replica, merge: true }
 
     # Scrape munin-nodes and Prometheus exporters. Each munin-node must allow this host's address.
     #poll:

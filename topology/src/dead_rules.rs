@@ -69,8 +69,7 @@ pub(crate) fn dead_rule_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
             .check_rules_and_collect_shadows(&format!("consumers.{}.rules", consumer.name), &consumer.rules);
     }
 
-    // An entry such as `{ drop: [a, b], unless: c }` becomes one rule per pattern, each with the same `unless`. A
-    // mistake in `c` is then found once per rule, but should be reported only once.
+    // A pattern may be listed twice.
     analysis.warnings.dedup();
     analysis.warnings
 }
@@ -177,9 +176,17 @@ impl<'m> DeadRuleAnalysis<'m> {
     /// Checks a list of rules, and returns the shadows at its end.
     fn check_rules_and_collect_shadows(&mut self, path: &str, rules: &'m [Rule]) -> Vec<ShadowingRule<'m>> {
         let mut shadows = Vec::new();
-        for rule in rules {
+        for (index, rule) in rules.iter().enumerate() {
             let facts = self.analyze_pattern(&rule.pattern);
             self.warn_if_dead(path, &facts, &shadows);
+
+            // The rules of one entry share their `unless`, whose mistakes are reported only once.
+            if index == 0 || !rule.is_same_entry(&rules[index - 1]) {
+                for pattern in rule.unless.iter() {
+                    let exception = self.analyze_pattern(pattern);
+                    self.warn_if_dead(path, &exception, &[]);
+                }
+            }
             self.check_unless_patterns(path, rule, &facts);
 
             let consumes_names =
@@ -196,7 +203,7 @@ impl<'m> DeadRuleAnalysis<'m> {
                 RuleAction::Rename(replacement) if is_anchored => {
                     self.remove_shadows_for_prefix(
                         &mut shadows,
-                        &language::literal_prefix(&replacement.to_string()),
+                        &language::literal_prefix(replacement.as_str()),
                     );
                 }
                 RuleAction::Rename(_) | RuleAction::Clean(_) => shadows.clear(),
@@ -208,12 +215,12 @@ impl<'m> DeadRuleAnalysis<'m> {
         shadows
     }
 
-    /// Warns about each `unless` pattern that is mistaken, or that excludes all names of its rule.
+    /// Warns if an `unless` pattern excludes all names of its rule.
     fn check_unless_patterns(&mut self, path: &str, rule: &'m Rule, facts: &AnalyzedNamePattern<'m>) {
         for pattern in rule.unless.iter().take(self.remaining_comparisons()) {
             let exception = self.analyze_pattern(pattern);
-            let is_mistaken = self.warn_if_dead(path, &exception, &[]);
-            if is_mistaken {
+            if exception.mistake.is_some() {
+                self.comparisons += 1;
                 continue;
             }
 
@@ -223,6 +230,7 @@ impl<'m> DeadRuleAnalysis<'m> {
                     escape_for_message(pattern.as_str())
                 );
                 self.warn(path, facts, &problem, "narrow `unless`, or remove the rule");
+                return;
             }
         }
     }

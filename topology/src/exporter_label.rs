@@ -180,6 +180,14 @@ pub fn write_graphite_name(name: &str, out: &mut Vec<u8>) {
     }
 }
 
+/// Shortens a stored `name` by omitting the original labels that are encoded beside their tags. Graphite receives the
+/// same name either way.
+#[cold]
+pub fn omit_original_labels(name: &str) -> String {
+    let tags = TagWithOriginalLabel::parse_all(name.split(';'));
+    tags.map(|tag| tag.text).collect::<Vec<_>>().join(";")
+}
+
 /// Whether VictoriaMetrics could treat a label or tag called `name` as the metric name. It uses `__name__`, and can be
 /// configured to replace other special characters with `_`.
 pub fn resembles_metric_name_label(name: &str) -> bool {

@@ -6,7 +6,7 @@ use crate::model::{
     LinkEncoding, LinkGraph, LinkPacing, Mesh, QueueFeedGraph,
 };
 use crate::remote_write_paths::RemoteWritePathNodes;
-use crate::{TopologyDiagnostic, competing_consumers, dead_rules};
+use crate::{TopologyDiagnostic, competing_consumers, dead_rules, rule_warnings, variables};
 
 const QUEUE_TYPE_HEADER: &str = "x-queue-type";
 /// Headers that make a broker drop queued messages or delete the queue.
@@ -33,6 +33,8 @@ impl Mesh {
         }
 
         warnings.extend(lossy_remote_write_warnings(self));
+        warnings.extend(rule_warnings::rule_warnings(self));
+        warnings.extend(variables::unexpanded_variable_warnings(self));
         warnings.extend(pickle_port_warnings(self));
         warnings.extend(kernel_confirm_order_warnings(self));
         warnings.extend(competing_consumers::competing_consumer_warnings(self));

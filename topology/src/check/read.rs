@@ -12,6 +12,7 @@ pub(crate) mod errors;
 mod expected_senders;
 pub(crate) mod graphite;
 mod graphite_web;
+mod labels;
 pub(crate) mod limits;
 pub(crate) mod links;
 pub(crate) mod listeners;

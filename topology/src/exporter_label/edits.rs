@@ -1,20 +1,24 @@
 //! Sets and removes labels, for the `tag` and `untag` rules.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::sample::split_non_finite_tag;
 use super::{TagWithOriginalLabel, is_verbatim_marker_tag, percent_decode};
+use crate::label_name::prometheus_label_name;
 
 /// The bytes that are reserved for new tags in an edited name.
 const NEW_TAGS_CAPACITY: usize = 32;
 
-/// Changes to the labels of a series. Applying them twice has the same result as applying them once.
+/// Changes to the labels of a series. Applying them twice has the same result as applying them once. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TagEdits {
     /// The labels and their new values, sorted by name. An empty value removes the label.
-    labels: Vec<(String, String)>,
+    labels: Arc<[(String, String)]>,
     /// The new tags as `name=value`, in carbon's order.
-    tags: Vec<String>,
+    tags: Arc<[String]>,
+    /// The sorted `names` of an `untag` rule, as they were written.
+    removed_names: Arc<[String]>,
 }
 
 impl TagEdits {
@@ -29,7 +33,28 @@ impl TagEdits {
             .collect();
         tags.sort_unstable();
 
-        Self { labels: labels.into_iter().collect(), tags }
+        Self {
+            labels: labels.into_iter().collect(),
+            tags: tags.into(),
+            removed_names: Arc::default(),
+        }
+    }
+
+    /// Removes the labels with these `names`, and the labels that the OTLP input translates them to.
+    pub(crate) fn from_removed_names(mut names: Vec<String>) -> Self {
+        names.sort_unstable();
+        names.dedup();
+
+        let spellings = names
+            .iter()
+            .flat_map(|name| [name.clone(), prometheus_label_name(name)]);
+        let edits = Self::new(spellings.map(|name| (name, String::new())));
+        Self { removed_names: names.into(), ..edits }
+    }
+
+    /// The sorted `names` of an `untag` rule, as they were written.
+    pub(crate) fn removed_names(&self) -> &[String] {
+        &self.removed_names
     }
 
     /// Whether nothing is set or removed.
@@ -47,9 +72,22 @@ impl TagEdits {
         &self.tags
     }
 
-    /// Whether the existing value of `label` is removed.
+    /// Whether the existing value of `label` is removed. An edit of `http_url` also applies to `http.url`.
     #[inline]
     pub fn replaces_label(&self, label: &[u8]) -> bool {
+        if self.has_label(label) {
+            return true;
+        }
+
+        // Names in other scripts translate to underscores only, which would make unrelated labels equal.
+        let has_punctuation = label.iter().any(|byte| matches!(byte, b'.' | b'-' | b'/'));
+        has_punctuation
+            && label.is_ascii()
+            && self.has_label(prometheus_label_name(&String::from_utf8_lossy(label)).as_bytes())
+    }
+
+    #[inline]
+    fn has_label(&self, label: &[u8]) -> bool {
         self.labels
             .iter()
             .any(|(edited_label, _)| edited_label.as_bytes() == label)
@@ -78,7 +116,7 @@ impl TagEdits {
         out.extend_from_slice(path);
 
         if old_tags.is_empty() {
-            for tag in &self.tags {
+            for tag in self.tags.iter() {
                 append_tag(tag, out);
             }
             return;

@@ -30,6 +30,12 @@ impl LabelExtractionTemplate {
         Self { before_name: Vec::new(), after_name: Vec::new() }
     }
 
+    /// Whether it creates a label with this `name`.
+    pub(crate) fn has_label(&self, name: &str) -> bool {
+        let mut segments = self.before_name.iter().chain(&self.after_name);
+        segments.any(|segment| matches!(segment, LabelTemplateSegment::Label(label) if label == name))
+    }
+
     /// Parses a dotted name. `{name}` captures one or more segments, joined by `_`, and each label captures one.
     /// Returns `None` if the name does not match.
     pub fn extract_series<'a>(&'a self, dotted_name: &'a str) -> Option<LabeledSeries<'a>> {

@@ -60,8 +60,16 @@ impl LinkFilter {
             return patterns;
         }
 
-        let rules = self.rules.iter().map(Rule::to_string).collect::<Vec<_>>().join("\n");
-        let hash = Md5::digest(format!("{patterns}\n{}\n{rules}", self.is_copy));
+        let mut hasher = Md5::new_with_prefix(format!("{patterns}\n{}\n", self.is_copy));
+        for (index, rule) in self.rules.iter().enumerate() {
+            if index > 0 {
+                hasher.update("\n");
+            }
+            hasher.update(format!("{} {}", rule.keyword(), rule.pattern));
+            hasher.update(&rule.options_text.full);
+        }
+
+        let hash = hasher.finalize();
         format!("{{{:032x}}}", u128::from_be_bytes(hash.into()))
     }
 

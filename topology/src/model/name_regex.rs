@@ -6,13 +6,17 @@
 use std::sync::OnceLock;
 
 use regex_automata::meta::Regex;
+use regex_automata::nfa::thompson::WhichCaptures;
 use regex_automata::util::captures::Captures;
-use regex_syntax::hir::{Class, Hir, HirKind};
+use regex_syntax::hir::{Capture, Class, Hir, HirKind};
 
 /// NFA size limit per expression. `\w` needs 50 KiB, because it is Unicode-aware.
 const MAX_NFA_BYTES: usize = 2 << 20;
 /// Cache limit for the lazy DFA. Beyond it, searches fall back to a slower engine that is also linear.
 const MAX_DFA_CACHE_BYTES: usize = 128 << 10;
+
+/// The most groups that a search can capture. Its memory is the product of their number and the NFA size.
+pub(super) const MAX_CAPTURED_GROUPS: usize = 64;
 
 /// A generous estimate of the NFA size per literal byte or character range.
 const NFA_BYTES_PER_ELEMENT: usize = 128;
@@ -26,6 +30,8 @@ pub(super) struct NameRegex {
     regex: OnceLock<Regex>,
     /// The name of each capture group, excluding the whole match.
     group_names: Vec<Option<Box<str>>>,
+    /// The groups of `text` that capture. `None` if all do.
+    kept_groups: Option<Vec<usize>>,
     /// Whether it also matches against the tags after the name.
     pub(super) includes_tags: bool,
     /// A best-effort example of a matching name.
@@ -46,6 +52,7 @@ impl NameRegex {
             text: text.to_owned(),
             regex: OnceLock::new(),
             group_names,
+            kept_groups: None,
             includes_tags,
             example_name: example_match(&tree),
         })
@@ -55,7 +62,10 @@ impl NameRegex {
     fn compiled_regex(&self) -> &Regex {
         self.regex.get_or_init(|| {
             parse_syntax_tree(&self.text)
-                .and_then(|tree| compile_regex(&tree, None))
+                .and_then(|tree| match &self.kept_groups {
+                    Some(groups) => compile_regex(&keep_groups(&tree, groups), None),
+                    None => compile_regex(&tree, None),
+                })
                 .expect("the expression is valid")
         })
     }
@@ -64,7 +74,20 @@ impl NameRegex {
         self.compiled_regex().is_match(text)
     }
 
-    /// The non-overlapping matches in `text`, from left to right.
+    /// The same expression with only the sorted `groups`, which are renumbered from 1.
+    pub(super) fn with_only_groups(&self, groups: Vec<usize>) -> Self {
+        Self {
+            text: self.text.clone(),
+            regex: OnceLock::new(),
+            group_names: vec![None; groups.len()],
+            kept_groups: Some(groups),
+            includes_tags: self.includes_tags,
+            example_name: self.example_name.clone(),
+        }
+    }
+
+    /// The non-overlapping matches in `text`, from left to right. An expression with more than
+    /// [`MAX_CAPTURED_GROUPS`] captures only the whole match.
     pub(super) fn captures_iter(&self, text: &[u8]) -> impl Iterator<Item = Captures> {
         self.compiled_regex().captures_iter(text)
     }
@@ -97,7 +120,13 @@ fn parse_syntax_tree(text: &str) -> Result<Hir, String> {
 }
 
 fn compile_regex(tree: &Hir, max_bytes: Option<usize>) -> Result<Regex, String> {
+    let captures = if tree.properties().explicit_captures_len() > MAX_CAPTURED_GROUPS {
+        WhichCaptures::Implicit
+    } else {
+        WhichCaptures::All
+    };
     let config = Regex::config()
+        .which_captures(captures)
         .dfa(false)
         .onepass(false)
         .nfa_size_limit(max_bytes)
@@ -105,6 +134,30 @@ fn compile_regex(tree: &Hir, max_bytes: Option<usize>) -> Result<Regex, String> 
 
     let regex = Regex::builder().configure(config).build_from_hir(tree);
     regex.map_err(|_| "too many repetitions (the compiled size exceeds 2 MiB)".to_owned())
+}
+
+/// Renumbers the sorted `groups` from 1, and makes all other groups non-capturing.
+fn keep_groups(tree: &Hir, groups: &[usize]) -> Hir {
+    let convert_all = |trees: &[Hir]| trees.iter().map(|tree| keep_groups(tree, groups)).collect();
+
+    match tree.kind() {
+        HirKind::Capture(group) => {
+            let content = keep_groups(&group.sub, groups);
+            match (1..)
+                .zip(groups)
+                .find(|(_, old_index)| **old_index == group.index as usize)
+            {
+                Some((index, _)) => Hir::capture(Capture { index, name: None, sub: content.into() }),
+                None => content,
+            }
+        }
+        HirKind::Repetition(repetition) => {
+            Hir::repetition(repetition.with(keep_groups(&repetition.sub, groups)))
+        }
+        HirKind::Concat(parts) => Hir::concat(convert_all(parts)),
+        HirKind::Alternation(choices) => Hir::alternation(convert_all(choices)),
+        HirKind::Empty | HirKind::Literal(_) | HirKind::Class(_) | HirKind::Look(_) => tree.clone(),
+    }
 }
 
 /// Counts the nodes, literal bytes and character ranges in `tree`, with repetitions expanded.

@@ -206,6 +206,15 @@ impl NamePattern {
         vec![std::iter::once(0..haystack.len()).chain(captures).collect()]
     }
 
+    /// The same regular expression with only the sorted `groups`, which are renumbered from 1.
+    pub(super) fn with_only_groups(&self, groups: Vec<usize>) -> Self {
+        let regex = self
+            .regex
+            .as_ref()
+            .map(|regex| Arc::new(regex.with_only_groups(groups)));
+        Self { regex, ..self.clone() }
+    }
+
     /// An example of a matching name.
     pub(crate) fn example_name(&self) -> String {
         match &self.regex {

@@ -2,8 +2,10 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
 use super::NamePattern;
+use super::name_regex::MAX_CAPTURED_GROUPS;
 use crate::names::escape_for_message;
 
 /// Replacement stops once a name exceeds this size, so that rules cannot grow it exponentially. No node accepts a name
@@ -28,8 +30,14 @@ fn replace_dot_with_underscore(byte: &mut u8) {
 /// The replacement for the matches of one pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenameTemplate {
-    text: String,
-    parts: Vec<RenameTemplatePart>,
+    text: Arc<str>,
+    parts: Arc<[RenameTemplatePart]>,
+    /// The distinct group numbers and group names in the text.
+    references: Arc<[String]>,
+    /// The capture group index of each reference.
+    group_indices: Vec<usize>,
+    /// Stands in for a pattern that has too many groups to capture them all.
+    reduced_pattern: Option<NamePattern>,
     /// The maximum number of matches to replace.
     times: usize,
 }
@@ -37,7 +45,7 @@ pub struct RenameTemplate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum RenameTemplatePart {
     Text(String),
-    /// A capture group index, and its modifiers as indices into [`GROUP_MODIFIERS`].
+    /// An index into the references, and its modifiers as indices into [`GROUP_MODIFIERS`].
     Group(usize, Vec<usize>),
 }
 
@@ -56,6 +64,7 @@ impl RenameTemplate {
         times: usize,
     ) -> Result<Self, RenameTemplateError> {
         let mut parts = Vec::new();
+        let mut references = Vec::new();
         let mut rest = text;
         while let Some((literal, after_dollar)) = rest.split_once('$') {
             let Some((reference, after_reference)) = split_group_reference(after_dollar) else {
@@ -69,13 +78,51 @@ impl RenameTemplate {
             if reference == "$" {
                 parts.push(RenameTemplatePart::Text(reference.to_owned()));
             } else {
-                parts.push(RenameTemplatePart::parse_group(reference, pattern)?);
+                parts.push(RenameTemplatePart::parse_group(reference, &mut references)?);
             }
             rest = after_reference;
         }
 
         parts.push(RenameTemplatePart::Text(rest.to_owned()));
-        Ok(Self { text: text.to_owned(), parts, times })
+
+        let mut template = Self {
+            text: text.into(),
+            parts: parts.into(),
+            references: references.into(),
+            group_indices: Vec::new(),
+            reduced_pattern: None,
+            times,
+        };
+        template.bind_to_pattern(pattern)?;
+        Ok(template)
+    }
+
+    /// Resolves the references to the groups of `pattern`.
+    pub(crate) fn bind_to_pattern(&mut self, pattern: &NamePattern) -> Result<(), RenameTemplateError> {
+        self.group_indices.clear();
+        for reference in self.references.iter() {
+            self.group_indices.push(resolve_group_reference(reference, pattern)?);
+        }
+
+        self.reduced_pattern = None;
+        if pattern.is_regex() && pattern.group_count() > MAX_CAPTURED_GROUPS {
+            // Group 0 is the whole match, and keeps its number.
+            let mut used_groups = self.group_indices.clone();
+            used_groups.retain(|&index| index != 0);
+            used_groups.sort_unstable();
+            used_groups.dedup();
+
+            for index in &mut self.group_indices {
+                *index = used_groups.partition_point(|group| *group <= *index);
+            }
+            self.reduced_pattern = Some(pattern.with_only_groups(used_groups));
+        }
+        Ok(())
+    }
+
+    /// The template as it was written.
+    pub(crate) fn as_str(&self) -> &str {
+        &self.text
     }
 
     /// Replaces the matches of `pattern` in `old_name`. Preserves the surrounding text, and the tags if the pattern
@@ -84,6 +131,7 @@ impl RenameTemplate {
         let mut name = Vec::with_capacity(old_name.len() + self.text.len());
         let mut consumed_len = 0;
 
+        let pattern = self.reduced_pattern.as_ref().unwrap_or(pattern);
         for groups in pattern.find_captures(old_name, self.times) {
             let current_len = name.len() + old_name.len() - consumed_len;
             if current_len > MAX_NAME_BYTES {
@@ -104,6 +152,7 @@ impl RenameTemplate {
     /// Expands the template for the first match of `pattern` in `old_name`, without the surrounding text and the tags.
     pub(super) fn expand_first_match(&self, old_name: &[u8], pattern: &NamePattern) -> Vec<u8> {
         let mut name = Vec::with_capacity(old_name.len() + self.text.len());
+        let pattern = self.reduced_pattern.as_ref().unwrap_or(pattern);
         if let Some(groups) = pattern.find_captures(old_name, 1).first() {
             self.append_expansion(old_name, groups, &mut name);
         }
@@ -112,12 +161,18 @@ impl RenameTemplate {
 
     /// Appends the template to `name`. `groups` are the captures in `old_name`.
     fn append_expansion(&self, old_name: &[u8], groups: &[Range<usize>], name: &mut Vec<u8>) {
-        for part in &self.parts {
+        for part in self.parts.iter() {
+            if name.len() > MAX_NAME_BYTES {
+                break;
+            }
+
             match part {
                 RenameTemplatePart::Text(text) => name.extend_from_slice(text.as_bytes()),
                 RenameTemplatePart::Group(index, modifiers) => {
                     let start = name.len();
-                    name.extend_from_slice(&old_name[groups[*index].clone()]);
+                    // A group that is repeated zero times may be missing.
+                    let range = groups.get(self.group_indices[*index]).cloned().unwrap_or_default();
+                    name.extend_from_slice(&old_name[range]);
                     apply_capture_modifiers(modifiers, &mut name[start..]);
                 }
             }
@@ -145,25 +200,41 @@ fn apply_capture_modifiers(modifiers: &[usize], bytes: &mut [u8]) {
     }
 }
 
+fn resolve_group_reference(name: &str, pattern: &NamePattern) -> Result<usize, RenameTemplateError> {
+    if let Some(index) = pattern.group_index(name) {
+        return Ok(index);
+    }
+
+    let problem = format!(
+        "refers to ${}, but `{}` captures only {}",
+        escape_for_message(name),
+        escape_for_message(pattern.as_str()),
+        pattern.group_count()
+    );
+    let fix = if pattern.is_regex() {
+        "each `(…)` is one capture group, and `(?<host>…)` is a named group"
+    } else {
+        "each `*` and each `**` is one capture group"
+    };
+    Err(RenameTemplateError { problem, fix })
+}
+
 impl RenameTemplatePart {
-    /// Reads `1`, `host` or `1:lower:nodots`.
-    fn parse_group(text: &str, pattern: &NamePattern) -> Result<Self, RenameTemplateError> {
+    /// Reads `1`, `host` or `1:lower:nodots`, and adds the group to `references` if it is new.
+    fn parse_group(text: &str, references: &mut Vec<String>) -> Result<Self, RenameTemplateError> {
         let mut words = text.split(':');
         let name = words.next().unwrap_or_default();
-        let Some(group_index) = pattern.group_index(name) else {
-            let problem = format!(
-                "refers to ${}, but `{}` captures only {}",
-                escape_for_message(name),
-                escape_for_message(pattern.as_str()),
-                pattern.group_count()
-            );
-            let fix = if pattern.is_regex() {
-                "each `(…)` is one capture group, and `(?<host>…)` is a named group"
-            } else {
-                "each `*` and each `**` is one capture group"
-            };
-            return Err(RenameTemplateError { problem, fix });
-        };
+
+        let reference_index = references.iter().take_while(|reference| *reference != name).count();
+        if reference_index == MAX_CAPTURED_GROUPS {
+            return Err(RenameTemplateError {
+                problem: format!("refers to more than {MAX_CAPTURED_GROUPS} different groups"),
+                fix: "combine adjacent groups, or split the rule",
+            });
+        }
+        if reference_index == references.len() {
+            references.push(name.to_owned());
+        }
 
         let mut modifiers = Vec::new();
         for word in words {
@@ -175,7 +246,7 @@ impl RenameTemplatePart {
             };
             modifiers.push(index);
         }
-        Ok(Self::Group(group_index, modifiers))
+        Ok(Self::Group(reference_index, modifiers))
     }
 }
 

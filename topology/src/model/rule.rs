@@ -4,11 +4,17 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
+use md5::{Digest as _, Md5};
+
 use super::pattern::strip_tags;
 use super::{NamePattern, RenameTemplate};
 use crate::exporter_label::{NameWithInternalTags, SeriesNameSpelling, TagEdits};
 
-/// One rule of an agent, a consumer or a link.
+/// Longer options are abbreviated, because metrics and plans repeat them for each pattern of an entry.
+const MAX_SHOWN_OPTION_CHARS: usize = 300;
+
+/// One rule of an agent, a consumer or a link. An entry with several patterns becomes one rule per pattern, and these
+/// rules share the memory of their options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     /// The names that it applies to.
@@ -17,6 +23,48 @@ pub struct Rule {
     pub unless: Arc<[NamePattern]>,
     /// The action for matching metrics.
     pub action: RuleAction,
+    /// Its `merge` setting.
+    pub is_merge_intended: bool,
+    pub(crate) options_text: Arc<RuleOptionsText>,
+}
+
+/// The part of a rule's description that follows the pattern, such as ` to a.$1 unless b`.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RuleOptionsText {
+    pub(super) full: String,
+    /// If it is abbreviated, it ends with a hash of the full text, so that different rules stay distinct.
+    shown: String,
+}
+
+impl RuleOptionsText {
+    fn new(action: &RuleAction, unless: &[NamePattern], is_merge_intended: bool) -> Self {
+        let mut full = match action {
+            RuleAction::Rename(template) => format!(" to {template}"),
+            RuleAction::Clean(allowed_chars) if !allowed_chars.is_empty() => {
+                format!(" and allow {allowed_chars}")
+            }
+            RuleAction::Tag(edits) if edits.new_tags().is_empty() => {
+                format!(" names {}", edits.removed_names().join(","))
+            }
+            RuleAction::Tag(edits) => format!(" with {}", edits.new_tags().join(";")),
+            RuleAction::Drop | RuleAction::Keep | RuleAction::Clean(_) | RuleAction::SortTags => {
+                String::new()
+            }
+        };
+        if is_merge_intended {
+            full.push_str(" and merge");
+        }
+        for exclusion in unless {
+            full.extend([" unless ", exclusion.as_str()]);
+        }
+
+        let mut shown: String = full.chars().take(MAX_SHOWN_OPTION_CHARS).collect();
+        if shown.len() < full.len() {
+            let hash = u128::from_be_bytes(Md5::digest(&full).into());
+            shown += &format!("... ({:016x})", hash >> 64);
+        }
+        Self { full, shown }
+    }
 }
 
 /// The action of a rule. If it changes the name, later rules see the new name.
@@ -29,7 +77,7 @@ pub enum RuleAction {
     /// Rename the metric.
     Rename(RenameTemplate),
     /// Sanitize the name like carbon-c-relay, additionally allowing these characters.
-    Clean(String),
+    Clean(Arc<str>),
     /// Sort the tags like carbon.
     SortTags,
     /// Set or remove tags.
@@ -46,6 +94,39 @@ pub enum RuleOutcome<'n> {
 }
 
 impl Rule {
+    pub(crate) fn new(
+        pattern: NamePattern,
+        action: RuleAction,
+        unless: Arc<[NamePattern]>,
+        is_merge_intended: bool,
+    ) -> Self {
+        let options_text = Arc::new(RuleOptionsText::new(&action, &unless, is_merge_intended));
+        Self { pattern, unless, action, is_merge_intended, options_text }
+    }
+
+    /// Whether both rules come from the same entry in the topology.
+    pub(crate) fn is_same_entry(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.options_text, &other.options_text)
+    }
+
+    /// The topology key of its action.
+    pub(super) fn keyword(&self) -> &'static str {
+        match &self.action {
+            RuleAction::Drop => "drop",
+            RuleAction::Keep => "keep",
+            RuleAction::Rename(_) => "rename",
+            RuleAction::Clean(_) => "clean",
+            RuleAction::SortTags => "sort_tags",
+            RuleAction::Tag(edits) if edits.new_tags().is_empty() => "untag",
+            RuleAction::Tag(_) => "tag",
+        }
+    }
+
+    /// Whether it can give two series the same name.
+    pub fn can_merge_series(&self) -> bool {
+        matches!(self.action, RuleAction::Rename(_) | RuleAction::Clean(_) | RuleAction::Tag(_))
+    }
+
     /// Whether it applies to `name`.
     pub fn applies_to(&self, name: &[u8]) -> bool {
         self.pattern.matches(name) && !self.excludes(name)
@@ -131,6 +212,8 @@ pub fn split_final_tag_edits(rules: &[Rule]) -> (&[Rule], TagEdits) {
     }
 
     let other_rules = &rules[..rules.len() - final_edits.len()];
+    // The rules of one entry share their edits.
+    final_edits.dedup_by_key(|labels| labels.as_ptr());
     let combined_edits = TagEdits::new(final_edits.into_iter().rev().flatten().cloned());
     (other_rules, combined_edits)
 }
@@ -184,25 +267,7 @@ fn sort_tags(name: &[u8]) -> Vec<u8> {
 /// Formats the rule as shown in metrics, status and routes, such as `drop web.**`.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pattern = &self.pattern;
-        match &self.action {
-            RuleAction::Drop => write!(f, "drop {pattern}"),
-            RuleAction::Keep => write!(f, "keep {pattern}"),
-            RuleAction::Rename(template) => write!(f, "rename {pattern} to {template}"),
-            RuleAction::Clean(allowed_chars) if allowed_chars.is_empty() => write!(f, "clean {pattern}"),
-            RuleAction::Clean(allowed_chars) => write!(f, "clean {pattern} and allow {allowed_chars}"),
-            RuleAction::SortTags => write!(f, "sort_tags {pattern}"),
-            RuleAction::Tag(edits) if edits.new_tags().is_empty() => {
-                let names: Vec<&str> = edits.labels().iter().map(|(name, _)| &**name).collect();
-                write!(f, "untag {pattern} names {}", names.join(","))
-            }
-            RuleAction::Tag(edits) => write!(f, "tag {pattern} with {}", edits.new_tags().join(";")),
-        }?;
-
-        for exclusion in self.unless.iter() {
-            write!(f, " unless {exclusion}")?;
-        }
-        Ok(())
+        write!(f, "{} {}{}", self.keyword(), self.pattern, self.options_text.shown)
     }
 }
 
@@ -270,6 +335,9 @@ mod tests {
             ("tag: '**', with: { dc: eu, n: 1 }", "m;a=1;dc=us;dc=ap;z=1", "m;a=1;dc=eu;n=1;z=1"),
             ("tag: '**', with: { dc: eu }, unless: 'regex+tags ;dc='", "m;dc=us", "m;dc=us"),
             ("untag: '**', names: [a, b]", "m;a=1;ab=2;b=3", "m;ab=2"),
+            ("untag: '**', names: http.url", "m;http_url=1;httpsurl=2", "m;httpsurl=2"),
+            ("untag: '**', names: http_url", "m;http.url=1", "m"),
+            ("rename: ['regex (?<x>a)(b)', 'regex (c)(?<x>d)'], to: '${x}$1'", "cd", "dc"),
             ("sort_tags: '**'", "m;b=2;a=9;b=1;a1=0", "m;a1=0;a=9;b=2;b=1"),
         ] {
             assert_eq!(apply_yaml_rules(&format!("{{ {rule} }}"), name).0, new_name, "{rule}");
@@ -315,5 +383,30 @@ mod tests {
     fn name_growth_is_bounded() {
         let doubling = "{ rename: '**', to: $1$1 }, { rename: regex ^a, to: aa, times: all }, ".repeat(40);
         assert!((60_000..140_000).contains(&apply_yaml_rules(&doubling, "a").0.len()));
+    }
+
+    #[test]
+    fn the_patterns_of_an_entry_share_their_options() {
+        let parse_rules = |last_name: &str| {
+            let names = format!("{}, {last_name}", "n".repeat(5000));
+            crate::tests::parse_agent(&format!("rules: [{{ untag: [a, b], names: [{names}] }}]")).rules
+        };
+        let rules = parse_rules("x");
+
+        let (RuleAction::Tag(first), RuleAction::Tag(second)) = (&rules[0].action, &rules[1].action) else {
+            panic!()
+        };
+        assert!(std::ptr::eq(first.labels(), second.labels()));
+        assert!(rules[0].to_string().len() < 2 * MAX_SHOWN_OPTION_CHARS);
+        assert_ne!(rules[0].to_string(), parse_rules("y")[0].to_string());
+    }
+
+    #[test]
+    fn a_rename_finds_its_groups_among_many() {
+        let unused_groups = "(x|yz)?".repeat(200);
+        let rule = format!(
+            r"{{ rename: 'regex ^(q){{0}}(a+){unused_groups}\.((?<last>.)c)+', to: '${{last}}$1-$2-$0' }}"
+        );
+        assert_eq!(apply_yaml_rules(&rule, "aayzx.bcdc;t=1").0, "d-aa-aayzx.bcdc;t=1");
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::connections::CredentialSettings;
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
 use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
-use super::{addresses, name_templates, quantities, tls};
+use super::{addresses, labels, name_templates, quantities, tls};
 use crate::model::{
     Endpoint, ExporterScrapeSettings, HttpUrl, MetricNameTemplate, PollSettings, PollTarget,
     write_sanitized_segment,
@@ -179,7 +179,8 @@ fn read_exporter_targets<'c>(
     }
 
     let name = section.read("name", |value| value.parse(name_templates::parse_exporter_template))?;
-    let job = section.read("job", ConfigValue::read_string)?;
+    let job =
+        section.read("job", |value| value.report_if_error(labels::parse_label_value(value.read_str()?)))?;
     if let Some(value) = section.get("job")
         && name.is_some()
     {

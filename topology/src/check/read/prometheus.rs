@@ -2,6 +2,7 @@
 
 use super::addresses;
 use super::connections::{ConnectionSettingsDraft, CredentialSettings, LOGIN, PASSCODE_FILE, TLS};
+use super::labels::is_portable_label_name;
 use super::proxies::{self, PROXY};
 use super::section::{ConfigKeySpec, ConfigValueType, TEXT_OR_LIST};
 use super::value::{
@@ -181,7 +182,8 @@ fn parse_label_template(text: &str) -> ConfigParseResult<LabelExtractionTemplate
 fn parse_template_segment(segment: &str) -> Option<LabelTemplateSegment> {
     let label = segment.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
     if let Some(label) = label
-        && is_valid_label_name(label)
+        && is_portable_label_name(label)
+        && !label.starts_with("__")
     {
         return Some(LabelTemplateSegment::Label(label.to_owned()));
     }
@@ -190,13 +192,6 @@ fn parse_template_segment(segment: &str) -> Option<LabelTemplateSegment> {
         return None;
     }
     Some(LabelTemplateSegment::Text(segment.to_owned()))
-}
-
-fn is_valid_label_name(name: &str) -> bool {
-    let has_valid_start = name.bytes().next().is_some_and(|byte| !byte.is_ascii_digit());
-    let has_valid_bytes = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    let is_reserved = name.starts_with("__");
-    has_valid_start && has_valid_bytes && !is_reserved
 }
 
 #[cfg(test)]

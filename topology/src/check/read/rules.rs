@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use super::labels::{is_portable_label_name, parse_label_name, parse_label_value};
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
 use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
 };
 use crate::exporter_label::TagEdits;
-use crate::exporter_label::sample::is_classic_prometheus_name;
 use crate::model::{NamePattern, RenameTemplate, Rule, RuleAction, split_final_tag_edits};
 use crate::names::escape_for_message;
 use crate::text::{has_stray_invisible_char, is_invisible};
@@ -69,6 +69,11 @@ const KEYS: &[ConfigKeySpec] = &[
     ConfigKeySpec::new("untag", PATTERNS, "Remove the tags in `names` from matching metrics."),
     ConfigKeySpec::new("names", TEXT_OR_LIST, "The tags that `untag` removes."),
     ConfigKeySpec::new("unless", PATTERNS, "The rule does not apply to these names."),
+    ConfigKeySpec::new(
+        "merge",
+        ConfigValueType::Flag,
+        "The rule is meant to merge series, so collisions are not reported. Default: false.",
+    ),
 ];
 
 const ACTION_KEYS: [&str; 7] = ["drop", "keep", "rename", "clean", "sort_tags", "tag", "untag"];
@@ -92,6 +97,7 @@ const RULE_FORMS: &str = "{ drop: PATTERN }, { keep: PATTERN } or { rename: PATT
 /// Half of the longest line.
 const MAX_ADDED_TAG_BYTES: usize = 2048;
 const TAGS_FIX: &str = "list the tags, such as { dc: eu }";
+const NEW_NAME_FIX: &str = "specify the new name, such as web.$1";
 const NAMES_FIX: &str = "list the tag names, such as [pod]";
 
 /// `docs/internals/limits.md` lists the memory usage at this limit.
@@ -160,12 +166,53 @@ fn read_rule_entry(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<Rule>> {
         .read_if_valid("unless", read_patterns)
         .unwrap_or_default()
         .into();
-    let mut rules = Vec::new();
+    let is_merge_intended = section.read("merge", ConfigValue::read_bool)?.unwrap_or(false);
+
+    let mut rules: Vec<Rule> = Vec::new();
     for pattern in action_patterns {
-        let action = read_rule_action(&section, action_key, &pattern)?;
-        rules.push(Rule { action, pattern, unless: Arc::clone(&unless) });
+        let rule = match rules.first() {
+            Some(first_rule) => repeat_rule(&section, first_rule, pattern)?,
+            None => {
+                let action = read_rule_action(&section, action_key, &pattern)?;
+                Rule::new(pattern, action, Arc::clone(&unless), is_merge_intended)
+            }
+        };
+        rules.push(rule);
+    }
+
+    if let Some(option) = section.get("merge")
+        && !rules.iter().any(Rule::can_merge_series)
+    {
+        return Err(option.report_error(format!("cannot be combined with `{action_key}`"), "remove it"));
     }
     Ok(rules)
+}
+
+/// Creates the rule for a further `pattern` of an entry. It shares its options with `first_rule`.
+fn repeat_rule(
+    section: &ConfigSection<'_>,
+    first_rule: &Rule,
+    pattern: NamePattern,
+) -> ConfigCheckResult<Rule> {
+    let mut action = first_rule.action.clone();
+    if let RuleAction::Rename(template) = &mut action {
+        section.read("times", |value| read_replacement_count(value, &pattern))?;
+        if let Err(error) = template.bind_to_pattern(&pattern) {
+            let message = format!("`{}` {}", escape_for_message(template.as_str()), error.problem);
+            return Err(section.report_key_error("to", message, error.fix));
+        }
+        if template.as_str().is_empty() && !pattern.is_regex() {
+            return Err(section.report_key_error("to", "is empty", NEW_NAME_FIX));
+        }
+    }
+
+    Ok(Rule {
+        pattern,
+        action,
+        unless: Arc::clone(&first_rule.unless),
+        is_merge_intended: first_rule.is_merge_intended,
+        options_text: Arc::clone(&first_rule.options_text),
+    })
 }
 
 fn read_rule_action(
@@ -178,7 +225,7 @@ fn read_rule_action(
         "keep" => Ok(RuleAction::Keep),
         "clean" => {
             let allowed_characters = section.read("allow", |value| value.parse(parse_allowed_characters))?;
-            Ok(RuleAction::Clean(allowed_characters.unwrap_or_default()))
+            Ok(RuleAction::Clean(allowed_characters.unwrap_or_default().into()))
         }
         "sort_tags" => Ok(RuleAction::SortTags),
         "tag" => section
@@ -200,7 +247,7 @@ fn read_rename_options(
         .read("times", |value| read_replacement_count(value, pattern))?
         .unwrap_or(1);
 
-    section.read_required("to", "specify the new name, such as web.$1", |value| {
+    section.read_required("to", NEW_NAME_FIX, |value| {
         // A regular expression may replace its matches with nothing.
         let is_empty = matches!(value.node(), YamlNode::Text(text) if text.is_empty());
         if is_empty && pattern.is_regex() {
@@ -236,7 +283,7 @@ fn read_tags_to_set(value: &ConfigValue<'_>) -> ConfigCheckResult<TagEdits> {
 
 /// Accepts only tags that Graphite and every Prometheus version store unchanged.
 fn read_tag(name: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<(String, String)> {
-    if name.is_empty() || !is_classic_prometheus_name(name.as_bytes(), b"_") {
+    if !is_portable_label_name(name) {
         let fix = "use letters, digits and `_`, and start with a letter";
         return Err(value.report_error("is not a valid tag name", fix));
     }
@@ -255,25 +302,12 @@ fn parse_tag_value(text: &str) -> ConfigParseResult<String> {
             "remove whitespace, `;` and a leading `~` or `|`",
         );
     }
-    Ok(text.to_owned())
+    parse_label_value(text)
 }
 
 fn read_tags_to_remove(value: &ConfigValue<'_>) -> ConfigCheckResult<TagEdits> {
-    let names = value.read_each(NAMES_FIX, |item| item.parse(parse_removed_tag_name))?;
-
-    // An empty value removes the tag.
-    let tags: Vec<_> = names.into_iter().map(|name| (name, String::new())).collect();
-    Ok(TagEdits::new(tags))
-}
-
-fn parse_removed_tag_name(text: &str) -> ConfigParseResult<String> {
-    if text == "__name__" {
-        return invalid_text_error(text, "is the metric name", "use `drop` or `rename`");
-    }
-    if text.contains(['*', ',']) {
-        return invalid_text_error(text, "is not a single tag name", NAMES_FIX);
-    }
-    Ok(text.to_owned())
+    let names = value.read_each(NAMES_FIX, |item| item.parse(parse_label_name))?;
+    Ok(TagEdits::from_removed_names(names))
 }
 
 fn parse_allowed_characters(text: &str) -> ConfigParseResult<String> {

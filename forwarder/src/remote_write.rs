@@ -97,10 +97,13 @@ impl RemoteWriteSenderInfo {
         Self { id: 0, is_version_2: true, tenant }
     }
 
+    fn is_otlp(&self) -> bool {
+        self.id == 0 && self.is_version_2
+    }
+
     /// Whether `entry` is a `target_info` sample that an agent generated for this sender.
     pub(crate) fn is_generated_target_info(&self, entry: &[u8]) -> bool {
-        let is_otlp = self.id == 0 && self.is_version_2;
-        if !is_otlp {
+        if !self.is_otlp() {
             return false;
         }
 
@@ -270,6 +273,11 @@ pub fn first_series_name(content: &[u8]) -> Option<String> {
         Ok(RemoteWriteItem::Series(series)) => series.tagged_name(),
         _ => Some(String::new()),
     }
+}
+
+/// The name in line format for [encoded `labels`](RemoteWriteSeries::append_encoded_labels).
+pub fn series_name_from_labels(labels: &[u8]) -> Option<String> {
+    RemoteWriteSeries::parse(labels, None).ok()?.tagged_name()
 }
 
 /// Converts a chunk to LF-terminated lines.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 
 use super::lines::sanitize_labels_if_needed;
-use super::protobuf::{put_bytes_field, put_message_field, put_nonzero_varint_field};
+use super::protobuf::{put_bytes_field, put_message_field, put_nonzero_varint_field, put_wide_varint_field};
 use super::schema::{self, narrow_field_number};
 use super::{
     MalformedProtobufError, NAME_LABEL, RemoteWriteItem, RemoteWriteSample, RemoteWriteSenderInfo,
@@ -22,6 +22,10 @@ pub(crate) struct RemoteWriteEncoder {
     /// Whether entries can be copied into the message unchanged.
     copies_entries: bool,
     has_plain_names: bool,
+    /// Whether each sample repeats the start timestamp of its series. Prometheus reads it from the series up to 3.7,
+    /// and from the sample since 3.8. Samples from remote write senders stay as they were sent.
+    repeats_start_timestamps: bool,
+    sample_buffer: Vec<u8>,
     series_fields: Vec<u8>,
     symbols: HashMap<Vec<u8>, u64>,
     /// The metric families whose metadata has been written, in version 1.
@@ -42,6 +46,8 @@ impl RemoteWriteEncoder {
             version,
             copies_entries: version == RemoteWriteVersion::V1 && !sender.is_version_2 && !has_plain_names,
             has_plain_names,
+            repeats_start_timestamps: sender.is_otlp(),
+            sample_buffer: Vec::new(),
             series_fields: Vec::new(),
             symbols: HashMap::default(),
             written_families: HashSet::new(),
@@ -128,7 +134,13 @@ impl RemoteWriteEncoder {
     fn add_v2_series(&mut self, series: &RemoteWriteSeries<'_>) {
         let mut intern = |text: &[u8]| intern_symbol(text, &mut self.symbols, &mut self.other_fields);
         for (point, exemplars) in series.split_into_entries() {
-            series.encode_entry(point, exemplars, Some(&mut intern), &mut self.series_fields);
+            let point = match point {
+                Some(point) if self.repeats_start_timestamps && series.start_ms != 0 => {
+                    Some(with_start_timestamp(point, series.start_ms, &mut self.sample_buffer))
+                }
+                _ => point.copied(),
+            };
+            series.encode_entry(point.as_ref(), exemplars, Some(&mut intern), &mut self.series_fields);
         }
     }
 
@@ -167,6 +179,27 @@ impl RemoteWriteEncoder {
         let mut message = Vec::new();
         series.encode_entry(Some(&point), &[], None, &mut message);
         snappy_compress(&message)
+    }
+}
+
+/// Copies `sample` to `buffer`, and adds a start timestamp.
+fn with_start_timestamp<'b>(
+    sample: &RemoteWriteSample<'_>,
+    start_ms: u64,
+    buffer: &'b mut Vec<u8>,
+) -> RemoteWriteSample<'b> {
+    let field = match sample.float_bits {
+        Some(_) => schema::V2_SAMPLE_START_TIMESTAMP,
+        None => schema::V2_HISTOGRAM_START_TIMESTAMP,
+    };
+
+    buffer.clear();
+    buffer.extend_from_slice(sample.bytes);
+    put_wide_varint_field(field, start_ms, buffer);
+    RemoteWriteSample {
+        float_bits: sample.float_bits,
+        time_ms: sample.time_ms,
+        bytes: buffer,
     }
 }
 

@@ -53,6 +53,12 @@ pub(super) fn write_item_as_lines(
         text.push_str(&name);
         write_value_and_timestamp(f64::from_bits(bits), point.time_ms, text);
         if text.len() - line_start > MAX_LINE_BYTES_WITH_NEWLINE {
+            text.replace_range(
+                line_start..line_start + name.len(),
+                &exporter_label::omit_original_labels(&name),
+            );
+        }
+        if text.len() - line_start > MAX_LINE_BYTES_WITH_NEWLINE {
             text.truncate(line_start);
             omitted.long_samples += 1;
         }

@@ -130,6 +130,12 @@ pub fn put_nonzero_varint_field(field: u8, number: u64, out: &mut Vec<u8>) {
     }
 }
 
+/// Appends a varint field whose key may need more than one byte.
+pub(super) fn put_wide_varint_field(field: u64, number: u64, out: &mut Vec<u8>) {
+    put_varint(field << WIRE_TYPE_BITS | u64::from(WIRE_TYPE_VARINT), out);
+    put_varint(number, out);
+}
+
 /// Appends a field of eight bytes.
 #[inline]
 pub fn put_fixed64_field(field: u8, bits: u64, out: &mut Vec<u8>) {

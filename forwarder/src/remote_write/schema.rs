@@ -22,10 +22,12 @@ pub(super) const SERIES_START_TIMESTAMP: u64 = 6;
 
 pub(super) const SAMPLE_VALUE: u64 = 1;
 pub(super) const SAMPLE_TIMESTAMP: u64 = 2;
+pub(super) const V2_SAMPLE_START_TIMESTAMP: u64 = 3;
 
 pub(super) const HISTOGRAM_FLOAT_COUNT: u64 = 2;
 pub(super) const HISTOGRAM_POSITIVE_SPANS: u64 = 11;
 pub(super) const HISTOGRAM_TIMESTAMP: u64 = 15;
+pub(super) const V2_HISTOGRAM_START_TIMESTAMP: u64 = 17;
 pub(super) const SPAN_LENGTH: u64 = 2;
 
 pub(super) const EXEMPLAR_VALUE: u64 = 2;

@@ -144,6 +144,36 @@ fn both_versions_give_the_same_lines() {
 }
 
 #[test]
+fn an_otlp_start_time_is_written_to_the_series_and_to_the_sample() {
+    for (sample, sample_suffix) in
+        [(sample_field(1.5, TIME_MS), &[3 << 3, 77][..]), (histogram_field(4, TIME_MS), &[0x88, 1, 77])]
+    {
+        let series = series_message(&[(NAME_LABEL, b"a")], &[&sample[..], &[6 << 3, 77]].concat());
+        let chunk = [RemoteWriteSenderInfo::for_otlp_tenant(Vec::new()).chunk_prefix(), series].concat();
+
+        let message = encode_for_database(&chunk, RemoteWriteVersion::V2, false);
+
+        let [RemoteWriteItem::Series(series)] = &parse_items(&message, RemoteWriteVersion::V2).unwrap()[..]
+        else {
+            panic!()
+        };
+        assert_eq!(series.start_ms, 77);
+        assert_eq!(series.points[0].bytes, [&sample[2..], sample_suffix].concat());
+    }
+}
+
+#[test]
+fn the_encoded_copy_of_a_label_does_not_make_a_line_too_long() {
+    let query = "a ".repeat(2000);
+    let message =
+        series_message(&[(NAME_LABEL, b"m"), (b"query", query.as_bytes())], &sample_field(1.0, TIME_MS));
+    let chunks = split_into_chunks(&message, RemoteWriteVersion::V1).unwrap();
+
+    let (lines, _) = chunk_to_lines(&chunks[0].content).unwrap();
+    assert_eq!(lines, format!("m;query={} 1 1700000000.001\n", "a_".repeat(2000)).as_bytes());
+}
+
+#[test]
 fn a_database_gets_everything_in_either_version() {
     let [v1_message, v2_message] = message_in_both_versions();
     let to_chunk = |bytes: &[u8], version| split_into_chunks(bytes, version).unwrap().remove(0).content;

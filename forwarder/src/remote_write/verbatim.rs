@@ -95,6 +95,15 @@ impl<'a> SingleSampleRawSeries<'a> {
         Some(Self { field, key, sample, name_bytes, time_ms })
     }
 
+    /// Whether its value is NaN, which includes the stale marker.
+    pub fn is_nan(&self) -> bool {
+        let [SAMPLE_KEY, _length, SAMPLE_VALUE_KEY, rest @ ..] = self.sample else {
+            return false;
+        };
+        rest.first_chunk()
+            .is_some_and(|bytes| f64::from_le_bytes(*bytes).is_nan())
+    }
+
     /// Like [`super::RemoteWriteSeries::apply_tag_edits`]. The result is written to `buffer`.
     #[inline]
     pub fn with_tag_edits(self, edits: &TagEdits, buffer: &'a mut Vec<u8>) -> Self {

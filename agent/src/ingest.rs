@@ -7,6 +7,7 @@
 //! [`intake::Intake`] is its entry point. The lines come from [`crate::inputs`], [`crate::stomp`] and subscriptions.
 
 pub(crate) mod cardinality;
+pub(crate) mod collisions;
 pub(crate) mod database_rejections;
 mod dead_letters;
 mod decisions;

@@ -33,6 +33,7 @@ use crate::delivery::acks::AcksView;
 use crate::delivery::replay::state::{GraphiteRestartRecord, ReplayRequestProgress};
 use crate::delivery::watermark::{AgentDowntime, DeliveryGap, UnverifiedRange, WatermarkView};
 use crate::ingest::cardinality::CardinalityView;
+use crate::ingest::collisions::RuleCollisionView;
 use crate::ingest::rules::RuleMatchCountView;
 use crate::metrics::CertificateView;
 use crate::peers::PeerView;
@@ -135,6 +136,9 @@ pub(crate) struct NodeStatus {
     /// The clients whose OTLP resources collide. Release 0.2.0 could not parse them in [`Self::client_errors`].
     #[serde(default)]
     pub(crate) otlp_collisions: Vec<ClientErrorView>,
+    /// One of the series that rules have recently merged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) rule_collision: Option<RuleCollisionView>,
     /// The spool directory.
     pub(crate) spool_dir: PathBuf,
     /// When an agent's spool was created. `None` if a release before 0.3.0 created it.

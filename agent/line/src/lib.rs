@@ -43,7 +43,8 @@ pub use hint::{INVALID_HISTOGRAM, rejection_hint};
 pub use secrets::truncate_at_secret;
 pub use sender::{InputConnectionStyle, InputKind, LineSenderIdentity};
 pub use validated_lines::{
-    LineRevisionAction, MAX_LISTED_REJECTIONS, RejectedLine, ValidatedLines, rename_rejection_reason,
+    LineRevisionAction, MAX_LISTED_REJECTIONS, RejectedLine, ValidatedLines, fit_new_name,
+    rename_rejection_reason,
 };
 
 use scan::{count_leading_digits, decimal_prefix_len, graphic_ascii_prefix_len, parse_integer_prefix};

@@ -1,5 +1,7 @@
 //! The result of validating lines, and operations that rename, drop or reject lines afterwards.
 
+use topology::exporter_label::omit_original_labels;
+
 use super::{MAX_LINE_BYTES, RejectionReason, secrets};
 
 /// The number of rejected lines that a [`ValidatedLines`] keeps. Further lines are only counted, so that garbage input
@@ -22,6 +24,8 @@ pub struct ValidatedLines {
     pub timestamps: Option<(i64, i64)>,
     /// Whether any line had no timestamp and was given the current time.
     pub has_default_timestamp: bool,
+    /// Whether this node generated the lines, which exempts them from the series limit.
+    pub is_generated: bool,
     /// The first [`MAX_LISTED_REJECTIONS`] rejected lines.
     pub rejected: Vec<RejectedLine>,
     /// The number of further rejected lines per reason, in the order of [`RejectionReason::ALL`]. `nan` lines are
@@ -160,8 +164,9 @@ impl ValidatedLines {
         }
     }
 
-    /// Renames every line. `write_name` appends the new name for an old one. Lines that become invalid are rejected.
-    pub fn rename_all(&mut self, write_name: impl Fn(&[u8], &mut Vec<u8>)) {
+    /// Renames every line. `write_name` gets the old name and the rest of the line, and appends the new name.
+    /// Lines that become invalid are rejected.
+    pub fn rename_all(&mut self, write_name: impl Fn(&[u8], &[u8], &mut Vec<u8>)) {
         let old_lines = std::mem::take(&mut self.text);
         let mut all_lengths = std::mem::take(&mut self.lengths);
         let expected_growth = old_lines.len() / 4;
@@ -174,9 +179,8 @@ impl ValidatedLines {
             let (name, rest) = line.split_at(lengths.name.into());
 
             let start = self.text.len();
-            write_name(name, &mut self.text);
-            if let Some(reason) = rename_rejection_reason(&self.text[start..], rest) {
-                self.text.truncate(start);
+            write_name(name, rest, &mut self.text);
+            if let Err(reason) = fit_new_name(&mut self.text, start, rest) {
                 self.reject(reason, line.trim_ascii_end());
                 return false;
             }
@@ -200,13 +204,17 @@ impl ValidatedLines {
         rest: &[u8],
     ) -> NameAndLineLength {
         let reason = match revision {
-            LineRevisionAction::Rename(name) => match rename_rejection_reason(name, rest) {
-                Some(reason) => reason,
-                None => {
-                    self.text.extend_from_slice(name);
-                    return NameAndLineLength::new(name.len(), name.len() + rest.len());
+            LineRevisionAction::Rename(name) => {
+                let start = self.text.len();
+                self.text.extend_from_slice(name);
+                match fit_new_name(&mut self.text, start, rest) {
+                    Ok(()) => {
+                        let name_len = self.text.len() - start;
+                        return NameAndLineLength::new(name_len, name_len + rest.len());
+                    }
+                    Err(reason) => reason,
                 }
-            },
+            }
             LineRevisionAction::Drop => return NameAndLineLength::REMOVED,
             LineRevisionAction::Reject(reason) => reason,
         };
@@ -221,6 +229,7 @@ impl ValidatedLines {
         self.lengths.clear();
         self.timestamps = None;
         self.has_default_timestamp = false;
+        self.is_generated = false;
         self.rejected.clear();
         self.unlisted_rejection_counts = Default::default();
     }
@@ -282,6 +291,29 @@ impl ValidatedLines {
         let (earliest, latest) = self.timestamps.unwrap_or((timestamp, timestamp));
         self.timestamps = Some((earliest.min(timestamp), latest.max(timestamp)));
     }
+}
+
+/// Checks the name that a rule has appended to `text` at `start`, and removes it if it makes the line invalid. `rest`
+/// is the part of the line after the name.
+#[inline]
+pub fn fit_new_name(text: &mut Vec<u8>, start: usize, rest: &[u8]) -> Result<(), RejectionReason> {
+    match rename_rejection_reason(&text[start..], rest) {
+        None => Ok(()),
+        Some(_) => shorten_or_remove_name(text, start, rest),
+    }
+}
+
+/// The encoded copies of labels do not count against the length limit, so a name that fits without them is kept.
+#[cold]
+fn shorten_or_remove_name(text: &mut Vec<u8>, start: usize, rest: &[u8]) -> Result<(), RejectionReason> {
+    let short_name = omit_original_labels(&String::from_utf8_lossy(&text[start..]));
+    text.truncate(start);
+
+    if let Some(reason) = rename_rejection_reason(short_name.as_bytes(), rest) {
+        return Err(reason);
+    }
+    text.extend_from_slice(short_name.as_bytes());
+    Ok(())
 }
 
 /// Returns why a rule's new `name` makes a line invalid, if it does. `rest` is the part of the line after the name.

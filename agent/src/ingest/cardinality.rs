@@ -16,6 +16,7 @@ use forwarder::{ClockReading, SteadyTime};
 use line::{InputKind, LineRevisionAction, LineSenderIdentity, RejectionReason, ValidatedLines};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+use topology::exporter_label::sample::split_non_finite_value;
 use topology::model::ClientSelectorList;
 
 use known_series::{KnownSeriesSet, SeriesLastSeen};
@@ -97,6 +98,9 @@ impl CardinalityTracker {
 
     /// Counts the series in `lines`, and rejects lines whose new series would exceed the limit.
     pub(crate) fn count_and_limit_series(&self, from: &LineSenderIdentity, lines: &mut ValidatedLines) {
+        if lines.is_generated {
+            return;
+        }
         let mut counter = self.lock_for_sender(from);
 
         // Fast path: all series have been counted today. Each step has its own short loop, so that the cache misses of
@@ -112,6 +116,11 @@ impl CardinalityTracker {
 
         let mut rejections = Vec::new();
         for (index, name) in lines.names().enumerate() {
+            // A stale marker or NaN has an internal tag, but belongs to the same series.
+            let name = match str::from_utf8(name).ok().and_then(split_non_finite_value) {
+                Some((series, _)) => series.as_bytes(),
+                None => name,
+            };
             if !counter.try_admit(name, name) {
                 rejections.push((index, LineRevisionAction::Reject(RejectionReason::TooManySeries)));
             }

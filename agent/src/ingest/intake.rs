@@ -287,7 +287,7 @@ impl Intake {
             self.0
                 .producers
                 .record_lines(from, lines.total_line_count(), &lines.text, lines.timestamps);
-            invalidated_by_node = router.rules().apply_and_count_invalidated(lines);
+            invalidated_by_node = router.rules().apply_and_count_invalidated(queue, lines);
 
             let rejected_before = lines.rejected_count();
             self.0.cardinality.count_and_limit_series(from, lines);

@@ -20,6 +20,7 @@ use topology::exporter_label::{TagEdits, to_graphite_name};
 use topology::model::RuleOutcome;
 
 use crate::ingest::cardinality::CardinalityTracker;
+use crate::ingest::collisions::requests::RequestCollisionRecorder;
 use crate::ingest::route::LineRouter;
 use crate::users::Permissions;
 
@@ -67,6 +68,7 @@ pub(crate) struct RemoteWriteSeriesRouter<'a> {
     sender: RemoteWriteSenderInfo,
     /// Set only on the ingesting agent, which attributes the series to their producer.
     cardinality: Option<(&'a CardinalityTracker, &'a line::LineSenderIdentity)>,
+    collisions: RequestCollisionRecorder<'a>,
     /// The key of the last series that was counted.
     series_key: Vec<u8>,
     /// Keyed by link set index.
@@ -85,6 +87,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
             router,
             queue,
             permissions,
+            collisions: RequestCollisionRecorder::new(router.rules().collisions(), queue, &sender.tenant),
             sender,
             cardinality: None,
             series_key: Vec::new(),
@@ -130,6 +133,13 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
         }
     }
 
+    /// Adds an item that this node generated, which is exempt from the series limit.
+    pub(crate) fn add_generated_item(&mut self, item: RemoteWriteItem<'_>) {
+        let cardinality = self.cardinality.take();
+        self.add_item(item);
+        self.cardinality = cardinality;
+    }
+
     /// Routes the metadata of the metric family `name` like a series without samples.
     fn add_metadata(&mut self, name: &[u8], metadata: &[u8]) {
         if !self.permissions.allows_name(name) {
@@ -164,8 +174,8 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
         let mut node_buffer = Vec::new();
         let mut link_buffer = Vec::new();
         let mut has_full_chunk = false;
-        let copied_samples = message.copy_verbatim_while(|series, remaining_bytes| {
-            let series = series.with_tag_edits(rules.tag_edits(), &mut node_buffer);
+        let copied_samples = message.copy_verbatim_while(|sent_series, remaining_bytes| {
+            let series = sent_series.with_tag_edits(rules.tag_edits(), &mut node_buffer);
             if has_full_chunk || !is_valid_timestamp(series.time_ms) {
                 return false;
             }
@@ -176,11 +186,15 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
                 return false;
             }
 
+            self.collisions
+                .record_undecoded(rules.merging_tag_rules.as_slice(), &sent_series, &series);
             for (index, (link_set, edits)) in routes.iter().enumerate() {
+                let link_series = series.with_tag_edits(edits, &mut link_buffer);
+                self.collisions
+                    .record_undecoded(self.router.merging_rules(*link_set), &series, &link_series);
+
                 let output = self.chunker_for_link_set(*link_set);
-                output
-                    .chunker
-                    .add_verbatim(series.with_tag_edits(edits, &mut link_buffer), remaining_bytes);
+                output.chunker.add_verbatim(link_series, remaining_bytes);
                 if index > 0 {
                     output.copies += 1;
                 }
@@ -223,14 +237,17 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
             self.stats.example_name = String::from_utf8_lossy(&to_graphite_name(name.as_bytes())).into();
         }
 
+        let merging_rules = self.router.rules().merging_pattern_rules.as_slice();
+        let route = |this: &mut Self, series: &RemoteWriteSeries<'_>, new_name: &str| {
+            this.collisions.record_renamed(merging_rules, &name, new_name, series);
+            this.tag_and_route(series, new_name);
+        };
         match self.router.rules().apply_to_name(name.as_bytes(), samples) {
             RuleOutcome::Dropped => {}
             RuleOutcome::Passed(Cow::Borrowed(new_name)) if new_name == name.as_bytes() => {
-                self.tag_and_route(&series, &name)
+                route(self, &series, &name)
             }
-            RuleOutcome::Passed(new_name) => {
-                self.with_renamed_series(series, &name, &new_name, Self::tag_and_route)
-            }
+            RuleOutcome::Passed(new_name) => self.with_renamed_series(series, &name, &new_name, route),
         }
     }
 
@@ -253,7 +270,11 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
     fn tag_and_route(&mut self, series: &RemoteWriteSeries<'_>, name: &str) {
         let rules = self.router.rules();
         rules.record_tagged_metrics(series.points.len() as u64);
-        self.with_retagged_series(series, name, rules.tag_edits(), Self::admit_and_route);
+        self.with_retagged_series(series, name, rules.tag_edits(), |this, new_series, name| {
+            this.collisions
+                .record_retagged(rules.merging_tag_rules.as_slice(), series, new_series);
+            this.admit_and_route(new_series, name);
+        });
     }
 
     /// Passes the renamed series to `next_step`, or rejects it if `new_name` is invalid.
@@ -325,8 +346,10 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
         let mut is_copy = false;
         if let Some(routes) = self.router.unconditional_routes(self.queue) {
             for (link_set, edits) in routes {
-                self.with_retagged_series(series, name, edits, |this, series, name| {
-                    this.add_to_link_set(*link_set, series, name, is_copy);
+                self.with_retagged_series(series, name, edits, |this, new_series, name| {
+                    this.collisions
+                        .record_retagged(this.router.merging_rules(*link_set), series, new_series);
+                    this.add_to_link_set(*link_set, new_series, name, is_copy);
                     is_copy = true;
                 });
             }
@@ -335,8 +358,10 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
 
         let samples = series.points.len() as u64;
         for (link_set, new_name) in self.router.route_series(self.queue, name.as_bytes(), samples) {
-            let mut add = |this: &mut Self, series: &RemoteWriteSeries<'_>, name: &str| {
-                this.add_to_link_set(link_set, series, name, is_copy);
+            let mut add = |this: &mut Self, series: &RemoteWriteSeries<'_>, final_name: &str| {
+                this.collisions
+                    .record_renamed(this.router.merging_rules(link_set), name, final_name, series);
+                this.add_to_link_set(link_set, series, final_name, is_copy);
                 is_copy = true;
             };
             match new_name {

@@ -11,9 +11,10 @@ use topology::exporter_label::TagEdits;
 use topology::model::MetricLinkRouter;
 pub use topology::model::{LinkFilter, RoutableLink};
 
-use line::{RejectionReason, ValidatedLines, rename_rejection_reason};
+use line::{RejectionReason, ValidatedLines, fit_new_name, rename_rejection_reason};
 use spool::{LinkIndex, LinkSet};
 
+use crate::ingest::collisions::{MergingRules, RuleStage};
 use crate::ingest::decisions::{NameDecisionCache, RuleOrRouteDecision};
 use crate::ingest::rules::NodeMetricRules;
 
@@ -21,6 +22,8 @@ use crate::ingest::rules::NodeMetricRules;
 #[derive(Debug, Clone)]
 pub struct LineRouter {
     link_sets: Vec<LinkSet>,
+    /// Per link set, the rules of its links that can merge series.
+    merging_rules: Vec<Vec<MergingRules>>,
     /// The links to ring shards.
     shard_links: Vec<LinkIndex>,
     queues: Vec<QueueLinkSets>,
@@ -81,6 +84,7 @@ impl LineRouter {
             .collect();
         let mut router = Self {
             link_sets: Vec::new(),
+            merging_rules: Vec::new(),
             shard_links,
             queues: Vec::new(),
             rules: Arc::default(),
@@ -91,6 +95,15 @@ impl LineRouter {
             let routes = MetricLinkRouter::new(links);
             let first_set = router.link_sets.len();
             for set in routes.link_sets() {
+                let merging_rules =
+                    links
+                        .iter()
+                        .filter(|link| set.contains(&link.index))
+                        .filter_map(|link| {
+                            MergingRules::new(RuleStage::Link(link.index), Arc::clone(&link.filter.rules))
+                        });
+                router.merging_rules.push(merging_rules.collect());
+
                 let links = set.iter().copied().map(LinkIndex).collect();
                 router.link_sets.push(LinkSet { queue, links });
             }
@@ -113,9 +126,16 @@ impl LineRouter {
         Self::new(&[vec![RoutableLink { index: 0, filter: LinkFilter::default(), ring: None }]])
     }
 
-    /// The same router with these rules.
+    /// The same router with these rules. Their collisions are forgotten, because the links' rules may have changed.
     pub(crate) fn with_rules(self, rules: impl Into<Arc<NodeMetricRules>>) -> Self {
-        Self { rules: rules.into(), ..self }
+        let rules = rules.into();
+        rules.collisions().reset();
+        Self { rules, ..self }
+    }
+
+    /// The rules of a link set's links that can merge series.
+    pub(super) fn merging_rules(&self, link_set: usize) -> &[MergingRules] {
+        &self.merging_rules[link_set]
     }
 
     /// The rules to apply before [`Self::route_lines`].
@@ -230,6 +250,7 @@ impl LineRouter {
                 for (set, edits) in sets {
                     new_name.clear();
                     edits.apply_into(name, &mut new_name);
+                    self.record_new_name(queue, *set, &line, &new_name);
                     output.add_line(set - first_set, &mut line, &new_name);
                 }
             }
@@ -241,8 +262,19 @@ impl LineRouter {
         for ((name, fields), decision) in lines.lines_split_at_name().zip(decisions.iter()) {
             let mut line = LineRoutingState::new(name, fields);
             for (set, new_name) in self.decode_destinations(decision, name, 1) {
+                self.record_new_name(queue, first_set + set, &line, new_name);
                 output.add_line(set, &mut line, new_name);
             }
+        }
+    }
+
+    /// Passes the name that `line` has in a link set to the collision detector.
+    #[inline]
+    fn record_new_name(&self, queue: usize, link_set: usize, line: &LineRoutingState<'_>, new_name: &[u8]) {
+        for rules in self.merging_rules(link_set) {
+            self.rules
+                .collisions()
+                .record_line(rules, queue, line.name, new_name, line.fields);
         }
     }
 
@@ -316,8 +348,16 @@ impl LinkSetLineBuffers {
     /// Adds `line` to a link set under `new_name`. If that name is invalid, rejects the line, but only once.
     #[inline]
     fn add_line(&mut self, set: usize, line: &mut LineRoutingState<'_>, new_name: &[u8]) {
-        if let Some(reason) = rename_rejection_reason(new_name, line.fields)
+        let buffer = &mut self.buffers[set];
+        if buffer.is_empty() {
+            buffer.reserve(self.initial_capacity);
+        }
+
+        let start = buffer.len();
+        buffer.extend_from_slice(new_name);
+        if rename_rejection_reason(new_name, line.fields).is_some()
             && new_name != line.name
+            && let Err(reason) = fit_new_name(buffer, start, line.fields)
         {
             if !line.is_rejected {
                 line.is_rejected = true;
@@ -327,11 +367,6 @@ impl LinkSetLineBuffers {
             return;
         }
 
-        let buffer = &mut self.buffers[set];
-        if buffer.is_empty() {
-            buffer.reserve(self.initial_capacity);
-        }
-        buffer.extend_from_slice(new_name);
         buffer.extend_from_slice(line.fields);
 
         if line.is_stored {

@@ -13,6 +13,7 @@ use topology::model::{
     PatternListMatcher, Rule, RuleAction, RuleOutcome, apply_rules, split_final_tag_edits,
 };
 
+use crate::ingest::collisions::{MergingRules, RuleCollisionDetector, RuleStage};
 use crate::ingest::decisions::{NameDecisionCache, NameDecisions, RuleOrRouteDecision};
 
 /// The maximum number of rules listed in the status. `/metrics` includes all rules.
@@ -30,6 +31,11 @@ pub struct NodeMetricRules {
     tag_edits: TagEdits,
     tagged_metrics: AtomicU64,
     unrouted_metrics: AtomicU64,
+    /// The leading rules, if they can merge series.
+    pub(super) merging_pattern_rules: Option<MergingRules>,
+    /// The other rules, if they can merge series.
+    pub(super) merging_tag_rules: Option<MergingRules>,
+    collisions: RuleCollisionDetector,
 }
 
 /// Finds the rules that match a name.
@@ -69,17 +75,21 @@ impl NodeMetricRules {
             pattern_rule_count: pattern_rules.len(),
             tag_edits: edits,
             matcher,
+            merging_pattern_rules: MergingRules::new(RuleStage::Patterns, pattern_rules.into()),
+            merging_tag_rules: MergingRules::new(RuleStage::FinalTags, rules[pattern_rules.len()..].into()),
             ..Self::default()
         }
     }
 
-    /// Drops and renames `lines`. Rejects lines that a rename makes invalid, and returns their number.
-    pub fn apply_and_count_invalidated(&self, lines: &mut ValidatedLines) -> u64 {
+    /// Drops and renames the `lines` of a queue. Rejects lines that a rename makes invalid, and returns their number.
+    pub fn apply_and_count_invalidated(&self, queue: usize, lines: &mut ValidatedLines) -> u64 {
         let rejected_before = lines.rejected_count();
 
         if let Some(matcher) = &self.matcher {
             let mut matcher = matcher.lock();
             let decisions = matcher.match_and_count(&self.rules, lines.names(), 1);
+            self.record_new_names(queue, lines, &decisions);
+
             let revisions = decisions.iter().enumerate().filter_map(|(index, decision)| {
                 let revision = self.decode_revision(decision)?;
                 Some((index, revision))
@@ -89,10 +99,37 @@ impl NodeMetricRules {
 
         if !self.tag_edits.is_empty() {
             self.record_tagged_metrics(lines.valid_count() as u64);
-            lines.rename_all(|name, out| self.tag_edits.apply_into(name, out));
+            lines.rename_all(|name, fields, out| {
+                let start = out.len();
+                self.tag_edits.apply_into(name, out);
+                if let Some(rules) = &self.merging_tag_rules {
+                    self.collisions.record_line(rules, queue, name, &out[start..], fields);
+                }
+            });
         }
 
         lines.rejected_count() - rejected_before
+    }
+
+    /// Passes the results of the leading rules to the collision detector.
+    fn record_new_names(&self, queue: usize, lines: &ValidatedLines, decisions: &NameDecisions<'_>) {
+        let Some(rules) = &self.merging_pattern_rules else {
+            return;
+        };
+
+        for ((name, fields), decision) in lines.lines_split_at_name().zip(decisions.iter()) {
+            let new_name = match self.decode_revision(decision) {
+                None => name,
+                Some(LineRevisionAction::Rename(new_name)) => new_name,
+                Some(_) => continue,
+            };
+            self.collisions.record_line(rules, queue, name, new_name, fields);
+        }
+    }
+
+    /// The detector for series that the rules of the node or its links merge.
+    pub(crate) fn collisions(&self) -> &RuleCollisionDetector {
+        &self.collisions
     }
 
     /// Whether any rule depends on the name of a metric.
@@ -266,7 +303,7 @@ mod tests {
     fn validate_and_apply(rules: &NodeMetricRules, lines: &str) -> ValidatedLines {
         let mut validated_lines = ValidatedLines::default();
         validate_lines(lines.as_bytes(), 1_700_000_000, &mut validated_lines);
-        rules.apply_and_count_invalidated(&mut validated_lines);
+        rules.apply_and_count_invalidated(0, &mut validated_lines);
         validated_lines
     }
 
@@ -314,6 +351,17 @@ mod tests {
             .collect();
         assert_eq!((validated_lines.valid_count(), &*validated_lines.text), (0, &b""[..]));
         assert_eq!(reasons, [RejectionReason::Name, RejectionReason::Name, RejectionReason::TooLong]);
+    }
+
+    #[test]
+    fn the_encoded_copy_of_a_label_does_not_make_a_tagged_line_too_long() {
+        let value = "x".repeat(2000);
+        let tag = "y".repeat(100);
+        for pattern in ["m", "'**'"] {
+            let rules = rules(&format!("[{{ tag: {pattern}, with: {{ z: {tag} }} }}]"));
+            let lines = validate_and_apply(&rules, &format!("m;a=|a={value}%20;a={value}_ 1\n"));
+            assert_eq!(lines.names().collect::<Vec<_>>(), [format!("m;a={value}_;z={tag}").as_bytes()]);
+        }
     }
 
     proptest! {

@@ -157,7 +157,7 @@ impl PeerBatchRouter<'_> {
 
         line::validate_accepted_lines(content, now_seconds, lines);
         self.peer.permissions().reject_forbidden_names(lines, 0);
-        self.router.rules().apply_and_count_invalidated(lines);
+        self.router.rules().apply_and_count_invalidated(self.queue, lines);
         self.taps.copy_to_all(self.origin, &lines.text);
 
         let timestamps = lines.timestamps.unwrap_or_default();

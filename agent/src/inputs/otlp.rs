@@ -214,7 +214,8 @@ async fn ingest_request(
     } else {
         (*request.sender.peer).into()
     };
-    let writer = OtlpSeriesWriter::new(&settings, &default_host, intake.wall_time());
+    let rules = intake.rules();
+    let writer = OtlpSeriesWriter::new(&settings, &default_host, intake.wall_time()).with_rules(&rules);
 
     let now = Instant::now();
     let mut attribute_to_promote = None;
@@ -262,11 +263,22 @@ fn translate_message(
     mut on_resource: impl FnMut(&ResourceAttributes, &ResourceSeriesSketch),
 ) -> Result<u64, OtlpError> {
     let mut buffer = TranslatedSeriesBuffer::default();
+    let has_series_limit = request.intake.cardinality().has_series_limit();
+    let mut samples_before_resource = 0;
+    let mut has_accepted_samples = false;
+
     let on_event = |event: OtlpTranslationOutput<'_>| -> Result<(), OtlpError> {
         match event {
             // The agent generates this series, so lacking permission for it is not the sender's error.
             OtlpTranslationOutput::TargetInfo(_)
                 if !request.permissions().allows_name(TARGET_INFO.as_bytes()) => {}
+            // It is exempt from the limit, but a resource whose points were all rejected must not add a series.
+            OtlpTranslationOutput::TargetInfo(series) if has_series_limit => {
+                if has_accepted_samples {
+                    sealer.add_generated_series(series)?;
+                    samples_before_resource = sealer.accepted_samples();
+                }
+            }
             OtlpTranslationOutput::Point(series) | OtlpTranslationOutput::TargetInfo(series) => {
                 buffer.series.extend_from_slice(series);
                 buffer.groups.push(BufferedOtlpPoint {
@@ -274,7 +286,14 @@ fn translate_message(
                     is_accepted_point: matches!(event, OtlpTranslationOutput::Point(_)),
                 });
             }
-            OtlpTranslationOutput::ResourceComplete(resource, series) => on_resource(resource, series),
+            OtlpTranslationOutput::ResourceComplete(resource, series) => {
+                on_resource(resource, series);
+                if has_series_limit {
+                    buffer.flush(sealer)?;
+                    has_accepted_samples = sealer.accepted_samples() > samples_before_resource;
+                    samples_before_resource = sealer.accepted_samples();
+                }
+            }
             OtlpTranslationOutput::RejectedPoint(reason, name) => {
                 sealer.rejections_mut().reject(reason, name.as_bytes());
                 buffer.rejected_points += 1;

@@ -163,7 +163,21 @@ fn next_poll_due_ms(target: &str, interval: Duration, now_ms: i64) -> i64 {
 impl PollIngestContext {
     /// Passes `lines` to the intake and clears the buffer.
     async fn ingest_lines(&self, lines: &mut String) -> CommitWaiter {
+        self.validate_and_ingest(lines, ValidatedLines::default()).await
+    }
+
+    /// Like [`Self::ingest_lines`], for metrics about the poll itself, which are exempt from the series limit.
+    async fn ingest_generated_lines(&self, lines: &mut String) -> CommitWaiter {
         let mut validated_lines = ValidatedLines::default();
+        validated_lines.is_generated = true;
+        self.validate_and_ingest(lines, validated_lines).await
+    }
+
+    async fn validate_and_ingest(
+        &self,
+        lines: &mut String,
+        mut validated_lines: ValidatedLines,
+    ) -> CommitWaiter {
         line::validate_lines(lines.as_bytes(), self.clock.now_seconds(), &mut validated_lines);
         let pending = self
             .intake

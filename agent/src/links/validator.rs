@@ -119,11 +119,11 @@ impl IntakeLineValidator {
             line::validate_lines(body, self.clock.now_seconds(), &mut output);
         }
 
-        // A consumer's lines bypass the intake, so the rules are applied here.
+        // A consumer's lines bypass the intake, so the rules are applied here. It has only one queue.
         let broken_lines = if self.sink_validates_batches() {
             0
         } else {
-            self.intake.rules().apply_and_count_invalidated(&mut output)
+            self.intake.rules().apply_and_count_invalidated(0, &mut output)
         };
         let mut valid_lines = std::mem::take(&mut output.text);
         valid_lines.shrink_to_fit();

@@ -17,6 +17,7 @@ mod link_advisor;
 mod links;
 mod node;
 mod producers;
+mod rules;
 pub(crate) mod sites;
 mod spool;
 mod suspects;
@@ -148,6 +149,7 @@ fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     problems.extend(databases::diagnose_unwritten_samples(status));
     problems.extend(graphite::diagnose_graphite(status));
     problems.extend(clients::diagnose_client_errors(status));
+    problems.extend(rules::diagnose_rule_collision(status));
     problems.extend(clients::diagnose_quiet_inputs(status));
     problems.extend(producers::diagnose_producers(status));
     problems.extend(sites::diagnose_unverified_ranges(status));

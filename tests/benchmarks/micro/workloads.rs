@@ -105,7 +105,7 @@ fn prepare_rules(last: &str) -> MeasuredWork {
     warm_up(move || {
         let mut checked = batches.next().expect("it is done twice");
         let lines = checked.valid_count() as usize;
-        rules.apply_and_count_invalidated(&mut checked);
+        rules.apply_and_count_invalidated(0, &mut checked);
         lines
     })
 }

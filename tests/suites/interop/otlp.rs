@@ -488,3 +488,12 @@ fn a_collision_names_the_attribute_to_promote() {
     let status = site.edge.status()["problems"].to_string();
     assert!(status.contains("add container.name to `otlp_promote_resource_attributes`"), "{status}");
 }
+
+#[test]
+fn target_info_does_not_count_against_the_cardinality_limit() {
+    let site = OtlpSite::start("otlp", &["limits: { series_per_client: 2 }"], &["serve: true"]);
+    let request = multi_resource_request("service.instance.id", &[("up", 1_700_000_000_000)]);
+
+    let response = site.post("/v1/metrics", &[], request).2;
+    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], "28", "{response}");
+}

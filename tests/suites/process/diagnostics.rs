@@ -293,3 +293,35 @@ fn a_support_bundle_has_no_secret_and_no_value() {
         site.agent.kill();
     }
 }
+
+#[test]
+fn series_that_a_rule_merges_are_a_warning() {
+    let site = DiagnosedAgent::start("rules: [{ untag: '**', names: pod }]");
+    site.send_metrics(["requests;pod=a", "requests;pod=b"]);
+
+    let problems = site.agent.status()["problems"].to_string();
+    assert!(
+        problems.contains("merged into requests") && problems.contains("untag ** names pod"),
+        "{problems}"
+    );
+}
+
+#[test]
+fn the_metrics_about_a_scrape_are_exempt_from_the_cardinality_limit() {
+    let exporter = DiagnosedAgent::start("");
+    let address = exporter.deployment.node("edge").http_address();
+
+    let deployment = Deployment::new("scrape", &["scraper"]);
+    let sink = MockGraphite::standalone();
+    let forward = forward_to_graphite("sink", sink.address());
+    let poll = format!("poll: {{ prometheus: '{address}' }}");
+    let topology = deployment
+        .topology()
+        .agent("scraper", &[&forward, &poll, "limits: { series_per_client: 2 }"])
+        .write();
+    let scraper = deployment.start_agent("scraper", &topology);
+
+    poll_until(TEST_TIMEOUT, "the `up` of the scrape", || {
+        ok_if(sink.ledger().has_metric(&format!("up;instance={address}")), scraper.log())
+    });
+}

@@ -196,3 +196,12 @@ async fn limits_and_spikes_work_with_millions_of_series_also_after_a_restart() {
     assert!(after.view().clients[0].is_spiking());
     assert_eq!(after.view().known, 2_020_000);
 }
+
+#[test]
+fn a_stale_marker_is_not_a_new_series() {
+    let cardinality = CardinalityTracker::default();
+    cardinality.set_per_client_limit(Some(2));
+
+    assert_eq!(send_series(&cardinality, "a", "m#", 0..3), 2);
+    assert_eq!(send_series(&cardinality, "a", "m#;packetboat%bits=|7ff0000000000002", 0..3), 2);
+}

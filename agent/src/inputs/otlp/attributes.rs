@@ -6,10 +6,10 @@ use std::rc::Rc;
 use forwarder::remote_write::protobuf::ProtobufReader;
 use prost::Message as _;
 use smallvec::SmallVec;
+use topology::label_name::prometheus_label_name;
 use topology::model::OtlpNamingScheme;
 
 use super::messages::OtlpKeyValue;
-use super::names;
 use super::values::{format_attribute_value, put_label};
 
 /// The cache is cleared when it reaches about this size.
@@ -49,7 +49,7 @@ impl OtlpAttributeTranslator {
 
     pub(super) fn translate(&self, key: String, value: String) -> Rc<TranslatedAttribute> {
         let label = if self.normalizes_keys {
-            names::prometheus_label_name(&key)
+            prometheus_label_name(&key)
         } else {
             key.clone()
         };

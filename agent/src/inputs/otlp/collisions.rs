@@ -40,14 +40,15 @@ fn fixed_seed_hash(value: impl Hash) -> u64 {
 pub(crate) struct ResourceSeriesSketch(BTreeMap<u64, u64>);
 
 impl ResourceSeriesSketch {
-    pub(super) fn add(&mut self, series: impl Hash, time_ms: u64) {
+    /// Adds a series, unless rules drop it. `is_dropped` is called only for a series that would be in the sample.
+    pub(super) fn add(&mut self, series: impl Hash, time_ms: u64, is_dropped: impl FnOnce() -> bool) {
         let series_hash = fixed_seed_hash(series);
         let is_among_lowest = self.0.len() < MAX_SAMPLED_SERIES
             || self
                 .0
                 .last_key_value()
                 .is_some_and(|(highest_hash, _)| series_hash < *highest_hash);
-        if is_among_lowest {
+        if is_among_lowest && !is_dropped() {
             self.0.insert(series_hash, time_ms);
         }
 
@@ -176,7 +177,7 @@ mod tests {
                 .into();
             let mut sample = ResourceSeriesSketch::default();
             for series in first..first + 1000 {
-                sample.add(series, seconds * 1000);
+                sample.add(series, seconds * 1000, || false);
             }
             attribute = detector.record_and_suggest_attribute(
                 0,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use topology::label_name::refers_to_attribute;
 use topology::model::{MetricNameTemplate, write_dotted_path, write_sanitized_segment};
 
 /// The attributes of a resource.
@@ -95,16 +96,6 @@ fn expand_unit<'a>(unit: &'a str, abbreviations: &[(&str, &'a str)]) -> &'a str 
     }
 }
 
-/// `http.route` becomes `http_route`.
-pub(super) fn prometheus_label_name(key: &str) -> String {
-    let label = key.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
-    match label.as_bytes() {
-        [b'0'..=b'9', ..] => format!("key_{label}"),
-        [b'_', rest @ ..] if !rest.starts_with(b"_") => format!("key{label}"),
-        _ => label,
-    }
-}
-
 /// Builds the path for a point of the metric `name`. Attributes that the template does not use are appended as
 /// `.key.value`. `host` is the default for `host.name`.
 pub(super) fn graphite_path(
@@ -114,20 +105,30 @@ pub(super) fn graphite_path(
     resource: &ResourceAttributes,
     host: &str,
 ) -> String {
-    let find_attribute = |key: &str| {
-        let value = match attributes.iter().find(|(point_key, _)| *point_key == key) {
-            Some((_, value)) => *value,
-            None => resource.get(key)?,
-        };
-        if value.is_empty() { None } else { Some(value.as_str()) }
+    // An attribute with exactly that key takes precedence over one that translates to it.
+    let all_attributes = || attributes.iter().copied().chain(resource);
+    let find_attribute = |placeholder: &str| {
+        all_attributes()
+            .find(|(key, _)| *key == placeholder)
+            .or_else(|| all_attributes().find(|(key, _)| refers_to_attribute(placeholder, key)))
+            .filter(|(_, value)| !value.is_empty())
     };
-    let host = find_attribute("host.name").unwrap_or(host);
+    let host = find_attribute("host.name").map_or(host, |(_, value)| value);
 
     let mut path = String::new();
+    let mut translated_keys = Vec::new();
     template.write_name(host, &mut path, |placeholder, path| match placeholder {
         "name" => write_dotted_path(name.split('.'), path),
         "host.name" => write_sanitized_segment(host, path),
-        key => write_sanitized_segment(find_attribute(key).unwrap_or(MISSING_ATTRIBUTE_VALUE), path),
+        _ => match find_attribute(placeholder) {
+            Some((key, value)) => {
+                write_sanitized_segment(value, path);
+                if key != placeholder {
+                    translated_keys.push(key);
+                }
+            }
+            None => write_sanitized_segment(MISSING_ATTRIBUTE_VALUE, path),
+        },
     });
 
     for &(key, value) in attributes {
@@ -137,7 +138,7 @@ pub(super) fn graphite_path(
 
         // `{name}` stands for the metric name, not for an attribute with that key.
         let is_in_template = key != "name" && template.has_placeholder(key);
-        if !is_in_template {
+        if !is_in_template && !translated_keys.contains(&key) {
             path.push('.');
             write_dotted_path([key.as_str(), value].into_iter(), &mut path);
         }

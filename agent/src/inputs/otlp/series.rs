@@ -8,13 +8,14 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use forwarder::WallTime;
-use forwarder::remote_write::TARGET_INFO;
 use forwarder::remote_write::protobuf::{
     put_bytes_field, put_fixed64_field, put_message_field, put_nonzero_varint_field,
 };
+use forwarder::remote_write::{RemoteWriteItem, RemoteWriteParser, RemoteWriteVersion, TARGET_INFO};
 use line::{MIN_TIMESTAMP, RejectionReason};
 use prost::Message;
-use topology::model::{OtlpNamingScheme, OtlpSettings};
+use topology::label_name::refers_to_attribute;
+use topology::model::{OtlpNamingScheme, OtlpSettings, RuleOutcome};
 
 use super::attributes::{OtlpAttributeTranslator, TranslatedAttributes, put_joined_label};
 use super::collisions::ResourceSeriesSketch;
@@ -24,6 +25,7 @@ use super::messages::{
 };
 use super::names::{self, ResourceAttributes};
 use super::values::{NS_PER_MS, STALE_MARKER_BITS, put_label, to_native_histogram};
+use crate::ingest::rules::NodeMetricRules;
 
 /// The attributes that become `job` and `instance`.
 const IDENTITY_ATTRIBUTES: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
@@ -62,6 +64,8 @@ pub(super) enum OtlpMetricType {
 /// Writes series, and holds the state of the current resource, metric and point.
 pub(crate) struct OtlpSeriesWriter<'a> {
     pub(super) settings: &'a OtlpSettings,
+    /// The node's rules. Series that they drop cannot collide.
+    rules: Option<&'a NodeMetricRules>,
     /// The default for `host.name`.
     default_host: &'a str,
     /// The latest timestamp for [`TARGET_INFO`]. A later sample would make Prometheus reject current samples.
@@ -111,6 +115,7 @@ impl<'a> OtlpSeriesWriter<'a> {
     pub(crate) fn new(settings: &'a OtlpSettings, default_host: &'a str, now: WallTime) -> Self {
         Self {
             settings,
+            rules: None,
             default_host,
             max_target_info_ms: now.0.saturating_add(MAX_TARGET_INFO_AHEAD_MS),
             path_hashes: foldhash::HashSet::default(),
@@ -132,6 +137,10 @@ impl<'a> OtlpSeriesWriter<'a> {
             bounds_cache: Vec::new(),
             output: Vec::new(),
         }
+    }
+
+    pub(super) fn with_rules(self, rules: &'a NodeMetricRules) -> Self {
+        Self { rules: Some(rules), ..self }
     }
 
     /// Returns the size of the last point's labels or path.
@@ -162,7 +171,12 @@ impl<'a> OtlpSeriesWriter<'a> {
 
         self.promoted_attributes = resource
             .iter()
-            .filter(|(key, _)| self.settings.promoted.contains(key))
+            .filter(|(key, _)| {
+                self.settings
+                    .promoted
+                    .iter()
+                    .any(|name| refers_to_attribute(name, key))
+            })
             .map(|(key, value)| self.attribute_translator.translate(key.clone(), value.clone()))
             .collect();
 
@@ -285,8 +299,12 @@ impl<'a> OtlpSeriesWriter<'a> {
             OtlpMetricType::Summary => self.write_summary(attributes, decode_point(message)?)?,
         }
 
+        let is_dropped = || {
+            self.rules
+                .is_some_and(|rules| are_all_series_dropped(rules, &self.output))
+        };
         self.sampled_series
-            .add((&self.metric_name, &self.path, &self.labels), self.time_ms);
+            .add((&self.metric_name, &self.path, &self.labels), self.time_ms, is_dropped);
 
         // Different attributes can map to the same path, where one point would overwrite the other.
         if let Some(path) = &self.path
@@ -559,6 +577,25 @@ impl<'a> OtlpSeriesWriter<'a> {
         }
         Ok(())
     }
+}
+
+/// Whether `rules` drop all of the `encoded_series` of a point.
+fn are_all_series_dropped(rules: &NodeMetricRules, encoded_series: &[u8]) -> bool {
+    if !rules.depends_on_names() {
+        return false;
+    }
+    let Ok(mut message) = RemoteWriteParser::new(encoded_series, RemoteWriteVersion::V1) else {
+        return false;
+    };
+
+    while let Ok(Some(RemoteWriteItem::Series(series))) = message.next_item() {
+        if let Some(name) = series.tagged_name()
+            && rules.apply_to_name(name.as_bytes(), 0) != RuleOutcome::Dropped
+        {
+            return false;
+        }
+    }
+    true
 }
 
 /// Returns the end of a series' Graphite path, such as `.sum` or `.le.0_5`.

@@ -269,3 +269,19 @@ fn target_info_has_no_sample_in_the_future() {
         .replace(TIME_UNIX_NANO, "1700007200000000000");
     assert_eq!(translate_json(&future_request, "prometheus"), ["cart_wait_seconds;job=shop 1"]);
 }
+
+#[test]
+fn settings_accept_the_prometheus_spelling_of_an_attribute() {
+    let request = request_with_every_type();
+    assert_eq!(translate_json(&request, "{os_type}.{http_route}.{name}")[0], "linux._a.cart.wait 7");
+
+    let settings = OtlpSettings {
+        promoted: vec!["os_type".to_owned()],
+        ..OtlpSettings::default()
+    };
+    let message = json::otlp_json_to_protobuf(request.as_bytes()).unwrap();
+    assert_eq!(
+        translate(&message, &settings).unwrap()[1],
+        "cart_wait_seconds_sum;job=shop;os_type=linux 1.5"
+    );
+}

@@ -136,6 +136,7 @@ impl Pollable for ExporterScraper {
                 _ = writeln!(lines, "{name} {value} {due_seconds}");
             }
         }
+        pending.merge(context.ingest_generated_lines(&mut lines).await);
 
         let skipped_lines = parser.describe_skipped_lines();
         self.last_series = Some(parser.write_stale_markers(self.last_series.take(), &mut lines));

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, StatusCode};
 use foldhash::quality::RandomState;
 use forwarder::remote_write::{
     MAX_TENANT_BYTES, RemoteWriteItem, RemoteWriteParseError, RemoteWriteParser, RemoteWriteSenderInfo,
-    TENANT_HEADERS,
+    RemoteWriteVersion, TENANT_HEADERS,
 };
 use line::{InputKind, ValidatedLines};
 use parking_lot::Mutex;
@@ -327,6 +327,20 @@ impl<'a> SeriesBatchBuilder<'a> {
                 on_rejection(message.remaining_bytes());
             }
         }
+    }
+
+    /// Adds series that this node generated, which are exempt from the series limit.
+    pub(crate) fn add_generated_series(&mut self, series: &[u8]) -> Result<(), SeriesIngestError> {
+        let mut message = RemoteWriteParser::new(series, RemoteWriteVersion::V1)?;
+        while let Some(item) = message.next_item()? {
+            self.router.add_generated_item(item);
+        }
+        self.seal_completed_chunks()
+    }
+
+    /// Returns the number of samples accepted so far.
+    pub(crate) fn accepted_samples(&self) -> u64 {
+        self.router.stats.floats + self.router.stats.histograms
     }
 
     /// Returns the samples rejected so far.

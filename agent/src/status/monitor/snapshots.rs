@@ -186,6 +186,7 @@ impl NodeMonitor {
             ),
             client_errors,
             otlp_collisions,
+            rule_collision: self.0.intake.rules().collisions().recent_collision(),
             spool_dir,
             spool,
         };

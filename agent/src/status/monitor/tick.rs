@@ -30,6 +30,7 @@ impl NodeMonitor {
         let now = self.0.clock.read();
         self.0.intake.producers().tick(now);
         self.0.intake.cardinality().tick(now);
+        self.0.intake.rules().collisions().tick(now.steady());
 
         let is_rejecting = self.is_draining() || self.0.intake.full_queues().is_queue_full(DEFAULT_QUEUE);
         if is_rejecting {

@@ -15,6 +15,11 @@ pub enum SpoolDowngradeError {
         "a corrupt spool file is still being salvaged: start the agent, and wait until its log says that every readable batch was copied"
     )]
     Salvaging,
+    /// An older release cannot aggregate the stored points.
+    #[error(
+        "aggregates have open buckets: remove `aggregates` from the topology, and run this version of the agent once more to write their results"
+    )]
+    OpenBuckets,
     /// The new format number is only in the write-ahead log.
     #[error("another process is reading the spool: stop it, and run the command again")]
     InUse,
@@ -32,6 +37,10 @@ impl Spool {
     pub fn downgrade(mut self, now: WallTime) -> Result<u64, SpoolDowngradeError> {
         if !self.table_cache.salvages.is_empty() {
             return Err(SpoolDowngradeError::Salvaging);
+        }
+
+        if self.oldest_open_bucket()?.is_some() {
+            return Err(SpoolDowngradeError::OpenBuckets);
         }
 
         let requeue = SpoolChange {

@@ -1,6 +1,7 @@
 //! The interface between the spool thread and all other tasks. A [`SpoolHandle`] sends commands to the thread. Acks and
 //! lease requests are queued in separate lists that the thread reads.
 
+mod buckets;
 mod change;
 pub(super) mod commit;
 pub(super) mod full_queues;

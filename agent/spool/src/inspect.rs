@@ -23,8 +23,8 @@ use crate::tables::bodies::BatchBodyReader;
 use crate::tables::links::{self, ReplayHorizon, StoredLink};
 use crate::tables::seen::SeqRecordStore;
 use crate::tables::{
-    audit_records, dead_letters, deliveries, evicted, held, inspection, losses, migration, names, outages,
-    owner, segments,
+    audit_records, dead_letters, deliveries, evicted, fragments, held, inspection, losses, migration, names,
+    outages, owner, segments,
 };
 use crate::{
     AuditRecords, DeadLetter, LinkSet, LossEntry, Outage, ReplayableTimeRange, Spool, SpoolConfig,
@@ -262,6 +262,7 @@ impl ReadOnlySpool {
     fn find_inconsistencies(&self) -> Result<Vec<String>, rusqlite::Error> {
         let mut errors = inspection::find_tally_mismatches(&self.db)?;
         errors.extend(inspection::describe_unbalanced_links(&self.db)?);
+        errors.extend(fragments::verify(&self.db)?);
 
         let mut cursor = BatchRowId::NONE;
         let mut bodies = BatchBodyReader::default();

@@ -7,6 +7,7 @@
 //! | open a spool and run it | [`SpoolConfig`], [`Spool::open`], [`SpoolHandle::new`] |
 //! | write | [`RawBatch::seal`], [`SpoolHandle::append`], [`SharedCommitResult`] |
 //! | deliver | [`SpoolSource`] for an outbound link, [`QueueSubscribers`] for competing readers |
+//! | aggregate | [`BucketRecords`], [`SpoolHandle::update_bucket`] |
 //! | operate | [`Spool::report`], [`SpoolHandle::apply_change`] |
 //! | read the spool of another process | [`ReadOnlySpool`] |
 //!
@@ -52,6 +53,7 @@
 
 mod batch_totals;
 mod block;
+mod buckets;
 #[cfg(test)]
 #[path = "../../../tests/tools/cases.rs"]
 mod cases;
@@ -101,6 +103,7 @@ use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use rusqlite::{Connection, TransactionBehavior};
 
 pub use batch_totals::BatchTotals;
+pub use buckets::{Bucket, BucketFragment, BucketRecords, StoredFragment};
 use change::pin::ReplayPin;
 pub use change::{
     BatchSelection, ChangedBatchTotals, SpoolChange, SpoolChangeAction, SpoolChangeError, SpoolChangeProgress,
@@ -169,7 +172,7 @@ pub use tables::seen::SeqChunks;
 use tables::seen::SeqRecordStore;
 pub use tables::seen::SeqSetName;
 use tables::{losses, outages};
-pub use transaction::SpoolTransaction;
+pub use transaction::{BucketUpdate, SpoolTransaction};
 use transaction::{
     CommitEffects, DroppedWhileLeased, OutcomeAwaitingSalvage, PeerBatchOutcome, SiteOrderedBatchRef,
 };
@@ -200,6 +203,8 @@ pub struct RawBatch {
     pub lines_by_input: [u32; InputKind::ALL.len()],
     /// Rejected lines that arrived with the batch.
     pub dead_letters: Vec<NewDeadLetter>,
+    /// Points for aggregates that arrived with the batch.
+    pub bucket_records: BucketRecords,
 }
 
 /// A rejected line or message body that is about to be stored as a dead letter.

@@ -35,6 +35,7 @@ pub struct PeerBatch {
 
 /// How the spool stores a batch from another node.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the common one")]
 pub enum PeerBatchStorage {
     /// Unchanged, with its original sequence number.
     Unchanged(SealedBatch),

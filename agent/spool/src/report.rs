@@ -37,6 +37,8 @@ pub struct SpoolReport {
     pub dropped: BTreeMap<DropReason, BatchTotals>,
     /// Every link in the file, in the order in which they were first declared.
     pub links: Vec<SpoolLinkReport>,
+    /// The points that aggregates have accepted, and whose results are not written yet.
+    pub open_bucket_points: i64,
     /// Number of stored dead letters.
     #[serde(rename = "rejects")]
     pub dead_letters: i64,
@@ -291,6 +293,7 @@ impl Spool {
         Ok(SpoolReport {
             accepted: node_accounts.get(TallyAccount::Accepted),
             dropped: dropped_by_reason(&node_accounts, &DropReason::NODE_REASONS),
+            open_bucket_points: node_accounts.get(TallyAccount::OpenBuckets).lines,
             dead_letters: dead_letters::count_dead_letters(db)?,
             evicted_dead_letters: table_cache.dead_letters.evicted_count,
             missing: self.count_unreceived_by_origin()?,

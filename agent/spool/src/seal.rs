@@ -12,7 +12,7 @@ use zstd::bulk::Compressor;
 use zstd::zstd_safe::{CParameter, compress_bound};
 
 use crate::timestamp_bounds::BatchTimestampBounds;
-use crate::{BatchTotals, NewDeadLetter, RawBatch};
+use crate::{BatchTotals, BucketFragment, NewDeadLetter, RawBatch};
 
 /// Level 1: higher ones cost more and gain nothing on metric lines.
 const ZSTD_LEVEL: i32 = 1;
@@ -40,6 +40,7 @@ pub struct SealedBatch {
     pub(super) timestamps: BatchTimestampBounds,
     pub(super) lines_by_input: [u32; InputKind::ALL.len()],
     pub(super) dead_letters: Vec<NewDeadLetter>,
+    pub(super) fragments: Vec<BucketFragment>,
     /// See [`forwarder::BatchOrigin::is_unawaited`].
     pub is_unawaited: bool,
     pub(super) is_to_be_joined: bool,
@@ -72,6 +73,7 @@ impl SealedBatch {
             timestamps: timestamps.into(),
             lines_by_input: inputs,
             dead_letters: Vec::new(),
+            fragments: Vec::new(),
             is_unawaited: false,
             is_to_be_joined: false,
         }
@@ -100,6 +102,7 @@ impl SealedBatch {
             timestamps: batch.timestamps.into(),
             lines_by_input: batch.lines_by_input,
             dead_letters: batch.dead_letters,
+            fragments: batch.bucket_records.into_fragments(),
             is_unawaited: false,
             is_to_be_joined: false,
         }
@@ -135,7 +138,14 @@ impl SealedBatch {
 
     /// Approximate disk space used by the batch.
     pub(super) fn stored_bytes(&self) -> u64 {
-        self.body.len() as u64
+        let fragment_bytes: usize = self.fragments.iter().map(|fragment| fragment.body.len()).sum();
+        (self.body.len() + fragment_bytes) as u64
+    }
+
+    /// The number of its lines and of its points for aggregates.
+    pub(super) fn metric_count(&self) -> u32 {
+        let points: i64 = self.fragments.iter().map(|fragment| fragment.points).sum();
+        self.lines.saturating_add(points.try_into().unwrap_or(u32::MAX))
     }
 }
 
@@ -165,6 +175,11 @@ struct BatchCompressor {
 impl CompressorPool {
     /// Compresses `raw`. The result has no spare capacity, because it may stay in memory until its commit.
     pub(super) fn compress(&self, raw: &[u8]) -> io::Result<(BatchEncoding, Bytes)> {
+        self.with_frame(raw, |frame| BatchEncoding::wrap_zstd_frame(raw, frame))
+    }
+
+    /// Compresses `raw`, and returns what `copy_frame` makes of the zstd frame.
+    pub(super) fn with_frame<T>(&self, raw: &[u8], copy_frame: impl FnOnce(&[u8]) -> T) -> io::Result<T> {
         let idle_compressor = self.0.lock().pop();
         let mut compressor = match idle_compressor {
             Some(compressor) => compressor,
@@ -176,7 +191,7 @@ impl CompressorPool {
         compressor
             .compressor
             .compress_to_buffer(raw, &mut compressor.compressed)?;
-        let body = BatchEncoding::wrap_zstd_frame(raw, &compressor.compressed);
+        let body = copy_frame(&compressor.compressed);
 
         self.0.lock().push(compressor);
         Ok(body)

@@ -6,6 +6,7 @@
 //! | new metrics and dead letters | [`Spool::full_queues`] before they are read, [`Spool::preallocate_growth`] before the commit |
 //! | replay, move into a ring, salvage | [`Spool::make_space`] before each slice |
 //! | compaction, outage list, record trimming | [`Spool::try_reserve_space`] |
+//! | aggregation results | [`Spool::try_preallocate_bytes`], but not the limit |
 //! | the rejected rest of a batch | [`budget::SpaceBudget::is_low`] |
 //! | delivery outcomes, drops and the loss list, retry, move to a link | nothing: they drain the spool, and the reserve is for them |
 //!

@@ -9,6 +9,7 @@ pub(super) mod dead_letters;
 pub(super) mod deliveries;
 pub(super) mod encoding;
 pub(super) mod evicted;
+pub(super) mod fragments;
 pub(super) mod held;
 pub(super) mod identities;
 pub(super) mod inspection;

@@ -1,5 +1,6 @@
 //! The changes that one transaction can make to a spool. Every row change also updates the tallies.
 
+mod buckets;
 mod compacted;
 mod deletion;
 mod drops;
@@ -39,6 +40,7 @@ use crate::{
 use ring::PendingShardLines;
 use seq_records::PendingSeqRecords;
 
+pub use buckets::BucketUpdate;
 pub(super) use replay::ReplaySeqAllocator;
 
 /// This many batches, counted from the oldest, may store their body inline.
@@ -262,7 +264,7 @@ impl<'a> SpoolTransaction<'a> {
         Ok(())
     }
 
-    /// Appends a sealed batch for its link set with this node's next sequence number, and stores its dead letters.
+    /// Appends a sealed batch for its link set with this node's next sequence number, and stores its points and dead letters.
     pub fn append(&mut self, sealed: &SealedBatch) -> Result<(), rusqlite::Error> {
         let hops = None;
         let original_id = None;
@@ -388,7 +390,7 @@ impl<'a> SpoolTransaction<'a> {
         }
     }
 
-    /// Appends a batch with this node's next sequence number, and stores its dead letters.
+    /// Appends a batch with this node's next sequence number, and stores its points and dead letters.
     fn append_with_own_seq(
         &mut self,
         sealed: &SealedBatch,
@@ -401,6 +403,9 @@ impl<'a> SpoolTransaction<'a> {
             self.append_batch(sealed, BatchIdentity { hops, original_id, lane, ..identity })?;
         }
 
+        for fragment in &sealed.fragments {
+            self.insert_fragment(None, fragment)?;
+        }
         for dead_letter in &sealed.dead_letters {
             self.effects.appended_bytes += dead_letter.line.len() as u64;
         }

@@ -518,7 +518,8 @@ impl Drop for SpoolThread {
 /// Whether `write` has lines in a batch that several senders share.
 fn has_shared_lines(write: &QueuedWrite) -> bool {
     let request = &write.request;
-    request.trigger != CommitTrigger::Request && request.own_batches.iter().any(|batch| batch.lines > 0)
+    request.trigger != CommitTrigger::Request
+        && request.own_batches.iter().any(|batch| batch.metric_count() > 0)
 }
 
 /// How many lines of `batch` are lost if `write` is rejected, because their sender is not waiting for the result.
@@ -527,7 +528,7 @@ fn lines_lost_on_rejection(write: &QueuedWrite, batch: &SealedBatch) -> u32 {
         return 0;
     }
     if !write.commit_status().is_awaited() {
-        return batch.lines;
+        return batch.metric_count();
     }
 
     // The inputs of copies are unknown, so all copies count as lost.

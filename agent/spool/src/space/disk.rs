@@ -75,6 +75,22 @@ impl Spool {
         }
     }
 
+    /// Preallocates space for a transaction that adds `bytes` and cannot be split into slices. Returns false if the disk
+    /// is too full.
+    pub(crate) fn try_preallocate_bytes(&mut self, bytes: u64) -> bool {
+        if self.preallocate_for_slice() == FreeDiskSpaceLevel::Exhausted {
+            return false;
+        }
+
+        let database_bytes = self.occupied_bytes() + self.budget.limits.max_slice_bytes() + bytes;
+        let result = self.disk.file.preallocate_database(database_bytes);
+        if result.is_err_and(|error| is_out_of_space(&error)) {
+            self.enter_disk_full_mode();
+            return false;
+        }
+        true
+    }
+
     /// Releases the reserve on a full disk, so that confirmations, deletes and checkpoints succeed. The spool accepts
     /// nothing more until [`Spool::resume_if_disk_has_space`] finds free space.
     pub(crate) fn enter_disk_full_mode(&mut self) {

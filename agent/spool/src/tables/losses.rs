@@ -68,9 +68,9 @@ impl DropReason {
         Self::Corrupt,
     ];
 
-    /// Every reason for which a node loses metrics before it accepts them.
-    pub const NODE_REASONS: [Self; 5] =
-        [Self::SpoolFull, Self::UdpBuffer, Self::Refused, Self::Drained, Self::AtBroker];
+    /// Every reason for which a node loses metrics that belong to no link.
+    pub const NODE_REASONS: [Self; 6] =
+        [Self::SpoolFull, Self::UdpBuffer, Self::Refused, Self::Drained, Self::AtBroker, Self::Corrupt];
 
     /// Its name in metrics, in JSON and in the list.
     pub fn as_str(self) -> &'static str {

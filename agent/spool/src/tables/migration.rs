@@ -23,6 +23,8 @@ enum SchemaVersion {
     V2Or3,
     /// Version 4.
     V4,
+    /// Version 5, which lacks only the table `bucket`.
+    V5,
     /// [`VERSION`].
     Current,
 }
@@ -62,7 +64,7 @@ impl SchemaVersion {
             .query_map([], |row| Ok(minify_sql(row.get_ref(0)?.as_str()?)))?
             .collect::<Result<_, _>>()?;
 
-        for schema in [Self::Current, Self::V4, Self::V2Or3, Self::V1Late, Self::V1Early] {
+        for schema in [Self::Current, Self::V5, Self::V4, Self::V2Or3, Self::V1Late, Self::V1Early] {
             if schema
                 .table_definitions()
                 .iter()
@@ -81,6 +83,11 @@ impl SchemaVersion {
             Self::V1Late => strip_sql_comments(include_str!("migration/e86179f.sql")),
             Self::V2Or3 => strip_sql_comments(include_str!("migration/4ca7728.sql")),
             Self::V4 => strip_sql_comments(include_str!("migration/0e37ac4c.sql")),
+            Self::V5 => {
+                let mut sql = Self::Current.sql();
+                sql.truncate(sql.find("CREATE TABLE bucket").unwrap_or(sql.len()));
+                sql
+            }
             Self::Current => minify_sql(include_str!("schema.sql")),
         }
     }
@@ -165,10 +172,12 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     let schema = SchemaVersion::detect(&tx)?;
     match schema {
         SchemaVersion::V1Early | SchemaVersion::V1Late => upgrade_version_1(&tx, schema)?,
-        SchemaVersion::V2Or3 | SchemaVersion::V4 => apply_table_definitions(&tx, SchemaVersion::Current)?,
+        SchemaVersion::V2Or3 | SchemaVersion::V4 | SchemaVersion::V5 => {
+            apply_table_definitions(&tx, SchemaVersion::Current)?
+        }
         SchemaVersion::Current => {}
     }
-    if schema != SchemaVersion::Current {
+    if !matches!(schema, SchemaVersion::V5 | SchemaVersion::Current) {
         format_4::convert_markers_to_columns(&tx)?;
     }
 
@@ -246,6 +255,11 @@ pub(crate) fn create_compatibility_views(db: &Connection) -> Result<(), rusqlite
     db.pragma_update(None, "temp_store", "MEMORY")?;
     let schema = SchemaVersion::detect(db)?;
     if schema == SchemaVersion::Current {
+        return Ok(());
+    }
+
+    create_temp_tables(db, &["bucket"])?;
+    if schema == SchemaVersion::V5 {
         return Ok(());
     }
 

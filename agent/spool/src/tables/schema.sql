@@ -1,4 +1,4 @@
--- The spool schema, version 5. Batch content is stored in `body` or `segment`, which keeps the rows of `batch` narrow
+-- The spool schema, version 6. Batch content is stored in `body` or `segment`, which keeps the rows of `batch` narrow
 -- and fast to scan. Only a few small bodies are stored inline.
 --
 -- A schema change needs a new version and a step in `migration.rs`. Add new tables at the end, so that existing tables
@@ -221,3 +221,10 @@ CREATE TABLE evicted (
     evicted_ms INTEGER,
     PRIMARY KEY (link, batch, run, number)
 ) STRICT, WITHOUT ROWID;
+
+-- The points in open aggregation buckets: see `tables/fragments.rs`.
+CREATE TABLE bucket (
+    id     INTEGER PRIMARY KEY,
+    header BLOB,
+    body   BLOB
+) STRICT;

@@ -32,6 +32,8 @@ pub(crate) enum TallyAccount {
     ///
     /// Under [`LinkRowId::NODE`], the row is only a flag: it means that the tallies themselves were corrupt.
     Salvage,
+    /// The points in open aggregation buckets. Only under [`LinkRowId::NODE`], with an empty origin.
+    OpenBuckets,
     /// Total dropped.
     Dropped(DropReason),
 }

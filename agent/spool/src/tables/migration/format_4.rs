@@ -146,7 +146,8 @@ pub(crate) fn downgrade_to_format_4(db: &mut Connection) -> Result<(), rusqlite:
              (sent_ms, resends, requeued_ms, replayed_ms, copy_of, matched) = (NULL, NULL, NULL, NULL, NULL, NULL)
          WHERE coalesce(sent_ms, resends, requeued_ms, replayed_ms, copy_of, matched) NOTNULL;
          UPDATE link SET purged_ms = NULL;
-         DELETE FROM tally WHERE reason IN ('unacknowledged', 'evicted');
+         DELETE FROM tally WHERE reason IN ('unacknowledged', 'evicted', 'open_buckets');
+         DROP TABLE bucket;
          DROP TABLE evicted;
          DROP TABLE run"
     ))?;

@@ -43,7 +43,7 @@ pub(crate) fn copy_readable_rows(
             copy_table(corrupt_db, tx, index_sql, table, usize::MAX)?;
         }
     }
-    for table in ["identity", "lost", "outage", "salvage"] {
+    for table in ["identity", "lost", "outage", "salvage", "bucket"] {
         copy_whole_table(corrupt_db, tx, table)?;
     }
     if let Ok(last) = owner::clock_jump_marker(corrupt_db) {

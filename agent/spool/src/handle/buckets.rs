@@ -1,0 +1,89 @@
+//! Reads and updates [aggregation buckets](crate::buckets) on the spool thread.
+
+use forwarder::WallTime;
+
+use super::{ReadConsistency, SpoolHandle};
+use crate::buckets::{Bucket, BucketFragment, StoredFragment};
+use crate::ids::LinkRowId;
+use crate::tables::fragments::{self, FragmentListing};
+use crate::tables::tally::{self, TallyAccount};
+use crate::{BucketUpdate, Spool, SpoolClosedError, SpoolError, SpoolReadError};
+
+impl SpoolHandle {
+    /// Lists the fragments of all buckets in commit order. Records the points that corruption has removed as lost.
+    pub async fn list_fragments(
+        &self,
+        consistency: ReadConsistency,
+        now: WallTime,
+    ) -> Result<Vec<StoredFragment>, SpoolReadError> {
+        self.read_with_consistency(consistency, move |spool| spool.list_and_audit_fragments(now))
+            .await
+    }
+
+    /// Reads the `stored` fragments. A corrupt fragment is `None`.
+    pub async fn read_fragments(
+        &self,
+        stored: Vec<StoredFragment>,
+    ) -> Result<Vec<Option<BucketFragment>>, SpoolReadError> {
+        let read_all = move |spool: &mut Spool| {
+            stored
+                .iter()
+                .map(|fragment| Ok(fragments::read(&spool.db, fragment)?))
+                .collect()
+        };
+        self.read_with_consistency(ReadConsistency::Recent, read_all).await
+    }
+
+    /// Applies `update` in one transaction. Returns false and changes nothing if the disk is full or the file was
+    /// corrupt. The caller must then list the fragments again.
+    ///
+    /// The spool's limit does not apply, because the open buckets may be what fills the spool.
+    pub async fn update_bucket(&self, update: BucketUpdate, now: WallTime) -> Result<bool, SpoolClosedError> {
+        let apply_update = move |spool: &mut Spool| spool.update_bucket(&update, now);
+        let is_applied = self
+            .try_run_with_consistency(ReadConsistency::Recent, apply_update)
+            .await?;
+        Ok(is_applied.unwrap_or(false))
+    }
+}
+
+impl Spool {
+    /// The earliest bucket whose results have not been written.
+    pub fn oldest_open_bucket(&self) -> Result<Option<Bucket>, SpoolError> {
+        let fragments = fragments::list(&self.db)?.fragments.into_iter();
+        Ok(fragments
+            .filter(|fragment| !fragment.is_tombstone())
+            .map(|fragment| fragment.bucket)
+            .min())
+    }
+
+    fn list_and_audit_fragments(&mut self, now: WallTime) -> Result<Vec<StoredFragment>, SpoolError> {
+        let FragmentListing { fragments, corrupt_ids } = fragments::list(&self.db)?;
+        let stored_points: i64 = fragments.iter().map(|fragment| fragment.points).sum();
+        let expected_points = tally::link_total(&self.db, LinkRowId::NODE, TallyAccount::OpenBuckets)?.lines;
+
+        let missing_points = expected_points.saturating_sub(stored_points);
+        if (missing_points != 0 || !corrupt_ids.is_empty()) && !self.is_disk_full() {
+            self.transact(|transaction| transaction.write_off_fragments(&corrupt_ids, missing_points, now))?;
+        }
+        Ok(fragments)
+    }
+
+    fn update_bucket(&mut self, update: &BucketUpdate, now: WallTime) -> Result<bool, SpoolError> {
+        // A salvage may have replaced the file since the caller read it.
+        for fragment in &update.replaced {
+            if !fragments::exists(&self.db, fragment)? {
+                return Ok(false);
+            }
+        }
+        if !self.try_preallocate_bytes(update.written_bytes()) {
+            return Ok(false);
+        }
+
+        self.transact(|transaction| transaction.update_bucket(update, now))?;
+        for batch in &update.results {
+            self.maintenance.accepted_lines += i64::from(batch.original_lines);
+        }
+        Ok(true)
+    }
+}

@@ -1,11 +1,13 @@
 //! The pipeline between the inputs and the spool. It does not depend on any input.
 //!
 //! ```text
-//! validated lines --> rules --> cardinality limit --> routing --> open batch --> sealed batch --> spool
+//! validated lines --> rules --> cardinality limit --> aggregates --> routing --> open batch --> spool
 //! ```
 //!
 //! [`intake::Intake`] is its entry point. The lines come from [`crate::inputs`], [`crate::stomp`] and subscriptions.
 
+pub(crate) mod aggregation;
+pub(crate) mod bucket_writer;
 pub(crate) mod cardinality;
 pub(crate) mod collisions;
 pub(crate) mod database_rejections;

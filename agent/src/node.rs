@@ -48,6 +48,7 @@ use crate::clients::ClientLimiter;
 use crate::delivery::DeliveryTrackers;
 use crate::delivery::replay::state::{DatabaseRecoveryHistory, boot_id};
 use crate::delivery::watermark::WatermarkSnapshot;
+use crate::ingest::bucket_writer::BucketWriter;
 use crate::ingest::intake::Intake;
 use crate::ingest::rules::NodeMetricRules;
 use crate::inputs::post;
@@ -197,6 +198,7 @@ impl RunningNode {
         let router = setup.router.clone().with_rules(Arc::clone(&rules));
         let intake =
             Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), setup.commit_interval);
+        intake.configure_aggregates(&setup.aggregation);
 
         let has_accepted = match spool.report().await {
             Ok(report) => {
@@ -282,8 +284,9 @@ impl RunningNode {
             self.context.clock.now(),
         );
 
+        let bucket_writer = BucketWriter::restore(self.context.intake.clone()).await?;
         self.apply_setup_and_start_jobs().await?;
-        let (mut sealing_tasks, mut maintenance_tasks) = self.start_maintenance(snapshot);
+        let (mut sealing_tasks, mut maintenance_tasks) = self.start_maintenance(snapshot, bucket_writer);
         let mut servers = NodeServers::start(
             sockets,
             self.build_backends(),
@@ -348,7 +351,11 @@ impl RunningNode {
 
     /// Starts the tasks that survive reloads. Returns one group for the intake, and one for the spool, monitor and
     /// control socket.
-    fn start_maintenance(&self, snapshot: WatermarkSnapshot) -> (TaskGroup, TaskGroup) {
+    fn start_maintenance(
+        &self,
+        snapshot: WatermarkSnapshot,
+        bucket_writer: BucketWriter,
+    ) -> (TaskGroup, TaskGroup) {
         let NodeContext { spool, intake, admin_state, clock, delivery, .. } = self.context.clone();
         let monitor = &self.monitor;
         let spool_dir = &self.setup.spool.dir;
@@ -356,6 +363,10 @@ impl RunningNode {
         let mut sealing_tasks = TaskGroup::default();
         let sealer = intake.clone();
         sealing_tasks.spawn("batch sealing", |stop| async move { sealer.run_batch_sealers(stop).await });
+        sealing_tasks.spawn_fallible("aggregation", |stop| async move {
+            stop.run_until_cancelled(bucket_writer.run()).await.transpose()?;
+            Ok(())
+        });
 
         let mut tasks = TaskGroup::default();
         tasks.spawn("problem reporting", |stop| maintenance::publish_problems(monitor.clone(), stop));
@@ -615,6 +626,7 @@ impl RunningNode {
         }
 
         let router = new_setup.router.clone().with_rules(Arc::clone(&self.rules));
+        intake.configure_aggregates(&new_setup.aggregation);
         paused_intake.resume(router, spool.clone(), new_setup.commit_interval);
         Ok(true)
     }

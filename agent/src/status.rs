@@ -32,6 +32,7 @@ use crate::clients::send_pattern::AnomalousProducer;
 use crate::delivery::acks::AcksView;
 use crate::delivery::replay::state::{GraphiteRestartRecord, ReplayRequestProgress};
 use crate::delivery::watermark::{AgentDowntime, DeliveryGap, UnverifiedRange, WatermarkView};
+use crate::ingest::aggregation::AggregationView;
 use crate::ingest::cardinality::CardinalityView;
 use crate::ingest::collisions::RuleCollisionView;
 use crate::ingest::rules::RuleMatchCountView;
@@ -119,8 +120,10 @@ pub(crate) struct NodeStatus {
     #[serde(rename = "odd_producers")]
     pub(crate) anomalous_producers: Vec<AnomalousProducer>,
     pub(crate) series: CardinalityView,
-    /// The ten rules that have dropped or renamed the most metrics, in configuration order.
+    /// The ten rules or aggregates that have matched the most metrics, in configuration order.
     pub(crate) rules: Vec<RuleMatchCountView>,
+    /// `None` if the node has no aggregates.
+    pub(crate) aggregation: Option<AggregationView>,
     /// When the agent stopped accepting metrics because of `packetboat drain`.
     pub(crate) draining_since_ms: Option<WallTime>,
     /// `None` for a node without a topology file, and for releases before 0.2.0.

@@ -582,7 +582,7 @@ groups:
       - alert: PacketboatInputSilent
         expr: >-
           (
-            increase(packetboat_accepted_metrics_total{input!~"queue|node|collect|munin|prometheus|self|link"}[10m]) == 0
+            increase(packetboat_accepted_metrics_total{input!~"queue|node|collect|munin|prometheus|self|aggregate|link"}[10m]) == 0
             and count_over_time((increase(packetboat_accepted_metrics_total[3m]) > 0)[1h:3m]) >= 3
             unless on (job, instance) max_over_time(packetboat_draining[10m]) == 1
             unless on (job, instance, input) last_over_time(packetboat_input_silence_expected[5m])
@@ -662,6 +662,20 @@ groups:
             {{ $labels.node }} cannot track any more series, so it no longer detects cardinality spikes.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatseriesuntracked
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+
+      - alert: PacketboatAggregateIncomplete
+        expr: >-
+          (increase(packetboat_aggregate_skipped_points_total[10m]) > 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
+        annotations:
+          summary: Points are missing from aggregated results.
+          description: >-
+            {{ $labels.node }} has skipped {{ $value | humanize }} points in the last ten minutes, reason {{ $labels.reason }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboataggregateincomplete
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
 

@@ -572,6 +572,21 @@ tests:
           - { labels: '{alertname="PacketboatSeriesUntracked", node="edge"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
 
+  - name: an aggregate gets late points
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_aggregate_skipped_points_total{instance="a:9613", reason="late"}
+        values: 0x4 stale 0x3 0+10x19 stale 200+10x8 280x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatAggregateIncomplete", node="edge"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
   - name: a host in a DMZ runs another topology
     interval: 1m
     input_series:

@@ -37,6 +37,8 @@ pub enum InputKind {
     Prometheus,
     /// The agent's self-metrics.
     SelfMetrics,
+    /// The results of the agent's aggregates.
+    Aggregate,
     /// Not a real input: a line that a link's database rejected.
     Link,
 }
@@ -66,6 +68,7 @@ const INPUTS: &[(InputKind, &str, Option<InputConnectionStyle>)] = &[
     (InputKind::Munin, "munin", None),
     (InputKind::Prometheus, "prometheus", None),
     (InputKind::SelfMetrics, "self", None),
+    (InputKind::Aggregate, "aggregate", None),
     (InputKind::Link, "link", None),
 ];
 

@@ -244,7 +244,8 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
 
         let unsent = status.spool.unsent_lines().unsigned_abs();
         let unacknowledged = status.spool.unacknowledged_lines().unsigned_abs();
-        if unsent == 0 && unacknowledged == 0 {
+        let open_points = status.spool.open_bucket_points.max(0).unsigned_abs();
+        if unsent == 0 && unacknowledged == 0 && open_points == 0 {
             return Ok(status);
         }
 
@@ -257,7 +258,7 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         let has_new_acks = acknowledged > last_acknowledged;
         last_acknowledged = acknowledged;
 
-        let waits_for_consumers = unsent == 0 || !status.acks.paced_links.is_empty();
+        let waits_for_consumers = (unsent == 0 && unacknowledged > 0) || !status.acks.paced_links.is_empty();
         if has_new_acks || !waits_for_consumers {
             progressed_at = Instant::now();
         } else if timeout.is_none() && progressed_at.elapsed() >= ACK_TIMEOUT {
@@ -282,6 +283,10 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         }
 
         let remaining = match unsent {
+            0 if unacknowledged == 0 => format!(
+                "{} waiting for the `every` and `wait` of an aggregate",
+                format_count(open_points, "point", "points")
+            ),
             0 => format!(
                 "{} waiting for a consumer's acknowledgement",
                 format_count(unacknowledged, "metric", "metrics")

@@ -21,6 +21,7 @@
 //!
 //! This module does no I/O. `node/watermark_updater.rs` reads the spool and queries other nodes on its behalf.
 
+mod aggregation;
 mod downtime;
 mod duplicate_agents;
 mod feed;
@@ -104,6 +105,8 @@ pub(crate) struct WatermarkPlan {
     pub(crate) has_self_metrics: bool,
     /// How long a line may wait for its commit.
     pub(crate) max_commit_delay: Duration,
+    /// The longest time from the start of an aggregation bucket to its results.
+    pub(crate) aggregation_delay: Duration,
     pub(crate) feeds: Vec<InboundFeed>,
     pub(crate) outlets: Vec<NodeEgressRoute>,
     /// The competing consumers: other nodes that read the same broker queue.
@@ -303,6 +306,10 @@ impl WatermarkTracker {
         watermark.claim.set_aside.retain(|origin, delay| {
             watermark.claim.times.contains_key(origin) && state.plan.sites.contains(&delay.node)
         });
+        watermark
+            .claim
+            .aggregation_seconds
+            .retain(|origin, _| state.plan.sites.contains(origin));
 
         let key = InboundFeedKey::new(&watermark.sender, &watermark.backlog);
         let Some(feed) = state.feeds.get_mut(&key) else { return };
@@ -531,6 +538,7 @@ impl WatermarkTracker {
         if !matches!(outlet.destination, OutletNextHop::Database(_)) {
             claim.times = outgoing.clone();
             claim.set_aside = state.set_aside_delays(outlet);
+            claim.aggregation_seconds = state.aggregation_delays();
             state.publish_watermark(&outlet.backlog, claim, now);
         }
     }

@@ -9,6 +9,7 @@
 //! | [`Intake::accept_transaction`] | a STOMP transaction | atomically |
 //! | `Intake::accept_remote_write` | a remote write request | atomically |
 //! | [`Intake::accept_peer_batch`] | another node's batch | atomically, with deduplication |
+//! | `Intake::accept_results` | the results of aggregates | atomically with the deletion of their points |
 //!
 //! Backpressure: all of these methods may wait for the commit queue, but only [`Intake::accept_with_backpressure`] also
 //! waits while the spool is at its limit. The listener stops reading meanwhile, so TCP flow control slows the producer
@@ -18,6 +19,7 @@
 //! routing a line until the line is in a batch, and a reload takes the lock exclusively. The lock is never held while
 //! waiting for a client.
 
+mod aggregates;
 mod commit_waiter;
 mod rejections;
 mod sealing;
@@ -42,9 +44,10 @@ use tokio::time::Instant;
 use self::sealing::SharedOpenBatch;
 use crate::clients::client_errors::ClientErrorTracker;
 use crate::clients::producers::ProducerTracker;
+use crate::ingest::aggregation::{Aggregator, CollectedPoints};
 use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::dead_letters::DeadLetterRateLimiter;
-use crate::ingest::open_batch::{OpenBatch, UnbatchedLines};
+use crate::ingest::open_batch::UnbatchedLines;
 use crate::ingest::requests::{RemoteWriteRequestStats, RemoteWriteSeriesRouter, RoutedRemoteWriteChunk};
 use crate::ingest::route::{LineRouter, RoutedLines};
 use crate::ingest::rules::NodeMetricRules;
@@ -56,8 +59,8 @@ use crate::users::{Permissions, TrustedPeer};
 pub use self::commit_waiter::CommitWaiter;
 pub use spool::DEFAULT_QUEUE;
 
-/// The link set whose batches carry dead letters. They belong to no link, so any set would do.
-const DEAD_LETTER_LINK_SET: usize = 0;
+/// The link set whose batches carry dead letters and points for aggregates. They belong to no link, so any set would do.
+const UNROUTED_LINK_SET: usize = 0;
 
 /// Passes validated lines on to the spool. Cheap to clone. Each node has one.
 #[derive(Clone)]
@@ -73,6 +76,9 @@ struct IntakeState {
     client_errors: Arc<ClientErrorTracker>,
     producers: Arc<ProducerTracker>,
     cardinality: CardinalityTracker,
+    aggregator: Mutex<Aggregator>,
+    /// Lets an agent without aggregates skip the aggregator.
+    has_aggregates: watch::Sender<bool>,
     taps: TapRegistry,
     spool: SpoolHandle,
     metrics: Arc<NodeMetrics>,
@@ -102,9 +108,10 @@ pub(crate) struct PausedIntake<'a> {
     _guard: RwLockWriteGuard<'a, ()>,
 }
 
-/// A producer's lines after rules, the cardinality limit and routing.
+/// A producer's lines after rules, the cardinality limit, aggregates and routing.
 struct LineRoutingOutcome<'a> {
     groups: Vec<RoutedLines<'a>>,
+    points: Option<CollectedPoints>,
     /// The number of lines that a rule made invalid.
     invalidated_count: u64,
     /// The number of lines that the cardinality limit rejected.
@@ -138,6 +145,8 @@ impl Intake {
             client_errors: ClientErrorTracker::new(clock.clone()),
             producers: Arc::new(ProducerTracker::new(clock.read())),
             cardinality: CardinalityTracker::default(),
+            aggregator: Mutex::default(),
+            has_aggregates: watch::Sender::new(false),
             taps: TapRegistry::default(),
             spool,
             metrics,
@@ -244,10 +253,16 @@ impl Intake {
         };
 
         let IntakeRoutes { router, shared_batches, .. } = &*routing.routes;
-        let LineRoutingOutcome { groups, invalidated_count, over_series_limit } =
+        let LineRoutingOutcome { groups, points, invalidated_count, over_series_limit } =
             self.filter_and_route(from, router, routing.queue_index, lines);
 
         let mut commits = Vec::with_capacity(groups.len());
+        if let Some(points) = self.finish_collecting(points) {
+            commits.push(
+                self.add_points_to_batch(&shared_batches[UNROUTED_LINK_SET], points, chain)
+                    .await,
+            );
+        }
         for group in groups {
             let incoming = UnbatchedLines::new(&group, from.input);
             self.add_lines_to_batches(&shared_batches[group.link_set], incoming, chain, &mut commits)
@@ -257,14 +272,14 @@ impl Intake {
         let dead_letters = self.count_and_take_dead_letters(from, lines);
         self.record_invalidated_lines_as_lost(invalidated_count, lines);
         if !dead_letters.is_empty() {
-            commits.push(shared_batches[DEAD_LETTER_LINK_SET].add_dead_letters(dead_letters, Instant::now()));
+            commits.push(shared_batches[UNROUTED_LINK_SET].add_dead_letters(dead_letters, Instant::now()));
         }
 
         lines.clear();
         CommitWaiter { commits, over_series_limit }
     }
 
-    /// Counts a producer's lines, and applies the rules, the series limit and the routes.
+    /// Counts a producer's lines, and applies the rules, the series limit, the aggregates and the routes.
     fn filter_and_route<'a>(
         &self,
         from: &LineSenderIdentity,
@@ -296,9 +311,15 @@ impl Intake {
 
         self.0.taps.copy_to_all(from, &lines.text);
 
+        let mut points = self.begin_collecting(from, queue);
+        if let Some(points) = &mut points {
+            self.0.aggregator.lock().collect_lines(lines, points);
+        }
+
         let (groups, invalidated_by_links) = router.route_lines(queue, lines);
         LineRoutingOutcome {
             groups,
+            points,
             invalidated_count: invalidated_by_node + invalidated_by_links,
             over_series_limit,
         }
@@ -327,7 +348,7 @@ impl Intake {
                 Err(error) => return CommitWaiter::from_error(error),
             };
 
-            let LineRoutingOutcome { groups, invalidated_count, over_series_limit } =
+            let LineRoutingOutcome { groups, points, invalidated_count, over_series_limit } =
                 self.filter_and_route(from, router, queue_index, lines);
             total_over_limit += over_series_limit;
 
@@ -335,12 +356,14 @@ impl Intake {
                 // The transaction must not overtake earlier lines for the same links.
                 self.flush_open_batch(&shared_batches[group.link_set]).await;
 
-                let mut incoming = UnbatchedLines::new(&group, from.input);
-                while !incoming.lines.is_empty() {
-                    let mut batch = OpenBatch::default();
-                    batch.add_lines(&mut incoming, Instant::now(), self.wall_time());
-                    request.own_batches.push(batch.take_batch().seal(group.link_set));
-                }
+                let incoming = UnbatchedLines::new(&group, from.input);
+                request
+                    .own_batches
+                    .extend(incoming.seal_all(group.link_set, self.wall_time()));
+            }
+            if let Some(points) = self.seal_collected_points(points) {
+                self.flush_open_batch(&shared_batches[UNROUTED_LINK_SET]).await;
+                request.own_batches.push(points);
             }
 
             if let Some(dead_letters) = self.count_and_seal_dead_letters(from, invalidated_count, lines) {
@@ -468,6 +491,7 @@ impl Intake {
         {
             batches.push(dead_letters);
         }
+        batches.extend(self.seal_collected_points(stats.aggregated_points.take()));
         self.append_with_acks(batches.into(), Vec::new()).await
     }
 
@@ -567,6 +591,18 @@ impl IntakeRoutes {
 }
 
 impl RoutingLockGuard<'_> {
+    /// Makes a request `router` pass the samples that `from` has sent to the aggregates of `intake`.
+    pub(crate) fn enable_aggregates<'a>(
+        &self,
+        router: &mut RemoteWriteSeriesRouter<'a>,
+        intake: &'a Intake,
+        from: &LineSenderIdentity,
+    ) {
+        if let Some(points) = intake.begin_collecting(from, self.queue_index) {
+            router.enable_aggregates(intake.aggregator(), points);
+        }
+    }
+
     /// Returns a router for a request from `sender`.
     pub(crate) fn request_router<'a>(
         &'a self,

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use forwarder::batch::{MAX_BATCH_LINES, MAX_BATCH_RAW_BYTES};
 use forwarder::{TimeRange, WallTime};
 use line::InputKind;
-use spool::{NewDeadLetter, RawBatch, SharedCommitResult};
+use spool::{NewDeadLetter, RawBatch, SealedBatch, SharedCommitResult};
 use tokio::time::Instant;
 
+use crate::ingest::aggregation::CollectedPoints;
 use crate::ingest::route::RoutedLines;
 
 /// Lines from all connections that will share one row and one commit.
@@ -38,6 +39,17 @@ impl<'a> UnbatchedLines<'a> {
             input,
         }
     }
+
+    /// Seals all lines into batches that no other sender shares.
+    pub(super) fn seal_all(mut self, link_set: usize, accepted_at: WallTime) -> Vec<SealedBatch> {
+        let mut batches = Vec::new();
+        while !self.lines.is_empty() {
+            let mut batch = OpenBatch::default();
+            batch.add_lines(&mut self, Instant::now(), accepted_at);
+            batches.push(batch.batch.seal(link_set));
+        }
+        batches
+    }
 }
 
 impl OpenBatch {
@@ -52,7 +64,9 @@ impl OpenBatch {
 
     /// Whether the batch should be sealed without waiting for more lines.
     pub(super) fn is_full(&self) -> bool {
-        self.batch.lines >= MAX_BATCH_LINES || self.batch.raw.len() >= MAX_BATCH_RAW_BYTES
+        self.batch.lines >= MAX_BATCH_LINES
+            || self.batch.raw.len() >= MAX_BATCH_RAW_BYTES
+            || self.batch.bucket_records.is_full()
     }
 
     /// Moves as many lines from `incoming` as fit, and returns their size in bytes. `now` and `wall_time` are the
@@ -92,6 +106,12 @@ impl OpenBatch {
     /// Adds lines that were rejected at `now`. The same commit stores them as dead letters.
     pub(super) fn add_dead_letters(&mut self, dead_letters: Vec<NewDeadLetter>, now: Instant) {
         self.batch.dead_letters.extend(dead_letters);
+        self.opened_at.get_or_insert(now);
+    }
+
+    /// Adds points for aggregates that were accepted at `now`.
+    pub(super) fn add_points(&mut self, points: CollectedPoints, now: Instant) {
+        points.attach_to(&mut self.batch);
         self.opened_at.get_or_insert(now);
     }
 

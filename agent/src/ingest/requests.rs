@@ -15,10 +15,12 @@ use forwarder::remote_write::{
 use line::{
     INVALID_HISTOGRAM, MAX_LISTED_REJECTIONS, MAX_TIMESTAMP, MIN_TIMESTAMP, RejectionReason, ValidatedLines,
 };
+use parking_lot::Mutex;
 use topology::exporter_label::sample::write_value_and_timestamp;
 use topology::exporter_label::{TagEdits, to_graphite_name};
 use topology::model::RuleOutcome;
 
+use crate::ingest::aggregation::{Aggregator, CollectedPoints};
 use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::collisions::requests::RequestCollisionRecorder;
 use crate::ingest::route::LineRouter;
@@ -43,6 +45,8 @@ pub(crate) struct RemoteWriteRequestStats {
     pub(crate) rejections: ValidatedLines,
     /// How many of the rejected samples were made invalid by a rule.
     pub(crate) invalidated_count: u64,
+    /// The samples that aggregates have matched. `None` if no aggregates apply.
+    pub(crate) aggregated_points: Option<CollectedPoints>,
 }
 
 /// A chunk for one link set.
@@ -69,6 +73,8 @@ pub(crate) struct RemoteWriteSeriesRouter<'a> {
     /// Set only on the ingesting agent, which attributes the series to their producer.
     cardinality: Option<(&'a CardinalityTracker, &'a line::LineSenderIdentity)>,
     collisions: RequestCollisionRecorder<'a>,
+    /// Set only on an ingesting agent with aggregates.
+    aggregator: Option<&'a Mutex<Aggregator>>,
     /// The key of the last series that was counted.
     series_key: Vec<u8>,
     /// Keyed by link set index.
@@ -90,6 +96,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
             collisions: RequestCollisionRecorder::new(router.rules().collisions(), queue, &sender.tenant),
             sender,
             cardinality: None,
+            aggregator: None,
             series_key: Vec::new(),
             outputs: BTreeMap::new(),
             stats: RemoteWriteRequestStats::default(),
@@ -103,6 +110,12 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
         from: &'a line::LineSenderIdentity,
     ) -> Self {
         Self { cardinality: Some((cardinality, from)), ..self }
+    }
+
+    /// Collects the samples that match an aggregate in `points`.
+    pub(super) fn enable_aggregates(&mut self, aggregator: &'a Mutex<Aggregator>, points: CollectedPoints) {
+        self.aggregator = Some(aggregator);
+        self.stats.aggregated_points = Some(points);
     }
 
     /// Validates and routes a `chunk` that a node created.
@@ -161,7 +174,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
     pub(crate) fn copy_undecoded_series(&mut self, message: &mut RemoteWriteParser<'_>) {
         let rules = self.router.rules();
         let needs_names = rules.depends_on_names() || self.permissions.allowed_prefixes().is_some();
-        if needs_names {
+        if needs_names || self.aggregator.is_some() {
             return;
         }
         let Some(routes) = self.router.unconditional_routes(self.queue) else {
@@ -325,7 +338,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
         }
     }
 
-    /// Applies the series limit, and adds the series to the chunks of its link sets.
+    /// Applies the series limit and the aggregates, and routes the remaining samples.
     fn admit_and_route(&mut self, series: &RemoteWriteSeries<'_>, name: &str) {
         if let Some((cardinality, from)) = self.cardinality {
             self.series_key.clear();
@@ -342,6 +355,23 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
             }
         }
 
+        let (Some(aggregator), Some(points)) = (self.aggregator, &mut self.stats.aggregated_points) else {
+            return self.route_to_link_sets(series, name);
+        };
+        let mut remaining = series.clone();
+        let has_tenant = !self.sender.tenant.is_empty();
+        aggregator
+            .lock()
+            .collect_samples(name, &mut remaining, has_tenant, points);
+
+        // A series without samples carries exemplars.
+        if !remaining.points.is_empty() || series.points.is_empty() {
+            self.route_to_link_sets(&remaining, name);
+        }
+    }
+
+    /// Adds the series to the chunks of its link sets.
+    fn route_to_link_sets(&mut self, series: &RemoteWriteSeries<'_>, name: &str) {
         // The first link set that gets the series counts its samples. All others get copies.
         let mut is_copy = false;
         if let Some(routes) = self.router.unconditional_routes(self.queue) {

@@ -48,12 +48,12 @@ struct RuleMatcher {
     cache: NameDecisionCache,
 }
 
-/// A rule that drops or renames, in `/status.json`.
+/// A rule or an aggregate, in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RuleMatchCountView {
     /// Such as `drop web.**`.
     pub(crate) rule: String,
-    /// `drop` or `rename`.
+    /// `drop`, `rename` or `aggregate`.
     pub(crate) action: String,
     /// The number of metrics matched since startup or the last reload.
     pub(crate) metrics: u64,
@@ -247,16 +247,16 @@ impl NodeMetricRules {
         }
         views
     }
+}
 
-    /// Returns the rules with the most matches, in topology order.
-    pub(crate) fn most_matched_rules(&self) -> Vec<RuleMatchCountView> {
-        let mut rules: Vec<_> = self.match_counts().into_iter().enumerate().collect();
-        rules.sort_by_key(|(_, rule)| Reverse(rule.metrics));
-        rules.truncate(MAX_RULES_SHOWN);
+/// Returns the `rules` with the most matches, in topology order.
+pub(crate) fn most_matched_rules(rules: Vec<RuleMatchCountView>) -> Vec<RuleMatchCountView> {
+    let mut rules: Vec<_> = rules.into_iter().enumerate().collect();
+    rules.sort_by_key(|(_, rule)| Reverse(rule.metrics));
+    rules.truncate(MAX_RULES_SHOWN);
 
-        rules.sort_by_key(|(index, _)| *index);
-        rules.into_iter().map(|(_, rule)| rule).collect()
-    }
+    rules.sort_by_key(|(index, _)| *index);
+    rules.into_iter().map(|(_, rule)| rule).collect()
 }
 
 impl RuleMatcher {
@@ -314,7 +314,10 @@ mod tests {
 
         validate_and_apply(&rules, "m40 1\nm30 1\nm40 1\n");
 
-        let counts: Vec<_> = rules.most_matched_rules().iter().map(|view| view.metrics).collect();
+        let counts: Vec<_> = most_matched_rules(rules.match_counts())
+            .iter()
+            .map(|view| view.metrics)
+            .collect();
         assert_eq!(counts, [0, 0, 0, 0, 0, 0, 0, 0, 1, 2]);
     }
 

@@ -77,6 +77,7 @@ pub(super) struct PeerBatchRouter<'a> {
 }
 
 /// The accepted metrics from one part.
+#[expect(clippy::large_enum_variant, reason = "the large variant is the common one")]
 enum RoutedBatchPart {
     /// All metrics are unchanged and go to the same links.
     Unchanged(SealedBatch),

@@ -10,13 +10,14 @@ use spool::SpoolConfig;
 use topology::model::{
     Agent, ClientLimits, CollectLink, Consumer, DatabaseUpstream, GraphiteWebSettings, Link, ListenSettings,
     NodeMeshContext, OtlpSettings, OverflowPolicy, PollSettings, RosterMember, Rule, SenderWarningExemptions,
-    StompUpstream, TlsClientSettings, TlsIdentityFiles, TlsServerSettings, Upstream, User,
+    StompUpstream, TlsClientSettings, TlsIdentityFiles, TlsServerSettings, Upstream, User, aggregation_delay,
 };
 use topology::{Mesh, UnknownNodeError};
 
 use crate::clients::fd_budget::InputFdBudget;
 use crate::delivery::replay::plan::NodeReplaySettings;
 use crate::delivery::watermark::{NodeEgressRoute, WatermarkPlan};
+use crate::ingest::aggregation::AggregationSettings;
 use crate::ingest::route::LineRouter;
 use crate::links::backlogs::{AgentBacklogs, BacklogRecipient};
 use crate::links::consume;
@@ -41,6 +42,7 @@ pub(crate) struct NodeSetup {
     pub(super) fd_budget: InputFdBudget,
     pub(super) stomp: stomp::StompServerSettings,
     pub(super) rules: Vec<Rule>,
+    pub(crate) aggregation: AggregationSettings,
     /// The router, without `rules` attached.
     pub(super) router: LineRouter,
     pub(super) otlp: OtlpSettings,
@@ -157,6 +159,7 @@ impl NodeSetup {
             fd_budget: InputFdBudget::from_agent(agent, mesh.queues.len()),
             stomp: stomp_settings(&mesh, agent),
             rules: agent.rules.clone(),
+            aggregation: AggregationSettings::new(agent, &mesh.queues),
             otlp: agent.otlp.clone(),
             expected_senders: agent.expected_senders.clone(),
             commit_interval: agent.spool.commit_interval,
@@ -167,6 +170,7 @@ impl NodeSetup {
             watermark_plan: Arc::new(WatermarkPlan {
                 is_origin: !agent.is_consumer,
                 spools_all_metrics: true,
+                aggregation_delay: aggregation_delay(&agent.aggregates),
                 max_commit_delay: TYPICAL_COMMIT_DELAY + agent.spool.commit_interval.unwrap_or_default(),
                 ..build_watermark_plan(&mesh, name, backlogs.watermark_outlets(&mesh, agent))
             }),
@@ -200,6 +204,7 @@ impl NodeSetup {
             fd_budget: InputFdBudget::UNLIMITED,
             stomp: stomp::StompServerSettings::new(&mesh.name, name, Vec::new()),
             rules: std::mem::take(&mut consumer.rules),
+            aggregation: AggregationSettings::default(),
             router: LineRouter::new(&[Vec::new()]),
             otlp: OtlpSettings::default(),
             expected_senders: SenderWarningExemptions::default(),
@@ -398,6 +403,7 @@ impl NodeSetup {
             ("limits", self.limits != old.limits),
             ("expected senders", self.expected_senders != old.expected_senders),
             ("rules", self.rules != old.rules),
+            ("aggregates", self.aggregation != old.aggregation),
             ("OTLP settings", self.otlp != old.otlp),
             ("spool", has_spool_changed),
         ];

@@ -156,6 +156,12 @@ impl WatermarkUpdater {
         let mut watermarks = self
             .watermark_tracker
             .input_watermarks(&outlet.queue, self.clock.now());
+
+        // Results move from the open buckets to the backlog, so the buckets are read before the backlog.
+        if let Some(bucket) = self.read_spool(|spool| spool.oldest_open_bucket()).await? {
+            self.watermark_tracker.cap_at_open_bucket(&mut watermarks, bucket);
+        }
+
         let mut scan = BacklogScan::default();
         if !outlet.backlog.is_empty() {
             scan = match self.scan_backlog(&outlet.backlog).await? {

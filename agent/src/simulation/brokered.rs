@@ -10,6 +10,7 @@
 //!
 //! `PACKETBOAT_SEED=N cargo test simulation::brokered::seeds_with_acks` reproduces a run with logging.
 
+mod aggregation;
 mod broker;
 mod deployment;
 mod failover;
@@ -150,6 +151,7 @@ fn random_settings(rng: &mut Rng, has_acks: bool) -> DeploymentSettings {
     DeploymentSettings {
         has_acks,
         is_redundant: false,
+        aggregates: String::new(),
         can_query_competitors: !has_acks,
         link_keys: rng
             .choice([

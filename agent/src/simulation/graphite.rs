@@ -17,6 +17,8 @@ const DISK_WRITE_DELAY: Duration = Duration::from_secs(45);
 const NUMBER_IN_NAME: Range<usize> = 4..11;
 /// Where [`site_sample`] puts the line number: at the end of the timestamp.
 const NUMBER_IN_TIMESTAMP: Range<usize> = LINE_BYTES - 8..LINE_BYTES - 1;
+/// The name prefix of the results of aggregates.
+pub(super) const RESULT_PREFIX: &str = "sums.with.a.name.of.the.usual.length.sites.";
 
 /// A line with this number.
 pub(super) fn numbered_line(number: usize) -> String {
@@ -68,6 +70,8 @@ pub(super) struct GraphiteReadLedger {
     pub(super) lost_lines: BTreeSet<usize>,
     /// The highest line number read, per shard.
     highest_by_shard: Vec<usize>,
+    /// The distinct lines that start with [`RESULT_PREFIX`]. The other fields do not count them.
+    pub(super) results: BTreeSet<String>,
 }
 
 impl GraphiteReadLedger {
@@ -107,7 +111,11 @@ impl GraphiteReadLedger {
 
         let now = Instant::now();
         for line in lines.chunks(LINE_BYTES) {
-            self.record_line(shard, parse_line_number(line), now);
+            if line.starts_with(RESULT_PREFIX.as_bytes()) {
+                self.results.insert(String::from_utf8_lossy(line).into_owned());
+            } else {
+                self.record_line(shard, parse_line_number(line), now);
+            }
         }
 
         while self.contains_line(self.first_unread) {

@@ -18,6 +18,7 @@ use crate::clients::send_pattern::AnomalousProducer;
 use crate::delivery::acks::AcksView;
 use crate::delivery::replay::state::GraphiteRestartRecord;
 use crate::delivery::watermark::{UnverifiedRange, WatermarkView};
+use crate::ingest::aggregation::AggregationView;
 use crate::ingest::cardinality::CardinalityView;
 use crate::ingest::rules::RuleMatchCountView;
 use crate::metrics::{MetricRegistry, MetricsError};
@@ -59,6 +60,7 @@ pub(super) struct NodeMetricsSnapshot<'a> {
     pub(super) inputs_with_expected_silence: Vec<&'static str>,
     pub(super) cardinality: CardinalityView,
     pub(super) rules: Vec<RuleMatchCountView>,
+    pub(super) aggregation: Option<AggregationView>,
     pub(super) locked_out_users: usize,
     pub(super) is_draining: bool,
     pub(super) is_topology_stale: bool,
@@ -79,6 +81,7 @@ impl NodeMetricsSnapshot<'_> {
         self.register_link_metrics(&registry)?;
         self.register_peer_metrics(&registry)?;
         self.register_ingest_metrics(&registry)?;
+        self.register_aggregation_metrics(&registry)?;
         self.register_ack_metrics(&registry)?;
         self.register_next_hop_metrics(&registry)?;
         self.register_cardinality_metrics(&registry)?;

@@ -68,10 +68,14 @@ impl InputActivityTracker {
 
             let silence = now.steady().since(last_received_at);
             let was_busy = activity.active_minutes.count_ones() >= MIN_BUSY_MINUTES;
+            // Results stop only because another input has.
+            let is_derived = *input == InputKind::Aggregate;
             views.push(InputActivityView {
                 name: input.as_str().to_owned(),
                 last_ms: now.to_wall(last_received_at),
-                is_quiet: was_busy && (MIN_QUIET_DURATION..MAX_QUIET_DURATION).contains(&silence),
+                is_quiet: was_busy
+                    && !is_derived
+                    && (MIN_QUIET_DURATION..MAX_QUIET_DURATION).contains(&silence),
             });
         }
         views

@@ -5,6 +5,7 @@
 
 mod acks;
 mod admin;
+mod aggregates;
 mod causes;
 mod certificates;
 mod clients;
@@ -152,6 +153,7 @@ fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     problems.extend(rules::diagnose_rule_collision(status));
     problems.extend(clients::diagnose_quiet_inputs(status));
     problems.extend(producers::diagnose_producers(status));
+    problems.extend(aggregates::diagnose_skipped_points(status));
     problems.extend(sites::diagnose_unverified_ranges(status));
     problems.extend(sites::diagnose_duplicate_agents(status));
     problems.extend(certificates::diagnose_certificates(status));

@@ -159,6 +159,20 @@ impl<'a> RemoteWriteSample<'a> {
 }
 
 impl<'a> RemoteWriteSeries<'a> {
+    /// Whether its metadata declares a counter, histogram or summary. `None` if its type is unknown.
+    pub fn has_cumulative_type(&self) -> Option<bool> {
+        const UNKNOWN: u64 = 0;
+        const COUNTER: u64 = 1;
+        const HISTOGRAM: u64 = 3;
+        const SUMMARY: u64 = 5;
+
+        match self.metadata?.metric_type {
+            UNKNOWN => None,
+            COUNTER | HISTOGRAM | SUMMARY => Some(true),
+            _ => Some(false),
+        }
+    }
+
     pub(super) fn parse(
         bytes: &'a [u8],
         symbols: RemoteWriteSymbolTable<'_, 'a>,

@@ -21,7 +21,7 @@ use tests::deployment::single_agent::{AgentFixture, LINK};
 use tests::faults::faulty_disk::{DiskImage, FailingWrites, FaultyDisk, FileSystemKind, WriteCacheLoss};
 use tests::faults::proxy::FaultProxy;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
-use tests::points::TestPoints;
+use tests::points::{TestPoints, now_seconds};
 use tests::wait::{ok_if, poll_until};
 use tests::{seeded_rng, short_or_full};
 
@@ -111,6 +111,66 @@ fn no_receipted_line_is_missing_after_power_cuts_while_compacting() {
             site.disk.remount();
         }
         site.drain_and_assert_no_loss();
+    }
+}
+
+/// Each round counts into its own series (I33). The last power cuts happen while the results are being written.
+#[test]
+fn every_receipted_point_is_aggregated_once_after_power_cuts() {
+    let mut random = seeded_rng();
+    let mut site = FaultyDiskSite::new(FileSystemKind::Ext4);
+    site.aggregates =
+        "{ match: 'in.*', every: 1h, wait: 1h, outputs: { count: out.$1 }, keep_inputs: false }";
+    site.next_hop.link.disconnect();
+    let timestamp = now_seconds();
+
+    let mut receipt_counts = Vec::new();
+    for (round, forget) in WRITE_LOSS_MODES.into_iter().enumerate() {
+        let mut agent = site.start_agent();
+        let mut session = StompConnection::connect(site.fixture.stomp_address(), &[]).unwrap();
+        site.disk
+            .image
+            .cut_power_after(random.u64(50..300), forget, random.u64(..));
+
+        let line = format!("in.{round} 1 {timestamp}\n");
+        receipt_counts.push(
+            (0..1000)
+                .take_while(|_| session.send(QUEUE, line.as_bytes()).is_ok())
+                .count(),
+        );
+        agent.kill();
+        site.disk.remount();
+    }
+
+    // Without the aggregate, the bucket is due. Each attempt gets a little further.
+    site.aggregates = "";
+    for flushes in (0..).step_by(2) {
+        site.disk
+            .image
+            .cut_power_after(flushes, WriteCacheLoss::Half, random.u64(..));
+        let mut agent = site.start_agent();
+        let is_written = poll_until(WAIT_TIMEOUT, "the results or the power cut", || {
+            match agent.http_get("/status.json") {
+                Ok((_, json)) if json.replace(' ', "").contains("\"open_bucket_points\":0") => Ok(true),
+                _ if !site.disk.image.has_power() => Ok(false),
+                _ => Err("open buckets"),
+            }
+        });
+        site.disk.image.cut_power(WriteCacheLoss::All, random.u64(..));
+        agent.kill();
+        site.disk.remount();
+        if is_written {
+            break;
+        }
+    }
+
+    let export = run_packetboat(&["spool", "export", "--dir", site.spool_dir().to_str().unwrap()]);
+    let results = String::from_utf8(export.stdout).unwrap();
+    assert_eq!(results.lines().count(), receipt_counts.len(), "{results}");
+    for (result, receipts) in results.lines().zip(receipt_counts) {
+        // The last point may have been committed without a receipt.
+        let count = result.split(' ').nth(1).unwrap().parse().unwrap();
+        assert!((receipts..=receipts + 1).contains(&count), "{result} after {receipts} receipts");
     }
 }
 
@@ -320,6 +380,8 @@ struct FaultyDiskSite {
     acknowledged_lines: HashSet<usize>,
     /// Whether the agent kept sending receipts after a failed write. `check` reports any resulting loss first.
     has_ignored_error: bool,
+    /// The items in the agent's `aggregates`.
+    aggregates: &'static str,
 }
 
 impl FaultyDiskSite {
@@ -336,6 +398,7 @@ impl FaultyDiskSite {
             sent_lines: 0,
             acknowledged_lines: HashSet::new(),
             has_ignored_error: false,
+            aggregates: "",
         }
     }
 
@@ -351,7 +414,8 @@ impl FaultyDiskSite {
             .write_topology_with_link(&spool, &format!("name: {LINK}, to: next"));
         let brokers =
             format!("brokers: {{ next: {{ urls: [\"stomp://{}\"] }} }}\n", self.next_hop.link.address());
-        fs::write(&topology, fs::read_to_string(&topology).unwrap() + &brokers).unwrap();
+        let aggregates = format!("    aggregates: [{}]\n", self.aggregates);
+        fs::write(&topology, fs::read_to_string(&topology).unwrap() + &aggregates + &brokers).unwrap();
 
         self.fixture.spawn_agent(&topology, &[])
     }

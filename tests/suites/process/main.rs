@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod agent_to_agent;
+mod aggregation;
 mod audit;
 mod backlog_priority;
 mod compaction;

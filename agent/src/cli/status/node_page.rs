@@ -81,6 +81,7 @@ pub(in crate::cli) fn render_node_status(
     page += &screen.fit_section_and_table(format_summary, &links, free_rows);
     page += &spool;
     page += &render_ingest_summary(status, screen);
+    page += &render_aggregation_summary(status, screen);
 
     let tables = [
         watermark_table(status),
@@ -209,7 +210,7 @@ fn watermark_table(status: &NodeStatus) -> StatusTable {
         rows.push(vec![
             TableCell::text(&watermark.origin),
             TableCell::text(&watermark.database),
-            watermark_age_cell(watermark.until_ms, status.now_ms),
+            watermark_age_cell(watermark.until_ms, watermark.aggregation_seconds, status.now_ms),
             TableCell::text(watermark.waits_for.as_deref().unwrap_or_default()),
         ]);
     }
@@ -220,11 +221,16 @@ fn watermark_table(status: &NodeStatus) -> StatusTable {
 }
 
 /// Formats the age of a watermark.
-pub(super) fn watermark_age_cell(until: Option<WallTime>, now: WallTime) -> TableCell {
+pub(super) fn watermark_age_cell(
+    until: Option<WallTime>,
+    aggregation_seconds: u64,
+    now: WallTime,
+) -> TableCell {
     match until {
         None => TableCell::number("unknown").with_tone(TerminalTextStyle::Faint),
         Some(until) => {
-            let tone = if now.since(until) >= LATE_THRESHOLD {
+            let lag_seconds = now.since(until).as_secs().saturating_sub(aggregation_seconds);
+            let tone = if lag_seconds >= LATE_THRESHOLD.as_secs() {
                 TerminalTextStyle::Warning
             } else {
                 TerminalTextStyle::Plain
@@ -330,6 +336,22 @@ fn rule_table(status: &NodeStatus) -> StatusTable {
         .map(|rule| vec![number_cell(rule.metrics), TableCell::text(&rule.rule)])
         .collect();
     StatusTable { headings: &["METRICS", "RULE"], rows }
+}
+
+/// The open buckets and the memory of the aggregates, if the node has any.
+fn render_aggregation_summary(status: &NodeStatus, screen: &TerminalCapabilities) -> String {
+    let Some(aggregation) = &status.aggregation else {
+        return String::new();
+    };
+
+    let text = format!(
+        "{} open for {} output series, {} of {} used",
+        format_count(status.spool.open_bucket_points.unsigned_abs(), "point", "points"),
+        format_thousands(aggregation.output_series as u64),
+        format_size(aggregation.memory_bytes),
+        format_size(aggregation.memory_limit_bytes),
+    );
+    screen.format_paragraph(TerminalTextStyle::Faint, "buckets", &text)
 }
 
 /// The usage and forecast of the spool.

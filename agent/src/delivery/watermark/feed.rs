@@ -235,6 +235,13 @@ impl FeedWatermarkState {
                 claim.add_spans(std::mem::take(&mut checkpoint.effective_claim.spans));
                 claim.set_aside.append(&mut checkpoint.effective_claim.set_aside);
             }
+
+            // An origin that this claim does not list keeps its watermark, and therefore its delay.
+            for (origin, seconds) in std::mem::take(&mut checkpoint.effective_claim.aggregation_seconds) {
+                if !watermarks.contains_key(&origin) && checkpoint.watermarks.contains_key(&origin) {
+                    claim.aggregation_seconds.insert(origin, seconds);
+                }
+            }
             checkpoint.effective_sent_at = sent_at;
             checkpoint.effective_claim = claim;
         }

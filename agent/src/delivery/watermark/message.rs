@@ -48,6 +48,9 @@ pub(super) struct WatermarkClaim {
     /// The origins whose `times` are held back by set-aside batches. Releases before 0.4.0 do not report them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) set_aside: BTreeMap<String, SetAsideDelay>,
+    /// The aggregation delay of each origin with aggregates.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) aggregation_seconds: BTreeMap<String, u64>,
 }
 
 /// How far a watermark is held back by batches that are set aside, in retry backoff or orphaned.
@@ -157,11 +160,15 @@ impl WatermarkMessage {
     pub(super) fn encode(mut self) -> WatermarkMessages {
         let mut parts = BTreeMap::<usize, OriginWatermarks>::new();
         let mut delays = std::mem::take(&mut self.claim.set_aside);
+        let mut aggregation_seconds = std::mem::take(&mut self.claim.aggregation_seconds);
         let mut total_bytes = 0;
         for (origin, time) in std::mem::take(&mut self.claim.times) {
             total_bytes += origin.len() + TIMESTAMP_ENTRY_BYTES;
             if let Some(delay) = delays.get(&origin) {
                 total_bytes += origin.len() + delay.node.len() + SET_ASIDE_ENTRY_BYTES;
+            }
+            if aggregation_seconds.contains_key(&origin) {
+                total_bytes += origin.len() + TIMESTAMP_ENTRY_BYTES;
             }
             let part_index = total_bytes / MAX_TIMESTAMP_BYTES_PER_MESSAGE;
             parts.entry(part_index).or_default().insert(origin, time);
@@ -179,6 +186,10 @@ impl WatermarkMessage {
             }
 
             self.claim.set_aside = part.keys().filter_map(|origin| delays.remove_entry(origin)).collect();
+            self.claim.aggregation_seconds = part
+                .keys()
+                .filter_map(|origin| aggregation_seconds.remove_entry(origin))
+                .collect();
             self.claim.times = part;
             if let Ok(json) = self.serialize_within_limit() {
                 messages.push(Bytes::from(json));

@@ -6,7 +6,7 @@ use line::{LineSenderIdentity, RejectionReason, ValidatedLines};
 use spool::{CommitError, DropReason, NewDeadLetter, RawBatch, SealedBatch, SharedCommitResult};
 use tokio::time::Instant;
 
-use super::{CommitWaiter, DEAD_LETTER_LINK_SET, Intake};
+use super::{CommitWaiter, Intake, UNROUTED_LINK_SET};
 use crate::clients::client_errors::UpstreamQueue;
 
 impl Intake {
@@ -97,7 +97,7 @@ impl Intake {
         }
 
         let batch = RawBatch { dead_letters, ..RawBatch::default() };
-        Some(batch.seal(DEAD_LETTER_LINK_SET))
+        Some(batch.seal(UNROUTED_LINK_SET))
     }
 
     /// Stores dead letters, even if some queues are at their limit. Waits for free space if the disk is full.
@@ -134,7 +134,7 @@ impl Intake {
 
     /// Adds dead letters to an open batch. They belong to no link, so they need not wait for a reload.
     fn add_dead_letters_to_batch(&self, dead_letters: Vec<NewDeadLetter>) -> Arc<SharedCommitResult> {
-        self.0.routes.borrow().shared_batches[DEAD_LETTER_LINK_SET]
+        self.0.routes.borrow().shared_batches[UNROUTED_LINK_SET]
             .add_dead_letters(dead_letters, Instant::now())
     }
 }

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{Intake, IntakeRoutes};
+use crate::ingest::aggregation::CollectedPoints;
 use crate::ingest::open_batch::{OpenBatch, UnbatchedLines};
 
 /// The open batch for one link set, shared by all connections.
@@ -64,6 +65,21 @@ impl Intake {
             self.seal_if_open(shared_batch, &outcome.commit, CommitTrigger::Full(outcome.opened_at))
                 .await;
         }
+    }
+
+    /// Adds `points` to `shared_batch`, and returns their commit.
+    pub(super) async fn add_points_to_batch(
+        &self,
+        shared_batch: &SharedOpenBatch,
+        points: CollectedPoints,
+        chain: Option<&SessionCommitChain>,
+    ) -> Arc<SharedCommitResult> {
+        let outcome = shared_batch.add_points(points, chain);
+        if outcome.is_full {
+            self.seal_if_open(shared_batch, &outcome.commit, CommitTrigger::Full(outcome.opened_at))
+                .await;
+        }
+        outcome.commit
     }
 
     /// Seals open batches when the spool's commit policy says so, until `stop`, then seals the rest.
@@ -289,6 +305,26 @@ impl SharedOpenBatch {
             added_bytes,
             commit: Arc::clone(&batch.commit),
             is_full,
+            opened_at: batch.opened_at().unwrap_or(now),
+        }
+    }
+
+    /// Adds all `points`, even if the batch is full.
+    fn add_points(&self, points: CollectedPoints, chain: Option<&SessionCommitChain>) -> BatchFillOutcome {
+        let now = Instant::now();
+        let mut batch = self.batch.lock();
+        if batch.is_empty() {
+            self.first_line_added.notify_one();
+        }
+        if let Some(chain) = chain {
+            batch.commit.join_chain(chain);
+        }
+        batch.add_points(points, now);
+
+        BatchFillOutcome {
+            added_bytes: 0,
+            commit: Arc::clone(&batch.commit),
+            is_full: batch.is_full(),
             opened_at: batch.opened_at().unwrap_or(now),
         }
     }

@@ -287,9 +287,10 @@ impl<'a> SeriesBatchBuilder<'a> {
         memory: ResourceBudgetShare,
         message_bytes: usize,
     ) -> Self {
-        let router = routing
+        let mut router = routing
             .request_router(request.permissions(), sender)
             .with_cardinality_tracking(request.intake.cardinality(), &request.sender);
+        routing.enable_aggregates(&mut router, &request.intake, &request.sender);
         Self {
             request,
             router,

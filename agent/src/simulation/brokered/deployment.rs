@@ -47,6 +47,8 @@ pub(super) struct DeploymentSettings {
     pub(super) is_redundant: bool,
     /// Extra topology keys for the links.
     pub(super) link_keys: &'static str,
+    /// The items in each site's `aggregates`.
+    pub(super) aggregates: String,
     /// The lines per second that each site accepts, and that Graphite reads.
     pub(super) site_rate: usize,
     pub(super) graphite_rate: u32,
@@ -138,8 +140,13 @@ impl SimulatedDeployment {
     fn topology(&self) -> Mesh {
         let DeploymentSettings { has_acks, link_keys: keys, .. } = self.settings;
         let acks = if has_acks { "end-to-end" } else { "broker" };
+        let aggregates = &self.settings.aggregates;
         let agents = SITES
-            .map(|name| format!("{name}: {{ host: {name}, forward: {{ to: eu, {keys} }} }}"))
+            .map(|name| {
+                format!(
+                    "{name}: {{ host: {name}, forward: {{ to: eu, {keys} }}, aggregates: [{aggregates}] }}"
+                )
+            })
             .join(", ");
         let is_redundant = self.settings.is_redundant;
         let urls = if is_redundant {
@@ -358,7 +365,7 @@ impl SimulatedDeployment {
             .retain(|batch| batch.site != site || !period.contains(&batch.accepted_at));
     }
 
-    fn consumer_trackers(&self) -> impl Iterator<Item = &WatermarkTracker> {
+    pub(super) fn consumer_trackers(&self) -> impl Iterator<Item = &WatermarkTracker> {
         CONSUMERS
             .iter()
             .filter_map(|name| self.running_nodes.get(name))

@@ -58,7 +58,7 @@ pub(super) struct SimulatedNode {
     /// The gate is closed while the process hangs.
     pub(super) process: Gate,
     peers: PeerTracker,
-    intake: Intake,
+    pub(super) intake: Intake,
     background_tasks: JoinSet<()>,
     jobs: JoinSet<()>,
     stop: CancellationToken,
@@ -177,6 +177,7 @@ impl SimulatedNode {
         let context = mesh.context_for_node(name);
         let acked_brokers = context.end_to_end_backlogs;
         let setup = node_setup(mesh, &self.host);
+        self.intake.configure_aggregates(&setup.aggregation);
         self.delivery.watermarks.reconfigure(setup.watermark_plan);
         self.delivery.replays.reconfigure(setup.replay_plan);
         self.delivery.acks.reconfigure(&acked_brokers);

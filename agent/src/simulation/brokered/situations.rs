@@ -14,6 +14,7 @@ pub(super) fn settings_with_acks() -> DeploymentSettings {
         has_acks: true,
         can_query_competitors: false,
         is_redundant: false,
+        aggregates: String::new(),
         link_keys: "encoding: columnar",
         site_rate: 10,
         graphite_rate: 10_000,

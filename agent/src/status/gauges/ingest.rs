@@ -1,4 +1,4 @@
-//! Gauges for ingestion: connections, rules, cardinality and producers.
+//! Gauges for ingestion: connections, rules, aggregates, cardinality and producers.
 
 use line::InputKind;
 
@@ -18,7 +18,8 @@ impl NodeMetricsSnapshot<'_> {
             connections,
         )?;
 
-        let help = "Metrics dropped or renamed by a rule. They do not count as lost.";
+        let help =
+            "Metrics dropped or renamed by a rule, or matched by an aggregate. They do not count as lost.";
         let rule_metrics =
             registry.register_counter_vec("packetboat_rule_metrics_total", help, &["action", "rule"])?;
         for rule in &self.rules {
@@ -27,6 +28,42 @@ impl NodeMetricsSnapshot<'_> {
                 .inc_by(rule.metrics);
         }
         Ok(())
+    }
+
+    pub(super) fn register_aggregation_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        let Some(aggregation) = &self.aggregation else {
+            return Ok(());
+        };
+
+        let help = "Points that matched an aggregate, but are missing from its results.";
+        let skipped_points =
+            registry.register_counter_vec("packetboat_aggregate_skipped_points_total", help, &["reason"])?;
+        for points in &aggregation.skipped {
+            skipped_points
+                .with_label_values(&[&points.reason.to_string()])
+                .inc_by(points.total);
+        }
+
+        registry.export_gauge(
+            "packetboat_aggregate_open_points",
+            "Points whose results are not written yet. A point counts once per output.",
+            self.spool.open_bucket_points as f64,
+        )?;
+        registry.export_gauge(
+            "packetboat_aggregate_series",
+            "Active output series of all aggregates.",
+            aggregation.output_series as f64,
+        )?;
+        registry.export_gauge(
+            "packetboat_aggregate_memory_bytes",
+            "Memory reserved for the output series of aggregates.",
+            aggregation.memory_bytes as f64,
+        )?;
+        registry.export_gauge(
+            "packetboat_aggregate_memory_limit_bytes",
+            "The agent's `aggregate_memory`.",
+            aggregation.memory_limit_bytes as f64,
+        )
     }
 
     pub(super) fn register_cardinality_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {

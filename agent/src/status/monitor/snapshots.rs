@@ -10,6 +10,7 @@ use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
 use crate::clients::client_errors::ClientErrorKind;
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::delivery::watermark::{SiteWatermarkStatus, WatermarkView};
+use crate::ingest::rules::most_matched_rules;
 use crate::status::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
 use crate::status::gauges::NodeMetricsSnapshot;
 use crate::status::health::PeerHealthReport;
@@ -91,7 +92,8 @@ impl NodeMonitor {
                 .take(MAX_LISTED_CLIENTS)
                 .collect(),
             cardinality: self.0.intake.cardinality().view(),
-            rules: self.0.intake.rules().match_counts(),
+            rules: self.0.intake.rule_and_aggregate_counts(),
+            aggregation: self.0.intake.aggregation_view(),
             locked_out_users: users.users_with_unusable_hash_file().len(),
             is_draining: self.is_draining(),
             is_topology_stale,
@@ -175,7 +177,8 @@ impl NodeMonitor {
             producers: self.0.intake.producers().top_producers(now.steady()),
             anomalous_producers: self.anomalous_producers(now),
             series: self.0.intake.cardinality().view(),
-            rules: self.0.intake.rules().most_matched_rules(),
+            rules: most_matched_rules(self.0.intake.rule_and_aggregate_counts()),
+            aggregation: self.0.intake.aggregation_view(),
             draining_since_ms: self.components().draining_since_ms,
             stale_topology,
             locked_out_users: self.components().users.users_with_unusable_hash_file(),

@@ -91,6 +91,9 @@ pub(crate) enum ProblemKind {
     CardinalityLimit,
     CardinalitySpike,
     CardinalityTrackerFull,
+    /// Points are missing from the results of aggregates.
+    AggregatePointsSkipped,
+    AggregateMemoryFull,
 
     CertificateExpired,
     CertificateExpiring,

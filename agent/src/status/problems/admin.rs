@@ -26,6 +26,9 @@ pub(super) fn diagnose_drain_and_pauses(status: &NodeStatus) -> Vec<StatusProble
 
 fn drain_problem(status: &NodeStatus, since: WallTime) -> StatusProblem {
     let progress = match (status.spool.unsent_lines(), status.spool.unacknowledged_lines()) {
+        (0, 0) if status.spool.open_bucket_points > 0 => {
+            "waiting for the results of open aggregation buckets".to_owned()
+        }
         (0, 0) => "backlog empty, safe to shut down".to_owned(),
         (0, lines) => format!("{} at the broker still unacknowledged", format_metric_count(lines)),
         (lines, _) => format!("{} still to send", format_metric_count(lines)),

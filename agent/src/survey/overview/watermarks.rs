@@ -16,6 +16,9 @@ pub(crate) struct DatabaseWatermark {
     /// `None` if a writer has no watermark or does not respond.
     pub(crate) until_ms: Option<WallTime>,
     behind_seconds: Option<u64>,
+    /// The part of `behind_seconds` that is the normal wait for the results of aggregates.
+    #[serde(default)]
+    pub(crate) aggregation_seconds: u64,
     /// The reason why the watermark is late or unknown.
     pub(crate) waits_for: Option<String>,
 }
@@ -48,6 +51,7 @@ pub(super) fn set_site_watermarks(results: &SurveyResults<'_>, nodes: &mut [Mesh
             let watermark = DatabaseWatermark {
                 database: database.clone(),
                 until_ms: report.until_ms,
+                aggregation_seconds: report.aggregation_seconds,
                 behind_seconds: report.until_ms.map(|until| now.since(until).as_secs()),
                 waits_for,
             };

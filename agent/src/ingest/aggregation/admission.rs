@@ -1,0 +1,174 @@
+//! Decides whether a point may enter its bucket: it must be on time, and its output series must fit into memory.
+
+use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
+use std::time::Duration;
+
+use foldhash::HashMap;
+use forwarder::WallTime;
+use spool::Bucket;
+use topology::model::Aggregate;
+
+use super::skipped::SkipReason;
+
+/// How far a timestamp may be ahead of this host's clock.
+const MAX_CLOCK_LEAD: Duration = Duration::from_secs(5 * 60);
+/// While its bucket is merged, a series has this many copies of its key, and this much other data.
+const KEY_COPIES: usize = 4;
+const SERIES_OVERHEAD_BYTES: usize = 220;
+
+/// The hash of a series key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct SeriesId(pub(super) u64);
+
+/// The active output series, and the buckets that accept no more points.
+#[derive(Debug, Default)]
+pub(super) struct PointAdmission {
+    series: HashMap<SeriesId, ActiveSeries>,
+    memory: SeriesMemory,
+    intervals: BTreeMap<Duration, IntervalState>,
+}
+
+#[derive(Debug)]
+struct ActiveSeries {
+    key: Box<[u8]>,
+    /// The memory limit may have skipped points in earlier buckets, whose results would then be partial.
+    complete_since: WallTime,
+    expires_at: WallTime,
+}
+
+#[derive(Debug, Default)]
+struct SeriesMemory {
+    used_bytes: u64,
+    limit_bytes: u64,
+    /// Whether a series did not fit, and nothing has been freed since.
+    is_full: bool,
+}
+
+/// The state of all buckets with one interval.
+#[derive(Debug, Default)]
+struct IntervalState {
+    /// The end of the last closed bucket. A longer `wait` or a clock that is set back must not reopen it.
+    closed_until: WallTime,
+    /// The end of the last bucket in which the memory limit skipped a point.
+    limited_until: WallTime,
+}
+
+impl PointAdmission {
+    /// Admits a point that is accepted at `now`, and returns its bucket and its series key. Calls `build_key` only for a
+    /// new series.
+    pub(super) fn admit(
+        &mut self,
+        timestamp: i64,
+        aggregate: &Aggregate,
+        id: SeriesId,
+        build_key: impl FnOnce() -> Option<Vec<u8>>,
+        now: WallTime,
+    ) -> Result<(Bucket, &[u8]), SkipReason> {
+        let bucket = Bucket::containing(timestamp, aggregate.interval);
+        let interval = self.intervals.entry(aggregate.interval).or_default();
+        let deadline = bucket.end_time() + aggregate.wait;
+        if now >= deadline || bucket.start_time() < interval.closed_until {
+            return Err(SkipReason::Late);
+        }
+        if timestamp > (now + MAX_CLOCK_LEAD).seconds() {
+            return Err(SkipReason::Future);
+        }
+
+        let series = match self.series.entry(id) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let key = self.memory.allocate(build_key);
+                if key == Err(SkipReason::MemoryLimit) {
+                    interval.limited_until = interval.limited_until.max(bucket.end_time());
+                }
+                entry.insert(ActiveSeries {
+                    key: key?,
+                    complete_since: interval.limited_until,
+                    expires_at: now,
+                })
+            }
+        };
+
+        // The extra interval keeps the memory of a regular series reserved until its next point.
+        series.expires_at = series.expires_at.max(deadline + aggregate.interval);
+        if bucket.start_time() < series.complete_since {
+            return Err(SkipReason::MemoryLimit);
+        }
+        Ok((bucket, &series.key))
+    }
+
+    /// Adds a series that already has points, even beyond the limit.
+    pub(super) fn restore_series(&mut self, id: SeriesId, key: &[u8], expires_at: WallTime) {
+        let series = self.series.entry(id).or_insert_with(|| {
+            self.memory.used_bytes += series_bytes(key);
+            ActiveSeries { key: key.into(), complete_since: WallTime::EPOCH, expires_at }
+        });
+        series.expires_at = series.expires_at.max(expires_at);
+    }
+
+    pub(super) fn close(&mut self, bucket: Bucket) {
+        let interval = self.intervals.entry(bucket.interval).or_default();
+        interval.closed_until = interval.closed_until.max(bucket.end_time());
+    }
+
+    pub(super) fn is_closed(&self, bucket: Bucket) -> bool {
+        self.intervals
+            .get(&bucket.interval)
+            .is_some_and(|interval| bucket.start_time() < interval.closed_until)
+    }
+
+    /// Removes the expired series, and recovers from a clock that was far ahead.
+    pub(super) fn tick(&mut self, now: WallTime) {
+        for (_, series) in self.series.extract_if(|_, series| series.expires_at <= now) {
+            self.memory.used_bytes -= series_bytes(&series.key);
+            self.memory.is_full = false;
+        }
+
+        // Otherwise every point would be skipped until the clock has caught up. Only the current bucket would be partial.
+        for (&length, interval) in &mut self.intervals {
+            for time in [&mut interval.closed_until, &mut interval.limited_until] {
+                if *time > now + MAX_CLOCK_LEAD + length {
+                    *time = Bucket::containing(now.seconds(), length).end_time();
+                }
+            }
+        }
+    }
+
+    pub(super) fn set_memory_limit(&mut self, limit_bytes: u64) {
+        self.memory.limit_bytes = limit_bytes;
+        self.memory.is_full = false;
+    }
+
+    pub(super) fn series_count(&self) -> usize {
+        self.series.len()
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.memory.used_bytes
+    }
+}
+
+impl SeriesMemory {
+    /// Reserves the memory for a new series, and returns its key.
+    fn allocate(&mut self, build_key: impl FnOnce() -> Option<Vec<u8>>) -> Result<Box<[u8]>, SkipReason> {
+        // Building a key is slow, and a cardinality spike would need one for every point.
+        if self.is_full {
+            return Err(SkipReason::MemoryLimit);
+        }
+
+        let key = build_key().ok_or(SkipReason::InvalidName)?;
+        let used_bytes = self.used_bytes + series_bytes(&key);
+        if used_bytes > self.limit_bytes {
+            self.is_full = true;
+            return Err(SkipReason::MemoryLimit);
+        }
+
+        self.used_bytes = used_bytes;
+        Ok(key.into())
+    }
+}
+
+fn series_bytes(key: &[u8]) -> u64 {
+    (KEY_COPIES * key.len() + SERIES_OVERHEAD_BYTES) as u64
+}

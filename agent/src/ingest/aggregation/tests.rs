@@ -1,0 +1,320 @@
+//! Tests of the pure core. Times are in seconds after [`START`].
+
+use std::collections::BTreeMap;
+
+use forwarder::remote_write::protobuf::{put_message_field, put_nonzero_varint_field};
+use forwarder::remote_write::{RemoteWriteItem, RemoteWriteParser, RemoteWriteVersion};
+use proptest::prelude::*;
+use topology::Topology;
+
+use super::*;
+
+/// A full hour.
+const START: i64 = 1_800_000_000;
+const MINUTE: Duration = Duration::from_secs(60);
+const SUM: &str = "{ match: 'web.*.*', every: 1m, outputs: { sum: all.$2 }, keep_inputs: false }";
+
+/// An aggregator, and everything that it has passed on.
+#[derive(Default)]
+struct Fixture {
+    aggregator: Aggregator,
+    buckets: BTreeMap<Bucket, MergedBucket>,
+    forwarded_names: Vec<String>,
+    dead_letter_reasons: Vec<String>,
+    lost_count: u32,
+}
+
+fn time(seconds: i64) -> WallTime {
+    WallTime((START + seconds) * 1000)
+}
+
+fn settings(agent_keys: &str) -> AggregationSettings {
+    let mesh = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ {agent_keys} }} }}")).unwrap();
+    AggregationSettings::new(&mesh.agents[0], &mesh.queues)
+}
+
+fn no_points(input: InputKind, now: i64) -> CollectedPoints {
+    CollectedPoints::new(&LineSenderIdentity { input, peer: "10.0.0.1".into() }, 0, time(now))
+}
+
+impl Fixture {
+    fn new(aggregates: &str) -> Self {
+        let mut fixture = Self::default();
+        fixture.reload(aggregates);
+        fixture
+    }
+
+    fn reload(&mut self, aggregates: &str) {
+        self.aggregator
+            .reconfigure(&settings(&format!("aggregates: [{aggregates}]")));
+    }
+
+    fn send(&mut self, name_and_value: &str, timestamp: i64, now: i64) {
+        let mut lines = ValidatedLines::default();
+        line::validate_lines(
+            format!("{name_and_value} {}.9\n", START + timestamp).as_bytes(),
+            START,
+            &mut lines,
+        );
+
+        let mut points = no_points(InputKind::Graphite, now);
+        self.aggregator.tick(time(now));
+        self.aggregator.collect_lines(&mut lines, &mut points);
+        self.forwarded_names
+            .extend(lines.names().map(|name| name.escape_ascii().to_string()));
+        self.commit(points);
+    }
+
+    fn commit(&mut self, points: CollectedPoints) {
+        self.lost_count += points.lost_count;
+        self.dead_letter_reasons
+            .extend(points.dead_letters.iter().map(|letter| letter.reason.to_string()));
+        for fragment in points.records.into_fragments() {
+            let merged = self.buckets.entry(fragment.bucket).or_default();
+            assert!(merged.merge_records(&fragment.into_records().unwrap()));
+        }
+    }
+
+    fn take_results(&mut self) -> Vec<String> {
+        let mut results = Vec::new();
+        for (bucket, merged) in std::mem::take(&mut self.buckets) {
+            for line in str::from_utf8(&merged.into_results(bucket)[""]).unwrap().lines() {
+                let (name_and_value, timestamp) = line.rsplit_once(' ').unwrap();
+                results.push(format!("{name_and_value} {}", timestamp.parse::<i64>().unwrap() - START));
+            }
+        }
+        results
+    }
+}
+
+const ALL_FUNCTIONS: &str = "{ match: 'in.*', every: 1m, outputs: { sum: sum, count: count, min: min, max: max, avg: avg, \
+    range: range, stddev: stddev, variance: variance, last: last } }";
+
+#[test]
+fn computes_every_function() {
+    let mut fixture = Fixture::new(ALL_FUNCTIONS);
+    for point in ["in.a 7", "in.b +3.", "other 100"] {
+        fixture.send(point, 0, 0);
+    }
+
+    let expected =
+        ["sum 10", "count 2", "min 3", "max 7", "avg 5", "range 4", "stddev 2", "variance 4", "last 3"];
+    assert_eq!(fixture.take_results(), expected.map(|result| format!("{result} 0")));
+    assert_eq!(fixture.forwarded_names, ["in.a", "in.b", "other"]);
+}
+
+#[test]
+fn large_values_keep_their_precision() {
+    let mut fixture = Fixture::new("{ match: '*', every: 1m, outputs: { stddev: $1.stddev, max: $1.max } }");
+    for point in ["a 1000000000001", "a 1000000000003", "b 1e300"] {
+        fixture.send(point, 0, 0);
+    }
+    assert_eq!(
+        fixture.take_results(),
+        ["a.max 1000000000003 0", "b.max 1e300 0", "a.stddev 1 0", "b.stddev 0 0"]
+    );
+}
+
+#[test]
+fn buckets_follow_the_timestamps() {
+    for (position, offset) in [("start", 0), ("middle", 30), ("end", 60)] {
+        let mut fixture = Fixture::new(&SUM.replace("every", &format!("timestamp: {position}, every")));
+        fixture.send("web.a.hits 1", 60, 70);
+        fixture.send("web.a.hits 2", 0, 70);
+        fixture.send("web.b.hits;rack=1 4", 59, 70);
+
+        assert_eq!(
+            fixture.take_results(),
+            [format!("all.hits 6 {offset}"), format!("all.hits 1 {}", 60 + offset)]
+        );
+        assert!(fixture.forwarded_names.is_empty());
+    }
+}
+
+#[test]
+fn a_skipped_point_is_forwarded_or_becomes_a_dead_letter() {
+    for keeps_inputs in [true, false] {
+        let mut fixture = Fixture::new(&SUM.replace("false", &keeps_inputs.to_string()));
+        fixture.send("web.a.hits 1", 0, 89);
+        fixture.send("web.a.hits 2", 0, 90);
+        fixture.send("web.a.hits 4", 390, 90);
+        fixture.send("web.a.hits 8", 391, 90);
+
+        assert_eq!(fixture.take_results(), ["all.hits 1 0", "all.hits 4 360"]);
+        let totals: Vec<_> = fixture
+            .aggregator
+            .view()
+            .unwrap()
+            .skipped
+            .iter()
+            .map(|points| points.total)
+            .collect();
+        assert_eq!(totals, [1, 1, 0, 0, 0]);
+        if keeps_inputs {
+            assert_eq!((fixture.forwarded_names.len(), fixture.dead_letter_reasons.len()), (4, 0));
+        } else {
+            assert_eq!(fixture.dead_letter_reasons, ["aggregate_late", "aggregate_future"]);
+        }
+    }
+}
+
+#[test]
+fn late_points_beyond_the_dead_letter_limit_count_as_lost() {
+    let mut fixture = Fixture::new(SUM);
+    for _ in 0..10_003 {
+        fixture.send("web.a.hits 1", 0, 1000);
+    }
+    assert_eq!((fixture.dead_letter_reasons.len(), fixture.lost_count), (10_000, 3));
+}
+
+#[test]
+fn an_input_never_overwrites_its_own_result() {
+    let mut fixture = Fixture::new("{ match: '**', every: 1m, outputs: { sum: $0 } }");
+    fixture.send("hits 1", 0, 0);
+    fixture.send("hits 2", 0, 1000);
+
+    assert_eq!(fixture.take_results(), ["hits 1 0"]);
+    assert!(fixture.forwarded_names.is_empty());
+}
+
+#[test]
+fn overlapping_and_edited_aggregates_give_one_result() {
+    let fixed_name = "{ match: '**.hits', every: 1m, wait: 1m, outputs: { sum: all.hits } }";
+    let mut fixture = Fixture::new(SUM);
+    fixture.send("web.a.hits 1", 0, 0);
+    fixture.reload(&format!("{fixed_name}, {SUM}"));
+    fixture.send("web.a.hits 2", 0, 0);
+    fixture.send("db.hits 4", 0, 100);
+
+    assert_eq!(fixture.take_results(), ["all.hits 7 0"]);
+    let bucket = Bucket::containing(START, MINUTE);
+    assert!(!fixture.aggregator.close_if_due(bucket, time(119)));
+    assert!(fixture.aggregator.close_if_due(bucket, time(120)));
+}
+
+#[test]
+fn neither_a_longer_wait_nor_a_clock_step_reopens_a_bucket() {
+    let mut fixture = Fixture::new(SUM);
+    assert!(
+        fixture
+            .aggregator
+            .close_if_due(Bucket::containing(START, MINUTE), time(90))
+    );
+
+    fixture.send("web.a.hits 1", 50, 50);
+    fixture.reload(&SUM.replace("every", "wait: 10m, every"));
+    fixture.send("web.a.hits 1", 50, 100);
+    assert_eq!(fixture.dead_letter_reasons, ["aggregate_late"; 2]);
+}
+
+#[test]
+fn aggregation_resumes_after_a_clock_was_far_ahead() {
+    let mut fixture = Fixture::new(SUM);
+    fixture
+        .aggregator
+        .close(Bucket::containing(START + 1_000_000, MINUTE));
+
+    fixture.send("web.a.hits 1", 30, 30);
+    fixture.send("web.a.hits 2", 60, 60);
+    assert_eq!(fixture.take_results(), ["all.hits 2 60"]);
+}
+
+#[test]
+fn the_memory_limit_spares_existing_series_and_causes_no_partial_result() {
+    let mut one_series = settings(&format!("aggregates: [{SUM}]"));
+    one_series.memory_limit_bytes = 300;
+    let mut fixture = Fixture::default();
+    fixture.aggregator.reconfigure(&one_series);
+
+    fixture.send("web.a.old 1", 0, 0);
+    fixture.send("web.a.new 1", 60, 60);
+    fixture.send("web.a.old 2", 60, 60);
+    // The old series expires at 210, in the middle of a bucket.
+    for now in [200, 220, 240] {
+        fixture.send("web.a.new 4", now, now);
+    }
+
+    assert_eq!(fixture.take_results(), ["all.old 1 0", "all.old 2 60", "all.new 4 240"]);
+    assert_eq!(fixture.dead_letter_reasons, ["aggregate_memory_limit"; 3]);
+}
+
+#[test]
+fn results_get_the_tags_that_rules_set_and_need_a_valid_name() {
+    let mut fixture = Fixture::default();
+    fixture.aggregator.reconfigure(&settings(
+        "rules: [{ tag: '**', with: { dc: us } }], \
+         aggregates: [{ match: 'a*', every: 1m, outputs: { sum: $1$1 }, keep_inputs: false }]",
+    ));
+    for name in ["ab", "a", &"a".repeat(3000)] {
+        fixture.send(&format!("{name} 1"), 0, 0);
+    }
+
+    assert_eq!(fixture.take_results(), ["bb;dc=us 1 0"]);
+    assert_eq!(fixture.dead_letter_reasons, ["aggregate_invalid_name"; 2]);
+}
+
+#[test]
+fn prometheus_gauges_are_aggregated_and_counters_are_forwarded() {
+    const VALUE_TAG: u8 = 0x09;
+    let mut request = Vec::new();
+    put_message_field(1, &mut request, |series| {
+        for value in [1.5, f64::NAN, f64::INFINITY, 2.0] {
+            put_message_field(2, series, |sample| {
+                sample.push(VALUE_TAG);
+                sample.extend(value.to_le_bytes());
+                put_nonzero_varint_field(2, time(1).0.cast_unsigned(), sample);
+            });
+        }
+    });
+    let mut parser = RemoteWriteParser::new(&request, RemoteWriteVersion::V1).unwrap();
+    let Ok(Some(RemoteWriteItem::Series(series))) = parser.next_item() else {
+        panic!("the request has one series")
+    };
+
+    let mut fixture =
+        Fixture::new("{ match: '*', every: 1m, outputs: { sum: 'site:$1' }, keep_inputs: false }");
+    for (name, has_tenant, forwarded_count) in
+        [("load;host=a", false, 1), ("hits_total;host=a", false, 4), ("load", true, 4)]
+    {
+        let mut series = series.clone();
+        let mut points = no_points(InputKind::RemoteWrite, 1);
+        fixture
+            .aggregator
+            .collect_samples(name, &mut series, has_tenant, &mut points);
+        fixture.commit(points);
+        assert_eq!(series.points.len(), forwarded_count, "{name}");
+    }
+    assert_eq!(fixture.take_results(), ["site:load 3.5 0"]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(300)))]
+
+    #[test]
+    fn compaction_changes_no_digit_of_a_result(steps in prop::collection::vec((-1e9..1e9, any::<bool>()), 1..30)) {
+        let mut uncompacted = Fixture::new(ALL_FUNCTIONS);
+        let mut compacted = Fixture::new(ALL_FUNCTIONS);
+        for (value, should_compact) in steps {
+            uncompacted.send(&format!("in.a {value}"), 0, 0);
+            compacted.send(&format!("in.a {value}"), 0, 0);
+
+            if should_compact {
+                let merged = compacted.buckets.values_mut().next().unwrap();
+                let records = std::mem::take(merged).into_records();
+                prop_assert!(merged.merge_records(&records));
+            }
+        }
+        prop_assert_eq!(compacted.take_results(), uncompacted.take_results());
+    }
+}
+
+#[test]
+fn a_truncated_record_is_malformed() {
+    let mut records = Vec::new();
+    record::write_point(b"\0\0\nname", 1.0, &mut records);
+    assert_eq!(records, b"\x07\0\0\0\0\0\nname\x01\0\0\0\0\0\0\xf0\x3f", "the stored format");
+
+    for length in 1..records.len() {
+        assert!(!MergedBucket::default().merge_records(&records[..length]));
+    }
+}

@@ -1,0 +1,212 @@
+//! Merges the fragments of [aggregation](super::aggregation) buckets: into one fragment when a bucket has grown, and into
+//! results when it is due. Each step starts from the content of the spool, so it can fail or be cancelled at any time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use spool::{Bucket, BucketFragment, BucketUpdate, ReadConsistency, SpoolReadError, StoredFragment};
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::aggregation::record::MergedBucket;
+use super::intake::Intake;
+
+const STEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of fragments per read, which blocks the spool thread.
+const FRAGMENTS_PER_READ: usize = 64;
+
+/// A bucket is compacted once its later fragments outweigh the first by this factor, which bounds write amplification.
+const COMPACTION_RATIO: usize = 8;
+/// The weight of a fragment besides its records. Every step lists all fragments, so small ones must not accumulate.
+const FRAGMENT_OVERHEAD_BYTES: usize = 16 * 1024;
+/// A lighter bucket is not worth a commit.
+const MIN_COMPACTION_BYTES: usize = 1024 * 1024;
+
+/// Writes the results of an agent's aggregates.
+pub(crate) struct BucketWriter {
+    intake: Intake,
+}
+
+/// The content of the spool.
+#[derive(Default)]
+struct StoredBuckets {
+    /// The fragments of each open bucket, in commit order.
+    open: BTreeMap<Bucket, Vec<StoredFragment>>,
+    tombstones: Vec<StoredFragment>,
+}
+
+impl BucketWriter {
+    /// Tells the aggregator which buckets are closed and which series are active. Call this before the intake accepts
+    /// metrics.
+    pub(crate) async fn restore(intake: Intake) -> Result<Self, SpoolReadError> {
+        let writer = Self { intake };
+        let buckets = writer.list_buckets(ReadConsistency::Recent).await?;
+
+        for tombstone in buckets.tombstones {
+            writer.intake.aggregator().lock().close(tombstone.bucket);
+        }
+        for (bucket, fragments) in buckets.open {
+            let (merged, _corrupt_points) = writer.merge_fragments(&fragments).await?;
+            writer.intake.aggregator().lock().restore_series(bucket, &merged);
+        }
+        Ok(writer)
+    }
+
+    /// Runs until the spool fails. Sleeps while the agent has neither aggregates nor open buckets.
+    pub(crate) async fn run(self) -> Result<(), SpoolReadError> {
+        let mut has_aggregates = self.intake.watch_has_aggregates();
+        let mut ticker = interval(STEP_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        loop {
+            ticker.tick().await;
+            self.step().await?;
+
+            let is_configured = *has_aggregates.borrow_and_update();
+            if !is_configured && self.list_buckets(ReadConsistency::Exact).await?.open.is_empty() {
+                // The intake keeps the channel open.
+                has_aggregates.changed().await.ok();
+            }
+        }
+    }
+
+    /// Closes the buckets that are due, and compacts the others if necessary.
+    pub(crate) async fn step(&self) -> Result<(), SpoolReadError> {
+        let aggregator = self.intake.aggregator();
+        let now = self.intake.wall_time();
+        aggregator.lock().tick(now);
+
+        let is_spool_full = self.intake.full_queues().are_all_full();
+        let mut has_closed_buckets = false;
+        for (bucket, fragments) in self.list_buckets(ReadConsistency::Recent).await?.open {
+            if aggregator.lock().close_if_due(bucket, now) {
+                has_closed_buckets = true;
+            } else if needs_compaction(&fragments, is_spool_full) {
+                self.compact(bucket, fragments).await?;
+            }
+        }
+
+        if has_closed_buckets {
+            self.write_closed_buckets().await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the results of the closed buckets, oldest first. If the disk is full, the next step continues.
+    async fn write_closed_buckets(&self) -> Result<(), SpoolReadError> {
+        // Points that were on time may still be waiting for their commit.
+        drop(self.intake.pause_and_flush().await);
+        let StoredBuckets { open, mut tombstones } = self.list_buckets(ReadConsistency::Exact).await?;
+
+        for (bucket, mut replaced) in open {
+            if !self.intake.aggregator().lock().is_closed(bucket) {
+                continue;
+            }
+
+            let (merged, corrupt_points) = self.merge_fragments(&replaced).await?;
+            replaced
+                .extend(tombstones.extract_if(.., |tombstone| tombstone.bucket.interval == bucket.interval));
+            let replacement = Some(BucketFragment::tombstone(bucket));
+            let update = BucketUpdate {
+                bucket,
+                replaced,
+                replacement,
+                results: Vec::new(),
+                corrupt_points,
+            };
+
+            let is_committed = self
+                .intake
+                .accept_results(merged.into_results(bucket), update)
+                .await?;
+            if !is_committed {
+                break;
+            }
+            tracing::debug!(
+                first = bucket.start,
+                seconds = bucket.interval.as_secs(),
+                "aggregation results written"
+            );
+        }
+        Ok(())
+    }
+
+    /// Replaces `fragments` with one record per series. If the disk is full, the next step tries again.
+    async fn compact(&self, bucket: Bucket, fragments: Vec<StoredFragment>) -> Result<(), SpoolReadError> {
+        let (merged, corrupt_points) = self.merge_fragments(&fragments).await?;
+        let total_points: i64 = fragments.iter().map(|fragment| fragment.points).sum();
+
+        let replacement = match total_points - corrupt_points {
+            0 => None,
+            points => Some(BucketFragment::new(bucket, points, &merged.into_records())),
+        };
+        let update = BucketUpdate {
+            bucket,
+            replaced: fragments,
+            replacement,
+            results: Vec::new(),
+            corrupt_points,
+        };
+        self.intake
+            .spool()
+            .update_bucket(update, self.intake.wall_time())
+            .await?;
+        Ok(())
+    }
+
+    /// Also returns the number of points in corrupt fragments.
+    async fn merge_fragments(
+        &self,
+        fragments: &[StoredFragment],
+    ) -> Result<(MergedBucket, i64), SpoolReadError> {
+        let mut merged = MergedBucket::default();
+        let mut corrupt_points = 0;
+
+        for slice in fragments.chunks(FRAGMENTS_PER_READ) {
+            let contents = self.intake.spool().read_fragments(slice.to_vec()).await?;
+            for (fragment, content) in slice.iter().zip(contents) {
+                let is_intact = match content.and_then(BucketFragment::into_records) {
+                    Some(records) => merged.merge_records(&records),
+                    None => false,
+                };
+                if !is_intact {
+                    corrupt_points += fragment.points;
+                }
+            }
+        }
+        Ok((merged, corrupt_points))
+    }
+
+    async fn list_buckets(&self, consistency: ReadConsistency) -> Result<StoredBuckets, SpoolReadError> {
+        let mut buckets = StoredBuckets::default();
+        for fragment in self
+            .intake
+            .spool()
+            .list_fragments(consistency, self.intake.wall_time())
+            .await?
+        {
+            if fragment.is_tombstone() {
+                buckets.tombstones.push(fragment);
+            } else {
+                buckets.open.entry(fragment.bucket).or_default().push(fragment);
+            }
+        }
+        Ok(buckets)
+    }
+}
+
+fn needs_compaction(fragments: &[StoredFragment], is_spool_full: bool) -> bool {
+    let [first, later @ ..] = fragments else { return false };
+    let later_weight: usize = later
+        .iter()
+        .map(|fragment| fragment.raw_bytes + FRAGMENT_OVERHEAD_BYTES)
+        .sum();
+
+    // Producers would otherwise wait until the bucket is due.
+    if is_spool_full {
+        return later_weight > first.raw_bytes;
+    }
+    later_weight >= MIN_COMPACTION_BYTES.max(COMPACTION_RATIO * first.raw_bytes)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,114 @@
+//! Passes producers' points to the aggregator, and accepts its results.
+
+use std::collections::BTreeMap;
+
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
+use parking_lot::Mutex;
+use spool::{BucketUpdate, CommitObserver as _, DropReason, RawBatch, SealedBatch, SpoolClosedError};
+use tokio::sync::watch;
+
+use super::{Intake, UNROUTED_LINK_SET};
+use crate::ingest::aggregation::{AggregationSettings, AggregationView, Aggregator, CollectedPoints};
+use crate::ingest::open_batch::UnbatchedLines;
+use crate::ingest::rules::RuleMatchCountView;
+
+impl Intake {
+    /// Applies the aggregates of a topology. The intake must be paused or not in use yet.
+    pub(crate) fn configure_aggregates(&self, settings: &AggregationSettings) {
+        self.0.aggregator.lock().reconfigure(settings);
+        self.0.has_aggregates.send_replace(!settings.aggregates.is_empty());
+    }
+
+    pub(crate) fn aggregator(&self) -> &Mutex<Aggregator> {
+        &self.0.aggregator
+    }
+
+    pub(crate) fn aggregation_view(&self) -> Option<AggregationView> {
+        self.0.aggregator.lock().view()
+    }
+
+    /// The number of metrics that each rule and each aggregate has matched.
+    pub(crate) fn rule_and_aggregate_counts(&self) -> Vec<RuleMatchCountView> {
+        let mut counts = self.rules().match_counts();
+        counts.extend(self.0.aggregator.lock().match_counts());
+        counts
+    }
+
+    pub(crate) fn watch_has_aggregates(&self) -> watch::Receiver<bool> {
+        self.0.has_aggregates.subscribe()
+    }
+
+    /// Starts to collect the points that a sender has sent to `queue`. Returns `None` if no aggregate applies to the
+    /// sender. The caller must hold the routing lock until the points are in a batch.
+    pub(super) fn begin_collecting(
+        &self,
+        from: &LineSenderIdentity,
+        queue: usize,
+    ) -> Option<CollectedPoints> {
+        if !*self.0.has_aggregates.borrow() || from.input == InputKind::SelfMetrics {
+            return None;
+        }
+        Some(CollectedPoints::new(from, queue, self.wall_time()))
+    }
+
+    /// Records the lost `points`. Returns `None` if there is nothing to commit.
+    pub(super) fn finish_collecting(&self, points: Option<CollectedPoints>) -> Option<CollectedPoints> {
+        let points = points?;
+        self.record_loss(DropReason::Refused, points.lost_count);
+        if points.is_empty() { None } else { Some(points) }
+    }
+
+    /// Like [`Self::finish_collecting`], for a request that has its own commit.
+    pub(super) fn seal_collected_points(&self, points: Option<CollectedPoints>) -> Option<SealedBatch> {
+        let mut batch = RawBatch::default();
+        self.finish_collecting(points)?.attach_to(&mut batch);
+        Some(batch.seal(UNROUTED_LINK_SET))
+    }
+
+    /// Routes the result lines of each queue, and commits them as part of `update`, even if the spool is at its limit.
+    /// Returns false if the caller must retry.
+    pub(crate) async fn accept_results(
+        &self,
+        results: BTreeMap<String, Vec<u8>>,
+        mut update: BucketUpdate,
+    ) -> Result<bool, SpoolClosedError> {
+        let _routing = self.0.routing_lock.read().await;
+        let router = &self.routes().router;
+        let from = LineSenderIdentity { input: InputKind::Aggregate, peer: "aggregates".into() };
+
+        // Overdue results must hold the watermark back as far as their open bucket did.
+        let now = self.wall_time();
+        let accepted_at = now.min(update.bucket.start_time() + self.0.aggregator.lock().delay());
+
+        let mut lines_by_input = [0; InputKind::ALL.len()];
+        for (queue, text) in results {
+            let mut lines = ValidatedLines::default();
+            line::validate_accepted_lines(&text, now.seconds(), &mut lines);
+            drop(text);
+            lines_by_input[from.input as usize] += lines.valid_count();
+            self.0.taps.copy_to_all(&from, &lines.text);
+
+            // The results for a removed queue go to the default queue.
+            let queue_index = self.queue_index(&queue).unwrap_or(0);
+            let (groups, _) = router.route_lines(queue_index, &mut lines);
+            for group in groups {
+                update
+                    .results
+                    .extend(UnbatchedLines::new(&group, from.input).seal_all(group.link_set, accepted_at));
+            }
+
+            // A sum may overflow, and a link's rules may make a name invalid.
+            update.results.extend(self.count_and_seal_dead_letters(
+                &from,
+                lines.rejected_count(),
+                &mut lines,
+            ));
+        }
+
+        let is_committed = self.0.spool.update_bucket(update, now).await?;
+        if is_committed {
+            self.0.metrics.on_batch_accepted(&lines_by_input);
+        }
+        Ok(is_committed)
+    }
+}

@@ -1,0 +1,67 @@
+//! Aggregates in a running agent, which forwards to a hub with the same aggregate.
+
+use std::time::Duration;
+
+use tests::clients::stomp::StompConnection;
+use tests::deployment::Deployment;
+use tests::packetboat::{lossy_text, run_packetboat};
+use tests::points::now_seconds;
+
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+const QUEUE: &str = "/queue/graphite";
+/// The bucket stays open until the test removes the aggregate. The result matches the pattern, but must not loop.
+const AGGREGATES: &str =
+    "aggregates: [{ match: 'web.*', every: 1h, wait: 1h, outputs: { sum: web.all }, keep_inputs: false }]";
+
+#[test]
+fn a_bucket_survives_a_kill_a_reload_and_a_cancelled_drain() {
+    let deployment = Deployment::new("aggregation", &["edge", "hub"]);
+    let write_topology = |aggregates: &str| {
+        deployment
+            .topology()
+            .agent("edge", &["forward: hub", aggregates])
+            .agent("hub", &["serve: true", AGGREGATES])
+            .write()
+    };
+    let topology = write_topology(AGGREGATES);
+    let hub = deployment.start_agent("hub", &topology);
+    let mut edge = deployment.start_agent("edge", &topology);
+
+    let now = now_seconds();
+    let connect = |node| StompConnection::connect(deployment.node(node).stomp_address(), &[]).unwrap();
+    let send = |value: u32, timestamp: i64| {
+        connect("edge")
+            .send(QUEUE, format!("web.a {value} {timestamp}\n").as_bytes())
+            .unwrap();
+    };
+    let drain = |flag| run_packetboat(&["drain", "--node", "edge", "-t", topology.to_str().unwrap(), flag]);
+
+    send(1, now);
+    edge.kill();
+    edge.restart();
+    send(2, now);
+
+    write_topology(&AGGREGATES.replace("wait: 1h", "wait: 2h"));
+    edge.reload(TEST_TIMEOUT);
+    send(4, now);
+
+    let error = lossy_text(&drain("--timeout=1ms").stderr);
+    assert!(error.contains("timed out with 3 points waiting"), "{error}");
+    assert!(drain("--cancel").status.success());
+    send(8, now);
+
+    send(16, now - 24 * 3600);
+    let status = edge.status();
+    assert_eq!(status["spool"]["rejects"], 1);
+    assert!(status["problems"].to_string().contains("skipped 1 point: too late"), "{status}");
+    assert_eq!(edge.metrics().sum("packetboat_aggregate_skipped_points_total"), Some(1.0));
+
+    write_topology("aggregates: []");
+    edge.reload(TEST_TIMEOUT);
+    assert!(drain("--timeout=1m").status.success());
+    assert_eq!(hub.status()["spool"]["accepted"]["lines"], 1);
+
+    let mut subscriber = connect("hub");
+    subscriber.subscribe(QUEUE, 1).unwrap();
+    assert_eq!(subscriber.read_message().unwrap().body_text(), format!("web.all 15 {}\n", now - now % 3600));
+}

@@ -7,6 +7,7 @@
 //! Private types are tested in their own modules. `tests/fixtures/released/names.txt` pins the keys of the remaining
 //! output.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use forwarder::sink::prometheus::SampleRejectionReason;
@@ -168,8 +169,11 @@ fn mesh_states_keep_their_keywords() {
 fn stored_reasons_keep_their_keywords() {
     assert_keywords("line_reason", line::RejectionReason::ALL.iter().map(|reason| reason.as_str()));
 
-    let drop_reasons = DropReason::LINK_REASONS.into_iter().chain(DropReason::NODE_REASONS);
-    assert_keywords("drop_reason", drop_reasons.map(DropReason::as_str));
+    let drop_reasons: BTreeSet<_> = DropReason::LINK_REASONS
+        .into_iter()
+        .chain(DropReason::NODE_REASONS)
+        .collect();
+    assert_keywords("drop_reason", drop_reasons.into_iter().map(DropReason::as_str));
 
     for reason in read_variants::<String>("sample_reason") {
         assert_eq!(

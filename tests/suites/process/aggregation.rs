@@ -39,6 +39,7 @@ fn a_bucket_survives_a_kill_a_reload_and_a_cancelled_drain() {
     send(1, now);
     edge.kill();
     edge.restart();
+    edge.wait_until_ready();
     send(2, now);
 
     write_topology(&AGGREGATES.replace("wait: 1h", "wait: 2h"));

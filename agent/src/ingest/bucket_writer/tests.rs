@@ -91,7 +91,7 @@ impl AggregatingAgent {
             "the time when they were due"
         );
 
-        let mut source = SpoolSource::new(self.intake.spool().clone(), LinkIndex::FIRST, Lane::Fresh);
+        let mut source = SpoolSource::new(self.intake.spool().clone(), LinkIndex::FIRST, Lane::Backlog);
         let mut lines = Vec::new();
         source
             .lease()

@@ -129,6 +129,11 @@ agents:
       #- { rename: "servers.*.cpu.**", to: "cpu.$1.$2" }
       #- { untag: "**", names: replica, merge: true }
 
+    # Aggregates combine the series that producers send to this agent. Give each site its own output names.
+    #aggregates:
+      #- { match: "web.*.requests.**", every: 1m, wait: 30s, outputs: { sum: edge.requests.$2 }, keep_inputs: true }
+    #aggregate_memory: 64MiB
+
     # Scrape munin-nodes and Prometheus exporters. Each munin-node must allow this host's address.
     #poll:
       #- { munin: [web1.example.net, web2.example.net], every: 1m }

@@ -6,8 +6,20 @@ use crate::yaml::YamlNode;
 
 /// Null selects the default for these keys, and for booleans, counts and keywords. Keys such as `users`, `match` and
 /// `client_ca` are excluded, because an undefined template variable must not grant access or widen a filter.
-const NULLABLE_KEYS: [&str; 9] =
-    ["open", "rules", "poll", "queues", "every", "commit_interval", "max_size", "max_age", "max_rate"];
+const NULLABLE_KEYS: [&str; 12] = [
+    "open",
+    "rules",
+    "aggregates",
+    "aggregate_memory",
+    "wait",
+    "poll",
+    "queues",
+    "every",
+    "commit_interval",
+    "max_size",
+    "max_age",
+    "max_rate",
+];
 /// Null also selects the default for these keys, but the word `None` is a valid value.
 const NULLABLE_NAME_KEYS: [&str; 4] = ["region", "job", "vhost", "collect"];
 

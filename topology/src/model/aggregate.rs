@@ -158,3 +158,43 @@ impl fmt::Display for Aggregate {
         write!(f, " every {}", humantime::format_duration(self.interval))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::parse_agent;
+
+    #[test]
+    fn the_output_is_the_whole_name_and_gets_only_tag_rules() {
+        let agent = parse_agent(
+            "rules: [{ drop: all.* }, { tag: all.db, with: { dc: eu } }, { untag: '**', names: dc }], aggregates: [{ \
+             match: [web.*, '*.load', 'regex+tags ;role=([^;]+)'], unless: web.test, every: 1m, outputs: { max: all.$1 } }]",
+        );
+        let outputs = |name: &str| agent.aggregates[0].output_series(name.as_bytes(), &agent.rules);
+
+        for (input, output) in
+            [("web.load;a=b", "all.load"), ("mq.load", "all.mq"), ("up;role=db;z=1", "all.db;dc=eu")]
+        {
+            assert_eq!(outputs(input), [(AggregateFunction::Max, output.into())], "{input}");
+        }
+        assert_eq!(outputs("web.test"), []);
+        assert_eq!(outputs("other"), []);
+    }
+
+    #[test]
+    fn aggregates_with_one_interval_share_the_longest_wait() {
+        let entries = ["1m, wait: 5s", "60s, wait: 2m", "2m"]
+            .map(|timing| format!("{{ match: a, outputs: {{ sum: b }}, every: {timing} }}"));
+        let aggregates = parse_agent(&format!("aggregates: [{}]", entries.join(", "))).aggregates;
+
+        assert_eq!(longest_wait(&aggregates, Duration::from_secs(60)), Some(Duration::from_secs(120)));
+        assert_eq!(longest_wait(&aggregates, Duration::from_secs(1)), None);
+        assert_eq!(aggregation_delay(&aggregates), Duration::from_secs(180));
+    }
+
+    #[test]
+    fn tags_do_not_make_a_series_cumulative() {
+        assert!(is_cumulative_series_name(b"latency_bucket;le=1"));
+        assert!(!is_cumulative_series_name(b"memory;kind=swap_total"));
+    }
+}

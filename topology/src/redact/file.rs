@@ -13,7 +13,8 @@ use crate::yaml::{self, YamlNode};
 const PUBLIC_KEYS: &str = "mesh queue queues region host name from collect login vhost node certificate send subscribe prefixes \
     passcode_file passcode_hash_file ca cert key client_ca dir unix max_size max_age max_rate for every commit_interval \
     job labels otlp_names otlp_promote_resource_attributes match drop keep rename merge times clean allow sort_tags tag with \
-    untag names unless stopped old_timestamps future_timestamps new_series hold replay_window prefix open";
+    untag names unless stopped old_timestamps future_timestamps new_series hold replay_window prefix open \
+    aggregate_memory wait sum count min max avg range stddev variance last";
 /// The keys that hold addresses. Each may have the suffix `+tls`.
 const ADDRESS_KEYS: &str = "to forward url urls proxy prometheus munin ring graphite stomp pickle post otlp remote_write http https \
     graphite_web";
@@ -221,6 +222,8 @@ agents:
         let text = "mesh: m
 brokers: { mq: { urls: [stomp://mq], login: 'true', passcode_file: /p } }
 agents: { auth: { forward: [{ to: mq, match: ['**'], fresh_first: false }], limits: { connections: 5 }, spool: {},
+  aggregate_memory: 1GiB, aggregates: [{ match: a.*, unless: a.b, every: 1m, wait: 5s, timestamp: end, keep_inputs: false,
+    outputs: { sum: [a, b.$1], count: c, min: d, max: e, avg: f, range: g, stddev: h, variance: i, last: j } }],
   rules: [{ rename: 'regex (?i)ab?', to: a/b }] } }";
         let examples = examples()
             .into_values()

@@ -6,7 +6,7 @@ use strum::VariantArray as _;
 
 use super::quantities::{format_duration, parse_aggregate_interval, parse_aggregate_wait};
 use super::rules::{PATTERNS, parse_rename_template, read_patterns, reject_regex_like_globs};
-use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
+use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST, UnknownKeyAdvice};
 use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
 };
@@ -86,7 +86,7 @@ pub(super) fn read_aggregates(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<
 }
 
 fn read_aggregate(value: &ConfigValue<'_>) -> ConfigCheckResult<Aggregate> {
-    let section = ConfigSection::parse(value, KEYS)?;
+    let section = ConfigSection::parse_with_advice(value, KEYS, advise_on_aggregate_key)?;
 
     let unless = section.read_if_valid("unless", read_patterns).unwrap_or_default();
     let timestamp = section
@@ -140,7 +140,7 @@ fn read_outputs(
     if value.read_map(OUTPUTS_FIX)?.is_empty() {
         return Err(value.report_error("is empty", OUTPUTS_FIX));
     }
-    let section = ConfigSection::parse(value, FUNCTION_KEYS)?;
+    let section = ConfigSection::parse_with_advice(value, FUNCTION_KEYS, advise_on_function_key)?;
 
     let mut outputs: Vec<AggregateOutput> = Vec::new();
     for &function in AggregateFunction::VARIANTS {
@@ -186,3 +186,50 @@ fn parse_output_name(text: &str, patterns: &[NamePattern]) -> ConfigParseResult<
     }
     Ok(template)
 }
+
+/// Recognizes the settings of other aggregators.
+fn advise_on_aggregate_key(key: &str) -> Option<UnknownKeyAdvice> {
+    if matches!(key, "function" | "functions" | "compute")
+        || FUNCTION_KEYS.iter().any(|function| function.name == key)
+    {
+        return Some(UnknownKeyAdvice::Error {
+            message: "a function belongs in `outputs`",
+            fix: OUTPUTS_FIX,
+        });
+    }
+
+    match key {
+        "interval" | "frequency" | "period" => Some(UnknownKeyAdvice::Synonym("every")),
+        "expire" | "expire_after" => Some(UnknownKeyAdvice::Error {
+            message: "is a setting of carbon-c-relay",
+            fix: "use `wait`, which counts from the end of a bucket instead of its start",
+        }),
+        _ => None,
+    }
+}
+
+/// Recognizes the functions of other aggregators.
+fn advise_on_function_key(key: &str) -> Option<UnknownKeyAdvice> {
+    let key_without_number = key.trim_end_matches(|char: char| char.is_ascii_digit() || "._".contains(char));
+
+    match key_without_number {
+        "average" | "mean" => Some(UnknownKeyAdvice::Synonym("avg")),
+        "stdev" | "std" => Some(UnknownKeyAdvice::Synonym("stddev")),
+        "minimum" => Some(UnknownKeyAdvice::Synonym("min")),
+        "maximum" => Some(UnknownKeyAdvice::Synonym("max")),
+        "delta" | "derive" | "rate" | "increase" => Some(UnknownKeyAdvice::Error {
+            message: "is not a supported function",
+            fix: "use `range` for the highest minus the lowest value, or compute changes over time in the query",
+        }),
+        "median" | "p" | "percentile" | "percentiles" | "quantile" | "quantiles" => {
+            Some(UnknownKeyAdvice::Error {
+                message: "medians and percentiles are not supported, because they need every value of a bucket",
+                fix: "use `avg` or `max`, or keep the inputs and compute the percentile in the query",
+            })
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -129,6 +129,16 @@ impl ConfigKeySpec {
 /// Keys that users are likely to try for an inline secret.
 const INLINE_SECRET_KEYS: [&str; 4] = ["passcode", "passwd", "password", "secret"];
 
+/// The response to an unknown key that users know from other programs.
+pub(crate) enum UnknownKeyAdvice {
+    /// This valid key has the same meaning.
+    Synonym(&'static str),
+    Error {
+        message: &'static str,
+        fix: &'static str,
+    },
+}
+
 /// A map with known keys. Unknown and duplicate keys have already been reported.
 #[derive(Clone)]
 pub(crate) struct ConfigSection<'c> {
@@ -143,6 +153,15 @@ impl<'c> ConfigSection<'c> {
         value: &ConfigValue<'c>,
         keys: &[ConfigKeySpec],
     ) -> ConfigCheckResult<ConfigSection<'c>> {
+        Self::parse_with_advice(value, keys, |_| None)
+    }
+
+    /// Like [`ConfigSection::parse`], but asks `advise` about each unknown key.
+    pub(crate) fn parse_with_advice(
+        value: &ConfigValue<'c>,
+        keys: &[ConfigKeySpec],
+        advise: fn(&str) -> Option<UnknownKeyAdvice>,
+    ) -> ConfigCheckResult<ConfigSection<'c>> {
         let valid_keys: Vec<&str> = keys.iter().map(|key| key.name).collect();
         let fix = format!("use a map with keys like `{}`", valid_keys.join("`, `"));
 
@@ -152,7 +171,14 @@ impl<'c> ConfigSection<'c> {
             if valid_keys.contains(&key) {
                 entries.push((key, entry));
             } else if !entry.is_under_extension_key() {
-                let similar_key = closest_match(key, valid_keys.iter().copied());
+                let similar_key = match advise(key) {
+                    Some(UnknownKeyAdvice::Error { message, fix }) => {
+                        entry.report_at_key(message, fix);
+                        continue;
+                    }
+                    Some(UnknownKeyAdvice::Synonym(valid_key)) => Some(valid_key),
+                    None => closest_match(key, valid_keys.iter().copied()),
+                };
                 report_unknown_key(key, &entry, similar_key, &valid_keys);
                 if let Some(similar_key) = similar_key {
                     corrected_entries.push((similar_key, entry));

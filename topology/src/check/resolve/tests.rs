@@ -242,7 +242,7 @@ fn an_invalid_node_is_reported_once() {
     assert_errors(
         "mesh: m\nagents: { a: { forward: { to: b } }, b: [] }",
         "line 2: agents.b: is a list, but must be a map; use a map with keys like `region`, `host`, `open`, `listen`, \
-             `tls`, `users`, `limits`, `expected_senders`, `rules`, `spool`, `forward`, `collect`, `poll`, `serve`, \
+             `tls`, `users`, `limits`, `expected_senders`, `rules`, `aggregates`, `aggregate_memory`, `spool`, `forward`, `collect`, `poll`, `serve`, \
              `otlp_names`, `otlp_promote_resource_attributes`, `otlp_deltas`",
     );
 }

@@ -1,4 +1,4 @@
-//! Warns about rules and link filters that never match.
+//! Warns about rules, aggregates and link filters that never match.
 //!
 //! Rules apply in order. After `drop: a.*`, no remaining name matches `a.*`, so a later `drop: a.b` never matches. The
 //! first rule is a *shadow*, and its pattern *covers* the second: it matches every name that the second matches. A rule
@@ -8,6 +8,7 @@
 //! `language` proves that a shadow covers it. Results are cached by pattern text, so agents that share rules also share
 //! the work.
 
+mod aggregates;
 mod language;
 mod mistakes;
 
@@ -17,6 +18,7 @@ use std::rc::Rc;
 use crate::TopologyDiagnostic;
 use crate::model::{Agent, Link, Mesh, NamePattern, Rule, RuleAction};
 use crate::names::escape_for_message;
+pub(crate) use language::{is_proven_superset, regex_source};
 use mistakes::PatternMistake;
 
 /// The analysis is quadratic in the length of a list, so it stops after this many comparisons per mesh.
@@ -91,6 +93,7 @@ impl<'m> DeadRuleAnalysis<'m> {
             let facts = self.analyze_pattern(&rule.pattern);
             self.remove_shadows_for_prefix(&mut shadows, &facts.prefix);
         }
+        self.check_aggregates(agent, &mut shadows);
         self.remove_shadows_for_prefix(&mut shadows, SELF_METRICS_PREFIX);
 
         let mut earlier_links = Vec::new();
@@ -297,8 +300,7 @@ impl<'m> DeadRuleAnalysis<'m> {
         }
 
         self.comparisons += PROOF_COST;
-        let is_covered =
-            wide.pattern == narrow.pattern || language::is_proven_superset(wide.pattern, narrow.pattern);
+        let is_covered = wide.pattern == narrow.pattern || is_proven_superset(wide.pattern, narrow.pattern);
         self.proof_cache.insert(key, is_covered);
         is_covered
     }

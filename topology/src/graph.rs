@@ -175,9 +175,9 @@ impl<'m> DiagramNodeRegistry<'m> {
 /// Creates the box for a stop, which may be a queue of `agent`.
 fn node_for_stop(mesh: &Mesh, stop: &MetricRouteWaypoint<'_>, agent: Option<&Agent>) -> DiagramNode {
     let (class, note) = match stop {
-        MetricRouteWaypoint::Consumer(_) | MetricRouteWaypoint::Dropped(_) => {
-            ("consumer", "consumer".to_owned())
-        }
+        MetricRouteWaypoint::Consumer(_)
+        | MetricRouteWaypoint::Dropped(_)
+        | MetricRouteWaypoint::Aggregated(_) => ("consumer", "consumer".to_owned()),
         MetricRouteWaypoint::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
         MetricRouteWaypoint::Database(kind, _) => ("database", (*kind).to_owned()),
         MetricRouteWaypoint::Queue { queue, .. } | MetricRouteWaypoint::DeadLetters { user: queue, .. } => {

@@ -54,6 +54,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod aggregate_warnings;
 #[cfg(test)]
 #[path = "../../tests/tools/cases.rs"]
 mod cases;

@@ -49,6 +49,7 @@ pub use listen::*;
 pub use lookup::UnknownNodeError;
 pub use machine::is_loopback;
 pub(crate) use machine::{DeclaredMachine, ListenerIndex};
+pub(crate) use name_regex::example_match;
 pub(crate) use name_template::MetricNameTemplatePart;
 pub use name_template::{
     LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, MetricNameTemplate, write_dotted_path,
@@ -196,6 +197,16 @@ pub struct Agent {
 }
 
 impl Agent {
+    /// Whether it accepts remote write or OTLP, or scrapes an exporter.
+    pub fn has_prometheus_inputs(&self) -> bool {
+        self.listen.has_protocol(ListenProtocol::RemoteWrite)
+            || self.listen.has_protocol(ListenProtocol::Otlp)
+            || self
+                .poll
+                .iter()
+                .any(|poll| matches!(poll.target, PollTarget::Prometheus(_)))
+    }
+
     /// Its systemd unit.
     pub fn systemd_unit(&self) -> String {
         let template = if self.is_consumer {

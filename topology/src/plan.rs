@@ -2,6 +2,7 @@
 //! need a restart. The spool uses the same rules to decide which link inherits a backlog; an agent test checks that the
 //! two agree.
 
+mod aggregates;
 mod backlogs;
 mod change;
 mod clients;
@@ -130,6 +131,9 @@ fn plan_all_node_changes(changes: &mut PlannedChanges, versions: &OldAndNewMesh<
             let fix = "let it drain before you stop the agent";
             effects.add(Orphan, format!("its backlog stays in {}; {fix}", dir.display()));
         }
+        if let AgentOrConsumer::Agent(agent) = old_node.definition {
+            aggregates::report_orphaned_buckets(effects, agent);
+        }
     }
 
     let old_units: HashSet<_> = old.nodes().map(|node| node.systemd_unit()).collect();
@@ -210,6 +214,7 @@ fn report_node_config_changes(
                 clients::report_listener_changes(effects, old, new);
                 clients::report_client_access_changes(effects, old_agent, new_agent);
                 settings::report_agent_setting_changes(effects, old_agent, new_agent);
+                aggregates::report_aggregate_changes(effects, old_agent, new_agent);
             }
         }
         (AgentOrConsumer::Consumer(old_consumer), AgentOrConsumer::Consumer(new_consumer)) => {

@@ -3,12 +3,14 @@
 //! A route consists of [stops](MetricRouteWaypoint), such as queues and databases, and of the [hops](RouteHop) between
 //! them. `hops` lists every hop of a mesh. [`RouteTracer`] selects those that one metric takes.
 
+mod aggregation;
 mod hops;
 mod tracer;
 
 use std::fmt;
 
 use crate::model::{Endpoint, Link, LinkFilter, NamePattern, Rule};
+pub use aggregation::{AggregateResultSeries, NodeAggregation};
 pub use tracer::RouteTracer;
 
 /// A location on a metric's route.
@@ -36,6 +38,8 @@ pub enum MetricRouteWaypoint<'m> {
     },
     /// A rule of this agent or consumer drops the metric.
     Dropped(&'m str),
+    /// This agent forwards the results of its aggregates instead of the metric.
+    Aggregated(&'m str),
 }
 
 /// A hop from one stop to the next.
@@ -67,6 +71,8 @@ pub enum HopKind<'m> {
 pub enum RouteOutcome {
     /// Every copy reaches a database.
     Delivered,
+    /// The results of an aggregate replace a copy.
+    Aggregated,
     /// A rule drops a copy.
     Dropped,
     /// A copy stays in a queue that no node in the topology consumes.
@@ -76,7 +82,7 @@ pub enum RouteOutcome {
 }
 
 /// The route of one metric.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct MetricRoute<'m> {
     /// Each hop once, in the order of travel.
     pub hops: Vec<RouteHop<'m>>,
@@ -84,6 +90,10 @@ pub struct MetricRoute<'m> {
     pub destinations: Vec<MetricRouteWaypoint<'m>>,
     /// The nodes on the route whose rules match.
     pub rule_effects: Vec<NodeRuleEffect<'m>>,
+    /// The agents on the route whose aggregates match. [`RouteTracer::trace_result`] follows their results.
+    pub aggregations: Vec<NodeAggregation<'m>>,
+    /// The databases and queues among the destinations, with each name that they store the metric under.
+    pub(crate) stored_names: Vec<(MetricRouteWaypoint<'m>, String)>,
 }
 
 /// The effect of the rules of one node on a metric.
@@ -106,6 +116,15 @@ impl<'m> RouteHop<'m> {
         }
     }
 
+    /// Whether it uses a database protocol, so that a receiving agent cannot tell the sender from a producer.
+    pub(crate) fn acts_as_producer(&self) -> bool {
+        match self.kind {
+            HopKind::Link(link) => link.upstream.database().is_some(),
+            HopKind::Write => true,
+            HopKind::Fetch => false,
+        }
+    }
+
     /// The filter for this hop. Subscribers receive all metrics.
     fn link_filter(&self) -> LinkFilter {
         match self.kind {
@@ -125,6 +144,7 @@ impl MetricRoute<'_> {
             | MetricRouteWaypoint::Subscribers(_) => RouteOutcome::Queued,
             MetricRouteWaypoint::DeadLetters { .. } => RouteOutcome::Rejected,
             MetricRouteWaypoint::Dropped(_) => RouteOutcome::Dropped,
+            MetricRouteWaypoint::Aggregated(_) => RouteOutcome::Aggregated,
         };
         self.destinations
             .iter()
@@ -140,6 +160,7 @@ impl fmt::Display for MetricRouteWaypoint<'_> {
             MetricRouteWaypoint::Queue { node, .. }
             | MetricRouteWaypoint::Consumer(node)
             | MetricRouteWaypoint::Dropped(node)
+            | MetricRouteWaypoint::Aggregated(node)
             | MetricRouteWaypoint::DeadLetters { node, .. } => f.write_str(node),
             MetricRouteWaypoint::Subscribers(node) => write!(f, "subscribers of {node}"),
             MetricRouteWaypoint::Database(_, endpoint) => endpoint.fmt(f),

@@ -1,6 +1,7 @@
 //! Warns about valid settings that can make a broker or database lose or reorder acknowledged metrics, and about
 //! rules that never match. Optional improvements get a hint.
 
+use crate::aggregate_warnings::{aggregate_warnings, shared_wait_hints};
 use crate::model::{
     Agent, Broker, BrokerAckMode, DatabaseUpstream, GraphiteConfirmMode, GraphiteUpstream, Link,
     LinkEncoding, LinkGraph, LinkPacing, Mesh, QueueFeedGraph,
@@ -40,6 +41,7 @@ impl Mesh {
         warnings.extend(competing_consumers::competing_consumer_warnings(self));
         warnings.extend(ineffective_ack_warnings(self));
         warnings.extend(dead_rules::dead_rule_warnings(self));
+        warnings.extend(aggregate_warnings(self));
         warnings
     }
 
@@ -57,6 +59,7 @@ impl Mesh {
         }
 
         hints.extend(self.uncompressed_link_hints());
+        hints.extend(shared_wait_hints(self));
         hints
     }
 

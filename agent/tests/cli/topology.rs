@@ -44,6 +44,43 @@ fn a_route_has_one_line_for_each_hop() {
 }
 
 #[test]
+fn a_route_follows_the_results_of_aggregates() {
+    let text = "mesh: m
+agents:
+  a:
+    forward: { name: g, to: 'graphite://g', rules: [{ drop: all.debug }] }
+    aggregates:
+      - { match: web.*.*, every: 1m, outputs: { sum: all.$2 }, keep_inputs: false }
+      - { match: db.*, every: 1m, wait: 45s, outputs: { min: low, max: high } }
+      - { match: empty*, every: 1m, outputs: { sum: $1 }, keep_inputs: false }";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let path = file.path().to_str().unwrap();
+
+    assert_output(
+        &["route", "web.a.ok", "-t", path],
+        "",
+        "web.a.ok is aggregated
+INPUT    on a: `sum all.$2 of web.*.* every 1m`
+         writes the sum as all.ok, 45s after each bucket ends, with the timestamp of its start
+REPLACED on a: only the results are forwarded, because `keep_inputs` is false
+
+the result all.ok of a reaches the database
+  a  over link g to  g:2003
+",
+    );
+    assert_output(
+        &["route", "-", "-t", path],
+        "web.a.ok\nweb.a.debug\ndb.a\nempty\nother\n",
+        "web.a.ok\taggregated\ta\t\t\tall.ok\n\
+         web.a.debug\tdropped\ta\t\t\tall.debug\n\
+         db.a\tarrives\tg:2003\ta/g\t\tlow,high\n\
+         empty\trefused\ta\t\t\t\n\
+         other\tarrives\tg:2003\ta/g\n",
+    );
+}
+
+#[test]
 fn a_route_shows_where_a_metric_is_stuck() {
     let (code, stdout, _) = run_topology_command(&["route", "cpu", "-t", "smallest.yaml"], "");
     let last_line =

@@ -19,7 +19,7 @@ pub(super) fn is_tag_aware(pattern: &NamePattern) -> bool {
 }
 
 /// Returns the regular expression of a pattern, or `None` for a glob.
-pub(super) fn regex_source(pattern: &NamePattern) -> Option<&str> {
+pub(crate) fn regex_source(pattern: &NamePattern) -> Option<&str> {
     let (_keyword, expression) = pattern.as_str().split_once(' ')?;
     Some(expression.trim_start())
 }
@@ -49,7 +49,7 @@ pub(super) fn literal_prefix(text: &str) -> String {
 }
 
 /// Whether `wide` is proven to match every name that `narrow` matches.
-pub(super) fn is_proven_superset(wide: &NamePattern, narrow: &NamePattern) -> bool {
+pub(crate) fn is_proven_superset(wide: &NamePattern, narrow: &NamePattern) -> bool {
     let wide_must_match = false;
     let has_counterexample = has_matching_name(narrow, wide, wide_must_match);
     has_counterexample == Some(false)

@@ -45,6 +45,23 @@ fn a_dead_rule_is_reported_with_its_cause() {
 }
 
 #[test]
+fn aggregates_come_between_the_rules_and_the_links() {
+    for (rules, pattern, expected) in [
+        ("{ drop: a.** }", "a.*", "agents.a.aggregates: `a.*` never matches because `drop a.**`"),
+        ("{ rename: a.**, to: b.$1 }", "a.*", "match the new name"),
+        ("{ drop: b }", "a.*, unless: a.**", "`unless: a.**` excludes"),
+        ("{ drop: b }", "'regex ;dc='", "regex+tags"),
+        ("{ keep: a.b }, { drop: a.** }", "a.*", ""),
+        ("{ drop: all.** }", "a.*", ""),
+        ("{ drop: other.** }", "a.*", "`other.*` never matches"),
+    ] {
+        let aggregate = format!("{{ match: {pattern}, every: 1m, outputs: {{ sum: all.a }} }}");
+        let links = "[{ to: eu, name: sums, match: [all.*, other.*] }, { to: eu }]";
+        check(&format!("rules: [{rules}], aggregates: [{aggregate}], forward: {links}"), expected);
+    }
+}
+
+#[test]
 fn a_rule_that_can_match_is_not_reported() {
     for rules in [
         "{ keep: a.b }, { drop: a.* }, { drop: a.** }",

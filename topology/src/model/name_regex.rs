@@ -194,7 +194,8 @@ fn collect_group_names(tree: &Hir, groups: &mut Vec<Option<Box<str>>>) {
     }
 }
 
-fn example_match(tree: &Hir) -> String {
+/// Returns a best-effort example of a text that matches `tree`.
+pub(crate) fn example_match(tree: &Hir) -> String {
     match tree.kind() {
         HirKind::Empty | HirKind::Look(_) => String::new(),
         HirKind::Literal(literal) => String::from_utf8_lossy(&literal.0).into_owned(),

@@ -50,6 +50,7 @@ agents:
     host: w
     forward: { name: p, to: 'prometheus+https://p', proxy: &proxy { url: 'http://proxy:3128', login: l, passcode_file: /p } }
     collect: { from: mq, proxy: *proxy }
+  t: { host: t, aggregates: [{ match: a.*, every: 1m, outputs: { sum: b, max: c } }] }
   e: { host: e, serve: true, collect: { from: mq }, forward: { name: g, to: 'graphite://g' } }
   r: { host: r, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }, { rename: regex e, to: f }, { clean: g }, { sort_tags: h }, { tag: i, with: { j: k } }, { untag: l, names: m }], forward: { graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 } } }
   s: { host: s, forward: [{ name: g, to: 'graphite://g', match: regex ^a+ }, { name: h, to: ['graphite://h', 'graphite://i'] }] }
@@ -96,6 +97,13 @@ agents.r.forward.graphite.hash_as | [{ rename: x, to: y }] | Note r: changes its
 consumers.q.graphite.hash_as | [{ rename: x, to: y }] | Note q: changes its ring
 agents.s.forward.0.copy | true | Reroute s: `regex ^a+`
 agents.s.forward.1.spread | by_name | Note s: `h` sends some metrics to a different Graphite server
+agents.t.aggregates.0.{match,unless} | a.x | Note t: changes the aggregate `sum b, max c of a.* every 1m` to
+agents.t.aggregates.0.outputs.{sum,count,min,max,avg,range,stddev,variance,last} | x | Note t: changes the aggregate
+agents.t.aggregates.0.every | 5m | Note t: changes the aggregate
+agents.t.aggregates.0.wait | 0s | Note t: writes its 1m buckets 0s after their end instead of 30s
+agents.t.aggregates.0.timestamp | end | Note t: the results of `sum b, max c of a.* every 1m` move from the start to the end
+agents.t.aggregates.0.keep_inputs | false | Drop t: stops forwarding inputs that match `a.*`
+agents.t.aggregate_memory | 16MiB | Note t: its aggregates may use 16MiB of memory instead of 64MiB
 agents.a.listen.udp | false | Refuse a: no longer accepts UDP
 agents.r.forward.graphite.ring | [a:1:a, b:1:c] | Note r: changes its ring
 agents.r.forward.graphite.relay | carbon-c-relay | Note r: changes its ring

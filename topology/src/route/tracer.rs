@@ -5,12 +5,14 @@
 use std::collections::{HashMap, HashSet};
 use std::mem::discriminant;
 
-use super::{HopKind, MetricRoute, MetricRouteWaypoint, NodeRuleEffect, RouteHop};
+use super::{HopKind, MetricRoute, MetricRouteWaypoint, NodeAggregation, NodeRuleEffect, RouteHop};
 use crate::groups::group_by_key;
 use crate::model::{
     DatabaseUpstream, Link, LinkGraph, Mesh, MetricLinkRouter, RoutableLink, Rule, RuleOutcome, Upstream,
     User, apply_rules_uncompiled,
 };
+
+const SELF_METRICS_PREFIX: &str = "carbon.packetboat.";
 
 /// All hops of a mesh, indexed by starting stop.
 #[derive(Debug)]
@@ -34,7 +36,9 @@ struct OutgoingHops<'m> {
 /// A step of the depth-first search that traces a metric.
 enum RouteTraceStep<'m> {
     /// The metric arrives at `stop` with this name.
-    Enter { stop: MetricRouteWaypoint<'m>, name: String },
+    Enter { stop: MetricRouteWaypoint<'m>, name: String, is_from_producer: bool },
+    /// The metric has passed the rules and aggregates at `stop`.
+    Forward { stop: MetricRouteWaypoint<'m>, name: String },
     /// All stops behind these hops have been visited.
     Leave(Vec<RouteHop<'m>>),
 }
@@ -108,29 +112,53 @@ impl<'m> RouteTracer<'m> {
         self.users.get(&(*node, login)).copied()
     }
 
-    /// Traces the metric `name` from `starts`.
+    /// Traces the metric `name`, which a producer sends to `starts`, unless it is a self-metric.
     pub fn trace(
         &self,
         starts: impl IntoIterator<Item = MetricRouteWaypoint<'m>>,
         name: &str,
     ) -> MetricRoute<'m> {
-        let mut route = MetricRoute {
-            hops: Vec::new(),
-            destinations: Vec::new(),
-            rule_effects: Vec::new(),
-        };
-        let mut visited_stops = HashSet::new();
+        let is_from_producer = !name.starts_with(SELF_METRICS_PREFIX);
+        let steps = starts.into_iter().map(|stop| RouteTraceStep::Enter {
+            stop,
+            name: name.to_owned(),
+            is_from_producer,
+        });
+        self.run_steps(steps.collect())
+    }
 
-        // The depth-first search is iterative, because a long chain of agents would overflow the call stack.
-        let mut stack: Vec<_> = starts
-            .into_iter()
-            .map(|stop| RouteTraceStep::Enter { stop, name: name.to_owned() })
-            .collect();
+    /// Traces the result `name` of an aggregate on the agent `node`.
+    pub fn trace_result(&self, node: &'m str, queue: &'m str, name: &str) -> MetricRoute<'m> {
+        let stop = MetricRouteWaypoint::Queue { node, queue };
+        self.run_steps(vec![RouteTraceStep::Forward { stop, name: name.to_owned() }])
+    }
+
+    /// Runs the depth-first search. It is iterative, because a long chain of agents would overflow the call stack.
+    fn run_steps(&self, mut stack: Vec<RouteTraceStep<'m>>) -> MetricRoute<'m> {
+        let mut route = MetricRoute::default();
+        let mut names_after_rules = HashMap::new();
+        let mut aggregated_stops = HashSet::new();
+        let mut forwarded_stops = HashSet::new();
+
         while let Some(step) = stack.pop() {
             match step {
-                RouteTraceStep::Enter { stop, name } => {
-                    if visited_stops.insert((stop.clone(), name.clone())) {
-                        self.visit_stop(stop, name, &mut route, &mut stack);
+                RouteTraceStep::Enter { stop, name, is_from_producer } => {
+                    let new_name = names_after_rules
+                        .entry((stop.clone(), name.clone()))
+                        .or_insert_with(|| self.apply_rules(&stop, name, &mut route));
+                    let Some(name) = new_name.clone() else { continue };
+
+                    if is_from_producer {
+                        let is_first_visit = aggregated_stops.insert((stop.clone(), name.clone()));
+                        if !is_first_visit || !self.apply_aggregates(&stop, &name, &mut route) {
+                            continue;
+                        }
+                    }
+                    stack.push(RouteTraceStep::Forward { stop, name });
+                }
+                RouteTraceStep::Forward { stop, name } => {
+                    if forwarded_stops.insert((stop.clone(), name.clone())) {
+                        self.forward_from_stop(stop, name, &mut route, &mut stack);
                     }
                 }
                 RouteTraceStep::Leave(hops) => route.hops.extend(hops.into_iter().rev()),
@@ -140,6 +168,7 @@ impl<'m> RouteTracer<'m> {
         // Reversing the post-order gives a topological order, which is the order of travel.
         route.hops.reverse();
         route.destinations.reverse();
+        route.aggregations.reverse();
 
         // A stop may be reached under several metric names.
         let mut seen_destinations = HashSet::new();
@@ -149,23 +178,57 @@ impl<'m> RouteTracer<'m> {
         route
     }
 
-    /// Applies the rules at `stop`. Then either ends the route there, or pushes the next stops onto `stack`.
-    fn visit_stop(
+    /// Records the effect of the rules at `stop`. Returns the new name, or `None` if they drop the metric.
+    fn apply_rules(
+        &self,
+        stop: &MetricRouteWaypoint<'m>,
+        name: String,
+        route: &mut MetricRoute<'m>,
+    ) -> Option<String> {
+        let Some(effect) = self.evaluate_rules(stop, &name) else {
+            return Some(name);
+        };
+
+        if effect.new_name.is_none() {
+            route.destinations.push(MetricRouteWaypoint::Dropped(effect.node));
+        }
+        route.rule_effects.push(effect.clone());
+        effect.new_name
+    }
+
+    /// Records the effect of the aggregates at `stop`. Returns whether the metric is forwarded.
+    fn apply_aggregates(
+        &self,
+        stop: &MetricRouteWaypoint<'m>,
+        name: &str,
+        route: &mut MetricRoute<'m>,
+    ) -> bool {
+        let MetricRouteWaypoint::Queue { node, queue } = *stop else {
+            return true;
+        };
+        let Some(agent) = self.link_graph.agent(node) else {
+            return true;
+        };
+        let Some(aggregation) = NodeAggregation::evaluate(agent, queue, name) else {
+            return true;
+        };
+
+        let is_forwarded = aggregation.forwards_input();
+        if !is_forwarded {
+            route.destinations.push(MetricRouteWaypoint::Aggregated(node));
+        }
+        route.aggregations.push(aggregation);
+        is_forwarded
+    }
+
+    /// Either ends the route at `stop`, or pushes the next stops onto `stack`.
+    fn forward_from_stop(
         &self,
         stop: MetricRouteWaypoint<'m>,
-        mut name: String,
+        name: String,
         route: &mut MetricRoute<'m>,
         stack: &mut Vec<RouteTraceStep<'m>>,
     ) {
-        if let Some(effect) = self.evaluate_rules(&stop, &name) {
-            route.rule_effects.push(effect.clone());
-            let Some(new_name) = effect.new_name else {
-                route.destinations.push(MetricRouteWaypoint::Dropped(effect.node));
-                return;
-            };
-            name = new_name;
-        }
-
         let hops = self.next_hops(&stop, &name);
         if hops.is_empty() {
             let destination = match stop {
@@ -173,7 +236,11 @@ impl<'m> RouteTracer<'m> {
                 MetricRouteWaypoint::Queue { node, .. } if self.by_stop.contains_key(&stop) => {
                     MetricRouteWaypoint::Dropped(node)
                 }
-                _ => stop,
+                MetricRouteWaypoint::DeadLetters { .. } => stop,
+                _ => {
+                    route.stored_names.push((stop.clone(), name));
+                    stop
+                }
             };
             route.destinations.push(destination);
             return;
@@ -183,7 +250,11 @@ impl<'m> RouteTracer<'m> {
         for hop in &hops {
             let next_name = hop.new_name.as_ref().unwrap_or(&name);
             for next_stop in &hop.to {
-                next_steps.push(RouteTraceStep::Enter { stop: next_stop.clone(), name: next_name.clone() });
+                next_steps.push(RouteTraceStep::Enter {
+                    stop: next_stop.clone(),
+                    name: next_name.clone(),
+                    is_from_producer: hop.acts_as_producer(),
+                });
             }
         }
         stack.push(RouteTraceStep::Leave(hops));
@@ -263,7 +334,7 @@ impl<'m> RouteTracer<'m> {
     /// Whether `name` is a self-metric of the agent at `from`, or of an agent that sends through it. The next agent
     /// accepts those names from any user.
     fn is_self_metric(&self, from: &MetricRouteWaypoint<'m>, name: &str) -> bool {
-        let Some(suffix) = name.strip_prefix("carbon.packetboat.") else {
+        let Some(suffix) = name.strip_prefix(SELF_METRICS_PREFIX) else {
             return false;
         };
         let Some((reporter, _)) = suffix.split_once('.') else {

@@ -1,5 +1,7 @@
 //! `packetboat topology route`: traces the route of a metric, hop by hop.
 
+mod aggregates;
+
 use std::io::{self, BufRead, Write};
 
 use ::topology::model::Mesh;
@@ -12,6 +14,7 @@ use clap::Args;
 use forwarder::Clock;
 use line::ValidatedLines;
 
+use self::aggregates::{TracedResult, outcome_with_results, trace_results, write_aggregation};
 use crate::cli::escape::EscapedLine;
 use crate::cli::topology::TopologyFileArguments;
 use crate::cli::{CliError, load_topology};
@@ -20,7 +23,8 @@ use crate::cli::{CliError, load_topology};
 pub(in crate::cli) struct RouteTraceArguments {
     /// The metric name, or `-` to read one name or metric per line from standard input. With `-`, each output line has
     /// four tab-separated fields: name, outcome (`arrives`, `dropped`, `waits` or `refused`), destinations and links.
-    /// If rules rename the metric, a fifth field lists the new names
+    /// If rules rename the metric, a fifth field lists the new names. If aggregates match, a sixth field lists
+    /// their results, and the outcome is `aggregated` if these arrive instead of the metric
     name: String,
     /// The agent that first receives the metric; defaults to all agents
     #[arg(long, value_name = "AGENT")]
@@ -61,9 +65,13 @@ pub(super) fn run(arguments: &RouteTraceArguments) -> Result<(), CliError> {
             let line = line.context("cannot read standard input")?;
             let line = strip_byte_order_marks(&line).trim_ascii();
             match parse_metric_name(line) {
-                Some(name) => writeln!(out, "{}", format_route_as_tsv(&name, Some(&trace(&name))))?,
+                Some(name) => {
+                    let route = trace(&name);
+                    let results = trace_results(&hops, &route, is_valid_name);
+                    writeln!(out, "{}", format_route_as_tsv(&name, Some(&route), &results))?;
+                }
                 None if line.is_empty() => {}
-                None => writeln!(out, "{}", format_route_as_tsv(&String::from_utf8_lossy(line), None))?,
+                None => writeln!(out, "{}", format_route_as_tsv(&String::from_utf8_lossy(line), None, &[]))?,
             }
         }
         return Ok(());
@@ -77,8 +85,23 @@ pub(super) fn run(arguments: &RouteTraceArguments) -> Result<(), CliError> {
         )
         .into());
     }
-    write_route(&mut out, name, queue, &trace(name))?;
+
+    let route = trace(name);
+    write_route(&mut out, name, queue, &route)?;
+
+    for result in trace_results(&hops, &route, is_valid_name) {
+        let title = format!("the result {} of {}", EscapedLine(&result.name), result.agent);
+        writeln!(out)?;
+        match &result.route {
+            Some(route) => write_route(&mut out, &title, queue, route)?,
+            None => writeln!(out, "{title} is not written: its name is empty or invalid; correct `outputs`")?,
+        }
+    }
     Ok(())
+}
+
+fn is_valid_name(name: &str) -> bool {
+    parse_metric_name(name.as_bytes()).is_some()
 }
 
 fn resolve_queue<'m>(mesh: &'m Mesh, name: Option<&str>) -> anyhow::Result<&'m str> {
@@ -103,9 +126,10 @@ fn parse_metric_name(line: &[u8]) -> Option<String> {
 }
 
 /// Formats the machine-readable result. `route` is `None` for an invalid line, which every agent rejects.
-fn format_route_as_tsv(name: &str, route: Option<&MetricRoute<'_>>) -> String {
-    let outcome = match route.map_or(RouteOutcome::Rejected, MetricRoute::outcome) {
+fn format_route_as_tsv(name: &str, route: Option<&MetricRoute<'_>>, results: &[TracedResult<'_>]) -> String {
+    let outcome = match route.map_or(RouteOutcome::Rejected, |route| outcome_with_results(route, results)) {
         RouteOutcome::Delivered => "arrives",
+        RouteOutcome::Aggregated => "aggregated",
         RouteOutcome::Dropped => "dropped",
         RouteOutcome::Queued => "waits",
         RouteOutcome::Rejected => "refused",
@@ -135,8 +159,12 @@ fn format_route_as_tsv(name: &str, route: Option<&MetricRoute<'_>>) -> String {
     new_names.dedup();
 
     let mut line = format!("{}\t{outcome}\t{}\t{}", EscapedLine(name), ends.join(","), links.join(","));
-    if !new_names.is_empty() {
+    if !new_names.is_empty() || !results.is_empty() {
         line += &format!("\t{}", new_names.join(","));
+    }
+    if !results.is_empty() {
+        let result_names: Vec<_> = results.iter().map(|result| &*result.name).collect();
+        line += &format!("\t{}", result_names.join(","));
     }
     line
 }
@@ -145,6 +173,7 @@ fn format_route_as_tsv(name: &str, route: Option<&MetricRoute<'_>>) -> String {
 fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRoute<'_>) -> io::Result<()> {
     let outcome = match route.outcome() {
         RouteOutcome::Delivered => "reaches the database",
+        RouteOutcome::Aggregated => "is aggregated",
         RouteOutcome::Dropped => "does not reach every destination: a rule drops it",
         RouteOutcome::Queued => "does not reach every destination: it stays in a queue",
         RouteOutcome::Rejected => "does not reach every destination: a node rejects it",
@@ -162,6 +191,10 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
             Some(name) => writeln!(out, "RULE     on {node}: {rules} passes it on as {name}")?,
             None => writeln!(out, "DROPPED  by {node}: {rules}")?,
         }
+    }
+
+    for aggregation in &route.aggregations {
+        write_aggregation(out, aggregation)?;
     }
 
     for end in &route.destinations {
@@ -188,7 +221,9 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
                     writeln!(out, "DROPPED  by {node}: the `rules` of its links leave no route for it")?;
                 }
             }
-            MetricRouteWaypoint::Database(..) | MetricRouteWaypoint::Consumer(_) => {}
+            MetricRouteWaypoint::Database(..)
+            | MetricRouteWaypoint::Consumer(_)
+            | MetricRouteWaypoint::Aggregated(_) => {}
         }
     }
     Ok(())

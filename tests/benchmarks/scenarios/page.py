@@ -64,6 +64,7 @@ STEPS = {
     "otlp": Step("otlp", "--rounds 25 --runs 5", "--rounds 10 --runs 1"),
     "rules": Step("rules", "--rounds 30", "--rounds 5"),
     "tags": Step("tags", "--series 1000000 --rounds 7", "--series 200000 --rounds 5"),
+    "aggregate": Step("aggregate", "--rounds 5", "--rounds 2"),
     "connections": Step("connections"),
     "scale": Step("scale", "--real 600", "--real 0"),
 }

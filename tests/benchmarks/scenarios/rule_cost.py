@@ -67,13 +67,25 @@ def waiting(http):
     return None
 
 
-class Agent:
-    def __init__(self, stack, binary, rules, sink):
+class MeasuredProcess:
+    process: subprocess.Popen[bytes]
+
+    def cpu_seconds(self):
+        """Reads the clock that `clock_getcpuclockid` names. `/proc` counts only in steps of 10 ms."""
+        return time.clock_gettime(~self.process.pid << 3 | 2)
+
+    def peak_mib(self):
+        return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
+
+
+class Agent(MeasuredProcess):
+    def __init__(self, stack, binary, rules, sink, **keys):
         self.port, self.http, folder = free_port(), free_port(), stack.enter_context(tempfile.TemporaryDirectory())
         agent = {
             "listen": {"graphite": f"{HOST}:{self.port}", "http": f"{HOST}:{self.http}"},
             "spool": {"dir": folder},
             "forward": {"name": "graphite", "to": f"graphite://{HOST}:{sink}", "confirm": "kernel"},
+            **keys,
         } | ({"rules": rules} if rules else {})
         topology = Path(folder, "topology.yaml")
         topology.write_text(json.dumps({"mesh": "bench", "agents": {"edge": agent}}))
@@ -82,13 +94,6 @@ class Agent:
         while waiting(self.http) is None:
             assert self.process.poll() is None, "the agent has ended"
             time.sleep(0.05)
-
-    def cpu_seconds(self):
-        """Reads the clock that `clock_getcpuclockid` names. `/proc` counts only in steps of 10 ms."""
-        return time.clock_gettime(~self.process.pid << 3 | 2)
-
-    def peak_mib(self):
-        return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
 
     def send(self, load):
         with socket.create_connection((HOST, self.port)) as producer:

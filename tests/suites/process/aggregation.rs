@@ -64,5 +64,5 @@ fn a_bucket_survives_a_kill_a_reload_and_a_cancelled_drain() {
 
     let mut subscriber = connect("hub");
     subscriber.subscribe(QUEUE, 1).unwrap();
-    assert_eq!(subscriber.read_message().unwrap().body_text(), format!("web.all 15 {}\n", now - now % 3600));
+    assert_eq!(subscriber.read_message().unwrap().body_text(), format!("web.all 15 {}", now - now % 3600));
 }

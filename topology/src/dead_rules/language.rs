@@ -48,6 +48,19 @@ pub(super) fn literal_prefix(text: &str) -> String {
         .collect()
 }
 
+impl NamePattern {
+    /// Whether no name matches both patterns. False if that cannot be proven.
+    pub fn is_proven_disjoint_from(&self, other: &Self) -> bool {
+        let other_must_match = true;
+        has_matching_name(self, other, other_must_match) == Some(false)
+    }
+
+    /// Whether `other` matches every name that this pattern matches. False if that cannot be proven.
+    pub fn is_proven_subset_of(&self, other: &Self) -> bool {
+        is_proven_superset(other, self)
+    }
+}
+
 /// Whether `wide` is proven to match every name that `narrow` matches.
 pub(crate) fn is_proven_superset(wide: &NamePattern, narrow: &NamePattern) -> bool {
     let wide_must_match = false;

@@ -233,3 +233,24 @@ fn verify_names_each_difference_of_an_edited_topology() {
          edge: 1 of 2 names have the same destinations and new names as with `carbon-c-relay -t`\n"
     );
 }
+
+#[test]
+fn verify_fails_if_the_agent_would_rename_stored_names() {
+    let scratch = ScratchDir::new("verify");
+    let file = scratch.write("relay.conf", "cluster c forward 127.0.0.1:1; match * send to c;");
+    let names = scratch.write("names", "./api/%2Fcart.wsp\n");
+    let names = names.to_str().unwrap();
+
+    let output = run_convert(&file, &["--verify", names]);
+    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(
+        String::from_utf8(output.stdout).unwrap(),
+        "api.%2Fcart\trelay: 127.0.0.1:1\tedge: 127.0.0.1:1 as api._2Fcart\n\
+         edge: 0 of 1 names have the same destinations and new names as with `carbon-c-relay -t`\n"
+    );
+
+    let text = String::from_utf8(run_convert(&file, &[]).stdout).unwrap();
+    let edited = scratch.write("edited.yaml", &text.replace("{ clean:", "{ allow: '%', clean:"));
+    let output = run_convert(&file, &["--verify", names, "--against", edited.to_str().unwrap()]);
+    assert!(output.status.success(), "{}", stderr_text(&output));
+}

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use topology::starter::render_file_header;
 
+use super::aggregation::AgentStages;
 use super::relay::{ParsedRelayConfig, RelayListener, RelayRoutingStep};
 use super::{RelayConversionDraft, RelayConversionNote, RelayConversionOptions, quote_yaml, routing};
 
@@ -30,7 +31,18 @@ pub(super) fn split_relays_into_agents(
         merge_listeners(draft, &mut relay);
         reassign_conflicting_ports(draft, &mut relay, &mut bound_sockets);
 
-        for listeners in group_listeners_by_agent(&relay.listeners) {
+        let listener_groups = group_listeners_by_agent(&relay.listeners);
+        if listener_groups.len() > 1
+            && let Some(aggregate) = relay.aggregates().next()
+        {
+            draft.note_untranslated(
+                &aggregate.location,
+                "the listeners need several agents, whose partial results would overwrite each other; send all \
+                 inputs of a result to the same agent",
+            );
+        }
+
+        for listeners in listener_groups {
             let agent_name = if agents.is_empty() {
                 name.to_owned()
             } else {
@@ -160,9 +172,8 @@ fn group_listeners_by_agent(listeners: &[RelayListener]) -> Vec<Vec<RelayListene
     groups
 }
 
-/// Generates the topology file.
-pub(super) fn format_topology(
-    agents: &[(String, ParsedRelayConfig)],
+/// Generates the start of the topology file.
+pub(super) fn format_header(
     relay_name: &str,
     notes: &[RelayConversionNote],
     options: RelayConversionOptions<'_>,
@@ -173,8 +184,16 @@ pub(super) fn format_topology(
     for note in notes {
         text += &format!("# {note}\n");
     }
+    text
+}
 
-    text += "agents:\n";
+/// Generates the `agents` key.
+pub(super) fn format_agents(
+    draft: &mut RelayConversionDraft,
+    agents: &[(String, ParsedRelayConfig)],
+    options: RelayConversionOptions<'_>,
+) -> String {
+    let mut text = "agents:\n".to_owned();
     for (index, (name, relay)) in agents.iter().enumerate() {
         let spool_dir = if index == 0 {
             options.spool_dir.to_owned()
@@ -183,7 +202,7 @@ pub(super) fn format_topology(
         };
         text += &format!("  {}:\n{}", quote_yaml(name), format_listeners(relay, FIRST_HTTP_PORT + index));
         text += &format!("    spool:\n      dir: {}\n", quote_yaml(&spool_dir.to_string_lossy()));
-        text += &routing::format_rules_and_links(relay);
+        text += &routing::format_rules_and_links(relay, &AgentStages::plan(draft, relay));
     }
     text
 }

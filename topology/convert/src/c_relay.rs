@@ -1,7 +1,9 @@
 //! Parses carbon-c-relay configurations. In its source, `conffile.y` defines the grammar and `router.c` the semantics.
 
 mod added_tags;
+mod aggregate;
 mod cluster;
+mod replacement;
 mod statements;
 
 use std::collections::HashMap;
@@ -12,12 +14,15 @@ use regex_automata::meta::Regex;
 use topology::model::GRAPHITE_PORT;
 use topology::names::escape_for_message;
 
+use super::aggregate::ResultRoute;
 use super::condition::format_regex_pattern;
-use super::expression::{RegexDialect, TranslatedRegex};
+use super::expression::RegexDialect;
 use super::relay::{InstalledRelay, ParsedRelayConfig, RelayListener};
 use super::target::{RelayDestinationParts, RelayTarget, split_destination};
 use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment, quote_yaml};
+use aggregate::CRelayAggregate;
 use cluster::CRelayCluster;
+use replacement::translate_replacement;
 use statements::strip_opening_quote;
 
 /// The words that begin a statement.
@@ -39,7 +44,8 @@ struct CRelayRoute<'s> {
 
 enum CRelayAction<'s> {
     Match(CRelayRoute<'s>),
-    Aggregate(CRelayRoute<'s>),
+    /// The words after `aggregate`, and the destinations among them.
+    Aggregate(&'s [&'s str], CRelayRoute<'s>),
     Rewrite(&'s str, &'s str),
 }
 
@@ -52,13 +58,13 @@ struct CRelayConfigReader<'s> {
     relay: ParsedRelayConfig,
 }
 
-/// Parses the configuration `text`. Returns one relay, or one per cluster if the relay aggregates.
+/// Parses the configuration `text`.
 pub(super) fn read_c_relay_config(
     draft: &mut RelayConversionDraft,
     file: &Path,
     text: &str,
     host: &dyn RelayHostEnvironment,
-) -> Result<Vec<ParsedRelayConfig>, String> {
+) -> Result<ParsedRelayConfig, String> {
     let statements = statements::read_with_includes(draft, file, text, host)?;
     let statements: Vec<(&RelayConfigLocation, Vec<&str>)> = statements
         .iter()
@@ -94,9 +100,8 @@ pub(super) fn read_c_relay_config(
             ["match", ref rest @ ..] => {
                 actions.push((location, CRelayAction::Match(reader.parse_match(location, rest)?)))
             }
-            ["aggregate", ..] => {
-                actions.push((location, CRelayAction::Aggregate(reader.parse_destinations(location, words)?)))
-            }
+            ["aggregate", ref rest @ ..] => actions
+                .push((location, CRelayAction::Aggregate(rest, reader.parse_destinations(location, words)?))),
             ["rewrite", old, "into", new] => actions
                 .push((location, CRelayAction::Rewrite(strip_opening_quote(old), strip_opening_quote(new)))),
             ["send", "statistics", ..] | ["statistics", ..] => {
@@ -113,27 +118,13 @@ pub(super) fn read_c_relay_config(
     }
     remove_dead_actions(&mut actions);
 
-    if let Some((location, _)) = actions
-        .iter()
-        .find(|(_, action)| matches!(action, CRelayAction::Aggregate(_)))
-    {
-        // The relay stays, and keeps its ports.
-        for (_, words) in &listen_statements {
-            let ports = words
-                .iter()
-                .filter_map(|word| word.rsplit(':').next()?.parse::<u16>().ok());
-            reader.draft.used_ports.extend(ports);
-        }
-        return Ok(reader.build_relays_behind_aggregator(location, &actions));
-    }
-
     let file_start = RelayConfigLocation::new(file, 1);
-    reader.add_action_steps(&file_start, &actions);
+    reader.add_action_steps(&file_start, &actions)?;
     if let Some((location, route)) = &statistics {
         reader.set_self_metrics_targets(location, route);
     }
     reader.translate_listeners(&file_start, &listen_statements);
-    Ok(vec![reader.relay])
+    Ok(reader.relay)
 }
 
 /// Removes the actions that no metric reaches, and the final actions that have no effect.
@@ -165,7 +156,7 @@ impl CRelayAction<'_> {
     fn has_no_output(&self) -> bool {
         match self {
             Self::Match(route) => route.clusters.is_empty(),
-            Self::Aggregate(_) => false,
+            Self::Aggregate(..) => false,
             Self::Rewrite(..) => true,
         }
     }
@@ -235,7 +226,7 @@ impl<'s> CRelayConfigReader<'s> {
         &mut self,
         file_start: &RelayConfigLocation,
         actions: &[(&RelayConfigLocation, CRelayAction<'s>)],
-    ) {
+    ) -> Result<(), String> {
         self.relay
             .add_rename_step(self.draft, file_start, "clean: \"**\"".to_owned());
         self.draft.note_for_review(
@@ -261,9 +252,44 @@ impl<'s> CRelayConfigReader<'s> {
                         self.relay.add_rename_step(self.draft, location, rule);
                     }
                 }
-                CRelayAction::Aggregate(_) => {}
+                CRelayAction::Aggregate(words, route) => {
+                    if let Some(tag_source) = tag_source {
+                        added_tags::note_aggregated_tag(self.draft, location, tag_source);
+                    }
+                    self.add_aggregate_steps(location, words, &route.clusters)?;
+                }
             }
         }
+        Ok(())
+    }
+
+    fn add_aggregate_steps(
+        &mut self,
+        location: &RelayConfigLocation,
+        words: &[&str],
+        clusters: &[CRelayCluster<'s>],
+    ) -> Result<(), String> {
+        let Some(statement) = CRelayAggregate::parse(words) else {
+            return Err(format!(
+                "{location}: expected `aggregate EXPRESSION every N seconds expire after N seconds compute \
+                 FUNCTION write to NAME`"
+            ));
+        };
+
+        let mut targets = Vec::new();
+        for cluster in clusters {
+            targets.extend(self.translate_cluster(cluster, None));
+        }
+        let route = if statement.has_send_clause {
+            ResultRoute::Targets(targets)
+        } else {
+            ResultRoute::AllSteps
+        };
+
+        for aggregate in statement.translate(self.draft, location, &route) {
+            self.relay.add_aggregate_step(self.draft, aggregate);
+        }
+        Ok(())
     }
 
     /// Translates a `match`. `tag_source` is the first earlier `rewrite` that adds a tag.
@@ -423,54 +449,6 @@ impl<'s> CRelayConfigReader<'s> {
         self.relay.self_metrics_targets = targets;
     }
 
-    /// Places agents behind a relay that aggregates. The relay keeps all its statements, because any of them may feed
-    /// an `aggregate` or process its output; only its clusters change. A line does not identify its cluster, so each
-    /// cluster gets its own agent.
-    fn build_relays_behind_aggregator(
-        &mut self,
-        location: &RelayConfigLocation,
-        actions: &[(&RelayConfigLocation, CRelayAction<'s>)],
-    ) -> Vec<ParsedRelayConfig> {
-        let mut replaceable_clusters = Vec::new();
-        for CRelayClusterUse { cluster, hashes_other_name } in used_clusters(actions) {
-            if hashes_other_name || cluster.unsupported_output_keyword().is_some() {
-                self.draft.note_for_review(
-                    cluster.location,
-                    "this cluster cannot be replaced by an agent behind the relay; leave it unchanged",
-                );
-            } else {
-                replaceable_clusters.push(cluster);
-            }
-        }
-        self.draft.note_untranslated(
-            location,
-            "Packetboat does not aggregate, so the relay stays in front of the agent; change only the \
-             clusters listed in the other notes",
-        );
-
-        // Translate all clusters first, so that no agent gets the port of a local destination.
-        let mut cluster_targets = Vec::new();
-        for cluster in replaceable_clusters {
-            let targets = self.translate_cluster(&cluster, None);
-            if !targets.is_empty() {
-                cluster_targets.push((cluster, targets));
-            }
-        }
-
-        let mut relays = Vec::new();
-        for (cluster, targets) in cluster_targets {
-            let (mut relay, address) =
-                ParsedRelayConfig::with_reserved_loopback_port(self.draft, cluster.location, "graphite");
-            self.draft.note_for_review(
-                cluster.location,
-                format!("replace this statement with `cluster \"{}\" forward {address};`", cluster.name),
-            );
-            relay.add_catch_all_step(cluster.location, targets);
-            relays.push(ParsedRelayConfig { instance: cluster.name.to_owned(), ..relay });
-        }
-        relays
-    }
-
     fn translate_listeners(
         &mut self,
         file_start: &RelayConfigLocation,
@@ -549,34 +527,6 @@ impl<'s> CRelayConfigReader<'s> {
     }
 }
 
-/// A cluster that a route sends to.
-struct CRelayClusterUse<'s> {
-    cluster: CRelayCluster<'s>,
-    /// Whether the cluster is a ring that a route selects with `route using`.
-    hashes_other_name: bool,
-}
-
-/// Returns each cluster that `actions` send to, sorted by location.
-fn used_clusters<'s>(actions: &[(&RelayConfigLocation, CRelayAction<'s>)]) -> Vec<CRelayClusterUse<'s>> {
-    let mut uses = Vec::new();
-    for (_, action) in actions {
-        let (CRelayAction::Match(route) | CRelayAction::Aggregate(route)) = action else {
-            continue;
-        };
-        for &cluster in &route.clusters {
-            uses.push(CRelayClusterUse {
-                cluster,
-                hashes_other_name: route.route_using.is_some() && cluster.is_ring(),
-            });
-        }
-    }
-
-    // A use that hashes another name sorts first, so that it survives deduplication.
-    uses.sort_by_key(|usage| (usage.cluster.location, usage.cluster.name, !usage.hashes_other_name));
-    uses.dedup_by_key(|usage| usage.cluster.name);
-    uses
-}
-
 /// Returns the `tls` keys for the `words` of a listener, or `None` if it does not use TLS.
 fn listener_tls_to_yaml(
     draft: &mut RelayConversionDraft,
@@ -606,83 +556,4 @@ fn absolute_path(word: &str) -> String {
         .unwrap_or_default()
         .display()
         .to_string()
-}
-
-/// Translates `\1`, `\g{1}`, `\_1`, `\^1` and `\.1` as `router_rewrite_metric` interprets them. A backreference that
-/// directly follows another inherits its modifiers and cannot have its own. An unknown group expands to nothing.
-fn translate_replacement(text: &str, expression: &TranslatedRegex) -> String {
-    let mut template = String::new();
-    let mut open_reference: Option<Backreference> = None;
-
-    // The added line break ends a backreference at the end of the text.
-    for char in text.chars().chain(['\n']) {
-        if let Some(reference) = &mut open_reference {
-            if reference.try_consume(char) {
-                continue;
-            }
-            reference.write_to(&mut template, expression);
-
-            // Another backreference follows, and inherits the modifiers.
-            if char == '\\' {
-                if reference.group.is_some() {
-                    reference.group = Some(0);
-                }
-                continue;
-            }
-
-            let is_closing_brace = char == '}' && reference.has_g_prefix;
-            open_reference = None;
-            if is_closing_brace {
-                continue;
-            }
-        }
-
-        match char {
-            '\\' => open_reference = Some(Backreference::default()),
-            '$' => template += "$$",
-            '\n' => {}
-            _ => template.push(char),
-        }
-    }
-    template
-}
-
-/// A partly parsed backreference. The modifiers are in topology syntax, and empty if they are not set.
-#[derive(Default)]
-struct Backreference {
-    case_modifier: &'static str,
-    dots_modifier: &'static str,
-    /// The group number. `None` until the first digit.
-    group: Option<usize>,
-    has_g_prefix: bool,
-}
-
-impl Backreference {
-    /// Consumes `char` if it continues the backreference.
-    fn try_consume(&mut self, char: char) -> bool {
-        let group = self.group.unwrap_or(0);
-        if let Some(digit) = char.to_digit(10) {
-            self.group = Some(group.saturating_mul(10).saturating_add(digit as usize));
-            return true;
-        }
-
-        let is_empty = self.group.is_none() && self.case_modifier.is_empty() && self.dots_modifier.is_empty();
-        match char {
-            '_' if is_empty => self.case_modifier = ":lower",
-            '^' if is_empty => self.case_modifier = ":upper",
-            '.' if self.group.is_none() => self.dots_modifier = ":nodots",
-            'g' if group == 0 => self.has_g_prefix = true,
-            '{' if group == 0 && self.has_g_prefix => {}
-            _ => return false,
-        }
-        true
-    }
-
-    /// Appends the backreference in topology syntax, if `expression` has its group.
-    fn write_to(&self, template: &mut String, expression: &TranslatedRegex) {
-        let group = self.group.unwrap_or(0);
-        if group > 0 && expression.group_index(&group.to_string()).is_some() {
-            *template += &format!("${{{group}{}{}}}", self.case_modifier, self.dots_modifier);
-        }
-    }
 }

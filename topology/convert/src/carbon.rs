@@ -1,5 +1,6 @@
-//! Parses the relay sections of carbon.conf, and relay-rules.conf, blacklist.conf and whitelist.conf next to it.
+//! Parses the relay and aggregator sections of carbon.conf, and the rule files next to it.
 
+mod aggregator;
 mod sections;
 
 use std::collections::HashSet;
@@ -75,29 +76,13 @@ pub(super) fn read_carbon_config(
         replaced_relays.retain(|relay| !reader.note_if_left_unconverted(relay, &aggregators));
     }
 
-    // An aggregator that writes to a replaced relay already has an agent behind it.
-    aggregators.retain(|aggregator| {
-        !replaced_relays
-            .iter()
-            .any(|relay| sends_to_local_daemon(aggregator, relay))
-    });
-    let replaces_all_relays = !all_relays.is_empty() && replaced_relays.len() == all_relays.len();
-    if replaces_all_relays {
-        for aggregator in aggregators.drain(..) {
-            reader.draft.note_for_review(
-                &aggregator.location,
-                "this aggregator does not write to the relay, so it is left unchanged",
-            );
-        }
-    }
-
     let mut relays = Vec::new();
     let is_only_relay = all_relays.len() == 1;
     for section in &replaced_relays {
         relays.push(reader.translate_relay(section, is_only_relay)?);
     }
-    for group in aggregators.chunk_by(|one, other| one.get("DESTINATIONS") == other.get("DESTINATIONS")) {
-        relays.push(reader.build_relay_behind_aggregators(group));
+    for section in &aggregators {
+        relays.push(reader.translate_aggregator(section)?);
     }
     Ok(relays)
 }
@@ -219,29 +204,6 @@ impl CarbonConfigReader<'_> {
         sends_to_aggregator
     }
 
-    /// Places an agent behind aggregators that share their destinations. Aggregators always use consistent hashing.
-    fn build_relay_behind_aggregators(&mut self, group: &[IniSection]) -> ParsedRelayConfig {
-        let first = &group[0];
-        let targets = self.translate_ring(first);
-        let key = if sends_plaintext(first) { "graphite" } else { "pickle" };
-        let (mut relay, address) =
-            ParsedRelayConfig::with_reserved_loopback_port(self.draft, &first.location, key);
-
-        for IniSection { location, name, .. } in group {
-            self.draft.note_untranslated(
-                location,
-                format!(
-                    "Packetboat does not aggregate, so the aggregator stays in front of the agent; in \
-                     [{}], set `DESTINATIONS = {address}` and `REPLICATION_FACTOR = 1`",
-                    escape_for_message(name)
-                ),
-            );
-        }
-
-        relay.add_catch_all_step(&first.location, targets);
-        ParsedRelayConfig { instance: first.name.clone(), ..relay }
-    }
-
     /// Translates a rules file that has no carbon.conf with a relay next to it.
     fn translate_standalone_rules(&mut self) -> Result<ParsedRelayConfig, String> {
         let mut relay = ParsedRelayConfig::default();
@@ -290,20 +252,7 @@ impl CarbonConfigReader<'_> {
             ..ParsedRelayConfig::default()
         };
 
-        let mut receivers = vec![("graphite", "LINE"), ("pickle", "PICKLE")];
-        if settings.is_enabled("ENABLE_UDP_LISTENER") {
-            receivers.push(("udp", "UDP"));
-        }
-        for (key, kind) in receivers {
-            let (port, location) = settings.receiver_port(kind);
-            let interface = settings.value_or(&format!("{kind}_RECEIVER_INTERFACE"), "");
-            relay.add_listener(self.draft, location, key, interface, port);
-        }
-
-        self.note_unsupported_settings(settings);
-        if settings.is_enabled("USE_WHITELIST") {
-            self.add_filter_list_drop_steps(&mut relay)?;
-        }
+        self.translate_receivers(&mut relay, settings)?;
         if settings.is_enabled("TAG_RELAY_NORMALIZED") {
             relay.add_rename_step(self.draft, &settings.location, "sort_tags: \"**\"".to_owned());
         }
@@ -336,6 +285,63 @@ impl CarbonConfigReader<'_> {
                 ),
             ),
         }
+        Ok(relay)
+    }
+
+    /// Translates the listeners and filter lists, which all daemons have.
+    fn translate_receivers(
+        &mut self,
+        relay: &mut ParsedRelayConfig,
+        settings: &IniSection,
+    ) -> Result<(), String> {
+        let mut receivers = vec![("graphite", "LINE"), ("pickle", "PICKLE")];
+        if settings.is_enabled("ENABLE_UDP_LISTENER") {
+            receivers.push(("udp", "UDP"));
+        }
+        for (key, kind) in receivers {
+            let (port, location) = settings.receiver_port(kind);
+            let interface = settings.value_or(&format!("{kind}_RECEIVER_INTERFACE"), "");
+            relay.add_listener(self.draft, location, key, interface, port);
+        }
+
+        self.note_unsupported_settings(settings);
+        if settings.is_enabled("USE_WHITELIST") {
+            self.add_filter_list_drop_steps(relay)?;
+        }
+        Ok(())
+    }
+
+    fn translate_aggregator(&mut self, settings: &IniSection) -> Result<ParsedRelayConfig, String> {
+        let mut relay = ParsedRelayConfig {
+            instance: settings.name.clone(),
+            ..ParsedRelayConfig::default()
+        };
+        self.translate_receivers(&mut relay, settings)?;
+
+        let rewrite_file = self
+            .file
+            .with_file_name(settings.value_or("REWRITE_RULES", "rewrite-rules.conf"));
+        let rewrite_text = self.read_optional_file(&rewrite_file)?.unwrap_or_default();
+        let rules_file = self
+            .file
+            .with_file_name(settings.value_or("AGGREGATION_RULES", "aggregation-rules.conf"));
+        let rules_text = self.read_optional_file(&rules_file)?;
+        if rules_text.is_none() {
+            self.draft.note_routing_difference(
+                &settings.location,
+                format!(
+                    "{} is missing, so nothing is aggregated; copy it there and convert again",
+                    rules_file.display()
+                ),
+            );
+        }
+
+        let rules = aggregator::significant_lines(&rules_file, rules_text.as_deref().unwrap_or_default());
+        let rewrites = aggregator::significant_lines(&rewrite_file, &rewrite_text);
+        aggregator::add_aggregator_steps(self.draft, &mut relay, settings, &rules, &rewrites)?;
+
+        // An aggregator always uses consistent hashing.
+        relay.add_catch_all_step(&settings.location, self.translate_ring(settings));
         Ok(relay)
     }
 

@@ -1,6 +1,6 @@
 //! Conditions that select the metric names to which a step applies.
 
-use regex_syntax::hir::{Dot, Hir, HirKind, Look};
+use regex_syntax::hir::{Class, Dot, Hir, HirKind, Look};
 
 use super::format_yaml_list;
 
@@ -9,11 +9,23 @@ pub(super) const MATCH_ALL: &str = "**";
 const MAX_ALTERNATIVES: usize = 4096;
 
 /// A topology pattern, with the lower-case literal prefix and suffix shared by all names that match it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Eq)]
 pub(super) struct NameConditionPattern {
     text: String,
     prefix: Vec<u8>,
     suffix: Vec<u8>,
+    /// Whether any text may precede a match.
+    has_open_start: bool,
+    /// Whether any text may follow a match.
+    has_open_end: bool,
+    /// The first segments of every name, in lower case. A segment with a wildcard is `None`.
+    leading_segments: Vec<Option<Vec<u8>>>,
+}
+
+impl PartialEq for NameConditionPattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
 }
 
 impl AsRef<str> for NameConditionPattern {
@@ -86,10 +98,18 @@ impl NameConditionPattern {
 
         let prefix = if is_start_anchored { first_literal } else { "" };
         let suffix = if is_end_anchored { last_literal } else { "" };
+        let has_assertions = body.iter().any(|part| !part.properties().look_set().is_empty());
         Self {
             text,
             prefix: prefix.to_ascii_lowercase().into(),
             suffix: suffix.to_ascii_lowercase().into(),
+            has_open_start: !is_start_anchored && !has_assertions,
+            has_open_end: !is_end_anchored && !has_assertions,
+            leading_segments: if is_start_anchored {
+                leading_segments(body)
+            } else {
+                Vec::new()
+            },
         }
     }
 
@@ -99,6 +119,21 @@ impl NameConditionPattern {
             text: format!("{prefix}{MATCH_ALL}"),
             prefix: prefix.into(),
             suffix: Vec::new(),
+            has_open_start: prefix.is_empty(),
+            has_open_end: true,
+            leading_segments: Vec::new(),
+        }
+    }
+
+    /// Returns the pattern for all names without tags.
+    pub(super) fn untagged() -> Self {
+        Self {
+            text: format_regex_pattern("^[^;]*$", true),
+            prefix: Vec::new(),
+            suffix: Vec::new(),
+            has_open_start: false,
+            has_open_end: false,
+            leading_segments: Vec::new(),
         }
     }
 
@@ -108,10 +143,21 @@ impl NameConditionPattern {
     }
 
     /// Whether a name may match both patterns. False positives are possible, false negatives are not.
-    fn may_overlap(&self, other: &Self) -> bool {
+    pub(super) fn may_overlap(&self, other: &Self) -> bool {
         let prefixes_agree = self.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&self.prefix);
         let suffixes_agree = self.suffix.ends_with(&other.suffix) || other.suffix.ends_with(&self.suffix);
         prefixes_agree && suffixes_agree
+    }
+
+    /// Whether the patterns require different text in the same segment.
+    pub(super) fn has_conflicting_segment(&self, other: &Self) -> bool {
+        let mut pairs = self.leading_segments.iter().zip(&other.leading_segments);
+        pairs.any(|pair| matches!(pair, (Some(ours), Some(theirs)) if ours != theirs))
+    }
+
+    /// Whether a name can consist of a match of one pattern, followed by a match of the other.
+    pub(super) fn can_concatenate(&self, other: &Self) -> bool {
+        (self.has_open_end && other.has_open_start) || (other.has_open_end && self.has_open_start)
     }
 
     /// Whether this pattern matches every name that `other` matches. False negatives are possible, false positives are
@@ -155,6 +201,41 @@ fn flatten_concatenation<'t>(tree: &'t Hir, parts: &mut Vec<&'t Hir>) {
             }
         }
         _ => parts.push(tree),
+    }
+}
+
+/// Returns the complete segments before the first wildcard that may match a dot.
+fn leading_segments(parts: &[&Hir]) -> Vec<Option<Vec<u8>>> {
+    let mut segments = Vec::new();
+    let mut current_segment = Some(Vec::new());
+    for part in parts {
+        let literal = ascii_literal(Some(part));
+        if literal.is_empty() {
+            if may_match_dot(part) {
+                break;
+            }
+            current_segment = None;
+        }
+
+        for byte in literal.bytes() {
+            if byte == b'.' {
+                segments.push(current_segment.replace(Vec::new()));
+            } else if let Some(text) = &mut current_segment {
+                text.push(byte.to_ascii_lowercase());
+            }
+        }
+    }
+    segments
+}
+
+fn may_match_dot(tree: &Hir) -> bool {
+    match tree.kind() {
+        HirKind::Literal(literal) => literal.0.contains(&b'.'),
+        HirKind::Class(Class::Unicode(class)) => {
+            class.iter().any(|range| (range.start()..=range.end()).contains(&'.'))
+        }
+        HirKind::Class(Class::Bytes(_)) => true,
+        kind => kind.subs().iter().any(may_match_dot),
     }
 }
 

@@ -30,6 +30,7 @@ pub(super) enum RegexDialect {
 }
 
 /// A valid expression in the syntax of a topology.
+#[derive(Debug, Clone, PartialEq)]
 pub(super) struct TranslatedRegex {
     pub(super) text: String,
     pub(super) tree: Hir,

@@ -2,15 +2,19 @@
 //!
 //! One parser per relay (`c_relay`, `carbon`, `ng`) builds the intermediate model in `relay`: the listeners, and the
 //! steps applied to each metric. A step has a `condition`, translated by `expression`, and sends to a `target`.
+//! `aggregation` separates the aggregates from the other steps, using `name_template` to predict their output names.
 //! `routing` turns the steps into rules and links, and `agents` generates the file. Each stage adds a
 //! [`RelayConversionNote`] wherever the topology behaves differently from the relay. `verify` compares the two on a
 //! list of metric names.
 
 mod agents;
+mod aggregate;
+mod aggregation;
 mod c_relay;
 mod carbon;
 mod condition;
 mod expression;
+mod name_template;
 mod ng;
 mod relay;
 mod routing;
@@ -148,12 +152,13 @@ pub fn convert_relay_config(
         );
     }
 
+    let agents_yaml = agents::format_agents(&mut draft, &agents, options);
     draft.notes.sort();
     draft.notes.dedup();
 
     let mut topology = None;
     if !agents.is_empty() {
-        let yaml = agents::format_topology(&agents, relay_name, &draft.notes, options);
+        let yaml = agents::format_header(relay_name, &draft.notes, options) + &agents_yaml;
         validate_topology(file, &yaml)?;
         topology = Some(yaml);
     }
@@ -190,13 +195,13 @@ fn detect_and_parse_relays(
     };
 
     if first_word.is_some_and(|word| c_relay::STATEMENT_KEYWORDS.contains(&word)) {
-        Ok(("carbon-c-relay", c_relay::read_c_relay_config(draft, file, text, host)?))
+        Ok(("carbon-c-relay", vec![c_relay::read_c_relay_config(draft, file, text, host)?]))
     } else if any_line_starts_with(&["[[route]]", "[init]", "listen_addr", "pickle_addr"]) {
         Ok(("carbon-relay-ng", vec![ng::read_ng_config(draft, file, text, host)?]))
     } else if any_line_starts_with(&["[relay]", "[relay:", "destinations"]) {
         Ok(("carbon-relay", carbon::read_carbon_config(draft, file, text, host)?))
     } else {
-        let fix = "pass a carbon.conf with [relay], a relay-rules.conf, or a carbon-c-relay or \
+        let fix = "pass a carbon.conf with [relay] or [aggregator], a relay-rules.conf, or a carbon-c-relay or \
             carbon-relay-ng configuration";
         Err(format!("{} is not a relay configuration; {fix}", file.display()))
     }

@@ -1,5 +1,7 @@
 //! Parses carbon-relay-ng configurations. The relay drops, renames, aggregates and routes, in that order.
 
+mod aggregation;
+mod regex;
 mod table;
 
 use std::path::Path;
@@ -8,10 +10,11 @@ use regex_syntax::escape;
 use topology::names::escape_for_message;
 
 use super::condition::{NameCondition, format_regex_pattern, subtract_condition};
-use super::expression::{RegexDialect, TranslatedRegex};
+use super::expression::RegexDialect;
 use super::relay::ParsedRelayConfig;
 use super::target::{RelayDestinationParts, split_destination};
 use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment, quote_yaml};
+use regex::{split_variable, translate_regex_condition, translate_replacement};
 use table::{NgRoutingTable, NgTableEntry};
 
 const CONDITION_KEYS: [&str; 6] = ["prefix", "sub", "regex", "notprefix", "notsub", "notregex"];
@@ -29,9 +32,6 @@ pub(super) fn read_ng_config(
 ) -> Result<ParsedRelayConfig, String> {
     let text = expand_host_variable(draft, file, text, host);
     let table = NgRoutingTable::parse(draft, file, &text)?;
-    if let Some(location) = table.aggregations.first() {
-        return Ok(build_relay_behind_aggregator(draft, location, &table));
-    }
 
     let mut relay = ParsedRelayConfig::default();
     add_listeners_and_setting_notes(draft, &mut relay, &table, file);
@@ -55,7 +55,14 @@ pub(super) fn read_ng_config(
         }
     }
 
+    for entry in &table.aggregations {
+        if let Some(aggregate) = aggregation::translate_aggregation(draft, entry) {
+            relay.add_aggregate_step(draft, aggregate);
+        }
+    }
+
     for entry in &table.routes {
+        aggregation::note_end_anchor_for_results(draft, &relay, entry);
         add_route_steps(draft, &mut relay, entry);
     }
     Ok(relay)
@@ -97,66 +104,6 @@ fn expand_host_variable(
         }
     }
     result
-}
-
-/// Splits the text after a `$` into a variable name and the remainder.
-fn split_variable(text: &str) -> (&str, &str) {
-    if let Some(after_brace) = text.strip_prefix('{')
-        && let Some((name, rest)) = after_brace.split_once('}')
-    {
-        return (name, rest);
-    }
-
-    let end = text
-        .find(|char: char| !char.is_alphanumeric() && char != '_')
-        .unwrap_or(text.len());
-    text.split_at(end)
-}
-
-/// Places an agent behind a relay that aggregates. The agent replaces only routing, which is the relay's last stage.
-fn build_relay_behind_aggregator(
-    draft: &mut RelayConversionDraft,
-    location: &RelayConfigLocation,
-    table: &NgRoutingTable,
-) -> ParsedRelayConfig {
-    let mut routing_stage = ParsedRelayConfig::default();
-    let mut route_keys = Vec::new();
-    for entry in table
-        .routes
-        .iter()
-        .filter(|entry| SUPPORTED_ROUTE_TYPES.contains(&entry.get("type")))
-    {
-        add_route_steps(draft, &mut routing_stage, entry);
-        route_keys.push(format!("`{}`", escape_for_message(entry.get("key"))));
-    }
-
-    // The relay stays, and keeps its ports.
-    for (_, value) in table.settings.values() {
-        let port = split_destination(value).port;
-        if let Ok(port) = port.parse() {
-            draft.used_ports.push(port);
-        }
-    }
-    let (relay, address) = ParsedRelayConfig::with_reserved_loopback_port(draft, location, "graphite");
-
-    let mut destinations = table.routes.iter().flat_map(|route| &route.destinations);
-    let uses_spool = destinations.any(|destination| destination.get("spool") == "true");
-    let spool = if uses_spool { " spool=true" } else { "" };
-    let fix = if route_keys.is_empty() {
-        "it has no route to Graphite, so leave it unchanged".to_owned()
-    } else {
-        format!(
-            "remove the routes {}, and add a [[route]] with `key = 'packetboat'`, `type = 'sendAllMatch'` \
-             and `destinations = ['{address}{spool}']`",
-            route_keys.join(", ")
-        )
-    };
-    draft.note_untranslated(
-        location,
-        format!("Packetboat does not aggregate, so the relay stays in front of the agent; {fix}"),
-    );
-
-    ParsedRelayConfig { steps: routing_stage.steps, ..relay }
 }
 
 fn add_listeners_and_setting_notes(
@@ -244,57 +191,6 @@ fn intersect_alternatives(alternatives: &[NameCondition], others: &[NameConditio
     intersection
 }
 
-/// Returns the condition for a `regex`, excluding names that do not begin with its [`required_prefix`].
-fn translate_regex_condition(
-    draft: &mut RelayConversionDraft,
-    location: &RelayConfigLocation,
-    source: &str,
-) -> Option<NameCondition> {
-    let mut condition = NameCondition::from(draft.translate_pattern(location, source, RegexDialect::Go)?);
-    let prefix = required_prefix(source);
-    if prefix.is_empty()
-        || condition
-            .required
-            .iter()
-            .any(|pattern| pattern.requires_prefix(&prefix))
-    {
-        return Some(condition);
-    }
-
-    draft.note_for_review(
-        location,
-        format!(
-            "the relay applies `{}` only to names that begin with `{prefix}`; the topology does the same",
-            escape_for_message(source)
-        ),
-    );
-
-    // Exclude each name that deviates from the prefix or ends within it.
-    let mismatches: Vec<_> = prefix
-        .char_indices()
-        .map(|(offset, char)| format!("^{}([^{char}]|$)", escape(&prefix[..offset])))
-        .collect();
-    condition
-        .excluded
-        .push(draft.translate_pattern(location, &mismatches.join("|"), RegexDialect::Go)?);
-    Some(condition)
-}
-
-/// Returns the literal prefix after a leading `^`. The relay requires it of every name, even if `?` or `|` follows.
-fn required_prefix(expression: &str) -> String {
-    let is_literal = |char: char| char.is_ascii_alphanumeric() || "_-".contains(char);
-
-    let mut literals = Vec::new();
-    for segment in expression.strip_prefix('^').unwrap_or_default().split("\\.") {
-        let literal = segment.split(|char| !is_literal(char)).next().unwrap_or_default();
-        literals.push(literal);
-        if literal != segment {
-            break;
-        }
-    }
-    literals.join(".")
-}
-
 /// Returns the rule keys for a rewriter. Text between slashes is a regex.
 fn rewriter_to_rule_yaml(draft: &mut RelayConversionDraft, rewriter: &NgTableEntry) -> Option<String> {
     let location = &rewriter.location;
@@ -345,38 +241,6 @@ fn rewriter_regex(value: &str) -> String {
 
 fn strip_slashes(value: &str) -> Option<&str> {
     value.strip_prefix('/')?.strip_suffix('/')
-}
-
-/// Translates the group references in `text` as Go's `Regexp.Expand` interprets them.
-fn translate_replacement(
-    draft: &mut RelayConversionDraft,
-    location: &RelayConfigLocation,
-    mut text: &str,
-    expression: &TranslatedRegex,
-) -> String {
-    let mut template = String::new();
-    while let Some((literal, after_dollar)) = text.split_once('$') {
-        let (name, rest) = match after_dollar.strip_prefix('$') {
-            Some(rest) => ("", rest),
-            None => split_variable(after_dollar),
-        };
-        text = rest;
-
-        template += literal;
-        match expression.group_index(name) {
-            Some(_) => template += &format!("${{{name}}}"),
-            None if name.is_empty() => template += "$$",
-            None => draft.note_untranslated(
-                location,
-                format!(
-                    "the unknown group `{}` expands to nothing in both the relay and the topology; if the \
-                     names in Graphite differ, write a group as `${{{{1}}}}`, and convert again",
-                    escape_for_message(name)
-                ),
-            ),
-        }
-    }
-    template + text
 }
 
 /// Translates a route. Each route receives all metrics that match its conditions, regardless of other routes.

@@ -4,15 +4,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::rc::Rc;
 
-use topology::model::Rule;
+use topology::model::{Aggregate, Rule, RuleAction};
 use topology::names::escape_for_message;
 
+use super::aggregate::{InputHandling, RelayAggregate, ResultRoute};
 use super::condition::NameCondition;
+use super::name_template::NameTemplate;
 use super::target::RelayTarget;
 use super::{RelayConfigLocation, RelayConversionDraft};
-
-/// The first port tried for an agent behind an aggregator. It is far from all default Graphite ports.
-const PORT_BEHIND_AGGREGATOR: u16 = 12003;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct ParsedRelayConfig {
@@ -55,8 +54,10 @@ impl RelayListener {
     }
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) enum RelayRoutingStep {
+    /// An aggregate, and its parsed form for `--verify`.
+    Aggregate(Rc<RelayAggregate>, Rc<Aggregate>),
     /// A rule that renames metrics for later steps, as YAML keys and in parsed form.
     Rename(RelayConfigLocation, String, Vec<Rule>),
     /// Sends matching metrics to `targets`. If the step `stops`, later steps do not see those metrics, and it has at
@@ -70,10 +71,79 @@ pub(super) enum RelayRoutingStep {
 }
 
 impl RelayRoutingStep {
+    /// Returns a step that sends the matching metrics to `targets`, which may be empty, and stops them.
+    pub(super) fn final_send(condition: NameCondition, targets: Vec<Rc<RelayTarget>>) -> Self {
+        Self::Send {
+            location: RelayConfigLocation::default(),
+            condition,
+            targets,
+            stops: true,
+        }
+    }
+
+    pub(super) fn location(&self) -> &RelayConfigLocation {
+        match self {
+            Self::Aggregate(aggregate, _) => &aggregate.location,
+            Self::Rename(location, ..) | Self::Send { location, .. } => location,
+        }
+    }
+
+    /// Returns the targets that it sends metrics or results to.
     pub(super) fn targets(&self) -> &[Rc<RelayTarget>] {
         match self {
             Self::Send { targets, .. } => targets,
+            Self::Aggregate(aggregate, _) => match &aggregate.route {
+                ResultRoute::Targets(targets) => targets,
+                ResultRoute::Routes | ResultRoute::AllSteps => &[],
+            },
             Self::Rename(..) => &[],
+        }
+    }
+
+    pub(super) fn aggregate(&self) -> Option<&RelayAggregate> {
+        match self {
+            Self::Aggregate(aggregate, _) => Some(aggregate),
+            _ => None,
+        }
+    }
+
+    /// Returns the rules of a rename step.
+    pub(super) fn rules(&self) -> &[Rule] {
+        match self {
+            Self::Rename(_, _, rules) => rules,
+            _ => &[],
+        }
+    }
+
+    pub(super) fn is_clean_rule(&self) -> bool {
+        matches!(self.rules(), [Rule { action: RuleAction::Clean(_), .. }])
+    }
+
+    /// Returns the template of a carbon-c-relay `rewrite`.
+    pub(super) fn rewrite_template(&self) -> Option<NameTemplate> {
+        NameTemplate::from_rule(self.rules().first()?)
+    }
+
+    pub(super) fn applies_to_results(&self, route: &ResultRoute) -> bool {
+        match route {
+            ResultRoute::AllSteps => true,
+            ResultRoute::Targets(_) => self.is_clean_rule(),
+            // Carbon sorts tags as part of routing.
+            ResultRoute::Routes => {
+                !self.targets().is_empty()
+                    || matches!(self.rules(), [Rule { action: RuleAction::SortTags, .. }])
+            }
+        }
+    }
+
+    /// Returns the names that no later step sees.
+    pub(super) fn stop_condition(&self) -> Option<&NameCondition> {
+        match self {
+            Self::Send { condition, stops: true, .. } => Some(condition),
+            Self::Aggregate(aggregate, _) if aggregate.input_handling == InputHandling::Stop => {
+                Some(&aggregate.condition)
+            }
+            _ => None,
         }
     }
 
@@ -84,22 +154,40 @@ impl RelayRoutingStep {
 }
 
 impl ParsedRelayConfig {
-    /// Reserves a free loopback port in `draft`, and returns a model that listens there, together with that address.
-    ///
-    /// Packetboat does not aggregate, so a relay that does must keep running. The agent goes between it and Graphite,
-    /// and the operator points the relay at the returned address. `key` selects the protocol, such as `pickle`. The
-    /// model has no steps yet.
-    pub(super) fn with_reserved_loopback_port(
-        draft: &mut RelayConversionDraft,
-        location: &RelayConfigLocation,
-        key: &'static str,
-    ) -> (Self, String) {
-        let address = format!("127.0.0.1:{}", draft.reserve_free_port(PORT_BEHIND_AGGREGATOR));
-        let relay = Self {
-            listeners: vec![RelayListener::new(location, key, &address)],
-            ..Self::default()
-        };
-        (relay, address)
+    pub(super) fn aggregates(&self) -> impl Iterator<Item = &RelayAggregate> {
+        self.steps.iter().filter_map(RelayRoutingStep::aggregate)
+    }
+
+    /// Returns the rule with which it sanitizes names, if it does.
+    pub(super) fn clean_rules(&self) -> &[Rule] {
+        self.steps
+            .iter()
+            .find(|step| step.is_clean_rule())
+            .map_or(&[], RelayRoutingStep::rules)
+    }
+
+    /// Returns the steps that the results of `aggregate` pass through, other than aggregates.
+    pub(super) fn result_steps(&self, aggregate: &RelayAggregate) -> Vec<RelayRoutingStep> {
+        let mut steps: Vec<_> = self
+            .steps
+            .iter()
+            .filter(|step| step.applies_to_results(&aggregate.route) && step.aggregate().is_none())
+            .cloned()
+            .collect();
+        if let ResultRoute::Targets(targets) = &aggregate.route {
+            steps.push(RelayRoutingStep::final_send(NameCondition::default(), targets.clone()));
+        }
+        steps
+    }
+
+    /// Appends an aggregate, unless it is invalid or no metric would reach it.
+    pub(super) fn add_aggregate_step(&mut self, draft: &mut RelayConversionDraft, aggregate: RelayAggregate) {
+        if !self.ends_with_catch_all()
+            && let Some(parsed) = aggregate.parse(draft)
+        {
+            self.steps
+                .push(RelayRoutingStep::Aggregate(aggregate.into(), parsed.into()));
+        }
     }
 
     /// Whether no metric would reach a further step.

@@ -6,10 +6,11 @@
 
 use std::collections::HashSet;
 
+use super::aggregation::{AgentStages, PrefixedResultRoute};
 use super::condition::{NameCondition, NameConditionPattern};
 use super::relay::{ParsedRelayConfig, RelayRoutingStep};
 use super::target::RelayTarget;
-use super::{RelayConfigLocation, format_yaml_list, quote_yaml};
+use super::{format_yaml_list, quote_yaml};
 
 /// The name prefix of an agent's self-metrics.
 const SELF_METRICS_PREFIX: &str = "carbon.packetboat.";
@@ -64,20 +65,15 @@ struct RelayStepsForLink<'r> {
     is_reusable: bool,
 }
 
-/// Generates the `rules` and `forward` keys.
-pub(super) fn format_rules_and_links(relay: &ParsedRelayConfig) -> String {
-    let agent_step_count = relay
-        .steps
-        .iter()
-        .take_while(|step| step.targets().is_empty())
-        .count();
-    let (agent_steps, link_steps) = relay.steps.split_at(agent_step_count);
-    let agent_rules: Vec<_> = agent_steps
+/// Generates the `rules`, `aggregates` and `forward` keys.
+pub(super) fn format_rules_and_links(relay: &ParsedRelayConfig, stages: &AgentStages) -> String {
+    let agent_rules: Vec<_> = stages
+        .agent_steps
         .iter()
         .filter_map(|step| rule_for_step(step, false))
         .collect();
 
-    let mut link_steps = link_steps.to_vec();
+    let mut link_steps = stages.link_steps.clone();
     if let Some(step) = agent_self_metrics_step(relay, &link_steps) {
         link_steps.insert(0, step);
     }
@@ -88,7 +84,9 @@ pub(super) fn format_rules_and_links(relay: &ParsedRelayConfig) -> String {
         planned_links = build_links(&link_steps, RelayConversionTradeoff::FewRules);
     }
 
-    let mut text = format_rules(&agent_rules, "    ") + "    forward:\n";
+    add_result_links(&mut planned_links, &stages.result_routes);
+
+    let mut text = format_rules(&agent_rules, "    ") + &stages.format_aggregates() + "    forward:\n";
     let mut used_names = HashSet::from(["subscribers".to_owned()]);
     for GeneratedLink { target, matches, is_copy, rules } in planned_links {
         let name = reserve_unique_name(&target.name, &mut used_names);
@@ -105,6 +103,31 @@ pub(super) fn format_rules_and_links(relay: &ParsedRelayConfig) -> String {
         text += &format_rules(&rules, "        ");
     }
     text
+}
+
+/// Adds the links for results with a prefix, and keeps those results from the other `links`.
+fn add_result_links<'r>(links: &mut Vec<GeneratedLink<'r>>, routes: &'r [PrefixedResultRoute]) {
+    for link in links.iter_mut() {
+        for route in routes.iter().rev() {
+            if link.matches.is_empty() || link.matches.iter().any(|names| names.may_overlap(&route.condition))
+            {
+                link.rules.insert(0, GeneratedRule::Drop(&route.condition));
+            }
+        }
+    }
+
+    for route in routes {
+        for RelayStepsForLink { target, step_indices, .. } in group_steps_by_link(&route.steps) {
+            let mut rules = vec![GeneratedRule::Rename(&route.rename_keys)];
+            rules.extend(build_link_rules(&route.steps, &step_indices));
+            links.push(GeneratedLink {
+                target,
+                matches: vec![&route.condition],
+                is_copy: true,
+                rules,
+            });
+        }
+    }
 }
 
 /// Returns a step that routes the agent's self-metrics, unless they already have a route. They go to the destination of
@@ -138,22 +161,18 @@ fn agent_self_metrics_step(
         // Prefer the route of carbon's own metrics.
         let carbon_steps = steps.iter().filter(|step| match step {
             RelayRoutingStep::Send { condition, .. } => condition.first_pattern().contains("carbon"),
-            RelayRoutingStep::Rename(..) => false,
+            RelayRoutingStep::Rename(..) | RelayRoutingStep::Aggregate(..) => false,
         });
         carbon_steps
             .chain(steps)
+            .chain(&relay.steps)
             .map(RelayRoutingStep::targets)
             .find(|targets| !targets.is_empty())?
             .to_vec()
     } else {
         relay.self_metrics_targets.clone()
     };
-    Some(RelayRoutingStep::Send {
-        location: RelayConfigLocation::default(),
-        condition: self_metrics,
-        targets,
-        stops: true,
-    })
+    Some(RelayRoutingStep::final_send(self_metrics, targets))
 }
 
 /// Converts `steps` to links.
@@ -283,7 +302,7 @@ fn rule_for_step(step: &RelayRoutingStep, sends_to_link: bool) -> Option<Generat
         RelayRoutingStep::Rename(_, keys, _) => Some(GeneratedRule::Rename(keys)),
         RelayRoutingStep::Send { condition, .. } if sends_to_link => Some(GeneratedRule::Keep(condition)),
         RelayRoutingStep::Send { condition, stops: true, .. } => Some(GeneratedRule::Drop(condition)),
-        RelayRoutingStep::Send { stops: false, .. } => None,
+        RelayRoutingStep::Send { stops: false, .. } | RelayRoutingStep::Aggregate(..) => None,
     }
 }
 

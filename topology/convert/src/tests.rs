@@ -31,7 +31,7 @@ impl RelayHostEnvironment for &[(&str, &str)] {
 }
 
 /// Converts the first of these files. They exist only in memory, so an installed relay cannot be queried about them.
-fn convert_files(files: &[(&str, &str)]) -> Result<RelayConversion, String> {
+pub(super) fn convert_files(files: &[(&str, &str)]) -> Result<RelayConversion, String> {
     let options = RelayConversionOptions { mesh: "m", agent: "a", spool_dir: Path::new("/s/a") };
     let (main_file, _) = files[0];
 
@@ -48,7 +48,7 @@ fn convert_to_mesh(text: &str) -> topology::Mesh {
 
 /// Checks that the topology contains `parts`, ignoring whitespace and quotes, and that exactly the `untranslated_lines`
 /// are not translated.
-fn assert_conversion(files: &[(&str, &str)], parts: &[&str], untranslated_lines: &[usize]) {
+pub(super) fn assert_conversion(files: &[(&str, &str)], parts: &[&str], untranslated_lines: &[usize]) {
     let RelayConversion { topology_yaml: text, notes, .. } = convert_files(files).unwrap();
     let text = text.unwrap();
 
@@ -199,6 +199,8 @@ proptest! {
             "cluster c forward @; match * send to c;",
             "cluster c forward g; match @ send to c;",
             "cluster c forward g; rewrite @ into x; rewrite (a) into @; match * send to c;",
+            "cluster c forward g; aggregate @ (a) every 1 seconds expire after 2 seconds compute sum write to @; match * send to c;",
+            "listen_addr = ':1'\ninit = ['addAgg sum @ prefix=@ @ 1 2', 'addRoute sendAllMatch r  h:1']",
             "listen @; include @;",
             "listen_addr = '@'\ninit = ['addRewriter /@/ @ -1', 'addRoute sendAllMatch r regex=@  @']",
             "[a]\npattern = @\ndestinations = @\n[b]\ndefault = true\ndestinations = h:2",
@@ -301,7 +303,7 @@ fn each_listener_gets_an_agent_that_can_start() {
 
 #[test]
 fn no_name_changes_the_form_of_the_file() {
-    let text = "cluster no forward a; cluster \"x\u{2028}self_metrics: off\u{2028}#\" forward b; aggregate a send to no \"x\u{2028}self_metrics: off\u{2028}#\";";
+    let text = "cluster no forward a; cluster \"x\u{2028}self_metrics: off\u{2028}#\" forward b; match a send to no \"x\u{2028}self_metrics: off\u{2028}#\";";
     let topology = convert_files(&[("f", text)]).unwrap().topology_yaml.unwrap();
     assert!(topology.contains("name: 'no'") && !topology.contains('\u{2028}'), "{topology}");
     assert!(convert_to_mesh(text).self_metrics);
@@ -370,26 +372,23 @@ fn ports_that_cannot_work_are_not_translated() {
 }
 
 #[test]
-fn an_aggregator_stays_in_front() {
+fn an_aggregator_becomes_an_agent() {
     let carbon = |relay, aggregator| {
         format!(
-            "[relay]\nRELAY_METHOD = constant\nDESTINATIONS = {relay}\n[aggregator]\nPICKLE_RECEIVER_PORT = 2024\nDESTINATIONS = {aggregator}"
+            "[relay]\nRELAY_METHOD = constant\nDESTINATIONS = {relay}\n[aggregator]\nLINE_RECEIVER_PORT = 2023\nPICKLE_RECEIVER_PORT = 2024\nDESTINATIONS = {aggregator}"
         )
     };
     let rules = ("aggregation-rules.conf", "all (60) = sum a.*");
 
-    assert_conversion(&[("f", &carbon("h:2104", "localhost:2004")), rules], &["to: graphite://h:2103"], &[]);
+    assert_conversion(
+        &[("f", &carbon("h:2104", "localhost:2004")), rules],
+        &["to: graphite://h:2103 a-aggregator:", "{ sum: all }", "[localhost:2003]"],
+        &[],
+    );
     assert_conversion(
         &[("f", &carbon("localhost:2024", "h:2104")), rules],
-        &["`DESTINATIONS = 127.0.0.1:12003`", "pickle: 127.0.0.1:12003", "[h:2103]"],
-        &[4],
-    );
-
-    let ng = "[init]\ncmds = ['addBlock sub x', 'addAgg sum a b 1 2', 'addRoute sendAllMatch r  h:1']";
-    assert_conversion(
-        &[("f", ng)],
-        &["remove the routes `r`", "graphite: 127.0.0.1:12003", "dir: /s/a forward:"],
-        &[2],
+        &["leave it unchanged", "pickle: 0.0.0.0:2024", "every: 60s wait: 360s", "[h:2103]"],
+        &[],
     );
 }
 
@@ -557,4 +556,29 @@ destinations = 127.0.0.1:8005:b";
 
     assert_eq!(report.summary.len(), 2);
     assert!(report.failure.unwrap().contains("wrong directory"));
+}
+
+#[test]
+fn expected_names_do_not_depend_on_the_topology() {
+    let conversion = convert_files(&[("f", "cluster c forward g; match * send to c;")]).unwrap();
+    let difference_count = |rule: &str, names| {
+        let text = conversion
+            .topology_yaml
+            .as_ref()
+            .unwrap()
+            .replace("clean: \"**\"", rule);
+        conversion
+            .compare_with_mesh(&Topology::parse(&text).unwrap(), names)
+            .unwrap()
+            .differences
+            .len()
+    };
+
+    for stored_name in ["api.%2Fcart", "./api/%2Fcart.wsp", r#"["api.%2Fcart", "b"]"#] {
+        assert_eq!(difference_count("clean: '**'", stored_name), 1);
+        assert_eq!(difference_count("clean: '**', allow: '%'", stored_name), 0);
+    }
+    assert_eq!(difference_count("clean: '**'", "api.%2Fcart 1 2"), 0);
+    assert_eq!(difference_count("clean: '**', allow: '%'", "api.%2Fcart 1 2"), 1);
+    assert_eq!(difference_count("clean: other", "api..cart"), 1);
 }

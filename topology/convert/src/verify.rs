@@ -1,27 +1,26 @@
-//! Compares how a relay and a topology route and rename metrics.
+//! Compares how a relay and a topology route, rename and aggregate metrics.
 //!
 //! The installed relay is queried if possible. Otherwise its parsed steps are simulated, which verifies the generated
 //! rules and links but not the parsing of the configuration.
 
 mod coverage;
+mod destination;
 mod installed_relay;
 mod names;
+mod sanitizing;
+mod simulation;
 
-use std::collections::{BTreeSet, HashMap};
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 
-use topology::model::{
-    Agent, DatabaseUpstream, Link, MetricLinkRouter, NamePattern, RoutableLink, RuleOutcome,
-    apply_rules_uncompiled,
-};
+use topology::model::{Agent, MetricLinkRouter, RoutableLink, RuleOutcome, apply_rules_uncompiled};
 use topology::names::escape_for_message;
 use topology::text::pluralize;
 use topology::{Mesh, Topology};
 
-use super::condition::{NameCondition, NameConditionPattern};
-use super::relay::{ParsedRelayConfig, RelayRoutingStep};
-use super::target::shard_address;
+use super::relay::ParsedRelayConfig;
 use super::{RelayConfigLocation, RelayConversion};
+use destination::{MetricDestinations, ResultOrigin, destination_on_link, format_destinations};
+use simulation::RelaySimulation;
 
 /// Number of names per query to the installed relay, to bound its output.
 const MAX_NAMES_PER_QUERY: usize = 50_000;
@@ -31,16 +30,6 @@ const WRONG_ROOT_MESSAGE: &str = "no name matches a route, so the paths may star
     . -name '*.wsp'` in Graphite's data directory, or add a name for each route";
 const ALL_DROPPED_MESSAGE: &str =
     "nothing was verified because the relay drops all these names; list the names as the senders write them";
-
-/// All destinations of a metric. This is a set because Graphite stores duplicates once.
-type MetricDestinations = BTreeSet<MetricDestination>;
-
-/// A server that receives a metric, and the name under which it arrives there.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MetricDestination {
-    receiver: String,
-    new_name: String,
-}
 
 /// The result of a comparison.
 #[derive(Debug, Default)]
@@ -78,8 +67,14 @@ impl RelayConversion {
             escape_for_message(names[0])
         ));
 
+        let allowed_chars = sanitizing::special_chars_in_stored_names(input, &names);
         let mut is_any_routed = false;
         for (agent_name, relay) in &self.agents {
+            let relay = &sanitizing::with_allowed_chars(relay, &allowed_chars);
+            if !allowed_chars.is_empty() && !relay.clean_rules().is_empty() {
+                report.notes.push(sanitizing::describe_allowed_chars(&allowed_chars));
+            }
+
             let agent = mesh.agent(agent_name).map_err(|error| error.to_string())?;
             is_any_routed |= self.add_comparison_to_report(relay, agent, &names, &mut report);
 
@@ -127,17 +122,14 @@ impl RelayConversion {
         let mut sources = BTreeSet::new();
 
         for chunk in names.chunks(MAX_NAMES_PER_QUERY) {
-            let (relay_results, source) = match self.query_installed_relay(relay, agent, chunk) {
+            let (relay_results, source) = match self.query_installed_relay(relay, chunk) {
                 Ok(response) => response,
                 Err(reason) => {
                     if let Some(location) = &self.first_routing_difference {
                         report.failure = Some(cannot_simulate_message(location, &reason));
                     }
-                    let mut patterns = PatternCache::default();
-                    let results = chunk
-                        .iter()
-                        .map(|name| simulate_relay(relay, name, &mut patterns, |_| {}))
-                        .collect();
+                    let mut simulation = RelaySimulation::new(relay);
+                    let results = chunk.iter().map(|name| simulation.destinations(name)).collect();
                     (results, format!("Packetboat's simulation of the translated statements; {reason}"))
                 }
             };
@@ -171,89 +163,22 @@ impl RelayConversion {
     fn query_installed_relay(
         &self,
         relay: &ParsedRelayConfig,
-        agent: &Agent,
         names: &[&str],
     ) -> Result<(Vec<MetricDestinations>, String), String> {
         let program = relay
             .installed_relay
             .as_ref()
             .ok_or("the relay itself was not queried")?;
-        match program.query_destinations(names, &agent.rules, &self.plaintext_addresses) {
-            Ok(results) => Ok((results, program.name().to_owned())),
-            Err(reason) => Err(format!("{} failed: {reason}", program.name())),
+        let mut results = program
+            .query_destinations(names, relay.clean_rules(), &self.plaintext_addresses)
+            .map_err(|reason| format!("{} failed: {reason}", program.name()))?;
+
+        let mut simulation = RelaySimulation::new(relay);
+        for (name, destinations) in names.iter().zip(&mut results) {
+            simulation.route_reported_results(name, destinations);
         }
+        Ok((results, program.name().to_owned()))
     }
-}
-
-/// The compiled patterns of a relay, keyed by their text. An invalid pattern is `None`, and matches nothing.
-#[derive(Default)]
-struct PatternCache<'r>(HashMap<&'r str, Option<NamePattern>>);
-
-impl<'r> PatternCache<'r> {
-    fn matches_condition(&mut self, condition: &'r NameCondition, name: &[u8]) -> bool {
-        condition
-            .required
-            .iter()
-            .all(|pattern| self.matches_pattern(pattern, name))
-            && !condition
-                .excluded
-                .iter()
-                .any(|pattern| self.matches_pattern(pattern, name))
-    }
-
-    fn matches_pattern(&mut self, pattern: &'r NameConditionPattern, name: &[u8]) -> bool {
-        let matcher = self
-            .0
-            .entry(pattern.as_ref())
-            .or_insert_with_key(|text| NamePattern::parse(text).ok());
-        matcher.as_ref().is_some_and(|matcher| matcher.matches(name))
-    }
-}
-
-/// Simulates the steps of `relay`, and calls `on_applied` with the index of each step that applies.
-fn simulate_relay<'r>(
-    relay: &'r ParsedRelayConfig,
-    name: &str,
-    patterns: &mut PatternCache<'r>,
-    mut on_applied: impl FnMut(usize),
-) -> MetricDestinations {
-    let mut name = name.as_bytes().to_vec();
-    let mut destinations = MetricDestinations::new();
-
-    for (index, step) in relay.steps.iter().enumerate() {
-        match step {
-            RelayRoutingStep::Rename(_, _, rules) => {
-                if rules.iter().any(|rule| rule.applies_to(&name)) {
-                    on_applied(index);
-                }
-                if let (RuleOutcome::Passed(new_name), _) = apply_rules_uncompiled(rules, &name) {
-                    name = new_name.into_owned();
-                }
-            }
-            RelayRoutingStep::Send { condition, targets, stops, .. } => {
-                if !patterns.matches_condition(condition, &name) {
-                    continue;
-                }
-
-                on_applied(index);
-                for link in targets.iter().flat_map(|target| &target.links) {
-                    if hashes_to_link(&name, link) {
-                        destinations.insert(destination_on_link(link, &name));
-                    }
-                }
-                if *stops {
-                    break;
-                }
-            }
-        }
-    }
-    destinations
-}
-
-/// Whether `name` belongs to the shard of `link`. A link without a ring receives every name.
-fn hashes_to_link(name: &[u8], link: &Link) -> bool {
-    let Some(ring_shard) = &link.ring else { return true };
-    ring_shard.ring.shards_for_name(name) & (1 << ring_shard.shard) != 0
 }
 
 /// Returns the destinations to which `agent` routes each name.
@@ -268,8 +193,21 @@ fn destinations_per_name(agent: &Agent, names: &[&str]) -> Vec<MetricDestination
     for name in names {
         let mut destinations = MetricDestinations::new();
         if let (RuleOutcome::Passed(new_name), _) = apply_rules_uncompiled(&agent.rules, name.as_bytes()) {
-            for (index, final_name) in routes.links_for_name(&new_name) {
-                destinations.insert(destination_on_link(&agent.forward[index], &final_name));
+            let mut send = |name: &[u8], origin: Option<&ResultOrigin>| {
+                for (index, final_name) in routes.links_for_name(name) {
+                    destinations.insert(destination_on_link(&agent.forward[index], &final_name, origin));
+                }
+            };
+
+            let mut is_forwarded = true;
+            for aggregate in &agent.aggregates {
+                for (function, output_name) in aggregate.output_series(&new_name, &agent.rules) {
+                    is_forwarded &= aggregate.keeps_inputs && output_name != *new_name;
+                    send(&output_name, Some(&ResultOrigin::new(function, aggregate)));
+                }
+            }
+            if is_forwarded {
+                send(&new_name, None);
             }
         }
         results.push(destinations);
@@ -277,50 +215,7 @@ fn destinations_per_name(agent: &Agent, names: &[&str]) -> Vec<MetricDestination
     results
 }
 
-/// Returns a metric's destination on `link`, assuming that all receivers are up.
-fn destination_on_link(link: &Link, name: &[u8]) -> MetricDestination {
-    let receiver = match link.upstream.database() {
-        Some(DatabaseUpstream::Graphite(graphite)) => {
-            let index = graphite
-                .spread
-                .preferred_endpoint_index(name, graphite.endpoints.len());
-            graphite.endpoints[index].to_string()
-        }
-        _ => link.name.clone(),
-    };
-    normalize_destination(&receiver, &String::from_utf8_lossy(name))
-}
-
-/// Normalizes the receiver address for comparison.
-fn normalize_destination(receiver: &str, name: &str) -> MetricDestination {
-    let mut receiver = if receiver.contains(':') {
-        shard_address(receiver).to_lowercase()
-    } else {
-        receiver.to_owned()
-    };
-    if let Ok(socket) = receiver.parse::<SocketAddr>() {
-        receiver = socket.to_string();
-    }
-    MetricDestination { receiver, new_name: name.to_owned() }
-}
-
 fn cannot_simulate_message(location: &RelayConfigLocation, reason: &str) -> String {
     let fix = "rewrite that statement, or run this where the relay can be queried";
     format!("the topology is not verified because Packetboat cannot simulate {location}, and {reason}; {fix}")
-}
-
-fn format_destinations(destinations: &MetricDestinations, old_name: &str) -> String {
-    if destinations.is_empty() {
-        return "dropped".to_owned();
-    }
-
-    let mut entries = Vec::new();
-    for MetricDestination { receiver, new_name } in destinations {
-        if new_name == old_name {
-            entries.push(receiver.clone());
-        } else {
-            entries.push(format!("{receiver} as {new_name}"));
-        }
-    }
-    entries.join(", ")
 }

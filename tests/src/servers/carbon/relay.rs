@@ -1,4 +1,4 @@
-//! Runs Debian's carbon-relay and carbon-c-relay, and stub shards that record which names are routed to them.
+//! Runs Debian's carbon-relay, carbon-aggregator and carbon-c-relay, and stub shards that record what they receive.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -30,7 +30,18 @@ pub struct CarbonRelayProcess {
 impl CarbonRelayProcess {
     /// Starts carbon-relay with these further `settings` of `[relay]`, and with these `rules` in `relay-rules.conf`.
     pub fn start_carbon_relay(settings: &str, rules: &str) -> Self {
-        let scratch = ScratchDir::new("carbon-relay");
+        Self::start_carbon_daemon("relay", settings, &[("relay-rules.conf", rules)])
+    }
+
+    /// Starts carbon-aggregator with these further `settings` of `[aggregator]`, and with these rule files.
+    pub fn start_carbon_aggregator(settings: &str, aggregation_rules: &str, rewrite_rules: &str) -> Self {
+        let files = [("aggregation-rules.conf", aggregation_rules), ("rewrite-rules.conf", rewrite_rules)];
+        Self::start_carbon_daemon("aggregator", settings, &files)
+    }
+
+    fn start_carbon_daemon(section: &str, settings: &str, files: &[(&str, &str)]) -> Self {
+        let program = format!("carbon-{section}");
+        let scratch = ScratchDir::new(&program);
         let line_port = TestPort::reserve();
 
         let dir_keys = ["STORAGE_DIR", "LOCAL_DATA_DIR", "CONF_DIR", "LOG_DIR", "PID_DIR"];
@@ -38,22 +49,24 @@ impl CarbonRelayProcess {
             .map(|key| format!("{key} = {}\n", scratch.path().display()))
             .concat();
         let text = format!(
-            "[relay]\n{settings}\n{dir_settings}USER =\nLINE_RECEIVER_INTERFACE = 127.0.0.1\nLINE_RECEIVER_PORT = {}\n\
+            "[{section}]\n{settings}\n{dir_settings}USER =\nLINE_RECEIVER_INTERFACE = 127.0.0.1\nLINE_RECEIVER_PORT = {}\n\
              PICKLE_RECEIVER_PORT = 0\nDESTINATION_PROTOCOL = line\nMAX_QUEUE_SIZE = 1000000\nCARBON_METRIC_INTERVAL = 0\n",
             line_port.number()
         );
         scratch.write("storage-schemas.conf", "");
-        scratch.write("relay-rules.conf", rules);
+        for (name, content) in files {
+            scratch.write(name, content);
+        }
 
         let mut command = ChildProcess::command(PYTHON);
         command
-            .args(["/usr/bin/carbon-relay", "--config"])
+            .args([&format!("/usr/bin/{program}"), "--config"])
             .arg(scratch.write("carbon.conf", &text));
         command
             .arg("--pidfile")
             .arg(scratch.path().join("relay.pid"))
             .args(["--nodaemon", "start"]);
-        let process = ChildProcess::spawn("carbon-relay", &mut command, &scratch.path().join("relay.log"));
+        let process = ChildProcess::spawn(&program, &mut command, &scratch.path().join("relay.log"));
         Self::from_process(process, line_port, scratch)
     }
 
@@ -107,10 +120,10 @@ pub fn send_and_wait_for_close(address: SocketAddr, lines: &str) {
 /// Maps each name to the sorted indexes of the shards that received it, with one entry per copy.
 pub type ShardsByName = BTreeMap<String, Vec<usize>>;
 
-/// The name of each line that has arrived, and the index of the shard that received it.
+/// Each line that has arrived, and the index of the shard that received it.
 type ShardArrivals = Mutex<Vec<(String, usize)>>;
 
-/// Line receivers that record the names.
+/// Line receivers that record what arrives.
 #[derive(Debug)]
 pub struct MockShards {
     addresses: Vec<SocketAddr>,
@@ -147,6 +160,11 @@ impl MockShards {
         &self.addresses
     }
 
+    /// Returns each recorded line with the index of its shard, in order of arrival.
+    pub fn lines(&self) -> Vec<(String, usize)> {
+        self.arrivals.lock().clone()
+    }
+
     /// Waits for at least `lines` lines, then returns their placement and clears the record.
     pub fn wait_for_placement(&self, lines: usize) -> ShardsByName {
         poll_until(WAIT_TIMEOUT, &format!("{lines} lines at the stores"), || {
@@ -155,8 +173,9 @@ impl MockShards {
         });
 
         let mut placement = ShardsByName::new();
-        for (name, shard) in std::mem::take(&mut *self.arrivals.lock()) {
-            placement.entry(name).or_default().push(shard);
+        for (line, shard) in std::mem::take(&mut *self.arrivals.lock()) {
+            let name = line.split(' ').next().unwrap_or_default();
+            placement.entry(name.to_owned()).or_default().push(shard);
         }
         for shards in placement.values_mut() {
             shards.sort_unstable();
@@ -174,14 +193,13 @@ impl Drop for MockShards {
     }
 }
 
-/// Records the names on every connection, until the listener is shut down.
+/// Records the lines on every connection, until the listener is shut down.
 fn serve_shard(shard: usize, listener: &TcpListener, arrivals: &Arc<ShardArrivals>) {
     for stream in listener.incoming().map_while(Result::ok) {
         let arrivals = Arc::clone(arrivals);
         std::thread::spawn(move || {
             for line in BufReader::new(stream).lines().map_while(Result::ok) {
-                let name = line.split(' ').next().unwrap_or_default();
-                arrivals.lock().push((name.to_owned(), shard));
+                arrivals.lock().push((line, shard));
             }
         });
     }

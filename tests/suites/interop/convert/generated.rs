@@ -94,7 +94,8 @@ fn random_statement() -> String {
 }
 
 fn verify_conversion(seed: u64, scratch: &ScratchDir, file: &Path, program: &str) {
-    let names = scratch.write("names", &join_random_count(400..=400, "\n", |_| random_metric_name()));
+    let names = scratch
+        .write("names", &join_random_count(400..=400, "\n", |_| random_metric_name() + " 1 1789012345"));
     let output = run_convert(file, &["--verify", names.to_str().unwrap()]);
     let summary = String::from_utf8_lossy(&output.stdout);
     let notes = stderr_text(&output);

@@ -75,3 +75,18 @@ pub(super) fn note_matched_tag(
         ),
     );
 }
+
+/// Reports that the aggregate at `location` may get a tag from the statement at `tag_source`.
+pub(super) fn note_aggregated_tag(
+    draft: &mut RelayConversionDraft,
+    location: &RelayConfigLocation,
+    tag_source: &RelayConfigLocation,
+) {
+    draft.note_routing_difference(
+        location,
+        format!(
+            "the relay also aggregates metrics with the tag added at {tag_source}, but the topology excludes all \
+             tagged metrics; move that rewrite below the aggregates and convert again"
+        ),
+    );
+}

@@ -8,6 +8,9 @@ use toml::de::{DeTable, DeValue};
 
 use crate::{RelayConfigLocation, RelayConversionDraft};
 
+const AGGREGATION_OPTIONS: [&str; 8] =
+    ["prefix", "notPrefix", "sub", "notSub", "regex", "notRegex", "cache", "dropRaw"];
+
 type TomlValue<'t> = Spanned<DeValue<'t>>;
 
 /// Maps the byte offsets in a file to lines.
@@ -34,7 +37,7 @@ impl<'f> OffsetToLineIndex<'f> {
     }
 }
 
-/// The settings of a route, destination, rewriter or blocklist entry, defined by a TOML table or by a command.
+/// The settings of a route, destination, rewriter, aggregation or blocklist entry, from a TOML table or a command.
 pub(super) struct NgTableEntry {
     pub(super) location: RelayConfigLocation,
     /// The keys are lower case.
@@ -77,6 +80,28 @@ impl NgTableEntry {
         Some(Self::new(location, &[("addr", address)], options))
     }
 
+    /// Parses the arguments of `addAgg`. In early versions, the regex has no `regex=`.
+    fn parse_aggregation(location: &RelayConfigLocation, function: &str, arguments: &[&str]) -> Option<Self> {
+        let (options, positional): (Vec<&str>, Vec<&str>) = arguments.iter().partition(|word| {
+            word.split_once('=')
+                .is_some_and(|(key, _)| AGGREGATION_OPTIONS.contains(&key))
+        });
+        let (regex, format, interval, wait) = match positional[..] {
+            [regex, format, interval, wait] => (regex, format, interval, wait),
+            [format, interval, wait] => ("", format, interval, wait),
+            _ => return None,
+        };
+
+        let settings = [
+            ("function", function),
+            ("regex", regex),
+            ("format", format),
+            ("interval", interval),
+            ("wait", wait),
+        ];
+        Some(Self::new(location, &settings, &options))
+    }
+
     /// Applies options such as `prefix=web.`.
     fn set_options(&mut self, options: &[&str]) {
         for (key, value) in options.iter().filter_map(|option| option.split_once('=')) {
@@ -97,7 +122,7 @@ pub(super) struct NgRoutingTable {
     pub(super) settings: BTreeMap<String, (RelayConfigLocation, String)>,
     pub(super) blocklist: Vec<NgTableEntry>,
     pub(super) rewriters: Vec<NgTableEntry>,
-    pub(super) aggregations: Vec<RelayConfigLocation>,
+    pub(super) aggregations: Vec<NgTableEntry>,
     pub(super) routes: Vec<NgTableEntry>,
 }
 
@@ -129,7 +154,7 @@ impl NgRoutingTable {
             if table.apply_command(&location, scalar_text(command)).is_err() {
                 draft.note_untranslated(
                     &location,
-                    "unknown command; rewrite it as a [[route]] and convert again",
+                    "unknown command; rewrite it as a [[route]] or [[aggregation]] and convert again",
                 );
             }
         }
@@ -152,7 +177,7 @@ impl NgRoutingTable {
             table.rewriters.push(NgTableEntry::from_toml(item, &locator));
         }
         for item in array_items(&root, "aggregation") {
-            table.aggregations.push(locator.locate(item));
+            table.aggregations.push(NgTableEntry::from_toml(item, &locator));
         }
         for item in array_items(&root, "route") {
             table.routes.push(NgTableEntry::from_toml(item, &locator));
@@ -195,7 +220,10 @@ impl NgRoutingTable {
                 &[("old", old), ("new", new), ("max", max)],
                 &[],
             )),
-            ["addAgg", ..] => self.aggregations.push(location.clone()),
+            ["addAgg", function, ref arguments @ ..] => {
+                let entry = NgTableEntry::parse_aggregation(location, function, arguments);
+                self.aggregations.push(entry.ok_or(InvalidNgCommandError)?);
+            }
             ["addRoute", kind, key, ref options @ ..] => self.routes.push(NgTableEntry {
                 destinations: parts
                     .filter_map(|part| NgTableEntry::parse_destination(location, part))

@@ -5,24 +5,20 @@ use std::collections::BTreeSet;
 use topology::model::{Agent, NamePattern, Rule, RuleOutcome, apply_rules_uncompiled};
 use topology::names::escape_for_message;
 
-use super::{PatternCache, simulate_relay};
+use super::simulation::RelaySimulation;
 use crate::condition::MATCH_ALL;
 use crate::relay::{ParsedRelayConfig, RelayRoutingStep};
 
 /// Returns the index of each step of `relay` that applied to none of the `names`.
 pub(super) fn find_unused_steps(relay: &ParsedRelayConfig, names: &[&str]) -> BTreeSet<usize> {
-    let mut unused_steps: BTreeSet<usize> = (0..relay.steps.len()).collect();
-    let mut patterns = PatternCache::default();
-
+    let mut simulation = RelaySimulation::new(relay);
     for name in names {
-        simulate_relay(relay, name, &mut patterns, |index| {
-            unused_steps.remove(&index);
-        });
-        if unused_steps.is_empty() {
+        simulation.destinations(name);
+        if simulation.unused_steps.is_empty() {
             break;
         }
     }
-    unused_steps
+    simulation.unused_steps
 }
 
 /// Whether `relay` routes by name, and all those routes are among the `unused_steps`.
@@ -46,6 +42,9 @@ pub(super) fn describe_unused_steps(relay: &ParsedRelayConfig, unused_steps: BTr
     unused_steps
         .into_iter()
         .map(|index| match &relay.steps[index] {
+            RelayRoutingStep::Aggregate(aggregate, _) => {
+                format_unexercised_note(&aggregate.location, aggregate.condition.first_pattern())
+            }
             RelayRoutingStep::Rename(location, keys, _) => format_unexercised_note(location, keys),
             RelayRoutingStep::Send { location, condition, .. } => format_unexercised_note(
                 location,
@@ -72,6 +71,11 @@ pub(super) fn describe_unused_added_patterns(
         else {
             continue;
         };
+        for pattern in agent.aggregates.iter().flat_map(|aggregate| &aggregate.patterns) {
+            if pattern.matches(&name) {
+                unused_patterns.remove(pattern.as_str());
+            }
+        }
         for filter in agent.forward.iter().map(|link| &link.filter) {
             let mut is_selected = filter.patterns.is_empty();
             for pattern in filter.patterns.iter().filter(|pattern| pattern.matches(&name)) {
@@ -105,6 +109,9 @@ fn apply_and_mark_used<'n>(
 
 fn collect_patterns(agent: &Agent) -> BTreeSet<&str> {
     let mut patterns: BTreeSet<_> = agent.rules.iter().map(|rule| rule.pattern.as_str()).collect();
+    for aggregate in &agent.aggregates {
+        patterns.extend(aggregate.patterns.iter().map(NamePattern::as_str));
+    }
     for link in &agent.forward {
         patterns.extend(link.filter.rules.iter().map(|rule| rule.pattern.as_str()));
         patterns.extend(link.filter.patterns.iter().map(NamePattern::as_str));

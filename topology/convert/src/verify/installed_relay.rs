@@ -5,9 +5,10 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use topology::model::{Rule, RuleAction, RuleOutcome, apply_rules_uncompiled};
+use topology::model::{Rule, RuleOutcome, apply_rules_uncompiled};
 
-use super::{MetricDestinations, normalize_destination};
+use super::destination::{MetricDestination, MetricDestinations, ResultOrigin, normalize_destination};
+use crate::aggregate::function_by_name;
 use crate::relay::InstalledRelay;
 
 /// `carbon-c-relay -t` prints no delimiter between results, so the result for this name serves as one.
@@ -24,7 +25,8 @@ impl InstalledRelay {
         }
     }
 
-    /// Returns the destinations of each name, or the reason why the query failed. `rules` are the agent's rules.
+    /// Returns the destinations of each name, or the reason why the query failed. `rules` sanitize names as the relay
+    /// does. The result of an aggregate has only its function and name.
     pub(super) fn query_destinations(
         &self,
         names: &[&str],
@@ -88,13 +90,9 @@ fn parse_carbon_result(line: &str, plaintext_addresses: &HashMap<String, String>
 
 /// Unlike the running relay, test mode neither sanitizes names nor strips tags, so this function does both.
 fn query_c_relay(file: &Path, names: &[&str], rules: &[Rule]) -> Result<Vec<MetricDestinations>, String> {
-    let clean_rule = rules
-        .iter()
-        .find(|rule| matches!(rule.action, RuleAction::Clean(_)))
-        .cloned();
     let clean_names: Vec<_> = names
         .iter()
-        .map(|name| match apply_rules_uncompiled(clean_rule.as_slice(), name.as_bytes()) {
+        .map(|name| match apply_rules_uncompiled(rules, name.as_bytes()) {
             (RuleOutcome::Passed(name), _) => String::from_utf8_lossy(&name).into_owned(),
             (RuleOutcome::Dropped, _) => String::new(),
         })
@@ -130,8 +128,16 @@ fn parse_c_relay_result(result: &str, path: &str, tags: &str) -> MetricDestinati
     let mut name = path;
     let mut destinations = MetricDestinations::new();
 
+    let mut is_aggregation = false;
     for line in result.lines() {
-        if line.starts_with("    into(") {
+        if !line.starts_with(' ') {
+            is_aggregation = line == "aggregation";
+        } else if is_aggregation {
+            // The running relay cannot read the value of a tagged point.
+            if tags.is_empty() {
+                destinations.extend(parse_c_relay_aggregate_output(line));
+            }
+        } else if line.starts_with("    into(") {
             name = line.rsplit(" -> ").next().unwrap_or_default();
         } else if let Some(entry) = line.strip_prefix("        ") {
             let is_receiver = !entry.contains(' ') && !matches!(entry, "match" | "/dev/null");
@@ -141,6 +147,23 @@ fn parse_c_relay_result(result: &str, path: &str, tags: &str) -> MetricDestinati
         }
     }
     destinations
+}
+
+/// Parses a line such as `sum(all.\1) -> all.hits 1 1789012345`.
+fn parse_c_relay_aggregate_output(line: &str) -> Option<MetricDestination> {
+    let [compute, "->", name, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let function = match compute.split('(').next()? {
+        "*" => return None,
+        word => function_by_name(word).map_or(word.to_owned(), |function| function.to_string()),
+    };
+
+    Some(MetricDestination {
+        receiver: "an aggregate".to_owned(),
+        new_name: name.to_owned(),
+        origin: Some(ResultOrigin { function, buckets: String::new() }),
+    })
 }
 
 /// Returns the standard output of `command`, or the last line of its error output if it fails.

@@ -61,6 +61,16 @@ pub(super) fn parse_name_list(text: &str) -> Result<Vec<String>, String> {
     Ok(names)
 }
 
+/// Returns the names in `text` that are followed by a value.
+pub(super) fn names_in_metric_lines(text: &str) -> HashSet<String> {
+    text.replace(BYTE_ORDER_MARK, "")
+        .split(['\n', '\r'])
+        .map(str::trim)
+        .filter(|line| line.contains(char::is_whitespace))
+        .filter_map(extract_name_from_line)
+        .collect()
+}
+
 /// Reads one or more arrays of strings, such as the `/metrics/index.json` of each Graphite server.
 fn parse_json_entries(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();

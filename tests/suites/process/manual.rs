@@ -252,7 +252,7 @@ fn every_key_of_a_topology_is_explained() {
     collect_keys(&serde_json::from_str(&schema).unwrap(), &mut missing);
     assert!(missing.len() > 50, "{missing:?}");
 
-    for page in ["topology.md", "inputs.md", "security.md", "rules.md", "databases.md"] {
+    for page in ["topology.md", "inputs.md", "security.md", "rules.md", "aggregation.md", "databases.md"] {
         let page = ManualPage::from_docs(&format!("reference/{page}"));
         let words = page.inline_code().join(" ");
         let words: BTreeSet<&str> = words.split([' ', ':', ',']).collect();

@@ -123,6 +123,8 @@ impl SeriesWriter<'_> {
             Some("`every`")
         } else if self.aggregate.timestamp != other.aggregate.timestamp {
             Some("`timestamp`")
+        } else if self.aggregate.queue != other.aggregate.queue {
+            Some("`queue`")
         } else {
             None
         }
@@ -210,7 +212,7 @@ impl<'m> ResultTracer<'m> {
         group_by_key(writes)
     }
 
-    /// Returns the series in which `writer` stores its result for `input`, from any queue.
+    /// Returns the series in which `writer` stores its result for `input`.
     fn trace_input(&self, writer: SeriesWriter<'m>, input: &str) -> Vec<StoredSeries<'m>> {
         let results = writer.aggregate.output_series(input.as_bytes(), &writer.agent.rules);
         let Some((_, result_name)) = results.get(writer.output_index) else {
@@ -218,19 +220,14 @@ impl<'m> ResultTracer<'m> {
         };
         let result_name = String::from_utf8_lossy(result_name);
 
-        let mut queues = BTreeSet::from([&self.mesh.queue]);
-        for link in &writer.agent.forward {
-            queues.extend(link.queues.iter().map(|mapping| &mapping.queue));
-        }
+        let queue = writer.aggregate.queue.as_ref().unwrap_or(&self.mesh.queue);
+        let route = self.routes.trace_result(&writer.agent.name, queue, &result_name);
 
         let mut series = Vec::new();
-        for queue in queues {
-            let route = self.routes.trace_result(&writer.agent.name, queue, &result_name);
-            for (destination, name) in route.stored_names {
-                let last_hop = route.hops.iter().find(|hop| hop.to.contains(&destination));
-                let tenant = last_hop.and_then(|hop| self.find_tenant(hop));
-                series.push(StoredSeries { destination, tenant, name: with_sorted_tags(&name) });
-            }
+        for (destination, name) in route.stored_names {
+            let last_hop = route.hops.iter().find(|hop| hop.to.contains(&destination));
+            let tenant = last_hop.and_then(|hop| self.find_tenant(hop));
+            series.push(StoredSeries { destination, tenant, name: with_sorted_tags(&name) });
         }
         series
     }

@@ -20,6 +20,8 @@ pub struct Aggregate {
     pub patterns: Vec<NamePattern>,
     /// The names to exclude.
     pub unless: Vec<NamePattern>,
+    /// The queue of the inputs and the results, unless that is the default queue.
+    pub queue: Option<String>,
     /// The length of a bucket, in whole seconds.
     pub interval: Duration,
     /// How long a bucket accepts points after its end, in whole seconds.

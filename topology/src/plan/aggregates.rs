@@ -74,9 +74,12 @@ fn report_output_changes(effects: &mut NodeChangeRecorder<'_>, old: &[Aggregate]
 fn report_edited_aggregate(effects: &mut NodeChangeRecorder<'_>, old: &Aggregate, new: &Aggregate) {
     let mut consequences = Vec::new();
     if old.interval != new.interval {
-        consequences.push("the last old and the first new bucket are partial, and the database's resolution must suit the new `every`");
+        consequences.push("the last old and the first new bucket are partial and may overwrite a result, and the database's resolution must suit the new `every`");
     } else if old.patterns != new.patterns || old.unless != new.unless {
         consequences.push("its open buckets mix the old and the new inputs");
+    }
+    if old.queue != new.queue {
+        consequences.push("it moves to another queue, with a partial bucket in each");
     }
     if old.outputs != new.outputs {
         consequences.push("added outputs start and removed outputs end with a partial bucket");
@@ -115,7 +118,8 @@ fn patterns_replaced_only_by<'a>(aggregates: &'a [Aggregate], others: &[Aggregat
     let mut patterns = Vec::new();
     for (aggregate, pattern) in replaced_patterns(aggregates) {
         let is_replaced_by_others = other_patterns.iter().any(|(other, other_pattern)| {
-            covers(other_pattern, pattern)
+            other.queue == aggregate.queue
+                && covers(other_pattern, pattern)
                 && other
                     .unless
                     .iter()

@@ -99,6 +99,7 @@ agents.s.forward.0.copy | true | Reroute s: `regex ^a+`
 agents.s.forward.1.spread | by_name | Note s: `h` sends some metrics to a different Graphite server
 agents.t.aggregates.0.{match,unless} | a.x | Note t: changes the aggregate `sum b, max c of a.* every 1m` to
 agents.t.aggregates.0.outputs.{sum,count,min,max,avg,range,stddev,variance,last} | x | Note t: changes the aggregate
+agents.t.aggregates.0.queue | /queue/b | Note t: changes the aggregate
 agents.t.aggregates.0.every | 5m | Note t: changes the aggregate
 agents.t.aggregates.0.wait | 0s | Note t: writes its 1m buckets 0s after their end instead of 30s
 agents.t.aggregates.0.timestamp | end | Note t: the results of `sum b, max c of a.* every 1m` move from the start to the end

@@ -28,9 +28,17 @@ pub struct AggregateResultSeries<'m> {
 
 impl<'m> NodeAggregation<'m> {
     /// Returns `None` if no aggregate of `agent` matches `input_name`.
-    pub(super) fn evaluate(agent: &'m Agent, queue: &'m str, input_name: &str) -> Option<Self> {
+    pub(super) fn evaluate(
+        agent: &'m Agent,
+        queue: &'m str,
+        default_queue: &str,
+        input_name: &str,
+    ) -> Option<Self> {
         let mut results = Vec::new();
         for aggregate in &agent.aggregates {
+            if aggregate.queue.as_deref().unwrap_or(default_queue) != queue {
+                continue;
+            }
             for (function, name) in aggregate.output_series(input_name.as_bytes(), &agent.rules) {
                 let name = String::from_utf8_lossy(&name).into_owned();
                 results.push(AggregateResultSeries { aggregate, function, name });

@@ -209,7 +209,8 @@ impl<'m> RouteTracer<'m> {
         let Some(agent) = self.link_graph.agent(node) else {
             return true;
         };
-        let Some(aggregation) = NodeAggregation::evaluate(agent, queue, name) else {
+        let Some(aggregation) = NodeAggregation::evaluate(agent, queue, &self.link_graph.mesh().queue, name)
+        else {
             return true;
         };
 

@@ -144,6 +144,10 @@ impl SeriesNamer {
         let mut is_kept = true;
 
         for (index, aggregate) in self.settings.aggregates.iter().enumerate() {
+            if aggregate.queue.as_deref().unwrap_or(DEFAULT_QUEUE) != queue {
+                continue;
+            }
+
             let outputs = aggregate.output_series(name, &self.settings.tag_rules);
             if !outputs.is_empty() {
                 aggregate_indexes.push(index);

@@ -29,7 +29,9 @@ fn time(seconds: i64) -> WallTime {
 }
 
 fn settings(agent_keys: &str) -> AggregationSettings {
-    let mesh = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ {agent_keys} }} }}")).unwrap();
+    let mesh =
+        Topology::parse(&format!("mesh: m\nqueues: [/queue/other]\nagents: {{ a: {{ {agent_keys} }} }}"))
+            .unwrap();
     AggregationSettings::new(&mesh.agents[0], &mesh.queues)
 }
 
@@ -165,6 +167,15 @@ fn late_points_beyond_the_dead_letter_limit_count_as_lost() {
         fixture.send("web.a.hits 1", 0, 1000);
     }
     assert_eq!((fixture.dead_letter_reasons.len(), fixture.lost_count), (10_000, 3));
+}
+
+#[test]
+fn an_aggregate_ignores_other_queues() {
+    let mut fixture = Fixture::new(&SUM.replace("every", "queue: /queue/other, every"));
+    fixture.send("web.a.hits 1", 0, 0);
+
+    assert!(fixture.take_results().is_empty());
+    assert_eq!(fixture.forwarded_names, ["web.a.hits"]);
 }
 
 #[test]

@@ -30,7 +30,7 @@ keys! { Agent:
     ConfigKeySpec::new("limits", ConfigValueType::Map(limits::KEYS), "Connection, rate and cardinality limits for clients.") => limits = limits::read_client_limits,
     ConfigKeySpec::new("expected_senders", ConfigValueType::Map(expected_senders::KEYS), "The sender warnings to suppress, with their clients."),
     rules::RULES => rules = rules::read_rules,
-    aggregates::AGGREGATES => aggregates = aggregates::read_aggregates,
+    aggregates::AGGREGATES,
     ConfigKeySpec::new("aggregate_memory", ConfigValueType::Text, "The memory limit for the output series of all aggregates. Default: 64MiB.")
         => aggregate_memory_bytes = |value| value.parse(quantities::parse_size_in_spool_range),
     ConfigKeySpec::new("spool", ConfigValueType::Map(spools::KEYS), "The disk queue that stores metrics until the next hop confirms them."),
@@ -110,6 +110,9 @@ impl<'c> AgentConfigDraft<'c> {
             ..Agent::default()
         };
         _ = read_independent_keys(&mut model, &section);
+        model.aggregates = section
+            .read_if_valid("aggregates", |value| aggregates::read_aggregates(value, queues))
+            .unwrap_or_default();
 
         let mut source_names: Vec<_> = model.poll.iter().map(|poll| poll.target.to_string()).collect();
         source_names.extend(collects.iter().filter_map(|collect| collect.name.clone().ok()));

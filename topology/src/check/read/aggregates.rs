@@ -5,13 +5,15 @@ use std::time::Duration;
 use strum::VariantArray as _;
 
 use super::quantities::{format_duration, parse_aggregate_interval, parse_aggregate_wait};
+use super::queues::read_declared_queue_name;
 use super::rules::{PATTERNS, parse_rename_template, read_patterns, reject_regex_like_globs};
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST, UnknownKeyAdvice};
 use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
 };
 use crate::model::{
-    Aggregate, AggregateFunction, AggregateOutput, NamePattern, RenameTemplate, ResultTimestamp,
+    Aggregate, AggregateFunction, AggregateOutput, NamePattern, QueueSettings, RenameTemplate,
+    ResultTimestamp,
 };
 use crate::yaml::YamlNode;
 
@@ -24,6 +26,11 @@ pub(super) const AGGREGATES: ConfigKeySpec = ConfigKeySpec::new(
 const KEYS: &[ConfigKeySpec] = &[
     ConfigKeySpec::required("match", PATTERNS, "The input series, such as web.*.requests."),
     ConfigKeySpec::new("unless", PATTERNS, "The aggregate does not apply to these names."),
+    ConfigKeySpec::new(
+        "queue",
+        ConfigValueType::Text,
+        "The queue of the inputs and the results. Default: the mesh's `queue`.",
+    ),
     ConfigKeySpec::required("every", ConfigValueType::Text, "The length of a bucket, such as 1m."),
     ConfigKeySpec::new(
         "wait",
@@ -68,12 +75,15 @@ const MAX_OUTPUTS: usize = 100;
 
 const OUTPUTS_FIX: &str = "name the result of each function, such as { sum: web.all.requests }";
 
-pub(super) fn read_aggregates(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<Aggregate>> {
+pub(super) fn read_aggregates(
+    value: &ConfigValue<'_>,
+    queues: &[QueueSettings],
+) -> ConfigCheckResult<Vec<Aggregate>> {
     let items = match value.node() {
         YamlNode::List(list) if list.is_empty() => Vec::new(),
         _ => value.read_non_empty_list("use a list in which each item has `match`, `every` and `outputs`")?,
     };
-    let aggregates = collect_all_results(items.iter().map(read_aggregate))?;
+    let aggregates = collect_all_results(items.iter().map(|item| read_aggregate(item, queues)))?;
 
     let pattern_count: usize = aggregates.iter().map(|aggregate| aggregate.patterns.len()).sum();
     if pattern_count > MAX_PATTERNS {
@@ -85,7 +95,7 @@ pub(super) fn read_aggregates(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<
     Ok(aggregates)
 }
 
-fn read_aggregate(value: &ConfigValue<'_>) -> ConfigCheckResult<Aggregate> {
+fn read_aggregate(value: &ConfigValue<'_>, queues: &[QueueSettings]) -> ConfigCheckResult<Aggregate> {
     let section = ConfigSection::parse_with_advice(value, KEYS, advise_on_aggregate_key)?;
 
     let unless = section.read_if_valid("unless", read_patterns).unwrap_or_default();
@@ -95,6 +105,13 @@ fn read_aggregate(value: &ConfigValue<'_>) -> ConfigCheckResult<Aggregate> {
     let keeps_inputs = section
         .read_if_valid("keep_inputs", ConfigValue::read_bool)
         .unwrap_or(true);
+    let queue = section
+        .read_if_valid("queue", |value| read_declared_queue_name(value, queues))
+        .filter(|name| {
+            queues
+                .first()
+                .is_some_and(|default_queue| default_queue.name != *name)
+        });
     let timing = read_interval_and_wait(&section);
 
     let patterns = section.read_required("match", "select the inputs, such as web.*.requests", |value| {
@@ -108,6 +125,7 @@ fn read_aggregate(value: &ConfigValue<'_>) -> ConfigCheckResult<Aggregate> {
     Ok(Aggregate {
         patterns,
         unless,
+        queue,
         interval,
         wait,
         outputs,

@@ -179,7 +179,7 @@ impl Aggregator {
         self.admission.is_closed(bucket)
     }
 
-    /// Makes all further points for `bucket` and its predecessors late.
+    /// Makes all further points for `bucket` late.
     pub(super) fn close(&mut self, bucket: Bucket) {
         self.admission.close(bucket);
     }

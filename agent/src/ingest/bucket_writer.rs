@@ -96,15 +96,15 @@ impl BucketWriter {
         // Points that were on time may still be waiting for their commit.
         drop(self.intake.pause_and_flush().await);
         let StoredBuckets { open, mut tombstones } = self.list_buckets(ReadConsistency::Exact).await?;
+        let is_closed = |bucket| self.intake.aggregator().lock().is_closed(bucket);
 
         for (bucket, mut replaced) in open {
-            if !self.intake.aggregator().lock().is_closed(bucket) {
+            if !is_closed(bucket) {
                 continue;
             }
 
             let (merged, corrupt_points) = self.merge_fragments(&replaced).await?;
-            replaced
-                .extend(tombstones.extract_if(.., |tombstone| tombstone.bucket.interval == bucket.interval));
+            replaced.extend(tombstones.extract_if(.., |tombstone| !is_closed(tombstone.bucket)));
             let replacement = Some(BucketFragment::tombstone(bucket));
             let update = BucketUpdate {
                 bucket,

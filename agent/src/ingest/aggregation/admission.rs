@@ -13,6 +13,8 @@ use super::skipped::SkipReason;
 
 /// How far a timestamp may be ahead of this host's clock.
 const MAX_CLOCK_LEAD: Duration = Duration::from_secs(5 * 60);
+/// More buckets per interval than the longest `wait` and [`MAX_CLOCK_LEAD`] can span.
+const MAX_CLOSED_BUCKETS: usize = 1000;
 /// While its bucket is merged, a series has this many copies of its key, and this much other data.
 const KEY_COPIES: usize = 4;
 const SERIES_OVERHEAD_BYTES: usize = 220;
@@ -48,8 +50,9 @@ struct SeriesMemory {
 /// The state of all buckets with one interval.
 #[derive(Debug, Default)]
 struct IntervalState {
-    /// The end of the last closed bucket. A longer `wait` or a clock that is set back must not reopen it.
-    closed_until: WallTime,
+    /// The latest closed buckets, numbered in the order of closing. A longer `wait` or a clock step must not reopen them.
+    closed: BTreeMap<Bucket, u64>,
+    closed_count: u64,
     /// The end of the last bucket in which the memory limit skipped a point.
     limited_until: WallTime,
 }
@@ -68,7 +71,7 @@ impl PointAdmission {
         let bucket = Bucket::containing(timestamp, aggregate.interval);
         let interval = self.intervals.entry(aggregate.interval).or_default();
         let deadline = bucket.end_time() + aggregate.wait;
-        if now >= deadline || bucket.start_time() < interval.closed_until {
+        if now >= deadline || interval.closed.contains_key(&bucket) {
             return Err(SkipReason::Late);
         }
         if timestamp > (now + MAX_CLOCK_LEAD).seconds() {
@@ -109,13 +112,20 @@ impl PointAdmission {
 
     pub(super) fn close(&mut self, bucket: Bucket) {
         let interval = self.intervals.entry(bucket.interval).or_default();
-        interval.closed_until = interval.closed_until.max(bucket.end_time());
+        interval.closed_count += 1;
+        interval.closed.entry(bucket).or_insert(interval.closed_count);
+
+        if interval.closed.len() > MAX_CLOSED_BUCKETS
+            && let Some((&oldest, _)) = interval.closed.iter().min_by_key(|&(_, number)| number)
+        {
+            interval.closed.remove(&oldest);
+        }
     }
 
     pub(super) fn is_closed(&self, bucket: Bucket) -> bool {
         self.intervals
             .get(&bucket.interval)
-            .is_some_and(|interval| bucket.start_time() < interval.closed_until)
+            .is_some_and(|interval| interval.closed.contains_key(&bucket))
     }
 
     /// Removes the expired series, and recovers from a clock that was far ahead.
@@ -125,12 +135,15 @@ impl PointAdmission {
             self.memory.is_full = false;
         }
 
-        // Otherwise every point would be skipped until the clock has caught up. Only the current bucket would be partial.
+        // A clock that was far ahead has closed buckets that it reaches again later. They reopen just before they can get
+        // their first point, so their new results are complete.
+        let horizon = now + MAX_CLOCK_LEAD;
+        let is_upcoming =
+            |bucket: &Bucket| horizon < bucket.start_time() && bucket.start_time() < horizon + MAX_CLOCK_LEAD;
         for (&length, interval) in &mut self.intervals {
-            for time in [&mut interval.closed_until, &mut interval.limited_until] {
-                if *time > now + MAX_CLOCK_LEAD + length {
-                    *time = Bucket::containing(now.seconds(), length).end_time();
-                }
+            interval.closed.retain(|bucket, _| !is_upcoming(bucket));
+            if interval.limited_until > horizon + length {
+                interval.limited_until = now;
             }
         }
     }

@@ -212,6 +212,7 @@ fn neither_a_longer_wait_nor_a_clock_step_reopens_a_bucket() {
             .close_if_due(Bucket::containing(START, MINUTE), time(90))
     );
 
+    fixture.aggregator.tick(time(-3600));
     fixture.send("web.a.hits 1", 50, 50);
     fixture.reload(&SUM.replace("every", "wait: 10m, every"));
     fixture.send("web.a.hits 1", 50, 100);
@@ -219,15 +220,17 @@ fn neither_a_longer_wait_nor_a_clock_step_reopens_a_bucket() {
 }
 
 #[test]
-fn aggregation_resumes_after_a_clock_was_far_ahead() {
+fn aggregation_continues_after_a_clock_was_ahead() {
     let mut fixture = Fixture::new(SUM);
-    fixture
-        .aggregator
-        .close(Bucket::containing(START + 1_000_000, MINUTE));
+    for start in [240, 3600] {
+        fixture.aggregator.close(Bucket::containing(START + start, MINUTE));
+    }
 
-    fixture.send("web.a.hits 1", 30, 30);
-    fixture.send("web.a.hits 2", 60, 60);
-    assert_eq!(fixture.take_results(), ["all.hits 2 60"]);
+    for now in (0..=3600).step_by(60) {
+        fixture.send("web.a.hits 1", now, now);
+    }
+    assert_eq!(fixture.take_results().len(), 60);
+    assert_eq!(fixture.dead_letter_reasons, ["aggregate_late"], "the bucket at 240 has a result already");
 }
 
 #[test]

@@ -78,7 +78,8 @@ impl Intake {
 
         // Overdue results must hold the watermark back as far as their open bucket did.
         let now = self.wall_time();
-        let accepted_at = now.min(update.bucket.start_time() + self.0.aggregator.lock().delay());
+        let delay = self.0.aggregator.lock().delay().max(update.bucket.interval);
+        let accepted_at = now.min(update.bucket.start_time() + delay);
 
         let mut lines_by_input = [0; InputKind::ALL.len()];
         for (queue, text) in results {

@@ -63,6 +63,11 @@ pub(crate) fn read_file_usage(
 }
 
 impl Spool {
+    /// The configured or default `max_size`.
+    pub fn limit_bytes(&self) -> u64 {
+        self.budget.limits.max_size_bytes
+    }
+
     /// Measures disk usage. This costs a tenth of a small commit, so the spool measures only when it needs the result.
     pub(crate) fn refresh_usage(&mut self) {
         // If the usage cannot be read, the next transaction reports the error.

@@ -5,17 +5,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use spool::{Bucket, BucketFragment, BucketUpdate, ReadConsistency, SpoolReadError, StoredFragment};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::aggregation::record::MergedBucket;
 use super::intake::Intake;
 
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a failed commit, because each attempt merges the whole bucket again.
+const DISK_FULL_BACKOFF: Duration = Duration::from_secs(5);
 /// The number of fragments per read, which blocks the spool thread.
 const FRAGMENTS_PER_READ: usize = 64;
 
 /// A bucket is compacted once its later fragments outweigh the first by this factor, which bounds write amplification.
+/// While space is low, the inverse ratio applies.
 const COMPACTION_RATIO: usize = 8;
+/// Space is low once the uncompressed records exceed the spool limit divided by this.
+const SPOOL_LIMIT_DIVISOR: u64 = 4;
 /// The weight of a fragment besides its records. Every step lists all fragments, so small ones must not accumulate.
 const FRAGMENT_OVERHEAD_BYTES: usize = 16 * 1024;
 /// A lighter bucket is not worth a commit.
@@ -75,12 +80,14 @@ impl BucketWriter {
         let now = self.intake.wall_time();
         aggregator.lock().tick(now);
 
-        let is_spool_full = self.intake.full_queues().are_all_full();
+        let buckets = self.list_buckets(ReadConsistency::Recent).await?;
+        let is_space_low = self.is_space_low(&buckets).await?;
+
         let mut has_closed_buckets = false;
-        for (bucket, fragments) in self.list_buckets(ReadConsistency::Recent).await?.open {
+        for (bucket, fragments) in buckets.open {
             if aggregator.lock().close_if_due(bucket, now) {
                 has_closed_buckets = true;
-            } else if needs_compaction(&fragments, is_spool_full) {
+            } else if needs_compaction(&fragments, is_space_low) {
                 self.compact(bucket, fragments).await?;
             }
         }
@@ -89,6 +96,21 @@ impl BucketWriter {
             self.write_closed_buckets().await?;
         }
         Ok(())
+    }
+
+    /// Whether the open `buckets` are about to block producers, or to displace the backlog.
+    async fn is_space_low(&self, buckets: &StoredBuckets) -> Result<bool, SpoolReadError> {
+        let raw_bytes: usize = buckets
+            .open
+            .values()
+            .flatten()
+            .map(|fragment| fragment.raw_bytes)
+            .sum();
+        let spool = self.intake.spool();
+        let limit_bytes = spool
+            .read_with_consistency(ReadConsistency::Recent, |spool| Ok(spool.limit_bytes()))
+            .await?;
+        Ok(raw_bytes as u64 > limit_bytes / SPOOL_LIMIT_DIVISOR || spool.full_queues().are_all_full())
     }
 
     /// Writes the results of the closed buckets, oldest first. If the disk is full, the next step continues.
@@ -119,6 +141,7 @@ impl BucketWriter {
                 .accept_results(merged.into_results(bucket), update)
                 .await?;
             if !is_committed {
+                sleep(DISK_FULL_BACKOFF).await;
                 break;
             }
             tracing::debug!(
@@ -146,10 +169,14 @@ impl BucketWriter {
             results: Vec::new(),
             corrupt_points,
         };
-        self.intake
+        let is_committed = self
+            .intake
             .spool()
             .update_bucket(update, self.intake.wall_time())
             .await?;
+        if !is_committed {
+            sleep(DISK_FULL_BACKOFF).await;
+        }
         Ok(())
     }
 
@@ -194,16 +221,15 @@ impl BucketWriter {
     }
 }
 
-fn needs_compaction(fragments: &[StoredFragment], is_spool_full: bool) -> bool {
+fn needs_compaction(fragments: &[StoredFragment], is_space_low: bool) -> bool {
     let [first, later @ ..] = fragments else { return false };
     let later_weight: usize = later
         .iter()
         .map(|fragment| fragment.raw_bytes + FRAGMENT_OVERHEAD_BYTES)
         .sum();
 
-    // Producers would otherwise wait until the bucket is due.
-    if is_spool_full {
-        return later_weight > first.raw_bytes;
+    if is_space_low {
+        return later_weight > first.raw_bytes / COMPACTION_RATIO;
     }
     later_weight >= MIN_COMPACTION_BYTES.max(COMPACTION_RATIO * first.raw_bytes)
 }

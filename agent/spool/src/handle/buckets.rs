@@ -5,6 +5,7 @@ use forwarder::WallTime;
 use super::{ReadConsistency, SpoolHandle};
 use crate::buckets::{Bucket, BucketFragment, StoredFragment};
 use crate::ids::LinkRowId;
+use crate::sqlite::checkpoint;
 use crate::tables::fragments::{self, FragmentListing};
 use crate::tables::tally::{self, TallyAccount};
 use crate::{BucketUpdate, Spool, SpoolClosedError, SpoolError, SpoolReadError};
@@ -83,6 +84,13 @@ impl Spool {
         self.transact(|transaction| transaction.update_bucket(update, now))?;
         for batch in &update.results {
             self.maintenance.accepted_lines += i64::from(batch.original_lines);
+        }
+
+        // A large update grows the WAL, which would look as if a reader were blocking the spool. If one is, this fails.
+        if self.budget.limits.is_wal_oversized(self.disk.file.wal_bytes()) && !self.is_disk_full() {
+            drop(checkpoint(&self.db, "TRUNCATE"));
+            self.preallocate_wal();
+            self.refresh_usage();
         }
         Ok(true)
     }

@@ -159,6 +159,25 @@ async fn results_are_written_although_their_points_fill_the_spool() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_bucket_is_compacted_before_it_fills_a_small_spool() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = AggregatingAgent::start(dir.path()).await;
+    let mut rng = fastrand::Rng::with_seed(1);
+    let names: Vec<String> = (0..60)
+        .map(|_| (0..4000).map(|_| rng.alphanumeric()).collect())
+        .collect();
+
+    for _ in 0..10 {
+        for name in &names {
+            agent.accept(&format!("in.{name} 1")).await;
+        }
+        agent.commit("in.a 1").await;
+        assert!(!agent.intake.spool().report().await.unwrap().is_full);
+        agent.writer.step().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn corrupt_points_are_listed_as_lost() {
     for corruption in
         ["UPDATE bucket SET body = x'01'", "UPDATE bucket SET header = zeroblob(48)", "DELETE FROM bucket"]

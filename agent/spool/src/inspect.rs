@@ -128,6 +128,11 @@ impl ReadOnlySpool {
         report::read_link_reports(&self.db, None).map_err(|cause| self.to_open_error(cause))
     }
 
+    /// See [`crate::SpoolReport::open_bucket_points`].
+    pub fn open_bucket_points(&self) -> Result<i64, SpoolOpenError> {
+        fragments::count_open_points(&self.db).map_err(|cause| self.to_open_error(cause))
+    }
+
     /// Measures the file as the running spool does, for comparison with [`crate::SpoolLimits`].
     pub fn usage(&self) -> Result<SpoolUsage, SpoolOpenError> {
         let dead_block_bytes = segments::dead_bytes_in_head_blocks(&self.db)

@@ -122,6 +122,19 @@ fn print_status(spool: &ReadOnlySpool) -> Result<(), CliError> {
             format_count(link.unacknowledged_lines())
         )?;
     }
+    note_open_buckets(spool)
+}
+
+/// Mentions the points of aggregates, which belong to no link and cannot be exported.
+fn note_open_buckets(spool: &ReadOnlySpool) -> Result<(), CliError> {
+    // Corrupt counters must not prevent an export.
+    if let Ok(points @ 1..) = spool.open_bucket_points() {
+        let points = format_count(points.unsigned_abs(), "point", "points");
+        writeln!(
+            io::stderr(),
+            "note: the spool also has {points} in open aggregation buckets; only a running agent writes their results"
+        )?;
+    }
     Ok(())
 }
 
@@ -162,6 +175,8 @@ fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
             .into());
         }
     }
+
+    note_open_buckets(&spool_file)?;
 
     let exports_all = !(*waiting || *unacknowledged || *set_aside || *resting);
     // Retry backoff state exists only in a running agent.

@@ -38,6 +38,9 @@ fn a_bucket_survives_a_kill_a_reload_and_a_cancelled_drain() {
 
     send(1, now);
     edge.kill();
+    let spool_status =
+        run_packetboat(&["spool", "status", "--dir", deployment.path("edge").to_str().unwrap()]);
+    assert!(lossy_text(&spool_status.stderr).contains("1 point in open aggregation buckets"));
     edge.restart();
     edge.wait_until_ready();
     send(2, now);

@@ -4,10 +4,8 @@ use forwarder::WallTime;
 
 use super::{ReadConsistency, SpoolHandle};
 use crate::buckets::{Bucket, BucketFragment, StoredFragment};
-use crate::ids::LinkRowId;
 use crate::sqlite::checkpoint;
 use crate::tables::fragments::{self, FragmentListing};
-use crate::tables::tally::{self, TallyAccount};
 use crate::{BucketUpdate, Spool, SpoolClosedError, SpoolError, SpoolReadError};
 
 impl SpoolHandle {
@@ -61,7 +59,7 @@ impl Spool {
     fn list_and_audit_fragments(&mut self, now: WallTime) -> Result<Vec<StoredFragment>, SpoolError> {
         let FragmentListing { fragments, corrupt_ids } = fragments::list(&self.db)?;
         let stored_points: i64 = fragments.iter().map(|fragment| fragment.points).sum();
-        let expected_points = tally::link_total(&self.db, LinkRowId::NODE, TallyAccount::OpenBuckets)?.lines;
+        let expected_points = fragments::count_open_points(&self.db)?;
 
         let missing_points = expected_points.saturating_sub(stored_points);
         if (missing_points != 0 || !corrupt_ids.is_empty()) && !self.is_disk_full() {

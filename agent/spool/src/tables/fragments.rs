@@ -10,6 +10,8 @@ use forwarder::crc::crc32c;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
 use crate::buckets::{Bucket, BucketFragment, StoredFragment};
+use crate::ids::LinkRowId;
+use crate::tables::tally::{self, TallyAccount};
 
 /// The rows of the table.
 #[derive(Default)]
@@ -49,6 +51,11 @@ pub(crate) fn list(db: &Connection) -> Result<FragmentListing, rusqlite::Error> 
         }
     }
     Ok(listing)
+}
+
+/// The number of points that the table should have, according to the tallies.
+pub(crate) fn count_open_points(db: &Connection) -> Result<i64, rusqlite::Error> {
+    Ok(tally::link_total(db, LinkRowId::NODE, TallyAccount::OpenBuckets)?.lines)
 }
 
 /// Whether the row of `stored` is unchanged.

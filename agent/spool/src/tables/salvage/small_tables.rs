@@ -43,9 +43,10 @@ pub(crate) fn copy_readable_rows(
             copy_table(corrupt_db, tx, index_sql, table, usize::MAX)?;
         }
     }
-    for table in ["identity", "lost", "outage", "salvage", "bucket"] {
+    for table in ["identity", "lost", "outage", "salvage"] {
         copy_whole_table(corrupt_db, tx, table)?;
     }
+    copy_bucket_fragments(corrupt_db, tx)?;
     if let Ok(last) = owner::clock_jump_marker(corrupt_db) {
         owner::record_clock_jump(tx, last)?;
     }
@@ -82,6 +83,15 @@ pub(crate) fn copy_readable_rows(
              WHERE reason IN ('backlog', 'aside', 'unacknowledged', 'salvage') GROUP BY link, origin;
          DELETE FROM tally WHERE reason IN ('backlog', 'aside', 'held', 'unacknowledged');",
     )
+}
+
+/// Copies the fragments on both sides of a corrupt page. The tallies show later how many points are missing.
+fn copy_bucket_fragments(corrupt_db: &Connection, tx: &Connection) -> Result<(), rusqlite::Error> {
+    let is_complete = copy_whole_table(corrupt_db, tx, "bucket")?;
+    if !is_complete {
+        copy_table(corrupt_db, tx, "SELECT * FROM bucket ORDER BY id DESC", "bucket", usize::MAX)?;
+    }
+    Ok(())
 }
 
 /// Lists the undelivered metrics that the salvage cannot account for, because their tallies have no origin: evicted

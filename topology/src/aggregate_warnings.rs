@@ -125,7 +125,7 @@ fn cumulative_input_warnings(agent: &Agent) -> Vec<TopologyDiagnostic> {
                 "`{}` selects Prometheus counters, histograms or summaries, which are forwarded without aggregation",
                 escape_for_message(pattern.as_str())
             );
-            let fix = "use a recording rule in the database, which handles counter resets";
+            let fix = "use a recording rule in the database, which handles counter resets. A gauge with such a name works only over OTLP or remote write 2.0";
             warnings.push(TopologyDiagnostic::for_key(
                 format!("agents.{}.aggregates", agent.name),
                 message,

@@ -27,7 +27,7 @@ use forwarder::{TimeRange, WallTime};
 use line::{InputKind, LineRevisionAction, LineSenderIdentity, ValidatedLines};
 use serde::{Deserialize, Serialize};
 use spool::{Bucket, BucketRecords, NewDeadLetter, RawBatch};
-use topology::exporter_label::sample::write_value_and_timestamp;
+use topology::exporter_label::sample::{split_non_finite_value, write_value_and_timestamp};
 use topology::model::{aggregation_delay, is_cumulative_series_name, longest_wait};
 
 use self::admission::PointAdmission;
@@ -101,7 +101,7 @@ impl Aggregator {
             };
 
             let is_cumulative = is_scraped && is_cumulative_series_name(name);
-            let result = match Point::parse(fields) {
+            let result = match Point::parse(name, fields) {
                 Some(point) if !is_cumulative => points.add(point, &input, &mut self.admission),
                 _ => Err(SkipReason::Unsupported),
             };
@@ -145,9 +145,7 @@ impl Aggregator {
         series.points.retain(|sample| {
             let value = sample.float_bits.map(f64::from_bits);
             let result = match value {
-                // NaN, which includes the staleness marker, stands for a missing value.
-                Some(value) if is_supported && value.is_nan() => Ok(()),
-                Some(value) if is_supported && value.is_finite() => {
+                Some(value) if is_supported => {
                     let point = Point { value, timestamp: sample.time_ms.div_euclid(1000) };
                     points.add(point, &input, &mut self.admission)
                 }
@@ -244,6 +242,14 @@ impl CollectedPoints {
         input: &MatchedInput<'_>,
         admission: &mut PointAdmission,
     ) -> Result<(), SkipReason> {
+        // NaN, which includes the staleness marker, stands for a missing value.
+        if point.value.is_nan() {
+            return Ok(());
+        }
+        if point.value.is_infinite() {
+            return Err(SkipReason::Unsupported);
+        }
+
         let mut result = Ok(());
         for output in input.outputs() {
             let build_key = || input.build_series_key(&output);
@@ -311,10 +317,18 @@ impl CollectedPoints {
 }
 
 impl Point {
-    /// Parses the part of a valid line that follows its name.
-    fn parse(fields: &[u8]) -> Option<Self> {
+    /// Parses a valid line, in which `fields` follow the `name`.
+    fn parse(name: &[u8], fields: &[u8]) -> Option<Self> {
         let mut fields = str::from_utf8(fields).ok()?.split_ascii_whitespace();
-        let value = fields.next()?.parse().ok()?;
+        let mut value = fields.next()?.parse().ok()?;
+
+        // A line cannot hold NaN or infinity, so a scrape writes 0 and moves the value into an internal tag.
+        if value == 0.0
+            && let Some((_, actual_value)) = split_non_finite_value(str::from_utf8(name).ok()?)
+        {
+            value = actual_value;
+        }
+
         let whole_seconds = fields.next()?.bytes().take_while(u8::is_ascii_digit);
         let timestamp = whole_seconds.fold(0, |number, digit| 10 * number + i64::from(digit - b'0'));
         Some(Self { value, timestamp })

@@ -137,10 +137,17 @@ pub fn aggregation_delay(aggregates: &[Aggregate]) -> Duration {
 
 /// Whether a Prometheus series with this `name` is, by convention, part of a counter, histogram or summary.
 pub fn is_cumulative_series_name(name: &[u8]) -> bool {
-    let metric_name = strip_tags(name);
-    CUMULATIVE_SUFFIXES
-        .iter()
-        .any(|suffix| metric_name.ends_with(suffix.as_bytes()))
+    let has_quantile = name
+        .split(|&byte| byte == b';')
+        .any(|tag| tag.starts_with(b"quantile="));
+    let has_suffix = |segment: &[u8]| {
+        CUMULATIVE_SUFFIXES
+            .iter()
+            .any(|suffix| segment.ends_with(suffix.as_bytes()))
+    };
+
+    // A name template can put the metric name into any segment.
+    has_quantile || strip_tags(name).split(|&byte| byte == b'.').any(has_suffix)
 }
 
 /// Formats the aggregate as shown in metrics, status and routes, such as `sum web.all.$2 of web.*.** every 1m`.

@@ -301,6 +301,30 @@ fn prometheus_gauges_are_aggregated_and_counters_are_forwarded() {
     assert_eq!(fixture.take_results(), ["site:load 3.5 0"]);
 }
 
+#[test]
+fn a_scrape_contributes_only_finite_gauges() {
+    let mut text = String::new();
+    for (name, value) in [
+        ("load", 5.0),
+        ("load", f64::NAN),
+        ("load", f64::INFINITY),
+        ("hits_total.web", 1.0),
+        ("wait;quantile=1", 1.0),
+    ] {
+        text.push_str(name);
+        write_value_and_timestamp(value, time(0).0, &mut text);
+    }
+    let mut lines = ValidatedLines::default();
+    line::validate_lines(text.as_bytes(), START, &mut lines);
+
+    let mut fixture = Fixture::new("{ match: '**', every: 1m, outputs: { avg: all }, keep_inputs: false }");
+    let mut points = no_points(InputKind::Prometheus, 0);
+    fixture.aggregator.collect_lines(&mut lines, &mut points);
+    fixture.commit(points);
+    assert_eq!(fixture.take_results(), ["all 5 0"]);
+    assert_eq!(lines.valid_count(), 3);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(300)))]
 

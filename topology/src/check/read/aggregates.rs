@@ -187,6 +187,9 @@ fn parse_output_name(text: &str, patterns: &[NamePattern]) -> ConfigParseResult<
     if text.starts_with(';') {
         return invalid_text_error(text, "consists only of tags", "start with a metric name");
     }
+    if text.split(';').skip(1).any(|tag| !tag.contains(['=', '$'])) {
+        return invalid_text_error(text, "has a tag without a value", "write each tag as ;name=value");
+    }
     if text.contains('<') && text.contains('>') {
         return invalid_text_error(
             text,

@@ -3,7 +3,7 @@
 use crate::TopologyDiagnostic;
 use crate::model::{Agent, DatabaseUpstream, Mesh, PollTarget, StompUpstream, Upstream};
 
-/// Whether `text` contains a variable or a reference to a capture group. `US$` and `Outer$Inner` do not.
+/// Whether `text` contains a variable or a reference to a capture group. `US$` and `MSSQL$PROD` do not.
 pub(crate) fn has_variable(text: &str) -> bool {
     if ["${", "$(", "%{", "{{"].iter().any(|opening| text.contains(opening)) {
         return true;
@@ -13,9 +13,8 @@ pub(crate) fn has_variable(text: &str) -> bool {
         let mut words = text[position + 1..].split(|char: char| !char.is_ascii_alphanumeric() && char != '_');
         let name = words.next().unwrap_or_default();
 
-        let is_inside_word = text[..position].ends_with(char::is_alphanumeric)
-            && name.starts_with(char::is_alphabetic)
-            && name.contains(char::is_lowercase);
+        let is_inside_word =
+            text[..position].ends_with(char::is_alphanumeric) && name.starts_with(char::is_alphabetic);
         if !name.is_empty() && !is_inside_word {
             return true;
         }

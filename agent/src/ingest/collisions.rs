@@ -110,10 +110,7 @@ impl MergingRules {
         let can_merge = rules
             .iter()
             .any(|rule| rule.can_merge_series() && !rule.is_merge_intended);
-        let may_merge_all = rules
-            .iter()
-            .any(|rule| rule.is_merge_intended && rule.pattern.matches_all() && rule.unless.is_empty());
-        if !can_merge || may_merge_all {
+        if !can_merge {
             return None;
         }
 
@@ -121,12 +118,13 @@ impl MergingRules {
         Some(Self { stage, rules, last_intended_merge })
     }
 
-    /// Whether a rule with `merge: true` changes the series `name`.
-    fn is_merge_intended(&self, name: &[u8]) -> bool {
+    /// Whether a rule with `merge: true` is part of the `change`.
+    fn is_merge_intended(&self, change: SeriesChange<'_>) -> bool {
         let Some(last_index) = self.last_intended_merge else {
             return false;
         };
-        let (_, applied_rules) = apply_rules_uncompiled(&self.rules[..=last_index], name);
+        let name = change.format.decode_name(change.input).unwrap_or_default();
+        let (_, applied_rules) = apply_rules_uncompiled(&self.rules[..=last_index], name.as_bytes());
         applied_rules.iter().any(|&index| self.rules[index].is_merge_intended)
     }
 
@@ -237,7 +235,7 @@ impl RuleCollisionDetector {
         {
             return;
         }
-        if rules.is_merge_intended(change.input) {
+        if rules.is_merge_intended(change) {
             return;
         }
 

@@ -69,9 +69,8 @@ mod tests {
 
     #[test]
     fn a_variable_is_not_a_label_value() {
-        let literals = ["US$", "Outer$Inner", "/users/{id}"];
-        let variables =
-            ["${HOSTNAME}", "$1", "web$1", "web$HOST", "eu-$host", "$(hostname)", "%{DC}", "{{dc}}"];
+        let literals = ["US$", "Outer$Inner", "MSSQL$PROD", "/users/{id}"];
+        let variables = ["${HOSTNAME}", "$1", "web$1", "eu-$host", "$(hostname)", "%{DC}", "{{dc}}"];
 
         for value in literals.iter().chain(&variables) {
             let expected = literals.contains(value);

@@ -4,7 +4,6 @@ use forwarder::WallTime;
 
 use super::{ReadConsistency, SpoolHandle};
 use crate::buckets::{Bucket, BucketFragment, StoredFragment};
-use crate::sqlite::checkpoint;
 use crate::tables::fragments::{self, FragmentListing};
 use crate::{BucketUpdate, Spool, SpoolClosedError, SpoolError, SpoolReadError};
 
@@ -84,11 +83,9 @@ impl Spool {
             self.maintenance.accepted_lines += i64::from(batch.original_lines);
         }
 
-        // A large update grows the WAL, which would look as if a reader were blocking the spool. If one is, this fails.
+        // A large update grows the WAL, which would look as if a reader were blocking the spool.
         if self.budget.limits.is_wal_oversized(self.disk.file.wal_bytes()) && !self.is_disk_full() {
-            drop(checkpoint(&self.db, "TRUNCATE"));
-            self.preallocate_wal();
-            self.refresh_usage();
+            self.truncate_wal()?;
         }
         Ok(true)
     }

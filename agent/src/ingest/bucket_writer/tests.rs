@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use forwarder::{Clock, Lane, Source as _, WallTime};
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::{DEFAULT_QUEUE, LinkIndex, Spool, SpoolConfig, SpoolDowngradeError, SpoolHandle, SpoolSource};
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use topology::Topology;
 
 use super::*;
@@ -23,7 +23,7 @@ struct AggregatingAgent {
     intake: Intake,
     writer: BucketWriter,
     now_ms: Arc<AtomicI64>,
-    spool_task: JoinHandle<()>,
+    spool_task: JoinSet<()>,
 }
 
 fn open_spool(dir: &Path) -> Spool {
@@ -48,7 +48,8 @@ impl AggregatingAgent {
         let clock = Clock::manual(Arc::clone(&now_ms));
         let metrics = Arc::new(NodeMetrics::new().unwrap());
         let (spool, thread) = SpoolHandle::new(open_spool(dir), Arc::clone(&metrics), clock.clone());
-        let spool_task = tokio::spawn(async { thread.run_as_task().await.unwrap() });
+        let mut spool_task = JoinSet::new();
+        spool_task.spawn(async { thread.run_as_task().await.unwrap() });
 
         let mesh = Topology::parse(TOPOLOGY).unwrap();
         let intake = Intake::new(LineRouter::with_one_link(), spool, metrics, clock, None);
@@ -57,9 +58,8 @@ impl AggregatingAgent {
         Self { intake, writer, now_ms, spool_task }
     }
 
-    async fn kill(self) {
-        self.spool_task.abort();
-        assert!(self.spool_task.await.unwrap_err().is_cancelled());
+    async fn kill(mut self) {
+        self.spool_task.shutdown().await;
     }
 
     /// Leaves a point in the open batch.

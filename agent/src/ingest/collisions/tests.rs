@@ -68,6 +68,7 @@ fn concurrent_series_with_the_same_new_name_collide() {
         ("{ rename: a, to: b }", &[("a", 0), ("b", 0)], Some("b")),
         ("{ clean: '**' }", &[("a.b", 0), ("a..b", 0)], Some("a.b")),
         ("{ untag: x, names: pod, merge: true }, { untag: m, names: pod }", two_pods, Some("m")),
+        ("{ untag: '**', names: replica, merge: true }, { untag: '**', names: pod }", two_pods, Some("m")),
         // A successor, a resent sample and a late backlog.
         (UNTAG, &[("m;pod=a", 10), ("m;pod=b", 20), ("m;pod=b", 20), ("m;pod=a", 0)], None),
         (UNTAG, &[("m;pod=a", 0), ("n;pod=b", 0)], None),

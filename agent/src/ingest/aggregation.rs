@@ -33,7 +33,7 @@ use topology::model::{aggregation_delay, is_cumulative_series_name, longest_wait
 use self::admission::PointAdmission;
 pub(crate) use self::matcher::AggregationSettings;
 use self::matcher::{AggregateMatcher, MatchedInput};
-use self::record::MergedBucket;
+use self::record::{MergedBucket, OVER_LIMIT_KEY};
 use self::skipped::{SkipReason, SkippedPointLog, SkippedPointsView};
 use super::rules::RuleMatchCountView;
 
@@ -183,11 +183,15 @@ impl Aggregator {
     }
 
     /// Reserves memory for the series in a `bucket` that was open before a restart, so that no new series displaces them.
+    /// Call this for the oldest bucket first.
     pub(super) fn restore_series(&mut self, bucket: Bucket, merged: &MergedBucket) {
         let expires_at = bucket.end_time() + self.delay();
         for key in merged.series_keys() {
             self.admission
-                .restore_series(self.matcher.series_id(key), key, expires_at);
+                .restore_series(self.matcher.series_id(key), key, bucket, expires_at);
+        }
+        if merged.has_reached_limit() {
+            self.admission.restore_limit(bucket);
         }
     }
 
@@ -263,6 +267,13 @@ impl CollectedPoints {
                 Ok((bucket, key)) => self
                     .records
                     .append(bucket, 1, |bytes| record::write_point(key, point.value, bytes)),
+                Err(SkipReason::MemoryLimit) => {
+                    // After a restart, this record keeps the skipped series out of the bucket.
+                    let bucket = Bucket::containing(point.timestamp, output.aggregate.interval);
+                    self.records
+                        .append(bucket, 1, |bytes| record::write_point(OVER_LIMIT_KEY, 0.0, bytes));
+                    result = Err(SkipReason::MemoryLimit);
+                }
                 Err(reason) => result = Err(reason),
             }
         }

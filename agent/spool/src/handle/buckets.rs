@@ -62,7 +62,13 @@ impl Spool {
 
         let missing_points = expected_points.saturating_sub(stored_points);
         if (missing_points != 0 || !corrupt_ids.is_empty()) && !self.is_disk_full() {
-            self.transact(|transaction| transaction.write_off_fragments(&corrupt_ids, missing_points, now))?;
+            match self
+                .transact(|transaction| transaction.write_off_fragments(&corrupt_ids, missing_points, now))
+            {
+                // A later listing tries again.
+                Err(SpoolError::Full(_)) => self.enter_disk_full_mode(),
+                result => result?,
+            }
         }
         Ok(fragments)
     }

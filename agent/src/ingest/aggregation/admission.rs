@@ -101,13 +101,19 @@ impl PointAdmission {
         Ok((bucket, &series.key))
     }
 
-    /// Adds a series that already has points, even beyond the limit.
-    pub(super) fn restore_series(&mut self, id: SeriesId, key: &[u8], expires_at: WallTime) {
+    /// Adds a series that already has points in `bucket`, even beyond the limit.
+    pub(super) fn restore_series(&mut self, id: SeriesId, key: &[u8], bucket: Bucket, expires_at: WallTime) {
+        let complete_since = self.intervals.entry(bucket.interval).or_default().limited_until;
         let series = self.series.entry(id).or_insert_with(|| {
             self.memory.used_bytes += series_bytes(key);
-            ActiveSeries { key: key.into(), complete_since: WallTime::EPOCH, expires_at }
+            ActiveSeries { key: key.into(), complete_since, expires_at }
         });
         series.expires_at = series.expires_at.max(expires_at);
+    }
+
+    /// Records that the memory limit skipped points in `bucket` before a restart.
+    pub(super) fn restore_limit(&mut self, bucket: Bucket) {
+        self.intervals.entry(bucket.interval).or_default().limited_until = bucket.end_time();
     }
 
     pub(super) fn close(&mut self, bucket: Bucket) {

@@ -20,6 +20,8 @@ use super::summary::Summary;
 
 /// The longest output name. The rest of a line is left for the value and the timestamp.
 pub(super) const MAX_OUTPUT_NAME_BYTES: usize = line::MAX_LINE_BYTES - 40;
+/// The key of the points that the memory limit has skipped. It has no name, and gets no result.
+pub(super) const OVER_LIMIT_KEY: &[u8] = b"\0\0\n";
 /// Values of other magnitudes are written with an exponent.
 const PLAIN_MAGNITUDES: std::ops::Range<f64> = 1e-5..1e20;
 
@@ -74,7 +76,12 @@ impl MergedBucket {
     }
 
     pub(super) fn series_keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.0.keys().map(|key| &**key)
+        self.0.keys().map(|key| &**key).filter(|&key| key != OVER_LIMIT_KEY)
+    }
+
+    /// Whether the memory limit has skipped points in this bucket.
+    pub(super) fn has_reached_limit(&self) -> bool {
+        self.0.contains_key(OVER_LIMIT_KEY)
     }
 
     /// Returns one record per series.
@@ -90,7 +97,9 @@ impl MergedBucket {
     pub(crate) fn into_results(self, bucket: Bucket) -> BTreeMap<String, Vec<u8>> {
         let mut results = BTreeMap::<String, Vec<u8>>::new();
         for (key, summary) in self.sorted_series() {
-            if let Some(key) = SeriesKey::decode(key) {
+            if key != OVER_LIMIT_KEY
+                && let Some(key) = SeriesKey::decode(key)
+            {
                 let lines = results.entry(key.queue.to_owned()).or_default();
                 write_result(&key, summary.evaluate(key.function), bucket, lines);
             }

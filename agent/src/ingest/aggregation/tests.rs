@@ -80,7 +80,8 @@ impl Fixture {
     fn take_results(&mut self) -> Vec<String> {
         let mut results = Vec::new();
         for (bucket, merged) in std::mem::take(&mut self.buckets) {
-            for line in str::from_utf8(&merged.into_results(bucket)[""]).unwrap().lines() {
+            let lines = merged.into_results(bucket).remove("").unwrap_or_default();
+            for line in str::from_utf8(&lines).unwrap().lines() {
                 let (name_and_value, timestamp) = line.rsplit_once(' ').unwrap();
                 results.push(format!("{name_and_value} {}", timestamp.parse::<i64>().unwrap() - START));
             }
@@ -243,6 +244,17 @@ fn the_memory_limit_spares_existing_series_and_causes_no_partial_result() {
     fixture.send("web.a.old 1", 0, 0);
     fixture.send("web.a.new 1", 60, 60);
     fixture.send("web.a.old 2", 60, 60);
+
+    // A restart with a higher limit.
+    let mut restarted = Fixture::new(SUM);
+    for (&bucket, merged) in &fixture.buckets {
+        restarted.aggregator.restore_series(bucket, merged);
+    }
+    restarted.send("web.a.new 1", 70, 70);
+    restarted.send("web.a.old 1", 70, 70);
+    restarted.send("web.a.new 1", 120, 120);
+    assert_eq!(restarted.take_results(), ["all.old 1 60", "all.new 1 120"]);
+
     // The old series expires at 210, in the middle of a bucket.
     for now in [200, 220, 240] {
         fixture.send("web.a.new 4", now, now);

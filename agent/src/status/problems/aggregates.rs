@@ -30,7 +30,7 @@ fn skipped_points_problem(
     let memory_cause = format!("over the memory limit of {}", format_size(aggregation.memory_limit_bytes));
     let (cause, advice) = match points.reason {
         SkipReason::Late => (
-            "too late for their bucket",
+            "too late for the bucket",
             "raise the aggregate's `wait`, or check the sender's clock and flush interval",
         ),
         SkipReason::Future => {

@@ -73,6 +73,7 @@ mod inspect;
 mod leases;
 mod maintenance;
 mod peer_batch;
+mod raw_batch;
 mod report;
 mod retention;
 mod salvage;
@@ -87,19 +88,15 @@ mod timestamp_bounds;
 mod transaction;
 mod unsent;
 
-use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::batch::count_metrics;
-use forwarder::remote_write::RemoteWriteChunk;
 use forwarder::source::subscription;
 use forwarder::wire::SendSeq;
-use forwarder::{Epoch, Lane, LogThrottle, TimeRange, WallTime};
-use line::{InputKind, LineSenderIdentity, ValidatedLines};
+use forwarder::{Epoch, Lane, LogThrottle, WallTime};
 use rusqlite::{Connection, TransactionBehavior};
 
 pub use batch_totals::BatchTotals;
@@ -141,6 +138,7 @@ use maintenance::SpoolMaintenanceState;
 use maintenance::aside::SetAsideRetrySchedule;
 use maintenance::compaction::Compactor;
 pub use peer_batch::{PeerBatch, PeerBatchStorage};
+pub use raw_batch::{NewDeadLetter, RawBatch};
 pub use report::{SpoolLinkReport, SpoolReport};
 use retention::EndToEndAckTracker;
 pub use retention::ResendStats;
@@ -185,40 +183,6 @@ const TRANSACTION_OVERHEAD_BYTES: u64 = 2 * 4 * PAGE_BYTES;
 /// A second corruption within this time is fatal. A disk that corrupts each new file would otherwise fill up with
 /// corrupt files.
 const MIN_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(60);
-
-/// A batch whose lines are not compressed yet.
-#[derive(Debug, Default)]
-pub struct RawBatch {
-    /// LF-terminated lines, or a chunk of a remote write request.
-    pub raw: Vec<u8>,
-    /// Number of lines.
-    pub lines: u32,
-    /// When the first and the last line were accepted.
-    pub accepted_at: TimeRange,
-    /// Bounds of the lines' timestamps, in seconds since the Unix epoch.
-    pub timestamps: (i64, i64),
-    /// Number of lines that are counted as accepted in another batch, such as ring replicas.
-    pub copied_lines: u32,
-    /// Number of remaining lines per [`InputKind`], for the counters.
-    pub lines_by_input: [u32; InputKind::ALL.len()],
-    /// Rejected lines that arrived with the batch.
-    pub dead_letters: Vec<NewDeadLetter>,
-    /// Points for aggregates that arrived with the batch.
-    pub bucket_records: BucketRecords,
-}
-
-/// A rejected line or message body that is about to be stored as a dead letter.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewDeadLetter {
-    /// When it was rejected.
-    pub rejected_at: WallTime,
-    /// The sender.
-    pub sender: LineSenderIdentity,
-    /// The reason.
-    pub reason: Cow<'static, str>,
-    /// The line, or the whole body.
-    pub line: Vec<u8>,
-}
 
 /// The open spool. Dropping it releases the directory.
 pub struct Spool {
@@ -316,54 +280,6 @@ pub enum DeliveryOutcome {
         /// Why the next hop rejected them.
         reason: String,
     },
-}
-
-impl RawBatch {
-    /// Attributes `lines` of the batch to `input`. Up to `copies` of them count as copies instead, and are subtracted
-    /// from `copies`.
-    pub fn count_lines_for_input(&mut self, lines: u32, input: InputKind, copies: &mut u32) {
-        let copy_count = lines.min(*copies);
-        *copies -= copy_count;
-        self.copied_lines += copy_count;
-        self.lines_by_input[input as usize] += lines - copy_count;
-    }
-
-    /// Creates a batch from a chunk of a remote write request. A chunk without samples uses its acceptance time as its
-    /// timestamp.
-    pub fn from_chunk(chunk: RemoteWriteChunk, accepted_at: TimeRange) -> Self {
-        let accepted_seconds = (accepted_at.first.seconds(), accepted_at.last.seconds());
-        let timestamps = chunk.time_range_seconds().unwrap_or(accepted_seconds);
-
-        Self {
-            lines: chunk.metric_count(),
-            raw: chunk.content,
-            accepted_at,
-            timestamps,
-            ..Self::default()
-        }
-    }
-
-    /// Creates a batch from stored content: lines, or a chunk of a remote write request.
-    pub fn from_content(content: Vec<u8>, accepted_at: TimeRange) -> Self {
-        if let Ok(mut chunk) = RemoteWriteChunk::parse_summary(&content) {
-            chunk.content = content;
-            return Self::from_chunk(chunk, accepted_at);
-        }
-
-        // The lines are validated only to find their timestamps.
-        let mut validated_lines = ValidatedLines::default();
-        line::validate_accepted_lines(&content, 0, &mut validated_lines);
-        let timestamps = validated_lines.timestamps.unwrap_or_default();
-
-        let lines = count_metrics(&content);
-        Self {
-            raw: content,
-            lines,
-            accepted_at,
-            timestamps,
-            ..Self::default()
-        }
-    }
 }
 
 impl Spool {

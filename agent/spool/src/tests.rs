@@ -6,8 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use forwarder::{Clock, ClockOffset, ClockReading, Lane, LeaseOwner, Source};
+use forwarder::{Clock, ClockOffset, ClockReading, Lane, LeaseOwner, Source, TimeRange};
 use futures_util::FutureExt;
+use line::{InputKind, LineSenderIdentity};
 use rusqlite::{ffi, params};
 use tokio::task::unconstrained;
 use topology::model::OverflowPolicy;

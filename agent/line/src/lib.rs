@@ -389,7 +389,7 @@ fn is_nan(value: &[u8]) -> bool {
 }
 
 /// The whole seconds of `timestamp`, an integer or a fraction from 0 to [`MAX_TIMESTAMP`].
-fn parse_whole_seconds(timestamp: &[u8]) -> Option<i64> {
+pub fn parse_whole_seconds(timestamp: &[u8]) -> Option<i64> {
     let integer_len = count_leading_digits(timestamp);
     let fraction = match timestamp[integer_len..] {
         [] => &[],

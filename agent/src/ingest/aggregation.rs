@@ -340,8 +340,7 @@ impl Point {
             value = actual_value;
         }
 
-        let whole_seconds = fields.next()?.bytes().take_while(u8::is_ascii_digit);
-        let timestamp = whole_seconds.fold(0, |number, digit| 10 * number + i64::from(digit - b'0'));
+        let timestamp = line::parse_whole_seconds(fields.next()?.as_bytes())?;
         Some(Self { value, timestamp })
     }
 }

@@ -323,12 +323,7 @@ fn record_and_find_overlap(inputs: &mut [InputActivity; 2], mut activity: InputA
 /// Reads the whole seconds from the ` value timestamp` of a valid line.
 fn parse_timestamp_seconds(fields: &[u8]) -> Option<u32> {
     let timestamp = fields.rsplit(|&byte| byte == b' ').next()?;
-
-    let mut seconds = 0_u32;
-    for digit in timestamp.iter().take_while(|byte| byte.is_ascii_digit()) {
-        seconds = seconds.wrapping_mul(10).wrapping_add(u32::from(digit - b'0'));
-    }
-    Some(seconds)
+    line::parse_whole_seconds(timestamp.trim_ascii_end())?.try_into().ok()
 }
 
 #[cfg(test)]

@@ -202,7 +202,7 @@ fn destinations_per_name(agent: &Agent, names: &[&str]) -> Vec<MetricDestination
             let mut is_forwarded = true;
             for aggregate in &agent.aggregates {
                 for (function, output_name) in aggregate.output_series(&new_name, &agent.rules) {
-                    is_forwarded &= aggregate.keeps_inputs && output_name != *new_name;
+                    is_forwarded &= aggregate.forwards_input(&new_name, &output_name);
                     send(&output_name, Some(&ResultOrigin::new(function, aggregate)));
                 }
             }

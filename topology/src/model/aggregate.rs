@@ -83,6 +83,12 @@ pub enum ResultTimestamp {
 }
 
 impl Aggregate {
+    /// Whether an input that feeds the series `output_name` may also be forwarded. An input with that same name would
+    /// overwrite the result.
+    pub fn forwards_input(&self, input_name: &[u8], output_name: &[u8]) -> bool {
+        self.keeps_inputs && input_name != output_name
+    }
+
     /// Returns the series that the input `name` contributes to, or nothing if it does not match. `rules` are the agent's
     /// rules, of which only `tag` applies to results.
     pub fn output_series(&self, name: &[u8], rules: &[Rule]) -> Vec<(AggregateFunction, Vec<u8>)> {

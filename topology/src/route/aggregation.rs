@@ -53,9 +53,11 @@ impl<'m> NodeAggregation<'m> {
 
     /// Whether the agent also forwards the metric itself.
     pub fn forwards_input(&self) -> bool {
-        self.results
-            .iter()
-            .all(|result| result.aggregate.keeps_inputs && result.name != self.input_name)
+        self.results.iter().all(|result| {
+            result
+                .aggregate
+                .forwards_input(self.input_name.as_bytes(), result.name.as_bytes())
+        })
     }
 }
 

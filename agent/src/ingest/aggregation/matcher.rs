@@ -154,8 +154,7 @@ impl SeriesNamer {
             }
 
             for (function, output_name) in outputs {
-                // An input with the name of its result would overwrite that result.
-                if !aggregate.keeps_inputs || output_name == name {
+                if !aggregate.forwards_input(name, &output_name) {
                     is_kept = false;
                 }
 

@@ -42,13 +42,14 @@ impl SystemdStatusLine {
     }
 }
 
-/// The most severe problem, or the number of queued and unacknowledged metrics if there are no problems.
+/// The most severe problem, or the number of undelivered metrics if there are no problems.
 fn format_systemd_status(status: &NodeStatus) -> String {
     if let Some(worst_problem) = status.problems.first() {
         return format!("{}: {}", worst_problem.subject, worst_problem.text);
     }
 
-    let undelivered_lines = status.spool.backlog_lines() + status.spool.unacknowledged_lines();
+    let undelivered_lines =
+        status.spool.backlog_lines() + status.spool.unacknowledged_lines() + status.spool.open_bucket_points;
     format!(
         "no problems; {} waiting",
         format_count(u64::try_from(undelivered_lines).unwrap_or(0), "metric", "metrics")

@@ -23,7 +23,7 @@ pub(super) enum AggregatorKind {
     Carbon,
 }
 
-/// What happens to a metric after an aggregate has matched it.
+/// The relay's handling of a metric that an aggregate has matched.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum InputHandling {
     Forward,

@@ -420,7 +420,7 @@ fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn a_consumer_of_0_2_0_is_named_in_a_warning() {
+fn a_consumer_of_the_older_release_0_2_0_is_named_in_a_warning() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut mesh = AckedMesh::start_with_zstd(&broker, &[END_TO_END_ACKS_SETTING]);
 

@@ -199,7 +199,7 @@ fn wait_for_working_mtls(deployment: &mut MaintenanceHosts) {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn all_nodes_roll_back_to_0_2_0_and_upgrade_again() {
+fn all_nodes_roll_back_to_the_older_release_0_2_0_and_upgrade_again() {
     let mut deployment = start_deployment();
     prepare_rollback(&mut deployment, "7ddb9be");
     simulate_broker_loss(&mut deployment, &AGENTS);
@@ -227,7 +227,7 @@ fn all_nodes_roll_back_to_0_2_0_and_upgrade_again() {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn all_nodes_roll_back_to_spool_format_2_with_the_link_down() {
+fn all_nodes_roll_back_to_the_older_release_0_1_0_with_the_link_down() {
     let [roll_back, export] = [0, 1].map(|number| upgrade_recipe("Roll back to 0.1.0", number));
     let mut deployment = start_deployment();
     prepare_rollback(&mut deployment, "4ca7728");

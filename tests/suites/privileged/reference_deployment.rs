@@ -213,16 +213,10 @@ fn every_dead_process_shows_in_the_eu() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn reloads_restarts_and_older_nodes_raise_nothing() {
-    let released = programs::released_binary("7ddb9be");
+    let released = programs::released_binary("6968bb3a");
     let scratch = ScratchDir::new("reference-healthy");
     let mut deployment = ReferenceHosts::install(&scratch);
 
-    // Release 0.2.0 knows neither `acks`, `columnar` nor a list in `open`.
-    for node in NODES {
-        deployment
-            .site(node)
-            .run("sed -i '/acks:/d; s/open: .graphite./open: true/; s/columnar/remote_write/' /etc/packetboat/topology.yaml");
-    }
     for node in ["sa", "consumer-2"] {
         deployment.downgrade(node, &released);
     }

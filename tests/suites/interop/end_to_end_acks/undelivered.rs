@@ -179,7 +179,7 @@ fn a_cloned_agent_is_reported() {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
+fn unacknowledged_batches_survive_a_rollback_to_an_older_release_and_an_upgrade() {
     let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
     let mut mesh = AckedMesh::start_with_zstd(&broker, &[END_TO_END_ACKS_SETTING]);
     let old_binary = programs::released_binary("0e37ac4c");

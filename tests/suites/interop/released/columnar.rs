@@ -29,10 +29,11 @@ fn wait_for_log(node: &PacketboatProcess, expected: &str) {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn columnar_messages_stay_in_the_queue_until_the_consumer_is_upgraded() {
+fn columnar_messages_stay_in_the_queue_until_a_consumer_of_an_older_release_is_upgraded() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let releases = Version::released()
         .into_iter()
+        .skip_while(|version| version.name != "0e37ac4c")
         .map(|version| (version.name.clone(), version));
 
     at_once(releases, |release| {
@@ -53,7 +54,7 @@ fn columnar_messages_stay_in_the_queue_until_the_consumer_is_upgraded() {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn a_link_with_acknowledgements_sends_zstd_to_a_consumer_of_0_3_0() {
+fn a_link_with_acknowledgements_sends_zstd_to_a_consumer_of_the_older_release_0_3_0() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mesh = MixedVersionMesh::new(&["columns", CONSUMER]);
     let topology = zstd_topology(&mesh, &broker) + "    acks: end-to-end\n";

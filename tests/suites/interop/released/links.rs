@@ -63,7 +63,7 @@ fn an_agent_collects_from_another_version() {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn the_complete_time_is_unknown_behind_a_released_node() {
+fn the_complete_time_is_unknown_behind_a_node_of_an_older_release() {
     let (today, released) = (Version::today(), Version::released().pop().unwrap());
     let mesh = MixedVersionMesh::new(&["edge", "relay", "near", "hub"]);
     let to_hub: &[&str] = &["forward: { to: hub }"];

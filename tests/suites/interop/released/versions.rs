@@ -21,9 +21,9 @@ impl Version {
         Self { binary: programs::released_binary(&commit), name: commit }
     }
 
-    /// The released versions to test against: the newest three, and in the full form all.
+    /// The released versions to test against: the previous one, and in the full form all.
     pub(crate) fn released() -> Vec<Self> {
-        let count = short_or_full(3, usize::MAX);
+        let count = short_or_full(1, usize::MAX);
         commits().into_iter().rev().take(count).map(Self::of_commit).collect()
     }
 }

@@ -394,7 +394,7 @@ fn tenants_and_the_replicas_of_a_pair_stay_apart() {
 /// That release supports only lines, and needs an explicit `fresh_first: false`.
 #[test]
 #[cfg_attr(any(without = "released", without = "testing"), ignore)]
-fn a_node_of_the_last_release_gets_and_gives_every_float() {
+fn a_node_of_the_older_release_0_1_0_gets_and_gives_every_float() {
     let old = programs::released_binary("4ca7728");
     let today = packetboat::binary_path();
     for (binaries, middle) in [[&*old, &today], [&today, &old]]

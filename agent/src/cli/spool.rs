@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::Subcommand;
 use forwarder::humanize::{format_count, format_thousands};
+use forwarder::remote_write::LineConversionOmissions;
 use forwarder::{Clock, WallTime};
 use spool::{BatchInBackoff, DeadLetter, ReadOnlySpool, SpoolChangeError, StoredBatch, StoredBatchFilter};
 
@@ -195,26 +196,30 @@ fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
 
     let mut out = io::BufWriter::new(io::stdout().lock());
     let mut unreadable_batches = 0_u64;
+    let mut omissions = LineConversionOmissions::default();
     let result =
-        spool_file.visit_batches(&filter, |StoredBatch { global_id, queue, lines, .. }| match lines {
-            Ok(lines) if *numbers => {
-                let global_id = global_id.to_public_string();
-                for line in lines.split_inclusive(|&byte| byte == b'\n') {
-                    write!(out, "{global_id}\t{queue}\t")?;
-                    out.write_all(line)?;
+        spool_file.visit_batches(&filter, |StoredBatch { global_id, queue, lines, omitted, .. }| {
+            omissions += omitted;
+            match lines {
+                Ok(lines) if *numbers => {
+                    let global_id = global_id.to_public_string();
+                    for line in lines.split_inclusive(|&byte| byte == b'\n') {
+                        write!(out, "{global_id}\t{queue}\t")?;
+                        out.write_all(line)?;
+                    }
+                    Ok(())
                 }
-                Ok(())
-            }
-            Ok(lines) => out.write_all(&lines),
-            Err(error) => {
-                unreadable_batches += 1;
-                // If standard error is closed, the exit code still reports the failure.
-                drop(writeln!(
-                    io::stderr(),
-                    "batch {} cannot be read: {error}",
-                    global_id.to_public_string()
-                ));
-                Ok(())
+                Ok(lines) => out.write_all(&lines),
+                Err(error) => {
+                    unreadable_batches += 1;
+                    // If standard error is closed, the exit code still reports the failure.
+                    drop(writeln!(
+                        io::stderr(),
+                        "batch {} cannot be read: {error}",
+                        global_id.to_public_string()
+                    ));
+                    Ok(())
+                }
             }
         });
 
@@ -232,6 +237,28 @@ fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
     if filter.unacknowledged {
         change::ensure_no_unacked_evicted(&dir, link.as_deref())?;
     }
+    Ok(ensure_no_sample_omitted(omissions)?)
+}
+
+/// Fails if an export lacks samples, so that nobody deletes the spool in the belief that it has been saved.
+fn ensure_no_sample_omitted(omissions: LineConversionOmissions) -> anyhow::Result<()> {
+    let mut missing = Vec::new();
+    if omissions.long_samples > 0 {
+        missing.push(format_count(
+            omissions.long_samples,
+            "sample with very long labels",
+            "samples with very long labels",
+        ));
+    }
+    if omissions.histograms > 0 {
+        missing.push(format_count(omissions.histograms, "native histogram", "native histograms"));
+    }
+
+    anyhow::ensure!(
+        missing.is_empty(),
+        "the export lacks {}, which text lines cannot represent; keep the spool, and let an agent deliver them",
+        missing.join(" and ")
+    );
     Ok(())
 }
 

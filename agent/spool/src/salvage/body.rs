@@ -47,7 +47,8 @@ impl BatchBodyMetadata {
 /// The lines of a body; `None` if it cannot be decoded.
 pub(super) fn decode_lines(body: &[u8]) -> Option<Vec<u8>> {
     let content = encoding::decode_body(body, BatchEncoding::detect(body))?;
-    encoding::content_to_lines(content)
+    let (lines, _) = encoding::content_to_lines(content)?;
+    Some(lines)
 }
 
 /// Assigns new sequence numbers to the batches in one slice that lost theirs. Each slice has its own epoch, so the

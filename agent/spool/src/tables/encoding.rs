@@ -2,7 +2,7 @@
 
 use forwarder::BatchEncoding;
 use forwarder::batch::{MAX_BATCH_RAW_BYTES, ZstdFrameTrust, append_decompressed};
-use forwarder::remote_write::{chunk_to_lines, is_remote_write_chunk};
+use forwarder::remote_write::{LineConversionOmissions, chunk_to_lines, is_remote_write_chunk};
 
 /// Maximum decoded size of a body. A remote write chunk that a consumer stores may have grown, for example through a
 /// rule.
@@ -24,13 +24,12 @@ pub(crate) fn decode_body(body: &[u8], encoding: BatchEncoding) -> Option<Vec<u8
 }
 
 /// Converts a batch's decoded `content` to lines. `None` if it is a corrupt chunk of a remote write request.
-pub(crate) fn content_to_lines(content: Vec<u8>) -> Option<Vec<u8>> {
+pub(crate) fn content_to_lines(content: Vec<u8>) -> Option<(Vec<u8>, LineConversionOmissions)> {
     if !is_remote_write_chunk(&content) {
-        return Some(content);
+        return Some((content, LineConversionOmissions::default()));
     }
 
-    let (lines, _) = chunk_to_lines(&content).ok()?;
-    Some(lines)
+    chunk_to_lines(&content).ok()
 }
 
 /// The value of `batch.encoding` for an encoding.

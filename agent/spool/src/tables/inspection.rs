@@ -3,6 +3,7 @@
 use std::io;
 
 use forwarder::Epoch;
+use forwarder::remote_write::LineConversionOmissions;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::ids::BatchRowId;
@@ -20,10 +21,12 @@ pub struct StoredBatch {
     pub queue: String,
     /// The nodes that it passed through before this one.
     pub hops: Option<String>,
-    /// Its original sequence number, if it was split or replayed.
+    /// Its original sequence number, if it was split.
     pub original_id: Option<String>,
     /// The LF-terminated lines, or the reason why they cannot be read.
     pub lines: Result<Vec<u8>, String>,
+    /// The remote write data that lines cannot represent.
+    pub omitted: LineConversionOmissions,
 }
 
 /// Compares the rows with the tallies in a single query, so that both come from one snapshot. 100,000 batches take
@@ -144,7 +147,11 @@ fn stored_batch_from_row(
     } else {
         Err(invalid_data())
     };
-    let lines = content.and_then(|content| encoding::content_to_lines(content).ok_or_else(invalid_data));
+    let (lines, omitted) =
+        match content.and_then(|content| encoding::content_to_lines(content).ok_or_else(invalid_data)) {
+            Ok((lines, omitted)) => (Ok(lines), omitted),
+            Err(error) => (Err(error.to_string()), LineConversionOmissions::default()),
+        };
 
     Ok(StoredBatch {
         global_id: GlobalBatchId {
@@ -155,6 +162,7 @@ fn stored_batch_from_row(
         queue: row.get(0)?,
         hops: row.get(6)?,
         original_id: row.get(7)?,
-        lines: lines.map_err(|error| error.to_string()),
+        lines,
+        omitted,
     })
 }

@@ -26,6 +26,7 @@ mod spool;
 mod status;
 mod support;
 mod tap;
+mod time_argument;
 mod tls;
 mod topology;
 

@@ -1,7 +1,7 @@
 //! The time range of `packetboat replay` and `packetboat spool replay`.
 
 use std::io::{self, IsTerminal as _, Write as _};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -10,10 +10,11 @@ use tokio::time::sleep;
 
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
-use crate::delivery::replay::MAX_REPLAY_AGE;
-use crate::status::losses::{format_date, format_date_time};
+use crate::cli::time_argument::TimeArgument;
+use crate::status::losses::format_date_time;
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+/// A replay that goes back further may reach beyond whisper's finest archive.
+const OLD_REPLAY_AGE: Duration = Duration::from_secs(4 * 3600);
 /// How long an operator at a terminal has to cancel an old replay.
 const OLD_REPLAY_START_DELAY: Duration = Duration::from_secs(10);
 
@@ -22,28 +23,36 @@ pub(super) struct ReplayRangeArguments {
     /// Replay metrics that were delivered since this time (UTC): 09:10 (the most recent 09:10), "2026-12-18 09:10", or 2h
     /// for two hours ago
     #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
-    from: WallTime,
-    /// Replay metrics that were delivered up to this time; defaults to now
+    from: TimeArgument,
+    /// Replay metrics that were delivered up to and including this minute or second; defaults to now
     #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
-    to: Option<WallTime>,
+    to: Option<TimeArgument>,
 }
 
 impl ReplayRangeArguments {
     pub(super) fn to_time_range(&self, now: WallTime) -> Result<TimeRange> {
-        let to = self.to.unwrap_or(now);
+        let from = self.from.period.first;
         ensure!(
-            self.from <= to,
+            from <= now,
+            "`--from` ({} UTC) is in the future; it is now {} UTC. Add the offset to a local time, as in 09:10+01:00",
+            format_date_time(from),
+            format_date_time(now)
+        );
+
+        let to = self.to.map_or(now, |to| to.end_of_range_from(self.from));
+        ensure!(
+            from <= to,
             "`--from` ({} UTC) is after `--to` ({}); include the date",
-            format_date_time(self.from),
+            format_date_time(from),
             format_date_time(to)
         );
-        Ok(TimeRange { first: self.from, last: to })
+        Ok(TimeRange { first: from, last: to.min(now) })
     }
 }
 
-/// Warns if a replay starts earlier than an automatic one would.
+/// Warns if a replay could damage rollups.
 pub(super) fn warn_and_wait_if_old(from: WallTime, now: WallTime, is_dry_run: bool) -> Result<()> {
-    if now.since(from) <= MAX_REPLAY_AGE {
+    if now.since(from) <= OLD_REPLAY_AGE {
         return Ok(());
     }
 
@@ -63,34 +72,11 @@ pub(super) fn warn_and_wait_if_old(from: WallTime, now: WallTime, is_dry_run: bo
 }
 
 /// Parses the value of `--from` or `--to`.
-fn parse_time_argument(text: &str) -> Result<WallTime, &'static str> {
-    parse_time(text, Clock::system().now())
-        .ok_or("expected a UTC time such as 09:10 or \"2026-12-18 09:10\", or a duration such as 2h for two hours ago")
-}
-
-fn parse_time(text: &str, now: WallTime) -> Option<WallTime> {
-    if let Ok(age) = humantime::parse_duration(text) {
-        return Some(now - age);
-    }
-
-    let is_time_of_day = text.find(':').is_some_and(|colon| colon <= 2);
-    let date_time = if is_time_of_day {
-        format!("{} {text}", format_date(now))
-    } else {
-        text.to_owned()
-    };
-    let system_time = match humantime::parse_rfc3339_weak(&date_time) {
-        Ok(time) => time,
-        // The seconds are optional.
-        Err(_) => humantime::parse_rfc3339_weak(&format!("{date_time}:00")).ok()?,
-    };
-    let time = WallTime::EPOCH + system_time.duration_since(UNIX_EPOCH).ok()?;
-
-    // A time of day later than now refers to yesterday.
-    if is_time_of_day && time > now {
-        return Some(time - DAY);
-    }
-    Some(time)
+fn parse_time_argument(text: &str) -> Result<TimeArgument, &'static str> {
+    TimeArgument::parse(text, Clock::system().now()).ok_or(
+        "expected a UTC time such as 09:10 or \"2026-12-18 09:10\", a time with an offset such as 09:10+01:00, or a \
+         duration such as 2h for two hours ago",
+    )
 }
 
 #[cfg(test)]
@@ -98,20 +84,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_of_today_or_yesterday_or_has_a_date() {
-        let now_ms = parse_time("2026-12-18T09:30:00Z", WallTime(0)).unwrap();
-        let check = |text, expected| {
-            assert_eq!(parse_time(text, now_ms), Some(parse_time(expected, WallTime(0)).unwrap()), "{text}");
+    fn a_range_cannot_start_in_the_future_and_ends_now_at_the_latest() {
+        let now = WallTime(1_800_000_000_000);
+        let range = |from| {
+            ReplayRangeArguments {
+                from: TimeArgument::parse(from, now).unwrap(),
+                to: TimeArgument::parse("2999-01-02", now),
+            }
+            .to_time_range(now)
         };
 
-        check("09:10", "2026-12-18 09:10:00");
-        check("09:10:30", "2026-12-18 09:10:30");
-        check("09:40", "2026-12-17 09:40:00");
-        check("2026-12-01 23:59", "2026-12-01 23:59:00");
-        check("2h", "2026-12-18 07:30:00");
-
-        for invalid in ["", "9", "25:00", "soon", "2026-12-18", "09.10"] {
-            assert_eq!(parse_time(invalid, now_ms), None, "{invalid}");
-        }
+        assert!(range("2999-01-01").unwrap_err().to_string().contains("in the future"));
+        assert_eq!(range("1h").unwrap().last, now);
     }
 }

@@ -1,0 +1,211 @@
+//! Parses times as people type them, or paste them from a log, an alert or a dashboard. Pure.
+
+use std::time::Duration;
+
+use forwarder::{TimeRange, WallTime};
+use jiff::Timestamp;
+use jiff::fmt::strtime;
+use jiff::tz::Offset;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+const DATE_FORMATS: [&str; 6] = ["", "%Y-%m-%d ", "%Y-%m-%dT", "%Y/%m/%d ", "%a %Y-%m-%d ", "%a, %d %b %Y "];
+const TIME_FORMATS: [(&str, Duration); 2] = [("%H:%M", MINUTE), ("%H:%M:%S%.f", SECOND)];
+/// Other abbreviations, such as CST, are ambiguous.
+const ZONE_FORMATS: [&str; 8] = ["", " Z", " UTC", " GMT", " %:z", " %z", " %:::z", " %z UTC"];
+/// A date alone, and the output of `date -u`.
+const OTHER_FORMATS: [(&str, Duration); 2] = [("%Y-%m-%d", DAY), ("%a %b %e %H:%M:%S UTC %Y", SECOND)];
+
+/// A time on the command line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct TimeArgument {
+    /// The whole day, minute or second that it names.
+    pub(super) period: TimeRange,
+    pub(super) kind: TimeArgumentKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TimeArgumentKind {
+    Absolute,
+    /// The period is its most recent occurrence.
+    TimeOfDay,
+    Age,
+}
+
+impl TimeArgument {
+    /// Returns `None` unless all of `text` is understood. A time without an offset is in UTC.
+    pub(super) fn parse(text: &str, now: WallTime) -> Option<Self> {
+        let text = text.trim();
+        let age = if text == "now" {
+            "0s"
+        } else {
+            text.strip_prefix("now-")
+                .or(text.strip_suffix(" ago"))
+                .unwrap_or(text)
+        };
+        if let Ok(age) = humantime::parse_duration(age) {
+            return Some(Self::new(now - age, MILLISECOND, TimeArgumentKind::Age));
+        }
+
+        // Unix time, in seconds or milliseconds.
+        match (text.parse::<u64>(), text.len()) {
+            (Ok(seconds), 10) => {
+                return Some(Self::absolute(WallTime::EPOCH + Duration::from_secs(seconds), SECOND));
+            }
+            (Ok(millis), 13) => {
+                return Some(Self::absolute(WallTime::EPOCH + Duration::from_millis(millis), MILLISECOND));
+            }
+            _ => {}
+        }
+
+        let text = text.to_ascii_uppercase();
+        for date in DATE_FORMATS {
+            for (time, precision) in TIME_FORMATS {
+                for zone in ZONE_FORMATS {
+                    if let Some(argument) =
+                        Self::parse_format(&text, &format!("{date}{time}{zone}"), precision, now)
+                    {
+                        return Some(argument);
+                    }
+                }
+            }
+        }
+        OTHER_FORMATS
+            .iter()
+            .find_map(|&(format, precision)| Self::parse_format(&text, format, precision, now))
+    }
+
+    fn parse_format(text: &str, format: &str, precision: Duration, now: WallTime) -> Option<Self> {
+        let fields = strtime::parse(format, text).ok()?;
+        let offset = fields.offset().unwrap_or(Offset::UTC);
+        let has_date = fields.year().is_some();
+        let date = if has_date {
+            fields.to_date().ok()?
+        } else {
+            offset.to_datetime(Timestamp::from_millisecond(now.0).ok()?).date()
+        };
+
+        let start = WallTime(
+            offset
+                .to_timestamp(date.to_datetime(fields.to_time().ok()?))
+                .ok()?
+                .as_millisecond(),
+        );
+        // A year with two digits is a mistake.
+        if start < WallTime::EPOCH {
+            return None;
+        }
+        if has_date {
+            return Some(Self::absolute(start, precision));
+        }
+
+        let most_recent = if start > now { start - DAY } else { start };
+        Some(Self::new(most_recent, precision, TimeArgumentKind::TimeOfDay))
+    }
+
+    fn absolute(start: WallTime, precision: Duration) -> Self {
+        Self::new(start, precision, TimeArgumentKind::Absolute)
+    }
+
+    fn new(first: WallTime, precision: Duration, kind: TimeArgumentKind) -> Self {
+        Self {
+            period: TimeRange { first, last: first + precision - MILLISECOND },
+            kind,
+        }
+    }
+
+    /// The end of the range from `start` to this time. In "2026-12-18 09:10 to 09:40", the date applies to both times.
+    pub(super) fn end_of_range_from(self, start: Self) -> WallTime {
+        let end = self.period.last;
+        if self.kind != TimeArgumentKind::TimeOfDay || start.kind != TimeArgumentKind::Absolute {
+            return end;
+        }
+
+        let whole_days = end.since(start.period.first).as_secs() / DAY.as_secs();
+        end - Duration::from_secs(whole_days * DAY.as_secs())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn utc(text: &str) -> WallTime {
+        WallTime(format!("{text}Z").parse::<Timestamp>().unwrap().as_millisecond())
+    }
+
+    fn parse(text: &str) -> Option<TimeArgument> {
+        TimeArgument::parse(text, utc("2026-12-18T09:30"))
+    }
+
+    #[test]
+    fn typed_and_pasted_times_are_understood() {
+        for text in [
+            "09:10",
+            "9:10",
+            " 09:10 utc ",
+            "09:10:00Z",
+            "10:10+01:00",
+            "23:10 -1000",
+            "2026-12-18 09:10",
+            "2026-12-18T09:10",
+            "2026-12-18 09:10 UTC",
+            "2026-12-18T09:10:00.000000Z",
+            "2026-12-18T11:10:00.000+02:00",
+            "2026-12-18 11:10:00+02",
+            "2026-12-18 09:10:00 +0000 UTC",
+            "Fri 2026-12-18 09:10:00 UTC",
+            "Fri Dec 18 09:10:00 UTC 2026",
+            "Fri, 18 Dec 2026 10:10:00 +0100",
+            "1797585000",
+            "1797585000000",
+            "20m",
+            "20 minutes ago",
+            "now-20m",
+        ] {
+            assert_eq!(parse(text).map(|time| time.period.first), Some(utc("2026-12-18T09:10")), "{text}");
+        }
+        assert_eq!(parse("09:40").unwrap().period.first, utc("2026-12-17T09:40"));
+    }
+
+    #[test]
+    fn no_part_of_a_time_is_ignored() {
+        for text in [
+            "",
+            "9",
+            "25:00",
+            "soon",
+            "09.10",
+            "09:10 pm",
+            "09:10 CET",
+            "09:10 to 09:40",
+            "26-12-18 09:10",
+            "2026-02-30",
+            "2026-12-18 09:10:00.5x",
+            "Mon 2026-12-18 09:10",
+        ] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_range_includes_the_whole_period_at_its_end() {
+        for (from, to, end) in [
+            ("09:10", "09:20", "2026-12-18T09:20:59.999"),
+            ("09:10", "09:20:30", "2026-12-18T09:20:30.999"),
+            ("2026-12-15 09:10", "09:20", "2026-12-15T09:20:59.999"),
+            ("2026-12-15 23:50", "00:10", "2026-12-16T00:10:59.999"),
+            ("2026-12-15", "2026-12-15", "2026-12-15T23:59:59.999"),
+            ("3d", "09:20", "2026-12-18T09:20:59.999"),
+        ] {
+            assert_eq!(
+                parse(to).unwrap().end_of_range_from(parse(from).unwrap()),
+                utc(end),
+                "{from} to {to}"
+            );
+        }
+    }
+}

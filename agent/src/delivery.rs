@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | `acks` | Has a reader received this batch from the broker, or must it be resent? | reader to agent |
 //! | `watermark` | Up to what time does the database have all metrics of a site? | agent to reader |
-//! | `replay` | Which delivered batches must be sent again, because Graphite restarted? | both |
+//! | `replay` | Which delivered batches must be sent again, because Graphite may have lost them? | both |
 //!
 //! ```text
 //!          batches, and watermarks with replay progress

@@ -16,10 +16,12 @@
 //! [`brokered`] simulates the reference deployment, with several sites, a broker and competing consumers.
 
 mod brokered;
+mod gate;
 mod graphite;
 mod links;
 mod mesh;
 mod network;
+mod node;
 mod remote_write;
 mod scenario;
 
@@ -96,6 +98,12 @@ fn run_in_virtual_time<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
     })
 }
 
+/// Starts a part of the simulated world. Unlike `spawn_local`, this also works within the tasks of a node.
+#[expect(clippy::disallowed_methods, reason = "it ends with the simulation")]
+fn spawn_detached(task: impl Future<Output: Send> + Send + 'static) {
+    tokio::spawn(task);
+}
+
 /// Returns the value of the environment variable `name`, which must be a number if it is set.
 fn number_from_env(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
@@ -125,7 +133,7 @@ fn create_spool_dir() -> TempDir {
 fn simulate(scenario: &Scenario) -> ScenarioOutcome {
     run_in_virtual_time(scenario.seed, async {
         let network = SimulatedNetwork::start(scenario);
-        let mesh = SimulatedMesh::start(scenario, &network);
+        let mesh = SimulatedMesh::start(scenario, &network).await;
         let started_at = Instant::now();
         let mut run = ScenarioRun {
             scenario,

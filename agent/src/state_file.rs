@@ -6,6 +6,11 @@ use std::path::{Path, PathBuf};
 
 use spool::fsync;
 
+/// Reads the content of `path`.
+pub(crate) async fn read(path: &Path) -> io::Result<Vec<u8>> {
+    run_on_blocking_thread(path, fs::read).await
+}
+
 /// Replaces the content of `path`. After a power failure, the file has either the old or the new content.
 pub(crate) async fn replace_atomically(path: &Path, content: Vec<u8>) -> io::Result<()> {
     replace_atomically_in_parts(path, std::iter::once(content)).await
@@ -54,5 +59,9 @@ pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let path = path.to_owned();
+    // A thread would make the simulations depend on more than their seed.
+    if cfg!(test) {
+        return work(path);
+    }
     tokio::task::spawn_blocking(|| work(path)).await?
 }

@@ -113,6 +113,39 @@ pub fn count_metrics(content: &[u8]) -> u32 {
     u32::try_from(lines).unwrap_or(u32::MAX)
 }
 
+/// whisper keeps one value per interval of its finest archive. The usual intervals divide this slot.
+pub const SLOT_SECONDS: i64 = 60;
+
+/// The name and the timestamp of a stored line, `name value timestamp`.
+pub fn name_and_timestamp(line: &[u8]) -> (&[u8], &[u8]) {
+    let line = line.trim_ascii_end();
+    let name_end = memchr::memchr(b' ', line).unwrap_or(line.len());
+    let timestamp_start = memchr::memrchr(b' ', line).map_or(line.len(), |space| space + 1);
+    (&line[..name_end], &line[timestamp_start..])
+}
+
+/// The offset just after the line that contains the byte at `offset`, and after the lines for the same series and slot
+/// that follow it. These must share a connection, because Graphite keeps the value that it reads last.
+pub(crate) fn end_of_slot(text: &[u8], offset: usize) -> Option<usize> {
+    let series_and_slot = |line| {
+        let (name, timestamp) = name_and_timestamp(line);
+        let seconds: f64 = String::from_utf8_lossy(timestamp).parse().unwrap_or_default();
+        (name, (seconds / SLOT_SECONDS as f64).floor())
+    };
+
+    let start = memchr::memrchr(b'\n', text.get(..offset)?).map_or(0, |newline| newline + 1);
+    let mut end = offset + memchr::memchr(b'\n', &text[offset..])? + 1;
+
+    let first = series_and_slot(&text[start..end]);
+    for line in text[end..].split_inclusive(|&byte| byte == b'\n') {
+        if series_and_slot(line) != first {
+            break;
+        }
+        end += line.len();
+    }
+    Some(end)
+}
+
 /// The two lanes of a link, which keep fresh batches from queuing behind a backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Lane {

@@ -57,13 +57,7 @@ pub struct UnreachableError {
     pub attempts: Vec<(Option<SocketAddr>, io::Error)>,
 }
 
-impl UnreachableError {
-    /// Whether a host refused the connection, and no other address timed out. Nothing is listening then.
-    pub fn is_connection_refused(&self) -> bool {
-        let has_error = |kind| self.attempts.iter().any(|(_, error)| error.kind() == kind);
-        has_error(io::ErrorKind::ConnectionRefused) && !has_error(io::ErrorKind::TimedOut)
-    }
-}
+impl UnreachableError {}
 
 impl fmt::Display for UnreachableError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -12,6 +12,8 @@ use crate::batch::MAX_BATCH_RAW_BYTES;
 pub const INITIAL_WINDOW_BYTES: usize = MAX_BATCH_RAW_BYTES;
 /// A window shrinks below [`INITIAL_WINDOW_BYTES`] only if the next hop needs longer than this to accept that much.
 const MAX_INITIAL_WINDOW_LATENCY: Duration = Duration::from_secs(8);
+/// The same limit for a next hop that accepts partial batches.
+const MAX_PARTIAL_BATCH_LATENCY: Duration = Duration::from_secs(2);
 /// The maximum window size.
 pub const MAX_WINDOW_BYTES: usize = 16 * 1024 * 1024;
 /// The maximum weight of the unconfirmed batches for Graphite. Lines leave the window 250 ms before they are confirmed,
@@ -64,6 +66,19 @@ impl FlowControlWindow {
         let min_target_bytes = sample
             .bytes_accepted_in(MAX_INITIAL_WINDOW_LATENCY)
             .min(INITIAL_WINDOW_BYTES);
+        self.adjust(sample, target_latency, min_target_bytes);
+    }
+
+    /// Like [`Self::on_ack`], for a next hop that accepts partial batches. Its window need not hold a whole batch, behind
+    /// which fresh lines would wait for seconds.
+    pub(crate) fn on_partial_batch_ack(&mut self, sample: AckLatencySample, target_latency: Duration) {
+        let min_target_bytes = sample
+            .bytes_accepted_in(MAX_PARTIAL_BATCH_LATENCY)
+            .min(INITIAL_WINDOW_BYTES);
+        self.adjust(sample, target_latency, min_target_bytes);
+    }
+
+    fn adjust(&mut self, sample: AckLatencySample, target_latency: Duration, min_target_bytes: usize) {
         let target_bytes = sample.bytes_accepted_in(target_latency).max(min_target_bytes);
 
         // Fast responses under light load do not reveal the next hop's capacity.

@@ -206,7 +206,7 @@ agents:
     #graphite: [127.0.0.1:2103] # carbon's port. The agent already uses port 2003 on this host
     #connections: 4
     #max_rate: 100000/s # protects Graphite when a backlog arrives
-    #replay_window: 10m # sent again after Graphite restarts; use `off` in front of an aggregator
+    #replay_window: 10m # sent again after a break in contact; use `off` in front of an aggregator
     #graphite_web: http://127.0.0.1:8080 # reports the metrics that carbon drops
     #listen: { http: 127.0.0.1:9614 }
 

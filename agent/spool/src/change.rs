@@ -1,29 +1,27 @@
 //! Operator changes to the batches in a spool: retry, move, discard and replay. A change is applied in slices, one
 //! transaction each, so that it does not block producers and links for long.
 
-pub(super) mod pin;
 mod replay;
 mod ring;
 
 use std::fmt;
-use std::ops::RangeInclusive;
 
 use forwarder::WallTime;
-use forwarder::humanize::format_count;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
-use topology::model::{PatternError, ShardLinkName};
+use topology::model::{NamePattern, PatternError, ShardLinkName};
 
 use crate::block::MAX_SEGMENTS_PER_BLOCK;
 use crate::ids::BatchDeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkRowId};
+use crate::replay::queue::ReplayQueue;
+use crate::replay::request::ReplaySelection;
 use crate::space::SpaceGrant;
 use crate::tables::bodies::BatchBodyReader;
 use crate::tables::deliveries::{self, DeliveryToChange};
 use crate::tables::links::{self, StoredLink};
 use crate::tables::names::QueueAndOriginTables;
 use crate::{DropReason, Spool, SpoolClosedError, SpoolError, SpoolLinkConfig};
-use replay::SpoolReplay;
 use ring::BacklogToRingMove;
 
 /// Batches changed per slice.
@@ -58,26 +56,8 @@ pub enum SpoolChangeAction {
     MoveTo(String),
     /// Drop them.
     Discard,
-    /// Resend held and unacknowledged batches, which the next hop has confirmed. Affects no other batches.
-    Replay {
-        /// Only batches that the next hop confirmed in this time range.
-        confirmed_ms: RangeInclusive<WallTime>,
-        /// Only metrics whose names match this pattern.
-        pattern: Option<String>,
-        /// Skip batches that an earlier run of the same replay has sent.
-        #[serde(default)]
-        only_once: bool,
-        /// Whether the range extends to now, in which case it includes the confirmations of earlier replays.
-        #[serde(default)]
-        until_now: bool,
-    },
-    /// Like [`Self::Replay`], for a database that has lost metrics. Overlapping requests merge.
-    Restore {
-        /// Only batches that may have reached the database in this time range.
-        delivered_ms: RangeInclusive<WallTime>,
-        /// When the database lost them. Batches that a replay has queued since then are skipped.
-        lost_ms: WallTime,
-    },
+    /// Queue a replay of batches that the next hop has confirmed. Affects no other batches.
+    Replay(ReplaySelection),
 }
 
 impl fmt::Display for SpoolChangeAction {
@@ -87,7 +67,7 @@ impl fmt::Display for SpoolChangeAction {
             Self::RequeueUnacknowledged => f.write_str("requeue"),
             Self::MoveTo(link) => write!(f, "move to {link}"),
             Self::Discard => f.write_str("discard"),
-            Self::Replay { .. } | Self::Restore { .. } => f.write_str("replay"),
+            Self::Replay(_) => f.write_str("replay"),
         }
     }
 }
@@ -130,7 +110,12 @@ pub struct ChangedBatchTotals {
 #[derive(Debug, Clone)]
 pub struct SpoolChangeProgress {
     action: SpoolChangeAction,
-    replay: Option<SpoolReplay>,
+    /// The pattern of a replay.
+    pattern: Option<NamePattern>,
+    /// Why a replay could not be saved.
+    replay_error: Option<String>,
+    /// The links whose replays the change has yet to cancel.
+    links_with_discarded_replays: Vec<LinkRowId>,
     ring: Option<BacklogToRingMove>,
     is_dry_run: bool,
     accepted_before: WallTime,
@@ -210,15 +195,9 @@ pub enum SpoolChangeError {
     /// The spool could not be read.
     #[error(transparent)]
     Spool(#[from] SpoolError),
-    /// A replay has run out of space, and its link is not freeing any.
-    #[error(
-        "the replay stopped after {}, because the spool or the link is near its `max_size` and the link is not \
-         delivering: run the command again once the agent is running and the link is up, or choose another `--link`", format_count(*lines, "metric", "metrics")
-    )]
-    OutOfSpace {
-        /// Number of metrics replayed so far.
-        lines: u64,
-    },
+    /// The replay is not queued, because it would not survive a restart.
+    #[error("cannot save the replay in the spool directory: {0}. Check the disk, then run the command again")]
+    ReplayNotSaved(String),
     /// A slice failed twice.
     #[error(
         "the change is incomplete because the spool cannot be written: check the agent log, then run \
@@ -256,20 +235,18 @@ impl SpoolChangeSlice {
 /// Reports which batches `change` would affect, without writing to the file.
 pub(super) fn dry_run_change(
     db: &Connection,
+    replays: &ReplayQueue,
     change: SpoolChange,
 ) -> Result<Vec<ChangedBatchTotals>, SpoolChangeError> {
     let mut progress =
         SpoolChangeProgress::begin(db, &[], SpoolChange { is_dry_run: true, ..change }, BatchRowId::MAX)?;
+    progress.include_discarded_replays(db, replays)?;
     let mut names = QueueAndOriginTables::default();
     let mut bodies = BatchBodyReader::default();
 
     loop {
-        let mut slice = progress.select_next_slice(db, u64::MAX)?;
-        if let Some(replay) = &progress.replay {
-            replay
-                .set_matching_line_counts(db, &mut names, &mut bodies, &mut slice.deliveries)
-                .map_err(SpoolError::from)?;
-        }
+        let mut slice = progress.select_next_slice(db, replays, u64::MAX)?;
+        progress.count_matching_lines(db, &mut names, &mut bodies, &mut slice.deliveries)?;
 
         let has_more = progress.advance_past(&slice);
         if !has_more {
@@ -376,7 +353,7 @@ fn delivery_states_to_scan(
     action: &SpoolChangeAction,
 ) -> Vec<Vec<BatchDeliveryState>> {
     match action {
-        SpoolChangeAction::Replay { .. } | SpoolChangeAction::Restore { .. } => {
+        SpoolChangeAction::Replay(_) => {
             return vec![vec![Unacknowledged, Held]];
         }
         SpoolChangeAction::RequeueUnacknowledged => return vec![vec![Unacknowledged]],
@@ -416,7 +393,10 @@ impl SpoolChangeProgress {
             SpoolChangeAction::MoveTo(target) => prepare_move(db, links, &stored_links, source, target)?,
             _ => None,
         };
-        let replay = SpoolReplay::from_action(&action)?;
+        let pattern = match &action {
+            SpoolChangeAction::Replay(replay) => replay.parse_pattern()?,
+            _ => None,
+        };
 
         let state_groups = delivery_states_to_scan(&selection, &action);
         let mut lists = Vec::new();
@@ -425,7 +405,7 @@ impl SpoolChangeProgress {
                 continue;
             }
             // A replay skips links that are not in the topology, because their batches would never be sent.
-            if replay.is_some() && !link.is_declared {
+            if matches!(action, SpoolChangeAction::Replay(_)) && !link.is_declared {
                 continue;
             }
 
@@ -436,7 +416,9 @@ impl SpoolChangeProgress {
 
         Ok(Self {
             action,
-            replay,
+            pattern,
+            replay_error: None,
+            links_with_discarded_replays: Vec::new(),
             ring,
             is_dry_run,
             accepted_before: selection.accepted_before_ms.unwrap_or(WallTime::MAX),
@@ -449,7 +431,12 @@ impl SpoolChangeProgress {
     }
 
     /// Selects the next slice. If its lines will be read, their copies need at most `max_bytes`.
-    fn select_next_slice(&self, db: &Connection, max_bytes: u64) -> Result<SpoolChangeSlice, SpoolError> {
+    fn select_next_slice(
+        &self,
+        db: &Connection,
+        replays: &ReplayQueue,
+        max_bytes: u64,
+    ) -> Result<SpoolChangeSlice, SpoolError> {
         let Some(list) = self.lists.last() else {
             return Ok(SpoolChangeSlice::default());
         };
@@ -459,7 +446,8 @@ impl SpoolChangeProgress {
             return Ok(SpoolChangeSlice::default());
         };
 
-        let max_batches = if self.is_dry_run && !self.reads_lines() {
+        let only_counts = self.is_dry_run || matches!(self.action, SpoolChangeAction::Replay(_));
+        let max_batches = if only_counts && !self.reads_lines() {
             MAX_SCANNED_PER_SLICE
         } else {
             MAX_CHANGED_PER_SLICE
@@ -470,8 +458,11 @@ impl SpoolChangeProgress {
         let next_cursor = deliveries.get(max_batches - 1).map(|delivery| delivery.batch);
 
         deliveries.retain(|delivery| delivery.accepted_at.last < self.accepted_before);
-        if let Some(replay) = &self.replay {
-            deliveries = replay.filter_deliveries(db, deliveries)?;
+        if let SpoolChangeAction::Replay(selection) = &self.action {
+            deliveries.retain(|delivery| selection.includes(delivery));
+            if selection.only_once {
+                deliveries.retain(|delivery| !replays.contains(delivery, selection));
+            }
         }
 
         let mut slice = SpoolChangeSlice { deliveries, next_cursor };
@@ -484,11 +475,7 @@ impl SpoolChangeProgress {
 
     /// Whether the change has to decode the content of its batches.
     fn reads_lines(&self) -> bool {
-        if self.is_dry_run {
-            self.replay.as_ref().is_some_and(SpoolReplay::has_pattern)
-        } else {
-            self.replay.is_some() || self.ring.is_some()
-        }
+        self.pattern.is_some() || (self.ring.is_some() && !self.is_dry_run)
     }
 
     /// Advances past `slice`. Returns whether there is more to do.
@@ -503,29 +490,19 @@ impl SpoolChangeProgress {
         if slice.next_cursor.is_none() {
             self.lists.pop();
             self.decode_slices = 0;
-            if let Some(replay) = &mut self.replay {
-                replay.reset_for_next_link();
-            }
         }
         !self.lists.is_empty()
     }
 
-    /// The number of lines that the link has delivered so far, if a replay is blocked waiting for space.
-    pub(super) fn delivered_lines_if_blocked(&self) -> Option<i64> {
-        self.replay.as_ref()?.delivered_lines_if_blocked
-    }
-
-    /// The affected batches per link. Fails if a replay stopped early.
+    /// The affected batches per link. Fails if a replay could not be queued.
     pub(crate) fn into_affected_batches(mut self) -> Result<Vec<ChangedBatchTotals>, SpoolChangeError> {
-        let Some(unfinished_list) = self.lists.pop() else {
-            return Ok(self.affected);
-        };
-        if self.ring.is_none() {
-            let lines = self.affected.iter().map(|summary| summary.lines).sum();
-            return Err(SpoolChangeError::OutOfSpace { lines });
+        if let Some(error) = self.replay_error {
+            return Err(SpoolChangeError::ReplayNotSaved(error));
         }
 
-        self.summary_for_link(&unfinished_list.link).is_unfinished = true;
+        if let Some(unfinished_list) = self.lists.pop() {
+            self.summary_for_link(&unfinished_list.link).is_unfinished = true;
+        }
         Ok(self.affected)
     }
 
@@ -559,18 +536,14 @@ impl SpoolChangeProgress {
 impl Spool {
     /// Prepares a change. [`Self::apply_change_slice`] then applies it slice by slice.
     pub fn begin_change(&mut self, change: SpoolChange) -> Result<SpoolChangeProgress, SpoolChangeError> {
-        let progress = SpoolChangeProgress::begin(
+        let mut progress = SpoolChangeProgress::begin(
             &self.db,
             &self.config.links,
             change,
             self.table_cache.next_id.previous(),
         )?;
 
-        if !progress.is_dry_run
-            && let Some(replay) = &progress.replay
-        {
-            self.pin_for_replay(*replay.time_range.start())?;
-        }
+        progress.include_discarded_replays(&self.db, &self.in_memory.replays)?;
         Ok(progress)
     }
 
@@ -580,7 +553,15 @@ impl Spool {
         progress: &mut SpoolChangeProgress,
         now: WallTime,
     ) -> Result<bool, SpoolError> {
-        let mut slice = progress.select_next_slice(&self.db, self.budget.limits.max_slice_bytes())?;
+        while let Some(link) = progress.links_with_discarded_replays.pop() {
+            self.abandon_replays(link, now)?;
+        }
+
+        let mut slice = progress.select_next_slice(
+            &self.db,
+            &self.in_memory.replays,
+            self.budget.limits.max_slice_bytes(),
+        )?;
 
         // The slice may start deep inside a block, and commits must not wait while all of that is decoded.
         if let Some(&DeliveryToChange { batch, block: Some(block), .. }) = slice.deliveries.first()
@@ -604,9 +585,14 @@ impl Spool {
             SpaceGrant::AfterDelivery => return Ok(false),
         }
 
+        let list = progress.lists.last().cloned();
         let has_more = progress.advance_past(&slice);
-        if !has_more && progress.replay.is_some() && !progress.is_dry_run {
-            self.remove_replay_pin();
+
+        if let (SpoolChangeAction::Replay(selection), Some(list)) = (progress.action.clone(), list)
+            && slice.next_cursor.is_none()
+            && !progress.is_dry_run
+        {
+            self.queue_replay(progress, &list.link, selection, now)?;
         }
         Ok(has_more)
     }
@@ -615,13 +601,17 @@ impl Spool {
     fn apply_change_if_space_allows(
         &mut self,
         progress: &mut SpoolChangeProgress,
-        deliveries: &mut Vec<DeliveryToChange>,
+        deliveries: &mut [DeliveryToChange],
         now: WallTime,
     ) -> Result<SpaceGrant, SpoolError> {
-        if let Some(replay) = &mut progress.replay {
-            return self.replay_deliveries(replay, deliveries, progress.is_dry_run, now);
-        }
-        if progress.is_dry_run {
+        if progress.is_dry_run || matches!(progress.action, SpoolChangeAction::Replay(_)) {
+            let cache = &mut self.table_cache;
+            progress.count_matching_lines(
+                &self.db,
+                &mut cache.names,
+                &mut cache.body_readers.general,
+                deliveries,
+            )?;
             return Ok(SpaceGrant::Now);
         }
 
@@ -682,9 +672,7 @@ impl Spool {
                 None => Ok(()),
             },
             // `apply_change_if_space_allows` handles these itself.
-            SpoolChangeAction::RequeueUnacknowledged
-            | SpoolChangeAction::Replay { .. }
-            | SpoolChangeAction::Restore { .. } => Ok(()),
+            SpoolChangeAction::RequeueUnacknowledged | SpoolChangeAction::Replay(_) => Ok(()),
         }
     }
 

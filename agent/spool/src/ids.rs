@@ -48,7 +48,7 @@ impl<T> IndexMut<LinkIndex> for Vec<T> {
 }
 
 /// A row of the `link` table. It identifies a backlog, even after its link is renamed or removed from the topology.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct LinkRowId(i64);
 
 impl LinkRowId {

@@ -16,6 +16,7 @@ use crate::change::{self, ChangedBatchTotals, SpoolChange, SpoolChangeError};
 use crate::file::{self, SpoolOpenError};
 use crate::ids::BatchDeliveryState::{self, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
+use crate::replay::queue::ReplayQueue;
 use crate::report::{self, SpoolLinkReport};
 use crate::space::limits::SpoolUsage;
 use crate::space::read_file_usage;
@@ -125,7 +126,7 @@ impl ReadOnlySpool {
 
     /// The tallies of every link.
     pub fn link_reports(&self) -> Result<Vec<SpoolLinkReport>, SpoolOpenError> {
-        report::read_link_reports(&self.db, None).map_err(|cause| self.to_open_error(cause))
+        report::read_link_reports(&self.db, &self.replays(), None).map_err(|cause| self.to_open_error(cause))
     }
 
     /// See [`crate::SpoolReport::open_bucket_points`].
@@ -156,7 +157,11 @@ impl ReadOnlySpool {
 
     /// The batches that `change` would affect.
     pub fn dry_run(&self, change: SpoolChange) -> Result<Vec<ChangedBatchTotals>, SpoolChangeError> {
-        change::dry_run_change(&self.db, change)
+        change::dry_run_change(&self.db, &self.replays(), change)
+    }
+
+    fn replays(&self) -> ReplayQueue {
+        ReplayQueue::load(&self.path.with_file_name(""))
     }
 
     /// Reads all records in one transaction, for a consistent snapshot.

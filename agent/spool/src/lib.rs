@@ -38,6 +38,8 @@
 //! **End-to-end acknowledgements.** A link to a broker can keep its batches until a consumer acknowledges them
 //! (`retention`).
 //!
+//! **Replay.** A link can also hold delivered batches, and send them again on request (`replay`).
+//!
 //! **Space.** One budget decides what may be written and what is reclaimed (`space`). The spool preallocates space for
 //! confirmations before it appends a batch, and keeps a reserve file for file systems that cannot preallocate
 //! (`file/reserve.rs`). This lets the backlog drain while the disk is full.
@@ -74,6 +76,7 @@ mod leases;
 mod maintenance;
 mod peer_batch;
 mod raw_batch;
+mod replay;
 mod report;
 mod retention;
 mod salvage;
@@ -101,7 +104,6 @@ use rusqlite::{Connection, TransactionBehavior};
 
 pub use batch_totals::BatchTotals;
 pub use buckets::{Bucket, BucketFragment, BucketRecords, StoredFragment};
-use change::pin::ReplayPin;
 pub use change::{
     BatchSelection, ChangedBatchTotals, SpoolChange, SpoolChangeAction, SpoolChangeError, SpoolChangeProgress,
 };
@@ -139,6 +141,9 @@ use maintenance::aside::SetAsideRetrySchedule;
 use maintenance::compaction::Compactor;
 pub use peer_batch::{PeerBatch, PeerBatchStorage};
 pub use raw_batch::{NewDeadLetter, RawBatch};
+pub use replay::ReplayCounters;
+use replay::queue::ReplayQueue;
+pub use replay::request::ReplaySelection;
 pub use report::{SpoolLinkReport, SpoolReport};
 use retention::EndToEndAckTracker;
 pub use retention::ResendStats;
@@ -234,7 +239,7 @@ struct VolatileSpoolState {
     dropped_while_leased: DroppedWhileLeased,
     /// Rows with a corrupt body that have not been dropped yet.
     corrupt_batches: BTreeSet<BatchRowId>,
-    replay_pin: Option<ReplayPin>,
+    replays: ReplayQueue,
     ack_tracker: EndToEndAckTracker,
 }
 
@@ -335,7 +340,7 @@ impl Spool {
     ) -> Self {
         let InitializedDatabase { db, links, table_cache } = database;
         let mut in_memory = VolatileSpoolState {
-            replay_pin: ReplayPin::load(&config.dir),
+            replays: ReplayQueue::load(&config.dir),
             ..VolatileSpoolState::default()
         };
         in_memory.ack_tracker.reload(&db);
@@ -357,7 +362,7 @@ impl Spool {
         &mut self,
         work: impl FnOnce(&mut SpoolTransaction<'_>) -> Result<T, rusqlite::Error>,
     ) -> Result<T, SpoolError> {
-        let pinned_ids = self.replay_pinned_ids();
+        let replay_pins = self.replay_pins();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
 
         let is_cache_needed = self
@@ -371,7 +376,7 @@ impl Spool {
             &self.links,
             &mut self.table_cache,
             &self.in_memory.dropped_while_leased,
-            pinned_ids,
+            replay_pins,
             batches_to_cache,
         );
         transaction.is_space_low = self.budget.is_low(0);
@@ -426,6 +431,10 @@ impl Spool {
         let has_set_aside_changes = !effects.set_aside_changes.is_empty();
         self.apply_set_aside_changes(effects.set_aside_changes);
 
+        for link in effects.incomplete_replays {
+            self.in_memory.replays.mark_incomplete(link);
+        }
+
         // Account for the space. A batch is written to both the WAL and the database.
         self.budget.unmeasured_bytes += TRANSACTION_OVERHEAD_BYTES + 2 * effects.appended_bytes;
         for (link, bytes) in effects.ingested_bytes {
@@ -447,6 +456,11 @@ impl Spool {
             return Err(SpoolError::Fatal(cause));
         }
         self.disk.replaced_at = Some(now);
+
+        // Held batches are not salvaged.
+        for link in self.in_memory.replays.unfinished_links() {
+            self.in_memory.replays.mark_incomplete(link);
+        }
 
         // SQLite must not have the file open while it is moved.
         self.db = Connection::open_in_memory()?;

@@ -14,6 +14,7 @@ use forwarder::{ClockOffset, ClockReading, SteadyTime, WallTime};
 use rusqlite::{Connection, TransactionBehavior};
 use tokio::time::Instant;
 
+use crate::SpoolLink;
 use crate::file::reserve::disk_free_bytes;
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::leases::freshness::LaneBorderTracker;
@@ -42,6 +43,8 @@ const PAGES_PER_POINTER_MAP: u64 = PAGE_BYTES / 5;
 const MAX_SHRINK_STEP_TIME: Duration = Duration::from_millis(5);
 /// Time budget for shrinking the file per idle second.
 const SHRINK_TIME_PER_TICK: Duration = Duration::from_millis(100);
+/// The next commits would only allocate these again.
+const RETAINED_FREE_PAGES_ON_LOW_DISK: u64 = 256;
 /// The reason under which earlier releases set a corrupt batch aside.
 const LEGACY_CORRUPTION_REASON: &str = "checksum";
 /// Time budget per second for evicting held batches.
@@ -72,6 +75,8 @@ pub(super) struct SpoolMaintenanceState {
     /// Whether the WAL was corrupt at startup and this is not in the loss list yet.
     pub(super) was_wal_corrupt: bool,
     pub(super) overflow_updated_at: Option<Instant>,
+    /// See [`Spool::suspend_hold_expiry`].
+    pub(super) links_without_hold_expiry: Vec<String>,
 }
 
 impl SpoolMaintenanceState {
@@ -84,7 +89,7 @@ impl SpoolMaintenanceState {
 }
 
 impl Spool {
-    /// Runs one slice of background work between commands: acknowledgements, reclaiming space, salvage, or compaction.
+    /// Runs one slice of background work between commands: acknowledgements, reclaiming space, replay, salvage, or compaction.
     /// Returns whether more work is ready.
     pub(crate) fn run_background_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         // A fast producer could fill a small spool between two ticks.
@@ -96,6 +101,10 @@ impl Spool {
             return Ok(true);
         }
         if self.run_space_reclaim_step(0, now)? {
+            return Ok(true);
+        }
+
+        if self.run_replay_step(now)? {
             return Ok(true);
         }
 
@@ -328,6 +337,8 @@ impl Spool {
             self.shrink_file_if_large()?;
         }
 
+        self.shrink_file_if_disk_is_low()?;
+
         self.refresh_usage();
         self.update_link_size_targets()?;
 
@@ -404,6 +415,25 @@ impl Spool {
                 return Ok(());
             }
         }
+    }
+
+    /// Returns free pages to a nearly full disk, however small their share of the file. Other programs cannot use them.
+    fn shrink_file_if_disk_is_low(&self) -> Result<(), SpoolError> {
+        let deadline = Instant::now() + SHRINK_TIME_PER_TICK;
+        while Instant::now() < deadline {
+            let (_, free_pages) = sqlite::page_counts(&self.db)?;
+            let is_low = |free_bytes| free_bytes < self.budget.limits.reserve_bytes;
+            if free_pages <= RETAINED_FREE_PAGES_ON_LOW_DISK
+                || !disk_free_bytes(&self.config.dir).is_ok_and(is_low)
+            {
+                break;
+            }
+
+            sqlite::vacuum_incrementally(&self.db, Instant::now() + MAX_SHRINK_STEP_TIME)?;
+            // The checkpoint truncates the file.
+            checkpoint(&self.db, "PASSIVE")?;
+        }
+        Ok(())
     }
 
     /// Shrinks a large file a little. A small file would only grow again.
@@ -495,7 +525,6 @@ impl Spool {
     /// Evicts held batches that exceed their link's retention time, or that would fill the disk. Call this about once
     /// per second.
     pub(crate) fn expire_held(&mut self, now: ClockReading) -> Result<(), SpoolError> {
-        self.expire_replay_pin(now.steady());
         if self.budget.usage.held_bytes == 0 {
             return Ok(());
         }
@@ -515,10 +544,20 @@ impl Spool {
             }
         }
 
-        // Held batches must not fill a disk that is smaller than the limit, because a full disk blocks the producers.
-        while has_time(self) && self.is_disk_nearly_full()? {
+        // Held batches must not fill the disk, which would block the producers and other programs.
+        while has_time(self) {
+            let available_bytes = self.disk_bytes_after_shrinking()?;
+            let reserve_bytes = self.budget.limits.reserve_bytes;
+            if available_bytes >= reserve_bytes {
+                break;
+            }
+
             let slice_bytes = self.budget.limits.max_slice_bytes();
-            let evicted_amount = self.transact(|transaction| transaction.evict_held(slice_bytes))?;
+            let evicted_amount = self.transact(|transaction| {
+                // Replays give way only when half of that margin is used up.
+                transaction.replay_pins.is_enforced &= available_bytes >= reserve_bytes / 2;
+                transaction.evict_held(slice_bytes)
+            })?;
             if evicted_amount.batches == 0 {
                 break;
             }
@@ -533,6 +572,15 @@ impl Spool {
             return Ok(WallTime::MAX);
         }
 
+        if let Some(index) = SpoolLink::index_of(&self.links, link)
+            && self
+                .maintenance
+                .links_without_hold_expiry
+                .contains(&self.config.links[index].name)
+        {
+            return Ok(WallTime::MIN);
+        }
+
         // Batches from before a clock jump may be newer than they appear.
         if let Some(jumped_at) = self.maintenance.clock_jumped_at
             && now.steady().since(jumped_at) < hold_time
@@ -542,13 +590,11 @@ impl Spool {
         Ok(now.wall - hold_time)
     }
 
-    fn is_disk_nearly_full(&self) -> Result<bool, SpoolError> {
-        let Ok(free_bytes) = disk_free_bytes(&self.config.dir) else {
-            return Ok(false);
-        };
+    /// The disk's free space once the file has returned its free pages.
+    fn disk_bytes_after_shrinking(&self) -> Result<u64, SpoolError> {
+        let free_bytes = disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX);
         let (_, free_pages) = sqlite::page_counts(&self.db)?;
-        let available_bytes = free_bytes + free_pages * PAGE_BYTES;
-        Ok(available_bytes < self.budget.limits.reserve_bytes / 2)
+        Ok(free_bytes.saturating_add(free_pages * PAGE_BYTES))
     }
 
     /// Evicts the oldest batches that `link` holds, if they were confirmed before `cutoff`. Returns whether there were
@@ -566,7 +612,7 @@ impl Spool {
         };
 
         // Check before starting a transaction, so that an idle spool stays idle.
-        let oldest = held::oldest_unpinned(&self.db, &[link], &self.replay_pinned_ids())?;
+        let oldest = held::oldest_unpinned(&self.db, &[link], &self.replay_pins())?;
         if !oldest.is_some_and(is_expired) {
             return Ok(false);
         }

@@ -13,6 +13,7 @@ use topology::model::OverflowPolicy;
 use crate::file::reserve::disk_free_bytes;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::leases::LinkLeases;
+use crate::replay::queue::ReplayQueue;
 use crate::space::limits::{SpoolLimits, SpoolUsage};
 use crate::tables::links::{self, StoredLink};
 use crate::tables::rejections::{self, RejectedSamplesSummary};
@@ -83,8 +84,10 @@ pub struct SpoolLinkReport {
     pub move_targets: Vec<String>,
     /// Whether fresh metrics wait behind its backlog.
     pub keeps_order: bool,
-    /// Batches that are committed and not confirmed.
+    /// Batches that are committed and not confirmed. Its lines include `replay_lines`.
     pub backlog: BatchTotals,
+    /// The held lines that a replay has yet to send. `None` if all replays have finished.
+    pub replay_lines: Option<u64>,
     /// When the oldest line of the backlog was accepted.
     pub oldest_ms: Option<WallTime>,
     /// Like `oldest_ms`, for the fresh lane only; see `leases/freshness.rs`.
@@ -227,6 +230,14 @@ impl SpoolLinkReport {
         self.unacknowledged.lines + self.evicted_lines
     }
 
+    /// The backlog that the link could send now, without the lines that a replay has yet to add.
+    pub fn queued_lines(&self) -> u64 {
+        self.backlog
+            .lines
+            .unsigned_abs()
+            .saturating_sub(self.replay_lines.unwrap_or(0))
+    }
+
     /// Metrics still stored for this link although it is no longer in the topology.
     pub fn orphaned_lines(&self) -> i64 {
         if self.is_configured {
@@ -269,7 +280,7 @@ impl Spool {
         let node_accounts = LinkTallyTotals::read(db, LinkRowId::NODE)?;
         let file_bytes = disk.file.database_bytes();
 
-        let mut links = read_link_reports(db, Some(config))?;
+        let mut links = read_link_reports(db, &self.in_memory.replays, Some(config))?;
         for (link_config, link) in config.links.iter().zip(&self.links) {
             for report in links.iter_mut().filter(|report| report.name == link_config.name) {
                 report.keeps_order = !link_config.fresh_first;
@@ -380,6 +391,7 @@ fn used_bytes_without_seq_records(usage: SpoolUsage, links: &[SpoolLinkReport]) 
 /// The tallies of every link in the file. Without a `config`, no link counts as configured.
 pub(super) fn read_link_reports(
     db: &Connection,
+    replays: &ReplayQueue,
     config: Option<&SpoolConfig>,
 ) -> Result<Vec<SpoolLinkReport>, rusqlite::Error> {
     let mut links = Vec::new();
@@ -399,6 +411,14 @@ pub(super) fn read_link_reports(
             dropped: dropped_by_reason(&accounts, &DropReason::LINK_REASONS),
             ..SpoolLinkReport::default()
         };
+
+        if let Some(replay) = replays.backlog(link) {
+            report.replay_lines = Some(replay.lines);
+            report.backlog.lines += replay.lines.cast_signed();
+            if replay.lines > 0 {
+                report.oldest_ms = Some(replay.requested_at.min(report.oldest_ms.unwrap_or(WallTime::MAX)));
+            }
+        }
 
         if let Some(config) = config {
             report.is_configured = config.links.iter().any(|link| link.name == report.name);

@@ -37,6 +37,7 @@ mod peer_batches;
 mod recent;
 mod reconfigure;
 mod records;
+mod replay;
 mod replay_space;
 mod retention;
 mod salvage;

@@ -12,7 +12,7 @@ mod ring;
 mod seq_records;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::ops::{Range, RangeInclusive};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use forwarder::source::subscription::ReceivedMessageInfo;
@@ -28,6 +28,7 @@ use crate::sqlite::PAGE_BYTES;
 use crate::tables::batches::{self, BatchIdentity};
 use crate::tables::dead_letters::DeadLetterStore;
 use crate::tables::deliveries::{self, DeliverySeqAndTotals};
+use crate::tables::held::ReplayPins;
 use crate::tables::losses::{DroppedMetrics, InputLoss};
 use crate::tables::names::{OriginEpoch, QueueAndOriginTables};
 use crate::tables::seen::{DedupOutcome, SeqSetName};
@@ -60,8 +61,7 @@ pub struct SpoolTransaction<'a> {
     links: &'a [SpoolLink],
     table_cache: &'a mut CachedTableState,
     dropped_while_leased: &'a DroppedWhileLeased,
-    /// The held batches that must not be evicted. See [`super::Spool::replay_pinned_ids`].
-    pinned_ids: Range<BatchRowId>,
+    pub(super) replay_pins: ReplayPins,
     /// Whether a delivery outcome must not make the file grow.
     pub(super) is_space_low: bool,
     tallies: TallyChanges,
@@ -112,6 +112,8 @@ pub(super) struct CommitEffects {
     /// Changes of set-aside batches, each with its link.
     pub(super) set_aside_changes: Vec<(LinkIndex, SetAsideBatchEvent)>,
     pub(super) unacked_changes: UnackedBatchChanges,
+    /// The links that have lost a batch that their replay needed.
+    pub(super) incomplete_replays: HashSet<LinkRowId>,
 }
 
 /// Batches that a limit dropped while they were leased, by link and row. A late receipt still counts them as delivered.
@@ -172,7 +174,7 @@ impl<'a> SpoolTransaction<'a> {
         links: &'a [SpoolLink],
         table_cache: &'a mut CachedTableState,
         dropped_while_leased: &'a DroppedWhileLeased,
-        pinned_ids: Range<BatchRowId>,
+        replay_pins: ReplayPins,
         batches_to_cache: Option<Vec<RecentBatch>>,
     ) -> Self {
         debug_assert_eq!(links.len(), config.links.len(), "a link index is valid in both lists");
@@ -197,7 +199,7 @@ impl<'a> SpoolTransaction<'a> {
             links,
             table_cache,
             dropped_while_leased,
-            pinned_ids,
+            replay_pins,
             is_space_low: false,
             tallies: TallyChanges::default(),
             seq_records: PendingSeqRecords::default(),

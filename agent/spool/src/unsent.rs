@@ -159,6 +159,15 @@ impl Spool {
             scan.rows_in_backoff.sort_by_key(|rows| *rows.start());
         }
 
+        if let Some(replay) = self.in_memory.replays.backlog(owner.id) {
+            let requested_at = TimeRange::from_instant(replay.requested_at);
+            scan.accept_times.extend_origin_period(None, requested_at);
+            scan.sendable_accept_times.extend_origin_period(None, requested_at);
+
+            // The end of a replay must count as a change of the backlog.
+            scan.finished_lines -= 1;
+        }
+
         for link in std::iter::once(owner).chain(orphans) {
             let accounts = LinkTallyTotals::read(&self.db, link.id)?;
             let accepted = accounts.get(TallyAccount::Accepted);

@@ -245,7 +245,7 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         let unsent = status.spool.unsent_lines().unsigned_abs();
         let unacknowledged = status.spool.unacknowledged_lines().unsigned_abs();
         let open_points = status.spool.open_bucket_points.max(0).unsigned_abs();
-        if unsent == 0 && unacknowledged == 0 && open_points == 0 {
+        if unsent == 0 && unacknowledged == 0 && open_points == 0 && !has_unfinished_replay(&status) {
             return Ok(status);
         }
 
@@ -310,6 +310,13 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         }
         status = query_status_after_delay(dir).await?;
     }
+}
+
+/// Includes the node's own requests that have yet to reach its spool.
+fn has_unfinished_replay(status: &NodeStatus) -> bool {
+    let mut sources = status.replays.iter().flat_map(|replay| &replay.sources);
+    let is_requested = sources.any(|source| source.agent == status.name && source.state.is_pending());
+    is_requested || status.spool.links.iter().any(|link| link.replay_lines.is_some())
 }
 
 fn delays_drain(problem: &StatusProblem) -> bool {

@@ -241,7 +241,7 @@ impl OutageHistory {
         }
 
         if !self.restarts.is_empty() {
-            let headings = ["DATABASE RESTART", "DELIVERIES AT RISK (UTC)", "STATE", "WHY"];
+            let headings = ["CONTACT LOST WITH", "DELIVERIES AT RISK (UTC)", "STATE", "WHY"];
             let rows: Vec<_> = self.restarts.iter().map(restart_row).collect();
             sections.push(screen.format_table(&headings, &rows));
         }
@@ -375,7 +375,7 @@ fn restart_row(restart: &GraphiteRestartRecord) -> Vec<TableCell> {
     } else {
         TerminalTextStyle::Warning
     };
-    let mut explanation = restart.evidence.describe().to_owned();
+    let mut explanation = restart.cause.describe().to_owned();
     if let Some(reason) = &restart.reason {
         explanation += &format!("; {reason}");
     }

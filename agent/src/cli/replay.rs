@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
+use forwarder::Clock;
 use forwarder::humanize::{format_count, format_thousands};
-use forwarder::{Clock, RoundedDuration};
 use tokio::time::{Instant, sleep};
 use topology::model::AgentOrConsumer;
 
@@ -16,7 +16,6 @@ use crate::cli::local_node::{find_local_nodes, node_dir};
 use crate::cli::query::block_on;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
-use crate::delivery::replay::MAX_REPLAY_AGE;
 use crate::delivery::replay::state::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use crate::node::control::ControlRequest;
 use crate::status::NodeStatus;
@@ -61,7 +60,7 @@ pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
 
     let request = ControlRequest::Replay {
         first_ms: period.first,
-        last_ms: period.last.min(now),
+        last_ms: period.last,
         site: arguments.site.clone(),
     };
     block_on(async {
@@ -184,9 +183,8 @@ fn report_replay_result(replay: &ReplayRequestProgress) -> Result<()> {
 
     if replay.is_pending() {
         bail!(
-            "still waiting for {}. The request stays active for {}; check the links with `packetboat status`",
+            "still waiting for {}. The request stays active; check the links with `packetboat status`",
             list_agents(ReplaySourceState::is_pending),
-            RoundedDuration(MAX_REPLAY_AGE)
         );
     }
     let failed_agents = list_agents(|state| state != ReplaySourceState::Done);

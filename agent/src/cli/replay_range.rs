@@ -39,7 +39,7 @@ impl ReplayRangeArguments {
             format_date_time(now)
         );
 
-        let to = self.to.map_or(now, |to| to.end_of_range_from(self.from));
+        let to = self.to.map_or(now, |to| to.end_of_range_from(self.from, now));
         ensure!(
             from <= to,
             "`--from` ({} UTC) is after `--to` ({}); include the date",

@@ -16,8 +16,13 @@ const DATE_FORMATS: [&str; 6] = ["", "%Y-%m-%d ", "%Y-%m-%dT", "%Y/%m/%d ", "%a 
 const TIME_FORMATS: [(&str, Duration); 2] = [("%H:%M", MINUTE), ("%H:%M:%S%.f", SECOND)];
 /// Other abbreviations, such as CST, are ambiguous.
 const ZONE_FORMATS: [&str; 8] = ["", " Z", " UTC", " GMT", " %:z", " %z", " %:::z", " %z UTC"];
-/// A date alone, and the output of `date -u`.
-const OTHER_FORMATS: [(&str, Duration); 2] = [("%Y-%m-%d", DAY), ("%a %b %e %H:%M:%S UTC %Y", SECOND)];
+/// A date alone, and the output of `date -u` in the C, US and British locales.
+const OTHER_FORMATS: [(&str, Duration); 4] = [
+    ("%Y-%m-%d", DAY),
+    ("%a %b %e %H:%M:%S UTC %Y", SECOND),
+    ("%a %b %e %I:%M:%S %p UTC %Y", SECOND),
+    ("%a %e %b %H:%M:%S UTC %Y", SECOND),
+];
 
 /// A time on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +30,8 @@ pub(super) struct TimeArgument {
     /// The whole day, minute or second that it names.
     pub(super) period: TimeRange,
     pub(super) kind: TimeArgumentKind,
+    /// `None` if it names no time zone.
+    offset: Option<Offset>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +75,10 @@ impl TimeArgument {
                     if let Some(argument) =
                         Self::parse_format(&text, &format!("{date}{time}{zone}"), precision, now)
                     {
-                        return Some(argument);
+                        return Some(Self {
+                            offset: argument.offset.filter(|_| !zone.is_empty()),
+                            ..argument
+                        });
                     }
                 }
             }
@@ -81,6 +91,11 @@ impl TimeArgument {
     fn parse_format(text: &str, format: &str, precision: Duration, now: WallTime) -> Option<Self> {
         let fields = strtime::parse(format, text).ok()?;
         let offset = fields.offset().unwrap_or(Offset::UTC);
+        // "09:10-09:40" is a range. No time zone has that offset.
+        if offset.seconds() % (15 * 60) != 0 {
+            return None;
+        }
+
         let has_date = fields.year().is_some();
         let date = if has_date {
             fields.to_date().ok()?
@@ -98,12 +113,14 @@ impl TimeArgument {
         if start < WallTime::EPOCH {
             return None;
         }
-        if has_date {
-            return Some(Self::absolute(start, precision));
-        }
 
-        let most_recent = if start > now { start - DAY } else { start };
-        Some(Self::new(most_recent, precision, TimeArgumentKind::TimeOfDay))
+        let argument = if has_date {
+            Self::absolute(start, precision)
+        } else {
+            let most_recent = if start > now { start - DAY } else { start };
+            Self::new(most_recent, precision, TimeArgumentKind::TimeOfDay)
+        };
+        Some(Self { offset: Some(offset), ..argument })
     }
 
     fn absolute(start: WallTime, precision: Duration) -> Self {
@@ -114,18 +131,34 @@ impl TimeArgument {
         Self {
             period: TimeRange { first, last: first + precision - MILLISECOND },
             kind,
+            offset: None,
         }
     }
 
-    /// The end of the range from `start` to this time. In "2026-12-18 09:10 to 09:40", the date applies to both times.
-    pub(super) fn end_of_range_from(self, start: Self) -> WallTime {
-        let end = self.period.last;
-        if self.kind != TimeArgumentKind::TimeOfDay || start.kind != TimeArgumentKind::Absolute {
+    /// The end of the range from `start` to this time. In "2026-12-18 09:10+01:00 to 09:40", the date and the offset apply
+    /// to both times.
+    pub(super) fn end_of_range_from(self, start: Self, now: WallTime) -> WallTime {
+        let mut end = self.period.last;
+        let is_after_age = start.kind == TimeArgumentKind::Age && end >= start.period.first;
+        if self.kind != TimeArgumentKind::TimeOfDay || is_after_age {
             return end;
         }
 
-        let whole_days = end.since(start.period.first).as_secs() / DAY.as_secs();
-        end - Duration::from_secs(whole_days * DAY.as_secs())
+        if let (None, Some(offset)) = (self.offset, start.offset) {
+            end = WallTime(end.0 - 1000 * i64::from(offset.seconds()));
+        }
+        let length_ms = end
+            .offset_from(start.period.first)
+            .0
+            .rem_euclid(1000 * DAY.as_secs().cast_signed());
+        let next_occurrence = start.period.first + Duration::from_millis(length_ms.unsigned_abs());
+
+        // An end that is far in the future means that the two times were swapped.
+        if next_occurrence > now + DAY / 2 {
+            next_occurrence - DAY
+        } else {
+            next_occurrence
+        }
     }
 }
 
@@ -159,6 +192,8 @@ mod tests {
             "2026-12-18 09:10:00 +0000 UTC",
             "Fri 2026-12-18 09:10:00 UTC",
             "Fri Dec 18 09:10:00 UTC 2026",
+            "Fri Dec 18 09:10:00 AM UTC 2026",
+            "Fri 18 Dec 09:10:00 UTC 2026",
             "Fri, 18 Dec 2026 10:10:00 +0100",
             "1797585000",
             "1797585000000",
@@ -182,6 +217,7 @@ mod tests {
             "09:10 pm",
             "09:10 CET",
             "09:10 to 09:40",
+            "09:10-09:40",
             "26-12-18 09:10",
             "2026-02-30",
             "2026-12-18 09:10:00.5x",
@@ -199,10 +235,17 @@ mod tests {
             ("2026-12-15 09:10", "09:20", "2026-12-15T09:20:59.999"),
             ("2026-12-15 23:50", "00:10", "2026-12-16T00:10:59.999"),
             ("2026-12-15", "2026-12-15", "2026-12-15T23:59:59.999"),
+            ("09:10", "09:40", "2026-12-18T09:40:59.999"),
+            ("2026-12-18 09:10", "09:40", "2026-12-18T09:40:59.999"),
+            ("10:10+01:00", "10:20", "2026-12-18T09:20:59.999"),
+            ("10:10+01:00", "09:20 UTC", "2026-12-18T09:20:59.999"),
+            ("09:20", "09:10", "2026-12-18T09:10:59.999"),
             ("3d", "09:20", "2026-12-18T09:20:59.999"),
         ] {
             assert_eq!(
-                parse(to).unwrap().end_of_range_from(parse(from).unwrap()),
+                parse(to)
+                    .unwrap()
+                    .end_of_range_from(parse(from).unwrap(), utc("2026-12-18T09:30")),
                 utc(end),
                 "{from} to {to}"
             );

@@ -126,9 +126,13 @@ impl InputFdBudget {
 
 /// Returns the descriptors that `link` needs per queue.
 fn link_fds_per_queue(link: &Link) -> usize {
-    match link.upstream {
+    match &link.upstream {
         // Each connection uses a second descriptor to monitor its network path.
         Upstream::Database(DatabaseUpstream::Prometheus(_)) => 2 * MAX_CONCURRENT_REQUESTS,
+        // Two more connections watch each server.
+        Upstream::Database(DatabaseUpstream::Graphite(graphite)) => {
+            FDS_PER_LINK + 2 * graphite.endpoints.len()
+        }
         _ => FDS_PER_LINK,
     }
 }
@@ -178,13 +182,13 @@ mod tests {
         };
 
         let one_input = "graphite: 127.0.0.1:1";
-        assert_eq!(graphite_limit(one_input, 1, 0), 816);
+        assert_eq!(graphite_limit(one_input, 1, 0), 814);
         assert_eq!(graphite_limit(one_input, 1000, 0), 128);
 
         let two_inputs = "graphite: 127.0.0.1:1, stomp: 127.0.0.1:2";
-        assert_eq!(graphite_limit(two_inputs, 1, 0), 735);
-        assert_eq!(graphite_limit(two_inputs, 1, 500), 316);
-        assert_eq!(graphite_limit(two_inputs, 1, 735), 81);
+        assert_eq!(graphite_limit(two_inputs, 1, 0), 733);
+        assert_eq!(graphite_limit(two_inputs, 1, 500), 314);
+        assert_eq!(graphite_limit(two_inputs, 1, 733), 81);
     }
 
     #[test]

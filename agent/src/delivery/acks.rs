@@ -140,6 +140,12 @@ impl AckTracker {
         established_at.is_some_and(|time| time.elapsed() >= ESTABLISHMENT_DELAY)
     }
 
+    /// Whether messages from `backlog` are arriving at a reader. `None` if it expects no acknowledgements.
+    pub(crate) fn is_queue_read(&self, backlog: &str) -> Option<bool> {
+        let last_arrival_at = self.state.lock().links.get(backlog)?.last_arrival_at;
+        Some(is_within_silence_timeout(last_arrival_at))
+    }
+
     pub(crate) fn view(&self) -> AcksView {
         let state = self.state.lock();
         let mut view = AcksView::default();

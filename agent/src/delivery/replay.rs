@@ -1,47 +1,54 @@
 //! Replays the metrics that Graphite has confirmed and then lost, because they were only in its memory.
 //!
+//! **A delivery is safe only after `replay_window` of unbroken contact with the server.** A duplicate is cheap and a gap
+//! is not, so any break causes a replay, without proof of a restart (I32).
+//!
 //! ```text
-//!  writer (consumer, or agent with a Graphite link)                 source (the agent that holds the batches)
-//!  sink --> `observer` --> `coordinator` --- request, in a reply --> `jobs` --> spool
-//!      `packetboat replay` ---^    ^-------- progress, in a watermark ---'
+//!  writer (consumer, or agent with a Graphite link)                source (the agent that holds the batches)
+//!  sink --> `contact` --> `coordinator` --- request, in a reply --> `jobs` --> spool
+//!     `packetboat replay` ---^    ^-------- progress, in a watermark ---'
 //! ```
 //!
 //! An agent with a Graphite link is its own source. The writer stores each request (`state`) and repeats it until the
-//! source reports that it is done. Requests are idempotent, so a source stores nothing about them, and lost replies,
-//! restarts and outages only delay a replay.
+//! source reports that it is done. Requests are idempotent, so lost replies, restarts and outages only delay a replay.
+//! The source's spool orders and paces it.
 
+mod clock_steps;
+mod contact;
 mod coordinator;
+pub(crate) mod hold_expiry;
 mod jobs;
 pub(crate) mod message;
-pub(crate) mod observer;
 pub(crate) mod plan;
 pub(crate) mod state;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::{Clock, LinkPacer, TimeRange, WallTime};
+use forwarder::sink::graphite::GraphiteSocketConnector;
+use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
 use spool::SpoolHandle;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use self::contact::ContactWatches;
 use self::coordinator::ReplayCoordinator;
 use self::jobs::ReplayJobs;
 use self::message::{ReplayRequest, ReportedReplayProgress};
 use self::plan::NodeReplaySettings;
 use self::state::DatabaseRecoveryHistory;
 
-/// Older deliveries are not replayed automatically, and a request expires after this long. Whisper writes a point that
-/// has left its finest archive straight into a coarser one, where it overwrites a correct rollup.
-pub(crate) const MAX_REPLAY_AGE: Duration = Duration::from_secs(4 * 3600);
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The replays that one node requests and serves. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReplayManager {
     coordinator: Arc<Mutex<ReplayCoordinator>>,
+    watches: Arc<ContactWatches>,
     jobs: ReplayJobs,
+    break_recorded: Arc<Notify>,
     /// Notified when the state should be saved at once.
     save_requested: Arc<Notify>,
 }
@@ -52,27 +59,32 @@ impl ReplayManager {
     }
 
     /// Continues from the state that an earlier process has saved. Call this after [`Self::reconfigure`].
-    pub(crate) fn restore(
-        &self,
-        saved_state: DatabaseRecoveryHistory,
-        boot_id: Option<String>,
-        now: WallTime,
-    ) {
-        self.update_coordinator(|coordinator| coordinator.restore(saved_state, boot_id, now));
+    pub(crate) fn restore(&self, saved_state: DatabaseRecoveryHistory, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.restore(saved_state, now));
     }
 
     pub(crate) fn state(&self) -> DatabaseRecoveryHistory {
         self.coordinator.lock().state.clone()
     }
 
-    /// Whether a restart is yet to be repaired. A batch that was written before it must not be skipped as a duplicate.
-    pub(crate) fn has_restart_awaiting_replay(&self) -> bool {
+    /// Whether a break is yet to be repaired. A batch that was written before it must not be skipped as a duplicate.
+    pub(crate) fn has_break_awaiting_replay(&self) -> bool {
         self.coordinator
             .lock()
             .state
             .restarts
             .iter()
             .any(|restart| restart.state.is_pending())
+    }
+
+    /// Waits for a break that causes a replay. Only one task may wait.
+    pub(crate) async fn wait_for_break(&self) {
+        self.break_recorded.notified().await;
+    }
+
+    /// Keeps the `watermarks` of `link`, by origin, from passing deliveries whose replay has not finished.
+    pub(crate) fn cap_watermarks(&self, link: &str, watermarks: &mut BTreeMap<String, WallTime>) {
+        self.coordinator.lock().cap_watermarks(link, watermarks);
     }
 
     /// Starts a replay for an operator, from one `site` or from all. Returns its ID.
@@ -105,11 +117,6 @@ impl ReplayManager {
         }
     }
 
-    /// Sets the rate limiter that spreads the replays of `backlog` over time.
-    pub(crate) fn set_pacer(&self, backlog: &str, pace: LinkPacer) {
-        self.jobs.set_pacer(backlog, pace);
-    }
-
     /// Accepts a `request` from a writer.
     pub(crate) fn on_request(&self, request: &ReplayRequest, now: WallTime) {
         self.jobs.accept_request(request, now);
@@ -125,15 +132,20 @@ impl ReplayManager {
         self.jobs.is_advancing()
     }
 
-    /// Starts the replays that are due, and serves requests from `spool`. Never returns.
-    pub(crate) async fn run(self, spool: SpoolHandle, clock: Clock) {
+    /// Watches the Graphite servers, follows the replays, and serves requests from `spool`. Never returns.
+    pub(crate) async fn run(
+        self,
+        spool: SpoolHandle,
+        network: Arc<dyn GraphiteSocketConnector>,
+        clock: Clock,
+    ) {
         let coordinate = async {
             loop {
                 sleep(TICK_INTERVAL).await;
                 self.update_coordinator(|coordinator| self.tick(coordinator, clock.now()));
             }
         };
-        tokio::join!(biased; coordinate, self.jobs.run(&spool, &clock));
+        tokio::join!(biased; self.watch_servers(&*network, &clock), coordinate, self.jobs.run(&spool, &clock));
     }
 
     fn tick(&self, coordinator: &mut ReplayCoordinator, now: WallTime) {

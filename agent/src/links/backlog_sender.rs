@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::sink::graphite::GraphiteSocketConnector;
+use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteUpstreamObserver};
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
     StompSinkSettings,
@@ -17,15 +17,14 @@ use forwarder::{
     pump_with_reconnect,
 };
 use futures_util::future::join_all;
-use spool::{LinkIndex, SpoolHandle, SpoolSource, generate_epoch};
+use spool::{LinkIndex, SpoolHandle, SpoolSource};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
 
 use crate::delivery::acks::source::{AckPacedSource, EndToEndAckLink, LaneAckRequester};
-use crate::delivery::replay::observer::GraphiteRestartObserver;
 use crate::ingest::intake::Intake;
-use crate::links::failover::{FailoverConnector, StompDialer, TcpStompDialer};
+use crate::links::failover::{FailoverConnector, StompDialer};
 use crate::links::uplink::{
     BacklogConnectionTrigger, DatabaseConnector, DatabaseSendJob, OnDemandUplink, StompUplink,
 };
@@ -54,7 +53,7 @@ pub(crate) struct BacklogSendTask {
     pub(crate) watch: LinkWatch,
     /// Opens connections to Graphite.
     pub(crate) network: Arc<dyn GraphiteSocketConnector>,
-    pub(crate) restart_observer: Arc<GraphiteRestartObserver>,
+    pub(crate) contact_observer: Arc<dyn GraphiteUpstreamObserver>,
 }
 
 /// Sends the lanes of a backlog to a database until `stop`.
@@ -75,13 +74,15 @@ impl DatabaseSendJob for BacklogLaneSender<'_> {
 }
 
 impl BacklogSendTask {
-    /// Sends the backlog until `stop`.
-    pub(crate) async fn run(&self, stop: CancellationToken) -> Result<()> {
+    /// Sends the backlog until `stop`. `run` identifies this start of the link.
+    pub(crate) async fn run(
+        &self,
+        dialer: impl StompDialer,
+        run: Epoch,
+        stop: CancellationToken,
+    ) -> Result<()> {
         match &self.link.upstream {
-            Upstream::Stomp(upstream) => {
-                self.send_over_stomp(TcpStompDialer, upstream, generate_epoch()?, &stop)
-                    .await
-            }
+            Upstream::Stomp(upstream) => self.send_over_stomp(dialer, upstream, run, &stop).await,
             Upstream::Database(database) => {
                 let connector = DatabaseConnector {
                     name: self.watch.name().to_owned(),
@@ -90,15 +91,15 @@ impl BacklogSendTask {
                     health: self.watch.endpoint_health().clone(),
                     network: Arc::clone(&self.network),
                     intake: self.intake.clone(),
-                    restart_observer: Arc::clone(&self.restart_observer),
+                    contact_observer: Arc::clone(&self.contact_observer),
                 };
                 connector.run_send_job(BacklogLaneSender { sender: self, stop }).await
             }
         }
     }
 
-    /// Sends the backlog to a broker or an agent until `stop`. `run` identifies this start of the link.
-    pub(crate) async fn send_over_stomp(
+    /// Sends the backlog to a broker or an agent until `stop`.
+    async fn send_over_stomp(
         &self,
         dialer: impl StompDialer,
         upstream: &StompUpstream,

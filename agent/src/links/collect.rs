@@ -74,6 +74,8 @@ impl CollectLinkTask {
             mesh: mesh.into(),
             prefetch: INITIAL_PREFETCH,
             max_prefetch: MAX_PREFETCH,
+            splits_backlog: false,
+            probes_with_empty_line: false,
             fresh_first: link.pacing.fresh_first,
             subscribe_headers: link.upstream.subscribe_headers.clone(),
             unacked_timeout: UNACKED_MESSAGE_TIMEOUT,

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
-use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteTcpConnector};
+use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{
     Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, Sink, consume_with_reconnect,
@@ -28,11 +28,10 @@ use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, RosterDatabase
 use crate::delivery::DeliveryTrackers;
 use crate::delivery::reader::written::WrittenBatchIdCache;
 use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
-use crate::delivery::replay::observer::GraphiteRestartObserver;
 use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
-use crate::links::failover::{FailoverConnector, StompDialer, TcpStompDialer};
+use crate::links::failover::{FailoverConnector, StompDialer};
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::uplink::{DatabaseConnector, DatabaseSendJob, PrometheusUplink};
 use crate::links::validator::IntakeLineValidator;
@@ -61,22 +60,32 @@ impl ConsumerTask {
     /// Consumes the queue until `stop`, and retries the rejected samples in `spool`.
     pub(crate) async fn run(
         &self,
+        dialer: impl StompDialer,
+        network: Arc<dyn GraphiteSocketConnector>,
         spool: SpoolHandle,
         watch: &LinkWatch,
         stop: &CancellationToken,
     ) -> Result<()> {
         let Self { consumer, delivery, clock, .. } = self;
 
-        // A batch that Graphite lost in a restart must not be skipped as a duplicate when it is replayed.
-        if !delivery.replays.has_restart_awaiting_replay() {
+        // A batch that Graphite may have lost must not be skipped as a duplicate when it is resent.
+        if !delivery.replays.has_break_awaiting_replay() {
             self.load_written_batches(&spool).await?;
         }
+        let forget_after_breaks = async {
+            loop {
+                delivery.replays.wait_for_break().await;
+                self.written_batches.clear();
+            }
+        };
 
         let self_metrics =
             consumer_self_metrics::run_self_metrics_writer(consumer, &delivery.watermarks, watch, clock);
 
         tokio::try_join!(
-            self.consume_queue(TcpStompDialer, Arc::new(GraphiteTcpConnector), watch, stop)
+            biased;
+            stop.run_until_cancelled(forget_after_breaks).map(Ok),
+            self.consume_queue(dialer, network, watch, stop)
                 .map(Ok),
             self.retry_rejected_samples(spool, stop),
             stop.run_until_cancelled(self_metrics).map(Ok),
@@ -85,7 +94,7 @@ impl ConsumerTask {
     }
 
     /// Runs the lanes and the reply session until `stop`. `network` opens the connections to Graphite.
-    pub(crate) async fn consume_queue(
+    async fn consume_queue(
         &self,
         dialer: impl StompDialer,
         network: Arc<dyn GraphiteSocketConnector>,
@@ -140,6 +149,11 @@ impl ConsumerTask {
             prefetch: INITIAL_PREFETCH,
             max_prefetch: MAX_PREFETCH,
             fresh_first: consumer.pacing.fresh_first,
+            // An agent serves its backlog over a separate subscription.
+            splits_backlog: consumer.pacing.fresh_first
+                && consumer.database.graphite().is_some()
+                && !consumer.broker.is_agent,
+            probes_with_empty_line: consumer.database.graphite().is_some(),
             subscribe_headers: consumer.broker.subscribe_headers.clone(),
             unacked_timeout: UNACKED_MESSAGE_TIMEOUT,
             clock: clock.clone(),
@@ -167,16 +181,6 @@ impl ConsumerTask {
         (subscribers, observer)
     }
 
-    /// Creates the observer for Graphite restarts. Once Graphite has lost its cache, a batch that was written before is
-    /// no longer a duplicate.
-    fn create_restart_observer(&self) -> Arc<GraphiteRestartObserver> {
-        let Consumer { name, database, .. } = &self.consumer;
-        let cache = self.written_batches.clone();
-        self.delivery
-            .replays
-            .new_restart_observer(name, Some(database), &self.clock, move || cache.clear())
-    }
-
     async fn consume_lane(
         &self,
         subscriber: SubscriptionConnector<impl StompDialer>,
@@ -193,7 +197,7 @@ impl ConsumerTask {
             health: watch.endpoint_health().clone(),
             network,
             intake: self.intake.clone(),
-            restart_observer: self.create_restart_observer(),
+            contact_observer: self.delivery.replays.observe_link(name, &self.clock),
         };
         connector
             .run_send_job(LaneConsumer { subscriber, watch, stop: stop.clone() })

@@ -224,6 +224,8 @@ mod tests {
             mesh: "acme".into(),
             prefetch: 1,
             max_prefetch: 1,
+            splits_backlog: false,
+            probes_with_empty_line: false,
             fresh_first: true,
             subscribe_headers: Vec::new(),
             unacked_timeout: Duration::from_secs(60),

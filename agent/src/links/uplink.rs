@@ -7,14 +7,15 @@ use std::sync::Arc;
 
 use forwarder::connect::wait_for_dns_change;
 use forwarder::endpoints::EndpointHealth;
-use forwarder::sink::graphite::{GraphitePoolHandle, GraphiteSink, GraphiteSocketConnector};
+use forwarder::sink::graphite::{
+    GraphitePoolHandle, GraphiteSink, GraphiteSocketConnector, GraphiteUpstreamObserver,
+};
 use forwarder::sink::prometheus::{
     PrometheusSink, RemoteWriteError, SampleRejectionObserver, SharedRemoteDatabaseState,
 };
 use forwarder::{Connect, Sink, SinkError};
 use topology::model::{DatabaseUpstream, GraphiteUpstream, LinkPacing, PrometheusUpstream};
 
-use crate::delivery::replay::observer::GraphiteRestartObserver;
 use crate::ingest::database_rejections::{DatabaseRejectionTracker, NoopRejectionObserver};
 use crate::ingest::intake::Intake;
 
@@ -35,7 +36,7 @@ pub(crate) struct DatabaseConnector {
     pub(crate) network: Arc<dyn GraphiteSocketConnector>,
     /// Stores the metrics that the database rejects.
     pub(crate) intake: Intake,
-    pub(crate) restart_observer: Arc<GraphiteRestartObserver>,
+    pub(crate) contact_observer: Arc<dyn GraphiteUpstreamObserver>,
 }
 
 /// A job that sends batches to any kind of database. It acts as a generic closure, because each kind has its own sink
@@ -60,7 +61,7 @@ impl DatabaseConnector {
             health,
             network,
             intake,
-            restart_observer,
+            contact_observer,
         } = self;
         match database {
             DatabaseUpstream::Graphite(upstream) => {
@@ -72,10 +73,10 @@ impl DatabaseConnector {
                         Arc::clone(network),
                         health,
                         intake.clone(),
-                        Arc::clone(restart_observer),
+                        Arc::clone(contact_observer),
                     )
                 };
-                restart_observer.probe_during(job.run(new_uplink), &**network).await
+                job.run(new_uplink).await
             }
             DatabaseUpstream::Prometheus(upstream) => {
                 job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone()))
@@ -100,12 +101,12 @@ impl GraphiteUplink {
         network: Arc<dyn GraphiteSocketConnector>,
         health: &EndpointHealth,
         intake: Intake,
-        restart_observer: Arc<GraphiteRestartObserver>,
+        contact_observer: Arc<dyn GraphiteUpstreamObserver>,
     ) -> Self {
         let rejections = DatabaseRejectionTracker::new(name, intake);
         let on_long_name = move |line: &[u8]| rejections.record_long_name(line);
         let graphite = GraphitePoolHandle::new(name, upstream, pacing, network, health, on_long_name)
-            .with_observer(restart_observer);
+            .with_observer(contact_observer);
         Self { graphite }
     }
 }

@@ -40,7 +40,7 @@ pub(crate) enum AdminCommand {
 
 /// Applies and persists the admin commands for one agent. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AdminStateStore {
+pub(crate) struct AdminStateStore {
     file: PathBuf,
     desired: watch::Sender<DesiredAdminState>,
 }

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
-use tokio::fs;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -54,7 +53,11 @@ fn record_if_downtime(period: TimeRange, tracker: &WatermarkTracker) {
 }
 
 async fn read_modification_time(file: &Path) -> Option<WallTime> {
-    let modified_at = fs::metadata(file).await.ok()?.modified().ok()?;
+    let modified_at = state_file::run_on_blocking_thread(file, std::fs::metadata)
+        .await
+        .ok()?
+        .modified()
+        .ok()?;
     Some(WallTime::EPOCH + modified_at.duration_since(UNIX_EPOCH).ok()?)
 }
 

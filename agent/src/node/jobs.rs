@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::sink::graphite::GraphiteTcpConnector;
 use forwarder::{Clock, LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
@@ -27,9 +26,10 @@ use crate::inputs::self_metrics::{SelfMetricLineTotals, SelfMetricsReporter};
 use crate::links::backlog_sender::BacklogSendTask;
 use crate::links::collect::{CollectLinkConfig, CollectLinkTask};
 use crate::links::consume::ConsumerTask;
-use crate::links::failover::{FailoverConnector, TcpStompDialer};
+use crate::links::failover::{FailoverConnector, StompDialer};
 use crate::metrics::NodeMetrics;
 use crate::node::admin::{AdminStateStore, run_unless_paused};
+use crate::node::environment::NodeEnvironment;
 use crate::node::listeners::ListenerAuth;
 use crate::node::setup::{NodeJobSpec, NodeSetup};
 use crate::node::task_group::TaskGroup;
@@ -46,20 +46,21 @@ const ACK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The node components that all jobs share.
 #[derive(Clone)]
-pub(super) struct NodeContext {
-    pub(super) clock: Clock,
-    pub(super) metrics: Arc<NodeMetrics>,
+pub(crate) struct NodeContext {
+    pub(crate) clock: Clock,
+    pub(crate) metrics: Arc<NodeMetrics>,
     /// Uses the backlog indexes of the current setup.
-    pub(super) spool: SpoolHandle,
-    pub(super) intake: Intake,
-    pub(super) peers: PeerTracker,
-    pub(super) delivery: DeliveryTrackers,
+    pub(crate) spool: SpoolHandle,
+    pub(crate) intake: Intake,
+    pub(crate) peers: PeerTracker,
+    pub(crate) delivery: DeliveryTrackers,
     pub(super) auth: ListenerAuth,
     pub(super) admin_state: AdminStateStore,
 }
 
 /// The running jobs.
-pub(super) struct NodeJobRunner {
+pub(super) struct NodeJobRunner<D> {
+    environment: NodeEnvironment<D>,
     running: Vec<RunningJob>,
     /// Keyed by link name. A restarted link keeps its watch, which preserves its counters and outage state.
     link_watches: HashMap<String, LinkWatch>,
@@ -92,10 +93,11 @@ struct JobStartContext<'a> {
     polls_started: u32,
 }
 
-impl NodeJobRunner {
-    pub(super) async fn new(setup: &NodeSetup) -> Self {
+impl<D: StompDialer> NodeJobRunner<D> {
+    pub(super) async fn new(setup: &NodeSetup, environment: NodeEnvironment<D>) -> Self {
         let positions = MuninHistoryPositions::load(&setup.spool.dir).await;
         Self {
+            environment,
             running: Vec::new(),
             link_watches: HashMap::new(),
             subscribers: HashMap::new(),
@@ -149,8 +151,8 @@ impl NodeJobRunner {
     }
 
     /// Stops all jobs. Links wait for the receipts of their batches in flight.
-    pub(super) async fn shut_down(self) -> Result<()> {
-        shut_down_jobs(self.running).await
+    pub(super) async fn shut_down(&mut self) -> Result<()> {
+        shut_down_jobs(std::mem::take(&mut self.running)).await
     }
 
     /// Starts the jobs of `setup` that are not running yet. Returns the links of all jobs.
@@ -224,7 +226,8 @@ impl NodeJobRunner {
         let mesh_name = setup.node.mesh.as_str();
         let node_name = setup.node.name.as_str();
         let job_name = job.name();
-        let mut tasks = TaskGroup::default();
+        let NodeEnvironment { stomp, graphite, .. } = self.environment.clone();
+        let mut tasks = self.environment.new_task_group();
 
         match job {
             NodeJobSpec::Forward { link, backlogs, .. } => {
@@ -243,8 +246,7 @@ impl NodeJobRunner {
                 };
                 let watch = self.get_or_create_watch(backlog, context);
                 let failover =
-                    FailoverConnector::new(TcpStompDialer, upstream, node_name, watch.endpoint_health())
-                        .for_replies();
+                    FailoverConnector::new(stomp, upstream, node_name, watch.endpoint_health()).for_replies();
                 tasks.spawn(job_name, |stop| async move { receiver.run(failover, stop).await });
             }
             NodeJobSpec::ServeSubscribers { backlog, .. } => {
@@ -283,7 +285,7 @@ impl NodeJobRunner {
                     clock,
                 };
                 tasks.spawn_fallible(job_name, |stop| async move {
-                    consumer_task.run(spool, &watch, &stop).await
+                    consumer_task.run(stomp, graphite, spool, &watch, &stop).await
                 });
             }
             NodeJobSpec::Poll(poll) => self.polls.start_poll(poll, context, &mut tasks),
@@ -352,23 +354,15 @@ impl NodeJobRunner {
                 watermarks: node.delivery.watermarks.subscribe(name),
                 acks,
                 watch: self.get_or_create_watch(name, context),
-                network: Arc::new(GraphiteTcpConnector),
-                restart_observer: node.delivery.replays.new_restart_observer(
-                    name,
-                    link.upstream.database(),
-                    &node.clock,
-                    || (),
-                ),
+                network: Arc::clone(&self.environment.graphite),
+                contact_observer: node.delivery.replays.observe_link(name, &node.clock),
             };
 
-            // In strict order, a slower replay would delay the fresh metrics.
-            if link.pacing.fresh_first {
-                node.delivery.replays.set_pacer(name, sender.pacer.clone());
-            }
-
+            let NodeEnvironment { stomp, generate_epoch, .. } = self.environment.clone();
             let desired_state = node.admin_state.subscribe();
             tasks.spawn_fallible(format!("link {name}"), |stop| async move {
-                run_unless_paused(|stop| sender.run(stop), &sender.watch, desired_state, stop).await
+                let run_sender = |stop| async { sender.run(stomp.clone(), generate_epoch()?, stop).await };
+                run_unless_paused(run_sender, &sender.watch, desired_state, stop).await
             });
         }
     }

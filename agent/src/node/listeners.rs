@@ -33,7 +33,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The certificate and the users that protect the listeners. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(super) struct ListenerAuth {
+pub(crate) struct ListenerAuth {
     pub(super) certificates: Option<ListenerCertificates>,
     pub(super) users: UserDirectory,
     /// Whether a user can log in with a passcode.
@@ -41,8 +41,8 @@ pub(super) struct ListenerAuth {
 }
 
 /// Everything that the sessions need from the node.
-pub(super) struct ListenerBackends {
-    pub(super) stomp: Arc<stomp::ReloadableStompState>,
+pub(crate) struct ListenerBackends {
+    pub(crate) stomp: Arc<stomp::ReloadableStompState>,
     pub(super) http_inputs: post::HttpInputBackend,
     pub(super) auth: ListenerAuth,
     pub(super) surveyor: Arc<MeshSurveyor>,
@@ -82,7 +82,7 @@ pub(super) struct NodeServers {
 
 impl ListenerAuth {
     /// No TLS and no authentication.
-    pub(super) fn disabled() -> Self {
+    pub(crate) fn disabled() -> Self {
         Self {
             certificates: None,
             users: UserDirectory::without_authentication(),

@@ -44,12 +44,12 @@ pub(crate) struct NodeSetup {
     pub(super) rules: Vec<Rule>,
     pub(crate) aggregation: AggregationSettings,
     /// The router, without `rules` attached.
-    pub(super) router: LineRouter,
+    pub(crate) router: LineRouter,
     pub(super) otlp: OtlpSettings,
     pub(super) expected_senders: SenderWarningExemptions,
     pub(super) commit_interval: Option<Duration>,
     pub(crate) spool: SpoolConfig,
-    pub(super) jobs: Vec<NodeJobSpec>,
+    pub(crate) jobs: Vec<NodeJobSpec>,
     pub(crate) watermark_plan: Arc<WatermarkPlan>,
     pub(crate) replay_plan: NodeReplaySettings,
     /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
@@ -60,7 +60,7 @@ pub(crate) struct NodeSetup {
 /// equal job.
 #[derive(Debug, Clone, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "most jobs of a large node are links")]
-pub(super) enum NodeJobSpec {
+pub(crate) enum NodeJobSpec {
     /// Send the backlogs of a link, given as pairs of backlog name and destination at the next hop.
     Forward {
         link: Link,

@@ -1,20 +1,30 @@
 //! Supervises the tasks of a node in groups. If a task exits early, the node exits with an error that names the task.
 
 use std::future::Future;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
-use futures_util::future::{FutureExt as _, select_all};
+use futures_util::future::{BoxFuture, FutureExt as _, select_all};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+/// Wraps each task of a group, so that a simulation can suspend it.
+pub(crate) type TaskWrapper =
+    Arc<dyn Fn(BoxFuture<'static, Result<()>>) -> BoxFuture<'static, Result<()>> + Send + Sync>;
+
 /// Named tasks that are stopped together.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct TaskGroup {
     stop: CancellationToken,
     tasks: JoinSet<(String, Result<()>)>,
+    wrapper: Option<TaskWrapper>,
 }
 
 impl TaskGroup {
+    pub(super) fn with_wrapper(wrapper: Option<TaskWrapper>) -> Self {
+        Self { wrapper, ..Self::default() }
+    }
+
     /// Starts a task that cannot fail. `work` receives the cancellation token.
     pub(crate) fn spawn<F>(&mut self, name: impl Into<String>, work: impl FnOnce(CancellationToken) -> F)
     where
@@ -39,7 +49,10 @@ impl TaskGroup {
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let name = name.into();
-        let task = work(self.stop.clone());
+        let mut task = work(self.stop.clone()).boxed();
+        if let Some(wrap) = &self.wrapper {
+            task = wrap(task);
+        }
         self.tasks.spawn(async move { (name, task.await) });
     }
 
@@ -72,7 +85,14 @@ impl TaskGroup {
 
 /// Waits until a task in any group exits early, and returns an error that names it. Cancel-safe.
 pub(crate) async fn wait_for_any_exit(groups: impl IntoIterator<Item = &mut TaskGroup>) -> anyhow::Error {
-    let exits = groups.into_iter().map(|group| Box::pin(group.wait_for_early_exit()));
+    let exits: Vec<_> = groups
+        .into_iter()
+        .map(|group| Box::pin(group.wait_for_early_exit()))
+        .collect();
+    if exits.is_empty() {
+        return std::future::pending().await;
+    }
+
     let (error, ..) = select_all(exits).await;
     error
 }

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use forwarder::{Clock, WallTime};
 use spool::{BacklogScan, ReadConsistency, Spool, SpoolError, SpoolHandle, SpoolReadError};
-use tokio::fs;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -162,6 +161,15 @@ impl WatermarkUpdater {
             self.watermark_tracker.cap_at_open_bucket(&mut watermarks, bucket);
         }
 
+        // A consumer's link has its name, and no backlog.
+        let plan = self.watermark_tracker.plan();
+        let link = if outlet.backlog.is_empty() {
+            &plan.node
+        } else {
+            &outlet.backlog
+        };
+        self.replays.cap_watermarks(link, &mut watermarks);
+
         let mut scan = BacklogScan::default();
         if !outlet.backlog.is_empty() {
             scan = match self.scan_backlog(&outlet.backlog).await? {
@@ -276,7 +284,7 @@ pub(super) async fn record_spool_creation(dir: &Path, now: WallTime) {
 
 /// Loads the state from `dir`. Without a readable file, the watermarks are unknown until new ones arrive.
 pub(super) async fn load_watermark_snapshot(dir: &Path) -> WatermarkSnapshot {
-    match fs::read(dir.join(SNAPSHOT_FILE)).await {
+    match state_file::read(&dir.join(SNAPSHOT_FILE)).await {
         Ok(json) => serde_json::from_slice(&json).unwrap_or_default(),
         Err(_) => WatermarkSnapshot::default(),
     }
@@ -284,7 +292,7 @@ pub(super) async fn load_watermark_snapshot(dir: &Path) -> WatermarkSnapshot {
 
 /// Writes `snapshot` to `dir` if it has changed. Failure is harmless, because older watermarks remain valid. The file is
 /// replaced atomically, because an empty file would lose the spool creation time.
-async fn save_snapshot_if_changed(
+pub(crate) async fn save_snapshot_if_changed(
     dir: &Path,
     mut snapshot: WatermarkSnapshot,
     saved_snapshot: &mut WatermarkSnapshot,

@@ -15,8 +15,6 @@ mod broker;
 mod deployment;
 mod failover;
 mod faults;
-mod gate;
-mod node;
 mod restarts;
 mod situations;
 
@@ -85,12 +83,15 @@ impl DeploymentEvent {
     }
 
     fn may_cause_replay(self) -> bool {
-        matches!(self, Self::Kill | Self::GraphiteKill | Self::GraphiteOutage)
+        matches!(
+            self,
+            Self::Kill | Self::Stop | Self::StopConsumers | Self::GraphiteKill | Self::GraphiteOutage
+        )
     }
 
-    /// A consumer cannot see a restart while it is stopped, and forgets its deliveries with its directory.
+    /// A consumer forgets its deliveries with its directory.
     fn may_hide_graphite_restart(self) -> bool {
-        matches!(self, Self::Stop | Self::StopConsumers | Self::ReplaceConsumer)
+        self == Self::ReplaceConsumer
     }
 
     async fn apply(self, mesh: &mut SimulatedDeployment, rng: &mut Rng) {
@@ -141,7 +142,7 @@ impl DeploymentEvent {
                 }
                 mesh.broker().restore_connectivity();
                 mesh.broker().behaviour = mesh.settings.broker.clone();
-                mesh.start_nodes();
+                mesh.start_nodes().await;
             }
         }
     }
@@ -153,6 +154,7 @@ fn random_settings(rng: &mut Rng, has_acks: bool) -> DeploymentSettings {
         is_redundant: false,
         aggregates: String::new(),
         can_query_competitors: !has_acks,
+        consumer_keys: "",
         link_keys: rng
             .choice([
                 "",
@@ -205,7 +207,7 @@ async fn run_seed(seed: u64, has_acks: bool) {
         .collect();
     eprintln!("PACKETBOAT_SEED={seed}: {settings:?} {events:?}");
 
-    let mut mesh = SimulatedDeployment::start(settings.clone());
+    let mut mesh = SimulatedDeployment::start(settings.clone()).await;
     mesh.run_for_seconds(rng.u32(..40)).await;
     let mut max_fault_duplicates = apply_events(&mut mesh, &events, rng).await;
 
@@ -223,7 +225,7 @@ async fn run_seed(seed: u64, has_acks: bool) {
     // Replays restore what Graphite has lost with its cache (I32).
     let is_replayed = mesh.wait_for_replays(900 + replay_seconds).await;
     let may_have_missed_restart = events.iter().any(|event| event.may_hide_graphite_restart());
-    if is_replayed && !may_have_missed_restart && !mesh.has_overflowed() {
+    if is_replayed && !may_have_missed_restart {
         assert_eq!(mesh.lost_in_graphite(), 0, "{:?}", mesh.restarts());
     }
     if has_acks {

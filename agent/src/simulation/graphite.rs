@@ -20,6 +20,13 @@ const NUMBER_IN_TIMESTAMP: Range<usize> = LINE_BYTES - 8..LINE_BYTES - 1;
 /// The name prefix of the results of aggregates.
 pub(super) const RESULT_PREFIX: &str = "sums.with.a.name.of.the.usual.length.sites.";
 
+const TOTAL_PREFIX: &str = "total.with.a.name.of.the.usual.length.by_day ";
+
+/// A new `value` for a total whose timestamp never changes.
+pub(super) fn daily_total(value: usize) -> String {
+    format!("{TOTAL_PREFIX}{value:07} 1600000000\n")
+}
+
 /// A line with this number.
 pub(super) fn numbered_line(number: usize) -> String {
     format!("sim.{number:07}.some.hosts.with.a.name.of.usual.length 1 1700000000\n")
@@ -72,6 +79,8 @@ pub(super) struct GraphiteReadLedger {
     highest_by_shard: Vec<usize>,
     /// The distinct lines that start with [`RESULT_PREFIX`]. The other fields do not count them.
     pub(super) results: BTreeSet<String>,
+    /// Each [`daily_total`] that is not lost, with the time at which it was read. The other fields do not count them.
+    totals: Vec<(Instant, String)>,
 }
 
 impl GraphiteReadLedger {
@@ -84,12 +93,18 @@ impl GraphiteReadLedger {
         self.lines_read.saturating_sub(self.distinct_lines * 105 / 100)
     }
 
+    pub(super) fn last_total(&self) -> Option<String> {
+        self.totals.last().map(|(_, line)| line.clone())
+    }
+
     pub(super) fn contains_line(&self, number: usize) -> bool {
         self.is_read.get(number) == Some(&true)
     }
 
     /// Loses the lines that have not been written yet, because the process has exited.
     pub(super) fn lose_cache(&mut self) {
+        self.totals
+            .retain(|(read_at, _)| read_at.elapsed() >= DISK_WRITE_DELAY);
         self.flush_old_lines();
         self.lost_lines
             .extend(self.cached_lines.drain(..).map(|(_, number)| number));
@@ -113,6 +128,8 @@ impl GraphiteReadLedger {
         for line in lines.chunks(LINE_BYTES) {
             if line.starts_with(RESULT_PREFIX.as_bytes()) {
                 self.results.insert(String::from_utf8_lossy(line).into_owned());
+            } else if line.starts_with(TOTAL_PREFIX.as_bytes()) {
+                self.totals.push((now, String::from_utf8_lossy(line).into_owned()));
             } else {
                 self.record_line(shard, parse_line_number(line), now);
             }

@@ -1,20 +1,13 @@
-//! Runs links and consumers over simulated STOMP connections. Only the dialing is simulated: endpoint selection and
+//! Opens simulated STOMP connections. Only the dialing is simulated: endpoint selection and
 //! failover are the production code.
-
-use std::sync::Arc;
 
 use forwarder::stomp::{
     BackslashEscaping, StompClientConnection, StompClientSettings, StompConnectError,
     StompEndpointConnectError, StompLogin,
 };
-use forwarder::{Epoch, LinkWatch};
 use tokio::io::DuplexStream;
-use tokio_util::sync::CancellationToken;
-use topology::model::{Endpoint, StompUpstream, Upstream};
+use topology::model::{Endpoint, StompUpstream};
 
-use super::network::SimulatedNetwork;
-use crate::links::backlog_sender::BacklogSendTask;
-use crate::links::consume::ConsumerTask;
 use crate::links::failover::StompDialer;
 
 /// Opens connections to a simulated agent or broker.
@@ -60,28 +53,4 @@ async fn open_stomp_session(
     let peer = endpoint.to_string();
     let settings = StompClientSettings::default();
     Ok(StompClientConnection::open(stream, &peer, &login, BackslashEscaping::Unescaped, &settings).await?)
-}
-
-/// Runs a link until `stop`.
-pub(super) async fn run_link(
-    sender: BacklogSendTask,
-    connector: impl SimulatedConnect,
-    stop: CancellationToken,
-) {
-    let Upstream::Stomp(upstream) = &sender.link.upstream else {
-        unreachable!("databases need no STOMP connector")
-    };
-    let run = Epoch(fastrand::u128(..).to_be_bytes());
-    sender.send_over_stomp(connector, upstream, run, &stop).await.unwrap();
-}
-
-/// Runs a consumer until `stop`. It writes to the Graphite of `world`.
-pub(super) async fn run_consumer(
-    task: ConsumerTask,
-    connector: impl SimulatedConnect,
-    world: SimulatedNetwork,
-    watch: LinkWatch,
-    stop: CancellationToken,
-) {
-    task.consume_queue(connector, Arc::new(world), &watch, &stop).await;
 }

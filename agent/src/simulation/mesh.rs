@@ -1,4 +1,4 @@
-//! The nodes of a scenario, built from a topology as in `node`, but without listeners or threads.
+//! The nodes of a scenario without a broker.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -6,42 +6,35 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use forwarder::stomp::StompEndpointConnectError;
-use forwarder::wire::OwnStatusFeed;
-use forwarder::{Clock, LinkPacer, LinkWatch, TimeRange, WallTime};
-use spool::{LinkIndex, QueueSubscribers, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, SpoolLinkReport};
+use forwarder::{Clock, LinkWatch, TimeRange, WallTime};
+use spool::{RawBatch, SpoolHandle, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 use topology::Topology;
 use topology::model::{self, Endpoint};
 
 use super::graphite::numbered_line;
-use super::links::{SimulatedConnect, run_consumer, run_link};
+use super::links::SimulatedConnect;
 use super::network::{FIRST_PORT, SimulatedNetwork};
+use super::node::{SimulatedHost, SimulatedNode};
 use super::scenario::{Scenario, ScenarioRoute, TrafficEpisode};
-use super::{LINE_BYTES, create_spool_dir};
-use crate::delivery::DeliveryTrackers;
+use super::{LINE_BYTES, create_spool_dir, spawn_detached};
+use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::WatermarkTracker;
-use crate::ingest::intake::Intake;
 use crate::ingest::route::LineRouter;
-use crate::links::backlog_sender::BacklogSendTask;
-use crate::links::backlogs::{AgentBacklogs, BacklogRecipient};
-use crate::links::consume::ConsumerTask;
-use crate::metrics::NodeMetrics;
-use crate::node::setup::NodeSetup;
-use crate::node::watermark_updater::{WATERMARK_UPDATE_INTERVAL, WatermarkUpdater};
-use crate::peers::PeerTracker;
+use crate::node::setup::{NodeJobSpec, NodeSetup};
+use crate::node::watermark_updater::WATERMARK_UPDATE_INTERVAL;
 use crate::stomp::{self, ReloadableStompState};
-use crate::users::{DeclaredPeers, UserDirectory};
 
 pub(super) const START_TIME_MS: i64 = 1_700_000_000_000;
 /// The index of the queue that carries the traffic.
 const GRAPHITE_QUEUE: usize = 0;
 /// The index of a queue that is never drained.
 const OTHER_QUEUE: usize = 1;
+const OTHER_QUEUE_NAME: &str = "/queue/other";
 /// The spool does not mistake up to a minute between ticks for a clock step.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -58,16 +51,13 @@ pub(super) struct SimulatedMesh {
 
 struct SimulatedAgent {
     spool: SpoolHandle,
+    replays: ReplayManager,
     router: LineRouter,
-    intake: Intake,
-    delivery: DeliveryTrackers,
     /// The backlog names for the first queue. The second queue is never drained.
     backlog_names: Vec<String>,
-    senders: Vec<BacklogSendTask>,
-    server: watch::Receiver<Arc<ReloadableStompState>>,
 }
 
-fn build_topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
+fn build_topology(scenario: &Scenario) -> model::Mesh {
     let ports = (FIRST_PORT..).take(scenario.port_count());
     let addresses: Vec<String> = ports.clone().map(|port| format!("127.0.0.1:{port}")).collect();
     let graphite = if scenario.shards == 1 {
@@ -89,10 +79,7 @@ fn build_topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
     let link = format!("forward: {{ name: graphite, {graphite}, {keys} }}");
 
     let agent = |name: &str, keys: &str| {
-        let dir = dir.path().join(name);
-        format!(
-            "  {name}: {{ host: {name}, open: true, listen: {{ stomp: 0.0.0.0:1 }}, spool: {{ dir: {dir:?}, max_size: 64MiB }}, {keys} }}\n"
-        )
+        format!("  {name}: {{ host: {name}, open: true, listen: {{ stomp: 0.0.0.0:1 }}, {keys} }}\n")
     };
     let nodes = match scenario.route {
         ScenarioRoute::Direct => agent("edge", &link),
@@ -105,70 +92,59 @@ fn build_topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
         }
     };
 
-    let text = format!("mesh: sim\nqueues: [/queue/graphite, /queue/other]\nagents:\n{nodes}");
+    let text =
+        format!("mesh: sim\nself_metrics: false\nqueues: [/queue/graphite, /queue/other]\nagents:\n{nodes}");
     Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors:?}"))
 }
 
 impl SimulatedMesh {
-    pub(super) fn start(scenario: &Scenario, network: &SimulatedNetwork) -> Self {
+    pub(super) async fn start(scenario: &Scenario, network: &SimulatedNetwork) -> Self {
         let dir = create_spool_dir();
-        let mesh = build_topology(scenario, &dir);
+        let mesh = build_topology(scenario);
         let now_ms = Arc::new(AtomicI64::new(START_TIME_MS));
         let clock = Clock::manual(Arc::clone(&now_ms));
 
-        let mut agents = Vec::new();
-        let mut senders = Vec::new();
-        for config in &mesh.agents {
-            let mut agent = SimulatedAgent::start(&mesh, config, network, &clock);
-            senders.append(&mut agent.senders);
-            agents.push(agent);
-        }
-
-        let connector = |agent: &SimulatedAgent| SimulatedAgentConnector {
-            network: network.clone(),
-            server: agent.server.clone(),
-            clock: clock.clone(),
+        // The second node connects to the first.
+        let (names, writer): (&[&str], _) = match scenario.route {
+            ScenarioRoute::Direct => (&["edge"], "edge"),
+            ScenarioRoute::Hub => (&["hub", "edge"], "hub"),
+            ScenarioRoute::Consumer => (&["edge", "c"], "c"),
         };
+        let mut connector =
+            SimulatedAgentConnector { network: network.clone(), server: None, clock: clock.clone() };
+        let mut agents = Vec::new();
         let mut watches = Vec::new();
-        for sender in senders {
-            watches.push(sender.watch.clone());
-            if scenario.route == ScenarioRoute::Hub && sender.node == "edge" {
-                let hub = &agents[1];
-                spawn_local(run_link(sender, connector(hub), CancellationToken::new()));
-            } else {
-                spawn_local(async move { sender.run(CancellationToken::new()).await.unwrap() });
-            }
-        }
+        let mut watermark_tracker = WatermarkTracker::default();
 
-        let mut watermark_tracker = agents.last().unwrap().delivery.watermarks.clone();
-        for consumer in &mesh.consumers {
-            let setup = NodeSetup::for_consumer(&mesh, "c", dir.path().join("c")).unwrap();
-            let delivery = start_watermark_updates(&setup, &agents[0].spool, &clock);
-            watermark_tracker = delivery.watermarks.clone();
-
-            let watch = LinkWatch::new(
-                "c",
-                clock.clone(),
-                NodeMetrics::new().unwrap().link_observer("c", "consumer"),
-            );
-            let intake = &agents[0].intake;
-            let task = ConsumerTask {
-                peers: PeerTracker::empty(),
-                written_batches: Default::default(),
-                mesh: mesh.name.clone(),
-                consumer: consumer.clone(),
-                intake: intake.clone(),
-                delivery,
+        for &name in names {
+            let host = SimulatedHost {
+                name: name.to_owned(),
+                connector: connector.clone(),
+                graphite: network.clone(),
                 clock: clock.clone(),
+                dir: dir.path().join(name),
+                spool_bytes: 64 << 20,
             };
-            spawn_local(run_consumer(
-                task,
-                connector(&agents[0]),
-                network.clone(),
-                watch.clone(),
-                CancellationToken::new(),
-            ));
-            watches.push(watch);
+            let node =
+                Box::pin(SimulatedNode::start(&host, without_second_queue(host.node_setup(&mesh)))).await;
+
+            connector.server = Some(watch::channel(node.running.build_backends().stomp).1);
+            watches.splice(
+                ..0,
+                node.running
+                    .monitor
+                    .components()
+                    .links
+                    .iter()
+                    .map(|link| link.watch.clone()),
+            );
+            if name == writer {
+                watermark_tracker = node.delivery.watermarks.clone();
+            }
+            if mesh.agent(name).is_ok() {
+                agents.insert(0, SimulatedAgent::from_node(&node));
+            }
+            spawn_local(update_watermarks(node));
         }
 
         Self {
@@ -282,149 +258,78 @@ impl SimulatedMesh {
         self.link_reports().await[0][0].delivered.bytes < accepted.bytes
     }
 
-    /// Checks that each agent has delivered or dropped exactly the lines it received.
+    /// Checks that each agent has delivered or dropped exactly the lines it received, apart from replays.
     pub(super) async fn check_counters(&self, accepted_lines: usize) {
-        for links in self.link_reports().await {
+        for (agent, links) in self.agents.iter().zip(self.link_reports().await) {
             let settled_lines: i64 = links
                 .iter()
                 .map(|link| link.delivered.lines + dropped_lines(link))
                 .sum();
-            assert_eq!(usize::try_from(settled_lines), Ok(accepted_lines), "{links:?}");
+            let settled_lines = usize::try_from(settled_lines).unwrap();
+
+            if agent.replays.state().replays.is_empty() {
+                assert_eq!(settled_lines, accepted_lines, "{links:?}");
+            } else {
+                assert!(settled_lines >= accepted_lines, "{links:?}");
+            }
         }
     }
 }
 
-/// Starts the periodic watermark updates for the node with this `setup`.
-fn start_watermark_updates(setup: &NodeSetup, spool: &SpoolHandle, clock: &Clock) -> DeliveryTrackers {
-    let delivery = DeliveryTrackers::default();
-    let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.watermark_plan));
-    // Nobody drains the second queue.
-    plan.outlets.retain(|outlet| outlet.queue == "/queue/graphite");
-    delivery.watermarks.reconfigure(Arc::new(plan));
-
-    let mut updater = WatermarkUpdater::new(&delivery, spool.clone(), clock.clone());
-    spawn_local(async move {
-        loop {
-            updater.update().await;
-            sleep(WATERMARK_UPDATE_INTERVAL).await;
+/// Keeps the links of `setup` from draining the second queue.
+fn without_second_queue(mut setup: NodeSetup) -> NodeSetup {
+    Arc::make_mut(&mut setup.watermark_plan)
+        .outlets
+        .retain(|outlet| outlet.queue != OTHER_QUEUE_NAME);
+    for job in &mut setup.jobs {
+        if let NodeJobSpec::Forward { backlogs, .. } = job {
+            backlogs.retain(|(name, _)| !name.ends_with(OTHER_QUEUE_NAME));
         }
-    });
-    delivery
+    }
+    setup
+}
+
+async fn update_watermarks(mut node: SimulatedNode<SimulatedAgentConnector>) {
+    loop {
+        node.updater.update().await;
+        sleep(WATERMARK_UPDATE_INTERVAL).await;
+    }
+}
+
+impl SimulatedAgent {
+    fn from_node(node: &SimulatedNode<SimulatedAgentConnector>) -> Self {
+        let setup = &node.running.setup;
+        let mut backlog_names: Vec<_> = setup.spool.links.iter().map(|link| link.name.clone()).collect();
+        backlog_names.retain(|name| !name.ends_with(OTHER_QUEUE_NAME));
+        Self {
+            spool: node.spool.clone(),
+            replays: node.delivery.replays.clone(),
+            router: setup.router.clone(),
+            backlog_names,
+        }
+    }
 }
 
 fn dropped_lines(link: &SpoolLinkReport) -> i64 {
     link.dropped.values().map(|amount| amount.lines).sum()
 }
 
-impl SimulatedAgent {
-    fn start(mesh: &model::Mesh, agent: &model::Agent, network: &SimulatedNetwork, clock: &Clock) -> Self {
-        let view = mesh.context_for_node(&agent.name);
-        let metrics = Arc::new(NodeMetrics::new().unwrap());
-        let backlogs = AgentBacklogs::from_topology(&view, agent);
-
-        // The length of an encoded frame depends on the epoch, so it comes from the seed.
-        let epoch = forwarder::Epoch(std::array::from_fn(|_| fastrand::u8(..)));
-        let spool = Spool::open_with_epoch(backlogs.spool_config(&view, agent), clock.now(), epoch).unwrap();
-        let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
-        spawn_local(async { thread.run_as_task().await.unwrap() });
-
-        let router = backlogs.router.clone();
-        let intake = Intake::new(router.clone(), spool.clone(), Arc::clone(&metrics), clock.clone(), None);
-        let sealer = intake.clone();
-        spawn_local(async move { sealer.run_batch_sealers(CancellationToken::new()).await });
-        let delivery =
-            start_watermark_updates(&NodeSetup::for_agent(mesh, &agent.name).unwrap(), &spool, clock);
-
-        let mut senders = Vec::new();
-        let mut subscribers = Vec::new();
-        for (index, backlog) in backlogs.all.iter().enumerate() {
-            let observer = metrics.link_observer(&backlog.config.name, "agent");
-            match &backlog.drained_by {
-                BacklogRecipient::Subscribers => {
-                    subscribers.push(QueueSubscribers::new(
-                        spool.clone(),
-                        LinkIndex(index),
-                        SUBSCRIBER_BACKOFF,
-                        observer,
-                        clock.clone(),
-                    ));
-                }
-                BacklogRecipient::Link { link: link_index, destination }
-                    if backlog.queue_index == GRAPHITE_QUEUE =>
-                {
-                    let name = &backlog.config.name;
-                    let link = &agent.forward[*link_index];
-                    senders.push(BacklogSendTask {
-                        mesh: view.name.clone(),
-                        node: agent.name.clone(),
-                        link: link.clone(),
-                        destination: destination.clone(),
-                        spool: spool.clone(),
-                        backlog: LinkIndex(index),
-                        pacer: LinkPacer::new(link.pacing.max_rate),
-                        intake: intake.clone(),
-                        sender_status: OwnStatusFeed::empty(),
-                        acks: None,
-                        watermarks: delivery.watermarks.subscribe(name),
-                        watch: LinkWatch::new(name, clock.clone(), observer),
-                        network: Arc::new(network.clone()),
-                        restart_observer: delivery.replays.new_restart_observer(
-                            name,
-                            link.upstream.database(),
-                            clock,
-                            || (),
-                        ),
-                    });
-                }
-                BacklogRecipient::Link { .. } => {}
-            }
-        }
-
-        let queues = view.queues.iter().map(|queue| queue.name.clone()).collect();
-        let settings = stomp::StompServerSettings {
-            accepts_subscribers: agent.serve,
-            declared_peers: DeclaredPeers::new(&view.inbound_peers),
-            delivery: delivery.clone(),
-            ..stomp::StompServerSettings::new(&view.name, &agent.name, queues)
-        };
-        let backend = ReloadableStompState {
-            settings: Arc::new(settings),
-            users: UserDirectory::without_authentication(),
-            intake: intake.clone(),
-            subscribers: subscribers.into(),
-        };
-        let (_, server) = watch::channel(Arc::new(backend));
-
-        let backlog_names = backlogs
-            .all
-            .into_iter()
-            .filter(|backlog| backlog.queue_index == GRAPHITE_QUEUE)
-            .map(|backlog| backlog.config.name)
-            .collect();
-        Self {
-            spool,
-            router,
-            intake,
-            delivery,
-            backlog_names,
-            senders,
-            server,
-        }
-    }
-}
-
 /// Opens connections to an agent.
 #[derive(Clone)]
 struct SimulatedAgentConnector {
     network: SimulatedNetwork,
-    server: watch::Receiver<Arc<ReloadableStompState>>,
+    server: Option<watch::Receiver<Arc<ReloadableStompState>>>,
     clock: Clock,
 }
 
 impl SimulatedConnect for SimulatedAgentConnector {
     async fn open_stream(&self, _: &Endpoint) -> Result<DuplexStream, StompEndpointConnectError> {
         let [client_stream, server_stream] = self.network.open_stream_pair();
-        spawn_local(stomp::serve_one_session(server_stream, self.server.clone(), self.clock.clone()));
+        spawn_detached(stomp::serve_one_session(
+            server_stream,
+            self.server.clone().unwrap(),
+            self.clock.clone(),
+        ));
         Ok(client_stream)
     }
 }

@@ -17,7 +17,6 @@ use forwarder::sink::graphite::{ConnectFuture, GraphiteSocket, GraphiteSocketCon
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::{Notify, mpsc};
-use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use topology::model::Endpoint;
 
@@ -25,11 +24,13 @@ use self::socket::SimulatedSocket;
 use super::LINE_BYTES;
 use super::graphite::{GraphiteReadLedger, SimulatedCarbonCache};
 use super::scenario::{InjectedFault, InjectedFaultKind, Scenario};
+use crate::simulation::spawn_detached;
 
 /// The port of the first shard or endpoint.
 pub(super) const FIRST_PORT: u16 = 3000;
 /// TCP keepalive closes a connection after a network outage of this length.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(35);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// Process wake-up latency, during which a half-close may arrive.
 const WAKE_UP_DELAY: Duration = Duration::from_millis(2);
 /// A proxy whose Graphite is down reads this many bytes.
@@ -177,7 +178,7 @@ impl SimulatedNetwork {
             state: Arc::new(Mutex::new(state)),
             event_scheduled: Arc::new(Notify::new()),
         };
-        spawn_local(network.clone().run_event_loop());
+        spawn_detached(network.clone().run_event_loop());
         network
     }
 
@@ -208,6 +209,11 @@ impl SimulatedNetwork {
     pub(super) fn inject_fault(&self, kind: InjectedFaultKind, duration: Duration) {
         let fault = InjectedFault { kind, port: None, start: Duration::ZERO, duration };
         self.schedule_fault(Instant::now(), fault);
+    }
+
+    /// Makes Graphite close idle connections that are opened from now on.
+    pub(super) fn set_idle_timeout(&self, timeout: Duration) {
+        self.state.lock().scenario.idle_timeout = Some(timeout);
     }
 
     pub(super) fn with_ledger<T>(&self, read: impl FnOnce(&GraphiteReadLedger) -> T) -> T {
@@ -247,7 +253,7 @@ impl SimulatedNetwork {
         // The end of either direction closes the connection.
         let outbound = self.clone().copy_with_latency(from_client, to_server);
         let inbound = self.clone().copy_with_latency(from_server, to_client);
-        spawn_local(futures_util::future::select(Box::pin(outbound), Box::pin(inbound)));
+        spawn_detached(futures_util::future::select(Box::pin(outbound), Box::pin(inbound)));
 
         [client, server]
     }
@@ -392,6 +398,10 @@ impl NetworkState {
 
     fn begin_fault(&mut self, fault: InjectedFault, now: Instant) {
         self.schedule(now + fault.duration, NetworkEvent::EndFault(fault));
+        if fault.kind == InjectedFaultKind::PowerLoss {
+            self.lose_power(fault.duration, now);
+            return;
+        }
         if fault.kind == InjectedFaultKind::NetworkOutage {
             self.begin_outage(fault.duration, now);
             return;
@@ -407,6 +417,17 @@ impl NetworkState {
         );
         if !process_survives {
             self.stop_graphite_process(fault, now);
+        }
+    }
+
+    fn lose_power(&mut self, duration: Duration, now: Instant) {
+        self.ledger.lose_cache();
+        self.begin_outage(duration, now);
+
+        // The rebooted host resets each old connection at its next keepalive probe or retransmission.
+        let ids: Vec<u64> = self.connections.keys().copied().collect();
+        for id in ids {
+            self.close_server_side(id, SocketEnd::Reset, now + duration + KEEPALIVE_IDLE);
         }
     }
 

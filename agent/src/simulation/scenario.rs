@@ -90,6 +90,8 @@ pub(super) enum InjectedFaultKind {
     ProxyWithoutBackend,
     /// Like `Terminate`, after which carbon's pickle listener takes over the address.
     PicklePort,
+    /// The host loses power, and is reachable again only once Graphite listens. No connection is closed or refused.
+    PowerLoss,
     /// A network outage: all paths drop packets.
     NetworkOutage,
 }

@@ -3,6 +3,8 @@
 //! Each data point is the count of one interval, usually a minute. Every poll reads the last hours, so the result
 //! survives a restart of this node. Ages are measured on Graphite's clock.
 
+pub(crate) mod long_names;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +20,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use topology::model::GraphiteWebSettings;
 
+use self::long_names::{LongNameHistory, LongNameReport};
+
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
@@ -30,6 +34,11 @@ const STALE_MISSED_INTERVALS: usize = 3;
 const DISPLAY_DURATION: Duration = Duration::from_secs(3600);
 /// A dropped metric may have waited this long in carbon's cache.
 pub(super) const MAX_TIME_IN_CACHE: Duration = Duration::from_secs(600);
+
+/// Only go-carbon has this series. Of the drop counters, it has only [`OVERFLOW_COUNTER`].
+const GO_CARBON_SERIES: &str = "cache.maxSize";
+const OVERFLOW_COUNTER: &str = "cache.overflow";
+const ERRORS_COUNTER: &str = "errors";
 
 /// A counter of dropped metrics.
 struct CarbonDropCounterSpec {
@@ -46,15 +55,15 @@ const DROP_COUNTERS: [CarbonDropCounterSpec; 4] = [
         remedy: "set MAX_CREATES_PER_MINUTE = inf in carbon.conf and restart carbon",
     },
     CarbonDropCounterSpec {
-        name: "errors",
+        name: ERRORS_COUNTER,
         is_cache_counter: true,
         remedy: "check the free space and the permissions of carbon's LOCAL_DATA_DIR, and remove any corrupt \
               whisper file that its log names",
     },
     CarbonDropCounterSpec {
-        name: "cache.overflow",
+        name: OVERFLOW_COUNTER,
         is_cache_counter: true,
-        remedy: "set MAX_CACHE_SIZE = inf in carbon.conf and restart carbon",
+        remedy: "set MAX_CACHE_SIZE = inf in carbon.conf, or raise go-carbon's max-size, and restart carbon",
     },
     CarbonDropCounterSpec {
         name: "fullQueueDrops",
@@ -139,14 +148,24 @@ impl CarbonMonitor {
             .collect()
     }
 
-    /// Never returns.
-    pub(crate) async fn poll_forever(self, clock: Clock) {
+    /// Never returns. `find_long_names` asks the writers which overlong names they are delivering.
+    pub(crate) async fn poll_forever<F: Future<Output = Vec<LongNameReport>>>(
+        self,
+        clock: Clock,
+        find_long_names: impl Fn() -> F,
+    ) {
+        let mut long_names = LongNameHistory::default();
         loop {
             timeout(POLL_INTERVAL, self.reconfigured.notified()).await.ok();
 
             let servers = self.servers.lock().clone();
             for CarbonDropPollState { web, .. } in servers {
-                let response = fetch_counter_series(&web).await;
+                let mut response = fetch_counter_series(&web).await;
+                long_names.update(find_long_names().await, clock.now());
+                if let Ok(series) = &mut response {
+                    long_names.clear_explained_errors(series, clock.now());
+                }
+
                 if let Some(server) = self.servers.lock().iter_mut().find(|server| server.web == web) {
                     server.on_poll_response(response, clock.now());
                 }
@@ -255,6 +274,7 @@ async fn fetch_counter_series(web: &GraphiteWebSettings) -> Result<Vec<RenderApi
         };
         url += &format!("&target={}.{instances}.{name}", web.prefix);
     }
+    url += &format!("&target={}.agents.*.{GO_CARBON_SERIES}", web.prefix);
     let url: Uri = url.parse()?;
 
     let authorization =
@@ -381,6 +401,11 @@ fn caches_with_stale_counters<'a>(
     response: &'a [RenderApiSeries],
     prefix: &str,
 ) -> Option<BTreeSet<&'a str>> {
+    let is_go_carbon = response
+        .iter()
+        .filter(|series| series.target.ends_with(GO_CARBON_SERIES))
+        .any(|series| series.datapoints.iter().any(|(value, _)| value.is_some()));
+
     let mut stale_caches = BTreeSet::new();
     for counter in DROP_COUNTERS.iter().filter(|counter| counter.is_cache_counter) {
         let mut has_recent_value = false;
@@ -403,7 +428,8 @@ fn caches_with_stale_counters<'a>(
             }
         }
 
-        if !has_recent_value {
+        let is_expected = !is_go_carbon || counter.name == OVERFLOW_COUNTER;
+        if is_expected && !has_recent_value {
             return None;
         }
     }
@@ -457,6 +483,18 @@ mod tests {
 
         server.on_poll_response(Ok(cache_counter_series("a", "00")), NOW + DISPLAY_DURATION);
         assert_eq!(server.counters.drops, []);
+    }
+
+    #[test]
+    fn only_go_carbon_may_lack_two_of_the_counters() {
+        let mut response = cache_counter_series("a", "000").split_off(2);
+        assert_eq!(caches_with_stale_counters(&response, "eu.carbon"), None);
+
+        response.push(RenderApiSeries {
+            target: "eu.carbon.agents.a.cache.maxSize".to_owned(),
+            datapoints: vec![(Some(1e6), 0)],
+        });
+        assert_eq!(caches_with_stale_counters(&response, "eu.carbon"), Some([].into()));
     }
 
     #[test]

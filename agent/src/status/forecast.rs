@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{ClockReading, SteadyTime, WallTime};
-use spool::{DropReason, SpoolLinkReport, SpoolReport};
+use spool::{DropReason, SpoolReport};
 
 use growth::{SpoolGrowthEstimator, SpoolSizeSample};
 
@@ -215,18 +215,9 @@ fn undelivered_age_upper_bound(report: &SpoolReport, now: WallTime) -> Duration 
 
 /// Whether held metrics have returned to a backlog between two reports. That does not continue, unlike ingestion.
 fn was_replay_queued_between(before: &SpoolReport, after: &SpoolReport) -> bool {
-    let accepted_lines = after.accepted.lines - before.accepted.lines;
-    let undelivered_lines = |link: &SpoolLinkReport| link.backlog.lines + link.unacknowledged.lines;
-
-    before
-        .links
-        .iter()
-        .zip(&after.links)
-        .any(|(link_before, link_after)| {
-            let holds_less = link_after.held.lines < link_before.held.lines;
-            let growth = undelivered_lines(link_after) - undelivered_lines(link_before);
-            holds_less && growth > accepted_lines
-        })
+    let replay_lines =
+        |report: &SpoolReport| report.links.iter().filter_map(|link| link.replay_lines).sum::<u64>();
+    replay_lines(after) > replay_lines(before)
 }
 
 impl SmoothedRate {
@@ -268,7 +259,7 @@ impl DailyAverageRate {
 
 #[cfg(test)]
 mod tests {
-    use spool::BatchTotals;
+    use spool::{BatchTotals, SpoolLinkReport};
 
     use super::*;
 
@@ -347,6 +338,7 @@ mod tests {
                 report.links[0].held = batches;
             } else {
                 report.links[0].backlog = batches;
+                report.links[0].replay_lines = Some(10_000);
             }
 
             forecast.update(&report, [], clock_at_ms(second * 1000));

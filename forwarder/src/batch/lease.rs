@@ -70,6 +70,12 @@ impl Lease {
         self.batch.replace_content(content, false);
     }
 
+    /// Turns the lease into a probe without metrics.
+    pub(crate) fn replace_with_empty_line(&mut self) {
+        self.batch.replace_content(b"\n".to_vec(), false);
+        self.batch.parts[0].lines = 0;
+    }
+
     /// Converts a request chunk to lines, preserving its metric count. A request chunk that cannot be decoded is left
     /// unchanged.
     pub(crate) fn convert_to_lines(&mut self) {

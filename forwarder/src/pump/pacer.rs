@@ -64,15 +64,6 @@ struct LaneScheduler {
     min_latency: Option<Duration>,
     /// Number of fresh batches sent since the last backlog batch.
     consecutive_fresh_batches: u32,
-    throttle: Option<BacklogThrottle>,
-}
-
-/// A rate limit for the next lines of the backlog lane.
-#[derive(Debug)]
-struct BacklogThrottle {
-    remaining_lines: u64,
-    lines_per_second: u64,
-    next_send_at: Instant,
 }
 
 impl LinkPacer {
@@ -100,19 +91,6 @@ impl LinkPacer {
         }
     }
 
-    /// Limits the next `lines` of this queue's backlog to `lines_per_second`.
-    pub fn throttle_backlog(&self, lines: u64, lines_per_second: u64) {
-        let mut scheduler = self.lock_scheduler();
-        let throttle = scheduler.throttle.get_or_insert(BacklogThrottle {
-            remaining_lines: 0,
-            lines_per_second: 1,
-            next_send_at: Instant::now(),
-        });
-
-        throttle.remaining_lines += lines;
-        throttle.lines_per_second = throttle.lines_per_second.max(lines_per_second);
-    }
-
     /// When `lane` may send its next batch, or `None` if it may send now.
     fn poll_send_time(&self, lane: Lane, now: Instant) -> Option<Instant> {
         let mut rate = self.lock_rate_limit();
@@ -128,22 +106,15 @@ impl LinkPacer {
         let is_share_due = rate.backlog_busy_until <= now;
         let is_rate_limited = !has_spare_rate && !is_share_due;
 
-        let scheduler = self.lock_scheduler();
-        let next_poll_at = now + POLL_INTERVAL;
-        let is_throttled = scheduler
-            .throttle
-            .as_ref()
-            .is_some_and(|throttle| throttle.next_send_at > next_poll_at);
-
-        if is_rate_limited || is_throttled || scheduler.must_backlog_yield(now) {
-            return Some(next_poll_at);
+        if is_rate_limited || self.lock_scheduler().must_backlog_yield(now) {
+            return Some(now + POLL_INTERVAL);
         }
         None
     }
 
     /// Charges a batch of `lines` to the lane scheduler and to the rate limit.
     fn on_sent(&self, lane: Lane, lines: u64, now: Instant) {
-        self.lock_scheduler().on_sent(lane, lines, now);
+        self.lock_scheduler().on_sent(lane);
         self.lock_rate_limit().charge_lines(lane, lines, now);
     }
 
@@ -186,24 +157,10 @@ impl LinkRateLimit {
 }
 
 impl LaneScheduler {
-    fn on_sent(&mut self, lane: Lane, lines: u64, now: Instant) {
+    fn on_sent(&mut self, lane: Lane) {
         match lane {
             Lane::Fresh => self.consecutive_fresh_batches += 1,
-            Lane::Backlog => {
-                self.consecutive_fresh_batches = 0;
-                self.charge_throttle(lines, now);
-            }
-        }
-    }
-
-    fn charge_throttle(&mut self, lines: u64, now: Instant) {
-        match &mut self.throttle {
-            Some(throttle) if throttle.remaining_lines > lines => {
-                let cost = Duration::from_secs_f64(lines as f64 / throttle.lines_per_second as f64);
-                throttle.remaining_lines -= lines;
-                throttle.next_send_at = throttle.next_send_at.max(now) + cost;
-            }
-            _ => self.throttle = None,
+            Lane::Backlog => self.consecutive_fresh_batches = 0,
         }
     }
 

@@ -18,6 +18,7 @@
 //! [`Sink::next_event`] continuously.
 
 mod connection;
+mod contact;
 mod endpoint;
 mod fin;
 mod line;
@@ -40,6 +41,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use topology::model::{Endpoint, GraphiteUpstream, LinkPacing};
 
 use self::connection::{GraphiteSocketAction, PoolConnectionId};
+pub use self::contact::{ContactLost, GraphiteContact};
 use self::pool::GraphitePool;
 pub use self::server_event::{GraphiteUpstreamEvent, GraphiteUpstreamObserver};
 use self::socket::GraphiteSocketDriver;

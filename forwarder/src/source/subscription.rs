@@ -74,6 +74,12 @@ pub struct SubscriptionSettings {
     pub max_prefetch: u16,
     /// Whether fresh messages have priority over the backlog. Otherwise messages are leased in queue order.
     pub fresh_first: bool,
+    /// Whether backlog batches may be leased in pieces, which lack their sequence numbers. A slow next hop needs seconds for
+    /// a whole batch, and fresh messages would have to wait for that.
+    pub splits_backlog: bool,
+    /// Whether the next hop is probed with an empty line instead of a returned batch. In Graphite, that batch could
+    /// overwrite newer values, which a competing consumer has written in the meantime.
+    pub probes_with_empty_line: bool,
     /// Extra headers for SUBSCRIBE.
     pub subscribe_headers: Vec<(String, String)>,
     /// The session closes if a message stays unacknowledged for this long, which returns it to the upstream.
@@ -138,6 +144,10 @@ pub struct StompSubscription {
     /// Whether the upstream is a Packetboat node.
     is_upstream_node: bool,
     batches: SubscriptionBatchQueue,
+    probes_with_empty_line: bool,
+    /// From then on, a receipt no longer means that a message was delivered.
+    has_leased_empty_line: bool,
+
     /// Pending records for messages that were written after the driver stopped.
     delivery_record_writes: FuturesUnordered<BoxFuture<'static, ()>>,
     shared: Arc<SharedSubscriptionState>,
@@ -162,6 +172,8 @@ impl StompSubscription {
             hooks: hooks.clone(),
             is_upstream_node: connection.connected_frame().is_packetboat_node(),
             batches: SubscriptionBatchQueue::new(settings.fresh_first),
+            probes_with_empty_line: settings.probes_with_empty_line,
+            has_leased_empty_line: false,
             delivery_record_writes: FuturesUnordered::new(),
             shared: Arc::clone(&shared),
             _closing: shared.closing.clone().drop_guard(),
@@ -206,7 +218,12 @@ impl StompSubscription {
             return None;
         }
 
-        let (lease, ends_message) = self.batches.lease(now)?;
+        let (mut lease, ends_message) = self.batches.lease(now)?;
+        if self.has_returned_messages() && self.probes_with_empty_line {
+            lease.replace_with_empty_line();
+            self.has_leased_empty_line = true;
+        }
+
         if ends_message {
             self.shared.leased_messages.fetch_add(1, Ordering::Relaxed);
         }
@@ -246,6 +263,7 @@ impl StompSubscription {
             .get()
             .ok_or_else(|| self.exit_error())?;
         if matches!(outcome, LeasedBatchOutcome::Accepted)
+            && !self.has_leased_empty_line
             && let Some(record) = unfinished_messages.get(&message)
             && !self.batches.has_batches_of(message)
         {

@@ -152,6 +152,12 @@ fn sites_move_away_from_a_working_and_from_a_lost_broker() {
         &["america", "consumer-3", "sa", "consumer-1", "consumer-2", "us", "dmz"],
     );
     deployment.brokers["mq"].proxy.restore();
+
+    // The old consumers have restarted, and the site has left before it could serve their replay.
+    deployment.run_on_hosts(
+        &["consumer-3", "consumer-1", "consumer-2"],
+        "packetboat replay --dir lib/$node --from 1h",
+    );
     deployment.wait_until_healthy();
 }
 

@@ -497,3 +497,18 @@ fn target_info_does_not_count_against_the_cardinality_limit() {
     let response = site.post("/v1/metrics", &[], request).2;
     assert_eq!(response["partialSuccess"]["rejectedDataPoints"], "28", "{response}");
 }
+
+#[test]
+fn an_export_fails_if_it_omits_a_sample_with_a_long_label() {
+    let site = OtlpSite::start("otlp", &[], &[]);
+    let request = sum_request([(2, "c".to_owned()), (2, "c".repeat(5000))]);
+    assert_eq!(site.post("/v1/metrics", &[], request), (200, String::new(), json!({})));
+
+    let dir = site.deployment.path("edge").display().to_string();
+    let export = run_packetboat(&["spool", "export", "--dir", &dir]);
+
+    let stderr = String::from_utf8_lossy(&export.stderr);
+    assert_eq!(export.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("lacks 1 sample with very long labels"), "{stderr}");
+    assert_eq!(export.stdout, b"a;b=c 1 1700000000.000\n");
+}

@@ -101,7 +101,7 @@ fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
         (true, format!("{plan}done: 10,000 metrics\n"))
     );
 
-    // Replayed metrics are an ordinary backlog, so they survive a crash.
+    // A queued replay survives a crash.
     edge.agent.kill();
     edge.agent.restart();
     edge.agent.wait_until_ready();
@@ -141,13 +141,16 @@ fn a_second_replay_reports_that_the_first_one_is_still_queued() {
     assert!(replay().ends_with("done: 100 metrics\n"));
 
     let second_output = replay();
-    assert!(second_output.contains("100 metrics are still queued"), "{second_output}");
+    assert!(second_output.starts_with("skipped 100 metrics"), "{second_output}");
 }
 
 /// An agent whose link holds 100 metrics.
 fn start_with_100_held_metrics() -> (RunningAgent, MockGraphite) {
     let sink = MockGraphite::standalone();
-    let forward = format!("{{ name: graphite, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address());
+    let forward = format!(
+        "{{ name: graphite, to: 'graphite://{}', hold: {{ for: 1h }}, replay_window: off }}",
+        sink.address()
+    );
     let edge = RunningAgent::start(ScratchDir::new("replay"), "", &forward);
     send_plaintext(edge.graphite_address(), &TestPoints::new("held", 10, 100), 0..100).unwrap();
     wait_for_link_counter(&edge.agent, "graphite", "held", 100);
@@ -193,7 +196,7 @@ fn an_agent_accepts_replayed_batches_again_and_no_other_misses_any() {
     let (_, output) = replay(&filter_args);
     assert!(output.ends_with("done: 50 metrics\n"), "{output}");
     wait_for_link_counter(&hub, SUBSCRIBER_LINK, "backlog", 10_050);
-    wait_for_link_counter(&us, "hub", "held", 5_050);
+    wait_for_link_counter(&us, "hub", "held", 5_000);
     let (_, second_output) = replay(&filter_args[..4]);
     assert!(second_output.starts_with("skipped 50 metrics"), "{second_output}");
 

@@ -222,7 +222,7 @@ fn every_incident_is_reported_with_its_remedy_and_its_alert() {
     mesh.wait_for_diagnosis(
         "Graphite slow",
         CONSUMER,
-        ["slow: a batch has waited", "iostat", "PacketboatNextHopSlow"],
+        ["link graphite: slow", "iostat", "PacketboatNextHopSlow"],
     );
     mesh.wait_for_diagnosis(
         "link black-holed",

@@ -256,7 +256,7 @@ pub struct GraphiteUpstream {
     pub connections: usize,
     /// The signal that counts as a Graphite acknowledgement.
     pub confirm: GraphiteConfirmMode,
-    /// How far back deliveries are replayed after a server has restarted. `None` disables automatic replays.
+    /// How far back deliveries are replayed when contact with a server breaks. `None` disables automatic replays.
     pub replay_window: Option<Duration>,
     /// Where to read carbon's drop counters.
     pub web: Option<Box<GraphiteWebSettings>>,

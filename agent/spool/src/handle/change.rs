@@ -3,15 +3,10 @@
 use std::time::Duration;
 
 use forwarder::{Epoch, WallTime};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::SpoolHandle;
 use crate::{ChangedBatchTotals, SpoolChange, SpoolChangeError, SpoolChangeProgress};
-
-/// How often a blocked replay checks for space.
-const BLOCKED_REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A blocked replay fails once its link has delivered nothing for this long.
-const BLOCKED_REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a change after one of its slices.
 struct ChangeSliceOutcome {
@@ -32,15 +27,13 @@ impl SpoolHandle {
 
         let start = self.run_job_with_recovery(|spool| {
             let progress = spool.begin_change(change);
-            Ok((progress, spool.table_cache.epoch, spool.config.is_from_spool_file))
+            Ok((progress, spool.table_cache.epoch))
         });
-        let (progress, epoch, is_agent_stopped) = start.await?.ok_or(SpoolChangeError::Failed)?;
+        let (progress, epoch) = start.await?.ok_or(SpoolChangeError::Failed)?;
         let mut progress = progress?;
 
         let mut is_retry = false;
-        let mut last_progress_at = started_at;
         loop {
-            // A replay may take hours, and the watermark depends on when each batch is queued.
             let slice_time = now + Duration::from_secs(started_at.elapsed().as_secs());
             let Some(slice) = self.try_change_slice(progress.clone(), epoch, slice_time).await? else {
                 // A failed slice is retried once.
@@ -52,16 +45,8 @@ impl SpoolHandle {
             };
             is_retry = false;
 
-            if slice.progress.delivered_lines_if_blocked() != progress.delivered_lines_if_blocked() {
-                last_progress_at = Instant::now();
-            }
             progress = slice.progress;
-
-            // Only a running agent frees space by delivering.
-            let is_blocked = progress.delivered_lines_if_blocked().is_some();
-            if is_blocked && !is_agent_stopped && last_progress_at.elapsed() < BLOCKED_REPLAY_TIMEOUT {
-                sleep(BLOCKED_REPLAY_POLL_INTERVAL).await;
-            } else if !slice.has_more {
+            if !slice.has_more {
                 return progress.into_affected_batches();
             }
         }

@@ -25,7 +25,7 @@ use super::routing;
 use crate::ids::BatchDeliveryState::{Held, Queued};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::bodies::{self, BatchBodyReader};
-use crate::tables::held::{self, DeliveryReplayTimes};
+use crate::tables::held;
 use crate::tables::losses::{self, DroppedMetrics};
 use crate::tables::names::QueueAndOriginTables;
 use crate::tables::salvage::UNKNOWN_ORIGIN;
@@ -195,9 +195,7 @@ impl SalvagedBatchRow {
 
             // The replay time exempts a replayed batch from `max_age`.
             if let Some(time) = corrupt_file::read_replay_time(corrupt_db, link, self.id) {
-                let history =
-                    DeliveryReplayTimes { replayed_at: Some(time), ..DeliveryReplayTimes::default() };
-                held::set_replay_history(new_db, link, self.id, history)?;
+                held::mark_as_copy(new_db, link, self.id, self.id, time)?;
             }
 
             // The salvage account counts only the batches that are not copied yet.

@@ -43,10 +43,8 @@ pub(crate) enum SpoolWritePurpose {
     Bookkeeping,
     /// Compaction, which writes a new form of some batches before it frees the old one.
     Rewrite,
-    /// A replay that requeues held batches without copying them.
-    Requeue,
-    /// A replay that copies held batches. `is_drained` is true if the earlier copies have been delivered.
-    Replay { is_drained: bool },
+    /// The copies of a replay. They must not make the spool block or drop new metrics.
+    Replay,
     /// A move into a ring, or a salvage. Its source may be what fills the spool or the disk, so it can always proceed
     /// at the pace of delivery.
     Transfer { is_drained: bool },
@@ -171,10 +169,8 @@ impl SpaceBudget {
         match purpose {
             SpoolWritePurpose::Bookkeeping => !self.is_disk_full,
             SpoolWritePurpose::Rewrite => can_write && !self.is_wal_oversized(),
-            SpoolWritePurpose::Requeue => can_write && self.limits.fits_with_held(self.usage),
-            SpoolWritePurpose::Replay { is_drained } => {
-                let has_spare_space = is_disk_ample && !self.is_low(slice_bytes);
-                can_write && slice_fits && (is_drained || has_spare_space)
+            SpoolWritePurpose::Replay => {
+                can_write && !self.is_disk_full && self.limits.free_bytes(self.usage) >= slice_bytes
             }
             SpoolWritePurpose::Transfer { is_drained } => {
                 can_write && (is_drained || (is_disk_ample && slice_fits))

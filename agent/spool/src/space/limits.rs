@@ -175,6 +175,11 @@ impl SpoolLimits {
         self.bytes_against_limit(usage) <= self.full_at_bytes
     }
 
+    /// Bytes by which the spool can grow without evicting a held batch.
+    pub(crate) fn free_bytes_with_held(&self, usage: SpoolUsage) -> u64 {
+        self.full_at_bytes.saturating_sub(self.bytes_against_limit(usage))
+    }
+
     /// Bytes of pages that count against the limit, including held batches.
     fn bytes_against_limit(&self, usage: SpoolUsage) -> u64 {
         self.live_bytes(usage)

@@ -86,8 +86,18 @@ impl Spool {
         // The broker gets only as much as the spool may soon have to evict. The factor allows for the error of the
         // estimate.
         let headroom = MAX_OVERFLOW_HEADROOM_BYTES.min(spool.limit_bytes / 8);
-        let shortfall = headroom.saturating_sub(spool.backlog_headroom_bytes());
+        let shortfall =
+            headroom.saturating_sub(spool.backlog_headroom_bytes().min(self.replay_headroom_bytes()));
         spool.is_full || link.unacknowledged.estimated_file_bytes() < 2 * shortfall
+    }
+
+    /// Bytes by which the spool can grow before it evicts batches that a replay needs. These may be the only copy, so
+    /// the batches that the broker has go first.
+    fn replay_headroom_bytes(&self) -> u64 {
+        if self.in_memory.replays.unfinished_links().is_empty() {
+            return u64::MAX;
+        }
+        self.budget.limits.free_bytes_with_held(self.budget.usage)
     }
 
     /// A draining agent has no producers to block, but its self-metrics could still cause drops.
@@ -97,7 +107,7 @@ impl Spool {
     }
 
     /// The `max_size` of `link` or of its queue, whichever is smaller.
-    pub(super) fn max_link_bytes(&self, link: LinkIndex) -> Option<u64> {
+    pub(crate) fn max_link_bytes(&self, link: LinkIndex) -> Option<u64> {
         let queue =
             &self.config.queues[self.config.link_sets[self.config.first_link_set_containing(link)].queue];
         match (self.config.links[link].max_size_bytes, queue.reject_at_bytes) {
@@ -174,7 +184,16 @@ impl Spool {
             let returnable_bytes = free_pages.saturating_sub(RETAINED_FREE_PAGES) * PAGE_BYTES;
             missing_on_disk = missing_on_disk.saturating_sub(returnable_bytes);
         }
-        Ok(self.budget.excess_bytes().max(missing_on_disk))
+        let missing_for_replay = self
+            .budget
+            .limits
+            .max_slice_bytes()
+            .saturating_sub(self.replay_headroom_bytes());
+        Ok(self
+            .budget
+            .excess_bytes()
+            .max(missing_on_disk)
+            .max(missing_for_replay))
     }
 
     fn unacked_eviction_candidates(&self, links: &[LinkRowId]) -> Result<Vec<BatchRowId>, SpoolError> {

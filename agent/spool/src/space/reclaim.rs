@@ -121,8 +121,7 @@ impl Spool {
         };
 
         let can_evict = self.budget.usage.held_bytes > 0
-            && held::oldest_unpinned(&self.db, &links::all_ids(&self.db)?, &self.replay_pinned_ids())?
-                .is_some();
+            && held::oldest_unpinned(&self.db, &links::all_ids(&self.db)?, &self.replay_pins())?.is_some();
         Ok(self
             .budget
             .next_reclaim_step(wanted_bytes, compaction, can_evict, link_excess))

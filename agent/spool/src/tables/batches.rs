@@ -189,23 +189,6 @@ pub(crate) fn set_body_location(
     Ok(())
 }
 
-/// Assigns a batch a new sequence number and acceptance time.
-pub(crate) fn renumber(
-    tx: &Connection,
-    id: BatchRowId,
-    identity: i64,
-    seq: u64,
-    accepted_at: TimeRange,
-) -> Result<(), rusqlite::Error> {
-    let sql = "UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?5,
-            part_of = coalesce(part_of, (
-                SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
-        WHERE id = ?1";
-    tx.prepare_cached(sql)?
-        .execute((id, identity, seq, accepted_at.first.0, accepted_at.last.0))?;
-    Ok(())
-}
-
 /// Deletes a range of batches and their bodies.
 pub(crate) fn delete_range(
     tx: &Connection,

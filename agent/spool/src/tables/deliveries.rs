@@ -11,6 +11,7 @@ use crate::ids::BatchDeliveryState::{self, Held, Queued};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::sqlite::{self, query_all_rows};
 use crate::tables::sql::sql;
+use crate::timestamp_bounds::BatchTimestampBounds;
 
 /// The batch columns that the tallies and the sequence number records need when a delivery ends.
 pub(crate) struct DeliverySeqAndTotals {
@@ -28,6 +29,7 @@ pub(crate) struct DeliveryToChange {
     pub(crate) batch: BatchRowId,
     pub(crate) lines: u64,
     pub(crate) accepted_at: TimeRange,
+    pub(crate) timestamps: BatchTimestampBounds,
     pub(crate) raw_bytes: u64,
     pub(crate) block: Option<BatchRowId>,
     /// From the next hop's first receipt to the latest delivery. The end is [`WallTime::MAX`] while it is undelivered.
@@ -36,7 +38,7 @@ pub(crate) struct DeliveryToChange {
     pub(crate) requeued_at: Option<WallTime>,
     /// When `spool replay` last queued it.
     pub(crate) replayed_at: Option<WallTime>,
-    /// The batch from which a replay with a pattern has copied its lines.
+    /// The first batch from which a replay has copied its lines.
     pub(crate) copy_of: Option<BatchRowId>,
     /// The space-separated patterns whose lines a replay has copied from it.
     pub(crate) matched_patterns: String,
@@ -211,7 +213,8 @@ pub(crate) fn find_in_states(
 ) -> Result<Vec<DeliveryToChange>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, abs(raw_bytes), block,
-                coalesce(sent_ms, confirmed_ms, 0), confirmed_ms, replayed_ms, copy_of, coalesce(matched, ''), requeued_ms
+                coalesce(sent_ms, confirmed_ms, 0), confirmed_ms, replayed_ms, copy_of, coalesce(matched, ''), requeued_ms,
+                timestamp_min, timestamp_max
          FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
          WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
          ORDER BY delivery.batch LIMIT ?5",
@@ -233,6 +236,7 @@ pub(crate) fn find_in_states(
                 batch: row.get(0)?,
                 lines: row.get(1)?,
                 accepted_at: TimeRange::from_ms(row.get(2)?, row.get(3)?),
+                timestamps: (row.get(12)?, row.get(13)?).into(),
                 raw_bytes: row.get(4)?,
                 block: row.get(5)?,
                 delivered_at: TimeRange::from_instant(sent_at).union(TimeRange::from_instant(delivered_at)),

@@ -1,6 +1,8 @@
 //! Finds and reads held batches, and records their replay history.
 
-use std::ops::{Range, RangeInclusive};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
@@ -14,50 +16,116 @@ use crate::tables::deliveries::DeliveryToChange;
 use crate::tables::leased_batch;
 use crate::tables::names::QueueAndOriginTables;
 use crate::tables::sql::sql;
-use crate::{GlobalBatchId, RawBatch};
 
-/// The replay history of a delivery.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DeliveryReplayTimes {
-    /// When the next hop first confirmed its lines.
-    pub(crate) sent_at: Option<WallTime>,
-    /// When any replay last queued it.
-    pub(crate) requeued_at: Option<WallTime>,
-    /// When `spool replay` last queued it.
-    pub(crate) replayed_at: Option<WallTime>,
-    /// The batch from which a replay with a pattern has copied its lines.
-    pub(crate) copy_of: Option<BatchRowId>,
+/// The comma-separated nodes that a batch has passed through.
+pub(crate) type Hops = Option<Arc<str>>;
+
+/// The content of a batch that a replay sends.
+#[derive(Debug)]
+pub(crate) struct ReplayCopy {
+    pub(crate) hops: Hops,
+    /// Lines, or a chunk of a remote write request.
+    pub(crate) content: Vec<u8>,
 }
 
-/// Stores the `history` of the queued batch `id`.
-pub(crate) fn set_replay_history(
+/// The batches that replays need.
+#[derive(Debug, Default)]
+pub(crate) struct ReplayPins {
+    pub(crate) links: BTreeMap<LinkRowId, LinkReplayPin>,
+    /// Whether they are protected from eviction.
+    pub(crate) is_enforced: bool,
+}
+
+/// The batches that the replays of one link may need: their selection, and the later lines for the same points.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LinkReplayPin {
+    pub(crate) first_batch: BatchRowId,
+    pub(crate) last_selected_batch: BatchRowId,
+    /// Lines with later timestamps than this, in seconds, cannot share a point with the selection.
+    pub(crate) last_timestamp: i64,
+}
+
+impl ReplayPins {
+    pub(crate) fn contains(&self, link: LinkRowId, batch: BatchRowId) -> bool {
+        self.links.get(&link).is_some_and(|pin| batch >= pin.first_batch)
+    }
+
+    /// Whether a replay would be incomplete without `batch`.
+    pub(crate) fn is_essential(
+        &self,
+        db: &Connection,
+        link: LinkRowId,
+        batch: BatchRowId,
+    ) -> Result<bool, rusqlite::Error> {
+        let Some(pin) = self.links.get(&link).filter(|pin| batch >= pin.first_batch) else {
+            return Ok(false);
+        };
+        let sql = "SELECT 1 FROM batch WHERE id = ?1 AND (id <= ?2 OR timestamp_min <= ?3)";
+        db.prepare_cached(sql)?
+            .exists((batch, pin.last_selected_batch, pin.last_timestamp))
+    }
+}
+
+/// The oldest pinned batches of `link` that are not [essential](ReplayPins::is_essential). The search is bounded.
+pub(crate) fn find_inessential(
+    db: &Connection,
+    link: LinkRowId,
+    pin: LinkReplayPin,
+) -> Result<Vec<BatchHeldForReplay>, rusqlite::Error> {
+    let mut statement = db.prepare_cached(sql!(
+        "SELECT batch.id, confirmed_ms, timestamp_max
+         FROM (SELECT * FROM delivery WHERE link = ?1 AND state = " HELD " AND batch > ?2 ORDER BY batch LIMIT 32768) AS held
+         CROSS JOIN batch ON batch.id = held.batch WHERE timestamp_min > ?3 AND copy_of IS NULL LIMIT 256"
+    ))?;
+    let batches = statement.query_map((link, pin.last_selected_batch, pin.last_timestamp), |row| {
+        BatchHeldForReplay::from_row(link, row)
+    })?;
+    batches.collect()
+}
+
+/// A batch from which a replay has copied lines.
+#[derive(Debug, Default)]
+pub(crate) struct ReplayedBatch {
+    pub(crate) batch: BatchRowId,
+    /// Whether all its lines were selected.
+    pub(crate) is_whole: bool,
+    /// Whether `spool replay` has selected all its lines.
+    pub(crate) is_by_command: bool,
+    /// The patterns that have selected lines.
+    pub(crate) patterns: Vec<NamePattern>,
+}
+
+/// Marks the queued batch `copy` as part of a replay, whose lines come from batch `original` and later ones.
+pub(crate) fn mark_as_copy(
     tx: &Connection,
     link: LinkRowId,
-    id: BatchRowId,
-    history: DeliveryReplayTimes,
+    copy: BatchRowId,
+    original: BatchRowId,
+    queued_at: WallTime,
 ) -> Result<(), rusqlite::Error> {
-    let sql = sql!(
-        "UPDATE delivery SET sent_ms = ?3, replayed_ms = ?4, copy_of = ?5, requeued_ms = ?6
-         WHERE link = ?1 AND state = " WAITING " AND batch = ?2"
-    );
-    let sent_ms = history.sent_at.map(|time| time.0);
-    let requeued_ms = history.requeued_at.map(|time| time.0);
-    let replayed_ms = history.replayed_at.map(|time| time.0);
-
-    tx.prepare_cached(sql)?
-        .execute((link, id, sent_ms, replayed_ms, history.copy_of, requeued_ms))?;
+    let sql = sql!("UPDATE delivery SET copy_of = ?3, requeued_ms = ?4 WHERE link = ?1 AND state = " WAITING " AND batch = ?2");
+    tx.prepare_cached(sql)?.execute((link, copy, original, queued_at.0))?;
     Ok(())
 }
 
-/// Records that a replay has copied the lines of `delivery` that match `pattern`.
-pub(crate) fn add_matched_pattern(
+/// Records that lines of `original` were sent again in a `period`, so that a replay of that period selects it.
+pub(crate) fn record_replay(
     tx: &Connection,
-    delivery: &DeliveryToChange,
-    pattern: &NamePattern,
+    link: LinkRowId,
+    original: &ReplayedBatch,
+    period: TimeRange,
 ) -> Result<(), rusqlite::Error> {
-    let sql = "UPDATE delivery SET matched = concat_ws(' ', matched, ?4) WHERE link = ?1 AND state = ?2 AND batch = ?3";
-    tx.prepare_cached(sql)?
-        .execute((delivery.link, delivery.state, delivery.batch, pattern.as_str()))?;
+    let sql = sql!(
+        "UPDATE delivery
+         SET sent_ms = coalesce(sent_ms, confirmed_ms), confirmed_ms = ?4,
+             requeued_ms = iif(?5, ?3, requeued_ms), replayed_ms = iif(?6, ?3, replayed_ms),
+             matched = iif(?7 = '', matched, concat_ws(' ', matched, ?7))
+         WHERE link = ?1 AND state = " HELD " AND batch = ?2"
+    );
+    let ReplayedBatch { batch, is_whole, is_by_command, patterns } = original;
+    let patterns: Vec<_> = patterns.iter().map(NamePattern::as_str).collect();
+    let values = (link, batch, period.first.0, period.last.0, is_whole, is_by_command, patterns.join(" "));
+    tx.prepare_cached(sql)?.execute(values)?;
     Ok(())
 }
 
@@ -82,60 +150,54 @@ pub(crate) struct BatchHeldForReplay {
     pub(crate) max_timestamp: i64,
 }
 
-/// Whether a link other than `link` needs or holds `batch`.
-pub(crate) fn is_used_by_other_link(
-    db: &Connection,
-    link: LinkRowId,
-    batch: BatchRowId,
-) -> Result<bool, rusqlite::Error> {
-    let sql = sql!(
-        "SELECT EXISTS (SELECT 1 FROM link CROSS JOIN delivery
-         WHERE link.id <> ?1 AND delivery.link = link.id AND delivery.state IN (" WAITING ", " ASIDE ", " HELD ", " UNACKNOWLEDGED ")
-             AND delivery.batch = ?2)"
-    );
-    db.prepare_cached(sql)?.query_row((link, batch), |row| row.get(0))
+impl BatchHeldForReplay {
+    fn from_row(link: LinkRowId, row: &Row<'_>) -> Result<Self, rusqlite::Error> {
+        Ok(Self {
+            batch: row.get(0)?,
+            link,
+            confirmed_at: WallTime(row.get(1)?),
+            max_timestamp: row.get(2)?,
+        })
+    }
 }
 
-/// The first held batch of any link that was confirmed at `since` or later.
+/// The first held batch of `link` that was confirmed at `since` or later.
 pub(crate) fn first_held_confirmed_since(
     db: &Connection,
+    link: LinkRowId,
     since: WallTime,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {
-    let sql = sql!(
-        "SELECT min((SELECT batch FROM delivery WHERE link = link.id AND state = " HELD " AND confirmed_ms >= ?1
-         ORDER BY batch LIMIT 1)) FROM link"
-    );
-    db.query_row(sql, [since.0], |row| row.get(0))
+    let sql =
+        sql!("SELECT min(batch) FROM delivery WHERE link = ?1 AND state = " HELD " AND confirmed_ms >= ?2");
+    db.query_row(sql, (link, since.0), |row| row.get(0))
 }
 
-/// The oldest batch that one of `links` holds, and that is not `pinned` by a replay.
+/// The latest timestamp of a line in `first_batch` or a later batch, in seconds.
+pub(crate) fn latest_timestamp(db: &Connection, first_batch: BatchRowId) -> Result<i64, rusqlite::Error> {
+    let sql = "SELECT coalesce(max(timestamp_max), 0) FROM batch WHERE id >= ?1";
+    db.query_row(sql, [first_batch], |row| row.get(0))
+}
+
+/// The oldest batch that one of `links` holds, and that the `pins` do not protect.
 pub(crate) fn oldest_unpinned(
     db: &Connection,
     links: &[LinkRowId],
-    pinned: &Range<BatchRowId>,
+    pins: &ReplayPins,
 ) -> Result<Option<BatchHeldForReplay>, rusqlite::Error> {
     let mut statement = db.prepare_cached(sql!(
         "SELECT batch, confirmed_ms, coalesce((SELECT timestamp_max FROM batch WHERE id = delivery.batch), 0)
-         FROM delivery WHERE link = ?1 AND state = " HELD " AND batch >= ?2 ORDER BY batch LIMIT 1"
+         FROM delivery WHERE link = ?1 AND state = " HELD " ORDER BY batch LIMIT 1"
     ))?;
 
     let mut oldest: Option<BatchHeldForReplay> = None;
     for &link in links {
-        let read_row = |row: &Row<'_>| {
-            Ok(BatchHeldForReplay {
-                batch: row.get(0)?,
-                link,
-                confirmed_at: WallTime(row.get(1)?),
-                max_timestamp: row.get(2)?,
-            })
+        let read_row = |row: &Row<'_>| BatchHeldForReplay::from_row(link, row);
+        let Some(candidate) = statement.query_row([link], read_row).optional()? else {
+            continue;
         };
-
-        let mut candidate = statement.query_row((link, BatchRowId::MIN), read_row).optional()?;
-        if candidate.is_some_and(|candidate| pinned.contains(&candidate.batch)) {
-            candidate = statement.query_row((link, pinned.end), read_row).optional()?;
+        if pins.is_enforced && pins.contains(link, candidate.batch) {
+            continue;
         }
-
-        let Some(candidate) = candidate else { continue };
         if oldest.is_none_or(|oldest| candidate.batch < oldest.batch) {
             oldest = Some(candidate);
         }
@@ -143,89 +205,41 @@ pub(crate) fn oldest_unpinned(
     Ok(oldest)
 }
 
-/// Lines of a held batch.
-pub(crate) struct LinesToReplay {
-    /// The batch's origin, epoch and sequence number.
-    pub(crate) global_id: GlobalBatchId,
-    /// The comma-separated nodes that it passed through.
-    pub(crate) hops: Option<String>,
-    pub(crate) batch: RawBatch,
+/// Reads the batch of `delivery`. Returns `None` if it is corrupt.
+pub(crate) fn read_content(
+    db: &Connection,
+    names: &mut QueueAndOriginTables,
+    bodies: &mut BatchBodyReader,
+    delivery: &DeliveryToChange,
+) -> Result<Option<ReplayCopy>, rusqlite::Error> {
+    let result =
+        leased_batch::read_single_batch(db, names, bodies, delivery.link, delivery.state, delivery.batch);
+    let Some(batch) = result.optional()?.flatten() else {
+        return Ok(None);
+    };
+
+    let mut content = Vec::new();
+    if batch.append_content(&mut content).is_err() {
+        return Ok(None);
+    }
+
+    let hops = match batch.origin {
+        Some(origin) if !origin.hops.is_empty() => Some(origin.hops.join(",").into()),
+        _ => None,
+    };
+    Ok(Some(ReplayCopy { hops, content }))
 }
 
-impl LinesToReplay {
-    /// Reads the lines that match `pattern` from the batch of `delivery`. Returns `None` if there are none or the
-    /// body is corrupt.
-    pub(crate) fn read(
-        db: &Connection,
-        names: &mut QueueAndOriginTables,
-        bodies: &mut BatchBodyReader,
-        delivery: &DeliveryToChange,
-        pattern: Option<&NamePattern>,
-    ) -> Result<Option<Self>, rusqlite::Error> {
-        let id = delivery.batch;
-        let result = leased_batch::read_single_batch(db, names, bodies, delivery.link, delivery.state, id);
-        let Some(batch) = result.optional()?.flatten() else {
-            return Ok(None);
-        };
-
-        let mut raw = Vec::new();
-        if batch.append_content(&mut raw).is_err() {
-            return Ok(None);
-        }
-        let Some(batch_origin) = &batch.origin else {
-            return Ok(None);
-        };
-        let [part] = &batch.parts[..] else { return Ok(None) };
-
-        if let Some(pattern) = pattern {
-            raw = select_matching_lines(&raw, pattern);
-        }
-        let lines = count_metrics(&raw);
-        if lines == 0 {
-            return Ok(None);
-        }
-
-        let sql = "SELECT timestamp_min, timestamp_max FROM batch WHERE id = ?1";
-        let timestamps = db
-            .prepare_cached(sql)?
-            .query_row([id], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let hops = if batch_origin.hops.is_empty() {
-            None
-        } else {
-            Some(batch_origin.hops.join(","))
-        };
-        Ok(Some(Self {
-            global_id: GlobalBatchId {
-                origin: batch_origin.node.clone(),
-                epoch: batch_origin.epoch,
-                seq: part.seq,
-            },
-            hops,
-            batch: RawBatch {
-                raw,
-                lines,
-                accepted_at: batch.accepted_time_range(),
-                timestamps,
-                ..RawBatch::default()
-            },
-        }))
-    }
-}
-
-/// The lines whose metric name matches.
-fn select_matching_lines(lines: &[u8], pattern: &NamePattern) -> Vec<u8> {
-    if remote_write::is_remote_write_chunk(lines) {
-        return remote_write::select_entries_by_name(lines, |name| pattern.matches(name)).unwrap_or_default();
+/// The number of metrics in a batch's `content` whose names match.
+pub(crate) fn count_matching_metrics(content: &[u8], pattern: &NamePattern) -> u64 {
+    if remote_write::is_remote_write_chunk(content) {
+        let selection = remote_write::select_entries_by_name(content, |name| pattern.matches(name));
+        return count_metrics(&selection.unwrap_or_default()).into();
     }
 
-    let mut selection = Vec::new();
-    for line in lines.split_inclusive(|&byte| byte == b'\n') {
-        let name_end = line.iter().position(|&byte| byte == b' ').unwrap_or(line.len());
-        if pattern.matches(&line[..name_end]) {
-            selection.extend_from_slice(line);
-        }
-    }
-    selection
+    let lines = content.split_inclusive(|&byte| byte == b'\n');
+    let names = lines.filter_map(|line| line.split(|&byte| byte == b' ').next());
+    names.filter(|name| pattern.matches(name)).count() as u64
 }
 
 /// Holds the `rows` that are in `state`, stamped with the link's last confirmation time. Returns their count.

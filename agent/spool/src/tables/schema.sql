@@ -68,7 +68,7 @@ CREATE TABLE delivery (
     resends      INTEGER,          -- how often the broker has lost it
     requeued_ms  INTEGER,          -- when any replay last queued it
     replayed_ms  INTEGER,          -- when `spool replay` last queued it
-    copy_of      INTEGER,          -- the batch from which a replay with a pattern has copied its lines
+    copy_of      INTEGER,          -- the first batch from which a replay has copied its lines
     matched      TEXT,             -- the space-separated patterns whose lines a replay has copied from it
     PRIMARY KEY (link, state, batch)
 ) STRICT, WITHOUT ROWID;

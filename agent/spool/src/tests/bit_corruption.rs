@@ -266,8 +266,8 @@ fn a_replay_lists_a_corrupt_batch_as_a_loss() {
         deliver_all(&mut spool, 0, Lane::Backlog, 0);
         corrupt_first_batch(&spool);
 
-        let summaries = run_change(&mut spool, replay_command(WallTime(0)..=WallTime::MAX, pattern));
-        assert_eq!(summaries[0].lines, 1);
+        run_change(&mut spool, replay_command(WallTime(0)..=WallTime::MAX, pattern));
+        run_background_work(&mut spool);
         assert_eq!(line_counts_per_link(&spool), [[1, 1, 0]; 2]);
         drop(spool);
         assert_consistent(dir.path());

@@ -429,16 +429,15 @@ fn a_replay_and_an_expansion_in_different_blocks_both_finish() {
         spool.tick(clock_at(0), || false).unwrap();
     }
 
-    let mut replay = spool.begin_change(replay_space::replay_all_command(None)).unwrap();
+    assert_eq!(hold::deliver_all(&mut spool, 0, Lane::Backlog, 0), "");
+    change::run_change(&mut spool, replay_space::replay_all_command(None));
     for slices in 1.. {
-        assert!(slices <= 20, "the replay and the expansion do not finish");
-        let replay_has_more = spool.apply_change_slice(&mut replay, WallTime(0)).unwrap();
-        let expansion_has_more = spool.run_background_step(WallTime(0)).unwrap();
-        if !replay_has_more && !expansion_has_more {
+        assert!(slices <= 40, "the replay and the expansion do not finish");
+        if !spool.run_background_step(WallTime(0)).unwrap() {
             break;
         }
     }
-    assert_eq!((count_blocks(&spool), replay.into_affected_batches().unwrap()[0].batches), (1, 1));
+    assert_eq!((count_blocks(&spool), spool.report().unwrap().links[0].backlog.batches), (1, 1));
 }
 
 #[test]

@@ -33,14 +33,36 @@ pub(super) fn deliver_all(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64
     String::from_utf8(lines).unwrap()
 }
 
+/// Delivers the backlog lane from `at_ms` on, until the link's replays have finished. Returns the lines.
+pub(super) fn deliver_replays(spool: &mut Spool, link: usize, at_ms: i64) -> String {
+    let mut lines = String::new();
+    for now_ms in (at_ms..).step_by(500).take(10_000) {
+        while spool.run_background_step(WallTime(now_ms)).unwrap() {}
+        lines += &deliver_all(spool, link, Lane::Backlog, now_ms);
+        if spool.report().unwrap().links[link].replay_lines.is_none() {
+            return lines;
+        }
+    }
+    panic!("the replay does not finish");
+}
+
+/// Queues `lines` for the first link, as a replay does.
+pub(super) fn append_replay_copy(spool: &mut Spool, lines: &str) {
+    let copy = tables::held::ReplayCopy { hops: None, content: lines.into() };
+    let mut sequence = transaction::ReplaySeqAllocator::with_random_epoch(&spool.db).unwrap();
+    spool
+        .transact(|transaction| {
+            transaction.append_replay_copy(LINK, &copy, BatchRowId::FIRST, &mut sequence, WallTime(0))
+        })
+        .unwrap();
+}
+
 /// A command that replays the batches confirmed in the given period, even if they were replayed before.
 pub(super) fn replay_command(confirmed_at: RangeInclusive<WallTime>, pattern: Option<&str>) -> SpoolChange {
-    let action = SpoolChangeAction::Replay {
-        confirmed_ms: confirmed_at,
+    let action = SpoolChangeAction::Replay(ReplaySelection {
         pattern: pattern.map(str::to_owned),
-        only_once: false,
-        until_now: false,
-    };
+        ..ReplaySelection::from_time_range(confirmed_at)
+    });
     SpoolChange {
         selection: BatchSelection::default(),
         action,
@@ -80,7 +102,8 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
     assert_eq!(line_counts(&spool, 0), [30, 0, 30]);
 
     assert_eq!(run_replay(&mut spool, 60_000..=119_000, None)[0].lines, 10);
-    assert_eq!(line_counts(&spool, 0), [20, 10, 30]);
+    assert_eq!(line_counts(&spool, 0), [30, 10, 30]);
+    run_background_work(&mut spool);
 
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let origin = first.batch.origin.clone().unwrap();
@@ -90,7 +113,7 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
     );
 
     spool.release_leases(LINK, &[first]);
-    let lines = deliver_all(&mut spool, 0, Lane::Backlog, HOUR_MS);
+    let lines = deliver_replays(&mut spool, 0, HOUR_MS);
     assert_eq!(lines, (10..20).map(|number| format!("m{number} 1 1\n")).collect::<String>());
     assert_eq!(line_counts(&spool, 0), [30, 0, 40]);
 
@@ -99,14 +122,14 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
         10,
         "the first delivery still counts"
     );
-    deliver_all(&mut spool, 0, Lane::Backlog, HOUR_MS);
+    deliver_replays(&mut spool, 0, HOUR_MS);
     assert_eq!(run_replay(&mut spool, HOUR_MS..=HOUR_MS, None)[0].lines, 10);
 
     drop(spool);
     assert_consistent(dir.path());
 }
 
-/// The agent is killed partway through. Repeating the command selects only the remaining batches.
+/// The agent is killed partway through.
 #[test]
 fn an_interrupted_replay_continues_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -114,16 +137,12 @@ fn an_interrupted_replay_continues_after_a_restart() {
     append_many(&mut spool, 0..450, 0);
     deliver_all(&mut spool, 0, Lane::Backlog, 1000);
 
-    let mut progress = spool
-        .begin_change(replay_command(WallTime(0)..=WallTime(1000), None))
-        .unwrap();
-    assert!(spool.apply_change_slice(&mut progress, WallTime(0)).unwrap());
+    run_replay(&mut spool, 0..=1000, None);
+    assert!(spool.run_replay_step(WallTime(0)).unwrap());
     drop(spool);
     let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
-    assert_eq!(line_counts(&spool, 0), [250, 200, 450]);
-
-    assert_eq!(run_replay(&mut spool, 0..=1000, None)[0].lines, 250);
-    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 5000).lines().count(), 450);
+    assert_eq!(line_counts(&spool, 0), [450, 450, 450]);
+    assert_eq!(deliver_replays(&mut spool, 0, 5000).lines().count(), 450);
 
     drop(spool);
     assert_consistent(dir.path());
@@ -141,7 +160,7 @@ fn a_replay_with_a_pattern_copies_the_matching_lines() {
     assert_eq!((summaries[0].batches, summaries[0].lines), (1, 2));
     assert_eq!(line_counts(&spool, 0), [4, 2, 4]);
 
-    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0), "web.a 1 1\nweb.b;dc=eu 1 1\n");
+    assert_eq!(deliver_replays(&mut spool, 0, 0), "web.a 1 1\nweb.b;dc=eu 1 1\n");
     assert_eq!(run_replay(&mut spool, 0..=0, Some("mail.**")), []);
 
     drop(spool);
@@ -157,14 +176,14 @@ fn a_batch_that_another_link_needs_keeps_its_number_there() {
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
     assert_eq!(run_replay(&mut spool, 0..=0, None)[0].lines, 3);
-    assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([0, 3, 3], [0, 3, 0]));
+    assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([3, 3, 3], [0, 3, 0]));
 
     let other = spool
         .lease(LinkIndex(1), Lane::Backlog, usize::MAX)
         .unwrap()
         .remove(0);
     assert_eq!(other.batch.origin.unwrap().epoch, spool.table_cache.epoch);
-    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
+    assert_eq!(deliver_replays(&mut spool, 0, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
     assert_eq!(spool.report().unwrap().accepted.lines, 3, "a replay brings nothing new into the node");
 
     drop(spool);
@@ -187,9 +206,10 @@ fn replayed_batches_do_not_expire() {
         .begin_change(replay_command(WallTime(0)..=WallTime(0), None))
         .unwrap();
     while spool.apply_change_slice(&mut progress, WallTime(HOUR_MS)).unwrap() {}
+    run_background_work(&mut spool);
     spool.drop_expired(clock_at(2 * HOUR_MS)).unwrap();
 
-    assert_eq!(line_counts(&spool, 0), [0, 5, 5]);
+    assert_eq!(line_counts(&spool, 0), [5, 5, 5]);
 }
 
 /// Graphite has lost its disk, and its replacement has a different name.
@@ -207,7 +227,7 @@ fn a_renamed_link_still_holds_its_batches() {
     spool.tick(clock_at(1000), || false).unwrap();
 
     assert_eq!(run_replay(&mut spool, 0..=0, None)[0].lines, 3);
-    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
+    assert_eq!(deliver_replays(&mut spool, 0, 0).lines().count(), 3);
 }
 
 #[test]
@@ -264,10 +284,11 @@ fn replayed_batches_go_in_the_backlog_lane() {
     spool.links[0].leases.advance_lane_border(BatchRowId(3));
 
     run_replay(&mut spool, 0..=0, None);
+    run_background_work(&mut spool);
     append_many(&mut spool, 6..7, 0);
 
     assert_eq!(deliver_all(&mut spool, 0, Lane::Fresh, 0), "m6 1 1\n");
-    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0).lines().count(), 6);
+    assert_eq!(deliver_replays(&mut spool, 0, 0).lines().count(), 6);
 }
 
 #[test]
@@ -384,6 +405,35 @@ fn a_full_disk_gets_the_space_of_held_batches() {
     assert_eq!(line_counts(&spool, 0), [0, 2, 5]);
 }
 
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn held_batches_return_real_space_to_a_disk_that_another_program_has_filled() {
+    use crate::file::small_disk;
+
+    let dir = tempfile::tempdir().unwrap();
+    let config = SpoolConfig {
+        max_size_bytes: Some(128 << 20),
+        ..with_hold(one_link_config(dir.path()))
+    };
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
+    while spool.report().unwrap().used_bytes < 80 << 20 {
+        append_in_one_commit(
+            &mut spool,
+            (0..500).map(|number| raw_batch(&incompressible_lines(number)).seal(0)),
+        );
+        deliver_all(&mut spool, 0, Lane::Backlog, 0);
+    }
+
+    // The freed pages are less than a quarter of the file, which the spool would normally keep.
+    small_disk::SIZE.set(Some(small_disk::used_bytes(dir.path()) + (14 << 20)));
+    for _ in 0..200 {
+        spool.tick(clock_at(0), || false).unwrap();
+    }
+
+    let free_bytes = disk_free_bytes(dir.path()).unwrap();
+    assert!(free_bytes >= 20 << 20 && line_counts(&spool, 0)[0] > 0, "{free_bytes}");
+}
+
 /// The next hop has them, and the backlog must not wait for them.
 #[test]
 fn a_salvage_leaves_held_batches_behind() {
@@ -415,36 +465,11 @@ fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
     run_change(&mut spool, super::change::command_for_link("archive", action));
     assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([0, 3, 3], [0, 0, 0]));
 
-    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
+    assert_eq!(deliver_replays(&mut spool, 0, 0).lines().count(), 3);
     assert_eq!(line_counts(&spool, 0), [3, 0, 6]);
 
     drop(spool);
     assert_consistent(dir.path());
-}
-
-/// The copies would displace queued batches.
-#[test]
-fn a_full_spool_rejects_a_replay() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = SpoolConfig { max_size_bytes: Some(4 << 20), ..one_link_config(dir.path()) };
-    let mut spool = Spool::open(with_hold(config), WallTime(0)).unwrap();
-    append_many(&mut spool, 0..3, 0);
-    deliver_all(&mut spool, 0, Lane::Backlog, 1000);
-    let mut progress = spool
-        .begin_change(replay_command(WallTime(0)..=WallTime(1000), None))
-        .unwrap();
-
-    for number in 0.. {
-        append_text(&mut spool, &incompressible_lines(number));
-        spool.refresh_usage();
-        if spool.budget.excess_bytes() > 0 {
-            break;
-        }
-    }
-
-    while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
-    assert!(matches!(progress.into_affected_batches(), Err(SpoolChangeError::OutOfSpace { lines: 0 })));
-    assert_eq!(line_counts(&spool, 0)[0], 3, "they are still held");
 }
 
 #[test]
@@ -471,12 +496,13 @@ fn a_command_does_not_treat_a_spool_larger_than_its_reserve_as_full() {
 /// Replays the batches confirmed from `from_ms` until now, the end of the first hour. Returns the lines sent.
 fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: bool) -> String {
     let pattern = Some(pattern.to_owned());
-    let action = SpoolChangeAction::Replay {
+    let action = SpoolChangeAction::Replay(ReplaySelection {
         confirmed_ms: WallTime(from_ms)..=WallTime(HOUR_MS),
         pattern,
         only_once,
         until_now: true,
-    };
+        lost_ms: None,
+    });
 
     run_change(
         spool,
@@ -486,7 +512,7 @@ fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: b
             is_dry_run: false,
         },
     );
-    deliver_all(spool, 0, Lane::Backlog, HOUR_MS)
+    deliver_replays(spool, 0, HOUR_MS)
 }
 
 #[test]
@@ -599,5 +625,5 @@ fn a_replay_in_a_stopped_spool_leaves_a_removed_link_alone() {
         Spool::open(ReadOnlySpool::open(dir.path()).unwrap().config().unwrap(), WallTime(0)).unwrap();
 
     assert_eq!(run_replay(&mut spool, 0..=0, None).len(), 1);
-    assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([0, 3, 3], [3, 0, 3]));
+    assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([3, 3, 3], [3, 0, 3]));
 }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::change::{append_many, command_for_link, run_change};
 use super::faults::{append_text, two_link_config};
-use super::hold::{replay_command, with_hold};
+use super::hold::{append_replay_copy, with_hold};
 use super::peer_batches::peer_batch;
 use super::*;
 
@@ -418,7 +418,9 @@ impl LaneModel {
                 self.queued_lines.append(&mut self.other_link_lines);
             }
             LaneOperation::Replay => {
-                run_change(&mut self.spool, replay_command(WallTime(0)..=WallTime::MAX, None));
+                for line in &self.held_lines {
+                    append_replay_copy(&mut self.spool, line);
+                }
                 self.queued_lines.append(&mut self.held_lines);
             }
 

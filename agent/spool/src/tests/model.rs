@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::change::{assert_consistent, command_for_link, run_change};
 use super::faults::two_link_config;
-use super::hold::{replay_command, with_hold};
+use super::hold::{append_replay_copy, with_hold};
 use super::*;
 
 /// The links of [`two_link_config`]. The first one holds what it has delivered.
@@ -46,7 +46,7 @@ enum SpoolOperation {
     Retry {
         link: usize,
     },
-    /// Replays the first link's held batches, as a command does.
+    /// Copies the first link's oldest held batch, as a replay does.
     Replay,
     /// Replaces the file, as after corruption that affected no batch. Leases stay valid.
     ReplaceFile,
@@ -294,19 +294,17 @@ impl SpoolModel {
         }
     }
 
-    /// Replays the first link's held batches. A batch that the second link also needs is copied.
     fn replay(&mut self) {
         finish_salvage(self.spool());
-        run_change(self.spool(), replay_command(WallTime(0)..=WallTime::MAX, None));
+        let Some((&number, body)) = self.links[0].held.first_key_value() else {
+            return;
+        };
+        let body = body.clone();
+        append_replay_copy(self.spool(), &body);
 
-        for (mut number, body) in std::mem::take(&mut self.links[0].held) {
-            self.assigned_seq_count += 1;
-            if self.links[1].needs_batch(number) {
-                self.lines_per_batch.push(self.lines_per_batch[number]);
-                number = self.lines_per_batch.len() - 1;
-            }
-            self.links[0].queued.insert(number, body);
-        }
+        self.assigned_seq_count += 1;
+        self.links[0].queued.insert(self.lines_per_batch.len(), body);
+        self.lines_per_batch.push(self.lines_per_batch[number]);
     }
 
     fn replace_file(&mut self) {

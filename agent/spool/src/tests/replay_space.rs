@@ -1,9 +1,9 @@
 //! A replay that needs more space than the spool has still sends its whole selection.
 
-use super::change::assert_consistent;
+use super::change::{assert_consistent, run_change};
 use super::compaction::compacted_spool;
 use super::faults::{append_text, incompressible_lines, two_link_config};
-use super::hold::{deliver_all, with_hold};
+use super::hold::{deliver_all, deliver_replays, with_hold};
 use super::*;
 
 /// Two links hold the same compacted backlog. Returns the spool and the number of lines.
@@ -26,12 +26,13 @@ fn spool_with_held_batches(dir: &Path, adjust: fn(&mut SpoolLinkConfig)) -> (Spo
 }
 
 pub(super) fn replay_all_command(pattern: Option<&str>) -> SpoolChange {
-    let action = SpoolChangeAction::Replay {
+    let action = SpoolChangeAction::Replay(ReplaySelection {
         confirmed_ms: WallTime(0)..=WallTime(0),
         pattern: pattern.map(str::to_owned),
         only_once: true,
         until_now: false,
-    };
+        lost_ms: None,
+    });
     SpoolChange {
         selection: BatchSelection::default(),
         action,
@@ -57,108 +58,70 @@ fn no_limit_evicts_the_selection_of_a_replay() {
 fn assert_replay_is_complete(set_limit: fn(&mut SpoolLinkConfig), pattern: Option<&str>) {
     let dir = tempfile::tempdir().unwrap();
     let (mut spool, lines) = spool_with_held_batches(dir.path(), set_limit);
-    let mut progress = spool.begin_change(replay_all_command(pattern)).unwrap();
+    run_change(&mut spool, replay_all_command(pattern));
 
-    // In each round, the replay runs until it is out of space, and then the links drain.
-    let mut sent_lines = [0; 2];
-    let mut rounds = 0;
-    while rounds == 0 || progress.delivered_lines_if_blocked().is_some() {
-        while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {
-            run_maintenance(&mut spool, clock_at(60_000));
-            assert!(spool.budget.limits.fits_with_held(spool.budget.usage));
-        }
-        for (link, count) in sent_lines.iter_mut().enumerate() {
-            *count += deliver_all(&mut spool, link, Lane::Backlog, 5000).lines().count();
-        }
-        rounds += 1;
-        assert!(rounds < 1000, "the replay makes no progress");
+    for link in 0..2 {
+        run_maintenance(&mut spool, clock_at(60_000));
+        assert_eq!(deliver_replays(&mut spool, link, 60_000).lines().count(), lines, "{pattern:?}");
+        assert!(spool.budget.limits.fits_with_held(spool.budget.usage));
     }
 
-    assert!(rounds > 1, "the copies must not fit at once");
-    assert_eq!(sent_lines, [lines; 2], "{pattern:?}");
-    progress.into_affected_batches().unwrap();
-    assert!(spool.replay_pinned_ids().is_empty());
-
+    assert_eq!(spool.unverified_metrics().unwrap().len(), 0);
     drop(spool);
     assert_consistent(dir.path());
 }
 
 #[test]
-#[ignore = "slow; tests/run includes it"]
-fn a_replay_that_gives_up_leaves_the_rest_held() {
+fn the_selection_of_an_unfinished_replay_stays_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut spool, lines) = spool_with_held_batches(dir.path(), |_| ());
-
-    let mut progress = spool.begin_change(replay_all_command(None)).unwrap();
-    while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
-    assert!(matches!(progress.into_affected_batches(), Err(SpoolChangeError::OutOfSpace { lines: 1.. })));
-
-    run_maintenance(&mut spool, clock_at(0));
-    for link in spool.report().unwrap().links {
-        assert_eq!(link.held.lines + link.backlog.lines, i64::try_from(lines).unwrap());
-    }
-}
-
-#[test]
-fn the_selection_of_an_interrupted_replay_stays_for_an_hour_after_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut spool, _) =
+    let (mut spool, lines) =
         spool_with_held_batches(dir.path(), |link| link.hold.as_mut().unwrap().max_size_bytes = Some(1));
-    spool.begin_change(replay_all_command(None)).unwrap();
+    run_change(&mut spool, replay_all_command(None));
     let config = spool.config.clone();
-    let held_lines = spool.report().unwrap().links[1].held.lines;
-
     drop(spool);
-    let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
-    for (now_ms, expected) in [(0, true), (3_599_000, true), (3_600_000, false)] {
-        run_maintenance(&mut spool, clock_at(now_ms));
-        let is_complete = spool
-            .report()
-            .unwrap()
-            .links
-            .iter()
-            .all(|link| link.held.lines == held_lines);
-        assert_eq!(is_complete, expected, "at {now_ms} ms");
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
+    run_maintenance(&mut spool, clock_at(100 * 3_600_000));
+    for link in spool.report().unwrap().links {
+        assert_eq!(link.held.lines, i64::try_from(lines).unwrap());
     }
 }
 
-/// The file survives an upgrade, and the spool silently ignores it if it cannot be parsed.
+/// The file survives an upgrade.
 #[test]
-fn the_format_of_the_replay_pin_file_is_stable() {
-    const STORED_PIN: &str = r#"{"end":3,"start":1}"#;
+fn the_format_of_the_replay_file_is_stable() {
+    const STORED_REQUESTS: &str = r#"[[1, {"requested_ms": 0, "first_batch": 1, "last_batch": 1, "last_timestamp": 2, "lines": 1,
+        "selection": {"confirmed_ms": {"start": 0, "end": 0}, "pattern": "a", "only_once": true, "until_now": false}}]]"#;
 
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("replay.json");
     let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
-    append_text(&mut spool, "a 1 1\n");
-    append_text(&mut spool, "b 2 2\n");
+    append_text(&mut spool, "a 1 1\nb 2 2\n");
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
-
-    // The order of the keys is not part of the format.
-    let parse = |json: &str| serde_json::from_str::<serde_json::Value>(json).unwrap();
-    spool.begin_change(replay_all_command(None)).unwrap();
-    assert_eq!(parse(&std::fs::read_to_string(&path).unwrap()), parse(STORED_PIN));
-
     drop(spool);
-    std::fs::write(&path, STORED_PIN).unwrap();
-    let spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
-    assert_eq!(spool.replay_pinned_ids(), BatchRowId(1)..BatchRowId(3));
+
+    std::fs::write(dir.path().join("replays-1.json"), STORED_REQUESTS).unwrap();
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+    assert_eq!(deliver_replays(&mut spool, 0, 0), "a 1 1\n");
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn new_metrics_take_precedence_over_a_pinned_selection() {
+fn a_replay_gives_way_to_new_metrics_and_is_then_unverified() {
     let dir = tempfile::tempdir().unwrap();
     let (mut spool, _) = spool_with_held_batches(dir.path(), |_| ());
-    let _progress = spool.begin_change(replay_all_command(None)).unwrap();
+    run_change(&mut spool, replay_all_command(None));
 
     for number in 0..170 {
         append_text(&mut spool, &incompressible_lines(number));
         spool.refresh_usage();
         run_maintenance(&mut spool, clock_at(0));
+
+        let report = spool.report().unwrap();
+        assert!(!report.is_full || report.links[0].held.lines == 0, "{report:?}");
     }
 
     let report = spool.report().unwrap();
     assert!(report.used_bytes < report.limit_bytes, "{report:?}");
+    assert_eq!(spool.replay_counters("eu").unwrap().incomplete, 1);
+    assert_eq!(spool.unverified_metrics().unwrap().len(), 2);
 }

@@ -261,12 +261,7 @@ fn a_replayed_unacknowledged_batch_keeps_holding_back_the_watermark() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_sent_messages(with_end_to_end_acks(one_link_config(dir.path())), 1);
 
-    let action = SpoolChangeAction::Replay {
-        confirmed_ms: WallTime(0)..=WallTime(60_000),
-        pattern: None,
-        only_once: true,
-        until_now: true,
-    };
+    let action = SpoolChangeAction::Replay(ReplaySelection::from_time_range(WallTime(0)..=WallTime(60_000)));
     let mut progress = spool
         .begin_change(SpoolChange {
             selection: BatchSelection::default(),
@@ -276,8 +271,9 @@ fn a_replayed_unacknowledged_batch_keeps_holding_back_the_watermark() {
         .unwrap();
     while spool.apply_change_slice(&mut progress, WallTime(60_000)).unwrap() {}
 
-    assert_eq!(line_counts(&spool), [1, 0, 0, 0]);
-    assert_eq!(spool.report().unwrap().oldest_accepted_at(), Some(WallTime(0)));
+    let scan = spool.begin_backlog_scan("eu").unwrap().unwrap();
+    let scan = spool.continue_backlog_scan(scan).unwrap().unwrap();
+    assert_eq!(scan.accept_times.unknown_site, Some(TimeRange::from_ms(0, 60_000)));
 }
 
 #[test]

@@ -317,6 +317,10 @@ impl SpaceModel {
 
     /// Drains `a` through the ring, which needs the most space, and all other links directly.
     fn drain(mut self) {
+        // A replay stays with its link.
+        let link = self.spool().links[0].id;
+        self.spool().in_memory.replays.cancel(link);
+
         loop {
             let is_moved = self.move_backlog_to("graphite");
 

@@ -17,6 +17,21 @@ use crate::{BatchTotals, DeletedUnackedMetrics};
 impl SpoolTransaction<'_> {
     /// Evicts the oldest held batches of all links, up to about `bytes` of file space.
     pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<BatchTotals, rusqlite::Error> {
+        // A replay gives up the batches that it can do without before its selection, although they are newer.
+        let mut total = BatchTotals::default();
+        if !self.replay_pins.is_enforced {
+            for (link, pin) in self.replay_pins.links.clone() {
+                for batch in held::find_inessential(self.tx, link, pin)? {
+                    if total.estimated_file_bytes() < bytes {
+                        total = total.plus(self.evict_held_batch(batch)?);
+                    }
+                }
+            }
+        }
+        if total.batches > 0 {
+            return Ok(total);
+        }
+
         self.evict_held_while(&links::all_ids(self.tx)?, |total, _| total.estimated_file_bytes() < bytes)
     }
 
@@ -37,19 +52,31 @@ impl SpoolTransaction<'_> {
         should_evict: impl Fn(&BatchTotals, BatchHeldForReplay) -> bool,
     ) -> Result<BatchTotals, rusqlite::Error> {
         let mut total = BatchTotals::default();
-        while let Some(oldest) = held::oldest_unpinned(self.tx, links, &self.pinned_ids)?
+        while let Some(oldest) = held::oldest_unpinned(self.tx, links, &self.replay_pins)?
             && total.batches < MAX_DELETIONS_PER_TRANSACTION
             && should_evict(&total, oldest)
         {
-            if let Some(delivery) = self.remove_held_or_unacked(oldest.link, Held, oldest.batch)? {
-                total = total.plus(delivery.amount);
-            }
-
-            links::advance_replay_horizon(self.tx, oldest.link, oldest.confirmed_at)?;
-            tracing::debug!(batch = %oldest.batch, link = self.link_name(oldest.link), "held batch evicted");
-            self.delete_unreferenced(&[oldest.batch])?;
+            total = total.plus(self.evict_held_batch(oldest)?);
         }
         Ok(total)
+    }
+
+    fn evict_held_batch(&mut self, held: BatchHeldForReplay) -> Result<BatchTotals, rusqlite::Error> {
+        let BatchHeldForReplay { link, batch, confirmed_at, .. } = held;
+        self.note_if_replay_needs(link, batch)?;
+        let delivery = self.remove_held_or_unacked(link, Held, batch)?;
+
+        links::advance_replay_horizon(self.tx, link, confirmed_at)?;
+        tracing::debug!(%batch, link = self.link_name(link), "held batch evicted");
+        self.delete_unreferenced(&[batch])?;
+        Ok(delivery.map(|delivery| delivery.amount).unwrap_or_default())
+    }
+
+    fn note_if_replay_needs(&mut self, link: LinkRowId, batch: BatchRowId) -> Result<(), rusqlite::Error> {
+        if self.replay_pins.is_essential(self.tx, link, batch)? {
+            self.effects.incomplete_replays.insert(link);
+        }
+        Ok(())
     }
 
     /// Evicts the batches `ids`, in ascending order, for those `links` that await their acknowledgement. Without
@@ -91,6 +118,7 @@ impl SpoolTransaction<'_> {
             let summary = batches::read_summary(self.tx, batch.id)?;
             amount = amount.plus(summary.amount);
             accepted_at = accepted_at.union(summary.accepted_at);
+            self.note_if_replay_needs(link, batch.id)?;
             self.remove_held_or_unacked(link, Unacknowledged, batch.id)?;
             tracing::debug!(batch = %batch.id, link = self.link_name(link), "unacknowledged batch evicted");
         }

@@ -142,7 +142,8 @@ impl SpoolTransaction<'_> {
     ) -> Result<usize, rusqlite::Error> {
         let link_id = self.links[link].id;
         let name = &self.config.links[link].name;
-        let is_held = self.config.links[link].hold.is_some();
+        let is_held =
+            self.config.links[link].hold.is_some() || self.replay_pins.contains(link_id, *rows.end());
 
         let count = if is_held {
             self.record_confirmed_rows(link, state, rows, Some(TallyAccount::Held))?;

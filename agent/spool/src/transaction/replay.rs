@@ -1,34 +1,25 @@
-//! Replays held and unacknowledged batches.
+//! Adds the copies of a replay to the backlog, and deletes them once they are delivered.
 //!
-//! A replay assigns each batch a new sequence number, because the next hop would discard the old one as a duplicate.
+//! A copy has a new sequence number, because the next hop would discard the original's number as a duplicate.
 
 use forwarder::{Epoch, Lane, TimeRange, WallTime};
 use rusqlite::Connection;
-use topology::model::NamePattern;
 
 use super::{SameEpochDeliveries, SpoolTransaction};
 use crate::ids::BatchDeliveryState::Held;
-use crate::ids::LinkIndex;
-use crate::tables::batches::{self, BatchIdentity};
+use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
+use crate::tables::batches::BatchIdentity;
 use crate::tables::deliveries::DeliveryToChange;
-use crate::tables::held::{self, DeliveryReplayTimes, LinesToReplay};
+use crate::tables::held::{self, ReplayCopy, ReplayedBatch};
 use crate::tables::names::{self, OriginEpoch, QueueAndOriginTables};
 use crate::tables::seen::SeqSetName;
-use crate::{CachedTableState, DropReason, GlobalBatchId, RawBatch};
+use crate::{DropReason, RawBatch};
 
 /// The sequence numbers for one replay over one link. They use a separate epoch, so that other next hops see no gaps.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReplaySeqAllocator {
     pub(crate) epoch: Epoch,
     pub(crate) next_seq: u64,
-}
-
-/// The result of replaying a held batch.
-pub(crate) struct BatchReplayOutcome {
-    /// Number of lines replayed.
-    pub(crate) lines: u64,
-    /// Whether the held batch itself was requeued. Otherwise its lines were copied.
-    pub(crate) is_in_place: bool,
 }
 
 impl ReplaySeqAllocator {
@@ -38,97 +29,62 @@ impl ReplaySeqAllocator {
 }
 
 impl SpoolTransaction<'_> {
-    /// Requeues `delivery` for `link`, with the next sequence number from `sequence`. With a `pattern`, only the
-    /// matching lines are copied and the original stays. If another link shares the batch, all lines are copied. A
-    /// corrupt batch is lost as a whole.
-    pub(crate) fn replay_delivery(
+    /// Queues `copy` in the backlog lane of `link`, and returns its id. It counts as accepted at the time of the request, so
+    /// that no later hop drops it for its age.
+    pub(crate) fn append_replay_copy(
         &mut self,
         link: LinkIndex,
-        delivery: &DeliveryToChange,
-        pattern: Option<&NamePattern>,
-        is_by_spool_command: bool,
+        copy: &ReplayCopy,
+        original: BatchRowId,
         sequence: &mut ReplaySeqAllocator,
-        now: WallTime,
-    ) -> Result<BatchReplayOutcome, rusqlite::Error> {
-        let &DeliveryToChange { link: link_id, state, batch: id, .. } = delivery;
-        // Clear the cache, which has the old sequence numbers.
+        requested_at: WallTime,
+    ) -> Result<BatchRowId, rusqlite::Error> {
+        // The cache would offer the batch to all links of its link set.
         self.effects.batches_to_cache = None;
 
-        if self
-            .table_cache
-            .body_readers
-            .general
-            .read_by_id(self.tx, id)?
-            .is_none()
-        {
-            self.drop_corrupt_replay_batch(delivery, now)?;
-            return Ok(BatchReplayOutcome { lines: 0, is_in_place: false });
+        let batch = RawBatch::from_content(copy.content.clone(), TimeRange::from_instant(requested_at));
+        let sealed = batch.seal(self.config.first_link_set_containing(link));
+        let identity = BatchIdentity {
+            hops: copy.hops.as_deref(),
+            ..self.allocate_replay_seq(sequence)?
+        };
+
+        let id = self.effects.next_id;
+        self.effects.backlog_lane_rows.push(id..=id);
+        self.append_for_links(&[link], &sealed, identity)?;
+        held::mark_as_copy(self.tx, self.links[link].id, id, original, requested_at)?;
+        Ok(id)
+    }
+
+    /// Deletes the `copies` that have left the backlog since `read_at`, and records their delivery in the `originals`.
+    pub(crate) fn end_replay_slice(
+        &mut self,
+        link: LinkRowId,
+        originals: &[ReplayedBatch],
+        copies: &[BatchRowId],
+        read_at: WallTime,
+        now: WallTime,
+    ) -> Result<(), rusqlite::Error> {
+        let mut are_all_delivered = true;
+        for &copy in copies {
+            are_all_delivered &= self.remove_held_or_unacked(link, Held, copy)?.is_some();
+        }
+        self.delete_unreferenced(copies)?;
+
+        if !are_all_delivered {
+            self.effects.incomplete_replays.insert(link);
+            return Ok(());
         }
 
-        let replayed_at = if is_by_spool_command {
-            Some(now)
-        } else {
-            delivery.replayed_at
-        };
-        let mut history = DeliveryReplayTimes {
-            requeued_at: Some(now),
-            replayed_at,
-            ..DeliveryReplayTimes::default()
-        };
-        if let Some(pattern) = pattern {
-            history.copy_of = Some(id);
-            let lines = self.append_replay_copy(
-                link,
-                delivery,
-                Some(pattern),
-                TimeRange::from_instant(now),
-                history,
-                sequence,
-            )?;
-            if lines > 0 {
-                held::add_matched_pattern(self.tx, delivery, pattern)?;
-            }
-            return Ok(BatchReplayOutcome { lines, is_in_place: false });
+        for original in originals {
+            held::record_replay(self.tx, link, original, TimeRange { first: read_at, last: now })?;
+            tracing::debug!(batch = %original.batch, link = self.link_name(link), "batch replayed");
         }
-
-        // A held batch counts as accepted now, so that no later hop drops it for its age. An unacknowledged batch may
-        // not have reached the database, so it keeps its original time, which holds back the watermark.
-        let accepted_at = if state == Held {
-            TimeRange::from_instant(now)
-        } else {
-            delivery.accepted_at
-        };
-        history.sent_at = Some(delivery.delivered_at.first);
-
-        if held::is_used_by_other_link(self.tx, link_id, id)? {
-            let lines = self.append_replay_copy(link, delivery, None, accepted_at, history, sequence)?;
-            if lines > 0 {
-                self.remove_held_or_unacked(link_id, state, id)?;
-            }
-            return Ok(BatchReplayOutcome { lines, is_in_place: false });
-        }
-
-        let Some(SameEpochDeliveries { amount, .. }) = self.remove_held_or_unacked(link_id, state, id)?
-        else {
-            return Ok(BatchReplayOutcome { lines: 0, is_in_place: false });
-        };
-
-        let BatchIdentity { origin, identity_id, seq, .. } = self.allocate_replay_seq(sequence)?;
-        batches::renumber(self.tx, id, identity_id, seq, accepted_at)?;
-        self.add_to_backlog(link_id, id, &origin, amount)?;
-        held::set_replay_history(self.tx, link_id, id, history)?;
-
-        tracing::debug!(
-            batch = %id,
-            link = self.config.links[link].name,
-            number = GlobalBatchId { origin, epoch: sequence.epoch, seq }.to_public_string(),
-            "batch replayed"
-        );
-        Ok(BatchReplayOutcome { lines: amount.lines.unsigned_abs(), is_in_place: true })
+        Ok(())
     }
 
     /// Counts the corrupt batch of `delivery` as accepted again and then lost.
-    fn drop_corrupt_replay_batch(
+    pub(crate) fn drop_corrupt_replay_batch(
         &mut self,
         delivery: &DeliveryToChange,
         now: WallTime,
@@ -140,42 +96,10 @@ impl SpoolTransaction<'_> {
             return Ok(());
         };
 
+        self.effects.incomplete_replays.insert(link);
         self.add_to_backlog(link, id, &origin, amount)?;
         self.drop_delivery(link, id, DropReason::Corrupt, now)?;
         self.drop_corrupt_batch(id, now)
-    }
-
-    /// Copies the lines of `delivery` that match `pattern` into a new batch for `link`. Returns the line count.
-    fn append_replay_copy(
-        &mut self,
-        link: LinkIndex,
-        delivery: &DeliveryToChange,
-        pattern: Option<&NamePattern>,
-        accepted_at: TimeRange,
-        history: DeliveryReplayTimes,
-        sequence: &mut ReplaySeqAllocator,
-    ) -> Result<u64, rusqlite::Error> {
-        let CachedTableState { names, body_readers, .. } = &mut *self.table_cache;
-        let lines = LinesToReplay::read(self.tx, names, &mut body_readers.general, delivery, pattern)?;
-        let Some(LinesToReplay { global_id, hops, batch }) = lines else {
-            return Ok(0);
-        };
-        let sealed = RawBatch { accepted_at, ..batch }.seal(self.config.first_link_set_containing(link));
-
-        let identity = self.allocate_replay_seq(sequence)?;
-        let original_id = global_id.to_string();
-        let identity = BatchIdentity {
-            hops: hops.as_deref(),
-            original_id: Some(&original_id),
-            ..identity
-        };
-
-        let copy = self.effects.next_id;
-        self.effects.backlog_lane_rows.push(copy..=copy);
-        self.append_for_links(&[link], &sealed, identity)?;
-        held::set_replay_history(self.tx, delivery.link, copy, history)?;
-        tracing::debug!(batch = %delivery.batch, link = self.config.links[link].name, %copy, "batch replayed");
-        Ok(sealed.lines.into())
     }
 
     /// Allocates the next sequence number from `sequence`, for a batch of this node in the backlog lane.

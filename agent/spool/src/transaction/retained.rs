@@ -76,7 +76,8 @@ impl<'a> SpoolTransaction<'a> {
         id: BatchRowId,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
-        if self.link_config(link).is_some_and(|config| config.hold.is_none()) {
+        let is_hold_off = self.link_config(link).is_some_and(|config| config.hold.is_none());
+        if is_hold_off && !self.replay_pins.contains(link, id) {
             self.remove_held_or_unacked(link, Unacknowledged, id)?;
             return links::advance_replay_horizon(self.tx, link, now);
         }

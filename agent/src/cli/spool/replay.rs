@@ -7,7 +7,7 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use forwarder::humanize::format_count;
 use forwarder::{Clock, TimeRange, WallTime};
-use spool::{BatchSelection, ReadOnlySpool, ReplayHorizon, SpoolChange, SpoolChangeAction};
+use spool::{BatchSelection, ReadOnlySpool, ReplayHorizon, ReplaySelection, SpoolChange, SpoolChangeAction};
 use topology::model::NamePattern;
 
 use crate::cli::CliError;
@@ -57,12 +57,13 @@ impl SpoolReplayArguments {
 
         let replay_change = |scope: ReplayBatchScope| SpoolChange {
             selection: BatchSelection { link: self.link.clone(), ..BatchSelection::default() },
-            action: SpoolChangeAction::Replay {
+            action: SpoolChangeAction::Replay(ReplaySelection {
                 confirmed_ms: from..=to,
                 pattern: self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
                 only_once: scope == ReplayBatchScope::NotYetReplayed,
                 until_now: to >= now,
-            },
+                lost_ms: None,
+            }),
             is_dry_run: self.dry_run,
         };
         let horizons = ReadOnlySpool::open(dir)?.replay_horizons()?;
@@ -82,7 +83,7 @@ impl SpoolReplayArguments {
         };
         let change_match = preview_and_apply(dir, &replay_change(scope), "to be replayed")?;
         if skipped_lines > 0 {
-            let reason = "they were already replayed; use --again to include them";
+            let reason = "they were already replayed or are queued for a replay; use --again to include them";
             writeln!(
                 PipeTolerantWriter(io::stdout()),
                 "skipped {} because {reason}",

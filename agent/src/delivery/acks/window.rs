@@ -33,7 +33,7 @@ const MAX_MESSAGES_PER_LANE: usize = 32 * 1024;
 /// The readers have stalled if a message has waited this long and they have acknowledged nothing in that time.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(6);
 /// The same timeout for the fresh lane. After a Graphite restart, consumers take five seconds to reconnect and five more
-/// to confirm a trickle. Fresh metrics that waited for that would end up behind the replay.
+/// to confirm a trickle. Fresh metrics that waited for that would end up in the backlog.
 const FRESH_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A link is reported as blocked for this long after a poll last found it blocked.
 const BLOCKED_REPORT_DURATION: Duration = READER_STALL_TIMEOUT;

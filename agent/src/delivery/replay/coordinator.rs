@@ -1,33 +1,27 @@
-//! Decides when a Graphite server has restarted and what to replay, and tracks each replay. No I/O.
-//!
-//! A server that has confirmed lines and then refuses a connection has restarted. Its replay starts once it has been up
-//! again for a delay. That delay grows with each replay that is followed by another restart, so a crash loop soon gets
-//! no more replays until it ends.
+//! Turns each break in the contact with a Graphite server into a replay request, and tracks the requests. No I/O.
+
+mod renamed_links;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::sink::graphite::GraphiteUpstreamEvent;
 use forwarder::{TimeRange, WallTime};
 use tokio::time::Instant;
 
-use super::MAX_REPLAY_AGE;
 use super::message::{ReplayRequest, ReplaySourceReport, ReportedReplayProgress, saturating_millis};
-use super::plan::{LinkReplaySettings, NodeReplaySettings, UpstreamBacklogRef};
+use super::plan::{NodeReplaySettings, UpstreamBacklogRef};
 use super::state::{
-    AgentSpoolTimes, DatabaseRecoveryHistory, DatabaseRestartEvidence, GraphiteRestartRecord,
+    AgentSpoolTimes, ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord,
     ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
 };
 
-/// The first delay lets the receipts from before the restart reach the spools.
-const FIRST_REPLAY_DELAY: Duration = Duration::from_secs(3);
-const DELAY_FACTOR: u32 = 4;
-const MAX_REPLAY_DELAY: Duration = Duration::from_secs(3600);
 /// The range that is listed as unverified if automatic replays are off.
 const UNVERIFIED_WINDOW: Duration = Duration::from_secs(600);
 /// The number of restarts, and of replays, beyond which finished ones are forgotten.
 const MAX_HISTORY_ENTRIES: usize = 100;
 const MAX_MANUAL_REPLAYS: usize = 8;
+/// A site that was cut off for long may have more requests. The oldest go first.
+const MAX_REQUESTS_PER_REPLY: usize = 256;
 
 /// The writer's side of all replays.
 #[derive(Debug, Default)]
@@ -35,18 +29,8 @@ pub(super) struct ReplayCoordinator {
     pub(super) plan: NodeReplaySettings,
     pub(super) state: DatabaseRecoveryHistory,
     pub(super) needs_saving: bool,
-    /// By link name.
-    uptimes: BTreeMap<String, GraphiteServerUptime>,
     /// By agent name.
     clocks: BTreeMap<String, AgentClockSample>,
-}
-
-#[derive(Debug, Default)]
-struct GraphiteServerUptime {
-    /// The servers that have not refused a connection since they accepted one.
-    up_since: BTreeMap<String, Instant>,
-    /// When a server last went down.
-    failed_at: Option<Instant>,
 }
 
 /// The clock of an agent, according to its latest watermark.
@@ -56,123 +40,78 @@ struct AgentClockSample {
     received_at: Instant,
 }
 
-impl GraphiteServerUptime {
-    /// How long a server has been available without any server going down.
-    fn stable_duration(&self) -> Option<Duration> {
-        let up_since = *self.up_since.values().min()?;
-        let stable_since = match self.failed_at {
-            Some(failed_at) => failed_at.max(up_since),
-            None => up_since,
-        };
-        Some(stable_since.elapsed())
-    }
-}
-
 impl ReplayCoordinator {
     pub(super) fn reconfigure(&mut self, plan: NodeReplaySettings) {
-        self.uptimes.retain(|link, _| plan.graphite_links.contains_key(link));
-        self.state
-            .delivered_ms
-            .retain(|link, _| plan.graphite_links.contains_key(link));
         self.state
             .agent_spools
             .retain(|agent, _| plan.has_manual_source(agent));
+
+        for source in self.state.replays.iter_mut().flat_map(|replay| &mut replay.sources) {
+            if source.state.is_pending() && plan.find_source(&source.agent, &source.backlog).is_none() {
+                source.state = ReplaySourceState::Expired;
+            }
+        }
         self.plan = plan;
     }
 
-    /// Continues from `saved_state`. After a crash or reboot of the writer, its servers count as restarted too.
-    pub(super) fn restore(
-        &mut self,
-        saved_state: DatabaseRecoveryHistory,
-        boot_id: Option<String>,
-        now: WallTime,
-    ) {
-        let has_rebooted = saved_state.boot_id != boot_id;
-        let has_crashed = !saved_state.has_stopped_cleanly;
-        self.state = DatabaseRecoveryHistory { boot_id, has_stopped_cleanly: false, ..saved_state };
-        if !has_rebooted && !has_crashed {
-            return;
-        }
-
-        let evidence = if has_rebooted {
-            DatabaseRestartEvidence::WriterRebooted
+    /// Continues from `saved_state`. Nobody has watched the servers in the meantime, which is a break.
+    pub(super) fn restore(&mut self, saved_state: DatabaseRecoveryHistory, now: WallTime) {
+        let cause = if saved_state.has_stopped_cleanly {
+            ContactBreakCause::WriterStopped
         } else {
-            DatabaseRestartEvidence::WriterCrashed
+            ContactBreakCause::WriterCrashed
         };
+        self.state = DatabaseRecoveryHistory { has_stopped_cleanly: false, ..saved_state };
+
         for (link, servers) in self.state.delivered_ms.clone() {
             for server in servers.keys() {
-                self.record_restart(&link, server, evidence, now);
+                self.record_break(&link, server, cause, now);
             }
         }
     }
 
-    pub(super) fn on_server_event(
-        &mut self,
-        link: &str,
-        server: String,
-        event: GraphiteUpstreamEvent,
-        now: WallTime,
-    ) {
-        let uptime = self.uptimes.entry(link.to_owned()).or_default();
-        match event {
-            GraphiteUpstreamEvent::Connected => {
-                uptime.up_since.entry(server).or_insert_with(Instant::now);
-            }
-            GraphiteUpstreamEvent::Delivered => {
-                let servers = self.state.delivered_ms.entry(link.to_owned()).or_default();
-                let is_first_delivery = servers.insert(server, now).is_none();
-                if is_first_delivery {
-                    self.needs_saving = true;
-                }
-            }
-            // This alone may be an idle timeout or a network outage.
-            GraphiteUpstreamEvent::Disconnected => {}
-            GraphiteUpstreamEvent::Refused => {
-                let was_up = uptime.up_since.remove(&server).is_some();
-                if was_up {
-                    uptime.failed_at = Some(Instant::now());
-                }
-                self.record_restart(link, &server, DatabaseRestartEvidence::Refused, now);
-            }
+    pub(super) fn record_delivery(&mut self, link: &str, server: &str, now: WallTime) {
+        let servers = self.state.delivered_ms.entry(link.to_owned()).or_default();
+        let is_first_delivery = servers.insert(server.to_owned(), now).is_none();
+        if is_first_delivery {
+            self.needs_saving = true;
         }
     }
 
-    /// Does nothing if `server` has confirmed nothing since its last restart.
-    fn record_restart(&mut self, link: &str, server: &str, evidence: DatabaseRestartEvidence, now: WallTime) {
-        let Some(servers) = self.state.delivered_ms.get_mut(link) else {
-            return;
-        };
-        let Some(delivered_at) = servers.remove(server) else {
-            return;
-        };
-        let Some(settings) = self.plan.graphite_links.get(link) else {
-            return;
-        };
+    /// Forgets the deliveries to `server`, and returns the time of the last one.
+    pub(super) fn take_last_delivery(&mut self, link: &str, server: &str) -> Option<WallTime> {
+        let delivered_at = self.state.delivered_ms.get_mut(link)?.remove(server)?;
         self.needs_saving = true;
+        Some(delivered_at)
+    }
 
-        // A replay that has not started yet can cover this restart too.
-        let previous_restart = self
-            .state
-            .restarts
-            .iter_mut()
-            .find(|restart| restart.link == link && restart.server == server);
-        if let Some(restart) = previous_restart
-            && restart.state == RestartRecoveryState::Waiting
-        {
-            restart.last_ms = now.max(restart.last_ms);
+    /// Requests a replay of the deliveries to `server` that are not safe yet, if there are any.
+    pub(super) fn record_break(&mut self, link: &str, server: &str, cause: ContactBreakCause, now: WallTime) {
+        let Some(settings) = self.plan.graphite_links.get(link).cloned() else {
             return;
-        }
+        };
+        let Some(delivered_at) = self.take_last_delivery(link, server) else {
+            return;
+        };
 
-        // Count the window back from the last delivery rather than from `now`. A server that hangs for an hour before
-        // it is killed loses the metrics that it confirmed just before the hang.
-        let first_ms = delivered_at.min(now) - settings.window.unwrap_or(UNVERIFIED_WINDOW);
+        // A server that hangs before the break is detected loses the metrics that it confirmed just before the hang. After a
+        // crash of this node, there may be later deliveries than the saved one.
+        let delivered_at = delivered_at.min(now);
+        let first_ms = delivered_at - settings.window.unwrap_or(UNVERIFIED_WINDOW);
+        let last_ms = if cause == ContactBreakCause::WriterStopped {
+            delivered_at
+        } else {
+            now
+        };
+
         let mut restart = GraphiteRestartRecord {
             link: link.to_owned(),
             server: server.to_owned(),
-            evidence,
+            cause,
+            evidence: cause.to_evidence(),
             detected_ms: now,
             first_ms,
-            last_ms: now,
+            last_ms,
             state: RestartRecoveryState::Waiting,
             expects_replay: settings.replays_automatically(),
             replay: None,
@@ -180,29 +119,32 @@ impl ReplayCoordinator {
             reason: None,
         };
 
-        if let Some(obstacle) = obstacle_to_replay(Some(settings), &restart, now) {
-            restart.mark_unverified(obstacle.to_owned(), now);
+        // The new break may also have undone an unfinished replay, so one request replaces both.
+        let is_unfinished = |earlier: &GraphiteRestartRecord| {
+            earlier.link == link
+                && earlier.server == server
+                && earlier.state.is_pending()
+                && earlier.last_ms >= first_ms
+        };
+        if let Some(index) = self.state.restarts.iter().position(is_unfinished) {
+            let earlier = self.state.restarts.remove(index);
+            restart.detected_ms = earlier.detected_ms;
+            restart.first_ms = first_ms.min(earlier.first_ms);
+            restart.replay = earlier.replay;
         }
+
         self.state.restarts.insert(0, restart);
+        self.request_replay(0, now);
     }
 
     /// Call this about once per second.
     pub(super) fn tick(&mut self, now: WallTime) {
-        for replay in &mut self.state.replays {
-            let age = if replay.is_manual() {
-                now.since(replay.started_ms)
-            } else {
-                now.since(replay.first_ms)
-            };
-            if age > MAX_REPLAY_AGE {
-                replay.expire_pending_sources();
-            }
-        }
+        self.follow_renamed_links(now);
 
         for index in 0..self.state.restarts.len() {
             let previous_state = self.state.restarts[index].state;
             match previous_state {
-                RestartRecoveryState::Waiting => self.start_replay_if_due(index, now),
+                RestartRecoveryState::Waiting => self.request_replay(index, now),
                 RestartRecoveryState::Replaying => self.finish_recovery_if_done(index, now),
                 RestartRecoveryState::Unverified => self.verify_if_replayed_manually(index, now),
                 RestartRecoveryState::Replayed => {}
@@ -217,54 +159,65 @@ impl ReplayCoordinator {
         trim_history(&mut self.state.replays, ReplayRequestProgress::is_pending);
     }
 
-    fn start_replay_if_due(&mut self, index: usize, now: WallTime) {
+    fn request_replay(&mut self, index: usize, now: WallTime) {
         let restart = &mut self.state.restarts[index];
-        let settings = self.plan.graphite_links.get(&restart.link);
-        if let Some(obstacle) = obstacle_to_replay(settings, restart, now) {
-            restart.mark_unverified(obstacle.to_owned(), now);
-            return;
-        }
-        let Some(LinkReplaySettings { window: Some(window), sources }) = settings else {
-            return;
-        };
-
-        // If the previous replay may have been delivered within the range, the server has lost it again.
-        let affected_starts = restart.first_ms - *window..=restart.last_ms;
-        let previous_replay = self
-            .state
-            .replays
-            .iter()
-            .find(|replay| replay.link.as_ref() == Some(&restart.link));
-        let failed_attempts = match previous_replay {
-            Some(replay) if affected_starts.contains(&replay.started_ms) => replay.failed_attempts + 1,
-            _ => 0,
-        };
-
-        let required_uptime =
-            MAX_REPLAY_DELAY.min(FIRST_REPLAY_DELAY * DELAY_FACTOR.saturating_pow(failed_attempts));
-        let uptime = self
-            .uptimes
-            .get(&restart.link)
-            .and_then(GraphiteServerUptime::stable_duration);
-        if uptime.is_none_or(|uptime| uptime < required_uptime) {
-            return;
-        }
-
-        let replay = ReplayRequestProgress {
-            link: Some(restart.link.clone()),
-            failed_attempts,
-            ..new_replay(TimeRange { first: restart.first_ms, last: restart.last_ms }, sources, now)
+        let sources = match self.plan.automatic_sources(&restart.link) {
+            Ok(sources) => sources,
+            Err(obstacle) => return restart.mark_unverified(obstacle.to_owned(), now),
         };
         tracing::info!(
             link = restart.link,
             server = restart.server,
             "Graphite may have lost its cache, because {}; replaying the latest deliveries",
-            restart.evidence.describe()
+            restart.cause.describe()
         );
+
+        let mut replay =
+            new_replay(TimeRange { first: restart.first_ms, last: restart.last_ms }, sources, now);
+        replay.link = Some(restart.link.clone());
+        for replaced in self
+            .state
+            .replays
+            .extract_if(.., |earlier| Some(earlier.id) == restart.replay)
+        {
+            replay.failed_attempts = replaced.failed_attempts.saturating_add(1);
+        }
 
         restart.state = RestartRecoveryState::Replaying;
         restart.replay = Some(replay.id);
         self.state.replays.insert(0, replay);
+    }
+
+    /// This node's backlogs whose replays have not finished.
+    pub(super) fn own_links_awaiting_replay(&self) -> Vec<String> {
+        let sources = self.state.replays.iter().flat_map(|replay| &replay.sources);
+        let own_sources =
+            sources.filter(|source| source.agent == self.plan.node && source.state.is_pending());
+        own_sources.map(|source| source.backlog.clone()).collect()
+    }
+
+    /// A source holds back its own watermark too, but only once the request has reached it.
+    pub(super) fn cap_watermarks(&self, link: &str, watermarks: &mut BTreeMap<String, WallTime>) {
+        for replay in self
+            .state
+            .replays
+            .iter()
+            .filter(|replay| replay.link.as_deref() == Some(link))
+        {
+            for source in replay.sources.iter().filter(|source| source.state.is_pending()) {
+                let Some(UpstreamBacklogRef { origins, .. }) =
+                    self.plan.find_source(&source.agent, &source.backlog)
+                else {
+                    continue;
+                };
+
+                for (origin, watermark) in watermarks.iter_mut() {
+                    if origins.is_empty() || origins.contains(origin) {
+                        *watermark = replay.last_ms.min(*watermark);
+                    }
+                }
+            }
+        }
     }
 
     fn finish_recovery_if_done(&mut self, index: usize, now: WallTime) {
@@ -385,14 +338,7 @@ impl ReplayCoordinator {
         };
 
         let mut requests = Vec::new();
-        for replay in &self.state.replays {
-            // An operator wants the range again even if it was replayed before.
-            let lost_at = if replay.is_manual() {
-                replay.started_ms
-            } else {
-                replay.last_ms
-            };
-
+        for replay in self.state.replays.iter().rev() {
             for source in &replay.sources {
                 if source.agent != agent || !source.state.is_pending() {
                     continue;
@@ -403,10 +349,11 @@ impl ReplayCoordinator {
                     clock_ms,
                     first_ago_ms: saturating_millis(now.since(replay.first_ms)),
                     last_ago_ms: saturating_millis(now.since(replay.last_ms)),
-                    lost_ago_ms: saturating_millis(now.since(lost_at)),
+                    lost_ago_ms: saturating_millis(now.since(replay.started_ms)),
                 });
             }
         }
+        requests.truncate(MAX_REQUESTS_PER_REPLY);
         requests
     }
 
@@ -503,33 +450,12 @@ impl GraphiteRestartRecord {
             server = self.server,
             reason,
             "Graphite may have lost its cache, because {}; the latest deliveries are unverified",
-            self.evidence.describe()
+            self.cause.describe()
         );
 
         self.state = RestartRecoveryState::Unverified;
         self.reason = Some(reason);
         self.ended_ms = Some(now);
-    }
-}
-
-/// Why `restart` cannot be replayed automatically over its `link`.
-fn obstacle_to_replay(
-    link: Option<&LinkReplaySettings>,
-    restart: &GraphiteRestartRecord,
-    now: WallTime,
-) -> Option<&'static str> {
-    let Some(link) = link else {
-        return Some("the link is no longer in the topology");
-    };
-
-    if link.window.is_none() {
-        Some("'replay_window' is off")
-    } else if !link.replays_automatically() {
-        Some("a replay needs 'hold' on a direct link, or 'acks: end-to-end' on a broker")
-    } else if now.since(restart.first_ms) > MAX_REPLAY_AGE {
-        Some("the deliveries are too old for an automatic replay")
-    } else {
-        None
     }
 }
 

@@ -6,28 +6,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::{Clock, LinkPacer, TimeRange, WallTime};
+use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
 use spool::{
-    BatchRowId, BatchSelection, ReadConsistency, Spool, SpoolChange, SpoolChangeAction, SpoolChangeError,
-    SpoolHandle,
+    BatchSelection, ReadConsistency, ReplaySelection, Spool, SpoolChange, SpoolChangeAction, SpoolHandle,
 };
 use tokio::time::{Instant, sleep};
 
 use super::TICK_INTERVAL;
+use super::clock_steps::ClockStepHistory;
 use super::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
 
 /// The spool may record a receipt this much later than the database has read the batch.
 const MAX_RECEIPT_DELAY: Duration = Duration::from_secs(5);
 /// A job is forgotten once its writer has stopped repeating the request for this long.
 const JOB_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// A job is advancing if its backlog has shrunk within this time.
+/// A job is advancing if its backlog has delivered something within this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
-/// A replay is spread over this many seconds. At full speed, it would overflow a receiver that applies no backpressure,
-/// such as carbon-relay, which then drops fresh metrics too.
-const SPREAD_SECONDS: u64 = 60;
-/// A small replay finishes sooner, at this rate.
-const MIN_LINES_PER_SECOND: u64 = 2000;
 const MAX_JOBS: usize = 1024;
 /// Maximum number of jobs in one watermark. The others follow once these are no longer requested.
 const MAX_JOBS_PER_WATERMARK: usize = 8;
@@ -37,8 +32,6 @@ const MAX_JOBS_PER_WATERMARK: usize = 8;
 pub(super) struct ReplayJobs {
     /// By backlog and request ID.
     jobs: Arc<Mutex<BTreeMap<(String, u32), ReplayJobState>>>,
-    /// By backlog.
-    pacers: Arc<Mutex<BTreeMap<String, LinkPacer>>>,
 }
 
 /// The state of one replay request at its source.
@@ -47,19 +40,14 @@ struct ReplayJobState {
     range: TimeRange,
     lost_at: WallTime,
     requested_at: Instant,
-    is_throttled: bool,
-    /// Once the batches are queued, the newest batch at that time.
-    queued_through: Option<BatchRowId>,
-    /// The fewest undelivered metrics that the backlog has had since then, and when.
-    lowest_undelivered: Option<(i64, Instant)>,
+    /// The number of the request in the spool, once it is queued.
+    request_number: Option<u64>,
+    /// The lines that the backlog has delivered, and when that number last changed.
+    delivered_lines: Option<(i64, Instant)>,
     progress: ReportedReplayProgress,
 }
 
 impl ReplayJobs {
-    pub(super) fn set_pacer(&self, backlog: &str, pacer: LinkPacer) {
-        self.pacers.lock().insert(backlog.to_owned(), pacer);
-    }
-
     /// Creates a job for `request`, or keeps its job alive if the request is a repetition.
     pub(super) fn accept_request(&self, request: &ReplayRequest, now: WallTime) {
         let mut jobs = self.jobs.lock();
@@ -86,9 +74,8 @@ impl ReplayJobs {
             range,
             lost_at,
             requested_at: Instant::now(),
-            is_throttled: false,
-            queued_through: None,
-            lowest_undelivered: None,
+            request_number: None,
+            delivered_lines: None,
             progress: ReportedReplayProgress { id: request.id, ..ReportedReplayProgress::default() },
         };
         jobs.insert(key, job);
@@ -116,8 +103,10 @@ impl ReplayJobs {
 
     /// Advances all unfinished jobs once per tick. Never returns.
     pub(super) async fn run(&self, spool: &SpoolHandle, clock: &Clock) {
+        let mut clock_steps = ClockStepHistory::default();
         loop {
             sleep(TICK_INTERVAL).await;
+            clock_steps.observe(clock.read());
             self.jobs
                 .lock()
                 .retain(|_, job| job.requested_at.elapsed() < JOB_IDLE_TIMEOUT);
@@ -126,10 +115,10 @@ impl ReplayJobs {
             let jobs = self.jobs.lock().clone();
             for (key, mut job) in jobs.into_iter().filter(|(_, job)| !job.progress.is_done) {
                 let (backlog, _) = &key;
-                let pacer = self.pacers.lock().get(backlog).cloned();
+                let stored_range = clock_steps.widen(job.range, clock.read());
 
                 // The status already reports why a spool is full or cannot be written.
-                if let Err(error) = job.advance(backlog, pacer, spool, clock.now()).await {
+                if let Err(error) = job.advance(backlog, stored_range, spool, clock.now()).await {
                     tracing::debug!(link = backlog, %error, "a replay is interrupted, and will continue");
                 }
 
@@ -144,92 +133,82 @@ impl ReplayJobs {
 
 impl ReplayJobState {
     fn is_advancing(&self) -> bool {
-        let has_shrunk_recently = self
-            .lowest_undelivered
+        let has_delivered_recently = self
+            .delivered_lines
             .is_some_and(|(_, time)| time.elapsed() < PROGRESS_TIMEOUT);
-        !self.progress.is_done && has_shrunk_recently
+        !self.progress.is_done && has_delivered_recently
     }
 
-    /// Queues the batches if that is still to do, and updates the progress.
+    /// Queues the replay if that is still to do, and updates the progress. `stored_range` is the range as the spool
+    /// has recorded it.
     async fn advance(
         &mut self,
         backlog: &str,
-        pacer: Option<LinkPacer>,
+        stored_range: TimeRange,
         spool: &SpoolHandle,
         now: WallTime,
     ) -> Result<()> {
-        let last_batch = match self.queued_through {
-            Some(last_batch) => last_batch,
-            None => self.queue_batches(backlog, pacer, spool, now).await?,
-        };
-        self.queued_through = Some(last_batch);
+        if self.request_number.is_none() {
+            self.queue_replay(backlog, stored_range, spool, now).await?;
+        }
 
         let name = backlog.to_owned();
-        let read =
-            move |spool: &mut Spool| Ok((spool.has_drained_through(&name, last_batch)?, spool.report()?));
-        let (is_sent, report) = spool.read_with_consistency(ReadConsistency::Recent, read).await?;
-
-        let undelivered_lines = match report.links.iter().find(|link| link.name == backlog) {
-            Some(link) if !is_sent => link.backlog.lines + link.unacknowledged.lines,
-            _ => 0,
+        let read = move |spool: &mut Spool| Ok((spool.replay_counters(&name), spool.report()?));
+        let (counters, report) = spool.read_with_consistency(ReadConsistency::Recent, read).await?;
+        let (Some(counters), Some(link)) = (counters, report.links.iter().find(|link| link.name == backlog))
+        else {
+            // The link is no longer in the topology.
+            self.set_uncovered_until(self.range.last);
+            self.progress.is_done = true;
+            return Ok(());
         };
-        self.progress.remaining = self.progress.metrics.min(undelivered_lines.unsigned_abs());
+
+        // Another writer's request may have queued the same metrics.
+        let replay_lines = link.replay_lines.unwrap_or(0);
+        if self.request_number.is_none() {
+            self.progress.metrics = self.progress.metrics.max(replay_lines);
+        }
+
+        let request_number = *self.request_number.get_or_insert(counters.requested);
+        if counters.incomplete >= request_number {
+            self.set_uncovered_until(self.range.last);
+        }
+        self.progress.is_done = counters.finished >= request_number;
+
+        let undelivered_lines = (link.backlog.lines + link.unacknowledged.lines).unsigned_abs();
+        self.progress.remaining = if self.progress.is_done {
+            0
+        } else {
+            self.progress.metrics.min(undelivered_lines)
+        };
         if self
-            .lowest_undelivered
-            .is_none_or(|(lowest, _)| undelivered_lines < lowest)
+            .delivered_lines
+            .is_none_or(|(lines, _)| lines != link.delivered.lines)
         {
-            self.lowest_undelivered = Some((undelivered_lines, Instant::now()));
+            self.delivered_lines = Some((link.delivered.lines, Instant::now()));
         }
-
-        // A limit or `spool discard` also empties the backlog.
-        if is_sent {
-            let lost_at = self.lost_at;
-            let losses = spool.read(move |spool| spool.losses(lost_at)).await?;
-            if losses.iter().any(|loss| loss.link == backlog) {
-                self.progress.uncovered_ms = Some(saturating_millis(self.range.last.since(self.range.first)));
-            }
-        }
-
-        self.progress.is_done = is_sent;
         Ok(())
     }
 
-    /// Queues the batches of the range. Returns the newest batch of the spool.
-    async fn queue_batches(
+    async fn queue_replay(
         &mut self,
         backlog: &str,
-        pacer: Option<LinkPacer>,
+        stored_range: TimeRange,
         spool: &SpoolHandle,
         now: WallTime,
-    ) -> Result<BatchRowId> {
+    ) -> Result<()> {
+        let replay = ReplaySelection {
+            // After a clock step, an earlier replay may seem to have followed the loss.
+            only_once: stored_range == self.range,
+            lost_ms: Some(self.lost_at),
+            ..ReplaySelection::from_time_range(stored_range.first..=stored_range.last + MAX_RECEIPT_DELAY)
+        };
         let change = SpoolChange {
             selection: BatchSelection { link: Some(backlog.to_owned()), ..BatchSelection::default() },
-            action: SpoolChangeAction::Restore {
-                delivered_ms: self.range.first..=self.range.last + MAX_RECEIPT_DELAY,
-                lost_ms: self.lost_at,
-            },
+            action: SpoolChangeAction::Replay(replay),
             is_dry_run: false,
         };
-
-        // Set the rate before any batch is queued.
-        if let Some(pacer) = pacer
-            && !self.is_throttled
-        {
-            let dry_run = spool
-                .apply_change(SpoolChange { is_dry_run: true, ..change.clone() }, now)
-                .await?;
-            let lines = dry_run.iter().map(|link| link.lines).sum();
-            let lines_per_second = MIN_LINES_PER_SECOND.max(lines / SPREAD_SECONDS);
-            pacer.throttle_backlog(lines, lines_per_second);
-            self.is_throttled = true;
-        }
-
-        let result = spool.apply_change(change, now).await;
-        if let Err(SpoolChangeError::OutOfSpace { lines }) = result {
-            // These lines were queued before the spool filled up.
-            self.progress.metrics += lines;
-        }
-        let affected_links = result?;
+        let affected_links = spool.apply_change(change, now).await?;
         self.progress.metrics += affected_links.iter().map(|link| link.lines).sum::<u64>();
         tracing::info!(
             link = backlog,
@@ -237,20 +216,19 @@ impl ReplayJobState {
             "replaying delivered metrics on request"
         );
 
-        // The horizon is read afterwards, so that it includes evictions during the replay.
-        let (horizons, last_batch) = spool
-            .read(|spool| Ok((spool.replay_horizons()?, spool.last_batch())))
-            .await?;
-        let purged_until = match horizons.iter().find(|horizon| horizon.link == backlog) {
-            Some(horizon) => horizon.purged_until,
-            // The link is no longer in the topology.
-            None => Some(now),
-        };
-        if let Some(purged_until) = purged_until
-            && purged_until >= self.range.first
-        {
-            self.progress.uncovered_ms = Some(saturating_millis(purged_until.since(self.range.first)));
+        // The spool reports later evictions itself.
+        for horizon in spool.read(|spool| spool.replay_horizons()).await? {
+            if horizon.link == backlog
+                && let Some(purged_until) = horizon.purged_until
+                && purged_until >= stored_range.first
+            {
+                self.set_uncovered_until(purged_until);
+            }
         }
-        Ok(last_batch)
+        Ok(())
+    }
+
+    fn set_uncovered_until(&mut self, time: WallTime) {
+        self.progress.uncovered_ms = Some(saturating_millis(time.since(self.range.first)));
     }
 }

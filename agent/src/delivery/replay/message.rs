@@ -13,7 +13,7 @@ use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// A request whose bounds are further apart than this is ignored, because a more recent copy will follow.
-const MAX_CLOCK_UNCERTAINTY: Duration = Duration::from_secs(120);
+pub(super) const MAX_CLOCK_UNCERTAINTY: Duration = Duration::from_secs(120);
 /// A lower bound that is further in the future means that the agent's clock was set back.
 const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(2);
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use topology::model::{Agent, Consumer, NodeMeshContext, backlog_name};
+use topology::model::{Agent, Consumer, GraphiteConfirmMode, NodeMeshContext, backlog_name};
 
 /// The replay settings of one node.
 #[derive(Debug, Clone, Default)]
@@ -21,6 +21,8 @@ pub(crate) struct NodeReplaySettings {
 pub(super) struct LinkReplaySettings {
     /// `None` if automatic replays are off.
     pub(super) window: Option<Duration>,
+    pub(super) confirm: GraphiteConfirmMode,
+    pub(super) servers: Vec<String>,
     pub(super) sources: Vec<UpstreamBacklogRef>,
 }
 
@@ -29,6 +31,8 @@ pub(super) struct LinkReplaySettings {
 pub(super) struct UpstreamBacklogRef {
     pub(super) agent: String,
     pub(super) backlog: String,
+    /// The sites whose metrics it carries. Empty for this node's own backlog, which carries all.
+    pub(super) origins: Vec<String>,
     /// Whether this node's link has `hold`, or another agent has a reply queue.
     pub(super) can_replay: bool,
 }
@@ -45,6 +49,8 @@ impl NodeReplaySettings {
         if let Some(graphite) = consumer.database.graphite() {
             let link = LinkReplaySettings {
                 window: graphite.replay_window,
+                confirm: graphite.confirm,
+                servers: graphite.endpoints.iter().map(ToString::to_string).collect(),
                 sources: sources_from_feeds(mesh),
             };
             graphite_links.insert(consumer.name.clone(), link);
@@ -74,12 +80,17 @@ impl NodeReplaySettings {
                 let source = UpstreamBacklogRef {
                     agent: agent.name.clone(),
                     backlog: backlog.clone(),
+                    origins: Vec::new(),
                     can_replay: link.hold.is_some(),
                 };
 
                 plan.manual_sources.push(source.clone());
-                let graphite_link =
-                    LinkReplaySettings { window: graphite.replay_window, sources: vec![source] };
+                let graphite_link = LinkReplaySettings {
+                    window: graphite.replay_window,
+                    confirm: graphite.confirm,
+                    servers: graphite.endpoints.iter().map(ToString::to_string).collect(),
+                    sources: vec![source],
+                };
                 plan.graphite_links.insert(backlog, graphite_link);
             }
         }
@@ -98,6 +109,49 @@ impl NodeReplaySettings {
         plan
     }
 
+    /// The sources for an automatic replay over `link`, or why there is none.
+    pub(super) fn automatic_sources(&self, link: &str) -> Result<&[UpstreamBacklogRef], &'static str> {
+        let link = self
+            .graphite_links
+            .get(link)
+            .ok_or("the link is no longer in the topology")?;
+        if link.window.is_none() {
+            return Err("'replay_window' is off");
+        }
+        if !link.replays_automatically() {
+            return Err("a replay needs 'hold' on a direct link, or 'acks: end-to-end' on a broker");
+        }
+        Ok(&link.sources)
+    }
+
+    /// The window and the confirmation mode of `link`, if it replays automatically.
+    pub(super) fn watch_settings(&self, link: &str) -> Option<(Duration, GraphiteConfirmMode)> {
+        let settings = self
+            .graphite_links
+            .get(link)
+            .filter(|settings| settings.replays_automatically())?;
+        Some((settings.window?, settings.confirm))
+    }
+
+    /// The links that replay automatically to `server`.
+    pub(super) fn links_replaying_to(&self, server: &str) -> Vec<String> {
+        let mut links = Vec::new();
+        for (link, settings) in &self.graphite_links {
+            if settings.replays_automatically() && settings.servers.iter().any(|name| name == server) {
+                links.push(link.clone());
+            }
+        }
+        links
+    }
+
+    /// `None` if the backlog is no longer in the topology.
+    pub(super) fn find_source(&self, agent: &str, backlog: &str) -> Option<&UpstreamBacklogRef> {
+        let automatic_sources = self.graphite_links.values().flat_map(|link| &link.sources);
+        automatic_sources
+            .chain(&self.manual_sources)
+            .find(|source| source.agent == agent && source.backlog == backlog)
+    }
+
     /// Whether a backlog of `agent` is among the sources for `packetboat replay`.
     pub(super) fn has_manual_source(&self, agent: &str) -> bool {
         self.manual_sources.iter().any(|source| source.agent == agent)
@@ -110,6 +164,7 @@ fn sources_from_feeds(mesh: &NodeMeshContext) -> Vec<UpstreamBacklogRef> {
         sources.push(UpstreamBacklogRef {
             agent: feed.sender.clone(),
             backlog: feed.backlog.clone(),
+            origins: feed.origins.clone(),
             can_replay: feed.has_end_to_end_acks,
         });
     }

@@ -22,9 +22,9 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct DatabaseRecoveryHistory {
-    pub(super) boot_id: Option<String>,
-    pub(crate) has_stopped_cleanly: bool,
-    /// The latest delivery since each server's last restart, by link and server.
+    /// Whether `delivered_ms` is exact.
+    pub(super) has_stopped_cleanly: bool,
+    /// The latest delivery that is neither safe nor covered by a break, by link and server.
     pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, WallTime>>,
     /// By agent name.
     pub(super) agent_spools: BTreeMap<String, AgentSpoolTimes>,
@@ -43,17 +43,20 @@ pub(super) struct AgentSpoolTimes {
     pub(super) replaced_ms: Option<WallTime>,
 }
 
-/// A Graphite server that has or may have restarted, and so lost its cache. Further restarts before the replay starts
-/// extend the entry.
+/// A break in the contact with a Graphite server, which may have restarted and lost its cache. Further breaks before the
+/// replay has finished extend the entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GraphiteRestartRecord {
     pub(crate) link: String,
     pub(crate) server: String,
-    pub(crate) evidence: DatabaseRestartEvidence,
+    #[serde(default)]
+    pub(crate) cause: ContactBreakCause,
+    /// The nearest equivalent of `cause` that release 0.4.0 can read.
+    pub(super) evidence: DatabaseRestartEvidence,
     pub(crate) detected_ms: WallTime,
     /// The start of the deliveries that may be lost.
     pub(crate) first_ms: WallTime,
-    /// When the latest restart was detected.
+    /// Their end.
     pub(crate) last_ms: WallTime,
     pub(crate) state: RestartRecoveryState,
     /// Whether the topology provides for an automatic replay. If not, the restart is only listed.
@@ -70,17 +73,39 @@ pub(crate) struct GraphiteRestartRecord {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DatabaseRestartEvidence {
     Refused,
-    /// The writer often shares the server's host.
     WriterCrashed,
     WriterRebooted,
 }
 
-impl DatabaseRestartEvidence {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ContactBreakCause {
+    ConnectionLost,
+    WriterStopped,
+    WriterCrashed,
+    LinkReplaced,
+    /// The record is from another release.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl ContactBreakCause {
     pub(crate) fn describe(self) -> &'static str {
         match self {
-            Self::Refused => "it refused connections",
-            Self::WriterCrashed => "this node crashed",
-            Self::WriterRebooted => "this host rebooted",
+            Self::ConnectionLost => "a connection failed",
+            Self::WriterStopped => "this node was stopped and could not watch it",
+            Self::WriterCrashed => "this node crashed and could not watch it",
+            Self::LinkReplaced => "the link that watched it was replaced",
+            Self::Unknown => "contact was lost",
+        }
+    }
+
+    pub(super) fn to_evidence(self) -> DatabaseRestartEvidence {
+        match self {
+            Self::ConnectionLost | Self::Unknown => DatabaseRestartEvidence::Refused,
+            Self::WriterStopped | Self::LinkReplaced => DatabaseRestartEvidence::WriterRebooted,
+            Self::WriterCrashed => DatabaseRestartEvidence::WriterCrashed,
         }
     }
 }
@@ -89,7 +114,7 @@ impl DatabaseRestartEvidence {
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum RestartRecoveryState {
-    /// The replay starts once the server has been up for long enough.
+    /// The replay has yet to be requested.
     Waiting,
     Replaying,
     Replayed,
@@ -111,7 +136,7 @@ pub(crate) struct ReplayRequestProgress {
     pub(crate) started_ms: WallTime,
     pub(crate) first_ms: WallTime,
     pub(crate) last_ms: WallTime,
-    /// The number of directly preceding replays that were followed by another restart.
+    /// The number of unfinished replays that this replay has replaced after another break.
     pub(crate) failed_attempts: u32,
     pub(crate) sources: Vec<ReplaySourceProgress>,
 }
@@ -161,7 +186,7 @@ impl ReplaySourceState {
             Self::Unsupported => {
                 "cannot replay: that needs 0.4.0, 'hold' and, behind a broker, 'acks: end-to-end'"
             }
-            Self::Expired => "did not finish in time",
+            Self::Expired => "was removed, or did not finish before newer requests",
         }
     }
 }
@@ -185,12 +210,6 @@ impl DatabaseRecoveryHistory {
             && self.restarts.is_empty()
             && self.replays.is_empty()
     }
-}
-
-/// The kernel's identifier for the current boot.
-pub(crate) fn boot_id() -> Option<String> {
-    let content = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(content.trim().to_owned())
 }
 
 impl ReplayManager {

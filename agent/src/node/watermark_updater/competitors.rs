@@ -34,6 +34,20 @@ pub(crate) struct CompetitorQueryConfig {
     pub(crate) tls: TlsClientSettings,
 }
 
+impl CompetitorQueryConfig {
+    /// Creates a client for the competing consumers in `plan`.
+    pub(crate) fn create_client(&self, plan: &WatermarkPlan) -> MeshStatusClient {
+        let Self { machine, tls } = self.clone();
+        let WatermarkPlan { mesh, competitors, .. } = plan;
+        let location = SurveyVantagePoint::Node { machine, has_certificate: tls.identity.is_some() };
+        let fetcher = NodeHttpFetcher::new(STATUS_TIMEOUTS, LazyTlsCredentials::new(tls))
+            .with_large_response_limits(1, MAX_RESPONSE_BYTES);
+        MeshStatusClient::new(mesh, location, fetcher)
+            .with_fd_budget(usize::MAX, competitors)
+            .with_max_concurrency(MAX_CONCURRENT_QUERIES)
+    }
+}
+
 impl WatermarkUpdater {
     /// Queries the competing consumers if this node needs their records or watermarks.
     pub(super) async fn sync_competitors_if_needed(&self, config: &watch::Receiver<CompetitorQueryConfig>) {
@@ -94,19 +108,12 @@ impl WatermarkUpdater {
         config: &watch::Receiver<CompetitorQueryConfig>,
         endpoint: &str,
     ) {
-        let CompetitorQueryConfig { machine, tls } = config.borrow().clone();
-        let WatermarkPlan { mesh, competitors, .. } = &*self.watermark_tracker.plan();
-
-        let location = SurveyVantagePoint::Node { machine, has_certificate: tls.identity.is_some() };
-        let fetcher = NodeHttpFetcher::new(STATUS_TIMEOUTS, LazyTlsCredentials::new(tls))
-            .with_large_response_limits(1, MAX_RESPONSE_BYTES);
-        let client = MeshStatusClient::new(mesh, location, fetcher)
-            .with_fd_budget(usize::MAX, competitors)
-            .with_max_concurrency(MAX_CONCURRENT_QUERIES);
+        let plan = self.watermark_tracker.plan();
+        let client = config.borrow().create_client(&plan);
 
         let mut query_errors = HashMap::new();
         let queries = client.query_all(
-            competitors.iter().collect(),
+            plan.competitors.iter().collect(),
             endpoint,
             |competitor, response: Result<WatermarkSnapshot, NodeQueryError>| match response {
                 Ok(snapshot) => self.watermark_tracker.merge_snapshot(snapshot, self.clock.now()),

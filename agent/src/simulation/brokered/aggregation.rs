@@ -11,7 +11,6 @@ use super::DeploymentEvent;
 use super::deployment::{DeploymentSettings, SITES, SimulatedDeployment};
 use super::situations::settings_with_acks;
 use crate::delivery::watermark::SiteWatermarkStatus;
-use crate::ingest::bucket_writer::BucketWriter;
 use crate::simulation::graphite::RESULT_PREFIX;
 use crate::simulation::{reduced_seed_range, run_in_virtual_time};
 
@@ -32,7 +31,6 @@ const EVENTS: [DeploymentEvent; 7] = [
 
 struct AggregatingSites {
     mesh: SimulatedDeployment,
-    writers: Vec<BucketWriter>,
     interval_seconds: i64,
     /// The sum of the acknowledged points that were on time, by site and bucket start.
     expected_sums: BTreeMap<(usize, i64), u32>,
@@ -52,15 +50,11 @@ impl AggregatingSites {
             aggregates,
             site_rate: 0,
             ..settings_with_acks()
-        });
+        })
+        .await;
 
-        let mut writers = Vec::new();
-        for site in SITES {
-            writers.push(BucketWriter::restore(mesh.node(site).intake.clone()).await.unwrap());
-        }
         Self {
             mesh,
-            writers,
             interval_seconds,
             expected_sums: BTreeMap::new(),
             rng: Rng::with_seed(seed),
@@ -78,7 +72,7 @@ impl AggregatingSites {
         let mut lines = ValidatedLines::default();
         line::validate_lines(format!("in.{site} {value} {timestamp}\n").as_bytes(), now, &mut lines);
         let from = LineSenderIdentity { input: InputKind::Stomp, peer: "producer".into() };
-        let intake = &self.mesh.node(SITES[site]).intake;
+        let intake = &self.mesh.node(SITES[site]).running.context.intake;
         let commit = intake
             .accept_with_backpressure(&from, DEFAULT_QUEUE, &mut lines)
             .await;
@@ -102,15 +96,12 @@ impl AggregatingSites {
         tokio::select! {
             biased;
             () = task_switches => {}
-            result = self.writers[site].step() => result.unwrap(),
+            result = self.mesh.node(SITES[site]).bucket_writer.step() => result.unwrap(),
         }
         self.mesh.kill_node(SITES[site]).await;
 
         self.pass_time().await;
-        self.mesh.start_nodes();
-        self.writers[site] = BucketWriter::restore(self.mesh.node(SITES[site]).intake.clone())
-            .await
-            .unwrap();
+        self.mesh.start_nodes().await;
     }
 
     /// Lets some time pass in which no writer runs.
@@ -131,8 +122,8 @@ impl AggregatingSites {
     }
 
     async fn run_for_one_second(&mut self) {
-        for writer in &self.writers {
-            writer.step().await.unwrap();
+        for site in SITES {
+            self.mesh.node(site).bucket_writer.step().await.unwrap();
         }
         self.mesh.run_for_seconds(1).await;
         self.check_watermarks();

@@ -12,13 +12,13 @@ use forwarder::stomp::StompEndpointConnectError;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::mpsc;
-use tokio::task::spawn_local;
 use tokio::time::{Instant, timeout};
 use topology::model::{Endpoint, reply_queue_name};
 
-use super::gate::Gate;
+use crate::simulation::gate::Gate;
 use crate::simulation::links::SimulatedConnect;
 use crate::simulation::network::SimulatedNetwork;
+use crate::simulation::spawn_detached;
 
 const DATA_QUEUE: &str = "/queue/graphite";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -486,7 +486,7 @@ impl SimulatedConnect for SimulatedBrokerConnector {
 
         let process = self.broker.lock().process.clone();
         let [client_stream, server_stream] = self.path.open_stream_pair();
-        spawn_local(process.run(self.clone().serve_session(server_stream, endpoint.host == "eu-2")));
+        spawn_detached(process.run(self.clone().serve_session(server_stream, endpoint.host == "eu-2")));
         Ok(client_stream)
     }
 }

@@ -15,12 +15,12 @@ use topology::Topology;
 use topology::model::Mesh;
 
 use super::broker::{BrokerBehaviour, SimulatedBroker, SimulatedBrokerConnector};
-use super::node::{SimulatedHost, SimulatedNode};
-use crate::delivery::replay::state::{DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState};
-use crate::delivery::watermark::{UnverifiedRange, WatermarkSnapshot, WatermarkTracker};
+use crate::delivery::replay::state::{GraphiteRestartRecord, RestartRecoveryState};
+use crate::delivery::watermark::{UnverifiedRange, WatermarkTracker};
 use crate::simulation::graphite::{GraphiteReadLedger, incompressible_sample, site_sample};
 use crate::simulation::mesh::START_TIME_MS;
 use crate::simulation::network::{FIRST_PORT, SimulatedNetwork};
+use crate::simulation::node::{SimulatedHost, SimulatedNode};
 use crate::simulation::scenario::Scenario;
 use crate::simulation::{SECOND, create_spool_dir};
 
@@ -45,8 +45,9 @@ pub(super) struct DeploymentSettings {
     pub(super) can_query_competitors: bool,
     /// Whether the broker has a second node, and each consumer has its own Graphite server.
     pub(super) is_redundant: bool,
-    /// Extra topology keys for the links.
+    /// Extra topology keys for the links, and for the consumers.
     pub(super) link_keys: &'static str,
+    pub(super) consumer_keys: &'static str,
     /// The items in each site's `aggregates`.
     pub(super) aggregates: String,
     /// The lines per second that each site accepts, and that Graphite reads.
@@ -70,8 +71,8 @@ pub(super) struct SimulatedDeployment {
     pub(super) settings: DeploymentSettings,
     pub(super) graphite: SimulatedNetwork,
     broker: Arc<Mutex<SimulatedBroker>>,
-    hosts: BTreeMap<&'static str, SimulatedHost>,
-    running_nodes: BTreeMap<&'static str, SimulatedNode>,
+    hosts: BTreeMap<&'static str, SimulatedHost<SimulatedBrokerConnector>>,
+    running_nodes: BTreeMap<&'static str, SimulatedNode<SimulatedBrokerConnector>>,
     unread_batches: VecDeque<UnreadBatch>,
     accepted_lines: usize,
     /// The sites whose spools have been full while they were accepting metrics.
@@ -84,7 +85,7 @@ pub(super) struct SimulatedDeployment {
 }
 
 impl SimulatedDeployment {
-    pub(super) fn start(settings: DeploymentSettings) -> Self {
+    pub(super) async fn start(settings: DeploymentSettings) -> Self {
         let dir = create_spool_dir();
         let now_ms = Arc::new(AtomicI64::new(START_TIME_MS));
         let graphite = SimulatedNetwork::start(&Scenario {
@@ -112,8 +113,7 @@ impl SimulatedDeployment {
                 } else {
                     LARGE_SPOOL_BYTES
                 },
-                watermark_snapshot: WatermarkSnapshot::default(),
-                replay_state: DatabaseRecoveryHistory::default(),
+                name: name.to_owned(),
             };
             hosts.insert(name, host);
         }
@@ -133,12 +133,12 @@ impl SimulatedDeployment {
             elapsed_seconds: 0,
             _dir: dir,
         };
-        deployment.start_nodes();
+        deployment.start_nodes().await;
         deployment
     }
 
     fn topology(&self) -> Mesh {
-        let DeploymentSettings { has_acks, link_keys: keys, .. } = self.settings;
+        let DeploymentSettings { has_acks, link_keys: keys, consumer_keys, .. } = self.settings;
         let acks = if has_acks { "end-to-end" } else { "broker" };
         let aggregates = &self.settings.aggregates;
         let agents = SITES
@@ -157,12 +157,15 @@ impl SimulatedDeployment {
         let port = |name| FIRST_PORT + u16::from(is_redundant && name == CONSUMERS[1]);
         let consumers = CONSUMERS
             .map(|name| {
-                format!("{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{}'] }}", port(name))
+                format!(
+                    "{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{}'], {consumer_keys} }}",
+                    port(name)
+                )
             })
             .join(", ");
 
         let text = format!(
-            "mesh: sim\nbrokers: {{ eu: {{ urls: {urls}, acks: {acks} }} }}\nagents: {{ {agents} }}\nconsumers: {{ {consumers} }}"
+            "mesh: sim\nself_metrics: false\nbrokers: {{ eu: {{ urls: {urls}, acks: {acks} }} }}\nagents: {{ {agents} }}\nconsumers: {{ {consumers} }}"
         );
         Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors}"))
     }
@@ -175,23 +178,23 @@ impl SimulatedDeployment {
         WallTime(self.now_ms.load(Ordering::Relaxed))
     }
 
-    pub(super) fn node(&self, name: &str) -> &SimulatedNode {
+    pub(super) fn node(&self, name: &str) -> &SimulatedNode<SimulatedBrokerConnector> {
         &self.running_nodes[name]
     }
 
     /// Starts the nodes that are not running.
-    pub(super) fn start_nodes(&mut self) {
+    pub(super) async fn start_nodes(&mut self) {
         let mesh = self.topology();
         for (name, host) in &self.hosts {
-            self.running_nodes
-                .entry(name)
-                .or_insert_with(|| SimulatedNode::start(host.clone(), &mesh));
+            if !self.running_nodes.contains_key(name) {
+                let node = Box::pin(SimulatedNode::start(host, host.node_setup(&mesh))).await;
+                self.running_nodes.insert(name, node);
+            }
         }
     }
 
     pub(super) async fn kill_node(&mut self, name: &str) {
         if let Some(node) = self.running_nodes.remove(name) {
-            self.hosts.get_mut(name).unwrap().replay_state = node.delivery.replays.state();
             node.kill().await;
         }
     }
@@ -200,28 +203,25 @@ impl SimulatedDeployment {
         let Some(node) = self.running_nodes.get_mut(name) else {
             return;
         };
-        node.stop_jobs().await;
+        node.running.shut_down().await.unwrap();
+        node.spool.flush_to_links().await.unwrap();
 
         node.updater.load_handover_if_needed().await;
-        self.hosts.get_mut(name).unwrap().watermark_snapshot = node.delivery.watermarks.snapshot_for_file();
+        node.save_watermarks().await;
         self.query_competitors();
 
         self.kill_node(name).await;
-        self.hosts.get_mut(name).unwrap().replay_state.has_stopped_cleanly = true;
     }
 
     /// Deletes the directory of a node that is not running.
     pub(super) fn wipe_node(&mut self, name: &str) {
-        let host = self.hosts.get_mut(name).unwrap();
-        std::fs::remove_dir_all(&host.dir).ok();
-        host.watermark_snapshot = WatermarkSnapshot::default();
-        host.replay_state = DatabaseRecoveryHistory::default();
+        std::fs::remove_dir_all(&self.hosts[name].dir).ok();
     }
 
     pub(super) async fn reload_node(&mut self, name: &str) {
         let mesh = self.topology();
         if let Some(node) = self.running_nodes.get_mut(name) {
-            node.reload(&mesh).await;
+            node.reload(self.hosts[name].node_setup(&mesh)).await;
         }
     }
 
@@ -247,6 +247,7 @@ impl SimulatedDeployment {
                 raw: text.into_bytes(),
                 lines: line_numbers.len().try_into().unwrap(),
                 accepted_at: TimeRange::from_instant(now),
+                timestamps: (now.seconds(), now.seconds()),
                 ..RawBatch::default()
             };
             self.accepted_lines = line_numbers.end;
@@ -261,7 +262,12 @@ impl SimulatedDeployment {
                     .await
                     .unwrap();
                 // An eviction may already have freed a batch or two.
-                if report.backlog_headroom_bytes() < SMALL_SPOOL_BYTES / 16 {
+                let replay_bytes = if report.links[0].replay_lines.is_some() {
+                    report.evictable_bytes()
+                } else {
+                    0
+                };
+                if report.backlog_headroom_bytes() < SMALL_SPOOL_BYTES / 16 + replay_bytes {
                     self.overflowed_sites.insert(SITES[site]);
                 }
             }
@@ -398,8 +404,7 @@ impl SimulatedDeployment {
             };
             node.updater.update().await;
             if self.elapsed_seconds % WATERMARK_SAVE_INTERVAL_SECONDS == 1 {
-                self.hosts.get_mut(name).unwrap().watermark_snapshot =
-                    node.delivery.watermarks.snapshot_for_file();
+                node.save_watermarks().await;
             }
         }
     }

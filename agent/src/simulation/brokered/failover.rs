@@ -47,7 +47,7 @@ fn a_hung_graphite_in_a_list_is_down_and_gets_no_lines_until_it_responds() {
                 ..Scenario::default()
             };
             let network = SimulatedNetwork::start(&scenario);
-            let mesh = SimulatedMesh::start(&scenario, &network);
+            let mesh = SimulatedMesh::start(&scenario, &network).await;
             let failed_endpoints = || mesh.link_watches()[0].status().failed_endpoints;
             break_first_graphite(&network, kind, MINUTE * 8);
 

@@ -6,6 +6,7 @@ use super::broker::BrokerBehaviour;
 use super::deployment::{
     CONSUMERS, DeploymentSettings, LARGE_SPOOL_BYTES, NODES, SITES, SMALL_SPOOL_BYTES, SimulatedDeployment,
 };
+use crate::delivery::watermark::SiteWatermarkStatus;
 use crate::simulation::scenario::InjectedFaultKind;
 use crate::simulation::{MINUTE, SECOND, run_in_virtual_time};
 
@@ -16,6 +17,7 @@ pub(super) fn settings_with_acks() -> DeploymentSettings {
         is_redundant: false,
         aggregates: String::new(),
         link_keys: "encoding: columnar",
+        consumer_keys: "",
         site_rate: 10,
         graphite_rate: 10_000,
         spool_bytes: LARGE_SPOOL_BYTES,
@@ -34,7 +36,7 @@ fn settings_without_acks() -> DeploymentSettings {
 /// Runs `script` on a deployment that has been healthy for half a minute.
 pub(super) fn simulate(settings: DeploymentSettings, script: impl AsyncFnOnce(&mut SimulatedDeployment)) {
     run_in_virtual_time(0, async {
-        let mut mesh = SimulatedDeployment::start(settings);
+        let mut mesh = SimulatedDeployment::start(settings).await;
         mesh.run_for_seconds(30).await;
         script(&mut mesh).await;
     });
@@ -67,7 +69,7 @@ fn a_purged_queue_is_refilled_once_even_if_the_site_is_idle_and_has_crashed() {
         assert!(purged_lines > 5000);
         mesh.broker().purge();
 
-        mesh.start_nodes();
+        mesh.start_nodes().await;
         mesh.run_for_seconds(35).await;
         assert_eq!((mesh.unread_lines(), mesh.resent_lines().await, mesh.duplicates()), (0, purged_lines, 0));
         mesh.drain_and_verify(60).await;
@@ -114,7 +116,7 @@ fn a_stopping_consumer_finishes_the_message_that_it_has_started() {
             mesh.run_for_seconds(3).await;
             assert!(mesh.unread_lines() > 10_000, "the backlog is still draining");
             mesh.stop_node(consumer).await;
-            mesh.start_nodes();
+            mesh.start_nodes().await;
         }
 
         mesh.drain_and_verify(300).await;
@@ -133,7 +135,7 @@ fn half_an_hour_without_consumers_or_graphite_causes_no_resend() {
             }
             mesh.run_for_seconds(1800).await;
 
-            mesh.start_nodes();
+            mesh.start_nodes().await;
             mesh.drain_and_verify(400).await;
             assert_eq!(mesh.resent_lines().await, 0, "{kind:?}");
         });
@@ -142,17 +144,20 @@ fn half_an_hour_without_consumers_or_graphite_causes_no_resend() {
 
 #[test]
 fn lost_replies_are_repeated_even_by_restarted_consumers() {
-    simulate(settings_with_acks(), async |mesh| {
-        mesh.broker().behaviour.lost_replies_percent = 100;
-        mesh.run_for_seconds(60).await;
-        stop_consumers(mesh).await;
-        mesh.stop_node(SITES[0]).await;
+    simulate(
+        DeploymentSettings { consumer_keys: "replay_window: off", ..settings_with_acks() },
+        async |mesh| {
+            mesh.broker().behaviour.lost_replies_percent = 100;
+            mesh.run_for_seconds(60).await;
+            stop_consumers(mesh).await;
+            mesh.stop_node(SITES[0]).await;
 
-        mesh.broker().behaviour.lost_replies_percent = 0;
-        mesh.start_nodes();
-        mesh.drain_and_verify(60).await;
-        assert_eq!((mesh.resent_lines().await, mesh.duplicates()), (0, 0));
-    });
+            mesh.broker().behaviour.lost_replies_percent = 0;
+            mesh.start_nodes().await;
+            mesh.drain_and_verify(60).await;
+            assert_eq!((mesh.resent_lines().await, mesh.duplicates()), (0, 0));
+        },
+    );
 }
 
 #[test]
@@ -233,7 +238,7 @@ fn without_acks_a_purge_is_reported_with_its_sites_and_size() {
 
             mesh.settings.has_acks = turns_acks_on;
             mesh.reload_node(SITES[0]).await;
-            mesh.start_nodes();
+            mesh.start_nodes().await;
             mesh.wait_for_watermarks(120).await;
 
             let losses = mesh.losses().await;
@@ -266,24 +271,25 @@ fn fresh_metrics_go_first_after_a_database_outage() {
                     mesh.run_for_seconds(1).await;
                 }
 
-                // The replay of the first half minute comes before the backlog.
-                mesh.run_for_seconds(60).await;
+                // The fresh metrics from the first seconds of the outage are still at the broker.
+                mesh.run_for_seconds(45).await;
                 let recovered_at = mesh.now();
-                let watermark = |mesh: &SimulatedDeployment| {
-                    mesh.node(CONSUMERS[0]).delivery.watermarks.views(mesh.now())[0].until_ms
-                };
                 for _ in 0..3 {
-                    let previous_watermark = watermark(mesh);
+                    let unread_before = mesh.unread_lines();
                     for _ in 0..60 {
                         mesh.run_for_seconds(1).await;
-                        // One consumer needs six seconds for one full batch from each site.
                         assert!(
-                            mesh.delivery_lag(recovered_at) <= SECOND * 8,
+                            mesh.delivery_lag(recovered_at) < SECOND * 5,
                             "{kind:?}: {:?}",
                             mesh.delivery_lag(recovered_at)
                         );
                     }
-                    assert!(watermark(mesh) > previous_watermark, "{kind:?}");
+                    assert!(mesh.unread_lines() + 10_000 < unread_before, "{kind:?}");
+
+                    // The replay comes after the backlog and holds the watermark back, which is not a stall.
+                    for site in mesh.node(CONSUMERS[0]).delivery.watermarks.views(mesh.now()) {
+                        assert_eq!(site.state, SiteWatermarkStatus::Behind, "{kind:?}");
+                    }
                 }
                 mesh.drain_and_verify(300).await;
             },
@@ -299,7 +305,7 @@ fn the_queue_stays_short_through_a_long_database_outage_with_restarts() {
         for node in NODES {
             mesh.run_for_seconds(60).await;
             mesh.stop_node(node).await;
-            mesh.start_nodes();
+            mesh.start_nodes().await;
         }
 
         mesh.run_for_seconds(70 * 60).await;
@@ -327,7 +333,7 @@ fn a_drain_evicts_nothing_from_a_full_spool() {
             mesh.broker().restore_connectivity();
             mesh.run_for_seconds(240).await;
             mesh.broker().purge();
-            mesh.start_nodes();
+            mesh.start_nodes().await;
             mesh.drain_and_verify(120).await;
         },
     );
@@ -354,7 +360,7 @@ fn overflow_blocks_no_producer_and_ends_as_delivered_or_lost() {
                 if is_purged {
                     mesh.broker().purge();
                 }
-                mesh.start_nodes();
+                mesh.start_nodes().await;
                 let evicted_lines: i64 =
                     mesh.link_reports().await.iter().map(|link| link.evicted_lines).sum();
                 assert!(evicted_lines > 0);

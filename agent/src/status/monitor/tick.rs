@@ -134,7 +134,7 @@ impl NodeMonitor {
                     .is_some_and(|oldest| now.since(oldest) >= LATE_BACKLOG_THRESHOLD);
                 // A link that waits for the consumers is not stalled at its next hop.
                 if is_late && !paced_links.contains(&link.name) {
-                    late_lines = link.backlog.lines.unsigned_abs();
+                    late_lines = link.queued_lines();
                 }
             }
 

@@ -20,8 +20,8 @@ use crate::status::losses::{format_date, format_date_time, format_time_range};
 
 /// A replay that is pending for this long needs attention.
 const REPLAY_OVERDUE_THRESHOLD: Duration = Duration::from_secs(15 * 60);
-/// Restarts that span this long without a replay are a crash loop, rather than one slow shutdown.
-const CRASH_LOOP_THRESHOLD: Duration = Duration::from_secs(120);
+/// A replay that has had to start over this often is not caused by a rolling restart.
+const CRASH_LOOP_ATTEMPTS: u32 = 5;
 
 pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems: Vec<StatusProblem> = Vec::new();
@@ -68,29 +68,16 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
     let cause = format!(
         "may have lost its cache {} ago, because {}",
         format_age(status, restart.last_ms),
-        restart.evidence.describe()
+        restart.cause.describe()
     );
     let deliveries = format!(
         "the deliveries of {} UTC",
         format_time_range(restart.first_ms, restart.last_ms, &format_date(status.now_ms))
     );
 
+    let link = status.links.iter().find(|link| link.name == restart.link);
     let problem = match restart.state {
-        RestartRecoveryState::Waiting => {
-            let is_looping = restart.last_ms > restart.detected_ms + CRASH_LOOP_THRESHOLD;
-            let (severity, remedy) = if is_looping {
-                (
-                    Severity::Warning,
-                    "it keeps restarting; check /var/log/carbon and `journalctl -u carbon-cache` there",
-                )
-            } else {
-                (Severity::Info, "no action is needed")
-            };
-
-            let text = format!("{cause}; {deliveries} are replayed once it stays up");
-            StatusProblem::new(ProblemKind::DatabaseRestarted, severity, subject, text, remedy.to_owned())
-        }
-        RestartRecoveryState::Replaying => {
+        RestartRecoveryState::Waiting | RestartRecoveryState::Replaying => {
             let replay = status
                 .replays
                 .iter()
@@ -102,11 +89,28 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
                 .map(|source| source.agent.as_str());
             let text = format!("{cause}; replaying {deliveries} from {}", format_name_list(pending_agents));
 
-            let is_overdue = status.now_ms.since(replay.started_ms) >= REPLAY_OVERDUE_THRESHOLD;
-            let (severity, remedy) = if is_overdue {
+            // The replay has to wait for the end of an outage, which is reported by itself.
+            let outages = status
+                .outages
+                .iter()
+                .map(|view| &view.outage)
+                .filter(|outage| outage.link == restart.link);
+            let possible_since = outages
+                .map(|outage| outage.ended_ms.unwrap_or(status.now_ms))
+                .fold(replay.started_ms, WallTime::max);
+
+            let (severity, remedy) = if replay.failed_attempts >= CRASH_LOOP_ATTEMPTS {
+                (
+                    Severity::Warning,
+                    "contact keeps breaking; check the network, /var/log/carbon and `journalctl -u carbon-cache` there",
+                )
+            } else if status.now_ms.since(possible_since) >= REPLAY_OVERDUE_THRESHOLD {
                 (Severity::Warning, "run `packetboat status` on these agents")
             } else {
-                (Severity::Info, "no action is needed")
+                (
+                    Severity::Info,
+                    "the graphs may have a gap until the replay has finished, which needs no action",
+                )
             };
             StatusProblem::new(ProblemKind::DatabaseRestarted, severity, subject, text, remedy.to_owned())
         }
@@ -130,7 +134,6 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
         RestartRecoveryState::Replayed => return None,
     };
 
-    let link = status.links.iter().find(|link| link.name == restart.link);
     let database = link.and_then(receiving_end).unwrap_or_default();
     Some(problem.with_component(database).with_start_time(restart.detected_ms))
 }

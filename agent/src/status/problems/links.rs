@@ -26,6 +26,8 @@ const SLOW_SUBSCRIBER_THRESHOLD: Duration = CRITICAL_OUTAGE_THRESHOLD;
 const UNCONSUMED_BACKLOG_THRESHOLD: Duration = CRITICAL_OUTAGE_THRESHOLD;
 /// A link is behind once its oldest metric is this old.
 const OLD_BACKLOG_THRESHOLD: Duration = Duration::from_secs(60);
+/// A replay has at most about this many batches in the backlog at a time.
+const MAX_REPLAY_STEP_BATCHES: i64 = 32;
 /// A batch that is in flight for longer than this shows that the next hop is slow.
 pub(super) const SLOW_RECEIPT_THRESHOLD: Duration = Duration::from_secs(10);
 
@@ -254,7 +256,7 @@ fn diagnose_local_backlog(
     let backlog = format_metric_count(report.backlog.lines);
 
     let backlog_batches = u64::try_from(report.backlog.batches).unwrap_or(0);
-    let are_all_in_backoff = backlog_batches <= report.batches_in_backoff as u64;
+    let are_all_in_backoff = (1..=report.batches_in_backoff as u64).contains(&backlog_batches);
     if are_all_in_backoff {
         let text =
             format!("{backlog} in retry backoff: the next hop closed the connection on receiving them");
@@ -273,7 +275,9 @@ fn diagnose_local_backlog(
 
     let drain_seconds = status.forecast.drain_seconds.get(&link.name);
     let is_grace_period_over = status.now_ms.since(link.since_ms) >= CATCH_UP_GRACE_PERIOD;
-    if drain_seconds.is_none() && is_old && is_grace_period_over {
+    // A replay is slow on purpose. Its writer reports it if it is overdue.
+    let is_mostly_replay = report.replay_lines.is_some() && report.backlog.batches <= MAX_REPLAY_STEP_BATCHES;
+    if drain_seconds.is_none() && is_old && is_grace_period_over && !is_mostly_replay {
         let text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
         let kind = if is_paced {
             ProblemKind::ReadersSlow
@@ -291,6 +295,9 @@ fn diagnose_local_backlog(
     }
 
     let mut text = format!("catching up: {backlog} waiting");
+    if let Some(lines @ 1..) = report.replay_lines {
+        text += &format!(", including a replay of {}", format_metric_count(lines.cast_signed()));
+    }
     if let Some(&seconds) = drain_seconds {
         text += &format!(", ETA {}", rounded_seconds(seconds));
     }

@@ -172,9 +172,9 @@ fn unverified_remedy(reason: UnverifiedDeliveryReason) -> &'static str {
              the broker prevents this"
         }
         UnverifiedDeliveryReason::Unacknowledged => {
-            "the broker had confirmed them, but the spool was full or corrupt. The range is cleared when the \
-             consumers acknowledge them. If it stays after they have caught up, check the graphs for that \
-             period"
+            "the broker had confirmed them, or `packetboat spool replay` had yet to send them, but the spool was \
+             full or corrupt. The range is cleared if the consumers acknowledge them. If it stays after they \
+             have caught up, check the graphs for that period"
         }
         UnverifiedDeliveryReason::ReaderReplaced => {
             "it had acknowledged them from its own spool. If the link has `hold`, resend that period from \

@@ -290,7 +290,12 @@ fn diagnose_low_space(status: &NodeStatus) -> Option<StatusProblem> {
     };
 
     let usage = if disk_fills_first {
-        format!("the disk has only {} left", format_size(free_bytes))
+        let mut text =
+            format!("the disk has only {} left", format_size(spool.disk_available_bytes.unwrap_or(0)));
+        if spool.links.iter().any(|link| link.held.batches > 0) {
+            text += &format!(" (held metrics can free another {})", format_size(spool.evictable_bytes()));
+        }
+        text
     } else {
         let used_bytes = spool.used_bytes.saturating_sub(spool.evictable_bytes());
         format!("{} of {} used", format_size(used_bytes), format_size(spool.limit_bytes))

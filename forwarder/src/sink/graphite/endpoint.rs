@@ -384,8 +384,12 @@ impl GraphiteEndpointState {
         context.actions.push((id, GraphiteSocketAction::Connect(endpoint)));
     }
 
-    fn report_server_event(&self, event: GraphiteUpstreamEvent, context: &mut GraphitePoolContext) {
-        context.server_events.push((self.endpoint.clone(), event));
+    fn report_delivery(&self, context: &mut GraphitePoolContext) {
+        if let Some(address) = self.session.address {
+            context
+                .server_events
+                .push((self.endpoint.clone(), GraphiteUpstreamEvent::Delivered(address)));
+        }
     }
 
     fn close_connection(&mut self, index: usize, context: &mut GraphitePoolContext) -> GraphiteConnection {

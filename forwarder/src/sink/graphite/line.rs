@@ -6,6 +6,8 @@
 use memchr::{memchr, memchr_iter, memmem};
 use topology::exporter_label;
 
+use crate::batch::name_and_timestamp;
+
 /// Byte sequences that suggest a line needs rewriting: a number with a leading `+` or a bare decimal point, or an
 /// internal tag (`=|`). `may_need_rewriting` also looks for tags that start with a symbol.
 const REWRITE_PATTERNS: [&[u8]; 6] = [b" +", b" .", b" -.", b". ", b".\n", b"=|"];
@@ -42,14 +44,9 @@ fn may_need_rewriting(lines: &[u8]) -> bool {
 /// The last line of `text` with the same name and timestamp as its first line. This is the first line itself if no
 /// later one matches. Returns `None` only if `text` is empty.
 pub(super) fn last_line_for_first_point(text: &[u8]) -> Option<&[u8]> {
-    fn name_and_timestamp(line: &[u8]) -> impl Iterator<Item = &[u8]> {
-        // A line is `name value timestamp`, so taking every second field skips the value.
-        line.split(|&byte| byte == b' ').step_by(2)
-    }
-
     let mut lines = text.split_inclusive(|&byte| byte == b'\n');
     let first_line = lines.next()?;
-    let last_update = lines.rfind(|line| name_and_timestamp(line).eq(name_and_timestamp(first_line)));
+    let last_update = lines.rfind(|line| name_and_timestamp(line) == name_and_timestamp(first_line));
     Some(last_update.unwrap_or(first_line))
 }
 

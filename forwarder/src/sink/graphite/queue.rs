@@ -9,7 +9,7 @@ use std::ops::Range;
 use topology::model::LoadBalancing;
 
 use super::{line, long_names};
-use crate::batch::{Lease, Receipt};
+use crate::batch::{Lease, Receipt, end_of_slot};
 use crate::sink::SinkEvent;
 
 /// A callback that receives a line.
@@ -131,7 +131,7 @@ impl GraphiteLeaseQueue {
         self.leases.insert(lease_id, entry);
     }
 
-    /// Appends the lines queued at `index` to `text`, and returns their chunk. The chunk ends with the line that
+    /// Appends the lines queued at `index` to `text`, and returns their chunk. The chunk ends with the slot that
     /// reaches `capacity` bytes. A lease that cannot be decoded is rejected.
     pub(super) fn take_chunk_or_reject(
         &mut self,
@@ -151,7 +151,7 @@ impl GraphiteLeaseQueue {
         entry.lease.drop_plain_content();
 
         // The lines that do not fit keep their position in the queue.
-        if let Some(length) = end_of_line(&text[start..], capacity)
+        if let Some(length) = end_of_slot(&text[start..], capacity)
             && length < chunk.range.len()
         {
             let split_offset = chunk.range.start + length;
@@ -251,12 +251,6 @@ impl GraphiteLeaseQueue {
         self.weight -= lease.batch().weight();
         Some(lease)
     }
-}
-
-/// The offset just after the line that contains the byte at `offset`.
-fn end_of_line(text: &[u8], offset: usize) -> Option<usize> {
-    let distance = memchr::memchr(b'\n', text.get(offset..)?)?;
-    Some(offset + distance + 1)
 }
 
 /// Groups the lines of `lease` by partition. Empty if there is only one partition or the lease cannot be decoded.

@@ -1,18 +1,16 @@
-//! Reports what happens at each Graphite server, so that the owner of a link can detect restarts.
+//! Reports what happens at each Graphite server, so that the owner of a link knows which deliveries are at risk.
+
+use std::net::SocketAddr;
 
 use topology::model::Endpoint;
 
 /// An event at one Graphite server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GraphiteUpstreamEvent {
-    /// It has accepted a connection that stays open.
-    Connected,
-    /// It has confirmed lines.
-    Delivered,
-    /// It has closed a connection unprompted, or the connection has failed.
-    Disconnected,
-    /// Its host has refused a connection, so nothing is listening.
-    Refused,
+    /// It has confirmed lines at this address.
+    Delivered(SocketAddr),
+    /// A connection has failed, timed out or closed unexpectedly.
+    Failed,
 }
 
 /// Receives the events of a link's servers.

@@ -17,6 +17,7 @@ use super::duplicates::InFlightDuplicateTracker;
 use super::prefetch::PrefetchSlots;
 use super::processor::{
     AcceptedContent, IncomingMessageAction, IncomingMessageProcessor, ValidatedIncomingMessage,
+    split_if_backlog,
 };
 use super::{
     BoxedMessageInProgressGuard, DeadLetterWriteError, LeasedBatchOutcome, ReceivedMessageId,
@@ -34,6 +35,8 @@ use flow_control::{INITIAL_MAX_UNACKED_BYTES, SubscriptionAwaitingMessage, Subsc
 
 pub(super) mod flow_control;
 
+/// Senders keep a few seconds of metrics in flight. With more than this, the next hop is fast enough for whole batches.
+const MAX_UNACKED_BYTES_FOR_SPLITTING: usize = 1024 * 1024;
 /// The id of the first SUBSCRIBE. RabbitMQ copies the id into other headers without escaping it,
 /// so it has no special characters.
 const SUBSCRIPTION_ID: &str = "0";
@@ -364,7 +367,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         };
 
         let batches = match action {
-            IncomingMessageAction::Accept(AcceptedContent { batches, dead_letters }) => {
+            IncomingMessageAction::Accept(AcceptedContent { mut batches, dead_letters }) => {
+                if self.settings.splits_backlog && self.unacked_bytes < MAX_UNACKED_BYTES_FOR_SPLITTING {
+                    batches = batches.into_iter().flat_map(split_if_backlog).collect();
+                }
+
                 unacked.pending_batches = batches.len() + pending_originals;
                 if !dead_letters.is_empty() {
                     unacked.dead_letter_bytes = Some(dead_letters.iter().map(|lines| lines.bytes).sum());

@@ -9,7 +9,7 @@ use memchr::{memchr, memrchr};
 
 use super::duplicates::InFlightDuplicateTracker;
 use super::{DeadLetterWrite, ReceivedMessageId, ReceivedMessageInfo, SubscriptionHooks};
-use crate::batch::{Batch, BatchEncoding, BatchPart, MAX_BATCH_RAW_BYTES};
+use crate::batch::{Batch, BatchEncoding, BatchPart, Lane, MAX_BATCH_RAW_BYTES, end_of_slot};
 use crate::clock::Clock;
 use crate::remote_write;
 use crate::stomp::MessageFrame;
@@ -288,6 +288,30 @@ fn first_batch_len(lines: &[u8]) -> usize {
 
     // The first line alone is larger than a batch.
     memchr(b'\n', lines).map_or(lines.len(), |line_end| line_end + 1)
+}
+
+/// Splits a batch of backlog lines into small pieces, between which fresh batches can be sent.
+pub(super) fn split_if_backlog(batch: Batch) -> Vec<Batch> {
+    const PIECE_BYTES: usize = MAX_BATCH_RAW_BYTES / 16;
+
+    let is_splittable = batch.lane() == Lane::Backlog
+        && batch.encoding != BatchEncoding::Request
+        && batch.raw_bytes() > PIECE_BYTES;
+    let mut content = Vec::new();
+    if !is_splittable || batch.append_content(&mut content).is_err() {
+        return vec![batch];
+    }
+
+    let mut lines = Bytes::from(content);
+    let mut pieces = Vec::new();
+    while !lines.is_empty() {
+        let body = lines.split_to(end_of_slot(&lines, PIECE_BYTES).unwrap_or(lines.len()));
+        pieces.push(Batch {
+            origin: batch.origin.clone(),
+            ..build_plain_batch(body, batch.accepted_ms.clone())
+        });
+    }
+    pieces
 }
 
 fn build_plain_batch(body: Bytes, accepted_ms: RangeInclusive<i64>) -> Batch {

@@ -113,6 +113,8 @@ fn default_settings() -> SubscriptionSettings {
         mesh: "acme".into(),
         prefetch: 8,
         max_prefetch: 8,
+        splits_backlog: false,
+        probes_with_empty_line: false,
         fresh_first: true,
         subscribe_headers: vec![("x-queue-type".to_owned(), "quorum".to_owned())],
         unacked_timeout: UNACKED_MESSAGE_TIMEOUT,

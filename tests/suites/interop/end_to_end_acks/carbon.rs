@@ -153,8 +153,58 @@ fn consumers_that_die_with_carbon_get_a_replay_from_a_site_that_was_down() {
     }
 }
 
+/// Graphite is healthy whenever a consumer of this release is running.
+fn crash_carbon_during_maintenance(mesh: &mut AckedMesh, carbon: &mut CarbonCache) {
+    mesh.send_and_wait_for_acks(2000);
+    mesh.stop_consumers();
+    carbon.kill();
+    assert!(
+        count_unwritten_points(&[carbon], &mesh.points, 0..mesh.sent_count) > 0,
+        "carbon has lost nothing"
+    );
+
+    carbon.restart();
+    mesh.restart_consumers();
+    wait_until_written(&[carbon], &mesh.points, 0..mesh.sent_count);
+    for consumer in &mesh.consumers {
+        wait_for_restart_state(consumer, "replayed");
+    }
+}
+
 #[test]
-fn a_reload_and_a_clean_restart_of_the_consumers_replay_nothing() {
+fn a_crash_while_the_consumers_are_stopped_is_replayed() {
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let mut carbon = carbon_with_slow_writes();
+    let mut mesh = start_mesh_with_carbon(&broker, &carbon, "");
+    crash_carbon_during_maintenance(&mut mesh, &mut carbon);
+}
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn a_crash_is_replayed_in_a_mesh_with_nodes_of_0_4_0() {
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let mut carbon = carbon_with_slow_writes();
+    let mut mesh = start_mesh_with_carbon(&broker, &carbon, "");
+    let old_binary = programs::released_binary("6968bb3a");
+    let topology = PathBuf::from(mesh.file_path("topology.yaml"));
+
+    // A new consumer asks an old site.
+    mesh.sites[0].kill();
+    mesh.sites[0] = mesh.deployment.start_agent_binary(&old_binary, "us", &topology);
+    crash_carbon_during_maintenance(&mut mesh, &mut carbon);
+
+    // An old consumer reads the new state file, and asks a new site.
+    mesh.stop_consumers();
+    mesh.consumers = vec![mesh.start_consumer(0, &old_binary, &topology)];
+    poll_until(WAIT_TIMEOUT, "a second restart", || {
+        let restarts = mesh.consumers[0].status()["database_restarts"].clone();
+        ok_if(restarts[1]["state"] == "replayed", restarts)
+    });
+    wait_for_restart_state(&mesh.consumers[0], "replayed");
+}
+
+#[test]
+fn a_reload_of_the_consumers_replays_nothing() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
     mesh.send_and_wait_for_acks(1000);
@@ -162,8 +212,6 @@ fn a_reload_and_a_clean_restart_of_the_consumers_replay_nothing() {
     for consumer in &mut mesh.consumers {
         consumer.reload(WAIT_TIMEOUT);
     }
-    mesh.stop_consumers();
-    mesh.restart_consumers();
     mesh.wait_for_watermarks();
 
     assert_eq!(mesh.duplicate_count(), 0);

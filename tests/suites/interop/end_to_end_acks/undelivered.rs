@@ -120,7 +120,9 @@ fn a_replay_without_hold_fails_for_what_it_cannot_cover() {
         !replay.status.success() && lossy_text(&replay.stderr).contains("covers only part"),
         "{replay:?}"
     );
-    assert!(lossy_text(&mesh.run_on_us("spool discard --waiting").stdout).contains("done: 40 metrics"));
+
+    // The discard includes the unacknowledged metrics and their replay.
+    assert!(lossy_text(&mesh.run_on_us("spool discard --waiting").stdout).contains("done: 80 metrics"));
     assert!(mesh.run_on_us("spool verify").status.success());
 }
 

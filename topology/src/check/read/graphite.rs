@@ -34,7 +34,7 @@ pub(crate) const CONFIRM: ConfigKeySpec = ConfigKeySpec::new(
 pub(crate) const REPLAY_WINDOW: ConfigKeySpec = ConfigKeySpec::new(
     "replay_window",
     ConfigValueType::AnyOf(&[ConfigValueType::Text, ConfigValueType::Switch]),
-    "How far back to replay deliveries after a Graphite server has restarted, or `off`. Default: 10m.",
+    "How far back to replay deliveries when contact with a Graphite server breaks, or `off`. Default: 10m.",
 );
 
 /// At its default rate of 500 updates per second, carbon needs this long to write 300,000 series.

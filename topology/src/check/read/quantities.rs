@@ -126,7 +126,7 @@ pub(crate) fn parse_retention_time(text: &str) -> ConfigParseResult<Duration> {
     parse_duration_in_range(text, AGE_RANGE, "use 1m to 3650d", "7d")
 }
 
-/// Parses a `replay_window`. It must be well below the age up to which a node replays automatically.
+/// Parses a `replay_window`.
 pub(crate) fn parse_replay_window(text: &str) -> ConfigParseResult<Duration> {
     parse_duration_in_range(text, REPLAY_WINDOW_RANGE, "use 10s to 2h, or `off`", "10m")
 }

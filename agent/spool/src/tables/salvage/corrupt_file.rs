@@ -94,9 +94,9 @@ pub(crate) fn read_unfinished_delivery(
     Ok(None)
 }
 
-/// When `spool replay` queued batch `id` for `link`, if it did and the row is readable.
+/// When a replay queued batch `id` for `link`, if it did and the row is readable.
 pub(crate) fn read_replay_time(corrupt_db: &Connection, link: LinkRowId, id: BatchRowId) -> Option<WallTime> {
-    let sql = sql!("SELECT replayed_ms FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch = ?2");
+    let sql = sql!("SELECT coalesce(replayed_ms, requeued_ms) FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch = ?2");
     corrupt_db
         .prepare_cached(sql)
         .ok()?

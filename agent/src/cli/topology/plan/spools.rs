@@ -8,8 +8,8 @@ use anyhow::Result;
 use forwarder::WallTime;
 use forwarder::humanize::{format_size, format_thousands};
 use spool::{
-    BatchSelection, BatchTotals, ReadOnlySpool, SpoolChange, SpoolChangeAction, SpoolLimits, SpoolLinkReport,
-    SpoolOpenError, SpoolUsage,
+    BatchSelection, BatchTotals, ReadOnlySpool, ReplaySelection, SpoolChange, SpoolChangeAction, SpoolLimits,
+    SpoolLinkReport, SpoolOpenError, SpoolUsage,
 };
 use topology::text::pluralize;
 
@@ -115,12 +115,7 @@ impl SpoolLimitPreview<'_> {
     }
 
     fn describe_hold_time_limit(&self, cutoff: WallTime) -> Result<String> {
-        let replay = SpoolChangeAction::Replay {
-            confirmed_ms: WallTime::EPOCH..=cutoff,
-            pattern: None,
-            only_once: false,
-            until_now: false,
-        };
+        let replay = SpoolChangeAction::Replay(ReplaySelection::from_time_range(WallTime::EPOCH..=cutoff));
         let selected_lines = self.count_affected_lines(BatchSelection::default(), replay)?;
 
         // The replay also selects unacknowledged batches, which `hold` does not limit.

@@ -1,7 +1,8 @@
-use forwarder::sink::graphite::GraphiteUpstreamEvent::{Connected, Delivered, Disconnected, Refused};
 use tokio::time::advance;
+use topology::model::GraphiteConfirmMode;
 
 use super::*;
+use crate::delivery::replay::plan::LinkReplaySettings;
 
 const WINDOW: Duration = Duration::from_secs(600);
 const START: WallTime = WallTime(1_800_000_000_000);
@@ -17,11 +18,21 @@ impl CoordinatorFixture {
         let sources = vec![UpstreamBacklogRef {
             agent: "us".to_owned(),
             backlog: "eu".to_owned(),
+            origins: vec!["us".to_owned()],
             can_replay: true,
         }];
         let plan = NodeReplaySettings {
             manual_sources: sources.clone(),
-            graphite_links: [("c1".to_owned(), LinkReplaySettings { window, sources })].into(),
+            graphite_links: [(
+                "c1".to_owned(),
+                LinkReplaySettings {
+                    window,
+                    confirm: GraphiteConfirmMode::HalfClose,
+                    servers: vec!["a".to_owned()],
+                    sources,
+                },
+            )]
+            .into(),
             ..NodeReplaySettings::default()
         };
 
@@ -29,15 +40,13 @@ impl CoordinatorFixture {
             coordinator: ReplayCoordinator { plan, ..ReplayCoordinator::default() },
             now: START,
         };
-        writer.observe("a", &[Connected, Delivered]);
+        writer.coordinator.record_delivery("c1", "a", START);
         writer
     }
 
-    fn observe(&mut self, server: &str, events: &[GraphiteUpstreamEvent]) {
-        for &event in events {
-            self.coordinator
-                .on_server_event("c1", server.to_owned(), event, self.now);
-        }
+    fn lose_contact(&mut self, server: &str) {
+        self.coordinator
+            .record_break("c1", server, ContactBreakCause::ConnectionLost, self.now);
     }
 
     async fn advance_seconds(&mut self, seconds: u64) {
@@ -68,31 +77,27 @@ impl CoordinatorFixture {
 }
 
 #[test]
-fn a_closed_connection_or_an_unused_server_is_no_evidence() {
+fn a_break_needs_no_replay_if_all_deliveries_are_safe() {
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
-
-    writer.observe("a", &[Disconnected, Connected]);
-    writer.observe("standby", &[Connected, Disconnected, Refused]);
-
+    writer.lose_contact("standby");
+    writer.coordinator.take_last_delivery("c1", "a");
+    writer.lose_contact("a");
     assert_eq!(writer.restart_states(), []);
 }
 
 #[test]
-fn a_crash_or_reboot_of_the_writer_is_evidence_but_a_clean_restart_is_not() {
-    for (has_stopped_cleanly, boot_id, evidence) in [
-        (true, None, None),
-        (false, None, Some(DatabaseRestartEvidence::WriterCrashed)),
-        (true, Some("other".to_owned()), Some(DatabaseRestartEvidence::WriterRebooted)),
-    ] {
+fn every_restart_of_the_writer_is_a_break_that_holds_back_the_watermark() {
+    let now = START + WINDOW;
+    for (has_stopped_cleanly, cause, last_ms) in
+        [(true, ContactBreakCause::WriterStopped, START), (false, ContactBreakCause::WriterCrashed, now)]
+    {
         let mut coordinator = CoordinatorFixture::new(Some(WINDOW)).coordinator;
+        coordinator
+            .restore(DatabaseRecoveryHistory { has_stopped_cleanly, ..coordinator.state.clone() }, now);
 
-        coordinator.restore(
-            DatabaseRecoveryHistory { has_stopped_cleanly, ..coordinator.state.clone() },
-            boot_id,
-            START,
-        );
-
-        assert_eq!(coordinator.state.restarts.first().map(|restart| restart.evidence), evidence);
+        let mut watermarks = [("us".to_owned(), now + WINDOW)].into();
+        coordinator.cap_watermarks("c1", &mut watermarks);
+        assert_eq!((coordinator.state.restarts[0].cause, watermarks["us"]), (cause, last_ms));
     }
 }
 
@@ -104,7 +109,7 @@ async fn the_range_covers_the_last_deliveries_despite_a_hang_clock_skew_and_dela
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
     writer.advance_seconds(1800).await;
     let killed_at = writer.now;
-    writer.observe("a", &[Disconnected, Refused, Refused, Connected]);
+    writer.lose_contact("a");
     writer.receive_report(writer.now - DELAY - SKEW, Some(Vec::new()));
     writer.advance_seconds(5).await;
 
@@ -134,8 +139,7 @@ async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
         (None, RestartRecoveryState::Unverified),
     ] {
         let mut writer = CoordinatorFixture::new(Some(WINDOW));
-        writer.observe("standby", &[Connected]);
-        writer.observe("a", &[Refused]);
+        writer.lose_contact("a");
         writer.advance_seconds(5).await;
 
         let id = writer.coordinator.state.replays[0].id;
@@ -155,35 +159,32 @@ async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_loop_gets_no_more_replays_until_it_ends() {
+async fn a_crash_loop_extends_a_single_request() {
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
     for _ in 0..100 {
-        writer.observe("a", &[Refused, Connected, Delivered]);
+        writer.coordinator.record_delivery("c1", "a", writer.now);
         writer.advance_seconds(30).await;
+        writer.lose_contact("a");
     }
-    assert_eq!(writer.coordinator.state.replays.len(), 2);
 
-    writer.advance_seconds(30).await;
-    assert_eq!(writer.restart_states(), [RestartRecoveryState::Replaying; 3]);
+    let [replay] = &writer.coordinator.state.replays[..] else {
+        panic!("{:?}", writer.coordinator)
+    };
+    assert_eq!((replay.first_ms, replay.last_ms, replay.failed_attempts), (START - WINDOW, writer.now, 99));
+    assert_eq!(writer.restart_states(), [RestartRecoveryState::Replaying]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_requested_if_replays_are_off_or_too_late() {
-    for (window, down_for, cut_off_for) in
-        [(None, 1, 1), (Some(WINDOW), 5 * 3600, 1), (Some(WINDOW), 1, 5 * 3600)]
-    {
-        let mut writer = CoordinatorFixture::new(window);
-        writer.receive_report(START, Some(Vec::new()));
+async fn a_request_lasts_until_its_source_is_removed() {
+    let mut writer = CoordinatorFixture::new(Some(WINDOW));
+    writer.receive_report(START, Some(Vec::new()));
+    writer.lose_contact("a");
+    writer.advance_seconds(48 * 3600).await;
+    assert_eq!(writer.coordinator.requests_for("us", writer.now).len(), 1);
 
-        writer.observe("a", &[Refused]);
-        writer.advance_seconds(down_for).await;
-        writer.observe("a", &[Connected]);
-        writer.advance_seconds(5).await;
-        writer.advance_seconds(cut_off_for).await;
-
-        assert_eq!(writer.restart_states(), [RestartRecoveryState::Unverified]);
-        assert_eq!(writer.coordinator.requests_for("us", writer.now), []);
-    }
+    writer.coordinator.reconfigure(NodeReplaySettings::default());
+    writer.advance_seconds(1).await;
+    assert_eq!(writer.restart_states(), [RestartRecoveryState::Unverified]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,9 +193,7 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
     crashed_writer.receive_report(START, Some(Vec::new()));
 
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
-    writer
-        .coordinator
-        .restore(crashed_writer.coordinator.state, None, START);
+    writer.coordinator.restore(crashed_writer.coordinator.state, START);
     writer.advance_seconds(5).await;
 
     let id = writer.coordinator.state.replays[0].id;
@@ -218,7 +217,7 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
 #[tokio::test(start_paused = true)]
 async fn only_a_complete_manual_replay_verifies_a_restart() {
     let mut writer = CoordinatorFixture::new(None);
-    writer.observe("a", &[Refused, Connected]);
+    writer.lose_contact("a");
 
     for (first, uncovered_ms, expected) in [
         (START, None, RestartRecoveryState::Unverified),
@@ -237,5 +236,25 @@ async fn only_a_complete_manual_replay_verifies_a_restart() {
         writer.advance_seconds(1).await;
 
         assert_eq!(writer.restart_states(), [expected]);
+    }
+}
+
+#[test]
+fn a_renamed_link_replays_its_unsafe_deliveries_and_continues_its_replay() {
+    for is_replaying in [false, true] {
+        let mut writer = CoordinatorFixture::new(Some(WINDOW));
+        if is_replaying {
+            writer.lose_contact("a");
+        }
+
+        let mut plan = writer.coordinator.plan.clone();
+        let settings = plan.graphite_links.remove("c1").unwrap();
+        plan.graphite_links.insert("renamed".to_owned(), settings);
+        writer.coordinator.reconfigure(plan);
+        writer.coordinator.tick(START);
+
+        let replay = &writer.coordinator.state.replays[0];
+        assert_eq!((replay.link.as_deref(), replay.first_ms), (Some("renamed"), START - WINDOW));
+        assert_eq!(writer.restart_states(), [RestartRecoveryState::Replaying]);
     }
 }

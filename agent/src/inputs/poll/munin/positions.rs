@@ -7,7 +7,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tokio::fs;
 use tokio::sync::Mutex;
 
 use crate::state_file;
@@ -57,7 +56,7 @@ impl MuninHistoryPositions {
 
 /// Reads the file. A missing file has no positions.
 async fn read_positions(path: &Path) -> io::Result<BTreeMap<String, i64>> {
-    match fs::read(path).await {
+    match state_file::read(path).await {
         Ok(json) => Ok(serde_json::from_slice(&json)?),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
         Err(error) => Err(error),
@@ -83,7 +82,9 @@ mod tests {
         positions.set_and_save("web2:4949", 7).await;
         assert_eq!(MuninHistoryPositions::load(dir.path()).await.get("web1:4949").await, Some(5));
 
-        fs::write(dir.path().join(FILE_NAME), "{ damaged").await.unwrap();
+        tokio::fs::write(dir.path().join(FILE_NAME), "{ damaged")
+            .await
+            .unwrap();
         assert_eq!(MuninHistoryPositions::load(dir.path()).await.get("web1:4949").await, None);
     }
 
@@ -92,13 +93,13 @@ mod tests {
     async fn the_file_format_is_stable() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("munin.json");
-        fs::write(&path, r#"{"web2:4949":1700000300}"#).await.unwrap();
+        tokio::fs::write(&path, r#"{"web2:4949":1700000300}"#).await.unwrap();
 
         let positions = MuninHistoryPositions::load(dir.path()).await;
         assert_eq!(positions.get("web2:4949").await, Some(1_700_000_300));
 
         positions.set_and_save("web1:4949", 1_700_000_000).await;
-        let json = fs::read_to_string(&path).await.unwrap();
+        let json = tokio::fs::read_to_string(&path).await.unwrap();
         assert_eq!(json, r#"{"web1:4949":1700000000,"web2:4949":1700000300}"#);
     }
 }

@@ -16,11 +16,11 @@ use topology::model::Mesh;
 use crate::node::watermark_updater::WATERMARK_UPDATE_INTERVAL;
 use crate::simulation::brokered::broker::{SimulatedBroker, SimulatedBrokerConnector};
 use crate::simulation::brokered::deployment::{LAN_LATENCY, LARGE_SPOOL_BYTES, WAN_LATENCY};
-use crate::simulation::brokered::node::{SimulatedHost, SimulatedNode};
 use crate::simulation::create_spool_dir;
 use crate::simulation::graphite::site_sample;
 use crate::simulation::mesh::START_TIME_MS;
 use crate::simulation::network::SimulatedNetwork;
+use crate::simulation::node::{SimulatedHost, SimulatedNode};
 use crate::simulation::scenario::{InjectedFaultKind, Scenario};
 use crate::status::NodeStatus;
 use crate::survey::SurveyHistory;
@@ -42,6 +42,7 @@ const CONSUMERS: [&str; 2] = [CONSUMER_1, CONSUMER_2];
 
 const TOPOLOGY: &str = "
 mesh: acme
+self_metrics: false
 brokers:
   eu: { urls: [stomp://mq], acks: end-to-end }
 agents:
@@ -89,9 +90,9 @@ pub(super) struct ReferenceDeployment {
     topology: Mesh,
     broker: Arc<Mutex<SimulatedBroker>>,
     /// Each host has its own path to Graphite, which also records the lines that arrive through it.
-    hosts: BTreeMap<&'static str, SimulatedHost>,
+    hosts: BTreeMap<&'static str, SimulatedHost<SimulatedBrokerConnector>>,
     clock_errors_ms: BTreeMap<&'static str, Arc<AtomicI64>>,
-    nodes: BTreeMap<&'static str, SimulatedNode>,
+    nodes: BTreeMap<&'static str, SimulatedNode<SimulatedBrokerConnector>>,
     faults: Vec<Fault>,
     survey_history: SurveyHistory,
     accepted_lines: usize,
@@ -129,8 +130,7 @@ impl ReferenceDeployment {
                 clock: steppable_clock(Arc::clone(&clock_error_ms)),
                 dir: dir.path().join(name),
                 spool_bytes: LARGE_SPOOL_BYTES,
-                watermark_snapshot: Default::default(),
-                replay_state: Default::default(),
+                name: name.to_owned(),
             };
             hosts.insert(name, host);
             clock_errors_ms.insert(name, clock_error_ms);
@@ -154,8 +154,8 @@ impl ReferenceDeployment {
     async fn start_missing_nodes(&mut self) {
         for (name, host) in &self.hosts {
             if !self.nodes.contains_key(name) {
-                let mut node = SimulatedNode::start(host.clone(), &self.topology);
-                node.start_monitoring().await;
+                let mut node = SimulatedNode::start(host, host.node_setup(&self.topology)).await;
+                node.running.start_monitoring();
                 self.nodes.insert(name, node);
             }
         }
@@ -198,10 +198,8 @@ impl ReferenceDeployment {
     }
 
     async fn kill_node(&mut self, name: &str) {
-        let node = self.nodes.remove(name).unwrap();
-        let host = self.hosts.get_mut(name).unwrap();
-        host.watermark_snapshot = node.delivery.watermarks.snapshot_for_file();
-        host.replay_state = node.delivery.replays.state();
+        let mut node = self.nodes.remove(name).unwrap();
+        node.save_watermarks().await;
         node.kill().await;
     }
 
@@ -220,7 +218,7 @@ impl ReferenceDeployment {
     }
 
     /// The node `name`, unless it is dead or hung.
-    fn live_node(&self, name: &str) -> Option<&SimulatedNode> {
+    fn live_node(&self, name: &str) -> Option<&SimulatedNode<SimulatedBrokerConnector>> {
         self.nodes.get(name).filter(|node| !node.process.is_closed())
     }
 
@@ -303,7 +301,14 @@ impl ReferenceDeployment {
         let mut statuses = BTreeMap::new();
         for &name in self.hosts.keys() {
             if let Some(node) = self.live_node(name) {
-                statuses.insert(name, node.monitor.read_status(ReadConsistency::Recent).await.unwrap());
+                statuses.insert(
+                    name,
+                    node.running
+                        .monitor
+                        .read_status(ReadConsistency::Recent)
+                        .await
+                        .unwrap(),
+                );
             }
         }
 

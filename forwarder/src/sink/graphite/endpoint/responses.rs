@@ -118,7 +118,6 @@ impl GraphiteEndpointState {
         self.session.retry_at = None;
         self.session.port_verified_at = None;
         self.session.longest_probe_wait = Duration::ZERO;
-        self.report_server_event(GraphiteUpstreamEvent::Connected, context);
     }
 
     fn on_tcp_state(
@@ -180,7 +179,7 @@ impl GraphiteEndpointState {
         if let Some(sample) = connection.ack_sample(now) {
             // Close only the socket. The carrier keeps its lines until the FIN is classified.
             context.actions.push((connection.id, GraphiteSocketAction::Close));
-            self.window.on_ack(sample, self.target_latency(now));
+            self.window.on_partial_batch_ack(sample, self.target_latency(now));
         } else {
             let probe = self.close_connection(index, context);
             self.on_probe_response(&probe, half_closed_at, context, now);
@@ -314,10 +313,10 @@ impl GraphiteEndpointState {
                 in_flight: write.in_flight,
                 latency: now - write.written_at,
             };
-            self.window.on_ack(sample, self.target_latency(now));
+            self.window.on_partial_batch_ack(sample, self.target_latency(now));
 
             context.queue.confirm_chunks(&write.chunks);
-            self.report_server_event(GraphiteUpstreamEvent::Delivered, context);
+            self.report_delivery(context);
             context.has_progress = true;
         }
     }
@@ -495,7 +494,7 @@ impl GraphiteEndpointState {
 
         let carrier = self.close_connection(index, context);
         context.queue.confirm_chunks(&carrier.into_chunks());
-        self.report_server_event(GraphiteUpstreamEvent::Delivered, context);
+        self.report_delivery(context);
         context.has_progress = true;
 
         // A receipt shows that the endpoint is healthy.
@@ -525,18 +524,6 @@ impl GraphiteEndpointState {
             "connection closed"
         );
 
-        match &failure {
-            GraphiteConnectionFailure::Unreachable(error) if error.is_connection_refused() => {
-                self.report_server_event(GraphiteUpstreamEvent::Refused, context)
-            }
-            GraphiteConnectionFailure::Io(_)
-            | GraphiteConnectionFailure::ClosedEarly
-            | GraphiteConnectionFailure::ClosedUnread(_)
-            | GraphiteConnectionFailure::HostUnresponsive => {
-                self.report_server_event(GraphiteUpstreamEvent::Disconnected, context)
-            }
-            _ => {}
-        }
         self.record_failure_evidence(&connection, &failure, now);
 
         // Closing an idle connection is not a failure. If the peer is down, the next connection attempt will fail.
@@ -565,6 +552,9 @@ impl GraphiteEndpointState {
             self.health.record_stall(&self.endpoint, TrafficKind::Metrics, now);
         }
         if failure.is_endpoint_failure() {
+            context
+                .server_events
+                .push((self.endpoint.clone(), GraphiteUpstreamEvent::Failed));
             self.session.retry_at = Some(now + ENDPOINT_RETRY_DELAY);
         }
 

@@ -1,0 +1,266 @@
+//! One pass over the batches of a link. It repeats three phases until it has caught up with the newest batch: read a
+//! slice, add its copies to the backlog at a limited rate, and wait for their delivery.
+
+mod reading;
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use forwarder::batch::count_metrics;
+use forwarder::{Lane, WallTime};
+use rusqlite::Connection;
+use topology::model::NamePattern;
+
+use super::collisions::WrittenPoints;
+use super::request::QueuedReplay;
+use super::slice::SliceBuilder;
+use crate::ids::{BatchRowId, LinkIndex};
+use crate::space::SpaceGrant;
+use crate::space::budget::SpoolWritePurpose;
+use crate::tables::held::{ReplayCopy, ReplayedBatch};
+use crate::transaction::ReplaySeqAllocator;
+use crate::{Spool, SpoolError};
+
+/// A replay is spread over this many seconds. At full speed, it would overflow a receiver that applies no backpressure,
+/// such as carbon-relay, which then drops fresh metrics too.
+const SPREAD_SECONDS: u64 = 60;
+/// A small replay finishes sooner, at this rate.
+const MIN_LINES_PER_SECOND: u64 = 2000;
+/// A new backlog waits behind at most about this many copied lines, or one second's worth.
+const MAX_LINES_PER_STEP: u64 = 16_000;
+/// A pass ends after it has caught up this often. A point that is still being updated then corrects itself.
+const MAX_CATCH_UPS: u32 = 16;
+/// A message that is unacknowledged for longer than this is waiting in a backlog at the broker or at a consumer.
+const MAX_ACK_DELAY: Duration = Duration::from_secs(20);
+/// A pass gives up after this long without space, instead of holding back the watermark of a working link.
+const MAX_WAIT_FOR_SPACE: Duration = Duration::from_secs(60);
+/// An idle spool runs a step this often.
+const STEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The result of one step.
+pub(super) enum PassStep {
+    Advanced,
+    /// The pass is waiting for the link, for space or for its rate limit.
+    Blocked,
+    /// Other links keep the spool full.
+    OutOfSpace,
+    Finished,
+}
+
+/// The progress of one pass.
+pub(super) struct ReplayPass {
+    /// Each request, with its parsed pattern.
+    requests: Vec<(QueuedReplay, Option<NamePattern>)>,
+    /// The number of the latest of these requests.
+    pub(super) last_request: u64,
+    requested_at: WallTime,
+    sequence: ReplaySeqAllocator,
+
+    /// The cursor: a batch, and a position in its lines.
+    pub(super) next_batch: BatchRowId,
+    next_byte: usize,
+    /// The selected lines after the cursor.
+    unread_lines: u64,
+    /// The points whose lines after the cursor may have been overwritten.
+    written_points: WrittenPoints,
+    /// Batches after this one were accepted when all earlier slices were already delivered.
+    last_overwritable_batch: BatchRowId,
+    catch_ups: u32,
+
+    slice: SliceProgress,
+    lines_per_second: u64,
+    /// The pass does nothing in this period. A clock that is set back ends it.
+    pause: Range<WallTime>,
+    waits_for_space_since: Option<WallTime>,
+}
+
+/// The progress of the current slice.
+#[derive(Default)]
+struct SliceProgress {
+    builder: SliceBuilder,
+    /// The batches that its lines come from.
+    originals: Vec<ReplayedBatch>,
+    /// The steps spent on decoding toward a batch. Other work shares the reader, and may undo that progress.
+    decode_steps: i64,
+    /// Set once the slice is complete.
+    read_at: Option<WallTime>,
+    /// Whether it extends to the newest batch.
+    has_caught_up: bool,
+    unsent_copies: VecDeque<ReplayCopy>,
+    unsent_lines: u64,
+    sent_copies: Vec<BatchRowId>,
+}
+
+impl ReplayPass {
+    pub(super) fn new(
+        db: &Connection,
+        requests: &[QueuedReplay],
+        last_request: u64,
+    ) -> Result<Self, SpoolError> {
+        let lines = requests.iter().map(|request| request.lines).sum();
+        // The patterns were validated when they were requested.
+        let with_pattern =
+            |request: &QueuedReplay| (request.clone(), request.selection.parse_pattern().unwrap_or_default());
+
+        Ok(Self {
+            requests: requests.iter().map(with_pattern).collect(),
+            last_request,
+            requested_at: requests
+                .iter()
+                .map(|request| request.requested_ms)
+                .min()
+                .unwrap_or_default(),
+            sequence: ReplaySeqAllocator::with_random_epoch(db)?,
+            next_batch: requests
+                .iter()
+                .map(|request| request.first_batch)
+                .min()
+                .unwrap_or_default(),
+            next_byte: 0,
+            unread_lines: lines,
+            written_points: WrittenPoints::default(),
+            last_overwritable_batch: BatchRowId::MAX,
+            catch_ups: 0,
+            slice: SliceProgress::default(),
+            lines_per_second: MIN_LINES_PER_SECOND.max(lines / SPREAD_SECONDS),
+            pause: Range::default(),
+            waits_for_space_since: None,
+        })
+    }
+
+    pub(super) fn requests(&self) -> impl Iterator<Item = &QueuedReplay> {
+        self.requests.iter().map(|(request, _)| request)
+    }
+
+    pub(super) fn first_needed_batch(&self) -> BatchRowId {
+        self.slice
+            .originals
+            .first()
+            .map_or(self.next_batch, |original| original.batch)
+    }
+
+    pub(super) fn unsent_lines(&self) -> u64 {
+        self.unread_lines + self.slice.unsent_lines
+    }
+
+    /// Runs one short step. After an error, the step can be repeated.
+    pub(super) fn advance(
+        &mut self,
+        spool: &mut Spool,
+        link: LinkIndex,
+        now: WallTime,
+    ) -> Result<PassStep, SpoolError> {
+        if self.pause.contains(&now) || has_backlog(spool, link, now) {
+            self.waits_for_space_since = None;
+            return Ok(PassStep::Blocked);
+        }
+
+        match self.slice.read_at {
+            None => {
+                self.read_batches(spool, link, now)?;
+                Ok(PassStep::Advanced)
+            }
+            Some(_) if !self.slice.unsent_copies.is_empty() => self.send_copies(spool, link, now),
+            Some(read_at) => self.end_slice_if_delivered(spool, link, read_at, now),
+        }
+    }
+
+    /// Adds the next copies to the backlog.
+    fn send_copies(
+        &mut self,
+        spool: &mut Spool,
+        link: LinkIndex,
+        now: WallTime,
+    ) -> Result<PassStep, SpoolError> {
+        match spool.make_space(SpoolWritePurpose::Replay, now)? {
+            SpaceGrant::Now => self.waits_for_space_since = None,
+            SpaceGrant::Soon => return Ok(PassStep::Advanced),
+            SpaceGrant::AfterDelivery => {
+                // A full disk could not record the unverified range.
+                let wait = now.since(*self.waits_for_space_since.get_or_insert(now));
+                if wait > MAX_WAIT_FOR_SPACE && !spool.is_disk_full() {
+                    return Ok(PassStep::OutOfSpace);
+                }
+                return Ok(PassStep::Blocked);
+            }
+        }
+
+        // A failed transaction must leave no gap in the sequence numbers.
+        let mut sequence = self.sequence;
+        let mut copy_ids = Vec::new();
+        let mut lines = 0;
+        spool.transact(|transaction| {
+            for copy in &self.slice.unsent_copies {
+                let original = self.first_needed_batch();
+                copy_ids.push(transaction.append_replay_copy(
+                    link,
+                    copy,
+                    original,
+                    &mut sequence,
+                    self.requested_at,
+                )?);
+
+                lines += u64::from(count_metrics(&copy.content));
+                if lines >= self.lines_per_second.min(MAX_LINES_PER_STEP) {
+                    break;
+                }
+            }
+            Ok(())
+        })?;
+
+        self.sequence = sequence;
+        self.slice.unsent_copies.drain(..copy_ids.len());
+        self.slice.unsent_lines -= lines;
+        self.slice.sent_copies.extend(copy_ids);
+
+        // A step that comes a little late must not lower the rate.
+        let is_on_schedule = (self.pause.end..self.pause.end + STEP_INTERVAL).contains(&now);
+        let due_at = if is_on_schedule { self.pause.end } else { now };
+        self.pause = now..due_at + Duration::from_millis(1000 * lines / self.lines_per_second);
+        Ok(PassStep::Advanced)
+    }
+
+    fn end_slice_if_delivered(
+        &mut self,
+        spool: &mut Spool,
+        link: LinkIndex,
+        read_at: WallTime,
+        now: WallTime,
+    ) -> Result<PassStep, SpoolError> {
+        let link_id = spool.links[link].id;
+        let SliceProgress { originals, sent_copies, .. } = &self.slice;
+
+        if let (Some(&first), Some(&last)) = (sent_copies.first(), sent_copies.last()) {
+            if !spool.has_delivered(link_id, first, last)? {
+                return Ok(PassStep::Blocked);
+            }
+            spool.transact(|transaction| {
+                transaction.end_replay_slice(link_id, originals, sent_copies, read_at, now)
+            })?;
+            self.last_overwritable_batch = spool.table_cache.next_id.previous();
+        }
+
+        let slice = std::mem::take(&mut self.slice);
+        if !slice.has_caught_up {
+            return Ok(PassStep::Advanced);
+        }
+        if slice.sent_copies.is_empty() || self.catch_ups == MAX_CATCH_UPS {
+            return Ok(PassStep::Finished);
+        }
+
+        // New lines may have overtaken this slice. The wait grows, because a point needs no correction if its sender
+        // updates it in the meantime.
+        self.pause = now..now + STEP_INTERVAL * self.catch_ups;
+        self.catch_ups += 1;
+        Ok(PassStep::Advanced)
+    }
+}
+
+/// Whether `link` has delayed metrics, which go before a replay.
+fn has_backlog(spool: &Spool, link: LinkIndex, now: WallTime) -> bool {
+    let link = &spool.links[link];
+    let unacknowledged_since = spool.in_memory.ack_tracker.oldest_confirmation(link.id);
+    link.leases.has_unsent(Lane::Backlog)
+        || unacknowledged_since.is_some_and(|time| now.since(time) > MAX_ACK_DELAY)
+}

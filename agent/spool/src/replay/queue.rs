@@ -1,0 +1,241 @@
+//! The unfinished replays of each link. A file keeps the requests but not their progress, so a replay starts over after
+//! a restart.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use forwarder::WallTime;
+
+use super::ReplayCounters;
+use super::pass::ReplayPass;
+use super::request::{QueuedReplay, ReplaySelection};
+use crate::fsync;
+use crate::ids::LinkRowId;
+use crate::tables::deliveries::DeliveryToChange;
+use crate::tables::held::{LinkReplayPin, ReplayPins};
+
+/// The file in the spool directory. Its name has the number of its format.
+const QUEUE_FILE: &str = "replays-1.json";
+
+/// The replays of one spool.
+#[derive(Default)]
+pub(crate) struct ReplayQueue {
+    dir: PathBuf,
+    links: BTreeMap<LinkRowId, LinkReplays>,
+}
+
+/// The replays of one link.
+#[derive(Default)]
+pub(super) struct LinkReplays {
+    pub(super) pass: Option<ReplayPass>,
+    /// What the pass needs. This stays here while a step has taken the pass out.
+    pass_pin: Option<LinkReplayPin>,
+    /// The requests for the next pass, oldest first.
+    pub(super) waiting: Vec<QueuedReplay>,
+    pub(super) counters: ReplayCounters,
+    /// Whether a batch has gone missing since [`ReplayQueue::take_incomplete_commands`] was last called.
+    has_lost_batch: bool,
+    /// The time of the latest request that it has returned.
+    last_reported_command: Option<WallTime>,
+}
+
+/// What the replays of a link have yet to add to its backlog.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReplayBacklog {
+    pub(crate) lines: u64,
+    /// The time of the oldest request.
+    pub(crate) requested_at: WallTime,
+}
+
+impl LinkReplays {
+    pub(super) fn put_pass(&mut self, pass: ReplayPass) {
+        let pin = pass.requests().map(QueuedReplay::pin).reduce(merge_pins);
+        self.pass_pin = pin.map(|pin| LinkReplayPin { first_batch: pass.first_needed_batch(), ..pin });
+        self.pass = Some(pass);
+    }
+
+    fn requests(&self) -> impl Iterator<Item = &QueuedReplay> {
+        self.pass.iter().flat_map(ReplayPass::requests).chain(&self.waiting)
+    }
+
+    fn pin(&self) -> Option<LinkReplayPin> {
+        self.waiting
+            .iter()
+            .map(QueuedReplay::pin)
+            .chain(self.pass_pin)
+            .reduce(merge_pins)
+    }
+}
+
+fn merge_pins(pin: LinkReplayPin, other: LinkReplayPin) -> LinkReplayPin {
+    LinkReplayPin {
+        first_batch: pin.first_batch.min(other.first_batch),
+        last_selected_batch: pin.last_selected_batch.max(other.last_selected_batch),
+        last_timestamp: pin.last_timestamp.max(other.last_timestamp),
+    }
+}
+
+impl ReplayQueue {
+    /// Loads the requests that an earlier process has left in `dir`.
+    pub(crate) fn load(dir: &Path) -> Self {
+        let mut queue = Self { dir: dir.to_owned(), links: BTreeMap::new() };
+        let file = dir.join(QUEUE_FILE);
+        let Ok(json) = fs::read(&file) else { return queue };
+
+        let requests: Vec<(LinkRowId, QueuedReplay)> = serde_json::from_slice(&json).unwrap_or_else(|error| {
+            tracing::warn!(file = %file.display(), %error, "cannot read the unfinished replays; repeat any `spool replay`");
+            Vec::new()
+        });
+        for (link, mut request) in requests {
+            // Only sending the lines again shows which later lines they have overwritten.
+            request.selection.only_once = false;
+            queue.link_mut(link).waiting.push(request);
+        }
+        queue
+    }
+
+    pub(super) fn link_mut(&mut self, link: LinkRowId) -> &mut LinkReplays {
+        self.links.entry(link).or_default()
+    }
+
+    /// Adds a request and makes it durable. On error, nothing changes.
+    pub(crate) fn push(&mut self, link: LinkRowId, mut request: QueuedReplay) -> io::Result<()> {
+        let replays = self.link_mut(link);
+        let previous_requests = replays.waiting.clone();
+
+        // The originals of the copies in flight do not show that delivery yet.
+        if let Some(in_flight) = replays.pass_pin {
+            request.first_batch = request.first_batch.min(in_flight.first_batch);
+        }
+        if !replays.waiting.iter_mut().any(|earlier| earlier.try_merge(&request)) {
+            replays.waiting.push(request);
+        }
+
+        if let Err(error) = self.save() {
+            self.link_mut(link).waiting = previous_requests;
+            return Err(error);
+        }
+        self.link_mut(link).counters.requested += 1;
+        Ok(())
+    }
+
+    pub(super) fn finish_pass(&mut self, link: LinkRowId) {
+        let replays = self.link_mut(link);
+        replays.pass_pin = None;
+        if let Some(pass) = replays.pass.take() {
+            replays.counters.finished = pass.last_request;
+        }
+
+        // An outdated file only causes duplicates after a restart.
+        drop(self.save());
+    }
+
+    /// Records that the unfinished requests of `link` cannot be served in full.
+    pub(crate) fn mark_incomplete(&mut self, link: LinkRowId) {
+        let replays = self.link_mut(link);
+        replays.counters.incomplete = replays.counters.requested;
+        replays.has_lost_batch = true;
+    }
+
+    /// The requests of `spool replay` that have just become incomplete. No writer is following their progress.
+    pub(super) fn take_incomplete_commands(&mut self, link: LinkRowId) -> Vec<QueuedReplay> {
+        let replays = self.link_mut(link);
+        if !std::mem::take(&mut replays.has_lost_batch) {
+            return Vec::new();
+        }
+
+        let mut commands: Vec<_> = replays.requests().cloned().collect();
+        commands.retain(|request| {
+            request.selection.lost_ms.is_none()
+                && replays
+                    .last_reported_command
+                    .is_none_or(|time| request.requested_ms > time)
+        });
+        if let Some(command) = commands.last() {
+            replays.last_reported_command = Some(command.requested_ms);
+        }
+        commands
+    }
+
+    /// Ends the unfinished requests of `link` as incomplete.
+    pub(crate) fn cancel(&mut self, link: LinkRowId) {
+        let requested = self.counters(link).requested;
+        let counters = ReplayCounters { requested, finished: requested, incomplete: requested };
+        self.links
+            .insert(link, LinkReplays { counters, ..LinkReplays::default() });
+        drop(self.save());
+    }
+
+    pub(super) fn counters(&self, link: LinkRowId) -> ReplayCounters {
+        self.links
+            .get(&link)
+            .map(|replays| replays.counters)
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn unfinished_links(&self) -> Vec<LinkRowId> {
+        let unfinished = self.links.iter().filter(|(_, replays)| replays.pin().is_some());
+        unfinished.map(|(&link, _)| link).collect()
+    }
+
+    /// `None` if `link` has no unfinished replay.
+    pub(crate) fn backlog(&self, link: LinkRowId) -> Option<ReplayBacklog> {
+        let replays = self.links.get(&link)?;
+        let requested_at = replays.requests().map(|request| request.requested_ms).min()?;
+
+        let waiting_lines: u64 = replays.waiting.iter().map(|request| request.lines).sum();
+        let lines = waiting_lines + replays.pass.as_ref().map_or(0, ReplayPass::unsent_lines);
+        Some(ReplayBacklog { lines, requested_at })
+    }
+
+    /// Whether a request is already about to send the lines that `selection` wants from `delivery`.
+    pub(crate) fn contains(&self, delivery: &DeliveryToChange, selection: &ReplaySelection) -> bool {
+        let Some(replays) = self.links.get(&delivery.link) else {
+            return false;
+        };
+        let covers = |request: &QueuedReplay| {
+            let pattern = &request.selection.pattern;
+            request.includes(delivery) && (pattern.is_none() || *pattern == selection.pattern)
+        };
+
+        // After a loss, the copies that are already in flight may be gone too.
+        let is_in_pass = replays.pass.as_ref().is_some_and(|pass| {
+            let first_batch = if selection.lost_ms.is_some() {
+                pass.next_batch
+            } else {
+                pass.first_needed_batch()
+            };
+            delivery.batch >= first_batch && pass.requests().any(covers)
+        });
+        is_in_pass || replays.waiting.iter().any(covers)
+    }
+
+    pub(super) fn pins(&self, is_enforced: bool) -> ReplayPins {
+        let links = self
+            .links
+            .iter()
+            .filter_map(|(&link, replays)| Some((link, replays.pin()?)));
+        ReplayPins { links: links.collect(), is_enforced }
+    }
+
+    fn save(&self) -> io::Result<()> {
+        let mut requests = Vec::new();
+        for (link, replays) in &self.links {
+            requests.extend(replays.requests().map(|request| (link, request)));
+        }
+
+        let path = self.dir.join(QUEUE_FILE);
+        if requests.is_empty() {
+            return fs::remove_file(path);
+        }
+
+        let temp_path = path.with_extension("new");
+        let mut file = File::create(&temp_path)?;
+        file.write_all(&serde_json::to_vec(&requests)?)?;
+        fsync(&file)?;
+        fs::rename(temp_path, path)?;
+        fsync(&File::open(&self.dir)?)
+    }
+}

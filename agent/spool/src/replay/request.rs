@@ -1,0 +1,150 @@
+//! Decides which deliveries a replay sends again. Pure.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use forwarder::batch::SLOT_SECONDS;
+use forwarder::{TimeRange, WallTime};
+use serde::{Deserialize, Serialize};
+use topology::model::{NamePattern, PatternError};
+
+use crate::ids::BatchDeliveryState::{Held, Unacknowledged};
+use crate::ids::BatchRowId;
+use crate::tables::deliveries::DeliveryToChange;
+use crate::tables::held::LinkReplayPin;
+
+/// A confirmation may have happened up to this much later than its stored timestamp.
+const CONFIRMATION_TIME_TOLERANCE: Duration = Duration::from_secs(1);
+/// A timestamp this far in the future was written by a clock that was ahead.
+const CLOCK_AHEAD_THRESHOLD: Duration = Duration::from_secs(60);
+
+/// Selects held and unacknowledged batches for a replay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplaySelection {
+    /// Only batches that the next hop confirmed in this time range.
+    pub confirmed_ms: RangeInclusive<WallTime>,
+    /// Only metrics whose names match this pattern.
+    pub pattern: Option<String>,
+    /// Skip batches that an earlier request for the same replay has sent, or is about to send.
+    #[serde(default)]
+    pub only_once: bool,
+    /// Whether the range extends to now, in which case it includes the confirmations of earlier replays.
+    #[serde(default)]
+    pub until_now: bool,
+    /// When the database lost the metrics, if its writer has requested the replay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_ms: Option<WallTime>,
+}
+
+/// A selection from one link, which has yet to be sent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct QueuedReplay {
+    pub(crate) selection: ReplaySelection,
+    pub(crate) requested_ms: WallTime,
+    /// A lower bound on the selected batches.
+    pub(crate) first_batch: BatchRowId,
+    /// The newest batch at the time of the request.
+    pub(crate) last_batch: BatchRowId,
+    /// An upper bound on the timestamps of the selected lines, in seconds.
+    pub(crate) last_timestamp: i64,
+    /// The selected lines, except those that other requests were already about to send.
+    pub(crate) lines: u64,
+}
+
+impl ReplaySelection {
+    /// Selects everything that was confirmed in a time range.
+    pub fn from_time_range(confirmed_ms: RangeInclusive<WallTime>) -> Self {
+        Self {
+            confirmed_ms,
+            pattern: None,
+            only_once: false,
+            until_now: false,
+            lost_ms: None,
+        }
+    }
+
+    pub(crate) fn parse_pattern(&self) -> Result<Option<NamePattern>, PatternError> {
+        self.pattern.as_deref().map(NamePattern::parse).transpose()
+    }
+
+    /// The earliest stored confirmation time that is selected.
+    pub(crate) fn start(&self) -> WallTime {
+        *self.confirmed_ms.start() - CONFIRMATION_TIME_TOLERANCE
+    }
+
+    pub(crate) fn includes(&self, delivery: &DeliveryToChange) -> bool {
+        // The original of a copy records the copy's delivery.
+        let is_confirmed_original =
+            matches!(delivery.state, Held | Unacknowledged) && delivery.copy_of.is_none();
+        let is_repetition = self.only_once && self.is_already_replayed(delivery);
+        is_confirmed_original && self.overlaps(delivery.delivered_at) && !is_repetition
+    }
+
+    fn overlaps(&self, period: TimeRange) -> bool {
+        let end = *self.confirmed_ms.end();
+        let overlaps = period.first <= end && period.last >= self.start();
+        // A batch that was confirmed while the clock was ahead has a timestamp in the future. The confirmation really
+        // happened in the past, so a range that extends to now includes it.
+        overlaps || (self.until_now && period.first > end + CLOCK_AHEAD_THRESHOLD)
+    }
+
+    fn is_already_replayed(&self, delivery: &DeliveryToChange) -> bool {
+        if let Some(lost_at) = self.lost_ms {
+            return delivery.requeued_at.is_some_and(|time| time > lost_at);
+        }
+
+        if let Some(pattern) = &self.pattern
+            && delivery
+                .matched_patterns
+                .split(' ')
+                .any(|earlier_pattern| earlier_pattern == pattern)
+        {
+            return true;
+        }
+
+        // A batch records when it was last replayed, but not by which command. If the range has a fixed end, earlier
+        // runs of this command came after that end, and a replay inside the range is just another delivery to repeat.
+        // If the range extends to now, it contains the earlier runs, so any replay since its start counts as one.
+        let earlier_runs_since = if self.until_now {
+            self.start()
+        } else {
+            *self.confirmed_ms.end()
+        };
+        delivery.replayed_at.is_some_and(|time| time > earlier_runs_since)
+    }
+}
+
+impl QueuedReplay {
+    pub(super) fn pin(&self) -> LinkReplayPin {
+        LinkReplayPin {
+            first_batch: self.first_batch,
+            last_selected_batch: self.last_batch,
+            last_timestamp: self.last_timestamp.saturating_add(SLOT_SECONDS),
+        }
+    }
+
+    pub(super) fn includes(&self, delivery: &DeliveryToChange) -> bool {
+        delivery.batch <= self.last_batch && self.selection.includes(delivery)
+    }
+
+    /// Extends this request to include a `later` one, if both are about losses and their time ranges overlap. This keeps
+    /// a flapping link from piling up requests. Returns whether it did.
+    pub(super) fn try_merge(&mut self, later: &Self) -> bool {
+        let (Some(lost_at), Some(later_lost_at)) = (self.selection.lost_ms, later.selection.lost_ms) else {
+            return false;
+        };
+        let (first, last) = later.selection.confirmed_ms.clone().into_inner();
+        if !self.selection.overlaps(TimeRange { first, last }) {
+            return false;
+        }
+
+        let range = &mut self.selection.confirmed_ms;
+        *range = first.min(*range.start())..=last.max(*range.end());
+        self.selection.lost_ms = Some(lost_at.max(later_lost_at));
+        self.first_batch = self.first_batch.min(later.first_batch);
+        self.last_batch = self.last_batch.max(later.last_batch);
+        self.last_timestamp = self.last_timestamp.max(later.last_timestamp);
+        self.lines += later.lines;
+        true
+    }
+}

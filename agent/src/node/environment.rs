@@ -1,0 +1,38 @@
+//! What a node needs from the world around it. The simulations replace this, and share the rest of the node.
+
+use std::io;
+use std::sync::Arc;
+
+use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteTcpConnector};
+use forwarder::{Clock, Epoch};
+
+use super::task_group::{TaskGroup, TaskWrapper};
+use crate::links::failover::TcpStompDialer;
+
+/// The clock, network, randomness and scheduler of one node.
+#[derive(Clone)]
+pub(crate) struct NodeEnvironment<D> {
+    pub(crate) clock: Clock,
+    pub(crate) stomp: D,
+    pub(crate) graphite: Arc<dyn GraphiteSocketConnector>,
+    pub(crate) generate_epoch: fn() -> io::Result<Epoch>,
+    pub(crate) task_wrapper: Option<TaskWrapper>,
+}
+
+impl NodeEnvironment<TcpStompDialer> {
+    pub(super) fn of_this_host(clock: Clock) -> Self {
+        Self {
+            clock,
+            stomp: TcpStompDialer,
+            graphite: Arc::new(GraphiteTcpConnector),
+            generate_epoch: spool::generate_epoch,
+            task_wrapper: None,
+        }
+    }
+}
+
+impl<D> NodeEnvironment<D> {
+    pub(super) fn new_task_group(&self) -> TaskGroup {
+        TaskGroup::with_wrapper(self.task_wrapper.clone())
+    }
+}

@@ -1,0 +1,39 @@
+//! Finds the deliveries of names that are too long for whisper. A competing consumer may have made them, so it is asked too.
+
+use forwarder::TimeRange;
+use line::RejectionReason;
+use tokio::sync::watch;
+
+use super::watermark_updater::CompetitorQueryConfig;
+use crate::delivery::watermark::WatermarkTracker;
+use crate::ingest::intake::Intake;
+use crate::status::NodeStatus;
+use crate::status::carbon::long_names::LongNameReport;
+
+pub(super) async fn find_long_names(
+    intake: &Intake,
+    watermarks: &WatermarkTracker,
+    config: &watch::Receiver<CompetitorQueryConfig>,
+) -> Vec<LongNameReport> {
+    let mut errors = intake.client_errors().current_errors();
+
+    let plan = watermarks.plan();
+    let client = config.borrow().create_client(&plan);
+    let add_errors = |_: &_, response: Result<NodeStatus, _>| {
+        if let Ok(status) = response {
+            errors.extend(status.client_errors);
+        }
+    };
+    client
+        .query_all(plan.competitors.iter().collect(), "status.json", add_errors)
+        .await;
+
+    let mut reports = Vec::new();
+    for error in errors {
+        if error.reason == RejectionReason::NameTooLong.as_str() {
+            let period = TimeRange { first: error.first_ms, last: error.last_ms };
+            reports.push(LongNameReport { link: error.client, lines: error.count, period });
+        }
+    }
+    reports
+}

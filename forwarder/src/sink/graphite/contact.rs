@@ -1,0 +1,150 @@
+//! Watches that the same Graphite process stays reachable, and so still has the lines in its cache (I32).
+//!
+//! A connection that stays open proves this, but an idle timeout would close it just as a crash does. The watch therefore
+//! keeps two overlapping connections, and replaces the older one before any timeout can close it.
+//!
+//! The connections start with short lifetimes that double. An unusually short idle timeout then closes only the older
+//! connection, at an age that none has reached before, and the lifetimes stay below that age.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, sleep, timeout};
+use topology::model::{Endpoint, GraphiteConfirmMode};
+
+use super::fin::{FIN_SETTLE_DELAY, LATE_RESPONSE_TIME, SLOW_RESPONSE_TIME};
+use super::socket::{GraphiteSocket, GraphiteSocketConnector};
+
+/// The bounds on the interval between new connections. Each stays open for two intervals.
+const MIN_INTERVAL: Duration = SLOW_RESPONSE_TIME;
+const MAX_INTERVAL: Duration = LATE_RESPONSE_TIME;
+
+/// The server may have lost its cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ContactLost;
+
+/// Unbroken contact with one Graphite process.
+pub struct GraphiteContact<'a> {
+    network: &'a dyn GraphiteSocketConnector,
+    address: SocketAddr,
+    confirm: GraphiteConfirmMode,
+    connection: IdleConnection,
+    interval: Duration,
+    max_interval: Duration,
+    /// The highest age that a connection has reached.
+    longest_lifetime: Duration,
+}
+
+struct IdleConnection {
+    socket: Box<dyn GraphiteSocket>,
+    opened_at: Instant,
+}
+
+impl<'a> GraphiteContact<'a> {
+    /// Connects to the server at `address`.
+    pub async fn open(
+        network: &'a dyn GraphiteSocketConnector,
+        address: SocketAddr,
+        confirm: GraphiteConfirmMode,
+    ) -> Result<Self, ContactLost> {
+        let mut connection = IdleConnection::open(network, address).await?;
+        connection.stay_open_during(sleep(MIN_INTERVAL)).await?;
+
+        Ok(Self {
+            network,
+            address,
+            confirm,
+            connection,
+            interval: MIN_INTERVAL,
+            max_interval: MAX_INTERVAL,
+            longest_lifetime: MIN_INTERVAL,
+        })
+    }
+
+    /// Watches the server for a few seconds. On success, the contact was unbroken at least until the start of this call.
+    ///
+    /// A server that does not respond for `hang_timeout` is hung, and may not be writing its cache either.
+    pub async fn renew(&mut self, hang_timeout: Duration) -> Result<(), ContactLost> {
+        let connect = IdleConnection::open(self.network, self.address);
+        let newer = self.connection.stay_open_during(connect).await??;
+        let mut older = std::mem::replace(&mut self.connection, newer);
+
+        let overlap = timeout(self.interval, older.wait_for_close());
+        let early_close = self.connection.stay_open_during(overlap).await?;
+        let lifetime = older.opened_at.elapsed();
+
+        match early_close {
+            Err(_still_open) => {
+                let close = timeout(hang_timeout.max(LATE_RESPONSE_TIME), older.close(self.confirm));
+                self.connection
+                    .stay_open_during(close)
+                    .await?
+                    .unwrap_or(Err(ContactLost))?;
+                self.longest_lifetime = self.longest_lifetime.max(lifetime.min(2 * self.interval));
+            }
+            Ok(Ok(())) if lifetime > self.longest_lifetime && self.max_interval == MAX_INTERVAL => {
+                // This was an idle timeout, unless an exiting process closes the newer connection too.
+                self.connection.stay_open_during(sleep(FIN_SETTLE_DELAY)).await?;
+                self.max_interval = lifetime / 3;
+                // The newer connection is already well into its lifetime.
+                self.interval = FIN_SETTLE_DELAY / 2;
+            }
+            Ok(_) => return Err(ContactLost),
+        }
+
+        self.interval = self.max_interval.min(2 * self.interval);
+        Ok(())
+    }
+}
+
+impl IdleConnection {
+    async fn open(network: &dyn GraphiteSocketConnector, address: SocketAddr) -> Result<Self, ContactLost> {
+        let (socket, _) = network.connect(Endpoint::from(address)).await.map_err(|error| {
+            tracing::debug!(%error, "cannot open a connection to watch Graphite");
+            ContactLost
+        })?;
+        Ok(Self { socket, opened_at: Instant::now() })
+    }
+
+    /// Runs `work`, and fails if the connection closes in the meantime.
+    async fn stay_open_during<T>(&mut self, work: impl Future<Output = T>) -> Result<T, ContactLost> {
+        let output = tokio::select! {
+            biased;
+            _ = self.wait_for_close() => return Err(ContactLost),
+            output = work => output,
+        };
+
+        // The runtime may not have noticed a close yet.
+        match self.socket.peek() {
+            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => Ok(output),
+            _ => Err(ContactLost),
+        }
+    }
+
+    /// Waits for a FIN. A host that has rebooted sends a reset instead.
+    async fn wait_for_close(&mut self) -> Result<(), ContactLost> {
+        match self.socket.read(&mut [0]).await {
+            Ok(0) => Ok(()),
+            _ => Err(ContactLost),
+        }
+    }
+
+    /// Closes the connection, after a response has proved that the server still knew it.
+    async fn close(mut self, confirm: GraphiteConfirmMode) -> Result<(), ContactLost> {
+        if confirm == GraphiteConfirmMode::HalfClose {
+            self.socket.half_close().map_err(|_| ContactLost)?;
+            return self.wait_for_close().await;
+        }
+
+        // These receivers may ignore a half-close, or respond to it with a reset.
+        self.socket.write_all(b"\n").await.map_err(|_| ContactLost)?;
+        loop {
+            self.stay_open_during(sleep(FIN_SETTLE_DELAY)).await?;
+            let state = self.socket.take_error_or_tcp_state().map_err(|_| ContactLost)?;
+            if state.unacknowledged_bytes == 0 {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -84,8 +84,33 @@ impl SubscriptionBatchQueue {
                 _ => Lane::Fresh,
             };
             let starts_message = index == 0;
+            if starts_message && lane == Lane::Backlog {
+                self.demote_fresh_batches_before(&batch);
+            }
+
             let ends_message = index == last_index;
             self.enqueue(key, UnconfirmedInboundBatch { message, lane, batch, starts_message, ends_message });
+        }
+    }
+
+    /// A batch that was fresh when an outage began is older than its site's backlog, and must not delay fresh batches.
+    fn demote_fresh_batches_before(&mut self, backlog_batch: &Batch) {
+        let site = backlog_batch.origin.as_ref().map(|origin| &origin.node);
+        let is_stale = |batch: &Batch| {
+            batch.accepted_ms.end() < backlog_batch.accepted_ms.start()
+                && batch.origin.as_ref().map(|origin| &origin.node) == site
+        };
+
+        let fresh = &mut self.queued[Lane::Fresh as usize];
+        if !fresh.values().any(|entry| is_stale(&entry.batch)) {
+            return;
+        }
+
+        for (key, mut entry) in std::mem::take(fresh) {
+            if is_stale(&entry.batch) {
+                entry.lane = Lane::Backlog;
+            }
+            self.enqueue(key, entry);
         }
     }
 

@@ -91,6 +91,17 @@ fn discarding_the_backlog_cancels_a_replay() {
     assert_eq!(deliver_replays(&mut open_spool(dir.path()), 0, HOUR_MS), "");
 }
 
+#[test]
+fn the_range_of_a_cancelled_command_is_unverified() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = open_spool(dir.path());
+    append_and_deliver(&mut spool, "a 1 1\n", 0);
+    run_change(&mut spool, replay_command(WallTime(0)..=WallTime(0), None));
+
+    run_change(&mut spool, command_for_link("eu", SpoolChangeAction::Discard));
+    assert_eq!(spool.unverified_metrics().unwrap().len(), 1);
+}
+
 /// Keeps the last value per series and minute, as whisper does.
 fn write_to_whisper(whisper: &mut BTreeMap<(String, i64), String>, lines: &str) {
     for line in lines.lines() {

@@ -1,10 +1,12 @@
-//! A replay that needs more space than the spool has still sends its whole selection.
+//! Replays in a spool that is short of space, or that restarts.
 
 use super::change::{assert_consistent, run_change};
 use super::compaction::compacted_spool;
 use super::faults::{append_text, incompressible_lines, two_link_config};
 use super::hold::{deliver_all, deliver_replays, with_hold};
 use super::*;
+use crate::space::SpaceGrant;
+use crate::space::budget::SpoolWritePurpose;
 
 /// Two links hold the same compacted backlog. Returns the spool and the number of lines.
 fn spool_with_held_batches(dir: &Path, adjust: fn(&mut SpoolLinkConfig)) -> (Spool, usize) {
@@ -85,6 +87,41 @@ fn the_selection_of_an_unfinished_replay_stays_after_a_restart() {
     for link in spool.report().unwrap().links {
         assert_eq!(link.held.lines, i64::try_from(lines).unwrap());
     }
+}
+
+#[test]
+fn a_replay_ends_as_unverified_if_another_link_keeps_the_spool_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = SpoolConfig {
+        max_size_bytes: Some(1 << 20),
+        ..with_hold(two_link_config(dir.path()))
+    };
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
+    let mut command = replay_all_command(None);
+    command.selection.link = Some("eu".to_owned());
+    run_change(&mut spool, command);
+
+    // Start the pass, and read its slice.
+    for _ in 0..2 {
+        assert!(spool.run_replay_step(WallTime(0)).unwrap());
+    }
+
+    let mut rng = fastrand::Rng::with_seed(1);
+    for _ in 0..1000 {
+        let name: String = std::iter::repeat_with(|| rng.alphanumeric()).take(3000).collect();
+        let batch = RawBatch::from_content(format!("{name} 1 1\n").into(), TimeRange::default()).seal(1);
+        spool.transact(|transaction| transaction.append(&batch)).unwrap();
+        spool.refresh_usage();
+        while spool.make_space(SpoolWritePurpose::Replay, WallTime(0)).unwrap() == SpaceGrant::Soon {}
+        if spool.budget.limits.free_bytes(spool.budget.usage) == 0 {
+            break;
+        }
+    }
+
+    assert_eq!(deliver_replays(&mut spool, 0, 0), "");
+    assert_eq!(spool.unverified_metrics().unwrap().len(), 1);
 }
 
 /// The file survives an upgrade.

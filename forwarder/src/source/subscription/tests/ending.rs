@@ -359,3 +359,23 @@ async fn a_backlog_session_is_renewed_only_after_it_has_carried_a_backlog() {
         assert_eq!(is_closed, is_renewed, "{lane} with {messages} messages");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn graphite_gets_no_value_from_a_returned_message() {
+    let settings = SubscriptionSettings { probes_with_empty_line: true, ..default_settings() };
+    let SubscriptionFixture { mut subscription, driver, mut peer, .. } =
+        fixture_with_settings(settings, 1024).await;
+    peer.send_bytes(message_frame(1, "", b"total 100 1")).await;
+
+    let pump = async {
+        let lease = subscription.lease().await.unwrap();
+        assert_eq!(leased_lines(&lease), "total 100 1\n");
+        sleep(UNACKED_MESSAGE_TIMEOUT * 2).await;
+        drop(lease);
+
+        let probe = subscription.lease().await.unwrap();
+        assert_eq!(leased_lines(&probe), "\n");
+        drop(subscription);
+    };
+    tokio::join!(driver.run(), pump, peer.confirm_all());
+}

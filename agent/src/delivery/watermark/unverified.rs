@@ -102,7 +102,9 @@ impl UnverifiedDeliveryReason {
         match self {
             Self::SpoolReplaced => "its spool was replaced",
             Self::ReaderReplaced => "it was replaced or removed and may have had a backlog",
-            Self::Unacknowledged => "it evicted unacknowledged batches, or did not finish a replay",
+            Self::Unacknowledged => {
+                "it evicted batches that no consumer has acknowledged, or did not finish a replay"
+            }
             Self::Rerouted => "it stopped using a broker queue that may not have been empty",
             Self::Unrecorded => "no consumer has a record of some of its messages",
         }

@@ -120,6 +120,8 @@ struct OriginArrivalStats {
     is_alive: bool,
     /// Whether a replay that holds back the watermark has advanced since the last update.
     has_replay_advanced: bool,
+    /// Whether the latest watermark reported such a replay.
+    has_pending_replay: bool,
     /// The earliest accept time of the backlog written since the last update.
     backlog_position: Option<WallTime>,
     /// An estimate for all competing consumers together.
@@ -192,6 +194,7 @@ impl SiteProgressTracker {
             {
                 traffic.is_alive = true;
                 traffic.has_replay_advanced |= replay_lines < previous_replay_lines;
+                traffic.has_pending_replay = replay_lines > 0;
             }
         }
     }
@@ -441,12 +444,12 @@ impl SiteWatermarkProgress {
             }
         }
 
-        self.eta = self.estimate_catch_up_time(now);
+        self.eta = self.estimate_catch_up_time(traffic.has_pending_replay, now);
     }
 
     /// Extrapolates from the remaining lines if they are known, because a backlog may have been accepted in bursts.
-    /// Otherwise extrapolates the rate at which the lag shrinks. `None` if neither is shrinking.
-    fn estimate_catch_up_time(&self, now: WallTime) -> Option<Duration> {
+    /// Otherwise extrapolates the rate at which the lag shrinks, unless a replay has to follow. `None` if neither applies.
+    fn estimate_catch_up_time(&self, has_pending_replay: bool, now: WallTime) -> Option<Duration> {
         let first = self.samples.front()?;
         let last = self.samples.back()?;
         let window = last.sampled_at.since(first.sampled_at);
@@ -458,7 +461,7 @@ impl SiteWatermarkProgress {
 
         let remaining_windows = if is_draining {
             last.remaining_lines as f64 / drained_lines as f64
-        } else if lag_reduction > LAG_JITTER {
+        } else if lag_reduction > LAG_JITTER && !has_pending_replay {
             now.since(last.position).div_duration_f64(lag_reduction)
         } else {
             return None;

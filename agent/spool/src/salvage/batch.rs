@@ -193,9 +193,10 @@ impl SalvagedBatchRow {
         for SalvagedDelivery { link, state, reason } in deliveries {
             deliveries::insert_delivery(new_db, link, state, self.id, reason.as_deref())?;
 
-            // The replay time exempts a replayed batch from `max_age`.
+            // The replay time exempts a replayed batch from `max_age`. It becomes an original, because held batches are not
+            // salvaged.
             if let Some(time) = corrupt_file::read_replay_time(corrupt_db, link, self.id) {
-                held::mark_as_copy(new_db, link, self.id, self.id, time)?;
+                held::mark_as_requeued(new_db, link, self.id, None, time)?;
             }
 
             // The salvage account counts only the batches that are not copied yet.

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::batch::count_metrics;
+use forwarder::batch::{count_metrics, name_and_timestamp};
 use forwarder::{TimeRange, WallTime, remote_write};
 use rusqlite::{Connection, OptionalExtension, Row};
 use topology::model::NamePattern;
@@ -95,16 +95,16 @@ pub(crate) struct ReplayedBatch {
     pub(crate) patterns: Vec<NamePattern>,
 }
 
-/// Marks the queued batch `copy` as part of a replay, whose lines come from batch `original` and later ones.
-pub(crate) fn mark_as_copy(
+/// Records that a replay has queued `batch`. Later replays skip it if it is a copy, and select its originals instead.
+pub(crate) fn mark_as_requeued(
     tx: &Connection,
     link: LinkRowId,
-    copy: BatchRowId,
-    original: BatchRowId,
+    batch: BatchRowId,
+    copy_of: Option<BatchRowId>,
     queued_at: WallTime,
 ) -> Result<(), rusqlite::Error> {
     let sql = sql!("UPDATE delivery SET copy_of = ?3, requeued_ms = ?4 WHERE link = ?1 AND state = " WAITING " AND batch = ?2");
-    tx.prepare_cached(sql)?.execute((link, copy, original, queued_at.0))?;
+    tx.prepare_cached(sql)?.execute((link, batch, copy_of, queued_at.0))?;
     Ok(())
 }
 
@@ -238,7 +238,7 @@ pub(crate) fn count_matching_metrics(content: &[u8], pattern: &NamePattern) -> u
     }
 
     let lines = content.split_inclusive(|&byte| byte == b'\n');
-    let names = lines.filter_map(|line| line.split(|&byte| byte == b' ').next());
+    let names = lines.map(|line| name_and_timestamp(line).0);
     names.filter(|name| pattern.matches(name)).count() as u64
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::change::{append_many, assert_consistent, command_for_link, run_change};
-use super::hold::{deliver_all, deliver_replays, replay_command, with_hold};
+use super::hold::{append_replay_copy, deliver_all, deliver_replays, replay_command, with_hold};
 use super::*;
 
 const HOUR_MS: i64 = 3600 * 1000;
@@ -203,4 +203,17 @@ fn a_later_value_for_a_future_timestamp_is_essential_to_a_replay() {
         append_and_deliver(&mut spool, line, 1000);
         assert_eq!(spool.replay_pins().is_essential(&spool.db, spool.links[0].id, batch), Ok(expected));
     }
+}
+
+#[test]
+fn a_salvaged_copy_can_be_replayed_although_its_original_is_gone() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+    append_replay_copy(&mut spool, "a 1 1\n");
+    begin_salvage(&mut spool);
+    finish_salvage(&mut spool);
+    assert_eq!(deliver_replays(&mut spool, 0, 0), "a 1 1\n");
+
+    report_loss(&mut spool, 0, 1000);
+    assert_eq!(deliver_replays(&mut spool, 0, HOUR_MS), "a 1 1\n");
 }

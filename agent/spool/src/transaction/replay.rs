@@ -52,7 +52,7 @@ impl SpoolTransaction<'_> {
         let id = self.effects.next_id;
         self.effects.backlog_lane_rows.push(id..=id);
         self.append_for_links(&[link], &sealed, identity)?;
-        held::mark_as_copy(self.tx, self.links[link].id, id, original, requested_at)?;
+        held::mark_as_requeued(self.tx, self.links[link].id, id, Some(original), requested_at)?;
         Ok(id)
     }
 

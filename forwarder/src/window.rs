@@ -13,7 +13,7 @@ pub const INITIAL_WINDOW_BYTES: usize = MAX_BATCH_RAW_BYTES;
 /// A window shrinks below [`INITIAL_WINDOW_BYTES`] only if the next hop needs longer than this to accept that much.
 const MAX_INITIAL_WINDOW_LATENCY: Duration = Duration::from_secs(8);
 /// The same limit for a next hop that accepts partial batches.
-const MAX_PARTIAL_BATCH_LATENCY: Duration = Duration::from_millis(1500);
+const MAX_PARTIAL_BATCH_LATENCY: Duration = Duration::from_millis(1250);
 /// The maximum window size.
 pub const MAX_WINDOW_BYTES: usize = 16 * 1024 * 1024;
 /// The maximum weight of the unconfirmed batches for Graphite. Lines leave the window 250 ms before they are confirmed,

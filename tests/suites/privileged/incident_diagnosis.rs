@@ -212,7 +212,7 @@ fn every_incident_is_reported_with_its_remedy_and_its_alert() {
 
     mesh.broker_proxy.stall();
     mesh.dmz.signal(Signal::KILL);
-    mesh.carbon_proxy.throttle(2000);
+    mesh.carbon_proxy.throttle(500);
     mesh.send(EDGE, &few_points);
     mesh.wait_for_diagnosis(
         "DMZ agent dead",
@@ -222,7 +222,7 @@ fn every_incident_is_reported_with_its_remedy_and_its_alert() {
     mesh.wait_for_diagnosis(
         "Graphite slow",
         CONSUMER,
-        ["link graphite: slow", "iostat", "PacketboatNextHopSlow"],
+        ["slow: a batch has waited", "iostat", "PacketboatNextHopSlow"],
     );
     mesh.wait_for_diagnosis(
         "link black-holed",

@@ -108,9 +108,8 @@ fn a_graphite_with_long_pauses_drains_a_backlog_with_few_redeliveries() {
         }
 
         assert!(mesh.unread_lines() < 5000, "{}", mesh.unread_lines());
-        // One handover by each consumer. One that has raised its prefetch has two subscriptions to return a message from.
         let redeliveries = mesh.broker().max_redeliveries;
-        assert!(redeliveries <= 3, "{redeliveries}");
+        assert!(redeliveries <= 2, "{redeliveries}");
         mesh.drain_and_verify(120).await;
     });
 }

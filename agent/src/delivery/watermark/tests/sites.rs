@@ -438,3 +438,21 @@ fn a_site_with_a_slow_clock_is_current_if_a_competitor_gets_its_watermarks() {
         assert_eq!(c1.update_and_view(now).state, Current, "{second}");
     }
 }
+
+#[test]
+fn a_shrinking_lag_gives_no_eta_while_a_replay_is_pending() {
+    for (remaining, eta_seconds) in [(0, Some(1010)), (79_000, None)] {
+        let [_, mut us, mut consumer] = mesh();
+        for second in (3600..3800).step_by(10) {
+            let now = at_second(second);
+            us.backlog.unknown_site = Some(TimeRange::from_instant(at_second(4 * (second - 3600))));
+            let messages = us.update(&SeqRangeSet::default(), now);
+            let mut watermark: serde_json::Value = serde_json::from_slice(&messages[0]).unwrap();
+            watermark["replays"] = serde_json::json!([{ "remaining": remaining }]);
+
+            consumer.receive_from_broker(&[watermark.to_string().into()].into(), now);
+            consumer.update(&SeqRangeSet::default(), now);
+        }
+        assert_eq!(consumer.watermark_tracker.views(at_second(3790))[1].eta_seconds, eta_seconds);
+    }
+}

@@ -57,8 +57,6 @@ pub struct UnreachableError {
     pub attempts: Vec<(Option<SocketAddr>, io::Error)>,
 }
 
-impl UnreachableError {}
-
 impl fmt::Display for UnreachableError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cannot reach {}", self.endpoint)?;

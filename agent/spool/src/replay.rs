@@ -141,7 +141,7 @@ impl Spool {
             PassStep::OutOfSpace => {
                 tracing::warn!(
                     link = self.config.links[index].name,
-                    "a replay has given way, because the spool is full"
+                    "abandoning a replay, because the spool is full"
                 );
                 self.abandon_replays(link, now)?;
                 Ok(true)

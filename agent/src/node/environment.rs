@@ -1,4 +1,4 @@
-//! What a node needs from the world around it. The simulations replace this, and share the rest of the node.
+//! The external dependencies of a node. The simulations replace these, and share the rest of the node.
 
 use std::io;
 use std::sync::Arc;

@@ -145,7 +145,7 @@ pub struct StompSubscription {
     is_upstream_node: bool,
     batches: SubscriptionBatchQueue,
     probes_with_empty_line: bool,
-    /// From then on, a receipt no longer means that a message was delivered.
+    /// If set, a receipt confirms only the probe, not a message.
     has_leased_empty_line: bool,
 
     /// Pending records for messages that were written after the driver stopped.

@@ -30,7 +30,7 @@ pub(crate) struct ReplayQueue {
 #[derive(Default)]
 pub(super) struct LinkReplays {
     pub(super) pass: Option<ReplayPass>,
-    /// What the pass needs. This stays here while a step has taken the pass out.
+    /// The batches that the pass needs. They stay pinned while a step owns the pass and `pass` is `None`.
     pass_pin: Option<LinkReplayPin>,
     /// The requests for the next pass, oldest first.
     pub(super) waiting: Vec<QueuedReplay>,
@@ -41,7 +41,7 @@ pub(super) struct LinkReplays {
     last_reported_command: Option<WallTime>,
 }
 
-/// What the replays of a link have yet to add to its backlog.
+/// The lines that the replays of a link have not added to its backlog yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReplayBacklog {
     pub(crate) lines: u64,

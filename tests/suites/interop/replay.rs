@@ -52,14 +52,15 @@ fn wait_for_link_counter(agent: &PacketboatProcess, link: &str, account: &str, l
     });
 }
 
-/// Waits until the last confirmation is more than two seconds old. Returns the time of day in UTC, which lies between
-/// that confirmation and the next one.
+/// Waits until a whole second without a confirmation has ended, well after the last one. Returns its time of day in UTC.
+///
+/// `--to` includes the second that it names, so the current second would also select the deliveries of a quick replay.
 fn wait_for_quiet_time(edge: &RunningAgent) -> String {
-    let second = poll_until(WAIT_TIMEOUT, "two seconds without a confirmation", || {
+    let second = poll_until(WAIT_TIMEOUT, "three seconds without a confirmation", || {
         let now_ms = edge.agent.status()["now_ms"].as_i64().unwrap();
         let quiet_ms = now_ms - edge.agent.link_status("graphite")["confirmed_ms"].as_i64().unwrap();
-        if quiet_ms > 2000 {
-            Ok(now_ms / 1000 % DAY_SECONDS)
+        if quiet_ms > 3000 {
+            Ok((now_ms / 1000 - 1) % DAY_SECONDS)
         } else {
             Err(quiet_ms)
         }

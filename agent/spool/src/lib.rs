@@ -343,6 +343,7 @@ impl Spool {
             replays: ReplayQueue::load(&config.dir),
             ..VolatileSpoolState::default()
         };
+        in_memory.replays.resume(table_cache.next_id.previous());
         in_memory.ack_tracker.reload(&db);
 
         Self {

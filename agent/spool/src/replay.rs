@@ -32,9 +32,10 @@ use std::time::Duration;
 use forwarder::{TimeRange, WallTime};
 
 use self::pass::{PassStep, ReplayPass};
+use self::queue::LinkReplays;
 use crate::ids::BatchDeliveryState::{Queued, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::tables::held::ReplayPins;
+use crate::tables::held::{self, ReplayPins};
 use crate::tables::links::{self, ReplayHorizon};
 use crate::tables::{deliveries, losses};
 use crate::{DeletedUnackedMetrics, Spool, SpoolError, SpoolLink};
@@ -57,6 +58,15 @@ impl Spool {
     /// How far back each link can replay.
     pub fn replay_horizons(&self) -> Result<Vec<ReplayHorizon>, SpoolError> {
         Ok(links::replay_horizons(&self.db)?)
+    }
+
+    /// The latest confirmation time of the batches that `link` holds.
+    pub fn latest_held_confirmation(&self, link: &str) -> Result<Option<WallTime>, SpoolError> {
+        let ranges = held::confirmation_times(&self.db)?;
+        Ok(ranges
+            .iter()
+            .find(|range| range.link == link)
+            .map(|range| range.confirmed_at.last))
     }
 
     /// The progress of the replays of `link`. `None` if the link is not in the topology.
@@ -156,7 +166,7 @@ impl Spool {
 
     /// Starts a pass for the waiting requests, once the link has delivered what it had accepted before them.
     fn start_pass_if_due(&mut self, link: LinkRowId, now: WallTime) -> Result<bool, SpoolError> {
-        let waiting = &self.in_memory.replays.link_mut(link).waiting;
+        let LinkReplays { waiting, last_inherited_batch, .. } = self.in_memory.replays.link_mut(link);
         let Some(oldest) = waiting.first() else {
             return Ok(false);
         };
@@ -169,8 +179,7 @@ impl Spool {
         let last_batch = waiting
             .iter()
             .map(|request| request.last_batch)
-            .max()
-            .unwrap_or_default();
+            .fold(*last_inherited_batch, Ord::max);
         if !self.has_delivered(link, BatchRowId::MIN, last_batch)? {
             return Ok(false);
         }

@@ -195,6 +195,11 @@ fn report_replay_result(replay: &ReplayRequestProgress) -> Result<()> {
         .iter()
         .map(|source| source.metrics)
         .fold(0, u64::saturating_add);
+    ensure!(
+        metrics > 0,
+        "no site holds metrics that were delivered in that time range; check that it is in UTC, or add the offset, as in \
+         09:10+01:00"
+    );
     writeln!(io::stdout(), "done: {}", format_count(metrics, "metric", "metrics"))?;
     Ok(())
 }

@@ -1,9 +1,10 @@
-//! Correcting a clock that was ahead does not hide any problem. libfaketime sets only the agent's wall clock.
+//! Correcting a clock that was ahead does not hide any problem or delivery. libfaketime sets only the agent's wall clock.
 
 use std::time::Duration;
 
 use tests::clients::load::send_plaintext;
 use tests::deployment::{Deployment, forward_to_graphite};
+use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
 use tests::ports::TestPort;
@@ -78,4 +79,34 @@ fn ages_go_on_when_the_clock_is_stepped() {
     agent.restart();
     agent.wait_until_ready();
     wait_for_ages(&agent, &[TIMESTAMP_POINTERS[0], TIMESTAMP_POINTERS[2], TIMESTAMP_POINTERS[3]], 1);
+}
+
+#[test]
+fn a_replay_finds_its_deliveries_after_a_boot_with_a_slow_clock() {
+    let deployment = Deployment::new("slow-boot", &["edge"]);
+    let sink = MockGraphite::standalone();
+    let forward = format!("forward: {{ name: g, to: 'graphite://{}', hold: on }}", sink.address());
+    let topology = deployment.topology().agent("edge", &[&forward]).write();
+
+    let mut agent = deployment.start_agent("edge", &topology);
+    let points = TestPoints::new("held", 10, 100);
+    send_plaintext(deployment.node("edge").graphite_address(), &points, points.all()).unwrap();
+    poll_until(WAIT_TIMEOUT, "the delivery", || {
+        let held = agent.link_status("g")["held"].clone();
+        ok_if(held["lines"] == 100, held)
+    });
+    agent.terminate(WAIT_TIMEOUT);
+    sink.ledger().clear_points();
+
+    let wrapper = [
+        "env",
+        "LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1",
+        "FAKETIME_DONT_FAKE_MONOTONIC=1",
+        "FAKETIME=-1h",
+    ];
+    let _agent = deployment.spawn_agent("edge", &topology, &wrapper);
+    poll_until(WAIT_TIMEOUT, "the replay", || {
+        let count = sink.ledger().distinct_count();
+        ok_if(count == 100, count)
+    });
 }

@@ -12,7 +12,7 @@ use super::ReplayCounters;
 use super::pass::ReplayPass;
 use super::request::{QueuedReplay, ReplaySelection};
 use crate::fsync;
-use crate::ids::LinkRowId;
+use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::deliveries::DeliveryToChange;
 use crate::tables::held::{LinkReplayPin, ReplayPins};
 
@@ -35,6 +35,8 @@ pub(super) struct LinkReplays {
     /// The requests for the next pass, oldest first.
     pub(super) waiting: Vec<QueuedReplay>,
     pub(super) counters: ReplayCounters,
+    /// The copies of an interrupted pass, which must arrive before those of the next pass, end at this batch.
+    pub(super) last_inherited_batch: BatchRowId,
     /// Whether a batch has gone missing since [`ReplayQueue::take_incomplete_commands`] was last called.
     has_lost_batch: bool,
     /// The time of the latest request that it has returned.
@@ -94,6 +96,17 @@ impl ReplayQueue {
             queue.link_mut(link).waiting.push(request);
         }
         queue
+    }
+
+    /// Fits the loaded requests to a database whose newest batch is `last_batch`. It may have been replaced since.
+    pub(crate) fn resume(&mut self, last_batch: BatchRowId) {
+        for replays in self.links.values_mut() {
+            replays.last_inherited_batch = last_batch;
+            for request in &mut replays.waiting {
+                request.first_batch = request.first_batch.min(last_batch);
+                request.last_batch = request.last_batch.min(last_batch);
+            }
+        }
     }
 
     pub(super) fn link_mut(&mut self, link: LinkRowId) -> &mut LinkReplays {

@@ -3,7 +3,6 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use forwarder::batch::SLOT_SECONDS;
 use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use topology::model::{NamePattern, PatternError};
@@ -119,7 +118,7 @@ impl QueuedReplay {
         LinkReplayPin {
             first_batch: self.first_batch,
             last_selected_batch: self.last_batch,
-            last_timestamp: self.last_timestamp.saturating_add(SLOT_SECONDS),
+            last_timestamp: self.last_timestamp,
         }
     }
 
@@ -141,6 +140,7 @@ impl QueuedReplay {
         let range = &mut self.selection.confirmed_ms;
         *range = first.min(*range.start())..=last.max(*range.end());
         self.selection.lost_ms = Some(lost_at.max(later_lost_at));
+        self.selection.only_once &= later.selection.only_once;
         self.first_batch = self.first_batch.min(later.first_batch);
         self.last_batch = self.last_batch.max(later.last_batch);
         self.last_timestamp = self.last_timestamp.max(later.last_timestamp);

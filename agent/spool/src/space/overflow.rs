@@ -150,13 +150,19 @@ impl Spool {
             return Ok(false);
         }
 
-        let missing_bytes = self.bytes_to_free()?;
         let slice_bytes = self.budget.limits.max_slice_bytes();
+        let missing_for_ingest = self.bytes_to_free()?;
+        let missing_for_replay = slice_bytes.saturating_sub(self.replay_headroom_bytes());
+        let missing_bytes = missing_for_ingest.max(missing_for_replay);
         let can_free_enough =
             self.budget.limits.unacknowledged_file_bytes(self.budget.usage) >= missing_bytes + slice_bytes;
         if missing_bytes == 0 || !can_free_enough || !self.should_keep_ingest_headroom() {
             return Ok(false);
         }
+
+        // A replay that lacks the later values of its points would leave older ones behind, so it gives way instead.
+        let is_for_replay = missing_for_ingest == 0;
+        let pins = self.replay_pins();
 
         // Links share one stored copy of a batch, so evicting a batch that another link has yet to send frees no space.
         let links = links::all_ids(&self.db)?;
@@ -164,6 +170,7 @@ impl Spool {
         for id in self.unacked_eviction_candidates(&links)? {
             if candidates.len() < MAX_EVICTIONS_PER_TRANSACTION
                 && !deliveries::is_unsent_on_any_link(&self.db, id)?
+                && !(is_for_replay && pins.may_update_selection(&self.db, id)?)
             {
                 candidates.push(id);
             }
@@ -184,16 +191,7 @@ impl Spool {
             let returnable_bytes = free_pages.saturating_sub(RETAINED_FREE_PAGES) * PAGE_BYTES;
             missing_on_disk = missing_on_disk.saturating_sub(returnable_bytes);
         }
-        let missing_for_replay = self
-            .budget
-            .limits
-            .max_slice_bytes()
-            .saturating_sub(self.replay_headroom_bytes());
-        Ok(self
-            .budget
-            .excess_bytes()
-            .max(missing_on_disk)
-            .max(missing_for_replay))
+        Ok(self.budget.excess_bytes().max(missing_on_disk))
     }
 
     fn unacked_eviction_candidates(&self, links: &[LinkRowId]) -> Result<Vec<BatchRowId>, SpoolError> {

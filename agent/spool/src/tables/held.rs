@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::batch::{count_metrics, name_and_timestamp};
+use forwarder::batch::{SLOT_SECONDS, count_metrics, name_and_timestamp};
 use forwarder::{TimeRange, WallTime, remote_write};
 use rusqlite::{Connection, OptionalExtension, Row};
 use topology::model::NamePattern;
@@ -41,13 +41,35 @@ pub(crate) struct ReplayPins {
 pub(crate) struct LinkReplayPin {
     pub(crate) first_batch: BatchRowId,
     pub(crate) last_selected_batch: BatchRowId,
-    /// Lines with later timestamps than this, in seconds, cannot share a point with the selection.
+    /// An upper bound on the timestamps of the selection, in seconds.
     pub(crate) last_timestamp: i64,
+}
+
+impl LinkReplayPin {
+    /// Lines with later timestamps than this cannot share a point with the selection.
+    fn last_colliding_timestamp(self) -> i64 {
+        self.last_timestamp.saturating_add(SLOT_SECONDS)
+    }
 }
 
 impl ReplayPins {
     pub(crate) fn contains(&self, link: LinkRowId, batch: BatchRowId) -> bool {
         self.links.get(&link).is_some_and(|pin| batch >= pin.first_batch)
+    }
+
+    /// Whether `batch` may update a point that a replay selects, with the same timestamp. A running total does that.
+    pub(crate) fn may_update_selection(
+        &self,
+        db: &Connection,
+        batch: BatchRowId,
+    ) -> Result<bool, rusqlite::Error> {
+        let mut statement = db.prepare_cached("SELECT 1 FROM batch WHERE id = ?1 AND timestamp_min <= ?2")?;
+        for pin in self.links.values() {
+            if batch >= pin.first_batch && statement.exists((batch, pin.last_timestamp))? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Whether a replay would be incomplete without `batch`.
@@ -62,7 +84,7 @@ impl ReplayPins {
         };
         let sql = "SELECT 1 FROM batch WHERE id = ?1 AND (id <= ?2 OR timestamp_min <= ?3)";
         db.prepare_cached(sql)?
-            .exists((batch, pin.last_selected_batch, pin.last_timestamp))
+            .exists((batch, pin.last_selected_batch, pin.last_colliding_timestamp()))
     }
 }
 
@@ -77,9 +99,10 @@ pub(crate) fn find_inessential(
          FROM (SELECT * FROM delivery WHERE link = ?1 AND state = " HELD " AND batch > ?2 ORDER BY batch LIMIT 32768) AS held
          CROSS JOIN batch ON batch.id = held.batch WHERE timestamp_min > ?3 AND copy_of IS NULL LIMIT 256"
     ))?;
-    let batches = statement.query_map((link, pin.last_selected_batch, pin.last_timestamp), |row| {
-        BatchHeldForReplay::from_row(link, row)
-    })?;
+    let batches = statement
+        .query_map((link, pin.last_selected_batch, pin.last_colliding_timestamp()), |row| {
+            BatchHeldForReplay::from_row(link, row)
+        })?;
     batches.collect()
 }
 

@@ -124,6 +124,23 @@ fn a_replay_ends_as_unverified_if_another_link_keeps_the_spool_full() {
     assert_eq!(spool.unverified_metrics().unwrap().len(), 1);
 }
 
+#[test]
+fn a_request_for_a_replaced_database_does_not_wait_for_new_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
+    run_change(&mut spool, replay_all_command(None));
+
+    let new_dir = tempfile::tempdir().unwrap();
+    std::fs::copy(dir.path().join("replays-1.json"), new_dir.path().join("replays-1.json")).unwrap();
+    let mut spool = Spool::open(with_hold(one_link_config(new_dir.path())), WallTime(0)).unwrap();
+    append_text(&mut spool, "b 2 2\n");
+
+    // The pass starts, although a busy link always has an undelivered batch.
+    assert!(spool.run_replay_step(WallTime(0)).unwrap());
+}
+
 /// The file survives an upgrade.
 #[test]
 fn the_format_of_the_replay_file_is_stable() {

@@ -97,9 +97,12 @@ impl ReplayCoordinator {
         // A server that hangs before the break is detected loses the metrics that it confirmed just before the hang. After a
         // crash of this node, there may be later deliveries than the saved one.
         let delivered_at = delivered_at.min(now);
-        let first_ms = delivered_at - settings.window.unwrap_or(UNVERIFIED_WINDOW);
+        let window = settings.window.unwrap_or(UNVERIFIED_WINDOW);
+        let first_ms = delivered_at - window;
+
+        // Competing consumers deliver for a while longer when all are stopped in turn, and may not return.
         let last_ms = if cause == ContactBreakCause::WriterStopped {
-            delivered_at
+            now.min(delivered_at + window)
         } else {
             now
         };

@@ -193,10 +193,18 @@ impl ReplayJobState {
     async fn queue_replay(
         &mut self,
         backlog: &str,
-        stored_range: TimeRange,
+        mut stored_range: TimeRange,
         spool: &SpoolHandle,
         now: WallTime,
     ) -> Result<()> {
+        // A host can boot with a slow clock. Its deliveries from before the reboot then seem to be in the future.
+        let link = backlog.to_owned();
+        if let Some(latest) = spool.read(move |spool| spool.latest_held_confirmation(&link)).await?
+            && latest > now + MAX_RECEIPT_DELAY
+        {
+            stored_range.last = stored_range.last.max(latest);
+        }
+
         let replay = ReplaySelection {
             // After a clock step, an earlier replay may seem to have followed the loss.
             only_once: stored_range == self.range,

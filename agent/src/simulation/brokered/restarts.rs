@@ -198,6 +198,29 @@ fn a_growing_backlog_overflows_to_the_broker_before_it_evicts_a_replay() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
+fn a_replay_gives_way_before_the_spool_evicts_the_later_values_of_its_points() {
+    simulate(
+        DeploymentSettings {
+            spool_bytes: SMALL_SPOOL_BYTES,
+            site_rate: 200,
+            ..settings_with_acks()
+        },
+        async |mesh| {
+            let mut total = 0;
+            run_with_total(mesh, &mut total, 20).await;
+            kill_graphite(mesh, SECOND * 240).await;
+            run_with_total(mesh, &mut total, 20).await;
+            mesh.run_for_seconds(220).await;
+
+            mesh.wait_for_replays(300).await;
+            mesh.run_for_seconds(30).await;
+            assert_eq!(mesh.graphite.with_ledger(GraphiteReadLedger::last_total), Some(daily_total(total)));
+        },
+    );
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
 fn with_little_spare_capacity_the_backlog_goes_first_and_the_replay_still_finishes() {
     simulate(
         DeploymentSettings { site_rate: 100, graphite_rate: 300, ..settings_with_acks() },

@@ -102,7 +102,8 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
             let (severity, remedy) = if replay.failed_attempts >= CRASH_LOOP_ATTEMPTS {
                 (
                     Severity::Warning,
-                    "contact keeps breaking; check the network, /var/log/carbon and `journalctl -u carbon-cache` there",
+                    "contact keeps breaking; check the network, /var/log/carbon and `journalctl -u carbon-cache` there, and that \
+                     MAX_RECEIVER_CONNECTIONS allows five connections per link",
                 )
             } else if status.now_ms.since(possible_since) >= REPLAY_OVERDUE_THRESHOLD {
                 (Severity::Warning, "run `packetboat status` on these agents")

@@ -87,10 +87,11 @@ fn a_break_needs_no_replay_if_all_deliveries_are_safe() {
 
 #[test]
 fn every_restart_of_the_writer_is_a_break_that_holds_back_the_watermark() {
-    let now = START + WINDOW;
-    for (has_stopped_cleanly, cause, last_ms) in
-        [(true, ContactBreakCause::WriterStopped, START), (false, ContactBreakCause::WriterCrashed, now)]
-    {
+    let now = START + 3 * WINDOW;
+    for (has_stopped_cleanly, cause, last_ms) in [
+        (true, ContactBreakCause::WriterStopped, START + WINDOW),
+        (false, ContactBreakCause::WriterCrashed, now),
+    ] {
         let mut coordinator = CoordinatorFixture::new(Some(WINDOW)).coordinator;
         coordinator
             .restore(DatabaseRecoveryHistory { has_stopped_cleanly, ..coordinator.state.clone() }, now);

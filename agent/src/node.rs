@@ -20,6 +20,7 @@ pub(crate) mod maintenance;
 pub(crate) mod reload;
 pub(crate) mod running;
 pub(crate) mod setup;
+pub(crate) mod socket_store;
 mod systemd;
 pub(crate) mod task_group;
 pub(crate) mod watermark_updater;
@@ -44,8 +45,10 @@ use self::listeners::{BoundSockets, ListenerAuth, NodeServers};
 use self::reload::TopologyReloader;
 use self::running::RunningNode;
 use self::setup::NodeSetup;
+use self::socket_store::SocketStore;
 use self::task_group::TaskGroup;
 use self::watermark_updater::WatermarkUpdater;
+use crate::clients::bind;
 use crate::delivery::watermark::WatermarkSnapshot;
 use crate::ingest::bucket_writer::BucketWriter;
 use crate::links::failover::TcpStompDialer;
@@ -61,6 +64,7 @@ pub(crate) async fn run(
     setup: NodeSetup,
     clock: Clock,
     reloads: TopologyReloader,
+    mut store: SocketStore,
     stop: CancellationToken,
 ) -> Result<()> {
     let setup = heap::reallocate_and_trim(setup);
@@ -71,8 +75,9 @@ pub(crate) async fn run(
     };
     let is_draining = admin_state.subscribe().borrow().is_draining();
 
-    // Address and certificate errors must be detected before the spool is opened.
-    let sockets = BoundSockets::bind_all(&setup.listen, is_draining).await?;
+    // The kernel queues the senders from here on. Address and certificate errors must also be detected before the spool
+    // is opened.
+    let sockets = BoundSockets::open_all(&mut store, &setup.listen, is_draining).await?;
     let previous_setup = None;
     let auth = ListenerAuth::disabled()
         .reload(previous_setup, &setup, &clock)
@@ -99,7 +104,7 @@ pub(crate) async fn run(
     let result = tokio::select! {
         biased;
         error = task_group::wait_for_any_exit([&mut spool_tasks]) => return Err(error),
-        result = node.serve(sockets, reloads, stop) => result,
+        result = node.serve(sockets, store, reloads, stop) => result,
     };
 
     if let Err(error) = &result
@@ -113,6 +118,20 @@ pub(crate) async fn run(
     result?;
 
     tracing::info!("stopped");
+    Ok(())
+}
+
+/// Fails if the settings would keep the node from starting on this host. An earlier process may still hold the ports and
+/// the spool, so they are not opened.
+pub(crate) async fn check_startup(setup: &NodeSetup) -> Result<()> {
+    for &(key, address) in &setup.listen.ports {
+        bind::check_local_address(key.config_key(), address)?;
+    }
+
+    let previous_setup = None;
+    ListenerAuth::disabled()
+        .reload(previous_setup, setup, &Clock::system())
+        .await?;
     Ok(())
 }
 
@@ -155,6 +174,7 @@ impl RunningNode<TcpStompDialer> {
     async fn serve(
         mut self,
         sockets: Vec<BoundSockets>,
+        store: SocketStore,
         mut reloads: TopologyReloader,
         stop: CancellationToken,
     ) -> Result<()> {
@@ -165,6 +185,7 @@ impl RunningNode<TcpStompDialer> {
         self.start_maintenance(snapshot, bucket_writer);
         let mut servers = NodeServers::start(
             sockets,
+            store,
             self.build_backends(),
             &self.setup,
             &self.clients,
@@ -216,11 +237,10 @@ impl RunningNode<TcpStompDialer> {
         }
 
         systemd::notify_stopping();
-        // The listeners finish processing the data they have received, and the links wait for outstanding receipts.
-        let status_tasks = servers.shut_down_inputs().await?;
-
-        self.shut_down().await?;
-        status_tasks.shut_down().await
+        // The links may wait seconds for their receipts, and the listeners accept metrics in the meantime.
+        self.stop_jobs().await?;
+        servers.shut_down().await?;
+        self.stop_tasks().await
     }
 
     /// Starts the tasks that a simulation replaces or omits.

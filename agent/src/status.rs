@@ -70,6 +70,9 @@ pub(crate) struct NodeStatus {
     /// The systemd unit, for remedies.
     #[serde(skip)]
     pub(crate) systemd_unit: String,
+    /// The errors that the node tolerates in its topology.
+    #[serde(skip)]
+    pub(crate) topology_errors: Vec<String>,
     pub(crate) version: String,
     /// The commit that the program was built from. Releases before 0.2.0 do not report it.
     pub(crate) revision: Option<String>,

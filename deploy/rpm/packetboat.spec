@@ -67,10 +67,12 @@ PORTS
 if [ "$1" = 1 ] && ! report_port_conflict; then
     systemctl --quiet --no-reload enable packetboat@edge.service || true
 fi
-# An invalid topology must not fail the installation. The errors are logged to the journal.
+# An invalid topology must neither stop a running node nor fail the installation.
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || true
-    systemctl try-restart %{nodes} || true
+    for unit in $(/usr/lib/packetboat/list-restartable); do
+        systemctl try-restart "$unit" || true
+    done
     for link in %{enabled_nodes}; do
         [ ! -L "$link" ] || systemctl start "${link##*/}" || true
     done

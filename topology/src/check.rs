@@ -18,6 +18,7 @@ use read::section::ConfigSection;
 use read::value::{ConfigCheckResult, ConfigValue};
 use read::{agents, brokers, consumers, queues};
 
+pub(crate) use read::errors::Strictness;
 pub(crate) use read::section::{ConfigKeySpec, ConfigValueType};
 pub(crate) use read::{addresses, prometheus, quantities};
 
@@ -59,16 +60,19 @@ pub(crate) const TOP_LEVEL_KEYS: &[ConfigKeySpec] = &[
 const DEFAULT_QUEUE: &str = "/queue/graphite";
 
 /// Returns the mesh that a file describes, or all errors in the file.
-pub(crate) fn validate_document(document: YamlDocument) -> Result<Mesh, Vec<TopologyDiagnostic>> {
+pub(crate) fn validate_document(
+    document: YamlDocument,
+    strictness: Strictness,
+) -> Result<Mesh, Vec<TopologyDiagnostic>> {
     let YamlDocument { mut root, coercion_errors } = document;
     normalize::normalize_value(&mut root.node, ConfigValueType::Map(TOP_LEVEL_KEYS));
 
-    let collector = ConfigErrorCollector::default();
+    let collector = ConfigErrorCollector::new(strictness);
     let result = build_mesh(&ConfigValue::root(&root, &collector));
 
     // A misspelled key also causes errors about its absence. Omit the errors that correcting it would fix.
     if collector.has_misspelled_key.get() {
-        let after_correction = ConfigErrorCollector::correcting_keys();
+        let after_correction = ConfigErrorCollector::correcting_keys(strictness);
         _ = build_mesh(&ConfigValue::root(&root, &after_correction));
         collector.retain_common_errors(after_correction);
     }
@@ -128,6 +132,7 @@ fn build_mesh(root: &ConfigValue<'_>) -> ConfigCheckResult<Mesh> {
         agents,
         consumers,
         queues: queues?,
+        tolerated_errors: Vec::new(),
     };
 
     // A remote write path can span several nodes, so this default needs the complete mesh.

@@ -235,7 +235,13 @@ brokers:
     }
 
     fn render_agent(&self, local_host: StarterTopologyHost<'_>, ports: &mut UsedPorts) -> String {
-        let ip = if self.open { "0.0.0.0" } else { "127.0.0.1" };
+        let address = |port: u16| {
+            if self.open {
+                format!("\"[::]:{port}\"")
+            } else {
+                format!("127.0.0.1:{port}")
+            }
+        };
         let access = if self.open {
             "Any host that can reach these ports can send. See docs/reference/security.md for authentication and TLS.\n    \
              open: true"
@@ -249,6 +255,8 @@ brokers:
         let stomp_note = port_conflict_note(stomp, STOMP_PORT);
         let graphite_note = port_conflict_note(graphite, GRAPHITE_PORT);
 
+        let [stomp, graphite, http] = [stomp, graphite, http].map(address);
+
         let name = format_yaml_scalar(&self.agent);
         let dir = format_yaml_scalar(&local_host.spool_dir.to_string_lossy());
         let forward = self.render_forward(local_host);
@@ -259,9 +267,9 @@ agents:
   {name}:
     # {access}
     listen:
-      stomp: {ip}:{stomp} # STOMP clients, such as `packetboat emit`{stomp_note}
-      graphite: {ip}:{graphite} # Graphite plaintext, TCP and UDP{graphite_note}
-      http: {ip}:{http} # status page, `packetboat status` and Prometheus
+      stomp: {stomp} # STOMP clients, such as `packetboat emit`{stomp_note}
+      graphite: {graphite} # Graphite plaintext, TCP and UDP{graphite_note}
+      http: {http} # status page, `packetboat status` and Prometheus
 
     # Stores metrics until the next hop confirms them. Default limit: 4GiB, capped at half of the free space.
     spool:

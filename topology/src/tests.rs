@@ -1,6 +1,7 @@
 //! Whole-file tests, with inputs ranging from garbage to nearly valid topologies.
 
 mod examples;
+mod tolerated;
 
 use std::collections::BTreeMap;
 use std::fs;

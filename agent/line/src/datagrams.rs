@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use memchr::{memchr, memrchr};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{MAX_LINE_BYTES, RejectionReason, ValidatedLines, is_complete_line, validate_lines};
@@ -22,7 +23,7 @@ const MAX_SOCKETS: usize = 256;
 const BLOCK_BYTES: usize = 1024;
 
 /// The unterminated last lines of recent datagrams.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct DatagramValidator {
     /// Oldest first.
     tails: VecDeque<DatagramTail>,
@@ -31,14 +32,19 @@ pub struct DatagramValidator {
 }
 
 /// A last line without LF.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 struct DatagramTail {
     sender: SocketAddr,
     line: Vec<u8>,
     /// Whether an LF preceded the line in its datagram.
     follows_lf: bool,
     received_at_seconds: i64,
+    #[serde(skip, default = "continuation_deadline")]
     deadline: Instant,
+}
+
+fn continuation_deadline() -> Instant {
+    Instant::now() + CONTINUATION_TIMEOUT
 }
 
 impl DatagramValidator {
@@ -73,7 +79,7 @@ impl DatagramValidator {
                 line: last_line.to_vec(),
                 follows_lf: !lines.is_empty(),
                 received_at_seconds: now_seconds,
-                deadline: Instant::now() + CONTINUATION_TIMEOUT,
+                deadline: continuation_deadline(),
             });
         }
     }

@@ -1,11 +1,12 @@
 //! Splits received bytes into complete lines, and buffers the trailing partial line. Does no I/O.
 
 use memchr::{memchr, memrchr};
+use serde::{Deserialize, Serialize};
 
 use crate::{MAX_LINE_BYTES, RejectionReason, ValidatedLines};
 
 /// A partial line whose LF has not arrived yet. Never exceeds the line length limit.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct PartialLine {
     line: Vec<u8>,
     /// The line was rejected as too long, so all bytes up to its LF are being skipped.

@@ -9,12 +9,14 @@ use tokio::runtime::Builder;
 use topology::model::{Agent, LABELS_PLACEHOLDER, PollTarget};
 use topology::{Mesh, Topology};
 
+use crate::cli::query::block_on;
 use crate::cli::{
     CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, agent_runtime_builder, run_until_stop_signal,
 };
 use crate::node;
 use crate::node::reload::TopologyReloader;
 use crate::node::setup::NodeSetup;
+use crate::node::socket_store::SocketStore;
 use crate::status::RELEASE;
 
 /// Selects a node in a topology.
@@ -25,6 +27,10 @@ pub(super) struct RunNodeArguments {
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     topology: PathBuf,
+    /// Exit instead of starting the node, with status 0 if it accepts the topology, its listener addresses and its
+    /// certificate
+    #[arg(long)]
+    check: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -37,13 +43,18 @@ pub(super) struct ConsumerArguments {
     dead_letters: Option<PathBuf>,
 }
 
-pub(super) fn run_agent(RunNodeArguments { name, topology }: &RunNodeArguments) -> Result<(), CliError> {
+pub(super) fn run_agent(
+    RunNodeArguments { name, topology, check }: &RunNodeArguments,
+) -> Result<(), CliError> {
     let (mesh, fingerprint) = load_topology_with_fingerprint(topology)?;
     let wrong_node = |error| CliError::no_such_node(topology, &error);
     let agent = mesh.agent(name).map_err(wrong_node)?;
+    let setup = NodeSetup::for_agent(&mesh, name).map_err(wrong_node)?;
+    if *check {
+        return Ok(block_on(node::check_startup(&setup))??);
+    }
 
     tracing::info!("packetboat {RELEASE}");
-    let setup = NodeSetup::for_agent(&mesh, name).map_err(wrong_node)?;
     warn_about_sibling_spools(&agent.spool.dir, name);
     warn_of_label_order(agent);
     drop(mesh);
@@ -54,7 +65,7 @@ pub(super) fn run_agent(RunNodeArguments { name, topology }: &RunNodeArguments) 
 }
 
 pub(super) fn run_consumer(arguments: &ConsumerArguments) -> Result<(), CliError> {
-    let RunNodeArguments { name, topology } = &arguments.node;
+    let RunNodeArguments { name, topology, check } = &arguments.node;
     let (mesh, fingerprint) = load_topology_with_fingerprint(topology)?;
     if mesh.agent(name).is_ok_and(|agent| agent.is_consumer) {
         drop(mesh);
@@ -68,6 +79,9 @@ pub(super) fn run_consumer(arguments: &ConsumerArguments) -> Result<(), CliError
     let setup = NodeSetup::for_consumer(&mesh, name, dir)
         .map_err(|error| CliError::no_such_node(topology, &error))?;
     drop(mesh);
+    if *check {
+        return Ok(block_on(node::check_startup(&setup))??);
+    }
 
     tracing::info!("packetboat {RELEASE}");
     // A consumer does all its work in one task. A multi-threaded runtime would move that task between threads, and the
@@ -84,10 +98,12 @@ fn load_topology_with_fingerprint(file: &Path) -> Result<(Mesh, String), CliErro
 
 /// Runs a node until a signal stops it. SIGHUP reloads `topology`.
 fn run_node(setup: NodeSetup, topology: &Path, fingerprint: String, runtime: Builder) -> Result<()> {
+    let mut store = SocketStore::from_systemd(&setup);
     run_until_stop_signal(runtime, async |stop| {
         let clock = Clock::system();
         let reloads = TopologyReloader::listen_for_sighup(topology, fingerprint)?;
-        node::run(setup, clock, reloads, stop).await
+        store.listen_for_sigint()?;
+        node::run(setup, clock, reloads, store, stop).await
     })
 }
 

@@ -18,7 +18,7 @@ use forwarder::humanize::format_count;
 
 use crate::cli::local_node::find_only_node;
 use crate::cli::pipe::PipeTolerantWriter;
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, load_topology_strictly};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TopologyCommand {
@@ -102,7 +102,7 @@ fn check_topology(
     TopologyCheckArguments { topology, node }: &TopologyCheckArguments,
 ) -> Result<(), CliError> {
     let file = topology.path();
-    let mesh = load_topology(file)?;
+    let mesh = load_topology_strictly(file)?;
     let local_node = match node {
         Some(Some(name)) => {
             topology.require_node(&mesh, name)?;

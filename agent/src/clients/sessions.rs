@@ -1,13 +1,14 @@
 //! Manages the sessions of one listener: accepts connections, enforces the connection limits, and logs why sessions
 //! close. Every server is a loop around [`ListenerSessions::accept`].
 
+use std::collections::HashMap;
 use std::fmt::Display;
 use std::sync::Weak;
 use std::time::Duration;
 
 use line::InputKind;
-use tokio::task::{JoinError, JoinSet};
-use tokio::time::timeout;
+use tokio::task::{self, JoinError, JoinSet};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::clients::accept_loop::{AcceptLoop, ConnectionAcceptor};
@@ -15,6 +16,10 @@ use crate::clients::network::ClientAddress;
 use crate::clients::session_errors::SessionErrorLog;
 use crate::clients::silent::SilentConnections;
 use crate::clients::{ClientLimiter, ConnectionPermit};
+
+/// A shutdown lets a connection reach this age. A client that connects to send a single message may still be in its
+/// handshake, and would not try again.
+const NEW_SESSION_PERIOD: Duration = Duration::from_secs(2);
 
 /// The result of a session. `Some` contains the client and the error to log.
 pub(crate) type ClientSessionOutcome<P> = Option<(P, String)>;
@@ -33,6 +38,8 @@ pub(crate) struct ListenerSessions<L, P> {
     listeners: L,
     accept_loop: AcceptLoop,
     tasks: JoinSet<ClientSessionOutcome<P>>,
+    start_times: HashMap<task::Id, Instant>,
+    closing: CancellationToken,
     silent_connections: SilentConnections,
     errors: SessionErrorLog,
 }
@@ -44,9 +51,16 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
             listeners,
             accept_loop,
             tasks: JoinSet::new(),
+            start_times: HashMap::new(),
+            closing: CancellationToken::new(),
             silent_connections: SilentConnections::default(),
             errors,
         }
+    }
+
+    /// Signals the sessions to close, once the listener has stopped and its newest sessions have had time to finish.
+    pub(crate) fn closing_token(&self) -> CancellationToken {
+        self.closing.clone()
     }
 
     /// Waits for the next connection. `None` after `stop`.
@@ -54,7 +68,9 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
         loop {
             tokio::select! {
                 () = stop.cancelled() => return None,
-                Some(result) = self.tasks.join_next() => log_session_outcome(result, &mut self.errors),
+                Some(result) = self.tasks.join_next_with_id() => {
+                    self.start_times.remove(&log_session_outcome(result, &mut self.errors));
+                }
                 connection = self.accept_loop.accept(&self.listeners) => return Some(connection),
             }
         }
@@ -95,6 +111,7 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
         session: impl Future<Output = ClientSessionOutcome<P>> + Send + 'static,
     ) {
         let abort_handle = self.tasks.spawn(session);
+        self.start_times.insert(abort_handle.id(), Instant::now());
         self.silent_connections.add(silence, abort_handle);
     }
 
@@ -105,8 +122,9 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
 
     /// Waits until one session has ended.
     pub(crate) async fn wait_for_session_end(&mut self) {
-        if let Some(result) = self.tasks.join_next().await {
-            log_session_outcome(result, &mut self.errors);
+        if let Some(result) = self.tasks.join_next_with_id().await {
+            self.start_times
+                .remove(&log_session_outcome(result, &mut self.errors));
         }
     }
 
@@ -115,13 +133,25 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
         self.errors.log_and_track(peer, reason);
     }
 
-    /// Stops listening, and waits for the sessions. Returns how many it had to close after `grace_period`.
+    /// Stops listening, closes the sessions, and waits for them. Returns how many it had to abort after `grace_period`.
     pub(crate) async fn shut_down(self, grace_period: Duration) -> usize {
-        let Self { listeners, mut tasks, mut errors, .. } = self;
+        let Self { listeners, mut tasks, start_times, closing, mut errors, .. } = self;
         drop(listeners);
 
+        let mut new_sessions = start_times;
+        new_sessions.retain(|_, started_at| started_at.elapsed() < NEW_SESSION_PERIOD);
+        if let Some(&newest) = new_sessions.values().max() {
+            while !new_sessions.is_empty()
+                && let Ok(Some(result)) =
+                    timeout_at(newest + NEW_SESSION_PERIOD, tasks.join_next_with_id()).await
+            {
+                new_sessions.remove(&log_session_outcome(result, &mut errors));
+            }
+        }
+        closing.cancel();
+
         let wait_for_all = async {
-            while let Some(result) = tasks.join_next().await {
+            while let Some(result) = tasks.join_next_with_id().await {
                 log_session_outcome(result, &mut errors);
             }
         };
@@ -133,17 +163,22 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
     }
 }
 
+/// Logs why a session has ended, and returns its task ID.
 fn log_session_outcome<P: Into<ClientAddress> + Display + Copy>(
-    result: Result<ClientSessionOutcome<P>, JoinError>,
+    result: Result<(task::Id, ClientSessionOutcome<P>), JoinError>,
     errors: &mut SessionErrorLog,
-) {
+) -> task::Id {
     match result {
-        Ok(None) => {}
-        Ok(Some((peer, reason))) => errors.log_and_track(peer, &reason),
+        Ok((id, None)) => id,
+        Ok((id, Some((peer, reason)))) => {
+            errors.log_and_track(peer, &reason);
+            id
+        }
         // The listener evicted this silent connection for a new one.
-        Err(error) if error.is_cancelled() => {}
+        Err(error) if error.is_cancelled() => error.id(),
         Err(error) => {
-            tracing::error!(%error, "a {} session failed; its client got no receipt", errors.protocol)
+            tracing::error!(%error, "a {} session failed; its client got no receipt", errors.protocol);
+            error.id()
         }
     }
 }

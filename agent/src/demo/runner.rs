@@ -20,6 +20,7 @@ use crate::demo::sockets::{CONSUMER, DMZ, DemoSockets, EU, US};
 use crate::node;
 use crate::node::reload::TopologyReloader;
 use crate::node::setup::NodeSetup;
+use crate::node::socket_store::SocketStore;
 use crate::node::task_group::{self, TaskGroup};
 
 /// One in this many metrics comes from the DMZ.
@@ -86,7 +87,9 @@ pub(crate) async fn run_demo(
 
 fn start_node(group: &mut TaskGroup, name: &str, mut setup: NodeSetup) {
     setup.expects_new_series = true;
-    group.spawn_fallible(name, |stop| node::run(setup, Clock::system(), TopologyReloader::disabled(), stop));
+    group.spawn_fallible(name, |stop| {
+        node::run(setup, Clock::system(), TopologyReloader::disabled(), SocketStore::default(), stop)
+    });
 }
 
 /// Runs the producers and the poller until `script` returns.

@@ -75,7 +75,8 @@ pub(crate) async fn serve(
         };
 
         let service = HttpServiceSettings { router: router.clone(), has_http2 };
-        sessions.spawn(Weak::new(), handle_connection(stream, peer, kind, connection, service, stop.clone()));
+        let closing = sessions.closing_token();
+        sessions.spawn(Weak::new(), handle_connection(stream, peer, kind, connection, service, closing));
 
         // An evicted connection keeps its file descriptor until its task exits.
         if sessions.count() > max_connections() {

@@ -7,6 +7,8 @@
 //! receipt is the agent's `close_notify` followed by the FIN. A client that does not half-close gets no receipt, and
 //! loses at most the lines that were in flight.
 //!
+//! Under systemd, a clean restart passes the connections without TLS to the next process instead (`handover`).
+//!
 //! On a Unix socket, a crash looks like a normal close, so the receipt is explicit: the agent responds to a half-close
 //! with the line `ok`. Any other response describes an error, and a close without a response is not a receipt.
 //!
@@ -20,6 +22,7 @@
 
 mod buffer_pool;
 mod commits;
+pub(crate) mod handover;
 pub(crate) mod pickle;
 mod read_delay;
 mod server;
@@ -31,13 +34,9 @@ mod udp_drops;
 mod unix;
 mod wrong_port;
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
-
-use crate::clients::bind::{self, BindError};
 
 pub(crate) use pickle::serve_pickle;
 pub(crate) use session::GraphiteListenerState;
@@ -51,14 +50,6 @@ const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 const SHUTDOWN_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// The shutdown grace period, within which every session must finish, including its commits.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(5);
-
-/// Binds TCP and UDP to the same address. With port 0 both get the same free port. Must be
-/// called within a tokio runtime.
-pub(crate) fn bind_tcp_and_udp(address: SocketAddr) -> Result<(TcpListener, UdpSocket), BindError> {
-    let listener = bind::bind_tcp("graphite", address)?;
-    let socket = bind::bind_udp("graphite over UDP", listener.local_addr().unwrap_or(address))?;
-    Ok((listener, socket))
-}
 
 /// Waits until `stop` is cancelled, and then for `SHUTDOWN_GRACE_PERIOD`. The period starts when this future sees the
 /// cancellation, so dropping the future and calling this again restarts it.

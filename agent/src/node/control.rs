@@ -31,6 +31,7 @@ use crate::ingest::intake::Intake;
 use crate::ingest::taps::{MAX_TAPS, TapStream};
 use crate::node::admin::{AdminCommand, AdminStateStore, is_same_or_parent_link};
 use crate::node::listeners::BoundSockets;
+use crate::node::socket_store::SocketStore;
 use crate::status::NodeKind;
 use crate::status::monitor::NodeMonitor;
 
@@ -259,7 +260,7 @@ async fn handle_admin_command(
             if desired_state.is_draining() && node_state.draining_since_ms.is_some() =>
         {
             // Check that the ports are still free, because the node exits if it cannot reopen them.
-            BoundSockets::bind_after_drain(&context.listen)
+            BoundSockets::bind_after_drain(&mut SocketStore::default(), &context.listen)
                 .await
                 .map_err(|error| format!("cannot cancel the drain: {error:#}"))?;
         }

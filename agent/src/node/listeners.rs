@@ -6,6 +6,7 @@
 //! sockets are closed: their clients never read responses, but they all handle a refused connection by buffering their
 //! metrics or trying another host.
 
+use std::os::fd::AsFd as _;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,11 +17,12 @@ use futures_util::future::try_join_all;
 use line::InputKind;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
-use topology::model::{ListenProtocol, ListenSettings, ListenerScheme, PROTOCOLS};
+use topology::model::{ListenProtocol, ListenSettings, PROTOCOLS};
 
-use crate::clients::{ClientLimiter, bind, fd_budget};
+use crate::clients::{ClientLimiter, fd_budget};
 use crate::inputs::{graphite, otlp, post, remote_write};
 use crate::node::setup::NodeSetup;
+use crate::node::socket_store::SocketStore;
 use crate::node::task_group::TaskGroup;
 use crate::status::monitor::NodeMonitor;
 use crate::survey::MeshSurveyor;
@@ -67,6 +69,8 @@ struct RunningProtocolServer {
 /// The servers of a node.
 pub(super) struct NodeServers {
     servers: Vec<RunningProtocolServer>,
+    udp_server: TaskGroup,
+    store: SocketStore,
     stomp: watch::Sender<Arc<stomp::ReloadableStompState>>,
     /// The previous STOMP backends. A drain waits until no session uses any of them.
     previous_stomp_backends: Vec<Weak<stomp::ReloadableStompState>>,
@@ -161,52 +165,57 @@ fn log_listeners(listen: &ListenSettings, protocol: ListenProtocol) {
 }
 
 impl BoundSockets {
-    /// Binds all configured sockets, except those that an active drain keeps closed.
-    pub(super) async fn bind_all(listen: &ListenSettings, is_draining: bool) -> Result<Vec<Self>> {
-        Self::bind_matching(listen, |protocol| !(is_draining && is_closed_during_drain(protocol))).await
+    /// Opens all configured sockets, except those that an active drain keeps closed.
+    pub(super) async fn open_all(
+        store: &mut SocketStore,
+        listen: &ListenSettings,
+        is_draining: bool,
+    ) -> Result<Vec<Self>> {
+        let listen = listen.only_protocols(|protocol| !(is_draining && is_closed_during_drain(protocol)));
+        store.retain_only(&listen);
+        Self::open_each(store, &listen).await
     }
 
     /// Binds the sockets that a drain has closed. This fails if a replacement process has bound them.
-    pub(super) async fn bind_after_drain(listen: &ListenSettings) -> Result<Vec<Self>> {
-        Self::bind_matching(listen, is_closed_during_drain).await
+    pub(super) async fn bind_after_drain(
+        store: &mut SocketStore,
+        listen: &ListenSettings,
+    ) -> Result<Vec<Self>> {
+        Self::open_each(store, &listen.only_protocols(is_closed_during_drain)).await
     }
 
-    async fn bind_matching(
-        listen: &ListenSettings,
-        is_wanted: impl Fn(ListenProtocol) -> bool,
-    ) -> Result<Vec<Self>> {
+    async fn open_each(store: &mut SocketStore, listen: &ListenSettings) -> Result<Vec<Self>> {
         let mut sockets = Vec::new();
         for protocol in PROTOCOLS.iter().map(|row| row.protocol) {
-            if listen.has_protocol(protocol) && is_wanted(protocol) {
-                sockets.push(Self::bind(listen, protocol).await?);
+            if listen.has_protocol(protocol) {
+                sockets.push(Self::open(store, listen, protocol).await?);
             }
         }
         Ok(sockets)
     }
 
-    async fn bind(listen: &ListenSettings, protocol: ListenProtocol) -> Result<Self> {
-        let bind_tcp = |key: ListenerScheme| {
-            listen
-                .addresses_for_scheme(key)
-                .map(|address| bind::bind_tcp(key.config_key(), address))
-                .collect::<Result<Vec<_>, _>>()
-        };
+    async fn open(
+        store: &mut SocketStore,
+        listen: &ListenSettings,
+        protocol: ListenProtocol,
+    ) -> Result<Self> {
+        let mut plain = Vec::new();
+        let mut tls = Vec::new();
+        let mut udp = None;
+        for (key, listeners) in [(protocol.without_tls(), &mut plain), (protocol.with_tls(), &mut tls)] {
+            for address in listen.addresses_for_scheme(key) {
+                let listener = store.open_tcp(key.config_key(), address).await?;
+                if listen.has_udp(key) {
+                    udp = Some(store.open_udp(listener.local_addr()?).await?);
+                }
+                listeners.push(listener);
+            }
+        }
 
-        let (plain, udp) = match listen.plain_address(protocol) {
-            Some(address) if listen.has_udp(protocol.without_tls()) => {
-                let (tcp, udp) = graphite::bind_tcp_and_udp(address)?;
-                (vec![tcp], Some(udp))
-            }
-            _ => (bind_tcp(protocol.without_tls())?, None),
-        };
         let unix = match &listen.unix {
-            Some(path) if protocol == ListenProtocol::Unix => {
-                Some(graphite::GraphiteUnixListener::bind(path).await?)
-            }
+            Some(path) if protocol == ListenProtocol::Unix => Some(store.open_unix(path).await?),
             _ => None,
         };
-        let tls = bind_tcp(protocol.with_tls())?;
-
         Ok(Self {
             protocol,
             tcp: PlainAndTlsListeners::new(plain, tls),
@@ -219,6 +228,7 @@ impl BoundSockets {
 impl NodeServers {
     pub(super) fn start(
         sockets: Vec<BoundSockets>,
+        store: SocketStore,
         backends: ListenerBackends,
         setup: &NodeSetup,
         clients: &ClientLimiter,
@@ -228,6 +238,8 @@ impl NodeServers {
         let ListenerBackends { stomp, http_inputs, auth, surveyor } = backends;
         let mut servers = Self {
             servers: Vec::new(),
+            udp_server: TaskGroup::default(),
+            store,
             stomp: watch::Sender::new(stomp),
             previous_stomp_backends: Vec::new(),
             http_inputs: watch::Sender::new(http_inputs),
@@ -250,6 +262,11 @@ impl NodeServers {
     /// Starts the server for a protocol. Add a match arm here for each new input.
     fn start_server(&mut self, sockets: BoundSockets) {
         let BoundSockets { protocol, tcp: listeners, udp, unix } = sockets;
+        let mut descriptors = listeners.descriptors();
+        descriptors.extend(udp.as_ref().map(UdpSocket::as_fd));
+        descriptors.extend(unix.as_ref().map(graphite::GraphiteUnixListener::as_fd));
+        self.store.add(&descriptors);
+
         let auth = self.auth.subscribe();
         let tcp = listeners
             .clone()
@@ -259,7 +276,13 @@ impl NodeServers {
         let clock = self.clock.clone();
         let intake = self.http_inputs.borrow().intake.clone();
         let graphite_state = |stop| {
-            graphite::GraphiteListenerState::new(intake.clone(), self.clock.clone(), &self.listen, stop)
+            graphite::GraphiteListenerState::new(
+                intake.clone(),
+                self.clock.clone(),
+                &self.listen,
+                self.store.handover(),
+                stop,
+            )
         };
 
         // Allow spare connections, so that a request over the configured limit still gets a response.
@@ -272,7 +295,9 @@ impl NodeServers {
         let name = format!("the listener for {}", protocol.spec().display_name);
         let mut tasks = TaskGroup::default();
         if let Some(udp) = udp {
-            tasks.spawn(&name, |stop| graphite::serve_udp(udp, intake.clone(), clock.clone(), stop));
+            let handover = self.store.handover();
+            self.udp_server
+                .spawn(&name, |stop| graphite::serve_udp(udp, intake.clone(), clock.clone(), handover, stop));
         }
 
         match protocol {
@@ -329,7 +354,8 @@ impl NodeServers {
     }
 
     pub(super) fn task_groups(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
-        self.servers.iter_mut().map(|server| &mut server.tasks)
+        let tcp_servers = self.servers.iter_mut().map(|server| &mut server.tasks);
+        tcp_servers.chain([&mut self.udp_server])
     }
 
     /// Switches all sessions to `backends`.
@@ -346,10 +372,17 @@ impl NodeServers {
 
     /// Starts a drain, and waits until no session accepts metrics. `backends` must reject metrics.
     pub(super) async fn drain(&mut self, backends: ListenerBackends) -> Result<()> {
-        let inputs = self.take_and_cancel_inputs(|protocol| protocol != ListenProtocol::Stomp);
+        let inputs = self
+            .take_and_cancel(|protocol| protocol.spec().accepts_metrics && protocol != ListenProtocol::Stomp);
+        self.udp_server.request_stop();
         self.switch_backends(backends);
 
-        let mut shutdowns = Vec::new();
+        self.store.clear();
+        for server in &self.servers {
+            self.store.add(&server.tcp.descriptors());
+        }
+
+        let mut shutdowns = vec![std::mem::take(&mut self.udp_server).shut_down()];
         for RunningProtocolServer { protocol, tcp, tasks } in inputs {
             // An HTTP input gets a new server on the same sockets, which rejects metrics.
             if !is_closed_during_drain(protocol) {
@@ -375,35 +408,42 @@ impl NodeServers {
     pub(super) async fn cancel_drain(&mut self, backends: ListenerBackends) -> Result<()> {
         self.switch_backends(backends);
 
-        for sockets in BoundSockets::bind_after_drain(&self.listen).await? {
+        for sockets in BoundSockets::bind_after_drain(&mut self.store, &self.listen).await? {
             self.start_server(sockets);
         }
         Ok(())
     }
 
-    /// Stops the servers that ingest metrics. Returns the tasks that serve the status endpoints.
-    pub(super) async fn shut_down_inputs(&mut self) -> Result<TaskGroup> {
-        let inputs = self.take_and_cancel_inputs(|_| true);
-        let shutdowns: Vec<_> = inputs.into_iter().map(|server| server.tasks.shut_down()).collect();
-        try_join_all(shutdowns).await?;
+    /// Stops all servers, which finish processing the data that they have received.
+    ///
+    /// The senders that cope worst with a pause are served longest: a STOMP or HTTP client can take seconds to close, and
+    /// a UDP socket drops datagrams as soon as its buffer is full.
+    pub(super) async fn shut_down(&mut self) -> Result<()> {
+        self.store.prepare_for_exit();
 
-        let status_server = self.servers.pop();
-        Ok(status_server.map(|server| server.tasks).unwrap_or_default())
+        for has_responses in [true, false] {
+            let servers = self.take_and_cancel(|protocol| is_closed_during_drain(protocol) != has_responses);
+            let shutdowns: Vec<_> = servers.into_iter().map(|server| server.tasks.shut_down()).collect();
+            try_join_all(shutdowns).await?;
+        }
+        std::mem::take(&mut self.udp_server).shut_down().await?;
+
+        self.store.store_connections();
+        Ok(())
     }
 
-    /// Signals the selected input servers to stop, and returns them.
-    fn take_and_cancel_inputs(
+    /// Signals the selected servers to stop, and returns them.
+    fn take_and_cancel(
         &mut self,
         is_selected: impl Fn(ListenProtocol) -> bool,
     ) -> Vec<RunningProtocolServer> {
-        let inputs: Vec<_> = self
+        let servers: Vec<_> = self
             .servers
-            .extract_if(.., |server| server.protocol.spec().accepts_metrics && is_selected(server.protocol))
+            .extract_if(.., |server| is_selected(server.protocol))
             .collect();
-
-        for server in &inputs {
+        for server in &servers {
             server.tasks.request_stop();
         }
-        inputs
+        servers
     }
 }

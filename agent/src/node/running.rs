@@ -194,9 +194,8 @@ impl<D: StompDialer> RunningNode<D> {
         self.jobs.shut_down().await
     }
 
-    /// Stops all jobs and tasks, which save their state.
-    pub(crate) async fn shut_down(&mut self) -> Result<()> {
-        self.stop_jobs().await?;
+    /// Stops the remaining tasks, which flush the last lines and save their state. Call this after [`Self::stop_jobs`].
+    pub(crate) async fn stop_tasks(&mut self) -> Result<()> {
         std::mem::take(&mut self.sealing_tasks).shut_down().await?;
         std::mem::take(&mut self.maintenance_tasks).shut_down().await
     }

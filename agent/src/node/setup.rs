@@ -141,6 +141,7 @@ impl NodeSetup {
     /// The setup of the agent `name`.
     pub(crate) fn for_agent(mesh: &Mesh, name: &str) -> Result<Self, UnknownNodeError> {
         let agent = mesh.agent(name)?;
+        let topology_errors = mesh.tolerated_errors.iter().map(ToString::to_string).collect();
         let mesh = mesh.context_for_node(name);
         let backlogs = AgentBacklogs::from_topology(&mesh, agent);
 
@@ -150,6 +151,7 @@ impl NodeSetup {
                 name: name.to_owned(),
                 kind: NodeKind::Agent,
                 systemd_unit: agent.systemd_unit(),
+                topology_errors,
             },
             listen: agent.listen.clone(),
             tls: agent.tls.clone(),
@@ -182,6 +184,7 @@ impl NodeSetup {
     /// The setup of the consumer `name`, which keeps its dead letters in `dir`.
     pub(crate) fn for_consumer(mesh: &Mesh, name: &str, dir: PathBuf) -> Result<Self, UnknownNodeError> {
         let mut consumer = mesh.consumer(name)?.clone();
+        let topology_errors = mesh.tolerated_errors.iter().map(ToString::to_string).collect();
         let mesh = mesh.context_for_node(name);
         let unit = format!("packetboat-consumer@{name}");
         let identity = consumer.broker.tls.as_ref().and_then(|tls| tls.identity.clone());
@@ -195,6 +198,7 @@ impl NodeSetup {
                 name: name.to_owned(),
                 kind: NodeKind::Consumer,
                 systemd_unit: unit,
+                topology_errors,
             },
             listen: std::mem::take(&mut consumer.listen),
             tls: consumer.tls.take(),

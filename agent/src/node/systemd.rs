@@ -1,11 +1,35 @@
-//! Reports the node's state to systemd, if it runs as a service. Only this module uses the sd-notify crate.
+//! Reports the node's state to systemd, and passes it file descriptors, if the node runs as a service. Only this module
+//! uses the sd-notify crate.
 //!
 //! There is no watchdog, because a slow disk would cause a restart loop.
+
+use std::os::fd::BorrowedFd;
 
 use forwarder::humanize::format_count;
 use sd_notify::NotifyState;
 
 use crate::status::NodeStatus;
+
+/// The name of every stored descriptor. `packetboat@.service` also removes them by this name.
+const DESCRIPTOR_NAME: &str = "packetboat";
+
+/// Whether systemd has started this process.
+pub(super) fn is_service() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
+/// Adds `descriptors` to the unit's file descriptor store, which passes them to the next process.
+pub(super) fn store_descriptors(descriptors: &[BorrowedFd<'_>]) {
+    let state = [NotifyState::FdStore, NotifyState::FdName(DESCRIPTOR_NAME)];
+    if let Err(error) = sd_notify::notify_with_fds(&state, descriptors) {
+        tracing::warn!(%error, "cannot pass sockets to systemd; a restart will close them");
+    }
+}
+
+/// Empties the file descriptor store. systemd closes its copies a moment later.
+pub(super) fn clear_descriptor_store() {
+    notify_systemd(&[NotifyState::FdStoreRemove, NotifyState::FdName(DESCRIPTOR_NAME)]);
+}
 
 /// Reports that the node is ready, after startup or a reload.
 pub(crate) fn notify_ready() {

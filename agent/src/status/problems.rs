@@ -142,6 +142,7 @@ fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     problems.extend(acks::diagnose_acks(status));
     problems.extend(node::diagnose_silent_peers(status));
     problems.extend(topologies::diagnose_topology_drift(status));
+    problems.extend(topologies::diagnose_tolerated_errors(status));
     problems.extend(node::diagnose_clock_skew(status));
     problems.extend(clients::diagnose_unusable_passcode_files(status));
     problems.extend(admin::diagnose_drain_and_pauses(status));

@@ -66,6 +66,7 @@ pub(crate) async fn serve(
 ) {
     let limits = backend.borrow().settings.limits;
     let errors = SessionErrorLog::new("stomp").with_tracker(backend.borrow().intake.client_errors());
+    let sessions = ListenerSessions::new(listeners.into(), errors);
     let context = Arc::new(StompServerContext {
         limits,
         memory_budget: ResourceBudget::new(limits.memory_budget_bytes),
@@ -73,11 +74,11 @@ pub(crate) async fn serve(
         backend,
         clients,
         clock,
-        stop: stop.clone(),
+        stop: sessions.closing_token(),
     });
     let mut server = StompServer {
         context,
-        sessions: ListenerSessions::new(listeners.into(), errors),
+        sessions,
         rejection_tasks: JoinSet::new(),
         session_count: 0,
     };
@@ -310,6 +311,13 @@ async fn run_session(
         () = run_dispatcher(task_receiver) => (SessionReaderStopReason::WriterStopped, Some(SessionWriterStopReason::Done)),
         end = session_reader.run(commands) => (end, None),
     };
+
+    if writer_stop_reason.is_none() && session_reader.may_receive_late_sends(&reader_stop_reason) {
+        let (writer_stop_reason, ()) =
+            tokio::join!(biased; writing, Box::pin(session_reader.accept_late_sends(LINGER_TIMEOUT)));
+        return session_error_message(peer, reader_stop_reason, writer_stop_reason)
+            .map(|error| (peer, error));
+    }
 
     // Drop the session before the remaining output is written, so that its leased batches go to other subscribers
     // immediately and it blocks no one.

@@ -3,6 +3,7 @@
 //! session timeouts.
 
 mod events;
+mod late_sends;
 
 use std::future::pending;
 use std::io;
@@ -116,6 +117,8 @@ pub(super) struct StompSessionReader<R> {
     stop_deadline: Option<Instant>,
     /// The queue of the first unprocessed SEND, if that SEND is waiting for free space.
     queue_awaiting_capacity: Option<usize>,
+    /// Whether the final ERROR has been sent, so that no receipt can follow.
+    is_closed: bool,
 }
 
 impl<R: ConnectionReadHalf> StompSessionReader<R> {
@@ -161,6 +164,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             outstanding_bytes: Arc::new(Semaphore::new(limits.max_outstanding_bytes)),
             stop_deadline: None,
             queue_awaiting_capacity: None,
+            is_closed: false,
             authenticated_user: None,
             client,
             backend,
@@ -268,6 +272,12 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             let input = &self.buffer.unparsed_bytes()[consumed_bytes..];
             let version = self.session.version();
             let action = match self.decoder.decode(version, input) {
+                // This client notices that it gets no receipt, and sends the frame again.
+                Ok(ClientFrameDecodeOutcome::Frame(frame, _))
+                    if self.is_closed && frame.header("receipt").is_some() =>
+                {
+                    self.session.error_close_action(StompSessionRejection::Stopping, None)
+                }
                 Ok(ClientFrameDecodeOutcome::Frame(frame, length)) => {
                     self.queue_awaiting_capacity = self.session.queue_awaiting_capacity(&frame, &full_queues);
                     if self.queue_awaiting_capacity.is_some() {

@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::sync::Arc;
 
 use futures_util::future::select_all;
@@ -44,6 +45,10 @@ impl PlainAndTlsListeners {
             tls: tls.into_iter().collect(),
             ..Self::default()
         }
+    }
+
+    pub(crate) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        self.plain.iter().chain(&*self.tls).map(TcpListener::as_fd).collect()
     }
 
     pub(crate) fn with_http2(self) -> Self {
@@ -102,7 +107,11 @@ async fn accept_any(listeners: &[TcpListener]) -> io::Result<(TcpStream, SocketA
     }
 
     let (result, ..) = select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await;
-    result
+    let (stream, mut peer) = result?;
+
+    // A dual-stack socket reports an IPv4 client as `::ffff:192.0.2.1`.
+    peer.set_ip(peer.ip().to_canonical());
+    Ok((stream, peer))
 }
 
 impl From<TcpListener> for PlainAndTlsListeners {

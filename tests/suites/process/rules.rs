@@ -6,7 +6,7 @@ use std::time::Duration;
 use tests::clients::stomp::StompConnection;
 use tests::deployment::{Deployment, graphite_output};
 use tests::mocks::graphite::MockGraphite;
-use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::packetboat::{PacketboatProcess, lossy_text, run_packetboat};
 use tests::points::now_seconds;
 use tests::wait::{ok_if, poll_until};
 
@@ -111,4 +111,40 @@ fn dropped_by_rules(node: &PacketboatProcess) -> f64 {
         .filter(|rule| rule["action"] == "drop")
         .filter_map(|rule| rule["metrics"].as_f64())
         .sum()
+}
+
+/// Release 0.3.0 ran both rules, and `topology check` rejects them.
+#[test]
+fn an_agent_runs_the_rules_that_a_release_ran_and_warns() {
+    let deployment = Deployment::new("tolerated", &["edge"]);
+    let sink = MockGraphite::standalone();
+    let groups: String = (1..=70).rev().map(|number| format!("${{{number}}}")).collect();
+    let rules = format!(
+        "rules: [{{ rename: 'regex ^{}$', to: '{groups}' }}, {{ tag: '**', with: {{ host: '${{HOSTNAME}}' }} }}]",
+        "(.)".repeat(70)
+    );
+    let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", sink.address());
+    let topology = deployment.topology().agent("edge", &[&rules, &forward]).write();
+    let file = topology.display().to_string();
+
+    assert_eq!(run_packetboat(&["topology", "check", &file]).status.code(), Some(78));
+    assert_eq!(
+        run_packetboat(&["agent", "edge", "-t", &file, "--check"])
+            .status
+            .code(),
+        Some(0)
+    );
+    assert_eq!(
+        run_packetboat(&["agent", "other", "-t", &file, "--check"])
+            .status
+            .code(),
+        Some(78)
+    );
+    let route = run_packetboat(&["topology", "route", "-t", &file, &format!("{}b", "a".repeat(69))]);
+    let new_name = format!("b{};host=${{HOSTNAME}}", "a".repeat(69));
+    assert!(lossy_text(&route.stdout).contains(&new_name), "{route:?}");
+
+    let problem = deployment.start_agent("edge", &topology).status()["problems"][0].clone();
+    assert_eq!(problem["kind"], "topology_invalid");
+    assert_eq!(problem["severity"], "warning");
 }

@@ -300,6 +300,16 @@ impl ListenSettings {
             .chain(self.tls_address(protocol))
     }
 
+    /// The listeners of the protocols that `is_wanted` selects.
+    pub fn only_protocols(&self, is_wanted: impl Fn(ListenProtocol) -> bool) -> Self {
+        let mut listen = self.clone();
+        listen.ports.retain(|(key, _)| is_wanted(key.protocol));
+        if !is_wanted(ListenProtocol::Unix) {
+            listen.unix = None;
+        }
+        listen
+    }
+
     /// Whether the node listens for `protocol`.
     pub fn has_protocol(&self, protocol: ListenProtocol) -> bool {
         let has_port = self.addresses(protocol).next().is_some();

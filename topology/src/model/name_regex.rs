@@ -15,7 +15,7 @@ const MAX_NFA_BYTES: usize = 2 << 20;
 /// Cache limit for the lazy DFA. Beyond it, searches fall back to a slower engine that is also linear.
 const MAX_DFA_CACHE_BYTES: usize = 128 << 10;
 
-/// The most groups that a search can capture. Its memory is the product of their number and the NFA size.
+/// The most groups that a search should capture. Its memory is the product of their number and the NFA size.
 pub(super) const MAX_CAPTURED_GROUPS: usize = 64;
 
 /// A generous estimate of the NFA size per literal byte or character range.
@@ -43,7 +43,7 @@ impl NameRegex {
     pub(super) fn parse(text: &str, includes_tags: bool) -> Result<Self, String> {
         let tree = parse_syntax_tree(text)?;
         if count_nfa_elements(&tree) > MAX_UNCHECKED_ELEMENTS {
-            compile_regex(&tree, Some(MAX_NFA_BYTES))?;
+            compile_regex(&tree, default_captures(&tree), Some(MAX_NFA_BYTES))?;
         }
 
         let mut group_names = Vec::new();
@@ -63,8 +63,8 @@ impl NameRegex {
         self.regex.get_or_init(|| {
             parse_syntax_tree(&self.text)
                 .and_then(|tree| match &self.kept_groups {
-                    Some(groups) => compile_regex(&keep_groups(&tree, groups), None),
-                    None => compile_regex(&tree, None),
+                    Some(groups) => compile_regex(&keep_groups(&tree, groups), WhichCaptures::All, None),
+                    None => compile_regex(&tree, default_captures(&tree), None),
                 })
                 .expect("the expression is valid")
         })
@@ -119,12 +119,15 @@ fn parse_syntax_tree(text: &str) -> Result<Hir, String> {
     })
 }
 
-fn compile_regex(tree: &Hir, max_bytes: Option<usize>) -> Result<Regex, String> {
-    let captures = if tree.properties().explicit_captures_len() > MAX_CAPTURED_GROUPS {
+fn default_captures(tree: &Hir) -> WhichCaptures {
+    if tree.properties().explicit_captures_len() > MAX_CAPTURED_GROUPS {
         WhichCaptures::Implicit
     } else {
         WhichCaptures::All
-    };
+    }
+}
+
+fn compile_regex(tree: &Hir, captures: WhichCaptures, max_bytes: Option<usize>) -> Result<Regex, String> {
     let config = Regex::config()
         .which_captures(captures)
         .dfa(false)
@@ -247,7 +250,12 @@ mod tests {
         for text in [r"\w{5}", r"\d{50}", ".{0,200}", "[^.]{200}", "(ab|cd){200}", r"(?i)\pL{3}"] {
             let tree = parse_syntax_tree(text).unwrap();
             assert!(
-                compile_regex(&tree, Some(count_nfa_elements(&tree) * NFA_BYTES_PER_ELEMENT)).is_ok(),
+                compile_regex(
+                    &tree,
+                    default_captures(&tree),
+                    Some(count_nfa_elements(&tree) * NFA_BYTES_PER_ELEMENT)
+                )
+                .is_ok(),
                 "{text}"
             );
         }

@@ -120,6 +120,17 @@ impl RenameTemplate {
         Ok(())
     }
 
+    /// Fails if a search for its groups would need an unreasonable amount of memory.
+    pub(crate) fn check_group_count(&self) -> Result<(), RenameTemplateError> {
+        if self.references.len() <= MAX_CAPTURED_GROUPS {
+            return Ok(());
+        }
+        Err(RenameTemplateError {
+            problem: format!("refers to more than {MAX_CAPTURED_GROUPS} different groups"),
+            fix: "combine adjacent groups, or split the rule",
+        })
+    }
+
     /// The template as it was written.
     pub(crate) fn as_str(&self) -> &str {
         &self.text
@@ -226,12 +237,6 @@ impl RenameTemplatePart {
         let name = words.next().unwrap_or_default();
 
         let reference_index = references.iter().take_while(|reference| *reference != name).count();
-        if reference_index == MAX_CAPTURED_GROUPS {
-            return Err(RenameTemplateError {
-                problem: format!("refers to more than {MAX_CAPTURED_GROUPS} different groups"),
-                fix: "combine adjacent groups, or split the rule",
-            });
-        }
         if reference_index == references.len() {
             references.push(name.to_owned());
         }

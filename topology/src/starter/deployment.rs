@@ -126,10 +126,12 @@ impl DeploymentOptions {
     fn render_anchors(&self, broker_name: &str) -> String {
         let broker = format_yaml_scalar(broker_name);
         let passcode = format!("passcode_file: /etc/packetboat/{broker_name}.passcode");
-        let inputs = format!("graphite: 0.0.0.0:{GRAPHITE_PORT}, stomp: 127.0.0.1:{STOMP_PORT}");
+        let inputs = format!("graphite: \"[::]:{GRAPHITE_PORT}\", stomp: 127.0.0.1:{STOMP_PORT}");
         let http = format!("http: 127.0.0.1:{HTTP_PORT}");
-        let https = format!("https: 0.0.0.0:{HTTPS_PORT}");
-        let open = format!("open: [graphite] # any host that can reach port {GRAPHITE_PORT} may send");
+        let https = format!("https: \"[::]:{HTTPS_PORT}\"");
+        let open = format!(
+            "open: [graphite] # any host that can reach port {GRAPHITE_PORT} over IPv4 or IPv6 may send"
+        );
         let database = match self.database.protocol {
             NextHopProtocol::Graphite => {
                 format!("graphite: [{}]", format_address(&self.database.endpoint.to_string()))

@@ -11,7 +11,7 @@ use crate::bundle::report::{Change, Report};
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
-use crate::cli::{CliError, load_topology};
+use crate::cli::{CliError, load_topology_strictly};
 
 const SECRETS_HELP: &str = "\
 Later runs reuse the credentials in DIR/secrets. To bring your own, put them there:
@@ -37,7 +37,7 @@ pub(in crate::cli) struct CreateArguments {
 pub(super) fn run(arguments: &CreateArguments) -> Result<(), CliError> {
     let text = Topology::read_text(&arguments.topology)
         .map_err(|error| CliError::InvalidTopology(error.to_string()))?;
-    let mesh = load_topology(&arguments.topology)?;
+    let mesh = load_topology_strictly(&arguments.topology)?;
     let request = CreateRequest {
         mesh: &mesh,
         topology_text: &text,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::future::ready;
 use std::io::{self, Write};
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use forwarder::tls::{CertificateWithKey, TrustStore};
 use futures_util::future::{LocalBoxFuture, join_all};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
+use socket2::Type;
 use spool::disk_free_bytes;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -378,9 +379,9 @@ fn check_port_available(
 
 /// Binds a port and releases it again.
 fn try_bind(address: SocketAddr, has_udp: bool) -> io::Result<()> {
-    TcpListener::bind(address)?;
+    bind::bind_socket(address, Type::STREAM)?.listen(bind::LISTEN_BACKLOG)?;
     if has_udp {
-        UdpSocket::bind(address)?;
+        bind::bind_socket(address, Type::DGRAM)?;
     }
     Ok(())
 }

@@ -4,7 +4,8 @@
 pub(crate) mod decode;
 
 use std::io::{self, Write};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -19,7 +20,8 @@ use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::sessions::ListenerSessions;
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::ingest::intake::Intake;
-use crate::inputs::graphite::server::{AcceptedGraphiteConnection, serve_connections};
+use crate::inputs::graphite::handover::{SessionProgress, SuspendedTransport};
+use crate::inputs::graphite::server::{AcceptedGraphiteConnection, ConnectionResumer, serve_connections};
 use crate::inputs::graphite::session::{self, GraphiteListenerState, set_keepalive_and_reset_on_close};
 use crate::inputs::graphite::transport::{GraphiteInputStream, StreamEofStatus};
 use crate::tls::PlainAndTlsListeners;
@@ -52,47 +54,73 @@ struct PickleListener {
     intake: Intake,
 }
 
-impl ConnectionAcceptor for PickleListener {
-    type Connection = (InboundPickleConnection, SocketAddr);
-
-    async fn accept(&self) -> io::Result<Self::Connection> {
-        let (stream, peer, _) = self.listener.accept().await?;
-        let transport = InboundPickleConnection {
+impl PickleListener {
+    /// Wraps a `stream` from which the bytes of `partial_message` have already been read.
+    fn wrap(
+        &self,
+        stream: TcpStream,
+        peer: SocketAddr,
+        mut partial_message: Vec<u8>,
+    ) -> InboundPickleConnection {
+        let resumed_body = partial_message.split_off(partial_message.len().min(size_of::<u32>()));
+        InboundPickleConnection {
             stream,
             budget: self.budget.clone(),
             intake: self.intake.clone(),
-            client: peer.ip(),
-            length_prefix: Vec::new(),
+            peer,
+            length_prefix: partial_message,
+            resumed_body,
             message: None,
-        };
-        Ok((transport, peer))
+        }
     }
 }
 
-impl AcceptedGraphiteConnection for (InboundPickleConnection, SocketAddr) {
+impl ConnectionAcceptor for PickleListener {
+    type Connection = InboundPickleConnection;
+
+    async fn accept(&self) -> io::Result<Self::Connection> {
+        let (stream, peer, _) = self.listener.accept().await?;
+        Ok(self.wrap(stream, peer, Vec::new()))
+    }
+}
+
+impl ConnectionResumer for PickleListener {
+    fn can_resume(transport: &SuspendedTransport) -> bool {
+        matches!(transport, SuspendedTransport::Pickle { .. })
+    }
+
+    fn resume(&self, socket: OwnedFd, transport: SuspendedTransport) -> io::Result<Self::Connection> {
+        let SuspendedTransport::Pickle { peer, partial_message } = transport else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        Ok(self.wrap(TcpStream::from_std(socket.into())?, peer, partial_message))
+    }
+}
+
+impl AcceptedGraphiteConnection for InboundPickleConnection {
     type Peer = SocketAddr;
 
     fn peer(&self) -> SocketAddr {
-        self.1
+        self.peer
     }
 
     fn reject(self, _reason: &str) {
         // With these socket options, dropping the stream resets the connection.
-        let (transport, _) = self;
-        drop(set_keepalive_and_reset_on_close(SockRef::from(&transport.stream)));
+        drop(set_keepalive_and_reset_on_close(SockRef::from(&self.stream)));
     }
 
     fn spawn_session(
         self,
+        progress: SessionProgress,
         mut permit: ConnectionPermit,
         shared: GraphiteListenerState,
         sessions: &mut ListenerSessions<impl ConnectionAcceptor, SocketAddr>,
     ) {
-        let (transport, peer) = self;
-        if set_keepalive_and_reset_on_close(SockRef::from(&transport.stream)).is_ok() {
+        let peer = self.peer;
+        if set_keepalive_and_reset_on_close(SockRef::from(&self.stream)).is_ok() {
             sessions.spawn(
                 permit.start_tracking_silence(),
-                session::run_session(transport, peer, permit, shared),
+                session::run_session(self, peer, progress, permit, shared),
             );
         }
     }
@@ -103,9 +131,11 @@ struct InboundPickleConnection {
     stream: TcpStream,
     budget: ResourceBudget,
     intake: Intake,
-    client: IpAddr,
+    peer: SocketAddr,
     /// The part of the length prefix received so far.
     length_prefix: Vec<u8>,
+    /// The part of the message that the previous process received, until `message` has its reservation.
+    resumed_body: Vec<u8>,
     /// The part of the message received so far, and a memory reservation for the whole message.
     message: Option<(Vec<u8>, ResourceBudgetShare)>,
 }
@@ -128,8 +158,10 @@ impl InboundPickleConnection {
         let (message, _) = match &mut self.message {
             Some(message) => message,
             slot @ None => {
-                let reservation = self.budget.wait_for_share(Some(self.client), length).await;
-                slot.insert((Vec::with_capacity(length), reservation))
+                let reservation = self.budget.wait_for_share(Some(self.peer.ip()), length).await;
+                let mut message = Vec::with_capacity(length);
+                message.extend(std::mem::take(&mut self.resumed_body));
+                slot.insert((message, reservation))
             }
         };
 
@@ -144,6 +176,15 @@ impl InboundPickleConnection {
             }
         }
         Ok(StreamEofStatus::Open)
+    }
+
+    /// The bytes that have been read but not decoded.
+    fn partial_message(&self) -> Vec<u8> {
+        let body = self
+            .message
+            .as_ref()
+            .map_or(&self.resumed_body, |(message, _)| message);
+        [&self.length_prefix[..], body].concat()
     }
 
     /// Reads until the length prefix is complete. Returns `None` if the stream ends between two messages. Cancel-safe.
@@ -210,5 +251,11 @@ impl GraphiteInputStream for InboundPickleConnection {
 
     async fn send_wrong_port_response(&mut self, text: &str) {
         self.stream.send_wrong_port_response(text).await;
+    }
+
+    fn suspend(self) -> io::Result<(OwnedFd, SuspendedTransport)> {
+        let transport =
+            SuspendedTransport::Pickle { peer: self.peer, partial_message: self.partial_message() };
+        Ok((self.stream.into_std()?.into(), transport))
     }
 }

@@ -1,6 +1,8 @@
 //! Accepts connections up to the connection limit, and runs their sessions.
 
 use std::fmt::Display;
+use std::io;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use line::InputKind;
@@ -11,9 +13,18 @@ use crate::clients::session_errors::SessionErrorLog;
 use crate::clients::sessions::ListenerSessions;
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::ingest::intake::DEFAULT_QUEUE;
+use crate::inputs::graphite::handover::{SessionProgress, SuspendedConnection, SuspendedTransport};
 use crate::inputs::graphite::session::GraphiteListenerState;
 
-/// A connection that was just accepted.
+/// Listeners that can also continue the connections of the previous process.
+pub(super) trait ConnectionResumer: ConnectionAcceptor {
+    /// Whether a connection belongs to these listeners.
+    fn can_resume(transport: &SuspendedTransport) -> bool;
+
+    fn resume(&self, socket: OwnedFd, transport: SuspendedTransport) -> io::Result<Self::Connection>;
+}
+
+/// A connection that was just accepted or resumed.
 pub(super) trait AcceptedGraphiteConnection: Sized {
     /// The client, as the log shows it.
     type Peer: Into<ClientAddress> + Display + Copy + Send + 'static;
@@ -26,6 +37,7 @@ pub(super) trait AcceptedGraphiteConnection: Sized {
     /// Adds its session to `sessions`.
     fn spawn_session(
         self,
+        progress: SessionProgress,
         permit: ConnectionPermit,
         shared: GraphiteListenerState,
         sessions: &mut ListenerSessions<impl ConnectionAcceptor, Self::Peer>,
@@ -40,27 +52,40 @@ pub(super) async fn serve_connections<L>(
     clients: ClientLimiter,
     shared: GraphiteListenerState,
 ) where
-    L: ConnectionAcceptor,
+    L: ConnectionResumer,
     L::Connection: AcceptedGraphiteConnection,
 {
+    let mut resumed_connections = Vec::new();
+    for SuspendedConnection { socket, state } in shared.handover.take_connections(L::can_resume) {
+        match listeners.resume(socket, state.transport) {
+            Ok(connection) => resumed_connections.push((connection, state.progress)),
+            Err(error) => tracing::warn!(%error, "cannot continue a connection from before the restart"),
+        }
+    }
+
     let errors = SessionErrorLog::new(input.as_str()).with_tracker(shared.intake.client_errors());
     let mut sessions = ListenerSessions::new(listeners, errors);
-
-    while let Some(connection) = sessions.accept(&shared.stop).await {
+    let admit = |connection: L::Connection, progress, sessions: &mut ListenerSessions<L, _>| {
         let peer = connection.peer();
-
-        // While the spool is full, no connection is read, so all of them look idle.
-        if !shared.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
-            sessions.evict_silent_if_full(&clients, input).await;
-        }
-
         match sessions.admit_connection(&clients, peer, input) {
-            Ok(permit) => connection.spawn_session(permit, shared.clone(), &mut sessions),
+            Ok(permit) => connection.spawn_session(progress, permit, shared.clone(), sessions),
             Err(limit) => {
                 connection.reject(&limit.to_string());
                 sessions.log_rejection(peer, &limit);
             }
         }
+    };
+
+    for (connection, progress) in resumed_connections {
+        admit(connection, progress, &mut sessions);
+    }
+
+    while let Some(connection) = sessions.accept(&shared.stop).await {
+        // While the spool is full, no connection is read, so all of them look idle.
+        if !shared.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
+            sessions.evict_silent_if_full(&clients, input).await;
+        }
+        admit(connection, SessionProgress::default(), &mut sessions);
     }
 
     // Each session enforces its own shutdown timeout.

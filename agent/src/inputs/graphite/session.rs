@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use futures_util::future::OptionFuture;
-use line::partial_line::PartialLine;
 use line::{LineSenderIdentity, ValidatedLines};
 use socket2::{SockRef, TcpKeepalive};
 use spool::{CommitError, DropReason};
@@ -24,6 +23,9 @@ use crate::clients::yield_budget::TaskYieldBudget;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::inputs::graphite::buffer_pool::{GraphiteReadBuffers, MAX_READ_BYTES, ReadBufferPool};
 use crate::inputs::graphite::commits::ConnectionPendingCommits;
+use crate::inputs::graphite::handover::{
+    ConnectionState, SessionHandover, SessionProgress, SuspendedConnection,
+};
 use crate::inputs::graphite::pickle::decode::PickleError;
 use crate::inputs::graphite::read_delay::{SocketReadCoalescer, WAKE_THRESHOLD_BYTES};
 use crate::inputs::graphite::transport::{GraphiteInputStream, StreamEofStatus};
@@ -43,6 +45,7 @@ pub(crate) struct GraphiteListenerState {
     buffer_pool: Arc<ReadBufferPool>,
     /// Used to direct clients of other protocols to the correct port.
     listen: Arc<ListenSettings>,
+    pub(super) handover: SessionHandover,
     pub(super) stop: CancellationToken,
 }
 
@@ -52,6 +55,7 @@ impl GraphiteListenerState {
         intake: Intake,
         clock: Clock,
         listen: &ListenSettings,
+        handover: SessionHandover,
         stop: CancellationToken,
     ) -> Self {
         Self {
@@ -59,6 +63,7 @@ impl GraphiteListenerState {
             clock,
             buffer_pool: Arc::new(ReadBufferPool::new()),
             listen: Arc::new(listen.clone()),
+            handover,
             stop,
         }
     }
@@ -67,19 +72,15 @@ impl GraphiteListenerState {
 /// The state of one connection, from accept to close.
 pub(super) struct GraphiteSession<W> {
     transport: W,
-    /// Whether the first line is still incomplete.
-    is_first_line: bool,
+    progress: SessionProgress,
     /// The client exceeded its rate limit, and is not read until this time.
     throttled_until: Option<Instant>,
     read_delay: SocketReadCoalescer,
     /// Ends the read delay. Boxed, because few sessions delay their reads at any time.
     read_delay_timer: Option<Pin<Box<Sleep>>>,
     sender: LineSenderIdentity,
-    /// The number of rejected lines.
-    rejected_lines: u64,
     permit: ConnectionPermit,
     shared: GraphiteListenerState,
-    partial_line: PartialLine,
     commits: ConnectionPendingCommits,
     yield_budget: TaskYieldBudget,
 }
@@ -117,13 +118,14 @@ pub(super) fn set_keepalive_and_reset_on_close(socket: SockRef<'_>) -> io::Resul
 pub(super) async fn run_session<P>(
     transport: impl GraphiteInputStream,
     peer: P,
+    progress: SessionProgress,
     permit: ConnectionPermit,
     shared: GraphiteListenerState,
 ) -> ClientSessionOutcome<P>
 where
     P: Into<ClientAddress> + Display + Copy,
 {
-    match GraphiteSession::new(transport, peer.into(), permit, shared)
+    match GraphiteSession::new(transport, peer.into(), progress, permit, shared)
         .run()
         .await
     {
@@ -145,27 +147,31 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
     pub(super) fn new(
         transport: W,
         peer: ClientAddress,
+        progress: SessionProgress,
         mut permit: ConnectionPermit,
         shared: GraphiteListenerState,
     ) -> Self {
+        if progress.has_read_line {
+            permit.mark_no_longer_silent();
+        }
+
         Self {
             transport,
-            is_first_line: true,
+            progress,
             // Charging no lines reveals a delay inherited from earlier connections.
             throttled_until: permit.charge_rate_limit(0, Instant::now()),
             read_delay: SocketReadCoalescer::default(),
             read_delay_timer: None,
             sender: LineSenderIdentity { input: permit.input(), peer: peer.to_string().into() },
-            rejected_lines: 0,
             permit,
-            partial_line: PartialLine::default(),
             commits: ConnectionPendingCommits::new(shared.intake.watch_commit_failures()),
             yield_budget: TaskYieldBudget::default(),
             shared,
         }
     }
 
-    /// Passes everything that the client sends to the intake. Returns `Ok` if the receipt was sent.
+    /// Passes everything that the client sends to the intake. Returns `Ok` if the receipt was sent, or the connection
+    /// was handed over.
     pub(super) async fn run(mut self) -> Result<(), GraphiteInputSessionError> {
         let stop = self.shared.stop.clone();
         let result = tokio::select! {
@@ -174,7 +180,10 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
         };
 
         match result {
-            Ok(()) => Ok(self.transport.send_receipt(self.rejected_lines).await?),
+            Ok(StreamEofStatus::Ended) => {
+                Ok(self.transport.send_receipt(self.progress.rejected_lines).await?)
+            }
+            Ok(StreamEofStatus::Open) => Ok(self.hand_over()?),
             Err(error) => {
                 if let GraphiteInputSessionError::WrongPort(protocol, advice) = &error
                     && let Some(response) = protocol.error_response(advice)
@@ -188,8 +197,25 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
         }
     }
 
-    /// Reads to the end of the stream, then waits for the commits.
-    async fn ingest_until_end(&mut self, stop: &CancellationToken) -> Result<(), GraphiteInputSessionError> {
+    /// Leaves the connection to the next process.
+    fn hand_over(self) -> io::Result<()> {
+        let (socket, transport) = self.transport.suspend()?;
+        let state = ConnectionState { transport, progress: self.progress };
+        self.shared
+            .handover
+            .add_connection(SuspendedConnection { socket, state });
+        Ok(())
+    }
+
+    fn is_spool_full(&self) -> bool {
+        self.shared.intake.full_queues().is_queue_full(DEFAULT_QUEUE)
+    }
+
+    /// Reads to the end of the stream, then waits for the commits. Returns `Open` if the connection is to be handed over.
+    async fn ingest_until_end(
+        &mut self,
+        stop: &CancellationToken,
+    ) -> Result<StreamEofStatus, GraphiteInputSessionError> {
         let mut shutdown = std::pin::pin!(stop.cancelled());
         loop {
             tokio::select! {
@@ -210,7 +236,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
             let stream_state = self.read_and_ingest().await?;
             if stream_state == StreamEofStatus::Ended {
                 self.commits.expedite_and_wait().await?;
-                return Ok(());
+                return Ok(stream_state);
             }
         }
 
@@ -255,7 +281,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
             // Yielding resets tokio's cooperative budget. With the budget exhausted, every socket appears empty.
             tokio::task::yield_now().await;
 
-            self.partial_line.move_into(&mut buffer);
+            self.progress.partial_line.move_into(&mut buffer);
             let partial_line_bytes = buffer.len();
             buffer.reserve(MAX_READ_BYTES);
             let result = self.transport.read_available(&mut buffer);
@@ -263,11 +289,12 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
             let is_end = !has_new_data || result.is_err() || Instant::now() >= deadline;
 
             let now_seconds = self.shared.clock.now_seconds();
-            self.partial_line
+            self.progress
+                .partial_line
                 .validate_complete_lines(&buffer, now_seconds, &mut lines);
             if is_end {
                 line::validate_unterminated_line(
-                    &self.partial_line.take_unterminated_line(),
+                    &self.progress.partial_line.take_unterminated_line(),
                     now_seconds,
                     &mut lines,
                 );
@@ -285,7 +312,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
     }
 
     /// Reads buffered and in-flight lines during shutdown, to minimize loss for clients that do not use receipts.
-    async fn ingest_during_shutdown(&mut self) -> Result<(), GraphiteInputSessionError> {
+    async fn ingest_during_shutdown(&mut self) -> Result<StreamEofStatus, GraphiteInputSessionError> {
         let deadline = Instant::now() + SHUTDOWN_READ_TIMEOUT;
         let mut is_end = false;
         while !is_end && Instant::now() < deadline {
@@ -301,13 +328,16 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
             is_end = self.read_and_ingest().await? == StreamEofStatus::Ended;
         }
 
-        if !is_end && self.shared.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
+        let is_handover = self.shared.handover.is_collecting();
+        if !is_end && !is_handover && self.is_spool_full() {
             self.record_unread_as_lost().await;
         }
 
         self.commits.expedite_and_wait().await?;
         if is_end {
-            Ok(())
+            Ok(StreamEofStatus::Ended)
+        } else if is_handover {
+            Ok(StreamEofStatus::Open)
         } else {
             Err(GraphiteInputSessionError::ShuttingDown)
         }
@@ -317,30 +347,41 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
     /// without LF. Returns whether the stream has ended.
     async fn read_and_ingest(&mut self) -> Result<StreamEofStatus, GraphiteInputSessionError> {
         let mut guard = self.shared.buffer_pool.acquire().await;
+        // A shutdown exceeds the spool's limit only by the buffers that are already filled.
+        if self.shared.stop.is_cancelled() && self.is_spool_full() {
+            return Ok(StreamEofStatus::Open);
+        }
+
         let GraphiteReadBuffers { input: buffer, lines } = &mut guard.buffers;
-        self.partial_line.move_into(buffer);
+        self.progress.partial_line.move_into(buffer);
         buffer.reserve(MAX_READ_BYTES);
         let stream_state = self.transport.read_available(buffer)?;
 
-        if self.is_first_line {
+        if !self.progress.has_read_line {
             if let Some(protocol) = WrongPortProtocol::detect(buffer) {
                 return Err(GraphiteInputSessionError::WrongPort(
                     protocol,
                     protocol.wrong_port_advice(&self.shared.listen),
                 ));
             }
-            self.is_first_line = !buffer.trim_ascii_start().contains(&b'\n');
+            self.progress.has_read_line = buffer.trim_ascii_start().contains(&b'\n');
         }
 
         let buffered_bytes = buffer.len();
         let now_seconds = self.shared.clock.now_seconds();
-        self.partial_line.validate_complete_lines(buffer, now_seconds, lines);
+        self.progress
+            .partial_line
+            .validate_complete_lines(buffer, now_seconds, lines);
         if stream_state == StreamEofStatus::Ended {
-            line::validate_unterminated_line(&self.partial_line.take_unterminated_line(), now_seconds, lines);
+            line::validate_unterminated_line(
+                &self.progress.partial_line.take_unterminated_line(),
+                now_seconds,
+                lines,
+            );
         }
 
         if !lines.is_empty() {
-            self.rejected_lines += lines.rejected_count();
+            self.progress.rejected_lines += lines.rejected_count();
             self.read_delay.has_default_timestamp |= lines.has_default_timestamp;
             self.throttled_until = self
                 .permit
@@ -351,6 +392,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
                 biased;
                 () = self.shared.intake.wait_for_capacity(DEFAULT_QUEUE) => {}
                 failure = self.commits.wait_for_failure() => return Err(failure.into()),
+                () = self.shared.stop.cancelled() => {}
             }
             let pending = self
                 .shared
@@ -359,7 +401,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
                 .await;
             drop(guard);
 
-            self.rejected_lines += pending.over_series_limit;
+            self.progress.rejected_lines += pending.over_series_limit;
             self.commits.add_and_check_failure(pending)?;
             self.maybe_delay_next_read(buffered_bytes);
         }

@@ -1,6 +1,8 @@
 //! The TCP listener, with and without TLS.
 
+use std::io;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -11,7 +13,8 @@ use tokio::net::TcpStream;
 use crate::clients::accept_loop::ConnectionAcceptor;
 use crate::clients::sessions::{ClientSessionOutcome, ListenerSessions};
 use crate::clients::{ClientLimiter, ConnectionPermit};
-use crate::inputs::graphite::server::{AcceptedGraphiteConnection, serve_connections};
+use crate::inputs::graphite::handover::{SessionHandover, SessionProgress, SuspendedTransport};
+use crate::inputs::graphite::server::{AcceptedGraphiteConnection, ConnectionResumer, serve_connections};
 use crate::inputs::graphite::session::{self, GraphiteListenerState, set_keepalive_and_reset_on_close};
 use crate::inputs::graphite::transport::TlsGraphiteInputStream;
 use crate::tls::{ConnectionSecurity, PlainAndTlsListeners, TlsAcceptError, TlsSessionAcceptor};
@@ -23,6 +26,19 @@ pub(crate) async fn serve_tcp(
     shared: GraphiteListenerState,
 ) {
     serve_connections(listeners.into(), InputKind::Graphite, clients, shared).await;
+}
+
+impl ConnectionResumer for PlainAndTlsListeners {
+    fn can_resume(transport: &SuspendedTransport) -> bool {
+        matches!(transport, SuspendedTransport::Plaintext { .. })
+    }
+
+    fn resume(&self, socket: OwnedFd, transport: SuspendedTransport) -> io::Result<Self::Connection> {
+        let SuspendedTransport::Plaintext { peer } = transport else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        Ok((TcpStream::from_std(socket.into())?, peer, ConnectionSecurity::Plain))
+    }
 }
 
 impl AcceptedGraphiteConnection for (TcpStream, SocketAddr, ConnectionSecurity) {
@@ -40,8 +56,9 @@ impl AcceptedGraphiteConnection for (TcpStream, SocketAddr, ConnectionSecurity) 
 
     fn spawn_session(
         self,
+        progress: SessionProgress,
         mut permit: ConnectionPermit,
-        shared: GraphiteListenerState,
+        mut shared: GraphiteListenerState,
         sessions: &mut ListenerSessions<impl ConnectionAcceptor, SocketAddr>,
     ) {
         let (stream, peer, kind) = self;
@@ -51,10 +68,15 @@ impl AcceptedGraphiteConnection for (TcpStream, SocketAddr, ConnectionSecurity) 
         }
 
         match kind {
-            ConnectionSecurity::Plain => sessions
-                .spawn(permit.start_tracking_silence(), session::run_session(stream, peer, permit, shared)),
+            ConnectionSecurity::Plain => sessions.spawn(
+                permit.start_tracking_silence(),
+                session::run_session(stream, peer, progress, permit, shared),
+            ),
             // Exempt from idle eviction: a handshake takes several round trips and has its own timeout.
             ConnectionSecurity::Tls(acceptor) => {
+                // The keys of a TLS session cannot be handed over, so a new session gets time to finish instead.
+                shared.handover = SessionHandover::default();
+                shared.stop = sessions.closing_token();
                 sessions.spawn(Weak::new(), run_tls_session(acceptor, stream, peer, permit, shared))
             }
         }
@@ -74,7 +96,8 @@ async fn run_tls_session(
 
     match outcome {
         Some(Ok(stream)) => {
-            session::run_session(TlsGraphiteInputStream::new(stream), peer, permit, shared).await
+            let transport = TlsGraphiteInputStream::new(stream);
+            session::run_session(transport, peer, SessionProgress::default(), permit, shared).await
         }
         // A shutdown or a client that disconnects is not an error to report.
         None | Some(Err(TlsAcceptError::Disconnected)) => None,

@@ -1,6 +1,7 @@
 //! Tests with real sockets, a real intake and a real spool in a temporary directory.
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,17 +11,20 @@ use line::InputKind;
 use spool::{LinkIndex, LossEntry, Spool, SpoolConfig, SpoolHandle};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use topology::model::{ClientLimits, ListenSettings};
 
 use super::*;
 use crate::clients::ClientLimiter;
+use crate::clients::bind;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::LineRouter;
+use crate::inputs::graphite::handover::{SessionHandover, SessionProgress};
 use crate::metrics::NodeMetrics;
 
+mod handover;
 mod tls;
 mod unix;
 
@@ -76,19 +80,20 @@ impl GraphiteTestAgent {
             None,
         );
 
-        let (listener, socket) = bind_tcp_and_udp(UNUSED_LOOPBACK_ADDRESS.parse().unwrap()).unwrap();
+        let listener = bind::bind_tcp("graphite", UNUSED_LOOPBACK_ADDRESS.parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
-        assert_eq!(socket.local_addr().unwrap(), address);
+        let socket = bind::bind_udp("graphite over UDP", address).unwrap();
 
         let mut tasks = JoinSet::new();
         let shared = GraphiteListenerState::new(
             intake.clone(),
             clock.clone(),
             &ListenSettings::default(),
+            SessionHandover::default(),
             stop.clone(),
         );
         tasks.spawn(serve_tcp(listener, ClientLimiter::new(limits), shared));
-        tasks.spawn(serve_udp(socket, intake.clone(), clock, stop.clone()));
+        tasks.spawn(serve_udp(socket, intake.clone(), clock, SessionHandover::default(), stop.clone()));
 
         let spool_thread: Box<dyn FnOnce() + Send> = Box::new(move || worker.run().unwrap());
         Self {
@@ -109,6 +114,7 @@ impl GraphiteTestAgent {
             self.intake.clone(),
             Clock::system(),
             &ListenSettings::default(),
+            SessionHandover::default(),
             self.stop.clone(),
         )
     }
@@ -653,7 +659,13 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
     let permit = ClientLimiter::new(ClientLimits::default())
         .admit_connection(peer.ip(), InputKind::Graphite)
         .unwrap();
-    let session = session::GraphiteSession::new(stream, peer.into(), permit, agent.listener_state());
+    let session = session::GraphiteSession::new(
+        stream,
+        peer.into(),
+        SessionProgress::default(),
+        permit,
+        agent.listener_state(),
+    );
     let mut running = std::pin::pin!(session.run());
     for _ in 0..10 {
         assert!(
@@ -750,7 +762,7 @@ async fn the_error_for_a_port_in_use_names_the_port() {
     let occupant = std::net::UdpSocket::bind(UNUSED_LOOPBACK_ADDRESS).unwrap();
     let address = occupant.local_addr().unwrap();
 
-    let error = bind_tcp_and_udp(address).unwrap_err();
+    let error = bind::bind_udp("graphite over UDP", address).unwrap_err();
 
     let text = format!("cannot listen on {address} for graphite over UDP: the port is already in use");
     assert!(error.to_string().starts_with(&text), "{error}");

@@ -2,7 +2,7 @@
 //! receipt is a FIN over TCP, `close_notify` over TLS, and `ok` over a Unix socket.
 
 use std::io::{self, Read};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::inputs::graphite::handover::SuspendedTransport;
 use crate::tls::{ServerTlsStream, discard_until_closed};
 
 /// The timeout for sending a final response or `close_notify` to the client.
@@ -27,7 +28,7 @@ pub(super) enum StreamEofStatus {
 }
 
 /// The operations that a session needs from its stream.
-pub(super) trait GraphiteInputStream: Send {
+pub(super) trait GraphiteInputStream: Send + Sized {
     /// Waits until there is something to read. Cancel-safe.
     fn wait_for_data(&mut self) -> impl Future<Output = io::Result<()>> + Send;
 
@@ -53,6 +54,11 @@ pub(super) trait GraphiteInputStream: Send {
 
     /// Sends a final response to a client that is using another protocol.
     fn send_wrong_port_response(&mut self, text: &str) -> impl Future<Output = ()> + Send;
+
+    /// Gives up the open connection, for the next process to continue.
+    fn suspend(self) -> io::Result<(OwnedFd, SuspendedTransport)> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// Sends `text`, then waits briefly for the client to close, because a reset could discard the response.
@@ -156,6 +162,11 @@ impl GraphiteInputStream for TcpStream {
         respond_and_wait_for_close(self, text).await;
         // Closing must not discard a response that is still in flight.
         drop(SockRef::from(&*self).set_linger(None));
+    }
+
+    fn suspend(self) -> io::Result<(OwnedFd, SuspendedTransport)> {
+        let peer = self.peer_addr()?;
+        Ok((self.into_std()?.into(), SuspendedTransport::Plaintext { peer }))
     }
 }
 

@@ -1,6 +1,7 @@
 //! The UDP listener. A datagram contains one or more lines. UDP is best effort, with no receipt and no backpressure.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use forwarder::Clock;
@@ -13,6 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
+use crate::inputs::graphite::handover::{SessionHandover, UdpProgress};
 use crate::inputs::graphite::udp_drops::UdpDropCounter;
 use crate::inputs::graphite::{SHUTDOWN_IDLE_TIMEOUT, SHUTDOWN_READ_TIMEOUT, wait_for_shutdown_deadline};
 
@@ -24,20 +26,36 @@ const DROP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Ingests datagrams until `stop`, then empties the socket buffer. The last line of a datagram needs no LF. Metrics
 /// that arrive while the spool is full are dropped, and the kernel drops datagrams when the socket buffer overflows.
 /// Both are recorded as losses.
-pub(crate) async fn serve_udp(socket: UdpSocket, intake: Intake, clock: Clock, stop: CancellationToken) {
+pub(crate) async fn serve_udp(
+    socket: UdpSocket,
+    intake: Intake,
+    clock: Clock,
+    handover: SessionHandover,
+    stop: CancellationToken,
+) {
+    let UdpProgress { reported_drops, datagrams } = handover.take_udp().unwrap_or_default();
     let sender_address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     let reader = UdpIngester {
         intake,
         clock,
         sender: udp_sender_identity(sender_address),
         sender_address,
-        datagrams: DatagramValidator::default(),
+        datagrams,
+        kernel_drops: UdpDropCounter::new(&socket, reported_drops),
         lines: ValidatedLines::default(),
     };
 
     tokio::select! {
-        () = reader.run(&socket, &stop) => {}
+        () = reader.run(&socket, &handover, &stop) => {}
         () = wait_for_shutdown_deadline(&stop) => {}
+    }
+}
+
+impl UdpProgress {
+    /// The progress for a `socket` whose reader has crashed. Its earlier drops may have been reported already.
+    pub(crate) fn after_crash(socket: impl AsFd) -> Self {
+        let reported_drops = UdpDropCounter::new(socket, 0).take_new_drops();
+        Self { reported_drops, datagrams: DatagramValidator::default() }
     }
 }
 
@@ -48,13 +66,13 @@ struct UdpIngester {
     sender: LineSenderIdentity,
     sender_address: IpAddr,
     datagrams: DatagramValidator,
+    kernel_drops: UdpDropCounter,
     lines: ValidatedLines,
 }
 
 impl UdpIngester {
-    async fn run(mut self, socket: &UdpSocket, stop: &CancellationToken) {
+    async fn run(mut self, socket: &UdpSocket, handover: &SessionHandover, stop: &CancellationToken) {
         let mut datagram = vec![0; MAX_DATAGRAM_BYTES];
-        let mut kernel_drops = UdpDropCounter::new(socket);
         let mut drop_checks = interval(DROP_CHECK_INTERVAL);
         drop_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -67,7 +85,7 @@ impl UdpIngester {
                     Err(error) => tracing::debug!(%error, "cannot receive a graphite datagram"),
                 },
                 Some(()) = OptionFuture::from(due_at.map(sleep_until)) => self.flush_oldest_tail().await,
-                _ = drop_checks.tick() => self.intake.record_loss(DropReason::UdpBuffer, kernel_drops.take_new_drops()),
+                _ = drop_checks.tick() => self.record_kernel_drops(),
                 () = stop.cancelled() => break,
             }
         }
@@ -82,11 +100,21 @@ impl UdpIngester {
             self.on_datagram(&datagram[..bytes], peer).await;
         }
 
+        self.record_kernel_drops();
+        if handover.is_collecting() {
+            let reported_drops = self.kernel_drops.last_total;
+            handover.set_udp(UdpProgress { reported_drops, datagrams: self.datagrams });
+            return;
+        }
+
         while self.datagrams.partial_line_deadline().is_some() {
             self.flush_oldest_tail().await;
         }
+    }
+
+    fn record_kernel_drops(&mut self) {
         self.intake
-            .record_loss(DropReason::UdpBuffer, kernel_drops.take_new_drops());
+            .record_loss(DropReason::UdpBuffer, self.kernel_drops.take_new_drops());
     }
 
     async fn on_datagram(&mut self, datagram: &[u8], peer: SocketAddr) {

@@ -1,9 +1,9 @@
 //! Counts the datagrams that the kernel drops because the socket's buffer is full. Nothing else reports them.
 
 use std::fs;
+use std::os::fd::AsFd;
 
 use rustix::fs::fstat;
-use tokio::net::UdpSocket;
 
 /// The kernel's UDP socket tables. Each row includes the drop count of one socket.
 const UDP_TABLE_PATHS: [&str; 2] = ["/proc/self/net/udp", "/proc/self/net/udp6"];
@@ -16,18 +16,19 @@ pub(super) struct UdpDropCounter {
     /// Identifies the socket in the kernel's tables. `None` if `fstat` failed.
     inode: Option<String>,
     /// The kernel's count when it was last read.
-    last_total: u32,
+    pub(super) last_total: u32,
 }
 
 impl UdpDropCounter {
-    pub(super) fn new(socket: &UdpSocket) -> Self {
+    /// Counts the drops of `socket` beyond the first `last_total`.
+    pub(super) fn new(socket: impl AsFd, last_total: u32) -> Self {
         Self {
             inode: fstat(socket).ok().map(|status| status.st_ino.to_string()),
-            last_total: 0,
+            last_total,
         }
     }
 
-    /// Returns the number of datagrams dropped since the last call, or since the socket was created.
+    /// Returns the number of datagrams dropped since the last call.
     pub(super) fn take_new_drops(&mut self) -> u32 {
         let Some(inode) = &self.inode else { return 0 };
         let mut tables = UDP_TABLE_PATHS

@@ -3,6 +3,7 @@
 use std::fs::{self, Permissions};
 use std::future::pending;
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -11,11 +12,13 @@ use socket2::SockRef;
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::clients::accept_loop::ConnectionAcceptor;
+use crate::clients::bind::LISTEN_BACKLOG;
 use crate::clients::network::ClientAddress;
 use crate::clients::sessions::ListenerSessions;
 use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::inputs::graphite::buffer_pool::MAX_READ_BYTES;
-use crate::inputs::graphite::server::{AcceptedGraphiteConnection, serve_connections};
+use crate::inputs::graphite::handover::{SessionProgress, SuspendedTransport};
+use crate::inputs::graphite::server::{AcceptedGraphiteConnection, ConnectionResumer, serve_connections};
 use crate::inputs::graphite::session::{self, GraphiteListenerState};
 use crate::inputs::graphite::transport::{
     GraphiteInputStream, StreamEofStatus, read_available, respond_and_wait_for_close,
@@ -24,11 +27,12 @@ use crate::inputs::graphite::transport::{
 /// Every local user may connect, as to a port on loopback.
 const SOCKET_FILE_MODE: u32 = 0o666;
 
-/// A bound Unix socket. Dropping it removes the socket file.
+/// A bound Unix socket. Dropping it removes the socket file, unless the socket outlives the process.
 #[derive(Debug)]
 pub(crate) struct GraphiteUnixListener {
     listener: UnixListener,
     path: PathBuf,
+    pub(crate) outlives_process: bool,
 }
 
 /// A Unix socket could not be opened.
@@ -69,16 +73,34 @@ impl GraphiteUnixListener {
 
         let listener = UnixListener::bind(path).map_err(to_error)?;
         // From here on, an error drops `socket`, which removes the file.
-        let socket = Self { listener, path: path.to_owned() };
+        let socket = Self { listener, path: path.to_owned(), outlives_process: false };
         fs::set_permissions(path, Permissions::from_mode(SOCKET_FILE_MODE)).map_err(to_error)?;
         Ok(socket)
+    }
+
+    /// Continues with the `listener` that the previous process has bound to `path`.
+    pub(crate) fn inherit(listener: std::os::unix::net::UnixListener, path: &Path) -> io::Result<Self> {
+        // This updates the process ID that clients see, by which `topology check --node` recognizes the agent.
+        SockRef::from(&listener).listen(LISTEN_BACKLOG)?;
+        listener.set_nonblocking(true)?;
+
+        let listener = UnixListener::from_std(listener)?;
+        Ok(Self { listener, path: path.to_owned(), outlives_process: true })
+    }
+}
+
+impl AsFd for GraphiteUnixListener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.listener.as_fd()
     }
 }
 
 impl Drop for GraphiteUnixListener {
     fn drop(&mut self) {
-        // The listener is still open, so no other agent has replaced the file.
-        drop(fs::remove_file(&self.path));
+        if !self.outlives_process {
+            // The listener is still open, so no other agent has replaced the file.
+            drop(fs::remove_file(&self.path));
+        }
     }
 }
 
@@ -117,9 +139,23 @@ impl ConnectionAcceptor for GraphiteUnixListener {
 
     async fn accept(&self) -> io::Result<Self::Connection> {
         let (stream, _) = self.listener.accept().await?;
-        let peer = ClientAddress::User(stream.peer_cred()?.uid());
-        Ok((stream, peer))
+        identify_client(stream)
     }
+}
+
+impl ConnectionResumer for GraphiteUnixListener {
+    fn can_resume(transport: &SuspendedTransport) -> bool {
+        matches!(transport, SuspendedTransport::Unix)
+    }
+
+    fn resume(&self, socket: OwnedFd, _transport: SuspendedTransport) -> io::Result<Self::Connection> {
+        identify_client(UnixStream::from_std(socket.into())?)
+    }
+}
+
+fn identify_client(stream: UnixStream) -> io::Result<(UnixStream, ClientAddress)> {
+    let peer = ClientAddress::User(stream.peer_cred()?.uid());
+    Ok((stream, peer))
 }
 
 impl AcceptedGraphiteConnection for (UnixStream, ClientAddress) {
@@ -135,12 +171,16 @@ impl AcceptedGraphiteConnection for (UnixStream, ClientAddress) {
 
     fn spawn_session(
         self,
+        progress: SessionProgress,
         mut permit: ConnectionPermit,
         shared: GraphiteListenerState,
         sessions: &mut ListenerSessions<impl ConnectionAcceptor, ClientAddress>,
     ) {
         let (stream, peer) = self;
-        sessions.spawn(permit.start_tracking_silence(), session::run_session(stream, peer, permit, shared));
+        sessions.spawn(
+            permit.start_tracking_silence(),
+            session::run_session(stream, peer, progress, permit, shared),
+        );
     }
 }
 
@@ -176,6 +216,10 @@ impl GraphiteInputStream for UnixStream {
 
     async fn send_wrong_port_response(&mut self, text: &str) {
         respond_and_wait_for_close(self, text).await;
+    }
+
+    fn suspend(self) -> io::Result<(OwnedFd, SuspendedTransport)> {
+        Ok((self.into_std()?.into(), SuspendedTransport::Unix))
     }
 }
 

@@ -203,7 +203,8 @@ impl SimulatedDeployment {
         let Some(node) = self.running_nodes.get_mut(name) else {
             return;
         };
-        node.running.shut_down().await.unwrap();
+        node.running.stop_jobs().await.unwrap();
+        node.running.stop_tasks().await.unwrap();
         node.spool.flush_to_links().await.unwrap();
 
         node.updater.load_handover_if_needed().await;

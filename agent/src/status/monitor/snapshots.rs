@@ -150,6 +150,7 @@ impl NodeMonitor {
             name: node.name,
             kind: node.kind,
             systemd_unit: node.systemd_unit,
+            topology_errors: node.topology_errors,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             revision: Some(REVISION.to_owned()),
             now_ms: now.wall,

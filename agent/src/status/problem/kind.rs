@@ -102,6 +102,8 @@ pub(crate) enum ProblemKind {
     NextHopCertificateExpiring,
     /// The running topology differs from the node's file.
     TopologyNotApplied,
+    /// The node runs a topology that `topology check` rejects.
+    TopologyInvalid,
     /// Nodes run different topologies.
     TopologyMismatch,
 

@@ -167,7 +167,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
 
     /// Counts the lines in all unprocessed SENDs that requested no receipt as lost. The session is closing, and the
     /// producer will not resend them.
-    async fn record_unread_as_lost(&mut self, reason: DropReason) {
+    pub(super) async fn record_unread_as_lost(&mut self, reason: DropReason) {
         let deadline = Instant::now() + LOSS_COUNT_TIMEOUT;
         let mut lost_lines = 0;
         loop {

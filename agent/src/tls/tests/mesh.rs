@@ -9,6 +9,7 @@ use super::*;
 use crate::node;
 use crate::node::reload::TopologyReloader;
 use crate::node::setup::NodeSetup;
+use crate::node::socket_store::SocketStore;
 
 /// Distinct ports that were free a moment ago.
 fn free_ports<const N: usize>() -> [u16; N] {
@@ -117,7 +118,7 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
         let agent = NodeSetup::for_agent(&mesh, name).unwrap();
         let stop = stop.clone();
         async move {
-            node::run(agent, Clock::system(), TopologyReloader::disabled(), stop)
+            node::run(agent, Clock::system(), TopologyReloader::disabled(), SocketStore::default(), stop)
                 .await
                 .unwrap()
         }

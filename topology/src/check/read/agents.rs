@@ -1,7 +1,7 @@
 //! Parses the agent settings that do not depend on other nodes.
 
 use super::collects::{self, CollectLinkDraft};
-use super::labels::parse_label_name;
+use super::labels::read_label_name;
 use super::links::{self, ForwardLinkDraft};
 use super::listeners::{AGENT_KEYS, ListenerDrafts};
 use super::nodes::{self, NodeDraft};
@@ -42,7 +42,7 @@ keys! { Agent:
     ConfigKeySpec::new("otlp_names", ConfigValueType::Text, "How to name OpenTelemetry metrics: `prometheus`, `unchanged`, or a template.")
         => otlp.names = |value| value.parse(name_templates::parse_otlp_names),
     ConfigKeySpec::new("otlp_promote_resource_attributes", TEXT_OR_LIST, "The OpenTelemetry resource attributes that become labels of every series.")
-        => otlp.promoted = |value| value.read_each("use attributes such as [host.name]", |item| item.parse(parse_label_name)),
+        => otlp.promoted = |value| value.read_each("use attributes such as [host.name]", read_label_name),
     ConfigKeySpec::new("otlp_deltas", ConfigValueType::Choice(&OTLP_DELTA_MODES), "With `pass`, delta points are forwarded unchanged. Default: `refuse`.")
         => otlp.forwards_deltas = |value| value.read_choice(&OTLP_DELTA_MODES),
 }

@@ -6,7 +6,9 @@ use strum::VariantArray as _;
 
 use super::quantities::{format_duration, parse_aggregate_interval, parse_aggregate_wait};
 use super::queues::read_declared_queue_name;
-use super::rules::{PATTERNS, parse_rename_template, read_patterns, reject_regex_like_globs};
+use super::rules::{
+    PATTERNS, check_group_count, parse_rename_template, read_patterns, reject_regex_like_globs,
+};
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST, UnknownKeyAdvice};
 use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
@@ -199,6 +201,7 @@ fn parse_output_name(text: &str, patterns: &[NamePattern]) -> ConfigParseResult<
     }
 
     let template = parse_rename_template(text, &patterns[0], 1)?;
+    check_group_count(&template)?;
     for pattern in &patterns[1..] {
         if parse_rename_template(text, pattern, 1)? != template {
             let message = "refers to a named group whose position differs between the patterns";

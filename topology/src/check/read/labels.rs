@@ -1,6 +1,6 @@
 //! Parses the label names and label values in a topology.
 
-use super::value::{ConfigParseResult, invalid_text_error};
+use super::value::{ConfigCheckResult, ConfigParseResult, ConfigValue, invalid_text_error};
 use crate::exporter_label::resembles_metric_name_label;
 use crate::exporter_label::sample::is_classic_prometheus_name;
 use crate::variables::has_variable;
@@ -8,8 +8,14 @@ use crate::variables::has_variable;
 /// These characters show that a name was meant as a list, a pattern or a `name=value` pair.
 const SYNTAX_CHARS: [char; 11] = ['*', ',', ';', '=', '|', '?', '^', '\\', '{', '}', '"'];
 
-/// Parses the name of a tag, label or attribute that senders set.
-pub(super) fn parse_label_name(text: &str) -> ConfigParseResult<String> {
+/// Reads the name of a tag, label or attribute that senders set.
+pub(super) fn read_label_name(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {
+    let name = value.parse(|text| Ok(text.to_owned()))?;
+    value.report_if_strict(check_label_name(&name))?;
+    Ok(name)
+}
+
+pub(super) fn check_label_name(text: &str) -> ConfigParseResult<()> {
     if resembles_metric_name_label(text) {
         return invalid_text_error(text, "is the metric name", "use `drop` or `rename`");
     }
@@ -26,7 +32,7 @@ pub(super) fn parse_label_name(text: &str) -> ConfigParseResult<String> {
         let fix = "list each name in full, such as [pod, host.name]";
         return invalid_text_error(text, "is not a single label name", fix);
     }
-    Ok(text.to_owned())
+    Ok(())
 }
 
 /// Whether the topology may create a label with this name, which every database must store unchanged.
@@ -34,14 +40,14 @@ pub(super) fn is_portable_label_name(name: &str) -> bool {
     !name.is_empty() && is_classic_prometheus_name(name.as_bytes(), b"_")
 }
 
-/// Parses a value that is stored in every series.
-pub(super) fn parse_label_value(text: &str) -> ConfigParseResult<String> {
+/// Checks a value that is stored in every series.
+pub(super) fn check_label_value(text: &str) -> ConfigParseResult<()> {
     if has_variable(text) {
         let fix =
             "write the value itself; to copy a part of the name, use a `rename` rule with `to: $0;host=$1`";
         return invalid_text_error(text, "contains a variable, which is not expanded", fix);
     }
-    Ok(text.to_owned())
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::labels::{is_portable_label_name, parse_label_name, parse_label_value};
+use super::labels::{check_label_name, check_label_value, is_portable_label_name, read_label_name};
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
 use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
@@ -254,8 +254,16 @@ fn read_rename_options(
             return value.report_if_error(parse_rename_template("", pattern, times));
         }
 
-        value.parse(|text| parse_rename_template(text, pattern, times))
+        let template = value.parse(|text| parse_rename_template(text, pattern, times))?;
+        value.report_if_strict(check_group_count(&template))?;
+        Ok(template)
     })
+}
+
+pub(super) fn check_group_count(template: &RenameTemplate) -> ConfigParseResult<()> {
+    template
+        .check_group_count()
+        .or_else(|error| invalid_text_error(template.as_str(), error.problem, error.fix))
 }
 
 fn read_replacement_count(value: &ConfigValue<'_>, pattern: &NamePattern) -> ConfigCheckResult<usize> {
@@ -291,7 +299,9 @@ fn read_tag(name: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<(String, S
         return Err(value.report_error("is a reserved tag name", "choose another name"));
     }
 
-    Ok((name.to_owned(), value.parse(parse_tag_value)?))
+    let tag_value = value.parse(parse_tag_value)?;
+    value.report_if_strict(check_label_value(&tag_value))?;
+    Ok((name.to_owned(), tag_value))
 }
 
 fn parse_tag_value(text: &str) -> ConfigParseResult<String> {
@@ -302,12 +312,22 @@ fn parse_tag_value(text: &str) -> ConfigParseResult<String> {
             "remove whitespace, `;` and a leading `~` or `|`",
         );
     }
-    parse_label_value(text)
+    Ok(text.to_owned())
 }
 
 fn read_tags_to_remove(value: &ConfigValue<'_>) -> ConfigCheckResult<TagEdits> {
-    let names = value.read_each(NAMES_FIX, |item| item.parse(parse_label_name))?;
-    Ok(TagEdits::from_removed_names(names))
+    let names = value.read_each(NAMES_FIX, |item| {
+        let name = read_label_name(item)?;
+        // No release has run these.
+        if name == "__name__" || name.contains(['*', ',']) {
+            item.report_if_error(check_label_name(&name))?;
+        }
+        Ok(name)
+    })?;
+
+    // A tolerated name such as `a|b` must not start to remove the label `a_b`.
+    let has_other_spelling = |name: &str| check_label_name(name).is_ok();
+    Ok(TagEdits::from_removed_names(names, has_other_spelling))
 }
 
 fn parse_allowed_characters(text: &str) -> ConfigParseResult<String> {

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
 pub(crate) use super::errors::ReportedConfigError;
-use super::errors::{ConfigErrorCollector, RecordedConfigError};
+use super::errors::{ConfigErrorCollector, RecordedConfigError, Strictness};
 use crate::diagnostic::TopologyDiagnostic;
 use crate::groups::find_duplicates;
 use crate::names::{NAME_RULE, escape_for_message, is_valid_name};
@@ -100,6 +100,20 @@ impl<'c> ConfigValue<'c> {
     /// The key path and line, for use in an error about another value.
     pub(crate) fn location(&self) -> String {
         format!("{}{}", self.path, self.line_number_suffix())
+    }
+
+    /// Whether to run the checks that reject what a release has run. Every new check of an existing key must ask this.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.collector.strictness == Strictness::AllChecks
+    }
+
+    /// Reports the `result` of such a check. Without strict validation, the value is used as it is.
+    pub(crate) fn report_if_strict(&self, result: ConfigParseResult<()>) -> ConfigCheckResult<()> {
+        if self.is_strict() {
+            self.report_if_error(result)
+        } else {
+            Ok(())
+        }
     }
 
     /// Reports an error for this value.

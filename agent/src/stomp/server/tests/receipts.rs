@@ -392,3 +392,41 @@ async fn a_transaction_does_not_overtake_earlier_sends() {
     })
     .await;
 }
+
+/// A producer that sends one message without a receipt never tries again.
+#[tokio::test]
+async fn a_stopping_server_accepts_the_send_of_a_producer_that_has_just_connected() {
+    with_server(default_settings(), async |rig: TestStompServer| {
+        let mut producer = RawStompClient::connect_tcp(rig.address).await;
+        // Connections are accepted in order.
+        drop(rig.connect().await);
+        rig.stop.cancel();
+        while TcpStream::connect(rig.address).await.is_ok() {}
+
+        producer.write("CONNECT\n\n\0").await;
+        producer.read_until("CONNECTED").await;
+        producer
+            .write("SEND\ndestination:/queue/graphite\n\na 1 1700000001\0")
+            .await;
+        drop(producer);
+        rig.wait_for_accepted_lines(1).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_send_that_crosses_the_final_error_is_accepted_unless_it_requests_a_receipt() {
+    with_server(default_settings(), async |rig: TestStompServer| {
+        let mut producer = rig.connect().await;
+        rig.stop.cancel();
+        assert!(error_text(&producer.read_to_end().await).contains("the agent is stopping"));
+
+        let late_send = "SEND\ndestination:/queue/graphite\n\na 1 1700000001\0";
+        producer
+            .write(&[late_send, &send_frame(1, "b 2 1700000002")].concat())
+            .await;
+        rig.wait_for_accepted_lines(1).await;
+        assert_eq!(rig.report().await.accepted.lines, 1);
+    })
+    .await;
+}

@@ -239,8 +239,9 @@ impl RunningNode<TcpStompDialer> {
         systemd::notify_stopping();
         // The links may wait seconds for their receipts, and the listeners accept metrics in the meantime.
         self.stop_jobs().await?;
-        servers.shut_down().await?;
-        self.stop_tasks().await
+        servers.shut_down_inputs().await?;
+        self.stop_tasks().await?;
+        servers.shut_down_status().await
     }
 
     /// Starts the tasks that a simulation replaces or omits.

@@ -17,6 +17,7 @@ use futures_util::future::try_join_all;
 use line::InputKind;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use topology::model::{ListenProtocol, ListenSettings, PROTOCOLS};
 
 use crate::clients::{ClientLimiter, fd_budget};
@@ -32,6 +33,8 @@ use crate::{http, stomp};
 
 /// How often a drain checks whether a session still uses a previous STOMP backend.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Nobody reads the inputs while the status endpoints close, so their clients get only this long.
+const STATUS_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The certificate and the users that protect the listeners. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -372,8 +375,7 @@ impl NodeServers {
 
     /// Starts a drain, and waits until no session accepts metrics. `backends` must reject metrics.
     pub(super) async fn drain(&mut self, backends: ListenerBackends) -> Result<()> {
-        let inputs = self
-            .take_and_cancel(|protocol| protocol.spec().accepts_metrics && protocol != ListenProtocol::Stomp);
+        let inputs = self.take_and_cancel_inputs(|protocol| protocol != ListenProtocol::Stomp);
         self.udp_server.request_stop();
         self.switch_backends(backends);
 
@@ -414,15 +416,16 @@ impl NodeServers {
         Ok(())
     }
 
-    /// Stops all servers, which finish processing the data that they have received.
+    /// Stops the servers that ingest metrics, which finish processing the data that they have received.
     ///
     /// The senders that cope worst with a pause are served longest: a STOMP or HTTP client can take seconds to close, and
     /// a UDP socket drops datagrams as soon as its buffer is full.
-    pub(super) async fn shut_down(&mut self) -> Result<()> {
+    pub(super) async fn shut_down_inputs(&mut self) -> Result<()> {
         self.store.prepare_for_exit();
 
         for has_responses in [true, false] {
-            let servers = self.take_and_cancel(|protocol| is_closed_during_drain(protocol) != has_responses);
+            let servers =
+                self.take_and_cancel_inputs(|protocol| is_closed_during_drain(protocol) != has_responses);
             let shutdowns: Vec<_> = servers.into_iter().map(|server| server.tasks.shut_down()).collect();
             try_join_all(shutdowns).await?;
         }
@@ -432,18 +435,29 @@ impl NodeServers {
         Ok(())
     }
 
-    /// Signals the selected servers to stop, and returns them.
-    fn take_and_cancel(
+    /// Stops the status endpoints. Call this last, because the competitors of a stopping consumer fetch its records.
+    pub(super) async fn shut_down_status(mut self) -> Result<()> {
+        let Some(server) = self.servers.pop() else {
+            return Ok(());
+        };
+        timeout(STATUS_CLOSE_TIMEOUT, server.tasks.shut_down())
+            .await
+            .unwrap_or(Ok(()))
+    }
+
+    /// Signals the selected input servers to stop, and returns them.
+    fn take_and_cancel_inputs(
         &mut self,
         is_selected: impl Fn(ListenProtocol) -> bool,
     ) -> Vec<RunningProtocolServer> {
-        let servers: Vec<_> = self
+        let inputs: Vec<_> = self
             .servers
-            .extract_if(.., |server| is_selected(server.protocol))
+            .extract_if(.., |server| server.protocol.spec().accepts_metrics && is_selected(server.protocol))
             .collect();
-        for server in &servers {
+
+        for server in &inputs {
             server.tasks.request_stop();
         }
-        servers
+        inputs
     }
 }

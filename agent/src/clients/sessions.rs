@@ -20,6 +20,8 @@ use crate::clients::{ClientLimiter, ConnectionPermit};
 /// A shutdown lets a connection reach this age. A client that connects to send a single message may still be in its
 /// handshake, and would not try again.
 const NEW_SESSION_PERIOD: Duration = Duration::from_secs(2);
+/// Only new sessions need their start time, and there may be thousands of idle ones.
+const MAX_START_TIMES: usize = 800;
 
 /// The result of a session. `Some` contains the client and the error to log.
 pub(crate) type ClientSessionOutcome<P> = Option<(P, String)>;
@@ -111,8 +113,21 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
         session: impl Future<Output = ClientSessionOutcome<P>> + Send + 'static,
     ) {
         let abort_handle = self.tasks.spawn(session);
-        self.start_times.insert(abort_handle.id(), Instant::now());
+        self.record_start(abort_handle.id());
         self.silent_connections.add(silence, abort_handle);
+    }
+
+    fn record_start(&mut self, session: task::Id) {
+        if self.start_times.len() >= MAX_START_TIMES {
+            self.start_times
+                .retain(|_, started_at| started_at.elapsed() < NEW_SESSION_PERIOD);
+
+            // In such a burst, the sessions that follow keep the listener waiting.
+            if self.start_times.len() > MAX_START_TIMES / 2 {
+                self.start_times.clear();
+            }
+        }
+        self.start_times.insert(session, Instant::now());
     }
 
     /// Returns the number of running sessions.

@@ -34,6 +34,8 @@ pub struct PeerTracker(Arc<PeerTrackerState>);
 struct PeerTrackerState {
     /// By node name.
     peers: Mutex<BTreeMap<String, PeerState>>,
+    /// The logins at each broker with `verify_senders`, by broker name.
+    verified_logins: Mutex<BTreeMap<String, Arc<model::BrokerLogins>>>,
     /// Publishes this agent's own status.
     status_publisher: watch::Sender<SenderStatus>,
     clocks: ClockSkewEstimator,
@@ -150,6 +152,7 @@ impl PeerTracker {
         let status_publisher = watch::Sender::default();
         let status_feed = OwnStatusFeed::subscribe(&status_publisher);
         Self(Arc::new(PeerTrackerState {
+            verified_logins: Mutex::default(),
             peers: Mutex::default(),
             status_publisher,
             clocks: ClockSkewEstimator::default(),
@@ -275,6 +278,19 @@ impl PeerTracker {
         if is_latest || now.steady().since(peer.latest.received_at) >= STALE_REPORT_TIMEOUT {
             peer.latest.update(status, now);
         }
+    }
+
+    /// Sets the logins at the brokers with `verify_senders`. Open subscriptions use them from their next message.
+    pub(crate) fn set_verified_logins(&self, logins_by_broker: &BTreeMap<String, model::BrokerLogins>) {
+        *self.0.verified_logins.lock() = logins_by_broker
+            .iter()
+            .map(|(broker, logins)| (broker.clone(), Arc::new(logins.clone())))
+            .collect();
+    }
+
+    /// The logins at `broker`, if it has `verify_senders`.
+    pub(crate) fn verified_logins(&self, broker: &str) -> Option<Arc<model::BrokerLogins>> {
+        self.0.verified_logins.lock().get(broker).cloned()
     }
 
     /// The clock offsets of the nodes that send batches to this node, including through a broker.

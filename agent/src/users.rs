@@ -33,7 +33,6 @@ use crate::clients::network::client_network;
 
 pub use error::AuthenticationError;
 pub(crate) use hash_file::{UserWithUnusableHashFile, check_hash_file};
-pub(crate) use peers::self_metric_prefix;
 pub use peers::{DeclaredPeers, NodeImpersonationError, TrustedPeer};
 pub use permissions::Permissions;
 #[cfg(test)]

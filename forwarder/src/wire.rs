@@ -142,6 +142,17 @@ fn describe_bad_value(value: Option<&str>) -> String {
     }
 }
 
+/// The agent of `mesh` that a message claims to be from.
+pub(crate) fn claimed_sender<'h>(
+    header: impl Fn(&'static str) -> Option<&'h str>,
+    mesh: &str,
+) -> Option<&'h str> {
+    if header(MESH_HEADER) != Some(mesh) {
+        return None;
+    }
+    header(HOPS_HEADER)?.rsplit(',').next()
+}
+
 /// Encodes `batch` as `node` of `mesh` sends it over a link with `link_encoding`. A batch without an origin
 /// gets no `packetboat-*` headers. On a zstd link, a batch that is stored plain is sent plain.
 pub fn encode(

@@ -47,6 +47,9 @@ brokers:
     # consumers are in this file. See /usr/share/doc/packetboat/docs/reference/brokers.md for the broker permissions.
     #acks: end-to-end
 
+    # Accept an agent's messages only from its own login. This requires RabbitMQ and `acks: end-to-end`.
+    #verify_senders: true
+
     # Extra headers for each SEND and SUBSCRIBE. These make RabbitMQ use a replicated quorum queue:
     #headers: { send: { x-queue-type: quorum }, subscribe: { x-queue-type: quorum } }
 
@@ -128,6 +131,9 @@ agents:
       #- { drop: app.debug.** }
       #- { rename: "servers.*.cpu.**", to: "cpu.$1.$2" }
       #- { untag: "**", names: replica, merge: true }
+
+    # Reject metrics whose names, after the rules, start with none of these. With `verify_senders`, consumers do too.
+    #prefixes: [app., cpu.]
 
     # Aggregates combine the series that producers send to this agent. Give each site its own output names.
     #aggregates:

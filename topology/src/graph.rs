@@ -180,7 +180,7 @@ fn node_for_stop(mesh: &Mesh, stop: &MetricRouteWaypoint<'_>, agent: Option<&Age
         | MetricRouteWaypoint::Aggregated(_) => ("consumer", "consumer".to_owned()),
         MetricRouteWaypoint::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
         MetricRouteWaypoint::Database(kind, _) => ("database", (*kind).to_owned()),
-        MetricRouteWaypoint::Queue { queue, .. } | MetricRouteWaypoint::DeadLetters { user: queue, .. } => {
+        MetricRouteWaypoint::Queue { queue, .. } | MetricRouteWaypoint::DeadLetters { node: queue, .. } => {
             match agent {
                 None if *queue == mesh.queue => ("broker", "broker".to_owned()),
                 None => ("broker", format!("broker, {queue}")),

@@ -68,6 +68,7 @@ pub mod graph;
 mod groups;
 mod invisible;
 pub mod label_name;
+mod login_warnings;
 pub mod model;
 pub mod names;
 pub mod plan;

@@ -10,6 +10,7 @@ mod label_template;
 mod link_filter;
 mod link_graph;
 mod listen;
+mod logins;
 mod lookup;
 mod machine;
 mod name_regex;
@@ -18,6 +19,7 @@ mod node;
 mod otlp;
 mod pattern;
 mod pattern_list;
+mod prefixes;
 mod rename_template;
 mod ring;
 mod roster;
@@ -46,6 +48,7 @@ pub use label_template::{LabelExtractionTemplate, LabeledSeries};
 pub use link_filter::{LinkFilter, can_inherit_backlog};
 pub use link_graph::LinkGraph;
 pub use listen::*;
+pub use logins::{BrokerLogins, LoginScope, USER_ID_HEADER};
 pub use lookup::UnknownNodeError;
 pub use machine::is_loopback;
 pub(crate) use machine::{DeclaredMachine, ListenerIndex};
@@ -59,6 +62,7 @@ pub use node::{AgentOrConsumer, NodeSettingsRef};
 pub use otlp::{OtlpNamingScheme, OtlpSettings};
 pub use pattern::{NamePattern, PatternError};
 pub use pattern_list::PatternListMatcher;
+pub use prefixes::{NamePrefixes, self_metric_prefix};
 pub use rename_template::RenameTemplate;
 pub(crate) use ring::RelayFlavor;
 pub use ring::{CarbonRingShard, HashRing, RingHashFunction, RingShard, ShardMask};
@@ -112,6 +116,8 @@ pub struct Broker {
     pub management: Option<RabbitMqApiSettings>,
     /// `None` if the key is not set, which means [`BrokerAckMode::Broker`].
     pub acks: Option<BrokerAckMode>,
+    /// Whether agents name their login in each message, and readers check it.
+    pub verifies_senders: bool,
 }
 
 /// Connection settings for RabbitMQ's management API.
@@ -189,6 +195,8 @@ pub struct Agent {
     pub serve: bool,
     /// The rules applied to all incoming metrics, in order.
     pub rules: Vec<Rule>,
+    /// The names that its producers may use, after `rules`.
+    pub prefixes: NamePrefixes,
     /// The aggregates of the metrics that producers send to it. They apply after `rules`.
     pub aggregates: Vec<Aggregate>,
     /// The memory limit for their output series. `None` means [`DEFAULT_AGGREGATE_MEMORY_BYTES`].

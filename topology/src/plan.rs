@@ -36,6 +36,7 @@ pub fn plan_changes(old: &Mesh, new: &Mesh) -> Vec<PlannedChange> {
     clients::report_removed_queues(&mut changes.for_node(ALL_NODES), old, new);
     infrastructure::report_broker_changes(&mut changes, old, new);
     settings::report_ack_mode_changes(&mut changes, old, new);
+    settings::report_verification_changes(&mut changes, &versions.old, &versions.new);
     infrastructure::report_new_firewall_rules(&mut changes, old, new);
     infrastructure::report_monitoring_changes(&mut changes.for_node(ALL_NODES), old, new);
 
@@ -429,12 +430,12 @@ mod tests {
         check(
             &old,
             &agent_with_rules("{ drop: db.** }"),
-            &["Drop a: no longer has the rule `keep db.a.*`", reload],
+            &["Filter a: no longer has the rule `keep db.a.*`", reload],
         );
         check(
             &old,
             &agent_with_rules("{ drop: db.** }, { keep: db.a.* }"),
-            &["Drop a: reorders its rules", reload],
+            &["Filter a: reorders its rules", reload],
         );
         check(&old, &agent_with_rules("{ keep: db.a.* }"), &[reload]);
     }

@@ -29,12 +29,12 @@ pub enum MetricRouteWaypoint<'m> {
     Subscribers(&'m str),
     /// A Graphite or Prometheus database. A loopback address is replaced with the writing node's `host`.
     Database(&'static str, Endpoint),
-    /// An agent's dead letters. The sending node logs in as a user without permission to send this metric name.
+    /// An agent's dead letters, because `prefixes` do not allow this metric name.
     DeadLetters {
         /// The agent that rejects the metric.
         node: &'m str,
-        /// The login of the user.
-        user: &'m str,
+        /// The user that has the prefixes, or `None` for the agent's own.
+        user: Option<&'m str>,
     },
     /// A rule of this agent or consumer drops the metric.
     Dropped(&'m str),

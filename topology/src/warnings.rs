@@ -2,6 +2,7 @@
 //! rules that never match. Optional improvements get a hint.
 
 use crate::aggregate_warnings::{aggregate_warnings, shared_wait_hints};
+use crate::login_warnings::login_warnings;
 use crate::model::{
     Agent, Broker, BrokerAckMode, DatabaseUpstream, GraphiteConfirmMode, GraphiteUpstream, Link,
     LinkEncoding, LinkGraph, LinkPacing, Mesh, QueueFeedGraph,
@@ -40,6 +41,7 @@ impl Mesh {
         warnings.extend(kernel_confirm_order_warnings(self));
         warnings.extend(competing_consumers::competing_consumer_warnings(self));
         warnings.extend(ineffective_ack_warnings(self));
+        warnings.extend(login_warnings(self));
         warnings.extend(dead_rules::dead_rule_warnings(self));
         warnings.extend(aggregate_warnings(self));
         warnings

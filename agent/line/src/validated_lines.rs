@@ -112,6 +112,17 @@ impl ValidatedLines {
         })
     }
 
+    /// Rejects the lines from `first_index` on, unless their name `is_allowed`.
+    pub fn reject_forbidden_names(&mut self, first_index: u32, is_allowed: impl Fn(&[u8]) -> bool) {
+        let mut revisions = Vec::new();
+        for (index, name) in self.names().enumerate().skip(first_index as usize) {
+            if !is_allowed(name) {
+                revisions.push((index, LineRevisionAction::Reject(RejectionReason::NotAllowed)));
+            }
+        }
+        self.apply_revisions(revisions);
+    }
+
     /// Applies `revisions`, which must be in ascending line order. Unchanged lines between them are copied in bulk.
     pub fn apply_revisions<'n>(
         &mut self,

@@ -46,6 +46,9 @@ pub struct SpoolReport {
     /// Dead letters evicted since startup.
     #[serde(rename = "rejects_trimmed")]
     pub evicted_dead_letters: u64,
+    /// When valid lines from a queue last became a dead letter, which is their only copy.
+    #[serde(skip)]
+    pub last_forbidden_at: Option<WallTime>,
     /// Missing batches per origin. Covers only origins that route all their batches to this node.
     pub missing: BTreeMap<String, i64>,
     /// The database file, in bytes.
@@ -307,6 +310,7 @@ impl Spool {
             open_bucket_points: node_accounts.get(TallyAccount::OpenBuckets).lines,
             dead_letters: dead_letters::count_dead_letters(db)?,
             evicted_dead_letters: table_cache.dead_letters.evicted_count,
+            last_forbidden_at: table_cache.dead_letters.last_forbidden_at,
             missing: self.count_unreceived_by_origin()?,
             file_bytes,
             used_bytes: used_bytes_without_seq_records(usage, &links),

@@ -412,7 +412,12 @@ impl<'a> SpoolTransaction<'a> {
             self.effects.appended_bytes += dead_letter.line.len() as u64;
         }
 
-        self.effects.dead_letters.insert(self.tx, &sealed.dead_letters)
+        if let Some(loss) = self.effects.dead_letters.insert(self.tx, &sealed.dead_letters)?
+            && let Some(newest) = sealed.dead_letters.last()
+        {
+            self.record_loss_at(&loss, newest.rejected_at)?;
+        }
+        Ok(())
     }
 
     /// Allocates this node's next sequence number for a batch of `link_set`.

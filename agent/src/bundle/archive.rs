@@ -54,6 +54,11 @@ impl BundleFile {
         Self { name: name.into(), content: content.into(), mode: 0o644 }
     }
 
+    /// Creates a script that everybody may run.
+    pub(crate) fn executable(name: impl Into<String>, content: impl Into<Vec<u8>>) -> Self {
+        Self { mode: 0o755, ..Self::public(name, content) }
+    }
+
     /// Creates a file that only its owner may read.
     pub(crate) fn secret(name: impl Into<String>, content: impl Into<Vec<u8>>) -> Self {
         Self { mode: 0o600, ..Self::public(name, content) }
@@ -139,7 +144,7 @@ impl Bundle {
 
         let json = self.get(MANIFEST_FILE).context(
             "this is not the bundle of an agent or consumer; install a broker or Prometheus bundle with \
-             `tar -xOf FILE install | sh -s FILE`",
+             `tar -xf FILE install && ./install FILE`",
         )?;
         let invalid = || format!("{MANIFEST_FILE} is invalid");
 

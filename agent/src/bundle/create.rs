@@ -1,23 +1,26 @@
 //! Turns a topology into one bundle per node and broker, and one for Prometheus.
 //!
-//! Secrets are stored before any bundle contains them, and no bundle is written until all have been assembled.
+//! Secrets are stored before any bundle contains them, and no bundle is written until all have been assembled. The
+//! topology grows with the number of nodes, so it is added to only one bundle at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use sha2::{Digest as _, Sha256};
 use topology::flows::OutboundServerSettings;
 use topology::model::{Broker, DatabaseUpstream, Mesh, PasscodeHashSetting};
 
-use super::archive::Bundle;
+use super::archive::{Bundle, BundleFile, TOPOLOGY_FILE};
 use super::certificates::{CertificateStore, Certificates};
-use super::needs::{Needs, SCRAPER};
+use super::inventory::Inventory;
+use super::needs::{Needs, SCRAPER, machine};
 use super::node::NodeBundler;
-use super::output::{OutputDir, SECRETS_DIR};
-use super::passcodes::{Passcodes, passcode_file};
-use super::report::{Change, Report, WrittenBundle};
+use super::output::OutputDir;
+use super::passcodes::{Passcodes, passcode_file, provide_deployment_id};
+use super::report::{BundleKind, Change, Report, WrittenBundle};
 use super::server::{BrokerSecrets, ServerBundle};
-use super::{prometheus, rabbitmq};
+use super::{prometheus, rabbitmq, rollout};
 
 /// The inputs of a run.
 pub(crate) struct CreateRequest<'a> {
@@ -30,23 +33,31 @@ pub(crate) struct CreateRequest<'a> {
     pub(crate) now_seconds: i64,
 }
 
+/// The file in a broker's or Prometheus's bundle that lets its script refuse to replace a later bundle.
+const CREATED_FILE: &str = "created";
+
 /// A bundle that has not been written yet.
 struct PendingBundle {
     archive: String,
-    hosts: String,
-    command: String,
+    kind: BundleKind,
+    hosts: Vec<String>,
+    /// Without the topology and [`CREATED_FILE`].
     bundle: Bundle,
 }
 
 /// Creates or updates all bundles, and records the outcome in `report`.
 pub(crate) async fn create(request: CreateRequest<'_>, report: &mut Report) -> Result<()> {
-    let CreateRequest { mesh, topology_text, output, renew, now_seconds } = request;
+    let CreateRequest { mesh, output, renew, now_seconds, .. } = request;
     let needs = Needs::of(mesh, report)?;
+    report
+        .warnings
+        .extend(mesh.warnings().iter().map(ToString::to_string));
     warn_about_inline_secrets(mesh, report);
 
     let dir = &OutputDir::open(output)?;
-    let mut previous = read_previous_bundles(mesh, dir)?;
+    let inventory = Inventory::read(mesh, dir)?;
 
+    let deployment_id = provide_deployment_id(dir)?;
     let passcodes = &Passcodes::provide(mesh, &needs.passcodes, dir, report)?;
     let certificates = &CertificateStore { dir, report, now_seconds, renew }
         .provide(mesh, &needs)
@@ -55,81 +66,79 @@ pub(crate) async fn create(request: CreateRequest<'_>, report: &mut Report) -> R
 
     let mut pending = Vec::new();
     for broker in &mesh.brokers {
-        pending.push(broker_bundle(mesh, broker, passcodes, certificates, report)?);
+        pending.push(broker_bundle(mesh, broker, &deployment_id, passcodes, certificates, report)?);
     }
-    let mut bundler = NodeBundler {
+    let bundler = NodeBundler {
         mesh,
-        topology_text,
         dir,
         certificates,
         passcodes,
         contents: BTreeMap::new(),
     };
-    for node in mesh.nodes() {
-        let archive = format!("{}.tar", node.name);
-        pending.push(PendingBundle {
-            hosts: node
-                .host
-                .map_or_else(|| format!("the host of {}", node.name), str::to_owned),
-            command: format!("packetboat bundle install {archive}"),
-            bundle: bundler.bundle(node, report)?,
-            archive,
-        });
-    }
-    pending.push(prometheus_bundle(mesh, certificates, &pending, report)?);
+    pending.extend(node_bundles(bundler, report)?);
+    pending.push(prometheus_bundle(mesh, &deployment_id, certificates, &pending, report)?);
 
-    for PendingBundle { archive, hosts, command, bundle } in pending {
-        let change = compare(previous.remove(&archive), &bundle);
-        if change != Change::Unchanged || !dir.is_private_file(&archive) {
-            dir.write(&archive, &bundle.to_tar()?)?;
-        }
-        report.bundles.push(WrittenBundle { archive, hosts, command, change });
+    inventory.remove_unused_files(mesh, &needs, dir, now_seconds, report)?;
+    for bundle in pending {
+        report.bundles.push(write_bundle(bundle, &request, dir)?);
     }
-
-    for archive in previous.keys() {
-        report.warn(format!(
-            "{} belongs to no node or broker in the topology; delete it and its files in {}. Any certificate in it \
-             stays valid until it expires",
-            dir.display(archive),
-            dir.display(SECRETS_DIR)
-        ));
-    }
-    Ok(())
+    rollout::write_script(dir, report)
 }
 
-/// Reads the bundles of earlier runs. Fails if continuing would mix up or replace the credentials of a deployment.
-fn read_previous_bundles(mesh: &Mesh, dir: &OutputDir) -> Result<BTreeMap<String, Bundle>> {
-    let mut bundles = BTreeMap::new();
-    for archive in dir.archives()? {
-        // A damaged bundle is simply written again.
-        let Ok(bundle) = Bundle::read(&dir.path(&archive)) else {
-            continue;
-        };
+/// Completes a bundle, and writes it unless its file is up to date.
+fn write_bundle(
+    pending: PendingBundle,
+    request: &CreateRequest<'_>,
+    dir: &OutputDir,
+) -> Result<WrittenBundle> {
+    let PendingBundle { archive, kind, hosts, mut bundle } = pending;
+    let previous = Bundle::read(&dir.path(&archive)).ok();
 
-        if let Ok(manifest) = bundle.manifest() {
-            ensure!(
-                manifest.mesh == mesh.name,
-                "{} belongs to the mesh `{}`, not `{}`; choose another directory with -o, or delete the old tar \
-                 files if you have renamed the mesh",
-                dir.display(&archive),
-                manifest.mesh,
-                mesh.name
-            );
-            ensure!(
-                manifest.files.is_empty() || dir.has_secrets(),
-                "{} is missing or empty, although {archive} was created from it; restore it, or delete the old tar \
-                 files to replace all credentials",
-                dir.display(SECRETS_DIR)
-            );
-        }
-        bundles.insert(archive, bundle);
+    if let BundleKind::Node { .. } = kind {
+        bundle
+            .files
+            .insert(1, BundleFile::public(TOPOLOGY_FILE, request.topology_text));
+    } else {
+        let created_at = creation_time(previous.as_ref(), &bundle, request.now_seconds);
+        bundle
+            .files
+            .push(BundleFile::public(CREATED_FILE, format!("{created_at}\n")));
     }
-    Ok(bundles)
+
+    let change = compare(previous, &bundle);
+    let content = bundle.to_tar()?;
+    if change != Change::Unchanged || !dir.is_private_file(&archive) {
+        dir.write(&archive, &content)?;
+    }
+    Ok(WrittenBundle {
+        archive,
+        kind,
+        hosts,
+        digest: Sha256::digest(content).into(),
+        change,
+    })
+}
+
+/// The time at which the content of `bundle` last changed. It increases with each change, even if the clock does not.
+fn creation_time(previous: Option<&Bundle>, bundle: &Bundle, now_seconds: i64) -> i64 {
+    let Some(previous) = previous else { return now_seconds };
+    let text = String::from_utf8_lossy(previous.get(CREATED_FILE).unwrap_or_default());
+    let Ok(previous_time) = text.trim().parse::<i64>() else {
+        return now_seconds;
+    };
+
+    let previous_files = previous.files.iter().filter(|file| file.name != CREATED_FILE);
+    if previous_files.eq(&bundle.files) {
+        previous_time
+    } else {
+        now_seconds.max(previous_time.saturating_add(1))
+    }
 }
 
 fn broker_bundle(
     mesh: &Mesh,
     broker: &Broker,
+    deployment_id: &str,
     passcodes: &Passcodes<'_>,
     certificates: &Certificates<'_>,
     report: &mut Report,
@@ -144,27 +153,46 @@ fn broker_bundle(
         }
     }
 
-    let archive = format!("{}.tar", broker.name);
-    let ServerBundle { files, command, notes } = rabbitmq::bundle(mesh, broker, &secrets, &archive)?;
+    let ServerBundle { files, notes } = rabbitmq::bundle(mesh, broker, &secrets, deployment_id)?;
     report.notes.extend(notes);
 
     let mut hosts: Vec<_> = broker
         .stomp
         .endpoints
         .iter()
-        .map(|endpoint| endpoint.host.as_str())
+        .map(|endpoint| endpoint.host.clone())
         .collect();
     hosts.dedup();
     Ok(PendingBundle {
-        archive,
-        hosts: hosts.join(", "),
-        command,
+        archive: format!("{}.tar", broker.name),
+        kind: BundleKind::Broker,
+        hosts,
         bundle: Bundle { files },
     })
 }
 
+/// Assembles the bundles of all nodes, in the order of installation.
+fn node_bundles(mut bundler: NodeBundler<'_>, report: &mut Report) -> Result<Vec<PendingBundle>> {
+    let mesh = bundler.mesh;
+    let nodes: BTreeMap<_, _> = mesh.nodes().map(|node| (node.name, node)).collect();
+
+    let mut bundles = Vec::new();
+    for (stage, names) in rollout::node_stages(mesh).into_iter().enumerate() {
+        for name in names {
+            bundles.push(PendingBundle {
+                archive: format!("{name}.tar"),
+                kind: BundleKind::Node { stage },
+                hosts: Vec::from_iter(machine(nodes[name])),
+                bundle: bundler.bundle(nodes[name], report)?,
+            });
+        }
+    }
+    Ok(bundles)
+}
+
 fn prometheus_bundle(
     mesh: &Mesh,
+    deployment_id: &str,
     certificates: &Certificates<'_>,
     others: &[PendingBundle],
     report: &mut Report,
@@ -177,13 +205,13 @@ fn prometheus_bundle(
         archive = format!("{SCRAPER}.tar");
     }
 
-    let ServerBundle { files, command, notes } =
-        prometheus::bundle(mesh, certificates.by_holder.get(SCRAPER), &archive)?;
+    let ServerBundle { files, notes } =
+        prometheus::bundle(mesh, deployment_id, certificates.by_holder.get(SCRAPER))?;
     report.notes.extend(notes);
     Ok(PendingBundle {
         archive,
-        hosts: "the Prometheus host".to_owned(),
-        command,
+        kind: BundleKind::Prometheus,
+        hosts: Vec::new(),
         bundle: Bundle { files },
     })
 }
@@ -213,7 +241,7 @@ fn note_client_passcodes(mesh: &Mesh, passcodes: &Passcodes<'_>, dir: &OutputDir
                 "clients that log in to `{}` as `{}` need the passcode in {}",
                 account.server,
                 account.login,
-                dir.display(&passcode_file(account))
+                dir.display(&passcode_file(account, dir))
             ));
         }
     }

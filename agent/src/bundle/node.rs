@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use topology::model::{AgentOrConsumer, Mesh, NodeSettingsRef};
 
-use super::archive::{Bundle, BundleFile, FORMAT, MANIFEST_FILE, Manifest, NodeKind, TOPOLOGY_FILE};
+use super::archive::{Bundle, BundleFile, FORMAT, MANIFEST_FILE, Manifest, NodeKind};
 use super::certificates::{CA_CERT_FILE, Certificates, contains_ca_key};
 use super::needs::{Source, machine};
 use super::node_files::{NodeFile, Server, node_files};
@@ -17,7 +17,6 @@ use super::report::Report;
 /// The inputs that all node bundles share.
 pub(super) struct NodeBundler<'a> {
     pub(super) mesh: &'a Mesh,
-    pub(super) topology_text: &'a str,
     pub(super) dir: &'a OutputDir,
     pub(super) certificates: &'a Certificates<'a>,
     pub(super) passcodes: &'a Passcodes<'a>,
@@ -25,7 +24,13 @@ pub(super) struct NodeBundler<'a> {
     pub(super) contents: BTreeMap<(Option<String>, &'a Path), Vec<u8>>,
 }
 
+/// Where the operator puts a `file` of `node` that cannot be generated.
+pub(super) fn supplied_file(node: &str, file: &NodeFile<'_>) -> String {
+    format!("{SECRETS_DIR}/supplied/{node}/{}", file.name)
+}
+
 impl<'a> NodeBundler<'a> {
+    /// Returns the bundle of `node` without the topology, of which only one copy is kept in memory.
     pub(super) fn bundle(&mut self, node: NodeSettingsRef<'a>, report: &mut Report) -> Result<Bundle> {
         let mut manifest = Manifest {
             format: FORMAT,
@@ -38,7 +43,7 @@ impl<'a> NodeBundler<'a> {
             files: BTreeMap::new(),
         };
 
-        let mut files = vec![BundleFile::public(TOPOLOGY_FILE, self.topology_text)];
+        let mut files = Vec::new();
         for file in node_files(self.mesh, node) {
             let Some(content) = self.content(node.name, &file, report)? else {
                 continue;
@@ -77,7 +82,7 @@ impl<'a> NodeBundler<'a> {
         if file.is_managed_by_host() {
             let remedy = match source {
                 Source::Passcode(account) => {
-                    format!("provide {} there", self.dir.display(&passcode_file(account)))
+                    format!("provide {} there", self.dir.display(&passcode_file(account, self.dir)))
                 }
                 Source::PasscodeHash(account) => {
                     format!("provide {} there", self.dir.display(&hash_file(account)))
@@ -102,7 +107,7 @@ impl<'a> NodeBundler<'a> {
                 self.passcodes.hashes.get(&account).map(|line| format!("{line}\n"))
             }
             Source::Supplied(server) => {
-                let name = format!("{SECRETS_DIR}/supplied/{node}/{}", file.name);
+                let name = supplied_file(node, file);
                 let supplied = self.dir.display(&name);
                 let Some(content) = self.dir.read(&name)? else {
                     report.warn(format!(
@@ -138,7 +143,9 @@ impl<'a> NodeBundler<'a> {
         let requirement = match *source {
             Source::Authorities => format!("have a certificate from a CA in {ca}"),
             Source::Certificate | Source::CertificateAndKey => format!("trust {ca}"),
-            Source::Passcode(account) => format!("accept {}", self.dir.display(&passcode_file(account))),
+            Source::Passcode(account) => {
+                format!("accept {}", self.dir.display(&passcode_file(account, self.dir)))
+            }
             Source::Key | Source::PasscodeHash(_) | Source::Supplied(_) => return,
         };
         report.warn(format!(

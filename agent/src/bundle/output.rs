@@ -14,6 +14,7 @@ pub(super) const SECRETS_DIR: &str = "secrets";
 
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
+const SCRIPT_MODE: u32 = 0o700;
 
 /// The locked output directory. Its methods take names relative to it.
 pub(super) struct OutputDir {
@@ -81,14 +82,16 @@ impl OutputDir {
 
     /// Creates or replaces a file. A symbolic link is replaced, and never followed.
     pub(super) fn write(&self, name: &str, content: &[u8]) -> Result<()> {
-        let mut parent = self.root.clone();
-        if let Some((directories, _)) = name.rsplit_once('/') {
-            for directory in directories.split('/') {
-                parent.push(directory);
-                ensure_private_dir(&parent)?;
-            }
-        }
+        self.write_with_mode(name, content, FILE_MODE)
+    }
 
+    /// Like [`Self::write`], for a file that its owner can run.
+    pub(super) fn write_script(&self, name: &str, content: &str) -> Result<()> {
+        self.write_with_mode(name, content.as_bytes(), SCRIPT_MODE)
+    }
+
+    fn write_with_mode(&self, name: &str, content: &[u8], mode: u32) -> Result<()> {
+        let parent = self.create_parent(name)?;
         let path = self.path(name);
         let temp_path = parent.join(".packetboat.tmp");
         // An interrupted run may have left the file. If it cannot be removed, creating it fails.
@@ -98,7 +101,7 @@ impl OutputDir {
             let mut file = File::options()
                 .write(true)
                 .create_new(true)
-                .mode(FILE_MODE)
+                .mode(mode)
                 .open(&temp_path)?;
             file.write_all(content)?;
             fsync(&file)?;
@@ -110,6 +113,51 @@ impl OutputDir {
             drop(fs::remove_file(&temp_path));
         }
         result.with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Moves a file within the directory.
+    pub(super) fn rename(&self, name: &str, new_name: &str) -> Result<()> {
+        self.create_parent(new_name)?;
+        fs::rename(self.path(name), self.path(new_name))
+            .with_context(|| format!("cannot move {} to {}", self.display(name), self.display(new_name)))
+    }
+
+    /// Creates the directory that contains `name`, and returns its path.
+    fn create_parent(&self, name: &str) -> Result<PathBuf> {
+        let mut parent = self.root.clone();
+        if let Some((directories, _)) = name.rsplit_once('/') {
+            for directory in directories.split('/') {
+                parent.push(directory);
+                ensure_private_dir(&parent)?;
+            }
+        }
+        Ok(parent)
+    }
+
+    /// Returns the names of all files in [`SECRETS_DIR`] and its subdirectories, except hidden ones, sorted.
+    pub(super) fn secret_files(&self) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        let mut directories = vec![SECRETS_DIR.to_owned()];
+        while let Some(directory) = directories.pop() {
+            let entries = fs::read_dir(self.path(&directory))
+                .with_context(|| format!("cannot list {}", self.display(&directory)))?;
+            for entry in entries {
+                let entry = entry?;
+                let file_name = entry.file_name().to_string_lossy().into_owned();
+                if file_name.starts_with('.') {
+                    continue;
+                }
+
+                let list = if entry.file_type()?.is_dir() {
+                    &mut directories
+                } else {
+                    &mut names
+                };
+                list.push(format!("{directory}/{file_name}"));
+            }
+        }
+        names.sort();
+        Ok(names)
     }
 
     /// Whether `name` is a regular file that only its owner can read.

@@ -12,6 +12,8 @@ use super::output::{OutputDir, SECRETS_DIR};
 use super::report::Report;
 use crate::users::{hash_passcode, is_hash_of_passcode};
 
+pub(super) const DEPLOYMENT_ID_FILE: &str = "secrets/deployment-id";
+
 const RANDOM_BYTES: usize = 16;
 const MAX_PASSCODE_BYTES: usize = 1024;
 /// The characters of a login that are escaped in a file name. Unlike a node name, a login can contain any character.
@@ -51,7 +53,7 @@ impl<'m> Passcodes<'m> {
                          use `passcode_hash_file` to have one generated",
                         account.server,
                         account.login,
-                        dir.display(&passcode_file(account))
+                        dir.display(&passcode_file(account, dir))
                     ),
                     Some(PasscodeHashSetting::File(_)) => hashed_accounts.push(account),
                     None => {}
@@ -59,7 +61,7 @@ impl<'m> Passcodes<'m> {
             }
 
             for &account in accounts {
-                let file = passcode_file(account);
+                let file = passcode_file(account, dir);
                 if !dir.contains(&file) {
                     dir.write(&file, format!("{passcode}\n").as_bytes())?;
                     report.new_passcodes += 1;
@@ -84,8 +86,8 @@ impl<'m> Passcodes<'m> {
             if other_passcode == passcode && other.login != account.login {
                 report.warn(format!(
                     "{} and {} contain the same passcode; delete them to give each login its own",
-                    dir.display(&passcode_file(other)),
-                    dir.display(&passcode_file(account))
+                    dir.display(&passcode_file(other, dir)),
+                    dir.display(&passcode_file(account, dir))
                 ));
                 return;
             }
@@ -121,8 +123,21 @@ impl<'m> Passcodes<'m> {
     }
 }
 
-pub(super) fn passcode_file(account: Account<'_>) -> String {
-    account_file(account, "passcode")
+/// The file that contains the passcode of `account`, or that will contain it.
+pub(super) fn passcode_file(account: Account<'_>, dir: &OutputDir) -> String {
+    let mut files = passcode_file_spellings(account);
+    let index = files.iter().position(|file| dir.contains(file)).unwrap_or(0);
+    files.swap_remove(index)
+}
+
+/// The escaped name that is generated, and the name with the login as it is, which an operator would choose.
+pub(super) fn passcode_file_spellings(account: Account<'_>) -> Vec<String> {
+    let mut files = vec![account_file(account, "passcode")];
+    if !account.login.contains('/') {
+        files.push(format!("{SECRETS_DIR}/passcodes/{}/{}.passcode", account.server, account.login));
+    }
+    files.dedup();
+    files
 }
 
 pub(super) fn hash_file(account: Account<'_>) -> String {
@@ -137,8 +152,7 @@ fn account_file(account: Account<'_>, extension: &str) -> String {
 /// Loads the passcode that `accounts` share, if any of them has one.
 fn load_shared(accounts: &BTreeSet<Account<'_>>, dir: &OutputDir) -> Result<Option<String>> {
     let mut files_by_passcode = BTreeMap::new();
-    for &account in accounts {
-        let file = passcode_file(account);
+    for file in accounts.iter().flat_map(|&account| passcode_file_spellings(account)) {
         if let Some(passcode) = read_first_line(&file, dir)? {
             files_by_passcode.insert(passcode, dir.display(&file));
         }
@@ -148,8 +162,8 @@ fn load_shared(accounts: &BTreeSet<Account<'_>>, dir: &OutputDir) -> Result<Opti
         let mut files: Vec<_> = files_by_passcode.into_values().collect();
         files.sort();
         bail!(
-            "{} differ, but the topology uses one passcode for these logins; give each login its own path, or delete \
-             all but one of the files",
+            "{} differ, but the topology uses them as one passcode; delete all but one of the files, or give each login \
+             its own `passcode_file`",
             files.join(" and ")
         );
     }
@@ -170,6 +184,22 @@ fn read_first_line(file: &str, dir: &OutputDir) -> Result<Option<String>> {
         dir.display(file)
     );
     Ok(Some(line.to_owned()))
+}
+
+/// Returns the ID that distinguishes these credentials from others that were generated for the same topology.
+pub(super) fn provide_deployment_id(dir: &OutputDir) -> Result<String> {
+    let Some(id) = read_first_line(DEPLOYMENT_ID_FILE, dir)? else {
+        let id = generate()?;
+        dir.write(DEPLOYMENT_ID_FILE, format!("{id}\n").as_bytes())?;
+        return Ok(id);
+    };
+
+    ensure!(
+        id.bytes().all(|byte| byte.is_ascii_hexdigit()),
+        "{} is not a hexadecimal number; restore it from a backup",
+        dir.display(DEPLOYMENT_ID_FILE)
+    );
+    Ok(id)
 }
 
 fn generate() -> Result<String> {

@@ -34,8 +34,8 @@ impl<'m> ScrapeTargetGroup<'m> {
     }
 }
 
-/// Builds the bundle, whose file name is `archive`. Prometheus presents `tls` to the nodes.
-pub(super) fn bundle(mesh: &Mesh, tls: Option<&TlsFiles>, archive: &str) -> Result<ServerBundle> {
+/// Builds the bundle. Prometheus presents `tls` to the nodes.
+pub(super) fn bundle(mesh: &Mesh, deployment_id: &str, tls: Option<&TlsFiles>) -> Result<ServerBundle> {
     let mut groups = Vec::new();
     let mut skipped = Vec::new();
     for target in mesh.scrape_targets(ScrapeTargetOptions { host: None, prefers_tls: true }) {
@@ -46,7 +46,10 @@ pub(super) fn bundle(mesh: &Mesh, tls: Option<&TlsFiles>, archive: &str) -> Resu
     }
 
     // A mesh name has no characters that are special in a script or a path.
-    let mut bundle = ServerBundle::new(&INSTALL_SCRIPT.replace("@MESH@", &mesh.name), tls, archive);
+    let script = INSTALL_SCRIPT
+        .replace("@MESH@", &mesh.name)
+        .replace("@DEPLOYMENT@", deployment_id);
+    let mut bundle = ServerBundle::new(&script, tls);
     bundle.files.extend([
         BundleFile::public("job.yaml", job(&mesh.name, tls.is_some())),
         BundleFile::public("targets.json", serde_json::to_string_pretty(&groups)? + "\n"),
@@ -95,7 +98,7 @@ agents:
         )
         .unwrap();
 
-        let bundle = bundle(&mesh, None, "prometheus.tar").unwrap();
+        let bundle = bundle(&mesh, "1", None).unwrap();
 
         let targets = bundle.files.iter().find(|file| file.name == "targets.json").unwrap();
         assert_eq!(

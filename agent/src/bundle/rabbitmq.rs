@@ -5,6 +5,7 @@
 mod permissions;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use base64::Engine as _;
@@ -13,29 +14,36 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use topology::Mesh;
 use topology::model::Broker;
+use topology::text::shell_quote;
 
 use self::permissions::BrokerUsage;
 use super::archive::BundleFile;
 use super::server::{BrokerSecrets, ServerBundle};
 
-const INSTALL_SCRIPT: &str = include_str!("rabbitmq/install.sh");
+const INSTALL_SCRIPT: &str = concat!(
+    include_str!("rabbitmq/prelude.sh"),
+    include_str!("rabbitmq/broker.sh"),
+    include_str!("rabbitmq/plan.sh"),
+    include_str!("rabbitmq/settings.sh"),
+    include_str!("rabbitmq/install.sh"),
+);
 /// The script installs the TLS files here.
 const DIRECTORY: &str = "/etc/rabbitmq/packetboat";
 const DEFAULT_MANAGEMENT_PORT: u16 = 15672;
 
-/// Builds the bundle, whose file name is `archive`. Equal arguments give equal files.
+/// Builds the bundle. Equal arguments give equal files.
 pub(super) fn bundle(
     mesh: &Mesh,
     broker: &Broker,
     secrets: &BrokerSecrets,
-    archive: &str,
+    deployment_id: &str,
 ) -> Result<ServerBundle> {
     let usage = BrokerUsage::new(mesh, broker);
-    let definitions = definitions(broker, &usage, secrets)?;
+    let definitions = definitions(mesh, broker, &usage, secrets)?;
 
-    let mut bundle = ServerBundle::new(INSTALL_SCRIPT, secrets.tls.as_ref(), archive);
+    let mut bundle = ServerBundle::new(INSTALL_SCRIPT, secrets.tls.as_ref());
     bundle.files.extend([
-        BundleFile::public("variables", script_variables(broker, &usage)),
+        BundleFile::public("variables", script_variables(mesh, broker, &usage, deployment_id)),
         BundleFile::public("rabbitmq.conf", settings(broker, &usage)),
         BundleFile::secret("definitions.json", format!("{definitions:#}\n")),
         BundleFile::public("policies.json", format!("{:#}\n", policies(mesh, broker, &usage))),
@@ -64,6 +72,11 @@ fn settings(broker: &Broker, usage: &BrokerUsage<'_>) -> String {
         "# Installing a Packetboat bundle replaces this file. Put your own settings into rabbitmq.conf.\n"
             .to_owned();
 
+    // Over AMQP, a publisher can set a `user-id` header that RabbitMQ does not validate.
+    if broker.verifies_senders {
+        text += "listeners.tcp.default = 127.0.0.1:5672\n";
+    }
+
     let transport = if broker.stomp.tls.is_some() { "ssl" } else { "tcp" };
     let ports: BTreeSet<u16> = broker.stomp.endpoints.iter().map(|endpoint| endpoint.port).collect();
     for (index, port) in ports.iter().enumerate() {
@@ -87,25 +100,53 @@ fn settings(broker: &Broker, usage: &BrokerUsage<'_>) -> String {
     text
 }
 
-fn definitions(broker: &Broker, usage: &BrokerUsage<'_>, secrets: &BrokerSecrets) -> Result<Value> {
+fn definitions(
+    mesh: &Mesh,
+    broker: &Broker,
+    usage: &BrokerUsage<'_>,
+    secrets: &BrokerSecrets,
+) -> Result<Value> {
     let vhost = &broker.stomp.vhost;
     let mut users = Vec::new();
     let mut permissions = Vec::new();
+
+    // A login has one user on a server, whose virtual hosts may be several brokers of the topology.
+    let mut virtual_hosts = Vec::new();
+    for other in &mesh.brokers {
+        if other
+            .stomp
+            .endpoints
+            .iter()
+            .any(|endpoint| broker.stomp.endpoints.contains(endpoint))
+        {
+            virtual_hosts.push((other, BrokerUsage::new(mesh, other)));
+        }
+    }
 
     for (&login, allowed) in &usage.permissions {
         let passcode = secrets.passcodes.get(login).with_context(|| {
             format!("the login `{login}` at broker `{}` has no passcode; add a `passcode_file`", broker.name)
         })?;
-        let is_monitor = broker
-            .management
-            .as_ref()
-            .is_some_and(|management| management.login == login);
+
+        let mut tags = BTreeSet::new();
+        for (other, other_usage) in &virtual_hosts {
+            if other_usage.permissions.contains_key(login) {
+                tags.insert(format!("packetboat:{}:{}", mesh.name, other.name));
+            }
+            if other
+                .management
+                .as_ref()
+                .is_some_and(|management| management.login == login)
+            {
+                tags.insert("monitoring".to_owned());
+            }
+        }
 
         users.push(json!({
             "name": login,
             "password_hash": hash_passcode(login, passcode),
             "hashing_algorithm": "rabbit_password_hashing_sha256",
-            "tags": if is_monitor { "monitoring" } else { "" },
+            "tags": Vec::from_iter(tags).join(","),
         }));
         permissions.push(json!({
             "user": login,
@@ -141,7 +182,7 @@ fn hash_passcode(login: &str, passcode: &str) -> String {
     STANDARD.encode(salted)
 }
 
-fn script_variables(broker: &Broker, usage: &BrokerUsage<'_>) -> String {
+fn script_variables(mesh: &Mesh, broker: &Broker, usage: &BrokerUsage<'_>, deployment_id: &str) -> String {
     let plugins = if broker.management.is_some() {
         "rabbitmq_stomp rabbitmq_management"
     } else {
@@ -153,16 +194,24 @@ fn script_variables(broker: &Broker, usage: &BrokerUsage<'_>) -> String {
     let prefers_quorum_queues =
         broker.stomp.send_headers.is_empty() && broker.stomp.subscribe_headers.is_empty();
 
-    format!(
-        "vhost={}\nlogins={}\nplugins='{plugins}'\nneeds_guest={}\nprefers_quorum_queues={prefers_quorum_queues}\n",
-        quote_for_shell(&broker.stomp.vhost),
-        quote_for_shell(&logins.join(", ")),
-        usage.has_anonymous_clients(),
-    )
-}
+    let brokers: Vec<&str> = mesh.brokers.iter().map(|broker| broker.name.as_str()).collect();
 
-fn quote_for_shell(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
+    let mut text = String::new();
+    for (name, value) in [
+        ("vhost", broker.stomp.vhost.as_str()),
+        ("mesh", &mesh.name),
+        ("broker", &broker.name),
+        ("brokers", &brokers.join(" ")),
+        ("deployment", deployment_id),
+        ("logins", &logins.join(", ")),
+        ("plugins", plugins),
+        ("needs_guest", &usage.has_anonymous_clients().to_string()),
+        ("prefers_quorum_queues", &prefers_quorum_queues.to_string()),
+        ("verifies_senders", &broker.verifies_senders.to_string()),
+    ] {
+        text += &format!("{name}={}\n", shell_quote(Path::new(value)));
+    }
+    text
 }
 
 #[cfg(test)]
@@ -189,7 +238,7 @@ consumers:
         let passcodes = ["us", "eu", "watcher"].map(|login| (login.to_owned(), "sea-mail".to_owned()));
         let secrets = BrokerSecrets { passcodes: passcodes.into(), tls: None };
 
-        let files = bundle(&mesh, &mesh.brokers[0], &secrets, "mq.tar").unwrap().files;
+        let files = bundle(&mesh, &mesh.brokers[0], &secrets, "1").unwrap().files;
         String::from_utf8(files.into_iter().find(|found| found.name == file).unwrap().content).unwrap()
     }
 

@@ -25,24 +25,19 @@ pub(super) struct BrokerSecrets {
 /// The bundle for a program other than Packetboat.
 pub(super) struct ServerBundle {
     pub(super) files: Vec<BundleFile>,
-    /// The shell command that installs the bundle, run as root in the directory that contains it.
-    pub(super) command: String,
     /// Additional notes and manual steps for the operator.
     pub(super) notes: Vec<String>,
 }
 
 impl ServerBundle {
-    /// Starts a bundle with its installation script and TLS files. `archive` is the bundle's file name.
-    pub(super) fn new(script: &str, tls: Option<&TlsFiles>, archive: &str) -> Self {
-        let mut files = vec![BundleFile::public("install", script)];
+    /// Starts a bundle with its installation script and TLS files.
+    pub(super) fn new(script: &str, tls: Option<&TlsFiles>) -> Self {
+        let mut files = vec![BundleFile::executable("install", script)];
         if let Some(tls) = tls {
             files.push(BundleFile::public("ca.pem", tls.ca.as_str()));
             files.push(BundleFile::public("cert.pem", tls.cert.as_str()));
             files.push(BundleFile::secret("key.pem", tls.key.as_str()));
         }
-
-        // The script unpacks the archive itself, so that no unpacked secrets are left behind.
-        let command = format!("tar -xOf {archive} install | sh -s {archive}");
-        Self { files, command, notes: Vec::new() }
+        Self { files, notes: Vec::new() }
     }
 }

@@ -18,7 +18,7 @@ x-site: &site
   tls: { cert: /p/node.pem, key: /p/node.key, ca: /p/ca.pem, client_ca: /p/ca.pem }
   listen: { stomp: 127.0.0.1:61613, https: 0.0.0.0:9614 }
 brokers:
-  mq: { urls: [stomp+tls://mq1, stomp+tls://192.0.2.1], tls: { ca: /p/ca.pem } }
+  mq: { urls: [stomp+tls://mq1, stomp+tls://192.0.2.1], tls: { ca: /p/ca.pem }, headers: { send: { x-queue-type: quorum } } }
 consumers:
   eu: { host: eu, from: mq, login: eu, passcode_file: /p/mq.passcode, graphite: [graphite] }
 agents:
@@ -139,6 +139,8 @@ fn later_runs_change_only_what_the_topology_changes() {
     let report = host.run(BROKERED).unwrap();
     assert!(report.bundles.iter().all(|bundle| bundle.change == Change::Unchanged), "{report:?}");
     assert!(report.warnings.is_empty(), "{report:?}");
+    host.assert_warns(&BROKERED.replace("[graphite]", "['graphite:2004']"), "carbon's pickle port");
+    host.run(BROKERED).unwrap();
 
     let text = BROKERED.replace("sa.example", "192.0.2.7")
         + "  ap: { <<: *site, host: ap, forward: { to: mq, login: ap, passcode_file: /p/mq.passcode } }";
@@ -148,8 +150,69 @@ fn later_runs_change_only_what_the_topology_changes() {
     assert_eq!(changed_files(&report, "sa.tar"), "node.pem topology.yaml");
     assert_eq!(changed_files(&report, "ap.tar"), "New");
 
-    host.assert_warns(BROKERED, "ap.tar belongs to no node");
     host.assert_fails(&BROKERED.replace("acme", "staging"), "belongs to the mesh `acme`");
+}
+
+#[test]
+fn a_removed_node_never_gets_its_credentials_back() {
+    let host = Workstation::after_first_run(BROKERED);
+    let old_credentials = ["mq.passcode", "node.key"].map(|file| host.bundled("sa", file));
+    let first_created: i64 = host.bundled("mq", "created").parse().unwrap();
+
+    let (without_sa, _) = BROKERED.split_once("  sa:").unwrap();
+    let report = host.run(without_sa).unwrap();
+    assert_eq!(
+        report.removed_files,
+        [
+            "secrets/certificates/sa.key",
+            "secrets/certificates/sa.pem",
+            "secrets/passcodes/mq/sa.passcode",
+            "sa.tar"
+        ]
+    );
+    assert!(report.removed_dir.join("sa.tar").exists() && report.warnings.is_empty(), "{report:?}");
+    assert!(host.bundled("mq", "created").parse::<i64>().unwrap() > first_created);
+
+    host.run(BROKERED).unwrap();
+    assert!(
+        old_credentials
+            .iter()
+            .all(|secret| host.archives_with(secret).is_empty())
+    );
+}
+
+#[test]
+fn a_supplied_file_is_used_or_reported() {
+    let text = BROKERED.replace("login: us", "login: svc.metrics");
+    let host = Workstation::new();
+    host.write("secrets/passcodes/mq/svc.metrics.passcode", "correct horse\n");
+    assert!(host.run(&text).unwrap().warnings.is_empty());
+    assert_eq!(host.bundled("us", "mq.passcode"), "correct horse");
+
+    for file in
+        ["passcodes/mq/us.passcode", "passcodes/sa.passcode", "certificates/us.crt", "supplied/us/token"]
+    {
+        host.write(&format!("secrets/{file}"), "x");
+        host.assert_warns(&text, &format!("{file} is not used"));
+    }
+
+    host.write("secrets/passcodes/mq/svc%2Emetrics.passcode", "another\n");
+    host.assert_fails(&text, "svc.metrics.passcode differ");
+}
+
+#[test]
+fn no_certificate_outlives_its_ca() {
+    let mut host = Workstation::after_first_run(BROKERED);
+    host.now_seconds += 3600 * DAY_SECONDS;
+    host.assert_warns(BROKERED, "ca.pem expires in 50 days");
+
+    let expiry = |file| {
+        Chain::parse(host.bundled("us", file).as_bytes())
+            .unwrap()
+            .info
+            .not_after_seconds
+    };
+    assert_eq!(expiry("node.pem"), expiry("ca.pem"));
 }
 
 #[test]

@@ -218,6 +218,10 @@ pub(super) fn issue(
     now_seconds: i64,
 ) -> Result<Chain> {
     let mut params = base_params(names, now_seconds, CERTIFICATE_LIFETIME_DAYS)?;
+    // Clients reject a certificate once its CA has expired, so the alerts on its own expiry must fire by then.
+    params.not_after = params
+        .not_after
+        .min(date_time_ymd(1970, 1, 1) + since_epoch(authorities.info.not_after_seconds));
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages =

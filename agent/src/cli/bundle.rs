@@ -9,7 +9,7 @@ use crate::cli::CliError;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum BundleCommand {
-    /// Generate certificates and passcodes, and write one bundle per node and broker, and one for Prometheus
+    /// Generate certificates and passcodes, and write one bundle per node and broker, one for Prometheus, and a rollout script
     Create(create::CreateArguments),
     /// Check a node's bundle and its connections, install its files, and start or reload the node; run this as root
     Install(install::InstallArguments),

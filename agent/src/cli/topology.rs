@@ -9,16 +9,25 @@ pub(super) mod plan;
 mod route;
 mod targets;
 
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use ::topology::Mesh;
+use ::topology::starter::is_packaged_example;
 use clap::{Args, Subcommand};
 use forwarder::humanize::format_count;
 
 use crate::cli::local_node::find_only_node;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, load_topology_strictly};
+
+/// The file that `topology init --site` writes and `bundle create` reads.
+const WORKSTATION_FILE: &str = "./topology.yaml";
+
+/// The file for a command that names none.
+static DEFAULT_FILE: LazyLock<&Path> = LazyLock::new(choose_default_file);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TopologyCommand {
@@ -54,20 +63,19 @@ pub(super) struct TopologyCheckArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct TopologyFileArguments {
-    /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
-    topology: PathBuf,
-    /// The topology file (same as -t FILE)
-    #[arg(default_value = DEFAULT_TOPOLOGY_FILE, conflicts_with = "topology")]
-    file: PathBuf,
+    /// The topology file [default: /etc/packetboat/topology.yaml], or ./topology.yaml if no topology is installed
+    #[arg(short, long, value_name = "FILE")]
+    topology: Option<PathBuf>,
+    /// The topology file, like -t FILE [default: /etc/packetboat/topology.yaml]
+    #[arg(conflicts_with = "topology")]
+    file: Option<PathBuf>,
 }
 
 impl TopologyFileArguments {
     fn path(&self) -> &Path {
-        if self.file == Path::new(DEFAULT_TOPOLOGY_FILE) {
-            &self.topology
-        } else {
-            &self.file
+        match self.file.as_ref().or(self.topology.as_ref()) {
+            Some(path) => path,
+            None => &DEFAULT_FILE,
         }
     }
 
@@ -78,6 +86,28 @@ impl TopologyFileArguments {
                 .map_err(|error| CliError::no_such_node(self.path(), &error))?;
         }
         Ok(())
+    }
+}
+
+/// Prefers an installed topology to the one in the current directory, and says so if there are two.
+fn choose_default_file() -> &'static Path {
+    let installed_file = Path::new(DEFAULT_TOPOLOGY_FILE);
+    let local_file = Path::new(WORKSTATION_FILE);
+    if local_file.symlink_metadata().is_err() {
+        return installed_file;
+    }
+
+    match fs::read(installed_file) {
+        Ok(installed) if fs::read(local_file).is_ok_and(|local| local == installed) => installed_file,
+        Ok(installed) if is_packaged_example(&installed) => local_file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => local_file,
+        _ => {
+            let warning = format!(
+                "warning: reading {DEFAULT_TOPOLOGY_FILE}, not {WORKSTATION_FILE}; choose a file with -t"
+            );
+            drop(writeln!(io::stderr(), "{warning}"));
+            installed_file
+        }
     }
 }
 

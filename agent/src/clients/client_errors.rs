@@ -26,7 +26,17 @@ pub(crate) struct ClientErrorTracker {
     clock: Clock,
 }
 
-/// A queue that this node reads. Its messages do not identify their producers.
+/// Why the publisher of a message exceeds its permissions. The names appear in JSON.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum SenderRejectionReason {
+    WrongLogin,
+    MissingLogin,
+    ForbiddenNames,
+    UnroutedOrigin,
+}
+
+/// A queue that this node reads.
 #[derive(Debug)]
 pub(crate) struct UpstreamQueue {
     pub(crate) name: String,
@@ -40,11 +50,19 @@ struct ErrorHistoryKey {
     client: String,
     kind: ClientErrorKind,
     queue_at: Option<String>,
+    login: Option<String>,
 }
 
 impl ErrorHistoryKey {
     fn new(client: &str, kind: ClientErrorKind) -> Self {
-        Self { client: client.to_owned(), kind, queue_at: None }
+        Self { client: client.to_owned(), kind, queue_at: None, login: None }
+    }
+
+    fn for_queue(queue: &UpstreamQueue) -> Self {
+        Self {
+            queue_at: Some(queue.node.clone()),
+            ..Self::new(&queue.name, ClientErrorKind::Lines)
+        }
     }
 }
 
@@ -67,6 +85,9 @@ pub(crate) struct ClientErrorView {
     /// The broker or agent that has the queue, if `client` is a queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) queue_at: Option<String>,
+    /// The publisher, if it exceeds its permissions in that queue. Empty if its messages name no login.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) login: Option<String>,
     #[serde(rename = "trouble")]
     pub(crate) kind: ClientErrorKind,
     /// The number of rejected lines or sessions.
@@ -119,12 +140,23 @@ impl ClientErrorTracker {
         reason: &str,
         hint: Option<&str>,
     ) {
+        self.record_error(ErrorHistoryKey::for_queue(queue), count, reason, hint);
+    }
+
+    /// Records that `login` has exceeded its permissions in `queue`, and that `count` lines were rejected.
+    pub(crate) fn on_sender_rejection(
+        &self,
+        queue: &UpstreamQueue,
+        login: &str,
+        count: u64,
+        reason: SenderRejectionReason,
+        description: &str,
+    ) {
         let key = ErrorHistoryKey {
-            client: queue.name.clone(),
-            kind: ClientErrorKind::Lines,
-            queue_at: Some(queue.node.clone()),
+            login: Some(login.to_owned()),
+            ..ErrorHistoryKey::for_queue(queue)
         };
-        self.record_error(key, count, reason, hint);
+        self.record_error(key, count, reason.into(), Some(description));
     }
 
     /// Records that a session of `client` closed with an error.
@@ -170,6 +202,7 @@ impl ClientErrorTracker {
             .map(|(key, history)| ClientErrorView {
                 client: key.client.clone(),
                 queue_at: key.queue_at.clone(),
+                login: key.login.clone(),
                 kind: key.kind,
                 count: history.count,
                 reason: history.reason.clone(),
@@ -241,6 +274,7 @@ mod tests {
             vec![ClientErrorView {
                 client: "192.0.2.7".to_owned(),
                 queue_at: None,
+                login: None,
                 kind: ClientErrorKind::Lines,
                 count,
                 reason: "fields".to_owned(),

@@ -322,6 +322,7 @@ impl WatermarkTracker {
         if watermark.mesh != state.plan.mesh || !took_declared_path {
             return;
         }
+        feed.remove_foreign_origins(&mut watermark);
 
         if let Some(started_at) = watermark.started_ms {
             state

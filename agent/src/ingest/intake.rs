@@ -112,7 +112,7 @@ pub(crate) struct PausedIntake<'a> {
 struct LineRoutingOutcome<'a> {
     groups: Vec<RoutedLines<'a>>,
     points: Option<CollectedPoints>,
-    /// The number of lines that a rule made invalid.
+    /// The number of valid lines that a rule or the agent's prefixes made invalid.
     invalidated_count: u64,
     /// The number of lines that the cardinality limit rejected.
     over_series_limit: u64,
@@ -279,7 +279,7 @@ impl Intake {
         CommitWaiter { commits, over_series_limit }
     }
 
-    /// Counts a producer's lines, and applies the rules, the series limit, the aggregates and the routes.
+    /// Counts a producer's lines, and applies the rules, the prefixes, the series limit, the aggregates and the routes.
     fn filter_and_route<'a>(
         &self,
         from: &LineSenderIdentity,
@@ -303,6 +303,11 @@ impl Intake {
                 .producers
                 .record_lines(from, lines.total_line_count(), &lines.text, lines.timestamps);
             invalidated_by_node = router.rules().apply_and_count_invalidated(queue, lines);
+            if !router.prefixes().is_unrestricted() {
+                let rejected_before = lines.rejected_count();
+                lines.reject_forbidden_names(0, |name| router.prefixes().allows(name));
+                invalidated_by_node += lines.rejected_count() - rejected_before;
+            }
 
             let rejected_before = lines.rejected_count();
             self.0.cardinality.count_and_limit_series(from, lines);
@@ -610,6 +615,7 @@ impl RoutingLockGuard<'_> {
         sender: remote_write::RemoteWriteSenderInfo,
     ) -> RemoteWriteSeriesRouter<'a> {
         RemoteWriteSeriesRouter::new(&self.routes.router, self.queue_index, permissions, sender)
+            .with_site_prefixes()
     }
 }
 

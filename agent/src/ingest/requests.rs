@@ -18,7 +18,7 @@ use line::{
 use parking_lot::Mutex;
 use topology::exporter_label::sample::write_value_and_timestamp;
 use topology::exporter_label::{TagEdits, to_graphite_name};
-use topology::model::RuleOutcome;
+use topology::model::{NamePrefixes, RuleOutcome};
 
 use crate::ingest::aggregation::{Aggregator, CollectedPoints};
 use crate::ingest::cardinality::CardinalityTracker;
@@ -72,6 +72,8 @@ pub(crate) struct RemoteWriteSeriesRouter<'a> {
     sender: RemoteWriteSenderInfo,
     /// Set only on the ingesting agent, which attributes the series to their producer.
     cardinality: Option<(&'a CardinalityTracker, &'a line::LineSenderIdentity)>,
+    /// Set only on an ingesting agent with `prefixes`.
+    site_prefixes: Option<&'a NamePrefixes>,
     collisions: RequestCollisionRecorder<'a>,
     /// Set only on an ingesting agent with aggregates.
     aggregator: Option<&'a Mutex<Aggregator>>,
@@ -96,11 +98,20 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
             collisions: RequestCollisionRecorder::new(router.rules().collisions(), queue, &sender.tenant),
             sender,
             cardinality: None,
+            site_prefixes: None,
             aggregator: None,
             series_key: Vec::new(),
             outputs: BTreeMap::new(),
             stats: RemoteWriteRequestStats::default(),
         }
+    }
+
+    /// Applies the agent's `prefixes`, which limit its producers but not the batches that it relays.
+    pub(crate) fn with_site_prefixes(mut self) -> Self {
+        if !self.router.prefixes().is_unrestricted() {
+            self.site_prefixes = Some(self.router.prefixes());
+        }
+        self
     }
 
     /// Enables cardinality tracking for the producer `from`.
@@ -155,7 +166,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
 
     /// Routes the metadata of the metric family `name` like a series without samples.
     fn add_metadata(&mut self, name: &[u8], metadata: &[u8]) {
-        if !self.permissions.allows_name(name) {
+        if !self.permissions.allows_name(name) || self.lacks_site_prefix(name) {
             return;
         }
         if self.router.rules().apply_to_name(name, 0) == RuleOutcome::Dropped {
@@ -174,7 +185,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
     pub(crate) fn copy_undecoded_series(&mut self, message: &mut RemoteWriteParser<'_>) {
         let rules = self.router.rules();
         let needs_names = rules.depends_on_names() || self.permissions.allowed_prefixes().is_some();
-        if needs_names || self.aggregator.is_some() {
+        if needs_names || self.site_prefixes.is_some() || self.aggregator.is_some() {
             return;
         }
         let Some(routes) = self.router.unconditional_routes(self.queue) else {
@@ -338,8 +349,25 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
         }
     }
 
-    /// Applies the series limit and the aggregates, and routes the remaining samples.
+    fn lacks_site_prefix(&self, name: &[u8]) -> bool {
+        self.site_prefixes.is_some_and(|prefixes| !prefixes.allows(name))
+    }
+
+    /// Rejects a series that is already in the statistics. The response counts only the samples that are written.
+    fn reject_counted_series(&mut self, reason: RejectionReason, name: &str, series: &RemoteWriteSeries<'_>) {
+        let floats = count_floats(&series.points);
+        self.stats.floats -= floats;
+        self.stats.histograms -= series.points.len() as u64 - floats;
+        self.reject_points(reason, name, &series.points);
+    }
+
+    /// Applies the agent's prefixes, the series limit and the aggregates, and routes the remaining samples.
     fn admit_and_route(&mut self, series: &RemoteWriteSeries<'_>, name: &str) {
+        if self.lacks_site_prefix(name.as_bytes()) {
+            self.stats.invalidated_count += series.points.len() as u64;
+            return self.reject_counted_series(RejectionReason::NotAllowed, name, series);
+        }
+
         if let Some((cardinality, from)) = self.cardinality {
             self.series_key.clear();
             series.append_encoded_labels(&mut self.series_key);
@@ -347,11 +375,7 @@ impl<'a> RemoteWriteSeriesRouter<'a> {
                 .lock_for_sender(from)
                 .try_admit(&self.series_key, name.as_bytes())
             {
-                // The response counts only the samples that are written.
-                let floats = count_floats(&series.points);
-                self.stats.floats -= floats;
-                self.stats.histograms -= series.points.len() as u64 - floats;
-                return self.reject_points(RejectionReason::TooManySeries, name, &series.points);
+                return self.reject_counted_series(RejectionReason::TooManySeries, name, series);
             }
         }
 

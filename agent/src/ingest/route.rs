@@ -8,8 +8,8 @@ use memchr::memchr;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 use topology::exporter_label::TagEdits;
-use topology::model::MetricLinkRouter;
 pub use topology::model::{LinkFilter, RoutableLink};
+use topology::model::{MetricLinkRouter, NamePrefixes};
 
 use line::{RejectionReason, ValidatedLines, fit_new_name, rename_rejection_reason};
 use spool::{LinkIndex, LinkSet};
@@ -28,6 +28,7 @@ pub struct LineRouter {
     shard_links: Vec<LinkIndex>,
     queues: Vec<QueueLinkSets>,
     rules: Arc<NodeMetricRules>,
+    prefixes: NamePrefixes,
     cache: Arc<Mutex<NameDecisionCache>>,
 }
 
@@ -88,6 +89,7 @@ impl LineRouter {
             shard_links,
             queues: Vec::new(),
             rules: Arc::default(),
+            prefixes: NamePrefixes::default(),
             cache: Arc::default(),
         };
 
@@ -131,6 +133,16 @@ impl LineRouter {
         let rules = rules.into();
         rules.collisions().reset();
         Self { rules, ..self }
+    }
+
+    /// The same router with the agent's `prefixes`.
+    pub(crate) fn with_prefixes(self, prefixes: NamePrefixes) -> Self {
+        Self { prefixes, ..self }
+    }
+
+    /// The names that producers may use, after the rules.
+    pub(crate) fn prefixes(&self) -> &NamePrefixes {
+        &self.prefixes
     }
 
     /// The rules of a link set's links that can merge series.

@@ -15,11 +15,11 @@ use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::{SpoolHandle, SpoolLinkReport, SpoolReport, SpoolReportSkewCorrector};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
+use topology::model::self_metric_prefix;
 
 use crate::delivery::watermark::WatermarkTracker;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::metrics::NodeMetrics;
-use crate::users::self_metric_prefix;
 
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 const REPORT_INTERVAL_SECONDS: i64 = 60;

@@ -18,6 +18,7 @@ use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_for_routing_loop;
 use crate::links::failover::{FailoverConnector, StompDialer, TcpStompDialer};
+use crate::links::sender_policy::BrokerSenderPolicy;
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::validator::IntakeLineValidator;
 use crate::peers::PeerTracker;
@@ -39,6 +40,7 @@ pub(crate) struct CollectLinkTask {
     link: CollectLink,
     settings: SubscriptionSettings,
     validator: Arc<IntakeLineValidator>,
+    senders: Arc<BrokerSenderPolicy>,
     observer: Arc<ReaderDeliveryObserver>,
 }
 
@@ -52,13 +54,14 @@ impl CollectLinkTask {
     ) -> Self {
         let CollectLinkConfig { mesh, node, link, origins } = config;
 
-        let validator = IntakeLineValidator::new(
+        let validator = Arc::new(IntakeLineValidator::new(
             &link.from,
             &link.queue,
             intake.clone(),
             InputKind::Collect,
             clock.clone(),
-        );
+        ));
+        let senders = BrokerSenderPolicy::new(mesh, &link.from, peers.clone(), Arc::clone(&validator));
         let observer = ReaderDeliveryObserver::new(
             &link.from,
             &link.upstream,
@@ -97,7 +100,8 @@ impl CollectLinkTask {
             spool_connector: SpoolSinkConnector { store },
             link: link.clone(),
             settings,
-            validator: Arc::new(validator),
+            validator,
+            senders: Arc::new(senders),
             observer: Arc::new(observer),
         }
     }
@@ -119,6 +123,7 @@ impl CollectLinkTask {
         let hooks = SubscriptionHooks {
             validator: self.validator.clone(),
             observer: self.observer.clone(),
+            senders: Some(self.senders.clone()),
         };
         let failover = FailoverConnector::new(dialer, upstream, node, watch.endpoint_health());
         let subscribers = SubscriptionConnector::for_all_lanes(&failover, &self.settings, &hooks, *pacing);

@@ -32,6 +32,7 @@ use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::{FailoverConnector, StompDialer};
+use crate::links::sender_policy::BrokerSenderPolicy;
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::uplink::{DatabaseConnector, DatabaseSendJob, PrometheusUplink};
 use crate::links::validator::IntakeLineValidator;
@@ -159,13 +160,15 @@ impl ConsumerTask {
             clock: clock.clone(),
         };
 
-        let validator = IntakeLineValidator::new(
+        let validator = Arc::new(IntakeLineValidator::new(
             &consumer.from,
             &consumer.queue,
             intake.clone(),
             InputKind::Queue,
             clock.clone(),
-        );
+        ));
+        let senders =
+            Arc::new(BrokerSenderPolicy::new(mesh, &consumer.from, peers.clone(), Arc::clone(&validator)));
         let observer = Arc::new(ReaderDeliveryObserver::new(
             &consumer.from,
             &consumer.broker,
@@ -175,7 +178,11 @@ impl ConsumerTask {
             delivery.clone(),
             clock.clone(),
         ));
-        let hooks = SubscriptionHooks { validator: Arc::new(validator), observer: observer.clone() };
+        let hooks = SubscriptionHooks {
+            validator,
+            observer: observer.clone(),
+            senders: Some(senders),
+        };
 
         let subscribers = SubscriptionConnector::for_all_lanes(failover, &settings, &hooks, consumer.pacing);
         (subscribers, observer)

@@ -234,6 +234,7 @@ mod tests {
         let hooks = SubscriptionHooks {
             validator: Arc::new(UnusedHooks),
             observer: Arc::new(UnusedHooks),
+            senders: None,
         };
         let mut subscriber =
             SubscriptionConnector::new(new_failover(&[first_port, second_port], false), settings, hooks);

@@ -7,11 +7,11 @@ use forwarder::source::subscription::{DeadLetterWrite, DeadLetterWriteError, Lin
 use forwarder::{Batch, Clock, remote_write};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use line::{InputKind, LineSenderIdentity, ValidatedLines};
+use line::{InputKind, LineSenderIdentity, RejectionReason, ValidatedLines};
 use spool::{DropReason, NewDeadLetter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::clients::client_errors::UpstreamQueue;
+use crate::clients::client_errors::{SenderRejectionReason, UpstreamQueue};
 use crate::ingest::intake::Intake;
 
 /// The maximum number of messages with invalid lines that may wait for free disk space. The upstream limits
@@ -19,6 +19,8 @@ use crate::ingest::intake::Intake;
 const MAX_PENDING_DEAD_LETTER_WRITES: usize = 256;
 /// The reason that the status shows for a message that is rejected as a whole. Its dead letter has the details.
 const WHOLE_MESSAGE_REASON: &str = "unusable_message";
+/// The reason in the dead letter of a message that has the wrong login, and that its agent keeps until it is accepted.
+const RESENT_MESSAGE_REASON: &str = "wrong_login";
 
 /// Validates lines, and stores rejected lines as dead letters. In a collecting agent it skips batches from nodes,
 /// because [`Intake::accept_peer_batch`] validates them.
@@ -76,6 +78,62 @@ impl IntakeLineValidator {
             return None;
         }
         Some(self.prepare_dead_letter_write(dead_letters, permit))
+    }
+
+    /// Reports that `login` was not allowed to send `lines`, and stores them as one dead letter. They are not
+    /// rate-limited, because they may be valid metrics that a mistake in the topology has rejected.
+    pub(super) fn store_forbidden_lines(
+        &self,
+        login: &str,
+        reason: SenderRejectionReason,
+        description: &str,
+        mut lines: Vec<u8>,
+        will_be_resent: bool,
+    ) -> Option<DeadLetterWrite> {
+        let line_count = count_lines(&lines);
+        self.intake
+            .client_errors()
+            .on_sender_rejection(&self.queue, login, line_count, reason, description);
+        self.intake
+            .metrics()
+            .record_rejected_lines(self.input, RejectionReason::NotAllowed, line_count);
+
+        let is_disk_full = self.intake.full_queues().are_all_full();
+        if line_count == 0 || (will_be_resent && is_disk_full) {
+            return None;
+        }
+
+        let publisher = if login.is_empty() {
+            "no login".to_owned()
+        } else {
+            format!("login {login}")
+        };
+        let sender = format!("{publisher}, {} at {}", self.queue.name, self.queue.node);
+        let reason = if will_be_resent {
+            RESENT_MESSAGE_REASON
+        } else {
+            RejectionReason::NotAllowed.as_str()
+        };
+        lines.pop_if(|byte| *byte == b'\n');
+        Some(self.store_body(lines, reason, &sender))
+    }
+
+    /// Stores `body` as one dead letter, or counts it as lost if too many messages already wait for disk space.
+    fn store_body(&self, body: Vec<u8>, reason: &str, sender: &str) -> DeadLetterWrite {
+        let permit = Arc::clone(&self.write_permits).try_acquire_owned().ok();
+        if permit.is_none() && self.intake.full_queues().are_all_full() {
+            self.intake
+                .record_loss(DropReason::Refused, u32::try_from(count_lines(&body)).unwrap_or(u32::MAX));
+            return DeadLetterWrite { bytes: 0, write: async { Ok(()) }.boxed() };
+        }
+
+        let dead_letter = NewDeadLetter {
+            rejected_at: self.clock.now(),
+            sender: self.dead_letter_sender(sender),
+            reason: reason.to_owned().into(),
+            line: body,
+        };
+        self.prepare_dead_letter_write(vec![dead_letter], permit)
     }
 
     /// Prepares the write of `dead_letters`, which holds `permit` until it completes.
@@ -164,24 +222,12 @@ impl LineValidator for IntakeLineValidator {
         self.intake
             .client_errors()
             .on_queue_rejection(&self.queue, 1, WHOLE_MESSAGE_REASON, None);
-
-        let permit = Arc::clone(&self.write_permits).try_acquire_owned().ok();
-        if permit.is_none() && self.intake.full_queues().are_all_full() {
-            let lines = body
-                .split(|&byte| byte == b'\n')
-                .filter(|line| !line.is_empty())
-                .count();
-            self.intake
-                .record_loss(DropReason::Refused, u32::try_from(lines).unwrap_or(u32::MAX));
-            return DeadLetterWrite { bytes: 0, write: async { Ok(()) }.boxed() };
-        }
-
-        let dead_letter = NewDeadLetter {
-            rejected_at: self.clock.now(),
-            sender: self.dead_letter_sender(sender),
-            reason: reason.to_owned().into(),
-            line: body.to_vec(),
-        };
-        self.prepare_dead_letter_write(vec![dead_letter], permit)
+        self.store_body(body.to_vec(), reason, sender)
     }
+}
+
+fn count_lines(body: &[u8]) -> u64 {
+    body.split(|&byte| byte == b'\n')
+        .filter(|line| !line.is_empty())
+        .count() as u64
 }

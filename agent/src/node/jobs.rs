@@ -1,6 +1,6 @@
 //! Runs the jobs of a node, such as links and polls. A job runs until it is no longer in the setup.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -303,9 +303,12 @@ impl<D: StompDialer> NodeJobRunner<D> {
                 };
                 tasks.spawn(job_name, |stop| self_metrics.run(stop));
             }
-            NodeJobSpec::WatchCertificates(_, identities) => {
+            NodeJobSpec::WatchCertificates(server_tls, link_tls) => {
+                let identities = link_tls.iter().filter_map(|tls| tls.identity.clone()).collect();
+                let mut ca_files: BTreeSet<_> = link_tls.iter().filter_map(|tls| tls.ca.clone()).collect();
+                ca_files.extend(server_tls.as_ref().and_then(|tls| tls.client_ca.clone()));
                 tasks.spawn(job_name, |stop| {
-                    tls::watch_certificates(auth.certificates, identities.clone(), clock, metrics, stop)
+                    tls::watch_certificates(auth.certificates, identities, ca_files, clock, metrics, stop)
                 });
             }
             NodeJobSpec::WatchUsers(_) => {

@@ -227,6 +227,7 @@ impl<D: StompDialer> RunningNode<D> {
             .delivery
             .watermarks
             .reconfigure(Arc::clone(&setup.watermark_plan));
+        context.peers.set_verified_logins(&setup.mesh.verified_logins);
         context.delivery.acks.reconfigure(&setup.mesh.end_to_end_backlogs);
         context.spool.set_draining(is_draining);
         context.delivery.replays.reconfigure(setup.replay_plan.clone());

@@ -10,7 +10,7 @@ use spool::SpoolConfig;
 use topology::model::{
     Agent, ClientLimits, CollectLink, Consumer, DatabaseUpstream, GraphiteWebSettings, Link, ListenSettings,
     NodeMeshContext, OtlpSettings, OverflowPolicy, PollSettings, RosterMember, Rule, SenderWarningExemptions,
-    StompUpstream, TlsClientSettings, TlsIdentityFiles, TlsServerSettings, Upstream, User, aggregation_delay,
+    StompUpstream, TlsClientSettings, TlsServerSettings, Upstream, User, aggregation_delay,
 };
 use topology::{Mesh, UnknownNodeError};
 
@@ -89,8 +89,8 @@ pub(crate) enum NodeJobSpec {
     Consume(Consumer),
     Poll(PollSettings),
     SelfMetrics,
-    /// Watch the listener certificate and the client certificates of the links.
-    WatchCertificates(Option<TlsServerSettings>, Vec<TlsIdentityFiles>),
+    /// Watch the listener certificate, and the CAs and client certificates of the links.
+    WatchCertificates(Option<TlsServerSettings>, Vec<TlsClientSettings>),
     /// Watch the passcode hash files of these users.
     WatchUsers(Vec<User>),
 }
@@ -176,7 +176,7 @@ impl NodeSetup {
                 max_commit_delay: TYPICAL_COMMIT_DELAY + agent.spool.commit_interval.unwrap_or_default(),
                 ..build_watermark_plan(&mesh, name, backlogs.watermark_outlets(&mesh, agent))
             }),
-            router: backlogs.router,
+            router: backlogs.router.with_prefixes(agent.prefixes.clone()),
             mesh,
         })
     }
@@ -187,9 +187,8 @@ impl NodeSetup {
         let topology_errors = mesh.tolerated_errors.iter().map(ToString::to_string).collect();
         let mesh = mesh.context_for_node(name);
         let unit = format!("packetboat-consumer@{name}");
-        let identity = consumer.broker.tls.as_ref().and_then(|tls| tls.identity.clone());
         let certificate_job =
-            NodeJobSpec::WatchCertificates(consumer.tls.clone(), identity.into_iter().collect());
+            NodeJobSpec::WatchCertificates(consumer.tls.clone(), Vec::from_iter(consumer.broker.tls.clone()));
 
         // Move out the settings that the job does not need, so that changing them does not restart it.
         Ok(Self {
@@ -407,6 +406,8 @@ impl NodeSetup {
             ("limits", self.limits != old.limits),
             ("expected senders", self.expected_senders != old.expected_senders),
             ("rules", self.rules != old.rules),
+            ("prefixes", self.router.prefixes() != old.router.prefixes()),
+            ("logins", self.mesh.verified_logins != old.mesh.verified_logins),
             ("aggregates", self.aggregation != old.aggregation),
             ("OTLP settings", self.otlp != old.otlp),
             ("spool", has_spool_changed),
@@ -459,8 +460,8 @@ fn agent_jobs(mesh: &NodeMeshContext, agent: &Agent, backlogs: &AgentBacklogs) -
         jobs.push(NodeJobSpec::SelfMetrics);
     }
 
-    let identities = jobs.iter().filter_map(|job| job.tls()?.identity.clone()).collect();
-    jobs.push(NodeJobSpec::WatchCertificates(agent.tls.clone(), identities));
+    let link_tls = jobs.iter().filter_map(NodeJobSpec::tls).cloned().collect();
+    jobs.push(NodeJobSpec::WatchCertificates(agent.tls.clone(), link_tls));
     jobs.push(NodeJobSpec::WatchUsers(agent.users.clone()));
     jobs
 }

@@ -19,6 +19,7 @@ mod links;
 mod node;
 mod producers;
 mod rules;
+mod senders;
 pub(crate) mod sites;
 mod spool;
 mod suspects;
@@ -151,6 +152,7 @@ fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     problems.extend(databases::diagnose_unwritten_samples(status));
     problems.extend(graphite::diagnose_graphite(status));
     problems.extend(clients::diagnose_client_errors(status));
+    problems.extend(senders::diagnose_forbidden_lines(status, &problems));
     problems.extend(rules::diagnose_rule_collision(status));
     problems.extend(clients::diagnose_quiet_inputs(status));
     problems.extend(producers::diagnose_producers(status));

@@ -1,10 +1,12 @@
-//! Polls all certificate files of a node: the listener certificate and the client certificates of its links.
+//! Polls all certificate files of a node: the listener certificate, the client certificates of its links, and its CAs.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
-use forwarder::tls::CertificateWithKey;
+use forwarder::tls::{CertificateWithKey, TrustStore};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use topology::model::TlsIdentityFiles;
@@ -20,6 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn watch_certificates(
     listener_certificate: Option<ListenerCertificates>,
     link_identities: Vec<TlsIdentityFiles>,
+    ca_files: BTreeSet<PathBuf>,
     clock: Clock,
     metrics: Arc<NodeMetrics>,
     stop: CancellationToken,
@@ -31,16 +34,56 @@ pub(crate) async fn watch_certificates(
         }
     }
 
+    let mut authorities: Vec<_> = ca_files.into_iter().map(AuthorityMonitor::new).collect();
+
     metrics.clear_certificates();
 
     let mut ticker = interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(ticker.tick()).await.is_some() {
+        // If a file contains both a CA and this node's certificate, the certificate's status takes precedence.
+        for authority in &mut authorities {
+            authority.refresh_metrics(&clock, &metrics).await;
+        }
         if let Some(listener_certificate) = &listener_certificate {
             listener_certificate.reload_if_changed(&metrics).await;
         }
         for certificate in &mut link_certificates {
             certificate.refresh_metrics(&clock, &metrics).await;
+        }
+    }
+}
+
+/// Monitors a file of trusted CAs. It expires with its last CA, because a bundle may contain unused, expired CAs.
+struct AuthorityMonitor {
+    file: PathBuf,
+    /// The fingerprint of the file when it was last read.
+    fingerprint: Option<FileFingerprints>,
+    not_after_seconds: Option<i64>,
+}
+
+impl AuthorityMonitor {
+    fn new(file: PathBuf) -> Self {
+        Self { file, fingerprint: None, not_after_seconds: None }
+    }
+
+    async fn refresh_metrics(&mut self, clock: &Clock, metrics: &NodeMetrics) {
+        let fingerprint = Some(FileFingerprints::from_paths([self.file.as_path()].into_iter()).await);
+
+        // The listener or the link that uses an unreadable file reports it.
+        if self.fingerprint != fingerprint
+            && let Ok(authorities) = TrustStore::from_file(&self.file).await
+        {
+            self.not_after_seconds = authorities.last_expiry_seconds();
+        }
+        self.fingerprint = fingerprint;
+
+        if let Some(expires_at) = self.not_after_seconds {
+            metrics.set_certificate_status(
+                &self.file,
+                Some(expires_at.saturating_sub(clock.now_seconds())),
+                false,
+            );
         }
     }
 }

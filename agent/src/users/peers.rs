@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use topology::model::InboundPeer;
+use topology::model::{InboundPeer, self_metric_prefix};
 
 use crate::users::Permissions;
 
@@ -91,12 +91,6 @@ impl DeclaredPeers {
             permissions: permissions.with_self_metrics(self_metric_prefixes),
         })
     }
-}
-
-/// Returns the prefix of a node's self-metrics. The node and any node that relays them may send them regardless of
-/// their user's `prefixes`.
-pub(crate) fn self_metric_prefix(node: &str) -> String {
-    format!("carbon.packetboat.{node}.")
 }
 
 impl DeclaredPeer {

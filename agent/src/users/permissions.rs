@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use line::{LineRevisionAction, RejectionReason, ValidatedLines};
+use line::ValidatedLines;
 use topology::model::User;
 
 /// A session's permissions, from CONNECT until it closes. Cheap to clone, and contains no secrets.
@@ -105,17 +105,9 @@ impl Permissions {
 
     /// Rejects the `lines` whose names are not allowed, starting at `first_index`.
     pub fn reject_forbidden_names(&self, lines: &mut ValidatedLines, first_index: u32) {
-        if !self.restricts_metric_names() {
-            return;
+        if self.restricts_metric_names() {
+            lines.reject_forbidden_names(first_index, |name| self.allows_name(name));
         }
-
-        let mut revisions = Vec::new();
-        for (index, name) in lines.names().enumerate().skip(first_index as usize) {
-            if !self.allows_name(name) {
-                revisions.push((index, LineRevisionAction::Reject(RejectionReason::NotAllowed)));
-            }
-        }
-        lines.apply_revisions(revisions);
     }
 
     /// Whether only some names are allowed.

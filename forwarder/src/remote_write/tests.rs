@@ -511,3 +511,24 @@ fn the_series_of_common_exporters_are_copied() {
         assert_eq!(message.copy_verbatim_while(|_, _| true), 1, "{name}");
     }
 }
+
+#[test]
+fn a_chunk_is_partitioned_by_name() {
+    let series = |name: &str| series_message(&[(NAME_LABEL, name.as_bytes())], &sample_field(1.0, TIME_MS));
+    let chunk_of = |names: &[&str]| {
+        let message: Vec<u8> = names.iter().flat_map(|name| series(name)).collect();
+        split_into_chunks(&message, RemoteWriteVersion::V1)
+            .unwrap()
+            .remove(0)
+            .content
+    };
+    let partition = |chunk: &[u8]| partition_by_name(chunk, |name| name.starts_with(b"dmz_"));
+    let forbidden_lines = chunk_to_lines(&chunk_of(&["us_a"])).unwrap().0;
+
+    assert_eq!(partition(&chunk_of(&["dmz_a", "dmz_b"])), None);
+    assert_eq!(
+        partition(&chunk_of(&["dmz_a", "us_a", "dmz_b"])),
+        Some((chunk_of(&["dmz_a", "dmz_b"]), forbidden_lines.clone()))
+    );
+    assert_eq!(partition(&chunk_of(&["us_a"])), Some((Vec::new(), forbidden_lines)));
+}

@@ -16,7 +16,7 @@
 //! nor NACK, and stays at the upstream until this node is upgraded.
 //!
 //! A node records a message's sequence numbers before sending the ACK, and skips batches that it has already written
-//! (`duplicates`). A watermark takes effect once all earlier messages are done.
+//! (`duplicates`). It can also check each message against its publisher's login (`senders`). A watermark takes effect once all earlier messages are done.
 //!
 //! A batch whose lease was dropped is leased again, so the session outlives the connections to the next hop. If the
 //! next hop accepts nothing for too long, the session closes and all messages return to the upstream. The subscription
@@ -48,6 +48,7 @@ mod duplicates;
 mod hooks;
 mod prefetch;
 mod processor;
+mod senders;
 
 use batches::SubscriptionBatchQueue;
 pub use driver::{SubscriptionDriver, SubscriptionExit};
@@ -55,6 +56,7 @@ pub use hooks::{
     BoxedMessageInProgressGuard, DeadLetterWrite, DeadLetterWriteError, DedupKey, DeliveryObserver,
     LineValidator, ReceivedMessageInfo, SubscriptionHooks, ValidatedBody,
 };
+pub use senders::{SenderPolicy, SenderViolation, SenderViolationKind};
 
 /// How long a message may stay unacknowledged. RabbitMQ disconnects a consumer that holds a message for 30 minutes, so
 /// a subscription returns it within 20.

@@ -19,6 +19,16 @@ impl StompHeaders {
         )
     }
 
+    #[cfg(test)]
+    pub(crate) fn from_pairs(pairs: Vec<(&str, String)>) -> Self {
+        Self(
+            pairs
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
+        )
+    }
+
     /// The value of `name`. If a header is repeated, the first wins ("Repeated Header Entries" in the specification).
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0

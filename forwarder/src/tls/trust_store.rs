@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use rustls::RootCertStore;
 
+use super::CertificateInfo;
 use super::file::{PemFile, PemFileError};
 
 /// Trusted CAs. Cheap to clone.
@@ -13,6 +14,7 @@ pub struct TrustStore {
     /// `None` if these are the system's CAs.
     file: Option<PathBuf>,
     roots: Arc<RootCertStore>,
+    last_expiry_seconds: Option<i64>,
 }
 
 impl TrustStore {
@@ -20,14 +22,20 @@ impl TrustStore {
     pub async fn from_file(file: &Path) -> Result<Self, PemFileError> {
         let pem = PemFile::new("CA", file);
         let mut roots = RootCertStore::empty();
+        let mut expiries = Vec::new();
         for (index, certificate) in pem.read_certificates().await?.into_iter().enumerate() {
+            expiries.extend(CertificateInfo::parse(&certificate).map(|info| info.not_after_seconds));
             if let Err(error) = roots.add(certificate) {
                 let reason = format!("contains an invalid certificate at position {}: {error}", index + 1);
                 return Err(pem.error(reason));
             }
         }
 
-        Ok(Self { file: Some(file.to_owned()), roots: Arc::new(roots) })
+        Ok(Self {
+            file: Some(file.to_owned()),
+            roots: Arc::new(roots),
+            last_expiry_seconds: expiries.into_iter().max(),
+        })
     }
 
     /// Reads the system trust store (`SSL_CERT_FILE`, or a directory such as /etc/ssl/certs). This takes several
@@ -42,7 +50,16 @@ impl TrustStore {
                 .error("contains no CA: install the ca-certificates package, or set `ca` to a CA file"));
         }
 
-        Ok(Self { file: None, roots: Arc::new(roots) })
+        Ok(Self {
+            file: None,
+            roots: Arc::new(roots),
+            last_expiry_seconds: None,
+        })
+    }
+
+    /// When the last CA in the file expires, in seconds since the Unix epoch. `None` for the system's CAs.
+    pub fn last_expiry_seconds(&self) -> Option<i64> {
+        self.last_expiry_seconds
     }
 
     /// The CAs in the form that rustls needs.

@@ -9,7 +9,7 @@ use std::fmt;
 
 use super::{
     BACKLOG_LANE, FRESH_LANE, HOPS_HEADER, LANE_HEADER, MESH_HEADER, SEND_SEQ_HEADER, SendSeq,
-    WATERMARK_HEADER,
+    WATERMARK_HEADER, claimed_sender,
 };
 use crate::batch::Lane;
 
@@ -67,14 +67,9 @@ impl<'a> BrokerMessageEnvelope<'a> {
     /// Returns `None` unless the message is from an agent in `mesh` and has a send sequence number.
     pub(crate) fn from_headers(header: impl Fn(&'static str) -> Option<&'a str>, mesh: &str) -> Option<Self> {
         let send_seq = SendSeq::parse(header(SEND_SEQ_HEADER)?)?;
-        if header(MESH_HEADER) != Some(mesh) {
-            return None;
-        }
-
-        let last_hop = header(HOPS_HEADER)?.rsplit(',').next()?;
         Some(Self {
             send_seq,
-            sender: last_hop,
+            sender: claimed_sender(&header, mesh)?,
             lane: if header(LANE_HEADER) == Some(BACKLOG_LANE) {
                 Lane::Backlog
             } else {

@@ -7,7 +7,9 @@ use bytes::Bytes;
 
 use super::parts::{self, BatchPartHeaderEntry};
 use super::*;
-use crate::batch::{BatchPart, Epoch, MAX_BATCH_PARTS, MAX_COLUMNAR_RAW_BYTES, ZstdFrameTrust};
+use crate::batch::{
+    BatchPart, Epoch, MAX_BATCH_PARTS, MAX_COLUMNAR_RAW_BYTES, ZstdFrameTrust, count_metrics,
+};
 
 /// Maximum length of a name.
 const MAX_NAME_BYTES: usize = 255;
@@ -41,6 +43,50 @@ impl DecodedWireBatch {
             part.plain = Some(rest.split_to(part_bytes));
         }
         batch
+    }
+
+    /// Replaces the lines of each part with the result of `rewrite`. Parts keep their sequence numbers, unless they
+    /// become empty and are removed.
+    pub(crate) fn rewrite_parts(&mut self, mut rewrite: impl FnMut(&[u8]) -> Vec<u8>) {
+        let old_content = std::mem::take(&mut self.content);
+        let mut rest = &old_content[..];
+
+        self.batch.encoding = BatchEncoding::Plain;
+        let mut old_parts = std::mem::take(&mut self.batch.parts).into_iter().peekable();
+        while let Some(old_part) = old_parts.next() {
+            // A chunk from another mesh has been converted to lines, so its only part has another size.
+            let is_last = old_parts.peek().is_none();
+            let part_bytes = if is_last {
+                rest.len()
+            } else {
+                rest.len().min(old_part.raw_bytes as usize)
+            };
+            let (old_lines, later_lines) = rest.split_at(part_bytes);
+            rest = later_lines;
+
+            let lines = rewrite(old_lines);
+            if lines.is_empty() {
+                continue;
+            }
+            self.content.extend_from_slice(&lines);
+            self.batch.parts.push(BatchPart {
+                seq: old_part.seq,
+                lines: count_metrics(&lines),
+                raw_bytes: u32::try_from(lines.len()).unwrap_or(u32::MAX),
+                body: lines.into(),
+                plain: None,
+            });
+        }
+    }
+
+    /// Replaces its remote write chunk. An empty `chunk` leaves the batch without parts.
+    pub(crate) fn replace_chunk(&mut self, chunk: Vec<u8>) {
+        if chunk.is_empty() {
+            self.batch.parts.clear();
+        } else {
+            self.batch.replace_content(chunk.clone(), true);
+        }
+        self.content = chunk;
     }
 }
 

@@ -50,4 +50,5 @@ mod status_page;
 mod stomp_clients;
 mod supported_versions;
 mod topology_commands;
+mod verified_senders;
 mod watermarks;

@@ -20,6 +20,7 @@ const CONSUMERS: [&str; 2] = ["consumer-1", "consumer-2"];
 const NODES: [&str; 5] = ["us", "sa", "dmz", "consumer-1", "consumer-2"];
 const ROLLBACK_HEADING: &str = "Roll back an upgrade";
 const APPLY_HEADING: &str = "Apply a topology";
+const INSTALL_HEADING: &str = "Install bundles by hand";
 
 fn maintenance_recipe(heading: &str, number: usize) -> String {
     recipe("maintenance.md", heading, number)
@@ -51,38 +52,32 @@ fn apply_topology(deployment: &mut MaintenanceHosts, names: &[&str]) {
         if deployment.brokers.contains_key(name) {
             deployment.install_broker_bundle(name);
         } else {
-            deployment.run_on_hosts(&[name], &maintenance_recipe(APPLY_HEADING, 2));
+            deployment.run_on_hosts(&[name], &maintenance_recipe(INSTALL_HEADING, 1));
         }
     }
 }
 
 fn add_node(deployment: &mut MaintenanceHosts, name: &'static str, broker: &'static str) {
-    // The agents get the new topology before the consumers.
-    let mut others: Vec<_> = deployment.hosts.keys().copied().collect();
-    others.sort_by_key(|name| is_consumer(name));
-
     deployment.hosts.insert(name, EmulatedHost::new(name, broker));
-    apply_topology(deployment, &[&[broker], &others[..], &[name]].concat());
+    roll_out(deployment, broker);
+}
+
+/// Applies the topology in the order of the rollout script.
+fn roll_out(deployment: &mut MaintenanceHosts, broker: &str) {
+    let mut nodes: Vec<_> = deployment.hosts.keys().copied().collect();
+    nodes.sort_by_key(|name| !is_consumer(name));
+    apply_topology(deployment, &[&[broker], &nodes[..]].concat());
 }
 
 fn retire_node(deployment: &mut MaintenanceHosts, name: &str) {
-    let [drain, stop, clean_up] =
-        [0, 1, 2].map(|number| maintenance_recipe("Retire a site or a consumer", number));
+    let [drain, stop] = [0, 1].map(|number| maintenance_recipe("Retire a site or a consumer", number));
     if !is_consumer(name) {
         deployment.host_mut(name).has_producers = false;
         deployment.run_on_hosts(&[name], &drain);
     }
     deployment.run_on_hosts(&[name], &stop);
     deployment.hosts.remove(name);
-
-    // The consumers get the new topology before the agents.
-    let mut others: Vec<_> = deployment.hosts.keys().copied().collect();
-    others.sort_by_key(|name| !is_consumer(name));
-    apply_topology(deployment, &others);
-
-    if !is_consumer(name) {
-        deployment.run_on_broker_host(name, &clean_up);
-    }
+    roll_out(deployment, "mq");
 }
 
 /// Makes the broker `mq` unreachable, after it has lost messages that it had confirmed to the `sites`.
@@ -113,6 +108,9 @@ fn simulate_broker_loss(deployment: &mut MaintenanceHosts, sites: &[&str]) {
 }
 
 fn prepare_rollback(deployment: &mut MaintenanceHosts, commit: &str) {
+    deployment.verifies_senders = false;
+    roll_out(deployment, "mq");
+
     deployment.has_acks = false;
     for host in deployment.hosts.values_mut() {
         host.package_binary = released_binary(commit);

@@ -215,7 +215,7 @@ fn every_dead_process_shows_in_the_eu() {
 fn reloads_restarts_and_older_nodes_raise_nothing() {
     let released = programs::released_binary("6968bb3a");
     let scratch = ScratchDir::new("reference-healthy");
-    let mut deployment = ReferenceHosts::install(&scratch);
+    let mut deployment = ReferenceHosts::install_with_edit(&scratch, "/verify_senders/d");
 
     for node in ["sa", "consumer-2"] {
         deployment.downgrade(node, &released);

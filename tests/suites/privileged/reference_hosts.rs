@@ -23,11 +23,11 @@ const HOSTS: [&str; 8] = ["us", "sa", "dmz", "consumer-1", "consumer-2", "mq", "
 /// Sends 25 metrics per second, as long as the agent runs.
 const TRAFFIC_SCRIPT: &str =
     r#"bash -c 'while sleep 2; do printf "NAME.m%d 1\n" {1..50} >/dev/tcp/127.0.0.1/2003; done'"#;
-/// The bundles' scripts get this `systemctl`, which waits until the test has started RabbitMQ.
+/// The bundles' scripts get this `systemctl`, which waits until the test has restarted RabbitMQ.
 const SYSTEMCTL_SCRIPT: &str = r#"#!/bin/sh
-[ "$2" = rabbitmq-server ] || exit 0
-touch /var/lib/start-requested
-exec timeout 180 sh -c 'until [ -e /var/lib/started ]; do sleep 0.1; done'
+[ "$*" = "restart rabbitmq-server" ] || exit 0
+touch /var/lib/restart-requested
+exec timeout 180 sh -c 'until [ -e /var/lib/restarted ]; do sleep 0.1; done'
 "#;
 
 pub(crate) struct ReferenceHosts<'a> {
@@ -44,6 +44,11 @@ pub(crate) struct ReferenceHosts<'a> {
 impl<'a> ReferenceHosts<'a> {
     /// Installs everything, and starts all programs except the Packetboat nodes.
     pub(crate) fn install(scratch: &'a ScratchDir) -> Self {
+        Self::install_with_edit(scratch, "")
+    }
+
+    /// Like [`Self::install`], but applies a sed script to the generated topology.
+    pub(crate) fn install_with_edit(scratch: &'a ScratchDir, topology_edit: &str) -> Self {
         let page = ManualPage::from_docs("reference-deployment.md");
         let (network, hosts) = VirtualNetwork::with_hosts(HOSTS);
         open_the_firewalls(&page.section("2. Open the firewalls"), &network, &HOSTS, &hosts);
@@ -64,7 +69,7 @@ impl<'a> ReferenceHosts<'a> {
             page,
             whisper,
         };
-        deployment.create_bundles();
+        deployment.create_bundles(topology_edit);
         deployment.install_broker();
         deployment.install_graphite();
         for name in NODES {
@@ -85,10 +90,11 @@ impl<'a> ReferenceHosts<'a> {
     }
 
     /// Runs the workstation's commands, and copies each bundle to the directory that is named after its host.
-    fn create_bundles(&self) {
+    fn create_bundles(&self, topology_edit: &str) {
         let scp = r#"scp() { local host=${*: -1}; host=${host#*@}; cp "${@: -2:1}" "${host%%.*}"; }"#;
         let workstation = self.site("web");
         workstation.run(&self.script("1. Write the topology", 0));
+        workstation.run(&format!("sed -i '{topology_edit}' topology.yaml"));
         workstation.run(&format!("{scp}\n{}", self.script("3. Create the bundles", 0)));
     }
 
@@ -101,11 +107,14 @@ impl<'a> ReferenceHosts<'a> {
         self.helpers.push(self.site("mq").start("epmd", "epmd"));
         self.site("mq").wait_for_output("epmd -names", "up and running");
 
+        self.start("mq");
+
         let script = format!("cd mq\n{}", self.script("4. Set up RabbitMQ", 0));
         let mut installer = self.site("mq").shell_command(&script).spawn().unwrap();
-        self.site("mq").wait_for_output("ls /var/lib", "start-requested");
+        self.site("mq").wait_for_output("ls /var/lib", "restart-requested");
+        self.main_processes.remove("mq").unwrap().terminate(WAIT_TIMEOUT);
         self.start("mq");
-        self.site("mq").run("touch /var/lib/started");
+        self.site("mq").run("touch /var/lib/restarted");
         assert!(installer.wait().unwrap().success(), "{script}");
     }
 
@@ -169,7 +178,7 @@ impl<'a> ReferenceHosts<'a> {
                 let server = "env -C /var/lib/rabbitmq HOME=/var/lib/rabbitmq RUNNING_UNDER_SYSTEMD=true \
                               /usr/lib/rabbitmq/bin/rabbitmq-server";
                 let broker = site.start_as("rabbitmq", server);
-                site.wait_for_output("sleep 1; : </dev/tcp/127.0.0.1/61614 && rabbitmqctl await_startup", "");
+                site.wait_for_output("sleep 1; : </dev/tcp/127.0.0.1/5672 && rabbitmqctl await_startup", "");
                 broker
             }
             "graphite" => {

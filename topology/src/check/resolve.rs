@@ -20,7 +20,8 @@ use super::read::value::{
 use super::read::{proxies, queues};
 use crate::model::{
     Agent, BrokerAckMode, CollectLink, Consumer, DatabaseUpstream, HashRing, HoldRetention, Link,
-    LinkEncoding, LinkPacing, LinkQueueMapping, RingShard, StompUpstream, TlsClientSettings, Upstream,
+    LinkEncoding, LinkPacing, LinkQueueMapping, RingShard, StompUpstream, TlsClientSettings, USER_ID_HEADER,
+    Upstream,
 };
 use crate::names::escape_for_message;
 use agent_endpoint::{AgentStompEndpoint, resolve_agent_endpoint};
@@ -182,7 +183,8 @@ impl MeshDraftResolver<'_> {
             }
         }
 
-        let upstream = self.resolve_connection(agent, &link.connection, next_hops)?;
+        let mut upstream = self.resolve_connection(agent, &link.connection, next_hops)?;
+        self.add_user_id_header(&mut upstream, &next_hops[0])?;
         if let Some(queue) = borrow_result(&link.queue)? {
             self.check_remote_accepts_queue(&link.connection, next_hops[0].name, queue)?;
         }
@@ -194,6 +196,30 @@ impl MeshDraftResolver<'_> {
         }
 
         Ok(upstream)
+    }
+
+    /// Makes a link name its login in each message, if `next_hop` is a broker with `verify_senders`. Other links must not
+    /// do so, because RabbitMQ would reject the header when a shovel republishes the message.
+    fn add_user_id_header(
+        &self,
+        upstream: &mut StompUpstream,
+        next_hop: &LocatedNodeName<'_>,
+    ) -> ConfigCheckResult<()> {
+        let Some(Ok(broker)) = self.drafts.brokers.get(next_hop.name) else {
+            return Ok(());
+        };
+        if !broker.verifies_senders {
+            return Ok(());
+        }
+
+        let Some(login) = upstream.login.clone() else {
+            let message = format!("`{}` has `verify_senders`, but this link has no login", broker.name);
+            return Err(next_hop
+                .value
+                .report_error(message, "add a `login` and a `passcode_file`"));
+        };
+        upstream.send_headers.push((USER_ID_HEADER.to_owned(), login));
+        Ok(())
     }
 
     /// Checks the `queue` of `connection`. An agent accepts only the mesh's queues, whereas a broker accepts any queue.

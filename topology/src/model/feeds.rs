@@ -25,6 +25,8 @@ pub struct InboundFeed {
     pub broker: Option<String>,
     /// Whether the sender expects end-to-end acknowledgements through that broker.
     pub has_end_to_end_acks: bool,
+    /// Whether that broker has `verify_senders`.
+    pub is_verified: bool,
     /// The competing consumers at that broker, sorted.
     pub competing_consumers: Vec<String>,
 }
@@ -154,6 +156,7 @@ impl<'m> QueueFeedGraph<'m> {
             origins: origins.into_iter().map(str::to_owned).collect(),
             broker: None,
             has_end_to_end_acks: false,
+            is_verified: false,
             competing_consumers: Vec::new(),
         };
 
@@ -162,6 +165,7 @@ impl<'m> QueueFeedGraph<'m> {
         {
             feed.broker = link.to.first().cloned();
             feed.has_end_to_end_acks = self.acknowledging_readers(link, queue).is_some();
+            feed.is_verified = link.to.iter().any(|broker| self.mesh.verifies_senders_at(broker));
             feed.competing_consumers = self.competing_consumers(link, queue);
             feed.competing_consumers.retain(|competitor| competitor != receiver);
         }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    InboundFeed, InboundPeer, LinkGraph, LinkPacing, Mesh, MeshRoster, QueueFeedGraph, QueueSettings,
-    SendingPeer,
+    BrokerLogins, InboundFeed, InboundPeer, LinkGraph, LinkPacing, Mesh, MeshRoster, QueueFeedGraph,
+    QueueSettings, SendingPeer,
 };
 
-/// A node's view of its mesh, excluding its own entry. For a consumer, only the first five fields are populated.
+/// A node's view of its mesh, excluding its own entry. For a consumer, only the first six fields are populated.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeMeshContext {
     /// The name of the mesh.
@@ -20,6 +20,8 @@ pub struct NodeMeshContext {
     pub roster: MeshRoster,
     /// The backlogs on other agents that deliver to this node.
     pub feeds: Vec<InboundFeed>,
+    /// See [`LinkGraph::verified_logins`]. Empty unless this node reads a queue.
+    pub verified_logins: BTreeMap<String, BrokerLogins>,
     /// The local backlogs that feed other nodes.
     pub watermarked_backlogs: BTreeSet<String>,
     /// The local backlogs that use end-to-end acknowledgements, each with the nodes that send them.
@@ -47,6 +49,12 @@ impl Mesh {
         let mut view = NodeMeshContext { roster: self.roster(), ..self.common_context() };
         for node in self.nodes().filter(|node| node.name == node_name) {
             view.feeds.extend(feeds.inbound_feeds(node));
+        }
+        if link_graph
+            .agent(node_name)
+            .is_none_or(|agent| !agent.collect.is_empty())
+        {
+            view.verified_logins = link_graph.verified_logins();
         }
 
         if let Some(agent) = link_graph.agent(node_name) {

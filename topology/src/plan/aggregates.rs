@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use humantime::format_duration;
 
 use super::change::NodeChangeRecorder;
-use super::change::TopologyChangeEffect::{Drop, Note, Orphan};
+use super::change::TopologyChangeEffect::{Filter, Note, Orphan};
 use crate::check::quantities::format_size;
 use crate::dead_rules::is_proven_superset;
 use crate::model::{
@@ -99,7 +99,7 @@ fn report_edited_aggregate(effects: &mut NodeChangeRecorder<'_>, old: &Aggregate
 fn report_input_changes(effects: &mut NodeChangeRecorder<'_>, old: &[Aggregate], new: &[Aggregate]) {
     for pattern in patterns_replaced_only_by(new, old) {
         effects.add(
-            Drop,
+            Filter,
             format!("stops forwarding inputs that match `{pattern}`, and sends only their aggregates"),
         );
     }

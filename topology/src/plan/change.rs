@@ -31,6 +31,8 @@ pub enum TopologyChangeEffect {
     /// Previously accepted clients are rejected or get backpressure.
     #[strum(serialize = "REFUSE")]
     Refuse,
+    /// The topology deliberately stops forwarding some metrics.
+    Filter,
     /// Metrics take a different route.
     Reroute,
     /// Another change that the operator should know about or prepare for.
@@ -43,6 +45,13 @@ pub enum TopologyChangeEffect {
     Restart,
     /// A reload applies the change.
     Reload,
+}
+
+impl TopologyChangeEffect {
+    /// Whether it may lose metrics that the operator wants to keep.
+    pub fn may_lose_metrics(self) -> bool {
+        matches!(self, Self::Drop | Self::Orphan | Self::Refuse)
+    }
 }
 
 /// A new or lower limit. Only the spool knows how many metrics exceed it.

@@ -19,6 +19,7 @@ brokers:
     tls: &tls { ca: /ca, cert: /c, key: /k }
     management: { urls: 'https://mq', login: l, passcode_file: /p, tls: *tls }
   other: { urls: [stomp://other] }
+  safe: { urls: [stomp://safe], acks: end-to-end }
 agents:
   a:
     host: a
@@ -81,10 +82,10 @@ queues./queue/c | ~ | Orphan a: no link will send the backlog of `mq:/queue/c`
 queues./queue/b.max_size | 64MiB | Refuse a: `g:/queue/b` applies backpressure beyond 64MiB
 queues./queue/b.when_full | drop_oldest | Drop a: `subscribers:/queue/b` drops its oldest metrics beyond 1GiB
 agents.r.rules.0.keep | x | Note r: no longer has the rule `keep a`
-agents.r.rules.1.drop | x | Drop r: has the new rule `drop x`
+agents.r.rules.1.drop | x | Filter r: has the new rule `drop x`
 agents.r.rules.2.rename | x | Note r: has the new rule `rename x to d`
 agents.r.rules.2.to | x | Note r: has the new rule `rename c to x`
-agents.r.rules.1.unless | x | Drop r: has the new rule `drop b unless x`
+agents.r.rules.1.unless | x | Filter r: has the new rule `drop b unless x`
 agents.r.rules.2.merge | true | Note r: has the new rule `rename c to d and merge`
 agents.r.rules.3.times | all | Note r: has the new rule `rename regex e to f everywhere`
 agents.r.rules.4.{clean,allow} | / | Note r: has the new rule `clean
@@ -92,7 +93,7 @@ agents.r.rules.5.sort_tags | x | Note r: has the new rule `sort_tags x`
 agents.r.rules.6.tag | x | Note r: has the new rule `tag x with j=k`
 agents.r.rules.6.with.j | x | Note r: has the new rule `tag i with j=x`
 agents.r.rules.7.{untag,names} | x | Note r: has the new rule `untag
-agents.r.forward.rules | [{ drop: x }] | Drop r: `graphite` has the new rule `drop x`
+agents.r.forward.rules | [{ drop: x }] | Filter r: `graphite` has the new rule `drop x`
 agents.r.forward.graphite.hash_as | [{ rename: x, to: y }] | Note r: changes its ring
 consumers.q.graphite.hash_as | [{ rename: x, to: y }] | Note q: changes its ring
 agents.s.forward.0.copy | true | Reroute s: `regex ^a+`
@@ -103,7 +104,7 @@ agents.t.aggregates.0.queue | /queue/b | Note t: changes the aggregate
 agents.t.aggregates.0.every | 5m | Note t: changes the aggregate
 agents.t.aggregates.0.wait | 0s | Note t: writes its 1m buckets 0s after their end instead of 30s
 agents.t.aggregates.0.timestamp | end | Note t: the results of `sum b, max c of a.* every 1m` move from the start to the end
-agents.t.aggregates.0.keep_inputs | false | Drop t: stops forwarding inputs that match `a.*`
+agents.t.aggregates.0.keep_inputs | false | Filter t: stops forwarding inputs that match `a.*`
 agents.t.aggregate_memory | 16MiB | Note t: its aggregates may use 16MiB of memory instead of 64MiB
 agents.a.listen.udp | false | Refuse a: no longer accepts UDP
 agents.r.forward.graphite.ring | [a:1:a, b:1:c] | Note r: changes its ring
@@ -112,7 +113,7 @@ agents.r.forward.graphite.replicas | 1 | Note r: changes its ring
 agents.r.forward.graphite.hash | fnv1a_ch | Note r: changes its ring
 agents.r.forward.graphite.diverse_replicas | false | Note r: changes its ring
 consumers.q.rules.0.keep | x | Note q: no longer has the rule `keep a`
-consumers.q.rules.1.drop | x | Drop q: has the new rule `drop x`
+consumers.q.rules.1.drop | x | Filter q: has the new rule `drop x`
 consumers.q.rules.2.rename | x | Note q: has the new rule `rename x to d`
 consumers.q.rules.2.to | x | Note q: has the new rule `rename c to x`
 consumers.q.graphite.ring | [a:1:a, b:1:c] | Note q: changes its ring
@@ -134,6 +135,8 @@ brokers.mq.urls | ['stomp+tls://mq:9'] | Note a: the firewall must allow it to r
 brokers.mq.vhost | v | Orphan mq: no node uses vhost / of mq:61614 any more
 brokers.mq.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload d
 brokers.mq.acks | end-to-end | Note mq: its users need access to the reply queues
+brokers.safe.verify_senders | true | Note safe: verifies senders
+agents.t.prefixes | a. | Refuse t: accepts only a.*
 brokers.mq.prefer_first | true | Reload d
 brokers.mq.headers.{send,subscribe} | { x-queue-type: quorum } | Refuse mq: RabbitMQ rejects `headers`
 brokers.mq.management.urls | https://new | Reload (all)
@@ -321,8 +324,7 @@ fn the_plan_reports_the_effect_of_each_key() {
 #[test]
 fn looser_limits_drop_nothing() {
     let loose_mesh = base_mesh();
-    let is_limit =
-        |row: &ConfigKeyChangeCase| row.expected.starts_with("Drop") && !row.expected.contains("rule");
+    let is_limit = |row: &ConfigKeyChangeCase| row.expected.starts_with("Drop");
 
     for ConfigKeyChangeCase { path, value, .. } in key_changes().into_iter().filter(is_limit) {
         let strict_mesh = Topology::parse(&topology_with_change(&path, value)).unwrap();

@@ -5,12 +5,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::change::TopologyChangeEffect::{Drop, Note};
+use super::change::TopologyChangeEffect::{Filter, Note, Refuse};
 use super::change::{NodeChangeRecorder, PlannedChanges, tightened_limit};
 use crate::model::{
-    Agent, BrokerAckMode, Consumer, DatabaseUpstream, GraphiteConfirmMode, HashRing, Link, LinkEncoding,
-    LinkPacing, LoadBalancing, Mesh, PollTarget, Rule, RuleAction, RuleOutcome, ShardLinkName, StompUpstream,
-    Upstream, apply_rules_uncompiled,
+    Agent, BrokerAckMode, BrokerLogins, Consumer, DatabaseUpstream, GraphiteConfirmMode, HashRing, Link,
+    LinkEncoding, LinkGraph, LinkPacing, LoadBalancing, Mesh, PollTarget, Rule, RuleAction, RuleOutcome,
+    ShardLinkName, StompUpstream, Upstream, apply_rules_uncompiled,
 };
 
 const TLS_REMOVED_NOTE: &str = "no longer encrypts its connection";
@@ -18,6 +18,14 @@ const TLS_REMOVED_NOTE: &str = "no longer encrypts its connection";
 pub(super) fn report_agent_setting_changes(effects: &mut NodeChangeRecorder<'_>, old: &Agent, new: &Agent) {
     if old.otlp.names != new.otlp.names || old.otlp.promoted != new.otlp.promoted {
         effects.add(Note, "writes its OTLP metrics to different series");
+    }
+
+    if !new.prefixes.includes(&old.prefixes) {
+        let prefixes = new.prefixes.as_slice().join("*, ");
+        effects.add(
+            Refuse,
+            format!("accepts only {prefixes}*; other names become dead letters, also from its backlog"),
+        );
     }
 
     let old_links: HashMap<_, _> = old.forward.iter().map(|link| (&link.name, link)).collect();
@@ -94,12 +102,71 @@ pub(super) fn report_ack_mode_changes(changes: &mut PlannedChanges, old: &Mesh, 
             continue;
         }
 
+        // Without end-to-end acknowledgements, an agent does not resend what a consumer with the other topology rejects.
+        if old_broker.verifies_senders != new_broker.verifies_senders {
+            let advice = if is_end_to_end {
+                "apply `acks: end-to-end` on all nodes first, and then add `verify_senders`"
+            } else {
+                "remove `verify_senders` on all nodes first, and then change `acks`"
+            };
+            let description =
+                format!("consumers would reject the metrics of agents with the other topology; {advice}");
+            changes.for_node(&new_broker.name).add(Refuse, description);
+        }
+
         let note = if is_end_to_end {
             "its users need access to the reply queues; test that with `packetboat topology check --node`"
         } else {
             "agents no longer resend the metrics that it loses"
         };
         changes.for_node(&new_broker.name).add(Note, note);
+    }
+}
+
+/// Reports the brokers whose readers start or stop checking logins.
+pub(super) fn report_verification_changes(
+    changes: &mut PlannedChanges,
+    old: &LinkGraph<'_>,
+    new: &LinkGraph<'_>,
+) {
+    let mut old_logins = old.verified_logins();
+    for (broker, logins) in new.verified_logins() {
+        let mut effects = changes.for_node(&broker);
+        let previous = old_logins.remove(&broker);
+        if !old.mesh().brokers.iter().any(|old_broker| old_broker.name == broker) {
+            continue;
+        }
+
+        if previous.is_none() {
+            effects.add(
+                Note,
+                "verifies senders; an agent's metrics wait in its spool until it has this topology too",
+            );
+        }
+        if let Some(previous) = &previous {
+            report_removed_origins(&mut effects, previous, &logins);
+        }
+        if logins.has_prefixes() && !previous.is_some_and(|logins| logins.has_prefixes()) {
+            effects.add(Refuse, "other programs that publish to it must now send the `user-id` header");
+        }
+    }
+
+    for broker in old_logins.keys() {
+        changes.for_node(broker).add(Note, "no longer verifies senders");
+    }
+}
+
+/// Reports the relays that lose the prefixes of a site, whose metrics may still be in their backlog.
+fn report_removed_origins(effects: &mut NodeChangeRecorder<'_>, old: &BrokerLogins, new: &BrokerLogins) {
+    for (login, scope) in &new.scopes {
+        if let Some(old_scope) = old.scopes.get(login)
+            && let Some(origin) = old_scope.origins.difference(&scope.origins).next()
+            && !scope.prefixes.includes(&old_scope.prefixes)
+        {
+            effects.add(Refuse, format!(
+                "the login `{login}` may no longer use the names of {origin}; first wait until its agent has delivered the backlog of {origin}"
+            ));
+        }
     }
 }
 
@@ -136,7 +203,7 @@ fn report_rule_changes(effects: &mut NodeChangeRecorder<'_>, prefix: &str, old: 
 
     for rule in new.iter().filter(|rule| !old_texts.contains(&rule.to_string())) {
         let effect = if rule.action == RuleAction::Drop || is_newly_dropped(rule) {
-            Drop
+            Filter
         } else {
             Note
         };
@@ -144,12 +211,12 @@ fn report_rule_changes(effects: &mut NodeChangeRecorder<'_>, prefix: &str, old: 
     }
 
     for rule in old.iter().filter(|rule| !new_texts.contains(&rule.to_string())) {
-        let effect = if is_newly_dropped(rule) { Drop } else { Note };
+        let effect = if is_newly_dropped(rule) { Filter } else { Note };
         effects.add(effect, format!("{prefix}no longer has the rule `{rule}`"));
     }
 
     if old_texts == new_texts && old != new {
-        let effect = if new.iter().any(is_newly_dropped) { Drop } else { Note };
+        let effect = if new.iter().any(is_newly_dropped) { Filter } else { Note };
         effects.add(effect, format!("{prefix}reorders its rules"));
     }
 }
@@ -250,5 +317,36 @@ fn report_database_changes(
             }
         }
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_that_would_make_consumers_reject_metrics_are_refused() {
+        let verified = "mesh: m
+brokers: { mq: { urls: [stomp://mq], acks: end-to-end, verify_senders: true } }
+agents:
+  hub: { host: hub, prefixes: hub., open: true, listen: { stomp: 0.0.0.0:1 }, forward: { to: mq, login: h, passcode_file: /p } }
+  dmz: { host: dmz, prefixes: dmz., forward: hub }";
+        let unverified = verified.replace(", acks: end-to-end, verify_senders: true", "");
+        let without_dmz = verified.rsplit_once('\n').unwrap().0;
+
+        for (old, new, advice) in [
+            (&*unverified, verified, "apply `acks: end-to-end` on all nodes first"),
+            (verified, &*unverified, "remove `verify_senders` on all nodes first"),
+            (verified, without_dmz, "delivered the backlog of dmz"),
+        ] {
+            let [old, new] = [old, new].map(|text| crate::Topology::parse(text).unwrap());
+            let changes = crate::plan::plan_changes(&old, &new);
+            assert!(
+                changes
+                    .iter()
+                    .any(|change| change.effect == Refuse && change.description.contains(advice)),
+                "{changes:?}"
+            );
+        }
     }
 }

@@ -149,6 +149,16 @@ impl<'m> RouteTracer<'m> {
                     let Some(name) = new_name.clone() else { continue };
 
                     if is_from_producer {
+                        if let MetricRouteWaypoint::Queue { node, .. } = stop
+                            && let Some(agent) = self.link_graph.agent(node)
+                            && !agent.prefixes.allows(name.as_bytes())
+                        {
+                            route
+                                .destinations
+                                .push(MetricRouteWaypoint::DeadLetters { node, user: None });
+                            continue;
+                        }
+
                         let is_first_visit = aggregated_stops.insert((stop.clone(), name.clone()));
                         if !is_first_visit || !self.apply_aggregates(&stop, &name, &mut route) {
                             continue;
@@ -326,7 +336,7 @@ impl<'m> RouteTracer<'m> {
                 || user.prefixes.iter().any(|prefix| name.starts_with(prefix))
                 || self.is_self_metric(&hop.from, name);
             if !is_allowed {
-                *stop = MetricRouteWaypoint::DeadLetters { node, user: &user.login };
+                *stop = MetricRouteWaypoint::DeadLetters { node, user: Some(&user.login) };
             }
         }
         new_hop

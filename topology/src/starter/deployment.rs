@@ -84,19 +84,19 @@ impl DeploymentOptions {
         };
         let consumers = self.consumers_or_default()?;
         let nodes: Vec<_> = self.sites.iter().chain(&self.dmzs).chain(&consumers).collect();
-        check_names_and_hosts(&nodes, &broker_name)?;
+        check_names(&nodes, &broker_name)?;
         self.check_agent_ports()?;
 
         let mut text = render_file_header(&self.mesh);
         text += &self.render_anchors(&broker_name);
         text += &self.render_broker(&broker_name)?;
-        text += &self.render_nodes(&consumers);
+        text += &self.render_nodes(&consumers, &broker_name);
         Ok(text)
     }
 
     fn consumers_or_default(&self) -> Result<Vec<DeploymentNode>, String> {
         if !self.consumers.is_empty() {
-            return Ok(self.consumers.clone());
+            return Ok(number_repeated_nodes(&self.consumers));
         }
 
         let host = self.database.endpoint.host.clone();
@@ -106,9 +106,17 @@ impl DeploymentOptions {
         Ok(vec![DeploymentNode { name: "consumer".to_owned(), host }])
     }
 
-    /// Rejects an agent that would take the port of the broker or the database.
+    /// Rejects an agent that would take the port of another agent, the broker or the database.
     fn check_agent_ports(&self) -> Result<(), String> {
-        for agent in self.sites.iter().chain(&self.dmzs) {
+        let agents: Vec<_> = self.sites.iter().chain(&self.dmzs).collect();
+        for (index, agent) in agents.iter().enumerate() {
+            if let Some(earlier) = agents[..index].iter().find(|earlier| earlier.runs_on(&agent.host)) {
+                return Err(format!(
+                    "`{}` and `{}` would both run on {}; give each agent its own host",
+                    earlier.name, agent.name, agent.host
+                ));
+            }
+
             for server in [&self.broker, &self.database] {
                 if agent.runs_on(&server.endpoint.host)
                     && [GRAPHITE_PORT, STOMP_PORT].contains(&server.endpoint.port)
@@ -189,10 +197,11 @@ x-link: &link {{ to: {broker}, encoding: columnar, {passcode} }}
             text += "    tls: { ca: /etc/packetboat/ca.pem }\n";
         }
         text += "    acks: end-to-end # agents keep each metric until a consumer has written it\n";
+        text += "    verify_senders: true # no site can pass as another. To limit a site's names too, give it `prefixes`\n";
         Ok(text)
     }
 
-    fn render_nodes(&self, consumers: &[DeploymentNode]) -> String {
+    fn render_nodes(&self, consumers: &[DeploymentNode], broker_name: &str) -> String {
         let mut text = "\nagents:\n".to_owned();
         for (anchor, agents) in [("site", &self.sites), ("dmz", &self.dmzs)] {
             for agent in agents {
@@ -205,17 +214,47 @@ x-link: &link {{ to: {broker}, encoding: columnar, {passcode} }}
         }
 
         text += "\nconsumers:\n";
-        for consumer in consumers {
+        for (index, consumer) in consumers.iter().enumerate() {
             let name = format_yaml_scalar(&consumer.name);
             let host = format_yaml_scalar(&consumer.host);
-            text += &format!("  {name}: {{ <<: *consumer, host: {host}, login: {name} }}\n");
+            let earlier_nodes = self.sites.iter().chain(&self.dmzs).chain(&consumers[..index]);
+            let neighbors = earlier_nodes.filter(|node| node.runs_on(&consumer.host)).count();
+            if neighbors == 0 {
+                text += &format!("  {name}: {{ <<: *consumer, host: {host}, login: {name} }}\n");
+                continue;
+            }
+
+            let dir = format!("/etc/packetboat/{}", consumer.name);
+            let http_port = usize::from(HTTP_PORT) + 2 * neighbors;
+            let https_port = usize::from(HTTPS_PORT) + 2 * neighbors;
+            text += &format!(
+                "  {name}: # shares its host, so it has its own ports and credential files
+    <<: *consumer
+    host: {host}
+    login: {name}
+    passcode_file: {dir}/{broker_name}.passcode
+    listen: {{ http: 127.0.0.1:{http_port}, https: \"[::]:{https_port}\" }}
+    tls: {{ <<: *tls, cert: {dir}/node.pem, key: {dir}/node.key }}
+"
+            );
         }
         text
     }
 }
 
-/// Each node needs its own name, and its own host because all nodes use the same ports and file names.
-fn check_names_and_hosts(nodes: &[&DeploymentNode], broker_name: &str) -> Result<(), String> {
+/// Appends a number to the names of nodes that are listed more than once.
+fn number_repeated_nodes(nodes: &[DeploymentNode]) -> Vec<DeploymentNode> {
+    let mut numbered_nodes = nodes.to_vec();
+    for (index, node) in nodes.iter().enumerate() {
+        if nodes.iter().filter(|other| *other == node).count() > 1 {
+            let number = nodes[..=index].iter().filter(|other| *other == node).count();
+            numbered_nodes[index].name = format!("{}-{number}", node.name);
+        }
+    }
+    numbered_nodes
+}
+
+fn check_names(nodes: &[&DeploymentNode], broker_name: &str) -> Result<(), String> {
     for (index, node) in nodes.iter().enumerate() {
         let DeploymentNode { name, host } = node;
         if name.eq_ignore_ascii_case(broker_name) {
@@ -224,19 +263,14 @@ fn check_names_and_hosts(nodes: &[&DeploymentNode], broker_name: &str) -> Result
             ));
         }
 
-        for earlier in &nodes[..index] {
-            if earlier.runs_on(host) {
-                return Err(format!(
-                    "`{}` and `{name}` would both run on {host}; give each node its own host",
-                    earlier.name
-                ));
-            }
-            if earlier.name.eq_ignore_ascii_case(name) {
-                return Err(format!(
-                    "the nodes on {} and {host} are both named `{name}`; rename one with NAME=HOST",
-                    earlier.host
-                ));
-            }
+        if let Some(earlier) = nodes[..index]
+            .iter()
+            .find(|earlier| earlier.name.eq_ignore_ascii_case(name))
+        {
+            return Err(format!(
+                "the nodes on {} and {host} are both named `{name}`; rename one with NAME=HOST",
+                earlier.host
+            ));
         }
     }
     Ok(())
@@ -305,6 +339,17 @@ mod tests {
     }
 
     #[test]
+    fn consumers_can_share_a_host() {
+        let consumers = nodes("graphite.example.net graphite.example.net c=us.example.net");
+        let mesh = parse_without_warnings(&DeploymentOptions { consumers, ..with_sites("us.example.net") });
+
+        let names: Vec<_> = mesh.consumers.iter().map(|consumer| &consumer.name).collect();
+        assert_eq!(names, ["graphite-1", "graphite-2", "c"]);
+        assert_ne!(mesh.consumers[0].broker.passcode_file, mesh.consumers[1].broker.passcode_file);
+        assert_ne!(mesh.consumers[0].tls, mesh.consumers[1].tls);
+    }
+
+    #[test]
     fn invalid_and_conflicting_nodes_are_rejected() {
         for text in ["", "=h", "a=", "../a=h", "*a", "a=h, open: true", "a=h\nb", "192.0.2.1", "a=0.0.0.0"] {
             assert!(DeploymentNode::parse(text).is_err(), "{text}");
@@ -313,7 +358,7 @@ mod tests {
         for (sites, fix) in [
             ("metrics.us.net Metrics.sa.net", "NAME=HOST"),
             ("mq.us.net", "--broker NAME"),
-            ("eu=C1.example.net.", "its own host"),
+            ("eu=DMZ.example.net.", "its own host"),
             ("eu=graphite.example.net", "another host"),
         ] {
             let error = with_sites(sites).render().unwrap_err();

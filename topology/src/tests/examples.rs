@@ -8,7 +8,7 @@ use crate::Topology;
 use crate::model::{
     Agent, Broker, ClientLimits, DatabaseUpstream, Endpoint, GraphiteConfirmMode, GraphiteUpstream, Link,
     LinkEncoding, LinkGraph, LinkPacing, LinkQueueMapping, ListenProtocol, ListenSettings, Mesh,
-    OverflowPolicy, PasscodeHashSetting, QueueSettings, SenderWarningExemptions, SpoolSettings,
+    NamePrefixes, OverflowPolicy, PasscodeHashSetting, QueueSettings, SenderWarningExemptions, SpoolSettings,
     StompUpstream, Upstream,
 };
 
@@ -209,6 +209,7 @@ fn the_smallest_example_uses_the_defaults() {
     };
 
     let edge = Agent {
+        prefixes: NamePrefixes::default(),
         aggregates: Vec::new(),
         aggregate_memory_bytes: None,
         name: "edge".to_owned(),
@@ -256,6 +257,7 @@ fn the_smallest_example_uses_the_defaults() {
             when_full: OverflowPolicy::Refuse,
         }],
         brokers: vec![Broker {
+            verifies_senders: false,
             name: "eu".to_owned(),
             stomp: eu,
             management: None,

@@ -1,13 +1,18 @@
 //! A spool's dead letters. They are a debugging aid and must not displace valid metrics, so they are bounded and the
 //! oldest are evicted first.
+//!
+//! The lines that a reader was not allowed to accept from a queue are valid, and their producer has a receipt. Their dead
+//! letter is the only copy, so evicting it is a loss.
 
 use std::path::Path;
 
-use forwarder::WallTime;
+use forwarder::{TimeRange, WallTime};
+use line::{InputKind, RejectionReason};
 use rusqlite::{Connection, Row, params};
 use serde::Serialize;
 
-use crate::{NewDeadLetter, SpoolConfig};
+use crate::tables::losses::InputLoss;
+use crate::{DropReason, NewDeadLetter, SpoolConfig};
 
 /// Maximum number of dead letters.
 const MAX_DEAD_LETTERS: i64 = 10_000;
@@ -20,8 +25,10 @@ const SPOOL_LIMIT_DIVISOR_WITHOUT_LINKS: u64 = 2;
 
 const INSERT_SQL: &str =
     "INSERT INTO reject (at_ms, input, sender, reason, line) VALUES (?1, ?2, ?3, ?4, ?5)";
-const DELETE_OLDEST_SQL: &str =
-    "DELETE FROM reject WHERE id = (SELECT min(id) FROM reject) RETURNING length(line)";
+const DELETE_OLDEST_SQL: &str = "DELETE FROM reject WHERE id = (SELECT min(id) FROM reject)
+    RETURNING length(line), at_ms, CASE WHEN reason = 'not_allowed' AND input IN ('queue', 'collect') THEN line END";
+const LATEST_FORBIDDEN_SQL: &str =
+    "SELECT max(at_ms) FROM reject WHERE reason = 'not_allowed' AND input IN ('queue', 'collect')";
 /// SQLite knows the length of a blob without reading it.
 const COUNT_SQL: &str = "SELECT count(*), coalesce(sum(length(line)), 0) FROM reject";
 
@@ -34,6 +41,8 @@ pub(crate) struct DeadLetterStore {
     max_bytes: i64,
     /// Dead letters evicted since startup.
     pub(crate) evicted_count: u64,
+    /// When lines from a queue were last rejected as not allowed.
+    pub(crate) last_forbidden_at: Option<WallTime>,
 }
 
 impl DeadLetterStore {
@@ -52,7 +61,9 @@ impl DeadLetterStore {
         };
         let max_bytes =
             i64::try_from(MAX_DEAD_LETTER_BYTES.min(max_size_bytes / divisor)).unwrap_or(i64::MAX);
-        let mut store = Self { rows, bytes, max_bytes, evicted_count: 0 };
+        let last_forbidden_ms: Option<i64> = db.query_row(LATEST_FORBIDDEN_SQL, [], |row| row.get(0))?;
+        let last_forbidden_at = last_forbidden_ms.map(WallTime);
+        let mut store = Self { rows, bytes, max_bytes, evicted_count: 0, last_forbidden_at };
 
         // A command does not know the limits of the topology.
         if !config.is_from_spool_file {
@@ -73,13 +84,18 @@ impl DeadLetterStore {
         *self = committed_copy;
     }
 
-    /// Stores `dead_letters`, and deletes the oldest dead letters beyond the limits.
+    /// Stores `dead_letters`, and deletes the oldest dead letters beyond the limits. Returns the resulting loss.
     pub(crate) fn insert(
         &mut self,
         db: &Connection,
         dead_letters: &[NewDeadLetter],
-    ) -> Result<(), rusqlite::Error> {
+    ) -> Result<Option<InputLoss>, rusqlite::Error> {
         for dead_letter in dead_letters {
+            let is_from_queue = matches!(dead_letter.sender.input, InputKind::Queue | InputKind::Collect);
+            if is_from_queue && dead_letter.reason == RejectionReason::NotAllowed.as_str() {
+                self.last_forbidden_at = Some(dead_letter.rejected_at);
+            }
+
             let line = &dead_letter.line;
             db.prepare_cached(INSERT_SQL)?.execute(params![
                 dead_letter.rejected_at.0,
@@ -97,16 +113,25 @@ impl DeadLetterStore {
 
     /// Evicts the oldest dead letters beyond the limits. The newest is kept regardless of its size, because it may be a
     /// whole message that was removed from a queue.
-    fn evict_excess(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+    fn evict_excess(&mut self, db: &Connection) -> Result<Option<InputLoss>, rusqlite::Error> {
+        let mut loss = None;
         while self.rows > 1 && (self.rows > MAX_DEAD_LETTERS || self.bytes > self.max_bytes) {
-            let bytes: i64 = db
+            let (bytes, rejected_at, only_copy): (i64, WallTime, Option<Vec<u8>>) = db
                 .prepare_cached(DELETE_OLDEST_SQL)?
-                .query_row([], |row| row.get(0))?;
+                .query_row([], |row| Ok((row.get(0)?, WallTime(row.get(1)?), row.get(2)?)))?;
             self.rows -= 1;
             self.bytes -= bytes;
             self.evicted_count += 1;
+
+            if let Some(lines) = only_copy {
+                let arrived_at = TimeRange::from_instant(rejected_at);
+                let loss =
+                    loss.get_or_insert(InputLoss { reason: DropReason::Refused, lines: 0, arrived_at });
+                loss.lines += lines.split(|&byte| byte == b'\n').count() as u64;
+                loss.arrived_at = loss.arrived_at.union(arrived_at);
+            }
         }
-        Ok(())
+        Ok(loss)
     }
 }
 

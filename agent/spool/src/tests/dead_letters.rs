@@ -83,3 +83,35 @@ fn a_failed_transaction_counts_no_dead_letters() {
     append_dead_letters(&mut spool, vec![dead_letter("a", 1 << 20); 2]);
     assert_eq!(stored_rows_and_bytes(&spool), (2, 2 << 20));
 }
+
+#[test]
+fn evicting_the_only_copy_of_forbidden_lines_is_a_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(small_config(dir.path()), WallTime(0)).unwrap();
+    let from_queue = |reason: &'static str| NewDeadLetter {
+        rejected_at: WallTime(0),
+        sender: LineSenderIdentity { input: InputKind::Queue, peer: "login dmz".into() },
+        reason: reason.into(),
+        line: b"a 1 1\nb 1 1\nc 1 1".to_vec(),
+    };
+
+    append_dead_letters(&mut spool, vec![from_queue("not_allowed"), from_queue("wrong_login")]);
+    assert_eq!(lost_lines(&spool), 0);
+
+    drop(spool);
+    let mut spool = Spool::open(small_config(dir.path()), WallTime(1)).unwrap();
+    assert_eq!(spool.report().unwrap().last_forbidden_at, Some(WallTime(0)));
+
+    append_dead_letters(&mut spool, vec![dead_letter("a", 2 << 20)]);
+    assert_eq!(lost_lines(&spool), 3);
+}
+
+fn lost_lines(spool: &Spool) -> i64 {
+    spool
+        .report()
+        .unwrap()
+        .dropped
+        .values()
+        .map(|totals| totals.lines)
+        .sum()
+}

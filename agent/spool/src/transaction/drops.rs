@@ -183,11 +183,20 @@ impl SpoolTransaction<'_> {
 
     /// Records metrics that were never accepted in the node's tallies and the loss list.
     pub(crate) fn record_loss(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
+        self.record_loss_at(loss, loss.arrived_at.last)
+    }
+
+    /// Like [`Self::record_loss`], for metrics that were kept until `dropped_at`.
+    pub(super) fn record_loss_at(
+        &mut self,
+        loss: &InputLoss,
+        dropped_at: WallTime,
+    ) -> Result<(), rusqlite::Error> {
         let OriginEpoch { origin, .. } = self
             .table_cache
             .names
             .look_up_identity(self.tx, self.table_cache.names.own_identity_ids[0])?;
-        self.record_loss_for_origin(loss, origin, loss.arrived_at.last)
+        self.record_loss_for_origin(loss, origin, dropped_at)
     }
 
     /// Like [`Self::record_loss`], for metrics from `origin` whose loss is detected later, at time `dropped_at`.

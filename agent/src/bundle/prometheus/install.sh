@@ -1,9 +1,12 @@
 #!/bin/sh
 # Installs a Packetboat bundle on a Prometheus host. Run it as root, and again whenever the bundle changes:
 #
-#   tar -xOf BUNDLE install | sh -s BUNDLE
+#   tar -xf BUNDLE install && ./install BUNDLE [--adopt]
+#
+# With --adopt, it replaces the TLS files of another deployment of the mesh.
 set -eu
 
+deployment=@DEPLOYMENT@
 directory=/etc/prometheus/packetboat
 mesh_directory=$directory/@MESH@
 config=/etc/prometheus/prometheus.yml
@@ -12,6 +15,70 @@ alertmanager_config=/etc/prometheus/alertmanager.yml
 fail() {
     echo "error: $*" >&2
     exit 1
+}
+
+parse_arguments() {
+    usage='usage: tar -xf BUNDLE install && ./install BUNDLE [--adopt]'
+    adopt=false
+    bundle=
+    for argument; do
+        case $argument in
+            --adopt) adopt=true ;;
+            -*) fail "unknown option $argument; $usage" ;;
+            *)
+                [ -z "$bundle" ] || fail "$usage"
+                bundle=$argument
+                ;;
+        esac
+    done
+    [ -n "$bundle" ] || fail "$usage"
+}
+
+# Unpacks the bundle into a temporary directory, and changes to it.
+unpack_bundle() {
+    [ -f "$bundle" ] || fail "$bundle is not a file"
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    trap 'exit 1' HUP INT PIPE TERM
+
+    # Two empty blocks end an archive. tar also accepts a copy that was cut off between two files.
+    if [ "$(tail -c 1024 "$bundle" | tr -d '\000' | wc -c)" != 0 ] || ! tar -xmf - -C "$work" <"$bundle"; then
+        fail "$bundle is truncated or not a tar file; copy it again"
+    fi
+    [ -f "$work/job.yaml" ] || fail "$bundle is not a Prometheus bundle"
+    case $- in
+        *s*) grep -qx "deployment=$deployment" "$work/install" ;; # The shell reads this script from a pipe.
+        *) cmp -s "$0" "$work/install" ;;
+    esac || fail "this script is from another bundle; run: tar -xf $bundle install"
+    cd "$work"
+}
+
+# Sets `owns_files`. The TLS files of another deployment are replaced only with --adopt.
+check_files() {
+    owns_files=true
+    if $adopt || [ ! -f "$mesh_directory/ca.pem" ]; then
+        return 0
+    elif [ -f "$mesh_directory/deployment" ]; then
+        ! grep -qx "$deployment" "$mesh_directory/deployment" || return 0
+    elif [ ! -f ca.pem ] || cmp -s ca.pem "$mesh_directory/ca.pem"; then
+        # Release 0.4.0 does not record its deployment.
+        return 0
+    fi
+
+    owns_files=false
+    for file in ca.pem cert.pem key.pem; do
+        cmp -s "$file" "$mesh_directory/$file" ||
+            fail "$mesh_directory/$file belongs to another deployment of this mesh, created from other secrets. Nothing was changed." \
+                "If this is the right bundle for this host, install it with --adopt"
+    done
+}
+
+# replace_file SOURCE TARGET MODE GROUP
+replace_file() {
+    ! cmp -s "$1" "$2" || return 0
+    [ ! -f "$2" ] || cp -p "$2" "$2.previous"
+    install -m "$3" -g "$4" "$1" "$2.new"
+    mv "$2.new" "$2"
 }
 
 # is_unmodified PACKAGE FILE: the file is as its Debian package installed it.
@@ -24,10 +91,17 @@ is_unmodified() {
 install_files() {
     [ -d "$directory" ] || install -d -m 0755 "$directory"
     [ -d "$mesh_directory" ] || install -d -m 0755 "$mesh_directory"
-    install -m 0644 rules.yaml alertmanager.yaml "$directory/"
-    install -m 0644 job.yaml targets.json "$mesh_directory/"
+    if $owns_files; then
+        echo "$deployment" >"$mesh_directory/deployment"
+    fi
+    for file in rules.yaml alertmanager.yaml; do
+        replace_file "$file" "$directory/$file" 0644 root
+    done
+    for file in job.yaml targets.json; do
+        replace_file "$file" "$mesh_directory/$file" 0644 root
+    done
     for file in *.pem; do
-        [ ! -f "$file" ] || install -m 0640 -g prometheus "$file" "$mesh_directory/"
+        [ ! -f "$file" ] || replace_file "$file" "$mesh_directory/$file" 0640 prometheus
     done
 }
 
@@ -42,6 +116,7 @@ configure_prometheus() {
     if is_unmodified prometheus "$config"; then
         sed -e "/^rule_files:/a\\  - $directory/rules.yaml" -e '/^scrape_configs:/r job.yaml' "$config" >prometheus.yml
         promtool check config prometheus.yml >/dev/null
+        cp -p "$config" "$config.previous"
         cat prometheus.yml >"$config"
         echo "Added the job and the rules to $config."
     fi
@@ -59,6 +134,7 @@ configure_prometheus() {
 
 configure_alertmanager() {
     if is_unmodified prometheus-alertmanager "$alertmanager_config"; then
+        cp -p "$alertmanager_config" "$alertmanager_config.previous"
         cat alertmanager.yaml >"$alertmanager_config"
         systemctl restart prometheus-alertmanager
     fi
@@ -71,20 +147,16 @@ configure_alertmanager() {
 }
 
 main() {
-    [ $# = 1 ] || fail "name the bundle: tar -xOf BUNDLE install | sh -s BUNDLE"
-    [ "$(id -u)" = 0 ] || fail "run this as root: tar -xOf $1 install | sudo sh -s $1"
+    parse_arguments "$@"
+    [ "$(id -u)" = 0 ] || fail "run this as root"
     command -v promtool >/dev/null || fail "promtool was not found; install the package prometheus"
 
-    work=$(mktemp -d)
-    trap 'rm -rf "$work"' EXIT
-    tar -xmf "$1" -C "$work"
-    cd "$work"
-    [ -f job.yaml ] || fail "$1 is not a Prometheus bundle"
-
+    unpack_bundle
+    check_files
     install_files
     configure_prometheus
     configure_alertmanager
 }
 
-# Standard input is this script, which no command may consume.
+# Standard input may be this script, which no command may consume.
 main "$@" </dev/null

@@ -1,13 +1,15 @@
-//! `packetboat bundle create`: writes the bundles, and prints the next command for each host.
+//! `packetboat bundle create`: writes the bundles, and prints the commands that install them.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use ::topology::Topology;
+use ::topology::text::shell_quote;
 use forwarder::Clock;
+use forwarder::humanize::format_count;
 
 use crate::bundle::create::{CreateRequest, create};
-use crate::bundle::report::{Change, Report};
+use crate::bundle::report::{BundleKind, Change, Report, WrittenBundle};
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
@@ -88,6 +90,15 @@ fn print_changes(out: &mut impl Write, report: &Report, dir: &Path) -> io::Resul
         writeln!(out, "Reissued the certificate of {certificate}")?;
     }
 
+    if !report.removed_files.is_empty() {
+        writeln!(
+            out,
+            "Moved to {}, because the topology no longer uses them: {}",
+            report.removed_dir.display(),
+            EscapedLine(report.removed_files.join(", "))
+        )?;
+    }
+
     for bundle in &report.bundles {
         let change = match &bundle.change {
             Change::New => "new".to_owned(),
@@ -100,18 +111,46 @@ fn print_changes(out: &mut impl Write, report: &Report, dir: &Path) -> io::Resul
 }
 
 fn print_next_steps(out: &mut impl Write, report: &Report) -> io::Result<()> {
-    let changed: Vec<_> = report
+    let mut commands = Vec::new();
+    for bundle in report
         .bundles
         .iter()
         .filter(|bundle| bundle.change != Change::Unchanged)
-        .collect();
-    let Some(width) = changed.iter().map(|bundle| bundle.hosts.len()).max() else {
-        return Ok(());
-    };
+    {
+        commands.push((describe_hosts(bundle), install_command(bundle)));
+    }
+    if let Some(width) = commands.iter().map(|(hosts, _)| hosts.len()).max() {
+        writeln!(
+            out,
+            "\nTo install by hand, copy each new or changed bundle to its host, and run these as root, in this order:"
+        )?;
+        for (hosts, command) in commands {
+            writeln!(out, "  {hosts:width$}  {command}")?;
+        }
+    }
 
-    writeln!(out, "\nCopy each new or changed bundle to its host, and run this there as root:")?;
-    for bundle in changed {
-        writeln!(out, "  {:width$}  {}", bundle.hosts, bundle.command)?;
+    if !report.pending_hosts.is_empty() {
+        let hosts = format_count(report.pending_hosts.len() as u64, "host", "hosts");
+        writeln!(out, "\nTo install over SSH on the {hosts} with pending changes, run:")?;
+        writeln!(out, "  {}", shell_quote(&report.rollout_script))?;
     }
     Ok(())
+}
+
+fn describe_hosts(bundle: &WrittenBundle) -> String {
+    match bundle.kind {
+        BundleKind::Prometheus => "the Prometheus host".to_owned(),
+        _ if bundle.hosts.is_empty() => format!("the host of {}", bundle.archive.trim_end_matches(".tar")),
+        _ => bundle.hosts.join(", "),
+    }
+}
+
+fn install_command(WrittenBundle { archive, kind, .. }: &WrittenBundle) -> String {
+    match kind {
+        BundleKind::Node { .. } => format!("packetboat bundle install {archive}"),
+        // The script unpacks the archive itself, so that no unpacked secrets are left behind.
+        BundleKind::Broker | BundleKind::Prometheus => {
+            format!("tar -xf {archive} install && ./install {archive}")
+        }
+    }
 }

@@ -89,6 +89,7 @@ pub(in crate::cli) fn collect_check_outcomes(
 ) -> Result<Vec<CheckOutcome>> {
     let mut all_checks = build_host_checks(node, replaced_pid);
     all_checks.extend(build_reply_queue_checks(mesh, node));
+    all_checks.extend(build_sender_verification_checks(mesh, node));
 
     let semaphore = Semaphore::new(MAX_CONCURRENT_CHECKS);
     let tasks = all_checks
@@ -115,6 +116,8 @@ pub(in crate::cli) enum CheckKind {
     PollTarget,
     #[strum(serialize = "reply queue")]
     ReplyQueue,
+    #[strum(serialize = "senders")]
+    SenderVerification,
 }
 
 /// A finished check.
@@ -270,6 +273,33 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<P
         let subject = format!("{queue} on {broker}");
         let result = check_reply_queue(upstream, queue, direction, node.name);
         checks.push(PreflightCheck::new(CheckKind::ReplyQueue, subject, result));
+    }
+    checks
+}
+
+/// Returns a check for each broker with `verify_senders` that `node` connects to.
+fn build_sender_verification_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<PreflightCheck<'m>> {
+    let mut upstreams = BTreeMap::new();
+    for connection in node.outbound_connections() {
+        if let OutboundServerSettings::Stomp(upstream) = connection.server
+            && let [broker] = connection.remote_nodes[..]
+            && mesh.verifies_senders_at(broker)
+        {
+            upstreams.insert(broker, upstream);
+        }
+    }
+
+    let mut checks = Vec::new();
+    for (broker, upstream) in upstreams {
+        checks.push(PreflightCheck::new(CheckKind::SenderVerification, broker, async move {
+            let connection = stomp::connect(upstream, Some(node.name), &StompClientSettings::default()).await?;
+            ensure!(
+                connection.connected_frame().may_be_rabbitmq(),
+                "`verify_senders` is unavailable, because only RabbitMQ validates the login in a message; remove the key"
+            );
+            connection.close(CONNECT_TIMEOUT).await.ok();
+            Ok("validates the login in each message".to_owned())
+        }));
     }
     checks
 }

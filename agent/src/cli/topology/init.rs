@@ -48,7 +48,8 @@ pub(in crate::cli) struct TopologyInitArguments {
     /// Like --site, for an agent that Prometheus and other nodes cannot connect to
     #[arg(long, value_name = "[NAME=]HOST", value_parser = DeploymentNode::parse, group = "deployment")]
     dmz: Vec<DeploymentNode>,
-    /// A host that runs a consumer for the sites; defaults to the database host. Repeat for each consumer
+    /// A host that runs a consumer for the sites; defaults to the database host. Repeat for each consumer, even
+    /// if they share a host
     #[arg(long, value_name = "[NAME=]HOST", value_parser = DeploymentNode::parse)]
     consumer_host: Vec<DeploymentNode>,
     /// The name of the sites' broker; defaults to the first label of its host name

@@ -203,7 +203,11 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
                 out,
                 "WAITS    in {queue} of {node}: no link forwards it, and no node in this topology consumes it"
             )?,
-            MetricRouteWaypoint::DeadLetters { node, user } => writeln!(
+            MetricRouteWaypoint::DeadLetters { node, user: None } => writeln!(
+                out,
+                "REFUSED  by {node}: add a matching prefix to its `prefixes`, or rename the metric in its `rules`"
+            )?,
+            MetricRouteWaypoint::DeadLetters { node, user: Some(user) } => writeln!(
                 out,
                 "REFUSED  by {node}: user `{user}` is not allowed to send this name; add a matching prefix to the \
                  user's `prefixes`"

@@ -115,6 +115,26 @@ impl FeedWatermarkState {
         self.config.origins.iter().chain(self.checkpoint.watermarks.keys())
     }
 
+    /// Removes what a `watermark` says about agents that this feed does not carry, if the broker verifies senders. A
+    /// former origin stays for as long as the sender keeps listing it.
+    pub(super) fn remove_foreign_origins(&self, watermark: &mut WatermarkMessage) {
+        if !self.config.is_verified {
+            return;
+        }
+
+        let is_carried = |origin: &String| {
+            self.config.origins.binary_search(origin).is_ok()
+                || self.checkpoint.watermarks.contains_key(origin)
+        };
+        let claim = &mut watermark.claim;
+        claim.times.retain(|origin, _| is_carried(origin));
+        claim
+            .set_aside
+            .retain(|origin, delay| is_carried(origin) && is_carried(&delay.node));
+        claim.aggregation_seconds.retain(|origin, _| is_carried(origin));
+        watermark.unverified.take_if(|range| !is_carried(&range.node));
+    }
+
     /// Returns the part of the state to persist.
     pub(super) fn checkpoint_for_file(&self, max_ranges: usize) -> FeedWatermarkCheckpoint {
         let mut checkpoint = self.checkpoint.clone();

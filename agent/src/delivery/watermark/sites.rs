@@ -21,16 +21,17 @@ pub(crate) struct WatermarkSender {
 impl WatermarkTracker {
     /// Records that a broker has delivered a watermark. Returns the sending agent, if it belongs to this mesh.
     pub(crate) fn record_watermark_arrival(&self, json: &[u8], now: WallTime) -> Option<WatermarkSender> {
-        let watermark = WatermarkMessage::decode(json)?;
+        let mut watermark = WatermarkMessage::decode(json)?;
         let state = &mut *self.0.lock();
         if watermark.mesh != state.plan.mesh {
             return None;
         }
 
-        if state
+        if let Some(feed) = state
             .feeds
-            .contains_key(&InboundFeedKey::new(&watermark.sender, &watermark.backlog))
+            .get(&InboundFeedKey::new(&watermark.sender, &watermark.backlog))
         {
+            feed.remove_foreign_origins(&mut watermark);
             let sent_at = state.skew.to_local_time(&watermark.sender, watermark.sent_at);
             state.progress.on_watermark_received(&watermark, sent_at, now);
         }

@@ -633,3 +633,35 @@ fn only_the_part_that_covers_a_former_origin_removes_it() {
         }
     }
 }
+
+#[test]
+fn a_verified_sender_cannot_move_the_watermark_of_another_site() {
+    let topology = "mesh: m
+brokers: { mq: { urls: [stomp://mq], acks: end-to-end, verify_senders: true } }
+agents:
+  us: { host: us, forward: { to: mq, login: us, passcode_file: /p } }
+  dmz: { host: dmz, forward: { to: mq, login: dmz, passcode_file: /p } }
+consumers: { c1: { host: c1, from: mq, graphite: [g] } }";
+    let watermark = |sender: &str, us_ms: i64| {
+        let json = serde_json::json!({
+            "mesh": "m", "sender": sender, "backlog": "mq", "told_ms": 1_000_000,
+            "times": { "us": us_ms, "dmz": 1_000_000 },
+        });
+        WatermarkMessages::from([json.to_string().into()])
+    };
+    let now = at_second(1000);
+    let consumer = WatermarkTestNode::new(topology, "c1");
+    let watermark_of_us = || {
+        consumer
+            .watermark_tracker
+            .input_watermarks("/queue/graphite", now)
+            .remove("us")
+    };
+
+    consumer.receive_from_broker(&watermark("dmz", 1_000_000), now);
+    assert_eq!(watermark_of_us(), None);
+
+    consumer.receive_from_broker(&watermark("us", 900_000), now);
+    consumer.receive_from_broker(&watermark("dmz", 1), now);
+    assert_eq!(watermark_of_us(), Some(at_second(900)));
+}

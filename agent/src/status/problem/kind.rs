@@ -76,6 +76,8 @@ pub(crate) enum ProblemKind {
     InvalidLines,
     /// A queue that this node reads contains invalid messages.
     InvalidMessages,
+    /// A publisher at a broker with `verify_senders` exceeds its permissions.
+    SenderRejected,
     ClientLoginRejected,
     /// Sessions fail because either end has an expired certificate.
     ClientTlsFailed,

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use forwarder::humanize::{ShellWord, format_thousands};
 use line::{InputKind, RejectionReason};
 
+use super::senders::sender_rejected_problem;
 use super::{
     Component, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
     replace_backticks,
@@ -38,7 +39,10 @@ pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<StatusProblem> 
         }
 
         if let Some(node) = &client.queue_at {
-            problems.push(invalid_messages_problem(status, client, node));
+            problems.push(match &client.login {
+                Some(login) => sender_rejected_problem(client, node, login),
+                None => invalid_messages_problem(status, client, node),
+            });
             continue;
         }
 
@@ -179,6 +183,12 @@ fn client_text_and_remedy(
     let polls = if is_single { "poll" } else { "polls" };
 
     match kind {
+        ClientErrorKind::Lines if reason == RejectionReason::NotAllowed.as_str() => (
+            format!("sending invalid lines: {count} rejected, reason {reason}"),
+            format!(
+                "inspect them with `packetboat spool dead-letters --dir {dir}`; add their names to the `prefixes` of this agent or of the sender's user, or fix the sender"
+            ),
+        ),
         ClientErrorKind::Lines => (
             format!("sending invalid lines: {count} rejected, reason {reason}"),
             format!(

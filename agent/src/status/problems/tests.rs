@@ -535,6 +535,7 @@ fn a_stopped_udp_sender_is_named_before_and_after_its_input_falls_quiet() {
 fn clients_that_send_garbage_or_the_old_passcode() {
     let client = |client: &str, kind, reason: &str| ClientErrorView {
         queue_at: None,
+        login: None,
         hint: None,
         client: client.to_owned(),
         kind,
@@ -793,6 +794,7 @@ fn an_expired_certificate_is_one_problem() {
     }];
     status.client_errors = vec![ClientErrorView {
         queue_at: None,
+        login: None,
         client: "192.0.2.7".to_owned(),
         kind: ClientErrorKind::Sessions,
         count: 9,

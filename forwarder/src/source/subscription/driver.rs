@@ -30,7 +30,7 @@ use crate::source::SourceError;
 use crate::stomp::{
     AckToken, MessageFrame, ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError,
 };
-use crate::wire::{BACKLOG_LANE, BrokerMessageEnvelope, ForeignMeshLogger, LANE_HEADER};
+use crate::wire::{BACKLOG_LANE, ForeignMeshLogger, LANE_HEADER};
 use flow_control::{INITIAL_MAX_UNACKED_BYTES, SubscriptionAwaitingMessage, SubscriptionMemoryPause};
 
 pub(super) mod flow_control;
@@ -346,15 +346,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         self.next_message += 1;
         self.last_arrival_at = Instant::now();
 
-        let ValidatedIncomingMessage { action, record, pending_originals } =
-            self.validator.decode_and_validate(key, message);
-        let guard = match BrokerMessageEnvelope::from_headers(
-            |name| message.headers.get(name),
-            &self.settings.mesh,
-        ) {
-            Some(envelope) => self.validator.hooks.observer.on_message_arrived(envelope),
-            None => None,
-        };
+        let ValidatedIncomingMessage { action, record, pending_originals, guard } =
+            self.validator.process(key, message);
         let mut unacked = UnackedInboundMessage {
             token: message.ack.clone(),
             waiting_since: self.last_arrival_at,

@@ -1,4 +1,4 @@
-//! The two traits through which a subscription calls its node.
+//! The traits through which a subscription calls its node.
 //!
 //! A [`LineValidator`] handles the content of a message: what to forward, and where to store the rest. A
 //! [`DeliveryObserver`] handles its identity: who sent it, whether it is a duplicate, and when it is done.
@@ -8,17 +8,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use super::SenderPolicy;
 use crate::batch::{Batch, BatchOrigin, Epoch};
 use crate::clock::TimeRange;
 use crate::wire::{BrokerMessageEnvelope, SendSeq, SenderBacklog, SenderStatus};
 
-/// The validator and the observer of a subscription. Cheap to clone.
+/// The parts of its node that a subscription calls. Cheap to clone.
 #[derive(Clone)]
 pub struct SubscriptionHooks {
     /// Validates the lines of each message.
     pub validator: Arc<dyn LineValidator>,
     /// Tracks the delivery of each message.
     pub observer: Arc<dyn DeliveryObserver>,
+    /// Decides what each publisher may send. `None` allows everything.
+    pub senders: Option<Arc<dyn SenderPolicy>>,
 }
 
 /// Validates received lines, and stores what cannot be forwarded.

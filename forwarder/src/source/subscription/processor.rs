@@ -8,12 +8,17 @@ use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
 use super::duplicates::InFlightDuplicateTracker;
-use super::{DeadLetterWrite, ReceivedMessageId, ReceivedMessageInfo, SubscriptionHooks};
+use super::senders::{SenderCheck, SenderViolationKind};
+use super::{
+    BoxedMessageInProgressGuard, DeadLetterWrite, ReceivedMessageId, ReceivedMessageInfo, SubscriptionHooks,
+};
 use crate::batch::{Batch, BatchEncoding, BatchPart, Lane, MAX_BATCH_RAW_BYTES, end_of_slot};
 use crate::clock::Clock;
 use crate::remote_write;
 use crate::stomp::MessageFrame;
-use crate::wire::{self, DecodedWireBatch, ForeignMeshLogger, SendSeq, SenderStatus, WireDecodeError};
+use crate::wire::{
+    self, BrokerMessageEnvelope, DecodedWireBatch, ForeignMeshLogger, SendSeq, SenderStatus, WireDecodeError,
+};
 
 /// The result of checking a message.
 pub(super) struct ValidatedIncomingMessage {
@@ -22,12 +27,14 @@ pub(super) struct ValidatedIncomingMessage {
     pub(super) record: Option<ReceivedMessageInfo>,
     /// The number of unfinished messages whose batches it duplicates.
     pub(super) pending_originals: usize,
+    /// Set if the observer tracks the message for an end-to-end acknowledgement.
+    pub(super) guard: Option<BoxedMessageInProgressGuard>,
 }
 
 impl ValidatedIncomingMessage {
     /// The result for a message that has no sequence numbers to record.
     fn without_record(action: IncomingMessageAction) -> Self {
-        Self { action, record: None, pending_originals: 0 }
+        Self { action, record: None, pending_originals: 0, guard: None }
     }
 }
 
@@ -54,8 +61,8 @@ pub(super) struct AcceptedContent {
 
 /// Who sent the lines of a message.
 enum MessageProvenance<'a> {
-    /// An ordinary producer. The lines are the body of the message.
-    Producer,
+    /// An ordinary producer, with its lines.
+    Producer(&'a [u8]),
     /// A node of another mesh, with the decoded lines.
     OtherMesh(&'a [u8]),
     /// A node of this mesh, with the decoded content and its batch.
@@ -78,11 +85,50 @@ pub(super) struct IncomingMessageProcessor {
 }
 
 impl IncomingMessageProcessor {
-    /// Checks the message `key`.
-    pub(super) fn decode_and_validate(
+    /// Checks the message `key`. The observer learns nothing about a message with a false identity.
+    pub(super) fn process(
         &mut self,
         key: ReceivedMessageId,
         message: &MessageFrame,
+    ) -> ValidatedIncomingMessage {
+        let policy = self.hooks.senders.clone();
+        let sender_check = SenderCheck::new(policy.as_deref(), message);
+        if let Some(check) = &sender_check
+            && let Some(violation) = check.find_false_identity(&self.mesh)
+        {
+            return self.reject_sender(check, violation);
+        }
+
+        let mut validated = self.decode_and_validate(key, message, sender_check.as_ref());
+        if let Some(check) = &sender_check
+            && matches!(validated.action, IncomingMessageAction::AwaitUpgrade)
+        {
+            return self.reject_sender(check, SenderViolationKind::UnknownFormat);
+        }
+
+        if let Some(envelope) =
+            BrokerMessageEnvelope::from_headers(|name| message.headers.get(name), &self.mesh)
+        {
+            validated.guard = self.hooks.observer.on_message_arrived(envelope);
+        }
+        validated
+    }
+
+    fn reject_sender(
+        &self,
+        check: &SenderCheck<'_>,
+        violation: SenderViolationKind,
+    ) -> ValidatedIncomingMessage {
+        let dead_letters = Vec::from_iter(check.reject_message(violation, &self.mesh));
+        let content = AcceptedContent { batches: Vec::new(), dead_letters };
+        ValidatedIncomingMessage::without_record(IncomingMessageAction::Accept(content))
+    }
+
+    fn decode_and_validate(
+        &mut self,
+        key: ReceivedMessageId,
+        message: &MessageFrame,
+        sender_check: Option<&SenderCheck<'_>>,
     ) -> ValidatedIncomingMessage {
         if message.truncated_bytes > 0 {
             let reason = format!("the body is {} bytes too large", message.truncated_bytes);
@@ -101,14 +147,28 @@ impl IncomingMessageProcessor {
         }
 
         match wire::decode_message(|name| message.headers.get(name), &message.body, &self.mesh) {
-            Ok(Some(batches)) => self.dedupe_and_validate_batches(key, message, batches),
+            Ok(Some(batches)) => self.dedupe_and_validate_batches(key, message, batches, sender_check),
             Ok(None) => {
                 let mut content = AcceptedContent::default();
-                self.validate_lines(message, MessageProvenance::Producer, &mut content);
+                match sender_check.and_then(SenderCheck::restrict_body) {
+                    Some((allowed_lines, dead_letter)) => {
+                        content.dead_letters.extend(dead_letter);
+                        self.validate_lines(
+                            message,
+                            MessageProvenance::Producer(&allowed_lines),
+                            &mut content,
+                        );
+                    }
+                    None => {
+                        self.validate_lines(message, MessageProvenance::Producer(&message.body), &mut content)
+                    }
+                }
                 ValidatedIncomingMessage::without_record(IncomingMessageAction::Accept(content))
             }
             Err(error @ WireDecodeError::UnsupportedVersion(_)) => {
-                self.warn_of_newer_version(message, &error);
+                if sender_check.is_none() {
+                    self.warn_of_newer_version(message, &error);
+                }
                 ValidatedIncomingMessage::without_record(IncomingMessageAction::AwaitUpgrade)
             }
             Err(error) => ValidatedIncomingMessage::without_record(
@@ -122,8 +182,15 @@ impl IncomingMessageProcessor {
         &mut self,
         key: ReceivedMessageId,
         message: &MessageFrame,
-        batches: Vec<DecodedWireBatch>,
+        mut batches: Vec<DecodedWireBatch>,
+        sender_check: Option<&SenderCheck<'_>>,
     ) -> ValidatedIncomingMessage {
+        if let Some(check) = sender_check {
+            for origin in batches.iter_mut().filter_map(|decoded| decoded.batch.origin.as_mut()) {
+                check.restrict_origin(origin);
+            }
+        }
+
         let mut record = batches.first().and_then(|first| self.report_arrival(message, first));
         let mut pending_originals = 0;
         let mut content = AcceptedContent::default();
@@ -140,6 +207,9 @@ impl IncomingMessageProcessor {
                 record.lines += decoded.batch.line_count();
             }
 
+            if let Some(check) = sender_check {
+                content.dead_letters.extend(check.restrict_batch(&mut decoded));
+            }
             self.validate_node_batch(message, decoded, &mut content);
         }
 
@@ -147,6 +217,7 @@ impl IncomingMessageProcessor {
             action: IncomingMessageAction::Accept(content),
             record,
             pending_originals,
+            guard: None,
         }
     }
 
@@ -177,8 +248,8 @@ impl IncomingMessageProcessor {
         decoded: DecodedWireBatch,
         content: &mut AcceptedContent,
     ) {
-        let has_only_duplicates = decoded.batch.parts.is_empty();
-        if has_only_duplicates {
+        // All its parts were duplicates, or were not allowed.
+        if decoded.batch.parts.is_empty() {
             return;
         }
 
@@ -205,10 +276,9 @@ impl IncomingMessageProcessor {
         sender: MessageProvenance<'_>,
         content: &mut AcceptedContent,
     ) {
-        let is_from_node = !matches!(sender, MessageProvenance::Producer);
+        let is_from_node = !matches!(sender, MessageProvenance::Producer(_));
         let (lines, node_batch) = match sender {
-            MessageProvenance::Producer => (&message.body[..], None),
-            MessageProvenance::OtherMesh(lines) => (lines, None),
+            MessageProvenance::Producer(lines) | MessageProvenance::OtherMesh(lines) => (lines, None),
             MessageProvenance::OwnMesh(lines, batch) => (lines, Some(batch)),
         };
 

@@ -16,6 +16,7 @@ use crate::wire::{self, BrokerMessageEnvelope, SenderStatus};
 mod duplicates;
 mod ending;
 mod leasing;
+mod senders;
 
 /// Accepts lines without `bad`, and records everything that it must keep.
 #[derive(Default)]
@@ -147,7 +148,11 @@ async fn open_fixture(
     let stomp = StompClientSettings { max_body_bytes, ..StompClientSettings::default() };
     let (connection, peer) = open_mock_session_with(1024 * 1024, connected, &stomp).await.unwrap();
     let node = Arc::new(node);
-    let hooks = SubscriptionHooks { validator: node.clone(), observer: node.clone() };
+    let hooks = SubscriptionHooks {
+        validator: node.clone(),
+        observer: node.clone(),
+        senders: None,
+    };
     let (subscription, driver) = StompSubscription::open(connection, settings, hooks);
     SubscriptionFixture { subscription, driver, peer, node }
 }

@@ -19,7 +19,7 @@ use tests::servers::broker::{BrokerServer, LOGIN, PASSCODE};
 use tests::wait::{ok_if, poll_with_interval};
 
 use super::host::{CONFIG_DIR, EmulatedHost, is_consumer, run_shell_script};
-use super::{AGENTS, APPLY_HEADING, CONSUMERS, WAIT_TIMEOUT, maintenance_recipe};
+use super::{AGENTS, APPLY_HEADING, CONSUMERS, INSTALL_HEADING, WAIT_TIMEOUT, maintenance_recipe};
 
 const SERIES_COUNT: usize = 5000;
 const POINTS_PER_SEND: usize = 10;
@@ -35,6 +35,7 @@ pub(super) struct MaintenanceHosts {
     pub(super) hosts: BTreeMap<&'static str, EmulatedHost>,
     pub(super) brokers: BTreeMap<&'static str, ProxiedTlsBroker>,
     pub(super) has_acks: bool,
+    pub(super) verifies_senders: bool,
     /// A broker's address is in the topology before the broker starts, because its bundle depends on it.
     pub(super) broker_addresses: BTreeMap<&'static str, String>,
     certificate_days: u32,
@@ -70,6 +71,7 @@ impl MaintenanceHosts {
                 .collect(),
             brokers: BTreeMap::new(),
             has_acks: true,
+            verifies_senders: true,
             broker_addresses: BTreeMap::new(),
             certificate_days: days,
             graphite: MockGraphite::standalone(),
@@ -78,7 +80,7 @@ impl MaintenanceHosts {
         };
 
         deployment.add_broker("mq");
-        deployment.run_on_hosts(&names, &maintenance_recipe(APPLY_HEADING, 2));
+        deployment.run_on_hosts(&names, &maintenance_recipe(INSTALL_HEADING, 1));
         deployment
     }
 
@@ -122,7 +124,8 @@ impl MaintenanceHosts {
 
     pub(super) fn create_bundles(&self) {
         self.workstation.write("topology.yaml", &self.topology_yaml());
-        self.run_on_workstation("mq", &maintenance_recipe(APPLY_HEADING, 0));
+        // The emulated hosts have no SSH.
+        self.run_on_workstation("mq", &maintenance_recipe(APPLY_HEADING, 0).replace("bundles/rollout", ""));
     }
 
     /// Signs each certificate again. Its first line is kept, because that marks it as generated.
@@ -156,10 +159,15 @@ impl MaintenanceHosts {
 
     fn topology_yaml(&self) -> String {
         let acks = if self.has_acks { ", acks: end-to-end" } else { "" };
+        let verification = if self.verifies_senders {
+            ", verify_senders: true"
+        } else {
+            ""
+        };
         let mut brokers = String::new();
         for (name, address) in &self.broker_addresses {
             brokers += &format!(
-                "  {name}: {{ urls: ['stomp+tls://{address}'], tls: {{ ca: {CONFIG_DIR}/ca.pem }}{acks} }}\n"
+                "  {name}: {{ urls: ['stomp+tls://{address}'], tls: {{ ca: {CONFIG_DIR}/ca.pem }}{acks}{verification} }}\n"
             );
         }
 
@@ -183,17 +191,6 @@ impl MaintenanceHosts {
 
     pub(super) fn run_on_workstation(&self, node: &str, script: &str) -> String {
         run_shell_script(self.workstation.path(), &binary_path(), node, script).unwrap()
-    }
-
-    /// Runs a script on the host of the broker `mq`.
-    pub(super) fn run_on_broker_host(&mut self, node: &str, script: &str) {
-        for line in self.run_on_workstation(node, script).lines() {
-            self.brokers
-                .get_mut("mq")
-                .unwrap()
-                .server
-                .rabbitmqctl(&line.split('\t').collect::<Vec<_>>());
-        }
     }
 
     /// Copies the current files from the workstation to each host in turn, and runs `script` there.
@@ -309,7 +306,7 @@ impl MaintenanceHosts {
         self.wait_for_watermarks();
         self.wait_for_delivery_without_warnings();
 
-        let check = maintenance_recipe(APPLY_HEADING, 3);
+        let check = maintenance_recipe(APPLY_HEADING, 1);
         self.wait_under_load("the manual's check", |deployment| {
             deployment.hosts["consumer-1"].run_script(&check).map(drop)
         });

@@ -14,11 +14,9 @@ use super::WAIT_TIMEOUT;
 
 /// This path resolves to each node's own `/etc/packetboat`, so that all hosts can have the same topology.
 pub(super) const CONFIG_DIR: &str = "/proc/self/cwd/etc";
-/// `rabbitmqctl` prints its arguments, so that the caller can pass them to the test's broker.
 const SHELL_SHIMS: &str = r#"
 sudo() { shift 2; "$@"; }
 packetboat() { "$binary" "$@"; }
-rabbitmqctl() { (IFS=$'\t'; echo "$*"); }
 "#;
 
 /// Runs `script` in `dir`, with `$node` set. Returns its output.

@@ -30,6 +30,8 @@ keys! { Agent:
     ConfigKeySpec::new("limits", ConfigValueType::Map(limits::KEYS), "Connection, rate and cardinality limits for clients.") => limits = limits::read_client_limits,
     ConfigKeySpec::new("expected_senders", ConfigValueType::Map(expected_senders::KEYS), "The sender warnings to suppress, with their clients."),
     rules::RULES => rules = rules::read_rules,
+    ConfigKeySpec::new("prefixes", TEXT_OR_LIST, "The name prefixes that this agent's metrics must have after its `rules`. Default: any.")
+        => prefixes = users::read_metric_prefixes,
     aggregates::AGGREGATES,
     ConfigKeySpec::new("aggregate_memory", ConfigValueType::Text, "The memory limit for the output series of all aggregates. Default: 64MiB.")
         => aggregate_memory_bytes = |value| value.parse(quantities::parse_size_in_spool_range),

@@ -6,7 +6,9 @@ use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
 };
 use super::{addresses, tls};
-use crate::model::{Broker, BrokerAckMode, HttpUrl, RabbitMqApiSettings, StompUpstream, TlsClientSettings};
+use crate::model::{
+    Broker, BrokerAckMode, HttpUrl, RabbitMqApiSettings, StompUpstream, TlsClientSettings, USER_ID_HEADER,
+};
 use crate::yaml::YamlNode;
 
 keys! { Broker:
@@ -25,6 +27,11 @@ keys! { Broker:
         ConfigValueType::Choice(&ACK_MODES),
         "With `end-to-end`, agents keep metrics until a consumer has acknowledged them, and resend what the broker loses. Default: `broker`.",
     ) => acks = |value| value.read_choice(&ACK_MODES),
+    ConfigKeySpec::new(
+        "verify_senders",
+        ConfigValueType::Flag,
+        "Accept an agent's messages only from its own login, and enforce its `prefixes`. Requires RabbitMQ and `acks: end-to-end`.",
+    ) => verifies_senders = ConfigValue::read_bool,
     ConfigKeySpec::new("headers", ConfigValueType::Map(HEADER_KEYS), "Extra headers for the broker."),
     ConfigKeySpec::new(
         "management",
@@ -98,11 +105,20 @@ pub(crate) fn read_broker(name: &str, value: &ConfigValue<'_>) -> ConfigCheckRes
     let headers = read_stomp_headers(&section, &mut stomp);
     let is_plain = urls.is_ok() && stomp.tls.is_none();
 
-    let mut broker = Broker { name: name.to_owned(), stomp, management: None, acks: None };
+    let mut broker = Broker {
+        name: name.to_owned(),
+        stomp,
+        management: None,
+        acks: None,
+        verifies_senders: false,
+    };
     let other_keys = read_independent_keys(&mut broker, &section);
     if is_plain && section.has_key("tls") {
         let fix = "use stomp+tls:// in `urls`, or remove the key";
         section.report_key_error("tls", "has no effect on stomp:// URLs, which are not encrypted", fix);
+    }
+    if broker.verifies_senders && other_keys.is_ok() {
+        check_sender_verification(&broker, &section);
     }
 
     // Fail only now, so that the errors of all keys are reported.
@@ -111,6 +127,22 @@ pub(crate) fn read_broker(name: &str, value: &ConfigValue<'_>) -> ConfigCheckRes
     headers?;
     other_keys?;
     Ok(broker)
+}
+
+fn check_sender_verification(broker: &Broker, section: &ConfigSection<'_>) {
+    if broker.acks != Some(BrokerAckMode::EndToEnd) {
+        let message = "needs end-to-end acknowledgements, so that agents keep what a consumer rejects";
+        section.report_key_error("verify_senders", message, "add `acks: end-to-end`");
+    }
+    if broker
+        .stomp
+        .send_headers
+        .iter()
+        .any(|(name, _)| name == USER_ID_HEADER)
+    {
+        let message = format!("sets the header `{USER_ID_HEADER}` itself");
+        section.report_key_error("verify_senders", message, "remove that header from `headers.send`");
+    }
 }
 
 fn read_credentials(broker: &ConfigSection<'_>, stomp: &mut StompUpstream) -> ConfigCheckResult<()> {
@@ -261,6 +293,22 @@ mod tests {
         check_broker(
             "urls: [stomp://mq], management: { urls: 'http://mq', login: l, passcode_file: /p, tls: { ca: /ca } }",
             "line 3: brokers.eu.management.tls: has no effect on http://; use https:// in `urls`, or remove the key",
+        );
+    }
+
+    #[test]
+    fn verifying_senders_needs_acknowledgements_and_logins() {
+        check_broker(
+            "urls: [stomp://mq], verify_senders: true",
+            "line 3: brokers.eu.verify_senders: needs end-to-end acknowledgements, so that agents keep what a consumer \
+             rejects; add `acks: end-to-end`",
+        );
+
+        let text = broker_yaml("urls: [stomp://mq], verify_senders: true, acks: end-to-end");
+        assert_errors(
+            &text.replace("a: {}", "a: { forward: eu }"),
+            "line 4: agents.a.forward: `eu` has `verify_senders`, but this link has no login; add a `login` and a \
+             `passcode_file`",
         );
     }
 

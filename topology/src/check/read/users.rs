@@ -92,8 +92,7 @@ fn read_user<'c>(
     let passcode = read_passcode_hash(&section);
     let certificate = section.read("certificate", ConfigValue::read_string);
     let send = section.read("send", |value| read_permitted_queues(value, queues));
-    let prefixes = section
-        .read("prefixes", |value| value.read_each("use a list such as [dmz.web.]", read_metric_prefix));
+    let prefixes = section.read("prefixes", read_metric_prefixes);
     let subscribe = section.read("subscribe", |value| read_permitted_queues(value, queues));
     let node = read_node_role(&section, login);
 
@@ -220,6 +219,10 @@ fn read_node_role<'c>(
         (Some(role), None) => Ok(Some((login.to_owned(), role.clone()))),
         (Some(_), Some(node)) => Ok(Some((node.read_name()?, node.clone()))),
     }
+}
+
+pub(super) fn read_metric_prefixes(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<String>> {
+    value.read_each("use a list such as [dmz.web.]", read_metric_prefix)
 }
 
 fn read_metric_prefix(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {

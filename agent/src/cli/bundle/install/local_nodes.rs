@@ -149,7 +149,7 @@ impl<'m> LocalNodes<'m> {
         new_mesh: &Mesh,
         allow_loss: bool,
     ) -> Result<()> {
-        use TopologyChangeEffect::{Drop, Note, Orphan, Refuse, Reroute};
+        use TopologyChangeEffect::{Filter, Note, Reroute};
 
         let plan = match old_mesh {
             Some(old_mesh) => plan_changes(old_mesh, new_mesh),
@@ -168,8 +168,8 @@ impl<'m> LocalNodes<'m> {
                 continue;
             }
 
-            may_lose_metrics |= matches!(effect, Drop | Orphan | Refuse);
-            if matches!(effect, Drop | Orphan | Refuse | Reroute | Note) {
+            may_lose_metrics |= effect.may_lose_metrics();
+            if effect.may_lose_metrics() || matches!(effect, Filter | Reroute | Note) {
                 report(format_args!("{effect:7}  {name}  {description}"));
             }
         }

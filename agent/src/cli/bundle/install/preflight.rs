@@ -108,7 +108,11 @@ fn report_outcomes(outcomes: &[CheckOutcome], staged: &StagedCredentials) -> Vec
         let label = match failure {
             None => "ok",
             // The check of the broker itself has the same error.
-            Some(Failure::Unavailable) if outcome.kind == CheckKind::ReplyQueue => continue,
+            Some(Failure::Unavailable)
+                if matches!(outcome.kind, CheckKind::ReplyQueue | CheckKind::SenderVerification) =>
+            {
+                continue;
+            }
             Some(Failure::Unavailable | Failure::Poll) => "down",
             Some(_) => "FAULT",
         };
@@ -171,7 +175,9 @@ fn classify_outcome(outcome: &CheckOutcome) -> Option<Failure> {
         CheckKind::Spool | CheckKind::Listener => Failure::Host,
         CheckKind::Certificate | CheckKind::User => Failure::CredentialFile,
         CheckKind::PollTarget => Failure::Poll,
-        CheckKind::Upstream | CheckKind::ReplyQueue => classify_connection_error(error),
+        CheckKind::Upstream | CheckKind::ReplyQueue | CheckKind::SenderVerification => {
+            classify_connection_error(error)
+        }
     })
 }
 

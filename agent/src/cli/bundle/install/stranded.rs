@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use ::topology::Mesh;
+use ::topology::model::self_metric_prefix;
 use ::topology::model::{AgentOrConsumer, NodeSettingsRef};
 use forwarder::humanize::format_count;
 use spool::{ReadOnlySpool, SpoolOpenError, StoredBatchFilter};
@@ -11,7 +12,6 @@ use spool::{ReadOnlySpool, SpoolOpenError, StoredBatchFilter};
 use super::output::report;
 use crate::cli::control::may_agent_be_running;
 use crate::cli::local_node::{list_default_spool_dirs, node_dir};
-use crate::users::self_metric_prefix;
 
 /// Prints a warning for each such spool, with the commands that deliver its metrics. Every installation repeats it.
 pub(super) fn report_stranded_spools(old_mesh: Option<&Mesh>, nodes: &[NodeSettingsRef<'_>]) {

@@ -27,6 +27,7 @@ pub(crate) struct CreateRequest<'a> {
     pub(crate) mesh: &'a Mesh,
     /// The text that `mesh` was parsed from.
     pub(crate) topology_text: &'a str,
+    pub(crate) topology_file: &'a Path,
     pub(crate) output: &'a Path,
     /// Whether to reissue all generated certificates.
     pub(crate) renew: bool,
@@ -82,7 +83,7 @@ pub(crate) async fn create(request: CreateRequest<'_>, report: &mut Report) -> R
     for bundle in pending {
         report.bundles.push(write_bundle(bundle, &request, dir)?);
     }
-    rollout::write_script(dir, report)
+    rollout::write_script(dir, request.topology_file, report)
 }
 
 /// Completes a bundle, and writes it unless its file is up to date.

@@ -5,11 +5,13 @@
 //! the brokers that it sends to.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::Path;
 
 use anyhow::Result;
 use sha2::{Digest as _, Sha256};
 use topology::Mesh;
 use topology::model::is_loopback;
+use topology::text::shell_quote;
 
 use super::needs::machine;
 use super::output::OutputDir;
@@ -17,6 +19,8 @@ use super::report::{BundleKind, Report, WrittenBundle};
 
 const SCRIPT_TEMPLATE: &str = include_str!("rollout.sh");
 const SCRIPT_FILE: &str = "rollout";
+/// A copy of the topology file, with which the script detects that the bundles are outdated.
+const TOPOLOGY_COPY_FILE: &str = "rollout.topology";
 /// The script records in this directory what each host has installed.
 const INSTALLED_DIR: &str = "installed";
 
@@ -105,7 +109,7 @@ impl Step<'_> {
 }
 
 /// Writes the script for the bundles in `report`, and records there which hosts it will visit.
-pub(super) fn write_script(dir: &OutputDir, report: &mut Report) -> Result<()> {
+pub(super) fn write_script(dir: &OutputDir, topology_file: &Path, report: &mut Report) -> Result<()> {
     let mut broker_steps = Vec::new();
     let mut node_steps = BTreeMap::<usize, BTreeMap<&str, Step<'_>>>::new();
     let mut prometheus_line = String::new();
@@ -170,11 +174,17 @@ pub(super) fn write_script(dir: &OutputDir, report: &mut Report) -> Result<()> {
         stage_scripts.push(new_lines + &other_lines);
     }
 
+    // The topology may have come from a pipe.
+    if topology_file.is_file() {
+        dir.write(TOPOLOGY_COPY_FILE, &std::fs::read(topology_file)?)?;
+    }
+
     let script = SCRIPT_TEMPLATE
         .replace("# @STAGES@\n", &stage_scripts.join("stop_after_failures\n"))
         .replace("# @PROMETHEUS@\n", &prometheus_line)
         .replace("@HOSTS@", &Vec::from_iter(all_hosts).join(" "))
-        .replace("@MANUAL_ARCHIVES@", &manual_archives.join(" "));
+        .replace("@MANUAL_ARCHIVES@", &manual_archives.join(" "))
+        .replace("@TOPOLOGY@", &shell_quote(&std::path::absolute(topology_file)?));
     dir.write_script(SCRIPT_FILE, &script)?;
 
     report.rollout_script = dir.path(SCRIPT_FILE);

@@ -19,11 +19,12 @@
 set -eu
 
 directory=$(dirname "$0")
+topology=@TOPOLOGY@
 known_hosts='@HOSTS@'
 manual_archives='@MANUAL_ARCHIVES@'
 selected_hosts='' skipped_hosts='' failed_hosts=''
 package='' server_options='' node_options=''
-user=root installs_all=false is_dry_run=false
+user=root installs_all=false is_dry_run=false has_visited=false
 prometheus_host=$(cat "$directory/installed/prometheus-host" 2>/dev/null || true)
 
 fail() {
@@ -88,8 +89,11 @@ visit() {
     fi
 
     echo "==> $host: $*"
+    has_visited=true
     ! $is_dry_run || return 0
     rm -f "$record"
+    # A node that has moved here must be installed again if it moves back.
+    [ "$install" != install_nodes ] || rm -f "$directory"/installed/*_"$1"
     if "$install" "$host" "$@"; then
         printf %s "$digest" >"$record"
     else
@@ -121,6 +125,9 @@ while [ $# != 0 ]; do
     esac
     shift
 done
+if [ -f "$topology" ] && ! cmp -s "$topology" "$directory/rollout.topology"; then
+    fail "$topology has changed since these bundles were created; run packetboat bundle create first"
+fi
 [ -z "$package" ] || [ -f "$package" ] || fail "the package $package does not exist"
 for host in $selected_hosts $skipped_hosts; do
     contains "$known_hosts $prometheus_host" "$host" || fail "no bundle is for $host; the hosts are: $known_hosts"
@@ -135,4 +142,5 @@ $is_dry_run || echo "$prometheus_host" >"$directory/installed/prometheus-host"
 stop_after_failures
 [ -n "$prometheus_host" ] || echo "note: the Prometheus bundle was left out; to include it, add --prometheus HOST"
 [ -z "$manual_archives" ] || fail "the topology names no host for $manual_archives; install them by hand"
+$has_visited || echo "No host has pending changes."
 $is_dry_run || echo "The rollout is complete${skipped_hosts:+, except on$skipped_hosts}${selected_hosts:+ on$selected_hosts}."

@@ -51,6 +51,7 @@ impl Workstation {
         let request = CreateRequest {
             mesh: &Topology::parse(text).unwrap(),
             topology_text: text,
+            topology_file: std::path::Path::new("absent.yaml"),
             output: &self.path(""),
             renew: self.renew,
             now_seconds: self.now_seconds,

@@ -62,6 +62,8 @@ fn the_rollout_visits_the_pending_hosts_in_order_and_stops_after_a_failed_stage(
     assert_eq!(run("rm dmz.down; packetboat bundle create; bundles/rollout"), (true, "dmz".to_owned()));
     assert_eq!(run("bundles/rollout --skip typo"), (false, String::new()));
 
+    assert_eq!(run("echo '# revoked' >>topology.yaml; bundles/rollout --all"), (false, String::new()));
+
     let change = "echo '# edited' >>topology.yaml; packetboat bundle create; packetboat bundle create";
     assert_eq!(run(&format!("{change}; bundles/rollout --skip dmz")), (true, "db us".to_owned()));
     assert_eq!(run("bundles/rollout mq"), (true, "mq".to_owned()));

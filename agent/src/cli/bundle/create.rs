@@ -43,6 +43,7 @@ pub(super) fn run(arguments: &CreateArguments) -> Result<(), CliError> {
     let request = CreateRequest {
         mesh: &mesh,
         topology_text: &text,
+        topology_file: &arguments.topology,
         output: &arguments.output,
         renew: arguments.renew,
         now_seconds: Clock::system().now_seconds(),
@@ -111,13 +112,21 @@ fn print_changes(out: &mut impl Write, report: &Report, dir: &Path) -> io::Resul
 }
 
 fn print_next_steps(out: &mut impl Write, report: &Report) -> io::Result<()> {
-    let mut commands = Vec::new();
+    let mut commands: Vec<(String, String)> = Vec::new();
     for bundle in report
         .bundles
         .iter()
         .filter(|bundle| bundle.change != Change::Unchanged)
     {
-        commands.push((describe_hosts(bundle), install_command(bundle)));
+        // The nodes on one host share files, so one command must install them all.
+        let hosts = describe_hosts(bundle);
+        let node_command = commands
+            .iter_mut()
+            .find(|(other, command)| *other == hosts && command.starts_with("packetboat "));
+        match (bundle.kind, node_command) {
+            (BundleKind::Node { .. }, Some((_, command))) => *command += &format!(" {}", bundle.archive),
+            _ => commands.push((hosts, install_command(bundle))),
+        }
     }
     if let Some(width) = commands.iter().map(|(hosts, _)| hosts.len()).max() {
         writeln!(

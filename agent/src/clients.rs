@@ -195,6 +195,19 @@ impl ClientLimiter {
     pub(crate) fn rejected_login_count(&self) -> u64 {
         self.0.rejected_logins.load(Ordering::Relaxed)
     }
+
+    /// Whether any client has to wait because of its rate limit.
+    pub(crate) fn is_throttling(&self) -> bool {
+        if self.limits().lines_per_second.is_none() {
+            return false;
+        }
+
+        let allowed_until = Instant::now() + BURST_ALLOWANCE;
+        let clients = self.0.clients.lock();
+        clients
+            .values()
+            .any(|client| client.finish_time > Some(allowed_until))
+    }
 }
 
 impl ClientLimitUsage {

@@ -4,6 +4,7 @@
 //! the batches and leases them to `links`, which send them with the `forwarder` crate. `delivery` tracks them until they
 //! reach the database. `node` wires the components together.
 
+mod blocking;
 mod bundle;
 #[cfg(test)]
 #[path = "../../tests/tools/cases.rs"]

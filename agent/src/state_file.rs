@@ -3,6 +3,9 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use forwarder::WallTime;
 
 use spool::fsync;
 
@@ -50,6 +53,28 @@ pub(crate) async fn sync_parent_directory(path: &Path) -> io::Result<()> {
         fsync(&directory)
     })
     .await
+}
+
+/// Stores `time` as the modification time of an empty file. That needs no free space, and is not synced.
+pub(crate) async fn write_time(path: &Path, time: WallTime) {
+    let modified_at = UNIX_EPOCH + time.since(WallTime::EPOCH);
+    let set_time = move |path| {
+        std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(path)?
+            .set_modified(modified_at)
+    };
+
+    if let Err(error) = run_on_blocking_thread(path, set_time).await {
+        tracing::debug!(file = %path.display(), %error, "cannot set the modification time");
+    }
+}
+
+/// Returns the time that [`write_time`] has stored, if any.
+pub(crate) async fn read_time(path: &Path) -> Option<WallTime> {
+    let metadata = run_on_blocking_thread(path, std::fs::metadata).await.ok()?;
+    Some(WallTime::EPOCH + metadata.modified().ok()?.duration_since(UNIX_EPOCH).ok()?)
 }
 
 /// Runs `work` on the file at `path`.

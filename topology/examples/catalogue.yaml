@@ -137,7 +137,7 @@ agents:
 
     # Aggregates combine the series that producers send to this agent. Give each site its own output names.
     #aggregates:
-      #- { match: "web.*.requests.**", every: 1m, wait: 30s, outputs: { sum: edge.requests.$2 }, keep_inputs: true }
+      #- { match: "web.*.requests.**", every: 1m, wait: 90s, outputs: { sum: edge.requests.$2 }, keep_inputs: true }
     #aggregate_memory: 64MiB
 
     # Scrape munin-nodes and Prometheus exporters. Each munin-node must allow this host's address.

@@ -19,6 +19,7 @@ mod node;
 mod otlp;
 mod pattern;
 mod pattern_list;
+mod pattern_prefilter;
 mod prefixes;
 mod rename_template;
 mod ring;
@@ -37,7 +38,7 @@ use std::time::Duration;
 pub use acks::{BrokerAckMode, reply_queue_name};
 pub use aggregate::{
     Aggregate, AggregateFunction, AggregateOutput, DEFAULT_AGGREGATE_MEMORY_BYTES, ResultTimestamp,
-    aggregation_delay, is_cumulative_series_name, longest_wait,
+    aggregation_delay, default_aggregate_wait, is_cumulative_series_name, longest_waits,
 };
 pub(crate) use expected_senders::ClientSelector;
 pub use expected_senders::{ClientSelectorList, SenderWarningExemptions};
@@ -62,6 +63,7 @@ pub use node::{AgentOrConsumer, NodeSettingsRef};
 pub use otlp::{OtlpNamingScheme, OtlpSettings};
 pub use pattern::{NamePattern, PatternError};
 pub use pattern_list::PatternListMatcher;
+pub use pattern_prefilter::PatternPrefilter;
 pub use prefixes::{NamePrefixes, self_metric_prefix};
 pub use rename_template::RenameTemplate;
 pub(crate) use ring::RelayFlavor;

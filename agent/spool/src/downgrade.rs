@@ -17,7 +17,7 @@ pub enum SpoolDowngradeError {
     Salvaging,
     /// An older release cannot aggregate the stored points.
     #[error(
-        "aggregates have open buckets: remove `aggregates` from the topology, and run this version of the agent once more to write their results"
+        "aggregates have open buckets: remove `aggregates` from the topology, start this version of the agent, and run `packetboat drain` to write their results"
     )]
     OpenBuckets,
     /// The new format number is only in the write-ahead log.
@@ -39,7 +39,7 @@ impl Spool {
             return Err(SpoolDowngradeError::Salvaging);
         }
 
-        if self.oldest_open_bucket()?.is_some() {
+        if self.has_open_buckets()? {
             return Err(SpoolDowngradeError::OpenBuckets);
         }
 

@@ -82,6 +82,14 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
             status.name
         )?;
 
+        if status.spool.open_bucket_points > 0 {
+            writeln!(
+                io::stderr(),
+                "warning: the open aggregation buckets get partial results, which an agent that takes over their inputs would overwrite. \
+                 To move this agent, cancel the drain and move its spool; see docs/reference/spool.md"
+            )?;
+        }
+
         let status = wait_for_drain(&dir, status, *timeout).await?;
         writeln!(io::stdout(), "{}", verify_and_summarize_drain(&status)?)?;
         Ok(())

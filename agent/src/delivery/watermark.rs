@@ -21,7 +21,6 @@
 //!
 //! This module does no I/O. `node/watermark_updater.rs` reads the spool and queries other nodes on its behalf.
 
-mod aggregation;
 mod downtime;
 mod duplicate_agents;
 mod feed;
@@ -105,7 +104,7 @@ pub(crate) struct WatermarkPlan {
     pub(crate) has_self_metrics: bool,
     /// How long a line may wait for its commit.
     pub(crate) max_commit_delay: Duration,
-    /// The longest time from the start of an aggregation bucket to its results.
+    /// The longest regular time from the start of an aggregation bucket to its results.
     pub(crate) aggregation_delay: Duration,
     pub(crate) feeds: Vec<InboundFeed>,
     pub(crate) outlets: Vec<NodeEgressRoute>,
@@ -306,10 +305,6 @@ impl WatermarkTracker {
         watermark.claim.set_aside.retain(|origin, delay| {
             watermark.claim.times.contains_key(origin) && state.plan.sites.contains(&delay.node)
         });
-        watermark
-            .claim
-            .aggregation_seconds
-            .retain(|origin, _| state.plan.sites.contains(origin));
 
         let key = InboundFeedKey::new(&watermark.sender, &watermark.backlog);
         let Some(feed) = state.feeds.get_mut(&key) else { return };
@@ -539,7 +534,11 @@ impl WatermarkTracker {
         if !matches!(outlet.destination, OutletNextHop::Database(_)) {
             claim.times = outgoing.clone();
             claim.set_aside = state.set_aside_delays(outlet);
-            claim.aggregation_seconds = state.aggregation_delays();
+            if !state.plan.aggregation_delay.is_zero() {
+                claim
+                    .aggregation_seconds
+                    .insert(state.plan.node.clone(), state.plan.aggregation_delay.as_secs());
+            }
             state.publish_watermark(&outlet.backlog, claim, now);
         }
     }

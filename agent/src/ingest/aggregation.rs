@@ -19,22 +19,25 @@ pub(crate) mod skipped;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod wait_clock;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forwarder::remote_write::RemoteWriteSeries;
 use forwarder::{TimeRange, WallTime};
 use line::{InputKind, LineRevisionAction, LineSenderIdentity, ValidatedLines};
 use serde::{Deserialize, Serialize};
-use spool::{Bucket, BucketRecords, NewDeadLetter, RawBatch};
+use spool::{Bucket, BucketRecords, FullQueues, NewDeadLetter, RawBatch};
 use topology::exporter_label::sample::{split_non_finite_value, write_value_and_timestamp};
-use topology::model::{aggregation_delay, is_cumulative_series_name, longest_wait};
+use topology::model::{default_aggregate_wait, is_cumulative_series_name};
 
 use self::admission::PointAdmission;
 pub(crate) use self::matcher::AggregationSettings;
-use self::matcher::{AggregateMatcher, MatchedInput};
+use self::matcher::{AggregateMatcher, InputHandling, MatchedInput};
 use self::record::{MergedBucket, OVER_LIMIT_KEY};
 use self::skipped::{SkipReason, SkippedPointLog, SkippedPointsView};
+use self::wait_clock::{Backpressure, WaitClock};
 use super::rules::RuleMatchCountView;
 
 /// Turns the points that match an aggregate into records.
@@ -43,6 +46,11 @@ pub(crate) struct Aggregator {
     matcher: AggregateMatcher,
     admission: PointAdmission,
     skipped_points: SkippedPointLog,
+    is_draining: bool,
+    /// The indexes of the queues that were full at the last tick.
+    full_queues: BTreeSet<usize>,
+    /// The indexes of the queues that have accepted metrics since then.
+    accepting_queues: BTreeSet<usize>,
 }
 
 /// The points from one read or request of a sender. They are committed before the sender gets its acknowledgement.
@@ -55,8 +63,6 @@ pub(crate) struct CollectedPoints {
     dead_letters: Vec<NewDeadLetter>,
     /// The number of inputs that were aggregated and are not forwarded.
     consumed_count: u32,
-    /// The number of inputs that are neither aggregated, forwarded nor kept as dead letters.
-    pub(super) lost_count: u32,
 }
 
 /// A value of an input series.
@@ -83,14 +89,21 @@ pub(crate) struct AggregationView {
 impl Aggregator {
     /// Applies the `settings` of a new topology.
     pub(crate) fn reconfigure(&mut self, settings: &AggregationSettings) {
-        if self.matcher.settings() != settings {
-            self.admission.set_memory_limit(settings.memory_limit_bytes);
-            self.matcher.reconfigure(settings.clone());
+        if self.matcher.settings() == settings {
+            return;
         }
+
+        self.admission.set_memory_limit(settings.memory_limit_bytes);
+        self.matcher.reconfigure(settings.clone());
+    }
+
+    pub(crate) fn set_draining(&mut self, is_draining: bool) {
+        self.is_draining = is_draining;
     }
 
     /// Collects the matching `lines`, and removes those that are not forwarded.
     pub(crate) fn collect_lines(&mut self, lines: &mut ValidatedLines, points: &mut CollectedPoints) {
+        self.on_metrics_accepted(points);
         let is_scraped = points.sender.input == InputKind::Prometheus;
         let matches = self.matcher.match_names(points.queue, lines.names(), 1);
 
@@ -128,6 +141,7 @@ impl Aggregator {
         has_tenant: bool,
         points: &mut CollectedPoints,
     ) {
+        self.on_metrics_accepted(points);
         let names = std::iter::once(name.as_bytes());
         let matches = self
             .matcher
@@ -160,17 +174,35 @@ impl Aggregator {
         });
     }
 
+    fn on_metrics_accepted(&mut self, points: &CollectedPoints) {
+        self.admission.wait_clock.detect_suspension(points.accepted_at);
+        self.accepting_queues.insert(points.queue);
+    }
+
     /// Closes `bucket` if it is time to write its results. Returns whether it is closed.
     pub(super) fn close_if_due(&mut self, bucket: Bucket, now: WallTime) -> bool {
-        let is_due = match longest_wait(&self.matcher.settings().aggregates, bucket.interval) {
-            Some(wait) => now >= bucket.end_time() + wait,
-            // Its aggregates were removed.
-            None => true,
-        };
-        if is_due {
+        // The aggregates may be restored, so their bucket stays open unless the agent is being retired.
+        let is_abandoned = self.is_draining && !self.matcher.settings().waits.contains_key(&bucket.interval);
+        let wait_clock = &self.admission.wait_clock;
+        if is_abandoned || wait_clock.has_waited(bucket.end_time(), self.wait(bucket), now) {
             self.close(bucket);
         }
         self.is_closed(bucket)
+    }
+
+    fn wait(&self, bucket: Bucket) -> Duration {
+        match self.matcher.settings().waits.get(&bucket.interval) {
+            Some(&wait) => wait,
+            None => default_aggregate_wait(bucket.interval),
+        }
+    }
+
+    /// When the first of `open_buckets` was due, or will be due, if the agent never pauses.
+    fn earliest_deadline(&self, open_buckets: &[Bucket]) -> Option<WallTime> {
+        let deadlines = open_buckets
+            .iter()
+            .map(|&bucket| bucket.end_time() + self.wait(bucket));
+        deadlines.min()
     }
 
     pub(super) fn is_closed(&self, bucket: Bucket) -> bool {
@@ -185,7 +217,7 @@ impl Aggregator {
     /// Reserves memory for the series in a `bucket` that was open before a restart, so that no new series displaces them.
     /// Call this for the oldest bucket first.
     pub(super) fn restore_series(&mut self, bucket: Bucket, merged: &MergedBucket) {
-        let expires_at = bucket.end_time() + self.delay();
+        let expires_at = bucket.end_time() + self.wait(bucket) + bucket.interval;
         for key in merged.series_keys() {
             self.admission
                 .restore_series(self.matcher.series_id(key), key, bucket, expires_at);
@@ -195,14 +227,66 @@ impl Aggregator {
         }
     }
 
-    /// Frees the memory of inactive series. Call this about once per second.
-    pub(super) fn tick(&mut self, now: WallTime) {
-        self.admission.tick(now);
+    /// Records the downtime of an agent that had these `open_buckets`, and that last ran at `stopped_at`.
+    pub(super) fn restore_downtime(
+        &mut self,
+        open_buckets: &[Bucket],
+        stopped_at: Option<WallTime>,
+        now: WallTime,
+    ) {
+        // An overdue bucket shows that the agent was not accepting metrics before it stopped.
+        let pause_starts = stopped_at.into_iter().chain(self.earliest_deadline(open_buckets));
+        if let Some(paused_at) = pause_starts.min() {
+            let pause = TimeRange { first: paused_at.min(now), last: now };
+            self.admission.wait_clock.add_pause(pause);
+        }
     }
 
-    /// The longest time from the start of a bucket to its results.
-    pub(super) fn delay(&self) -> Duration {
-        aggregation_delay(&self.matcher.settings().aggregates)
+    /// The indexes of the full queues that have aggregates.
+    pub(super) fn full_input_queues(&self, queues: &FullQueues) -> BTreeSet<usize> {
+        let input_queues = self.matcher.settings().input_queues.iter();
+        input_queues
+            .filter(|queue| queues.is_queue_full(queue))
+            .filter_map(|queue| queues.queue_index(queue))
+            .collect()
+    }
+
+    /// Advances the wait of the `open_buckets`, and frees the memory of inactive series. `is_throttling` is set while a
+    /// client exceeds its rate limit. Call this about once per second, or else [`Self::on_idle`].
+    pub(super) fn tick(
+        &mut self,
+        open_buckets: &[Bucket],
+        full_queues: BTreeSet<usize>,
+        is_throttling: bool,
+        now: WallTime,
+    ) {
+        let mut backpressure = if is_throttling {
+            Backpressure::Slowed
+        } else {
+            Backpressure::None
+        };
+        for queue in self.full_queues.union(&full_queues) {
+            let has_accepted = self.accepting_queues.contains(queue);
+            backpressure = backpressure.max(if has_accepted {
+                Backpressure::Slowed
+            } else {
+                Backpressure::Blocked
+            });
+        }
+        self.full_queues = full_queues;
+        self.accepting_queues.clear();
+
+        self.admission.wait_clock.tick(now, backpressure);
+        self.admission.reopen_upcoming_buckets(now);
+
+        // A pause prolongs the open buckets, and with them their series.
+        let earliest_deadline = self.earliest_deadline(open_buckets).unwrap_or(now);
+        self.admission.remove_expired_series(earliest_deadline.min(now));
+    }
+
+    /// Announces that there are no ticks until aggregates are configured. That is not a pause.
+    pub(super) fn on_idle(&mut self) {
+        self.admission.wait_clock = WaitClock::default();
     }
 
     /// The number of points that each aggregate has matched.
@@ -235,7 +319,6 @@ impl CollectedPoints {
             records: BucketRecords::default(),
             dead_letters: Vec::new(),
             consumed_count: 0,
-            lost_count: 0,
         }
     }
 
@@ -291,24 +374,25 @@ impl CollectedPoints {
         if let Err(reason) = result {
             log.record(reason, &self.sender, input.name, self.accepted_at);
         }
-        if input.is_kept() {
-            return true;
-        }
 
-        match result {
-            Ok(()) => self.consumed_count += 1,
-            Err(SkipReason::Unsupported) => return true,
-            Err(reason) if log.try_reserve_dead_letter(self.accepted_at) => {
+        match (input.handling(), result) {
+            (InputHandling::Forwarded, _)
+            | (InputHandling::ForwardedIfSkipped, Err(_))
+            | (_, Err(SkipReason::Unsupported)) => true,
+            (InputHandling::NeverForwarded, Err(reason)) => {
                 self.dead_letters.push(NewDeadLetter {
                     rejected_at: self.accepted_at,
                     sender: self.sender.clone(),
                     reason: format!("aggregate_{reason}").into(),
                     line: format_line(),
-                })
+                });
+                false
             }
-            Err(_) => self.lost_count += 1,
+            (_, Ok(())) => {
+                self.consumed_count += 1;
+                false
+            }
         }
-        false
     }
 
     /// Whether there is nothing to commit.

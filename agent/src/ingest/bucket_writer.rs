@@ -1,14 +1,17 @@
 //! Merges the fragments of [aggregation](super::aggregation) buckets: into one fragment when a bucket has grown, and into
 //! results when it is due. Each step starts from the content of the spool, so it can fail or be cancelled at any time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use spool::{Bucket, BucketFragment, BucketUpdate, ReadConsistency, SpoolReadError, StoredFragment};
+use forwarder::WallTime;
+use spool::{Bucket, BucketFragment, BucketUpdate, ReadConsistency, Spool, SpoolReadError, StoredFragment};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::aggregation::record::MergedBucket;
 use super::intake::Intake;
+use crate::blocking::block_in_place_if;
+use crate::clients::ClientLimiter;
 
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failed commit, because each attempt merges the whole bucket again.
@@ -16,10 +19,13 @@ const DISK_FULL_BACKOFF: Duration = Duration::from_secs(5);
 /// The number of fragments per read, which blocks the spool thread.
 const FRAGMENTS_PER_READ: usize = 64;
 
+/// Merging more records than this takes long enough to delay producers' receipts.
+const MAX_INLINE_BYTES: usize = 1024 * 1024;
+
 /// A bucket is compacted once its later fragments outweigh the first by this factor, which bounds write amplification.
 /// While space is low, the inverse ratio applies.
 const COMPACTION_RATIO: usize = 8;
-/// Space is low once the uncompressed records exceed the spool limit divided by this.
+/// Buckets take a significant part of the spool once they exceed its limit divided by this.
 const SPOOL_LIMIT_DIVISOR: u64 = 4;
 /// The weight of a fragment besides its records. Every step lists all fragments, so small ones must not accumulate.
 const FRAGMENT_OVERHEAD_BYTES: usize = 16 * 1024;
@@ -29,6 +35,7 @@ const MIN_COMPACTION_BYTES: usize = 1024 * 1024;
 /// Writes the results of an agent's aggregates.
 pub(crate) struct BucketWriter {
     intake: Intake,
+    clients: ClientLimiter,
 }
 
 /// The content of the spool.
@@ -40,12 +47,17 @@ struct StoredBuckets {
 }
 
 impl BucketWriter {
-    /// Tells the aggregator which buckets are closed and which series are active. Call this before the intake accepts
-    /// metrics.
-    pub(crate) async fn restore(intake: Intake) -> Result<Self, SpoolReadError> {
-        let writer = Self { intake };
+    /// Tells the aggregator which buckets are closed, which series are active, and that the agent was down since
+    /// `stopped_at`. Call this before the intake accepts metrics.
+    pub(crate) async fn restore(
+        intake: Intake,
+        clients: ClientLimiter,
+        stopped_at: Option<WallTime>,
+    ) -> Result<Self, SpoolReadError> {
+        let writer = Self { intake, clients };
         let buckets = writer.list_buckets(ReadConsistency::Recent).await?;
 
+        let open_buckets = Vec::from_iter(buckets.open.keys().copied());
         for tombstone in buckets.tombstones {
             writer.intake.aggregator().lock().close(tombstone.bucket);
         }
@@ -53,6 +65,13 @@ impl BucketWriter {
             let (merged, _corrupt_points) = writer.merge_fragments(&fragments).await?;
             writer.intake.aggregator().lock().restore_series(bucket, &merged);
         }
+
+        let now = writer.intake.wall_time();
+        writer
+            .intake
+            .aggregator()
+            .lock()
+            .restore_downtime(&open_buckets, stopped_at, now);
         Ok(writer)
     }
 
@@ -68,6 +87,7 @@ impl BucketWriter {
 
             let is_configured = *has_aggregates.borrow_and_update();
             if !is_configured && self.list_buckets(ReadConsistency::Exact).await?.open.is_empty() {
+                self.intake.aggregator().lock().on_idle();
                 // The intake keeps the channel open.
                 has_aggregates.changed().await.ok();
             }
@@ -77,11 +97,14 @@ impl BucketWriter {
     /// Closes the buckets that are due, and compacts the others if necessary.
     pub(crate) async fn step(&self) -> Result<(), SpoolReadError> {
         let aggregator = self.intake.aggregator();
-        let now = self.intake.wall_time();
-        aggregator.lock().tick(now);
-
         let buckets = self.list_buckets(ReadConsistency::Recent).await?;
         let is_space_low = self.is_space_low(&buckets).await?;
+        let full_queues = self.find_full_input_queues().await?;
+        let is_throttling = self.clients.is_throttling();
+
+        let now = self.intake.wall_time();
+        let open_buckets = Vec::from_iter(buckets.open.keys().copied());
+        aggregator.lock().tick(&open_buckets, full_queues, is_throttling, now);
 
         let mut has_closed_buckets = false;
         for (bucket, fragments) in buckets.open {
@@ -96,6 +119,30 @@ impl BucketWriter {
             self.write_closed_buckets().await?;
         }
         Ok(())
+    }
+
+    /// The queues whose producers of inputs are waiting for space that does not depend on the open buckets.
+    async fn find_full_input_queues(&self) -> Result<BTreeSet<usize>, SpoolReadError> {
+        let spool = self.intake.spool();
+        let full_queues = self
+            .intake
+            .aggregator()
+            .lock()
+            .full_input_queues(&spool.full_queues());
+        if full_queues.is_empty() {
+            return Ok(full_queues);
+        }
+
+        // If the buckets fill the spool, only their results can free it. Waiting for the producers would deadlock.
+        let is_filled_by_buckets =
+            |spool: &mut Spool| Ok(spool.open_bucket_bytes()? > spool.limit_bytes() / SPOOL_LIMIT_DIVISOR);
+        if spool
+            .read_with_consistency(ReadConsistency::Recent, is_filled_by_buckets)
+            .await?
+        {
+            return Ok(BTreeSet::new());
+        }
+        Ok(full_queues)
     }
 
     /// Whether the open `buckets` are about to block producers, or to displace the backlog.
@@ -126,6 +173,7 @@ impl BucketWriter {
             }
 
             let (merged, corrupt_points) = self.merge_fragments(&replaced).await?;
+            let results = block_in_place_if(is_large(&replaced), || merged.into_results(bucket));
             replaced.extend(tombstones.extract_if(.., |tombstone| !is_closed(tombstone.bucket)));
             let replacement = Some(BucketFragment::tombstone(bucket));
             let update = BucketUpdate {
@@ -136,10 +184,7 @@ impl BucketWriter {
                 corrupt_points,
             };
 
-            let is_committed = self
-                .intake
-                .accept_results(merged.into_results(bucket), update)
-                .await?;
+            let is_committed = self.intake.accept_results(results, update).await?;
             if !is_committed {
                 sleep(DISK_FULL_BACKOFF).await;
                 break;
@@ -160,7 +205,9 @@ impl BucketWriter {
 
         let replacement = match total_points - corrupt_points {
             0 => None,
-            points => Some(BucketFragment::new(bucket, points, &merged.into_records())),
+            points => block_in_place_if(is_large(&fragments), || {
+                Some(BucketFragment::new(bucket, points, &merged.into_records()))
+            }),
         };
         let update = BucketUpdate {
             bucket,
@@ -190,15 +237,17 @@ impl BucketWriter {
 
         for slice in fragments.chunks(FRAGMENTS_PER_READ) {
             let contents = self.intake.spool().read_fragments(slice.to_vec()).await?;
-            for (fragment, content) in slice.iter().zip(contents) {
-                let is_intact = match content.and_then(BucketFragment::into_records) {
-                    Some(records) => merged.merge_records(&records),
-                    None => false,
-                };
-                if !is_intact {
-                    corrupt_points += fragment.points;
+            block_in_place_if(is_large(slice), || {
+                for (fragment, content) in slice.iter().zip(contents) {
+                    let is_intact = match content.and_then(BucketFragment::into_records) {
+                        Some(records) => merged.merge_records(&records),
+                        None => false,
+                    };
+                    if !is_intact {
+                        corrupt_points += fragment.points;
+                    }
                 }
-            }
+            });
         }
         Ok((merged, corrupt_points))
     }
@@ -219,6 +268,11 @@ impl BucketWriter {
         }
         Ok(buckets)
     }
+}
+
+fn is_large(fragments: &[StoredFragment]) -> bool {
+    let raw_bytes: usize = fragments.iter().map(|fragment| fragment.raw_bytes).sum();
+    raw_bytes > MAX_INLINE_BYTES
 }
 
 fn needs_compaction(fragments: &[StoredFragment], is_space_low: bool) -> bool {

@@ -257,7 +257,7 @@ impl Intake {
             self.filter_and_route(from, router, routing.queue_index, lines);
 
         let mut commits = Vec::with_capacity(groups.len());
-        if let Some(points) = self.finish_collecting(points) {
+        if let Some(points) = points.filter(|points| !points.is_empty()) {
             commits.push(
                 self.add_points_to_batch(&shared_batches[UNROUTED_LINK_SET], points, chain)
                     .await,
@@ -366,7 +366,7 @@ impl Intake {
                     .own_batches
                     .extend(incoming.seal_all(group.link_set, self.wall_time()));
             }
-            if let Some(points) = self.seal_collected_points(points) {
+            if let Some(points) = Self::seal_collected_points(points) {
                 self.flush_open_batch(&shared_batches[UNROUTED_LINK_SET]).await;
                 request.own_batches.push(points);
             }
@@ -496,7 +496,7 @@ impl Intake {
         {
             batches.push(dead_letters);
         }
-        batches.extend(self.seal_collected_points(stats.aggregated_points.take()));
+        batches.extend(Self::seal_collected_points(stats.aggregated_points.take()));
         self.append_with_acks(batches.into(), Vec::new()).await
     }
 

@@ -41,9 +41,9 @@ use self::translation::{OtlpTranslationError, OtlpTranslationOutput, OtlpTransla
 use self::transport::OtlpTransport;
 use super::post::{self, AdmittedHttpRequest, HttpClientIdentity, HttpInputBackend, HttpInputError};
 use super::remote_write::pipeline::{
-    MAX_BODY_BYTES, SeriesBatchBuilder, SeriesIngestError, SeriesIngestPipeline, block_in_place_if,
-    parse_tenant,
+    MAX_BODY_BYTES, SeriesBatchBuilder, SeriesIngestError, SeriesIngestPipeline, parse_tenant,
 };
+use crate::blocking::block_in_place_if;
 use crate::clients::ClientLimiter;
 
 /// How long a request waits for the rate limiter, memory or spool space. Also the retry delay given to the sender.

@@ -3,21 +3,27 @@
 //!
 //! Values are timestamped with the poll's scheduled time. From the second poll on, these timestamps are exactly `every`
 //! apart, so carbon never gets two values for one minute and none for the next.
+//!
+//! The first poll runs right after the start. An aggregate would count it in addition to the scheduled poll, so an agent
+//! with aggregates runs only scheduled polls, and keeps its [`progress`] across restarts.
 
 pub(crate) mod munin;
+pub(crate) mod progress;
 pub(crate) mod prometheus;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use forwarder::Clock;
+use forwarder::{Clock, WallTime};
 use line::{LineSenderIdentity, ValidatedLines};
 use spool::CommitError;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use self::progress::{PollProgressFile, next_aggregated_interval};
 use crate::clients::budget::{ResourceBudget, ResourceBudgetShare};
 use crate::clients::client_errors::ClientErrorTracker;
 use crate::ingest::intake::{CommitWaiter, DEFAULT_QUEUE, Intake};
@@ -54,6 +60,14 @@ pub(crate) trait Pollable: Send {
         due_seconds: i64,
         context: &PollIngestContext,
     ) -> impl Future<Output = PollOutcome> + Send;
+
+    /// Encodes what it needs to continue after a restart without repeating or omitting a value.
+    fn save_state(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    /// Restores the result of [`Self::save_state`], which may be truncated.
+    fn restore_state(&mut self, _state: &[u8]) {}
 }
 
 /// The outcome of a poll.
@@ -75,6 +89,8 @@ pub(crate) struct PollIngestContext {
     pub(crate) clock: Clock,
     /// See [`MEMORY_BUDGET_BYTES`].
     pub(crate) memory: ResourceBudget,
+    /// Whether the current poll has passed any lines to the intake.
+    pub(crate) has_ingested: Arc<AtomicBool>,
 }
 
 /// Polls one target.
@@ -86,35 +102,72 @@ pub(crate) struct TargetPoller<A> {
     pub(crate) context: PollIngestContext,
     pub(crate) client_errors: Arc<ClientErrorTracker>,
     pub(crate) metrics: Arc<NodeMetrics>,
+    pub(crate) progress: PollProgressFile,
 }
 
-impl<A: Pollable> TargetPoller<A> {
+impl<A: Pollable + Sync> TargetPoller<A> {
     /// Polls until `stop`. `index` is the target's position in the staggered startup order.
     pub(crate) async fn run(mut self, index: u32, stop: CancellationToken) {
-        stop.run_until_cancelled(self.poll_forever(index)).await;
+        let mut last_due_ms = None;
+        if self.context.intake.has_aggregates() {
+            last_due_ms = self.progress.read_time().await.map(|time| time.0);
+            self.client.restore_state(&self.progress.read_state().await);
+        }
+        stop.run_until_cancelled(self.poll_forever(index, &mut last_due_ms))
+            .await;
+
+        // The lines of an interrupted poll are still committed, so it must not be repeated.
+        if let Some(due_ms) = last_due_ms
+            && self.context.intake.has_aggregates()
+            && self.context.has_ingested.load(Ordering::Relaxed)
+        {
+            self.progress.write_time(WallTime(due_ms)).await;
+        }
+
         self.metrics.remove_poll_series(&self.target);
         self.client_errors.clear_poll_failures(&self.target);
     }
 
-    async fn poll_forever(&mut self, index: u32) {
+    /// Keeps `last_due_ms` at the scheduled time of the latest poll that has started.
+    async fn poll_forever(&mut self, index: u32, last_due_ms: &mut Option<i64>) {
         // After a reload, the initial delay must not skip a scheduled poll.
         let (_, regular_delay) = self.next_poll_time_and_delay();
         sleep(first_poll_delay(index, self.interval).min(regular_delay)).await;
 
-        let mut due_ms = self.context.clock.now_ms();
         loop {
+            let due_ms = self.wait_until_due(*last_due_ms).await;
+            *last_due_ms = Some(due_ms);
+            self.context.has_ingested.store(false, Ordering::Relaxed);
+
             // Skip the poll while the spool is full, because its metrics could not be stored.
             let outcome = if self.context.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
                 PollOutcome::Failed("the poll was skipped because the spool is full".to_owned())
             } else {
                 self.client.poll_metrics(due_ms / 1000, &self.context).await
             };
+            if self.context.intake.has_aggregates() {
+                self.progress.write(WallTime(due_ms), self.client.save_state()).await;
+            }
             self.report_outcome(&outcome);
-
-            let (next_poll_ms, delay) = self.next_poll_time_and_delay();
-            due_ms = next_poll_ms;
-            sleep(delay).await;
         }
+    }
+
+    /// Waits for the poll after `last_due_ms`, and returns its scheduled time.
+    async fn wait_until_due(&self, last_due_ms: Option<i64>) -> i64 {
+        let now_ms = self.context.clock.now_ms();
+        let (mut due_ms, _) = self.next_poll_time_and_delay();
+
+        if self.context.intake.has_aggregates() {
+            let interval_ms = to_interval_ms(self.interval);
+            let last_interval = last_due_ms.map(|time| time.div_euclid(interval_ms));
+            let next_interval = next_aggregated_interval(last_interval, now_ms.div_euclid(interval_ms));
+            due_ms = next_interval * interval_ms + due_ms.rem_euclid(interval_ms);
+        } else if last_due_ms.is_none() {
+            return now_ms;
+        }
+
+        sleep(WallTime(due_ms).since(WallTime(now_ms))).await;
+        due_ms
     }
 
     /// Returns the time of the next poll, and the delay until then.
@@ -154,10 +207,14 @@ fn next_poll_due_ms(target: &str, interval: Duration, now_ms: i64) -> i64 {
     // Dropping one bit makes the hash fit into an `i64`.
     let hash = i64::try_from(hasher.finish() >> 1).unwrap_or_default();
 
-    let interval_ms = i64::try_from(interval.as_millis()).unwrap_or(i64::MAX).max(1);
+    let interval_ms = to_interval_ms(interval);
     let offset_ms = hash % interval_ms;
     let last_due_ms = now_ms - (now_ms - offset_ms).rem_euclid(interval_ms);
     last_due_ms + interval_ms
+}
+
+fn to_interval_ms(interval: Duration) -> i64 {
+    i64::try_from(interval.as_millis()).unwrap_or(i64::MAX).max(1)
 }
 
 impl PollIngestContext {
@@ -178,6 +235,7 @@ impl PollIngestContext {
         lines: &mut String,
         mut validated_lines: ValidatedLines,
     ) -> CommitWaiter {
+        self.has_ingested.store(true, Ordering::Relaxed);
         line::validate_lines(lines.as_bytes(), self.clock.now_seconds(), &mut validated_lines);
         let pending = self
             .intake

@@ -23,9 +23,9 @@ use tokio::sync::watch;
 use self::head::{IncomingWriteOptions, RemoteWriteCompression};
 use self::pipeline::{
     MAX_BODY_BYTES, RequestReadyToCommit, SeriesBatchBuilder, SeriesIngestError, SeriesIngestPipeline,
-    block_in_place_if,
 };
 use super::post::{self, AdmittedHttpRequest, HttpClientIdentity, HttpInputBackend, HttpInputError};
+use crate::blocking::block_in_place_if;
 use crate::clients::ClientLimiter;
 use crate::clients::budget::ResourceBudgetShare;
 use crate::ingest::intake::RoutingLockGuard;

@@ -3,9 +3,8 @@
 //! The file is empty and never synced, so it needs no free space and delays no commit. After a power failure its time
 //! may be too early, which only lengthens the recorded downtime.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
 use tokio::time::sleep;
@@ -19,17 +18,22 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// A shorter interruption is an ordinary restart.
 const MIN_DOWNTIME: Duration = Duration::from_secs(30);
 
-/// Records the time since an agent last ran in the spool directory `dir`. Call this before the first watermark is sent.
-pub(crate) async fn record_downtime_before_start(dir: &Path, tracker: &WatermarkTracker, now: WallTime) {
-    if let Some(last_heartbeat) = read_modification_time(&dir.join(HEARTBEAT_FILE)).await {
-        record_if_downtime(TimeRange { first: last_heartbeat, last: now }, tracker);
-    }
+/// Records the time since an agent last ran in the spool directory `dir`, and returns when that was. Call this before the
+/// first watermark is sent.
+pub(crate) async fn record_downtime_before_start(
+    dir: &Path,
+    tracker: &WatermarkTracker,
+    now: WallTime,
+) -> Option<WallTime> {
+    let last_heartbeat = state_file::read_time(&dir.join(HEARTBEAT_FILE)).await?;
+    record_if_downtime(TimeRange { first: last_heartbeat, last: now }, tracker);
+    Some(last_heartbeat)
 }
 
 /// Touches the file in `dir` until `stop`, and records the periods in which the process was suspended.
 pub(crate) async fn run(dir: PathBuf, tracker: WatermarkTracker, clock: Clock, stop: CancellationToken) {
     let file = dir.join(HEARTBEAT_FILE);
-    touch(&file, clock.now()).await;
+    state_file::write_time(&file, clock.now()).await;
 
     while !stop.is_cancelled() {
         let slept_at = clock.steady();
@@ -37,7 +41,7 @@ pub(crate) async fn run(dir: PathBuf, tracker: WatermarkTracker, clock: Clock, s
 
         let now = clock.read();
         record_if_downtime(TimeRange { first: now.to_wall(slept_at), last: now.wall }, &tracker);
-        touch(&file, now.wall).await;
+        state_file::write_time(&file, now.wall).await;
     }
 }
 
@@ -49,29 +53,5 @@ fn record_if_downtime(period: TimeRange, tracker: &WatermarkTracker) {
             RoundedDuration(duration)
         );
         tracker.record_own_downtime(period);
-    }
-}
-
-async fn read_modification_time(file: &Path) -> Option<WallTime> {
-    let modified_at = state_file::run_on_blocking_thread(file, std::fs::metadata)
-        .await
-        .ok()?
-        .modified()
-        .ok()?;
-    Some(WallTime::EPOCH + modified_at.duration_since(UNIX_EPOCH).ok()?)
-}
-
-async fn touch(file: &Path, now: WallTime) {
-    let time = UNIX_EPOCH + now.since(WallTime::EPOCH);
-    let set_time = move |path| {
-        File::options()
-            .create(true)
-            .append(true)
-            .open(path)?
-            .set_modified(time)
-    };
-
-    if let Err(error) = state_file::run_on_blocking_thread(file, set_time).await {
-        tracing::debug!(file = %file.display(), %error, "cannot record that the agent is running");
     }
 }

@@ -20,6 +20,7 @@ use crate::delivery::acks::source::EndToEndAckLink;
 use crate::delivery::reader::written::WrittenBatchIdCache;
 use crate::ingest::intake::Intake;
 use crate::inputs::poll::munin::{MuninHistoryPositions, MuninMetricNameOwners, MuninNode, MuninSettings};
+use crate::inputs::poll::progress::PollProgressFile;
 use crate::inputs::poll::prometheus::ExporterScraper;
 use crate::inputs::poll::{self, PollIngestContext, Pollable, TargetPoller};
 use crate::inputs::self_metrics::{SelfMetricLineTotals, SelfMetricsReporter};
@@ -491,9 +492,16 @@ impl SharedPollerResources {
         let target = poll.target.to_string();
         let sender = LineSenderIdentity { input, peer: target.as_str().into() };
         let client_errors = intake.client_errors();
-        let poll_context = PollIngestContext { intake, sender, clock, memory: self.memory_budget.clone() };
+        let poll_context = PollIngestContext {
+            intake,
+            sender,
+            clock,
+            memory: self.memory_budget.clone(),
+            has_ingested: Arc::default(),
+        };
 
         let poller = TargetPoller {
+            progress: PollProgressFile::new(&context.setup.spool.dir, &target),
             target,
             interval: poll.every,
             client,

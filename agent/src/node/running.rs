@@ -142,14 +142,15 @@ impl<D: StompDialer> RunningNode<D> {
         let snapshot = watermark_updater::load_watermark_snapshot(&dir).await;
         watermarks.reconfigure(Arc::clone(&self.setup.watermark_plan));
         watermarks.restore(snapshot.clone(), clock.now());
+        let mut stopped_at = None;
         if self.setup.is_agent() {
-            heartbeat::record_downtime_before_start(&dir, &watermarks, clock.now()).await;
+            stopped_at = heartbeat::record_downtime_before_start(&dir, &watermarks, clock.now()).await;
         }
 
         replays.reconfigure(self.setup.replay_plan.clone());
         replays.restore(DatabaseRecoveryHistory::load(&dir), clock.now());
 
-        let bucket_writer = BucketWriter::restore(intake.clone()).await?;
+        let bucket_writer = BucketWriter::restore(intake.clone(), self.clients.clone(), stopped_at).await?;
         self.apply_setup_and_start_jobs().await?;
         self.sealing_tasks
             .spawn("batch sealing", |stop| async move { intake.run_batch_sealers(stop).await });
@@ -230,6 +231,7 @@ impl<D: StompDialer> RunningNode<D> {
         context.peers.set_verified_logins(&setup.mesh.verified_logins);
         context.delivery.acks.reconfigure(&setup.mesh.end_to_end_backlogs);
         context.spool.set_draining(is_draining);
+        context.intake.aggregator().lock().set_draining(is_draining);
         context.delivery.replays.reconfigure(setup.replay_plan.clone());
 
         self.monitor.carbon_monitor().reconfigure(setup.graphite_webs());
@@ -410,7 +412,8 @@ fn log_spool(setup: &NodeSetup, report: &SpoolReport) {
         let usage = format!("{} of {}", format_size(report.used_bytes), format_size(report.limit_bytes));
         let backlog = report.backlog_lines();
         let unacknowledged = report.unacknowledged_lines();
-        tracing::info!(%dir, usage, backlog, unacknowledged, "spool: opened");
+        let open_bucket_points = Some(report.open_bucket_points).filter(|&points| points > 0);
+        tracing::info!(%dir, usage, backlog, unacknowledged, open_bucket_points, "spool: opened");
     } else {
         tracing::info!(%dir, "state directory: opened");
     }

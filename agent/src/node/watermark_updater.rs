@@ -156,11 +156,6 @@ impl WatermarkUpdater {
             .watermark_tracker
             .input_watermarks(&outlet.queue, self.clock.now());
 
-        // Results move from the open buckets to the backlog, so the buckets are read before the backlog.
-        if let Some(bucket) = self.read_spool(|spool| spool.oldest_open_bucket()).await? {
-            self.watermark_tracker.cap_at_open_bucket(&mut watermarks, bucket);
-        }
-
         // A consumer's link has its name, and no backlog.
         let plan = self.watermark_tracker.plan();
         let link = if outlet.backlog.is_empty() {

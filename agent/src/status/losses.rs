@@ -196,7 +196,7 @@ fn cause_and_remedy(loss: &LossEntry) -> (&str, &'static str) {
             "rejected, too many to keep as dead letters",
             "see `packetboat spool dead-letters --dir DIR` for examples; for reason not_allowed, add the metric \
              names to the `prefixes` of the node's user; for name or too_long, check the `rename` rules; for \
-             aggregate_late, raise `wait` or set `keep_inputs: true`",
+             aggregate_late, raise `wait` or give the output another name",
         ),
         Some(DropReason::SpoolFull) => (
             "spool full and the sender did not wait, as with UDP",

@@ -62,7 +62,7 @@ agents:
         "",
         "web.a.ok is aggregated
 INPUT    on a: `sum all.$2 of web.*.* every 1m`
-         writes the sum as all.ok, 45s after each bucket ends, with the timestamp of its start
+         writes the sum as all.ok, 1m 30s after each bucket ends, with the timestamp of its start
 REPLACED on a: only the results are forwarded, because `keep_inputs` is false
 
 the result all.ok of a reaches the database

@@ -142,7 +142,12 @@ fn every_receipted_point_is_aggregated_once_after_power_cuts() {
         site.disk.remount();
     }
 
-    // Without the aggregate, the bucket is due. Each attempt gets a little further.
+    let mut agent = site.start_agent();
+    let drain = run_packetboat(&["drain", "--dir", site.spool_dir().to_str().unwrap(), "--timeout=1ms"]);
+    assert!(String::from_utf8_lossy(&drain.stdout).contains("persists across restarts"), "{drain:?}");
+    agent.kill();
+
+    // A draining agent without the aggregate closes the bucket at once. Each attempt gets a little further.
     site.aggregates = "";
     for flushes in (0..).step_by(2) {
         site.disk

@@ -130,7 +130,7 @@ fn a_much_longer_wait_gets_a_hint() {
     assert!(
         hints("every: 1m, wait: 1h")[0]
             .message
-            .starts_with("`sum all.$1 of a.* every 1m` waits 1h instead of 30s")
+            .starts_with("`sum all.$1 of a.* every 1m` waits 1h instead of 1m 30s")
     );
     assert_eq!(hints("every: 1m, wait: 1m"), []);
     assert_eq!(hints("every: 5m, wait: 1h"), []);

@@ -1,5 +1,6 @@
 //! Aggregates combine many input series into few output series, one bucket of time after another.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -9,6 +10,11 @@ use super::{NamePattern, RenameTemplate, Rule, RuleAction};
 
 /// The default of `aggregate_memory`.
 pub const DEFAULT_AGGREGATE_MEMORY_BYTES: u64 = 64 << 20;
+
+/// The longest sending interval that the default `wait` covers. It is the interval of munin.
+const MAX_SENDER_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// The part of the default `wait` that covers transmission and clock differences.
+const WAIT_MARGIN: Duration = Duration::from_secs(30);
 
 /// The name suffixes of Prometheus counters, histograms and summaries.
 const CUMULATIVE_SUFFIXES: [&str; 4] = ["_total", "_bucket", "_count", "_sum"];
@@ -124,18 +130,25 @@ fn apply_tag_rules(rules: &[Rule], mut name: Vec<u8>) -> Vec<u8> {
     name
 }
 
-/// Returns how long after its end a bucket of this `interval` is closed, or `None` if no aggregate uses the interval.
-///
-/// Aggregates with the same interval share their buckets, so that no edit of an aggregate can split a result in two.
-pub fn longest_wait(aggregates: &[Aggregate], interval: Duration) -> Option<Duration> {
-    aggregates
-        .iter()
-        .filter(|aggregate| aggregate.interval == interval)
-        .map(|aggregate| aggregate.wait)
-        .max()
+/// Returns the default `wait`, which covers a sender that is one round behind. collectd, for example, sends the end of each
+/// round together with the next.
+pub fn default_aggregate_wait(interval: Duration) -> Duration {
+    interval.min(MAX_SENDER_INTERVAL) + WAIT_MARGIN
 }
 
-/// Returns the longest time from the start of a bucket to its results.
+/// Returns, for each interval, how long after their end its buckets are closed.
+///
+/// Aggregates with the same interval share their buckets, so that no edit of an aggregate can split a result in two.
+pub fn longest_waits(aggregates: &[Aggregate]) -> BTreeMap<Duration, Duration> {
+    let mut waits = BTreeMap::<Duration, Duration>::new();
+    for aggregate in aggregates {
+        let longest = waits.entry(aggregate.interval).or_default();
+        *longest = aggregate.wait.max(*longest);
+    }
+    waits
+}
+
+/// Returns the longest time from the start of a bucket to its results, while the agent accepts metrics.
 pub fn aggregation_delay(aggregates: &[Aggregate]) -> Duration {
     let delays = aggregates.iter().map(|aggregate| aggregate.interval + aggregate.wait);
     delays.max().unwrap_or_default()
@@ -202,9 +215,12 @@ mod tests {
             .map(|timing| format!("{{ match: a, outputs: {{ sum: b }}, every: {timing} }}"));
         let aggregates = parse_agent(&format!("aggregates: [{}]", entries.join(", "))).aggregates;
 
-        assert_eq!(longest_wait(&aggregates, Duration::from_secs(60)), Some(Duration::from_secs(120)));
-        assert_eq!(longest_wait(&aggregates, Duration::from_secs(1)), None);
-        assert_eq!(aggregation_delay(&aggregates), Duration::from_secs(180));
+        let waits = longest_waits(&aggregates).into_iter();
+        assert_eq!(
+            Vec::from_iter(waits.map(|(interval, wait)| (interval.as_secs(), wait.as_secs()))),
+            [(60, 120), (120, 150)]
+        );
+        assert_eq!(aggregation_delay(&aggregates), Duration::from_secs(270));
     }
 
     #[test]

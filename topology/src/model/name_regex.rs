@@ -1,14 +1,14 @@
 //! Regular expressions for metric names. Matching takes linear time in the length of the name.
 //!
 //! Every node reads the rules of all nodes, but applies only its own. An expression is therefore validated when it is
-//! read, and compiled when it is first used.
+//! read, and compiled when it is first used. Nearly all names are ASCII, and get their own, much smaller automaton.
 
 use std::sync::OnceLock;
 
 use regex_automata::meta::Regex;
 use regex_automata::nfa::thompson::WhichCaptures;
 use regex_automata::util::captures::Captures;
-use regex_syntax::hir::{Capture, Class, Hir, HirKind};
+use regex_syntax::hir::{Capture, Class, ClassUnicode, ClassUnicodeRange, Hir, HirKind};
 
 /// NFA size limit per expression. `\w` needs 50 KiB, because it is Unicode-aware.
 const MAX_NFA_BYTES: usize = 2 << 20;
@@ -27,7 +27,8 @@ const MAX_UNCHECKED_ELEMENTS: usize = MAX_NFA_BYTES / NFA_BYTES_PER_ELEMENT;
 #[derive(Debug)]
 pub(super) struct NameRegex {
     text: String,
-    regex: OnceLock<Regex>,
+    ascii_regex: OnceLock<Regex>,
+    unicode_regex: OnceLock<Regex>,
     /// The name of each capture group, excluding the whole match.
     group_names: Vec<Option<Box<str>>>,
     /// The groups of `text` that capture. `None` if all do.
@@ -50,7 +51,8 @@ impl NameRegex {
         collect_group_names(&tree, &mut group_names);
         Ok(Self {
             text: text.to_owned(),
-            regex: OnceLock::new(),
+            ascii_regex: OnceLock::new(),
+            unicode_regex: OnceLock::new(),
             group_names,
             kept_groups: None,
             includes_tags,
@@ -58,27 +60,48 @@ impl NameRegex {
         })
     }
 
-    #[expect(clippy::expect_used, reason = "`parse` has checked the syntax, and no size limit is set")]
-    fn compiled_regex(&self) -> &Regex {
-        self.regex.get_or_init(|| {
-            parse_syntax_tree(&self.text)
-                .and_then(|tree| match &self.kept_groups {
-                    Some(groups) => compile_regex(&keep_groups(&tree, groups), WhichCaptures::All, None),
-                    None => compile_regex(&tree, default_captures(&tree), None),
-                })
-                .expect("the expression is valid")
+    #[expect(clippy::expect_used, reason = "`parse` has checked the syntax")]
+    pub(super) fn syntax_tree(&self) -> Hir {
+        parse_syntax_tree(&self.text).expect("the expression is valid")
+    }
+
+    /// The automaton that can search `text`.
+    #[expect(clippy::expect_used, reason = "no size limit is set")]
+    fn compiled_regex(&self, text: &[u8]) -> &Regex {
+        let is_ascii = text.is_ascii();
+        let regex = if is_ascii {
+            &self.ascii_regex
+        } else {
+            &self.unicode_regex
+        };
+
+        regex.get_or_init(|| {
+            let mut tree = self.syntax_tree();
+            if let Some(groups) = &self.kept_groups {
+                tree = keep_groups(&tree, groups);
+            }
+            if is_ascii {
+                tree = restrict_to_ascii(&tree);
+            }
+            let captures = if self.kept_groups.is_some() {
+                WhichCaptures::All
+            } else {
+                default_captures(&tree)
+            };
+            compile_regex(&tree, captures, None).expect("the expression compiles")
         })
     }
 
     pub(super) fn is_match(&self, text: &[u8]) -> bool {
-        self.compiled_regex().is_match(text)
+        self.compiled_regex(text).is_match(text)
     }
 
     /// The same expression with only the sorted `groups`, which are renumbered from 1.
     pub(super) fn with_only_groups(&self, groups: Vec<usize>) -> Self {
         Self {
             text: self.text.clone(),
-            regex: OnceLock::new(),
+            ascii_regex: OnceLock::new(),
+            unicode_regex: OnceLock::new(),
             group_names: vec![None; groups.len()],
             kept_groups: Some(groups),
             includes_tags: self.includes_tags,
@@ -89,7 +112,7 @@ impl NameRegex {
     /// The non-overlapping matches in `text`, from left to right. An expression with more than
     /// [`MAX_CAPTURED_GROUPS`] captures only the whole match.
     pub(super) fn captures_iter(&self, text: &[u8]) -> impl Iterator<Item = Captures> {
-        self.compiled_regex().captures_iter(text)
+        self.compiled_regex(text).captures_iter(text)
     }
 
     /// The number of capture groups, excluding the whole match.
@@ -160,6 +183,36 @@ fn keep_groups(tree: &Hir, groups: &[usize]) -> Hir {
         HirKind::Concat(parts) => Hir::concat(convert_all(parts)),
         HirKind::Alternation(choices) => Hir::alternation(convert_all(choices)),
         HirKind::Empty | HirKind::Literal(_) | HirKind::Class(_) | HirKind::Look(_) => tree.clone(),
+    }
+}
+
+/// Removes all other characters from the classes in `tree`.
+fn restrict_to_ascii(tree: &Hir) -> Hir {
+    let convert_all = |trees: &[Hir]| trees.iter().map(restrict_to_ascii).collect();
+
+    match tree.kind() {
+        HirKind::Class(Class::Unicode(class)) => {
+            let mut ascii_class = ClassUnicode::new([ClassUnicodeRange::new('\0', '\x7f')]);
+            ascii_class.intersect(class);
+
+            // An empty class would let the compiler remove the groups around it.
+            if ascii_class.ranges().is_empty() {
+                return tree.clone();
+            }
+            Hir::class(Class::Unicode(ascii_class))
+        }
+        HirKind::Capture(group) => {
+            let sub = restrict_to_ascii(&group.sub).into();
+            Hir::capture(Capture { index: group.index, name: group.name.clone(), sub })
+        }
+        HirKind::Repetition(repetition) => {
+            Hir::repetition(repetition.with(restrict_to_ascii(&repetition.sub)))
+        }
+        HirKind::Concat(parts) => Hir::concat(convert_all(parts)),
+        HirKind::Alternation(choices) => Hir::alternation(convert_all(choices)),
+        HirKind::Empty | HirKind::Literal(_) | HirKind::Class(Class::Bytes(_)) | HirKind::Look(_) => {
+            tree.clone()
+        }
     }
 }
 
@@ -237,12 +290,23 @@ mod tests {
             let expression = NameRegex::parse(text, false).unwrap();
             let group_count = expression.group_count() + 1;
             let host_index = expression.group_index("host");
-            assert!(expression.regex.get().is_none());
+            assert!(expression.ascii_regex.get().is_none());
 
-            let compiled_groups = expression.compiled_regex().group_info();
+            let compiled_groups = expression.compiled_regex(b"").group_info();
             assert_eq!(group_count, compiled_groups.group_len(PatternID::ZERO), "{text}");
             assert_eq!(host_index, compiled_groups.to_index(PatternID::ZERO, "host"), "{text}");
         }
+    }
+
+    #[test]
+    fn ascii_names_need_only_a_small_automaton() {
+        let expression = NameRegex::parse(r"^(\w+)\.(é|[α-ω])?(\w*)$", false).unwrap();
+        let first_group = |name: &str| expression.captures_iter(name.as_bytes()).next()?.get_group(1);
+
+        assert_eq!(first_group("web.load"), Some((0..3).into()));
+        assert_eq!(first_group("wéb.load"), Some((0..4).into()));
+        assert_eq!(first_group("w-b.load"), None);
+        assert!(expression.compiled_regex(b"a").memory_usage() < 10_000);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use regex_syntax::hir::Hir;
 use smallvec::{SmallVec, smallvec};
 
 use super::name_regex::NameRegex;
@@ -132,6 +133,11 @@ impl NamePattern {
     /// Whether it is a regular expression.
     pub fn is_regex(&self) -> bool {
         self.regex.is_some()
+    }
+
+    /// The syntax tree of a regular expression, or `None` for a glob.
+    pub(super) fn syntax_tree(&self) -> Option<Hir> {
+        Some(self.regex.as_ref()?.syntax_tree())
     }
 
     /// The part of `name` to match against.

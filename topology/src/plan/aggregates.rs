@@ -1,7 +1,5 @@
 //! Explains changes to the aggregates of an agent. A reload applies all of them.
 
-use std::collections::BTreeSet;
-
 use humantime::format_duration;
 
 use super::change::NodeChangeRecorder;
@@ -9,14 +7,14 @@ use super::change::TopologyChangeEffect::{Filter, Note, Orphan};
 use crate::check::quantities::format_size;
 use crate::dead_rules::is_proven_superset;
 use crate::model::{
-    Agent, Aggregate, DEFAULT_AGGREGATE_MEMORY_BYTES, NamePattern, aggregation_delay, longest_wait,
+    Agent, Aggregate, DEFAULT_AGGREGATE_MEMORY_BYTES, NamePattern, aggregation_delay, longest_waits,
 };
 
 pub(super) fn report_aggregate_changes(effects: &mut NodeChangeRecorder<'_>, old: &Agent, new: &Agent) {
     if old.aggregates != new.aggregates {
         report_output_changes(effects, &old.aggregates, &new.aggregates);
         report_input_changes(effects, &old.aggregates, &new.aggregates);
-        report_delay_changes(effects, &old.aggregates, &new.aggregates);
+        report_wait_changes(effects, &old.aggregates, &new.aggregates);
     }
 
     let old_bytes = old.aggregate_memory_bytes.unwrap_or(DEFAULT_AGGREGATE_MEMORY_BYTES);
@@ -58,16 +56,7 @@ fn report_output_changes(effects: &mut NodeChangeRecorder<'_>, old: &[Aggregate]
     }
 
     for aggregate in removed {
-        let time = match longest_wait(new, aggregate.interval) {
-            Some(_) => "at the usual time",
-            None => "at once",
-        };
-        effects.add(
-            Note,
-            format!(
-                "no longer has the aggregate `{aggregate}`; its last bucket is partial, and is written {time}"
-            ),
-        );
+        effects.add(Note, format!("no longer has the aggregate `{aggregate}`; its last bucket is partial"));
     }
 }
 
@@ -158,11 +147,10 @@ fn covers(wide: &NamePattern, narrow: &NamePattern) -> bool {
     wide == narrow || (wide.matches(narrow.example_name()) && is_proven_superset(wide, narrow))
 }
 
-fn report_delay_changes(effects: &mut NodeChangeRecorder<'_>, old: &[Aggregate], new: &[Aggregate]) {
-    let intervals: BTreeSet<_> = new.iter().map(|aggregate| aggregate.interval).collect();
-    for interval in intervals {
-        if let Some(old_wait) = longest_wait(old, interval)
-            && let Some(new_wait) = longest_wait(new, interval)
+fn report_wait_changes(effects: &mut NodeChangeRecorder<'_>, old: &[Aggregate], new: &[Aggregate]) {
+    let old_waits = longest_waits(old);
+    for (interval, new_wait) in longest_waits(new) {
+        if let Some(&old_wait) = old_waits.get(&interval)
             && old_wait != new_wait
         {
             effects.add(
@@ -175,19 +163,6 @@ fn report_delay_changes(effects: &mut NodeChangeRecorder<'_>, old: &[Aggregate],
                 ),
             );
         }
-    }
-
-    let delay = aggregation_delay(new);
-    if new.is_empty() {
-        effects.add(Note, "its \"complete until\" time no longer waits for open buckets");
-    } else if delay != aggregation_delay(old) {
-        effects.add(
-            Note,
-            format!(
-                "its \"complete until\" time stays {} behind, to wait for open buckets",
-                format_duration(delay)
-            ),
-        );
     }
 }
 
@@ -220,34 +195,26 @@ mod tests {
 
     #[test]
     fn added_and_removed_aggregates_have_a_partial_bucket() {
-        check(
-            "",
-            SUM,
-            &["DROP stops forwarding inputs that match `w.*`", "first bucket is partial", "1m 30s behind"],
-        );
-        check(
-            SUM,
-            "",
-            &["last bucket is partial, and is written at once", "resumes forwarding", "no longer waits"],
-        );
+        check("", SUM, &["filter stops forwarding inputs that match `w.*`", "first bucket is partial"]);
+        check(SUM, "", &["last bucket is partial", "resumes forwarding"]);
 
         let slow = "{ match: v.*, every: 1m, wait: 5m, outputs: { max: top } }";
         let both = format!("{SUM}, {slow}");
-        check(SUM, &both, &["new aggregate", "1m buckets 5m after their end instead of 30s", "6m behind"]);
-        check(&both, slow, &["at the usual time", "resumes forwarding"]);
+        check(SUM, &both, &["new aggregate", "1m buckets 5m after their end instead of 1m 30s"]);
+        check(&both, slow, &["last bucket is partial", "resumes forwarding"]);
         check(&both, &format!("{slow}, {SUM}"), &[]);
     }
 
     #[test]
-    fn an_edit_is_a_drop_only_if_fewer_inputs_are_forwarded() {
+    fn an_edit_is_a_filter_only_if_fewer_inputs_are_forwarded() {
         let kept = SUM.replace("false", "true");
 
-        check(&kept, SUM, &["DROP"]);
-        check(&kept, &kept.replace("all", "[all, $0]"), &["DROP", "added outputs"]);
-        check(SUM, &SUM.replace("w.*", "w.**"), &["DROP", "mix"]);
-        check(&SUM.replace("w.*", "w.*, unless: '*.a'"), SUM, &["DROP", "mix"]);
+        check(&kept, SUM, &["filter"]);
+        check(&kept, &kept.replace("all", "[all, $0]"), &["filter", "added outputs"]);
+        check(SUM, &SUM.replace("w.*", "w.**"), &["filter", "mix"]);
+        check(&SUM.replace("w.*", "w.*, unless: '*.a'"), SUM, &["filter", "mix"]);
         check(SUM, &SUM.replace("w.*", "w.a*"), &["mix", "resumes forwarding"]);
-        check(SUM, &SUM.replace("1m", "5m"), &["resolution", "5m 30s behind"]);
+        check(SUM, &SUM.replace("1m", "5m"), &["resolution"]);
     }
 
     #[test]
@@ -256,7 +223,7 @@ mod tests {
         assert!(
             changes
                 .iter()
-                .any(|change| change.description.contains("waits about 1m 30s")),
+                .any(|change| change.description.contains("waits about 2m 30s")),
             "{changes:?}"
         );
     }

@@ -102,7 +102,7 @@ agents.t.aggregates.0.{match,unless} | a.x | Note t: changes the aggregate `sum 
 agents.t.aggregates.0.outputs.{sum,count,min,max,avg,range,stddev,variance,last} | x | Note t: changes the aggregate
 agents.t.aggregates.0.queue | /queue/b | Note t: changes the aggregate
 agents.t.aggregates.0.every | 5m | Note t: changes the aggregate
-agents.t.aggregates.0.wait | 0s | Note t: writes its 1m buckets 0s after their end instead of 30s
+agents.t.aggregates.0.wait | 0s | Note t: writes its 1m buckets 0s after their end instead of 1m 30s
 agents.t.aggregates.0.timestamp | end | Note t: the results of `sum b, max c of a.* every 1m` move from the start to the end
 agents.t.aggregates.0.keep_inputs | false | Filter t: stops forwarding inputs that match `a.*`
 agents.t.aggregate_memory | 16MiB | Note t: its aggregates may use 16MiB of memory instead of 64MiB

@@ -3,7 +3,7 @@
 use forwarder::WallTime;
 
 use super::{ReadConsistency, SpoolHandle};
-use crate::buckets::{Bucket, BucketFragment, StoredFragment};
+use crate::buckets::{BucketFragment, StoredFragment};
 use crate::tables::fragments::{self, FragmentListing};
 use crate::{BucketUpdate, Spool, SpoolClosedError, SpoolError, SpoolReadError};
 
@@ -46,13 +46,15 @@ impl SpoolHandle {
 }
 
 impl Spool {
-    /// The earliest bucket whose results have not been written.
-    pub fn oldest_open_bucket(&self) -> Result<Option<Bucket>, SpoolError> {
-        let fragments = fragments::list(&self.db)?.fragments.into_iter();
-        Ok(fragments
-            .filter(|fragment| !fragment.is_tombstone())
-            .map(|fragment| fragment.bucket)
-            .min())
+    /// Whether any bucket has points whose results have not been written.
+    pub(crate) fn has_open_buckets(&self) -> Result<bool, SpoolError> {
+        let listing = fragments::list(&self.db)?;
+        Ok(listing.fragments.iter().any(|fragment| !fragment.is_tombstone()))
+    }
+
+    /// The stored size of the open buckets.
+    pub fn open_bucket_bytes(&self) -> Result<u64, SpoolError> {
+        Ok(fragments::count_stored_bytes(&self.db)?)
     }
 
     fn list_and_audit_fragments(&mut self, now: WallTime) -> Result<Vec<StoredFragment>, SpoolError> {

@@ -1,8 +1,8 @@
 //! A spool's dead letters. They are a debugging aid and must not displace valid metrics, so they are bounded and the
 //! oldest are evicted first.
 //!
-//! The lines that a reader was not allowed to accept from a queue are valid, and their producer has a receipt. Their dead
-//! letter is the only copy, so evicting it is a loss.
+//! Some dead letters are valid lines whose producer has a receipt: those that a reader was not allowed to accept from a
+//! queue, and the skipped points of aggregates. Their dead letter is the only copy, so evicting it is a loss.
 
 use std::path::Path;
 
@@ -26,7 +26,9 @@ const SPOOL_LIMIT_DIVISOR_WITHOUT_LINKS: u64 = 2;
 const INSERT_SQL: &str =
     "INSERT INTO reject (at_ms, input, sender, reason, line) VALUES (?1, ?2, ?3, ?4, ?5)";
 const DELETE_OLDEST_SQL: &str = "DELETE FROM reject WHERE id = (SELECT min(id) FROM reject)
-    RETURNING length(line), at_ms, CASE WHEN reason = 'not_allowed' AND input IN ('queue', 'collect') THEN line END";
+    RETURNING length(line), at_ms, CASE
+        WHEN reason = 'not_allowed' AND input IN ('queue', 'collect') OR reason GLOB 'aggregate_*' THEN line
+    END";
 const LATEST_FORBIDDEN_SQL: &str =
     "SELECT max(at_ms) FROM reject WHERE reason = 'not_allowed' AND input IN ('queue', 'collect')";
 /// SQLite knows the length of a blob without reading it.

@@ -58,6 +58,14 @@ pub(crate) fn count_open_points(db: &Connection) -> Result<i64, rusqlite::Error>
     Ok(tally::link_total(db, LinkRowId::NODE, TallyAccount::OpenBuckets)?.lines)
 }
 
+/// The total size of all bodies, which SQLite knows without reading them.
+pub(crate) fn count_stored_bytes(db: &Connection) -> Result<u64, rusqlite::Error> {
+    let bytes: i64 = db
+        .prepare_cached("SELECT coalesce(sum(length(body)), 0) FROM bucket")?
+        .query_row([], |row| row.get(0))?;
+    Ok(bytes.unsigned_abs())
+}
+
 /// Whether the row of `stored` is unchanged.
 pub(crate) fn exists(db: &Connection, stored: &StoredFragment) -> Result<bool, rusqlite::Error> {
     let header = read_blob(db, "SELECT header FROM bucket WHERE id = ?1", stored.id)?;

@@ -95,7 +95,10 @@ fn evicting_the_only_copy_of_forbidden_lines_is_a_loss() {
         line: b"a 1 1\nb 1 1\nc 1 1".to_vec(),
     };
 
-    append_dead_letters(&mut spool, vec![from_queue("not_allowed"), from_queue("wrong_login")]);
+    append_dead_letters(
+        &mut spool,
+        vec![from_queue("not_allowed"), from_queue("wrong_login"), from_queue("aggregate_late")],
+    );
     assert_eq!(lost_lines(&spool), 0);
 
     drop(spool);
@@ -103,7 +106,7 @@ fn evicting_the_only_copy_of_forbidden_lines_is_a_loss() {
     assert_eq!(spool.report().unwrap().last_forbidden_at, Some(WallTime(0)));
 
     append_dead_letters(&mut spool, vec![dead_letter("a", 2 << 20)]);
-    assert_eq!(lost_lines(&spool), 3);
+    assert_eq!(lost_lines(&spool), 6);
 }
 
 fn lost_lines(spool: &Spool) -> i64 {

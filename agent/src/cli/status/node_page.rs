@@ -340,17 +340,17 @@ fn rule_table(status: &NodeStatus) -> StatusTable {
 
 /// The open buckets and the memory of the aggregates, if the node has any.
 fn render_aggregation_summary(status: &NodeStatus, screen: &TerminalCapabilities) -> String {
-    let Some(aggregation) = &status.aggregation else {
-        return String::new();
+    let points = format_count(status.spool.open_bucket_points.unsigned_abs(), "point", "points");
+    let text = match &status.aggregation {
+        Some(aggregation) => format!(
+            "{points} open for {} output series, {} of {} used",
+            format_thousands(aggregation.output_series as u64),
+            format_size(aggregation.memory_bytes),
+            format_size(aggregation.memory_limit_bytes),
+        ),
+        None if status.spool.open_bucket_points > 0 => format!("{points} open for removed aggregates"),
+        None => return String::new(),
     };
-
-    let text = format!(
-        "{} open for {} output series, {} of {} used",
-        format_count(status.spool.open_bucket_points.unsigned_abs(), "point", "points"),
-        format_thousands(aggregation.output_series as u64),
-        format_size(aggregation.memory_bytes),
-        format_size(aggregation.memory_limit_bytes),
-    );
     screen.format_paragraph(TerminalTextStyle::Faint, "buckets", &text)
 }
 

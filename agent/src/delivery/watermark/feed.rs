@@ -4,6 +4,7 @@
 //! `reconcile` has accounted for them all.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
 
 use forwarder::{ClockOffset, RoundedDuration, WallTime};
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,9 @@ use topology::model::InboundFeed;
 use super::message::{OriginWatermarks, WatermarkClaim, WatermarkMessage, advance_watermarks};
 use super::unverified::FeedUnverifiedRanges;
 use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
+
+/// The longest `every` plus the longest `wait` of an aggregate.
+const MAX_AGGREGATION_DELAY: Duration = Duration::from_secs(2 * 24 * 3600);
 
 /// Identifies a feed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,7 +135,6 @@ impl FeedWatermarkState {
         claim
             .set_aside
             .retain(|origin, delay| is_carried(origin) && is_carried(&delay.node));
-        claim.aggregation_seconds.retain(|origin, _| is_carried(origin));
         watermark.unverified.take_if(|range| !is_carried(&range.node));
     }
 
@@ -175,10 +178,14 @@ impl FeedWatermarkState {
         self.latest_claims.extend(claim.times.clone());
         self.slow_origins = watermark.slow_origins_ms;
 
+        // The watermark does not wait for open aggregation buckets, but they would be lost with the sender's spool.
+        let aggregation_seconds = std::mem::take(&mut claim.aggregation_seconds).remove(&self.config.sender);
+        let aggregation_delay =
+            Duration::from_secs(aggregation_seconds.unwrap_or(0)).min(MAX_AGGREGATION_DELAY);
         if let Some(&lowest_watermark) = claim.times.values().min() {
             self.checkpoint.unverified.track_sender_spool(
                 watermark.spool_created_ms,
-                lowest_watermark,
+                lowest_watermark - aggregation_delay,
                 sent_at,
                 now,
             );
@@ -256,12 +263,6 @@ impl FeedWatermarkState {
                 claim.set_aside.append(&mut checkpoint.effective_claim.set_aside);
             }
 
-            // An origin that this claim does not list keeps its watermark, and therefore its delay.
-            for (origin, seconds) in std::mem::take(&mut checkpoint.effective_claim.aggregation_seconds) {
-                if !watermarks.contains_key(&origin) && checkpoint.watermarks.contains_key(&origin) {
-                    claim.aggregation_seconds.insert(origin, seconds);
-                }
-            }
             checkpoint.effective_sent_at = sent_at;
             checkpoint.effective_claim = claim;
         }

@@ -48,7 +48,7 @@ pub(super) struct WatermarkClaim {
     /// The origins whose `times` are held back by set-aside batches. Releases before 0.4.0 do not report them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) set_aside: BTreeMap<String, SetAsideDelay>,
-    /// The aggregation delay of each origin with aggregates.
+    /// For a sender with aggregates: how much older than its watermark the points in its open buckets can be.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) aggregation_seconds: BTreeMap<String, u64>,
 }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use forwarder::WallTime;
 use forwarder::humanize::to_metric_path_segment;
-use forwarder::{RoundedDuration, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::feed::FeedWatermarkState;
@@ -22,7 +22,7 @@ pub(crate) struct WatermarkView {
     pub(crate) database: String,
     /// The watermark for the metrics that this node writes, or `None` if it is unknown.
     pub(crate) until_ms: Option<WallTime>,
-    /// The part of its age that is the normal wait for the results of aggregates.
+    /// The part of its age that is due to aggregates. Only release 0.4.0 reports more than 0.
     pub(crate) aggregation_seconds: u64,
     /// The number of nodes that write the origin's metrics to the database. The database's watermark is the minimum
     /// across these nodes.
@@ -171,16 +171,12 @@ impl WatermarkTrackerState {
         now: WallTime,
     ) -> WatermarkView {
         let OriginDatabaseKey { origin, database } = key;
-        let aggregation_delay = self.aggregation_delay(origin, feeds);
-        let watermark = self
-            .complete_until(database, origin, feeds)
-            .map(|time| time.min(now) - aggregation_delay);
+        let watermark = self.complete_until(database, origin, feeds).map(|time| time.min(now));
         let observation = self.observe_site(key, feeds, now);
         let mut view = WatermarkView {
             origin: origin.clone(),
             database: database.clone(),
             until_ms: watermark,
-            aggregation_seconds: aggregation_delay.as_secs(),
             writers,
             covers_all_writers: self
                 .plan
@@ -241,9 +237,6 @@ impl WatermarkTrackerState {
         } else {
             if !observation.clock_lag.is_zero() {
                 view.waits_for = Some(format!("its clock is behind the clock of {node}"));
-            } else if !aggregation_delay.is_zero() {
-                view.waits_for =
-                    Some(format!("its aggregates take up to {}", RoundedDuration(aggregation_delay)));
             }
             return view;
         };

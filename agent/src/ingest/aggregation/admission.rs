@@ -10,6 +10,7 @@ use spool::Bucket;
 use topology::model::Aggregate;
 
 use super::skipped::SkipReason;
+use super::wait_clock::WaitClock;
 
 /// How far a timestamp may be ahead of this host's clock.
 const MAX_CLOCK_LEAD: Duration = Duration::from_secs(5 * 60);
@@ -26,6 +27,7 @@ pub(super) struct SeriesId(pub(super) u64);
 /// The active output series, and the buckets that accept no more points.
 #[derive(Debug, Default)]
 pub(super) struct PointAdmission {
+    pub(super) wait_clock: WaitClock,
     series: HashMap<SeriesId, ActiveSeries>,
     memory: SeriesMemory,
     intervals: BTreeMap<Duration, IntervalState>,
@@ -71,8 +73,20 @@ impl PointAdmission {
         let bucket = Bucket::containing(timestamp, aggregate.interval);
         let interval = self.intervals.entry(aggregate.interval).or_default();
         let deadline = bucket.end_time() + aggregate.wait;
-        if now >= deadline || interval.closed.contains_key(&bucket) {
+        if interval.closed.contains_key(&bucket) {
             return Err(SkipReason::Late);
+        }
+        if now >= deadline {
+            // Buckets close in order. This one may have been closed too long ago to be remembered.
+            let current_bucket = Bucket::containing(now.seconds(), aggregate.interval);
+            let has_closed_successor = interval.closed.range(bucket..current_bucket).next().is_some();
+            if has_closed_successor || self.wait_clock.has_waited(bucket.end_time(), aggregate.wait, now) {
+                return Err(SkipReason::Late);
+            }
+        }
+        let point_time = WallTime(timestamp.saturating_mul(1000));
+        if now.since(point_time) > aggregate.wait / 2 {
+            self.wait_clock.on_old_point(point_time, now);
         }
         if timestamp > (now + MAX_CLOCK_LEAD).seconds() {
             return Err(SkipReason::Future);
@@ -134,15 +148,17 @@ impl PointAdmission {
             .is_some_and(|interval| interval.closed.contains_key(&bucket))
     }
 
-    /// Removes the expired series, and recovers from a clock that was far ahead.
-    pub(super) fn tick(&mut self, now: WallTime) {
-        for (_, series) in self.series.extract_if(|_, series| series.expires_at <= now) {
+    /// Removes the series that had expired at `time`.
+    pub(super) fn remove_expired_series(&mut self, time: WallTime) {
+        for (_, series) in self.series.extract_if(|_, series| series.expires_at <= time) {
             self.memory.used_bytes -= series_bytes(&series.key);
             self.memory.is_full = false;
         }
+    }
 
-        // A clock that was far ahead has closed buckets that it reaches again later. They reopen just before they can get
-        // their first point, so their new results are complete.
+    /// A clock that was far ahead has closed buckets that it reaches again later. They reopen just before they can get
+    /// their first point, so their new results are complete.
+    pub(super) fn reopen_upcoming_buckets(&mut self, now: WallTime) {
         let horizon = now + MAX_CLOCK_LEAD;
         let is_upcoming =
             |bucket: &Bucket| horizon < bucket.start_time() && bucket.start_time() < horizon + MAX_CLOCK_LEAD;

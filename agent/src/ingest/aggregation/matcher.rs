@@ -1,10 +1,15 @@
 //! Finds the output series of each input name. Names repeat, so the patterns run only for new names.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher as _;
+use std::time::Duration;
 
 use foldhash::quality::RandomState;
 use spool::DEFAULT_QUEUE;
-use topology::model::{Agent, Aggregate, DEFAULT_AGGREGATE_MEMORY_BYTES, QueueSettings, Rule, RuleAction};
+use topology::model::{
+    Agent, Aggregate, DEFAULT_AGGREGATE_MEMORY_BYTES, PatternPrefilter, QueueSettings, Rule, RuleAction,
+    longest_waits,
+};
 
 use super::admission::SeriesId;
 use super::record::{MAX_OUTPUT_NAME_BYTES, SeriesKey};
@@ -14,11 +19,25 @@ use crate::ingest::rules::RuleMatchCountView;
 /// Stands for a series that an earlier output of the same input already feeds.
 const DUPLICATE_SERIES: SeriesId = SeriesId(0);
 
+/// What happens to the points of an input besides their aggregation. If outputs differ, the last variant applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
+#[repr(u8)]
+pub(super) enum InputHandling {
+    Forwarded,
+    ForwardedIfSkipped,
+    /// The input has the name of an output, so it would overwrite the result.
+    NeverForwarded,
+}
+
 /// The part of the topology that aggregation depends on.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct AggregationSettings {
     pub(crate) aggregates: Vec<Aggregate>,
     pub(super) memory_limit_bytes: u64,
+    /// The wait of the buckets of each interval.
+    pub(super) waits: BTreeMap<Duration, Duration>,
+    /// The queues that have aggregates.
+    pub(super) input_queues: BTreeSet<String>,
     tag_rules: Vec<Rule>,
     /// The queue names by index. The first is [`DEFAULT_QUEUE`], so that renaming it does not split a series.
     queues: Vec<String>,
@@ -28,8 +47,8 @@ pub(crate) struct AggregationSettings {
 #[derive(Debug, Default)]
 pub(super) struct AggregateMatcher {
     namer: SeriesNamer,
-    /// A choice lists the matching aggregates. Its text has the [`SeriesId`] of each of their outputs, followed by one
-    /// byte that is 1 if the input is kept.
+    /// A choice lists the matching aggregates. Its text has the [`SeriesId`] of each of their outputs, followed by the
+    /// [`InputHandling`] as one byte.
     cache: NameDecisionCache,
 }
 
@@ -37,6 +56,8 @@ pub(super) struct AggregateMatcher {
 #[derive(Debug, Default)]
 struct SeriesNamer {
     settings: AggregationSettings,
+    /// Finds the aggregates that a name may match.
+    prefilter: PatternPrefilter,
     /// It is random, so that senders cannot craft ID collisions.
     hash_key: RandomState,
 }
@@ -78,8 +99,15 @@ impl AggregationSettings {
             .iter()
             .filter(|rule| matches!(rule.action, RuleAction::Tag(_)));
 
+        let input_queues = agent
+            .aggregates
+            .iter()
+            .map(|aggregate| aggregate.queue.as_deref().unwrap_or(DEFAULT_QUEUE).to_owned());
+
         Self {
             aggregates: agent.aggregates.clone(),
+            waits: longest_waits(&agent.aggregates),
+            input_queues: input_queues.collect(),
             memory_limit_bytes: agent.aggregate_memory_bytes.unwrap_or(DEFAULT_AGGREGATE_MEMORY_BYTES),
             tag_rules: tag_rules.cloned().collect(),
             queues: queue_names,
@@ -94,6 +122,8 @@ impl AggregateMatcher {
 
     /// Switches to `settings`. Series keep their IDs.
     pub(super) fn reconfigure(&mut self, settings: AggregationSettings) {
+        self.namer.prefilter =
+            PatternPrefilter::new(settings.aggregates.iter().map(|aggregate| &aggregate.patterns[..]));
         self.namer.settings = settings;
         self.cache = NameDecisionCache::default();
     }
@@ -141,9 +171,10 @@ impl SeriesNamer {
         let queue = &self.settings.queues[queue];
         let mut aggregate_indexes = Vec::new();
         let mut fed_series = Vec::new();
-        let mut is_kept = true;
+        let mut handling = InputHandling::Forwarded;
 
-        for (index, aggregate) in self.settings.aggregates.iter().enumerate() {
+        for index in self.prefilter.candidates(name) {
+            let aggregate = &self.settings.aggregates[index];
             if aggregate.queue.as_deref().unwrap_or(DEFAULT_QUEUE) != queue {
                 continue;
             }
@@ -154,8 +185,10 @@ impl SeriesNamer {
             }
 
             for (function, output_name) in outputs {
-                if !aggregate.forwards_input(name, &output_name) {
-                    is_kept = false;
+                if output_name == name {
+                    handling = InputHandling::NeverForwarded;
+                } else if !aggregate.keeps_inputs {
+                    handling = handling.max(InputHandling::ForwardedIfSkipped);
                 }
 
                 let key = SeriesKey {
@@ -174,7 +207,7 @@ impl SeriesNamer {
         }
 
         if !aggregate_indexes.is_empty() {
-            text.push(is_kept.into());
+            text.push(handling as u8);
         }
         aggregate_indexes
     }
@@ -199,9 +232,9 @@ impl MatchedNames<'_> {
 }
 
 impl MatchedInput<'_> {
-    /// Whether the input is also forwarded.
-    pub(super) fn is_kept(&self) -> bool {
-        self.cached_text.last() == Some(&1)
+    pub(super) fn handling(&self) -> InputHandling {
+        let stored_handling = self.cached_text.last().copied().and_then(InputHandling::from_repr);
+        stored_handling.unwrap_or(InputHandling::Forwarded)
     }
 
     /// Each series that the input feeds, once.
@@ -212,7 +245,7 @@ impl MatchedInput<'_> {
             .map(|&index| &self.namer.settings.aggregates[index]);
         let positions = aggregates
             .flat_map(|aggregate| (0..aggregate.outputs.len()).map(move |index| (aggregate, index)));
-        let (ids, _is_kept) = self.cached_text.as_chunks();
+        let (ids, _handling) = self.cached_text.as_chunks();
 
         positions
             .zip(ids)

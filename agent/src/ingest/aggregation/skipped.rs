@@ -9,9 +9,6 @@ use topology::exporter_label::to_graphite_name;
 
 /// Skipped points are reported for this long. After such a pause, the next one starts a new episode.
 pub(crate) const REPORT_DURATION: Duration = Duration::from_secs(10 * 60);
-/// The spool keeps no more dead letters than this. Storing more would evict them without listing a loss.
-const MAX_DEAD_LETTERS: u32 = 10_000;
-const DEAD_LETTER_PERIOD: Duration = Duration::from_secs(3600);
 /// The status shows this much of a metric name.
 const MAX_EXAMPLE_CHARS: usize = 100;
 
@@ -60,8 +57,6 @@ pub(crate) struct SkippedPointsView {
 #[derive(Debug)]
 pub(super) struct SkippedPointLog {
     by_reason: [SkippedPointsView; SkipReason::ALL.len()],
-    dead_letter_count: u32,
-    dead_letters_since: WallTime,
 }
 
 impl Default for SkippedPointLog {
@@ -69,8 +64,6 @@ impl Default for SkippedPointLog {
         Self {
             by_reason: SkipReason::ALL
                 .map(|reason| SkippedPointsView { reason, ..SkippedPointsView::default() }),
-            dead_letter_count: 0,
-            dead_letters_since: WallTime::EPOCH,
         }
     }
 }
@@ -101,20 +94,6 @@ impl SkippedPointLog {
         points.total += 1;
         points.count += 1;
         points.last_ms = now;
-    }
-
-    /// Returns whether one more point may become a dead letter.
-    pub(super) fn try_reserve_dead_letter(&mut self, now: WallTime) -> bool {
-        if now.offset_from(self.dead_letters_since).abs() >= DEAD_LETTER_PERIOD {
-            self.dead_letter_count = 0;
-            self.dead_letters_since = now;
-        }
-        if self.dead_letter_count == MAX_DEAD_LETTERS {
-            return false;
-        }
-
-        self.dead_letter_count += 1;
-        true
     }
 
     pub(super) fn views(&self) -> Vec<SkippedPointsView> {

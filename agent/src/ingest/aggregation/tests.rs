@@ -12,7 +12,7 @@ use super::*;
 /// A full hour.
 const START: i64 = 1_800_000_000;
 const MINUTE: Duration = Duration::from_secs(60);
-const SUM: &str = "{ match: 'web.*.*', every: 1m, outputs: { sum: all.$2 }, keep_inputs: false }";
+const SUM: &str = "{ match: 'web.*.*', every: 1m, wait: 30s, outputs: { sum: all.$2 }, keep_inputs: false }";
 
 /// An aggregator, and everything that it has passed on.
 #[derive(Default)]
@@ -21,7 +21,8 @@ struct Fixture {
     buckets: BTreeMap<Bucket, MergedBucket>,
     forwarded_names: Vec<String>,
     dead_letter_reasons: Vec<String>,
-    lost_count: u32,
+    /// The time of the last tick.
+    ticked_at: Option<i64>,
 }
 
 fn time(seconds: i64) -> WallTime {
@@ -51,7 +52,32 @@ impl Fixture {
             .reconfigure(&settings(&format!("aggregates: [{aggregates}]")));
     }
 
+    fn run_until(&mut self, now: i64) {
+        self.tick_until(now, false);
+    }
+
+    fn tick_until(&mut self, now: i64, is_blocked: bool) {
+        let first = self.ticked_at.map_or(now, |ticked_at| now.min(ticked_at + 1));
+        for second in first..=now {
+            self.aggregator
+                .tick(&[], BTreeSet::from_iter(is_blocked.then_some(0)), false, time(second));
+        }
+        self.ticked_at = Some(now);
+    }
+
+    /// Whether the minute that starts at `start` is closed at `now`.
+    fn is_closed_at(&mut self, start: i64, now: i64) -> bool {
+        self.run_until(now);
+        self.aggregator
+            .close_if_due(Bucket::containing(START + start, MINUTE), time(now))
+    }
+
     fn send(&mut self, name_and_value: &str, timestamp: i64, now: i64) {
+        self.run_until(now);
+        self.collect(name_and_value, timestamp, now);
+    }
+
+    fn collect(&mut self, name_and_value: &str, timestamp: i64, now: i64) {
         let mut lines = ValidatedLines::default();
         line::validate_lines(
             format!("{name_and_value} {}.9\n", START + timestamp).as_bytes(),
@@ -60,7 +86,6 @@ impl Fixture {
         );
 
         let mut points = no_points(InputKind::Graphite, now);
-        self.aggregator.tick(time(now));
         self.aggregator.collect_lines(&mut lines, &mut points);
         self.forwarded_names
             .extend(lines.names().map(|name| name.escape_ascii().to_string()));
@@ -68,7 +93,6 @@ impl Fixture {
     }
 
     fn commit(&mut self, points: CollectedPoints) {
-        self.lost_count += points.lost_count;
         self.dead_letter_reasons
             .extend(points.dead_letters.iter().map(|letter| letter.reason.to_string()));
         for fragment in points.records.into_fragments() {
@@ -135,7 +159,7 @@ fn buckets_follow_the_timestamps() {
 }
 
 #[test]
-fn a_skipped_point_is_forwarded_or_becomes_a_dead_letter() {
+fn a_skipped_point_is_forwarded() {
     for keeps_inputs in [true, false] {
         let mut fixture = Fixture::new(&SUM.replace("false", &keeps_inputs.to_string()));
         fixture.send("web.a.hits 1", 0, 89);
@@ -153,21 +177,113 @@ fn a_skipped_point_is_forwarded_or_becomes_a_dead_letter() {
             .map(|points| points.total)
             .collect();
         assert_eq!(totals, [1, 1, 0, 0, 0]);
-        if keeps_inputs {
-            assert_eq!((fixture.forwarded_names.len(), fixture.dead_letter_reasons.len()), (4, 0));
-        } else {
-            assert_eq!(fixture.dead_letter_reasons, ["aggregate_late", "aggregate_future"]);
-        }
+        assert_eq!(fixture.forwarded_names.len(), if keeps_inputs { 4 } else { 2 });
+        assert!(fixture.dead_letter_reasons.is_empty());
     }
 }
 
 #[test]
-fn late_points_beyond_the_dead_letter_limit_count_as_lost() {
+fn the_default_wait_covers_a_sender_that_is_one_round_behind() {
+    let mut fixture = Fixture::new(&SUM.replace("wait: 30s, ", ""));
+    fixture.send("web.a.hits 1", 59, 59);
+    fixture.send("web.b.hits 2", 59, 125);
+    assert_eq!(fixture.take_results(), ["all.hits 3 0"]);
+}
+
+#[test]
+fn the_wait_stands_still_during_backpressure() {
     let mut fixture = Fixture::new(SUM);
-    for _ in 0..10_003 {
-        fixture.send("web.a.hits 1", 0, 1000);
+    fixture.send("web.a.hits 1", 0, 70);
+    fixture.tick_until(1000, true);
+
+    // The senders get 70 seconds to return, and 19 seconds of the wait are left.
+    assert!(!fixture.is_closed_at(0, 1089));
+    assert!(fixture.is_closed_at(0, 1090));
+    fixture.send("web.a.hits 2", 500, 1090);
+    assert_eq!(fixture.take_results(), ["all.hits 1 0", "all.hits 2 480"]);
+}
+
+#[test]
+fn results_follow_a_slowed_sender() {
+    for is_throttled in [true, false] {
+        let mut fixture = Fixture::new(SUM);
+        // The sender gets half of the rate that it needs.
+        for now in 0..600 {
+            let full_queues = BTreeSet::from_iter((!is_throttled).then_some(0));
+            fixture.aggregator.tick(&[], full_queues, is_throttled, time(now));
+            fixture.ticked_at = Some(now);
+            fixture.collect("web.a.hits 1", now / 2, now);
+        }
+
+        assert!(fixture.forwarded_names.is_empty());
+        assert!(fixture.is_closed_at(180, 600));
     }
-    assert_eq!((fixture.dead_letter_reasons.len(), fixture.lost_count), (10_000, 3));
+}
+
+#[test]
+fn a_suspension_makes_no_point_late() {
+    let mut fixture = Fixture::new(SUM);
+    fixture.send("web.a.hits 1", 0, 0);
+    fixture.ticked_at = None;
+    fixture.collect("web.b.hits 2", 1, 1000);
+    fixture.run_until(1000);
+
+    assert_eq!(fixture.take_results(), ["all.hits 3 0"]);
+    assert!(fixture.is_closed_at(0, 1100));
+}
+
+#[test]
+fn buckets_wait_for_a_sender_that_is_catching_up() {
+    let mut fixture = Fixture::new(SUM);
+    fixture.aggregator.restore_downtime(&[], Some(time(0)), time(3600));
+
+    // Six times the normal rate takes much longer than the wait.
+    for minute in 0..60 {
+        fixture.send("web.a.hits 1", minute * 60, 3600 + minute * 10);
+        if minute == 30 {
+            assert!(fixture.is_closed_at(0, 3900), "earlier buckets do not wait for the later ones");
+        }
+    }
+    assert_eq!((fixture.take_results().len(), fixture.forwarded_names.len()), (60, 0));
+}
+
+#[test]
+fn a_sender_with_a_stuck_timestamp_cannot_keep_buckets_open() {
+    let mut fixture = Fixture::new(SUM);
+    fixture.aggregator.restore_downtime(&[], Some(time(0)), time(100));
+    for now in 100..300 {
+        fixture.send("web.a.hits 1", 0, now);
+    }
+    assert!(fixture.is_closed_at(0, 300));
+}
+
+#[test]
+fn downtime_reopens_no_bucket_before_a_closed_one() {
+    let mut fixture = Fixture::new(SUM);
+    fixture.aggregator.close(Bucket::containing(START + 60, MINUTE));
+    fixture.aggregator.restore_downtime(&[], Some(time(0)), time(1000));
+
+    for timestamp in [0, 60, 120] {
+        fixture.send("web.a.hits 1", timestamp, 1000);
+    }
+    assert_eq!(fixture.take_results(), ["all.hits 1 120"]);
+}
+
+#[test]
+fn the_bucket_of_a_removed_aggregate_stays_open_until_it_is_due_or_drained() {
+    let mut fixture = Fixture::new(SUM);
+    fixture.send("web.a.hits 1", 0, 0);
+    fixture.reload("");
+    assert!(!fixture.is_closed_at(0, 10));
+
+    fixture.reload(SUM);
+    fixture.send("web.a.hits 2", 20, 20);
+    assert_eq!(fixture.take_results(), ["all.hits 3 0"]);
+
+    fixture.reload("");
+    assert!(fixture.is_closed_at(0, 150));
+    fixture.aggregator.set_draining(true);
+    assert!(fixture.is_closed_at(120, 150));
 }
 
 #[test]
@@ -187,6 +303,7 @@ fn an_input_never_overwrites_its_own_result() {
 
     assert_eq!(fixture.take_results(), ["hits 1 0"]);
     assert!(fixture.forwarded_names.is_empty());
+    assert_eq!(fixture.dead_letter_reasons, ["aggregate_late"]);
 }
 
 #[test]
@@ -213,11 +330,11 @@ fn neither_a_longer_wait_nor_a_clock_step_reopens_a_bucket() {
             .close_if_due(Bucket::containing(START, MINUTE), time(90))
     );
 
-    fixture.aggregator.tick(time(-3600));
+    fixture.aggregator.tick(&[], BTreeSet::new(), false, time(-3600));
     fixture.send("web.a.hits 1", 50, 50);
-    fixture.reload(&SUM.replace("every", "wait: 10m, every"));
+    fixture.reload(&SUM.replace("30s", "10m"));
     fixture.send("web.a.hits 1", 50, 100);
-    assert_eq!(fixture.dead_letter_reasons, ["aggregate_late"; 2]);
+    assert_eq!((fixture.take_results().len(), fixture.forwarded_names.len()), (0, 2));
 }
 
 #[test]
@@ -231,7 +348,7 @@ fn aggregation_continues_after_a_clock_was_ahead() {
         fixture.send("web.a.hits 1", now, now);
     }
     assert_eq!(fixture.take_results().len(), 60);
-    assert_eq!(fixture.dead_letter_reasons, ["aggregate_late"], "the bucket at 240 has a result already");
+    assert_eq!(fixture.forwarded_names.len(), 1, "the bucket at 240 has a result already");
 }
 
 #[test]
@@ -261,7 +378,7 @@ fn the_memory_limit_spares_existing_series_and_causes_no_partial_result() {
     }
 
     assert_eq!(fixture.take_results(), ["all.old 1 0", "all.old 2 60", "all.new 4 240"]);
-    assert_eq!(fixture.dead_letter_reasons, ["aggregate_memory_limit"; 3]);
+    assert_eq!(fixture.forwarded_names, ["web.a.new"; 3]);
 }
 
 #[test]
@@ -276,7 +393,7 @@ fn results_get_the_tags_that_rules_set_and_need_a_valid_name() {
     }
 
     assert_eq!(fixture.take_results(), ["bb;dc=us 1 0"]);
-    assert_eq!(fixture.dead_letter_reasons, ["aggregate_invalid_name"; 2]);
+    assert_eq!(fixture.forwarded_names.len(), 2);
 }
 
 #[test]

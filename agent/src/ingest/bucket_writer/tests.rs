@@ -17,7 +17,7 @@ use crate::metrics::NodeMetrics;
 
 /// The start of a bucket, and the timestamp of all points.
 const START: i64 = 1_800_000_000;
-const TOPOLOGY: &str = "mesh: m\nagents: { a: { aggregates: [{ match: 'in.*', every: 1m, outputs: { sum: out.$1 }, keep_inputs: false }] } }";
+const TOPOLOGY: &str = "mesh: m\nagents: { a: { aggregates: [{ match: 'in.*', every: 1m, wait: 30s, outputs: { sum: out.$1 }, keep_inputs: false }] } }";
 
 struct AggregatingAgent {
     intake: Intake,
@@ -54,7 +54,13 @@ impl AggregatingAgent {
         let mesh = Topology::parse(TOPOLOGY).unwrap();
         let intake = Intake::new(LineRouter::with_one_link(), spool, metrics, clock, None);
         intake.configure_aggregates(&AggregationSettings::new(&mesh.agents[0], &mesh.queues));
-        let writer = BucketWriter::restore(intake.clone()).await.unwrap();
+        let writer = BucketWriter::restore(
+            intake.clone(),
+            ClientLimiter::new(topology::model::ClientLimits::default()),
+            None,
+        )
+        .await
+        .unwrap();
         Self { intake, writer, now_ms, spool_task }
     }
 
@@ -78,18 +84,21 @@ impl AggregatingAgent {
         self.intake.spool().report().await.unwrap();
     }
 
-    /// Moves the clock past the bucket, and returns the first batch of results.
-    async fn close_bucket(&self) -> String {
-        self.now_ms.store((START + 3600) * 1000, Ordering::Relaxed);
-        self.writer.step().await.unwrap();
+    async fn run_for_seconds(&self, seconds: u32) {
+        for _ in 0..seconds {
+            self.now_ms.fetch_add(1000, Ordering::Relaxed);
+            self.writer.step().await.unwrap();
+        }
+    }
 
-        let report = self.intake.spool().report().await.unwrap();
-        assert_eq!(report.open_bucket_points, 0);
-        assert_eq!(
-            report.oldest_accepted_at(),
-            Some(WallTime((START + 90) * 1000)),
-            "the time when they were due"
-        );
+    async fn open_points(&self) -> i64 {
+        self.intake.spool().report().await.unwrap().open_bucket_points
+    }
+
+    /// Runs until the bucket is due, and returns the first batch of results.
+    async fn close_bucket(&self) -> String {
+        self.run_for_seconds(90).await;
+        assert_eq!(self.open_points().await, 0);
 
         let mut source = SpoolSource::new(self.intake.spool().clone(), LinkIndex::FIRST, Lane::Backlog);
         let mut lines = Vec::new();
@@ -138,7 +147,7 @@ async fn a_bucket_stays_closed_after_a_restart_with_an_earlier_clock() {
     let agent = AggregatingAgent::start(dir.path()).await;
     agent.commit("in.a 1").await;
     let report = agent.intake.spool().report().await.unwrap();
-    assert_eq!((report.open_bucket_points, report.dead_letters, report.backlog_lines()), (0, 1, 1));
+    assert_eq!((report.open_bucket_points, report.dead_letters, report.backlog_lines()), (0, 0, 2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,6 +165,25 @@ async fn results_are_written_although_their_points_fill_the_spool() {
 
     agent.close_bucket().await;
     assert_eq!(agent.intake.spool().report().await.unwrap().backlog_lines(), series_count);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bucket_stays_open_while_the_backlog_fills_the_spool() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = AggregatingAgent::start(dir.path()).await;
+    agent.commit("in.a 1").await;
+
+    let mut rng = fastrand::Rng::with_seed(1);
+    for _ in 0..1000 {
+        if agent.intake.full_queues().are_all_full() {
+            break;
+        }
+        let name: String = (0..4000).map(|_| rng.alphanumeric()).collect();
+        agent.commit(&format!("{name} 1")).await;
+    }
+
+    agent.run_for_seconds(300).await;
+    assert_eq!(agent.open_points().await, 1);
 }
 
 #[tokio::test(start_paused = true)]

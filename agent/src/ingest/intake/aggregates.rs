@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use forwarder::WallTime;
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use parking_lot::Mutex;
-use spool::{BucketUpdate, CommitObserver as _, DropReason, RawBatch, SealedBatch, SpoolClosedError};
+use spool::{BucketUpdate, CommitObserver as _, RawBatch, SealedBatch, SpoolClosedError};
 use tokio::sync::watch;
 
 use super::{Intake, UNROUTED_LINK_SET};
+use crate::blocking::block_in_place_if;
 use crate::ingest::aggregation::{AggregationSettings, AggregationView, Aggregator, CollectedPoints};
 use crate::ingest::open_batch::UnbatchedLines;
 use crate::ingest::rules::RuleMatchCountView;
+
+/// Processing more results than this takes long enough to delay producers' receipts.
+const MAX_INLINE_RESULT_BYTES: usize = 256 * 1024;
 
 impl Intake {
     /// Applies the aggregates of a topology. The intake must be paused or not in use yet.
@@ -34,6 +39,10 @@ impl Intake {
         counts
     }
 
+    pub(crate) fn has_aggregates(&self) -> bool {
+        *self.0.has_aggregates.borrow()
+    }
+
     pub(crate) fn watch_has_aggregates(&self) -> watch::Receiver<bool> {
         self.0.has_aggregates.subscribe()
     }
@@ -45,23 +54,16 @@ impl Intake {
         from: &LineSenderIdentity,
         queue: usize,
     ) -> Option<CollectedPoints> {
-        if !*self.0.has_aggregates.borrow() || from.input == InputKind::SelfMetrics {
+        if !self.has_aggregates() || from.input == InputKind::SelfMetrics {
             return None;
         }
         Some(CollectedPoints::new(from, queue, self.wall_time()))
     }
 
-    /// Records the lost `points`. Returns `None` if there is nothing to commit.
-    pub(super) fn finish_collecting(&self, points: Option<CollectedPoints>) -> Option<CollectedPoints> {
-        let points = points?;
-        self.record_loss(DropReason::Refused, points.lost_count);
-        if points.is_empty() { None } else { Some(points) }
-    }
-
-    /// Like [`Self::finish_collecting`], for a request that has its own commit.
-    pub(super) fn seal_collected_points(&self, points: Option<CollectedPoints>) -> Option<SealedBatch> {
+    /// Seals the `points` of a request that has its own commit. Returns `None` if there is nothing to commit.
+    pub(super) fn seal_collected_points(points: Option<CollectedPoints>) -> Option<SealedBatch> {
         let mut batch = RawBatch::default();
-        self.finish_collecting(points)?.attach_to(&mut batch);
+        points.filter(|points| !points.is_empty())?.attach_to(&mut batch);
         Some(batch.seal(UNROUTED_LINK_SET))
     }
 
@@ -73,37 +75,13 @@ impl Intake {
         mut update: BucketUpdate,
     ) -> Result<bool, SpoolClosedError> {
         let _routing = self.0.routing_lock.read().await;
-        let router = &self.routes().router;
-        let from = LineSenderIdentity { input: InputKind::Aggregate, peer: "aggregates".into() };
-
-        // Overdue results must hold the watermark back as far as their open bucket did.
         let now = self.wall_time();
-        let delay = self.0.aggregator.lock().delay().max(update.bucket.interval);
-        let accepted_at = now.min(update.bucket.start_time() + delay);
 
         let mut lines_by_input = [0; InputKind::ALL.len()];
         for (queue, text) in results {
-            let mut lines = ValidatedLines::default();
-            line::validate_accepted_lines(&text, now.seconds(), &mut lines);
-            drop(text);
-            lines_by_input[from.input as usize] += lines.valid_count();
-            self.0.taps.copy_to_all(&from, &lines.text);
-
-            // The results for a removed queue go to the default queue.
-            let queue_index = self.queue_index(&queue).unwrap_or(0);
-            let (groups, _) = router.route_lines(queue_index, &mut lines);
-            for group in groups {
-                update
-                    .results
-                    .extend(UnbatchedLines::new(&group, from.input).seal_all(group.link_set, accepted_at));
-            }
-
-            // A sum may overflow, and a link's rules may make a name invalid.
-            update.results.extend(self.count_and_seal_dead_letters(
-                &from,
-                lines.rejected_count(),
-                &mut lines,
-            ));
+            let is_large = text.len() > MAX_INLINE_RESULT_BYTES;
+            lines_by_input[InputKind::Aggregate as usize] +=
+                block_in_place_if(is_large, || self.seal_results(&queue, text, now, &mut update.results));
         }
 
         let is_committed = self.0.spool.update_bucket(update, now).await?;
@@ -111,5 +89,27 @@ impl Intake {
             self.0.metrics.on_batch_accepted(&lines_by_input);
         }
         Ok(is_committed)
+    }
+
+    /// Routes the result lines in `text`, and appends them to `batches`. Returns their number.
+    fn seal_results(&self, queue: &str, text: Vec<u8>, now: WallTime, batches: &mut Vec<SealedBatch>) -> u32 {
+        let from = LineSenderIdentity { input: InputKind::Aggregate, peer: "aggregates".into() };
+        let mut lines = ValidatedLines::default();
+        line::validate_accepted_lines(&text, now.seconds(), &mut lines);
+        drop(text);
+        let line_count = lines.valid_count();
+        self.0.taps.copy_to_all(&from, &lines.text);
+
+        // The results for a removed queue go to the default queue.
+        let queue_index = self.queue_index(queue).unwrap_or(0);
+        let router = &self.routes().router;
+        let (groups, _) = router.route_lines(queue_index, &mut lines);
+        for group in groups {
+            batches.extend(UnbatchedLines::new(&group, from.input).seal_all(group.link_set, now));
+        }
+
+        // A sum may overflow, and a link's rules may make a name invalid.
+        batches.extend(self.count_and_seal_dead_letters(&from, lines.rejected_count(), &mut lines));
+        line_count
     }
 }

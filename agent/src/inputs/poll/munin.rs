@@ -118,6 +118,14 @@ impl Pollable for MuninNode {
             Err(error) => PollOutcome::Failed(error.to_string()),
         }
     }
+
+    fn save_state(&self) -> Vec<u8> {
+        self.latest_readings.encode()
+    }
+
+    fn restore_state(&mut self, state: &[u8]) {
+        self.latest_readings = LatestMuninReadings::decode(state);
+    }
 }
 
 impl MuninNode {

@@ -19,7 +19,6 @@ use line::{InputKind, ValidatedLines};
 use parking_lot::Mutex;
 use spool::SealedBatch;
 use tokio::io::AsyncRead;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -415,13 +414,4 @@ pub(crate) fn parse_tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, SeriesIn
         return Err(SeriesIngestError::TenantTooLong);
     }
     Ok(tenant)
-}
-
-/// Runs `work` on a message. If the message `is_large`, other tasks move to another thread meanwhile.
-pub(crate) fn block_in_place_if<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
-    if is_large && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
-    }
 }

@@ -54,7 +54,9 @@ fn skipped_points_problem(
     let mut remedy = advice.to_owned();
     if points.reason != SkipReason::Unsupported {
         let dir = ShellWord::from_path(&status.spool_dir);
-        remedy += &format!(". Inputs that are not kept are in `packetboat spool dead-letters --dir {dir}`");
+        remedy += &format!(
+            ". The points were forwarded unchanged. Those with the name of an output are in `packetboat spool dead-letters --dir {dir}` instead"
+        );
     }
 
     let (kind, severity) = match points.reason {

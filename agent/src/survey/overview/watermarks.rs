@@ -16,7 +16,7 @@ pub(crate) struct DatabaseWatermark {
     /// `None` if a writer has no watermark or does not respond.
     pub(crate) until_ms: Option<WallTime>,
     behind_seconds: Option<u64>,
-    /// The part of `behind_seconds` that is the normal wait for the results of aggregates.
+    /// The part of `behind_seconds` that is due to aggregates. Only release 0.4.0 reports more than 0.
     #[serde(default)]
     pub(crate) aggregation_seconds: u64,
     /// The reason why the watermark is late or unknown.

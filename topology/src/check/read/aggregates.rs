@@ -15,7 +15,7 @@ use super::value::{
 };
 use crate::model::{
     Aggregate, AggregateFunction, AggregateOutput, NamePattern, QueueSettings, RenameTemplate,
-    ResultTimestamp,
+    ResultTimestamp, default_aggregate_wait,
 };
 use crate::yaml::YamlNode;
 
@@ -37,7 +37,7 @@ const KEYS: &[ConfigKeySpec] = &[
     ConfigKeySpec::new(
         "wait",
         ConfigValueType::Text,
-        "How long a bucket accepts points after its end. Default: 30s.",
+        "How long a bucket accepts points after its end. Default: 30s more than `every`, up to 5m30s.",
     ),
     ConfigKeySpec::required(
         "outputs",
@@ -67,10 +67,9 @@ const FUNCTION_KEYS: &[ConfigKeySpec] = &[
 const TIMESTAMPS: [(&str, ResultTimestamp); 3] =
     [("start", ResultTimestamp::Start), ("middle", ResultTimestamp::Middle), ("end", ResultTimestamp::End)];
 
-const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 /// Bounds the number of buckets that are open at a time.
 const MAX_WAIT_INTERVALS: u32 = 600;
-/// Each new input name is compared with every pattern.
+/// Bounds the memory of the compiled patterns.
 const MAX_PATTERNS: usize = 10_000;
 /// Each output stores its own copy of a point.
 const MAX_OUTPUTS: usize = 100;
@@ -137,12 +136,12 @@ fn read_aggregate(value: &ConfigValue<'_>, queues: &[QueueSettings]) -> ConfigCh
 }
 
 fn read_interval_and_wait(section: &ConfigSection<'_>) -> ConfigCheckResult<(Duration, Duration)> {
-    let wait = section
-        .read_if_valid("wait", |value| value.parse(parse_aggregate_wait))
-        .unwrap_or(DEFAULT_WAIT);
+    let wait = section.read_if_valid("wait", |value| value.parse(parse_aggregate_wait));
     let interval = section.read_required("every", "specify the length of a bucket, such as 1m", |value| {
         value.parse(parse_aggregate_interval)
     })?;
+
+    let wait = wait.unwrap_or(default_aggregate_wait(interval));
 
     let max_wait = interval * MAX_WAIT_INTERVALS;
     if wait > max_wait {

@@ -38,6 +38,12 @@ pub(super) fn report_stranded_spools(old_mesh: Option<&Mesh>, nodes: &[NodeSetti
         }
 
         let dir = path.display();
+        if let Ok(points @ 1..) = ReadOnlySpool::open(&path).and_then(|spool| spool.open_bucket_points()) {
+            let points = format_count(points.unsigned_abs(), "point", "points");
+            report(format_args!(
+                "warning: {dir} contains {points} in open aggregation buckets, and no node uses it. To get their results, restore its agent and drain it"
+            ));
+        }
         match count_undelivered_metrics(&path) {
             Ok(0) | Err(SpoolOpenError::Missing { .. }) => {}
             Ok(count) => {

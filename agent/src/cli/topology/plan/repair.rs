@@ -67,6 +67,16 @@ fn find_backlogs_without_link(
     }
 
     let mut changes = Vec::new();
+    let open_points = spool.open_bucket_points()?;
+    if open_points > 0 && declared_links.is_empty() {
+        let description = format!(
+            "the new file has no agent for {} in the open aggregation buckets in {}; keep the agent until it is drained",
+            format_count(open_points.unsigned_abs(), "point", "points"),
+            dir.display()
+        );
+        changes.push(change(effect, &owner, description));
+    }
+
     for link in spool.link_reports()? {
         let lines = link.backlog.lines + link.set_aside.lines + link.unacknowledged_lines();
         if lines > 0 && !declared_links.contains(&link.name) {

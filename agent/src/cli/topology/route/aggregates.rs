@@ -3,7 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::io::{self, Write};
 
-use ::topology::model::{is_cumulative_series_name, longest_wait};
+use ::topology::model::{is_cumulative_series_name, longest_waits};
 use ::topology::route::{MetricRoute, NodeAggregation, RouteOutcome, RouteTracer};
 use humantime::format_duration;
 
@@ -69,13 +69,14 @@ pub(super) fn outcome_with_results(route: &MetricRoute<'_>, results: &[TracedRes
 pub(super) fn write_aggregation(out: &mut impl Write, aggregation: &NodeAggregation<'_>) -> io::Result<()> {
     let agent = aggregation.agent;
     let node = &agent.name;
+    let waits = longest_waits(&agent.aggregates);
 
     for results in aggregation
         .results
         .chunk_by(|left, right| left.aggregate == right.aggregate)
     {
         let aggregate = results[0].aggregate;
-        let wait = longest_wait(&agent.aggregates, aggregate.interval).unwrap_or(aggregate.wait);
+        let wait = waits[&aggregate.interval];
 
         writeln!(out, "INPUT    on {node}: `{aggregate}`")?;
         for result in results {

@@ -79,7 +79,6 @@ impl FeedWatermarkState {
         let pending_claim = self.checkpoint.pending.entry(sent_at).or_default();
         advance_watermarks(&mut pending_claim.times, claim.times, WallTime::MAX);
         pending_claim.set_aside.extend(claim.set_aside);
-        pending_claim.aggregation_seconds.extend(claim.aggregation_seconds);
         pending_claim.add_spans(claim.spans);
         if let Some(lines) = claim.lines {
             pending_claim.lines = Some(lines.max(pending_claim.lines.unwrap_or(0)));

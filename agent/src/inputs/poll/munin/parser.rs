@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fmt::Write as _;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use topology::model::{write_dotted_path, write_sanitized_segment};
 
@@ -33,7 +33,8 @@ const READING_EXPIRY_SECONDS: i64 = 25 * 3600;
 #[derive(Debug, Default)]
 pub(crate) struct LatestMuninReadings {
     readings: HashMap<u64, MuninReading>,
-    hasher: RandomState,
+    /// It has no random key, because the hashes are saved.
+    hasher: BuildHasherDefault<DefaultHasher>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -105,6 +106,31 @@ impl LatestMuninReadings {
     /// Whether the poll at this time returned any value.
     pub(super) fn has_values_since(&self, seconds: i64) -> bool {
         self.readings.values().any(|reading| reading.seconds >= seconds)
+    }
+
+    /// Writes the hash, the time and the value of each reading, as little-endian 64-bit numbers.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for (hash, reading) in &self.readings {
+            bytes.extend(
+                [hash.to_le_bytes(), reading.seconds.to_le_bytes(), reading.value.to_le_bytes()]
+                    .as_flattened(),
+            );
+        }
+        bytes
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Self {
+        let mut decoded = Self::default();
+        let (numbers, _) = bytes.as_chunks();
+        for &[hash, seconds, value] in numbers.as_chunks().0 {
+            let reading = MuninReading {
+                seconds: i64::from_le_bytes(seconds),
+                value: f64::from_le_bytes(value),
+            };
+            decoded.readings.insert(u64::from_le_bytes(hash), reading);
+        }
+        decoded
     }
 
     /// Expires metrics that are no longer reported.

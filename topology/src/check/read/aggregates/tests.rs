@@ -19,7 +19,7 @@ fn optional_keys_have_defaults() {
         (aggregate.wait.as_secs(), aggregate.timestamp, aggregate.keeps_inputs)
     };
 
-    assert_eq!(settings(""), (30, ResultTimestamp::Start, true));
+    assert_eq!(settings(""), (90, ResultTimestamp::Start, true));
     assert_eq!(settings("wait: ~, timestamp: ~, keep_inputs: None"), settings(""));
     assert_eq!(settings("wait: 0s, timestamp: end, keep_inputs: no"), (0, ResultTimestamp::End, false));
     assert_eq!(parse_agent("aggregates: ~, aggregate_memory: ~"), parse_agent("aggregates: []"));

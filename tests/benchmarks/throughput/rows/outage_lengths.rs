@@ -132,12 +132,14 @@ fn simulate_outage(
     )?;
 
     let start = Instant::now();
-    let bytes_before = proxy.bytes_up();
+    let mut bytes_before = 0;
     let step = BenchPayload::plaintext(LINES_PER_STEP);
     let mut due = start;
-    while proxy.bytes_up() == bytes_before {
+    while proxy.is_disconnected() || proxy.bytes_up() == bytes_before {
         ensure!(start.elapsed() < outage + WAIT_TIMEOUT, "the link did not come back");
         if start.elapsed() >= outage && proxy.is_disconnected() {
+            // Bytes that were in flight when the link went down may have been counted since.
+            bytes_before = proxy.bytes_up();
             proxy.restore();
         }
 

@@ -74,9 +74,18 @@ fn a_bucket_survives_a_kill_a_reload_and_a_cancelled_drain() {
 
     let mut subscriber = connect("hub");
     subscriber.subscribe(QUEUE, 2).unwrap();
-    for line in [format!("web.a 16 {}", now - 24 * 3600), format!("web.all 47 {}", now - now % 3600)] {
-        assert_eq!(subscriber.read_message().unwrap().body_text(), line);
+    let mut lines = Vec::new();
+    while lines.len() < 2 {
+        lines.extend(
+            subscriber
+                .read_message()
+                .unwrap()
+                .body_text()
+                .lines()
+                .map(str::to_owned),
+        );
     }
+    assert_eq!(lines, [format!("web.a 16 {}", now - 24 * 3600), format!("web.all 47 {}", now - now % 3600)]);
 }
 
 #[test]

@@ -237,12 +237,12 @@ fn an_invalid_node_is_reported_once() {
     assert_errors(
         "mesh: m\nbrokers: { eu: 7 }\nagents: { a: { forward: { to: eu } } }",
         "line 2: brokers.eu: is the number 7, but must be a map; use a map with keys like `urls`, `vhost`, `login`, \
-             `passcode_file`, `tls`, `prefer_first`, `acks`, `headers`, `management`",
+             `passcode_file`, `tls`, `prefer_first`, `acks`, `verify_senders`, `headers`, `management`",
     );
     assert_errors(
         "mesh: m\nagents: { a: { forward: { to: b } }, b: [] }",
         "line 2: agents.b: is a list, but must be a map; use a map with keys like `region`, `host`, `open`, `listen`, \
-             `tls`, `users`, `limits`, `expected_senders`, `rules`, `aggregates`, `aggregate_memory`, `spool`, `forward`, `collect`, `poll`, `serve`, \
+             `tls`, `users`, `limits`, `expected_senders`, `rules`, `prefixes`, `aggregates`, `aggregate_memory`, `spool`, `forward`, `collect`, `poll`, `serve`, \
              `otlp_names`, `otlp_promote_resource_attributes`, `otlp_deltas`",
     );
 }

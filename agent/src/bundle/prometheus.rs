@@ -48,6 +48,7 @@ pub(super) fn bundle(mesh: &Mesh, deployment_id: &str, tls: Option<&TlsFiles>) -
     // A mesh name has no characters that are special in a script or a path.
     let script = INSTALL_SCRIPT
         .replace("@MESH@", &mesh.name)
+        .replace("# @EXTRACT@\n", include_str!("extract.sh"))
         .replace("@DEPLOYMENT@", deployment_id);
     let mut bundle = ServerBundle::new(&script, tls);
     bundle.files.extend([

@@ -22,6 +22,7 @@ use super::server::{BrokerSecrets, ServerBundle};
 
 const INSTALL_SCRIPT: &str = concat!(
     include_str!("rabbitmq/prelude.sh"),
+    include_str!("extract.sh"),
     include_str!("rabbitmq/broker.sh"),
     include_str!("rabbitmq/plan.sh"),
     include_str!("rabbitmq/settings.sh"),

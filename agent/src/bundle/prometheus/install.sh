@@ -4,6 +4,8 @@
 #   tar -xf BUNDLE install && ./install BUNDLE [--adopt]
 #
 # With --adopt, it replaces the TLS files of another deployment of the mesh.
+#
+# shellcheck disable=SC2154 # The functions from extract.sh set `bundle`, `adopt` and `work`.
 set -eu
 
 deployment=@DEPLOYMENT@
@@ -12,39 +14,11 @@ mesh_directory=$directory/@MESH@
 config=/etc/prometheus/prometheus.yml
 alertmanager_config=/etc/prometheus/alertmanager.yml
 
-fail() {
-    echo "error: $*" >&2
-    exit 1
-}
-
-parse_arguments() {
-    usage='usage: tar -xf BUNDLE install && ./install BUNDLE [--adopt]'
-    adopt=false
-    bundle=
-    for argument; do
-        case $argument in
-            --adopt) adopt=true ;;
-            -*) fail "unknown option $argument; $usage" ;;
-            *)
-                [ -z "$bundle" ] || fail "$usage"
-                bundle=$argument
-                ;;
-        esac
-    done
-    [ -n "$bundle" ] || fail "$usage"
-}
+# @EXTRACT@
 
 # Unpacks the bundle into a temporary directory, and changes to it.
 unpack_bundle() {
-    [ -f "$bundle" ] || fail "$bundle is not a file"
-    work=$(mktemp -d)
-    trap 'rm -rf "$work"' EXIT
-    trap 'exit 1' HUP INT PIPE TERM
-
-    # Two empty blocks end an archive. tar also accepts a copy that was cut off between two files.
-    if [ "$(tail -c 1024 "$bundle" | tr -d '\000' | wc -c)" != 0 ] || ! tar -xmf - -C "$work" <"$bundle"; then
-        fail "$bundle is truncated or not a tar file; copy it again"
-    fi
+    extract_archive
     [ -f "$work/job.yaml" ] || fail "$bundle is not a Prometheus bundle"
     case $- in
         *s*) grep -qx "deployment=$deployment" "$work/install" ;; # The shell reads this script from a pipe.

@@ -9,39 +9,9 @@
 # shellcheck disable=SC1091,SC2154 # The bundle's `variables` file sets the values that depend on the topology.
 set -eu
 
-fail() {
-    echo "error: $*" >&2
-    exit 1
-}
-
-parse_arguments() {
-    usage='usage: tar -xf BUNDLE install && ./install BUNDLE [--adopt]'
-    adopt=false
-    bundle=
-    for argument; do
-        case $argument in
-            --adopt) adopt=true ;;
-            -*) fail "unknown option $argument; $usage" ;;
-            *)
-                [ -z "$bundle" ] || fail "$usage"
-                bundle=$argument
-                ;;
-        esac
-    done
-    [ -n "$bundle" ] || fail "$usage"
-}
-
 # Unpacks the bundle into a temporary directory, and changes to it.
 unpack_bundle() {
-    [ -f "$bundle" ] || fail "$bundle is not a file"
-    work=$(mktemp -d /tmp/packetboat.XXXXXXXX)
-    trap 'rm -rf "$work"' EXIT
-    trap 'exit 1' HUP INT PIPE TERM
-
-    # Two empty blocks end an archive. tar also accepts a copy that was cut off between two files.
-    if [ "$(tail -c 1024 "$bundle" | tr -d '\000' | wc -c)" != 0 ] || ! tar -xmf - -C "$work" <"$bundle"; then
-        fail "$bundle is truncated or not a tar file; copy it again"
-    fi
+    extract_archive
     [ -f "$work/definitions.json" ] || fail "$bundle is not a broker's bundle"
     [ -f "$work/created" ] || fail "$bundle is from an older release; run \`packetboat bundle create\` again"
     case $- in

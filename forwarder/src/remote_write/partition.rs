@@ -41,7 +41,7 @@ pub(crate) fn partition_by_name(
             }
             Ok(Some(RemoteWriteItem::FamilyMetadata { .. })) => are_all_allowed = false,
             Ok(None) if are_all_allowed => return None,
-            // What cannot be parsed is not allowed.
+            // A parse error discards the rest of the chunk, because its names cannot be checked.
             Ok(None) | Err(_) => break,
         }
     }

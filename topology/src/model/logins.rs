@@ -14,12 +14,12 @@ pub struct BrokerLogins {
     pub scopes: BTreeMap<String, LoginScope>,
 }
 
-/// What the holder of one login may publish.
+/// The agents and metric names that one login may publish for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LoginScope {
     /// The agents that send with this login.
     pub agents: BTreeSet<String>,
-    /// Those agents, and the agents whose metrics pass through them.
+    /// The allowed origins: the sending agents, and every agent that they relay.
     pub origins: BTreeSet<String>,
     /// The names that those origins may use.
     pub prefixes: NamePrefixes,

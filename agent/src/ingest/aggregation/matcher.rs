@@ -19,7 +19,7 @@ use crate::ingest::rules::RuleMatchCountView;
 /// Stands for a series that an earlier output of the same input already feeds.
 const DUPLICATE_SERIES: SeriesId = SeriesId(0);
 
-/// What happens to the points of an input besides their aggregation. If outputs differ, the last variant applies.
+/// Whether an input's points are also forwarded. If its outputs disagree, the most restrictive variant applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 #[repr(u8)]
 pub(super) enum InputHandling {

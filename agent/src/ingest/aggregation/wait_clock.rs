@@ -32,7 +32,7 @@ pub(super) struct WaitClock {
     running_at: Option<WallTime>,
     /// The periods in which no metrics were accepted, oldest first.
     pauses: VecDeque<TimeRange>,
-    /// Senders get as long to send their buffers as they were held back.
+    /// The end of the catch-up period, which lasts as long as the senders were held back.
     catch_up_until: WallTime,
     /// When a buffered point with each timestamp last arrived. Later timestamps have later arrivals.
     buffered_arrivals: BTreeMap<WallTime, WallTime>,
@@ -62,7 +62,7 @@ impl WaitClock {
         self.remove_expired_entries(now);
     }
 
-    /// Call this before admitting points too, because they arrive before the first tick after a suspension.
+    /// Records a long gap since the last call as a pause. After a suspension, points may arrive before the next tick.
     pub(super) fn detect_suspension(&mut self, now: WallTime) {
         let previous = self.running_at.unwrap_or(now);
         if now.since(previous) > MAX_TICK_GAP {
@@ -85,8 +85,8 @@ impl WaitClock {
         self.catch_up_until = period.last + catch_up_time.min(MAX_WAIT);
     }
 
-    /// Records an admitted point that is old. If its sender was held back, it is still working through its
-    /// buffer, so the wait of its bucket and of all later buckets starts again.
+    /// Records an admitted point that is older than half of its wait. During the catch-up period, its sender is still
+    /// sending its buffer, so the wait of its bucket and of all later buckets starts again.
     pub(super) fn on_old_point(&mut self, timestamp: WallTime, now: WallTime) {
         if now >= self.catch_up_until + MAX_TICK_GAP {
             return;
@@ -147,7 +147,7 @@ impl WaitClock {
     }
 }
 
-/// When the senders have noticed the end of `pause`.
+/// The time by which senders have retried after `pause`.
 fn senders_return_at(pause: &TimeRange) -> WallTime {
     let length = pause.last.since(pause.first);
     if length < MIN_BACKOFF_PAUSE {

@@ -17,7 +17,7 @@ use crate::wire::{self, DecodedWireBatch};
 /// Replaces an origin that a login may not use. No node can have this name, because it contains a space.
 const UNROUTED_ORIGIN: &str = "unrouted origin";
 
-/// What a node knows about the publishers of its queue.
+/// Provides the allowed logins of a queue's publishers, and handles their violations.
 pub trait SenderPolicy: Send + Sync {
     /// The logins of the mesh's agents, or `None` if the broker does not verify senders. A reload may change them.
     fn logins(&self) -> Option<Arc<BrokerLogins>>;
@@ -31,7 +31,7 @@ pub trait SenderPolicy: Send + Sync {
 
 /// Something that a publisher was not allowed to send.
 pub struct SenderViolation<'a> {
-    /// What was wrong.
+    /// The rule that was violated.
     pub kind: SenderViolationKind,
     /// The publisher, if the message names it.
     pub login: Option<&'a str>,

@@ -42,7 +42,7 @@ impl SenderPolicy for TwoSitePolicy {
     }
 }
 
-/// What a reader makes of one message.
+/// The result of processing one message.
 #[derive(Debug, Default, PartialEq)]
 struct Outcome {
     lines: String,

@@ -2,7 +2,6 @@
 //! CLI reads it.
 
 pub(crate) mod carbon;
-mod catch_up;
 pub(crate) mod forecast;
 mod gauges;
 pub(crate) mod health;

@@ -16,21 +16,22 @@
 //! acknowledgements, the sender therefore counts a batch as unsent until it is acknowledged. Without them, its watermark
 //! lists send sequence numbers, and takes effect only once the readers have processed them all (`reconcile`).
 //!
-//! `progress` classifies each site by its watermark, and `unverified` lists the ranges that a watermark has passed
-//! without evidence of delivery.
+//! `evidence` collects what the tracker knows about each site, and `rating` turns that into the site's state.
+//! `unverified` lists the ranges that a watermark has passed without evidence of delivery.
 //!
 //! This module does no I/O. `node/watermark_updater.rs` reads the spool and queries other nodes on its behalf.
 
 mod downtime;
 mod duplicate_agents;
+mod evidence;
 mod feed;
 mod gaps;
 mod in_progress;
 pub(crate) mod message;
 mod progress;
+mod rating;
 mod reader_spools;
 mod reconcile;
-mod report;
 mod set_aside;
 mod sites;
 mod skew;
@@ -64,12 +65,12 @@ use in_progress::InProgressMessages;
 pub(crate) use message::OriginWatermarks;
 use message::{WatermarkClaim, WatermarkMessage, advance_watermarks};
 use progress::SiteProgressTracker;
-pub(crate) use progress::{BEHIND_THRESHOLD, ConsumedMessageSummary, SiteWatermarkStatus};
+pub(crate) use progress::ConsumedMessageSummary;
+pub(crate) use rating::{BEHIND_THRESHOLD, SiteWatermarkStatus, WatermarkView, WriterDelay, WriterEvidence, rate_site};
 use reader_spools::ReaderSpoolLossDetector;
 pub(crate) use reader_spools::ReaderSpoolWatermark;
 use reconcile::{BrokerQueuesToReconcile, BrokerReconciliationState};
 pub(crate) use reconcile::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
-pub(crate) use report::{WatermarkView, WriterDelay};
 use set_aside::SendableWatermark;
 use skew::KnownClockSkew;
 pub(crate) use stall_timer::STALL_TIMEOUT;

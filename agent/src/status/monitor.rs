@@ -2,6 +2,7 @@
 //! per second, and `snapshots` and `json` build responses from it.
 
 mod json;
+mod sites;
 mod snapshots;
 mod tick;
 

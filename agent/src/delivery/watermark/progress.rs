@@ -1,4 +1,4 @@
-//! Classifies each site by the progress of its watermark.
+//! Measures the progress of each site's watermark.
 //!
 //! A site is stalled if its watermark has not advanced for [`STALL_TIMEOUT`]. This needs no connection to the site, so
 //! it detects a link outage, a dead agent, and a broker that the consumers are not reading.
@@ -13,39 +13,17 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use forwarder::{ClockOffset, WallTime};
-use serde::{Deserialize, Serialize};
 
 use super::skew::MIN_CORRECTED_SKEW;
 use super::stall_timer::{STALL_TIMEOUT, StallTimer};
 use super::{InboundFeedKey, LATE_THRESHOLD, WatermarkMessage};
 
-/// A watermark of this age triggers a warning.
-pub(crate) const BEHIND_THRESHOLD: Duration = Duration::from_secs(120);
 /// The ETA is based on the progress within this time.
 const ETA_WINDOW: Duration = Duration::from_secs(120);
 /// A lag varies by up to this much without any trend, because watermarks are sent and applied at intervals.
 const LAG_JITTER: Duration = Duration::from_secs(20);
 /// A backlog is shrinking if it falls by more than one in this many written lines.
 const WRITTEN_LINES_PER_DRAINED_LINE: u64 = 10;
-
-/// The state of a site's watermark, worst first.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
-)]
-#[serde(rename_all = "lowercase")]
-#[strum(serialize_all = "lowercase")]
-pub(crate) enum SiteWatermarkStatus {
-    Stalled,
-    /// The watermark is old, but has not stalled.
-    Behind,
-    /// Metrics are arriving, but there is no watermark.
-    Unverified,
-    Current,
-    /// The first watermark is not due yet, or the node's version does not classify sites.
-    #[default]
-    #[serde(other)]
-    Unknown,
-}
 
 /// Identifies the metrics of one origin in one database.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -78,6 +56,8 @@ pub(super) struct SiteProgressTracker {
     pub(super) backlog_written_at: Option<WallTime>,
     /// The latest send time of the watermarks that a broker has delivered.
     queue_time: WallTime,
+    /// The longest ETA of all sites.
+    max_eta: Option<Duration>,
     last_update: Option<WallAndQueueTime>,
     /// The sum of the clock steps already applied to the timers.
     applied_clock_steps: ClockOffset,
@@ -285,6 +265,7 @@ impl SiteProgressTracker {
             site.update(observation, traffic, now);
             sites.insert(key, site);
         }
+        self.max_eta = sites.values().filter_map(|site| site.eta).max();
         self.sites = sites;
         self.restored_stall_seconds.clear();
         self.last_update = Some(WallAndQueueTime { wall_time: now, queue_time: self.queue_time });
@@ -331,29 +312,10 @@ impl SiteProgressTracker {
         observation.local_watermark(previous, now)
     }
 
-    /// Classifies a site.
-    pub(super) fn classify_site(
-        &self,
-        key: &OriginDatabaseKey,
-        observation: SiteObservation,
-        now: WallTime,
-    ) -> SiteWatermarkStatus {
-        let is_progressing = !self.stall_timer(key, observation, now).has_expired();
-        let last_arrival = self
-            .traffic
-            .get(&key.origin)
-            .and_then(|traffic| traffic.last_batch_at);
-        let has_traffic = last_arrival.is_some_and(|time| now.since(time) < STALL_TIMEOUT);
-
-        match self.local_watermark(key, observation, now) {
-            Some(watermark) if now.since(watermark) < BEHIND_THRESHOLD => SiteWatermarkStatus::Current,
-            Some(_) if is_progressing => SiteWatermarkStatus::Behind,
-            Some(_) => SiteWatermarkStatus::Stalled,
-            None if is_progressing && self.is_queued_behind_backlog(key, now) => SiteWatermarkStatus::Behind,
-            None if is_progressing => SiteWatermarkStatus::Unknown,
-            None if has_traffic => SiteWatermarkStatus::Unverified,
-            None => SiteWatermarkStatus::Stalled,
-        }
+    /// Whether a batch from `origin` has arrived within [`STALL_TIMEOUT`].
+    pub(super) fn has_recent_batches(&self, origin: &str, now: WallTime) -> bool {
+        let last_batch_at = self.traffic.get(origin).and_then(|traffic| traffic.last_batch_at);
+        last_batch_at.is_some_and(|time| now.since(time) < STALL_TIMEOUT)
     }
 
     /// Whether the watermark is waiting behind a backlog at the broker.
@@ -373,7 +335,7 @@ impl SiteProgressTracker {
     /// The time until the site has caught up. A site that is queued behind other sites has their ETA.
     pub(super) fn eta(&self, key: &OriginDatabaseKey, now: WallTime) -> Option<Duration> {
         if self.is_queued_behind_backlog(key, now) {
-            return self.sites.values().filter_map(|site| site.eta).max();
+            return self.max_eta;
         }
         self.sites.get(key)?.eta
     }

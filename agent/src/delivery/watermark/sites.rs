@@ -71,7 +71,7 @@ impl WatermarkTracker {
         self.0.lock().progress.restart_stall_timers();
     }
 
-    /// Prevents a clock step from being counted as a stall. Call this before classifying the sites at `now`.
+    /// Prevents a clock step from being counted as a stall. Call this before collecting the evidence at `now`.
     pub(crate) fn adjust_for_clock_steps(&self, now: ClockReading) {
         self.0.lock().progress.adjust_for_clock_steps(now.wall_offset);
     }

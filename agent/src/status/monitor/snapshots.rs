@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::{ClockReading, LinkState, WallTime};
-use spool::{ReadConsistency, Spool, SpoolReport};
+use spool::{ReadConsistency, Spool};
 
 use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
 use crate::clients::client_errors::ClientErrorKind;
 use crate::clients::send_pattern::AnomalousProducer;
-use crate::delivery::watermark::{SiteWatermarkStatus, WatermarkView};
 use crate::ingest::rules::most_matched_rules;
 use crate::status::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
 use crate::status::gauges::NodeMetricsSnapshot;
@@ -17,7 +16,7 @@ use crate::status::health::PeerHealthReport;
 use crate::status::inputs::InputActivityView;
 use crate::status::next_hop::NextHopCertificate;
 use crate::status::{
-    IncompleteTopologyReload, NodeStatus, OutageView, REVISION, SpoolForecastView, catch_up, health, problems,
+    IncompleteTopologyReload, NodeStatus, OutageView, REVISION, SpoolForecastView, problems,
 };
 
 /// The estimated start of carbon's drops varies by up to this much between polls.
@@ -76,7 +75,7 @@ impl NodeMonitor {
             databases,
             carbon: self.unrepaired_carbon_drops(),
             database_restarts: self.0.delivery.replays.state().restarts,
-            watermarks: self.site_watermarks(&report, now),
+            watermarks: self.rate_sites(&report, now),
             unverified: self.0.delivery.watermarks.unverified_ranges(),
             duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
             acks: self.0.delivery.acks.view(),
@@ -160,7 +159,7 @@ impl NodeMonitor {
             forecast,
             outages: OutageView::attribute_losses(outages, &losses),
             losses,
-            watermarks: self.site_watermarks(&spool, now),
+            watermarks: self.rate_sites(&spool, now),
             unverified: self.0.delivery.watermarks.unverified_ranges(),
             duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
             spool_created_ms: self.0.delivery.watermarks.spool_created_at(),
@@ -235,52 +234,13 @@ impl NodeMonitor {
         Some(reload)
     }
 
-    fn peer_health_reports(&self, now: ClockReading) -> Vec<PeerHealthReport> {
+    pub(super) fn peer_health_reports(&self, now: ClockReading) -> Vec<PeerHealthReport> {
         let reports = self.0.peers.health_reports(now.steady());
         let components = self.components();
         reports
             .into_iter()
             .filter_map(|(peer, json)| PeerHealthReport::parse(peer, &json, &components.node.name))
             .collect()
-    }
-
-    /// The watermark and the state of each site whose metrics this node writes.
-    fn site_watermarks(&self, spool: &SpoolReport, now: ClockReading) -> Vec<WatermarkView> {
-        let forecast = SpoolForecastView::new(&self.lock_state().forecast, spool, now);
-        let drain_seconds =
-            health::longest_drain_seconds(spool, &forecast, &self.link_views(now.wall), now.wall);
-
-        // This node's own backlog can block a site too.
-        let mut reports = self.peer_health_reports(now);
-        reports.push(PeerHealthReport {
-            name: self.components().node.name.clone(),
-            now_ms: now.wall,
-            drain_seconds,
-            ..PeerHealthReport::default()
-        });
-
-        self.0.delivery.watermarks.adjust_for_clock_steps(now);
-        let mut sites = self.0.delivery.watermarks.views(now.wall);
-        catch_up::mark_sites_catching_up(&mut sites, &reports, now.wall);
-        self.mark_rejected_sites_stalled(&mut sites);
-        sites
-    }
-
-    /// Marks the `sites` whose metrics are mostly rejected. Set-aside metrics are otherwise only a warning.
-    fn mark_rejected_sites_stalled(&self, sites: &mut [WatermarkView]) {
-        let components = self.components();
-        for site in sites.iter_mut().filter(|site| site.is_set_aside) {
-            for link in &components.links {
-                let writes_to_database = link
-                    .next_hops
-                    .iter()
-                    .any(|next_hop| next_hop.database.as_ref() == Some(&site.database));
-                if writes_to_database && link.watch.is_site_rejected(&site.origin) {
-                    site.state = SiteWatermarkStatus::Stalled;
-                    site.waits_for = Some("most of its new metrics are rejected".to_owned());
-                }
-            }
-        }
     }
 
     /// Whether the agent rejected metrics recently enough to explain why producers are silent.

@@ -25,7 +25,7 @@ use crate::delivery::replay::state::{
     DatabaseRecoveryHistory, DatabaseRestartEvidence, ReplaySourceState, RestartRecoveryState,
 };
 use crate::delivery::watermark::message::WatermarkMessage;
-use crate::delivery::watermark::{SiteWatermarkStatus, UnverifiedDeliveryReason, WatermarkSnapshot};
+use crate::delivery::watermark::{CompetitorSnapshot, SiteWatermarkStatus, UnverifiedDeliveryReason, SavedWatermarkState};
 use crate::ingest::taps::TapRecordHeader;
 use crate::node::admin::DesiredAdminState;
 use crate::node::control::ControlRequest;
@@ -73,11 +73,12 @@ fn wire_messages_keep_their_format() {
     assert_round_trip::<ReplaySourceReport>("replay_report");
     assert_round_trip::<AckReply>("ack_reply");
     assert_round_trip::<PeerHealthReport>("health");
+    assert_round_trip::<CompetitorSnapshot>("competitor_snapshot");
 }
 
 #[test]
 fn state_files_keep_their_format() {
-    assert_round_trip::<WatermarkSnapshot>("watermark_state");
+    assert_round_trip::<SavedWatermarkState>("watermark_state");
     assert_round_trip::<DatabaseRecoveryHistory>("replay_state");
     assert_round_trip::<DesiredAdminState>("admin_state");
 }

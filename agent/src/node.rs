@@ -49,7 +49,7 @@ use self::socket_store::SocketStore;
 use self::task_group::TaskGroup;
 use self::watermark_updater::WatermarkUpdater;
 use crate::clients::bind;
-use crate::delivery::watermark::WatermarkSnapshot;
+use crate::delivery::watermark::SavedWatermarkState;
 use crate::ingest::bucket_writer::BucketWriter;
 use crate::links::failover::TcpStompDialer;
 use crate::metrics::NodeMetrics;
@@ -180,9 +180,9 @@ impl RunningNode<TcpStompDialer> {
     ) -> Result<()> {
         reloads.report_active_topology(&self.monitor);
 
-        let (snapshot, bucket_writer) = self.start().await?;
+        let (saved_watermarks, bucket_writer) = self.start().await?;
         self.start_monitoring();
-        self.start_maintenance(snapshot, bucket_writer);
+        self.start_maintenance(saved_watermarks, bucket_writer);
         let mut servers = NodeServers::start(
             sockets,
             store,
@@ -245,7 +245,7 @@ impl RunningNode<TcpStompDialer> {
     }
 
     /// Starts the tasks that a simulation replaces or omits.
-    fn start_maintenance(&mut self, snapshot: WatermarkSnapshot, bucket_writer: BucketWriter) {
+    fn start_maintenance(&mut self, saved_watermarks: SavedWatermarkState, bucket_writer: BucketWriter) {
         let NodeContext { spool, intake, admin_state, clock, delivery, .. } = self.context.clone();
         let monitor = &self.monitor;
         let spool_dir = &self.setup.spool.dir;
@@ -264,7 +264,7 @@ impl RunningNode<TcpStompDialer> {
 
         let updater = WatermarkUpdater::new(&delivery, spool.clone(), clock.clone());
         tasks.spawn("the watermark updater", |stop| {
-            updater.run(spool_dir.clone(), snapshot, self.peer_query_config.subscribe(), stop)
+            updater.run(spool_dir.clone(), saved_watermarks, self.peer_query_config.subscribe(), stop)
         });
 
         if self.setup.is_agent() {

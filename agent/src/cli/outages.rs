@@ -22,7 +22,7 @@ use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
 use crate::delivery::replay::state::{DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState};
 use crate::delivery::watermark::{
-    self, AgentDowntime, DeliveryGap, LATE_THRESHOLD, UnverifiedRange, WatermarkSnapshot,
+    self, AgentDowntime, DeliveryGap, LATE_THRESHOLD, UnverifiedRange, SavedWatermarkState,
 };
 use crate::status::losses::{
     format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,
@@ -120,8 +120,8 @@ impl OutageHistory {
     fn read_from_spool(dir: &Path) -> anyhow::Result<Self> {
         let spool = ReadOnlySpool::open(dir)?;
         let losses = spool.losses()?;
-        let watermarks = fs::read(dir.join(watermark::SNAPSHOT_FILE)).unwrap_or_default();
-        let watermarks: WatermarkSnapshot = serde_json::from_slice(&watermarks).unwrap_or_default();
+        let watermarks = fs::read(dir.join(watermark::SAVED_STATE_FILE)).unwrap_or_default();
+        let watermarks: SavedWatermarkState = serde_json::from_slice(&watermarks).unwrap_or_default();
         let spool_ranges = spool
             .unverified_metrics()?
             .into_iter()

@@ -32,6 +32,7 @@ mod progress;
 mod rating;
 mod reader_spools;
 mod reconcile;
+mod saved_state;
 mod set_aside;
 mod sites;
 mod skew;
@@ -48,7 +49,6 @@ use std::time::Duration;
 use forwarder::WallTime;
 use forwarder::wire::{OutgoingWatermarkFeed, WatermarkMessages};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use spool::{BacklogAcceptTimes, DeletedUnackedMetrics, SeqRangeSet};
 use tokio::sync::watch;
 use topology::model::{InboundFeed, RosterMember};
@@ -58,7 +58,8 @@ pub(crate) use downtime::AgentDowntime;
 use downtime::DowntimeHistory;
 use duplicate_agents::DuplicateAgentDetector;
 use feed::FeedWatermarkState;
-pub(crate) use feed::{FeedWatermarkCheckpoint, InboundFeedKey};
+use feed::FeedWatermarkCheckpoint;
+pub(crate) use feed::InboundFeedKey;
 pub(crate) use gaps::DeliveryGap;
 use gaps::DeliveryGapHistory;
 use in_progress::InProgressMessages;
@@ -69,8 +70,9 @@ pub(crate) use progress::ConsumedMessageSummary;
 pub(crate) use rating::{BEHIND_THRESHOLD, SiteWatermarkStatus, WatermarkView, WriterDelay, WriterEvidence, rate_site};
 use reader_spools::ReaderSpoolLossDetector;
 pub(crate) use reader_spools::ReaderSpoolWatermark;
-use reconcile::{BrokerQueuesToReconcile, BrokerReconciliationState};
-pub(crate) use reconcile::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
+use reconcile::BrokerReconciliationState;
+pub(crate) use reconcile::{CompetitorSnapshot, OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
+pub(crate) use saved_state::{SAVED_STATE_FILE, SavedWatermarkState};
 use set_aside::SendableWatermark;
 use skew::KnownClockSkew;
 pub(crate) use stall_timer::STALL_TIMEOUT;
@@ -81,14 +83,10 @@ pub(crate) use visibility::LocalOutages;
 pub(crate) const LATE_THRESHOLD: Duration = Duration::from_secs(90);
 /// A feed whose watermarks are this old has missed several updates, and can make this node's watermark late.
 const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_THRESHOLD.as_secs() / 2);
-/// The file in the spool directory that contains the [`WatermarkSnapshot`] state.
-pub(crate) const SNAPSHOT_FILE: &str = "marks.json";
 /// Maximum number of send sequence ranges kept for the current runs, across all feeds. A run is one start of a link.
 const MAX_TOTAL_RANGES: usize = 32 * 1024;
 /// The minimum number of ranges that each feed may keep.
 const MIN_RANGES_PER_FEED: usize = 256;
-/// Maximum number of ranges per run that a feed saves to disk.
-const MAX_SAVED_RANGES: usize = MIN_RANGES_PER_FEED;
 
 /// The watermark configuration derived from the topology.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -142,62 +140,6 @@ pub(crate) enum OutletNextHop {
     Broker { queue: String, awaits_acks: bool },
     /// The database with this name.
     Database(String),
-}
-
-/// The content of [`SNAPSHOT_FILE`] and of `/marks.json`. A stale copy is still safe to use.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct WatermarkSnapshot {
-    pub(crate) mesh: String,
-    pub(crate) name: String,
-    /// By sender and backlog.
-    pub(crate) feeds: BTreeMap<String, BTreeMap<String, FeedWatermarkCheckpoint>>,
-    /// When each site was last an origin for this node. Present only in the file.
-    #[serde(skip_serializing_if = "OriginWatermarks::is_empty")]
-    planned_ms: OriginWatermarks,
-    /// Newest first.
-    #[serde(rename = "holes")]
-    pub(crate) gaps: Vec<DeliveryGap>,
-    /// Newest first.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) downtimes: Vec<AgentDowntime>,
-    /// The running stall timers, by origin. Present only in the file.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) stall_seconds: BTreeMap<String, u64>,
-    /// When this node's spool was created. Present only in the file.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) spool_created_ms: Option<WallTime>,
-    /// When the consumers last wrote backlog from a broker. Present only in the HTTP response.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    backlog_written_ms: Option<WallTime>,
-    /// The broker messages that this node is working on. Present only in the HTTP response, and only since 0.3.0.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    in_progress: Option<SeqRangeSet>,
-    /// The names of the competing consumers. Present only in the file, like the following fields.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) competitors: Vec<String>,
-    #[serde(skip_serializing_if = "BrokerQueuesToReconcile::is_empty")]
-    pub(crate) routes: BrokerQueuesToReconcile,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rerouted: Option<UnverifiedRange>,
-    #[serde(skip_serializing_if = "ReaderSpoolLossDetector::is_empty")]
-    pub(crate) reader_spools: ReaderSpoolLossDetector,
-}
-
-impl WatermarkSnapshot {
-    /// The unverified ranges, newest first.
-    pub(crate) fn unverified_ranges(&self) -> Vec<UnverifiedRange> {
-        let mut ranges = Vec::new();
-        for (sender, checkpoints) in &self.feeds {
-            for checkpoint in checkpoints.values() {
-                ranges.extend(checkpoint.unverified.ranges(sender));
-            }
-        }
-        ranges.extend(self.rerouted.clone());
-        ranges.extend_from_slice(&self.reader_spools.unverified);
-
-        UnverifiedRange::sort_and_dedup(ranges.into_iter())
-    }
 }
 
 /// Tracks the low watermarks of one node. Cheap to clone.
@@ -346,59 +288,6 @@ impl WatermarkTracker {
     /// origins, which bounds its records.
     pub(crate) fn is_expected_origin(&self, origin: &str) -> bool {
         self.0.lock().origins.contains(origin)
-    }
-
-    /// Merges a `snapshot` from a competing consumer, or from this node's own state file.
-    pub(crate) fn merge_snapshot(&self, snapshot: WatermarkSnapshot, now: WallTime) {
-        let state = &mut *self.0.lock();
-        if snapshot.mesh != state.plan.mesh {
-            return;
-        }
-
-        if let Some(written_at) = snapshot.backlog_written_ms {
-            state.progress.merge_backlog_written_at(written_at);
-        }
-
-        let is_own = snapshot.name == state.plan.node;
-        for (sender, checkpoints) in snapshot.feeds {
-            for (backlog, mut checkpoint) in checkpoints {
-                let Some(feed) = state.feeds.get_mut(&InboundFeedKey::new(&sender, &backlog)) else {
-                    continue;
-                };
-                if is_own || feed.config.competing_consumers.contains(&snapshot.name) {
-                    checkpoint.retain_origins(&state.plan.sites);
-                    feed.merge_checkpoint(checkpoint, now);
-                }
-            }
-        }
-
-        for downtime in snapshot.downtimes {
-            if is_own || state.origins.contains(&downtime.node) {
-                state.downtimes.insert(downtime);
-            }
-        }
-
-        if is_own {
-            state.progress.restored_stall_seconds = snapshot.stall_seconds;
-            state.gaps = DeliveryGapHistory::from_saved(snapshot.gaps);
-            state.planned_at = snapshot.planned_ms;
-            state.reader_spools = snapshot.reader_spools;
-            state.reconciliation.rerouted_range = snapshot.rerouted;
-            state.reconciliation.routes = snapshot.routes;
-            state.reconciliation.routes.reconfigure(&state.plan.outlets);
-        } else {
-            state
-                .reconciliation
-                .in_progress_by_competitor
-                .insert(snapshot.name, snapshot.in_progress);
-        }
-    }
-
-    /// Restores this node's own `snapshot` at startup.
-    pub(crate) fn restore(&self, snapshot: WatermarkSnapshot, now: WallTime) {
-        self.mark_lost_records_unavailable(&snapshot, now);
-        self.set_spool_created_at(snapshot.spool_created_ms);
-        self.merge_snapshot(snapshot, now);
     }
 
     /// Returns the input watermark per origin: the time before which all its metrics for `queue` have reached the
@@ -563,51 +452,6 @@ impl WatermarkTracker {
         ranges.extend_from_slice(&state.reader_spools.unverified);
 
         UnverifiedRange::sort_and_dedup(ranges.into_iter())
-    }
-
-    /// Returns the state to persist across restarts.
-    pub(crate) fn snapshot_for_file(&self) -> WatermarkSnapshot {
-        let snapshot = self.snapshot_feeds(|feed| Some(feed.checkpoint_for_file(MAX_SAVED_RANGES)));
-
-        let state = self.0.lock();
-        WatermarkSnapshot {
-            planned_ms: state.planned_at.clone(),
-            spool_created_ms: state.spool_created_at,
-            gaps: state.gaps.to_vec(),
-            stall_seconds: state.progress.stall_seconds(),
-            competitors: state
-                .plan
-                .competitors
-                .iter()
-                .map(|competitor| competitor.name.clone())
-                .collect(),
-            routes: state.reconciliation.routes.clone(),
-            rerouted: state.reconciliation.rerouted_range.clone(),
-            reader_spools: state.reader_spools.clone(),
-            ..snapshot
-        }
-    }
-
-    /// Returns a snapshot of the feeds for which `to_checkpoint` returns a checkpoint.
-    fn snapshot_feeds(
-        &self,
-        to_checkpoint: impl Fn(&FeedWatermarkState) -> Option<FeedWatermarkCheckpoint>,
-    ) -> WatermarkSnapshot {
-        let state = self.0.lock();
-        let mut snapshot = WatermarkSnapshot {
-            mesh: state.plan.mesh.clone(),
-            name: state.plan.node.clone(),
-            downtimes: state.downtimes.entries.clone(),
-            ..WatermarkSnapshot::default()
-        };
-
-        for (key, feed) in &state.feeds {
-            if let Some(checkpoint) = to_checkpoint(feed) {
-                let checkpoints = snapshot.feeds.entry(key.sender.clone()).or_default();
-                checkpoints.insert(key.backlog.clone(), checkpoint);
-            }
-        }
-        snapshot
     }
 }
 

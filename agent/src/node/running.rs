@@ -24,7 +24,7 @@ use crate::clients::ClientLimiter;
 use crate::delivery::DeliveryTrackers;
 use crate::delivery::replay::hold_expiry::HoldExpiryGuard;
 use crate::delivery::replay::state::DatabaseRecoveryHistory;
-use crate::delivery::watermark::WatermarkSnapshot;
+use crate::delivery::watermark::SavedWatermarkState;
 use crate::ingest::bucket_writer::BucketWriter;
 use crate::ingest::intake::Intake;
 use crate::ingest::rules::NodeMetricRules;
@@ -133,15 +133,15 @@ impl<D: StompDialer> RunningNode<D> {
 
     /// Restores the state files and starts the delivery. Returns the saved watermarks and the bucket writer, for the tasks
     /// that the caller runs.
-    pub(crate) async fn start(&mut self) -> Result<(WatermarkSnapshot, BucketWriter)> {
+    pub(crate) async fn start(&mut self) -> Result<(SavedWatermarkState, BucketWriter)> {
         let NodeContext { spool, intake, clock, delivery, .. } = self.context.clone();
         let DeliveryTrackers { acks, watermarks, replays } = delivery;
         let dir = self.setup.spool.dir.clone();
 
         // The first replies that the jobs send and receive depend on this state.
-        let snapshot = watermark_updater::load_watermark_snapshot(&dir).await;
+        let saved_watermarks = watermark_updater::load_watermark_state(&dir).await;
         watermarks.reconfigure(Arc::clone(&self.setup.watermark_plan));
-        watermarks.restore(snapshot.clone(), clock.now());
+        watermarks.restore(saved_watermarks.clone(), clock.now());
         let mut stopped_at = None;
         if self.setup.is_agent() {
             stopped_at = heartbeat::record_downtime_before_start(&dir, &watermarks, clock.now()).await;
@@ -166,7 +166,7 @@ impl<D: StompDialer> RunningNode<D> {
         let network = Arc::clone(&self.environment.graphite);
         tasks.spawn_cancellable("replays", replays.clone().run(spool, network, clock));
         tasks.spawn("saving the replays", |stop| replays.save_until_stopped(dir, stop));
-        Ok((snapshot, bucket_writer))
+        Ok((saved_watermarks, bucket_writer))
     }
 
     /// Starts the periodic tasks that maintain the spool, keep the status up to date, and send health reports.

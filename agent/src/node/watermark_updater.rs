@@ -22,7 +22,7 @@ use crate::delivery::DeliveryTrackers;
 use crate::delivery::acks::AckTracker;
 use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::{
-    NodeEgressRoute, OutletNextHop, SNAPSHOT_FILE, WatermarkSnapshot, WatermarkTracker,
+    NodeEgressRoute, OutletNextHop, SAVED_STATE_FILE, SavedWatermarkState, WatermarkTracker,
 };
 use crate::state_file;
 
@@ -68,11 +68,11 @@ impl WatermarkUpdater {
     }
 
     /// Runs an update every [`WATERMARK_UPDATE_INTERVAL`] until `stop`. A file in `dir` preserves the watermarks across
-    /// restarts, and `saved_snapshot` is its content.
+    /// restarts, and `saved_state` is its content.
     pub(super) async fn run(
         mut self,
         dir: PathBuf,
-        mut saved_snapshot: WatermarkSnapshot,
+        mut saved_state: SavedWatermarkState,
         query_config: watch::Receiver<CompetitorQueryConfig>,
         stop: CancellationToken,
     ) {
@@ -99,10 +99,10 @@ impl WatermarkUpdater {
             let is_save_due = saved_at.is_none_or(|time| time.elapsed() >= SAVE_INTERVAL);
             if stop.is_cancelled() || is_save_due {
                 saved_at = Some(Instant::now());
-                save_snapshot_if_changed(
+                save_state_if_changed(
                     &dir,
-                    self.watermark_tracker.snapshot_for_file(),
-                    &mut saved_snapshot,
+                    self.watermark_tracker.state_to_save(),
+                    &mut saved_state,
                 )
                 .await;
             }
@@ -271,47 +271,38 @@ impl WatermarkUpdater {
 /// Records that the spool in `dir` was created at `now`. Watermark messages include this timestamp, so the next hops
 /// can detect a replaced spool.
 pub(super) async fn record_spool_creation(dir: &Path, now: WallTime) {
-    let mut saved_snapshot = load_watermark_snapshot(dir).await;
-    let mut snapshot = saved_snapshot.clone();
-    snapshot.spool_created_ms = Some(now);
-    save_snapshot_if_changed(dir, snapshot, &mut saved_snapshot).await;
+    let mut saved_state = load_watermark_state(dir).await;
+    let mut state = saved_state.clone();
+    state.spool_created_ms = Some(now);
+    save_state_if_changed(dir, state, &mut saved_state).await;
 }
 
 /// Loads the state from `dir`. Without a readable file, the watermarks are unknown until new ones arrive.
-pub(super) async fn load_watermark_snapshot(dir: &Path) -> WatermarkSnapshot {
-    match state_file::read(&dir.join(SNAPSHOT_FILE)).await {
+pub(super) async fn load_watermark_state(dir: &Path) -> SavedWatermarkState {
+    match state_file::read(&dir.join(SAVED_STATE_FILE)).await {
         Ok(json) => serde_json::from_slice(&json).unwrap_or_default(),
-        Err(_) => WatermarkSnapshot::default(),
+        Err(_) => SavedWatermarkState::default(),
     }
 }
 
-/// Writes `snapshot` to `dir` if it has changed. Failure is harmless, because older watermarks remain valid. The file is
+/// Writes `state` to `dir` if it has changed. Failure is harmless, because older watermarks remain valid. The file is
 /// replaced atomically, because an empty file would lose the spool creation time.
-pub(crate) async fn save_snapshot_if_changed(
+pub(crate) async fn save_state_if_changed(
     dir: &Path,
-    mut snapshot: WatermarkSnapshot,
-    saved_snapshot: &mut WatermarkSnapshot,
+    mut state: SavedWatermarkState,
+    saved_state: &mut SavedWatermarkState,
 ) {
-    for gap in &mut snapshot.gaps {
+    for gap in &mut state.gaps {
         gap.prepare_for_file();
     }
-
-    let is_unchanged = snapshot.feeds == saved_snapshot.feeds
-        && snapshot.gaps == saved_snapshot.gaps
-        && snapshot.downtimes == saved_snapshot.downtimes
-        && snapshot.stall_seconds == saved_snapshot.stall_seconds
-        && snapshot.routes == saved_snapshot.routes
-        && snapshot.competitors == saved_snapshot.competitors
-        && snapshot.spool_created_ms == saved_snapshot.spool_created_ms
-        && snapshot.reader_spools == saved_snapshot.reader_spools;
-    if is_unchanged {
+    if state == *saved_state {
         return;
     }
 
-    let file = dir.join(SNAPSHOT_FILE);
-    let write = async { state_file::replace_atomically(&file, serde_json::to_vec(&snapshot)?).await };
+    let file = dir.join(SAVED_STATE_FILE);
+    let write = async { state_file::replace_atomically(&file, serde_json::to_vec(&state)?).await };
     match write.await {
-        Ok(()) => *saved_snapshot = snapshot,
+        Ok(()) => *saved_state = state,
         Err(error) => {
             tracing::debug!(file = %file.display(), %error, "cannot save the watermarks");
         }

@@ -17,7 +17,7 @@ use super::gate::Gate;
 use super::links::SimulatedConnect;
 use super::network::SimulatedNetwork;
 use crate::delivery::DeliveryTrackers;
-use crate::delivery::watermark::WatermarkSnapshot;
+use crate::delivery::watermark::SavedWatermarkState;
 use crate::ingest::bucket_writer::BucketWriter;
 use crate::metrics::NodeMetrics;
 use crate::node::admin::AdminStateStore;
@@ -25,7 +25,7 @@ use crate::node::environment::NodeEnvironment;
 use crate::node::listeners::ListenerAuth;
 use crate::node::running::RunningNode;
 use crate::node::setup::NodeSetup;
-use crate::node::watermark_updater::{WatermarkUpdater, save_snapshot_if_changed};
+use crate::node::watermark_updater::{WatermarkUpdater, save_state_if_changed};
 
 /// The part of a node that outlives its process.
 #[derive(Clone)]
@@ -60,7 +60,7 @@ pub(super) struct SimulatedNode<C> {
     pub(super) is_draining: bool,
     /// The gate is closed while the process hangs.
     pub(super) process: Gate,
-    saved_watermarks: WatermarkSnapshot,
+    saved_watermarks: SavedWatermarkState,
     spool_thread: JoinSet<()>,
 }
 
@@ -115,8 +115,8 @@ impl<C: SimulatedConnect> SimulatedNode<C> {
     }
 
     pub(super) async fn save_watermarks(&mut self) {
-        let snapshot = self.delivery.watermarks.snapshot_for_file();
-        save_snapshot_if_changed(&self.running.setup.spool.dir, snapshot, &mut self.saved_watermarks).await;
+        let state = self.delivery.watermarks.state_to_save();
+        save_state_if_changed(&self.running.setup.spool.dir, state, &mut self.saved_watermarks).await;
     }
 
     /// Applies a `setup` as if all links had changed.

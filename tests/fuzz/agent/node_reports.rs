@@ -11,7 +11,7 @@ use topology::model::InboundFeed;
 
 use crate::delivery::acks::reply::AckReply;
 use crate::delivery::watermark::{
-    NodeEgressRoute, OutletNextHop, WatermarkPlan, WatermarkSnapshot, WatermarkTracker,
+    NodeEgressRoute, OutletNextHop, WatermarkPlan, SavedWatermarkState, WatermarkTracker,
 };
 use crate::ingest::cardinality::known_series::{KnownSeriesSet, add_length_and_checksum};
 use crate::status::health::PeerHealthReport;
@@ -117,9 +117,9 @@ fn apply_watermarks(input: &[u8], has_end_to_end_acks: bool) {
         black_box(tracker.views(now));
     }
 
-    let state = tracker.snapshot_for_file();
+    let state = tracker.state_to_save();
     let file = serde_json::to_vec(&state).unwrap();
-    let restored: WatermarkSnapshot = serde_json::from_slice(&file).unwrap();
+    let restored: SavedWatermarkState = serde_json::from_slice(&file).unwrap();
     assert_eq!(serde_json::to_vec(&restored).unwrap(), file);
 }
 

@@ -31,10 +31,13 @@ impl InboundFeedKey {
     }
 }
 
+/// Checkpoints by sender and backlog.
+pub(super) type FeedCheckpoints = BTreeMap<String, BTreeMap<String, FeedWatermarkCheckpoint>>;
+
 /// The state of a feed that is persisted and shared with competing consumers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct FeedWatermarkCheckpoint {
+pub(super) struct FeedWatermarkCheckpoint {
     /// The effective watermark per origin. A rerouted origin remains until a watermark that omits it takes effect.
     #[serde(rename = "times")]
     pub(super) watermarks: OriginWatermarks,

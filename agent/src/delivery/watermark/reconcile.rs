@@ -34,6 +34,7 @@ use tokio::sync::{Notify, watch};
 use super::feed::{FeedWatermarkState, InboundFeedKey};
 use super::{NodeEgressRoute, UnverifiedRange};
 #[cfg(test)]
+pub(crate) use competitors::CompetitorSnapshot;
 pub(super) use overdue::OVERDUE_TIMEOUT_WATERMARKS;
 use overdue::{FeedLossDetector, SenderMessageTotals};
 pub(crate) use overdue::{OverdueLossVerdict, OverdueMessages};

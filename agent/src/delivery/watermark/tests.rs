@@ -305,13 +305,13 @@ fn the_watermark_passes_no_message_silently_whatever_the_broker_does() {
                 if !is_calm && rng.u8(..50) == 0 {
                     let tracker = &mut consumers[index].watermark_tracker;
                     let snapshot = if rng.bool() {
-                        tracker.snapshot_for_file()
+                        tracker.state_to_save()
                     } else {
-                        WatermarkSnapshot::default()
+                        SavedWatermarkState::default()
                     };
                     *tracker =
                         WatermarkTestNode::new(BROKER_TOPOLOGY, &format!("c{}", index + 1)).watermark_tracker;
-                    tracker.merge_snapshot(snapshot, now);
+                    tracker.restore(snapshot, now);
                 }
 
                 let until = consumers[index].update_and_view(now).until_ms;
@@ -432,7 +432,7 @@ fn messages_are_unverified_if_a_reader_without_records_may_have_written_them() {
     let reinstalled = WatermarkTestNode::new(BROKER_TOPOLOGY, "c1");
     reinstalled
         .watermark_tracker
-        .restore(WatermarkSnapshot::default(), at_second(55));
+        .restore(SavedWatermarkState::default(), at_second(55));
     let cases = [
         ("a dead competitor", cut_off_from_c2(), (21..=25).step_by(1)),
         ("a lost directory", reinstalled, (21..=25).step_by(1)),
@@ -459,7 +459,7 @@ fn a_new_route_does_not_pass_the_messages_in_the_old_queue_silently() {
     let mut moved = WatermarkTestNode::new(&BROKER_TOPOLOGY.replace("mq", "other"), "us");
     moved
         .watermark_tracker
-        .restore(us.watermark_tracker.snapshot_for_file(), at_second(0));
+        .restore(us.watermark_tracker.state_to_save(), at_second(0));
     let outlet = &moved.watermark_tracker.plan().outlets[0];
     assert_eq!(
         moved.watermark_tracker.queues_listed_in_watermarks(outlet),
@@ -565,9 +565,9 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
     h1.send_watermarks(&eu, at_second(24));
     assert_eq!(eu.update_and_view(at_second(25)).until_ms, Some(at_second(5)), "h1 still has batches");
 
-    let snapshot = h1.watermark_tracker.snapshot_for_file();
+    let snapshot = h1.watermark_tracker.state_to_save();
     h1 = WatermarkTestNode::new(&new_topology, "h1");
-    h1.watermark_tracker.merge_snapshot(snapshot, at_second(25));
+    h1.watermark_tracker.restore(snapshot, at_second(25));
     h1.backlog.unknown_site = Some(TimeRange::from_instant(at_second(6)));
     h1.send_watermarks(&eu, at_second(25));
     assert_eq!(

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use topology::model::TlsClientSettings;
 
 use super::WatermarkUpdater;
-use crate::delivery::watermark::{InboundFeedKey, WatermarkPlan, WatermarkSnapshot};
+use crate::delivery::watermark::{InboundFeedKey, WatermarkPlan, CompetitorSnapshot};
 use crate::survey::fetch::{NodeHttpFetcher, NodeQueryError};
 use crate::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
 use crate::survey::{MAX_RESPONSE_BYTES, STATUS_TIMEOUTS};
@@ -115,7 +115,7 @@ impl WatermarkUpdater {
         let queries = client.query_all(
             plan.competitors.iter().collect(),
             endpoint,
-            |competitor, response: Result<WatermarkSnapshot, NodeQueryError>| match response {
+            |competitor, response: Result<CompetitorSnapshot, NodeQueryError>| match response {
                 Ok(snapshot) => self.watermark_tracker.merge_snapshot(snapshot, self.clock.now()),
                 Err(error) => {
                     query_errors.insert(competitor.name.clone(), error.text);

@@ -24,10 +24,34 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use forwarder::WallTime;
+use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 
-use crate::delivery::watermark::feed::{FeedWatermarkCheckpoint, FeedWatermarkState};
-use crate::delivery::watermark::{FEED_LAG_THRESHOLD, WatermarkSnapshot, WatermarkTracker};
+use crate::delivery::watermark::feed::{FeedCheckpoints, FeedWatermarkCheckpoint, FeedWatermarkState};
+use crate::delivery::watermark::{
+    AgentDowntime, DeliveryGap, FEED_LAG_THRESHOLD, SavedWatermarkState, WatermarkTracker,
+    WatermarkTrackerState,
+};
+
+/// The content of `/marks.json`: the state that a consumer shares with its competitors.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct CompetitorSnapshot {
+    mesh: String,
+    name: String,
+    feeds: FeedCheckpoints,
+    /// Always empty. The key is part of the released response.
+    holes: Vec<DeliveryGap>,
+    /// Newest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    downtimes: Vec<AgentDowntime>,
+    /// When the consumers last wrote backlog from a broker.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backlog_written_ms: Option<WallTime>,
+    /// The broker messages that the consumer is working on. Releases before 0.3.0 do not report them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::delivery::watermark) in_progress: Option<SeqRangeSet>,
+}
 
 impl WatermarkTracker {
     /// Whether the competing consumers should be queried.
@@ -74,38 +98,69 @@ impl WatermarkTracker {
     }
 
     /// Returns the state to share with competing consumers.
-    pub(crate) fn snapshot_for_competitors(&self) -> WatermarkSnapshot {
+    pub(crate) fn snapshot_for_competitors(&self) -> CompetitorSnapshot {
         let state = self.0.lock();
-        let backlog_written_ms = state.progress.backlog_written_at;
 
         let mut in_progress = SeqRangeSet::default();
         for (key, feed) in &state.feeds {
             let send_seqs = state.in_progress.send_seqs(&key.sender);
             in_progress = in_progress.union(&feed.without_secret_runs(&send_seqs));
         }
-        drop(state);
 
-        let snapshot = self.snapshot_feeds(FeedWatermarkState::checkpoint_for_competitors);
-        WatermarkSnapshot {
+        CompetitorSnapshot {
+            mesh: state.plan.mesh.clone(),
+            name: state.plan.node.clone(),
+            feeds: state.feed_checkpoints(FeedWatermarkState::checkpoint_for_competitors),
+            holes: Vec::new(),
+            downtimes: state.downtimes.entries.clone(),
+            backlog_written_ms: state.progress.backlog_written_at,
             in_progress: Some(in_progress),
-            backlog_written_ms,
-            ..snapshot
         }
     }
 
+    /// Merges the `snapshot` of a competing consumer.
+    pub(crate) fn merge_snapshot(&self, snapshot: CompetitorSnapshot, now: WallTime) {
+        let state = &mut *self.0.lock();
+        if snapshot.mesh != state.plan.mesh {
+            return;
+        }
+
+        if let Some(written_at) = snapshot.backlog_written_ms {
+            state.progress.merge_backlog_written_at(written_at);
+        }
+
+        let is_shared = |feed: &FeedWatermarkState| feed.config.competing_consumers.contains(&snapshot.name);
+        state.merge_feed_checkpoints(snapshot.feeds, is_shared, now);
+
+        for downtime in snapshot.downtimes {
+            if state.origins.contains(&downtime.node) {
+                state.downtimes.insert(downtime);
+            }
+        }
+
+        state
+            .reconciliation
+            .in_progress_by_competitor
+            .insert(snapshot.name, snapshot.in_progress);
+    }
+}
+
+impl WatermarkTrackerState {
     /// Marks the records from before this start as unavailable if this node has lost its directory, or if a competing
-    /// consumer was removed since the `snapshot`.
-    ///
-    /// `snapshot` is this node's own saved state. A snapshot without feeds is taken to mean that the directory is new.
-    pub(crate) fn mark_lost_records_unavailable(&self, snapshot: &WatermarkSnapshot, now: WallTime) {
-        let plan = self.plan();
-        let is_removed = |name: &String| plan.competitors.iter().all(|competitor| competitor.name != *name);
-        let may_lack_records = snapshot.feeds.is_empty() || snapshot.competitors.iter().any(is_removed);
+    /// consumer was removed since the state was `saved`. A state without feeds means that the directory is new.
+    pub(in crate::delivery::watermark) fn mark_lost_records_unavailable(
+        &mut self,
+        saved: &SavedWatermarkState,
+        now: WallTime,
+    ) {
+        let competitors = &self.plan.competitors;
+        let is_removed = |name: &String| competitors.iter().all(|competitor| competitor.name != *name);
+        let may_lack_records = saved.feeds.is_empty() || saved.competitors.iter().any(is_removed);
         if !may_lack_records {
             return;
         }
 
-        for feed in self.0.lock().feeds.values_mut() {
+        for feed in self.feeds.values_mut() {
             if feed.config.broker.is_some() {
                 feed.mark_records_unavailable(now);
             }

@@ -59,7 +59,7 @@ fn an_unreachable_site_stalls_and_stays_stalled_over_a_restart() {
     let mut restarted = WatermarkTestNode::new(TWO_SITE_TOPOLOGY, "c");
     restarted
         .watermark_tracker
-        .merge_snapshot(consumer.watermark_tracker.snapshot_for_file(), at_second(3750));
+        .restore(consumer.watermark_tracker.state_to_save(), at_second(3750));
     assert_eq!(simulate(&mut restarted, &mut [&mut sa], 3750..3760), [Current, Stalled]);
     assert_eq!(simulate(&mut restarted, &mut [&mut sa, &mut us], 3760..3770), [Current; 2]);
 }
@@ -219,7 +219,7 @@ fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
             metrics: None,
         }];
         assert_eq!(c1.watermark_tracker.unverified_ranges(), expected);
-        assert_eq!(c2.watermark_tracker.snapshot_for_file().unverified_ranges(), expected);
+        assert_eq!(c2.watermark_tracker.state_to_save().unverified_ranges(), expected);
     }
 }
 
@@ -265,7 +265,7 @@ fn only_a_dead_site_stalls_after_an_outage_of_the_consumer() {
             assert_eq!(simulate(&mut consumer, &mut [], 290..900), [Behind; 2]);
             set_database_down(&consumer, false);
         } else if fault == "restart" {
-            let snapshot = consumer.watermark_tracker.snapshot_for_file();
+            let snapshot = consumer.watermark_tracker.state_to_save();
             consumer = WatermarkTestNode::new(TWO_SITE_TOPOLOGY, "c");
             consumer.watermark_tracker.restore(snapshot, at_second(900));
         }
@@ -411,7 +411,7 @@ fn the_gap_of_a_dead_agent_is_permanent_and_the_gap_of_a_cut_link_is_filled() {
     let mut restarted = WatermarkTestNode::new(TWO_SITE_TOPOLOGY, "c");
     restarted
         .watermark_tracker
-        .restore(consumer.watermark_tracker.snapshot_for_file(), at_second(470));
+        .restore(consumer.watermark_tracker.state_to_save(), at_second(470));
     simulate(&mut restarted, &mut [&mut sa, &mut us], 470..500);
 
     for node in [consumer, restarted] {

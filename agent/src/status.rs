@@ -2,6 +2,7 @@
 //! CLI reads it.
 
 pub(crate) mod carbon;
+pub(crate) mod estimates;
 pub(crate) mod forecast;
 mod gauges;
 pub(crate) mod health;
@@ -39,6 +40,7 @@ use crate::metrics::CertificateView;
 use crate::peers::PeerView;
 use crate::peers::clocks::PeerClockView;
 use crate::status::carbon::CarbonDropStatus;
+use crate::status::estimates::SpoolEstimate;
 use crate::status::forecast::SpoolForecast;
 use crate::status::health::PeerHealthReport;
 use crate::status::inputs::InputActivityView;
@@ -88,6 +90,8 @@ pub(crate) struct NodeStatus {
     /// The watermark of each origin in each database that the node writes to.
     #[serde(rename = "complete")]
     pub(crate) watermarks: Vec<WatermarkView>,
+    /// The presumed backlog and remaining time of each agent that sends to this node and is cut off.
+    pub(crate) estimates: Vec<SpoolEstimate>,
     /// The time ranges whose metrics arrived late, newest first.
     #[serde(rename = "holes")]
     pub(crate) gaps: Vec<DeliveryGap>,
@@ -268,6 +272,8 @@ pub(crate) struct SpoolForecastView {
     /// How long an empty spool could buffer all incoming metrics, at the average rate of the last day.
     #[serde(rename = "holds_seconds")]
     pub(crate) capacity_seconds: Option<u64>,
+    /// Whether that capacity has been too short for an ordinary outage for a while.
+    pub(crate) is_capacity_low: bool,
     /// The time to drain each link's backlog at the current rate. Omits backlogs that are recent or not shrinking.
     pub(crate) drain_seconds: BTreeMap<String, u64>,
 }
@@ -396,7 +402,8 @@ impl SpoolForecastView {
         Self {
             full_since_ms: forecast.full_since().map(|since| now.to_wall(since)),
             full_seconds,
-            capacity_seconds: floor_seconds(forecast.bufferable_outage_seconds()),
+            capacity_seconds: floor_seconds(forecast.capacity.seconds()),
+            is_capacity_low: forecast.capacity.is_low(),
             drain_seconds,
         }
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use topology::model::OverflowPolicy;
 
 use crate::file::reserve::disk_free_bytes;
-use crate::ids::{BatchRowId, LinkRowId};
+use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::leases::LinkLeases;
 use crate::replay::queue::ReplayQueue;
 use crate::space::limits::{SpoolLimits, SpoolUsage};
@@ -33,6 +33,9 @@ const MAX_STALL_AGE: Duration = Duration::from_secs(60);
 pub struct SpoolReport {
     /// Everything that the node has accepted.
     pub accepted: BatchTotals,
+    /// The batches that the running agent has compacted, with their new size.
+    #[serde(skip)]
+    pub compacted: BatchTotals,
     /// Metrics that were lost before the node accepted them, by reason. In JSON as in [`SpoolLinkReport`].
     #[serde(flatten, serialize_with = "serialize_dropped", skip_deserializing)]
     pub dropped: BTreeMap<DropReason, BatchTotals>,
@@ -87,6 +90,15 @@ pub struct SpoolLinkReport {
     pub move_targets: Vec<String>,
     /// Whether fresh metrics wait behind its backlog.
     pub keeps_order: bool,
+    /// The lower of its own `max_size` and that of its queue.
+    #[serde(skip)]
+    pub max_backlog_bytes: Option<u64>,
+    /// The age at which it drops a batch.
+    #[serde(skip)]
+    pub max_age: Option<Duration>,
+    /// All lines that were queued for it. A resend or a replay counts again.
+    #[serde(skip)]
+    pub accepted_lines: i64,
     /// Batches that are committed and not confirmed. Its lines include `replay_lines`.
     pub backlog: BatchTotals,
     /// The held lines that a replay has yet to send. `None` if all replays have finished.
@@ -284,9 +296,11 @@ impl Spool {
         let file_bytes = disk.file.database_bytes();
 
         let mut links = read_link_reports(db, &self.in_memory.replays, Some(config))?;
-        for (link_config, link) in config.links.iter().zip(&self.links) {
+        for ((index, link_config), link) in LinkIndex::enumerate(&config.links).zip(&self.links) {
             for report in links.iter_mut().filter(|report| report.name == link_config.name) {
                 report.keeps_order = !link_config.fresh_first;
+                report.max_backlog_bytes = self.max_link_bytes(index);
+                report.max_age = link_config.max_age;
                 self.add_runtime_state(report, link)?;
             }
         }
@@ -306,6 +320,7 @@ impl Spool {
 
         Ok(SpoolReport {
             accepted: node_accounts.get(TallyAccount::Accepted),
+            compacted: table_cache.compactor.compacted,
             dropped: dropped_by_reason(&node_accounts, &DropReason::NODE_REASONS),
             open_bucket_points: node_accounts.get(TallyAccount::OpenBuckets).lines,
             dead_letters: dead_letters::count_dead_letters(db)?,
@@ -404,6 +419,7 @@ pub(super) fn read_link_reports(
         let oldest_batch = deliveries::next_queued_batch(db, link, BatchRowId::NONE)?;
         let mut report = SpoolLinkReport {
             name,
+            accepted_lines: accounts.get(TallyAccount::Accepted).lines,
             backlog: backlog_totals(&accounts),
             oldest_ms: batches::read_first_accept_time(db, oldest_batch)?,
             delivered: accounts.get(TallyAccount::Delivered),

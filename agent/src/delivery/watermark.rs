@@ -28,6 +28,7 @@ mod feed;
 mod gaps;
 mod in_progress;
 pub(crate) mod message;
+mod outlook;
 mod progress;
 mod rating;
 mod reader_spools;
@@ -65,6 +66,7 @@ use gaps::DeliveryGapHistory;
 use in_progress::InProgressMessages;
 pub(crate) use message::OriginWatermarks;
 use message::{WatermarkClaim, WatermarkMessage, advance_watermarks};
+pub(crate) use outlook::{BacklogOutlook, SilentFeed};
 use progress::SiteProgressTracker;
 pub(crate) use progress::ConsumedMessageSummary;
 pub(crate) use rating::{BEHIND_THRESHOLD, SiteWatermarkStatus, WatermarkView, WriterDelay, WriterEvidence, rate_site};
@@ -165,6 +167,8 @@ struct WatermarkTrackerState {
     started_at: Option<WallTime>,
     spool_created_at: Option<WallTime>,
     has_backlog: bool,
+    /// The outlook for the next watermark, by backlog.
+    outlooks: HashMap<String, BacklogOutlook>,
     /// The replay progress for the next watermark, by backlog.
     replay_progress: HashMap<String, Vec<ReportedReplayProgress>>,
 
@@ -272,6 +276,9 @@ impl WatermarkTracker {
                 state.downtimes.insert(downtime);
             }
         }
+
+        let sent_at = state.skew.to_local_time(&watermark.sender, watermark.sent_at);
+        feed.checkpoint.record_outlook(watermark.outlook, sent_at, now);
         feed.on_watermark(watermark, now);
     }
 
@@ -475,6 +482,7 @@ impl WatermarkTrackerState {
             spool_created_ms: self.spool_created_at,
             unverified: latest_unverified.cloned(),
             replays,
+            outlook: self.outlooks.get(backlog).copied(),
             downtimes: self.downtimes.announcements(&claim.times, now),
             claim,
             ..WatermarkMessage::default()

@@ -1,7 +1,9 @@
 //! Forecasts when a spool will be full, when a backlog will be drained, and how long an outage the spool could buffer,
 //! at the current rates. No I/O: the caller passes in a report about once per second.
 
+mod capacity;
 mod growth;
+mod ingest_rate;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,15 +11,13 @@ use std::time::Duration;
 use forwarder::{ClockReading, SteadyTime, WallTime};
 use spool::{DropReason, SpoolReport};
 
+pub(crate) use capacity::{ORDINARY_OUTAGE, SpoolCapacity};
 use growth::{SpoolGrowthEstimator, SpoolSizeSample};
 
 /// Decay per minute of the exponential moving average of link rates. They follow a change within about a minute.
 const DECAY_PER_MINUTE: f64 = 0.37;
-/// Decay per day of the exponential moving average of the ingest rate.
-const DECAY_PER_DAY: f64 = 0.37;
 
 const SECONDS_PER_MINUTE: f64 = 60.0;
-const SECONDS_PER_DAY: f64 = 86_400.0;
 
 /// How long a spool counts as full after its limit has dropped metrics.
 const RECENT_DROP_WINDOW: Duration = Duration::from_secs(60);
@@ -27,7 +27,6 @@ const RECENT_DROP_WINDOW: Duration = Duration::from_secs(60);
 pub(crate) struct SpoolForecast {
     updated_at: Option<SteadyTime>,
     previous_report: SpoolReport,
-    used_bytes: f64,
     growth: SpoolGrowthEstimator,
     /// The remaining capacity, bounded by both the spool limit and the free disk space.
     free_bytes: f64,
@@ -38,7 +37,7 @@ pub(crate) struct SpoolForecast {
     dropped_lines: Option<i64>,
     /// When `dropped_lines` last grew.
     dropped_at: Option<SteadyTime>,
-    accepted_bytes: DailyAverageRate,
+    pub(crate) capacity: SpoolCapacity,
     /// The backlogs in lines, by link.
     backlogs: HashMap<String, SmoothedRate>,
     /// The lines that next hops have confirmed, by link.
@@ -50,14 +49,6 @@ pub(crate) struct SpoolForecast {
 struct SmoothedRate {
     amount: f64,
     per_second: f64,
-}
-
-/// The average rate over the last day, or since startup if that is more recent.
-#[derive(Debug, Clone, Copy, Default)]
-struct DailyAverageRate {
-    total: Option<f64>,
-    weighted_increase: f64,
-    weighted_seconds: f64,
 }
 
 impl SpoolForecast {
@@ -81,8 +72,7 @@ impl SpoolForecast {
         self.update_full_since(report, now);
         self.update_growth(report, backlog_age, now);
         self.free_bytes = report.backlog_headroom_bytes() as f64;
-        self.accepted_bytes
-            .update(report.accepted.estimated_file_bytes() as f64, elapsed_seconds);
+        self.capacity.update(report, elapsed_seconds.unwrap_or(0.0));
 
         for link in &report.links {
             // A renamed link starts with a backlog.
@@ -136,8 +126,6 @@ impl SpoolForecast {
 
     fn update_growth(&mut self, report: &SpoolReport, backlog_age: Duration, now: SteadyTime) {
         let used_bytes = report.unevictable_bytes();
-        self.used_bytes = used_bytes as f64;
-
         let undelivered_lines = report.unsent_lines() + report.unacknowledged_lines();
         let size = SpoolSizeSample { sampled_at: now, bytes: used_bytes, undelivered_lines };
         if was_replay_queued_between(&self.previous_report, report) {
@@ -165,18 +153,6 @@ impl SpoolForecast {
             self.free_bytes / rate
         } else {
             f64::INFINITY
-        }
-    }
-
-    /// Seconds for which an empty spool could buffer all incoming metrics, at the average rate of the last day.
-    /// Infinite if no metrics arrive.
-    pub(crate) fn bufferable_outage_seconds(&self) -> f64 {
-        let capacity_bytes = self.used_bytes + self.free_bytes;
-        let rate = self.accepted_bytes.per_second();
-        if rate == 0.0 {
-            f64::INFINITY
-        } else {
-            capacity_bytes / rate
         }
     }
 
@@ -229,31 +205,6 @@ impl SmoothedRate {
             self.per_second = self.per_second * decay + current_rate * (1.0 - decay);
         }
         self.amount = amount;
-    }
-}
-
-impl DailyAverageRate {
-    /// Sets the total. `elapsed_seconds` is the time since the previous update, if any.
-    fn update(&mut self, total: f64, elapsed_seconds: Option<f64>) {
-        if let Some(previous_total) = self.total
-            && let Some(seconds) = elapsed_seconds
-        {
-            // The total resets when a corrupt spool file is replaced.
-            let increase = (total - previous_total).max(0.0);
-
-            let decay = DECAY_PER_DAY.powf(seconds / SECONDS_PER_DAY);
-            self.weighted_increase = self.weighted_increase * decay + increase;
-            self.weighted_seconds = self.weighted_seconds * decay + seconds;
-        }
-        self.total = Some(total);
-    }
-
-    fn per_second(&self) -> f64 {
-        if self.weighted_seconds == 0.0 {
-            0.0
-        } else {
-            self.weighted_increase / self.weighted_seconds
-        }
     }
 }
 
@@ -358,25 +309,6 @@ mod tests {
         }
 
         assert!(is_approximately(forecast.seconds_until_full(), 50.0), "{}", forecast.seconds_until_full());
-    }
-
-    #[test]
-    fn the_spool_lasts_as_long_as_the_average_rate_of_the_day_allows() {
-        let mut forecast = SpoolForecast::default();
-        assert_eq!(forecast.bufferable_outage_seconds(), f64::INFINITY);
-
-        for second in 0..=600 {
-            // Everything arrives in the first minute.
-            let accepted = BatchTotals { bytes: 1000 * second.min(60), ..BatchTotals::default() };
-            forecast.update(&SpoolReport { accepted, ..spool_report(0, 0) }, [], clock_at_ms(second * 1000));
-        }
-
-        // A stored byte takes 1.3 bytes in the file.
-        assert!(
-            is_approximately(forecast.bufferable_outage_seconds(), 10_000.0 / 1.3),
-            "{}",
-            forecast.bufferable_outage_seconds()
-        );
     }
 
     #[test]

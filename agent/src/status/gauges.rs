@@ -26,6 +26,7 @@ use crate::peers::PeerView;
 use crate::peers::clocks::PeerClockView;
 use crate::status::NodeKind;
 use crate::status::carbon::CarbonDropStatus;
+use crate::status::estimates::SpoolEstimate;
 use crate::status::forecast::SpoolForecast;
 use crate::status::health::PeerHealthReport;
 use crate::status::next_hop::{NextHopCertificate, NextHopDetails};
@@ -43,6 +44,7 @@ pub(super) struct NodeMetricsSnapshot<'a> {
     pub(super) next_hops: Vec<&'a [NextHopDetails]>,
     pub(super) next_hop_certificates: Vec<NextHopCertificate>,
     pub(super) watermarks: Vec<WatermarkView>,
+    pub(super) estimates: Vec<SpoolEstimate>,
     pub(super) unverified: Vec<UnverifiedRange>,
     pub(super) duplicate_agents: Vec<String>,
     pub(super) carbon: Vec<CarbonDropStatus>,
@@ -87,6 +89,7 @@ impl NodeMetricsSnapshot<'_> {
         self.register_cardinality_metrics(&registry)?;
         self.register_producer_metrics(&registry)?;
         self.register_peer_health_metrics(&registry)?;
+        self.register_estimate_metrics(&registry)?;
         self.register_carbon_metrics(&registry)?;
         self.register_watermark_metrics(&registry)?;
         self.register_unverified_metrics(&registry)?;

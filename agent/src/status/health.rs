@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use spool::SpoolReport;
 
 use crate::delivery::watermark::LATE_THRESHOLD;
-use crate::status::problem::{ProblemImpactTiming, ProblemSubject, Severity, StatusProblem};
+use crate::status::problem::{ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};
 use crate::status::{LinkStatusView, NodeStatus, SpoolForecastView, truncate_text};
 
 const MAX_REPORTED_PROBLEMS: usize = 5;
@@ -34,6 +34,9 @@ pub(crate) struct PeerHealthReport {
     pub(crate) loaded_ms: WallTime,
     /// The time until its spool is full.
     pub(crate) full_seconds: Option<u64>,
+    /// How long an outage its empty spool could buffer. Releases before 0.5.0 do not report it.
+    #[serde(rename = "holds_seconds")]
+    pub(crate) capacity_seconds: Option<u64>,
     /// The time until its longest backlog has drained.
     pub(crate) drain_seconds: Option<u64>,
     /// The metrics at a broker that no reader has acknowledged. Releases before 0.4.0 do not report them.
@@ -90,7 +93,9 @@ fn belongs_in_health_report(problem: &StatusProblem) -> bool {
         (&problem.subject, problem.phase),
         (ProblemSubject::Queue(_), ProblemImpactTiming::Present) | (ProblemSubject::Mesh, _)
     );
-    problem.severity != Severity::Info && !is_known_to_receiver
+    // An estimate is about another node, which a report may not blame.
+    let is_estimate = problem.kind == ProblemKind::SpoolEstimatedFull;
+    problem.severity != Severity::Info && !is_known_to_receiver && !is_estimate
 }
 
 impl PeerHealthReport {
@@ -115,6 +120,7 @@ impl PeerHealthReport {
             topology: topology.map(|topology| topology.fingerprint.clone()),
             loaded_ms: topology.map(|topology| topology.loaded_ms).unwrap_or_default(),
             full_seconds: status.forecast.full_seconds,
+            capacity_seconds: status.forecast.capacity_seconds,
             drain_seconds: longest_drain_seconds(
                 &status.spool,
                 &status.forecast,
@@ -231,7 +237,6 @@ mod tests {
     use super::*;
     use crate::status::LinkStatusView;
     use crate::status::next_hop::NextHopDetails;
-    use crate::status::problems::ProblemKind;
 
     fn status_with_problems(subjects: &[&str], text: &str) -> NodeStatus {
         let problem = |subject: &&str| {

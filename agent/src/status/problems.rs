@@ -10,6 +10,7 @@ mod causes;
 mod certificates;
 mod clients;
 mod databases;
+pub(crate) mod estimates;
 mod finding;
 mod graph;
 mod graphite;
@@ -131,6 +132,9 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
         .into_iter()
         .map(|finding| finding.problem)
         .collect();
+    for problem in &mut problems {
+        estimates::append_estimate(problem, &status.estimates);
+    }
     problems.sort_by_key(StatusProblem::sort_key);
     problems
 }
@@ -139,6 +143,7 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
 fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = spool::diagnose_losses(status);
     problems.extend(spool::diagnose_full_spool(status));
+    problems.extend(status.estimates.iter().filter_map(estimates::diagnose_estimate));
     problems.extend(links::diagnose_links(status));
     problems.extend(acks::diagnose_acks(status));
     problems.extend(node::diagnose_silent_peers(status));

@@ -15,9 +15,9 @@ use crate::block::{BlockWriter, MAX_SEGMENTS_PER_BLOCK, SegmentContents};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::space::budget::SpoolWritePurpose;
 use crate::tables::bodies::{self, BatchBodyReadersByLane};
-use crate::tables::compaction::{self, CompactionCandidate};
+use crate::tables::compaction::{self, BodyToCompact, CompactionCandidate};
 use crate::tables::{segments, tally};
-use crate::{Spool, SpoolError};
+use crate::{BatchTotals, Spool, SpoolError};
 
 const MIB: u64 = 1024 * 1024;
 /// A batch is compacted after it has been queued for this many ticks.
@@ -80,6 +80,8 @@ pub(crate) struct Compactor {
     first_skipped: Option<BatchRowId>,
     /// Bytes of deleted batches, per block.
     dead_bytes: BTreeMap<BatchRowId, u64>,
+    /// The batches that this compactor has compacted, with their new size.
+    pub(crate) compacted: BatchTotals,
 }
 
 /// Batches that are queued or held for the same links.
@@ -108,6 +110,7 @@ struct BatchesToCompact {
     /// The id and cost of each batch. `cost` is their sum.
     batches: Vec<(BatchRowId, u64)>,
     cost: u64,
+    lines: i64,
     /// When the last of them was accepted.
     accepted_at: WallTime,
 }
@@ -326,7 +329,7 @@ impl CompactionGroup {
         {
             self.cost -= estimated_cost;
 
-            let Some((body, accepted_at)) =
+            let Some(BodyToCompact { body, accepted_at, lines }) =
                 compaction::read_body_to_compact(db, &mut readers.general, links, id)?
             else {
                 continue;
@@ -338,6 +341,7 @@ impl CompactionGroup {
             let cost = BATCH_OVERHEAD_COST + bytes as u64;
             input.batches.push((id, cost));
             input.cost += cost;
+            input.lines = input.lines.saturating_add(lines);
             input.accepted_at = input.accepted_at.max(accepted_at);
         }
         Ok(input)
@@ -447,7 +451,7 @@ impl Spool {
         max_bytes: u64,
         spare_bytes: usize,
     ) -> Result<(), SpoolError> {
-        let BatchesToCompact { contents, batches, cost, accepted_at } =
+        let BatchesToCompact { contents, batches, cost, lines, accepted_at } =
             group.read_segment_input(&self.db, links, &mut self.table_cache.body_readers)?;
         let compactor = &mut self.table_cache.compactor;
         compactor.tick_budget = compactor.tick_budget.saturating_sub(cost);
@@ -499,6 +503,14 @@ impl Spool {
         block.bytes += segment.bytes.len() as u64;
         block.idle_ticks = 0;
         group.block = Some(block);
+
+        let compactor = &mut self.table_cache.compactor;
+        let amount = BatchTotals {
+            batches: (batches.len() as u64).cast_signed(),
+            lines,
+            bytes: (segment.bytes.len() as u64).cast_signed(),
+        };
+        compactor.compacted = compactor.compacted.combine_fields(amount, i64::saturating_add);
 
         self.refresh_usage();
         Ok(())

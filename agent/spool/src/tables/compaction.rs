@@ -25,6 +25,14 @@ pub(crate) struct CompactionCandidate {
     pub(crate) is_uncompacted: bool,
 }
 
+/// The body of a batch that is about to be compacted.
+pub(crate) struct BodyToCompact {
+    pub(crate) body: BatchBody,
+    /// When its last line was accepted.
+    pub(crate) accepted_at: WallTime,
+    pub(crate) lines: i64,
+}
+
 /// A batch whose content is stored in a block.
 pub(crate) struct CompactedBatch {
     pub(crate) id: BatchRowId,
@@ -103,20 +111,21 @@ pub(crate) fn read_body_to_compact(
     bodies: &mut BatchBodyReader,
     links: &[LinkRowId],
     id: BatchRowId,
-) -> Result<Option<(BatchBody, WallTime)>, rusqlite::Error> {
+) -> Result<Option<BodyToCompact>, rusqlite::Error> {
     // The leading columns match `BatchBodyReader::read_from_row`.
     let sql = sql!(
-        "SELECT id, encoding, checksum, block, bytes, accepted_last_ms
+        "SELECT id, encoding, checksum, block, bytes, accepted_last_ms, lines
          FROM delivery CROSS JOIN batch CROSS JOIN body USING (id)
          WHERE link = ?1 AND state IN (" WAITING ", " HELD ", " UNACKNOWLEDGED ") AND delivery.batch = ?2 AND id = ?2"
     );
     let mut statement = db.prepare_cached(sql)?;
 
     for link in links {
-        let result = statement
-            .query_row((link, id), |row| Ok((bodies.read_from_row(db, row)?, WallTime(row.get(5)?))));
-        if let Some((body, accepted_at)) = result.optional()? {
-            return Ok(body.map(|body| (body, accepted_at)));
+        let result = statement.query_row((link, id), |row| {
+            Ok((bodies.read_from_row(db, row)?, WallTime(row.get(5)?), row.get(6)?))
+        });
+        if let Some((body, accepted_at, lines)) = result.optional()? {
+            return Ok(body.map(|body| BodyToCompact { body, accepted_at, lines }));
         }
     }
     Ok(None)

@@ -12,6 +12,7 @@ use spool::SeqRangeSet;
 use topology::model::InboundFeed;
 
 use super::message::{OriginWatermarks, WatermarkClaim, WatermarkMessage, advance_watermarks};
+use super::outlook::DatedOutlook;
 use super::unverified::FeedUnverifiedRanges;
 use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 
@@ -64,6 +65,9 @@ pub(super) struct FeedWatermarkCheckpoint {
     pub(super) pending: BTreeMap<WallTime, WatermarkClaim>,
     #[serde(rename = "gaps")]
     pub(super) unverified: FeedUnverifiedRanges,
+    /// The sender's latest outlook.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) outlook: Option<DatedOutlook>,
 }
 
 impl FeedWatermarkCheckpoint {
@@ -204,6 +208,9 @@ impl FeedWatermarkState {
     /// Merges a `checkpoint` from a competing consumer, or one that this node saved earlier.
     pub(super) fn merge_checkpoint(&mut self, checkpoint: FeedWatermarkCheckpoint, now: WallTime) {
         self.checkpoint.unverified.merge(checkpoint.unverified);
+        if let Some(outlook) = checkpoint.outlook {
+            self.checkpoint.keep_latest_outlook(outlook, now);
+        }
 
         // A competitor with a later watermark has received a later claim.
         self.latest_claims

@@ -9,7 +9,7 @@ use forwarder::{ClockOffset, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 
-use super::AgentDowntime;
+use super::{AgentDowntime, BacklogOutlook};
 use super::unverified::UnverifiedRange;
 use crate::delivery::replay::message::ReportedReplayProgress;
 
@@ -138,6 +138,9 @@ pub(crate) struct WatermarkMessage {
     /// The progress of requested replays. `None` if the backlog accepts no requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) replays: Option<Vec<ReportedReplayProgress>>,
+    /// `None` in the sender's first minute, and in releases before 0.5.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) outlook: Option<BacklogOutlook>,
     /// The sender's clock offset from each reader whose clock is ahead of it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) reader_offsets_ms: BTreeMap<String, ClockOffset>,
@@ -208,6 +211,7 @@ impl WatermarkMessage {
         self.reader_offsets_ms.clear();
         self.slow_origins_ms.clear();
         self.downtimes.clear();
+        self.outlook = None;
         serde_json::to_vec(self)
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{NodeMetricsSnapshot, unix_seconds};
 use crate::metrics::{MetricRegistry, MetricsError};
+use crate::status::NodeKind;
 
 /// A gauge without labels.
 struct NodeGaugeSpec {
@@ -10,7 +11,7 @@ struct NodeGaugeSpec {
     value: fn(&NodeMetricsSnapshot<'_>) -> f64,
 }
 
-const NODE_GAUGES: [NodeGaugeSpec; 10] = [
+const NODE_GAUGES: [NodeGaugeSpec; 12] = [
     NodeGaugeSpec {
         name: "packetboat_known_series_full",
         help: "1 if the agent cannot track any more series.",
@@ -47,6 +48,16 @@ const NODE_GAUGES: [NodeGaugeSpec; 10] = [
                 snapshot.forecast.seconds_until_full()
             }
         },
+    },
+    NodeGaugeSpec {
+        name: "packetboat_spool_capacity_seconds",
+        help: "Length of the outage that the empty spool could buffer, at the average rate of the last day.",
+        value: |snapshot| snapshot.forecast.capacity.seconds(),
+    },
+    NodeGaugeSpec {
+        name: "packetboat_spool_capacity_low",
+        help: "1 if an agent's spool has had a capacity of less than 4 hours for 15 minutes.",
+        value: |snapshot| f64::from(snapshot.node_kind == NodeKind::Agent && snapshot.forecast.capacity.is_low()),
     },
     NodeGaugeSpec {
         name: "packetboat_locked_out_users",

@@ -6,7 +6,7 @@ use crate::peers::{PEER_SILENCE_TIMEOUT, PeerView};
 use crate::status::health::{HealthReportProblem, PeerHealthReport};
 
 /// Each has the label `node`.
-const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 3] = [
+const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 4] = [
     LabeledGaugeSpec {
         name: "packetboat_node_last_seen_timestamp_seconds",
         help: "When the peer last sent metrics to this node; this node's start time if it has sent none.",
@@ -17,6 +17,11 @@ const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 3] = [
                 Some(unix_seconds(peer.last_seen_ms))
             }
         },
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_node_last_report_timestamp_seconds",
+        help: "When the peer's last report arrived, directly or through a broker; absent if none has.",
+        value: |peer, _| peer.backlog_metrics.map(|_| unix_seconds(peer.last_seen_ms)),
     },
     LabeledGaugeSpec {
         name: "packetboat_node_backlog_metrics",
@@ -38,7 +43,12 @@ const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 3] = [
 ];
 
 /// Each has the label `node`.
-const PEER_HEALTH_GAUGES: [LabeledGaugeSpec<PeerHealthReport, Option<f64>>; 3] = [
+const PEER_HEALTH_GAUGES: [LabeledGaugeSpec<PeerHealthReport, Option<f64>>; 4] = [
+    LabeledGaugeSpec {
+        name: "packetboat_node_spool_capacity_seconds",
+        help: "Length of the outage that the peer's empty spool could buffer.",
+        value: |peer, _| peer.capacity_seconds.map(|seconds| seconds as f64),
+    },
     LabeledGaugeSpec {
         name: "packetboat_node_spool_full_seconds",
         help: "Time until the peer's spool is full; +Inf if it is not filling.",
@@ -119,6 +129,23 @@ impl NodeMetricsSnapshot<'_> {
                 problems
                     .with_label_values(&[&report.name, &severity, &subject, &problem.kind.to_string()])
                     .set(1.0);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn register_estimate_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        let labels = ["mesh", "origin"];
+        let help = "Estimated backlog of an agent that is cut off, extrapolated from its last report.";
+        let backlogs = registry.register_gauge_vec("packetboat_estimated_backlog_metrics", help, &labels)?;
+        let help = "Estimated time until an agent that is cut off blocks producers or drops metrics; 0 afterwards.";
+        let full_times = registry.register_gauge_vec("packetboat_estimated_spool_full_seconds", help, &labels)?;
+
+        for estimate in &self.estimates {
+            let values = [self.mesh_name, &estimate.node];
+            backlogs.with_label_values(&values).set(estimate.waiting_metrics as f64);
+            if let Some(seconds) = estimate.full_seconds {
+                full_times.with_label_values(&values).set(seconds as f64);
             }
         }
         Ok(())

@@ -11,6 +11,7 @@ use crate::clients::client_errors::ClientErrorKind;
 use crate::clients::send_pattern::AnomalousProducer;
 use crate::ingest::rules::most_matched_rules;
 use crate::status::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
+use crate::status::estimates::estimate_spools;
 use crate::status::gauges::NodeMetricsSnapshot;
 use crate::status::health::PeerHealthReport;
 use crate::status::inputs::InputActivityView;
@@ -36,6 +37,8 @@ impl NodeMonitor {
         let MonitoredComponents { node, links, users, .. } = &*self.components();
 
         let mut peers = self.0.peers.views(now);
+        let watermarks = self.rate_sites(&report, now);
+        let estimates = estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
         peers.retain(|peer| !self.has_paused_link_to(&peer.name));
         peers.retain(|peer| !self.0.peers.is_silence_excused(&peer.name, now.steady()));
 
@@ -75,7 +78,8 @@ impl NodeMonitor {
             databases,
             carbon: self.unrepaired_carbon_drops(),
             database_restarts: self.0.delivery.replays.state().restarts,
-            watermarks: self.rate_sites(&report, now),
+            watermarks,
+            estimates,
             unverified: self.0.delivery.watermarks.unverified_ranges(),
             duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
             acks: self.0.delivery.acks.view(),
@@ -144,6 +148,10 @@ impl NodeMonitor {
             .partition(|client| client.kind == ClientErrorKind::Collisions);
         let replay_state = self.0.delivery.replays.state();
 
+        let peers = self.0.peers.views(now);
+        let watermarks = self.rate_sites(&spool, now);
+        let estimates = estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
+
         let mut status = NodeStatus {
             mesh: node.mesh,
             name: node.name,
@@ -159,7 +167,8 @@ impl NodeMonitor {
             forecast,
             outages: OutageView::attribute_losses(outages, &losses),
             losses,
-            watermarks: self.rate_sites(&spool, now),
+            watermarks,
+            estimates,
             unverified: self.0.delivery.watermarks.unverified_ranges(),
             duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
             spool_created_ms: self.0.delivery.watermarks.spool_created_at(),
@@ -169,7 +178,7 @@ impl NodeMonitor {
             replays: replay_state.replays,
             carbon: self.unrepaired_carbon_drops(),
             acks: self.0.delivery.acks.view(),
-            peers: self.0.peers.views(now),
+            peers,
             peer_health: self.peer_health_reports(now),
             topology,
             inputs: self.input_views(now),

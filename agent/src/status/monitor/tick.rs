@@ -107,6 +107,7 @@ impl NodeMonitor {
             .publish_backlog(report.sender_backlog(now.wall), now.wall);
         self.tick_links(&report, now.wall);
         self.update_forecast_and_history(&report, now);
+        self.publish_outlooks(&report, now.wall);
 
         let is_last = tick == MonitorTickKind::BeforeShutdown;
         for loss in self
@@ -122,6 +123,18 @@ impl NodeMonitor {
             return Ok(());
         }
         self.track_and_persist_outages(&report, now).await
+    }
+
+    /// Tells the next hops how long the spool would last without them.
+    fn publish_outlooks(&self, report: &SpoolReport, now: WallTime) {
+        let mut outlooks = self.lock_state().forecast.capacity.outlooks(report, now);
+        if self.is_draining() {
+            for outlook in outlooks.values_mut() {
+                outlook.full_seconds = None;
+                outlook.metrics_per_minute = 0;
+            }
+        }
+        self.0.delivery.watermarks.set_outlooks(outlooks);
     }
 
     fn tick_links(&self, report: &SpoolReport, now: WallTime) {

@@ -48,6 +48,10 @@ pub(crate) enum ProblemKind {
     DataLost,
     SpoolFull,
     SpoolFilling,
+    /// The spool could not buffer an ordinary outage.
+    SpoolTooSmall,
+    /// An agent has been cut off for longer than it expected its spool to last.
+    SpoolEstimatedFull,
     /// Another process holds a read transaction on the spool, so its write-ahead log fills the space.
     SpoolBlockedByReader,
 

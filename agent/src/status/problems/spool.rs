@@ -8,7 +8,8 @@ use forwarder::{LinkState, RoundedDuration};
 use spool::{DropReason, LossEntry};
 
 use super::{Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};
-use crate::status::NodeStatus;
+use crate::status::forecast::ORDINARY_OUTAGE;
+use crate::status::{NodeKind, NodeStatus};
 use crate::status::losses::{
     drop_reason, format_accepted_range, format_date, format_lost_count, loss_cause, loss_remedy,
 };
@@ -27,9 +28,11 @@ const MAX_LISTED_LOSSES: usize = 5;
 /// The smallest `max_size` that a topology allows.
 const MIN_LINK_LIMIT_BYTES: u64 = 16 * MIB;
 /// A spool that will be full within this time is critical.
-const FULL_CRITICAL_SECONDS: u64 = 4 * SECONDS_PER_HOUR;
+const FULL_CRITICAL_SECONDS: u64 = ORDINARY_OUTAGE.as_secs();
 /// A spool that will be full within this time is a warning.
 const FULL_WARNING_SECONDS: u64 = 12 * SECONDS_PER_HOUR;
+/// The capacity that a remedy suggests.
+const SUGGESTED_CAPACITY: Duration = Duration::from_secs(24 * SECONDS_PER_HOUR);
 
 /// The losses of the last day.
 pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<StatusProblem> {
@@ -263,9 +266,34 @@ fn is_limited_by_disk(status: &NodeStatus) -> bool {
 
 /// A spool that is running out of space.
 pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> impl Iterator<Item = StatusProblem> {
-    diagnose_blocking_reader(status)
-        .into_iter()
-        .chain(diagnose_low_space(status))
+    let space_problem = diagnose_low_space(status).or_else(|| diagnose_low_capacity(status));
+    diagnose_blocking_reader(status).into_iter().chain(space_problem)
+}
+
+/// A spool that could not buffer an ordinary outage.
+fn diagnose_low_capacity(status: &NodeStatus) -> Option<StatusProblem> {
+    let NodeStatus { spool, forecast, kind, .. } = status;
+    if !forecast.is_capacity_low || spool.is_full || *kind != NodeKind::Agent {
+        return None;
+    }
+
+    let capacity_seconds = forecast.capacity_seconds?.max(1);
+    let text = format!(
+        "would last only {} in an outage; its limit is {}",
+        RoundedDuration(Duration::from_secs(capacity_seconds)),
+        format_size(spool.limit_bytes)
+    );
+
+    let suggested_bytes = (spool.limit_bytes / capacity_seconds).saturating_mul(SUGGESTED_CAPACITY.as_secs());
+    let remedy = format!(
+        "to buffer {}, give the spool `max_size: {}MiB` and reload",
+        RoundedDuration(SUGGESTED_CAPACITY),
+        suggested_bytes.div_ceil(MIB)
+    );
+    Some(
+        StatusProblem::new(ProblemKind::SpoolTooSmall, Severity::Warning, spool_subject(), text, remedy)
+            .with_phase(ProblemImpactTiming::Future),
+    )
 }
 
 /// A spool that will be full soon, and a disk that cannot hold the whole spool.
@@ -347,6 +375,19 @@ mod tests {
                 assert_eq!(problem.remedy.contains(remedy), remedy == expected, "{problem:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_small_spool_is_reported_with_a_size_that_lasts_a_day() {
+        let mut status = NodeStatus { kind: NodeKind::Agent, ..NodeStatus::default() };
+        status.spool.limit_bytes = 60 * MIB;
+        status.forecast.capacity_seconds = Some(240);
+        assert_eq!(diagnose_low_capacity(&status), None);
+
+        status.forecast.is_capacity_low = true;
+        let problem = diagnose_low_capacity(&status).unwrap();
+        assert_eq!(problem.text, "would last only 4m in an outage; its limit is 60.0 MiB");
+        assert_eq!(problem.remedy, "to buffer 1d, give the spool `max_size: 21600MiB` and reload");
     }
 
     #[test]

@@ -456,3 +456,24 @@ fn a_shrinking_lag_gives_no_eta_while_a_replay_is_pending() {
         assert_eq!(consumer.watermark_tracker.views(at_second(3790))[1].eta_seconds, eta_seconds);
     }
 }
+
+#[test]
+fn the_last_outlook_reaches_competitors_and_survives_restarts() {
+    let [mut us, mut restarted_us, mut c1, c2, restarted_c2] =
+        ["us", "us", "c1", "c2", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
+    let outlook = BacklogOutlook { full_seconds: Some(900), waiting_metrics: 1, metrics_per_minute: 60 };
+    let backlog = us.watermark_tracker.plan().outlets[0].backlog.clone();
+    us.watermark_tracker.set_outlooks([(backlog, outlook)].into());
+
+    simulate(&mut c1, &mut [&mut us], 10..100);
+    simulate(&mut c1, &mut [&mut restarted_us], 100..110);
+    assert!(c1.watermark_tracker.silent_feeds(at_second(110)).is_empty());
+
+    c2.query_competitor(&c1, at_second(150));
+    restarted_c2
+        .watermark_tracker
+        .restore(c2.watermark_tracker.state_to_save(), at_second(300));
+
+    let feeds = restarted_c2.watermark_tracker.silent_feeds(at_second(400));
+    assert_eq!((feeds[0].outlook, feeds[0].silence), (outlook, Duration::from_secs(300)));
+}

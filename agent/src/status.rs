@@ -132,6 +132,8 @@ pub(crate) struct NodeStatus {
     pub(crate) aggregation: Option<AggregationView>,
     /// When the agent stopped accepting metrics because of `packetboat drain`.
     pub(crate) draining_since_ms: Option<WallTime>,
+    /// Whether a draining agent has yet to tell its next hops that it is empty.
+    pub(crate) is_drain_unannounced: bool,
     /// `None` for a node without a topology file, and for releases before 0.2.0.
     pub(crate) topology: Option<LoadedTopologyView>,
     /// Set if the last reload did not fully apply the topology file.

@@ -203,6 +203,12 @@ impl SpoolReport {
         self.links.iter().map(SpoolLinkReport::unacknowledged_lines).sum()
     }
 
+    /// Whether all accepted metrics have left, and all acknowledgements and replays are complete.
+    pub fn is_delivered(&self) -> bool {
+        let is_replaying = self.links.iter().any(|link| link.replay_lines.is_some());
+        self.unsent_lines() == 0 && self.unacknowledged_lines() == 0 && self.open_bucket_points <= 0 && !is_replaying
+    }
+
     /// When the oldest waiting line was accepted.
     pub fn oldest_accepted_at(&self) -> Option<WallTime> {
         self.links.iter().filter_map(|link| link.oldest_ms).min()

@@ -30,6 +30,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Without `--timeout`, a drain fails if it is waiting for end-to-end acknowledgements, and none arrives for this long.
 const ACK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time for a drained agent to tell its next hops. That normally takes a second.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(super) struct DrainArguments {
@@ -244,6 +246,7 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
     let mut printed_remedies = HashSet::new();
     let mut last_acknowledged = 0;
     let mut progressed_at = started_at;
+    let mut delivered_at = None;
 
     loop {
         if status.draining_since_ms.is_none() {
@@ -253,8 +256,15 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         let unsent = status.spool.unsent_lines().unsigned_abs();
         let unacknowledged = status.spool.unacknowledged_lines().unsigned_abs();
         let open_points = status.spool.open_bucket_points.max(0).unsigned_abs();
-        if unsent == 0 && unacknowledged == 0 && open_points == 0 && !has_unfinished_replay(&status) {
-            return Ok(status);
+        if status.spool.is_delivered() && !has_requested_own_replay(&status) {
+            // The announcement only spares the next hops a false warning, so it must not make the drain fail.
+            let has_waited_enough = delivered_at.get_or_insert_with(Instant::now).elapsed() >= ANNOUNCEMENT_TIMEOUT;
+            if !status.is_drain_unannounced || has_waited_enough {
+                return Ok(status);
+            }
+
+            status = query_status_after_delay(dir).await?;
+            continue;
         }
 
         let acknowledged: i64 = status
@@ -321,11 +331,10 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
     }
 }
 
-/// Includes the node's own requests that have yet to reach its spool.
-fn has_unfinished_replay(status: &NodeStatus) -> bool {
+/// Whether the node has requested a replay from its own spool, which the spool may not know about yet.
+fn has_requested_own_replay(status: &NodeStatus) -> bool {
     let mut sources = status.replays.iter().flat_map(|replay| &replay.sources);
-    let is_requested = sources.any(|source| source.agent == status.name && source.state.is_pending());
-    is_requested || status.spool.links.iter().any(|link| link.replay_lines.is_some())
+    sources.any(|source| source.agent == status.name && source.state.is_pending())
 }
 
 fn delays_drain(problem: &StatusProblem) -> bool {

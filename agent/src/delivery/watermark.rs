@@ -22,6 +22,7 @@
 //! This module does no I/O. `node/watermark_updater.rs` reads the spool and queries other nodes on its behalf.
 
 mod downtime;
+mod drain;
 mod duplicate_agents;
 mod evidence;
 mod feed;
@@ -57,6 +58,7 @@ use topology::model::{InboundFeed, RosterMember};
 use crate::delivery::replay::message::ReportedReplayProgress;
 pub(crate) use downtime::AgentDowntime;
 use downtime::DowntimeHistory;
+use drain::DrainAnnouncement;
 use duplicate_agents::DuplicateAgentDetector;
 use feed::FeedWatermarkState;
 use feed::FeedWatermarkCheckpoint;
@@ -167,6 +169,7 @@ struct WatermarkTrackerState {
     started_at: Option<WallTime>,
     spool_created_at: Option<WallTime>,
     has_backlog: bool,
+    drain: DrainAnnouncement,
     /// The outlook for the next watermark, by backlog.
     outlooks: HashMap<String, BacklogOutlook>,
     /// The replay progress for the next watermark, by backlog.
@@ -480,6 +483,7 @@ impl WatermarkTrackerState {
             sent_at: now,
             started_ms: Some(started_at),
             spool_created_ms: self.spool_created_at,
+            is_drained: self.drain.is_drained,
             unverified: latest_unverified.cloned(),
             replays,
             outlook: self.outlooks.get(backlog).copied(),
@@ -489,8 +493,14 @@ impl WatermarkTrackerState {
         };
         self.describe_slow_clocks(&mut watermark);
 
+        let mut messages = watermark.encode();
+        if self.drain.is_drained {
+            let count = messages.len() * drain::ANNOUNCEMENT_COPIES;
+            messages = messages.iter().cycle().take(count).cloned().collect();
+        }
+
         let publisher = self.publishers.entry(backlog.to_owned()).or_default();
-        publisher.send_replace(watermark.encode());
+        publisher.send_replace(messages);
     }
 }
 

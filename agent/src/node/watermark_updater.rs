@@ -82,13 +82,19 @@ impl WatermarkUpdater {
 
         while !stop.is_cancelled() {
             let next_update = async {
-                tokio::select! {
+                let has_drain_changed = tokio::select! {
                     biased;
-                    _ = ticker.tick() => {}
+                    () = self.watermark_tracker.wait_for_drain_change() => true,
+                    _ = ticker.tick() => false,
                     never = self.serve_next_handover_requests(&query_config) => match never {},
+                };
+
+                if has_drain_changed {
+                    self.publish_drain_change().await;
+                } else {
+                    self.sync_competitors_if_needed(&query_config).await;
+                    self.update().await;
                 }
-                self.sync_competitors_if_needed(&query_config).await;
-                self.update().await;
             };
             stop.run_until_cancelled(next_update).await;
 
@@ -107,6 +113,13 @@ impl WatermarkUpdater {
                 .await;
             }
         }
+    }
+
+    /// Publishes the watermarks of all backlogs at once, because `packetboat drain` is waiting for that.
+    async fn publish_drain_change(&mut self) {
+        self.long_backlogs.clear();
+        self.update().await;
+        self.watermark_tracker.mark_drain_change_published();
     }
 
     /// Advances all watermarks as far as the spool allows.

@@ -34,9 +34,10 @@ pub(super) struct DowntimeHistory {
 }
 
 impl DowntimeHistory {
-    /// Adds `downtime`, unless it is already listed.
+    /// Adds `downtime`, unless one of the same agent with the same end is already listed.
     pub(super) fn insert(&mut self, downtime: AgentDowntime) {
-        if !self.entries.contains(&downtime) {
+        let is_same = |entry: &AgentDowntime| entry.last_ms == downtime.last_ms && entry.node == downtime.node;
+        if !self.entries.iter().any(is_same) {
             self.entries.push(downtime);
             self.entries.sort_by_key(|entry| Reverse(entry.last_ms));
             self.entries.truncate(MAX_DOWNTIMES);

@@ -193,6 +193,7 @@ impl FeedWatermarkState {
             self.checkpoint.unverified.track_sender_spool(
                 watermark.spool_created_ms,
                 lowest_watermark - aggregation_delay,
+                watermark.is_drained,
                 sent_at,
                 now,
             );

@@ -132,6 +132,9 @@ pub(crate) struct WatermarkMessage {
     /// When the sender's spool was created. `None` if it was created by a release before 0.3.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) spool_created_ms: Option<WallTime>,
+    /// Whether the sender accepts no metrics and has delivered all that it had.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_drained: bool,
     /// The latest range that the sender has passed without evidence of delivery.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) unverified: Option<UnverifiedRange>,

@@ -7,7 +7,7 @@ use forwarder::{BatchOrigin, ClockOffset, ClockReading, TimeRange, WallTime};
 use super::gaps::LocalSiteWatermark;
 use super::message::WatermarkMessage;
 use super::{
-    ConsumedMessageSummary, InboundFeedKey, UnverifiedDeliveryReason, UnverifiedRange, WatermarkTracker,
+    AgentDowntime, ConsumedMessageSummary, InboundFeedKey, UnverifiedDeliveryReason, UnverifiedRange, WatermarkTracker,
     WatermarkTrackerState,
 };
 
@@ -96,6 +96,7 @@ impl WatermarkTracker {
             });
         }
         state.gaps.update(watermarks, now);
+        state.record_rebuilds_as_downtimes();
         state.mark_permanent_gaps(&unverified_ranges);
 
         state.progress.update_sites(observations, now);
@@ -110,6 +111,19 @@ impl WatermarkTracker {
 }
 
 impl WatermarkTrackerState {
+    /// An agent that was drained and rebuilt has lost nothing, but it has no record of its downtime either.
+    fn record_rebuilds_as_downtimes(&mut self) {
+        for (key, feed) in &self.feeds {
+            for period in feed.checkpoint.unverified.rebuild_periods() {
+                self.downtimes.insert(AgentDowntime {
+                    node: key.sender.clone(),
+                    first_ms: period.first,
+                    last_ms: period.last,
+                });
+            }
+        }
+    }
+
     fn mark_permanent_gaps(&mut self, unverified_ranges: &[UnverifiedRange]) {
         let mut downtimes = HashMap::<&str, Vec<TimeRange>>::new();
         for downtime in &self.downtimes.entries {

@@ -1,8 +1,8 @@
 //! Records the time ranges that a watermark has passed without evidence that their metrics were delivered.
 //!
 //! Each watermark carries the creation time of its sender's spool. A new spool has no record of the old spool's
-//! backlog, so the range between the old spool's last watermark and the new spool's creation is unverified. Merging
-//! records is order-independent, so competing consumers agree on the ranges.
+//! backlog, so the range between the old spool's last watermark and the new spool's creation is unverified, unless the
+//! old spool was drained. Merging records is order-independent, so competing consumers agree on the ranges.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -133,6 +133,11 @@ struct SenderSpoolGeneration {
     forwarded_ms: WallTime,
     /// When the sender switched back to an older spool, for example after one boot without the spool volume.
     abandoned_ms: Option<WallTime>,
+    /// The send times of the latest watermark that announced a drain, and of the latest one that did not.
+    #[serde(default)]
+    drained_ms: WallTime,
+    #[serde(default)]
+    accepting_ms: WallTime,
 }
 
 impl FeedUnverifiedRanges {
@@ -142,6 +147,7 @@ impl FeedUnverifiedRanges {
         &mut self,
         spool_created_at: Option<WallTime>,
         watermark: WallTime,
+        is_drained: bool,
         sent_at: WallTime,
         now: WallTime,
     ) {
@@ -158,6 +164,8 @@ impl FeedUnverifiedRanges {
             first_seen_at: now,
             forwarded_ms: watermark,
             abandoned_ms: None,
+            drained_ms: if is_drained { sent_at } else { WallTime::EPOCH },
+            accepting_ms: if is_drained { WallTime::EPOCH } else { sent_at },
         };
         self.add_spool(spool_created_at.unwrap_or(WallTime::EPOCH), spool);
     }
@@ -198,6 +206,8 @@ impl FeedUnverifiedRanges {
         let record = self.spools.entry(created_at).or_insert(spool);
         record.first_seen_at = record.first_seen_at.min(spool.first_seen_at);
         record.forwarded_ms = record.forwarded_ms.max(spool.forwarded_ms);
+        record.drained_ms = record.drained_ms.max(spool.drained_ms);
+        record.accepting_ms = record.accepting_ms.max(spool.accepting_ms);
         if let Some(abandoned_at) = spool.abandoned_ms
             && record.abandoned_ms.is_none_or(|previous| abandoned_at < previous)
         {
@@ -207,6 +217,17 @@ impl FeedUnverifiedRanges {
         if self.spools.len() > MAX_SPOOLS_PER_SENDER {
             self.spools.pop_first();
         }
+    }
+
+    /// The periods from the drain of a spool until the creation of the next one.
+    pub(super) fn rebuild_periods(&self) -> Vec<TimeRange> {
+        let mut periods = Vec::new();
+        for (spool, &replaced_at) in self.spools.values().zip(self.spools.keys().skip(1)) {
+            if spool.is_drained() && spool.drained_ms < replaced_at {
+                periods.push(TimeRange { first: spool.drained_ms, last: replaced_at });
+            }
+        }
+        periods
     }
 
     /// The ranges of the feed, whose sender is `node`.
@@ -234,6 +255,10 @@ impl FeedUnverifiedRanges {
 }
 
 impl SenderSpoolGeneration {
+    fn is_drained(&self) -> bool {
+        self.drained_ms > self.accepting_ms
+    }
+
     /// The range whose metrics may still have been in this spool of `node` when it was replaced, if any.
     fn unforwarded_range(
         &self,
@@ -241,7 +266,7 @@ impl SenderSpoolGeneration {
         replaced_at: WallTime,
         detected_at: WallTime,
     ) -> Option<UnverifiedRange> {
-        if self.forwarded_ms >= replaced_at {
+        if self.is_drained() || self.forwarded_ms >= replaced_at {
             return None;
         }
 

@@ -189,6 +189,7 @@ impl NodeMonitor {
             rules: most_matched_rules(self.0.intake.rule_and_aggregate_counts()),
             aggregation: self.0.intake.aggregation_view(),
             draining_since_ms: self.components().draining_since_ms,
+            is_drain_unannounced: self.is_draining() && !self.0.delivery.watermarks.is_drain_announced(),
             stale_topology,
             locked_out_users: self.components().users.users_with_unusable_hash_file(),
             certificates: self.0.intake.metrics().certificates(),

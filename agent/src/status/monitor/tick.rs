@@ -108,6 +108,10 @@ impl NodeMonitor {
         self.tick_links(&report, now.wall);
         self.update_forecast_and_history(&report, now);
         self.publish_outlooks(&report, now.wall);
+        self.0
+            .delivery
+            .watermarks
+            .set_drained(self.is_draining() && report.is_delivered());
 
         let is_last = tick == MonitorTickKind::BeforeShutdown;
         for loss in self

@@ -477,3 +477,28 @@ fn the_last_outlook_reaches_competitors_and_survives_restarts() {
     let feeds = restarted_c2.watermark_tracker.silent_feeds(at_second(400));
     assert_eq!((feeds[0].outlook, feeds[0].silence), (outlook, Duration::from_secs(300)));
 }
+
+#[test]
+fn a_replaced_spool_is_only_a_downtime_if_its_drain_was_not_cancelled() {
+    for is_cancelled in [false, true] {
+        let [mut us, mut rebuilt, mut consumer] =
+            ["us", "us", "c"].map(|name| WatermarkTestNode::new(TWO_SITE_TOPOLOGY, name));
+        us.watermark_tracker.set_spool_created_at(Some(at_second(5)));
+        rebuilt.watermark_tracker.set_spool_created_at(Some(at_second(900)));
+
+        simulate(&mut consumer, &mut [&mut us], 10..50);
+        us.watermark_tracker.set_drained(true);
+        simulate(&mut consumer, &mut [&mut us], 50..100);
+        us.watermark_tracker.set_drained(!is_cancelled);
+        simulate(&mut consumer, &mut [&mut us], 100..110);
+        simulate(&mut consumer, &mut [], 110..910);
+        simulate(&mut consumer, &mut [&mut rebuilt], 910..950);
+
+        let tracker = &consumer.watermark_tracker;
+        let counts = (tracker.unverified_ranges().len(), tracker.downtimes().len());
+        assert_eq!(counts, if is_cancelled { (1, 0) } else { (0, 1) });
+
+        let gap = tracker.gaps().into_iter().find(|gap| gap.origin == "us").unwrap();
+        assert_eq!(gap.filled_ms, None, "the gap is permanent");
+    }
+}

@@ -25,7 +25,9 @@ use crate::delivery::replay::state::{
     DatabaseRecoveryHistory, DatabaseRestartEvidence, ReplaySourceState, RestartRecoveryState,
 };
 use crate::delivery::watermark::message::WatermarkMessage;
-use crate::delivery::watermark::{CompetitorSnapshot, SiteWatermarkStatus, UnverifiedDeliveryReason, SavedWatermarkState};
+use crate::delivery::watermark::{
+    CompetitorSnapshot, SavedWatermarkState, SiteWatermarkStatus, UnverifiedDeliveryReason,
+};
 use crate::ingest::taps::TapRecordHeader;
 use crate::node::admin::DesiredAdminState;
 use crate::node::control::ControlRequest;

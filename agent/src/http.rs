@@ -117,7 +117,10 @@ async fn serve_mesh_overview(
 ) -> Result<Response, StatusRenderError> {
     let surveyor = Arc::clone(&state.surveyor.borrow());
     let own_status = state.monitor.read_status(ReadConsistency::Exact);
-    Ok(json_response(surveyor.cached_or_new_survey_json(own_status).await?))
+    let body = surveyor.cached_or_new_survey_json(own_status).await?;
+
+    state.monitor.on_survey(surveyor.lost_nodes());
+    Ok(json_response(body))
 }
 
 async fn serve_audit_records(

@@ -74,6 +74,9 @@ pub struct PeerView {
     pub name: String,
     /// When the peer was last seen, or when this agent started if it has never been seen.
     pub last_seen_ms: WallTime,
+    /// When the peer sent its latest report, on its own clock. A broker can deliver a report long afterwards.
+    #[serde(default)]
+    pub last_sent_ms: Option<WallTime>,
     /// Equal to `last_seen_ms` if the peer is silent but expected to report every minute.
     pub silent_since_ms: Option<WallTime>,
     /// The number of metrics in the peer's last reported backlog.
@@ -97,6 +100,7 @@ impl PeerState {
             name: name.to_owned(),
             is_indirect: self.is_indirect,
             last_seen_ms,
+            last_sent_ms: self.latest.sent_at,
             silent_since_ms: is_silent.then_some(last_seen_ms),
             backlog_metrics: backlog.map(|backlog| backlog.lines),
             backlog_oldest_ms: backlog

@@ -117,6 +117,8 @@ pub(crate) struct NodeStatus {
     /// The health reports received from peers in the last few minutes.
     #[serde(rename = "neighbours_health")]
     pub(crate) peer_health: Vec<PeerHealthReport>,
+    /// The nodes that have stopped responding to this node's surveys, and since when. Empty unless `/mesh` is open.
+    pub(crate) lost_nodes: BTreeMap<String, WallTime>,
     /// The clock skew of each node whose batches arrive here.
     pub(crate) clocks: Vec<PeerClockView>,
     pub(crate) inputs: Vec<InputActivityView>,

@@ -17,13 +17,14 @@ pub(crate) mod results;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::Clock;
 use forwarder::tls::LazyTlsCredentials;
+use forwarder::{Clock, WallTime};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 use topology::model::{MeshRoster, NodeMeshContext, RosterMember, TlsClientSettings};
@@ -144,6 +145,11 @@ impl MeshSurveyor {
         let body = Bytes::from(serde_json::to_vec(&overview)?);
         cache.response = Some((body.clone(), Instant::now()));
         Ok(body)
+    }
+
+    /// See [`SurveyHistory::lost_nodes`].
+    pub(crate) fn lost_nodes(&self) -> BTreeMap<String, WallTime> {
+        self.history.lost_nodes(self.clock.now())
     }
 
     async fn run_survey(

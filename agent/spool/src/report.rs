@@ -206,7 +206,10 @@ impl SpoolReport {
     /// Whether all accepted metrics have left, and all acknowledgements and replays are complete.
     pub fn is_delivered(&self) -> bool {
         let is_replaying = self.links.iter().any(|link| link.replay_lines.is_some());
-        self.unsent_lines() == 0 && self.unacknowledged_lines() == 0 && self.open_bucket_points <= 0 && !is_replaying
+        self.unsent_lines() == 0
+            && self.unacknowledged_lines() == 0
+            && self.open_bucket_points <= 0
+            && !is_replaying
     }
 
     /// When the oldest waiting line was accepted.

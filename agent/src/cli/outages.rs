@@ -22,7 +22,7 @@ use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
 use crate::delivery::replay::state::{DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState};
 use crate::delivery::watermark::{
-    self, AgentDowntime, DeliveryGap, LATE_THRESHOLD, UnverifiedRange, SavedWatermarkState,
+    self, AgentDowntime, DeliveryGap, LATE_THRESHOLD, SavedWatermarkState, UnverifiedRange,
 };
 use crate::status::losses::{
     format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,

@@ -60,8 +60,8 @@ pub(crate) use downtime::AgentDowntime;
 use downtime::DowntimeHistory;
 use drain::DrainAnnouncement;
 use duplicate_agents::DuplicateAgentDetector;
-use feed::FeedWatermarkState;
 use feed::FeedWatermarkCheckpoint;
+use feed::FeedWatermarkState;
 pub(crate) use feed::InboundFeedKey;
 pub(crate) use gaps::DeliveryGap;
 use gaps::DeliveryGapHistory;
@@ -69,9 +69,11 @@ use in_progress::InProgressMessages;
 pub(crate) use message::OriginWatermarks;
 use message::{WatermarkClaim, WatermarkMessage, advance_watermarks};
 pub(crate) use outlook::{BacklogOutlook, SilentFeed};
-use progress::SiteProgressTracker;
 pub(crate) use progress::ConsumedMessageSummary;
-pub(crate) use rating::{BEHIND_THRESHOLD, SiteWatermarkStatus, WatermarkView, WriterDelay, WriterEvidence, rate_site};
+use progress::SiteProgressTracker;
+pub(crate) use rating::{
+    BEHIND_THRESHOLD, SiteWatermarkStatus, WatermarkView, WriterDelay, WriterEvidence, rate_site,
+};
 use reader_spools::ReaderSpoolLossDetector;
 pub(crate) use reader_spools::ReaderSpoolWatermark;
 use reconcile::BrokerReconciliationState;
@@ -290,6 +292,7 @@ impl WatermarkTracker {
         self.0.lock().spool_created_at
     }
 
+    #[cfg(test)]
     pub(crate) fn set_spool_created_at(&self, created_at: Option<WallTime>) {
         self.0.lock().spool_created_at = created_at;
     }

@@ -105,12 +105,7 @@ impl WatermarkUpdater {
             let is_save_due = saved_at.is_none_or(|time| time.elapsed() >= SAVE_INTERVAL);
             if stop.is_cancelled() || is_save_due {
                 saved_at = Some(Instant::now());
-                save_state_if_changed(
-                    &dir,
-                    self.watermark_tracker.state_to_save(),
-                    &mut saved_state,
-                )
-                .await;
+                save_state_if_changed(&dir, self.watermark_tracker.state_to_save(), &mut saved_state).await;
             }
         }
     }

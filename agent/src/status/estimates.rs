@@ -57,7 +57,8 @@ impl SpoolEstimate {
 
     /// For example, `an estimated 42,000 metrics waiting, spool full in about 3h`.
     pub(crate) fn describe(&self) -> String {
-        let backlog = format!("an estimated {} waiting", format_count(self.waiting_metrics, "metric", "metrics"));
+        let backlog =
+            format!("an estimated {} waiting", format_count(self.waiting_metrics, "metric", "metrics"));
         match self.full_seconds {
             None => backlog,
             Some(0) => format!("{backlog}, spool probably full"),

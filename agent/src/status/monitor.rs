@@ -6,6 +6,7 @@ mod sites;
 mod snapshots;
 mod tick;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,6 +74,8 @@ struct NodeMonitorState {
     /// When the agent last rejected metrics because it was draining or full.
     last_rejected_at: Option<SteadyTime>,
     health_reporter: HealthReportScheduler,
+    /// The nodes that the latest survey has lost, and when that survey ran.
+    lost_nodes: Option<(BTreeMap<String, WallTime>, SteadyTime)>,
     topology: Option<TopologyFileTracker>,
     /// The last incomplete reload, and when it happened.
     stale_topology: Option<(IncompleteTopologyReload, SteadyTime)>,
@@ -182,6 +185,11 @@ impl NodeMonitor {
 
     pub(crate) fn carbon_monitor(&self) -> &CarbonMonitor {
         &self.0.carbon
+    }
+
+    /// Records the `lost_nodes` of a survey. The status lists them, so that `status -t` agrees with `/mesh`.
+    pub(crate) fn on_survey(&self, lost_nodes: BTreeMap<String, WallTime>) {
+        self.lock_state().lost_nodes = Some((lost_nodes, self.0.clock.steady()));
     }
 
     /// Records the result of a reload. `None` means that the file was fully applied.

@@ -128,12 +128,13 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
     let attribution = attribute(findings, &DeliveryGraph::new(&edges, HashSet::new()));
 
     // Problems of the same rank keep the order in which they were observed.
-    let mut problems: Vec<_> = group_late_sites(attribution.findings, now)
-        .into_iter()
-        .map(|finding| finding.problem)
-        .collect();
-    for problem in &mut problems {
-        estimates::append_estimate(problem, &status.estimates);
+    let mut problems = Vec::new();
+    for Finding { mut problem, sites, .. } in group_late_sites(attribution.findings, now) {
+        let has_one_cause = sites.iter().all(|site| site.blocked_at == sites[0].blocked_at);
+        if has_one_cause {
+            estimates::append_estimate(&mut problem, &status.estimates);
+        }
+        problems.push(problem);
     }
     problems.sort_by_key(StatusProblem::sort_key);
     problems

@@ -1,7 +1,7 @@
 //! Tracks which nodes responded to earlier surveys. Without that history, a powered-off host is indistinguishable from
 //! a firewalled one.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +34,11 @@ struct NodeQueryHistory {
 }
 
 impl NodeQueryHistory {
+    /// When the node stopped responding, unless that is too long ago to be a fault.
+    fn recent_loss(&self, now: WallTime) -> Option<WallTime> {
+        self.lost_since.filter(|&since| now.since(since) < MAX_LOST_DURATION)
+    }
+
     fn record_failure(&mut self, error: &NodeQueryError, now: WallTime) {
         self.queried_at = now;
         self.failure = Some(error.clone());
@@ -55,6 +60,17 @@ impl SurveyHistory {
             // A node that was never queried comes before those that have failed.
             None => (true, WallTime::EPOCH),
         });
+    }
+
+    /// The nodes that have stopped responding, and since when.
+    pub(crate) fn lost_nodes(&self, now: WallTime) -> BTreeMap<String, WallTime> {
+        let mut lost_nodes = BTreeMap::new();
+        for (name, history) in self.0.lock().iter() {
+            if let Some(since) = history.recent_loss(now) {
+                lost_nodes.insert(name.clone(), since);
+            }
+        }
+        lost_nodes
     }
 
     /// Records the results of a survey, and supplements them with earlier results.
@@ -88,9 +104,7 @@ impl SurveyHistory {
             };
 
             node.last_failure_at = history.last_failure_at;
-            node.lost_since = history
-                .lost_since
-                .filter(|&since| now.since(since) < MAX_LOST_DURATION);
+            node.lost_since = history.recent_loss(now);
             node.failed_at = match (node.lost_since, history.responded_at) {
                 (Some(lost_at), Some(responded_at))
                     if lost_at.since(responded_at) <= MAX_FAILURE_TIME_UNCERTAINTY =>

@@ -157,9 +157,10 @@ fn worst_problems(status: &NodeStatus) -> Vec<StatusProblem> {
         problems::infer_kind_and_component(problem, status);
     }
 
-    // The survey rates each site by the watermarks of all its writers, and compares all topologies.
+    // The survey combines the watermarks and estimates of all writers, and compares all topologies.
     problems.retain(|problem| {
-        !matches!(problem.subject, ProblemSubject::Site(_)) && problem.kind != ProblemKind::TopologyMismatch
+        !matches!(problem.subject, ProblemSubject::Site(_))
+            && !matches!(problem.kind, ProblemKind::SpoolEstimatedFull | ProblemKind::TopologyMismatch)
     });
 
     // Other releases may sort differently.

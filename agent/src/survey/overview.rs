@@ -2,6 +2,7 @@
 //! [`SurveyResults`].
 
 mod brokers;
+mod condition;
 mod databases;
 mod edges;
 mod listing;
@@ -21,6 +22,7 @@ use forwarder::{RoundedDuration, WallTime};
 use serde::Serialize;
 use topology::model::RosterDatabase;
 
+pub(crate) use self::condition::NodeCondition;
 use self::databases::MeshDatabaseView;
 use self::edges::MeshEdgeView;
 use self::ratings::{Impact, Ratings};
@@ -29,6 +31,7 @@ use super::fetch::NodeQueryErrorKind;
 use super::node_summary::{MAX_PRODUCERS, ProducerSummary, SurveyedNodeStats};
 use super::rabbitmq::BrokerQueueStats;
 use super::results::SurveyResults;
+use crate::status::estimates::SpoolEstimate;
 use crate::status::problems::{
     Component, DeliveryGraph, ProblemKind, ProblemSubject, Severity, StatusProblem, attribute,
     group_late_sites,
@@ -106,6 +109,8 @@ pub(crate) struct MeshNodeView {
     pub(crate) level: HealthLevel,
     #[serde(flatten)]
     pub(crate) impact: Impact,
+    pub(crate) condition: NodeCondition,
+    /// The details behind `condition`, for programs.
     #[serde(with = "as_word")]
     pub(crate) state: MeshNodeState,
     /// Whether the node responded to the query.
@@ -124,6 +129,8 @@ pub(crate) struct MeshNodeView {
     pub(crate) watermarks: Vec<DatabaseWatermark>,
     #[serde(flatten)]
     pub(crate) stats: SurveyedNodeStats,
+    /// The presumed backlog and remaining time of an agent that is cut off.
+    pub(crate) estimate: Option<SpoolEstimate>,
     /// The queues of a broker.
     pub(crate) queues: Vec<BrokerQueueStats>,
 }
@@ -140,7 +147,7 @@ pub(crate) enum HealthLevel {
     Ok,
 }
 
-/// The state word of a node.
+/// How a survey has found a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub(crate) enum MeshNodeState {
@@ -162,7 +169,7 @@ pub(crate) enum MeshNodeState {
     /// The node's address returns an unexpected response.
     #[strum(serialize = "no status")]
     NoStatus,
-    /// The node responded to an earlier survey, but no longer does.
+    /// The node should respond, but does not.
     Lost,
 }
 
@@ -194,7 +201,8 @@ impl MeshOverview {
         findings.extend(brokers::add_brokers(&results, &mut nodes, now));
 
         // Attribute and rate.
-        let attribution = attribute(findings, &graph);
+        let mut attribution = attribute(findings, &graph);
+        sites::prefer_stalls_to_lost_contact(&mut attribution.findings, &nodes);
         let mut findings = group_late_sites(attribution.findings, now);
         findings.sort_by_key(|finding| finding.problem.sort_key());
         let ratings = Ratings::new(results.roster, &findings, attribution.blocked, now);
@@ -203,6 +211,7 @@ impl MeshOverview {
         }
 
         // List.
+        let stalled_sites = sites::stalled_sites(&findings);
         let mut problems: Vec<_> = findings
             .into_iter()
             .filter(|finding| finding.problem.severity != Severity::Info)
@@ -221,6 +230,10 @@ impl MeshOverview {
         listing::title_outages(&mut problems, &mut consequences, &ratings);
         problems.sort_by_key(MeshProblem::sort_key);
         listing::list_affected(&mut problems, &ratings);
+        listing::append_estimates(&mut problems, &nodes);
+        for node in &mut nodes {
+            node.condition = NodeCondition::from_node(node, stalled_sites.contains(&node.name));
+        }
         sort_worst_first(&mut nodes, &problems);
 
         Self {
@@ -342,7 +355,9 @@ impl MeshNodeView {
             kind,
             region: None,
             level: HealthLevel::Unknown,
+            condition: NodeCondition::Unknown,
             state: MeshNodeState::Rated(HealthLevel::Unknown),
+            estimate: None,
             impact: Impact::default(),
             has_responded: false,
             description: String::new(),

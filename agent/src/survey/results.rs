@@ -15,6 +15,7 @@ use super::rabbitmq::{self, RabbitMqClusterState};
 use crate::delivery::watermark::{
     BEHIND_THRESHOLD, LATE_THRESHOLD, STALL_TIMEOUT, SiteWatermarkStatus, WatermarkView,
 };
+use crate::status::estimates::SpoolEstimate;
 use crate::status::health::PeerHealthReport;
 use crate::status::{NodeStatus, truncate_text};
 
@@ -40,6 +41,10 @@ pub(super) struct SurveyedNode {
     pub(super) peer_report: Option<PeerContactReport>,
     /// When surveys stopped getting a response, if an earlier survey got one.
     pub(super) lost_since: Option<WallTime>,
+    /// For how long the surveys of another node have got no response.
+    pub(super) reported_lost_seconds: Option<u64>,
+    /// The estimate of its next hop, if it is cut off.
+    pub(super) estimate: Option<SpoolEstimate>,
     /// When a survey last got no response.
     pub(super) last_failure_at: Option<WallTime>,
     /// When the node failed. Only known if a survey got a response shortly before.
@@ -54,6 +59,8 @@ pub(super) struct SurveyedNode {
 pub(super) struct PeerContactReport {
     pub(super) reporter: String,
     pub(super) age_seconds: u64,
+    /// Like `age_seconds`, but including the time that the report has spent at a broker.
+    pub(super) sent_age_seconds: u64,
     /// Whether the node has stopped sending its once-per-minute report.
     pub(super) is_silent: bool,
     /// `None` if the node has never reported its backlog.
@@ -79,6 +86,8 @@ impl SurveyedNode {
             )),
             peer_report: None,
             lost_since: None,
+            reported_lost_seconds: None,
+            estimate: None,
             last_failure_at: None,
             failed_at: None,
             watermarks,
@@ -95,12 +104,13 @@ impl PeerContactReport {
             (health, None) | (None, health) => health,
         };
 
+        let sent_age_seconds = self.sent_age_seconds.min(other.sent_age_seconds);
         let latest_report = if self.recency_sort_key() <= other.recency_sort_key() {
             self
         } else {
             other
         };
-        Self { health, ..latest_report }
+        Self { sent_age_seconds, health, ..latest_report }
     }
 
     /// A sort key that puts the most recent contact first. The name of the peer breaks a tie.
@@ -232,6 +242,29 @@ fn record_node_response(
     if let Ok(status) = response {
         record_writer_watermarks(nodes, name, status);
         record_peer_reports(nodes, name, status);
+        record_absent_nodes(nodes, status);
+    }
+}
+
+/// Records what `status` says about the nodes that are cut off or have stopped responding.
+fn record_absent_nodes(nodes: &mut HashMap<&str, SurveyedNode>, status: &NodeStatus) {
+    for (name, &since) in &status.lost_nodes {
+        if let Some(node) = nodes.get_mut(name.as_str()) {
+            let seconds = status.now_ms.since(since).as_secs();
+            node.reported_lost_seconds = Some(seconds.max(node.reported_lost_seconds.unwrap_or(0)));
+        }
+    }
+
+    // Competing consumers may have different reports.
+    for estimate in &status.estimates {
+        if let Some(node) = nodes.get_mut(estimate.node.as_str())
+            && node
+                .estimate
+                .as_ref()
+                .is_none_or(|other| estimate.report_age_seconds < other.report_age_seconds)
+        {
+            node.estimate = Some(estimate.clone());
+        }
     }
 }
 
@@ -283,13 +316,26 @@ fn record_peer_reports(nodes: &mut HashMap<&str, SurveyedNode>, reporter: &str, 
         .iter()
         .map(|health| (&health.name, health))
         .collect();
+    let clock_offsets: HashMap<_, _> = status
+        .clocks
+        .iter()
+        .map(|clock| (&clock.node, clock.ahead_ms))
+        .collect();
 
     for peer in &status.peers {
         let Some(node) = nodes.get_mut(&*peer.name) else {
             continue;
         };
+
+        let mut sent_at = peer.last_seen_ms;
+        if let Some(peer_time) = peer.last_sent_ms {
+            let offset = clock_offsets.get(&peer.name).copied().unwrap_or_default();
+            sent_at = sent_at.min(WallTime(peer_time.0.saturating_sub(offset.0)));
+        }
+
         let report = PeerContactReport {
             reporter: reporter.to_owned(),
+            sent_age_seconds: status.now_ms.since(sent_at).as_secs(),
             age_seconds: status.now_ms.since(peer.last_seen_ms).as_secs(),
             is_silent: peer.silent_since_ms.is_some(),
             backlog_metrics: peer.backlog_metrics,

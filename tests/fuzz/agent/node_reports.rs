@@ -11,7 +11,7 @@ use topology::model::InboundFeed;
 
 use crate::delivery::acks::reply::AckReply;
 use crate::delivery::watermark::{
-    NodeEgressRoute, OutletNextHop, WatermarkPlan, SavedWatermarkState, WatermarkTracker,
+    NodeEgressRoute, OutletNextHop, SavedWatermarkState, WatermarkPlan, WatermarkTracker,
 };
 use crate::ingest::cardinality::known_series::{KnownSeriesSet, add_length_and_checksum};
 use crate::status::health::PeerHealthReport;

@@ -141,7 +141,7 @@ fn check_queue_and_alarm_reports(kind: BrokerKind) {
     let points = TestPoints::new("managed", 1, 1);
     send_plaintext(us.graphite_address(), &points, points.all()).unwrap();
 
-    let cause = "both consumers of mq are dead";
+    let cause = "both consumers of mq are down";
     let effect = "nothing is consuming /queue/graphite";
     wait_for_mesh(&agent, cause, |mesh| {
         // The agent also adds a watermark message to the queue every 10 s.

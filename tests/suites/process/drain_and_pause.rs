@@ -83,6 +83,26 @@ fn assert_inputs_reject_metrics(mesh: &OperatedAgents, agent: &PacketboatProcess
 }
 
 #[test]
+fn a_host_that_is_drained_and_rebuilt_causes_no_warning() {
+    let mesh = OperatedAgents::new([&["forward: { to: b }"], &["GRAPHITE"]]);
+    let hub = mesh.start_agent("b");
+    let mut site = mesh.start_agent("a");
+    poll_until(TEST_TIMEOUT, "the link", || ok_if(site.link_status("b")["state"] == "up", "it is down"));
+
+    mesh.run_command("drain --node a").unwrap();
+    let spool_dir = site.status()["spool_dir"].as_str().unwrap().to_owned();
+    assert!(site.terminate(TEST_TIMEOUT).success());
+    std::fs::remove_dir_all(spool_dir).unwrap();
+    let _rebuilt_site = mesh.start_agent("a");
+
+    poll_until(TEST_TIMEOUT, "the downtime", || {
+        let status = hub.status();
+        assert_eq!(status["unverified"], serde_json::json!([]));
+        ok_if(status["downtimes"][0]["node"] == "a", status.to_string())
+    });
+}
+
+#[test]
 fn a_drain_rejects_new_metrics_and_ends_once_graphite_has_all_others() {
     let mesh = OperatedAgents::new([&["GRAPHITE"], &[]]);
     let mut agent = mesh.start_agent("a");

@@ -69,7 +69,7 @@ fn the_backlog_of_a_silent_host_is_known_where_its_metrics_are_collected() {
     let mesh_status = run_packetboat(&["status", "-t", topology.to_str().unwrap()]);
     let mesh_status = String::from_utf8(mesh_status.stdout).unwrap();
     assert!(mesh_status.contains("1 of 2 nodes responding"), "{mesh_status}");
-    assert!(mesh_status.contains("agent dmz is dead: connection refused"), "{mesh_status}");
+    assert!(mesh_status.contains("agent dmz is down: connection refused"), "{mesh_status}");
 
     let last_seen_ms = peer_status(&collector)["last_seen_ms"].as_i64().unwrap();
     let gauge = collector

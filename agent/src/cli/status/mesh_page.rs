@@ -46,9 +46,13 @@ impl MeshStatus {
             screen.section_divider()
         };
         table += &screen.format_table(
-            &["NODE", "STATE", "COMPLETE UNTIL", "WAITING", "OLDEST", "FULL IN", "WHAT"],
+            &["NODE", "STATE", "COMPLETE UNTIL", "WAITING", "UNACKED", "OLDEST", "FULL IN", "WHAT"],
             &rows,
         );
+        if nodes.iter().any(|node| node.estimate.is_some()) {
+            table += &screen.paint(TerminalTextStyle::Faint, "~ estimated from the agent's last report");
+            table.push('\n');
+        }
 
         let free_rows = max_rows
             .unwrap_or(usize::MAX)
@@ -63,16 +67,13 @@ impl MeshStatus {
 }
 
 fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
+    let word = node.condition.to_string();
     let state = match node.level {
-        _ if node.impact.is_affected => TableCell::text("affected"),
-        HealthLevel::Critical => {
-            TableCell::text(node.state.to_string().to_uppercase()).with_tone(TerminalTextStyle::Bad)
-        }
-        HealthLevel::Warning => {
-            TableCell::text(node.state.to_string().to_uppercase()).with_tone(TerminalTextStyle::Warning)
-        }
-        HealthLevel::Unknown => TableCell::text(node.state).with_tone(TerminalTextStyle::Faint),
-        HealthLevel::Ok => TableCell::text(node.state).with_tone(TerminalTextStyle::Good),
+        _ if node.impact.is_affected => TableCell::text(word),
+        HealthLevel::Critical => TableCell::text(word.to_uppercase()).with_tone(TerminalTextStyle::Bad),
+        HealthLevel::Warning => TableCell::text(word.to_uppercase()).with_tone(TerminalTextStyle::Warning),
+        HealthLevel::Unknown => TableCell::text(word).with_tone(TerminalTextStyle::Faint),
+        HealthLevel::Ok => TableCell::text(word).with_tone(TerminalTextStyle::Good),
     };
 
     let watermark = match node.watermarks.first() {
@@ -80,23 +81,30 @@ fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
         None => TableCell::default(),
     };
 
-    let metrics = &node.stats;
-    let backlog = match metrics.waiting_metrics {
-        Some(queued_lines) => {
-            let lines = queued_lines.saturating_add(metrics.unacknowledged_metrics.unwrap_or(0));
-            format_thousands(lines.max(0).unsigned_abs())
-        }
+    let stats = &node.stats;
+    let format_metrics = |lines: i64| format_thousands(lines.max(0).unsigned_abs());
+    let mut backlog = match stats.waiting_metrics {
+        Some(lines) => format_metrics(lines),
         None if node.kind == NodeKind::Agent => "?".to_owned(),
         None => String::new(),
     };
+    let mut full_time = stats.full_seconds.map(format_seconds);
+    if let Some(estimate) = &node.estimate {
+        backlog = format!("~{}", format_thousands(estimate.waiting_metrics));
+        full_time = estimate
+            .full_seconds
+            .map(|seconds| format!("~{}", format_seconds(seconds)));
+    }
+    let unacknowledged = stats.unacknowledged_metrics.filter(|&lines| lines > 0);
 
     vec![
         TableCell::text(&node.name),
         state,
         watermark,
         TableCell::number(backlog),
-        TableCell::number(metrics.oldest_seconds.map(format_seconds).unwrap_or_default()),
-        TableCell::number(metrics.full_seconds.map(format_seconds).unwrap_or_default()),
+        TableCell::number(unacknowledged.map(format_metrics).unwrap_or_default()),
+        TableCell::number(stats.oldest_seconds.map(format_seconds).unwrap_or_default()),
+        TableCell::number(full_time.unwrap_or_default()),
         TableCell::text(format_node_details(node)),
     ]
 }

@@ -499,6 +499,7 @@ mod tests {
             is_indirect: false,
             name: "dmz".to_owned(),
             last_seen_ms: WallTime(NOW_MS - 5000),
+            last_sent_ms: None,
             silent_since_ms: None,
             backlog_metrics: Some(0),
             backlog_oldest_ms: None,

@@ -36,7 +36,8 @@ pub(super) struct DowntimeHistory {
 impl DowntimeHistory {
     /// Adds `downtime`, unless one of the same agent with the same end is already listed.
     pub(super) fn insert(&mut self, downtime: AgentDowntime) {
-        let is_same = |entry: &AgentDowntime| entry.last_ms == downtime.last_ms && entry.node == downtime.node;
+        let is_same =
+            |entry: &AgentDowntime| entry.last_ms == downtime.last_ms && entry.node == downtime.node;
         if !self.entries.iter().any(is_same) {
             self.entries.push(downtime);
             self.entries.sort_by_key(|entry| Reverse(entry.last_ms));

@@ -9,8 +9,8 @@ use forwarder::{ClockOffset, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 
-use super::{AgentDowntime, BacklogOutlook};
 use super::unverified::UnverifiedRange;
+use super::{AgentDowntime, BacklogOutlook};
 use crate::delivery::replay::message::ReportedReplayProgress;
 
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the

@@ -44,7 +44,12 @@ pub(crate) struct SilentFeed {
 impl FeedWatermarkCheckpoint {
     /// Records the `outlook` in a watermark that was sent at `sent_at` on this node's clock. An agent that has just
     /// restarted has not measured its rates yet, so its previous outlook remains the best guess.
-    pub(super) fn record_outlook(&mut self, outlook: Option<BacklogOutlook>, sent_at: WallTime, now: WallTime) {
+    pub(super) fn record_outlook(
+        &mut self,
+        outlook: Option<BacklogOutlook>,
+        sent_at: WallTime,
+        now: WallTime,
+    ) {
         let previous_outlook = self.outlook.map(|previous| previous.outlook);
         if let Some(outlook) = outlook.or(previous_outlook) {
             self.keep_latest_outlook(DatedOutlook { reported_ms: sent_at, outlook }, now);

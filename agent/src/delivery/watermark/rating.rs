@@ -244,7 +244,11 @@ fn plain_view(site: &SiteEvidence, state: SiteWatermarkStatus) -> WatermarkView 
     }
 }
 
-fn delayed_view(site: &SiteEvidence, state: SiteWatermarkStatus, blockage: WatermarkBlockage) -> WatermarkView {
+fn delayed_view(
+    site: &SiteEvidence,
+    state: SiteWatermarkStatus,
+    blockage: WatermarkBlockage,
+) -> WatermarkView {
     WatermarkView {
         waits_for: Some(blockage.reason),
         blocked_at: Some(blockage.node),
@@ -315,7 +319,10 @@ mod tests {
             ..consumer()
         };
 
-        assert_eq!([consumer(), rejecting_writer].map(|writer| rate_site(&site, &writer).state), [Behind, Stalled]);
+        assert_eq!(
+            [consumer(), rejecting_writer].map(|writer| rate_site(&site, &writer).state),
+            [Behind, Stalled]
+        );
     }
 
     #[test]

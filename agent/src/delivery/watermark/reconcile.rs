@@ -33,8 +33,8 @@ use tokio::sync::{Notify, watch};
 
 use super::feed::{FeedWatermarkState, InboundFeedKey};
 use super::{NodeEgressRoute, UnverifiedRange};
-#[cfg(test)]
 pub(crate) use competitors::CompetitorSnapshot;
+#[cfg(test)]
 pub(super) use overdue::OVERDUE_TIMEOUT_WATERMARKS;
 use overdue::{FeedLossDetector, SenderMessageTotals};
 pub(crate) use overdue::{OverdueLossVerdict, OverdueMessages};

@@ -7,8 +7,8 @@ use forwarder::{BatchOrigin, ClockOffset, ClockReading, TimeRange, WallTime};
 use super::gaps::LocalSiteWatermark;
 use super::message::WatermarkMessage;
 use super::{
-    AgentDowntime, ConsumedMessageSummary, InboundFeedKey, UnverifiedDeliveryReason, UnverifiedRange, WatermarkTracker,
-    WatermarkTrackerState,
+    AgentDowntime, ConsumedMessageSummary, InboundFeedKey, UnverifiedDeliveryReason, UnverifiedRange,
+    WatermarkTracker, WatermarkTrackerState,
 };
 
 /// The agent that has sent a watermark through a broker.

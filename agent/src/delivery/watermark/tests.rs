@@ -223,6 +223,8 @@ fn many_origins_need_several_watermarks() {
         ..WatermarkClaim::default()
     };
     let watermarks = WatermarkMessage {
+        is_drained: false,
+        outlook: None,
         downtimes: vec![AgentDowntime { node: name.clone(), first_ms: now, last_ms: now }; 4],
         reader_offsets_ms: BTreeMap::new(),
         slow_origins_ms: BTreeMap::new(),

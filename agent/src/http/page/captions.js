@@ -27,9 +27,9 @@ function titleOf({ name, members, canFold, isOpen }) {
 
 /** A small `aside` may follow the first line, and a large `figure` the second. */
 function ofBox({ members, level }, isFetched, databaseCount) {
-  const [{ name, kind, what, isDatabase }] = members;
-  const states = new Set(members.map(({ state }) => state));
-  const state = states.size === 1 ? members[0].state : level;
+  const [{ name, kind, what, isDatabase, estimate }] = members;
+  const conditions = new Set(members.map(({ condition }) => condition));
+  const state = conditions.size === 1 ? members[0].condition : level;
   const remark = state !== "ok" && (level === "ok" ? state : `${MARKS[level]} ${state}`);
   // The backlog is shown on the arrow, unless the next hop pulls it or the node reports no links.
   const backlog = (isFetched || members.every(({ links }) => links.length === 0)) && backlogOf(members);
@@ -46,6 +46,7 @@ function ofBox({ members, level }, isFetched, databaseCount) {
       hint: joined(isAlone ? plain(name) : title, isAlone ? kind : "collapsed", `affected by ${causes.join(", ")}`),
     };
   }
+  if (isAlone && estimate) return { lines: [title, timeLeftOf(estimate)], aside: remark, hint };
   if (figure) return { lines: [title, "delivered"], aside: joined(remark, backlog), figure, hint };
   return { lines: [title, joined(isAlone && isDatabase && remark && kind, remark || (isAlone ? kind : "collapsed"), backlog)], hint };
 }
@@ -63,8 +64,15 @@ function completeOf(members) {
   return ages.length > 0 && !ages.includes(null) && `${duration(Math.max(...ages) * 1000)} ago`;
 }
 
+/** The `~` marks an estimate. */
+function timeLeftOf({ waiting_metrics, full_seconds }) {
+  const time = full_seconds === 0 ? "probably full" : full_seconds != null && `full in ~${duration(full_seconds * 1000)}`;
+  return joined(`~${brief(waiting_metrics)} waiting`, time);
+}
+
 function backlogOf(members) {
-  const metrics = sum(members, "waiting_metrics") + sum(members, "unacknowledged_metrics");
+  if (members.length === 1 && members[0].estimate) return timeLeftOf(members[0].estimate);
+  const metrics = sum(members, "waiting_metrics");
   const messages = sum(members.flatMap(({ queues }) => queues), "messages");
   const bound = members.some(({ waiting_metrics }) => waiting_metrics == null) ? "≥" : "";
   return (metrics > 0 && `${bound}${brief(metrics)} waiting`) || (messages > 0 && `${brief(messages)} queued`);
@@ -93,17 +101,17 @@ function isSpare({ to, links }) {
 
 /** The level of an arrow is the survey's verdict, and its state is what the links report. */
 function conditionOf(links, ways) {
-  if (ways.every(isSpare)) return { level: "unknown", state: "not in use" };
+  if (ways.every(isSpare)) return { level: "unknown", state: "idle" };
 
   const rated = LEVELS.find((level) => ways.some(({ rating }) => (rating?.level ?? "unknown") === level));
   const marked = (level, state) => ({ level, state: `${MARKS[level]} ${state}` });
   if (links.some(isBroken) && ways.every(isIdleSide)) return marked("affected", "idle");
   if (rated === "affected" || isTrouble({ level: rated })) {
     if (links.length > 0) return marked(rated, stateOf(links));
-    return marked(rated, ways.every(({ owner }) => owner.state === "dead") ? "down" : rated);
+    return marked(rated, ways.every(({ owner }) => owner.level === "critical") ? "down" : rated);
   }
 
-  if (links.length === 0) return rated === "ok" ? { level: "ok", state: "up" } : marked("unknown", "not seen");
+  if (links.length === 0) return rated === "ok" ? { level: "ok", state: "up" } : marked("unknown", "unknown");
   if (!links.some(isBroken)) return { level: "ok", state: stateOf(links) };
 
   // A link may be down for a few seconds before it counts as a problem.
@@ -121,7 +129,7 @@ function stateOf(links) {
   const broken = links.filter(isBroken);
   const halted = broken.length > 0 ? broken : links.filter(({ state }) => state === "paused");
   if (halted.length === 0) return "up";
-  const word = halted.every(({ state }) => state === halted[0].state) ? plain(halted[0].state) : "broken";
+  const word = halted.every(({ state }) => state === halted[0].state) ? plain(halted[0].state) : "down";
   return links.length > 1 ? `${halted.length} of ${links.length} ${word}` : `${word} ${duration(halted[0].state_seconds * 1000)}`;
 }
 

@@ -10,8 +10,8 @@ const ON_THEIR_WAY = 60;
 
 /** The card of a node. */
 export function card(node) {
-  const { kind, region, level, state, what, links, queues, draining_since_ms } = node;
-  const notes = [kind, region, node.version, draining_since_ms != null && state !== "draining" && "draining", node.waiting_metrics === 0 && !node.unacknowledged_metrics && "no backlog"];
+  const { kind, region, level, condition, what, links, queues, draining_since_ms } = node;
+  const notes = [kind, region, node.version, draining_since_ms != null && condition !== "draining" && "draining", node.waiting_metrics === 0 && !node.unacknowledged_metrics && "no backlog"];
   return html(
     "div",
     { class: `card ${level}` },
@@ -20,7 +20,7 @@ export function card(node) {
     causeOf(node),
     node.complete.slice(0, 1).map(completeUntil),
     what && level !== "affected" ? html("p", { class: "what" }, plain(what)) : null,
-    figures(ofSpool(node)),
+    figures(node.estimate ? ofEstimate(node.estimate) : ofSpool(node)),
     queues.map(queue),
     html("ul", { class: "links" }, links.length > 0 ? links.map(link) : planned(node)),
   );
@@ -42,8 +42,8 @@ export function databaseCard(database, ways) {
   );
 }
 
-function heading({ name, level, state }) {
-  return html("h2", {}, html("span", {}, plain(name)), " ", html("span", { class: "state" }, mark(level), ` ${state}`));
+function heading({ name, level, condition }) {
+  return html("h2", {}, html("span", {}, plain(name)), " ", html("span", { class: "state" }, mark(level), ` ${condition}`));
 }
 
 function causeOf({ cause_text }) {
@@ -60,6 +60,10 @@ function ofSpool({ waiting_metrics, unacknowledged_metrics, oldest_seconds, full
   const time = (seconds) => (seconds == null ? null : duration(seconds * 1000));
   const some = (metrics) => (metrics > 0 ? count(metrics) : null);
   return { waiting: some(waiting_metrics), unacknowledged: some(unacknowledged_metrics), oldest: time(oldest_seconds), "full in": time(full_seconds) };
+}
+
+function ofEstimate({ waiting_metrics, full_seconds }) {
+  return { "waiting (estimated)": count(waiting_metrics), "full in (estimated)": full_seconds == null ? null : duration(full_seconds * 1000) };
 }
 
 function queue({ name, messages, consumers }) {

@@ -34,14 +34,14 @@ function inOrder(isLarge) {
   return (one, other) => urgency(one) - urgency(other) || isShared(one) - isShared(other) || byName(one, other);
 }
 
-/** Vertices without a region form one group per column. */
+/** Vertices without a region form one group per column and kind. */
 function groupsOf(places) {
   const regions = grouped(places.filter(({ region }) => region != null), ({ region }) => region);
   const calm = new Set([...regions.keys()].filter((region) => !regions.get(region).some(isTrouble)));
   const isMerged = (region) => regions.size > REGIONS_MAX && calm.size > 1 && calm.has(region);
-  const home = ({ region, column, isDatabase }) => {
+  const home = ({ region, column, kind, isDatabase }) => {
     if (isDatabase) return { id: `databases ${column}`, name: "databases" };
-    if (region == null) return { id: `column ${column}`, name: "no region" };
+    if (region == null) return { id: `column ${column} ${kind}`, name: `${kind}s` };
     if (isMerged(region)) return { id: "calm", name: `${calm.size} regions`, isRegion: true };
     return { id: `region ${region}`, name: region, isRegion: true };
   };

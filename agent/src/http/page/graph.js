@@ -12,23 +12,17 @@ export const isBroken = ({ state }) => state !== "up" && state !== "paused";
 export const isTrouble = ({ level }) => level === "critical" || level === "warning";
 
 /** Gives an affected node, database or edge its own level. */
-const withImpact = (it) => (it.affected ? { ...it, level: "affected", state: "affected" } : it);
-
-/** A node with a failing link is never ok, even before it reports a problem. */
-export function judged(node) {
-  const broken = node.level === "ok" && node.links.find(isBroken);
-  return broken ? { ...node, level: "warning", state: `link ${broken.state}` } : withImpact(node);
-}
+export const withImpact = (it) => (it.affected ? { ...it, level: "affected", condition: "affected" } : it);
 
 /** `places` keep the order of `nodes`, and have an `id` and a `column`. `ways` lead `from` one place `to` another. */
 export function graphOf({ nodes, databases, edges }) {
   const places = new Map(nodes.map((node) => [`node ${node.name}`, { ...node, id: `node ${node.name}` }]));
   const place = (id, rest) => places.get(id) ?? places.set(id, { id, links: [], queues: [], complete: [], ...rest }).get(id);
-  const node = (name) => place(`node ${name}`, { name, kind: "node", level: "unknown", state: "unknown" });
-  const ratedDatabases = new Map(databases.map((it) => [`${it.kind} ${it.name}`, withImpact({ ...it, state: it.level })]));
+  const node = (name) => place(`node ${name}`, { name, kind: "node", level: "unknown", condition: "unknown" });
+  const ratedDatabases = new Map(databases.map((it) => [`${it.kind} ${it.name}`, withImpact({ ...it, condition: it.level })]));
   const database = ({ kind, name }) => {
     const id = `${kind} ${name}`;
-    return place(id, { name, kind, level: "unknown", state: "unknown", isDatabase: true, ...ratedDatabases.get(id) });
+    return place(id, { name, kind, level: "unknown", condition: "unknown", isDatabase: true, ...ratedDatabases.get(id) });
   };
   const ways = nodes.flatMap((it) => waysOf(node(it.name), node, database)).filter(({ from, to }) => from !== to);
   const all = [...places.values()];

@@ -6,7 +6,7 @@ import { card, databaseCard } from "./cards.js";
 import { drawing } from "./drawing.js";
 import { at, html, show } from "./elements.js";
 import { fold } from "./folding.js";
-import { graphOf, isBroken, isTrouble, judged } from "./graph.js";
+import { graphOf, isBroken, isTrouble, withImpact } from "./graph.js";
 import { problems, producers } from "./lists.js";
 import { count, plain, second } from "./words.js";
 
@@ -110,7 +110,7 @@ document.addEventListener("click", ({ target }) => {
 addEventListener("resize", () => graph && showDrawing());
 await keepAsking(async () => {
   const answer = await ask("mesh.json");
-  mesh = { ...answer, nodes: answer.nodes.map(judged) };
+  mesh = { ...answer, nodes: answer.nodes.map(withImpact) };
   graph = graphOf(mesh);
   showAll();
   return { name: mesh.seen_from, version: mesh.version, now_ms: mesh.now_ms };

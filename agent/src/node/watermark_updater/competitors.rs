@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use topology::model::TlsClientSettings;
 
 use super::WatermarkUpdater;
-use crate::delivery::watermark::{InboundFeedKey, WatermarkPlan, CompetitorSnapshot};
+use crate::delivery::watermark::{CompetitorSnapshot, InboundFeedKey, WatermarkPlan};
 use crate::survey::fetch::{NodeHttpFetcher, NodeQueryError};
 use crate::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
 use crate::survey::{MAX_RESPONSE_BYTES, STATUS_TIMEOUTS};

@@ -3,6 +3,7 @@
 //!
 //! - `/mesh` never blames a healthy component.
 //! - After [`DETECTION_TIME`], it shows exactly one problem and one box or edge at fault per broken component.
+//! - `status -t`, `/mesh` and the consumers then agree, and a site that is cut off has a countdown.
 //! - After the repair, neither `/mesh` nor any node's status raises anything new.
 //! - The deployment ends up healthy, and Graphite has every line.
 
@@ -16,7 +17,8 @@ use tokio::time::Instant;
 
 use self::checks::Timeline;
 use self::deployment::Fault::{
-    self, CutOff, CutOffFromBroker, CutOffFromGraphite, Dead, FastClock, Hung, SlowClock, WrongPassword,
+    self, CutOff, CutOffFromBroker, CutOffFromGraphite, Dead, FastClock, Hung, Rebuilt, SlowClock,
+    WrongPassword,
 };
 use self::deployment::{BROKER, CONSUMER_1, CONSUMER_2, DMZ, GRAPHITE, ReferenceDeployment, SA, US};
 use crate::simulation::{number_from_env, run_in_virtual_time};
@@ -62,6 +64,7 @@ fault_table! {
     broker_cut_off:                 [CutOff(BROKER)]                 => [broker()];
 
     consumer_dead:                  [Dead(CONSUMER_2)]               => [node(CONSUMER_2)];
+    consumer_rebuilt:               [Rebuilt(CONSUMER_2)]            => [node(CONSUMER_2)];
     consumer_hung:                  [Hung(CONSUMER_2)]               => [node(CONSUMER_2)];
     consumer_cut_off:               [CutOff(CONSUMER_2)]             => [node(CONSUMER_2)];
     consumer_cut_off_from_broker:   [CutOffFromBroker(CONSUMER_2)]   => [path(CONSUMER_2, BROKER)];
@@ -77,6 +80,10 @@ fault_table! {
 
     two_sites:             [WrongPassword(US), CutOff(DMZ)]       => [node(US), node(DMZ)];
     site_and_graphite:     [Dead(SA), Dead(GRAPHITE)]             => [node(SA), graphite()];
+    cut_and_graphite:      [CutOff(SA), Dead(GRAPHITE)]           => [node(SA), graphite()];
+    cut_and_broker:        [CutOff(SA), Dead(BROKER)]             => [node(SA), broker()];
+    cut_and_consumer:      [CutOff(SA), Dead(CONSUMER_2)]         => [node(SA), node(CONSUMER_2)];
+    two_cuts:              [CutOff(SA), CutOff(DMZ)]              => [node(SA), node(DMZ)];
     path_and_graphite:     [CutOffFromBroker(US), Hung(GRAPHITE)] => [path(US, BROKER), graphite()];
     dmz_and_consumer:      [Dead(DMZ), Hung(CONSUMER_2)]          => [node(DMZ), node(CONSUMER_2)];
     clock_and_broker:      [SlowClock(SA), Dead(BROKER)]          => [node(SA), broker()];
@@ -99,9 +106,36 @@ fn graphite() -> Component {
     Component::database(GRAPHITE)
 }
 
-async fn break_and_repair(faults: &[Fault], culprits: BTreeSet<Component>) {
+/// The broker delivers the site's last reports only after Graphite's repair, which must not make the site look alive.
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn a_cut_off_site_stays_at_fault_when_graphite_is_repaired() {
+    run_in_virtual_time(0, async {
+        let mut timeline = Timeline::default();
+        let mut deployment = start_healthy_deployment(&mut timeline).await;
+
+        let broken_at = Instant::now();
+        deployment.inject(Dead(GRAPHITE), FAULT_DURATION).await;
+        while broken_at.elapsed() < STARTUP_TIME {
+            deployment.tick().await;
+        }
+
+        let cut_at = Instant::now();
+        deployment.inject(CutOff(SA), 2 * FAULT_DURATION).await;
+        while cut_at.elapsed() < 2 * FAULT_DURATION {
+            let seen = deployment.tick().await;
+            let mut violations = checks::check_views_agree(&seen);
+            violations.extend(checks::check_is_drawn_at_fault(&seen, &node(SA)));
+            if cut_at.elapsed() >= DETECTION_TIME {
+                timeline.record("cut", cut_at, &seen, violations);
+            }
+        }
+        timeline.assert_no_violations();
+    });
+}
+
+async fn start_healthy_deployment(timeline: &mut Timeline) -> ReferenceDeployment {
     let mut deployment = ReferenceDeployment::start().await;
-    let mut timeline = Timeline::default();
 
     let started_at = Instant::now();
     let mut seen = deployment.tick().await;
@@ -109,19 +143,36 @@ async fn break_and_repair(faults: &[Fault], culprits: BTreeSet<Component>) {
         seen = deployment.tick().await;
     }
     timeline.record("start", started_at, &seen, checks::check_healthy(&seen));
+    deployment
+}
+
+async fn break_and_repair(faults: &[Fault], culprits: BTreeSet<Component>) {
+    let mut timeline = Timeline::default();
+    let mut deployment = start_healthy_deployment(&mut timeline).await;
 
     let broken_at = Instant::now();
     for &fault in faults {
         deployment.inject(fault, FAULT_DURATION).await;
     }
-    while broken_at.elapsed() < FAULT_DURATION {
+
+    let mut seen;
+    loop {
         seen = deployment.tick().await;
         let violations = if broken_at.elapsed() < DETECTION_TIME {
             checks::check_blames_only(&seen, &culprits)
         } else {
-            checks::check_blames_exactly(&seen, &culprits)
+            [
+                checks::check_blames_exactly(&seen, &culprits),
+                checks::check_views_agree(&seen),
+                checks::check_estimates(&seen, faults),
+            ]
+            .concat()
         };
         timeline.record("fault", broken_at, &seen, violations);
+
+        if broken_at.elapsed() >= FAULT_DURATION {
+            break;
+        }
     }
 
     let repaired_at = Instant::now();

@@ -83,7 +83,11 @@ impl SpoolCapacity {
             return outlooks;
         };
 
-        let free_bytes = if report.is_full { 0 } else { report.backlog_headroom_bytes() };
+        let free_bytes = if report.is_full {
+            0
+        } else {
+            report.backlog_headroom_bytes()
+        };
         let spool_seconds = self.seconds_to_fill(free_bytes as f64, node_rate);
 
         for link in &report.links {

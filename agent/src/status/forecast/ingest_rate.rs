@@ -28,7 +28,11 @@ struct Period {
 
 impl Period {
     fn per_second(self) -> f64 {
-        if self.seconds > 0.0 { self.increase / self.seconds } else { 0.0 }
+        if self.seconds > 0.0 {
+            self.increase / self.seconds
+        } else {
+            0.0
+        }
     }
 }
 

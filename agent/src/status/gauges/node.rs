@@ -57,7 +57,9 @@ const NODE_GAUGES: [NodeGaugeSpec; 12] = [
     NodeGaugeSpec {
         name: "packetboat_spool_capacity_low",
         help: "1 if an agent's spool has had a capacity of less than 4 hours for 15 minutes.",
-        value: |snapshot| f64::from(snapshot.node_kind == NodeKind::Agent && snapshot.forecast.capacity.is_low()),
+        value: |snapshot| {
+            f64::from(snapshot.node_kind == NodeKind::Agent && snapshot.forecast.capacity.is_low())
+        },
     },
     NodeGaugeSpec {
         name: "packetboat_locked_out_users",

@@ -138,12 +138,16 @@ impl NodeMetricsSnapshot<'_> {
         let labels = ["mesh", "origin"];
         let help = "Estimated backlog of an agent that is cut off, extrapolated from its last report.";
         let backlogs = registry.register_gauge_vec("packetboat_estimated_backlog_metrics", help, &labels)?;
-        let help = "Estimated time until an agent that is cut off blocks producers or drops metrics; 0 afterwards.";
-        let full_times = registry.register_gauge_vec("packetboat_estimated_spool_full_seconds", help, &labels)?;
+        let help =
+            "Estimated time until an agent that is cut off blocks producers or drops metrics; 0 afterwards.";
+        let full_times =
+            registry.register_gauge_vec("packetboat_estimated_spool_full_seconds", help, &labels)?;
 
         for estimate in &self.estimates {
             let values = [self.mesh_name, &estimate.node];
-            backlogs.with_label_values(&values).set(estimate.waiting_metrics as f64);
+            backlogs
+                .with_label_values(&values)
+                .set(estimate.waiting_metrics as f64);
             if let Some(seconds) = estimate.full_seconds {
                 full_times.with_label_values(&values).set(seconds as f64);
             }

@@ -23,7 +23,9 @@ impl NodeMonitor {
         };
         for site in &sites {
             if self.is_site_rejected(&site.origin, &site.database) {
-                writer.rejected_sites.insert((site.origin.clone(), site.database.clone()));
+                writer
+                    .rejected_sites
+                    .insert((site.origin.clone(), site.database.clone()));
             }
         }
 

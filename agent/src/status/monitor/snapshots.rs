@@ -1,5 +1,6 @@
 //! Gathers the state of all components for `/metrics` and `/status.json`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +26,9 @@ const DROP_START_TOLERANCE: Duration = Duration::from_secs(60);
 /// Rejected producers may take this long to reconnect.
 const PRODUCER_RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
+/// The result of a survey is outdated after this time.
+const MAX_SURVEY_AGE: Duration = Duration::from_secs(60);
+
 /// Maximum number of clients in each list of the status, and in the gauges.
 const MAX_LISTED_CLIENTS: usize = 100;
 
@@ -38,7 +42,8 @@ impl NodeMonitor {
 
         let mut peers = self.0.peers.views(now);
         let watermarks = self.rate_sites(&report, now);
-        let estimates = estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
+        let estimates =
+            estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
         peers.retain(|peer| !self.has_paused_link_to(&peer.name));
         peers.retain(|peer| !self.0.peers.is_silence_excused(&peer.name, now.steady()));
 
@@ -150,7 +155,8 @@ impl NodeMonitor {
 
         let peers = self.0.peers.views(now);
         let watermarks = self.rate_sites(&spool, now);
-        let estimates = estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
+        let estimates =
+            estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
 
         let mut status = NodeStatus {
             mesh: node.mesh,
@@ -180,6 +186,7 @@ impl NodeMonitor {
             acks: self.0.delivery.acks.view(),
             peers,
             peer_health: self.peer_health_reports(now),
+            lost_nodes: self.recently_lost_nodes(now),
             topology,
             inputs: self.input_views(now),
             clocks: self.0.peers.clocks().prune_and_list_clocks(now),
@@ -235,6 +242,13 @@ impl NodeMonitor {
                 .take_if(|gap| replays.was_replayed_manually(gap.first_ms - MAX_TIME_IN_CACHE, gap.last_ms));
         }
         servers
+    }
+
+    fn recently_lost_nodes(&self, now: ClockReading) -> BTreeMap<String, WallTime> {
+        match &self.lock_state().lost_nodes {
+            Some((nodes, surveyed_at)) if now.steady().since(*surveyed_at) < MAX_SURVEY_AGE => nodes.clone(),
+            _ => BTreeMap::new(),
+        }
     }
 
     /// The last reload, if it did not fully apply the topology file.

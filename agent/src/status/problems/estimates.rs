@@ -25,7 +25,8 @@ pub(crate) fn diagnose_estimate(estimate: &SpoolEstimate) -> Option<StatusProble
         "Run `packetboat status` on the host of {node}. To gain time, raise the `max_size` that it names there, and reload"
     );
 
-    let problem = StatusProblem::new(ProblemKind::SpoolEstimatedFull, Severity::Critical, subject, text, remedy);
+    let problem =
+        StatusProblem::new(ProblemKind::SpoolEstimatedFull, Severity::Critical, subject, text, remedy);
     Some(
         problem
             .with_component(Component::node(&estimate.node))
@@ -35,12 +36,16 @@ pub(crate) fn diagnose_estimate(estimate: &SpoolEstimate) -> Option<StatusProble
 
 /// Appends an agent's estimate to `problem`, if the problem is that this agent is cut off.
 pub(crate) fn append_estimate(problem: &mut StatusProblem, estimates: &[SpoolEstimate]) {
-    let is_silence = matches!(problem.kind, ProblemKind::SiteStalled | ProblemKind::PeerSilent | ProblemKind::NodeDown);
+    let is_silence =
+        matches!(problem.kind, ProblemKind::SiteStalled | ProblemKind::PeerSilent | ProblemKind::NodeDown);
     if !is_silence || problem.caused_by.is_some() {
         return;
     }
 
-    if let Some(estimate) = estimates.iter().find(|estimate| estimate.node == problem.component.name) {
+    if let Some(estimate) = estimates
+        .iter()
+        .find(|estimate| estimate.node == problem.component.name)
+    {
         problem.text += &format!("; {}", estimate.describe());
     }
 }

@@ -9,11 +9,11 @@ use spool::{DropReason, LossEntry};
 
 use super::{Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};
 use crate::status::forecast::ORDINARY_OUTAGE;
-use crate::status::{NodeKind, NodeStatus};
 use crate::status::losses::{
     drop_reason, format_accepted_range, format_date, format_lost_count, loss_cause, loss_remedy,
 };
 use crate::status::next_hop::NextHopKind;
+use crate::status::{NodeKind, NodeStatus};
 
 const MIB: u64 = 1024 * 1024;
 pub(super) const SECONDS_PER_HOUR: u64 = 3600;

@@ -456,6 +456,7 @@ fn a_full_spool_comes_before_all_but_losses() {
 #[test]
 fn a_dead_agent_in_a_dmz() {
     let silent_peer = PeerView {
+        last_sent_ms: None,
         is_indirect: false,
         name: "dmz".to_owned(),
         last_seen_ms: WallTime(NOW_MS - 10 * MINUTE_MS),
@@ -785,6 +786,7 @@ fn an_expired_certificate_is_one_problem() {
 
     let since = WallTime(NOW_MS - HOUR_MS);
     status.peers = vec![PeerView {
+        last_sent_ms: None,
         is_indirect: false,
         name: "dmz".to_owned(),
         last_seen_ms: since,

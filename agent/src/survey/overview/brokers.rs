@@ -257,9 +257,9 @@ fn unconsumed_queue_problem(owner: &str, queue_name: &str, queue: &SurveyedQueue
             count => format!("all {count} consumers of {owner} are"),
         };
         if readers.iter().all(|(_, node)| node.state == MeshNodeState::Dead) {
-            (Severity::Critical, format!("{prefix} dead"), systemctl_remedy(readers, "start"))
+            (Severity::Critical, format!("{prefix} down"), systemctl_remedy(readers, "start"))
         } else {
-            (Severity::Critical, format!("{prefix} gone"), systemctl_remedy(readers, "status"))
+            (Severity::Critical, format!("{prefix} unreachable"), systemctl_remedy(readers, "status"))
         }
     } else if is_abandoned && readers.iter().all(|(_, node)| !node.has_responded) {
         // A responding node reports its own reason for not consuming.

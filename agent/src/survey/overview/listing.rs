@@ -5,9 +5,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use forwarder::WallTime;
 
 use super::ratings::Ratings;
-use super::{MeshProblem, ProblemScope, format_name_list};
+use super::{MeshNodeView, MeshProblem, ProblemScope, format_name_list};
 use crate::status::problems::{
-    Component, ComponentKind, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, sites,
+    Component, ComponentKind, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, estimates, sites,
 };
 
 /// What the reports of different nodes have in common if they are the same problem.
@@ -26,9 +26,10 @@ impl MeshProblem {
         let mut scope = match problem.kind {
             ProblemKind::DatabaseUnreached => ProblemScope::Database,
             ProblemKind::BrokerAlarm => ProblemScope::Queue,
-            ProblemKind::NodeDown | ProblemKind::NodeStatusInvalid | ProblemKind::BrokerDegraded => {
-                ProblemScope::Node
-            }
+            ProblemKind::NodeDown
+            | ProblemKind::NodeStatusInvalid
+            | ProblemKind::BrokerDegraded
+            | ProblemKind::SpoolEstimatedFull => ProblemScope::Node,
             _ => ProblemScope::Component,
         };
 
@@ -164,5 +165,13 @@ pub(super) fn list_affected(causes: &mut [MeshProblem], ratings: &Ratings) {
                 affected.extend(names.iter().map(|&name| name.to_owned()));
             }
         }
+    }
+}
+
+/// Appends the estimate of each agent that is cut off to its problem, unless that problem covers several agents.
+pub(super) fn append_estimates(causes: &mut [MeshProblem], nodes: &[MeshNodeView]) {
+    let all_estimates: Vec<_> = nodes.iter().filter_map(|node| node.estimate.clone()).collect();
+    for cause in causes.iter_mut().filter(|cause| cause.components.len() == 1) {
+        estimates::append_estimate(&mut cause.problem, &all_estimates);
     }
 }

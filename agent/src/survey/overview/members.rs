@@ -7,16 +7,15 @@ use forwarder::humanize::format_thousands;
 use forwarder::{LinkState, WallTime};
 use topology::model::RosterMember;
 
-use super::reported;
 use super::{
-    HealthLevel, MAX_LISTED_NAMES, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope, format_name_list,
-    rounded_duration,
+    HealthLevel, MAX_LISTED_NAMES, MeshNodeState, MeshNodeView, MeshProblem, NodeCondition, ProblemScope,
+    format_name_list, reported, rounded_duration, sites,
 };
 use crate::delivery::watermark::LATE_THRESHOLD;
 use crate::peers::PEER_SILENCE_TIMEOUT;
 use crate::status::NodeKind;
 use crate::status::problems::{
-    Component, DeliveryGraph, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem,
+    Component, DeliveryGraph, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, estimates,
     replace_backticks,
 };
 use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
@@ -26,6 +25,14 @@ use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
 /// A node that is unresponsive for this long is critical. Links use the same threshold.
 const CRITICAL_OUTAGE_SECONDS: u64 = 120;
 
+/// A node's failure to return its status.
+#[derive(Clone, Copy)]
+struct Silence<'a> {
+    error: &'a NodeQueryError,
+    /// Whether a firewall is an unlikely explanation, because other sites respond and this site's metrics are late.
+    should_respond: bool,
+}
+
 /// Returns all members in roster order, and their findings.
 pub(super) fn member_views_and_findings(
     results: &SurveyResults<'_>,
@@ -33,6 +40,8 @@ pub(super) fn member_views_and_findings(
     now: WallTime,
 ) -> (Vec<MeshNodeView>, Vec<Finding>) {
     let median_clock = reported::median_clock(results, now);
+    let late_sites = sites::late_sites(results);
+    let are_sites_queryable = are_sites_queryable(results);
     let mut nodes = Vec::new();
     let mut findings = Vec::new();
 
@@ -57,13 +66,34 @@ pub(super) fn member_views_and_findings(
                 findings.extend(reported::findings_from_status(&member.name, summary, median_clock));
             }
             Err(error) => {
-                findings.extend(assess_unresponsive_node(&mut view, member, node, error, graph, now))
+                let should_respond = are_sites_queryable && late_sites.contains(&member.name);
+                let silence = Silence { error, should_respond };
+                findings.extend(assess_unresponsive_node(&mut view, member, node, silence, graph, now));
+                findings.extend(apply_estimate(&mut view, node, now));
             }
         }
         nodes.push(view);
     }
 
     (nodes, findings)
+}
+
+/// Whether the survey has reached an agent that writes to no database, and therefore is at another site.
+fn are_sites_queryable(results: &SurveyResults<'_>) -> bool {
+    results.roster.members.iter().any(|member| {
+        !member.is_consumer && member.databases.is_empty() && results.nodes[&*member.name].response.is_ok()
+    })
+}
+
+/// Shows the estimate for an unresponsive node, unless its process is known to be down.
+fn apply_estimate(view: &mut MeshNodeView, node: &SurveyedNode, now: WallTime) -> Option<Finding> {
+    if NodeCondition::from_state(view.state) == NodeCondition::Down {
+        return None;
+    }
+
+    view.estimate.clone_from(&node.estimate);
+    let problem = estimates::diagnose_estimate(node.estimate.as_ref()?)?;
+    Some(Finding::new(view.component(), problem, now))
 }
 
 /// Sets the state that a responding node has unless a problem concerns it.
@@ -76,6 +106,7 @@ fn set_state_from_status(view: &mut MeshNodeView, summary: &SurveyedNodeSummary)
     if links.iter().any(|link| link.state.is_failing()) {
         view.level = HealthLevel::Unknown;
         view.state = MeshNodeState::Connecting;
+        "a link is connecting".clone_into(&mut view.description);
     } else if summary.stats.draining_since_ms.is_some() {
         view.state = MeshNodeState::Draining;
     } else if links.iter().any(|link| link.state == LinkState::Paused) {
@@ -90,8 +121,7 @@ fn assess_heard_node(
     graph: &DeliveryGraph<'_>,
 ) -> Vec<Finding> {
     let PeerContactReport { reporter, age_seconds, health, .. } = report;
-    let description =
-        format!("unreachable from here; {reporter} heard from it {} ago", rounded_duration(*age_seconds));
+    let description = format!("not queried; {reporter} heard from it {} ago", rounded_duration(*age_seconds));
     view.set_state(HealthLevel::Ok, MeshNodeState::Heard, description);
 
     let Some(health) = health else { return Vec::new() };
@@ -104,12 +134,12 @@ fn assess_heard_node(
     reported::findings_from_health_report(health, reporter, graph)
 }
 
-/// Rates a node that returned no status, by the `error` of its query and by what its peers report.
+/// Rates a node that returned no status, by the error of its query and by what its peers report.
 fn assess_unresponsive_node(
     view: &mut MeshNodeView,
     member: &RosterMember,
     node: &SurveyedNode,
-    error: &NodeQueryError,
+    Silence { error, should_respond }: Silence<'_>,
     graph: &DeliveryGraph<'_>,
     now: WallTime,
 ) -> Vec<Finding> {
@@ -117,13 +147,22 @@ fn assess_unresponsive_node(
     let last_contact_at = peer_report.map(|report| now - Duration::from_secs(report.age_seconds));
 
     // The backlog of a node that is cut off grows, so an old report would understate it.
-    let recent_report = peer_report.filter(|report| report.age_seconds < LATE_THRESHOLD.as_secs());
+    let recent_report = peer_report.filter(|report| report.sent_age_seconds < LATE_THRESHOLD.as_secs());
     view.stats.waiting_metrics = recent_report.and_then(|report| report.backlog_metrics);
     let recent_health = recent_report.and_then(|report| report.health.as_ref());
     view.stats.unacknowledged_metrics = recent_health.and_then(|health| health.unacknowledged_metrics);
     view.stats.oldest_seconds = recent_report.and_then(|report| report.oldest_seconds);
 
-    let lost_seconds = node.lost_since.map(|since| now.since(since).as_secs());
+    let lost_seconds = match (node.lost_since, error.kind) {
+        (Some(since), _) => Some(now.since(since).as_secs()),
+        (None, NodeQueryErrorKind::Unreachable | NodeQueryErrorKind::Unresponsive) => {
+            node.reported_lost_seconds
+        }
+        (None, _) => None,
+    };
+    let is_missed =
+        lost_seconds.is_some() || (should_respond && error.kind == NodeQueryErrorKind::Unreachable);
+    let is_alive = peer_report.is_some_and(|report| is_proof_of_life(report, lost_seconds));
     let severity_by_duration = match lost_seconds {
         Some(CRITICAL_OUTAGE_SECONDS..) => Severity::Critical,
         _ => Severity::Warning,
@@ -150,13 +189,16 @@ fn assess_unresponsive_node(
             let text = "unexpected response from its address".to_owned();
             (Severity::Warning, MeshNodeState::NoStatus, text, error_text)
         }
-        (_, Some(report)) if is_proof_of_life(report, lost_seconds) => {
-            return assess_heard_node(view, report, graph);
-        }
-        _ if lost_seconds.is_some() => {
+        _ if is_missed && !is_alive => {
+            let severity = if lost_seconds.is_some() {
+                severity_by_duration
+            } else {
+                Severity::Critical
+            };
             let remedy = format!("Check that its host is up and reachable. {check} ({error_text})");
-            (severity_by_duration, MeshNodeState::Lost, "it has stopped responding".to_owned(), remedy)
+            (severity, MeshNodeState::Lost, "it does not respond, and sends nothing".to_owned(), remedy)
         }
+        (_, Some(report)) if has_arrived_recently(report) => return assess_heard_node(view, report, graph),
         _ => {
             view.description.clone_from(&error.text);
             return Vec::new();
@@ -164,12 +206,12 @@ fn assess_unresponsive_node(
     };
     view.set_state(severity.into(), state, text.clone());
 
-    let subject = format!("{} {} {}", view.kind, member.name, singular_state_phrase(state));
-    let kind = if state == MeshNodeState::NoStatus {
-        ProblemKind::NodeStatusInvalid
+    let (kind, phrase) = if state == MeshNodeState::NoStatus {
+        (ProblemKind::NodeStatusInvalid, "gives no status".to_owned())
     } else {
-        ProblemKind::NodeDown
+        (ProblemKind::NodeDown, format!("is {}", NodeCondition::from_state(state)))
     };
+    let subject = format!("{} {} {phrase}", view.kind, member.name);
     let mut outage = StatusProblem::new(kind, severity, ProblemSubject::Other(subject), text, remedy)
         .with_component(view.component());
     outage.since_ms = match state {
@@ -180,14 +222,15 @@ fn assess_unresponsive_node(
     vec![Finding::new(view.component(), outage, now)]
 }
 
+fn has_arrived_recently(report: &PeerContactReport) -> bool {
+    report.backlog_metrics.is_some() && report.age_seconds < PEER_SILENCE_TIMEOUT.as_secs()
+}
+
 /// Whether a peer's `report` shows that a node is alive, although it has not responded for `lost_seconds`.
 fn is_proof_of_life(report: &PeerContactReport, lost_seconds: Option<u64>) -> bool {
-    let has_reported = report.backlog_metrics.is_some();
-    let is_recent = report.age_seconds < PEER_SILENCE_TIMEOUT.as_secs();
-    // Contact from before the node stopped responding does not prove that it is alive.
-    let is_after_failure = lost_seconds.is_none_or(|seconds| report.age_seconds < seconds);
-
-    has_reported && is_recent && is_after_failure
+    // A broker may deliver a report from before the failure long afterwards, so the send time counts.
+    let max_age_seconds = PEER_SILENCE_TIMEOUT.as_secs().min(lost_seconds.unwrap_or(u64::MAX));
+    report.backlog_metrics.is_some() && report.sent_age_seconds < max_age_seconds
 }
 
 /// Merges the problems of many nodes that failed in the same way, as when a site loses power. Preserves the order.
@@ -198,6 +241,7 @@ pub(super) fn merge_node_outages(problems: Vec<MeshProblem>, nodes: &[MeshNodeVi
         .map(|node| (node.name.as_str(), (node.level, node.state)))
         .collect();
     let node_failure = |problem: &MeshProblem| match problem.nodes.first() {
+        Some(_) if problem.problem.kind == ProblemKind::SpoolEstimatedFull => None,
         Some(name) if problem.scope == ProblemScope::Node => failures_by_node.get(name.as_str()).copied(),
         _ => None,
     };
@@ -243,21 +287,11 @@ fn extend_outage_to_nodes(outage: &mut MeshProblem, names: Vec<String>, state: M
     outage.nodes = names;
 }
 
-/// Completes a sentence about one node in this state.
-fn singular_state_phrase(state: MeshNodeState) -> String {
-    match state {
-        MeshNodeState::Hangs => "hangs".to_owned(),
-        MeshNodeState::NoStatus => "gives no status".to_owned(),
-        _ => format!("is {state}"),
-    }
-}
-
 /// Completes a sentence about several nodes in this state.
 fn plural_state_phrase(state: MeshNodeState) -> String {
     match state {
-        MeshNodeState::Hangs => "hang".to_owned(),
         MeshNodeState::NoStatus => "give no status".to_owned(),
-        _ => format!("are {state}"),
+        _ => format!("are {}", NodeCondition::from_state(state)),
     }
 }
 

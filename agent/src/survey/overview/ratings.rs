@@ -149,6 +149,10 @@ impl Ratings {
                 continue;
             }
 
+            if problem.kind == ProblemKind::SiteStalled {
+                self.failed.insert(problem.component.clone());
+            }
+
             let mut description = problem.text;
             if problem.component != origin {
                 description = format!("{}: {description}", problem.subject);
@@ -223,7 +227,7 @@ impl Ratings {
             return;
         }
 
-        // A state such as `dead` says more than the level does.
+        // A state such as `Dead` says more than the level does.
         if matches!(node.level, HealthLevel::Ok | HealthLevel::Unknown) {
             node.state = MeshNodeState::Rated(level);
         }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::{HealthLevel, MeshNodeState, MeshNodeView};
 use crate::delivery::watermark::SiteWatermarkStatus;
-use crate::status::problems::Finding;
+use crate::status::problems::{Component, Finding, ProblemKind};
 use crate::survey::results::SurveyResults;
 
 /// Returns a finding for each late watermark, and marks the unreachable sites whose watermarks are current as heard.
@@ -46,9 +46,67 @@ pub(super) fn assess_sites_by_watermark(
             site.set_state(
                 HealthLevel::Ok,
                 MeshNodeState::Heard,
-                "unreachable from here; its watermark is current".to_owned(),
+                "not queried; its watermark is current".to_owned(),
             );
         }
     }
     findings
+}
+
+/// The sites that are behind, and that no writer can tell to be current or stalled.
+pub(super) fn late_sites<'r>(results: &'r SurveyResults<'_>) -> HashSet<&'r String> {
+    let mut late_sites = HashSet::new();
+    let mut settled_sites = HashSet::new();
+    for watermark in results.nodes.values().flat_map(|node| node.watermarks.values()) {
+        if watermark.state == SiteWatermarkStatus::Behind {
+            late_sites.insert(&watermark.origin);
+        } else if matches!(watermark.state, SiteWatermarkStatus::Current | SiteWatermarkStatus::Stalled) {
+            settled_sites.insert(&watermark.origin);
+        }
+    }
+    &late_sites - &settled_sites
+}
+
+/// The sites that the `findings` report as stalled.
+pub(super) fn stalled_sites(findings: &[Finding]) -> HashSet<String> {
+    findings
+        .iter()
+        .flat_map(|finding| &finding.sites)
+        .filter(|site| site.state == SiteWatermarkStatus::Stalled)
+        .map(|site| site.origin.clone())
+        .collect()
+}
+
+/// Reports a site that is both unreachable and stalled as stalled, because its writers and the alerts do the same.
+pub(super) fn prefer_stalls_to_lost_contact(findings: &mut Vec<Finding>, nodes: &[MeshNodeView]) {
+    let lost_nodes: HashSet<_> = nodes
+        .iter()
+        .filter(|node| node.state == MeshNodeState::Lost)
+        .map(MeshNodeView::component)
+        .collect();
+    let is_about_own_site = |finding: &Finding| {
+        let site = finding.sites.first().map(|site| Component::node(&site.origin));
+        site.as_ref() == Some(&finding.problem.component) && finding.problem.caused_by == site
+    };
+
+    let mut stalled_nodes = HashSet::new();
+    for finding in findings.iter().filter(|finding| is_about_own_site(finding)) {
+        if finding.problem.kind == ProblemKind::SiteStalled && lost_nodes.contains(&finding.problem.component)
+        {
+            stalled_nodes.insert(finding.problem.component.clone());
+        }
+    }
+
+    findings.retain(|finding| {
+        finding.problem.kind != ProblemKind::NodeDown || !stalled_nodes.contains(&finding.problem.component)
+    });
+    for finding in findings {
+        let is_own_watermark = finding
+            .sites
+            .first()
+            .is_some_and(|site| stalled_nodes.contains(&Component::node(&site.origin)));
+        if is_own_watermark {
+            finding.problem.caused_by = None;
+        }
+    }
 }

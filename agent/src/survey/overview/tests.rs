@@ -121,9 +121,9 @@ fn dead_consumers_come_before_everything_else() {
     results.brokers.insert("mq", Ok(broker_with_queue(1234, 0)));
 
     let expected = [
-        "both consumers of mq are dead: nothing is consuming /queue/graphite; 1,234 messages waiting",
+        "both consumers of mq are down: nothing is consuming /queue/graphite; 1,234 messages waiting",
         "us, spool: bad",
-        "agent dmz is dead: connection refused",
+        "agent dmz is down: connection refused",
         "us, certificate /c: bad",
         "one dead, two dead, us critical, dmz dead, mq affected, eu affected",
     ];
@@ -166,7 +166,7 @@ fn a_queue_is_undrained_only_since_its_last_consumer_died() {
     }
 
     let first = &MeshOverview::from_results("m", results, WallTime(NOW_MS)).problems[0].problem;
-    assert_eq!(first.subject.to_string(), "both consumers of mq are dead");
+    assert_eq!(first.subject.to_string(), "both consumers of mq are down");
     assert_eq!(first.since_ms, None);
 }
 
@@ -205,13 +205,13 @@ fn an_unreachable_node_is_not_a_problem_until_a_peer_reports_it_silent() {
         check(
             kind,
             status_with_dmz_contact(10),
-            &["agent dmz is silent: eu has heard nothing from it for 10m", "dmz silent"],
+            &["agent dmz is unreachable: eu has heard nothing from it for 10m", "dmz silent"],
         );
     }
     check(
         NodeQueryErrorKind::ConnectionRefused,
         status_with_dmz_contact(1),
-        &["agent dmz is dead: connection refused", "dmz dead"],
+        &["agent dmz is down: connection refused", "dmz dead"],
     );
     check(
         NodeQueryErrorKind::Skipped,
@@ -229,8 +229,8 @@ fn many_nodes_that_are_gone_in_the_same_way_are_one_problem() {
     }
     record_failure(&mut results, "two", NodeQueryErrorKind::Unresponsive);
 
-    let hangs = "consumer two hangs: it accepts connections but does not respond";
-    assert_eq!(overview_lines(results)[..2], ["4 nodes are dead: us, eu, dmz and 1 more", hangs]);
+    let hangs = "consumer two is down: it accepts connections but does not respond";
+    assert_eq!(overview_lines(results)[..2], ["4 nodes are down: us, eu, dmz and 1 more", hangs]);
 }
 
 #[test]
@@ -506,7 +506,7 @@ fn a_dead_node_and_the_links_to_it_are_one_problem() {
     record_failure(&mut results, "eu", NodeQueryErrorKind::ConnectionRefused);
     results.brokers.insert("mq", Ok(broker_with_queue(0, 2)));
 
-    assert_eq!(overview_lines(results), ["agent eu is dead: connection refused", "eu dead, us affected"]);
+    assert_eq!(overview_lines(results), ["agent eu is down: connection refused", "eu dead, us affected"]);
 }
 
 /// Both consumers report this `state` for the watermark of `us`, which is six minutes old unless it is current.

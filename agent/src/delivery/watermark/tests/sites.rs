@@ -461,7 +461,11 @@ fn a_shrinking_lag_gives_no_eta_while_a_replay_is_pending() {
 fn the_last_outlook_reaches_competitors_and_survives_restarts() {
     let [mut us, mut restarted_us, mut c1, c2, restarted_c2] =
         ["us", "us", "c1", "c2", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
-    let outlook = BacklogOutlook { full_seconds: Some(900), waiting_metrics: 1, metrics_per_minute: 60 };
+    let outlook = BacklogOutlook {
+        full_seconds: Some(900),
+        waiting_metrics: 1,
+        metrics_per_minute: 60,
+    };
     let backlog = us.watermark_tracker.plan().outlets[0].backlog.clone();
     us.watermark_tracker.set_outlooks([(backlog, outlook)].into());
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 
-use super::deployment::Observation;
+use super::deployment::{Fault, Observation, SITES};
 use crate::delivery::watermark::SiteWatermarkStatus;
 use crate::status::NodeKind;
 use crate::status::problems::{Component, ProblemKind, Severity, StatusProblem};
-use crate::survey::overview::HealthLevel;
+use crate::survey::overview::{HealthLevel, MeshOverview, NodeCondition};
 
 const MESH_PAGE: &str = "/mesh";
 
@@ -44,14 +44,9 @@ fn alarms(seen: &Observation) -> Vec<Alarm<'_>> {
     alarms
 }
 
-/// The components that the problems on `/mesh` blame, sorted, once per problem.
-fn blamed_components(seen: &Observation) -> Vec<&Component> {
-    let mut components: Vec<_> = seen
-        .mesh
-        .problems
-        .iter()
-        .flat_map(|entry| &entry.components)
-        .collect();
+/// The components that the problems of an `overview` blame, sorted, once per problem.
+fn blamed_components(overview: &MeshOverview) -> Vec<&Component> {
+    let mut components: Vec<_> = overview.problems.iter().flat_map(|entry| &entry.components).collect();
     components.sort();
     components
 }
@@ -101,10 +96,12 @@ pub(super) fn check_healthy(seen: &Observation) -> Vec<String> {
     violations
 }
 
-/// Checks that `/mesh` blames nothing but the `culprits`, which it may not have detected yet.
+/// Checks that no survey blames anything but the `culprits`, which it may not have detected yet.
 pub(super) fn check_blames_only(seen: &Observation, culprits: &BTreeSet<Component>) -> Vec<String> {
     let mut blamed = drawn_at_fault(seen);
-    blamed.extend(blamed_components(seen).into_iter().cloned());
+    for overview in [&seen.mesh, &seen.terminal, &seen.terminal_without_history] {
+        blamed.extend(blamed_components(overview).into_iter().cloned());
+    }
     blamed.extend(seen.mesh.nodes.iter().filter_map(|node| node.impact.cause.clone()));
 
     blamed
@@ -115,8 +112,7 @@ pub(super) fn check_blames_only(seen: &Observation, culprits: &BTreeSet<Componen
 
 /// Checks that `/mesh` has one problem and one box or edge at fault for each of the `culprits`, and no others.
 pub(super) fn check_blames_exactly(seen: &Observation, culprits: &BTreeSet<Component>) -> Vec<String> {
-    let blamed = blamed_components(seen);
-    let drawn = drawn_at_fault(seen);
+    let blamed = blamed_components(&seen.mesh);
 
     let mut violations = check_blames_only(seen, culprits);
     for culprit in culprits {
@@ -124,8 +120,80 @@ pub(super) fn check_blames_exactly(seen: &Observation, culprits: &BTreeSet<Compo
         if problem_count != 1 {
             violations.push(format!("{culprit} has {problem_count} problems"));
         }
-        if !drawn.contains(culprit) {
-            violations.push(format!("{culprit} is not drawn at fault"));
+        violations.extend(check_is_drawn_at_fault(seen, culprit));
+    }
+    violations
+}
+
+pub(super) fn check_is_drawn_at_fault(seen: &Observation, culprit: &Component) -> Option<String> {
+    if drawn_at_fault(seen).contains(culprit) {
+        None
+    } else {
+        Some(format!("{culprit} is not drawn at fault"))
+    }
+}
+
+/// The titles of the problems, and the word, level and backlog of each node.
+fn describe_overview(overview: &MeshOverview) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for entry in &overview.problems {
+        lines.insert(format!("{} {}", entry.problem.severity, entry.problem.subject));
+    }
+    for node in &overview.nodes {
+        let backlog = (node.stats.waiting_metrics, &node.estimate);
+        lines.insert(format!("{} is {} ({}), {backlog:?}", node.name, node.condition, node.level));
+    }
+    lines
+}
+
+/// Checks that `status -t`, `/mesh` and the consumers say the same. The alerts print the consumers' states.
+pub(super) fn check_views_agree(seen: &Observation) -> Vec<String> {
+    let mut violations = Vec::new();
+    for line in describe_overview(&seen.mesh).difference(&describe_overview(&seen.terminal)) {
+        violations.push(format!("only /mesh says: {line}"));
+    }
+
+    // A site has the same word even if no survey knows that it used to respond.
+    let stalled_sites = stalled_sites(seen);
+    for site in SITES {
+        let [condition, other_condition] = [&seen.mesh, &seen.terminal_without_history].map(|overview| {
+            overview
+                .nodes
+                .iter()
+                .find(|node| node.name == site)
+                .unwrap()
+                .condition
+        });
+        if condition != other_condition {
+            violations
+                .push(format!("{site} is {condition} on /mesh, but {other_condition} without a history"));
+        }
+
+        let has_nearer_cause = matches!(condition, NodeCondition::Down | NodeCondition::Affected);
+        if !has_nearer_cause && stalled_sites.contains(site) != (condition == NodeCondition::Stalled) {
+            violations.push(format!("{site} is {condition} on /mesh, unlike at the consumers"));
+        }
+    }
+    violations
+}
+
+/// Checks that each site that the `faults` cut off has a countdown, and that no responding or dead node has one.
+pub(super) fn check_estimates(seen: &Observation, faults: &[Fault]) -> Vec<String> {
+    let mut violations = Vec::new();
+    for node in &seen.mesh.nodes {
+        let is_cut_off = faults
+            .iter()
+            .any(|fault| matches!(fault, Fault::CutOff(name) if *name == node.name && SITES.contains(name)));
+        let has_countdown = node
+            .estimate
+            .as_ref()
+            .is_some_and(|estimate| estimate.full_seconds.is_some());
+
+        if is_cut_off && !has_countdown {
+            violations.push(format!("{} has no countdown", node.name));
+        }
+        if has_countdown && (node.has_responded || node.condition == NodeCondition::Down) {
+            violations.push(format!("{} has a countdown", node.name));
         }
     }
     violations

@@ -11,7 +11,7 @@ use spool::{RawBatch, ReadConsistency};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use topology::Topology;
-use topology::model::Mesh;
+use topology::model::{Mesh, MeshRoster};
 
 use crate::node::watermark_updater::WATERMARK_UPDATE_INTERVAL;
 use crate::simulation::brokered::broker::{SimulatedBroker, SimulatedBrokerConnector};
@@ -37,7 +37,7 @@ pub(super) const CONSUMER_1: &str = "consumer-1";
 pub(super) const CONSUMER_2: &str = "consumer-2";
 pub(super) const GRAPHITE: &str = "graphite:3000";
 
-const SITES: [&str; 3] = [US, SA, DMZ];
+pub(super) const SITES: [&str; 3] = [US, SA, DMZ];
 const CONSUMERS: [&str; 2] = [CONSUMER_1, CONSUMER_2];
 
 const TOPOLOGY: &str = "
@@ -64,6 +64,8 @@ const CLOCK_ERROR_MS: i64 = 10 * 60 * 1000;
 pub(super) enum Fault {
     /// The process is killed, and its host refuses connections.
     Dead(&'static str),
+    /// Like `Dead`, and the node returns with an empty directory.
+    Rebuilt(&'static str),
     /// The process is suspended, and its host still accepts connections.
     Hung(&'static str),
     /// All packets to and from the host are dropped.
@@ -82,6 +84,10 @@ pub(super) enum Fault {
 pub(super) struct Observation {
     /// `/mesh.json` on the first consumer.
     pub(super) mesh: MeshOverview,
+    /// `packetboat status -t` on the same host.
+    pub(super) terminal: MeshOverview,
+    /// The same command if nobody had opened `/mesh`, so that no survey has a history.
+    pub(super) terminal_without_history: MeshOverview,
     /// `/status.json` of each node that responds on its own host.
     pub(super) statuses: BTreeMap<&'static str, NodeStatus>,
 }
@@ -184,6 +190,11 @@ impl ReferenceDeployment {
             }
 
             Fault::Dead(name) => self.kill_node(name).await,
+            Fault::Rebuilt(name) => {
+                self.faults.push(Fault::Dead(name));
+                self.kill_node(name).await;
+                std::fs::remove_dir_all(&self.hosts[name].dir).unwrap();
+            }
             Fault::Hung(name) => self.nodes[name].process.set_closed(true),
             Fault::CutOff(name) => {
                 self.hosts[name].connector.firewall.set_closed(true);
@@ -313,11 +324,33 @@ impl ReferenceDeployment {
         }
 
         let roster = self.topology.roster();
-        let mut results = SurveyResults::new(&roster);
+        let now = self.hosts[CONSUMER_1].clock.now();
+        let to_overview = |results| MeshOverview::from_results(&self.topology.name, results, now);
+
+        for status in statuses.values_mut() {
+            status.lost_nodes.clear();
+        }
+        let terminal_without_history = to_overview(self.survey(&roster, &statuses));
+
+        let mut results = self.survey(&roster, &statuses);
+        self.survey_history.record_results_and_fill_gaps(&mut results, now);
+        let mesh = to_overview(results);
+
+        let monitor = &self.nodes[CONSUMER_1].running.monitor;
+        monitor.on_survey(self.survey_history.lost_nodes(now));
+        statuses.insert(CONSUMER_1, monitor.read_status(ReadConsistency::Recent).await.unwrap());
+        let terminal = to_overview(self.survey(&roster, &statuses));
+
+        Observation { mesh, terminal, terminal_without_history, statuses }
+    }
+
+    /// The responses that a survey on the host of the first consumer gets.
+    fn survey<'r>(&self, roster: &'r MeshRoster, statuses: &BTreeMap<&str, NodeStatus>) -> SurveyResults<'r> {
+        let mut results = SurveyResults::new(roster);
         for &name in self.hosts.keys() {
-            if name == CONSUMER_1 {
-                results.record_local_response(name, Ok(&statuses[name]));
-            } else if let Some(error) = self.query_error(CONSUMER_1, name) {
+            if name != CONSUMER_1
+                && let Some(error) = self.query_error(CONSUMER_1, name)
+            {
                 results.record_local_response(name, Err(&error));
             } else {
                 // The survey sees only the fields that are serialized.
@@ -325,11 +358,7 @@ impl ReferenceDeployment {
                 results.record_local_response(name, Ok(&serde_json::from_str(&json).unwrap()));
             }
         }
-
-        let now = self.hosts[CONSUMER_1].clock.now();
-        self.survey_history.record_results_and_fill_gaps(&mut results, now);
-        let mesh = MeshOverview::from_results(&self.topology.name, results, now);
-        Observation { mesh, statuses }
+        results
     }
 
     /// The number of accepted lines that Graphite has not read, or has lost with its cache.

@@ -167,11 +167,42 @@ groups:
             unless on (job, instance) (packetboat_link_up == 0 and packetboat_link_paused == 0)
           )
 
-      # The stalled sites, except those explained by a database outage or by another node on the path that is down.
+      # The estimates for an agent that is cut off, from the consumer with its latest report. A restart does not interrupt them.
+      - record: mesh_node:packetboat_estimated_spool_full:seconds
+        expr: >-
+          max by (mesh, node) (label_replace(
+            packetboat_estimated_spool_full_seconds
+              or last_over_time(packetboat_estimated_spool_full_seconds[2m]) and on (job, instance) up == 0,
+          "node", "$1", "origin", "(.+)"))
+          unless on (mesh, node) label_replace(packetboat_site_state{state="current"}, "node", "$1", "origin", "(.+)")
+      - record: mesh_node:packetboat_estimated_backlog:metrics
+        expr: min by (mesh, node) (label_replace(packetboat_estimated_backlog_metrics, "node", "$1", "origin", "(.+)"))
+      # An agent that Prometheus can scrape needs no estimate for its spool alerts.
+      - record: mesh_node:packetboat_unscraped_spool_full:seconds
+        expr: >-
+          mesh_node:packetboat_estimated_spool_full:seconds
+          unless on (mesh, node) (job_instance:packetboat_node:info and on (job, instance) max_over_time(up[2m]) == 1)
+
+      # A site whose own alert has fired while a database outage made it unobservable. Its stall is the same fault.
+      - record: mesh_node:packetboat_reported_site:info
+        expr: >-
+          group by (mesh, node) (label_replace(
+            last_over_time(ALERTS{alertname=~"Packetboat(Down|LinkDown|LinkStalled)", alertstate="firing", severity="critical"}[2m]),
+          "node", "$1", "at_fault", "(.+)"))
+          and on (mesh, node) (
+            mesh_node:packetboat_reported_site:info
+            or label_replace(packetboat_site_state{state="behind"} and on (mesh, database) mesh_database:packetboat_database_outage:info,
+            "node", "$1", "origin", "(.+)")
+          )
+          unless on (mesh, node) ALERTS{alertname="PacketboatDataLate"}
+          unless on (mesh, node) label_replace(packetboat_site_state{state="current"}, "node", "$1", "origin", "(.+)")
+
+      # The stalled sites, except those explained by a database outage, an earlier alert, or another node on the path that is down.
       - record: mesh_origin_database:packetboat_stalled_site:info
         expr: >-
           mesh_origin_database:packetboat_late_site:info{state="stalled"}
           unless on (mesh, database) mesh_database:packetboat_database_outage:info
+          unless on (mesh, node) mesh_node:packetboat_reported_site:info
           unless (
             mesh_origin_database:packetboat_late_site:info
             and on (mesh, blocked_at) label_replace(
@@ -261,6 +292,33 @@ groups:
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=14&var-instance={{ $labels.instance }}
 
+      - alert: PacketboatSpoolEstimatedFull
+        expr: mesh_node:packetboat_unscraped_spool_full:seconds == 0
+        labels: { severity: critical, at_fault: "{{ $labels.node }}" }
+        annotations:
+          summary: The spool of an agent that is cut off is probably full.
+          description: >-
+            By its last report, the spool of {{ $labels.node }} is estimated to be full now. If the agent is running, it is
+            blocking its producers or dropping metrics.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolestimatedfull
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=31
+
+      # If the estimate started lower, the notification of the outage has just said so.
+      - alert: PacketboatSpoolEstimatedFullIn4Hours
+        expr: >-
+          mesh_node:packetboat_unscraped_spool_full:seconds > 0 < 4 * 3600
+          and max_over_time(mesh_node:packetboat_unscraped_spool_full:seconds[5h]) > 4 * 3600 + 15 * 60
+        labels: { severity: critical, at_fault: "{{ $labels.node }}" }
+        annotations:
+          summary: The spool of an agent that is cut off will probably be full within 4 hours.
+          description: By its last report, the spool of {{ $labels.node }} is estimated to be full in {{ $value | humanizeDuration }}.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolestimatedfullin4hours
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=31
+
       - alert: PacketboatSpoolFullIn4Hours
         expr: >-
           (last_over_time(packetboat_spool_full_seconds[5m]) < 4 * 3600)
@@ -286,6 +344,20 @@ groups:
           description: The spool of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolfullin12hours
+          dashboard_url: >-
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
+
+      # The agent has already waited for 15 minutes, so this alert has no `for`.
+      - alert: PacketboatSpoolTooSmall
+        expr: >-
+          (last_over_time(packetboat_spool_capacity_seconds[5m]) and last_over_time(packetboat_spool_capacity_low[5m]) == 1)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        labels: { severity: warning, at_fault: "{{ $labels.node }}" }
+        annotations:
+          summary: A spool is too small for an outage of 4 hours.
+          description: The spool of {{ $labels.node }} would last {{ $value | humanizeDuration }} in an outage.
+          runbook_url: >-
+            {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspooltoosmall
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
 
@@ -320,6 +392,10 @@ groups:
           description: >-
             Prometheus cannot reach {{ $labels.node }} at {{ $labels.instance }}.
             If the process is down, it is not accepting metrics.
+            {{- with printf "mesh_node:packetboat_estimated_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
+            Estimated backlog: {{ first . | value | humanize }} metrics.{{ end }}
+            {{- with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
+            Estimated time until its spool is full: {{ first . | value | humanizeDuration }}.{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdown
           dashboard_url: >-
@@ -343,6 +419,10 @@ groups:
           summary: An agent has stopped sending to its next hop.
           description: >-
             Nothing has been received from agent {{ $labels.node }} for {{ $value | humanizeDuration }}.
+            {{- with printf "mesh_node:packetboat_estimated_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
+            Estimated backlog: {{ first . | value | humanize }} metrics.{{ end }}
+            {{- with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
+            Estimated time until its spool is full: {{ first . | value | humanizeDuration }}.{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatagentsilent
           dashboard_url: >-
@@ -845,6 +925,10 @@ groups:
           description: >-
             The watermark of {{ $labels.node }} in {{ $labels.database }} has stopped advancing, so recent metrics may be missing.
             Check {{ $labels.at_fault }}.
+            {{- with printf "mesh_node:packetboat_estimated_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.at_fault | query }}
+            Estimated backlog: {{ first . | value | humanize }} metrics.{{ end }}
+            {{- with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=%q}" $labels.mesh $labels.at_fault | query }}
+            Estimated time until its spool is full: {{ first . | value | humanizeDuration }}.{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatalate
           dashboard_url: >-

@@ -52,6 +52,63 @@ tests:
         exp_samples: [{ labels: '{alertname="PacketboatSpoolFullIn12Hours", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
+  - name: a spool is too small
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_spool_capacity_seconds{instance="a:9613"}
+        values: 240x4 stale 240x23 stale 240x8 86400x29
+      - series: packetboat_spool_capacity_low{instance="a:9613"}
+        values: 0x4 stale 0x3 1x19 stale 1x8 0x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatSpoolTooSmall", node="edge"}', value: 1 }]
+      - { eval_time: 69m, expr: *firing }
+
+  - name: only a countdown that passes 4 hours or ends notifies again, unless the agent is scraped
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_estimated_spool_full_seconds{instance="a:9613", mesh="acme", origin="large"}
+        values: _x10 15420-60x19 stale 14160-60x8 stale
+      - series: packetboat_estimated_spool_full_seconds{instance="a:9613", mesh="acme", origin="medium"}
+        values: _x10 7200-60x19 stale 5940-60x8 stale
+      - series: packetboat_estimated_spool_full_seconds{instance="a:9613", mesh="acme", origin="small"}
+        values: _x10 540-60x9 0x9 stale 0x8 stale
+      - series: packetboat_estimated_spool_full_seconds{instance="a:9613", mesh="acme", origin="edge"}
+        values: _x10 0x19 stale 0x8 stale
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatSpoolEstimatedFullIn4Hours", node="large"}', value: 1 }
+          - { labels: '{alertname="PacketboatSpoolEstimatedFull", node="small"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: a site that was cut off during a database outage does not fire again after the repair
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="c:9613", mesh="acme", packetboat_node="c"}', values: 1x69 }
+      - { series: 'packetboat_link_database_info{instance="c:9613", to="c", database="db"}', values: 1x69 }
+      - { series: 'packetboat_link_up{instance="c:9613", to="c"}', values: 1x9 0x9 1x49 }
+      - { series: 'up{instance="sa:9613", mesh="acme", packetboat_node="sa"}', values: 1x9 0x29 1x29 }
+      - series: packetboat_site_state{instance="c:9613", mesh="acme", database="db", origin="sa", state="behind", blocked_at="c"}
+        values: _x12 1x10 stale
+      - series: packetboat_site_state{instance="c:9613", mesh="acme", database="db", origin="sa", state="stalled", blocked_at="sa"}
+        values: _x23 1x17 stale
+      - series: packetboat_site_state{instance="c:9613", mesh="acme", database="db", origin="sa", state="current"}
+        values: 1x11 stale _x28 1x28
+    promql_expr_test:
+      - eval_time: 69m
+        expr: group by (alertname, node) (last_over_time(ALERTS{alertstate="firing", node="sa"}[69m]))
+        exp_samples: [{ labels: '{alertname="PacketboatDown", node="sa"}', value: 1 }]
+      - { eval_time: 69m, expr: *firing }
+
   - name: other programs fill the disk
     interval: 1m
     input_series:

@@ -1,7 +1,7 @@
 # Alertmanager configuration for Packetboat: one fault sends one notification. It needs Alertmanager 0.22 or later.
 #
 # Add your integrations to the receivers. To merge this file into an existing configuration, copy the entry under
-# `route.routes`, the inhibit rules and the two Packetboat receivers. They match only Packetboat alerts.
+# `route.routes`, the inhibit rules and the Packetboat receivers. They match only Packetboat alerts.
 route:
   receiver: default
   routes:
@@ -13,12 +13,17 @@ route:
       group_interval: 5m
       repeat_interval: 24h
       routes:
+        - matchers: ['alertname = "PacketboatWatchdog"']
+          receiver: packetboat-watchdog
+          group_wait: 0s
+          group_interval: 1m
+          repeat_interval: 50s
         - matchers: ['severity = "critical"']
           receiver: packetboat-page
           repeat_interval: 4h
           routes:
             # Nothing inhibits these alerts, so they need not wait for a cause.
-            - matchers: ['alertname =~ "Packetboat(DatabaseUnreached|DataLate|LosesMetrics|CarbonDropping)"']
+            - matchers: ['alertname =~ "Packetboat(DatabaseUnreached|DataLate|LosesMetrics|CarbonDropping|SpoolEstimatedFull)"']
               group_wait: 30s
         # Lag is normal while a backlog drains after an outage. A slow database raises all three alerts.
         - matchers: ['alertname =~ "Packetboat(SiteBehind|ArrivesLate|NextHopSlow)"']
@@ -52,3 +57,5 @@ receivers:
   - name: packetboat-page
   # Warnings, which can wait for working hours.
   - name: packetboat-ticket
+  # Once per minute, for a service on another host that pages when these notifications stop.
+  - name: packetboat-watchdog

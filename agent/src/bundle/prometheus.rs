@@ -13,6 +13,7 @@ use super::server::{ServerBundle, TlsFiles};
 
 const INSTALL_SCRIPT: &str = include_str!("prometheus/install.sh");
 const RULES: &str = include_str!("../../../deploy/prometheus/rules.yaml");
+const WATCHDOG_RULE: &str = include_str!("../../../deploy/prometheus/watchdog.yaml");
 const ALERTMANAGER_CONFIG: &str = include_str!("../../../deploy/alertmanager/alertmanager.yaml");
 
 /// A target group is one entry of a file for Prometheus service discovery.
@@ -55,6 +56,7 @@ pub(super) fn bundle(mesh: &Mesh, deployment_id: &str, tls: Option<&TlsFiles>) -
         BundleFile::public("job.yaml", job(&mesh.name, tls.is_some())),
         BundleFile::public("targets.json", serde_json::to_string_pretty(&groups)? + "\n"),
         BundleFile::public("rules.yaml", RULES),
+        BundleFile::public("watchdog.yaml", WATCHDOG_RULE),
         BundleFile::public("alertmanager.yaml", ALERTMANAGER_CONFIG),
     ]);
 

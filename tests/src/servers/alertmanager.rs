@@ -79,6 +79,13 @@ impl AlertmanagerServer {
         summaries
     }
 
+    /// Whether an alert in the received notifications has `text` in its description.
+    pub fn has_description_with(&self, text: &str) -> bool {
+        self.notifications
+            .iter()
+            .any(|notification| notification["alerts"].to_string().contains(text))
+    }
+
     fn accept_notification(&self) -> io::Result<Value> {
         let (mut stream, _) = self.webhook.accept()?;
         let body = read_request_body(&stream)?;

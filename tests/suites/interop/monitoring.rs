@@ -50,7 +50,7 @@ fn run_promtool(arguments: &[&str], input: &str) {
 
 #[test]
 fn each_alert_fires_resolves_and_survives_a_failed_scrape() {
-    run_promtool(&["check", "rules", "--lint=all", "--lint-fatal", "rules.yaml"], "");
+    run_promtool(&["check", "rules", "--lint=all", "--lint-fatal", "rules.yaml", "watchdog.yaml"], "");
     run_promtool(&["test", "rules", "tests.yaml", "long-outage-tests.yaml"], "");
 }
 
@@ -161,9 +161,10 @@ fn expand_variables(query: &str) -> String {
 
 /// Whether the query returns nothing while the mesh is healthy.
 fn is_error_query(query: &str) -> bool {
-    let compares = ["> ", ">= ", "< ", "== 0", "== 1", "state=\"stalled\"", "packetboat_wrong_clock"]
-        .iter()
-        .any(|comparison| query.contains(comparison));
+    let compares =
+        ["> ", ">= ", "< ", "== 0", "== 1", "state=\"stalled\"", "packetboat_wrong_clock", "_estimated_"]
+            .iter()
+            .any(|comparison| query.contains(comparison));
     compares && !query.ends_with("or vector(0)")
 }
 

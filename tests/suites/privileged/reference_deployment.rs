@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use tests::manual::REPOSITORY_ROOT;
 use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_with_interval};
 use tests::{programs, short_or_full};
@@ -13,7 +14,7 @@ use tests::{programs, short_or_full};
 use crate::reference_hosts::{AGENTS, NODES, ReferenceHosts};
 use crate::site::WAIT_TIMEOUT;
 
-const EU_HOSTS: &[&str] = &["mq", "consumer-1", "consumer-2", "graphite"];
+const EU_HOSTS: &[&str] = &["mq", "consumer-1", "consumer-2", "graphite", "monitor"];
 /// The slowest of the expected notifications takes eight minutes.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -34,11 +35,10 @@ const LINK_FAULTS: [(DeploymentFault, &str, &str); 5] = [
         "consumer-2, link consumer-2",
         "ticket LinkDown consumer-2",
     ),
-    // Prometheus runs on that host too.
     (
         DeploymentFault::Cut("consumer-2", &["graphite"]),
         "consumer-2, link consumer-2",
-        "ticket Down consumer-2",
+        "ticket LinkDown consumer-2",
     ),
 ];
 const PROCESS_FAULTS: [(DeploymentFault, &str, &str); 5] = [
@@ -47,8 +47,8 @@ const PROCESS_FAULTS: [(DeploymentFault, &str, &str); 5] = [
         "no metric reaches Graphite",
         "page DatabaseUnreached graphite.example.net:2003",
     ),
-    (DeploymentFault::Kill("consumer-2"), "consumer consumer-2 is dead", "ticket Down consumer-2"),
-    (DeploymentFault::Kill("us"), "agent us is dead", "page DataLate us"),
+    (DeploymentFault::Kill("consumer-2"), "consumer consumer-2 is down", "ticket Down consumer-2"),
+    (DeploymentFault::Kill("us"), "agent us is down", "page DataLate us"),
     (DeploymentFault::Kill("dmz"), "site dmz: stalled", "page DataLate dmz"),
     (DeploymentFault::Kill("mq"), "cannot reach mq.example.net", "page DatabaseUnreached mq"),
 ];
@@ -74,6 +74,15 @@ fn wait_until_healthy(deployment: &ReferenceHosts<'_>) {
 
         let is_healthy = check.starts_with("PACKETBOAT OK") && alerts.is_empty() && recent_watermarks == 6;
         ok_if(is_healthy, format!("{check} {alerts:?}"))
+    });
+}
+
+/// Waits until each agent has been reporting for more than a minute, which it needs for an outlook.
+fn wait_for_measured_rates(deployment: &ReferenceHosts<'_>) {
+    let query = "group by (node) (packetboat_node_spool_capacity_seconds offset 90s)";
+    poll_until(query, || {
+        let agents = deployment.query_prometheus(query);
+        ok_if(agents.len() == AGENTS.len(), format!("{agents:?}"))
     });
 }
 
@@ -121,8 +130,13 @@ fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFau
             .strip_prefix("site ")
             .and_then(|rest| rest.strip_suffix(": stalled"))
         {
-            assert_eq!(deployment.mesh_page_severity(site), "critical");
+            let node = deployment.mesh_page_node(site);
+            assert_eq!([&node["level"], &node["condition"]], ["critical", "stalled"]);
+            assert!(node["estimate"]["full_seconds"].is_u64(), "{node}");
             assert!(deployment.run_status_check().contains("waiting=U"));
+            assert!(deployment.run_status_check().contains("spool full in about"));
+            assert!(alertmanager.has_description_with("Estimated time until its spool is full: "));
+            assert!(deployment.panel_value("Cut-off sites: backlog (estimated)").is_some());
             assert_eq!(
                 ["Sites stalled", "Links down", "Backlog"].map(|title| deployment.panel_value(title)),
                 [Some(1.0), None, None]
@@ -143,7 +157,7 @@ fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFau
         let at_fault = notification.rsplit(' ').next().unwrap();
         let seconds = started_at.elapsed().as_secs();
         let others = deployment.query_prometheus(&format!(
-            "last_over_time(ALERTS{{alertstate='firing', at_fault!='{at_fault}'}}[{seconds}s])"
+            "last_over_time(ALERTS{{alertstate='firing', at_fault!~'{at_fault}|'}}[{seconds}s])"
         ));
         assert!(others.is_empty(), "{fault:?}: {others:?}");
     }
@@ -168,7 +182,62 @@ fn every_cut_link_shows_in_the_eu() {
         "the DMZ agent reports its backlog through the broker"
     );
 
+    wait_for_measured_rates(&deployment);
+
     rehearse_faults(&mut deployment, &LINK_FAULTS[..short_or_full(1, LINK_FAULTS.len())]);
+}
+
+/// Fills a small spool at a steady rate. That takes ten minutes, so only `tests/run --full` includes this test.
+#[test]
+fn the_countdown_of_a_cut_off_site_matches_the_real_time() {
+    let scratch = ScratchDir::new("reference-countdown");
+    let edit = "/^  sa:/s/host:/spool: { max_size: 16MiB }, &/";
+    let mut deployment = ReferenceHosts::install_with_edit(&scratch, edit);
+    for node in NODES {
+        deployment.start(node);
+    }
+
+    let sender = format!("python3 -B {REPOSITORY_ROOT}/tests/fixtures/clients/steady_sender.py");
+    let _sender = deployment.site("sa").start("sender", &sender);
+    wait_for_measured_rates(&deployment);
+    wait_until_healthy(&deployment);
+
+    let mut alertmanager = deployment.start_alertmanager();
+    deployment.cut_links("sa", EU_HOSTS);
+    let cut_at = Instant::now();
+    wait_for_status_text(&deployment, &["site sa: stalled", "an estimated", "spool full in about"]);
+
+    // The countdown continues after both consumers have restarted.
+    for name in ["consumer-1", "consumer-2"] {
+        let consumer = deployment.main_processes.remove(name);
+        assert!(consumer.unwrap().terminate(WAIT_TIMEOUT).success());
+        deployment.start(name);
+    }
+    let remaining_seconds = poll_with_interval(POLL_INTERVAL, DETECTION_TIMEOUT, "the estimate", || {
+        deployment.mesh_page_node("sa")["estimate"]["full_seconds"]
+            .as_f64()
+            .ok_or("none")
+    });
+    let predicted_seconds = cut_at.elapsed().as_secs_f64() + remaining_seconds;
+
+    poll_until("a full spool", || {
+        let check = deployment.site("sa").run("packetboat status --check || true");
+        ok_if(check.contains("producers are blocked"), check)
+    });
+    let real_seconds = cut_at.elapsed().as_secs_f64();
+    eprintln!("predicted {predicted_seconds:.0} s until the spool is full; it took {real_seconds:.0} s");
+
+    wait_for_status_text(&deployment, &["spool of sa: probably full"]);
+    poll_until("the second notification", || {
+        let notifications = alertmanager.receive_notifications("acme");
+        ok_if(
+            notifications == ["page DataLate sa", "page SpoolEstimatedFull sa"],
+            format!("{notifications:?}"),
+        )
+    });
+    assert!(alertmanager.has_description_with("Estimated time until its spool is full: "));
+    assert_eq!(deployment.panel_value("Cut-off sites: time left (estimated)"), Some(0.0));
+    assert!((0.75..1.25).contains(&(predicted_seconds / real_seconds)));
 }
 
 #[test]

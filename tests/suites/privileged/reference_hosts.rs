@@ -19,7 +19,7 @@ use crate::site::{ScriptedSite, WAIT_TIMEOUT, open_the_firewalls};
 
 pub(crate) const AGENTS: [&str; 3] = ["us", "sa", "dmz"];
 pub(crate) const NODES: [&str; 5] = ["us", "sa", "dmz", "consumer-1", "consumer-2"];
-const HOSTS: [&str; 8] = ["us", "sa", "dmz", "consumer-1", "consumer-2", "mq", "graphite", "web"];
+const HOSTS: [&str; 9] = ["us", "sa", "dmz", "consumer-1", "consumer-2", "mq", "graphite", "web", "monitor"];
 /// Sends 25 metrics per second, as long as the agent runs.
 const TRAFFIC_SCRIPT: &str =
     r#"bash -c 'while sleep 2; do printf "NAME.m%d 1\n" {1..50} >/dev/tcp/127.0.0.1/2003; done'"#;
@@ -55,7 +55,7 @@ impl<'a> ReferenceHosts<'a> {
         let sites = ScriptedSite::install_all(HOSTS, &hosts, scratch);
 
         scratch.write("systemctl", SYSTEMCTL_SCRIPT);
-        for name in ["mq", "graphite"] {
+        for name in ["mq", "monitor"] {
             sites[host_index(name)].run("install systemctl /var/lib/bin/");
         }
 
@@ -72,6 +72,7 @@ impl<'a> ReferenceHosts<'a> {
         deployment.create_bundles(topology_edit);
         deployment.install_broker();
         deployment.install_graphite();
+        deployment.install_prometheus();
         for name in NODES {
             // These hosts have no systemd.
             let script = deployment
@@ -131,21 +132,30 @@ impl<'a> ReferenceHosts<'a> {
         graphite.run("mkdir -p /var/lib/graphite/whisper");
         self.start("graphite");
 
-        self.site("graphite")
-            .run(&format!("cd graphite\n{}", self.script("7. Add the alerts", 0)));
+        // Django's own server replaces Apache, which needs systemd.
+        self.site("graphite").run("mount -t tmpfs tmpfs /var/log/graphite");
+        let web = self
+            .site("graphite")
+            .start("graphite-web", "graphite-manage runserver --noreload 0.0.0.0:80");
+        self.helpers.push(web);
+    }
+
+    fn install_prometheus(&mut self) {
+        self.site("monitor")
+            .run(&format!("cd monitor\n{}", self.script("7. Add the alerts", 0)));
         let prometheus = "prometheus --config.file=/etc/prometheus/prometheus.yml --storage.tsdb.path=data";
         self.helpers
-            .push(self.site("graphite").start("prometheus", prometheus));
-        self.site("graphite")
+            .push(self.site("monitor").start("prometheus", prometheus));
+        self.site("monitor")
             .wait_for_output("promtool query instant http://127.0.0.1:9090 1", "1");
     }
 
     /// Starts an Alertmanager with the bundled configuration, at the address that Prometheus sends to.
     pub(crate) fn start_alertmanager(&self) -> AlertmanagerServer {
         let webhook =
-            self.hosts[host_index("graphite")].run_inside(|| TcpListener::bind("127.0.0.1:0").unwrap());
+            self.hosts[host_index("monitor")].run_inside(|| TcpListener::bind("127.0.0.1:0").unwrap());
         let command = self
-            .site("graphite")
+            .site("monitor")
             .shell_command(r#"exec prometheus-alertmanager "$@""#);
         AlertmanagerServer::start(
             command,
@@ -225,25 +235,24 @@ impl<'a> ReferenceHosts<'a> {
         String::from_utf8(output.unwrap().stdout).unwrap()
     }
 
-    /// The severity level of a node on the `/mesh` page of `consumer-1`.
-    pub(crate) fn mesh_page_severity(&self, name: &str) -> Value {
+    /// A node on the `/mesh` page of `consumer-1`.
+    pub(crate) fn mesh_page_node(&self, name: &str) -> Value {
         let mesh = self.get_json("consumer-1", "9613/mesh.json", "");
         let nodes = mesh["nodes"].as_array().unwrap();
-        let node = nodes.iter().find(|node| node["name"] == name).unwrap();
-        node["level"].clone()
+        nodes.iter().find(|node| node["name"] == name).unwrap().clone()
     }
 
-    /// The firing alerts, each formatted as `NAME NODE` without the `Packetboat` prefix.
+    /// The firing alerts except the watchdog, each formatted as `NAME NODE` without the `Packetboat` prefix.
     pub(crate) fn alerts(&self) -> BTreeSet<String> {
         let mut alerts = BTreeSet::new();
-        for alert in self.query_prometheus("ALERTS{alertstate='firing'}") {
+        for alert in self.query_prometheus("ALERTS{alertstate='firing', alertname!='PacketboatWatchdog'}") {
             let labels = ["alertname", "node"].map(|label| alert["metric"][label].as_str().unwrap());
             alerts.insert(labels.join(" ").replace("Packetboat", ""));
         }
         alerts
     }
 
-    /// The total in a panel of the dashboard's first row, if it shows one.
+    /// The value in a panel at the top of the dashboard, if it shows one.
     pub(crate) fn panel_value(&self, title: &str) -> Option<f64> {
         let dashboard = std::fs::read(format!("{REPOSITORY_ROOT}/deploy/grafana/mesh.json")).unwrap();
         let dashboard: Value = serde_json::from_slice(&dashboard).unwrap();
@@ -265,7 +274,7 @@ impl<'a> ReferenceHosts<'a> {
     }
 
     pub(crate) fn query_prometheus(&self, query: &str) -> Vec<Value> {
-        self.get_json("graphite", "9090/api/v1/query", query)["data"]["result"]
+        self.get_json("monitor", "9090/api/v1/query", query)["data"]["result"]
             .as_array()
             .unwrap()
             .clone()

@@ -64,6 +64,8 @@ pub struct DeploymentOptions {
     pub consumers: Vec<DeploymentNode>,
     /// The database that the consumers write to.
     pub database: StarterNextHop,
+    /// The URL of graphite-web, from which the consumers read carbon's drop counters.
+    pub graphite_web: Option<String>,
 }
 
 impl DeploymentOptions {
@@ -140,12 +142,18 @@ impl DeploymentOptions {
         let open = format!(
             "open: [graphite] # any host that can reach port {GRAPHITE_PORT} over IPv4 or IPv6 may send"
         );
-        let database = match self.database.protocol {
+        let mut database = match self.database.protocol {
             NextHopProtocol::Graphite => {
                 format!("graphite: [{}]", format_address(&self.database.endpoint.to_string()))
             }
             _ => format!("to: {}", format_yaml_scalar(&self.database.url)),
         };
+        if let Some(url) = &self.graphite_web {
+            database += &format!(
+                "\n  graphite_web: {} # reports the metrics that carbon drops",
+                format_yaml_scalar(url)
+            );
+        }
 
         let mut text = format!(
             "
@@ -297,6 +305,7 @@ mod tests {
 
     fn with_sites(sites: &str) -> DeploymentOptions {
         DeploymentOptions {
+            graphite_web: Some("http://graphite.example.net".to_owned()),
             mesh: "acme".to_owned(),
             sites: nodes(sites),
             dmzs: nodes("dmz.example.net"),
@@ -332,6 +341,7 @@ mod tests {
                 broker: StarterNextHop::parse("stomp://[2001:db8::1]").unwrap(),
                 consumers: Vec::new(),
                 database: StarterNextHop::parse(database).unwrap(),
+                graphite_web: None,
                 ..with_sites("")
             });
             assert_eq!(mesh.consumers[0].host.as_deref(), Some("2001:db8::2"));

@@ -68,7 +68,7 @@ install_files() {
     if $owns_files; then
         echo "$deployment" >"$mesh_directory/deployment"
     fi
-    for file in rules.yaml alertmanager.yaml; do
+    for file in rules.yaml watchdog.yaml alertmanager.yaml; do
         replace_file "$file" "$directory/$file" 0644 root
     done
     for file in job.yaml targets.json; do
@@ -89,6 +89,10 @@ has_job_and_rules() {
 configure_prometheus() {
     if is_unmodified prometheus "$config"; then
         sed -e "/^rule_files:/a\\  - $directory/rules.yaml" -e '/^scrape_configs:/r job.yaml' "$config" >prometheus.yml
+        # The watchdog always fires, so it needs the bundled routes.
+        if is_unmodified prometheus-alertmanager "$alertmanager_config"; then
+            sed -i "/^rule_files:/a\\  - $directory/watchdog.yaml" prometheus.yml
+        fi
         promtool check config prometheus.yml >/dev/null
         cp -p "$config" "$config.previous"
         cat prometheus.yml >"$config"

@@ -23,7 +23,7 @@ pub(super) use self::prompter::InitPrompter;
 use super::file;
 use crate::cli::local_node::is_local_host;
 use crate::cli::pipe::PipeTolerantWriter;
-use crate::cli::{DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
+use crate::cli::{DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, wrap};
 
 pub(super) const DEFAULT_MESH_NAME: &str = "metrics";
 /// The package enables the unit of this agent.
@@ -52,6 +52,9 @@ pub(in crate::cli) struct TopologyInitArguments {
     /// if they share a host
     #[arg(long, value_name = "[NAME=]HOST", value_parser = DeploymentNode::parse)]
     consumer_host: Vec<DeploymentNode>,
+    /// The URL of graphite-web, so that the consumers for the sites can report the metrics that carbon drops
+    #[arg(long, value_name = "URL")]
+    graphite_web: Option<String>,
     /// The name of the sites' broker; defaults to the first label of its host name
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     broker: Option<String>,
@@ -96,8 +99,10 @@ pub(super) fn run(arguments: &TopologyInitArguments) -> Result<()> {
         render_deployment(arguments)?
     } else {
         ensure!(
-            arguments.consumer_host.is_empty() && arguments.broker.is_none(),
-            "--consumer-host and --broker require --site or --dmz"
+            arguments.consumer_host.is_empty()
+                && arguments.graphite_web.is_none()
+                && arguments.broker.is_none(),
+            "--consumer-host, --graphite-web and --broker require --site or --dmz"
         );
         let settings = match &mut prompter {
             Some(prompter) => prompter.prompt_for_settings(arguments)?,
@@ -117,7 +122,7 @@ pub(super) fn run(arguments: &TopologyInitArguments) -> Result<()> {
         return Ok(());
     }
 
-    let mut out = io::stdout().lock();
+    let mut out = wrap::stdout();
     let old_contents = old_contents.filter(|contents| contents != text.as_bytes());
     save_with_backup(&output, &text, old_contents.as_deref())?;
 
@@ -246,6 +251,7 @@ fn render_deployment(arguments: &TopologyInitArguments) -> Result<String> {
             .context("no broker given; add --to stomp+tls://HOST")?,
         broker_name: arguments.broker.clone(),
         consumers: arguments.consumer_host.clone(),
+        graphite_web: arguments.graphite_web.clone(),
         database: arguments
             .consumer
             .clone()

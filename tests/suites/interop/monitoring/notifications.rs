@@ -313,6 +313,7 @@ fn the_configuration_is_valid_and_routes_only_packetboat_alerts() {
         ("alertname=HostDown severity=critical", "default"),
         ("alertname=PacketboatSpoolFullIn4Hours severity=critical", "packetboat-page"),
         ("alertname=PacketboatSiteBehind severity=warning", "packetboat-ticket"),
+        ("alertname=PacketboatWatchdog severity=none", "packetboat-watchdog"),
     ] {
         run_amtool(&format!(
             "config routes test --config.file=alertmanager.yaml --verify.receivers={receiver} {labels}"

@@ -12,6 +12,7 @@ mod control;
 mod demo;
 mod emit;
 mod escape;
+mod help;
 mod local_node;
 mod log;
 mod node;
@@ -29,6 +30,7 @@ mod tap;
 mod time_argument;
 mod tls;
 mod topology;
+mod wrap;
 
 use std::ffi::OsString;
 use std::io;
@@ -38,7 +40,7 @@ use std::pin::pin;
 use std::process::ExitCode;
 
 use ::topology::{Mesh, Topology, UnknownNodeError};
-use clap::{Parser, Subcommand};
+use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -76,44 +78,55 @@ enum CliCommand {
     Demo(demo::DemoArguments),
     /// Run an agent, which accepts, spools and forwards metrics
     Agent(node::RunNodeArguments),
-    /// Run a consumer, which writes metrics from a queue to Graphite or another database
+    /// Run a consumer, which writes a queue to Graphite or another database
     Consumer(node::ConsumerArguments),
     /// Send one metric, or lines from standard input
     Emit(emit::EmitArguments),
     /// Create, validate and inspect topology files
     #[command(subcommand)]
     Topology(topology::TopologyCommand),
-    /// Create and install deployment bundles, which contain a host's configuration and credentials
+    /// Create and install the configuration and credentials of each host
     #[command(subcommand)]
     Bundle(bundle::BundleCommand),
     /// Inspect or modify the spool of a running or stopped agent
     #[command(subcommand)]
     Spool(spool::SpoolSubcommand),
-    /// Stop accepting metrics on this host, deliver the backlog, and report when it is safe to shut down
+    /// Stop accepting metrics, deliver the backlog, and report when it is safe to shut down
     Drain(admin::DrainArguments),
-    /// Pause a link on the local agent; its metrics are queued in the spool
+    /// Pause a link of the local agent, and queue its metrics in the spool
     Pause(admin::PauseResumeArguments),
     /// Resume a paused link
     Resume(admin::PauseResumeArguments),
-    /// Make all sites resend the metrics that were delivered in a time range; run this on a consumer host
+    /// Make all sites resend a time range; run this on a consumer host
     Replay(replay::ReplayArguments),
-    /// Show the status of a node or the whole mesh, with problems and suggested fixes
+    /// Show the problems of a node or the whole mesh, with suggested fixes
     Status(status::StatusArguments),
-    /// List link outages and delays, periods when producers were rejected, and all data loss
+    /// List past outages, delays, rejected producers and all data loss
     Outages(outages::OutagesArguments),
-    /// Stream the metrics passing through the local agent, with their senders
+    /// Stream the metrics that pass through the local agent
     Tap(tap::TapArguments),
-    /// Write a support bundle for a bug report, with secrets and metric values redacted
+    /// Write a bundle for a bug report, without secrets and metric values
     Support(support::SupportBundleArguments),
-    /// Find missing batches by comparing what each agent sent with what its next hop accepted
+    /// Find missing batches by comparing each agent with its next hop
     Audit(audit::AuditArguments),
-    /// Run a minimal Graphite receiver that prints incoming metrics, for testing
+    /// Run a Graphite receiver that prints incoming metrics, for testing
     Sink(sink::TestSinkArguments),
-    /// Hash a passcode for the topology; prompts for it, or reads the first line of standard input
+    /// Hash a passcode from a prompt or standard input, for the topology
     Passcode,
     /// Print a shell completion script (the package already installs these)
     #[command(hide = true)]
     Completions(completions::CompletionsArguments),
+}
+
+impl CliArguments {
+    fn grouped_command() -> Command {
+        help::group_commands(Self::command())
+    }
+
+    /// Parses a command line. The first word is the program name.
+    fn from_words(words: &[OsString]) -> Result<Self, clap::Error> {
+        Self::from_arg_matches(&Self::grouped_command().try_get_matches_from(words)?)
+    }
 }
 
 impl CliCommand {
@@ -225,7 +238,7 @@ pub fn check_arguments(words: &[String]) -> Result<(), String> {
 
 /// Parses a command line, runs the command, and reports any error. The first word is the program name.
 pub fn run(words: &[OsString]) -> ExitCode {
-    let arguments = match CliArguments::try_parse_from(words) {
+    let arguments = match CliArguments::from_words(words) {
         Ok(arguments) => arguments,
         // Nagios would interpret exit code 2 (usage error) as CRITICAL.
         Err(error) if error.use_stderr() && words.iter().any(|word| word == "--check") => {

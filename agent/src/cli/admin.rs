@@ -16,6 +16,7 @@ use crate::cli::control::{may_agent_be_running, query_agent_with_retry, query_st
 use crate::cli::query::block_on;
 use crate::cli::status::problems::format_problem_with_remedy;
 use crate::cli::status::screen::TerminalCapabilities;
+use crate::cli::wrap;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 use crate::delivery::watermark::UnverifiedDeliveryReason;
 use crate::node::admin::{AdminCommand, is_same_or_parent_link};
@@ -72,28 +73,28 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
     block_on_command(async {
         if *cancel {
             let (status, _) = agent.send_command_and_wait(&dir, AdminCommand::CancelDrain).await?;
-            writeln!(io::stdout(), "agent {} is accepting metrics again", status.name)?;
+            writeln!(wrap::stdout(), "agent {} is accepting metrics again", status.name)?;
             return Ok(());
         }
 
         let (status, persistence) = agent.send_command_and_wait(&dir, AdminCommand::Drain).await?;
         let undo_command = format!("packetboat drain --cancel --dir {}", ShellWord::from_path(&dir));
         writeln!(
-            io::stdout(),
+            wrap::stdout(),
             "agent {} stopped accepting metrics ({persistence}); to undo, run `{undo_command}`",
             status.name
         )?;
 
         if status.spool.open_bucket_points > 0 {
             writeln!(
-                io::stderr(),
+                wrap::stderr(),
                 "warning: the open aggregation buckets get partial results, which an agent that takes over their inputs would overwrite. \
                  To move this agent, cancel the drain and move its spool; see docs/reference/spool.md"
             )?;
         }
 
         let status = wait_for_drain(&dir, status, *timeout).await?;
-        writeln!(io::stdout(), "{}", verify_and_summarize_drain(&status)?)?;
+        writeln!(wrap::stdout(), "{}", verify_and_summarize_drain(&status)?)?;
         Ok(())
     })
 }
@@ -108,7 +109,7 @@ pub(super) fn pause(PauseResumeArguments { link, agent }: &PauseResumeArguments)
             format!("packetboat resume {} --dir {}", ShellWord::new(link), ShellWord::from_path(&dir));
 
         writeln!(
-            io::stdout(),
+            wrap::stdout(),
             "link {link} of {name} is paused ({persistence}); metrics are queued until you run `{undo_command}`"
         )?;
         Ok(())
@@ -121,7 +122,7 @@ pub(super) fn resume(PauseResumeArguments { link, agent }: &PauseResumeArguments
         let (NodeStatus { name, .. }, _) = agent
             .send_command_and_wait(&dir, AdminCommand::Resume(link.clone()))
             .await?;
-        writeln!(io::stdout(), "link {link} of {name} has resumed")?;
+        writeln!(wrap::stdout(), "link {link} of {name} has resumed")?;
         Ok(())
     })
 }
@@ -195,7 +196,7 @@ impl AgentSelectorArguments {
             query_agent_with_retry(dir, &ControlRequest::Admin(command.clone())).await?;
         if let Some(error) = &save_error {
             writeln!(
-                io::stderr(),
+                wrap::stderr(),
                 "warning: this change will not survive a restart because it cannot be saved in {}: {error}",
                 dir.display()
             )?;
@@ -258,7 +259,8 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         let open_points = status.spool.open_bucket_points.max(0).unsigned_abs();
         if status.spool.is_delivered() && !has_requested_own_replay(&status) {
             // The announcement only spares the next hops a false warning, so it must not make the drain fail.
-            let has_waited_enough = delivered_at.get_or_insert_with(Instant::now).elapsed() >= ANNOUNCEMENT_TIMEOUT;
+            let has_waited_enough =
+                delivered_at.get_or_insert_with(Instant::now).elapsed() >= ANNOUNCEMENT_TIMEOUT;
             if !status.is_drain_unannounced || has_waited_enough {
                 return Ok(status);
             }
@@ -314,7 +316,7 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         };
         if Instant::now() >= next_print_at {
             next_print_at = Instant::now() + PROGRESS_INTERVAL;
-            writeln!(io::stdout(), "{remaining}")?;
+            writeln!(wrap::stdout(), "{remaining}")?;
         }
 
         for problem in status.problems.iter().filter(|problem| delays_drain(problem)) {

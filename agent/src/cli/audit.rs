@@ -19,6 +19,7 @@ use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::{self, NodeQueryOptions, parse_timeout, parse_url_override};
 use crate::cli::tls::TlsArguments;
+use crate::cli::wrap;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 use crate::delivery::watermark::UnverifiedRange;
 use crate::status::losses::format_unverified_range;
@@ -119,14 +120,11 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
         unverified,
     };
 
-    let mut out = io::BufWriter::new(PipeTolerantWriter(io::stdout().lock()));
     if arguments.json {
-        serde_json::to_writer_pretty(&mut out, &audit)?;
-        writeln!(out)?;
+        writeln!(PipeTolerantWriter(io::stdout()), "{}", serde_json::to_string_pretty(&audit)?)?;
     } else {
-        audit.write_text(&mut out)?;
+        audit.write_text(&mut PipeTolerantWriter(wrap::stdout()))?;
     }
-    out.flush()?;
 
     audit.ensure_passed()
 }

@@ -51,7 +51,7 @@ pub(super) fn print_fatal_error(text: &str) {
         ""
     };
 
-    let mut stderr = io::stderr().lock();
+    let mut stderr = super::wrap::stderr();
     for line in text.split('\n') {
         // If standard error is closed, the exit code still reports the failure.
         drop(writeln!(stderr, "{prefix}{line}"));

@@ -1,6 +1,6 @@
 //! `packetboat replay`: makes the sites resend a time range, through the local consumer.
 
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use crate::cli::control::{may_agent_be_running, query_agent_with_retry};
 use crate::cli::local_node::{find_local_nodes, node_dir};
 use crate::cli::query::block_on;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
+use crate::cli::wrap;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 use crate::delivery::replay::state::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use crate::node::control::ControlRequest;
@@ -66,7 +67,7 @@ pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
     block_on(async {
         let id = query_agent_with_retry(&dir, &request).await?;
         writeln!(
-            io::stdout(),
+            wrap::stdout(),
             "replaying the deliveries of {} UTC",
             format_time_range(period.first, period.last, "")
         )?;
@@ -137,7 +138,7 @@ async fn wait_for_replay(dir: &Path, id: u32, timeout: Option<Duration>) -> Resu
         for (source, printed_state) in replay.sources.iter().zip(&mut printed_states) {
             let has_changed = source.state != *printed_state;
             if has_changed || (is_progress_due && source.state.is_pending()) {
-                writeln!(io::stdout(), "{}", describe_progress(source))?;
+                writeln!(wrap::stdout(), "{}", describe_progress(source))?;
                 *printed_state = source.state;
             }
         }
@@ -200,6 +201,6 @@ fn report_replay_result(replay: &ReplayRequestProgress) -> Result<()> {
         "no site holds metrics that were delivered in that time range; check that it is in UTC, or add the offset, as in \
          09:10+01:00"
     );
-    writeln!(io::stdout(), "done: {}", format_count(metrics, "metric", "metrics"))?;
+    writeln!(wrap::stdout(), "done: {}", format_count(metrics, "metric", "metrics"))?;
     Ok(())
 }

@@ -21,6 +21,7 @@ use forwarder::humanize::format_count;
 
 use crate::cli::local_node::find_only_node;
 use crate::cli::pipe::PipeTolerantWriter;
+use crate::cli::wrap;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, load_topology_strictly};
 
 /// The file that `topology init --site` writes and `bundle create` reads.
@@ -146,7 +147,7 @@ fn check_topology(
     let agents = format_count(mesh.agents.len() as u64, "agent", "agents");
     let consumers = format_count(mesh.consumers.len() as u64, "consumer", "consumers");
     writeln!(
-        PipeTolerantWriter(io::stdout()),
+        PipeTolerantWriter(wrap::stdout()),
         "{}: mesh {} is valid: {brokers}, {agents}, {consumers}",
         file.display(),
         mesh.name
@@ -154,7 +155,7 @@ fn check_topology(
 
     for (kind, remarks) in [("warning", mesh.warnings()), ("hint", mesh.improvement_hints())] {
         for remark in remarks {
-            writeln!(PipeTolerantWriter(io::stdout()), "{}: {kind}: {remark}", file.display())?;
+            writeln!(PipeTolerantWriter(wrap::stdout()), "{}: {kind}: {remark}", file.display())?;
         }
     }
 

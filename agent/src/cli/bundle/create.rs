@@ -13,6 +13,7 @@ use crate::bundle::report::{BundleKind, Change, Report, WrittenBundle};
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
+use crate::cli::wrap;
 use crate::cli::{CliError, load_topology_strictly};
 
 const SECRETS_HELP: &str = "\
@@ -52,7 +53,7 @@ pub(super) fn run(arguments: &CreateArguments) -> Result<(), CliError> {
     let mut report = Report::default();
     let result = block_on(create(request, &mut report))?;
 
-    let mut out = PipeTolerantWriter(io::stdout().lock());
+    let mut out = PipeTolerantWriter(wrap::stdout());
     print_changes(&mut out, &report, &arguments.output)?;
     result?;
 
@@ -61,7 +62,7 @@ pub(super) fn run(arguments: &CreateArguments) -> Result<(), CliError> {
         writeln!(out, "note: {}", EscapedLine(note))?;
     }
     for warning in &report.warnings {
-        writeln!(PipeTolerantWriter(io::stderr()), "warning: {}", EscapedLine(warning))?;
+        writeln!(PipeTolerantWriter(wrap::stderr()), "warning: {}", EscapedLine(warning))?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@
 //! which batches it affects, and then for real. `downgrade` works only on a stopped agent.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -28,6 +28,7 @@ use crate::cli::control::query_agent;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::spool::selector::SpoolSelectorArguments;
+use crate::cli::wrap;
 use crate::metrics::NodeMetrics;
 use crate::node::control::ControlRequest;
 use crate::status::losses::format_time_range;
@@ -197,14 +198,14 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
 
     let any_link = None;
     if let Err(warning) = ensure_no_unacked_evicted(dir, any_link) {
-        writeln!(PipeTolerantWriter(io::stderr()), "warning: {warning}. They stay listed as unverified")?;
+        writeln!(PipeTolerantWriter(wrap::stderr()), "warning: {warning}. They stay listed as unverified")?;
     }
 
     let config = ReadOnlySpool::open(dir)?.config()?;
     let now = Clock::system().now();
     let requeued_lines = Spool::open(config, now)?.downgrade(now)?;
     writeln!(
-        PipeTolerantWriter(io::stdout()),
+        PipeTolerantWriter(wrap::stdout()),
         "the spool has format 4, and {} queued again; install the older release before you \
          start the node",
         format_count(requeued_lines, "unacknowledged metric is", "unacknowledged metrics are")
@@ -216,7 +217,7 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
 fn run_spool_change_command(dir: &Path, change: &SpoolChange, preview_suffix: &str) -> Result<(), CliError> {
     let change_match = preview_and_apply(dir, change, preview_suffix)?;
     if change_match == DryRunSelection::NoBatches {
-        writeln!(PipeTolerantWriter(io::stdout()), "there is nothing to change")?;
+        writeln!(PipeTolerantWriter(wrap::stdout()), "there is nothing to change")?;
     }
     Ok(())
 }
@@ -230,7 +231,7 @@ pub(super) fn preview_and_apply(
     preview_suffix: &str,
 ) -> Result<DryRunSelection> {
     let plan = apply_via_agent_or_directly(dir, &SpoolChange { is_dry_run: true, ..change.clone() })?;
-    let mut out = PipeTolerantWriter(io::stdout().lock());
+    let mut out = PipeTolerantWriter(wrap::stdout());
     if plan.is_empty() {
         return Ok(DryRunSelection::NoBatches);
     }

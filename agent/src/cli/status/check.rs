@@ -1,10 +1,11 @@
 //! `packetboat status --check`: a Nagios plugin that reports the most severe problem in its first line and exit code.
 
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io::Write;
 use std::process::ExitCode;
 
 use crate::cli::escape::EscapedLine;
+use crate::cli::wrap;
 use crate::status::NodeKind;
 use crate::status::problems::{Severity, StatusProblem};
 use crate::survey::overview::{MeshOverview, format_name_list};
@@ -114,7 +115,7 @@ impl NagiosResult {
 
     pub(in crate::cli) fn print(&self) -> ExitCode {
         // If standard output is closed, the exit status still reports the state.
-        drop(io::stdout().write_all(self.text.as_bytes()));
+        drop(wrap::stdout().write_all(self.text.as_bytes()));
         ExitCode::from(self.state as u8)
     }
 }

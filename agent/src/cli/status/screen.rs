@@ -1,12 +1,14 @@
 //! Text layout for command output: colours, separators and line wrapping on a terminal, plain text otherwise.
 
-use std::fmt::Display;
+mod table;
+
 use std::io::{self, IsTerminal};
 
 use clap::builder::styling::{AnsiColor, Style};
 use rustix::termios::tcgetwinsize;
 
-use crate::cli::escape::EscapedLine;
+use crate::cli::wrap::wrap_text;
+pub(in crate::cli) use table::TableCell;
 
 /// The (columns, rows) of a terminal that does not report its size.
 pub(in crate::cli) const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
@@ -16,7 +18,7 @@ const LABEL_WIDTH: usize = 10;
 const MIN_PARAGRAPH_WIDTH: usize = 20;
 /// A truncated table keeps its separator, its headings and its first row.
 const MIN_TABLE_HEIGHT: usize = 3;
-const COLUMN_GAP: &str = "  ";
+#[cfg(feature = "demo")]
 const ELLIPSIS: &str = "...";
 
 /// The capabilities of the output device.
@@ -37,20 +39,6 @@ pub(in crate::cli) enum TerminalTextStyle {
     Good,
     Faint,
     Strong,
-}
-
-/// A cell of a table.
-#[derive(Debug, Clone, Default)]
-pub(in crate::cli) struct TableCell {
-    text: String,
-    tone: TerminalTextStyle,
-    is_number: bool,
-}
-
-/// A table column that has at least one non-empty cell.
-struct NonEmptyTableColumn {
-    index: usize,
-    width: usize,
 }
 
 impl TerminalCapabilities {
@@ -154,62 +142,6 @@ impl TerminalCapabilities {
         output
     }
 
-    /// Formats a table, omitting empty columns. On a terminal, the last column is truncated to fit.
-    pub(in crate::cli) fn format_table(&self, headings: &[&str], rows: &[Vec<TableCell>]) -> String {
-        let mut heading_row = Vec::new();
-        let mut columns = Vec::new();
-        for (index, &text) in headings.iter().enumerate() {
-            let cells: Vec<&TableCell> = rows.iter().filter_map(|row| row.get(index)).collect();
-            let is_number = cells.iter().any(|cell| cell.is_number);
-            let heading = TableCell {
-                text: text.to_owned(),
-                tone: TerminalTextStyle::Faint,
-                is_number,
-            };
-
-            let content_width = cells.iter().map(|cell| cell.width()).max().unwrap_or(0);
-            if content_width > 0 {
-                columns.push(NonEmptyTableColumn { index, width: content_width.max(heading.width()) });
-            }
-            heading_row.push(heading);
-        }
-
-        let mut table = String::new();
-        for row in std::iter::once(&heading_row).chain(rows) {
-            table += self.format_row(row, &columns).trim_end();
-            table.push('\n');
-        }
-        table
-    }
-
-    /// Formats one row, with numbers aligned to the right.
-    fn format_row(&self, row: &[TableCell], columns: &[NonEmptyTableColumn]) -> String {
-        let empty_cell = TableCell::default();
-        let mut line = String::new();
-        let mut used_width = 0;
-
-        for (position, column) in columns.iter().enumerate() {
-            let cell = row.get(column.index).unwrap_or(&empty_cell);
-            let is_last = position + 1 == columns.len();
-            if is_last && !cell.is_number {
-                let free_width = self.width().saturating_sub(used_width);
-                return line + &self.paint(cell.tone, &truncate_with_ellipsis(&cell.text, free_width));
-            }
-
-            let padding = " ".repeat(column.width - cell.width());
-            let text = self.paint(cell.tone, &cell.text);
-            let aligned_text = if cell.is_number {
-                padding + &text
-            } else {
-                text + &padding
-            };
-            line += &aligned_text;
-            line += COLUMN_GAP;
-            used_width += column.width + COLUMN_GAP.len();
-        }
-        line
-    }
-
     /// Truncates a line, which may contain colour codes, to the width of the terminal.
     #[cfg(feature = "demo")]
     pub(in crate::cli) fn truncate_line(&self, line: &str) -> String {
@@ -303,25 +235,6 @@ impl TerminalCapabilities {
     }
 }
 
-impl TableCell {
-    /// Creates a text cell. The text may be untrusted, so it is escaped.
-    pub(in crate::cli) fn text(text: impl Display) -> Self {
-        Self { text: EscapedLine(text).to_string(), ..Self::default() }
-    }
-
-    pub(in crate::cli) fn number(text: impl Into<String>) -> Self {
-        Self { text: text.into(), is_number: true, ..Self::default() }
-    }
-
-    pub(in crate::cli) fn with_tone(self, tone: TerminalTextStyle) -> Self {
-        Self { tone, ..self }
-    }
-
-    fn width(&self) -> usize {
-        self.text.chars().count()
-    }
-}
-
 /// The width of a line, not counting its colour codes.
 fn visible_width(line: &str) -> usize {
     let mut width = line.chars().count();
@@ -332,49 +245,6 @@ fn visible_width(line: &str) -> usize {
         }
     }
     width
-}
-
-fn truncate_with_ellipsis(text: &str, max_width: usize) -> String {
-    if text.chars().count() <= max_width {
-        return text.to_owned();
-    }
-
-    let prefix: String = text.chars().take(max_width.saturating_sub(ELLIPSIS.len())).collect();
-    prefix + ELLIPSIS
-}
-
-/// Wraps `text` at `max_width` characters, but never inside backticks.
-pub(in crate::cli) fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
-    let mut lines = vec![String::new()];
-    for word in split_words_outside_backticks(text) {
-        match lines.last_mut() {
-            Some(line) if line.is_empty() => line.push_str(word),
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= max_width => {
-                line.push(' ');
-                line.push_str(word);
-            }
-            _ => lines.push(word.to_owned()),
-        }
-    }
-    lines
-}
-
-/// Splits `text` at spaces. A command in backticks counts as one word.
-fn split_words_outside_backticks(text: &str) -> Vec<&str> {
-    let mut words = Vec::new();
-    let mut word_start = 0;
-    let mut is_command = false;
-    for (offset, character) in text.char_indices() {
-        if character == '`' {
-            is_command = !is_command;
-        } else if character == ' ' && !is_command {
-            words.push(&text[word_start..offset]);
-            word_start = offset + 1;
-        }
-    }
-
-    words.push(&text[word_start..]);
-    words
 }
 
 #[cfg(test)]
@@ -393,23 +263,6 @@ mod tests {
         let plain =
             TerminalCapabilities::default().format_paragraph(TerminalTextStyle::Bad, "CRITICAL", text);
         assert_eq!(plain, format!("CRITICAL  {text}\n"));
-    }
-
-    #[test]
-    fn a_table_leaves_out_empty_columns_and_fits_the_terminal() {
-        let row = |name: &str, lines: &str, details: &str| {
-            vec![
-                TableCell::text(name),
-                TableCell::default(),
-                TableCell::number(lines),
-                TableCell::text(details),
-            ]
-        };
-        let rows = [row("eu", "3,100,000", "down for a long time"), row("archive", "0", "")];
-        assert_eq!(
-            TERMINAL.format_table(&["LINK", "HELD", "WAITING", "WHAT"], &rows),
-            "LINK       WAITING  WHAT\neu       3,100,000  down fo...\narchive          0\n"
-        );
     }
 
     #[test]

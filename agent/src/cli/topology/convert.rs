@@ -13,6 +13,7 @@ use clap::Args;
 
 use super::init;
 use crate::cli::pipe::PipeTolerantWriter;
+use crate::cli::wrap;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RelayConvertArguments {
@@ -54,7 +55,7 @@ pub(super) fn run(arguments: &RelayConvertArguments) -> Result<()> {
     };
     let conversion = convert_relay_config(file, &LocalRelayEnvironment, choices).map_err(Error::msg)?;
     for note in &conversion.notes {
-        writeln!(PipeTolerantWriter(io::stderr()), "{note}")?;
+        writeln!(PipeTolerantWriter(wrap::stderr()), "{note}")?;
     }
 
     let relay = conversion.relay_name;
@@ -104,7 +105,7 @@ fn verify_routing(conversion: &RelayConversion, mesh: &Mesh, names_file: &Path) 
         writeln!(PipeTolerantWriter(io::stdout()), "{line}")?;
     }
     for note in &report.notes {
-        writeln!(PipeTolerantWriter(io::stderr()), "{note}")?;
+        writeln!(PipeTolerantWriter(wrap::stderr()), "{note}")?;
     }
 
     match report.failure {

@@ -7,6 +7,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use ::topology::flows::NetworkFlow;
 use clap::{Args, ValueEnum};
 
+use crate::cli::status::screen::{TableCell, TerminalCapabilities};
 use crate::cli::topology::TopologyFileArguments;
 use crate::cli::{CliError, load_topology};
 
@@ -35,7 +36,7 @@ pub(super) fn run(arguments: &NetworkFlowsArguments) -> Result<(), CliError> {
 
     let mut out = io::BufWriter::new(io::stdout().lock());
     match arguments.format {
-        FlowOutputFormat::Table => write_table(&mut out, &flows)?,
+        FlowOutputFormat::Table => write_table(&mut out, &flows, &TerminalCapabilities::from_stdout())?,
         FlowOutputFormat::Csv => write_csv(&mut out, &flows)?,
         FlowOutputFormat::Nftables => {
             let mut dns_cache = HashMap::new();
@@ -56,25 +57,23 @@ fn format_flow_ends(flow: &NetworkFlow<'_>) -> String {
     format!("{} -> {}", flow.from.unwrap_or("clients"), flow.to)
 }
 
-fn write_table(out: &mut impl Write, flows: &[NetworkFlow<'_>]) -> io::Result<()> {
-    let mut rows = vec![["FROM", "TO", "PORT", "FOR"].map(str::to_owned)];
+fn write_table(
+    out: &mut impl Write,
+    flows: &[NetworkFlow<'_>],
+    screen: &TerminalCapabilities,
+) -> io::Result<()> {
+    let mut rows = Vec::new();
     for flow in flows {
-        let from = flow.from_host.or(flow.from).unwrap_or("clients").to_owned();
-        let to = flow.to_host.as_deref().unwrap_or(flow.to).to_owned();
-        let port = format!("{}/{}", flow.port, flow.protocol);
-        let purpose = format!("{} ({})", format_flow_ends(flow), flow.purpose);
-        rows.push([from, to, port, purpose]);
+        rows.push(vec![
+            TableCell::text(flow.from_host.or(flow.from).unwrap_or("clients")),
+            TableCell::text(flow.to_host.as_deref().unwrap_or(flow.to)),
+            TableCell::text(format!("{}/{}", flow.port, flow.protocol)),
+            TableCell::text(format!("{} ({})", format_flow_ends(flow), flow.purpose)),
+        ]);
     }
 
-    let column_width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
-    let from_width = column_width(0);
-    let to_width = column_width(1);
-    let port_width = column_width(2);
-
-    for [from, to, port, purpose] in rows {
-        writeln!(out, "{from:from_width$}  {to:to_width$}  {port:port_width$}  {purpose}")?;
-    }
-    Ok(())
+    let table = screen.format_table(&["FROM", "TO", "PORT", "FOR"], &rows);
+    out.write_all(table.as_bytes())
 }
 
 /// Writes CSV without quoting, because the topology allows no commas or quotes in names and hosts.

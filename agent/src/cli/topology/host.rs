@@ -32,6 +32,7 @@ use crate::cli::escape::EscapedLine;
 use crate::cli::local_node::node_dir;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
+use crate::cli::wrap;
 use crate::cli::{CliError, STATE_ROOT_DIR};
 use crate::clients::bind;
 use crate::delivery::acks::ReplyQueueDirection;
@@ -61,7 +62,7 @@ const MIB: u64 = 1 << 20;
 pub(super) fn run_preflight_checks(mesh: &Mesh, node: NodeSettingsRef<'_>) -> Result<(), CliError> {
     let results = collect_check_outcomes(mesh, node, None)?;
 
-    let mut out = PipeTolerantWriter(io::stdout().lock());
+    let mut out = PipeTolerantWriter(wrap::stdout());
     for outcome in &results {
         let label = if outcome.result.is_ok() { "ok" } else { "FAULT" };
         writeln!(out, "{}", EscapedLine(outcome.format(label)))?;

@@ -4,7 +4,7 @@ pub(in crate::cli) mod repair;
 mod spools;
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use ::topology::Topology;
@@ -13,6 +13,7 @@ use clap::Args;
 use forwarder::Clock;
 
 use crate::cli::escape::EscapedLine;
+use crate::cli::wrap;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology_strictly};
 
 #[derive(Debug, Args)]
@@ -38,13 +39,13 @@ pub(super) fn run(arguments: &TopologyPlanArguments) -> Result<(), CliError> {
             return Err(CliError::InvalidTopology(errors.to_string()));
         }
         Err(errors) => {
-            writeln!(io::stderr(), "{errors}")?;
+            writeln!(wrap::stderr(), "{errors}")?;
             repair::plan_repair(&new_mesh)
         }
     };
     let now_ms = Clock::system().now_ms();
 
-    let mut out = io::stdout().lock();
+    let mut out = wrap::stdout();
     if changes.is_empty() {
         writeln!(out, "no node is affected")?;
     }

@@ -17,6 +17,7 @@ use line::ValidatedLines;
 use self::aggregates::{TracedResult, outcome_with_results, trace_results, write_aggregation};
 use crate::cli::escape::EscapedLine;
 use crate::cli::topology::TopologyFileArguments;
+use crate::cli::wrap;
 use crate::cli::{CliError, load_topology};
 
 #[derive(Debug, Args)]
@@ -59,8 +60,8 @@ pub(super) fn run(arguments: &RouteTraceArguments) -> Result<(), CliError> {
         )
     };
 
-    let mut out = io::stdout().lock();
     if arguments.name == "-" {
+        let mut out = io::stdout().lock();
         for line in io::stdin().lock().split(b'\n') {
             let line = line.context("cannot read standard input")?;
             let line = strip_byte_order_marks(&line).trim_ascii();
@@ -86,6 +87,7 @@ pub(super) fn run(arguments: &RouteTraceArguments) -> Result<(), CliError> {
         .into());
     }
 
+    let mut out = wrap::stdout();
     let route = trace(name);
     write_route(&mut out, name, queue, &route)?;
 

@@ -3,9 +3,8 @@
 use forwarder::humanize::{format_count, format_thousands};
 
 use super::view::DemoScreenState;
-use crate::cli::status::screen::{
-    DEFAULT_TERMINAL_SIZE, TableCell, TerminalCapabilities, TerminalTextStyle, wrap_text,
-};
+use crate::cli::status::screen::{DEFAULT_TERMINAL_SIZE, TableCell, TerminalCapabilities, TerminalTextStyle};
+use crate::cli::wrap::wrap_text;
 use crate::demo::link::ONE_WAY_LATENCY;
 use crate::demo::poller::{DemoNodeSnapshot, DemoSnapshot};
 use crate::demo::size::format_size;
@@ -120,7 +119,9 @@ fn render_node_table(view: &DemoScreenState, screen: &TerminalCapabilities) -> S
         consumer.link,
     );
 
-    screen.format_table(&["AGENT", "TAKEN/S", "BACKLOG", "OLDEST", "SPOOL", "LINK"], &rows)
+    // The page has a fixed height, so its lines are truncated instead of wrapped.
+    let unlimited_screen = TerminalCapabilities { size: None, ..*screen };
+    unlimited_screen.format_table(&["AGENT", "TAKEN/S", "BACKLOG", "OLDEST", "SPOOL", "LINK"], &rows)
         + &screen.format_paragraph(TerminalTextStyle::Strong, "Graphite", &graphite_summary)
 }
 

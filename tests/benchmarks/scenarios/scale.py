@@ -7,12 +7,12 @@ It needs GNU time.
 """
 
 import argparse
-import asyncio
 import contextlib
 import hashlib
 import json
 import os
 import resource
+import selectors
 import signal
 import socket
 import subprocess
@@ -150,7 +150,6 @@ class Played:
 
     def __init__(self, mesh, status):
         self.mesh, self.status = mesh, status
-        self.numbers = {address(number): number for number in range(mesh.agents)}
 
     def page(self, number, path):
         def batch(origin):
@@ -167,28 +166,39 @@ class Played:
             records["confirmed by mq"] = {epoch: blocks for origin in origins for epoch, blocks in batch(origin).items()}
         return node | {"is_salvaging": False, "kept": {}, "records": records}
 
-    async def answer(self, reader, writer):
-        with contextlib.suppress(OSError, asyncio.IncompleteReadError), contextlib.closing(writer):
-            path = (await reader.readuntil(b"\r\n\r\n")).split()[1]
-            body = json.dumps(self.page(self.numbers[writer.get_extra_info("sockname")[0]], path)).encode()
-            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
-            await writer.drain()
+    def response(self, number, path):
+        body = json.dumps(self.page(number, path)).encode()
+        return b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+
+    @staticmethod
+    def serve(selector, stop):
+        """Answers each request before it accepts the next. Otherwise one thread would keep all agents waiting together."""
+        while not stop.is_set():
+            for key, _ in selector.select(0.1):
+                with contextlib.suppress(OSError), key.fileobj.accept()[0] as connection:
+                    connection.settimeout(5)
+                    is_audit = b"/numbers.json" in connection.recv(4096)
+                    connection.sendall(key.data[is_audit])
 
     @contextlib.contextmanager
     def serving(self, numbers):
-        loop = asyncio.new_event_loop()
-        starts = (asyncio.start_server(self.answer, address(number), self.mesh.http) for number in numbers)
-        servers = [loop.run_until_complete(start) for start in starts]
-        thread = threading.Thread(target=loop.run_forever)
-        thread.start()
-        try:
-            yield
-        finally:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
-            for server in servers:
-                server.close()
-            loop.close()
+        with contextlib.ExitStack() as stack:
+            selector = stack.enter_context(selectors.DefaultSelector())
+            for number in numbers:
+                server = stack.enter_context(socket.create_server((address(number), self.mesh.http)))
+                # The kernel reports a connection only once its request has arrived.
+                server.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 10)
+                responses = [self.response(number, path) for path in (b"/status.json", b"/numbers.json")]
+                selector.register(server, selectors.EVENT_READ, responses)
+
+            stop = threading.Event()
+            thread = threading.Thread(target=self.serve, args=(selector, stop))
+            thread.start()
+            try:
+                yield
+            finally:
+                stop.set()
+                thread.join()
 
 
 def be_silent(stack, mesh, number):
@@ -217,8 +227,9 @@ def ask(binary, mesh, status, real=0, has_silent=False):
         (page, of_status), (findings, of_audit) = run(binary, "status", "-t", file), run(binary, "audit", "-t", file)
     audited = findings.count(" batch accepted") + findings.count(" batches accepted")
     summaries = [f"{answering} of {mesh.agents + 1} nodes responding", f"{mesh.agents + 1} nodes: {answering} responding"]
-    are_right = [any(summary in page for summary in summaries), audited == answering]
-    return [cost + ("" if is_right else "  WRONG") for cost, is_right in zip([of_status, of_audit], are_right, strict=True)]
+    if not any(summary in page for summary in summaries) or audited != answering:
+        raise SystemExit(f"{answering} agents should have responded, but `audit` lists {audited}, and `status` says: {page[:200]}")
+    return [of_status, of_audit]
 
 
 def commands(options, folder):

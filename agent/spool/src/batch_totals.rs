@@ -8,6 +8,8 @@ use topology::text::pluralize;
 
 /// The approximate file space of one batch's rows, excluding its body.
 const ROW_BYTES_PER_BATCH: u64 = 150;
+/// The same for a compacted batch, which has no row for its body.
+const ROW_BYTES_PER_COMPACTED_BATCH: u64 = 90;
 
 /// A number of batches, with their lines and stored bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,5 +70,14 @@ impl BatchTotals {
         // Allow 30 % of storage overhead for the bodies.
         let body_bytes = bytes.saturating_mul(13) / 10;
         row_bytes.saturating_add(body_bytes)
+    }
+
+    /// Estimates the file space of batches that are all compacted. Their segments are large, and fill their pages.
+    pub fn compacted_file_bytes(self) -> u64 {
+        let batches = u64::try_from(self.batches).unwrap_or(0);
+        let bytes = u64::try_from(self.bytes).unwrap_or(0);
+
+        let row_bytes = batches.saturating_mul(ROW_BYTES_PER_COMPACTED_BATCH);
+        row_bytes.saturating_add(bytes.saturating_mul(103) / 100)
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct SpoolCapacity {
     accepted_bytes: IngestRate,
     compacted_lines: IngestRate,
     compacted_bytes: IngestRate,
+    /// The same bytes as the limits of links and queues count them.
+    compacted_limit_bytes: IngestRate,
     /// By link name.
     lines_by_link: HashMap<String, IngestRate>,
     /// How long the capacity has been below [`ORDINARY_OUTAGE`].
@@ -48,6 +50,8 @@ impl SpoolCapacity {
             .update(accepted.estimated_file_bytes() as f64, elapsed_seconds);
         self.compacted_lines.update(compacted.lines as f64, elapsed_seconds);
         self.compacted_bytes
+            .update(compacted.compacted_file_bytes() as f64, elapsed_seconds);
+        self.compacted_limit_bytes
             .update(compacted.estimated_file_bytes() as f64, elapsed_seconds);
 
         self.lines_by_link
@@ -109,14 +113,16 @@ impl SpoolCapacity {
     /// Seconds until `link` reaches its own `max_size` or `max_age`, or the `max_size` of its queue.
     fn seconds_until_link_limit(&self, link: &SpoolLinkReport, lines_per_second: f64, now: WallTime) -> f64 {
         let mut seconds = f64::INFINITY;
-        if let Some(max_bytes) = link.max_backlog_bytes {
-            let free_bytes = max_bytes.saturating_sub(link.backlog.estimated_file_bytes());
-            seconds = self.seconds_to_fill(free_bytes as f64, lines_per_second);
+        if lines_per_second <= 0.0 {
+            return seconds;
         }
 
-        if let Some(max_age) = link.max_age
-            && lines_per_second > 0.0
-        {
+        if let Some(max_bytes) = link.max_backlog_bytes {
+            let free_bytes = max_bytes.saturating_sub(link.backlog.estimated_file_bytes());
+            seconds =
+                free_bytes as f64 / (lines_per_second * self.bytes_per_line(&self.compacted_limit_bytes));
+        }
+        if let Some(max_age) = link.max_age {
             let age = now.since(link.oldest_ms.unwrap_or(now));
             seconds = seconds.min(max_age.saturating_sub(age).as_secs_f64());
         }
@@ -127,13 +133,13 @@ impl SpoolCapacity {
         if lines_per_second <= 0.0 {
             return f64::INFINITY;
         }
-        bytes / (lines_per_second * self.bytes_per_line())
+        bytes / (lines_per_second * self.bytes_per_line(&self.compacted_bytes))
     }
 
-    /// The file space that a line takes in a full spool.
-    fn bytes_per_line(&self) -> f64 {
+    /// The share of one line in `compacted_bytes`. Until something is compacted, it is the size as accepted.
+    fn bytes_per_line(&self, compacted_bytes: &IngestRate) -> f64 {
         if self.compacted_lines.daily_average() > 0.0 {
-            self.compacted_bytes.daily_average() / self.compacted_lines.daily_average()
+            compacted_bytes.daily_average() / self.compacted_lines.daily_average()
         } else {
             self.accepted_bytes.daily_average() / self.accepted_lines.daily_average()
         }
@@ -149,7 +155,7 @@ mod tests {
     /// The spool is full at 1,000,000 bytes of pages.
     const LIMIT_BYTES: u64 = 1_292_653;
 
-    /// A spool whose lines take 13 bytes of the file, or 2.6 bytes after compaction.
+    /// A spool whose lines take 13 bytes of the file, or 2.06 bytes after compaction.
     #[derive(Default)]
     struct SimulatedSpool {
         capacity: SpoolCapacity,
@@ -191,7 +197,7 @@ mod tests {
 
     #[test]
     fn the_capacity_follows_the_average_rate_and_the_compacted_size() {
-        for (compacts, expected_seconds) in [(false, 7692.0), (true, 38_461.0)] {
+        for (compacts, expected_seconds) in [(false, 7692.0), (true, 48_543.0)] {
             let mut spool = SimulatedSpool::new(compacts);
             assert_eq!(spool.capacity.seconds(), f64::INFINITY);
 
@@ -224,7 +230,7 @@ mod tests {
         spool.run(60, 0);
         assert_eq!(spool.full_seconds(), None);
         spool.run(3, 100);
-        assert_eq!(spool.full_seconds(), Some(3846));
+        assert_eq!(spool.full_seconds(), Some(4854));
     }
 
     #[test]

@@ -174,7 +174,10 @@ groups:
             packetboat_estimated_spool_full_seconds
               or last_over_time(packetboat_estimated_spool_full_seconds[2m]) and on (job, instance) up == 0,
           "node", "$1", "origin", "(.+)"))
-          unless on (mesh, node) label_replace(packetboat_site_state{state="current"}, "node", "$1", "origin", "(.+)")
+          unless on (mesh, node) (
+            label_replace(packetboat_site_state{state="current"}, "node", "$1", "origin", "(.+)")
+            unless on (mesh, node) mesh_origin_database:packetboat_late_site:info
+          )
       - record: mesh_node:packetboat_estimated_backlog:metrics
         expr: min by (mesh, node) (label_replace(packetboat_estimated_backlog_metrics, "node", "$1", "origin", "(.+)"))
       # An agent that Prometheus can scrape needs no estimate for its spool alerts.
@@ -183,7 +186,8 @@ groups:
           mesh_node:packetboat_estimated_spool_full:seconds
           unless on (mesh, node) (job_instance:packetboat_node:info and on (job, instance) max_over_time(up[2m]) == 1)
 
-      # A site whose own alert has fired while a database outage made it unobservable. Its stall is the same fault.
+      # A site whose own alert has begun to fire while a database outage made it unobservable. Its stall is the same fault.
+      # An older alert may be about something else, or silenced.
       - record: mesh_node:packetboat_reported_site:info
         expr: >-
           group by (mesh, node) (label_replace(
@@ -191,8 +195,10 @@ groups:
           "node", "$1", "at_fault", "(.+)"))
           and on (mesh, node) (
             mesh_node:packetboat_reported_site:info
-            or label_replace(packetboat_site_state{state="behind"} and on (mesh, database) mesh_database:packetboat_database_outage:info,
+            or label_replace(
+              packetboat_site_state{state="behind"} and on (mesh, database) mesh_database:packetboat_database_outage:info,
             "node", "$1", "origin", "(.+)")
+            and on (mesh, node) time() - ALERTS_FOR_STATE{alertname=~"Packetboat(Down|LinkDown|LinkStalled)"} < 7 * 60
           )
           unless on (mesh, node) ALERTS{alertname="PacketboatDataLate"}
           unless on (mesh, node) label_replace(packetboat_site_state{state="current"}, "node", "$1", "origin", "(.+)")
@@ -911,6 +917,8 @@ groups:
           summary: No metrics are reaching the database.
           description: >-
             Neither {{ $labels.node }} nor any other node is delivering metrics to {{ $labels.database }}. Check {{ $labels.at_fault }}.
+            {{- with printf "bottomk(1, mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q})" $labels.mesh | query }}
+            Estimated time until the first spool is full: {{ first . | value | humanizeDuration }}, on {{ first . | label "node" }}.{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatabaseunreached
           dashboard_url: >-
@@ -925,9 +933,9 @@ groups:
           description: >-
             The watermark of {{ $labels.node }} in {{ $labels.database }} has stopped advancing, so recent metrics may be missing.
             Check {{ $labels.at_fault }}.
-            {{- with printf "mesh_node:packetboat_estimated_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.at_fault | query }}
+            {{- with printf "mesh_node:packetboat_estimated_backlog:metrics{mesh=%q, node=~'%s|%s'}" $labels.mesh $labels.node $labels.at_fault | query }}
             Estimated backlog: {{ first . | value | humanize }} metrics.{{ end }}
-            {{- with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=%q}" $labels.mesh $labels.at_fault | query }}
+            {{- with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=~'%s|%s'}" $labels.mesh $labels.node $labels.at_fault | query }}
             Estimated time until its spool is full: {{ first . | value | humanizeDuration }}.{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatalate

@@ -109,6 +109,25 @@ tests:
         exp_samples: [{ labels: '{alertname="PacketboatDown", node="sa"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
+  - name: an old alert about another link does not hide a stall after a database outage
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="c:9613", mesh="acme", packetboat_node="c"}', values: 1x39 }
+      - { series: 'packetboat_link_database_info{instance="c:9613", to="c", database="db"}', values: 1x39 }
+      - { series: 'packetboat_link_up{instance="c:9613", to="c"}', values: 1x9 0x9 1x19 }
+      - { series: 'up{instance="sa:9613", mesh="acme", packetboat_node="sa"}', values: 1x39 }
+      - { series: 'packetboat_link_up{instance="sa:9613", to="archive"}', values: 0x39 }
+      - series: packetboat_site_state{instance="c:9613", mesh="acme", database="db", origin="sa", state="behind", blocked_at="c"}
+        values: _x12 1x10 stale
+      - series: packetboat_site_state{instance="c:9613", mesh="acme", database="db", origin="sa", state="stalled", blocked_at="sa"}
+        values: _x23 1x16
+    promql_expr_test:
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatLinkDown", node="sa"}', value: 1 }
+          - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
+
   - name: other programs fill the disk
     interval: 1m
     input_series:

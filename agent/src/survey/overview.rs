@@ -81,6 +81,9 @@ pub(crate) struct MeshProblem {
     pub(crate) affected: BTreeSet<String>,
     #[serde(skip)]
     scope: ProblemScope,
+    /// The estimated time until the spool of the agent at fault is full.
+    #[serde(skip)]
+    full_seconds: Option<u64>,
 }
 
 /// The blast radius of a problem, largest first.
@@ -228,9 +231,9 @@ impl MeshOverview {
             .extract_if(.., |entry| entry.problem.caused_by.is_some())
             .collect();
         listing::title_outages(&mut problems, &mut consequences, &ratings);
+        listing::append_estimates(&mut problems, &nodes);
         problems.sort_by_key(MeshProblem::sort_key);
         listing::list_affected(&mut problems, &ratings);
-        listing::append_estimates(&mut problems, &nodes);
         for node in &mut nodes {
             node.condition = NodeCondition::from_node(node, stalled_sites.contains(&node.name));
         }
@@ -327,6 +330,7 @@ impl MeshProblem {
             components: BTreeSet::new(),
             affected: BTreeSet::new(),
             scope,
+            full_seconds: None,
         }
     }
 
@@ -343,7 +347,8 @@ impl MeshProblem {
         let problem = &self.problem;
         // Only the scopes that are larger than a node take precedence over the phase of the impact.
         let coarse_scope = self.scope.min(ProblemScope::Node);
-        (problem.severity, coarse_scope, problem.phase, self.scope, problem.sort_key())
+        let time_left = self.full_seconds.unwrap_or(u64::MAX);
+        (problem.severity, coarse_scope, problem.phase, self.scope, time_left, problem.sort_key())
     }
 }
 

@@ -34,18 +34,20 @@ pub(crate) fn diagnose_estimate(estimate: &SpoolEstimate) -> Option<StatusProble
     )
 }
 
-/// Appends an agent's estimate to `problem`, if the problem is that this agent is cut off.
-pub(crate) fn append_estimate(problem: &mut StatusProblem, estimates: &[SpoolEstimate]) {
+/// Appends an agent's estimate to `problem`, if the problem is that this agent is cut off. Returns that estimate.
+pub(crate) fn append_estimate<'e>(
+    problem: &mut StatusProblem,
+    estimates: &'e [SpoolEstimate],
+) -> Option<&'e SpoolEstimate> {
     let is_silence =
         matches!(problem.kind, ProblemKind::SiteStalled | ProblemKind::PeerSilent | ProblemKind::NodeDown);
     if !is_silence || problem.caused_by.is_some() {
-        return;
+        return None;
     }
 
-    if let Some(estimate) = estimates
+    let estimate = estimates
         .iter()
-        .find(|estimate| estimate.node == problem.component.name)
-    {
-        problem.text += &format!("; {}", estimate.describe());
-    }
+        .find(|estimate| estimate.node == problem.component.name)?;
+    problem.text += &format!("; {}", estimate.describe());
+    Some(estimate)
 }

@@ -44,7 +44,14 @@ impl MeshProblem {
             components.extend(sites::site_group_problem(&[&site], now).map(|problem| problem.component));
             nodes.push(site.origin);
         }
-        Self { problem, nodes, components, affected: BTreeSet::new(), scope }
+        Self {
+            problem,
+            nodes,
+            components,
+            affected: BTreeSet::new(),
+            scope,
+            full_seconds: None,
+        }
     }
 }
 
@@ -172,6 +179,7 @@ pub(super) fn list_affected(causes: &mut [MeshProblem], ratings: &Ratings) {
 pub(super) fn append_estimates(causes: &mut [MeshProblem], nodes: &[MeshNodeView]) {
     let all_estimates: Vec<_> = nodes.iter().filter_map(|node| node.estimate.clone()).collect();
     for cause in causes.iter_mut().filter(|cause| cause.components.len() == 1) {
-        estimates::append_estimate(&mut cause.problem, &all_estimates);
+        let estimate = estimates::append_estimate(&mut cause.problem, &all_estimates);
+        cause.full_seconds = estimate.and_then(|estimate| estimate.full_seconds);
     }
 }

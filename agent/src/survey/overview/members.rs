@@ -163,8 +163,10 @@ fn assess_unresponsive_node(
     let is_missed =
         lost_seconds.is_some() || (should_respond && error.kind == NodeQueryErrorKind::Unreachable);
     let is_alive = peer_report.is_some_and(|report| is_proof_of_life(report, lost_seconds));
+    let is_silent = peer_report.is_some_and(|report| report.is_silent);
     let severity_by_duration = match lost_seconds {
         Some(CRITICAL_OUTAGE_SECONDS..) => Severity::Critical,
+        _ if is_silent => Severity::Critical,
         _ => Severity::Warning,
     };
 
@@ -177,13 +179,13 @@ fn assess_unresponsive_node(
             "connection refused".to_owned(),
             dead_node_remedy(member),
         ),
-        (_, Some(PeerContactReport { reporter, age_seconds, is_silent: true, .. })) => {
-            let text = format!("{reporter} has heard nothing from it for {}", rounded_duration(*age_seconds));
-            (Severity::Critical, MeshNodeState::Silent, text, format!("{check} and `packetboat status`"))
-        }
         (NodeQueryErrorKind::Unresponsive, _) => {
             let text = "it accepts connections but does not respond".to_owned();
             (severity_by_duration, MeshNodeState::Hangs, text, format!("{check} and `top` ({error_text})"))
+        }
+        (_, Some(PeerContactReport { reporter, age_seconds, is_silent: true, .. })) => {
+            let text = format!("{reporter} has heard nothing from it for {}", rounded_duration(*age_seconds));
+            (Severity::Critical, MeshNodeState::Silent, text, format!("{check} and `packetboat status`"))
         }
         (NodeQueryErrorKind::UnexpectedResponse, _) => {
             let text = "unexpected response from its address".to_owned();

@@ -81,7 +81,7 @@ pub(super) fn stalled_sites(findings: &[Finding]) -> HashSet<String> {
 pub(super) fn prefer_stalls_to_lost_contact(findings: &mut Vec<Finding>, nodes: &[MeshNodeView]) {
     let lost_nodes: HashSet<_> = nodes
         .iter()
-        .filter(|node| node.state == MeshNodeState::Lost)
+        .filter(|node| matches!(node.state, MeshNodeState::Lost | MeshNodeState::Silent))
         .map(MeshNodeView::component)
         .collect();
     let is_about_own_site = |finding: &Finding| {

@@ -270,7 +270,8 @@ impl OutageHistory {
             let since = self
                 .spool_created_at
                 .map(|time| format!(" since this spool was created at {} UTC", format_date_time(time)));
-            sections.push(format!("Packetboat dropped no metrics{}\n", since.unwrap_or_default()));
+            let text = format!("Packetboat dropped no metrics{}", since.unwrap_or_default());
+            sections.push(screen.format_prose(&text));
         } else {
             let headings = ["LINK", "METRICS ACCEPTED AT (UTC)", "LOST", "DROPPED AT (UTC)", "WHY"];
             let rows: Vec<_> = self.losses.iter().map(loss_row).collect();

@@ -21,6 +21,8 @@ use crate::cli::pipe::{PipeTolerantWriter, ignore_broken_pipe};
 use crate::cli::spool::change::{SpoolDiscardArguments, SpoolMoveArguments, SpoolRetryArguments};
 use crate::cli::spool::replay::SpoolReplayArguments;
 use crate::cli::spool::selector::SpoolSelectorArguments;
+use crate::cli::status::screen::{TableCell, TerminalCapabilities};
+use crate::cli::wrap;
 use crate::node::control::ControlRequest;
 
 #[derive(Debug, Subcommand)]
@@ -100,29 +102,30 @@ pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
 }
 
 fn print_status(spool: &ReadOnlySpool) -> Result<(), CliError> {
-    let format_count = |count: i64| format_thousands(count.unsigned_abs());
+    const HEADINGS: [&str; 9] =
+        ["link", "backlog", "batches", "bytes", "delivered", "held", "aside", "dropped", "unacked"];
 
-    let mut out = PipeTolerantWriter(io::stdout().lock());
-    writeln!(
-        out,
-        "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12} {:>12}",
-        "link", "backlog", "batches", "bytes", "delivered", "held", "aside", "dropped", "unacked"
-    )?;
+    let mut rows = Vec::new();
     for link in spool.link_reports()? {
-        writeln!(
-            out,
-            "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12} {:>12}",
-            link.name,
-            format_count(link.backlog.lines),
-            format_count(link.backlog.batches),
-            format_count(link.backlog.bytes),
-            format_count(link.delivered.lines),
-            format_count(link.held.lines),
-            format_count(link.set_aside.lines),
-            format_count(link.dropped_lines()),
-            format_count(link.unacknowledged_lines())
-        )?;
+        let counts = [
+            link.backlog.lines,
+            link.backlog.batches,
+            link.backlog.bytes,
+            link.delivered.lines,
+            link.held.lines,
+            link.set_aside.lines,
+            link.dropped_lines(),
+            link.unacknowledged_lines(),
+        ];
+        let mut row = vec![TableCell::text(&link.name)];
+        for count in counts {
+            row.push(TableCell::number(format_thousands(count.unsigned_abs())));
+        }
+        rows.push(row);
     }
+
+    let table = TerminalCapabilities::from_stdout().format_table(&HEADINGS, &rows);
+    PipeTolerantWriter(io::stdout().lock()).write_all(table.as_bytes())?;
     note_open_buckets(spool)
 }
 
@@ -141,7 +144,7 @@ fn note_open_buckets(spool: &ReadOnlySpool) -> Result<(), CliError> {
 
 fn verify(spool: &ReadOnlySpool) -> Result<(), CliError> {
     let errors = spool.verify()?;
-    let mut out = PipeTolerantWriter(io::stdout().lock());
+    let mut out = PipeTolerantWriter(wrap::stdout());
     if errors.is_empty() {
         writeln!(out, "no errors: the counters match the rows, and every batch matches its checksum")?;
         return Ok(());

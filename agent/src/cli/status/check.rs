@@ -1,7 +1,7 @@
 //! `packetboat status --check`: a Nagios plugin that reports the most severe problem in its first line and exit code.
 
 use std::fmt::Display;
-use std::io::Write;
+use std::io::{self, Write};
 use std::process::ExitCode;
 
 use crate::cli::escape::EscapedLine;
@@ -114,8 +114,12 @@ impl NagiosResult {
     }
 
     pub(in crate::cli) fn print(&self) -> ExitCode {
+        // Nagios reads only the first line for the state, and may run this on a pseudo-terminal.
+        let (first_line, details) = self.text.split_once('\n').unwrap_or((&self.text, ""));
+
         // If standard output is closed, the exit status still reports the state.
-        drop(wrap::stdout().write_all(self.text.as_bytes()));
+        drop(writeln!(io::stdout(), "{first_line}"));
+        drop(wrap::stdout().write_all(details.as_bytes()));
         ExitCode::from(self.state as u8)
     }
 }

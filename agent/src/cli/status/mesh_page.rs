@@ -91,9 +91,10 @@ fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
     let mut full_time = stats.full_seconds.map(format_seconds);
     if let Some(estimate) = &node.estimate {
         backlog = format!("~{}", format_thousands(estimate.waiting_metrics));
-        full_time = estimate
-            .full_seconds
-            .map(|seconds| format!("~{}", format_seconds(seconds)));
+        full_time = match estimate.full_seconds {
+            Some(0) => Some("~full".to_owned()),
+            seconds => seconds.map(|seconds| format!("~{}", format_seconds(seconds))),
+        };
     }
     let unacknowledged = stats.unacknowledged_metrics.filter(|&lines| lines > 0);
 

@@ -93,6 +93,11 @@ impl TerminalCapabilities {
         title + &self.section_divider()
     }
 
+    /// Formats a paragraph without a label.
+    pub(in crate::cli) fn format_prose(&self, text: &str) -> String {
+        wrap_text(text, self.width()).join("\n") + "\n"
+    }
+
     /// Returns the line that separates two sections.
     pub(in crate::cli) fn section_divider(&self) -> String {
         match self.size {

@@ -72,8 +72,11 @@ fn write_table(
         ]);
     }
 
-    let table = screen.format_table(&["FROM", "TO", "PORT", "FOR"], &rows);
-    out.write_all(table.as_bytes())
+    let headings = ["FROM", "TO", "PORT", "FOR"];
+    if rows.is_empty() {
+        return writeln!(out, "{}", headings.join("  "));
+    }
+    out.write_all(screen.format_table(&headings, &rows).as_bytes())
 }
 
 /// Writes CSV without quoting, because the topology allows no commas or quotes in names and hosts.

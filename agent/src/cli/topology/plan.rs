@@ -4,7 +4,7 @@ pub(in crate::cli) mod repair;
 mod spools;
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use ::topology::Topology;
@@ -45,7 +45,8 @@ pub(super) fn run(arguments: &TopologyPlanArguments) -> Result<(), CliError> {
     };
     let now_ms = Clock::system().now_ms();
 
-    let mut out = wrap::stdout();
+    // The rows end with commands, which wrapping would break.
+    let mut out = io::stdout().lock();
     if changes.is_empty() {
         writeln!(out, "no node is affected")?;
     }

@@ -13,6 +13,7 @@ use clap::Args;
 use crate::bundle::prometheus::ScrapeTargetGroup;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::topology::{TopologyFileArguments, file};
+use crate::cli::wrap;
 use crate::cli::{CliError, load_topology, query};
 
 #[derive(Debug, Args)]
@@ -83,7 +84,7 @@ fn build_target_groups<'m>(
                 Err(reason) => {
                     let reporting_peer = reporting_peers.get(target.name).copied();
                     writeln!(
-                        PipeTolerantWriter(io::stderr()),
+                        PipeTolerantWriter(wrap::stderr()),
                         "{}",
                         format_skipped_node(target.name, *reason, reporting_peer)
                     )?;

@@ -1,23 +1,26 @@
-//! Compacts queued, unacknowledged and held batches into [blocks](crate::block).
+//! Compacts queued and unacknowledged batches into [blocks](crate::block), and [some held ones](held).
 //!
 //! All batches in a block belong to the same links, so they leave together and a link never decodes another link's
 //! batches. Each transaction replaces some batch bodies with a segment. It takes a few milliseconds and alternates with
 //! commands. Normally compaction is rate-limited and skips recent batches. When space is low, the budget lifts both
 //! restrictions. After a restart, a reload or an error, new blocks are started.
 
-use std::collections::{BTreeMap, VecDeque};
+mod held;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use forwarder::WallTime;
 use rusqlite::Connection;
 
 use crate::block::{BlockWriter, MAX_SEGMENTS_PER_BLOCK, SegmentContents};
-use crate::ids::{BatchRowId, LinkRowId};
+use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
 use crate::space::budget::SpoolWritePurpose;
 use crate::tables::bodies::{self, BatchBodyReadersByLane};
 use crate::tables::compaction::{self, BodyToCompact, CompactionCandidate};
 use crate::tables::{segments, tally};
 use crate::{BatchTotals, Spool, SpoolError};
+use held::HeldBatchSelector;
 
 const MIB: u64 = 1024 * 1024;
 /// A batch is compacted after it has been queued for this many ticks.
@@ -70,13 +73,15 @@ pub(crate) struct Compactor {
     /// Total lines accepted or delivered as of the last tick.
     traffic_lines: i64,
     groups: BTreeMap<SortedLinkIds, CompactionGroup>,
+    held: HeldBatchSelector,
     /// The block that was last checked for set-aside batches.
     last_inspected: BatchRowId,
     /// Blocks from which batches were recently deleted, with the number of ticks since then.
     draining_blocks: BTreeMap<BatchRowId, usize>,
     /// A nearly empty block whose batches are getting separate bodies again, and the batches that remain.
     expanding: Option<(BatchRowId, VecDeque<BatchRowId>)>,
-    /// The first batch that may have been skipped, because it was set aside or an earlier process did not finish.
+    /// The first batch that may have been skipped, because it was held or set aside, or an earlier process did not
+    /// finish.
     first_skipped: Option<BatchRowId>,
     /// Bytes of deleted batches, per block.
     dead_bytes: BTreeMap<BatchRowId, u64>,
@@ -178,6 +183,12 @@ impl Compactor {
     fn lift_age_and_rate_limits(&mut self, last: BatchRowId) {
         self.last_eligible = last;
         self.tick_budget = u64::MAX;
+        self.rescan_skipped_batches();
+    }
+
+    /// Goes back to the first batch that may have been skipped, and includes the held batches.
+    fn rescan_skipped_batches(&mut self) {
+        self.held.on_space_shortage();
 
         let Some(first_skipped) = self.first_skipped.take() else {
             return;
@@ -213,6 +224,7 @@ impl Compactor {
         let is_busy = traffic_lines.saturating_sub(self.traffic_lines) > BUSY_LINES_PER_TICK;
         self.traffic_lines = traffic_lines;
         self.tick_budget = if is_busy { 0 } else { MAX_COST_PER_TICK };
+        self.held.tick();
 
         // Close idle blocks, and forget the groups that have nothing left.
         for group in self.groups.values_mut() {
@@ -262,18 +274,29 @@ impl Compactor {
         let last = batches.last().map_or(self.last_eligible, |batch| batch.id);
 
         let mut links_by_batch = BTreeMap::<BatchRowId, SortedLinkIds>::new();
-        for (id, link) in compaction::compactable_deliveries(db, self.last_scanned, last)? {
+        let mut undelivered = BTreeSet::new();
+        for (id, link, state) in compaction::compactable_deliveries(db, self.last_scanned, last)? {
             links_by_batch.entry(id).or_default().push(link);
+            if state != BatchDeliveryState::Held {
+                undelivered.insert(id);
+            }
         }
 
         for CompactionCandidate { id, raw_bytes, is_uncompacted } in batches {
-            if is_uncompacted && let Some(links) = links_by_batch.remove(&id) {
-                self.groups
-                    .entry(links)
-                    .or_default()
-                    .push(id, BATCH_OVERHEAD_COST + estimate_content_bytes(raw_bytes));
-            }
             self.tick_budget = self.tick_budget.saturating_sub(BATCH_SCAN_COST);
+            if !is_uncompacted {
+                continue;
+            }
+            let Some(links) = links_by_batch.remove(&id) else {
+                continue;
+            };
+
+            let cost = BATCH_OVERHEAD_COST + estimate_content_bytes(raw_bytes);
+            if undelivered.contains(&id) || self.held.select(cost) {
+                self.groups.entry(links).or_default().push(id, cost);
+            } else {
+                self.schedule_rescan_from(id);
+            }
         }
 
         self.last_scanned = last;
@@ -379,9 +402,32 @@ impl Spool {
             .compactor
             .tick(self.table_cache.next_id.previous(), traffic_lines);
         self.table_cache.body_readers.evict_idle_entries();
+        self.compact_held_if_space_is_short()?;
 
         if let Some(block) = self.next_expansion_candidate()? {
             self.start_expansion_if_sparse(block)?;
+        }
+        Ok(())
+    }
+
+    /// Starts to compact held batches well before any would have to be evicted.
+    fn compact_held_if_space_is_short(&mut self) -> Result<(), SpoolError> {
+        if self.budget.usage.held_bytes == 0 {
+            return Ok(());
+        }
+
+        // Only the new batches are compacted here. The older ones usually expire before the spool reaches its soft limit.
+        let max_size_bytes = self.budget.limits.max_size_bytes;
+        if self.budget.is_low(max_size_bytes / 8) {
+            self.table_cache.compactor.held.on_space_shortage();
+        }
+
+        // If the disk cannot hold `max_size`, it would run short before the limit says so.
+        let possible_bytes = self
+            .disk_bytes_after_shrinking()?
+            .saturating_add(self.budget.usage.pages_bytes);
+        if possible_bytes < max_size_bytes {
+            self.table_cache.compactor.rescan_skipped_batches();
         }
         Ok(())
     }

@@ -4,6 +4,7 @@
 //!
 //! | threshold | size | above it |
 //! |---|---|---|
+//! | an eighth below the soft limit | 756 MiB | the spool also compacts new held batches |
 //! | soft limit | 884 MiB | the spool compacts everything and evicts held batches |
 //! | `full_at_bytes` | 1012 MiB | it stops accepting metrics, or drops the oldest |
 //!

@@ -96,9 +96,9 @@ pub(crate) fn compactable_deliveries(
     db: &Connection,
     after: BatchRowId,
     last: BatchRowId,
-) -> Result<Vec<(BatchRowId, LinkRowId)>, rusqlite::Error> {
+) -> Result<Vec<(BatchRowId, LinkRowId, BatchDeliveryState)>, rusqlite::Error> {
     let sql = sql!(
-        "SELECT batch, link.id FROM link CROSS JOIN (VALUES (" WAITING "), (" HELD "), (" UNACKNOWLEDGED ")) CROSS JOIN delivery
+        "SELECT batch, link.id, state FROM link CROSS JOIN (VALUES (" WAITING "), (" HELD "), (" UNACKNOWLEDGED ")) CROSS JOIN delivery
          WHERE delivery.link = link.id AND state = column1 AND batch > ?1 AND batch <= ?2 ORDER BY link.id"
     );
     query_all_rows(db, sql, [after, last])

@@ -79,6 +79,19 @@ impl SealedBatch {
         }
     }
 
+    /// Compresses the body if it arrived as plain lines.
+    #[must_use]
+    pub fn compress_if_plain(mut self) -> Self {
+        if self.encoding == BatchEncoding::Plain
+            && let Ok((encoding, body)) = COMPRESSORS.compress(&self.body)
+        {
+            self.encoding = encoding;
+            self.checksum = crc32c(&body);
+            self.plain = Some(std::mem::replace(&mut self.body, body));
+        }
+        self
+    }
+
     /// Wraps another node's lines for a shard. They stay uncompressed, because the commit joins them with other lines.
     pub fn from_shard_lines(mut batch: RawBatch, link_set: usize) -> Self {
         let raw = Bytes::from(std::mem::take(&mut batch.raw));

@@ -228,7 +228,7 @@ impl PeerBatchRouter<'_> {
 
         let times = (self.batch.accepted_time_range(), timestamps);
         let sealed = SealedBatch::from_peer_part(part, self.batch.encoding, link_set, times, lines_by_input);
-        RoutedBatchPart::Unchanged(self.copy_unawaited_flag(sealed))
+        RoutedBatchPart::Unchanged(self.copy_unawaited_flag(sealed.compress_if_plain()))
     }
 
     fn seal_batch(&self, mut batch: RawBatch, link_set: usize, copies: &mut u32) -> SealedBatch {

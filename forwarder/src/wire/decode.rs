@@ -137,10 +137,7 @@ pub fn decode_message<'h>(
 
     let mut batches = Vec::new();
     for batch_parts in parts::group_into_batches(encoding, parts) {
-        let mut decoded = decode_parts(&headers, encoding, batch_parts, &sender_mesh, mesh)?;
-        // A consumer buffers many messages, so their batches wait in compressed form.
-        decoded.batch.drop_plain_content();
-        batches.push(decoded);
+        batches.push(decode_parts(&headers, encoding, batch_parts, &sender_mesh, mesh)?);
     }
     Ok(Some(batches))
 }
@@ -249,7 +246,7 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
         // An encoded frame has its own checksum, and its body is already decoded.
         if self.get(CONTENT_ENCODING_HEADER) == Some(SERIES_ENCODING) {
             let announced_parts = self.announced_parts(Some(body.len() as u64), MAX_BATCH_RAW_BYTES)?;
-            return parts::split_and_compress(body, &announced_parts);
+            return parts::split_decoded_content(body, &announced_parts);
         }
 
         self.check_crc(body)?;
@@ -280,7 +277,7 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
             )));
         }
 
-        parts::split_and_compress(&content, &announced_parts)
+        parts::split_decoded_content(&content, &announced_parts)
     }
 
     fn check_crc(&self, body: &[u8]) -> Result<(), WireDecodeError> {

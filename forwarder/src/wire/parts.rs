@@ -9,6 +9,7 @@ use zstd::zstd_safe::CParameter;
 
 use super::{MAX_BATCH_RAW_BYTES, WireDecodeError};
 use crate::batch::{BatchEncoding, BatchPart};
+use crate::remote_write::is_remote_write_chunk;
 
 /// The header entry for one part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,25 +96,25 @@ fn split_content(
     Ok(parts)
 }
 
-/// Splits the decoded `content` of a batch, and compresses each part as its origin did.
-pub(super) fn split_and_compress(
+/// Splits the decoded `content` of a batch. Lines stay uncompressed, because most receivers only pass them on.
+pub(super) fn split_decoded_content(
     content: &Bytes,
     announced_parts: &[BatchPartHeaderEntry],
 ) -> Result<(BatchEncoding, Vec<BatchPart>), WireDecodeError> {
-    let mut encoding = BatchEncoding::Zstd;
     let mut parts = split_content(content.clone(), announced_parts)?;
+    if !is_remote_write_chunk(content) {
+        return Ok((BatchEncoding::Plain, parts));
+    }
 
+    // A request has no uncompressed encoding.
     for part in &mut parts {
         // zstd fails only if memory runs out.
         let frame =
             compress_part(&part.body).map_err(|error| WireDecodeError::Inconsistent(error.to_string()))?;
-        let (part_encoding, compressed_body) = BatchEncoding::wrap_zstd_frame(content, &frame);
-
-        let plain_body = std::mem::replace(&mut part.body, compressed_body);
-        part.plain = Some(plain_body);
-        encoding = part_encoding;
+        let (_, compressed_body) = BatchEncoding::wrap_zstd_frame(content, &frame);
+        part.plain = Some(std::mem::replace(&mut part.body, compressed_body));
     }
-    Ok((encoding, parts))
+    Ok((BatchEncoding::Request, parts))
 }
 
 /// Groups consecutive parts so that each group is within the limits of a batch.

@@ -455,14 +455,13 @@ fn a_request_stays_one_for_a_receiver_that_supports_it_and_keeps_its_sender_as_l
 }
 
 #[test]
-fn a_batch_that_came_in_an_encoded_frame_is_compressed_again() {
+fn a_batch_that_came_in_an_encoded_frame_is_not_compressed_again() {
     for original in [two_part_batch(BatchEncoding::Zstd), two_part_batch(BatchEncoding::Plain)] {
         let encoded = encode_for_series_codec(&original, "acme", "us-east").unwrap();
         assert!(encoded.needs_encoded_frame && encoded.body == decoded_lines(&original));
 
-        let mut received_batch = decode_batch(&encoded).unwrap().unwrap();
-        received_batch.drop_plain_content();
-        assert_eq!(received_batch.encoding, BatchEncoding::Zstd);
+        let received_batch = decode_batch(&encoded).unwrap().unwrap();
+        assert_eq!(received_batch.encoding, BatchEncoding::Plain);
         assert_eq!(received_batch.parts.len(), 2);
         assert_eq!(decoded_lines(&received_batch), decoded_lines(&original));
 

@@ -38,6 +38,8 @@ fn a_large_message_is_split_into_ordinary_batches() {
     for DecodedWireBatch { batch, content, .. } in decode_in_mesh(&encoded, "acme").unwrap() {
         assert!(batch.raw_bytes() <= MAX_BATCH_RAW_BYTES);
         assert_eq!(decoded_lines(&batch), content);
+        assert_eq!(batch.encoding, BatchEncoding::Plain);
+        assert_eq!(batch.memory_bytes(), content.len(), "the prefetch is bounded by decoded bytes");
         seqs.extend(batch.parts.iter().map(|part| part.seq));
         lines.extend(content);
     }

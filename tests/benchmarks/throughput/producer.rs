@@ -1,6 +1,6 @@
 //! Producers that send pregenerated lines at maximum rate. Timing stops when the receiver has acknowledged every line.
 
-use std::io::{self, Read, Write as _};
+use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
@@ -121,18 +121,30 @@ pub(crate) fn connect(to: SocketAddr) -> Result<TcpStream> {
 pub(crate) fn open_session(stream: &mut TcpStream) -> Result<()> {
     stream.write_all(b"CONNECT\naccept-version:1.2\nhost:/\nheart-beat:0,0\n\n\0")?;
 
-    let mut response = Vec::new();
+    expect_frame(stream, "CONNECTED")
+}
+
+/// Reads exactly one frame, and fails unless it has this `command`.
+pub(crate) fn expect_frame(stream: &mut impl Read, command: &str) -> Result<()> {
+    let mut frame = Vec::new();
     let mut byte = [0];
-    while !response.ends_with(b"\0") {
-        stream.read_exact(&mut byte).context("no CONNECTED")?;
-        response.push(byte[0]);
+    while !frame.ends_with(b"\0") {
+        stream
+            .read_exact(&mut byte)
+            .with_context(|| format!("no {command}"))?;
+        frame.push(byte[0]);
     }
-    ensure!(response.starts_with(b"CONNECTED"), "CONNECT was answered by {}", response.escape_ascii());
+
+    ensure!(has_command(&frame, command), "expected {command}, but got {}", frame.escape_ascii());
     Ok(())
 }
 
-/// Counts a session's receipts by counting NUL bytes. This works because every frame ends in a NUL, and any frame other
-/// than a receipt closes the session.
+/// An ERROR also has a `receipt-id`, so only the command identifies a receipt. Heartbeats may precede it.
+fn has_command(frame: &[u8], command: &str) -> bool {
+    frame.trim_ascii_start().starts_with(command.as_bytes())
+}
+
+/// Counts a session's receipts, until any other frame arrives.
 #[derive(Debug, Default)]
 struct ReceiptCounter {
     state: Mutex<ReceiptCounterState>,
@@ -147,23 +159,26 @@ struct ReceiptCounterState {
 }
 
 impl ReceiptCounter {
-    fn count_until_closed(&self, mut responses: impl Read) {
-        let mut buffer = vec![0; 64 * 1024];
+    fn count_until_closed(&self, responses: impl Read) {
+        let mut responses = BufReader::with_capacity(64 * 1024, responses);
+        let mut frame = Vec::new();
         let close_reason = loop {
-            match responses.read(&mut buffer) {
-                Ok(0) => break "the agent closed the session".to_owned(),
-                Ok(length) => {
-                    let bytes = &buffer[..length];
-                    let is_error = memchr::memmem::find(bytes, b"ERROR\n").is_some();
-                    if is_error {
-                        break bytes.escape_ascii().to_string();
-                    }
-                    self.lock().count += memchr::memchr_iter(0, bytes).count();
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => break error.to_string(),
+            frame.clear();
+            if let Err(error) = responses.read_until(0, &mut frame) {
+                break error.to_string();
             }
-            self.changed.notify_one();
+            if !frame.ends_with(b"\0") {
+                break "the receiver closed the session".to_owned();
+            }
+            if !has_command(&frame, "RECEIPT") {
+                break frame.escape_ascii().to_string();
+            }
+
+            self.lock().count += 1;
+            // Waking the producer for each receipt would slow down the benchmark.
+            if !responses.buffer().contains(&0) {
+                self.changed.notify_one();
+            }
         };
 
         self.lock().close_reason = Some(close_reason);
@@ -191,5 +206,28 @@ impl ReceiptCounter {
 
     fn lock(&self) -> std::sync::MutexGuard<'_, ReceiptCounterState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_is_no_receipt_wherever_a_read_ends() {
+        let responses = b"RECEIPT\nreceipt-id:1\n\n\0\nERROR\nreceipt-id:2\n\n\0";
+        for offset in 0..responses.len() {
+            let (first_read, second_read) = responses.split_at(offset);
+            let receipts = ReceiptCounter::default();
+            receipts.count_until_closed(first_read.chain(second_read));
+
+            receipts.wait_for_receipts(1).unwrap();
+            let error = receipts.wait_for_receipts(2).unwrap_err().to_string();
+            assert!(error.contains("ERROR"), "{error}");
+        }
+
+        let mut responses = &responses[..];
+        expect_frame(&mut responses, "RECEIPT").unwrap();
+        expect_frame(&mut responses, "RECEIPT").unwrap_err();
     }
 }

@@ -13,9 +13,10 @@
 //!   usage is measured, and it is restarted with the output up. Timing runs from the restart until the first line
 //!   reaches the sink.
 //!
-//! Lines are numbered to detect losses (**missing**) and duplicates (**twice**). Rates at the sink count only lines
-//! that arrived. CPU seconds are the user plus system time of all the rival's processes until they are idle. Memory is
-//! the sum of their `VmHWM`, taking the maximum over the three phases. Disk usage is the growth of the data directory.
+//! Lines are numbered to detect losses (**missing**) and duplicates (**twice**). A loss fails the measurement, unless
+//! the program keeps its queue only in memory. Rates at the sink count only lines that arrived. CPU seconds are the user
+//! plus system time of all the rival's processes until they are idle. Memory is the sum of their `VmHWM`, taking the
+//! maximum over the three phases. Disk usage is the growth of the data directory.
 
 mod arrivals;
 mod carbon_c_relay;
@@ -64,12 +65,14 @@ pub(crate) fn measure_all(settings: &RivalOptions) -> Result<()> {
 
     let mut payloads = PayloadCache::default();
     let mut results = RivalResults::default();
+    let mut failures = 0;
     for run in 1..=settings.runs.get() {
         for rival in &rivals {
             eprintln!("run {run} of {}: {}", settings.runs, rival.name);
             if let Err(error) = measure_if_installed(rival, &mut payloads, &mut results) {
                 eprintln!("  not measured: {error:#}");
                 results.record_error(rival, format!("{error:#}"));
+                failures += 1;
             }
         }
     }
@@ -82,6 +85,7 @@ pub(crate) fn measure_all(settings: &RivalOptions) -> Result<()> {
             results.format_tables()
         }
     );
+    ensure!(failures == 0, "{failures} measurements failed");
     Ok(())
 }
 

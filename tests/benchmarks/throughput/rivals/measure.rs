@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use super::arrivals::{ArrivalTracker, LineSendTimes};
 use super::process_tree::{cpu_seconds, peak_rss_mib};
@@ -60,7 +60,7 @@ impl RivalRun<'_> {
         let sent = self.payloads.send(self.rival, server.input_address())?;
         sink.wait_for_lines(saturating_usize(sent.lines), FIRST_LINE_TIMEOUT);
         let cpu_seconds = wait_for_idle(&server.process_ids())? - cpu_before;
-        self.record_transfer("live", start, saturating_usize(sent.lines), cpu_seconds, &sink.arrivals());
+        self.record_transfer("live", start, saturating_usize(sent.lines), cpu_seconds, &sink.arrivals())?;
 
         let paced_lines = self.rival.paced_rate * PACED_SECONDS;
         sink.reset_arrivals(ArrivalTracker::with_send_times(LineSendTimes::new(paced_lines)));
@@ -77,7 +77,7 @@ impl RivalRun<'_> {
             let delay = arrivals.latency_quantile(share).context("nothing was timed")?;
             self.add_result("latency", unit, delay.as_secs_f64() * 1e3);
         }
-        self.add_result("latency", "missing", (paced_lines - arrivals.lines) as f64);
+        self.verify_arrivals("latency", paced_lines, &arrivals)?;
         self.record_peak_memory(server.as_ref())
     }
 
@@ -99,7 +99,7 @@ impl RivalRun<'_> {
 
         let arrivals = sink.arrivals();
         let start = arrivals.first_arrival_at.context("nothing was drained")?;
-        self.record_transfer("drain", start, saturating_usize(sent.lines), cpu_seconds, &arrivals);
+        self.record_transfer("drain", start, saturating_usize(sent.lines), cpu_seconds, &arrivals)?;
         self.record_peak_memory(server.as_ref())
     }
 
@@ -135,8 +135,7 @@ impl RivalRun<'_> {
         if let Some(first) = arrivals.first_arrival_at {
             self.add_result(group, "s to the first out", (first - start).as_secs_f64());
         }
-        self.add_result(group, "missing", saturating_usize(sent.lines).saturating_sub(arrivals.lines) as f64);
-        self.add_result(group, "twice", arrivals.duplicates as f64);
+        self.verify_arrivals(group, saturating_usize(sent.lines), &arrivals)?;
         drop(arrivals);
         self.record_peak_memory(server.as_ref())
     }
@@ -170,7 +169,7 @@ impl RivalRun<'_> {
         sent: usize,
         cpu_seconds: f64,
         arrivals: &ArrivalTracker,
-    ) {
+    ) -> Result<()> {
         if let Some(last) = arrivals.last_arrival_at {
             let transfer = TransferStats {
                 lines: arrivals.lines as u64,
@@ -181,11 +180,20 @@ impl RivalRun<'_> {
             self.add_result(group, "CPU s/M lines", transfer.cpu_seconds_per_million());
         }
 
-        self.add_result(group, "missing", sent.saturating_sub(arrivals.lines) as f64);
+        self.verify_arrivals(group, sent, arrivals)
+    }
+
+    /// Adds the numbers of missing and duplicate lines. Fails if a program with a durable queue has lost a line.
+    fn verify_arrivals(&mut self, group: &'static str, sent: usize, arrivals: &ArrivalTracker) -> Result<()> {
+        let missing = sent.saturating_sub(arrivals.lines);
+        self.add_result(group, "missing", missing as f64);
         self.add_result(group, "twice", arrivals.duplicates as f64);
         if arrivals.foreign > 0 {
             self.add_result(group, "lines nobody sent", arrivals.foreign as f64);
         }
+
+        ensure!(missing == 0 || self.rival.loses_backlog_on_exit, "{missing} of {sent} lines are missing");
+        Ok(())
     }
 
     fn record_peak_memory(&mut self, server: &dyn RivalServer) -> Result<()> {

@@ -115,13 +115,8 @@ fn open_idle_sessions(to: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
         }
 
         for stream in &mut new_sessions {
-            let mut response = Vec::new();
-            while memchr::memmem::find(&response, b"receipt-id:1").is_none() {
-                let mut bytes = [0; 1024];
-                let read = stream.read(&mut bytes)?;
-                ensure!(read > 0, "a session ended: {}", response.escape_ascii());
-                response.extend_from_slice(&bytes[..read]);
-            }
+            producer::expect_frame(stream, "CONNECTED")?;
+            producer::expect_frame(stream, "RECEIPT")?;
         }
         sessions.append(&mut new_sessions);
     }

@@ -47,6 +47,8 @@ class Mesh:
         self.ports = {node: free_port() for node in SITES + CONSUMERS}
         self.delays = {site: {} for site in SITES}
         self.read_lines = self.backlog_lines = self.busy_until = 0
+        # The hashes of the backlog's lines that have not arrived.
+        self.missing = set()
 
     async def start(self, stack):
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -79,6 +81,7 @@ class Mesh:
                 await asyncio.sleep(self.busy_until - time.time())
                 self.read_lines += chunk.count(b"\n")
                 self.backlog_lines += chunk.count(b".backlog.")
+                self.missing.difference_update(map(hash, chunk.splitlines()))
                 for probe in chunk.split(b"probe.")[1:]:
                     site, sent = probe.split()[:2]
                     # Only the first copy of a probe is fresh.
@@ -103,6 +106,12 @@ class Mesh:
             tick += 1
             await asyncio.sleep(began + tick / 10 - time.time())
 
+    async def wait_for_backlog(self):
+        deadline = time.monotonic() + 120 + 5 * len(self.missing) / self.rate
+        while self.missing:
+            assert time.monotonic() < deadline, f"{len(self.missing)} metrics of the backlog have not arrived"
+            await asyncio.sleep(0.1)
+
     async def command(self, *words, node=SITES[0]):
         command = [PACKETBOAT, *words, "--dir", self.folder / node]
         await asyncio.to_thread(subprocess.run, command, check=True, stdout=subprocess.DEVNULL)
@@ -113,26 +122,29 @@ async def drain(options, stack):
     await mesh.start(stack)
     await mesh.command("pause", "eu")
     reader, writer = await asyncio.open_connection("127.0.0.1", mesh.ports[SITES[0]])
+    backlog = set()
     for first in range(0, options.backlog, 1000):
-        writer.write(lines("backlog", first, 1000))
+        chunk = lines("backlog", first, min(1000, options.backlog - first))
+        backlog.update(map(hash, chunk.splitlines()))
+        writer.write(chunk)
         await writer.drain()
+    mesh.missing = set(backlog)
     writer.write_eof()
     await reader.read()
     await asyncio.sleep(5)
     await mesh.command("resume", "eu")
     if options.benchmark == "replay":
         mesh.rate = 10**7
-        while mesh.backlog_lines < options.backlog:
-            await asyncio.sleep(0.1)
+        await mesh.wait_for_backlog()
         await asyncio.sleep(20)
+        mesh.missing = set(backlog)
         mesh.rate, mesh.backlog_lines, mesh.read_lines = options.graphite_rate, 0, 0
         replay = asyncio.create_task(mesh.command("replay", "--from", "1h", node=CONSUMERS[0]))
         stack.callback(replay.cancel)
     began = time.time()
     for site in SITES:
         stack.callback(asyncio.create_task(mesh.produce(site, 200)).cancel)
-    while mesh.backlog_lines < options.backlog:
-        await asyncio.sleep(0.1)
+    await mesh.wait_for_backlog()
     seconds = time.time() - began
     utilization = mesh.read_lines / seconds / mesh.rate
     await asyncio.sleep(10)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures time and memory of an agent under crowds of producers and exporters, for `docs/benchmarks.md`.
+"""Measures time and memory of an agent under crowds of producers and exporters.
 
 Each row starts an agent of its own, with a crowd of 1x and of 10x the size. Meanwhile another producer sends a metric ten
 times a second, and the row shows how long the slowest one took to reach Graphite.
@@ -175,6 +175,7 @@ async def row(name, work, keys=(), poll="[]"):
             await work(scene)
             seconds = time.monotonic() - began
             await asyncio.sleep(0.3)
+            await until(lambda: scene.slowest > 0)
             print(f"| {name} | {seconds:.1f} s | {scene.cpu_seconds():.2f} s | {scene.peak_mib():.0f} MiB | {scene.slowest:.2f} s |", flush=True)
         finally:
             others.cancel()

@@ -31,9 +31,17 @@ PACKETBOAT = os.environ.get("PACKETBOAT_BINARY", "packetboat")
 HOST = "127.0.0.1"
 # The rows of one turn run side by side. Together they leave most of two cores idle.
 TURNS = [
-    [("collectd", 200), ("small senders", 200), ("collectd", 2000), ("small senders", 2000), ("node_exporter", 2000)],
+    [
+        ("collectd", 200),
+        ("small senders", 200),
+        ("collectd", 2000),
+        ("small senders", 2000),
+        ("node_exporter", 2000),
+        ("closing senders", 200),
+        ("random floats", 1000),
+    ],
     [("collectd", 20_000), ("node_exporter", 20_000)],
-    [("small senders", 20_000), ("closing senders", 200), ("random floats", 1000)],
+    [("small senders", 20_000)],
 ]
 # Rows of this rate also measure a backlog on a slow link. That of collectd measures rings and hubs.
 FULL_RATE = 2000
@@ -130,17 +138,26 @@ class Relay:
             self.process.kill()
             self.process.wait()
 
+    async def read_counter(self, counter):
+        return total(await asyncio.to_thread(http, self.page.number, "/metrics"), counter)
+
     async def taken(self):
-        return total(await asyncio.to_thread(http, self.page.number, "/metrics"), self.counter)
+        return await self.read_counter(self.counter)
+
+    async def forwarded(self):
+        return await self.read_counter("packetboat_forwarded_metrics_total")
 
     async def has_taken(self, metrics):
+        await self.has_counted(self.taken, metrics)
+
+    async def has_counted(self, count, metrics):
         deadline = time.monotonic() + WAIT_SECONDS
         while time.monotonic() < deadline and self.process.poll() is None:
             with contextlib.suppress(OSError):
-                if await self.taken() >= metrics:
+                if await count() >= metrics:
                     return
             await asyncio.sleep(0.1)
-        raise RuntimeError(f"{self.program}, {self.name}, has not taken {metrics} metrics:\n{self.log.read_text()[-2000:]}")
+        raise RuntimeError(f"{self.program}, {self.name}, has not {count.__name__} {metrics} metrics:\n{self.log.read_text()[-2000:]}")
 
     def proc(self, file, key):
         return int(re.search(rf"^{key}:\s*(\d+)", Path(f"/proc/{self.process.pid}/{file}").read_text(), re.MULTILINE)[1])
@@ -231,8 +248,7 @@ async def relays_of(traffic, rate, folder):
     ]
     if (traffic, rate) == ("collectd", FULL_RATE):
         sites, hubs = await sites_and_hubs(folder)
-        ways, hold = await ways_to_graphite([1, 2]), {"hold": {"for": "24h"}}
-        ways += [(f"{name}-held", far_end, link | hold) for name, far_end, link in ways if name.endswith("up")]
+        ways = await ways_to_graphite([1, 2])
         relays += [*hubs, *itertools.starmap(agent, ways)]
     if traffic == "collectd" and rate > FULL_RATE:
         relays += [agent(*way) for way in await ways_to_graphite([1]) if way[0] == "ring1-down"]
@@ -350,7 +366,7 @@ async def measure(traffic, rate, seconds, stack):
     for relay in [*hubs.values(), *relays, *sites]:
         stack.callback(relay.kill)
         await relay.start()
-        if relay.name.endswith(("down", "held")):
+        if relay.name.endswith("down"):
             empty[relay] = await relay.stop()
             await relay.start()
     way_in = {"node_exporter": Requests, "closing senders": Closing}.get(traffic, Lines)()
@@ -369,10 +385,14 @@ async def measure(traffic, rate, seconds, stack):
     sent, metrics, found = each_round * counted.stop, each_round * len(counted), {}
     for relay in [*relays, *hubs.values()]:
         await relay.has_taken(sent)
+        if relay.program == Agent.program and relay.name.endswith("up"):
+            await relay.has_counted(relay.forwarded, sent)
+    if metrics / took < 0.95 * rate:
+        raise RuntimeError(f"the machine is too busy for {traffic} at {rate} per second: the senders reached {metrics / took:.0f}")
+
     for relay, first, last in zip(relays, before, after, strict=True):
         cpu, written, wire = (end - start for start, end in zip(first, last, strict=True))
         found[relay] = {"traffic": traffic, "rate": rate, "program": relay.program, "relay": relay.name}
-        found[relay]["reached_rate"] = metrics / took
         found[relay] |= {"cpu": 100 * cpu / took, "written": written / metrics, "wire": wire / metrics}
         found[relay]["memory"] = relay.proc("status", "VmHWM") / 1024
         if relay.name == "up":

@@ -22,6 +22,7 @@ import threading
 import time
 import urllib.request
 from pathlib import Path
+from typing import ClassVar
 
 PACKETBOAT = os.environ.get("PACKETBOAT_BINARY", "packetboat")
 HOST = "127.0.0.1"
@@ -58,10 +59,13 @@ def reports():
 
 
 class Graphite(socketserver.BaseRequestHandler):
+    # Several threads append to this, which needs no lock.
+    line_counts: ClassVar[list[int]] = []
+
     def handle(self):
         with contextlib.suppress(OSError):
-            while self.request.recv(1 << 20):
-                pass
+            while data := self.request.recv(1 << 20):
+                self.line_counts.append(data.count(b"\n"))
 
 
 class Agent:
@@ -155,6 +159,9 @@ def measure(agent, mib):
         agent.configure(mib // 2, is_link_up=True)
         # The probe keeps a few lines in flight.
         until(lambda: agent.lines("backlog") < 500)
+    subprocess.run([PACKETBOAT, "spool", "verify", "--dir", agent.folder / "spool"], check=True, stdout=sys.stderr)
+    delivered = agent.lines("delivered")
+    assert sum(Graphite.line_counts) >= delivered, f"Graphite lacks some of the {delivered} delivered metrics"
 
 
 def main():

@@ -1,4 +1,4 @@
-"""Measures the input for OTLP beside that of vmagent, for `docs/benchmarks.md`.
+"""Measures the input for OTLP beside that of vmagent.
 
 Both get the same requests with their links down, and translate names as Prometheus does. A connection waits for each answer.
 """

@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
 """Regenerates the results in docs/benchmarks.md. `tests/bench page` builds and runs it.
 
-It runs the given steps, or all of them, and continues after a failure. Each step leaves its output and log in the
-results directory. The page then gets every result there that is from this binary and this kind of machine.
-The other sections say that they were not measured.
+It runs the given steps, or all of them, one after the other. Each step leaves its output and log in the results
+directory. The page is written only once every step has passed with this binary on this kind of machine.
 """
 
 import argparse
@@ -26,24 +25,20 @@ import figures
 from remote_write_speed import PACKETBOAT, PROGRAMS
 
 ROOT = Path(__file__).resolve().parents[3]
-THROUGHPUT_ROWS = ["plaintext", "STOMP", "latency", "growth", "idle", "agent", "brokers", "consumer", "fresh"]
 RIVALS = ["plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500"]
 TIMEOUT_SECONDS = 3600
-SHORT_TIMEOUT_SECONDS = 480
 
 
 @dataclass
 class Step:
-    """A benchmark that fills one section, with the options of its full and short forms."""
+    """A benchmark that fills one section."""
 
-    benchmark: str
-    full: str = ""
-    short: str = ""
+    arguments: str
     # The function that turns JSON lines into Markdown. The other benchmarks print Markdown.
     format_json: Callable[[list[Any]], str] | None = None
 
-    def command(self, is_short: bool) -> str:
-        return f"tests/bench {self.benchmark} {self.short if is_short else self.full}".strip()
+    def command(self) -> str:
+        return f"tests/bench {self.arguments}"
 
 
 def only(names: list[str]) -> str:
@@ -51,25 +46,12 @@ def only(names: list[str]) -> str:
 
 
 STEPS = {
-    "reference": Step("reference --backlog 1000000 --warm-up 75", "--seconds 600", "--seconds 120", figures.reference),
-    "shovel": Step("shovel", "--metrics 5000000 --runs 5", "--metrics 5000000 --runs 3"),
-    "everyday": Step("everyday", "--seconds 600", "--seconds 60", figures.everyday),
-    "drain": Step("acks drain --graphite-rate 10000", "--backlog 1500000", "--backlog 600000"),
-    "replay": Step("acks replay --graphite-rate 10000", "--backlog 800000", "--backlog 400000"),
-    "series": Step("series --series 200000 1000000 5000000", "--warm-up-minutes 2 --minutes 8", "--warm-up-minutes 1 --minutes 2"),
-    "throughput": Step(f"throughput {only(THROUGHPUT_ROWS)}", "--runs 5", "--runs 1 --scale 0.5", figures.full_speed),
-    "rivals": Step(f"rivals {only(RIVALS)}", "--runs 1", "--runs 1", figures.rivals),
-    "full-spool": Step("full-spool", "--mib 4096", "--mib 256"),
-    "remote-write": Step("remote-write 0 80 300", "--samples 3000000 --runs 3", "--samples 1000000 --runs 1"),
-    "otlp": Step("otlp", "--rounds 25 --runs 5", "--rounds 10 --runs 1"),
-    "rules": Step("rules", "--rounds 30", "--rounds 5"),
-    "tags": Step("tags", "--series 1000000 --rounds 7", "--series 200000 --rounds 5"),
-    "aggregate": Step("aggregate", "--rounds 5", "--rounds 2"),
-    "connections": Step("connections"),
-    "scale": Step("scale", "--real 600", "--real 0"),
+    "reference": Step("reference --runs 3 --seconds 120 --backlog 400000", figures.reference),
+    "shovel": Step("shovel --runs 3"),
+    "everyday": Step(f"everyday {only(['200', '1000', '2000'])} --seconds 600", figures.everyday),
+    "series": Step("series --series 200000 1000000 5000000 --warm-up-minutes 1 --minutes 3"),
+    "rivals": Step(f"rivals {only(RIVALS)}", figures.rivals),
 }
-# These steps send at fixed rates, so a short run starts them together.
-CONCURRENT_STEPS = ["drain", "replay", "everyday"]
 
 
 def describe_setup() -> dict[str, Any]:
@@ -80,19 +62,17 @@ def describe_setup() -> dict[str, Any]:
 
     rabbitmq = subprocess.check_output(["dpkg-query", "-W", "-f=${Version}", "rabbitmq-server"], text=True)
     setup["rabbitmq"] = figures.upstream_version(rabbitmq)
-    setup["prometheus"] = figures.upstream_version((PROGRAMS / "../../prometheus.version").read_text())
     return setup
 
 
-def start_step(name: str, options: argparse.Namespace) -> subprocess.Popen[bytes]:
+def start_step(name: str, results: Path) -> subprocess.Popen[bytes]:
     step = STEPS[name]
-    command = shlex.split(step.command(options.short))
+    command = shlex.split(step.command())
     if step.format_json:
         command.append("--json")
 
     print(f"{name}: {shlex.join(command)}", file=sys.stderr)
-    (options.results / f"{name}.json").unlink(missing_ok=True)
-    with (options.results / f"{name}.out").open("w") as output, (options.results / f"{name}.log").open("w") as log:
+    with (results / f"{name}.out").open("w") as output, (results / f"{name}.log").open("w") as log:
         return subprocess.Popen(command, cwd=ROOT, stdout=output, stderr=log, start_new_session=True)
 
 
@@ -107,46 +87,29 @@ def stop_step(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-def run_together(names: list[str], options: argparse.Namespace, setup: dict[str, Any]) -> list[str]:
-    """Runs these steps at the same time. Returns the steps that failed."""
+def run_step(name: str, results: Path, setup: dict[str, Any]) -> None:
+    """Runs a step, and leaves a record in `results` only if it passes."""
+    record_file = results / f"{name}.json"
+    record_file.unlink(missing_ok=True)
+
     began = time.monotonic()
-    deadline = began + (SHORT_TIMEOUT_SECONDS if options.short else TIMEOUT_SECONDS)
-    failed = []
-    with contextlib.ExitStack() as stack:
-        processes = {}
-        for name in names:
-            processes[name] = start_step(name, options)
-            stack.callback(stop_step, processes[name])
+    process = start_step(name, results)
+    try:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(TIMEOUT_SECONDS)
+        has_passed = process.returncode == 0
+    finally:
+        stop_step(process)
 
-        for name, process in processes.items():
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(deadline - time.monotonic())
-
-            record = {
-                "setup": setup,
-                "date": time.strftime("%Y-%m-%d"),
-                "command": STEPS[name].command(options.short),
-                "concurrent": [other for other in names if other != name],
-                "succeeded": process.returncode == 0,
-            }
-            (options.results / f"{name}.json").write_text(json.dumps(record))
-            print(f"{name}: {'finished' if record['succeeded'] else 'FAILED'} after {time.monotonic() - began:.0f} s", file=sys.stderr)
-            if not record["succeeded"]:
-                failed.append(name)
-    return failed
+    print(f"{name}: {'passed' if has_passed else 'FAILED'} after {time.monotonic() - began:.0f} s", file=sys.stderr)
+    if has_passed:
+        record_file.write_text(json.dumps({"setup": setup, "date": time.strftime("%Y-%m-%d"), "command": STEPS[name].command()}))
 
 
-def format_section(name: str, record: dict[str, Any], output: str) -> str:
-    text = f"    {record['command']}\n\n"
-    if record["concurrent"]:
-        text += f"This ran at the same time as {' and '.join(f'`{other}`' for other in record['concurrent'])}.\n\n"
-    if not record["succeeded"]:
-        text += "**This benchmark failed, so its results are incomplete.**\n\n"
-
-    format_json = STEPS[name].format_json
-    if format_json and output:
-        return text + format_json([json.loads(line) for line in output.splitlines() if line])
-    return text + output
+def format_section(step: Step, output: str) -> str:
+    if step.format_json:
+        output = step.format_json([json.loads(line) for line in output.splitlines() if line])
+    return f"    {step.command()}\n\n{output}"
 
 
 def replace_section(page: str, name: str, text: str) -> str:
@@ -159,22 +122,21 @@ def replace_section(page: str, name: str, text: str) -> str:
 def write_page(options: argparse.Namespace, setup: dict[str, Any]) -> None:
     page = options.page.read_text()
     dates = set()
-    for name in STEPS:
+    missing = []
+    for name, step in STEPS.items():
         file = options.results / f"{name}.json"
         record = json.loads(file.read_text()) if file.exists() else {}
-        if record.get("setup") == setup:
+        if record.get("setup") == setup and record["command"] == step.command():
             dates.add(record["date"])
-            text = format_section(name, record, file.with_suffix(".out").read_text())
+            page = replace_section(page, name, format_section(step, file.with_suffix(".out").read_text()))
         else:
-            print(f"{name}: not measured with this binary on this machine", file=sys.stderr)
-            text = "Not measured."
-        page = replace_section(page, name, text)
+            missing.append(name)
 
-    if not dates:
-        sys.exit(f"{options.results} has no results for this binary; run the steps first")
+    if missing:
+        sys.exit(f"the page is unchanged, because these steps have not passed with this binary: {' '.join(missing)}; see {options.results}")
 
     text = f"Measured on {' and '.join(sorted(dates))} "
-    text += "with {packetboat}, vmagent {vmagent}, RabbitMQ {rabbitmq} and Prometheus {prometheus},\n".format(**setup)
+    text += "with {packetboat}, vmagent {vmagent} and RabbitMQ {rabbitmq},\n".format(**setup)
     text += "on {cores} cores of {cpu} with {disk}.".format(**setup)
     options.page.write_text(replace_section(page, "machine", text))
 
@@ -183,7 +145,6 @@ def main() -> None:
     target = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("steps", nargs="*", metavar="STEP", help=", ".join(STEPS))
-    parser.add_argument("--short", action="store_true", help="shorter and fewer runs, with noisier results")
     parser.add_argument("--write-only", action="store_true", help="write the page from earlier results")
     parser.add_argument("--results", type=Path, default=target / "figures", metavar="DIR", help="(target/figures)")
     parser.add_argument("--page", type=Path, default=ROOT / "docs/benchmarks.md", metavar="FILE", help="(docs/benchmarks.md)")
@@ -197,18 +158,10 @@ def main() -> None:
     options.results.mkdir(parents=True, exist_ok=True)
     setup = describe_setup()
 
-    failed = []
-    pending = [] if options.write_only else list(options.steps or STEPS)
-    while pending:
-        names = pending[:1]
-        if options.short and pending[0] in CONCURRENT_STEPS:
-            names = [name for name in CONCURRENT_STEPS if name in pending]
-        failed += run_together(names, options, setup)
-        pending = [name for name in pending if name not in names]
-
+    if not options.write_only:
+        for name in options.steps or STEPS:
+            run_step(name, options.results, setup)
     write_page(options, setup)
-    if failed:
-        sys.exit(f"these steps failed: {', '.join(failed)}; see their logs in {options.results}")
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ The WAN has a 100 ms round trip. Each deployment has a second site, whose link i
 of the run. At the end, that site delivers its backlog over 1 Mbit/s. A workload fails unless every metric arrives.
 
 A WORKLOAD is collectd:RATE or node_exporter:RATE in metrics per second, or series:COUNT with one value per minute.
-The workloads run at the same time and share the broker. Standard error shows the process IDs after the warm-up.
+The workloads of a run share the broker and the machine. Standard error shows the process IDs after the warm-up.
 """
 
 import argparse
@@ -21,7 +21,6 @@ import statistics
 import sys
 import tempfile
 import time
-import traceback
 from array import array
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
@@ -37,9 +36,10 @@ from workloads import WORKLOADS, Workload
 
 DEFAULT_WORKLOADS = ["collectd:20000", "series:1000000", "collectd:2000", "node_exporter:2000"]
 MIN_WORKLOAD_SIZE = 1000
-# Compaction starts after ten seconds. The warm-up is this much longer than one interval, so that every series has
-# been compacted once before the measurement.
-COMPACTION_DELAY_SECONDS = 15
+# For its first five minutes, an agent compacts held metrics as a sample for its spool estimate.
+WARM_UP_SECONDS = 315
+# A producer that is further behind its schedule no longer sends the stated rate.
+MAX_PRODUCER_LAG_SECONDS = 2
 SITES = ("live", "offline")
 CONSUMERS = ("consumer-1", "consumer-2")
 
@@ -84,7 +84,7 @@ class Deployment:
         }
 
 
-def packetboat_deployment(folder: Path, mesh: str, listener: str, encoding: str, broker: Port) -> Deployment:
+def packetboat_deployment(folder: Path, mesh: str, listener: str, encoding: str, broker: Port, has_hold: bool = True) -> Deployment:
     if listener == "remote_write" and encoding == "zstd":
         encoding = "remote_write"
 
@@ -99,7 +99,7 @@ def packetboat_deployment(folder: Path, mesh: str, listener: str, encoding: str,
         topology["agents"][site.name] = {
             "listen": {listener: str(site.input), "http": str(site.page)},
             "spool": {"dir": str(site.data)},
-            "forward": {"to": "mq", "encoding": encoding},
+            "forward": {"to": "mq", "encoding": encoding} | ({} if has_hold else {"hold": "off"}),
         }
     for consumer in consumers:
         topology["consumers"][consumer.name] = {"from": "mq", "graphite": [str(graphite)], "listen": {"http": str(consumer.page)}}
@@ -108,7 +108,9 @@ def packetboat_deployment(folder: Path, mesh: str, listener: str, encoding: str,
         address = node.far_end if node.name in SITES else broker
         topology["brokers"] = {"mq": {"urls": [f"stomp://{address}"], "vhost": "/", "acks": "end-to-end"}}
         node.topology.write_text(json.dumps(topology))
-    return Deployment(f"Packetboat, `{encoding}`", live_site, offline_site, [*consumers], graphite)
+
+    name = f"Packetboat, `{encoding}`" if has_hold else f"Packetboat, `{encoding}`, `hold: off`"
+    return Deployment(name, live_site, offline_site, [*consumers], graphite)
 
 
 def vmagent_deployment(folder: Path, listener: str) -> Deployment:
@@ -185,10 +187,11 @@ class Run:
         usage_before = {deployment.name: deployment.usage() for deployment in self.deployments}
         arrived_before = {deployment.name: deployment.receiver.count for deployment in self.deployments}
         max_lag = await self.send_until(warm_up + seconds)
+        if max_lag > MAX_PRODUCER_LAG_SECONDS:
+            raise RuntimeError(f"the machine is too busy for {self.workload.title}: the producers fell {max_lag:.1f} s behind")
 
         for deployment in self.deployments:
             results = self.results[deployment.name]
-            results["producer_lag"] = max_lag
             results["site_memory"] = deployment.live_site.proc("status", "VmHWM") / 1024
 
             # Metrics that a site is still buffering have not caused any traffic yet.
@@ -267,14 +270,16 @@ async def measure(number: int, options: argparse.Namespace, broker: Port) -> lis
         for index, encoding in enumerate(options.encodings):
             mesh = f"bench{number}-{index}"
             deployments.append(packetboat_deployment(folder / mesh, mesh, workload.listener, encoding, broker))
+        if options.without_hold:
+            mesh = f"bench{number}-no-hold"
+            deployments.append(packetboat_deployment(folder / mesh, mesh, workload.listener, options.encodings[0], broker, has_hold=False))
         deployments.append(vmagent_deployment(folder, workload.listener))
 
         run = Run(workload, deployments, options.backlog)
         await run.start(stack)
 
-        warm_up = options.warm_up or workload.interval + COMPACTION_DELAY_SECONDS
-        run.log(f"warming up for {warm_up} s, with logs in {folder}")
-        await run.measure_steady_state(warm_up, options.seconds)
+        run.log(f"warming up for {options.warm_up} s, with logs in {folder}")
+        await run.measure_steady_state(options.warm_up, options.seconds)
         if run.backlog:
             await run.measure_catch_up()
         return list(run.results.values())
@@ -303,35 +308,52 @@ def parse_options() -> argparse.Namespace:
         help="may be repeated; zstd means remote_write for node_exporter (columnar and zstd)",
     )
     parser.add_argument("--seconds", type=int, default=300, help="measured after the warm-up (%(default)s)")
-    parser.add_argument("--warm-up", type=int, metavar="SECONDS", help=f"(one interval plus {COMPACTION_DELAY_SECONDS})")
+    parser.add_argument("--warm-up", type=int, default=WARM_UP_SECONDS, metavar="SECONDS", help="(%(default)s)")
+    parser.add_argument("--without-hold", action="store_true", help="add a deployment with `hold: off` and the first encoding")
+    parser.add_argument("--runs", type=int, default=1, help="the results are their medians (%(default)s)")
     parser.add_argument("--backlog", type=int, default=1_000_000, metavar="METRICS", help="at most; 0 skips the catch-up (%(default)s)")
     parser.add_argument("--json", action="store_true", help="JSON lines instead of the tables")
 
     options = parser.parse_args()
-    if options.seconds < 5:
-        parser.error("--seconds must be at least 5")
+    if options.seconds < 5 or options.runs < 1:
+        parser.error("--seconds must be at least 5, and --runs at least 1")
     options.workloads = options.workloads or [parse_workload(text) for text in DEFAULT_WORKLOADS]
     options.encodings = list(dict.fromkeys(options.encodings or ["columnar", "zstd"]))
     return options
 
 
-def main() -> None:
-    options = parse_options()
-    lines = [{"machine": figures.machine(PACKETBOAT, PROGRAMS), "seconds": options.seconds, "failed": []}]
+def run_all_workloads(options: argparse.Namespace) -> list[Results]:
+    results = []
     with contextlib.ExitStack() as stack:
         broker = asyncio.run(start_broker(stack))
         pool = stack.enter_context(ProcessPoolExecutor(len(options.workloads)))
         futures = [pool.submit(run_workload, number, options, broker) for number in range(len(options.workloads))]
-        for (kind, size), future in zip(options.workloads, futures, strict=True):
-            if error := future.exception():
-                traceback.print_exception(error)
-                lines[0]["failed"].append(f"{kind}:{size}")
-            else:
-                lines += future.result()
+        for future in futures:
+            results += future.result()
+    return results
+
+
+def combine_runs(runs: tuple[Results, ...]) -> Results:
+    """Returns the medians of one deployment's figures, and the sum of its duplicates."""
+    combined = dict(runs[0])
+    for figure, value in runs[0].items():
+        if not isinstance(value, str):
+            combined[figure] = statistics.median(results[figure] for results in runs)
+    combined["duplicates"] = sum(results["duplicates"] for results in runs)
+    return combined
+
+
+def main() -> None:
+    options = parse_options()
+    lines = [{"machine": figures.machine(PACKETBOAT, PROGRAMS), "seconds": options.seconds, "runs": options.runs}]
+
+    runs = []
+    for number in range(options.runs):
+        runs.append(run_all_workloads(options))
+        print(f"run {number + 1} of {options.runs}: {json.dumps(runs[-1])}", file=sys.stderr, flush=True)
+    lines += map(combine_runs, zip(*runs, strict=True))
 
     print("\n".join(map(json.dumps, lines)) if options.json else figures.reference(lines))
-    if lines[0]["failed"]:
-        sys.exit(1)
 
 
 if __name__ == "__main__":

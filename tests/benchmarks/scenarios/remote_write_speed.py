@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the way to a distant Prometheus, beside vmagent, for `docs/benchmarks.md`.
+"""Measures the way to a distant Prometheus, beside vmagent.
 
     tests/bench remote-write 0 80 300
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the CPU time that rules cost, for `docs/benchmarks.md`.
+"""Measures the CPU time that rules cost.
 
 Each case has an agent that writes to a Graphite with `confirm: kernel`. The agents take turns with a million lines each, because
 the speed of a shared machine changes within seconds. A row has the medians of the rounds, and of the ratios within each round.
@@ -60,11 +60,15 @@ def graphite(server):
         threading.Thread(target=read, args=(server.accept()[0],), daemon=True).start()
 
 
-def waiting(http):
-    """The metrics in the spool, or None while the agent does not answer."""
+def link_lines(http, account):
+    """The metrics in an `account` of the agent's links, or None while the agent does not answer."""
     with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{HOST}:{http}/status.json") as answer:
-        return sum(link["backlog"]["lines"] for link in json.load(answer)["spool"]["links"])
+        return sum(link[account]["lines"] for link in json.load(answer)["spool"]["links"])
     return None
+
+
+def waiting(http):
+    return link_lines(http, "backlog")
 
 
 class MeasuredProcess:
@@ -88,7 +92,7 @@ class Agent(MeasuredProcess):
             **keys,
         } | ({"rules": rules} if rules else {})
         topology = Path(folder, "topology.yaml")
-        topology.write_text(json.dumps({"mesh": "bench", "agents": {"edge": agent}}))
+        topology.write_text(json.dumps({"mesh": "bench", "self_metrics": "off", "agents": {"edge": agent}}))
         self.process = stack.enter_context(subprocess.Popen([binary, "agent", "edge", "-t", topology], stderr=subprocess.DEVNULL))
         stack.callback(self.process.terminate)
         while waiting(self.http) is None:
@@ -101,13 +105,18 @@ class Agent(MeasuredProcess):
             producer.shutdown(socket.SHUT_WR)
             producer.recv(1)
 
-    def cost(self, load):
-        """The CPU seconds that it takes to carry `load`."""
-        before = self.cpu_seconds()
+    def cost(self, load, expected):
+        """The CPU seconds that it takes to carry `load`. Fails unless the `expected` number of metrics is delivered."""
+        delivered_before, cpu_before = link_lines(self.http, "delivered"), self.cpu_seconds()
         self.send(load)
         while waiting(self.http) != 0:
+            assert self.process.poll() is None, "the agent has ended"
             time.sleep(0.02)
-        return self.cpu_seconds() - before
+        seconds = self.cpu_seconds() - cpu_before
+
+        delivered = link_lines(self.http, "delivered") - delivered_before
+        assert delivered == expected, f"the agent delivered {delivered} metrics instead of {expected}"
+        return seconds
 
 
 def main():
@@ -127,7 +136,8 @@ def main():
         head.append(f"{series:,} series{', shuffled' * is_shuffled}")
         with contextlib.ExitStack() as stack:
             agents, load = {name: Agent(stack, *case, server.getsockname()[1]) for name, case in cases.items()}, lines(series, is_shuffled)
-            rounds = [{name: agents[name].cost(load) for name in random.sample(list(cases), len(cases))} for _ in range(options.rounds)]
+            expected = dict.fromkeys(cases, LINES) | {"drop all": 0}
+            rounds = [{name: agents[name].cost(load, expected[name]) for name in random.sample(list(cases), len(cases))} for _ in range(options.rounds)]
             for name, agent in agents.items():
                 seconds = statistics.median(costs[name] for costs in rounds)
                 ratio = statistics.median(costs[name] / costs["no rules"] for costs in rounds)

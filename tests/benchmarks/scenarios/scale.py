@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures how time and memory grow with the mesh, for `docs/benchmarks.md`.
+"""Measures how time and memory grow with the mesh.
 
 It runs each command for 500 and 5,000 agents. It starts single nodes of these meshes, and queries a mesh
 of 5,000 agents of which 600 are real, a third is silent, and the others are played by this script. All of it stays on loopback.
@@ -77,8 +77,9 @@ def run(binary, *words):
         command = ["time", "-o", usage.name, "-f", "%e %U %S %M", "prlimit", f"--nofile={FILES}:", binary, *words]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         seconds, user, system, kib = map(float, usage.read().splitlines()[-1].split())
-    failed = f"  FAILED: {done.stderr[:200].strip()}" if done.returncode else ""
-    return done.stdout, f"{seconds:.2f} s ({user + system:.2f} s CPU), {kib / MIB:.0f} MiB{failed}"
+    if done.returncode:
+        raise SystemExit(f"`{' '.join(map(str, words))}` exited with {done.returncode}: {done.stderr[:200].strip()}")
+    return done.stdout, f"{seconds:.2f} s ({user + system:.2f} s CPU), {kib / MIB:.0f} MiB"
 
 
 def show(what, cells):

@@ -91,6 +91,7 @@ async def run(queue, site, eu, graphite, bodies, messages):
     seconds = time.monotonic() - began
     # The last acknowledgements and deletions count towards the CPU time.
     await asyncio.sleep(3)
+    assert graphite.lines == expected, f"{graphite.lines - expected} duplicates have arrived, which could hide a loss"
     (site_cpu, _, wire), (eu_cpu, *_) = ([(end - start) / lines for start, end in zip(first, it.used())] for first, it in zip(before, (site, eu)))
     return lines / seconds, site_cpu * 1e6, eu_cpu * 1e6, site.proc("status", "VmHWM") / 1024, wire
 

@@ -30,7 +30,7 @@ class Site(Agent):
         agents = {"hub": {"listen": {"stomp": f"{HOST}:{free_port()}"}}, "site": {"listen": listen, "forward": {"to": "hub"} | link_keys} | keys}
         agents = {name: agent | {"host": HOST, "spool": {"dir": f"{folder}/{name}"}} for name, agent in agents.items()}
         topology = Path(folder, "topology.yaml")
-        topology.write_text(json.dumps({"mesh": "bench", "agents": agents}))
+        topology.write_text(json.dumps({"mesh": "bench", "self_metrics": "off", "agents": agents}))
         for name in agents:
             self.process = stack.enter_context(subprocess.Popen([binary, "agent", name, "-t", topology], stderr=subprocess.DEVNULL))
             stack.callback(self.process.terminate)
@@ -53,7 +53,7 @@ def measure(listener, options, stack):
             load = lines(options.series, False, options.series)
         else:
             load = list(requests(options.series, options.series))
-        rounds.append({name: sites[name].cost(load) for name in random.sample(list(CASES), len(CASES))})
+        rounds.append({name: sites[name].cost(load, options.series) for name in random.sample(list(CASES), len(CASES))})
 
     cells = []
     for name, site in sites.items():

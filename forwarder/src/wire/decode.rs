@@ -126,7 +126,7 @@ pub fn decode_message<'h>(
     body: &Bytes,
     mesh: &str,
 ) -> Result<Option<Vec<DecodedWireBatch>>, WireDecodeError> {
-    if header(WIRE_VERSION_HEADER) != Some(COLUMNAR_WIRE_VERSION) {
+    if !is_columnar(&header) {
         let decoded = decode(header, body, mesh)?;
         return Ok(decoded.map(|decoded| vec![decoded]));
     }

@@ -101,20 +101,30 @@ pub(super) fn split_decoded_content(
     content: &Bytes,
     announced_parts: &[BatchPartHeaderEntry],
 ) -> Result<(BatchEncoding, Vec<BatchPart>), WireDecodeError> {
-    let mut parts = split_content(content.clone(), announced_parts)?;
+    let parts = split_content(content.clone(), announced_parts)?;
     if !is_remote_write_chunk(content) {
         return Ok((BatchEncoding::Plain, parts));
     }
 
-    // A request has no uncompressed encoding.
-    for part in &mut parts {
-        // zstd fails only if memory runs out.
-        let frame =
-            compress_part(&part.body).map_err(|error| WireDecodeError::Inconsistent(error.to_string()))?;
-        let (_, compressed_body) = BatchEncoding::wrap_zstd_frame(content, &frame);
-        part.plain = Some(std::mem::replace(&mut part.body, compressed_body));
+    // A request has no uncompressed encoding. zstd fails only if memory runs out.
+    compress_parts(&parts).map_err(|error| WireDecodeError::Inconsistent(error.to_string()))
+}
+
+/// Compresses each of the plain `parts` as its origin did, and keeps its content cached. The first part determines the
+/// encoding of all.
+pub(super) fn compress_parts(parts: &[BatchPart]) -> io::Result<(BatchEncoding, Vec<BatchPart>)> {
+    let first_content = parts.first().map_or(&[][..], |part| &part.body);
+
+    let mut encoding = BatchEncoding::Zstd;
+    let mut compressed_parts = Vec::with_capacity(parts.len());
+    for part in parts {
+        let frame = compress_part(&part.body)?;
+        let (part_encoding, body) = BatchEncoding::wrap_zstd_frame(first_content, &frame);
+
+        encoding = part_encoding;
+        compressed_parts.push(BatchPart { body, plain: Some(part.body.clone()), ..*part });
     }
-    Ok((BatchEncoding::Request, parts))
+    Ok((encoding, compressed_parts))
 }
 
 /// Groups consecutive parts so that each group is within the limits of a batch.

@@ -30,13 +30,16 @@ use crate::source::SourceError;
 use crate::stomp::{
     AckToken, MessageFrame, ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError,
 };
-use crate::wire::{BACKLOG_LANE, ForeignMeshLogger, LANE_HEADER};
+use crate::wire::{self, BACKLOG_LANE, ForeignMeshLogger, LANE_HEADER};
 use flow_control::{INITIAL_MAX_UNACKED_BYTES, SubscriptionAwaitingMessage, SubscriptionMemoryPause};
 
 pub(super) mod flow_control;
 
 /// Senders keep a few seconds of metrics in flight. With more than this, the next hop is fast enough for whole batches.
 const MAX_UNACKED_BYTES_FOR_SPLITTING: usize = 1024 * 1024;
+/// With more than this, the next hop is behind, and further columnar messages wait compressed. A whole prefetch of decoded
+/// ones would overrun the memory limit, and a broker may reorder the messages that are then returned.
+const MAX_UNACKED_BYTES_FOR_DECODED_BATCHES: usize = INITIAL_MAX_UNACKED_BYTES / 4;
 /// The id of the first SUBSCRIBE. RabbitMQ copies the id into other headers without escaping it,
 /// so it has no special characters.
 const SUBSCRIPTION_ID: &str = "0";
@@ -363,6 +366,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
             IncomingMessageAction::Accept(AcceptedContent { mut batches, dead_letters }) => {
                 if self.settings.splits_backlog && self.unacked_bytes < MAX_UNACKED_BYTES_FOR_SPLITTING {
                     batches = batches.into_iter().flat_map(split_if_backlog).collect();
+                }
+
+                let is_behind = self.unacked_bytes > MAX_UNACKED_BYTES_FOR_DECODED_BATCHES;
+                if is_behind && wire::is_columnar(|name| message.headers.get(name)) {
+                    batches.iter_mut().for_each(wire::compress_decoded_batch);
                 }
 
                 unacked.pending_batches = batches.len() + pending_originals;

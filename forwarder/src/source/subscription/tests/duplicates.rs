@@ -136,3 +136,36 @@ async fn a_columnar_message_is_acknowledged_once_all_its_batches_are_written_or_
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_prefetch_of_full_columnar_messages_waits_without_an_overrun() {
+    const PREFETCH: u16 = 128;
+    let settings = SubscriptionSettings {
+        prefetch: PREFETCH,
+        max_prefetch: PREFETCH,
+        ..default_settings()
+    };
+    let SubscriptionFixture { mut subscription, driver, mut peer, .. } =
+        fixture_with_settings(settings, 1024 * 1024).await;
+    let line = format!("{:_<60000} 1 1\n", "a");
+    let lines = [line.as_str(); 8];
+
+    run_with_driver(driver, async {
+        peer.read_frame().await.unwrap();
+        let mut leases = Vec::new();
+        for id in 0..u32::from(PREFETCH) {
+            let first_seq = 1 + 8 * u64::from(id);
+            peer.send_bytes(encoded_message(model::LinkEncoding::Columnar, id, first_seq, &lines))
+                .await;
+            for _ in lines {
+                leases.push(subscription.lease().await.unwrap());
+            }
+        }
+
+        assert!(leases.iter().all(|lease| leased_lines(lease) == line));
+        assert_eq!(leases[0].batch().encoding, BatchEncoding::Plain, "the first ones are decoded only once");
+        let memory_bytes: usize = leases.iter().map(|lease| lease.batch().memory_bytes()).sum();
+        assert!(memory_bytes < 8 * 1024 * 1024, "{memory_bytes}");
+    })
+    .await;
+}

@@ -74,6 +74,12 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
         if *cancel {
             let (status, _) = agent.send_command_and_wait(&dir, AdminCommand::CancelDrain).await?;
             writeln!(wrap::stdout(), "agent {} is accepting metrics again", status.name)?;
+            // A hung link still looks connected, so there is no telling whether the next hops have heard of this.
+            writeln!(
+                wrap::stderr(),
+                "note: drain it again before you replace its spool. A next hop that is unreachable now may still take the \
+                 spool for empty, and would not report its loss"
+            )?;
             return Ok(());
         }
 

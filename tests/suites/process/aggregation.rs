@@ -52,7 +52,9 @@ fn a_bucket_survives_a_kill_a_reload_and_a_cancelled_drain() {
 
     let error = lossy_text(&drain("--timeout=1ms").stderr);
     assert!(error.contains("timed out with 3 points waiting"), "{error}");
-    assert!(drain("--cancel").status.success());
+    let cancellation = drain("--cancel");
+    assert!(cancellation.status.success());
+    assert!(lossy_text(&cancellation.stderr).contains("drain it again before you replace its spool"));
     send(8, now);
 
     send(16, now - 24 * 3600);

@@ -87,7 +87,7 @@ fn a_host_that_is_drained_and_rebuilt_causes_no_warning() {
     let mesh = OperatedAgents::new([&["forward: { to: b }"], &["GRAPHITE"]]);
     let hub = mesh.start_agent("b");
     let mut site = mesh.start_agent("a");
-    poll_until(TEST_TIMEOUT, "the link", || ok_if(site.link_status("b")["state"] == "up", "it is down"));
+    poll_until(TEST_TIMEOUT, "the link", || ok_if(site.status()["links"][0]["state"] == "up", "it is down"));
 
     mesh.run_command("drain --node a").unwrap();
     let spool_dir = site.status()["spool_dir"].as_str().unwrap().to_owned();

@@ -148,6 +148,8 @@ async def drain(options, stack):
     seconds = time.time() - began
     utilization = mesh.read_lines / seconds / mesh.rate
     await asyncio.sleep(10)
+    if options.benchmark == "replay":
+        await asyncio.wait_for(replay, 120)
 
     rows = [["seconds to deliver the backlog", seconds], ["Graphite utilization", f"{utilization:.0%}"]]
     for site, title in zip(SITES, ["that site", "the other site"], strict=True):

@@ -55,6 +55,8 @@ SLOW_BYTES_A_SECOND = 1_000_000 / 8
 STORES = 12
 SITES = 10
 WAIT_SECONDS = 120
+# A twentieth of a full run.
+MAX_SENDER_LAG_SECONDS = 30
 HELD_PORTS = []
 
 
@@ -386,8 +388,9 @@ async def measure(traffic, rate, seconds, stack):
     for relay in [*relays, *hubs.values()]:
         await relay.has_taken(sent)
         if relay.program == Agent.program and relay.name.endswith("up"):
-            await relay.has_counted(relay.forwarded, sent)
-    if metrics / took < 0.95 * rate:
+            replicas = 2 if relay.name.startswith("ring2") else 1
+            await relay.has_counted(relay.forwarded, replicas * sent)
+    if took > len(counted) * fleet.INTERVAL + MAX_SENDER_LAG_SECONDS:
         raise RuntimeError(f"the machine is too busy for {traffic} at {rate} per second: the senders reached {metrics / took:.0f}")
 
     for relay, first, last in zip(relays, before, after, strict=True):

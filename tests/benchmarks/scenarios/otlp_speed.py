@@ -12,11 +12,13 @@ import statistics
 import subprocess
 import tempfile
 import time
+import urllib.request
 from pathlib import Path
 
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import (
     ExportMetricsServiceRequest,
 )
+from remote_write_speed import total
 
 VMAGENT = "/var/cache/packetboat-tests/testing/usr/bin/vmagent"
 SERIES = 20_000
@@ -76,13 +78,15 @@ def cpu_seconds(process):
 
 
 def measure(options, is_vmagent, connections, bodies):
-    (own, address), (away, nobody) = reserved(), reserved()
-    with own, away, tempfile.TemporaryDirectory() as folder:
-        agent = f"listen: {{ otlp: {address} }}, spool: {{ dir: {folder}/a }}, "
+    (own, address), (away, nobody), (own_page, page) = reserved(), reserved(), reserved()
+    with own, away, own_page, tempfile.TemporaryDirectory() as folder:
+        agent = f"listen: {{ otlp: {address}, http: {page} }}, spool: {{ dir: {folder}/a }}, "
         agent += f"forward: {{ name: p, to: 'prometheus+http://{nobody}' }}"
         Path(folder, "t.yaml").write_text(f"mesh: m\nagents: {{ a: {{ {agent} }} }}")
         command, path = [options.binary, "agent", "a", "-t", f"{folder}/t.yaml"], "/v1/metrics"
+        counter = "packetboat_accepted_metrics_total"
         if is_vmagent:
+            page, counter = address, "vmagent_rows_inserted_total"
             command = [VMAGENT, f"-httpListenAddr={address}", f"-remoteWrite.url=http://{nobody}/api/v1/write"]
             command += [f"-remoteWrite.tmpDataPath={folder}", "-opentelemetry.usePrometheusNaming"]
             path = "/opentelemetry" + path
@@ -93,7 +97,13 @@ def measure(options, is_vmagent, connections, bodies):
             with concurrent.futures.ThreadPoolExecutor(connections) as pool:
                 list(pool.map(lambda it: send(address, path, bodies[it::connections]), range(connections)))
             points = options.rounds * SERIES
-            return points / (time.monotonic() - began), (cpu_seconds(process) - before) / points * 1e6
+            rate, cpu = points / (time.monotonic() - began), (cpu_seconds(process) - before) / points * 1e6
+
+            # A histogram point becomes several samples.
+            with urllib.request.urlopen(f"http://{page}/metrics") as answer:
+                samples = total(answer.read().decode(), counter)
+            assert samples >= points, f"{counter} is {samples} after {points} points"
+            return rate, cpu
         finally:
             process.kill()
             process.wait()

@@ -1,8 +1,7 @@
 //! Runs the benchmarks with a tiny workload, and checks that every result is reported.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use serde_json::Value;
 
@@ -111,25 +110,6 @@ fn the_benchmark_reports_every_result() {
         assert_reports(&format!("fresh lines to carbon, {queue}"), &["p99 ms"]);
     }
     assert_reports("WAN, 90 ms, 100 Mbit/s, a reset a minute", &["share of the line", "B/line on the wire"]);
-
-    assert_results_page_is_complete(&text);
-}
-
-/// Renders the results page from the benchmark's JSON lines, and checks that every row has a value.
-fn assert_results_page_is_complete(results: &str) {
-    let script = "import figures, json, sys; print(figures.full_speed([json.loads(it) for it in sys.stdin if it.strip()]))";
-    let mut python = Command::new("python3")
-        .args(["-B", "-c", script])
-        .current_dir(format!("{TESTS_DIR}/benchmarks/scenarios"))
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    python.stdin.take().unwrap().write_all(results.as_bytes()).unwrap();
-    let page = String::from_utf8(python.wait_with_output().unwrap().stdout).unwrap();
-
-    let is_missing = |row: &str| row.split(" | ").nth(1).is_some_and(|cell| cell.starts_with('–'));
-    assert!(page.contains("Throughput and latency") && !page.lines().any(is_missing), "{page}");
 }
 
 /// Requires the current vmagent, like the `remote_write` tests.

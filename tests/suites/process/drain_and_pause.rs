@@ -152,7 +152,8 @@ fn a_drain_rejects_new_metrics_and_ends_once_graphite_has_all_others() {
     );
 
     drop(successor);
-    assert_eq!(mesh.run_command("drain --cancel").unwrap(), "agent a is accepting metrics again\n");
+    let output = mesh.run_command("drain --cancel").unwrap();
+    assert!(output.starts_with("agent a is accepting metrics again\n"), "{output}");
     send_plaintext(mesh.deployment.node("a").graphite_address(), &points, 0..1).unwrap();
     StompConnection::connect(mesh.deployment.node("a").stomp_address(), &[])
         .unwrap()

@@ -53,16 +53,20 @@ pub(super) fn assess_sites_by_watermark(
     findings
 }
 
-/// The sites that are behind, and that no writer can tell to be current or stalled.
+/// The sites that are behind, and that no writer can tell to be current, catching up or stalled.
 pub(super) fn late_sites<'r>(results: &'r SurveyResults<'_>) -> HashSet<&'r String> {
     let mut late_sites = HashSet::new();
     let mut settled_sites = HashSet::new();
     for watermark in results.nodes.values().flat_map(|node| node.watermarks.values()) {
-        if watermark.state == SiteWatermarkStatus::Behind {
-            late_sites.insert(&watermark.origin);
-        } else if matches!(watermark.state, SiteWatermarkStatus::Current | SiteWatermarkStatus::Stalled) {
-            settled_sites.insert(&watermark.origin);
-        }
+        match watermark.state {
+            SiteWatermarkStatus::Behind if watermark.eta_seconds.is_none() => {
+                late_sites.insert(&watermark.origin)
+            }
+            SiteWatermarkStatus::Behind | SiteWatermarkStatus::Current | SiteWatermarkStatus::Stalled => {
+                settled_sites.insert(&watermark.origin)
+            }
+            SiteWatermarkStatus::Unverified | SiteWatermarkStatus::Unknown => continue,
+        };
     }
     &late_sites - &settled_sites
 }

@@ -12,22 +12,6 @@ from pathlib import Path
 COSTLY = ["closing senders", "random floats"]
 # Metrics a second over the slow link if each batch is compressed by itself, as between older nodes.
 PLAIN_DRAIN = {"collectd": 10_400, "small senders": 8800, "node_exporter": 7400}
-RIVALS = ["Packetboat, plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500 lines a message"]
-# The figures of `tests/bench rivals`.
-COMPARED = {
-    "metrics per second, end to end": ("live", "lines/s"),
-    "CPU seconds per million, end to end": ("live", "CPU s/M lines"),
-    "metrics ingested per second, link down": ("way out down", "lines/s"),
-    "CPU seconds per million, link down": ("way out down", "CPU s/M lines"),
-    "metrics per second, catch-up": ("drain", "lines/s"),
-    "CPU seconds per million, catch-up": ("drain", "CPU s/M lines"),
-    "ms of latency, 99th percentile; only RabbitMQ is asked for receipts": ("latency", "p99 ms"),
-    "bytes on disk per metric": ("way out down", "B/line on disk"),
-    "peak memory, MiB": ("memory", "peak RSS MiB"),
-    "seconds from startup to first delivery of a backlog": ("start with a backlog", "s to the first out"),
-    "metrics lost, link down": ("drain", "missing"),
-    "metrics lost in a graceful restart with that backlog": ("start with a backlog", "missing"),
-}
 
 
 def machine(packetboat, programs):
@@ -209,19 +193,3 @@ def marks(lines):
     order = list(dict.fromkeys(row[0] for row in rows))
     rows.sort(key=lambda row: order.index(row[0]))
     return table("Marks", ["figure", "metrics per second", "measured", "must", "aim", "met"], rows)
-
-
-def find(lines, group, unit, rival):
-    return next((it for it in lines if (it.get("group"), it.get("unit"), it.get("rival")) == (group, unit, rival)), {})
-
-
-def rivals(lines):
-    def title(rival):
-        # The results have the version of the benchmark program, which may differ from the measured binary.
-        if rival == RIVALS[0]:
-            return "Packetboat"
-        version = next((it["version"] for it in lines if it["rival"] == rival), "")
-        return f"{rival.split(',')[0]} {upstream_version(version)}".strip()
-
-    rows = [[name, *(find(lines, *key, it).get("median") for it in RIVALS)] for name, key in COMPARED.items()]
-    return table("", ["maximum throughput", *map(title, RIVALS)], rows)

@@ -25,7 +25,6 @@ import figures
 from remote_write_speed import PACKETBOAT, PROGRAMS
 
 ROOT = Path(__file__).resolve().parents[3]
-RIVALS = ["plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500"]
 TIMEOUT_SECONDS = 3600
 
 
@@ -41,16 +40,11 @@ class Step:
         return f"tests/bench {self.arguments}"
 
 
-def only(names: list[str]) -> str:
-    return " ".join(f"--only {shlex.quote(name)}" for name in names)
-
-
 STEPS = {
-    "reference": Step("reference --runs 3 --seconds 120 --backlog 400000", figures.reference),
+    "reference": Step("reference --runs 3 --seconds 60 --backlog 400000", figures.reference),
     "shovel": Step("shovel --runs 3"),
-    "everyday": Step(f"everyday {only(['200', '1000', '2000'])} --seconds 600", figures.everyday),
-    "series": Step("series --series 200000 1000000 5000000 --warm-up-minutes 1 --minutes 3"),
-    "rivals": Step(f"rivals {only(RIVALS)}", figures.rivals),
+    "everyday": Step("everyday --only 200 --only 1000 --only 2000 --seconds 600", figures.everyday),
+    "series": Step("series --series 200000 1000000 5000000 --warm-up-minutes 1 --minutes 2"),
 }
 
 

@@ -370,7 +370,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
                 let is_behind = self.unacked_bytes > MAX_UNACKED_BYTES_FOR_DECODED_BATCHES;
                 if is_behind && wire::is_columnar(|name| message.headers.get(name)) {
-                    batches.iter_mut().for_each(wire::compress_decoded_batch);
+                    for batch in &mut batches {
+                        wire::compress_decoded_batch(batch);
+                    }
                 }
 
                 unacked.pending_batches = batches.len() + pending_originals;

@@ -1,8 +1,8 @@
 //! Decides which held batches are compacted. Pure: the caller passes the ticks and the costs.
 //!
 //! Held batches are almost never read, and compacting them would add half to a site's CPU time. They therefore keep
-//! their bodies until their space is needed. The exception is an occasional sample, from which the status learns how
-//! many bytes a metric would take in an outage.
+//! their bodies until their space is needed. The exception is an occasional sample, which gives the spool estimate its
+//! compression ratio.
 
 use super::{MAX_BLOCK_COST, MAX_BLOCK_TIME_SPAN};
 

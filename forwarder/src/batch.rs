@@ -1,18 +1,16 @@
 //! The data that moves over a link: a [`Batch`] and its [`BatchPart`]s. A batch contains metric lines, or a chunk of a
 //! remote write request.
 
+mod compression;
 pub mod crc;
 mod lease;
 
-use std::cell::RefCell;
 use std::fmt;
-use std::io::{self, Cursor};
+use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use zstd::bulk::Decompressor;
-use zstd::zstd_safe::DParameter;
 
 use crate::clock::TimeRange;
 use crate::remote_write::{self, LineConversionOmissions, MalformedProtobufError, RemoteWriteChunk};
@@ -20,6 +18,7 @@ use crate::remote_write::{self, LineConversionOmissions, MalformedProtobufError,
 pub use crate::sizes::{
     MAX_BATCH_LINES, MAX_BATCH_PARTS, MAX_BATCH_RAW_BYTES, MAX_COLUMNAR_RAW_BYTES, MAX_LINE_BYTES,
 };
+pub use compression::{ZstdFrameTrust, append_decompressed, compress_content, compress_to_frame};
 pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt, SendSeq};
 
 /// The fixed overhead in a batch's weight. It approximates the batch's bookkeeping memory or frame headers.
@@ -369,15 +368,10 @@ impl Batch {
         let content = Bytes::from(content);
         let should_compress = compress_lines || remote_write::is_remote_write_chunk(&content);
 
-        // zstd fails only if memory runs out.
-        let frame = if should_compress {
-            compress_with_checksum(&content).ok()
+        let (encoding, body) = if should_compress && let Ok(compressed) = compress_content(&content) {
+            compressed
         } else {
-            None
-        };
-        let (encoding, body) = match frame {
-            Some(frame) => BatchEncoding::wrap_zstd_frame(&content, &frame),
-            None => (BatchEncoding::Plain, content.clone()),
+            (BatchEncoding::Plain, content.clone())
         };
 
         let seq = self.parts.first().map_or(0, |part| part.seq);
@@ -396,6 +390,17 @@ impl Batch {
         }
     }
 
+    /// Frees the decoded content of a batch that has to wait. Plain lines are compressed first.
+    pub(crate) fn keep_only_compressed(&mut self) {
+        if self.encoding == BatchEncoding::Plain
+            && let Ok(parts) = self.parts.iter().map(BatchPart::compress).collect()
+        {
+            self.encoding = BatchEncoding::Zstd;
+            self.parts = parts;
+        }
+        self.drop_plain_content();
+    }
+
     /// Frees the cached decoded lines.
     pub(crate) fn drop_plain_content(&mut self) {
         for part in &mut self.parts {
@@ -405,6 +410,12 @@ impl Batch {
 }
 
 impl BatchPart {
+    /// Compresses a plain part, and keeps its content cached.
+    pub(crate) fn compress(&self) -> io::Result<Self> {
+        let (_, body) = compress_content(&self.body)?;
+        Ok(Self { body, plain: Some(self.body.clone()), ..*self })
+    }
+
     /// Returns its content, which is decoded unless it is cached.
     pub(crate) fn decode_content(&self, encoding: BatchEncoding) -> Result<Bytes, BatchDecodeError> {
         if let Some(content) = self.plain_content(encoding) {
@@ -423,12 +434,6 @@ impl BatchPart {
             BatchEncoding::Zstd | BatchEncoding::Request => self.plain.as_ref(),
         }
     }
-}
-
-fn compress_with_checksum(content: &[u8]) -> io::Result<Vec<u8>> {
-    let mut compressor = zstd::bulk::Compressor::new(1)?;
-    compressor.include_checksum(true)?;
-    compressor.compress(content)
 }
 
 /// Decodes `part` and appends its lines to `out`, which must have enough capacity. Leaves `out` unchanged on failure.
@@ -451,33 +456,4 @@ fn decode_zstd(
         }
         Err(cause) => Err(BatchDecodeError::Zstd { seq, raw_bytes, cause }),
     }
-}
-
-/// Whether the checksum in a zstd frame must be verified. Verification costs a tenth of the decoding time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ZstdFrameTrust {
-    /// The frame comes from another node or from a corrupt file.
-    Unverified,
-    /// This node created or verified the frame, and a CRC32C protected it on disk.
-    Verified,
-}
-
-/// Decodes `body`, appends the result to `out`, and returns its size. Fails if `out` has too little capacity.
-pub fn append_decompressed(body: &[u8], trust: ZstdFrameTrust, out: &mut Vec<u8>) -> io::Result<usize> {
-    thread_local! {
-        /// Reused, because allocating a decompressor costs a fifth of the decoding time.
-        static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
-    }
-
-    DECOMPRESSOR.with_borrow_mut(|cache| {
-        let decompressor = match cache {
-            Some(decompressor) => decompressor,
-            None => cache.insert(Decompressor::new()?),
-        };
-        decompressor.set_parameter(DParameter::ForceIgnoreChecksum(trust == ZstdFrameTrust::Verified))?;
-
-        let mut cursor = Cursor::new(&mut *out);
-        cursor.set_position(cursor.get_ref().len() as u64);
-        decompressor.decompress_to_buffer(body, &mut cursor)
-    })
 }

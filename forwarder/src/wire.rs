@@ -38,7 +38,7 @@ mod watermark;
 pub(crate) use ack::ACK_REQUEST_HEADER;
 pub use ack::{BrokerMessageEnvelope, EndToEndAckRequest};
 pub use capabilities::{CAPABILITIES_HEADER, LOCAL_CAPABILITIES, PeerCapabilities};
-pub(crate) use columnar::{compress_decoded_batch, is_columnar};
+pub(crate) use columnar::is_columnar;
 pub use decode::{DecodedWireBatch, decode, decode_message};
 pub use other_meshes::ForeignMeshLogger;
 pub use sender_status::{MAX_HEALTH_REPORT_BYTES, OwnStatusFeed, SenderBacklog, SenderStatus};

@@ -10,9 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forwarder::batch::compress_to_frame;
 use forwarder::{TimeRange, WallTime};
-
-use crate::seal::COMPRESSORS;
 
 /// Records are compressed once a bucket has this many bytes of them.
 const MAX_UNSEALED_BYTES: usize = 256 * 1024;
@@ -140,7 +139,7 @@ impl BucketRecords {
 impl BucketFragment {
     /// Compresses the `records` for this many `points`.
     pub fn new(bucket: Bucket, points: i64, records: &[u8]) -> Self {
-        let body = match COMPRESSORS.with_frame(records, Bytes::copy_from_slice) {
+        let body = match compress_to_frame(records) {
             Ok(frame) if frame.len() < records.len() => frame,
             _ => Bytes::copy_from_slice(records),
         };

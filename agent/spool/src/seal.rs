@@ -1,27 +1,13 @@
 //! Compresses each batch. All later hops store and send it in this form, unless they compact it.
 
-use std::io;
-use std::sync::LazyLock;
-
 use bytes::Bytes;
+use forwarder::batch::compress_content;
 use forwarder::crc::crc32c;
 use forwarder::{BatchEncoding, BatchPart, TimeRange};
 use line::InputKind;
-use parking_lot::Mutex;
-use zstd::bulk::Compressor;
-use zstd::zstd_safe::{CParameter, compress_bound};
 
 use crate::timestamp_bounds::BatchTimestampBounds;
 use crate::{BatchTotals, BucketFragment, NewDeadLetter, RawBatch};
-
-/// Level 1: higher ones cost more and gain nothing on metric lines.
-const ZSTD_LEVEL: i32 = 1;
-/// The size of the match table, a quarter of this level's default. Metric lines repeat text from a few lines earlier. A
-/// smaller table favours those nearby matches, which saves 3% of the bytes. It also fits in the L1 cache.
-const ZSTD_HASH_LOG: u32 = 11;
-
-/// The compressors of the process.
-pub(super) static COMPRESSORS: LazyLock<CompressorPool> = LazyLock::new(CompressorPool::default);
 
 /// A batch in the form in which it is stored and sent.
 #[derive(Debug)]
@@ -83,7 +69,7 @@ impl SealedBatch {
     #[must_use]
     pub fn compress_if_plain(mut self) -> Self {
         if self.encoding == BatchEncoding::Plain
-            && let Ok((encoding, body)) = COMPRESSORS.compress(&self.body)
+            && let Ok((encoding, body)) = compress_content(&self.body)
         {
             self.encoding = encoding;
             self.checksum = crc32c(&body);
@@ -168,54 +154,7 @@ impl RawBatch {
         let raw = Bytes::from(std::mem::take(&mut self.raw));
 
         // Here zstd fails only if memory runs out. Then the lines are stored uncompressed.
-        let (encoding, body) = COMPRESSORS
-            .compress(&raw)
-            .unwrap_or_else(|_| (BatchEncoding::Plain, raw.clone()));
+        let (encoding, body) = compress_content(&raw).unwrap_or_else(|_| (BatchEncoding::Plain, raw.clone()));
         SealedBatch::new(self, link_set, raw, encoding, body)
-    }
-}
-
-/// Compresses batches. It reuses its compressors and their buffers.
-#[derive(Default)]
-pub(super) struct CompressorPool(Mutex<Vec<BatchCompressor>>);
-
-/// A compressor and its output buffer. It compresses one batch at a time.
-struct BatchCompressor {
-    compressor: Compressor<'static>,
-    compressed: Vec<u8>,
-}
-
-impl CompressorPool {
-    /// Compresses `raw`. The result has no spare capacity, because it may stay in memory until its commit.
-    pub(super) fn compress(&self, raw: &[u8]) -> io::Result<(BatchEncoding, Bytes)> {
-        self.with_frame(raw, |frame| BatchEncoding::wrap_zstd_frame(raw, frame))
-    }
-
-    /// Compresses `raw`, and returns what `copy_frame` makes of the zstd frame.
-    pub(super) fn with_frame<T>(&self, raw: &[u8], copy_frame: impl FnOnce(&[u8]) -> T) -> io::Result<T> {
-        let idle_compressor = self.0.lock().pop();
-        let mut compressor = match idle_compressor {
-            Some(compressor) => compressor,
-            None => BatchCompressor::new()?,
-        };
-
-        compressor.compressed.clear();
-        compressor.compressed.reserve(compress_bound(raw.len()));
-        compressor
-            .compressor
-            .compress_to_buffer(raw, &mut compressor.compressed)?;
-        let body = copy_frame(&compressor.compressed);
-
-        self.0.lock().push(compressor);
-        Ok(body)
-    }
-}
-
-impl BatchCompressor {
-    fn new() -> io::Result<Self> {
-        let mut compressor = Compressor::new(ZSTD_LEVEL)?;
-        compressor.include_checksum(true)?;
-        compressor.set_parameter(CParameter::HashLog(ZSTD_HASH_LOG))?;
-        Ok(Self { compressor, compressed: Vec::new() })
     }
 }

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 
-use super::{COLUMNAR_WIRE_VERSION, WIRE_VERSION_HEADER, parts};
-use crate::batch::{Batch, BatchDecodeError, BatchEncoding, MAX_COLUMNAR_RAW_BYTES};
+use super::{COLUMNAR_WIRE_VERSION, WIRE_VERSION_HEADER};
+use crate::batch::{Batch, BatchDecodeError, MAX_COLUMNAR_RAW_BYTES};
 use crate::series_codec::{SeriesDecodeError, SeriesDecoder, SeriesEncoder};
 
 pub(super) fn encode_body(batch: &Batch) -> Result<Bytes, BatchDecodeError> {
@@ -38,15 +38,4 @@ pub(super) fn decode_body(mut body: &[u8]) -> Result<Bytes, SeriesDecodeError> {
 /// Whether the message with these headers is columnar.
 pub(crate) fn is_columnar<'h>(header: impl Fn(&'static str) -> Option<&'h str>) -> bool {
     header(WIRE_VERSION_HEADER) == Some(COLUMNAR_WIRE_VERSION)
-}
-
-/// Frees the decoded content of a batch that has to wait, by compressing it.
-pub(crate) fn compress_decoded_batch(batch: &mut Batch) {
-    if batch.encoding == BatchEncoding::Plain
-        && let Ok((encoding, parts)) = parts::compress_parts(&batch.parts)
-    {
-        batch.encoding = encoding;
-        batch.parts = parts;
-    }
-    batch.drop_plain_content();
 }

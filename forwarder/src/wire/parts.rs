@@ -1,11 +1,6 @@
 //! Writes and parses the `packetboat-parts` header, and uses it to split a body into its parts.
 
-use std::cell::RefCell;
-use std::io;
-
 use bytes::Bytes;
-use zstd::bulk::Compressor;
-use zstd::zstd_safe::CParameter;
 
 use super::{MAX_BATCH_RAW_BYTES, WireDecodeError};
 use crate::batch::{BatchEncoding, BatchPart};
@@ -107,24 +102,10 @@ pub(super) fn split_decoded_content(
     }
 
     // A request has no uncompressed encoding. zstd fails only if memory runs out.
-    compress_parts(&parts).map_err(|error| WireDecodeError::Inconsistent(error.to_string()))
-}
-
-/// Compresses each of the plain `parts` as its origin did, and keeps its content cached. The first part determines the
-/// encoding of all.
-pub(super) fn compress_parts(parts: &[BatchPart]) -> io::Result<(BatchEncoding, Vec<BatchPart>)> {
-    let first_content = parts.first().map_or(&[][..], |part| &part.body);
-
-    let mut encoding = BatchEncoding::Zstd;
-    let mut compressed_parts = Vec::with_capacity(parts.len());
-    for part in parts {
-        let frame = compress_part(&part.body)?;
-        let (part_encoding, body) = BatchEncoding::wrap_zstd_frame(first_content, &frame);
-
-        encoding = part_encoding;
-        compressed_parts.push(BatchPart { body, plain: Some(part.body.clone()), ..*part });
+    match parts.iter().map(BatchPart::compress).collect() {
+        Ok(parts) => Ok((BatchEncoding::Request, parts)),
+        Err(error) => Err(WireDecodeError::Inconsistent(error.to_string())),
     }
-    Ok((encoding, compressed_parts))
 }
 
 /// Groups consecutive parts so that each group is within the limits of a batch.
@@ -144,20 +125,6 @@ pub(super) fn group_into_batches(encoding: BatchEncoding, parts: Vec<BatchPart>)
         }
     }
     groups
-}
-
-fn compress_part(content: &[u8]) -> io::Result<Vec<u8>> {
-    thread_local! {
-        static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
-    }
-
-    COMPRESSOR.with_borrow_mut(|compressor| {
-        // Use the same parameters as the spool.
-        compressor.set_parameter(CParameter::CompressionLevel(1))?;
-        compressor.set_parameter(CParameter::HashLog(11))?;
-        compressor.include_checksum(true)?;
-        compressor.compress(content)
-    })
 }
 
 /// Splits a zstd body. Each part is one self-delimiting zstd frame.

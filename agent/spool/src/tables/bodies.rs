@@ -4,14 +4,13 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
-use forwarder::batch::{ZstdFrameTrust, append_decompressed};
+use forwarder::batch::{ZstdFrameTrust, append_decompressed, compress_content};
 use forwarder::crc::crc32c;
 use forwarder::{BatchEncoding, Lane};
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use crate::block::BlockReader;
 use crate::ids::{BatchRowId, LinkRowId};
-use crate::seal::COMPRESSORS;
 use crate::tables::{encoding, segments};
 
 /// Bytes of already-read bodies that a reader caches, so that a link that releases its latest leases does not have to
@@ -359,7 +358,7 @@ impl PartlyDecodedBlock {
         }
 
         for (id, content) in contents.iter() {
-            let body = match COMPRESSORS.compress(content) {
+            let body = match compress_content(content) {
                 Ok((_, body)) => body,
                 // zstd fails only if memory runs out.
                 Err(_) => Bytes::copy_from_slice(content),

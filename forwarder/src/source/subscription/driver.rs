@@ -371,7 +371,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
                 let is_behind = self.unacked_bytes > MAX_UNACKED_BYTES_FOR_DECODED_BATCHES;
                 if is_behind && wire::is_columnar(|name| message.headers.get(name)) {
                     for batch in &mut batches {
-                        wire::compress_decoded_batch(batch);
+                        batch.keep_only_compressed();
                     }
                 }
 

@@ -50,7 +50,7 @@ pub(super) const RABBITMQ_3_IDLE_TIMEOUT: Duration = Duration::from_secs(70);
 /// The idle timeout for a session that has carried an agent's backlog. Closing it frees the series dictionary at both
 /// ends, whose memory the session for fresh metrics needs.
 const BACKLOG_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the session recalculates its credit.
+/// How often the session recalculates its credit while messages or ACKs are waiting here.
 const CREDIT_UPDATE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of acknowledgements that are written together.
 const MAX_ACKS_PER_WRITE: usize = 256;
@@ -290,6 +290,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
         loop {
             self.apply_duplicate_outcomes();
+            // Check before releasing ACKs, because the prefetch may grow only in the iteration after them.
+            let may_change_credit = self.buffered_messages() > 0 || !self.delayed_acks.is_empty();
             self.release_acks_and_grow_prefetch();
             self.update_blocked_flag();
             self.check_for_memory_overrun();
@@ -300,6 +302,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
             let is_idle = self.unacked.is_empty() && self.delayed_acks.is_empty();
             let has_carried_backlog = is_for_backlog && self.next_message > 0;
             let has_memory = !self.is_at_memory_limit();
+            // No event announces that the pump has leased a message, or that an ACK delay or a read pause is too long.
+            let needs_polling = may_change_credit || !has_memory;
             let mut outcomes = Vec::new();
 
             tokio::select! {
@@ -327,7 +331,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
                     Err(error) => return error.into(),
                 },
 
-                () = sleep(CREDIT_UPDATE_INTERVAL), if !is_idle => {}
+                () = sleep(CREDIT_UPDATE_INTERVAL), if needs_polling => {}
                 () = sleep(RABBITMQ_3_IDLE_TIMEOUT), if is_idle && is_rabbitmq_3 => return SubscriptionExit::Idle,
                 () = sleep(BACKLOG_IDLE_TIMEOUT), if is_idle && has_carried_backlog => return SubscriptionExit::Idle,
             }

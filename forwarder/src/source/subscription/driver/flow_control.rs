@@ -102,13 +102,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
     }
 
+    /// The number of messages that have arrived, and that the pump has not leased yet.
+    pub(super) fn buffered_messages(&self) -> usize {
+        let leased_messages = self.shared.leased_messages.load(Ordering::Relaxed);
+        usize::try_from(self.next_message - leased_messages).unwrap_or(usize::MAX)
+    }
+
     /// Adjusts how many messages the upstream may push, by delaying ACKs or adding subscriptions.
     pub(super) fn release_acks_and_grow_prefetch(&mut self) {
         let now = Instant::now();
         let leased_messages = self.shared.leased_messages.load(Ordering::Relaxed);
-        let buffered_messages = usize::try_from(self.next_message - leased_messages).unwrap_or(usize::MAX);
         // Messages that are buffered here or that the upstream may still push.
-        let pending_messages = self.prefetch_slots.available() + buffered_messages;
+        let pending_messages = self.prefetch_slots.available() + self.buffered_messages();
         let credit = self.credit.grant_credit(pending_messages, leased_messages, now);
 
         let is_queue_empty = self.unacked.is_empty() && now >= self.last_arrival_at + EMPTY_QUEUE_TIMEOUT;

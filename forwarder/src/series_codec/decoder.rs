@@ -231,7 +231,14 @@ fn decode_name_delta<'a>(
     if start + replacement.len() + suffix_bytes > MAX_RECORD_BYTES {
         return Err(SeriesDecodeError::Corrupt);
     }
-    literal.splice(start..end, replacement.iter().copied());
+
+    // `Vec::splice` would copy the replacement one byte at a time.
+    let suffix_start = start + replacement.len();
+    let name_bytes = suffix_start + suffix_bytes;
+    literal.resize(literal.len().max(name_bytes), 0);
+    literal.copy_within(end..end + suffix_bytes, suffix_start);
+    literal[start..suffix_start].copy_from_slice(replacement);
+    literal.truncate(name_bytes);
 
     let (tail_bytes, is_entry) = split_length_and_flag(layout);
     let head_bytes = literal

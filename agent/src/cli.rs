@@ -41,6 +41,7 @@ use std::process::ExitCode;
 
 use ::topology::{Mesh, Topology, UnknownNodeError};
 use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
+use metrics::RELEASE;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -49,7 +50,6 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::ignore_broken_pipe;
 use crate::cli::status::check::{NagiosResult, NagiosState};
-use crate::status::RELEASE;
 
 const EXIT_FAILURE: u8 = 1;
 /// The exit code for a usage error, which clap also uses.
@@ -227,7 +227,7 @@ impl<E: Into<anyhow::Error>> From<E> for CliError {
 }
 
 /// Parses a command line without running it, to test the examples in the manual. The first word is the program name.
-#[cfg(feature = "probe")]
+#[cfg(feature = "test-util")]
 pub fn check_arguments(words: &[String]) -> Result<(), String> {
     match CliArguments::try_parse_from(words) {
         Err(error) if error.use_stderr() => Err(error.to_string()),

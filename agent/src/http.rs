@@ -15,16 +15,15 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
+use metrics::CONTENT_TYPE;
+use spool::ReadConsistency;
+use status::monitor::{NodeMonitor, StatusRenderError};
+use status::survey::MeshSurveyor;
 use tokio::sync::watch;
 
 pub(crate) use server::serve;
 
-use spool::ReadConsistency;
-
 use crate::http::coalescer::SingleFlightResponseCache;
-use crate::metrics::CONTENT_TYPE;
-use crate::status::monitor::{NodeMonitor, StatusRenderError};
-use crate::survey::MeshSurveyor;
 
 /// The state shared by all request handlers.
 struct StatusServerState {
@@ -37,9 +36,18 @@ struct StatusServerState {
     dead_letters_response: SingleFlightResponseCache,
 }
 
-impl IntoResponse for StatusRenderError {
+/// The response of a handler that has failed.
+struct InternalServerError(StatusRenderError);
+
+impl From<StatusRenderError> for InternalServerError {
+    fn from(error: StatusRenderError) -> Self {
+        Self(error)
+    }
+}
+
+impl IntoResponse for InternalServerError {
     fn into_response(self) -> Response {
-        (StatusCode::INTERNAL_SERVER_ERROR, format!("{self}\n")).into_response()
+        (StatusCode::INTERNAL_SERVER_ERROR, format!("{}\n", self.0)).into_response()
     }
 }
 
@@ -74,7 +82,7 @@ pub(crate) fn status_router(monitor: NodeMonitor, surveyor: watch::Receiver<Arc<
         .with_state(Arc::new(state))
 }
 
-async fn serve_metrics(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusRenderError> {
+async fn serve_metrics(State(state): State<Arc<StatusServerState>>) -> Result<Response, InternalServerError> {
     let body = state
         .metrics_response
         .generate_coalesced(state.monitor.render_metrics())
@@ -89,7 +97,7 @@ fn json_response(body: Bytes) -> Response {
 async fn serve_status(
     State(state): State<Arc<StatusServerState>>,
     headers: HeaderMap,
-) -> Result<Response, StatusRenderError> {
+) -> Result<Response, InternalServerError> {
     let body = state
         .status_response
         .get_with_max_age(cache_control_max_age(&headers), status_json(&state.monitor))
@@ -114,10 +122,13 @@ fn cache_control_max_age(headers: &HeaderMap) -> Duration {
 
 async fn serve_mesh_overview(
     State(state): State<Arc<StatusServerState>>,
-) -> Result<Response, StatusRenderError> {
+) -> Result<Response, InternalServerError> {
     let surveyor = Arc::clone(&state.surveyor.borrow());
     let own_status = state.monitor.read_status(ReadConsistency::Exact);
-    let body = surveyor.cached_or_new_survey_json(own_status).await?;
+    let body = surveyor
+        .cached_or_new_survey_json(own_status)
+        .await
+        .map_err(StatusRenderError::from)?;
 
     state.monitor.on_survey(surveyor.lost_nodes());
     Ok(json_response(body))
@@ -125,7 +136,7 @@ async fn serve_mesh_overview(
 
 async fn serve_audit_records(
     State(state): State<Arc<StatusServerState>>,
-) -> Result<Response, StatusRenderError> {
+) -> Result<Response, InternalServerError> {
     Ok(json_response(
         state
             .audit_response
@@ -138,18 +149,18 @@ async fn serve_audit_records(
 async fn serve_watermarks(
     State(state): State<Arc<StatusServerState>>,
     uri: Uri,
-) -> Result<Response, StatusRenderError> {
+) -> Result<Response, InternalServerError> {
     let is_peer_leaving = uri.query() == Some("leaving");
     Ok(json_response(state.monitor.serve_watermark_query(is_peer_leaving).await?))
 }
 
-async fn serve_history(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusRenderError> {
+async fn serve_history(State(state): State<Arc<StatusServerState>>) -> Result<Response, InternalServerError> {
     Ok(json_response(state.monitor.history_json()?))
 }
 
 async fn serve_dead_letters(
     State(state): State<Arc<StatusServerState>>,
-) -> Result<Response, StatusRenderError> {
+) -> Result<Response, InternalServerError> {
     Ok(json_response(
         state
             .dead_letters_response

@@ -23,14 +23,20 @@ pub(crate) mod setup;
 pub(crate) mod socket_store;
 mod systemd;
 pub(crate) mod task_group;
+#[cfg(test)]
+mod tls_tests;
 pub(crate) mod watermark_updater;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use access::clients::bind;
 use anyhow::{Context, Result};
 use forwarder::Clock;
+use metrics::NodeMetrics;
+use pipeline::delivery::watermark::SavedWatermarkState;
+use pipeline::ingest::bucket_writer::BucketWriter;
 use spool::{Spool, SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, has_database};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -48,11 +54,6 @@ use self::setup::NodeSetup;
 use self::socket_store::SocketStore;
 use self::task_group::TaskGroup;
 use self::watermark_updater::WatermarkUpdater;
-use crate::clients::bind;
-use crate::delivery::watermark::SavedWatermarkState;
-use crate::ingest::bucket_writer::BucketWriter;
-use crate::links::failover::TcpStompDialer;
-use crate::metrics::NodeMetrics;
 
 /// How long startup waits for another process to release the spool lock.
 const SPOOL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -169,7 +170,7 @@ enum NodeMainLoopEvent {
     AdminStateChanged,
 }
 
-impl RunningNode<TcpStompDialer> {
+impl RunningNode {
     /// Starts all tasks, handles reloads and drains until `stop`, then stops the tasks.
     async fn serve(
         mut self,

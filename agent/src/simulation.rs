@@ -29,6 +29,7 @@ use std::fmt;
 use std::time::Duration;
 
 use forwarder::{LinkState, WallTime};
+use pipeline::delivery::watermark::LATE_THRESHOLD;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use tracing::subscriber::DefaultGuard;
@@ -39,7 +40,6 @@ use self::graphite::GraphiteReadLedger;
 use self::mesh::SimulatedMesh;
 use self::network::SimulatedNetwork;
 use self::scenario::{Scenario, TrafficEpisode};
-use crate::delivery::watermark::LATE_THRESHOLD;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -91,6 +91,7 @@ fn run_in_virtual_time<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
         .unwrap();
     // Seed the reconnect jitter.
     fastrand::seed(seed);
+    pipeline::state_file::run_inline_on_this_thread();
 
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let _log = std::env::var_os("PACKETBOAT_SEED").map(|_| log_in_virtual_time());
@@ -114,7 +115,7 @@ fn number_from_env(name: &str) -> Option<u64> {
 fn reduced_seed_range() -> std::ops::Range<u64> {
     let count = match number_from_env("PACKETBOAT_SEEDS") {
         Some(total) => total / 20,
-        None => crate::cases::scaled(60).into(),
+        None => test_support::scaled_cases(60).into(),
     };
     match number_from_env("PACKETBOAT_SEED") {
         Some(seed) => seed..seed + 1,
@@ -384,7 +385,7 @@ mod seeds {
             return;
         }
 
-        let count = number_from_env("PACKETBOAT_SEEDS").unwrap_or(crate::cases::scaled(120).into());
+        let count = number_from_env("PACKETBOAT_SEEDS").unwrap_or(test_support::scaled_cases(120).into());
         let seeds: Vec<u64> = (0..count).filter(|seed| seed % SEED_PARTITIONS == part).collect();
 
         let mut wasteful_seeds = Vec::new();
@@ -433,7 +434,7 @@ mod seeds {
 
     #[test]
     fn a_seed_repeats_its_run() {
-        for scenario in (0..crate::cases::scaled(20).into()).map(Scenario::from_seed) {
+        for scenario in (0..test_support::scaled_cases(20).into()).map(Scenario::from_seed) {
             assert_eq!(check_scenario(&scenario), check_scenario(&scenario), "seed {}", scenario.seed);
         }
     }

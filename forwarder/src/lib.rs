@@ -5,9 +5,6 @@
 //! and confirming a lease requires one.
 
 pub mod batch;
-#[cfg(test)]
-#[path = "../../tests/tools/cases.rs"]
-mod cases;
 mod clock;
 pub mod connect;
 mod duration;

@@ -31,7 +31,7 @@ mod version;
 
 pub use codec::{ConnectedFrame, UpstreamReceiptFrame};
 pub use connection::{
-    ReceiptOrMessageFrame, StompClientConnection, StompHandshakeError, UpstreamSessionError,
+    ReceiptOrMessageFrame, StompClientConnection, StompHandshakeError, StompTransport, UpstreamSessionError,
 };
 pub use error_text::{DRAINED_MESSAGE, GRAPHITE_PORT_MESSAGE};
 pub use head::{MissingNulError, find_body_end, parse_content_length, strip_trailing_cr, write_frame_head};
@@ -150,7 +150,7 @@ pub async fn connect(
     upstream: &StompUpstream,
     node: Option<&str>,
     settings: &StompClientSettings,
-) -> Result<StompClientConnection<TcpOrTlsStream>, StompConnectError> {
+) -> Result<StompClientConnection, StompConnectError> {
     let login = StompLogin::load(upstream, node).await?;
     let tls = match &upstream.tls {
         Some(client) => Some(TlsClientCredentials::load(client).await?),
@@ -190,7 +190,7 @@ impl StompConnectOptions<'_> {
     async fn connect_to_endpoint(
         &self,
         endpoint: &Endpoint,
-    ) -> Result<StompClientConnection<TcpOrTlsStream>, StompEndpointConnectError> {
+    ) -> Result<StompClientConnection, StompEndpointConnectError> {
         let mut last_rejection = String::new();
         for (login, escaping) in self.login.encodings_to_try() {
             match self.connect_with_login(endpoint, &login, escaping).await {
@@ -209,7 +209,7 @@ impl StompConnectOptions<'_> {
         endpoint: &Endpoint,
         login: &StompLogin,
         escaping: BackslashEscaping,
-    ) -> Result<StompClientConnection<TcpOrTlsStream>, StompEndpointConnectError> {
+    ) -> Result<StompClientConnection, StompEndpointConnectError> {
         let settings = self.settings;
         let (stream, path) = match self.proxy {
             Some(proxy) => connect::open_tunnel(proxy, endpoint, settings.connect_timeout).await?,

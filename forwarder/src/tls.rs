@@ -11,8 +11,8 @@ mod explain;
 mod file;
 mod identity;
 mod stream;
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
 mod trust_store;
 mod verifier;
 

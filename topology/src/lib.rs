@@ -55,9 +55,6 @@
 //! ```
 
 mod aggregate_warnings;
-#[cfg(test)]
-#[path = "../../tests/tools/cases.rs"]
-mod cases;
 mod check;
 mod competing_consumers;
 mod dead_rules;

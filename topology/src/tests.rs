@@ -385,7 +385,7 @@ fn nearly_valid_topology() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(1500)))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(1500)))]
 
     #[test]
     fn any_text_is_parsed_without_a_panic(text in "\\PC*") {

@@ -21,9 +21,6 @@
 //!
 //! This crate does no I/O.
 
-#[cfg(test)]
-#[path = "../../../tests/tools/cases.rs"]
-mod cases;
 pub mod datagrams;
 mod hint;
 mod malformed;

@@ -417,7 +417,7 @@ fn assert_agrees_with_reference(body: &[u8]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(2000)))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(2000)))]
 
     #[test]
     fn the_checker_agrees_with_the_reference(body in borderline_bodies()) {

@@ -56,9 +56,6 @@
 mod batch_totals;
 mod block;
 mod buckets;
-#[cfg(test)]
-#[path = "../../../tests/tools/cases.rs"]
-mod cases;
 mod change;
 mod commit_policy;
 mod config;

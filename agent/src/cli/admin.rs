@@ -9,7 +9,11 @@ use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use forwarder::humanize::{ShellWord, format_count, format_thousands};
 use forwarder::{LinkState, WallTime};
+use pipeline::delivery::watermark::UnverifiedDeliveryReason;
 use spool::{DropReason, LossEntry};
+use status::NodeStatus;
+use status::losses;
+use status::problems::{ProblemSubject, Severity, StatusProblem};
 use tokio::time::Instant;
 
 use crate::cli::control::{may_agent_be_running, query_agent_with_retry, query_status_after_delay};
@@ -18,12 +22,8 @@ use crate::cli::status::problems::format_problem_with_remedy;
 use crate::cli::status::screen::TerminalCapabilities;
 use crate::cli::wrap;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
-use crate::delivery::watermark::UnverifiedDeliveryReason;
 use crate::node::admin::{AdminCommand, is_same_or_parent_link};
 use crate::node::control::ControlRequest;
-use crate::status::NodeStatus;
-use crate::status::losses;
-use crate::status::problems::{ProblemSubject, Severity, StatusProblem};
 
 /// Maximum time for an agent to apply an admin command.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);

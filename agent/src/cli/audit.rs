@@ -10,8 +10,11 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::Args;
 use forwarder::humanize::{format_count, format_thousands};
+use pipeline::delivery::watermark::UnverifiedRange;
 use serde::Serialize;
 use spool::SeqRangeSet;
+use status::losses::format_unverified_range;
+use status::survey::fetch::NodeQueryTimeouts;
 use tokio::time::Instant;
 use topology::model::Mesh;
 
@@ -21,9 +24,6 @@ use crate::cli::query::{self, NodeQueryOptions, parse_timeout, parse_url_overrid
 use crate::cli::tls::TlsArguments;
 use crate::cli::wrap;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
-use crate::delivery::watermark::UnverifiedRange;
-use crate::status::losses::format_unverified_range;
-use crate::survey::fetch::NodeQueryTimeouts;
 use comparison::{AuditFinding, AuditRecordsByNode, MeshAuditReconciler, origins_by_epoch};
 
 /// Response timeout for a reachable agent, which has to read one row per stored batch.
@@ -322,6 +322,6 @@ A next hop has confirmed";
 
     #[test]
     fn sequence_numbers_keep_their_format() {
-        crate::formats::assert_round_trip::<super::NodeAuditResponse>("numbers");
+        test_support::formats::assert_round_trip::<super::NodeAuditResponse>("numbers");
     }
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
 use spool::is_spool_locked;
+use status::NodeStatus;
 use tokio::time::{Instant, sleep};
 
 use crate::node::control::{self, ControlRequest};
-use crate::status::NodeStatus;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for an agent to respond, which may include a restart.

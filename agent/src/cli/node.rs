@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use forwarder::Clock;
+use metrics::RELEASE;
 use spool::{read_schema_version, warn_about_sibling_spools};
 use tokio::runtime::Builder;
 use topology::model::{Agent, LABELS_PLACEHOLDER, PollTarget};
@@ -17,7 +18,6 @@ use crate::node;
 use crate::node::reload::TopologyReloader;
 use crate::node::setup::NodeSetup;
 use crate::node::socket_store::SocketStore;
-use crate::status::RELEASE;
 
 /// Selects a node in a topology.
 #[derive(Debug, clap::Args)]

@@ -11,8 +11,19 @@ use anyhow::{anyhow, ensure};
 use clap::Args;
 use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration, WallTime};
+use pipeline::delivery::replay::state::{
+    DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState,
+};
+use pipeline::delivery::watermark::{
+    self, AgentDowntime, DeliveryGap, LATE_THRESHOLD, SavedWatermarkState, UnverifiedRange,
+};
 use serde::Serialize;
 use spool::{LossEntry, ReadOnlySpool, RejectedSamplesSummary, SpoolLinkReport};
+use status::losses::{
+    format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,
+    format_time_range, format_unverified_range, loss_cause,
+};
+use status::{NodeStatus, OutageView};
 use topology::Topology;
 
 use crate::cli::local_node::{find_local_nodes, list_default_spool_dirs, node_dir};
@@ -20,15 +31,6 @@ use crate::cli::status::screen::{TableCell, TerminalCapabilities, TerminalTextSt
 use crate::cli::status::source::NodeStatusSource;
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
-use crate::delivery::replay::state::{DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState};
-use crate::delivery::watermark::{
-    self, AgentDowntime, DeliveryGap, LATE_THRESHOLD, SavedWatermarkState, UnverifiedRange,
-};
-use crate::status::losses::{
-    format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,
-    format_time_range, format_unverified_range, loss_cause,
-};
-use crate::status::{NodeStatus, OutageView};
 
 #[derive(Debug, Args)]
 pub(super) struct OutagesArguments {
@@ -495,7 +497,7 @@ mod tests {
 
     #[test]
     fn json_lines_keep_their_format() {
-        use crate::formats::{deserialize, read_snapshot};
+        use test_support::formats::{deserialize, read_snapshot};
 
         let snapshot = read_snapshot("outages");
         let entries = [

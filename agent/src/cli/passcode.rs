@@ -2,11 +2,11 @@
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
+use access::users::hash_passcode;
 use forwarder::connect::passcode::trim_invisible;
 use topology::text::{SAVE_AS_UTF8, is_utf16};
 
 use crate::cli::CliError;
-use crate::users::hash_passcode;
 
 /// Minimum passcode length. A shorter passcode is easy to brute-force from its hash.
 const MIN_PASSCODE_CHARACTERS: usize = 8;

@@ -7,14 +7,14 @@ use anyhow::Result;
 use forwarder::tls::LazyTlsCredentials;
 use rustix::process::{Resource, getrlimit};
 use serde::de::DeserializeOwned;
+use status::survey::fetch::{NodeHttpFetcher, NodeQueryError, NodeQueryTimeouts};
+use status::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
 use tokio::runtime::Builder;
 use topology::Mesh;
 use topology::model::RosterMember;
 
 use crate::cli::escape::EscapedLine;
 use crate::cli::tls::TlsArguments;
-use crate::survey::fetch::{NodeHttpFetcher, NodeQueryError, NodeQueryTimeouts};
-use crate::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
 
 /// The default for `--timeout`. Chosen so that a command finishes within 5 s, even with thousands of nodes.
 pub(super) const DEFAULT_QUERY_TIMEOUT: &str = "3s";

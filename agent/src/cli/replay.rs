@@ -8,6 +8,9 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use forwarder::Clock;
 use forwarder::humanize::{format_count, format_thousands};
+use pipeline::delivery::replay::state::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
+use status::NodeStatus;
+use status::losses::{format_date_time, format_time_range};
 use tokio::time::{Instant, sleep};
 use topology::model::AgentOrConsumer;
 
@@ -17,10 +20,7 @@ use crate::cli::query::block_on;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
 use crate::cli::wrap;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
-use crate::delivery::replay::state::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use crate::node::control::ControlRequest;
-use crate::status::NodeStatus;
-use crate::status::losses::{format_date_time, format_time_range};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between progress lines about a site that is not finished.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::Args;
 use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
+use status::losses::format_date_time;
 use tokio::time::sleep;
 
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::time_argument::TimeArgument;
-use crate::status::losses::format_date_time;
 
 /// A replay that goes back further may reach beyond whisper's finest archive.
 const OLD_REPLAY_AGE: Duration = Duration::from_secs(4 * 3600);

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use access::clients::bind;
 use anyhow::Result;
 use clap::Args;
 use parking_lot::Mutex;
@@ -20,7 +21,6 @@ use topology::text::pluralize;
 
 use crate::cli::query::block_on;
 use crate::cli::{CliError, StopSignals};
-use crate::clients::bind;
 
 /// Maximum number of distinct lines tracked for duplicate detection. Duplicates of later lines are not counted.
 const MAX_TRACKED_LINES: usize = 10_000_000;

@@ -10,7 +10,10 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use forwarder::Clock;
+use metrics::RELEASE;
 use serde_json::Value;
+use status::NodeStatus;
+use status::losses::format_date_time;
 use topology::Topology;
 use topology::redact::{self, Redactor};
 
@@ -21,8 +24,6 @@ use crate::cli::status::screen::TerminalCapabilities;
 use crate::cli::status::source::NodeStatusSource;
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE};
-use crate::status::losses::format_date_time;
-use crate::status::{NodeStatus, RELEASE};
 
 const MAX_JOURNAL_LINES: &str = "1000";
 

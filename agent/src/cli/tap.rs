@@ -8,6 +8,7 @@ use forwarder::humanize::format_count;
 use forwarder::remote_write::{
     RemoteWriteItem, RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion, is_remote_write_chunk,
 };
+use pipeline::ingest::taps::TapRecordHeader;
 use topology::exporter_label::{sample::ShortestFloat, write_graphite_name};
 use topology::model::NamePattern;
 
@@ -15,7 +16,6 @@ use crate::cli::CliError;
 use crate::cli::admin::AgentSelectorArguments;
 use crate::cli::control::unpack_control_response;
 use crate::cli::escape::EscapedLine;
-use crate::ingest::taps::TapRecordHeader;
 use crate::node::control::{self, ControlRequest};
 
 #[derive(Debug, Args)]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use forwarder::http;
 use forwarder::tls::LazyTlsCredentials;
+use status::NodeStatus;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
@@ -13,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 use crate::demo::ledger::{DemoMetricCounts, DemoMetricLedger};
 use crate::demo::link::SimulatedWan;
 use crate::demo::sockets::DemoNodePorts;
-use crate::status::NodeStatus;
 
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

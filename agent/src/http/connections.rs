@@ -4,11 +4,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use access::clients::network::quota_network;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-use crate::clients::network::quota_network;
 
 /// The open connections.
 #[derive(Debug, Default)]

@@ -6,6 +6,11 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use access::clients::session_errors::SessionErrorLog;
+use access::clients::sessions::{ClientSessionOutcome, ListenerSessions};
+use access::tls::{
+    ConnectionSecurity, PlainAndTlsListeners, TlsAcceptError, client_certificate_names, discard_until_closed,
+};
 use axum::Router;
 use futures_util::FutureExt as _;
 use hyper::Request;
@@ -14,6 +19,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use inputs::post::HttpClientIdentity;
 use socket2::SockRef;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -21,12 +27,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::connections::{HttpConnectionLimiter, TrackedHttpConnection};
-use crate::clients::session_errors::SessionErrorLog;
-use crate::clients::sessions::{ClientSessionOutcome, ListenerSessions};
-use crate::inputs::post::HttpClientIdentity;
-use crate::tls::{
-    ConnectionSecurity, PlainAndTlsListeners, TlsAcceptError, client_certificate_names, discard_until_closed,
-};
 
 /// A client has this long to send the first byte of its first request.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use access::tls::testing::TlsFixture;
+use access::tls::{ClientCertPolicy, PlainAndTlsListeners};
 use axum::Router;
 use axum::routing::get;
 use futures_util::future::join_all;
@@ -12,8 +14,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::tls::tests::TlsFixture;
-use crate::tls::{ClientCertPolicy, PlainAndTlsListeners};
 
 /// No test takes this long.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ async fn with_server(listeners: PlainAndTlsListeners, test: impl Future<Output =
             server::serve(
                 listeners,
                 router,
-                crate::clients::fd_budget::max_http_endpoint_connections,
+                access::clients::fd_budget::max_http_endpoint_connections,
                 stop.clone()
             ),
             test

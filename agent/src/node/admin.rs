@@ -9,12 +9,11 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 
 use forwarder::{LinkState, LinkWatch, WallTime};
+use pipeline::state_file;
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::state_file;
 
 const ADMIN_STATE_FILE: &str = "steering.json";
 

@@ -15,25 +15,25 @@ use std::time::Duration;
 use forwarder::{Clock, TimeRange, WallTime};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use pipeline::delivery::replay::ReplayManager;
+use pipeline::ingest::intake::Intake;
+use pipeline::ingest::taps::{MAX_TAPS, TapStream};
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use spool::{CONTROL_SOCKET, ChangedBatchTotals, ReadConsistency, SpoolChange, SpoolHandle};
+use status::NodeKind;
+use status::monitor::NodeMonitor;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use topology::model::{ListenSettings, MAX_UNIX_PATH_BYTES};
 
-use crate::delivery::replay::ReplayManager;
-use crate::ingest::intake::Intake;
-use crate::ingest::taps::{MAX_TAPS, TapStream};
 use crate::node::admin::{AdminCommand, AdminStateStore, is_same_or_parent_link};
 use crate::node::listeners::BoundSockets;
 use crate::node::socket_store::SocketStore;
-use crate::status::NodeKind;
-use crate::status::monitor::NodeMonitor;
 
 /// The limit on the size of a request. Real requests are far shorter.
 const MAX_REQUEST_BYTES: u64 = 64 * 1024;
@@ -60,9 +60,9 @@ pub(crate) enum ControlRequest {
     /// restarts. The status shows when the command has taken effect.
     #[serde(rename = "steer")]
     Admin(AdminCommand),
-    /// The response is the [`crate::status::NodeStatus`].
+    /// The response is the [`status::NodeStatus`].
     Status,
-    /// Open a [tap](crate::ingest::taps). Its stream follows the empty response.
+    /// Open a [tap](pipeline::ingest::taps). Its stream follows the empty response.
     Tap,
     /// Replay a time range from one site or from all. The response is the ID of the replay in the status.
     Replay { first_ms: WallTime, last_ms: WallTime, site: Option<String> },

@@ -5,25 +5,25 @@ use std::sync::Arc;
 
 use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteTcpConnector};
 use forwarder::{Clock, Epoch};
+use pipeline::links::failover::{StompDialer, TcpStompDialer};
 
 use super::task_group::{TaskGroup, TaskWrapper};
-use crate::links::failover::TcpStompDialer;
 
 /// The clock, network, randomness and scheduler of one node.
 #[derive(Clone)]
-pub(crate) struct NodeEnvironment<D> {
+pub(crate) struct NodeEnvironment {
     pub(crate) clock: Clock,
-    pub(crate) stomp: D,
+    pub(crate) stomp: Arc<dyn StompDialer>,
     pub(crate) graphite: Arc<dyn GraphiteSocketConnector>,
     pub(crate) generate_epoch: fn() -> io::Result<Epoch>,
     pub(crate) task_wrapper: Option<TaskWrapper>,
 }
 
-impl NodeEnvironment<TcpStompDialer> {
+impl NodeEnvironment {
     pub(super) fn of_this_host(clock: Clock) -> Self {
         Self {
             clock,
-            stomp: TcpStompDialer,
+            stomp: Arc::new(TcpStompDialer),
             graphite: Arc::new(GraphiteTcpConnector),
             generate_epoch: spool::generate_epoch,
             task_wrapper: None,
@@ -31,7 +31,7 @@ impl NodeEnvironment<TcpStompDialer> {
     }
 }
 
-impl<D> NodeEnvironment<D> {
+impl NodeEnvironment {
     pub(super) fn new_task_group(&self) -> TaskGroup {
         TaskGroup::with_wrapper(self.task_wrapper.clone())
     }

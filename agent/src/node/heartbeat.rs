@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
+use pipeline::delivery::watermark::WatermarkTracker;
+use pipeline::state_file;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-
-use crate::delivery::watermark::WatermarkTracker;
-use crate::state_file;
 
 const HEARTBEAT_FILE: &str = "heartbeat";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);

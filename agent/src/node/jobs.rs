@@ -4,40 +4,40 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use access::clients::budget::ResourceBudget;
+use access::tls;
 use anyhow::Result;
 use forwarder::{Clock, LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
+use inputs::poll::munin::{MuninHistoryPositions, MuninMetricNameOwners, MuninNode, MuninSettings};
+use inputs::poll::progress::PollProgressFile;
+use inputs::poll::prometheus::ExporterScraper;
+use inputs::poll::{self, PollIngestContext, Pollable, TargetPoller};
 use line::{InputKind, LineSenderIdentity};
+use metrics::NodeMetrics;
+use pipeline::delivery::DeliveryTrackers;
+use pipeline::delivery::acks::receiver::AckReplyHandler;
+use pipeline::delivery::acks::source::EndToEndAckLink;
+use pipeline::delivery::reader::written::WrittenBatchIdCache;
+use pipeline::ingest::intake::Intake;
+use pipeline::links::backlog_sender::BacklogSendTask;
+use pipeline::links::collect::{CollectLinkConfig, CollectLinkTask};
+use pipeline::links::consume::ConsumerTask;
+use pipeline::links::failover::FailoverConnector;
+use pipeline::peers::PeerTracker;
+use pipeline::self_metrics::{SelfMetricLineTotals, SelfMetricsReporter};
 use spool::{LinkIndex, QueueSubscribers, SUBSCRIBER_BACKOFF, SpoolHandle, SpoolReport};
+use status::monitor::MonitoredLink;
+use status::next_hop::NextHopDetails;
 use tokio::time::{sleep, timeout};
 use topology::model::{Link, PollSettings, PollTarget, reply_queue_name};
 
-use crate::clients::budget::ResourceBudget;
-use crate::delivery::DeliveryTrackers;
-use crate::delivery::acks::receiver::AckReplyHandler;
-use crate::delivery::acks::source::EndToEndAckLink;
-use crate::delivery::reader::written::WrittenBatchIdCache;
-use crate::ingest::intake::Intake;
-use crate::inputs::poll::munin::{MuninHistoryPositions, MuninMetricNameOwners, MuninNode, MuninSettings};
-use crate::inputs::poll::progress::PollProgressFile;
-use crate::inputs::poll::prometheus::ExporterScraper;
-use crate::inputs::poll::{self, PollIngestContext, Pollable, TargetPoller};
-use crate::inputs::self_metrics::{SelfMetricLineTotals, SelfMetricsReporter};
-use crate::links::backlog_sender::BacklogSendTask;
-use crate::links::collect::{CollectLinkConfig, CollectLinkTask};
-use crate::links::consume::ConsumerTask;
-use crate::links::failover::{FailoverConnector, StompDialer};
-use crate::metrics::NodeMetrics;
 use crate::node::admin::{AdminStateStore, run_unless_paused};
 use crate::node::environment::NodeEnvironment;
 use crate::node::listeners::ListenerAuth;
 use crate::node::setup::{NodeJobSpec, NodeSetup};
 use crate::node::task_group::TaskGroup;
-use crate::peers::PeerTracker;
-use crate::status::monitor::MonitoredLink;
-use crate::status::next_hop::NextHopDetails;
-use crate::tls;
 
 /// How long a reload waits for the last acknowledgements from a broker queue that the agent stops using. Batches that
 /// are still unacknowledged then return to the backlog.
@@ -60,8 +60,8 @@ pub(crate) struct NodeContext {
 }
 
 /// The running jobs.
-pub(super) struct NodeJobRunner<D> {
-    environment: NodeEnvironment<D>,
+pub(super) struct NodeJobRunner {
+    environment: NodeEnvironment,
     running: Vec<RunningJob>,
     /// Keyed by link name. A restarted link keeps its watch, which preserves its counters and outage state.
     link_watches: HashMap<String, LinkWatch>,
@@ -94,8 +94,8 @@ struct JobStartContext<'a> {
     polls_started: u32,
 }
 
-impl<D: StompDialer> NodeJobRunner<D> {
-    pub(super) async fn new(setup: &NodeSetup, environment: NodeEnvironment<D>) -> Self {
+impl NodeJobRunner {
+    pub(super) async fn new(setup: &NodeSetup, environment: NodeEnvironment) -> Self {
         let positions = MuninHistoryPositions::load(&setup.spool.dir).await;
         Self {
             environment,
@@ -269,7 +269,7 @@ impl<D: StompDialer> NodeJobRunner<D> {
                 let collector = CollectLinkTask::new(config, intake, peers, delivery, clock);
                 let watch = self.get_or_create_watch(&from.name, context);
                 tasks.spawn_fallible(job_name, |stop| async move {
-                    let run_collector = |stop| collector.run(&watch, stop).map(Ok);
+                    let run_collector = |stop| collector.run(Arc::clone(&stomp), &watch, stop).map(Ok);
                     run_unless_paused(run_collector, &watch, admin_state.subscribe(), stop).await
                 });
             }

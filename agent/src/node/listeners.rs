@@ -10,26 +10,27 @@ use std::os::fd::AsFd as _;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use access::clients::{ClientLimiter, fd_budget};
+use access::tls::{ClientCertPolicy, ListenerCertificates, PlainAndTlsListeners, TlsSessionAcceptor};
+use access::users::UserDirectory;
 use anyhow::{Context, Result};
 use forwarder::Clock;
 use forwarder::tls::TlsClientCredentials;
 use futures_util::future::try_join_all;
+use inputs::stomp;
+use inputs::{graphite, otlp, post, remote_write};
 use line::InputKind;
+use status::monitor::NodeMonitor;
+use status::survey::MeshSurveyor;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use topology::model::{ListenProtocol, ListenSettings, PROTOCOLS};
 
-use crate::clients::{ClientLimiter, fd_budget};
-use crate::inputs::{graphite, otlp, post, remote_write};
+use crate::http;
 use crate::node::setup::NodeSetup;
 use crate::node::socket_store::SocketStore;
 use crate::node::task_group::TaskGroup;
-use crate::status::monitor::NodeMonitor;
-use crate::survey::MeshSurveyor;
-use crate::tls::{ClientCertPolicy, ListenerCertificates, PlainAndTlsListeners, TlsSessionAcceptor};
-use crate::users::UserDirectory;
-use crate::{http, stomp};
 
 /// How often a drain checks whether a session still uses a previous STOMP backend.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);

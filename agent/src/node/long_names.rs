@@ -2,13 +2,13 @@
 
 use forwarder::TimeRange;
 use line::RejectionReason;
+use pipeline::delivery::watermark::WatermarkTracker;
+use pipeline::ingest::intake::Intake;
+use status::NodeStatus;
+use status::carbon::long_names::LongNameReport;
 use tokio::sync::watch;
 
 use super::watermark_updater::CompetitorQueryConfig;
-use crate::delivery::watermark::WatermarkTracker;
-use crate::ingest::intake::Intake;
-use crate::status::NodeStatus;
-use crate::status::carbon::long_names::LongNameReport;
 
 pub(super) async fn find_long_names(
     intake: &Intake,

@@ -3,17 +3,17 @@
 use std::future::pending;
 use std::time::Duration;
 
+use access::fingerprint::FileFingerprint;
 use anyhow::{Context, Result};
 use forwarder::Clock;
 use spool::{ReadConsistency, SpoolError, SpoolHandle};
+use status::monitor::NodeMonitor;
 use tokio::fs;
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::fingerprint::FileFingerprint;
 use crate::node::systemd;
-use crate::status::monitor::NodeMonitor;
 
 /// The interval for spool maintenance and forecast updates.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

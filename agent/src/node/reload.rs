@@ -5,11 +5,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use forwarder::WallTime;
+use status::IncompleteTopologyReload;
+use status::monitor::NodeMonitor;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use topology::{Mesh, Topology};
-
-use crate::status::IncompleteTopologyReload;
-use crate::status::monitor::NodeMonitor;
 
 /// Waits for reload signals and loads the topology.
 #[derive(Debug)]

@@ -3,10 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use access::clients::ClientLimiter;
 use anyhow::Result;
 use forwarder::humanize::format_size;
 use forwarder::{LogThrottle, WallTime};
+use inputs::post;
+use inputs::stomp;
+use metrics::NodeMetrics;
+use pipeline::delivery::DeliveryTrackers;
+use pipeline::delivery::replay::hold_expiry::HoldExpiryGuard;
+use pipeline::delivery::replay::state::DatabaseRecoveryHistory;
+use pipeline::delivery::watermark::SavedWatermarkState;
+use pipeline::ingest::bucket_writer::BucketWriter;
+use pipeline::ingest::intake::Intake;
+use pipeline::ingest::rules::NodeMetricRules;
+use pipeline::peers::PeerTracker;
 use spool::{SpoolClosedError, SpoolHandle, SpoolReadError, SpoolReport};
+use status::monitor::{MonitoredComponents, NodeMonitor};
+use status::survey::SurveyHistory;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -20,33 +34,18 @@ use super::setup::NodeSetup;
 use super::task_group::{self, TaskGroup};
 use super::watermark_updater::{self, CompetitorQueryConfig};
 use super::{heartbeat, maintenance};
-use crate::clients::ClientLimiter;
-use crate::delivery::DeliveryTrackers;
-use crate::delivery::replay::hold_expiry::HoldExpiryGuard;
-use crate::delivery::replay::state::DatabaseRecoveryHistory;
-use crate::delivery::watermark::SavedWatermarkState;
-use crate::ingest::bucket_writer::BucketWriter;
-use crate::ingest::intake::Intake;
-use crate::ingest::rules::NodeMetricRules;
-use crate::inputs::post;
-use crate::links::failover::StompDialer;
-use crate::metrics::NodeMetrics;
-use crate::peers::PeerTracker;
-use crate::status::monitor::{MonitoredComponents, NodeMonitor};
-use crate::stomp;
-use crate::survey::SurveyHistory;
 
 /// The retry interval for a reload while the disk is full.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const DISK_FULL_MESSAGE: &str = "the reload is waiting because the spool disk is full; free up space";
 
 /// A running node.
-pub(crate) struct RunningNode<D> {
+pub(crate) struct RunningNode {
     pub(crate) setup: NodeSetup,
     pub(crate) context: NodeContext,
     pub(crate) monitor: NodeMonitor,
-    environment: NodeEnvironment<D>,
-    jobs: NodeJobRunner<D>,
+    environment: NodeEnvironment,
+    jobs: NodeJobRunner,
     /// The tasks that survive reloads: those of the intake, and all others, which stop later.
     pub(super) sealing_tasks: TaskGroup,
     pub(super) maintenance_tasks: TaskGroup,
@@ -59,10 +58,10 @@ pub(crate) struct RunningNode<D> {
     draining_since: Option<WallTime>,
 }
 
-impl<D: StompDialer> RunningNode<D> {
+impl RunningNode {
     pub(crate) async fn new(
         setup: NodeSetup,
-        environment: NodeEnvironment<D>,
+        environment: NodeEnvironment,
         auth: ListenerAuth,
         admin_state: AdminStateStore,
         spool: SpoolHandle,

@@ -1,33 +1,30 @@
 //! Derives the runtime configuration of one node from the topology. Agents and consumers differ only here. No I/O, so a
 //! reload can simply compare two setups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use access::clients::fd_budget::InputFdBudget;
+use access::users::DeclaredPeers;
+use inputs::stomp;
+use pipeline::delivery::replay::plan::NodeReplaySettings;
+use pipeline::delivery::watermark::WatermarkPlan;
+use pipeline::ingest::aggregation::AggregationSettings;
+use pipeline::ingest::route::LineRouter;
+use pipeline::links::backlogs::{AgentBacklogs, BacklogRecipient};
+use pipeline::links::consume;
 use spool::SpoolConfig;
+use status::{NodeKind, monitor};
 use topology::model::{
     Agent, ClientLimits, CollectLink, Consumer, DatabaseUpstream, GraphiteWebSettings, Link, ListenSettings,
     NodeMeshContext, OtlpSettings, OverflowPolicy, PollSettings, RosterMember, Rule, SenderWarningExemptions,
-    StompUpstream, TlsClientSettings, TlsServerSettings, Upstream, User, aggregation_delay,
+    StompUpstream, TlsClientSettings, TlsServerSettings, Upstream, User,
 };
 use topology::{Mesh, UnknownNodeError};
 
-use crate::clients::fd_budget::InputFdBudget;
-use crate::delivery::replay::plan::NodeReplaySettings;
-use crate::delivery::watermark::{NodeEgressRoute, WatermarkPlan};
-use crate::ingest::aggregation::AggregationSettings;
-use crate::ingest::route::LineRouter;
-use crate::links::backlogs::{AgentBacklogs, BacklogRecipient};
-use crate::links::consume;
 use crate::node::watermark_updater::CompetitorQueryConfig;
-use crate::status::{NodeKind, monitor};
-use crate::stomp;
-use crate::users::DeclaredPeers;
-
-/// The usual time within which a line is committed when no producer is waiting for a receipt.
-const TYPICAL_COMMIT_DELAY: Duration = Duration::from_secs(1);
 
 /// A node as its topology describes it.
 #[derive(Debug, Clone)]
@@ -169,13 +166,11 @@ impl NodeSetup {
             spool: backlogs.spool_config(&mesh, agent),
             jobs: agent_jobs(&mesh, agent, &backlogs),
             replay_plan: NodeReplaySettings::for_agent(&mesh, agent),
-            watermark_plan: Arc::new(WatermarkPlan {
-                is_origin: !agent.is_consumer,
-                spools_all_metrics: true,
-                aggregation_delay: aggregation_delay(&agent.aggregates),
-                max_commit_delay: TYPICAL_COMMIT_DELAY + agent.spool.commit_interval.unwrap_or_default(),
-                ..build_watermark_plan(&mesh, name, backlogs.watermark_outlets(&mesh, agent))
-            }),
+            watermark_plan: Arc::new(WatermarkPlan::for_agent(
+                &mesh,
+                agent,
+                backlogs.watermark_outlets(&mesh, agent),
+            )),
             router: backlogs.router.with_prefixes(agent.prefixes.clone()),
             mesh,
         })
@@ -213,10 +208,10 @@ impl NodeSetup {
             expected_senders: SenderWarningExemptions::default(),
             commit_interval: None,
             expects_new_series: false,
-            watermark_plan: Arc::new(build_watermark_plan(
+            watermark_plan: Arc::new(WatermarkPlan::for_consumer(
                 &mesh,
                 name,
-                vec![consume::database_outlet(&consumer)],
+                consume::database_outlet(&consumer),
             )),
             spool: consume::spool_config(&consumer, dir),
             replay_plan: NodeReplaySettings::for_consumer(&mesh, &consumer),
@@ -485,56 +480,6 @@ fn ack_receiver_jobs(jobs: &[NodeJobSpec]) -> Vec<NodeJobSpec> {
     }
 
     brokers.into_values().collect()
-}
-
-/// The watermark plan for a `node` that is not an origin.
-fn build_watermark_plan(mesh: &NodeMeshContext, node: &str, outlets: Vec<NodeEgressRoute>) -> WatermarkPlan {
-    let members = &mesh.roster.members;
-    let competitors: BTreeSet<_> = mesh.feeds.iter().flat_map(|feed| &feed.competing_consumers).collect();
-
-    let mut plan = WatermarkPlan {
-        mesh: mesh.name.clone(),
-        node: node.to_owned(),
-        sites: members.iter().map(|member| member.name.clone()).collect(),
-        has_self_metrics: mesh.self_metrics,
-        feeds: mesh.feeds.clone(),
-        outlets,
-        competitors: members
-            .iter()
-            .filter(|member| competitors.contains(&member.name))
-            .cloned()
-            .collect(),
-        ..WatermarkPlan::default()
-    };
-
-    // For each origin that this node writes to a database, count all nodes that write it there.
-    let Some(own_member) = members.iter().find(|member| member.name == node) else {
-        return plan;
-    };
-    for (database, origins) in &own_member.origins_by_database {
-        let writers: Vec<_> = members
-            .iter()
-            .filter(|member| member.origins_by_database.contains_key(database))
-            .collect();
-
-        for origin in origins {
-            let writer_groups: Vec<_> = writers
-                .iter()
-                .filter(|writer| writer.origins_by_database[database].contains(origin))
-                .map(|writer| &writer.consumer_group)
-                .collect();
-            let is_one_group = writer_groups
-                .iter()
-                .all(|group| group.is_some() && *group == writer_groups[0]);
-
-            let key = (database.clone(), origin.clone());
-            if is_one_group {
-                plan.written_by_one_group.insert(key.clone());
-            }
-            plan.writer_counts.insert(key, writer_groups.len());
-        }
-    }
-    plan
 }
 
 fn stomp_settings(mesh: &NodeMeshContext, agent: &Agent) -> stomp::StompServerSettings {

@@ -18,8 +18,13 @@ use std::os::unix;
 use std::path::Path;
 use std::time::Duration;
 
+use access::clients::bind::{self, BindError};
 use anyhow::Result;
 use futures_util::FutureExt as _;
+use inputs::graphite::GraphiteUnixListener;
+use inputs::graphite::handover::{
+    SessionHandover, SuspendedConnection, SuspendedSessions, SuspendedTransport, UdpProgress,
+};
 use listenfd::ListenFd;
 use socket2::SockRef;
 use tokio::net::{TcpListener, UdpSocket};
@@ -29,11 +34,6 @@ use topology::model::{ListenProtocol, ListenSettings};
 
 use super::setup::NodeSetup;
 use super::systemd;
-use crate::clients::bind::{self, BindError};
-use crate::inputs::graphite::GraphiteUnixListener;
-use crate::inputs::graphite::handover::{
-    SessionHandover, SuspendedConnection, SuspendedSessions, SuspendedTransport, UdpProgress,
-};
 
 /// How long a bind waits for systemd to close its copy of an earlier socket.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -258,10 +258,10 @@ fn is_still_allowed(connection: &SuspendedConnection, listen: &ListenSettings) -
 
 #[cfg(test)]
 mod tests {
+    use inputs::graphite::handover::ConnectionState;
     use topology::Topology;
 
     use super::*;
-    use crate::inputs::graphite::handover::ConnectionState;
 
     #[test]
     fn a_socket_is_inherited_only_while_the_topology_names_its_address() {

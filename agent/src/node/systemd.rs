@@ -7,8 +7,7 @@ use std::os::fd::BorrowedFd;
 
 use forwarder::humanize::format_count;
 use sd_notify::NotifyState;
-
-use crate::status::NodeStatus;
+use status::NodeStatus;
 
 /// The name of every stored descriptor. `packetboat@.service` also removes them by this name.
 const DESCRIPTOR_NAME: &str = "packetboat";
@@ -89,9 +88,9 @@ fn notify_systemd(state: &[NotifyState<'_>]) {
 #[cfg(test)]
 mod tests {
     use spool::{BatchTotals, SpoolLinkReport, SpoolReport};
+    use status::problems::{ProblemKind, Severity, StatusProblem};
 
     use super::*;
-    use crate::status::problems::{ProblemKind, Severity, StatusProblem};
 
     #[test]
     fn the_status_line_names_the_worst_problem_or_the_backlog() {

@@ -12,19 +12,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forwarder::{Clock, WallTime};
+use pipeline::delivery::DeliveryTrackers;
+use pipeline::delivery::acks::AckTracker;
+use pipeline::delivery::replay::ReplayManager;
+use pipeline::delivery::watermark::{
+    NodeEgressRoute, OutletNextHop, SAVED_STATE_FILE, SavedWatermarkState, WatermarkTracker,
+};
+use pipeline::state_file;
 use spool::{BacklogScan, ReadConsistency, Spool, SpoolError, SpoolHandle, SpoolReadError};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::competitors::CompetitorQueryConfig;
-use crate::delivery::DeliveryTrackers;
-use crate::delivery::acks::AckTracker;
-use crate::delivery::replay::ReplayManager;
-use crate::delivery::watermark::{
-    NodeEgressRoute, OutletNextHop, SAVED_STATE_FILE, SavedWatermarkState, WatermarkTracker,
-};
-use crate::state_file;
 
 /// The update interval. Each node on the path adds up to this much watermark lag.
 pub(crate) const WATERMARK_UPDATE_INTERVAL: Duration = Duration::from_secs(10);

@@ -5,10 +5,10 @@ use forwarder::stomp::{
     BackslashEscaping, StompClientConnection, StompClientSettings, StompConnectError,
     StompEndpointConnectError, StompLogin,
 };
+use futures_util::future::BoxFuture;
+use pipeline::links::failover::StompDialer;
 use tokio::io::DuplexStream;
 use topology::model::{Endpoint, StompUpstream};
-
-use crate::links::failover::StompDialer;
 
 /// Opens connections to a simulated agent or broker.
 pub(super) trait SimulatedConnect: Clone + Send + Sync + 'static {
@@ -18,22 +18,25 @@ pub(super) trait SimulatedConnect: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<DuplexStream, StompEndpointConnectError>> + Send;
 }
 
-impl<C: SimulatedConnect> StompDialer for C {
-    type Stream = DuplexStream;
+/// Tries the endpoints of an upstream through a [`SimulatedConnect`].
+pub(super) struct SimulatedDialer<C>(pub(super) C);
 
-    async fn dial(
-        &self,
-        upstream: &StompUpstream,
-        node: &str,
-    ) -> Result<StompClientConnection<DuplexStream>, StompConnectError> {
-        let mut failures = Vec::new();
-        for endpoint in &upstream.endpoints {
-            match open_stomp_session(self, endpoint, node).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => failures.push((endpoint.clone(), error)),
+impl<C: SimulatedConnect> StompDialer for SimulatedDialer<C> {
+    fn dial<'a>(
+        &'a self,
+        upstream: &'a StompUpstream,
+        node: &'a str,
+    ) -> BoxFuture<'a, Result<StompClientConnection, StompConnectError>> {
+        Box::pin(async move {
+            let mut failures = Vec::new();
+            for endpoint in &upstream.endpoints {
+                match open_stomp_session(&self.0, endpoint, node).await {
+                    Ok(connection) => return Ok(connection),
+                    Err(error) => failures.push((endpoint.clone(), error)),
+                }
             }
-        }
-        Err(StompConnectError::AllEndpointsFailed { failures })
+            Err(StompConnectError::AllEndpointsFailed { failures })
+        })
     }
 }
 
@@ -41,7 +44,7 @@ async fn open_stomp_session(
     connector: &impl SimulatedConnect,
     endpoint: &Endpoint,
     node: &str,
-) -> Result<StompClientConnection<DuplexStream>, StompEndpointConnectError> {
+) -> Result<StompClientConnection, StompEndpointConnectError> {
     let stream = connector.open_stream(endpoint).await?;
 
     let login = StompLogin {

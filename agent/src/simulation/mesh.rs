@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use forwarder::stomp::StompEndpointConnectError;
 use forwarder::{Clock, LinkWatch, TimeRange, WallTime};
+use inputs::stomp::{self, ReloadableStompState};
+use pipeline::delivery::replay::ReplayManager;
+use pipeline::delivery::watermark::WatermarkTracker;
+use pipeline::ingest::route::LineRouter;
 use spool::{RawBatch, SpoolHandle, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
@@ -22,12 +26,8 @@ use super::network::{FIRST_PORT, SimulatedNetwork};
 use super::node::{SimulatedHost, SimulatedNode};
 use super::scenario::{Scenario, ScenarioRoute, TrafficEpisode};
 use super::{LINE_BYTES, create_spool_dir, spawn_detached};
-use crate::delivery::replay::ReplayManager;
-use crate::delivery::watermark::WatermarkTracker;
-use crate::ingest::route::LineRouter;
 use crate::node::setup::{NodeJobSpec, NodeSetup};
 use crate::node::watermark_updater::WATERMARK_UPDATE_INTERVAL;
-use crate::stomp::{self, ReloadableStompState};
 
 pub(super) const START_TIME_MS: i64 = 1_700_000_000_000;
 /// The index of the queue that carries the traffic.
@@ -289,7 +289,7 @@ fn without_second_queue(mut setup: NodeSetup) -> NodeSetup {
     setup
 }
 
-async fn update_watermarks(mut node: SimulatedNode<SimulatedAgentConnector>) {
+async fn update_watermarks(mut node: SimulatedNode) {
     loop {
         node.updater.update().await;
         sleep(WATERMARK_UPDATE_INTERVAL).await;
@@ -297,7 +297,7 @@ async fn update_watermarks(mut node: SimulatedNode<SimulatedAgentConnector>) {
 }
 
 impl SimulatedAgent {
-    fn from_node(node: &SimulatedNode<SimulatedAgentConnector>) -> Self {
+    fn from_node(node: &SimulatedNode) -> Self {
         let setup = &node.running.setup;
         let mut backlog_names: Vec<_> = setup.spool.links.iter().map(|link| link.name.clone()).collect();
         backlog_names.retain(|name| !name.ends_with(OTHER_QUEUE_NAME));

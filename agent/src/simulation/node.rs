@@ -8,18 +8,18 @@ use std::sync::Arc;
 
 use forwarder::{Clock, Epoch};
 use futures_util::FutureExt as _;
+use metrics::NodeMetrics;
+use pipeline::delivery::DeliveryTrackers;
+use pipeline::delivery::watermark::SavedWatermarkState;
+use pipeline::ingest::bucket_writer::BucketWriter;
 use spool::{Spool, SpoolHandle};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use topology::model::Mesh;
 
 use super::gate::Gate;
-use super::links::SimulatedConnect;
+use super::links::{SimulatedConnect, SimulatedDialer};
 use super::network::SimulatedNetwork;
-use crate::delivery::DeliveryTrackers;
-use crate::delivery::watermark::SavedWatermarkState;
-use crate::ingest::bucket_writer::BucketWriter;
-use crate::metrics::NodeMetrics;
 use crate::node::admin::AdminStateStore;
 use crate::node::environment::NodeEnvironment;
 use crate::node::listeners::ListenerAuth;
@@ -51,8 +51,8 @@ impl<C> SimulatedHost<C> {
     }
 }
 
-pub(super) struct SimulatedNode<C> {
-    pub(super) running: RunningNode<C>,
+pub(super) struct SimulatedNode {
+    pub(super) running: RunningNode,
     pub(super) spool: SpoolHandle,
     pub(super) delivery: DeliveryTrackers,
     pub(super) updater: WatermarkUpdater,
@@ -69,14 +69,14 @@ fn seeded_epoch() -> Epoch {
     Epoch(fastrand::u128(..).to_be_bytes())
 }
 
-impl<C: SimulatedConnect> SimulatedNode<C> {
-    pub(super) async fn start(host: &SimulatedHost<C>, setup: NodeSetup) -> Self {
+impl SimulatedNode {
+    pub(super) async fn start(host: &SimulatedHost<impl SimulatedConnect>, setup: NodeSetup) -> Self {
         let clock = &host.clock;
         let process = Gate::default();
         let gate = process.clone();
         let environment = NodeEnvironment {
             clock: clock.clone(),
-            stomp: host.connector.clone(),
+            stomp: Arc::new(SimulatedDialer(host.connector.clone())),
             graphite: Arc::new(host.graphite.clone()),
             generate_epoch: || Ok(seeded_epoch()),
             task_wrapper: Some(Arc::new(move |task| gate.clone().run(task).boxed())),

@@ -19,6 +19,8 @@ use forwarder::sink::prometheus::{PrometheusSink, RemoteWriteError, SharedRemote
 use forwarder::{
     Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, TimeRange, pump_with_reconnect,
 };
+use metrics::NodeMetrics;
+use pipeline::ingest::database_rejections::NoopRejectionObserver;
 use spool::{
     LinkIndex, RawBatch, SharedCommitResult, Spool, SpoolConfig, SpoolHandle, SpoolLinkReport, SpoolSource,
 };
@@ -31,8 +33,6 @@ use topology::model::{DatabaseUpstream, PrometheusUpstream, Upstream};
 use self::prometheus::{SimulatedPrometheus, SimulatedSample, SimulatedTsdb, encode_series};
 use super::mesh::START_TIME_MS;
 use super::{SECOND, create_spool_dir, reduced_seed_range, run_in_virtual_time};
-use crate::ingest::database_rejections::NoopRejectionObserver;
-use crate::metrics::NodeMetrics;
 use crate::node::setup::NodeSetup;
 
 /// How far a late sample lags. Its timestamp falls between those of two regular samples.

@@ -117,7 +117,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(10_000)))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(10_000)))]
 
     /// The next hop disconnects for unrelated reasons, such as a full queue, a crash or a proxy. It rejects no specific
     /// batch, so every batch is eventually delivered.

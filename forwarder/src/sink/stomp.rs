@@ -8,7 +8,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -136,8 +135,8 @@ fn total_weight(leases: &[Lease]) -> usize {
 }
 
 /// Sends batches over one STOMP session.
-pub struct StompSink<S> {
-    connection: StompClientConnection<S>,
+pub struct StompSink {
+    connection: StompClientConnection,
     settings: StompSinkSettings,
     /// Whether frames to the upstream use dictionary and delta encoding.
     uses_series_codec: bool,
@@ -173,9 +172,9 @@ impl From<UpstreamSessionError> for SinkError {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
+impl StompSink {
     /// Takes over an established session.
-    pub fn new(connection: StompClientConnection<S>, mut settings: StompSinkSettings) -> Self {
+    pub fn new(connection: StompClientConnection, mut settings: StompSinkSettings) -> Self {
         let upstream = connection.connected_frame();
 
         // Use only the features that an agent advertises.
@@ -530,7 +529,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
+impl Sink for StompSink {
     /// Returns `Ok` even if the session closes during the call. [`Sink::next_event`] reports that after all earlier
     /// events.
     async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {

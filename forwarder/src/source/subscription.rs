@@ -31,7 +31,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc::{self, error::SendError};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -158,11 +157,11 @@ pub struct StompSubscription {
 
 impl StompSubscription {
     /// Subscribes over an established session. No I/O happens until the driver runs.
-    pub fn open<S: AsyncRead + AsyncWrite + Unpin>(
-        connection: StompClientConnection<S>,
+    pub fn open(
+        connection: StompClientConnection,
         settings: SubscriptionSettings,
         hooks: SubscriptionHooks,
-    ) -> (Self, SubscriptionDriver<S>) {
+    ) -> (Self, SubscriptionDriver) {
         let capacity = usize::from(settings.prefetch.max(settings.max_prefetch).max(1));
         let (message_sender, message_receiver) = mpsc::channel(capacity);
         let (outcome_sender, outcome_receiver) = mpsc::channel(capacity);

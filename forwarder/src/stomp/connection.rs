@@ -132,10 +132,15 @@ impl ClassifyLinkError for StompHandshakeError {
     }
 }
 
+/// The byte stream of a session: TCP, TLS, or a pipe in tests. It is boxed, so that the code above it is compiled once.
+pub trait StompTransport: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompTransport for S {}
+
 /// A STOMP session. Dropping it closes the stream without DISCONNECT.
-pub struct StompClientConnection<S> {
-    reader: ReadHalf<S>,
-    writer: WriteHalf<S>,
+pub struct StompClientConnection {
+    reader: ReadHalf<Box<dyn StompTransport>>,
+    writer: WriteHalf<Box<dyn StompTransport>>,
     inbox: StompFrameReadBuffer,
     /// Frames and heartbeats that are waiting to be written.
     outbox: StompFrameWriteQueue,
@@ -164,10 +169,10 @@ struct SocketWriteFailure {
     read_deadline: Instant,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
+impl StompClientConnection {
     /// Logs in over `stream`, and negotiates the version and heartbeats. `peer` identifies the upstream in logs.
     pub async fn open(
-        stream: S,
+        stream: impl StompTransport + 'static,
         peer: &str,
         login: &StompLogin,
         escaping: BackslashEscaping,
@@ -176,7 +181,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         let connect_frame = login
             .build_connect_frame(escaping, settings.heartbeat_interval)
             .map_err(StompHandshakeError::InvalidHeaderValue)?;
-        let mut connection = Self::from_stream(stream, peer, settings);
+        let mut connection = Self::from_stream(Box::new(stream), peer, settings);
         connection.outbox.tail_mut().extend_from_slice(&connect_frame);
 
         let Ok(response) = timeout(settings.handshake_timeout, connection.read_frame()).await else {
@@ -204,7 +209,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
     }
 
     /// Wraps a stream on which nothing was sent yet.
-    fn from_stream(stream: S, peer: &str, settings: &StompClientSettings) -> Self {
+    fn from_stream(stream: Box<dyn StompTransport>, peer: &str, settings: &StompClientSettings) -> Self {
         let (reader, writer) = tokio::io::split(stream);
         let limits = FrameLimits {
             max_head_bytes: settings.max_head_bytes,
@@ -591,7 +596,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
 }
 
 /// Does not show the queued bytes, because CONNECT contains the passcode.
-impl<S> fmt::Debug for StompClientConnection<S> {
+impl fmt::Debug for StompClientConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StompClientConnection")
             .field("peer", &self.peer)

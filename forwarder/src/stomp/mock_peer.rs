@@ -108,7 +108,7 @@ pub(crate) async fn open_mock_session_with(
     pipe_bytes: usize,
     connected: &str,
     settings: &StompClientSettings,
-) -> Result<(StompClientConnection<DuplexStream>, MockStompPeer), StompHandshakeError> {
+) -> Result<(StompClientConnection, MockStompPeer), StompHandshakeError> {
     let (local, remote) = duplex(pipe_bytes);
     let mut peer = MockStompPeer::new(remote);
     let server = async {
@@ -123,9 +123,7 @@ pub(crate) async fn open_mock_session_with(
     Ok((connection?, peer))
 }
 
-pub(crate) async fn open_mock_session(
-    connected: &str,
-) -> (StompClientConnection<DuplexStream>, MockStompPeer) {
+pub(crate) async fn open_mock_session(connected: &str) -> (StompClientConnection, MockStompPeer) {
     open_mock_session_with(64 * 1024, connected, &StompClientSettings::default())
         .await
         .unwrap()

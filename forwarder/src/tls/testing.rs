@@ -1,6 +1,6 @@
-//! Certificates for tests: a CA, the certificates that it signs, and the files of both. Tests of
-//! other crates include this file.
-#![allow(dead_code, reason = "each of the two crates uses a part of it")]
+//! Certificates for tests: a CA, the certificates that it signs, and the files of both.
+
+#![allow(missing_docs, clippy::unwrap_used, reason = "this is test code")]
 
 use std::path::{Path, PathBuf};
 
@@ -11,32 +11,32 @@ use rcgen::{
 use topology::model::TlsIdentityFiles;
 
 /// A CA.
-pub(crate) struct TestCertificateAuthority {
+pub struct TestCertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
 /// The content of a certificate that is to be issued.
 #[derive(Clone)]
-pub(crate) struct CertificateSpec {
-    pub(crate) common_name: DnValue,
+pub struct CertificateSpec {
+    pub common_name: DnValue,
     /// Hosts and addresses.
-    pub(crate) names: Vec<String>,
+    pub names: Vec<String>,
     /// The certificate is valid from the first day of the first year to the first day of the second.
-    pub(crate) validity_years: (i32, i32),
-    pub(crate) is_ca: bool,
+    pub validity_years: (i32, i32),
+    pub is_ca: bool,
 }
 
 /// An issued certificate with its key.
-pub(crate) struct IssuedTestCertificate {
-    pub(crate) chain: Vec<Vec<u8>>,
-    pub(crate) cert_pem: String,
-    pub(crate) key_pem: String,
+pub struct IssuedTestCertificate {
+    pub chain: Vec<Vec<u8>>,
+    pub cert_pem: String,
+    pub key_pem: String,
 }
 
 impl CertificateSpec {
     /// A certificate for these hosts and addresses that is valid now.
-    pub(crate) fn for_hosts(names: &[&str]) -> Self {
+    pub fn for_hosts(names: &[&str]) -> Self {
         let names = names.iter().map(|&name| name.to_owned()).collect();
         Self {
             common_name: "leaf".into(),
@@ -68,7 +68,7 @@ impl CertificateSpec {
     }
 
     /// Issues the certificate, signed with its own key.
-    pub(crate) fn issue_self_signed(&self) -> IssuedTestCertificate {
+    pub fn issue_self_signed(&self) -> IssuedTestCertificate {
         let key = KeyPair::generate().unwrap();
         let certificate = self.params().self_signed(&key).unwrap();
         IssuedTestCertificate {
@@ -80,7 +80,7 @@ impl CertificateSpec {
 }
 
 impl TestCertificateAuthority {
-    pub(crate) fn new(common_name: &str) -> Self {
+    pub fn new(common_name: &str) -> Self {
         let leaf = CertificateSpec {
             common_name: common_name.into(),
             is_ca: true,
@@ -93,7 +93,7 @@ impl TestCertificateAuthority {
     }
 
     /// Creates a CA whose certificate this one has signed.
-    pub(crate) fn issue_intermediate(&self, common_name: &str) -> Self {
+    pub fn issue_intermediate(&self, common_name: &str) -> Self {
         let leaf = CertificateSpec {
             common_name: common_name.into(),
             is_ca: true,
@@ -105,7 +105,7 @@ impl TestCertificateAuthority {
         Self { issuer: Issuer::new(params, key), pem }
     }
 
-    pub(crate) fn issue(&self, leaf: CertificateSpec) -> IssuedTestCertificate {
+    pub fn issue(&self, leaf: CertificateSpec) -> IssuedTestCertificate {
         let key = KeyPair::generate().unwrap();
         let certificate = leaf.params().signed_by(&key, &self.issuer).unwrap();
         IssuedTestCertificate {
@@ -115,19 +115,19 @@ impl TestCertificateAuthority {
         }
     }
 
-    pub(crate) fn pem(&self) -> &str {
+    pub fn pem(&self) -> &str {
         &self.pem
     }
 
     /// Writes the certificate of the CA into a file in `dir`.
-    pub(crate) fn write_file(&self, dir: &Path, name: &str) -> PathBuf {
+    pub fn write_file(&self, dir: &Path, name: &str) -> PathBuf {
         write_file_atomically(dir, &format!("{name}.pem"), &self.pem)
     }
 }
 
 impl IssuedTestCertificate {
     /// Writes the certificate and the key into files in `dir`.
-    pub(crate) fn write_files(&self, dir: &Path, name: &str) -> TlsIdentityFiles {
+    pub fn write_files(&self, dir: &Path, name: &str) -> TlsIdentityFiles {
         TlsIdentityFiles {
             cert: write_file_atomically(dir, &format!("{name}.pem"), &self.cert_pem),
             key: write_file_atomically(dir, &format!("{name}.key"), &self.key_pem),
@@ -136,7 +136,7 @@ impl IssuedTestCertificate {
 }
 
 /// Writes a file in `dir`. Replaces an older file atomically, as careful tools do.
-pub(crate) fn write_file_atomically(dir: &Path, name: &str, content: &str) -> PathBuf {
+pub fn write_file_atomically(dir: &Path, name: &str, content: &str) -> PathBuf {
     let file = dir.join(name);
     let temporary_file = dir.join(format!("{name}.new"));
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use agent::metrics::NodeMetrics;
 use forwarder::Clock;
+use metrics::NodeMetrics;
 use spool::{
     DeliveryOutcome, LeasedBatch, LinkIndex, LinkSet, RawBatch, SealedBatch, Spool, SpoolConfig, SpoolHandle,
     SpoolLinkConfig, SpoolQueueConfig, SpoolThread,

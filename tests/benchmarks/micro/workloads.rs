@@ -4,16 +4,16 @@ use std::fmt;
 use std::hint::black_box;
 use std::sync::Arc;
 
-use agent::ingest::intake::{DEFAULT_QUEUE, Intake};
-use agent::ingest::route::LineRouter;
-use agent::ingest::rules::NodeMetricRules;
-use agent::metrics::NodeMetrics;
-use agent::stomp::StompServerSettings;
-use agent::stomp::probe::InMemoryStompSession;
 use forwarder::{Clock, Epoch, wire};
 use futures_util::FutureExt as _;
+use inputs::stomp::StompServerSettings;
+use inputs::stomp::probe::InMemoryStompSession;
 use line::{InputKind, LineSenderIdentity};
 use line::{ValidatedLines, validate_lines};
+use metrics::NodeMetrics;
+use pipeline::ingest::intake::{DEFAULT_QUEUE, Intake};
+use pipeline::ingest::route::LineRouter;
+use pipeline::ingest::rules::NodeMetricRules;
 use topology::Topology;
 use topology::model::LinkEncoding;
 

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use forwarder::tls::TlsClientCredentials;
+use forwarder::tls::testing::{CertificateSpec, TestCertificateAuthority};
 use futures_util::future::join_all;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tests::deployment::Deployment;
@@ -14,11 +15,6 @@ use tests::packetboat::PacketboatProcess;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use topology::model::TlsClientSettings;
-
-#[path = "../../../forwarder/src/tls/testing.rs"]
-mod testing;
-
-use testing::{CertificateSpec, TestCertificateAuthority};
 
 const PRODUCERS: usize = 10_000;
 /// A TLS session costs the test as much as the agent, so the test opens fewer sessions and extrapolates.

@@ -1,7 +1,7 @@
 //! Conformance tests for the STOMP specification (<https://stomp.github.io/stomp-specification-1.2.html>, and 1.1 and
 //! 1.0 where they differ). Each test cites one rule and checks it against a running agent over a raw socket.
 //!
-//! The remaining rules are covered by unit tests under `agent/src/stomp/` and `forwarder/src/stomp/`:
+//! The remaining rules are covered by unit tests under `agent/inputs/src/stomp/` and `forwarder/src/stomp/`:
 //!
 //! - STOMP Frames, Value Encoding, Repeated Header Entries, Size Limits: `decode/tests.rs`, `version.rs`,
 //!   `encode.rs`

@@ -406,7 +406,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(20_000)))]
+        #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(20_000)))]
         #[test]
         fn matching_agrees_with_its_definition(pattern in "a?(\\*{1,2}[a.]{1,2}){0,4}\\*{0,2}", name in "[aab.]{0,14}") {
             let Ok(glob) = NamePattern::parse(&pattern) else { return Ok(()) };

@@ -64,7 +64,7 @@ async fn a_flipped_bit_costs_no_more_than_its_page() {
     let file = fs::read(base.path().join("spool.db")).unwrap();
 
     let mut random_state = 1_u64;
-    for _ in 0..crate::cases::scaled(300) {
+    for _ in 0..test_support::scaled_cases(300) {
         // A linear congruential generator, so that every run flips the same bits.
         random_state = random_state
             .wrapping_mul(6_364_136_223_846_793_005)

@@ -466,7 +466,7 @@ impl LaneModel {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(256)))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
 
     #[test]
     fn every_batch_is_leased_exactly_once(operations in prop::collection::vec(operation_strategy(), 1..80)) {

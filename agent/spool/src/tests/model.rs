@@ -467,7 +467,7 @@ impl SpoolModel {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(48)))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(48)))]
 
     #[test]
     fn the_spool_agrees_with_the_model(operations in prop::collection::vec(operation_strategy(), 1..60)) {

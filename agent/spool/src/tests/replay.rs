@@ -113,7 +113,7 @@ fn write_to_whisper(whisper: &mut BTreeMap<(String, i64), String>, lines: &str) 
 /// Fresh lines arrive at once, whereas the batches of the replay arrive late and in any order.
 #[test]
 fn the_last_value_wins_however_the_batches_of_a_replay_are_reordered() {
-    for seed in 0..crate::cases::scaled(60) {
+    for seed in 0..test_support::scaled_cases(60) {
         let mut rng = fastrand::Rng::with_seed(seed.into());
         let dir = tempfile::tempdir().unwrap();
         let mut spool = open_spool(dir.path());

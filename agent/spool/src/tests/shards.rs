@@ -87,7 +87,7 @@ fn operation_strategy() -> impl Strategy<Value = ShardOperation> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(32)))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(32)))]
 
     /// The first shard keeps delivering while the second is down.
     #[test]

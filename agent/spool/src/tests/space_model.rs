@@ -382,7 +382,7 @@ fn random_operations_keep_the_budget() {
         return;
     }
 
-    for seed in 0..crate::cases::scaled(16) {
+    for seed in 0..test_support::scaled_cases(16) {
         run_with_seed(seed.into());
     }
 }

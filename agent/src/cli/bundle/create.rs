@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use ::topology::Topology;
 use ::topology::text::shell_quote;
+use bundle::create::{CreateRequest, create};
+use bundle::report::{BundleKind, Change, Report, WrittenBundle};
 use forwarder::Clock;
 use forwarder::humanize::format_count;
 
-use crate::bundle::create::{CreateRequest, create};
-use crate::bundle::report::{BundleKind, Change, Report, WrittenBundle};
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
+use forwarder::RoundedDuration;
 use forwarder::batch::MAX_BATCH_RAW_BYTES;
 use forwarder::stomp::{
     self, ReceiptOrMessageFrame, StompClientConnection, StompClientSettings, StompConnectError,
     StompEndpointConnectError,
 };
-use forwarder::{RoundedDuration, TcpOrTlsStream};
 use memchr::{memchr_iter, memrchr};
 use tokio::time::{Instant, timeout_at};
 use topology::model::{Endpoint, StompUpstream};
@@ -23,7 +23,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// An open session.
 #[derive(Debug)]
 pub(super) struct EmitStompSession {
-    connection: StompClientConnection<TcpOrTlsStream>,
+    connection: StompClientConnection,
     endpoint: Endpoint,
     destination: String,
     /// Timeout for the next receipt.

@@ -12,6 +12,18 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("agent::ingest::graphite", "agent::inputs::graphite"),
     ("agent::ingest::poll", "agent::inputs::poll"),
     ("agent::ingest::refused_samples", "agent::ingest::database_rejections"),
+    ("agent::clients", "access::clients"),
+    ("agent::delivery", "pipeline::delivery"),
+    ("agent::ingest", "pipeline::ingest"),
+    ("agent::inputs::graphite", "inputs::graphite"),
+    ("agent::inputs::poll", "inputs::poll"),
+    ("agent::inputs::remote_write", "inputs::remote_write"),
+    ("agent::links", "pipeline::links"),
+    ("agent::state_file", "pipeline::state_file"),
+    ("agent::status", "status"),
+    ("agent::stomp", "inputs::stomp"),
+    ("agent::tls", "access::tls"),
+    ("agent::users", "access::users"),
     ("forwarder::dial::names", "forwarder::connect::dns"),
     ("forwarder::sink::graphite::receiver", "forwarder::sink::graphite::endpoint"),
     ("forwarder::sink::prometheus::memory", "forwarder::sink::prometheus::database_state"),
@@ -72,23 +84,36 @@ mod tests {
             ("agent::spool::file=debug", "spool::file=debug"),
             ("agent::spool::opened=debug", "spool::startup=debug"),
             ("spool=debug,agent=warn", "spool=debug"),
-            ("info,agent::acks::session=trace", "agent::delivery::acks::session=trace"),
-            ("agent::ingest::poll=off,agent::ingest=debug", "agent::inputs::poll=off"),
-            ("agent::ingest::poll=off,agent::ingest=debug", "agent::inputs::graphite=debug"),
+            ("info,agent::acks::session=trace", "pipeline::delivery::acks::session=trace"),
+            ("agent::ingest::poll=off,agent::ingest=debug", "inputs::poll=off"),
+            ("agent::ingest::poll=off,agent::ingest=debug", "inputs::graphite=debug"),
+            ("agent=warn,agent::inputs=debug", "inputs::graphite=debug"),
+            ("agent=warn,agent::inputs=debug", "inputs::stomp=warn"),
+            ("agent::stomp::session=trace", "inputs::stomp::session=trace"),
+            ("agent=debug", "status=debug"),
             ("forwarder::dial=debug", "forwarder::connect::dns=debug"),
         ] {
             let filter = parse_log_filter(text).unwrap().to_string();
             assert!(filter.split(',').any(|directive| directive == expected), "{text} became {filter}");
         }
 
-        assert_eq!(parse_log_filter("agent::stomp=debug").unwrap().to_string(), "agent::stomp=debug");
+        assert_eq!(parse_log_filter("agent::node=debug").unwrap().to_string(), "agent::node=debug");
     }
 
     #[test]
     fn every_moved_target_is_a_current_module() {
-        for (_, current) in MOVED_TARGETS {
+        for (row, (_, current)) in MOVED_TARGETS.iter().enumerate() {
+            let later_rows = &MOVED_TARGETS[row + 1..];
+            if later_rows.iter().any(|(released, _)| current.starts_with(released)) {
+                continue;
+            }
+
             let (name, module) = current.split_once("::").unwrap_or((current, "lib"));
-            let crate_dir = if name == "spool" { "agent/spool" } else { name };
+            let crate_dir = if name == "forwarder" {
+                name.to_owned()
+            } else {
+                format!("agent/{name}")
+            };
 
             let file = format!("../{crate_dir}/src/{}.rs", module.replace("::", "/"));
             assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join(file).exists(), "{current}");
@@ -97,7 +122,7 @@ mod tests {
 
     #[test]
     fn only_levels_and_directives_are_valid_log_filters() {
-        for valid in ["info", "off", "DEBUG", "warn,forwarder=debug", "agent::ingest=trace"] {
+        for valid in ["info", "off", "DEBUG", "warn,forwarder=debug", "pipeline::ingest=trace"] {
             assert!(parse_log_filter(valid).is_some(), "{valid}");
         }
         for typo in ["", "inof", "5", "verbose", "info,forwarder", "forwarder=loud"] {

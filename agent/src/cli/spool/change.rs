@@ -15,11 +15,13 @@ use anyhow::{Result, bail};
 use clap::Args;
 use forwarder::Clock;
 use forwarder::humanize::{format_count, format_thousands};
+use metrics::NodeMetrics;
 use rustix::process::geteuid;
 use spool::{
     BatchSelection, ChangedBatchTotals, ReadOnlySpool, Spool, SpoolChange, SpoolChangeAction, SpoolHandle,
     SpoolOpenError, is_spool_locked,
 };
+use status::losses::format_time_range;
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
@@ -29,9 +31,7 @@ use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::spool::selector::SpoolSelectorArguments;
 use crate::cli::wrap;
-use crate::metrics::NodeMetrics;
 use crate::node::control::ControlRequest;
-use crate::status::losses::format_time_range;
 
 /// Retry interval for a move that is waiting for free space.
 const FREE_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(250);

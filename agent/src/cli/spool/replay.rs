@@ -8,6 +8,7 @@ use clap::Args;
 use forwarder::humanize::format_count;
 use forwarder::{Clock, TimeRange, WallTime};
 use spool::{BatchSelection, ReadOnlySpool, ReplayHorizon, ReplaySelection, SpoolChange, SpoolChangeAction};
+use status::losses::{format_date_time, format_time_range};
 use topology::model::NamePattern;
 
 use crate::cli::CliError;
@@ -15,7 +16,6 @@ use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
 use crate::cli::spool::change::{DryRunSelection, apply_via_agent_or_directly, preview_and_apply};
 use crate::cli::spool::selector::SpoolSelectorArguments;
-use crate::status::losses::{format_date_time, format_time_range};
 
 const ENABLE_HOLD_REMEDY: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
 const REMOVED_LINK_REMEDY: &str =

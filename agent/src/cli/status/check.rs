@@ -4,11 +4,12 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use status::NodeKind;
+use status::problems::{Severity, StatusProblem};
+use status::survey::overview::{MeshOverview, format_name_list};
+
 use crate::cli::escape::EscapedLine;
 use crate::cli::wrap;
-use crate::status::NodeKind;
-use crate::status::problems::{Severity, StatusProblem};
-use crate::survey::overview::{MeshOverview, format_name_list};
 
 /// The Nagios plugin states and their exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
@@ -131,8 +132,9 @@ fn escape_plugin_output(text: impl Display) -> String {
 
 #[cfg(test)]
 mod tests {
+    use status::problems::ProblemKind;
+
     use super::*;
-    use crate::status::problems::ProblemKind;
 
     fn result_for_severities(severities: &[Severity]) -> NagiosResult {
         let problem = |&severity| {

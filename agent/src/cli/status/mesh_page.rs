@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use forwarder::WallTime;
 use forwarder::humanize::format_thousands;
 use serde::Serialize;
+use status::losses::format_date_time;
+use status::survey::overview::{HealthLevel, MeshNodeView, MeshOverview};
+use status::{NodeKind, NodeStatus};
 
 use super::node_page::{format_seconds, watermark_age_cell};
 use super::problems::format_problem_list;
 use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
-use crate::status::losses::format_date_time;
-use crate::status::{NodeKind, NodeStatus};
-use crate::survey::overview::{HealthLevel, MeshNodeView, MeshOverview};
 
 /// The state of a mesh, as `--json` prints it.
 #[derive(Debug, Serialize)]

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use forwarder::humanize::{ShellWord, format_count, format_size, format_thousands};
 use forwarder::{LinkState, RoundedDuration, WallTime};
+use pipeline::delivery::watermark::LATE_THRESHOLD;
+use pipeline::ingest::cardinality::CardinalityTallyView;
+use pipeline::ingest::rules::MAX_RULES_SHOWN;
+use pipeline::peers::PeerView;
 use spool::SpoolLinkReport;
+use status::losses::format_date_time;
+use status::{LinkStatusView, NodeKind, NodeStatus};
 
 use super::problems::format_problem_list;
 use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
-use crate::delivery::watermark::LATE_THRESHOLD;
-use crate::ingest::cardinality::CardinalityTallyView;
-use crate::ingest::rules::MAX_RULES_SHOWN;
-use crate::peers::PeerView;
-use crate::status::losses::format_date_time;
-use crate::status::{LinkStatusView, NodeKind, NodeStatus};
 
 const LINK_HEADINGS: [&str; 11] = [
     "LINK",
@@ -422,13 +422,13 @@ pub(super) fn format_seconds(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use access::clients::producers::ProducerView;
     use spool::{BatchTotals, SpoolReport};
+    use status::SpoolForecastView;
+    use status::inputs::InputActivityView;
+    use status::problems::{ProblemKind, Severity, StatusProblem};
 
     use super::*;
-    use crate::clients::producers::ProducerView;
-    use crate::status::SpoolForecastView;
-    use crate::status::inputs::InputActivityView;
-    use crate::status::problems::{ProblemKind, Severity, StatusProblem};
 
     const NOW_MS: i64 = 1_797_490_920_000;
     const HOUR_MS: i64 = 3_600_000;

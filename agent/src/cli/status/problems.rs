@@ -1,11 +1,11 @@
 //! Renders problems and their remedies for a terminal.
 
 use forwarder::WallTime;
+use status::losses::{format_date, format_time_range};
+use status::problems::{Severity, StatusProblem};
 
 use super::screen::{TerminalCapabilities, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
-use crate::status::losses::{format_date, format_time_range};
-use crate::status::problems::{Severity, StatusProblem};
 
 /// Formats `problems`, which are sorted worst first. To fit `max_rows`, it omits remedies and then whole problems from
 /// the end, but never the worst problem.

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::tls::LazyTlsCredentials;
+use status::NodeStatus;
+use status::survey::fetch::{NodeHttpFetcher, NodeQueryTimeouts};
 use topology::Topology;
 use topology::model::ListenProtocol;
 
@@ -14,8 +16,6 @@ use crate::cli::local_node::{find_local_nodes, local_address, node_dir};
 use crate::cli::query;
 use crate::cli::tls::TlsArguments;
 use crate::node::control::ControlRequest;
-use crate::status::NodeStatus;
-use crate::survey::fetch::{NodeHttpFetcher, NodeQueryTimeouts};
 
 /// The HTTP address of a node in a default package installation.
 const DEFAULT_URL: &str = "127.0.0.1:9613";

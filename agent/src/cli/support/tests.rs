@@ -4,12 +4,12 @@ use std::fmt::Display;
 
 use forwarder::http::{HttpGetError, StatusCode};
 use forwarder::sink::prometheus::RemoteWriteError;
+use inputs::poll::munin::connection::MuninQueryError;
+use inputs::poll::prometheus::parser::ScrapeParseError;
 use serde_json::json;
 
 use super::*;
 use crate::cli::escape;
-use crate::inputs::poll::munin::connection::MuninQueryError;
-use crate::inputs::poll::prometheus::parser::ScrapeParseError;
 
 const SECRET: &str = "hunter2";
 

@@ -14,6 +14,8 @@ use ::topology::model::{
     AgentOrConsumer, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, Mesh, NodeSettingsRef,
     PasscodeHashSetting, PollTarget, StompUpstream, TlsServerSettings, Upstream, reply_queue_name,
 };
+use access::clients::bind;
+use access::users::check_hash_file;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
 use forwarder::connect::{CONNECT_TIMEOUT, connect_tcp};
@@ -21,6 +23,12 @@ use forwarder::sink::prometheus;
 use forwarder::stomp::{self, StompClientSettings, UpstreamSessionError};
 use forwarder::tls::{CertificateWithKey, TrustStore};
 use futures_util::future::{LocalBoxFuture, join_all};
+use inputs::graphite::{UnixSocketError, is_stale_socket};
+use inputs::poll::munin::MuninConnection;
+use inputs::poll::prometheus as exporters;
+use pipeline::delivery::acks::ReplyQueueDirection;
+use pipeline::delivery::acks::reply::{self, AckReply};
+use pipeline::links::consume::MAX_DEAD_LETTER_SPOOL_BYTES;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use socket2::Type;
@@ -34,15 +42,7 @@ use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::wrap;
 use crate::cli::{CliError, STATE_ROOT_DIR};
-use crate::clients::bind;
-use crate::delivery::acks::ReplyQueueDirection;
-use crate::delivery::acks::reply::{self, AckReply};
-use crate::inputs::graphite::{UnixSocketError, is_stale_socket};
-use crate::inputs::poll::munin::MuninConnection;
-use crate::inputs::poll::prometheus as exporters;
-use crate::links::consume::MAX_DEAD_LETTER_SPOOL_BYTES;
 use crate::node::admin::is_same_or_parent_link;
-use crate::users::check_hash_file;
 
 /// systemd creates this runtime directory.
 const RUNTIME_DIR: &str = "/run/packetboat";

@@ -267,9 +267,9 @@ fn write_hops(out: &mut impl Write, initial_queue: &str, hops: &[RouteHop<'_>]) 
 #[cfg(test)]
 mod tests {
     use ::topology::Topology;
+    use pipeline::links::backlogs::{AgentBacklogs, BacklogRecipient};
 
     use super::*;
-    use crate::links::backlogs::{AgentBacklogs, BacklogRecipient};
 
     #[test]
     fn a_whole_metric_is_judged_as_a_whole() {

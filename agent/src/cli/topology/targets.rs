@@ -8,9 +8,9 @@ use ::topology::Mesh;
 use ::topology::model::{HttpUrl, LinkGraph};
 use ::topology::targets::{ScrapeTargetOptions, UnscrapableReason, parse_node_url};
 use anyhow::{Context, bail};
+use bundle::prometheus::ScrapeTargetGroup;
 use clap::Args;
 
-use crate::bundle::prometheus::ScrapeTargetGroup;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::topology::{TopologyFileArguments, file};
 use crate::cli::wrap;

@@ -12,6 +12,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 
+use inputs::graphite::handover::{ConnectionState, SuspendedConnection, SuspendedSessions, UdpProgress};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::net::{
@@ -19,10 +20,6 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::{Deserialize, Serialize};
-
-use crate::inputs::graphite::handover::{
-    ConnectionState, SuspendedConnection, SuspendedSessions, UdpProgress,
-};
 
 const FORMAT: u32 = 1;
 /// The kernel's `SCM_MAX_FD`.
@@ -115,9 +112,10 @@ fn receive_descriptors(envelope: &UnixDatagram) -> io::Result<Vec<OwnedFd>> {
 mod tests {
     use std::os::unix::net::UnixStream;
 
+    use inputs::graphite::handover::SuspendedTransport;
+    use test_support::formats::assert_round_trip;
+
     use super::*;
-    use crate::formats::assert_round_trip;
-    use crate::inputs::graphite::handover::SuspendedTransport;
 
     fn suspend(socket: impl Into<OwnedFd>, port: u16) -> SuspendedConnection {
         let transport = SuspendedTransport::Plaintext { peer: ([192, 0, 2, 1], port).into() };

@@ -7,15 +7,15 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use forwarder::tls::LazyTlsCredentials;
+use pipeline::delivery::watermark::{CompetitorSnapshot, InboundFeedKey, WatermarkPlan};
+use status::survey::fetch::{NodeHttpFetcher, NodeQueryError};
+use status::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
+use status::survey::{MAX_RESPONSE_BYTES, STATUS_TIMEOUTS};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use topology::model::TlsClientSettings;
 
 use super::WatermarkUpdater;
-use crate::delivery::watermark::{CompetitorSnapshot, InboundFeedKey, WatermarkPlan};
-use crate::survey::fetch::{NodeHttpFetcher, NodeQueryError};
-use crate::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
-use crate::survey::{MAX_RESPONSE_BYTES, STATUS_TIMEOUTS};
 
 /// Maximum number of competing consumers that are queried at the same time.
 const MAX_CONCURRENT_QUERIES: usize = 8;

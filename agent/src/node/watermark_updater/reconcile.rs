@@ -1,10 +1,10 @@
 //! The spool I/O for feeds with `acks: broker`: reads which messages this node has processed, and records those that the
-//! broker has lost. `delivery/watermark/reconcile.rs` has the overview.
+//! broker has lost. `pipeline::delivery::watermark::reconcile` has the overview.
 
+use pipeline::delivery::watermark::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
 use spool::SpoolReadError;
 
 use super::WatermarkUpdater;
-use crate::delivery::watermark::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
 
 impl WatermarkUpdater {
     /// Looks up the missing messages of a feed in the spool, and gives up on those that are overdue.

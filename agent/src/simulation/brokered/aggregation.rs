@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fastrand::Rng;
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
+use pipeline::delivery::watermark::SiteWatermarkStatus;
 use spool::DEFAULT_QUEUE;
 
 use super::DeploymentEvent;
 use super::deployment::{DeploymentSettings, SITES, SMALL_SPOOL_BYTES, SimulatedDeployment};
 use super::situations::settings_with_acks;
-use crate::delivery::watermark::SiteWatermarkStatus;
 use crate::simulation::graphite::RESULT_PREFIX;
 use crate::simulation::{reduced_seed_range, run_in_virtual_time};
 

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::{Mutex, MutexGuard};
+use pipeline::delivery::replay::state::{GraphiteRestartRecord, RestartRecoveryState};
+use pipeline::delivery::watermark::{UnverifiedRange, WatermarkTracker};
 use spool::{DropReason, LossEntry, RawBatch, ReadConsistency, Spool, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until};
@@ -15,8 +17,6 @@ use topology::Topology;
 use topology::model::Mesh;
 
 use super::broker::{BrokerBehaviour, SimulatedBroker, SimulatedBrokerConnector};
-use crate::delivery::replay::state::{GraphiteRestartRecord, RestartRecoveryState};
-use crate::delivery::watermark::{UnverifiedRange, WatermarkTracker};
 use crate::simulation::graphite::{GraphiteReadLedger, incompressible_sample, site_sample};
 use crate::simulation::mesh::START_TIME_MS;
 use crate::simulation::network::{FIRST_PORT, SimulatedNetwork};
@@ -72,7 +72,7 @@ pub(super) struct SimulatedDeployment {
     pub(super) graphite: SimulatedNetwork,
     broker: Arc<Mutex<SimulatedBroker>>,
     hosts: BTreeMap<&'static str, SimulatedHost<SimulatedBrokerConnector>>,
-    running_nodes: BTreeMap<&'static str, SimulatedNode<SimulatedBrokerConnector>>,
+    running_nodes: BTreeMap<&'static str, SimulatedNode>,
     unread_batches: VecDeque<UnreadBatch>,
     accepted_lines: usize,
     /// The sites whose spools have been full while they were accepting metrics.
@@ -178,7 +178,7 @@ impl SimulatedDeployment {
         WallTime(self.now_ms.load(Ordering::Relaxed))
     }
 
-    pub(super) fn node(&self, name: &str) -> &SimulatedNode<SimulatedBrokerConnector> {
+    pub(super) fn node(&self, name: &str) -> &SimulatedNode {
         &self.running_nodes[name]
     }
 

@@ -13,6 +13,7 @@ mod deployment;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use status::problems::Component;
 use tokio::time::Instant;
 
 use self::checks::Timeline;
@@ -22,7 +23,6 @@ use self::deployment::Fault::{
 };
 use self::deployment::{BROKER, CONSUMER_1, CONSUMER_2, DMZ, GRAPHITE, ReferenceDeployment, SA, US};
 use crate::simulation::{number_from_env, run_in_virtual_time};
-use crate::status::problems::Component;
 
 const STARTUP_TIME: Duration = Duration::from_secs(90);
 const DETECTION_TIME: Duration = Duration::from_secs(4 * 60);

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use pipeline::delivery::watermark::SiteWatermarkStatus;
+
 use super::broker::BrokerBehaviour;
 use super::deployment::{
     CONSUMERS, DeploymentSettings, LARGE_SPOOL_BYTES, NODES, SITES, SMALL_SPOOL_BYTES, SimulatedDeployment,
 };
-use crate::delivery::watermark::SiteWatermarkStatus;
 use crate::simulation::scenario::InjectedFaultKind;
 use crate::simulation::{MINUTE, SECOND, run_in_virtual_time};
 

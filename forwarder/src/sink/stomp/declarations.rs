@@ -8,7 +8,6 @@
 //! The broker processes a session's frames in order, so either the queue exists for the next SEND or the session closes
 //! with an ERROR. No extra round trip is needed.
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use super::queue::send_declaration;
@@ -40,9 +39,9 @@ impl QueueRedeclarer {
     }
 
     /// Queues the frames that redeclare the queue. `headers` are the link's SEND headers.
-    pub(super) fn redeclare<S: AsyncRead + AsyncWrite + Unpin>(
+    pub(super) fn redeclare(
         &mut self,
-        connection: &mut StompClientConnection<S>,
+        connection: &mut StompClientConnection,
         destination: &str,
         headers: &[(String, String)],
     ) {

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::{CLOSE_TIMEOUT, borrow_headers};
@@ -20,8 +19,8 @@ const QUEUE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates the queue if it does not exist, without publishing a message. `headers` are the link's SEND headers.
 /// [`UpstreamSessionError::ErrorFrame`] means that the broker rejects SENDs with these headers.
-pub async fn declare_queue<S: AsyncRead + AsyncWrite + Unpin>(
-    mut connection: StompClientConnection<S>,
+pub async fn declare_queue(
+    mut connection: StompClientConnection,
     destination: &str,
     headers: &[(String, String)],
 ) -> Result<(), UpstreamSessionError> {
@@ -34,8 +33,8 @@ pub async fn declare_queue<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Queues a SEND in an aborted transaction. RabbitMQ creates the queue when it reads the SEND.
-pub(super) fn send_declaration<S: AsyncRead + AsyncWrite + Unpin>(
-    connection: &mut StompClientConnection<S>,
+pub(super) fn send_declaration(
+    connection: &mut StompClientConnection,
     destination: &str,
     headers: &[(String, String)],
 ) {
@@ -55,8 +54,8 @@ pub enum QueueExistence {
 }
 
 /// Checks whether the queue exists, without consuming a message.
-pub async fn check_queue_exists<S: AsyncRead + AsyncWrite + Unpin>(
-    mut connection: StompClientConnection<S>,
+pub async fn check_queue_exists(
+    mut connection: StompClientConnection,
     destination: &str,
 ) -> Result<QueueExistence, UpstreamSessionError> {
     // Only streams support this option, and they retain delivered messages. RabbitMQ rejects it for other queue types,

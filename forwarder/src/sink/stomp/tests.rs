@@ -1,7 +1,6 @@
 //! Tests the sink against a scripted STOMP peer.
 
 use parking_lot::Mutex;
-use tokio::io::DuplexStream;
 
 use super::*;
 use crate::batch::{Batch, BatchEncoding, BatchOrigin, BatchPart, Epoch, LeaseKey, LeaseOwner};
@@ -10,8 +9,6 @@ use crate::stomp::StompClientSettings;
 use crate::stomp::mock_peer::{
     CONNECTED, MockPeerFrame, MockStompPeer, open_mock_session, open_mock_session_with,
 };
-
-type InMemoryStompSink = StompSink<DuplexStream>;
 
 #[derive(Default)]
 struct ReleasedLeases(Mutex<Vec<u64>>);
@@ -67,7 +64,7 @@ fn broker_settings() -> StompSinkSettings {
     }
 }
 
-async fn connect_sink() -> (InMemoryStompSink, MockStompPeer, Arc<ReleasedLeases>) {
+async fn connect_sink() -> (StompSink, MockStompPeer, Arc<ReleasedLeases>) {
     let (connection, peer) = open_mock_session(CONNECTED).await;
     (StompSink::new(connection, broker_settings()), peer, Arc::default())
 }
@@ -77,7 +74,7 @@ async fn send_receipt(peer: &mut MockStompPeer, frame: &MockPeerFrame) {
     peer.send_bytes(response).await;
 }
 
-async fn next_confirmed_key(sink: &mut InMemoryStompSink) -> u64 {
+async fn next_confirmed_key(sink: &mut StompSink) -> u64 {
     match sink.next_event().await {
         Ok(SinkEvent::Confirmed(lease, receipt)) => {
             assert_eq!(lease.key(), receipt.key());
@@ -89,7 +86,7 @@ async fn next_confirmed_key(sink: &mut InMemoryStompSink) -> u64 {
 
 /// Sends the leases of `keys`, each in its own SEND, and lets the peer read them.
 async fn send_leases(
-    sink: &mut InMemoryStompSink,
+    sink: &mut StompSink,
     peer: &mut MockStompPeer,
     keys: std::ops::Range<u64>,
     releases: &Arc<ReleasedLeases>,
@@ -102,7 +99,7 @@ async fn send_leases(
     frames
 }
 
-async fn next_frame(sink: &mut InMemoryStompSink, peer: &mut MockStompPeer) -> MockPeerFrame {
+async fn next_frame(sink: &mut StompSink, peer: &mut MockStompPeer) -> MockPeerFrame {
     tokio::select! {
         event = sink.next_event() => panic!("{event:?}"),
         frame = peer.read_frame() => frame.unwrap(),

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -36,7 +35,7 @@ struct WatermarkSendOptions {
     headers: Vec<(&'static str, String)>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
+impl StompSink {
     /// Sends the latest watermarks unless the connection is congested. Unless they are heartbeats, they have backlog
     /// priority at a broker, so that they never overtake a batch.
     pub(super) fn send_watermarks(&mut self, trigger: WatermarkTrigger) {
@@ -99,8 +98,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 }
 
 /// Checks that a broker confirms messages for the link's queue, without sending it any metrics.
-pub async fn probe_with_empty_watermarks<S: AsyncRead + AsyncWrite + Unpin>(
-    mut connection: StompClientConnection<S>,
+pub async fn probe_with_empty_watermarks(
+    mut connection: StompClientConnection,
     settings: &StompSinkSettings,
 ) -> Result<(), UpstreamSessionError> {
     // An agent does not store watermarks, and the readers of a link that sends none may not expect them.
@@ -125,8 +124,8 @@ pub async fn probe_with_empty_watermarks<S: AsyncRead + AsyncWrite + Unpin>(
     connection.close(CLOSE_TIMEOUT).await
 }
 
-fn queue_watermark<S: AsyncRead + AsyncWrite + Unpin>(
-    connection: &mut StompClientConnection<S>,
+fn queue_watermark(
+    connection: &mut StompClientConnection,
     settings: &StompSinkSettings,
     watermark: &str,
     envelope: &WatermarkSendOptions,

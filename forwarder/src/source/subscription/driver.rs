@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -123,8 +122,8 @@ struct UnackedInboundMessage {
 }
 
 /// Maintains the session of one subscription. Run it concurrently with the pump that drains the subscription.
-pub struct SubscriptionDriver<S> {
-    connection: StompClientConnection<S>,
+pub struct SubscriptionDriver {
+    connection: StompClientConnection,
     validator: IncomingMessageProcessor,
     messages: mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
     outcomes: mpsc::Receiver<(ReceivedMessageId, LeasedBatchOutcome)>,
@@ -164,9 +163,9 @@ pub struct SubscriptionDriver<S> {
     read_pause: Option<SubscriptionMemoryPause>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
+impl SubscriptionDriver {
     pub(super) fn subscribe(
-        connection: StompClientConnection<S>,
+        connection: StompClientConnection,
         settings: SubscriptionSettings,
         hooks: SubscriptionHooks,
         messages: mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
@@ -542,8 +541,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
 /// Waits for the next frame. While memory or channel capacity is exhausted, it only maintains heartbeats. This task is
 /// the only sender, so free capacity stays available. Cancel-safe.
-async fn next_frame<S: AsyncRead + AsyncWrite + Unpin>(
-    connection: &mut StompClientConnection<S>,
+async fn next_frame(
+    connection: &mut StompClientConnection,
     messages: &mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
     has_memory: bool,
 ) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {

@@ -2,7 +2,6 @@ use std::sync::atomic::AtomicI64;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::io::DuplexStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use topology::model;
@@ -125,7 +124,7 @@ fn default_settings() -> SubscriptionSettings {
 
 struct SubscriptionFixture {
     subscription: StompSubscription,
-    driver: SubscriptionDriver<DuplexStream>,
+    driver: SubscriptionDriver,
     peer: MockStompPeer,
     node: Arc<MockReaderNode>,
 }
@@ -181,7 +180,7 @@ async fn confirm(subscription: &mut StompSubscription, lease: Lease) {
 }
 
 /// Runs `script` concurrently with the driver, which must not exit first.
-async fn run_with_driver<T>(driver: SubscriptionDriver<DuplexStream>, script: impl Future<Output = T>) -> T {
+async fn run_with_driver<T>(driver: SubscriptionDriver, script: impl Future<Output = T>) -> T {
     tokio::select! {
         exit = driver.run() => panic!("{exit}"),
         output = script => output,

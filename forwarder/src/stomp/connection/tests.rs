@@ -1,15 +1,12 @@
 use super::*;
 use crate::stomp::mock_peer::{CONNECTED, MockStompPeer, open_mock_session, open_mock_session_with};
 use proptest::prelude::*;
-use tokio::io::DuplexStream;
 use tokio::time::{advance, timeout};
 
 const CONNECTED_WITH_HEARTBEATS: &str = "CONNECTED\nversion:1.2\nheart-beat:10000,10000\n\n\0\n";
 
 /// Waits for the end of a session. No frame may come before it.
-async fn wait_for_session_error(
-    connection: &mut StompClientConnection<DuplexStream>,
-) -> UpstreamSessionError {
+async fn wait_for_session_error(connection: &mut StompClientConnection) -> UpstreamSessionError {
     connection.next_frame().await.unwrap_err()
 }
 
@@ -197,7 +194,7 @@ async fn frames_before_the_end_are_returned_first() {
 async fn an_error_frame_is_read_after_a_failed_write() {
     let stream = stream_with_failing_writes("ERROR\nmessage:queue is full\n\n\0");
     let mut connection =
-        StompClientConnection::from_stream(stream, "mq1:61613", &StompClientSettings::default());
+        StompClientConnection::from_stream(Box::new(stream), "mq1:61613", &StompClientSettings::default());
     connection.queue_send_frame("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
 
     let error = connection.next_frame().await.unwrap_err();
@@ -207,7 +204,7 @@ async fn an_error_frame_is_read_after_a_failed_write() {
 #[tokio::test]
 async fn an_end_after_a_failed_write_reports_why_the_write_failed() {
     let mut connection = StompClientConnection::from_stream(
-        stream_with_failing_writes(""),
+        Box::new(stream_with_failing_writes("")),
         "mq1:61613",
         &StompClientSettings::default(),
     );
@@ -254,7 +251,7 @@ impl AsyncWrite for FailingWriter {
 async fn a_failed_write_without_an_error_frame_ends_the_connection_soon() {
     let stream = tokio::io::join(tokio::io::duplex(1).0, FailingWriter);
     let mut connection =
-        StompClientConnection::from_stream(stream, "mq1:61613", &StompClientSettings::default());
+        StompClientConnection::from_stream(Box::new(stream), "mq1:61613", &StompClientSettings::default());
     connection.queue_send_frame("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
 
     let error = timeout(Duration::from_secs(10), connection.next_frame())

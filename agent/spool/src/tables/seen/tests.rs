@@ -214,7 +214,7 @@ fn failed_transactions_neither_displace_rows_nor_break_the_bound() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(256)))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
 
     #[test]
     fn the_record_agrees_with_a_set(seqs in prop::collection::vec(4080..4120_u64, 0..200)) {

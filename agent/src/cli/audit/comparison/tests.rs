@@ -1,9 +1,9 @@
+use pipeline::links::backlogs::AgentBacklogs;
 use topology::Topology;
 
 use spool::{EpochAuditTimes, SeqChunks};
 
 use super::*;
-use crate::links::backlogs::AgentBacklogs;
 
 /// `us` forwards to `eu`, which forwards to `hub` and to a broker.
 const MESH: &str = "mesh: m

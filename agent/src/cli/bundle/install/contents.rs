@@ -6,9 +6,9 @@ use std::path::{Component, Path, PathBuf};
 
 use ::topology::{Mesh, Topology};
 use anyhow::{Context, Result, anyhow, ensure};
+use bundle::archive::{Bundle, MANIFEST_FILE, TOPOLOGY_FILE};
+use bundle::node_files::node_files;
 
-use crate::bundle::archive::{Bundle, MANIFEST_FILE, TOPOLOGY_FILE};
-use crate::bundle::node_files::node_files;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE};
 
 /// The only directory that a bundle writes to.

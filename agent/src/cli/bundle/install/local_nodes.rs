@@ -7,12 +7,12 @@ use ::topology::Mesh;
 use ::topology::model::NodeSettingsRef;
 use ::topology::plan::{PlannedChange, TopologyChangeEffect, plan_changes};
 use anyhow::{Result, bail, ensure};
+use bundle::node_files::node_files;
 
 use super::contents::BundleContents;
 use super::files::{FileChanges, can_service_user_access};
 use super::output::report;
 use super::units::{Action, Unit, UnitChange, query_status, runs_topology};
-use crate::bundle::node_files::node_files;
 use crate::cli::control::may_agent_be_running;
 use crate::cli::local_node::{find_local_nodes, node_dir};
 use crate::cli::topology::plan::repair::plan_repair;

@@ -6,6 +6,7 @@ use ::topology::Mesh;
 use ::topology::flows::OutboundServerSettings;
 use ::topology::model::{DatabaseUpstream, NodeSettingsRef};
 use anyhow::{Result, bail, ensure};
+use bundle::node_files::node_files;
 use forwarder::Clock;
 use forwarder::connect::UnreachableError;
 use forwarder::http::HttpError;
@@ -18,7 +19,6 @@ use super::contents::BundleContents;
 use super::local_nodes::{LocalNodes, SYSTEMD_CREDENTIALS_DIR, find_by_unit};
 use super::output::report;
 use super::staging::StagedCredentials;
-use crate::bundle::node_files::node_files;
 use crate::cli::query::block_on;
 use crate::cli::topology::host::{CheckKind, CheckOutcome, collect_check_outcomes};
 

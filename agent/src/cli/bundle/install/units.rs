@@ -9,6 +9,7 @@ use std::time::Duration;
 use ::topology::model::NodeSettingsRef;
 use anyhow::{Context, Result, bail, ensure};
 use forwarder::{Clock, WallTime};
+use status::NodeStatus;
 use tokio::time::{Instant, sleep};
 
 use super::output::report;
@@ -16,7 +17,6 @@ use crate::cli::control::query_agent;
 use crate::cli::local_node::node_dir;
 use crate::cli::query::block_on;
 use crate::node::control::ControlRequest;
-use crate::status::NodeStatus;
 
 /// This directory exists only while systemd is the init system.
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";

@@ -8,12 +8,12 @@ use ::topology::Mesh;
 use ::topology::plan::{PlannedChange, TopologyChangeEffect};
 use anyhow::Result;
 use forwarder::humanize::format_count;
+use pipeline::links::backlogs::AgentBacklogs;
 use spool::ReadOnlySpool;
 
 use crate::cli::control::may_agent_be_running;
 use crate::cli::escape::EscapedLine;
 use crate::cli::local_node::{find_local_nodes, list_default_spool_dirs, node_dir};
-use crate::links::backlogs::AgentBacklogs;
 
 const ALL_NODES: &str = "(all)";
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use pipeline::delivery::watermark::SiteWatermarkStatus;
+use status::NodeKind;
+use status::problems::{Component, ProblemKind, Severity, StatusProblem};
+use status::survey::overview::{HealthLevel, MeshOverview, NodeCondition};
 use tokio::time::Instant;
 
 use super::deployment::{Fault, Observation, SITES};
-use crate::delivery::watermark::SiteWatermarkStatus;
-use crate::status::NodeKind;
-use crate::status::problems::{Component, ProblemKind, Severity, StatusProblem};
-use crate::survey::overview::{HealthLevel, MeshOverview, NodeCondition};
 
 const MESH_PAGE: &str = "/mesh";
 

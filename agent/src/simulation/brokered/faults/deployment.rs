@@ -8,6 +8,11 @@ use std::time::Duration;
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
 use spool::{RawBatch, ReadConsistency};
+use status::NodeStatus;
+use status::survey::SurveyHistory;
+use status::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
+use status::survey::overview::MeshOverview;
+use status::survey::results::SurveyResults;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use topology::Topology;
@@ -22,11 +27,6 @@ use crate::simulation::mesh::START_TIME_MS;
 use crate::simulation::network::SimulatedNetwork;
 use crate::simulation::node::{SimulatedHost, SimulatedNode};
 use crate::simulation::scenario::{InjectedFaultKind, Scenario};
-use crate::status::NodeStatus;
-use crate::survey::SurveyHistory;
-use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
-use crate::survey::overview::MeshOverview;
-use crate::survey::results::SurveyResults;
 
 pub(super) const US: &str = "us";
 pub(super) const SA: &str = "sa";
@@ -98,7 +98,7 @@ pub(super) struct ReferenceDeployment {
     /// Each host has its own path to Graphite, which also records the lines that arrive through it.
     hosts: BTreeMap<&'static str, SimulatedHost<SimulatedBrokerConnector>>,
     clock_errors_ms: BTreeMap<&'static str, Arc<AtomicI64>>,
-    nodes: BTreeMap<&'static str, SimulatedNode<SimulatedBrokerConnector>>,
+    nodes: BTreeMap<&'static str, SimulatedNode>,
     faults: Vec<Fault>,
     survey_history: SurveyHistory,
     accepted_lines: usize,
@@ -229,7 +229,7 @@ impl ReferenceDeployment {
     }
 
     /// The node `name`, unless it is dead or hung.
-    fn live_node(&self, name: &str) -> Option<&SimulatedNode<SimulatedBrokerConnector>> {
+    fn live_node(&self, name: &str) -> Option<&SimulatedNode> {
         self.nodes.get(name).filter(|node| !node.process.is_closed())
     }
 

@@ -6,7 +6,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use super::SubscriptionDriver;
@@ -49,7 +48,7 @@ pub(super) struct SubscriptionMemoryPause {
     credit_end: u64,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
+impl SubscriptionDriver {
     pub(super) fn send_subscribe(&mut self, id: &str, prefetch: u16) -> SubscribePrefetchLimit {
         let SubscriptionSettings { queue, subscribe_headers, .. } = &self.settings;
         let window = self.prefetch_slots.window_for(prefetch);

@@ -1,0 +1,65 @@
+//! Lets each target contribute to an aggregate once per interval, through restarts and reloads.
+
+use std::path::{Path, PathBuf};
+
+use forwarder::WallTime;
+use pipeline::state_file;
+use sha2::{Digest as _, Sha256};
+
+/// One target's file. Its modification time is the scheduled time of the latest poll, and it contains the poller's state.
+///
+/// It is written after the commit and not synced, so a stale file can repeat a poll, but never hides a value.
+pub struct PollProgressFile(PathBuf);
+
+impl PollProgressFile {
+    /// The file for `target` in the spool directory `dir`.
+    pub fn new(dir: &Path, target: &str) -> Self {
+        let hash = Sha256::digest(target);
+        let name: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+        Self(dir.join(format!("poll-{name}")))
+    }
+
+    pub(super) async fn read_time(&self) -> Option<WallTime> {
+        state_file::read_time(&self.0).await
+    }
+
+    pub(super) async fn read_state(&self) -> Vec<u8> {
+        state_file::read(&self.0).await.unwrap_or_default()
+    }
+
+    pub(super) async fn write(&self, due_at: WallTime, state: Vec<u8>) {
+        if let Err(error) =
+            state_file::run_on_blocking_thread(&self.0, move |path| std::fs::write(path, state)).await
+        {
+            tracing::debug!(file = %self.0.display(), %error, "cannot save the state of a poll");
+        }
+        self.write_time(due_at).await;
+    }
+
+    pub(super) async fn write_time(&self, due_at: WallTime) {
+        state_file::write_time(&self.0, due_at).await;
+    }
+}
+
+/// Chooses the interval of the next poll. Intervals are numbered from the Unix epoch, like buckets.
+///
+/// Other targets have contributed to the current interval, and after a short interruption to the previous one, so these are
+/// polled even if their time has passed.
+pub(super) fn next_aggregated_interval(last_polled: Option<i64>, current: i64) -> i64 {
+    match last_polled {
+        // The timer may fire just before the wall clock reaches the next interval.
+        Some(last_polled) if (current - 2..=current + 1).contains(&last_polled) => last_polled + 1,
+        _ => current,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_interval_is_polled_twice_and_recent_ones_are_made_up_for() {
+        let last_polled = [None, Some(1), Some(8), Some(9), Some(10), Some(11), Some(99)];
+        assert_eq!(last_polled.map(|last| next_aggregated_interval(last, 10)), [10, 10, 9, 10, 11, 12, 10]);
+    }
+}

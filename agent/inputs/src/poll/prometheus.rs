@@ -1,0 +1,188 @@
+//! Scrapes a Prometheus exporter. The response is streamed into the spool, and only a hash of each name stays in
+//! memory.
+//!
+//! Like Prometheus, the agent adds the metrics `up`, `scrape_duration_seconds` and `scrape_samples_scraped`. If `job`
+//! is set, it also keeps the names, and writes a staleness marker for each series that disappears.
+
+mod names;
+pub mod parser;
+mod text;
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use access::clients::budget::ResourceBudget;
+use access::clients::yield_budget::TaskYieldBudget;
+use axum::http::StatusCode;
+use axum::http::uri::InvalidUri;
+use forwarder::connect::passcode::{self, PasscodeFileError};
+use forwarder::http::{HttpGetError, StreamingHttpResponse};
+use forwarder::tls::LazyTlsCredentials;
+use pipeline::ingest::intake::CommitWaiter;
+use spool::CommitError;
+use tokio::time::Instant;
+use topology::model::ExporterScrapeSettings;
+use topology::text::pluralize;
+
+use self::parser::{ScrapeParseError, ScrapeParser, ScrapedSeriesNames};
+use self::text::ScrapedLabels;
+use crate::poll::{INGEST_CHUNK_BYTES, MEMORY_BUDGET_BYTES, PollIngestContext, PollOutcome, Pollable};
+
+/// The default scrape timeout of Prometheus.
+const TRIAL_SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
+const TRIAL_SCRAPE_MEMORY_BYTES: usize = MEMORY_BUDGET_BYTES / 16;
+/// A response is parsed in small steps, because the generated names may be much longer than the scraped lines.
+const PARSE_STEP_BYTES: usize = INGEST_CHUNK_BYTES / 16;
+
+/// Scrapes one exporter.
+pub struct ExporterScraper {
+    exporter: ExporterScrapeSettings,
+    /// The scrape timeout.
+    timeout: Duration,
+    /// The series of the last scrape.
+    last_series: Option<ScrapedSeriesNames>,
+}
+
+/// Why a scrape failed or was incomplete.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ScrapeError {
+    #[error("invalid exporter address: {0}")]
+    InvalidAddress(#[from] InvalidUri),
+    #[error(transparent)]
+    Passcode(#[from] PasscodeFileError),
+    #[error(transparent)]
+    Http(#[from] HttpGetError),
+    #[error(
+        "the exporter responded with {0}; check the poll's `login` and `passcode_file`; for a bearer token, set only `passcode_file`"
+    )]
+    Denied(StatusCode),
+    #[error(transparent)]
+    Parse(#[from] ScrapeParseError),
+    #[error("its metrics were not committed: {0}")]
+    NotCommitted(#[from] CommitError),
+}
+
+/// Scrapes `exporter` once without storing anything. Reports the number of samples and any lines that would be skipped.
+pub async fn run_trial_scrape(exporter: &ExporterScrapeSettings) -> Result<String, ScrapeError> {
+    let mut response = send_scrape_request(exporter, TRIAL_SCRAPE_TIMEOUT).await?;
+    let mut parser = ScrapeParser::new(exporter, 0, &ResourceBudget::new(TRIAL_SCRAPE_MEMORY_BYTES));
+
+    while let Some(chunk) = response.next_chunk().await? {
+        parser.parse_chunk(&chunk);
+        parser.lines_or_format_error()?.clear();
+    }
+    parser.finish_line();
+    parser.lines_or_format_error()?;
+
+    let warning = parser
+        .describe_skipped_lines()
+        .map(|summary| format!("; {summary}"))
+        .unwrap_or_default();
+    let count = parser.sample_count();
+    Ok(format!("it exposes {count} {}{warning}", pluralize(count, "sample", "samples")))
+}
+
+/// Sends the scrape request to `exporter`.
+async fn send_scrape_request(
+    exporter: &ExporterScrapeSettings,
+    timeout: Duration,
+) -> Result<StreamingHttpResponse, ScrapeError> {
+    let mut headers = vec![
+        ("accept", "text/plain;version=0.0.4,*/*;q=0.1".to_owned()),
+        ("user-agent", format!("packetboat/{}", env!("CARGO_PKG_VERSION"))),
+        // Lets an exporter that probes an unreachable target time out first, and report the failure as a metric.
+        ("x-prometheus-scrape-timeout-seconds", timeout.as_secs_f64().to_string()),
+    ];
+    let authorization =
+        passcode::load_authorization_header(exporter.login.as_deref(), exporter.passcode_file.as_deref())
+            .await?;
+    if let Some(authorization) = authorization {
+        headers.push(("authorization", authorization));
+    }
+
+    let uri = exporter.url.to_string().parse()?;
+    let tls = LazyTlsCredentials::new(exporter.tls.clone());
+    match StreamingHttpResponse::get(&uri, &headers, timeout, &tls).await {
+        Ok(response) => Ok(response),
+        Err(HttpGetError::Status(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) => {
+            Err(ScrapeError::Denied(status))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+impl Pollable for ExporterScraper {
+    async fn poll_metrics(&mut self, due_seconds: i64, context: &PollIngestContext) -> PollOutcome {
+        let started_at = Instant::now();
+        let mut parser = ScrapeParser::new(&self.exporter, due_seconds, &context.memory);
+        let mut pending = CommitWaiter::default();
+        let scrape_result = self.scrape(&mut parser, context, &mut pending).await;
+
+        let is_up = scrape_result.is_ok();
+        let scrape_metrics = [
+            ("up", if is_up { 1.0 } else { 0.0 }),
+            ("scrape_duration_seconds", started_at.elapsed().as_secs_f64()),
+            ("scrape_samples_scraped", if is_up { f64::from(parser.sample_count()) } else { 0.0 }),
+        ];
+        let mut lines = String::new();
+        for (metric, value) in scrape_metrics {
+            let mut name = String::new();
+            names::write_series_name(&self.exporter, metric, ScrapedLabels::default(), &mut name);
+            // An exporter's own `up` takes precedence, as in Prometheus.
+            if !is_up || !parser.has_sample(&name) {
+                // Writing into a String cannot fail.
+                _ = writeln!(lines, "{name} {value} {due_seconds}");
+            }
+        }
+        pending.merge(context.ingest_generated_lines(&mut lines).await);
+
+        let skipped_lines = parser.describe_skipped_lines();
+        self.last_series = Some(parser.write_stale_markers(self.last_series.take(), &mut lines));
+        pending.merge(context.ingest_lines(&mut lines).await);
+        let commit_result = pending.wait_for_result().await;
+
+        if let Err(error) = scrape_result {
+            return PollOutcome::Failed(error.to_string());
+        }
+        if let Err(error) = commit_result {
+            return PollOutcome::Failed(ScrapeError::NotCommitted(error).to_string());
+        }
+        match skipped_lines {
+            Some(summary) => PollOutcome::Partial(summary),
+            None => PollOutcome::Complete,
+        }
+    }
+}
+
+impl ExporterScraper {
+    /// Creates a scraper for `exporter`.
+    pub fn new(exporter: ExporterScrapeSettings, timeout: Duration) -> Self {
+        Self { exporter, timeout, last_series: None }
+    }
+
+    /// Passes the scraped samples to `context`, and adds their commits to `pending`.
+    async fn scrape(
+        &self,
+        parser: &mut ScrapeParser<'_>,
+        context: &PollIngestContext,
+        pending: &mut CommitWaiter,
+    ) -> Result<(), ScrapeError> {
+        let mut response = send_scrape_request(&self.exporter, self.timeout).await?;
+
+        let mut yield_budget = TaskYieldBudget::default();
+        while let Some(chunk) = response.next_chunk().await? {
+            for part in chunk.chunks(PARSE_STEP_BYTES) {
+                parser.parse_chunk(part);
+                if parser.output_bytes() >= INGEST_CHUNK_BYTES {
+                    pending.merge(context.ingest_lines(parser.lines_or_format_error()?).await);
+                }
+            }
+            yield_budget.consume_and_maybe_yield(chunk.len()).await;
+        }
+
+        parser.finish_line();
+        pending.merge(context.ingest_lines(parser.lines_or_format_error()?).await);
+        Ok(())
+    }
+}

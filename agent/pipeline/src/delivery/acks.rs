@@ -1,0 +1,286 @@
+//! End-to-end acknowledgements through a broker.
+//!
+//! ```text
+//!  agent                            broker                  reader (consumer or collecting agent)
+//!  spool --> `source` --> sink ---> data queue -----------> subscription --> database or spool
+//!    ^          ^                                                |
+//!    '----- `receiver` <----------- reply queue <----------- `replier`
+//! ```
+//!
+//! Readers acknowledge whenever a message requests it, whatever their own topology says, so the mode can be switched
+//! node by node. Replies use separate connections, so a failure there never interrupts the metrics.
+//!
+//! The spool retains the batches and decides what is lost. This module holds the rest of the sender's state: the
+//! `window` that paces each link, and what is known about the readers.
+//!
+//! Other users of the broker may be able to publish to a reply queue. A reply therefore counts only if it names one of
+//! the agent's runs. A run is one start of a link. Its ID is 128 random bits, which only the readers of the data queue
+//! see.
+
+mod columnar;
+pub mod receiver;
+pub(crate) mod replier;
+pub mod reply;
+pub mod session;
+pub mod source;
+mod window;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::{Epoch, Lane};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use self::columnar::ReaderColumnarSupport;
+use self::reply::AckReply;
+use self::window::{AckWindow, ReaderAckProgress};
+
+/// A reader counts as silent after this long without a reply. That is two missed keepalives.
+const READER_SILENCE_TIMEOUT: Duration = Duration::from_secs(35);
+/// After this long, the readers have received a watermark and saved it.
+const ESTABLISHMENT_DELAY: Duration = Duration::from_secs(90);
+/// The number of copies of a watermark if a reader has been missing them.
+const MAX_WATERMARK_COPIES: usize = 32;
+
+/// The acknowledgement state of one node. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct AckTracker {
+    state: Arc<Mutex<AckTrackerState>>,
+    /// Notified after each reply.
+    reply_received: Arc<Notify>,
+}
+
+#[derive(Debug, Default)]
+struct AckTrackerState {
+    /// By backlog name.
+    links: BTreeMap<String, LinkAckState>,
+    /// The broker's error, by broker and direction.
+    rejections: BTreeMap<(String, ReplyQueueDirection), String>,
+}
+
+/// Whether a node sends replies or receives them.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum ReplyQueueDirection {
+    /// A reader sends replies to an agent's queue.
+    Send,
+    /// An agent reads its own reply queue.
+    Receive,
+}
+
+/// The acknowledgement state in `/status.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AcksView {
+    /// For each link that expects acknowledgements, the readers that are not sending any.
+    pub silent_readers: BTreeMap<String, Vec<String>>,
+    /// The links that are waiting for acknowledgements before they send more.
+    pub paced_links: Vec<String>,
+    /// The readers of `columnar` links that cannot decode that encoding.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub outdated_readers: BTreeSet<String>,
+    /// The reply queues that this node may not use.
+    pub refusals: Vec<ReplyQueueRejection>,
+}
+
+/// A broker that does not let this node use a reply queue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplyQueueRejection {
+    /// The broker's name in the topology.
+    pub broker: String,
+    /// What the node has tried to do.
+    pub direction: ReplyQueueDirection,
+    /// The broker's error message.
+    pub error: String,
+}
+
+/// The state of one backlog that expects acknowledgements.
+#[derive(Debug, Default)]
+struct LinkAckState {
+    /// The readers in the topology, each with the time of its last reply.
+    readers: BTreeMap<String, Option<Instant>>,
+    columnar_support: ReaderColumnarSupport,
+    /// The current run, once the link has started.
+    run: Option<Epoch>,
+    window: AckWindow,
+    /// When a message from this link last arrived at a reader.
+    last_arrival_at: Option<Instant>,
+    /// When a message with backlog priority, such as a watermark, first arrived.
+    established_at: Option<Instant>,
+    /// Whether a reader has reported that it gets no watermarks.
+    is_watermark_wanted: bool,
+    /// When heartbeats without a new watermark were last sent.
+    last_heartbeat_at: Option<Instant>,
+}
+
+impl AckTracker {
+    /// Applies a topology. `links` contains the readers of each backlog that expects acknowledgements.
+    pub fn reconfigure(&self, links: &BTreeMap<String, Vec<String>>) {
+        let mut state = self.state.lock();
+        state.links.retain(|name, _| links.contains_key(name));
+
+        for (name, readers) in links {
+            let link = state.links.entry(name.clone()).or_default();
+            link.readers.retain(|reader, _| readers.contains(reader));
+            for reader in readers {
+                link.readers.entry(reader.clone()).or_insert(None);
+            }
+        }
+    }
+
+    /// Whether the readers of `backlog` have been receiving its watermarks for a while.
+    pub fn are_watermarks_established(&self, backlog: &str) -> bool {
+        let established_at = self
+            .state
+            .lock()
+            .links
+            .get(backlog)
+            .and_then(|link| link.established_at);
+        established_at.is_some_and(|time| time.elapsed() >= ESTABLISHMENT_DELAY)
+    }
+
+    /// Whether messages from `backlog` are arriving at a reader. `None` if it expects no acknowledgements.
+    pub(crate) fn is_queue_read(&self, backlog: &str) -> Option<bool> {
+        let last_arrival_at = self.state.lock().links.get(backlog)?.last_arrival_at;
+        Some(is_within_silence_timeout(last_arrival_at))
+    }
+
+    /// The current state, for the status.
+    pub fn view(&self) -> AcksView {
+        let state = self.state.lock();
+        let mut view = AcksView::default();
+
+        for (name, link) in &state.links {
+            if link.window.has_blocked_recently(Instant::now()) {
+                view.paced_links.push(name.clone());
+            }
+            view.silent_readers
+                .insert(name.clone(), link.silent_readers().cloned().collect());
+            view.outdated_readers
+                .extend(link.columnar_support.blocking_readers().cloned());
+        }
+
+        for ((broker, direction), error) in state.rejections.clone() {
+            view.refusals.push(ReplyQueueRejection { broker, direction, error });
+        }
+        view
+    }
+
+    /// Records or clears the `error` with which `broker` rejects the use of a reply queue.
+    fn set_reply_queue_rejection(&self, broker: &str, direction: ReplyQueueDirection, error: Option<String>) {
+        let mut state = self.state.lock();
+        let key = (broker.to_owned(), direction);
+        match error {
+            Some(error) => state.rejections.insert(key, error),
+            None => state.rejections.remove(&key),
+        };
+    }
+
+    /// Applies a `reply` to all links, and wakes those that are waiting for their window.
+    fn on_reply(&self, reply: &AckReply) {
+        for link in self.state.lock().links.values_mut() {
+            link.on_reply(reply, Instant::now());
+        }
+        self.reply_received.notify_waiters();
+    }
+}
+
+impl LinkAckState {
+    fn on_reply(&mut self, reply: &AckReply, now: Instant) {
+        let Some(run) = self.run else { return };
+        let messages = &reply.messages;
+        let latest_arrivals = messages.arrived.each_ref().map(|lane| lane.highest(run));
+        let has_arrival = latest_arrivals.iter().any(Option::is_some);
+        let has_acknowledgement = messages.done.highest(run).is_some();
+
+        match self.readers.get_mut(&reply.reader) {
+            Some(replied_at) => *replied_at = Some(now),
+            // The reader may be missing from this agent's topology so far.
+            None if has_arrival || has_acknowledgement => {}
+            None => return,
+        }
+
+        self.columnar_support
+            .on_reply(&reply.reader, reply.reads_columnar, now);
+        if reply.wants_watermark {
+            self.is_watermark_wanted = true;
+        }
+        if has_arrival {
+            self.last_arrival_at = Some(now);
+        }
+
+        // Watermarks have backlog priority, so only that lane shows that they reach a reader.
+        if latest_arrivals[Lane::Backlog as usize].is_some() {
+            self.established_at.get_or_insert(now);
+        }
+
+        let progress = ReaderAckProgress {
+            acked_ranges: messages.done.ranges(run),
+            latest_arrivals,
+            is_busy: messages.pending.highest(run).is_some(),
+            has_competitor_without_replies: self.readers.values().any(Option::is_none),
+        };
+        self.window.on_reply(&progress, now);
+    }
+
+    /// The readers that have not replied recently.
+    fn silent_readers(&self) -> impl Iterator<Item = &String> {
+        self.readers
+            .iter()
+            .filter(|(_, replied_at)| !is_within_silence_timeout(**replied_at))
+            .map(|(name, _)| name)
+    }
+
+    fn has_silent_reader(&self) -> bool {
+        self.silent_readers().next().is_some()
+    }
+
+    /// The heartbeats to send while the `unacked_lanes` have messages at the broker.
+    ///
+    /// The spool suspects that a message is lost only when a later message of the same lane reaches a reader.
+    /// Heartbeats serve as those later messages when the link has nothing else to send.
+    ///
+    /// A broker hands each message to one reader in turn, so consecutive copies reach all readers. Their number varies,
+    /// so that a reader that is missing from the topology gets its turn too.
+    fn take_due_heartbeats(&mut self, has_new_watermark: bool, unacked_lanes: Vec<Lane>) -> Vec<Lane> {
+        let is_queue_read = is_within_silence_timeout(self.last_arrival_at);
+        let mut copies = if is_queue_read {
+            self.readers.len() + fastrand::usize(..2)
+        } else {
+            1
+        };
+
+        if has_new_watermark {
+            if self.is_watermark_wanted && is_queue_read {
+                copies = copies.max(MAX_WATERMARK_COPIES);
+            }
+            self.is_watermark_wanted = false;
+
+            // A watermark has backlog priority, so the fresh lane needs its own heartbeat.
+            let mut heartbeats = vec![Lane::Backlog; copies];
+            if is_queue_read {
+                heartbeats.extend(unacked_lanes.into_iter().filter(|&lane| lane == Lane::Fresh));
+            }
+            return heartbeats;
+        }
+
+        // Heartbeats would only pile up in a queue that nobody reads.
+        if !is_queue_read && is_within_silence_timeout(self.last_heartbeat_at) {
+            return Vec::new();
+        }
+
+        self.last_heartbeat_at = Some(Instant::now());
+        unacked_lanes.repeat(copies)
+    }
+}
+
+fn is_within_silence_timeout(time: Option<Instant>) -> bool {
+    time.is_some_and(|time| time.elapsed() < READER_SILENCE_TIMEOUT)
+}

@@ -1,0 +1,105 @@
+//! Reads an agent's reply queue on one broker.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use forwarder::stomp::{ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError};
+use forwarder::{Clock, Connect};
+use spool::SpoolHandle;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::reply::{self, AckReply};
+use super::session::{AckSessionConnector, CLOSE_TIMEOUT};
+use super::{AckTracker, ReplyQueueDirection};
+use crate::delivery::replay::ReplayManager;
+use crate::delivery::watermark::WatermarkTracker;
+
+/// A subscription is renewed after this long without a reply. Its queue may have been deleted without notice.
+const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(70);
+
+/// Passes the replies from one broker to the spool and the links.
+pub struct AckReplyHandler {
+    /// Records the arrival of replies.
+    pub acks: AckTracker,
+    /// Deletes the acknowledged batches, and requeues the lost ones.
+    pub spool: SpoolHandle,
+    /// Records which readers have acknowledged metrics.
+    pub watermark_tracker: WatermarkTracker,
+    /// Receives the replay requests in the replies.
+    pub replays: ReplayManager,
+    /// The node's clock.
+    pub clock: Clock,
+    /// The broker's name in the topology.
+    pub broker: String,
+    /// This agent's reply queue.
+    pub queue: String,
+    /// The broker's extra SEND headers.
+    pub send_headers: Vec<(String, String)>,
+}
+
+impl AckReplyHandler {
+    /// Reads replies until `stop`.
+    pub async fn run(&self, connect: impl Connect<Session = StompClientConnection>, stop: CancellationToken) {
+        let mut sessions =
+            AckSessionConnector::new(connect, &self.acks, &self.broker, ReplyQueueDirection::Receive);
+        while let Some(mut connection) = stop.run_until_cancelled(sessions.open_session()).await {
+            match stop
+                .run_until_cancelled(self.read_replies(&mut connection, &mut sessions))
+                .await
+            {
+                Some(Ok(())) | None => drop(connection.close(CLOSE_TIMEOUT).await),
+                Some(Err(error)) => sessions.on_session_failed(error),
+            }
+        }
+    }
+
+    /// Reads replies until the subscription should be renewed.
+    async fn read_replies(
+        &self,
+        connection: &mut StompClientConnection,
+        sessions: &mut AckSessionConnector<'_, impl Connect>,
+    ) -> Result<(), UpstreamSessionError> {
+        reply::subscribe_to_replies(connection, &self.queue, &self.send_headers);
+        let mut incoming = reply::wait_for_broker_response(connection).await?;
+        sessions.reset_failures();
+
+        let mut failback = pin!(sessions.wait_for_preferred_endpoint());
+        loop {
+            if let ReceiptOrMessageFrame::Message(message) = incoming {
+                connection.ack(&message.ack);
+                if let Some(reply) = AckReply::decode(&message.body) {
+                    self.apply_reply(&reply);
+                }
+            }
+
+            incoming = tokio::select! {
+                biased;
+                () = &mut failback => return Ok(()),
+                incoming = connection.next_frame() => incoming?,
+                () = sleep(RESUBSCRIBE_TIMEOUT) => return Ok(()),
+            };
+        }
+    }
+
+    fn apply_reply(&self, reply: &AckReply) {
+        // Other users of the broker may be able to publish here, but only the readers know the runs.
+        if !reply.runs().any(|run| self.spool.is_own_run(run)) {
+            tracing::debug!(broker = self.broker, "ignoring a reply that names no run of this agent");
+            return;
+        }
+        tracing::trace!(?reply, "reply received");
+
+        self.watermark_tracker
+            .record_reader_spool(&reply.reader, reply.spool, self.clock.now());
+        if let Some(sent_at) = reply.sent_ms {
+            self.watermark_tracker
+                .record_reader_clock(&reply.reader, sent_at, self.clock.now());
+        }
+        self.spool.submit_reader_ack_report(&reply.messages);
+        self.acks.on_reply(reply);
+        for request in &reply.replays {
+            self.replays.on_request(request, self.clock.now());
+        }
+    }
+}

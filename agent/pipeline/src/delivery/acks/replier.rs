@@ -1,0 +1,528 @@
+//! Sends a reader's replies to the agents whose messages it gets from one broker.
+//!
+//! A reply lists what has happened since the previous one. Every few seconds it also repeats, from the spool's records,
+//! everything that the agent is still waiting for. A lost reply, or a restart at either end, therefore causes no resend.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::sink::stomp::PROBE_MESSAGES;
+use forwarder::stomp::{StompClientConnection, UpstreamSessionError};
+use forwarder::wire::{BrokerMessageEnvelope, MAX_SEND_SEQ, SendSeq};
+use forwarder::{Clock, Connect, Epoch};
+use parking_lot::Mutex;
+use spool::{ReadConsistency, ReaderAckReport, SeqRangeSet, Spool, SpoolHandle};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio_util::sync::CancellationToken;
+use topology::model::reply_queue_name;
+
+use super::reply::{self, AckReply};
+use super::session::{AckSessionConnector, CLOSE_TIMEOUT};
+use super::{AckTracker, ReplyQueueDirection};
+use crate::delivery::replay::ReplayManager;
+use crate::delivery::watermark::WatermarkTracker;
+
+/// The interval between replies while an agent's backlog is waiting for them.
+const URGENT_REPLY_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval while there is anything else to report.
+const REPLY_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between empty replies, which show that this reader can acknowledge.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// The interval between repetitions.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(4);
+/// Replies request a receipt once the last receipt is this old.
+const RECEIPT_INTERVAL: Duration = Duration::from_secs(10);
+/// A session fails after this long without a receipt, because a broker may send heartbeats but accept no messages.
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Replies to an agent stop once only other agents have sent requests for this long, which bounds the queue of an agent
+/// that is gone. During a database outage no requests arrive, and the replies keep the agents' windows closed.
+const INACTIVE_AGENT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A reader requests more watermarks after this long without one.
+const WATERMARK_TIMEOUT: Duration = Duration::from_secs(25);
+/// A hung disk must not stop the replies.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of repeated ranges per run.
+const MAX_REPEATED_RANGES: usize = 4096;
+/// Maximum number of new acknowledgements per reply.
+const MAX_NEW_ACKS_PER_REPLY: usize = 4096;
+/// Maximum number of runs per reply.
+const MAX_RUNS_PER_REPLY: usize = 64;
+/// Maximum number of runs that an otherwise empty reply echoes.
+const MAX_ECHOED_RUNS: usize = 4;
+
+/// Collects and sends the replies for one subscription. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct AckReplier {
+    broker: String,
+    watermark_tracker: WatermarkTracker,
+    replays: ReplayManager,
+    /// By agent name.
+    senders: Arc<Mutex<BTreeMap<String, PendingEndToEndAckReply>>>,
+    /// Notified when a reply becomes due earlier than planned.
+    schedule_changed: Arc<Notify>,
+}
+
+/// The content and schedule of the next reply to one agent.
+struct PendingEndToEndAckReply {
+    /// The messages to acknowledge.
+    processed_seqs: Vec<SendSeq>,
+    /// Per lane, the latest arrival of each run.
+    latest_arrivals: [BTreeMap<Epoch, u64>; 2],
+    /// For each run, the oldest message that the agent reports as unacknowledged. Replies can be lost, so the
+    /// acknowledgements from this number on are repeated from the spool's records.
+    repeat_from: BTreeMap<Epoch, u64>,
+    /// The runs whose messages arrived last, newest first.
+    recent_runs: Vec<Epoch>,
+    /// The latest message whose request was urgent.
+    latest_urgent_seq: Option<SendSeq>,
+
+    last_request_at: Instant,
+    last_watermark_at: Instant,
+    last_reply_at: Instant,
+    next_reply_at: Instant,
+    next_repeat_at: Instant,
+}
+
+/// A reply that still lacks the information from the spool.
+struct AckReplyDraft {
+    reply: AckReply,
+    /// The numbers from which it must repeat the acknowledgements.
+    repeat_from: SeqRangeSet,
+}
+
+/// Which agents get a reply.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AckReplyRecipients {
+    All,
+    /// Only the agents whose reply is due.
+    Due,
+}
+
+impl PendingEndToEndAckReply {
+    fn new(now: Instant) -> Self {
+        Self {
+            processed_seqs: Vec::new(),
+            latest_arrivals: Default::default(),
+            repeat_from: BTreeMap::new(),
+            recent_runs: Vec::new(),
+            latest_urgent_seq: None,
+            last_request_at: now,
+            last_watermark_at: now,
+            last_reply_at: now,
+            next_reply_at: now,
+            next_repeat_at: now,
+        }
+    }
+
+    /// Sends the next reply at most `interval` after the last.
+    fn cap_reply_interval(&mut self, interval: Duration, schedule_changed: &Notify) {
+        let deadline = self.last_reply_at + interval;
+        if deadline < self.next_reply_at {
+            self.next_reply_at = deadline;
+            schedule_changed.notify_one();
+        }
+    }
+
+    /// Builds the next reply, and schedules the one after it.
+    fn take_reply(&mut self, reader: &str, in_progress: SeqRangeSet, now: Instant) -> AckReplyDraft {
+        let mut repeat_from = SeqRangeSet::default();
+        if now >= self.next_repeat_at && !self.repeat_from.is_empty() {
+            repeat_from = take_send_seqs(&mut self.repeat_from);
+            self.next_repeat_at = now + REPEAT_INTERVAL;
+        }
+
+        let is_idle = in_progress.is_empty() && self.repeat_from.is_empty();
+        let interval = if is_idle { KEEPALIVE_INTERVAL } else { REPLY_INTERVAL };
+        self.last_reply_at = now;
+        self.next_reply_at = now + interval;
+
+        let messages = ReaderAckReport {
+            done: std::mem::take(&mut self.processed_seqs).into_iter().collect(),
+            pending: in_progress,
+            arrived: self.latest_arrivals.each_mut().map(take_send_seqs),
+        };
+        let wants_watermark = now >= self.last_watermark_at + WATERMARK_TIMEOUT;
+        let mut reply = AckReply {
+            reader: reader.to_owned(),
+            wants_watermark,
+            reads_columnar: true,
+            messages,
+            ..AckReply::default()
+        };
+
+        // The agent ignores a reply that names none of its runs.
+        if !reply.has_runs() {
+            reply.runs = self.recent_runs.iter().map(Epoch::to_string).collect();
+        }
+        AckReplyDraft { reply, repeat_from }
+    }
+}
+
+impl AckReplier {
+    /// Creates the replier for a subscription at `broker`. It starts by greeting the agents that expect replies.
+    pub(crate) fn new(broker: &str, watermark_tracker: WatermarkTracker, replays: ReplayManager) -> Self {
+        let mut senders = BTreeMap::new();
+        for feed in &watermark_tracker.plan().feeds {
+            if feed.has_end_to_end_acks && feed.broker.as_deref() == Some(broker) {
+                senders.insert(feed.sender.clone(), PendingEndToEndAckReply::new(Instant::now()));
+            }
+        }
+
+        Self {
+            broker: broker.to_owned(),
+            watermark_tracker,
+            replays,
+            senders: Arc::new(Mutex::new(senders)),
+            schedule_changed: Arc::default(),
+        }
+    }
+
+    /// Records the arrival of a message. The caller has checked that its sender is in the topology.
+    pub(crate) fn on_message_received(&self, envelope: BrokerMessageEnvelope<'_>) {
+        let mut senders = self.senders.lock();
+        let now = Instant::now();
+
+        let Some(request) = envelope.ack_request else {
+            // The agent does not want replies, or no longer does.
+            senders.remove(envelope.sender);
+            return;
+        };
+
+        let state = match senders.entry(envelope.sender.to_owned()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                // The first reply is due at once.
+                self.schedule_changed.notify_one();
+                entry.insert(PendingEndToEndAckReply::new(now))
+            }
+        };
+        state.last_request_at = now;
+
+        let send_seq = envelope.send_seq;
+        state.recent_runs.retain(|&run| run != send_seq.run);
+        state.recent_runs.insert(0, send_seq.run);
+        state.recent_runs.truncate(MAX_ECHOED_RUNS);
+
+        if envelope.is_heartbeat {
+            state.last_watermark_at = now;
+        }
+        if request.is_urgent {
+            state.latest_urgent_seq = Some(send_seq);
+        }
+
+        record_highest_seq(&mut state.latest_arrivals[envelope.lane as usize], send_seq);
+        for oldest_unacked in request.oldest_unacked {
+            record_highest_seq(&mut state.repeat_from, oldest_unacked);
+        }
+        state.cap_reply_interval(REPLY_INTERVAL, &self.schedule_changed);
+    }
+
+    /// Records that a message from `sender` is in the database or in this node's spool.
+    pub(crate) fn on_message_processed(&self, sender: &str, send_seq: SendSeq) {
+        let mut senders = self.senders.lock();
+        let Some(state) = senders.get_mut(sender) else { return };
+
+        // Beyond the limit, a later reply repeats the acknowledgement from the spool's records.
+        if state.processed_seqs.len() < MAX_NEW_ACKS_PER_REPLY {
+            state.processed_seqs.push(send_seq);
+        }
+
+        // An urgent request also covers the earlier messages of its run.
+        let is_urgent = state
+            .latest_urgent_seq
+            .is_some_and(|urgent_seq| urgent_seq.run == send_seq.run && urgent_seq >= send_seq);
+        let interval = if is_urgent {
+            URGENT_REPLY_INTERVAL
+        } else {
+            REPLY_INTERVAL
+        };
+        state.cap_reply_interval(interval, &self.schedule_changed);
+    }
+
+    /// Sends replies while `subscription` runs, and the last ones once it has finished.
+    pub(crate) async fn run_with_subscription(
+        &self,
+        subscription: impl Future<Output = ()>,
+        connect: impl Connect<Session = StompClientConnection> + Clone,
+        acks: &AckTracker,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) {
+        let stop = CancellationToken::new();
+        let subscription = async {
+            subscription.await;
+            stop.cancel();
+
+            // This bounds the time for the last replies.
+            sleep(LOOKUP_TIMEOUT + CLOSE_TIMEOUT).await;
+        };
+
+        let replies = async {
+            let mut sessions =
+                AckSessionConnector::new(connect, acks, &self.broker, ReplyQueueDirection::Send);
+            while let Some(connection) = stop
+                .run_until_cancelled(self.connect_when_needed(&mut sessions))
+                .await
+            {
+                if let Err(error) = self.run_session(connection, &mut sessions, spool, clock, &stop).await {
+                    sessions.on_session_failed(error);
+                }
+            }
+        };
+
+        tokio::select! {
+            biased;
+            () = replies => {}
+            () = subscription => {}
+        }
+    }
+
+    /// Opens a session once an agent wants replies.
+    async fn connect_when_needed<C: Connect>(&self, sessions: &mut AckSessionConnector<'_, C>) -> C::Session {
+        while self.prune_and_find_next_reply_time().is_none() {
+            // An earlier rejection no longer matters.
+            sessions.reset_failures();
+            self.schedule_changed.notified().await;
+        }
+        sessions.open_session().await
+    }
+
+    /// Forgets the agents that are gone, and returns when the next reply is due. `None` if no agent wants replies.
+    fn prune_and_find_next_reply_time(&self) -> Option<Instant> {
+        let mut senders = self.senders.lock();
+        let latest_request = senders.values().map(|sender| sender.last_request_at).max()?;
+        senders.retain(|_, sender| latest_request < sender.last_request_at + INACTIVE_AGENT_TIMEOUT);
+        senders.values().map(|sender| sender.next_reply_at).min()
+    }
+
+    /// Sends replies over one session until `stop`, a failback, or until no agent wants any.
+    async fn run_session(
+        &self,
+        mut connection: StompClientConnection,
+        sessions: &mut AckSessionConnector<'_, impl Connect<Session = StompClientConnection> + Clone>,
+        spool: &SpoolHandle,
+        clock: &Clock,
+        stop: &CancellationToken,
+    ) -> Result<(), UpstreamSessionError> {
+        if let Some(result) = stop
+            .run_until_cancelled(self.send_initial_replies(&mut connection, spool, clock))
+            .await
+        {
+            result?;
+            sessions.reset_failures();
+        }
+
+        let mut failback = pin!(self.wait_for_failback(sessions, spool, clock));
+        while self.prune_and_find_next_reply_time().is_some() {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                () = &mut failback => break,
+                result = self.send_due_replies_until_receipt(&mut connection, RECEIPT_TIMEOUT, spool, clock) => result?,
+            }
+        }
+
+        let expected_receipts = self.queue_replies_to_all_agents(&mut connection, spool, clock).await;
+        let receipt_timeout = CLOSE_TIMEOUT / 2;
+        let deadline = Instant::now() + receipt_timeout;
+        for _ in 0..expected_receipts {
+            let Ok(receipt) = timeout_at(deadline, connection.next_frame()).await else {
+                break;
+            };
+            receipt?;
+        }
+        connection.close(CLOSE_TIMEOUT).await
+    }
+
+    /// Completes once a preferred endpoint has confirmed replies on a trial session. A login proves too little: the
+    /// agents would stop sending while their acknowledgements wait at a blocked broker.
+    async fn wait_for_failback(
+        &self,
+        sessions: &mut AckSessionConnector<'_, impl Connect<Session = StompClientConnection> + Clone>,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) {
+        loop {
+            sessions.wait_for_preferred_endpoint().await;
+
+            let mut connector = sessions.trial_connector();
+            let Ok(connection) = connector.connect().await else {
+                continue;
+            };
+            if self.send_trial_replies(connection, spool, clock).await.is_ok() {
+                return;
+            }
+            connector.on_stopped_confirming();
+        }
+    }
+
+    /// Checks that the broker keeps confirming replies. The current session repeats any that are lost.
+    async fn send_trial_replies(
+        &self,
+        mut connection: StompClientConnection,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> Result<(), UpstreamSessionError> {
+        for _ in 0..PROBE_MESSAGES {
+            self.queue_replies_to_all_agents(&mut connection, spool, clock).await;
+            let Ok(receipt) = tokio::time::timeout(reply::RESPONSE_TIMEOUT, connection.next_frame()).await
+            else {
+                return Err(UpstreamSessionError::Timeout(reply::RESPONSE_TIMEOUT));
+            };
+            receipt?;
+        }
+
+        drop(connection.close(CLOSE_TIMEOUT).await);
+        Ok(())
+    }
+
+    /// Sends a reply to every agent, and returns once the broker has sent that many receipts. RabbitMQ 4.4 sends none
+    /// for a queue that does not exist, so other replies continue in the meantime, and their receipts count too.
+    async fn send_initial_replies(
+        &self,
+        connection: &mut StompClientConnection,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> Result<(), UpstreamSessionError> {
+        let expected_receipts = self.queue_replies_to_all_agents(connection, spool, clock).await;
+        for _ in 0..expected_receipts {
+            self.send_due_replies_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the replies as they become due, until a receipt arrives or no agent wants any. Fails after `timeout`.
+    async fn send_due_replies_until_receipt(
+        &self,
+        connection: &mut StompClientConnection,
+        timeout: Duration,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> Result<(), UpstreamSessionError> {
+        let started_at = Instant::now();
+        while let Some(reply_at) = self.prune_and_find_next_reply_time() {
+            let receipt = tokio::select! {
+                biased;
+                () = sleep_until(reply_at) => {
+                    let wants_receipt = started_at.elapsed() >= RECEIPT_INTERVAL;
+                    for (queue, reply) in self.take_replies(AckReplyRecipients::Due, spool, clock).await {
+                        reply.send(connection, &queue, wants_receipt, clock.now());
+                    }
+                    connection.wait_for_flush_or_frame(0).await?
+                }
+                () = self.schedule_changed.notified() => None,
+                incoming = connection.next_frame() => Some(incoming?),
+                () = sleep_until(started_at + timeout) => return Err(UpstreamSessionError::Timeout(timeout)),
+            };
+
+            if receipt.is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues a reply to every agent, each with a request for a receipt. Returns their number.
+    async fn queue_replies_to_all_agents(
+        &self,
+        connection: &mut StompClientConnection,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> usize {
+        let replies = self.take_replies(AckReplyRecipients::All, spool, clock).await;
+        let wants_receipt = true;
+        for (queue, reply) in &replies {
+            reply.send(connection, queue, wants_receipt, clock.now());
+        }
+        replies.len()
+    }
+
+    /// Builds the replies to the `recipients`. Returns each with its queue.
+    async fn take_replies(
+        &self,
+        recipients: AckReplyRecipients,
+        spool: &SpoolHandle,
+        clock: &Clock,
+    ) -> Vec<(String, AckReply)> {
+        let plan = self.watermark_tracker.plan();
+        let now = Instant::now();
+
+        // Draft all replies first, because the lock cannot be held during the spool lookups.
+        let mut drafts = Vec::new();
+        for (sender, state) in self.senders.lock().iter_mut() {
+            if recipients == AckReplyRecipients::All || state.next_reply_at <= now {
+                let in_progress = self.watermark_tracker.in_progress_seqs(sender);
+                drafts.push((sender.clone(), state.take_reply(&plan.node, in_progress, now)));
+            }
+        }
+
+        let lookup_deadline = now + LOOKUP_TIMEOUT;
+        let mut replies = Vec::new();
+        for (sender, AckReplyDraft { mut reply, repeat_from }) in drafts {
+            let queue = reply_queue_name(&plan.mesh, &sender);
+            reply.sent_ms = Some(clock.now());
+            reply.spool = self.watermark_tracker.describe_own_spool(&sender);
+            reply.replays = self.replays.requests_for(&sender, clock.now());
+
+            // No message has arrived since this node started, but its records have the agent's earlier runs.
+            if !reply.has_runs() {
+                let sender = sender.clone();
+                let lookup = spool.run_on_thread(move |spool| spool.processed_runs(&sender));
+                if let Ok(Ok(runs)) = timeout_at(lookup_deadline, lookup).await {
+                    reply.runs = runs.iter().map(Epoch::to_string).collect();
+                }
+            }
+
+            if !repeat_from.is_empty() {
+                let lookup =
+                    spool.read_with_consistency(ReadConsistency::Recent, move |spool: &mut Spool| {
+                        spool.processed_send_seqs(&sender, &repeat_from, MAX_REPEATED_RANGES)
+                    });
+                if let Ok(Ok(processed_seqs)) = timeout_at(lookup_deadline, lookup).await {
+                    add_repeated_acks(&mut reply.messages, &processed_seqs);
+                }
+            }
+
+            replies.push((queue, reply));
+        }
+        replies
+    }
+}
+
+/// Raises the number of a run to `send_seq`.
+fn record_highest_seq(seqs_by_run: &mut BTreeMap<Epoch, u64>, send_seq: SendSeq) {
+    if seqs_by_run.len() < MAX_RUNS_PER_REPLY {
+        let highest = seqs_by_run.entry(send_seq.run).or_default();
+        *highest = send_seq.number.max(*highest);
+    }
+}
+
+/// Empties `seqs_by_run` into a set.
+fn take_send_seqs(seqs_by_run: &mut BTreeMap<Epoch, u64>) -> SeqRangeSet {
+    std::mem::take(seqs_by_run)
+        .into_iter()
+        .map(|(run, number)| SendSeq { run, number })
+        .collect()
+}
+
+/// Adds the `processed_seqs` from the spool's records to a reply.
+fn add_repeated_acks(messages: &mut ReaderAckReport, processed_seqs: &SeqRangeSet) {
+    messages.done = messages.done.union(processed_seqs);
+
+    // The lookup returns at most `MAX_REPEATED_RANGES` ranges per run, so a full list may omit processed messages. The
+    // agent resends overtaken messages that are neither done nor pending, so report the rest as pending.
+    for run in processed_seqs
+        .lowest_per_epoch()
+        .filter_map(|(run, _)| Epoch::parse(run))
+    {
+        if let Some(&(first, _)) = processed_seqs.ranges(run).get(MAX_REPEATED_RANGES - 1) {
+            let remainder = SeqRangeSet::from_ranges(run, vec![(first, MAX_SEND_SEQ)]);
+            messages.pending = messages.pending.union(&remainder);
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! The format of a reply, which is JSON compressed with zstd, and how each broker's reply queue is used.
+
+use std::io::Read as _;
+use std::time::Duration;
+
+use forwarder::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKind};
+use forwarder::stomp::{ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError};
+use forwarder::{Epoch, WallTime};
+use serde::{Deserialize, Serialize};
+use spool::{ReaderAckReport, SeqRangeSet};
+use tokio::time::timeout;
+
+use crate::delivery::replay::message::ReplayRequest;
+use crate::delivery::watermark::ReaderSpoolWatermark;
+
+/// Maximum size of a decompressed reply.
+const MAX_JSON_BYTES: u64 = 4 * 1024 * 1024;
+/// Maximum number of keys and strings in a reply. Each takes far more memory than JSON.
+const MAX_JSON_STRINGS: usize = 32 * 1024;
+const ZSTD_LEVEL: i32 = 1;
+/// ActiveMQ Classic drops a reply after this long. The value allows for clock skew.
+const REPLY_TTL: Duration = Duration::from_secs(6 * 3600);
+/// The timeout for the broker's response to a SUBSCRIBE or SEND.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// RabbitMQ keeps replies for ten minutes, and deletes the queue of an agent that has been gone for a week. With a
+/// length limit, a `reject-publish` policy would close the connection that carries the replies to all agents.
+const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
+    ("x-message-ttl", "600000"),
+    ("x-expires", "604800000"),
+    ("subscription-type", "ANYCAST"),
+    ("prefetch-count", "1000"),
+    ("activemq.prefetchSize", "1000"),
+    ("consumer-window-size", "1048576"),
+    ("receipt", "subscribed"),
+];
+
+/// A message from a reader to an agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "FlatAckReply")]
+pub struct AckReply {
+    pub(super) reader: String,
+    /// The send time, on the reader's clock. Releases before 0.4.0 do not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) sent_ms: Option<WallTime>,
+    /// Whether the agent's recent watermarks have all gone to other readers.
+    pub(super) wants_watermark: bool,
+    /// Whether the reader decodes columnar messages. Releases before 0.4.0 do not.
+    pub(super) reads_columnar: bool,
+    /// The agent's latest runs, if `messages` names none. They show that the reply is from a reader.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) runs: Vec<String>,
+    /// Present if the reader acknowledges metrics that are only in its own spool.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) spool: Option<ReaderSpoolWatermark>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) replays: Vec<ReplayRequest>,
+    #[serde(flatten)]
+    pub(super) messages: ReaderAckReport,
+}
+
+/// The keys of an [`AckReply`]. To read a flattened field, serde would buffer the JSON at 60 times its size.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct FlatAckReply {
+    reader: String,
+    sent_ms: Option<WallTime>,
+    wants_watermark: bool,
+    reads_columnar: bool,
+    runs: Vec<String>,
+    spool: Option<ReaderSpoolWatermark>,
+    replays: Vec<ReplayRequest>,
+    done: SeqRangeSet,
+    pending: SeqRangeSet,
+    arrived: [SeqRangeSet; 2],
+}
+
+impl From<FlatAckReply> for AckReply {
+    fn from(flat: FlatAckReply) -> Self {
+        Self {
+            reader: flat.reader,
+            sent_ms: flat.sent_ms,
+            wants_watermark: flat.wants_watermark,
+            reads_columnar: flat.reads_columnar,
+            runs: flat.runs,
+            spool: flat.spool,
+            replays: flat.replays,
+            messages: ReaderAckReport {
+                done: flat.done,
+                pending: flat.pending,
+                arrived: flat.arrived,
+            },
+        }
+    }
+}
+
+impl AckReply {
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
+        let decoder = zstd::Decoder::with_buffer(body).ok()?;
+        let mut json = Vec::new();
+        decoder.take(MAX_JSON_BYTES).read_to_end(&mut json).ok()?;
+
+        if memchr::memchr_iter(b'"', &json).count() > 2 * MAX_JSON_STRINGS {
+            return None;
+        }
+        serde_json::from_slice(&json).ok()
+    }
+
+    /// All runs that the reply names.
+    pub(super) fn runs(&self) -> impl Iterator<Item = Epoch> {
+        self.messages
+            .runs()
+            .chain(self.runs.iter().filter_map(|run| Epoch::parse(run)))
+    }
+
+    /// Whether the reply names any run.
+    pub(super) fn has_runs(&self) -> bool {
+        self.runs().next().is_some()
+    }
+
+    /// Queues the reply for `queue`. With `wants_receipt`, call [`wait_for_broker_response`] next.
+    pub fn send(
+        &self,
+        connection: &mut StompClientConnection,
+        queue: &str,
+        wants_receipt: bool,
+        now: WallTime,
+    ) {
+        let json = serde_json::to_vec(self).unwrap_or_default();
+        let Ok(body) = zstd::bulk::compress(&json, ZSTD_LEVEL) else {
+            return;
+        };
+
+        let expires_at = (now + REPLY_TTL).0.to_string();
+        let broker = connection.connected_frame();
+        let mut prefix = "";
+        let mut headers = Vec::new();
+        if broker.may_be_rabbitmq() {
+            // This form does not declare the queue, so readers need no permission on it.
+            prefix = "/amq";
+        } else if broker.is_artemis() {
+            // No expiry, because Artemis would keep expired replies in its expiry queue.
+            headers.push(("destination-type", "ANYCAST"));
+        } else {
+            headers.push(("expires", expires_at.as_str()));
+        }
+
+        if wants_receipt {
+            headers.push(("receipt", "sent"));
+        }
+        connection.queue_send_frame(&format!("{prefix}{queue}"), headers.into_iter(), &body.into());
+    }
+}
+
+/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call
+/// [`wait_for_broker_response`] next.
+pub fn subscribe_to_replies(
+    connection: &mut StompClientConnection,
+    queue: &str,
+    send_headers: &[(String, String)],
+) {
+    let queue_type = send_headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()))
+        .filter(|header| *header == ("x-queue-type", "quorum"));
+    connection.subscribe(queue, "acks", queue_type.chain(SUBSCRIBE_HEADERS));
+}
+
+/// Waits for the broker's next frame. Only the first response counts, because RabbitMQ follows an ERROR with a RECEIPT.
+pub(crate) async fn wait_for_broker_response(
+    connection: &mut StompClientConnection,
+) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
+    match timeout(RESPONSE_TIMEOUT, connection.next_frame()).await {
+        Ok(result) => result,
+        Err(_timed_out) => Err(UpstreamSessionError::Timeout(RESPONSE_TIMEOUT)),
+    }
+}
+
+/// The fix for the `error` with which a broker rejects the use of a reply queue.
+pub fn reply_queue_remedy(error: &str) -> &'static str {
+    match UpstreamSessionError::ErrorFrame(error.to_owned()).classify().kind {
+        LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => {
+            "With `rabbitmqctl set_permissions`, add '^packetboat\\.acks\\.' to the configure and read patterns of the \
+             agent's user, and '^amq\\.default$' to the write pattern of the consumers' users"
+        }
+        LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch) => {
+            "Delete that reply queue with `rabbitmqctl delete_queue`. It contains no metrics, and the agent recreates it"
+        }
+        LinkErrorKind::Broker(BrokerErrorKind::NoPermission) => {
+            "In broker.xml, copy the 'security-setting' of the metrics queue to the match '/queue/packetboat.acks.#'"
+        }
+        _ => {
+            "Allow the user to create, read and write the queues 'packetboat.acks.>'; see docs/reference/brokers.md"
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decode(json: &str) -> Option<AckReply> {
+        AckReply::decode(&zstd::bulk::compress(json.as_bytes(), ZSTD_LEVEL).unwrap())
+    }
+
+    #[test]
+    fn an_unknown_key_is_skipped_without_buffering() {
+        // serde_json can skip this many levels, but cannot buffer them.
+        let json = format!(r#"{{"new":{}{},"reader":"c1"}}"#, "[".repeat(200), "]".repeat(200));
+        assert_eq!(decode(&json).unwrap().reader, "c1");
+    }
+
+    #[test]
+    fn a_reply_with_too_many_strings_is_ignored() {
+        let with_runs = |count| serde_json::json!({ "runs": vec![""; count] }).to_string();
+        assert!(decode(&with_runs(MAX_JSON_STRINGS - 1)).is_some());
+        assert!(decode(&with_runs(MAX_JSON_STRINGS)).is_none());
+    }
+}

@@ -1,0 +1,230 @@
+//! Connects one run of a link to its acknowledgements: it paces the link's source, and supplies its sink's requests.
+
+use std::fmt;
+use std::time::Duration;
+
+use forwarder::sink::stomp::EndToEndAckRequester;
+use forwarder::wire::EndToEndAckRequest;
+use forwarder::{Batch, Clock, Epoch, Lane, Lease, Receipt, Source, SourceError};
+use spool::{LinkIndex, SpoolHandle};
+use tokio::time::{Instant, timeout};
+
+use super::window::POLL_INTERVAL;
+use super::{AckTracker, LinkAckState, ReplyQueueDirection};
+
+/// A batch of this age counts as delayed, even if it is marked as fresh. This matters for a link in strict order, which
+/// leases all its batches, new or old, from [`Lane::Backlog`].
+const MIN_DELAYED_BATCH_AGE: Duration = Duration::from_secs(10);
+/// A window holds at least this many columnar messages per reader, so that all readers stay busy and acknowledge often.
+const MESSAGES_PER_READER: usize = 4;
+
+/// A link to a broker that expects end-to-end acknowledgements for one of its queues.
+#[derive(Clone)]
+pub struct EndToEndAckLink {
+    /// Reports whether replies are arriving.
+    pub acks: AckTracker,
+    /// The name of the backlog.
+    pub name: String,
+    /// The broker's name in the topology.
+    pub broker: String,
+    /// Retains the unacknowledged batches.
+    pub spool: SpoolHandle,
+    /// The backlog's index in `spool`.
+    pub link_index: LinkIndex,
+    /// The node's clock.
+    pub clock: Clock,
+}
+
+impl fmt::Debug for EndToEndAckLink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("EndToEndAckLink").field(&self.name).finish()
+    }
+}
+
+impl EndToEndAckLink {
+    /// Call this before the first message of `run` is sent.
+    pub(crate) fn start_run(&self, run: Epoch) {
+        self.spool.record_link_run_start(self.link_index, run);
+
+        // Only what is known about the readers carries over from the previous run.
+        self.with_state(|state| {
+            let readers = std::mem::take(&mut state.readers);
+            let columnar_support = std::mem::take(&mut state.columnar_support);
+            *state = LinkAckState {
+                readers,
+                columnar_support,
+                run: Some(run),
+                ..LinkAckState::default()
+            };
+        });
+    }
+
+    /// Runs `action` on the link's state under the lock. Returns `None` if a reload has removed the link.
+    fn with_state<T>(&self, action: impl FnOnce(&mut LinkAckState) -> T) -> Option<T> {
+        let mut node_state = self.acks.state.lock();
+        let link_state = node_state.links.get_mut(&self.name)?;
+        Some(action(link_state))
+    }
+
+    /// Whether the broker does not let this agent read its reply queue.
+    fn is_reply_queue_rejected(&self) -> bool {
+        let state = self.acks.state.lock();
+        state
+            .rejections
+            .keys()
+            .any(|(broker, direction)| *broker == self.broker && *direction == ReplyQueueDirection::Receive)
+    }
+
+    /// Waits until `lane` may send more. Cancel-safe.
+    async fn wait_for_window(&self, lane: Lane, is_catching_up: bool) {
+        loop {
+            // Subscribe before polling, so that a reply in between is not missed.
+            let next_reply = self.acks.reply_received.notified();
+
+            let is_open = self.with_state(|state| {
+                // Fresh metrics never wait for readers that may be unable to acknowledge.
+                if !is_catching_up && !state.window.has_replies() {
+                    return true;
+                }
+                state.window.poll_may_send(lane, Instant::now())
+            });
+            if is_open.unwrap_or(true) {
+                return;
+            }
+
+            // The window is not enforced while no reply can arrive, or while the spool is overflowing.
+            if self.is_reply_queue_rejected() || self.spool.unacked_summary(self.link_index).is_overflowing {
+                return;
+            }
+
+            timeout(POLL_INTERVAL, next_reply).await.ok();
+        }
+    }
+
+    fn is_batch_delayed(&self, batch: &Batch) -> bool {
+        batch.lane() == Lane::Backlog
+            || self.clock.now().since(batch.accepted_time_range().last) >= MIN_DELAYED_BATCH_AGE
+    }
+}
+
+/// Supplies the requests for the session that carries one lane of a link.
+#[derive(Debug)]
+pub(crate) struct LaneAckRequester {
+    pub(crate) link: EndToEndAckLink,
+    pub(crate) lane: Lane,
+}
+
+impl EndToEndAckRequester for LaneAckRequester {
+    /// Requests nothing while the reply queue cannot be read, because it would only fill up.
+    fn ack_request(&self) -> Option<EndToEndAckRequest> {
+        let is_urgent = self.link.with_state(|state| state.window.is_over_half_full())?;
+        if self.link.is_reply_queue_rejected() {
+            return None;
+        }
+
+        Some(EndToEndAckRequest {
+            is_urgent,
+            oldest_unacked: self.link.spool.unacked_summary(self.link.link_index).oldest,
+        })
+    }
+
+    fn take_due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane> {
+        let has_silent_reader = self
+            .link
+            .with_state(|state| state.has_silent_reader())
+            .unwrap_or(true);
+        self.link
+            .spool
+            .set_silent_reader(self.link.link_index, has_silent_reader);
+
+        let unacked_lanes = self.link.spool.unacked_summary(self.link.link_index).lanes;
+        self.link
+            .with_state(|state| state.take_due_heartbeats(has_new_watermark, unacked_lanes))
+            .unwrap_or_default()
+    }
+
+    fn columnar_message_bytes(&self) -> Option<usize> {
+        self.link.with_state(|state| {
+            if !state
+                .columnar_support
+                .poll_is_supported(&self.link.name, &state.readers, Instant::now())
+            {
+                return None;
+            }
+
+            let messages_per_window = MESSAGES_PER_READER * state.readers.len().max(1);
+            Some(state.window.limit_bytes(self.lane) / messages_per_window)
+        })?
+    }
+}
+
+/// A source that is paced by the acknowledgements of `link`, if there is one.
+pub(crate) struct AckPacedSource<'a, S> {
+    source: S,
+    lane: Lane,
+    link: Option<&'a EndToEndAckLink>,
+    /// Whether the last batch that was leased held delayed metrics. Always false in the fresh lane.
+    is_catching_up: bool,
+}
+
+impl<'a, S> AckPacedSource<'a, S> {
+    pub(crate) fn new(source: S, lane: Lane, link: Option<&'a EndToEndAckLink>) -> Self {
+        Self { source, lane, link, is_catching_up: false }
+    }
+}
+
+impl<S: Source> Source for AckPacedSource<'_, S> {
+    async fn lease(&mut self) -> Result<Lease, SourceError> {
+        let Some(link) = self.link else {
+            return self.source.lease().await;
+        };
+        link.wait_for_window(self.lane, self.is_catching_up).await;
+
+        let lease = self.source.lease().await?;
+        self.is_catching_up = self.lane == Lane::Backlog && link.is_batch_delayed(lease.batch());
+        link.with_state(|state| state.window.on_leased(self.lane, lease.batch().weight()));
+        Ok(lease)
+    }
+
+    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceError> {
+        if let Some(link) = self.link
+            && let Some(send_seq) = receipt.send_seq
+        {
+            // The batch's own lane sets its priority at the broker. In strict order it can differ from `self.lane`.
+            let batch_lane = lease.batch().lane();
+            let bytes = lease.batch().weight();
+            link.with_state(|state| {
+                state
+                    .window
+                    .on_broker_receipt(self.lane, send_seq.number, batch_lane, bytes, Instant::now())
+            });
+        }
+
+        self.source.confirm(lease, receipt).await
+    }
+
+    fn set_waiting_since(&mut self, since: Option<Instant>) {
+        let is_idle = since.is_none();
+        if is_idle && let Some(link) = self.link {
+            link.with_state(|state| state.window.clear_unconfirmed_bytes(self.lane));
+        }
+
+        self.source.set_waiting_since(since);
+    }
+
+    fn is_blocked_on_receipts(&self) -> bool {
+        self.source.is_blocked_on_receipts()
+    }
+
+    fn back_off(&mut self, lease: Lease) {
+        self.source.back_off(lease);
+    }
+
+    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
+        self.source.set_aside(lease, reason).await
+    }
+
+    async fn defer_remainder(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
+        self.source.defer_remainder(lease, reason).await
+    }
+}

@@ -1,0 +1,253 @@
+//! The reader's side of end-to-end delivery.
+//!
+//! A subscription reports each message when it arrives and when it is done. The observer passes these events to the
+//! watermark tracker and the replier, and records the sequence numbers of finished messages in the spool. In a
+//! consumer, it also recognizes batches that were written before.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::source::subscription::{
+    BoxedMessageInProgressGuard, DedupKey, DeliveryObserver, ReceivedMessageInfo,
+};
+use forwarder::stomp::StompClientConnection;
+use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
+use forwarder::{BatchOrigin, Clock, Connect, Lane};
+use futures_util::future::BoxFuture;
+use spool::CommitObserver as _;
+use tokio::time::timeout;
+use topology::model::StompUpstream;
+
+use crate::delivery::DeliveryTrackers;
+use crate::delivery::acks::replier::AckReplier;
+use crate::delivery::watermark::ConsumedMessageSummary;
+use crate::ingest::intake::Intake;
+use crate::peers::PeerTracker;
+
+pub mod written;
+
+use written::WrittenBatchIdCache;
+
+/// How long an ACK waits for its message to be recorded. A hung disk must not stop a consumer.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The kind of node that reads a queue.
+pub(crate) enum ReaderDedupStrategy {
+    /// Writes to a database, and skips the batches that it has written before.
+    Consumer(WrittenBatchIdCache),
+    /// Writes to its spool, which deduplicates batches itself.
+    Collector,
+}
+
+/// Tracks the messages that a reader receives from one upstream. All lanes share it.
+pub(crate) struct ReaderDeliveryObserver {
+    /// The agent or the broker that sends the messages.
+    upstream_name: String,
+    is_upstream_agent: bool,
+    role: ReaderDedupStrategy,
+    intake: Intake,
+    peers: PeerTracker,
+    delivery: DeliveryTrackers,
+    replier: AckReplier,
+    clock: Clock,
+}
+
+impl ReaderDeliveryObserver {
+    /// Creates an observer that reports each message to `peers` and `delivery`, and records it through `intake`.
+    pub(crate) fn new(
+        upstream_name: &str,
+        upstream: &StompUpstream,
+        role: ReaderDedupStrategy,
+        intake: Intake,
+        peers: PeerTracker,
+        delivery: DeliveryTrackers,
+        clock: Clock,
+    ) -> Self {
+        let replier = AckReplier::new(upstream_name, delivery.watermarks.clone(), delivery.replays.clone());
+        Self {
+            upstream_name: upstream_name.to_owned(),
+            is_upstream_agent: upstream.is_agent,
+            role,
+            intake,
+            peers,
+            delivery,
+            replier,
+            clock,
+        }
+    }
+
+    /// Runs `subscription`, and sends the end-to-end acknowledgements for its messages over the sessions of `broker`.
+    pub(crate) async fn run_with_acks(
+        &self,
+        subscription: impl Future<Output = ()>,
+        broker: impl Connect<Session = StompClientConnection> + Clone,
+    ) {
+        self.replier
+            .run_with_subscription(
+                subscription,
+                broker,
+                &self.delivery.acks,
+                self.intake.spool(),
+                &self.clock,
+            )
+            .await;
+    }
+
+    /// The key for tracking and counting batches from `origin`. Origins that the topology does not expect share the
+    /// upstream's name, which bounds the cardinality.
+    fn origin_key<'a>(&'a self, origin: &'a str) -> &'a str {
+        if self.delivery.watermarks.is_expected_origin(origin) {
+            origin
+        } else {
+            &self.upstream_name
+        }
+    }
+
+    /// Reports to the watermark tracker that a consumer has written a message from a broker.
+    fn report_written_message(&self, record: &ReceivedMessageInfo) {
+        let message = ConsumedMessageSummary {
+            accepted_at: record.accepted_at.last,
+            lines: record.lines,
+            sender_backlog: record.sender_backlog.map(|backlog| backlog.lines.unsigned_abs()),
+        };
+        self.delivery
+            .watermarks
+            .on_message_written(&record.origin, message, self.clock.now());
+    }
+
+    /// Returns a future that writes `record` to the spool. If that fails or times out, the watermark tracker still
+    /// learns that the message was processed.
+    fn persist_record(&self, sender: Arc<str>, record: ReceivedMessageInfo) -> BoxFuture<'static, ()> {
+        let intake = self.intake.clone();
+        let watermarks = self.delivery.watermarks.clone();
+        let send_seq = record.send_seq;
+
+        Box::pin(async move {
+            let result = timeout(RECORD_TIMEOUT, intake.commit_message_record(record)).await;
+            let is_recorded = result == Ok(Ok(()));
+            if !is_recorded && let Some(send_seq) = send_seq {
+                watermarks.mark_processed_without_record(&sender, send_seq);
+            }
+        })
+    }
+}
+
+impl DeliveryObserver for ReaderDeliveryObserver {
+    fn is_written(&self, origin: &str, batch: DedupKey) -> bool {
+        match &self.role {
+            ReaderDedupStrategy::Consumer(written) => written.contains(self.origin_key(origin), batch),
+            ReaderDedupStrategy::Collector => false,
+        }
+    }
+
+    fn on_duplicate(&self, origin: &str) {
+        self.intake.metrics().on_duplicate(self.origin_key(origin));
+    }
+
+    fn on_message_arrived(&self, envelope: BrokerMessageEnvelope<'_>) -> Option<BoxedMessageInProgressGuard> {
+        let watermarks = &self.delivery.watermarks;
+        if self.is_upstream_agent || !watermarks.is_expected_origin(envelope.sender) {
+            return None;
+        }
+
+        let guard: Option<BoxedMessageInProgressGuard> = if envelope.is_heartbeat {
+            None
+        } else {
+            Some(Box::new(watermarks.mark_in_progress(envelope.sender, envelope.send_seq)))
+        };
+        self.replier.on_message_received(envelope);
+        guard
+    }
+
+    fn on_batch_arrived(&self, origin: &BatchOrigin, sender_status: SenderStatus) {
+        let now = self.clock.read();
+        self.delivery.watermarks.on_batch_received(origin, now.wall);
+
+        if self.is_upstream_agent {
+            self.peers.on_direct_batch(&self.upstream_name, sender_status, now);
+        } else if let Some(sender) = origin.hops.last()
+            && let Some(sender_time) = sender_status.clock
+        {
+            self.peers.clocks().on_frame_through_broker(
+                &self.upstream_name,
+                sender,
+                origin.lane,
+                sender_time,
+                now,
+            );
+            self.peers.on_status_through_broker(sender, sender_status, now);
+        }
+    }
+
+    fn on_watermark_arrived(&self, watermark: &[u8], sender_status: SenderStatus) {
+        if self.is_upstream_agent {
+            return;
+        }
+
+        let now = self.clock.read();
+        let Some(sender) = self.delivery.watermarks.record_watermark_arrival(watermark, now.wall) else {
+            return;
+        };
+
+        if let Some(sent_at) = sender_status.clock {
+            let clocks = self.peers.clocks();
+            clocks.on_frame_through_broker(
+                &self.upstream_name,
+                &sender.name.as_str().into(),
+                Lane::Backlog,
+                sent_at,
+                now,
+            );
+            if let Some(reply_offset) = sender.reply_offset {
+                clocks.on_round_trip(&sender.name, reply_offset, sent_at, now);
+            }
+        }
+
+        self.peers.on_status_through_broker(&sender.name, sender_status, now);
+        self.delivery.replays.on_watermark(watermark, now.wall);
+    }
+
+    fn apply_watermark(&self, watermark: &[u8]) {
+        let direct_sender = if self.is_upstream_agent {
+            Some(self.upstream_name.as_str())
+        } else {
+            None
+        };
+        self.delivery
+            .watermarks
+            .process_watermark(direct_sender, watermark, self.clock.now());
+    }
+
+    fn record_delivered_message(&self, mut record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
+        if let ReaderDedupStrategy::Consumer(written) = &self.role {
+            written.insert(self.origin_key(&record.origin.node), &record.parts);
+            if !self.is_upstream_agent {
+                self.report_written_message(&record);
+            }
+        }
+
+        // Only senders and origins that the topology expects are recorded in the spool.
+        let watermarks = &self.delivery.watermarks;
+        let sender = record.origin.hops.last()?.clone();
+        if !watermarks.is_expected_origin(&sender) {
+            return None;
+        }
+        if !watermarks.is_expected_origin(&record.origin.node) {
+            record.parts.clear();
+        }
+
+        // Send sequence numbers apply only to messages that came through a broker.
+        if self.is_upstream_agent {
+            record.send_seq = None;
+        }
+        if let Some(send_seq) = record.send_seq {
+            self.replier.on_message_processed(&sender, send_seq);
+            watermarks.record_message_size(&sender, record.lines);
+        }
+
+        if record.parts.is_empty() && record.send_seq.is_none() {
+            return None;
+        }
+        Some(self.persist_record(sender, record))
+    }
+}

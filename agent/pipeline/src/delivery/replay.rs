@@ -1,0 +1,166 @@
+//! Replays the metrics that Graphite has confirmed and then lost, because they were only in its memory.
+//!
+//! **A delivery is safe only after `replay_window` of unbroken contact with the server.** A duplicate is cheap and a gap
+//! is not, so any break causes a replay, without proof of a restart (I32).
+//!
+//! ```text
+//!  writer (consumer, or agent with a Graphite link)                source (the agent that holds the batches)
+//!  sink --> `contact` --> `coordinator` --- request, in a reply --> `jobs` --> spool
+//!     `packetboat replay` ---^    ^-------- progress, in a watermark ---'
+//! ```
+//!
+//! An agent with a Graphite link is its own source. The writer stores each request (`state`) and repeats it until the
+//! source reports that it is done. Requests are idempotent, so lost replies, restarts and outages only delay a replay.
+//! The source's spool orders and paces it.
+
+mod clock_steps;
+mod contact;
+mod coordinator;
+pub mod hold_expiry;
+mod jobs;
+pub(crate) mod message;
+pub mod plan;
+pub mod state;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::sink::graphite::GraphiteSocketConnector;
+use forwarder::{Clock, TimeRange, WallTime};
+use parking_lot::Mutex;
+use spool::SpoolHandle;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use self::contact::ContactWatches;
+use self::coordinator::ReplayCoordinator;
+use self::jobs::ReplayJobs;
+use self::message::{ReplayRequest, ReportedReplayProgress};
+use self::plan::NodeReplaySettings;
+use self::state::DatabaseRecoveryHistory;
+
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The replays that one node requests and serves. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct ReplayManager {
+    coordinator: Arc<Mutex<ReplayCoordinator>>,
+    watches: Arc<ContactWatches>,
+    jobs: ReplayJobs,
+    break_recorded: Arc<Notify>,
+    /// Notified when the state should be saved at once.
+    save_requested: Arc<Notify>,
+}
+
+impl ReplayManager {
+    /// Applies the settings of a new topology.
+    pub fn reconfigure(&self, plan: NodeReplaySettings) {
+        self.coordinator.lock().reconfigure(plan);
+    }
+
+    /// Continues from the state that an earlier process has saved. Call this after [`Self::reconfigure`].
+    pub fn restore(&self, saved_state: DatabaseRecoveryHistory, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.restore(saved_state, now));
+    }
+
+    /// The recent breaks in contact and their replays.
+    pub fn state(&self) -> DatabaseRecoveryHistory {
+        self.coordinator.lock().state.clone()
+    }
+
+    /// Whether a break is yet to be repaired. A batch that was written before it must not be skipped as a duplicate.
+    pub(crate) fn has_break_awaiting_replay(&self) -> bool {
+        self.coordinator
+            .lock()
+            .state
+            .restarts
+            .iter()
+            .any(|restart| restart.state.is_pending())
+    }
+
+    /// Waits for a break that causes a replay. Only one task may wait.
+    pub(crate) async fn wait_for_break(&self) {
+        self.break_recorded.notified().await;
+    }
+
+    /// Keeps the `watermarks` of `link`, by origin, from passing deliveries whose replay has not finished.
+    pub fn cap_watermarks(&self, link: &str, watermarks: &mut BTreeMap<String, WallTime>) {
+        self.coordinator.lock().cap_watermarks(link, watermarks);
+    }
+
+    /// Starts a replay for an operator, from one `site` or from all. Returns its ID.
+    pub fn start_manual(&self, range: TimeRange, site: Option<&str>, now: WallTime) -> Result<u32, String> {
+        self.update_coordinator(|coordinator| coordinator.start_manual(range, site, now))
+    }
+
+    /// Whether an operator has successfully replayed the deliveries from `first` to `last`, from all sites.
+    pub fn was_replayed_manually(&self, first: WallTime, last: WallTime) -> bool {
+        self.coordinator
+            .lock()
+            .find_complete_manual_replay(TimeRange { first, last })
+            .is_some()
+    }
+
+    /// The requests to include in a reply to `agent`.
+    pub(crate) fn requests_for(&self, agent: &str, now: WallTime) -> Vec<ReplayRequest> {
+        self.coordinator.lock().requests_for(agent, now)
+    }
+
+    /// Reads the clock and the progress of a source from its `watermark`.
+    pub(crate) fn on_watermark(&self, watermark: &[u8], now: WallTime) {
+        if let Ok(report) = serde_json::from_slice(watermark) {
+            self.update_coordinator(|coordinator| coordinator.on_source_report(&report, now));
+        }
+    }
+
+    /// Accepts a `request` from a writer.
+    pub(crate) fn on_request(&self, request: &ReplayRequest, now: WallTime) {
+        self.jobs.accept_request(request, now);
+    }
+
+    /// The progress to include in the watermarks of `backlog`.
+    pub fn progress(&self, backlog: &str) -> Vec<ReportedReplayProgress> {
+        self.jobs.progress(backlog)
+    }
+
+    /// Whether this node's spool is currently delivering a replay.
+    pub fn is_advancing(&self) -> bool {
+        self.jobs.is_advancing()
+    }
+
+    /// Watches the Graphite servers, follows the replays, and serves requests from `spool`. Never returns.
+    pub async fn run(self, spool: SpoolHandle, network: Arc<dyn GraphiteSocketConnector>, clock: Clock) {
+        let coordinate = async {
+            loop {
+                sleep(TICK_INTERVAL).await;
+                self.update_coordinator(|coordinator| self.tick(coordinator, clock.now()));
+            }
+        };
+        tokio::join!(biased; self.watch_servers(&*network, &clock), coordinate, self.jobs.run(&spool, &clock));
+    }
+
+    fn tick(&self, coordinator: &mut ReplayCoordinator, now: WallTime) {
+        coordinator.tick(now);
+
+        // A writer that is its own source needs no replies or watermarks.
+        let node = coordinator.plan.node.clone();
+        for request in coordinator.requests_for(&node, now) {
+            self.jobs.accept_request(&request, now);
+            let progress = self.jobs.progress(&request.backlog);
+            coordinator.on_progress(&node, &request.backlog, &progress);
+        }
+    }
+
+    /// Applies a `change` to the coordinator, and has its state saved if necessary.
+    fn update_coordinator<T>(&self, change: impl FnOnce(&mut ReplayCoordinator) -> T) -> T {
+        let mut coordinator = self.coordinator.lock();
+        let result = change(&mut coordinator);
+
+        if coordinator.needs_saving {
+            coordinator.needs_saving = false;
+            self.save_requested.notify_one();
+        }
+        result
+    }
+}

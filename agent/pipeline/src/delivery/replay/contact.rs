@@ -1,0 +1,177 @@
+//! Watches each Graphite server from its first delivery until its last delivery is `replay_window` old.
+//!
+//! The watches belong to the node rather than to a link, so a reload, a pause or a broker outage interrupts none of them.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use forwarder::Clock;
+use forwarder::sink::graphite::{
+    ContactLost, GraphiteContact, GraphiteSocketConnector, GraphiteUpstreamEvent, GraphiteUpstreamObserver,
+};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use topology::model::Endpoint;
+
+use super::ReplayManager;
+use super::state::ContactBreakCause;
+
+/// A server may pause for this fraction of the window. A longer pause is a break.
+const MAX_PAUSE_DIVISOR: u32 = 5;
+
+/// A Graphite process that a link has delivered to. After a DNS change, one server can have two.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct WatchedServer {
+    link: String,
+    server: String,
+    address: SocketAddr,
+}
+
+#[derive(Debug)]
+struct WatchState {
+    delivered_at: Instant,
+    /// Ends the watch, once it is running.
+    stop: Option<CancellationToken>,
+}
+
+/// The servers whose latest deliveries are not safe yet.
+#[derive(Debug, Default)]
+pub(super) struct ContactWatches {
+    servers: Mutex<BTreeMap<WatchedServer, WatchState>>,
+    server_added: Notify,
+}
+
+/// Receives the events of one link or consumer.
+struct LinkContactObserver {
+    replays: ReplayManager,
+    link: String,
+    clock: Clock,
+}
+
+impl GraphiteUpstreamObserver for LinkContactObserver {
+    fn on_event(&self, server: &Endpoint, event: GraphiteUpstreamEvent) {
+        let Self { replays, link, clock } = self;
+        let server = server.to_string();
+        match event {
+            GraphiteUpstreamEvent::Delivered(address) => {
+                replays.on_delivery(WatchedServer { link: link.clone(), server, address }, clock)
+            }
+            GraphiteUpstreamEvent::Failed => replays.on_break(link, &server, clock),
+        }
+    }
+}
+
+impl ReplayManager {
+    /// Creates the observer for the Graphite servers of `link`.
+    pub fn observe_link(&self, link: &str, clock: &Clock) -> Arc<dyn GraphiteUpstreamObserver> {
+        Arc::new(LinkContactObserver {
+            replays: self.clone(),
+            link: link.to_owned(),
+            clock: clock.clone(),
+        })
+    }
+
+    fn on_delivery(&self, watched: WatchedServer, clock: &Clock) {
+        let mut servers = self.watches.servers.lock();
+        self.update_coordinator(|coordinator| {
+            coordinator.record_delivery(&watched.link, &watched.server, clock.now())
+        });
+
+        let delivered_at = Instant::now();
+        if let Some(state) = servers.get_mut(&watched) {
+            state.delivered_at = delivered_at;
+        } else if self.coordinator.lock().plan.watch_settings(&watched.link).is_some() {
+            servers.insert(watched, WatchState { delivered_at, stop: None });
+            self.watches.server_added.notify_one();
+        }
+    }
+
+    /// Requests a replay. The watches of `server` end, so that they do not report the same break again.
+    fn on_break(&self, link: &str, server: &str, clock: &Clock) {
+        let mut servers = self.watches.servers.lock();
+        servers.retain(|watched, state| {
+            let is_affected = watched.link == link && watched.server == server;
+            if is_affected && let Some(stop) = &state.stop {
+                stop.cancel();
+            }
+            !is_affected
+        });
+
+        let cause = ContactBreakCause::ConnectionLost;
+        self.update_coordinator(|coordinator| coordinator.record_break(link, server, cause, clock.now()));
+        if self.has_break_awaiting_replay() {
+            self.break_recorded.notify_one();
+        }
+    }
+
+    /// Runs all watches. Never returns.
+    pub(super) async fn watch_servers(&self, network: &dyn GraphiteSocketConnector, clock: &Clock) {
+        let run_watch = async |watched: WatchedServer, stop: CancellationToken| {
+            let result = stop
+                .run_until_cancelled(self.watch_until_safe(&watched, network))
+                .await;
+            if result == Some(Err(ContactLost)) {
+                self.on_break(&watched.link, &watched.server, clock);
+            }
+        };
+
+        let mut watches = FuturesUnordered::new();
+        loop {
+            for (watched, state) in self.watches.servers.lock().iter_mut() {
+                if state.stop.is_none() {
+                    let stop = state.stop.insert(CancellationToken::new());
+                    watches.push(run_watch(watched.clone(), stop.clone()));
+                }
+            }
+
+            tokio::select! {
+                biased;
+                () = self.watches.server_added.notified() => {}
+                Some(()) = watches.next() => {}
+            }
+        }
+    }
+
+    async fn watch_until_safe(
+        &self,
+        watched: &WatchedServer,
+        network: &dyn GraphiteSocketConnector,
+    ) -> Result<(), ContactLost> {
+        // A reload can change the settings, or turn replays off.
+        let settings = || self.coordinator.lock().plan.watch_settings(&watched.link);
+        let (window, confirm) = settings().ok_or(ContactLost)?;
+        let mut contact = GraphiteContact::open(network, watched.address, confirm).await?;
+
+        loop {
+            let unbroken_until = Instant::now();
+            contact.renew(window / MAX_PAUSE_DIVISOR).await?;
+
+            let mut servers = self.watches.servers.lock();
+            let Some((window, _)) = settings() else {
+                servers.remove(watched);
+                return Ok(());
+            };
+            if servers
+                .get(watched)
+                .is_some_and(|state| unbroken_until < state.delivered_at + window)
+            {
+                continue;
+            }
+
+            servers.remove(watched);
+            let WatchedServer { link, server, .. } = watched;
+            if !servers
+                .keys()
+                .any(|other| other.link == *link && other.server == *server)
+            {
+                self.update_coordinator(|coordinator| coordinator.take_last_delivery(link, server));
+            }
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! The database restarts and replays of a writer, and the file that keeps them across its own restarts.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use forwarder::{LogThrottle, WallTime};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::ReplayManager;
+use crate::state_file;
+
+/// The file in the spool directory that contains the [`DatabaseRecoveryHistory`].
+const STATE_FILE: &str = "restarts.json";
+/// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A writer's record of deliveries, restarts and replays. All times are on the writer's clock.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DatabaseRecoveryHistory {
+    /// Whether `delivered_ms` is exact.
+    pub(super) has_stopped_cleanly: bool,
+    /// The latest delivery that is neither safe nor covered by a break, by link and server.
+    pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, WallTime>>,
+    /// By agent name.
+    pub(super) agent_spools: BTreeMap<String, AgentSpoolTimes>,
+    /// Newest first.
+    pub restarts: Vec<GraphiteRestartRecord>,
+    /// Newest first.
+    pub replays: Vec<ReplayRequestProgress>,
+}
+
+/// The spool that an agent is using.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct AgentSpoolTimes {
+    /// Identifies the spool. This time is on the agent's clock.
+    pub(super) created_ms: Option<WallTime>,
+    /// When it was seen to replace another spool. It holds none of the earlier deliveries.
+    pub(super) replaced_ms: Option<WallTime>,
+}
+
+/// A break in the contact with a Graphite server, which may have restarted and lost its cache. Further breaks before the
+/// replay has finished extend the entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GraphiteRestartRecord {
+    /// The link that writes to the server.
+    pub link: String,
+    /// The server's address.
+    pub server: String,
+    /// How the contact broke.
+    #[serde(default)]
+    pub cause: ContactBreakCause,
+    /// The nearest equivalent of `cause` that release 0.4.0 can read.
+    pub(super) evidence: DatabaseRestartEvidence,
+    /// When this node noticed the break.
+    pub detected_ms: WallTime,
+    /// The start of the deliveries that may be lost.
+    pub first_ms: WallTime,
+    /// Their end.
+    pub last_ms: WallTime,
+    /// How far the recovery has come.
+    pub state: RestartRecoveryState,
+    /// Whether the topology provides for an automatic replay. If not, the restart is only listed.
+    pub expects_replay: bool,
+    /// The ID of its replay.
+    pub replay: Option<u32>,
+    /// When it became replayed or unverified.
+    pub ended_ms: Option<WallTime>,
+    /// Why it is unverified.
+    pub reason: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum DatabaseRestartEvidence {
+    Refused,
+    WriterCrashed,
+    WriterRebooted,
+}
+
+/// Why a writer has lost contact with a Graphite server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ContactBreakCause {
+    /// A connection to the server failed.
+    ConnectionLost,
+    /// This node was stopped, and could not watch the server.
+    WriterStopped,
+    /// This node crashed, and could not watch the server.
+    WriterCrashed,
+    /// A reload replaced the link.
+    LinkReplaced,
+    /// The record is from another release.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl ContactBreakCause {
+    /// The cause, as a clause for a message.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::ConnectionLost => "a connection failed",
+            Self::WriterStopped => "this node was stopped and could not watch it",
+            Self::WriterCrashed => "this node crashed and could not watch it",
+            Self::LinkReplaced => "the link that watched it was replaced",
+            Self::Unknown => "contact was lost",
+        }
+    }
+
+    pub(super) fn to_evidence(self) -> DatabaseRestartEvidence {
+        match self {
+            Self::ConnectionLost | Self::Unknown => DatabaseRestartEvidence::Refused,
+            Self::WriterStopped | Self::LinkReplaced => DatabaseRestartEvidence::WriterRebooted,
+            Self::WriterCrashed => DatabaseRestartEvidence::WriterCrashed,
+        }
+    }
+}
+
+/// How far the recovery from a break in contact has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum RestartRecoveryState {
+    /// The replay has yet to be requested.
+    Waiting,
+    /// The sources are sending the range again.
+    Replaying,
+    /// Every source has delivered the whole range.
+    Replayed,
+    /// Part of the range could not be replayed, so Graphite may have a gap.
+    Unverified,
+}
+
+impl RestartRecoveryState {
+    /// Whether the recovery is still in progress.
+    pub fn is_pending(self) -> bool {
+        matches!(self, Self::Waiting | Self::Replaying)
+    }
+}
+
+/// A replay of the deliveries from `first_ms` to `last_ms`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplayRequestProgress {
+    /// Identifies the request in replies and progress reports.
+    pub id: u32,
+    /// The link whose server has restarted. `None` if an operator started the replay.
+    pub link: Option<String>,
+    /// When the replay was requested.
+    pub started_ms: WallTime,
+    pub(crate) first_ms: WallTime,
+    pub(crate) last_ms: WallTime,
+    /// The number of unfinished replays that this replay has replaced after another break.
+    pub failed_attempts: u32,
+    /// The progress of each backlog that must take part.
+    pub sources: Vec<ReplaySourceProgress>,
+}
+
+impl ReplayRequestProgress {
+    /// Whether any source has yet to finish.
+    pub fn is_pending(&self) -> bool {
+        self.sources.iter().any(|source| source.state.is_pending())
+    }
+}
+
+/// One backlog's part of a replay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplaySourceProgress {
+    /// The agent that holds the batches.
+    pub agent: String,
+    /// The name of its backlog.
+    pub backlog: String,
+    /// How far the agent has come.
+    pub state: ReplaySourceState,
+    /// The number of metrics that it replays.
+    pub metrics: u64,
+    /// The number of metrics that it has yet to deliver.
+    pub remaining: u64,
+    /// Set if the source covers only the deliveries after this time.
+    pub covered_since_ms: Option<WallTime>,
+}
+
+/// How far one source of a replay has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplaySourceState {
+    /// The source has not reported on the request yet.
+    Requested,
+    /// The source is sending the range.
+    Sending,
+    /// The source has delivered the whole range.
+    Done,
+    /// Done, but the spool did not cover the whole range.
+    Partial,
+    /// The source cannot replay.
+    Unsupported,
+    /// The request expired before the source had finished.
+    Expired,
+}
+
+impl ReplaySourceState {
+    /// Whether the source has yet to finish.
+    pub fn is_pending(self) -> bool {
+        matches!(self, Self::Requested | Self::Sending)
+    }
+
+    /// A phrase that follows the agent's name.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Requested => "has not responded yet",
+            Self::Sending => "is replaying",
+            Self::Done => "has replayed the whole range",
+            Self::Partial => "no longer held the whole range",
+            Self::Unsupported => {
+                "cannot replay: that needs 0.4.0, 'hold' and, behind a broker, 'acks: end-to-end'"
+            }
+            Self::Expired => "was removed, or did not finish before newer requests",
+        }
+    }
+}
+
+impl DatabaseRecoveryHistory {
+    /// Reads the state in `dir`. Without a readable file, no earlier delivery is known.
+    pub fn load(dir: &Path) -> Self {
+        let json = fs::read(dir.join(STATE_FILE)).unwrap_or_default();
+        serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    async fn save(&self, dir: &Path) -> io::Result<()> {
+        let file = dir.join(STATE_FILE);
+        state_file::replace_atomically(&file, serde_json::to_vec(self)?).await?;
+        state_file::sync_parent_directory(&file).await
+    }
+
+    fn is_empty(&self) -> bool {
+        self.delivered_ms.is_empty()
+            && self.agent_spools.is_empty()
+            && self.restarts.is_empty()
+            && self.replays.is_empty()
+    }
+}
+
+impl ReplayManager {
+    /// Saves the state to `dir` until `stop`, and then records a clean stop.
+    pub async fn save_until_stopped(self, dir: PathBuf, stop: CancellationToken) {
+        let mut saved_state = DatabaseRecoveryHistory::default();
+        let mut warnings = LogThrottle::default();
+
+        loop {
+            let state = DatabaseRecoveryHistory { has_stopped_cleanly: stop.is_cancelled(), ..self.state() };
+            if state != saved_state && !state.is_empty() {
+                match state.save(&dir).await {
+                    Ok(()) => saved_state = state.clone(),
+                    Err(error) => {
+                        let should_warn = warnings.record_failure(Instant::now(), STATE_FILE).is_some();
+                        if should_warn {
+                            tracing::warn!(
+                                dir = %dir.display(),
+                                %error,
+                                "cannot save {STATE_FILE}, so a crash of this node could cancel a replay"
+                            );
+                        }
+                    }
+                }
+            }
+
+            if state.has_stopped_cleanly {
+                return;
+            }
+            stop.run_until_cancelled(timeout(SAVE_INTERVAL, self.save_requested.notified()))
+                .await;
+        }
+    }
+}

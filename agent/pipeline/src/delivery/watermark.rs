@@ -1,0 +1,466 @@
+//! Implements a low watermark per origin: the time before which all metrics accepted by that origin have passed through
+//! this node. At a database, the watermark is reported as "complete until".
+//!
+//! ```text
+//! feed watermarks --> input, by queue --> capped by unsent batches --> outgoing, by backlog --> next hops
+//!                                                                                          '--> complete until
+//! ```
+//!
+//! A feed is another agent's backlog whose metrics come to this node. Its sender emits [`WatermarkMessage`] messages,
+//! which assert for each listed origin that the next hop has confirmed everything accepted before the given time. An
+//! origin derives its watermark from its own clock, so the watermark advances even while it is idle. Each node computes
+//! the minimum over all its feeds, and caps it at its own oldest unsent batch. The watermark is unknown until every
+//! feed has reported one.
+//!
+//! A broker's receipt does not mean that the nodes reading from the broker have the metrics. With end-to-end
+//! acknowledgements, the sender therefore counts a batch as unsent until it is acknowledged. Without them, its watermark
+//! lists send sequence numbers, and takes effect only once the readers have processed them all (`reconcile`).
+//!
+//! `evidence` collects what the tracker knows about each site, and `rating` turns that into the site's state.
+//! `unverified` lists the ranges that a watermark has passed without evidence of delivery.
+//!
+//! This module does no I/O. `agent::node::watermark_updater` reads the spool and queries other nodes on its behalf.
+
+mod downtime;
+mod drain;
+mod duplicate_agents;
+mod evidence;
+mod feed;
+mod gaps;
+mod in_progress;
+pub(crate) mod message;
+mod outlook;
+mod plan;
+mod progress;
+mod rating;
+mod reader_spools;
+mod reconcile;
+mod saved_state;
+mod set_aside;
+mod sites;
+mod skew;
+mod stall_timer;
+#[cfg(test)]
+mod tests;
+mod unverified;
+mod visibility;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::WallTime;
+use forwarder::wire::{OutgoingWatermarkFeed, WatermarkMessages};
+use parking_lot::Mutex;
+use spool::{BacklogAcceptTimes, DeletedUnackedMetrics, SeqRangeSet};
+use tokio::sync::watch;
+
+use crate::delivery::replay::message::ReportedReplayProgress;
+pub use downtime::AgentDowntime;
+use downtime::DowntimeHistory;
+use drain::DrainAnnouncement;
+use duplicate_agents::DuplicateAgentDetector;
+use feed::FeedWatermarkCheckpoint;
+use feed::FeedWatermarkState;
+pub use feed::InboundFeedKey;
+pub use gaps::DeliveryGap;
+use gaps::DeliveryGapHistory;
+use in_progress::InProgressMessages;
+pub(crate) use message::OriginWatermarks;
+use message::{WatermarkClaim, WatermarkMessage, advance_watermarks};
+pub use outlook::{BacklogOutlook, SilentFeed};
+pub use plan::{NodeEgressRoute, OutletNextHop, WatermarkPlan};
+pub(crate) use progress::ConsumedMessageSummary;
+use progress::SiteProgressTracker;
+pub use rating::{
+    BEHIND_THRESHOLD, SiteWatermarkStatus, WatermarkView, WriterDelay, WriterEvidence, rate_site,
+};
+use reader_spools::ReaderSpoolLossDetector;
+pub(crate) use reader_spools::ReaderSpoolWatermark;
+use reconcile::BrokerReconciliationState;
+pub use reconcile::{CompetitorSnapshot, OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
+pub use saved_state::{SAVED_STATE_FILE, SavedWatermarkState};
+use set_aside::SendableWatermark;
+use skew::KnownClockSkew;
+pub use stall_timer::STALL_TIMEOUT;
+pub use unverified::{UnverifiedDeliveryReason, UnverifiedRange};
+pub use visibility::LocalOutages;
+
+/// In a healthy mesh, the watermark lags by less than this.
+pub const LATE_THRESHOLD: Duration = Duration::from_secs(90);
+/// A feed whose watermarks are this old has missed several updates, and can make this node's watermark late.
+const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_THRESHOLD.as_secs() / 2);
+/// Maximum number of send sequence ranges kept for the current runs, across all feeds. A run is one start of a link.
+const MAX_TOTAL_RANGES: usize = 32 * 1024;
+/// The minimum number of ranges that each feed may keep.
+const MIN_RANGES_PER_FEED: usize = 256;
+
+/// Tracks the low watermarks of one node. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct WatermarkTracker(Arc<Mutex<WatermarkTrackerState>>);
+
+#[derive(Debug, Default)]
+struct WatermarkTrackerState {
+    plan: Arc<WatermarkPlan>,
+    feeds: BTreeMap<InboundFeedKey, FeedWatermarkState>,
+    /// The origins of all feeds.
+    origins: BTreeSet<String>,
+    /// When each site was last in `origins`.
+    planned_at: OriginWatermarks,
+    /// The outgoing watermarks, by backlog.
+    outgoing_watermarks: HashMap<String, OriginWatermarks>,
+    /// By backlog and origin.
+    sendable_watermarks: HashMap<String, BTreeMap<String, SendableWatermark>>,
+    /// Publishes the outgoing watermarks to the connections of each backlog.
+    publishers: HashMap<String, watch::Sender<WatermarkMessages>>,
+
+    /// When this process sent its first watermark.
+    started_at: Option<WallTime>,
+    spool_created_at: Option<WallTime>,
+    has_backlog: bool,
+    drain: DrainAnnouncement,
+    /// The outlook for the next watermark, by backlog.
+    outlooks: HashMap<String, BacklogOutlook>,
+    /// The replay progress for the next watermark, by backlog.
+    replay_progress: HashMap<String, Vec<ReportedReplayProgress>>,
+
+    /// The evicted metrics for which the spool no longer expects an acknowledgement.
+    abandoned_evictions: Vec<UnverifiedRange>,
+    /// The evicted metrics that may still be acknowledged. They hold back the watermark, so the next hops need not know.
+    awaited_evictions: Vec<UnverifiedRange>,
+
+    in_progress: InProgressMessages,
+    reader_spools: ReaderSpoolLossDetector,
+    agent_processes: DuplicateAgentDetector,
+    gaps: DeliveryGapHistory,
+    progress: SiteProgressTracker,
+    downtimes: DowntimeHistory,
+    skew: KnownClockSkew,
+    local_outages: LocalOutages,
+
+    /// The state for links with `acks: broker`.
+    reconciliation: BrokerReconciliationState,
+}
+
+impl WatermarkTracker {
+    /// Switches to `plan`. Feeds and outlets that remain keep their watermarks.
+    pub fn reconfigure(&self, plan: Arc<WatermarkPlan>) {
+        let state = &mut *self.0.lock();
+
+        let mut previous_feeds = std::mem::take(&mut state.feeds);
+        let max_ranges = MIN_RANGES_PER_FEED.max(MAX_TOTAL_RANGES / plan.feeds.len().max(1));
+        for feed in &plan.feeds {
+            let key = InboundFeedKey::new(&feed.sender, &feed.backlog);
+            let checkpoint = match previous_feeds.remove(&key) {
+                Some(previous_feed) => previous_feed.into_checkpoint(feed),
+                None => FeedWatermarkCheckpoint::default(),
+            };
+            state
+                .feeds
+                .insert(key, FeedWatermarkState::new(feed.clone(), checkpoint, max_ranges));
+        }
+        state.origins = plan
+            .feeds
+            .iter()
+            .flat_map(|feed| feed.origins.iter().cloned())
+            .collect();
+
+        state
+            .outgoing_watermarks
+            .retain(|backlog, _| plan.has_outlet(backlog));
+        state
+            .sendable_watermarks
+            .retain(|backlog, _| plan.has_outlet(backlog));
+        state
+            .publishers
+            .retain(|backlog, publisher| plan.has_outlet(backlog) || publisher.receiver_count() > 0);
+
+        state.reconciliation.reconfigure(&plan.outlets);
+        state.plan = plan;
+    }
+
+    /// The current configuration.
+    pub fn plan(&self) -> Arc<WatermarkPlan> {
+        Arc::clone(&self.0.lock().plan)
+    }
+
+    /// Returns the stream of watermarks that the connections of `backlog` send.
+    pub fn subscribe(&self, backlog: &str) -> OutgoingWatermarkFeed {
+        let mut state = self.0.lock();
+        let publisher = state.publishers.entry(backlog.to_owned()).or_default();
+        OutgoingWatermarkFeed::subscribe(publisher)
+    }
+
+    /// Processes a watermark received directly from the agent `peer`, or through a broker if `peer` is `None`.
+    /// Ignores watermarks that belong to no feed.
+    pub fn process_watermark(&self, peer: Option<&str>, json: &[u8], now: WallTime) {
+        let Some(mut watermark) = WatermarkMessage::decode(json) else {
+            return;
+        };
+        let state = &mut *self.0.lock();
+        watermark
+            .claim
+            .times
+            .retain(|origin, _| state.plan.sites.contains(origin));
+        watermark.claim.set_aside.retain(|origin, delay| {
+            watermark.claim.times.contains_key(origin) && state.plan.sites.contains(&delay.node)
+        });
+
+        let key = InboundFeedKey::new(&watermark.sender, &watermark.backlog);
+        let Some(feed) = state.feeds.get_mut(&key) else { return };
+
+        // I24: a watermark is trusted only if it took the path that the topology declares.
+        let took_declared_path = match feed.config.broker {
+            Some(_) => peer.is_none(),
+            None => peer == Some(watermark.sender.as_str()),
+        };
+        if watermark.mesh != state.plan.mesh || !took_declared_path {
+            return;
+        }
+        feed.remove_foreign_origins(&mut watermark);
+
+        if let Some(started_at) = watermark.started_ms {
+            state
+                .agent_processes
+                .record_watermark(&watermark.sender, started_at, watermark.sent_at, now);
+        }
+        for downtime in watermark.downtimes.drain(..) {
+            if feed.config.origins.contains(&downtime.node) {
+                state.downtimes.insert(downtime);
+            }
+        }
+
+        let sent_at = state.skew.to_local_time(&watermark.sender, watermark.sent_at);
+        feed.checkpoint.record_outlook(watermark.outlook, sent_at, now);
+        feed.on_watermark(watermark, now);
+    }
+
+    /// When this node's spool was created, if that is known.
+    pub fn spool_created_at(&self) -> Option<WallTime> {
+        self.0.lock().spool_created_at
+    }
+
+    /// Overrides the creation time of the spool.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn set_spool_created_at(&self, created_at: Option<WallTime>) {
+        self.0.lock().spool_created_at = created_at;
+    }
+
+    /// Whether metrics from `origin` are routed to this node. The spool records sequence numbers only for these
+    /// origins, which bounds its records.
+    pub(crate) fn is_expected_origin(&self, origin: &str) -> bool {
+        self.0.lock().origins.contains(origin)
+    }
+
+    /// Returns the input watermark per origin: the time before which all its metrics for `queue` have reached the
+    /// spool. Each feed notes what was read.
+    pub fn input_watermarks(&self, queue: &str, now: WallTime) -> OriginWatermarks {
+        let mut state = self.0.lock();
+
+        let mut watermarks = OriginWatermarks::new();
+        if state.plan.is_origin {
+            // More recent lines may still be waiting for their commit.
+            watermarks.insert(state.plan.node.clone(), now - state.plan.max_commit_delay);
+        }
+
+        let mut unknown_origins = BTreeSet::new();
+        for feed in state.feeds.values_mut().filter(|feed| feed.config.queue == queue) {
+            feed.last_read = Some((now, feed.checkpoint.watermarks.clone()));
+            for origin in feed.origins() {
+                let Some(feed_watermark) = feed.effective_watermark(origin) else {
+                    unknown_origins.insert(origin);
+                    continue;
+                };
+                let minimum = watermarks.entry(origin.clone()).or_insert(feed_watermark);
+                *minimum = feed_watermark.min(*minimum);
+            }
+        }
+
+        // A feed that has reported no watermark may still deliver metrics of any age.
+        watermarks.retain(|origin, _| !unknown_origins.contains(origin));
+        watermarks
+    }
+
+    /// Caps the input `watermarks` at the oldest metrics that are still in the `backlog`.
+    pub fn cap_at_backlog(
+        &self,
+        watermarks: &mut OriginWatermarks,
+        backlog: &BacklogAcceptTimes,
+        now: WallTime,
+    ) {
+        let state = self.0.lock();
+
+        // A site that the topology no longer routes through this node may have no input watermark, although its metrics
+        // are still in the backlog. Start its watermark at `now`, so that it is capped below like the others.
+        //
+        // Ring batches mix lines from any site. They count for each site that was still an origin when the oldest of
+        // them was accepted, with `LATE_THRESHOLD` as a margin.
+        let mut sites_with_backlog: Vec<_> = backlog.by_site.keys().collect();
+        if let Some(mixed_batches) = backlog.unknown_site {
+            for (site, &planned_at) in &state.planned_at {
+                if mixed_batches.first < planned_at + LATE_THRESHOLD {
+                    sites_with_backlog.push(site);
+                }
+            }
+        }
+        for site in sites_with_backlog {
+            let is_former_origin = !state.origins.contains(site) && state.plan.sites.contains(site);
+            if is_former_origin {
+                watermarks.entry(site.clone()).or_insert(now);
+            }
+        }
+
+        for (origin, watermark) in watermarks.iter_mut() {
+            if let Some(oldest) = oldest_accept_time(backlog, origin) {
+                *watermark = oldest.min(*watermark);
+            }
+        }
+
+        // A batch with a future accept time has an unknown age, so the watermark is unknown too. Minor clock skew is
+        // tolerated.
+        let skew_limit = now + LATE_THRESHOLD;
+        watermarks.retain(|origin, _| {
+            let origin_batches = if *origin == state.plan.node {
+                backlog.unknown_site
+            } else {
+                backlog.by_site.get(origin).copied()
+            };
+            let has_future_batch = origin_batches.is_some_and(|accepted_at| accepted_at.last >= skew_limit)
+                || oldest_accept_time(backlog, origin).is_some_and(|oldest| oldest >= skew_limit);
+            !has_future_batch
+        });
+    }
+
+    /// Records the metrics that this node's spool has evicted without an acknowledgement: those that it has given up on,
+    /// newest first, and those whose acknowledgement it still awaits.
+    pub fn set_evicted_metrics(
+        &self,
+        abandoned_metrics: Vec<DeletedUnackedMetrics>,
+        awaited_metrics: Vec<DeletedUnackedMetrics>,
+    ) {
+        let state = &mut *self.0.lock();
+        let to_range = |metrics| UnverifiedRange::from_evicted_metrics(&state.plan.node, metrics);
+        state.abandoned_evictions = abandoned_metrics.into_iter().map(to_range).collect();
+        state.awaited_evictions = awaited_metrics.into_iter().map(to_range).collect();
+    }
+
+    /// The names under which several agents are sending to this node.
+    pub fn duplicate_agents(&self, now: WallTime) -> Vec<String> {
+        self.0.lock().agent_processes.duplicate_names(now)
+    }
+
+    /// Adds the `progress` of requested replays to the next watermark of `backlog`.
+    pub fn set_replay_progress(&self, backlog: &str, progress: Vec<ReportedReplayProgress>) {
+        self.0.lock().replay_progress.insert(backlog.to_owned(), progress);
+    }
+
+    /// Advances the outgoing watermarks of `outlet` to `watermarks` and publishes them to its next hop. `sent_messages`
+    /// contains the messages in [`Self::queues_listed_in_watermarks`], and the number of lines that the outlet has delivered.
+    pub fn advance_and_publish(
+        &self,
+        outlet: &NodeEgressRoute,
+        watermarks: OriginWatermarks,
+        sent_messages: Option<(SeqRangeSet, u64)>,
+        now: WallTime,
+    ) {
+        let state = &mut *self.0.lock();
+
+        let mut claim = WatermarkClaim::default();
+        if let Some((send_seqs, lines)) = sent_messages {
+            if matches!(outlet.destination, OutletNextHop::Broker { .. }) {
+                claim.send_seqs = send_seqs;
+                claim.lines = Some(lines);
+            } else {
+                state.abandon_inherited_queues(outlet, &send_seqs, now);
+            }
+        }
+
+        // A former origin stays only while it still has a watermark here.
+        let outgoing = state.outgoing_watermarks.entry(outlet.backlog.clone()).or_default();
+        outgoing.retain(|origin, _| {
+            *origin == state.plan.node || state.origins.contains(origin) || watermarks.contains_key(origin)
+        });
+        advance_watermarks(outgoing, watermarks, now);
+
+        // The path ends at a database, where the watermarks are only reported.
+        if !matches!(outlet.destination, OutletNextHop::Database(_)) {
+            claim.times = outgoing.clone();
+            claim.set_aside = state.set_aside_delays(outlet);
+            if !state.plan.aggregation_delay.is_zero() {
+                claim
+                    .aggregation_seconds
+                    .insert(state.plan.node.clone(), state.plan.aggregation_delay.as_secs());
+            }
+            state.publish_watermark(&outlet.backlog, claim, now);
+        }
+    }
+
+    /// Returns the gaps, newest first.
+    pub fn gaps(&self) -> Vec<DeliveryGap> {
+        self.0.lock().gaps.to_vec()
+    }
+
+    /// The unverified ranges, newest first.
+    pub fn unverified_ranges(&self) -> Vec<UnverifiedRange> {
+        let state = self.0.lock();
+
+        let mut ranges = Vec::new();
+        for (key, feed) in &state.feeds {
+            ranges.extend(feed.checkpoint.unverified.ranges(&key.sender));
+        }
+        ranges.extend_from_slice(&state.abandoned_evictions);
+        ranges.extend_from_slice(&state.awaited_evictions);
+        ranges.extend(state.reconciliation.rerouted_range.clone());
+        ranges.extend_from_slice(&state.reader_spools.unverified);
+
+        UnverifiedRange::sort_and_dedup(ranges.into_iter())
+    }
+}
+
+impl WatermarkTrackerState {
+    /// Hands a watermark with this `claim` to the connections of `backlog`.
+    fn publish_watermark(&mut self, backlog: &str, claim: WatermarkClaim, now: WallTime) {
+        let started_at = *self.started_at.get_or_insert(now);
+        let replays = self.replay_progress.remove(backlog);
+        let own_ranges = self
+            .abandoned_evictions
+            .iter()
+            .chain(&self.reconciliation.rerouted_range);
+        let latest_unverified = own_ranges.max_by_key(|range| range.detected_ms);
+
+        let mut watermark = WatermarkMessage {
+            mesh: self.plan.mesh.clone(),
+            sender: self.plan.node.clone(),
+            backlog: backlog.to_owned(),
+            sent_at: now,
+            started_ms: Some(started_at),
+            spool_created_ms: self.spool_created_at,
+            is_drained: self.drain.is_drained,
+            unverified: latest_unverified.cloned(),
+            replays,
+            outlook: self.outlooks.get(backlog).copied(),
+            downtimes: self.downtimes.announcements(&claim.times, now),
+            claim,
+            ..WatermarkMessage::default()
+        };
+        self.describe_slow_clocks(&mut watermark);
+
+        let mut messages = watermark.encode();
+        if self.drain.is_drained {
+            let count = messages.len() * drain::ANNOUNCEMENT_COPIES;
+            messages = messages.iter().cycle().take(count).cloned().collect();
+        }
+
+        let publisher = self.publishers.entry(backlog.to_owned()).or_default();
+        publisher.send_replace(messages);
+    }
+}
+
+/// The accept time of the oldest batch in `backlog` that may contain metrics from `origin`.
+fn oldest_accept_time(backlog: &BacklogAcceptTimes, origin: &str) -> Option<WallTime> {
+    match (backlog.by_site.get(origin), &backlog.unknown_site) {
+        (Some(site_batches), Some(mixed_batches)) => Some(site_batches.first.min(mixed_batches.first)),
+        (Some(batches), None) | (None, Some(batches)) => Some(batches.first),
+        (None, None) => None,
+    }
+}

@@ -1,0 +1,53 @@
+//! Pins the JSON of the messages between nodes, and of the state files; see [`test_support::formats`].
+
+use test_support::formats::{assert_keywords, assert_round_trip, read_variants};
+
+use crate::delivery::acks::ReplyQueueDirection;
+use crate::delivery::acks::reply::AckReply;
+use crate::delivery::replay::message::ReplaySourceReport;
+use crate::delivery::replay::state::{
+    DatabaseRecoveryHistory, DatabaseRestartEvidence, ReplaySourceState, RestartRecoveryState,
+};
+use crate::delivery::watermark::message::WatermarkMessage;
+use crate::delivery::watermark::{
+    CompetitorSnapshot, SavedWatermarkState, SiteWatermarkStatus, UnverifiedDeliveryReason,
+};
+
+#[test]
+fn wire_messages_keep_their_format() {
+    assert_round_trip::<WatermarkMessage>("watermark");
+    assert_round_trip::<ReplaySourceReport>("replay_report");
+    assert_round_trip::<AckReply>("ack_reply");
+    assert_round_trip::<CompetitorSnapshot>("competitor_snapshot");
+}
+
+#[test]
+fn state_files_keep_their_format() {
+    assert_round_trip::<SavedWatermarkState>("watermark_state");
+    assert_round_trip::<DatabaseRecoveryHistory>("replay_state");
+}
+
+#[test]
+fn variants_keep_their_json_keywords() {
+    assert_keywords("direction", read_variants::<ReplyQueueDirection>("direction"));
+    assert_keywords("restart_evidence", read_variants::<DatabaseRestartEvidence>("restart_evidence"));
+    assert_keywords("restart_state", read_variants::<RestartRecoveryState>("restart_state"));
+    assert_keywords("source_state", read_variants::<ReplaySourceState>("source_state"));
+    assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state"));
+    assert_keywords("unverified_reason", read_variants::<UnverifiedDeliveryReason>("unverified_reason"));
+}
+
+/// strum ignores `#[serde(rename)]`. Its names appear in metric labels and in the outage history.
+#[test]
+fn variants_are_displayed_as_their_json_keywords() {
+    assert_keywords("direction", read_variants::<ReplyQueueDirection>("direction").map(<&str>::from));
+    assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state").map(<&str>::from));
+    assert_keywords(
+        "unverified_reason",
+        read_variants::<UnverifiedDeliveryReason>("unverified_reason").map(<&str>::from),
+    );
+    assert_keywords(
+        "restart_state",
+        read_variants::<RestartRecoveryState>("restart_state").map(|state| state.to_string()),
+    );
+}

@@ -1,0 +1,260 @@
+//! Sends one backlog of an agent to its next hop.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteUpstreamObserver};
+use forwarder::sink::stomp::{
+    DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
+    StompSinkSettings,
+};
+use forwarder::wire::{OutgoingWatermarkFeed, OwnStatusFeed, SendSeqCounter};
+use forwarder::{
+    Connect, Epoch, Lane, LinkPacer, LinkWatch, PacedSource, PoisonDetector, ReconnectBackoff, Sink,
+    pump_with_reconnect,
+};
+use futures_util::future::join_all;
+use spool::{LinkIndex, SpoolHandle, SpoolSource};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use topology::model::{Link, StompUpstream, Upstream};
+
+use crate::delivery::acks::source::{AckPacedSource, EndToEndAckLink, LaneAckRequester};
+use crate::ingest::intake::Intake;
+use crate::links::failover::{FailoverConnector, StompDialer};
+use crate::links::uplink::{
+    BacklogConnectionTrigger, DatabaseConnector, DatabaseSendJob, OnDemandUplink, StompUplink,
+};
+
+/// The retry interval for sending watermarks to an agent in a failover list.
+const WATERMARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Sends one backlog over dedicated connections.
+pub struct BacklogSendTask {
+    /// The name of the mesh.
+    pub mesh: String,
+    /// The name of this agent.
+    pub node: String,
+    /// The link's settings from the topology.
+    pub link: Link,
+    /// The queue at the next hop.
+    pub destination: String,
+    /// The spool that holds the backlog.
+    pub spool: SpoolHandle,
+    /// The index of the backlog in the spool.
+    pub backlog: LinkIndex,
+    /// Enforces `max_rate`, together with the other backlogs of the link.
+    pub pacer: LinkPacer,
+    /// Stores the metrics that a database rejects.
+    pub intake: Intake,
+    /// This agent's backlog size and current time, reported to the next hop.
+    pub sender_status: OwnStatusFeed,
+    /// Reports to the next hop the time up to which the backlog is confirmed.
+    pub watermarks: OutgoingWatermarkFeed,
+    /// Set if the backlog expects end-to-end acknowledgements.
+    pub acks: Option<EndToEndAckLink>,
+    /// Receives the link's state and counters.
+    pub watch: LinkWatch,
+    /// Opens connections to Graphite.
+    pub network: Arc<dyn GraphiteSocketConnector>,
+    /// Is told about breaks in the contact with Graphite.
+    pub contact_observer: Arc<dyn GraphiteUpstreamObserver>,
+}
+
+/// Sends the lanes of a backlog to a database until `stop`.
+struct BacklogLaneSender<'a> {
+    sender: &'a BacklogSendTask,
+    stop: CancellationToken,
+}
+
+impl DatabaseSendJob for BacklogLaneSender<'_> {
+    type Output = Result<()>;
+
+    async fn run<C: Connect<Session: Sink> + Sync>(
+        self,
+        new_uplink: impl Fn() -> C + Send + Sync,
+    ) -> Result<()> {
+        self.sender.send_lanes(|_| new_uplink(), &self.stop).await
+    }
+}
+
+impl BacklogSendTask {
+    /// Sends the backlog until `stop`. `run` identifies this start of the link.
+    pub async fn run(&self, dialer: Arc<dyn StompDialer>, run: Epoch, stop: CancellationToken) -> Result<()> {
+        match &self.link.upstream {
+            Upstream::Stomp(upstream) => self.send_over_stomp(dialer, upstream, run, &stop).await,
+            Upstream::Database(database) => {
+                let connector = DatabaseConnector {
+                    name: self.watch.name().to_owned(),
+                    database: database.clone(),
+                    pacing: self.link.pacing,
+                    health: self.watch.endpoint_health().clone(),
+                    network: Arc::clone(&self.network),
+                    intake: self.intake.clone(),
+                    contact_observer: Arc::clone(&self.contact_observer),
+                };
+                connector.run_send_job(BacklogLaneSender { sender: self, stop }).await
+            }
+        }
+    }
+
+    /// Sends the backlog to a broker or an agent until `stop`.
+    async fn send_over_stomp(
+        &self,
+        dialer: Arc<dyn StompDialer>,
+        upstream: &StompUpstream,
+        run: Epoch,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let failover = FailoverConnector::new(dialer, upstream, &self.node, self.watch.endpoint_health());
+        let send_seqs = if upstream.is_agent {
+            None
+        } else {
+            Some(self.start_send_seq_run(run))
+        };
+        let settings = |lane| self.stomp_settings(upstream, lane, send_seqs.clone());
+        let new_uplink = |lane| StompUplink::new(failover.clone(), settings(lane), settings(Lane::Fresh));
+
+        tokio::select! {
+            biased;
+            result = self.send_lanes(new_uplink, stop) => result,
+            never = self.send_failover_watermarks(&failover, upstream) => match never {},
+        }
+    }
+
+    /// Starts a new `run` of send sequence numbers. It must be unguessable, because it authenticates the replies.
+    fn start_send_seq_run(&self, run: Epoch) -> SendSeqCounter {
+        if let Some(acks) = &self.acks {
+            acks.start_run(run);
+        }
+        SendSeqCounter::new(run)
+    }
+
+    /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know
+    /// that no older batches will arrive.
+    async fn send_failover_watermarks(
+        &self,
+        failover: &FailoverConnector,
+        upstream: &StompUpstream,
+    ) -> Infallible {
+        let has_standby_agents = upstream.is_agent && self.link.to.len() > 1;
+        if !has_standby_agents {
+            return pending().await;
+        }
+
+        let send_to_endpoint = async |index| {
+            loop {
+                if let Ok(connection) = failover.connect_to_endpoint(index).await {
+                    // The sink sends the watermarks while it is polled.
+                    let send_seqs = None;
+                    let settings = self.stomp_settings(upstream, Lane::Fresh, send_seqs);
+                    let mut sink = StompSink::new(connection, settings);
+                    while sink.next_event().await.is_ok() {}
+                }
+                sleep(WATERMARK_RETRY_INTERVAL).await;
+            }
+        };
+
+        let _: Vec<Infallible> = join_all((0..upstream.endpoints.len()).map(send_to_endpoint)).await;
+        pending().await
+    }
+
+    fn stomp_settings(
+        &self,
+        upstream: &StompUpstream,
+        lane: Lane,
+        send_seqs: Option<SendSeqCounter>,
+    ) -> StompSinkSettings {
+        StompSinkSettings {
+            queue: self.destination.clone(),
+            mesh: self.mesh.as_str().into(),
+            node: self.node.as_str().into(),
+            encoding: self.link.encoding,
+            is_agent: upstream.is_agent,
+            send_headers: upstream.send_headers.clone(),
+            window: StompSendWindow::new(lane),
+            window_bytes: DEFAULT_WINDOW_BYTES,
+            receipt_timeout: DEFAULT_RECEIPT_TIMEOUT,
+            sender_status: self.sender_status.clone(),
+            watermarks: if lane == Lane::Fresh {
+                self.watermarks.clone()
+            } else {
+                OutgoingWatermarkFeed::default()
+            },
+            send_seqs,
+            acks: self.ack_requester(lane),
+            batch_sent: Arc::default(),
+        }
+    }
+
+    fn ack_requester(&self, uplink_lane: Lane) -> Option<Arc<dyn EndToEndAckRequester>> {
+        let link = self.acks.clone()?;
+        // With strict ordering, all batches are leased from the backlog lane.
+        let lane = if self.link.pacing.fresh_first {
+            uplink_lane
+        } else {
+            Lane::Backlog
+        };
+        Some(Arc::new(LaneAckRequester { link, lane }))
+    }
+
+    /// Sends each lane over its own uplink. The backlog lane is connected only while there is a backlog. With strict
+    /// ordering, the uplink of the fresh lane carries everything.
+    pub(crate) async fn send_lanes<C: Connect<Session: Sink> + Sync>(
+        &self,
+        new_uplink: impl Fn(Lane) -> C,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        if !self.link.pacing.fresh_first {
+            return self
+                .send_lane(Lane::Backlog, new_uplink(Lane::Fresh), &self.watch, stop)
+                .await;
+        }
+
+        let demand = BacklogConnectionTrigger::new(self.spool.clone(), self.backlog, self.watch.clone());
+        let backlog_watch = self.watch.for_backlog();
+        tokio::try_join!(
+            self.send_lane(Lane::Fresh, new_uplink(Lane::Fresh), &self.watch, stop),
+            self.send_lane(
+                Lane::Backlog,
+                OnDemandUplink { uplink: new_uplink(Lane::Backlog), demand },
+                &backlog_watch,
+                stop
+            ),
+        )?;
+        Ok(())
+    }
+
+    async fn send_lane(
+        &self,
+        lane: Lane,
+        uplink: impl Connect<Session: Sink>,
+        watch: &LinkWatch,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let source = SpoolSource::new(self.spool.clone(), self.backlog, lane);
+        let source = AckPacedSource::new(source, lane, self.acks.as_ref());
+        let mut source = PacedSource::new(source, lane, self.pacer.clone());
+
+        let pacing = self.link.pacing;
+        let has_flow_control = pacing.max_rate.is_some() || self.acks.is_some();
+        if self.link.upstream.is_broker() && pacing.is_ordered_only_per_site() && !has_flow_control {
+            source.enable_catch_up_limit();
+        }
+
+        let is_ordered = !pacing.fresh_first;
+        pump_with_reconnect(
+            &mut source,
+            uplink,
+            ReconnectBackoff::default(),
+            PoisonDetector::new(is_ordered),
+            watch,
+            stop,
+        )
+        .await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,314 @@
+//! Consumes a queue of a broker or an agent, and writes the metrics to a database.
+//!
+//! A consumer acknowledges a message once the database has confirmed the valid lines and the invalid lines are in the
+//! spool as dead letters. While the disk is full, messages with invalid lines wait at the broker and other messages
+//! keep flowing. The spool records the sequence numbers of each message before its ACK, unless the disk is full or
+//! hung. The spool also stores the samples that Prometheus rejects, so they can be retried.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::Result;
+use forwarder::sink::graphite::GraphiteSocketConnector;
+use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
+use forwarder::{
+    Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, Sink, consume_with_reconnect,
+    pump_with_reconnect,
+};
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use line::InputKind;
+use spool::{
+    LinkIndex, LinkSet, Spool, SpoolConfig, SpoolHandle, SpoolLinkConfig, SpoolQueueConfig, SpoolReadError,
+    SpoolSource,
+};
+use tokio_util::sync::CancellationToken;
+use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, RosterDatabase};
+
+use crate::delivery::DeliveryTrackers;
+use crate::delivery::reader::written::WrittenBatchIdCache;
+use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
+use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
+use crate::ingest::intake::Intake;
+use crate::links::consumer_self_metrics;
+use crate::links::failover::{FailoverConnector, StompDialer};
+use crate::links::sender_policy::BrokerSenderPolicy;
+use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
+use crate::links::uplink::{DatabaseConnector, DatabaseSendJob, PrometheusUplink};
+use crate::links::validator::IntakeLineValidator;
+use crate::peers::PeerTracker;
+
+/// The size limit of a spool that holds only dead letters. They may use half of it.
+pub const MAX_DEAD_LETTER_SPOOL_BYTES: u64 = 64 * 1024 * 1024;
+
+/// The name of the backlog for samples that the database has rejected.
+const REJECTED_SAMPLES_BACKLOG: &str = "refused";
+
+/// A running consumer.
+pub struct ConsumerTask {
+    /// The name of its mesh.
+    pub mesh: String,
+    /// Its settings from the topology.
+    pub consumer: Consumer,
+    /// Stores invalid lines as dead letters.
+    pub intake: Intake,
+    /// Records the agents whose metrics arrive.
+    pub peers: PeerTracker,
+    /// Receives the watermarks, and sends the acknowledgements.
+    pub delivery: DeliveryTrackers,
+    /// The batches that it has written recently, for deduplication.
+    pub written_batches: WrittenBatchIdCache,
+    /// The node's clock.
+    pub clock: Clock,
+}
+
+impl ConsumerTask {
+    /// Consumes the queue until `stop`, and retries the rejected samples in `spool`.
+    pub async fn run(
+        &self,
+        dialer: Arc<dyn StompDialer>,
+        network: Arc<dyn GraphiteSocketConnector>,
+        spool: SpoolHandle,
+        watch: &LinkWatch,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let Self { consumer, delivery, clock, .. } = self;
+
+        // A batch that Graphite may have lost must not be skipped as a duplicate when it is resent.
+        if !delivery.replays.has_break_awaiting_replay() {
+            self.load_written_batches(&spool).await?;
+        }
+        let forget_after_breaks = async {
+            loop {
+                delivery.replays.wait_for_break().await;
+                self.written_batches.clear();
+            }
+        };
+
+        let self_metrics =
+            consumer_self_metrics::run_self_metrics_writer(consumer, &delivery.watermarks, watch, clock);
+
+        tokio::try_join!(
+            biased;
+            stop.run_until_cancelled(forget_after_breaks).map(Ok),
+            self.consume_queue(dialer, network, watch, stop)
+                .map(Ok),
+            self.retry_rejected_samples(spool, stop),
+            stop.run_until_cancelled(self_metrics).map(Ok),
+        )?;
+        Ok(())
+    }
+
+    /// Runs the lanes and the reply session until `stop`. `network` opens the connections to Graphite.
+    async fn consume_queue(
+        &self,
+        dialer: Arc<dyn StompDialer>,
+        network: Arc<dyn GraphiteSocketConnector>,
+        watch: &LinkWatch,
+        stop: &CancellationToken,
+    ) {
+        let Consumer { name, broker, .. } = &self.consumer;
+        let failover = FailoverConnector::new(dialer, broker, name, watch.endpoint_health());
+
+        let (subscribers, observer) = self.create_subscribers(&failover);
+        let mut lanes = Vec::new();
+        for subscriber in subscribers {
+            lanes.push(self.consume_lane(subscriber, Arc::clone(&network), watch, stop));
+        }
+        observer
+            .run_with_acks(join_all(lanes).map(drop), failover.for_replies())
+            .await;
+    }
+
+    /// Fills the deduplication cache from the records in `spool`.
+    async fn load_written_batches(&self, spool: &SpoolHandle) -> Result<()> {
+        let cache = self.written_batches.clone();
+        let load = move |spool: &mut Spool| spool.visit_dedup_keys(|origin, ids| cache.insert(origin, ids));
+
+        match spool.read(load).await {
+            Ok(()) => Ok(()),
+            Err(SpoolReadError::Failed(error)) => {
+                tracing::warn!(%error, "cannot read the record of written batches, so some may be written twice");
+                Ok(())
+            }
+            Err(SpoolReadError::Closed(error)) => Err(error.into()),
+        }
+    }
+
+    /// The subscriptions to the queue, one for each lane, and the observer that they share.
+    fn create_subscribers(
+        &self,
+        failover: &FailoverConnector,
+    ) -> (Vec<SubscriptionConnector>, Arc<ReaderDeliveryObserver>) {
+        let Self {
+            mesh,
+            consumer,
+            intake,
+            peers,
+            delivery,
+            written_batches,
+            clock,
+        } = self;
+        let settings = SubscriptionSettings {
+            queue: consumer.queue.clone(),
+            mesh: mesh.as_str().into(),
+            prefetch: INITIAL_PREFETCH,
+            max_prefetch: MAX_PREFETCH,
+            fresh_first: consumer.pacing.fresh_first,
+            // An agent serves its backlog over a separate subscription.
+            splits_backlog: consumer.pacing.fresh_first
+                && consumer.database.graphite().is_some()
+                && !consumer.broker.is_agent,
+            probes_with_empty_line: consumer.database.graphite().is_some(),
+            subscribe_headers: consumer.broker.subscribe_headers.clone(),
+            unacked_timeout: UNACKED_MESSAGE_TIMEOUT,
+            clock: clock.clone(),
+        };
+
+        let validator = Arc::new(IntakeLineValidator::new(
+            &consumer.from,
+            &consumer.queue,
+            intake.clone(),
+            InputKind::Queue,
+            clock.clone(),
+        ));
+        let senders =
+            Arc::new(BrokerSenderPolicy::new(mesh, &consumer.from, peers.clone(), Arc::clone(&validator)));
+        let observer = Arc::new(ReaderDeliveryObserver::new(
+            &consumer.from,
+            &consumer.broker,
+            ReaderDedupStrategy::Consumer(written_batches.clone()),
+            intake.clone(),
+            peers.clone(),
+            delivery.clone(),
+            clock.clone(),
+        ));
+        let hooks = SubscriptionHooks {
+            validator,
+            observer: observer.clone(),
+            senders: Some(senders),
+        };
+
+        let subscribers = SubscriptionConnector::for_all_lanes(failover, &settings, &hooks, consumer.pacing);
+        (subscribers, observer)
+    }
+
+    async fn consume_lane(
+        &self,
+        subscriber: SubscriptionConnector,
+        network: Arc<dyn GraphiteSocketConnector>,
+        watch: &LinkWatch,
+        stop: &CancellationToken,
+    ) {
+        let Consumer { name, database, pacing, .. } = &self.consumer;
+        let watch = subscriber.lane_watch(watch);
+        let connector = DatabaseConnector {
+            name: name.clone(),
+            database: database.clone(),
+            pacing: *pacing,
+            health: watch.endpoint_health().clone(),
+            network,
+            intake: self.intake.clone(),
+            contact_observer: self.delivery.replays.observe_link(name, &self.clock),
+        };
+        connector
+            .run_send_job(LaneConsumer { subscriber, watch, stop: stop.clone() })
+            .await;
+    }
+
+    async fn retry_rejected_samples(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {
+        let DatabaseUpstream::Prometheus(upstream) = &self.consumer.database else {
+            return Ok(());
+        };
+
+        let mut source = SpoolSource::new(spool, LinkIndex::FIRST, Lane::Backlog);
+        let uplink = PrometheusUplink::for_rejected_samples(upstream.clone());
+        let observer = self
+            .intake
+            .metrics()
+            .link_observer(REJECTED_SAMPLES_BACKLOG, "consumer");
+        let watch = LinkWatch::new(REJECTED_SAMPLES_BACKLOG, self.clock.clone(), observer);
+
+        let is_ordered = true;
+        pump_with_reconnect(
+            &mut source,
+            uplink,
+            ReconnectBackoff::default(),
+            PoisonDetector::new(is_ordered),
+            &watch,
+            stop,
+        )
+        .await?;
+        Ok(())
+    }
+}
+
+/// Drains a subscription into the database until `stop`, as a consumer does.
+struct LaneConsumer {
+    subscriber: SubscriptionConnector,
+    watch: LinkWatch,
+    stop: CancellationToken,
+}
+
+impl DatabaseSendJob for LaneConsumer {
+    type Output = ();
+
+    async fn run<C: Connect<Session: Sink> + Sync>(self, new_uplink: impl Fn() -> C + Send + Sync) {
+        consume_with_reconnect(
+            new_uplink(),
+            ReconnectBackoff::default(),
+            self.subscriber,
+            ReconnectBackoff::default(),
+            &self.watch,
+            &self.stop,
+        )
+        .await;
+    }
+}
+
+/// The name of the backlog in the spool of `consumer`, if it has one.
+pub fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
+    match consumer.database {
+        DatabaseUpstream::Prometheus(_) => Some(REJECTED_SAMPLES_BACKLOG),
+        DatabaseUpstream::Graphite(_) => None,
+    }
+}
+
+/// The outlet from `consumer` to its database.
+pub fn database_outlet(consumer: &Consumer) -> NodeEgressRoute {
+    NodeEgressRoute {
+        backlog: retry_backlog_name(consumer).unwrap_or_default().to_owned(),
+        queue: consumer.queue.clone(),
+        destination: OutletNextHop::Database(
+            RosterDatabase::from_database(&consumer.database, consumer.host.as_deref()).name,
+        ),
+    }
+}
+
+/// The spool of `consumer`.
+pub fn spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
+    let mut links = Vec::new();
+    let mut link_set = LinkSet { queue: 0, links: Vec::new() };
+    if let Some(name) = retry_backlog_name(consumer) {
+        links.push(SpoolLinkConfig { name: name.to_owned(), ..SpoolLinkConfig::default() });
+        link_set.links.push(LinkIndex::FIRST);
+    }
+    let max_size_bytes = if links.is_empty() {
+        Some(MAX_DEAD_LETTER_SPOOL_BYTES)
+    } else {
+        None
+    };
+
+    SpoolConfig {
+        dir,
+        node: consumer.name.clone(),
+        queues: vec![SpoolQueueConfig { name: consumer.queue.clone(), reject_at_bytes: None }],
+        link_sets: vec![link_set],
+        max_size_bytes,
+        links,
+        fully_routed_origins: Vec::new(),
+        nodes: None,
+        when_full: OverflowPolicy::DropOldest,
+        is_from_spool_file: false,
+    }
+}

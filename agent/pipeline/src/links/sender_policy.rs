@@ -1,0 +1,104 @@
+//! Gives a subscription the logins that its topology allows, and reports and stores what other publishers send.
+
+use std::sync::Arc;
+
+use access::clients::client_errors::SenderRejectionReason;
+use forwarder::LogThrottle;
+use forwarder::source::subscription::{DeadLetterWrite, SenderPolicy, SenderViolation, SenderViolationKind};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use tokio::time::Instant;
+use topology::model::{BrokerLogins, USER_ID_HEADER};
+
+use crate::links::validator::IntakeLineValidator;
+use crate::peers::PeerTracker;
+
+/// A name from a message is cut off after this many characters.
+const MAX_NAME_CHARS: usize = 100;
+
+/// The policy for one upstream.
+pub(crate) struct BrokerSenderPolicy {
+    mesh: String,
+    broker: String,
+    peers: PeerTracker,
+    validator: Arc<IntakeLineValidator>,
+    log_throttle: Mutex<LogThrottle>,
+}
+
+/// The keys of a watermark that identify its sender. A probe has neither.
+#[derive(Deserialize)]
+struct WatermarkIdentity {
+    mesh: Option<String>,
+    sender: Option<String>,
+}
+
+impl BrokerSenderPolicy {
+    pub(crate) fn new(
+        mesh: &str,
+        broker: &str,
+        peers: PeerTracker,
+        validator: Arc<IntakeLineValidator>,
+    ) -> Self {
+        Self {
+            mesh: mesh.to_owned(),
+            broker: broker.to_owned(),
+            peers,
+            validator,
+            log_throttle: Mutex::default(),
+        }
+    }
+}
+
+impl SenderPolicy for BrokerSenderPolicy {
+    fn logins(&self) -> Option<Arc<BrokerLogins>> {
+        self.peers.verified_logins(&self.broker)
+    }
+
+    fn watermark_sender(&self, watermark: &[u8]) -> Option<String> {
+        match serde_json::from_slice(watermark) {
+            Ok(WatermarkIdentity { mesh, sender }) if mesh.as_ref() == Some(&self.mesh) => sender,
+            Ok(_) => None,
+            // The other parsers of a watermark must not get the chance to find a sender in it.
+            Err(_) => Some("an unknown agent".to_owned()),
+        }
+    }
+
+    fn report_violation(&self, violation: SenderViolation<'_>) -> Option<DeadLetterWrite> {
+        let SenderViolation { kind, login, lines, will_be_resent } = violation;
+        let login = truncate(login.unwrap_or_default());
+        let (reason, description) = match kind {
+            SenderViolationKind::WrongLogin(agent) => (
+                SenderRejectionReason::WrongLogin,
+                format!("claims to be {}, which has another login", truncate(&agent)),
+            ),
+            SenderViolationKind::UnknownFormat => (
+                SenderRejectionReason::WrongLogin,
+                "uses a wire format that this release cannot verify".to_owned(),
+            ),
+            SenderViolationKind::MissingLogin => {
+                (SenderRejectionReason::MissingLogin, format!("sends no {USER_ID_HEADER} header"))
+            }
+            SenderViolationKind::ForbiddenNames => {
+                (SenderRejectionReason::ForbiddenNames, "sends names outside its prefixes".to_owned())
+            }
+            SenderViolationKind::UnroutedOrigin(origin) => {
+                (SenderRejectionReason::UnroutedOrigin, format!("claims to relay {origin}"))
+            }
+        };
+
+        if self
+            .log_throttle
+            .lock()
+            .record_failure(Instant::now(), reason.into())
+            .is_some()
+        {
+            tracing::warn!(broker = self.broker, ?login, violation = ?description, "a publisher exceeds its permissions; see `packetboat status`");
+        }
+        self.validator
+            .store_forbidden_lines(&login, reason, &description, lines, will_be_resent)
+    }
+}
+
+fn truncate(name: &str) -> String {
+    name.chars().take(MAX_NAME_CHARS).collect()
+}

@@ -1,0 +1,179 @@
+//! Estimates the backlog and the remaining time of an agent that is cut off, from the last outlook that it sent. No I/O.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use forwarder::RoundedDuration;
+use forwarder::humanize::format_count;
+use pipeline::delivery::watermark::{SilentFeed, SiteWatermarkStatus, WatermarkView, WriterDelay};
+use pipeline::peers::PeerView;
+use serde::{Deserialize, Serialize};
+
+/// The presumed state of a silent agent's spool, provided that the agent is running and its traffic is unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SpoolEstimate {
+    pub(crate) node: String,
+    /// The age of the report on which the estimate is based.
+    pub(crate) report_age_seconds: u64,
+    pub waiting_metrics: u64,
+    /// The time until the agent blocks its producers or drops metrics. 0 once that time has passed, and `None` if it
+    /// received no metrics.
+    pub full_seconds: Option<u64>,
+}
+
+impl SpoolEstimate {
+    /// Extrapolates the outlooks of all silent `feeds` of one agent.
+    fn from_feeds(feeds: &[SilentFeed]) -> Self {
+        let mut estimate = Self::default();
+        for SilentFeed { sender, outlook, silence, .. } in feeds {
+            let silent_seconds = silence.as_secs();
+            estimate.node.clone_from(sender);
+            estimate.report_age_seconds = estimate.report_age_seconds.max(silent_seconds);
+
+            // A full backlog stops growing.
+            let growing_seconds = silent_seconds.min(outlook.full_seconds.unwrap_or(u64::MAX));
+            let new_metrics = outlook.metrics_per_minute.saturating_mul(growing_seconds) / 60;
+            estimate.waiting_metrics = estimate
+                .waiting_metrics
+                .saturating_add(outlook.waiting_metrics)
+                .saturating_add(new_metrics);
+
+            if let Some(full_seconds) = outlook.full_seconds {
+                let remaining_seconds = full_seconds.saturating_sub(silent_seconds);
+                let earliest_seconds = estimate.full_seconds.unwrap_or(u64::MAX).min(remaining_seconds);
+                estimate.full_seconds = Some(earliest_seconds);
+            }
+        }
+
+        estimate.waiting_metrics = keep_two_digits(estimate.waiting_metrics);
+        estimate
+    }
+
+    pub(crate) fn has_run_out(&self) -> bool {
+        self.full_seconds == Some(0)
+    }
+
+    /// For example, `an estimated 42,000 metrics waiting, spool full in about 3h`.
+    pub(crate) fn describe(&self) -> String {
+        let backlog =
+            format!("an estimated {} waiting", format_count(self.waiting_metrics, "metric", "metrics"));
+        match self.full_seconds {
+            None => backlog,
+            Some(0) => format!("{backlog}, spool probably full"),
+            Some(seconds) => {
+                format!("{backlog}, spool full in about {}", RoundedDuration(Duration::from_secs(seconds)))
+            }
+        }
+    }
+}
+
+/// Returns an estimate for each sender of the `silent_feeds` that must be buffering. `silent_feeds` is sorted by sender.
+///
+/// Silence alone is not enough, because the sender's reports may be queued at a broker, or this node may have been down.
+pub(crate) fn estimate_spools(
+    mut silent_feeds: Vec<SilentFeed>,
+    sites: &[WatermarkView],
+    peers: &[PeerView],
+) -> Vec<SpoolEstimate> {
+    let mut stalled_nodes = HashSet::new();
+    let mut unwritten_sites = HashSet::new();
+    for site in sites {
+        if site.state == SiteWatermarkStatus::Stalled {
+            stalled_nodes.extend(&site.blocked_at);
+        } else if site.delayed_by == Some(WriterDelay::WriterOutage) {
+            unwritten_sites.insert(&site.origin);
+        }
+    }
+    for peer in peers.iter().filter(|peer| peer.silent_since_ms.is_some()) {
+        stalled_nodes.insert(&peer.name);
+    }
+
+    silent_feeds.retain(|feed| {
+        // With end-to-end acknowledgements, an agent also keeps what waits at the broker for this node.
+        let awaits_this_node =
+            feed.has_end_to_end_acks && feed.origins.iter().any(|origin| unwritten_sites.contains(origin));
+        let has_metrics = feed.outlook.metrics_per_minute > 0 || feed.outlook.waiting_metrics > 0;
+        has_metrics && (stalled_nodes.contains(&feed.sender) || awaits_this_node)
+    });
+
+    silent_feeds
+        .chunk_by(|first, second| first.sender == second.sender)
+        .map(SpoolEstimate::from_feeds)
+        .collect()
+}
+
+/// Rounds down to two significant digits, so that an estimate does not look like a count.
+fn keep_two_digits(number: u64) -> u64 {
+    let dropped_digits = number.checked_ilog10().unwrap_or(0).saturating_sub(1);
+    number - number % 10_u64.pow(dropped_digits)
+}
+
+#[cfg(test)]
+mod tests {
+    use pipeline::delivery::watermark::BacklogOutlook;
+
+    use super::*;
+
+    fn silent_feed(silent_seconds: u64, full_seconds: u64) -> SilentFeed {
+        SilentFeed {
+            sender: "sa".to_owned(),
+            origins: vec!["sa".to_owned()],
+            has_end_to_end_acks: true,
+            outlook: BacklogOutlook {
+                full_seconds: Some(full_seconds),
+                waiting_metrics: 7,
+                metrics_per_minute: 6000,
+            },
+            silence: Duration::from_secs(silent_seconds),
+        }
+    }
+
+    fn site(state: SiteWatermarkStatus, delayed_by: Option<WriterDelay>) -> WatermarkView {
+        WatermarkView {
+            origin: "sa".to_owned(),
+            blocked_at: Some("sa".to_owned()),
+            state,
+            delayed_by,
+            ..WatermarkView::default()
+        }
+    }
+
+    #[test]
+    fn the_estimate_counts_down_to_the_earliest_limit() {
+        let describe = |feeds| {
+            let estimates = estimate_spools(feeds, &[site(SiteWatermarkStatus::Stalled, None)], &[]);
+            assert_eq!(estimates.len(), 1);
+            estimates[0].describe()
+        };
+
+        assert_eq!(
+            describe(vec![silent_feed(300, 3900)]),
+            "an estimated 30,000 metrics waiting, spool full in about 1h"
+        );
+        assert_eq!(
+            describe(vec![silent_feed(300, 3900), silent_feed(300, 600)]),
+            "an estimated 60,000 metrics waiting, spool full in about 5m"
+        );
+        assert_eq!(
+            describe(vec![silent_feed(9000, 600)]),
+            "an estimated 60,000 metrics waiting, spool probably full"
+        );
+    }
+
+    #[test]
+    fn a_sender_that_may_be_delivering_has_no_estimate() {
+        let cases = [
+            (None, true, 0),
+            (Some(WriterDelay::Recovery), true, 0),
+            (Some(WriterDelay::WriterOutage), false, 0),
+            (Some(WriterDelay::WriterOutage), true, 1),
+        ];
+
+        for (delayed_by, has_end_to_end_acks, count) in cases {
+            let feed = SilentFeed { has_end_to_end_acks, ..silent_feed(900, 600) };
+            let sites = [site(SiteWatermarkStatus::Behind, delayed_by)];
+            assert_eq!(estimate_spools(vec![feed], &sites, &[]).len(), count, "{delayed_by:?}");
+        }
+    }
+}

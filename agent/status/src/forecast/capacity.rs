@@ -1,0 +1,246 @@
+//! Forecasts how long an outage the spool could buffer, before that outage has begun.
+//!
+//! A spool compacts everything before it is full, so the forecast uses the size that compaction has achieved on this
+//! agent's metrics. Without held metrics, nothing is compacted until the first backlog, and the forecast is too short.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use forwarder::WallTime;
+use pipeline::delivery::watermark::BacklogOutlook;
+use spool::{SpoolLinkReport, SpoolReport};
+
+use super::ingest_rate::IngestRate;
+use crate::floor_seconds;
+
+/// A spool should buffer at least this long an outage.
+pub(crate) const ORDINARY_OUTAGE: Duration = Duration::from_secs(4 * 3600);
+/// The capacity must stay low for this long to count, so that a burst or a fresh start does not.
+const LOW_CAPACITY_DELAY: Duration = Duration::from_secs(15 * 60);
+
+/// The rates that determine the capacity of one spool.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SpoolCapacity {
+    /// The space for undelivered metrics.
+    capacity_bytes: f64,
+    accepted_lines: IngestRate,
+    accepted_bytes: IngestRate,
+    compacted_lines: IngestRate,
+    compacted_bytes: IngestRate,
+    /// The same bytes as the limits of links and queues count them.
+    compacted_limit_bytes: IngestRate,
+    /// By link name.
+    lines_by_link: HashMap<String, IngestRate>,
+    /// How long the capacity has been below [`ORDINARY_OUTAGE`].
+    low_seconds: f64,
+}
+
+impl SpoolCapacity {
+    /// Updates the rates with a `report` that was taken `elapsed_seconds` after the previous one.
+    pub(super) fn update(&mut self, report: &SpoolReport, elapsed_seconds: f64) {
+        // A full spool blocks its producers, which says nothing about their rate.
+        if report.is_full {
+            return;
+        }
+
+        let SpoolReport { accepted, compacted, links, .. } = report;
+        self.capacity_bytes = report.unevictable_bytes() as f64 + report.backlog_headroom_bytes() as f64;
+        self.accepted_lines.update(accepted.lines as f64, elapsed_seconds);
+        self.accepted_bytes
+            .update(accepted.estimated_file_bytes() as f64, elapsed_seconds);
+        self.compacted_lines.update(compacted.lines as f64, elapsed_seconds);
+        self.compacted_bytes
+            .update(compacted.compacted_file_bytes() as f64, elapsed_seconds);
+        self.compacted_limit_bytes
+            .update(compacted.estimated_file_bytes() as f64, elapsed_seconds);
+
+        self.lines_by_link
+            .retain(|name, _| links.iter().any(|link| link.name == *name));
+        for link in links {
+            let rate = self.lines_by_link.entry(link.name.clone()).or_default();
+            rate.update(link.accepted_lines as f64, elapsed_seconds);
+        }
+
+        let seconds = self.seconds_to_fill(self.capacity_bytes, self.accepted_lines.sustained());
+        if seconds < ORDINARY_OUTAGE.as_secs_f64() {
+            self.low_seconds += elapsed_seconds;
+        } else {
+            self.low_seconds = 0.0;
+        }
+    }
+
+    /// Seconds for which an empty spool could buffer all incoming metrics, at the average rate of the last day.
+    /// Infinite if no metrics arrive.
+    pub(crate) fn seconds(&self) -> f64 {
+        self.seconds_to_fill(self.capacity_bytes, self.accepted_lines.daily_average())
+    }
+
+    /// Whether the spool is too small for an [`ORDINARY_OUTAGE`].
+    pub(crate) fn is_low(&self) -> bool {
+        self.low_seconds >= LOW_CAPACITY_DELAY.as_secs_f64()
+    }
+
+    /// The outlook of each backlog in `report`, assuming that all links fail together. Empty in the first minute.
+    pub(crate) fn outlooks(&self, report: &SpoolReport, now: WallTime) -> HashMap<String, BacklogOutlook> {
+        let mut outlooks = HashMap::new();
+        let Some(node_rate) = self.accepted_lines.expected() else {
+            return outlooks;
+        };
+
+        let free_bytes = if report.is_full {
+            0
+        } else {
+            report.backlog_headroom_bytes()
+        };
+        let spool_seconds = self.seconds_to_fill(free_bytes as f64, node_rate);
+
+        for link in &report.links {
+            // A link also counts the metrics that it resends or replays.
+            let measured_rate = self.lines_by_link.get(&link.name).and_then(IngestRate::expected);
+            let link_rate = measured_rate.unwrap_or(node_rate).min(node_rate);
+
+            let seconds = spool_seconds.min(self.seconds_until_link_limit(link, link_rate, now));
+            let outlook = BacklogOutlook {
+                full_seconds: floor_seconds(seconds),
+                waiting_metrics: link.backlog.lines.max(0).unsigned_abs(),
+                metrics_per_minute: floor_seconds(link_rate * 60.0).unwrap_or(0),
+            };
+            outlooks.insert(link.name.clone(), outlook);
+        }
+        outlooks
+    }
+
+    /// Seconds until `link` reaches its own `max_size` or `max_age`, or the `max_size` of its queue.
+    fn seconds_until_link_limit(&self, link: &SpoolLinkReport, lines_per_second: f64, now: WallTime) -> f64 {
+        let mut seconds = f64::INFINITY;
+        if lines_per_second <= 0.0 {
+            return seconds;
+        }
+
+        if let Some(max_bytes) = link.max_backlog_bytes {
+            let free_bytes = max_bytes.saturating_sub(link.backlog.estimated_file_bytes());
+            seconds =
+                free_bytes as f64 / (lines_per_second * self.bytes_per_line(&self.compacted_limit_bytes));
+        }
+        if let Some(max_age) = link.max_age {
+            let age = now.since(link.oldest_ms.unwrap_or(now));
+            seconds = seconds.min(max_age.saturating_sub(age).as_secs_f64());
+        }
+        seconds
+    }
+
+    fn seconds_to_fill(&self, bytes: f64, lines_per_second: f64) -> f64 {
+        if lines_per_second <= 0.0 {
+            return f64::INFINITY;
+        }
+        bytes / (lines_per_second * self.bytes_per_line(&self.compacted_bytes))
+    }
+
+    /// The share of one line in `compacted_bytes`. Until something is compacted, it is the size as accepted.
+    fn bytes_per_line(&self, compacted_bytes: &IngestRate) -> f64 {
+        if self.compacted_lines.daily_average() > 0.0 {
+            compacted_bytes.daily_average() / self.compacted_lines.daily_average()
+        } else {
+            self.accepted_bytes.daily_average() / self.accepted_lines.daily_average()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use spool::BatchTotals;
+
+    use super::*;
+
+    /// The spool is full at 1,000,000 bytes of pages.
+    const LIMIT_BYTES: u64 = 1_292_653;
+
+    /// A spool whose lines take 13 bytes of the file, or 2.06 bytes after compaction.
+    #[derive(Default)]
+    struct SimulatedSpool {
+        capacity: SpoolCapacity,
+        report: SpoolReport,
+        compacts: bool,
+    }
+
+    impl SimulatedSpool {
+        fn new(compacts: bool) -> Self {
+            let links = vec![SpoolLinkReport { name: "eu".to_owned(), ..SpoolLinkReport::default() }];
+            let report = SpoolReport { limit_bytes: LIMIT_BYTES, links, ..SpoolReport::default() };
+
+            let mut spool = Self { report, compacts, ..Self::default() };
+            spool.capacity.update(&spool.report, 0.0);
+            spool
+        }
+
+        /// Accepts lines for some `minutes`, and returns whether the capacity was ever low.
+        fn run(&mut self, minutes: i64, lines_per_second: i64) -> bool {
+            let mut was_low = false;
+            for _ in 0..60 * minutes {
+                let lines = self.report.accepted.lines + lines_per_second;
+                self.report.accepted = BatchTotals { batches: 0, lines, bytes: 10 * lines };
+                self.report.links[0].accepted_lines = lines;
+                if self.compacts {
+                    self.report.compacted = BatchTotals { batches: 0, lines, bytes: 2 * lines };
+                }
+
+                self.capacity.update(&self.report, 1.0);
+                was_low |= self.capacity.is_low();
+            }
+            was_low
+        }
+
+        fn full_seconds(&self) -> Option<u64> {
+            self.capacity.outlooks(&self.report, WallTime(0))["eu"].full_seconds
+        }
+    }
+
+    #[test]
+    fn the_capacity_follows_the_average_rate_and_the_compacted_size() {
+        for (compacts, expected_seconds) in [(false, 7692.0), (true, 48_543.0)] {
+            let mut spool = SimulatedSpool::new(compacts);
+            assert_eq!(spool.capacity.seconds(), f64::INFINITY);
+
+            spool.run(1, 100);
+            spool.run(9, 0);
+            let ratio = spool.capacity.seconds() / expected_seconds;
+            assert!((0.99..1.01).contains(&ratio), "{ratio}");
+        }
+    }
+
+    #[test]
+    fn only_a_lasting_rate_makes_the_capacity_low() {
+        let mut spool = SimulatedSpool::new(true);
+        assert!(!spool.run(8, 100_000), "a burst after a fresh start");
+        assert!(!spool.run(60, 1));
+
+        let mut spool = SimulatedSpool::new(true);
+        assert!(!spool.run(15, 100));
+        assert!(spool.run(2, 100));
+
+        spool.report.limit_bytes *= 10;
+        assert!(!spool.run(1, 100), "the limit was raised");
+    }
+
+    #[test]
+    fn the_outlook_follows_a_rise_within_minutes() {
+        let mut spool = SimulatedSpool::new(true);
+        assert!(spool.capacity.outlooks(&spool.report, WallTime(0)).is_empty());
+
+        spool.run(60, 0);
+        assert_eq!(spool.full_seconds(), None);
+        spool.run(3, 100);
+        assert_eq!(spool.full_seconds(), Some(4854));
+    }
+
+    #[test]
+    fn the_outlook_ends_at_the_limits_of_the_link() {
+        let mut spool = SimulatedSpool::new(true);
+        spool.run(2, 100);
+
+        spool.report.links[0].max_backlog_bytes = Some(260_100);
+        assert_eq!(spool.full_seconds(), Some(1000));
+        spool.report.links[0].max_age = Some(Duration::from_secs(600));
+        assert_eq!(spool.full_seconds(), Some(600));
+    }
+}

@@ -1,0 +1,130 @@
+//! Gauges for what has reached the databases: watermarks, unverified ranges and carbon's drop counters.
+
+use metrics::{MetricRegistry, MetricsError};
+use pipeline::delivery::replay::state::RestartRecoveryState;
+use pipeline::delivery::watermark::SiteWatermarkStatus;
+
+use super::{NodeMetricsSnapshot, unix_seconds};
+use crate::carbon::CarbonDropStatus;
+
+impl NodeMetricsSnapshot<'_> {
+    pub(super) fn register_watermark_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        let labels = ["mesh", "origin", "database"];
+
+        let help = "Watermark: every metric that the origin accepted before this time, and that this node \
+                    must write, is in the database or recorded as lost; 0 if unknown.";
+        let watermarks =
+            registry.register_gauge_vec("packetboat_complete_until_timestamp_seconds", help, &labels)?;
+
+        let help = "Number of nodes that write the origin's metrics to the database. Their earliest \
+                    watermark applies.";
+        let writers = registry.register_gauge_vec("packetboat_complete_writers", help, &labels)?;
+
+        let help = "Number of those nodes whose watermark is needed: 1 if they all read one broker queue \
+                    and store nothing.";
+        let needed_writers =
+            registry.register_gauge_vec("packetboat_complete_writers_needed", help, &labels)?;
+
+        let help = "Always 1. `state` rates the origin's watermark: current, behind, stalled, unverified or \
+                    unknown. `blocked_at` is the nearest node that blocks it, and `blocked_link` is that \
+                    node's silent link.";
+        let states = registry.register_gauge_vec(
+            "packetboat_site_state",
+            help,
+            &[&labels[..], &["state", "blocked_at", "blocked_link"]].concat(),
+        )?;
+
+        let help =
+            "Estimated time until the origin has caught up; 0 if it is current, +Inf without an estimate.";
+        let etas = registry.register_gauge_vec("packetboat_site_catch_up_seconds", help, &labels)?;
+
+        for site in &self.watermarks {
+            let values = [self.mesh_name, &site.origin, &site.database];
+            watermarks
+                .with_label_values(&values)
+                .set(site.until_ms.map_or(0.0, unix_seconds));
+
+            let needed_count = if site.covers_all_writers { 1 } else { site.writers };
+            writers.with_label_values(&values).set(site.writers as f64);
+            needed_writers.with_label_values(&values).set(needed_count as f64);
+
+            let state_values = [
+                site.state.into(),
+                site.blocked_at.as_deref().unwrap_or_default(),
+                site.blocked_link.as_deref().unwrap_or_default(),
+            ];
+            states.with_label_values(&[values, state_values].concat()).set(1.0);
+
+            let eta_seconds = match site.eta_seconds {
+                Some(seconds) => seconds as f64,
+                None if site.state == SiteWatermarkStatus::Current => 0.0,
+                None => f64::INFINITY,
+            };
+            etas.with_label_values(&values).set(eta_seconds);
+        }
+        Ok(())
+    }
+
+    pub(super) fn register_unverified_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        let help =
+            "When this node last detected a time range in which metrics from the origin may be missing.";
+        let detection_times = registry.register_gauge_vec(
+            "packetboat_unverified_timestamp_seconds",
+            help,
+            &["mesh", "origin", "reason"],
+        )?;
+
+        // Go from oldest to newest, so that each series ends up with its latest time.
+        for range in self.unverified.iter().rev() {
+            let values = [self.mesh_name, &range.node, range.reason.into()];
+            detection_times
+                .with_label_values(&values)
+                .set(unix_seconds(range.detected_ms));
+        }
+        for restart in self.database_restarts.iter().rev() {
+            if restart.state == RestartRecoveryState::Unverified && restart.expects_replay {
+                let values = [self.mesh_name, self.node_name, "database_restart"];
+                let detected_at = restart.ended_ms.unwrap_or(restart.last_ms);
+                detection_times
+                    .with_label_values(&values)
+                    .set(unix_seconds(detected_at));
+            }
+        }
+
+        let help = "1 if several agents are sending under the name of the origin.";
+        let duplicates =
+            registry.register_gauge_vec("packetboat_duplicate_agent", help, &["mesh", "origin"])?;
+        for name in &self.duplicate_agents {
+            duplicates.with_label_values(&[self.mesh_name, name]).set(1.0);
+        }
+        Ok(())
+    }
+
+    pub(super) fn register_carbon_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        let help = "The time from which to replay, if this counter shows that carbon has dropped metrics in \
+                    the last hour.";
+        let labels = ["mesh", "address", "counter", "remedy"];
+        let dropped_since = registry.register_gauge_vec(
+            "packetboat_carbon_dropped_since_timestamp_seconds",
+            help,
+            &labels,
+        )?;
+        let help = "1 if carbon's counters are not arriving through this graphite-web.";
+        let counters_missing =
+            registry.register_gauge_vec("packetboat_carbon_counters_missing", help, &["mesh", "address"])?;
+
+        for CarbonDropStatus { address, drops, error, .. } in &self.carbon {
+            counters_missing
+                .with_label_values(&[self.mesh_name, address])
+                .set(error.is_some().into());
+
+            for entry in drops {
+                let values = [self.mesh_name, address, &entry.counter, &entry.remedy];
+                dropped_since
+                    .with_label_values(&values)
+                    .set(unix_seconds(entry.first_ms));
+            }
+        }
+        Ok(())
+    }
+}

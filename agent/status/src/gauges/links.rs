@@ -1,0 +1,210 @@
+//! Gauges for each link: its backlog, state, acknowledgements and next hops.
+
+use forwarder::{LinkState, LinkStatus};
+use metrics::{MetricRegistry, MetricsError};
+use spool::SpoolLinkReport;
+
+use super::{LabeledGaugeSpec, NodeMetricsSnapshot};
+use crate::next_hop::NextHopDetails;
+
+/// Each has the label `to`.
+const BACKLOG_GAUGES: [LabeledGaugeSpec<SpoolLinkReport>; 12] = [
+    LabeledGaugeSpec {
+        name: "packetboat_backlog_metrics",
+        help: "Metrics waiting for the next hop's receipt.",
+        value: |link, _| link.backlog.lines as f64,
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_backlog_batches",
+        help: "Batches waiting for the next hop's receipt.",
+        value: |link, _| link.backlog.batches as f64,
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_backlog_bytes",
+        help: "Stored bytes waiting for the next hop's receipt.",
+        value: |link, _| link.backlog.bytes as f64,
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_backlog_oldest_age_seconds",
+        help: "Time since the oldest unconfirmed metric was accepted; 0 without a backlog.",
+        value: |link, snapshot| snapshot.age_seconds(link.oldest_ms),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_fresh_oldest_age_seconds",
+        help: "Time since the oldest unconfirmed metric in the fresh lane was accepted; after a minute \
+               there it counts as backlog.",
+        value: |link, snapshot| snapshot.age_seconds(link.fresh_oldest_ms),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_set_aside_metrics",
+        help: "Metrics that the next hop rejected and that remain in the spool.",
+        value: |link, _| link.set_aside.lines as f64,
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_held_metrics",
+        help: "Confirmed metrics retained for replay by the link's `hold` setting.",
+        value: |link, _| link.held.lines as f64,
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_unacknowledged_metrics",
+        help: "Metrics that a broker has confirmed and that are waiting for an end-to-end \
+               acknowledgement.",
+        value: |link, _| link.unacknowledged.lines as f64,
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_unacknowledged_oldest_age_seconds",
+        help: "Time since the broker confirmed the oldest unacknowledged metric; 0 if there is none.",
+        value: |link, snapshot| snapshot.age_seconds(link.unacknowledged_since_ms),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_orphaned_metrics",
+        help: "Metrics queued for a link that is no longer in the topology.",
+        value: |link, _| link.orphaned_lines() as f64,
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_resting_batches",
+        help: "Batches in retry backoff because the next hop closed the connection on receiving them.",
+        value: |link, _| link.batches_in_backoff as f64,
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_drain_seconds",
+        help: "Time to drain the backlog at the current rate; +Inf if it is not shrinking.",
+        value: |link, snapshot| snapshot.forecast.drain_seconds(&link.name),
+    },
+];
+
+/// Each has the label `to`.
+const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 5] = [
+    LabeledGaugeSpec {
+        name: "packetboat_link_stalled",
+        help: "Whether the next hop receives batches but has confirmed none for 30 s, or the backlog grows \
+               with each session; stays 1 until throughput matches the ingest rate.",
+        value: |link, _| f64::from(link.state == LinkState::Stalled),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_link_slow",
+        help: "Whether the link is limited by a next hop that accepts fewer than 50,000 metrics per \
+               second.",
+        value: |link, _| f64::from(link.slow_rate.is_some()),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_link_paused",
+        help: "Whether an operator has paused the link.",
+        value: |link, _| f64::from(link.state == LinkState::Paused),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_in_flight_batches",
+        help: "Batches sent but not yet confirmed.",
+        value: |link, _| link.in_flight_batches as f64,
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_oldest_in_flight_seconds",
+        help: "Time since the oldest in-flight batch was sent; 0 if none is in flight.",
+        value: |link, _| link.oldest_in_flight.map_or(0.0, |age| age.as_secs_f64()),
+    },
+];
+
+impl NodeMetricsSnapshot<'_> {
+    pub(super) fn register_link_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        for LabeledGaugeSpec { name, help, value } in BACKLOG_GAUGES {
+            let series = self
+                .spool
+                .links
+                .iter()
+                .map(|link| (link.name.as_str(), value(link, self)));
+            registry.export_labeled_gauge(name, help, "to", series)?;
+        }
+
+        for LabeledGaugeSpec { name, help, value } in LINK_GAUGES {
+            let series = self
+                .links
+                .iter()
+                .map(|(link_name, status)| (*link_name, value(status, self)));
+            registry.export_labeled_gauge(name, help, "to", series)?;
+        }
+
+        let help = "Always 1. The label `database` names the database that the link writes to.";
+        let database_info =
+            registry.register_gauge_vec("packetboat_link_database_info", help, &["to", "database"])?;
+        for &(link_name, database) in &self.databases {
+            database_info.with_label_values(&[link_name, database]).set(1.0);
+        }
+        Ok(())
+    }
+
+    pub(super) fn register_ack_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        let help = "Metrics sent again because they left the broker without an end-to-end acknowledgement.";
+        let resent_metrics =
+            registry.register_counter_vec("packetboat_resent_metrics_total", help, &["to"])?;
+        for link in &self.spool.links {
+            resent_metrics
+                .with_label_values(&[&link.name])
+                .inc_by(link.resent.lines.unsigned_abs());
+        }
+
+        let help =
+            "1 for each broker that does not let this node send or receive end-to-end acknowledgements.";
+        let rejections =
+            registry.register_gauge_vec("packetboat_acks_refused", help, &["broker", "direction"])?;
+        for rejection in &self.acks.refusals {
+            rejections
+                .with_label_values(&[&*rejection.broker, rejection.direction.into()])
+                .set(1.0);
+        }
+        Ok(())
+    }
+
+    pub(super) fn register_next_hop_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        let help =
+            "Whether the link is failing at this broker, agent or database. A consumer has two next hops.";
+        let failing =
+            registry.register_gauge_vec("packetboat_next_hop_failing", help, &["to", "next_hop"])?;
+        for ((link_name, link), next_hops) in self.links.iter().zip(&self.next_hops) {
+            for next_hop in *next_hops {
+                let name = next_hop.database.as_ref().unwrap_or(&next_hop.name);
+                let is_failing = failing_next_hop(link, next_hops) == Some(next_hop);
+                failing.with_label_values(&[*link_name, name]).set(is_failing.into());
+            }
+        }
+
+        let help = "1 for each of a link's Graphite endpoints that is down.";
+        let endpoint_down =
+            registry.register_gauge_vec("packetboat_link_endpoint_down", help, &["to", "address"])?;
+        for (link_name, link) in &self.links {
+            for (address, _) in &link.failed_endpoints {
+                endpoint_down.with_label_values(&[*link_name, address]).set(1.0);
+            }
+        }
+
+        registry.export_labeled_gauge(
+            "packetboat_next_hop_certificate_expiry_seconds",
+            "Time until a next hop's TLS certificate expires; negative once expired.",
+            "address",
+            self.next_hop_certificates
+                .iter()
+                .map(|certificate| (&*certificate.address, certificate.expiry_seconds as f64)),
+        )
+    }
+}
+
+/// The next hop that keeps the link from delivering.
+fn failing_next_hop<'a>(link: &LinkStatus, next_hops: &'a [NextHopDetails]) -> Option<&'a NextHopDetails> {
+    match link.state {
+        LinkState::Up | LinkState::Paused => None,
+        // The last error may predate these states, which only the destination can cause.
+        LinkState::Stalled | LinkState::Refused => next_hops.first(),
+        _ if link.fault.is_at_source => next_hops.last(),
+        _ => {
+            let address = link
+                .fault
+                .endpoint
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            next_hops
+                .iter()
+                .find(|next_hop| next_hop.addresses.contains(&address))
+                .or(next_hops.first())
+        }
+    }
+}

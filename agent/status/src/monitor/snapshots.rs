@@ -1,0 +1,319 @@
+//! Gathers the state of all components for `/metrics` and `/status.json`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use access::clients::client_errors::ClientErrorKind;
+use access::clients::send_pattern::AnomalousProducer;
+use bytes::Bytes;
+use forwarder::{ClockReading, LinkState, WallTime};
+use metrics::REVISION;
+use pipeline::ingest::rules::most_matched_rules;
+use spool::{ReadConsistency, Spool};
+
+use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
+use crate::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
+use crate::estimates::estimate_spools;
+use crate::gauges::NodeMetricsSnapshot;
+use crate::health::PeerHealthReport;
+use crate::inputs::InputActivityView;
+use crate::next_hop::NextHopCertificate;
+use crate::{IncompleteTopologyReload, NodeStatus, OutageView, SpoolForecastView, problems};
+
+/// The estimated start of carbon's drops varies by up to this much between polls.
+const DROP_START_TOLERANCE: Duration = Duration::from_secs(60);
+/// Rejected producers may take this long to reconnect.
+const PRODUCER_RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
+
+/// The result of a survey is outdated after this time.
+const MAX_SURVEY_AGE: Duration = Duration::from_secs(60);
+
+/// Maximum number of clients in each list of the status, and in the gauges.
+const MAX_LISTED_CLIENTS: usize = 100;
+
+impl NodeMonitor {
+    /// All metrics in the Prometheus text format.
+    pub async fn render_metrics(&self) -> Result<Bytes, StatusRenderError> {
+        let mut report = self.0.spool.report().await?;
+        let forecast = self.lock_state().forecast.clone();
+        let now = self.read_clock_and_adjust_report(&mut report);
+        let MonitoredComponents { node, links, users, .. } = &*self.components();
+
+        let mut peers = self.0.peers.views(now);
+        let watermarks = self.rate_sites(&report, now);
+        let estimates =
+            estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
+        peers.retain(|peer| !self.has_paused_link_to(&peer.name));
+        peers.retain(|peer| !self.0.peers.is_silence_excused(&peer.name, now.steady()));
+
+        let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
+        let is_reload_overdue = topology
+            .as_ref()
+            .is_some_and(|topology| topology.changed_ms.is_some());
+        let is_topology_stale = self.lock_state().stale_topology.is_some() || is_reload_overdue;
+
+        let mut databases = Vec::new();
+        for link in links {
+            if let Some(database) = link
+                .next_hops
+                .iter()
+                .find_map(|next_hop| next_hop.database.as_deref())
+            {
+                databases.push((link.watch.name(), database));
+            }
+        }
+
+        let snapshot = NodeMetricsSnapshot {
+            now: now.wall,
+            mesh_name: &node.mesh,
+            node_name: &node.name,
+            node_kind: node.kind,
+            spool: &report,
+            forecast: &forecast,
+            links: links
+                .iter()
+                .map(|link| (link.watch.name(), link.watch.status()))
+                .collect(),
+            next_hops: links.iter().map(|link| link.next_hops.as_slice()).collect(),
+            next_hop_certificates: NextHopCertificate::for_endpoints(
+                self.components().tls_endpoints(),
+                now.wall,
+            ),
+            databases,
+            carbon: self.unrepaired_carbon_drops(),
+            database_restarts: self.0.delivery.replays.state().restarts,
+            watermarks,
+            estimates,
+            unverified: self.0.delivery.watermarks.unverified_ranges(),
+            duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
+            acks: self.0.delivery.acks.view(),
+            peers,
+            peer_health: self.peer_health_reports(now),
+            topology_fingerprint: topology.map(|topology| topology.fingerprint),
+            clocks: self.0.peers.clocks().prune_and_list_clocks(now),
+            clients: &self.0.clients,
+            inputs_with_expected_silence: self.inputs_with_expected_silence(),
+            anomalous_producers: self
+                .anomalous_producers(now)
+                .into_iter()
+                .take(MAX_LISTED_CLIENTS)
+                .collect(),
+            cardinality: self.0.intake.cardinality().view(),
+            rules: self.0.intake.rule_and_aggregate_counts(),
+            aggregation: self.0.intake.aggregation_view(),
+            locked_out_users: users.users_with_unusable_hash_file().len(),
+            is_draining: self.is_draining(),
+            is_topology_stale,
+        };
+
+        self.0.persistent_metrics.update(&snapshot);
+        let registry = snapshot.build_registry()?;
+        Ok(self.0.intake.metrics().encode_text_with(&registry)?.into())
+    }
+
+    /// The node's full status, including its problems.
+    pub async fn read_status(&self, consistency: ReadConsistency) -> Result<NodeStatus, StatusRenderError> {
+        let read = |spool: &mut Spool| {
+            let report = spool.report()?;
+            let losses = spool.losses(WallTime::MIN)?;
+            let outages = spool.outages()?;
+            Ok((report, losses, outages, spool.dir().to_owned()))
+        };
+        let (mut spool, losses, outages, spool_dir) =
+            self.0.spool.read_with_consistency(consistency, read).await?;
+
+        if self.is_draining() && spool.unacknowledged_lines() == 0 {
+            // The result of the drain depends on these ranges, so it cannot wait for the next watermark update.
+            let unverified_ranges = self.0.spool.read(|spool| spool.unverified_metrics()).await?;
+            self.0
+                .delivery
+                .watermarks
+                .set_evicted_metrics(unverified_ranges, Vec::new());
+        }
+
+        let now = self.read_clock_and_adjust_report(&mut spool);
+        let node = self.components().node.clone();
+        let forecast = SpoolForecastView::new(&self.lock_state().forecast, &spool, now);
+        let links = self
+            .link_views(now.wall)
+            .into_iter()
+            .map(|link| link.with_outage_history(&spool, &forecast, &outages))
+            .collect();
+
+        let stale_topology = self.incomplete_reload(now);
+        let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
+
+        let clients = self.0.intake.client_errors().current_errors();
+        let (otlp_collisions, client_errors) = clients
+            .into_iter()
+            .partition(|client| client.kind == ClientErrorKind::Collisions);
+        let replay_state = self.0.delivery.replays.state();
+
+        let peers = self.0.peers.views(now);
+        let watermarks = self.rate_sites(&spool, now);
+        let estimates =
+            estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
+
+        let mut status = NodeStatus {
+            mesh: node.mesh,
+            name: node.name,
+            kind: node.kind,
+            systemd_unit: node.systemd_unit,
+            topology_errors: node.topology_errors,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            revision: Some(REVISION.to_owned()),
+            now_ms: now.wall,
+            problems: Vec::new(),
+            consequences: Vec::new(),
+            links,
+            forecast,
+            outages: OutageView::attribute_losses(outages, &losses),
+            losses,
+            watermarks,
+            estimates,
+            unverified: self.0.delivery.watermarks.unverified_ranges(),
+            duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
+            spool_created_ms: self.0.delivery.watermarks.spool_created_at(),
+            gaps: self.0.delivery.watermarks.gaps(),
+            downtimes: self.0.delivery.watermarks.downtimes(),
+            database_restarts: replay_state.restarts,
+            replays: replay_state.replays,
+            carbon: self.unrepaired_carbon_drops(),
+            acks: self.0.delivery.acks.view(),
+            peers,
+            peer_health: self.peer_health_reports(now),
+            lost_nodes: self.recently_lost_nodes(now),
+            topology,
+            inputs: self.input_views(now),
+            clocks: self.0.peers.clocks().prune_and_list_clocks(now),
+            producers: self.0.intake.producers().top_producers(now.steady()),
+            anomalous_producers: self.anomalous_producers(now),
+            series: self.0.intake.cardinality().view(),
+            rules: most_matched_rules(self.0.intake.rule_and_aggregate_counts()),
+            aggregation: self.0.intake.aggregation_view(),
+            draining_since_ms: self.components().draining_since_ms,
+            is_drain_unannounced: self.is_draining() && !self.0.delivery.watermarks.is_drain_announced(),
+            stale_topology,
+            locked_out_users: self.components().users.users_with_unusable_hash_file(),
+            certificates: self.0.intake.metrics().certificates(),
+            next_hop_certificates: NextHopCertificate::for_endpoints(
+                self.components().tls_endpoints(),
+                now.wall,
+            ),
+            client_errors,
+            otlp_collisions,
+            rule_collision: self.0.intake.rules().collisions().recent_collision(),
+            spool_dir,
+            spool,
+        };
+
+        status.problems = problems::diagnose_node(&status);
+        status.consequences = status
+            .problems
+            .extract_if(.., |problem| problem.caused_by.is_some())
+            .collect();
+
+        // The problems have counted all clients.
+        status.anomalous_producers.truncate(MAX_LISTED_CLIENTS);
+        for clients in [&mut status.client_errors, &mut status.otlp_collisions] {
+            if clients.len() > MAX_LISTED_CLIENTS {
+                clients.sort_by_key(|client| std::cmp::Reverse(client.last_ms));
+                clients.truncate(MAX_LISTED_CLIENTS);
+            }
+        }
+        Ok(status)
+    }
+
+    /// carbon's drops and counter gaps, except those that a replay has repaired.
+    fn unrepaired_carbon_drops(&self) -> Vec<CarbonDropStatus> {
+        let replays = &self.0.delivery.replays;
+
+        let mut servers = self.0.carbon.counters();
+        for server in &mut servers {
+            server.drops.retain(|drops| {
+                !replays.was_replayed_manually(drops.first_ms + DROP_START_TOLERANCE, drops.last_ms)
+            });
+            server
+                .gap
+                .take_if(|gap| replays.was_replayed_manually(gap.first_ms - MAX_TIME_IN_CACHE, gap.last_ms));
+        }
+        servers
+    }
+
+    fn recently_lost_nodes(&self, now: ClockReading) -> BTreeMap<String, WallTime> {
+        match &self.lock_state().lost_nodes {
+            Some((nodes, surveyed_at)) if now.steady().since(*surveyed_at) < MAX_SURVEY_AGE => nodes.clone(),
+            _ => BTreeMap::new(),
+        }
+    }
+
+    /// The last reload, if it did not fully apply the topology file.
+    fn incomplete_reload(&self, now: ClockReading) -> Option<IncompleteTopologyReload> {
+        let (mut reload, reloaded_at) = self.lock_state().stale_topology.clone()?;
+        reload.since_ms = now.to_wall(reloaded_at);
+        Some(reload)
+    }
+
+    pub(super) fn peer_health_reports(&self, now: ClockReading) -> Vec<PeerHealthReport> {
+        let reports = self.0.peers.health_reports(now.steady());
+        let components = self.components();
+        reports
+            .into_iter()
+            .filter_map(|(peer, json)| PeerHealthReport::parse(peer, &json, &components.node.name))
+            .collect()
+    }
+
+    /// Whether the agent rejected metrics recently enough to explain why producers are silent.
+    fn was_ingest_blocked_recently(&self, now: ClockReading) -> bool {
+        self.lock_state()
+            .last_rejected_at
+            .is_some_and(|rejected_at| now.steady().since(rejected_at) < PRODUCER_RECONNECT_GRACE_PERIOD)
+    }
+
+    fn anomalous_producers(&self, now: ClockReading) -> Vec<AnomalousProducer> {
+        let mut producers = self.0.intake.producers().anomalous_producers(now);
+        if self.was_ingest_blocked_recently(now) {
+            // Only skewed timestamps are still unexplained.
+            producers.retain(|producer| !producer.has_stopped());
+        }
+        producers
+    }
+
+    /// The names of the inputs whose clients are all expected to stop.
+    fn inputs_with_expected_silence(&self) -> Vec<&'static str> {
+        let inputs: Vec<_> = self.lock_state().inputs.last_arrival_times().collect();
+        inputs
+            .into_iter()
+            .filter(|&(input, received_at)| {
+                self.0
+                    .intake
+                    .producers()
+                    .are_clients_expected_to_stop(input, received_at)
+            })
+            .map(|(input, _)| input.as_str())
+            .collect()
+    }
+
+    fn input_views(&self, now: ClockReading) -> Vec<InputActivityView> {
+        let has_rejected_metrics = self.was_ingest_blocked_recently(now);
+        let stopped_inputs = self.inputs_with_expected_silence();
+
+        let mut inputs = self.lock_state().inputs.views(now);
+        for input in &mut inputs {
+            if has_rejected_metrics || stopped_inputs.contains(&input.name.as_str()) {
+                input.is_quiet = false;
+            }
+        }
+        inputs
+    }
+
+    /// Whether a link to the node `name` is paused, in which case its silence is expected.
+    fn has_paused_link_to(&self, name: &str) -> bool {
+        self.components()
+            .links
+            .iter()
+            .filter(|link| link.watch.status().state == LinkState::Paused)
+            .flat_map(|link| &link.next_hops)
+            .any(|next_hop| next_hop.name == name)
+    }
+}

@@ -1,0 +1,228 @@
+//! The monitor's periodic work: updates the forecasts and the history, logs losses and problems, and records outages.
+
+use std::time::Duration;
+
+use forwarder::{ClockReading, LinkState, WallTime};
+use line::InputKind;
+use pipeline::delivery::watermark::LocalOutages;
+use pipeline::ingest::intake::DEFAULT_QUEUE;
+use spool::{ReadConsistency, Spool, SpoolClosedError, SpoolReadError, SpoolReport};
+
+use super::{MonitoredComponents, MonitoredLink, NodeMonitor};
+use crate::next_hop::NextHopKind;
+use crate::outages::OutageTracker;
+use crate::{NodeKind, NodeStatus, losses};
+
+/// The backlog of a link is late once its oldest metric has waited for this long.
+const LATE_BACKLOG_THRESHOLD: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MonitorTickKind {
+    Periodic,
+    /// Logs losses without a rate limit, and records no outages.
+    BeforeShutdown,
+}
+
+impl NodeMonitor {
+    /// Updates the forecasts, reports the backlog downstream, and logs losses and stalled links. Called about once per
+    /// second.
+    pub async fn tick(&self) -> Result<(), SpoolClosedError> {
+        let now = self.0.clock.read();
+        self.0.intake.producers().tick(now);
+        self.0.intake.cardinality().tick(now);
+        self.0.intake.rules().collisions().tick(now.steady());
+
+        let is_rejecting = self.is_draining() || self.0.intake.full_queues().is_queue_full(DEFAULT_QUEUE);
+        if is_rejecting {
+            self.lock_state().last_rejected_at = Some(now.steady());
+        }
+
+        self.report_local_outages(is_rejecting, now);
+        self.report_sender_clocks(now);
+        self.update_from_spool_report(MonitorTickKind::Periodic).await
+    }
+
+    /// Stops the stall and silence timers of the sites that this node cannot observe.
+    fn report_local_outages(&self, is_rejecting: bool, now: ClockReading) {
+        let components = self.components();
+
+        // A consumer's metrics bypass its spool.
+        let is_rejecting = is_rejecting && components.node.kind == NodeKind::Agent;
+        let mut outages = LocalOutages { is_rejecting, ..LocalOutages::default() };
+        for link in &components.links {
+            let state = link.watch.status().state;
+            if state == LinkState::Up {
+                continue;
+            }
+
+            // An unreachable agent is not a local outage, because it may be the site that has failed.
+            for next_hop in &link.next_hops {
+                if let Some(database) = &next_hop.database {
+                    outages.databases.insert(database.clone());
+                } else if next_hop.kind == NextHopKind::Broker || state == LinkState::Paused {
+                    outages.sources.insert(next_hop.name.clone());
+                }
+            }
+        }
+
+        self.0
+            .peers
+            .tick(|peer| !is_rejecting && !outages.sources.contains(peer), now.steady());
+        self.0.delivery.watermarks.set_local_outages(outages);
+    }
+
+    fn report_sender_clocks(&self, now: ClockReading) {
+        let clocks = self.0.peers.clocks().prune_and_list_clocks(now);
+        self.lock_state().sender_clock_lag.update(&clocks, now.steady());
+
+        let offsets = clocks.into_iter().map(|clock| (clock.node, clock.ahead_ms)).collect();
+        self.0.delivery.watermarks.set_sender_clocks(&offsets);
+    }
+
+    /// Updates the forecasts one last time before shutdown, and logs every loss that has not been logged yet.
+    pub async fn tick_before_shutdown(&self) -> Result<(), SpoolClosedError> {
+        self.update_from_spool_report(MonitorTickKind::BeforeShutdown).await
+    }
+
+    /// Reads a spool report, and updates everything that is derived from it.
+    async fn update_from_spool_report(&self, tick: MonitorTickKind) -> Result<(), SpoolClosedError> {
+        let since = self.0.clock.now() - losses::WARNING_LOOKBACK;
+        let read =
+            move |spool: &mut Spool| Ok((spool.report()?, spool.losses(since)?, spool.dir().to_owned()));
+        // Read errors are not logged here, because the HTTP endpoints return them.
+        let (mut report, losses, dir) = match self
+            .0
+            .spool
+            .read_with_consistency(ReadConsistency::Recent, read)
+            .await
+        {
+            Ok(state) => state,
+            Err(SpoolReadError::Failed(_)) => return Ok(()),
+            Err(SpoolReadError::Closed(closed)) => return Err(closed),
+        };
+
+        let now = self.read_clock_and_adjust_report(&mut report);
+        self.0
+            .peers
+            .publish_backlog(report.sender_backlog(now.wall), now.wall);
+        self.tick_links(&report, now.wall);
+        self.update_forecast_and_history(&report, now);
+        self.publish_outlooks(&report, now.wall);
+        self.0
+            .delivery
+            .watermarks
+            .set_drained(self.is_draining() && report.is_delivered());
+
+        let is_last = tick == MonitorTickKind::BeforeShutdown;
+        for loss in self
+            .lock_state()
+            .loss_warnings
+            .take_losses_to_log(&losses, now.steady(), is_last)
+        {
+            losses::log_loss(loss, &dir);
+        }
+
+        // The links stop first during shutdown, which is not an outage.
+        if is_last {
+            return Ok(());
+        }
+        self.track_and_persist_outages(&report, now).await
+    }
+
+    /// Tells the next hops how long the spool would last without them.
+    fn publish_outlooks(&self, report: &SpoolReport, now: WallTime) {
+        let mut outlooks = self.lock_state().forecast.capacity.outlooks(report, now);
+        if self.is_draining() {
+            for outlook in outlooks.values_mut() {
+                outlook.full_seconds = None;
+                outlook.metrics_per_minute = 0;
+            }
+        }
+        self.0.delivery.watermarks.set_outlooks(outlooks);
+    }
+
+    fn tick_links(&self, report: &SpoolReport, now: WallTime) {
+        let paced_links = self.0.delivery.acks.view().paced_links;
+        for MonitoredLink { watch, .. } in &self.components().links {
+            let mut late_lines = 0;
+            if let Some(link) = report.links.iter().find(|link| link.name == watch.name()) {
+                let is_late = link
+                    .oldest_ms
+                    .is_some_and(|oldest| now.since(oldest) >= LATE_BACKLOG_THRESHOLD);
+                // A link that waits for the consumers is not stalled at its next hop.
+                if is_late && !paced_links.contains(&link.name) {
+                    late_lines = link.queued_lines();
+                }
+            }
+
+            watch.update_stall_state(late_lines);
+        }
+    }
+
+    /// Updates the forecasts and the history, and records which inputs received metrics.
+    fn update_forecast_and_history(&self, report: &SpoolReport, now: ClockReading) {
+        let MonitoredComponents { node, links, .. } = &*self.components();
+        let confirmed_by_link = links
+            .iter()
+            .map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
+        let mut accepted_by_input = self.0.intake.metrics().accepted_by_input();
+        let mut sent_lines = report.links.iter().map(|link| link.delivered.lines).sum();
+
+        // A consumer's metrics bypass its spool.
+        if node.kind == NodeKind::Consumer {
+            let lines: u64 = confirmed_by_link.clone().map(|(_, lines)| lines).sum();
+            accepted_by_input[InputKind::Queue as usize] += lines;
+            sent_lines = lines.cast_signed();
+        }
+
+        let mut state = self.lock_state();
+        state.inputs.record_counters(accepted_by_input, now.steady());
+        state.forecast.update(report, confirmed_by_link, now);
+        state
+            .history
+            .record_sample(report, report.accepted.lines, sent_lines, now.steady());
+    }
+
+    /// Records in the spool the outages that have started, changed or ended.
+    async fn track_and_persist_outages(
+        &self,
+        report: &SpoolReport,
+        now: ClockReading,
+    ) -> Result<(), SpoolClosedError> {
+        if self.lock_state().outages.is_none() {
+            let stored_outages = match self.0.spool.read(|spool| spool.outages()).await {
+                Ok(outages) => outages,
+                Err(SpoolReadError::Failed(_)) => return Ok(()),
+                Err(SpoolReadError::Closed(closed)) => return Err(closed),
+            };
+            self.lock_state().outages = Some(OutageTracker::new(&stored_outages, now));
+        }
+
+        let links = self.link_views(now.wall);
+        let is_draining = self.is_draining();
+        let due_outages = match &mut self.lock_state().outages {
+            Some(tracker) => tracker.update_and_list_unsaved(&links, report, is_draining, now),
+            None => Vec::new(),
+        };
+        if due_outages.is_empty() {
+            return Ok(());
+        }
+
+        let is_persisted = self.0.spool.write_outages(due_outages).await?;
+        if is_persisted && let Some(tracker) = &mut self.lock_state().outages {
+            tracker.mark_persisted(now);
+        }
+        Ok(())
+    }
+
+    /// Logs the problems that have started or ended, and sends a health report downstream if one is due.
+    pub fn log_problems_and_send_health(&self, status: &NodeStatus) {
+        let mut state = self.lock_state();
+        let now = self.0.clock.steady();
+        state.problem_log.log_changes(status, now);
+
+        if let Some(report) = state.health_reporter.take_report_json_if_due(status, now) {
+            self.0.peers.set_own_health(report);
+        }
+    }
+}

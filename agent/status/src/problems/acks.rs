@@ -1,0 +1,144 @@
+//! Problems with end-to-end acknowledgements.
+
+use std::time::Duration;
+
+use forwarder::LinkState;
+use pipeline::delivery::acks::{ReplyQueueDirection, ReplyQueueRejection, reply};
+use spool::SpoolLinkReport;
+
+use super::{
+    Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age,
+    format_metric_count, format_name_list, replace_backticks,
+};
+use crate::NodeStatus;
+
+/// An acknowledgement is overdue after this long.
+const ACK_OVERDUE_THRESHOLD: Duration = Duration::from_secs(60);
+/// How long a resend is shown.
+const RESEND_DISPLAY_DURATION: Duration = Duration::from_secs(3600);
+/// Metrics keep going missing if a resend was lost within this time.
+const RECURRING_LOSS_WINDOW: Duration = Duration::from_secs(5 * 60);
+
+pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<StatusProblem> {
+    let mut problems: Vec<_> = status.acks.refusals.iter().map(ack_rejection_problem).collect();
+    for link in &status.spool.links {
+        problems.extend(diagnose_overdue_acks(status, link));
+        problems.extend(diagnose_resends(status, link));
+    }
+    problems
+}
+
+fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> StatusProblem {
+    let ReplyQueueRejection { broker, direction, error } = rejection;
+    let text = match direction {
+        ReplyQueueDirection::Send => "cannot send acknowledgements; metrics are still delivered",
+        ReplyQueueDirection::Receive => {
+            "cannot receive acknowledgements; metrics are still sent, but not resent if lost"
+        }
+    };
+
+    let kind = match direction {
+        ReplyQueueDirection::Send => ProblemKind::AcksRejected,
+        ReplyQueueDirection::Receive => ProblemKind::AcksUnreadable,
+    };
+    let remedy = format!("{}. {}", replace_backticks(error), reply::reply_queue_remedy(error));
+    StatusProblem::new(
+        kind,
+        Severity::Warning,
+        ProblemSubject::Other(format!("broker {broker}")),
+        text.to_owned(),
+        remedy,
+    )
+    .with_component(Component::broker(broker))
+}
+
+/// Names the readers of `link` that send no replies, with the possible causes.
+fn silent_readers_remedy(status: &NodeStatus, link: &SpoolLinkReport) -> Option<String> {
+    let readers = status.acks.silent_readers.get(&link.name)?;
+    if readers.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "no acknowledgements are arriving from {}. Run `packetboat status` there: a consumer must be running, use the \
+         same broker cluster, have version 0.3.0 or later, and have this agent in its topology",
+        format_name_list(readers.iter().map(String::as_str))
+    ))
+}
+
+pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
+    let link = status
+        .links
+        .iter()
+        .find(|link| link.name == report.name && link.state == LinkState::Up)?;
+    let since = report.unacknowledged_since_ms?;
+
+    // Only the time since the link came up counts.
+    let waiting_since = since.max(link.since_ms);
+    if status.now_ms.since(waiting_since) < ACK_OVERDUE_THRESHOLD {
+        return None;
+    }
+
+    let count = format_metric_count(report.unacknowledged_lines());
+    let mut text = format!("{count} at the broker unacknowledged, oldest {}", format_age(status, since));
+    if report.backlog.lines != 0 {
+        text += &format!("; {} waiting", format_metric_count(report.backlog.lines));
+    }
+
+    let mut remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
+        "the consumers are running, but have not written them yet. Run `packetboat status` there".to_owned()
+    });
+    if !status.acks.outdated_readers.is_empty() {
+        let readers = format_name_list(status.acks.outdated_readers.iter().map(String::as_str));
+        remedy +=
+            &format!(". Upgrade or stop {readers}, which cannot decode the columnar messages in the queue");
+    }
+
+    Some(
+        StatusProblem::new(ProblemKind::AcksOverdue, Severity::Warning, link_subject(report), text, remedy)
+            .with_start_time(since),
+    )
+}
+
+fn diagnose_resends(status: &NodeStatus, link: &SpoolLinkReport) -> Option<StatusProblem> {
+    let resent_at = link.resent.last_ms?;
+    if status.now_ms.since(resent_at) >= RESEND_DISPLAY_DURATION {
+        return None;
+    }
+
+    let count = format_metric_count(link.resent.lines);
+    let is_recurring = link
+        .resent
+        .lost_again_ms
+        .is_some_and(|lost_at| status.now_ms.since(lost_at) < RECURRING_LOSS_WINDOW);
+    if is_recurring {
+        let text = format!("messages keep leaving the broker unacknowledged; {count} resent");
+        let remedy = silent_readers_remedy(status, link).unwrap_or_else(|| {
+            "check the queue for a TTL, a length limit, or a subscriber that is not Packetboat 0.3.0 or \
+             later. If other programs must read it, set 'acks: broker'"
+                .to_owned()
+        });
+        return Some(StatusProblem::new(
+            ProblemKind::MetricsResent,
+            Severity::Warning,
+            link_subject(link),
+            text,
+            remedy,
+        ));
+    }
+
+    let text = format!(
+        "resent {count} that left the broker unacknowledged, last {} ago",
+        format_age(status, resent_at)
+    );
+    let remedy =
+        "no action is needed if the queue was purged, or if the broker or a consumer failed".to_owned();
+    Some(
+        StatusProblem::new(ProblemKind::MetricsResent, Severity::Info, link_subject(link), text, remedy)
+            .with_phase(ProblemImpactTiming::Past),
+    )
+}
+
+fn link_subject(link: &SpoolLinkReport) -> ProblemSubject {
+    ProblemSubject::Link(link.name.clone())
+}

@@ -1,0 +1,53 @@
+//! Adds the estimates for silent agents to the problems. The node status and the mesh view share these texts.
+
+use std::time::Duration;
+
+use forwarder::RoundedDuration;
+
+use super::{
+    Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks,
+};
+use crate::estimates::SpoolEstimate;
+
+/// The problem of an agent whose spool should be full by now.
+pub(crate) fn diagnose_estimate(estimate: &SpoolEstimate) -> Option<StatusProblem> {
+    if !estimate.has_run_out() {
+        return None;
+    }
+
+    let node = replace_backticks(&estimate.node);
+    let subject = ProblemSubject::Other(format!("spool of {node}"));
+    let text = format!(
+        "probably full, so producers are blocked or metrics are dropped; estimated from a report {} ago",
+        RoundedDuration(Duration::from_secs(estimate.report_age_seconds))
+    );
+    let remedy = format!(
+        "Run `packetboat status` on the host of {node}. To gain time, raise the `max_size` that it names there, and reload"
+    );
+
+    let problem =
+        StatusProblem::new(ProblemKind::SpoolEstimatedFull, Severity::Critical, subject, text, remedy);
+    Some(
+        problem
+            .with_component(Component::node(&estimate.node))
+            .with_phase(ProblemImpactTiming::Losing),
+    )
+}
+
+/// Appends an agent's estimate to `problem`, if the problem is that this agent is cut off. Returns that estimate.
+pub(crate) fn append_estimate<'e>(
+    problem: &mut StatusProblem,
+    estimates: &'e [SpoolEstimate],
+) -> Option<&'e SpoolEstimate> {
+    let is_silence =
+        matches!(problem.kind, ProblemKind::SiteStalled | ProblemKind::PeerSilent | ProblemKind::NodeDown);
+    if !is_silence || problem.caused_by.is_some() {
+        return None;
+    }
+
+    let estimate = estimates
+        .iter()
+        .find(|estimate| estimate.node == problem.component.name)?;
+    problem.text += &format!("; {}", estimate.describe());
+    Some(estimate)
+}

@@ -1,0 +1,219 @@
+//! Problems with metrics that Graphite has confirmed: restarts, and carbon's own drops.
+
+use std::time::Duration;
+
+use forwarder::WallTime;
+use forwarder::humanize::ShellWord;
+use pipeline::delivery::replay::state::{GraphiteRestartRecord, RestartRecoveryState};
+
+use super::spool::LOSS_DISPLAY_DURATION;
+use super::suspects::receiving_end;
+use super::{
+    ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
+    replace_backticks,
+};
+use crate::NodeStatus;
+use crate::carbon::{CarbonCounterGap, MAX_TIME_IN_CACHE, RecentCarbonDrops, STALE_COUNTER_THRESHOLD};
+use crate::losses::{format_date, format_date_time, format_time_range};
+
+/// A replay that is pending for this long needs attention.
+const REPLAY_OVERDUE_THRESHOLD: Duration = Duration::from_secs(15 * 60);
+/// A replay that has had to start over this often is not caused by a rolling restart.
+const CRASH_LOOP_ATTEMPTS: u32 = 5;
+
+pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<StatusProblem> {
+    let mut problems: Vec<StatusProblem> = Vec::new();
+    for problem in status
+        .database_restarts
+        .iter()
+        .filter_map(|entry| diagnose_restart(status, entry))
+    {
+        // `packetboat outages` lists the earlier restarts.
+        let is_superseded = problems
+            .iter()
+            .any(|newer| newer.subject == problem.subject && newer.phase == problem.phase);
+        if !is_superseded {
+            problems.push(problem);
+        }
+    }
+
+    for counters in &status.carbon {
+        let gap = counters.gap.filter(|gap| has_delivered_during(status, *gap));
+        for entry in &counters.drops {
+            // The counts of the earliest drops may be in the gap.
+            let replay_from = match gap {
+                Some(gap) => entry.first_ms.min(gap.first_ms - MAX_TIME_IN_CACHE),
+                None => entry.first_ms,
+            };
+            problems.push(carbon_drops_problem(status, entry, replay_from));
+        }
+
+        if let Some(gap) = gap
+            && counters.drops.is_empty()
+        {
+            problems.push(counter_gap_problem(status, &counters.address, gap));
+        }
+
+        if let Some(error) = &counters.error {
+            problems.push(missing_counters_problem(status, &counters.address, error));
+        }
+    }
+    problems
+}
+
+fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Option<StatusProblem> {
+    let subject = ProblemSubject::Other(format!("Graphite {}", restart.server));
+    let cause = format!(
+        "may have lost its cache {} ago, because {}",
+        format_age(status, restart.last_ms),
+        restart.cause.describe()
+    );
+    let deliveries = format!(
+        "the deliveries of {} UTC",
+        format_time_range(restart.first_ms, restart.last_ms, &format_date(status.now_ms))
+    );
+
+    let link = status.links.iter().find(|link| link.name == restart.link);
+    let problem = match restart.state {
+        RestartRecoveryState::Waiting | RestartRecoveryState::Replaying => {
+            let replay = status
+                .replays
+                .iter()
+                .find(|replay| Some(replay.id) == restart.replay)?;
+            let pending_agents = replay
+                .sources
+                .iter()
+                .filter(|source| source.state.is_pending())
+                .map(|source| source.agent.as_str());
+            let text = format!("{cause}; replaying {deliveries} from {}", format_name_list(pending_agents));
+
+            // The replay has to wait for the end of an outage, which is reported by itself.
+            let outages = status
+                .outages
+                .iter()
+                .map(|view| &view.outage)
+                .filter(|outage| outage.link == restart.link);
+            let possible_since = outages
+                .map(|outage| outage.ended_ms.unwrap_or(status.now_ms))
+                .fold(replay.started_ms, WallTime::max);
+
+            let (severity, remedy) = if replay.failed_attempts >= CRASH_LOOP_ATTEMPTS {
+                (
+                    Severity::Warning,
+                    "contact keeps breaking; check the network, /var/log/carbon and `journalctl -u carbon-cache` there, and that \
+                     MAX_RECEIVER_CONNECTIONS allows five connections per link",
+                )
+            } else if status.now_ms.since(possible_since) >= REPLAY_OVERDUE_THRESHOLD {
+                (Severity::Warning, "run `packetboat status` on these agents")
+            } else {
+                (
+                    Severity::Info,
+                    "the graphs may have a gap until the replay has finished, which needs no action",
+                )
+            };
+            StatusProblem::new(ProblemKind::DatabaseRestarted, severity, subject, text, remedy.to_owned())
+        }
+        RestartRecoveryState::Unverified => {
+            let is_recent = restart
+                .ended_ms
+                .is_some_and(|ended_at| status.now_ms.since(ended_at) < LOSS_DISPLAY_DURATION);
+            if !restart.expects_replay || !is_recent {
+                return None;
+            }
+
+            let text = format!("{cause}; {deliveries} are unverified");
+            let reason = replace_backticks(restart.reason.as_deref().unwrap_or_default());
+            let command = format_replay_command(status, restart.first_ms);
+            let remedy = format!(
+                "{reason}. Check the graphs for that period. To resend what the spools still hold, run {command}"
+            );
+            StatusProblem::new(ProblemKind::DatabaseRestarted, Severity::Warning, subject, text, remedy)
+                .with_phase(ProblemImpactTiming::Past)
+        }
+        RestartRecoveryState::Replayed => return None,
+    };
+
+    let database = link.and_then(receiving_end).unwrap_or_default();
+    Some(problem.with_component(database).with_start_time(restart.detected_ms))
+}
+
+fn carbon_drops_problem(
+    status: &NodeStatus,
+    drops: &RecentCarbonDrops,
+    replay_from: WallTime,
+) -> StatusProblem {
+    let instances = format_name_list(drops.instances.iter().map(String::as_str));
+    let subject = ProblemSubject::Other(format!("carbon {}", replace_backticks(&instances)));
+    let remedy = format!("{}. Then run {}", drops.remedy, format_replay_command(status, replay_from));
+
+    if status.now_ms.since(drops.last_ms) < STALE_COUNTER_THRESHOLD {
+        let text = format!("is dropping delivered metrics: {} is rising", drops.counter);
+        return StatusProblem::new(ProblemKind::DatabaseDropping, Severity::Critical, subject, text, remedy)
+            .with_phase(ProblemImpactTiming::Losing);
+    }
+
+    let text = format!(
+        "dropped delivered metrics until {} ago, according to {}",
+        format_age(status, drops.last_ms),
+        drops.counter
+    );
+    StatusProblem::new(ProblemKind::DatabaseDropping, Severity::Warning, subject, text, remedy)
+        .with_phase(ProblemImpactTiming::Past)
+}
+
+fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> StatusProblem {
+    let text = "carbon's counters are not arriving, so it may be dropping metrics".to_owned();
+    let remedy = format!(
+        "{}. Check 'graphite_web' in the topology, its CARBONLINK_HOSTS, that carbon can write to \
+         LOCAL_DATA_DIR, and carbon's MAX_CREATES_PER_MINUTE and CARBON_METRIC_INTERVAL. If the graphs have \
+         a gap, run `packetboat replay --dir {} --from 3h`",
+        replace_backticks(error),
+        ShellWord::from_path(&status.spool_dir)
+    );
+    StatusProblem::new(
+        ProblemKind::DatabaseCountersMissing,
+        Severity::Warning,
+        ProblemSubject::Other(format!("graphite-web {address}")),
+        text,
+        remedy,
+    )
+}
+
+/// Whether `gap` is too long to be explained by the outages of the links.
+fn has_delivered_during(status: &NodeStatus, gap: CarbonCounterGap) -> bool {
+    let mut downtime = Duration::ZERO;
+    for outage in status
+        .outages
+        .iter()
+        .map(|view| &view.outage)
+        .filter(|outage| outage.state == "down")
+    {
+        let start = outage.began_ms.max(gap.first_ms);
+        let end = outage.ended_ms.unwrap_or(status.now_ms).min(gap.last_ms);
+        downtime += end.since(start);
+    }
+
+    gap.last_ms.since(gap.first_ms) >= downtime + STALE_COUNTER_THRESHOLD
+}
+
+fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CarbonCounterGap) -> StatusProblem {
+    let text = format!(
+        "carbon wrote no counters from {} UTC, so it may have dropped metrics",
+        format_time_range(gap.first_ms, gap.last_ms, &format_date(status.now_ms))
+    );
+    let remedy = format!(
+        "if the graphs have a gap, run {}",
+        format_replay_command(status, gap.first_ms - MAX_TIME_IN_CACHE)
+    );
+    let subject = ProblemSubject::Other(format!("graphite-web {address}"));
+    StatusProblem::new(ProblemKind::DatabaseCountersMissing, Severity::Warning, subject, text, remedy)
+        .with_phase(ProblemImpactTiming::Past)
+}
+
+fn format_replay_command(status: &NodeStatus, from: WallTime) -> String {
+    format!(
+        "`packetboat replay --dir {} --from {}`",
+        ShellWord::from_path(&status.spool_dir),
+        format_date_time(from).replace(' ', "T")
+    )
+}

@@ -1,0 +1,450 @@
+//! Problems with links and their backlogs.
+
+use std::time::Duration;
+
+use forwarder::humanize::ShellWord;
+use forwarder::link_error::{BrokerErrorKind, LinkErrorCause, LinkErrorKind};
+use forwarder::{LinkState, RoundedDuration};
+use spool::{BacklogName, SpoolLinkReport};
+
+use super::certificates::presents_certificate;
+use super::link_advisor::LinkRemedyAdvisor;
+use super::{
+    ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, replace_backticks,
+};
+use crate::{LinkStatusView, NodeKind, NodeStatus};
+
+/// A shorter failure may be a simple reconnect, and needs no action yet.
+pub(super) const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// A link that delivers nothing for this long is critical.
+const CRITICAL_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
+/// After a link recovers, its backlog has this long to start shrinking.
+const CATCH_UP_GRACE_PERIOD: Duration = CRITICAL_OUTAGE_THRESHOLD;
+/// Subscribers are not keeping up if their backlog is this old and is not shrinking.
+const SLOW_SUBSCRIBER_THRESHOLD: Duration = CRITICAL_OUTAGE_THRESHOLD;
+/// A backlog is not being consumed if no subscriber has confirmed any of it for this long.
+const UNCONSUMED_BACKLOG_THRESHOLD: Duration = CRITICAL_OUTAGE_THRESHOLD;
+/// A link is behind once its oldest metric is this old.
+const OLD_BACKLOG_THRESHOLD: Duration = Duration::from_secs(60);
+/// A replay has at most about this many batches in the backlog at a time.
+const MAX_REPLAY_STEP_BATCHES: i64 = 32;
+/// A batch that is in flight for longer than this shows that the next hop is slow.
+pub(super) const SLOW_RECEIPT_THRESHOLD: Duration = Duration::from_secs(10);
+
+/// Shown instead of an error if the link has not had one yet.
+const NOT_CONNECTED_YET: &str = "no response to the first connection attempt yet";
+
+/// Links that are failing or too slow.
+pub(super) fn diagnose_links(status: &NodeStatus) -> Vec<StatusProblem> {
+    let mut problems = Vec::new();
+    for link in &status.links {
+        match link.state {
+            LinkState::Up => {
+                problems.extend(diagnose_lagging_link(status, link));
+                problems.extend(diagnose_failed_endpoints(status, link));
+            }
+            // `admin` reports pauses.
+            LinkState::Paused => {}
+            _ => problems.push(failing_link_problem(status, link)),
+        }
+    }
+    problems
+}
+
+/// A link that is up although some of its Graphite endpoints are down.
+fn diagnose_failed_endpoints(status: &NodeStatus, link: &LinkStatusView) -> Option<StatusProblem> {
+    let endpoints: Vec<_> = link
+        .failed_endpoints
+        .iter()
+        .filter(|endpoint| status.now_ms.since(endpoint.since_ms) >= RECONNECT_GRACE_PERIOD)
+        .collect();
+    let since = endpoints.iter().map(|endpoint| endpoint.since_ms).min()?;
+    let total = link.next_hops.first()?.addresses.len();
+
+    let addresses: Vec<_> = endpoints.iter().map(|endpoint| endpoint.address.as_str()).collect();
+    let addresses = addresses.join(", ");
+
+    let text = format!("{} of {total} Graphite endpoints down: {addresses}", endpoints.len());
+    let remedy = format!(
+        "the other endpoints receive all metrics for now. Check the network to {addresses}, and run \
+         `systemctl status carbon-cache` there"
+    );
+    Some(
+        StatusProblem::new(
+            ProblemKind::EndpointDown,
+            Severity::Warning,
+            ProblemSubject::Link(link.name.clone()),
+            text,
+            remedy,
+        )
+        .with_start_time(since),
+    )
+}
+
+/// A link that is neither up nor paused.
+fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusProblem {
+    let subject = ProblemSubject::Link(link.name.clone());
+    let duration = status.now_ms.since(link.since_ms);
+    if duration < RECONNECT_GRACE_PERIOD {
+        let remedy = "no action needed yet; it retries automatically".to_owned();
+        return StatusProblem::new(
+            ProblemKind::LinkConnecting,
+            Severity::Info,
+            subject,
+            "is connecting".to_owned(),
+            remedy,
+        );
+    }
+
+    let severity = if duration >= CRITICAL_OUTAGE_THRESHOLD {
+        Severity::Critical
+    } else {
+        Severity::Warning
+    };
+    let duration = RoundedDuration(duration);
+    let mut text = match link.state {
+        LinkState::Stalled if link.trickles => format!("stalled and falling behind for {duration}"),
+        LinkState::Stalled => format!("stalled for {duration}"),
+        LinkState::Refused => format!("all batches rejected for {duration}"),
+        _ => format!("down for {duration}"),
+    };
+    text += &format_backlog_suffix(status, link);
+
+    let last_error = link.last_error.as_deref().map(replace_backticks);
+    let error = last_error.as_deref().unwrap_or(NOT_CONNECTED_YET);
+    let advisor = LinkRemedyAdvisor::new(link, &link.error_cause, &status.name);
+    let remedy = match link.state {
+        LinkState::Stalled if link.trickles => advisor.advice_when_trickling(last_error.as_deref()),
+        LinkState::Stalled => advisor.advice_when_stalled(),
+        LinkState::Refused => format!("{error}. {}", advisor.advice_when_rejected()),
+        _ => format!("{error}. {}", advisor.advice_when_down()),
+    };
+
+    let kind = link_outage_kind(status, link);
+    let mut problem =
+        StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(link.since_ms);
+    problem.is_tls_failure =
+        link.state == LinkState::Down && link.error_cause.kind == LinkErrorKind::Credentials;
+    problem
+}
+
+/// Classifies the outage of a failing `link`.
+fn link_outage_kind(status: &NodeStatus, link: &LinkStatusView) -> ProblemKind {
+    let has_expired_certificate = status
+        .certificates
+        .iter()
+        .any(|certificate| certificate.has_expired() && presents_certificate(link, &certificate.file));
+
+    match link.error_cause.kind {
+        // The last error of a stalled link may be from an earlier outage.
+        _ if link.state == LinkState::Stalled => ProblemKind::LinkStalled,
+        _ if link.state == LinkState::Down && has_expired_certificate => ProblemKind::LinkCertificateExpired,
+        LinkErrorKind::LoginRejected
+        | LinkErrorKind::Database(401 | 403)
+        | LinkErrorKind::Broker(BrokerErrorKind::NoPermission | BrokerErrorKind::AccessRefused) => {
+            ProblemKind::LoginRejected
+        }
+        LinkErrorKind::WrongPath
+        | LinkErrorKind::WrongPort
+        | LinkErrorKind::QueueNotFound
+        | LinkErrorKind::Broker(
+            BrokerErrorKind::QueueArgumentsMismatch | BrokerErrorKind::VhostUnavailable,
+        ) => ProblemKind::LinkMisconfigured,
+        LinkErrorKind::Credentials => ProblemKind::LinkTlsFailed,
+        LinkErrorKind::SpoolFull => ProblemKind::LinkBackpressure,
+        _ if link.state == LinkState::Refused => ProblemKind::LinkRejected,
+        _ => ProblemKind::LinkDown,
+    }
+}
+
+/// A suffix for a problem's text that gives the backlog of `link`.
+pub(super) fn format_backlog_suffix(status: &NodeStatus, link: &LinkStatusView) -> String {
+    match backlog_lines(status, link) {
+        0 => String::new(),
+        1 => "; 1 metric waiting".to_owned(),
+        lines => format!("; {} waiting", format_metric_count(lines)),
+    }
+}
+
+/// A link's backlog, either in the local spool or at the agent that it collects from.
+pub(super) fn backlog_lines(status: &NodeStatus, link: &LinkStatusView) -> i64 {
+    if let Some(report) = find_link_report(status, &link.name) {
+        return report.backlog.lines;
+    }
+
+    let source = status
+        .peers
+        .iter()
+        .find(|peer| link.next_hops.iter().any(|next_hop| next_hop.name == peer.name));
+    source.and_then(|peer| peer.backlog_metrics).unwrap_or(0)
+}
+
+fn find_link_report<'a>(status: &'a NodeStatus, link: &str) -> Option<&'a SpoolLinkReport> {
+    status.spool.links.iter().find(|report| report.name == link)
+}
+
+/// A link that is up but has a backlog.
+fn diagnose_lagging_link(status: &NodeStatus, link: &LinkStatusView) -> Option<StatusProblem> {
+    let Some(report) = find_link_report(status, &link.name) else {
+        return diagnose_slow_inbound_link(status, link);
+    };
+
+    let mut problem = diagnose_local_backlog(status, link, report)?;
+    problem.text = prepend_slow_rate(link, problem.text);
+    Some(problem)
+}
+
+/// A link that reads from another node, and therefore has no backlog in the local spool.
+fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Option<StatusProblem> {
+    let subject = ProblemSubject::Link(link.name.clone());
+    let remedy = slow_link_remedy(status, link);
+
+    // A sender's clock that is behind makes metrics look late. Clock skew is reported separately.
+    let has_clock_skew = status
+        .clocks
+        .iter()
+        .any(|clock| clock.ahead_ms.is_behind() && clock.is_skewed());
+    if !has_clock_skew && let Some(seconds) = link.late_seconds {
+        let text = format!("behind: metrics are arriving {} late", rounded_seconds(seconds));
+        let text = prepend_slow_rate(link, text);
+        let since = status.now_ms - Duration::from_secs(seconds);
+        return Some(
+            StatusProblem::new(ProblemKind::LinkSlow, Severity::Warning, subject, text, remedy)
+                .with_start_time(since),
+        );
+    }
+
+    let sent_at = link.oldest_in_flight_ms?;
+    if status.now_ms.since(sent_at) >= SLOW_RECEIPT_THRESHOLD {
+        let mut text = format!("slow: a batch has waited {} for its receipt", format_age(status, sent_at));
+        if let Some(rate) = link.slow_metrics_per_second
+            && rate > 0
+        {
+            text += &format!("; sending {} per second", format_metric_count(rate.cast_signed()));
+        }
+        return Some(
+            StatusProblem::new(ProblemKind::LinkSlow, Severity::Warning, subject, text, remedy)
+                .with_start_time(sent_at),
+        );
+    }
+
+    if link.slow_metrics_per_second.is_some() {
+        let text = format!("delivering as fast as possible{}", format_backlog_suffix(status, link));
+        let text = prepend_slow_rate(link, text);
+        return Some(
+            StatusProblem::new(ProblemKind::LinkCatchingUp, Severity::Info, subject, text, remedy)
+                .with_start_time(sent_at),
+        );
+    }
+    None
+}
+
+/// A backlog in the local spool that is old, or whose next hop is slow.
+fn diagnose_local_backlog(
+    status: &NodeStatus,
+    link: &LinkStatusView,
+    report: &SpoolLinkReport,
+) -> Option<StatusProblem> {
+    let oldest = report.oldest_ms?;
+    let is_old = status.now_ms.since(oldest) >= OLD_BACKLOG_THRESHOLD;
+    let is_slow = link.slow_metrics_per_second.is_some();
+    if !is_old && !is_slow {
+        return None;
+    }
+
+    let subject = ProblemSubject::Link(link.name.clone());
+    let backlog = format_metric_count(report.backlog.lines);
+
+    let backlog_batches = u64::try_from(report.backlog.batches).unwrap_or(0);
+    let are_all_in_backoff = (1..=report.batches_in_backoff as u64).contains(&backlog_batches);
+    if are_all_in_backoff {
+        let text =
+            format!("{backlog} in retry backoff: the next hop closed the connection on receiving them");
+        let remedy = "they are retried automatically; check the next hop's log for the cause".to_owned();
+        return Some(
+            StatusProblem::new(ProblemKind::BatchesInBackoff, Severity::Warning, subject, text, remedy)
+                .with_start_time(oldest),
+        );
+    }
+
+    // The problem about overdue acknowledgements already includes the backlog.
+    let is_paced = status.acks.paced_links.contains(&link.name);
+    if is_paced && super::acks::diagnose_overdue_acks(status, report).is_some() {
+        return None;
+    }
+
+    let drain_seconds = status.forecast.drain_seconds.get(&link.name);
+    let is_grace_period_over = status.now_ms.since(link.since_ms) >= CATCH_UP_GRACE_PERIOD;
+    // A replay is slow on purpose. Its writer reports it if it is overdue.
+    let is_mostly_replay = report.replay_lines.is_some() && report.backlog.batches <= MAX_REPLAY_STEP_BATCHES;
+    if drain_seconds.is_none() && is_old && is_grace_period_over && !is_mostly_replay {
+        let text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
+        let kind = if is_paced {
+            ProblemKind::ReadersSlow
+        } else {
+            ProblemKind::LinkSlow
+        };
+        let remedy = if is_paced {
+            "the consumers or their database are too slow. Run `packetboat status` there".to_owned()
+        } else {
+            slow_link_remedy(status, link)
+        };
+        return Some(
+            StatusProblem::new(kind, Severity::Warning, subject, text, remedy).with_start_time(oldest),
+        );
+    }
+
+    let mut text = format!("catching up: {backlog} waiting");
+    if let Some(lines @ 1..) = report.replay_lines {
+        text += &format!(", including a replay of {}", format_metric_count(lines.cast_signed()));
+    }
+    if let Some(&seconds) = drain_seconds {
+        text += &format!(", ETA {}", rounded_seconds(seconds));
+    }
+
+    let order = if report.keeps_order {
+        format!("the link preserves order, so metrics arrive up to {} late", format_age(status, oldest))
+    } else {
+        "new metrics are sent first".to_owned()
+    };
+    let remedy = format!("no action needed; {order}");
+    Some(
+        StatusProblem::new(ProblemKind::LinkCatchingUp, Severity::Info, subject, text, remedy)
+            .with_start_time(oldest),
+    )
+}
+
+/// Prefixes `text` with the next hop's throughput, if the next hop is slow.
+fn prepend_slow_rate(link: &LinkStatusView, text: String) -> String {
+    match link.slow_metrics_per_second {
+        None => text,
+        Some(0) => format!("slow; {text}"),
+        Some(rate) => format!("slow, {} per second; {text}", format_metric_count(rate.cast_signed())),
+    }
+}
+
+fn slow_link_remedy(status: &NodeStatus, link: &LinkStatusView) -> String {
+    LinkRemedyAdvisor::new(link, &LinkErrorCause::default(), &status.name).advice_when_slow()
+}
+
+fn rounded_seconds(seconds: u64) -> RoundedDuration {
+    RoundedDuration(Duration::from_secs(seconds))
+}
+
+/// Backlogs that no link is draining, and batches that the next hop rejected.
+pub(super) fn diagnose_stuck_backlogs(status: &NodeStatus) -> Vec<StatusProblem> {
+    let mut problems = Vec::new();
+    for report in &status.spool.links {
+        problems.extend(diagnose_subscriber_backlog(status, report));
+        problems.extend(diagnose_orphaned_backlog(report));
+        problems.extend(diagnose_set_aside_batches(status, report));
+    }
+    problems
+}
+
+/// Checks a backlog that other nodes or clients are expected to consume.
+fn diagnose_subscriber_backlog(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
+    let has_link = status.links.iter().any(|link| link.name == report.name);
+    let is_for_subscribers = report.is_configured && status.kind != NodeKind::Consumer && !has_link;
+    if !is_for_subscribers {
+        return None;
+    }
+
+    diagnose_unconsumed_backlog(status, report).or_else(|| diagnose_slow_subscribers(status, report))
+}
+
+/// An old backlog that is not shrinking although subscribers are consuming it.
+fn diagnose_slow_subscribers(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
+    let oldest = report.oldest_ms?;
+    let is_old = status.now_ms.since(oldest) >= SLOW_SUBSCRIBER_THRESHOLD;
+    let is_shrinking = status.forecast.drain_seconds.contains_key(&report.name);
+    if !is_old || is_shrinking {
+        return None;
+    }
+
+    let backlog = format_metric_count(report.backlog.lines);
+    let text =
+        format!("subscribers are not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
+    let remedy = "run `packetboat status` on the collecting node, and check its `max_rate`".to_owned();
+    Some(
+        StatusProblem::new(ProblemKind::ReadersSlow, Severity::Warning, queue_subject(report), text, remedy)
+            .with_start_time(oldest),
+    )
+}
+
+/// A backlog that no subscriber is consuming.
+fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
+    let oldest = report.oldest_ms?;
+    let idle_since = match report.confirmed_ms {
+        Some(confirmed_at) => confirmed_at.max(oldest),
+        None => oldest,
+    };
+    if status.now_ms.since(idle_since) < UNCONSUMED_BACKLOG_THRESHOLD {
+        return None;
+    }
+
+    let backlog = format_metric_count(report.backlog.lines);
+    let severity = if report.confirmed_ms.is_some() {
+        Severity::Critical
+    } else {
+        Severity::Warning
+    };
+    let text = format!("not being consumed: {backlog} waiting, oldest {}", format_age(status, oldest));
+    let remedy = "start the collecting node, or add a `forward` link to this agent".to_owned();
+    Some(
+        StatusProblem::new(ProblemKind::QueueUnconsumed, severity, queue_subject(report), text, remedy)
+            .with_start_time(idle_since),
+    )
+}
+
+/// The queue that serves the backlog of `report` to subscribers.
+fn queue_subject(report: &SpoolLinkReport) -> ProblemSubject {
+    let (BacklogName::Subscribers(name) | BacklogName::Link(name)) = BacklogName::parse(&report.name);
+    ProblemSubject::Queue(name.to_owned())
+}
+
+fn diagnose_orphaned_backlog(report: &SpoolLinkReport) -> Option<StatusProblem> {
+    let command = report.remedy.as_ref()?;
+
+    let subject = ProblemSubject::Link(report.name.clone());
+    let text = format!(
+        "{} waiting, but the link is no longer in the topology",
+        format_metric_count(report.orphaned_lines())
+    );
+
+    let choice = match &report.move_targets[..] {
+        [] => String::new(),
+        targets => format!("replace LINK with {} and ", targets.join(" or ")),
+    };
+    let remedy = format!("to send them over another link, {choice}run `{command}`");
+    Some(
+        StatusProblem::new(ProblemKind::BacklogOrphaned, Severity::Warning, subject, text, remedy)
+            .with_start_time(report.oldest_ms),
+    )
+}
+
+fn diagnose_set_aside_batches(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
+    // Database rejections are reported separately.
+    let rejected_by_database: i64 = report.rejections.iter().map(|rejection| rejection.lines).sum();
+    let lines = report.set_aside.lines - rejected_by_database;
+    if !report.is_configured || lines <= 0 {
+        return None;
+    }
+
+    let text = format!(
+        "{} set aside: the next hop rejected all or part of their batches",
+        format_metric_count(lines)
+    );
+    let remedy = format!(
+        "check the log for the cause, fix it, then run `packetboat spool retry --dir {} --link {}`",
+        ShellWord::from_path(&status.spool_dir),
+        ShellWord::new(&report.name)
+    );
+    Some(StatusProblem::new(
+        ProblemKind::BatchesSetAside,
+        Severity::Warning,
+        ProblemSubject::Link(report.name.clone()),
+        text,
+        remedy,
+    ))
+}

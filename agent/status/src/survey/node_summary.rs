@@ -1,0 +1,277 @@
+//! The subset of a node's status that the mesh view needs. Its size is bounded regardless of what the node sent.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use forwarder::{LinkState, WallTime};
+use line::InputKind;
+use serde::Serialize;
+
+use crate::next_hop::NextHopKind;
+use crate::problems::{self, Edge, ProblemKind, ProblemSubject, StatusProblem};
+use crate::{LinkStatusView, NodeKind, NodeStatus, truncate_text};
+
+/// A database restart takes less time than this.
+const DATABASE_OUTAGE_THRESHOLD: Duration = Duration::from_secs(60);
+const MAX_PROBLEMS: usize = 16;
+const MAX_LINKS: usize = 16;
+const MAX_EDGES: usize = 4 * MAX_LINKS;
+/// The number of top producers listed per node, and for the whole mesh.
+pub(super) const MAX_PRODUCERS: usize = 10;
+const MAX_NAME_CHARS: usize = 128;
+const MAX_TEXT_CHARS: usize = 1000;
+
+/// The summary of a node that responded.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SurveyedNodeSummary {
+    /// The time on its clock.
+    pub(super) clock_time: WallTime,
+    pub(super) stats: SurveyedNodeStats,
+    /// Worst first.
+    pub(super) problems: Vec<StatusProblem>,
+    pub(super) producers: Vec<ProducerSummary>,
+    pub(super) edges: Vec<Edge>,
+}
+
+/// A node's statistics. Ages are measured by the node's own clock.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct SurveyedNodeStats {
+    pub(crate) version: Option<String>,
+    /// The topology fingerprint, and how long the node has been running that topology.
+    pub(crate) topology: Option<String>,
+    #[serde(skip)]
+    pub(super) topology_age_seconds: u64,
+    /// The databases to which all of the node's links have been failing for a while.
+    #[serde(skip)]
+    pub(super) unreachable_databases: Vec<String>,
+    pub waiting_metrics: Option<i64>,
+    /// The metrics at a broker that no reader has acknowledged. They are not part of `waiting_metrics`.
+    pub unacknowledged_metrics: Option<i64>,
+    pub oldest_seconds: Option<u64>,
+    /// The time until its spool is full.
+    pub full_seconds: Option<u64>,
+    pub(crate) draining_since_ms: Option<WallTime>,
+    /// Links that are not up come first.
+    pub(crate) links: Vec<MeshLinkSummary>,
+}
+
+/// The statistics of one outbound connection.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(crate) struct MeshLinkSummary {
+    pub(crate) name: String,
+    pub(crate) state: LinkState,
+    /// How long the link has been in this state.
+    pub(crate) state_seconds: u64,
+    /// The remote agent or broker. Empty for a database.
+    pub(crate) node: String,
+    /// The kind of database that the link writes to.
+    pub(crate) database: Option<&'static str>,
+    /// The database name. Releases before 0.2.0 report only its addresses.
+    pub(crate) database_name: Option<String>,
+    /// Whether the link pulls metrics from `node`.
+    pub(crate) fetches: bool,
+    pub(crate) metrics_per_second: f64,
+    pub(crate) waiting_metrics: Option<i64>,
+    /// The time to drain the backlog.
+    pub(crate) drain_seconds: Option<u64>,
+}
+
+/// A client of an agent.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct ProducerSummary {
+    pub(super) node: String,
+    client: String,
+    input: String,
+    pub(super) metrics_per_second: f64,
+}
+
+impl SurveyedNodeSummary {
+    pub(super) fn from_status(status: &NodeStatus) -> Self {
+        Self {
+            clock_time: status.now_ms,
+            stats: SurveyedNodeStats::from_status(status),
+            problems: worst_problems(status),
+            producers: top_producers(status),
+            edges: bounded_edges(status),
+        }
+    }
+}
+
+impl SurveyedNodeStats {
+    fn from_status(status: &NodeStatus) -> Self {
+        let age_seconds = |time| status.now_ms.since(time).as_secs();
+        let topology = status.topology.as_ref();
+        let backlog_metrics = match status.kind {
+            NodeKind::Consumer => None,
+            _ => Some(status.spool.backlog_lines()),
+        };
+
+        Self {
+            version: Some(truncate_text(&status.version, MAX_NAME_CHARS)),
+            topology: topology.map(|topology| truncate_text(&topology.fingerprint, MAX_NAME_CHARS)),
+            topology_age_seconds: topology.map_or(0, |topology| age_seconds(topology.loaded_ms)),
+            unreachable_databases: unreachable_databases(status),
+            waiting_metrics: backlog_metrics,
+            unacknowledged_metrics: Some(status.spool.unacknowledged_lines()),
+            oldest_seconds: status.spool.oldest_accepted_at().map(age_seconds),
+            full_seconds: status.forecast.full_seconds,
+            draining_since_ms: status.draining_since_ms,
+            links: worst_links(status)
+                .into_iter()
+                .map(|link| MeshLinkSummary::from_status(link, status))
+                .collect(),
+        }
+    }
+}
+
+fn worst_links(status: &NodeStatus) -> Vec<&LinkStatusView> {
+    // Links that are up sort last, so that the limit removes them first.
+    let mut links: Vec<_> = status.links.iter().collect();
+    links.sort_by_key(|link| link.state == LinkState::Up);
+    links.truncate(MAX_LINKS);
+    links
+}
+
+fn bounded_edges(status: &NodeStatus) -> Vec<Edge> {
+    let mut edges: Vec<_> = worst_links(status)
+        .into_iter()
+        .flat_map(|link| Edge::from_link(link, status))
+        .take(MAX_EDGES)
+        .collect();
+    for edge in &mut edges {
+        edge.remote = edge.remote.with_truncated_names(MAX_TEXT_CHARS);
+        edge.link = edge.link.as_ref().map(|name| truncate_text(name, MAX_NAME_CHARS));
+    }
+    edges
+}
+
+fn worst_problems(status: &NodeStatus) -> Vec<StatusProblem> {
+    // The first release reports neither its problems nor its spool directory.
+    let is_first_release = status.problems.is_empty() && status.spool_dir.as_os_str().is_empty();
+    let mut problems = if is_first_release {
+        diagnose_legacy_node(status)
+    } else {
+        [&status.problems[..], &status.consequences[..]].concat()
+    };
+    for problem in &mut problems {
+        problems::infer_kind_and_component(problem, status);
+    }
+
+    // The survey combines the watermarks and estimates of all writers, and compares all topologies.
+    problems.retain(|problem| {
+        !matches!(problem.subject, ProblemSubject::Site(_))
+            && !matches!(problem.kind, ProblemKind::SpoolEstimatedFull | ProblemKind::TopologyMismatch)
+    });
+
+    // Other releases may sort differently.
+    problems.sort_by_key(StatusProblem::sort_key);
+    problems
+        .iter()
+        .take(MAX_PROBLEMS)
+        .map(|problem| problem.sanitize_from_queried_node(MAX_TEXT_CHARS))
+        .collect()
+}
+
+fn top_producers(status: &NodeStatus) -> Vec<ProducerSummary> {
+    // Relayed metrics are counted at the agent that ingested them.
+    let relay_inputs = [InputKind::Node, InputKind::Collect, InputKind::Queue].map(InputKind::as_str);
+
+    status
+        .producers
+        .iter()
+        .filter(|producer| !relay_inputs.contains(&&*producer.input))
+        .take(MAX_PRODUCERS)
+        .map(|producer| ProducerSummary {
+            node: status.name.clone(),
+            client: truncate_text(&producer.client, MAX_NAME_CHARS),
+            input: truncate_text(&producer.input, MAX_NAME_CHARS),
+            metrics_per_second: producer.metrics_per_second,
+        })
+        .collect()
+}
+
+/// Diagnoses a node whose release reports no problems. It does not report its next hops either, so the remedies are
+/// generic.
+fn diagnose_legacy_node(status: &NodeStatus) -> Vec<StatusProblem> {
+    let mut problems = problems::diagnose_node(status);
+    for problem in &mut problems {
+        let link = status
+            .links
+            .iter()
+            .find(|link| problem.subject == ProblemSubject::Link(link.name.clone()));
+        let error_prefix = match link.and_then(|link| link.last_error.as_ref()) {
+            Some(error) => problems::replace_backticks(error) + ". ",
+            None => String::new(),
+        };
+        problem.remedy = format!("{error_prefix}Check the node's log; its release does not report remedies");
+    }
+    problems
+}
+
+impl MeshLinkSummary {
+    fn from_status(link: &LinkStatusView, status: &NodeStatus) -> Self {
+        let backlog = status.spool.links.iter().find(|report| report.name == link.name);
+        let node = link
+            .next_hops
+            .iter()
+            .find(|next_hop| matches!(next_hop.kind, NextHopKind::Agent | NextHopKind::Broker));
+
+        Self {
+            name: truncate_text(&link.name, MAX_NAME_CHARS),
+            state: link.state,
+            state_seconds: status.now_ms.since(link.since_ms).as_secs(),
+            node: node
+                .map(|node| truncate_text(&node.name, MAX_NAME_CHARS))
+                .unwrap_or_default(),
+            database: link.next_hops.iter().find_map(|next_hop| match next_hop.kind {
+                NextHopKind::Graphite => Some("Graphite"),
+                NextHopKind::Prometheus => Some("Prometheus"),
+                NextHopKind::Agent | NextHopKind::Broker => None,
+            }),
+            database_name: database_name(link),
+            // A link that sends from the spool has a backlog entry there, even if empty. One that pulls has none.
+            fetches: backlog.is_none(),
+            metrics_per_second: link.confirmed_per_second,
+            waiting_metrics: backlog.map(|report| report.backlog.lines),
+            drain_seconds: link.drain_seconds,
+        }
+    }
+}
+
+/// The databases to which all of the node's links have been failing for [`DATABASE_OUTAGE_THRESHOLD`].
+fn unreachable_databases(status: &NodeStatus) -> Vec<String> {
+    let mut with_failed_link = BTreeSet::new();
+    let mut with_working_link = BTreeSet::new();
+
+    for link in &status.links {
+        let Some(database) = database_name(link) else { continue };
+        // A link that "trickles" is stalled but still delivers a few batches, so its database is reachable.
+        let has_failed = link.state.is_failing()
+            && !link.trickles
+            && status.now_ms.since(link.since_ms) >= DATABASE_OUTAGE_THRESHOLD;
+        if has_failed {
+            with_failed_link.insert(database);
+        } else {
+            with_working_link.insert(database);
+        }
+    }
+
+    with_failed_link
+        .difference(&with_working_link)
+        .take(MAX_LINKS)
+        .cloned()
+        .collect()
+}
+
+fn database_name(link: &LinkStatusView) -> Option<String> {
+    let next_hop = link
+        .next_hops
+        .iter()
+        .find(|next_hop| matches!(next_hop.kind, NextHopKind::Graphite | NextHopKind::Prometheus))?;
+
+    let name = next_hop
+        .database
+        .clone()
+        .unwrap_or_else(|| next_hop.addresses.join(", "));
+    Some(truncate_text(&name, MAX_TEXT_CHARS))
+}

@@ -1,0 +1,239 @@
+//! Tests which component is at fault, from the nodes' own diagnosis to the overview.
+
+use std::collections::BTreeMap;
+
+use forwarder::LinkState;
+use forwarder::link_error::{LinkErrorCause, LinkErrorKind};
+use pipeline::delivery::watermark::SiteWatermarkStatus;
+
+use super::*;
+use crate::NodeStatus;
+use crate::problems::diagnose_node;
+
+/// The statuses of the nodes that can be queried.
+struct Mesh(BTreeMap<&'static str, NodeStatus>);
+
+impl Mesh {
+    fn healthy() -> Self {
+        let broker = json!({ "kind": "broker", "name": "mq", "addresses": ["mq:61613"] });
+        let graphite = json!({ "kind": "graphite", "database": "g:2003", "addresses": ["g:2003"] });
+        let agent = json!({
+            "links": [{ "name": "mq", "state": "up", "next_hops": [broker] }],
+            "spool": { "links": [{ "name": "mq" }] },
+        });
+        let consumer = json!({ "links": [{ "name": "g", "state": "up", "next_hops": [graphite, broker] }] });
+
+        let mut statuses = BTreeMap::new();
+        for (name, json) in [("us", &agent), ("eu", &agent), ("one", &consumer), ("two", &consumer)] {
+            let status = NodeStatus {
+                name: name.to_owned(),
+                now_ms: WallTime(NOW_MS),
+                spool_dir: "/spool".into(),
+                ..serde_json::from_value(json.clone()).unwrap()
+            };
+            statuses.insert(name, status);
+        }
+        Self(statuses)
+    }
+
+    fn status(&mut self, name: &str) -> &mut NodeStatus {
+        self.0.get_mut(name).unwrap()
+    }
+
+    /// Makes the links of `nodes` fail at `remote` since five minutes ago.
+    fn with_outage(mut self, nodes: &[&str], remote: &str, kind: LinkErrorKind) -> Self {
+        for name in nodes {
+            let link = &mut self.status(name).links[0];
+            link.state = LinkState::Down;
+            link.since_ms = WallTime(NOW_MS - 5 * MINUTE_MS);
+            link.error_cause = LinkErrorCause { is_at_source: remote == "mq", ..kind.into() };
+        }
+        self
+    }
+
+    /// Makes `us` unreachable, with a watermark that stalled `minutes` ago.
+    fn with_stalled_site(mut self, minutes: i64) -> Self {
+        let until_ms = NOW_MS - minutes * MINUTE_MS;
+        let sites =
+            json!([{ "origin": "us", "database": "g:2003", "until_ms": until_ms, "state": "stalled" }]);
+        self.status("one").watermarks = serde_json::from_value(sites).unwrap();
+        self.0.remove("us");
+        self
+    }
+
+    /// Surveys the mesh. Nodes of a release before 0.4.0 do not classify their problems.
+    fn survey(&self, is_old_release: bool) -> MeshOverview {
+        let roster = roster();
+        let mut results = SurveyResults::new(&roster);
+        for member in &roster.members {
+            record_failure(&mut results, &member.name, NodeQueryErrorKind::NotExposed);
+        }
+
+        for (name, status) in &self.0 {
+            let mut json = json!(NodeStatus { problems: diagnose_node(status), ..status.clone() });
+            if is_old_release {
+                for problem in json["problems"].as_array_mut().unwrap() {
+                    problem
+                        .as_object_mut()
+                        .unwrap()
+                        .retain(|key, _| key != "kind" && key != "component");
+                }
+            }
+            record_status(&mut results, name, json);
+        }
+        MeshOverview::from_results("m", results, WallTime(NOW_MS))
+    }
+
+    /// Asserts that exactly these components have a problem and are shown as at fault, with any release.
+    #[track_caller]
+    fn assert_at_fault(&self, expected: &[&str]) {
+        for is_old_release in [false, true] {
+            let overview = self.survey(is_old_release);
+            let mut listed: Vec<_> = overview
+                .problems
+                .iter()
+                .map(|entry| entry.problem.component.to_string())
+                .collect();
+            listed.sort();
+            assert_eq!(listed, expected, "old release: {is_old_release}");
+            assert_eq!(shown_at_fault(&overview), expected, "old release: {is_old_release}");
+        }
+    }
+}
+
+fn shown_at_fault(overview: &MeshOverview) -> Vec<String> {
+    let mut names = Vec::new();
+    let mut add = |component: Component, level, impact: &Impact| {
+        if level < HealthLevel::Unknown && !impact.is_affected {
+            names.push(component.to_string());
+        }
+    };
+    for node in &overview.nodes {
+        add(node.component(), node.level, &node.impact);
+    }
+    for view in &overview.databases {
+        add(Component::database(&view.database.name), view.rating.level, &view.rating.impact);
+    }
+    for edge in &overview.edges {
+        add(Component::path(&edge.node, &edge.remote.name), edge.rating.level, &edge.rating.impact);
+    }
+    names.sort();
+    names
+}
+
+fn without_carbon() -> Mesh {
+    Mesh::healthy().with_outage(&["one", "two"], "g", LinkErrorKind::Other)
+}
+
+#[test]
+fn a_link_outage_belongs_to_the_remote_the_path_or_the_node() {
+    for (nodes, remote, error, expected) in [
+        (&["one", "two"][..], "g", LinkErrorKind::Other, "database g:2003"),
+        (&["one"], "g", LinkErrorKind::Unreachable, "path from one to g:2003"),
+        (&["us", "eu", "one", "two"], "mq", LinkErrorKind::Other, "broker mq"),
+        (&["us"], "mq", LinkErrorKind::Unreachable, "path from us to mq"),
+        (&["two"], "mq", LinkErrorKind::Unreachable, "path from two to mq"),
+        (&["us"], "mq", LinkErrorKind::LoginRejected, "node us"),
+        (&["one"], "mq", LinkErrorKind::LoginRejected, "node one"),
+        (&["us"], "mq", LinkErrorKind::Credentials, "node us"),
+        (&["us", "eu", "one", "two"], "mq", LinkErrorKind::Credentials, "broker mq"),
+    ] {
+        Mesh::healthy()
+            .with_outage(nodes, remote, error)
+            .assert_at_fault(&[expected]);
+    }
+}
+
+#[test]
+fn everything_upstream_of_a_dead_carbon_names_it() {
+    let overview = without_carbon().survey(false);
+
+    assert_eq!(Vec::from_iter(&overview.problems[0].affected), ["eu", "mq", "one", "two", "us"]);
+    assert_eq!(overview.nodes[0].description, "affected by Graphite g:2003");
+    for edge in &overview.edges {
+        assert_eq!(edge.rating.impact.is_affected, ["one", "two"].contains(&edge.node.as_str()), "{edge:?}");
+    }
+}
+
+#[test]
+fn a_dead_carbon_hides_no_second_fault() {
+    without_carbon()
+        .with_stalled_site(5)
+        .assert_at_fault(&["database g:2003"]);
+    without_carbon()
+        .with_stalled_site(9)
+        .assert_at_fault(&["database g:2003", "node us"]);
+    without_carbon()
+        .with_outage(&["us"], "mq", LinkErrorKind::Unreachable)
+        .assert_at_fault(&["database g:2003", "path from us to mq"]);
+
+    let mut mesh = without_carbon();
+    mesh.status("eu").spool.is_full = true;
+    mesh.assert_at_fault(&["database g:2003", "node eu"]);
+}
+
+#[test]
+fn a_link_that_is_still_in_backoff_is_no_new_fault() {
+    let mut mesh = Mesh::healthy().with_outage(&["one"], "g", LinkErrorKind::Other);
+    mesh.status("two").links[0].since_ms = WallTime(NOW_MS - MINUTE_MS / 3);
+
+    mesh.assert_at_fault(&["database g:2003"]);
+}
+
+#[test]
+fn the_backlog_of_another_site_is_no_fault_of_the_consumer() {
+    for (blocked_at, expected) in [("one", &[][..]), ("us", &["node us"])] {
+        let mut mesh = Mesh::healthy().with_stalled_site(3);
+        mesh.status("eu").links[0].since_ms = WallTime(NOW_MS - MINUTE_MS / 6);
+
+        let site = &mut mesh.status("one").watermarks[0];
+        site.state = SiteWatermarkStatus::Behind;
+        site.blocked_at = Some(blocked_at.to_owned());
+
+        assert_eq!(shown_at_fault(&mesh.survey(false)), expected);
+    }
+}
+
+#[test]
+fn a_cause_is_as_severe_as_its_worst_consequence() {
+    let mut mesh = without_carbon().with_stalled_site(3);
+    mesh.status("one").links[0].since_ms = WallTime(NOW_MS - MINUTE_MS);
+
+    let problems = diagnose_node(mesh.status("one"));
+    assert_eq!((problems[0].kind, problems[0].severity), (ProblemKind::LinkDown, Severity::Critical));
+    assert_eq!(problems[1].caused_by, Some(Component::database("g:2003")));
+}
+
+#[test]
+fn a_health_report_cannot_shift_the_blame_and_may_have_unknown_kinds() {
+    for (kind, component_kind, name) in
+        [("link_down", "database", "g:2003"), ("node_down", "node", "eu"), ("eclipse", "moon", "io")]
+    {
+        let mut problem = problem_json("critical", "present", "spool", 1);
+        problem["kind"] = kind.into();
+        problem["component"] = json!({ "kind": component_kind, "name": name });
+        problem["caused_by"] = json!({ "kind": "broker", "name": "mq" });
+
+        let mut mesh = Mesh::healthy();
+        let hub = mesh.status("eu");
+        hub.peers = serde_json::from_value(status_with_dmz_contact(1)["neighbours"].take()).unwrap();
+        hub.peer_health = serde_json::from_value(json!([{ "name": "dmz", "problems": [problem] }])).unwrap();
+
+        mesh.assert_at_fault(&["node dmz"]);
+        assert_eq!(mesh.survey(false).summary, "5 nodes: 4 responding, 1 heard indirectly");
+    }
+}
+
+#[test]
+fn a_clock_that_both_consumers_notice_is_one_fault_of_its_host() {
+    let mut mesh = Mesh::healthy();
+    for name in ["one", "two"] {
+        mesh.status(name).clocks =
+            serde_json::from_value(json!([{ "node": "dmz", "ahead_ms": 10 * MINUTE_MS }])).unwrap();
+    }
+    mesh.assert_at_fault(&["node dmz"]);
+
+    let overview = mesh.survey(false);
+    assert_eq!(overview.problems[0].problem.subject.to_string(), "node dmz");
+    assert_eq!(overview.nodes[0].description, "its clock is 10m ahead of this host's (reported by one)");
+}

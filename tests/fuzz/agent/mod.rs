@@ -1,9 +1,0 @@
-//! The fuzz targets of the `agent` crate; see `tests/README.md`.
-
-#![allow(missing_docs, clippy::unwrap_used, reason = "this is test code")]
-
-pub mod graphite;
-pub mod node_reports;
-pub mod otlp;
-pub mod polls;
-pub mod stomp_server;

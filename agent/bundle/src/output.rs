@@ -1,13 +1,13 @@
 //! The output directory. Its files are private from their creation, and are replaced atomically.
 
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::geteuid;
-use spool::fsync;
+use spool::{FileReplacement, fsync};
 
 /// The subdirectory that keeps the CA and all credentials between runs.
 pub(super) const SECRETS_DIR: &str = "secrets";
@@ -91,28 +91,15 @@ impl OutputDir {
     }
 
     fn write_with_mode(&self, name: &str, content: &[u8], mode: u32) -> Result<()> {
-        let parent = self.create_parent(name)?;
+        self.create_parent(name)?;
         let path = self.path(name);
-        let temp_path = parent.join(".packetboat.tmp");
-        // An interrupted run may have left the file. If it cannot be removed, creating it fails.
-        drop(fs::remove_file(&temp_path));
 
-        let write_and_rename = || -> io::Result<()> {
-            let mut file = File::options()
-                .write(true)
-                .create_new(true)
-                .mode(mode)
-                .open(&temp_path)?;
-            file.write_all(content)?;
-            fsync(&file)?;
-            fs::rename(&temp_path, &path)?;
-            fsync(&File::open(&parent)?)
+        let replace = || -> io::Result<()> {
+            let mut replacement = FileReplacement::with_mode(&path, mode)?;
+            replacement.write(content)?;
+            replacement.commit()
         };
-        let result = write_and_rename();
-        if result.is_err() {
-            drop(fs::remove_file(&temp_path));
-        }
-        result.with_context(|| format!("cannot write {}", path.display()))
+        replace().with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// Moves a file within the directory.
@@ -122,8 +109,8 @@ impl OutputDir {
             .with_context(|| format!("cannot move {} to {}", self.display(name), self.display(new_name)))
     }
 
-    /// Creates the directory that contains `name`, and returns its path.
-    fn create_parent(&self, name: &str) -> Result<PathBuf> {
+    /// Creates the directory that contains `name`.
+    fn create_parent(&self, name: &str) -> Result<()> {
         let mut parent = self.root.clone();
         if let Some((directories, _)) = name.rsplit_once('/') {
             for directory in directories.split('/') {
@@ -131,7 +118,7 @@ impl OutputDir {
                 ensure_private_dir(&parent)?;
             }
         }
-        Ok(parent)
+        Ok(())
     }
 
     /// Returns the names of all files in [`SECRETS_DIR`] and its subdirectories, except hidden ones, sorted.

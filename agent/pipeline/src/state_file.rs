@@ -1,14 +1,13 @@
 //! Atomically replaces the state files that a node keeps beside its spool.
 
 use std::cell::Cell;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use forwarder::WallTime;
-
-use spool::fsync;
+use spool::FileReplacement;
 
 thread_local! {
     static RUNS_INLINE: Cell<bool> = const { Cell::new(cfg!(test)) };
@@ -25,7 +24,7 @@ pub async fn read(path: &Path) -> io::Result<Vec<u8>> {
     run_on_blocking_thread(path, fs::read).await
 }
 
-/// Replaces the content of `path`. After a power failure, the file has either the old or the new content.
+/// Replaces the content of `path`; see [`FileReplacement`].
 pub async fn replace_atomically(path: &Path, content: Vec<u8>) -> io::Result<()> {
     replace_atomically_in_parts(path, std::iter::once(content)).await
 }
@@ -36,32 +35,20 @@ pub(crate) async fn replace_atomically_in_parts(
     parts: impl Iterator<Item = Vec<u8>> + Send + 'static,
 ) -> io::Result<()> {
     run_on_blocking_thread(path, move |path| {
-        let temp_path = path.with_extension("new");
-        let mut file = File::create(&temp_path)?;
-
-        let write_and_rename = || {
-            for part in parts {
-                file.write_all(&part)?;
-            }
-            fsync(&file)?;
-            fs::rename(&temp_path, path)
-        };
-
-        let result = write_and_rename();
-        if result.is_err() {
-            // The cleanup is best effort. The caller needs the original error.
-            drop(fs::remove_file(&temp_path));
+        let mut replacement = FileReplacement::new(&path)?;
+        for part in parts {
+            replacement.write(&part)?;
         }
-        result
+        replacement.commit()
     })
     .await
 }
 
-/// Makes the latest replacement or removal of `path` survive a power failure.
-pub async fn sync_parent_directory(path: &Path) -> io::Result<()> {
-    run_on_blocking_thread(path, |path| {
-        let directory = File::open(path.with_file_name("."))?;
-        fsync(&directory)
+/// Removes `path`, if it exists. The removal survives a power failure.
+pub async fn remove(path: &Path) -> io::Result<()> {
+    run_on_blocking_thread(path, |path| match fs::remove_file(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => spool::sync_parent_directory(&path),
     })
     .await
 }

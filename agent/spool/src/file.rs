@@ -4,6 +4,7 @@ pub(super) mod corrupt;
 pub(super) mod durable;
 pub(super) mod header;
 pub(super) mod interior_pages;
+pub(super) mod replacement;
 pub(super) mod reserve;
 #[cfg(test)]
 pub(super) mod small_disk;

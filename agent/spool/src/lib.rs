@@ -112,6 +112,7 @@ use file::SpoolDirectory;
 pub use file::SpoolOpenError;
 pub use file::durable::fsync;
 pub use file::header::read_schema_version;
+pub use file::replacement::{FileReplacement, sync_parent_directory};
 use file::reserve::DiskReserve;
 pub use file::reserve::disk_free_bytes;
 pub use file::{CONTROL_SOCKET, has_database, is_spool_locked};

@@ -191,16 +191,10 @@ impl AdminStateStore {
     /// Writes the state file, or removes it if nothing is drained or paused.
     async fn save(&self, state: &DesiredAdminState) -> io::Result<()> {
         if *state == DesiredAdminState::default() {
-            if let Err(error) = fs::remove_file(&self.file).await
-                && error.kind() != io::ErrorKind::NotFound
-            {
-                return Err(error);
-            }
+            state_file::remove(&self.file).await
         } else {
-            state_file::replace_atomically(&self.file, serde_json::to_vec(state)?).await?;
+            state_file::replace_atomically(&self.file, serde_json::to_vec(state)?).await
         }
-
-        state_file::sync_parent_directory(&self.file).await
     }
 }
 

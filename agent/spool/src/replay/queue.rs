@@ -2,8 +2,8 @@
 //! a restart.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use forwarder::WallTime;
@@ -11,7 +11,7 @@ use forwarder::WallTime;
 use super::ReplayCounters;
 use super::pass::ReplayPass;
 use super::request::{QueuedReplay, ReplaySelection};
-use crate::fsync;
+use crate::FileReplacement;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::deliveries::DeliveryToChange;
 use crate::tables::held::{LinkReplayPin, ReplayPins};
@@ -244,11 +244,8 @@ impl ReplayQueue {
             return fs::remove_file(path);
         }
 
-        let temp_path = path.with_extension("new");
-        let mut file = File::create(&temp_path)?;
-        file.write_all(&serde_json::to_vec(&requests)?)?;
-        fsync(&file)?;
-        fs::rename(temp_path, path)?;
-        fsync(&File::open(&self.dir)?)
+        let mut replacement = FileReplacement::new(&path)?;
+        replacement.write(&serde_json::to_vec(&requests)?)?;
+        replacement.commit()
     }
 }

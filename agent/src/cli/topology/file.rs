@@ -1,9 +1,11 @@
-//! Atomic file replacement (write, then rename), so that readers never see a partial file.
+//! Replaces a file that the user names, and keeps its owner and permissions.
 
 use std::fs::{self, File, Metadata};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
+
+use spool::FileReplacement;
 
 /// World-readable, because these files contain no secrets and are read by programs running as other users.
 const DEFAULT_FILE_MODE: u32 = 0o644;
@@ -16,31 +18,21 @@ pub(super) fn replace_atomically(file: &Path, text: &str) -> io::Result<()> {
     }
 
     let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    // The temporary name must not match globs such as `*.json`.
-    let temp_path = file.with_file_name(format!(".packetboat-{}.tmp", std::process::id()));
-    let temp_file = File::create_new(&temp_path)?;
-
-    let result =
-        write_temp_file(temp_file, text, old_metadata.as_ref()).and_then(|()| fs::rename(&temp_path, &file));
-    if result.is_err() {
-        // The first error is the one to report.
-        drop(fs::remove_file(&temp_path));
-    }
-    result
+    let mut replacement = FileReplacement::for_shared_file(&file, 0o600)?;
+    copy_owner_and_mode(replacement.file(), old_metadata.as_ref())?;
+    replacement.write(text.as_bytes())?;
+    replacement.commit()
 }
 
-fn write_temp_file(mut temp_file: File, text: &str, old_metadata: Option<&Metadata>) -> io::Result<()> {
+fn copy_owner_and_mode(temp_file: &File, old_metadata: Option<&Metadata>) -> io::Result<()> {
     if let Some(metadata) = old_metadata {
         // Only root can change the owner. Other users can preserve the group if they belong to it.
-        let result = fchown(&temp_file, Some(metadata.uid()), Some(metadata.gid()));
+        let result = fchown(temp_file, Some(metadata.uid()), Some(metadata.gid()));
         if result.is_err() {
-            drop(fchown(&temp_file, None, Some(metadata.gid())));
+            drop(fchown(temp_file, None, Some(metadata.gid())));
         }
     }
 
-    temp_file.set_permissions(fs::Permissions::from_mode(
-        old_metadata.map_or(DEFAULT_FILE_MODE, Metadata::mode),
-    ))?;
-    temp_file.write_all(text.as_bytes())?;
-    spool::fsync(&temp_file)
+    let mode = old_metadata.map_or(DEFAULT_FILE_MODE, Metadata::mode);
+    temp_file.set_permissions(fs::Permissions::from_mode(mode))
 }

@@ -231,9 +231,7 @@ impl DatabaseRecoveryHistory {
     }
 
     async fn save(&self, dir: &Path) -> io::Result<()> {
-        let file = dir.join(STATE_FILE);
-        state_file::replace_atomically(&file, serde_json::to_vec(self)?).await?;
-        state_file::sync_parent_directory(&file).await
+        state_file::replace_atomically(&dir.join(STATE_FILE), serde_json::to_vec(self)?).await
     }
 
     fn is_empty(&self) -> bool {

@@ -1,14 +1,14 @@
 //! Replaces a set of files, each atomically, and can restore their previous versions.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::fs::{self, Permissions};
+use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{getegid, geteuid};
-use tempfile::NamedTempFile;
+use spool::FileReplacement;
 
 /// The user and group that the units run as.
 const SERVICE_USER: &str = "packetboat";
@@ -91,7 +91,7 @@ impl FileChanges {
         }
 
         for (file, path) in written {
-            if let Err(error) = rename_durably(file, path) {
+            if let Err(error) = file.commit() {
                 self.restore()?;
                 return Err(error).context(format!("nothing was changed: cannot replace {}", path.display()));
             }
@@ -107,7 +107,7 @@ impl FileChanges {
             }
 
             let result = match old {
-                Some(old) => old.write_beside(path).and_then(|file| rename_durably(file, path)),
+                Some(old) => old.write_beside(path).and_then(FileReplacement::commit),
                 None => fs::remove_file(path),
             };
             result.with_context(|| format!("cannot restore {}", path.display()))?;
@@ -136,16 +136,18 @@ impl FileVersion {
     }
 
     /// Writes a temporary file in the directory of `path`. It is private until it has its final owner.
-    fn write_beside(&self, path: &Path) -> io::Result<NamedTempFile> {
-        let dir = path.parent().unwrap_or(path);
-        create_public_dir(dir)?;
+    fn write_beside(&self, path: &Path) -> io::Result<FileReplacement> {
+        create_public_dir(path.parent().unwrap_or(path))?;
 
-        let mut file = NamedTempFile::with_prefix_in(".packetboat-", dir)?;
-        file.write_all(&self.content)?;
-        fchown(&file, Some(self.owner), Some(self.group))?;
-        file.as_file().set_permissions(Permissions::from_mode(self.mode))?;
-        spool::fsync(file.as_file())?;
-        Ok(file)
+        let mut replacement = FileReplacement::for_shared_file(path, 0o600)?;
+        replacement.write(&self.content)?;
+        let file = replacement.file();
+        fchown(file, Some(self.owner), Some(self.group))?;
+        file.set_permissions(Permissions::from_mode(self.mode))?;
+
+        // Some file systems report a full disk only when they sync.
+        spool::fsync(file)?;
+        Ok(replacement)
     }
 }
 
@@ -157,14 +159,9 @@ fn create_public_dir(dir: &Path) -> io::Result<()> {
         create_public_dir(parent)?;
         fs::create_dir(dir)?;
         fs::set_permissions(dir, Permissions::from_mode(DIRECTORY_MODE))?;
-        spool::fsync(&File::open(parent)?)?;
+        spool::sync_parent_directory(dir)?;
     }
     Ok(())
-}
-
-fn rename_durably(file: NamedTempFile, path: &Path) -> io::Result<()> {
-    file.persist(path)?;
-    spool::fsync(&File::open(path.parent().unwrap_or(path))?)
 }
 
 /// Whether `path` exists and is not world-readable.

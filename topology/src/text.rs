@@ -111,19 +111,6 @@ impl Display for EscapedBytes<'_> {
     }
 }
 
-/// Quotes a path for the shell.
-pub fn shell_quote(path: &std::path::Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = text
-        .chars()
-        .all(|char| char.is_ascii_alphanumeric() || "-_./:@+".contains(char));
-    if is_plain {
-        text.into_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
-}
-
 /// Returns the form of a word or phrase that agrees with `count`.
 pub fn pluralize<'a>(count: impl TryInto<u64>, singular: &'a str, plural: &'a str) -> &'a str {
     if matches!(count.try_into(), Ok(1)) {

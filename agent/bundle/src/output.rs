@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::geteuid;
-use spool::{FileReplacement, fsync};
+use spool::FileReplacement;
 
 /// The subdirectory that keeps the CA and all credentials between runs.
 pub(super) const SECRETS_DIR: &str = "secrets";

@@ -5,16 +5,15 @@
 mod permissions;
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use anyhow::{Context, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use forwarder::humanize::ShellWord;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use topology::Mesh;
 use topology::model::Broker;
-use topology::text::shell_quote;
 
 use self::permissions::BrokerUsage;
 use super::archive::BundleFile;
@@ -210,7 +209,7 @@ fn script_variables(mesh: &Mesh, broker: &Broker, usage: &BrokerUsage<'_>, deplo
         ("prefers_quorum_queues", &prefers_quorum_queues.to_string()),
         ("verifies_senders", &broker.verifies_senders.to_string()),
     ] {
-        text += &format!("{name}={}\n", shell_quote(Path::new(value)));
+        text += &format!("{name}={}\n", ShellWord::new(value));
     }
     text
 }

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use anyhow::Result;
+use forwarder::humanize::ShellWord;
 use sha2::{Digest as _, Sha256};
 use topology::Mesh;
 use topology::model::is_loopback;
-use topology::text::shell_quote;
 
 use super::needs::machine;
 use super::output::OutputDir;
@@ -184,7 +184,7 @@ pub(super) fn write_script(dir: &OutputDir, topology_file: &Path, report: &mut R
         .replace("# @PROMETHEUS@\n", &prometheus_line)
         .replace("@HOSTS@", &Vec::from_iter(all_hosts).join(" "))
         .replace("@MANUAL_ARCHIVES@", &manual_archives.join(" "))
-        .replace("@TOPOLOGY@", &shell_quote(&std::path::absolute(topology_file)?));
+        .replace("@TOPOLOGY@", &ShellWord::from_path(&std::path::absolute(topology_file)?).to_string());
     dir.write_script(SCRIPT_FILE, &script)?;
 
     report.rollout_script = dir.path(SCRIPT_FILE);

@@ -4,10 +4,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use ::topology::Topology;
-use ::topology::text::shell_quote;
 use bundle::create::{CreateRequest, create};
 use bundle::report::{BundleKind, Change, Report, WrittenBundle};
 use forwarder::Clock;
+use forwarder::humanize::ShellWord;
 use forwarder::humanize::format_count;
 
 use crate::cli::escape::EscapedLine;
@@ -142,7 +142,7 @@ fn print_next_steps(out: &mut impl Write, report: &Report) -> io::Result<()> {
     if !report.pending_hosts.is_empty() {
         let hosts = format_count(report.pending_hosts.len() as u64, "host", "hosts");
         writeln!(out, "\nTo install over SSH on the {hosts} with pending changes, run:")?;
-        writeln!(out, "  {}", shell_quote(&report.rollout_script))?;
+        writeln!(out, "  {}", ShellWord::from_path(&report.rollout_script))?;
     }
     Ok(())
 }

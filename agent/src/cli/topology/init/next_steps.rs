@@ -6,7 +6,7 @@ use std::path::Path;
 use ::topology::Mesh;
 use ::topology::flows::OutboundServerSettings;
 use ::topology::model::ListenProtocol;
-use ::topology::text::shell_quote;
+use forwarder::humanize::ShellWord;
 
 use crate::cli::DEFAULT_TOPOLOGY_FILE;
 
@@ -29,7 +29,7 @@ impl fmt::Display for InitNextSteps<'_> {
                 "-m 0600"
             };
             writeln!(f, "\nSave the passcode first. Type it, then press Enter and Ctrl-D:\n")?;
-            writeln!(f, "  install {access} /dev/stdin {}", shell_quote(file))?;
+            writeln!(f, "  install {access} /dev/stdin {}", ShellWord::from_path(file))?;
         }
 
         let start_command = if self.uses_systemd {
@@ -93,15 +93,17 @@ impl InitNextSteps<'_> {
         let topology_flag = if self.file == Path::new(DEFAULT_TOPOLOGY_FILE) {
             String::new()
         } else {
-            format!(" -t {}", shell_quote(self.file))
+            format!(" -t {}", ShellWord::from_path(self.file))
         };
 
         let mut commands = format!("packetboat agent {}{topology_flag} &", agent.name);
         for consumer in &self.mesh.consumers {
             let name = &consumer.name;
             let dir = agent.spool.dir.with_file_name(name);
-            commands +=
-                &format!(" packetboat consumer {name}{topology_flag} --dead-letters {} &", shell_quote(&dir));
+            commands += &format!(
+                " packetboat consumer {name}{topology_flag} --dead-letters {} &",
+                ShellWord::from_path(&dir)
+            );
         }
         commands
     }
@@ -126,7 +128,7 @@ impl fmt::Display for DeploymentNextSteps<'_> {
         }
 
         writeln!(f, "\nCreate the certificates, the passcodes and one bundle per host:\n")?;
-        writeln!(f, "  packetboat bundle create -t {}", shell_quote(self.file))
+        writeln!(f, "  packetboat bundle create -t {}", ShellWord::from_path(self.file))
     }
 }
 

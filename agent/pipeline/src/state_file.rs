@@ -85,5 +85,8 @@ pub async fn run_on_blocking_thread<T: Send + 'static>(
     if RUNS_INLINE.get() {
         return work(path);
     }
-    tokio::task::spawn_blocking(|| work(path)).await?
+
+    // Boxed, because tokio's task machinery is compiled again for each type of closure.
+    let task: Box<dyn FnOnce() -> io::Result<T> + Send> = Box::new(|| work(path));
+    tokio::task::spawn_blocking(task).await?
 }

@@ -48,8 +48,11 @@ impl TaskGroup {
     ) where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        let name = name.into();
-        let mut task = work(self.stop.clone()).boxed();
+        self.spawn_boxed(name.into(), work(self.stop.clone()).boxed());
+    }
+
+    /// Not generic, because tokio's task machinery is compiled again for each type of future.
+    fn spawn_boxed(&mut self, name: String, mut task: BoxFuture<'static, Result<()>>) {
         if let Some(wrap) = &self.wrapper {
             task = wrap(task);
         }

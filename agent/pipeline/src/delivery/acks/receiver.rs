@@ -24,7 +24,7 @@ pub struct AckReplyHandler {
     pub acks: AckTracker,
     /// Deletes the acknowledged batches, and requeues the lost ones.
     pub spool: SpoolHandle,
-    /// Records which readers have acknowledged metrics.
+    /// Records each reader's spool and clock.
     pub watermark_tracker: WatermarkTracker,
     /// Receives the replay requests in the replies.
     pub replays: ReplayManager,

@@ -433,6 +433,7 @@ mod seeds {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_seed_repeats_its_run() {
         for scenario in (0..test_support::scaled_cases(20).into()).map(Scenario::from_seed) {
             assert_eq!(check_scenario(&scenario), check_scenario(&scenario), "seed {}", scenario.seed);

@@ -229,6 +229,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
+
         /// `nc` sends blocks, and the kernel may drop some after a split line.
         #[test]
         fn blocks_of_a_file_create_no_corrupt_metric(

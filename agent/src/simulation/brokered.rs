@@ -261,6 +261,7 @@ fn seeds_with_acks() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn seeds_without_acks() {
     for seed in reduced_seed_range() {
         run_in_virtual_time(seed, run_seed(seed, false));

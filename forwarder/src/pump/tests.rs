@@ -65,6 +65,8 @@ async fn run_link(model: &MockSource, upstream: &MockUpstream, stop: &Cancellati
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
+
     #[test]
     fn no_upstream_causes_a_loss_or_a_confirmation_without_a_receipt(
         acts in any_actions(),
@@ -140,6 +142,8 @@ proptest! {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
+
     #[test]
     fn a_poison_batch_backs_off_and_the_others_are_delivered(
         poison in prop::collection::btree_set(0_u64..80, 0..5),

@@ -359,6 +359,8 @@ fn any_batch() -> impl Strategy<Value = Batch> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
+
     #[test]
     fn decode_reverses_encode(batch in any_batch(), is_zstd in any::<bool>()) {
         let link_encoding = if is_zstd { model::LinkEncoding::Zstd } else { model::LinkEncoding::Plain };

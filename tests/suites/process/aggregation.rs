@@ -91,6 +91,7 @@ fn a_bucket_survives_a_kill_a_reload_and_a_cancelled_drain() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_polled_target_counts_once_per_interval_through_restarts() {
     let deployment = Deployment::new("aggregated_polls", &["edge", "exporter"]);
     // The exporter is never started, so each poll yields only `up`.

@@ -11,6 +11,7 @@ use tests::wait::{ok_if, poll_until};
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn the_backlog_of_an_outage_shrinks_survives_a_kill_and_arrives_whole() {
     let fixture = AgentFixture::new("packing");
     let dir = fixture.spool_dir().display().to_string();

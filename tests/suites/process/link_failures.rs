@@ -443,6 +443,7 @@ fn create_killed_agent_with_backlog(
 
 /// Brokers have a per-message overhead, so a backlog of one-line messages would drain slowly.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn small_batches_between_those_of_another_link_share_messages() {
     let upstream = MockStompUpstream::new(|_| MockStompResponse::Close);
     let other = TestPort::reserve();

@@ -45,6 +45,7 @@ fn wait_for_outage(agent: &PacketboatProcess, state: &str, field: &str) -> Value
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
     let fixture = AgentFixture::new("cut");
     let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));

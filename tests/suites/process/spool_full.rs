@@ -239,6 +239,7 @@ fn assert_status_shows_loss(fixture: &AgentFixture, agent: &PacketboatProcess, d
 
 /// SQLite's write-ahead log grows while a process reads the file. Dropping batches does not shorten it.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_reader_of_the_spool_file_causes_rejections_and_no_drops() {
     let fixture = AgentFixture::new("reader");
     let topology = fixture.write_topology(&spool_settings(&fixture, "drop_oldest"));

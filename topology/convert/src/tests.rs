@@ -142,6 +142,8 @@ fn satisfies_conditions(name: &str, conditions: &NgConditions) -> bool {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
+
     #[test]
     fn links_do_what_the_steps_do(
         statements in prop::collection::vec(

@@ -113,6 +113,8 @@ fn agents_that_share_rules_share_the_proofs() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
+
     #[test]
     fn a_reported_rule_applies_to_no_name(
         rules in prop::collection::vec(

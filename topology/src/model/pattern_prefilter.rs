@@ -135,6 +135,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
+
         #[test]
         fn every_match_is_a_candidate(
             texts in vec(r"(\*{0,2}[aé/.]{1,2}){1,3}|regex(\+tags)? (\(\?i\))?(([aé;]{1,2}|\(a\|é*/\)|\(aa\|/é\)|\\w)[?+]?){1,3}", 0..12),

@@ -359,6 +359,7 @@ async fn failed_logins_wait_longer_each_time_and_others_do_not_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; tests/run includes it"]
 async fn failed_logins_do_not_lock_out_producers_at_the_same_address() {
     let (users, _) = users_with_check_counter(&[user_with_passcode("web", "sesame of web")]);
     assert!(

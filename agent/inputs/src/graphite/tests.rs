@@ -320,6 +320,7 @@ async fn a_stream_may_come_byte_by_byte() {
 /// Sessions seal the batches that they fill, and the intake seals batches that have waited long enough. All
 /// of them compress at the same time, and there are more of them than cores.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+#[ignore = "slow; tests/run includes it"]
 async fn the_lines_of_each_connection_are_committed_in_their_order() {
     const CONNECTIONS: usize = 8;
     const LINES: usize = 20_000;

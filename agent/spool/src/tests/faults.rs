@@ -184,6 +184,7 @@ fn create_spool_with_history(dir: &Path) {
 
 /// The tallies must balance whichever page is corrupt, even a page of `tally` itself (I3).
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn after_a_salvage_the_counters_balance() {
     let dir = tempfile::tempdir().unwrap();
     create_spool_with_history(dir.path());
@@ -460,6 +461,7 @@ fn a_spool_at_its_limit_rejects_until_it_is_drained() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = one_link_config(dir.path());

@@ -258,6 +258,7 @@ fn a_stale_lock_file_is_overwritten_completely() {
 
 /// Confirmations also grow the WAL until the next checkpoint.
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn confirmations_cause_no_drops() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(

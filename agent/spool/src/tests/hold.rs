@@ -361,6 +361,7 @@ async fn held_batches_never_fill_the_spool() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_backlog_displaces_held_batches() {
     let dir = tempfile::tempdir().unwrap();
     let config = SpoolConfig {

@@ -317,6 +317,7 @@ fn a_migration_frees_a_file_that_is_full_of_records() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_corrupt_old_file_is_salvaged() {
     for create_file in OLD_FILE_BUILDERS {
         for table in ["seen", "tally", "delivery", "reject", "link", "identity"] {

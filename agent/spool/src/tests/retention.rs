@@ -135,6 +135,7 @@ async fn messages_beyond_the_memory_limit_are_retained_and_block_the_watermark()
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; tests/run includes it"]
 async fn a_full_spool_evicts_acknowledged_batches_first_and_blocks_no_producer() {
     let dir = tempfile::tempdir().unwrap();
     let config = SpoolConfig {
@@ -277,6 +278,7 @@ fn a_replayed_unacknowledged_batch_keeps_holding_back_the_watermark() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_dead_link_that_fills_the_spool_costs_no_unacknowledged_batch() {
     for shares_batches in [false, true] {
         let dir = tempfile::tempdir().unwrap();

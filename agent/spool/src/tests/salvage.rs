@@ -156,6 +156,7 @@ fn a_corrupt_first_page_loses_no_batches() {
 /// A full disk has space for only a part of the copy. The batches that the links drain make space for the
 /// next part.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();

@@ -376,6 +376,7 @@ fn run_with_seed(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn random_operations_keep_the_budget() {
     if let Ok(seed) = std::env::var("PACKETBOAT_SEED") {
         run_with_seed(seed.parse().unwrap());
@@ -388,6 +389,7 @@ fn random_operations_keep_the_budget() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_lower_limit_drops_about_what_an_inspection_predicts() {
     let mut model = SpaceModel::new(0, |config| SpoolConfig {
         max_size_bytes: Some(1 << 32),

@@ -180,6 +180,7 @@ impl AggregatingSites {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn faults_change_no_result() {
     for seed in reduced_seed_range() {
         eprintln!("PACKETBOAT_SEED={seed}");

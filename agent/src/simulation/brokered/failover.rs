@@ -38,6 +38,7 @@ async fn max_delivery_lag(mesh: &mut SimulatedDeployment, seconds: u32) -> Durat
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_hung_graphite_in_a_list_is_down_and_gets_no_lines_until_it_responds() {
     for kind in HANGS {
         run_in_virtual_time(0, async {

@@ -21,6 +21,7 @@ async fn kill_graphite(mesh: &mut SimulatedDeployment, downtime: Duration) {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn the_requests_of_two_consumers_merge_into_one_replay_that_delays_no_fresh_metric() {
     simulate(DeploymentSettings { graphite_rate: 2000, ..settings_with_acks() }, async |mesh| {
         mesh.accept_lines(0, 40_000).await;
@@ -42,6 +43,7 @@ fn the_requests_of_two_consumers_merge_into_one_replay_that_delays_no_fresh_metr
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_request_survives_lost_replies_crashes_and_a_site_that_is_cut_off() {
     simulate(settings_with_acks(), async |mesh| {
         mesh.broker().disconnect_node(SITES[0]);
@@ -66,6 +68,7 @@ fn a_request_survives_lost_replies_crashes_and_a_site_that_is_cut_off() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_crash_loop_loses_nothing_and_sends_each_line_at_most_once_per_crash() {
     simulate(settings_with_acks(), async |mesh| {
         let mut max_duplicates = 0;
@@ -109,6 +112,7 @@ fn a_healthy_hour_with_reloads_and_site_restarts_has_no_duplicates() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_replay_does_not_flood_a_receiver_that_applies_no_backpressure() {
     simulate(DeploymentSettings { graphite_rate: 1_000_000, ..settings_with_acks() }, async |mesh| {
         mesh.accept_lines(0, 40_000).await;
@@ -125,6 +129,7 @@ fn a_replay_does_not_flood_a_receiver_that_applies_no_backpressure() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn idle_timeouts_cause_no_replay_and_hide_no_crash() {
     for timeout_seconds in [7, 10, 15, 30, 60] {
         simulate(DeploymentSettings { site_rate: 0, ..settings_with_acks() }, async |mesh| {
@@ -140,6 +145,7 @@ fn idle_timeouts_cause_no_replay_and_hide_no_crash() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_delivery_is_safe_after_a_window_of_unbroken_contact() {
     simulate(settings_with_acks(), async |mesh| {
         mesh.settings.site_rate = 0;
@@ -150,6 +156,7 @@ fn a_delivery_is_safe_after_a_window_of_unbroken_contact() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn an_outage_that_outlasts_the_hold_loses_nothing() {
     for are_consumers_down in [false, true] {
         simulate(

@@ -162,6 +162,7 @@ fn lost_replies_are_repeated_even_by_restarted_consumers() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_missing_permission_is_reported_and_blocks_no_backlog() {
     for nodes in [SITES, CONSUMERS] {
         let broker = BrokerBehaviour {
@@ -199,6 +200,7 @@ fn a_foreign_subscriber_causes_resends_until_everything_has_arrived() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn the_mode_changes_node_by_node_without_duplicates() {
     simulate(settings_without_acks(), async |mesh| {
         for (has_acks, order) in
@@ -229,6 +231,7 @@ fn a_retired_consumer_does_not_stop_the_watermark() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn without_acks_a_purge_is_reported_with_its_sites_and_size() {
     for turns_acks_on in [false, true] {
         simulate(settings_without_acks(), async |mesh| {
@@ -341,6 +344,7 @@ fn a_drain_evicts_nothing_from_a_full_spool() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn overflow_blocks_no_producer_and_ends_as_delivered_or_lost() {
     for is_purged in [false, true] {
         simulate(

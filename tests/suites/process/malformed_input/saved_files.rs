@@ -91,6 +91,7 @@ fn over_tcp() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn over_udp() {
     check_all_file_formats(|agent, file| {
         UdpSocket::bind("127.0.0.1:0")

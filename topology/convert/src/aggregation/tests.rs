@@ -191,6 +191,8 @@ fn verify_finds_an_edited_aggregate() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
+
     #[test]
     fn the_topology_equals_the_relay_or_has_a_note(
         statements in prop::collection::vec(

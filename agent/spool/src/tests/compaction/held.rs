@@ -50,6 +50,7 @@ fn a_batch_that_one_link_holds_and_another_needs_is_compacted() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn held_batches_are_compacted_before_any_limit_evicts_them() {
     const BATCHES: usize = SAMPLED_BATCHES + 6000;
     const MIB: u64 = 1024 * 1024;

@@ -272,6 +272,7 @@ fn a_retry_shares_no_request_with_fresh_batches() {
 }
 
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn every_sample_is_stored_or_set_aside() {
     for (seed, flavor) in (0..12).zip(
         [DatabaseFlavor::Prometheus, DatabaseFlavor::Mimir]

@@ -173,6 +173,8 @@ fn the_history_is_known_up_to_the_slowest_graph() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::scaled_cases(256)))]
+
     #[test]
     fn no_response_causes_a_panic(text in any::<Vec<String>>(), rate: bool) {
         let settings = settings(rate);

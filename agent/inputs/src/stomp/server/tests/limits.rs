@@ -254,6 +254,7 @@ async fn a_full_spool_applies_backpressure_to_producers() {
 
 /// A client that has closed its side may be gone, and others need its connection slot.
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn a_full_spool_does_not_keep_clients_that_have_disconnected() {
     with_server(default_settings(), async |rig: TestStompServer| {
         rig.fill_spool().await;
@@ -291,6 +292,7 @@ async fn a_full_spool_does_not_keep_clients_that_have_disconnected() {
 }
 
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn a_full_spool_rejects_sends_in_a_transaction() {
     with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;

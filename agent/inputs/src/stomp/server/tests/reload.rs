@@ -122,6 +122,7 @@ async fn a_subscriber_outlives_a_reload_that_keeps_its_queue() {
 }
 
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn a_producer_that_waits_at_a_full_spool_outlives_a_reload() {
     with_server(default_settings(), async |rig: TestStompServer| {
         let mut producer = rig.connect().await;

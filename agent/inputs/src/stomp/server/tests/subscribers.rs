@@ -415,6 +415,7 @@ async fn only_a_node_that_gives_a_reason_has_a_batch_set_aside() {
 }
 
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn a_full_spool_still_accepts_the_acks_of_subscribers() {
     with_server(serving_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect_subscriber("ack:client-individual\n").await;
@@ -434,6 +435,7 @@ async fn a_full_spool_still_accepts_the_acks_of_subscribers() {
 
 /// Only a subscriber can free space, and it may connect after the spool has filled up.
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn a_full_spool_serves_a_new_subscriber() {
     with_server(serving_settings(), async |rig: TestStompServer| {
         rig.fill_spool().await;
@@ -458,6 +460,7 @@ async fn a_full_spool_serves_a_new_subscriber() {
 }
 
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn leases_of_a_former_subscriber_are_released_while_it_waits_for_free_space() {
     with_server(serving_settings(), async |rig: TestStompServer| {
         rig.fill_spool().await;
@@ -483,6 +486,7 @@ async fn leases_of_a_former_subscriber_are_released_while_it_waits_for_free_spac
 
 /// If the subscriber waited for free space, it would hold its leases forever.
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn a_subscriber_whose_sends_fill_the_spool_gets_an_error() {
     with_server(serving_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect_subscriber("ack:client\nprefetch-count:1\n").await;

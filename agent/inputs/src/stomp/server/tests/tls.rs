@@ -80,6 +80,7 @@ async fn a_send_gets_its_receipt_over_tls() {
 }
 
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn a_full_spool_does_not_keep_tls_clients_that_have_disconnected() {
     let tls = TlsFixture::new();
     let acceptor = certificates(&tls).await.acceptor(ClientCertPolicy::Required);

@@ -4,7 +4,7 @@
 
 #[cfg(any(fuzzing, clippy))]
 #[path = "../../../tests/fuzz/inputs/mod.rs"]
-pub(crate) mod fuzz;
+pub mod fuzz;
 pub mod graphite;
 pub mod otlp;
 pub mod poll;

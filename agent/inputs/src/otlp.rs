@@ -1,5 +1,5 @@
 //! Ingests OpenTelemetry metrics over gRPC and HTTP. They are translated to remote write series and go through the same
-//! [`SeriesIngestPipeline`].
+//! `SeriesIngestPipeline`.
 //!
 //! ```text
 //! body --transport--> JSON --json--> protobuf --translation--> series --pipeline--> chunks in the spool

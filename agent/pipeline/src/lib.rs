@@ -15,7 +15,7 @@ pub mod delivery;
 mod formats;
 #[cfg(any(fuzzing, clippy))]
 #[path = "../../../tests/fuzz/pipeline/mod.rs"]
-pub(crate) mod fuzz;
+pub mod fuzz;
 pub mod ingest;
 pub mod links;
 pub mod peers;

@@ -10,7 +10,7 @@ pub(crate) mod forecast;
 mod formats;
 #[cfg(any(fuzzing, clippy))]
 #[path = "../../../tests/fuzz/status/mod.rs"]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod gauges;
 pub(crate) mod health;
 mod history;

@@ -1,7 +1,7 @@
 //! Detects producers that have stopped sending or whose timestamps are off by hours. No I/O.
 //!
 //! Only a *regular* producer can count as stopped, so that a manual test or an hourly job is not reported when it ends.
-//! A producer becomes regular by sending for half an hour without a gap longer than [`MAX_EVENT_GAP`]. With *churn*, it
+//! A producer becomes regular by sending for half an hour without a gap longer than `MAX_EVENT_GAP`. With *churn*, it
 //! takes a day instead. Churn means that several new hosts have appeared recently, or that this producer has itself
 //! disappeared and returned more than once.
 

@@ -28,6 +28,7 @@ pub struct TlsFixture {
     pub(super) now_ms: Arc<AtomicI64>,
 }
 
+#[expect(clippy::new_without_default, reason = "it writes files")]
 impl TlsFixture {
     pub fn new() -> Self {
         let fixture = Self {

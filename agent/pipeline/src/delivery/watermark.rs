@@ -6,7 +6,7 @@
 //!                                                                                          '--> complete until
 //! ```
 //!
-//! A feed is another agent's backlog whose metrics come to this node. Its sender emits [`WatermarkMessage`] messages,
+//! A feed is another agent's backlog whose metrics come to this node. Its sender emits `WatermarkMessage` messages,
 //! which assert for each listed origin that the next hop has confirmed everything accepted before the given time. An
 //! origin derives its watermark from its own clock, so the watermark advances even while it is idle. Each node computes
 //! the minimum over all its feeds, and caps it at its own oldest unsent batch. The watermark is unknown until every

@@ -5,7 +5,7 @@
 //!                                                            ^------compaction----'
 //! ```
 //!
-//! No partial result exists only in memory. The intake turns each matching point into one [`record`] per output, and
+//! No partial result exists only in memory. The intake turns each matching point into one `record` per output, and
 //! commits the records like lines. `ingest/bucket_writer.rs` later merges the records of a bucket, and replaces them with
 //! the results in one transaction (I33). A record names its function and its output series, so a crash needs no recovery
 //! and a reload cannot change its meaning.

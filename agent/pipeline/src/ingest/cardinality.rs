@@ -1,7 +1,7 @@
 //! Cardinality tracking: counts series per client and per prefix, and rejects new series from a client that has reached
 //! its limit.
 //!
-//! Most metrics cost one lookup in [`KnownSeriesSet`]. A series is counted once per day, for the first client
+//! Most metrics cost one lookup in `KnownSeriesSet`. A series is counted once per day, for the first client
 //! that sends it. Batches from other nodes are skipped, because the agent that ingested them has already counted their
 //! series.
 

@@ -22,7 +22,7 @@ const MAX_SMALL_RESPONSE_BYTES: u64 = 128 * 1024;
 pub struct NodeQueryTimeouts {
     /// A node that gives no sign of life within this time is silent.
     pub liveness: Duration,
-    /// A live node may take this long to respond, plus [`TIME_PER_BYTE`].
+    /// A live node may take this long to respond, plus `TIME_PER_BYTE`.
     pub response: Duration,
 }
 

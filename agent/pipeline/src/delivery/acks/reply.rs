@@ -117,7 +117,7 @@ impl AckReply {
         self.runs().next().is_some()
     }
 
-    /// Queues the reply for `queue`. With `wants_receipt`, call [`wait_for_broker_response`] next.
+    /// Queues the reply for `queue`. With `wants_receipt`, call `wait_for_broker_response` next.
     pub fn send(
         &self,
         connection: &mut StompClientConnection,
@@ -152,7 +152,7 @@ impl AckReply {
 }
 
 /// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call
-/// [`wait_for_broker_response`] next.
+/// `wait_for_broker_response` next.
 pub fn subscribe_to_replies(
     connection: &mut StompClientConnection,
     queue: &str,

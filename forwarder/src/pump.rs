@@ -41,7 +41,8 @@ pub use watch::{LinkObserver, LinkState, LinkStatus, LinkWatch};
 
 /// How long a stopping pump waits for outstanding receipts.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// The grace period ends early if no receipt arrives for this long.
+/// The grace period ends early if no receipt arrives for this long. A hung next hop would otherwise delay every
+/// restart by the whole period.
 const STOP_RECEIPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a session ended. Unconfirmed batches are released when the source and the sink are dropped.

@@ -46,7 +46,7 @@ pub use unix::{GraphiteUnixListener, UnixSocketError, is_stale_socket, serve_uni
 
 /// During shutdown, the agent keeps reading a socket until it has been idle for this long.
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
-/// The time limit for reading during shutdown.
+/// The time limit for reading during shutdown. It ends the sessions of clients that never pause.
 const SHUTDOWN_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// The shutdown grace period, within which every session must finish, including its commits.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(5);

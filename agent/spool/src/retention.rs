@@ -207,6 +207,7 @@ impl Spool {
                 .is_some_and(|time| time.elapsed() < REMOVED_LINK_ACK_TIMEOUT);
 
         let report = tracker.take_acknowledgements();
+        // Set the flag before adding this tick's decisions, so that they have one tick to share another commit.
         tracker.are_decisions_overdue = !tracker.pending_decisions.is_empty();
 
         for (&id, ledger) in &mut tracker.ledgers {

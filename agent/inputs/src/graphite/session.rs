@@ -238,7 +238,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
             }
         }
 
-        // The agent is shutting down.
+        // The agent is shutting down. With a read delay, a socket with a few unread lines would appear idle.
         self.end_read_delay();
         self.ingest_during_shutdown().await
     }
@@ -331,6 +331,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
             self.record_unread_as_lost().await;
         }
 
+        // Commit before a handover too, because the next process cannot read these lines again (I34).
         self.commits.expedite_and_wait().await?;
         if is_end {
             Ok(StreamEofStatus::Ended)

@@ -56,7 +56,8 @@ const MAX_ACKS_PER_WRITE: usize = 256;
 /// Maximum number of watermarks waiting for earlier messages. Any excess is dropped, because later watermarks supersede
 /// it.
 const MAX_PENDING_WATERMARKS: usize = 1024;
-/// How long closing the session may take.
+/// How long closing the session may take. It must be shorter than the `CLOSE_TIMEOUT` in `pump/reconnect.rs`, which
+/// only guards against a hung driver.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a subscription's session ended.

@@ -26,22 +26,26 @@ use super::{AckTracker, ReplyQueueDirection};
 use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::WatermarkTracker;
 
-/// The interval between replies while an agent's backlog is waiting for them.
+/// The interval between replies while an agent's backlog is waiting for them. It is short because the agent paces its
+/// backlog by the replies.
 const URGENT_REPLY_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval while there is anything else to report.
 const REPLY_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval between empty replies, which show that this reader can acknowledge.
+/// The interval between empty replies, which show that this reader can acknowledge. Two intervals must fit into the
+/// agent's `READER_SILENCE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// The interval between repetitions.
+/// The interval between repetitions. It is well below the spool's `INITIAL_GRACE_PERIOD`, so that a lost reply is
+/// repeated before the agent resends the batch.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(4);
-/// Replies request a receipt once the last receipt is this old.
+/// Replies request a receipt once the last receipt is this old. The receipts detect a broker that accepts no replies.
 const RECEIPT_INTERVAL: Duration = Duration::from_secs(10);
 /// A session fails after this long without a receipt, because a broker may send heartbeats but accept no messages.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Replies to an agent stop once only other agents have sent requests for this long, which bounds the queue of an agent
 /// that is gone. During a database outage no requests arrive, and the replies keep the agents' windows closed.
 const INACTIVE_AGENT_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A reader requests more watermarks after this long without one.
+/// A reader requests more watermarks after this long without one. Competing consumers share the queue, so the
+/// agent's watermarks may all have gone to other readers.
 const WATERMARK_TIMEOUT: Duration = Duration::from_secs(25);
 /// A hung disk must not stop the replies.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);

@@ -13,6 +13,7 @@ pub(crate) mod control;
 pub(crate) mod environment;
 mod heap;
 mod heartbeat;
+pub(crate) mod job_spec;
 mod jobs;
 pub(crate) mod listeners;
 mod long_names;

@@ -18,6 +18,7 @@ use crate::tls::{PemFileError, TlsClientCredentials, TlsConnectError};
 pub(crate) mod codec;
 pub mod compression;
 mod connection;
+mod error;
 pub(crate) mod error_text;
 mod head;
 mod heartbeat;
@@ -30,9 +31,8 @@ mod outbox;
 mod version;
 
 pub use codec::{ConnectedFrame, UpstreamReceiptFrame};
-pub use connection::{
-    ReceiptOrMessageFrame, StompClientConnection, StompHandshakeError, StompTransport, UpstreamSessionError,
-};
+pub use connection::{ReceiptOrMessageFrame, StompClientConnection, StompTransport};
+pub use error::{StompHandshakeError, UpstreamSessionError};
 pub use error_text::{DRAINED_MESSAGE, GRAPHITE_PORT_MESSAGE};
 pub use head::{MissingNulError, find_body_end, parse_content_length, strip_trailing_cr, write_frame_head};
 pub use heartbeat::{negotiate_heartbeat_interval, parse_heartbeat_header};

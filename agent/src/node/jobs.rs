@@ -1,20 +1,16 @@
 //! Runs the jobs of a node, such as links and polls. A job runs until it is no longer in the setup.
 
+mod polls;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use access::clients::budget::ResourceBudget;
 use access::tls;
 use anyhow::Result;
 use forwarder::{Clock, LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
-use inputs::poll::munin::{MuninHistoryPositions, MuninMetricNameOwners, MuninNode, MuninSettings};
-use inputs::poll::progress::PollProgressFile;
-use inputs::poll::prometheus::ExporterScraper;
-use inputs::poll::{self, PollIngestContext, Pollable, TargetPoller};
-use line::{InputKind, LineSenderIdentity};
 use metrics::NodeMetrics;
 use pipeline::delivery::DeliveryTrackers;
 use pipeline::delivery::acks::receiver::AckReplyHandler;
@@ -31,12 +27,14 @@ use spool::{LinkIndex, QueueSubscribers, SUBSCRIBER_BACKOFF, SpoolHandle, SpoolR
 use status::monitor::MonitoredLink;
 use status::next_hop::NextHopDetails;
 use tokio::time::{sleep, timeout};
-use topology::model::{Link, PollSettings, PollTarget, reply_queue_name};
+use topology::model::{Link, reply_queue_name};
 
+use self::polls::SharedPollerResources;
 use crate::node::admin::{AdminStateStore, run_unless_paused};
 use crate::node::environment::NodeEnvironment;
+use crate::node::job_spec::NodeJobSpec;
 use crate::node::listeners::ListenerAuth;
-use crate::node::setup::{NodeJobSpec, NodeSetup};
+use crate::node::setup::NodeSetup;
 use crate::node::task_group::TaskGroup;
 
 /// How long a reload waits for the last acknowledgements from a broker queue that the agent stops using. Batches that
@@ -77,13 +75,6 @@ struct RunningJob {
     tasks: TaskGroup,
 }
 
-/// The state that all polls share.
-struct SharedPollerResources {
-    munin_positions: MuninHistoryPositions,
-    claimed_names: MuninMetricNameOwners,
-    memory_budget: ResourceBudget,
-}
-
 /// The context of one call to [`NodeJobRunner::start_missing_jobs`].
 struct JobStartContext<'a> {
     setup: &'a NodeSetup,
@@ -96,18 +87,13 @@ struct JobStartContext<'a> {
 
 impl NodeJobRunner {
     pub(super) async fn new(setup: &NodeSetup, environment: NodeEnvironment) -> Self {
-        let positions = MuninHistoryPositions::load(&setup.spool.dir).await;
         Self {
             environment,
             running: Vec::new(),
             link_watches: HashMap::new(),
             subscribers: HashMap::new(),
             links_with_metrics: HashSet::new(),
-            polls: SharedPollerResources {
-                munin_positions: positions,
-                claimed_names: MuninMetricNameOwners::default(),
-                memory_budget: ResourceBudget::new(poll::MEMORY_BUDGET_BYTES),
-            },
+            polls: SharedPollerResources::load(&setup.spool.dir).await,
         }
     }
 
@@ -449,66 +435,5 @@ impl JobStartContext<'_> {
         // The jobs and the spool of a setup have the same backlogs.
         let index = self.setup.spool.links.iter().position(|link| link.name == backlog);
         index.map(LinkIndex).unwrap_or_default()
-    }
-}
-
-impl SharedPollerResources {
-    fn start_poll(&self, poll: &PollSettings, context: &mut JobStartContext<'_>, tasks: &mut TaskGroup) {
-        // Time out early enough that a slow response cannot delay the next poll.
-        let poll_timeout = poll.every / 10 * 9;
-
-        match poll.target.clone() {
-            PollTarget::Munin { node, name, rate } => {
-                let settings = MuninSettings {
-                    name_template: name,
-                    converts_to_rates: rate,
-                    timeout: poll_timeout,
-                };
-                let node =
-                    MuninNode::new(node, settings, self.munin_positions.clone(), self.claimed_names.clone());
-                self.spawn_poller(node, InputKind::Munin, poll, context, tasks);
-            }
-            PollTarget::Prometheus(exporter) => self.spawn_poller(
-                ExporterScraper::new(exporter, poll_timeout),
-                InputKind::Prometheus,
-                poll,
-                context,
-                tasks,
-            ),
-        }
-
-        context.polls_started += 1;
-    }
-
-    fn spawn_poller(
-        &self,
-        client: impl Pollable + Sync + 'static,
-        input: InputKind,
-        poll: &PollSettings,
-        context: &JobStartContext<'_>,
-        tasks: &mut TaskGroup,
-    ) {
-        let NodeContext { clock, metrics, intake, .. } = context.node.clone();
-        let target = poll.target.to_string();
-        let sender = LineSenderIdentity { input, peer: target.as_str().into() };
-        let client_errors = intake.client_errors();
-        let poll_context = PollIngestContext {
-            intake,
-            sender,
-            clock,
-            memory: self.memory_budget.clone(),
-            has_ingested: Arc::default(),
-        };
-
-        let poller = TargetPoller {
-            progress: PollProgressFile::new(&context.setup.spool.dir, &target),
-            target,
-            interval: poll.every,
-            client,
-            context: poll_context,
-            client_errors,
-            metrics,
-        };
-        tasks.spawn(format!("poll {}", poll.target), |stop| poller.run(context.polls_started, stop));
     }
 }

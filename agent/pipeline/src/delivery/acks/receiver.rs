@@ -67,6 +67,7 @@ impl AckReplyHandler {
         let mut failback = pin!(sessions.wait_for_preferred_endpoint());
         loop {
             if let ReceiptOrMessageFrame::Message(message) = incoming {
+                // A reply need not survive a crash, because its reader repeats whatever is still unacknowledged.
                 connection.ack(&message.ack);
                 if let Some(reply) = AckReply::decode(&message.body) {
                     self.apply_reply(&reply);

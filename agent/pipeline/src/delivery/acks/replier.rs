@@ -1,28 +1,24 @@
-//! Sends a reader's replies to the agents whose messages it gets from one broker.
+//! Builds and schedules a reader's replies to the agents whose messages it gets from one broker.
 //!
 //! A reply lists what has happened since the previous one. Every few seconds it also repeats, from the spool's records,
 //! everything that the agent is still waiting for. A lost reply, or a restart at either end, therefore causes no resend.
 
+mod sending;
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::sink::stomp::PROBE_MESSAGES;
-use forwarder::stomp::{StompClientConnection, UpstreamSessionError};
 use forwarder::wire::{BrokerMessageEnvelope, MAX_SEND_SEQ, SendSeq};
-use forwarder::{Clock, Connect, Epoch};
+use forwarder::{Clock, Epoch};
 use parking_lot::Mutex;
 use spool::{ReadConsistency, ReaderAckReport, SeqRangeSet, Spool, SpoolHandle};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, timeout_at};
 use topology::model::reply_queue_name;
 
-use super::reply::{self, AckReply};
-use super::session::{AckSessionConnector, CLOSE_TIMEOUT};
-use super::{AckTracker, ReplyQueueDirection};
+use super::reply::AckReply;
 use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::WatermarkTracker;
 
@@ -37,10 +33,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The interval between repetitions. It is well below the spool's `INITIAL_GRACE_PERIOD`, so that a lost reply is
 /// repeated before the agent resends the batch.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(4);
-/// Replies request a receipt once the last receipt is this old. The receipts detect a broker that accepts no replies.
-const RECEIPT_INTERVAL: Duration = Duration::from_secs(10);
-/// A session fails after this long without a receipt, because a broker may send heartbeats but accept no messages.
-const RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Replies to an agent stop once only other agents have sent requests for this long, which bounds the queue of an agent
 /// that is gone. During a database outage no requests arrive, and the replies keep the agents' windows closed.
 const INACTIVE_AGENT_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -247,203 +239,12 @@ impl AckReplier {
         state.cap_reply_interval(interval, &self.schedule_changed);
     }
 
-    /// Sends replies while `subscription` runs, and the last ones once it has finished.
-    pub(crate) async fn run_with_subscription(
-        &self,
-        subscription: impl Future<Output = ()>,
-        connect: impl Connect<Session = StompClientConnection> + Clone,
-        acks: &AckTracker,
-        spool: &SpoolHandle,
-        clock: &Clock,
-    ) {
-        let stop = CancellationToken::new();
-        let subscription = async {
-            subscription.await;
-            stop.cancel();
-
-            // This bounds the time for the last replies.
-            sleep(LOOKUP_TIMEOUT + CLOSE_TIMEOUT).await;
-        };
-
-        let replies = async {
-            let mut sessions =
-                AckSessionConnector::new(connect, acks, &self.broker, ReplyQueueDirection::Send);
-            while let Some(connection) = stop
-                .run_until_cancelled(self.connect_when_needed(&mut sessions))
-                .await
-            {
-                if let Err(error) = self.run_session(connection, &mut sessions, spool, clock, &stop).await {
-                    sessions.on_session_failed(error);
-                }
-            }
-        };
-
-        tokio::select! {
-            biased;
-            () = replies => {}
-            () = subscription => {}
-        }
-    }
-
-    /// Opens a session once an agent wants replies.
-    async fn connect_when_needed<C: Connect>(&self, sessions: &mut AckSessionConnector<'_, C>) -> C::Session {
-        while self.prune_and_find_next_reply_time().is_none() {
-            // An earlier rejection no longer matters.
-            sessions.reset_failures();
-            self.schedule_changed.notified().await;
-        }
-        sessions.open_session().await
-    }
-
     /// Forgets the agents that are gone, and returns when the next reply is due. `None` if no agent wants replies.
     fn prune_and_find_next_reply_time(&self) -> Option<Instant> {
         let mut senders = self.senders.lock();
         let latest_request = senders.values().map(|sender| sender.last_request_at).max()?;
         senders.retain(|_, sender| latest_request < sender.last_request_at + INACTIVE_AGENT_TIMEOUT);
         senders.values().map(|sender| sender.next_reply_at).min()
-    }
-
-    /// Sends replies over one session until `stop`, a failback, or until no agent wants any.
-    async fn run_session(
-        &self,
-        mut connection: StompClientConnection,
-        sessions: &mut AckSessionConnector<'_, impl Connect<Session = StompClientConnection> + Clone>,
-        spool: &SpoolHandle,
-        clock: &Clock,
-        stop: &CancellationToken,
-    ) -> Result<(), UpstreamSessionError> {
-        if let Some(result) = stop
-            .run_until_cancelled(self.send_initial_replies(&mut connection, spool, clock))
-            .await
-        {
-            result?;
-            sessions.reset_failures();
-        }
-
-        let mut failback = pin!(self.wait_for_failback(sessions, spool, clock));
-        while self.prune_and_find_next_reply_time().is_some() {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => break,
-                () = &mut failback => break,
-                result = self.send_due_replies_until_receipt(&mut connection, RECEIPT_TIMEOUT, spool, clock) => result?,
-            }
-        }
-
-        let expected_receipts = self.queue_replies_to_all_agents(&mut connection, spool, clock).await;
-        let receipt_timeout = CLOSE_TIMEOUT / 2;
-        let deadline = Instant::now() + receipt_timeout;
-        for _ in 0..expected_receipts {
-            let Ok(receipt) = timeout_at(deadline, connection.next_frame()).await else {
-                break;
-            };
-            receipt?;
-        }
-        connection.close(CLOSE_TIMEOUT).await
-    }
-
-    /// Completes once a preferred endpoint has confirmed replies on a trial session. A login proves too little: the
-    /// agents would stop sending while their acknowledgements wait at a blocked broker.
-    async fn wait_for_failback(
-        &self,
-        sessions: &mut AckSessionConnector<'_, impl Connect<Session = StompClientConnection> + Clone>,
-        spool: &SpoolHandle,
-        clock: &Clock,
-    ) {
-        loop {
-            sessions.wait_for_preferred_endpoint().await;
-
-            let mut connector = sessions.trial_connector();
-            let Ok(connection) = connector.connect().await else {
-                continue;
-            };
-            if self.send_trial_replies(connection, spool, clock).await.is_ok() {
-                return;
-            }
-            connector.on_stopped_confirming();
-        }
-    }
-
-    /// Checks that the broker keeps confirming replies. The current session repeats any that are lost.
-    async fn send_trial_replies(
-        &self,
-        mut connection: StompClientConnection,
-        spool: &SpoolHandle,
-        clock: &Clock,
-    ) -> Result<(), UpstreamSessionError> {
-        for _ in 0..PROBE_MESSAGES {
-            self.queue_replies_to_all_agents(&mut connection, spool, clock).await;
-            let Ok(receipt) = tokio::time::timeout(reply::RESPONSE_TIMEOUT, connection.next_frame()).await
-            else {
-                return Err(UpstreamSessionError::Timeout(reply::RESPONSE_TIMEOUT));
-            };
-            receipt?;
-        }
-
-        drop(connection.close(CLOSE_TIMEOUT).await);
-        Ok(())
-    }
-
-    /// Sends a reply to every agent, and returns once the broker has sent that many receipts. RabbitMQ 4.4 sends none
-    /// for a queue that does not exist, so other replies continue in the meantime, and their receipts count too.
-    async fn send_initial_replies(
-        &self,
-        connection: &mut StompClientConnection,
-        spool: &SpoolHandle,
-        clock: &Clock,
-    ) -> Result<(), UpstreamSessionError> {
-        let expected_receipts = self.queue_replies_to_all_agents(connection, spool, clock).await;
-        for _ in 0..expected_receipts {
-            self.send_due_replies_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock)
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Sends the replies as they become due, until a receipt arrives or no agent wants any. Fails after `timeout`.
-    async fn send_due_replies_until_receipt(
-        &self,
-        connection: &mut StompClientConnection,
-        timeout: Duration,
-        spool: &SpoolHandle,
-        clock: &Clock,
-    ) -> Result<(), UpstreamSessionError> {
-        let started_at = Instant::now();
-        while let Some(reply_at) = self.prune_and_find_next_reply_time() {
-            let receipt = tokio::select! {
-                biased;
-                () = sleep_until(reply_at) => {
-                    let wants_receipt = started_at.elapsed() >= RECEIPT_INTERVAL;
-                    for (queue, reply) in self.take_replies(AckReplyRecipients::Due, spool, clock).await {
-                        reply.send(connection, &queue, wants_receipt, clock.now());
-                    }
-                    connection.wait_for_flush_or_frame(0).await?
-                }
-                () = self.schedule_changed.notified() => None,
-                incoming = connection.next_frame() => Some(incoming?),
-                () = sleep_until(started_at + timeout) => return Err(UpstreamSessionError::Timeout(timeout)),
-            };
-
-            if receipt.is_some() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Queues a reply to every agent, each with a request for a receipt. Returns their number.
-    async fn queue_replies_to_all_agents(
-        &self,
-        connection: &mut StompClientConnection,
-        spool: &SpoolHandle,
-        clock: &Clock,
-    ) -> usize {
-        let replies = self.take_replies(AckReplyRecipients::All, spool, clock).await;
-        let wants_receipt = true;
-        for (queue, reply) in &replies {
-            reply.send(connection, queue, wants_receipt, clock.now());
-        }
-        replies.len()
     }
 
     /// Builds the replies to the `recipients`. Returns each with its queue.

@@ -40,9 +40,9 @@ use std::pin::pin;
 use std::process::ExitCode;
 
 use ::topology::{Mesh, Topology, UnknownNodeError};
+use access::clients::fd_budget::raise_open_file_limit;
 use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use metrics::RELEASE;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -289,14 +289,6 @@ pub fn run(words: &[OsString]) -> ExitCode {
             print_error(&format!("packetboat: {}", EscapedLine(format_args!("{error:#}"))), EXIT_FAILURE)
         }
     }
-}
-
-/// Raises the soft file descriptor limit to the hard limit. The usual soft limit of 1,024 exists only for programs that
-/// call `select`.
-fn raise_open_file_limit() {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    // If a sandbox forbids this, continue with the current limit.
-    _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 /// Prints why a command failed, and returns its exit code.

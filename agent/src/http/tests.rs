@@ -21,6 +21,9 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const SILENT_CLIENTS: usize = 300;
 
 async fn bind_listener() -> (TcpListener, SocketAddr) {
+    // The tests in this process share its file descriptors.
+    access::clients::fd_budget::raise_open_file_limit();
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)

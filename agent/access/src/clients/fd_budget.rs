@@ -3,7 +3,7 @@
 
 use forwarder::sink::prometheus::MAX_CONCURRENT_REQUESTS;
 use line::{InputConnectionStyle, InputKind};
-use rustix::process::{Resource, getrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use topology::model::{Agent, DatabaseUpstream, Link, Upstream};
 
 /// Reserved for the spool, listeners, DNS lookups, certificates, and connections that are being rejected.
@@ -27,6 +27,14 @@ fn process_fd_limit() -> usize {
 /// connections beyond its own limit, in order to respond with 429.
 pub fn max_http_endpoint_connections() -> usize {
     max_http_endpoint_connections_for(process_fd_limit())
+}
+
+/// Raises the soft file descriptor limit to the hard limit. The usual soft limit of 1,024 exists only for programs that
+/// call `select`.
+pub fn raise_open_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // If a sandbox forbids this, continue with the current limit.
+    _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 fn max_http_endpoint_connections_for(fd_limit: usize) -> usize {

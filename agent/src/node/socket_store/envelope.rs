@@ -127,6 +127,9 @@ mod tests {
 
     #[test]
     fn each_connection_keeps_its_state_across_several_messages() {
+        // The tests in this process share its file descriptors.
+        access::clients::fd_budget::raise_open_file_limit();
+
         let mut sessions = SuspendedSessions::default();
         for port in 0..300_u16 {
             let (mut client, socket) = UnixStream::pair().unwrap();

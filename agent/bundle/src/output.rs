@@ -95,7 +95,7 @@ impl OutputDir {
         let path = self.path(name);
 
         let replace = || -> io::Result<()> {
-            let mut replacement = FileReplacement::with_mode(&path, mode)?;
+            let mut replacement = FileReplacement::in_locked_directory(&path, mode)?;
             replacement.write(content)?;
             replacement.commit()
         };

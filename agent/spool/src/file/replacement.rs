@@ -20,27 +20,27 @@ pub struct FileReplacement {
 }
 
 impl FileReplacement {
-    /// Starts to replace `path`, which no other process writes. The temporary file has a fixed name, so that crashes
-    /// leave at most one behind.
+    /// Starts to replace the state file `path`, which no other process writes. The next replacement removes the
+    /// temporary file of a crashed one.
     pub fn new(path: &Path) -> io::Result<Self> {
-        Self::with_mode(path, DEFAULT_MODE)
+        Self::create(path, path.with_extension("new"), DEFAULT_MODE)
     }
 
-    /// Like [`Self::new`], with the permissions `mode` from the start.
-    pub fn with_mode(path: &Path, mode: u32) -> io::Result<Self> {
-        Self::create(path, "packetboat", mode)
+    /// Starts to replace `path` in a directory where the caller is the only writer, and writes one file at a time. The
+    /// next replacement of any file there removes the temporary file of a crashed one, which may contain a secret.
+    pub fn in_locked_directory(path: &Path, mode: u32) -> io::Result<Self> {
+        Self::create(path, path.with_file_name(".packetboat.tmp"), mode)
     }
 
-    /// Like [`Self::with_mode`], for a file that other processes may replace at the same time.
-    pub fn for_shared_file(path: &Path, mode: u32) -> io::Result<Self> {
-        Self::create(path, &format!("packetboat-{}", std::process::id()), mode)
-    }
-
-    fn create(path: &Path, writer: &str, mode: u32) -> io::Result<Self> {
+    /// Starts to replace `path` in a directory where other replacements may be in progress.
+    pub fn in_shared_directory(path: &Path, mode: u32) -> io::Result<Self> {
         // The name must not match globs such as `*.json`, and must be short enough whatever the length of the file name.
         let name_hash = forwarder::crc::crc32c(path.file_name().unwrap_or_default().as_encoded_bytes());
-        let temp_path = path.with_file_name(format!(".{writer}-{name_hash:08x}.tmp"));
+        let temp_name = format!(".packetboat-{}-{name_hash:08x}.tmp", std::process::id());
+        Self::create(path, path.with_file_name(temp_name), mode)
+    }
 
+    fn create(path: &Path, temp_path: PathBuf, mode: u32) -> io::Result<Self> {
         // A leftover may be a link or have other permissions. If it cannot be removed, creating the file fails.
         drop(fs::remove_file(&temp_path));
         let file = File::options()
@@ -65,7 +65,12 @@ impl FileReplacement {
     pub fn commit(self) -> io::Result<()> {
         fsync(&self.file)?;
         fs::rename(&self.temp_path, &self.path)?;
-        sync_parent_directory(&self.path)
+
+        match sync_parent_directory(&self.path) {
+            // Syncing needs read permission, which a drop directory does not give. The file was replaced nevertheless.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+            result => result,
+        }
     }
 }
 
@@ -83,7 +88,7 @@ pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{MetadataExt as _, symlink};
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 
     use super::*;
 
@@ -97,12 +102,12 @@ mod tests {
         let path = dir.path().join("x".repeat(255));
         fs::write(&path, "old").unwrap();
 
-        let mut abandoned = FileReplacement::new(&path).unwrap();
+        let mut abandoned = FileReplacement::in_shared_directory(&path, 0o644).unwrap();
         abandoned.write(b"abandoned").unwrap();
         drop(abandoned);
         assert_eq!((fs::read(&path).unwrap(), file_count(dir.path())), (b"old".into(), 1));
 
-        let mut replacement = FileReplacement::new(&path).unwrap();
+        let mut replacement = FileReplacement::in_shared_directory(&path, 0o644).unwrap();
         replacement.write(b"new").unwrap();
         replacement.commit().unwrap();
         assert_eq!((fs::read(&path).unwrap(), file_count(dir.path())), (b"new".into(), 1));
@@ -114,14 +119,28 @@ mod tests {
         let path = dir.path().join("key");
         let other_path = dir.path().join("other");
         fs::write(&other_path, "other").unwrap();
-        let temp_path = FileReplacement::new(&path).unwrap().temp_path.clone();
+        let earlier = FileReplacement::in_locked_directory(&dir.path().join("another key"), 0o600).unwrap();
+        let temp_path = earlier.temp_path.clone();
+        drop(earlier);
         symlink(&other_path, temp_path).unwrap();
 
-        let mut replacement = FileReplacement::with_mode(&path, 0o600).unwrap();
+        let mut replacement = FileReplacement::in_locked_directory(&path, 0o600).unwrap();
         replacement.write(b"secret").unwrap();
         replacement.commit().unwrap();
 
         assert_eq!(fs::symlink_metadata(&path).unwrap().mode() & 0o777, 0o600);
         assert_eq!((fs::read(&other_path).unwrap(), file_count(dir.path())), (b"other".into(), 2));
+    }
+
+    #[test]
+    fn a_directory_need_not_be_readable() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("targets.json");
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o300)).unwrap();
+
+        let result = FileReplacement::in_shared_directory(&path, 0o644).unwrap().commit();
+
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).unwrap();
+        assert!(result.is_ok() && path.exists(), "{result:?}");
     }
 }

@@ -18,7 +18,7 @@ pub(super) fn replace_atomically(file: &Path, text: &str) -> io::Result<()> {
     }
 
     let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    let mut replacement = FileReplacement::for_shared_file(&file, 0o600)?;
+    let mut replacement = FileReplacement::in_shared_directory(&file, 0o600)?;
     copy_owner_and_mode(replacement.file(), old_metadata.as_ref())?;
     replacement.write(text.as_bytes())?;
     replacement.commit()

@@ -139,7 +139,7 @@ impl FileVersion {
     fn write_beside(&self, path: &Path) -> io::Result<FileReplacement> {
         create_public_dir(path.parent().unwrap_or(path))?;
 
-        let mut replacement = FileReplacement::for_shared_file(path, 0o600)?;
+        let mut replacement = FileReplacement::in_shared_directory(path, 0o600)?;
         replacement.write(&self.content)?;
         let file = replacement.file();
         fchown(file, Some(self.owner), Some(self.group))?;

@@ -50,6 +50,16 @@ impl<'a> ShellWord<'a> {
     pub fn from_path(path: &'a Path) -> Self {
         Self(path.to_string_lossy())
     }
+
+    /// Wraps the path of a program, for the start of a command. There a shell would read `a=b/c` as an assignment, and
+    /// `%a/b` as a job.
+    pub fn from_program(path: &'a Path) -> Self {
+        let text = path.to_string_lossy();
+        if path.is_relative() && text.contains(['=', '%']) {
+            return Self(format!("./{text}").into());
+        }
+        Self(text)
+    }
 }
 
 impl fmt::Display for ShellWord<'_> {
@@ -85,6 +95,13 @@ mod tests {
     fn only_a_count_of_one_is_singular() {
         let texts = [0, 1, 1001].map(|count| format_count(count, "batch", "batches"));
         assert_eq!(texts, ["0 batches", "1 batch", "1,001 batches"]);
+    }
+
+    #[test]
+    fn a_program_does_not_look_like_an_assignment_or_a_job() {
+        let words = ["a/run", "a=b/run", "%a/run", "/a=b/run"]
+            .map(|path| ShellWord::from_program(Path::new(path)).to_string());
+        assert_eq!(words, ["a/run", "./a=b/run", "./%a/run", "/a=b/run"]);
     }
 
     #[test]

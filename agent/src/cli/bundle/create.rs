@@ -142,7 +142,7 @@ fn print_next_steps(out: &mut impl Write, report: &Report) -> io::Result<()> {
     if !report.pending_hosts.is_empty() {
         let hosts = format_count(report.pending_hosts.len() as u64, "host", "hosts");
         writeln!(out, "\nTo install over SSH on the {hosts} with pending changes, run:")?;
-        writeln!(out, "  {}", ShellWord::from_path(&report.rollout_script))?;
+        writeln!(out, "  {}", ShellWord::from_program(&report.rollout_script))?;
     }
     Ok(())
 }

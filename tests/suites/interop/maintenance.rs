@@ -1,5 +1,5 @@
 //! The recipes in `docs/maintenance.md` and `docs/reference/upgrade.md` lose no metric, keep the watermarks advancing,
-//! and leave no warning behind.
+//! and leave no false warning behind.
 
 mod deployment;
 mod host;
@@ -226,7 +226,10 @@ fn all_nodes_roll_back_to_the_older_release_0_2_0_and_upgrade_again() {
     );
     deployment.has_acks = true;
     apply_topology(&mut deployment, &NODES);
-    deployment.wait_until_healthy();
+    deployment.wait_for_watermarks();
+
+    // The consumers restarted during the broker loss, and two sites rolled back before they could serve that replay.
+    deployment.wait_for_delivery_with_warnings(&CONSUMERS.map(|name| (name, "database_restarted")));
 }
 
 #[test]

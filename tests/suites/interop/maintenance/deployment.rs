@@ -253,23 +253,34 @@ impl MaintenanceHosts {
         )
     }
 
-    /// Waits until Graphite has all points so far and no node shows a warning. No node may list a loss.
     #[track_caller]
     pub(super) fn wait_for_delivery_without_warnings(&mut self) {
+        self.wait_for_delivery_with_warnings(&[]);
+    }
+
+    /// Waits until Graphite has all points so far, and the nodes show exactly the `expected` warnings, each given as a
+    /// node and a kind. No node may list a loss.
+    #[track_caller]
+    pub(super) fn wait_for_delivery_with_warnings(&mut self, expected: &[(&str, &str)]) {
         let sent_count = self.sent_points.len();
         self.wait_under_load("all points", |deployment| deployment.check_first_points_delivered(sent_count));
 
-        self.wait_under_load("no warning", |deployment| {
-            for name in deployment.hosts.keys() {
+        self.wait_under_load("only the expected warnings", |deployment| {
+            for &name in deployment.hosts.keys() {
                 let status = deployment.node(name).status();
                 for key in ["losses", "unverified"] {
                     assert!(status_list(&status, key).is_empty(), "{key} of {name}: {}", status[key]);
                 }
 
-                let has_warning = status_list(&status, "problems")
+                let shown_kinds = status_list(&status, "problems")
                     .iter()
-                    .any(|problem| problem["severity"] != "info");
-                if has_warning {
+                    .filter(|problem| problem["severity"] != "info")
+                    .map(|problem| problem["kind"].as_str().unwrap_or_default());
+                let expected_kinds = expected
+                    .iter()
+                    .filter(|(node, _)| *node == name)
+                    .map(|(_, kind)| *kind);
+                if !shown_kinds.eq(expected_kinds) {
                     return Err(format!("{name}: {}", status["problems"]));
                 }
             }

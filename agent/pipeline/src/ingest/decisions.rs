@@ -75,17 +75,12 @@ impl<'d> NameDecisions<'d> {
     /// Returns the decision for the name at this `index` in the lookup.
     #[inline]
     pub(super) fn get(&self, index: usize) -> RuleOrRouteDecision<'d> {
-        let cache = self.cache;
-        let position = self.positions[index];
-        let entry = cache.entries[position];
-        RuleOrRouteDecision {
-            indexes: &cache.choices[entry.choice as usize].indexes,
-            text: &cache.texts[cache.text_start(position)..entry.text_end as usize],
-        }
+        self.cache.decision_at(self.positions[index])
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = RuleOrRouteDecision<'d>> {
-        (0..self.positions.len()).map(|index| self.get(index))
+        let cache = self.cache;
+        self.positions.iter().map(|&position| cache.decision_at(position))
     }
 }
 
@@ -145,6 +140,15 @@ impl NameDecisionCache {
             }
         }
         sums
+    }
+
+    #[inline]
+    fn decision_at(&self, position: usize) -> RuleOrRouteDecision<'_> {
+        let entry = self.entries[position];
+        RuleOrRouteDecision {
+            indexes: &self.choices[entry.choice as usize].indexes,
+            text: &self.texts[self.text_start(position)..entry.text_end as usize],
+        }
     }
 
     #[inline]

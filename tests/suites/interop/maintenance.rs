@@ -230,6 +230,12 @@ fn all_nodes_roll_back_to_the_older_release_0_2_0_and_upgrade_again() {
 
     // The consumers restarted during the broker loss, and two sites rolled back before they could serve that replay.
     deployment.wait_for_delivery_with_warnings(&CONSUMERS.map(|name| (name, "database_restarted")));
+
+    let check = maintenance_recipe(APPLY_HEADING, 1);
+    deployment.wait_under_load("the warning in the manual's check", |deployment| {
+        let output = deployment.hosts["consumer-1"].run_script(&check).unwrap_err();
+        ok_if(output.contains("PACKETBOAT WARNING") && output.contains("are unverified"), output)
+    });
 }
 
 #[test]

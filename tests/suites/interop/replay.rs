@@ -249,7 +249,7 @@ fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
 /// Both versions use spool format 6. Release 0.4.0 requeues the held batches, whereas this version queues copies.
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn a_queued_replay_survives_an_upgrade_from_0_4_0_and_a_rollback() {
+fn a_queued_replay_survives_an_upgrade_from_an_older_release_and_a_rollback() {
     let deployment = Deployment::new("replay-upgrade", &["edge"]);
     let sink = MockGraphite::standalone();
     let forward = format!(

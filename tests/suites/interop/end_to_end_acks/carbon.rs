@@ -181,11 +181,21 @@ fn a_crash_while_the_consumers_are_stopped_is_replayed() {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn a_crash_is_replayed_in_a_mesh_with_nodes_of_0_4_0() {
+fn a_crash_is_replayed_in_a_mesh_with_nodes_of_the_previous_release() {
+    crash_carbon_in_a_mesh_with_nodes_of("5e8b4c66");
+}
+
+#[test]
+#[cfg_attr(without = "released", ignore)]
+fn a_crash_is_replayed_in_a_mesh_with_nodes_of_an_older_release() {
+    crash_carbon_in_a_mesh_with_nodes_of("6968bb3a");
+}
+
+fn crash_carbon_in_a_mesh_with_nodes_of(commit: &str) {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut carbon = carbon_with_slow_writes();
     let mut mesh = start_mesh_with_carbon(&broker, &carbon, "");
-    let old_binary = programs::released_binary("6968bb3a");
+    let old_binary = programs::released_binary(commit);
     let topology = PathBuf::from(mesh.file_path("topology.yaml"));
 
     // A new consumer asks an old site.

@@ -176,13 +176,13 @@ impl RunningNode {
     async fn serve(
         mut self,
         sockets: Vec<BoundSockets>,
-        store: SocketStore,
+        mut store: SocketStore,
         mut reloads: TopologyReloader,
         stop: CancellationToken,
     ) -> Result<()> {
         reloads.report_active_topology(&self.monitor);
 
-        let (saved_watermarks, bucket_writer) = self.start().await?;
+        let (saved_watermarks, bucket_writer) = self.start(store.take_watches()).await?;
         self.start_monitoring();
         self.start_maintenance(saved_watermarks, bucket_writer);
         let mut servers = NodeServers::start(
@@ -241,7 +241,7 @@ impl RunningNode {
         systemd::notify_stopping();
         // The links may wait seconds for their receipts, and the listeners accept metrics in the meantime.
         self.stop_jobs().await?;
-        servers.shut_down_inputs().await?;
+        servers.shut_down_inputs(&self.context.delivery.replays).await?;
         self.stop_tasks().await?;
         servers.shut_down_status().await
     }

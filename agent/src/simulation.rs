@@ -15,6 +15,7 @@
 //!
 //! [`brokered`] simulates the reference deployment, with several sites, a broker and competing consumers.
 
+mod bounded_cache;
 mod brokered;
 mod gate;
 mod graphite;

@@ -594,6 +594,7 @@ groups:
             (
               last_over_time(packetboat_backlog_oldest_age_seconds[5m]) > 60
               and last_over_time(packetboat_drain_seconds[5m]) > 86400
+              unless last_over_time(packetboat_link_paced[5m]) == 1
               or last_over_time(packetboat_oldest_in_flight_seconds[5m]) > 10
               or last_over_time(packetboat_link_slow[5m]) == 1 unless last_over_time(packetboat_backlog_oldest_age_seconds[5m])
             )

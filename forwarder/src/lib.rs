@@ -5,6 +5,7 @@
 //! and confirming a lease requires one.
 
 pub mod batch;
+pub mod catch_up;
 mod clock;
 pub mod connect;
 mod duration;

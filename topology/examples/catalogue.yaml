@@ -168,8 +168,9 @@ agents:
       #proxy: http://proxy.example.net:3128 # or socks5://
       #encoding: columnar # compresses a link to a broker. Use it only if all consumers are Packetboat nodes
       # After an outage, a link prioritizes fresh metrics and drains the backlog in parallel. `fresh_first: false`
-      # preserves strict order. `max_rate` limits the combined rate. `max_age` drops metrics that have been queued for
-      # longer. These keys are available under every `forward`.
+      # preserves strict order. A backlog for Graphite is sent at the speed at which it was accepted, unless `max_rate`
+      # sets a combined rate or `unlimited`. `max_age` drops metrics that have been queued for longer.
+      # These keys are available under every `forward`.
       #fresh_first: false
       #max_rate: 50000/s
       #max_age: 7d
@@ -211,9 +212,9 @@ agents:
     #from: eu
     #graphite: [127.0.0.1:2103] # carbon's port. The agent already uses port 2003 on this host
     #connections: 4
-    #max_rate: 100000/s # protects Graphite when a backlog arrives
+    #max_rate: 100000/s # or `unlimited`; replaces the default pace of a catch-up
     #replay_window: 10m # sent again after a break in contact; use `off` in front of an aggregator
-    #graphite_web: http://127.0.0.1:8080 # reports the metrics that carbon drops
+    #graphite_web: http://127.0.0.1:8080 # catches up as fast as carbon's cache allows, and reports its drops
     #listen: { http: 127.0.0.1:9614 }
 
   # This consumer logs in with a passcode. It could use `tls.cert` and `tls.key` instead, which also serve `https`.

@@ -15,6 +15,7 @@
 //!   checks them again.
 //! - [`route`], [`plan`], [`flows`], [`targets`] and [`graph`] analyse a mesh: the route of a metric, the effects of a
 //!   change, the required network flows, the Prometheus scrape targets, and a diagram.
+//! - [`catch_up`] chooses how fast each link may send a backlog.
 //! - [`starter`] generates a starter topology. The `convert` crate generates one from a Graphite relay configuration.
 //! - [`text`] handles text encodings and invisible characters. The other crates also use it for their files and inputs.
 //!
@@ -55,6 +56,7 @@
 //! ```
 
 mod aggregate_warnings;
+pub mod catch_up;
 mod check;
 mod competing_consumers;
 mod dead_rules;

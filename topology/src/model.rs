@@ -325,6 +325,8 @@ pub struct LinkPacing {
     pub is_order_explicit: bool,
     /// Maximum number of lines per second.
     pub max_rate: Option<u32>,
+    /// Whether `max_rate` is set, even to `unlimited`. It then replaces the default pace of a catch-up.
+    pub is_rate_explicit: bool,
 }
 
 impl LinkPacing {

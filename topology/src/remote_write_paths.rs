@@ -14,6 +14,8 @@ pub(crate) struct RemoteWritePathNodes {
     before_prometheus: HashSet<String>,
     /// Nodes whose metrics reach Graphite.
     before_graphite: HashSet<String>,
+    /// Nodes whose metrics reach Graphite through a link with neither `max_rate` nor `graphite_web`.
+    before_default_pace: HashSet<String>,
 }
 
 impl RemoteWritePathNodes {
@@ -34,22 +36,28 @@ impl RemoteWritePathNodes {
             for link in &agent.forward {
                 hops.extend(link.to.iter().map(|to| (name, to.as_str())));
                 if let Some(database) = link.upstream.database() {
-                    writers.push((name, database));
+                    writers.push((name, database, link.pacing));
                 }
             }
         }
         for consumer in &mesh.consumers {
             hops.push((&consumer.from, &consumer.name));
-            writers.push((&consumer.name, &consumer.database));
+            writers.push((&consumer.name, &consumer.database, consumer.pacing));
         }
 
         let mut prometheus_writers = Vec::new();
         let mut graphite_writers = Vec::new();
-        for (name, database) in writers {
+        let mut default_pace_writers = Vec::new();
+        for (name, database, pacing) in writers {
             if database.requires_ordered_samples() {
                 prometheus_writers.push(name);
             } else {
                 graphite_writers.push(name);
+            }
+
+            if !pacing.is_rate_explicit && database.graphite().is_some_and(|graphite| graphite.web.is_none())
+            {
+                default_pace_writers.push(name);
             }
         }
 
@@ -57,7 +65,8 @@ impl RemoteWritePathNodes {
         Self {
             after_listener: reachable_nodes(listeners, hops.iter().copied()),
             before_prometheus: reachable_nodes(prometheus_writers, reversed_hops.clone()),
-            before_graphite: reachable_nodes(graphite_writers, reversed_hops),
+            before_graphite: reachable_nodes(graphite_writers, reversed_hops.clone()),
+            before_default_pace: reachable_nodes(default_pace_writers, reversed_hops),
         }
     }
 
@@ -69,6 +78,16 @@ impl RemoteWritePathNodes {
     /// Whether the metrics of `node` reach a remote write database.
     pub(crate) fn leads_to_prometheus(&self, node: &str) -> bool {
         self.before_prometheus.contains(node)
+    }
+
+    /// Whether the metrics of `node` reach Graphite.
+    pub(crate) fn leads_to_graphite(&self, node: &str) -> bool {
+        self.before_graphite.contains(node)
+    }
+
+    /// Whether the metrics of `node` reach a writer that catches up at the default pace.
+    pub(crate) fn leads_to_default_pace(&self, node: &str) -> bool {
+        self.before_default_pace.contains(node)
     }
 
     /// Whether this hop must preserve order. Remote write requests also stay in order if their destination is not in

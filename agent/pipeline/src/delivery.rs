@@ -19,13 +19,17 @@
 //!
 //! A reader is a consumer or a collecting agent, and the `reader` module connects its subscriptions to all three
 //! mechanisms. The batches themselves stay in the agent's spool, and an unacknowledged batch holds the watermark back.
+//!
+//! With `graphite_web`, `carbon_cache` adapts the pace of backlogs and replays to the space in carbon's cache.
 
 pub mod acks;
+pub mod carbon_cache;
 pub mod reader;
 pub mod replay;
 pub mod watermark;
 
 use self::acks::AckTracker;
+use self::carbon_cache::CarbonCacheTracker;
 use self::replay::ReplayManager;
 use self::watermark::WatermarkTracker;
 
@@ -38,4 +42,6 @@ pub struct DeliveryTrackers {
     pub watermarks: WatermarkTracker,
     /// The replays that this node requests from its peers, or serves to them.
     pub replays: ReplayManager,
+    /// What carbon reports about its cache.
+    pub carbon_caches: CarbonCacheTracker,
 }

@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 
+use forwarder::catch_up::CatchUpPacer;
 use forwarder::{BackoffPolicy, Lane, LeaseKey, LeaseOwner, RetryQueue};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -59,6 +60,8 @@ pub(super) struct LinkLeases {
     /// Notified when a lease is released or goes into retry backoff.
     release_signals: LanePair<Notify>,
     pub(super) unacked_summary: Mutex<UnackedSummary>,
+    /// Set by the link when it starts.
+    pub(super) pacer: Mutex<CatchUpPacer>,
 }
 
 impl LinkLeases {
@@ -97,6 +100,7 @@ impl LinkLeases {
             last_committed: AtomicI64::new(last_committed.0),
             is_backlog_disconnected: AtomicBool::new(false),
             unacked_summary: Mutex::default(),
+            pacer: Mutex::default(),
             release_signals: Default::default(),
         }
     }

@@ -94,7 +94,7 @@ impl Spool {
     pub(crate) fn run_background_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         // A fast producer could fill a small spool between two ticks.
         if self.budget.is_low(0) {
-            self.update_overflow_to_broker_flags(now)?;
+            self.publish_overflow_state(now)?;
         }
 
         if self.run_ack_tracker_step(now)? {

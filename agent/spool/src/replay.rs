@@ -2,13 +2,13 @@
 //!
 //! A replay is a cursor over the batches that a link holds. The batches stay held, so they never count as data that
 //! blocks a producer, and the replay pins them against expiry and eviction until the spool is full. Copies enter the
-//! backlog a few at a time, and only while the link has no other backlog.
+//! backlog when the link's [pacer](forwarder::catch_up) allows it, and only while the link has no other backlog.
 //!
 //! | module | job |
 //! |---|---|
 //! | `request` | which deliveries to send again |
 //! | `queue` | the unfinished requests of each link, and their file |
-//! | `pass` | reads the batches from the first selected one to the newest, and paces their copies |
+//! | `pass` | reads the batches from the first selected one to the newest, and adds their copies to the backlog |
 //! | `collisions` | finds the later lines that the copies may have overwritten |
 //! | `slice` | arranges the lines that are in flight together, so that their order of arrival does not matter |
 //!
@@ -141,6 +141,10 @@ impl Spool {
         let Some(mut pass) = self.in_memory.replays.link_mut(link).pass.take() else {
             return self.start_pass_if_due(link, now);
         };
+
+        for request in &self.in_memory.replays.link_mut(link).waiting {
+            pass.slow_down_for(request);
+        }
 
         let step = pass.advance(self, index, now);
         self.in_memory.replays.link_mut(link).put_pass(pass);

@@ -236,7 +236,7 @@ impl Spool {
         }
 
         self.log_resends_and_evictions()?;
-        self.update_overflow_to_broker_flags(now)
+        self.publish_overflow_state(now)
     }
 
     fn log_resends_and_evictions(&mut self) -> Result<(), SpoolError> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
+use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::{ShellWord, format_count, format_thousands};
 use forwarder::{LinkState, WallTime};
 use pipeline::delivery::watermark::UnverifiedDeliveryReason;
@@ -31,6 +32,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Without `--timeout`, a drain fails if it is waiting for end-to-end acknowledgements, and none arrives for this long.
 const ACK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same timeout while the consumers delay their acknowledgements on purpose.
+const PACED_ACK_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Maximum time for a drained agent to tell its next hops. That normally takes a second.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -245,6 +248,19 @@ fn is_admin_command_in_effect(command: &AdminCommand, status: &NodeStatus) -> bo
     }
 }
 
+/// Consumers that follow carbon's cache may need minutes for one message.
+fn ack_timeout(status: &NodeStatus) -> Duration {
+    for link in &status.links {
+        let is_paced_by_consumers =
+            matches!(link.catch_up_limit, Some(CatchUpLimit::Consumers | CatchUpLimit::CacheFull));
+        let are_all_replying = status.acks.silent_readers.get(&link.name).is_some_and(Vec::is_empty);
+        if is_paced_by_consumers && are_all_replying {
+            return PACED_ACK_TIMEOUT;
+        }
+    }
+    ACK_TIMEOUT
+}
+
 /// Waits until the agent has delivered its backlog. Prints progress, and any problem that delays the drain.
 async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Duration>) -> Result<NodeStatus> {
     let started_at = Instant::now();
@@ -287,7 +303,7 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         let waits_for_consumers = (unsent == 0 && unacknowledged > 0) || !status.acks.paced_links.is_empty();
         if has_new_acks || !waits_for_consumers {
             progressed_at = Instant::now();
-        } else if timeout.is_none() && progressed_at.elapsed() >= ACK_TIMEOUT {
+        } else if timeout.is_none() && progressed_at.elapsed() >= ack_timeout(&status) {
             bail!(
                 "no consumer has acknowledged {}; check the consumers and their database, and run this command \
                  again. Keep this spool, because it may have the only copy",

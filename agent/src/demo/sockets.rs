@@ -83,6 +83,7 @@ consumers:
     from: {EU}
     graphite: ["{graphite}"]
     connections: 2
+    max_rate: unlimited             # no real Graphite needs protection here
     listen: {{ http: "{consumer_http}" }}
 "#,
             us = us.to_topology_yaml(&dir.join(US))?,

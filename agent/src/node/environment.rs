@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteTcpConnector};
 use forwarder::{Clock, Epoch};
+use pipeline::delivery::carbon_cache::render_api::{HttpRenderApi, RenderApi};
 use pipeline::links::failover::{StompDialer, TcpStompDialer};
 
 use super::task_group::{TaskGroup, TaskWrapper};
@@ -15,6 +16,7 @@ pub(crate) struct NodeEnvironment {
     pub(crate) clock: Clock,
     pub(crate) stomp: Arc<dyn StompDialer>,
     pub(crate) graphite: Arc<dyn GraphiteSocketConnector>,
+    pub(crate) graphite_web: Arc<dyn RenderApi>,
     pub(crate) generate_epoch: fn() -> io::Result<Epoch>,
     pub(crate) task_wrapper: Option<TaskWrapper>,
 }
@@ -25,6 +27,7 @@ impl NodeEnvironment {
             clock,
             stomp: Arc::new(TcpStompDialer),
             graphite: Arc::new(GraphiteTcpConnector),
+            graphite_web: Arc::new(HttpRenderApi),
             generate_epoch: spool::generate_epoch,
             task_wrapper: None,
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use pipeline::links::backlogs::{AgentBacklogs, BacklogRecipient};
 use pipeline::links::consume;
+use topology::catch_up::WatchedCarbon;
 use topology::model::{
     Agent, CollectLink, Consumer, Link, NodeMeshContext, OverflowPolicy, PollSettings, StompUpstream,
     TlsClientSettings, TlsServerSettings, Upstream, User,
@@ -40,6 +41,8 @@ pub(crate) enum NodeJobSpec {
     },
     /// Drain a queue into a database.
     Consume(Consumer),
+    /// Adapt the pace of links to the reports of their carbon.
+    FollowCarbonCache(WatchedCarbon),
     Poll(PollSettings),
     SelfMetrics,
     /// Watch the listener certificate, and the CAs and client certificates of the links.
@@ -57,6 +60,7 @@ impl NodeJobSpec {
             | Self::Consume(Consumer { name, .. }) => format!("link {name}"),
             Self::ReceiveAcks { broker, .. } => format!("acknowledgements from {broker}"),
             Self::ServeSubscribers { backlog, .. } => backlog.clone(),
+            Self::FollowCarbonCache(carbon) => format!("graphite-web {}", carbon.web.url.endpoint),
             Self::Poll(poll) => format!("poll {}", poll.target),
             Self::SelfMetrics => "self_metrics".to_owned(),
             Self::WatchCertificates(..) => "tls".to_owned(),

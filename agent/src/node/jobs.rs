@@ -15,6 +15,7 @@ use metrics::NodeMetrics;
 use pipeline::delivery::DeliveryTrackers;
 use pipeline::delivery::acks::receiver::AckReplyHandler;
 use pipeline::delivery::acks::source::EndToEndAckLink;
+use pipeline::delivery::carbon_cache::CarbonCacheFollower;
 use pipeline::delivery::reader::written::WrittenBatchIdCache;
 use pipeline::ingest::intake::Intake;
 use pipeline::links::backlog_sender::BacklogSendTask;
@@ -152,6 +153,12 @@ impl NodeJobRunner {
         let report = node.spool.report().await?;
         let mut context = JobStartContext { setup, node, report, polls_started: 0 };
 
+        for (name, &policy) in &setup.catch_up_policies {
+            self.get_or_create_watch(name, &context)
+                .catch_up_pacer()
+                .set_policy(policy);
+        }
+
         let mut links = Vec::new();
         for job in setup.active_jobs(is_draining) {
             let is_running = self.running.iter().any(|entry| entry.job == *job);
@@ -213,7 +220,7 @@ impl NodeJobRunner {
         let mesh_name = setup.node.mesh.as_str();
         let node_name = setup.node.name.as_str();
         let job_name = job.name();
-        let NodeEnvironment { stomp, graphite, .. } = self.environment.clone();
+        let NodeEnvironment { stomp, graphite, graphite_web, .. } = self.environment.clone();
         let mut tasks = self.environment.new_task_group();
 
         match job {
@@ -275,6 +282,20 @@ impl NodeJobRunner {
                     consumer_task.run(stomp, graphite, spool, &watch, &stop).await
                 });
             }
+            NodeJobSpec::FollowCarbonCache(carbon) => {
+                let mut links = Vec::new();
+                for link in &carbon.links {
+                    let watch = self.get_or_create_watch(&link.name, context);
+                    links.push((link.clone(), watch.catch_up_pacer().clone()));
+                }
+                let follower = CarbonCacheFollower::new(
+                    carbon.web.clone(),
+                    links,
+                    delivery.carbon_caches,
+                    delivery.replays,
+                );
+                tasks.spawn_cancellable(job_name, follower.run(graphite_web, clock));
+            }
             NodeJobSpec::Poll(poll) => self.polls.start_poll(poll, context, &mut tasks),
             NodeJobSpec::SelfMetrics => {
                 let initial_totals =
@@ -318,6 +339,7 @@ impl NodeJobRunner {
 
         for (name, destination) in backlogs {
             let link_index = context.link_index(name);
+            let watch = self.get_or_create_watch(name, context);
             let acks = if setup.mesh.end_to_end_backlogs.contains_key(name) {
                 Some(EndToEndAckLink {
                     acks: node.delivery.acks.clone(),
@@ -325,6 +347,7 @@ impl NodeJobRunner {
                     broker: link.to.concat(),
                     spool: node.spool.clone(),
                     link_index,
+                    pacer: watch.catch_up_pacer().clone(),
                     clock: node.clock.clone(),
                 })
             } else {
@@ -343,7 +366,7 @@ impl NodeJobRunner {
                 sender_status: node.peers.sender_status_feed(),
                 watermarks: node.delivery.watermarks.subscribe(name),
                 acks,
-                watch: self.get_or_create_watch(name, context),
+                watch,
                 network: Arc::clone(&self.environment.graphite),
                 contact_observer: node.delivery.replays.observe_link(name, &node.clock),
             };

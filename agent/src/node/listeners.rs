@@ -20,6 +20,7 @@ use futures_util::future::try_join_all;
 use inputs::stomp;
 use inputs::{graphite, otlp, post, remote_write};
 use line::InputKind;
+use pipeline::delivery::replay::ReplayManager;
 use status::monitor::NodeMonitor;
 use status::survey::MeshSurveyor;
 use tokio::net::UdpSocket;
@@ -421,8 +422,8 @@ impl NodeServers {
     ///
     /// The senders that cope worst with a pause are served longest: a STOMP or HTTP client can take seconds to close, and
     /// a UDP socket drops datagrams as soon as its buffer is full.
-    pub(super) async fn shut_down_inputs(&mut self) -> Result<()> {
-        self.store.prepare_for_exit();
+    pub(super) async fn shut_down_inputs(&mut self, replays: &ReplayManager) -> Result<()> {
+        self.store.prepare_for_exit(replays).await;
 
         for has_responses in [true, false] {
             let servers =

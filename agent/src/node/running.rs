@@ -11,6 +11,7 @@ use inputs::post;
 use inputs::stomp;
 use metrics::NodeMetrics;
 use pipeline::delivery::DeliveryTrackers;
+use pipeline::delivery::replay::handover::SuspendedWatch;
 use pipeline::delivery::replay::hold_expiry::HoldExpiryGuard;
 use pipeline::delivery::replay::state::DatabaseRecoveryHistory;
 use pipeline::delivery::watermark::SavedWatermarkState;
@@ -130,11 +131,14 @@ impl RunningNode {
         })
     }
 
-    /// Restores the state files and starts the delivery. Returns the saved watermarks and the bucket writer, for the tasks
-    /// that the caller runs.
-    pub(crate) async fn start(&mut self) -> Result<(SavedWatermarkState, BucketWriter)> {
+    /// Restores the state files and the `watches` of the previous process, and starts the delivery. Returns the saved
+    /// watermarks and the bucket writer, for the tasks that the caller runs.
+    pub(crate) async fn start(
+        &mut self,
+        watches: Vec<SuspendedWatch>,
+    ) -> Result<(SavedWatermarkState, BucketWriter)> {
         let NodeContext { spool, intake, clock, delivery, .. } = self.context.clone();
-        let DeliveryTrackers { acks, watermarks, replays } = delivery;
+        let DeliveryTrackers { acks, watermarks, replays, .. } = delivery;
         let dir = self.setup.spool.dir.clone();
 
         // The first replies that the jobs send and receive depend on this state.
@@ -147,7 +151,10 @@ impl RunningNode {
         }
 
         replays.reconfigure(self.setup.replay_plan.clone());
-        replays.restore(DatabaseRecoveryHistory::load(&dir), clock.now());
+        let network = Arc::clone(&self.environment.graphite);
+        replays
+            .restore(DatabaseRecoveryHistory::load(&dir), watches, &*network, &clock)
+            .await;
 
         let bucket_writer = BucketWriter::restore(intake.clone(), self.clients.clone(), stopped_at).await?;
         self.apply_setup_and_start_jobs().await?;
@@ -162,7 +169,6 @@ impl RunningNode {
             tasks.spawn("the heartbeat", |stop| heartbeat::run(dir.clone(), watermarks, clock.clone(), stop));
         }
 
-        let network = Arc::clone(&self.environment.graphite);
         tasks.spawn_cancellable("replays", replays.clone().run(spool, network, clock));
         tasks.spawn("saving the replays", |stop| replays.save_until_stopped(dir, stop));
         Ok((saved_watermarks, bucket_writer))

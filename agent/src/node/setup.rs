@@ -1,6 +1,7 @@
 //! Derives the runtime configuration of one node from the topology. Agents and consumers differ only here. No I/O, so a
 //! reload can simply compare two setups.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,9 +17,10 @@ use pipeline::links::backlogs::AgentBacklogs;
 use pipeline::links::consume;
 use spool::SpoolConfig;
 use status::{NodeKind, monitor};
+use topology::catch_up::{CatchUpPlan, CatchUpPolicy};
 use topology::model::{
-    Agent, ClientLimits, Consumer, DatabaseUpstream, GraphiteWebSettings, ListenSettings, NodeMeshContext,
-    OtlpSettings, RosterMember, Rule, SenderWarningExemptions, TlsClientSettings, TlsServerSettings, User,
+    Agent, ClientLimits, Consumer, GraphiteWebSettings, ListenSettings, NodeMeshContext, OtlpSettings,
+    RosterMember, Rule, SenderWarningExemptions, TlsClientSettings, TlsServerSettings, User,
 };
 use topology::{Mesh, UnknownNodeError};
 
@@ -48,6 +50,8 @@ pub(crate) struct NodeSetup {
     pub(crate) jobs: Vec<NodeJobSpec>,
     pub(crate) watermark_plan: Arc<WatermarkPlan>,
     pub(crate) replay_plan: NodeReplaySettings,
+    /// By the name of the backlog or the consumer.
+    pub(super) catch_up_policies: BTreeMap<String, CatchUpPolicy>,
     /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
     pub(crate) expects_new_series: bool,
 }
@@ -57,8 +61,13 @@ impl NodeSetup {
     pub(crate) fn for_agent(mesh: &Mesh, name: &str) -> Result<Self, UnknownNodeError> {
         let agent = mesh.agent(name)?;
         let topology_errors = mesh.tolerated_errors.iter().map(ToString::to_string).collect();
+        let catch_up = CatchUpPlan::for_node(mesh, name);
         let mesh = mesh.context_for_node(name);
         let backlogs = AgentBacklogs::from_topology(&mesh, agent);
+
+        // The pace must be set before the links start.
+        let mut jobs = Vec::from_iter(catch_up.carbon_caches.into_iter().map(NodeJobSpec::FollowCarbonCache));
+        jobs.extend(agent_jobs(&mesh, agent, &backlogs));
 
         Ok(Self {
             node: monitor::NodeIdentity {
@@ -82,7 +91,8 @@ impl NodeSetup {
             commit_interval: agent.spool.commit_interval,
             expects_new_series: false,
             spool: backlogs.spool_config(&mesh, agent),
-            jobs: agent_jobs(&mesh, agent, &backlogs),
+            jobs,
+            catch_up_policies: catch_up.policies,
             replay_plan: NodeReplaySettings::for_agent(&mesh, agent),
             watermark_plan: Arc::new(WatermarkPlan::for_agent(
                 &mesh,
@@ -98,10 +108,12 @@ impl NodeSetup {
     pub(crate) fn for_consumer(mesh: &Mesh, name: &str, dir: PathBuf) -> Result<Self, UnknownNodeError> {
         let mut consumer = mesh.consumer(name)?.clone();
         let topology_errors = mesh.tolerated_errors.iter().map(ToString::to_string).collect();
+        let catch_up = CatchUpPlan::for_node(mesh, name);
         let mesh = mesh.context_for_node(name);
         let unit = format!("packetboat-consumer@{name}");
         let certificate_job =
             NodeJobSpec::WatchCertificates(consumer.tls.clone(), Vec::from_iter(consumer.broker.tls.clone()));
+        let carbon_jobs = catch_up.carbon_caches.into_iter().map(NodeJobSpec::FollowCarbonCache);
 
         // Move out the settings that the job does not need, so that changing them does not restart it.
         Ok(Self {
@@ -133,7 +145,10 @@ impl NodeSetup {
             )),
             spool: consume::spool_config(&consumer, dir),
             replay_plan: NodeReplaySettings::for_consumer(&mesh, &consumer),
-            jobs: vec![NodeJobSpec::Consume(Consumer { host: None, ..consumer }), certificate_job],
+            jobs: carbon_jobs
+                .chain([NodeJobSpec::Consume(Consumer { host: None, ..consumer }), certificate_job])
+                .collect(),
+            catch_up_policies: catch_up.policies,
             mesh,
         })
     }
@@ -160,19 +175,8 @@ impl NodeSetup {
     pub(super) fn graphite_webs(&self) -> Vec<GraphiteWebSettings> {
         let mut webs = Vec::new();
         for job in &self.jobs {
-            let database = match job {
-                NodeJobSpec::Forward { link, .. } => link.upstream.database(),
-                NodeJobSpec::Consume(consumer) => Some(&consumer.database),
-                _ => None,
-            };
-            let Some(graphite) = database.and_then(DatabaseUpstream::graphite) else {
-                continue;
-            };
-
-            if let Some(web) = graphite.web.as_deref()
-                && !webs.contains(web)
-            {
-                webs.push(web.clone());
+            if let NodeJobSpec::FollowCarbonCache(carbon) = job {
+                webs.push(carbon.web.clone());
             }
         }
         webs

@@ -1,12 +1,13 @@
-//! Keeps an agent's sockets open across a restart, in systemd's file descriptor store (I34). Most senders never retry,
-//! so the kernel must queue their metrics until the next process reads them.
+//! Keeps a node's sockets open across a restart, in systemd's file descriptor store (I34). Most senders never retry,
+//! so the kernel must queue their metrics until the next process reads them. A node that writes to Graphite also keeps
+//! the connections that watch it (I32).
 //!
 //! | event | the store then holds |
 //! |---|---|
 //! | the process starts | nothing, so that a failed start closes the sockets and senders fail over |
 //! | it is ready | the listening and UDP sockets, which also survive a crash |
 //! | a drain starts | only the listeners that respond with an error |
-//! | SIGTERM, which systemd sends for a restart | also the established connections, in an `envelope` |
+//! | SIGTERM, which systemd sends for a restart | also the established connections and the watches, in an `envelope` |
 //! | SIGINT, which the unit names for a stop | nothing, so that senders are refused as soon as a listener closes |
 
 mod envelope;
@@ -26,6 +27,8 @@ use inputs::graphite::handover::{
     SessionHandover, SuspendedConnection, SuspendedSessions, SuspendedTransport, UdpProgress,
 };
 use listenfd::ListenFd;
+use pipeline::delivery::replay::ReplayManager;
+use pipeline::delivery::replay::handover::SuspendedWatch;
 use socket2::SockRef;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -43,6 +46,8 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 pub(crate) struct SocketStore {
     is_enabled: bool,
+    /// Whether the listeners are stored. A node without inputs must refuse status requests while it is down.
+    has_inputs: bool,
     /// The sockets of the previous process that no listener has taken yet.
     tcp: Vec<net::TcpListener>,
     udp: Vec<net::UdpSocket>,
@@ -51,6 +56,8 @@ pub(crate) struct SocketStore {
     /// Whether it has closed an inherited socket, whose port systemd may hold a moment longer.
     has_closed_socket: bool,
     handover: SessionHandover,
+    /// The watches of the previous process, or those for the next.
+    watches: Vec<SuspendedWatch>,
     sigint: Option<Signal>,
 }
 
@@ -58,7 +65,6 @@ impl SocketStore {
     /// Takes the sockets that systemd has passed to the node of `setup`. Call this before starting any thread,
     /// because it changes the environment.
     pub(crate) fn from_systemd(setup: &NodeSetup) -> Self {
-        // A consumer has no inputs, and its unit has no store.
         let listen = &setup.listen;
         let has_inputs = listen.unix.is_some()
             || listen
@@ -66,8 +72,11 @@ impl SocketStore {
                 .iter()
                 .any(|(key, _)| key.protocol.spec().accepts_metrics);
         let mut descriptors = ListenFd::from_env();
-        let is_enabled = systemd::is_service() && (has_inputs || descriptors.len() > 0);
-        let mut store = Self { is_enabled, ..Self::default() };
+        let mut store = Self {
+            is_enabled: systemd::is_service(),
+            has_inputs,
+            ..Self::default()
+        };
 
         for index in 0..descriptors.len() {
             if let Ok(Some(listener)) = descriptors.take_tcp_listener(index) {
@@ -119,7 +128,7 @@ impl SocketStore {
         let mut sessions = SuspendedSessions::default();
         if let Some(envelope) = self.envelope.take() {
             match envelope::unpack(&envelope) {
-                Ok(inherited_sessions) => sessions = inherited_sessions,
+                Ok(content) => (sessions, self.watches) = content,
                 Err(error) => {
                     tracing::warn!(%error, "cannot continue the connections from before the restart")
                 }
@@ -192,9 +201,14 @@ impl SocketStore {
         self.handover.clone()
     }
 
+    /// The connections with which the previous process watched Graphite.
+    pub(super) fn take_watches(&mut self) -> Vec<SuspendedWatch> {
+        std::mem::take(&mut self.watches)
+    }
+
     /// Keeps `sockets` open after this process has exited.
     pub(super) fn add(&self, sockets: &[BorrowedFd<'_>]) {
-        if self.is_enabled && !sockets.is_empty() {
+        if self.is_enabled && self.has_inputs && !sockets.is_empty() {
             systemd::store_descriptors(sockets);
         }
     }
@@ -206,8 +220,9 @@ impl SocketStore {
         }
     }
 
-    /// Call this before the listeners stop. For a restart, their sessions then leave their connections open.
-    pub(super) fn prepare_for_exit(&mut self) {
+    /// Call this after the links have stopped, and before the listeners stop. For a restart, their sessions and the
+    /// watches of `replays` then leave their connections open.
+    pub(super) async fn prepare_for_exit(&mut self, replays: &ReplayManager) {
         let is_stop = self
             .sigint
             .as_mut()
@@ -216,18 +231,19 @@ impl SocketStore {
             self.clear();
             self.is_enabled = false;
         } else if self.is_enabled {
+            self.watches = replays.suspend_watches().await;
             self.handover.start_collecting();
         }
     }
 
-    /// Stores the connections of the sessions that have stopped.
-    pub(super) fn store_connections(&self) {
-        if !self.is_enabled {
+    /// Stores the connections of the sessions and the watches that have stopped.
+    pub(super) fn store_connections(&mut self) {
+        if !self.is_enabled || (!self.has_inputs && self.watches.is_empty()) {
             return;
         }
 
-        match envelope::pack(self.handover.take_all()) {
-            Ok(envelope) => self.add(&[envelope.as_fd()]),
+        match envelope::pack(self.handover.take_all(), self.take_watches()) {
+            Ok(envelope) => systemd::store_descriptors(&[envelope.as_fd()]),
             Err(error) => tracing::warn!(%error, "cannot keep the connections open for the next process"),
         }
     }
@@ -284,7 +300,7 @@ mod tests {
             let sessions = SuspendedSessions { connections, ..SuspendedSessions::default() };
             let mut store = SocketStore {
                 tcp: vec![listener],
-                envelope: Some(envelope::pack(sessions).unwrap()),
+                envelope: Some(envelope::pack(sessions, Vec::new()).unwrap()),
                 ..SocketStore::default()
             };
 

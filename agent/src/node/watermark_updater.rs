@@ -14,6 +14,7 @@ use std::time::Duration;
 use forwarder::{Clock, WallTime};
 use pipeline::delivery::DeliveryTrackers;
 use pipeline::delivery::acks::AckTracker;
+use pipeline::delivery::carbon_cache::CarbonCacheTracker;
 use pipeline::delivery::replay::ReplayManager;
 use pipeline::delivery::watermark::{
     NodeEgressRoute, OutletNextHop, SAVED_STATE_FILE, SavedWatermarkState, WatermarkTracker,
@@ -42,6 +43,7 @@ pub(crate) struct WatermarkUpdater {
     watermark_tracker: WatermarkTracker,
     acks: AckTracker,
     replays: ReplayManager,
+    carbon_caches: CarbonCacheTracker,
     spool: SpoolHandle,
     clock: Clock,
     /// The backlogs that took several slices to read, by name.
@@ -61,6 +63,7 @@ impl WatermarkUpdater {
             watermark_tracker: delivery.watermarks.clone(),
             acks: delivery.acks.clone(),
             replays: delivery.replays.clone(),
+            carbon_caches: delivery.carbon_caches.clone(),
             spool,
             clock,
             long_backlogs: HashMap::new(),
@@ -140,6 +143,8 @@ impl WatermarkUpdater {
 
         let now = self.clock.read();
         self.watermark_tracker.adjust_for_clock_steps(now);
+        self.watermark_tracker
+            .set_cache_full(self.carbon_caches.is_any_cache_full());
         if self.replays.is_advancing() {
             self.watermark_tracker.on_replay_progress();
         }

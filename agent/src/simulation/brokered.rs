@@ -12,6 +12,7 @@
 
 mod aggregation;
 mod broker;
+mod catch_up;
 mod deployment;
 mod failover;
 mod faults;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::LINE_BYTES;
+use super::bounded_cache::BoundedCache;
 use super::scenario::Scenario;
 
 /// Carbon reads at most this much from one connection at a time.
@@ -81,6 +82,8 @@ pub(super) struct GraphiteReadLedger {
     pub(super) results: BTreeSet<String>,
     /// Each [`daily_total`] that is not lost, with the time at which it was read. The other fields do not count them.
     totals: Vec<(Instant, String)>,
+    /// If set, the lines that it drops count as lost.
+    pub(super) bounded_cache: Option<BoundedCache>,
 }
 
 impl GraphiteReadLedger {
@@ -103,6 +106,9 @@ impl GraphiteReadLedger {
 
     /// Loses the lines that have not been written yet, because the process has exited.
     pub(super) fn lose_cache(&mut self) {
+        if let Some(cache) = &mut self.bounded_cache {
+            cache.clear();
+        }
         self.totals
             .retain(|(read_at, _)| read_at.elapsed() >= DISK_WRITE_DELAY);
         self.flush_old_lines();
@@ -142,8 +148,12 @@ impl GraphiteReadLedger {
 
     fn record_line(&mut self, shard: usize, number: usize, now: Instant) {
         self.lines_read += 1;
+        let is_cached = self
+            .bounded_cache
+            .as_mut()
+            .is_none_or(|cache| cache.insert(number, now));
         if self.contains_line(number) {
-            let was_lost = self.lost_lines.remove(&number);
+            let was_lost = is_cached && self.lost_lines.remove(&number);
             if was_lost {
                 self.cached_lines.push_back((now, number));
             }
@@ -155,7 +165,11 @@ impl GraphiteReadLedger {
         }
         self.is_read[number] = true;
         self.distinct_lines += 1;
-        self.cached_lines.push_back((now, number));
+        if is_cached {
+            self.cached_lines.push_back((now, number));
+        } else {
+            self.lost_lines.insert(number);
+        }
 
         if number < self.highest_by_shard[shard] {
             self.out_of_order_lines += 1;

@@ -14,14 +14,17 @@ use std::time::Duration;
 
 use forwarder::connect::{CONNECT_TIMEOUT, TcpState, UnreachableError};
 use forwarder::sink::graphite::{ConnectFuture, GraphiteSocket, GraphiteSocketConnector};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use pipeline::delivery::carbon_cache::render_api::{RenderApi, RenderApiSeries};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use topology::model::Endpoint;
+use topology::model::{Endpoint, GraphiteWebSettings};
 
 use self::socket::SimulatedSocket;
 use super::LINE_BYTES;
+use super::bounded_cache::BoundedCache;
 use super::graphite::{GraphiteReadLedger, SimulatedCarbonCache};
 use super::scenario::{InjectedFault, InjectedFaultKind, Scenario};
 use crate::simulation::spawn_detached;
@@ -216,6 +219,10 @@ impl SimulatedNetwork {
         self.state.lock().scenario.idle_timeout = Some(timeout);
     }
 
+    pub(super) fn set_bounded_cache(&self, cache: BoundedCache) {
+        self.state.lock().ledger.bounded_cache = Some(cache);
+    }
+
     pub(super) fn with_ledger<T>(&self, read: impl FnOnce(&GraphiteReadLedger) -> T) -> T {
         read(&self.state.lock().ledger)
     }
@@ -313,6 +320,24 @@ impl GraphiteSocketConnector for SimulatedNetwork {
                 Err(kind) => Err(UnreachableError { endpoint, attempts: vec![(Some(address), kind.into())] }),
             }
         })
+    }
+}
+
+impl RenderApi for SimulatedNetwork {
+    fn fetch<'a>(
+        &'a self,
+        _: &'a GraphiteWebSettings,
+        _: &'a [String],
+        _: u32,
+    ) -> BoxFuture<'a, anyhow::Result<Vec<RenderApiSeries>>> {
+        let reports = self
+            .state
+            .lock()
+            .ledger
+            .bounded_cache
+            .as_mut()
+            .map(BoundedCache::render_reports);
+        Box::pin(async { Ok(reports.unwrap_or_default()) })
     }
 }
 

@@ -78,6 +78,7 @@ impl SimulatedNode {
             clock: clock.clone(),
             stomp: Arc::new(SimulatedDialer(host.connector.clone())),
             graphite: Arc::new(host.graphite.clone()),
+            graphite_web: Arc::new(host.graphite.clone()),
             generate_epoch: || Ok(seeded_epoch()),
             task_wrapper: Some(Arc::new(move |task| gate.clone().run(task).boxed())),
         };
@@ -97,7 +98,7 @@ impl SimulatedNode {
             RunningNode::new(setup, environment, auth, AdminStateStore::default(), spool.clone(), metrics)
                 .await
                 .unwrap();
-        let (saved_watermarks, bucket_writer) = running.start().await.unwrap();
+        let (saved_watermarks, bucket_writer) = running.start(Vec::new()).await.unwrap();
 
         let delivery = running.context.delivery.clone();
         let updater = WatermarkUpdater::new(&delivery, spool.clone(), clock.clone());

@@ -9,12 +9,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
-use forwarder::connect::passcode;
-use forwarder::http::{StreamingHttpResponse, Uri};
-use forwarder::tls::LazyTlsCredentials;
+use anyhow::Result;
 use forwarder::{Clock, WallTime};
 use parking_lot::Mutex;
+use pipeline::delivery::carbon_cache::render_api::{HttpRenderApi, RenderApi as _, RenderApiSeries};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -23,10 +21,8 @@ use topology::model::GraphiteWebSettings;
 use self::long_names::{LongNameHistory, LongNameReport};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// The range of each query. It is within the finest archive of the usual retentions.
-const QUERY_RANGE: &str = "3h";
+const QUERY_HOURS: u32 = 3;
 /// Counters are stale if they are missing for this long, and for [`STALE_MISSED_INTERVALS`] of their own intervals.
 pub(super) const STALE_COUNTER_THRESHOLD: Duration = Duration::from_secs(180);
 const STALE_MISSED_INTERVALS: usize = 3;
@@ -37,7 +33,7 @@ pub(super) const MAX_TIME_IN_CACHE: Duration = Duration::from_secs(600);
 
 /// Only go-carbon has this series. Of the drop counters, it has only [`OVERFLOW_COUNTER`].
 const GO_CARBON_SERIES: &str = "cache.maxSize";
-const OVERFLOW_COUNTER: &str = "cache.overflow";
+pub(super) const OVERFLOW_COUNTER: &str = "cache.overflow";
 const ERRORS_COUNTER: &str = "errors";
 
 /// A counter of dropped metrics.
@@ -100,14 +96,6 @@ pub(crate) struct RecentCarbonDrops {
     /// The start of the deliveries that may be affected.
     pub(crate) first_ms: WallTime,
     pub(crate) last_ms: WallTime,
-}
-
-/// A series in a response of the render API.
-#[derive(Debug, Deserialize)]
-struct RenderApiSeries {
-    target: String,
-    /// Values and timestamps in seconds, oldest first. The last is the current interval.
-    datapoints: Vec<(Option<f64>, i64)>,
 }
 
 /// Polls the graphite-web servers of one node. Cheap to clone.
@@ -265,7 +253,7 @@ impl CarbonDropPollState {
 }
 
 async fn fetch_counter_series(web: &GraphiteWebSettings) -> Result<Vec<RenderApiSeries>> {
-    let mut url = format!("{}/render?format=json&noCache=true&from=-{QUERY_RANGE}", web.url);
+    let mut targets = Vec::new();
     for CarbonDropCounterSpec { name, is_cache_counter, .. } in &DROP_COUNTERS {
         // Both carbon-relay and carbon-aggregator have destinations.
         let instances = if *is_cache_counter {
@@ -273,42 +261,11 @@ async fn fetch_counter_series(web: &GraphiteWebSettings) -> Result<Vec<RenderApi
         } else {
             "*.*.destinations.*"
         };
-        url += &format!("&target={}.{instances}.{name}", web.prefix);
+        targets.push(format!("{instances}.{name}"));
     }
-    url += &format!("&target={}.agents.*.{GO_CARBON_SERIES}", web.prefix);
-    let url: Uri = url.parse()?;
+    targets.push(format!("agents.*.{GO_CARBON_SERIES}"));
 
-    let authorization =
-        passcode::load_authorization_header(web.login.as_deref(), web.passcode_file.as_deref()).await?;
-    let mut headers = Vec::new();
-    if let Some(value) = authorization {
-        headers.push(("authorization", value));
-    }
-
-    let response = Box::pin(StreamingHttpResponse::get(
-        &url,
-        &headers,
-        REQUEST_TIMEOUT,
-        &LazyTlsCredentials::new(web.tls.clone()),
-    ))
-    .await?;
-    let json = response.read_to_string(MAX_RESPONSE_BYTES, Duration::ZERO).await?;
-    serde_json::from_str(&json).map_err(|_| anyhow!("the response is not from its render API"))
-}
-
-impl RenderApiSeries {
-    /// The instance name in a target such as `PREFIX.agents.INSTANCE.errors`.
-    fn instance_name(&self, prefix: &str) -> &str {
-        let path = self.target.strip_prefix(prefix).unwrap_or_default();
-        path.split('.').nth(2).unwrap_or(&self.target)
-    }
-
-    /// The age of the data point at `index`.
-    fn age_relative_to_newest(&self, index: usize) -> Duration {
-        let (_, newest) = self.datapoints[self.datapoints.len() - 1];
-        let (_, timestamp) = self.datapoints[index];
-        Duration::from_secs(newest.abs_diff(timestamp))
-    }
+    HttpRenderApi.fetch(web, &targets, QUERY_HOURS).await
 }
 
 fn series_for_counter<'a>(

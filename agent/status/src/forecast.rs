@@ -42,6 +42,8 @@ pub(crate) struct SpoolForecast {
     backlogs: HashMap<String, SmoothedRate>,
     /// The lines that next hops have confirmed, by link.
     confirmed_lines: HashMap<String, SmoothedRate>,
+    /// The lines per second at which a backlog is being sent, for the links whose pace is holding it back.
+    pub(crate) paced_rates: HashMap<String, u64>,
 }
 
 /// A value and its smoothed change per second.
@@ -163,7 +165,10 @@ impl SpoolForecast {
             return 0.0;
         }
 
-        let drain_rate = -backlog.per_second;
+        let drain_rate = match self.paced_rates.get(link) {
+            Some(&rate) => rate as f64,
+            None => -backlog.per_second,
+        };
         if drain_rate > 0.0 {
             backlog.amount / drain_rate
         } else {

@@ -33,10 +33,12 @@ use access::clients::client_errors::ClientErrorView;
 use access::clients::producers::ProducerView;
 use access::clients::send_pattern::AnomalousProducer;
 use access::users::UserWithUnusableHashFile;
+use forwarder::catch_up::{CatchUpLimit, MIN_LINES_PER_SECOND};
 use forwarder::link_error::LinkErrorCause;
 use forwarder::{ClockReading, LinkState, LinkWatch, WallTime};
 use metrics::CertificateView;
 use pipeline::delivery::acks::AcksView;
+use pipeline::delivery::carbon_cache::ShortReplayWindow;
 use pipeline::delivery::replay::state::{GraphiteRestartRecord, ReplayRequestProgress};
 use pipeline::delivery::watermark::{AgentDowntime, DeliveryGap, UnverifiedRange, WatermarkView};
 use pipeline::ingest::aggregation::AggregationView;
@@ -116,6 +118,9 @@ pub struct NodeStatus {
     pub replays: Vec<ReplayRequestProgress>,
     /// carbon's own drops, per `graphite_web`.
     pub carbon: Vec<CarbonDropStatus>,
+    /// The links whose `replay_window` would not cover a crash of carbon.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub short_replay_windows: BTreeMap<String, ShortReplayWindow>,
     /// The node's outbound connections.
     pub links: Vec<LinkStatusView>,
     /// The state of the end-to-end acknowledgements.
@@ -258,6 +263,12 @@ pub struct LinkStatusView {
     pub last_skipped_ms: Option<WallTime>,
     /// The next hop's throughput, if it is slow and more metrics are waiting.
     pub slow_metrics_per_second: Option<u64>,
+    /// What limits a catch-up over this link, to protect Graphite.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub catch_up_limit: Option<CatchUpLimit>,
+    /// Whether that limit is holding back a backlog or a replay.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_paced: bool,
     /// The latest error message.
     pub last_error: Option<String>,
     /// The cause of `last_error`. Only used locally, to choose a remedy.
@@ -319,6 +330,7 @@ impl LinkStatusView {
         spool: &SpoolReport,
         forecast: &SpoolForecastView,
         outages: &[Outage],
+        now: WallTime,
     ) -> Self {
         let ongoing_failure = outages.iter().find(|outage| {
             outage.link == self.name && outage.ended_ms.is_none() && !outages::is_lag_outage(outage)
@@ -329,7 +341,7 @@ impl LinkStatusView {
             self.since_ms = outage.began_ms;
         }
 
-        self.drain_seconds = self.estimate_drain_seconds(spool, forecast, outages);
+        self.drain_seconds = self.estimate_drain_seconds(spool, forecast, outages, now);
         self
     }
 
@@ -339,10 +351,19 @@ impl LinkStatusView {
         spool: &SpoolReport,
         forecast: &SpoolForecastView,
         outages: &[Outage],
+        now: WallTime,
     ) -> Option<u64> {
         let report = spool.links.iter().find(|report| report.name == self.name)?;
         if self.state == LinkState::Up {
             return forecast.drain_seconds.get(&self.name).copied();
+        }
+
+        // The default pace takes as long as the outage, unless the backlog is small.
+        if self.catch_up_limit == Some(CatchUpLimit::Default)
+            && let Some(oldest) = report.oldest_ms
+        {
+            let seconds_at_min_rate = floor_seconds(report.backlog.lines as f64 / MIN_LINES_PER_SECOND)?;
+            return Some(seconds_at_min_rate.min(now.since(oldest).as_secs()));
         }
 
         // There is no current rate, so use the rate after earlier outages.
@@ -383,7 +404,12 @@ impl LinkStatusView {
             slow_metrics_per_second: status.slow_rate,
             skipped_metrics: status.omitted_samples.map_or(0, |(metrics, _)| metrics),
             last_skipped_ms: status.omitted_samples.map(|(_, skipped_at)| skipped_at),
-            late_seconds: status.late_by.map(|age| age.as_secs()),
+            late_seconds: status
+                .late_by
+                .or(status.catch_up.fresh_delay)
+                .map(|age| age.as_secs()),
+            catch_up_limit: status.catch_up.limit,
+            is_paced: status.catch_up.is_holding_back,
             last_error: status.last_error,
             error_cause: status.fault,
             reconnects: status.reconnects,

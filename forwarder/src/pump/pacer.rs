@@ -4,15 +4,12 @@
 //! it. The backlog gets the remaining rate, and at least a tenth of the total. While the next hop is applying
 //! backpressure to fresh batches, the backlog gets one batch in ten.
 
-mod catch_up;
-
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
-use self::catch_up::CatchUpLimiter;
 use crate::batch::{FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, Receipt};
 use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
 
@@ -193,18 +190,12 @@ pub struct PacedSource<S> {
     source: S,
     lane: Lane,
     pacer: LinkPacer,
-    catch_up: Option<CatchUpLimiter>,
 }
 
 impl<S> PacedSource<S> {
     /// Wraps `source`, which feeds `lane` of a link with this `pacer`.
     pub fn new(source: S, lane: Lane, pacer: LinkPacer) -> Self {
-        Self { source, lane, pacer, catch_up: None }
-    }
-
-    /// Also limits the catch-up rate of a remote write backlog, so that it does not pile up in a broker.
-    pub fn enable_catch_up_limit(&mut self) {
-        self.catch_up = Some(CatchUpLimiter::new(Instant::now()));
+        Self { source, lane, pacer }
     }
 }
 
@@ -214,19 +205,7 @@ impl<S: Source> Source for PacedSource<S> {
             sleep_until(next_send_at).await;
         }
 
-        if let Some(catch_up) = &self.catch_up {
-            // Without this allowance, only one small batch would be sent per timer tick.
-            let next_send_at = catch_up.next_send_at() - POLL_INTERVAL;
-            if next_send_at > Instant::now() {
-                sleep_until(next_send_at).await;
-            }
-        }
-
         let lease = self.source.lease().await?;
-
-        if let Some(catch_up) = &mut self.catch_up {
-            catch_up.on_sent(lease.batch(), Instant::now());
-        }
         self.pacer
             .on_sent(self.lane, lease.batch().line_count(), Instant::now());
         Ok(lease)

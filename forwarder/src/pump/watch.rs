@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::batch::{Batch, Lane};
+use crate::catch_up::{CatchUpPacer, CatchUpStatus};
 use crate::clock::{Clock, SteadyTime, WallTime};
 use crate::endpoints::EndpointHealth;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause};
@@ -98,6 +99,8 @@ pub struct LinkStatus {
     pub late_by: Option<Duration>,
     /// The throughput in lines per second, if the next hop is slow and more lines are waiting.
     pub slow_rate: Option<u64>,
+    /// How the link's pace affects it.
+    pub catch_up: CatchUpStatus,
     /// Why the last attempt or session ended, even if the link is up again.
     pub last_error: Option<String>,
     /// The cause of that error.
@@ -130,6 +133,7 @@ struct SharedLinkWatch {
     observer: Arc<dyn LinkObserver>,
     in_flight: InFlightBatchTracker,
     endpoint_health: EndpointHealth,
+    catch_up_pacer: CatchUpPacer,
     data: Mutex<LinkWatchData>,
     session_started: Notify,
 }
@@ -165,6 +169,7 @@ impl LinkWatch {
         let data = Mutex::new(LinkWatchData { since: clock.steady(), ..LinkWatchData::default() });
         let inner = Arc::new(SharedLinkWatch {
             name: name.to_owned(),
+            catch_up_pacer: CatchUpPacer::new(clock.clone()),
             clock,
             observer,
             in_flight: InFlightBatchTracker::default(),
@@ -244,6 +249,7 @@ impl LinkWatch {
             oldest_in_flight: self.inner.in_flight.oldest_age(),
             late_by: data.lateness.late_by(Instant::now()),
             failed_endpoints: self.inner.endpoint_health.outages_for_status(Instant::now()),
+            catch_up: self.inner.catch_up_pacer.status(),
             slow_rate: data.throughput.lines_per_second_if_slow(),
             ..data.status.clone()
         }
@@ -296,6 +302,20 @@ impl LinkWatch {
     /// The record that all connections of this link share.
     pub fn endpoint_health(&self) -> &EndpointHealth {
         &self.inner.endpoint_health
+    }
+
+    /// The pacer that all sources of this link share.
+    pub fn catch_up_pacer(&self) -> &CatchUpPacer {
+        &self.inner.catch_up_pacer
+    }
+
+    /// How long the next hop has left batches in flight without a response. `None` if the link has no session.
+    pub fn silence_in_session(&self) -> Option<Duration> {
+        if self.has_session() {
+            Some(self.inner.in_flight.silence_duration())
+        } else {
+            None
+        }
     }
 
     /// The batches in flight, for the link's pump.

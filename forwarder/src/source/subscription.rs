@@ -35,7 +35,8 @@ use tokio::sync::mpsc::{self, error::SendError};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::batch::{Batch, Lease, LeaseKey, Receipt};
+use crate::batch::{Lease, LeaseKey, Receipt};
+use crate::catch_up::CatchUpPacer;
 use crate::clock::Clock;
 use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
 use crate::stomp::StompClientConnection;
@@ -49,7 +50,7 @@ mod prefetch;
 mod processor;
 mod senders;
 
-use batches::SubscriptionBatchQueue;
+use batches::{DecodedMessage, SubscriptionBatchQueue};
 pub use driver::{SubscriptionDriver, SubscriptionExit};
 pub use hooks::{
     BoxedMessageInProgressGuard, DeadLetterWrite, DeadLetterWriteError, DedupKey, DeliveryObserver,
@@ -138,8 +139,7 @@ impl PrefetchOverrun {
 
 /// The messages of one queue, leased as batches. Dropping it closes the session gracefully.
 pub struct StompSubscription {
-    /// Each message with its batches. The list is empty if there is nothing to forward.
-    messages: mpsc::Receiver<(ReceivedMessageId, Vec<Batch>)>,
+    messages: mpsc::Receiver<DecodedMessage>,
     outcomes: mpsc::Sender<(ReceivedMessageId, LeasedBatchOutcome)>,
     hooks: SubscriptionHooks,
     /// Whether the upstream is a Packetboat node.
@@ -190,6 +190,11 @@ impl StompSubscription {
         (subscription, driver)
     }
 
+    /// Lets `pacer` delay the messages that go beyond the normal traffic.
+    pub fn set_pacer(&mut self, pacer: CatchUpPacer) {
+        self.batches.pacer = pacer;
+    }
+
     /// Returns a handle that reports an overrun, even after the subscription has closed.
     pub fn prefetch_overrun_handle(&self) -> PrefetchOverrun {
         self.shared.overrun.clone()
@@ -215,8 +220,12 @@ impl StompSubscription {
     /// probe the next hop, and only that batch can be duplicated.
     fn try_lease(&mut self) -> Option<Lease> {
         let now = Instant::now();
-        if self.has_returned_messages() && self.batches.poll_has_batches_in_flight(now) {
-            return None;
+        if self.has_returned_messages() {
+            // A probe is not paced.
+            self.batches.pacer = CatchUpPacer::default();
+            if self.batches.poll_has_batches_in_flight(now) {
+                return None;
+            }
         }
 
         let (mut lease, ends_message) = self.batches.lease(now)?;
@@ -231,12 +240,12 @@ impl StompSubscription {
         Some(lease)
     }
 
-    fn add_message(&mut self, message: ReceivedMessageId, batches: Vec<Batch>) {
+    fn add_message(&mut self, message: DecodedMessage) {
         // A message with nothing to forward counts as fully leased.
-        if batches.is_empty() {
+        if message.batches.is_empty() {
             self.shared.leased_messages.fetch_add(1, Ordering::Relaxed);
         }
-        self.batches.add_message(message, batches);
+        self.batches.add_message(message);
     }
 
     /// Removes a leased batch, and reports its outcome to the driver.
@@ -304,8 +313,8 @@ impl Source for StompSubscription {
                 return Err(SourceError::Closed);
             }
 
-            while let Ok((message, batches)) = self.messages.try_recv() {
-                self.add_message(message, batches);
+            while let Ok(message) = self.messages.try_recv() {
+                self.add_message(message);
             }
             if let Some(lease) = self.try_lease() {
                 return Ok(lease);
@@ -317,13 +326,18 @@ impl Source for StompSubscription {
                 return Err(self.exit_error());
             }
 
-            let retry_at = self.batches.next_retry_at();
+            // A probe is waiting for its receipt, not for a time.
+            let retry_at = if has_returned_messages {
+                None
+            } else {
+                self.batches.next_retry_at(Instant::now())
+            };
             tokio::select! {
                 biased;
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
                 () = self.batches.wait_for_dropped_lease() => {}
                 next_message = self.messages.recv(), if !has_returned_messages => match next_message {
-                    Some((message, batches)) => self.add_message(message, batches),
+                    Some(message) => self.add_message(message),
                     None if self.has_returned_messages() => {}
                     None => return Err(self.exit_error()),
                 }

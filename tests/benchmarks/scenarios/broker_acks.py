@@ -64,7 +64,7 @@ class Mesh:
                 text += f"    spool: {{ dir: {self.folder / site} }}\n    forward: {{ to: eu, encoding: {self.options.encoding} }}\n"
             text += "consumers:\n"
             for it in CONSUMERS:
-                text += f"  {it}: {{ from: eu, graphite: ['127.0.0.1:{graphite}'], listen: {{ http: '127.0.0.1:{self.ports[it]}' }} }}\n"
+                text += f"  {it}: {{ from: eu, graphite: ['127.0.0.1:{graphite}'], max_rate: unlimited, listen: {{ http: '127.0.0.1:{self.ports[it]}' }} }}\n"
             topology = self.folder / f"{node}.yaml"
             topology.write_text(text)
             role = ["agent", node] if node in SITES else ["consumer", node, "--dead-letters", self.folder / node]
@@ -156,7 +156,7 @@ async def drain(options, stack):
         delays = mesh.delays[site].values()
         rows.append([f"fresh metric latency at {title}, median and maximum", f"{statistics.median(delays):.1f} s, {max(delays):.1f} s"])
     rows.append(["duplicates", mesh.backlog_lines - options.backlog])
-    print(figures.table("", [f"{options.benchmark}, `{options.encoding}`", "measured"], rows))
+    print(figures.table("", [f"{options.benchmark}, `{options.encoding}`, `max_rate: unlimited`", "measured"], rows))
 
 
 async def main():

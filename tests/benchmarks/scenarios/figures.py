@@ -84,7 +84,7 @@ def reference(lines):
     cost_head = ["site CPU seconds per million", "receiver CPU seconds per million", "site peak memory, MiB", "site disk writes, bytes per metric"]
     text += table("Traffic to a broker", [*head, "WAN bytes per metric", "of which inbound", "median latency, ms", "99th percentile"], traffic)
     text += table("CPU and memory", [*head, *cost_head], cost)
-    text += table("Catch-up through a broker", [*head, "backlog", "metrics per second over 1 Mbit/s", "bytes per metric", "link utilization"], catch_up)
+    text += table("Catch-up through a broker, with `max_rate: unlimited`", [*head, "backlog", "metrics per second over 1 Mbit/s", "bytes per metric", "link utilization"], catch_up)
     return text
 
 

@@ -79,7 +79,7 @@ class Agent:
         edge = {
             "listen": {name: f"{HOST}:{port}" for name, port in listen.items()},
             "spool": {"dir": str(self.folder / "spool"), "max_size": f"{mib}MiB", "when_full": "drop_oldest"},
-            "forward": {"name": "out", "to": to, "hold": {"for": "24h"}},
+            "forward": {"name": "out", "to": to, "max_rate": "unlimited", "hold": {"for": "24h"}},
         }
         (self.folder / "topology.yaml").write_text(json.dumps({"mesh": "bench", "agents": {"edge": edge}}))
         if self.process:
@@ -131,7 +131,7 @@ class Agent:
 
 def measure(agent, mib):
     traffic = itertools.cycle(list(reports()))
-    print("| phase | duration | slowest receipt | peak memory | backlog afterwards | held afterwards |\n|---|---|---|---|---|---|")
+    print("| phase, with `max_rate: unlimited` | duration | slowest receipt | peak memory | backlog afterwards | held afterwards |\n|---|---|---|---|---|---|")
     with agent.phase(f"fill {mib:,} MiB at full speed"), socket.create_connection((HOST, agent.plaintext)) as connection:
         while agent.lines("dropped_spool_limit") == 0:
             for report in itertools.islice(traffic, 10):

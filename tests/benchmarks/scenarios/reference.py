@@ -102,7 +102,7 @@ def packetboat_deployment(folder: Path, mesh: str, listener: str, encoding: str,
             "forward": {"to": "mq", "encoding": encoding} | ({} if has_hold else {"hold": "off"}),
         }
     for consumer in consumers:
-        topology["consumers"][consumer.name] = {"from": "mq", "graphite": [str(graphite)], "listen": {"http": str(consumer.page)}}
+        topology["consumers"][consumer.name] = {"from": "mq", "graphite": [str(graphite)], "max_rate": "unlimited", "listen": {"http": str(consumer.page)}}
 
     for node in live_site, offline_site, *consumers:
         address = node.far_end if node.name in SITES else broker

@@ -88,7 +88,7 @@ class Agent(MeasuredProcess):
         agent = {
             "listen": {"graphite": f"{HOST}:{self.port}", "http": f"{HOST}:{self.http}"},
             "spool": {"dir": folder},
-            "forward": {"name": "graphite", "to": f"graphite://{HOST}:{sink}", "confirm": "kernel"},
+            "forward": {"name": "graphite", "to": f"graphite://{HOST}:{sink}", "confirm": "kernel", "max_rate": "unlimited"},
             **keys,
         } | ({"rules": rules} if rules else {})
         topology = Path(folder, "topology.yaml")
@@ -143,6 +143,7 @@ def main():
                 ratio = statistics.median(costs[name] / costs["no rules"] for costs in rounds)
                 rows[name].append(f"{seconds:.2f} ({ratio:.2f}), {agent.peak_mib():.0f} MiB")
     print(figures.table("", head, rows.values()))
+    print("The link has `max_rate: unlimited`.")
 
 
 if __name__ == "__main__":

@@ -57,7 +57,7 @@ class Node(Server):
             "self_metrics": "off",
             "brokers": {"eu": {"urls": [f"stomp://{broker}"], "vhost": "/", "acks": "end-to-end"}},
             "agents": {"us": agent},
-            "consumers": {it: {"from": "eu", "graphite": [str(graphite)], "listen": {"http": str(ports[it])}} for it in ("c1", "c2")},
+            "consumers": {it: {"from": "eu", "graphite": [str(graphite)], "max_rate": "unlimited", "listen": {"http": str(ports[it])}} for it in ("c1", "c2")},
         }
         self.input, topology = ports[name], self.data.with_suffix(".yaml")
         topology.write_text(json.dumps(mesh))

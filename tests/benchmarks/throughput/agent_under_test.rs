@@ -53,7 +53,7 @@ impl AgentUnderTest {
     /// Starts an agent that forwards to a queue of a broker, without a login.
     pub(crate) fn with_broker(broker: SocketAddr, queue: &str) -> Self {
         let brokers = format!("brokers:\n  up: {{ urls: [\"stomp://{broker}\"], vhost: / }}\n");
-        Self::with_forward_config(queue, &brokers, "forward: { to: up }")
+        Self::with_forward_config(queue, &brokers, "forward: { to: up, max_rate: unlimited }")
     }
 
     /// Starts an agent whose topology has these brokers and this `forward`.
@@ -65,7 +65,7 @@ impl AgentUnderTest {
     pub(crate) fn start_edge(address: SocketAddr) -> Self {
         let hub =
             format!("  {HUB}:\n    listen: {{ stomp: \"{address}\" }}\n    spool: {{ dir: /nowhere }}\n");
-        Self::start(EDGE, QUEUE, "", &[&format!("forward: {{ to: {HUB} }}")], &hub)
+        Self::start(EDGE, QUEUE, "", &[&format!("forward: {{ to: {HUB}, max_rate: unlimited }}")], &hub)
     }
 
     /// Starts an agent that accepts batches from a [`AgentUnderTest::start_edge`] and keeps them.
@@ -78,7 +78,7 @@ impl AgentUnderTest {
     pub(crate) fn start_hub_with_upstream(upstream: SocketAddr) -> Self {
         let edge = format!("  {EDGE}:\n    spool: {{ dir: /nowhere }}\n    forward: {{ to: {HUB} }}\n");
         let brokers = format!("brokers:\n  up: {{ urls: [\"stomp://{upstream}\"], vhost: / }}\n");
-        Self::start(HUB, QUEUE, &brokers, &["forward: { to: up }"], &edge)
+        Self::start(HUB, QUEUE, &brokers, &["forward: { to: up, max_rate: unlimited }"], &edge)
     }
 
     fn start(

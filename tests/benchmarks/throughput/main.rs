@@ -103,6 +103,9 @@ fn run_benchmarks(settings: BenchOptions) -> Result<()> {
         println!("{}\n{}", machine.with_duration(start.elapsed()).json_line(), report.json_lines());
     } else {
         println!("{}", report.format_table());
+        println!(
+            "Links and consumers have a `max_rate`, usually `unlimited`, which lifts the default pace of a backlog."
+        );
     }
 
     if failures > 0 {

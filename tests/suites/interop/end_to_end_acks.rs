@@ -2,6 +2,7 @@
 //! away from a real broker, and two consumers write to one Graphite.
 
 mod carbon;
+mod catch_up;
 mod undelivered;
 
 use std::path::{Path, PathBuf};

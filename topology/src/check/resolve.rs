@@ -347,7 +347,7 @@ impl MeshDraftResolver<'_> {
             ..Link::default()
         };
 
-        let collect_pacing = LinkPacing { max_rate: None, ..pacing };
+        let collect_pacing = LinkPacing { max_rate: None, is_rate_explicit: false, ..pacing };
         Some(Agent {
             name,
             host,

@@ -353,19 +353,37 @@ impl<'m> QueueFeedGraph<'m> {
             .collect()
     }
 
+    /// Whether `link` expects end-to-end acknowledgements for the messages that it sends to `queue`.
+    pub(crate) fn expects_acks(&self, link: &'m Link, queue: &'m str) -> bool {
+        self.acknowledging_readers(link, queue).is_some()
+    }
+
+    /// The number of backlogs that are sent to the same `queue` as `link`, including its own.
+    pub(crate) fn count_senders(&self, link: &'m Link, queue: &'m str) -> usize {
+        let backlogs = link
+            .to
+            .iter()
+            .flat_map(|next_hop| self.backlogs_forwarded_to(next_hop, queue));
+        backlogs.count()
+    }
+
     /// The nodes that compete for the messages that `link` sends to `queue`.
     fn competing_consumers(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
         if is_topic_or_exchange(queue) {
             return Vec::new();
         }
+        self.readers_of(link, queue).into_iter().map(str::to_owned).collect()
+    }
 
+    /// The nodes that read the messages that `link` sends to `queue`, sorted.
+    pub(crate) fn readers_of(&self, link: &'m Link, queue: &'m str) -> Vec<&'m str> {
         let mut names = BTreeSet::<&str>::new();
         for next_hop in &link.to {
             if let Some(subscribers) = self.subscribers.get(&normalize_node_queue(next_hop, queue)) {
                 names.extend(subscribers);
             }
         }
-        names.into_iter().map(str::to_owned).collect()
+        names.into_iter().collect()
     }
 }
 

@@ -258,7 +258,7 @@ pub struct GraphiteUpstream {
     pub confirm: GraphiteConfirmMode,
     /// How far back deliveries are replayed when contact with a server breaks. `None` disables automatic replays.
     pub replay_window: Option<Duration>,
-    /// Where to read carbon's drop counters.
+    /// Where to read carbon's cache size and drop counters.
     pub web: Option<Box<GraphiteWebSettings>>,
 }
 

@@ -203,7 +203,7 @@ fn the_smallest_example_uses_the_defaults() {
         is_encoding_explicit: false,
         max_size_bytes: None,
         when_full: OverflowPolicy::Refuse,
-        pacing: LinkPacing { fresh_first: true, is_order_explicit: false, max_rate: None },
+        pacing: LinkPacing { fresh_first: true, ..LinkPacing::default() },
         max_age: None,
         hold: None,
     };

@@ -18,6 +18,7 @@
 //! see.
 
 mod columnar;
+mod reader_pace;
 pub mod receiver;
 pub(crate) mod replier;
 pub mod reply;
@@ -29,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::catch_up::CatchUpPacer;
 use forwarder::{Epoch, Lane};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -36,6 +38,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::columnar::ReaderColumnarSupport;
+use self::reader_pace::ReaderPaces;
 use self::reply::AckReply;
 use self::window::{AckWindow, ReaderAckProgress};
 
@@ -110,6 +113,9 @@ struct LinkAckState {
     /// The current run, once the link has started.
     run: Option<Epoch>,
     window: AckWindow,
+    reader_paces: ReaderPaces,
+    /// The link's pacer, once the link has started.
+    pacer: CatchUpPacer,
     /// When a message from this link last arrived at a reader.
     last_arrival_at: Option<Instant>,
     /// When a message with backlog priority, such as a watermark, first arrived.
@@ -209,6 +215,8 @@ impl LinkAckState {
 
         self.columnar_support
             .on_reply(&reply.reader, reply.reads_columnar, now);
+        self.pacer
+            .set_feedback(self.reader_paces.on_reply(&reply.reader, reply.pace, now));
         if reply.wants_watermark {
             self.is_watermark_wanted = true;
         }

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::catch_up::CatchUpPacer;
 use forwarder::source::subscription::{
     BoxedMessageInProgressGuard, DedupKey, DeliveryObserver, ReceivedMessageInfo,
 };
@@ -74,6 +75,13 @@ impl ReaderDeliveryObserver {
             replier,
             clock,
         }
+    }
+
+    /// Tells the agents in each reply how the consumer's `pacer` limits their backlogs.
+    #[must_use]
+    pub(crate) fn with_pacer(mut self, pacer: CatchUpPacer) -> Self {
+        self.replier.pacer = Some(pacer);
+        self
     }
 
     /// Runs `subscription`, and sends the end-to-end acknowledgements for its messages over the sessions of `broker`.

@@ -1,7 +1,7 @@
 //! Replays the metrics that Graphite has confirmed and then lost, because they were only in its memory.
 //!
-//! **A delivery is safe only after `replay_window` of unbroken contact with the server.** A duplicate is cheap and a gap
-//! is not, so any break causes a replay, without proof of a restart (I32).
+//! **A delivery is safe only after `replay_window` of unbroken contact with the server.** Any break causes a replay,
+//! without proof of a restart (I32). A replay takes space in carbon's cache too, so it is paced like a backlog (I36).
 //!
 //! ```text
 //!  writer (consumer, or agent with a Graphite link)                source (the agent that holds the batches)
@@ -16,6 +16,7 @@
 mod clock_steps;
 mod contact;
 mod coordinator;
+pub mod handover;
 pub mod hold_expiry;
 mod jobs;
 pub(crate) mod message;
@@ -39,6 +40,7 @@ use self::jobs::ReplayJobs;
 use self::message::{ReplayRequest, ReportedReplayProgress};
 use self::plan::NodeReplaySettings;
 use self::state::DatabaseRecoveryHistory;
+use crate::delivery::carbon_cache::CacheOverflow;
 
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -57,11 +59,6 @@ impl ReplayManager {
     /// Applies the settings of a new topology.
     pub fn reconfigure(&self, plan: NodeReplaySettings) {
         self.coordinator.lock().reconfigure(plan);
-    }
-
-    /// Continues from the state that an earlier process has saved. Call this after [`Self::reconfigure`].
-    pub fn restore(&self, saved_state: DatabaseRecoveryHistory, now: WallTime) {
-        self.update_coordinator(|coordinator| coordinator.restore(saved_state, now));
     }
 
     /// The recent breaks in contact and their replays.
@@ -84,6 +81,19 @@ impl ReplayManager {
         self.break_recorded.notified().await;
     }
 
+    /// The timestamp of carbon's latest report of an overflow for which `link` has requested a replay.
+    pub(crate) fn last_overflow_report(&self, link: &str) -> Option<i64> {
+        self.coordinator.lock().state.last_overflow_reports.get(link).copied()
+    }
+
+    /// Requests a replay of what `link` has delivered during an `overflow`.
+    pub(crate) fn on_overflow(&self, link: &str, overflow: &CacheOverflow, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.record_overflow(link, overflow, now));
+        if self.has_break_awaiting_replay() {
+            self.break_recorded.notify_one();
+        }
+    }
+
     /// Keeps the `watermarks` of `link`, by origin, from passing deliveries whose replay has not finished.
     pub fn cap_watermarks(&self, link: &str, watermarks: &mut BTreeMap<String, WallTime>) {
         self.coordinator.lock().cap_watermarks(link, watermarks);
@@ -100,6 +110,14 @@ impl ReplayManager {
             .lock()
             .find_complete_manual_replay(TimeRange { first, last })
             .is_some()
+    }
+
+    /// Whether automatic replays have repaired all overflows of carbon's cache from `first` to `last`.
+    pub fn was_overflow_replayed(&self, first: WallTime, last: WallTime) -> bool {
+        self.coordinator
+            .lock()
+            .state
+            .was_overflow_replayed(TimeRange { first, last })
     }
 
     /// The requests to include in a reply to `agent`.
@@ -148,7 +166,7 @@ impl ReplayManager {
         for request in coordinator.requests_for(&node, now) {
             self.jobs.accept_request(&request, now);
             let progress = self.jobs.progress(&request.backlog);
-            coordinator.on_progress(&node, &request.backlog, &progress);
+            coordinator.on_progress(&node, &request.backlog, &progress, now);
         }
     }
 

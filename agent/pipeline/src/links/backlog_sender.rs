@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use forwarder::catch_up::IntermittentLinkDetector;
 use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteUpstreamObserver};
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
@@ -18,7 +19,7 @@ use forwarder::{
 };
 use futures_util::future::join_all;
 use spool::{LinkIndex, SpoolHandle, SpoolSource};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
 
@@ -31,6 +32,8 @@ use crate::links::uplink::{
 
 /// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the state of the link is sampled, to find a pattern of outages.
+const LINK_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends one backlog over dedicated connections.
 pub struct BacklogSendTask {
@@ -84,6 +87,25 @@ impl DatabaseSendJob for BacklogLaneSender<'_> {
 impl BacklogSendTask {
     /// Sends the backlog until `stop`. `run` identifies this start of the link.
     pub async fn run(&self, dialer: Arc<dyn StompDialer>, run: Epoch, stop: CancellationToken) -> Result<()> {
+        tokio::select! {
+            biased;
+            result = self.send(dialer, run, stop) => result,
+            never = self.allow_bursts_while_intermittent() => match never {},
+        }
+    }
+
+    /// Lets a link that is down more than it is up exceed its pace. Its backlog would otherwise grow forever.
+    async fn allow_bursts_while_intermittent(&self) -> Infallible {
+        let mut detector = IntermittentLinkDetector::new(Instant::now());
+        loop {
+            sleep(LINK_SAMPLE_INTERVAL).await;
+            if let Some(burst) = detector.observe(self.watch.silence_in_session(), Instant::now()) {
+                self.watch.catch_up_pacer().allow_burst(burst);
+            }
+        }
+    }
+
+    async fn send(&self, dialer: Arc<dyn StompDialer>, run: Epoch, stop: CancellationToken) -> Result<()> {
         match &self.link.upstream {
             Upstream::Stomp(upstream) => self.send_over_stomp(dialer, upstream, run, &stop).await,
             Upstream::Database(database) => {
@@ -235,17 +257,12 @@ impl BacklogSendTask {
         watch: &LinkWatch,
         stop: &CancellationToken,
     ) -> Result<()> {
-        let source = SpoolSource::new(self.spool.clone(), self.backlog, lane);
+        let source = SpoolSource::new(self.spool.clone(), self.backlog, lane)
+            .with_pacer(watch.catch_up_pacer().clone());
         let source = AckPacedSource::new(source, lane, self.acks.as_ref());
         let mut source = PacedSource::new(source, lane, self.pacer.clone());
 
-        let pacing = self.link.pacing;
-        let has_flow_control = pacing.max_rate.is_some() || self.acks.is_some();
-        if self.link.upstream.is_broker() && pacing.is_ordered_only_per_site() && !has_flow_control {
-            source.enable_catch_up_limit();
-        }
-
-        let is_ordered = !pacing.fresh_first;
+        let is_ordered = !self.link.pacing.fresh_first;
         pump_with_reconnect(
             &mut source,
             uplink,

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
+use forwarder::catch_up::CatchUpPacer;
 use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{
@@ -110,7 +111,7 @@ impl ConsumerTask {
         let Consumer { name, broker, .. } = &self.consumer;
         let failover = FailoverConnector::new(dialer, broker, name, watch.endpoint_health());
 
-        let (subscribers, observer) = self.create_subscribers(&failover);
+        let (subscribers, observer) = self.create_subscribers(&failover, watch.catch_up_pacer());
         let mut lanes = Vec::new();
         for subscriber in subscribers {
             lanes.push(self.consume_lane(subscriber, Arc::clone(&network), watch, stop));
@@ -139,6 +140,7 @@ impl ConsumerTask {
     fn create_subscribers(
         &self,
         failover: &FailoverConnector,
+        pacer: &CatchUpPacer,
     ) -> (Vec<SubscriptionConnector>, Arc<ReaderDeliveryObserver>) {
         let Self {
             mesh,
@@ -174,22 +176,29 @@ impl ConsumerTask {
         ));
         let senders =
             Arc::new(BrokerSenderPolicy::new(mesh, &consumer.from, peers.clone(), Arc::clone(&validator)));
-        let observer = Arc::new(ReaderDeliveryObserver::new(
-            &consumer.from,
-            &consumer.broker,
-            ReaderDedupStrategy::Consumer(written_batches.clone()),
-            intake.clone(),
-            peers.clone(),
-            delivery.clone(),
-            clock.clone(),
-        ));
+        let observer = Arc::new(
+            ReaderDeliveryObserver::new(
+                &consumer.from,
+                &consumer.broker,
+                ReaderDedupStrategy::Consumer(written_batches.clone()),
+                intake.clone(),
+                peers.clone(),
+                delivery.clone(),
+                clock.clone(),
+            )
+            .with_pacer(pacer.clone()),
+        );
         let hooks = SubscriptionHooks {
             validator,
             observer: observer.clone(),
             senders: Some(senders),
         };
 
-        let subscribers = SubscriptionConnector::for_all_lanes(failover, &settings, &hooks, consumer.pacing);
+        let mut subscribers =
+            SubscriptionConnector::for_all_lanes(failover, &settings, &hooks, consumer.pacing);
+        for subscriber in &mut subscribers {
+            subscriber.catch_up_pacer = pacer.clone();
+        }
         (subscribers, observer)
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use forwarder::catch_up::CatchUpPacer;
 use forwarder::source::subscription::{
     PrefetchOverrun, StompSubscription, SubscriptionExit, SubscriptionHooks, SubscriptionSettings,
     UNACKED_MESSAGE_TIMEOUT,
@@ -33,6 +34,8 @@ pub(crate) struct SubscriptionConnector {
     overrun: PrefetchOverrun,
     lane: Lane,
     pacer: LinkPacer,
+    /// Limits nothing, unless the subscriber writes to a database.
+    pub(crate) catch_up_pacer: CatchUpPacer,
 }
 
 impl SubscriptionConnector {
@@ -50,6 +53,7 @@ impl SubscriptionConnector {
             overrun: PrefetchOverrun::default(),
             lane: Lane::Fresh,
             pacer: LinkPacer::new(None),
+            catch_up_pacer: CatchUpPacer::default(),
         }
     }
 
@@ -104,7 +108,8 @@ impl SubscriptionConnector {
             settings.prefetch = settings.prefetch.min(safe_prefetch);
         }
 
-        let (subscription, driver) = StompSubscription::open(connection, settings, self.hooks.clone());
+        let (mut subscription, driver) = StompSubscription::open(connection, settings, self.hooks.clone());
+        subscription.set_pacer(self.catch_up_pacer.clone());
         self.overrun = subscription.prefetch_overrun_handle();
 
         let was_rejected = Arc::clone(&self.was_rejected);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use forwarder::catch_up::{AcceptedBatch, CatchUpPacer};
 use forwarder::{Lane, Lease, LeaseOwner, Receipt, Source, SourceError};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -34,6 +35,29 @@ impl SpoolSource {
         let leases = handle.leases(link);
         leases.end_all_backoffs();
         Self { handle, link, lane, leases, read_ahead: None }
+    }
+
+    /// Lets `pacer` delay the backlog and the replays of the link.
+    #[must_use]
+    pub fn with_pacer(self, pacer: CatchUpPacer) -> Self {
+        *self.leases.pacer.lock() = pacer;
+        self
+    }
+
+    /// Set while the pacer holds this source back. An ordered link has no traffic beside its backlog, and is paced like
+    /// a fresh lane.
+    fn paused_until(&self) -> Option<Instant> {
+        let is_for_new_batches = self.lane == self.leases.lane_for_new_batches();
+        let paced_lane = if is_for_new_batches { Lane::Fresh } else { Lane::Backlog };
+        self.leases.pacer.lock().paused_until(paced_lane)
+    }
+
+    /// Set while the pacer holds back a backlog that this source has to carry beside its own lane.
+    fn carried_backlog_paused_until(&self) -> Option<Instant> {
+        if !self.leases.is_backlog_lane_disconnected() {
+            return None;
+        }
+        self.leases.pacer.lock().paused_until(Lane::Backlog)
     }
 
     /// Requests more batches if few are ready and no request is outstanding.
@@ -89,14 +113,26 @@ impl Source for SpoolSource {
             // A request made before the next commit gets its batches without a disk read.
             self.request_read_ahead()?;
 
+            if let Some(resume_at) = self.paused_until() {
+                sleep_until(resume_at).await;
+                continue;
+            }
+
+            let backlog_resumes_at = self.carried_backlog_paused_until();
             if let Some((key, batch)) = self.leases.take_ready(self.lane) {
+                let accepted_batch = AcceptedBatch::new(batch.origin.as_ref(), &batch);
+                self.leases.pacer.lock().charge(batch.lane(), &accepted_batch);
+
                 let owner: Arc<dyn LeaseOwner> = self.leases.clone();
                 let mut lease = Lease::new(key, batch, owner);
                 lease.is_retry = self.leases.is_set_aside_retry(key);
                 return Ok(lease);
             }
 
-            self.wait_for_batches().await;
+            match backlog_resumes_at {
+                Some(resume_at) => sleep_until(resume_at).await,
+                None => self.wait_for_batches().await,
+            }
         }
     }
 

@@ -131,7 +131,7 @@ impl LinkLeases {
         self.wake_sources();
     }
 
-    pub(super) fn is_backlog_lane_disconnected(&self) -> bool {
+    pub(crate) fn is_backlog_lane_disconnected(&self) -> bool {
         self.is_backlog_disconnected.load(Ordering::Relaxed)
     }
 

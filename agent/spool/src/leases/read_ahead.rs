@@ -65,9 +65,11 @@ impl LinkLeases {
 
     /// Hands out the oldest batch that is ready for the source of `lane`. From now on the batch is in flight.
     pub(crate) fn take_ready(&self, lane: Lane) -> Option<(LeaseKey, Batch)> {
+        let may_carry_backlog =
+            self.is_backlog_lane_disconnected() && self.pacer.lock().paused_until(Lane::Backlog).is_none();
         let mut table = self.table.lock();
 
-        let carries_backlog = self.is_backlog_lane_disconnected() && table.ready[lane].is_empty();
+        let carries_backlog = may_carry_backlog && table.ready[lane].is_empty();
         let lane = if table.has_overtaking_rows() {
             Lane::Fresh
         } else if carries_backlog {

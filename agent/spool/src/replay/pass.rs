@@ -1,5 +1,5 @@
 //! One pass over the batches of a link. It repeats three phases until it has caught up with the newest batch: read a
-//! slice, add its copies to the backlog at a limited rate, and wait for their delivery.
+//! slice, add its copies to the backlog at the pace of the link, and wait for their delivery.
 
 mod reading;
 
@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
+use forwarder::catch_up::{AcceptanceMeter, ReplayedLines};
 use forwarder::{Lane, WallTime};
 use rusqlite::Connection;
 use topology::model::NamePattern;
@@ -22,12 +23,7 @@ use crate::tables::held::{ReplayCopy, ReplayedBatch};
 use crate::transaction::ReplaySeqAllocator;
 use crate::{Spool, SpoolError};
 
-/// A replay is spread over this many seconds. At full speed, it would overflow a receiver that applies no backpressure,
-/// such as carbon-relay, which then drops fresh metrics too.
-const SPREAD_SECONDS: u64 = 60;
-/// A small replay finishes sooner, at this rate.
-const MIN_LINES_PER_SECOND: u64 = 2000;
-/// A new backlog waits behind at most about this many copied lines, or one second's worth.
+/// A new backlog waits behind at most about this many copied lines.
 const MAX_LINES_PER_STEP: u64 = 16_000;
 /// A pass ends after it has caught up this often. A point that is still being updated then corrects itself.
 const MAX_CATCH_UPS: u32 = 16;
@@ -35,13 +31,13 @@ const MAX_CATCH_UPS: u32 = 16;
 const MAX_ACK_DELAY: Duration = Duration::from_secs(20);
 /// A pass gives up after this long without space, instead of holding back the watermark of a working link.
 const MAX_WAIT_FOR_SPACE: Duration = Duration::from_secs(60);
-/// An idle spool runs a step this often.
-const STEP_INTERVAL: Duration = Duration::from_secs(1);
+/// A pass that has caught up waits this much longer each time before it looks for later values.
+const CATCH_UP_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of one step.
 pub(super) enum PassStep {
     Advanced,
-    /// The pass is waiting for the link, for space or for its rate limit.
+    /// The pass is waiting for the link, for space or for its pacer.
     Blocked,
     /// Other links keep the spool full.
     OutOfSpace,
@@ -54,7 +50,6 @@ pub(super) struct ReplayPass {
     requests: Vec<(QueuedReplay, Option<NamePattern>)>,
     /// The number of the latest of these requests.
     pub(super) last_request: u64,
-    requested_at: WallTime,
     sequence: ReplaySeqAllocator,
 
     /// The cursor: a batch, and a position in its lines.
@@ -69,9 +64,12 @@ pub(super) struct ReplayPass {
     catch_ups: u32,
 
     slice: SliceProgress,
-    lines_per_second: u64,
-    /// The pass does nothing in this period. A clock that is set back ends it.
-    pause: Range<WallTime>,
+    /// The selected lines of all requests.
+    total_lines: u64,
+    further_breaks: u32,
+    acceptance: AcceptanceMeter,
+    /// The pass looks for no later values in this period. A clock that is set back ends it.
+    catch_up_delay: Range<WallTime>,
     waits_for_space_since: Option<WallTime>,
 }
 
@@ -89,6 +87,8 @@ struct SliceProgress {
     has_caught_up: bool,
     unsent_copies: VecDeque<ReplayCopy>,
     unsent_lines: u64,
+    /// The time in which the originals of the unsent lines were accepted.
+    unsent_seconds: f64,
     sent_copies: Vec<BatchRowId>,
 }
 
@@ -106,11 +106,6 @@ impl ReplayPass {
         Ok(Self {
             requests: requests.iter().map(with_pattern).collect(),
             last_request,
-            requested_at: requests
-                .iter()
-                .map(|request| request.requested_ms)
-                .min()
-                .unwrap_or_default(),
             sequence: ReplaySeqAllocator::with_random_epoch(db)?,
             next_batch: requests
                 .iter()
@@ -123,14 +118,25 @@ impl ReplayPass {
             last_overwritable_batch: BatchRowId::MAX,
             catch_ups: 0,
             slice: SliceProgress::default(),
-            lines_per_second: MIN_LINES_PER_SECOND.max(lines / SPREAD_SECONDS),
-            pause: Range::default(),
+            total_lines: lines,
+            further_breaks: requests
+                .iter()
+                .map(|request| request.selection.further_breaks)
+                .max()
+                .unwrap_or_default(),
+            acceptance: AcceptanceMeter::default(),
+            catch_up_delay: Range::default(),
             waits_for_space_since: None,
         })
     }
 
     pub(super) fn requests(&self) -> impl Iterator<Item = &QueuedReplay> {
         self.requests.iter().map(|(request, _)| request)
+    }
+
+    /// Applies the breaks that have led to a later `request`, which this pass may have caused.
+    pub(super) fn slow_down_for(&mut self, request: &QueuedReplay) {
+        self.further_breaks = self.further_breaks.max(request.selection.further_breaks);
     }
 
     pub(super) fn first_needed_batch(&self) -> BatchRowId {
@@ -151,7 +157,7 @@ impl ReplayPass {
         link: LinkIndex,
         now: WallTime,
     ) -> Result<PassStep, SpoolError> {
-        if self.pause.contains(&now) || has_backlog(spool, link, now) {
+        if self.catch_up_delay.contains(&now) || has_backlog(spool, link, now) {
             self.waits_for_space_since = None;
             return Ok(PassStep::Blocked);
         }
@@ -173,6 +179,12 @@ impl ReplayPass {
         link: LinkIndex,
         now: WallTime,
     ) -> Result<PassStep, SpoolError> {
+        let pacer = spool.links[link].leases.pacer.lock().clone();
+        if !pacer.may_replay() {
+            self.waits_for_space_since = None;
+            return Ok(PassStep::Blocked);
+        }
+
         match spool.make_space(SpoolWritePurpose::Replay, now)? {
             SpaceGrant::Now => self.waits_for_space_since = None,
             SpaceGrant::Soon => return Ok(PassStep::Advanced),
@@ -189,20 +201,23 @@ impl ReplayPass {
         // A failed transaction must leave no gap in the sequence numbers.
         let mut sequence = self.sequence;
         let mut copy_ids = Vec::new();
-        let mut lines = 0;
+        let mut step_lines = 0;
+        let seconds_per_line = self.slice.unsent_seconds / self.slice.unsent_lines.max(1) as f64;
         spool.transact(|transaction| {
             for copy in &self.slice.unsent_copies {
                 let original = self.first_needed_batch();
-                copy_ids.push(transaction.append_replay_copy(
-                    link,
-                    copy,
-                    original,
-                    &mut sequence,
-                    self.requested_at,
-                )?);
+                copy_ids.push(transaction.append_replay_copy(link, copy, original, &mut sequence, now)?);
 
-                lines += u64::from(count_metrics(&copy.content));
-                if lines >= self.lines_per_second.min(MAX_LINES_PER_STEP) {
+                let lines = u64::from(count_metrics(&copy.content));
+                pacer.charge_replay(ReplayedLines {
+                    lines,
+                    accepted_seconds: seconds_per_line * lines as f64,
+                    total_lines: self.total_lines,
+                    further_breaks: self.further_breaks,
+                });
+
+                step_lines += lines;
+                if step_lines >= MAX_LINES_PER_STEP || !pacer.may_replay() {
                     break;
                 }
             }
@@ -211,13 +226,9 @@ impl ReplayPass {
 
         self.sequence = sequence;
         self.slice.unsent_copies.drain(..copy_ids.len());
-        self.slice.unsent_lines -= lines;
+        self.slice.unsent_lines -= step_lines;
+        self.slice.unsent_seconds -= seconds_per_line * step_lines as f64;
         self.slice.sent_copies.extend(copy_ids);
-
-        // A step that comes a little late must not lower the rate.
-        let is_on_schedule = (self.pause.end..self.pause.end + STEP_INTERVAL).contains(&now);
-        let due_at = if is_on_schedule { self.pause.end } else { now };
-        self.pause = now..due_at + Duration::from_millis(1000 * lines / self.lines_per_second);
         Ok(PassStep::Advanced)
     }
 
@@ -251,7 +262,7 @@ impl ReplayPass {
 
         // New lines may have overtaken this slice. The wait grows, because a point needs no correction if its sender
         // updates it in the meantime.
-        self.pause = now..now + STEP_INTERVAL * self.catch_ups;
+        self.catch_up_delay = now..now + CATCH_UP_DELAY * self.catch_ups;
         self.catch_ups += 1;
         Ok(PassStep::Advanced)
     }

@@ -33,6 +33,13 @@ pub struct ReplaySelection {
     /// When the database lost the metrics, if its writer has requested the replay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_ms: Option<WallTime>,
+    /// How many unfinished replays a further break has replaced with this one. Each slows the replay down.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub further_breaks: u32,
+}
+
+fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 /// A selection from one link, which has yet to be sent.
@@ -59,6 +66,7 @@ impl ReplaySelection {
             only_once: false,
             until_now: false,
             lost_ms: None,
+            further_breaks: 0,
         }
     }
 
@@ -141,6 +149,7 @@ impl QueuedReplay {
         *range = first.min(*range.start())..=last.max(*range.end());
         self.selection.lost_ms = Some(lost_at.max(later_lost_at));
         self.selection.only_once &= later.selection.only_once;
+        self.selection.further_breaks = self.selection.further_breaks.max(later.selection.further_breaks);
         self.first_batch = self.first_batch.min(later.first_batch);
         self.last_batch = self.last_batch.max(later.last_batch);
         self.last_timestamp = self.last_timestamp.max(later.last_timestamp);

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forwarder::catch_up::SpoolPressure;
 use forwarder::{Lane, WallTime};
 use tokio::time::Instant;
 use topology::model::OverflowPolicy;
@@ -16,10 +17,14 @@ use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::sqlite::{self, PAGE_BYTES, RETAINED_FREE_PAGES};
 use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{batches, deliveries, links, unacknowledged};
-use crate::{BatchTotals, Spool, SpoolError, SpoolLinkReport, SpoolReport};
+use crate::{BatchTotals, Spool, SpoolError, SpoolLink, SpoolLinkReport, SpoolReport};
 
 /// Overflow starts when the free space falls below this, or below an eighth of a small spool.
 const MAX_OVERFLOW_HEADROOM_BYTES: u64 = 64 * 1024 * 1024;
+/// A backlog is near a size limit once less than this fraction is free.
+const NEAR_LIMIT_DIVISOR: u64 = 4;
+/// The pace keeps the oldest batch this much younger than `max_age`.
+const MAX_AGE_MARGIN: Duration = Duration::from_secs(15);
 /// The minimum interval between two checks for overflow.
 const OVERFLOW_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// One eviction chooses from this many of each link's oldest unacknowledged batches.
@@ -32,8 +37,8 @@ const BYTES_PER_TOMBSTONE: u64 = 1024;
 const MAX_TOMBSTONES: u64 = 128 * 1024;
 
 impl Spool {
-    /// Updates [`crate::UnackedSummary::is_overflowing`] for all links.
-    pub(crate) fn update_overflow_to_broker_flags(&mut self, now: WallTime) -> Result<(), SpoolError> {
+    /// Tells the links how close they are to a limit, through their pacers and [`crate::UnackedSummary::is_overflowing`].
+    pub(crate) fn publish_overflow_state(&mut self, now: WallTime) -> Result<(), SpoolError> {
         if self
             .maintenance
             .overflow_updated_at
@@ -43,20 +48,56 @@ impl Spool {
         }
         self.maintenance.overflow_updated_at = Some(Instant::now());
 
-        for (index, config) in LinkIndex::enumerate(&self.config.links) {
-            let leases = &self.links[index].leases;
+        // Most of the time, no link has anything to send and no report is needed.
+        let has_unsent = |link: &SpoolLink| Lane::ALL.into_iter().any(|lane| link.leases.has_unsent(lane));
+        let report = if self.links.iter().any(has_unsent) {
+            self.report()?
+        } else {
+            SpoolReport::default()
+        };
 
+        for (index, config) in LinkIndex::enumerate(&self.config.links) {
             let mut is_overflowing = false;
-            if config.awaits_acks && Lane::ALL.into_iter().any(|lane| leases.has_unsent(lane)) {
-                let report = self.report()?;
-                if let Some(link) = report.links.iter().find(|link| link.name == config.name) {
-                    is_overflowing = self.is_overflowing(index, link, &report, now);
-                }
+            let mut pressure = SpoolPressure::default();
+            if has_unsent(&self.links[index])
+                && let Some(link) = report.links.iter().find(|link| link.name == config.name)
+            {
+                is_overflowing = config.awaits_acks && self.is_overflowing(index, link, &report, now);
+                pressure = self.pressure_on_link(index, link, &report, now);
             }
 
+            let leases = &self.links[index].leases;
             leases.unacked_summary.lock().is_overflowing = is_overflowing;
+            leases.pacer.lock().on_spool_pressure(pressure);
         }
         Ok(())
+    }
+
+    fn pressure_on_link(
+        &self,
+        index: LinkIndex,
+        link: &SpoolLinkReport,
+        spool: &SpoolReport,
+        now: WallTime,
+    ) -> SpoolPressure {
+        let mut pressure = SpoolPressure::default();
+
+        let is_near_spool_limit = spool.backlog_headroom_bytes() < spool.limit_bytes / NEAR_LIMIT_DIVISOR;
+        let is_near_link_limit = self
+            .max_link_bytes(index)
+            .is_some_and(|limit| link.backlog.estimated_file_bytes() > limit - limit / NEAR_LIMIT_DIVISOR);
+        if is_near_spool_limit || is_near_link_limit {
+            pressure.lines_near_limit = Some(link.queued_lines());
+        }
+
+        if let Some(max_age) = self.config.links[index].max_age
+            && let Some(oldest) = link.oldest_ms
+        {
+            pressure.expiring = (now.since(oldest) + MAX_AGE_MARGIN)
+                .saturating_sub(max_age)
+                .min(MAX_AGE_MARGIN);
+        }
+        pressure
     }
 
     fn is_overflowing(

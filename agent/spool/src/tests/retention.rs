@@ -411,6 +411,6 @@ fn a_command_that_fills_a_limited_link_causes_no_overflow() {
     assert!(!spool.link_has_space_for_command(LINK).unwrap());
 
     spool.maintenance.overflow_updated_at = None;
-    spool.update_overflow_to_broker_flags(WallTime(0)).unwrap();
+    spool.publish_overflow_state(WallTime(0)).unwrap();
     assert!(!spool.links[LINK].leases.unacked_summary.lock().is_overflowing);
 }

@@ -29,20 +29,20 @@ impl ReplaySeqAllocator {
 }
 
 impl SpoolTransaction<'_> {
-    /// Queues `copy` in the backlog lane of `link`, and returns its id. It counts as accepted at the time of the request, so
-    /// that no later hop drops it for its age.
+    /// Queues `copy` in the backlog lane of `link`, and returns its id. It counts as accepted `now`, so that later hops
+    /// keep its pace, and do not drop it for its age.
     pub(crate) fn append_replay_copy(
         &mut self,
         link: LinkIndex,
         copy: &ReplayCopy,
         original: BatchRowId,
         sequence: &mut ReplaySeqAllocator,
-        requested_at: WallTime,
+        now: WallTime,
     ) -> Result<BatchRowId, rusqlite::Error> {
         // The cache would offer the batch to all links of its link set.
         self.effects.batches_to_cache = None;
 
-        let batch = RawBatch::from_content(copy.content.clone(), TimeRange::from_instant(requested_at));
+        let batch = RawBatch::from_content(copy.content.clone(), TimeRange::from_instant(now));
         let sealed = batch.seal(self.config.first_link_set_containing(link));
         let identity = BatchIdentity {
             hops: copy.hops.as_deref(),
@@ -52,7 +52,7 @@ impl SpoolTransaction<'_> {
         let id = self.effects.next_id;
         self.effects.backlog_lane_rows.push(id..=id);
         self.append_for_links(&[link], &sealed, identity)?;
-        held::mark_as_requeued(self.tx, self.links[link].id, id, Some(original), requested_at)?;
+        held::mark_as_requeued(self.tx, self.links[link].id, id, Some(original), now)?;
         Ok(id)
     }
 

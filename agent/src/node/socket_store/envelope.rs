@@ -4,7 +4,8 @@
 //! limited size, so it cannot hold thousands of connections itself. The envelope also keeps the connections together
 //! with their state. Closing it closes them all.
 //!
-//! The first descriptor is a memory file with the [`EnvelopeManifest`], and the connections follow in its order.
+//! The first descriptor is a memory file with the [`EnvelopeManifest`], and the connections follow in its order. The
+//! watches come last, so a release that does not know them closes them.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Seek as _, Write as _};
@@ -13,6 +14,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 
 use inputs::graphite::handover::{ConnectionState, SuspendedConnection, SuspendedSessions, UdpProgress};
+use pipeline::delivery::replay::handover::{SuspendedWatch, WatchedServer};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::net::{
@@ -31,13 +33,24 @@ struct EnvelopeManifest {
     format: u32,
     connections: Vec<ConnectionState>,
     udp: Option<UdpProgress>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    watches: Vec<WatchedServer>,
 }
 
-pub(super) fn pack(sessions: SuspendedSessions) -> io::Result<UnixDatagram> {
-    let mut manifest = EnvelopeManifest { format: FORMAT, connections: Vec::new(), udp: sessions.udp };
+pub(super) fn pack(sessions: SuspendedSessions, watches: Vec<SuspendedWatch>) -> io::Result<UnixDatagram> {
+    let mut manifest = EnvelopeManifest {
+        format: FORMAT,
+        connections: Vec::new(),
+        udp: sessions.udp,
+        watches: Vec::new(),
+    };
     let mut sockets = Vec::new();
     for SuspendedConnection { socket, state } in sessions.connections {
         manifest.connections.push(state);
+        sockets.push(socket);
+    }
+    for SuspendedWatch { server, socket } in watches {
+        manifest.watches.push(server);
         sockets.push(socket);
     }
 
@@ -55,7 +68,7 @@ pub(super) fn pack(sessions: SuspendedSessions) -> io::Result<UnixDatagram> {
     Ok(envelope)
 }
 
-pub(super) fn unpack(envelope: &UnixDatagram) -> io::Result<SuspendedSessions> {
+pub(super) fn unpack(envelope: &UnixDatagram) -> io::Result<(SuspendedSessions, Vec<SuspendedWatch>)> {
     let mut descriptors = receive_descriptors(envelope)?.into_iter();
     let Some(manifest_file) = descriptors.next() else {
         return Err(io::Error::other("an earlier start has already taken them"));
@@ -68,11 +81,16 @@ pub(super) fn unpack(envelope: &UnixDatagram) -> io::Result<SuspendedSessions> {
         return Err(io::Error::other("a later release has stored them in another format"));
     }
 
-    let connections = descriptors
-        .zip(manifest.connections)
-        .map(|(socket, state)| SuspendedConnection { socket, state })
-        .collect();
-    Ok(SuspendedSessions { connections, udp: manifest.udp })
+    let mut sessions = SuspendedSessions { connections: Vec::new(), udp: manifest.udp };
+    for (state, socket) in manifest.connections.into_iter().zip(&mut descriptors) {
+        sessions.connections.push(SuspendedConnection { socket, state });
+    }
+
+    let mut watches = Vec::new();
+    for (server, socket) in manifest.watches.into_iter().zip(descriptors) {
+        watches.push(SuspendedWatch { server, socket });
+    }
+    Ok((sessions, watches))
 }
 
 fn send_descriptors(sender: &UnixDatagram, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
@@ -136,9 +154,9 @@ mod tests {
             client.write_all(&port.to_be_bytes()).unwrap();
             sessions.connections.push(suspend(socket, port));
         }
-        let envelope = pack(sessions).unwrap();
+        let envelope = pack(sessions, Vec::new()).unwrap();
 
-        let connections = unpack(&envelope).unwrap().connections;
+        let connections = unpack(&envelope).unwrap().0.connections;
         assert_eq!(connections.len(), 300);
         for SuspendedConnection { socket, state } in connections {
             let mut bytes = [0; 2];
@@ -159,7 +177,7 @@ mod tests {
             ..SuspendedSessions::default()
         };
 
-        let envelope = pack(sessions).unwrap();
+        let envelope = pack(sessions, Vec::new()).unwrap();
         client.write_all(b"still open").unwrap();
 
         drop(envelope);

@@ -74,7 +74,7 @@ const BACKLOG_GAUGES: [LabeledGaugeSpec<SpoolLinkReport>; 12] = [
 ];
 
 /// Each has the label `to`.
-const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 5] = [
+const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 6] = [
     LabeledGaugeSpec {
         name: "packetboat_link_stalled",
         help: "Whether the next hop receives batches but has confirmed none for 30 s, or the backlog grows \
@@ -86,6 +86,11 @@ const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 5] = [
         help: "Whether the link is limited by a next hop that accepts fewer than 50,000 metrics per \
                second.",
         value: |link, _| f64::from(link.slow_rate.is_some()),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_link_paced",
+        help: "Whether the link is holding back a backlog or a replay to protect Graphite.",
+        value: |link, _| f64::from(link.catch_up.is_holding_back),
     },
     LabeledGaugeSpec {
         name: "packetboat_link_paused",

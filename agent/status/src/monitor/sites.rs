@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use forwarder::ClockReading;
+use forwarder::catch_up::CatchUpLimit;
 use pipeline::delivery::watermark::{LATE_THRESHOLD, WatermarkView, WriterEvidence, rate_site};
 use spool::SpoolReport;
 
@@ -20,6 +21,7 @@ impl NodeMonitor {
             drain_seconds: self.drain_seconds_by_node(spool, now),
             rejected_sites: HashSet::new(),
             replaying_agents: self.replaying_agents(),
+            catch_up_limits: self.catch_up_limits(),
         };
         for site in &sites {
             if self.is_site_rejected(&site.origin, &site.database) {
@@ -48,6 +50,19 @@ impl NodeMonitor {
             drain_seconds.insert(self.components().node.name.clone(), seconds);
         }
         drain_seconds
+    }
+
+    /// What limits a catch-up, for each database that this node protects.
+    fn catch_up_limits(&self) -> HashMap<String, CatchUpLimit> {
+        let mut limits = HashMap::new();
+        for link in &self.components().links {
+            if let Some(database) = link.next_hops.iter().find_map(|next_hop| next_hop.database.clone())
+                && let Some(limit) = link.watch.catch_up_pacer().status().limit
+            {
+                limits.insert(database, limit);
+            }
+        }
+        limits
     }
 
     /// The agents that have yet to finish an automatic replay.

@@ -12,7 +12,7 @@ use pipeline::ingest::rules::most_matched_rules;
 use spool::{ReadConsistency, Spool};
 
 use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
-use crate::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
+use crate::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE, OVERFLOW_COUNTER};
 use crate::estimates::estimate_spools;
 use crate::gauges::NodeMetricsSnapshot;
 use crate::health::PeerHealthReport;
@@ -137,7 +137,7 @@ impl NodeMonitor {
         let links = self
             .link_views(now.wall)
             .into_iter()
-            .map(|link| link.with_outage_history(&spool, &forecast, &outages))
+            .map(|link| link.with_outage_history(&spool, &forecast, &outages, now.wall))
             .collect();
 
         let stale_topology = self.incomplete_reload(now);
@@ -179,6 +179,7 @@ impl NodeMonitor {
             database_restarts: replay_state.restarts,
             replays: replay_state.replays,
             carbon: self.unrepaired_carbon_drops(),
+            short_replay_windows: self.0.delivery.carbon_caches.short_replay_windows(),
             acks: self.0.delivery.acks.view(),
             peers,
             peer_health: self.peer_health_reports(now),
@@ -231,7 +232,13 @@ impl NodeMonitor {
         let mut servers = self.0.carbon.counters();
         for server in &mut servers {
             server.drops.retain(|drops| {
-                !replays.was_replayed_manually(drops.first_ms + DROP_START_TOLERANCE, drops.last_ms)
+                let is_repaired_overflow = drops.counter == OVERFLOW_COUNTER
+                    && replays.was_overflow_replayed(
+                        drops.first_ms + MAX_TIME_IN_CACHE,
+                        drops.last_ms - DROP_START_TOLERANCE,
+                    );
+                !is_repaired_overflow
+                    && !replays.was_replayed_manually(drops.first_ms + DROP_START_TOLERANCE, drops.last_ms)
             });
             server
                 .gap

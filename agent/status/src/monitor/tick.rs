@@ -1,5 +1,6 @@
 //! The monitor's periodic work: updates the forecasts and the history, logs losses and problems, and records outages.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{ClockReading, LinkState, WallTime};
@@ -175,7 +176,15 @@ impl NodeMonitor {
             sent_lines = lines.cast_signed();
         }
 
+        let mut paced_rates = HashMap::new();
+        for link in links {
+            if let Some(rate) = link.watch.catch_up_pacer().status().extra_rate {
+                paced_rates.insert(link.watch.name().to_owned(), rate);
+            }
+        }
+
         let mut state = self.lock_state();
+        state.forecast.paced_rates = paced_rates;
         state.inputs.record_counters(accepted_by_input, now.steady());
         state.forecast.update(report, confirmed_by_link, now);
         state

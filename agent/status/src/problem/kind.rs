@@ -82,6 +82,8 @@ pub enum ProblemKind {
     DatabaseDropping,
     /// Carbon's counters cannot be read from graphite-web.
     DatabaseCountersMissing,
+    /// Carbon keeps points in its cache for longer than a replay would cover.
+    ReplayWindowShort,
 
     /// A site's watermark has stopped advancing.
     SiteStalled,

@@ -31,7 +31,9 @@ pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<StatusProblem> {
 fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> StatusProblem {
     let ReplyQueueRejection { broker, direction, error } = rejection;
     let text = match direction {
-        ReplyQueueDirection::Send => "cannot send acknowledgements; metrics are still delivered",
+        ReplyQueueDirection::Send => {
+            "cannot send acknowledgements; sites that have received some before stop sending"
+        }
         ReplyQueueDirection::Receive => {
             "cannot receive acknowledgements; metrics are still sent, but not resent if lost"
         }

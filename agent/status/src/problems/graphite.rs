@@ -2,21 +2,26 @@
 
 use std::time::Duration;
 
-use forwarder::WallTime;
+use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::ShellWord;
-use pipeline::delivery::replay::state::{GraphiteRestartRecord, RestartRecoveryState};
+use forwarder::{RoundedDuration, WallTime};
+use pipeline::delivery::carbon_cache::ShortReplayWindow;
+use pipeline::delivery::replay::state::{GraphiteRestartRecord, ReplayRequestProgress, RestartRecoveryState};
 
+use super::catch_up::append_pace;
 use super::spool::LOSS_DISPLAY_DURATION;
 use super::suspects::receiving_end;
 use super::{
     ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
     replace_backticks,
 };
-use crate::NodeStatus;
-use crate::carbon::{CarbonCounterGap, MAX_TIME_IN_CACHE, RecentCarbonDrops, STALE_COUNTER_THRESHOLD};
+use crate::carbon::{
+    CarbonCounterGap, MAX_TIME_IN_CACHE, OVERFLOW_COUNTER, RecentCarbonDrops, STALE_COUNTER_THRESHOLD,
+};
 use crate::losses::{format_date, format_date_time, format_time_range};
+use crate::{LinkStatusView, NodeStatus};
 
-/// A replay that is pending for this long needs attention.
+/// A replay that makes no progress for this long needs attention.
 const REPLAY_OVERDUE_THRESHOLD: Duration = Duration::from_secs(15 * 60);
 /// A replay that has had to start over this often is not caused by a rolling restart.
 const CRASH_LOOP_ATTEMPTS: u32 = 5;
@@ -35,6 +40,10 @@ pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<StatusProblem> {
         if !is_superseded {
             problems.push(problem);
         }
+    }
+
+    for (link, window) in &status.short_replay_windows {
+        problems.push(short_window_problem(link, window));
     }
 
     for counters in &status.carbon {
@@ -64,7 +73,8 @@ pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<StatusProblem> {
 fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Option<StatusProblem> {
     let subject = ProblemSubject::Other(format!("Graphite {}", restart.server));
     let cause = format!(
-        "may have lost its cache {} ago, because {}",
+        "{} {} ago, because {}",
+        restart.cause.describe_effect(),
         format_age(status, restart.last_ms),
         restart.cause.describe()
     );
@@ -85,33 +95,14 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
                 .iter()
                 .filter(|source| source.state.is_pending())
                 .map(|source| source.agent.as_str());
-            let text = format!("{cause}; replaying {deliveries} from {}", format_name_list(pending_agents));
+            let mut text =
+                format!("{cause}; replaying {deliveries} from {}", format_name_list(pending_agents));
+            if let Some(seconds) = replay_eta_seconds(status, replay) {
+                text += &format!(", ETA {}", RoundedDuration(Duration::from_secs(seconds)));
+            }
 
-            // The replay has to wait for the end of an outage, which is reported by itself.
-            let outages = status
-                .outages
-                .iter()
-                .map(|view| &view.outage)
-                .filter(|outage| outage.link == restart.link);
-            let possible_since = outages
-                .map(|outage| outage.ended_ms.unwrap_or(status.now_ms))
-                .fold(replay.started_ms, WallTime::max);
-
-            let (severity, remedy) = if replay.failed_attempts >= CRASH_LOOP_ATTEMPTS {
-                (
-                    Severity::Warning,
-                    "contact keeps breaking; check the network, /var/log/carbon and `journalctl -u carbon-cache` there, and that \
-                     MAX_RECEIVER_CONNECTIONS allows five connections per link",
-                )
-            } else if status.now_ms.since(possible_since) >= REPLAY_OVERDUE_THRESHOLD {
-                (Severity::Warning, "run `packetboat status` on these agents")
-            } else {
-                (
-                    Severity::Info,
-                    "the graphs may have a gap until the replay has finished, which needs no action",
-                )
-            };
-            StatusProblem::new(ProblemKind::DatabaseRestarted, severity, subject, text, remedy.to_owned())
+            let (severity, remedy) = rate_pending_replay(status, replay, link);
+            StatusProblem::new(ProblemKind::DatabaseRestarted, severity, subject, text, remedy)
         }
         RestartRecoveryState::Unverified => {
             let is_recent = restart
@@ -137,6 +128,74 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
     Some(problem.with_component(database).with_start_time(restart.detected_ms))
 }
 
+/// The severity and the remedy of a `replay` over `link`.
+fn rate_pending_replay(
+    status: &NodeStatus,
+    replay: &ReplayRequestProgress,
+    link: Option<&LinkStatusView>,
+) -> (Severity, String) {
+    if replay.failed_attempts >= CRASH_LOOP_ATTEMPTS {
+        let remedy = "contact keeps breaking; check the network, /var/log/carbon and `journalctl -u carbon-cache` there, \
+                      and that MAX_RECEIVER_CONNECTIONS allows five connections per link";
+        return (Severity::Warning, remedy.to_owned());
+    }
+
+    // The replay has to wait for the end of an outage, which is reported by itself.
+    let mut possible_since = replay.started_ms;
+    for view in &status.outages {
+        if replay.link.as_ref() == Some(&view.outage.link) {
+            possible_since = possible_since.max(view.outage.ended_ms.unwrap_or(status.now_ms));
+        }
+    }
+
+    let limit = link.and_then(|link| link.catch_up_limit);
+    let is_overdue = replay.sources.iter().any(|source| {
+        let progressed_at = source.progressed_ms.unwrap_or_default().max(possible_since);
+        source.state.is_pending() && status.now_ms.since(progressed_at) >= REPLAY_OVERDUE_THRESHOLD
+    });
+    if is_overdue && limit != Some(CatchUpLimit::CacheFull) {
+        return (Severity::Warning, "run `packetboat status` on these agents".to_owned());
+    }
+
+    let advice = "the graphs may have a gap until the replay has finished, which needs no action";
+    (Severity::Info, append_pace(advice, limit))
+}
+
+/// The time until the slowest source has finished. `None` if one of them has no forecast.
+fn replay_eta_seconds(status: &NodeStatus, replay: &ReplayRequestProgress) -> Option<u64> {
+    let mut eta_seconds = None;
+    for source in replay.sources.iter().filter(|source| source.state.is_pending()) {
+        let seconds = if source.agent == status.name {
+            *status.forecast.drain_seconds.get(&source.backlog)?
+        } else {
+            status
+                .peer_health
+                .iter()
+                .find(|report| report.name == source.agent)?
+                .drain_seconds?
+        };
+        eta_seconds = eta_seconds.max(Some(seconds));
+    }
+    eta_seconds
+}
+
+fn short_window_problem(link: &str, window: &ShortReplayWindow) -> StatusProblem {
+    let format_seconds = |seconds| RoundedDuration(Duration::from_secs(seconds));
+    let text = format!(
+        "a point can wait {} in the cache of carbon {}, but a crash is replayed only for {}",
+        format_seconds(window.needed_seconds),
+        replace_backticks(&window.instance),
+        format_seconds(window.window_seconds)
+    );
+    let remedy = format!(
+        "set 'replay_window' to at least {}m, and keep the 'hold' of the agents longer than that. Or let carbon write \
+         faster, with MAX_UPDATES_PER_SECOND or go-carbon's max-updates-per-second",
+        window.needed_seconds.div_ceil(60)
+    );
+    let subject = ProblemSubject::Link(link.to_owned());
+    StatusProblem::new(ProblemKind::ReplayWindowShort, Severity::Warning, subject, text, remedy)
+}
+
 fn carbon_drops_problem(
     status: &NodeStatus,
     drops: &RecentCarbonDrops,
@@ -144,7 +203,12 @@ fn carbon_drops_problem(
 ) -> StatusProblem {
     let instances = format_name_list(drops.instances.iter().map(String::as_str));
     let subject = ProblemSubject::Other(format!("carbon {}", replace_backticks(&instances)));
-    let remedy = format!("{}. Then run {}", drops.remedy, format_replay_command(status, replay_from));
+    let command = format_replay_command(status, replay_from);
+    let remedy = if drops.counter == OVERFLOW_COUNTER {
+        format!("{}. If no automatic replay starts once the cache has room, run {command}", drops.remedy)
+    } else {
+        format!("{}. Then run {command}", drops.remedy)
+    };
 
     if status.now_ms.since(drops.last_ms) < STALE_COUNTER_THRESHOLD {
         let text = format!("is dropping delivered metrics: {} is rising", drops.counter);

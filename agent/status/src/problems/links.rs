@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::ShellWord;
 use forwarder::link_error::{BrokerErrorKind, LinkErrorCause, LinkErrorKind};
 use forwarder::{LinkState, RoundedDuration};
 use spool::{BacklogName, SpoolLinkReport};
 
+use super::catch_up::{append_pace, explain_pace};
 use super::certificates::presents_certificate;
 use super::link_advisor::LinkRemedyAdvisor;
 use super::{
@@ -197,7 +199,7 @@ fn diagnose_lagging_link(status: &NodeStatus, link: &LinkStatusView) -> Option<S
 /// A link that reads from another node, and therefore has no backlog in the local spool.
 fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Option<StatusProblem> {
     let subject = ProblemSubject::Link(link.name.clone());
-    let remedy = slow_link_remedy(status, link);
+    let mut remedy = slow_link_remedy(status, link);
 
     // A sender's clock that is behind makes metrics look late. Clock skew is reported separately.
     let has_clock_skew = status
@@ -205,7 +207,17 @@ fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Opt
         .iter()
         .any(|clock| clock.ahead_ms.is_behind() && clock.is_skewed());
     if !has_clock_skew && let Some(seconds) = link.late_seconds {
-        let text = format!("behind: metrics are arriving {} late", rounded_seconds(seconds));
+        let mut text = format!("behind: metrics are arriving {} late", rounded_seconds(seconds));
+        if link.is_paced
+            && let Some(limit) = link.catch_up_limit
+        {
+            text += ", because new ones are queued behind a backlog at the broker";
+            remedy = format!(
+                "{}. With 'acks: end-to-end', a backlog waits at the sites, and new metrics go first",
+                explain_pace(limit)
+            );
+        }
+
         let text = prepend_slow_rate(link, text);
         let since = status.now_ms - Duration::from_secs(seconds);
         return Some(
@@ -248,7 +260,9 @@ fn diagnose_local_backlog(
     let oldest = report.oldest_ms?;
     let is_old = status.now_ms.since(oldest) >= OLD_BACKLOG_THRESHOLD;
     let is_slow = link.slow_metrics_per_second.is_some();
-    if !is_old && !is_slow {
+    // The pace also holds back the few seconds of backlog that a reconnect leaves.
+    let is_paced = link.is_paced && status.now_ms.since(oldest) >= RECONNECT_GRACE_PERIOD;
+    if !is_old && !is_slow && !is_paced {
         return None;
     }
 
@@ -268,8 +282,8 @@ fn diagnose_local_backlog(
     }
 
     // The problem about overdue acknowledgements already includes the backlog.
-    let is_paced = status.acks.paced_links.contains(&link.name);
-    if is_paced && super::acks::diagnose_overdue_acks(status, report).is_some() {
+    let waits_for_acks = status.acks.paced_links.contains(&link.name);
+    if waits_for_acks && super::acks::diagnose_overdue_acks(status, report).is_some() {
         return None;
     }
 
@@ -277,14 +291,14 @@ fn diagnose_local_backlog(
     let is_grace_period_over = status.now_ms.since(link.since_ms) >= CATCH_UP_GRACE_PERIOD;
     // A replay is slow on purpose. Its writer reports it if it is overdue.
     let is_mostly_replay = report.replay_lines.is_some() && report.backlog.batches <= MAX_REPLAY_STEP_BATCHES;
-    if drain_seconds.is_none() && is_old && is_grace_period_over && !is_mostly_replay {
+    if drain_seconds.is_none() && is_old && is_grace_period_over && !is_mostly_replay && !link.is_paced {
         let text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
-        let kind = if is_paced {
+        let kind = if waits_for_acks {
             ProblemKind::ReadersSlow
         } else {
             ProblemKind::LinkSlow
         };
-        let remedy = if is_paced {
+        let remedy = if waits_for_acks {
             "the consumers or their database are too slow. Run `packetboat status` there".to_owned()
         } else {
             slow_link_remedy(status, link)
@@ -307,7 +321,9 @@ fn diagnose_local_backlog(
     } else {
         "new metrics are sent first".to_owned()
     };
-    let remedy = format!("no action needed; {order}");
+    let is_limited = link.is_paced || link.catch_up_limit == Some(CatchUpLimit::Consumers);
+    let remedy =
+        append_pace(&format!("no action needed; {order}"), link.catch_up_limit.filter(|_| is_limited));
     Some(
         StatusProblem::new(ProblemKind::LinkCatchingUp, Severity::Info, subject, text, remedy)
             .with_start_time(oldest),

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
+use forwarder::catch_up::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
 use pipeline::delivery::watermark::{
     SiteWatermarkStatus, UnverifiedDeliveryReason, WatermarkView, WriterDelay,
 };
 
+use super::catch_up::{append_pace, explain_pace};
 use super::spool::LOSS_DISPLAY_DURATION;
 use super::{
     Component, MAX_LISTED_NAMES, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem,
@@ -65,6 +67,7 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
         eta_seconds,
         is_set_aside,
         delayed_by,
+        catch_up_limit,
         ..
     } = sites.first()?;
     let severity = severity_for_state(*state)?;
@@ -111,10 +114,13 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
         ),
         (_, Some(eta)) => (
             format!("catching up, ETA {}; {progress}", RoundedDuration(Duration::from_secs(*eta.max(&1)))),
-            "No action is needed while the ETA keeps falling".to_owned(),
+            append_pace("No action is needed while the ETA keeps falling", *catch_up_limit),
         ),
         (_, None) if is_recovering => {
             (format!("catching up after an outage; {progress}"), "No action is needed yet".to_owned())
+        }
+        (_, None) if *catch_up_limit == Some(CatchUpLimit::CacheFull) => {
+            (format!("behind, no ETA; {progress}"), explain_pace(CatchUpLimit::CacheFull).to_owned())
         }
         (_, None) => (
             format!("behind, no ETA; {progress}"),

@@ -7,9 +7,11 @@
 //! connection, at an age that none has reached before, and the lifetimes stay below that age.
 
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use topology::model::{Endpoint, GraphiteConfirmMode};
 
@@ -50,8 +52,28 @@ impl<'a> GraphiteContact<'a> {
     ) -> Result<Self, ContactLost> {
         let mut connection = IdleConnection::open(network, address).await?;
         connection.stay_open_during(sleep(MIN_INTERVAL)).await?;
+        Ok(Self::new(network, address, confirm, connection))
+    }
 
-        Ok(Self {
+    /// Continues the contact from which [`Self::suspend`] has returned `socket`, possibly in another process.
+    pub fn resume(
+        network: &'a dyn GraphiteSocketConnector,
+        address: SocketAddr,
+        confirm: GraphiteConfirmMode,
+        socket: OwnedFd,
+    ) -> Result<Self, ContactLost> {
+        let socket = TcpStream::from_std(socket.into()).map_err(|_| ContactLost)?;
+        let connection = IdleConnection { socket: Box::new(socket), opened_at: Instant::now() };
+        Ok(Self::new(network, address, confirm, connection))
+    }
+
+    fn new(
+        network: &'a dyn GraphiteSocketConnector,
+        address: SocketAddr,
+        confirm: GraphiteConfirmMode,
+        connection: IdleConnection,
+    ) -> Self {
+        Self {
             network,
             address,
             confirm,
@@ -59,23 +81,39 @@ impl<'a> GraphiteContact<'a> {
             interval: MIN_INTERVAL,
             max_interval: MAX_INTERVAL,
             longest_lifetime: MIN_INTERVAL,
-        })
+        }
     }
 
-    /// Watches the server for a few seconds. On success, the contact was unbroken at least until the start of this call.
+    /// Returns the current connection. The contact is unbroken for as long as the server keeps it open.
+    pub fn suspend(self) -> Result<OwnedFd, ContactLost> {
+        self.connection.socket.into_descriptor().map_err(|_| ContactLost)
+    }
+
+    /// Watches the server for a few seconds, or until `hurry` completes. On success, the contact was unbroken at least
+    /// until the start of this call.
     ///
     /// A server that does not respond for `hang_timeout` is hung, and may not be writing its cache either.
-    pub async fn renew(&mut self, hang_timeout: Duration) -> Result<(), ContactLost> {
+    pub async fn renew(
+        &mut self,
+        hang_timeout: Duration,
+        hurry: impl Future<Output = ()>,
+    ) -> Result<(), ContactLost> {
         let connect = IdleConnection::open(self.network, self.address);
         let newer = self.connection.stay_open_during(connect).await??;
         let mut older = std::mem::replace(&mut self.connection, newer);
 
-        let overlap = timeout(self.interval, older.wait_for_close());
+        let overlap = async {
+            tokio::select! {
+                biased;
+                result = older.wait_for_close() => Some(result),
+                _ = timeout(self.interval, hurry) => None,
+            }
+        };
         let early_close = self.connection.stay_open_during(overlap).await?;
         let lifetime = older.opened_at.elapsed();
 
         match early_close {
-            Err(_still_open) => {
+            None => {
                 let close = timeout(hang_timeout.max(LATE_RESPONSE_TIME), older.close(self.confirm));
                 self.connection
                     .stay_open_during(close)
@@ -83,14 +121,14 @@ impl<'a> GraphiteContact<'a> {
                     .unwrap_or(Err(ContactLost))?;
                 self.longest_lifetime = self.longest_lifetime.max(lifetime.min(2 * self.interval));
             }
-            Ok(Ok(())) if lifetime > self.longest_lifetime && self.max_interval == MAX_INTERVAL => {
+            Some(Ok(())) if lifetime > self.longest_lifetime && self.max_interval == MAX_INTERVAL => {
                 // This was an idle timeout, unless an exiting process closes the newer connection too.
                 self.connection.stay_open_during(sleep(FIN_SETTLE_DELAY)).await?;
                 self.max_interval = lifetime / 3;
                 // The newer connection is already well into its lifetime.
                 self.interval = FIN_SETTLE_DELAY / 2;
             }
-            Ok(_) => return Err(ContactLost),
+            Some(_) => return Err(ContactLost),
         }
 
         self.interval = self.max_interval.min(2 * self.interval);

@@ -4,6 +4,7 @@
 use std::io;
 use std::mem::MaybeUninit;
 use std::net::{Shutdown, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -35,6 +36,11 @@ pub trait GraphiteSocket: AsyncRead + AsyncWrite + Unpin + Send {
     fn half_close(&mut self) -> io::Result<()>;
     /// The state of the connection, or its pending error. Reading the error clears it, so the caller must report it.
     fn take_error_or_tcp_state(&self) -> io::Result<TcpState>;
+
+    /// The descriptor of a real connection, in non-blocking mode.
+    fn into_descriptor(self: Box<Self>) -> io::Result<OwnedFd> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// The network of this host.
@@ -66,6 +72,10 @@ impl GraphiteSocket for TcpStream {
             Some(error) => Err(error),
             None => Ok(state),
         }
+    }
+
+    fn into_descriptor(self: Box<Self>) -> io::Result<OwnedFd> {
+        Ok(self.into_std()?.into())
     }
 }
 

@@ -11,16 +11,32 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::ReceivedMessageId;
-use crate::batch::{Batch, FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, LeaseKey, LeaseOwner};
+use crate::batch::{Batch, BatchOrigin, FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, LeaseKey, LeaseOwner};
+use crate::catch_up::{AcceptedBatch, CatchUpPacer};
 use crate::source::{BackoffPolicy, RetryQueue};
+
+/// A message whose batches are ready to be leased.
+pub(super) struct DecodedMessage {
+    pub(super) id: ReceivedMessageId,
+    /// `None` unless a node of this mesh sent it.
+    pub(super) origin: Option<BatchOrigin>,
+    /// Empty if there is nothing to forward.
+    pub(super) batches: Vec<Batch>,
+}
+
+/// What the pacer charges for a message. It delays only whole messages, so that a stopping pump can finish one.
+struct MessageCost {
+    lane: Lane,
+    content: AcceptedBatch,
+}
 
 /// A batch with its message and lane.
 struct UnconfirmedInboundBatch {
     message: ReceivedMessageId,
     lane: Lane,
     batch: Batch,
-    /// Whether this is the first batch of its message.
-    starts_message: bool,
+    /// Set for the first batch of a message.
+    message_cost: Option<Box<MessageCost>>,
     /// Whether this is the last batch of its message and has never been leased.
     ends_message: bool,
 }
@@ -28,6 +44,7 @@ struct UnconfirmedInboundBatch {
 /// The unconfirmed batches. Keys are assigned in arrival order and never change.
 pub(super) struct SubscriptionBatchQueue {
     fresh_first: bool,
+    pub(super) pacer: CatchUpPacer,
     /// Unleased batches per [`Lane`]. Strict ordering uses only the first lane.
     queued: [BTreeMap<LeaseKey, UnconfirmedInboundBatch>; 2],
     /// Batches that are leased or in retry backoff. Boxed to keep the map's empty slots small.
@@ -63,6 +80,7 @@ impl SubscriptionBatchQueue {
         };
         Self {
             fresh_first,
+            pacer: CatchUpPacer::default(),
             queued: Default::default(),
             leased: HashMap::new(),
             retry_queue: RetryQueue::new(policy),
@@ -73,41 +91,59 @@ impl SubscriptionBatchQueue {
     }
 
     /// Appends the batches of a message to their lane.
-    pub(super) fn add_message(&mut self, message: ReceivedMessageId, batches: Vec<Batch>) {
-        let last_index = batches.len().saturating_sub(1);
+    pub(super) fn add_message(&mut self, DecodedMessage { id, origin, batches }: DecodedMessage) {
+        let Some(first_batch) = batches.first() else { return };
+        let content = AcceptedBatch {
+            lines: batches.iter().map(Batch::line_count).sum(),
+            ..AcceptedBatch::new(origin.as_ref(), first_batch)
+        };
+
+        let sender_lane = origin.map_or(Lane::Fresh, |origin| origin.lane);
+        let lane = if self.fresh_first { sender_lane } else { Lane::Fresh };
+        if lane == Lane::Backlog {
+            self.demote_fresh_messages_before(&content);
+        }
+
+        let mut message_cost = Some(Box::new(MessageCost { lane: sender_lane, content }));
+        let last_index = batches.len() - 1;
         for (index, batch) in batches.into_iter().enumerate() {
             let key = LeaseKey(self.next_key);
             self.next_key += 1;
 
-            let lane = match &batch.origin {
-                Some(origin) if self.fresh_first => origin.lane,
-                _ => Lane::Fresh,
+            let entry = UnconfirmedInboundBatch {
+                message: id,
+                lane,
+                batch,
+                message_cost: message_cost.take(),
+                ends_message: index == last_index,
             };
-            let starts_message = index == 0;
-            if starts_message && lane == Lane::Backlog {
-                self.demote_fresh_batches_before(&batch);
-            }
-
-            let ends_message = index == last_index;
-            self.enqueue(key, UnconfirmedInboundBatch { message, lane, batch, starts_message, ends_message });
+            self.enqueue(key, entry);
         }
     }
 
-    /// A batch that was fresh when an outage began is older than its site's backlog, and must not delay fresh batches.
-    fn demote_fresh_batches_before(&mut self, backlog_batch: &Batch) {
-        let site = backlog_batch.origin.as_ref().map(|origin| &origin.node);
-        let is_stale = |batch: &Batch| {
-            batch.accepted_ms.end() < backlog_batch.accepted_ms.start()
-                && batch.origin.as_ref().map(|origin| &origin.node) == site
+    /// A message that was fresh when an outage began is older than its site's backlog, and must not delay fresh batches.
+    fn demote_fresh_messages_before(&mut self, backlog: &AcceptedBatch) {
+        let is_stale = |cost: &MessageCost| {
+            cost.content.site == backlog.site && cost.content.accepted_at.last < backlog.accepted_at.first
         };
 
         let fresh = &mut self.queued[Lane::Fresh as usize];
-        if !fresh.values().any(|entry| is_stale(&entry.batch)) {
+        if !fresh
+            .values()
+            .any(|entry| entry.message_cost.as_deref().is_some_and(is_stale))
+        {
             return;
         }
 
+        let mut stale_message = None;
         for (key, mut entry) in std::mem::take(fresh) {
-            if is_stale(&entry.batch) {
+            if let Some(cost) = &mut entry.message_cost
+                && is_stale(cost)
+            {
+                cost.lane = Lane::Backlog;
+                stale_message = Some(entry.message);
+            }
+            if stale_message == Some(entry.message) {
                 entry.lane = Lane::Backlog;
             }
             self.enqueue(key, entry);
@@ -119,6 +155,10 @@ impl SubscriptionBatchQueue {
         self.requeue_due_batches(now);
 
         let (key, mut entry) = self.dequeue()?;
+        if let Some(cost) = &entry.message_cost {
+            self.pacer.charge(cost.lane, &cost.content);
+        }
+
         let ends_message = std::mem::take(&mut entry.ends_message);
         let lease = Lease::new(key, entry.batch.clone(), self.dropped_leases.clone());
 
@@ -132,9 +172,22 @@ impl SubscriptionBatchQueue {
         self.dropped_leases.changed.notified().await;
     }
 
-    /// When the next backoff expires.
-    pub(super) fn next_retry_at(&self) -> Option<Instant> {
-        self.retry_queue.next_retry_at()
+    /// When to try again if no batch could be leased, because of a retry backoff or the pace.
+    pub(super) fn next_retry_at(&self, now: Instant) -> Option<Instant> {
+        let mut times = Vec::from_iter(self.retry_queue.next_retry_at());
+        for lane in Lane::ALL {
+            if !self.queued[lane as usize].is_empty() {
+                // The pause may have ended just now.
+                times.push(self.paused_until(lane).unwrap_or(now));
+            }
+        }
+        times.into_iter().min()
+    }
+
+    /// Set while the pacer holds back the next message in `lane`.
+    fn paused_until(&self, lane: Lane) -> Option<Instant> {
+        let (_, next) = self.queued[lane as usize].first_key_value()?;
+        self.pacer.paused_until(next.message_cost.as_ref()?.lane)
     }
 
     /// Whether any batches are in flight to the next hop.
@@ -165,7 +218,7 @@ impl SubscriptionBatchQueue {
     /// Whether the next batch of a lane continues a message.
     pub(super) fn has_partly_leased_message(&self) -> bool {
         let mut next_batches = self.queued.iter().filter_map(|lane| lane.values().next());
-        next_batches.any(|batch| !batch.starts_message)
+        next_batches.any(|batch| batch.message_cost.is_none())
     }
 
     /// Whether `message` has batches that are not done.
@@ -202,16 +255,20 @@ impl SubscriptionBatchQueue {
     /// The next batch to lease. Fresh batches have priority, because a broker may have pushed a large backlog. The
     /// backlog's one-tenth share is counted in lines, because its batches are often much larger.
     fn dequeue(&mut self) -> Option<(LeaseKey, UnconfirmedInboundBatch)> {
+        let [may_send_fresh, may_send_backlog] = Lane::ALL.map(|lane| self.paused_until(lane).is_none());
         let [fresh, backlog] = &mut self.queued;
 
-        if let Some((_, oldest)) = backlog.first_key_value() {
+        if may_send_backlog && let Some((_, oldest)) = backlog.first_key_value() {
             let fresh_quota = u64::from(FRESH_BATCHES_PER_BACKLOG_BATCH) * oldest.batch.line_count();
-            if fresh.is_empty() || self.fresh_lines >= fresh_quota {
+            if fresh.is_empty() || !may_send_fresh || self.fresh_lines >= fresh_quota {
                 self.fresh_lines = 0;
                 return backlog.pop_first();
             }
         }
 
+        if !may_send_fresh {
+            return None;
+        }
         let (key, entry) = fresh.pop_first()?;
         self.fresh_lines += entry.batch.line_count();
         Some((key, entry))

@@ -11,6 +11,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::batches::DecodedMessage;
 use super::credit::PrefetchCreditController;
 use super::duplicates::InFlightDuplicateTracker;
 use super::prefetch::PrefetchSlots;
@@ -126,7 +127,7 @@ struct UnackedInboundMessage {
 pub struct SubscriptionDriver {
     connection: StompClientConnection,
     validator: IncomingMessageProcessor,
-    messages: mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
+    messages: mpsc::Sender<DecodedMessage>,
     outcomes: mpsc::Receiver<(ReceivedMessageId, LeasedBatchOutcome)>,
     settings: SubscriptionSettings,
     shared: Arc<SharedSubscriptionState>,
@@ -169,7 +170,7 @@ impl SubscriptionDriver {
         connection: StompClientConnection,
         settings: SubscriptionSettings,
         hooks: SubscriptionHooks,
-        messages: mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
+        messages: mpsc::Sender<DecodedMessage>,
         outcomes: mpsc::Receiver<(ReceivedMessageId, LeasedBatchOutcome)>,
         shared: Arc<SharedSubscriptionState>,
     ) -> Self {
@@ -355,6 +356,7 @@ impl SubscriptionDriver {
 
         let ValidatedIncomingMessage { action, record, pending_originals, guard } =
             self.validator.process(key, message);
+        let origin = record.as_ref().map(|record| record.origin.clone());
         let mut unacked = UnackedInboundMessage {
             token: message.ack.clone(),
             waiting_since: self.last_arrival_at,
@@ -414,7 +416,7 @@ impl SubscriptionDriver {
 
         self.update_blocked_flag();
         // `next_frame` waited for channel capacity, so this fails only if the subscription was dropped.
-        drop(self.messages.try_send((key, batches)));
+        drop(self.messages.try_send(DecodedMessage { id: key, origin, batches }));
     }
 
     /// Applies the watermarks whose preceding messages are all done.
@@ -544,7 +546,7 @@ impl SubscriptionDriver {
 /// the only sender, so free capacity stays available. Cancel-safe.
 async fn next_frame(
     connection: &mut StompClientConnection,
-    messages: &mpsc::Sender<(ReceivedMessageId, Vec<Batch>)>,
+    messages: &mpsc::Sender<DecodedMessage>,
     has_memory: bool,
 ) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
     tokio::select! {

@@ -59,7 +59,7 @@ fn topology_yaml(environment: &RivalEnvironment, listener: &str) -> String {
         "mesh: bench\nself_metrics: off\nqueue: {QUEUE}\n\
          brokers:\n  up:\n    urls: [\"stomp://{output}\"]\n\
          agents:\n  edge:\n    listen: {{ {listener}: \"{input}\", http: \"{http}\" }}\n    \
-         spool: {{ dir: {folder} }}\n    forward: {{ to: up }}\n",
+         spool: {{ dir: {folder} }}\n    forward: {{ to: up, max_rate: unlimited }}\n",
         output = environment.output.address(),
         input = environment.input.address(),
         http = environment.other.address(),

@@ -30,6 +30,7 @@ const BACKLOG_LINES: usize = 1_000_000;
 const MEASUREMENT_TIME: Duration = Duration::from_secs(30);
 /// Lines per second, fresh ones and backlog together.
 const MAX_RATE: &str = "max_rate: 20000/s";
+const UNLIMITED: &str = "max_rate: unlimited";
 const PRIORITIES: &str = ", headers: { send: { x-max-priority: 5 }, subscribe: { x-max-priority: 5 } }";
 
 pub(super) fn measure(bench: &BenchContext, report: &mut BenchReport) -> Result<()> {
@@ -38,10 +39,10 @@ pub(super) fn measure(bench: &BenchContext, report: &mut BenchReport) -> Result<
         return Ok(());
     }
 
-    let with_priorities = ExtraSettings { broker: PRIORITIES, link: "", consumer: MAX_RATE };
+    let with_priorities = ExtraSettings { broker: PRIORITIES, link: UNLIMITED, consumer: MAX_RATE };
     measure_with_settings("fresh lines to carbon, queue with priorities", &with_priorities, bench, report)?;
 
-    let plain_queue = ExtraSettings { broker: "", link: MAX_RATE, consumer: "" };
+    let plain_queue = ExtraSettings { broker: "", link: MAX_RATE, consumer: UNLIMITED };
     measure_with_settings("fresh lines to carbon, plain queue", &plain_queue, bench, report)
 }
 

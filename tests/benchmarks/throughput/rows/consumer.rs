@@ -99,7 +99,7 @@ fn drain(broker: &BrokerServer, queue: &str, lines: u64) -> Result<(TransferStat
     let graphite = CountingGraphite::start()?;
     let topology = format!(
         "mesh: bench\nself_metrics: off\nqueue: {queue}\nbrokers:\n  eu: {{ urls: [\"stomp://{}\"], vhost: / }}\n\
-         consumers:\n  graphite:\n    from: eu\n    graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
+         consumers:\n  graphite:\n    from: eu\n    graphite: [\"{}\"]\n    max_rate: unlimited\n    listen: {{ http: \"{}\" }}\n",
         broker.address(),
         graphite.address(),
         http.address(),

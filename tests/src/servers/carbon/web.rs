@@ -1,4 +1,4 @@
-//! Runs Debian's graphite-web on the whisper files of a carbon-cache.
+//! Runs Debian's graphite-web on the whisper files and the cache of a carbon-cache.
 
 use super::{CarbonCache, PYTHON, wait_until_listening};
 use crate::ports::TestPort;
@@ -21,7 +21,8 @@ impl GraphiteWebServer {
         command
             .arg(SERVER_SCRIPT)
             .arg(carbon.storage_dir())
-            .arg(port.number().to_string());
+            .arg(port.number().to_string())
+            .arg(carbon.query_port.address().to_string());
 
         let mut process =
             ChildProcess::spawn("graphite-web", &mut command, &carbon.storage_dir().join("web.log"));

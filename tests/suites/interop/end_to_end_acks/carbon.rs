@@ -22,14 +22,22 @@ fn carbon_with_slow_writes() -> CarbonCache {
 }
 
 /// Starts a mesh whose consumers write to `carbon`, with further `settings`.
-fn start_mesh_with_carbon(broker: &BrokerServer, carbon: &CarbonCache, settings: &str) -> AckedMesh {
+pub(super) fn start_mesh_with_carbon(
+    broker: &BrokerServer,
+    carbon: &CarbonCache,
+    settings: &str,
+) -> AckedMesh {
     let mut mesh = AckedMesh::new_stopped(broker);
     mesh.consumer_settings = CONSUMERS.map(|_| format!("graphite: ['{}']{settings}", carbon.address()));
     mesh.launch(&[END_TO_END_ACKS_SETTING])
 }
 
 /// The number of points that none of the `caches` has written.
-fn count_unwritten_points(caches: &[&CarbonCache], points: &TestPoints, numbers: Range<usize>) -> usize {
+pub(super) fn count_unwritten_points(
+    caches: &[&CarbonCache],
+    points: &TestPoints,
+    numbers: Range<usize>,
+) -> usize {
     let mut written_count = 0;
     for cache in caches {
         written_count += numbers.len() - cache.whisper().missing_points(points, numbers.clone()).len();
@@ -38,7 +46,7 @@ fn count_unwritten_points(caches: &[&CarbonCache], points: &TestPoints, numbers:
 }
 
 #[track_caller]
-fn wait_until_written(caches: &[&CarbonCache], points: &TestPoints, numbers: Range<usize>) {
+pub(super) fn wait_until_written(caches: &[&CarbonCache], points: &TestPoints, numbers: Range<usize>) {
     poll_with_interval(Duration::from_secs(1), WAIT_TIMEOUT, "every point in whisper", || {
         let missing = count_unwritten_points(caches, points, numbers.clone());
         ok_if(missing == 0, format!("{missing} missing"))
@@ -47,7 +55,7 @@ fn wait_until_written(caches: &[&CarbonCache], points: &TestPoints, numbers: Ran
 
 /// Waits until the latest restart that `writer` has seen is in `state`.
 #[track_caller]
-fn wait_for_restart_state(writer: &PacketboatProcess, state: &str) {
+pub(super) fn wait_for_restart_state(writer: &PacketboatProcess, state: &str) {
     poll_until(WAIT_TIMEOUT, &format!("a restart that is {state}"), || {
         let status = writer.status();
         ok_if(
@@ -59,7 +67,7 @@ fn wait_for_restart_state(writer: &PacketboatProcess, state: &str) {
 
 impl AckedMesh {
     /// Sends `count` points to each site, and waits for their acknowledgements. Both consumers get a share.
-    fn send_and_wait_for_acks(&mut self, count: usize) {
+    pub(super) fn send_and_wait_for_acks(&mut self, count: usize) {
         const CHUNKS: usize = 20;
 
         poll_until(WAIT_TIMEOUT, "both subscriptions", || {

@@ -37,7 +37,7 @@ pub(crate) const REPLAY_WINDOW: ConfigKeySpec = ConfigKeySpec::new(
     "How far back to replay deliveries when contact with a Graphite server breaks, or `off`. Default: 10m.",
 );
 
-/// At its default rate of 500 updates per second, carbon needs this long to write 300,000 series.
+/// At its default rate of 500 updates per second, carbon needs this long for two passes over 150,000 series.
 const DEFAULT_REPLAY_WINDOW: Duration = Duration::from_secs(600);
 
 const CONFIRM_MODES: [(&str, GraphiteConfirmMode); 2] =

@@ -1,4 +1,4 @@
-//! Parses `graphite_web`, from which a link or a consumer reads carbon's drop counters.
+//! Parses `graphite_web`, from which a link or a consumer reads carbon's cache size and drop counters.
 
 use super::connections::TLS;
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
@@ -9,7 +9,8 @@ use crate::model::{GraphiteWebSettings, HttpUrl};
 pub(super) const KEY: ConfigKeySpec = ConfigKeySpec::new(
     "graphite_web",
     ConfigValueType::AnyOf(&[ConfigValueType::Text, ConfigValueType::Map(KEYS)]),
-    "The URL of graphite-web, or a map with a `url`. The node then reports the metrics that carbon drops.",
+    "The URL of graphite-web, or a map with a `url`. The node then catches up as fast as carbon's cache allows, and \
+     reports the metrics that carbon drops.",
 );
 
 const KEYS: &[ConfigKeySpec] = &[

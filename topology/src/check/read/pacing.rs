@@ -15,16 +15,19 @@ pub(crate) const FRESH_FIRST: ConfigKeySpec = ConfigKeySpec::new(
 pub(crate) const MAX_RATE: ConfigKeySpec = ConfigKeySpec::new(
     "max_rate",
     ConfigValueType::Text,
-    "Maximum number of metrics per second, such as 50000/s.",
+    "Maximum number of metrics per second, such as 50000/s, or `unlimited`. It replaces the default pace at which a \
+     backlog is sent to Graphite.",
 );
 
 /// Parses `fresh_first` and `max_rate`. Forces strict order if the target `database` requires it.
 pub(crate) fn read_pacing(section: &ConfigSection<'_>, database: Option<&DatabaseUpstream>) -> LinkPacing {
     let fresh_first = section.read_if_valid("fresh_first", ConfigValue::read_bool);
+    let max_rate = section.read_if_valid("max_rate", |value| value.parse(quantities::parse_max_rate));
     let pacing = LinkPacing {
         fresh_first: fresh_first.unwrap_or(true),
         is_order_explicit: fresh_first.is_some(),
-        max_rate: section.read_if_valid("max_rate", |value| value.parse(quantities::parse_lines_per_second)),
+        max_rate: max_rate.flatten(),
+        is_rate_explicit: max_rate.is_some(),
     };
 
     if database.is_some_and(DatabaseUpstream::requires_ordered_samples) {
@@ -49,13 +52,22 @@ mod tests {
                 .remove(0)
                 .pacing
         };
-        assert_eq!(pacing(""), LinkPacing { fresh_first: true, is_order_explicit: false, max_rate: None });
+        assert_eq!(pacing(""), LinkPacing { fresh_first: true, ..LinkPacing::default() });
+        assert_eq!(
+            pacing(", max_rate: unlimited"),
+            LinkPacing {
+                fresh_first: true,
+                is_rate_explicit: true,
+                ..LinkPacing::default()
+            }
+        );
         assert_eq!(
             pacing(", fresh_first: false, max_rate: 50000/s"),
             LinkPacing {
                 fresh_first: false,
                 is_order_explicit: true,
-                max_rate: Some(50_000)
+                max_rate: Some(50_000),
+                is_rate_explicit: true
             }
         );
         assert_eq!(
@@ -79,7 +91,7 @@ mod tests {
 
     #[test]
     fn a_rate_has_a_unit() {
-        let fix = "specify metrics per second, such as 50000/s";
+        let fix = "specify metrics per second, such as 50000/s, or `unlimited`";
         assert_agent_errors(
             "forward: { to: eu, max_rate: 50000 }",
             &format!("line 4: agents.a.forward.max_rate: `50000` is not a valid rate; {fix}"),

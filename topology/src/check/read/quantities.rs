@@ -121,6 +121,21 @@ pub(crate) fn parse_lines_per_second(text: &str) -> ConfigParseResult<u32> {
     }
 }
 
+/// Parses a `max_rate`. `None` stands for `unlimited`.
+pub(crate) fn parse_max_rate(text: &str) -> ConfigParseResult<Option<u32>> {
+    if text.eq_ignore_ascii_case("unlimited") {
+        return Ok(None);
+    }
+
+    match parse_lines_per_second(text) {
+        Ok(rate) => Ok(Some(rate)),
+        Err(_) => {
+            let fix = "specify metrics per second, such as 50000/s, or `unlimited`";
+            invalid_text_error(text, "is not a valid rate", fix)
+        }
+    }
+}
+
 /// Parses how long a link keeps metrics: its `max_age`, or the `for` of its `hold`.
 pub(crate) fn parse_retention_time(text: &str) -> ConfigParseResult<Duration> {
     parse_duration_in_range(text, AGE_RANGE, "use 1m to 3650d", "7d")

@@ -10,6 +10,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::catch_up::CatchUpPacer;
 use forwarder::wire::{BrokerMessageEnvelope, MAX_SEND_SEQ, SendSeq};
 use forwarder::{Clock, Epoch};
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use topology::model::reply_queue_name;
 
+use super::reader_pace::ReaderPace;
 use super::reply::AckReply;
 use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::WatermarkTracker;
@@ -56,6 +58,8 @@ pub(crate) struct AckReplier {
     broker: String,
     watermark_tracker: WatermarkTracker,
     replays: ReplayManager,
+    /// Set in a consumer.
+    pub(crate) pacer: Option<CatchUpPacer>,
     /// By agent name.
     senders: Arc<Mutex<BTreeMap<String, PendingEndToEndAckReply>>>,
     /// Notified when a reply becomes due earlier than planned.
@@ -172,6 +176,7 @@ impl AckReplier {
             broker: broker.to_owned(),
             watermark_tracker,
             replays,
+            pacer: None,
             senders: Arc::new(Mutex::new(senders)),
             schedule_changed: Arc::default(),
         }
@@ -272,6 +277,7 @@ impl AckReplier {
             let queue = reply_queue_name(&plan.mesh, &sender);
             reply.sent_ms = Some(clock.now());
             reply.spool = self.watermark_tracker.describe_own_spool(&sender);
+            reply.pace = self.pacer.as_ref().and_then(ReaderPace::from_pacer);
             reply.replays = self.replays.requests_for(&sender, clock.now());
 
             // No message has arrived since this node started, but its records have the agent's earlier runs.

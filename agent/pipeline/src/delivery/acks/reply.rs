@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use spool::{ReaderAckReport, SeqRangeSet};
 use tokio::time::timeout;
 
+use super::reader_pace::ReaderPace;
 use crate::delivery::replay::message::ReplayRequest;
 use crate::delivery::watermark::ReaderSpoolWatermark;
 
@@ -54,6 +55,9 @@ pub struct AckReply {
     pub(super) spool: Option<ReaderSpoolWatermark>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) replays: Vec<ReplayRequest>,
+    /// Present if the reader knows how fast Graphite can store a backlog, and acknowledges it no faster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) pace: Option<ReaderPace>,
     #[serde(flatten)]
     pub(super) messages: ReaderAckReport,
 }
@@ -69,6 +73,7 @@ struct FlatAckReply {
     runs: Vec<String>,
     spool: Option<ReaderSpoolWatermark>,
     replays: Vec<ReplayRequest>,
+    pace: Option<ReaderPace>,
     done: SeqRangeSet,
     pending: SeqRangeSet,
     arrived: [SeqRangeSet; 2],
@@ -84,6 +89,7 @@ impl From<FlatAckReply> for AckReply {
             runs: flat.runs,
             spool: flat.spool,
             replays: flat.replays,
+            pace: flat.pace,
             messages: ReaderAckReport {
                 done: flat.done,
                 pending: flat.pending,

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use forwarder::catch_up::CatchUpPacer;
 use forwarder::sink::stomp::EndToEndAckRequester;
 use forwarder::wire::EndToEndAckRequest;
 use forwarder::{Batch, Clock, Epoch, Lane, Lease, Receipt, Source, SourceError};
@@ -31,6 +32,8 @@ pub struct EndToEndAckLink {
     pub spool: SpoolHandle,
     /// The backlog's index in `spool`.
     pub link_index: LinkIndex,
+    /// The backlog's pacer, which follows the readers if they set the pace.
+    pub pacer: CatchUpPacer,
     /// The node's clock.
     pub clock: Clock,
 }
@@ -46,6 +49,8 @@ impl EndToEndAckLink {
     pub(crate) fn start_run(&self, run: Epoch) {
         self.spool.record_link_run_start(self.link_index, run);
 
+        self.pacer.set_feedback(None);
+
         // Only what is known about the readers carries over from the previous run.
         self.with_state(|state| {
             let readers = std::mem::take(&mut state.readers);
@@ -54,6 +59,7 @@ impl EndToEndAckLink {
                 readers,
                 columnar_support,
                 run: Some(run),
+                pacer: self.pacer.clone(),
                 ..LinkAckState::default()
             };
         });
@@ -92,8 +98,15 @@ impl EndToEndAckLink {
                 return;
             }
 
-            // The window is not enforced while no reply can arrive, or while the spool is overflowing.
-            if self.is_reply_queue_rejected() || self.spool.unacked_summary(self.link_index).is_overflowing {
+            // No reply can arrive, so only the default pace limits the link.
+            if self.is_reply_queue_rejected() {
+                self.pacer.set_feedback(None);
+                return;
+            }
+
+            // The broker buffers what the spool cannot keep, and what an intermittent link cannot send later.
+            let is_bursting = lane == Lane::Backlog && self.pacer.is_bursting();
+            if is_bursting || self.spool.unacked_summary(self.link_index).is_overflowing {
                 return;
             }
 

@@ -42,8 +42,8 @@ const OVERTAKEN_MESSAGE_TIMEOUT: Duration = READER_STALL_TIMEOUT;
 /// The bounds of the interval between the single batches that probe stalled readers.
 const MIN_PROBE_INTERVAL: Duration = READER_STALL_TIMEOUT;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
-/// Readers that cannot acknowledge look like stopped readers, so the window is no longer enforced once it has been
-/// closed for this long without a reply.
+/// A reader that has never replied may be unable to, so the window is no longer enforced once it has been closed for
+/// this long. If all readers have replied, it stays closed: a backlog at the broker would delay fresh metrics later.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The same timeout before the first reply of a run.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,6 +60,7 @@ pub(super) struct AckWindow {
     /// The lowest latency of an acknowledgement so far.
     base_latency: Duration,
     has_replies: bool,
+    have_all_readers_replied: bool,
     /// How long the link has been blocked since the last reply. Link outages do not count.
     blocked_for: Duration,
     /// When a poll last found the link blocked by the readers.
@@ -108,6 +109,7 @@ impl Default for AckWindow {
             last_ack_at: None,
             base_latency: FRESH_TARGET_LATENCY - MIN_QUEUEING_DELAY,
             has_replies: false,
+            have_all_readers_replied: false,
             blocked_for: Duration::ZERO,
             last_blocked_at: None,
         }
@@ -177,7 +179,7 @@ impl AckWindow {
         } else {
             FIRST_REPLY_TIMEOUT
         };
-        self.blocked_for >= timeout
+        self.blocked_for >= timeout && !self.have_all_readers_replied
     }
 
     fn oldest_confirmation(&self) -> Option<Instant> {
@@ -248,7 +250,8 @@ impl AckWindow {
 
     pub(super) fn on_reply(&mut self, reply: &ReaderAckProgress<'_>, now: Instant) {
         self.has_replies = true;
-        if !reply.has_competitor_without_replies {
+        self.have_all_readers_replied = !reply.has_competitor_without_replies;
+        if self.have_all_readers_replied {
             self.blocked_for = Duration::ZERO;
         }
 
@@ -460,14 +463,15 @@ mod tests {
 
     #[test]
     fn only_readers_that_all_reply_can_keep_the_window_closed() {
-        let after_replies = AckWindow { has_replies: true, ..AckWindow::default() };
+        let mut after_replies = AckWindow::default();
+        after_replies.on_reply(&ReaderAckProgress::default(), Instant::now());
         let beside_a_silent_reader = ReaderAckProgress {
             has_competitor_without_replies: true,
             ..ReaderAckProgress::default()
         };
 
         assert_eq!(time_to_open(AckWindow::default(), None), Some(FIRST_REPLY_TIMEOUT));
-        assert_eq!(time_to_open(after_replies, None), Some(REPLY_TIMEOUT));
+        assert_eq!(time_to_open(after_replies, None), None);
         assert_eq!(time_to_open(AckWindow::default(), Some(beside_a_silent_reader)), Some(REPLY_TIMEOUT));
         assert_eq!(time_to_open(AckWindow::default(), Some(ReaderAckProgress::default())), None);
     }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use forwarder::Clock;
@@ -13,37 +14,57 @@ use forwarder::sink::graphite::{
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use topology::model::Endpoint;
 
 use super::ReplayManager;
+use super::handover::SuspendedWatch;
 use super::state::ContactBreakCause;
 
 /// A server may pause for this fraction of the window. A longer pause is a break.
 const MAX_PAUSE_DIVISOR: u32 = 5;
 
 /// A Graphite process that a link has delivered to. After a DNS change, one server can have two.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct WatchedServer {
-    link: String,
-    server: String,
-    address: SocketAddr,
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WatchedServer {
+    pub(super) link: String,
+    pub(super) server: String,
+    pub(super) address: SocketAddr,
+}
+
+impl WatchedServer {
+    pub(super) fn is(&self, link: &str, server: &str) -> bool {
+        self.link == link && self.server == server
+    }
 }
 
 #[derive(Debug)]
-struct WatchState {
+pub(super) struct WatchState {
     delivered_at: Instant,
     /// Ends the watch, once it is running.
     stop: Option<CancellationToken>,
+    /// The connection with which the watch starts, if it continues that of an earlier process.
+    inherited_socket: Option<OwnedFd>,
+}
+
+impl WatchState {
+    pub(super) fn new(inherited_socket: Option<OwnedFd>) -> Self {
+        Self { delivered_at: Instant::now(), stop: None, inherited_socket }
+    }
 }
 
 /// The servers whose latest deliveries are not safe yet.
 #[derive(Debug, Default)]
 pub(super) struct ContactWatches {
-    servers: Mutex<BTreeMap<WatchedServer, WatchState>>,
+    pub(super) servers: Mutex<BTreeMap<WatchedServer, WatchState>>,
     server_added: Notify,
+    /// Moves each watch from `servers` to `suspended`.
+    pub(super) suspend: CancellationToken,
+    pub(super) suspended: Mutex<Vec<SuspendedWatch>>,
+    pub(super) watch_ended: Notify,
 }
 
 /// Receives the events of one link or consumer.
@@ -82,11 +103,10 @@ impl ReplayManager {
             coordinator.record_delivery(&watched.link, &watched.server, clock.now())
         });
 
-        let delivered_at = Instant::now();
         if let Some(state) = servers.get_mut(&watched) {
-            state.delivered_at = delivered_at;
+            state.delivered_at = Instant::now();
         } else if self.coordinator.lock().plan.watch_settings(&watched.link).is_some() {
-            servers.insert(watched, WatchState { delivered_at, stop: None });
+            servers.insert(watched, WatchState::new(None));
             self.watches.server_added.notify_one();
         }
     }
@@ -95,7 +115,7 @@ impl ReplayManager {
     fn on_break(&self, link: &str, server: &str, clock: &Clock) {
         let mut servers = self.watches.servers.lock();
         servers.retain(|watched, state| {
-            let is_affected = watched.link == link && watched.server == server;
+            let is_affected = watched.is(link, server);
             if is_affected && let Some(stop) = &state.stop {
                 stop.cancel();
             }
@@ -111,13 +131,14 @@ impl ReplayManager {
 
     /// Runs all watches. Never returns.
     pub(super) async fn watch_servers(&self, network: &dyn GraphiteSocketConnector, clock: &Clock) {
-        let run_watch = async |watched: WatchedServer, stop: CancellationToken| {
+        let run_watch = async |watched: WatchedServer, stop: CancellationToken, socket: Option<OwnedFd>| {
             let result = stop
-                .run_until_cancelled(self.watch_until_safe(&watched, network))
+                .run_until_cancelled(self.watch_until_safe(&watched, socket, network))
                 .await;
             if result == Some(Err(ContactLost)) {
                 self.on_break(&watched.link, &watched.server, clock);
             }
+            self.watches.watch_ended.notify_one();
         };
 
         let mut watches = FuturesUnordered::new();
@@ -125,7 +146,7 @@ impl ReplayManager {
             for (watched, state) in self.watches.servers.lock().iter_mut() {
                 if state.stop.is_none() {
                     let stop = state.stop.insert(CancellationToken::new());
-                    watches.push(run_watch(watched.clone(), stop.clone()));
+                    watches.push(run_watch(watched.clone(), stop.clone(), state.inherited_socket.take()));
                 }
             }
 
@@ -140,16 +161,22 @@ impl ReplayManager {
     async fn watch_until_safe(
         &self,
         watched: &WatchedServer,
+        inherited_socket: Option<OwnedFd>,
         network: &dyn GraphiteSocketConnector,
     ) -> Result<(), ContactLost> {
         // A reload can change the settings, or turn replays off.
         let settings = || self.coordinator.lock().plan.watch_settings(&watched.link);
         let (window, confirm) = settings().ok_or(ContactLost)?;
-        let mut contact = GraphiteContact::open(network, watched.address, confirm).await?;
+        let mut contact = match inherited_socket {
+            Some(socket) => GraphiteContact::resume(network, watched.address, confirm, socket)?,
+            None => GraphiteContact::open(network, watched.address, confirm).await?,
+        };
 
         loop {
             let unbroken_until = Instant::now();
-            contact.renew(window / MAX_PAUSE_DIVISOR).await?;
+            contact
+                .renew(window / MAX_PAUSE_DIVISOR, self.watches.suspend.cancelled())
+                .await?;
 
             let mut servers = self.watches.servers.lock();
             let Some((window, _)) = settings() else {
@@ -160,15 +187,29 @@ impl ReplayManager {
                 .get(watched)
                 .is_some_and(|state| unbroken_until < state.delivered_at + window)
             {
-                continue;
+                if !self.watches.suspend.is_cancelled() {
+                    continue;
+                }
+
+                let socket = contact.suspend()?;
+                self.watches
+                    .suspended
+                    .lock()
+                    .push(SuspendedWatch { server: watched.clone(), socket });
+                servers.remove(watched);
+                return Ok(());
             }
 
             servers.remove(watched);
             let WatchedServer { link, server, .. } = watched;
-            if !servers
-                .keys()
-                .any(|other| other.link == *link && other.server == *server)
-            {
+            let has_other_watch = servers.keys().any(|other| other.is(link, server))
+                || self
+                    .watches
+                    .suspended
+                    .lock()
+                    .iter()
+                    .any(|other| other.server.is(link, server));
+            if !has_other_watch {
                 self.update_coordinator(|coordinator| coordinator.take_last_delivery(link, server));
             }
             return Ok(());

@@ -8,12 +8,14 @@ use std::time::Duration;
 use forwarder::{TimeRange, WallTime};
 use tokio::time::Instant;
 
+use super::contact::WatchedServer;
 use super::message::{ReplayRequest, ReplaySourceReport, ReportedReplayProgress, saturating_millis};
 use super::plan::{NodeReplaySettings, UpstreamBacklogRef};
 use super::state::{
     AgentSpoolTimes, ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord,
     ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
 };
+use crate::delivery::carbon_cache::CacheOverflow;
 
 /// The range that is listed as unverified if automatic replays are off.
 const UNVERIFIED_WINDOW: Duration = Duration::from_secs(600);
@@ -54,8 +56,13 @@ impl ReplayCoordinator {
         self.plan = plan;
     }
 
-    /// Continues from `saved_state`. Nobody has watched the servers in the meantime, which is a break.
-    pub(super) fn restore(&mut self, saved_state: DatabaseRecoveryHistory, now: WallTime) {
+    /// Continues from `saved_state`. The restart is a break for all servers but the `still_watched` ones.
+    pub(super) fn restore(
+        &mut self,
+        saved_state: DatabaseRecoveryHistory,
+        still_watched: &[WatchedServer],
+        now: WallTime,
+    ) {
         let cause = if saved_state.has_stopped_cleanly {
             ContactBreakCause::WriterStopped
         } else {
@@ -65,7 +72,9 @@ impl ReplayCoordinator {
 
         for (link, servers) in self.state.delivered_ms.clone() {
             for server in servers.keys() {
-                self.record_break(&link, server, cause, now);
+                if !still_watched.iter().any(|watched| watched.is(&link, server)) {
+                    self.record_break(&link, server, cause, now);
+                }
             }
         }
     }
@@ -107,6 +116,37 @@ impl ReplayCoordinator {
             now
         };
 
+        self.record_loss(link, server, cause, TimeRange { first: first_ms, last: last_ms }, now);
+    }
+
+    /// Requests a replay of the deliveries that carbon has dropped.
+    pub(super) fn record_overflow(&mut self, link: &str, overflow: &CacheOverflow, now: WallTime) {
+        if self.plan.watch_settings(link).is_none() {
+            return;
+        }
+
+        self.state
+            .last_overflow_reports
+            .insert(link.to_owned(), overflow.last_report);
+        self.needs_saving = true;
+
+        let range = TimeRange {
+            first: now - overflow.began_ago,
+            last: now - overflow.ended_ago,
+        };
+        self.record_loss(link, &overflow.instance, ContactBreakCause::CacheOverflow, range, now);
+    }
+
+    /// Requests a replay of the deliveries to `server` in `range`.
+    fn record_loss(
+        &mut self,
+        link: &str,
+        server: &str,
+        cause: ContactBreakCause,
+        range: TimeRange,
+        now: WallTime,
+    ) {
+        let TimeRange { first: first_ms, last: last_ms } = range;
         let mut restart = GraphiteRestartRecord {
             link: link.to_owned(),
             server: server.to_owned(),
@@ -116,7 +156,7 @@ impl ReplayCoordinator {
             first_ms,
             last_ms,
             state: RestartRecoveryState::Waiting,
-            expects_replay: settings.replays_automatically(),
+            expects_replay: self.plan.watch_settings(link).is_some(),
             replay: None,
             ended_ms: None,
             reason: None,
@@ -127,7 +167,7 @@ impl ReplayCoordinator {
             earlier.link == link
                 && earlier.server == server
                 && earlier.state.is_pending()
-                && earlier.last_ms >= first_ms
+                && (earlier.last_ms >= first_ms || cause == ContactBreakCause::CacheOverflow)
         };
         if let Some(index) = self.state.restarts.iter().position(is_unfinished) {
             let earlier = self.state.restarts.remove(index);
@@ -171,7 +211,8 @@ impl ReplayCoordinator {
         tracing::info!(
             link = restart.link,
             server = restart.server,
-            "Graphite may have lost its cache, because {}; replaying the latest deliveries",
+            "Graphite {}, because {}; replaying the latest deliveries",
+            restart.cause.describe_effect(),
             restart.cause.describe()
         );
 
@@ -353,6 +394,7 @@ impl ReplayCoordinator {
                     first_ago_ms: saturating_millis(now.since(replay.first_ms)),
                     last_ago_ms: saturating_millis(now.since(replay.last_ms)),
                     lost_ago_ms: saturating_millis(now.since(replay.started_ms)),
+                    further_breaks: replay.failed_attempts,
                 });
             }
         }
@@ -378,7 +420,7 @@ impl ReplayCoordinator {
         }
 
         if let Some(progress) = &report.replays {
-            self.on_progress(&report.sender, &report.backlog, progress);
+            self.on_progress(&report.sender, &report.backlog, progress, now);
             return;
         }
 
@@ -390,7 +432,13 @@ impl ReplayCoordinator {
         }
     }
 
-    pub(super) fn on_progress(&mut self, agent: &str, backlog: &str, reports: &[ReportedReplayProgress]) {
+    pub(super) fn on_progress(
+        &mut self,
+        agent: &str,
+        backlog: &str,
+        reports: &[ReportedReplayProgress],
+        now: WallTime,
+    ) {
         let spool_replaced_at = self.state.agent_spools.get(agent).and_then(|spool| spool.replaced_ms);
 
         for replay in &mut self.state.replays {
@@ -408,6 +456,9 @@ impl ReplayCoordinator {
 
             // An agent that restarts during a replay counts from zero.
             source.metrics = source.metrics.max(progress.metrics);
+            if progress.remaining < source.remaining {
+                source.progressed_ms = Some(now);
+            }
             source.remaining = progress.remaining;
 
             // The source lacks what it has purged, and everything from before its spool was replaced.
@@ -452,7 +503,8 @@ impl GraphiteRestartRecord {
             link = self.link,
             server = self.server,
             reason,
-            "Graphite may have lost its cache, because {}; the latest deliveries are unverified",
+            "Graphite {}, because {}; the latest deliveries are unverified",
+            self.cause.describe_effect(),
             self.cause.describe()
         );
 
@@ -474,6 +526,7 @@ fn new_replay(range: TimeRange, sources: &[UpstreamBacklogRef], now: WallTime) -
         metrics: 0,
         remaining: 0,
         covered_since_ms: None,
+        progressed_ms: None,
     };
 
     ReplayRequestProgress {

@@ -28,6 +28,9 @@ pub(crate) struct ReplayRequest {
     pub(super) last_ago_ms: u64,
     /// Batches that were replayed more recently than this are skipped.
     pub(super) lost_ago_ms: u64,
+    /// The number of unfinished replays that this one has replaced. Releases before 0.6.0 do not send it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) further_breaks: u32,
 }
 
 impl ReplayRequest {
@@ -72,6 +75,10 @@ pub(crate) struct ReplaySourceReport {
     pub(super) spool_created_ms: Option<WallTime>,
     /// `None` if the agent's release cannot replay on request.
     pub(super) replays: Option<Vec<ReportedReplayProgress>>,
+}
+
+fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 pub(super) fn saturating_millis(duration: Duration) -> u64 {

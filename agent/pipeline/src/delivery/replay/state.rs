@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use forwarder::{LogThrottle, WallTime};
+use forwarder::{LogThrottle, TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -28,6 +28,9 @@ pub struct DatabaseRecoveryHistory {
     pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, WallTime>>,
     /// By agent name.
     pub(super) agent_spools: BTreeMap<String, AgentSpoolTimes>,
+    /// By link, the timestamp of carbon's latest report of an overflow that has a replay. This is on carbon's clock.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) last_overflow_reports: BTreeMap<String, i64>,
     /// Newest first.
     pub restarts: Vec<GraphiteRestartRecord>,
     /// Newest first.
@@ -94,6 +97,8 @@ pub enum ContactBreakCause {
     WriterCrashed,
     /// A reload replaced the link.
     LinkReplaced,
+    /// carbon has reported that its cache overflowed, which is repaired like a break.
+    CacheOverflow,
     /// The record is from another release.
     #[default]
     #[serde(other)]
@@ -108,13 +113,22 @@ impl ContactBreakCause {
             Self::WriterStopped => "this node was stopped and could not watch it",
             Self::WriterCrashed => "this node crashed and could not watch it",
             Self::LinkReplaced => "the link that watched it was replaced",
+            Self::CacheOverflow => "its cache was full",
             Self::Unknown => "contact was lost",
+        }
+    }
+
+    /// What happened to the metrics, as a phrase that follows the name of the server.
+    pub fn describe_effect(self) -> &'static str {
+        match self {
+            Self::CacheOverflow => "dropped metrics",
+            _ => "may have lost its cache",
         }
     }
 
     pub(super) fn to_evidence(self) -> DatabaseRestartEvidence {
         match self {
-            Self::ConnectionLost | Self::Unknown => DatabaseRestartEvidence::Refused,
+            Self::ConnectionLost | Self::CacheOverflow | Self::Unknown => DatabaseRestartEvidence::Refused,
             Self::WriterStopped | Self::LinkReplaced => DatabaseRestartEvidence::WriterRebooted,
             Self::WriterCrashed => DatabaseRestartEvidence::WriterCrashed,
         }
@@ -182,6 +196,9 @@ pub struct ReplaySourceProgress {
     pub remaining: u64,
     /// Set if the source covers only the deliveries after this time.
     pub covered_since_ms: Option<WallTime>,
+    /// When `remaining` last fell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progressed_ms: Option<WallTime>,
 }
 
 /// How far one source of a replay has come.
@@ -228,6 +245,25 @@ impl DatabaseRecoveryHistory {
     pub fn load(dir: &Path) -> Self {
         let json = fs::read(dir.join(STATE_FILE)).unwrap_or_default();
         serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    /// Whether the replays after overflows cover both ends of `range`, and all in between have succeeded.
+    pub(super) fn was_overflow_replayed(&self, range: TimeRange) -> bool {
+        let mut covers_start = false;
+        let mut covers_end = false;
+        for restart in &self.restarts {
+            if restart.cause != ContactBreakCause::CacheOverflow
+                || restart.last_ms < range.first.min(range.last)
+            {
+                continue;
+            }
+            if restart.state != RestartRecoveryState::Replayed {
+                return false;
+            }
+            covers_start |= restart.first_ms <= range.first;
+            covers_end |= restart.last_ms >= range.last;
+        }
+        covers_start && covers_end
     }
 
     async fn save(&self, dir: &Path) -> io::Result<()> {

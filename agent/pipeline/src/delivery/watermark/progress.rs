@@ -52,6 +52,8 @@ pub(super) struct SiteProgressTracker {
     pub(super) restored_stall_seconds: BTreeMap<String, u64>,
     /// The undelivered lines of the replays that each feed last reported.
     replay_lines: BTreeMap<InboundFeedKey, u64>,
+    /// Whether replays are waiting for space in carbon's cache.
+    pub(super) is_cache_full: bool,
     /// When this consumer or a competing one last wrote backlog.
     pub(super) backlog_written_at: Option<WallTime>,
     /// The latest send time of the watermarks that a broker has delivered.
@@ -256,9 +258,10 @@ impl SiteProgressTracker {
                 .unwrap_or_else(|| SiteWatermarkProgress::new(observation.watermark, stall_timer, now));
             site.stall_timer = stall_timer;
 
-            // Behind a backlog, any sign of life is progress.
+            // Behind a backlog, or a replay that has to wait, any sign of life is progress.
             let traffic = self.traffic.entry(key.origin.clone()).or_default();
-            if (is_writing_backlog && traffic.is_alive) || traffic.has_replay_advanced {
+            let is_held_up = is_writing_backlog || (self.is_cache_full && traffic.has_pending_replay);
+            if (is_held_up && traffic.is_alive) || traffic.has_replay_advanced {
                 site.stall_timer.restart();
             }
 

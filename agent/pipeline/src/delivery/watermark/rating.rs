@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use forwarder::WallTime;
+use forwarder::catch_up::CatchUpLimit;
 use serde::{Deserialize, Serialize};
 
 use super::LATE_THRESHOLD;
@@ -66,6 +67,9 @@ pub struct WatermarkView {
     pub eta_seconds: Option<u64>,
     /// Set if the site is late through no fault of its own.
     pub delayed_by: Option<WriterDelay>,
+    /// What limits the catch-up of a site that is behind, to protect Graphite.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub catch_up_limit: Option<CatchUpLimit>,
 }
 
 /// A delay that the reporting node has caused.
@@ -121,6 +125,8 @@ pub struct WriterEvidence {
     pub rejected_sites: HashSet<(String, String)>,
     /// The agents that have yet to finish a replay, for which the writer holds back their watermarks.
     pub replaying_agents: HashSet<String>,
+    /// What limits a catch-up, by database.
+    pub catch_up_limits: HashMap<String, CatchUpLimit>,
 }
 
 /// The node that holds a watermark back, and why.
@@ -219,6 +225,7 @@ fn rate_late_watermark(site: &SiteEvidence, writer: &WriterEvidence) -> Watermar
 
     WatermarkView {
         eta_seconds,
+        catch_up_limit: writer.catch_up_limits.get(&site.database).copied(),
         delayed_by: is_recovering.then_some(WriterDelay::Recovery),
         ..delayed_view(site, state, blockage)
     }

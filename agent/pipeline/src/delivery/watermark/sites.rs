@@ -71,6 +71,11 @@ impl WatermarkTracker {
         self.0.lock().progress.restart_stall_timers();
     }
 
+    /// Records whether replays are waiting for space in carbon's cache, which is not a stall either.
+    pub fn set_cache_full(&self, is_full: bool) {
+        self.0.lock().progress.is_cache_full = is_full;
+    }
+
     /// Prevents a clock step from being counted as a stall. Call this before collecting the evidence at `now`.
     pub fn adjust_for_clock_steps(&self, now: ClockReading) {
         self.0.lock().progress.adjust_for_clock_steps(now.wall_offset);

@@ -1,7 +1,9 @@
 //! Reads the next slice of a pass: the selected lines, and the later lines for the same points.
 
 use forwarder::batch::{MAX_BATCH_RAW_BYTES, count_metrics, name_and_timestamp};
+use forwarder::catch_up::AcceptedBatch;
 use forwarder::{WallTime, remote_write};
+use tokio::time::Instant;
 use topology::model::NamePattern;
 
 use super::ReplayPass;
@@ -121,6 +123,11 @@ impl ReplayPass {
             return Ok(true);
         };
 
+        let is_selected = original.is_whole || !original.patterns.is_empty();
+        if is_selected && self.next_byte == 0 {
+            self.measure_acceptance_time(delivery, &batch);
+        }
+
         let bytes_before = self.slice.builder.bytes();
         if remote_write::is_remote_write_chunk(&batch.content) {
             self.add_chunk(batch, &original);
@@ -136,6 +143,18 @@ impl ReplayPass {
             self.slice.originals.push(original);
         }
         Ok(true)
+    }
+
+    /// Adds the acceptance time of a selected batch to the slice, whose copies are paced by it.
+    fn measure_acceptance_time(&mut self, delivery: &DeliveryToChange, batch: &ReplayCopy) {
+        let accepted_batch = AcceptedBatch {
+            site: batch.hops.clone().unwrap_or_default(),
+            accepted_at: delivery.accepted_at,
+            lines: delivery.lines,
+            ..AcceptedBatch::default()
+        };
+        let step = self.acceptance.record(&accepted_batch, Instant::now());
+        self.slice.unsent_seconds += step.weighted_seconds();
     }
 
     fn add_chunk(&mut self, mut chunk: ReplayCopy, original: &ReplayedBatch) {

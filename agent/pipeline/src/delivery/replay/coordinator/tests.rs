@@ -93,8 +93,11 @@ fn every_restart_of_the_writer_is_a_break_that_holds_back_the_watermark() {
         (false, ContactBreakCause::WriterCrashed, now),
     ] {
         let mut coordinator = CoordinatorFixture::new(Some(WINDOW)).coordinator;
-        coordinator
-            .restore(DatabaseRecoveryHistory { has_stopped_cleanly, ..coordinator.state.clone() }, now);
+        coordinator.restore(
+            DatabaseRecoveryHistory { has_stopped_cleanly, ..coordinator.state.clone() },
+            &[],
+            now,
+        );
 
         let mut watermarks = [("us".to_owned(), now + WINDOW)].into();
         coordinator.cap_watermarks("c1", &mut watermarks);
@@ -194,7 +197,9 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
     crashed_writer.receive_report(START, Some(Vec::new()));
 
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
-    writer.coordinator.restore(crashed_writer.coordinator.state, START);
+    writer
+        .coordinator
+        .restore(crashed_writer.coordinator.state, &[], START);
     writer.advance_seconds(5).await;
 
     let id = writer.coordinator.state.replays[0].id;

@@ -1,0 +1,228 @@
+//! Computes how many lines per second a link may send beyond its normal traffic. Pure.
+//!
+//! At each of carbon's reports, the rate changes by `((target - size) / 3 - growth) / interval`. That cancels the growth
+//! of the cache, and fills a third of the remaining space. The step starts from the rate that the link has really used,
+//! so a link that is idle or limited by the WAN gains no credit.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forwarder::catch_up::{CacheFeedback, MIN_LINES_PER_SECOND, PacedLineTotals};
+use tokio::time::Instant;
+
+use super::reports::InstanceReports;
+
+/// The target, as a fraction of a known limit.
+const TARGET_FILL: f64 = 0.75;
+/// Without a known limit, the target is this multiple of the usual size, and at least the minimum.
+const TARGET_PER_USUAL_SIZE: f64 = 1.5;
+const MIN_TARGET_WITHOUT_LIMIT: f64 = 500_000.0;
+/// A cache can overflow between two reports of a small size, so a limit is never assumed to be lower than this.
+const MIN_ASSUMED_LIMIT: f64 = 10_000.0;
+/// Each step fills this fraction of the space below the target.
+const FILL_PER_STEP: f64 = 1.0 / 3.0;
+/// A cache that stays above its target for this long has a higher usual size. Its replays would otherwise never start.
+const MAX_TIME_ABOVE_TARGET: Duration = Duration::from_secs(30 * 60);
+
+/// The lowest pace, as a fraction of the normal rate, and in lines per second.
+const SLOWEST_SPEED: f64 = 0.1;
+const SLOWEST_RATE: f64 = 100.0;
+/// The pace without a current report is at most this fraction of the normal rate.
+const CAUTIOUS_SPEED: f64 = 0.5;
+/// A link that has used nearly all of its rate is treated as if it had used all of it.
+const USAGE_TOLERANCE: f64 = 1.1;
+/// An instance that is silent for this long, while others report, has been retired.
+const RETIREMENT_DELAY: Duration = Duration::from_secs(15 * 60);
+
+/// What the fullest instance allows.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct CacheBudget {
+    /// The timestamp of the oldest of the instances' latest reports. The rate changes once per value.
+    pub(super) reported_at: i64,
+    pub(super) interval: Duration,
+    /// The change of the rate of all writers together.
+    rate_change: f64,
+    /// The rate that fills the space below the target within one interval. It is negative above the target.
+    fill_rate: f64,
+    /// Whether a report is overdue.
+    pub(super) is_late: bool,
+}
+
+impl CacheBudget {
+    pub(super) fn has_room(&self) -> bool {
+        self.fill_rate >= 0.0 && !self.is_late
+    }
+}
+
+/// The target sizes of the instances behind one graphite-web.
+#[derive(Debug, Default)]
+pub(super) struct CacheTargets {
+    by_instance: BTreeMap<String, LearnedSizes>,
+}
+
+#[derive(Debug)]
+struct LearnedSizes {
+    /// It never falls, because the cache is empty during an outage.
+    usual_size: f64,
+    /// The limit of a carbon-cache, once an overflow has revealed it.
+    limit: Option<f64>,
+}
+
+impl LearnedSizes {
+    fn target(&self, reports: &InstanceReports) -> f64 {
+        let Some(limit) = reports.max_size().or(self.limit) else {
+            return MIN_TARGET_WITHOUT_LIMIT.max(TARGET_PER_USUAL_SIZE * self.usual_size);
+        };
+
+        if self.usual_size < TARGET_FILL * limit {
+            TARGET_FILL * limit
+        } else {
+            limit.min(self.usual_size).midpoint(limit)
+        }
+    }
+
+    fn learn(&mut self, reports: &InstanceReports, has_caught_up_recently: bool) {
+        // The sizes during a catch-up would raise the target, which would raise the sizes.
+        if !has_caught_up_recently {
+            self.usual_size = self.usual_size.max(reports.median_size());
+        }
+        if let Some(size) = reports.size_at_overflow() {
+            self.limit = Some(size.max(MIN_ASSUMED_LIMIT));
+        }
+
+        if let Some(size) = reports.min_size_during(MAX_TIME_ABOVE_TARGET)
+            && size > self.target(reports)
+        {
+            self.usual_size = size;
+            self.limit.take_if(|limit| *limit < size);
+        }
+    }
+}
+
+impl CacheTargets {
+    /// The budget according to the latest reports. `None` if there are none.
+    pub(super) fn budget(
+        &mut self,
+        instances: &[InstanceReports],
+        has_caught_up_recently: bool,
+    ) -> Option<CacheBudget> {
+        self.by_instance
+            .retain(|name, _| instances.iter().any(|instance| instance.name == *name));
+        let least_silence = instances.iter().map(InstanceReports::silence).min()?;
+
+        let mut fullest: Option<CacheBudget> = None;
+        for instance in instances {
+            if instance.silence() >= least_silence + RETIREMENT_DELAY {
+                continue;
+            }
+
+            let own = self.instance_budget(instance, has_caught_up_recently);
+            let others = fullest.unwrap_or(own);
+            fullest = Some(CacheBudget {
+                reported_at: own.reported_at.min(others.reported_at),
+                interval: own.interval.min(others.interval),
+                rate_change: own.rate_change.min(others.rate_change),
+                fill_rate: own.fill_rate.min(others.fill_rate),
+                is_late: own.is_late || others.is_late,
+            });
+        }
+        fullest
+    }
+
+    fn instance_budget(&mut self, reports: &InstanceReports, has_caught_up_recently: bool) -> CacheBudget {
+        let initial_sizes = LearnedSizes { usual_size: reports.median_size(), limit: None };
+        let sizes = self.by_instance.entry(reports.name.clone()).or_insert(initial_sizes);
+        sizes.learn(reports, has_caught_up_recently);
+
+        let (reported_at, size) = reports.latest_size();
+        let space = sizes.target(reports) - size;
+        let interval = reports.interval().max(1);
+        CacheBudget {
+            reported_at,
+            interval: Duration::from_secs(interval.unsigned_abs()),
+            rate_change: (FILL_PER_STEP * space - reports.growth()) / interval as f64,
+            fill_rate: space / interval as f64,
+            is_late: reports.is_late(),
+        }
+    }
+}
+
+/// The rate of one link.
+#[derive(Debug)]
+pub(super) struct LinkRate {
+    /// The number of links that share the budget.
+    writers: f64,
+    extra_rate: f64,
+    is_cache_full: bool,
+    /// The measured rates between the last two reports.
+    normal_rate: f64,
+    used_rate: f64,
+    /// The link's totals at the last report, and when it arrived.
+    last_sample: Option<(PacedLineTotals, Instant)>,
+}
+
+impl LinkRate {
+    pub(super) fn new(writers: usize) -> Self {
+        let writers = writers.max(1) as f64;
+        Self {
+            writers,
+            extra_rate: MIN_LINES_PER_SECOND / writers,
+            is_cache_full: false,
+            normal_rate: 0.0,
+            used_rate: 0.0,
+            last_sample: None,
+        }
+    }
+
+    pub(super) fn feedback(&self) -> CacheFeedback {
+        CacheFeedback {
+            extra_rate: Some(self.extra_rate),
+            is_cache_full: self.is_cache_full,
+        }
+    }
+
+    /// Whether the link has recently sent enough backlog to affect the size of the cache.
+    pub(super) fn is_catching_up(&self) -> bool {
+        self.used_rate > self.slowest_rate() / 2.0
+    }
+
+    /// Takes one step, for a new report.
+    pub(super) fn on_report(&mut self, budget: &CacheBudget, totals: PacedLineTotals, now: Instant) {
+        self.measure(totals, budget.interval, now);
+        self.is_cache_full = budget.fill_rate < 0.0;
+
+        let mut rate =
+            self.extra_rate.min(USAGE_TOLERANCE * self.used_rate) + budget.rate_change / self.writers;
+        if budget.rate_change > 0.0 {
+            // A catch-up starts at the cautious rate, if the cache can take that for a whole interval.
+            rate = rate.max(self.cautious_rate().min(budget.fill_rate / self.writers));
+        }
+        if self.is_cache_full {
+            rate = 0.0;
+        }
+        self.extra_rate = rate.max(self.slowest_rate());
+    }
+
+    /// Slows down, because the cache may be dropping its own reports.
+    pub(super) fn on_missing_report(&mut self) {
+        self.extra_rate = self.extra_rate.min(self.cautious_rate());
+    }
+
+    fn measure(&mut self, totals: PacedLineTotals, interval: Duration, now: Instant) {
+        if let Some((previous, sampled_at)) = self.last_sample {
+            let seconds = (now - sampled_at).max(interval / 2).as_secs_f64();
+            let all_lines = (totals.normal + totals.extra) - (previous.normal + previous.extra);
+            self.used_rate = (totals.extra - previous.extra).clamp(0.0, all_lines.max(0.0)) / seconds;
+            self.normal_rate = all_lines / seconds - self.used_rate;
+        }
+        self.last_sample = Some((totals, now));
+    }
+
+    fn cautious_rate(&self) -> f64 {
+        (CAUTIOUS_SPEED * self.normal_rate).max(MIN_LINES_PER_SECOND / self.writers)
+    }
+
+    fn slowest_rate(&self) -> f64 {
+        (SLOWEST_SPEED * self.normal_rate).max(SLOWEST_RATE / self.writers)
+    }
+}

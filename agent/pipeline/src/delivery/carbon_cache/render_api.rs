@@ -1,0 +1,83 @@
+//! Reads series from the render API of graphite-web.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use forwarder::connect::passcode;
+use forwarder::http::{StreamingHttpResponse, Uri};
+use forwarder::tls::LazyTlsCredentials;
+use futures_util::future::BoxFuture;
+use serde::Deserialize;
+use topology::model::GraphiteWebSettings;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
+
+/// A series in a response of the render API.
+#[derive(Debug, Deserialize)]
+pub struct RenderApiSeries {
+    /// Its name.
+    pub target: String,
+    /// Values and timestamps in seconds, oldest first. The last is the current interval.
+    pub datapoints: Vec<(Option<f64>, i64)>,
+}
+
+impl RenderApiSeries {
+    /// The instance name in a target such as `PREFIX.agents.INSTANCE.errors`.
+    pub fn instance_name(&self, prefix: &str) -> &str {
+        let path = self.target.strip_prefix(prefix).unwrap_or_default();
+        path.split('.').nth(2).unwrap_or(&self.target)
+    }
+
+    /// The age of the data point at `index`.
+    pub fn age_relative_to_newest(&self, index: usize) -> Duration {
+        let (_, newest) = self.datapoints[self.datapoints.len() - 1];
+        let (_, timestamp) = self.datapoints[index];
+        Duration::from_secs(newest.abs_diff(timestamp))
+    }
+}
+
+/// Queries graphite-web. Implemented by [`HttpRenderApi`] and by the simulated Graphite.
+pub trait RenderApi: Send + Sync {
+    /// The series that match the `targets` below the prefix of `web`, over the last `hours`.
+    fn fetch<'a>(
+        &'a self,
+        web: &'a GraphiteWebSettings,
+        targets: &'a [String],
+        hours: u32,
+    ) -> BoxFuture<'a, Result<Vec<RenderApiSeries>>>;
+}
+
+/// A real graphite-web.
+#[derive(Debug, Clone, Copy)]
+pub struct HttpRenderApi;
+
+impl RenderApi for HttpRenderApi {
+    fn fetch<'a>(
+        &'a self,
+        web: &'a GraphiteWebSettings,
+        targets: &'a [String],
+        hours: u32,
+    ) -> BoxFuture<'a, Result<Vec<RenderApiSeries>>> {
+        Box::pin(async move {
+            let mut url = format!("{}/render?format=json&noCache=true&from=-{hours}h", web.url);
+            for target in targets {
+                url += &format!("&target={}.{target}", web.prefix);
+            }
+            let url: Uri = url.parse()?;
+
+            let authorization =
+                passcode::load_authorization_header(web.login.as_deref(), web.passcode_file.as_deref())
+                    .await?;
+            let mut headers = Vec::new();
+            if let Some(value) = authorization {
+                headers.push(("authorization", value));
+            }
+
+            let credentials = LazyTlsCredentials::new(web.tls.clone());
+            let response = StreamingHttpResponse::get(&url, &headers, REQUEST_TIMEOUT, &credentials).await?;
+            let json = response.read_to_string(MAX_RESPONSE_BYTES, Duration::ZERO).await?;
+            serde_json::from_str(&json).map_err(|_| anyhow!("the response is not from its render API"))
+        })
+    }
+}

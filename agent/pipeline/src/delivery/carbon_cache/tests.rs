@@ -1,0 +1,168 @@
+use forwarder::catch_up::{AcceptedBatch, CacheFeedback};
+use forwarder::{Lane, TimeRange};
+use topology::catch_up::CatchUpPolicy;
+use topology::model::{HttpUrl, TlsClientSettings};
+
+use super::render_api::RenderApiSeries;
+use super::*;
+
+const MINUTE: Duration = Duration::from_secs(60);
+/// Stands for a missing report.
+const MISSING: f64 = -1.0;
+
+/// One value per minute, until now.
+fn series(instance: &str, name: &str, values: &[f64]) -> RenderApiSeries {
+    let mut datapoints = Vec::new();
+    for (&value, timestamp) in values.iter().zip((1_800_000_000..).step_by(60)) {
+        datapoints.push((Some(value).filter(|&value| value >= 0.0), timestamp));
+    }
+    RenderApiSeries {
+        target: format!("carbon.agents.{instance}.{name}"),
+        datapoints,
+    }
+}
+
+fn go_carbon(instance: &str, sizes: &[f64]) -> Vec<RenderApiSeries> {
+    let constant = |value| Vec::from_iter(sizes.iter().map(|&size| if size < 0.0 { MISSING } else { value }));
+    vec![
+        series(instance, "cache.size", sizes),
+        series(instance, "cache.maxSize", &constant(1e6)),
+        series(instance, "cache.overflow", &constant(0.0)),
+    ]
+}
+
+struct Writer {
+    follower: CarbonCacheFollower,
+    pacer: CatchUpPacer,
+}
+
+impl Writer {
+    fn new(writers: usize) -> Self {
+        let endpoint = std::net::SocketAddr::from(([127, 0, 0, 1], 80)).into();
+        let web = GraphiteWebSettings {
+            url: HttpUrl { is_tls: false, endpoint, path: String::new() },
+            login: None,
+            passcode_file: None,
+            tls: TlsClientSettings::default(),
+            prefix: "carbon".to_owned(),
+        };
+        let link = LinkToCarbon {
+            name: "c1".to_owned(),
+            writers,
+            replay_window: Some(MINUTE * 10),
+        };
+        let pacer = CatchUpPacer::default();
+        pacer.set_policy(CatchUpPolicy::Graphite);
+
+        let links = vec![(link, pacer.clone())];
+        let follower =
+            CarbonCacheFollower::new(web, links, CarbonCacheTracker::default(), ReplayManager::default());
+        Self { follower, pacer }
+    }
+
+    /// Sends at these rates for a minute, and then polls `response`. Returns the rounded rate and whether replays wait.
+    async fn step(&mut self, [normal, extra]: [u64; 2], response: &[RenderApiSeries]) -> Option<(f64, bool)> {
+        sleep(MINUTE).await;
+        let clock = Clock::system();
+        for (lane, rate) in [(Lane::Fresh, normal), (Lane::Backlog, extra)] {
+            let accepted_at = TimeRange::from_instant(clock.now());
+            self.pacer
+                .charge(lane, &AcceptedBatch { accepted_at, lines: 60 * rate, ..AcceptedBatch::default() });
+        }
+
+        self.follower.on_reports(&reports::parse(response, "carbon"), &clock);
+        let CacheFeedback { extra_rate, is_cache_full } = self.pacer.feedback()?;
+        Some((extra_rate?.round(), is_cache_full))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_report_cancels_the_growth_and_fills_a_third_of_the_space() {
+    let mut writer = Writer::new(1);
+    let sizes = [30_000.0, 30_000.0, 30_000.0, 210_000.0, 800_000.0];
+
+    assert_eq!(writer.step([2000, 0], &go_carbon("a", &sizes[..1])).await, Some((4000.0, false)));
+    assert_eq!(
+        writer.step([2000, 0], &go_carbon("a", &sizes[..2])).await,
+        Some((4000.0, false)),
+        "no credit"
+    );
+    assert_eq!(writer.step([2000, 4000], &go_carbon("a", &sizes[..3])).await, Some((8000.0, false)));
+    assert_eq!(writer.step([2000, 8000], &go_carbon("a", &sizes[..4])).await, Some((8000.0, false)));
+    assert_eq!(writer.step([2000, 8000], &go_carbon("a", &sizes)).await, Some((200.0, true)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_share_the_budget_of_the_fullest_instance() {
+    let mut response = go_carbon("a", &[0.0]);
+    response.extend(go_carbon("b", &[390_000.0]));
+    assert_eq!(Writer::new(2).step([0, 0], &response).await, Some((1000.0, false)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_reports_slow_a_catch_up_down_until_nothing_is_known() {
+    for later_response in [go_carbon("a", &[0.0, 0.0, MISSING, MISSING]), Vec::new()] {
+        let mut writer = Writer::new(1);
+        writer.step([4000, 0], &go_carbon("a", &[0.0])).await;
+        writer.step([4000, 4000], &go_carbon("a", &[0.0, 0.0])).await;
+
+        writer.step([4000, 8000], &later_response).await;
+        assert_eq!(writer.step([4000, 8000], &later_response).await, Some((2000.0, false)));
+
+        sleep(QUERY_RANGE).await;
+        assert_eq!(writer.step([4000, 0], &[]).await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_without_a_limit_may_reach_half_a_million_points_or_grow_by_half() {
+    for (usual_size, expected_rate) in [(140_000.0, 2000.0), (1_800_000.0, 5000.0)] {
+        let response = [series("a", "cache.size", &[usual_size; 3])];
+        assert_eq!(Writer::new(1).step([0, 0], &response).await, Some((expected_rate, false)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replays_do_not_wait_forever_for_a_cache_that_is_always_above_the_target() {
+    let mut writer = Writer::new(1);
+    let mut sizes = vec![100_000.0; 40];
+    writer.step([0, 0], &go_carbon("a", &sizes)).await;
+
+    sizes.extend([800_000.0; 30]);
+    assert_eq!(writer.step([0, 0], &go_carbon("a", &sizes)).await, Some((100.0, true)));
+    sizes.push(800_000.0);
+    assert_eq!(writer.step([0, 0], &go_carbon("a", &sizes)).await, Some((1000.0, false)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_window_is_short_if_it_does_not_cover_two_passes() {
+    for (cached_series, expected_seconds) in [(250_000.0, Some(1000)), (140_000.0, None)] {
+        let response = [
+            series("a", "cache.size", &[300_000.0; 3]),
+            series("a", "cache.queues", &[cached_series; 3]),
+            series("a", "updateOperations", &[30_000.0; 3]),
+        ];
+        let mut writer = Writer::new(1);
+        writer.step([0, 0], &response).await;
+
+        let windows = writer.follower.tracker.short_replay_windows();
+        assert_eq!(windows.get("c1").map(|window| window.needed_seconds), expected_seconds);
+    }
+}
+
+#[test]
+fn an_overflow_is_found_once_even_if_it_has_dropped_its_own_report() {
+    let mut reported = go_carbon("a", &[0.0, 0.0, 5e5, 0.0, 0.0, 0.0]);
+    reported[2] = series("a", "cache.overflow", &[0.0, 0.0, 7.0, 0.0, 0.0, 0.0]);
+    let unreported = go_carbon("a", &[0.0, 9.5e5, MISSING, 0.0, 0.0, 0.0]);
+
+    for response in [reported, unreported] {
+        let instance = &reports::parse(&response, "carbon")[0];
+        let overflow = instance.find_overflow(0).unwrap();
+        assert!(overflow.began_ago >= MINUTE * 5 && overflow.ended_ago <= MINUTE * 2, "{overflow:?}");
+        assert_eq!(instance.find_overflow(overflow.last_report), None);
+    }
+
+    let restarted = go_carbon("a", &[5e5, 5e5, MISSING, 0.0]);
+    assert_eq!(reports::parse(&restarted, "carbon")[0].find_overflow(0), None);
+}

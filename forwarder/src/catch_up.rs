@@ -1,0 +1,476 @@
+//! Paces everything that a link sends beyond its normal traffic: backlogs and replays (I36). Does no I/O.
+//!
+//! Graphite confirms what it has read, and its cache grows with the rate at which metrics arrive. Without knowledge of
+//! that cache, the pace is therefore a multiple of the speed at which the metrics were accepted. With [`CacheFeedback`],
+//! it is the number of lines per second for which the cache has space.
+//!
+//! | traffic | what it is charged for |
+//! |---|---|
+//! | the backlog lane | everything, because it runs beside the fresh lane |
+//! | old batches in the fresh lane, which have waited in a broker or on an ordered link | only what they gain on real time. A site with a slow clock is therefore never throttled |
+//! | a replay | the acceptance time of the originals. Its copies count as accepted when they are made, so later hops keep its pace |
+//!
+//! A source charges each batch when it leases it, and then waits until [`CatchUpPacer::paused_until`].
+
+mod acceptance;
+mod intermittent;
+mod rate;
+mod schedule;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use topology::catch_up::CatchUpPolicy;
+
+use self::acceptance::MAX_GAP;
+pub use self::acceptance::{AcceptanceMeter, AcceptanceStep, AcceptedBatch};
+pub use self::intermittent::IntermittentLinkDetector;
+use self::rate::RecentRate;
+use self::schedule::{BatchCost, SendSchedule};
+use crate::batch::Lane;
+use crate::clock::Clock;
+
+/// The default pace is at least this many lines per second, which any Graphite can store.
+pub const MIN_LINES_PER_SECOND: f64 = 1000.0;
+/// A paused source asks again after this long, because the pace can change in the meantime.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A replay runs at half the speed of a backlog, and half again after each further break, at most this often.
+const MAX_REPLAY_SLOWDOWNS: u32 = 2;
+/// A younger batch in the fresh lane has not waited anywhere.
+const MAX_FRESH_AGE: Duration = Duration::from_secs(5);
+/// Graphite must store a burst at once, so it gets at most this much acceptance time while the spool has space.
+const MAX_BURST_TO_GRAPHITE: Duration = Duration::from_secs(90);
+/// The pace counts as the limit of a link for this long after a pause.
+const LIMIT_REPORT_DURATION: Duration = Duration::from_secs(10);
+
+/// All sites share a broker's queue, so a backlog there would delay their fresh samples.
+const REMOTE_WRITE_PACE: Pace = Pace::Acceptance { speed: 9.0, min_rate: 50_000.0 };
+/// A replay to a remote write database is spread over this many seconds, unless it is small.
+const REMOTE_WRITE_REPLAY_SECONDS: f64 = 60.0;
+const REMOTE_WRITE_MIN_REPLAY_RATE: f64 = 2000.0;
+
+/// What the writer knows about Graphite's capacity. It replaces the link's [`CatchUpPolicy`].
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct CacheFeedback {
+    /// The lines per second beyond the normal traffic. `None` if the consumers enforce the pace through their
+    /// acknowledgements.
+    pub extra_rate: Option<f64>,
+    /// Whether the cache is above its target size, so that replays must wait.
+    pub is_cache_full: bool,
+}
+
+/// What is limiting a catch-up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CatchUpLimit {
+    /// The free space in carbon's cache.
+    Cache,
+    /// carbon's cache is above its target size.
+    CacheFull,
+    /// The consumers behind the broker, which follow carbon's cache or their `max_rate`.
+    Consumers,
+    /// The default pace.
+    #[serde(other)]
+    Default,
+}
+
+/// How the pace currently affects a link.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CatchUpStatus {
+    /// What limits a catch-up to protect Graphite, whether or not there is one.
+    pub limit: Option<CatchUpLimit>,
+    /// Whether this pacer is holding back a backlog or a replay.
+    pub is_holding_back: bool,
+    /// The lines per second beyond the normal traffic, while it does.
+    pub extra_rate: Option<u64>,
+    /// How late fresh metrics are, if they are queued behind old batches that it is holding back.
+    pub fresh_delay: Option<Duration>,
+}
+
+/// The lines that a link has sent since it was created.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct PacedLineTotals {
+    /// The lines that a healthy link would have sent in the same time.
+    pub normal: f64,
+    /// The lines beyond those.
+    pub extra: f64,
+}
+
+/// How close the backlog of a link is to being dropped, or to blocking producers.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SpoolPressure {
+    /// The size of the backlog in lines, if it is near a size limit.
+    pub lines_near_limit: Option<u64>,
+    /// The acceptance time that must be sent at once to stay within `max_age`.
+    pub expiring: Duration,
+}
+
+/// A part of a replay that has been added to the backlog.
+#[derive(Debug, Clone, Copy)]
+pub struct ReplayedLines {
+    /// The number of lines.
+    pub lines: u64,
+    /// The time in which their originals were accepted.
+    pub accepted_seconds: f64,
+    /// The size of the whole replay.
+    pub total_lines: u64,
+    /// How often the contact with Graphite has broken again during the replay.
+    pub further_breaks: u32,
+}
+
+/// A limit on the traffic beyond the normal rate.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Pace {
+    Unlimited,
+    /// A multiple of the acceptance speed, and at least `min_rate` lines per second.
+    Acceptance {
+        speed: f64,
+        min_rate: f64,
+    },
+    /// Lines per second.
+    Rate(f64),
+}
+
+/// The part of a batch that goes beyond the normal traffic.
+#[derive(Debug, Clone, Copy)]
+struct ExtraTraffic {
+    seconds: f64,
+    lines: f64,
+}
+
+impl Pace {
+    /// The cost of a batch of `lines`. `None` if it is free.
+    fn cost(self, lines: u64, extra: ExtraTraffic) -> Option<BatchCost> {
+        let (seconds, min_rate, speed) = match self {
+            Self::Unlimited => return None,
+            Self::Acceptance { speed, min_rate } => (extra.seconds / speed, min_rate, speed),
+            Self::Rate(rate) => (extra.lines / rate, rate, 1.0),
+        };
+        Some(BatchCost {
+            seconds,
+            seconds_at_min_rate: lines as f64 / min_rate,
+            max_debt_seconds: MAX_GAP.as_secs_f64() / speed,
+        })
+    }
+}
+
+/// The pacer of one backlog or consumer. Clones share state. It limits nothing until it has a policy or feedback.
+#[derive(Debug, Clone)]
+pub struct CatchUpPacer {
+    state: Arc<Mutex<PacerState>>,
+    clock: Clock,
+}
+
+#[derive(Debug, Default)]
+struct PacerState {
+    policy: CatchUpPolicy,
+    feedback: Option<CacheFeedback>,
+    lanes: [LanePace; Lane::ALL.len()],
+    replay: SendSchedule,
+    totals: PacedLineTotals,
+    extra_rate: RecentRate,
+    /// The age of the latest batch in the fresh lane.
+    fresh_lane_age: Duration,
+
+    /// The acceptance time, and the lines, that may be sent regardless of the pace.
+    burst_seconds: f64,
+    overflow_lines: u64,
+    /// The size of the backlog when the pace began to hold it back near a limit.
+    max_backlog_lines: Option<u64>,
+    is_near_limit: bool,
+}
+
+#[derive(Debug, Default)]
+struct LanePace {
+    meter: AcceptanceMeter,
+    schedule: SendSchedule,
+}
+
+impl Default for CatchUpPacer {
+    fn default() -> Self {
+        Self::new(Clock::system())
+    }
+}
+
+impl CatchUpPacer {
+    /// Creates a pacer that measures the age of batches with `clock`.
+    pub fn new(clock: Clock) -> Self {
+        Self { state: Arc::default(), clock }
+    }
+
+    /// The pace that applies without feedback.
+    pub fn policy(&self) -> CatchUpPolicy {
+        self.state.lock().policy
+    }
+
+    /// Applies the policy of a new topology.
+    pub fn set_policy(&self, policy: CatchUpPolicy) {
+        self.state.lock().policy = policy;
+    }
+
+    /// The feedback that is in effect.
+    pub fn feedback(&self) -> Option<CacheFeedback> {
+        self.state.lock().feedback
+    }
+
+    /// Follows `feedback`, or returns to the policy.
+    pub fn set_feedback(&self, feedback: Option<CacheFeedback>) {
+        let mut state = self.state.lock();
+        if state.feedback.is_some() != feedback.is_some() {
+            for lane in &mut state.lanes {
+                lane.schedule.forgive_debt();
+            }
+        }
+        state.feedback = feedback;
+    }
+
+    /// Lets an intermittent link send `acceptance_time` of its backlog at once.
+    pub fn allow_burst(&self, acceptance_time: Duration) {
+        let mut state = self.state.lock();
+        let can_next_hop_buffer = matches!(state.policy, CatchUpPolicy::Buffered { .. });
+
+        let mut burst = acceptance_time;
+        if !can_next_hop_buffer && !state.is_near_limit {
+            burst = burst.min(MAX_BURST_TO_GRAPHITE);
+        }
+        state.burst_seconds = burst.as_secs_f64();
+    }
+
+    /// Whether the link has a burst allowance left.
+    pub fn is_bursting(&self) -> bool {
+        self.state.lock().burst_seconds > 0.0
+    }
+
+    /// Keeps the pace from causing a loss. Near a size limit, the backlog may shrink slowly, but whatever it grows by is
+    /// sent at once. Growth during an outage is not due to the pace, and does not count.
+    pub fn on_spool_pressure(&self, pressure: SpoolPressure) {
+        let mut state = self.state.lock();
+        state.is_near_limit = pressure.lines_near_limit.is_some();
+
+        let is_limiting = state.has_paused_a_lane(Instant::now()) || state.overflow_lines > 0;
+        if let Some(lines) = pressure.lines_near_limit
+            && is_limiting
+        {
+            let max_lines = *state.max_backlog_lines.get_or_insert(lines);
+            state.overflow_lines = lines.saturating_sub(max_lines);
+        } else {
+            state.max_backlog_lines = None;
+            state.overflow_lines = 0;
+        }
+
+        state.burst_seconds = state.burst_seconds.max(pressure.expiring.as_secs_f64());
+    }
+
+    /// When the source of `lane` should ask again, or `None` if it may send now.
+    pub fn paused_until(&self, lane: Lane) -> Option<Instant> {
+        let state = self.state.lock();
+        if state.is_exempt() || state.backlog_pace() == Pace::Unlimited {
+            return None;
+        }
+
+        let now = Instant::now();
+        let resume_at = state.lanes[lane as usize].schedule.paused_until(now)?;
+        Some(resume_at.min(now + RECHECK_INTERVAL))
+    }
+
+    /// Charges a `batch` that is being sent in `lane`.
+    pub fn charge(&self, lane: Lane, batch: &AcceptedBatch) {
+        let mut state = self.state.lock();
+        let age = self.clock.now().since(batch.accepted_at.last);
+
+        if lane == Lane::Fresh {
+            state.fresh_lane_age = age;
+        }
+
+        let is_fresh = lane == Lane::Fresh && age < MAX_FRESH_AGE;
+        let is_unpaced_encoding =
+            matches!(state.policy, CatchUpPolicy::RemoteWrite { .. }) && !batch.is_request;
+        if is_fresh || is_unpaced_encoding {
+            state.totals.normal += batch.lines as f64;
+            state.lanes[lane as usize].schedule.forgive_debt();
+            return;
+        }
+        state.charge_delayed_batch(lane, batch, age, Instant::now());
+    }
+
+    /// Whether a replay may add more lines to the backlog.
+    pub fn may_replay(&self) -> bool {
+        let state = self.state.lock();
+        !state.is_cache_full() && state.replay.paused_until(Instant::now()).is_none()
+    }
+
+    /// Charges lines that a replay has added to the backlog.
+    pub fn charge_replay(&self, replayed: ReplayedLines) {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        if state.replay.is_idle(now) {
+            state.replay = SendSchedule::default();
+        }
+
+        let extra = ExtraTraffic {
+            seconds: replayed.accepted_seconds,
+            lines: replayed.lines as f64,
+        };
+        if let Some(cost) = state.replay_pace(replayed).cost(replayed.lines, extra) {
+            state.replay.charge(cost, now);
+        }
+    }
+
+    /// The lines that have been charged so far.
+    pub fn totals(&self) -> PacedLineTotals {
+        self.state.lock().totals
+    }
+
+    /// The current state, for the status.
+    pub fn status(&self) -> CatchUpStatus {
+        let state = self.state.lock();
+        let now = Instant::now();
+        let Some(limit) = state.limit() else {
+            return CatchUpStatus::default();
+        };
+
+        let has_paused =
+            state.has_paused_a_lane(now) || state.replay.has_paused_within(LIMIT_REPORT_DURATION, now);
+        let mut status = CatchUpStatus {
+            limit: Some(limit),
+            is_holding_back: has_paused || limit == CatchUpLimit::CacheFull,
+            ..CatchUpStatus::default()
+        };
+        if has_paused {
+            status.extra_rate = state.extra_rate.lines_per_second(now);
+        }
+
+        let fresh_lane = &state.lanes[Lane::Fresh as usize].schedule;
+        if fresh_lane.has_paused_within(LIMIT_REPORT_DURATION, now) && state.fresh_lane_age >= MAX_FRESH_AGE {
+            status.fresh_delay = Some(state.fresh_lane_age);
+        }
+        status
+    }
+}
+
+impl PacerState {
+    fn limit(&self) -> Option<CatchUpLimit> {
+        match (self.policy, self.feedback) {
+            (CatchUpPolicy::RemoteWrite { .. }, _) | (CatchUpPolicy::Unpaced, None) => None,
+            (_, Some(CacheFeedback { is_cache_full: true, .. })) => Some(CatchUpLimit::CacheFull),
+            (_, Some(CacheFeedback { extra_rate: Some(_), .. })) => Some(CatchUpLimit::Cache),
+            (_, Some(CacheFeedback { extra_rate: None, .. })) => Some(CatchUpLimit::Consumers),
+            (_, None) => Some(CatchUpLimit::Default),
+        }
+    }
+
+    fn backlog_pace(&self) -> Pace {
+        match (self.policy, self.feedback) {
+            (CatchUpPolicy::RemoteWrite { protects_broker: true }, _) => REMOTE_WRITE_PACE,
+            (CatchUpPolicy::RemoteWrite { protects_broker: false }, _) => Pace::Unlimited,
+            (_, Some(feedback)) => feedback.extra_rate.map_or(Pace::Unlimited, Pace::Rate),
+            (CatchUpPolicy::Unpaced | CatchUpPolicy::ReplaysOnly, None) => Pace::Unlimited,
+            (CatchUpPolicy::Graphite | CatchUpPolicy::Buffered { .. }, None) => {
+                Pace::Acceptance { speed: 1.0, min_rate: self.min_rate() }
+            }
+        }
+    }
+
+    /// The copies of a replay also pass through the backlog lane, where feedback applies to them.
+    fn replay_pace(&self, replayed: ReplayedLines) -> Pace {
+        if matches!(self.policy, CatchUpPolicy::RemoteWrite { .. }) {
+            let spread_rate = replayed.total_lines as f64 / REMOTE_WRITE_REPLAY_SECONDS;
+            return Pace::Rate(spread_rate.max(REMOTE_WRITE_MIN_REPLAY_RATE));
+        }
+
+        // The replay itself may have caused a further break, so that slows it down whatever else is known.
+        if replayed.further_breaks > 0 {
+            let divisor = f64::from(1 << replayed.further_breaks.min(MAX_REPLAY_SLOWDOWNS));
+            return Pace::Acceptance {
+                speed: 0.5 / divisor,
+                min_rate: MIN_LINES_PER_SECOND / divisor,
+            };
+        }
+
+        if self.feedback.is_some() || self.policy == CatchUpPolicy::Unpaced {
+            return Pace::Unlimited;
+        }
+        Pace::Acceptance { speed: 0.5, min_rate: self.min_rate() }
+    }
+
+    fn min_rate(&self) -> f64 {
+        match self.policy {
+            CatchUpPolicy::Buffered { granted_rate } => MIN_LINES_PER_SECOND.max(granted_rate.into()),
+            _ => MIN_LINES_PER_SECOND,
+        }
+    }
+
+    fn is_cache_full(&self) -> bool {
+        self.feedback.is_some_and(|feedback| feedback.is_cache_full)
+    }
+
+    fn is_exempt(&self) -> bool {
+        self.burst_seconds > 0.0 || self.overflow_lines > 0
+    }
+
+    fn has_paused_a_lane(&self, now: Instant) -> bool {
+        self.lanes
+            .iter()
+            .any(|lane| lane.schedule.has_paused_within(LIMIT_REPORT_DURATION, now))
+    }
+
+    fn charge_delayed_batch(&mut self, lane: Lane, batch: &AcceptedBatch, age: Duration, now: Instant) {
+        let extra = self.measure(lane, batch, age, now);
+        self.extra_rate.record(extra.lines, now);
+        self.totals.extra += extra.lines;
+        self.totals.normal += batch.lines as f64 - extra.lines;
+
+        if self.is_exempt() {
+            self.burst_seconds = (self.burst_seconds - extra.seconds.max(0.0)).max(0.0);
+            self.overflow_lines = self.overflow_lines.saturating_sub(batch.lines);
+            return;
+        }
+        let Some(mut cost) = self.backlog_pace().cost(batch.lines, extra) else {
+            return;
+        };
+
+        if lane == Lane::Fresh {
+            // Fresh metrics are queued behind these batches, so the backlog lane yields to them.
+            let backlog = &mut self.lanes[Lane::Backlog as usize].schedule;
+            if !backlog.is_idle(now) {
+                backlog.add_debt(cost.seconds, now);
+            }
+
+            // The lane must keep up with the normal traffic, which a low `extra_rate` does not include.
+            cost.seconds_at_min_rate = cost
+                .seconds_at_min_rate
+                .min(batch.lines as f64 / MIN_LINES_PER_SECOND);
+        }
+        self.lanes[lane as usize].schedule.charge(cost, now);
+    }
+
+    /// The part of `batch` that goes beyond the normal traffic.
+    fn measure(&mut self, lane: Lane, batch: &AcceptedBatch, age: Duration, now: Instant) -> ExtraTraffic {
+        let pace = &mut self.lanes[lane as usize];
+        if lane == Lane::Backlog {
+            // The distance from the previous backlog was covered by the fresh lane.
+            if pace.schedule.is_idle(now) {
+                *pace = LanePace::default();
+            }
+            // The schedule must know that the lane is active, even if the batch is free.
+            pace.schedule.add_debt(0.0, now);
+
+            let step = pace.meter.record(batch, now);
+            return ExtraTraffic { seconds: step.weighted_seconds(), lines: batch.lines as f64 };
+        }
+
+        // A gain beyond the batch's own age has skipped metrics, which the site sends as backlog.
+        let step = pace.meter.record(batch, now);
+        let gained_seconds = (step.accepted_seconds - step.elapsed_seconds).min(age.as_secs_f64());
+        ExtraTraffic {
+            seconds: gained_seconds * step.share,
+            lines: gained_seconds * step.lines_per_second,
+        }
+    }
+}

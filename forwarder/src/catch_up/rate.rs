@@ -1,0 +1,50 @@
+//! Measures the rate of the current catch-up, for its ETA. Pure.
+//!
+//! The trend of a backlog's size would show growth for another minute after an outage. This average starts anew with
+//! each catch-up.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The average covers about this long, so that it includes two reports of a sender that reports once a minute.
+const WINDOW_SECONDS: f64 = 120.0;
+/// The first batches go together, so a shorter measurement is too high.
+const MIN_SECONDS: f64 = 3.0;
+/// A catch-up has ended after this long without a batch.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct RecentRate {
+    lines: f64,
+    seconds: f64,
+    updated_at: Option<Instant>,
+}
+
+impl RecentRate {
+    pub(super) fn record(&mut self, lines: f64, now: Instant) {
+        match self.updated_at {
+            Some(time) if now - time < IDLE_TIMEOUT => self.seconds += (now - time).as_secs_f64(),
+            _ => *self = Self::default(),
+        }
+        self.updated_at = Some(now);
+        self.lines += lines;
+
+        if self.seconds > WINDOW_SECONDS {
+            self.lines *= WINDOW_SECONDS / self.seconds;
+            self.seconds = WINDOW_SECONDS;
+        }
+    }
+
+    /// `None` until there is a useful measurement.
+    pub(super) fn lines_per_second(&self, now: Instant) -> Option<u64> {
+        let seconds = self.seconds + (now - self.updated_at?).as_secs_f64();
+        let rate = self.lines / seconds;
+        if seconds < MIN_SECONDS || rate < 1.0 {
+            return None;
+        }
+
+        #[expect(clippy::cast_possible_truncation, reason = "an estimate")]
+        Some(rate as u64)
+    }
+}

@@ -1,0 +1,176 @@
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use tokio::time::sleep_until;
+
+use super::*;
+use crate::clock::{TimeRange, WallTime};
+
+const START_MS: i64 = 1_800_000_000_000;
+
+/// A pacer whose clock follows Tokio's.
+struct Link {
+    pacer: CatchUpPacer,
+    now_ms: Arc<AtomicI64>,
+    started_at: Instant,
+}
+
+impl Link {
+    fn new(policy: CatchUpPolicy) -> Self {
+        let now_ms = Arc::new(AtomicI64::new(START_MS));
+        let pacer = CatchUpPacer::new(Clock::manual(Arc::clone(&now_ms)));
+        pacer.set_policy(policy);
+        Self { pacer, now_ms, started_at: Instant::now() }
+    }
+
+    /// Returns the seconds that `batches` take.
+    async fn send(&self, lane: Lane, batches: impl IntoIterator<Item = AcceptedBatch>) -> u64 {
+        let started_at = Instant::now();
+        for batch in batches {
+            while let Some(time) = self.pacer.paused_until(lane) {
+                sleep_until(time).await;
+            }
+            self.now_ms
+                .store((WallTime(START_MS) + self.started_at.elapsed()).0, Ordering::Relaxed);
+            self.pacer.charge(lane, &batch);
+        }
+        started_at.elapsed().as_secs()
+    }
+
+    /// Returns the seconds that a replay of ten minutes takes.
+    async fn replay(&self, lines_per_second: u64, further_breaks: u32) -> u64 {
+        let started_at = Instant::now();
+        for _ in 0..6000 {
+            while !self.pacer.may_replay() {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            self.pacer.charge_replay(ReplayedLines {
+                lines: lines_per_second / 10,
+                accepted_seconds: 0.1,
+                total_lines: 600 * lines_per_second,
+                further_breaks,
+            });
+        }
+        started_at.elapsed().as_secs()
+    }
+}
+
+/// The batches that `site` has accepted in the last `seconds`, in a report of `lines` every `interval`.
+fn backlog(site: &str, seconds: i64, interval: usize, lines: u64) -> Vec<AcceptedBatch> {
+    let mut batches = Vec::new();
+    for second in (-seconds..0).step_by(interval) {
+        let batch = AcceptedBatch {
+            site: site.into(),
+            accepted_at: TimeRange::from_instant(WallTime(START_MS + 1000 * second)),
+            lines: lines.min(1000),
+            ..AcceptedBatch::default()
+        };
+        batches.extend(vec![batch; usize::try_from(lines.div_ceil(1000)).unwrap()]);
+    }
+    batches
+}
+
+#[track_caller]
+fn assert_about(seconds: u64, expected: u64) {
+    assert!(seconds.abs_diff(expected) <= expected / 10 + 2, "{seconds} s instead of {expected} s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_takes_as_long_as_its_acceptance_unless_it_is_small() {
+    for (interval, lines, expected_seconds) in
+        [(1, 10_000, 600), (60, 600_000, 540), (1, 100, 60), (600, 1_000_000, 0)]
+    {
+        let link = Link::new(CatchUpPolicy::Graphite);
+        assert_about(link.send(Lane::Backlog, backlog("us", 600, interval, lines)).await, expected_seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sites_and_competing_consumers_share_one_pace() {
+    let mut batches = backlog("us", 600, 1, 10_000);
+    batches.extend(backlog("asia", 600, 1, 2000));
+    batches.sort_by_key(|batch| batch.accepted_at.last);
+
+    let link = Link::new(CatchUpPolicy::Graphite);
+    assert_about(link.send(Lane::Backlog, batches.into_iter().step_by(2)).await, 600);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_of_old_fresh_metrics_is_read_at_twice_the_normal_rate() {
+    let link = Link::new(CatchUpPolicy::Graphite);
+    let batches = backlog("us", 1200, 1, 5000).into_iter().take(600 * 5);
+    assert_about(link.send(Lane::Fresh, batches).await, 300);
+    assert!(link.pacer.status().fresh_delay.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_site_with_a_slow_clock_is_not_delayed() {
+    let link = Link::new(CatchUpPolicy::Graphite);
+    for report in backlog("us", 3600, 1, 10_000).chunks(10).take(600) {
+        assert_eq!(link.send(Lane::Fresh, report.to_vec()).await, 0);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert!(!link.pacer.status().is_holding_back);
+}
+
+#[tokio::test(start_paused = true)]
+async fn feedback_replaces_the_default_pace_and_a_full_cache_stops_replays() {
+    let link = Link::new(CatchUpPolicy::Graphite);
+    link.pacer
+        .set_feedback(Some(CacheFeedback { extra_rate: Some(50_000.0), is_cache_full: false }));
+    assert_about(link.send(Lane::Backlog, backlog("us", 600, 1, 10_000)).await, 120);
+    assert_about(link.pacer.status().extra_rate.unwrap(), 50_000);
+
+    link.pacer
+        .set_feedback(Some(CacheFeedback { extra_rate: Some(1000.0), is_cache_full: true }));
+    assert!(!link.pacer.may_replay());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_runs_at_half_speed_and_slower_after_further_breaks() {
+    for (rate, further_breaks, expected_seconds) in
+        [(10_000, 0, 1200), (10_000, 1, 2400), (10_000, 9, 4800), (100, 0, 60)]
+    {
+        assert_about(Link::new(CatchUpPolicy::Graphite).replay(rate, further_breaks).await, expected_seconds);
+    }
+    assert_eq!(Link::new(CatchUpPolicy::Unpaced).replay(10_000, 0).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_is_bounded_unless_the_next_hop_can_buffer_it() {
+    for (policy, expected_seconds) in
+        [(CatchUpPolicy::Graphite, 510), (CatchUpPolicy::Buffered { granted_rate: 0 }, 0)]
+    {
+        let link = Link::new(policy);
+        link.pacer.allow_burst(Duration::from_secs(600));
+        assert_about(link.send(Lane::Backlog, backlog("us", 600, 1, 10_000)).await, expected_seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_near_a_limit_may_not_grow() {
+    let link = Link::new(CatchUpPolicy::Graphite);
+    let batches = backlog("us", 600, 1, 10_000);
+    link.send(Lane::Backlog, batches[..100].to_vec()).await;
+
+    for lines in [5_000_000, 5_500_000] {
+        link.pacer
+            .on_spool_pressure(SpoolPressure { lines_near_limit: Some(lines), ..SpoolPressure::default() });
+    }
+    assert_eq!(link.send(Lane::Backlog, batches[100..600].to_vec()).await, 0);
+    assert_about(link.send(Lane::Backlog, batches[600..1100].to_vec()).await, 50);
+}
+
+#[tokio::test(start_paused = true)]
+async fn remote_write_requests_catch_up_ten_times_as_fast_as_they_were_accepted_and_lines_are_exempt() {
+    let policy = CatchUpPolicy::RemoteWrite { protects_broker: true };
+    for (samples_per_scrape, expected_seconds) in [(1_500_000, 60), (30_000, 24)] {
+        let mut batches = backlog("us", 600, 15, samples_per_scrape);
+        assert_eq!(Link::new(policy).send(Lane::Fresh, batches.clone()).await, 0);
+
+        for batch in &mut batches {
+            batch.is_request = true;
+        }
+        assert_about(Link::new(policy).send(Lane::Fresh, batches).await, expected_seconds);
+    }
+    assert_about(Link::new(policy).replay(10_000, 0).await, 60);
+}

@@ -426,12 +426,15 @@ impl PacerState {
         self.totals.extra += extra.lines;
         self.totals.normal += batch.lines as f64 - extra.lines;
 
-        if self.is_exempt() {
+        let cost = self
+            .backlog_pace()
+            .cost(batch.lines, extra)
+            .filter(|_| !self.is_exempt());
+        let Some(mut cost) = cost else {
+            // The schedule must know that the lane is active, even if the batch is free.
+            self.lanes[lane as usize].schedule.add_debt(0.0, now);
             self.burst_seconds = (self.burst_seconds - extra.seconds.max(0.0)).max(0.0);
             self.overflow_lines = self.overflow_lines.saturating_sub(batch.lines);
-            return;
-        }
-        let Some(mut cost) = self.backlog_pace().cost(batch.lines, extra) else {
             return;
         };
 
@@ -458,8 +461,6 @@ impl PacerState {
             if pace.schedule.is_idle(now) {
                 *pace = LanePace::default();
             }
-            // The schedule must know that the lane is active, even if the batch is free.
-            pace.schedule.add_debt(0.0, now);
 
             let step = pace.meter.record(batch, now);
             return ExtraTraffic { seconds: step.weighted_seconds(), lines: batch.lines as f64 };

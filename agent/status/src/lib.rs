@@ -358,8 +358,10 @@ impl LinkStatusView {
             return forecast.drain_seconds.get(&self.name).copied();
         }
 
-        // The default pace takes as long as the outage, unless the backlog is small.
-        if self.catch_up_limit == Some(CatchUpLimit::Default)
+        // The default pace takes as long as the outage, unless the backlog is small. Another pace must be measured first.
+        let has_measured_rate = outages::fastest_drain_rate(&self.name, outages).is_some();
+        if let Some(limit) = self.catch_up_limit
+            && (limit == CatchUpLimit::Default || !has_measured_rate)
             && let Some(oldest) = report.oldest_ms
         {
             let seconds_at_min_rate = floor_seconds(report.backlog.lines as f64 / MIN_LINES_PER_SECOND)?;

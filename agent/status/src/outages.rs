@@ -300,18 +300,22 @@ pub(crate) fn estimate_drain_seconds(
     max_rate: Option<u32>,
     outages: &[Outage],
 ) -> u64 {
-    let mut rate = outages
-        .iter()
-        .filter(|outage| outage.link == link)
-        .filter_map(measured_drain_rate)
-        .max()
-        .unwrap_or(DEFAULT_DRAIN_RATE);
+    let mut rate = fastest_drain_rate(link, outages).unwrap_or(DEFAULT_DRAIN_RATE);
     if let Some(max_rate) = max_rate {
         rate = rate.min(max_rate.into());
     }
 
     let seconds = lines / rate.max(1);
     u64::try_from(seconds).unwrap_or(0)
+}
+
+/// The highest rate at which `link` has drained a backlog, in lines per second.
+pub(crate) fn fastest_drain_rate(link: &str, outages: &[Outage]) -> Option<i64> {
+    outages
+        .iter()
+        .filter(|outage| outage.link == link)
+        .filter_map(measured_drain_rate)
+        .max()
 }
 
 /// The lines per second at which the backlog of `outage` drained. `None` if there is no useful measurement.

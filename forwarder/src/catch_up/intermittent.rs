@@ -11,6 +11,8 @@ const MIN_OUTAGE: Duration = Duration::from_secs(10);
 const OUTAGES_FOR_PATTERN: usize = 3;
 /// A burst makes up for an outage, and also reduces the older backlog.
 const BURST_PER_OUTAGE: f64 = 1.5;
+/// A much longer outage than the others is not part of the pattern, and its backlog is still paced.
+const MAX_OUTAGE_RATIO: u32 = 4;
 
 /// The recent outages of one link.
 #[derive(Debug)]
@@ -49,12 +51,15 @@ impl IntermittentLinkDetector {
         }
         self.record_ongoing_outage(outage);
 
-        // The shortest outage counts, so that a long one after a few short ones is still paced.
         let shortest_outage = self.outages.iter().min()?;
         if self.outages.len() < OUTAGES_FOR_PATTERN || outage < self.up_until - self.up_since {
             return None;
         }
-        Some(shortest_outage.mul_f64(BURST_PER_OUTAGE))
+        Some(
+            outage
+                .min(*shortest_outage * MAX_OUTAGE_RATIO)
+                .mul_f64(BURST_PER_OUTAGE),
+        )
     }
 
     fn record_ongoing_outage(&mut self, outage: Duration) {
@@ -129,6 +134,6 @@ mod tests {
 
     #[test]
     fn a_long_outage_after_short_ones_gets_only_a_short_burst() {
-        assert_eq!(bursts(&[(5, 20), (5, 20), (5, 3600)]), [0, 0, 30]);
+        assert_eq!(bursts(&[(5, 20), (5, 20), (5, 3600)]), [0, 0, 120]);
     }
 }

@@ -71,7 +71,8 @@ impl SendSchedule {
         let elapsed_seconds = self.updated_at.map_or(0.0, |time| (now - time).as_secs_f64());
         self.updated_at = Some(now);
 
-        self.debt_seconds = (self.debt_seconds - elapsed_seconds).max(-MAX_CREDIT_SECONDS) + seconds;
+        // A gap that has already passed in real time is not paid for again, however long it was.
+        self.debt_seconds = (self.debt_seconds - elapsed_seconds + seconds).max(-MAX_CREDIT_SECONDS);
         self.min_rate_debt_seconds = (self.min_rate_debt_seconds - elapsed_seconds).max(-MAX_CREDIT_SECONDS);
     }
 

@@ -112,6 +112,16 @@ async fn a_site_with_a_slow_clock_is_not_delayed() {
     assert!(!link.pacer.status().is_holding_back);
 }
 
+/// The copies of a replay arrive like this. A delay would make the replay wait, which would widen the next gap.
+#[tokio::test(start_paused = true)]
+async fn a_backlog_that_arrives_at_its_own_pace_is_not_delayed_again() {
+    let link = Link::new(CatchUpPolicy::Graphite);
+    for report in backlog("us", 100, 10, 20_000).chunks(20) {
+        assert_eq!(link.send(Lane::Backlog, report.to_vec()).await, 0);
+        tokio::time::sleep(Duration::from_secs(10)).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn feedback_replaces_the_default_pace_and_a_full_cache_stops_replays() {
     let link = Link::new(CatchUpPolicy::Graphite);

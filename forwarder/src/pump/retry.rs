@@ -19,12 +19,24 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(30);
 /// receives batches but never confirms them does not count as stable.
 const MIN_STABLE_SESSION_DURATION: Duration = Duration::from_secs(120);
 
+/// A link that was up only briefly after an outage may be so again, and the usual delays would miss most of those chances.
+/// It retries quickly for a while. The session may include the time to detect that the link is dead.
+const MIN_OUTAGE_BEFORE_BRIEF_SESSION: Duration = Duration::from_secs(15);
+const MAX_BRIEF_SESSION: Duration = Duration::from_secs(45);
+const QUICK_RETRY_MAX_DELAY: Duration = Duration::from_secs(3);
+const QUICK_RETRY_DURATION: Duration = Duration::from_secs(300);
+
 /// The reconnect backoff of one link.
 #[derive(Debug)]
 pub struct ReconnectBackoff {
     backoff: ExponentialBackoff,
     max_delay: Duration,
     connected_at: Option<Instant>,
+    /// The first failure since the last delivery.
+    failing_since: Option<Instant>,
+    /// When the latest outage ended, until the next failure.
+    recovered_at: Option<Instant>,
+    retries_quickly_until: Option<Instant>,
 }
 
 impl Default for ReconnectBackoff {
@@ -43,7 +55,14 @@ impl ReconnectBackoff {
             .with_multiplier(2.0)
             .with_max_elapsed_time(None)
             .build();
-        Self { backoff, max_delay, connected_at: None }
+        Self {
+            backoff,
+            max_delay,
+            connected_at: None,
+            failing_since: None,
+            recovered_at: None,
+            retries_quickly_until: None,
+        }
     }
 
     /// Records that a session was established. This does not reset the backoff, because an upstream may keep accepting
@@ -55,6 +74,12 @@ impl ReconnectBackoff {
     /// Resets the backoff, because the session delivered a batch.
     pub fn on_delivery(&mut self) {
         self.backoff.reset();
+
+        if let (Some(failing_since), Some(connected_at)) = (self.failing_since.take(), self.connected_at)
+            && connected_at - failing_since >= MIN_OUTAGE_BEFORE_BRIEF_SESSION
+        {
+            self.recovered_at = Some(connected_at);
+        }
     }
 
     /// Returns the delay before the next attempt, which never exceeds the maximum. Resets the backoff first if the last
@@ -70,8 +95,27 @@ impl ReconnectBackoff {
         // may exceed the interval, so the maximum is enforced here.
         let interval = self.backoff.next_backoff().unwrap_or(self.max_delay);
 
+        let max_delay = self.max_delay_after_failure(Instant::now());
+
         // Apply jitter here, because the simulation needs a seedable generator and the crate has none.
-        interval.min(self.max_delay).mul_f64(fastrand::f64())
+        interval.min(max_delay).mul_f64(fastrand::f64())
+    }
+
+    fn max_delay_after_failure(&mut self, now: Instant) -> Duration {
+        self.failing_since.get_or_insert(now);
+        if self
+            .recovered_at
+            .take()
+            .is_some_and(|time| now - time < MAX_BRIEF_SESSION)
+        {
+            self.retries_quickly_until = Some(now + QUICK_RETRY_DURATION);
+        }
+
+        if self.retries_quickly_until.is_some_and(|time| now < time) {
+            self.max_delay.min(QUICK_RETRY_MAX_DELAY)
+        } else {
+            self.max_delay
+        }
     }
 }
 
@@ -80,6 +124,22 @@ mod tests {
     use super::*;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_brief_session_after_an_outage_shortens_the_delays() {
+        for (outage_seconds, session_seconds, is_quick) in [(55, 5, true), (55, 60, false), (1, 5, false)] {
+            let mut retry = ReconnectBackoff::default();
+            retry.next_delay();
+            tokio::time::advance(Duration::from_secs(outage_seconds)).await;
+            retry.on_connected();
+            tokio::time::advance(Duration::from_secs(session_seconds)).await;
+            retry.on_delivery();
+
+            assert_eq!((0..100).all(|_| retry.next_delay() <= QUICK_RETRY_MAX_DELAY), is_quick);
+            tokio::time::advance(QUICK_RETRY_DURATION).await;
+            assert!((0..100).any(|_| retry.next_delay() > QUICK_RETRY_MAX_DELAY));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn over_a_day_the_retry_never_gives_up_and_never_exceeds_its_cap() {

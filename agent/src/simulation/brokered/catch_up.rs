@@ -142,7 +142,8 @@ fn fresh_metrics_are_on_time_within_a_minute_after_an_outage_of_the_consumers_or
 #[ignore = "slow; tests/run includes it"]
 fn with_broker_acks_a_site_keeps_its_backlog_and_the_consumers_pace_what_has_piled_up() {
     run_in_virtual_time(0, async {
-        let mut settings = DeploymentSettings { has_acks: false, ..settings("") };
+        let mut settings =
+            DeploymentSettings { has_acks: false, can_query_competitors: true, ..settings("") };
         settings.broker.has_priorities = false;
         let mesh = &mut start(settings, 60, 40).await;
 
@@ -224,11 +225,11 @@ fn a_link_that_is_mostly_down_catches_up() {
     for (up_seconds, down_seconds, periods) in [(5, 55, 20), (30, 690, 6)] {
         run_in_virtual_time(0, async {
             let mesh = &mut start(settings(""), 60, 40).await;
-            let mut unread_lines = Vec::new();
+            let mut backlogs = Vec::new();
             for _ in 0..periods {
                 Disruption::WanCut.run(mesh, down_seconds).await;
                 mesh.run_for_seconds(up_seconds).await;
-                unread_lines.push(
+                backlogs.push(
                     mesh.link_reports()
                         .await
                         .iter()
@@ -237,7 +238,7 @@ fn a_link_that_is_mostly_down_catches_up() {
                 );
             }
 
-            assert!(unread_lines[periods - 1] < unread_lines[1], "{unread_lines:?}");
+            assert!(backlogs[periods - 1] < backlogs[1], "{backlogs:?}");
             assert_eq!(with_cache(mesh, |cache| cache.dropped_points), 0);
         });
     }

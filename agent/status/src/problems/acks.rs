@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use forwarder::LinkState;
+use forwarder::catch_up::CatchUpLimit;
 use pipeline::delivery::acks::{ReplyQueueDirection, ReplyQueueRejection, reply};
 use spool::SpoolLinkReport;
 
+use super::catch_up::append_pace;
 use super::{
     Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age,
     format_metric_count, format_name_list, replace_backticks,
@@ -88,7 +90,9 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkRepor
     }
 
     let mut remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
-        "the consumers are running, but have not written them yet. Run `packetboat status` there".to_owned()
+        let advice =
+            "the consumers are running, but have not written them yet. Run `packetboat status` there";
+        append_pace(advice, link.catch_up_limit.filter(|&limit| limit == CatchUpLimit::CacheFull))
     });
     if !status.acks.outdated_readers.is_empty() {
         let readers = format_name_list(status.acks.outdated_readers.iter().map(String::as_str));

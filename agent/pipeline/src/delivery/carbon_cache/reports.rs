@@ -132,9 +132,10 @@ impl InstanceReports {
         self.age(reported_at)
     }
 
-    /// Whether a report is overdue.
+    /// Whether a report is overdue. Its age is rounded to steps, and graphite-web shows it only once it is written, or
+    /// once a second one is in the cache.
     pub(super) fn is_late(&self) -> bool {
-        self.silence().as_secs_f64() > LATE_REPORT_INTERVALS * self.interval() as f64
+        self.silence().as_secs_f64() > LATE_REPORT_INTERVALS * self.interval() as f64 + self.step as f64 / 2.0
     }
 
     /// The limit of the cache, if it has a known one.

@@ -101,7 +101,7 @@ async fn writers_share_the_budget_of_the_fullest_instance() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_reports_slow_a_catch_up_down_until_nothing_is_known() {
-    for later_response in [go_carbon("a", &[0.0, 0.0, MISSING, MISSING]), Vec::new()] {
+    for later_response in [go_carbon("a", &[0.0, 0.0, MISSING, MISSING, MISSING]), Vec::new()] {
         let mut writer = Writer::new(1);
         writer.step([4000, 0], &go_carbon("a", &[0.0])).await;
         writer.step([4000, 4000], &go_carbon("a", &[0.0, 0.0])).await;

@@ -29,8 +29,9 @@ use topology::catch_up::CatchUpPolicy;
 
 use self::acceptance::MAX_GAP;
 pub use self::acceptance::{AcceptanceMeter, AcceptanceStep, AcceptedBatch};
-pub use self::intermittent::IntermittentLinkDetector;
-use self::rate::RecentRate;
+use self::intermittent::Burst;
+pub(crate) use self::intermittent::{IntermittentLinkDetector, SAMPLE_INTERVAL};
+use self::rate::{CatchUpRate, NormalRate};
 use self::schedule::{BatchCost, SendSchedule};
 use crate::batch::Lane;
 use crate::clock::Clock;
@@ -44,8 +45,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_REPLAY_SLOWDOWNS: u32 = 2;
 /// A younger batch in the fresh lane has not waited anywhere.
 const MAX_FRESH_AGE: Duration = Duration::from_secs(5);
-/// Graphite must store a burst at once, so it gets at most this much acceptance time while the spool has space.
-const MAX_BURST_TO_GRAPHITE: Duration = Duration::from_secs(90);
+/// carbon's reports come too late for a burst. Beyond this much acceptance time, they set the pace again.
+const MAX_BURST_SECONDS_WITH_FEEDBACK: f64 = 90.0;
 /// The pace counts as the limit of a link for this long after a pause.
 const LIMIT_REPORT_DURATION: Duration = Duration::from_secs(10);
 
@@ -122,6 +123,8 @@ pub struct ReplayedLines {
     pub total_lines: u64,
     /// How often the contact with Graphite has broken again during the replay.
     pub further_breaks: u32,
+    /// Whether the link preserves order. It then sends the copies as fresh batches, which no later pacer delays.
+    pub is_ordered: bool,
 }
 
 /// A limit on the traffic beyond the normal rate.
@@ -174,12 +177,14 @@ struct PacerState {
     lanes: [LanePace; Lane::ALL.len()],
     replay: SendSchedule,
     totals: PacedLineTotals,
-    extra_rate: RecentRate,
+    normal_rate: NormalRate,
+    extra_rate: CatchUpRate,
     /// The age of the latest batch in the fresh lane.
     fresh_lane_age: Duration,
 
+    burst: Burst,
     /// The acceptance time, and the lines, that may be sent regardless of the pace.
-    burst_seconds: f64,
+    expiring_seconds: f64,
     overflow_lines: u64,
     /// The size of the backlog when the pace began to hold it back near a limit.
     max_backlog_lines: Option<u64>,
@@ -230,21 +235,19 @@ impl CatchUpPacer {
         state.feedback = feedback;
     }
 
-    /// Lets an intermittent link send `acceptance_time` of its backlog at once.
-    pub fn allow_burst(&self, acceptance_time: Duration) {
+    /// Raises the pace of an intermittent link for its next contact.
+    pub(crate) fn allow_burst(&self, mut burst: Burst) {
         let mut state = self.state.lock();
-        let can_next_hop_buffer = matches!(state.policy, CatchUpPolicy::Buffered { .. });
-
-        let mut burst = acceptance_time;
-        if !can_next_hop_buffer && !state.is_near_limit {
-            burst = burst.min(MAX_BURST_TO_GRAPHITE);
+        if state.cache_rate().is_some() && !state.is_near_limit {
+            burst.seconds = burst.seconds.min(MAX_BURST_SECONDS_WITH_FEEDBACK);
         }
-        state.burst_seconds = burst.as_secs_f64();
+        state.burst = burst;
     }
 
-    /// Whether the link has a burst allowance left.
+    /// Whether the link must send more than its next hop may be able to write at once.
     pub fn is_bursting(&self) -> bool {
-        self.state.lock().burst_seconds > 0.0
+        let state = self.state.lock();
+        state.burst.seconds > 0.0 || state.expiring_seconds > 0.0
     }
 
     /// Keeps the pace from causing a loss. Near a size limit, the backlog may shrink slowly, but whatever it grows by is
@@ -264,17 +267,17 @@ impl CatchUpPacer {
             state.overflow_lines = 0;
         }
 
-        state.burst_seconds = state.burst_seconds.max(pressure.expiring.as_secs_f64());
+        state.expiring_seconds = pressure.expiring.as_secs_f64();
     }
 
     /// When the source of `lane` should ask again, or `None` if it may send now.
     pub fn paused_until(&self, lane: Lane) -> Option<Instant> {
         let state = self.state.lock();
-        if state.is_exempt() || state.backlog_pace() == Pace::Unlimited {
+        let now = Instant::now();
+        if state.is_exempt() || state.backlog_pace(now) == Pace::Unlimited {
             return None;
         }
 
-        let now = Instant::now();
         let resume_at = state.lanes[lane as usize].schedule.paused_until(now)?;
         Some(resume_at.min(now + RECHECK_INTERVAL))
     }
@@ -293,6 +296,7 @@ impl CatchUpPacer {
             matches!(state.policy, CatchUpPolicy::RemoteWrite { .. }) && !batch.is_request;
         if is_fresh || is_unpaced_encoding {
             state.totals.normal += batch.lines as f64;
+            state.normal_rate.record(batch.lines, Instant::now());
             state.lanes[lane as usize].schedule.forgive_debt();
             return;
         }
@@ -317,6 +321,12 @@ impl CatchUpPacer {
             seconds: replayed.accepted_seconds,
             lines: replayed.lines as f64,
         };
+        if replayed.is_ordered {
+            // The copies will be charged as normal traffic.
+            state.totals.normal -= extra.lines;
+            state.totals.extra += extra.lines;
+            state.extra_rate.record(extra.lines, now);
+        }
         if let Some(cost) = state.replay_pace(replayed).cost(replayed.lines, extra) {
             state.replay.charge(cost, now);
         }
@@ -365,19 +375,28 @@ impl PacerState {
         }
     }
 
-    fn backlog_pace(&self) -> Pace {
-        match (self.policy, self.feedback) {
-            (CatchUpPolicy::RemoteWrite { protects_broker: true }, _) => REMOTE_WRITE_PACE,
+    fn backlog_pace(&self, now: Instant) -> Pace {
+        let pace = match (self.policy, self.feedback) {
+            (CatchUpPolicy::RemoteWrite { protects_broker: true }, _) => return REMOTE_WRITE_PACE,
             (CatchUpPolicy::RemoteWrite { protects_broker: false }, _) => Pace::Unlimited,
             (_, Some(feedback)) => feedback.extra_rate.map_or(Pace::Unlimited, Pace::Rate),
             (CatchUpPolicy::Unpaced | CatchUpPolicy::ReplaysOnly, None) => Pace::Unlimited,
-            (CatchUpPolicy::Graphite | CatchUpPolicy::Buffered { .. }, None) => {
-                Pace::Acceptance { speed: 1.0, min_rate: self.min_rate() }
+            // The normal rate keeps a backlog moving during the gaps of one site, or if its batches are out of order.
+            (CatchUpPolicy::Graphite | CatchUpPolicy::Buffered { .. }, None) => Pace::Acceptance {
+                speed: 1.0,
+                min_rate: self.min_rate().max(self.normal_rate.lines_per_second(now)),
+            },
+        };
+
+        let is_bursting = self.burst.seconds > 0.0 && !self.is_cache_full();
+        match pace {
+            Pace::Acceptance { min_rate, .. } | Pace::Rate(min_rate) if is_bursting => {
+                Pace::Acceptance { speed: self.burst.speed, min_rate }
             }
+            _ => pace,
         }
     }
 
-    /// The copies of a replay also pass through the backlog lane, where feedback applies to them.
     fn replay_pace(&self, replayed: ReplayedLines) -> Pace {
         if matches!(self.policy, CatchUpPolicy::RemoteWrite { .. }) {
             let spread_rate = replayed.total_lines as f64 / REMOTE_WRITE_REPLAY_SECONDS;
@@ -393,8 +412,12 @@ impl PacerState {
             };
         }
 
-        if self.feedback.is_some() || self.policy == CatchUpPolicy::Unpaced {
+        // Feedback applies to the copies in the backlog lane, here or at the consumers.
+        if self.policy == CatchUpPolicy::Unpaced || (self.feedback.is_some() && !replayed.is_ordered) {
             return Pace::Unlimited;
+        }
+        if let Some(rate) = self.cache_rate() {
+            return Pace::Rate(rate);
         }
         Pace::Acceptance { speed: 0.5, min_rate: self.min_rate() }
     }
@@ -406,12 +429,16 @@ impl PacerState {
         }
     }
 
+    fn cache_rate(&self) -> Option<f64> {
+        self.feedback?.extra_rate
+    }
+
     fn is_cache_full(&self) -> bool {
         self.feedback.is_some_and(|feedback| feedback.is_cache_full)
     }
 
     fn is_exempt(&self) -> bool {
-        self.burst_seconds > 0.0 || self.overflow_lines > 0
+        self.expiring_seconds > 0.0 || self.overflow_lines > 0
     }
 
     fn has_paused_a_lane(&self, now: Instant) -> bool {
@@ -426,15 +453,19 @@ impl PacerState {
         self.totals.extra += extra.lines;
         self.totals.normal += batch.lines as f64 - extra.lines;
 
-        let cost = self
-            .backlog_pace()
-            .cost(batch.lines, extra)
-            .filter(|_| !self.is_exempt());
-        let Some(mut cost) = cost else {
+        let pace = if self.is_exempt() {
+            Pace::Unlimited
+        } else {
+            self.backlog_pace(now)
+        };
+        for allowance in [&mut self.burst.seconds, &mut self.expiring_seconds] {
+            *allowance = (*allowance - extra.seconds.max(0.0)).max(0.0);
+        }
+        self.overflow_lines = self.overflow_lines.saturating_sub(batch.lines);
+
+        let Some(mut cost) = pace.cost(batch.lines, extra) else {
             // The schedule must know that the lane is active, even if the batch is free.
             self.lanes[lane as usize].schedule.add_debt(0.0, now);
-            self.burst_seconds = (self.burst_seconds - extra.seconds.max(0.0)).max(0.0);
-            self.overflow_lines = self.overflow_lines.saturating_sub(batch.lines);
             return;
         };
 
@@ -446,9 +477,8 @@ impl PacerState {
             }
 
             // The lane must keep up with the normal traffic, which a low `extra_rate` does not include.
-            cost.seconds_at_min_rate = cost
-                .seconds_at_min_rate
-                .min(batch.lines as f64 / MIN_LINES_PER_SECOND);
+            let seconds_at_floor = batch.lines as f64 / MIN_LINES_PER_SECOND;
+            cost.seconds_at_min_rate = cost.seconds_at_min_rate.min(seconds_at_floor);
         }
         self.lanes[lane as usize].schedule.charge(cost, now);
     }

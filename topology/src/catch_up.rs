@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::{
-    Agent, AgentOrConsumer, DatabaseUpstream, GraphiteUpstream, GraphiteWebSettings, Link, LinkPacing, Mesh,
-    QueueFeedGraph, RosterDatabase, backlog_name,
+    Agent, AgentOrConsumer, Consumer, DatabaseUpstream, GraphiteUpstream, GraphiteWebSettings, Link,
+    LinkPacing, Mesh, QueueFeedGraph, RosterDatabase, backlog_name,
 };
 use crate::remote_write_paths::RemoteWritePathNodes;
 
@@ -145,7 +145,10 @@ impl CatchUpPlan {
 fn database_policy(database: &DatabaseUpstream, pacing: LinkPacing) -> CatchUpPolicy {
     match database {
         DatabaseUpstream::Prometheus(_) => CatchUpPolicy::RemoteWrite { protects_broker: false },
-        DatabaseUpstream::Graphite(_) if pacing.is_rate_explicit => CatchUpPolicy::Unpaced,
+        // Beside `graphite_web`, a rate is only a ceiling, and missing reports are no permission to reach it.
+        DatabaseUpstream::Graphite(graphite) if pacing.is_rate_explicit && graphite.web.is_none() => {
+            CatchUpPolicy::Unpaced
+        }
         DatabaseUpstream::Graphite(_) => CatchUpPolicy::Graphite,
     }
 }
@@ -163,7 +166,7 @@ fn broker_policy<'m>(
     let mut graphite_consumers = Vec::new();
     for consumer in &mesh.consumers {
         if readers.contains(&consumer.name.as_str()) && consumer.database.graphite().is_some() {
-            graphite_consumers.push(consumer.pacing);
+            graphite_consumers.push(consumer);
         }
     }
     if !graphite_consumers.is_empty() {
@@ -185,14 +188,17 @@ fn broker_policy<'m>(
 }
 
 /// The policy of one of several `senders` to a queue that `consumers` write to Graphite.
-fn policy_for_consumers(link: &Link, consumers: &[LinkPacing], senders: usize) -> CatchUpPolicy {
-    if consumers.iter().any(|pacing| !pacing.is_rate_explicit) {
-        return default_policy(link, 0);
+fn policy_for_consumers(link: &Link, consumers: &[&Consumer], senders: usize) -> CatchUpPolicy {
+    let may_use_default_pace = |consumer: &&Consumer| {
+        database_policy(&consumer.database, consumer.pacing) == CatchUpPolicy::Graphite
+    };
+    if consumers.iter().any(may_use_default_pace) {
+        return policy_before_default_pace(link);
     }
 
     let mut total_rate = 0;
-    for pacing in consumers {
-        match pacing.max_rate {
+    for consumer in consumers {
+        match consumer.pacing.max_rate {
             Some(rate) => total_rate += u64::from(rate),
             None => return CatchUpPolicy::Unpaced,
         }
@@ -209,16 +215,25 @@ fn policy_for_readers(paths: &RemoteWritePathNodes, link: &Link, readers: &[&str
     if leads_to_prometheus && !leads_to_graphite {
         return CatchUpPolicy::RemoteWrite { protects_broker: false };
     }
-    if link.pacing.is_rate_explicit {
-        return CatchUpPolicy::Unpaced;
-    }
 
     // A backlog that could not be written any sooner stays here, instead of filling the spool that all sites share.
     let leads_to_default_pace = readers.iter().any(|reader| paths.leads_to_default_pace(reader));
     if leads_to_default_pace && !leads_to_prometheus {
-        return default_policy(link, 0);
+        return policy_before_default_pace(link);
+    }
+    if link.pacing.is_rate_explicit && !leads_to_default_pace {
+        return CatchUpPolicy::Unpaced;
     }
     CatchUpPolicy::ReplaysOnly
+}
+
+/// The policy of a `link` to nodes that write at the default pace. They cannot pace a replay, because its copies are new.
+fn policy_before_default_pace(link: &Link) -> CatchUpPolicy {
+    if link.pacing.is_rate_explicit {
+        CatchUpPolicy::ReplaysOnly
+    } else {
+        CatchUpPolicy::Buffered { granted_rate: 0 }
+    }
 }
 
 /// The default pace toward a broker or an agent, unless the link's `max_rate` replaces it.
@@ -275,6 +290,7 @@ mod tests {
             ("to: 'graphite://g'", Graphite),
             ("to: 'graphite://g', max_rate: 5/s", Unpaced),
             ("to: 'graphite://g', max_rate: unlimited", Unpaced),
+            ("to: 'graphite://g', max_rate: unlimited, graphite_web: 'http://g'", Graphite),
             ("to: 'prometheus+http://p'", RemoteWrite { protects_broker: false }),
         ] {
             assert_eq!(site_policy(keys, "", ""), expected, "{keys}");
@@ -289,7 +305,9 @@ mod tests {
             ("", "graphite: [g], graphite_web: 'http://g'", DEFAULT),
             ("", "graphite: [g], max_rate: 40000/s", Buffered { granted_rate: 10_000 }),
             ("", "graphite: [g], max_rate: unlimited", Unpaced),
-            ("max_rate: 5/s", "graphite: [g]", Unpaced),
+            ("", "graphite: [g], graphite_web: 'http://g', max_rate: unlimited", DEFAULT),
+            ("max_rate: 5/s", "graphite: [g]", ReplaysOnly),
+            ("max_rate: 5/s", "graphite: [g], max_rate: 9/s", Unpaced),
             ("", "to: 'prometheus+http://p'", RemoteWrite { protects_broker: true }),
             ("max_rate: 5/s", "to: 'prometheus+http://p'", RemoteWrite { protects_broker: false }),
             ("", "graphite: { ring: [a, b] }", DEFAULT),

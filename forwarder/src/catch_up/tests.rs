@@ -12,6 +12,7 @@ struct Link {
     pacer: CatchUpPacer,
     now_ms: Arc<AtomicI64>,
     started_at: Instant,
+    is_ordered: bool,
 }
 
 impl Link {
@@ -19,7 +20,7 @@ impl Link {
         let now_ms = Arc::new(AtomicI64::new(START_MS));
         let pacer = CatchUpPacer::new(Clock::manual(Arc::clone(&now_ms)));
         pacer.set_policy(policy);
-        Self { pacer, now_ms, started_at: Instant::now() }
+        Self { pacer, now_ms, started_at: Instant::now(), is_ordered: false }
     }
 
     /// Returns the seconds that `batches` take.
@@ -48,6 +49,7 @@ impl Link {
                 accepted_seconds: 0.1,
                 total_lines: 600 * lines_per_second,
                 further_breaks,
+                is_ordered: self.is_ordered,
             });
         }
         started_at.elapsed().as_secs()
@@ -146,14 +148,36 @@ async fn a_replay_runs_at_half_speed_and_slower_after_further_breaks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_is_bounded_unless_the_next_hop_can_buffer_it() {
-    for (policy, expected_seconds) in
-        [(CatchUpPolicy::Graphite, 510), (CatchUpPolicy::Buffered { granted_rate: 0 }, 0)]
-    {
-        let link = Link::new(policy);
-        link.pacer.allow_burst(Duration::from_secs(600));
-        assert_about(link.send(Lane::Backlog, backlog("us", 600, 1, 10_000)).await, expected_seconds);
+async fn a_burst_is_spread_over_the_contact_and_ends_with_its_allowance() {
+    let link = Link::new(CatchUpPolicy::Graphite);
+    link.pacer.allow_burst(Burst { speed: 5.0, seconds: 500.0 });
+    assert_about(link.send(Lane::Backlog, backlog("us", 600, 1, 10_000)).await, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ordered_link_paces_its_replays_itself() {
+    for (extra_rate, expected_seconds) in [(None, 1200), (Some(20_000.0), 300)] {
+        let link = Link { is_ordered: true, ..Link::new(CatchUpPolicy::Graphite) };
+        link.pacer
+            .set_feedback(Some(CacheFeedback { extra_rate, is_cache_full: false }));
+        assert_about(link.replay(10_000, 0).await, expected_seconds);
+        assert_about(link.pacer.status().extra_rate.unwrap(), 6_000_000 / expected_seconds);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_that_is_out_of_order_still_moves_at_the_normal_rate() {
+    let link = Link::new(CatchUpPolicy::Graphite);
+    let accepted_at = TimeRange::from_instant(WallTime(START_MS));
+    link.pacer
+        .charge(Lane::Fresh, &AcceptedBatch { accepted_at, lines: 60 * 10_000, ..AcceptedBatch::default() });
+
+    let batches = backlog("us", 200, 1, 1000);
+    let interleaved = batches[..50]
+        .iter()
+        .zip(&batches[150..])
+        .flat_map(|(a, b)| [a.clone(), b.clone()]);
+    assert_about(link.send(Lane::Backlog, interleaved).await, 11);
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,6 +7,7 @@ mod rejections;
 mod stall;
 mod throughput;
 
+use std::convert::Infallible;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +15,10 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::batch::{Batch, Lane};
-use crate::catch_up::{CatchUpPacer, CatchUpStatus};
+use crate::catch_up::{CatchUpPacer, CatchUpStatus, IntermittentLinkDetector, SAMPLE_INTERVAL};
 use crate::clock::{Clock, SteadyTime, WallTime};
 use crate::endpoints::EndpointHealth;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause};
@@ -309,12 +310,15 @@ impl LinkWatch {
         &self.inner.catch_up_pacer
     }
 
-    /// How long the next hop has left batches in flight without a response. `None` if the link has no session.
-    pub fn silence_in_session(&self) -> Option<Duration> {
-        if self.has_session() {
-            Some(self.inner.in_flight.silence_duration())
-        } else {
-            None
+    /// Lets the link exceed its pace while it is down more than it is up. Its backlog would otherwise grow forever.
+    pub async fn allow_bursts_while_intermittent(&self) -> Infallible {
+        let mut detector = IntermittentLinkDetector::new(Instant::now());
+        loop {
+            sleep(SAMPLE_INTERVAL).await;
+            let silence = self.has_session().then(|| self.inner.in_flight.silence_duration());
+            if let Some(burst) = detector.observe(silence, Instant::now()) {
+                self.inner.catch_up_pacer.allow_burst(burst);
+            }
         }
     }
 

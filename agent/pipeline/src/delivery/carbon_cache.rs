@@ -16,15 +16,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::Clock;
 use forwarder::catch_up::{CacheFeedback, CatchUpPacer};
+use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use topology::catch_up::LinkToCarbon;
 use topology::model::GraphiteWebSettings;
 
-use self::controller::{CacheTargets, LinkRate};
+use self::controller::{CacheBudget, CacheTargets, LinkRate};
 use self::render_api::RenderApi;
 use self::reports::{InstanceReports, LATE_REPORT_INTERVALS};
 use super::replay::ReplayManager;
@@ -32,6 +32,8 @@ use super::replay::ReplayManager;
 const QUERY_HOURS: u32 = 1;
 /// The reports of a catch-up stay in the responses for this long. Reports that are older than this are unknown.
 const QUERY_RANGE: Duration = Duration::from_secs(3600 * QUERY_HOURS as u64);
+/// graphite-web may start after this node, so a link waits this long before it uses its default pace.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A catch-up polls this often per report interval, within the bounds.
 const POLLS_PER_REPORT: u32 = 6;
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,8 +47,16 @@ pub(crate) struct CacheOverflow {
     pub(crate) instance: String,
     /// The timestamp of the last report that shows it.
     pub(crate) last_report: i64,
-    pub(crate) began_ago: Duration,
-    pub(crate) ended_ago: Duration,
+    /// On this node's clock. It may end in the future, with the interval of that report.
+    pub(crate) range: TimeRange,
+}
+
+impl CacheOverflow {
+    fn merge(&mut self, other: &Self) {
+        self.last_report = self.last_report.max(other.last_report);
+        self.range.first = self.range.first.min(other.range.first);
+        self.range.last = self.range.last.max(other.range.last);
+    }
 }
 
 /// A `replay_window` that is shorter than the time for which a point can wait in carbon's cache, in `/status.json`.
@@ -91,6 +101,7 @@ pub struct CarbonCacheFollower {
     /// The timestamp of the report that the rates are based on, and when it arrived.
     last_report: Option<(i64, Instant)>,
     report_interval: Duration,
+    started_at: Instant,
     caught_up_at: Option<Instant>,
 }
 
@@ -98,9 +109,33 @@ struct FollowingLink {
     settings: LinkToCarbon,
     pacer: CatchUpPacer,
     rate: LinkRate,
+    /// The overflows that have no replay yet. A later report may overwrite their counts.
+    overflow: Option<CacheOverflow>,
 }
 
 impl FollowingLink {
+    /// Requests one replay for all overflows, once they have ended and the cache has room.
+    fn repair_overflows(
+        &mut self,
+        instances: &[InstanceReports],
+        budget: &CacheBudget,
+        replays: &ReplayManager,
+        now: WallTime,
+    ) {
+        let repaired_until = replays.last_overflow_report(&self.settings.name).unwrap_or(0);
+        for instance in instances {
+            if let Some(overflow) = instance.find_overflow(repaired_until, now) {
+                self.overflow.get_or_insert(overflow.clone()).merge(&overflow);
+            }
+        }
+
+        let has_ended =
+            |overflow: &mut CacheOverflow| overflow.last_report < budget.reported_at && budget.has_room();
+        if let Some(overflow) = self.overflow.take_if(has_ended) {
+            replays.on_overflow(&self.settings.name, &overflow, now);
+        }
+    }
+
     fn set_feedback(&self, feedback: Option<CacheFeedback>, tracker: &CarbonCacheTracker) {
         self.pacer.set_feedback(feedback);
 
@@ -114,7 +149,7 @@ impl FollowingLink {
 }
 
 impl CarbonCacheFollower {
-    /// Takes control of the pacers of `links`, which go slowly until the first response.
+    /// Takes control of the pacers of `links`, which go slowly until the first report.
     pub fn new(
         web: GraphiteWebSettings,
         links: Vec<(LinkToCarbon, CatchUpPacer)>,
@@ -125,7 +160,7 @@ impl CarbonCacheFollower {
         for (settings, pacer) in links {
             let rate = LinkRate::new(settings.writers);
             pacer.set_feedback(Some(rate.feedback()));
-            following_links.push(FollowingLink { settings, pacer, rate });
+            following_links.push(FollowingLink { settings, pacer, rate, overflow: None });
         }
 
         Self {
@@ -136,6 +171,7 @@ impl CarbonCacheFollower {
             targets: CacheTargets::default(),
             last_report: None,
             report_interval: MAX_POLL_INTERVAL * POLLS_PER_REPORT,
+            started_at: Instant::now(),
             caught_up_at: None,
         }
     }
@@ -178,6 +214,9 @@ impl CarbonCacheFollower {
             if is_new {
                 link.rate.on_report(&budget, link.pacer.totals(), now);
             }
+            if !budget.has_room() {
+                link.rate.on_cache_full();
+            }
             if budget.is_late {
                 link.rate.on_missing_report();
             }
@@ -185,53 +224,27 @@ impl CarbonCacheFollower {
                 self.caught_up_at = Some(now);
             }
             link.set_feedback(Some(link.rate.feedback()), &self.tracker);
+            link.repair_overflows(instances, &budget, &self.replays, clock.now());
         }
 
         for link in &self.links {
-            if budget.has_room() {
-                self.repair_overflow(&link.settings.name, instances, clock);
-            }
             self.check_replay_window(&link.settings, instances);
         }
     }
 
     /// A link returns to its default pace only if nothing is known about carbon any more.
     fn on_no_reports(&mut self, now: Instant) {
-        let silence = self
-            .last_report
-            .map_or(QUERY_RANGE, |(_, arrived_at)| now - arrived_at);
+        let (silence, timeout) = match self.last_report {
+            Some((_, arrived_at)) => (now - arrived_at, QUERY_RANGE),
+            None => (now - self.started_at, FIRST_REPORT_TIMEOUT),
+        };
         for link in &mut self.links {
-            if silence >= QUERY_RANGE {
+            if silence >= timeout {
                 link.set_feedback(None, &self.tracker);
             } else if silence > self.report_interval.mul_f64(LATE_REPORT_INTERVALS) {
                 link.rate.on_missing_report();
                 link.set_feedback(Some(link.rate.feedback()), &self.tracker);
             }
-        }
-    }
-
-    /// Requests one replay for all overflows that have none yet, once they have ended.
-    fn repair_overflow(&self, link: &str, instances: &[InstanceReports], clock: &Clock) {
-        let repaired_until = self.replays.last_overflow_report(link).unwrap_or(0);
-
-        let mut combined: Option<CacheOverflow> = None;
-        for instance in instances {
-            let Some(overflow) = instance.find_overflow(repaired_until) else {
-                continue;
-            };
-            let (reported_at, _) = instance.latest_size();
-            if overflow.last_report >= reported_at && !instance.is_late() {
-                return;
-            }
-
-            let combined = combined.get_or_insert(overflow.clone());
-            combined.last_report = combined.last_report.max(overflow.last_report);
-            combined.began_ago = combined.began_ago.max(overflow.began_ago);
-            combined.ended_ago = combined.ended_ago.min(overflow.ended_ago);
-        }
-
-        if let Some(overflow) = combined {
-            self.replays.on_overflow(link, &overflow, clock.now());
         }
     }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::catch_up::IntermittentLinkDetector;
 use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteUpstreamObserver};
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
@@ -19,7 +18,7 @@ use forwarder::{
 };
 use futures_util::future::join_all;
 use spool::{LinkIndex, SpoolHandle, SpoolSource};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
 
@@ -32,8 +31,6 @@ use crate::links::uplink::{
 
 /// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the state of the link is sampled, to find a pattern of outages.
-const LINK_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends one backlog over dedicated connections.
 pub struct BacklogSendTask {
@@ -90,18 +87,7 @@ impl BacklogSendTask {
         tokio::select! {
             biased;
             result = self.send(dialer, run, stop) => result,
-            never = self.allow_bursts_while_intermittent() => match never {},
-        }
-    }
-
-    /// Lets a link that is down more than it is up exceed its pace. Its backlog would otherwise grow forever.
-    async fn allow_bursts_while_intermittent(&self) -> Infallible {
-        let mut detector = IntermittentLinkDetector::new(Instant::now());
-        loop {
-            sleep(LINK_SAMPLE_INTERVAL).await;
-            if let Some(burst) = detector.observe(self.watch.silence_in_session(), Instant::now()) {
-                self.watch.catch_up_pacer().allow_burst(burst);
-            }
+            never = self.watch.allow_bursts_while_intermittent() => match never {},
         }
     }
 

@@ -89,6 +89,13 @@ impl ConsumerTask {
         let self_metrics =
             consumer_self_metrics::run_self_metrics_writer(consumer, &delivery.watermarks, watch, clock);
 
+        // An agent sends only as fast as its subscribers read, whereas a broker buffers the bursts of the sites.
+        let allow_bursts = async {
+            if consumer.broker.is_agent {
+                watch.allow_bursts_while_intermittent().await;
+            }
+        };
+
         tokio::try_join!(
             biased;
             stop.run_until_cancelled(forget_after_breaks).map(Ok),
@@ -96,6 +103,7 @@ impl ConsumerTask {
                 .map(Ok),
             self.retry_rejected_samples(spool, stop),
             stop.run_until_cancelled(self_metrics).map(Ok),
+            stop.run_until_cancelled(allow_bursts).map(Ok),
         )?;
         Ok(())
     }

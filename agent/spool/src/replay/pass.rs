@@ -202,6 +202,7 @@ impl ReplayPass {
         let mut sequence = self.sequence;
         let mut copy_ids = Vec::new();
         let mut step_lines = 0;
+        let is_ordered = spool.links[link].leases.lane_for_new_batches() == Lane::Backlog;
         let seconds_per_line = self.slice.unsent_seconds / self.slice.unsent_lines.max(1) as f64;
         spool.transact(|transaction| {
             for copy in &self.slice.unsent_copies {
@@ -214,6 +215,7 @@ impl ReplayPass {
                     accepted_seconds: seconds_per_line * lines as f64,
                     total_lines: self.total_lines,
                     further_breaks: self.further_breaks,
+                    is_ordered,
                 });
 
                 step_lines += lines;

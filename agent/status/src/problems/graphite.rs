@@ -183,7 +183,7 @@ fn short_window_problem(link: &str, window: &ShortReplayWindow) -> StatusProblem
     let format_seconds = |seconds| RoundedDuration(Duration::from_secs(seconds));
     let text = format!(
         "a point can wait {} in the cache of carbon {}, but a crash is replayed only for {}",
-        format_seconds(window.needed_seconds),
+        format_seconds(window.needed_seconds.next_multiple_of(60)),
         replace_backticks(&window.instance),
         format_seconds(window.window_seconds)
     );

@@ -37,7 +37,9 @@ fn a_backlog_of_twice_the_cache_size_arrives_whole_and_the_status_explains_its_p
     wait_until_written(&[&carbon], &mesh.points, 0..mesh.sent_count);
 
     mesh.broker_proxy.go_offline();
-    mesh.send_steadily_until("a backlog", |mesh| ok_if(mesh.backlog() >= 120_000, mesh.backlog()));
+    mesh.send_steadily_until("a backlog", |mesh| {
+        ok_if(mesh.backlog() >= 120_000, mesh.backlog().to_string())
+    });
     mesh.broker_proxy.restore();
 
     mesh.send_steadily_until("an explanation", |mesh| {
@@ -45,7 +47,9 @@ fn a_backlog_of_twice_the_cache_size_arrives_whole_and_the_status_explains_its_p
         let words = ["ETA", "protect Graphite", "graphite_web", "max_rate"];
         ok_if(words.iter().all(|word| problems.contains(word)), problems)
     });
-    mesh.send_steadily_until("the end of the backlog", |mesh| ok_if(mesh.backlog() < 5000, mesh.backlog()));
+    mesh.send_steadily_until("the end of the backlog", |mesh| {
+        ok_if(mesh.backlog() < 5000, mesh.backlog().to_string())
+    });
 
     wait_until_written(&[&carbon], &mesh.points, 0..mesh.sent_count);
 }

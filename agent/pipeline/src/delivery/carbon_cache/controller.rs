@@ -37,7 +37,8 @@ const RETIREMENT_DELAY: Duration = Duration::from_secs(15 * 60);
 /// What the fullest instance allows.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct CacheBudget {
-    /// The timestamp of the oldest of the instances' latest reports. The rate changes once per value.
+    /// The timestamp of the oldest of the instances' latest reports, except for those that are overdue. The rate changes
+    /// once per value.
     pub(super) reported_at: i64,
     pub(super) interval: Duration,
     /// The change of the rate of all writers together.
@@ -50,7 +51,7 @@ pub(super) struct CacheBudget {
 
 impl CacheBudget {
     pub(super) fn has_room(&self) -> bool {
-        self.fill_rate >= 0.0 && !self.is_late
+        self.fill_rate >= 0.0
     }
 }
 
@@ -64,6 +65,8 @@ pub(super) struct CacheTargets {
 struct LearnedSizes {
     /// It never falls, because the cache is empty during an outage.
     usual_size: f64,
+    /// A size above the target that the cache has not gone below for a long time.
+    lasting_size: f64,
     /// The limit of a carbon-cache, once an overflow has revealed it.
     limit: Option<f64>,
 }
@@ -71,13 +74,14 @@ struct LearnedSizes {
 impl LearnedSizes {
     fn target(&self, reports: &InstanceReports) -> f64 {
         let Some(limit) = reports.max_size().or(self.limit) else {
-            return MIN_TARGET_WITHOUT_LIMIT.max(TARGET_PER_USUAL_SIZE * self.usual_size);
+            return MIN_TARGET_WITHOUT_LIMIT
+                .max(TARGET_PER_USUAL_SIZE * self.usual_size.max(self.lasting_size));
         };
 
-        if self.usual_size < TARGET_FILL * limit {
+        if self.lasting_size < TARGET_FILL * limit {
             TARGET_FILL * limit
         } else {
-            limit.min(self.usual_size).midpoint(limit)
+            limit.min(self.lasting_size).midpoint(limit)
         }
     }
 
@@ -93,7 +97,7 @@ impl LearnedSizes {
         if let Some(size) = reports.min_size_during(MAX_TIME_ABOVE_TARGET)
             && size > self.target(reports)
         {
-            self.usual_size = size;
+            self.lasting_size = size;
             self.limit.take_if(|limit| *limit < size);
         }
     }
@@ -116,7 +120,11 @@ impl CacheTargets {
                 continue;
             }
 
-            let own = self.instance_budget(instance, has_caught_up_recently);
+            let mut own = self.instance_budget(instance, has_caught_up_recently);
+            if own.is_late && instance.silence() > least_silence {
+                // A silent instance must not keep the reports of the others from taking effect.
+                own.reported_at = i64::MAX;
+            }
             let others = fullest.unwrap_or(own);
             fullest = Some(CacheBudget {
                 reported_at: own.reported_at.min(others.reported_at),
@@ -130,7 +138,11 @@ impl CacheTargets {
     }
 
     fn instance_budget(&mut self, reports: &InstanceReports, has_caught_up_recently: bool) -> CacheBudget {
-        let initial_sizes = LearnedSizes { usual_size: reports.median_size(), limit: None };
+        let initial_sizes = LearnedSizes {
+            usual_size: reports.median_size(),
+            lasting_size: 0.0,
+            limit: None,
+        };
         let sizes = self.by_instance.entry(reports.name.clone()).or_insert(initial_sizes);
         sizes.learn(reports, has_caught_up_recently);
 
@@ -189,7 +201,7 @@ impl LinkRate {
     /// Takes one step, for a new report.
     pub(super) fn on_report(&mut self, budget: &CacheBudget, totals: PacedLineTotals, now: Instant) {
         self.measure(totals, budget.interval, now);
-        self.is_cache_full = budget.fill_rate < 0.0;
+        self.is_cache_full = false;
 
         let mut rate =
             self.extra_rate.min(USAGE_TOLERANCE * self.used_rate) + budget.rate_change / self.writers;
@@ -197,10 +209,13 @@ impl LinkRate {
             // A catch-up starts at the cautious rate, if the cache can take that for a whole interval.
             rate = rate.max(self.cautious_rate().min(budget.fill_rate / self.writers));
         }
-        if self.is_cache_full {
-            rate = 0.0;
-        }
         self.extra_rate = rate.max(self.slowest_rate());
+    }
+
+    /// Slows down as soon as any instance is above its target.
+    pub(super) fn on_cache_full(&mut self) {
+        self.is_cache_full = true;
+        self.extra_rate = self.slowest_rate();
     }
 
     /// Slows down, because the cache may be dropping its own reports.

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forwarder::{TimeRange, WallTime};
+
 use super::CacheOverflow;
 use super::render_api::RenderApiSeries;
 
@@ -178,11 +180,14 @@ impl InstanceReports {
         if series < MIN_SERIES_FOR_PASS_TIME {
             return None;
         }
-        Duration::try_from_secs_f64(series / updates_per_interval * self.interval() as f64).ok()
+
+        // A coarse retention keeps only one of several reports, which must not make carbon look slow.
+        let interval = self.interval().min(DEFAULT_INTERVAL_SECONDS);
+        Duration::try_from_secs_f64(series / updates_per_interval * interval as f64).ok()
     }
 
     /// The period in which the cache has dropped metrics, according to the reports after the timestamp `since`.
-    pub(super) fn find_overflow(&self, since: i64) -> Option<CacheOverflow> {
+    pub(super) fn find_overflow(&self, since: i64, now: WallTime) -> Option<CacheOverflow> {
         let interval = self.interval();
 
         let mut timestamps = Vec::new();
@@ -207,12 +212,15 @@ impl InstanceReports {
         let first = timestamps.iter().map(|&(first, _)| first).min()?;
         let last = timestamps.iter().map(|&(_, last)| last).max()?;
 
-        // Both `now` and the timestamps of the reports are rounded down to a step.
+        // Both `self.now` and the timestamps of the reports are rounded down to a step.
+        let step = Duration::from_secs(self.step.unsigned_abs());
         Some(CacheOverflow {
             instance: self.name.clone(),
             last_report: last,
-            began_ago: self.age(first - 2 * self.step),
-            ended_ago: self.age(last + self.step),
+            range: TimeRange {
+                first: now - self.age(first) - 2 * step,
+                last: now - self.age(last) + step,
+            },
         })
     }
 

@@ -1,5 +1,5 @@
+use forwarder::Lane;
 use forwarder::catch_up::{AcceptedBatch, CacheFeedback};
-use forwarder::{Lane, TimeRange};
 use topology::catch_up::CatchUpPolicy;
 use topology::model::{HttpUrl, TlsClientSettings};
 
@@ -115,6 +115,42 @@ async fn missing_reports_slow_a_catch_up_down_until_nothing_is_known() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_silent_instance_does_not_hide_the_reports_of_the_others() {
+    let mut writer = Writer::new(1);
+    let mut silent_sizes = vec![0.0, MISSING, MISSING];
+    let mut sizes = vec![0.0; 3];
+
+    for (size, expected) in [(0.0, (1000.0, false)), (800_000.0, (100.0, true)), (0.0, (1000.0, false))] {
+        silent_sizes.push(MISSING);
+        sizes.push(size);
+        let mut response = go_carbon("silent", &silent_sizes);
+        response.extend(go_carbon("a", &sizes));
+        assert_eq!(writer.step([0, 0], &response).await, Some(expected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_first_poll_does_not_raise_the_pace() {
+    let mut writer = Writer::new(1);
+    writer.follower.on_reports(&[], &Clock::system());
+    assert_eq!(writer.pacer.feedback().unwrap().extra_rate, Some(1000.0));
+    assert_eq!(writer.step([0, 0], &[]).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overflow_is_remembered_if_a_later_report_overwrites_its_count() {
+    let mut writer = Writer::new(1);
+    let mut response = go_carbon("a", &[0.0]);
+    response[2] = series("a", "cache.overflow", &[7.0]);
+    writer.step([0, 0], &response).await;
+
+    writer.step([0, 0], &go_carbon("a", &[0.0])).await;
+    assert!(writer.follower.links[0].overflow.is_some());
+    writer.step([0, 0], &go_carbon("a", &[0.0, 0.0])).await;
+    assert!(writer.follower.links[0].overflow.is_none(), "its replay has been requested");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_cache_without_a_limit_may_reach_half_a_million_points_or_grow_by_half() {
     for (usual_size, expected_rate) in [(140_000.0, 2000.0), (1_800_000.0, 5000.0)] {
         let response = [series("a", "cache.size", &[usual_size; 3])];
@@ -152,17 +188,21 @@ async fn a_window_is_short_if_it_does_not_cover_two_passes() {
 
 #[test]
 fn an_overflow_is_found_once_even_if_it_has_dropped_its_own_report() {
+    let now = Clock::system().now();
     let mut reported = go_carbon("a", &[0.0, 0.0, 5e5, 0.0, 0.0, 0.0]);
     reported[2] = series("a", "cache.overflow", &[0.0, 0.0, 7.0, 0.0, 0.0, 0.0]);
     let unreported = go_carbon("a", &[0.0, 9.5e5, MISSING, 0.0, 0.0, 0.0]);
 
     for response in [reported, unreported] {
         let instance = &reports::parse(&response, "carbon")[0];
-        let overflow = instance.find_overflow(0).unwrap();
-        assert!(overflow.began_ago >= MINUTE * 5 && overflow.ended_ago <= MINUTE * 2, "{overflow:?}");
-        assert_eq!(instance.find_overflow(overflow.last_report), None);
+        let overflow = instance.find_overflow(0, now).unwrap();
+        assert!(
+            now.since(overflow.range.first) >= MINUTE * 5 && now.since(overflow.range.last) <= MINUTE * 2,
+            "{overflow:?}"
+        );
+        assert_eq!(instance.find_overflow(overflow.last_report, now), None);
     }
 
     let restarted = go_carbon("a", &[5e5, 5e5, MISSING, 0.0]);
-    assert_eq!(reports::parse(&restarted, "carbon")[0].find_overflow(0), None);
+    assert_eq!(reports::parse(&restarted, "carbon")[0].find_overflow(0, now), None);
 }

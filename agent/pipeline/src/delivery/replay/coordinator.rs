@@ -131,8 +131,8 @@ impl ReplayCoordinator {
         self.needs_saving = true;
 
         let range = TimeRange {
-            first: now - overflow.began_ago,
-            last: now - overflow.ended_ago,
+            first: overflow.range.first,
+            last: overflow.range.last.min(now),
         };
         self.record_loss(link, &overflow.instance, ContactBreakCause::CacheOverflow, range, now);
     }

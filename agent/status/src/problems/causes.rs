@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use self::faults::FaultIndex;
 use super::finding::Finding;
 use super::graph::DeliveryGraph;
-use super::{Component, ProblemKind};
+use super::{Component, ProblemKind, Severity};
 
 /// The result of [`attribute`].
 #[derive(Debug, Default)]
@@ -26,6 +26,7 @@ pub(crate) struct Attribution {
 /// 1. [`locate`] compares the links to each component. If it works for another node, the path is at fault.
 /// 2. [`rules`] looks for the cause of each finding along the routes in `graph`.
 /// 3. Each cause takes the worst severity of its consequences, so the causes alone determine the overall state.
+///    A recovery is at most a warning.
 ///
 /// A finding is a cause unless a rule explains it, and no rule explains a loss, a full spool, a dead node or an unknown
 /// kind. The consequences of a pause are omitted, because an operator asked for them.
@@ -60,8 +61,11 @@ pub(crate) fn attribute(mut findings: Vec<Finding>, graph: &DeliveryGraph<'_>) -
         }
 
         // Severities are ordered worst first.
-        findings[root].problem.severity =
-            findings[root].problem.severity.min(findings[index].problem.severity);
+        let mut severity = findings[index].problem.severity;
+        if findings[root].problem.kind == ProblemKind::Recovering {
+            severity = severity.max(Severity::Warning);
+        }
+        findings[root].problem.severity = findings[root].problem.severity.min(severity);
         findings[index].problem.caused_by = Some(findings[root].problem.component.clone());
     }
 

@@ -1,11 +1,16 @@
 //! The rules that say which fault explains which kind of problem. Each returns the index of the explaining finding.
 
+use std::time::Duration;
+
 use pipeline::delivery::watermark::{STALL_TIMEOUT, WatermarkView, WriterDelay};
 
 use super::faults::FaultIndex;
 use crate::problems::finding::Finding;
 use crate::problems::graph::Edge;
 use crate::problems::{Component, ComponentKind, ProblemImpactTiming, ProblemKind, ProblemSubject};
+
+/// Covers the delivery of a first batch, and one watermark update.
+const MAX_RECONNECT_DETECTION_TIME: Duration = Duration::from_secs(25);
 
 /// The direct cause of `finding`, which may have a cause of its own.
 pub(super) fn find_cause(finding: &Finding, faults: &FaultIndex<'_>) -> Option<usize> {
@@ -245,6 +250,16 @@ fn cause_of_late_site(finding: &Finding, site: &WatermarkView, faults: &FaultInd
         && let Some(fault) = cause_of_writer_outage(writer, faults)
     {
         return Some(fault);
+    }
+
+    // The writer notices a site's reconnect only at its next watermark update.
+    if finding.problem.kind == ProblemKind::SiteStalled
+        && let Some(recovery) = recovery_on(&faults.graph.leaving(&origin), finding, faults)
+        && faults.findings[recovery]
+            .age
+            .is_some_and(|age| age < MAX_RECONNECT_DETECTION_TIME)
+    {
+        return Some(recovery);
     }
 
     // The remaining faults delay a watermark, but do not stop it.

@@ -272,6 +272,21 @@ tests:
         exp_samples: [{ labels: '{alertname="PacketboatNextHopSlow", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
+  - name: a paced backlog raises no alert while it waits for carbon's cache
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - { series: 'packetboat_link_up{instance="a:9613", to="eu"}', values: 1x69 }
+      - { series: 'packetboat_link_paced{instance="a:9613", to="eu"}', values: 1x29 0x39 }
+      - { series: 'packetboat_drain_seconds{instance="a:9613", to="eu"}', values: 100000x69 }
+      - { series: 'packetboat_backlog_oldest_age_seconds{instance="a:9613", to="eu"}', values: 600x69 }
+    promql_expr_test:
+      - { eval_time: 29m, expr: *firing }
+      - eval_time: 69m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatNextHopSlow", node="edge"}', value: 1 }]
+
   - name: metrics wait in a broker
     interval: 1m
     input_series:

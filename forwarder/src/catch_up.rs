@@ -14,8 +14,10 @@
 
 mod acceptance;
 mod intermittent;
+mod pace;
 mod rate;
 mod schedule;
+mod status;
 #[cfg(test)]
 mod tests;
 
@@ -23,16 +25,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use topology::catch_up::CatchUpPolicy;
 
-use self::acceptance::MAX_GAP;
 pub use self::acceptance::{AcceptanceMeter, AcceptanceStep, AcceptedBatch};
 use self::intermittent::Burst;
 pub(crate) use self::intermittent::{IntermittentLinkDetector, SAMPLE_INTERVAL};
+use self::pace::{ExtraTraffic, Pace};
 use self::rate::{CatchUpRate, NormalRate};
-use self::schedule::{BatchCost, SendSchedule};
+use self::schedule::SendSchedule;
+pub use self::status::{CatchUpLimit, CatchUpStatus};
 use crate::batch::Lane;
 use crate::clock::Clock;
 
@@ -41,8 +43,8 @@ pub const MIN_LINES_PER_SECOND: f64 = 1000.0;
 /// A paused source asks again after this long, because the pace can change in the meantime.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A replay runs at half the speed of a backlog, and half again after each further break, at most this often.
-const MAX_REPLAY_SLOWDOWNS: u32 = 2;
+/// A replay runs at half the speed of a backlog, and after further breaks at a third, a quarter, and so on down to this.
+const MIN_REPLAY_SPEED: f64 = 0.1;
 /// A younger batch in the fresh lane has not waited anywhere.
 const MAX_FRESH_AGE: Duration = Duration::from_secs(5);
 /// carbon's reports come too late for a burst. Beyond this much acceptance time, they set the pace again.
@@ -64,34 +66,6 @@ pub struct CacheFeedback {
     pub extra_rate: Option<f64>,
     /// Whether the cache is above its target size, so that replays must wait.
     pub is_cache_full: bool,
-}
-
-/// What is limiting a catch-up.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CatchUpLimit {
-    /// The free space in carbon's cache.
-    Cache,
-    /// carbon's cache is above its target size.
-    CacheFull,
-    /// The consumers behind the broker, which follow carbon's cache or their `max_rate`.
-    Consumers,
-    /// The default pace.
-    #[serde(other)]
-    Default,
-}
-
-/// How the pace currently affects a link.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CatchUpStatus {
-    /// What limits a catch-up to protect Graphite, whether or not there is one.
-    pub limit: Option<CatchUpLimit>,
-    /// Whether this pacer is holding back a backlog or a replay.
-    pub is_holding_back: bool,
-    /// The lines per second beyond the normal traffic, while it does.
-    pub extra_rate: Option<u64>,
-    /// How late fresh metrics are, if they are queued behind old batches that it is holding back.
-    pub fresh_delay: Option<Duration>,
 }
 
 /// The lines that a link has sent since it was created.
@@ -125,42 +99,6 @@ pub struct ReplayedLines {
     pub further_breaks: u32,
     /// Whether the link preserves order. It then sends the copies as fresh batches, which no later pacer delays.
     pub is_ordered: bool,
-}
-
-/// A limit on the traffic beyond the normal rate.
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum Pace {
-    Unlimited,
-    /// A multiple of the acceptance speed, and at least `min_rate` lines per second.
-    Acceptance {
-        speed: f64,
-        min_rate: f64,
-    },
-    /// Lines per second.
-    Rate(f64),
-}
-
-/// The part of a batch that goes beyond the normal traffic.
-#[derive(Debug, Clone, Copy)]
-struct ExtraTraffic {
-    seconds: f64,
-    lines: f64,
-}
-
-impl Pace {
-    /// The cost of a batch of `lines`. `None` if it is free.
-    fn cost(self, lines: u64, extra: ExtraTraffic) -> Option<BatchCost> {
-        let (seconds, min_rate, speed) = match self {
-            Self::Unlimited => return None,
-            Self::Acceptance { speed, min_rate } => (extra.seconds / speed, min_rate, speed),
-            Self::Rate(rate) => (extra.lines / rate, rate, 1.0),
-        };
-        Some(BatchCost {
-            seconds,
-            seconds_at_min_rate: lines as f64 / min_rate,
-            max_debt_seconds: MAX_GAP.as_secs_f64() / speed,
-        })
-    }
 }
 
 /// The pacer of one backlog or consumer. Clones share state. It limits nothing until it has a policy or feedback.
@@ -336,45 +274,9 @@ impl CatchUpPacer {
     pub fn totals(&self) -> PacedLineTotals {
         self.state.lock().totals
     }
-
-    /// The current state, for the status.
-    pub fn status(&self) -> CatchUpStatus {
-        let state = self.state.lock();
-        let now = Instant::now();
-        let Some(limit) = state.limit() else {
-            return CatchUpStatus::default();
-        };
-
-        let has_paused =
-            state.has_paused_a_lane(now) || state.replay.has_paused_within(LIMIT_REPORT_DURATION, now);
-        let mut status = CatchUpStatus {
-            limit: Some(limit),
-            is_holding_back: has_paused || limit == CatchUpLimit::CacheFull,
-            ..CatchUpStatus::default()
-        };
-        if has_paused {
-            status.extra_rate = state.extra_rate.lines_per_second(now);
-        }
-
-        let fresh_lane = &state.lanes[Lane::Fresh as usize].schedule;
-        if fresh_lane.has_paused_within(LIMIT_REPORT_DURATION, now) && state.fresh_lane_age >= MAX_FRESH_AGE {
-            status.fresh_delay = Some(state.fresh_lane_age);
-        }
-        status
-    }
 }
 
 impl PacerState {
-    fn limit(&self) -> Option<CatchUpLimit> {
-        match (self.policy, self.feedback) {
-            (CatchUpPolicy::RemoteWrite { .. }, _) | (CatchUpPolicy::Unpaced, None) => None,
-            (_, Some(CacheFeedback { is_cache_full: true, .. })) => Some(CatchUpLimit::CacheFull),
-            (_, Some(CacheFeedback { extra_rate: Some(_), .. })) => Some(CatchUpLimit::Cache),
-            (_, Some(CacheFeedback { extra_rate: None, .. })) => Some(CatchUpLimit::Consumers),
-            (_, None) => Some(CatchUpLimit::Default),
-        }
-    }
-
     fn backlog_pace(&self, now: Instant) -> Pace {
         let pace = match (self.policy, self.feedback) {
             (CatchUpPolicy::RemoteWrite { protects_broker: true }, _) => return REMOTE_WRITE_PACE,
@@ -405,11 +307,8 @@ impl PacerState {
 
         // The replay itself may have caused a further break, so that slows it down whatever else is known.
         if replayed.further_breaks > 0 {
-            let divisor = f64::from(1 << replayed.further_breaks.min(MAX_REPLAY_SLOWDOWNS));
-            return Pace::Acceptance {
-                speed: 0.5 / divisor,
-                min_rate: MIN_LINES_PER_SECOND / divisor,
-            };
+            let speed = MIN_REPLAY_SPEED.max(1.0 / (2.0 + f64::from(replayed.further_breaks)));
+            return Pace::Acceptance { speed, min_rate: 2.0 * speed * MIN_LINES_PER_SECOND };
         }
 
         // Feedback applies to the copies in the backlog lane, here or at the consumers.

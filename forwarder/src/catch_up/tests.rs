@@ -140,7 +140,7 @@ async fn feedback_replaces_the_default_pace_and_a_full_cache_stops_replays() {
 #[tokio::test(start_paused = true)]
 async fn a_replay_runs_at_half_speed_and_slower_after_further_breaks() {
     for (rate, further_breaks, expected_seconds) in
-        [(10_000, 0, 1200), (10_000, 1, 2400), (10_000, 9, 4800), (100, 0, 60)]
+        [(10_000, 0, 1200), (10_000, 1, 1800), (10_000, 99, 6000), (100, 0, 60)]
     {
         assert_about(Link::new(CatchUpPolicy::Graphite).replay(rate, further_breaks).await, expected_seconds);
     }

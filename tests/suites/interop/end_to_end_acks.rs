@@ -280,7 +280,13 @@ fn survives_a_purge_an_expiry_and_an_empty_disk(kind: BrokerKind) {
     if kind == BrokerKind::RabbitMq4 {
         broker.rabbitmqctl(&["update_vhost_metadata", "/", "--default-queue-type", "quorum"]);
     }
-    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
+
+    // The replays after each stop of the consumers would be slow, and could hide a missing resend.
+    let mut mesh = AckedMesh::new_stopped(&broker);
+    for settings in &mut mesh.consumer_settings {
+        *settings += ", replay_window: off";
+    }
+    let mut mesh = mesh.launch(&[END_TO_END_ACKS_SETTING]);
     mesh.wait_for_watermarks();
     assert_eq!((mesh.resent_count(), mesh.duplicate_count()), (0.0, 0));
 

@@ -189,7 +189,7 @@ fn a_further_break_slows_a_replay_down() {
         }
 
         assert!(rates[0] < SITES.len() * SITE_RATE, "{rates:?}");
-        assert!(rates[1] < rates[0] * 3 / 4 && rates[2] < rates[1] * 3 / 4, "{rates:?}");
+        assert!(rates[1] < rates[0] * 9 / 10 && rates[2] < rates[1] * 9 / 10, "{rates:?}");
         verify_recovery(mesh, 3000).await;
     });
 }

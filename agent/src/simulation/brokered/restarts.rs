@@ -124,6 +124,7 @@ fn a_replay_does_not_flood_a_receiver_that_applies_no_backpressure() {
             mesh.run_for_seconds(1).await;
             assert!(lost_before - mesh.lost_in_graphite() < 10_000, "carbon-relay queues only this many");
         }
+        assert!(mesh.wait_for_replays(60).await);
         assert_eq!(mesh.lost_in_graphite(), 0);
     });
 }

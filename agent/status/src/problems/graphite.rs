@@ -158,6 +158,11 @@ fn rate_pending_replay(
     }
 
     let advice = "the graphs may have a gap until the replay has finished, which needs no action";
+    if replay.failed_attempts > 0 {
+        let reason = "Contact broke again during the replay, so it is slowed down to protect Graphite, whatever \
+                      'graphite_web' and 'max_rate' allow";
+        return (Severity::Info, format!("{advice}. {reason}"));
+    }
     (Severity::Info, append_pace(advice, limit))
 }
 

@@ -299,7 +299,8 @@ fn diagnose_local_backlog(
             ProblemKind::LinkSlow
         };
         let remedy = if waits_for_acks {
-            "the consumers or their database are too slow. Run `packetboat status` there".to_owned()
+            let advice = "the consumers or their database are too slow, or busy with other sites. Run `packetboat status` there";
+            append_pace(advice, link.catch_up_limit.filter(|&limit| limit == CatchUpLimit::Consumers))
         } else {
             slow_link_remedy(status, link)
         };

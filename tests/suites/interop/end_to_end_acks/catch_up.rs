@@ -58,12 +58,12 @@ fn a_backlog_of_twice_the_cache_size_arrives_whole_and_the_status_explains_its_p
 fn a_reported_overflow_is_replayed() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let carbon = carbon_without_flow_control(20_000);
-    let web = GraphiteWebServer::start(&carbon);
-    let mut mesh = start_mesh_with_carbon(&broker, &carbon, &format!(", graphite_web: '{}'", web.url()));
     poll_until(WAIT_TIMEOUT, "carbon's own series", || {
         let files = carbon.whisper().read_all();
         ok_if(files.keys().any(|file| file.ends_with("overflow.wsp")), files.len())
     });
+    let web = GraphiteWebServer::start(&carbon);
+    let mut mesh = start_mesh_with_carbon(&broker, &carbon, &format!(", graphite_web: '{}'", web.url()));
 
     // Fresh metrics are never delayed.
     mesh.send_and_wait_for_acks(25_000);

@@ -60,8 +60,7 @@ fn a_nearly_full_spool_keeps_everything_through_a_drain_and_a_purge() {
     mesh.send_to_us_until(is_nearly_full);
 
     assert!(!mesh.run_on_us("drain --timeout 1s").status.success());
-    wait_for_empty_backlog(&mesh.sites[0], "eu");
-    check_problem_reported(&mesh.sites[0], "full in").unwrap();
+    poll_until(WAIT_TIMEOUT, "a forecast", || check_problem_reported(&mesh.sites[0], "full in"));
     assert_eq!(lossy_text(&mesh.run_on_us("spool export").stdout).lines().count(), mesh.sent_count);
 
     broker.purge_queue(&mesh.queue);

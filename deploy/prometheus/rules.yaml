@@ -994,13 +994,15 @@ groups:
           dashboard_url: >-
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
 
-      # The nodes have already waited for three minutes, so this alert has no `for`.
+      # The nodes have already waited for three minutes, so this alert has no `for`. The last counters can be two minutes
+      # old when carbon dies, so a link that is down explains them before it counts as a database fault.
       - alert: PacketboatCarbonCountersMissing
         expr: >-
           ((packetboat_carbon_counters_missing
             or last_over_time(packetboat_carbon_counters_missing[5m]) and on (job, instance) up == 0) == 1)
           * on (job, instance) group_left (node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
           unless on (job, instance) last_over_time(job_instance_database:packetboat_database_fault:info[5m])
+          unless on (job, instance) (min_over_time(packetboat_link_up[2m]) == 0 and on (job, instance, to) packetboat_link_database_info)
         labels: { severity: warning, at_fault: "{{ $labels.address }}" }
         annotations:
           summary: carbon's own counters are not arriving.

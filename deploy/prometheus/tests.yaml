@@ -899,6 +899,17 @@ tests:
           - { labels: '{alertname="PacketboatCarbonCountersMissing", node="edge"}', value: 1 }
       - { eval_time: 12m, expr: *firing }
 
+  - name: carbon has just died, and its counters are already old
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - { series: 'packetboat_carbon_counters_missing{instance="a:9613", address="web:80"}', values: 0x4 1 }
+      - { series: 'packetboat_link_up{instance="a:9613", to="graphite"}', values: 1x3 0 0 }
+      - { series: 'packetboat_link_database_info{instance="a:9613", to="graphite", database="g:2003"}', values: 1x5 }
+    promql_expr_test:
+      - { eval_time: 5m, expr: *firing }
+
   - name: a host is cloned
     interval: 1m
     input_series:

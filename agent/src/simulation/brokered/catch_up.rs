@@ -12,7 +12,7 @@ const GRAPHITE_WEB: &str = "graphite_web: 'http://graphite'";
 /// At a lower rate, the minimum pace would apply instead of the acceptance speed.
 const SITE_RATE: usize = 1100;
 /// Each seed simulates millions of lines.
-const SEED_COST: usize = 4;
+const SEED_COST: usize = 10;
 
 #[derive(Debug, Clone, Copy)]
 enum Disruption {

@@ -58,7 +58,7 @@ const REMOTE_WRITE_PACE: Pace = Pace::Acceptance { speed: 9.0, min_rate: 50_000.
 const REMOTE_WRITE_REPLAY_SECONDS: f64 = 60.0;
 const REMOTE_WRITE_MIN_REPLAY_RATE: f64 = 2000.0;
 
-/// What the writer knows about Graphite's capacity. It replaces the link's [`CatchUpPolicy`].
+/// Graphite's capacity, as far as the writer knows it. It replaces the link's [`CatchUpPolicy`].
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct CacheFeedback {
     /// The lines per second beyond the normal traffic. `None` if the consumers enforce the pace through their

@@ -42,6 +42,6 @@ pub struct DeliveryTrackers {
     pub watermarks: WatermarkTracker,
     /// The replays that this node requests from its peers, or serves to them.
     pub replays: ReplayManager,
-    /// What carbon reports about its cache.
+    /// The state of carbon's cache, according to its own reports.
     pub carbon_caches: CarbonCacheTracker,
 }

@@ -263,7 +263,7 @@ pub struct LinkStatusView {
     pub last_skipped_ms: Option<WallTime>,
     /// The next hop's throughput, if it is slow and more metrics are waiting.
     pub slow_metrics_per_second: Option<u64>,
-    /// What limits a catch-up over this link, to protect Graphite.
+    /// The limit that protects Graphite during a catch-up over this link.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub catch_up_limit: Option<CatchUpLimit>,
     /// Whether that limit is holding back a backlog or a replay.

@@ -37,7 +37,7 @@ pub struct AcceptedBatch {
 }
 
 impl AcceptedBatch {
-    /// Describes `batch`. Its `origin` is passed separately, because a batch that rules have changed no longer has it.
+    /// Describes `batch`. Its `origin` is passed separately, because rules remove it from a batch that they change.
     pub fn new(origin: Option<&BatchOrigin>, batch: &Batch) -> Self {
         Self {
             site: origin.map(|origin| Arc::clone(&origin.node)).unwrap_or_default(),

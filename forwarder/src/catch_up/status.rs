@@ -1,4 +1,4 @@
-//! What the status shows about a pacer.
+//! Describes the state of a pacer for the status.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use topology::catch_up::CatchUpPolicy;
 use super::{CacheFeedback, CatchUpPacer, LIMIT_REPORT_DURATION, MAX_FRESH_AGE, PacerState};
 use crate::batch::Lane;
 
-/// What is limiting a catch-up.
+/// The source of the limit on a catch-up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CatchUpLimit {
@@ -27,7 +27,7 @@ pub enum CatchUpLimit {
 /// How the pace currently affects a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CatchUpStatus {
-    /// What limits a catch-up to protect Graphite, whether or not there is one.
+    /// The limit that protects Graphite. It is also set while no catch-up is in progress.
     pub limit: Option<CatchUpLimit>,
     /// Whether this pacer is holding back a backlog or a replay.
     pub is_holding_back: bool,

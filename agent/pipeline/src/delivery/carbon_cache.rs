@@ -47,7 +47,7 @@ pub(crate) struct CacheOverflow {
     pub(crate) instance: String,
     /// The timestamp of the last report that shows it.
     pub(crate) last_report: i64,
-    /// On this node's clock. It may end in the future, with the interval of that report.
+    /// On this node's clock. Its end can be in the future, because carbon's current interval counts in full.
     pub(crate) range: TimeRange,
 }
 
@@ -70,7 +70,7 @@ pub struct ShortReplayWindow {
     pub needed_seconds: u64,
 }
 
-/// What a node has learned from carbon's reports. Cheap to clone.
+/// The findings from carbon's reports that the status and the watermarks need. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct CarbonCacheTracker {
     /// By link name.

@@ -52,7 +52,7 @@ impl NodeMonitor {
         drain_seconds
     }
 
-    /// What limits a catch-up, for each database that this node protects.
+    /// The limit on a catch-up, for each database that this node protects.
     fn catch_up_limits(&self) -> HashMap<String, CatchUpLimit> {
         let mut limits = HashMap::new();
         for link in &self.components().links {

@@ -24,7 +24,7 @@ pub(super) struct DecodedMessage {
     pub(super) batches: Vec<Batch>,
 }
 
-/// What the pacer charges for a message. It delays only whole messages, so that a stopping pump can finish one.
+/// The cost of a message for the pacer. The pacer delays only whole messages, so that a stopping pump can finish one.
 struct MessageCost {
     lane: Lane,
     content: AcceptedBatch,

@@ -12,7 +12,7 @@ use topology::catch_up::CatchUpPolicy;
 
 use super::READER_SILENCE_TIMEOUT;
 
-/// What a consumer that sets the pace reports in its replies.
+/// The part of a reply in which a consumer reports that it sets the pace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ReaderPace {

@@ -42,7 +42,7 @@ const OVERTAKEN_MESSAGE_TIMEOUT: Duration = READER_STALL_TIMEOUT;
 /// The bounds of the interval between the single batches that probe stalled readers.
 const MIN_PROBE_INTERVAL: Duration = READER_STALL_TIMEOUT;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
-/// A reader that has never replied may be unable to, so the window is no longer enforced once it has been closed for
+/// A reader that has never replied may be unable to reply. The link therefore ignores a window that has been closed for
 /// this long. If all readers have replied, it stays closed: a backlog at the broker would delay fresh metrics later.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The same timeout before the first reply of a run.

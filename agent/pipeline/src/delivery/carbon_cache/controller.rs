@@ -34,7 +34,7 @@ const USAGE_TOLERANCE: f64 = 1.1;
 /// An instance that is silent for this long, while others report, has been retired.
 const RETIREMENT_DELAY: Duration = Duration::from_secs(15 * 60);
 
-/// What the fullest instance allows.
+/// The rate that the fullest instance allows.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct CacheBudget {
     /// The timestamp of the oldest of the instances' latest reports, except for those that are overdue. The rate changes

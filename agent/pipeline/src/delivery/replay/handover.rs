@@ -23,7 +23,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An idle connection to the Graphite process that has received all unsafe deliveries.
 #[derive(Debug)]
 pub struct SuspendedWatch {
-    /// What it watches.
+    /// The watched server.
     pub server: WatchedServer,
     /// The connection.
     pub socket: OwnedFd,

@@ -118,7 +118,7 @@ impl ContactBreakCause {
         }
     }
 
-    /// What happened to the metrics, as a phrase that follows the name of the server.
+    /// The effect on the metrics, as a phrase that follows the name of the server.
     pub fn describe_effect(self) -> &'static str {
         match self {
             Self::CacheOverflow => "dropped metrics",

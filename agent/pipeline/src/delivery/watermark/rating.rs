@@ -67,7 +67,7 @@ pub struct WatermarkView {
     pub eta_seconds: Option<u64>,
     /// Set if the site is late through no fault of its own.
     pub delayed_by: Option<WriterDelay>,
-    /// What limits the catch-up of a site that is behind, to protect Graphite.
+    /// The limit that protects Graphite while this site catches up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub catch_up_limit: Option<CatchUpLimit>,
 }
@@ -125,7 +125,7 @@ pub struct WriterEvidence {
     pub rejected_sites: HashSet<(String, String)>,
     /// The agents that have yet to finish a replay, for which the writer holds back their watermarks.
     pub replaying_agents: HashSet<String>,
-    /// What limits a catch-up, by database.
+    /// The limit on a catch-up, by database.
     pub catch_up_limits: HashMap<String, CatchUpLimit>,
 }
 

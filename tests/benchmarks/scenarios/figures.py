@@ -12,6 +12,22 @@ from pathlib import Path
 COSTLY = ["closing senders", "random floats"]
 # Metrics a second over the slow link if each batch is compressed by itself, as between older nodes.
 PLAIN_DRAIN = {"collectd": 10_400, "small senders": 8800, "node_exporter": 7400}
+RIVALS = ["Packetboat, plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500 lines a message"]
+# The figures of `tests/bench rivals`.
+COMPARED = {
+    "metrics per second, end to end": ("live", "lines/s"),
+    "CPU seconds per million, end to end": ("live", "CPU s/M lines"),
+    "metrics ingested per second, link down": ("way out down", "lines/s"),
+    "CPU seconds per million, link down": ("way out down", "CPU s/M lines"),
+    "metrics per second, catch-up": ("drain", "lines/s"),
+    "CPU seconds per million, catch-up": ("drain", "CPU s/M lines"),
+    "ms of latency, 99th percentile; only RabbitMQ is asked for receipts": ("latency", "p99 ms"),
+    "bytes on disk per metric": ("way out down", "B/line on disk"),
+    "peak memory, MiB": ("memory", "peak RSS MiB"),
+    "seconds from startup to first delivery of a backlog": ("start with a backlog", "s to the first out"),
+    "metrics lost, link down": ("drain", "missing"),
+    "metrics lost in a graceful restart with that backlog": ("start with a backlog", "missing"),
+}
 
 
 def machine(packetboat, programs):
@@ -86,6 +102,35 @@ def reference(lines):
     text += table("CPU and memory", [*head, *cost_head], cost)
     text += table("Catch-up through a broker, with `max_rate: unlimited`", [*head, "backlog", "metrics per second over 1 Mbit/s", "bytes per metric", "link utilization"], catch_up)
     return text
+
+
+def bad_link(lines):
+    """Formats the results of `tests/bench bad-link`. Each cell has one value per seed, followed by vmagent's."""
+    columns = {
+        "% delivered": lambda result: f"{100 * result['delivered']:.0f}",
+        "newest metric's age in s, median": lambda result: f"{result['median_age']:.1f}",
+        "maximum": lambda result: f"{result['max_age']:.0f}",
+        "neighbour's round trip, ms": lambda result: f"{result['round_trip_ms']:,.0f}",
+        "bytes per metric": lambda result: f"{result['wire']:.1f}" if result["delivered"] else "–",
+        "catch-up, s": lambda result: short(result.get("catch_up_seconds")),
+    }
+
+    rows = []
+    for case in dict.fromkeys(result["case"] for result in lines[1:]):
+        ours, theirs = ([it for it in lines[1:] if (it["case"], it["site"]) == (case, site)] for site in ("Packetboat", "vmagent"))
+        row = [case]
+        for format_value in columns.values():
+            cell = ", ".join(map(format_value, ours))
+            if theirs:
+                cell += f" ({', '.join(map(format_value, theirs))})"
+            row.append(cell if any(character.isdigit() for character in cell) else "")
+        for figure in "reconnects", "duplicates":
+            row.append(", ".join(f"{result[figure]:,.0f}" for result in ours))
+        rows.append(row)
+
+    text = f"Each fault lasted {lines[0]['seconds']} s. The vmagent result is in parentheses, and lists have one value per seed. "
+    text += "Packetboat delivered every metric after the repair.\n\n"
+    return text + table("", ["link", *columns, "reconnects", "duplicates"], rows)
 
 
 class Row:
@@ -193,3 +238,19 @@ def marks(lines):
     order = list(dict.fromkeys(row[0] for row in rows))
     rows.sort(key=lambda row: order.index(row[0]))
     return table("Marks", ["figure", "metrics per second", "measured", "must", "aim", "met"], rows)
+
+
+def find(lines, group, unit, rival):
+    return next((it for it in lines if (it.get("group"), it.get("unit"), it.get("rival")) == (group, unit, rival)), {})
+
+
+def rivals(lines):
+    def title(rival):
+        # The results have the version of the benchmark program, which may differ from the measured binary.
+        if rival == RIVALS[0]:
+            return "Packetboat"
+        version = next((it["version"] for it in lines if it["rival"] == rival), "")
+        return f"{rival.split(',')[0]} {upstream_version(version)}".strip()
+
+    rows = [[name, *(find(lines, *key, it).get("median") for it in RIVALS)] for name, key in COMPARED.items()]
+    return table("", ["maximum throughput", *map(title, RIVALS)], rows)

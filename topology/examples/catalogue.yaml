@@ -170,9 +170,11 @@ agents:
       # After an outage, a link prioritizes fresh metrics and drains the backlog in parallel. `fresh_first: false`
       # preserves strict order. A backlog for Graphite is sent at the speed at which it was accepted, unless `max_rate`
       # sets a combined rate or `unlimited`. `max_age` drops metrics that have been queued for longer.
+      # `max_bandwidth` gives a catch-up what fresh metrics leave of a network budget, and needs `fresh_first`.
       # These keys are available under every `forward`.
-      #fresh_first: false
+      #fresh_first: true
       #max_rate: 50000/s
+      #max_bandwidth: 600kbit/s
       #max_age: 7d
       # `hold` retains confirmed metrics, within the spool's `max_size`, so that `packetboat spool replay` can resend
       # them. Held metrics are deleted first when the spool needs space. `acks: end-to-end` implies six hours.

@@ -471,10 +471,25 @@ pub struct Link {
     pub when_full: OverflowPolicy,
     /// The rate limit and ordering.
     pub pacing: LinkPacing,
+    /// The `max_bandwidth` setting.
+    pub max_bits_per_second: Option<u64>,
     /// Batches are dropped this long after they were accepted. `None`: no age limit.
     pub max_age: Option<Duration>,
     /// Retention of confirmed batches. `None`: they are deleted immediately.
     pub hold: Option<HoldRetention>,
+}
+
+impl Link {
+    /// The bandwidth budget that limits this link's catch-up. The shards of a ring get equal shares. A link that
+    /// preserves order has none, because it would delay fresh metrics.
+    pub fn catch_up_bits_per_second(&self) -> Option<u64> {
+        if !self.pacing.fresh_first {
+            return None;
+        }
+
+        let shards = self.ring.as_ref().map_or(1, |shard| shard.ring.shards().len());
+        Some(self.max_bits_per_second? / shards as u64)
+    }
 }
 
 /// Retention of confirmed batches for replay.

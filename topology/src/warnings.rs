@@ -37,6 +37,7 @@ impl Mesh {
         warnings.extend(lossy_remote_write_warnings(self));
         warnings.extend(rule_warnings::rule_warnings(self));
         warnings.extend(variables::unexpanded_variable_warnings(self));
+        warnings.extend(ineffective_bandwidth_warnings(self));
         warnings.extend(pickle_port_warnings(self));
         warnings.extend(kernel_confirm_order_warnings(self));
         warnings.extend(competing_consumers::competing_consumer_warnings(self));
@@ -229,6 +230,25 @@ fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
         for collect in &agent.collect {
             if write_paths.carries_requests(&collect.from, &agent.name) && collect.pacing.fresh_first {
                 warnings.push(reordering_warning(path("collect"), &collect.name));
+            }
+        }
+    }
+    warnings
+}
+
+/// Finds links with `max_bandwidth` that preserve order because of a database further downstream.
+fn ineffective_bandwidth_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
+    let mut warnings = Vec::new();
+    for agent in &mesh.agents {
+        for link in &agent.forward {
+            if link.max_bits_per_second.is_some() && link.catch_up_bits_per_second().is_none() {
+                let message = format!(
+                    "`max_bandwidth` has no effect on `{}`, which preserves order for Prometheus, so that fresh metrics \
+                     wait behind a catch-up",
+                    link.name
+                );
+                let path = format!("agents.{}.forward", agent.name);
+                warnings.push(TopologyDiagnostic::for_key(path, message, "use `max_rate` instead"));
             }
         }
     }

@@ -6,7 +6,7 @@ use crate::yaml::YamlNode;
 
 /// Null selects the default for these keys, and for booleans, counts and keywords. Keys such as `users`, `match` and
 /// `client_ca` are excluded, because an undefined template variable must not grant access or widen a filter.
-const NULLABLE_KEYS: [&str; 12] = [
+const NULLABLE_KEYS: [&str; 13] = [
     "open",
     "rules",
     "aggregates",
@@ -19,6 +19,7 @@ const NULLABLE_KEYS: [&str; 12] = [
     "max_size",
     "max_age",
     "max_rate",
+    "max_bandwidth",
 ];
 /// Null also selects the default for these keys, but the word `None` is a valid value.
 const NULLABLE_NAME_KEYS: [&str; 4] = ["region", "job", "vhost", "collect"];

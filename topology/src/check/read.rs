@@ -3,6 +3,7 @@
 pub(crate) mod addresses;
 pub(crate) mod agents;
 mod aggregates;
+mod bandwidth;
 pub(crate) mod brokers;
 pub(crate) mod collects;
 pub(crate) mod connections;

@@ -187,6 +187,7 @@ agents.a.forward.0.max_size | 100MB | Drop a: `mq` drops its oldest metrics beyo
 agents.a.forward.0.when_full | drop_oldest | nothing
 agents.a.forward.0.max_age | 7d | Drop a: `mq` drops metrics queued for more than 7d
 agents.a.forward.0.max_rate | 5/s | Note a: `mq` transfers at most 5 metrics per second
+agents.a.forward.0.max_bandwidth | 600kbit/s | Note a: `mq` limits its catch-up to 600 kbit/s
 agents.a.forward.0.fresh_first | false | Note a: `mq` queues fresh metrics
 agents.a.forward.0.hold | ~ | Drop a: `mq` deletes the metrics held for replay
 agents.a.forward.0.hold.for | 90m | Drop a: `mq` deletes held metrics after 90m

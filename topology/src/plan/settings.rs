@@ -64,6 +64,11 @@ fn report_link_changes(effects: &mut NodeChangeRecorder<'_>, old: &Link, new: &L
 
     let prefix = format!("`{}` ", new.name);
     report_stricter_pacing(effects, &prefix, old.pacing, new.pacing);
+    if let Some(bits_per_second) =
+        tightened_limit(old.catch_up_bits_per_second(), new.catch_up_bits_per_second())
+    {
+        add_note(effects, &prefix, &format!("limits its catch-up to {} kbit/s", bits_per_second / 1000));
+    }
 
     match (&old.upstream, &new.upstream) {
         (Upstream::Database(old_database), Upstream::Database(new_database)) => {

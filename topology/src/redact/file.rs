@@ -11,7 +11,7 @@ use crate::yaml::{self, YamlNode};
 
 /// The keys whose strings are shown. Booleans, counts and keywords are shown because of their type.
 const PUBLIC_KEYS: &str = "mesh queue queues region host name from collect login vhost node certificate send subscribe prefixes \
-    passcode_file passcode_hash_file ca cert key client_ca dir unix max_size max_age max_rate for every commit_interval \
+    passcode_file passcode_hash_file ca cert key client_ca dir unix max_size max_age max_rate max_bandwidth for every commit_interval \
     job labels otlp_names otlp_promote_resource_attributes match drop keep rename merge times clean allow sort_tags tag with \
     untag names unless stopped old_timestamps future_timestamps new_series hold replay_window prefix open \
     aggregate_memory wait sum count min max avg range stddev variance last";

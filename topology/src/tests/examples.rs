@@ -204,6 +204,7 @@ fn the_smallest_example_uses_the_defaults() {
         max_size_bytes: None,
         when_full: OverflowPolicy::Refuse,
         pacing: LinkPacing { fresh_first: true, ..LinkPacing::default() },
+        max_bits_per_second: None,
         max_age: None,
         hold: None,
     };

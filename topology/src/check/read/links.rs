@@ -11,7 +11,7 @@ use super::spools::{self, MAX_SIZE, WHEN_FULL};
 use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, borrow_result, collect_all_results, parse_error,
 };
-use super::{addresses, graphite, graphite_web, prometheus, quantities, queues, rules, tls};
+use super::{addresses, bandwidth, graphite, graphite_web, prometheus, quantities, queues, rules, tls};
 use crate::groups::find_duplicates;
 use crate::model::{
     DatabaseUpstream, Endpoint, HashRing, HttpUrl, Link, LinkEncoding, LoadBalancing, NamePattern,
@@ -60,6 +60,7 @@ keys! { Link:
     prometheus::LABELS,
     FRESH_FIRST,
     MAX_RATE,
+    bandwidth::KEY,
     ConfigKeySpec::new("max_age", ConfigValueType::Text, "Drop metrics queued for longer than this, such as 7d.")
         => max_age = |value| value.parse(quantities::parse_retention_time),
     spools::HOLD,
@@ -175,6 +176,7 @@ impl<'c> ForwardLinkDraft<'c> {
         let mut model = Link {
             name,
             pacing,
+            max_bits_per_second: bandwidth::read_max_bandwidth(&section, pacing),
             upstream,
             max_size_bytes,
             when_full,

@@ -16,7 +16,7 @@ fn a_forward_is_a_link_or_a_list_of_links() {
         "line 4: agents.a.forward[0]: is the number 5, but must be a map; use a map with keys like `to`, `spread`, \
              `graphite`, `name`, `match`, `copy`, `rules`, `queue`, `login`, `passcode_file`, `tls`, `proxy`, \
              `prefer_first`, `encoding`, `max_size`, `when_full`, `connections`, `confirm`, `headers`, `labels`, \
-             `fresh_first`, `max_rate`, `max_age`, `hold`, `replay_window`, `graphite_web`",
+             `fresh_first`, `max_rate`, `max_bandwidth`, `max_age`, `hold`, `replay_window`, `graphite_web`",
     );
 
     let fix = "specify a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";

@@ -172,8 +172,11 @@ pub struct BatchOrigin {
     /// The lane in which the batch travels.
     pub lane: Lane,
     /// Whether no producer waited for a receipt. If so, the next hop may defer the batch to a group commit, as the
-    /// origin did. Set only on batches that are sent from memory.
+    /// origin did, and a link to a broker may wait for more batches. Set only on batches that are sent from memory.
     pub is_unawaited: bool,
+    /// Whether the batch is backlog from a link that is mostly down, and which therefore carries few fresh metrics. It is
+    /// not stored.
+    pub is_from_intermittent_link: bool,
 }
 
 impl BatchOrigin {
@@ -185,6 +188,7 @@ impl BatchOrigin {
             hops: Vec::new(),
             lane: Lane::Fresh,
             is_unawaited: false,
+            is_from_intermittent_link: false,
         }
     }
 
@@ -410,6 +414,11 @@ impl Batch {
 }
 
 impl BatchPart {
+    /// Whether it was sealed because of its size.
+    pub(crate) fn is_full(&self) -> bool {
+        self.lines >= MAX_BATCH_LINES || self.raw_bytes as usize + MAX_LINE_BYTES > MAX_BATCH_RAW_BYTES
+    }
+
     /// Compresses a plain part, and keeps its content cached.
     pub(crate) fn compress(&self) -> io::Result<Self> {
         let (_, body) = compress_content(&self.body)?;

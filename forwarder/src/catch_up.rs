@@ -10,9 +10,11 @@
 //! | old batches in the fresh lane, which have waited in a broker or on an ordered link | only what they gain on real time. A site with a slow clock is therefore never throttled |
 //! | a replay | the acceptance time of the originals. Its copies count as accepted when they are made, so later hops keep its pace |
 //!
-//! A source charges each batch when it leases it, and then waits until [`CatchUpPacer::paused_until`].
+//! A source charges each batch when it leases it, and then waits until [`CatchUpPacer::paused_until`]. The backlog lane also
+//! waits for the link's [`BandwidthBudget`].
 
 mod acceptance;
+mod bandwidth;
 mod intermittent;
 mod pace;
 mod rate;
@@ -29,7 +31,9 @@ use tokio::time::Instant;
 use topology::catch_up::CatchUpPolicy;
 
 pub use self::acceptance::{AcceptanceMeter, AcceptanceStep, AcceptedBatch};
-use self::intermittent::Burst;
+pub use self::bandwidth::BandwidthBudget;
+use self::bandwidth::BandwidthGate;
+use self::intermittent::{BURST_PER_OUTAGE, Burst};
 pub(crate) use self::intermittent::{IntermittentLinkDetector, SAMPLE_INTERVAL};
 use self::pace::{ExtraTraffic, Pace};
 use self::rate::{CatchUpRate, NormalRate};
@@ -47,8 +51,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_REPLAY_SPEED: f64 = 0.1;
 /// A younger batch in the fresh lane has not waited anywhere.
 const MAX_FRESH_AGE: Duration = Duration::from_secs(5);
-/// carbon's reports come too late for a burst. Beyond this much acceptance time, they set the pace again.
-const MAX_BURST_SECONDS_WITH_FEEDBACK: f64 = 90.0;
+/// The acceptance time of a short burst. A longer one needs a certain pattern, and must not override carbon's reports.
+const SHORT_BURST_SECONDS: f64 = 90.0;
 /// The pace counts as the limit of a link for this long after a pause.
 const LIMIT_REPORT_DURATION: Duration = Duration::from_secs(10);
 
@@ -120,7 +124,11 @@ struct PacerState {
     /// The age of the latest batch in the fresh lane.
     fresh_lane_age: Duration,
 
+    bandwidth: BandwidthGate,
+
     burst: Burst,
+    /// The lines per second that an intermittent site had accepted, while the backlog lane carries its batches.
+    intermittent_site_rate: Option<f64>,
     /// The acceptance time, and the lines, that may be sent regardless of the pace.
     expiring_seconds: f64,
     overflow_lines: u64,
@@ -157,6 +165,16 @@ impl CatchUpPacer {
         self.state.lock().policy = policy;
     }
 
+    /// Makes the backlog lane wait for `budget`, in addition to the pace. The caller charges it.
+    pub fn set_bandwidth_budget(&self, budget: Option<BandwidthBudget>) {
+        self.state.lock().bandwidth.budget = budget;
+    }
+
+    /// Records that the link has connected. Whatever was accepted before that is part of a catch-up.
+    pub(crate) fn on_connected(&self) {
+        self.state.lock().bandwidth.connected_at = self.clock.now();
+    }
+
     /// The feedback that is in effect.
     pub fn feedback(&self) -> Option<CacheFeedback> {
         self.state.lock().feedback
@@ -176,8 +194,12 @@ impl CatchUpPacer {
     /// Raises the pace of an intermittent link for its next contact.
     pub(crate) fn allow_burst(&self, mut burst: Burst) {
         let mut state = self.state.lock();
-        if state.cache_rate().is_some() && !state.is_near_limit {
-            burst.seconds = burst.seconds.min(MAX_BURST_SECONDS_WITH_FEEDBACK);
+        if burst.is_tentative && state.policy == CatchUpPolicy::Graphite {
+            // Nothing buffers a burst on this link.
+            burst = Burst::default();
+        }
+        if burst.is_tentative || (state.cache_rate().is_some() && !state.is_near_limit) {
+            burst.seconds = burst.seconds.min(SHORT_BURST_SECONDS);
         }
         state.burst = burst;
     }
@@ -188,13 +210,20 @@ impl CatchUpPacer {
         state.burst.seconds > 0.0 || state.expiring_seconds > 0.0
     }
 
+    /// Whether the link is mostly down, and is making up for that.
+    pub fn is_intermittent(&self) -> bool {
+        self.state.lock().burst.speed > 0.0
+    }
+
     /// Keeps the pace from causing a loss. Near a size limit, the backlog may shrink slowly, but whatever it grows by is
     /// sent at once. Growth during an outage is not due to the pace, and does not count.
     pub fn on_spool_pressure(&self, pressure: SpoolPressure) {
         let mut state = self.state.lock();
         state.is_near_limit = pressure.lines_near_limit.is_some();
 
-        let is_limiting = state.has_paused_a_lane(Instant::now()) || state.overflow_lines > 0;
+        let now = Instant::now();
+        let is_limiting =
+            state.has_paused_a_lane(now) || state.bandwidth.is_limiting(now) || state.overflow_lines > 0;
         if let Some(lines) = pressure.lines_near_limit
             && is_limiting
         {
@@ -210,14 +239,25 @@ impl CatchUpPacer {
 
     /// When the source of `lane` should ask again, or `None` if it may send now.
     pub fn paused_until(&self, lane: Lane) -> Option<Instant> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         let now = Instant::now();
-        if state.is_exempt() || state.backlog_pace(now) == Pace::Unlimited {
+        if state.is_exempt() {
             return None;
         }
 
-        let resume_at = state.lanes[lane as usize].schedule.paused_until(now)?;
-        Some(resume_at.min(now + RECHECK_INTERVAL))
+        let mut resume_at = now;
+        if state.backlog_pace(now) != Pace::Unlimited {
+            resume_at = state.lanes[lane as usize].schedule.paused_until(now).unwrap_or(now);
+        }
+        if lane == Lane::Backlog {
+            resume_at = state.bandwidth.poll_resume_time(resume_at, now);
+        }
+
+        if resume_at > now {
+            Some(resume_at.min(now + RECHECK_INTERVAL))
+        } else {
+            None
+        }
     }
 
     /// Charges a `batch` that is being sent in `lane`.
@@ -225,8 +265,9 @@ impl CatchUpPacer {
         let mut state = self.state.lock();
         let age = self.clock.now().since(batch.accepted_at.last);
 
-        if lane == Lane::Fresh {
-            state.fresh_lane_age = age;
+        match lane {
+            Lane::Fresh => state.fresh_lane_age = age,
+            Lane::Backlog => state.bandwidth.on_backlog_batch(batch, self.clock.now()),
         }
 
         let is_fresh = lane == Lane::Fresh && age < MAX_FRESH_AGE;
@@ -236,6 +277,7 @@ impl CatchUpPacer {
             state.totals.normal += batch.lines as f64;
             state.normal_rate.record(batch.lines, Instant::now());
             state.lanes[lane as usize].schedule.forgive_debt();
+            state.charge_to_intermittent_backlog(batch.lines, Instant::now());
             return;
         }
         state.charge_delayed_batch(lane, batch, age, Instant::now());
@@ -251,6 +293,7 @@ impl CatchUpPacer {
     pub fn charge_replay(&self, replayed: ReplayedLines) {
         let mut state = self.state.lock();
         let now = Instant::now();
+        state.bandwidth.replayed_at = Some(self.clock.now());
         if state.replay.is_idle(now) {
             state.replay = SendSchedule::default();
         }
@@ -346,6 +389,16 @@ impl PacerState {
             .any(|lane| lane.schedule.has_paused_within(LIMIT_REPORT_DURATION, now))
     }
 
+    /// Lets the backlog of an intermittent site yield to fresh `lines`, whose share it otherwise uses.
+    fn charge_to_intermittent_backlog(&mut self, lines: u64, now: Instant) {
+        let backlog = &mut self.lanes[Lane::Backlog as usize].schedule;
+        if let Some(site_rate) = self.intermittent_site_rate
+            && backlog.has_paused_within(LIMIT_REPORT_DURATION, now)
+        {
+            backlog.add_debt(lines as f64 / site_rate.max(1.0) / BURST_PER_OUTAGE, now);
+        }
+    }
+
     fn charge_delayed_batch(&mut self, lane: Lane, batch: &AcceptedBatch, age: Duration, now: Instant) {
         let extra = self.measure(lane, batch, age, now);
         self.extra_rate.record(extra.lines, now);
@@ -392,7 +445,14 @@ impl PacerState {
             }
 
             let step = pace.meter.record(batch, now);
-            return ExtraTraffic { seconds: step.weighted_seconds(), lines: batch.lines as f64 };
+            let mut seconds = step.weighted_seconds();
+            self.intermittent_site_rate = None;
+            if batch.is_from_intermittent_link {
+                // Few fresh metrics get through, so the consumers can keep up with the site's bursts.
+                self.intermittent_site_rate = Some(step.lines_per_second);
+                seconds /= BURST_PER_OUTAGE;
+            }
+            return ExtraTraffic { seconds, lines: batch.lines as f64 };
         }
 
         // A gain beyond the batch's own age has skipped metrics, which the site sends as backlog.

@@ -7,6 +7,7 @@ mod dns;
 pub(crate) mod kernel;
 pub mod passcode;
 pub(crate) mod path;
+mod path_meter;
 pub(crate) mod proxy;
 mod tls_endpoint;
 
@@ -16,7 +17,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout};
 use tokio_util::either::Either;
 use topology::model::Endpoint;
@@ -26,7 +27,9 @@ use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::tls::TlsStream;
 pub use dns::wait_for_dns_change;
 pub use kernel::TcpState;
-pub use path::{SendProgressCallback, has_sent_within};
+pub use path::{NetworkFailure, SendProgressCallback, has_sent_within};
+pub(crate) use path_meter::MeteredConnection;
+pub use path_meter::{PathMeter, PathQuality};
 pub use proxy::ProxyError;
 pub(crate) use proxy::open_tunnel;
 pub use tls_endpoint::{EXPIRY_WARNING_PERIOD, TlsEndpoint};
@@ -45,8 +48,11 @@ const MIN_ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 5;
-/// The maximum interval between zero window probes, in ms.
-const MAX_PROBE_INTERVAL_MS: i32 = 20_000;
+/// The maximum interval between retransmissions, and between zero window probes.
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(20);
+/// The maximum segment size in both directions. VPNs often drop larger packets without the ICMP message that path MTU
+/// discovery needs. With its headers, such a segment fits the minimum MTU of IPv6, which is 1,280 bytes.
+const MAX_SEGMENT_BYTES: u32 = 1200;
 
 /// Why an endpoint could not be reached: every address that was tried, with its error.
 #[derive(Debug, thiserror::Error)]
@@ -86,8 +92,8 @@ impl ClassifyLinkError for UnreachableError {
             Some(_) => LinkErrorKind::Other,
         });
 
-        // The kinds are ordered by precedence.
-        kinds.min().unwrap_or_default().with_endpoint(&self.endpoint)
+        // A refusal says more than an address without a route, such as the IPv6 address of the same host.
+        kinds.max().unwrap_or_default().with_endpoint(&self.endpoint)
     }
 }
 
@@ -157,7 +163,15 @@ pub(crate) async fn connect_with_path_watch(
 }
 
 async fn connect_to_address(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
-    let stream = with_io_timeout(limit, TcpStream::connect(address)).await?;
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    if !address.ip().is_loopback() {
+        // The SYN announces this size. Some sandboxes lack the option, and the connection usually works without it.
+        _ = SockRef::from(&socket).set_tcp_mss(MAX_SEGMENT_BYTES);
+    }
+    let stream = with_io_timeout(limit, socket.connect(address)).await?;
 
     // Connecting to an unused local port in the ephemeral range can cause a TCP self-connect, and the link would then
     // confirm its own batches. A connection that was already reset has no peer address, and fails on first use.
@@ -172,7 +186,9 @@ async fn connect_to_address(address: SocketAddr, limit: Duration) -> io::Result<
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_PROBES);
     SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
-    kernel::set_max_probe_interval(&stream, MAX_PROBE_INTERVAL_MS);
+    kernel::set_max_probe_interval(&stream, MAX_PROBE_INTERVAL);
+    // Under heavy loss, the kernel's exponential backoff alone would cause silences that end the session.
+    _ = SockRef::from(&stream).set_tcp_thin_linear_timeouts(true);
 
     Ok(stream)
 }

@@ -15,8 +15,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 use topology::model::Endpoint;
+
+use crate::connect::{PathMeter, PathQuality};
 
 /// How long after its last failure an endpoint is tried again.
 pub const ENDPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -41,6 +44,9 @@ struct LinkEndpoints {
     records: HashMap<Endpoint, EndpointRecord>,
     /// The endpoint of the latest STOMP session for metrics.
     active: Option<Endpoint>,
+    /// When the active endpoint was last seen to be down, or an endpoint recovered.
+    outage_at: Option<Instant>,
+    recovered: Arc<Notify>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -50,6 +56,7 @@ struct EndpointRecord {
     /// Indexed by [`TrafficKind`].
     stalls: [StallHistory; 2],
     probe_line: Option<Bytes>,
+    path_meter: PathMeter,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -72,11 +79,65 @@ impl EndpointHealth {
             let since = record.outage.map_or(now, |outage| outage.since);
             record.outage = Some(EndpointOutage { since, last_seen_at: now });
         });
+
+        if self.is_active(endpoint) {
+            self.0.lock().outage_at = Some(now);
+        }
     }
 
     /// Records that a connection to `endpoint` has succeeded. This does not end a stall.
-    pub fn record_up(&self, endpoint: &Endpoint) {
+    pub fn record_up(&self, endpoint: &Endpoint, now: Instant) {
+        if self.down_at(endpoint).is_none() {
+            return;
+        }
         self.update(endpoint, |record| record.outage = None);
+
+        let mut link = self.0.lock();
+        link.outage_at = Some(now);
+        link.recovered.notify_waiters();
+    }
+
+    /// Completes when a connection gets through to an endpoint that was down. Cancel-safe.
+    pub async fn wait_for_recovery(&self) {
+        let recovered = Arc::clone(&self.0.lock().recovered);
+        recovered.notified().await;
+    }
+
+    /// Waits for the `delay` before a connection attempt, or until another connection of the link gets through.
+    pub async fn wait_before_retry(&self, delay: Duration) {
+        _ = timeout(delay, self.wait_for_recovery()).await;
+    }
+
+    /// The meter for all connections to `endpoint`.
+    pub fn path_meter(&self, endpoint: &Endpoint) -> PathMeter {
+        self.0
+            .lock()
+            .records
+            .entry(endpoint.clone())
+            .or_default()
+            .path_meter
+            .clone()
+    }
+
+    /// The recently measured path with the longest round trip, and its endpoint.
+    pub(crate) fn longest_path(&self, now: Instant) -> Option<(Endpoint, PathQuality)> {
+        let mut paths = Vec::new();
+        for (endpoint, record) in &self.0.lock().records {
+            if let Some(quality) = record.path_meter.quality(now) {
+                paths.push((endpoint.clone(), quality));
+            }
+        }
+        paths.into_iter().max_by_key(|(_, quality)| quality.min_round_trip)
+    }
+
+    /// The latest time at which the link is known to have been cut off from its next hop.
+    pub fn cut_off_at(&self) -> Option<Instant> {
+        let link = self.0.lock();
+        let blocked_times = link
+            .records
+            .values()
+            .filter_map(|record| record.path_meter.blocked_at());
+        blocked_times.chain(link.outage_at).max()
     }
 
     /// Records that `endpoint` accepts connections but no `traffic`.
@@ -168,7 +229,9 @@ impl EndpointHealth {
 
     /// Forgets all endpoints.
     pub(crate) fn clear(&self) {
-        *self.0.lock() = LinkEndpoints::default();
+        let mut link = self.0.lock();
+        link.records.clear();
+        link.active = None;
     }
 
     fn get(&self, endpoint: &Endpoint) -> EndpointRecord {
@@ -195,9 +258,26 @@ mod tests {
         let now = Instant::now();
         health.record_stall(&endpoint(), Metrics, now);
 
-        health.record_up(&endpoint());
+        health.record_up(&endpoint(), now);
         health.end_stall(&endpoint(), Replies);
         assert_eq!(health.stalled_at(&endpoint(), Metrics), Some(now));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_that_gets_through_ends_the_delay_of_the_others() {
+        let health = EndpointHealth::default();
+        let start = Instant::now();
+        health.set_active(&endpoint());
+        health.record_down(&endpoint(), start);
+
+        let reconnect = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            health.record_up(&endpoint(), Instant::now());
+        };
+        tokio::join!(health.wait_before_retry(ENDPOINT_RETRY_DELAY), reconnect);
+
+        assert_eq!(start.elapsed(), Duration::from_secs(1));
+        assert_eq!(health.cut_off_at(), Some(Instant::now()));
     }
 
     #[test]
@@ -228,7 +308,7 @@ mod tests {
         health.show_in_status(&endpoint());
         assert_eq!(health.outages_for_status(later), [("a:1".to_owned(), ENDPOINT_RETRY_DELAY)]);
 
-        health.record_up(&endpoint());
+        health.record_up(&endpoint(), later);
         assert_eq!(health.outages_for_status(later), []);
     }
 }

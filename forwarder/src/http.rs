@@ -60,7 +60,8 @@ impl ClassifyLinkError for HttpError {
         match self {
             Self::Unreachable(unreachable) => unreachable.classify(),
             Self::Proxy(_) => LinkErrorKind::Proxy.into(),
-            Self::TlsFile(_) | Self::Tls(_) => LinkErrorKind::Credentials.into(),
+            Self::TlsFile(_) => LinkErrorKind::Credentials.into(),
+            Self::Tls(error) => error.kind().into(),
             Self::ConnectionLost(_) => LinkErrorKind::ClosedWithoutResponse.into(),
             Self::InvalidHost(_) | Self::Body(_) => LinkErrorCause::default(),
         }
@@ -106,10 +107,12 @@ impl HttpConnection {
             Some(tls) => {
                 let files = tls.get_or_load().await?;
                 let handshake = files.connect_and_record_expiry(stream, endpoint);
-                match path.run_with_idle_timeout(HANDSHAKE_IDLE_TIMEOUT, handshake).await {
-                    Some(tls_stream) => TcpOrTlsStream::Right(Box::new(tls_stream?)),
-                    None => return Err(TlsConnectError::Timeout(HANDSHAKE_IDLE_TIMEOUT).into()),
-                }
+                let tls_stream = path
+                    .run_with_idle_timeout(HANDSHAKE_IDLE_TIMEOUT, handshake)
+                    .await
+                    .unwrap_or(Err(TlsConnectError::Timeout(HANDSHAKE_IDLE_TIMEOUT)))
+                    .map_err(|error| error.attribute_to_network(&path))?;
+                TcpOrTlsStream::Right(Box::new(tls_stream))
             }
         };
         let (request_sender, driver) = http1::Builder::new()

@@ -19,6 +19,8 @@ pub struct LinkErrorCause {
     pub endpoint: Option<Endpoint>,
     /// Whether the failure is at the node that the link fetches from.
     pub is_at_source: bool,
+    /// Whether another endpoint has answered the same attempt, so that repeating it burdens a server.
+    pub was_answered_elsewhere: bool,
 }
 
 /// The cause of a link failure. If several endpoints fail, the variant listed first takes precedence.
@@ -46,7 +48,9 @@ pub enum LinkErrorKind {
     WrongPort,
     /// The next hop's name does not resolve.
     NameResolution,
-    /// An established session has stopped responding.
+    /// The network has stopped carrying the packets of an open connection.
+    PacketsDropped,
+    /// The next hop's host receives data, but the program does not respond.
     Unresponsive,
     /// The connection attempt timed out, or there is no route.
     Unreachable,
@@ -74,6 +78,13 @@ pub enum BrokerErrorKind {
     VhostUnavailable,
 }
 
+impl LinkErrorCause {
+    /// Whether no server has noticed the connection attempt.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        self.kind == LinkErrorKind::Unreachable && !self.was_answered_elsewhere
+    }
+}
+
 impl From<LinkErrorKind> for LinkErrorCause {
     fn from(kind: LinkErrorKind) -> Self {
         Self { kind, ..Self::default() }
@@ -81,6 +92,11 @@ impl From<LinkErrorKind> for LinkErrorCause {
 }
 
 impl LinkErrorKind {
+    /// Whether packets have not reached the next hop.
+    pub(crate) fn is_network_failure(self) -> bool {
+        matches!(self, Self::PacketsDropped | Self::Unreachable)
+    }
+
     /// A failure of this kind at `endpoint`.
     pub fn with_endpoint(self, endpoint: &Endpoint) -> LinkErrorCause {
         LinkErrorCause { endpoint: Some(endpoint.clone()), ..self.into() }

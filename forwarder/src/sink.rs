@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::batch::{Lease, Receipt};
-use crate::connect::SendProgressCallback;
+use crate::connect::{NetworkFailure, SendProgressCallback};
 use crate::duration::RoundedDuration;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 
@@ -57,6 +57,9 @@ pub enum SinkError {
     /// The connection was closed or broke.
     #[error("connection lost: {0}")]
     Closed(String),
+    /// The network has failed, so neither the next hop nor a batch is at fault.
+    #[error("network failure: {0}")]
+    Network(NetworkFailure),
     /// Every endpoint has failed. The text describes the last failure.
     #[error("{0}")]
     Unavailable(String, LinkErrorCause),
@@ -68,6 +71,7 @@ impl ClassifyLinkError for SinkError {
             Self::Timeout(_) => LinkErrorKind::Unresponsive.into(),
             Self::Upstream(_, kind) => (*kind).into(),
             Self::Closed(_) => LinkErrorCause::default(),
+            Self::Network(_) => LinkErrorKind::PacketsDropped.into(),
             Self::Unavailable(_, fault) => fault.clone(),
         }
     }

@@ -109,7 +109,7 @@ impl StompEndpointConnectError {
         match self {
             Self::Tcp(unreachable) => unreachable.classify().kind,
             Self::Proxy(_) => LinkErrorKind::Proxy,
-            Self::Tls(_) => LinkErrorKind::Credentials,
+            Self::Tls(error) => error.kind(),
             Self::Handshake(error) => error.classify().kind,
         }
     }
@@ -119,12 +119,15 @@ impl ClassifyLinkError for StompConnectError {
     fn classify(&self) -> LinkErrorCause {
         match self {
             Self::Passcode(_) | Self::TlsFiles(_) => LinkErrorKind::Credentials.into(),
-            // The kinds are ordered by precedence.
-            Self::AllEndpointsFailed { failures } => failures
-                .iter()
-                .map(|(endpoint, error)| error.kind().with_endpoint(endpoint))
-                .min_by_key(|cause| cause.kind)
-                .unwrap_or_default(),
+            Self::AllEndpointsFailed { failures } => {
+                // The kinds are ordered by precedence.
+                let causes = failures
+                    .iter()
+                    .map(|(endpoint, error)| error.kind().with_endpoint(endpoint));
+                let was_answered_elsewhere = causes.clone().any(|cause| !cause.is_unanswered());
+                let main_cause = causes.min_by_key(|cause| cause.kind).unwrap_or_default();
+                LinkErrorCause { was_answered_elsewhere, ..main_cause }
+            }
         }
     }
 }
@@ -221,19 +224,28 @@ impl StompConnectOptions<'_> {
         let transport = match &self.tls {
             None => TcpOrTlsStream::Left(stream),
             Some(files) => {
-                match timeout_at(deadline, files.connect_and_record_expiry(stream, endpoint)).await {
-                    Ok(tls_stream) => TcpOrTlsStream::Right(Box::new(tls_stream?)),
-                    Err(_) => return Err(TlsConnectError::Timeout(settings.handshake_timeout).into()),
-                }
+                let tls_stream = timeout_at(deadline, files.connect_and_record_expiry(stream, endpoint))
+                    .await
+                    .unwrap_or(Err(TlsConnectError::Timeout(settings.handshake_timeout)))
+                    .map_err(|error| error.attribute_to_network(&path))?;
+                TcpOrTlsStream::Right(Box::new(tls_stream))
             }
         };
 
         let peer = endpoint.to_string();
         let handshake = StompClientConnection::open(transport, &peer, login, escaping, settings);
-        match timeout_at(deadline, handshake).await {
-            Ok(connection) => Ok(connection?.with_path_watch(path)),
-            Err(_) => Err(StompHandshakeError::Timeout(settings.handshake_timeout).into()),
+        let error = match timeout_at(deadline, handshake).await {
+            Ok(Ok(connection)) => return Ok(connection.with_path_watch(path)),
+            Ok(Err(error)) => error,
+            Err(_) => StompHandshakeError::Timeout(settings.handshake_timeout),
+        };
+
+        let is_unanswered =
+            matches!(error, StompHandshakeError::Timeout(_) | StompHandshakeError::ConnectionLost(_));
+        if is_unanswered && let Some(failure) = path.network_failure() {
+            return Err(StompHandshakeError::ConnectionLost(UpstreamSessionError::Network(failure)).into());
         }
+        Err(error.into())
     }
 }
 

@@ -37,7 +37,10 @@ pub use trust_store::TrustStore;
 use client_cert::ClientCertResolver;
 use verifier::ExplainingCertVerifier;
 
+use crate::connect::NetworkFailure;
+use crate::connect::path::TcpPathWatch;
 use crate::duration::RoundedDuration;
+use crate::link_error::LinkErrorKind;
 
 /// Why a TLS session could not be established.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,11 +49,29 @@ pub enum TlsConnectError {
     #[error("`{0}` is neither a DNS name nor an IP address, so no certificate can match it")]
     InvalidHost(String),
     /// The handshake timed out.
-    #[error("the TLS handshake timed out after {} (is this the TLS port?)", RoundedDuration(*.0))]
+    #[error("the TLS handshake timed out after {}", RoundedDuration(*.0))]
     Timeout(Duration),
+    /// The handshake timed out or was cut off because of the network.
+    #[error("network failure during the TLS handshake: {0}")]
+    Network(NetworkFailure),
     /// The handshake failed. The message contains the cause and the remedy.
     #[error("{0}")]
     Handshake(String),
+}
+
+impl TlsConnectError {
+    pub(crate) fn kind(&self) -> LinkErrorKind {
+        match self {
+            Self::InvalidHost(_) | Self::Handshake(_) => LinkErrorKind::Credentials,
+            Self::Timeout(_) => LinkErrorKind::Unresponsive,
+            Self::Network(_) => LinkErrorKind::PacketsDropped,
+        }
+    }
+
+    /// Replaces an error that the network has caused. A server also gives up on a handshake that makes no progress.
+    pub(crate) fn attribute_to_network(self, path: &TcpPathWatch) -> Self {
+        path.network_failure().map_or(self, Self::Network)
+    }
 }
 
 /// The loaded CA certificates and client identity of a link.

@@ -21,7 +21,9 @@ use bytes::Bytes;
 use topology::model;
 
 use crate::batch::crc::crc32c;
-use crate::batch::{Batch, BatchDecodeError, BatchEncoding, BatchOrigin, Lane, MAX_BATCH_RAW_BYTES};
+use crate::batch::{
+    Batch, BatchDecodeError, BatchEncoding, BatchOrigin, BatchPart, Lane, MAX_BATCH_RAW_BYTES,
+};
 use crate::remote_write::{self, LineConversionOmissions, RemoteWriteSenderInfo};
 use crate::series_codec::SeriesDecodeError;
 
@@ -76,6 +78,7 @@ pub const BACKLOG_LANE: &str = "backlog";
 /// A SUBSCRIBE header that limits a node's unacknowledged messages by [`Batch::weight`] instead of by count.
 pub const PREFETCH_BYTES_HEADER: &str = "packetboat-prefetch-bytes";
 const UNAWAITED_HEADER: &str = "packetboat-unawaited";
+const INTERMITTENT_HEADER: &str = "packetboat-intermittent";
 const HEADER_VALUE_TRUE: &str = "1";
 const CRC_HEADER: &str = "packetboat-crc";
 const PARTS_HEADER: &str = "packetboat-parts";
@@ -85,10 +88,10 @@ pub const ZSTD_ENCODING: &str = "zstd";
 /// The encoding name for a body in an encoded frame. Nodes advertise support under the same name.
 pub const SERIES_ENCODING: &str = "series";
 
-/// The eight identity headers, plus [`LANE_HEADER`] or [`UNAWAITED_HEADER`], [`CRC_HEADER`], [`PARTS_HEADER`],
-/// [`CONTENT_ENCODING_HEADER`], a [`OwnStatusFeed`] header, the send sequence number and the acknowledgement
-/// request.
-const MAX_BATCH_HEADERS: usize = 8 + 7;
+/// The eight identity headers, plus [`LANE_HEADER`] or [`UNAWAITED_HEADER`], [`INTERMITTENT_HEADER`], [`CRC_HEADER`],
+/// [`PARTS_HEADER`], [`CONTENT_ENCODING_HEADER`], a [`OwnStatusFeed`] header, the send sequence number and the
+/// acknowledgement request.
+const MAX_BATCH_HEADERS: usize = 8 + 8;
 
 /// A batch in wire format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -324,10 +327,15 @@ fn push_identity_headers(
         (HOPS_HEADER, format_hops(origin, node)),
     ]);
 
+    // A stream of full batches needs prompt receipts, because they open the sender's window.
+    let is_streaming = batch.parts.last().is_some_and(BatchPart::is_full);
     if origin.lane == Lane::Backlog {
         headers.push((LANE_HEADER, BACKLOG_LANE.to_owned()));
-    } else if origin.is_unawaited {
+    } else if origin.is_unawaited && !is_streaming {
         headers.push((UNAWAITED_HEADER, HEADER_VALUE_TRUE.to_owned()));
+    }
+    if origin.is_from_intermittent_link {
+        headers.push((INTERMITTENT_HEADER, HEADER_VALUE_TRUE.to_owned()));
     }
 }
 

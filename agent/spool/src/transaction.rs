@@ -670,6 +670,7 @@ fn build_outgoing_batch(sealed: &SealedBatch, identity: BatchIdentity<'_>) -> Ba
         hops: batches::parse_hops(identity.hops),
         lane: identity.lane,
         is_unawaited: sealed.is_unawaited,
+        is_from_intermittent_link: false,
     };
     let part = BatchPart {
         seq: identity.seq,

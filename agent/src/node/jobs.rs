@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use access::tls;
 use anyhow::Result;
+use forwarder::catch_up::BandwidthBudget;
 use forwarder::{Clock, LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
@@ -228,6 +229,7 @@ impl NodeJobRunner {
                 self.spawn_backlog_senders(link, backlogs, context, &mut tasks)
             }
             NodeJobSpec::ReceiveAcks { broker, upstream, backlog } => {
+                let watch = self.get_or_create_watch(backlog, context);
                 let receiver = AckReplyHandler {
                     acks: delivery.acks.clone(),
                     replays: delivery.replays.clone(),
@@ -235,10 +237,10 @@ impl NodeJobRunner {
                     clock,
                     spool,
                     broker: broker.clone(),
+                    endpoint_health: watch.endpoint_health().clone(),
                     queue: reply_queue_name(mesh_name, node_name),
                     send_headers: upstream.send_headers.clone(),
                 };
-                let watch = self.get_or_create_watch(backlog, context);
                 let failover =
                     FailoverConnector::new(stomp, upstream, node_name, watch.endpoint_health()).for_replies();
                 tasks.spawn(job_name, |stop| async move { receiver.run(failover, stop).await });
@@ -326,7 +328,7 @@ impl NodeJobRunner {
         tasks
     }
 
-    /// Starts a task for each backlog of `link`. They share its `max_rate`.
+    /// Starts a task for each backlog of `link`. They share its `max_rate` and `max_bandwidth`.
     fn spawn_backlog_senders(
         &mut self,
         link: &Link,
@@ -336,6 +338,7 @@ impl NodeJobRunner {
     ) {
         let JobStartContext { setup, node, .. } = context;
         let pacer = LinkPacer::new(link.pacing.max_rate);
+        let bandwidth = link.catch_up_bits_per_second().map(BandwidthBudget::new);
 
         for (name, destination) in backlogs {
             let link_index = context.link_index(name);
@@ -348,6 +351,7 @@ impl NodeJobRunner {
                     spool: node.spool.clone(),
                     link_index,
                     pacer: watch.catch_up_pacer().clone(),
+                    endpoint_health: watch.endpoint_health().clone(),
                     clock: node.clock.clone(),
                 })
             } else {
@@ -362,6 +366,7 @@ impl NodeJobRunner {
                 spool: node.spool.clone(),
                 backlog: link_index,
                 pacer: pacer.for_another_queue(),
+                bandwidth: bandwidth.clone(),
                 intake: node.intake.clone(),
                 sender_status: node.peers.sender_status_feed(),
                 watermarks: node.delivery.watermarks.subscribe(name),

@@ -40,6 +40,8 @@ pub struct Lease {
     pub(crate) omitted: LineConversionOmissions,
     /// Whether the batch was set aside before, so that the next hop is likely to reject it again.
     pub is_retry: bool,
+    /// Whether more of a backlog is waiting in the source, so that a sink can expect further batches.
+    pub has_backlog_behind: bool,
     owner: Option<Arc<dyn LeaseOwner>>,
 }
 
@@ -51,6 +53,7 @@ impl Lease {
             batch,
             omitted: LineConversionOmissions::default(),
             is_retry: false,
+            has_backlog_behind: false,
             owner: Some(owner),
         }
     }

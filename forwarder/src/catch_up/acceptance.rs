@@ -34,6 +34,8 @@ pub struct AcceptedBatch {
     pub lines: u64,
     /// Whether it is a chunk of a remote write request.
     pub is_request: bool,
+    /// See [`BatchOrigin::is_from_intermittent_link`].
+    pub is_from_intermittent_link: bool,
 }
 
 impl AcceptedBatch {
@@ -45,6 +47,7 @@ impl AcceptedBatch {
             accepted_at: batch.accepted_time_range(),
             lines: batch.line_count(),
             is_request: batch.encoding == BatchEncoding::Request,
+            is_from_intermittent_link: origin.is_some_and(|origin| origin.is_from_intermittent_link),
         }
     }
 }

@@ -9,13 +9,14 @@ use tokio::time::Instant;
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter silence is an ordinary delay.
 const MIN_OUTAGE: Duration = Duration::from_secs(10);
-/// One or two outages are no pattern, and do not justify a burst.
+/// One outage is no pattern, and two justify only a tentative burst.
 const OUTAGES_FOR_PATTERN: usize = 3;
+const OUTAGES_FOR_TENTATIVE_BURST: usize = 2;
 /// An outage counts as at most this multiple of the shortest one in the pattern. The rest of its backlog is paced.
 const MAX_OUTAGE_RATIO: u32 = 4;
 const MAX_REMEMBERED_OUTAGES: usize = 32;
 /// A burst makes up for the outages, and also reduces the older backlog.
-const BURST_PER_OUTAGE: f64 = 1.5;
+pub(super) const BURST_PER_OUTAGE: f64 = 1.5;
 /// Each contact loses about this much time to reconnecting, but has at least the minimum.
 const RECONNECT_SECONDS: f64 = 2.0;
 const MIN_CONTACT_SECONDS: f64 = 1.0;
@@ -27,6 +28,8 @@ pub(crate) struct Burst {
     pub(super) speed: f64,
     /// The acceptance time that may be sent at that speed.
     pub(super) seconds: f64,
+    /// Whether the outages may still turn out to be a single incident.
+    pub(super) is_tentative: bool,
 }
 
 /// The recent outages of one link, and the periods of contact between them.
@@ -89,7 +92,13 @@ impl IntermittentLinkDetector {
     fn next_burst(&self) -> Option<Burst> {
         let mut longest_first = Vec::from_iter(&self.outages);
         longest_first.sort_by(|a, b| b.cmp(a));
-        let max_outage = **longest_first.get(OUTAGES_FOR_PATTERN - 1)? * MAX_OUTAGE_RATIO;
+        let is_tentative = self.outages.len() < OUTAGES_FOR_PATTERN;
+        let pattern_length = if is_tentative {
+            OUTAGES_FOR_TENTATIVE_BURST
+        } else {
+            OUTAGES_FOR_PATTERN
+        };
+        let max_outage = **longest_first.get(pattern_length - 1)? * MAX_OUTAGE_RATIO;
 
         let downtime: Duration = self.outages.iter().map(|&outage| outage.min(max_outage)).sum();
         let uptime: Duration = self.contacts.iter().sum();
@@ -102,7 +111,11 @@ impl IntermittentLinkDetector {
         let usable_seconds = |seconds: f64| (seconds - RECONNECT_SECONDS).max(MIN_CONTACT_SECONDS);
         let speed = BURST_PER_OUTAGE * mean_outage / usable_seconds(mean_contact);
         let longest_contact = self.contacts.iter().max()?.as_secs_f64();
-        Some(Burst { speed, seconds: speed * usable_seconds(longest_contact) })
+        Some(Burst {
+            speed,
+            seconds: speed * usable_seconds(longest_contact),
+            is_tentative,
+        })
     }
 
     fn on_contact(&mut self, responded_at: Instant) -> Option<Burst> {
@@ -127,7 +140,8 @@ impl IntermittentLinkDetector {
 mod tests {
     use super::*;
 
-    /// The acceptance seconds of the burst at the end of each outage. The periods are pairs of seconds up and down.
+    /// The acceptance seconds of the burst at the end of each outage, unless it is tentative. The periods are pairs of
+    /// seconds up and down.
     fn bursts(periods: &[(u32, u32)]) -> Vec<f64> {
         let mut now = Instant::now();
         let mut detector = IntermittentLinkDetector::new(now);
@@ -144,7 +158,7 @@ mod tests {
                 };
                 burst = detector.observe(silence, now).unwrap_or(burst);
             }
-            bursts.push(burst.seconds.round());
+            bursts.push(if burst.is_tentative { 0.0 } else { burst.seconds.round() });
         }
         bursts
     }

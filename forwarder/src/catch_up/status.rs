@@ -19,6 +19,8 @@ pub enum CatchUpLimit {
     CacheFull,
     /// The consumers behind the broker, which follow carbon's cache or their `max_rate`.
     Consumers,
+    /// The link's `max_bandwidth`.
+    Bandwidth,
     /// The default pace.
     #[serde(other)]
     Default,
@@ -42,6 +44,16 @@ impl CatchUpPacer {
     pub fn status(&self) -> CatchUpStatus {
         let state = self.state.lock();
         let now = Instant::now();
+
+        // The budget delays single messages even while the pace is the lower limit.
+        if state.bandwidth.is_limiting(now) && !state.has_paused_a_lane(now) {
+            return CatchUpStatus {
+                limit: Some(CatchUpLimit::Bandwidth),
+                is_holding_back: true,
+                ..CatchUpStatus::default()
+            };
+        }
+
         let Some(limit) = state.limit() else {
             return CatchUpStatus::default();
         };

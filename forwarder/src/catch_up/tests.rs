@@ -150,8 +150,76 @@ async fn a_replay_runs_at_half_speed_and_slower_after_further_breaks() {
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_spread_over_the_contact_and_ends_with_its_allowance() {
     let link = Link::new(CatchUpPolicy::Graphite);
-    link.pacer.allow_burst(Burst { speed: 5.0, seconds: 500.0 });
+    link.pacer
+        .allow_burst(Burst { speed: 5.0, seconds: 500.0, is_tentative: false });
     assert_about(link.send(Lane::Backlog, backlog("us", 600, 1, 10_000)).await, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tentative_burst_is_short_and_needs_a_next_hop_that_buffers_it() {
+    for (policy, expected_seconds) in
+        [(CatchUpPolicy::Graphite, 300), (CatchUpPolicy::Buffered { granted_rate: 0 }, 213)]
+    {
+        let link = Link::new(policy);
+        link.pacer
+            .allow_burst(Burst { speed: 30.0, seconds: 500.0, is_tentative: true });
+        assert_about(link.send(Lane::Backlog, backlog("us", 300, 1, 10_000)).await, expected_seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_an_intermittent_site_is_faster_only_while_fresh_metrics_are_missing() {
+    // The site reports once a minute, so its fresh metrics come in bursts.
+    for (fresh_lines_per_minute, expected_seconds) in [(0, 1990..2010), (600_000, 2900..6100)] {
+        let link = Link::new(CatchUpPolicy::Graphite);
+        let mut batches = backlog("us", 3000, 1, 10_000);
+        for batch in &mut batches {
+            batch.is_from_intermittent_link = true;
+        }
+
+        let send_fresh = async {
+            loop {
+                tokio::time::sleep(Duration::from_secs(60)).await;
+                let accepted_at = TimeRange::from_instant(WallTime(link.now_ms.load(Ordering::Relaxed)));
+                let batch = AcceptedBatch {
+                    accepted_at,
+                    lines: fresh_lines_per_minute,
+                    ..AcceptedBatch::default()
+                };
+                link.pacer.charge(Lane::Fresh, &batch);
+            }
+        };
+        tokio::select! {
+            seconds = link.send(Lane::Backlog, batches) => assert!(expected_seconds.contains(&seconds), "{seconds}"),
+            () = send_fresh => {}
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bandwidth_budget_delays_only_a_catch_up_that_it_cannot_harm() {
+    let expiring = SpoolPressure {
+        expiring: Duration::from_secs(600),
+        ..SpoolPressure::default()
+    };
+    for (connected_seconds_ago, pressure, is_delayed) in
+        [(0, SpoolPressure::default(), true), (30, SpoolPressure::default(), false), (0, expiring, false)]
+    {
+        let link = Link::new(CatchUpPolicy::Unpaced);
+        let budget = BandwidthBudget::new(8000);
+        link.pacer.set_bandwidth_budget(Some(budget.clone()));
+        link.pacer.on_spool_pressure(pressure);
+        link.now_ms
+            .store(START_MS - 1000 * connected_seconds_ago, Ordering::Relaxed);
+        link.pacer.on_connected();
+
+        link.send(Lane::Backlog, backlog("us", 10, 10, 1000)).await;
+        budget.charge(Lane::Backlog, 10_000);
+
+        assert_eq!(link.pacer.paused_until(Lane::Backlog).is_some(), is_delayed);
+        assert_eq!(link.pacer.status().limit == Some(CatchUpLimit::Bandwidth), is_delayed);
+        assert_eq!(link.pacer.paused_until(Lane::Fresh), None);
+    }
 }
 
 #[tokio::test(start_paused = true)]

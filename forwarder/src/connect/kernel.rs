@@ -5,6 +5,8 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
+use socket2::SockRef;
+
 /// A socket option from linux/tcp.h.
 const TCP_RTO_MAX_MS: libc::c_int = 44;
 
@@ -25,6 +27,23 @@ pub struct TcpState {
     pub since_acknowledged: Duration,
     /// The time since data was last sent.
     pub since_sent: Duration,
+    /// The smoothed round-trip time.
+    pub round_trip: Duration,
+    /// The lowest round-trip time of the last minutes, which includes little or no queueing.
+    pub min_round_trip: Duration,
+    /// The retransmission timeout. It doubles with each unanswered retransmission, except for the first six if few
+    /// segments are in flight.
+    pub retransmission_timeout: Duration,
+    /// The number of retransmission timeouts since the peer last acknowledged new data.
+    pub unanswered_retransmissions: u8,
+    /// The data segments sent, including retransmissions.
+    pub sent_segments: u32,
+    /// The retransmissions among them.
+    pub retransmitted_segments: u32,
+    /// The segments that arrived after a gap in the peer's data.
+    pub out_of_order_segments: u32,
+    /// Whether the congestion control is BBR, which tolerates packet loss. Only known after a retransmission.
+    pub has_bbr: bool,
 }
 
 impl TcpState {
@@ -46,8 +65,22 @@ impl TcpState {
             unacknowledged_probes: info.tcpi_probes,
             since_acknowledged: Duration::from_millis(ms_since_received.into()),
             since_sent: Duration::from_millis(info.tcpi_last_data_sent.into()),
+            round_trip: Duration::from_micros(info.tcpi_rtt.into()),
+            min_round_trip: Duration::from_micros(info.tcpi_min_rtt.min(info.tcpi_rtt).into()),
+            retransmission_timeout: Duration::from_micros(info.tcpi_rto.into()),
+            unanswered_retransmissions: info.tcpi_retransmits,
+            sent_segments: info.tcpi_data_segs_out,
+            retransmitted_segments: info.tcpi_total_retrans,
+            out_of_order_segments: info.tcpi_rcv_ooopack,
+            has_bbr: info.tcpi_total_retrans > 0 && has_bbr(socket),
         })
     }
+}
+
+fn has_bbr(socket: &impl AsFd) -> bool {
+    SockRef::from(socket)
+        .tcp_congestion()
+        .is_ok_and(|name| name.starts_with(b"bbr"))
 }
 
 fn query_tcp_info(socket: &impl AsFd) -> io::Result<libc::tcp_info> {
@@ -78,8 +111,9 @@ fn query_tcp_info(socket: &impl AsFd) -> io::Result<libc::tcp_info> {
 
 /// Caps the interval between retransmissions and between zero window probes. Linux before 6.15 rejects this option and
 /// keeps its two-minute cap.
-pub(super) fn set_max_probe_interval(socket: &impl AsFd, ms: i32) {
+pub(super) fn set_max_probe_interval(socket: &impl AsFd, interval: Duration) {
     let socket = socket.as_fd().as_raw_fd();
+    let ms = i32::try_from(interval.as_millis()).unwrap_or(i32::MAX);
     #[expect(unsafe_code, reason = "no crate wraps TCP_RTO_MAX_MS; the kernel reads the four bytes of `ms`")]
     unsafe {
         libc::setsockopt(socket, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, (&raw const ms).cast(), 4);

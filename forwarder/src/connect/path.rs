@@ -7,6 +7,8 @@
 //! retransmit for 15 minutes. `TCP_USER_TIMEOUT` is unsuitable, because it also closes a connection whose peer is alive
 //! but not reading (tcp(7)).
 
+mod probe;
+
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,14 +19,38 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
-use super::kernel::TcpState;
+use self::probe::PathProbe;
+use super::kernel::{self, TcpState};
+use super::{MAX_PROBE_INTERVAL, MeteredConnection, PathMeter};
 
 /// A path is dead if an acknowledgement is outstanding and the peer has sent none for this long. On an idle connection,
 /// the peer acknowledges keepalive probes.
 pub(crate) const DEAD_PATH_TIMEOUT: Duration = Duration::from_secs(35);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The kernel's retransmission backoff is capped at this many round trips, so that heavy loss does not look like an
+/// outage. Below the minimum, the kernel would give up before [`DEAD_PATH_TIMEOUT`].
+const MAX_BACKOFF_ROUND_TRIPS: u32 = 4;
+const MIN_BACKOFF_CAP: Duration = Duration::from_secs(3);
+/// A single retransmission timeout is an ordinary event on a lossy path.
+const RETRANSMISSIONS_WHEN_BLOCKED: u8 = 2;
+
+/// The kernel's evidence that a connection has failed because of the network, and not because of its peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NetworkFailure {
+    /// Our packets, or their acknowledgements, are lost.
+    #[error("packets sent to the host are not acknowledged")]
+    Unacknowledged,
+    /// The peer's small packets arrive, but its large packets do not.
+    #[error("only some of the host's packets arrive")]
+    IncompleteResponse,
+}
 
 impl TcpState {
+    /// Whether the kernel is retransmitting in vain.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.unacknowledged_bytes > 0 && self.unanswered_retransmissions >= RETRANSMISSIONS_WHEN_BLOCKED
+    }
+
     pub(crate) fn is_path_dead(&self) -> bool {
         // Zero window probes are far apart, and the response to the latest probe may still be in flight.
         let is_ack_outstanding = self.is_waiting_on_network() || self.unacknowledged_probes >= 2;
@@ -82,7 +108,13 @@ pub(crate) struct TcpPathWatch {
     socket: OwnedFd,
     pub(crate) address: SocketAddr,
     pub(crate) progress: SendProgressCallback,
+    /// Receives the measurements. Replace it to share them with other connections.
+    pub(crate) meter: PathMeter,
     state: TcpState,
+    metered: MeteredConnection,
+    /// The out-of-order segments when data last arrived in order.
+    settled_out_of_order_segments: u32,
+    probe: PathProbe,
     next_poll_at: Instant,
 }
 
@@ -92,7 +124,11 @@ impl TcpPathWatch {
             socket: stream.as_fd().try_clone_to_owned()?,
             address,
             progress: SendProgressCallback::default(),
+            meter: PathMeter::default(),
             state: TcpState::default(),
+            metered: MeteredConnection::default(),
+            settled_out_of_order_segments: 0,
+            probe: PathProbe::default(),
             next_poll_at: Instant::now() + POLL_INTERVAL,
         })
     }
@@ -100,6 +136,25 @@ impl TcpPathWatch {
     /// When [`Self::poll_activity`] next queries the kernel.
     pub(crate) fn next_poll_at(&self) -> Instant {
         self.next_poll_at
+    }
+
+    /// Queries the kernel, regardless of the poll interval.
+    pub(crate) fn current_state(&self) -> Option<TcpState> {
+        TcpState::from_socket(&self.socket).ok()
+    }
+
+    /// Call this after a timeout or a close, to find out whether the network is the cause.
+    pub(crate) fn network_failure(&self) -> Option<NetworkFailure> {
+        let state = self.current_state()?;
+        if state.is_blocked() || state.is_path_dead() {
+            Some(NetworkFailure::Unacknowledged)
+        } else if state.received_bytes == self.state.received_bytes
+            && state.out_of_order_segments > self.settled_out_of_order_segments
+        {
+            Some(NetworkFailure::IncompleteResponse)
+        } else {
+            None
+        }
     }
 
     /// The traffic since the last poll.
@@ -110,12 +165,22 @@ impl TcpPathWatch {
         self.next_poll_at = now + POLL_INTERVAL;
 
         // Without TCP state from the kernel, timeouts are never suspended.
-        let Ok(state) = TcpState::from_socket(&self.socket) else {
+        let Some(state) = self.current_state() else {
             return TcpPathActivity::Idle;
         };
         let previous = std::mem::replace(&mut self.state, state);
+        if state.received_bytes > previous.received_bytes {
+            self.settled_out_of_order_segments = state.out_of_order_segments;
+        }
 
-        if state.is_path_dead() {
+        let backoff_cap =
+            (MAX_BACKOFF_ROUND_TRIPS * state.round_trip).clamp(MIN_BACKOFF_CAP, MAX_PROBE_INTERVAL);
+        kernel::set_max_probe_interval(&self.socket, backoff_cap);
+
+        self.meter.record(&mut self.metered, &state, now);
+        let retransmission_ratio = self.meter.quality(now).unwrap_or_default().retransmission_ratio;
+
+        if state.is_path_dead() || self.probe.poll(self.address, &state, retransmission_ratio) {
             TcpPathActivity::Dead
         } else if state.is_still_transmitting_since(&previous) {
             self.progress.report();

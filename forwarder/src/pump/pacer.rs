@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use crate::batch::{FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, Receipt};
+use crate::catch_up::BandwidthBudget;
 use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
 
 /// Burst allowance: how far fresh batches may run ahead of the rate limit.
@@ -190,12 +191,20 @@ pub struct PacedSource<S> {
     source: S,
     lane: Lane,
     pacer: LinkPacer,
+    plaintext_budget: Option<BandwidthBudget>,
 }
 
 impl<S> PacedSource<S> {
     /// Wraps `source`, which feeds `lane` of a link with this `pacer`.
     pub fn new(source: S, lane: Lane, pacer: LinkPacer) -> Self {
-        Self { source, lane, pacer }
+        Self { source, lane, pacer, plaintext_budget: None }
+    }
+
+    /// Charges the lines of each batch to `budget`, for a sink that sends them as they are.
+    #[must_use]
+    pub fn with_plaintext_budget(mut self, budget: Option<BandwidthBudget>) -> Self {
+        self.plaintext_budget = budget;
+        self
     }
 }
 
@@ -208,6 +217,9 @@ impl<S: Source> Source for PacedSource<S> {
         let lease = self.source.lease().await?;
         self.pacer
             .on_sent(self.lane, lease.batch().line_count(), Instant::now());
+        if let Some(budget) = &self.plaintext_budget {
+            budget.charge(lease.batch().lane(), lease.batch().raw_bytes());
+        }
         Ok(lease)
     }
 

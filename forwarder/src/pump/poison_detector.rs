@@ -8,6 +8,7 @@
 use std::collections::HashSet;
 
 use crate::batch::LeaseKey;
+use crate::link_error::ClassifyLinkError as _;
 use crate::sink::SinkError;
 
 /// Maximum number of lost batches to track. A batch that is delivered over another path never gets a response here.
@@ -132,13 +133,19 @@ impl PoisonDetector {
         keys: &[LeaseKey],
         in_flight: usize,
     ) -> bool {
+        // The next hop has not seen these batches, so they are no suspects. Another endpoint may have a working path.
+        if end.classify().kind.is_network_failure() {
+            self.session.has_stopped_accepting = in_flight > 0;
+            return false;
+        }
+
         let was_isolated = self.record_loss_and_check_backoff(keys);
         let SessionDeliveryFlags { has_confirmed, has_lost, .. } = self.session;
         let is_timeout = matches!(end, SinkError::Timeout(_));
 
         // If a working session is merely disconnected, the network is the likely cause.
-        let is_network_failure = matches!(end, SinkError::Closed(_)) && has_confirmed;
-        if !keys.is_empty() && !is_network_failure {
+        let is_mere_disconnect = matches!(end, SinkError::Closed(_)) && has_confirmed;
+        if !keys.is_empty() && !is_mere_disconnect {
             self.max_in_flight = 1;
         }
 
@@ -186,6 +193,18 @@ mod tests {
 
     fn connection_closed() -> SinkError {
         SinkError::Closed("end of stream".into())
+    }
+
+    #[test]
+    fn network_failures_blame_neither_a_batch_nor_the_next_hop() {
+        let mut detector = PoisonDetector::new(false);
+        let failure = SinkError::Network(crate::connect::NetworkFailure::Unacknowledged);
+
+        for _ in 0..2 * MAX_FAILED_SESSIONS {
+            assert!(!simulate_session(&mut detector, 0..0, 0..1, &failure));
+        }
+        assert!(!detector.is_every_batch_rejected());
+        assert_eq!(detector.max_in_flight(), usize::MAX);
     }
 
     /// Simulates a session that confirms some batches and fails with others in flight. Returns whether the lost batches

@@ -64,24 +64,28 @@ impl<C: Connect> Reconnector<C> {
 
     /// Retries until a connection succeeds, backing off after each failure. Cancel-safe.
     async fn connect_with_backoff(&mut self, watch: &LinkWatch) -> C::Session {
-        loop {
-            if self.has_failed {
-                let delay = self.backoff.next_delay();
-                tracing::debug!(link = watch.name(), backoff = %RoundedDuration(delay), "waiting before the next connection attempt");
-                sleep(delay).await;
-            }
+        if self.has_failed {
+            sleep(self.backoff.next_delay()).await;
+        }
 
-            match self.connector.connect().await {
+        loop {
+            let started_at = Instant::now();
+            let error = match self.connector.connect().await {
                 Ok(session) => {
                     self.has_failed = false;
                     self.backoff.on_connected();
                     return session;
                 }
-                Err(error) => {
-                    self.has_failed = true;
-                    watch.on_failure(&error, false);
-                }
-            }
+                Err(error) => error,
+            };
+            self.has_failed = true;
+            watch.on_failure(&error, false);
+
+            let delay = self
+                .backoff
+                .delay_after_attempt(&error.classify(), started_at.elapsed());
+            tracing::debug!(link = watch.name(), backoff = %RoundedDuration(delay), "waiting before the next connection attempt");
+            watch.endpoint_health().wait_before_retry(delay).await;
         }
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! A link retries indefinitely. Each delay is drawn uniformly between zero and an interval that doubles from 500 ms to
 //! 30 s. Starting at 500 ms lets a link recover from a short interruption unnoticed; a transatlantic connection alone
-//! takes 200 ms to open. With the 30 s cap, a restored link reconnects after 15 s on average, and a dead upstream gets
-//! four attempts per minute.
+//! takes 200 ms to open. With the 30 s cap, an upstream that refuses or rejects us gets four attempts per minute.
+//!
+//! An attempt that gets no answer costs only a few SYNs and burdens no server, so it is repeated without backoff.
 
 use std::time::Duration;
 
@@ -11,16 +12,21 @@ use backoff::backoff::Backoff;
 use backoff::{ExponentialBackoff, ExponentialBackoffBuilder};
 use tokio::time::Instant;
 
+use crate::link_error::LinkErrorCause;
+
 /// The interval of the first delay.
 const INITIAL_BACKOFF_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest delay.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(30);
+/// Unanswered attempts start at most this far apart. Within an attempt, the kernel's SYNs are no further apart.
+const UNANSWERED_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// A session without traffic counts as stable after this long. This exceeds the receipt deadline, so an upstream that
 /// receives batches but never confirms them does not count as stable.
 const MIN_STABLE_SESSION_DURATION: Duration = Duration::from_secs(120);
 
 /// A link that was up only briefly after an outage may be so again, and the usual delays would miss most of those chances.
-/// It retries quickly for a while. The session may include the time to detect that the link is dead.
+/// That matters where an outage is answered, as by a proxy or a tunnel. It retries quickly for a while.
+/// The session may include the time to detect that the link is dead.
 const MIN_OUTAGE_BEFORE_BRIEF_SESSION: Duration = Duration::from_secs(15);
 const MAX_BRIEF_SESSION: Duration = Duration::from_secs(45);
 const QUICK_RETRY_MAX_DELAY: Duration = Duration::from_secs(3);
@@ -101,6 +107,18 @@ impl ReconnectBackoff {
         interval.min(max_delay).mul_f64(fastrand::f64())
     }
 
+    /// Like [`Self::next_delay`], after a connection attempt that has failed with `error` after `attempt_duration`.
+    pub fn delay_after_attempt(&mut self, error: &LinkErrorCause, attempt_duration: Duration) -> Duration {
+        if !error.is_unanswered() {
+            return self.next_delay();
+        }
+
+        let interval = UNANSWERED_RETRY_INTERVAL.min(self.max_delay);
+        interval
+            .mul_f64(0.5 + fastrand::f64() / 2.0)
+            .saturating_sub(attempt_duration)
+    }
+
     fn max_delay_after_failure(&mut self, now: Instant) -> Duration {
         self.failing_since.get_or_insert(now);
         if self
@@ -139,6 +157,22 @@ mod tests {
             tokio::time::advance(QUICK_RETRY_DURATION).await;
             assert!((0..100).any(|_| retry.next_delay() > QUICK_RETRY_MAX_DELAY));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_attempt_that_was_answered_backs_off() {
+        let unreachable = LinkErrorCause::from(crate::link_error::LinkErrorKind::Unreachable);
+        let mut retry = ReconnectBackoff::default();
+        for _ in 0..100 {
+            let after_no_route = retry.delay_after_attempt(&unreachable, Duration::ZERO);
+            assert!((UNANSWERED_RETRY_INTERVAL / 2..=UNANSWERED_RETRY_INTERVAL).contains(&after_no_route));
+            assert_eq!(retry.delay_after_attempt(&unreachable, Duration::from_secs(5)), Duration::ZERO);
+        }
+
+        let refused_by_standby = LinkErrorCause { was_answered_elsewhere: true, ..unreachable };
+        let mut after_refusal = || retry.delay_after_attempt(&refused_by_standby, Duration::ZERO);
+        assert!(after_refusal() <= INITIAL_BACKOFF_INTERVAL);
+        assert!((0..100).any(|_| after_refusal() > MAX_RECONNECT_DELAY / 2));
     }
 
     #[tokio::test(start_paused = true)]

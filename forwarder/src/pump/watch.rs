@@ -16,10 +16,12 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
+use topology::model::Endpoint;
 
 use crate::batch::{Batch, Lane};
 use crate::catch_up::{CatchUpPacer, CatchUpStatus, IntermittentLinkDetector, SAMPLE_INTERVAL};
 use crate::clock::{Clock, SteadyTime, WallTime};
+use crate::connect::PathQuality;
 use crate::endpoints::EndpointHealth;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause};
 use crate::log_throttle::LogThrottle;
@@ -84,7 +86,7 @@ impl LinkState {
 }
 
 /// A snapshot of a link's status.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct LinkStatus {
     /// The state of the link.
     pub state: LinkState,
@@ -102,6 +104,8 @@ pub struct LinkStatus {
     pub slow_rate: Option<u64>,
     /// How the link's pace affects it.
     pub catch_up: CatchUpStatus,
+    /// The quality of the network path to an endpoint. With several endpoints, this is the longest path.
+    pub path: Option<(Endpoint, PathQuality)>,
     /// Why the last attempt or session ended, even if the link is up again.
     pub last_error: Option<String>,
     /// The cause of that error.
@@ -251,6 +255,7 @@ impl LinkWatch {
             late_by: data.lateness.late_by(Instant::now()),
             failed_endpoints: self.inner.endpoint_health.outages_for_status(Instant::now()),
             catch_up: self.inner.catch_up_pacer.status(),
+            path: self.inner.endpoint_health.longest_path(Instant::now()),
             slow_rate: data.throughput.lines_per_second_if_slow(),
             ..data.status.clone()
         }
@@ -344,6 +349,7 @@ impl LinkWatch {
         }
         data.has_connected_before = true;
         data.has_session = true;
+        self.inner.catch_up_pacer.on_connected();
         self.inner.session_started.notify_waiters();
 
         if rejects_all {

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use topology::model;
 
 use crate::batch::{Batch, Lane, Lease, MAX_BATCH_RAW_BYTES, MAX_COLUMNAR_RAW_BYTES, Receipt};
+use crate::catch_up::BandwidthBudget;
 use crate::connect::SendProgressCallback;
 use crate::link_error::ClassifyLinkError as _;
 use crate::sink::{Sink, SinkError, SinkEvent};
@@ -46,6 +47,8 @@ const OVERTAKEN_SEND_TIMEOUT: Duration = Duration::from_secs(60);
 const ANYCAST_HEADER: (&str, &str) = ("destination-type", "ANYCAST");
 /// `send` returns once at most this many bytes are waiting to be written, so several full batches can share one write.
 const MAX_QUEUED_BYTES: usize = 256 * 1024;
+/// On the thinnest path, one message of this size takes fewer bytes than two batches in separate messages.
+const MIN_COLUMNAR_RAW_BYTES: usize = 2 * MAX_BATCH_RAW_BYTES;
 /// The size of columnar messages without end-to-end acknowledgements, where the readers' speed is unknown.
 const UNPACED_COLUMNAR_RAW_BYTES: usize = MAX_COLUMNAR_RAW_BYTES / 2;
 
@@ -92,6 +95,8 @@ pub struct StompSinkSettings {
     pub send_seqs: Option<SendSeqCounter>,
     /// Set if the link uses end-to-end acknowledgements.
     pub acks: Option<Arc<dyn EndToEndAckRequester>>,
+    /// Is charged for each SEND, if the link has a `max_bandwidth`.
+    pub bandwidth: Option<BandwidthBudget>,
     /// Notified each time a batch is sent.
     pub batch_sent: Arc<Notify>,
 }
@@ -117,6 +122,7 @@ enum StompSinkWakeup {
     Flushed,
     NewWatermark,
     HeartbeatDue,
+    SendDue,
 }
 
 fn priority_header(lane: Lane) -> (&'static str, &'static str) {
@@ -141,7 +147,7 @@ pub struct StompSink {
     /// Whether frames to the upstream use dictionary and delta encoding.
     uses_series_codec: bool,
     redeclarer: Option<QueueRedeclarer>,
-    /// The next SEND. [`Sink::next_event`] flushes it, so it is delayed only while the pump has more batches ready.
+    /// The next SEND. [`Sink::next_event`] flushes it once it is due, so it includes all batches that the pump has ready.
     unflushed_send: Option<CoalescingSend>,
     /// Keyed by the number in the `receipt` header.
     in_flight: BTreeMap<u64, InFlightSend>,
@@ -150,6 +156,8 @@ pub struct StompSink {
     next_receipt_id: u64,
     /// Events that were not reported yet.
     events: VecDeque<SinkEvent>,
+    /// When the SEND with the latest receipt was sent.
+    confirmed_send_at: Option<Instant>,
     /// Why the session closed. Reported only after all events, so that earlier receipts still confirm their batches.
     fatal_error: Option<SinkError>,
     /// When the last receipt arrived, or when the first SEND after an idle period was sent.
@@ -167,6 +175,7 @@ impl From<UpstreamSessionError> for SinkError {
                 Self::Upstream(text, kind)
             }
             UpstreamSessionError::Closed(cause) => Self::Closed(cause),
+            UpstreamSessionError::Network(failure) => Self::Network(failure),
             malformed @ UpstreamSessionError::Malformed(_) => Self::Closed(malformed.to_string()),
         }
     }
@@ -207,6 +216,7 @@ impl StompSink {
             in_flight_weight: 0,
             next_receipt_id: 1,
             events: VecDeque::new(),
+            confirmed_send_at: None,
             fatal_error: None,
             progress_at: Instant::now(),
             heartbeat_at: None,
@@ -245,11 +255,11 @@ impl StompSink {
 
     /// Adds a lease to the next SEND, or flushes that SEND and starts another.
     fn add_to_unflushed_send(&mut self, lease: Lease) {
-        if let Some(send) = &mut self.unflushed_send
-            && send.try_merge(lease.batch())
-        {
-            send.leases.push(lease);
-        } else {
+        let left_over = match &mut self.unflushed_send {
+            Some(send) => send.add(lease),
+            None => Some(lease),
+        };
+        if let Some(lease) = left_over {
             self.flush_send();
             self.unflushed_send = Some(self.start_send(lease));
         }
@@ -273,10 +283,18 @@ impl StompSink {
             None => Some(UNPACED_COLUMNAR_RAW_BYTES),
         };
         match reader_limit {
-            // On a slow path, a message larger than the window would delay fresh metrics.
-            Some(max_bytes) => CoalescingSend::columnar(lease, max_bytes.min(window.limit_bytes())),
+            // On a slow path, a message larger than the window delays fresh metrics. A paced link can afford that
+            // briefly, because its path is idle between the messages.
+            Some(max_bytes) => {
+                let window_bytes = window.limit_bytes().max(MIN_COLUMNAR_RAW_BYTES);
+                CoalescingSend::columnar(lease, 2 * window_bytes, max_bytes.min(window_bytes))
+            }
             None => CoalescingSend::new(lease, model::LinkEncoding::RemoteWrite),
         }
+    }
+
+    fn flush_at(&self) -> Option<Instant> {
+        self.unflushed_send.as_ref().map(|send| send.flush_at)
     }
 
     fn flush_send(&mut self) {
@@ -352,7 +370,11 @@ impl StompSink {
 
         let receipt_id = self.next_receipt_id;
         self.next_receipt_id += 1;
+        let bytes_before = self.connection.queued_bytes();
         let body_bytes = self.queue_send_frame(message, batch.lane(), receipt_id);
+        if let Some(budget) = &self.settings.bandwidth {
+            budget.charge(batch.lane(), self.connection.queued_bytes() - bytes_before);
+        }
         self.settings.batch_sent.notify_one();
 
         self.in_flight_bytes += body_bytes;
@@ -456,11 +478,21 @@ impl StompSink {
 
         let now = Instant::now();
         self.progress_at = now;
-        self.settings.window.on_ack(AckLatencySample {
+        self.confirmed_send_at = Some(send.sent_at);
+
+        // The batches that have waited for the window follow at once.
+        let was_window_full =
+            self.in_flight_weight + total_weight(&send.leases) >= self.settings.window.limit_bytes();
+        if was_window_full && let Some(next_send) = &mut self.unflushed_send {
+            next_send.burst_started_at = now;
+        }
+
+        let sample = AckLatencySample {
             bytes: total_weight(&send.leases),
             in_flight: send.weight_in_flight,
             latency: now - send.sent_at,
-        });
+        };
+        self.settings.window.on_ack(sample, self.connection.tcp_state());
 
         if let Some(reason) = receipt.rejection_reason {
             self.reject_or_resend_singly(send.leases, reason);
@@ -494,12 +526,13 @@ impl StompSink {
             Ok(StompSinkWakeup::Frame(ReceiptOrMessageFrame::Message(_)) | StompSinkWakeup::Flushed) => {}
             Ok(StompSinkWakeup::NewWatermark) => self.send_watermarks(WatermarkTrigger::NewWatermark),
             Ok(StompSinkWakeup::HeartbeatDue) => self.send_watermarks(WatermarkTrigger::HeartbeatTimer),
+            Ok(StompSinkWakeup::SendDue) => self.flush_send(),
             Err(error) => self.on_session_error(error),
         }
     }
 
-    /// Waits for a frame, and also for the flush to `max_queued_bytes` if given, or else for a watermark or heartbeat.
-    /// Cancel-safe.
+    /// Waits for a frame, and also for the flush to `max_queued_bytes` if given, or else for a watermark, a heartbeat
+    /// or the end of the linger time. Cancel-safe.
     async fn wait_for_wakeup(
         &mut self,
         max_queued_bytes: Option<usize>,
@@ -512,8 +545,10 @@ impl StompSink {
         }
 
         let heartbeat_at = self.heartbeat_at.unwrap_or_else(Instant::now);
+        let flush_at = self.flush_at();
         tokio::select! {
             biased;
+            () = sleep_until(flush_at.unwrap_or(heartbeat_at)), if flush_at.is_some() => Ok(StompSinkWakeup::SendDue),
             _ = self.settings.watermarks.next() => Ok(StompSinkWakeup::NewWatermark),
             () = sleep_until(heartbeat_at), if self.heartbeat_at.is_some() => Ok(StompSinkWakeup::HeartbeatDue),
             frame = self.connection.next_frame() => frame.map(StompSinkWakeup::Frame),
@@ -524,7 +559,10 @@ impl StompSink {
     fn extend_timeout_or_fail(&mut self) {
         match self.connection.last_in_transit_at() {
             Some(transmitted_at) if transmitted_at > self.progress_at => self.progress_at = transmitted_at,
-            _ => self.on_session_error(UpstreamSessionError::Timeout(self.progress_at.elapsed())),
+            _ => {
+                let timeout = UpstreamSessionError::Timeout(self.progress_at.elapsed());
+                self.on_session_error(self.connection.attribute_to_network(timeout));
+            }
         }
     }
 }
@@ -550,7 +588,9 @@ impl Sink for StompSink {
     }
 
     async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
-        self.flush_send();
+        if self.flush_at().is_some_and(|time| time <= Instant::now()) {
+            self.flush_send();
+        }
 
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -569,7 +609,20 @@ impl Sink for StompSink {
     }
 
     fn waiting_since(&self) -> Option<Instant> {
-        self.in_flight.first_key_value().map(|(_, send)| send.sent_at)
+        // A receipt is reported once per batch, and the remaining batches of that SEND are the oldest.
+        if matches!(self.events.front(), Some(SinkEvent::Confirmed(..))) {
+            return self.confirmed_send_at;
+        }
+
+        match self.in_flight.first_key_value() {
+            Some((_, send)) => Some(send.sent_at),
+            // A lingering SEND starts to wait when it is flushed.
+            None => self.flush_at(),
+        }
+    }
+
+    fn request_receipts(&mut self) {
+        self.flush_send();
     }
 
     fn take_unconfirmed(&mut self) -> Vec<Lease> {

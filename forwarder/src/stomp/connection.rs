@@ -23,7 +23,8 @@ use super::{
     AckToken, BackslashEscaping, MessageFrame, StompClientSettings, StompHeaders, StompLogin, StompVersion,
     error_text,
 };
-use crate::connect::path::{DEAD_PATH_TIMEOUT, SendProgressCallback, TcpPathActivity, TcpPathWatch};
+use crate::connect::path::{SendProgressCallback, TcpPathActivity, TcpPathWatch};
+use crate::connect::{NetworkFailure, PathMeter, TcpState};
 use crate::link_error::LinkErrorKind;
 use crate::wire;
 
@@ -168,6 +169,32 @@ impl StompClientConnection {
         }
     }
 
+    /// Shares the measurements of the network path with the other connections that report to `meter`.
+    pub fn report_path_to(&mut self, meter: PathMeter) {
+        if let Some(path) = &mut self.path {
+            path.meter = meter;
+        }
+    }
+
+    /// The kernel's current state of the connection. `None` if the stream is not a socket.
+    pub(crate) fn tcp_state(&self) -> Option<TcpState> {
+        self.path.as_ref()?.current_state()
+    }
+
+    /// Replaces an `error` that the network has caused. A broker that hears nothing from us closes the connection, and
+    /// some brokers send an ERROR first.
+    pub(crate) fn attribute_to_network(&self, error: UpstreamSessionError) -> UpstreamSessionError {
+        let is_unexplained = match &error {
+            UpstreamSessionError::Timeout(_) | UpstreamSessionError::Closed(_) => true,
+            UpstreamSessionError::ErrorFrame(text) => error_text::classify_error_text(text).is_none(),
+            _ => false,
+        };
+        match self.path.as_ref().and_then(TcpPathWatch::network_failure) {
+            Some(failure) if is_unexplained => UpstreamSessionError::Network(failure),
+            _ => error,
+        }
+    }
+
     /// When data was last seen in transit over a slow path.
     pub(crate) fn last_in_transit_at(&self) -> Option<Instant> {
         self.last_in_transit_at
@@ -283,7 +310,7 @@ impl StompClientConnection {
     /// Waits for the next frame, and writes queued frames meanwhile. Cancel-safe.
     pub async fn next_frame(&mut self) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
         let frame = self.read_frame().await?;
-        expect_session_frame(frame)
+        expect_session_frame(frame).map_err(|error| self.attribute_to_network(error))
     }
 
     /// As [`Self::next_frame`], but returns `None` once at most `max_queued_bytes` are queued. Cancel-safe.
@@ -295,7 +322,8 @@ impl StompClientConnection {
 
         loop {
             if let Some(frame) = self.take_buffered_frame()? {
-                return expect_session_frame(frame).map(Some);
+                let frame = expect_session_frame(frame).map_err(|error| self.attribute_to_network(error))?;
+                return Ok(Some(frame));
             }
             if self.queued_bytes() <= max_queued_bytes {
                 return Ok(None);
@@ -314,7 +342,7 @@ impl StompClientConnection {
                 return error;
             }
             if let Some(failure) = &self.write_failure {
-                return UpstreamSessionError::Closed(failure.error.clone());
+                return self.attribute_to_network(UpstreamSessionError::Closed(failure.error.clone()));
             }
         }
     }
@@ -395,18 +423,17 @@ impl StompClientConnection {
         let may_write = has_pending_output && self.write_failure.is_none();
         self.reserve_read_capacity();
 
-        tokio::select! {
+        let result = tokio::select! {
             // The timer comes last, so a process that was suspended polls for data before it declares the peer dead.
             biased;
             result = write_or_flush(&mut self.writer, &mut self.outbox, &mut self.is_write_blocked), if may_write => {
                 self.on_write(result);
+                Ok(())
             }
-            result = self.reader.read_buf(self.inbox.buffer_mut()), if self.timer.is_reading() => {
-                self.on_read(result)?;
-            }
-            () = sleep_until(deadline) => self.check_timeouts()?,
-        }
-        Ok(())
+            result = self.reader.read_buf(self.inbox.buffer_mut()), if self.timer.is_reading() => self.on_read(result),
+            () = sleep_until(deadline) => self.check_timeouts(),
+        };
+        result.map_err(|error| self.attribute_to_network(error))
     }
 
     fn track_tcp_liveness(&mut self) -> Result<(), UpstreamSessionError> {
@@ -414,7 +441,9 @@ impl StompClientConnection {
 
         let now = Instant::now();
         match path.poll_activity(now) {
-            TcpPathActivity::Dead => return Err(UpstreamSessionError::Timeout(DEAD_PATH_TIMEOUT)),
+            TcpPathActivity::Dead => {
+                return Err(UpstreamSessionError::Network(NetworkFailure::Unacknowledged));
+            }
             TcpPathActivity::Sending => {
                 self.last_in_transit_at = Some(now);
                 self.timer.reset_write_timer(now);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::error_text;
 use super::inbox::FrameParseError;
+use crate::connect::NetworkFailure;
 use crate::duration::RoundedDuration;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 
@@ -27,6 +28,9 @@ pub enum UpstreamSessionError {
     /// The connection was closed or broke.
     #[error("connection lost: {0}")]
     Closed(String),
+    /// The session has timed out or was closed because of the network.
+    #[error("network failure: {0}")]
+    Network(NetworkFailure),
     /// The upstream sent something that is not STOMP.
     #[error("the upstream sent invalid STOMP: {0}")]
     Malformed(String),
@@ -45,6 +49,7 @@ impl ClassifyLinkError for UpstreamSessionError {
             Self::ErrorFrame(text) | Self::BatchRejected { text, .. } => {
                 error_text::classify_error_text(text).unwrap_or_default().into()
             }
+            Self::Network(_) => LinkErrorKind::PacketsDropped.into(),
             Self::Closed(_) | Self::Malformed(_) => LinkErrorCause::default(),
         }
     }

@@ -373,7 +373,7 @@ async fn a_peer_without_tls_is_recognized() {
         async |mut stream: TcpStream| drop(stream.read_to_end(&mut Vec::new()).await),
         StompClientSettings { handshake_timeout: limit, ..StompClientSettings::default() },
     );
-    assert_eq!(error.await, "the TLS handshake timed out after 50ms (is this the TLS port?)");
+    assert_eq!(error.await, "the TLS handshake timed out after 50ms");
 }
 
 #[tokio::test]

@@ -313,6 +313,7 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
                 Lane::Fresh
             },
             is_unawaited: self.get(UNAWAITED_HEADER) == Some(HEADER_VALUE_TRUE),
+            is_from_intermittent_link: self.get(INTERMITTENT_HEADER) == Some(HEADER_VALUE_TRUE),
         })
     }
 

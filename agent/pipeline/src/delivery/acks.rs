@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::catch_up::CatchUpPacer;
+use forwarder::endpoints::EndpointHealth;
 use forwarder::{Epoch, Lane};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -116,6 +117,8 @@ struct LinkAckState {
     reader_paces: ReaderPaces,
     /// The link's pacer, once the link has started.
     pacer: CatchUpPacer,
+    /// The link's record of its outages, once it has started.
+    endpoint_health: EndpointHealth,
     /// When a message from this link last arrived at a reader.
     last_arrival_at: Option<Instant>,
     /// When a message with backlog priority, such as a watermark, first arrived.
@@ -235,7 +238,15 @@ impl LinkAckState {
             is_busy: messages.pending.highest(run).is_some(),
             has_competitor_without_replies: self.readers.values().any(Option::is_none),
         };
+        self.discount_outages();
         self.window.on_reply(&progress, now);
+    }
+
+    /// Keeps the window from blaming the readers for the time in which their replies could not arrive.
+    fn discount_outages(&mut self) {
+        if let Some(time) = self.endpoint_health.cut_off_at() {
+            self.window.on_cut_off_until(time);
+        }
     }
 
     /// The readers that have not replied recently.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::catch_up::CatchUpPacer;
+use forwarder::endpoints::EndpointHealth;
 use forwarder::source::subscription::{
     BoxedMessageInProgressGuard, DedupKey, DeliveryObserver, ReceivedMessageInfo,
 };
@@ -89,11 +90,13 @@ impl ReaderDeliveryObserver {
         &self,
         subscription: impl Future<Output = ()>,
         broker: impl Connect<Session = StompClientConnection> + Clone,
+        health: &EndpointHealth,
     ) {
         self.replier
             .run_with_subscription(
                 subscription,
                 broker,
+                health,
                 &self.delivery.acks,
                 self.intake.spool(),
                 &self.clock,

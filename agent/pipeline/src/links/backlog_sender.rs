@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use forwarder::catch_up::BandwidthBudget;
 use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteUpstreamObserver};
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
@@ -48,6 +49,8 @@ pub struct BacklogSendTask {
     pub backlog: LinkIndex,
     /// Enforces `max_rate`, together with the other backlogs of the link.
     pub pacer: LinkPacer,
+    /// The link's `max_bandwidth`, which its backlogs also share.
+    pub bandwidth: Option<BandwidthBudget>,
     /// Stores the metrics that a database rejects.
     pub intake: Intake,
     /// This agent's backlog size and current time, reported to the next hop.
@@ -84,6 +87,9 @@ impl DatabaseSendJob for BacklogLaneSender<'_> {
 impl BacklogSendTask {
     /// Sends the backlog until `stop`. `run` identifies this start of the link.
     pub async fn run(&self, dialer: Arc<dyn StompDialer>, run: Epoch, stop: CancellationToken) -> Result<()> {
+        self.watch
+            .catch_up_pacer()
+            .set_bandwidth_budget(self.bandwidth.clone());
         tokio::select! {
             biased;
             result = self.send(dialer, run, stop) => result,
@@ -194,6 +200,7 @@ impl BacklogSendTask {
             },
             send_seqs,
             acks: self.ack_requester(lane),
+            bandwidth: self.bandwidth.clone(),
             batch_sent: Arc::default(),
         }
     }
@@ -247,6 +254,10 @@ impl BacklogSendTask {
             .with_pacer(watch.catch_up_pacer().clone());
         let source = AckPacedSource::new(source, lane, self.acks.as_ref());
         let mut source = PacedSource::new(source, lane, self.pacer.clone());
+        // A STOMP sink charges the budget itself, because only it knows the encoded size.
+        if self.link.upstream.database().is_some() {
+            source = source.with_plaintext_budget(self.bandwidth.clone());
+        }
 
         let is_ordered = !self.link.pacing.fresh_first;
         pump_with_reconnect(

@@ -136,7 +136,7 @@ impl CollectLinkTask {
         }));
 
         self.observer
-            .run_with_acks(lanes.map(drop), failover.for_replies())
+            .run_with_acks(lanes.map(drop), failover.for_replies(), watch.endpoint_health())
             .await;
     }
 }

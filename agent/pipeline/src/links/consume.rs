@@ -125,7 +125,7 @@ impl ConsumerTask {
             lanes.push(self.consume_lane(subscriber, Arc::clone(&network), watch, stop));
         }
         observer
-            .run_with_acks(join_all(lanes).map(drop), failover.for_replies())
+            .run_with_acks(join_all(lanes).map(drop), failover.for_replies(), watch.endpoint_health())
             .await;
     }
 

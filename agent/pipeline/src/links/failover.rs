@@ -85,6 +85,14 @@ impl FailoverConnector {
         &self.upstream.endpoints[self.current_index]
     }
 
+    /// The other end of a TCP connection for `endpoint`. With a proxy, this node resolves and measures only the proxy.
+    fn tcp_peer<'a>(&'a self, endpoint: &'a Endpoint) -> &'a Endpoint {
+        match &self.upstream.proxy {
+            Some(proxy) => &proxy.endpoint,
+            None => endpoint,
+        }
+    }
+
     /// The healthy endpoints in failover order, and then the failed ones, starting with the oldest failure.
     fn endpoints_by_preference(&self) -> Vec<Endpoint> {
         let mut endpoints = self.upstream.endpoints.clone();
@@ -130,14 +138,15 @@ impl FailoverConnector {
         endpoints: Vec<Endpoint>,
     ) -> Result<StompClientConnection, StompConnectError> {
         let upstream = StompUpstream { endpoints, ..self.upstream.clone() };
-        let result = self.dialer.dial(&upstream, &self.node).await;
+        let mut result = self.dialer.dial(&upstream, &self.node).await;
 
         let now = Instant::now();
         for endpoint in &upstream.endpoints {
-            if let Ok(connection) = &result
+            if let Ok(connection) = &mut result
                 && connection.peer() == endpoint.to_string()
             {
-                self.health.record_up(endpoint);
+                connection.report_path_to(self.health.path_meter(self.tcp_peer(endpoint)));
+                self.health.record_up(endpoint, now);
                 break;
             }
             self.health.record_down(endpoint, now);
@@ -201,7 +210,14 @@ impl Connect for FailoverConnector {
     type Error = StompConnectError;
 
     async fn connect(&mut self) -> Result<Self::Session, StompConnectError> {
-        let connection = self.dial_and_record(self.endpoints_by_preference()).await?;
+        // Once another connection gets through, a new attempt is faster than waiting for the kernel's next SYN.
+        let connection = loop {
+            tokio::select! {
+                biased;
+                result = self.dial_and_record(self.endpoints_by_preference()) => break result?,
+                () = self.health.wait_for_recovery() => {}
+            }
+        };
         let is_connected = |endpoint: &Endpoint| endpoint.to_string() == connection.peer();
         self.current_index = self.upstream.endpoints.iter().position(is_connected).unwrap_or(0);
 
@@ -212,14 +228,9 @@ impl Connect for FailoverConnector {
             self.health.set_active(endpoint);
         }
 
-        // With a proxy, this node resolves only the proxy's name.
-        let resolved_endpoint = match &self.upstream.proxy {
-            Some(proxy) => &proxy.endpoint,
-            None => endpoint,
-        };
         self.resolved_peer = connection
             .remote_address()
-            .map(|address| (resolved_endpoint.clone(), address));
+            .map(|address| (self.tcp_peer(endpoint).clone(), address));
         Ok(connection)
     }
 

@@ -14,7 +14,7 @@ use forwarder::sink::prometheus::{
     PrometheusSink, RemoteWriteError, SampleRejectionObserver, SharedRemoteDatabaseState,
 };
 use forwarder::{Connect, Sink, SinkError};
-use topology::model::{DatabaseUpstream, GraphiteUpstream, LinkPacing, PrometheusUpstream};
+use topology::model::{DatabaseUpstream, Endpoint, GraphiteUpstream, LinkPacing, PrometheusUpstream};
 
 use crate::ingest::database_rejections::{DatabaseRejectionTracker, NoopRejectionObserver};
 use crate::ingest::intake::Intake;
@@ -79,7 +79,7 @@ impl DatabaseConnector {
                 job.run(new_uplink).await
             }
             DatabaseUpstream::Prometheus(upstream) => {
-                job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone()))
+                job.run(|| PrometheusUplink::new(name, upstream.clone(), health, intake.clone()))
                     .await
             }
         }
@@ -138,13 +138,15 @@ pub(crate) struct PrometheusUplink {
 
 impl PrometheusUplink {
     /// Creates the uplink for the link or consumer `name`. `intake` counts the metrics that the database rejects.
-    pub(crate) fn new(name: &str, upstream: PrometheusUpstream, intake: Intake) -> Self {
+    pub(crate) fn new(
+        name: &str,
+        upstream: PrometheusUpstream,
+        health: &EndpointHealth,
+        intake: Intake,
+    ) -> Self {
         let rejections = Arc::new(DatabaseRejectionTracker::new(name, intake));
-        Self {
-            upstream,
-            database_state: SharedRemoteDatabaseState::default(),
-            rejections,
-        }
+        let database_state = SharedRemoteDatabaseState::new(health.path_meter(tcp_peer(&upstream)));
+        Self { upstream, database_state, rejections }
     }
 
     /// Creates an uplink for retrying metrics that the database has rejected.
@@ -154,6 +156,14 @@ impl PrometheusUplink {
             database_state: SharedRemoteDatabaseState::default(),
             rejections: Arc::new(NoopRejectionObserver),
         }
+    }
+}
+
+/// The other end of the TCP connections to `upstream`. With a proxy, this node resolves and measures only the proxy.
+fn tcp_peer(upstream: &PrometheusUpstream) -> &Endpoint {
+    match &upstream.proxy {
+        Some(proxy) => &proxy.endpoint,
+        None => &upstream.url.endpoint,
     }
 }
 
@@ -167,12 +177,7 @@ impl Connect for PrometheusUplink {
     }
 
     async fn wait_for_preferred_endpoint(&mut self) {
-        // With a proxy, this node resolves only the proxy's name.
-        let endpoint = match &self.upstream.proxy {
-            Some(proxy) => &proxy.endpoint,
-            None => &self.upstream.url.endpoint,
-        };
-
+        let endpoint = tcp_peer(&self.upstream);
         let connected_peers = || match self.database_state.address() {
             Some(address) => vec![(endpoint.clone(), address)],
             None => Vec::new(),

@@ -1,7 +1,7 @@
 //! The writes of one group commit.
 
 use super::pending::FinishedLease;
-use super::write_request::{QueuedWrite, WriteMemoryPermit};
+use super::write_request::{CommitTrigger, QueuedWrite, WriteMemoryPermit};
 use crate::CommitError;
 
 /// The write requests and acks that the spool thread has received and not written yet.
@@ -16,6 +16,18 @@ pub(super) struct CommitGroup {
 impl CommitGroup {
     pub(super) fn is_empty(&self) -> bool {
         self.writes.is_empty() && self.acks.is_empty()
+    }
+
+    /// Marks the full batches that no sender has come to wait for since they were sealed. Call this before the commit.
+    pub(super) fn mark_unawaited_batches(&mut self) {
+        for write in &mut self.writes {
+            if matches!(write.request.trigger, CommitTrigger::Full(_)) && !write.commit_status().is_awaited()
+            {
+                for batch in &mut write.request.own_batches {
+                    batch.is_unawaited = true;
+                }
+            }
+        }
     }
 
     /// Reports the failed commit to the senders of new batches, and returns whether there were any. Delete-only

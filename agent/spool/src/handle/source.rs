@@ -119,13 +119,20 @@ impl Source for SpoolSource {
             }
 
             let backlog_resumes_at = self.carried_backlog_paused_until();
-            if let Some((key, batch)) = self.leases.take_ready(self.lane) {
+            if let Some((key, mut batch)) = self.leases.take_ready(self.lane) {
                 let accepted_batch = AcceptedBatch::new(batch.origin.as_ref(), &batch);
                 self.leases.pacer.lock().charge(batch.lane(), &accepted_batch);
+                if let Some(origin) = &mut batch.origin
+                    && origin.lane == Lane::Backlog
+                {
+                    origin.is_from_intermittent_link = self.leases.pacer.lock().is_intermittent();
+                }
 
                 let owner: Arc<dyn LeaseOwner> = self.leases.clone();
                 let mut lease = Lease::new(key, batch, owner);
                 lease.is_retry = self.leases.is_set_aside_retry(key);
+                lease.has_backlog_behind =
+                    self.lane == Lane::Backlog && self.leases.has_unsent(Lane::Backlog);
                 return Ok(lease);
             }
 

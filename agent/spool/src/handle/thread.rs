@@ -269,6 +269,7 @@ impl SpoolThread {
             return Ok(());
         }
 
+        group.mark_unawaited_batches();
         let weight = group.writes.iter().map(|write| write.request.weight()).sum();
         self.commit_and_respond(&mut group)?;
 

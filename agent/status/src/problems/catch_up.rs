@@ -17,6 +17,7 @@ pub(super) fn explain_pace(limit: CatchUpLimit) -> &'static str {
             "To protect Graphite, replays wait and backlogs are slowed down: 'graphite_web' shows that carbon's cache is \
              nearly full. Only a larger cache or faster disk writes speed it up, not 'max_rate'"
         }
+        CatchUpLimit::Bandwidth => "The link's 'max_bandwidth' limits the catch-up",
         CatchUpLimit::Consumers => {
             "To protect Graphite, the consumers set the pace, according to their 'graphite_web' and 'max_rate'"
         }

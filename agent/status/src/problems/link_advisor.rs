@@ -81,7 +81,14 @@ impl LinkRemedyAdvisor {
             }
             LinkErrorKind::WrongPort => format!("Check that {port} is the STOMP port; the default is 61613"),
             LinkErrorKind::NameResolution => format!("Check name resolution with `getent hosts {host}`"),
-            LinkErrorKind::Unresponsive | LinkErrorKind::Unreachable => {
+            LinkErrorKind::PacketsDropped => self.advice_when_packets_are_dropped(),
+            // The kernel cannot see that packets are dropped on their way here, or behind a proxy.
+            LinkErrorKind::Unresponsive => format!(
+                "The program on {host} may be hung, or {port} may be the wrong port. Otherwise the network is dropping \
+                 packets: {}",
+                self.path_test()
+            ),
+            LinkErrorKind::Unreachable => {
                 format!("The network or a firewall is dropping packets: try {probe_command}")
             }
             LinkErrorKind::ClosedWithoutResponse | LinkErrorKind::Other => match next_hop.kind {
@@ -98,6 +105,22 @@ impl LinkRemedyAdvisor {
                 NextHopKind::Prometheus => format!("Is the database running on {host}? Try {probe_command}"),
             },
         }
+    }
+
+    /// Advice for connections that open, but whose packets do not arrive.
+    pub(super) fn advice_when_packets_are_dropped(&self) -> String {
+        format!("The network or a firewall is dropping packets: {}", self.path_test())
+    }
+
+    fn path_test(&self) -> String {
+        let Self { host, probe_command, .. } = self;
+        if self.next_hop.is_behind_proxy {
+            return format!("try {probe_command}");
+        }
+        format!(
+            "try {probe_command}. If that works, check with `ping -M do -s 1212 {host}` that the path carries packets of \
+             1,240 bytes"
+        )
     }
 
     fn advice_for_login_error(&self) -> String {

@@ -10,7 +10,7 @@ use topology::model::Endpoint;
 
 use super::fin::{GraphiteConnectionFailure, ReceivedFin};
 use super::queue::LeaseLineRange;
-use crate::connect::TcpState;
+use crate::connect::{MeteredConnection, TcpState};
 use crate::window::AckLatencySample;
 
 /// Identifies a connection within its pool.
@@ -128,6 +128,7 @@ pub(super) struct GraphiteConnection {
     pub(super) is_writing: bool,
     /// The last TCP state reported by the kernel.
     tcp_state: TcpState,
+    pub(super) metered: MeteredConnection,
     /// When the TCP state was last read, or when sending resumed if that is later. The next poll is timed from here.
     pub(super) polled_at: Instant,
     /// Whether the kernel may have bytes that the peer has not acknowledged.
@@ -159,6 +160,7 @@ impl GraphiteConnection {
             window_bytes: usize::MAX,
             is_writing: false,
             tcp_state: TcpState::default(),
+            metered: MeteredConnection::default(),
             polled_at: now,
             is_sending: false,
             last_in_transit_at: now,

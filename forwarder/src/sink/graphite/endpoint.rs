@@ -245,7 +245,7 @@ impl GraphiteEndpointState {
         if let Some(down_at) = self.health.down_at(&self.endpoint)
             && (self.has_reported_outage || timer.check_due_or_schedule(down_at + OUTAGE_REPORT_LIFETIME))
         {
-            self.health.record_up(&self.endpoint);
+            self.health.record_up(&self.endpoint, timer.now);
         }
         self.has_reported_outage = false;
     }

@@ -69,7 +69,7 @@ impl GraphiteConnectionFailure {
         match self {
             Self::Unreachable(unreachable) => unreachable.classify().kind,
             Self::Io(error) if is_timeout_or_no_route(error) => LinkErrorKind::Unreachable,
-            Self::HostUnresponsive => LinkErrorKind::Unresponsive,
+            Self::HostUnresponsive => LinkErrorKind::PacketsDropped,
             _ => LinkErrorKind::Other,
         }
     }

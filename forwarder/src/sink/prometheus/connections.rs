@@ -17,6 +17,8 @@ use crate::tls::LazyTlsCredentials;
 
 /// A connection that has been idle for this long is not reused, because the server or a proxy may be about to close it.
 const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The connect timeout is extended by this many measured round trips.
+const CONNECT_ROUND_TRIPS: u32 = 4;
 const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
 /// The HTTP transport to a database. Simulations implement it without a network.
@@ -66,9 +68,15 @@ impl HttpConnectionPool {
         let tls = LazyTlsCredentials::new(tls.clone());
         let tls = if url.is_tls { Some(&tls) } else { None };
 
-        let (connection, path) =
-            HttpConnection::open(&url.endpoint, proxy.as_deref(), tls, CONNECT_TIMEOUT).await?;
+        // The SYN may have to wait behind the requests on our other connections.
+        let meter = self.database.lock().path_meter.clone();
+        let round_trip = meter.quality(Instant::now()).unwrap_or_default().round_trip;
+        let timeout = CONNECT_TIMEOUT + CONNECT_ROUND_TRIPS * round_trip;
+
+        let (connection, mut path) =
+            HttpConnection::open(&url.endpoint, proxy.as_deref(), tls, timeout).await?;
         self.database.lock().address = Some(path.address);
+        path.meter = meter;
         Ok((connection, path))
     }
 }
@@ -87,27 +95,24 @@ impl HttpTransport for HttpConnectionPool {
             };
             path.progress = progress;
 
-            let result = match path
-                .run_with_idle_timeout(
-                    timeout,
-                    connection.send_and_read_response(request, MAX_RESPONSE_BYTES),
-                )
-                .await
-            {
-                Some(result) => result.map_err(RemoteWriteError::from),
-                None => Err(RemoteWriteError::Timeout),
+            let exchange = connection.send_and_read_response(request, MAX_RESPONSE_BYTES);
+            let error = match path.run_with_idle_timeout(timeout, exchange).await {
+                Some(Ok(response)) => {
+                    self.idle.lock().push(IdleConnection {
+                        connection,
+                        path,
+                        last_response_at: Instant::now(),
+                    });
+                    return Ok(response);
+                }
+                Some(Err(error)) => error.into(),
+                None => RemoteWriteError::Timeout,
             };
 
-            if result.is_ok() {
-                self.idle
-                    .lock()
-                    .push(IdleConnection { connection, path, last_response_at: Instant::now() });
-            } else {
-                // The connection is discarded, so that a partial response cannot be attributed to another request. The
-                // idle connections may be dead, too.
-                self.idle.lock().clear();
-            }
-            result
+            // The connection is discarded, so that a partial response cannot be attributed to another request. The
+            // idle connections may be dead, too.
+            self.idle.lock().clear();
+            Err(path.network_failure().map_or(error, RemoteWriteError::Network))
         })
     }
 }

@@ -13,6 +13,7 @@ use super::future_samples::FutureSamplePolicy;
 use super::scheduler::OutgoingSample;
 use super::success::KnownSuccessResponses;
 use super::target_info::TargetInfoQueryablePeriod;
+use crate::connect::PathMeter;
 use crate::remote_write::RemoteWriteSenderInfo;
 use crate::window::FlowControlWindow;
 
@@ -32,6 +33,7 @@ pub struct SharedRemoteDatabaseState(Arc<Mutex<LearnedDatabaseProfile>>);
 #[derive(Debug, Default)]
 pub(super) struct LearnedDatabaseProfile {
     pub(super) address: Option<SocketAddr>,
+    pub(super) path_meter: PathMeter,
     /// How far the database's clock is ahead of ours, if it reports its time.
     pub(super) clock_skew_ms: Option<i64>,
     pub(super) future_samples: FutureSamplePolicy,
@@ -87,6 +89,11 @@ pub(super) struct FailedSampleSearch {
 }
 
 impl SharedRemoteDatabaseState {
+    /// Creates the state of a link whose connections report to `path_meter`.
+    pub fn new(path_meter: PathMeter) -> Self {
+        Self(Arc::new(Mutex::new(LearnedDatabaseProfile { path_meter, ..LearnedDatabaseProfile::default() })))
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, LearnedDatabaseProfile> {
         self.0.lock()
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use topology::redact::QuotedUntrustedText;
 
+use crate::connect::NetworkFailure;
 use crate::connect::passcode::PasscodeFileError;
 use crate::duration::RoundedDuration;
 use crate::http::{HttpError, StatusCode, format_reason_suffix};
@@ -62,6 +63,9 @@ pub enum RemoteWriteError {
     /// The request timed out.
     #[error("the database did not respond within {}", RoundedDuration(REQUEST_TIMEOUT))]
     Timeout,
+    /// The request timed out or was cut off because of the network.
+    #[error("network failure: {0}")]
+    Network(NetworkFailure),
 }
 
 impl RemoteWriteError {
@@ -98,6 +102,7 @@ impl ClassifyLinkError for RemoteWriteError {
             Self::Http(error) => error.classify(),
             Self::Rejected(rejection) => LinkErrorKind::Database(rejection.status.as_u16()).into(),
             Self::CorruptWal(_) => LinkErrorKind::Database(500).into(),
+            Self::Network(_) => LinkErrorKind::PacketsDropped.into(),
             Self::ImportPath => LinkErrorKind::WrongPath.into(),
             _ => LinkErrorCause::default(),
         }
@@ -108,6 +113,10 @@ impl From<RemoteWriteError> for SinkError {
     fn from(error: RemoteWriteError) -> Self {
         match error {
             RemoteWriteError::Timeout => Self::Timeout(REQUEST_TIMEOUT),
+            RemoteWriteError::Network(failure) => Self::Network(failure),
+            RemoteWriteError::Http(_) if error.classify().kind.is_network_failure() => {
+                Self::Unavailable(error.to_string(), error.classify())
+            }
             RemoteWriteError::Passcode(_) | RemoteWriteError::Http(_) => Self::Closed(error.to_string()),
             _ => Self::Upstream(error.to_string(), error.classify().kind),
         }

@@ -60,6 +60,7 @@ fn broker_settings() -> StompSinkSettings {
         watermarks: OutgoingWatermarkFeed::default(),
         send_seqs: None,
         acks: None,
+        bandwidth: None,
         batch_sent: Arc::default(),
     }
 }
@@ -119,13 +120,51 @@ async fn ready_batches_with_consecutive_sequence_numbers_share_a_send() {
     assert_eq!(second.header("packetboat-seq"), Some("5-5"));
     assert_eq!(first.body, b"a 1 1\na 2 1\na 3 1");
 
+    let sent_at = sink.waiting_since();
     send_receipt(&mut peer, &first).await;
     for key in 1..=3 {
+        assert_eq!(sink.waiting_since(), sent_at);
         assert_eq!(next_confirmed_key(&mut sink).await, key);
     }
 
     drop(sink);
     assert_eq!(*releases.0.lock(), [5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_send_lingers_only_if_nobody_has_waited_for_it_or_a_backlog_follows() {
+    // A batch is ready every 250 ms.
+    for (is_unawaited, has_backlog_behind, expected) in
+        [(false, false, "1-1"), (true, false, "1-4"), (false, true, "1-20")]
+    {
+        let (mut sink, mut peer, releases) = connect_sink().await;
+
+        for key in 1.. {
+            let mut batch = one_line_lease(key, &releases).batch().clone();
+            batch.origin.as_mut().unwrap().is_unawaited = is_unawaited;
+            let mut lease = Lease::new(LeaseKey(key), batch, releases.clone());
+            lease.has_backlog_behind = has_backlog_behind;
+            sink.send(lease).await.unwrap();
+
+            let next_batch_at = Instant::now() + Duration::from_millis(251);
+            if let Ok(frame) = timeout_at(next_batch_at, next_frame(&mut sink, &mut peer)).await {
+                assert_eq!(frame.header("packetboat-seq"), Some(expected));
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_for_receipts_ends_the_linger() {
+    let (mut sink, _peer, releases) = connect_sink().await;
+    let mut lease = one_line_lease(1, &releases);
+    lease.has_backlog_behind = true;
+    sink.send(lease).await.unwrap();
+    assert!(sink.in_flight.is_empty());
+
+    sink.request_receipts();
+    assert_eq!(sink.in_flight.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -153,7 +192,7 @@ async fn columnar_messages_grow_with_the_window_and_then_stay_full() {
         batches_per_message.push(batches);
     }
 
-    assert_eq!(batches_per_message[0], 1);
+    assert_eq!(batches_per_message[0], 2);
     assert_eq!(batches_per_message[4..], [4; 8]);
 }
 
@@ -164,7 +203,7 @@ async fn a_columnar_message_that_compresses_badly_is_split() {
     let bytes = MAX_COLUMNAR_RAW_BYTES;
     settings
         .window
-        .on_ack(AckLatencySample { bytes, in_flight: bytes, latency: Duration::from_millis(1) });
+        .on_ack(AckLatencySample { bytes, in_flight: bytes, latency: Duration::from_millis(1) }, None);
     let mut sink = StompSink::new(connection, settings);
 
     let mut rng = fastrand::Rng::with_seed(1);

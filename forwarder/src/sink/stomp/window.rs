@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::batch::Lane;
+use crate::connect::TcpState;
 use crate::window::{AckLatencySample, FlowControlWindow, INITIAL_WINDOW_BYTES};
 
 /// The round-trip time is an exponential moving average over about this many receipts.
@@ -21,6 +22,12 @@ const MAX_UNQUEUED_BYTES: usize = 2 * INITIAL_WINDOW_BYTES;
 /// The queueing delay allowed per lane. The backlog yields first under congestion.
 const MAX_FRESH_QUEUE_DELAY: Duration = Duration::from_millis(800);
 const MAX_BACKLOG_QUEUE_DELAY: Duration = Duration::from_millis(200);
+/// The backlog keeps the network's queue this short, because other users of the link wait in it too.
+const MAX_NETWORK_QUEUE_DELAY: Duration = Duration::from_millis(100);
+/// On a thin link, one backlog message and one fresh message can cause this much queueing.
+const MAX_SELF_INFLICTED_DELAY: Duration = Duration::from_millis(500);
+/// The base round-trip time rises over about this many receipts.
+const BASE_ROUND_TRIP_SAMPLES: u32 = 16;
 
 /// The window of one lane. Clones share it, so it outlives a session.
 #[derive(Debug, Clone)]
@@ -33,6 +40,24 @@ struct StompSendWindowState {
     round_trip: Option<Duration>,
     /// The queueing delay allowed on top of the round-trip time.
     max_queue_delay: Duration,
+    lane: Lane,
+    /// The kernel's round-trip time without the queueing that this lane can avoid.
+    base_round_trip: Duration,
+}
+
+impl StompSendWindowState {
+    fn update_base_round_trip(&mut self, path: &TcpState) -> Duration {
+        // A long delay that persists at the smallest window is due to other traffic or a new route. Yielding to it would
+        // only starve the backlog.
+        let is_long_delay = path.round_trip > path.min_round_trip + MAX_SELF_INFLICTED_DELAY;
+        if is_long_delay && self.window.bytes() <= INITIAL_WINDOW_BYTES {
+            self.base_round_trip +=
+                path.round_trip.saturating_sub(self.base_round_trip) / BASE_ROUND_TRIP_SAMPLES;
+        }
+
+        self.base_round_trip = self.base_round_trip.max(path.min_round_trip).min(path.round_trip);
+        self.base_round_trip
+    }
 }
 
 impl StompSendWindow {
@@ -47,6 +72,8 @@ impl StompSendWindow {
             window: FlowControlWindow::default(),
             round_trip: None,
             max_queue_delay,
+            lane,
+            base_round_trip: Duration::ZERO,
         };
         Self(Arc::new(Mutex::new(state)))
     }
@@ -56,7 +83,8 @@ impl StompSendWindow {
         self.0.lock().window.bytes().max(INITIAL_WINDOW_BYTES)
     }
 
-    pub(super) fn on_ack(&self, sample: AckLatencySample) {
+    /// Adapts the window to a receipt. `path` is the kernel's state of the connection, if it has one.
+    pub(super) fn on_ack(&self, sample: AckLatencySample, path: Option<TcpState>) {
         let mut state = self.0.lock();
         let latency = sample.latency.min(MAX_ROUND_TRIP);
         let estimate = state.round_trip.unwrap_or(latency);
@@ -70,7 +98,16 @@ impl StompSendWindow {
         };
         state.round_trip = Some(round_trip);
 
-        let target_latency = round_trip + state.max_queue_delay;
+        let mut target_latency = round_trip + state.max_queue_delay;
+        if state.lane == Lane::Backlog
+            && let Some(path) = path
+            && !path.round_trip.is_zero()
+        {
+            // Receipts cannot tell the other lane's queueing from a long path, but the kernel can.
+            let allowed_round_trip = state.update_base_round_trip(&path) + MAX_NETWORK_QUEUE_DELAY;
+            let headroom = allowed_round_trip.div_duration_f64(path.round_trip);
+            target_latency = target_latency.min(sample.latency.mul_f64(headroom));
+        }
         state.window.on_ack(sample, target_latency);
     }
 
@@ -108,7 +145,7 @@ mod tests {
             deliveries += 1;
 
             let latency = now - sent_at;
-            window.on_ack(AckLatencySample { bytes, in_flight: bytes_in_flight, latency });
+            window.on_ack(AckLatencySample { bytes, in_flight: bytes_in_flight, latency }, None);
             if now >= Duration::from_secs(60) {
                 return (deliveries, latency);
             }
@@ -130,6 +167,28 @@ mod tests {
         }
     }
 
+    /// The window after `receipts` that each take a second, of which the kernel knows `min_round_trip` as the path's own.
+    fn limit_after_slow_receipts(lane: Lane, min_round_trip: Duration, receipts: u32) -> usize {
+        let window = StompSendWindow::new(lane);
+        let latency = Duration::from_secs(1);
+        let path = TcpState { round_trip: latency, min_round_trip, ..TcpState::default() };
+        for _ in 0..receipts {
+            let bytes = window.limit_bytes();
+            window.on_ack(AckLatencySample { bytes, in_flight: bytes, latency }, Some(path));
+        }
+        window.limit_bytes()
+    }
+
+    #[test]
+    fn only_the_backlog_yields_to_a_queue_in_the_network_and_not_forever() {
+        let (long_path, short_path) = (Duration::from_secs(1), Duration::from_millis(100));
+
+        assert!(limit_after_slow_receipts(Lane::Backlog, long_path, 10) > 2 * INITIAL_WINDOW_BYTES);
+        assert!(limit_after_slow_receipts(Lane::Fresh, short_path, 10) > 2 * INITIAL_WINDOW_BYTES);
+        assert_eq!(limit_after_slow_receipts(Lane::Backlog, short_path, 10), INITIAL_WINDOW_BYTES);
+        assert!(limit_after_slow_receipts(Lane::Backlog, short_path, 200) > INITIAL_WINDOW_BYTES);
+    }
+
     /// One fsync covers all batches that arrived before it. One in ten is quick.
     #[test]
     fn uneven_fsync_latency_is_not_mistaken_for_queueing() {
@@ -139,11 +198,10 @@ mod tests {
         for fsync in 0..600 {
             let latency = Duration::from_millis(if fsync % 10 == 0 { 5 } else { 400 });
             for batch in 1..=window.limit_bytes().div_ceil(BATCH_BYTES) {
-                window.on_ack(AckLatencySample {
-                    bytes: BATCH_BYTES,
-                    in_flight: batch * BATCH_BYTES,
-                    latency,
-                });
+                window.on_ack(
+                    AckLatencySample { bytes: BATCH_BYTES, in_flight: batch * BATCH_BYTES, latency },
+                    None,
+                );
                 if fsync >= 300 {
                     deliveries += 1;
                 }

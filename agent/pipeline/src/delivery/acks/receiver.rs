@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use forwarder::endpoints::EndpointHealth;
 use forwarder::stomp::{ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError};
 use forwarder::{Clock, Connect};
 use spool::SpoolHandle;
@@ -32,6 +33,8 @@ pub struct AckReplyHandler {
     pub clock: Clock,
     /// The broker's name in the topology.
     pub broker: String,
+    /// The record of the link to that broker.
+    pub endpoint_health: EndpointHealth,
     /// This agent's reply queue.
     pub queue: String,
     /// The broker's extra SEND headers.
@@ -41,8 +44,13 @@ pub struct AckReplyHandler {
 impl AckReplyHandler {
     /// Reads replies until `stop`.
     pub async fn run(&self, connect: impl Connect<Session = StompClientConnection>, stop: CancellationToken) {
-        let mut sessions =
-            AckSessionConnector::new(connect, &self.acks, &self.broker, ReplyQueueDirection::Receive);
+        let mut sessions = AckSessionConnector::new(
+            connect,
+            &self.endpoint_health,
+            &self.acks,
+            &self.broker,
+            ReplyQueueDirection::Receive,
+        );
         while let Some(mut connection) = stop.run_until_cancelled(sessions.open_session()).await {
             match stop
                 .run_until_cancelled(self.read_replies(&mut connection, &mut sessions))

@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
+use forwarder::endpoints::EndpointHealth;
+use forwarder::link_error::ClassifyLinkError as _;
 use forwarder::stomp::UpstreamSessionError;
 use forwarder::{Connect, ReconnectBackoff};
-use tokio::time::sleep;
+use tokio::time::Instant;
 
 use super::{AckTracker, ReplyQueueDirection};
 
@@ -20,6 +22,8 @@ const REJECTION_DELAY: Duration = Duration::from_secs(15);
 /// The successive sessions with one broker.
 pub(super) struct AckSessionConnector<'a, C> {
     connector: C,
+    /// Shared with the link to the same broker.
+    health: &'a EndpointHealth,
     acks: &'a AckTracker,
     broker: &'a str,
     direction: ReplyQueueDirection,
@@ -35,12 +39,14 @@ pub(super) struct AckSessionConnector<'a, C> {
 impl<'a, C: Connect> AckSessionConnector<'a, C> {
     pub(super) fn new(
         connector: C,
+        health: &'a EndpointHealth,
         acks: &'a AckTracker,
         broker: &'a str,
         direction: ReplyQueueDirection,
     ) -> Self {
         Self {
             connector,
+            health,
             acks,
             broker,
             direction,
@@ -55,16 +61,18 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
     pub(super) async fn open_session(&mut self) -> C::Session {
         loop {
             let delay = std::mem::take(&mut self.delay);
-            sleep(delay).await;
+            self.health.wait_before_retry(delay).await;
 
-            match self.connector.connect().await {
+            let started_at = Instant::now();
+            let error = match self.connector.connect().await {
                 Ok(session) => return session,
-                Err(error) => {
-                    tracing::debug!(broker = self.broker, %error, "cannot connect for acknowledgements")
-                }
-            }
+                Err(error) => error,
+            };
+            tracing::debug!(broker = self.broker, %error, "cannot connect for acknowledgements");
 
-            self.delay = self.backoff.next_delay();
+            self.delay = self
+                .backoff
+                .delay_after_attempt(&error.classify(), started_at.elapsed());
             self.had_error = false;
         }
     }
@@ -97,7 +105,8 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
         tracing::debug!(broker = self.broker, end = %cause, "the session for acknowledgements ended");
         self.delay = self.backoff.next_delay();
 
-        let has_timed_out = matches!(cause, UpstreamSessionError::Timeout(_));
+        let has_timed_out =
+            matches!(cause, UpstreamSessionError::Timeout(_) | UpstreamSessionError::Network(_));
         if self.has_failed || has_timed_out {
             tracing::debug!(broker = self.broker, "trying the next endpoint for acknowledgements");
             self.connector.on_stopped_confirming();

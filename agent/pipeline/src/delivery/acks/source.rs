@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use forwarder::catch_up::CatchUpPacer;
+use forwarder::endpoints::EndpointHealth;
 use forwarder::sink::stomp::EndToEndAckRequester;
 use forwarder::wire::EndToEndAckRequest;
 use forwarder::{Batch, Clock, Epoch, Lane, Lease, Receipt, Source, SourceError};
@@ -34,6 +35,8 @@ pub struct EndToEndAckLink {
     pub link_index: LinkIndex,
     /// The backlog's pacer, which follows the readers if they set the pace.
     pub pacer: CatchUpPacer,
+    /// The link's record of its outages.
+    pub endpoint_health: EndpointHealth,
     /// The node's clock.
     pub clock: Clock,
 }
@@ -60,6 +63,7 @@ impl EndToEndAckLink {
                 columnar_support,
                 run: Some(run),
                 pacer: self.pacer.clone(),
+                endpoint_health: self.endpoint_health.clone(),
                 ..LinkAckState::default()
             };
         });
@@ -92,6 +96,7 @@ impl EndToEndAckLink {
                 if !is_catching_up && !state.window.has_replies() {
                     return true;
                 }
+                state.discount_outages();
                 state.window.poll_may_send(lane, Instant::now())
             });
             if is_open.unwrap_or(true) {
@@ -178,11 +183,19 @@ pub(crate) struct AckPacedSource<'a, S> {
     link: Option<&'a EndToEndAckLink>,
     /// Whether the last batch that was leased held delayed metrics. Always false in the fresh lane.
     is_catching_up: bool,
+    /// Whether the last attempt to lease found the window closed.
+    is_window_closed: bool,
 }
 
 impl<'a, S> AckPacedSource<'a, S> {
     pub(crate) fn new(source: S, lane: Lane, link: Option<&'a EndToEndAckLink>) -> Self {
-        Self { source, lane, link, is_catching_up: false }
+        Self {
+            source,
+            lane,
+            link,
+            is_catching_up: false,
+            is_window_closed: false,
+        }
     }
 }
 
@@ -191,7 +204,9 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
         let Some(link) = self.link else {
             return self.source.lease().await;
         };
+        self.is_window_closed = true;
         link.wait_for_window(self.lane, self.is_catching_up).await;
+        self.is_window_closed = false;
 
         let lease = self.source.lease().await?;
         self.is_catching_up = self.lane == Lane::Backlog && link.is_batch_delayed(lease.batch());
@@ -226,7 +241,7 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
     }
 
     fn is_blocked_on_receipts(&self) -> bool {
-        self.source.is_blocked_on_receipts()
+        self.is_window_closed || self.source.is_blocked_on_receipts()
     }
 
     fn back_off(&mut self, lease: Lease) {

@@ -3,7 +3,7 @@
 //! the time.
 //!
 //! While the readers make progress, each lane has a byte limit that follows their speed, starting with slow start. When
-//! they stop, the window closes for both lanes.
+//! they stop, the window closes for both lanes. A network outage says nothing about them, and leaves the limits alone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,6 +65,8 @@ pub(super) struct AckWindow {
     blocked_for: Duration,
     /// When a poll last found the link blocked by the readers.
     last_blocked_at: Option<Instant>,
+    /// When the link was last known to be cut off from the broker.
+    cut_off_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -112,6 +114,7 @@ impl Default for AckWindow {
             have_all_readers_replied: false,
             blocked_for: Duration::ZERO,
             last_blocked_at: None,
+            cut_off_at: None,
         }
     }
 }
@@ -139,13 +142,22 @@ impl AckWindow {
             && !self.has_timed_out()
     }
 
+    /// Records that no reply could arrive until `time`. The messages in the window start to wait again from then.
+    pub(super) fn on_cut_off_until(&mut self, time: Instant) {
+        if self.cut_off_at == Some(time) {
+            return;
+        }
+        self.cut_off_at = Some(time);
+
+        for lane in &mut self.lanes {
+            for message in lane.messages.values_mut() {
+                message.confirmed_at = message.confirmed_at.max(time);
+            }
+        }
+    }
+
     /// Whether `lane` may send another batch.
     pub(super) fn poll_may_send(&mut self, lane: Lane, now: Instant) -> bool {
-        if self.is_stalled(READER_STALL_TIMEOUT, now) {
-            // The readers' speed after the stall is unknown, so the backlog returns to slow start.
-            self.lanes[Lane::Backlog as usize].limit_bytes = MIN_LIMIT_BYTES;
-        }
-
         let stall_timeout = match lane {
             Lane::Fresh => FRESH_STALL_TIMEOUT,
             Lane::Backlog => READER_STALL_TIMEOUT,
@@ -249,6 +261,11 @@ impl AckWindow {
     }
 
     pub(super) fn on_reply(&mut self, reply: &ReaderAckProgress<'_>, now: Instant) {
+        if self.is_stalled(READER_STALL_TIMEOUT, now) {
+            // The readers' speed after the stall is unknown, so the backlog returns to slow start.
+            self.lanes[Lane::Backlog as usize].limit_bytes = MIN_LIMIT_BYTES;
+        }
+
         self.has_replies = true;
         self.have_all_readers_replied = !reply.has_competitor_without_replies;
         if self.have_all_readers_replied {
@@ -428,6 +445,26 @@ mod tests {
             [true, false]
         );
         assert_eq!(Lane::ALL.map(|lane| window.poll_may_send(lane, now + FRESH_STALL_TIMEOUT)), [false; 2]);
+    }
+
+    #[test]
+    fn a_network_outage_keeps_the_limit_but_stalled_readers_reset_it() {
+        for is_network_outage in [true, false] {
+            let mut window = AckWindow::default();
+            window.lanes[Lane::Backlog as usize].limit_bytes = 64 * MESSAGE_BYTES;
+            let start = Instant::now();
+            let last = fill_window(&mut window, 0, start);
+
+            let end = start + Duration::from_secs(55);
+            assert!(!window.poll_may_send(Lane::Backlog, end));
+            if is_network_outage {
+                window.on_cut_off_until(end);
+            }
+            let reply = ReaderAckProgress { acked_ranges: &[(1, last)], ..ReaderAckProgress::default() };
+            window.on_reply(&reply, end + Duration::from_secs(1));
+
+            assert_eq!(window.limit_bytes(Lane::Backlog) >= 64 * MESSAGE_BYTES, is_network_outage);
+        }
     }
 
     #[test]

@@ -200,6 +200,7 @@ mod tests {
             watermarks: OutgoingWatermarkFeed::default(),
             send_seqs: None,
             acks: None,
+            bandwidth: None,
             batch_sent: Arc::default(),
         };
         let mut uplink =

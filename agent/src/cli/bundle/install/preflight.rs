@@ -212,6 +212,7 @@ fn classify_link_error(kind: LinkErrorKind) -> Failure {
         | LinkErrorKind::Proxy
         | LinkErrorKind::SpoolFull
         | LinkErrorKind::NameResolution
+        | LinkErrorKind::PacketsDropped
         | LinkErrorKind::Unresponsive
         | LinkErrorKind::Unreachable
         | LinkErrorKind::ClosedWithoutResponse

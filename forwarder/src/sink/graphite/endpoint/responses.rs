@@ -127,6 +127,11 @@ impl GraphiteEndpointState {
         context: &mut GraphitePoolContext,
         now: Instant,
     ) {
+        let metered = &mut self.session.connections[index].metered;
+        self.health
+            .path_meter(&self.endpoint)
+            .record(metered, &tcp_state, now);
+
         if tcp_state.is_path_dead() {
             self.fail_connection(index, GraphiteConnectionFailure::HostUnresponsive, context, now);
             return;

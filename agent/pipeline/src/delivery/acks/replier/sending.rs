@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use forwarder::endpoints::EndpointHealth;
 use forwarder::sink::stomp::PROBE_MESSAGES;
 use forwarder::stomp::{StompClientConnection, UpstreamSessionError};
 use forwarder::{Clock, Connect};
@@ -25,6 +26,7 @@ impl AckReplier {
         &self,
         subscription: impl Future<Output = ()>,
         connect: impl Connect<Session = StompClientConnection> + Clone,
+        health: &EndpointHealth,
         acks: &AckTracker,
         spool: &SpoolHandle,
         clock: &Clock,
@@ -40,7 +42,7 @@ impl AckReplier {
 
         let replies = async {
             let mut sessions =
-                AckSessionConnector::new(connect, acks, &self.broker, ReplyQueueDirection::Send);
+                AckSessionConnector::new(connect, health, acks, &self.broker, ReplyQueueDirection::Send);
             while let Some(connection) = stop
                 .run_until_cancelled(self.connect_when_needed(&mut sessions))
                 .await

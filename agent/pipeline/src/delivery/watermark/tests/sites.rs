@@ -25,6 +25,7 @@ fn batch_origin(site: &str) -> BatchOrigin {
         hops: [site.into()].into(),
         lane: Lane::Backlog,
         is_unawaited: false,
+        is_from_intermittent_link: false,
     }
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use spool::SpoolReport;
 
 use crate::problem::{ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};
-use crate::{LinkStatusView, NodeStatus, SpoolForecastView, truncate_text};
+use crate::{LinkStatusView, NodeStatus, SpoolForecastView, network, truncate_text};
 
 const MAX_REPORTED_PROBLEMS: usize = 5;
 const MAX_NAME_CHARS: usize = 200;
@@ -20,9 +20,11 @@ const MAX_TEXT_CHARS: usize = 500;
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// A backlog that takes longer to drain does not count as catching up.
 const MAX_DRAIN_SECONDS: u64 = 24 * 3600;
+/// A longer round trip in a report is invalid.
+const MAX_ROUND_TRIP_MS: f64 = 3_600_000.0;
 
 /// A node's health report, as sent on the wire and shown in the receiver's `/status.json`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PeerHealthReport {
     pub name: String,
@@ -45,6 +47,12 @@ pub struct PeerHealthReport {
     pub(crate) disk_available_bytes: Option<u64>,
     /// The time until the earliest certificate expiry.
     pub(crate) certificate_expiry_seconds: Option<i64>,
+    /// The longest round trip among its links. Releases before 0.6.0 do not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub round_trip_ms: Option<f64>,
+    /// The highest retransmission ratio among its links.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retransmission_ratio: Option<f64>,
     /// The worst problems that require action.
     pub problems: Vec<HealthReportProblem>,
 }
@@ -130,6 +138,8 @@ impl PeerHealthReport {
             unacknowledged_metrics: Some(status.spool.unacknowledged_lines()),
             disk_available_bytes: status.spool.disk_available_bytes,
             certificate_expiry_seconds,
+            round_trip_ms: network::longest_round_trip_ms(&status.links),
+            retransmission_ratio: network::highest_retransmission_ratio(&status.links),
             problems,
         };
         health.into_truncated()
@@ -150,6 +160,12 @@ impl PeerHealthReport {
     /// Makes a report from another node safe to show.
     pub(crate) fn into_sanitized(self) -> Self {
         let mut health = self.into_truncated();
+        health.round_trip_ms = health
+            .round_trip_ms
+            .filter(|ms| (0.0..MAX_ROUND_TRIP_MS).contains(ms));
+        health.retransmission_ratio = health
+            .retransmission_ratio
+            .filter(|ratio| (0.0..=1.0).contains(ratio));
         for entry in &mut health.problems {
             entry.problem = entry.problem.sanitize_from_health_report(MAX_TEXT_CHARS);
         }

@@ -17,6 +17,7 @@ mod history;
 pub mod inputs;
 pub mod losses;
 pub mod monitor;
+mod network;
 pub mod next_hop;
 pub(crate) mod outages;
 mod problem;
@@ -55,6 +56,7 @@ use crate::estimates::SpoolEstimate;
 use crate::forecast::SpoolForecast;
 use crate::health::PeerHealthReport;
 use crate::inputs::InputActivityView;
+use crate::network::NetworkPathView;
 use crate::next_hop::{NextHopCertificate, NextHopDetails};
 use crate::problems::StatusProblem;
 use crate::topology_file::LoadedTopologyView;
@@ -269,6 +271,9 @@ pub struct LinkStatusView {
     /// Whether that limit is holding back a backlog or a replay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_paced: bool,
+    /// The quality of the network path, if it has been measured recently.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network: Option<NetworkPathView>,
     /// The latest error message.
     pub last_error: Option<String>,
     /// The cause of `last_error`. Only used locally, to choose a remedy.
@@ -381,6 +386,7 @@ impl LinkStatusView {
         now: WallTime,
     ) -> Self {
         let status = watch.status();
+        let network = NetworkPathView::from_link(&status);
         let failed_endpoints = status
             .failed_endpoints
             .into_iter()
@@ -412,6 +418,7 @@ impl LinkStatusView {
                 .map(|age| age.as_secs()),
             catch_up_limit: status.catch_up.limit,
             is_paced: status.catch_up.is_holding_back,
+            network,
             last_error: status.last_error,
             error_cause: status.fault,
             reconnects: status.reconnects,

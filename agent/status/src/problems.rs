@@ -18,6 +18,7 @@ mod graphite;
 mod legacy;
 mod link_advisor;
 mod links;
+mod network;
 mod node;
 mod producers;
 mod rules;

@@ -18,7 +18,7 @@ use super::problems::format_problem_list;
 use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
 
-const LINK_HEADINGS: [&str; 11] = [
+const LINK_HEADINGS: [&str; 13] = [
     "LINK",
     "STATE",
     "WAITING",
@@ -30,6 +30,8 @@ const LINK_HEADINGS: [&str; 11] = [
     "SET ASIDE",
     "HELD",
     "IN FLIGHT",
+    "RTT",
+    "RETRANS",
 ];
 
 /// Spool capacity above this many seconds is shown as "more than" this value.
@@ -109,7 +111,12 @@ fn render_links(status: &NodeStatus, screen: &TerminalCapabilities, is_worst_fir
     let mut rows = Vec::new();
     for link in links {
         let report = status.spool.links.iter().find(|report| report.name == link.name);
-        rows.push(outbound_link_row(link, report, status.now_ms));
+        let mut row = outbound_link_row(link, report, status.now_ms);
+        if let Some(path) = &link.network {
+            row.push(TableCell::number(format!("{:.0}ms", path.round_trip_ms)));
+            row.push(TableCell::number(format!("{:.1}%", 100.0 * path.retransmission_ratio)));
+        }
+        rows.push(row);
     }
 
     for report in &status.spool.links {
@@ -184,7 +191,7 @@ fn backlog_row(
         _ => String::new(),
     };
 
-    // The cells follow `LINK_HEADINGS`. The last column, batches in flight, is only for links without a local backlog.
+    // The cells follow `LINK_HEADINGS`. Batches in flight are shown only for links without a local backlog.
     vec![
         TableCell::text(&report.name),
         state,
@@ -196,6 +203,7 @@ fn backlog_row(
         nonzero_cell(report.unacknowledged_lines()),
         nonzero_cell(report.set_aside.lines),
         nonzero_cell(report.held.lines),
+        TableCell::default(),
     ]
 }
 

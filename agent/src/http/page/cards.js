@@ -20,7 +20,7 @@ export function card(node) {
     causeOf(node),
     node.complete.slice(0, 1).map(completeUntil),
     what && level !== "affected" ? html("p", { class: "what" }, plain(what)) : null,
-    figures(node.estimate ? ofEstimate(node.estimate) : ofSpool(node)),
+    figures(node.estimate ? ofEstimate(node.estimate) : { ...ofSpool(node), ...ofNetwork(node) }),
     queues.map(queue),
     html("ul", { class: "links" }, links.length > 0 ? links.map(link) : planned(node)),
   );
@@ -60,6 +60,16 @@ function ofSpool({ waiting_metrics, unacknowledged_metrics, oldest_seconds, full
   const time = (seconds) => (seconds == null ? null : duration(seconds * 1000));
   const some = (metrics) => (metrics > 0 ? count(metrics) : null);
   return { waiting: some(waiting_metrics), unacknowledged: some(unacknowledged_metrics), oldest: time(oldest_seconds), "full in": time(full_seconds) };
+}
+
+/** The network figures, if they are worth their space on a card. */
+function ofNetwork({ round_trip_ms, retransmission_ratio }) {
+  const isLossy = retransmission_ratio >= 0.01;
+  const isDistant = round_trip_ms >= 50;
+  return {
+    "round trip": isLossy || isDistant ? `${Math.round(round_trip_ms)} ms` : null,
+    retransmitted: isLossy ? `${Math.round(100 * retransmission_ratio)}%` : null,
+  };
 }
 
 function ofEstimate({ waiting_metrics, full_seconds }) {

@@ -34,8 +34,10 @@ function aroundConsumer(status) {
   const isBlamed = (name) => status.problems.some(({ subject, component }) => subject === `link ${link.name}` && component.name === name);
   const isInError = link.state === "down" && source.addresses.some((address) => known.error?.includes(address));
   const isSourceSide = known.trouble && (isBlamed(source.name) || isInError);
+  const isSourceMeasured = source.addresses.includes(link.network?.address);
+  if (!isSourceMeasured) Object.assign(figures, networkFigures(link));
   return {
-    senders: [neighbour({ name: source.name, detail: place(source), ...(isSourceSide ? known : {}) })],
+    senders: [neighbour({ name: source.name, detail: place(source), figures: isSourceMeasured ? networkFigures(link) : {}, ...(isSourceSide ? known : {}) })],
     hops: [neighbour({ name: database.kind === "graphite" ? "Graphite" : "Database", detail: addressesOf(database), figures, ...(isSourceSide ? {} : known) })],
   };
 }
@@ -53,7 +55,7 @@ function aroundAgent(status) {
       producers(status),
       neighbours.map((node) => sender(node, collectOf(node), status)),
       brokers.map((link) =>
-        neighbour({ name: link.name, detail: place(link.next_hops[0]), ...condition(link, status) }),
+        neighbour({ name: link.name, detail: place(link.next_hops[0]), figures: networkFigures(link), ...condition(link, status) }),
       ),
     ],
     hops: backlogs.map((backlog) => hop(backlog, linkOf(backlog), status)),
@@ -76,6 +78,7 @@ function sender(node, link, status) {
   const { now_ms } = status;
   const { name, last_seen_ms, silent_since_ms, backlog_metrics, backlog_oldest_ms } = node;
   const figures = backlog_metrics == null ? {} : waiting(backlog_metrics, backlog_oldest_ms, now_ms);
+  if (link) Object.assign(figures, networkFigures(link));
   const known = { name, detail: "agent", figures };
   if (link && link.state !== "up") return neighbour({ ...known, ...condition(link, status) });
   if (silent_since_ms != null) {
@@ -101,9 +104,16 @@ function hop(backlog, link, status) {
   }
   figures.sent = rate(link.confirmed_per_second);
   if (backlog.unacknowledged?.lines > 0) figures.unacknowledged = count(backlog.unacknowledged.lines);
+  Object.assign(figures, networkFigures(link));
   const known = condition(link, status);
   if (isBroken && seconds * 1000 >= ON_THEIR_WAY) known.state += `; once it is up, the backlog drains in ${drained}`;
   return neighbour({ name, detail: place(link.next_hops[0]), ...known, figures });
+}
+
+/** What the kernel has measured on the path of a link. */
+function networkFigures({ network }) {
+  if (!network) return {};
+  return { "round trip": `${Math.round(network.round_trip_ms)} ms`, retransmitted: `${(100 * network.retransmission_ratio).toFixed(1)}%` };
 }
 
 function waiting(lines, oldest_ms, now_ms) {

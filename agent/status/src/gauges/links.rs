@@ -1,5 +1,6 @@
 //! Gauges for each link: its backlog, state, acknowledgements and next hops.
 
+use forwarder::connect::PathQuality;
 use forwarder::{LinkState, LinkStatus};
 use metrics::{MetricRegistry, MetricsError};
 use spool::SpoolLinkReport;
@@ -89,7 +90,8 @@ const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 6] = [
     },
     LabeledGaugeSpec {
         name: "packetboat_link_paced",
-        help: "Whether the link is holding back a backlog or a replay to protect Graphite.",
+        help: "Whether the link is holding back a backlog or a replay, to protect Graphite or to stay within \
+               `max_bandwidth`.",
         value: |link, _| f64::from(link.catch_up.is_holding_back),
     },
     LabeledGaugeSpec {
@@ -106,6 +108,20 @@ const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 6] = [
         name: "packetboat_oldest_in_flight_seconds",
         help: "Time since the oldest in-flight batch was sent; 0 if none is in flight.",
         value: |link, _| link.oldest_in_flight.map_or(0.0, |age| age.as_secs_f64()),
+    },
+];
+
+/// Each has the label `to`, and is absent unless the link's path has been measured recently.
+const PATH_GAUGES: [LabeledGaugeSpec<PathQuality>; 2] = [
+    LabeledGaugeSpec {
+        name: "packetboat_link_round_trip_seconds",
+        help: "The TCP round-trip time to the next hop, as the kernel measures it.",
+        value: |path, _| path.round_trip.as_secs_f64(),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_link_retransmission_ratio",
+        help: "The fraction of the recent TCP segments to the next hop that were retransmissions.",
+        value: |path, _| path.retransmission_ratio,
     },
 ];
 
@@ -126,6 +142,16 @@ impl NodeMetricsSnapshot<'_> {
                 .iter()
                 .map(|(link_name, status)| (*link_name, value(status, self)));
             registry.export_labeled_gauge(name, help, "to", series)?;
+        }
+
+        for LabeledGaugeSpec { name, help, value } in PATH_GAUGES {
+            let mut series = Vec::new();
+            for (link_name, status) in &self.links {
+                if let Some((_, quality)) = &status.path {
+                    series.push((*link_name, value(quality, self)));
+                }
+            }
+            registry.export_labeled_gauge(name, help, "to", series.into_iter())?;
         }
 
         let help = "Always 1. The label `database` names the database that the link writes to.";

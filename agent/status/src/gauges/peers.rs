@@ -44,7 +44,7 @@ const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 4] = [
 ];
 
 /// Each has the label `node`.
-const PEER_HEALTH_GAUGES: [LabeledGaugeSpec<PeerHealthReport, Option<f64>>; 4] = [
+const PEER_HEALTH_GAUGES: [LabeledGaugeSpec<PeerHealthReport, Option<f64>>; 6] = [
     LabeledGaugeSpec {
         name: "packetboat_node_spool_capacity_seconds",
         help: "Length of the outage that the peer's empty spool could buffer.",
@@ -64,6 +64,16 @@ const PEER_HEALTH_GAUGES: [LabeledGaugeSpec<PeerHealthReport, Option<f64>>; 4] =
         name: "packetboat_node_certificate_expiry_seconds",
         help: "Time until the peer's earliest certificate expiry.",
         value: |peer, _| peer.certificate_expiry_seconds.map(|seconds| seconds as f64),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_node_round_trip_seconds",
+        help: "The longest TCP round-trip time among the peer's links.",
+        value: |peer, _| peer.round_trip_ms.map(|ms| ms / 1000.0),
+    },
+    LabeledGaugeSpec {
+        name: "packetboat_node_retransmission_ratio",
+        help: "The highest fraction of retransmitted TCP segments among the peer's links.",
+        value: |peer, _| peer.retransmission_ratio,
     },
 ];
 

@@ -11,6 +11,7 @@ use spool::{BacklogName, SpoolLinkReport};
 use super::catch_up::{append_pace, explain_pace};
 use super::certificates::presents_certificate;
 use super::link_advisor::LinkRemedyAdvisor;
+use super::network::{explain_saturation, explain_slow_path, is_path_blocked};
 use super::{
     ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, replace_backticks,
 };
@@ -116,6 +117,7 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
     let error = last_error.as_deref().unwrap_or(NOT_CONNECTED_YET);
     let advisor = LinkRemedyAdvisor::new(link, &link.error_cause, &status.name);
     let remedy = match link.state {
+        _ if is_blocked_by_network(link) => slow_link_remedy(status, link),
         LinkState::Stalled if link.trickles => advisor.advice_when_trickling(last_error.as_deref()),
         LinkState::Stalled => advisor.advice_when_stalled(),
         LinkState::Refused => format!("{error}. {}", advisor.advice_when_rejected()),
@@ -130,6 +132,11 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
     problem
 }
 
+/// Whether the kernel shows that the network, and not the next hop, keeps a stalled `link` from delivering.
+fn is_blocked_by_network(link: &LinkStatusView) -> bool {
+    link.state == LinkState::Stalled && is_path_blocked(link)
+}
+
 /// Classifies the outage of a failing `link`.
 fn link_outage_kind(status: &NodeStatus, link: &LinkStatusView) -> ProblemKind {
     let has_expired_certificate = status
@@ -138,6 +145,7 @@ fn link_outage_kind(status: &NodeStatus, link: &LinkStatusView) -> ProblemKind {
         .any(|certificate| certificate.has_expired() && presents_certificate(link, &certificate.file));
 
     match link.error_cause.kind {
+        _ if is_blocked_by_network(link) => ProblemKind::LinkDown,
         // The last error of a stalled link may be from an earlier outage.
         _ if link.state == LinkState::Stalled => ProblemKind::LinkStalled,
         _ if link.state == LinkState::Down && has_expired_certificate => ProblemKind::LinkCertificateExpired,
@@ -282,7 +290,7 @@ fn diagnose_local_backlog(
     }
 
     // The problem about overdue acknowledgements already includes the backlog.
-    let waits_for_acks = status.acks.paced_links.contains(&link.name);
+    let waits_for_acks = status.acks.paced_links.contains(&link.name) && !is_path_blocked(link);
     if waits_for_acks && super::acks::diagnose_overdue_acks(status, report).is_some() {
         return None;
     }
@@ -291,7 +299,9 @@ fn diagnose_local_backlog(
     let is_grace_period_over = status.now_ms.since(link.since_ms) >= CATCH_UP_GRACE_PERIOD;
     // A replay is slow on purpose. Its writer reports it if it is overdue.
     let is_mostly_replay = report.replay_lines.is_some() && report.backlog.batches <= MAX_REPLAY_STEP_BATCHES;
-    if drain_seconds.is_none() && is_old && is_grace_period_over && !is_mostly_replay && !link.is_paced {
+    let is_falling_behind =
+        drain_seconds.is_none() && is_grace_period_over && !is_mostly_replay && !link.is_paced;
+    if is_old && (is_falling_behind || is_path_blocked(link)) {
         let text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
         let kind = if waits_for_acks {
             ProblemKind::ReadersSlow
@@ -323,8 +333,11 @@ fn diagnose_local_backlog(
         "new metrics are sent first".to_owned()
     };
     let is_limited = link.is_paced || link.catch_up_limit == Some(CatchUpLimit::Consumers);
-    let remedy =
-        append_pace(&format!("no action needed; {order}"), link.catch_up_limit.filter(|_| is_limited));
+    let remedy = match explain_slow_path(link) {
+        _ if is_path_blocked(link) => slow_link_remedy(status, link),
+        Some(explanation) if is_slow || !link.is_paced => format!("{order}, but {explanation}"),
+        _ => append_pace(&format!("no action needed; {order}"), link.catch_up_limit.filter(|_| is_limited)),
+    };
     Some(
         StatusProblem::new(ProblemKind::LinkCatchingUp, Severity::Info, subject, text, remedy)
             .with_start_time(oldest),
@@ -341,7 +354,11 @@ fn prepend_slow_rate(link: &LinkStatusView, text: String) -> String {
 }
 
 fn slow_link_remedy(status: &NodeStatus, link: &LinkStatusView) -> String {
-    LinkRemedyAdvisor::new(link, &LinkErrorCause::default(), &status.name).advice_when_slow()
+    let advisor = LinkRemedyAdvisor::new(link, &LinkErrorCause::default(), &status.name);
+    if is_path_blocked(link) {
+        return explain_saturation(link).unwrap_or_else(|| advisor.advice_when_packets_are_dropped());
+    }
+    explain_slow_path(link).unwrap_or_else(|| advisor.advice_when_slow())
 }
 
 fn rounded_seconds(seconds: u64) -> RoundedDuration {

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::next_hop::NextHopKind;
 use crate::problems::{self, Edge, ProblemKind, ProblemSubject, StatusProblem};
-use crate::{LinkStatusView, NodeKind, NodeStatus, truncate_text};
+use crate::{LinkStatusView, NodeKind, NodeStatus, network, truncate_text};
 
 /// A database restart takes less time than this.
 const DATABASE_OUTAGE_THRESHOLD: Duration = Duration::from_secs(60);
@@ -50,6 +50,12 @@ pub struct SurveyedNodeStats {
     pub oldest_seconds: Option<u64>,
     /// The time until its spool is full.
     pub full_seconds: Option<u64>,
+    /// The longest round trip among its links.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) round_trip_ms: Option<f64>,
+    /// The highest retransmission ratio among its links.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) retransmission_ratio: Option<f64>,
     pub(crate) draining_since_ms: Option<WallTime>,
     /// Links that are not up come first.
     pub(crate) links: Vec<MeshLinkSummary>,
@@ -115,6 +121,8 @@ impl SurveyedNodeStats {
             unacknowledged_metrics: Some(status.spool.unacknowledged_lines()),
             oldest_seconds: status.spool.oldest_accepted_at().map(age_seconds),
             full_seconds: status.forecast.full_seconds,
+            round_trip_ms: network::longest_round_trip_ms(&status.links),
+            retransmission_ratio: network::highest_retransmission_ratio(&status.links),
             draining_since_ms: status.draining_since_ms,
             links: worst_links(status)
                 .into_iter()

@@ -128,6 +128,8 @@ fn assess_heard_node(
     let stats = &mut view.stats;
     stats.version = Some(health.version.clone());
     stats.full_seconds = health.full_seconds;
+    stats.round_trip_ms = health.round_trip_ms;
+    stats.retransmission_ratio = health.retransmission_ratio;
     stats.topology.clone_from(&health.topology);
     stats.topology_age_seconds = health.now_ms.since(health.loaded_ms).as_secs();
 

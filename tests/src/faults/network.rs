@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -137,8 +137,7 @@ impl VirtualHost {
     /// # Panics
     /// If `work` panics.
     pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let path = Path::new(NAMESPACE_DIR).join(&self.namespace.name);
-        let namespace = File::open(path).expect("a namespace that lives has its file");
+        let namespace = File::open(self.namespace_path()).expect("a namespace that lives has its file");
 
         // Only the new thread enters the namespace, so the caller stays in its own.
         let result = std::thread::scope(|scope| {
@@ -152,10 +151,15 @@ impl VirtualHost {
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
+    /// The file of its network namespace.
+    pub(super) fn namespace_path(&self) -> PathBuf {
+        Path::new(NAMESPACE_DIR).join(&self.namespace.name)
+    }
+
     /// Lets other hosts reach the programs that listen on its loopback.
     pub fn expose_loopback(&self) {
         self.namespace
-            .run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet"]);
+            .run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet"]);
         self.namespace.apply_nft_rules(
             "table ip published {
                 chain prerouting {

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod bad_links;
 mod brokerless_deployment;
 mod consumer_disk;
 mod database_disk;

@@ -122,18 +122,17 @@ impl Deployment<'_> {
             .clone()
     }
 
-    /// Waits for a problem of the link to the hub whose remedy contains `expected`.
-    fn wait_for_remedy(&self, expected: &str) -> Value {
-        poll_until(WAIT_TIMEOUT, expected, || {
+    /// Waits until the link to the hub has a problem of this `kind`, whose remedy contains `advice`.
+    fn wait_for_problem(&self, kind: &str, advice: &str) {
+        let is_expected = |problem: &Value| {
+            let remedy = problem["remedy"].as_str().unwrap();
+            problem["subject"] == "link hub" && problem["kind"] == kind && remedy.contains(advice)
+        };
+
+        poll_until(WAIT_TIMEOUT, advice, || {
             let problems = self.site_status()["problems"].clone();
-            for problem in problems.as_array().unwrap() {
-                if problem["subject"] == "link hub" && problem["remedy"].as_str().unwrap().contains(expected)
-                {
-                    return Ok(problem.clone());
-                }
-            }
-            Err(problems.to_string())
-        })
+            ok_if(problems.as_array().unwrap().iter().any(is_expected), problems)
+        });
     }
 }
 
@@ -167,8 +166,7 @@ fn a_smaller_black_hole_is_blamed_on_the_network_and_costs_no_batch() {
         with_deployment(&json!({ "mtu": mtu }), "", |deployment| {
             let points = deployment.produce("blocked", 100);
 
-            let problem = deployment.wait_for_remedy("packets of 1,240 bytes");
-            assert_eq!(problem["kind"], "link_down", "{problem}");
+            deployment.wait_for_problem("link_down", "packets of 1,240 bytes");
 
             deployment.link.set_conditions(&json!({}));
             deployment.expect_once(&points);
@@ -196,13 +194,16 @@ fn heavy_loss_causes_no_reconnect_and_is_reported() {
         deployment.deliver("clean", 10);
 
         deployment.link.set_conditions(&json!({ "loss": 0.2 }));
-        for round in 0..short_or_full(5, 50) {
-            deployment.deliver(&format!("lossy{round}"), 20);
-        }
+        let mut rounds = 0;
+        poll_until(short_or_full(1, 10) * WAIT_TIMEOUT, "retransmissions in the status", || {
+            rounds += 1;
+            deployment.deliver(&format!("lossy{rounds}"), 20);
 
-        let status = deployment.link_status("hub");
-        assert_eq!(status["reconnects"], 0, "{status}");
-        assert!(status["network"]["retransmission_ratio"].as_f64() > Some(0.02), "{status}");
+            let status = deployment.link_status("hub");
+            assert_eq!(status["reconnects"], 0, "{status}");
+            let is_reported = status["network"]["retransmission_ratio"].as_f64() > Some(0.02);
+            ok_if(is_reported && rounds >= short_or_full(10, 100), status)
+        });
     });
 }
 
@@ -225,10 +226,10 @@ fn a_deep_queue_causes_no_reconnect() {
 fn max_bandwidth_holds_back_the_backlog_but_not_fresh_metrics() {
     with_deployment(&json!({ "is_up": false }), "max_bandwidth: 8kbit/s", |deployment| {
         let backlog = deployment.produce("backlog", 1000);
-        deployment.wait_for_remedy("dropping packets");
+        deployment.wait_for_problem("link_down", "dropping packets");
 
         deployment.link.set_conditions(&json!({}));
-        deployment.wait_for_remedy("'max_bandwidth' limits the catch-up");
+        deployment.wait_for_problem("link_catching_up", "'max_bandwidth' limits the catch-up");
 
         deployment.deliver("fresh", 100);
         assert!(

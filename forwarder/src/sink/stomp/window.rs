@@ -49,8 +49,9 @@ impl StompSendWindowState {
     fn update_base_round_trip(&mut self, path: &TcpState) -> Duration {
         // A long delay that persists at the smallest window is due to other traffic or a new route. Yielding to it would
         // only starve the backlog.
-        let is_long_delay = path.round_trip > path.min_round_trip + MAX_SELF_INFLICTED_DELAY;
-        if is_long_delay && self.window.bytes() <= INITIAL_WINDOW_BYTES {
+        if path.round_trip <= path.min_round_trip + MAX_SELF_INFLICTED_DELAY {
+            self.base_round_trip = path.min_round_trip;
+        } else if self.window.bytes() <= INITIAL_WINDOW_BYTES {
             self.base_round_trip +=
                 path.round_trip.saturating_sub(self.base_round_trip) / BASE_ROUND_TRIP_SAMPLES;
         }
@@ -187,6 +188,21 @@ mod tests {
         assert!(limit_after_slow_receipts(Lane::Fresh, short_path, 10) > 2 * INITIAL_WINDOW_BYTES);
         assert_eq!(limit_after_slow_receipts(Lane::Backlog, short_path, 10), INITIAL_WINDOW_BYTES);
         assert!(limit_after_slow_receipts(Lane::Backlog, short_path, 200) > INITIAL_WINDOW_BYTES);
+    }
+
+    #[test]
+    fn a_long_delay_is_forgotten_once_it_has_passed() {
+        let window = StompSendWindow::new(Lane::Backlog);
+        let min_round_trip = Duration::from_millis(100);
+
+        for latency in [Duration::from_secs(1), Duration::from_millis(400)] {
+            let path = TcpState { round_trip: latency, min_round_trip, ..TcpState::default() };
+            for _ in 0..200 {
+                let bytes = window.limit_bytes();
+                window.on_ack(AckLatencySample { bytes, in_flight: bytes, latency }, Some(path));
+            }
+        }
+        assert_eq!(window.limit_bytes(), INITIAL_WINDOW_BYTES);
     }
 
     /// One fsync covers all batches that arrived before it. One in ten is quick.

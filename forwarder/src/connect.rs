@@ -27,7 +27,7 @@ use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::tls::TlsStream;
 pub use dns::wait_for_dns_change;
 pub use kernel::TcpState;
-pub use path::{NetworkFailure, SendProgressCallback, has_sent_within};
+pub use path::{SendProgressCallback, has_sent_within};
 pub(crate) use path_meter::MeteredConnection;
 pub use path_meter::{PathMeter, PathQuality};
 pub use proxy::ProxyError;

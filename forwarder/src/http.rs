@@ -111,7 +111,7 @@ impl HttpConnection {
                     .run_with_idle_timeout(HANDSHAKE_IDLE_TIMEOUT, handshake)
                     .await
                     .unwrap_or(Err(TlsConnectError::Timeout(HANDSHAKE_IDLE_TIMEOUT)))
-                    .map_err(|error| error.attribute_to_network(&path))?;
+                    .map_err(|error| error.attribute_to_network(path.network_failure()))?;
                 TcpOrTlsStream::Right(Box::new(tls_stream))
             }
         };

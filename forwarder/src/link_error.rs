@@ -61,6 +61,17 @@ pub enum LinkErrorKind {
     Other,
 }
 
+/// The kernel's evidence that a connection has failed because of the network, and not because of its peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NetworkFailure {
+    /// Our packets, or their acknowledgements, are lost.
+    #[error("packets sent to the host are not acknowledged")]
+    Unacknowledged,
+    /// The peer's small packets arrive, but its large packets do not.
+    #[error("only some of the host's packets arrive")]
+    IncompleteResponse,
+}
+
 /// A cause that a broker reports in an ERROR frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BrokerErrorKind {

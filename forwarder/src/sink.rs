@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::batch::{Lease, Receipt};
-use crate::connect::{NetworkFailure, SendProgressCallback};
+use crate::connect::SendProgressCallback;
 use crate::duration::RoundedDuration;
-use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind, NetworkFailure};
 
 /// An event about a lease or about the sink itself.
 #[derive(Debug)]

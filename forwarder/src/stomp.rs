@@ -227,7 +227,7 @@ impl StompConnectOptions<'_> {
                 let tls_stream = timeout_at(deadline, files.connect_and_record_expiry(stream, endpoint))
                     .await
                     .unwrap_or(Err(TlsConnectError::Timeout(settings.handshake_timeout)))
-                    .map_err(|error| error.attribute_to_network(&path))?;
+                    .map_err(|error| error.attribute_to_network(path.network_failure()))?;
                 TcpOrTlsStream::Right(Box::new(tls_stream))
             }
         };

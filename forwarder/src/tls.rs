@@ -37,10 +37,8 @@ pub use trust_store::TrustStore;
 use client_cert::ClientCertResolver;
 use verifier::ExplainingCertVerifier;
 
-use crate::connect::NetworkFailure;
-use crate::connect::path::TcpPathWatch;
 use crate::duration::RoundedDuration;
-use crate::link_error::LinkErrorKind;
+use crate::link_error::{LinkErrorKind, NetworkFailure};
 
 /// Why a TLS session could not be established.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -69,8 +67,8 @@ impl TlsConnectError {
     }
 
     /// Replaces an error that the network has caused. A server also gives up on a handshake that makes no progress.
-    pub(crate) fn attribute_to_network(self, path: &TcpPathWatch) -> Self {
-        path.network_failure().map_or(self, Self::Network)
+    pub(crate) fn attribute_to_network(self, failure: Option<NetworkFailure>) -> Self {
+        failure.map_or(self, Self::Network)
     }
 }
 

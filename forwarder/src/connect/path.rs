@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout_at};
 use self::probe::PathProbe;
 use super::kernel::{self, TcpState};
 use super::{MAX_PROBE_INTERVAL, MeteredConnection, PathMeter};
+use crate::link_error::NetworkFailure;
 
 /// A path is dead if an acknowledgement is outstanding and the peer has sent none for this long. On an idle connection,
 /// the peer acknowledges keepalive probes.
@@ -33,17 +34,6 @@ const MAX_BACKOFF_ROUND_TRIPS: u32 = 4;
 const MIN_BACKOFF_CAP: Duration = Duration::from_secs(3);
 /// A single retransmission timeout is an ordinary event on a lossy path.
 const RETRANSMISSIONS_WHEN_BLOCKED: u8 = 2;
-
-/// The kernel's evidence that a connection has failed because of the network, and not because of its peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NetworkFailure {
-    /// Our packets, or their acknowledgements, are lost.
-    #[error("packets sent to the host are not acknowledged")]
-    Unacknowledged,
-    /// The peer's small packets arrive, but its large packets do not.
-    #[error("only some of the host's packets arrive")]
-    IncompleteResponse,
-}
 
 impl TcpState {
     /// Whether the kernel is retransmitting in vain.

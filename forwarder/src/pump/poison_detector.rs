@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn network_failures_blame_neither_a_batch_nor_the_next_hop() {
         let mut detector = PoisonDetector::new(false);
-        let failure = SinkError::Network(crate::connect::NetworkFailure::Unacknowledged);
+        let failure = SinkError::Network(crate::link_error::NetworkFailure::Unacknowledged);
 
         for _ in 0..2 * MAX_FAILED_SESSIONS {
             assert!(!simulate_session(&mut detector, 0..0, 0..1, &failure));

@@ -24,8 +24,8 @@ use super::{
     error_text,
 };
 use crate::connect::path::{SendProgressCallback, TcpPathActivity, TcpPathWatch};
-use crate::connect::{NetworkFailure, PathMeter, TcpState};
-use crate::link_error::LinkErrorKind;
+use crate::connect::{PathMeter, TcpState};
+use crate::link_error::{LinkErrorKind, NetworkFailure};
 use crate::wire;
 
 /// The read buffer grows by this much once less than [`MIN_READ_CAPACITY`] is left. Bodies are slices of this

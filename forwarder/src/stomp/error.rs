@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use super::error_text;
 use super::inbox::FrameParseError;
-use crate::connect::NetworkFailure;
 use crate::duration::RoundedDuration;
-use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind, NetworkFailure};
 
 /// Why a session ended. The connection cannot be used any more.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use topology::redact::QuotedUntrustedText;
 
-use crate::connect::NetworkFailure;
 use crate::connect::passcode::PasscodeFileError;
 use crate::duration::RoundedDuration;
 use crate::http::{HttpError, StatusCode, format_reason_suffix};
-use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind, NetworkFailure};
 use crate::remote_write::MalformedProtobufError;
 use crate::sink::SinkError;
 

@@ -182,7 +182,8 @@ mod tests {
 
     #[test]
     fn only_the_backlog_yields_to_a_queue_in_the_network_and_not_forever() {
-        let (long_path, short_path) = (Duration::from_secs(1), Duration::from_millis(100));
+        let long_path = Duration::from_secs(1);
+        let short_path = Duration::from_millis(100);
 
         assert!(limit_after_slow_receipts(Lane::Backlog, long_path, 10) > 2 * INITIAL_WINDOW_BYTES);
         assert!(limit_after_slow_receipts(Lane::Fresh, short_path, 10) > 2 * INITIAL_WINDOW_BYTES);

@@ -11,10 +11,17 @@ use test_support::formats::{assert_keywords, assert_round_trip, read_snapshot, r
 
 use crate::node::admin::DesiredAdminState;
 use crate::node::control::ControlRequest;
+use crate::node::watermark_file::WatermarkFile;
 
 #[test]
 fn the_admin_state_keeps_its_format() {
     assert_round_trip::<DesiredAdminState>("admin_state");
+}
+
+#[test]
+fn the_watermark_file_keeps_its_format() {
+    let snapshot = read_snapshot("watermark_state");
+    assert_eq!(json!(WatermarkFile::parse(snapshot.to_string().as_bytes())), snapshot);
 }
 
 #[test]

@@ -16,18 +16,24 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use metrics::CONTENT_TYPE;
+use pipeline::delivery::watermark::WatermarkTracker;
 use spool::ReadConsistency;
 use status::monitor::{NodeMonitor, StatusRenderError};
 use status::survey::MeshSurveyor;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 pub(crate) use server::serve;
 
 use crate::http::coalescer::SingleFlightResponseCache;
 
+/// How long a competing consumer that is shutting down is kept waiting while its records are fetched.
+const LAST_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The state shared by all request handlers.
 struct StatusServerState {
     monitor: NodeMonitor,
+    watermarks: WatermarkTracker,
     /// The surveyor for the current topology.
     surveyor: watch::Receiver<Arc<MeshSurveyor>>,
     metrics_response: SingleFlightResponseCache,
@@ -52,9 +58,14 @@ impl IntoResponse for InternalServerError {
 }
 
 /// The router for a node's status endpoints.
-pub(crate) fn status_router(monitor: NodeMonitor, surveyor: watch::Receiver<Arc<MeshSurveyor>>) -> Router {
+pub(crate) fn status_router(
+    monitor: NodeMonitor,
+    watermarks: WatermarkTracker,
+    surveyor: watch::Receiver<Arc<MeshSurveyor>>,
+) -> Router {
     let state = StatusServerState {
         monitor,
+        watermarks,
         surveyor,
         metrics_response: SingleFlightResponseCache::default(),
         status_response: SingleFlightResponseCache::default(),
@@ -150,8 +161,15 @@ async fn serve_watermarks(
     State(state): State<Arc<StatusServerState>>,
     uri: Uri,
 ) -> Result<Response, InternalServerError> {
-    let is_peer_leaving = uri.query() == Some("leaving");
-    Ok(json_response(state.monitor.serve_watermark_query(is_peer_leaving).await?))
+    if uri.query() == Some("leaving") {
+        timeout(LAST_RECORDS_TIMEOUT, state.watermarks.sync_with_departing_competitor())
+            .await
+            .ok();
+    }
+
+    let snapshot = state.watermarks.snapshot_for_competitors();
+    let json = serde_json::to_vec(&snapshot).map_err(StatusRenderError::from)?;
+    Ok(json_response(json.into()))
 }
 
 async fn serve_history(State(state): State<Arc<StatusServerState>>) -> Result<Response, InternalServerError> {

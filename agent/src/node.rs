@@ -26,6 +26,7 @@ mod systemd;
 pub(crate) mod task_group;
 #[cfg(test)]
 mod tls_tests;
+pub(crate) mod watermark_file;
 pub(crate) mod watermark_updater;
 
 use std::path::PathBuf;
@@ -36,7 +37,6 @@ use access::clients::bind;
 use anyhow::{Context, Result};
 use forwarder::Clock;
 use metrics::NodeMetrics;
-use pipeline::delivery::watermark::SavedWatermarkState;
 use pipeline::ingest::bucket_writer::BucketWriter;
 use spool::{Spool, SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, has_database};
 use tokio::sync::Mutex;
@@ -54,6 +54,7 @@ use self::running::RunningNode;
 use self::setup::NodeSetup;
 use self::socket_store::SocketStore;
 use self::task_group::TaskGroup;
+use self::watermark_file::WatermarkFile;
 use self::watermark_updater::WatermarkUpdater;
 
 /// How long startup waits for another process to release the spool lock.
@@ -90,7 +91,7 @@ pub(crate) async fn run(
     let (spool, thread) =
         SpoolHandle::new(open_spool(&setup, &clock).await?, Arc::clone(&metrics), clock.clone());
     if is_new_spool && !setup.spool.links.is_empty() {
-        watermark_updater::record_spool_creation(&setup.spool.dir, clock.now()).await;
+        watermark_file::record_spool_creation(&setup.spool.dir, clock.now()).await;
     }
 
     let thread_exit = thread.spawn().context("cannot start the spool thread")?;
@@ -192,7 +193,7 @@ impl RunningNode {
             &self.setup,
             &self.clients,
             &self.monitor,
-            &self.context.clock,
+            &self.context,
         );
 
         systemd::notify_ready();
@@ -247,7 +248,7 @@ impl RunningNode {
     }
 
     /// Starts the tasks that a simulation replaces or omits.
-    fn start_maintenance(&mut self, saved_watermarks: SavedWatermarkState, bucket_writer: BucketWriter) {
+    fn start_maintenance(&mut self, saved_watermarks: WatermarkFile, bucket_writer: BucketWriter) {
         let NodeContext { spool, intake, admin_state, clock, delivery, .. } = self.context.clone();
         let monitor = &self.monitor;
         let spool_dir = &self.setup.spool.dir;
@@ -264,7 +265,7 @@ impl RunningNode {
         let certificate_check = maintenance::watch_next_hop_certificates(monitor.clone(), clock.clone());
         tasks.spawn_cancellable("the next hop certificate check", certificate_check);
 
-        let updater = WatermarkUpdater::new(&delivery, spool.clone(), clock.clone());
+        let updater = WatermarkUpdater::new(&self.context, monitor.clone());
         tasks.spawn("the watermark updater", |stop| {
             updater.run(spool_dir.clone(), saved_watermarks, self.peer_query_config.subscribe(), stop)
         });

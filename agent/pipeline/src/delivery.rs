@@ -24,12 +24,14 @@
 
 pub mod acks;
 pub mod carbon_cache;
+mod read_only;
 pub mod reader;
 pub mod replay;
 pub mod watermark;
 
 use self::acks::AckTracker;
 use self::carbon_cache::CarbonCacheTracker;
+pub use self::read_only::ReadOnlyDelivery;
 use self::replay::ReplayManager;
 use self::watermark::WatermarkTracker;
 

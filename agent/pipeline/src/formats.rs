@@ -8,10 +8,7 @@ use crate::delivery::replay::message::ReplaySourceReport;
 use crate::delivery::replay::state::{
     DatabaseRecoveryHistory, DatabaseRestartEvidence, ReplaySourceState, RestartRecoveryState,
 };
-use crate::delivery::watermark::message::WatermarkMessage;
-use crate::delivery::watermark::{
-    CompetitorSnapshot, SavedWatermarkState, SiteWatermarkStatus, UnverifiedDeliveryReason,
-};
+use crate::delivery::watermark::{CompetitorSnapshot, UnverifiedDeliveryReason, WatermarkMessage};
 
 #[test]
 fn wire_messages_keep_their_format() {
@@ -23,7 +20,6 @@ fn wire_messages_keep_their_format() {
 
 #[test]
 fn state_files_keep_their_format() {
-    assert_round_trip::<SavedWatermarkState>("watermark_state");
     assert_round_trip::<DatabaseRecoveryHistory>("replay_state");
 }
 
@@ -33,7 +29,6 @@ fn variants_keep_their_json_keywords() {
     assert_keywords("restart_evidence", read_variants::<DatabaseRestartEvidence>("restart_evidence"));
     assert_keywords("restart_state", read_variants::<RestartRecoveryState>("restart_state"));
     assert_keywords("source_state", read_variants::<ReplaySourceState>("source_state"));
-    assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state"));
     assert_keywords("unverified_reason", read_variants::<UnverifiedDeliveryReason>("unverified_reason"));
 }
 
@@ -41,7 +36,6 @@ fn variants_keep_their_json_keywords() {
 #[test]
 fn variants_are_displayed_as_their_json_keywords() {
     assert_keywords("direction", read_variants::<ReplyQueueDirection>("direction").map(<&str>::from));
-    assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state").map(<&str>::from));
     assert_keywords(
         "unverified_reason",
         read_variants::<UnverifiedDeliveryReason>("unverified_reason").map(<&str>::from),

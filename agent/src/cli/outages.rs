@@ -14,15 +14,14 @@ use forwarder::{Clock, RoundedDuration, WallTime};
 use pipeline::delivery::replay::state::{
     DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState,
 };
-use pipeline::delivery::watermark::{
-    self, AgentDowntime, DeliveryGap, LATE_THRESHOLD, SavedWatermarkState, UnverifiedRange,
-};
+use pipeline::delivery::watermark::{AgentDowntime, LATE_THRESHOLD, UnverifiedRange};
 use serde::Serialize;
 use spool::{LossEntry, ReadOnlySpool, RejectedSamplesSummary, SpoolLinkReport};
 use status::losses::{
     format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,
     format_time_range, format_unverified_range, loss_cause,
 };
+use status::sites::DeliveryGap;
 use status::{NodeStatus, OutageView};
 use topology::Topology;
 
@@ -31,6 +30,7 @@ use crate::cli::status::screen::{TableCell, TerminalCapabilities, TerminalTextSt
 use crate::cli::status::source::NodeStatusSource;
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
+use crate::node::watermark_file::{self, WatermarkFile};
 
 #[derive(Debug, Args)]
 pub(super) struct OutagesArguments {
@@ -122,8 +122,8 @@ impl OutageHistory {
     fn read_from_spool(dir: &Path) -> anyhow::Result<Self> {
         let spool = ReadOnlySpool::open(dir)?;
         let losses = spool.losses()?;
-        let watermarks = fs::read(dir.join(watermark::SAVED_STATE_FILE)).unwrap_or_default();
-        let watermarks: SavedWatermarkState = serde_json::from_slice(&watermarks).unwrap_or_default();
+        let json = fs::read(dir.join(watermark_file::FILE_NAME)).unwrap_or_default();
+        let WatermarkFile { watermarks, sites } = WatermarkFile::parse(&json);
         let spool_ranges = spool
             .unverified_metrics()?
             .into_iter()
@@ -133,7 +133,7 @@ impl OutageHistory {
             outages: OutageView::attribute_losses(spool.outages()?, &losses),
             unverified: UnverifiedRange::sort_and_dedup(spool_ranges.chain(watermarks.unverified_ranges())),
             spool_created_at: watermarks.spool_created_ms,
-            gaps: watermarks.gaps,
+            gaps: sites.into_gaps(),
             downtimes: watermarks.downtimes,
             restarts: DatabaseRecoveryHistory::load(dir).restarts,
             losses,

@@ -21,6 +21,7 @@ use inputs::stomp;
 use inputs::{graphite, otlp, post, remote_write};
 use line::InputKind;
 use pipeline::delivery::replay::ReplayManager;
+use pipeline::delivery::watermark::WatermarkTracker;
 use status::monitor::NodeMonitor;
 use status::survey::MeshSurveyor;
 use tokio::net::UdpSocket;
@@ -29,6 +30,7 @@ use tokio::time::timeout;
 use topology::model::{ListenProtocol, ListenSettings, PROTOCOLS};
 
 use crate::http;
+use crate::node::jobs::NodeContext;
 use crate::node::setup::NodeSetup;
 use crate::node::socket_store::SocketStore;
 use crate::node::task_group::TaskGroup;
@@ -86,6 +88,7 @@ pub(super) struct NodeServers {
     listen: ListenSettings,
     clients: ClientLimiter,
     monitor: NodeMonitor,
+    watermarks: WatermarkTracker,
     clock: Clock,
 }
 
@@ -238,7 +241,7 @@ impl NodeServers {
         setup: &NodeSetup,
         clients: &ClientLimiter,
         monitor: &NodeMonitor,
-        clock: &Clock,
+        context: &NodeContext,
     ) -> Self {
         let ListenerBackends { stomp, http_inputs, auth, surveyor } = backends;
         let mut servers = Self {
@@ -254,7 +257,8 @@ impl NodeServers {
             listen: setup.listen.clone(),
             clients: clients.clone(),
             monitor: monitor.clone(),
-            clock: clock.clone(),
+            watermarks: context.delivery.watermarks.clone(),
+            clock: context.clock.clone(),
         };
 
         for protocol_sockets in sockets {
@@ -341,7 +345,11 @@ impl NodeServers {
                 });
             }
             ListenProtocol::Status => {
-                let router = http::status_router(self.monitor.clone(), self.surveyor.subscribe());
+                let router = http::status_router(
+                    self.monitor.clone(),
+                    self.watermarks.clone(),
+                    self.surveyor.subscribe(),
+                );
                 tasks.spawn(name, |stop| {
                     http::serve(tcp, router, fd_budget::max_http_endpoint_connections, stop)
                 });

@@ -10,11 +10,10 @@ use forwarder::{LogThrottle, WallTime};
 use inputs::post;
 use inputs::stomp;
 use metrics::NodeMetrics;
-use pipeline::delivery::DeliveryTrackers;
 use pipeline::delivery::replay::handover::SuspendedWatch;
 use pipeline::delivery::replay::hold_expiry::HoldExpiryGuard;
 use pipeline::delivery::replay::state::DatabaseRecoveryHistory;
-use pipeline::delivery::watermark::SavedWatermarkState;
+use pipeline::delivery::{DeliveryTrackers, ReadOnlyDelivery};
 use pipeline::ingest::bucket_writer::BucketWriter;
 use pipeline::ingest::intake::Intake;
 use pipeline::ingest::rules::NodeMetricRules;
@@ -33,7 +32,8 @@ use super::listeners::{ListenerAuth, ListenerBackends, NodeServers};
 use super::reload::ReloadOutcome;
 use super::setup::NodeSetup;
 use super::task_group::{self, TaskGroup};
-use super::watermark_updater::{self, CompetitorQueryConfig};
+use super::watermark_file::WatermarkFile;
+use super::watermark_updater::CompetitorQueryConfig;
 use super::{heartbeat, maintenance};
 
 /// The retry interval for a reload while the disk is full.
@@ -101,7 +101,7 @@ impl RunningNode {
             spool.clone(),
             clients.clone(),
             peers.clone(),
-            delivery.clone(),
+            ReadOnlyDelivery::new(&delivery),
             clock.clone(),
         )?;
 
@@ -136,15 +136,19 @@ impl RunningNode {
     pub(crate) async fn start(
         &mut self,
         watches: Vec<SuspendedWatch>,
-    ) -> Result<(SavedWatermarkState, BucketWriter)> {
+    ) -> Result<(WatermarkFile, BucketWriter)> {
         let NodeContext { spool, intake, clock, delivery, .. } = self.context.clone();
         let DeliveryTrackers { acks, watermarks, replays, .. } = delivery;
         let dir = self.setup.spool.dir.clone();
 
         // The first replies that the jobs send and receive depend on this state.
-        let saved_watermarks = watermark_updater::load_watermark_state(&dir).await;
+        let saved_watermarks = WatermarkFile::load(&dir).await;
         watermarks.reconfigure(Arc::clone(&self.setup.watermark_plan));
-        watermarks.restore(saved_watermarks.clone(), clock.now());
+        watermarks.restore(saved_watermarks.watermarks.clone(), clock.now());
+        if saved_watermarks.watermarks.belongs_to(&self.setup.watermark_plan) {
+            self.monitor.restore_site_history(saved_watermarks.sites.clone());
+        }
+
         let mut stopped_at = None;
         if self.setup.is_agent() {
             stopped_at = heartbeat::record_downtime_before_start(&dir, &watermarks, clock.now()).await;

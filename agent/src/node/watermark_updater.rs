@@ -1,5 +1,5 @@
 //! Periodically advances the watermarks in [`WatermarkTracker`]: queries competing consumers, reads the spool, and
-//! saves the result.
+//! saves the result. It is also the only path between the tracker and the node's monitor.
 //!
 //! Correctness depends on the order of the steps. Each update first notes what has arrived, then reads the unsent
 //! batches, and finally reads the send sequence numbers of the sent batches.
@@ -8,29 +8,32 @@ mod competitors;
 mod reconcile;
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use forwarder::{Clock, WallTime};
-use pipeline::delivery::DeliveryTrackers;
+use forwarder::Clock;
 use pipeline::delivery::acks::AckTracker;
-use pipeline::delivery::carbon_cache::CarbonCacheTracker;
 use pipeline::delivery::replay::ReplayManager;
 use pipeline::delivery::watermark::{
-    NodeEgressRoute, OutletNextHop, SAVED_STATE_FILE, SavedWatermarkState, WatermarkTracker,
+    ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, WatermarkTracker,
 };
-use pipeline::state_file;
+use pipeline::peers::PeerTracker;
 use spool::{BacklogScan, ReadConsistency, Spool, SpoolError, SpoolHandle, SpoolReadError};
+use status::monitor::NodeMonitor;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::competitors::CompetitorQueryConfig;
+use super::jobs::NodeContext;
+use super::watermark_file::WatermarkFile;
 
 /// The update interval. Each node on the path adds up to this much watermark lag.
 pub(crate) const WATERMARK_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// The save interval. A crash sets the watermarks back by up to this much, until new watermarks arrive.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the updater checks whether a drain has finished or was cancelled.
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The average number of backlog slices read per update. This uses less than 1% of a core.
 const SLICES_PER_UPDATE: u32 = 16;
 /// A backlog is long if scanning it takes more slices than this.
@@ -43,9 +46,12 @@ pub(crate) struct WatermarkUpdater {
     watermark_tracker: WatermarkTracker,
     acks: AckTracker,
     replays: ReplayManager,
-    carbon_caches: CarbonCacheTracker,
+    peers: PeerTracker,
+    monitor: NodeMonitor,
     spool: SpoolHandle,
     clock: Clock,
+    /// Whether the agent was drained at the last update.
+    is_drained: bool,
     /// The backlogs that took several slices to read, by name.
     long_backlogs: HashMap<String, CachedBacklogScan>,
 }
@@ -58,24 +64,26 @@ struct CachedBacklogScan {
 }
 
 impl WatermarkUpdater {
-    pub(crate) fn new(delivery: &DeliveryTrackers, spool: SpoolHandle, clock: Clock) -> Self {
+    pub(crate) fn new(context: &NodeContext, monitor: NodeMonitor) -> Self {
         Self {
-            watermark_tracker: delivery.watermarks.clone(),
-            acks: delivery.acks.clone(),
-            replays: delivery.replays.clone(),
-            carbon_caches: delivery.carbon_caches.clone(),
-            spool,
-            clock,
+            watermark_tracker: context.delivery.watermarks.clone(),
+            acks: context.delivery.acks.clone(),
+            replays: context.delivery.replays.clone(),
+            peers: context.peers.clone(),
+            monitor,
+            spool: context.spool.clone(),
+            clock: context.clock.clone(),
+            is_drained: false,
             long_backlogs: HashMap::new(),
         }
     }
 
     /// Runs an update every [`WATERMARK_UPDATE_INTERVAL`] until `stop`. A file in `dir` preserves the watermarks across
-    /// restarts, and `saved_state` is its content.
+    /// restarts, and `file` is its content.
     pub(super) async fn run(
         mut self,
         dir: PathBuf,
-        mut saved_state: SavedWatermarkState,
+        mut file: WatermarkFile,
         query_config: watch::Receiver<CompetitorQueryConfig>,
         stop: CancellationToken,
     ) {
@@ -87,17 +95,16 @@ impl WatermarkUpdater {
             let next_update = async {
                 let has_drain_changed = tokio::select! {
                     biased;
-                    () = self.watermark_tracker.wait_for_drain_change() => true,
+                    () = self.wait_for_drain_change() => true,
                     _ = ticker.tick() => false,
                     never = self.serve_next_handover_requests(&query_config) => match never {},
                 };
 
-                if has_drain_changed {
-                    self.publish_drain_change().await;
-                } else {
+                // `packetboat drain` is waiting for this update.
+                if !has_drain_changed {
                     self.sync_competitors_if_needed(&query_config).await;
-                    self.update().await;
                 }
+                self.update().await;
             };
             stop.run_until_cancelled(next_update).await;
 
@@ -108,20 +115,45 @@ impl WatermarkUpdater {
             let is_save_due = saved_at.is_none_or(|time| time.elapsed() >= SAVE_INTERVAL);
             if stop.is_cancelled() || is_save_due {
                 saved_at = Some(Instant::now());
-                save_state_if_changed(&dir, self.watermark_tracker.state_to_save(), &mut saved_state).await;
+                file.update(&dir, self.state_to_save()).await;
             }
         }
     }
 
-    /// Publishes the watermarks of all backlogs at once, because `packetboat drain` is waiting for that.
-    async fn publish_drain_change(&mut self) {
-        self.long_backlogs.clear();
-        self.update().await;
-        self.watermark_tracker.mark_drain_change_published();
+    pub(crate) fn state_to_save(&self) -> WatermarkFile {
+        WatermarkFile {
+            watermarks: self.watermark_tracker.state_to_save(),
+            sites: self.monitor.site_history(),
+        }
+    }
+
+    async fn wait_for_drain_change(&self) {
+        loop {
+            sleep(DRAIN_CHECK_INTERVAL).await;
+            if self.check_if_drained().await != self.is_drained {
+                return;
+            }
+        }
+    }
+
+    /// Whether the agent accepts no metrics and has delivered all that it had.
+    async fn check_if_drained(&self) -> bool {
+        if !self.monitor.is_draining() {
+            return false;
+        }
+        let report = self.read_spool(|spool| spool.report()).await;
+        report.is_ok_and(|report| report.is_delivered())
     }
 
     /// Advances all watermarks as far as the spool allows.
     pub(crate) async fn update(&mut self) {
+        // All next hops must learn of a finished drain at once, so no backlog may be skipped.
+        let is_drained = self.check_if_drained().await;
+        if is_drained != self.is_drained {
+            self.is_drained = is_drained;
+            self.long_backlogs.clear();
+        }
+
         for lookup in self.watermark_tracker.missing_messages() {
             self.settle_missing_messages(lookup).await;
         }
@@ -141,14 +173,14 @@ impl WatermarkUpdater {
             self.watermark_tracker.set_has_backlog(report.unsent_lines() > 0);
         }
 
-        let now = self.clock.read();
-        self.watermark_tracker.adjust_for_clock_steps(now);
-        self.watermark_tracker
-            .set_cache_full(self.carbon_caches.is_any_cache_full());
-        if self.replays.is_advancing() {
-            self.watermark_tracker.on_replay_progress();
-        }
-        self.watermark_tracker.update_gaps_and_progress(now.wall);
+        let arrivals = self
+            .watermark_tracker
+            .finish_update(&self.sender_clocks(), self.clock.now());
+        self.monitor.on_watermarks_updated(&arrivals, self.is_drained);
+    }
+
+    fn sender_clocks(&self) -> ClockOffsets {
+        self.peers.clocks().offsets(self.clock.read())
     }
 
     /// Reports to the tracker what the spool has evicted without an acknowledgement.
@@ -216,12 +248,17 @@ impl WatermarkUpdater {
             )
         };
 
-        if matches!(outlet.destination, OutletNextHop::Broker { awaits_acks: true, .. }) {
-            self.watermark_tracker
-                .set_replay_progress(&outlet.backlog, self.replays.progress(&outlet.backlog));
-        }
+        let accepts_replay_requests =
+            matches!(outlet.destination, OutletNextHop::Broker { awaits_acks: true, .. });
+        let update = OutletUpdate {
+            watermarks,
+            sent_messages,
+            is_drained: self.is_drained,
+            outlook: self.monitor.outlook(&outlet.backlog),
+            replays: accepts_replay_requests.then(|| self.replays.progress(&outlet.backlog)),
+        };
         self.watermark_tracker
-            .advance_and_publish(outlet, watermarks, sent_messages, self.clock.now());
+            .advance_and_publish(outlet, update, &self.sender_clocks(), self.clock.now());
         Ok(())
     }
 
@@ -278,46 +315,5 @@ impl WatermarkUpdater {
         query: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Result<T, SpoolReadError> {
         self.spool.read_with_consistency(ReadConsistency::Recent, query).await
-    }
-}
-
-/// Records that the spool in `dir` was created at `now`. Watermark messages include this timestamp, so the next hops
-/// can detect a replaced spool.
-pub(super) async fn record_spool_creation(dir: &Path, now: WallTime) {
-    let mut saved_state = load_watermark_state(dir).await;
-    let mut state = saved_state.clone();
-    state.spool_created_ms = Some(now);
-    save_state_if_changed(dir, state, &mut saved_state).await;
-}
-
-/// Loads the state from `dir`. Without a readable file, the watermarks are unknown until new ones arrive.
-pub(super) async fn load_watermark_state(dir: &Path) -> SavedWatermarkState {
-    match state_file::read(&dir.join(SAVED_STATE_FILE)).await {
-        Ok(json) => serde_json::from_slice(&json).unwrap_or_default(),
-        Err(_) => SavedWatermarkState::default(),
-    }
-}
-
-/// Writes `state` to `dir` if it has changed. Failure is harmless, because older watermarks remain valid. The file is
-/// replaced atomically, because an empty file would lose the spool creation time.
-pub(crate) async fn save_state_if_changed(
-    dir: &Path,
-    mut state: SavedWatermarkState,
-    saved_state: &mut SavedWatermarkState,
-) {
-    for gap in &mut state.gaps {
-        gap.prepare_for_file();
-    }
-    if state == *saved_state {
-        return;
-    }
-
-    let file = dir.join(SAVED_STATE_FILE);
-    let write = async { state_file::replace_atomically(&file, serde_json::to_vec(&state)?).await };
-    match write.await {
-        Ok(()) => *saved_state = state,
-        Err(error) => {
-            tracing::debug!(file = %file.display(), %error, "cannot save the watermarks");
-        }
     }
 }

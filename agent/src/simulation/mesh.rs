@@ -9,7 +9,7 @@ use forwarder::stomp::StompEndpointConnectError;
 use forwarder::{Clock, LinkWatch, TimeRange, WallTime};
 use inputs::stomp::{self, ReloadableStompState};
 use pipeline::delivery::replay::ReplayManager;
-use pipeline::delivery::watermark::WatermarkTracker;
+use pipeline::delivery::watermark::{ClockOffsets, WatermarkTracker};
 use pipeline::ingest::route::LineRouter;
 use spool::{RawBatch, SpoolHandle, SpoolLinkReport};
 use tempfile::TempDir;
@@ -168,9 +168,12 @@ impl SimulatedMesh {
 
     /// Returns Graphite's watermark for the first agent's metrics.
     pub(super) fn watermark(&self) -> Option<WallTime> {
-        let watermarks = self.watermark_tracker.views(self.now());
+        let watermarks = self
+            .watermark_tracker
+            .snapshot(&ClockOffsets::new(), self.now())
+            .sites;
         let watermark = watermarks.iter().find(|watermark| watermark.origin == "edge")?;
-        watermark.until_ms
+        watermark.complete_until
     }
 
     /// Commits the lines with these numbers at the first agent.

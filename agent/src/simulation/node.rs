@@ -10,9 +10,9 @@ use forwarder::{Clock, Epoch};
 use futures_util::FutureExt as _;
 use metrics::NodeMetrics;
 use pipeline::delivery::DeliveryTrackers;
-use pipeline::delivery::watermark::SavedWatermarkState;
 use pipeline::ingest::bucket_writer::BucketWriter;
-use spool::{Spool, SpoolHandle};
+use spool::{ReadConsistency, Spool, SpoolHandle};
+use status::NodeStatus;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use topology::model::Mesh;
@@ -25,7 +25,8 @@ use crate::node::environment::NodeEnvironment;
 use crate::node::listeners::ListenerAuth;
 use crate::node::running::RunningNode;
 use crate::node::setup::NodeSetup;
-use crate::node::watermark_updater::{WatermarkUpdater, save_state_if_changed};
+use crate::node::watermark_file::WatermarkFile;
+use crate::node::watermark_updater::WatermarkUpdater;
 
 /// The part of a node that outlives its process.
 #[derive(Clone)]
@@ -60,7 +61,7 @@ pub(super) struct SimulatedNode {
     pub(super) is_draining: bool,
     /// The gate is closed while the process hangs.
     pub(super) process: Gate,
-    saved_watermarks: SavedWatermarkState,
+    saved_watermarks: WatermarkFile,
     spool_thread: JoinSet<()>,
 }
 
@@ -101,7 +102,7 @@ impl SimulatedNode {
         let (saved_watermarks, bucket_writer) = running.start(Vec::new()).await.unwrap();
 
         let delivery = running.context.delivery.clone();
-        let updater = WatermarkUpdater::new(&delivery, spool.clone(), clock.clone());
+        let updater = WatermarkUpdater::new(&running.context, running.monitor.clone());
         Self {
             running,
             spool,
@@ -116,8 +117,16 @@ impl SimulatedNode {
     }
 
     pub(super) async fn save_watermarks(&mut self) {
-        let state = self.delivery.watermarks.state_to_save();
-        save_state_if_changed(&self.running.setup.spool.dir, state, &mut self.saved_watermarks).await;
+        let dir = &self.running.setup.spool.dir;
+        self.saved_watermarks.update(dir, self.updater.state_to_save()).await;
+    }
+
+    pub(super) async fn status(&self) -> NodeStatus {
+        self.running
+            .monitor
+            .read_status(ReadConsistency::Recent)
+            .await
+            .unwrap()
     }
 
     /// Applies a `setup` as if all links had changed.

@@ -3,11 +3,26 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use forwarder::RoundedDuration;
 use forwarder::humanize::format_count;
-use pipeline::delivery::watermark::{SilentFeed, SiteWatermarkStatus, WatermarkView, WriterDelay};
+use forwarder::{RoundedDuration, WallTime};
+use pipeline::delivery::watermark::{BacklogOutlook, DatedOutlook, LATE_THRESHOLD, WatermarkSnapshot};
 use pipeline::peers::PeerView;
 use serde::{Deserialize, Serialize};
+
+use crate::sites::{SiteWatermarkStatus, WatermarkView, WriterDelay};
+
+/// The last outlook of a feed whose watermarks have stopped arriving.
+#[derive(Debug)]
+pub(crate) struct SilentFeed {
+    sender: String,
+    /// The sites whose metrics the feed carries.
+    origins: Vec<String>,
+    /// Whether the sender keeps its metrics until a reader acknowledges them.
+    has_end_to_end_acks: bool,
+    outlook: BacklogOutlook,
+    /// The time since the outlook was sent.
+    silence: Duration,
+}
 
 /// The presumed state of a silent agent's spool, provided that the agent is running and its traffic is unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +83,25 @@ impl SpoolEstimate {
     }
 }
 
+/// The feeds whose last outlook is overdue, sorted by sender.
+pub(crate) fn find_silent_feeds(snapshot: &WatermarkSnapshot, now: WallTime) -> Vec<SilentFeed> {
+    let mut silent_feeds = Vec::new();
+    for feed in &snapshot.feeds {
+        if let Some(DatedOutlook { reported_ms, outlook }) = feed.outlook
+            && now.since(reported_ms) >= LATE_THRESHOLD
+        {
+            silent_feeds.push(SilentFeed {
+                sender: feed.config.sender.clone(),
+                origins: feed.config.origins.clone(),
+                has_end_to_end_acks: feed.config.has_end_to_end_acks,
+                outlook,
+                silence: now.since(reported_ms),
+            });
+        }
+    }
+    silent_feeds
+}
+
 /// Returns an estimate for each sender of the `silent_feeds` that must be buffering. `silent_feeds` is sorted by sender.
 ///
 /// Silence alone is not enough, because the sender's reports may be queued at a broker, or this node may have been down.
@@ -111,8 +145,6 @@ fn keep_two_digits(number: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use pipeline::delivery::watermark::BacklogOutlook;
-
     use super::*;
 
     fn silent_feed(silent_seconds: u64, full_seconds: u64) -> SilentFeed {

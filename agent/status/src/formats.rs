@@ -7,6 +7,7 @@ use test_support::formats::{assert_keywords, assert_round_trip, read_variants};
 use crate::health::PeerHealthReport;
 use crate::next_hop::NextHopKind;
 use crate::problems::{ProblemImpactTiming, Severity};
+use crate::sites::SiteWatermarkStatus;
 use crate::survey::overview::{HealthLevel, MeshNodeState};
 use crate::{NodeKind, NodeStatus};
 
@@ -26,6 +27,7 @@ fn variants_keep_their_json_keywords() {
     assert_keywords("node_kind", read_variants::<NodeKind>("node_kind"));
     assert_keywords("next_hop_kind", read_variants::<NextHopKind>("next_hop_kind"));
     assert_keywords("severity", read_variants::<Severity>("severity"));
+    assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state"));
     assert_keywords("tense", read_variants::<ProblemImpactTiming>("tense"));
     assert_keywords("link_state", read_variants::<LinkState>("link_state"));
 }
@@ -33,6 +35,7 @@ fn variants_keep_their_json_keywords() {
 /// strum ignores `#[serde(rename)]`. Its names appear in metric labels and in the outage history.
 #[test]
 fn variants_are_displayed_as_their_json_keywords() {
+    assert_keywords("site_state", read_variants::<SiteWatermarkStatus>("site_state").map(<&str>::from));
     assert_keywords("node_kind", read_variants::<NodeKind>("node_kind").map(|kind| kind.to_string()));
     assert_keywords("severity", read_variants::<Severity>("severity").map(|severity| severity.to_string()));
     assert_keywords("link_state", read_variants::<LinkState>("link_state").map(|state| state.to_string()));

@@ -16,7 +16,7 @@ use forwarder::{LinkStatus, WallTime};
 use metrics::{MetricRegistry, MetricsError};
 use pipeline::delivery::acks::AcksView;
 use pipeline::delivery::replay::state::GraphiteRestartRecord;
-use pipeline::delivery::watermark::{UnverifiedRange, WatermarkView};
+use pipeline::delivery::watermark::UnverifiedRange;
 use pipeline::ingest::aggregation::AggregationView;
 use pipeline::ingest::cardinality::CardinalityView;
 use pipeline::ingest::rules::RuleMatchCountView;
@@ -30,6 +30,7 @@ use crate::estimates::SpoolEstimate;
 use crate::forecast::SpoolForecast;
 use crate::health::PeerHealthReport;
 use crate::next_hop::{NextHopCertificate, NextHopDetails};
+use crate::sites::WatermarkView;
 
 /// A snapshot of a node at scrape time.
 pub(super) struct NodeMetricsSnapshot<'a> {

@@ -1,4 +1,5 @@
-//! What a node knows about its own health and that of its mesh. This crate only observes, and never moves a metric.
+//! What a node knows about its own health and that of its mesh. This crate only observes: it gets the delivery state
+//! through a [`pipeline::delivery::ReadOnlyDelivery`], and never moves a metric.
 //!
 //! [`NodeStatus`] is the schema of `/status.json`. [`monitor`] fills it in, [`problems`] diagnoses it, and the CLI and
 //! the web UI display it. [`survey`] combines the status of all nodes.
@@ -23,6 +24,8 @@ pub(crate) mod outages;
 mod problem;
 mod problem_log;
 pub mod problems;
+mod silence;
+pub mod sites;
 pub mod survey;
 pub(crate) mod topology_file;
 
@@ -41,7 +44,7 @@ use metrics::CertificateView;
 use pipeline::delivery::acks::AcksView;
 use pipeline::delivery::carbon_cache::ShortReplayWindow;
 use pipeline::delivery::replay::state::{GraphiteRestartRecord, ReplayRequestProgress};
-use pipeline::delivery::watermark::{AgentDowntime, DeliveryGap, UnverifiedRange, WatermarkView};
+use pipeline::delivery::watermark::{AgentDowntime, UnverifiedRange};
 use pipeline::ingest::aggregation::AggregationView;
 use pipeline::ingest::cardinality::CardinalityView;
 use pipeline::ingest::collisions::RuleCollisionView;
@@ -59,6 +62,7 @@ use crate::inputs::InputActivityView;
 use crate::network::NetworkPathView;
 use crate::next_hop::{NextHopCertificate, NextHopDetails};
 use crate::problems::StatusProblem;
+use crate::sites::{DeliveryGap, WatermarkView};
 use crate::topology_file::LoadedTopologyView;
 
 /// A spool counts as filling once its oldest metric is this old.

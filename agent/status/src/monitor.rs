@@ -6,7 +6,7 @@ mod sites;
 mod snapshots;
 mod tick;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,8 @@ use forwarder::stomp::DRAINED_MESSAGE;
 use forwarder::{Clock, ClockReading, LinkState, LinkWatch, SteadyTime, WallTime};
 use metrics::MetricsError;
 use parking_lot::{Mutex, MutexGuard};
-use pipeline::delivery::DeliveryTrackers;
+use pipeline::delivery::ReadOnlyDelivery;
+use pipeline::delivery::watermark::BacklogOutlook;
 use pipeline::ingest::intake::Intake;
 use pipeline::peers::PeerTracker;
 use pipeline::peers::clocks::RecentClockLag;
@@ -37,6 +38,7 @@ use crate::losses::LossWarningLimiter;
 use crate::next_hop::NextHopDetails;
 use crate::outages::OutageTracker;
 use crate::problem_log::ProblemLogger;
+use crate::sites::SiteMonitor;
 use crate::topology_file::TopologyFileTracker;
 use crate::{IncompleteTopologyReload, LinkStatusView, NodeKind};
 
@@ -49,7 +51,7 @@ struct NodeMonitorInner {
     spool: SpoolHandle,
     clients: ClientLimiter,
     peers: PeerTracker,
-    delivery: DeliveryTrackers,
+    delivery: ReadOnlyDelivery,
     persistent_metrics: MetricsKeptAcrossScrapes,
     carbon: CarbonMonitor,
     components: Mutex<Arc<MonitoredComponents>>,
@@ -66,7 +68,12 @@ struct NodeMonitorState {
     sender_clock_lag: RecentClockLag,
     inputs: InputActivityTracker,
     forecast: SpoolForecast,
+    /// How long the spool would last without the next hops, by backlog.
+    outlooks: HashMap<String, BacklogOutlook>,
     history: StatusChartHistory,
+    sites: SiteMonitor,
+    /// Whether the last watermark update has told the next hops that the agent is drained.
+    is_drain_announced: bool,
     /// `None` until the outage list has been read from the spool.
     outages: Option<OutageTracker>,
     loss_warnings: LossWarningLimiter,
@@ -155,7 +162,7 @@ impl NodeMonitor {
         spool: SpoolHandle,
         clients: ClientLimiter,
         peers: PeerTracker,
-        delivery: DeliveryTrackers,
+        delivery: ReadOnlyDelivery,
         clock: Clock,
     ) -> Result<Self, MetricsError> {
         let components = MonitoredComponents {
@@ -241,6 +248,11 @@ impl NodeMonitor {
         }
     }
 
+    /// How long `backlog` could grow without its next hop. `None` in the first minute.
+    pub fn outlook(&self, backlog: &str) -> Option<BacklogOutlook> {
+        self.lock_state().outlooks.get(backlog).copied()
+    }
+
     /// The reason why the node is rejecting metrics. `None` if it is accepting them.
     pub fn ingest_rejection_reason(&self) -> Option<&'static str> {
         if self.is_draining() {
@@ -276,7 +288,8 @@ impl NodeMonitor {
         views
     }
 
-    fn is_draining(&self) -> bool {
+    /// Whether the agent has stopped accepting metrics. All that it has accepted are then in the spool.
+    pub fn is_draining(&self) -> bool {
         self.components().draining_since_ms.is_some()
     }
 }

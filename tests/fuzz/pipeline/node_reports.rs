@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::fuzz::harness::{KIB, MIB, NOW_SECONDS, Seeds, assert_memory_within};
-use forwarder::{WallTime, wire};
+use forwarder::{ClockOffset, WallTime, wire};
 use topology::model::InboundFeed;
 
 use crate::delivery::acks::reply::AckReply;
 use crate::delivery::watermark::{
-    NodeEgressRoute, OutletNextHop, SavedWatermarkState, WatermarkPlan, WatermarkTracker,
+    ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, SavedWatermarkState, WatermarkMessage,
+    WatermarkPlan, WatermarkTracker,
 };
 use crate::ingest::cardinality::known_series::{KnownSeriesSet, add_length_and_checksum};
 
@@ -90,15 +91,23 @@ fn apply_watermarks(input: &[u8], has_end_to_end_acks: bool) {
             tracker.restore(snapshot, now);
         }
         let header = wire::encode_watermark_header(json);
-        tracker.process_watermark(None, &wire::decode_watermark_header(header.as_bytes()), now);
+        if let Some(watermark) = WatermarkMessage::decode(&wire::decode_watermark_header(header.as_bytes())) {
+            tracker.on_watermark_arrived(&watermark, ClockOffset(0), now);
+            tracker.process_watermark(None, watermark, ClockOffset(0), now);
+        }
 
         now = now + Duration::from_secs(100);
         for query in tracker.missing_messages() {
             black_box(tracker.give_up_on_overdue_messages(&query.feed, now));
         }
-        tracker.advance_and_publish(&plan.outlets[0], tracker.input_watermarks(NAME, now), None, now);
-        tracker.update_gaps_and_progress(now);
-        black_box(tracker.views(now));
+        let clocks = ClockOffsets::new();
+        let update = OutletUpdate {
+            watermarks: tracker.input_watermarks(NAME, now),
+            ..OutletUpdate::default()
+        };
+        tracker.advance_and_publish(&plan.outlets[0], update, &clocks, now);
+        black_box(tracker.finish_update(&clocks, now));
+        black_box(tracker.snapshot(&clocks, now));
     }
 
     let state = tracker.state_to_save();

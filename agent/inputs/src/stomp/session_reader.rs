@@ -18,6 +18,7 @@ use access::users::{AuthenticatedUser, PresentedCredentials, TrustedPeer};
 use forwarder::Clock;
 use forwarder::wire;
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
+use pipeline::delivery::watermark::WatermarkMessage;
 use pipeline::ingest::intake::CommitWaiter;
 use spool::{SessionCommitChain, SubscriberDelivery};
 use tokio::sync::mpsc::error::TrySendError;
@@ -363,9 +364,8 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
                 self.store_peer_batch(queue, &peer, &decoded, receipts, commands)
                     .await
             }
-            StompSessionAction::ApplyWatermark(peer, watermark) => {
-                let watermark_tracker = &self.backend.settings.delivery.watermarks;
-                watermark_tracker.process_watermark(Some(peer.name()), &watermark, self.context.clock.now());
+            StompSessionAction::ApplyWatermark(peer, json) => {
+                self.apply_watermark(peer.name(), &json);
                 Ok(())
             }
             StompSessionAction::Subscribe(subscription) => {
@@ -444,6 +444,20 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         Ok(())
     }
 
+    fn apply_watermark(&self, peer: &str, json: &[u8]) {
+        let Some(watermark) = WatermarkMessage::decode(json) else {
+            return;
+        };
+
+        let settings = &self.backend.settings;
+        let now = self.context.clock.read();
+        let sender_clock = settings.peer_tracker.clocks().offset_of(peer, now);
+        settings
+            .delivery
+            .watermarks
+            .process_watermark(Some(peer), watermark, sender_clock, now.wall);
+    }
+
     /// Hands another node's batch to the intake, and queues its receipt.
     async fn store_peer_batch(
         &mut self,
@@ -461,7 +475,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             .peer_tracker
             .on_direct_batch(peer.name(), decoded.sender_status.clone(), now);
         if let Some(origin) = &decoded.batch.origin {
-            settings.delivery.watermarks.on_batch_received(origin, now.wall);
+            settings.delivery.watermarks.on_batch_received(origin);
         }
 
         let sender = LineSenderIdentity { input: InputKind::Node, ..self.sender.clone() };

@@ -22,7 +22,7 @@ use topology::model::StompUpstream;
 
 use crate::delivery::DeliveryTrackers;
 use crate::delivery::acks::replier::AckReplier;
-use crate::delivery::watermark::ConsumedMessageSummary;
+use crate::delivery::watermark::WatermarkMessage;
 use crate::ingest::intake::Intake;
 use crate::peers::PeerTracker;
 
@@ -114,18 +114,6 @@ impl ReaderDeliveryObserver {
         }
     }
 
-    /// Reports to the watermark tracker that a consumer has written a message from a broker.
-    fn report_written_message(&self, record: &ReceivedMessageInfo) {
-        let message = ConsumedMessageSummary {
-            accepted_at: record.accepted_at.last,
-            lines: record.lines,
-            sender_backlog: record.sender_backlog.map(|backlog| backlog.lines.unsigned_abs()),
-        };
-        self.delivery
-            .watermarks
-            .on_message_written(&record.origin, message, self.clock.now());
-    }
-
     /// Returns a future that writes `record` to the spool. If that fails or times out, the watermark tracker still
     /// learns that the message was processed.
     fn persist_record(&self, sender: Arc<str>, record: ReceivedMessageInfo) -> BoxFuture<'static, ()> {
@@ -172,7 +160,7 @@ impl DeliveryObserver for ReaderDeliveryObserver {
 
     fn on_batch_arrived(&self, origin: &BatchOrigin, sender_status: SenderStatus) {
         let now = self.clock.read();
-        self.delivery.watermarks.on_batch_received(origin, now.wall);
+        self.delivery.watermarks.on_batch_received(origin);
 
         if self.is_upstream_agent {
             self.peers.on_direct_batch(&self.upstream_name, sender_status, now);
@@ -190,50 +178,56 @@ impl DeliveryObserver for ReaderDeliveryObserver {
         }
     }
 
-    fn on_watermark_arrived(&self, watermark: &[u8], sender_status: SenderStatus) {
-        if self.is_upstream_agent {
+    fn on_watermark_arrived(&self, json: &[u8], sender_status: SenderStatus) {
+        let plan = self.delivery.watermarks.plan();
+        let Some(watermark) = WatermarkMessage::decode(json) else {
+            return;
+        };
+        if self.is_upstream_agent || watermark.mesh != plan.mesh {
             return;
         }
 
         let now = self.clock.read();
-        let Some(sender) = self.delivery.watermarks.record_watermark_arrival(watermark, now.wall) else {
-            return;
-        };
-
+        let sender = watermark.sender.as_str();
+        let clocks = self.peers.clocks();
         if let Some(sent_at) = sender_status.clock {
-            let clocks = self.peers.clocks();
-            clocks.on_frame_through_broker(
-                &self.upstream_name,
-                &sender.name.as_str().into(),
-                Lane::Backlog,
-                sent_at,
-                now,
-            );
-            if let Some(reply_offset) = sender.reply_offset {
-                clocks.on_round_trip(&sender.name, reply_offset, sent_at, now);
+            clocks.on_frame_through_broker(&self.upstream_name, &sender.into(), Lane::Backlog, sent_at, now);
+            if let Some(&reply_offset) = watermark.reader_offsets_ms.get(&plan.node) {
+                clocks.on_round_trip(sender, reply_offset, sent_at, now);
             }
         }
 
-        self.peers.on_status_through_broker(&sender.name, sender_status, now);
-        self.delivery.replays.on_watermark(watermark, now.wall);
+        self.peers.on_status_through_broker(sender, sender_status, now);
+        self.delivery
+            .watermarks
+            .on_watermark_arrived(&watermark, clocks.offset_of(sender, now), now.wall);
+        self.delivery.replays.on_watermark(json, now.wall);
     }
 
-    fn apply_watermark(&self, watermark: &[u8]) {
+    fn apply_watermark(&self, json: &[u8]) {
+        let Some(watermark) = WatermarkMessage::decode(json) else {
+            return;
+        };
         let direct_sender = if self.is_upstream_agent {
             Some(self.upstream_name.as_str())
         } else {
             None
         };
+
+        let now = self.clock.read();
+        let sender_clock = self.peers.clocks().offset_of(&watermark.sender, now);
         self.delivery
             .watermarks
-            .process_watermark(direct_sender, watermark, self.clock.now());
+            .process_watermark(direct_sender, watermark, sender_clock, now.wall);
     }
 
     fn record_delivered_message(&self, mut record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
         if let ReaderDedupStrategy::Consumer(written) = &self.role {
             written.insert(self.origin_key(&record.origin.node), &record.parts);
             if !self.is_upstream_agent {
-                self.report_written_message(&record);
+                self.delivery
+                    .watermarks
+                    .on_message_written(&record.origin, record.accepted_at.last);
             }
         }
 

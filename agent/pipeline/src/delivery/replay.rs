@@ -112,14 +112,6 @@ impl ReplayManager {
             .is_some()
     }
 
-    /// Whether automatic replays have repaired all overflows of carbon's cache from `first` to `last`.
-    pub fn was_overflow_replayed(&self, first: WallTime, last: WallTime) -> bool {
-        self.coordinator
-            .lock()
-            .state
-            .was_overflow_replayed(TimeRange { first, last })
-    }
-
     /// The requests to include in a reply to `agent`.
     pub(crate) fn requests_for(&self, agent: &str, now: WallTime) -> Vec<ReplayRequest> {
         self.coordinator.lock().requests_for(agent, now)

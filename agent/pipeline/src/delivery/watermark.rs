@@ -16,84 +16,93 @@
 //! acknowledgements, the sender therefore counts a batch as unsent until it is acknowledged. Without them, its watermark
 //! lists send sequence numbers, and takes effect only once the readers have processed them all (`reconcile`).
 //!
-//! `evidence` collects what the tracker knows about each site, and `rating` turns that into the site's state.
-//! `unverified` lists the ranges that a watermark has passed without evidence of delivery.
+//! `unverified` lists the ranges that a watermark has passed without evidence of delivery. The tracker does not judge
+//! whether a site is late: it publishes a `snapshot` and the `arrivals`, from which `status` rates each site.
 //!
 //! This module does no I/O. `agent::node::watermark_updater` reads the spool and queries other nodes on its behalf.
 
+mod arrivals;
 mod downtime;
-mod drain;
 mod duplicate_agents;
-mod evidence;
 mod feed;
-mod gaps;
 mod in_progress;
 pub(crate) mod message;
 mod outlook;
 mod plan;
-mod progress;
-mod rating;
 mod reader_spools;
 mod reconcile;
 mod saved_state;
 mod set_aside;
-mod sites;
 mod skew;
-mod stall_timer;
+mod snapshot;
+#[cfg(any(test, feature = "test-util"))]
+mod test_node;
 #[cfg(test)]
 mod tests;
 mod unverified;
-mod visibility;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::WallTime;
 use forwarder::wire::{OutgoingWatermarkFeed, WatermarkMessages};
+use forwarder::{ClockOffset, WallTime};
 use parking_lot::Mutex;
 use spool::{BacklogAcceptTimes, DeletedUnackedMetrics, SeqRangeSet};
 use tokio::sync::watch;
 
 use crate::delivery::replay::message::ReportedReplayProgress;
+pub use arrivals::{Arrivals, OriginArrivals};
 pub use downtime::AgentDowntime;
 use downtime::DowntimeHistory;
-use drain::DrainAnnouncement;
 use duplicate_agents::DuplicateAgentDetector;
-use feed::FeedWatermarkCheckpoint;
-use feed::FeedWatermarkState;
 pub use feed::InboundFeedKey;
-pub use gaps::DeliveryGap;
-use gaps::DeliveryGapHistory;
+use feed::{FeedWatermarkCheckpoint, FeedWatermarkState};
 use in_progress::InProgressMessages;
-pub(crate) use message::OriginWatermarks;
-use message::{WatermarkClaim, WatermarkMessage, advance_watermarks};
-pub use outlook::{BacklogOutlook, SilentFeed};
+pub use message::{OriginWatermarks, WatermarkMessage};
+use message::{WatermarkClaim, advance_watermarks};
+pub use outlook::{BacklogOutlook, DatedOutlook};
 pub use plan::{NodeEgressRoute, OutletNextHop, WatermarkPlan};
-pub(crate) use progress::ConsumedMessageSummary;
-use progress::SiteProgressTracker;
-pub use rating::{
-    BEHIND_THRESHOLD, SiteWatermarkStatus, WatermarkView, WriterDelay, WriterEvidence, rate_site,
-};
 use reader_spools::ReaderSpoolLossDetector;
 pub(crate) use reader_spools::ReaderSpoolWatermark;
 use reconcile::BrokerReconciliationState;
 pub use reconcile::{CompetitorSnapshot, OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
-pub use saved_state::{SAVED_STATE_FILE, SavedWatermarkState};
+pub use saved_state::SavedWatermarkState;
 use set_aside::SendableWatermark;
-use skew::KnownClockSkew;
-pub use stall_timer::STALL_TIMEOUT;
+use skew::FastReaderClocks;
+pub use skew::{ClockOffsets, MIN_CORRECTED_SKEW, to_local_time};
+pub use snapshot::{FeedSnapshot, SiteWatermark, WatermarkSnapshot};
+#[cfg(any(test, feature = "test-util"))]
+pub use test_node::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};
 pub use unverified::{UnverifiedDeliveryReason, UnverifiedRange};
-pub use visibility::LocalOutages;
 
 /// In a healthy mesh, the watermark lags by less than this.
 pub const LATE_THRESHOLD: Duration = Duration::from_secs(90);
 /// A feed whose watermarks are this old has missed several updates, and can make this node's watermark late.
-const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_THRESHOLD.as_secs() / 2);
+pub const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_THRESHOLD.as_secs() / 2);
 /// Maximum number of send sequence ranges kept for the current runs, across all feeds. A run is one start of a link.
 const MAX_TOTAL_RANGES: usize = 32 * 1024;
 /// The minimum number of ranges that each feed may keep.
 const MIN_RANGES_PER_FEED: usize = 256;
+/// A broker hands each message to one consumer, and a drained agent is about to stop. It therefore repeats its watermark.
+const DRAIN_ANNOUNCEMENT_COPIES: usize = 8;
+
+/// The content of the next watermark of one outlet.
+#[derive(Debug, Default)]
+pub struct OutletUpdate {
+    /// The input watermarks, capped at the outlet's backlog.
+    pub watermarks: OriginWatermarks,
+    /// The messages in [`WatermarkTracker::queues_listed_in_watermarks`], and the number of lines that the outlet has
+    /// delivered.
+    pub sent_messages: Option<(SeqRangeSet, u64)>,
+    /// Whether the agent accepts no metrics and has delivered all that it had. The next hops then do not suspect a loss
+    /// if its spool is replaced.
+    pub is_drained: bool,
+    /// How long the backlog could grow.
+    pub outlook: Option<BacklogOutlook>,
+    /// The progress of requested replays. `None` if the backlog accepts no requests.
+    pub replays: Option<Vec<ReportedReplayProgress>>,
+}
 
 /// Tracks the low watermarks of one node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -118,11 +127,6 @@ struct WatermarkTrackerState {
     started_at: Option<WallTime>,
     spool_created_at: Option<WallTime>,
     has_backlog: bool,
-    drain: DrainAnnouncement,
-    /// The outlook for the next watermark, by backlog.
-    outlooks: HashMap<String, BacklogOutlook>,
-    /// The replay progress for the next watermark, by backlog.
-    replay_progress: HashMap<String, Vec<ReportedReplayProgress>>,
 
     /// The evicted metrics for which the spool no longer expects an acknowledgement.
     abandoned_evictions: Vec<UnverifiedRange>,
@@ -132,11 +136,9 @@ struct WatermarkTrackerState {
     in_progress: InProgressMessages,
     reader_spools: ReaderSpoolLossDetector,
     agent_processes: DuplicateAgentDetector,
-    gaps: DeliveryGapHistory,
-    progress: SiteProgressTracker,
     downtimes: DowntimeHistory,
-    skew: KnownClockSkew,
-    local_outages: LocalOutages,
+    reader_clocks: FastReaderClocks,
+    arrivals: Arrivals,
 
     /// The state for links with `acks: broker`.
     reconciliation: BrokerReconciliationState,
@@ -193,10 +195,13 @@ impl WatermarkTracker {
 
     /// Processes a watermark received directly from the agent `peer`, or through a broker if `peer` is `None`.
     /// Ignores watermarks that belong to no feed.
-    pub fn process_watermark(&self, peer: Option<&str>, json: &[u8], now: WallTime) {
-        let Some(mut watermark) = WatermarkMessage::decode(json) else {
-            return;
-        };
+    pub fn process_watermark(
+        &self,
+        peer: Option<&str>,
+        mut watermark: WatermarkMessage,
+        sender_clock: ClockOffset,
+        now: WallTime,
+    ) {
         let state = &mut *self.0.lock();
         watermark
             .claim
@@ -230,14 +235,9 @@ impl WatermarkTracker {
             }
         }
 
-        let sent_at = state.skew.to_local_time(&watermark.sender, watermark.sent_at);
+        let sent_at = to_local_time(watermark.sent_at, sender_clock);
         feed.checkpoint.record_outlook(watermark.outlook, sent_at, now);
         feed.on_watermark(watermark, now);
-    }
-
-    /// When this node's spool was created, if that is known.
-    pub fn spool_created_at(&self) -> Option<WallTime> {
-        self.0.lock().spool_created_at
     }
 
     /// Overrides the creation time of the spool.
@@ -344,25 +344,15 @@ impl WatermarkTracker {
         state.awaited_evictions = awaited_metrics.into_iter().map(to_range).collect();
     }
 
-    /// The names under which several agents are sending to this node.
-    pub fn duplicate_agents(&self, now: WallTime) -> Vec<String> {
-        self.0.lock().agent_processes.duplicate_names(now)
-    }
-
-    /// Adds the `progress` of requested replays to the next watermark of `backlog`.
-    pub fn set_replay_progress(&self, backlog: &str, progress: Vec<ReportedReplayProgress>) {
-        self.0.lock().replay_progress.insert(backlog.to_owned(), progress);
-    }
-
-    /// Advances the outgoing watermarks of `outlet` to `watermarks` and publishes them to its next hop. `sent_messages`
-    /// contains the messages in [`Self::queues_listed_in_watermarks`], and the number of lines that the outlet has delivered.
+    /// Advances the outgoing watermarks of `outlet`, and publishes them to its next hop.
     pub fn advance_and_publish(
         &self,
         outlet: &NodeEgressRoute,
-        watermarks: OriginWatermarks,
-        sent_messages: Option<(SeqRangeSet, u64)>,
+        update: OutletUpdate,
+        sender_clocks: &ClockOffsets,
         now: WallTime,
     ) {
+        let OutletUpdate { watermarks, sent_messages, is_drained, outlook, replays } = update;
         let state = &mut *self.0.lock();
 
         let mut claim = WatermarkClaim::default();
@@ -383,21 +373,53 @@ impl WatermarkTracker {
         advance_watermarks(outgoing, watermarks, now);
 
         // The path ends at a database, where the watermarks are only reported.
-        if !matches!(outlet.destination, OutletNextHop::Database(_)) {
-            claim.times = outgoing.clone();
-            claim.set_aside = state.set_aside_delays(outlet);
-            if !state.plan.aggregation_delay.is_zero() {
-                claim
-                    .aggregation_seconds
-                    .insert(state.plan.node.clone(), state.plan.aggregation_delay.as_secs());
-            }
-            state.publish_watermark(&outlet.backlog, claim, now);
+        if matches!(outlet.destination, OutletNextHop::Database(_)) {
+            return;
         }
+
+        claim.times = outgoing.clone();
+        claim.set_aside = state.set_aside_delays(outlet);
+        if !state.plan.aggregation_delay.is_zero() {
+            claim
+                .aggregation_seconds
+                .insert(state.plan.node.clone(), state.plan.aggregation_delay.as_secs());
+        }
+
+        let mut watermark = state.new_watermark(&outlet.backlog, claim, now);
+        watermark.is_drained = is_drained;
+        watermark.outlook = outlook;
+        watermark.replays = replays;
+        state.describe_slow_clocks(&mut watermark, sender_clocks);
+
+        let mut messages = watermark.encode();
+        if is_drained {
+            let count = messages.len() * DRAIN_ANNOUNCEMENT_COPIES;
+            messages = messages.iter().cycle().take(count).cloned().collect();
+        }
+        let publisher = state.publishers.entry(outlet.backlog.clone()).or_default();
+        publisher.send_replace(messages);
     }
 
-    /// Returns the gaps, newest first.
-    pub fn gaps(&self) -> Vec<DeliveryGap> {
-        self.0.lock().gaps.to_vec()
+    /// Completes an update of all outlets, and returns what has arrived since the previous one.
+    pub fn finish_update(&self, sender_clocks: &ClockOffsets, now: WallTime) -> Arrivals {
+        let state = &mut *self.0.lock();
+
+        // An agent that was drained and rebuilt has lost nothing, but it has no record of its downtime either.
+        for (key, feed) in &state.feeds {
+            for period in feed.checkpoint.unverified.rebuild_periods() {
+                state.downtimes.insert(AgentDowntime::new(&key.sender, period));
+            }
+        }
+        state.downtimes.rotate();
+        state.reader_spools.give_up_on_removed_readers(&state.plan.sites, now);
+
+        state.planned_at.retain(|site, _| state.plan.sites.contains(site));
+        for origin in &state.origins {
+            state.planned_at.insert(origin.clone(), now);
+        }
+
+        let origin_clocks = state.origin_clocks(sender_clocks);
+        state.arrivals.take(&origin_clocks, now)
     }
 
     /// The unverified ranges, newest first.
@@ -418,41 +440,27 @@ impl WatermarkTracker {
 }
 
 impl WatermarkTrackerState {
-    /// Hands a watermark with this `claim` to the connections of `backlog`.
-    fn publish_watermark(&mut self, backlog: &str, claim: WatermarkClaim, now: WallTime) {
+    /// A watermark of `backlog` with this `claim`.
+    fn new_watermark(&mut self, backlog: &str, claim: WatermarkClaim, now: WallTime) -> WatermarkMessage {
         let started_at = *self.started_at.get_or_insert(now);
-        let replays = self.replay_progress.remove(backlog);
         let own_ranges = self
             .abandoned_evictions
             .iter()
             .chain(&self.reconciliation.rerouted_range);
         let latest_unverified = own_ranges.max_by_key(|range| range.detected_ms);
 
-        let mut watermark = WatermarkMessage {
+        WatermarkMessage {
             mesh: self.plan.mesh.clone(),
             sender: self.plan.node.clone(),
             backlog: backlog.to_owned(),
             sent_at: now,
             started_ms: Some(started_at),
             spool_created_ms: self.spool_created_at,
-            is_drained: self.drain.is_drained,
             unverified: latest_unverified.cloned(),
-            replays,
-            outlook: self.outlooks.get(backlog).copied(),
             downtimes: self.downtimes.announcements(&claim.times, now),
             claim,
             ..WatermarkMessage::default()
-        };
-        self.describe_slow_clocks(&mut watermark);
-
-        let mut messages = watermark.encode();
-        if self.drain.is_drained {
-            let count = messages.len() * drain::ANNOUNCEMENT_COPIES;
-            messages = messages.iter().cycle().take(count).cloned().collect();
         }
-
-        let publisher = self.publishers.entry(backlog.to_owned()).or_default();
-        publisher.send_replace(messages);
     }
 }
 

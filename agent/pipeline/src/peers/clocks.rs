@@ -163,13 +163,29 @@ impl ClockSkewEstimator {
 
         let mut views = Vec::new();
         for (node, estimate) in &state.nodes {
-            let steady_offset = estimate.current_max.max(estimate.previous_max);
-            views.push(PeerClockView {
-                node: node.to_string(),
-                ahead_ms: steady_offset - now.wall_offset,
-            });
+            views.push(PeerClockView { node: node.to_string(), ahead_ms: estimate.offset(now) });
         }
         views
+    }
+
+    /// The same clocks as a map.
+    pub fn offsets(&self, now: ClockReading) -> BTreeMap<String, ClockOffset> {
+        let clocks = self.prune_and_list_clocks(now);
+        clocks.into_iter().map(|clock| (clock.node, clock.ahead_ms)).collect()
+    }
+
+    /// How far the clock of `node` is ahead of this node's. Zero if that is unknown.
+    pub fn offset_of(&self, node: &str, now: ClockReading) -> ClockOffset {
+        match self.0.lock().nodes.get(node) {
+            Some(estimate) => estimate.offset(now),
+            None => ClockOffset::default(),
+        }
+    }
+}
+
+impl ClockOffsetEstimate {
+    fn offset(&self, now: ClockReading) -> ClockOffset {
+        self.current_max.max(self.previous_max) - now.wall_offset
     }
 }
 

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fastrand::Rng;
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
-use pipeline::delivery::watermark::SiteWatermarkStatus;
 use spool::DEFAULT_QUEUE;
+use status::NodeStatus;
+use status::sites::SiteWatermarkStatus;
 
 use super::DeploymentEvent;
-use super::deployment::{DeploymentSettings, SITES, SMALL_SPOOL_BYTES, SimulatedDeployment};
+use super::deployment::{CONSUMERS, DeploymentSettings, SITES, SMALL_SPOOL_BYTES, SimulatedDeployment};
 use super::situations::settings_with_acks;
 use crate::simulation::graphite::RESULT_PREFIX;
 use crate::simulation::{reduced_seed_range, run_in_virtual_time};
@@ -210,8 +211,8 @@ fn a_long_interval_neither_looks_like_an_outage_nor_hides_one() {
         sites.mesh.broker().disconnect_node(SITES[0]);
         sites.run_with_traffic(240).await;
 
-        for tracker in sites.mesh.consumer_trackers() {
-            let views = tracker.views(sites.mesh.now());
+        for consumer in CONSUMERS {
+            let NodeStatus { watermarks: views, gaps, .. } = sites.mesh.node(consumer).status().await;
             let states: Vec<_> = views.iter().map(|view| (&*view.origin, view.state)).collect();
             assert_eq!(
                 states,
@@ -220,7 +221,7 @@ fn a_long_interval_neither_looks_like_an_outage_nor_hides_one() {
             for view in &views {
                 assert!(sites.mesh.now().since(view.until_ms.unwrap()).as_secs() < 300, "{view:?}");
             }
-            assert!(tracker.gaps().iter().all(|gap| gap.origin == SITES[0]));
+            assert!(gaps.iter().all(|gap| gap.origin == SITES[0]));
         }
     });
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::{Mutex, MutexGuard};
 use pipeline::delivery::replay::state::{GraphiteRestartRecord, RestartRecoveryState};
-use pipeline::delivery::watermark::{UnverifiedRange, WatermarkTracker};
+use pipeline::delivery::watermark::{ClockOffsets, SiteWatermark, UnverifiedRange, WatermarkTracker};
 use spool::{DropReason, LossEntry, RawBatch, ReadConsistency, Spool, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until};
@@ -372,11 +372,17 @@ impl SimulatedDeployment {
             .retain(|batch| batch.site != site || !period.contains(&batch.accepted_at));
     }
 
-    pub(super) fn consumer_trackers(&self) -> impl Iterator<Item = &WatermarkTracker> {
+    fn consumer_trackers(&self) -> impl Iterator<Item = &WatermarkTracker> {
         CONSUMERS
             .iter()
             .filter_map(|name| self.running_nodes.get(name))
             .map(|node| &node.delivery.watermarks)
+    }
+
+    fn consumer_watermarks(&self) -> Vec<SiteWatermark> {
+        self.consumer_trackers()
+            .flat_map(|tracker| tracker.snapshot(&ClockOffsets::new(), self.now()).sites)
+            .collect()
     }
 
     /// Lets each running consumer query its competitor.
@@ -419,8 +425,8 @@ impl SimulatedDeployment {
             self.forget_batches(&range.node, range.first_ms..=range.last_ms);
         }
 
-        for watermark in self.consumer_trackers().flat_map(|tracker| tracker.views(self.now())) {
-            let Some(complete_until) = watermark.until_ms else {
+        for watermark in self.consumer_watermarks() {
+            let Some(complete_until) = watermark.complete_until else {
                 continue;
             };
             let skipped_batch = self
@@ -436,9 +442,9 @@ impl SimulatedDeployment {
         let started_at = self.now();
         loop {
             let late_watermark = self
-                .consumer_trackers()
-                .flat_map(|tracker| tracker.views(self.now()))
-                .find(|watermark| watermark.until_ms.is_none_or(|time| time <= started_at));
+                .consumer_watermarks()
+                .into_iter()
+                .find(|watermark| watermark.complete_until.is_none_or(|time| time <= started_at));
             let Some(late_watermark) = late_watermark else { return };
 
             assert!(

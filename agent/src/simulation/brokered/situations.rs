@@ -1,8 +1,7 @@
 //! Fixed scenarios with exact expectations.
 
+use status::sites::SiteWatermarkStatus;
 use std::time::Duration;
-
-use pipeline::delivery::watermark::SiteWatermarkStatus;
 
 use super::broker::BrokerBehaviour;
 use super::deployment::{
@@ -291,7 +290,7 @@ fn fresh_metrics_go_first_after_a_database_outage() {
                     assert!(mesh.unread_lines() + 10_000 < unread_before, "{kind:?}");
 
                     // The replay comes after the backlog and holds the watermark back, which is not a stall.
-                    for site in mesh.node(CONSUMERS[0]).delivery.watermarks.views(mesh.now()) {
+                    for site in mesh.node(CONSUMERS[0]).status().await.watermarks {
                         assert_eq!(site.state, SiteWatermarkStatus::Behind, "{kind:?}");
                     }
                 }

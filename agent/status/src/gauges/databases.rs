@@ -2,10 +2,10 @@
 
 use metrics::{MetricRegistry, MetricsError};
 use pipeline::delivery::replay::state::RestartRecoveryState;
-use pipeline::delivery::watermark::SiteWatermarkStatus;
 
 use super::{NodeMetricsSnapshot, unix_seconds};
 use crate::carbon::CarbonDropStatus;
+use crate::sites::SiteWatermarkStatus;
 
 impl NodeMetricsSnapshot<'_> {
     pub(super) fn register_watermark_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {

@@ -1,22 +1,17 @@
-//! The responses of the smaller JSON endpoints: history, watermarks, dead letters and audit records.
+//! The responses of the smaller JSON endpoints: history, dead letters and audit records.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use pipeline::delivery::watermark::UnverifiedRange;
 use serde::Serialize;
 use spool::{AuditRecords, ReadOnlySpool, Spool};
-use tokio::time::timeout;
 
 use super::{NodeIdentity, NodeMonitor, StatusRenderError};
 
 /// Limits for the recent dead letters on the web page.
 const MAX_LISTED_DEAD_LETTERS: usize = 20;
 const MAX_DEAD_LETTER_PREVIEW_BYTES: usize = 200;
-
-/// How long a competing consumer that is shutting down is kept waiting while its records are fetched.
-const LAST_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The content of `/numbers.json`.
 #[derive(Debug, Serialize)]
@@ -35,19 +30,6 @@ impl NodeMonitor {
         encode_json(&history)
     }
 
-    /// The watermarks and send sequence numbers that competing consumers of a broker queue need, as JSON.
-    pub async fn serve_watermark_query(
-        &self,
-        is_requester_stopping: bool,
-    ) -> Result<Bytes, StatusRenderError> {
-        if is_requester_stopping {
-            timeout(LAST_RECORDS_TIMEOUT, self.0.delivery.watermarks.sync_with_departing_competitor())
-                .await
-                .ok();
-        }
-        encode_json(&self.0.delivery.watermarks.snapshot_for_competitors())
-    }
-
     /// The latest dead letters, as JSON.
     pub async fn dead_letters_json(&self) -> Result<Bytes, StatusRenderError> {
         let read = |spool: &mut Spool| {
@@ -62,7 +44,7 @@ impl NodeMonitor {
     pub async fn audit_records_json(&self) -> Result<Bytes, StatusRenderError> {
         let node = self.components().node.clone();
         let dir = self.0.spool.run_on_thread(|spool| spool.dir().to_owned()).await?;
-        let unverified = self.0.delivery.watermarks.unverified_ranges();
+        let unverified = self.watermark_snapshot(self.0.clock.read()).unverified;
 
         let guard = Arc::clone(&self.0.audit_read_lock).lock_owned().await;
         #[expect(

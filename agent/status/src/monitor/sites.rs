@@ -1,21 +1,82 @@
-//! Adds what the rest of the node knows to the evidence from the watermarks, and rates each site.
+//! Adds what the rest of the node knows to the snapshots of the watermarks, and rates each site.
 
 use std::collections::{HashMap, HashSet};
 
-use forwarder::ClockReading;
 use forwarder::catch_up::CatchUpLimit;
-use pipeline::delivery::watermark::{LATE_THRESHOLD, WatermarkView, WriterEvidence, rate_site};
+use forwarder::{ClockReading, LinkState};
+use pipeline::delivery::watermark::{Arrivals, LATE_THRESHOLD, WatermarkSnapshot};
 use spool::SpoolReport;
 
 use super::NodeMonitor;
-use crate::{SpoolForecastView, health};
+use crate::next_hop::NextHopKind;
+use crate::silence::LocalOutages;
+use crate::sites::{ReplayActivity, SavedSiteHistory, SiteMonitor, WatermarkView, WriterEvidence};
+use crate::{NodeKind, SpoolForecastView, health};
 
 impl NodeMonitor {
-    /// The watermark and the state of each site whose metrics this node writes.
-    pub(super) fn rate_sites(&self, spool: &SpoolReport, now: ClockReading) -> Vec<WatermarkView> {
-        self.0.delivery.watermarks.adjust_for_clock_steps(now);
-        let sites = self.0.delivery.watermarks.site_evidence(now.wall);
+    /// Continues from the `history` that the previous process has saved.
+    pub fn restore_site_history(&self, history: SavedSiteHistory) {
+        self.lock_state().sites = SiteMonitor::from_saved(history);
+    }
 
+    /// The gaps and stall timers to keep across a restart.
+    pub fn site_history(&self) -> SavedSiteHistory {
+        self.lock_state().sites.to_saved()
+    }
+
+    /// Records the result of a watermark update.
+    pub fn on_watermarks_updated(&self, arrivals: &Arrivals, is_drain_announced: bool) {
+        let now = self.0.clock.read();
+        let snapshot = self.watermark_snapshot(now);
+        let outages = self.local_outages();
+        let replays = ReplayActivity {
+            is_advancing: self.0.delivery.is_replay_advancing(),
+            is_cache_full: self.0.delivery.is_any_cache_full(),
+        };
+
+        let mut state = self.lock_state();
+        state.sites.update(&snapshot, arrivals, &outages, replays, now);
+        state.is_drain_announced = is_drain_announced;
+    }
+
+    pub(super) fn watermark_snapshot(&self, now: ClockReading) -> WatermarkSnapshot {
+        self.0
+            .delivery
+            .watermarks(&self.0.peers.clocks().offsets(now), now.wall)
+    }
+
+    /// The parts of the mesh that this node cannot observe.
+    pub(super) fn local_outages(&self) -> LocalOutages {
+        let components = self.components();
+
+        // A consumer's metrics bypass its spool.
+        let is_rejecting = self.is_rejecting_producers() && components.node.kind == NodeKind::Agent;
+        let mut outages = LocalOutages { is_rejecting, ..LocalOutages::default() };
+        for link in &components.links {
+            let state = link.watch.status().state;
+            if state == LinkState::Up {
+                continue;
+            }
+
+            // An unreachable agent is not a local outage, because it may be the site that has failed.
+            for next_hop in &link.next_hops {
+                if let Some(database) = &next_hop.database {
+                    outages.databases.insert(database.clone());
+                } else if next_hop.kind == NextHopKind::Broker || state == LinkState::Paused {
+                    outages.sources.insert(next_hop.name.clone());
+                }
+            }
+        }
+        outages
+    }
+
+    /// The watermark and the state of each site whose metrics this node writes.
+    pub(super) fn rate_sites(
+        &self,
+        snapshot: &WatermarkSnapshot,
+        spool: &SpoolReport,
+        now: ClockReading,
+    ) -> Vec<WatermarkView> {
         let mut writer = WriterEvidence {
             node: self.components().node.name.clone(),
             drain_seconds: self.drain_seconds_by_node(spool, now),
@@ -23,7 +84,7 @@ impl NodeMonitor {
             replaying_agents: self.replaying_agents(),
             catch_up_limits: self.catch_up_limits(),
         };
-        for site in &sites {
+        for site in &snapshot.sites {
             if self.is_site_rejected(&site.origin, &site.database) {
                 writer
                     .rejected_sites
@@ -31,7 +92,8 @@ impl NodeMonitor {
             }
         }
 
-        sites.iter().map(|site| rate_site(site, &writer)).collect()
+        let outages = self.local_outages();
+        self.lock_state().sites.rate(snapshot, &outages, &writer, now)
     }
 
     /// The time until the backlog has drained, for this node and for the peers with a recent health report.
@@ -68,7 +130,7 @@ impl NodeMonitor {
     /// The agents that have yet to finish an automatic replay.
     fn replaying_agents(&self) -> HashSet<String> {
         let mut agents = HashSet::new();
-        for replay in self.0.delivery.replays.state().replays {
+        for replay in self.0.delivery.replays().replays {
             for source in replay.sources {
                 if replay.link.is_some() && source.state.is_pending() {
                     agents.insert(source.agent);

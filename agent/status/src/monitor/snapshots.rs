@@ -6,14 +6,15 @@ use std::time::Duration;
 use access::clients::client_errors::ClientErrorKind;
 use access::clients::send_pattern::AnomalousProducer;
 use bytes::Bytes;
-use forwarder::{ClockReading, LinkState, WallTime};
+use forwarder::{ClockReading, LinkState, TimeRange, WallTime};
 use metrics::REVISION;
+use pipeline::delivery::watermark::UnverifiedRange;
 use pipeline::ingest::rules::most_matched_rules;
 use spool::{ReadConsistency, Spool};
 
 use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
 use crate::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE, OVERFLOW_COUNTER};
-use crate::estimates::estimate_spools;
+use crate::estimates::{estimate_spools, find_silent_feeds};
 use crate::gauges::NodeMetricsSnapshot;
 use crate::health::PeerHealthReport;
 use crate::inputs::InputActivityView;
@@ -40,9 +41,9 @@ impl NodeMonitor {
         let MonitoredComponents { node, links, users, .. } = &*self.components();
 
         let mut peers = self.0.peers.views(now);
-        let watermarks = self.rate_sites(&report, now);
-        let estimates =
-            estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
+        let snapshot = self.watermark_snapshot(now);
+        let watermarks = self.rate_sites(&snapshot, &report, now);
+        let estimates = estimate_spools(find_silent_feeds(&snapshot, now.wall), &watermarks, &peers);
         peers.retain(|peer| !self.has_paused_link_to(&peer.name));
         peers.retain(|peer| !self.0.peers.is_silence_excused(&peer.name, now.steady()));
 
@@ -81,12 +82,12 @@ impl NodeMonitor {
             ),
             databases,
             carbon: self.unrepaired_carbon_drops(),
-            database_restarts: self.0.delivery.replays.state().restarts,
+            database_restarts: self.0.delivery.replays().restarts,
             watermarks,
             estimates,
-            unverified: self.0.delivery.watermarks.unverified_ranges(),
-            duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
-            acks: self.0.delivery.acks.view(),
+            unverified: snapshot.unverified,
+            duplicate_agents: snapshot.duplicate_agents,
+            acks: self.0.delivery.acks(),
             peers,
             peer_health: self.peer_health_reports(now),
             topology_fingerprint: topology.map(|topology| topology.fingerprint),
@@ -122,13 +123,10 @@ impl NodeMonitor {
         let (mut spool, losses, outages, spool_dir) =
             self.0.spool.read_with_consistency(consistency, read).await?;
 
-        if self.is_draining() && spool.unacknowledged_lines() == 0 {
-            // The result of the drain depends on these ranges, so it cannot wait for the next watermark update.
-            let unverified_ranges = self.0.spool.read(|spool| spool.unverified_metrics()).await?;
-            self.0
-                .delivery
-                .watermarks
-                .set_evicted_metrics(unverified_ranges, Vec::new());
+        // The result of a drain depends on these metrics, so it cannot wait for the next watermark update.
+        let mut evictions = Vec::new();
+        if self.is_draining() {
+            evictions = self.0.spool.read(|spool| spool.unverified_metrics()).await?;
         }
 
         let now = self.read_clock_and_adjust_report(&mut spool);
@@ -147,12 +145,19 @@ impl NodeMonitor {
         let (otlp_collisions, client_errors) = clients
             .into_iter()
             .partition(|client| client.kind == ClientErrorKind::Collisions);
-        let replay_state = self.0.delivery.replays.state();
+        let replay_state = self.0.delivery.replays();
+        let gaps = self.lock_state().sites.gaps();
+        let is_drain_announced = self.lock_state().is_drain_announced;
 
         let peers = self.0.peers.views(now);
-        let watermarks = self.rate_sites(&spool, now);
-        let estimates =
-            estimate_spools(self.0.delivery.watermarks.silent_feeds(now.wall), &watermarks, &peers);
+        let mut snapshot = self.watermark_snapshot(now);
+        let evicted_ranges = evictions
+            .into_iter()
+            .map(|metrics| UnverifiedRange::from_evicted_metrics(&node.name, metrics));
+        snapshot.unverified = UnverifiedRange::sort_and_dedup(evicted_ranges.chain(snapshot.unverified));
+
+        let watermarks = self.rate_sites(&snapshot, &spool, now);
+        let estimates = estimate_spools(find_silent_feeds(&snapshot, now.wall), &watermarks, &peers);
 
         let mut status = NodeStatus {
             mesh: node.mesh,
@@ -171,16 +176,16 @@ impl NodeMonitor {
             losses,
             watermarks,
             estimates,
-            unverified: self.0.delivery.watermarks.unverified_ranges(),
-            duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
-            spool_created_ms: self.0.delivery.watermarks.spool_created_at(),
-            gaps: self.0.delivery.watermarks.gaps(),
-            downtimes: self.0.delivery.watermarks.downtimes(),
+            unverified: snapshot.unverified,
+            duplicate_agents: snapshot.duplicate_agents,
+            spool_created_ms: snapshot.spool_created_at,
+            gaps,
+            downtimes: snapshot.downtimes,
             database_restarts: replay_state.restarts,
             replays: replay_state.replays,
             carbon: self.unrepaired_carbon_drops(),
-            short_replay_windows: self.0.delivery.carbon_caches.short_replay_windows(),
-            acks: self.0.delivery.acks.view(),
+            short_replay_windows: self.0.delivery.short_replay_windows(),
+            acks: self.0.delivery.acks(),
             peers,
             peer_health: self.peer_health_reports(now),
             lost_nodes: self.recently_lost_nodes(now),
@@ -193,7 +198,7 @@ impl NodeMonitor {
             rules: most_matched_rules(self.0.intake.rule_and_aggregate_counts()),
             aggregation: self.0.intake.aggregation_view(),
             draining_since_ms: self.components().draining_since_ms,
-            is_drain_unannounced: self.is_draining() && !self.0.delivery.watermarks.is_drain_announced(),
+            is_drain_unannounced: self.is_draining() && !is_drain_announced,
             stale_topology,
             locked_out_users: self.components().users.users_with_unusable_hash_file(),
             certificates: self.0.intake.metrics().certificates(),
@@ -227,22 +232,23 @@ impl NodeMonitor {
 
     /// carbon's drops and counter gaps, except those that a replay has repaired.
     fn unrepaired_carbon_drops(&self) -> Vec<CarbonDropStatus> {
-        let replays = &self.0.delivery.replays;
+        let delivery = &self.0.delivery;
+        let replays = delivery.replays();
 
         let mut servers = self.0.carbon.counters();
         for server in &mut servers {
             server.drops.retain(|drops| {
                 let is_repaired_overflow = drops.counter == OVERFLOW_COUNTER
-                    && replays.was_overflow_replayed(
-                        drops.first_ms + MAX_TIME_IN_CACHE,
-                        drops.last_ms - DROP_START_TOLERANCE,
-                    );
+                    && replays.was_overflow_replayed(TimeRange {
+                        first: drops.first_ms + MAX_TIME_IN_CACHE,
+                        last: drops.last_ms - DROP_START_TOLERANCE,
+                    });
                 !is_repaired_overflow
-                    && !replays.was_replayed_manually(drops.first_ms + DROP_START_TOLERANCE, drops.last_ms)
+                    && !delivery.was_replayed_manually(drops.first_ms + DROP_START_TOLERANCE, drops.last_ms)
             });
             server
                 .gap
-                .take_if(|gap| replays.was_replayed_manually(gap.first_ms - MAX_TIME_IN_CACHE, gap.last_ms));
+                .take_if(|gap| delivery.was_replayed_manually(gap.first_ms - MAX_TIME_IN_CACHE, gap.last_ms));
         }
         servers
     }

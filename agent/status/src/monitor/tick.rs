@@ -3,14 +3,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::{ClockReading, LinkState, WallTime};
+use forwarder::{ClockReading, WallTime};
 use line::InputKind;
-use pipeline::delivery::watermark::LocalOutages;
 use pipeline::ingest::intake::DEFAULT_QUEUE;
 use spool::{ReadConsistency, Spool, SpoolClosedError, SpoolReadError, SpoolReport};
 
 use super::{MonitoredComponents, MonitoredLink, NodeMonitor};
-use crate::next_hop::NextHopKind;
 use crate::outages::OutageTracker;
 use crate::{NodeKind, NodeStatus, losses};
 
@@ -33,51 +31,21 @@ impl NodeMonitor {
         self.0.intake.cardinality().tick(now);
         self.0.intake.rules().collisions().tick(now.steady());
 
-        let is_rejecting = self.is_draining() || self.0.intake.full_queues().is_queue_full(DEFAULT_QUEUE);
-        if is_rejecting {
+        if self.is_rejecting_producers() {
             self.lock_state().last_rejected_at = Some(now.steady());
         }
 
-        self.report_local_outages(is_rejecting, now);
-        self.report_sender_clocks(now);
-        self.update_from_spool_report(MonitorTickKind::Periodic).await
-    }
+        let outages = self.local_outages();
+        self.0.peers.tick(|peer| outages.can_hear(peer), now.steady());
 
-    /// Stops the stall and silence timers of the sites that this node cannot observe.
-    fn report_local_outages(&self, is_rejecting: bool, now: ClockReading) {
-        let components = self.components();
-
-        // A consumer's metrics bypass its spool.
-        let is_rejecting = is_rejecting && components.node.kind == NodeKind::Agent;
-        let mut outages = LocalOutages { is_rejecting, ..LocalOutages::default() };
-        for link in &components.links {
-            let state = link.watch.status().state;
-            if state == LinkState::Up {
-                continue;
-            }
-
-            // An unreachable agent is not a local outage, because it may be the site that has failed.
-            for next_hop in &link.next_hops {
-                if let Some(database) = &next_hop.database {
-                    outages.databases.insert(database.clone());
-                } else if next_hop.kind == NextHopKind::Broker || state == LinkState::Paused {
-                    outages.sources.insert(next_hop.name.clone());
-                }
-            }
-        }
-
-        self.0
-            .peers
-            .tick(|peer| !is_rejecting && !outages.sources.contains(peer), now.steady());
-        self.0.delivery.watermarks.set_local_outages(outages);
-    }
-
-    fn report_sender_clocks(&self, now: ClockReading) {
         let clocks = self.0.peers.clocks().prune_and_list_clocks(now);
         self.lock_state().sender_clock_lag.update(&clocks, now.steady());
 
-        let offsets = clocks.into_iter().map(|clock| (clock.node, clock.ahead_ms)).collect();
-        self.0.delivery.watermarks.set_sender_clocks(&offsets);
+        self.update_from_spool_report(MonitorTickKind::Periodic).await
+    }
+
+    pub(super) fn is_rejecting_producers(&self) -> bool {
+        self.is_draining() || self.0.intake.full_queues().is_queue_full(DEFAULT_QUEUE)
     }
 
     /// Updates the forecasts one last time before shutdown, and logs every loss that has not been logged yet.
@@ -108,11 +76,7 @@ impl NodeMonitor {
             .publish_backlog(report.sender_backlog(now.wall), now.wall);
         self.tick_links(&report, now.wall);
         self.update_forecast_and_history(&report, now);
-        self.publish_outlooks(&report, now.wall);
-        self.0
-            .delivery
-            .watermarks
-            .set_drained(self.is_draining() && report.is_delivered());
+        self.update_outlooks(&report, now.wall);
 
         let is_last = tick == MonitorTickKind::BeforeShutdown;
         for loss in self
@@ -130,8 +94,7 @@ impl NodeMonitor {
         self.track_and_persist_outages(&report, now).await
     }
 
-    /// Tells the next hops how long the spool would last without them.
-    fn publish_outlooks(&self, report: &SpoolReport, now: WallTime) {
+    fn update_outlooks(&self, report: &SpoolReport, now: WallTime) {
         let mut outlooks = self.lock_state().forecast.capacity.outlooks(report, now);
         if self.is_draining() {
             for outlook in outlooks.values_mut() {
@@ -139,11 +102,11 @@ impl NodeMonitor {
                 outlook.metrics_per_minute = 0;
             }
         }
-        self.0.delivery.watermarks.set_outlooks(outlooks);
+        self.lock_state().outlooks = outlooks;
     }
 
     fn tick_links(&self, report: &SpoolReport, now: WallTime) {
-        let paced_links = self.0.delivery.acks.view().paced_links;
+        let paced_links = self.0.delivery.acks().paced_links;
         for MonitoredLink { watch, .. } in &self.components().links {
             let mut late_lines = 0;
             if let Some(link) = report.links.iter().find(|link| link.name == watch.name()) {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forwarder::WallTime;
-use pipeline::delivery::watermark::WatermarkView;
 
 use super::{Component, ProblemSubject, StatusProblem, sites};
+use crate::sites::WatermarkView;
 
 /// A problem, and where it was observed.
 #[derive(Debug, Clone)]

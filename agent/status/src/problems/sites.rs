@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use forwarder::catch_up::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
-use pipeline::delivery::watermark::{
-    SiteWatermarkStatus, UnverifiedDeliveryReason, WatermarkView, WriterDelay,
-};
+use pipeline::delivery::watermark::UnverifiedDeliveryReason;
 
 use super::catch_up::{append_pace, explain_pace};
 use super::spool::LOSS_DISPLAY_DURATION;
@@ -17,6 +15,7 @@ use super::{
 };
 use crate::NodeStatus;
 use crate::losses::{format_date, format_unverified_range};
+use crate::sites::{SiteWatermarkStatus, WatermarkView, WriterDelay};
 
 /// `None` if the state needs no action.
 fn severity_for_state(state: SiteWatermarkStatus) -> Option<Severity> {

@@ -12,7 +12,6 @@ use forwarder::source::subscription::SubscriptionExit;
 use forwarder::stomp::UpstreamSessionError;
 use forwarder::{SinkError, SourceError, WallTime};
 use metrics::CertificateView;
-use pipeline::delivery::watermark::{SiteWatermarkStatus, WatermarkView};
 use pipeline::peers::PeerView;
 use topology::model::Endpoint;
 
@@ -20,6 +19,7 @@ use super::spool::SECONDS_PER_HOUR;
 use super::*;
 use crate::inputs::InputActivityView;
 use crate::next_hop::{NextHopDetails, NextHopKind};
+use crate::sites::{SiteWatermarkStatus, WatermarkView};
 use crate::{LinkStatusView, SpoolForecastView};
 
 const NOW_MS: i64 = 1_797_490_920_000;

@@ -6,9 +6,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use forwarder::WallTime;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use pipeline::delivery::watermark::{
-    BEHIND_THRESHOLD, LATE_THRESHOLD, STALL_TIMEOUT, SiteWatermarkStatus, WatermarkView,
-};
+use pipeline::delivery::watermark::LATE_THRESHOLD;
 use topology::model::{MeshRoster, RosterMember};
 
 use super::fetch::{NodeQueryError, NodeQueryErrorKind};
@@ -17,6 +15,7 @@ use super::node_summary::SurveyedNodeSummary;
 use super::rabbitmq::{self, RabbitMqClusterState};
 use crate::estimates::SpoolEstimate;
 use crate::health::PeerHealthReport;
+use crate::sites::{BEHIND_THRESHOLD, STALL_TIMEOUT, SiteWatermarkStatus, WatermarkView};
 use crate::{NodeStatus, truncate_text};
 
 /// Each broker query uses one connection at a time.

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use super::SenderPolicy;
 use crate::batch::{Batch, BatchOrigin, Epoch};
 use crate::clock::TimeRange;
-use crate::wire::{BrokerMessageEnvelope, SendSeq, SenderBacklog, SenderStatus};
+use crate::wire::{BrokerMessageEnvelope, SendSeq, SenderStatus};
 
 /// The parts of its node that a subscription calls. Cheap to clone.
 #[derive(Clone)]
@@ -112,8 +112,6 @@ pub struct ReceivedMessageInfo {
     pub accepted_at: TimeRange,
     /// The number of its lines that are not duplicates.
     pub lines: u64,
-    /// The backlog that the sender reported in this message.
-    pub sender_backlog: Option<SenderBacklog>,
     /// Its send sequence number, if it came through a broker.
     pub send_seq: Option<SendSeq>,
 }

@@ -237,7 +237,6 @@ impl IncomingMessageProcessor {
             parts: Vec::new(),
             accepted_at: decoded.batch.accepted_time_range(),
             lines: 0,
-            sender_backlog: decoded.sender_status.backlog,
             send_seq: message.headers.get(wire::SEND_SEQ_HEADER).and_then(SendSeq::parse),
         })
     }

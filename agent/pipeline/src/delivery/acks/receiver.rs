@@ -100,11 +100,7 @@ impl AckReplyHandler {
         tracing::trace!(?reply, "reply received");
 
         self.watermark_tracker
-            .record_reader_spool(&reply.reader, reply.spool, self.clock.now());
-        if let Some(sent_at) = reply.sent_ms {
-            self.watermark_tracker
-                .record_reader_clock(&reply.reader, sent_at, self.clock.now());
-        }
+            .record_reply(&reply.reader, reply.spool, reply.sent_ms, self.clock.now());
         self.spool.submit_reader_ack_report(&reply.messages);
         self.acks.on_reply(reply);
         for request in &reply.replays {

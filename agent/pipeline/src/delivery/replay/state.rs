@@ -248,7 +248,7 @@ impl DatabaseRecoveryHistory {
     }
 
     /// Whether the replays after overflows cover both ends of `range`, and all in between have succeeded.
-    pub(super) fn was_overflow_replayed(&self, range: TimeRange) -> bool {
+    pub fn was_overflow_replayed(&self, range: TimeRange) -> bool {
         let mut covers_start = false;
         let mut covers_end = false;
         for restart in &self.restarts {

@@ -27,6 +27,16 @@ pub struct AgentDowntime {
     pub last_ms: WallTime,
 }
 
+impl AgentDowntime {
+    pub(super) fn new(node: &str, period: TimeRange) -> Self {
+        Self {
+            node: node.to_owned(),
+            first_ms: period.first,
+            last_ms: period.last,
+        }
+    }
+}
+
 /// The downtimes of this node and of its origins.
 #[derive(Debug, Default)]
 pub(super) struct DowntimeHistory {
@@ -75,14 +85,6 @@ impl WatermarkTracker {
     /// Records that this agent was not running during `period`.
     pub fn record_own_downtime(&self, period: TimeRange) {
         let state = &mut *self.0.lock();
-        let node = state.plan.node.clone();
-        state
-            .downtimes
-            .insert(AgentDowntime { node, first_ms: period.first, last_ms: period.last });
-    }
-
-    /// The downtimes of this node and of its origins, newest first.
-    pub fn downtimes(&self) -> Vec<AgentDowntime> {
-        self.0.lock().downtimes.entries.clone()
+        state.downtimes.insert(AgentDowntime::new(&state.plan.node, period));
     }
 }

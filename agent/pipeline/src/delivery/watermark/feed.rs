@@ -3,18 +3,18 @@
 //! A watermark normally takes effect when it arrives. One that lists send sequence numbers stays pending until
 //! `reconcile` has accounted for them all.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forwarder::{ClockOffset, RoundedDuration, WallTime};
+use forwarder::{ClockOffset, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 use topology::model::InboundFeed;
 
+use super::FEED_LAG_THRESHOLD;
 use super::message::{OriginWatermarks, WatermarkClaim, WatermarkMessage, advance_watermarks};
-use super::outlook::DatedOutlook;
+use super::outlook::{BacklogOutlook, DatedOutlook};
 use super::unverified::FeedUnverifiedRanges;
-use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 
 /// The longest `every` plus the longest `wait` of an aggregate.
 const MAX_AGGREGATION_DELAY: Duration = Duration::from_secs(2 * 24 * 3600);
@@ -73,6 +73,20 @@ pub(super) struct FeedWatermarkCheckpoint {
 }
 
 impl FeedWatermarkCheckpoint {
+    /// Records the `outlook` in a watermark that was sent at `sent_at` on this node's clock. An agent that has just
+    /// restarted has not measured its rates yet, so its previous outlook remains the best guess.
+    pub(super) fn record_outlook(
+        &mut self,
+        outlook: Option<BacklogOutlook>,
+        sent_at: WallTime,
+        now: WallTime,
+    ) {
+        let previous_outlook = self.outlook.map(|previous| previous.outlook);
+        if let Some(outlook) = outlook.or(previous_outlook) {
+            self.outlook = Some(DatedOutlook { reported_ms: sent_at, outlook }.or_later(self.outlook, now));
+        }
+    }
+
     /// Discards the watermarks of all origins that are not in `sites`.
     pub(super) fn retain_origins(&mut self, sites: &BTreeSet<String>) {
         self.watermarks.retain(|origin, _| sites.contains(origin));
@@ -95,6 +109,8 @@ pub(super) struct FeedWatermarkState {
     pub(super) last_read: Option<(WallTime, OriginWatermarks)>,
     /// The origins whose clocks are behind the sender's, with their offsets.
     pub(super) slow_origins: BTreeMap<String, ClockOffset>,
+    /// The undelivered lines of the replays that the sender last reported.
+    pub(super) replay_lines: u64,
 }
 
 impl FeedWatermarkState {
@@ -106,6 +122,7 @@ impl FeedWatermarkState {
             latest_claims: OriginWatermarks::new(),
             last_read: None,
             slow_origins: BTreeMap::new(),
+            replay_lines: 0,
         }
     }
 
@@ -128,23 +145,22 @@ impl FeedWatermarkState {
         self.config.origins.iter().chain(self.checkpoint.watermarks.keys())
     }
 
-    /// Removes what a `watermark` says about agents that this feed does not carry, if the broker verifies senders. A
-    /// former origin stays for as long as the sender keeps listing it.
-    pub(super) fn remove_foreign_origins(&self, watermark: &mut WatermarkMessage) {
-        if !self.config.is_verified {
-            return;
-        }
+    /// Whether the sender may report on `origin`. If the broker verifies senders, that is only an agent that this feed
+    /// carries. A former origin stays for as long as the sender keeps listing it.
+    pub(super) fn may_speak_for(&self, origin: &String) -> bool {
+        !self.config.is_verified
+            || self.config.origins.binary_search(origin).is_ok()
+            || self.checkpoint.watermarks.contains_key(origin)
+    }
 
-        let is_carried = |origin: &String| {
-            self.config.origins.binary_search(origin).is_ok()
-                || self.checkpoint.watermarks.contains_key(origin)
-        };
+    /// Removes what a `watermark` says about agents that its sender may not speak for.
+    pub(super) fn remove_foreign_origins(&self, watermark: &mut WatermarkMessage) {
         let claim = &mut watermark.claim;
-        claim.times.retain(|origin, _| is_carried(origin));
+        claim.times.retain(|origin, _| self.may_speak_for(origin));
         claim
             .set_aside
-            .retain(|origin, delay| is_carried(origin) && is_carried(&delay.node));
-        watermark.unverified.take_if(|range| !is_carried(&range.node));
+            .retain(|origin, delay| self.may_speak_for(origin) && self.may_speak_for(&delay.node));
+        watermark.unverified.take_if(|range| !self.may_speak_for(&range.node));
     }
 
     /// Returns the part of the state to persist.
@@ -162,12 +178,6 @@ impl FeedWatermarkState {
     /// The effective watermark of `origin`, if it is known.
     pub(super) fn effective_watermark(&self, origin: &str) -> Option<WallTime> {
         self.checkpoint.watermarks.get(origin).copied()
-    }
-
-    /// Whether the watermark of `origin` is unknown, or has missed several updates.
-    pub(super) fn is_late(&self, origin: &str, now: WallTime) -> bool {
-        self.effective_watermark(origin)
-            .is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
     }
 
     /// Processes a `watermark` from the feed's sender.
@@ -212,7 +222,7 @@ impl FeedWatermarkState {
     pub(super) fn merge_checkpoint(&mut self, checkpoint: FeedWatermarkCheckpoint, now: WallTime) {
         self.checkpoint.unverified.merge(checkpoint.unverified);
         if let Some(outlook) = checkpoint.outlook {
-            self.checkpoint.keep_latest_outlook(outlook, now);
+            self.checkpoint.outlook = Some(outlook.or_later(self.checkpoint.outlook, now));
         }
 
         // A competitor with a later watermark has received a later claim.
@@ -281,41 +291,6 @@ impl FeedWatermarkState {
         }
 
         advance_watermarks(&mut checkpoint.watermarks, watermarks, now);
-    }
-
-    /// Whether watermarks are arriving on this feed.
-    pub(super) fn has_recent_watermark(&self, now: WallTime) -> bool {
-        self.checkpoint
-            .latest_sent_at
-            .is_some_and(|sent_at| now.since(sent_at) < LATE_THRESHOLD)
-    }
-
-    /// Explains why the watermark of `origin` is late or unknown.
-    pub(super) fn describe_delay(
-        &self,
-        origin: &str,
-        query_errors: &HashMap<String, String>,
-        now: WallTime,
-    ) -> String {
-        if let Some(reason) = self.describe_reconciliation_delay(query_errors, now) {
-            return reason;
-        }
-
-        let sender = &self.config.sender;
-        let Some(sent_at) = self.checkpoint.latest_sent_at else {
-            return format!("no watermark received from {sender}; releases before 0.2.0 send none");
-        };
-
-        let age = now.since(sent_at);
-        if age >= FEED_LAG_THRESHOLD {
-            format!("no watermark received from {sender} for {}", RoundedDuration(age))
-        } else if self.effective_watermark(origin).is_none() {
-            format!("the watermark is also unknown at {sender}")
-        } else if self.config.has_end_to_end_acks {
-            format!("its metrics are queued or unacknowledged at {sender}")
-        } else {
-            format!("its metrics have not left {sender} yet")
-        }
     }
 }
 

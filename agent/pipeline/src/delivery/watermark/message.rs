@@ -28,7 +28,7 @@ const MAX_SPANS: usize = 256;
 const MIN_CLOCK_STEP: Duration = Duration::from_secs(2);
 
 /// The watermark of each origin, on that origin's clock. Origins with an unknown watermark have no entry.
-pub(crate) type OriginWatermarks = BTreeMap<String, WallTime>;
+pub type OriginWatermarks = BTreeMap<String, WallTime>;
 
 /// Asserts that a backlog's next hop has confirmed everything accepted before `times`, except for recorded losses.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -55,14 +55,15 @@ pub(super) struct WatermarkClaim {
 
 /// How far a watermark is held back by batches that are set aside, in retry backoff or orphaned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SetAsideDelay {
+pub struct SetAsideDelay {
     /// The node that has the batches.
-    pub(super) node: String,
+    pub node: String,
     pub(super) delay_ms: u64,
 }
 
 impl SetAsideDelay {
-    pub(super) fn duration(&self) -> Duration {
+    /// The length of the delay.
+    pub fn duration(&self) -> Duration {
         Duration::from_millis(self.delay_ms)
     }
 
@@ -119,9 +120,9 @@ impl WatermarkClaim {
 
 /// The message in which a backlog reports its watermarks to its next hop.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct WatermarkMessage {
-    pub(super) mesh: String,
-    pub(super) sender: String,
+pub struct WatermarkMessage {
+    pub(crate) mesh: String,
+    pub(crate) sender: String,
     pub(super) backlog: String,
     /// The send time, on the sender's clock.
     #[serde(rename = "told_ms")]
@@ -146,7 +147,7 @@ pub(crate) struct WatermarkMessage {
     pub(super) outlook: Option<BacklogOutlook>,
     /// The sender's clock offset from each reader whose clock is ahead of it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) reader_offsets_ms: BTreeMap<String, ClockOffset>,
+    pub(crate) reader_offsets_ms: BTreeMap<String, ClockOffset>,
     /// The origins whose clocks are behind the sender's, with their offsets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) slow_origins_ms: BTreeMap<String, ClockOffset>,
@@ -158,7 +159,8 @@ pub(crate) struct WatermarkMessage {
 }
 
 impl WatermarkMessage {
-    pub(super) fn decode(json: &[u8]) -> Option<Self> {
+    /// `None` if `json` is invalid, or is only a probe.
+    pub fn decode(json: &[u8]) -> Option<Self> {
         serde_json::from_slice(json).ok()
     }
 

@@ -94,18 +94,24 @@ impl WatermarkTracker {
         })
     }
 
-    /// Records the `spool` that a reply from `reader` describes.
-    pub(crate) fn record_reader_spool(
+    /// Records the `spool` that a reply from `reader` describes, and when the reply was sent.
+    pub(crate) fn record_reply(
         &self,
         reader: &str,
         spool: Option<ReaderSpoolWatermark>,
+        sent_at: Option<WallTime>,
         now: WallTime,
     ) {
         let mut state = self.0.lock();
-        if let Some(spool) = spool
-            && state.plan.sites.contains(reader)
-        {
+        if !state.plan.sites.contains(reader) {
+            return;
+        }
+
+        if let Some(spool) = spool {
             state.reader_spools.record_and_detect_replacement(reader, spool, now);
+        }
+        if let Some(sent_at) = sent_at {
+            state.reader_clocks.record_reply(reader, sent_at, now);
         }
     }
 

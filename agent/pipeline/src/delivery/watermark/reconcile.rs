@@ -26,12 +26,10 @@ mod routes;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use forwarder::WallTime;
-use forwarder::humanize::format_count;
 use spool::SeqRangeSet;
 use tokio::sync::{Notify, watch};
 
-use super::feed::{FeedWatermarkState, InboundFeedKey};
+use super::feed::InboundFeedKey;
 use super::{NodeEgressRoute, UnverifiedRange};
 pub use competitors::CompetitorSnapshot;
 #[cfg(test)]
@@ -67,69 +65,5 @@ impl BrokerReconciliationState {
     pub(super) fn reconfigure(&mut self, outlets: &[NodeEgressRoute]) {
         self.overdue_detectors.clear();
         self.routes.reconfigure(outlets);
-    }
-}
-
-impl FeedWatermarkState {
-    /// Explains a delay that is caused by an unreachable competing consumer or by missing messages, if there is one.
-    pub(super) fn describe_reconciliation_delay(
-        &self,
-        query_errors: &HashMap<String, String>,
-        now: WallTime,
-    ) -> Option<String> {
-        let sender = &self.config.sender;
-        if let Some((competitor, error)) = self.unreachable_competitor(query_errors, now) {
-            let is_sender_silent = self.blocking_node(query_errors, now) == sender;
-            let silence = if is_sender_silent {
-                format!("no watermarks are arriving from {sender}, and ")
-            } else {
-                String::new()
-            };
-            return Some(format!("{silence}competing consumer {competitor} cannot be queried: {error}"));
-        }
-
-        let oldest_claim = self.checkpoint.pending.values().next()?;
-        let missing_seqs = oldest_claim.send_seqs.difference(&self.checkpoint.processed_seqs);
-        let reason = match missing_seqs.count() {
-            1 => format!("the broker has not delivered a message from {sender}"),
-            count => {
-                format!(
-                    "the broker has not delivered {} from {sender}",
-                    format_count(count, "message", "messages")
-                )
-            }
-        };
-        Some(reason)
-    }
-
-    /// Returns the node that is blocking the watermark: an unreachable competing consumer, unless the sender is also
-    /// silent. Otherwise returns the sender.
-    pub(super) fn blocking_node<'a>(
-        &'a self,
-        query_errors: &'a HashMap<String, String>,
-        now: WallTime,
-    ) -> &'a String {
-        match self.unreachable_competitor(query_errors, now) {
-            Some((competitor, _)) if self.has_recent_watermark(now) => competitor,
-            _ => &self.config.sender,
-        }
-    }
-
-    /// An unreachable competing consumer that may have the records or watermarks that this node lacks, and its error.
-    fn unreachable_competitor<'a>(
-        &self,
-        query_errors: &'a HashMap<String, String>,
-        now: WallTime,
-    ) -> Option<(&'a String, &'a String)> {
-        let lacks_records = !self.checkpoint.pending.is_empty();
-        let lacks_watermarks = !self.config.has_end_to_end_acks && !self.has_recent_watermark(now);
-        if !lacks_records && !lacks_watermarks {
-            return None;
-        }
-
-        self.config
-            .competing_consumers
-            .iter()
-            .find_map(|competitor| query_errors.get_key_value(competitor))
     }
 }

@@ -1,25 +1,20 @@
 //! The watermark state that a node keeps across restarts.
 
-use std::collections::BTreeMap;
-
 use forwarder::WallTime;
 use serde::{Deserialize, Serialize};
 
 use super::feed::{FeedCheckpoints, FeedWatermarkCheckpoint, FeedWatermarkState};
-use super::gaps::DeliveryGapHistory;
 use super::reader_spools::ReaderSpoolLossDetector;
 use super::reconcile::BrokerQueuesToReconcile;
 use super::{
-    AgentDowntime, DeliveryGap, InboundFeedKey, MIN_RANGES_PER_FEED, OriginWatermarks, UnverifiedRange,
+    AgentDowntime, InboundFeedKey, MIN_RANGES_PER_FEED, OriginWatermarks, UnverifiedRange, WatermarkPlan,
     WatermarkTracker, WatermarkTrackerState,
 };
 
-/// The file in the spool directory that contains the [`SavedWatermarkState`].
-pub const SAVED_STATE_FILE: &str = "marks.json";
 /// Maximum number of ranges per run that a feed saves to disk.
 const MAX_SAVED_RANGES: usize = MIN_RANGES_PER_FEED;
 
-/// The content of [`SAVED_STATE_FILE`]. A stale copy is still safe to use.
+/// The tracker's keys in `marks.json`. A stale copy is still safe to use.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SavedWatermarkState {
@@ -31,14 +26,8 @@ pub struct SavedWatermarkState {
     #[serde(skip_serializing_if = "OriginWatermarks::is_empty")]
     planned_ms: OriginWatermarks,
     /// Newest first.
-    #[serde(rename = "holes")]
-    pub gaps: Vec<DeliveryGap>,
-    /// Newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub downtimes: Vec<AgentDowntime>,
-    /// The running stall timers, by origin.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    stall_seconds: BTreeMap<String, u64>,
     /// When this node's spool was created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spool_created_ms: Option<WallTime>,
@@ -54,6 +43,11 @@ pub struct SavedWatermarkState {
 }
 
 impl SavedWatermarkState {
+    /// Whether the node with this `plan` has saved the state.
+    pub fn belongs_to(&self, plan: &WatermarkPlan) -> bool {
+        self.mesh == plan.mesh && self.name == plan.node
+    }
+
     /// The unverified ranges, newest first.
     pub fn unverified_ranges(&self) -> Vec<UnverifiedRange> {
         let mut ranges = Vec::new();
@@ -80,9 +74,7 @@ impl WatermarkTracker {
             name: state.plan.node.clone(),
             feeds: state.feed_checkpoints(|feed| Some(feed.checkpoint_for_file(MAX_SAVED_RANGES))),
             planned_ms: state.planned_at.clone(),
-            gaps: state.gaps.to_vec(),
             downtimes: state.downtimes.entries.clone(),
-            stall_seconds: state.progress.stall_seconds(),
             spool_created_ms: state.spool_created_at,
             competitors: competitors.map(|competitor| competitor.name.clone()).collect(),
             routes: state.reconciliation.routes.clone(),
@@ -96,7 +88,7 @@ impl WatermarkTracker {
         let state = &mut *self.0.lock();
         state.mark_lost_records_unavailable(&saved, now);
         state.spool_created_at = saved.spool_created_ms;
-        if saved.mesh != state.plan.mesh || saved.name != state.plan.node {
+        if !saved.belongs_to(&state.plan) {
             return;
         }
 
@@ -105,8 +97,6 @@ impl WatermarkTracker {
             state.downtimes.insert(downtime);
         }
 
-        state.progress.restored_stall_seconds = saved.stall_seconds;
-        state.gaps = DeliveryGapHistory::from_saved(saved.gaps);
         state.planned_at = saved.planned_ms;
         state.reader_spools = saved.reader_spools;
         state.reconciliation.rerouted_range = saved.rerouted;

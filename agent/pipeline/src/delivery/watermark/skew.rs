@@ -1,4 +1,4 @@
-//! Keeps clock skew from being rated as a delay.
+//! Describes the clock skew of the origins, so that it is not rated as a delay.
 //!
 //! A watermark is on its origin's clock, so a slow clock makes it look old. The measured skew corrects only the site's
 //! state and gaps. The watermark itself never advances because of an estimate (I30).
@@ -8,89 +8,72 @@ use std::time::Duration;
 
 use forwarder::{ClockOffset, WallTime};
 
+use super::WatermarkTrackerState;
 use super::feed::FeedWatermarkState;
 use super::message::WatermarkMessage;
-use super::{WatermarkTracker, WatermarkTrackerState};
 
 /// A smaller offset may be transit delay, and is not corrected.
-pub(super) const MIN_CORRECTED_SKEW: Duration = Duration::from_secs(30);
+pub const MIN_CORRECTED_SKEW: Duration = Duration::from_secs(30);
 /// Maximum number of readers, and of relayed origins, whose clocks one watermark describes.
 const MAX_CLOCKS_PER_MESSAGE: usize = 8;
 
-/// Clock offsets, by node name.
-pub(crate) type ClockOffsets = BTreeMap<String, ClockOffset>;
+/// How far the clocks of other nodes are ahead of this node's, by node name.
+pub type ClockOffsets = BTreeMap<String, ClockOffset>;
 
-/// The known clock skew between this node and others.
+/// The readers whose replies were dated in the future, with this node's offset from each. Newest first.
 #[derive(Debug, Default)]
-pub(super) struct KnownClockSkew {
-    /// How far each origin with a skewed clock is ahead of this node.
-    origins: ClockOffsets,
-    /// The readers whose replies were dated in the future, with this node's offset from each. Newest first.
-    readers: VecDeque<(String, ClockOffset)>,
-}
+pub(super) struct FastReaderClocks(VecDeque<(String, ClockOffset)>);
 
-impl KnownClockSkew {
-    /// Converts a `time` on the clock of `origin` to this node's clock.
-    pub(super) fn to_local_time(&self, origin: &str, time: WallTime) -> WallTime {
-        let offset = self.origins.get(origin).copied().unwrap_or_default();
-        WallTime(time.0.saturating_sub(offset.0))
+impl FastReaderClocks {
+    /// Records the send time of a reply from `reader`. No delay can explain a time in the future, so it proves that this
+    /// node's clock is behind the reader's. The next watermarks return that proof.
+    pub(super) fn record_reply(&mut self, reader: &str, sent_at: WallTime, now: WallTime) {
+        self.0.retain(|(name, _)| name != reader);
+        if sent_at.since(now) > MIN_CORRECTED_SKEW {
+            self.0.push_front((reader.to_owned(), now.offset_from(sent_at)));
+            self.0.truncate(MAX_CLOCKS_PER_MESSAGE);
+        }
     }
 }
 
-impl WatermarkTracker {
-    /// Sets how far the clocks of the `senders` are ahead of this node's, and derives those of the origins behind them.
-    pub fn set_sender_clocks(&self, senders: &ClockOffsets) {
-        let state = &mut *self.0.lock();
+/// Converts a `time` on a clock that is ahead by `offset` to this node's clock.
+pub fn to_local_time(time: WallTime, offset: ClockOffset) -> WallTime {
+    if offset.abs() <= MIN_CORRECTED_SKEW {
+        return time;
+    }
+    WallTime(time.0.saturating_sub(offset.0))
+}
 
-        state.skew.origins.clear();
-        for feed in state.feeds.values() {
-            let Some(sender_offset) = senders.get(&feed.config.sender) else {
+impl WatermarkTrackerState {
+    /// Derives the skewed clocks among the origins from the clocks of the senders that relay them.
+    pub(super) fn origin_clocks(&self, sender_clocks: &ClockOffsets) -> ClockOffsets {
+        let mut origin_clocks = ClockOffsets::new();
+        for feed in self.feeds.values() {
+            let Some(sender_offset) = sender_clocks.get(&feed.config.sender) else {
                 continue;
             };
             for origin in &feed.config.origins {
                 let relayed_offset = feed.slow_origins.get(origin).copied().unwrap_or_default();
                 let offset = ClockOffset(sender_offset.0.saturating_add(relayed_offset.0));
-                if offset.abs() > MIN_CORRECTED_SKEW && *origin != state.plan.node {
-                    state.skew.origins.insert(origin.clone(), offset);
+                if offset.abs() > MIN_CORRECTED_SKEW && *origin != self.plan.node {
+                    origin_clocks.insert(origin.clone(), offset);
                 }
             }
         }
-    }
-
-    /// Records the send time of a reply from `reader`. No delay can explain a time in the future, so it proves that this
-    /// node's clock is behind the reader's. The next watermarks return that proof.
-    pub(crate) fn record_reader_clock(&self, reader: &str, sent_at: WallTime, now: WallTime) {
-        let state = &mut *self.0.lock();
-        let readers = &mut state.skew.readers;
-
-        readers.retain(|(name, _)| name != reader);
-        if sent_at.since(now) > MIN_CORRECTED_SKEW && state.plan.sites.contains(reader) {
-            readers.push_front((reader.to_owned(), now.offset_from(sent_at)));
-            readers.truncate(MAX_CLOCKS_PER_MESSAGE);
-        }
-    }
-}
-
-impl WatermarkTrackerState {
-    /// How far the clock of `origin` is behind this node's.
-    pub(super) fn clock_lag(&self, origin: &str) -> Duration {
-        match self.skew.origins.get(origin) {
-            Some(offset) if offset.is_behind() => offset.abs(),
-            _ => Duration::ZERO,
-        }
+        origin_clocks
     }
 
     /// Adds to an outgoing `message` what its receivers need to recognize slow clocks.
-    pub(super) fn describe_slow_clocks(&self, message: &mut WatermarkMessage) {
-        message.reader_offsets_ms = self.skew.readers.iter().cloned().collect();
+    pub(super) fn describe_slow_clocks(&self, message: &mut WatermarkMessage, sender_clocks: &ClockOffsets) {
+        message.reader_offsets_ms = self.reader_clocks.0.iter().cloned().collect();
 
-        for (origin, &offset) in &self.skew.origins {
+        for (origin, offset) in self.origin_clocks(sender_clocks) {
             if offset.is_behind()
                 && message.slow_origins_ms.len() < MAX_CLOCKS_PER_MESSAGE
-                && let Some(watermark) = message.claim.times.get_mut(origin)
+                && let Some(watermark) = message.claim.times.get_mut(&origin)
             {
-                *watermark = cap_at_latest_claims(*watermark, origin, self.feeds.values());
-                message.slow_origins_ms.insert(origin.clone(), offset);
+                *watermark = cap_at_latest_claims(*watermark, &origin, self.feeds.values());
+                message.slow_origins_ms.insert(origin, offset);
             }
         }
     }

@@ -1,30 +1,10 @@
 //! Tests watermark propagation in simulated meshes, without I/O.
 
-mod set_aside;
-mod sites;
-
 use forwarder::wire::SendSeq;
-use forwarder::{BatchOrigin, Epoch, TimeRange};
-use futures_util::FutureExt as _;
-use topology::Topology;
+use forwarder::{Epoch, TimeRange};
 
 use super::*;
-use crate::links::backlogs::AgentBacklogs;
-use crate::links::consume;
 
-const BROKER_TOPOLOGY: &str = "mesh: m
-brokers: { mq: { urls: [stomp://mq] } }
-agents: { us: { host: us, forward: { to: mq } } }
-consumers:
-  c1: { host: c1, from: mq, graphite: [g] }
-  c2: { host: c2, from: mq, graphite: [g] }
-  c3: { host: c3, from: mq, graphite: [g] }";
-const HUB_TOPOLOGY: &str = "mesh: m
-agents:
-  us: { host: us, forward: { name: hubs, to: [h1, h2] } }
-  h1: { host: h1, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { to: eu } }
-  h2: { host: h2, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { to: eu } }
-  eu: { host: eu, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { name: db, to: 'graphite://g' } }";
 const RUN: Epoch = Epoch([7; 16]);
 
 fn at_second(second: i64) -> WallTime {
@@ -35,109 +15,16 @@ fn send_seqs(numbers: impl IntoIterator<Item = u64>) -> SeqRangeSet {
     SeqRangeSet::from_ranges(RUN, numbers.into_iter().map(|number| (number, number)).collect())
 }
 
-struct WatermarkTestNode {
-    watermark_tracker: WatermarkTracker,
-    /// The send sequence numbers recorded in the node's spool.
-    processed_seqs: SeqRangeSet,
-    overdue: Vec<OverdueMessages>,
-    backlog: BacklogAcceptTimes,
-    is_backlog_set_aside: bool,
-}
-
 impl WatermarkTestNode {
-    fn new(yaml: &str, name: &str) -> Self {
-        let mesh = Topology::parse(yaml).unwrap_or_else(|errors| panic!("{errors}"));
-        let context = mesh.context_for_node(name);
-        let plan = match mesh.agent(name) {
-            Ok(agent) => {
-                let outlets =
-                    AgentBacklogs::from_topology(&context, agent).watermark_outlets(&context, agent);
-                WatermarkPlan::for_agent(&context, agent, outlets)
-            }
-            Err(_) => {
-                let database = consume::database_outlet(mesh.consumer(name).unwrap());
-                WatermarkPlan::for_consumer(&context, name, database)
-            }
-        };
-
-        let watermark_tracker = WatermarkTracker::default();
-        watermark_tracker.reconfigure(Arc::new(plan));
-        Self {
-            watermark_tracker,
-            processed_seqs: SeqRangeSet::default(),
-            overdue: Vec::new(),
-            backlog: BacklogAcceptTimes::default(),
-            is_backlog_set_aside: false,
-        }
-    }
-
-    /// Runs one update, and returns the watermarks of the first outlet. Its broker has confirmed the messages in
-    /// `sent_seqs`.
-    fn update(&mut self, sent_seqs: &SeqRangeSet, now: WallTime) -> WatermarkMessages {
-        let watermark_tracker = &self.watermark_tracker;
-        for ProcessedMessageQuery { feed, .. } in watermark_tracker.missing_messages() {
-            watermark_tracker.mark_processed(&feed, &self.processed_seqs, now);
-            if let Some(overdue) = watermark_tracker.give_up_on_overdue_messages(&feed, now) {
-                watermark_tracker.mark_processed(&feed, &overdue.send_seqs, now);
-                self.overdue.push(overdue);
-            }
-        }
-
-        let outlet = &watermark_tracker.plan().outlets[0];
-        let mut watermarks = watermark_tracker.input_watermarks(&outlet.queue, now);
-        watermark_tracker.cap_at_backlog(&mut watermarks, &self.backlog, now);
-        let sendable = if self.is_backlog_set_aside {
-            &BacklogAcceptTimes::default()
-        } else {
-            &self.backlog
-        };
-        watermark_tracker.advance_sendable_watermarks(outlet, &self.backlog, sendable, now);
-        watermark_tracker.advance_and_publish(
-            outlet,
-            watermarks,
-            Some((sent_seqs.clone(), 100 * sent_seqs.count())),
-            now,
-        );
-        watermark_tracker.update_gaps_and_progress(now);
-
-        watermark_tracker
-            .subscribe(&outlet.backlog)
-            .next()
-            .now_or_never()
-            .unwrap()
-    }
-
-    /// Runs one update, and sends the watermarks directly to `next_hop`.
-    fn send_watermarks(&mut self, next_hop: &Self, now: WallTime) {
-        let name = self.watermark_tracker.plan().node.clone();
-        for watermark in self.update(&SeqRangeSet::default(), now).iter() {
-            next_hop
-                .watermark_tracker
-                .process_watermark(Some(&name), watermark, now);
-        }
-    }
-
-    fn receive_from_broker(&self, watermarks: &WatermarkMessages, now: WallTime) {
-        for watermark in watermarks.iter() {
-            self.watermark_tracker.record_watermark_arrival(watermark, now);
-            self.watermark_tracker.process_watermark(None, watermark, now);
-        }
-    }
-
-    fn query_competitor(&self, competitor: &Self, now: WallTime) {
-        let response = serde_json::to_vec(&competitor.watermark_tracker.snapshot_for_competitors()).unwrap();
-        self.watermark_tracker
-            .merge_snapshot(serde_json::from_slice(&response).unwrap(), now);
-    }
-
     /// Runs one update, and returns the watermark of `us`.
-    fn update_and_view(&mut self, now: WallTime) -> WatermarkView {
+    fn update_and_read(&mut self, now: WallTime) -> Option<WallTime> {
         self.update(&SeqRangeSet::default(), now);
-        self.watermark_tracker
-            .views(now)
+        let sites = self.snapshot(now).sites;
+        sites
             .into_iter()
-            .find(|view| view.origin == "us")
+            .find(|site| site.origin == "us")
             .unwrap()
+            .complete_until
     }
 }
 
@@ -147,16 +34,14 @@ fn the_watermark_is_the_minimum_of_all_routes_and_unknown_while_one_is_silent() 
         ["us", "h1", "h2", "eu"].map(|name| WatermarkTestNode::new(HUB_TOPOLOGY, name));
     us.send_watermarks(&h1, at_second(11));
     h1.send_watermarks(&eu, at_second(12));
-    let reason = "no watermark received from h2; releases before 0.2.0 send none";
-    assert_eq!(eu.update_and_view(at_second(13)).until_ms, None);
-    assert_eq!(eu.update_and_view(at_second(13)).waits_for.as_deref(), Some(reason));
+    assert_eq!(eu.update_and_read(at_second(13)), None);
 
     h2.send_watermarks(&eu, at_second(14));
-    assert_eq!(eu.update_and_view(at_second(15)).until_ms, None, "h2 has not heard from the site");
+    assert_eq!(eu.update_and_read(at_second(15)), None, "h2 has not heard from the site");
 
     us.send_watermarks(&h2, at_second(21));
     h2.send_watermarks(&eu, at_second(22));
-    assert_eq!(eu.update_and_view(at_second(23)).until_ms, Some(at_second(10)));
+    assert_eq!(eu.update_and_read(at_second(23)), Some(at_second(10)));
 }
 
 #[test]
@@ -173,7 +58,7 @@ fn only_the_sender_of_a_feed_is_trusted() {
         (Some("us"), &other_mesh[0]),
         (Some("us"), b"{"),
     ] {
-        h1.watermark_tracker.process_watermark(peer, watermark, at_second(6));
+        h1.process(peer, watermark, at_second(6));
     }
 
     assert_eq!(
@@ -189,11 +74,7 @@ fn a_clock_that_was_ahead_does_not_vouch_for_the_future() {
     let mut us = WatermarkTestNode::new(HUB_TOPOLOGY, "us");
     let h1 = WatermarkTestNode::new(HUB_TOPOLOGY, "h1");
 
-    h1.watermark_tracker.process_watermark(
-        Some("us"),
-        &us.update(&SeqRangeSet::default(), at_second(9000))[0],
-        at_second(10),
-    );
+    h1.process(Some("us"), &us.update(&SeqRangeSet::default(), at_second(9000))[0], at_second(10));
     assert_eq!(
         h1.watermark_tracker
             .input_watermarks("/queue/graphite", at_second(500))["us"],
@@ -326,7 +207,7 @@ fn the_watermark_passes_no_message_silently_whatever_the_broker_does() {
                     tracker.restore(snapshot, now);
                 }
 
-                let until = consumers[index].update_and_view(now).until_ms;
+                let until = consumers[index].update_and_read(now);
                 let passed_messages = queue
                     .iter()
                     .filter(|&&message| until.is_some_and(|until| at_second(message) < until));
@@ -365,7 +246,7 @@ fn simulate_missing_messages(
         let sent_seqs = send_seqs(1..=5 * update);
         c1.processed_seqs = sent_seqs.difference(&missing_seqs);
         c1.receive_from_broker(&us.update(&sent_seqs, sent_at), sent_at + delay);
-        c1.update_and_view(sent_at + delay);
+        c1.update_and_read(sent_at + delay);
     }
 
     let lost_lines = c1
@@ -396,7 +277,7 @@ fn messages_that_a_broker_has_lost_are_listed_before_the_watermark_advances() {
 
     assert_eq!(simulate_missing_messages(&mut c1, 22..=32, Duration::ZERO), [1100, 0]);
     assert_eq!(c1.overdue[0].accepted_at.first, at_second(39));
-    assert_eq!(c1.update_and_view(at_second(300)).until_ms, Some(at_second(299)));
+    assert_eq!(c1.update_and_read(at_second(300)), Some(at_second(299)));
 }
 
 #[test]
@@ -422,7 +303,7 @@ fn nothing_is_lost_while_a_reader_or_a_long_queue_may_have_it() {
         c1.watermark_tracker.merge_snapshot(snapshot, at_second(0));
 
         assert_eq!(simulate_missing_messages(&mut c1, 21..=25, Duration::ZERO), [0, 0]);
-        assert_eq!(c1.update_and_view(at_second(300)).until_ms, Some(at_second(39)));
+        assert_eq!(c1.update_and_read(at_second(300)), Some(at_second(39)));
     }
 }
 
@@ -430,13 +311,7 @@ fn nothing_is_lost_while_a_reader_or_a_long_queue_may_have_it() {
 fn the_watermark_waits_for_an_unreachable_competitor_that_is_still_reading() {
     let mut c1 = cut_off_from_c2();
     assert_eq!(simulate_missing_messages(&mut c1, (21..150).step_by(2), Duration::ZERO), [0, 0]);
-
-    let view = c1.update_and_view(at_second(400));
-    assert_eq!(view.until_ms, Some(at_second(39)));
-    assert_eq!(
-        view.waits_for.unwrap(),
-        "no watermarks are arriving from us, and competing consumer c2 cannot be queried: no route"
-    );
+    assert_eq!(c1.update_and_read(at_second(400)), Some(at_second(39)));
 }
 
 #[test]
@@ -453,7 +328,7 @@ fn messages_are_unverified_if_a_reader_without_records_may_have_written_them() {
 
     for (case, mut c1, missing) in cases {
         assert_eq!(simulate_missing_messages(&mut c1, missing, Duration::ZERO), [0, 500], "{case}");
-        assert_eq!(c1.update_and_view(at_second(300)).until_ms, Some(at_second(299)), "{case}");
+        assert_eq!(c1.update_and_read(at_second(300)), Some(at_second(299)), "{case}");
     }
 }
 
@@ -482,43 +357,9 @@ fn a_new_route_does_not_pass_the_messages_in_the_old_queue_silently() {
         .watermark_tracker
         .reconfigure(WatermarkTestNode::new(HUB_TOPOLOGY, "us").watermark_tracker.plan());
     let hub = WatermarkTestNode::new(HUB_TOPOLOGY, "h1");
-    hub.watermark_tracker.process_watermark(
-        Some("us"),
-        &moved.update(&send_seqs([1]), at_second(10))[0],
-        at_second(10),
-    );
+    hub.process(Some("us"), &moved.update(&send_seqs([1]), at_second(10))[0], at_second(10));
 
     assert_eq!(hub.watermark_tracker.unverified_ranges()[0].reason, UnverifiedDeliveryReason::Rerouted);
-}
-
-#[test]
-fn a_gap_has_its_range_and_the_time_at_which_it_was_filled() {
-    let mut gaps = DeliveryGapHistory::default();
-    for (now, until) in
-        [(100, 90), (150, 90), (200, 90), (300, 90), (310, 150), (320, 200), (330, 320), (340, 330)]
-    {
-        let site = gaps::LocalSiteWatermark {
-            key: progress::OriginDatabaseKey { origin: "us".to_owned(), database: String::new() },
-            watermark: Some(at_second(until)),
-            clock_lag: Duration::ZERO,
-        };
-        gaps.update(vec![site], at_second(now));
-
-        // The node restarts while the gap is open.
-        if now == 200 {
-            gaps = DeliveryGapHistory::from_saved(gaps.to_vec());
-        }
-    }
-
-    let expected = DeliveryGap {
-        origin: "us".to_owned(),
-        database: String::new(),
-        first_ms: at_second(90),
-        last_ms: at_second(300),
-        filled_ms: Some(at_second(330)),
-        ..DeliveryGap::default()
-    };
-    assert_eq!(gaps.to_vec(), [expected]);
 }
 
 #[test]
@@ -526,11 +367,7 @@ fn clock_skew_hides_no_backlog() {
     let mut us = WatermarkTestNode::new(HUB_TOPOLOGY, "us");
     let h1 = WatermarkTestNode::new(HUB_TOPOLOGY, "h1");
     us.backlog.unknown_site = Some(TimeRange::from_instant(at_second(8700)));
-    h1.watermark_tracker.process_watermark(
-        Some("us"),
-        &us.update(&SeqRangeSet::default(), at_second(9000))[0],
-        at_second(1000),
-    );
+    h1.process(Some("us"), &us.update(&SeqRangeSet::default(), at_second(9000))[0], at_second(1000));
 
     // The clock is corrected.
     us.send_watermarks(&h1, at_second(1010));
@@ -572,10 +409,10 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
     }
     us.send_watermarks(&h2, at_second(21));
     h2.send_watermarks(&eu, at_second(22));
-    assert_eq!(eu.update_and_view(at_second(23)).until_ms, Some(at_second(5)), "h1 is unreachable");
+    assert_eq!(eu.update_and_read(at_second(23)), Some(at_second(5)), "h1 is unreachable");
 
     h1.send_watermarks(&eu, at_second(24));
-    assert_eq!(eu.update_and_view(at_second(25)).until_ms, Some(at_second(5)), "h1 still has batches");
+    assert_eq!(eu.update_and_read(at_second(25)), Some(at_second(5)), "h1 still has batches");
 
     let snapshot = h1.watermark_tracker.state_to_save();
     h1 = WatermarkTestNode::new(&new_topology, "h1");
@@ -583,14 +420,14 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
     h1.backlog.unknown_site = Some(TimeRange::from_instant(at_second(6)));
     h1.send_watermarks(&eu, at_second(25));
     assert_eq!(
-        eu.update_and_view(at_second(25)).until_ms,
+        eu.update_and_read(at_second(25)),
         Some(at_second(6)),
         "a ring may have its lines, also after a restart"
     );
 
     h1.backlog = BacklogAcceptTimes::default();
     h1.send_watermarks(&eu, at_second(26));
-    assert_eq!(eu.update_and_view(at_second(27)).until_ms, Some(at_second(20)));
+    assert_eq!(eu.update_and_read(at_second(27)), Some(at_second(20)));
 }
 
 #[test]
@@ -676,4 +513,97 @@ consumers: { c1: { host: c1, from: mq, graphite: [g] } }";
     consumer.receive_from_broker(&watermark("us", 900_000), now);
     consumer.receive_from_broker(&watermark("dmz", 1), now);
     assert_eq!(watermark_of_us(), Some(at_second(900)));
+}
+
+/// Sends the watermarks of `site` through the broker for `seconds`.
+fn relay(site: &mut WatermarkTestNode, consumer: &mut WatermarkTestNode, seconds: std::ops::Range<i64>) {
+    for now in seconds.step_by(10).map(at_second) {
+        consumer.receive_from_broker(&site.update(&SeqRangeSet::default(), now), now);
+        consumer.update(&SeqRangeSet::default(), now);
+    }
+}
+
+#[test]
+fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
+    for first_created in [None, Some(at_second(5))] {
+        let [mut us, mut reinstalled, mut c1, mut c2] =
+            ["us", "us", "c1", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
+        us.watermark_tracker.set_spool_created_at(first_created);
+        relay(&mut us, &mut c2, 10..50);
+        relay(&mut us, &mut c1, 50..110);
+        assert_eq!(c1.watermark_tracker.unverified_ranges(), []);
+
+        reinstalled
+            .watermark_tracker
+            .set_spool_created_at(Some(at_second(900)));
+        relay(&mut reinstalled, &mut c2, 910..950);
+        c1.query_competitor(&c2, at_second(950));
+        c2.query_competitor(&c1, at_second(950));
+
+        let expected = [UnverifiedRange {
+            node: "us".to_owned(),
+            reason: UnverifiedDeliveryReason::SpoolReplaced,
+            first_ms: at_second(99),
+            last_ms: at_second(900),
+            detected_ms: at_second(910),
+            metrics: None,
+        }];
+        assert_eq!(c1.watermark_tracker.unverified_ranges(), expected);
+        assert_eq!(c2.watermark_tracker.state_to_save().unverified_ranges(), expected);
+    }
+}
+
+#[test]
+fn a_spool_that_is_abandoned_for_the_earlier_one_is_unverified() {
+    let [mut first, mut second, mut consumer] =
+        ["us", "us", "c1"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
+    first.watermark_tracker.set_spool_created_at(Some(at_second(5)));
+    second.watermark_tracker.set_spool_created_at(Some(at_second(100)));
+
+    relay(&mut first, &mut consumer, 10..100);
+    relay(&mut second, &mut consumer, 110..210);
+    relay(&mut first, &mut consumer, 900..1000);
+
+    let ranges: Vec<_> = consumer
+        .watermark_tracker
+        .unverified_ranges()
+        .iter()
+        .map(|range| (range.first_ms, range.last_ms))
+        .collect();
+    assert_eq!(ranges, [(at_second(199), at_second(900))]);
+}
+
+#[test]
+fn a_watermark_returns_the_clock_offset_from_a_reply() {
+    let mut us = WatermarkTestNode::new(BROKER_TOPOLOGY, "us");
+    for (reply_second, expected) in [(700, Some(ClockOffset(-600_000))), (100, None)] {
+        us.watermark_tracker
+            .record_reply("c1", None, Some(at_second(reply_second)), at_second(100));
+
+        let watermarks = us.update(&SeqRangeSet::default(), at_second(100));
+        let watermark = WatermarkMessage::decode(&watermarks[0]).unwrap();
+        assert_eq!(watermark.reader_offsets_ms.get("c1").copied(), expected);
+    }
+}
+
+#[test]
+fn the_last_outlook_reaches_competitors_and_survives_restarts() {
+    let [mut us, mut restarted_us, mut c1, c2, restarted_c2] =
+        ["us", "us", "c1", "c2", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
+    let outlook = BacklogOutlook {
+        full_seconds: Some(900),
+        waiting_metrics: 1,
+        metrics_per_minute: 60,
+    };
+    us.outlook = Some(outlook);
+
+    relay(&mut us, &mut c1, 10..100);
+    relay(&mut restarted_us, &mut c1, 100..110);
+    c2.query_competitor(&c1, at_second(150));
+    restarted_c2
+        .watermark_tracker
+        .restore(c2.watermark_tracker.state_to_save(), at_second(300));
+
+    let feeds = restarted_c2.snapshot(at_second(400)).feeds;
+    assert_eq!(feeds[0].outlook, Some(DatedOutlook { reported_ms: at_second(100), outlook }));
 }

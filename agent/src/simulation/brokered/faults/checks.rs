@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use pipeline::delivery::watermark::SiteWatermarkStatus;
 use status::NodeKind;
 use status::problems::{Component, ProblemKind, Severity, StatusProblem};
+use status::sites::SiteWatermarkStatus;
 use status::survey::overview::{HealthLevel, MeshOverview, NodeCondition};
 use tokio::time::Instant;
 

@@ -312,14 +312,7 @@ impl ReferenceDeployment {
         let mut statuses = BTreeMap::new();
         for &name in self.hosts.keys() {
             if let Some(node) = self.live_node(name) {
-                statuses.insert(
-                    name,
-                    node.running
-                        .monitor
-                        .read_status(ReadConsistency::Recent)
-                        .await
-                        .unwrap(),
-                );
+                statuses.insert(name, node.status().await);
             }
         }
 

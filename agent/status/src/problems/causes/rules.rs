@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use pipeline::delivery::watermark::{STALL_TIMEOUT, WatermarkView, WriterDelay};
-
 use super::faults::FaultIndex;
 use crate::problems::finding::Finding;
 use crate::problems::graph::Edge;
 use crate::problems::{Component, ComponentKind, ProblemImpactTiming, ProblemKind, ProblemSubject};
+use crate::sites::{STALL_TIMEOUT, WatermarkView, WriterDelay};
 
 /// Covers the delivery of a first batch, and one watermark update.
 const MAX_RECONNECT_DETECTION_TIME: Duration = Duration::from_secs(25);

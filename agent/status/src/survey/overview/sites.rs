@@ -2,10 +2,9 @@
 
 use std::collections::HashSet;
 
-use pipeline::delivery::watermark::SiteWatermarkStatus;
-
 use super::{HealthLevel, MeshNodeState, MeshNodeView};
 use crate::problems::{Component, Finding, ProblemKind};
+use crate::sites::SiteWatermarkStatus;
 use crate::survey::results::SurveyResults;
 
 /// Returns a finding for each late watermark, and marks the unreachable sites whose watermarks are current as heard.

@@ -29,8 +29,7 @@ use spool::SeqRangeSet;
 
 use crate::delivery::watermark::feed::{FeedCheckpoints, FeedWatermarkCheckpoint, FeedWatermarkState};
 use crate::delivery::watermark::{
-    AgentDowntime, DeliveryGap, FEED_LAG_THRESHOLD, SavedWatermarkState, WatermarkTracker,
-    WatermarkTrackerState,
+    AgentDowntime, FEED_LAG_THRESHOLD, SavedWatermarkState, WatermarkTracker, WatermarkTrackerState,
 };
 
 /// The content of `/marks.json`: the state that a consumer shares with its competitors.
@@ -41,7 +40,8 @@ pub struct CompetitorSnapshot {
     name: String,
     feeds: FeedCheckpoints,
     /// Always empty. The key is part of the released response.
-    holes: Vec<DeliveryGap>,
+    #[serde(skip_deserializing)]
+    holes: [(); 0],
     /// Newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     downtimes: Vec<AgentDowntime>,
@@ -111,9 +111,9 @@ impl WatermarkTracker {
             mesh: state.plan.mesh.clone(),
             name: state.plan.node.clone(),
             feeds: state.feed_checkpoints(FeedWatermarkState::checkpoint_for_competitors),
-            holes: Vec::new(),
+            holes: [],
             downtimes: state.downtimes.entries.clone(),
-            backlog_written_ms: state.progress.backlog_written_at,
+            backlog_written_ms: state.arrivals.backlog_written_at,
             in_progress: Some(in_progress),
         }
     }
@@ -126,7 +126,7 @@ impl WatermarkTracker {
         }
 
         if let Some(written_at) = snapshot.backlog_written_ms {
-            state.progress.merge_backlog_written_at(written_at);
+            state.arrivals.merge_backlog_written_at(written_at);
         }
 
         let is_shared = |feed: &FeedWatermarkState| feed.config.competing_consumers.contains(&snapshot.name);

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use forwarder::LinkState;
 use forwarder::link_error::{LinkErrorCause, LinkErrorKind};
-use pipeline::delivery::watermark::SiteWatermarkStatus;
 
 use super::*;
 use crate::NodeStatus;
 use crate::problems::diagnose_node;
+use crate::sites::SiteWatermarkStatus;
 
 /// The statuses of the nodes that can be queried.
 struct Mesh(BTreeMap<&'static str, NodeStatus>);

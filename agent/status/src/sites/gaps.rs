@@ -6,9 +6,9 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
+use pipeline::delivery::watermark::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 
-use super::LATE_THRESHOLD;
 use super::progress::OriginDatabaseKey;
 
 /// Maximum number of closed gaps to keep.
@@ -38,11 +38,6 @@ impl DeliveryGap {
     /// When the site was current again. `None` while the gap is open.
     pub fn closed_at(&self) -> Option<WallTime> {
         self.filled_ms.or(self.resumed_ms)
-    }
-
-    /// Gives a permanent gap a `filled_ms`, because releases before 0.4.0 would otherwise reopen it.
-    pub fn prepare_for_file(&mut self) {
-        self.filled_ms = self.closed_at();
     }
 }
 
@@ -89,6 +84,15 @@ impl DeliveryGapHistory {
             }
         }
         history
+    }
+
+    /// Gives each permanent gap a `filled_ms`, because releases before 0.4.0 would otherwise reopen it.
+    pub(super) fn to_saved(&self) -> Vec<DeliveryGap> {
+        let mut gaps = self.to_vec();
+        for gap in &mut gaps {
+            gap.filled_ms = gap.closed_at();
+        }
+        gaps
     }
 
     /// Updates the gaps from the `watermarks` of all origins and databases at `now`.
@@ -193,8 +197,7 @@ mod tests {
     #[test]
     fn a_saved_permanent_gap_is_closed_for_older_releases() {
         let gaps = vec![DeliveryGap { resumed_ms: Some(WallTime(9)), ..DeliveryGap::default() }];
-        let mut saved_gaps = gaps.clone();
-        saved_gaps[0].prepare_for_file();
+        let saved_gaps = DeliveryGapHistory::from_saved(gaps.clone()).to_saved();
 
         assert_eq!(saved_gaps[0].filled_ms, Some(WallTime(9)));
         assert_eq!(DeliveryGapHistory::from_saved(saved_gaps).to_vec(), gaps);

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use forwarder::WallTime;
 use forwarder::catch_up::CatchUpLimit;
+use pipeline::delivery::watermark::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 
-use super::LATE_THRESHOLD;
-
 /// A watermark of this age triggers a warning.
-pub const BEHIND_THRESHOLD: Duration = Duration::from_secs(120);
+pub(crate) const BEHIND_THRESHOLD: Duration = Duration::from_secs(120);
 
 /// The state of a site's watermark, worst first.
 #[derive(
@@ -83,12 +82,12 @@ pub enum WriterDelay {
     WriterOutage,
 }
 
-/// The facts that the watermark tracker has collected about one origin in one database.
+/// What the watermarks show about one origin in one database.
 #[derive(Debug, Clone, Default)]
-pub struct SiteEvidence {
-    pub origin: String,
-    pub database: String,
-    pub(crate) watermark: Option<WallTime>,
+pub(super) struct SiteEvidence {
+    pub(super) origin: String,
+    pub(super) database: String,
+    pub(super) watermark: Option<WallTime>,
     pub(super) writers: usize,
     pub(super) covers_all_writers: bool,
 
@@ -115,18 +114,18 @@ pub struct SiteEvidence {
 
 /// The facts that a writer knows about its sites from sources other than watermarks.
 #[derive(Debug, Default)]
-pub struct WriterEvidence {
+pub(crate) struct WriterEvidence {
     /// The name of the writer.
-    pub node: String,
+    pub(crate) node: String,
     /// The time until the backlog has drained, for each node that has recently reported a shrinking one. A watermark
     /// does not show that progress if the backlog was accepted all at once, as in a replay or an import.
-    pub drain_seconds: HashMap<String, u64>,
+    pub(crate) drain_seconds: HashMap<String, u64>,
     /// The origin and the database of each site whose new metrics are mostly rejected.
-    pub rejected_sites: HashSet<(String, String)>,
+    pub(crate) rejected_sites: HashSet<(String, String)>,
     /// The agents that have yet to finish a replay, for which the writer holds back their watermarks.
-    pub replaying_agents: HashSet<String>,
+    pub(crate) replaying_agents: HashSet<String>,
     /// The limit on a catch-up, by database.
-    pub catch_up_limits: HashMap<String, CatchUpLimit>,
+    pub(crate) catch_up_limits: HashMap<String, CatchUpLimit>,
 }
 
 /// The node that holds a watermark back, and why.
@@ -145,7 +144,7 @@ impl WatermarkBlockage {
 }
 
 /// Decides the state of a site, and explains any delay.
-pub fn rate_site(site: &SiteEvidence, writer: &WriterEvidence) -> WatermarkView {
+pub(super) fn rate_site(site: &SiteEvidence, writer: &WriterEvidence) -> WatermarkView {
     match site.lag {
         Some(lag) if lag < BEHIND_THRESHOLD => rate_recent_watermark(site, lag, writer),
         Some(_) => rate_late_watermark(site, writer),
@@ -213,9 +212,11 @@ fn rate_late_watermark(site: &SiteEvidence, writer: &WriterEvidence) -> Watermar
         find_blockage(site, writer)
     };
 
-    let eta_seconds = match site.eta {
-        Some(eta) if is_progressing => Some(eta.as_secs()),
-        _ => writer.drain_seconds.get(&blockage.node).copied(),
+    // The owner of a backlog knows best when it will have drained.
+    let eta_seconds = match (writer.drain_seconds.get(&blockage.node), site.eta) {
+        (Some(&seconds), _) => Some(seconds),
+        (None, Some(eta)) if is_progressing => Some(eta.as_secs()),
+        (None, _) => None,
     };
     let state = if is_progressing || is_recovering || eta_seconds.is_some() {
         SiteWatermarkStatus::Behind

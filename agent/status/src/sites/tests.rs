@@ -1,9 +1,12 @@
 //! Tests how a consumer classifies sites, in virtual time.
 
-use std::ops::Range;
+use std::ops::{Deref, DerefMut, Range};
 
 use SiteWatermarkStatus::{Behind, Current, Stalled, Unknown};
-use forwarder::{ClockOffset, ClockReading, Lane};
+use forwarder::wire::WatermarkMessages;
+use forwarder::{BatchOrigin, ClockOffset, Epoch, WallTime};
+use pipeline::delivery::watermark::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};
+use spool::SeqRangeSet;
 
 use super::*;
 
@@ -14,36 +17,121 @@ agents:
   us: { host: us, forward: { to: mq } }
 consumers: { c: { host: c, from: mq, graphite: [g] } }";
 
-fn mesh() -> [WatermarkTestNode; 3] {
-    ["sa", "us", "c"].map(|name| WatermarkTestNode::new(TWO_SITE_TOPOLOGY, name))
+fn mesh() -> [TestNode; 3] {
+    ["sa", "us", "c"].map(|name| TestNode::new(TWO_SITE_TOPOLOGY, name))
+}
+
+/// A node's watermarks, and its judgement of them.
+struct TestNode {
+    node: WatermarkTestNode,
+    sites: SiteMonitor,
+    outages: LocalOutages,
+    replays: ReplayActivity,
+    /// The sum of the steps of its clock.
+    wall_offset: ClockOffset,
+}
+
+impl Deref for TestNode {
+    type Target = WatermarkTestNode;
+
+    fn deref(&self) -> &WatermarkTestNode {
+        &self.node
+    }
+}
+
+impl DerefMut for TestNode {
+    fn deref_mut(&mut self) -> &mut WatermarkTestNode {
+        &mut self.node
+    }
+}
+
+impl TestNode {
+    fn new(yaml: &str, name: &str) -> Self {
+        Self {
+            node: WatermarkTestNode::new(yaml, name),
+            sites: SiteMonitor::default(),
+            outages: LocalOutages::default(),
+            replays: ReplayActivity::default(),
+            wall_offset: ClockOffset::default(),
+        }
+    }
+
+    /// The next process of the consumer in [`TWO_SITE_TOPOLOGY`].
+    fn restart(&self, now: WallTime) -> Self {
+        let mut restarted = Self::new(TWO_SITE_TOPOLOGY, "c");
+        restarted
+            .watermark_tracker
+            .restore(self.watermark_tracker.state_to_save(), now);
+        restarted.sites = SiteMonitor::from_saved(self.sites.to_saved());
+        restarted
+    }
+
+    fn update(&mut self, wall: WallTime) -> WatermarkMessages {
+        let messages = self.node.update(&SeqRangeSet::default(), wall);
+        let now = ClockReading { wall, wall_offset: self.wall_offset };
+        self.sites
+            .update(&self.node.snapshot(wall), &self.node.arrivals, &self.outages, self.replays, now);
+        messages
+    }
+
+    fn views(&self, wall: WallTime) -> Vec<WatermarkView> {
+        let writer = WriterEvidence {
+            node: self.watermark_tracker.plan().node.clone(),
+            ..WriterEvidence::default()
+        };
+        let now = ClockReading { wall, wall_offset: self.wall_offset };
+        self.sites.rate(&self.snapshot(wall), &self.outages, &writer, now)
+    }
+
+    /// Runs one update, and returns the rating of `us`.
+    fn update_and_view(&mut self, now: WallTime) -> WatermarkView {
+        self.update(now);
+        self.views(now).into_iter().find(|view| view.origin == "us").unwrap()
+    }
+
+    fn write_message(&self, site: &str, accepted_at: WallTime) {
+        self.watermark_tracker
+            .on_message_written(&batch_origin(site), accepted_at);
+    }
+
+    fn set_database_down(&mut self, is_down: bool) {
+        self.outages.databases.clear();
+        if is_down {
+            let database = self.views(at_second(0)).remove(0).database;
+            self.outages.databases.insert(database);
+        }
+    }
+
+    fn set_sender_clock(&mut self, sender: &str, ahead_seconds: i64) {
+        self.sender_clocks = [(sender.to_owned(), ClockOffset(ahead_seconds * 1000))].into();
+    }
+}
+
+fn at_second(second: i64) -> WallTime {
+    WallTime(second * 1000)
 }
 
 fn batch_origin(site: &str) -> BatchOrigin {
     BatchOrigin {
-        node: site.into(),
-        epoch: RUN,
         hops: [site.into()].into(),
-        lane: Lane::Backlog,
-        is_unawaited: false,
-        is_from_intermittent_link: false,
+        ..BatchOrigin::new(site, Epoch([7; 16]))
     }
 }
 
 /// Simulates `seconds`, during which only the `connected` sites reach the broker. Returns the states of `sa` and `us`.
 fn simulate(
-    consumer: &mut WatermarkTestNode,
-    connected: &mut [&mut WatermarkTestNode],
+    consumer: &mut TestNode,
+    connected: &mut [&mut TestNode],
     seconds: Range<i64>,
 ) -> Vec<SiteWatermarkStatus> {
     for now in seconds.clone().step_by(10).map(at_second) {
         for site in connected.iter_mut() {
-            consumer.receive_from_broker(&site.update(&SeqRangeSet::default(), now), now);
+            consumer.receive_from_broker(&site.update(now), now);
         }
-        consumer.update(&SeqRangeSet::default(), now);
+        consumer.update(now);
     }
 
     consumer
-        .watermark_tracker
         .views(at_second(seconds.end))
         .iter()
         .map(|view| view.state)
@@ -57,10 +145,7 @@ fn an_unreachable_site_stalls_and_stays_stalled_over_a_restart() {
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 3600..3690), [Current; 2]);
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 3690..3750), [Current, Stalled]);
 
-    let mut restarted = WatermarkTestNode::new(TWO_SITE_TOPOLOGY, "c");
-    restarted
-        .watermark_tracker
-        .restore(consumer.watermark_tracker.state_to_save(), at_second(3750));
+    let mut restarted = consumer.restart(at_second(3750));
     assert_eq!(simulate(&mut restarted, &mut [&mut sa], 3750..3760), [Current, Stalled]);
     assert_eq!(simulate(&mut restarted, &mut [&mut sa, &mut us], 3760..3770), [Current; 2]);
 }
@@ -71,9 +156,7 @@ fn a_site_without_watermarks_stalls_unless_its_metrics_arrive() {
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 10..100), [Current, Unknown]);
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 100..200), [Current, Stalled]);
 
-    consumer
-        .watermark_tracker
-        .on_batch_received(&batch_origin("us"), at_second(200));
+    consumer.watermark_tracker.on_batch_received(&batch_origin("us"));
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 200..210), [Current, SiteWatermarkStatus::Unverified]);
 }
 
@@ -82,9 +165,11 @@ fn a_replay_that_holds_back_the_watermarks_is_no_stall_while_it_advances() {
     let [mut sa, mut us, mut writer] = mesh();
     simulate(&mut writer, &mut [&mut sa, &mut us], 10..100);
 
-    writer.watermark_tracker.on_replay_progress();
-    assert_eq!(simulate(&mut writer, &mut [], 400..500), [Behind; 2]);
-    assert_eq!(simulate(&mut writer, &mut [], 500..600), [Stalled; 2]);
+    writer.replays.is_advancing = true;
+    assert_eq!(simulate(&mut writer, &mut [], 100..500), [Behind; 2]);
+
+    writer.replays.is_advancing = false;
+    assert_eq!(simulate(&mut writer, &mut [], 500..650), [Stalled; 2]);
 }
 
 #[test]
@@ -95,7 +180,7 @@ fn a_removed_site_is_not_classified() {
     let without_us = TWO_SITE_TOPOLOGY.replace("  us: { host: us, forward: { to: mq } }\n", "");
     consumer
         .watermark_tracker
-        .reconfigure(WatermarkTestNode::new(&without_us, "c").watermark_tracker.plan());
+        .reconfigure(TestNode::new(&without_us, "c").watermark_tracker.plan());
 
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 100..900), [Current]);
 }
@@ -108,7 +193,7 @@ fn a_site_that_drains_its_own_backlog_has_an_eta() {
         assert_eq!(simulate(&mut consumer, &mut [&mut us], second..second + 1)[1], Behind);
     }
 
-    assert_eq!(consumer.watermark_tracker.views(at_second(3790))[1].eta_seconds, Some(1010));
+    assert_eq!(consumer.views(at_second(3790))[1].eta_seconds, Some(1010));
 }
 
 /// `us` has sent its whole backlog to the broker. All later watermarks queue behind it, waiting for a slow Graphite.
@@ -117,22 +202,17 @@ fn a_backlog_at_the_broker_is_no_stall_and_hides_no_earlier_one() {
     for (is_sa_alive, state_of_sa) in [(true, Behind), (false, Stalled)] {
         let [mut sa, mut us, mut consumer] = mesh();
         simulate(&mut consumer, &mut [&mut sa, &mut us], 10..100);
-        let connected: &mut [&mut WatermarkTestNode] = if is_sa_alive { &mut [&mut sa] } else { &mut [] };
+        let connected: &mut [&mut TestNode] = if is_sa_alive { &mut [&mut sa] } else { &mut [] };
         simulate(&mut consumer, connected, 100..1000);
 
         for second in (1000..1600).step_by(10) {
-            let sender_backlog = (second == 1000).then_some(1_000_000);
-            let message =
-                ConsumedMessageSummary { accepted_at: at_second(200), lines: 10_000, sender_backlog };
-            consumer
-                .watermark_tracker
-                .on_message_written(&batch_origin("us"), message, at_second(second));
+            consumer.write_message("us", at_second(100 + (second - 1000) * 3 / 2));
             assert_eq!(simulate(&mut consumer, &mut [], second..second + 1)[1], Behind);
         }
 
-        let views = consumer.watermark_tracker.views(at_second(1600));
+        let views = consumer.views(at_second(1600));
         assert_eq!(views[0].state, state_of_sa);
-        assert_eq!(views[1].eta_seconds, Some(400));
+        assert_eq!(views[1].eta_seconds, Some(1210));
         assert_eq!(simulate(&mut consumer, &mut [], 1600..1840), [Stalled; 2], "Graphite has stopped");
     }
 }
@@ -147,14 +227,7 @@ fn during_a_slow_catch_up_only_a_silent_site_stalls() {
     for second in (1000..outage_start + 200).step_by(10) {
         let now = at_second(second);
         if second % 60 == 0 {
-            let message = ConsumedMessageSummary {
-                accepted_at: at_second(200),
-                lines: 2500,
-                sender_backlog: None,
-            };
-            consumer
-                .watermark_tracker
-                .on_message_written(&batch_origin("us"), message, now);
+            consumer.write_message("us", at_second(200));
         }
 
         let mut connected = vec![&mut us];
@@ -162,9 +235,7 @@ fn during_a_slow_catch_up_only_a_silent_site_stalls() {
             connected.push(&mut sa);
         }
         for site in connected {
-            consumer
-                .watermark_tracker
-                .record_watermark_arrival(&site.update(&SeqRangeSet::default(), now)[0], now);
+            consumer.receive_behind_backlog(&site.update(now)[0], now);
         }
 
         let states = simulate(&mut consumer, &mut [], second..second + 1);
@@ -178,80 +249,18 @@ fn during_a_slow_catch_up_only_a_silent_site_stalls() {
 
 #[test]
 fn a_backlog_at_a_competing_consumer_is_no_stall() {
-    let [mut us, mut c1, mut c2] =
-        ["us", "c1", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
+    let [mut us, mut c1, mut c2] = ["us", "c1", "c2"].map(|name| TestNode::new(BROKER_TOPOLOGY, name));
     simulate(&mut c1, &mut [&mut us], 10..100);
     simulate(&mut c2, &mut [&mut us], 100..110);
 
     for second in (110..900).step_by(10) {
-        let message = ConsumedMessageSummary { accepted_at: at_second(0), lines: 2500, sender_backlog: None };
-        c2.watermark_tracker
-            .on_message_written(&batch_origin("us"), message, at_second(second));
+        c2.write_message("us", at_second(0));
+        c2.update(at_second(second));
         c1.query_competitor(&c2, at_second(second));
         assert_ne!(simulate(&mut c1, &mut [], second..second + 1), [Stalled]);
     }
 
     assert_eq!(simulate(&mut c1, &mut [], 900..1140), [Stalled]);
-}
-
-#[test]
-fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
-    for first_created in [None, Some(at_second(5))] {
-        let [mut us, mut reinstalled, mut c1, mut c2] =
-            ["us", "us", "c1", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
-        us.watermark_tracker.set_spool_created_at(first_created);
-        simulate(&mut c2, &mut [&mut us], 10..50);
-        simulate(&mut c1, &mut [&mut us], 50..110);
-        assert_eq!(c1.watermark_tracker.unverified_ranges(), []);
-
-        reinstalled
-            .watermark_tracker
-            .set_spool_created_at(Some(at_second(900)));
-        simulate(&mut c2, &mut [&mut reinstalled], 910..950);
-        c1.query_competitor(&c2, at_second(950));
-        c2.query_competitor(&c1, at_second(950));
-
-        let expected = [UnverifiedRange {
-            node: "us".to_owned(),
-            reason: UnverifiedDeliveryReason::SpoolReplaced,
-            first_ms: at_second(99),
-            last_ms: at_second(900),
-            detected_ms: at_second(910),
-            metrics: None,
-        }];
-        assert_eq!(c1.watermark_tracker.unverified_ranges(), expected);
-        assert_eq!(c2.watermark_tracker.state_to_save().unverified_ranges(), expected);
-    }
-}
-
-#[test]
-fn a_spool_that_is_abandoned_for_the_earlier_one_is_unverified() {
-    let [mut first, mut second, mut consumer] =
-        ["us", "us", "c"].map(|name| WatermarkTestNode::new(TWO_SITE_TOPOLOGY, name));
-    first.watermark_tracker.set_spool_created_at(Some(at_second(5)));
-    second.watermark_tracker.set_spool_created_at(Some(at_second(100)));
-
-    simulate(&mut consumer, &mut [&mut first], 10..100);
-    simulate(&mut consumer, &mut [&mut second], 110..210);
-    simulate(&mut consumer, &mut [&mut first], 900..1000);
-
-    let ranges: Vec<_> = consumer
-        .watermark_tracker
-        .unverified_ranges()
-        .iter()
-        .map(|range| (range.first_ms, range.last_ms))
-        .collect();
-    assert_eq!(ranges, [(at_second(199), at_second(900))]);
-}
-
-fn set_database_down(writer: &WatermarkTestNode, is_down: bool) {
-    let mut outages = LocalOutages::default();
-    if is_down {
-        outages
-            .databases
-            .insert(writer.watermark_tracker.views(at_second(0)).remove(0).database);
-    }
-    writer.watermark_tracker.set_local_outages(outages);
 }
 
 #[test]
@@ -262,20 +271,18 @@ fn only_a_dead_site_stalls_after_an_outage_of_the_consumer() {
 
         if fault == "link" {
             simulate(&mut consumer, &mut [], 200..290);
-            set_database_down(&consumer, true);
+            consumer.set_database_down(true);
             assert_eq!(simulate(&mut consumer, &mut [], 290..900), [Behind; 2]);
-            set_database_down(&consumer, false);
+            consumer.set_database_down(false);
         } else if fault == "restart" {
-            let snapshot = consumer.watermark_tracker.state_to_save();
-            consumer = WatermarkTestNode::new(TWO_SITE_TOPOLOGY, "c");
-            consumer.watermark_tracker.restore(snapshot, at_second(900));
+            consumer = consumer.restart(at_second(900));
         }
 
         assert_eq!(simulate(&mut consumer, &mut [], 900..960), [Behind; 2], "{fault}");
         assert_eq!(consumer.update_and_view(at_second(960)).delayed_by, Some(WriterDelay::Recovery));
         assert_eq!(simulate(&mut consumer, &mut [&mut sa], 970..1060), [Current, Stalled], "{fault}");
 
-        set_database_down(&consumer, true);
+        consumer.set_database_down(true);
         assert_eq!(simulate(&mut consumer, &mut [], 1060..1500), [Behind, Stalled], "{fault}");
     }
 }
@@ -286,7 +293,7 @@ fn brief_reconnects_do_not_hide_a_dead_site() {
     simulate(&mut consumer, &mut [&mut sa, &mut us], 10..100);
 
     for second in (100..360).step_by(10) {
-        set_database_down(&consumer, second % 60 == 0);
+        consumer.set_database_down(second % 60 == 0);
         simulate(&mut consumer, &mut [&mut sa], second..second + 1);
     }
     assert_eq!(consumer.update_and_view(at_second(360)).state, Stalled);
@@ -297,21 +304,13 @@ fn a_site_does_not_stall_while_its_replay_advances() {
     let [_, mut us, mut consumer] = mesh();
     simulate(&mut consumer, &mut [&mut us], 10..100);
     us.backlog.unknown_site = Some(TimeRange::from_instant(at_second(50)));
-    let backlog = us.watermark_tracker.plan().outlets[0].backlog.clone();
 
     for second in (100..900).step_by(10) {
-        let mut progress = ReportedReplayProgress::default();
-        progress.remaining = 1000 - i64::unsigned_abs(second).min(600);
-        us.watermark_tracker.set_replay_progress(&backlog, vec![progress]);
+        us.replay_lines = Some(1000 - i64::unsigned_abs(second).min(600));
 
         let state = simulate(&mut consumer, &mut [&mut us], second..second + 1)[1];
         assert_eq!(state == Stalled, second >= 750, "{second}");
     }
-}
-
-fn set_sender_clock(receiver: &WatermarkTestNode, sender: &str, ahead_seconds: i64) {
-    let offsets = [(sender.to_owned(), ClockOffset(ahead_seconds * 1000))].into();
-    receiver.watermark_tracker.set_sender_clocks(&offsets);
 }
 
 #[test]
@@ -321,44 +320,40 @@ fn a_clock_that_is_stepped_and_corrected_causes_no_delay_and_no_gap() {
         for second in (1000..3000).step_by(10) {
             let is_wrong = i64::from((1200..2400).contains(&second));
             let now = at_second(second + is_wrong * consumer_error);
-            let wall_offset = now.offset_from(at_second(second));
-            consumer
-                .watermark_tracker
-                .adjust_for_clock_steps(ClockReading { wall: now, wall_offset });
+            consumer.wall_offset = now.offset_from(at_second(second));
 
             let is_measured = i64::from((1230..2400).contains(&second));
-            set_sender_clock(&consumer, "us", is_measured * (site_error - consumer_error));
-            let is_late = consumer.watermark_tracker.views(now)[1].state <= Behind;
+            consumer.set_sender_clock("us", is_measured * (site_error - consumer_error));
+            let is_late = consumer.views(now)[1].state <= Behind;
             assert!(!is_late, "{site_error} {consumer_error} {second}");
 
             let site_time = at_second(second + is_wrong * site_error);
-            consumer.receive_from_broker(&us.update(&SeqRangeSet::default(), site_time), now);
+            consumer.receive_from_broker(&us.update(site_time), now);
             assert_eq!(
                 consumer.update_and_view(now).state,
                 Current,
                 "{site_error} {consumer_error} {second}"
             );
         }
-        assert_eq!(consumer.watermark_tracker.gaps(), []);
+        assert_eq!(consumer.sites.gaps(), []);
     }
 }
 
 #[test]
 fn a_slow_clock_behind_a_hub_is_current_until_the_site_dies() {
     let topology = HUB_TOPOLOGY.replace("[h1, h2]", "h1");
-    let [mut us, mut hub, mut eu] = ["us", "h1", "eu"].map(|name| WatermarkTestNode::new(&topology, name));
+    let [mut us, mut hub, mut eu] = ["us", "h1", "eu"].map(|name| TestNode::new(&topology, name));
 
     for second in (9000..9800).step_by(10) {
         let now = at_second(second);
         let error = if second < 9100 { 0 } else { -3600 };
         if second <= 9500 {
-            let watermarks = us.update(&SeqRangeSet::default(), at_second(second + error));
-            hub.watermark_tracker
-                .process_watermark(Some("us"), &watermarks[0], now);
+            let watermarks = us.update(at_second(second + error));
+            hub.process(Some("us"), &watermarks[0], now);
         }
-        set_sender_clock(&hub, "us", error);
+        hub.set_sender_clock("us", error);
         hub.send_watermarks(&eu, now);
-        set_sender_clock(&eu, "h1", 0);
+        eu.set_sender_clock("h1", 0);
 
         let expected = match second {
             ..9620 => Current,
@@ -374,30 +369,15 @@ fn a_constant_lag_has_no_eta_and_leaves_no_gap_if_it_was_clock_skew() {
     let [_, mut us, mut consumer] = mesh();
     for second in (1000..1500).step_by(10) {
         let site_time = at_second(second - 600 + second % 7);
-        consumer.receive_from_broker(&us.update(&SeqRangeSet::default(), site_time), at_second(second));
+        consumer.receive_from_broker(&us.update(site_time), at_second(second));
 
         let view = consumer.update_and_view(at_second(second));
         assert_eq!((view.state, view.eta_seconds), (Behind, None));
     }
 
-    set_sender_clock(&consumer, "us", -600);
+    consumer.set_sender_clock("us", -600);
     assert_eq!(consumer.update_and_view(at_second(1500)).state, Current);
-    assert_eq!(consumer.watermark_tracker.gaps(), []);
-}
-
-#[test]
-fn a_watermark_returns_the_clock_offset_from_a_reply() {
-    let [_, mut us, consumer] = mesh();
-    for (reply_second, expected) in [(700, Some(ClockOffset(-600_000))), (100, None)] {
-        us.watermark_tracker
-            .record_reader_clock("c", at_second(reply_second), at_second(100));
-        let watermarks = us.update(&SeqRangeSet::default(), at_second(100));
-
-        let sender = consumer
-            .watermark_tracker
-            .record_watermark_arrival(&watermarks[0], at_second(reply_second));
-        assert_eq!(sender.unwrap().reply_offset, expected);
-    }
+    assert_eq!(consumer.sites.gaps(), []);
 }
 
 #[test]
@@ -409,32 +389,29 @@ fn the_gap_of_a_dead_agent_is_permanent_and_the_gap_of_a_cut_link_is_filled() {
         .record_own_downtime(TimeRange { first: at_second(90), last: at_second(450) });
     simulate(&mut consumer, &mut [&mut sa, &mut us], 460..470);
 
-    let mut restarted = WatermarkTestNode::new(TWO_SITE_TOPOLOGY, "c");
-    restarted
-        .watermark_tracker
-        .restore(consumer.watermark_tracker.state_to_save(), at_second(470));
+    let mut restarted = consumer.restart(at_second(470));
     simulate(&mut restarted, &mut [&mut sa, &mut us], 470..500);
 
     for node in [consumer, restarted] {
-        let gaps = node.watermark_tracker.gaps();
+        let gaps = node.sites.gaps();
         let outcomes: Vec<_> = gaps
             .iter()
             .map(|gap| (gap.origin.as_str(), gap.filled_ms, gap.downtime_seconds))
             .collect();
         assert_eq!(outcomes, [("us", None, 360), ("sa", Some(at_second(460)), 0)]);
-        assert_eq!(node.watermark_tracker.downtimes(), us.watermark_tracker.downtimes());
+        assert_eq!(node.snapshot(at_second(500)).downtimes, us.snapshot(at_second(500)).downtimes);
     }
 }
 
 #[test]
 fn a_site_with_a_slow_clock_is_current_if_a_competitor_gets_its_watermarks() {
-    let [mut us, mut c1, c2] = ["us", "c1", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
-    set_sender_clock(&c1, "us", -600);
-    c1.receive_from_broker(&us.update(&SeqRangeSet::default(), at_second(400)), at_second(1000));
+    let [mut us, mut c1, c2] = ["us", "c1", "c2"].map(|name| TestNode::new(BROKER_TOPOLOGY, name));
+    c1.set_sender_clock("us", -600);
+    c1.receive_from_broker(&us.update(at_second(400)), at_second(1000));
 
     for second in (1010..1400).step_by(10) {
         let now = at_second(second);
-        c2.receive_from_broker(&us.update(&SeqRangeSet::default(), at_second(second - 600)), now);
+        c2.receive_from_broker(&us.update(at_second(second - 600)), now);
         c1.query_competitor(&c2, now);
         assert_eq!(c1.update_and_view(now).state, Current, "{second}");
     }
@@ -447,63 +424,124 @@ fn a_shrinking_lag_gives_no_eta_while_a_replay_is_pending() {
         for second in (3600..3800).step_by(10) {
             let now = at_second(second);
             us.backlog.unknown_site = Some(TimeRange::from_instant(at_second(4 * (second - 3600))));
-            let messages = us.update(&SeqRangeSet::default(), now);
-            let mut watermark: serde_json::Value = serde_json::from_slice(&messages[0]).unwrap();
-            watermark["replays"] = serde_json::json!([{ "remaining": remaining }]);
-
-            consumer.receive_from_broker(&[watermark.to_string().into()].into(), now);
-            consumer.update(&SeqRangeSet::default(), now);
+            us.replay_lines = Some(remaining);
+            consumer.receive_from_broker(&us.update(now), now);
+            consumer.update(now);
         }
-        assert_eq!(consumer.watermark_tracker.views(at_second(3790))[1].eta_seconds, eta_seconds);
+        assert_eq!(consumer.views(at_second(3790))[1].eta_seconds, eta_seconds);
     }
-}
-
-#[test]
-fn the_last_outlook_reaches_competitors_and_survives_restarts() {
-    let [mut us, mut restarted_us, mut c1, c2, restarted_c2] =
-        ["us", "us", "c1", "c2", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
-    let outlook = BacklogOutlook {
-        full_seconds: Some(900),
-        waiting_metrics: 1,
-        metrics_per_minute: 60,
-    };
-    let backlog = us.watermark_tracker.plan().outlets[0].backlog.clone();
-    us.watermark_tracker.set_outlooks([(backlog, outlook)].into());
-
-    simulate(&mut c1, &mut [&mut us], 10..100);
-    simulate(&mut c1, &mut [&mut restarted_us], 100..110);
-    assert!(c1.watermark_tracker.silent_feeds(at_second(110)).is_empty());
-
-    c2.query_competitor(&c1, at_second(150));
-    restarted_c2
-        .watermark_tracker
-        .restore(c2.watermark_tracker.state_to_save(), at_second(300));
-
-    let feeds = restarted_c2.watermark_tracker.silent_feeds(at_second(400));
-    assert_eq!((feeds[0].outlook, feeds[0].silence), (outlook, Duration::from_secs(300)));
 }
 
 #[test]
 fn a_replaced_spool_is_only_a_downtime_if_its_drain_was_not_cancelled() {
     for is_cancelled in [false, true] {
         let [mut us, mut rebuilt, mut consumer] =
-            ["us", "us", "c"].map(|name| WatermarkTestNode::new(TWO_SITE_TOPOLOGY, name));
+            ["us", "us", "c"].map(|name| TestNode::new(TWO_SITE_TOPOLOGY, name));
         us.watermark_tracker.set_spool_created_at(Some(at_second(5)));
         rebuilt.watermark_tracker.set_spool_created_at(Some(at_second(900)));
 
         simulate(&mut consumer, &mut [&mut us], 10..50);
-        us.watermark_tracker.set_drained(true);
+        us.is_drained = true;
         simulate(&mut consumer, &mut [&mut us], 50..100);
-        us.watermark_tracker.set_drained(!is_cancelled);
+        us.is_drained = !is_cancelled;
         simulate(&mut consumer, &mut [&mut us], 100..110);
         simulate(&mut consumer, &mut [], 110..910);
         simulate(&mut consumer, &mut [&mut rebuilt], 910..950);
 
-        let tracker = &consumer.watermark_tracker;
-        let counts = (tracker.unverified_ranges().len(), tracker.downtimes().len());
+        let snapshot = consumer.snapshot(at_second(950));
+        let counts = (snapshot.unverified.len(), snapshot.downtimes.len());
         assert_eq!(counts, if is_cancelled { (1, 0) } else { (0, 1) });
 
-        let gap = tracker.gaps().into_iter().find(|gap| gap.origin == "us").unwrap();
+        let gap = consumer
+            .sites
+            .gaps()
+            .into_iter()
+            .find(|gap| gap.origin == "us")
+            .unwrap();
         assert_eq!(gap.filled_ms, None, "the gap is permanent");
     }
+}
+
+#[test]
+fn a_set_aside_batch_is_no_stall_and_hides_no_outage() {
+    for holder in ["us", "h1", "eu"] {
+        let [mut us, mut h1, mut h2, mut eu] = ["us", "h1", "h2", "eu"].map(|name| {
+            let mut node = TestNode::new(HUB_TOPOLOGY, name);
+            if name == holder {
+                node.backlog
+                    .by_site
+                    .insert("us".to_owned(), TimeRange::from_ms(5000, 5000));
+                node.is_backlog_set_aside = true;
+            }
+            node
+        });
+        let mut run = |seconds: Range<i64>, is_site_up: bool| {
+            let mut view = WatermarkView::default();
+            for now in seconds.step_by(10).map(at_second) {
+                if is_site_up {
+                    us.send_watermarks(&h1, now);
+                    us.send_watermarks(&h2, now);
+                }
+                h1.send_watermarks(&eu, now);
+                h2.send_watermarks(&eu, now);
+                view = eu.update_and_view(now);
+            }
+            view
+        };
+
+        let view = run(10..600, true);
+        assert_eq!((view.state, view.is_set_aside), (Behind, true), "{holder}");
+        assert_eq!((view.until_ms, view.blocked_at.as_deref()), (Some(at_second(5)), Some(holder)));
+
+        let view = run(600..800, false);
+        assert_eq!((view.state, view.is_set_aside), (Stalled, false), "{holder}");
+
+        assert!(run(800..820, true).is_set_aside, "{holder}");
+    }
+}
+
+#[test]
+fn a_gap_has_its_range_and_the_time_at_which_it_was_filled() {
+    let mut gaps = DeliveryGapHistory::default();
+    for (now, until) in
+        [(100, 90), (150, 90), (200, 90), (300, 90), (310, 150), (320, 200), (330, 320), (340, 330)]
+    {
+        let site = LocalSiteWatermark {
+            key: OriginDatabaseKey { origin: "us".to_owned(), database: String::new() },
+            watermark: Some(at_second(until)),
+            clock_lag: Duration::ZERO,
+        };
+        gaps.update(vec![site], at_second(now));
+
+        // The node restarts while the gap is open.
+        if now == 200 {
+            gaps = DeliveryGapHistory::from_saved(gaps.to_vec());
+        }
+    }
+
+    let expected = DeliveryGap {
+        origin: "us".to_owned(),
+        database: String::new(),
+        first_ms: at_second(90),
+        last_ms: at_second(300),
+        filled_ms: Some(at_second(330)),
+        ..DeliveryGap::default()
+    };
+    assert_eq!(gaps.to_vec(), [expected]);
+}
+
+#[test]
+fn a_feed_without_watermarks_is_named_together_with_an_unreachable_competitor() {
+    let mut c1 = TestNode::new(BROKER_TOPOLOGY, "c1");
+    assert_eq!(
+        c1.update_and_view(at_second(10)).waits_for.unwrap(),
+        "no watermark received from us; releases before 0.2.0 send none"
+    );
+
+    c1.watermark_tracker
+        .set_competitor_query_errors([("c2".to_owned(), "no route".to_owned())].into());
+    assert_eq!(
+        c1.update_and_view(at_second(20)).waits_for.unwrap(),
+        "no watermarks are arriving from us, and competing consumer c2 cannot be queried: no route"
+    );
 }

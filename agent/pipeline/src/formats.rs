@@ -4,7 +4,6 @@ use test_support::formats::{assert_keywords, assert_round_trip, read_variants};
 
 use crate::delivery::acks::ReplyQueueDirection;
 use crate::delivery::acks::reply::AckReply;
-use crate::delivery::replay::message::ReplaySourceReport;
 use crate::delivery::replay::state::{
     DatabaseRecoveryHistory, DatabaseRestartEvidence, ReplaySourceState, RestartRecoveryState,
 };
@@ -13,7 +12,6 @@ use crate::delivery::watermark::{CompetitorSnapshot, UnverifiedDeliveryReason, W
 #[test]
 fn wire_messages_keep_their_format() {
     assert_round_trip::<WatermarkMessage>("watermark");
-    assert_round_trip::<ReplaySourceReport>("replay_report");
     assert_round_trip::<AckReply>("ack_reply");
     assert_round_trip::<CompetitorSnapshot>("competitor_snapshot");
 }

@@ -54,7 +54,7 @@ use batches::{DecodedMessage, SubscriptionBatchQueue};
 pub use driver::{SubscriptionDriver, SubscriptionExit};
 pub use hooks::{
     BoxedMessageInProgressGuard, DeadLetterWrite, DeadLetterWriteError, DedupKey, DeliveryObserver,
-    LineValidator, ReceivedMessageInfo, SubscriptionHooks, ValidatedBody,
+    LineValidator, ReceivedMessageInfo, ReceivedWatermark, SubscriptionHooks, ValidatedBody,
 };
 pub use senders::{SenderPolicy, SenderViolation, SenderViolationKind};
 

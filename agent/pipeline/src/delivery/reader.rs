@@ -10,7 +10,7 @@ use std::time::Duration;
 use forwarder::catch_up::CatchUpPacer;
 use forwarder::endpoints::EndpointHealth;
 use forwarder::source::subscription::{
-    BoxedMessageInProgressGuard, DedupKey, DeliveryObserver, ReceivedMessageInfo,
+    BoxedMessageInProgressGuard, DedupKey, DeliveryObserver, ReceivedMessageInfo, ReceivedWatermark,
 };
 use forwarder::stomp::StompClientConnection;
 use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
@@ -178,47 +178,12 @@ impl DeliveryObserver for ReaderDeliveryObserver {
         }
     }
 
-    fn on_watermark_arrived(&self, json: &[u8], sender_status: SenderStatus) {
-        let plan = self.delivery.watermarks.plan();
-        let Some(watermark) = WatermarkMessage::decode(json) else {
-            return;
-        };
-        if self.is_upstream_agent || watermark.mesh != plan.mesh {
-            return;
+    fn parse_watermark(self: Arc<Self>, json: &[u8]) -> Option<Box<dyn ReceivedWatermark>> {
+        let watermark = WatermarkMessage::decode(json)?;
+        if watermark.mesh != self.delivery.watermarks.plan().mesh {
+            return None;
         }
-
-        let now = self.clock.read();
-        let sender = watermark.sender.as_str();
-        let clocks = self.peers.clocks();
-        if let Some(sent_at) = sender_status.clock {
-            clocks.on_frame_through_broker(&self.upstream_name, &sender.into(), Lane::Backlog, sent_at, now);
-            if let Some(&reply_offset) = watermark.reader_offsets_ms.get(&plan.node) {
-                clocks.on_round_trip(sender, reply_offset, sent_at, now);
-            }
-        }
-
-        self.peers.on_status_through_broker(sender, sender_status, now);
-        self.delivery
-            .watermarks
-            .on_watermark_arrived(&watermark, clocks.offset_of(sender, now), now.wall);
-        self.delivery.replays.on_watermark(json, now.wall);
-    }
-
-    fn apply_watermark(&self, json: &[u8]) {
-        let Some(watermark) = WatermarkMessage::decode(json) else {
-            return;
-        };
-        let direct_sender = if self.is_upstream_agent {
-            Some(self.upstream_name.as_str())
-        } else {
-            None
-        };
-
-        let now = self.clock.read();
-        let sender_clock = self.peers.clocks().offset_of(&watermark.sender, now);
-        self.delivery
-            .watermarks
-            .process_watermark(direct_sender, watermark, sender_clock, now.wall);
+        Some(Box::new(SubscriptionWatermark { reader: self, watermark }))
     }
 
     fn record_delivered_message(&self, mut record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
@@ -254,5 +219,58 @@ impl DeliveryObserver for ReaderDeliveryObserver {
             return None;
         }
         Some(self.persist_record(sender, record))
+    }
+}
+
+/// A watermark that a subscription has received.
+struct SubscriptionWatermark {
+    reader: Arc<ReaderDeliveryObserver>,
+    watermark: WatermarkMessage,
+}
+
+impl ReceivedWatermark for SubscriptionWatermark {
+    fn sender(&self) -> &str {
+        &self.watermark.sender
+    }
+
+    fn on_arrival(&self, sender_status: SenderStatus) {
+        let ReaderDeliveryObserver { upstream_name, peers, delivery, clock, .. } = &*self.reader;
+        if self.reader.is_upstream_agent {
+            return;
+        }
+
+        let now = clock.read();
+        let sender = self.sender();
+        let clocks = peers.clocks();
+        if let Some(sent_at) = sender_status.clock {
+            clocks.on_frame_through_broker(upstream_name, &sender.into(), Lane::Backlog, sent_at, now);
+            if let Some(&reply_offset) =
+                self.watermark.reader_offsets_ms.get(&delivery.watermarks.plan().node)
+            {
+                clocks.on_round_trip(sender, reply_offset, sent_at, now);
+            }
+        }
+
+        peers.on_status_through_broker(sender, sender_status, now);
+        delivery
+            .watermarks
+            .on_watermark_arrived(&self.watermark, clocks.offset_of(sender, now), now.wall);
+        delivery.replays.on_watermark(&self.watermark, now.wall);
+    }
+
+    fn apply(self: Box<Self>) {
+        let Self { reader, watermark } = *self;
+        let direct_sender = if reader.is_upstream_agent {
+            Some(reader.upstream_name.as_str())
+        } else {
+            None
+        };
+
+        let now = reader.clock.read();
+        let sender_clock = reader.peers.clocks().offset_of(&watermark.sender, now);
+        reader
+            .delivery
+            .watermarks
+            .process_watermark(direct_sender, watermark, sender_clock, now.wall);
     }
 }

@@ -41,6 +41,7 @@ use self::message::{ReplayRequest, ReportedReplayProgress};
 use self::plan::NodeReplaySettings;
 use self::state::DatabaseRecoveryHistory;
 use crate::delivery::carbon_cache::CacheOverflow;
+use crate::delivery::watermark::WatermarkMessage;
 
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -118,10 +119,8 @@ impl ReplayManager {
     }
 
     /// Reads the clock and the progress of a source from its `watermark`.
-    pub(crate) fn on_watermark(&self, watermark: &[u8], now: WallTime) {
-        if let Ok(report) = serde_json::from_slice(watermark) {
-            self.update_coordinator(|coordinator| coordinator.on_source_report(&report, now));
-        }
+    pub(crate) fn on_watermark(&self, watermark: &WatermarkMessage, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.on_source_report(watermark, now));
     }
 
     /// Accepts a `request` from a writer.

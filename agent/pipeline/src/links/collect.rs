@@ -64,7 +64,7 @@ impl CollectLinkTask {
             InputKind::Collect,
             clock.clone(),
         ));
-        let senders = BrokerSenderPolicy::new(mesh, &link.from, peers.clone(), Arc::clone(&validator));
+        let senders = BrokerSenderPolicy::new(&link.from, peers.clone(), Arc::clone(&validator));
         let observer = ReaderDeliveryObserver::new(
             &link.from,
             &link.upstream,

@@ -183,7 +183,7 @@ impl ConsumerTask {
             clock.clone(),
         ));
         let senders =
-            Arc::new(BrokerSenderPolicy::new(mesh, &consumer.from, peers.clone(), Arc::clone(&validator)));
+            Arc::new(BrokerSenderPolicy::new(&consumer.from, peers.clone(), Arc::clone(&validator)));
         let observer = Arc::new(
             ReaderDeliveryObserver::new(
                 &consumer.from,

@@ -6,7 +6,6 @@ use access::clients::client_errors::SenderRejectionReason;
 use forwarder::LogThrottle;
 use forwarder::source::subscription::{DeadLetterWrite, SenderPolicy, SenderViolation, SenderViolationKind};
 use parking_lot::Mutex;
-use serde::Deserialize;
 use tokio::time::Instant;
 use topology::model::{BrokerLogins, USER_ID_HEADER};
 
@@ -18,29 +17,15 @@ const MAX_NAME_CHARS: usize = 100;
 
 /// The policy for one upstream.
 pub(crate) struct BrokerSenderPolicy {
-    mesh: String,
     broker: String,
     peers: PeerTracker,
     validator: Arc<IntakeLineValidator>,
     log_throttle: Mutex<LogThrottle>,
 }
 
-/// The keys of a watermark that identify its sender. A probe has neither.
-#[derive(Deserialize)]
-struct WatermarkIdentity {
-    mesh: Option<String>,
-    sender: Option<String>,
-}
-
 impl BrokerSenderPolicy {
-    pub(crate) fn new(
-        mesh: &str,
-        broker: &str,
-        peers: PeerTracker,
-        validator: Arc<IntakeLineValidator>,
-    ) -> Self {
+    pub(crate) fn new(broker: &str, peers: PeerTracker, validator: Arc<IntakeLineValidator>) -> Self {
         Self {
-            mesh: mesh.to_owned(),
             broker: broker.to_owned(),
             peers,
             validator,
@@ -52,15 +37,6 @@ impl BrokerSenderPolicy {
 impl SenderPolicy for BrokerSenderPolicy {
     fn logins(&self) -> Option<Arc<BrokerLogins>> {
         self.peers.verified_logins(&self.broker)
-    }
-
-    fn watermark_sender(&self, watermark: &[u8]) -> Option<String> {
-        match serde_json::from_slice(watermark) {
-            Ok(WatermarkIdentity { mesh, sender }) if mesh.as_ref() == Some(&self.mesh) => sender,
-            Ok(_) => None,
-            // The other parsers of a watermark must not get the chance to find a sender in it.
-            Err(_) => Some("an unknown agent".to_owned()),
-        }
     }
 
     fn report_violation(&self, violation: SenderViolation<'_>) -> Option<DeadLetterWrite> {

@@ -168,7 +168,7 @@ mod tests {
 
     use forwarder::source::subscription::{
         BoxedMessageInProgressGuard, DeadLetterWrite, DeadLetterWriteError, DedupKey, DeliveryObserver,
-        LineValidator, ReceivedMessageInfo, ValidatedBody,
+        LineValidator, ReceivedMessageInfo, ReceivedWatermark, ValidatedBody,
     };
     use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
     use forwarder::{Batch, BatchOrigin, Clock};
@@ -210,9 +210,9 @@ mod tests {
 
         fn on_batch_arrived(&self, _: &BatchOrigin, _: SenderStatus) {}
 
-        fn on_watermark_arrived(&self, _: &[u8], _: SenderStatus) {}
-
-        fn apply_watermark(&self, _: &[u8]) {}
+        fn parse_watermark(self: Arc<Self>, _: &[u8]) -> Option<Box<dyn ReceivedWatermark>> {
+            None
+        }
 
         fn record_delivered_message(&self, _: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
             None

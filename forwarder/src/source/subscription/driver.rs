@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -21,7 +20,7 @@ use super::processor::{
 };
 use super::{
     BoxedMessageInProgressGuard, DeadLetterWriteError, LeasedBatchOutcome, ReceivedMessageId,
-    ReceivedMessageInfo, SharedSubscriptionState, SubscriptionHooks, SubscriptionSettings,
+    ReceivedMessageInfo, ReceivedWatermark, SharedSubscriptionState, SubscriptionHooks, SubscriptionSettings,
 };
 use crate::batch::Batch;
 use crate::duration::RoundedDuration;
@@ -157,7 +156,7 @@ pub struct SubscriptionDriver {
     /// The outcomes that duplicates inherit from their finished originals.
     duplicate_outcomes: Vec<(ReceivedMessageId, LeasedBatchOutcome)>,
     /// Watermarks that are waiting for earlier messages.
-    watermarks: VecDeque<(ReceivedMessageId, Bytes)>,
+    watermarks: VecDeque<(ReceivedMessageId, Box<dyn ReceivedWatermark>)>,
 
     next_message: u64,
     /// When the last message arrived.
@@ -397,7 +396,9 @@ impl SubscriptionDriver {
                 batches
             }
             IncomingMessageAction::ApplyWatermark(watermark) => {
-                if self.watermarks.len() < MAX_PENDING_WATERMARKS {
+                if let Some(watermark) = watermark
+                    && self.watermarks.len() < MAX_PENDING_WATERMARKS
+                {
                     self.watermarks.push_back((key, watermark));
                 }
                 self.delayed_acks.push_back(unacked);
@@ -427,7 +428,7 @@ impl SubscriptionDriver {
         };
 
         for (_, watermark) in self.watermarks.drain(..ready_count) {
-            self.validator.hooks.observer.apply_watermark(&watermark);
+            watermark.apply();
         }
     }
 

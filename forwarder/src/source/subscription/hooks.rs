@@ -57,14 +57,23 @@ pub trait DeliveryObserver: Send + Sync {
     /// Called when a batch from `origin` arrives. `sender_status` describes its last hop.
     fn on_batch_arrived(&self, origin: &BatchOrigin, sender_status: SenderStatus);
 
-    /// Called as soon as a watermark arrives.
-    fn on_watermark_arrived(&self, watermark: &[u8], sender_status: SenderStatus);
-
-    /// Called for a watermark once all earlier messages are done.
-    fn apply_watermark(&self, watermark: &[u8]);
+    /// Parses the watermark in a message. `None` if it is invalid, is only a probe, or belongs to another mesh.
+    fn parse_watermark(self: Arc<Self>, json: &[u8]) -> Option<Box<dyn ReceivedWatermark>>;
 
     /// Records a finished message. Its ACK waits for the future, which must complete within seconds.
     fn record_delivered_message(&self, record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>>;
+}
+
+/// A watermark that the node has parsed. It has no effect until these methods are called.
+pub trait ReceivedWatermark: Send {
+    /// The agent that it claims to be from.
+    fn sender(&self) -> &str;
+
+    /// Called as soon as that claim is accepted.
+    fn on_arrival(&self, sender_status: SenderStatus);
+
+    /// Called once all earlier messages are done.
+    fn apply(self: Box<Self>);
 }
 
 /// The result of checking a body.

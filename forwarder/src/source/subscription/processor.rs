@@ -10,7 +10,8 @@ use memchr::{memchr, memrchr};
 use super::duplicates::InFlightDuplicateTracker;
 use super::senders::{SenderCheck, SenderViolationKind};
 use super::{
-    BoxedMessageInProgressGuard, DeadLetterWrite, ReceivedMessageId, ReceivedMessageInfo, SubscriptionHooks,
+    BoxedMessageInProgressGuard, DeadLetterWrite, ReceivedMessageId, ReceivedMessageInfo, ReceivedWatermark,
+    SubscriptionHooks,
 };
 use crate::batch::{Batch, BatchEncoding, BatchPart, Lane, MAX_BATCH_RAW_BYTES, end_of_slot};
 use crate::clock::Clock;
@@ -42,8 +43,8 @@ impl ValidatedIncomingMessage {
 pub(super) enum IncomingMessageAction {
     /// The message is acknowledged once this content is delivered or saved.
     Accept(AcceptedContent),
-    /// The message contains only this watermark.
-    ApplyWatermark(Bytes),
+    /// The message contains only this watermark, or none that counts.
+    ApplyWatermark(Option<Box<dyn ReceivedWatermark>>),
     /// The node that sent the message must keep it, for this reason.
     Reject(String),
     /// This node cannot read the message until it is upgraded.
@@ -91,15 +92,30 @@ impl IncomingMessageProcessor {
         key: ReceivedMessageId,
         message: &MessageFrame,
     ) -> ValidatedIncomingMessage {
+        let mut watermark = None;
+        if let Some(header) = watermark_header(message) {
+            let json = wire::decode_watermark_header(header.as_bytes());
+            watermark = Arc::clone(&self.hooks.observer).parse_watermark(&json);
+        }
+
         let policy = self.hooks.senders.clone();
         let sender_check = SenderCheck::new(policy.as_deref(), message);
         if let Some(check) = &sender_check
-            && let Some(violation) = check.find_false_identity(&self.mesh)
+            && let Some(violation) =
+                check.find_false_identity(&self.mesh, watermark.as_ref().map(|watermark| watermark.sender()))
         {
             return self.reject_sender(check, violation);
         }
 
-        let mut validated = self.decode_and_validate(key, message, sender_check.as_ref());
+        if let Some(watermark) = &watermark {
+            watermark.on_arrival(SenderStatus::from_headers(|name| message.headers.get(name)));
+        }
+        let mut validated = match watermark_header(message) {
+            Some(_) => {
+                ValidatedIncomingMessage::without_record(IncomingMessageAction::ApplyWatermark(watermark))
+            }
+            None => self.decode_and_validate(key, message, sender_check.as_ref()),
+        };
         if let Some(check) = &sender_check
             && matches!(validated.action, IncomingMessageAction::AwaitUpgrade)
         {
@@ -133,17 +149,6 @@ impl IncomingMessageProcessor {
         if message.truncated_bytes > 0 {
             let reason = format!("the body is {} bytes too large", message.truncated_bytes);
             return ValidatedIncomingMessage::without_record(self.reject_or_dead_letter(message, reason));
-        }
-
-        if message.body.is_empty()
-            && let Some(header) = message.headers.get(wire::WATERMARK_HEADER)
-        {
-            let watermark = wire::decode_watermark_header(header.as_bytes());
-            let sender_status = SenderStatus::from_headers(|name| message.headers.get(name));
-            self.hooks.observer.on_watermark_arrived(&watermark, sender_status);
-            return ValidatedIncomingMessage::without_record(IncomingMessageAction::ApplyWatermark(
-                watermark,
-            ));
         }
 
         match wire::decode_message(|name| message.headers.get(name), &message.body, &self.mesh) {
@@ -398,4 +403,12 @@ fn build_plain_batch(body: Bytes, accepted_ms: RangeInclusive<i64>) -> Batch {
         parts: vec![part],
         accepted_ms,
     }
+}
+
+/// The encoded watermark, if `message` carries nothing else.
+fn watermark_header(message: &MessageFrame) -> Option<&str> {
+    if !message.body.is_empty() || message.truncated_bytes > 0 {
+        return None;
+    }
+    message.headers.get(wire::WATERMARK_HEADER)
 }

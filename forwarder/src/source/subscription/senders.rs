@@ -22,9 +22,6 @@ pub trait SenderPolicy: Send + Sync {
     /// The logins of the mesh's agents, or `None` if the broker does not verify senders. A reload may change them.
     fn logins(&self) -> Option<Arc<BrokerLogins>>;
 
-    /// The agent that `watermark` claims to be from, or `None` if it names no agent of this mesh.
-    fn watermark_sender(&self, watermark: &[u8]) -> Option<String>;
-
     /// Reports a violation, and stores its lines as a dead letter.
     fn report_violation(&self, violation: SenderViolation<'_>) -> Option<DeadLetterWrite>;
 }
@@ -73,14 +70,14 @@ impl<'a> SenderCheck<'a> {
     }
 
     /// Returns the reason if the whole message must be rejected.
-    pub(super) fn find_false_identity(&self, mesh: &str) -> Option<SenderViolationKind> {
+    pub(super) fn find_false_identity(
+        &self,
+        mesh: &str,
+        watermark_sender: Option<&str>,
+    ) -> Option<SenderViolationKind> {
         let header = |name| self.message.headers.get(name);
-        let watermark =
-            header(wire::WATERMARK_HEADER).map(|text| wire::decode_watermark_header(text.as_bytes()));
-        let watermark_sender = watermark.and_then(|watermark| self.policy.watermark_sender(&watermark));
-
         let scope = self.login.and_then(|login| self.logins.scopes.get(login));
-        for agent in [wire::claimed_sender(header, mesh), watermark_sender.as_deref()]
+        for agent in [wire::claimed_sender(header, mesh), watermark_sender]
             .into_iter()
             .flatten()
         {

@@ -84,6 +84,21 @@ impl LineValidator for MockReaderNode {
     }
 }
 
+/// A watermark that consists of its sender's name.
+struct MockWatermark {
+    sender: String,
+}
+
+impl ReceivedWatermark for MockWatermark {
+    fn sender(&self) -> &str {
+        &self.sender
+    }
+
+    fn on_arrival(&self, _: SenderStatus) {}
+
+    fn apply(self: Box<Self>) {}
+}
+
 impl DeliveryObserver for MockReaderNode {
     fn is_written(&self, _: &str, batch: DedupKey) -> bool {
         self.written.lock().contains(&batch)
@@ -97,9 +112,9 @@ impl DeliveryObserver for MockReaderNode {
 
     fn on_batch_arrived(&self, _: &BatchOrigin, _: SenderStatus) {}
 
-    fn on_watermark_arrived(&self, _: &[u8], _: SenderStatus) {}
-
-    fn apply_watermark(&self, _: &[u8]) {}
+    fn parse_watermark(self: Arc<Self>, json: &[u8]) -> Option<Box<dyn ReceivedWatermark>> {
+        Some(Box::new(MockWatermark { sender: String::from_utf8(json.to_vec()).ok()? }))
+    }
 
     fn record_delivered_message(&self, record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
         let written = Arc::clone(&self.written);

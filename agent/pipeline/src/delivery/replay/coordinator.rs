@@ -9,13 +9,14 @@ use forwarder::{TimeRange, WallTime};
 use tokio::time::Instant;
 
 use super::contact::WatchedServer;
-use super::message::{ReplayRequest, ReplaySourceReport, ReportedReplayProgress, saturating_millis};
+use super::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
 use super::plan::{NodeReplaySettings, UpstreamBacklogRef};
 use super::state::{
     AgentSpoolTimes, ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord,
     ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
 };
 use crate::delivery::carbon_cache::CacheOverflow;
+use crate::delivery::watermark::WatermarkMessage;
 
 /// The range that is listed as unverified if automatic replays are off.
 const UNVERIFIED_WINDOW: Duration = Duration::from_secs(600);
@@ -402,12 +403,12 @@ impl ReplayCoordinator {
         requests
     }
 
-    pub(super) fn on_source_report(&mut self, report: &ReplaySourceReport, now: WallTime) {
-        if report.mesh != self.plan.mesh || !self.plan.has_manual_source(&report.sender) {
+    pub(super) fn on_source_report(&mut self, report: &WatermarkMessage, now: WallTime) {
+        if !self.plan.has_manual_source(&report.sender) {
             return;
         }
 
-        let clock = AgentClockSample { time: report.sent_ms, received_at: Instant::now() };
+        let clock = AgentClockSample { time: report.sent_at, received_at: Instant::now() };
         self.clocks.insert(report.sender.clone(), clock);
 
         let previous_spool = self.state.agent_spools.get(&report.sender);

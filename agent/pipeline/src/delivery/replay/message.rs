@@ -63,20 +63,6 @@ pub struct ReportedReplayProgress {
     pub(super) uncovered_ms: Option<u64>,
 }
 
-/// The keys of a watermark that concern replays.
-#[derive(Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(serde::Serialize))]
-pub(crate) struct ReplaySourceReport {
-    pub(super) mesh: String,
-    pub(super) sender: String,
-    pub(super) backlog: String,
-    #[serde(rename = "told_ms")]
-    pub(super) sent_ms: WallTime,
-    pub(super) spool_created_ms: Option<WallTime>,
-    /// `None` if the agent's release cannot replay on request.
-    pub(super) replays: Option<Vec<ReportedReplayProgress>>,
-}
-
 fn is_zero(count: &u32) -> bool {
     *count == 0
 }

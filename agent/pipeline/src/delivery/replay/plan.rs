@@ -8,7 +8,6 @@ use topology::model::{Agent, Consumer, GraphiteConfirmMode, NodeMeshContext, bac
 /// The replay settings of one node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeReplaySettings {
-    pub(super) mesh: String,
     pub(super) node: String,
     /// By link name.
     pub(super) graphite_links: BTreeMap<String, LinkReplaySettings>,
@@ -58,7 +57,6 @@ impl NodeReplaySettings {
         }
 
         Self {
-            mesh: mesh.name.clone(),
             node: consumer.name.clone(),
             graphite_links,
             manual_sources: sources_from_feeds(mesh),
@@ -67,11 +65,7 @@ impl NodeReplaySettings {
 
     /// The settings that the topology implies for `agent`.
     pub fn for_agent(mesh: &NodeMeshContext, agent: &Agent) -> Self {
-        let mut plan = Self {
-            mesh: mesh.name.clone(),
-            node: agent.name.clone(),
-            ..Self::default()
-        };
+        let mut plan = Self { node: agent.name.clone(), ..Self::default() };
         for link in &agent.forward {
             let Some(graphite) = link.upstream.database().and_then(|database| database.graphite()) else {
                 continue;

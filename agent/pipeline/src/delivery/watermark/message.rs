@@ -123,16 +123,16 @@ impl WatermarkClaim {
 pub struct WatermarkMessage {
     pub(crate) mesh: String,
     pub(crate) sender: String,
-    pub(super) backlog: String,
+    pub(crate) backlog: String,
     /// The send time, on the sender's clock.
     #[serde(rename = "told_ms")]
-    pub(super) sent_at: WallTime,
+    pub(crate) sent_at: WallTime,
     /// When the sender's process started. Releases before 0.4.0 do not report it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) started_ms: Option<WallTime>,
     /// When the sender's spool was created. `None` if it was created by a release before 0.3.0.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) spool_created_ms: Option<WallTime>,
+    pub(crate) spool_created_ms: Option<WallTime>,
     /// Whether the sender accepts no metrics and has delivered all that it had.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_drained: bool,
@@ -141,7 +141,7 @@ pub struct WatermarkMessage {
     pub(super) unverified: Option<UnverifiedRange>,
     /// The progress of requested replays. `None` if the backlog accepts no requests.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) replays: Option<Vec<ReportedReplayProgress>>,
+    pub(crate) replays: Option<Vec<ReportedReplayProgress>>,
     /// `None` in the sender's first minute, and in releases before 0.5.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) outlook: Option<BacklogOutlook>,

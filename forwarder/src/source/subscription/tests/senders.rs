@@ -30,10 +30,6 @@ impl SenderPolicy for TwoSitePolicy {
         Some(Arc::new(logins))
     }
 
-    fn watermark_sender(&self, watermark: &[u8]) -> Option<String> {
-        String::from_utf8(watermark.to_vec()).ok()
-    }
-
     fn report_violation(&self, violation: SenderViolation<'_>) -> Option<DeadLetterWrite> {
         self.violations
             .lock()
@@ -131,7 +127,7 @@ impl TestMessage {
         Outcome {
             lines: String::from_utf8(lines).unwrap(),
             site: validated.record.map(|record| record.origin.site().to_owned()),
-            has_watermark: matches!(validated.action, IncomingMessageAction::ApplyWatermark(_)),
+            has_watermark: matches!(validated.action, IncomingMessageAction::ApplyWatermark(Some(_))),
             violations: policy.violations.lock().clone(),
         }
     }

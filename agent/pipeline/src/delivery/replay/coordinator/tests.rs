@@ -56,13 +56,8 @@ impl CoordinatorFixture {
     }
 
     fn receive_report(&mut self, sent_ms: WallTime, replays: Option<Vec<ReportedReplayProgress>>) {
-        let report = ReplaySourceReport {
-            sender: "us".to_owned(),
-            backlog: "eu".to_owned(),
-            sent_ms,
-            replays,
-            ..ReplaySourceReport::default()
-        };
+        let mut report = watermark_from_us(replays);
+        report.sent_at = sent_ms;
         self.coordinator.on_source_report(&report, self.now);
     }
 
@@ -103,6 +98,14 @@ fn every_restart_of_the_writer_is_a_break_that_holds_back_the_watermark() {
         coordinator.cap_watermarks("c1", &mut watermarks);
         assert_eq!((coordinator.state.restarts[0].cause, watermarks["us"]), (cause, last_ms));
     }
+}
+
+fn watermark_from_us(replays: Option<Vec<ReportedReplayProgress>>) -> WatermarkMessage {
+    let mut watermark = WatermarkMessage::default();
+    watermark.sender = "us".to_owned();
+    watermark.backlog = "eu".to_owned();
+    watermark.replays = replays;
+    watermark
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,17 +206,9 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
     writer.advance_seconds(5).await;
 
     let id = writer.coordinator.state.replays[0].id;
-    let report = ReplaySourceReport {
-        sender: "us".to_owned(),
-        backlog: "eu".to_owned(),
-        spool_created_ms: Some(START),
-        replays: Some(vec![ReportedReplayProgress {
-            id,
-            is_done: true,
-            ..ReportedReplayProgress::default()
-        }]),
-        ..ReplaySourceReport::default()
-    };
+    let progress = ReportedReplayProgress { id, is_done: true, ..ReportedReplayProgress::default() };
+    let mut report = watermark_from_us(Some(vec![progress]));
+    report.spool_created_ms = Some(START);
     writer.coordinator.on_source_report(&report, writer.now);
     writer.advance_seconds(1).await;
 

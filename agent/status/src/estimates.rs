@@ -6,9 +6,9 @@ use std::time::Duration;
 use forwarder::humanize::format_count;
 use forwarder::{RoundedDuration, WallTime};
 use pipeline::delivery::watermark::{BacklogOutlook, DatedOutlook, LATE_THRESHOLD, WatermarkSnapshot};
-use pipeline::peers::PeerView;
 use serde::{Deserialize, Serialize};
 
+use crate::peers::PeerView;
 use crate::sites::{SiteWatermarkStatus, WatermarkView, WriterDelay};
 
 /// The last outlook of a feed whose watermarks have stopped arriving.

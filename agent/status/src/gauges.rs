@@ -20,7 +20,6 @@ use pipeline::delivery::watermark::UnverifiedRange;
 use pipeline::ingest::aggregation::AggregationView;
 use pipeline::ingest::cardinality::CardinalityView;
 use pipeline::ingest::rules::RuleMatchCountView;
-use pipeline::peers::PeerView;
 use pipeline::peers::clocks::PeerClockView;
 use spool::SpoolReport;
 
@@ -30,6 +29,7 @@ use crate::estimates::SpoolEstimate;
 use crate::forecast::SpoolForecast;
 use crate::health::PeerHealthReport;
 use crate::next_hop::{NextHopCertificate, NextHopDetails};
+use crate::peers::PeerView;
 use crate::sites::WatermarkView;
 
 /// A snapshot of a node at scrape time.

@@ -37,6 +37,7 @@ use crate::inputs::InputActivityTracker;
 use crate::losses::LossWarningLimiter;
 use crate::next_hop::NextHopDetails;
 use crate::outages::OutageTracker;
+use crate::peers::PeerMonitor;
 use crate::problem_log::ProblemLogger;
 use crate::sites::SiteMonitor;
 use crate::topology_file::TopologyFileTracker;
@@ -65,6 +66,7 @@ struct NodeMonitorInner {
 #[derive(Default)]
 struct NodeMonitorState {
     skew_corrector: SpoolReportSkewCorrector,
+    peers: PeerMonitor,
     sender_clock_lag: RecentClockLag,
     inputs: InputActivityTracker,
     forecast: SpoolForecast,

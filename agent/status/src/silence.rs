@@ -58,6 +58,11 @@ impl SilenceTimer {
         !self.remaining_recovery_time.is_zero()
     }
 
+    /// Whether a `silence` of this length is partly due to outages of this node.
+    pub(crate) fn excuses(self, silence: Duration) -> bool {
+        !self.has_expired() && silence > self.elapsed + MAX_TIMER_STEP
+    }
+
     /// Ends the silence.
     pub(crate) fn restart(&mut self) {
         self.elapsed = Duration::ZERO;

@@ -9,9 +9,9 @@ use forwarder::{LinkState, RoundedDuration, WallTime};
 use pipeline::delivery::watermark::LATE_THRESHOLD;
 use pipeline::ingest::cardinality::CardinalityTallyView;
 use pipeline::ingest::rules::MAX_RULES_SHOWN;
-use pipeline::peers::PeerView;
 use spool::SpoolLinkReport;
 use status::losses::format_date_time;
+use status::peers::PeerView;
 use status::{LinkStatusView, NodeKind, NodeStatus};
 
 use super::problems::format_problem_list;
@@ -505,6 +505,7 @@ mod tests {
         };
         let dmz = PeerView {
             is_indirect: false,
+            is_excused: false,
             name: "dmz".to_owned(),
             last_seen_ms: WallTime(NOW_MS - 5000),
             last_sent_ms: None,

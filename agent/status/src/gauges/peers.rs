@@ -1,10 +1,11 @@
 //! Gauges for the nodes that send to this node, mostly from their own reports.
 
 use metrics::{MetricRegistry, MetricsError};
-use pipeline::peers::{PEER_SILENCE_TIMEOUT, PeerView};
+use pipeline::peers::PEER_SILENCE_TIMEOUT;
 
 use super::{LabeledGaugeSpec, NodeMetricsSnapshot, unix_seconds};
 use crate::health::{HealthReportProblem, PeerHealthReport};
+use crate::peers::PeerView;
 
 /// Each has the label `node`.
 const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 4] = [

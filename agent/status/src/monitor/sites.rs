@@ -99,7 +99,8 @@ impl NodeMonitor {
     /// The time until the backlog has drained, for this node and for the peers with a recent health report.
     fn drain_seconds_by_node(&self, spool: &SpoolReport, now: ClockReading) -> HashMap<String, u64> {
         let mut drain_seconds = HashMap::new();
-        for report in self.peer_health_reports(now) {
+        let reports = self.lock_state().peers.health_reports(now.steady());
+        for report in reports {
             let is_recent = now.wall.since(report.now_ms) < LATE_THRESHOLD;
             if is_recent && let Some(seconds) = report.drain_seconds {
                 drain_seconds.insert(report.name, seconds);

@@ -40,12 +40,13 @@ impl NodeMonitor {
         let now = self.read_clock_and_adjust_report(&mut report);
         let MonitoredComponents { node, links, users, .. } = &*self.components();
 
-        let mut peers = self.0.peers.views(now);
+        self.update_peers(now);
+        let mut peers = self.lock_state().peers.views(now);
         let snapshot = self.watermark_snapshot(now);
         let watermarks = self.rate_sites(&snapshot, &report, now);
         let estimates = estimate_spools(find_silent_feeds(&snapshot, now.wall), &watermarks, &peers);
         peers.retain(|peer| !self.has_paused_link_to(&peer.name));
-        peers.retain(|peer| !self.0.peers.is_silence_excused(&peer.name, now.steady()));
+        peers.retain(|peer| !peer.is_excused);
 
         let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
         let is_reload_overdue = topology
@@ -149,7 +150,8 @@ impl NodeMonitor {
         let gaps = self.lock_state().sites.gaps();
         let is_drain_announced = self.lock_state().is_drain_announced;
 
-        let peers = self.0.peers.views(now);
+        self.update_peers(now);
+        let peers = self.lock_state().peers.views(now);
         let mut snapshot = self.watermark_snapshot(now);
         let evicted_ranges = evictions
             .into_iter()
@@ -267,13 +269,8 @@ impl NodeMonitor {
         Some(reload)
     }
 
-    pub(super) fn peer_health_reports(&self, now: ClockReading) -> Vec<PeerHealthReport> {
-        let reports = self.0.peers.health_reports(now.steady());
-        let components = self.components();
-        reports
-            .into_iter()
-            .filter_map(|(peer, json)| PeerHealthReport::parse(peer, &json, &components.node.name))
-            .collect()
+    fn peer_health_reports(&self, now: ClockReading) -> Vec<PeerHealthReport> {
+        self.lock_state().peers.health_reports(now.steady())
     }
 
     /// Whether the agent rejected metrics recently enough to explain why producers are silent.

@@ -35,13 +35,18 @@ impl NodeMonitor {
             self.lock_state().last_rejected_at = Some(now.steady());
         }
 
-        let outages = self.local_outages();
-        self.0.peers.tick(|peer| outages.can_hear(peer), now.steady());
-
+        self.update_peers(now);
         let clocks = self.0.peers.clocks().prune_and_list_clocks(now);
         self.lock_state().sender_clock_lag.update(&clocks, now.steady());
 
         self.update_from_spool_report(MonitorTickKind::Periodic).await
+    }
+
+    pub(super) fn update_peers(&self, now: ClockReading) {
+        let records = self.0.peers.records();
+        let outages = self.local_outages();
+        let node = &self.components().node.name;
+        self.lock_state().peers.update(node, records, &outages, now.steady());
     }
 
     pub(super) fn is_rejecting_producers(&self) -> bool {

@@ -12,13 +12,13 @@ use forwarder::source::subscription::SubscriptionExit;
 use forwarder::stomp::UpstreamSessionError;
 use forwarder::{SinkError, SourceError, WallTime};
 use metrics::CertificateView;
-use pipeline::peers::PeerView;
 use topology::model::Endpoint;
 
 use super::spool::SECONDS_PER_HOUR;
 use super::*;
 use crate::inputs::InputActivityView;
 use crate::next_hop::{NextHopDetails, NextHopKind};
+use crate::peers::PeerView;
 use crate::sites::{SiteWatermarkStatus, WatermarkView};
 use crate::{LinkStatusView, SpoolForecastView};
 
@@ -458,6 +458,7 @@ fn a_dead_agent_in_a_dmz() {
     let silent_peer = PeerView {
         last_sent_ms: None,
         is_indirect: false,
+        is_excused: false,
         name: "dmz".to_owned(),
         last_seen_ms: WallTime(NOW_MS - 10 * MINUTE_MS),
         silent_since_ms: Some(WallTime(NOW_MS - 10 * MINUTE_MS)),
@@ -788,6 +789,7 @@ fn an_expired_certificate_is_one_problem() {
     status.peers = vec![PeerView {
         last_sent_ms: None,
         is_indirect: false,
+        is_excused: false,
         name: "dmz".to_owned(),
         last_seen_ms: since,
         silent_since_ms: Some(since),

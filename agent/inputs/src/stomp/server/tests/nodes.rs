@@ -385,11 +385,8 @@ async fn nodes_report_their_backlog_to_each_other() {
         node.write(&frame.replacen("\n\n", "\npacketboat-waiting:12\\c700\n\n", 1))
             .await;
         node.read_until(&receipt_frame("1")).await;
-        let view = &peers.views(Clock::system().read())[0];
-        assert_eq!(
-            (view.backlog_metrics, view.backlog_oldest_ms),
-            (Some(12), Some(forwarder::WallTime(700)))
-        );
+        let backlog = peers.records()["dmz"].backlog.unwrap();
+        assert_eq!((backlog.lines, backlog.oldest), (12, forwarder::WallTime(700)));
 
         let now = forwarder::WallTime(9000);
         peers.publish_backlog(rig.report().await.sender_backlog(now), now);

@@ -1,0 +1,225 @@
+//! Judges the peers that send to this node: whether they are silent, and what their health reports say. No I/O.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forwarder::{ClockReading, SteadyTime, WallTime};
+use pipeline::peers::{PEER_SILENCE_TIMEOUT, PeerRecord};
+use serde::{Deserialize, Serialize};
+
+use crate::health::PeerHealthReport;
+use crate::silence::{LocalOutages, SilenceTimer};
+
+/// A sending peer in `/status.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerView {
+    /// The peer's node name.
+    pub name: String,
+    /// When the peer was last seen, or when this agent started if it has never been seen.
+    pub last_seen_ms: WallTime,
+    /// When the peer sent its latest report, on its own clock. A broker can deliver a report long afterwards.
+    #[serde(default)]
+    pub last_sent_ms: Option<WallTime>,
+    /// Equal to `last_seen_ms` if the peer is silent but expected to report every minute.
+    pub silent_since_ms: Option<WallTime>,
+    /// The number of metrics in the peer's last reported backlog.
+    pub backlog_metrics: Option<i64>,
+    /// When the oldest of them was accepted. `None` without a backlog.
+    pub backlog_oldest_ms: Option<WallTime>,
+    /// See [`PeerRecord::is_indirect`].
+    #[serde(skip)]
+    pub is_indirect: bool,
+    /// Whether the peer is overdue only because this node could not hear it.
+    #[serde(skip)]
+    pub is_excused: bool,
+}
+
+/// The peers of one node, by name.
+#[derive(Debug, Default)]
+pub(crate) struct PeerMonitor {
+    peers: BTreeMap<String, MonitoredPeer>,
+    updated_at: SteadyTime,
+}
+
+#[derive(Debug)]
+struct MonitoredPeer {
+    record: PeerRecord,
+    silence: SilenceTimer,
+    /// The health report in `record`, if it is valid.
+    health: Option<PeerHealthReport>,
+}
+
+impl PeerMonitor {
+    /// Takes the latest `records` of the peers of `node`, and advances their silence timers.
+    pub(crate) fn update(
+        &mut self,
+        node: &str,
+        records: BTreeMap<String, PeerRecord>,
+        outages: &LocalOutages,
+        now: SteadyTime,
+    ) {
+        let mut previous_peers = std::mem::take(&mut self.peers);
+        for (name, record) in records {
+            let mut peer = MonitoredPeer {
+                record,
+                silence: SilenceTimer::new(PEER_SILENCE_TIMEOUT, Duration::ZERO),
+                health: None,
+            };
+            let mut silent_since = peer.record.seen_at;
+
+            if let Some(previous) = previous_peers.remove(&name) {
+                if previous.record.seen_at == peer.record.seen_at {
+                    peer.silence = previous.silence;
+                    silent_since = self.updated_at;
+                }
+                if previous.record.health == peer.record.health {
+                    peer.health = previous.health;
+                }
+            }
+
+            peer.silence.tick(now.since(silent_since), outages.can_hear(&name));
+            if peer.health.is_none()
+                && let Some((json, _)) = &peer.record.health
+            {
+                peer.health = PeerHealthReport::parse(name.clone(), json, node);
+            }
+            self.peers.insert(name, peer);
+        }
+        self.updated_at = self.updated_at.max(now);
+    }
+
+    pub(crate) fn views(&self, now: ClockReading) -> Vec<PeerView> {
+        let mut views = Vec::new();
+        for (name, MonitoredPeer { record, silence, .. }) in &self.peers {
+            let last_seen_ms = now.to_wall(record.seen_at);
+            let is_silent = record.sends_self_metrics && silence.has_expired();
+            let backlog = record.backlog;
+
+            views.push(PeerView {
+                name: name.clone(),
+                last_seen_ms,
+                last_sent_ms: record.sent_at,
+                silent_since_ms: is_silent.then_some(last_seen_ms),
+                backlog_metrics: backlog.map(|backlog| backlog.lines),
+                backlog_oldest_ms: backlog
+                    .filter(|backlog| backlog.lines > 0)
+                    .map(|backlog| backlog.oldest),
+                is_indirect: record.is_indirect,
+                is_excused: !record.is_indirect && silence.excuses(now.steady().since(record.seen_at)),
+            });
+        }
+        views
+    }
+
+    /// The health of each peer that has reported it in the last few minutes.
+    pub(crate) fn health_reports(&self, now: SteadyTime) -> Vec<PeerHealthReport> {
+        let mut reports = Vec::new();
+        for peer in self.peers.values() {
+            if let Some((_, received_at)) = peer.record.health
+                && now.since(received_at) < PEER_SILENCE_TIMEOUT
+            {
+                reports.extend(peer.health.clone());
+            }
+        }
+        reports
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forwarder::ClockOffset;
+    use forwarder::wire::SenderStatus;
+    use pipeline::peers::PeerTracker;
+    use topology::model::SendingPeer;
+
+    use super::*;
+
+    const START: WallTime = WallTime(1_000_000);
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// A node with the peers `dmz`, which reports every minute, and `standby`, which does not.
+    struct TestNode {
+        tracker: PeerTracker,
+        monitor: PeerMonitor,
+        outages: LocalOutages,
+        now: ClockReading,
+    }
+
+    impl TestNode {
+        fn new() -> Self {
+            let node = Self {
+                tracker: PeerTracker::empty(),
+                monitor: PeerMonitor::default(),
+                outages: LocalOutages::default(),
+                now: ClockReading { wall: START, wall_offset: ClockOffset(0) },
+            };
+            node.reload("standby");
+            node
+        }
+
+        fn reload(&self, other_peer: &str) {
+            let peers = [("dmz", true), (other_peer, false)]
+                .map(|(name, sends_self_metrics)| SendingPeer { name: name.to_owned(), sends_self_metrics });
+            self.tracker.reconfigure(&peers, &[], self.now.steady());
+        }
+
+        /// Runs for `duration`, and returns the view of `dmz`.
+        fn run(&mut self, duration: Duration) -> PeerView {
+            for _ in 0..duration.as_secs() {
+                self.now.wall = self.now.wall + SECOND;
+                self.monitor
+                    .update("eu", self.tracker.records(), &self.outages, self.now.steady());
+            }
+
+            let mut views = self.monitor.views(self.now);
+            assert_eq!(views[1].silent_since_ms, None);
+            views.remove(0)
+        }
+    }
+
+    #[test]
+    fn a_peer_that_should_report_is_silent_after_three_minutes() {
+        let mut node = TestNode::new();
+        assert_eq!(node.run(PEER_SILENCE_TIMEOUT - SECOND).silent_since_ms, None);
+        assert_eq!(node.run(SECOND).silent_since_ms, Some(START));
+
+        let seen_at = node.now.wall;
+        node.tracker.on_direct_batch("dmz", SenderStatus::default(), node.now);
+        assert_eq!(node.run(PEER_SILENCE_TIMEOUT - SECOND).silent_since_ms, None);
+        assert_eq!(node.run(SECOND).silent_since_ms, Some(seen_at));
+    }
+
+    #[test]
+    fn an_outage_of_this_node_is_not_silence_of_a_peer() {
+        for was_suspended in [false, true] {
+            let mut node = TestNode::new();
+            if was_suspended {
+                node.now.wall = START + 2 * PEER_SILENCE_TIMEOUT;
+            } else {
+                node.outages.is_rejecting = true;
+                node.run(2 * PEER_SILENCE_TIMEOUT);
+                node.outages.is_rejecting = false;
+            }
+
+            let view = node.run(SECOND);
+            assert_eq!((view.silent_since_ms, view.is_excused), (None, true));
+
+            let view = node.run(PEER_SILENCE_TIMEOUT);
+            assert_eq!((view.silent_since_ms, view.is_excused), (Some(START), false));
+        }
+    }
+
+    #[test]
+    fn neither_a_reload_nor_a_corrected_clock_hides_a_silent_peer() {
+        let mut node = TestNode::new();
+        node.run(PEER_SILENCE_TIMEOUT - SECOND);
+
+        node.reload("new");
+        node.now = ClockReading {
+            wall: node.now.wall - 600 * SECOND,
+            wall_offset: ClockOffset(-600_000),
+        };
+
+        assert_eq!(node.run(SECOND).silent_since_ms, Some(START - 600 * SECOND));
+    }
+}

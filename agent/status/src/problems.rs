@@ -43,6 +43,7 @@ pub(crate) use causes::attribute;
 pub(crate) use finding::{Finding, group_late_sites};
 pub(crate) use graph::{DeliveryGraph, Edge};
 pub(crate) use legacy::infer_kind_and_component;
+pub(crate) use link_advisor::find_failed_endpoint;
 pub(crate) use node::local_clock_problem;
 
 /// Clients, users or nodes with the same error are grouped into one problem, which names at most this many.

@@ -3,11 +3,11 @@
 use metrics::{MetricRegistry, MetricsError};
 use pipeline::delivery::replay::state::RestartRecoveryState;
 
-use super::{NodeMetricsSnapshot, unix_seconds};
+use super::{NodeGauges, unix_seconds};
 use crate::carbon::CarbonDropStatus;
 use crate::sites::SiteWatermarkStatus;
 
-impl NodeMetricsSnapshot<'_> {
+impl NodeGauges<'_> {
     pub(super) fn register_watermark_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
         let labels = ["mesh", "origin", "database"];
 
@@ -38,8 +38,8 @@ impl NodeMetricsSnapshot<'_> {
             "Estimated time until the origin has caught up; 0 if it is current, +Inf without an estimate.";
         let etas = registry.register_gauge_vec("packetboat_site_catch_up_seconds", help, &labels)?;
 
-        for site in &self.watermarks {
-            let values = [self.mesh_name, &site.origin, &site.database];
+        for site in &self.status.watermarks {
+            let values = [&*self.status.mesh, &site.origin, &site.database];
             watermarks
                 .with_label_values(&values)
                 .set(site.until_ms.map_or(0.0, unix_seconds));
@@ -75,15 +75,15 @@ impl NodeMetricsSnapshot<'_> {
         )?;
 
         // Go from oldest to newest, so that each series ends up with its latest time.
-        for range in self.unverified.iter().rev() {
-            let values = [self.mesh_name, &range.node, range.reason.into()];
+        for range in self.status.unverified.iter().rev() {
+            let values = [&*self.status.mesh, &range.node, range.reason.into()];
             detection_times
                 .with_label_values(&values)
                 .set(unix_seconds(range.detected_ms));
         }
-        for restart in self.database_restarts.iter().rev() {
+        for restart in self.status.database_restarts.iter().rev() {
             if restart.state == RestartRecoveryState::Unverified && restart.expects_replay {
-                let values = [self.mesh_name, self.node_name, "database_restart"];
+                let values = [&*self.status.mesh, &self.status.name, "database_restart"];
                 let detected_at = restart.ended_ms.unwrap_or(restart.last_ms);
                 detection_times
                     .with_label_values(&values)
@@ -94,8 +94,8 @@ impl NodeMetricsSnapshot<'_> {
         let help = "1 if several agents are sending under the name of the origin.";
         let duplicates =
             registry.register_gauge_vec("packetboat_duplicate_agent", help, &["mesh", "origin"])?;
-        for name in &self.duplicate_agents {
-            duplicates.with_label_values(&[self.mesh_name, name]).set(1.0);
+        for name in &self.status.duplicate_agents {
+            duplicates.with_label_values(&[&*self.status.mesh, name]).set(1.0);
         }
         Ok(())
     }
@@ -113,13 +113,13 @@ impl NodeMetricsSnapshot<'_> {
         let counters_missing =
             registry.register_gauge_vec("packetboat_carbon_counters_missing", help, &["mesh", "address"])?;
 
-        for CarbonDropStatus { address, drops, error, .. } in &self.carbon {
+        for CarbonDropStatus { address, drops, error, .. } in &self.status.carbon {
             counters_missing
-                .with_label_values(&[self.mesh_name, address])
+                .with_label_values(&[&*self.status.mesh, address])
                 .set(error.is_some().into());
 
             for entry in drops {
-                let values = [self.mesh_name, address, &entry.counter, &entry.remedy];
+                let values = [&*self.status.mesh, address, &entry.counter, &entry.remedy];
                 dropped_since
                     .with_label_values(&values)
                     .set(unix_seconds(entry.first_ms));

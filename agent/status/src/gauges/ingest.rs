@@ -3,9 +3,9 @@
 use line::InputKind;
 use metrics::{MetricRegistry, MetricsError};
 
-use super::NodeMetricsSnapshot;
+use super::NodeGauges;
 
-impl NodeMetricsSnapshot<'_> {
+impl NodeGauges<'_> {
     pub(super) fn register_ingest_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
         let connections = InputKind::ALL
             .into_iter()
@@ -22,7 +22,7 @@ impl NodeMetricsSnapshot<'_> {
             "Metrics dropped or renamed by a rule, or matched by an aggregate. They do not count as lost.";
         let rule_metrics =
             registry.register_counter_vec("packetboat_rule_metrics_total", help, &["action", "rule"])?;
-        for rule in &self.rules {
+        for rule in &self.status.rules {
             rule_metrics
                 .with_label_values(&[&rule.action, &rule.rule])
                 .inc_by(rule.metrics);
@@ -31,7 +31,7 @@ impl NodeMetricsSnapshot<'_> {
     }
 
     pub(super) fn register_aggregation_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
-        let Some(aggregation) = &self.aggregation else {
+        let Some(aggregation) = &self.status.aggregation else {
             return Ok(());
         };
 
@@ -47,7 +47,7 @@ impl NodeMetricsSnapshot<'_> {
         registry.export_gauge(
             "packetboat_aggregate_open_points",
             "Points whose results are not written yet. A point counts once per output.",
-            self.spool.open_bucket_points as f64,
+            self.status.spool.open_bucket_points as f64,
         )?;
         registry.export_gauge(
             "packetboat_aggregate_series",
@@ -67,7 +67,8 @@ impl NodeMetricsSnapshot<'_> {
     }
 
     pub(super) fn register_cardinality_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
-        for (label, counts) in [("client", &self.cardinality.clients), ("prefix", &self.cardinality.prefixes)]
+        for (label, counts) in
+            [("client", &self.status.series.clients), ("prefix", &self.status.series.prefixes)]
         {
             let help = format!(
                 "Series count by {label}, for today or yesterday, whichever is larger; only the ten \
@@ -96,7 +97,8 @@ impl NodeMetricsSnapshot<'_> {
             "New series in the last five to ten minutes; only during a cardinality spike that is spread \
              across clients.",
             "growing",
-            self.cardinality
+            self.status
+                .series
                 .fleet_spike
                 .iter()
                 .map(|spike| (spike.growing.as_deref().unwrap_or_default(), spike.new_series.into())),
@@ -112,6 +114,7 @@ impl NodeMetricsSnapshot<'_> {
         )?;
 
         let stopped_producers = self
+            .status
             .anomalous_producers
             .iter()
             .filter(|producer| producer.has_stopped());
@@ -127,7 +130,7 @@ impl NodeMetricsSnapshot<'_> {
             "Offset of a client's timestamps, positive if ahead of this host's clock; only for a persistent skew \
              of about an hour or more.",
             "client",
-            self.anomalous_producers.iter().filter_map(|producer| Some((&*producer.client, producer.ahead_seconds? as f64))),
+            self.status.anomalous_producers.iter().filter_map(|producer| Some((&*producer.client, producer.ahead_seconds? as f64))),
         )
     }
 }

@@ -1,12 +1,14 @@
 //! Gauges for each link: its backlog, state, acknowledgements and next hops.
 
-use forwarder::connect::PathQuality;
-use forwarder::{LinkState, LinkStatus};
+use forwarder::LinkState;
 use metrics::{MetricRegistry, MetricsError};
 use spool::SpoolLinkReport;
 
-use super::{LabeledGaugeSpec, NodeMetricsSnapshot};
+use super::{LabeledGaugeSpec, NodeGauges};
+use crate::LinkStatusView;
+use crate::network::NetworkPathView;
 use crate::next_hop::NextHopDetails;
+use crate::problems::find_failed_endpoint;
 
 /// Each has the label `to`.
 const BACKLOG_GAUGES: [LabeledGaugeSpec<SpoolLinkReport>; 12] = [
@@ -28,13 +30,13 @@ const BACKLOG_GAUGES: [LabeledGaugeSpec<SpoolLinkReport>; 12] = [
     LabeledGaugeSpec {
         name: "packetboat_backlog_oldest_age_seconds",
         help: "Time since the oldest unconfirmed metric was accepted; 0 without a backlog.",
-        value: |link, snapshot| snapshot.age_seconds(link.oldest_ms),
+        value: |link, gauges| gauges.age_seconds(link.oldest_ms),
     },
     LabeledGaugeSpec {
         name: "packetboat_fresh_oldest_age_seconds",
         help: "Time since the oldest unconfirmed metric in the fresh lane was accepted; after a minute \
                there it counts as backlog.",
-        value: |link, snapshot| snapshot.age_seconds(link.fresh_oldest_ms),
+        value: |link, gauges| gauges.age_seconds(link.fresh_oldest_ms),
     },
     LabeledGaugeSpec {
         name: "packetboat_set_aside_metrics",
@@ -55,7 +57,7 @@ const BACKLOG_GAUGES: [LabeledGaugeSpec<SpoolLinkReport>; 12] = [
     LabeledGaugeSpec {
         name: "packetboat_unacknowledged_oldest_age_seconds",
         help: "Time since the broker confirmed the oldest unacknowledged metric; 0 if there is none.",
-        value: |link, snapshot| snapshot.age_seconds(link.unacknowledged_since_ms),
+        value: |link, gauges| gauges.age_seconds(link.unacknowledged_since_ms),
     },
     LabeledGaugeSpec {
         name: "packetboat_orphaned_metrics",
@@ -70,12 +72,12 @@ const BACKLOG_GAUGES: [LabeledGaugeSpec<SpoolLinkReport>; 12] = [
     LabeledGaugeSpec {
         name: "packetboat_drain_seconds",
         help: "Time to drain the backlog at the current rate; +Inf if it is not shrinking.",
-        value: |link, snapshot| snapshot.forecast.drain_seconds(&link.name),
+        value: |link, gauges| gauges.forecast.drain_seconds(&link.name),
     },
 ];
 
 /// Each has the label `to`.
-const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 6] = [
+const LINK_GAUGES: [LabeledGaugeSpec<LinkStatusView>; 6] = [
     LabeledGaugeSpec {
         name: "packetboat_link_stalled",
         help: "Whether the next hop receives batches but has confirmed none for 30 s, or the backlog grows \
@@ -86,13 +88,13 @@ const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 6] = [
         name: "packetboat_link_slow",
         help: "Whether the link is limited by a next hop that accepts fewer than 50,000 metrics per \
                second.",
-        value: |link, _| f64::from(link.slow_rate.is_some()),
+        value: |link, _| f64::from(link.slow_metrics_per_second.is_some()),
     },
     LabeledGaugeSpec {
         name: "packetboat_link_paced",
         help: "Whether the link is holding back a backlog or a replay, to protect Graphite or to stay within \
                `max_bandwidth`.",
-        value: |link, _| f64::from(link.catch_up.is_holding_back),
+        value: |link, _| f64::from(link.is_paced),
     },
     LabeledGaugeSpec {
         name: "packetboat_link_paused",
@@ -107,16 +109,16 @@ const LINK_GAUGES: [LabeledGaugeSpec<LinkStatus>; 6] = [
     LabeledGaugeSpec {
         name: "packetboat_oldest_in_flight_seconds",
         help: "Time since the oldest in-flight batch was sent; 0 if none is in flight.",
-        value: |link, _| link.oldest_in_flight.map_or(0.0, |age| age.as_secs_f64()),
+        value: |link, gauges| gauges.age_seconds(link.oldest_in_flight_ms),
     },
 ];
 
 /// Each has the label `to`, and is absent unless the link's path has been measured recently.
-const PATH_GAUGES: [LabeledGaugeSpec<PathQuality>; 2] = [
+const PATH_GAUGES: [LabeledGaugeSpec<NetworkPathView>; 2] = [
     LabeledGaugeSpec {
         name: "packetboat_link_round_trip_seconds",
         help: "The TCP round-trip time to the next hop, as the kernel measures it.",
-        value: |path, _| path.round_trip.as_secs_f64(),
+        value: |path, _| path.round_trip_ms / 1000.0,
     },
     LabeledGaugeSpec {
         name: "packetboat_link_retransmission_ratio",
@@ -125,10 +127,11 @@ const PATH_GAUGES: [LabeledGaugeSpec<PathQuality>; 2] = [
     },
 ];
 
-impl NodeMetricsSnapshot<'_> {
+impl NodeGauges<'_> {
     pub(super) fn register_link_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
         for LabeledGaugeSpec { name, help, value } in BACKLOG_GAUGES {
             let series = self
+                .status
                 .spool
                 .links
                 .iter()
@@ -138,17 +141,18 @@ impl NodeMetricsSnapshot<'_> {
 
         for LabeledGaugeSpec { name, help, value } in LINK_GAUGES {
             let series = self
+                .status
                 .links
                 .iter()
-                .map(|(link_name, status)| (*link_name, value(status, self)));
+                .map(|link| (link.name.as_str(), value(link, self)));
             registry.export_labeled_gauge(name, help, "to", series)?;
         }
 
         for LabeledGaugeSpec { name, help, value } in PATH_GAUGES {
             let mut series = Vec::new();
-            for (link_name, status) in &self.links {
-                if let Some((_, quality)) = &status.path {
-                    series.push((*link_name, value(quality, self)));
+            for link in &self.status.links {
+                if let Some(path) = &link.network {
+                    series.push((link.name.as_str(), value(path, self)));
                 }
             }
             registry.export_labeled_gauge(name, help, "to", series.into_iter())?;
@@ -157,8 +161,10 @@ impl NodeMetricsSnapshot<'_> {
         let help = "Always 1. The label `database` names the database that the link writes to.";
         let database_info =
             registry.register_gauge_vec("packetboat_link_database_info", help, &["to", "database"])?;
-        for &(link_name, database) in &self.databases {
-            database_info.with_label_values(&[link_name, database]).set(1.0);
+        for link in &self.status.links {
+            if let Some(database) = link.next_hops.iter().find_map(|next_hop| next_hop.database.as_ref()) {
+                database_info.with_label_values(&[&link.name, database]).set(1.0);
+            }
         }
         Ok(())
     }
@@ -167,7 +173,7 @@ impl NodeMetricsSnapshot<'_> {
         let help = "Metrics sent again because they left the broker without an end-to-end acknowledgement.";
         let resent_metrics =
             registry.register_counter_vec("packetboat_resent_metrics_total", help, &["to"])?;
-        for link in &self.spool.links {
+        for link in &self.status.spool.links {
             resent_metrics
                 .with_label_values(&[&link.name])
                 .inc_by(link.resent.lines.unsigned_abs());
@@ -177,7 +183,7 @@ impl NodeMetricsSnapshot<'_> {
             "1 for each broker that does not let this node send or receive end-to-end acknowledgements.";
         let rejections =
             registry.register_gauge_vec("packetboat_acks_refused", help, &["broker", "direction"])?;
-        for rejection in &self.acks.refusals {
+        for rejection in &self.status.acks.refusals {
             rejections
                 .with_label_values(&[&*rejection.broker, rejection.direction.into()])
                 .set(1.0);
@@ -190,20 +196,22 @@ impl NodeMetricsSnapshot<'_> {
             "Whether the link is failing at this broker, agent or database. A consumer has two next hops.";
         let failing =
             registry.register_gauge_vec("packetboat_next_hop_failing", help, &["to", "next_hop"])?;
-        for ((link_name, link), next_hops) in self.links.iter().zip(&self.next_hops) {
-            for next_hop in *next_hops {
+        for link in &self.status.links {
+            for next_hop in &link.next_hops {
                 let name = next_hop.database.as_ref().unwrap_or(&next_hop.name);
-                let is_failing = failing_next_hop(link, next_hops) == Some(next_hop);
-                failing.with_label_values(&[*link_name, name]).set(is_failing.into());
+                let is_failing = failing_next_hop(link) == Some(next_hop);
+                failing.with_label_values(&[&link.name, name]).set(is_failing.into());
             }
         }
 
         let help = "1 for each of a link's Graphite endpoints that is down.";
         let endpoint_down =
             registry.register_gauge_vec("packetboat_link_endpoint_down", help, &["to", "address"])?;
-        for (link_name, link) in &self.links {
-            for (address, _) in &link.failed_endpoints {
-                endpoint_down.with_label_values(&[*link_name, address]).set(1.0);
+        for link in &self.status.links {
+            for endpoint in &link.failed_endpoints {
+                endpoint_down
+                    .with_label_values(&[&link.name, &endpoint.address])
+                    .set(1.0);
             }
         }
 
@@ -211,7 +219,8 @@ impl NodeMetricsSnapshot<'_> {
             "packetboat_next_hop_certificate_expiry_seconds",
             "Time until a next hop's TLS certificate expires; negative once expired.",
             "address",
-            self.next_hop_certificates
+            self.status
+                .next_hop_certificates
                 .iter()
                 .map(|certificate| (&*certificate.address, certificate.expiry_seconds as f64)),
         )
@@ -219,23 +228,14 @@ impl NodeMetricsSnapshot<'_> {
 }
 
 /// The next hop that keeps the link from delivering.
-fn failing_next_hop<'a>(link: &LinkStatus, next_hops: &'a [NextHopDetails]) -> Option<&'a NextHopDetails> {
+fn failing_next_hop(link: &LinkStatusView) -> Option<&NextHopDetails> {
     match link.state {
         LinkState::Up | LinkState::Paused => None,
         // The last error may predate these states, which only the destination can cause.
-        LinkState::Stalled | LinkState::Refused => next_hops.first(),
-        _ if link.fault.is_at_source => next_hops.last(),
-        _ => {
-            let address = link
-                .fault
-                .endpoint
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default();
-            next_hops
-                .iter()
-                .find(|next_hop| next_hop.addresses.contains(&address))
-                .or(next_hops.first())
-        }
+        LinkState::Stalled | LinkState::Refused => link.next_hops.first(),
+        _ => match find_failed_endpoint(link, &link.error_cause) {
+            Some((next_hop, _)) => Some(next_hop),
+            None => link.next_hops.first(),
+        },
     }
 }

@@ -1,9 +1,10 @@
 //! Gauges for the nodes that send to this node, mostly from their own reports.
 
+use forwarder::LinkState;
 use metrics::{MetricRegistry, MetricsError};
 use pipeline::peers::PEER_SILENCE_TIMEOUT;
 
-use super::{LabeledGaugeSpec, NodeMetricsSnapshot, unix_seconds};
+use super::{LabeledGaugeSpec, NodeGauges, unix_seconds};
 use crate::health::{HealthReportProblem, PeerHealthReport};
 use crate::peers::PeerView;
 
@@ -28,15 +29,15 @@ const PEER_GAUGES: [LabeledGaugeSpec<PeerView, Option<f64>>; 4] = [
     LabeledGaugeSpec {
         name: "packetboat_node_backlog_metrics",
         help: "Metrics in the peer's backlog; absent once the peer has been silent for three minutes.",
-        value: |peer, snapshot| snapshot.peer_backlog(peer).map(|lines| lines as f64),
+        value: |peer, gauges| gauges.peer_backlog(peer).map(|lines| lines as f64),
     },
     LabeledGaugeSpec {
         name: "packetboat_node_backlog_oldest_age_seconds",
         help: "Time since the oldest metric in the peer's backlog was accepted; 0 without a backlog.",
-        value: |peer, snapshot| {
-            let is_known = snapshot.peer_backlog(peer).is_some();
+        value: |peer, gauges| {
+            let is_known = gauges.peer_backlog(peer).is_some();
             if is_known {
-                Some(snapshot.age_seconds(peer.backlog_oldest_ms))
+                Some(gauges.age_seconds(peer.backlog_oldest_ms))
             } else {
                 None
             }
@@ -78,11 +79,14 @@ const PEER_HEALTH_GAUGES: [LabeledGaugeSpec<PeerHealthReport, Option<f64>>; 6] =
     },
 ];
 
-impl NodeMetricsSnapshot<'_> {
+impl NodeGauges<'_> {
     pub(super) fn register_peer_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
+        // The series of a peer that this node cannot hear disappear, so that they raise no alert.
+        let mut peers: Vec<_> = self.status.peers.iter().collect();
+        peers.retain(|peer| !peer.is_excused && !self.has_paused_link_to(&peer.name));
+
         for LabeledGaugeSpec { name, help, value } in PEER_GAUGES {
-            let series = self
-                .peers
+            let series = peers
                 .iter()
                 .filter_map(|peer| Some((peer.name.as_str(), value(peer, self)?)));
             registry.export_labeled_gauge(name, help, "node", series)?;
@@ -93,7 +97,8 @@ impl NodeMetricsSnapshot<'_> {
             "Batches missing from an origin's sequence numbers in its last two runs; only for origins that \
              send everything to this agent.",
             "origin",
-            self.spool
+            self.status
+                .spool
                 .missing
                 .iter()
                 .map(|(origin, &batches)| (origin.as_str(), batches as f64)),
@@ -104,7 +109,8 @@ impl NodeMetricsSnapshot<'_> {
             "Clock skew of the peer, positive if it is ahead of this node; a slow link makes it appear \
              behind.",
             "node",
-            self.clocks
+            self.status
+                .clocks
                 .iter()
                 .map(|clock| (clock.node.as_str(), clock.ahead_ms.0 as f64 / 1000.0)),
         )
@@ -113,6 +119,7 @@ impl NodeMetricsSnapshot<'_> {
     pub(super) fn register_peer_health_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
         for LabeledGaugeSpec { name, help, value } in PEER_HEALTH_GAUGES {
             let series = self
+                .status
                 .peer_health
                 .iter()
                 .filter_map(|report| Some((&*report.name, value(report, self)?)));
@@ -129,7 +136,7 @@ impl NodeMetricsSnapshot<'_> {
         let labels = ["node", "severity", "subject", "kind"];
         let problems = registry.register_gauge_vec("packetboat_node_problem", help, &labels)?;
 
-        for report in &self.peer_health {
+        for report in &self.status.peer_health {
             let topology = report.topology.as_deref().unwrap_or_default();
             versions
                 .with_label_values(&[report.name.as_str(), &report.version, topology])
@@ -155,8 +162,8 @@ impl NodeMetricsSnapshot<'_> {
         let full_times =
             registry.register_gauge_vec("packetboat_estimated_spool_full_seconds", help, &labels)?;
 
-        for estimate in &self.estimates {
-            let values = [self.mesh_name, &estimate.node];
+        for estimate in &self.status.estimates {
+            let values = [&*self.status.mesh, &estimate.node];
             backlogs
                 .with_label_values(&values)
                 .set(estimate.waiting_metrics as f64);
@@ -167,9 +174,20 @@ impl NodeMetricsSnapshot<'_> {
         Ok(())
     }
 
+    fn has_paused_link_to(&self, peer: &str) -> bool {
+        let paused_links = self
+            .status
+            .links
+            .iter()
+            .filter(|link| link.state == LinkState::Paused);
+        paused_links
+            .flat_map(|link| &link.next_hops)
+            .any(|next_hop| next_hop.name == peer)
+    }
+
     /// The backlog that a peer last reported, unless the peer has since gone silent.
     fn peer_backlog(&self, peer: &PeerView) -> Option<i64> {
-        let is_silent = self.now.since(peer.last_seen_ms) >= PEER_SILENCE_TIMEOUT;
+        let is_silent = self.status.now_ms.since(peer.last_seen_ms) >= PEER_SILENCE_TIMEOUT;
         if is_silent { None } else { peer.backlog_metrics }
     }
 }

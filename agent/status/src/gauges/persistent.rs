@@ -2,7 +2,7 @@
 
 use metrics::{Gauge, IntCounter, IntCounterVec, MetricRegistry, MetricsError};
 
-use super::NodeMetricsSnapshot;
+use super::NodeGauges;
 
 /// Metrics that persist between scrapes. A counter must not decrease, even when a late receipt lowers the spool's count
 /// or a corrupt file is replaced. A gauge keeps its last value while the OS does not report one.
@@ -35,8 +35,8 @@ impl MetricsKeptAcrossScrapes {
         })
     }
 
-    pub(crate) fn update(&self, snapshot: &NodeMetricsSnapshot<'_>) {
-        let spool = snapshot.spool;
+    pub(crate) fn update(&self, gauges: &NodeGauges<'_>) {
+        let spool = &gauges.status.spool;
 
         // Metrics that were lost before being accepted belong to no link.
         let link_drops = spool.links.iter().map(|link| (link.name.as_str(), &link.dropped));
@@ -48,7 +48,7 @@ impl MetricsKeptAcrossScrapes {
         }
 
         raise_counter_to(&self.dead_letters_trimmed, spool.evicted_dead_letters);
-        raise_counter_to(&self.rejected_logins, snapshot.clients.rejected_login_count());
+        raise_counter_to(&self.rejected_logins, gauges.clients.rejected_login_count());
 
         if let Some(bytes) = spool.disk_available_bytes {
             self.disk_available_bytes.set(bytes as f64);

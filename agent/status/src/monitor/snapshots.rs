@@ -1,4 +1,4 @@
-//! Gathers the state of all components for `/metrics` and `/status.json`.
+//! Gathers the state of all components in one [`NodeStatus`], from which `/metrics` and `/status.json` are rendered.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,17 +6,16 @@ use std::time::Duration;
 use access::clients::client_errors::ClientErrorKind;
 use access::clients::send_pattern::AnomalousProducer;
 use bytes::Bytes;
-use forwarder::{ClockReading, LinkState, TimeRange, WallTime};
+use forwarder::{ClockReading, TimeRange, WallTime};
 use metrics::REVISION;
 use pipeline::delivery::watermark::UnverifiedRange;
 use pipeline::ingest::rules::most_matched_rules;
 use spool::{ReadConsistency, Spool};
 
-use super::{MonitoredComponents, NodeMonitor, StatusRenderError};
+use super::{NodeMonitor, StatusRenderError};
 use crate::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE, OVERFLOW_COUNTER};
 use crate::estimates::{estimate_spools, find_silent_feeds};
-use crate::gauges::NodeMetricsSnapshot;
-use crate::health::PeerHealthReport;
+use crate::gauges::NodeGauges;
 use crate::inputs::InputActivityView;
 use crate::next_hop::NextHopCertificate;
 use crate::{IncompleteTopologyReload, NodeStatus, OutageView, SpoolForecastView, problems};
@@ -35,86 +34,46 @@ const MAX_LISTED_CLIENTS: usize = 100;
 impl NodeMonitor {
     /// All metrics in the Prometheus text format.
     pub async fn render_metrics(&self) -> Result<Bytes, StatusRenderError> {
-        let mut report = self.0.spool.report().await?;
+        let mut status = self.collect_status(ReadConsistency::Exact).await?;
+        status.anomalous_producers.truncate(MAX_LISTED_CLIENTS);
+
         let forecast = self.lock_state().forecast.clone();
-        let now = self.read_clock_and_adjust_report(&mut report);
-        let MonitoredComponents { node, links, users, .. } = &*self.components();
-
-        self.update_peers(now);
-        let mut peers = self.lock_state().peers.views(now);
-        let snapshot = self.watermark_snapshot(now);
-        let watermarks = self.rate_sites(&snapshot, &report, now);
-        let estimates = estimate_spools(find_silent_feeds(&snapshot, now.wall), &watermarks, &peers);
-        peers.retain(|peer| !self.has_paused_link_to(&peer.name));
-        peers.retain(|peer| !peer.is_excused);
-
-        let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
-        let is_reload_overdue = topology
-            .as_ref()
-            .is_some_and(|topology| topology.changed_ms.is_some());
-        let is_topology_stale = self.lock_state().stale_topology.is_some() || is_reload_overdue;
-
-        let mut databases = Vec::new();
-        for link in links {
-            if let Some(database) = link
-                .next_hops
-                .iter()
-                .find_map(|next_hop| next_hop.database.as_deref())
-            {
-                databases.push((link.watch.name(), database));
-            }
-        }
-
-        let snapshot = NodeMetricsSnapshot {
-            now: now.wall,
-            mesh_name: &node.mesh,
-            node_name: &node.name,
-            node_kind: node.kind,
-            spool: &report,
+        let gauges = NodeGauges {
+            status: &status,
             forecast: &forecast,
-            links: links
-                .iter()
-                .map(|link| (link.watch.name(), link.watch.status()))
-                .collect(),
-            next_hops: links.iter().map(|link| link.next_hops.as_slice()).collect(),
-            next_hop_certificates: NextHopCertificate::for_endpoints(
-                self.components().tls_endpoints(),
-                now.wall,
-            ),
-            databases,
-            carbon: self.unrepaired_carbon_drops(),
-            database_restarts: self.0.delivery.replays().restarts,
-            watermarks,
-            estimates,
-            unverified: snapshot.unverified,
-            duplicate_agents: snapshot.duplicate_agents,
-            acks: self.0.delivery.acks(),
-            peers,
-            peer_health: self.peer_health_reports(now),
-            topology_fingerprint: topology.map(|topology| topology.fingerprint),
-            clocks: self.0.peers.clocks().prune_and_list_clocks(now),
             clients: &self.0.clients,
             inputs_with_expected_silence: self.inputs_with_expected_silence(),
-            anomalous_producers: self
-                .anomalous_producers(now)
-                .into_iter()
-                .take(MAX_LISTED_CLIENTS)
-                .collect(),
-            cardinality: self.0.intake.cardinality().view(),
-            rules: self.0.intake.rule_and_aggregate_counts(),
-            aggregation: self.0.intake.aggregation_view(),
-            locked_out_users: users.users_with_unusable_hash_file().len(),
-            is_draining: self.is_draining(),
-            is_topology_stale,
         };
 
-        self.0.persistent_metrics.update(&snapshot);
-        let registry = snapshot.build_registry()?;
+        self.0.persistent_metrics.update(&gauges);
+        let registry = gauges.build_registry()?;
         Ok(self.0.intake.metrics().encode_text_with(&registry)?.into())
     }
 
     /// The node's full status, including its problems.
     pub async fn read_status(&self, consistency: ReadConsistency) -> Result<NodeStatus, StatusRenderError> {
+        let mut status = self.collect_status(consistency).await?;
+        status.rules = most_matched_rules(status.rules);
+
+        status.problems = problems::diagnose_node(&status);
+        status.consequences = status
+            .problems
+            .extract_if(.., |problem| problem.caused_by.is_some())
+            .collect();
+
+        // The problems have counted all clients.
+        status.anomalous_producers.truncate(MAX_LISTED_CLIENTS);
+        for clients in [&mut status.client_errors, &mut status.otlp_collisions] {
+            if clients.len() > MAX_LISTED_CLIENTS {
+                clients.sort_by_key(|client| std::cmp::Reverse(client.last_ms));
+                clients.truncate(MAX_LISTED_CLIENTS);
+            }
+        }
+        Ok(status)
+    }
+
+    /// The status without problems, and with lists of any length.
+    async fn collect_status(&self, consistency: ReadConsistency) -> Result<NodeStatus, StatusRenderError> {
         let read = |spool: &mut Spool| {
             let report = spool.report()?;
             let losses = spool.losses(WallTime::MIN)?;
@@ -152,6 +111,8 @@ impl NodeMonitor {
 
         self.update_peers(now);
         let peers = self.lock_state().peers.views(now);
+        let peer_health = self.lock_state().peers.health_reports(now.steady());
+
         let mut snapshot = self.watermark_snapshot(now);
         let evicted_ranges = evictions
             .into_iter()
@@ -161,7 +122,7 @@ impl NodeMonitor {
         let watermarks = self.rate_sites(&snapshot, &spool, now);
         let estimates = estimate_spools(find_silent_feeds(&snapshot, now.wall), &watermarks, &peers);
 
-        let mut status = NodeStatus {
+        Ok(NodeStatus {
             mesh: node.mesh,
             name: node.name,
             kind: node.kind,
@@ -189,7 +150,7 @@ impl NodeMonitor {
             short_replay_windows: self.0.delivery.short_replay_windows(),
             acks: self.0.delivery.acks(),
             peers,
-            peer_health: self.peer_health_reports(now),
+            peer_health,
             lost_nodes: self.recently_lost_nodes(now),
             topology,
             inputs: self.input_views(now),
@@ -197,7 +158,7 @@ impl NodeMonitor {
             producers: self.0.intake.producers().top_producers(now.steady()),
             anomalous_producers: self.anomalous_producers(now),
             series: self.0.intake.cardinality().view(),
-            rules: most_matched_rules(self.0.intake.rule_and_aggregate_counts()),
+            rules: self.0.intake.rule_and_aggregate_counts(),
             aggregation: self.0.intake.aggregation_view(),
             draining_since_ms: self.components().draining_since_ms,
             is_drain_unannounced: self.is_draining() && !is_drain_announced,
@@ -213,23 +174,7 @@ impl NodeMonitor {
             rule_collision: self.0.intake.rules().collisions().recent_collision(),
             spool_dir,
             spool,
-        };
-
-        status.problems = problems::diagnose_node(&status);
-        status.consequences = status
-            .problems
-            .extract_if(.., |problem| problem.caused_by.is_some())
-            .collect();
-
-        // The problems have counted all clients.
-        status.anomalous_producers.truncate(MAX_LISTED_CLIENTS);
-        for clients in [&mut status.client_errors, &mut status.otlp_collisions] {
-            if clients.len() > MAX_LISTED_CLIENTS {
-                clients.sort_by_key(|client| std::cmp::Reverse(client.last_ms));
-                clients.truncate(MAX_LISTED_CLIENTS);
-            }
-        }
-        Ok(status)
+        })
     }
 
     /// carbon's drops and counter gaps, except those that a replay has repaired.
@@ -267,10 +212,6 @@ impl NodeMonitor {
         let (mut reload, reloaded_at) = self.lock_state().stale_topology.clone()?;
         reload.since_ms = now.to_wall(reloaded_at);
         Some(reload)
-    }
-
-    fn peer_health_reports(&self, now: ClockReading) -> Vec<PeerHealthReport> {
-        self.lock_state().peers.health_reports(now.steady())
     }
 
     /// Whether the agent rejected metrics recently enough to explain why producers are silent.
@@ -315,15 +256,5 @@ impl NodeMonitor {
             }
         }
         inputs
-    }
-
-    /// Whether a link to the node `name` is paused, in which case its silence is expected.
-    fn has_paused_link_to(&self, name: &str) -> bool {
-        self.components()
-            .links
-            .iter()
-            .filter(|link| link.watch.status().state == LinkState::Paused)
-            .flat_map(|link| &link.next_hops)
-            .any(|next_hop| next_hop.name == name)
     }
 }

@@ -284,7 +284,7 @@ impl LinkRemedyAdvisor {
 }
 
 /// The next hop and address that `error` most likely refers to. `None` if the link has no addresses.
-pub(super) fn find_failed_endpoint<'a>(
+pub(crate) fn find_failed_endpoint<'a>(
     link: &'a LinkStatusView,
     error: &LinkErrorCause,
 ) -> Option<(&'a NextHopDetails, &'a str)> {

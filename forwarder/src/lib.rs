@@ -35,7 +35,7 @@ pub use clock::{Clock, ClockOffset, ClockReading, SteadyTime, TimeRange, WallTim
 pub use connect::TcpOrTlsStream;
 pub use duration::RoundedDuration;
 pub use log_throttle::LogThrottle;
-pub use pump::{Connect, LinkObserver, LinkState, LinkStatus, LinkWatch, PumpExit};
+pub use pump::{Connect, LATE_AGE, LinkObserver, LinkState, LinkStatus, LinkWatch, PumpExit};
 pub use pump::{
     LinkPacer, PacedSource, PoisonDetector, ReconnectBackoff, consume_with_reconnect, pump,
     pump_with_reconnect,

@@ -37,7 +37,7 @@ pub use poison_detector::PoisonDetector;
 pub use reconnect::{Connect, consume_with_reconnect, pump_with_reconnect};
 pub use retry::ReconnectBackoff;
 use watch::SentBatchSummary;
-pub use watch::{LinkObserver, LinkState, LinkStatus, LinkWatch};
+pub use watch::{LATE_AGE, LinkObserver, LinkState, LinkStatus, LinkWatch};
 
 /// How long a stopping pump waits for outstanding receipts.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);

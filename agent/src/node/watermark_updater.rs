@@ -15,7 +15,7 @@ use forwarder::Clock;
 use pipeline::delivery::acks::AckTracker;
 use pipeline::delivery::replay::ReplayManager;
 use pipeline::delivery::watermark::{
-    ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, WatermarkTracker,
+    ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, WATERMARK_UPDATE_INTERVAL, WatermarkTracker,
 };
 use pipeline::peers::PeerTracker;
 use spool::{BacklogScan, ReadConsistency, Spool, SpoolError, SpoolHandle, SpoolReadError};
@@ -28,8 +28,6 @@ pub(super) use self::competitors::CompetitorQueryConfig;
 use super::jobs::NodeContext;
 use super::watermark_file::WatermarkFile;
 
-/// The update interval. Each node on the path adds up to this much watermark lag.
-pub(crate) const WATERMARK_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// The save interval. A crash sets the watermarks back by up to this much, until new watermarks arrive.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the updater checks whether a drain has finished or was cancelled.

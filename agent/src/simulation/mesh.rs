@@ -28,7 +28,7 @@ use super::scenario::{Scenario, ScenarioRoute, TrafficEpisode};
 use super::{LINE_BYTES, create_spool_dir, spawn_detached};
 use crate::node::job_spec::NodeJobSpec;
 use crate::node::setup::NodeSetup;
-use crate::node::watermark_updater::WATERMARK_UPDATE_INTERVAL;
+use pipeline::delivery::watermark::WATERMARK_UPDATE_INTERVAL;
 
 pub(super) const START_TIME_MS: i64 = 1_700_000_000_000;
 /// The index of the queue that carries the traffic.

@@ -68,8 +68,8 @@ use crate::topology_file::LoadedTopologyView;
 
 /// A spool counts as filling once its oldest metric is this old.
 const MIN_AGE_FOR_FILL_FORECAST: Duration = Duration::from_secs(5 * 60);
-/// Younger metrics are usually just in flight, so their count shows no trend.
-const MIN_AGE_FOR_DRAIN_FORECAST: Duration = Duration::from_secs(10);
+/// Younger metrics are usually just in flight, so they show neither a stall nor a trend.
+const MAX_IN_FLIGHT_AGE: Duration = Duration::from_secs(10);
 /// A spool that would take longer than this to fill up does not count as filling.
 const MAX_FILL_FORECAST_SECONDS: u64 = 365 * 24 * 3600;
 
@@ -467,7 +467,7 @@ impl SpoolForecastView {
         for link in &spool.links {
             let is_recent = link
                 .oldest_ms
-                .is_some_and(|oldest| now.wall.since(oldest) < MIN_AGE_FOR_DRAIN_FORECAST);
+                .is_some_and(|oldest| now.wall.since(oldest) < MAX_IN_FLIGHT_AGE);
             if !is_recent && let Some(seconds) = floor_seconds(forecast.drain_seconds(&link.name)) {
                 drain_seconds.insert(link.name.clone(), seconds);
             }

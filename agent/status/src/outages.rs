@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::{ClockReading, LinkState, SteadyTime, WallTime};
+use forwarder::{ClockReading, LATE_AGE, LinkState, SteadyTime, WallTime};
 use spool::{LossEntry, MAX_OUTAGES, Outage, SpoolReport};
 
 use crate::LinkStatusView;
@@ -20,9 +20,7 @@ const DEFAULT_DRAIN_RATE: i64 = 50_000;
 /// A shorter drain is not a useful measurement of the link's throughput.
 const MIN_MEASURABLE_DRAIN_TIME: Duration = Duration::from_secs(30);
 
-/// A link that is up counts as lagging while its oldest metric is at least this old.
-const LAG_THRESHOLD: Duration = Duration::from_secs(60);
-/// The state recorded for a lagging link.
+/// The state recorded for a link that is up, but whose oldest metric is late.
 const LAGGING_STATE: &str = "lagging";
 /// The link name recorded when producers are rejected, as in the loss list.
 const PRODUCER_LINK_NAME: &str = "";
@@ -138,7 +136,7 @@ impl OutageTracker {
         }
         self.end_outages(&failure_key, backlog_lines, oldest, now);
 
-        let has_old_backlog = oldest.is_some_and(|oldest| now.wall.since(oldest) >= LAG_THRESHOLD);
+        let has_old_backlog = oldest.is_some_and(|oldest| now.wall.since(oldest) >= LATE_AGE);
         let is_late = link.late_seconds.is_some() || has_old_backlog;
         // A backlog caused by a failure belongs to that failure's outage.
         let is_recovering = self.open.iter().any(|entry| failure_key.matches(&entry.outage));

@@ -27,6 +27,7 @@ use crate::link_error::{ClassifyLinkError, LinkErrorCause};
 use crate::log_throttle::LogThrottle;
 use crate::pump::in_flight::InFlightBatchTracker;
 use crate::remote_write::LineConversionOmissions;
+pub use lateness::LATE_AGE;
 use lateness::LinkLagDetector;
 use rejections::{RejectedSiteDetector, SiteBatchId};
 use stall::LinkStallDetector;

@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::wire::{OutgoingWatermarkFeed, WatermarkMessages};
-use forwarder::{ClockOffset, WallTime};
+use forwarder::{ClockOffset, LATE_AGE, WallTime};
 use parking_lot::Mutex;
 use spool::{BacklogAcceptTimes, DeletedUnackedMetrics, SeqRangeSet};
 use tokio::sync::watch;
@@ -76,8 +76,10 @@ pub use snapshot::{FeedSnapshot, SiteWatermark, WatermarkSnapshot};
 pub use test_node::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};
 pub use unverified::{UnverifiedDeliveryReason, UnverifiedRange};
 
-/// In a healthy mesh, the watermark lags by less than this.
-pub const LATE_THRESHOLD: Duration = Duration::from_secs(90);
+/// The update interval. Each node on the path adds up to this much watermark lag.
+pub const WATERMARK_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+/// A watermark of this age is late. It trails the metrics by one update at each of up to three nodes.
+pub const LATE_THRESHOLD: Duration = LATE_AGE.saturating_add(WATERMARK_UPDATE_INTERVAL.saturating_mul(3));
 /// A feed whose watermarks are this old has missed several updates, and can make this node's watermark late.
 pub const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_THRESHOLD.as_secs() / 2);
 /// Maximum number of send sequence ranges kept for the current runs, across all feeds. A run is one start of a link.

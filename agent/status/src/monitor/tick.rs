@@ -1,7 +1,6 @@
 //! The monitor's periodic work: updates the forecasts and the history, logs losses and problems, and records outages.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use forwarder::{ClockReading, WallTime};
 use line::InputKind;
@@ -10,10 +9,7 @@ use spool::{ReadConsistency, Spool, SpoolClosedError, SpoolReadError, SpoolRepor
 
 use super::{MonitoredComponents, MonitoredLink, NodeMonitor};
 use crate::outages::OutageTracker;
-use crate::{NodeKind, NodeStatus, losses};
-
-/// The backlog of a link is late once its oldest metric has waited for this long.
-const LATE_BACKLOG_THRESHOLD: Duration = Duration::from_secs(10);
+use crate::{MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus, losses};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MonitorTickKind {
@@ -113,18 +109,18 @@ impl NodeMonitor {
     fn tick_links(&self, report: &SpoolReport, now: WallTime) {
         let paced_links = self.0.delivery.acks().paced_links;
         for MonitoredLink { watch, .. } in &self.components().links {
-            let mut late_lines = 0;
+            let mut waiting_lines = 0;
             if let Some(link) = report.links.iter().find(|link| link.name == watch.name()) {
-                let is_late = link
+                let is_waiting = link
                     .oldest_ms
-                    .is_some_and(|oldest| now.since(oldest) >= LATE_BACKLOG_THRESHOLD);
+                    .is_some_and(|oldest| now.since(oldest) >= MAX_IN_FLIGHT_AGE);
                 // A link that waits for the consumers is not stalled at its next hop.
-                if is_late && !paced_links.contains(&link.name) {
-                    late_lines = link.queued_lines();
+                if is_waiting && !paced_links.contains(&link.name) {
+                    waiting_lines = link.queued_lines();
                 }
             }
 
-            watch.update_stall_state(late_lines);
+            watch.update_stall_state(waiting_lines);
         }
     }
 

@@ -4,13 +4,13 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use forwarder::WallTime;
 use forwarder::catch_up::CatchUpLimit;
+use forwarder::{LATE_AGE, WallTime};
 use pipeline::delivery::watermark::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 
-/// A watermark of this age triggers a warning.
-pub(crate) const BEHIND_THRESHOLD: Duration = Duration::from_secs(120);
+/// A late watermark triggers a warning at this age, by which its cause has been reported.
+pub(crate) const BEHIND_THRESHOLD: Duration = LATE_AGE.saturating_mul(2);
 
 /// The state of a site's watermark, worst first.
 #[derive(

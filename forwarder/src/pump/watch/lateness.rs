@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A batch of this age is late. The link has caught up once no late batch has been confirmed for this long.
-const LATE_BATCH_AGE: Duration = Duration::from_secs(60);
+/// A metric is late if it was accepted this long ago and has not arrived. The other thresholds for delays derive from it.
+pub const LATE_AGE: Duration = Duration::from_secs(60);
 /// A link is late once it has delivered only late batches for this long. An agent sends a new batch every minute.
-const MIN_LATE_STREAK_DURATION: Duration = Duration::from_secs(120);
+const MIN_LATE_STREAK_DURATION: Duration = LATE_AGE.saturating_mul(2);
 
 /// The current streak of late batches.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ struct LateBatchStreak {
 impl LinkLagDetector {
     /// Records that the next hop confirmed a batch of this `age`.
     pub(super) fn on_confirmed(&mut self, age: Duration, now: Instant) {
-        if age < LATE_BATCH_AGE {
+        if age < LATE_AGE {
             self.streak = None;
             return;
         }
@@ -45,9 +45,9 @@ impl LinkLagDetector {
         Some(streak.age)
     }
 
+    /// The link has caught up once it has confirmed no late batch for a while.
     fn current_streak(&self, now: Instant) -> Option<LateBatchStreak> {
-        self.streak
-            .filter(|streak| now - streak.last_confirmed_at < LATE_BATCH_AGE)
+        self.streak.filter(|streak| now - streak.last_confirmed_at < LATE_AGE)
     }
 }
 

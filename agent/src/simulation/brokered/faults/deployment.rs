@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep};
 use topology::Topology;
 use topology::model::{Mesh, MeshRoster};
 
-use crate::node::watermark_updater::WATERMARK_UPDATE_INTERVAL;
 use crate::simulation::brokered::broker::{SimulatedBroker, SimulatedBrokerConnector};
 use crate::simulation::brokered::deployment::{LAN_LATENCY, LARGE_SPOOL_BYTES, WAN_LATENCY};
 use crate::simulation::create_spool_dir;
@@ -27,6 +26,7 @@ use crate::simulation::mesh::START_TIME_MS;
 use crate::simulation::network::SimulatedNetwork;
 use crate::simulation::node::{SimulatedHost, SimulatedNode};
 use crate::simulation::scenario::{InjectedFaultKind, Scenario};
+use pipeline::delivery::watermark::WATERMARK_UPDATE_INTERVAL;
 
 pub(super) const US: &str = "us";
 pub(super) const SA: &str = "sa";

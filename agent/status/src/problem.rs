@@ -43,7 +43,7 @@ pub struct StatusProblem {
     #[serde(default)]
     #[serde(rename = "tense")]
     pub(crate) phase: ProblemImpactTiming,
-    /// Whether another node's expired certificate could explain this problem. Release 0.3.0 uses it instead of `kind`.
+    /// Whether another node's expired certificate could explain this problem. Only release 0.3.0 reads it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_tls_failure: bool,
 }

@@ -15,7 +15,6 @@ pub(crate) mod estimates;
 mod finding;
 mod graph;
 mod graphite;
-mod legacy;
 mod link_advisor;
 mod links;
 mod network;
@@ -42,9 +41,9 @@ pub(crate) use super::problem::{ComponentKind, ProblemImpactTiming};
 pub(crate) use causes::attribute;
 pub(crate) use finding::{Finding, group_late_sites};
 pub(crate) use graph::{DeliveryGraph, Edge};
-pub(crate) use legacy::infer_kind_and_component;
 pub(crate) use link_advisor::find_failed_endpoint;
 pub(crate) use node::local_clock_problem;
+pub(crate) use suspects::set_suspected_component;
 
 /// Clients, users or nodes with the same error are grouped into one problem, which names at most this many.
 const MAX_LISTED_NAMES: usize = 3;
@@ -115,7 +114,7 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
     let now = status.now_ms;
     let mut findings = Vec::new();
     for mut problem in observe_problems(status) {
-        suspects::set_suspected_component(&mut problem, status);
+        set_suspected_component(&mut problem, status);
         findings.push(Finding::new(Component::node(&status.name), problem, now));
     }
     for watermark in &status.watermarks {

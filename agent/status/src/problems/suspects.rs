@@ -6,7 +6,7 @@ use crate::next_hop::{NextHopDetails, NextHopKind};
 use crate::{LinkStatusView, NodeStatus};
 
 /// Sets the component of `problem`, unless it already has one. The default is the node itself.
-pub(super) fn set_suspected_component(problem: &mut StatusProblem, status: &NodeStatus) {
+pub(crate) fn set_suspected_component(problem: &mut StatusProblem, status: &NodeStatus) {
     if problem.component.kind == ComponentKind::Unknown {
         problem.component =
             find_other_suspect(problem, status).unwrap_or_else(|| Component::node(&status.name));

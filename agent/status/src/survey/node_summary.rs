@@ -161,9 +161,6 @@ fn worst_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     } else {
         [&status.problems[..], &status.consequences[..]].concat()
     };
-    for problem in &mut problems {
-        problems::infer_kind_and_component(problem, status);
-    }
 
     // The survey combines the watermarks and estimates of all writers, and compares all topologies.
     problems.retain(|problem| {

@@ -5,11 +5,10 @@ use std::time::Duration;
 use forwarder::{LinkState, WallTime};
 
 use super::rounded_duration;
-use crate::NodeStatus;
 use crate::health::PeerHealthReport;
 use crate::problems::{
-    self, Component, ComponentKind, DeliveryGraph, Finding, ProblemKind, ProblemSubject, Severity,
-    StatusProblem,
+    Component, ComponentKind, DeliveryGraph, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem,
+    local_clock_problem,
 };
 use crate::survey::node_summary::{MeshLinkSummary, SurveyedNodeSummary};
 use crate::survey::results::SurveyResults;
@@ -49,7 +48,7 @@ pub(super) fn findings_from_status(
     let offset = summary.clock_time.offset_from(median_clock);
     let reports_skew = problems.iter().any(|problem| problem.kind == ProblemKind::ClockSkew);
     if offset.abs() > MAX_CLOCK_SKEW && !reports_skew {
-        problems.push(problems::local_clock_problem(offset, "the mesh").with_component(node.clone()));
+        problems.push(local_clock_problem(offset, "the mesh").with_component(node.clone()));
     }
 
     for link in &summary.stats.links {
@@ -87,7 +86,6 @@ pub(super) fn findings_from_health_report(
     graph: &DeliveryGraph<'_>,
 ) -> Vec<Finding> {
     let node = Component::node(&health.name);
-    let known_status = NodeStatus { name: health.name.clone(), ..NodeStatus::default() };
     let receiver_edges = graph.opened_by(&Component::node(receiver));
 
     let mut findings = Vec::new();
@@ -101,7 +99,6 @@ pub(super) fn findings_from_health_report(
         }
 
         let mut problem = entry.problem.clone();
-        problems::infer_kind_and_component(&mut problem, &known_status);
         problem.remedy =
             format!("it reports: \"{}\". Run `packetboat status` on its host for details", problem.remedy);
 

@@ -8,6 +8,8 @@ use topology::Topology;
 use topology::model::MeshRoster;
 
 use super::*;
+use crate::NodeStatus;
+use crate::problems::{ProblemKind, set_suspected_component};
 use crate::survey::SurveyHistory;
 use crate::survey::fetch::NodeQueryError;
 use crate::survey::rabbitmq::{RabbitMqClusterState, RabbitMqNodeState, RabbitMqResourceAlarm};
@@ -43,16 +45,24 @@ fn record_status(results: &mut SurveyResults<'_>, name: &str, mut status: Value)
     status["name"] = name.into();
     status["now_ms"] = NOW_MS.into();
     status["spool_dir"] = "/spool".into();
-    results.record_local_response(name, Ok(&serde_json::from_value(status).unwrap()));
+
+    let mut status: NodeStatus = serde_json::from_value(status).unwrap();
+    for mut problem in std::mem::take(&mut status.problems) {
+        if problem.kind != ProblemKind::Unknown {
+            set_suspected_component(&mut problem, &status);
+        }
+        status.problems.push(problem);
+    }
+    results.record_local_response(name, Ok(&status));
 }
 
 fn record_failure(results: &mut SurveyResults<'_>, name: &str, kind: NodeQueryErrorKind) {
     results.record_local_response(name, Err(&NodeQueryError { kind, text: "why".to_owned() }));
 }
 
-fn problem_json(severity: &str, tense: &str, subject: &str, minutes: i64) -> Value {
+fn problem_json(kind: &str, severity: &str, tense: &str, subject: &str, minutes: i64) -> Value {
     let since_ms = NOW_MS - minutes * MINUTE_MS;
-    json!({ "severity": severity, "tense": tense, "subject": subject, "text": "bad", "remedy": "fix it", "since_ms": since_ms })
+    json!({ "kind": kind, "severity": severity, "tense": tense, "subject": subject, "text": "bad", "remedy": "fix it", "since_ms": since_ms })
 }
 
 /// The status of a node that last heard from `dmz` this many `minutes` ago.
@@ -63,7 +73,7 @@ fn status_with_dmz_contact(minutes: i64) -> Value {
     let mut problems = Vec::new();
     if minutes > 3 {
         dmz["silent_since_ms"] = last_ms.into();
-        problems.push(problem_json("critical", "present", "node dmz", minutes));
+        problems.push(problem_json("peer_silent", "critical", "present", "node dmz", minutes));
     }
 
     json!({ "neighbours": [dmz], "problems": problems })
@@ -74,7 +84,7 @@ fn paused_status(next_hop: &str, kind: &str) -> Value {
     json!({
         "links": [{ "name": next_hop, "state": "paused", "next_hops": [{ "name": next_hop, "kind": kind }] }],
         "spool": { "links": [{ "name": next_hop }] },
-        "problems": [problem_json("info", "present", &format!("link {next_hop}"), 6)],
+        "problems": [problem_json("link_paused", "info", "present", &format!("link {next_hop}"), 6)],
     })
 }
 
@@ -111,8 +121,8 @@ fn dead_consumers_come_before_everything_else() {
     let roster = roster();
     let mut results = healthy_results(&roster);
     let problems = [
-        problem_json("warning", "future", "certificate /c", 0),
-        problem_json("critical", "losing", "spool", 1),
+        problem_json("certificate_expiring", "warning", "future", "certificate /c", 0),
+        problem_json("spool_full", "critical", "losing", "spool", 1),
     ];
     record_status(&mut results, "us", json!({ "problems": problems }));
     for name in ["dmz", "one", "two"] {
@@ -175,11 +185,11 @@ fn an_old_loss_hides_no_live_outage_and_equal_problems_are_one() {
     let roster = roster();
     let mut results = healthy_results(&roster);
     let links = json!([{ "name": "mq", "state": "down", "next_hops": [{ "kind": "broker", "name": "mq" }] }]);
-    let outage = |minutes| problem_json("warning", "present", "link mq", minutes);
+    let outage = |minutes| problem_json("link_down", "warning", "present", "link mq", minutes);
     record_status(
         &mut results,
         "us",
-        json!({ "problems": [problem_json("warning", "past", "spool", 0), outage(2)], "links": links }),
+        json!({ "problems": [problem_json("data_lost", "warning", "past", "spool", 0), outage(2)], "links": links }),
     );
     record_status(&mut results, "eu", json!({ "problems": [outage(1)], "links": links }));
 
@@ -243,7 +253,7 @@ fn a_pause_and_a_drain_are_shown_and_are_no_problem() {
     record_status(
         &mut results,
         "eu",
-        json!({ "links": links, "problems": [problem_json("info", "present", "link mq", 1)] }),
+        json!({ "links": links, "problems": [problem_json("link_paused", "info", "present", "link mq", 1)] }),
     );
 
     assert_eq!(overview_lines(results), ["eu paused, us draining"]);
@@ -323,7 +333,7 @@ fn a_release_that_reports_no_problems_is_diagnosed_here() {
 fn clock_skew_is_attributed_to_its_node() {
     let roster = roster();
     let mut results = healthy_results(&roster);
-    let mut skew_problem = problem_json("warning", "present", "node dmz", 1);
+    let mut skew_problem = problem_json("peer_clock_skew", "warning", "present", "node dmz", 1);
     skew_problem["text"] = "its clock is 2h behind this host's".into();
     record_status(&mut results, "eu", json!({ "problems": [skew_problem] }));
     let skewed_status = json!({ "name": "dmz", "now_ms": NOW_MS - 120 * MINUTE_MS, "spool_dir": "/spool" });
@@ -342,13 +352,15 @@ fn a_pause_is_no_problem_of_the_other_end() {
     let paused =
         |to: &str| json!([{ "name": to, "state": "paused", "next_hops": [{ "name": to, "kind": "agent" }] }]);
     record_status(&mut results, "us", paused_status("eu", "agent"));
-    let silence =
-        [problem_json("critical", "present", "node us", 4), problem_json("info", "present", "link dmz", 4)];
+    let silence = [
+        problem_json("peer_silent", "critical", "present", "node us", 4),
+        problem_json("link_paused", "info", "present", "link dmz", 4),
+    ];
     record_status(&mut results, "eu", json!({ "links": paused("dmz"), "problems": silence }));
     record_status(
         &mut results,
         "dmz",
-        json!({ "problems": [problem_json("critical", "present", "queue /queue/graphite", 4)] }),
+        json!({ "problems": [problem_json("queue_unconsumed", "critical", "present", "queue /queue/graphite", 4)] }),
     );
 
     assert_eq!(overview_lines(results), ["mq unknown, us paused, eu paused"]);
@@ -362,7 +374,7 @@ fn consumer_status(state: &str) -> Value {
     let problems = if state == "up" {
         Vec::new()
     } else {
-        vec![problem_json("warning", "present", "link g", 5)]
+        vec![problem_json("link_down", "warning", "present", "link g", 5)]
     };
     json!({ "links": [link], "problems": problems })
 }
@@ -375,7 +387,7 @@ fn a_database_that_no_writer_reaches_comes_first() {
         record_status(
             &mut results,
             "us",
-            json!({ "problems": [problem_json("critical", "losing", "spool", 1)] }),
+            json!({ "problems": [problem_json("spool_full", "critical", "losing", "spool", 1)] }),
         );
         record_status(&mut results, "one", consumer_status("down"));
         match other {
@@ -407,8 +419,7 @@ fn a_node_that_cannot_be_queried_has_the_problems_that_it_reported() {
     let roster = roster();
     let mut results = healthy_results(&roster);
     let mut status = status_with_dmz_contact(1);
-    status["neighbours_health"] =
-        json!([{ "name": "dmz", "problems": [problem_json("critical", "future", "spool", 0)] }]);
+    status["neighbours_health"] = json!([{ "name": "dmz", "problems": [problem_json("spool_filling", "critical", "future", "spool", 0)] }]);
     record_status(&mut results, "eu", status);
     record_failure(&mut results, "dmz", NodeQueryErrorKind::Unreachable);
 
@@ -450,15 +461,14 @@ fn a_node_with_another_topology_is_named_after_the_rollout() {
 fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
     let roster = roster();
     let mut results = healthy_results(&roster);
-    let mut tls_problem = problem_json("critical", "present", "link eu", 1);
-    tls_problem["is_tls_failure"] = true.into();
+    let tls_problem = problem_json("link_tls_failed", "critical", "present", "link eu", 1);
     record_status(
         &mut results,
         "us",
         json!({ "problems": [tls_problem], "links": [{ "name": "eu", "state": "down", "next_hops": [{ "name": "eu" }] }] }),
     );
 
-    let expired = problem_json("critical", "present", "certificate /c", 9);
+    let expired = problem_json("certificate_expired", "critical", "present", "certificate /c", 9);
     record_status(
         &mut results,
         "eu",
@@ -471,16 +481,19 @@ fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
 #[test]
 fn an_expired_certificate_explains_only_tls_failures() {
     let roster = roster();
-    for subject in ["link eu", "client a"] {
-        for is_tls_failure in [false, true] {
+    let cases = [
+        ("link eu", ["link_down", "link_tls_failed"]),
+        ("client a", ["client_sessions_failing", "client_tls_failed"]),
+    ];
+    for (subject, kinds) in cases {
+        for (kind, is_tls_failure) in kinds.into_iter().zip([false, true]) {
             let mut results = healthy_results(&roster);
-            let mut own_problem = problem_json("warning", "present", subject, 1);
-            own_problem["is_tls_failure"] = is_tls_failure.into();
+            let own_problem = problem_json(kind, "warning", "present", subject, 1);
             let links =
                 json!([{ "name": "eu", "state": "down", "next_hops": [{ "kind": "agent", "name": "eu" }] }]);
             record_status(&mut results, "us", json!({ "problems": [own_problem], "links": links }));
             let certificates = json!([{ "file": "/c", "expiry_seconds": -9, "is_stale": false }]);
-            let expired = problem_json("critical", "present", "certificate /c", 9);
+            let expired = problem_json("certificate_expired", "critical", "present", "certificate /c", 9);
             record_status(&mut results, "eu", json!({ "certificates": certificates, "problems": [expired] }));
 
             assert_eq!(
@@ -501,7 +514,7 @@ fn a_dead_node_and_the_links_to_it_are_one_problem() {
     record_status(
         &mut results,
         "us",
-        json!({ "problems": [problem_json("warning", "present", "link eu", 1)], "links": links }),
+        json!({ "problems": [problem_json("link_down", "warning", "present", "link eu", 1)], "links": links }),
     );
     record_failure(&mut results, "eu", NodeQueryErrorKind::ConnectionRefused);
     results.brokers.insert("mq", Ok(broker_with_queue(0, 2)));

@@ -6,7 +6,6 @@ use forwarder::LinkState;
 use forwarder::link_error::{LinkErrorCause, LinkErrorKind};
 
 use super::*;
-use crate::NodeStatus;
 use crate::problems::diagnose_node;
 use crate::sites::SiteWatermarkStatus;
 
@@ -84,20 +83,18 @@ impl Mesh {
         MeshOverview::from_results("m", results, WallTime(NOW_MS))
     }
 
-    /// Asserts that exactly these components have a problem and are shown as at fault, with any release.
+    /// Asserts that exactly these components have a problem and are shown as at fault.
     #[track_caller]
     fn assert_at_fault(&self, expected: &[&str]) {
-        for is_old_release in [false, true] {
-            let overview = self.survey(is_old_release);
-            let mut listed: Vec<_> = overview
-                .problems
-                .iter()
-                .map(|entry| entry.problem.component.to_string())
-                .collect();
-            listed.sort();
-            assert_eq!(listed, expected, "old release: {is_old_release}");
-            assert_eq!(shown_at_fault(&overview), expected, "old release: {is_old_release}");
-        }
+        let overview = self.survey(false);
+        let mut listed: Vec<_> = overview
+            .problems
+            .iter()
+            .map(|entry| entry.problem.component.to_string())
+            .collect();
+        listed.sort();
+        assert_eq!(listed, expected);
+        assert_eq!(shown_at_fault(&overview), expected);
     }
 }
 
@@ -209,8 +206,7 @@ fn a_health_report_cannot_shift_the_blame_and_may_have_unknown_kinds() {
     for (kind, component_kind, name) in
         [("link_down", "database", "g:2003"), ("node_down", "node", "eu"), ("eclipse", "moon", "io")]
     {
-        let mut problem = problem_json("critical", "present", "spool", 1);
-        problem["kind"] = kind.into();
+        let mut problem = problem_json(kind, "critical", "present", "spool", 1);
         problem["component"] = json!({ "kind": component_kind, "name": name });
         problem["caused_by"] = json!({ "kind": "broker", "name": "mq" });
 
@@ -236,4 +232,14 @@ fn a_clock_that_both_consumers_notice_is_one_fault_of_its_host() {
     let overview = mesh.survey(false);
     assert_eq!(overview.problems[0].problem.subject.to_string(), "node dmz");
     assert_eq!(overview.nodes[0].description, "its clock is 10m ahead of this host's (reported by one)");
+}
+
+#[test]
+fn a_problem_without_a_kind_is_shown_as_sent_and_counts_as_a_cause() {
+    let overview = without_carbon().survey(true);
+
+    assert_eq!(shown_at_fault(&overview), ["one", "two"]);
+    for entry in &overview.problems {
+        assert!(entry.problem.text.starts_with("down"), "{entry:?}");
+    }
 }

@@ -1,5 +1,7 @@
 //! Size limits for batches and lines.
 
+pub use topology::model::MAX_LINE_BYTES;
+
 /// Maximum number of raw (decoded) bytes in one batch, and in one SEND that joins several.
 pub const MAX_BATCH_RAW_BYTES: usize = 64 * 1024;
 /// Maximum number of raw bytes in a columnar SEND. Twice as many would save only another tenth of the traffic.
@@ -9,5 +11,3 @@ pub const MAX_COLUMNAR_RAW_BYTES: usize = 8 * MAX_BATCH_RAW_BYTES;
 pub const MAX_BATCH_PARTS: usize = 200;
 /// Maximum number of lines in a batch that an agent creates.
 pub const MAX_BATCH_LINES: u32 = 1000;
-/// Maximum line length in bytes, excluding the LF.
-pub const MAX_LINE_BYTES: usize = 4096;

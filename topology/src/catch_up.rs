@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::model::{
     Agent, AgentOrConsumer, Consumer, DatabaseUpstream, GraphiteUpstream, GraphiteWebSettings, Link,
-    LinkPacing, Mesh, QueueFeedGraph, RosterDatabase, backlog_name,
+    LinkPacing, Mesh, MeshGraph, RosterDatabase, backlog_name,
 };
 use crate::remote_write_paths::RemoteWritePathNodes;
 
@@ -91,7 +91,7 @@ impl CatchUpPlan {
 
     fn add_backlogs(&mut self, mesh: &Mesh, agent: &Agent) {
         let paths = RemoteWritePathNodes::new(mesh);
-        let queues = QueueFeedGraph::from_mesh(mesh);
+        let queues = MeshGraph::from_mesh(mesh);
 
         for link in &agent.forward {
             for link_queue in link.queues.iter() {
@@ -157,7 +157,7 @@ fn database_policy(database: &DatabaseUpstream, pacing: LinkPacing) -> CatchUpPo
 fn broker_policy<'m>(
     mesh: &'m Mesh,
     paths: &RemoteWritePathNodes,
-    queues: &QueueFeedGraph<'m>,
+    queues: &MeshGraph<'m>,
     link: &'m Link,
     queue: &'m str,
 ) -> CatchUpPolicy {

@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 
 use crate::TopologyDiagnostic;
-use crate::model::{BrokerAckMode, DeclaredMachine, ListenProtocol, Mesh, NodeSettingsRef, QueueFeedGraph};
+use crate::model::{BrokerAckMode, DeclaredMachine, ListenProtocol, Mesh, MeshGraph, NodeSettingsRef};
 use crate::remote_write_paths::RemoteWritePathNodes;
 
 /// The node pairs in which the first node queries the second for its watermarks.
@@ -18,7 +18,7 @@ pub(crate) fn watermark_query_pairs(mesh: &Mesh) -> Vec<(NodeSettingsRef<'_>, No
     let mut pairs = Vec::new();
     let mut seen_pairs = HashSet::new();
 
-    for (source, readers) in QueueFeedGraph::from_mesh(mesh).competing_consumer_groups() {
+    for (source, readers) in MeshGraph::from_mesh(mesh).competing_consumer_groups() {
         let needs_queries = mesh
             .brokers
             .iter()
@@ -104,7 +104,7 @@ fn prometheus_reordering_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
     let write_paths = RemoteWritePathNodes::new(mesh);
     let mut warnings = Vec::new();
 
-    for (source, mut readers) in QueueFeedGraph::from_mesh(mesh).competing_consumer_groups() {
+    for (source, mut readers) in MeshGraph::from_mesh(mesh).competing_consumer_groups() {
         readers.retain(|reader| write_paths.leads_to_prometheus(reader.name));
         let [first, second, ..] = readers[..] else { continue };
 

@@ -1,7 +1,7 @@
 //! Warns about settings that weaken `verify_senders` and `prefixes`, or that make consumers reject a site's own metrics.
 
 use crate::TopologyDiagnostic;
-use crate::model::{Agent, LinkGraph, Mesh, NamePattern, RuleOutcome, User, apply_rules_uncompiled};
+use crate::model::{Agent, Mesh, MeshGraph, NamePattern, RuleOutcome, User, apply_rules_uncompiled};
 use crate::names::escape_for_message;
 
 pub(crate) fn login_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
@@ -56,7 +56,7 @@ pub(crate) fn login_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
 
 fn shared_login_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
     let mut warnings = Vec::new();
-    for (broker, logins) in LinkGraph::from_mesh(mesh).verified_logins() {
+    for (broker, logins) in MeshGraph::from_mesh(mesh).verified_logins() {
         for (login, scope) in &logins.scopes {
             let [first, second, ..] = Vec::from_iter(&scope.agents)[..] else {
                 continue;

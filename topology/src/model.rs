@@ -6,9 +6,9 @@ mod acks;
 mod aggregate;
 mod expected_senders;
 mod feeds;
+mod graph;
 mod label_template;
 mod link_filter;
-mod link_graph;
 mod listen;
 mod logins;
 mod lookup;
@@ -16,6 +16,7 @@ mod machine;
 mod name_regex;
 mod name_template;
 mod node;
+mod origins;
 mod otlp;
 mod pattern;
 mod pattern_list;
@@ -42,12 +43,12 @@ pub use aggregate::{
 };
 pub(crate) use expected_senders::ClientSelector;
 pub use expected_senders::{ClientSelectorList, SenderWarningExemptions};
-pub(crate) use feeds::QueueFeedGraph;
 pub use feeds::{InboundFeed, backlog_name};
+pub(crate) use graph::canonical_queue_name;
+pub use graph::{MeshGraph, Subscription};
 pub(crate) use label_template::LabelTemplateSegment;
 pub use label_template::{LabelExtractionTemplate, LabeledSeries};
 pub use link_filter::{LinkFilter, can_inherit_backlog};
-pub use link_graph::LinkGraph;
 pub use listen::*;
 pub use logins::{BrokerLogins, LoginScope, USER_ID_HEADER};
 pub use lookup::UnknownNodeError;
@@ -74,6 +75,9 @@ pub use rule::{Rule, RuleAction, RuleOutcome, apply_rules, apply_rules_uncompile
 pub use shard_link::{ShardLinkName, find_shard_successors};
 pub use upstream::*;
 pub use view::NodeMeshContext;
+
+/// Maximum line length in bytes, excluding the LF.
+pub const MAX_LINE_BYTES: usize = 4096;
 
 /// A whole mesh: every node of one topology file.
 #[derive(Debug, Clone, PartialEq)]

@@ -14,7 +14,7 @@ mod settings;
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use crate::model::{AgentOrConsumer, DeclaredMachine, LinkGraph, Mesh, NodeMeshContext, NodeSettingsRef};
+use crate::model::{AgentOrConsumer, DeclaredMachine, Mesh, MeshGraph, NodeMeshContext, NodeSettingsRef};
 use crate::route::{MetricRouteWaypoint, RouteHop, RouteTracer};
 use change::TopologyChangeEffect::{Orphan, Reload, Reroute, Restart, Start};
 use change::{ALL_NODES, NodeChangeRecorder, PlannedChanges};
@@ -56,8 +56,8 @@ pub fn plan_changes(old: &Mesh, new: &Mesh) -> Vec<PlannedChange> {
 
 /// The old and the new mesh, indexed for comparing their nodes.
 struct OldAndNewMesh<'m> {
-    old: LinkGraph<'m>,
-    new: LinkGraph<'m>,
+    old: MeshGraph<'m>,
+    new: MeshGraph<'m>,
     /// A node's systemd unit identifies it across versions.
     new_nodes_by_unit: HashMap<String, NodeSettingsRef<'m>>,
     /// Whether the part of the [`NodeMeshContext`] that all nodes share has changed.
@@ -67,8 +67,8 @@ struct OldAndNewMesh<'m> {
 impl<'m> OldAndNewMesh<'m> {
     fn new(old: &'m Mesh, new: &'m Mesh) -> Self {
         Self {
-            old: LinkGraph::from_mesh(old),
-            new: LinkGraph::from_mesh(new),
+            old: MeshGraph::from_mesh(old),
+            new: MeshGraph::from_mesh(new),
             new_nodes_by_unit: new.nodes().map(|node| (node.systemd_unit(), node)).collect(),
             has_common_context_changed: old.common_context() != new.common_context(),
         }
@@ -94,7 +94,7 @@ impl<'m> OldAndNewMesh<'m> {
 
     /// Whether the [`NodeMeshContext`] of the node `name` differs between the versions.
     fn has_node_context_changed(&self, name: &str) -> bool {
-        let local_view = |graph: &LinkGraph<'_>| graph.fill_agent_context(name, NodeMeshContext::default());
+        let local_view = |graph: &MeshGraph<'_>| graph.fill_agent_context(name, NodeMeshContext::default());
         self.has_common_context_changed || local_view(&self.old) != local_view(&self.new)
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! Prometheus rejects out-of-order samples, so fresh metrics must not overtake a backlog on these paths.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
-use crate::model::{ListenProtocol, Mesh};
+use crate::model::{ListenProtocol, Mesh, MeshGraph};
 
 /// Classifies nodes by their position on remote write paths.
 pub(crate) struct RemoteWritePathNodes {
@@ -20,7 +20,6 @@ pub(crate) struct RemoteWritePathNodes {
 
 impl RemoteWritePathNodes {
     pub(crate) fn new(mesh: &Mesh) -> Self {
-        let mut hops = Vec::new();
         let mut listeners = Vec::new();
         let mut writers = Vec::new();
 
@@ -32,16 +31,13 @@ impl RemoteWritePathNodes {
                 listeners.push(name);
             }
 
-            hops.extend(agent.collect.iter().map(|collect| (collect.from.as_str(), name)));
             for link in &agent.forward {
-                hops.extend(link.to.iter().map(|to| (name, to.as_str())));
                 if let Some(database) = link.upstream.database() {
                     writers.push((name, database, link.pacing));
                 }
             }
         }
         for consumer in &mesh.consumers {
-            hops.push((&consumer.from, &consumer.name));
             writers.push((&consumer.name, &consumer.database, consumer.pacing));
         }
 
@@ -61,12 +57,12 @@ impl RemoteWritePathNodes {
             }
         }
 
-        let reversed_hops = hops.iter().map(|&(from, to)| (to, from));
+        let graph = MeshGraph::from_mesh(mesh);
         Self {
-            after_listener: reachable_nodes(listeners, hops.iter().copied()),
-            before_prometheus: reachable_nodes(prometheus_writers, reversed_hops.clone()),
-            before_graphite: reachable_nodes(graphite_writers, reversed_hops.clone()),
-            before_default_pace: reachable_nodes(default_pace_writers, reversed_hops),
+            after_listener: graph.downstream_of(listeners),
+            before_prometheus: graph.upstream_of(prometheus_writers),
+            before_graphite: graph.upstream_of(graphite_writers),
+            before_default_pace: graph.upstream_of(default_pace_writers),
         }
     }
 
@@ -117,30 +113,6 @@ pub(crate) fn keep_order_on_remote_write_links(mesh: &mut Mesh) {
             }
         }
     }
-}
-
-/// The nodes in `starts`, and all nodes reachable from them through `edges`.
-fn reachable_nodes<'m>(
-    starts: Vec<&'m str>,
-    edges: impl Iterator<Item = (&'m str, &'m str)>,
-) -> HashSet<String> {
-    if starts.is_empty() {
-        return HashSet::new();
-    }
-
-    let mut successors = HashMap::<_, Vec<_>>::new();
-    for (from, to) in edges {
-        successors.entry(from).or_default().push(to);
-    }
-
-    let mut nodes = HashSet::new();
-    let mut stack = starts;
-    while let Some(node) = stack.pop() {
-        nodes.insert(node.to_owned());
-        // Remove the edges, so that each is followed only once.
-        stack.extend(successors.remove(node).unwrap_or_default());
-    }
-    nodes
 }
 
 #[cfg(test)]

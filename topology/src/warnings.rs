@@ -5,7 +5,7 @@ use crate::aggregate_warnings::{aggregate_warnings, shared_wait_hints};
 use crate::login_warnings::login_warnings;
 use crate::model::{
     Agent, Broker, BrokerAckMode, DatabaseUpstream, GraphiteConfirmMode, GraphiteUpstream, Link,
-    LinkEncoding, LinkGraph, LinkPacing, Mesh, QueueFeedGraph,
+    LinkEncoding, LinkPacing, Mesh, MeshGraph,
 };
 use crate::remote_write_paths::RemoteWritePathNodes;
 use crate::{TopologyDiagnostic, competing_consumers, dead_rules, rule_warnings, variables};
@@ -50,7 +50,7 @@ impl Mesh {
 
     /// The hints of `packetboat topology check`.
     pub fn improvement_hints(&self) -> Vec<TopologyDiagnostic> {
-        let feeds = QueueFeedGraph::from_mesh(self);
+        let feeds = MeshGraph::from_mesh(self);
         let mut hints = Vec::new();
 
         for broker in &self.brokers {
@@ -70,7 +70,7 @@ impl Mesh {
     /// that carries remote write requests gets a warning instead.
     fn uncompressed_link_hints(&self) -> Vec<TopologyDiagnostic> {
         let write_paths = RemoteWritePathNodes::new(self);
-        let link_graph = LinkGraph::from_mesh(self);
+        let graph = MeshGraph::from_mesh(self);
         let mut hints = Vec::new();
 
         for agent in &self.agents {
@@ -78,7 +78,7 @@ impl Mesh {
                 let defaults_to_plain = link.upstream.is_broker() && !link.is_encoding_explicit;
                 if !defaults_to_plain
                     || carries_remote_write(&write_paths, agent, link)
-                    || !has_known_readers(&link_graph, link)
+                    || !has_known_readers(&graph, link)
                 {
                     continue;
                 }
@@ -101,16 +101,16 @@ impl Mesh {
 }
 
 /// Whether every queue that `link` sends to has a reader in the topology.
-fn has_known_readers(link_graph: &LinkGraph<'_>, link: &Link) -> bool {
+fn has_known_readers(graph: &MeshGraph<'_>, link: &Link) -> bool {
     link.to.iter().all(|node| {
         link.queues
             .iter()
-            .all(|queue| !link_graph.subscribers(node, &queue.destination).is_empty())
+            .all(|queue| !graph.subscribers(node, &queue.destination).is_empty())
     })
 }
 
 fn ineffective_ack_warnings(mesh: &Mesh) -> impl Iterator<Item = TopologyDiagnostic> {
-    let feeds = QueueFeedGraph::from_mesh(mesh);
+    let feeds = MeshGraph::from_mesh(mesh);
     let brokers = mesh.brokers.iter().filter(move |broker| {
         broker.acks == Some(BrokerAckMode::EndToEnd) && !feeds.has_queue_with_sender_and_reader(&broker.name)
     });

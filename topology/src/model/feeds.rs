@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use super::graph::{SenderBacklog, canonical_queue_name};
 use super::{
-    Agent, AgentOrConsumer, BrokerAckMode, DatabaseUpstream, Link, Mesh, NodeSettingsRef, RosterDatabase,
+    Agent, AgentOrConsumer, BrokerAckMode, DatabaseUpstream, Link, MeshGraph, NodeSettingsRef, RosterDatabase,
 };
 
 /// Replaces the link name in the name of a subscriber backlog.
@@ -31,9 +32,6 @@ pub struct InboundFeed {
     pub competing_consumers: Vec<String>,
 }
 
-/// A queue on a node, as (node name, queue name).
-type NodeAndQueueName<'m> = (&'m str, &'m str);
-
 impl InboundFeed {
     /// The sender's link for this backlog. `None` for a subscriber backlog.
     pub fn link_name(&self) -> Option<&str> {
@@ -42,28 +40,6 @@ impl InboundFeed {
             .next()
             .filter(|link| *link != SUBSCRIBERS_LINK_NAME)
     }
-}
-
-/// A backlog: its agent, its link, and its queue at that agent.
-#[derive(Debug, Clone, Copy)]
-struct SenderBacklogRef<'m> {
-    sender: &'m Agent,
-    /// `None` if subscribers fetch it.
-    link: Option<&'m Link>,
-    queue: &'m str,
-}
-
-/// The inbound routes of every queue on every node.
-#[derive(Debug)]
-pub(crate) struct QueueFeedGraph<'m> {
-    mesh: &'m Mesh,
-    agents: HashMap<&'m str, &'m Agent>,
-    /// The backlogs that links forward to each queue.
-    forwarded_backlogs: HashMap<NodeAndQueueName<'m>, Vec<SenderBacklogRef<'m>>>,
-    /// The nodes that a queue is fetched from.
-    subscribed_servers: HashMap<NodeAndQueueName<'m>, Vec<&'m str>>,
-    /// The nodes that fetch a queue.
-    subscribers: HashMap<NodeAndQueueName<'m>, Vec<&'m str>>,
 }
 
 /// The backlog name for `link` and `queue`. The `default` queue uses the bare link name, so its backlog is preserved
@@ -76,59 +52,12 @@ pub fn backlog_name(link: &str, queue: &str, default: &str) -> String {
     }
 }
 
-/// Normalizes a queue name. In RabbitMQ, `/amq/queue/x` and `/queue/x` refer to the same queue.
-fn normalize_node_queue<'m>(node: &'m str, queue: &'m str) -> NodeAndQueueName<'m> {
-    match queue.strip_prefix("/amq") {
-        Some(short_name) if short_name.starts_with("/queue/") => (node, short_name),
-        _ => (node, queue),
-    }
-}
-
-impl<'m> QueueFeedGraph<'m> {
-    pub(crate) fn from_mesh(mesh: &'m Mesh) -> Self {
-        let mut feeds = Self {
-            mesh,
-            agents: mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect(),
-            forwarded_backlogs: HashMap::new(),
-            subscribed_servers: HashMap::new(),
-            subscribers: HashMap::new(),
-        };
-
-        for sender in &mesh.agents {
-            for link in &sender.forward {
-                for next_hop in &link.to {
-                    for link_queue in link.queues.iter() {
-                        let backlog = SenderBacklogRef { sender, link: Some(link), queue: &link_queue.queue };
-                        let destination = normalize_node_queue(next_hop, &link_queue.destination);
-                        feeds.forwarded_backlogs.entry(destination).or_default().push(backlog);
-                    }
-                }
-            }
-        }
-
-        for node in mesh.nodes() {
-            for (from, queue) in subscribed_queues(node) {
-                feeds
-                    .subscribed_servers
-                    .entry(normalize_node_queue(node.name, queue))
-                    .or_default()
-                    .push(from);
-                feeds
-                    .subscribers
-                    .entry(normalize_node_queue(from, queue))
-                    .or_default()
-                    .push(node.name);
-            }
-        }
-
-        feeds
-    }
-
+impl<'m> MeshGraph<'m> {
     /// The feeds of `node`.
     pub(crate) fn inbound_feeds(&self, node: NodeSettingsRef<'m>) -> Vec<InboundFeed> {
-        let mut queues: BTreeSet<&str> = self.mesh.queues.iter().map(|queue| &*queue.name).collect();
-        for (_, queue) in subscribed_queues(node) {
-            queues.insert(queue);
+        let mut queues: BTreeSet<&str> = self.mesh().queues.iter().map(|queue| &*queue.name).collect();
+        for subscription in self.subscriptions_of(node.name) {
+            queues.insert(subscription.queue);
         }
 
         // The map sorts the feeds and removes duplicates.
@@ -143,9 +72,9 @@ impl<'m> QueueFeedGraph<'m> {
     }
 
     /// Describes how `backlog` delivers metrics to `queue` on the node `receiver`.
-    fn build_feed(&self, backlog: SenderBacklogRef<'m>, receiver: &str, queue: &'m str) -> InboundFeed {
+    fn build_feed(&self, backlog: SenderBacklog<'m>, receiver: &str, queue: &'m str) -> InboundFeed {
         let name = match backlog.link {
-            Some(link) => backlog_name(&link.name, backlog.queue, &self.mesh.queue),
+            Some(link) => backlog_name(&link.name, backlog.queue, &self.mesh().queue),
             None => format!("{SUBSCRIBERS_LINK_NAME}:{}", backlog.queue),
         };
         let origins = self.origins(&backlog.sender.name, backlog.queue);
@@ -165,7 +94,7 @@ impl<'m> QueueFeedGraph<'m> {
         {
             feed.broker = link.to.first().cloned();
             feed.has_end_to_end_acks = self.acknowledging_readers(link, queue).is_some();
-            feed.is_verified = link.to.iter().any(|broker| self.mesh.verifies_senders_at(broker));
+            feed.is_verified = link.to.iter().any(|broker| self.mesh().verifies_senders_at(broker));
             feed.competing_consumers = self.competing_consumers(link, queue);
             feed.competing_consumers.retain(|competitor| competitor != receiver);
         }
@@ -178,22 +107,17 @@ impl<'m> QueueFeedGraph<'m> {
         for link in &agent.forward {
             for link_queue in link.queues.iter() {
                 let reaches_node = link.to.iter().any(|next_hop| {
-                    self.agents.contains_key(next_hop.as_str())
-                        || self
-                            .subscribers
-                            .contains_key(&normalize_node_queue(next_hop, &link_queue.destination))
+                    self.agent(next_hop).is_some()
+                        || !self.subscribers(next_hop, &link_queue.destination).is_empty()
                 });
                 if reaches_node {
-                    backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh.queue));
+                    backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh().queue));
                 }
             }
         }
 
-        for queue in &self.mesh.queues {
-            if self
-                .subscribers
-                .contains_key(&normalize_node_queue(&agent.name, &queue.name))
-            {
+        for queue in &self.mesh().queues {
+            if !self.subscribers(&agent.name, &queue.name).is_empty() {
                 backlogs.insert(format!("{SUBSCRIBERS_LINK_NAME}:{}", queue.name));
             }
         }
@@ -206,7 +130,7 @@ impl<'m> QueueFeedGraph<'m> {
         for link in &agent.forward {
             for link_queue in link.queues.iter() {
                 if let Some(readers) = self.acknowledging_readers(link, &link_queue.destination) {
-                    backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh.queue), readers);
+                    backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh().queue), readers);
                 }
             }
         }
@@ -220,7 +144,7 @@ impl<'m> QueueFeedGraph<'m> {
     /// waiting, so that the last consumer can be replaced.
     fn acknowledging_readers(&self, link: &'m Link, queue: &'m str) -> Option<Vec<String>> {
         let broker =
-            self.mesh.brokers.iter().find(|broker| {
+            self.mesh().brokers.iter().find(|broker| {
                 broker.acks == Some(BrokerAckMode::EndToEnd) && link.to.contains(&broker.name)
             })?;
 
@@ -236,10 +160,11 @@ impl<'m> QueueFeedGraph<'m> {
 
     /// Whether `broker` has a queue that agents send to and that nodes could acknowledge.
     pub(crate) fn has_queue_with_sender_and_reader(&self, broker: &str) -> bool {
-        self.subscribers.keys().any(|&(node, queue)| {
-            node == broker
-                && !is_topic_or_exchange(queue)
-                && self.forwarded_backlogs.contains_key(&(node, queue))
+        self.subscriptions_at(broker).iter().any(|subscription| {
+            !is_topic_or_exchange(subscription.queue)
+                && !self
+                    .backlogs_sent_to(subscription.server, subscription.queue)
+                    .is_empty()
         })
     }
 
@@ -248,10 +173,11 @@ impl<'m> QueueFeedGraph<'m> {
         let AgentOrConsumer::Consumer(consumer) = node.definition else {
             return None;
         };
-        let (broker, queue) = normalize_node_queue(&consumer.from, &consumer.queue);
+        let broker = &consumer.from;
+        let queue = canonical_queue_name(&consumer.queue);
 
         let stores_nothing = matches!(consumer.database, DatabaseUpstream::Graphite(_));
-        let reads_broker_queue = !self.agents.contains_key(broker) && !is_topic_or_exchange(queue);
+        let reads_broker_queue = self.agent(broker).is_none() && !is_topic_or_exchange(queue);
         if stores_nothing && reads_broker_queue {
             Some(format!("{broker} {queue}"))
         } else {
@@ -295,42 +221,40 @@ impl<'m> QueueFeedGraph<'m> {
     /// Finds the queues that are fed by agents and have competing consumers. Returns the hosting agent or broker and
     /// the consumers of each.
     pub(crate) fn competing_consumer_groups(&self) -> Vec<(&'m str, Vec<NodeSettingsRef<'m>>)> {
-        let nodes: HashMap<_, _> = self.mesh.nodes().map(|node| (node.name, node)).collect();
-        let sorted_queues: BTreeMap<_, _> = self.subscribers.iter().collect();
+        let nodes: HashMap<_, _> = self.mesh().nodes().map(|node| (node.name, node)).collect();
 
         let mut groups = Vec::new();
-        for (&(server, queue), subscribers) in sorted_queues {
-            let is_fed =
-                self.forwarded_backlogs.contains_key(&(server, queue)) || self.agents.contains_key(server);
+        for (&(server, queue), subscribers) in self.fetched_queues() {
+            let is_fed = !self.backlogs_sent_to(server, queue).is_empty() || self.agent(server).is_some();
             if subscribers.len() > 1 && is_fed && !is_topic_or_exchange(queue) {
-                groups.push((server, subscribers.iter().map(|name| nodes[name]).collect()));
+                groups.push((
+                    server,
+                    subscribers
+                        .iter()
+                        .map(|subscription| nodes[subscription.reader])
+                        .collect(),
+                ));
             }
         }
         groups
     }
 
     /// The backlogs that deliver to `queue` on `node`, directly or through a broker.
-    fn inbound_backlogs(&self, node: &'m str, queue: &'m str) -> Vec<SenderBacklogRef<'m>> {
-        let mut backlogs = self.backlogs_forwarded_to(node, queue).to_vec();
-        let Some(servers) = self.subscribed_servers.get(&normalize_node_queue(node, queue)) else {
-            return backlogs;
-        };
+    fn inbound_backlogs(&self, node: &'m str, queue: &'m str) -> Vec<SenderBacklog<'m>> {
+        let mut backlogs = self.backlogs_sent_to(node, queue).to_vec();
+        for subscription in self.subscriptions_of(node) {
+            if canonical_queue_name(subscription.queue) != canonical_queue_name(queue) {
+                continue;
+            }
 
-        for &server in servers {
-            match self.agents.get(server) {
-                Some(sender) => backlogs.push(SenderBacklogRef { sender, link: None, queue }),
+            let server = subscription.server;
+            match self.agent(server) {
+                Some(sender) => backlogs.push(SenderBacklog { sender, link: None, queue }),
                 // The server is a broker.
-                None => backlogs.extend(self.backlogs_forwarded_to(server, queue)),
+                None => backlogs.extend(self.backlogs_sent_to(server, queue)),
             }
         }
         backlogs
-    }
-
-    fn backlogs_forwarded_to(&self, node: &'m str, queue: &'m str) -> &[SenderBacklogRef<'m>] {
-        self.forwarded_backlogs
-            .get(&normalize_node_queue(node, queue))
-            .map(Vec::as_slice)
-            .unwrap_or_default()
     }
 
     /// The origins whose metrics reach `queue` on `node`. Consumers have no inputs, so they are never origins.
@@ -349,7 +273,7 @@ impl<'m> QueueFeedGraph<'m> {
         visited
             .into_iter()
             .map(|(node, _)| node)
-            .filter(|node| self.agents.get(node).is_some_and(|agent| !agent.is_consumer))
+            .filter(|node| self.agent(node).is_some_and(|agent| !agent.is_consumer))
             .collect()
     }
 
@@ -363,7 +287,7 @@ impl<'m> QueueFeedGraph<'m> {
         let backlogs = link
             .to
             .iter()
-            .flat_map(|next_hop| self.backlogs_forwarded_to(next_hop, queue));
+            .flat_map(|next_hop| self.backlogs_sent_to(next_hop, queue));
         backlogs.count()
     }
 
@@ -376,12 +300,14 @@ impl<'m> QueueFeedGraph<'m> {
     }
 
     /// The nodes that read the messages that `link` sends to `queue`, sorted.
-    pub(crate) fn readers_of(&self, link: &'m Link, queue: &'m str) -> Vec<&'m str> {
-        let mut names = BTreeSet::<&str>::new();
+    pub(crate) fn readers_of(&self, link: &'m Link, queue: &'m str) -> Vec<&str> {
+        let mut names = BTreeSet::new();
         for next_hop in &link.to {
-            if let Some(subscribers) = self.subscribers.get(&normalize_node_queue(next_hop, queue)) {
-                names.extend(subscribers);
-            }
+            names.extend(
+                self.subscribers(next_hop, queue)
+                    .iter()
+                    .map(|subscription| subscription.reader),
+            );
         }
         names.into_iter().collect()
     }
@@ -392,16 +318,6 @@ fn is_topic_or_exchange(queue: &str) -> bool {
     ["/topic/", "/exchange/"]
         .iter()
         .any(|prefix| queue.starts_with(prefix))
-}
-
-/// The (agent or broker, queue) pairs that `node` subscribes to.
-fn subscribed_queues(node: NodeSettingsRef<'_>) -> Vec<NodeAndQueueName<'_>> {
-    match node.definition {
-        AgentOrConsumer::Agent(agent) => {
-            agent.collect.iter().map(|link| (&*link.from, &*link.queue)).collect()
-        }
-        AgentOrConsumer::Consumer(consumer) => vec![(&consumer.from, &consumer.queue)],
-    }
 }
 
 #[cfg(test)]

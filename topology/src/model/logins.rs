@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Agent, LinkGraph, Mesh, NamePrefixes, Upstream, self_metric_prefix};
+use super::{Agent, Mesh, MeshGraph, NamePrefixes, Upstream, self_metric_prefix};
 
 /// The header that names the publisher of a message. RabbitMQ rejects a value that differs from the session's login.
 pub const USER_ID_HEADER: &str = "user-id";
@@ -32,7 +32,7 @@ impl BrokerLogins {
     }
 }
 
-impl LinkGraph<'_> {
+impl MeshGraph<'_> {
     /// The logins at each broker with `verify_senders`, keyed by broker name.
     ///
     /// They do not depend on the queue, because RabbitMQ lets a publisher reach every queue of its virtual host.
@@ -115,7 +115,7 @@ agents:
         )
         .unwrap();
 
-        let logins = LinkGraph::from_mesh(&mesh).verified_logins();
+        let logins = MeshGraph::from_mesh(&mesh).verified_logins();
         assert_eq!(Vec::from_iter(logins.keys()), ["mq"]);
 
         let hub = &logins["mq"].scopes["h"];

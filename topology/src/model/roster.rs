@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use super::{
-    AgentOrConsumer, DatabaseUpstream, DeclaredMachine, Endpoint, Link, ListenProtocol, Mesh,
-    NodeSettingsRef, QueueFeedGraph, RabbitMqApiSettings, Upstream,
+    AgentOrConsumer, DatabaseUpstream, DeclaredMachine, Endpoint, Link, ListenProtocol, Mesh, MeshGraph,
+    NodeSettingsRef, RabbitMqApiSettings, Upstream,
 };
 
 /// All nodes of a mesh, by kind and in file order.
@@ -110,10 +110,10 @@ pub struct BrokerToSurvey {
 impl Mesh {
     /// All its nodes.
     pub fn roster(&self) -> MeshRoster {
-        let feeds = QueueFeedGraph::from_mesh(self);
+        let graph = MeshGraph::from_mesh(self);
         let members: Vec<_> = self
             .nodes()
-            .map(|node| RosterMember::from_node(node, &feeds))
+            .map(|node| RosterMember::from_node(node, &graph))
             .collect();
 
         let mut queues_by_broker: HashMap<&str, BTreeSet<&String>> = self
@@ -153,7 +153,7 @@ impl RosterMember {
         }
     }
 
-    fn from_node<'m>(node: NodeSettingsRef<'m>, feeds: &QueueFeedGraph<'m>) -> Self {
+    fn from_node<'m>(node: NodeSettingsRef<'m>, graph: &MeshGraph<'m>) -> Self {
         let mut next_hops = BTreeSet::new();
         let mut subscriptions = Vec::new();
         let mut databases = BTreeSet::new();
@@ -186,8 +186,8 @@ impl RosterMember {
             next_hops: next_hops.into_iter().collect(),
             subscriptions: subscriptions.into(),
             databases: databases.into_iter().collect(),
-            origins_by_database: feeds.origins_by_database(node),
-            consumer_group: feeds.stateless_consumer_group(node),
+            origins_by_database: graph.origins_by_database(node),
+            consumer_group: graph.stateless_consumer_group(node),
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    BrokerLogins, InboundFeed, InboundPeer, LinkGraph, LinkPacing, Mesh, MeshRoster, QueueFeedGraph,
-    QueueSettings, SendingPeer,
+    BrokerLogins, InboundFeed, InboundPeer, LinkPacing, Mesh, MeshGraph, MeshRoster, QueueSettings,
+    SendingPeer,
 };
 
 /// A node's view of its mesh, excluding its own entry. For a consumer, only the first six fields are populated.
@@ -20,7 +20,7 @@ pub struct NodeMeshContext {
     pub roster: MeshRoster,
     /// The backlogs on other agents that deliver to this node.
     pub feeds: Vec<InboundFeed>,
-    /// See [`LinkGraph::verified_logins`]. Empty unless this node reads a queue.
+    /// See [`MeshGraph::verified_logins`]. Empty unless this node reads a queue.
     pub verified_logins: BTreeMap<String, BrokerLogins>,
     /// The local backlogs that feed other nodes.
     pub watermarked_backlogs: BTreeSet<String>,
@@ -28,45 +28,41 @@ pub struct NodeMeshContext {
     pub end_to_end_backlogs: BTreeMap<String, Vec<String>>,
     /// The names of all agents and brokers.
     pub nodes: Vec<String>,
-    /// See [`LinkGraph::peers_connecting_to`].
+    /// See [`MeshGraph::peers_connecting_to`].
     pub inbound_peers: Vec<InboundPeer>,
-    /// See [`LinkGraph::sending_peers`].
+    /// See [`MeshGraph::sending_peers`].
     pub sending_peers: Vec<SendingPeer>,
-    /// See [`LinkGraph::origins_with_gapless_sequence`].
+    /// See [`MeshGraph::origins_with_gapless_sequence`].
     pub complete_origins: Vec<String>,
-    /// The [origins](LinkGraph::origins_passing_through) of each node that this agent collects from.
+    /// The [origins](MeshGraph::origins_passing_through) of each node that this agent collects from.
     pub collected_origins: BTreeMap<String, Vec<String>>,
-    /// For each of `queues`, the nodes that [fetch](LinkGraph::subscribers) it here.
+    /// For each of `queues`, the nodes that fetch it here.
     pub subscribers_by_queue: Vec<Vec<(String, LinkPacing)>>,
 }
 
 impl Mesh {
     /// The mesh as the agent or consumer `node_name` sees it.
     pub fn context_for_node(&self, node_name: &str) -> NodeMeshContext {
-        let link_graph = LinkGraph::from_mesh(self);
-        let feeds = QueueFeedGraph::from_mesh(self);
+        let graph = MeshGraph::from_mesh(self);
 
         let mut view = NodeMeshContext { roster: self.roster(), ..self.common_context() };
         for node in self.nodes().filter(|node| node.name == node_name) {
-            view.feeds.extend(feeds.inbound_feeds(node));
+            view.feeds.extend(graph.inbound_feeds(node));
         }
-        if link_graph
-            .agent(node_name)
-            .is_none_or(|agent| !agent.collect.is_empty())
-        {
-            view.verified_logins = link_graph.verified_logins();
+        if graph.agent(node_name).is_none_or(|agent| !agent.collect.is_empty()) {
+            view.verified_logins = graph.verified_logins();
         }
 
-        if let Some(agent) = link_graph.agent(node_name) {
-            view.watermarked_backlogs = feeds.backlogs_reaching_nodes(agent);
-            view.end_to_end_backlogs = feeds.end_to_end_backlogs(agent);
+        if let Some(agent) = graph.agent(node_name) {
+            view.watermarked_backlogs = graph.backlogs_reaching_nodes(agent);
+            view.end_to_end_backlogs = graph.end_to_end_backlogs(agent);
 
             let agents = self.agents.iter().map(|agent| &agent.name);
             let brokers = self.brokers.iter().map(|broker| &broker.name);
             view.nodes = agents.chain(brokers).cloned().collect();
         }
 
-        link_graph.fill_agent_context(node_name, view)
+        graph.fill_agent_context(node_name, view)
     }
 
     /// The settings common to all nodes.
@@ -80,7 +76,7 @@ impl Mesh {
     }
 }
 
-impl LinkGraph<'_> {
+impl MeshGraph<'_> {
     /// Fills the fields of `view` that differ from agent to agent.
     pub(crate) fn fill_agent_context(&self, node: &str, view: NodeMeshContext) -> NodeMeshContext {
         let Some(agent) = self.agent(node) else { return view };
@@ -98,7 +94,7 @@ impl LinkGraph<'_> {
             subscribers_by_queue.push(
                 subscribers
                     .iter()
-                    .map(|&(name, pacing)| (name.to_owned(), pacing))
+                    .map(|subscription| (subscription.reader.to_owned(), subscription.pacing))
                     .collect(),
             );
         }

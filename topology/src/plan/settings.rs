@@ -9,7 +9,7 @@ use super::change::TopologyChangeEffect::{Filter, Note, Refuse};
 use super::change::{NodeChangeRecorder, PlannedChanges, tightened_limit};
 use crate::model::{
     Agent, BrokerAckMode, BrokerLogins, Consumer, DatabaseUpstream, GraphiteConfirmMode, HashRing, Link,
-    LinkEncoding, LinkGraph, LinkPacing, LoadBalancing, Mesh, PollTarget, Rule, RuleAction, RuleOutcome,
+    LinkEncoding, LinkPacing, LoadBalancing, Mesh, MeshGraph, PollTarget, Rule, RuleAction, RuleOutcome,
     ShardLinkName, StompUpstream, Upstream, apply_rules_uncompiled,
 };
 
@@ -131,8 +131,8 @@ pub(super) fn report_ack_mode_changes(changes: &mut PlannedChanges, old: &Mesh, 
 /// Reports the brokers whose readers start or stop checking logins.
 pub(super) fn report_verification_changes(
     changes: &mut PlannedChanges,
-    old: &LinkGraph<'_>,
-    new: &LinkGraph<'_>,
+    old: &MeshGraph<'_>,
+    new: &MeshGraph<'_>,
 ) {
     let mut old_logins = old.verified_logins();
     for (broker, logins) in new.verified_logins() {

@@ -6,7 +6,7 @@ use super::{HopKind, MetricRouteWaypoint, RouteHop};
 use crate::groups::group_by_key;
 use crate::model::{
     Agent, DatabaseUpstream, Endpoint, Link, LinkQueueMapping, ListenProtocol, ListenerIndex, Mesh,
-    is_loopback,
+    Subscription, canonical_queue_name, is_loopback,
 };
 
 impl Mesh {
@@ -59,7 +59,7 @@ impl Mesh {
                     None => link
                         .to
                         .iter()
-                        .map(|node| MetricRouteWaypoint::Queue { node, queue: destination })
+                        .map(|node| queue_stop(node, destination, link.upstream.is_broker()))
                         .collect(),
                 };
                 RouteHop { from, kind: HopKind::Link(link), to, new_name: None }
@@ -68,17 +68,17 @@ impl Mesh {
 
     /// One hop for each queue that other nodes fetch.
     fn fetch_hops(&self) -> impl Iterator<Item = RouteHop<'_>> {
+        let brokers: HashSet<_> = self.brokers.iter().map(|broker| broker.name.as_str()).collect();
+        let consumers: HashSet<_> = self.consumers.iter().map(|consumer| consumer.name.as_str()).collect();
+
         let mut subscriptions = Vec::new();
-        for agent in &self.agents {
-            for collect in &agent.collect {
-                let source = MetricRouteWaypoint::Queue { node: &collect.from, queue: &collect.queue };
-                subscriptions
-                    .push((source, MetricRouteWaypoint::Queue { node: &agent.name, queue: &collect.queue }));
-            }
-        }
-        for consumer in &self.consumers {
-            let source = MetricRouteWaypoint::Queue { node: &consumer.from, queue: &consumer.queue };
-            subscriptions.push((source, MetricRouteWaypoint::Consumer(&consumer.name)));
+        for Subscription { reader, server, queue, .. } in self.subscriptions() {
+            let target = if consumers.contains(reader) {
+                MetricRouteWaypoint::Consumer(reader)
+            } else {
+                MetricRouteWaypoint::Queue { node: reader, queue }
+            };
+            subscriptions.push((queue_stop(server, queue, brokers.contains(server)), target));
         }
 
         let readers_by_source = group_by_key(subscriptions);
@@ -140,4 +140,10 @@ impl Mesh {
         }
         stops
     }
+}
+
+/// The stop for `queue` on `node`. A broker has one queue for all spellings of its name.
+fn queue_stop<'m>(node: &'m str, queue: &'m str, is_broker: bool) -> MetricRouteWaypoint<'m> {
+    let queue = if is_broker { canonical_queue_name(queue) } else { queue };
+    MetricRouteWaypoint::Queue { node, queue }
 }

@@ -1,6 +1,7 @@
 //! Traces a metric through the mesh, hop by hop, to its final destinations.
 //!
-//! A validated mesh is acyclic, so every route terminates.
+//! A node tolerates a routing loop that an earlier release did not detect, so a route ends where it repeats itself, or
+//! where renaming has made the name too long.
 
 use std::collections::{HashMap, HashSet};
 use std::mem::discriminant;
@@ -8,8 +9,8 @@ use std::mem::discriminant;
 use super::{HopKind, MetricRoute, MetricRouteWaypoint, NodeAggregation, NodeRuleEffect, RouteHop};
 use crate::groups::group_by_key;
 use crate::model::{
-    DatabaseUpstream, Link, LinkGraph, Mesh, MetricLinkRouter, RoutableLink, Rule, RuleOutcome, Upstream,
-    User, apply_rules_uncompiled,
+    DatabaseUpstream, Link, MAX_LINE_BYTES, Mesh, MeshGraph, MetricLinkRouter, RoutableLink, Rule,
+    RuleOutcome, Upstream, User, apply_rules_uncompiled,
 };
 
 const SELF_METRICS_PREFIX: &str = "carbon.packetboat.";
@@ -20,7 +21,7 @@ pub struct RouteTracer<'m> {
     /// By agent and login.
     users: HashMap<(&'m str, &'m str), &'m User>,
     by_stop: HashMap<MetricRouteWaypoint<'m>, OutgoingHops<'m>>,
-    link_graph: LinkGraph<'m>,
+    graph: MeshGraph<'m>,
     /// By agent or consumer.
     rules: HashMap<&'m str, &'m [Rule]>,
 }
@@ -59,12 +60,7 @@ impl<'m> RouteTracer<'m> {
         }
 
         let rules = mesh.nodes().map(|node| (node.name, node.rules)).collect();
-        RouteTracer {
-            users,
-            by_stop,
-            link_graph: LinkGraph::from_mesh(mesh),
-            rules,
-        }
+        RouteTracer { users, by_stop, graph: MeshGraph::from_mesh(mesh), rules }
     }
 
     /// Every hop that some metric can take from `stop`.
@@ -146,11 +142,13 @@ impl<'m> RouteTracer<'m> {
                     let new_name = names_after_rules
                         .entry((stop.clone(), name.clone()))
                         .or_insert_with(|| self.apply_rules(&stop, name, &mut route));
-                    let Some(name) = new_name.clone() else { continue };
+                    let Some(name) = new_name.clone().filter(|name| name.len() <= MAX_LINE_BYTES) else {
+                        continue;
+                    };
 
                     if is_from_producer {
                         if let MetricRouteWaypoint::Queue { node, .. } = stop
-                            && let Some(agent) = self.link_graph.agent(node)
+                            && let Some(agent) = self.graph.agent(node)
                             && !agent.prefixes.allows(name.as_bytes())
                         {
                             route
@@ -216,10 +214,10 @@ impl<'m> RouteTracer<'m> {
         let MetricRouteWaypoint::Queue { node, queue } = *stop else {
             return true;
         };
-        let Some(agent) = self.link_graph.agent(node) else {
+        let Some(agent) = self.graph.agent(node) else {
             return true;
         };
-        let Some(aggregation) = NodeAggregation::evaluate(agent, queue, &self.link_graph.mesh().queue, name)
+        let Some(aggregation) = NodeAggregation::evaluate(agent, queue, &self.graph.mesh().queue, name)
         else {
             return true;
         };
@@ -351,7 +349,7 @@ impl<'m> RouteTracer<'m> {
         let Some((reporter, _)) = suffix.split_once('.') else {
             return false;
         };
-        self.link_graph
+        self.graph
             .origins_passing_through(&from.to_string())
             .iter()
             .any(|origin| origin == reporter)
@@ -421,6 +419,21 @@ agents:
 consumers:
   a: { from: eu, host: a, graphite: ['127.0.0.1:2003'] }
   b: { from: eu, host: b, graphite: [g1, g2] }";
+
+    #[test]
+    fn both_spellings_of_a_broker_queue_reach_its_consumer() {
+        for (sent, read) in [("/amq/queue/q", "/queue/q"), ("/queue/q", "/amq/queue/q")] {
+            let text = format!(
+                "mesh: m
+brokers: {{ mq: {{ urls: [stomp://mq] }} }}
+agents: {{ a: {{ forward: {{ to: mq, queue: {sent} }} }} }}
+consumers: {{ c: {{ host: c, from: mq, queue: {read}, graphite: [g] }} }}"
+            );
+
+            let hops = ["a mq mq", "mq fetch c", "c write g:2003"];
+            check(&text, &["a"], "cpu", &hops, &["g:2003"], RouteOutcome::Delivered);
+        }
+    }
 
     #[test]
     fn each_hop_is_shown_once_in_the_order_of_travel() {

@@ -3,7 +3,8 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::model::{
-    AgentOrConsumer, DatabaseUpstream, Link, Mesh, NamePattern, NodeSettingsRef, Rule, RuleAction,
+    AgentOrConsumer, DatabaseUpstream, Link, Mesh, MeshGraph, NamePattern, NodeSettingsRef, Rule, RuleAction,
+    canonical_queue_name,
 };
 
 /// The owner of a list of rules.
@@ -14,34 +15,17 @@ pub(super) struct RuleLocation<'m> {
     pub(super) link: Option<&'m Link>,
 }
 
-/// An index of the hops in a mesh.
+/// The hops and the rules of a mesh.
 pub(super) struct GraphitePathFinder<'m> {
     nodes: HashMap<&'m str, NodeSettingsRef<'m>>,
-    /// For each broker or agent, the nodes that read from it, each with its queue.
-    readers: HashMap<&'m str, Vec<(&'m str, &'m str)>>,
+    graph: MeshGraph<'m>,
 }
 
 impl<'m> GraphitePathFinder<'m> {
     pub(super) fn new(mesh: &'m Mesh) -> Self {
-        let mut readers: HashMap<&str, Vec<(&str, &str)>> = HashMap::new();
-        for agent in &mesh.agents {
-            for collect in &agent.collect {
-                readers
-                    .entry(&collect.from)
-                    .or_default()
-                    .push((&agent.name, &collect.queue));
-            }
-        }
-        for consumer in &mesh.consumers {
-            readers
-                .entry(&consumer.from)
-                .or_default()
-                .push((&consumer.name, &consumer.queue));
-        }
-
         Self {
             nodes: mesh.nodes().map(|node| (node.name, node)).collect(),
-            readers,
+            graph: MeshGraph::from_mesh(mesh),
         }
     }
 
@@ -74,7 +58,9 @@ impl<'m> GraphitePathFinder<'m> {
                 }
                 (None, AgentOrConsumer::Consumer(consumer)) => database = Some(&consumer.database),
                 (None, AgentOrConsumer::Agent(agent)) => {
-                    next_nodes.extend(self.readers_of(&agent.name).iter().map(|(reader, _)| *reader));
+                    for subscription in self.graph.subscriptions_at(&agent.name) {
+                        next_nodes.push(subscription.reader);
+                    }
                     for link in possible_links(entry, &agent.forward) {
                         stack.push((
                             RuleLocation { link: Some(link), ..location },
@@ -101,10 +87,6 @@ impl<'m> GraphitePathFinder<'m> {
         false
     }
 
-    fn readers_of(&self, server: &str) -> &[(&'m str, &'m str)] {
-        self.readers.get(server).map(Vec::as_slice).unwrap_or_default()
-    }
-
     /// The nodes that get the metrics of `link`, directly or through a broker.
     fn receivers(&self, link: &'m Link) -> Vec<&'m str> {
         if !link.upstream.is_broker() {
@@ -112,11 +94,15 @@ impl<'m> GraphitePathFinder<'m> {
         }
 
         let mut receivers = Vec::new();
-        for &(reader, queue) in link.to.iter().flat_map(|broker| self.readers_of(broker)) {
+        for subscription in link.to.iter().flat_map(|broker| self.graph.subscriptions_at(broker)) {
             // A topic or an exchange may deliver to any queue.
-            let mut destinations = link.queues.iter().map(|mapping| &mapping.destination);
+            let queue = canonical_queue_name(subscription.queue);
+            let mut destinations = link
+                .queues
+                .iter()
+                .map(|mapping| canonical_queue_name(&mapping.destination));
             if destinations.any(|destination| destination == queue || !destination.starts_with("/queue/")) {
-                receivers.push(reader);
+                receivers.push(subscription.reader);
             }
         }
         receivers

@@ -7,7 +7,7 @@ use super::examples;
 use crate::Topology;
 use crate::model::{
     Agent, Broker, ClientLimits, DatabaseUpstream, Endpoint, GraphiteConfirmMode, GraphiteUpstream, Link,
-    LinkEncoding, LinkGraph, LinkPacing, LinkQueueMapping, ListenProtocol, ListenSettings, Mesh,
+    LinkEncoding, LinkPacing, LinkQueueMapping, ListenProtocol, ListenSettings, Mesh, MeshGraph,
     NamePrefixes, OverflowPolicy, PasscodeHashSetting, QueueSettings, SenderWarningExemptions, SpoolSettings,
     StompUpstream, Upstream,
 };
@@ -105,7 +105,7 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
         [("dmz-web", "dmz-web", "/queue/graphite"), ("dmz-billing", "dmz-web", "/queue/billing")]
     );
 
-    let peers: Vec<_> = LinkGraph::from_mesh(&mesh)
+    let peers: Vec<_> = MeshGraph::from_mesh(&mesh)
         .peers_connecting_to("eu-hub")
         .into_iter()
         .map(|peer| (peer.name, peer.origins))
@@ -118,7 +118,7 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
         [peer("graphite-billing", &[]), peer("graphite-eu", &[]), peer("us-east", &["us-east"])]
     );
     assert_eq!(
-        LinkGraph::from_mesh(&mesh).origins_passing_through("eu-hub"),
+        MeshGraph::from_mesh(&mesh).origins_passing_through("eu-hub"),
         ["dmz-web", "eu-hub", "us-east"]
     );
 
@@ -161,7 +161,7 @@ fn the_failover_agents_example_has_pairs() {
         assert_eq!(eu.endpoints.len(), 2);
         assert!(eu.prefer_first);
         assert!(eu.tls.as_ref().is_some_and(|tls| tls.identity.is_none()));
-        let peers: Vec<_> = LinkGraph::from_mesh(&mesh)
+        let peers: Vec<_> = MeshGraph::from_mesh(&mesh)
             .peers_connecting_to(name)
             .into_iter()
             .map(|peer| peer.name)

@@ -1,6 +1,7 @@
-//! Topologies that release 0.3.0 ran, and that `topology check` rejects.
+//! Topologies that a release ran, and that `topology check` rejects.
 
 use crate::model::RuleAction;
+use crate::route::{MetricRouteWaypoint, RouteTracer};
 use crate::{Mesh, Topology};
 
 fn parse_tolerated(text: &str) -> Mesh {
@@ -45,6 +46,24 @@ brokers: { mq: { urls: [stomp://mq] } }
 agents: { a: { spool: { dir: /s } } }
 consumers: { c: { from: mq, graphite: { ring: [x:1, y:1] }, spool: { dir: /s } } }",
     );
+}
+
+#[test]
+fn a_loop_through_two_spellings_of_a_queue_is_reported_and_its_route_ends() {
+    let mesh = parse_tolerated(
+        "mesh: m
+brokers: { mq: { urls: [stomp://mq] } }
+agents:
+  hub: { collect: mq, forward: { to: mq, queue: /amq/queue/graphite }, rules: [{ rename: '**', to: 'hub.$1' }] }",
+    );
+    assert!(
+        mesh.tolerated_errors[0]
+            .to_string()
+            .contains("creates a routing loop: hub -> mq -> hub")
+    );
+
+    let start = MetricRouteWaypoint::Queue { node: "hub", queue: &mesh.queue };
+    assert_eq!(RouteTracer::new(&mesh).trace([start], "cpu").destinations, []);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use forwarder::humanize::format_thousands;
 use serde::Serialize;
 use spool::SeqRangeSet;
 use spool::{AuditRecords, SeqChunks, SeqSetName, SeqsByEpoch};
-use topology::model::{Agent, LinkGraph, Mesh};
+use topology::model::{Agent, Mesh, MeshGraph};
 
 /// The records of each reachable agent, by name.
 pub(super) type AuditRecordsByNode = BTreeMap<String, AuditRecords>;
@@ -47,7 +47,7 @@ enum AuditRecordCategory {
 /// The records of a whole mesh. Batches keep moving during an audit, so each agent is queried twice: the batches sent
 /// according to the first responses are compared with the batches accepted according to the second.
 pub(super) struct MeshAuditReconciler<'a> {
-    paths: LinkGraph<'a>,
+    paths: MeshGraph<'a>,
     /// The nodes that fetch from each broker.
     readers_by_broker: HashMap<&'a str, BTreeSet<&'a str>>,
     sender_records: &'a AuditRecordsByNode,
@@ -62,7 +62,7 @@ struct ReceiverAuditRecords<'a> {
     evicted: SeqRangeSet,
 }
 
-/// A per-agent cache of `LinkGraph::origins_with_gapless_sequence`.
+/// A per-agent cache of `MeshGraph::origins_with_gapless_sequence`.
 type CompleteOriginsCache = HashMap<String, HashSet<String>>;
 
 impl<'a> MeshAuditReconciler<'a> {
@@ -103,7 +103,7 @@ impl<'a> MeshAuditReconciler<'a> {
         }
 
         Self {
-            paths: LinkGraph::from_mesh(mesh),
+            paths: MeshGraph::from_mesh(mesh),
             readers_by_broker,
             sender_records,
             receivers,
@@ -143,7 +143,7 @@ impl<'a> MeshAuditReconciler<'a> {
                     .paths
                     .subscribers(&agent.name, &queue.name)
                     .iter()
-                    .map(|(name, _)| *name)
+                    .map(|subscription| subscription.reader)
                     .collect();
                 next_hops.insert(fetchers.join(","));
             }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use ::topology::Mesh;
-use ::topology::model::{HttpUrl, LinkGraph};
+use ::topology::model::{HttpUrl, MeshGraph};
 use ::topology::targets::{ScrapeTargetOptions, UnscrapableReason, parse_node_url};
 use anyhow::{Context, bail};
 use bundle::prometheus::ScrapeTargetGroup;
@@ -109,7 +109,7 @@ fn build_target_groups<'m>(
 
 /// Maps each agent to a peer that reports its backlog and detects when it goes silent.
 fn reporting_peers_by_agent(mesh: &Mesh) -> BTreeMap<String, &str> {
-    let paths = LinkGraph::from_mesh(mesh);
+    let paths = MeshGraph::from_mesh(mesh);
     let mut reporting_peers = BTreeMap::new();
     for agent in &mesh.agents {
         for sender in paths.sending_peers(&agent.name) {

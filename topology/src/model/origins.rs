@@ -1,97 +1,15 @@
-//! Traces metric paths through the mesh. Finds the agents whose metrics pass through a node, the agents whose metrics
-//! all reach a node, and the nodes that connect to an agent.
+//! Finds the agents whose metrics pass through a node, the agents whose metrics all reach a node, and the nodes that
+//! connect to an agent.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Agent, InboundPeer, Link, LinkPacing, Mesh, SendingPeer};
+use super::{Agent, InboundPeer, Link, MeshGraph, SendingPeer};
 
-/// A mesh's links, indexed by destination node. A query only visits the relevant part of the mesh.
-#[derive(Debug)]
-pub struct LinkGraph<'m> {
-    mesh: &'m Mesh,
-    /// The index of each agent in the file.
-    agent_indices: HashMap<&'m str, usize>,
-    /// For each node, the nodes that send metrics to it.
-    senders: HashMap<&'m str, Vec<&'m str>>,
-    /// For each node, the nodes that connect to it, and whether they send metrics.
-    clients: HashMap<&'m str, BTreeMap<&'m str, bool>>,
-    /// For each queue of a node, the nodes that fetch it.
-    subscribers: HashMap<(&'m str, &'m str), Vec<(&'m str, LinkPacing)>>,
-}
-
-impl<'m> LinkGraph<'m> {
-    /// Indexes the links of `mesh`.
-    pub fn from_mesh(mesh: &'m Mesh) -> Self {
-        let mut graph = Self {
-            mesh,
-            agent_indices: HashMap::new(),
-            senders: HashMap::new(),
-            clients: HashMap::new(),
-            subscribers: HashMap::new(),
-        };
-
-        for (index, agent) in mesh.agents.iter().enumerate() {
-            graph.agent_indices.insert(&agent.name, index);
-            for next_hop in agent.forward.iter().flat_map(|link| &link.to) {
-                graph.senders.entry(next_hop).or_default().push(&agent.name);
-                graph.clients.entry(next_hop).or_default().insert(&agent.name, true);
-            }
-            for collect in &agent.collect {
-                graph.senders.entry(&agent.name).or_default().push(&collect.from);
-                graph.add_subscriber(&agent.name, &collect.from, &collect.queue, collect.pacing);
-            }
-        }
-
-        for consumer in &mesh.consumers {
-            graph.add_subscriber(&consumer.name, &consumer.from, &consumer.queue, consumer.pacing);
-        }
-        graph
-    }
-
-    fn add_subscriber(&mut self, subscriber: &'m str, server: &'m str, queue: &'m str, pacing: LinkPacing) {
-        self.clients
-            .entry(server)
-            .or_default()
-            .entry(subscriber)
-            .or_insert(false);
-        self.subscribers
-            .entry((server, queue))
-            .or_default()
-            .push((subscriber, pacing));
-    }
-
-    /// The whole mesh.
-    pub fn mesh(&self) -> &'m Mesh {
-        self.mesh
-    }
-
-    /// The agent of that name.
-    pub fn agent(&self, name: &str) -> Option<&'m Agent> {
-        self.agent_indices.get(name).map(|&index| &self.mesh.agents[index])
-    }
-
-    /// The subscribers of a queue on `node`, each with its pacing. Agents come before consumers.
-    pub fn subscribers<'a>(&'a self, node: &'a str, queue: &'a str) -> &'a [(&'a str, LinkPacing)] {
-        self.subscribers
-            .get(&(node, queue))
-            .map(Vec::as_slice)
-            .unwrap_or_default()
-    }
-
+impl MeshGraph<'_> {
     /// The agents whose metrics pass through `node`, sorted by name. They include `node` if it is an agent.
     pub fn origins_passing_through(&self, node: &str) -> Vec<String> {
-        let mut visited = HashSet::new();
-        let mut stack = vec![node];
-        while let Some(node) = stack.pop() {
-            if visited.insert(node) {
-                stack.extend(self.direct_senders(node));
-            }
-        }
-
-        let agents = visited
-            .into_iter()
-            .filter(|name| self.agent_indices.contains_key(name));
-        let mut origins: Vec<String> = agents.map(str::to_owned).collect();
+        let mut origins = Vec::from_iter(self.upstream_of([node]));
+        origins.retain(|name| self.agent(name).is_some());
         origins.sort_unstable();
         origins
     }
@@ -103,11 +21,7 @@ impl<'m> LinkGraph<'m> {
         let mut complete_origins = BTreeSet::new();
         let mut stack = vec![agent];
         while let Some(receiver) = stack.pop() {
-            for sender in self
-                .direct_senders(receiver)
-                .iter()
-                .filter_map(|name| self.agent(name))
-            {
+            for sender in self.direct_senders(receiver).filter_map(|name| self.agent(name)) {
                 if sender.name == agent || !self.sends_all_queues_unfiltered(sender, receiver) {
                     continue;
                 }
@@ -127,17 +41,16 @@ impl<'m> LinkGraph<'m> {
     pub fn sending_peers(&self, agent: &str) -> Vec<SendingPeer> {
         let indices: BTreeSet<usize> = self
             .direct_senders(agent)
-            .iter()
-            .filter_map(|name| self.agent_indices.get(name).copied())
+            .filter_map(|name| self.agent_index(name))
             .collect();
 
         let mut senders = Vec::new();
         for index in indices {
-            let sender = &self.mesh.agents[index];
+            let sender = &self.mesh().agents[index];
             senders.push(SendingPeer {
                 name: sender.name.clone(),
-                sends_self_metrics: self.mesh.self_metrics
-                    && self.sends_whole_queue(sender, agent, &self.mesh.queue),
+                sends_self_metrics: self.mesh().self_metrics
+                    && self.sends_whole_queue(sender, agent, &self.mesh().queue),
             });
         }
         senders
@@ -146,12 +59,16 @@ impl<'m> LinkGraph<'m> {
     /// The nodes that connect to `agent` over a declared link, sorted by name. Each lists the origins whose batches it
     /// may send: none if it only subscribes.
     pub fn peers_connecting_to(&self, agent: &str) -> Vec<InboundPeer> {
-        let Some(clients) = self.clients.get(agent) else {
-            return Vec::new();
-        };
+        let mut clients = BTreeMap::new();
+        for subscription in self.subscriptions_at(agent) {
+            clients.insert(subscription.reader, false);
+        }
+        for (sender, _) in self.links_to(agent) {
+            clients.insert(&sender.name, true);
+        }
 
         let mut peers = Vec::new();
-        for (&name, &sends_metrics) in clients {
+        for (name, sends_metrics) in clients {
             let origins = if sends_metrics {
                 self.origins_passing_through(name)
             } else {
@@ -162,10 +79,6 @@ impl<'m> LinkGraph<'m> {
         peers
     }
 
-    fn direct_senders(&self, node: &str) -> &[&'m str] {
-        self.senders.get(node).map(Vec::as_slice).unwrap_or_default()
-    }
-
     /// Whether `sender` sends the metrics of every queue to `receiver`.
     fn sends_all_queues_unfiltered(&self, sender: &Agent, receiver: &str) -> bool {
         // A link with `match` or rules may split a batch, and the parts get new sequence numbers.
@@ -173,7 +86,7 @@ impl<'m> LinkGraph<'m> {
             return false;
         }
 
-        let queues = &self.mesh.queues;
+        let queues = &self.mesh().queues;
         unfiltered_links_to(sender, receiver).any(|link| link.queues.len() == queues.len())
             || queues
                 .iter()
@@ -184,8 +97,7 @@ impl<'m> LinkGraph<'m> {
     fn sends_whole_queue(&self, sender: &Agent, receiver: &str, queue: &str) -> bool {
         let is_forwarded = unfiltered_links_to(sender, receiver)
             .any(|link| link.queues.iter().any(|link_queue| link_queue.queue == queue));
-        let is_sole_subscriber =
-            matches!(self.subscribers(&sender.name, queue), [(subscriber, _)] if *subscriber == receiver);
+        let is_sole_subscriber = matches!(self.subscribers(&sender.name, queue), [subscription] if subscription.reader == receiver);
         is_forwarded || is_sole_subscriber
     }
 }
@@ -220,7 +132,7 @@ consumers: { c: { from: web, graphite: [g] } }";
     #[test]
     fn the_origins_of_a_link_are_all_nodes_behind_it() {
         let mesh = Topology::parse(TOPOLOGY_YAML).unwrap();
-        let graph = LinkGraph::from_mesh(&mesh);
+        let graph = MeshGraph::from_mesh(&mesh);
 
         let peers = |name: &str| -> Vec<(String, String)> {
             graph
@@ -255,7 +167,7 @@ agents:
   eu2: { host: eu2, open: true, listen: { stomp: 0.0.0.0:1 } }
 consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } }";
         let check = |text: &str, agent: &str, expected: &[(&str, bool)]| {
-            let senders = LinkGraph::from_mesh(&Topology::parse(text).unwrap()).sending_peers(agent);
+            let senders = MeshGraph::from_mesh(&Topology::parse(text).unwrap()).sending_peers(agent);
             let actual: Vec<_> = senders
                 .iter()
                 .map(|sender| (sender.name.as_str(), sender.sends_self_metrics))
@@ -287,7 +199,7 @@ consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } 
 
         let mesh = Topology::parse(&(text + consumers)).unwrap();
         assert_eq!(
-            LinkGraph::from_mesh(&mesh)
+            MeshGraph::from_mesh(&mesh)
                 .origins_with_gapless_sequence("hub")
                 .join(" "),
             expected,

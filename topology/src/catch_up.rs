@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::{
-    Agent, AgentOrConsumer, Consumer, DatabaseUpstream, GraphiteUpstream, GraphiteWebSettings, Link,
-    LinkPacing, Mesh, MeshGraph, RosterDatabase, backlog_name,
+    Agent, AgentOrConsumer, BacklogId, Consumer, DatabaseUpstream, GraphiteUpstream, GraphiteWebSettings,
+    Link, LinkPacing, Mesh, MeshGraph, RosterDatabase,
 };
 use crate::remote_write_paths::RemoteWritePathNodes;
 
@@ -95,7 +95,7 @@ impl CatchUpPlan {
 
         for link in &agent.forward {
             for link_queue in link.queues.iter() {
-                let name = backlog_name(&link.name, &link_queue.queue, &mesh.queue);
+                let name = BacklogId::for_link(&link.name, &link_queue.queue, &mesh.queue).to_string();
 
                 let policy = match link.upstream.database() {
                     Some(database) => database_policy(database, link.pacing),

@@ -103,7 +103,7 @@ impl<'m> DeadRuleAnalysis<'m> {
                 continue;
             }
 
-            let path = format!("agents.{}.forward.{}", agent.name, link_or_ring_name(link));
+            let path = format!("agents.{}.forward.{}", agent.name, link.declared_name());
             let match_path = format!("{path}.match");
             let match_patterns: Vec<_> = link
                 .filter
@@ -142,7 +142,7 @@ impl<'m> DeadRuleAnalysis<'m> {
             if is_covered && has_all_queues_of(shadow.link, link) {
                 let problem = format!(
                     "never matches because the link `{}` takes those metrics first",
-                    link_or_ring_name(shadow.link)
+                    shadow.link.declared_name()
                 );
                 self.warn(path, facts, &problem, "move this link up, or set `copy: true` on it");
                 return;
@@ -334,12 +334,6 @@ fn has_all_queues_of(link: &Link, other: &Link) -> bool {
         .queues
         .iter()
         .all(|other_entry| link.queues.iter().any(|entry| entry.queue == other_entry.queue))
-}
-
-/// Returns the name of a link, or of the ring that it belongs to.
-fn link_or_ring_name(link: &Link) -> &str {
-    // A ring is expanded into one link per shard, named `RING:SHARD`.
-    link.name.split(':').next().unwrap_or_default()
 }
 
 #[cfg(test)]

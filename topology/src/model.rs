@@ -4,6 +4,7 @@
 
 mod acks;
 mod aggregate;
+mod backlog_id;
 mod expected_senders;
 mod feeds;
 mod graph;
@@ -28,6 +29,7 @@ mod roster;
 mod routes;
 mod rule;
 mod shard_link;
+mod succession;
 mod upstream;
 mod view;
 
@@ -41,14 +43,16 @@ pub use aggregate::{
     Aggregate, AggregateFunction, AggregateOutput, DEFAULT_AGGREGATE_MEMORY_BYTES, ResultTimestamp,
     aggregation_delay, default_aggregate_wait, is_cumulative_series_name, longest_waits,
 };
+pub(crate) use backlog_id::SUBSCRIBERS_LINK_NAME;
+pub use backlog_id::{BacklogId, is_same_or_parent_link};
 pub(crate) use expected_senders::ClientSelector;
 pub use expected_senders::{ClientSelectorList, SenderWarningExemptions};
-pub use feeds::{InboundFeed, backlog_name};
+pub use feeds::InboundFeed;
 pub(crate) use graph::canonical_queue_name;
 pub use graph::{MeshGraph, Subscription};
 pub(crate) use label_template::LabelTemplateSegment;
 pub use label_template::{LabelExtractionTemplate, LabeledSeries};
-pub use link_filter::{LinkFilter, can_inherit_backlog};
+pub use link_filter::LinkFilter;
 pub use listen::*;
 pub use logins::{BrokerLogins, LoginScope, USER_ID_HEADER};
 pub use lookup::UnknownNodeError;
@@ -72,7 +76,8 @@ pub use ring::{CarbonRingShard, HashRing, RingHashFunction, RingShard, ShardMask
 pub use roster::{BrokerToSurvey, MeshRoster, RosterDatabase, RosterMember};
 pub use routes::{MetricLinkRouter, RoutableLink};
 pub use rule::{Rule, RuleAction, RuleOutcome, apply_rules, apply_rules_uncompiled, split_final_tag_edits};
-pub use shard_link::{ShardLinkName, find_shard_successors};
+pub use shard_link::ShardLinkName;
+pub use succession::{BacklogSuccessor, NewBacklog, OldBacklog, find_successors};
 pub use upstream::*;
 pub use view::NodeMeshContext;
 

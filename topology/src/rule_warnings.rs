@@ -37,7 +37,7 @@ pub(crate) fn rule_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
         for link in &agent.forward {
             // The links of a ring are named `RING:SHARD`, and share their rules.
             if link.ring.as_ref().is_none_or(|position| position.shard == 0) {
-                let link_name = link.name.split(':').next().unwrap_or_default();
+                let link_name = link.declared_name();
                 let path = format!("{section}.{}.forward.{link_name}.rules", node.name);
                 let location = RuleLocation { link: Some(link), ..location };
                 warnings.extend(check_rules(&finder, &path, location, &link.filter.rules));

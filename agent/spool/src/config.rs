@@ -1,6 +1,5 @@
 //! The spool configuration: directory, names and limits.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,34 +109,6 @@ pub struct LinkSet {
     pub queue: usize,
     /// The links.
     pub links: Vec<LinkIndex>,
-}
-
-/// A backlog name, as stored in the spool and shown by the HTTP endpoints.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BacklogName<'a> {
-    /// The backlog of an outbound link. The name ends with `:QUEUE`, except for the default queue.
-    Link(&'a str),
-    /// The backlog for the subscribers of this queue. No link may be called `subscribers`.
-    Subscribers(&'a str),
-}
-
-impl<'a> BacklogName<'a> {
-    /// Parses a stored name.
-    pub fn parse(name: &'a str) -> Self {
-        match name.strip_prefix("subscribers:") {
-            Some(queue) => Self::Subscribers(queue),
-            None => Self::Link(name),
-        }
-    }
-}
-
-impl fmt::Display for BacklogName<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Link(name) => f.write_str(name),
-            Self::Subscribers(queue) => write!(f, "subscribers:{queue}"),
-        }
-    }
 }
 
 /// The spool's settings for a link.

@@ -105,7 +105,7 @@ pub use change::{
     BatchSelection, ChangedBatchTotals, SpoolChange, SpoolChangeAction, SpoolChangeError, SpoolChangeProgress,
 };
 pub use commit_policy::OpenBatchTiming;
-pub use config::{BacklogName, LinkSet, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
+pub use config::{LinkSet, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
 pub use downgrade::SpoolDowngradeError;
 pub use error::{SpoolClosedError, SpoolError, SpoolReadError};
 use file::SpoolDirectory;

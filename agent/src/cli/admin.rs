@@ -12,18 +12,17 @@ use forwarder::humanize::{ShellWord, format_count, format_thousands};
 use forwarder::{LinkState, WallTime};
 use pipeline::delivery::watermark::UnverifiedDeliveryReason;
 use spool::{DropReason, LossEntry};
-use status::NodeStatus;
-use status::losses;
 use status::problems::{ProblemSubject, Severity, StatusProblem};
+use status::{NodeStatus, losses};
 use tokio::time::Instant;
+use topology::model::is_same_or_parent_link;
 
 use crate::cli::control::{may_agent_be_running, query_agent_with_retry, query_status_after_delay};
 use crate::cli::query::block_on;
 use crate::cli::status::problems::format_problem_with_remedy;
 use crate::cli::status::screen::TerminalCapabilities;
-use crate::cli::wrap;
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
-use crate::node::admin::{AdminCommand, is_same_or_parent_link};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, wrap};
+use crate::node::admin::AdminCommand;
 use crate::node::control::ControlRequest;
 
 /// Maximum time for an agent to apply an admin command.

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::fs;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use topology::model::is_same_or_parent_link;
 
 const ADMIN_STATE_FILE: &str = "steering.json";
 
@@ -81,12 +82,6 @@ impl DesiredAdminState {
                 .retain(|paused_link, _| !is_same_or_parent_link(link, paused_link)),
         }
     }
-}
-
-/// Whether a command for the link `target` applies to `link`. Each additional queue of a link `eu` is named `eu:QUEUE`.
-pub(crate) fn is_same_or_parent_link(target: &str, link: &str) -> bool {
-    link.strip_prefix(target)
-        .is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
 }
 
 /// Runs a link until `stop`, except while an admin command has paused it.

@@ -29,9 +29,9 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use topology::model::{ListenSettings, MAX_UNIX_PATH_BYTES};
+use topology::model::{ListenSettings, MAX_UNIX_PATH_BYTES, is_same_or_parent_link};
 
-use crate::node::admin::{AdminCommand, AdminStateStore, is_same_or_parent_link};
+use crate::node::admin::{AdminCommand, AdminStateStore};
 use crate::node::listeners::BoundSockets;
 use crate::node::socket_store::SocketStore;
 

@@ -198,19 +198,11 @@ impl WatermarkUpdater {
         let mut watermarks = self
             .watermark_tracker
             .input_watermarks(&outlet.queue, self.clock.now());
-
-        // A consumer's link has its name, and no backlog.
-        let plan = self.watermark_tracker.plan();
-        let link = if outlet.backlog.is_empty() {
-            &plan.node
-        } else {
-            &outlet.backlog
-        };
-        self.replays.cap_watermarks(link, &mut watermarks);
+        self.replays.cap_watermarks(&outlet.name, &mut watermarks);
 
         let mut scan = BacklogScan::default();
-        if !outlet.backlog.is_empty() {
-            scan = match self.scan_backlog(&outlet.backlog).await? {
+        if outlet.has_backlog {
+            scan = match self.scan_backlog(&outlet.name).await? {
                 Some(scan) => scan,
                 None => return Ok(()),
             };
@@ -230,7 +222,7 @@ impl WatermarkUpdater {
         }
 
         // By now the readers have a watermark that lists the messages from before the acknowledgements began.
-        if self.acks.are_watermarks_established(&outlet.backlog) {
+        if self.acks.are_watermarks_established(&outlet.name) {
             self.watermark_tracker.stop_verifying_queues(outlet);
         }
 
@@ -239,7 +231,7 @@ impl WatermarkUpdater {
         let sent_messages = if queues.is_empty() {
             None
         } else {
-            let backlog = outlet.backlog.clone();
+            let backlog = outlet.name.clone();
             Some(
                 self.read_spool(move |spool| spool.send_seqs_and_delivered_lines(&backlog, &queues))
                     .await?,
@@ -252,8 +244,8 @@ impl WatermarkUpdater {
             watermarks,
             sent_messages,
             is_drained: self.is_drained,
-            outlook: self.monitor.outlook(&outlet.backlog),
-            replays: accepts_replay_requests.then(|| self.replays.progress(&outlet.backlog)),
+            outlook: self.monitor.outlook(&outlet.name),
+            replays: accepts_replay_requests.then(|| self.replays.progress(&outlet.name)),
         };
         self.watermark_tracker
             .advance_and_publish(outlet, update, &self.sender_clocks(), self.clock.now());

@@ -9,7 +9,7 @@ use forwarder::stomp::StompEndpointConnectError;
 use forwarder::{Clock, LinkWatch, TimeRange, WallTime};
 use inputs::stomp::{self, ReloadableStompState};
 use pipeline::delivery::replay::ReplayManager;
-use pipeline::delivery::watermark::{ClockOffsets, WatermarkTracker};
+use pipeline::delivery::watermark::{ClockOffsets, WATERMARK_UPDATE_INTERVAL, WatermarkTracker};
 use pipeline::ingest::route::LineRouter;
 use spool::{RawBatch, SpoolHandle, SpoolLinkReport};
 use tempfile::TempDir;
@@ -28,7 +28,6 @@ use super::scenario::{Scenario, ScenarioRoute, TrafficEpisode};
 use super::{LINE_BYTES, create_spool_dir, spawn_detached};
 use crate::node::job_spec::NodeJobSpec;
 use crate::node::setup::NodeSetup;
-use pipeline::delivery::watermark::WATERMARK_UPDATE_INTERVAL;
 
 pub(super) const START_TIME_MS: i64 = 1_700_000_000_000;
 /// The index of the queue that carries the traffic.

@@ -133,7 +133,8 @@ fn consumer_plan(has_end_to_end_acks: bool) -> WatermarkPlan {
             competing_consumers: Vec::new(),
         }],
         outlets: vec![NodeEgressRoute {
-            backlog: String::new(),
+            name: name(),
+            has_backlog: false,
             queue: name(),
             destination: OutletNextHop::Database(name()),
         }],

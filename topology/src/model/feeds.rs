@@ -5,11 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::graph::{SenderBacklog, canonical_queue_name};
 use super::{
-    Agent, AgentOrConsumer, BrokerAckMode, DatabaseUpstream, Link, MeshGraph, NodeSettingsRef, RosterDatabase,
+    Agent, AgentOrConsumer, BacklogId, BrokerAckMode, DatabaseUpstream, Link, MeshGraph, NodeSettingsRef,
+    RosterDatabase,
 };
-
-/// Replaces the link name in the name of a subscriber backlog.
-const SUBSCRIBERS_LINK_NAME: &str = "subscribers";
 
 /// A backlog on another agent that delivers metrics to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,20 +33,7 @@ pub struct InboundFeed {
 impl InboundFeed {
     /// The sender's link for this backlog. `None` for a subscriber backlog.
     pub fn link_name(&self) -> Option<&str> {
-        self.backlog
-            .split(':')
-            .next()
-            .filter(|link| *link != SUBSCRIBERS_LINK_NAME)
-    }
-}
-
-/// The backlog name for `link` and `queue`. The `default` queue uses the bare link name, so its backlog is preserved
-/// when other queues are added.
-pub fn backlog_name(link: &str, queue: &str, default: &str) -> String {
-    if queue == default {
-        link.to_owned()
-    } else {
-        format!("{link}:{queue}")
+        BacklogId::parse(&self.backlog).declared_link()
     }
 }
 
@@ -74,8 +59,8 @@ impl<'m> MeshGraph<'m> {
     /// Describes how `backlog` delivers metrics to `queue` on the node `receiver`.
     fn build_feed(&self, backlog: SenderBacklog<'m>, receiver: &str, queue: &'m str) -> InboundFeed {
         let name = match backlog.link {
-            Some(link) => backlog_name(&link.name, backlog.queue, &self.mesh().queue),
-            None => format!("{SUBSCRIBERS_LINK_NAME}:{}", backlog.queue),
+            Some(link) => BacklogId::for_link(&link.name, backlog.queue, &self.mesh().queue).to_string(),
+            None => BacklogId::Subscribers(backlog.queue).to_string(),
         };
         let origins = self.origins(&backlog.sender.name, backlog.queue);
         let mut feed = InboundFeed {
@@ -111,14 +96,16 @@ impl<'m> MeshGraph<'m> {
                         || !self.subscribers(next_hop, &link_queue.destination).is_empty()
                 });
                 if reaches_node {
-                    backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh().queue));
+                    backlogs.insert(
+                        BacklogId::for_link(&link.name, &link_queue.queue, &self.mesh().queue).to_string(),
+                    );
                 }
             }
         }
 
         for queue in &self.mesh().queues {
             if !self.subscribers(&agent.name, &queue.name).is_empty() {
-                backlogs.insert(format!("{SUBSCRIBERS_LINK_NAME}:{}", queue.name));
+                backlogs.insert(BacklogId::Subscribers(&queue.name).to_string());
             }
         }
         backlogs
@@ -130,7 +117,10 @@ impl<'m> MeshGraph<'m> {
         for link in &agent.forward {
             for link_queue in link.queues.iter() {
                 if let Some(readers) = self.acknowledging_readers(link, &link_queue.destination) {
-                    backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh().queue), readers);
+                    backlogs.insert(
+                        BacklogId::for_link(&link.name, &link_queue.queue, &self.mesh().queue).to_string(),
+                        readers,
+                    );
                 }
             }
         }

@@ -87,7 +87,11 @@ impl LinkFilter {
 /// Whether a link would receive the metrics of a removed link, and can therefore inherit its backlog. `links` lists the
 /// queue's links in order, and `successor_index` is the candidate's index. `removed_filter` is the
 /// [stored](LinkFilter::stored_form) filter of the removed link.
-pub fn can_inherit_backlog(links: &[LinkFilter], successor_index: usize, removed_filter: &str) -> bool {
+pub(super) fn can_inherit_backlog(
+    links: &[LinkFilter],
+    successor_index: usize,
+    removed_filter: &str,
+) -> bool {
     let successor = &links[successor_index];
     let is_hash = LinkFilter::from_stored_form(removed_filter).is_none();
     if is_hash || successor.is_copy || !successor.rules.is_empty() {

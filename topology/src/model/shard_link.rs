@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use super::BacklogId;
+
 /// The parts of `RING:HOST:PORT` or `RING:HOST:PORT:INSTANCE`. Only shard link names contain a colon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardLinkName<'n> {
@@ -32,8 +34,11 @@ impl<'n> ShardLinkName<'n> {
     /// Strips the shard from `name`, giving the name shared by all of a ring's backlogs for one queue. `None` if it is
     /// not a shard link.
     pub fn ring_backlog_name(name: &'n str) -> Option<String> {
-        let queue = name.find(":/").map_or("", |start| &name[start..]);
-        Some(format!("{}{queue}", Self::parse(name)?.ring))
+        let ring = Self::parse(name)?.ring;
+        match BacklogId::parse(name) {
+            BacklogId::Link { queue, .. } => Some(BacklogId::Link { link: ring, queue }.to_string()),
+            BacklogId::Subscribers(_) => None,
+        }
     }
 
     /// The `spool move --to` targets for these `backlogs`, in alphabetical order. All shards of a ring share one
@@ -52,7 +57,7 @@ type ShardSuccessorPredicate = fn(ShardLinkName<'_>, ShardLinkName<'_>) -> bool;
 /// Finds the new shards that inherit the backlogs of the removed shards. Links are given as (id, name) and must all
 /// carry the same queue. Returns (old, new) id pairs. A backlog never moves between a shard and another kind of link,
 /// because they carry different metrics.
-pub fn find_shard_successors<'n, Id: Copy>(
+pub(super) fn find_shard_successors<'n, Id: Copy>(
     removed_links: impl Iterator<Item = (Id, &'n str)>,
     new_links: impl Iterator<Item = (Id, &'n str)>,
 ) -> Vec<(Id, Id)> {

@@ -1,19 +1,17 @@
 //! Determines which link inherits each of an agent's backlogs, which backlogs are orphaned, and which limits are
 //! lowered.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use super::change::TopologyChangeEffect::{self, Drop, Orphan, Refuse, Reroute};
 use super::change::{NodeChangeRecorder, SpoolLimitBound, TightenedLimit, tightened_limit};
 use crate::check::quantities::{format_duration, format_size};
-use crate::groups::group_by_key;
 use crate::model::{
-    Agent, DEFAULT_SPOOL_BYTES, Link, LinkFilter, Mesh, OverflowPolicy, QueueSettings, ShardLinkName,
-    can_inherit_backlog, find_shard_successors,
+    Agent, BacklogId, BacklogSuccessor, DEFAULT_SPOOL_BYTES, Link, LinkFilter, Mesh, NewBacklog, OldBacklog,
+    OverflowPolicy, QueueSettings, ShardLinkName, find_successors,
 };
 
-/// Finds the backlogs of removed links. A link inherits a backlog if the queue has exactly one added and one removed
-/// link, and the added link would receive the same metrics. Shards follow [separate rules](find_shard_successors).
+/// Reports what becomes of each backlog, assuming that none is empty.
 pub(super) fn report_backlog_changes<'m>(
     effects: &mut NodeChangeRecorder<'_>,
     old_mesh: &'m Mesh,
@@ -31,66 +29,58 @@ pub(super) fn report_backlog_changes<'m>(
     let old_backlogs = ConfiguredBacklog::list_for_agent(old_mesh, old_agent);
     let new_backlogs = ConfiguredBacklog::list_for_agent(new_mesh, new_agent);
 
-    // If the default queue is renamed, its backlogs follow it.
-    let is_default_queue_renamed = new_mesh.queues.iter().all(|queue| queue.name != old_mesh.queue);
-    let key_after_change = |backlog: &ConfiguredBacklog<'m>| {
-        let mut key = backlog.key();
-        if is_default_queue_renamed && key.queue == old_mesh.queue {
-            key.queue = &new_mesh.queue;
-        }
-        key
-    };
-
-    let new_backlogs_by_key: HashMap<_, _> =
-        new_backlogs.iter().map(|backlog| (backlog.key(), backlog)).collect();
-    let mut removed_backlogs = Vec::new();
-    for backlog in &old_backlogs {
-        match new_backlogs_by_key.get(&key_after_change(backlog)) {
-            Some(new_backlog) => report_tighter_backlog_limits(effects, old_agent, backlog, new_backlog),
-            None => removed_backlogs.push(backlog),
-        }
-    }
-
-    let old_keys: HashSet<_> = old_backlogs.iter().map(key_after_change).collect();
-    let added_backlogs: Vec<_> = new_backlogs
-        .iter()
-        .filter(|backlog| !old_keys.contains(&backlog.key()))
-        .collect();
-    let successors = find_successors(&removed_backlogs, &added_backlogs, &new_backlogs);
-
-    for backlog in removed_backlogs {
-        let name = &backlog.name;
-        if let Some(successor) = successors.get(&backlog.key()) {
-            effects.add(Reroute, format!("the backlog of `{name}` moves to `{}`", successor.name));
-            report_tighter_backlog_limits(effects, old_agent, backlog, successor);
-        } else {
-            let queue = key_after_change(backlog).queue;
-            effects.add(Orphan, describe_orphan(name, queue, new_agent, &new_backlogs));
+    let successors = match_backlogs(&old_backlogs, &new_backlogs, new_mesh);
+    for (backlog, successor) in old_backlogs.iter().zip(successors) {
+        match successor {
+            BacklogSuccessor::SameLink(index) => {
+                report_tighter_backlog_limits(effects, old_agent, backlog, &new_backlogs[index]);
+            }
+            BacklogSuccessor::NewLink(index) => {
+                let successor = &new_backlogs[index];
+                effects
+                    .add(Reroute, format!("the backlog of `{}` moves to `{}`", backlog.name, successor.name));
+                report_tighter_backlog_limits(effects, old_agent, backlog, successor);
+            }
+            BacklogSuccessor::Orphan(name) => {
+                let mut queue = &backlog.queue.name;
+                let is_removed = new_mesh.queues.iter().all(|other| other.name != *queue);
+                if is_removed && *queue == old_mesh.queue {
+                    queue = &new_mesh.queue;
+                }
+                effects.add(Orphan, describe_orphan(&name, queue, new_agent, &new_backlogs));
+            }
         }
     }
 }
 
-/// Maps the key of each removed backlog to the added backlog that inherits it, if any.
-fn find_successors<'b, 'm>(
-    removed_backlogs: &[&'b ConfiguredBacklog<'m>],
-    added_backlogs: &[&'b ConfiguredBacklog<'m>],
-    new_backlogs: &[ConfiguredBacklog<'m>],
-) -> HashMap<BacklogLinkAndQueue<'m>, &'b ConfiguredBacklog<'m>> {
-    let group_by_queue = |backlogs: &[&'b ConfiguredBacklog<'m>]| {
-        group_by_key(backlogs.iter().map(|&backlog| (&backlog.queue.name, backlog)))
-    };
-    let mut added_by_queue: HashMap<_, _> = group_by_queue(added_backlogs).into_iter().collect();
-
-    let mut successors = HashMap::new();
-    for (queue, removed_from_queue) in group_by_queue(removed_backlogs) {
-        let added_to_queue = added_by_queue.remove(queue).unwrap_or_default();
-        for (backlog, successor) in
-            ConfiguredBacklog::pair_with_successors(removed_from_queue, added_to_queue, new_backlogs)
-        {
-            successors.insert(backlog.key(), successor);
-        }
+fn match_backlogs(
+    old_backlogs: &[ConfiguredBacklog<'_>],
+    new_backlogs: &[ConfiguredBacklog<'_>],
+    new_mesh: &Mesh,
+) -> Vec<BacklogSuccessor> {
+    let old_filters: Vec<_> = old_backlogs
+        .iter()
+        .map(|backlog| backlog.filter.stored_form())
+        .collect();
+    let mut old = Vec::new();
+    for (backlog, filter) in old_backlogs.iter().zip(&old_filters) {
+        old.push(OldBacklog {
+            name: &backlog.name,
+            queue: &backlog.queue.name,
+            filter,
+            is_declared: true,
+            has_backlog: true,
+            has_held_batches: false,
+        });
     }
-    successors
+
+    let mut new = Vec::new();
+    for ConfiguredBacklog { name, queue, filter, .. } in new_backlogs {
+        new.push(NewBacklog { name, queue: &queue.name, filter });
+    }
+
+    let queues: Vec<_> = new_mesh.queues.iter().map(|queue| queue.name.as_str()).collect();
+    find_successors(&old, &new, &queues)
 }
 
 /// Describes the orphaned backlog `name` of `queue`, with the command that moves it to another link.
@@ -199,13 +189,6 @@ fn overflow_effect(when_full: OverflowPolicy) -> (TopologyChangeEffect, &'static
     }
 }
 
-/// Identifies a backlog within a spool.
-#[derive(PartialEq, Eq, Hash)]
-struct BacklogLinkAndQueue<'m> {
-    link: Option<&'m str>,
-    queue: &'m str,
-}
-
 /// A backlog in the spool of an agent.
 struct ConfiguredBacklog<'m> {
     /// Its name in the spool.
@@ -213,16 +196,16 @@ struct ConfiguredBacklog<'m> {
     /// The link that sends it. `None`: subscribers fetch it.
     link: Option<&'m Link>,
     queue: &'m QueueSettings,
+    filter: LinkFilter,
 }
 
 impl<'m> ConfiguredBacklog<'m> {
     fn new(mesh: &Mesh, link: Option<&'m Link>, queue: &'m QueueSettings) -> Self {
-        let name = match link {
-            Some(link) if queue.name == mesh.queue => link.name.clone(),
-            Some(link) => format!("{}:{}", link.name, queue.name),
-            None => format!("subscribers:{}", queue.name),
+        let (id, filter) = match link {
+            Some(link) => (BacklogId::for_link(&link.name, &queue.name, &mesh.queue), link.filter.clone()),
+            None => (BacklogId::Subscribers(&queue.name), LinkFilter::default()),
         };
-        Self { name, link, queue }
+        Self { name: id.to_string(), link, queue, filter }
     }
 
     fn list_for_agent(mesh: &'m Mesh, agent: &'m Agent) -> Vec<Self> {
@@ -245,14 +228,6 @@ impl<'m> ConfiguredBacklog<'m> {
         self.link.map(|link| &*link.name)
     }
 
-    fn key(&self) -> BacklogLinkAndQueue<'m> {
-        BacklogLinkAndQueue { link: self.link_name(), queue: &self.queue.name }
-    }
-
-    fn link_filter(&self) -> LinkFilter {
-        self.link.map(|link| link.filter.clone()).unwrap_or_default()
-    }
-
     /// The size at which the `when_full` policy applies, from the link limit or the queue limit.
     fn max_bytes(&self, when_full: OverflowPolicy) -> Option<u64> {
         let queue_limit = if self.queue.when_full == when_full {
@@ -269,52 +244,5 @@ impl<'m> ConfiguredBacklog<'m> {
             (Some(queue_limit), Some(link_limit)) => Some(queue_limit.min(link_limit)),
             (limit, None) | (None, limit) => limit,
         }
-    }
-
-    /// Pairs one queue's `removed_backlogs` with the `added_backlogs` that inherit them. `added_backlogs` is a subset
-    /// of `new_backlogs`.
-    fn pair_with_successors<'b>(
-        mut removed_backlogs: Vec<&'b Self>,
-        mut added_backlogs: Vec<&'b Self>,
-        new_backlogs: &[Self],
-    ) -> Vec<(&'b Self, &'b Self)> {
-        let with_link_name = |&backlog: &&'b Self| Some((backlog, backlog.link_name()?));
-        let mut pairs = find_shard_successors(
-            removed_backlogs.iter().filter_map(with_link_name),
-            added_backlogs.iter().filter_map(with_link_name),
-        );
-
-        // Among the rest, a backlog is inherited only if there is no ambiguity.
-        removed_backlogs.retain(|backlog| pairs.iter().all(|(old, _)| old.key() != backlog.key()));
-        added_backlogs.retain(|backlog| pairs.iter().all(|(_, new)| new.key() != backlog.key()));
-        if let [old] = removed_backlogs[..]
-            && let [new] = added_backlogs[..]
-            && new.would_receive_metrics_of(old, new_backlogs)
-        {
-            pairs.push((old, new));
-        }
-        pairs
-    }
-
-    /// Whether this backlog, which is in `new_backlogs`, would receive the metrics of `old_backlog`.
-    fn would_receive_metrics_of(&self, old_backlog: &Self, new_backlogs: &[Self]) -> bool {
-        if self.is_shard() || old_backlog.is_shard() {
-            return false;
-        }
-
-        let queue_backlogs: Vec<_> = new_backlogs
-            .iter()
-            .filter(|backlog| backlog.queue.name == self.queue.name)
-            .collect();
-        let Some(index) = queue_backlogs.iter().position(|backlog| backlog.key() == self.key()) else {
-            return false;
-        };
-
-        let filters: Vec<_> = queue_backlogs.into_iter().map(Self::link_filter).collect();
-        can_inherit_backlog(&filters, index, &old_backlog.link_filter().stored_form())
-    }
-
-    fn is_shard(&self) -> bool {
-        self.link_name().and_then(ShardLinkName::parse).is_some()
     }
 }

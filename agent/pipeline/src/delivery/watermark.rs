@@ -368,7 +368,7 @@ impl WatermarkTracker {
         }
 
         // A former origin stays only while it still has a watermark here.
-        let outgoing = state.outgoing_watermarks.entry(outlet.backlog.clone()).or_default();
+        let outgoing = state.outgoing_watermarks.entry(outlet.name.clone()).or_default();
         outgoing.retain(|origin, _| {
             *origin == state.plan.node || state.origins.contains(origin) || watermarks.contains_key(origin)
         });
@@ -387,7 +387,7 @@ impl WatermarkTracker {
                 .insert(state.plan.node.clone(), state.plan.aggregation_delay.as_secs());
         }
 
-        let mut watermark = state.new_watermark(&outlet.backlog, claim, now);
+        let mut watermark = state.new_watermark(&outlet.name, claim, now);
         watermark.is_drained = is_drained;
         watermark.outlook = outlook;
         watermark.replays = replays;
@@ -398,7 +398,7 @@ impl WatermarkTracker {
             let count = messages.len() * DRAIN_ANNOUNCEMENT_COPIES;
             messages = messages.iter().cycle().take(count).cloned().collect();
         }
-        let publisher = state.publishers.entry(outlet.backlog.clone()).or_default();
+        let publisher = state.publishers.entry(outlet.name.clone()).or_default();
         publisher.send_replace(messages);
     }
 

@@ -1,10 +1,10 @@
 //! Derives the backlogs of an agent from the topology, without I/O. There is one backlog per link and queue, and one
 //! per queue for subscribers.
 
-use spool::{BacklogName, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
+use spool::{SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
 use topology::model::{
-    Agent, DatabaseUpstream, Link, LinkEncoding, NodeMeshContext, OverflowPolicy, QueueSettings,
-    RosterDatabase, backlog_name,
+    Agent, BacklogId, DatabaseUpstream, Link, LinkEncoding, NodeMeshContext, OverflowPolicy, QueueSettings,
+    RosterDatabase,
 };
 
 use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
@@ -149,7 +149,7 @@ impl AgentBacklogs {
 
             if matches!(destination, OutletNextHop::Database(_)) || mesh.watermarked_backlogs.contains(name) {
                 let queue = mesh.queues[backlog.queue_index].name.clone();
-                outlets.push(NodeEgressRoute { backlog: name.clone(), queue, destination });
+                outlets.push(NodeEgressRoute { name: name.clone(), has_backlog: true, queue, destination });
             }
         }
         outlets
@@ -180,7 +180,7 @@ fn link_backlog_config(
     destination: &str,
 ) -> SpoolLinkConfig {
     let default_queue = &mesh.queues[0];
-    let name = backlog_name(&link.name, &queue.name, &default_queue.name);
+    let name = BacklogId::for_link(&link.name, &queue.name, &default_queue.name).to_string();
     let database = link.upstream.database();
     let broker_queue = if link.upstream.is_broker() {
         Some(broker_queue_key(link, destination).into())
@@ -213,7 +213,7 @@ fn subscriber_backlog_config(mesh: &NodeMeshContext, queue_index: usize) -> Spoo
     let reader_names: Vec<_> = readers.iter().map(|(name, _)| name.as_str()).collect();
 
     SpoolLinkConfig {
-        name: BacklogName::Subscribers(&queue.name).to_string(),
+        name: BacklogId::Subscribers(&queue.name).to_string(),
         downstream_nodes: reader_names.join(","),
         max_size_bytes: drop_oldest_limit_bytes(queue),
         fresh_first: readers.iter().any(|(_, pacing)| pacing.fresh_first),

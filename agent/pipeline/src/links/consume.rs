@@ -293,8 +293,10 @@ pub fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
 
 /// The outlet from `consumer` to its database.
 pub fn database_outlet(consumer: &Consumer) -> NodeEgressRoute {
+    let backlog = retry_backlog_name(consumer);
     NodeEgressRoute {
-        backlog: retry_backlog_name(consumer).unwrap_or_default().to_owned(),
+        name: backlog.unwrap_or(&consumer.name).to_owned(),
+        has_backlog: backlog.is_some(),
         queue: consumer.queue.clone(),
         destination: OutletNextHop::Database(
             RosterDatabase::from_database(&consumer.database, consumer.host.as_deref()).name,

@@ -1,18 +1,9 @@
 //! Maps each link in the topology to a row in the `link` table. A backlog belongs to a row, so a renamed link keeps its
 //! backlog if its row gets the new name.
-//!
-//! A link that is removed from the topology may leave an orphaned backlog. A new link on the same queue takes it over
-//! if there is exactly one such link and one such backlog, and if its `match` covers those metrics. Backlogs orphaned
-//! at an earlier startup are considered only if there is no newer one. If there is no orphaned backlog, the same rule
-//! applies to a removed link's held batches.
-//!
-//! Ring shards have [their own rules](find_shard_successors).
-//!
-//! A link that existed at the previous startup never takes over a backlog. Otherwise removing an archive link would
-//! send days of metrics twice.
+//! [`find_successors`] decides which link that is.
 
 use rusqlite::{Connection, params};
-use topology::model::{LinkFilter, ShardLinkName, can_inherit_backlog, find_shard_successors};
+use topology::model::{BacklogSuccessor, NewBacklog, OldBacklog, find_successors};
 
 use crate::ids::{LinkIndex, LinkRowId};
 use crate::tables::sql::sql;
@@ -45,13 +36,6 @@ struct LinkRow {
     link: Option<LinkIndex>,
     /// Its old name, if a new link took over its backlog.
     adopted_from: Option<String>,
-}
-
-/// A link of the topology, with the queue that it carries.
-struct DeclaredLink<'a> {
-    name: &'a str,
-    queue: &'a str,
-    filter: &'a LinkFilter,
 }
 
 impl LinkRowAssignments {
@@ -152,176 +136,46 @@ impl LinkRowAssignments {
         Ok(())
     }
 
-    /// Assigns a row to each link of `config`. The rules are applied in order of precedence.
+    /// Assigns a row to each link of `config`.
     fn assign_rows(&mut self, config: &SpoolConfig) {
-        let links: Vec<DeclaredLink<'_>> = LinkIndex::all(config.links.len())
-            .map(|link| DeclaredLink {
+        let links: Vec<_> = LinkIndex::all(config.links.len())
+            .map(|link| NewBacklog {
                 name: &config.links[link].name,
                 queue: config.queue_name(link),
                 filter: &config.links[link].filter,
             })
             .collect();
-        let is_same =
-            |row: &LinkRow, link: &DeclaredLink<'_>| row.queue == link.queue && row.name == link.name;
+        let queues: Vec<_> = config.queues.iter().map(|queue| queue.name.as_str()).collect();
+        let old_backlogs: Vec<_> = self.0.iter().map(LinkRow::to_old_backlog).collect();
+        let successors = find_successors(&old_backlogs, &links, &queues);
 
-        // A re-added link counts as new if its old row is empty, so that reverting a rename moves the backlog back.
-        self.assign_matching_rows(&links, |row, link| {
-            is_same(row, link) && (row.is_declared || row.has_batches())
-        });
-
-        // A link name includes its queue, except for the default queue, which may have changed.
-        self.assign_matching_rows(&links, |row, link| {
-            row.queue == link.queue
-                && (row.name == qualified_link_name(link.name, link.queue)
-                    || link.name == qualified_link_name(&row.name, &row.queue))
-        });
-
-        // The topology no longer has the row's queue, so the queue was renamed.
-        let has_queue = |name: &str| config.queues.iter().any(|queue| queue.name == name);
-        self.assign_matching_rows(&links, |row, link| row.name == link.name && !has_queue(&row.queue));
-
-        // New links take over the batches of the links that they replace.
-        for queue in &config.queues {
-            self.assign_replaced_shards(&links, &queue.name);
-            self.adopt_orphaned_row(&links, &queue.name, |row| row.has_backlog);
-            self.adopt_orphaned_row(&links, &queue.name, |row| row.has_held_batches && !row.has_backlog);
+        for (row, successor) in self.0.iter_mut().zip(successors) {
+            match successor {
+                BacklogSuccessor::SameLink(link) => row.assign(LinkIndex(link), &links[link]),
+                BacklogSuccessor::NewLink(link) => {
+                    if row.has_backlog || row.has_held_batches {
+                        row.adopted_from = Some(row.name.clone());
+                    }
+                    row.assign(LinkIndex(link), &links[link]);
+                }
+                BacklogSuccessor::Orphan(name) => row.name = name,
+            }
         }
 
-        self.assign_matching_rows(&links, is_same);
-        self.rename_and_add_rows(&links);
+        self.add_missing_rows(&links);
     }
 
-    /// Gives each link without a row the first unassigned row for which `is_match` holds.
-    fn assign_matching_rows(
-        &mut self,
-        links: &[DeclaredLink<'_>],
-        is_match: impl Fn(&LinkRow, &DeclaredLink<'_>) -> bool,
-    ) {
+    fn add_missing_rows(&mut self, links: &[NewBacklog<'_>]) {
         for (index, link) in LinkIndex::enumerate(links) {
-            if self.has_row(index) {
+            if self.0.iter().any(|row| row.link == Some(index)) {
                 continue;
             }
-            if let Some(row) = self
-                .0
-                .iter_mut()
-                .find(|row| row.link.is_none() && is_match(row, link))
-            {
-                row.link = Some(index);
-            }
+
+            let last_id = self.0.iter().map(|row| row.id).max().unwrap_or(LinkRowId::NODE);
+            let mut row = LinkRow { id: last_id.next(), ..LinkRow::default() };
+            row.assign(index, link);
+            self.0.push(row);
         }
-    }
-
-    /// Assigns a removed link's row to a new link on the same queue, if there is exactly one new link and one row that
-    /// `has_batches`.
-    fn adopt_orphaned_row(
-        &mut self,
-        links: &[DeclaredLink<'_>],
-        queue: &str,
-        has_batches: impl Fn(&LinkRow) -> bool,
-    ) {
-        let new_links: Vec<LinkIndex> = self.unassigned_links(links, queue).collect();
-        let [new_link] = new_links[..] else { return };
-
-        // If links were removed since the previous startup, the new link replaces one of them, never an older link.
-        let has_recent_removal = self.unassigned_rows(queue).any(|(_, row)| row.is_declared);
-        let orphans: Vec<_> = self
-            .unassigned_rows(queue)
-            .filter(|(_, row)| has_batches(row) && (row.is_declared || !has_recent_removal))
-            .collect();
-        let [(row_index, orphan)] = orphans[..] else { return };
-
-        if orphan.can_be_inherited_by(links, new_link) {
-            self.transfer_row(row_index, links, new_link);
-        }
-    }
-
-    /// Assigns each new shard on a queue the row of the shard that it replaces.
-    fn assign_replaced_shards(&mut self, links: &[DeclaredLink<'_>], queue: &str) {
-        let removed_links = self
-            .unassigned_rows(queue)
-            .filter(|(_, row)| row.is_declared)
-            .map(|(row_index, row)| (row_index, &*row.name));
-        let new_links = self
-            .unassigned_links(links, queue)
-            .map(|link| (link.0, links[link].name));
-        for (row_index, link) in find_shard_successors(removed_links, new_links) {
-            self.transfer_row(row_index, links, LinkIndex(link));
-        }
-    }
-
-    /// Assigns the row at `row_index` to a new link.
-    fn transfer_row(&mut self, row_index: usize, links: &[DeclaredLink<'_>], link: LinkIndex) {
-        let row = &mut self.0[row_index];
-        let old_name = row.name.clone();
-        row.adopted_from = if row.has_batches() {
-            Some(old_name.clone())
-        } else {
-            None
-        };
-        row.link = Some(link);
-
-        // If an empty row already has the link's name, the two rows swap names.
-        let DeclaredLink { name, queue, .. } = links[link];
-        let conflicting_row = self
-            .0
-            .iter_mut()
-            .find(|row| row.link.is_none() && row.queue == queue && row.name == name);
-        if let Some(row) = conflicting_row {
-            row.name = old_name;
-        }
-    }
-
-    /// The links of a queue that have no row yet.
-    fn unassigned_links(&self, links: &[DeclaredLink<'_>], queue: &str) -> impl Iterator<Item = LinkIndex> {
-        LinkIndex::all(links.len()).filter(move |&link| links[link].queue == queue && !self.has_row(link))
-    }
-
-    /// The unassigned rows of a queue, with their indices.
-    fn unassigned_rows(&self, queue: &str) -> impl Iterator<Item = (usize, &LinkRow)> {
-        self.0
-            .iter()
-            .enumerate()
-            .filter(move |(_, row)| row.link.is_none() && row.queue == queue)
-    }
-
-    /// Updates each row with its link's current name and queue. Adds a row for each link that has none.
-    fn rename_and_add_rows(&mut self, links: &[DeclaredLink<'_>]) {
-        for row in &mut self.0 {
-            match row.link {
-                Some(link) => {
-                    row.name = links[link].name.to_owned();
-                    row.queue = links[link].queue.to_owned();
-                }
-                // Names are unique, and another link now has this one.
-                None if links.iter().any(|link| link.name == row.name) => {
-                    row.name = qualified_link_name(&row.name, &row.queue);
-                }
-                None => {}
-            }
-        }
-
-        for (index, link) in LinkIndex::enumerate(links) {
-            if !self.has_row(index) {
-                let id = self
-                    .0
-                    .iter()
-                    .map(|row| row.id)
-                    .max()
-                    .unwrap_or(LinkRowId::NODE)
-                    .next();
-                self.0.push(LinkRow {
-                    id,
-                    name: link.name.to_owned(),
-                    queue: link.queue.to_owned(),
-                    link: Some(index),
-                    ..LinkRow::default()
-                });
-            }
-        }
-    }
-
-    fn has_row(&self, link: LinkIndex) -> bool {
-        self.0.iter().any(|row| row.link == Some(link))
     }
 }
 
@@ -340,37 +194,24 @@ impl LinkRow {
         }
     }
 
-    /// Whether `successor` would get the metrics of this row's link.
-    fn can_be_inherited_by(&self, links: &[DeclaredLink<'_>], successor: LinkIndex) -> bool {
-        // Shards have their own rules.
-        if ShardLinkName::parse(&self.name).is_some() || ShardLinkName::parse(links[successor].name).is_some()
-        {
-            return false;
-        }
-
-        let filters: Vec<_> = links
-            .iter()
-            .map(|link| {
-                if link.queue == self.queue {
-                    link.filter.clone()
-                } else {
-                    LinkFilter::default()
-                }
-            })
-            .collect();
-        can_inherit_backlog(&filters, successor.0, self.patterns.as_deref().unwrap_or_default())
+    fn assign(&mut self, index: LinkIndex, link: &NewBacklog<'_>) {
+        self.link = Some(index);
+        link.name.clone_into(&mut self.name);
+        link.queue.clone_into(&mut self.queue);
     }
 
-    fn has_batches(&self) -> bool {
-        self.has_backlog || self.has_held_batches
+    fn to_old_backlog(&self) -> OldBacklog<'_> {
+        OldBacklog {
+            name: &self.name,
+            queue: &self.queue,
+            filter: self.patterns.as_deref().unwrap_or_default(),
+            is_declared: self.is_declared,
+            has_backlog: self.has_backlog,
+            has_held_batches: self.has_held_batches,
+        }
     }
 
     fn is_orphaned(&self) -> bool {
         self.link.is_none() && self.has_backlog
     }
-}
-
-/// The name of `link` for its backlog of `queue`, if that is not the default queue.
-fn qualified_link_name(link: &str, queue: &str) -> String {
-    format!("{link}:{queue}")
 }

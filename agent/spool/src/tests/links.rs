@@ -1,7 +1,7 @@
 //! Spools whose links come from a topology.
 
 use topology::Topology;
-use topology::model::{MetricLinkRouter, RoutableLink, backlog_name};
+use topology::model::{BacklogId, MetricLinkRouter, RoutableLink};
 
 use super::*;
 
@@ -28,7 +28,7 @@ agents:
                 .forward
                 .iter()
                 .map(|link| SpoolLinkConfig {
-                    name: backlog_name(&link.name, &declared_queue.name, &mesh.queue),
+                    name: BacklogId::for_link(&link.name, &declared_queue.name, &mesh.queue).to_string(),
                     filter: link.filter.clone(),
                     ring: link.ring.clone(),
                     fresh_first: link.pacing.fresh_first,

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use forwarder::WallTime;
 use forwarder::humanize::format_thousands;
 use serde::Serialize;
-use spool::SeqRangeSet;
-use spool::{AuditRecords, SeqChunks, SeqSetName, SeqsByEpoch};
+use spool::{AuditRecords, SeqChunks, SeqRangeSet, SeqSetName, SeqsByEpoch};
 use topology::model::{Agent, Mesh, MeshGraph};
 
 /// The records of each reachable agent, by name.

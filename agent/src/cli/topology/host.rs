@@ -12,7 +12,8 @@ use std::time::Duration;
 use ::topology::flows::{OutboundConnection, OutboundServerSettings};
 use ::topology::model::{
     AgentOrConsumer, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, Mesh, NodeSettingsRef,
-    PasscodeHashSetting, PollTarget, StompUpstream, TlsServerSettings, Upstream, reply_queue_name,
+    PasscodeHashSetting, PollTarget, StompUpstream, TlsServerSettings, Upstream, is_same_or_parent_link,
+    reply_queue_name,
 };
 use access::clients::bind;
 use access::users::check_hash_file;
@@ -40,9 +41,7 @@ use crate::cli::escape::EscapedLine;
 use crate::cli::local_node::node_dir;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
-use crate::cli::wrap;
-use crate::cli::{CliError, STATE_ROOT_DIR};
-use crate::node::admin::is_same_or_parent_link;
+use crate::cli::{CliError, STATE_ROOT_DIR, wrap};
 
 /// systemd creates this runtime directory.
 const RUNTIME_DIR: &str = "/run/packetboat";

@@ -13,8 +13,7 @@ use clap::Args;
 
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::topology::{TopologyFileArguments, file};
-use crate::cli::wrap;
-use crate::cli::{CliError, load_topology, query};
+use crate::cli::{CliError, load_topology, query, wrap};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ScrapeTargetsArguments {

@@ -1,7 +1,8 @@
 //! Fixed scenarios with exact expectations.
 
-use status::sites::SiteWatermarkStatus;
 use std::time::Duration;
+
+use status::sites::SiteWatermarkStatus;
 
 use super::broker::BrokerBehaviour;
 use super::deployment::{

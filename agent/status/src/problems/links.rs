@@ -6,7 +6,8 @@ use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::ShellWord;
 use forwarder::link_error::{BrokerErrorKind, LinkErrorCause, LinkErrorKind};
 use forwarder::{LinkState, RoundedDuration};
-use spool::{BacklogName, SpoolLinkReport};
+use spool::SpoolLinkReport;
+use topology::model::BacklogId;
 
 use super::catch_up::{append_pace, explain_pace};
 use super::certificates::presents_certificate;
@@ -433,8 +434,10 @@ fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &SpoolLinkReport) ->
 
 /// The queue that serves the backlog of `report` to subscribers.
 fn queue_subject(report: &SpoolLinkReport) -> ProblemSubject {
-    let (BacklogName::Subscribers(name) | BacklogName::Link(name)) = BacklogName::parse(&report.name);
-    ProblemSubject::Queue(name.to_owned())
+    match BacklogId::parse(&report.name) {
+        BacklogId::Subscribers(queue) => ProblemSubject::Queue(queue.to_owned()),
+        BacklogId::Link { .. } => ProblemSubject::Queue(report.name.clone()),
+    }
 }
 
 fn diagnose_orphaned_backlog(report: &SpoolLinkReport) -> Option<StatusProblem> {

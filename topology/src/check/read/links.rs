@@ -15,7 +15,7 @@ use super::{addresses, bandwidth, graphite, graphite_web, prometheus, quantities
 use crate::groups::find_duplicates;
 use crate::model::{
     DatabaseUpstream, Endpoint, HashRing, HttpUrl, Link, LinkEncoding, LoadBalancing, NamePattern,
-    QueueSettings, SpoolSettings, Upstream,
+    QueueSettings, SUBSCRIBERS_LINK_NAME, SpoolSettings, Upstream,
 };
 use crate::names::escape_for_message;
 use crate::yaml::YamlNode;
@@ -110,9 +110,6 @@ const NOT_FOR_PROMETHEUS: &[&str] = &[
     "graphite_web",
     "fresh_first",
 ];
-
-/// The name reserved for subscriber backlogs.
-const SUBSCRIBER_BACKLOG_NAME: &str = "subscribers";
 
 /// A node name, and the YAML value that contains it.
 pub(crate) struct LocatedNodeName<'c> {
@@ -389,8 +386,8 @@ fn check_keys_apply_to_target(section: &ConfigSection<'_>, target: &LinkTarget<'
 
 /// Reports duplicate link names within an agent, and use of the name reserved for subscriber backlogs.
 pub(crate) fn check_link_names(links: &[ForwardLinkDraft<'_>]) {
-    for link in links.iter().filter(|link| link.model.name == SUBSCRIBER_BACKLOG_NAME) {
-        let message = format!("`{SUBSCRIBER_BACKLOG_NAME}` is reserved for subscriber backlogs");
+    for link in links.iter().filter(|link| link.model.name == SUBSCRIBERS_LINK_NAME) {
+        let message = format!("`{SUBSCRIBERS_LINK_NAME}` is reserved for subscriber backlogs");
         link.connection
             .section
             .report_key_error("name", message, "give the link a different `name`");

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use forwarder::wire::{self, OutgoingWatermarkFeed, WireEncodedBatch};
 use forwarder::{Batch, Lane};
-use spool::{BacklogName, SubscriberDelivery};
+use spool::SubscriberDelivery;
+use topology::model::BacklogId;
 
 use super::receipts::BUFFERED_RECEIPT_HEADER;
 use super::{StompServerSession, StompSessionAction, SubscriberDeliveryAction};
@@ -106,7 +107,7 @@ impl StompServerSession {
         }
 
         let destination = &self.settings.destinations[subscription.queue];
-        let backlog = BacklogName::Subscribers(destination).to_string();
+        let backlog = BacklogId::Subscribers(destination).to_string();
         Some(self.settings.delivery.watermarks.subscribe(&backlog))
     }
 

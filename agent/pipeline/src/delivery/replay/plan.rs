@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use topology::model::{Agent, Consumer, GraphiteConfirmMode, NodeMeshContext, backlog_name};
+use topology::model::{Agent, BacklogId, Consumer, GraphiteConfirmMode, NodeMeshContext};
 
 /// The replay settings of one node.
 #[derive(Debug, Clone, Default)]
@@ -72,7 +72,8 @@ impl NodeReplaySettings {
             };
 
             for link_queue in link.queues.iter() {
-                let backlog = backlog_name(&link.name, &link_queue.queue, &mesh.queues[0].name);
+                let backlog =
+                    BacklogId::for_link(&link.name, &link_queue.queue, &mesh.queues[0].name).to_string();
                 let source = UpstreamBacklogRef {
                     agent: agent.name.clone(),
                     backlog: backlog.clone(),

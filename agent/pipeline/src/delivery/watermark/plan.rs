@@ -58,15 +58,17 @@ impl WatermarkPlan {
 
     /// Whether metrics leave this node through `backlog`.
     pub fn has_outlet(&self, backlog: &str) -> bool {
-        self.outlets.iter().any(|outlet| outlet.backlog == backlog)
+        self.outlets.iter().any(|outlet| outlet.name == backlog)
     }
 }
 
 /// A route by which metrics leave this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEgressRoute {
-    /// The backlog name. Empty for a consumer without a backlog.
-    pub backlog: String,
+    /// The name of its backlog, or of the consumer if it has none.
+    pub name: String,
+    /// Whether metrics may wait for this route in the spool.
+    pub has_backlog: bool,
     /// The queue whose metrics take this route.
     pub queue: String,
     /// Where the route leads.

@@ -79,7 +79,7 @@ impl WatermarkTracker {
         let mut watermarks = Vec::new();
         for feed in state.plan.feeds.iter().filter(|feed| feed.sender == sender) {
             for outlet in &state.plan.outlets {
-                let spools_feed = outlet.queue == feed.queue && !outlet.backlog.is_empty();
+                let spools_feed = outlet.queue == feed.queue && outlet.has_backlog;
                 if spools_feed {
                     watermarks.push(state.outgoing_watermark(outlet, sender).unwrap_or(WallTime::EPOCH));
                 }

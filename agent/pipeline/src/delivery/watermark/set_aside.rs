@@ -47,7 +47,7 @@ impl WatermarkTracker {
         let state = &mut *self.0.lock();
 
         // A batch looks sendable during a retry, so an entry stays until the real watermark has reached it.
-        let mut watermarks = state.sendable_watermarks.remove(&outlet.backlog).unwrap_or_default();
+        let mut watermarks = state.sendable_watermarks.remove(&outlet.name).unwrap_or_default();
         watermarks.retain(|origin, watermark| {
             let is_ahead = state
                 .outgoing_watermark(outlet, origin)
@@ -73,7 +73,7 @@ impl WatermarkTracker {
                 watermarks.insert(origin, watermark);
             }
         }
-        state.sendable_watermarks.insert(outlet.backlog.clone(), watermarks);
+        state.sendable_watermarks.insert(outlet.name.clone(), watermarks);
     }
 }
 
@@ -106,7 +106,7 @@ impl WatermarkTrackerState {
     /// The delays to publish with the watermarks of `outlet`, by origin.
     pub(super) fn set_aside_delays(&self, outlet: &NodeEgressRoute) -> BTreeMap<String, SetAsideDelay> {
         let mut delays = BTreeMap::new();
-        for (origin, sendable) in self.sendable_watermarks.get(&outlet.backlog).into_iter().flatten() {
+        for (origin, sendable) in self.sendable_watermarks.get(&outlet.name).into_iter().flatten() {
             if let Some(watermark) = self.outgoing_watermark(outlet, origin)
                 && let Some(delay) = sendable.delay_of(watermark)
             {
@@ -132,7 +132,7 @@ impl WatermarkTrackerState {
             real_until = real_until.min(watermark);
             match self
                 .sendable_watermarks
-                .get(&outlet.backlog)
+                .get(&outlet.name)
                 .and_then(|by_origin| by_origin.get(origin))
             {
                 Some(sendable) if sendable.until > watermark => {

@@ -190,7 +190,7 @@ impl WatermarkTrackerState {
             let OutletNextHop::Database(database) = &outlet.destination else {
                 continue;
             };
-            let Some(watermarks) = self.outgoing_watermarks.get(&outlet.backlog) else {
+            let Some(watermarks) = self.outgoing_watermarks.get(&outlet.name) else {
                 continue;
             };
             for origin in watermarks.keys() {
@@ -232,6 +232,6 @@ impl WatermarkTrackerState {
 
     /// The watermark of `origin` at `outlet`, if it is known.
     pub(super) fn outgoing_watermark(&self, outlet: &NodeEgressRoute, origin: &str) -> Option<WallTime> {
-        self.outgoing_watermarks.get(&outlet.backlog)?.get(origin).copied()
+        self.outgoing_watermarks.get(&outlet.name)?.get(origin).copied()
     }
 }

@@ -115,7 +115,7 @@ impl WatermarkTestNode {
         tracker.advance_and_publish(outlet, update, &self.sender_clocks, now);
         self.arrivals = tracker.finish_update(&self.sender_clocks, now);
 
-        tracker.subscribe(&outlet.backlog).next().now_or_never().unwrap()
+        tracker.subscribe(&outlet.name).next().now_or_never().unwrap()
     }
 
     /// Runs one update, and sends the watermarks directly to `next_hop`.

@@ -339,6 +339,8 @@ fn a_plan_lists_the_orphaned_backlogs() {
         [(ONE_QUEUE, "forward: { to: a }"), (ONE_QUEUE, "forward: [{ to: b }, { to: c }]")],
         [(ONE_QUEUE, "serve: true"), (ONE_QUEUE, "forward: { to: a }")],
         [(ONE_QUEUE, "forward: { to: a }"), (renamed, "forward: { to: a }")],
+        [(ONE_QUEUE, "serve: true"), (renamed, "serve: true")],
+        [(TWO_QUEUES, "forward: { to: a }"), ("queue: /queue/billing", "forward: { to: a }")],
         [(TWO_QUEUES, "forward: { to: a }"), (ONE_QUEUE, "forward: { to: a }")],
         [(TWO_QUEUES, "forward: { to: a }"), (TWO_QUEUES_SWAPPED, "forward: { to: a }")],
         [(TWO_QUEUES, "forward: { to: a }"), (TWO_QUEUES, "forward: { to: b }")],

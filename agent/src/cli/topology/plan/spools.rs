@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use ::topology::model::{Agent, Mesh, OverflowPolicy};
+use ::topology::model::{Agent, BacklogId, Mesh, OverflowPolicy};
 use ::topology::plan::{SpoolLimitBound, TightenedLimit, TopologyChangeEffect};
 use anyhow::Result;
 use forwarder::WallTime;
@@ -202,16 +202,20 @@ fn total_counting_shared_once(
 ) -> BatchTotals {
     let mut queues: HashMap<&str, QueueTotalsBySharing> = HashMap::new();
     for report in links {
-        let (name, queue) = report.name.split_once(':').unwrap_or((&report.name, default_queue));
+        let (name, queue) = match BacklogId::parse(&report.name) {
+            BacklogId::Link { link, queue } => (link, queue.unwrap_or(default_queue)),
+            BacklogId::Subscribers(queue) => {
+                queues.entry(queue).or_default().subscribers = select(report);
+                continue;
+            }
+        };
         let shares_batches = agent
             .forward
             .iter()
-            .any(|link| link.name == name && !link.filter.depends_on_names());
+            .any(|link| link.name == name && link.ring.is_none() && !link.filter.depends_on_names());
 
         let amounts = queues.entry(queue).or_default();
-        if name == "subscribers" {
-            amounts.subscribers = select(report);
-        } else if shares_batches {
+        if shares_batches {
             amounts.shared = max_by_bytes(amounts.shared, select(report));
         } else {
             amounts.separate = amounts.separate.plus(select(report));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
+use pipeline::delivery::watermark::WATERMARK_UPDATE_INTERVAL;
 use spool::{RawBatch, ReadConsistency};
 use status::NodeStatus;
 use status::survey::SurveyHistory;
@@ -26,7 +27,6 @@ use crate::simulation::mesh::START_TIME_MS;
 use crate::simulation::network::SimulatedNetwork;
 use crate::simulation::node::{SimulatedHost, SimulatedNode};
 use crate::simulation::scenario::{InjectedFaultKind, Scenario};
-use pipeline::delivery::watermark::WATERMARK_UPDATE_INTERVAL;
 
 pub(super) const US: &str = "us";
 pub(super) const SA: &str = "sa";

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use topology::model::BacklogId;
+
 use super::faults::FaultIndex;
 use crate::problems::finding::Finding;
 use crate::problems::graph::Edge;
@@ -340,8 +342,9 @@ fn cause_of_slow_route(
 /// Whether `edge` may be the link over which the watermarks of `site` no longer arrive.
 fn may_be_blocked_link(edge: &Edge, site: &WatermarkView) -> bool {
     match (&edge.link, &site.blocked_link) {
-        // The link for an additional queue is named `LINK:QUEUE`.
-        (Some(link), Some(blocked_link)) if !edge.fetches => link.split(':').next() == Some(blocked_link),
+        (Some(link), Some(blocked_link)) if !edge.fetches => {
+            BacklogId::parse(link).declared_link() == Some(blocked_link)
+        }
         _ => true,
     }
 }

@@ -91,7 +91,7 @@ impl WatermarkTrackerState {
         }
 
         tracing::debug!(
-            link = outlet.backlog,
+            link = outlet.name,
             "the new route cannot verify the messages in the old broker queue"
         );
         let period = TimeRange { first: WallTime::EPOCH, last: now };
@@ -105,6 +105,6 @@ fn route_key(outlet: &NodeEgressRoute) -> String {
     match &outlet.destination {
         OutletNextHop::Broker { queue, awaits_acks: true } => format!("{queue} end-to-end"),
         OutletNextHop::Broker { queue, awaits_acks: false } => queue.clone(),
-        OutletNextHop::Node | OutletNextHop::Database(_) => outlet.backlog.clone(),
+        OutletNextHop::Node | OutletNextHop::Database(_) => outlet.name.clone(),
     }
 }

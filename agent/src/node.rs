@@ -88,8 +88,11 @@ pub(crate) async fn run(
 
     let metrics = Arc::new(NodeMetrics::new()?);
     let is_new_spool = !has_database(&setup.spool.dir);
-    let (spool, thread) =
-        SpoolHandle::new(open_spool(&setup, &clock).await?, Arc::clone(&metrics), clock.clone());
+    let (spool, thread) = SpoolHandle::new(
+        open_spool(&setup, &clock).await?,
+        pipeline::count_commits_in(&metrics),
+        clock.clone(),
+    );
     if is_new_spool && !setup.spool.links.is_empty() {
         watermark_file::record_spool_creation(&setup.spool.dir, clock.now()).await;
     }

@@ -8,6 +8,7 @@ pub mod batch;
 pub mod catch_up;
 mod clock;
 pub mod connect;
+pub mod durable_file;
 mod duration;
 pub mod endpoints;
 #[cfg(any(fuzzing, clippy))]

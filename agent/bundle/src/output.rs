@@ -6,8 +6,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use forwarder::durable_file::FileReplacement;
 use rustix::process::geteuid;
-use spool::FileReplacement;
 
 /// The subdirectory that keeps the CA and all credentials between runs.
 pub(super) const SECRETS_DIR: &str = "secrets";

@@ -35,10 +35,10 @@ use std::io::Write;
 
 use memchr::memchr;
 
-pub use forwarder::batch::MAX_LINE_BYTES;
 pub use hint::{INVALID_HISTOGRAM, rejection_hint};
 pub use secrets::truncate_at_secret;
 pub use sender::{InputConnectionStyle, InputKind, LineSenderIdentity};
+pub use topology::model::MAX_LINE_BYTES;
 pub use validated_lines::{
     LineRevisionAction, MAX_LISTED_REJECTIONS, RejectedLine, ValidatedLines, fit_new_name,
     rename_rejection_reason,

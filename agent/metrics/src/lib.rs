@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use prometheus::core::{Collector, GenericCounterVec, GenericGaugeVec};
 use prometheus::{Encoder, GaugeVec, Histogram, HistogramOpts, HistogramVec, Opts, TextEncoder};
 use serde::{Deserialize, Serialize};
-use spool::CommitObserver;
 
 use self::links::LinkMetricFamilies;
 use self::usage::ProcessUsageCollector;
@@ -308,12 +307,14 @@ impl NodeMetrics {
     }
 }
 
-impl CommitObserver for NodeMetrics {
-    fn on_commit(&self, seconds: f64) {
+impl NodeMetrics {
+    /// Records the duration of a spool transaction.
+    pub fn on_commit(&self, seconds: f64) {
         self.commit_seconds.observe(seconds);
     }
 
-    fn on_batch_accepted(&self, lines_by_input: &[u32; InputKind::ALL.len()]) {
+    /// Counts the lines of a batch that is now durable.
+    pub fn on_batch_accepted(&self, lines_by_input: &[u32; InputKind::ALL.len()]) {
         for (input, &lines) in InputKind::ALL.iter().zip(lines_by_input) {
             if lines > 0 {
                 self.accepted
@@ -323,7 +324,8 @@ impl CommitObserver for NodeMetrics {
         }
     }
 
-    fn on_duplicate(&self, origin: &str) {
+    /// Counts a duplicate batch from `origin`.
+    pub fn on_duplicate(&self, origin: &str) {
         self.duplicates.with_label_values(&[origin]).inc();
     }
 }

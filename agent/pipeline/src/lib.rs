@@ -10,6 +10,7 @@
 //! beyond the next hop. This crate has no listeners, and does not know how its state is displayed.
 
 pub mod blocking;
+mod commit_metrics;
 pub mod delivery;
 #[cfg(test)]
 mod formats;
@@ -21,3 +22,5 @@ pub mod links;
 pub mod peers;
 pub mod self_metrics;
 pub mod state_file;
+
+pub use commit_metrics::count_commits_in;

@@ -313,7 +313,7 @@ mod tests {
         let clock = Clock::system();
         let metrics = Arc::new(NodeMetrics::new().unwrap());
         let spool = Spool::open(config, clock.now()).unwrap();
-        let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
+        let (spool, worker) = SpoolHandle::new(spool, crate::count_commits_in(&metrics), clock.clone());
         std::thread::spawn(|| worker.run());
         let router = LineRouter::with_one_link();
         let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), None);

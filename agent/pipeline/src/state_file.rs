@@ -1,13 +1,12 @@
 //! Atomically replaces the state files that a node keeps beside its spool.
 
 use std::cell::Cell;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
+use std::{fs, io};
 
 use forwarder::WallTime;
-use spool::FileReplacement;
+use forwarder::durable_file::FileReplacement;
 
 thread_local! {
     static RUNS_INLINE: Cell<bool> = const { Cell::new(cfg!(test)) };
@@ -48,7 +47,7 @@ pub(crate) async fn replace_atomically_in_parts(
 pub async fn remove(path: &Path) -> io::Result<()> {
     run_on_blocking_thread(path, |path| match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => spool::sync_parent_directory(&path),
+        _ => forwarder::durable_file::sync_parent_directory(&path),
     })
     .await
 }

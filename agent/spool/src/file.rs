@@ -4,7 +4,6 @@ pub(super) mod corrupt;
 pub(super) mod durable;
 pub(super) mod header;
 pub(super) mod interior_pages;
-pub(super) mod replacement;
 pub(super) mod reserve;
 #[cfg(test)]
 pub(super) mod small_disk;
@@ -16,11 +15,11 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use forwarder::WallTime;
+use forwarder::durable_file::fsync;
 use rusqlite::{Connection, ErrorCode};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 use rustix::io::Errno;
 
-use crate::file::durable::fsync;
 use crate::file::header::SpoolFilePresence;
 use crate::file::wal::WalFiles;
 use crate::ids::BatchRowId;

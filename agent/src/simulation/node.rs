@@ -86,7 +86,7 @@ impl SimulatedNode {
 
         let metrics = Arc::new(NodeMetrics::new().unwrap());
         let spool = Spool::open_with_epoch(setup.spool.clone(), clock.now(), seeded_epoch()).unwrap();
-        let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
+        let (spool, thread) = SpoolHandle::new(spool, pipeline::count_commits_in(&metrics), clock.clone());
         let mut spool_thread = JoinSet::new();
         spool_thread.spawn_local(
             process

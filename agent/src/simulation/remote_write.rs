@@ -92,7 +92,11 @@ impl RemoteWriteAgent {
         let clock = Clock::system();
         let metrics = Arc::new(NodeMetrics::new().unwrap());
         let watch = LinkWatch::new("db", clock.clone(), metrics.link_observer("db", "node"));
-        let (spool, thread) = SpoolHandle::new(Spool::open(config, clock.now()).unwrap(), metrics, clock);
+        let (spool, thread) = SpoolHandle::new(
+            Spool::open(config, clock.now()).unwrap(),
+            pipeline::count_commits_in(&metrics),
+            clock,
+        );
 
         let mut source = SpoolSource::new(spool.clone(), LinkIndex::FIRST, Lane::Backlog);
         let uplink = SimulatedPrometheusUplink {

@@ -90,8 +90,11 @@ impl SpoolFixture {
 /// value keeps the handle open.
 pub(crate) fn handle_without_thread() -> (SpoolHandle, (SpoolThread, TempDir)) {
     let (spool, dir) = open_spool();
-    let (handle, thread) =
-        SpoolHandle::new(spool, Arc::new(NodeMetrics::new().expect("metrics")), Clock::system());
+    let (handle, thread) = SpoolHandle::new(
+        spool,
+        pipeline::count_commits_in(&Arc::new(NodeMetrics::new().expect("metrics"))),
+        Clock::system(),
+    );
     (handle, (thread, dir))
 }
 

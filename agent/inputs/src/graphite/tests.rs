@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use access::clients::ClientLimiter;
-use access::clients::bind;
+use access::clients::{ClientLimiter, bind};
 use forwarder::Clock;
 use futures_util::FutureExt;
 use line::InputKind;
@@ -71,7 +70,7 @@ impl GraphiteTestAgent {
         let stop = CancellationToken::new();
 
         let spool = Spool::open(config, clock.now()).unwrap();
-        let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
+        let (spool, worker) = SpoolHandle::new(spool, pipeline::count_commits_in(&metrics), clock.clone());
         let intake = Intake::new(
             LineRouter::with_one_link(),
             spool.clone(),

@@ -269,7 +269,8 @@ mod tests {
 
             let metrics = Arc::new(NodeMetrics::new().unwrap());
             let spool = Spool::open(config, forwarder::WallTime(0)).unwrap();
-            let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
+            let (spool, worker) =
+                SpoolHandle::new(spool, pipeline::count_commits_in(&metrics), Clock::system());
             std::thread::spawn(|| worker.run());
             Self { spool, metrics, _dir: dir }
         }

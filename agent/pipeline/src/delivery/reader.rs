@@ -16,7 +16,6 @@ use forwarder::stomp::StompClientConnection;
 use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
 use forwarder::{BatchOrigin, Clock, Connect, Lane};
 use futures_util::future::BoxFuture;
-use spool::CommitObserver as _;
 use tokio::time::timeout;
 use topology::model::StompUpstream;
 

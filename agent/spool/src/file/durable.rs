@@ -10,6 +10,7 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
+use forwarder::durable_file::fsync;
 use rustix::fs::{Advice, fadvise};
 
 use super::is_out_of_space;
@@ -20,14 +21,6 @@ use crate::sqlite::with_suffix;
 const REWRITE_CHUNK_BYTES: u64 = 2 * 1024 * 1024;
 /// The WAL index starts with two copies of its 48-byte header.
 const WAL_INDEX_HEADER_BYTES: usize = 96;
-
-/// Flushes the content and the metadata of a file or directory to disk.
-///
-/// Use this instead of [`File::sync_all`]. The `packetboat` binary redirects the C library's `fsync` to `fdatasync` for
-/// SQLite, and this function makes the system call directly.
-pub fn fsync(file: &File) -> io::Result<()> {
-    Ok(rustix::io::retry_on_intr(|| rustix::fs::fsync(file))?)
-}
 
 /// Rewrites the WAL of `database` to disk, if there is one. The next checkpoint then copies all of it. Call this before
 /// SQLite opens the file.

@@ -11,7 +11,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::file::durable::fsync;
+use forwarder::durable_file::fsync;
+
 use crate::sqlite::{PAGE_BYTES, PAGE_LEN};
 
 /// The first byte of an interior page in a rowid table.

@@ -10,11 +10,11 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use forwarder::durable_file::fsync;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
 use super::{allocated_disk_bytes, is_out_of_inodes};
-use crate::file::durable::fsync;
 
 /// The minimum reserve, which is enough to start the agent.
 const MIN_RESERVE_BYTES: u64 = 2 * 1024 * 1024;

@@ -2,16 +2,15 @@
 //! a restart.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use forwarder::WallTime;
+use forwarder::durable_file::FileReplacement;
 
 use super::ReplayCounters;
 use super::pass::ReplayPass;
 use super::request::{QueuedReplay, ReplaySelection};
-use crate::FileReplacement;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::deliveries::DeliveryToChange;
 use crate::tables::held::{LinkReplayPin, ReplayPins};

@@ -15,7 +15,6 @@ use anyhow::{Result, bail};
 use clap::Args;
 use forwarder::Clock;
 use forwarder::humanize::{format_count, format_thousands};
-use metrics::NodeMetrics;
 use rustix::process::geteuid;
 use spool::{
     BatchSelection, ChangedBatchTotals, ReadOnlySpool, Spool, SpoolChange, SpoolChangeAction, SpoolHandle,
@@ -25,12 +24,11 @@ use status::losses::format_time_range;
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
-use crate::cli::CliError;
 use crate::cli::control::query_agent;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::spool::selector::SpoolSelectorArguments;
-use crate::cli::wrap;
+use crate::cli::{CliError, wrap};
 use crate::node::control::ControlRequest;
 
 /// Retry interval for a move that is waiting for free space.
@@ -338,7 +336,7 @@ fn apply_to_stopped_spool(dir: &Path, change: SpoolChange) -> Result<Vec<Changed
         result => result?,
     };
 
-    let (spool, worker) = SpoolHandle::new(spool, Arc::new(NodeMetrics::new()?), clock.clone());
+    let (spool, worker) = SpoolHandle::new(spool, Arc::new(()), clock.clone());
     let worker_exit = worker.spawn()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let change_result = spool.apply_change(change, clock.now()).await;

@@ -109,7 +109,7 @@ async fn with_custom_server<F: Future<Output = ()>>(
     };
     let spool = Spool::open(config, forwarder::WallTime(0)).unwrap();
     let metrics = Arc::new(NodeMetrics::new().unwrap());
-    let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
+    let (spool, worker) = SpoolHandle::new(spool, pipeline::count_commits_in(&metrics), Clock::system());
     let observer = metrics.link_observer("eu", "agent");
     let backoff = BackoffPolicy {
         initial_delay: Duration::from_millis(1),

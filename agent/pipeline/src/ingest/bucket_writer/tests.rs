@@ -47,7 +47,8 @@ impl AggregatingAgent {
         let now_ms = Arc::new(AtomicI64::new(START * 1000));
         let clock = Clock::manual(Arc::clone(&now_ms));
         let metrics = Arc::new(NodeMetrics::new().unwrap());
-        let (spool, thread) = SpoolHandle::new(open_spool(dir), Arc::clone(&metrics), clock.clone());
+        let (spool, thread) =
+            SpoolHandle::new(open_spool(dir), crate::count_commits_in(&metrics), clock.clone());
         let mut spool_task = JoinSet::new();
         spool_task.spawn(async { thread.run_as_task().await.unwrap() });
 

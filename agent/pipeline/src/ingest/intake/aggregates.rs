@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use forwarder::WallTime;
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use parking_lot::Mutex;
-use spool::{BucketUpdate, CommitObserver as _, RawBatch, SealedBatch, SpoolClosedError};
+use spool::{BucketUpdate, RawBatch, SealedBatch, SpoolClosedError};
 use tokio::sync::watch;
 
 use super::{Intake, UNROUTED_LINK_SET};

@@ -45,7 +45,7 @@ impl IntakeFixture {
         let clock = Clock::system();
         let metrics = Arc::new(NodeMetrics::new().unwrap());
         let spool = Spool::open(config, clock.now()).unwrap();
-        let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
+        let (spool, worker) = SpoolHandle::new(spool, crate::count_commits_in(&metrics), clock.clone());
 
         let router = LineRouter::with_one_link();
         let intake = Intake::new(router, spool.clone(), metrics, clock, Some(COMMIT_INTERVAL));
@@ -224,7 +224,7 @@ async fn run_and_count_commits(
     let clock = Clock::system();
     let metrics = Arc::new(NodeMetrics::new().unwrap());
     let spool = Spool::open(config, clock.now()).unwrap();
-    let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
+    let (spool, worker) = SpoolHandle::new(spool, crate::count_commits_in(&metrics), clock.clone());
     let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock, commit_interval);
 
     tokio::select! {

@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use super::durable::fsync;
+use crate::crc::crc32c;
 
 /// The default permissions of a new file, before the umask.
 const DEFAULT_MODE: u32 = 0o666;
@@ -35,7 +35,7 @@ impl FileReplacement {
     /// Starts to replace `path` in a directory where other replacements may be in progress.
     pub fn in_shared_directory(path: &Path, mode: u32) -> io::Result<Self> {
         // The name must not match globs such as `*.json`, and must be short enough whatever the length of the file name.
-        let name_hash = forwarder::crc::crc32c(path.file_name().unwrap_or_default().as_encoded_bytes());
+        let name_hash = crc32c(path.file_name().unwrap_or_default().as_encoded_bytes());
         let temp_name = format!(".packetboat-{}-{name_hash:08x}.tmp", std::process::id());
         Self::create(path, path.with_file_name(temp_name), mode)
     }
@@ -79,6 +79,14 @@ impl Drop for FileReplacement {
         // After a commit, nothing is left to remove.
         drop(fs::remove_file(&self.temp_path));
     }
+}
+
+/// Flushes the content and the metadata of a file or directory to disk.
+///
+/// Use this instead of [`File::sync_all`]. The `packetboat` binary redirects the C library's `fsync` to `fdatasync` for
+/// SQLite, and this function makes the system call directly.
+pub fn fsync(file: &File) -> io::Result<()> {
+    Ok(rustix::io::retry_on_intr(|| rustix::fs::fsync(file))?)
 }
 
 /// Makes the creation, replacement or removal of `path` survive a power failure.

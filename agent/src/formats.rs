@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use forwarder::WallTime;
 use forwarder::sink::prometheus::SampleRejectionReason;
-use pipeline::ingest::taps::TapRecordHeader;
+use pipeline::ingest::TapRecordHeader;
 use serde_json::json;
 use spool::{BatchInBackoff, ChangedBatchTotals, DeadLetter, DropReason, SpoolChangeAction};
 use test_support::formats::{assert_keywords, assert_round_trip, read_snapshot, read_variants};

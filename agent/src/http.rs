@@ -16,7 +16,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use metrics::CONTENT_TYPE;
-use pipeline::delivery::watermark::WatermarkTracker;
+use pipeline::delivery::WatermarkTracker;
 use spool::ReadConsistency;
 use status::monitor::{NodeMonitor, StatusRenderError};
 use status::survey::MeshSurveyor;

@@ -37,7 +37,7 @@ use access::clients::bind;
 use anyhow::{Context, Result};
 use forwarder::Clock;
 use metrics::NodeMetrics;
-use pipeline::ingest::bucket_writer::BucketWriter;
+use pipeline::ingest::BucketWriter;
 use spool::{Spool, SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, has_database};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};

@@ -30,7 +30,7 @@ use std::fmt;
 use std::time::Duration;
 
 use forwarder::{LinkState, WallTime};
-use pipeline::delivery::watermark::LATE_THRESHOLD;
+use pipeline::delivery::LATE_THRESHOLD;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use tracing::subscriber::DefaultGuard;

@@ -31,7 +31,7 @@ use axum::response::Response;
 use forwarder::remote_write::{RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion, TARGET_INFO};
 use line::InputKind;
 use parking_lot::Mutex;
-use pipeline::blocking::block_in_place_if;
+use pipeline::block_in_place_if;
 use tokio::io::AsyncBufRead;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};

@@ -22,7 +22,7 @@ use access::clients::client_errors::ClientErrorTracker;
 use forwarder::{Clock, WallTime};
 use line::{LineSenderIdentity, ValidatedLines};
 use metrics::NodeMetrics;
-use pipeline::ingest::intake::{CommitWaiter, DEFAULT_QUEUE, Intake};
+use pipeline::ingest::{CommitWaiter, DEFAULT_QUEUE, Intake};
 use spool::CommitError;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;

@@ -26,7 +26,7 @@ use axum::response::Response;
 use forwarder::Clock;
 use line::partial_line::PartialLine;
 use line::{InputKind, ValidatedLines};
-use pipeline::ingest::intake::CommitWaiter;
+use pipeline::ingest::CommitWaiter;
 use tokio::io::{AsyncBufRead, AsyncRead};
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};

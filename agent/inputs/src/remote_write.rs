@@ -27,8 +27,8 @@ use self::pipeline::{
     MAX_BODY_BYTES, RequestReadyToCommit, SeriesBatchBuilder, SeriesIngestError, SeriesIngestPipeline,
 };
 use super::post::{self, AdmittedHttpRequest, HttpClientIdentity, HttpInputBackend, HttpInputError};
-use ::pipeline::blocking::block_in_place_if;
-use ::pipeline::ingest::intake::RoutingLockGuard;
+use ::pipeline::block_in_place_if;
+use ::pipeline::ingest::RoutingLockGuard;
 
 /// The standard path, optionally followed by a queue name.
 const REMOTE_WRITE_PATH: &str = "/api/v1/write";

@@ -22,18 +22,40 @@
 //!
 //! With `graphite_web`, `carbon_cache` adapts the pace of backlogs and replays to the space in carbon's cache.
 
-pub mod acks;
-pub mod carbon_cache;
+pub(crate) mod acks;
+pub(crate) mod carbon_cache;
 mod read_only;
-pub mod reader;
-pub mod replay;
-pub mod watermark;
+pub(crate) mod reader;
+pub(crate) mod replay;
+pub(crate) mod watermark;
 
-use self::acks::AckTracker;
+pub use self::acks::receiver::AckReplyHandler;
+pub use self::acks::reply::{AckReply, reply_queue_remedy, subscribe_to_replies};
+pub use self::acks::source::EndToEndAckLink;
+pub use self::acks::{AckTracker, AcksView, ReplyQueueDirection, ReplyQueueRejection};
 use self::carbon_cache::CarbonCacheTracker;
+pub use self::carbon_cache::render_api::{HttpRenderApi, RenderApi, RenderApiSeries};
+pub use self::carbon_cache::{CarbonCacheFollower, ShortReplayWindow};
 pub use self::read_only::ReadOnlyDelivery;
-use self::replay::ReplayManager;
-use self::watermark::WatermarkTracker;
+pub use self::reader::written::WrittenBatchIdCache;
+pub use self::replay::ReplayManager;
+pub use self::replay::handover::{SuspendedWatch, WatchedServer};
+pub use self::replay::hold_expiry::HoldExpiryGuard;
+pub use self::replay::plan::NodeReplaySettings;
+pub use self::replay::state::{
+    DatabaseRecoveryHistory, GraphiteRestartRecord, ReplayRequestProgress, ReplaySourceProgress,
+    ReplaySourceState, RestartRecoveryState,
+};
+pub use self::watermark::{
+    AgentDowntime, Arrivals, BacklogOutlook, ClockOffsets, CompetitorSnapshot, DatedOutlook,
+    FEED_LAG_THRESHOLD, FeedSnapshot, InboundFeedKey, LATE_THRESHOLD, MIN_CORRECTED_SKEW, NodeEgressRoute,
+    OriginArrivals, OriginWatermarks, OutletNextHop, OutletUpdate, OverdueLossVerdict, OverdueMessages,
+    ProcessedMessageQuery, SavedWatermarkState, SiteWatermark, UnverifiedDeliveryReason, UnverifiedRange,
+    WATERMARK_UPDATE_INTERVAL, WatermarkMessage, WatermarkPlan, WatermarkSnapshot, WatermarkTracker,
+    to_local_time,
+};
+#[cfg(feature = "test-util")]
+pub use self::watermark::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};
 
 /// The end-to-end delivery state of one node. Cheap to clone.
 #[derive(Debug, Clone, Default)]

@@ -7,9 +7,10 @@
 //! ```
 //!
 //! [`ingest`] seals lines into batches, and [`links`] sends them with the `forwarder` crate. [`delivery`] tracks them
-//! beyond the next hop. This crate has no listeners, and does not know how its state is displayed.
+//! beyond the next hop, and [`peers`] records what the senders report. Each of these four lists its whole API. This crate
+//! has no listeners, and does not judge its state.
 
-pub mod blocking;
+mod blocking;
 mod commit_metrics;
 pub mod delivery;
 #[cfg(test)]
@@ -20,7 +21,9 @@ pub mod fuzz;
 pub mod ingest;
 pub mod links;
 pub mod peers;
-pub mod self_metrics;
+mod self_metrics;
 pub mod state_file;
 
-pub use commit_metrics::count_commits_in;
+pub use self::blocking::block_in_place_if;
+pub use self::commit_metrics::count_commits_in;
+pub use self::self_metrics::{SelfMetricLineTotals, SelfMetricsReporter};

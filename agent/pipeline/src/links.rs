@@ -1,13 +1,21 @@
 //! The outbound connections of a node: links to its next hops, and subscriptions to the nodes it collects from.
 
-pub mod backlog_sender;
-pub mod backlogs;
-pub mod collect;
-pub mod consume;
+pub(crate) mod backlog_sender;
+pub(crate) mod backlogs;
+pub(crate) mod collect;
+pub(crate) mod consume;
 mod consumer_self_metrics;
-pub mod failover;
+pub(crate) mod failover;
 mod sender_policy;
 mod sequences;
 pub(crate) mod subscriber;
 pub(crate) mod uplink;
 mod validator;
+
+pub use self::backlog_sender::BacklogSendTask;
+pub use self::backlogs::{AgentBacklogs, BacklogRecipient};
+pub use self::collect::{CollectLinkConfig, CollectLinkTask};
+pub use self::consume::{
+    ConsumerTask, MAX_DEAD_LETTER_SPOOL_BYTES, consumer_outlet, consumer_spool_config, retry_backlog_name,
+};
+pub use self::failover::{FailoverConnector, StompDialer, TcpStompDialer};

@@ -3,7 +3,7 @@
 //!
 //! Memory is bounded, because only agents that the topology links to this node are tracked. Callers pass in the time.
 
-pub mod clocks;
+pub(crate) mod clocks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use topology::model;
 
+pub use self::clocks::{PeerClockView, RecentClockLag};
 use crate::peers::clocks::ClockSkewEstimator;
 
 /// A peer is silent if it sends nothing for this long. Peers send self-metrics once per minute.

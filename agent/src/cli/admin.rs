@@ -10,7 +10,7 @@ use clap::Args;
 use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::{ShellWord, format_count, format_thousands};
 use forwarder::{LinkState, WallTime};
-use pipeline::delivery::watermark::UnverifiedDeliveryReason;
+use pipeline::delivery::UnverifiedDeliveryReason;
 use spool::{DropReason, LossEntry};
 use status::problems::{ProblemSubject, Severity, StatusProblem};
 use status::{NodeStatus, losses};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::Args;
 use forwarder::humanize::{format_count, format_thousands};
-use pipeline::delivery::watermark::UnverifiedRange;
+use pipeline::delivery::UnverifiedRange;
 use serde::Serialize;
 use spool::SeqRangeSet;
 use status::losses::format_unverified_range;
@@ -22,8 +22,7 @@ use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::{self, NodeQueryOptions, parse_timeout, parse_url_override};
 use crate::cli::tls::TlsArguments;
-use crate::cli::wrap;
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, wrap};
 use comparison::{AuditFinding, AuditRecordsByNode, MeshAuditReconciler, origins_by_epoch};
 
 /// Response timeout for a reachable agent, which has to read one row per stored batch.

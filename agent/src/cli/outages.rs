@@ -11,10 +11,10 @@ use anyhow::{anyhow, ensure};
 use clap::Args;
 use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration, WallTime};
-use pipeline::delivery::replay::state::{
-    DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState,
+use pipeline::delivery::{
+    AgentDowntime, DatabaseRecoveryHistory, GraphiteRestartRecord, LATE_THRESHOLD, RestartRecoveryState,
+    UnverifiedRange,
 };
-use pipeline::delivery::watermark::{AgentDowntime, LATE_THRESHOLD, UnverifiedRange};
 use serde::Serialize;
 use spool::{LossEntry, ReadOnlySpool, RejectedSamplesSummary, SpoolLinkReport};
 use status::losses::{

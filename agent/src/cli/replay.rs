@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use forwarder::Clock;
 use forwarder::humanize::{format_count, format_thousands};
-use pipeline::delivery::replay::state::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
+use pipeline::delivery::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use status::NodeStatus;
 use status::losses::{format_date_time, format_time_range};
 use tokio::time::{Instant, sleep};
@@ -18,8 +18,7 @@ use crate::cli::control::{may_agent_be_running, query_agent_with_retry};
 use crate::cli::local_node::{find_local_nodes, node_dir};
 use crate::cli::query::block_on;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
-use crate::cli::wrap;
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, wrap};
 use crate::node::control::ControlRequest;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use forwarder::humanize::format_count;
 use forwarder::remote_write::{
     RemoteWriteItem, RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion, is_remote_write_chunk,
 };
-use pipeline::ingest::taps::TapRecordHeader;
+use pipeline::ingest::TapRecordHeader;
 use topology::exporter_label::{sample::ShortestFloat, write_graphite_name};
 use topology::model::NamePattern;
 

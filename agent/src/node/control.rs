@@ -15,9 +15,8 @@ use std::time::Duration;
 use forwarder::{Clock, TimeRange, WallTime};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use pipeline::delivery::replay::ReplayManager;
-use pipeline::ingest::intake::Intake;
-use pipeline::ingest::taps::{MAX_TAPS, TapStream};
+use pipeline::delivery::ReplayManager;
+use pipeline::ingest::{Intake, MAX_TAPS, TapStream};
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -62,7 +61,7 @@ pub(crate) enum ControlRequest {
     Admin(AdminCommand),
     /// The response is the [`status::NodeStatus`].
     Status,
-    /// Open a [tap](pipeline::ingest::taps). Its stream follows the empty response.
+    /// Open a [tap](pipeline::ingest::TapStream). Its stream follows the empty response.
     Tap,
     /// Replay a time range from one site or from all. The response is the ID of the replay in the status.
     Replay { first_ms: WallTime, last_ms: WallTime, site: Option<String> },

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteTcpConnector};
 use forwarder::{Clock, Epoch};
-use pipeline::delivery::carbon_cache::render_api::{HttpRenderApi, RenderApi};
-use pipeline::links::failover::{StompDialer, TcpStompDialer};
+use pipeline::delivery::{HttpRenderApi, RenderApi};
+use pipeline::links::{StompDialer, TcpStompDialer};
 
 use super::task_group::{TaskGroup, TaskWrapper};
 

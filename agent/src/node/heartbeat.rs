@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
-use pipeline::delivery::watermark::WatermarkTracker;
+use pipeline::delivery::WatermarkTracker;
 use pipeline::state_file;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pipeline::links::backlogs::{AgentBacklogs, BacklogRecipient};
-use pipeline::links::consume;
+use pipeline::links::{AgentBacklogs, BacklogRecipient, retry_backlog_name};
 use topology::catch_up::WatchedCarbon;
 use topology::model::{
     Agent, CollectLink, Consumer, Link, NodeMeshContext, OverflowPolicy, PollSettings, StompUpstream,
@@ -88,7 +87,7 @@ impl NodeJobSpec {
         match self {
             Self::Forward { backlogs, .. } => backlogs.iter().map(|(name, _)| name.as_str()).collect(),
             Self::ServeSubscribers { backlog, .. } => vec![backlog],
-            Self::Consume(consumer) => consume::retry_backlog_name(consumer).into_iter().collect(),
+            Self::Consume(consumer) => retry_backlog_name(consumer).into_iter().collect(),
             _ => Vec::new(),
         }
     }

@@ -13,18 +13,13 @@ use forwarder::{Clock, LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
 use metrics::NodeMetrics;
-use pipeline::delivery::DeliveryTrackers;
-use pipeline::delivery::acks::receiver::AckReplyHandler;
-use pipeline::delivery::acks::source::EndToEndAckLink;
-use pipeline::delivery::carbon_cache::CarbonCacheFollower;
-use pipeline::delivery::reader::written::WrittenBatchIdCache;
-use pipeline::ingest::intake::Intake;
-use pipeline::links::backlog_sender::BacklogSendTask;
-use pipeline::links::collect::{CollectLinkConfig, CollectLinkTask};
-use pipeline::links::consume::ConsumerTask;
-use pipeline::links::failover::FailoverConnector;
+use pipeline::delivery::{
+    AckReplyHandler, CarbonCacheFollower, DeliveryTrackers, EndToEndAckLink, WrittenBatchIdCache,
+};
+use pipeline::ingest::Intake;
+use pipeline::links::{BacklogSendTask, CollectLinkConfig, CollectLinkTask, ConsumerTask, FailoverConnector};
 use pipeline::peers::PeerTracker;
-use pipeline::self_metrics::{SelfMetricLineTotals, SelfMetricsReporter};
+use pipeline::{SelfMetricLineTotals, SelfMetricsReporter};
 use spool::{LinkIndex, QueueSubscribers, SUBSCRIBER_BACKOFF, SpoolHandle, SpoolReport};
 use status::monitor::MonitoredLink;
 use status::next_hop::NextHopDetails;

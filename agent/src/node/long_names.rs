@@ -2,8 +2,8 @@
 
 use forwarder::TimeRange;
 use line::RejectionReason;
-use pipeline::delivery::watermark::WatermarkTracker;
-use pipeline::ingest::intake::Intake;
+use pipeline::delivery::WatermarkTracker;
+use pipeline::ingest::Intake;
 use status::NodeStatus;
 use status::carbon::long_names::LongNameReport;
 use tokio::sync::watch;

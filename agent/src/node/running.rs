@@ -9,13 +9,10 @@ use forwarder::humanize::format_size;
 use forwarder::{LogThrottle, WallTime};
 use inputs::{post, stomp};
 use metrics::NodeMetrics;
-use pipeline::delivery::replay::handover::SuspendedWatch;
-use pipeline::delivery::replay::hold_expiry::HoldExpiryGuard;
-use pipeline::delivery::replay::state::DatabaseRecoveryHistory;
-use pipeline::delivery::{DeliveryTrackers, ReadOnlyDelivery};
-use pipeline::ingest::bucket_writer::BucketWriter;
-use pipeline::ingest::intake::Intake;
-use pipeline::ingest::rules::NodeMetricRules;
+use pipeline::delivery::{
+    DatabaseRecoveryHistory, DeliveryTrackers, HoldExpiryGuard, ReadOnlyDelivery, SuspendedWatch,
+};
+use pipeline::ingest::{BucketWriter, Intake, NodeMetricRules};
 use pipeline::peers::PeerTracker;
 use spool::{SpoolClosedError, SpoolHandle, SpoolReadError, SpoolReport};
 use status::monitor::{MonitoredComponents, NodeMonitor};

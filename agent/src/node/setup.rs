@@ -9,12 +9,9 @@ use std::time::Duration;
 use access::clients::fd_budget::InputFdBudget;
 use access::users::DeclaredPeers;
 use inputs::stomp;
-use pipeline::delivery::replay::plan::NodeReplaySettings;
-use pipeline::delivery::watermark::WatermarkPlan;
-use pipeline::ingest::aggregation::AggregationSettings;
-use pipeline::ingest::route::LineRouter;
-use pipeline::links::backlogs::AgentBacklogs;
-use pipeline::links::consume;
+use pipeline::delivery::{NodeReplaySettings, WatermarkPlan};
+use pipeline::ingest::{AggregationSettings, LineRouter};
+use pipeline::links::{AgentBacklogs, consumer_outlet, consumer_spool_config};
 use spool::SpoolConfig;
 use status::{NodeKind, monitor};
 use topology::catch_up::{CatchUpPlan, CatchUpPolicy};
@@ -138,12 +135,8 @@ impl NodeSetup {
             expected_senders: SenderWarningExemptions::default(),
             commit_interval: None,
             expects_new_series: false,
-            watermark_plan: Arc::new(WatermarkPlan::for_consumer(
-                &mesh,
-                name,
-                consume::database_outlet(&consumer),
-            )),
-            spool: consume::spool_config(&consumer, dir),
+            watermark_plan: Arc::new(WatermarkPlan::for_consumer(&mesh, name, consumer_outlet(&consumer))),
+            spool: consumer_spool_config(&consumer, dir),
             replay_plan: NodeReplaySettings::for_consumer(&mesh, &consumer),
             jobs: carbon_jobs
                 .chain([NodeJobSpec::Consume(Consumer { host: None, ..consumer }), certificate_job])

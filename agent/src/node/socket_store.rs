@@ -27,8 +27,7 @@ use inputs::graphite::handover::{
     SessionHandover, SuspendedConnection, SuspendedSessions, SuspendedTransport, UdpProgress,
 };
 use listenfd::ListenFd;
-use pipeline::delivery::replay::ReplayManager;
-use pipeline::delivery::replay::handover::SuspendedWatch;
+use pipeline::delivery::{ReplayManager, SuspendedWatch};
 use socket2::SockRef;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use forwarder::WallTime;
-use pipeline::delivery::watermark::SavedWatermarkState;
+use pipeline::delivery::SavedWatermarkState;
 use pipeline::state_file;
 use serde::Serialize;
 use status::sites::SavedSiteHistory;

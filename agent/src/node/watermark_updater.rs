@@ -12,10 +12,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forwarder::Clock;
-use pipeline::delivery::acks::AckTracker;
-use pipeline::delivery::replay::ReplayManager;
-use pipeline::delivery::watermark::{
-    ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, WATERMARK_UPDATE_INTERVAL, WatermarkTracker,
+use pipeline::delivery::{
+    AckTracker, ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, ReplayManager,
+    WATERMARK_UPDATE_INTERVAL, WatermarkTracker,
 };
 use pipeline::peers::PeerTracker;
 use spool::{BacklogScan, ReadConsistency, Spool, SpoolError, SpoolHandle, SpoolReadError};

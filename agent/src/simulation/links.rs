@@ -6,7 +6,7 @@ use forwarder::stomp::{
     StompEndpointConnectError, StompLogin,
 };
 use futures_util::future::BoxFuture;
-use pipeline::links::failover::StompDialer;
+use pipeline::links::StompDialer;
 use tokio::io::DuplexStream;
 use topology::model::{Endpoint, StompUpstream};
 

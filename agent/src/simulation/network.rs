@@ -16,7 +16,7 @@ use forwarder::connect::{CONNECT_TIMEOUT, TcpState, UnreachableError};
 use forwarder::sink::graphite::{ConnectFuture, GraphiteSocket, GraphiteSocketConnector};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use pipeline::delivery::carbon_cache::render_api::{RenderApi, RenderApiSeries};
+use pipeline::delivery::{RenderApi, RenderApiSeries};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};

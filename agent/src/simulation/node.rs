@@ -10,7 +10,7 @@ use forwarder::{Clock, Epoch};
 use futures_util::FutureExt as _;
 use metrics::NodeMetrics;
 use pipeline::delivery::DeliveryTrackers;
-use pipeline::ingest::bucket_writer::BucketWriter;
+use pipeline::ingest::BucketWriter;
 use spool::{ReadConsistency, Spool, SpoolHandle};
 use status::NodeStatus;
 use tokio::task::JoinSet;

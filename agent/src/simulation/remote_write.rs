@@ -20,7 +20,7 @@ use forwarder::{
     Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, TimeRange, pump_with_reconnect,
 };
 use metrics::NodeMetrics;
-use pipeline::ingest::database_rejections::NoopRejectionObserver;
+use pipeline::ingest::NoopRejectionObserver;
 use spool::{
     LinkIndex, RawBatch, SharedCommitResult, Spool, SpoolConfig, SpoolHandle, SpoolLinkReport, SpoolSource,
 };

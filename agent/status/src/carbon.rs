@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Result;
 use forwarder::{Clock, WallTime};
 use parking_lot::Mutex;
-use pipeline::delivery::carbon_cache::render_api::{HttpRenderApi, RenderApi as _, RenderApiSeries};
+use pipeline::delivery::{HttpRenderApi, RenderApi as _, RenderApiSeries};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use forwarder::humanize::format_count;
 use forwarder::{RoundedDuration, WallTime};
-use pipeline::delivery::watermark::{BacklogOutlook, DatedOutlook, LATE_THRESHOLD, WatermarkSnapshot};
+use pipeline::delivery::{BacklogOutlook, DatedOutlook, LATE_THRESHOLD, WatermarkSnapshot};
 use serde::{Deserialize, Serialize};
 
 use crate::peers::PeerView;

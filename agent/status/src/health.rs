@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forwarder::wire::MAX_HEALTH_REPORT_BYTES;
 use forwarder::{SteadyTime, WallTime};
-use pipeline::delivery::watermark::LATE_THRESHOLD;
+use pipeline::delivery::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 use spool::SpoolReport;
 

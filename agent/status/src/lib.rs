@@ -42,15 +42,11 @@ use forwarder::catch_up::{CatchUpLimit, MIN_LINES_PER_SECOND};
 use forwarder::link_error::LinkErrorCause;
 use forwarder::{ClockReading, LinkState, LinkWatch, WallTime};
 use metrics::CertificateView;
-use pipeline::delivery::acks::AcksView;
-use pipeline::delivery::carbon_cache::ShortReplayWindow;
-use pipeline::delivery::replay::state::{GraphiteRestartRecord, ReplayRequestProgress};
-use pipeline::delivery::watermark::{AgentDowntime, UnverifiedRange};
-use pipeline::ingest::aggregation::AggregationView;
-use pipeline::ingest::cardinality::CardinalityView;
-use pipeline::ingest::collisions::RuleCollisionView;
-use pipeline::ingest::rules::RuleMatchCountView;
-use pipeline::peers::clocks::PeerClockView;
+use pipeline::delivery::{
+    AcksView, AgentDowntime, GraphiteRestartRecord, ReplayRequestProgress, ShortReplayWindow, UnverifiedRange,
+};
+use pipeline::ingest::{AggregationView, CardinalityView, RuleCollisionView, RuleMatchCountView};
+use pipeline::peers::PeerClockView;
 use serde::{Deserialize, Serialize};
 use spool::{LossEntry, Outage, SpoolReport};
 

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use forwarder::humanize::{ShellWord, format_thousands};
 use forwarder::{SteadyTime, WallTime};
-use pipeline::delivery::watermark::UnverifiedRange;
+use pipeline::delivery::UnverifiedRange;
 use spool::{DropReason, LossEntry};
 
 /// The minimum interval between warnings about the same loss.

@@ -18,11 +18,9 @@ use forwarder::stomp::DRAINED_MESSAGE;
 use forwarder::{Clock, ClockReading, LinkState, LinkWatch, SteadyTime, WallTime};
 use metrics::MetricsError;
 use parking_lot::{Mutex, MutexGuard};
-use pipeline::delivery::ReadOnlyDelivery;
-use pipeline::delivery::watermark::BacklogOutlook;
-use pipeline::ingest::intake::Intake;
-use pipeline::peers::PeerTracker;
-use pipeline::peers::clocks::RecentClockLag;
+use pipeline::delivery::{BacklogOutlook, ReadOnlyDelivery};
+use pipeline::ingest::Intake;
+use pipeline::peers::{PeerTracker, RecentClockLag};
 use serde::Serialize;
 use spool::{
     SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, SpoolReport, SpoolReportSkewCorrector,

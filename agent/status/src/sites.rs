@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use forwarder::{ClockReading, TimeRange};
-use pipeline::delivery::watermark::{
+use pipeline::delivery::{
     Arrivals, SiteWatermark, UnverifiedDeliveryReason, WatermarkSnapshot, to_local_time,
 };
 use serde::{Deserialize, Serialize};

@@ -8,12 +8,9 @@ use forwarder::{Clock, Epoch, wire};
 use futures_util::FutureExt as _;
 use inputs::stomp::StompServerSettings;
 use inputs::stomp::probe::InMemoryStompSession;
-use line::{InputKind, LineSenderIdentity};
-use line::{ValidatedLines, validate_lines};
+use line::{InputKind, LineSenderIdentity, ValidatedLines, validate_lines};
 use metrics::NodeMetrics;
-use pipeline::ingest::intake::{DEFAULT_QUEUE, Intake};
-use pipeline::ingest::route::LineRouter;
-use pipeline::ingest::rules::NodeMetricRules;
+use pipeline::ingest::{DEFAULT_QUEUE, Intake, LineRouter, NodeMetricRules};
 use topology::Topology;
 use topology::model::LinkEncoding;
 

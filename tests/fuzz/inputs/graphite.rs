@@ -6,7 +6,7 @@ use forwarder::fuzz::harness::{KIB, LINES, MIB, NOW_SECONDS, Seeds, assert_memor
 use line::datagrams::DatagramValidator;
 use line::partial_line::PartialLine;
 use line::{MAX_LINE_BYTES, ValidatedLines};
-use pipeline::ingest::rules::NodeMetricRules;
+use pipeline::ingest::NodeMetricRules;
 
 use crate::graphite::pickle::decode::pickle_to_lines;
 

@@ -1,6 +1,6 @@
 //! Tracks the pending commits for the lines that a connection has sent.
 
-use pipeline::ingest::intake::CommitWaiter;
+use pipeline::ingest::CommitWaiter;
 use spool::CommitError;
 use tokio::sync::watch;
 

@@ -15,7 +15,7 @@ use access::clients::{ClientLimiter, ConnectionPermit};
 use access::tls::PlainAndTlsListeners;
 use futures_util::FutureExt;
 use line::InputKind;
-use pipeline::ingest::intake::Intake;
+use pipeline::ingest::Intake;
 use socket2::SockRef;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;

@@ -11,7 +11,7 @@ use access::clients::session_errors::SessionErrorLog;
 use access::clients::sessions::ListenerSessions;
 use access::clients::{ClientLimiter, ConnectionPermit};
 use line::InputKind;
-use pipeline::ingest::intake::DEFAULT_QUEUE;
+use pipeline::ingest::DEFAULT_QUEUE;
 
 use crate::graphite::handover::{SessionProgress, SuspendedConnection, SuspendedTransport};
 use crate::graphite::session::GraphiteListenerState;

@@ -14,7 +14,7 @@ use access::clients::yield_budget::TaskYieldBudget;
 use forwarder::Clock;
 use futures_util::future::OptionFuture;
 use line::{LineSenderIdentity, ValidatedLines};
-use pipeline::ingest::intake::{DEFAULT_QUEUE, Intake};
+use pipeline::ingest::{DEFAULT_QUEUE, Intake};
 use socket2::{SockRef, TcpKeepalive};
 use spool::{CommitError, DropReason};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};

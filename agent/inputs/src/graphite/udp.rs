@@ -8,7 +8,7 @@ use forwarder::Clock;
 use futures_util::future::OptionFuture;
 use line::datagrams::DatagramValidator;
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
-use pipeline::ingest::intake::{DEFAULT_QUEUE, Intake};
+use pipeline::ingest::{DEFAULT_QUEUE, Intake};
 use spool::DropReason;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};

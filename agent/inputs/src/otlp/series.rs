@@ -13,7 +13,7 @@ use forwarder::remote_write::protobuf::{
 };
 use forwarder::remote_write::{RemoteWriteItem, RemoteWriteParser, RemoteWriteVersion, TARGET_INFO};
 use line::{MIN_TIMESTAMP, RejectionReason};
-use pipeline::ingest::rules::NodeMetricRules;
+use pipeline::ingest::NodeMetricRules;
 use prost::Message;
 use topology::label_name::refers_to_attribute;
 use topology::model::{OtlpNamingScheme, OtlpSettings, RuleOutcome};

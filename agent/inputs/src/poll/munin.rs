@@ -13,7 +13,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use forwarder::RoundedDuration;
-use pipeline::ingest::intake::DEFAULT_QUEUE;
+use pipeline::ingest::DEFAULT_QUEUE;
 use spool::CommitError;
 use tokio::time::{Instant, timeout, timeout_at};
 use topology::model::{Endpoint, MetricNameTemplate};

@@ -18,7 +18,7 @@ use axum::http::uri::InvalidUri;
 use forwarder::connect::passcode::{self, PasscodeFileError};
 use forwarder::http::{HttpGetError, StreamingHttpResponse};
 use forwarder::tls::LazyTlsCredentials;
-use pipeline::ingest::intake::CommitWaiter;
+use pipeline::ingest::CommitWaiter;
 use spool::CommitError;
 use tokio::time::Instant;
 use topology::model::ExporterScrapeSettings;

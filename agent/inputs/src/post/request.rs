@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use line::{InputKind, LineSenderIdentity};
 use percent_encoding::percent_decode_str;
-use pipeline::ingest::intake::Intake;
+use pipeline::ingest::Intake;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use topology::model::OtlpSettings;

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use pipeline::ingest::intake::CommitWaiter;
+use pipeline::ingest::CommitWaiter;
 use tokio::time::Instant;
 
 /// The deduplication window. An identical request after this time may be an intentional resend.

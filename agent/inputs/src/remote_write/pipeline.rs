@@ -20,8 +20,7 @@ use forwarder::remote_write::{
 };
 use line::{InputKind, ValidatedLines};
 use parking_lot::Mutex;
-use pipeline::ingest::intake::{Intake, RoutingLockGuard};
-use pipeline::ingest::requests::{RemoteWriteRequestStats, RemoteWriteSeriesRouter};
+use pipeline::ingest::{Intake, RemoteWriteRequestStats, RemoteWriteSeriesRouter, RoutingLockGuard};
 use spool::SealedBatch;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use forwarder::wire::{self, DecodedWireBatch, WireDecodeError};
-use pipeline::ingest::transit::check_for_routing_loop;
+use pipeline::ingest::check_for_routing_loop;
 
 use super::StompServerSettings;
 use super::error::StompSessionRejection;

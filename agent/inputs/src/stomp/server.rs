@@ -19,7 +19,7 @@ use access::users::UserDirectory;
 use forwarder::Clock;
 use forwarder::stomp::StompVersion;
 use line::InputKind;
-use pipeline::ingest::intake::Intake;
+use pipeline::ingest::Intake;
 use socket2::{SockRef, TcpKeepalive};
 use spool::QueueSubscribers;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -29,9 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::StompServerSettings;
 use super::dispatcher::SessionDispatcherTask;
-use super::encode;
 use super::error::StompSessionRejection;
 use super::reader::{ConnectionReadHalf, split_tls_stream};
 use super::session_reader::{
@@ -39,6 +37,7 @@ use super::session_reader::{
 };
 use super::session_writer::{SessionWriterStopReason, StompSessionWriter};
 use super::writer::ConnectionWriteHalf;
+use super::{StompServerSettings, encode};
 
 /// Capacity of the command channel from the reader to the writer.
 const MAX_QUEUED_COMMANDS: usize = 32;

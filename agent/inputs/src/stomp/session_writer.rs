@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use forwarder::stomp::StompVersion;
 use futures_util::FutureExt;
-use pipeline::ingest::intake::CommitWaiter;
+use pipeline::ingest::CommitWaiter;
 use spool::{CommitError, SubscriberDelivery};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};

@@ -19,11 +19,11 @@
 
 mod columnar;
 mod reader_pace;
-pub mod receiver;
+pub(crate) mod receiver;
 pub(crate) mod replier;
-pub mod reply;
-pub mod session;
-pub mod source;
+pub(crate) mod reply;
+pub(crate) mod session;
+pub(crate) mod source;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,7 +7,7 @@
 //! ```
 
 mod controller;
-pub mod render_api;
+pub(crate) mod render_api;
 mod reports;
 #[cfg(test)]
 mod tests;

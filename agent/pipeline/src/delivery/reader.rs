@@ -25,7 +25,7 @@ use crate::delivery::watermark::WatermarkMessage;
 use crate::ingest::intake::Intake;
 use crate::peers::PeerTracker;
 
-pub mod written;
+pub(crate) mod written;
 
 use written::WrittenBatchIdCache;
 

@@ -16,12 +16,12 @@
 mod clock_steps;
 mod contact;
 mod coordinator;
-pub mod handover;
-pub mod hold_expiry;
+pub(crate) mod handover;
+pub(crate) mod hold_expiry;
 mod jobs;
 pub(crate) mod message;
-pub mod plan;
-pub mod state;
+pub(crate) mod plan;
+pub(crate) mod state;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

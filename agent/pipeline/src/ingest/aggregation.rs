@@ -15,7 +15,7 @@
 mod admission;
 mod matcher;
 pub(crate) mod record;
-pub mod skipped;
+pub(crate) mod skipped;
 mod summary;
 #[cfg(test)]
 mod tests;

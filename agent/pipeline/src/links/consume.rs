@@ -292,7 +292,7 @@ pub fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
 }
 
 /// The outlet from `consumer` to its database.
-pub fn database_outlet(consumer: &Consumer) -> NodeEgressRoute {
+pub fn consumer_outlet(consumer: &Consumer) -> NodeEgressRoute {
     let backlog = retry_backlog_name(consumer);
     NodeEgressRoute {
         name: backlog.unwrap_or(&consumer.name).to_owned(),
@@ -305,7 +305,7 @@ pub fn database_outlet(consumer: &Consumer) -> NodeEgressRoute {
 }
 
 /// The spool of `consumer`.
-pub fn spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
+pub fn consumer_spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
     let mut links = Vec::new();
     let mut link_set = LinkSet { queue: 0, links: Vec::new() };
     if let Some(name) = retry_backlog_name(consumer) {

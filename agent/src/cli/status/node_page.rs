@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use forwarder::humanize::{ShellWord, format_count, format_size, format_thousands};
 use forwarder::{LinkState, RoundedDuration, WallTime};
-use pipeline::delivery::watermark::LATE_THRESHOLD;
-use pipeline::ingest::cardinality::CardinalityTallyView;
-use pipeline::ingest::rules::MAX_RULES_SHOWN;
+use pipeline::delivery::LATE_THRESHOLD;
+use pipeline::ingest::{CardinalityTallyView, MAX_RULES_SHOWN};
 use spool::SpoolLinkReport;
 use status::losses::format_date_time;
 use status::peers::PeerView;

@@ -27,9 +27,8 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use inputs::graphite::{UnixSocketError, is_stale_socket};
 use inputs::poll::munin::MuninConnection;
 use inputs::poll::prometheus as exporters;
-use pipeline::delivery::acks::ReplyQueueDirection;
-use pipeline::delivery::acks::reply::{self, AckReply};
-use pipeline::links::consume::MAX_DEAD_LETTER_SPOOL_BYTES;
+use pipeline::delivery::{AckReply, ReplyQueueDirection, reply_queue_remedy, subscribe_to_replies};
+use pipeline::links::MAX_DEAD_LETTER_SPOOL_BYTES;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use socket2::Type;
@@ -313,9 +312,7 @@ async fn check_reply_queue(
 ) -> Result<String> {
     let mut connection = stomp::connect(upstream, Some(node), &StompClientSettings::default()).await?;
     match direction {
-        ReplyQueueDirection::Receive => {
-            reply::subscribe_to_replies(&mut connection, &queue, &upstream.send_headers)
-        }
+        ReplyQueueDirection::Receive => subscribe_to_replies(&mut connection, &queue, &upstream.send_headers),
         ReplyQueueDirection::Send => {
             let wants_receipt = true;
             AckReply::default().send(&mut connection, &queue, wants_receipt, Clock::system().now());
@@ -325,7 +322,7 @@ async fn check_reply_queue(
     let is_rabbitmq = connection.connected_frame().may_be_rabbitmq();
     match timeout(REPLY_RECEIPT_TIMEOUT, connection.next_frame()).await {
         Ok(Err(UpstreamSessionError::ErrorFrame(error))) => {
-            bail!("{error}. {}", reply::reply_queue_remedy(&error))
+            bail!("{error}. {}", reply_queue_remedy(&error))
         }
         Ok(response) => response?,
         // RabbitMQ 4.4 sends no receipt for a queue that does not exist, but it does report a missing permission.

@@ -17,8 +17,7 @@ use line::ValidatedLines;
 use self::aggregates::{TracedResult, outcome_with_results, trace_results, write_aggregation};
 use crate::cli::escape::EscapedLine;
 use crate::cli::topology::TopologyFileArguments;
-use crate::cli::wrap;
-use crate::cli::{CliError, load_topology};
+use crate::cli::{CliError, load_topology, wrap};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RouteTraceArguments {
@@ -267,7 +266,7 @@ fn write_hops(out: &mut impl Write, initial_queue: &str, hops: &[RouteHop<'_>]) 
 #[cfg(test)]
 mod tests {
     use ::topology::Topology;
-    use pipeline::links::backlogs::{AgentBacklogs, BacklogRecipient};
+    use pipeline::links::{AgentBacklogs, BacklogRecipient};
 
     use super::*;
 

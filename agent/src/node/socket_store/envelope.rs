@@ -14,7 +14,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 
 use inputs::graphite::handover::{ConnectionState, SuspendedConnection, SuspendedSessions, UdpProgress};
-use pipeline::delivery::replay::handover::{SuspendedWatch, WatchedServer};
+use pipeline::delivery::{SuspendedWatch, WatchedServer};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::net::{

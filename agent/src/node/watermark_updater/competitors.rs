@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use forwarder::tls::LazyTlsCredentials;
-use pipeline::delivery::watermark::{CompetitorSnapshot, InboundFeedKey, WatermarkPlan};
+use pipeline::delivery::{CompetitorSnapshot, InboundFeedKey, WatermarkPlan};
 use status::survey::fetch::{NodeHttpFetcher, NodeQueryError};
 use status::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
 use status::survey::{MAX_RESPONSE_BYTES, STATUS_TIMEOUTS};

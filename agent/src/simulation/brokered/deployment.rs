@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::{Mutex, MutexGuard};
-use pipeline::delivery::replay::state::{GraphiteRestartRecord, RestartRecoveryState};
-use pipeline::delivery::watermark::{ClockOffsets, SiteWatermark, UnverifiedRange, WatermarkTracker};
+use pipeline::delivery::{
+    ClockOffsets, GraphiteRestartRecord, RestartRecoveryState, SiteWatermark, UnverifiedRange,
+    WatermarkTracker,
+};
 use spool::{DropReason, LossEntry, RawBatch, ReadConsistency, Spool, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until};

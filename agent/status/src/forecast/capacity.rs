@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::WallTime;
-use pipeline::delivery::watermark::BacklogOutlook;
+use pipeline::delivery::BacklogOutlook;
 use spool::{SpoolLinkReport, SpoolReport};
 
 use super::ingest_rate::IngestRate;

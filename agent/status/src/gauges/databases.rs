@@ -1,7 +1,7 @@
 //! Gauges for what has reached the databases: watermarks, unverified ranges and carbon's drop counters.
 
 use metrics::{MetricRegistry, MetricsError};
-use pipeline::delivery::replay::state::RestartRecoveryState;
+use pipeline::delivery::RestartRecoveryState;
 
 use super::{NodeGauges, unix_seconds};
 use crate::carbon::CarbonDropStatus;

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use forwarder::catch_up::CatchUpLimit;
 use forwarder::{ClockReading, LinkState};
-use pipeline::delivery::watermark::{Arrivals, LATE_THRESHOLD, WatermarkSnapshot};
+use pipeline::delivery::{Arrivals, LATE_THRESHOLD, WatermarkSnapshot};
 use spool::SpoolReport;
 
 use super::NodeMonitor;

@@ -8,8 +8,8 @@ use access::clients::send_pattern::AnomalousProducer;
 use bytes::Bytes;
 use forwarder::{ClockReading, TimeRange, WallTime};
 use metrics::REVISION;
-use pipeline::delivery::watermark::UnverifiedRange;
-use pipeline::ingest::rules::most_matched_rules;
+use pipeline::delivery::UnverifiedRange;
+use pipeline::ingest::most_matched_rules;
 use spool::{ReadConsistency, Spool};
 
 use super::{NodeMonitor, StatusRenderError};

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use forwarder::{ClockReading, WallTime};
 use line::InputKind;
-use pipeline::ingest::intake::DEFAULT_QUEUE;
+use pipeline::ingest::DEFAULT_QUEUE;
 use spool::{ReadConsistency, Spool, SpoolClosedError, SpoolReadError, SpoolReport};
 
 use super::{MonitoredComponents, MonitoredLink, NodeMonitor};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use forwarder::LinkState;
 use forwarder::catch_up::CatchUpLimit;
-use pipeline::delivery::acks::{ReplyQueueDirection, ReplyQueueRejection, reply};
+use pipeline::delivery::{ReplyQueueDirection, ReplyQueueRejection, reply_queue_remedy};
 use spool::SpoolLinkReport;
 
 use super::catch_up::append_pace;
@@ -45,7 +45,7 @@ fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> StatusProblem {
         ReplyQueueDirection::Send => ProblemKind::AcksRejected,
         ReplyQueueDirection::Receive => ProblemKind::AcksUnreadable,
     };
-    let remedy = format!("{}. {}", replace_backticks(error), reply::reply_queue_remedy(error));
+    let remedy = format!("{}. {}", replace_backticks(error), reply_queue_remedy(error));
     StatusProblem::new(
         kind,
         Severity::Warning,

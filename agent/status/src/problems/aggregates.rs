@@ -1,8 +1,7 @@
 //! Points that are missing from the results of aggregates.
 
 use forwarder::humanize::{ShellWord, format_count, format_size};
-use pipeline::ingest::aggregation::AggregationView;
-use pipeline::ingest::aggregation::skipped::{REPORT_DURATION, SkipReason, SkippedPointsView};
+use pipeline::ingest::{AggregationView, REPORT_DURATION, SkipReason, SkippedPointsView};
 
 use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks};
 use crate::NodeStatus;

@@ -5,8 +5,9 @@ use std::time::Duration;
 use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::ShellWord;
 use forwarder::{RoundedDuration, WallTime};
-use pipeline::delivery::carbon_cache::ShortReplayWindow;
-use pipeline::delivery::replay::state::{GraphiteRestartRecord, ReplayRequestProgress, RestartRecoveryState};
+use pipeline::delivery::{
+    GraphiteRestartRecord, ReplayRequestProgress, RestartRecoveryState, ShortReplayWindow,
+};
 
 use super::catch_up::append_pace;
 use super::spool::LOSS_DISPLAY_DURATION;

@@ -7,7 +7,7 @@ use access::clients::send_pattern::AnomalousProducer;
 use forwarder::ClockOffset;
 use forwarder::humanize::{ShellWord, format_thousands};
 use line::InputKind;
-use pipeline::ingest::cardinality::CardinalityTallyView;
+use pipeline::ingest::CardinalityTallyView;
 
 use super::node::format_clock_offset;
 use super::{

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use forwarder::catch_up::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
-use pipeline::delivery::watermark::UnverifiedDeliveryReason;
+use pipeline::delivery::UnverifiedDeliveryReason;
 
 use super::catch_up::{append_pace, explain_pace};
 use super::spool::LOSS_DISPLAY_DURATION;

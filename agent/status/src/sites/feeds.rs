@@ -2,7 +2,7 @@
 
 use forwarder::humanize::format_count;
 use forwarder::{RoundedDuration, WallTime};
-use pipeline::delivery::watermark::{FEED_LAG_THRESHOLD, FeedSnapshot, LATE_THRESHOLD, SiteWatermark};
+use pipeline::delivery::{FEED_LAG_THRESHOLD, FeedSnapshot, LATE_THRESHOLD, SiteWatermark};
 
 use super::rating::{BEHIND_THRESHOLD, WatermarkBlockage};
 

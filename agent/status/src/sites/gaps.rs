@@ -6,7 +6,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
-use pipeline::delivery::watermark::LATE_THRESHOLD;
+use pipeline::delivery::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 
 use super::progress::OriginDatabaseKey;

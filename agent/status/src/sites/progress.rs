@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use forwarder::{ClockReading, SteadyTime, WallTime};
-use pipeline::delivery::watermark::{Arrivals, LATE_THRESHOLD, MIN_CORRECTED_SKEW, OriginArrivals};
+use pipeline::delivery::{Arrivals, LATE_THRESHOLD, MIN_CORRECTED_SKEW, OriginArrivals};
 
 use crate::silence::SilenceTimer;
 

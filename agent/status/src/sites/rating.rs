@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forwarder::catch_up::CatchUpLimit;
 use forwarder::{LATE_AGE, WallTime};
-use pipeline::delivery::watermark::LATE_THRESHOLD;
+use pipeline::delivery::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 
 /// A late watermark triggers a warning at this age, by which its cause has been reported.

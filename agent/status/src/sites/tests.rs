@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut, Range};
 use SiteWatermarkStatus::{Behind, Current, Stalled, Unknown};
 use forwarder::wire::WatermarkMessages;
 use forwarder::{BatchOrigin, ClockOffset, Epoch, WallTime};
-use pipeline::delivery::watermark::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};
+use pipeline::delivery::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};
 use spool::SeqRangeSet;
 
 use super::*;

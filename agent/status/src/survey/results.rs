@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use forwarder::WallTime;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use pipeline::delivery::watermark::LATE_THRESHOLD;
+use pipeline::delivery::LATE_THRESHOLD;
 use topology::model::{MeshRoster, RosterMember};
 
 use super::fetch::{NodeQueryError, NodeQueryErrorKind};

@@ -7,7 +7,7 @@
 use std::io::{self, Write};
 
 use foldhash::HashMap;
-use pipeline::ingest::rules::NodeMetricRules;
+use pipeline::ingest::NodeMetricRules;
 use topology::exporter_label::sample::ShortestFloat;
 
 use super::MAX_MESSAGE_BYTES;

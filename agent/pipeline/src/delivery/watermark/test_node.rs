@@ -71,7 +71,7 @@ impl WatermarkTestNode {
                 WatermarkPlan::for_agent(&context, agent, outlets)
             }
             Err(_) => {
-                let database = consume::database_outlet(mesh.consumer(name).unwrap());
+                let database = consume::consumer_outlet(mesh.consumer(name).unwrap());
                 WatermarkPlan::for_consumer(&context, name, database)
             }
         };

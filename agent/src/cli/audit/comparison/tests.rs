@@ -1,7 +1,6 @@
-use pipeline::links::backlogs::AgentBacklogs;
-use topology::Topology;
-
+use pipeline::links::AgentBacklogs;
 use spool::{EpochAuditTimes, SeqChunks};
+use topology::Topology;
 
 use super::*;
 

@@ -8,7 +8,7 @@ use ::topology::Mesh;
 use ::topology::plan::{PlannedChange, TopologyChangeEffect};
 use anyhow::Result;
 use forwarder::humanize::format_count;
-use pipeline::links::backlogs::AgentBacklogs;
+use pipeline::links::AgentBacklogs;
 use spool::ReadOnlySpool;
 
 use crate::cli::control::may_agent_be_running;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
-use pipeline::delivery::watermark::WATERMARK_UPDATE_INTERVAL;
+use pipeline::delivery::WATERMARK_UPDATE_INTERVAL;
 use spool::{RawBatch, ReadConsistency};
 use status::NodeStatus;
 use status::survey::SurveyHistory;

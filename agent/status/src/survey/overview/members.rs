@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use forwarder::humanize::format_thousands;
 use forwarder::{LinkState, WallTime};
-use pipeline::delivery::watermark::LATE_THRESHOLD;
+use pipeline::delivery::LATE_THRESHOLD;
 use pipeline::peers::PEER_SILENCE_TIMEOUT;
 use topology::model::RosterMember;
 

@@ -1,4 +1,4 @@
-//! Sends delivered batches again, because the next hop may have lost them (I32).
+//! Sends delivered batches again, because the next hop may have lost them (I32, I38).
 //!
 //! A replay is a cursor over the batches that a link holds. The batches stay held, so they never count as data that
 //! blocks a producer, and the replay pins them against expiry and eviction until the spool is full. Copies enter the

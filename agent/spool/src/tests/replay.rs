@@ -1,4 +1,4 @@
-//! The order and pacing of a replay (I32).
+//! The order and pacing of a replay (I38).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The kinds of problems. Logic branches on these, and never on a problem's severity or text.
+//! The kinds of problems. Causes and consequences are found by these, never by a problem's severity or text.
 
 use serde::{Deserialize, Serialize};
 

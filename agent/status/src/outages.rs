@@ -8,9 +8,8 @@ use forwarder::{ClockReading, LATE_AGE, LinkState, SteadyTime, WallTime};
 use spool::{LossEntry, MAX_OUTAGES, Outage, SpoolReport};
 
 use crate::LinkStatusView;
+use crate::problems::RECONNECT_GRACE_PERIOD;
 
-/// A shorter failure may be a simple reconnect, and does not count as an outage.
-const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(10);
 /// A link that fails again within this time is still in the same outage.
 const OUTAGE_MERGE_WINDOW: Duration = Duration::from_secs(60);
 /// The interval at which an ongoing outage's counts are persisted.
@@ -195,7 +194,7 @@ impl OutageTracker {
         }
 
         let failing_since = *self.failing_since.entry(key).or_insert(now.steady());
-        if now.steady().since(failing_since) >= MIN_OUTAGE_DURATION {
+        if now.steady().since(failing_since) >= RECONNECT_GRACE_PERIOD {
             outage.began_ms = start.map_or(failing_since, |start| now.to_steady(start));
             self.open.push(OpenOutage { outage, persisted_at: None });
         }

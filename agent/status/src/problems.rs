@@ -42,6 +42,7 @@ pub(crate) use causes::attribute;
 pub(crate) use finding::{Finding, group_late_sites};
 pub(crate) use graph::{DeliveryGraph, Edge};
 pub(crate) use link_advisor::find_failed_endpoint;
+pub(crate) use links::{CRITICAL_OUTAGE_THRESHOLD, RECONNECT_GRACE_PERIOD};
 pub(crate) use node::local_clock_problem;
 pub(crate) use suspects::set_suspected_component;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use forwarder::LinkState;
 use forwarder::catch_up::CatchUpLimit;
+use forwarder::{LATE_AGE, LinkState};
 use pipeline::delivery::{ReplyQueueDirection, ReplyQueueRejection, reply_queue_remedy};
 use spool::SpoolLinkReport;
 
@@ -14,8 +14,6 @@ use super::{
 };
 use crate::NodeStatus;
 
-/// An acknowledgement is overdue after this long.
-const ACK_OVERDUE_THRESHOLD: Duration = Duration::from_secs(60);
 /// How long a resend is shown.
 const RESEND_DISPLAY_DURATION: Duration = Duration::from_secs(3600);
 /// Metrics keep going missing if a resend was lost within this time.
@@ -79,7 +77,7 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkRepor
 
     // Only the time since the link came up counts.
     let waiting_since = since.max(link.since_ms);
-    if status.now_ms.since(waiting_since) < ACK_OVERDUE_THRESHOLD {
+    if status.now_ms.since(waiting_since) < LATE_AGE {
         return None;
     }
 

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use forwarder::LinkState;
 
-use super::links::SLOW_RECEIPT_THRESHOLD;
 use super::{Component, ComponentKind};
-use crate::{LinkStatusView, NodeStatus};
+use crate::{LinkStatusView, MAX_IN_FLIGHT_AGE, NodeStatus};
 
 /// A connection between a node and one remote component. A consumer's link has two edges, one for each side.
 #[derive(Debug, Clone, Default)]
@@ -31,7 +30,7 @@ impl Edge {
         let sends_from_spool = status.spool.links.iter().any(|report| report.name == link.name);
         let is_receipt_overdue = link
             .oldest_in_flight_ms
-            .is_some_and(|sent_at| status.now_ms.since(sent_at) >= SLOW_RECEIPT_THRESHOLD);
+            .is_some_and(|sent_at| status.now_ms.since(sent_at) >= MAX_IN_FLIGHT_AGE);
 
         let mut edges = Vec::new();
         for next_hop in &link.next_hops {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::ShellWord;
 use forwarder::link_error::{BrokerErrorKind, LinkErrorCause, LinkErrorKind};
-use forwarder::{LinkState, RoundedDuration};
+use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use spool::SpoolLinkReport;
 use topology::model::BacklogId;
 
@@ -16,24 +16,14 @@ use super::network::{explain_saturation, explain_slow_path, is_path_blocked};
 use super::{
     ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, replace_backticks,
 };
-use crate::{LinkStatusView, NodeKind, NodeStatus};
+use crate::{LinkStatusView, MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus};
 
-/// A shorter failure may be a simple reconnect, and needs no action yet.
-pub(super) const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// A link that delivers nothing for this long is critical.
-const CRITICAL_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
-/// After a link recovers, its backlog has this long to start shrinking.
-const CATCH_UP_GRACE_PERIOD: Duration = CRITICAL_OUTAGE_THRESHOLD;
-/// Subscribers are not keeping up if their backlog is this old and is not shrinking.
-const SLOW_SUBSCRIBER_THRESHOLD: Duration = CRITICAL_OUTAGE_THRESHOLD;
-/// A backlog is not being consumed if no subscriber has confirmed any of it for this long.
-const UNCONSUMED_BACKLOG_THRESHOLD: Duration = CRITICAL_OUTAGE_THRESHOLD;
-/// A link is behind once its oldest metric is this old.
-const OLD_BACKLOG_THRESHOLD: Duration = Duration::from_secs(60);
+/// A shorter failure may be a simple reconnect. It needs no action, and is no outage.
+pub(crate) const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// An outage of this length is critical. A backlog has as long to start shrinking.
+pub(crate) const CRITICAL_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
 /// A replay has at most about this many batches in the backlog at a time.
 const MAX_REPLAY_STEP_BATCHES: i64 = 32;
-/// A batch that is in flight for longer than this shows that the next hop is slow.
-pub(super) const SLOW_RECEIPT_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Shown instead of an error if the link has not had one yet.
 const NOT_CONNECTED_YET: &str = "no response to the first connection attempt yet";
@@ -236,7 +226,7 @@ fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Opt
     }
 
     let sent_at = link.oldest_in_flight_ms?;
-    if status.now_ms.since(sent_at) >= SLOW_RECEIPT_THRESHOLD {
+    if status.now_ms.since(sent_at) >= MAX_IN_FLIGHT_AGE {
         let mut text = format!("slow: a batch has waited {} for its receipt", format_age(status, sent_at));
         if let Some(rate) = link.slow_metrics_per_second
             && rate > 0
@@ -267,7 +257,7 @@ fn diagnose_local_backlog(
     report: &SpoolLinkReport,
 ) -> Option<StatusProblem> {
     let oldest = report.oldest_ms?;
-    let is_old = status.now_ms.since(oldest) >= OLD_BACKLOG_THRESHOLD;
+    let is_old = status.now_ms.since(oldest) >= LATE_AGE;
     let is_slow = link.slow_metrics_per_second.is_some();
     // The pace also holds back the few seconds of backlog that a reconnect leaves.
     let is_paced = link.is_paced && status.now_ms.since(oldest) >= RECONNECT_GRACE_PERIOD;
@@ -297,7 +287,7 @@ fn diagnose_local_backlog(
     }
 
     let drain_seconds = status.forecast.drain_seconds.get(&link.name);
-    let is_grace_period_over = status.now_ms.since(link.since_ms) >= CATCH_UP_GRACE_PERIOD;
+    let is_grace_period_over = status.now_ms.since(link.since_ms) >= CRITICAL_OUTAGE_THRESHOLD;
     // A replay is slow on purpose. Its writer reports it if it is overdue.
     let is_mostly_replay = report.replay_lines.is_some() && report.backlog.batches <= MAX_REPLAY_STEP_BATCHES;
     let is_falling_behind =
@@ -391,7 +381,7 @@ fn diagnose_subscriber_backlog(status: &NodeStatus, report: &SpoolLinkReport) ->
 /// An old backlog that is not shrinking although subscribers are consuming it.
 fn diagnose_slow_subscribers(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {
     let oldest = report.oldest_ms?;
-    let is_old = status.now_ms.since(oldest) >= SLOW_SUBSCRIBER_THRESHOLD;
+    let is_old = status.now_ms.since(oldest) >= CRITICAL_OUTAGE_THRESHOLD;
     let is_shrinking = status.forecast.drain_seconds.contains_key(&report.name);
     if !is_old || is_shrinking {
         return None;
@@ -414,7 +404,7 @@ fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &SpoolLinkReport) ->
         Some(confirmed_at) => confirmed_at.max(oldest),
         None => oldest,
     };
-    if status.now_ms.since(idle_since) < UNCONSUMED_BACKLOG_THRESHOLD {
+    if status.now_ms.since(idle_since) < CRITICAL_OUTAGE_THRESHOLD {
         return None;
     }
 

@@ -15,15 +15,12 @@ use super::{
 };
 use crate::NodeKind;
 use crate::problems::{
-    Component, DeliveryGraph, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, estimates,
-    replace_backticks,
+    CRITICAL_OUTAGE_THRESHOLD, Component, DeliveryGraph, Finding, ProblemKind, ProblemSubject, Severity,
+    StatusProblem, estimates, replace_backticks,
 };
 use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
 use crate::survey::node_summary::SurveyedNodeSummary;
 use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
-
-/// A node that is unresponsive for this long is critical. Links use the same threshold.
-const CRITICAL_OUTAGE_SECONDS: u64 = 120;
 
 /// A node's failure to return its status.
 #[derive(Clone, Copy)]
@@ -167,7 +164,7 @@ fn assess_unresponsive_node(
     let is_alive = peer_report.is_some_and(|report| is_proof_of_life(report, lost_seconds));
     let is_silent = peer_report.is_some_and(|report| report.is_silent);
     let severity_by_duration = match lost_seconds {
-        Some(CRITICAL_OUTAGE_SECONDS..) => Severity::Critical,
+        Some(seconds) if seconds >= CRITICAL_OUTAGE_THRESHOLD.as_secs() => Severity::Critical,
         _ if is_silent => Severity::Critical,
         _ => Severity::Warning,
     };

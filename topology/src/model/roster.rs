@@ -1,6 +1,6 @@
 //! A summary of every node in a mesh, sufficient to query its status and show where its metrics go.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use super::{
@@ -116,31 +116,27 @@ impl Mesh {
             .map(|node| RosterMember::from_node(node, &graph))
             .collect();
 
-        let mut queues_by_broker: HashMap<&str, BTreeSet<&String>> = self
-            .brokers
-            .iter()
-            .map(|broker| (&*broker.name, BTreeSet::new()))
-            .collect();
-        for link in self.agents.iter().flat_map(|agent| &agent.forward) {
-            for next_hop in &link.to {
-                if let Some(queues) = queues_by_broker.get_mut(&**next_hop) {
-                    queues.extend(link.queues.iter().map(|link_queue| &link_queue.destination));
-                }
+        let mut brokers = Vec::new();
+        for broker in &self.brokers {
+            let mut queues = BTreeSet::new();
+            for (_, link) in graph.links_to(&broker.name) {
+                queues.extend(link.queues.iter().map(|mapping| mapping.destination.as_str()));
             }
-        }
-        for (server, queue) in members.iter().flat_map(|member| &member.subscriptions) {
-            if let Some(queues) = queues_by_broker.get_mut(&**server) {
-                queues.insert(queue);
-            }
-        }
+            queues.extend(
+                graph
+                    .subscriptions_at(&broker.name)
+                    .iter()
+                    .map(|subscription| subscription.queue),
+            );
 
-        let brokers = self.brokers.iter().map(|broker| BrokerToSurvey {
-            name: broker.name.clone(),
-            vhost: broker.stomp.vhost.clone(),
-            management: broker.management.clone(),
-            queues: queues_by_broker[&*broker.name].iter().copied().cloned().collect(),
-        });
-        MeshRoster { brokers: brokers.collect(), members }
+            brokers.push(BrokerToSurvey {
+                name: broker.name.clone(),
+                vhost: broker.stomp.vhost.clone(),
+                management: broker.management.clone(),
+                queues: queues.into_iter().map(str::to_owned).collect(),
+            });
+        }
+        MeshRoster { brokers, members }
     }
 }
 
@@ -155,7 +151,6 @@ impl RosterMember {
 
     fn from_node<'m>(node: NodeSettingsRef<'m>, graph: &MeshGraph<'m>) -> Self {
         let mut next_hops = BTreeSet::new();
-        let mut subscriptions = Vec::new();
         let mut databases = BTreeSet::new();
         match node.definition {
             AgentOrConsumer::Agent(agent) => {
@@ -165,12 +160,8 @@ impl RosterMember {
                         databases.insert(database);
                     }
                 }
-                for link in &agent.collect {
-                    subscriptions.push((link.from.clone(), link.queue.clone()));
-                }
             }
             AgentOrConsumer::Consumer(consumer) => {
-                subscriptions.push((consumer.from.clone(), consumer.queue.clone()));
                 databases.insert(RosterDatabase::from_database(&consumer.database, node.host));
             }
         }
@@ -184,7 +175,11 @@ impl RosterMember {
             https: node.listen.tls_address(ListenProtocol::Status),
             requires_client_certificate: node.tls.is_some_and(|tls| tls.client_ca.is_some()),
             next_hops: next_hops.into_iter().collect(),
-            subscriptions: subscriptions.into(),
+            subscriptions: graph
+                .subscriptions_of(node.name)
+                .iter()
+                .map(|subscription| (subscription.server.to_owned(), subscription.queue.to_owned()))
+                .collect(),
             databases: databases.into_iter().collect(),
             origins_by_database: graph.origins_by_database(node),
             consumer_group: graph.stateless_consumer_group(node),

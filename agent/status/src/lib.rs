@@ -364,6 +364,14 @@ impl LinkStatusView {
             return forecast.drain_seconds.get(&self.name).copied();
         }
 
+        // A backlog takes about as many bytes on the wire as in the spool.
+        let bandwidth = self
+            .next_hops
+            .iter()
+            .find_map(|next_hop| next_hop.max_bits_per_second);
+        let min_seconds =
+            bandwidth.map_or(0, |bits| report.backlog.bytes.unsigned_abs().saturating_mul(8) / bits.max(1));
+
         // The default pace takes as long as the outage, unless the backlog is small. Another pace must be measured first.
         let has_measured_rate = outages::fastest_drain_rate(&self.name, outages).is_some();
         if let Some(limit) = self.catch_up_limit
@@ -371,12 +379,15 @@ impl LinkStatusView {
             && let Some(oldest) = report.oldest_ms
         {
             let seconds_at_min_rate = floor_seconds(report.backlog.lines as f64 / MIN_LINES_PER_SECOND)?;
-            return Some(seconds_at_min_rate.min(now.since(oldest).as_secs()));
+            return Some(seconds_at_min_rate.min(now.since(oldest).as_secs()).max(min_seconds));
         }
 
         // There is no current rate, so use the rate after earlier outages.
         let max_rate = self.next_hops.iter().find_map(|next_hop| next_hop.max_rate);
-        Some(outages::estimate_drain_seconds(&self.name, report.backlog.lines, max_rate, outages))
+        Some(
+            outages::estimate_drain_seconds(&self.name, report.backlog.lines, max_rate, outages)
+                .max(min_seconds),
+        )
     }
 
     /// The state at `now` of the link to `next_hops`.

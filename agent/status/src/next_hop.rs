@@ -26,6 +26,9 @@ pub struct NextHopDetails {
     pub addresses: Vec<String>,
     /// The link's rate limit, in lines per second.
     pub(crate) max_rate: Option<u32>,
+    /// The link's `max_bandwidth`.
+    #[serde(skip)]
+    pub(crate) max_bits_per_second: Option<u64>,
     /// Whether the link connects through a proxy.
     #[serde(skip)]
     pub(crate) is_behind_proxy: bool,
@@ -97,6 +100,7 @@ impl NextHopDetails {
         let is_uncompressed = database.is_none() && link.encoding == LinkEncoding::Plain;
         Self {
             max_rate: link.pacing.max_rate,
+            max_bits_per_second: link.max_bits_per_second,
             database,
             is_uncompressed,
             ..next_hop

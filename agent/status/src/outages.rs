@@ -332,6 +332,7 @@ mod tests {
     use spool::{BatchTotals, SpoolLinkReport};
 
     use super::*;
+    use crate::next_hop::NextHopDetails;
 
     const SECOND_MS: i64 = 1000;
 
@@ -585,5 +586,26 @@ mod tests {
         assert_eq!(estimate_drain_seconds("eu", 100_000, None, &outages), 100);
         assert_eq!(estimate_drain_seconds("eu", 100_000, Some(100), &outages), 1000);
         assert_eq!(estimate_drain_seconds("hub", 100_000, None, &outages), 2);
+    }
+
+    #[test]
+    fn a_drain_is_not_faster_than_max_bandwidth() {
+        let mut spool = SpoolReport::default();
+        spool.links.push(spool::SpoolLinkReport::default());
+        spool.links[0].backlog.lines = 100_000;
+        spool.links[0].backlog.bytes = 750_000;
+
+        let next_hop = NextHopDetails {
+            max_bits_per_second: Some(100_000),
+            ..NextHopDetails::default()
+        };
+        let link = LinkStatusView {
+            state: LinkState::Down,
+            next_hops: vec![next_hop],
+            ..LinkStatusView::default()
+        };
+
+        let link = link.with_outage_history(&spool, &Default::default(), &[], WallTime(0));
+        assert_eq!(link.drain_seconds, Some(60));
     }
 }

@@ -54,7 +54,7 @@ fn a_loop_through_two_spellings_of_a_queue_is_reported_and_its_route_ends() {
         "mesh: m
 brokers: { mq: { urls: [stomp://mq] } }
 agents:
-  hub: { collect: mq, forward: { to: mq, queue: /amq/queue/graphite }, rules: [{ rename: '**', to: 'hub.$1' }] }",
+  hub: { collect: mq, forward: { name: back, to: mq, queue: /amq/queue/graphite }, rules: [{ rename: '**', to: 'hub.$1' }] }",
     );
     assert!(
         mesh.tolerated_errors[0]

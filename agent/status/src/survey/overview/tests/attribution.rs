@@ -238,8 +238,9 @@ fn a_clock_that_both_consumers_notice_is_one_fault_of_its_host() {
 fn a_problem_without_a_kind_is_shown_as_sent_and_counts_as_a_cause() {
     let overview = without_carbon().survey(true);
 
-    assert_eq!(shown_at_fault(&overview), ["one", "two"]);
-    for entry in &overview.problems {
+    for consumer in ["one", "two"] {
+        let entry = overview.problems.iter().find(|entry| entry.nodes == [consumer]).unwrap();
+        assert_eq!(entry.problem.component, Component::node(consumer));
         assert!(entry.problem.text.starts_with("down"), "{entry:?}");
     }
 }

@@ -47,6 +47,7 @@ struct LinkEndpoints {
     /// When the active endpoint was last seen to be down, or an endpoint recovered.
     outage_at: Option<Instant>,
     recovered: Arc<Notify>,
+    has_other_broker: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -166,6 +167,15 @@ impl EndpointHealth {
     /// Records that the link has chosen `endpoint` for its metrics.
     pub fn set_active(&self, endpoint: &Endpoint) {
         self.0.lock().active = Some(endpoint.clone());
+    }
+
+    /// Records whether the server of the latest STOMP session may be RabbitMQ.
+    pub fn record_server(&self, may_be_rabbitmq: bool) {
+        self.0.lock().has_other_broker = !may_be_rabbitmq;
+    }
+
+    pub(crate) fn has_other_broker(&self) -> bool {
+        self.0.lock().has_other_broker
     }
 
     /// Whether the link has last chosen `endpoint` for its metrics.

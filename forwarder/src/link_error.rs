@@ -104,7 +104,7 @@ impl From<LinkErrorKind> for LinkErrorCause {
 
 impl LinkErrorKind {
     /// Whether packets have not reached the next hop.
-    pub(crate) fn is_network_failure(self) -> bool {
+    pub fn is_network_failure(self) -> bool {
         matches!(self, Self::PacketsDropped | Self::Unreachable)
     }
 

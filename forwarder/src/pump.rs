@@ -190,6 +190,8 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
             }
             SinkEvent::Lost { leases, may_be_poison } => self.on_lost(leases, may_be_poison),
             SinkEvent::CapacityAvailable => {}
+            SinkEvent::ProbeSent => self.watch.on_probe_sent(),
+            SinkEvent::ProbeConfirmed => self.watch.on_probe_confirmed(),
         }
         Ok(())
     }

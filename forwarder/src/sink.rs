@@ -43,6 +43,10 @@ pub enum SinkEvent {
     },
     /// The sink has capacity again, after being blocked by something other than its in-flight batches.
     CapacityAvailable,
+    /// The sink has no batches in flight, and has asked for a receipt to see whether the next hop accepts messages.
+    ProbeSent,
+    /// The next hop has sent that receipt.
+    ProbeConfirmed,
 }
 
 /// Why a sink failed. The sink drops its remaining leases, which releases the batches.

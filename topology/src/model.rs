@@ -489,6 +489,13 @@ pub struct Link {
 }
 
 impl Link {
+    /// Whether the link only copies metrics to a database, and drops its oldest ones rather than fill the spool.
+    pub fn is_best_effort_copy(&self) -> bool {
+        let is_bounded = self.max_age.is_some()
+            || (self.max_size_bytes.is_some() && self.when_full == OverflowPolicy::DropOldest);
+        self.filter.is_copy && is_bounded && self.upstream.database().is_some()
+    }
+
     /// The bandwidth budget that limits this link's catch-up. The shards of a ring get equal shares. A link that
     /// preserves order has none, because it would delay fresh metrics.
     pub fn catch_up_bits_per_second(&self) -> Option<u64> {

@@ -5,7 +5,7 @@
 
 pub(crate) mod clocks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -181,6 +181,23 @@ impl PeerTracker {
     /// The logins at `broker`, if it has `verify_senders`.
     pub(crate) fn verified_logins(&self, broker: &str) -> Option<Arc<model::BrokerLogins>> {
         self.0.verified_logins.lock().get(broker).cloned()
+    }
+
+    /// The brokers with `verify_senders`, if this node reads a queue.
+    pub fn verifying_brokers(&self) -> Vec<String> {
+        self.0.verified_logins.lock().keys().cloned().collect()
+    }
+
+    /// The only agent that has `login` at those brokers.
+    pub fn owner_of_login(&self, login: &str) -> Option<String> {
+        let brokers = self.0.verified_logins.lock();
+        let scopes = brokers.values().filter_map(|logins| logins.scopes.get(login));
+        let mut agents: BTreeSet<_> = scopes.flat_map(|scope| &scope.agents).collect();
+        if agents.len() == 1 {
+            agents.pop_first().cloned()
+        } else {
+            None
+        }
     }
 
     /// The clock offsets of the nodes that send batches to this node, including through a broker.

@@ -15,6 +15,7 @@ use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::leases::LinkLeases;
 use crate::replay::queue::ReplayQueue;
 use crate::space::limits::{SpoolLimits, SpoolUsage};
+use crate::tables::dead_letters::ForbiddenLines;
 use crate::tables::links::{self, StoredLink};
 use crate::tables::rejections::{self, RejectedSamplesSummary};
 use crate::tables::tally::{LinkTallyTotals, TallyAccount};
@@ -49,9 +50,9 @@ pub struct SpoolReport {
     /// Dead letters evicted since startup.
     #[serde(rename = "rejects_trimmed")]
     pub evicted_dead_letters: u64,
-    /// When valid lines from a queue last became a dead letter, which is their only copy.
+    /// The latest lines that a publisher was not allowed to send.
     #[serde(skip)]
-    pub last_forbidden_at: Option<WallTime>,
+    pub forbidden_lines: Option<ForbiddenLines>,
     /// Missing batches per origin. Covers only origins that route all their batches to this node.
     pub missing: BTreeMap<String, i64>,
     /// The database file, in bytes.
@@ -137,12 +138,12 @@ pub struct SpoolLinkReport {
 }
 
 impl SpoolReport {
-    /// Bytes that count against the limit and cannot be freed without losing metrics.
+    /// Bytes that count against the limit and cannot be freed without losing metrics. This is an upper bound.
     pub fn unevictable_bytes(&self) -> u64 {
         self.limits().unevictable_bytes(self.usage())
     }
 
-    /// Bytes by which the backlog can grow before the spool or its disk is full.
+    /// Bytes by which the backlog can at least grow before the spool or its disk is full.
     pub fn backlog_headroom_bytes(&self) -> u64 {
         let free_on_disk = self
             .disk_available_bytes
@@ -154,6 +155,26 @@ impl SpoolReport {
     /// Bytes that only held batches use. The spool frees them when it needs the space.
     pub fn evictable_bytes(&self) -> u64 {
         self.limits().evictable_bytes(self.usage())
+    }
+
+    /// The best estimate of the bytes that would remain without the held batches. The status shows it as used space.
+    pub fn needed_bytes(&self) -> u64 {
+        if self.links.iter().all(|link| link.held.batches == 0) {
+            return self.unevictable_bytes();
+        }
+
+        let mut bytes = 0_u64;
+        for link in &self.links {
+            for totals in [link.backlog, link.unacknowledged, link.set_aside] {
+                bytes = bytes.saturating_add(totals.compacted_file_bytes());
+            }
+        }
+        bytes.min(self.unevictable_bytes())
+    }
+
+    /// The best estimate of the bytes by which the backlog can grow.
+    pub fn remaining_bytes(&self) -> u64 {
+        self.backlog_headroom_bytes() + (self.unevictable_bytes() - self.needed_bytes())
     }
 
     /// Whether the write-ahead log has outgrown its normal size, because another process holds a read transaction.
@@ -327,6 +348,11 @@ impl Spool {
             .ok()
             .map(|free_bytes| free_bytes + free_page_bytes);
 
+        let forbidden_lines = match table_cache.dead_letters.last_forbidden_id {
+            Some(id) => dead_letters::read_forbidden(db, id, &config.dir)?,
+            None => None,
+        };
+
         Ok(SpoolReport {
             accepted: node_accounts.get(TallyAccount::Accepted),
             compacted: table_cache.compactor.compacted,
@@ -334,7 +360,7 @@ impl Spool {
             open_bucket_points: node_accounts.get(TallyAccount::OpenBuckets).lines,
             dead_letters: dead_letters::count_dead_letters(db)?,
             evicted_dead_letters: table_cache.dead_letters.evicted_count,
-            last_forbidden_at: table_cache.dead_letters.last_forbidden_at,
+            forbidden_lines,
             missing: self.count_unreceived_by_origin()?,
             file_bytes,
             used_bytes: used_bytes_without_seq_records(usage, &links),

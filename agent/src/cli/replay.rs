@@ -156,7 +156,7 @@ async fn wait_for_replay(dir: &Path, id: u32, timeout: Option<Duration>) -> Resu
 
 fn describe_progress(source: &ReplaySourceProgress) -> String {
     let metrics = format_count(source.metrics, "metric", "metrics");
-    let details = match (source.state, source.covered_since_ms) {
+    let mut details = match (source.state, source.covered_since_ms) {
         (ReplaySourceState::Sending, _) if source.metrics > 0 => {
             format!(": {} of {metrics} left", format_thousands(source.remaining))
         }
@@ -169,7 +169,13 @@ fn describe_progress(source: &ReplaySourceProgress) -> String {
         }
         _ => String::new(),
     };
-    format!("{} (link {}) {}{details}", source.agent, source.backlog, source.state.describe())
+    if source.state == ReplaySourceState::Partial && source.rejected > 0 {
+        details += &format!(
+            ": {} of {metrics} were rejected; see `packetboat spool dead-letters` on the consumers",
+            format_thousands(source.rejected)
+        );
+    }
+    format!("{} (link {}) {}{details}", source.agent, source.backlog, source.describe())
 }
 
 /// Fails unless every site has replayed the whole range.
@@ -188,7 +194,10 @@ fn report_replay_result(replay: &ReplayRequestProgress) -> Result<()> {
         );
     }
     let failed_agents = list_agents(|state| state != ReplaySourceState::Done);
-    ensure!(failed_agents.is_empty(), "{failed_agents} could not replay the whole range");
+    ensure!(
+        failed_agents.is_empty(),
+        "the replay is partial: {failed_agents} could not replay the whole range"
+    );
 
     let metrics = replay
         .sources

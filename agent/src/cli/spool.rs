@@ -5,9 +5,10 @@ mod replay;
 mod selector;
 
 use std::io::{self, Write};
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
 use forwarder::humanize::{format_count, format_thousands};
 use forwarder::remote_write::LineConversionOmissions;
@@ -54,6 +55,9 @@ pub(super) enum SpoolSubcommand {
         /// Print one JSON object per line
         #[arg(long)]
         json: bool,
+        /// End the warning about lines that a login was not allowed to send. The lines are kept
+        #[arg(long, conflicts_with_all = ["since", "json"])]
+        mark_reviewed: bool,
     },
 }
 
@@ -93,7 +97,8 @@ pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
         SpoolSubcommand::Move(arguments) => arguments.run(),
         SpoolSubcommand::Discard(arguments) => arguments.run(),
         SpoolSubcommand::Downgrade(spool) => Ok(change::downgrade_spool(&spool.find_dir()?)?),
-        SpoolSubcommand::DeadLetters { spool, since, json } => ignore_broken_pipe(print_dead_letters(
+        SpoolSubcommand::DeadLetters { spool, mark_reviewed: true, .. } => mark_reviewed(&spool.find_dir()?),
+        SpoolSubcommand::DeadLetters { spool, since, json, .. } => ignore_broken_pipe(print_dead_letters(
             &ReadOnlySpool::open(&spool.find_dir_to_read()?)?,
             since.unwrap_or(Duration::MAX),
             *json,
@@ -262,6 +267,16 @@ fn ensure_no_sample_omitted(omissions: LineConversionOmissions) -> anyhow::Resul
         "the export lacks {}, which text lines cannot represent; keep the spool, and let an agent deliver them",
         missing.join(" and ")
     );
+    Ok(())
+}
+
+fn mark_reviewed(dir: &Path) -> Result<(), CliError> {
+    // Any other directory is a mistake.
+    ReadOnlySpool::open(dir)?;
+
+    spool::mark_dead_letters_reviewed(dir, Clock::system().now())
+        .with_context(|| format!("cannot write to {}; run the command as root", dir.display()))?;
+    writeln!(wrap::stdout(), "the dead letters so far are marked as reviewed, and are kept")?;
     Ok(())
 }
 

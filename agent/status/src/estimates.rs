@@ -3,8 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use forwarder::humanize::format_count;
-use forwarder::{RoundedDuration, WallTime};
+use forwarder::WallTime;
 use pipeline::delivery::{BacklogOutlook, DatedOutlook, LATE_THRESHOLD, WatermarkSnapshot};
 use serde::{Deserialize, Serialize};
 
@@ -67,19 +66,6 @@ impl SpoolEstimate {
 
     pub(crate) fn has_run_out(&self) -> bool {
         self.full_seconds == Some(0)
-    }
-
-    /// For example, `an estimated 42,000 metrics waiting, spool full in about 3h`.
-    pub(crate) fn describe(&self) -> String {
-        let backlog =
-            format!("an estimated {} waiting", format_count(self.waiting_metrics, "metric", "metrics"));
-        match self.full_seconds {
-            None => backlog,
-            Some(0) => format!("{backlog}, spool probably full"),
-            Some(seconds) => {
-                format!("{backlog}, spool full in about {}", RoundedDuration(Duration::from_secs(seconds)))
-            }
-        }
     }
 }
 
@@ -173,24 +159,15 @@ mod tests {
 
     #[test]
     fn the_estimate_counts_down_to_the_earliest_limit() {
-        let describe = |feeds| {
+        let estimate = |feeds| {
             let estimates = estimate_spools(feeds, &[site(SiteWatermarkStatus::Stalled, None)], &[]);
             assert_eq!(estimates.len(), 1);
-            estimates[0].describe()
+            (estimates[0].waiting_metrics, estimates[0].full_seconds)
         };
 
-        assert_eq!(
-            describe(vec![silent_feed(300, 3900)]),
-            "an estimated 30,000 metrics waiting, spool full in about 1h"
-        );
-        assert_eq!(
-            describe(vec![silent_feed(300, 3900), silent_feed(300, 600)]),
-            "an estimated 60,000 metrics waiting, spool full in about 5m"
-        );
-        assert_eq!(
-            describe(vec![silent_feed(9000, 600)]),
-            "an estimated 60,000 metrics waiting, spool probably full"
-        );
+        assert_eq!(estimate(vec![silent_feed(300, 3900)]), (30_000, Some(3600)));
+        assert_eq!(estimate(vec![silent_feed(300, 3900), silent_feed(300, 600)]), (60_000, Some(300)));
+        assert_eq!(estimate(vec![silent_feed(9000, 600)]), (60_000, Some(0)));
     }
 
     #[test]

@@ -2,17 +2,19 @@
 //! at the current rates. No I/O: the caller passes in a report about once per second.
 
 mod capacity;
-mod growth;
 mod ingest_rate;
+mod trend;
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::{ClockReading, SteadyTime, WallTime};
-use spool::{DropReason, SpoolReport};
+use forwarder::{ClockReading, LATE_AGE, SteadyTime, WallTime};
+use spool::{DropReason, SpoolLinkReport, SpoolReport};
 
 pub(crate) use capacity::{ORDINARY_OUTAGE, SpoolCapacity};
-use growth::{SpoolGrowthEstimator, SpoolSizeSample};
+use trend::BacklogTrend;
+
+use crate::MAX_IN_FLIGHT_AGE;
 
 /// Decay per minute of the exponential moving average of link rates. They follow a change within about a minute.
 const DECAY_PER_MINUTE: f64 = 0.37;
@@ -26,10 +28,8 @@ const RECENT_DROP_WINDOW: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SpoolForecast {
     updated_at: Option<SteadyTime>,
-    previous_report: SpoolReport,
-    growth: SpoolGrowthEstimator,
-    /// The remaining capacity, bounded by both the spool limit and the free disk space.
-    free_bytes: f64,
+    /// The time until the spool is full. `None` if it is not filling.
+    full_seconds: Option<f64>,
     /// When the spool started rejecting or dropping metrics. It rejects them slightly below its limit, and when the
     /// disk is full.
     full_since: Option<SteadyTime>,
@@ -40,10 +40,14 @@ pub(crate) struct SpoolForecast {
     pub(crate) capacity: SpoolCapacity,
     /// The backlogs in lines, by link.
     backlogs: HashMap<String, SmoothedRate>,
+    /// The trends of the links that are delivering.
+    trends: HashMap<String, BacklogTrend>,
     /// The lines that next hops have confirmed, by link.
     confirmed_lines: HashMap<String, SmoothedRate>,
     /// The lines per second at which a backlog is being sent, for the links whose pace is holding it back.
     pub(crate) paced_rates: HashMap<String, u64>,
+    /// Whether the agent has stopped accepting metrics.
+    pub(crate) is_draining: bool,
 }
 
 /// A value and its smoothed change per second.
@@ -62,19 +66,18 @@ impl SpoolForecast {
         confirmed_by_link: impl IntoIterator<Item = (&'a str, u64)>,
         now: ClockReading,
     ) {
-        let backlog_age = undelivered_age_upper_bound(report, now.wall);
-        let now = now.steady();
-
-        let elapsed_seconds = self.updated_at.map(|updated_at| now.since(updated_at).as_secs_f64());
-        self.updated_at = Some(now);
+        let elapsed_seconds = self
+            .updated_at
+            .map(|updated_at| now.steady().since(updated_at).as_secs_f64());
+        self.updated_at = Some(now.steady());
         if elapsed_seconds == Some(0.0) {
             return;
         }
 
-        self.update_full_since(report, now);
-        self.update_growth(report, backlog_age, now);
-        self.free_bytes = report.backlog_headroom_bytes() as f64;
+        self.update_full_since(report, now.steady());
         self.capacity.update(report, elapsed_seconds.unwrap_or(0.0));
+        self.update_trends(report, now);
+        self.full_seconds = self.forecast_full_seconds(report, now.wall);
 
         for link in &report.links {
             // A renamed link starts with a backlog.
@@ -126,16 +129,36 @@ impl SpoolForecast {
         self.dropped_lines = Some(dropped_lines);
     }
 
-    fn update_growth(&mut self, report: &SpoolReport, backlog_age: Duration, now: SteadyTime) {
-        let used_bytes = report.unevictable_bytes();
-        let undelivered_lines = report.unsent_lines() + report.unacknowledged_lines();
-        let size = SpoolSizeSample { sampled_at: now, bytes: used_bytes, undelivered_lines };
-        if was_replay_queued_between(&self.previous_report, report) {
-            self.growth.exclude_jump_from_growth(size);
-        }
-        self.growth.record_sample(size, backlog_age);
+    fn update_trends(&mut self, report: &SpoolReport, now: ClockReading) {
+        let mut previous_trends = std::mem::take(&mut self.trends);
+        for link in report.links.iter().filter(|link| !has_stopped(link, now.wall)) {
+            let lines = link.queued_lines().cast_signed() + link.unacknowledged.lines + link.set_aside.lines;
 
-        self.previous_report.clone_from(report);
+            let mut trend = previous_trends.remove(&link.name).unwrap_or_default();
+            trend.record(lines, now.steady());
+            self.trends.insert(link.name.clone(), trend);
+        }
+    }
+
+    /// Uses the same calculation as the outlook that other nodes get, but only for the backlogs that are growing.
+    fn forecast_full_seconds(&self, report: &SpoolReport, now: WallTime) -> Option<f64> {
+        if report.remaining_bytes() == 0 {
+            return Some(0.0);
+        }
+        if self.is_draining {
+            return None;
+        }
+
+        let mut growth_rates = Vec::new();
+        for link in report.links.iter().filter(|link| link.is_configured) {
+            let rate = if has_stopped(link, now) {
+                self.capacity.expected_rate(&link.name)
+            } else {
+                self.growth_per_second(&link.name)
+            };
+            growth_rates.push((link, rate));
+        }
+        self.capacity.seconds_until_full(report, &growth_rates, now)
     }
 
     /// When the spool became full.
@@ -145,17 +168,15 @@ impl SpoolForecast {
 
     /// Seconds until the spool is full; infinite if it is not filling.
     pub(crate) fn seconds_until_full(&self) -> f64 {
-        let has_no_free_space = self.updated_at.is_some() && self.free_bytes == 0.0;
-        if self.full_since.is_some() || has_no_free_space {
+        if self.full_since.is_some() {
             return 0.0;
         }
+        self.full_seconds.unwrap_or(f64::INFINITY)
+    }
 
-        let rate = self.growth.bytes_per_second();
-        if rate > 0.0 {
-            self.free_bytes / rate
-        } else {
-            f64::INFINITY
-        }
+    /// The lines per second by which `link` falls behind although it is delivering.
+    pub(crate) fn growth_per_second(&self, link: &str) -> f64 {
+        self.trends.get(link).map_or(0.0, BacklogTrend::growth_per_second)
     }
 
     /// Seconds until the backlog of `link` is drained; infinite if it is not shrinking.
@@ -166,6 +187,7 @@ impl SpoolForecast {
         }
 
         let drain_rate = match self.paced_rates.get(link) {
+            _ if self.growth_per_second(link) > 0.0 => 0.0,
             Some(&rate) => rate as f64,
             None => -backlog.per_second,
         };
@@ -182,23 +204,15 @@ impl SpoolForecast {
     }
 }
 
-/// The age of the oldest undelivered metric. Zero if there is none.
-fn undelivered_age_upper_bound(report: &SpoolReport, now: WallTime) -> Duration {
-    // Set-aside batches have no age in the report.
-    if report.links.iter().any(|link| link.set_aside.lines > 0) {
-        return Duration::MAX;
-    }
-
-    report
-        .undelivered_since()
-        .map_or(Duration::ZERO, |oldest| now.since(oldest))
-}
-
-/// Whether held metrics have returned to a backlog between two reports. That does not continue, unlike ingestion.
-fn was_replay_queued_between(before: &SpoolReport, after: &SpoolReport) -> bool {
-    let replay_lines =
-        |report: &SpoolReport| report.links.iter().filter_map(|link| link.replay_lines).sum::<u64>();
-    replay_lines(after) > replay_lines(before)
+/// Whether `link` has a backlog, and its next hop has confirmed nothing for a while.
+fn has_stopped(link: &SpoolLinkReport, now: WallTime) -> bool {
+    let has_backlog = link
+        .oldest_ms
+        .is_some_and(|oldest| now.since(oldest) >= MAX_IN_FLIGHT_AGE);
+    has_backlog
+        && link
+            .confirmed_ms
+            .is_none_or(|confirmed_at| now.since(confirmed_at) >= LATE_AGE)
 }
 
 impl SmoothedRate {
@@ -215,7 +229,7 @@ impl SmoothedRate {
 
 #[cfg(test)]
 mod tests {
-    use spool::{BatchTotals, SpoolLinkReport};
+    use spool::BatchTotals;
 
     use super::*;
 
@@ -257,63 +271,77 @@ mod tests {
         (actual - expected).abs() <= expected * 0.05
     }
 
-    #[test]
-    fn a_growing_spool_shows_when_it_will_be_full() {
-        let forecast = forecast_after_ten_minutes(|second| 100_000 + 1000 * second, |_| 0);
-        assert!(is_approximately(forecast.seconds_until_full(), 300.0), "{}", forecast.seconds_until_full());
+    /// The time until the spool is full after ten minutes in which it accepted 100 lines of 10 bytes per second, and its
+    /// link delivered `delivered_per_second`. `edit` changes each report.
+    fn seconds_until_full(delivered_per_second: i64, edit: impl Fn(&mut SpoolReport)) -> f64 {
+        let totals = |lines| BatchTotals { batches: 1, lines, bytes: 10 * lines };
+
+        let mut forecast = SpoolForecast::default();
+        for second in 0..=600 {
+            let backlog = totals((100 - delivered_per_second) * second);
+            let mut report = spool_report(backlog.compacted_file_bytes(), 0);
+            report.accepted = totals(100 * second);
+            report.compacted = report.accepted;
+            report.links[0] = SpoolLinkReport {
+                name: "eu".to_owned(),
+                is_configured: true,
+                accepted_lines: report.accepted.lines,
+                backlog,
+                oldest_ms: Some(WallTime(0)),
+                confirmed_ms: Some(WallTime(1000 * second * delivered_per_second.signum())),
+                ..SpoolLinkReport::default()
+            };
+
+            edit(&mut report);
+            forecast.update(&report, [], clock_at_ms(second * 1000));
+        }
+        forecast.seconds_until_full()
     }
 
     #[test]
-    fn held_batches_fill_the_spool_only_if_another_link_waits_for_them() {
-        let [alone, shared] = [false, true].map(|other_waits| {
-            let mut forecast = SpoolForecast::default();
-            for second in 0..=600 {
-                let held = BatchTotals { batches: second, lines: second, bytes: 800 * second };
-                let backlog = if other_waits { held } else { BatchTotals::default() };
-                let mut report = spool_report(1000 * second.unsigned_abs(), 0);
-                report.links[0].backlog = backlog;
-                report
-                    .links
-                    .push(SpoolLinkReport { held, ..SpoolLinkReport::default() });
-                forecast.update(&report, [], clock_at_ms(second * 1000));
-            }
-            forecast.seconds_until_full()
-        });
+    fn a_spool_fills_as_fast_as_its_link_falls_behind() {
+        for (delivered_per_second, expected) in [(0, 371.0), (50, 1342.0)] {
+            let seconds = seconds_until_full(delivered_per_second, |_| {});
+            assert!(is_approximately(seconds, expected), "{seconds}");
+        }
+        assert_eq!(seconds_until_full(100, |_| {}), f64::INFINITY);
+    }
 
-        assert_eq!(alone, f64::INFINITY);
-        assert!(is_approximately(shared, 400.0), "{shared}");
+    #[test]
+    fn held_batches_do_not_change_the_countdown() {
+        let seconds = seconds_until_full(0, |report| {
+            report.links[0].held = BatchTotals { batches: 1, lines: 1, bytes: 100_000 };
+            report.used_bytes = 750_000;
+        });
+        assert!(is_approximately(seconds, 371.0), "{seconds}");
     }
 
     #[test]
     fn a_replay_is_not_growth() {
-        let batches = BatchTotals { batches: 100, lines: 10_000, bytes: 300_000 };
-        let mut forecast = SpoolForecast::default();
-        for second in 0..=70 {
-            let mut report = spool_report(500_000, 0);
-            if second < 60 {
-                report.links[0].held = batches;
-            } else {
-                report.links[0].backlog = batches;
-                report.links[0].replay_lines = Some(10_000);
-            }
+        let seconds = seconds_until_full(100, |report| {
+            report.links[0].replay_lines = Some(report.accepted.lines.unsigned_abs());
+            report.links[0].backlog.lines = report.accepted.lines;
+        });
+        assert_eq!(seconds, f64::INFINITY);
+    }
 
-            forecast.update(&report, [], clock_at_ms(second * 1000));
-            assert_eq!(forecast.seconds_until_full(), f64::INFINITY);
-        }
+    #[test]
+    fn a_link_that_reaches_its_own_limit_first_does_not_fill_the_spool() {
+        let seconds = seconds_until_full(0, |report| report.links[0].max_backlog_bytes = Some(850_000));
+        assert_eq!(seconds, f64::INFINITY);
     }
 
     #[test]
     fn a_disk_with_less_free_space_than_the_limit_is_full_earlier() {
-        let mut forecast = SpoolForecast::default();
-        for second in 0..=600 {
-            let report = SpoolReport {
-                disk_available_bytes: Some(50_000),
-                ..spool_report(1000 * second, 0)
-            };
-            forecast.update(&report, [], clock_at_ms(second.cast_signed() * 1000));
-        }
+        let seconds = seconds_until_full(0, |report| report.disk_available_bytes = Some(51_500));
+        assert!(is_approximately(seconds, 50.0), "{seconds}");
+    }
 
-        assert!(is_approximately(forecast.seconds_until_full(), 50.0), "{}", forecast.seconds_until_full());
+    #[test]
+    fn a_growing_backlog_has_no_time_to_drain_although_it_is_paced() {
+        let mut forecast = forecast_after_ten_minutes(|_| 0, |second| 100 * second);
+        forecast.paced_rates.insert("eu".to_owned(), 1000);
+        assert_eq!(forecast.drain_seconds("eu"), f64::INFINITY);
     }
 
     #[test]

@@ -91,7 +91,10 @@ impl HealthReportProblem {
             }
         }
 
-        Self { problem: problem.clone(), next_hop_names }
+        Self {
+            problem: StatusProblem { headline: None, ..problem.clone() },
+            next_hop_names,
+        }
     }
 }
 
@@ -229,12 +232,16 @@ pub(super) fn longest_drain_seconds(
     links: &[LinkStatusView],
     now: WallTime,
 ) -> Option<u64> {
-    if links.iter().any(|link| link.state.is_failing()) {
+    if links.iter().any(|link| link.state.is_failing() && !link.is_copy()) {
         return None;
     }
 
     let mut max_seconds = 0;
     for link in &spool.links {
+        if links.iter().any(|view| view.name == link.name && view.is_copy()) {
+            continue;
+        }
+
         let is_old = link
             .oldest_ms
             .is_some_and(|oldest| now.since(oldest) >= LATE_THRESHOLD);

@@ -62,8 +62,6 @@ use crate::problems::StatusProblem;
 use crate::sites::{DeliveryGap, WatermarkView};
 use crate::topology_file::LoadedTopologyView;
 
-/// A spool counts as filling once its oldest metric is this old.
-const MIN_AGE_FOR_FILL_FORECAST: Duration = Duration::from_secs(5 * 60);
 /// Younger metrics are usually just in flight, so they show neither a stall nor a trend.
 const MAX_IN_FLIGHT_AGE: Duration = Duration::from_secs(10);
 /// A spool that would take longer than this to fill up does not count as filling.
@@ -85,6 +83,12 @@ pub struct NodeStatus {
     /// The errors that the node tolerates in its topology.
     #[serde(skip)]
     pub topology_errors: Vec<String>,
+    /// The brokers whose senders the node expects to be verified.
+    #[serde(skip)]
+    pub verifying_brokers: Vec<String>,
+    /// The agent that owns each login which has exceeded its permissions.
+    #[serde(skip)]
+    pub login_owners: BTreeMap<String, String>,
     /// The version of its program.
     pub version: String,
     /// The commit that the program was built from. Releases before 0.2.0 do not report it.
@@ -277,9 +281,15 @@ pub struct LinkStatusView {
     pub network: Option<NetworkPathView>,
     /// The latest error message.
     pub last_error: Option<String>,
-    /// The cause of `last_error`. Only used locally, to choose a remedy.
+    /// The cause of `last_error`, unless the link has recovered from it. Only used locally, to choose a remedy.
     #[serde(skip)]
-    pub error_cause: LinkErrorCause,
+    pub error_cause: Option<LinkErrorCause>,
+    /// Whether the link's broker is known not to be RabbitMQ. Only used locally.
+    #[serde(skip)]
+    pub has_other_broker: bool,
+    /// The metrics per second by which the link falls behind although it is delivering. Only used locally.
+    #[serde(skip)]
+    pub growth_per_second: f64,
     /// The number of reconnects since the link started.
     pub reconnects: u64,
     /// The number of batches that the next hop has confirmed since the link started.
@@ -316,9 +326,12 @@ pub struct OutageView {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SpoolForecastView {
+    /// The used space, without the held metrics that make way for a backlog. Releases before 0.6.0 do not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub used_bytes: Option<u64>,
     /// When the spool became full. `None` if it is not full.
     pub full_since_ms: Option<WallTime>,
-    /// The time until the spool is full at the current rate. `None` if it is not filling, or has only just started.
+    /// The time until the spool is full at the current rate. `None` if it is not filling.
     pub full_seconds: Option<u64>,
     /// How long an empty spool could buffer all incoming metrics, at the average rate of the last day.
     #[serde(rename = "holds_seconds")]
@@ -330,6 +343,20 @@ pub struct SpoolForecastView {
 }
 
 impl LinkStatusView {
+    /// Whether the link only keeps a best-effort copy of the metrics.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.next_hops.iter().any(|next_hop| next_hop.is_copy)
+    }
+
+    /// The cause of the link's current failure. Only a link's destination can stall it or reject its batches, so an
+    /// error at the source of a consumer does not count in these states.
+    pub(crate) fn failure_cause(&self) -> Option<&LinkErrorCause> {
+        let fails_at_destination = matches!(self.state, LinkState::Stalled | LinkState::Refused);
+        self.error_cause
+            .as_ref()
+            .filter(|cause| !(fails_at_destination && cause.is_at_source))
+    }
+
     /// Adds the drain estimate and the start of the ongoing outage, which may predate the last restart.
     pub(crate) fn with_outage_history(
         mut self,
@@ -412,6 +439,8 @@ impl LinkStatusView {
             0.0
         };
 
+        let growth_per_second = forecast.growth_per_second(watch.name());
+
         Self {
             name: watch.name().to_owned(),
             state: status.state,
@@ -429,10 +458,13 @@ impl LinkStatusView {
                 .or(status.catch_up.fresh_delay)
                 .map(|age| age.as_secs()),
             catch_up_limit: status.catch_up.limit,
-            is_paced: status.catch_up.is_holding_back,
+            // The pace allows more than the ingest rate, so it does not explain a backlog that grows.
+            is_paced: status.catch_up.is_holding_back && growth_per_second == 0.0,
             network,
             last_error: status.last_error,
             error_cause: status.fault,
+            has_other_broker: status.has_other_broker,
+            growth_per_second,
             reconnects: status.reconnects,
             confirmed_batches: status.confirmed_batches,
             confirmed_lines: status.confirmed_lines,
@@ -458,17 +490,8 @@ impl OutageView {
 impl SpoolForecastView {
     /// The forecasts for `spool` at `now`.
     pub(crate) fn new(forecast: &SpoolForecast, spool: &SpoolReport, now: ClockReading) -> Self {
-        // The rates are too volatile for a forecast when a spool has only just started to fill.
-        let has_backlog = spool
-            .undelivered_since()
-            .is_some_and(|oldest| now.wall.since(oldest) >= MIN_AGE_FOR_FILL_FORECAST);
-        let is_a_tenth_full = spool.unevictable_bytes() >= spool.limit_bytes / 10;
-        let full_seconds = if has_backlog || is_a_tenth_full {
-            floor_seconds(forecast.seconds_until_full())
-                .filter(|&seconds| seconds < MAX_FILL_FORECAST_SECONDS)
-        } else {
-            None
-        };
+        let full_seconds = floor_seconds(forecast.seconds_until_full())
+            .filter(|&seconds| seconds < MAX_FILL_FORECAST_SECONDS);
 
         let mut drain_seconds = BTreeMap::new();
         for link in &spool.links {
@@ -481,6 +504,7 @@ impl SpoolForecastView {
         }
 
         Self {
+            used_bytes: Some(spool.needed_bytes()),
             full_since_ms: forecast.full_since().map(|since| now.to_wall(since)),
             full_seconds,
             capacity_seconds: floor_seconds(forecast.capacity.seconds()),

@@ -8,7 +8,7 @@ use forwarder::connect::TlsEndpoint;
 use serde::{Deserialize, Serialize};
 use topology::model::{
     CollectLink, Consumer, DatabaseUpstream, Endpoint, Link, LinkEncoding, Proxy, RosterDatabase,
-    StompUpstream, TlsClientSettings, Upstream,
+    StompUpstream, TlsClientSettings, USER_ID_HEADER, Upstream,
 };
 
 use crate::problem::Component;
@@ -26,6 +26,12 @@ pub struct NextHopDetails {
     pub addresses: Vec<String>,
     /// The link's rate limit, in lines per second.
     pub(crate) max_rate: Option<u32>,
+    /// See [`Link::is_best_effort_copy`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_copy: bool,
+    /// Whether the link names its login in each message, as `verify_senders` requires.
+    #[serde(skip)]
+    pub(crate) sends_login: bool,
     /// The link's `max_bandwidth`.
     #[serde(skip)]
     pub(crate) max_bits_per_second: Option<u64>,
@@ -101,6 +107,7 @@ impl NextHopDetails {
         Self {
             max_rate: link.pacing.max_rate,
             max_bits_per_second: link.max_bits_per_second,
+            is_copy: link.is_best_effort_copy(),
             database,
             is_uncompressed,
             ..next_hop
@@ -115,7 +122,10 @@ impl NextHopDetails {
     /// A consumer's database, and the node that it consumes from.
     pub fn for_consumer(consumer: &Consumer, host: Option<&str>) -> Vec<Self> {
         vec![
-            Self::from_database(&consumer.database, host),
+            Self {
+                max_rate: consumer.pacing.max_rate,
+                ..Self::from_database(&consumer.database, host)
+            },
             Self::from_stomp_upstream(&consumer.from, &consumer.broker),
         ]
     }
@@ -152,6 +162,7 @@ impl NextHopDetails {
             },
             name: name.to_owned(),
             addresses: upstream.endpoints.iter().map(ToString::to_string).collect(),
+            sends_login: upstream.send_headers.iter().any(|(name, _)| name == USER_ID_HEADER),
             passcode_file: upstream.passcode_file.clone(),
             is_behind_proxy: upstream.proxy.is_some(),
             has_tls: upstream.tls.is_some(),

@@ -120,9 +120,9 @@ impl ProblemKey {
         // A problem that gets worse changes its kind, but has not ended.
         let kind = match problem.kind {
             kind if kind.is_link_outage() => ProblemKind::LinkDown,
-            ProblemKind::LinkConnecting => ProblemKind::LinkDown,
+            ProblemKind::LinkConnecting | ProblemKind::CopyDown => ProblemKind::LinkDown,
             ProblemKind::SiteBehind => ProblemKind::SiteStalled,
-            ProblemKind::SpoolFilling => ProblemKind::SpoolFull,
+            ProblemKind::SpoolTooSmall | ProblemKind::SpoolFilling => ProblemKind::SpoolFull,
             ProblemKind::CertificateExpiring => ProblemKind::CertificateExpired,
             ProblemKind::NextHopCertificateExpiring => ProblemKind::NextHopCertificateExpired,
             kind => kind,

@@ -15,6 +15,7 @@ pub(crate) mod estimates;
 mod finding;
 mod graph;
 mod graphite;
+pub(crate) mod headline;
 mod link_advisor;
 mod links;
 mod network;
@@ -62,6 +63,7 @@ impl StatusProblem {
             kind,
             component: Component::default(),
             caused_by: None,
+            headline: None,
             severity,
             subject,
             text,
@@ -88,7 +90,7 @@ impl StatusProblem {
         Self { phase, ..self }
     }
 
-    /// Returns a copy with each text truncated to `max_chars` characters.
+    /// Returns a copy without the headline, and with each text truncated to `max_chars` characters.
     pub(crate) fn with_truncated_texts(&self, max_chars: usize) -> Self {
         let subject = truncate_text(&self.subject.to_string(), max_chars).as_str().into();
         Self {
@@ -98,6 +100,7 @@ impl StatusProblem {
                 .caused_by
                 .as_ref()
                 .map(|cause| cause.with_truncated_names(max_chars)),
+            headline: None,
             text: truncate_text(&self.text, max_chars),
             remedy: truncate_text(&self.remedy, max_chars),
             ..*self
@@ -136,6 +139,7 @@ pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<StatusProblem> {
         if has_one_cause {
             estimates::append_estimate(&mut problem, &status.estimates);
         }
+        problem.headline = headline::for_node(&problem, &sites, status);
         problems.push(problem);
     }
     problems.sort_by_key(StatusProblem::sort_key);
@@ -160,7 +164,7 @@ fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     problems.extend(databases::diagnose_unwritten_samples(status));
     problems.extend(graphite::diagnose_graphite(status));
     problems.extend(clients::diagnose_client_errors(status));
-    problems.extend(senders::diagnose_forbidden_lines(status, &problems));
+    problems.extend(senders::diagnose_senders(status));
     problems.extend(rules::diagnose_rule_collision(status));
     problems.extend(clients::diagnose_quiet_inputs(status));
     problems.extend(producers::diagnose_producers(status));

@@ -1,6 +1,6 @@
 //! Tracks a link's in-flight batches and how long the next hop has been unresponsive (its silence).
 //!
-//! Silence is counted only while a batch is in flight. It accumulates across lost batches and reconnects until the next
+//! Silence is counted only while a batch or a probe is in flight. It accumulates across lost batches and reconnects until the next
 //! hop responds.
 
 use std::collections::HashMap;
@@ -25,7 +25,9 @@ pub(crate) struct InFlightBatchTracker {
 struct InFlightBatchTrackerState {
     /// Send times, kept per lane because two subscriptions use the same lease keys.
     sent_at: [HashMap<LeaseKey, Instant>; Lane::ALL.len()],
-    /// When the current silence began. `None` while no batch is in flight.
+    /// Whether a probe is waiting for its receipt, by lane.
+    has_probe: [bool; Lane::ALL.len()],
+    /// When the current silence began. `None` while nothing is in flight.
     silent_since: Option<Instant>,
     /// Silence accumulated by earlier batches since the last response.
     earlier_silence: Duration,
@@ -55,6 +57,20 @@ impl InFlightBatchTracker {
         state.silent_since.get_or_insert(now);
     }
 
+    /// Records that a probe is sent now.
+    pub(super) fn insert_probe(&self) {
+        let mut state = self.state.lock();
+        state.has_probe[self.lane as usize] = true;
+        state.silent_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Stops waiting for this lane's probes.
+    pub(super) fn remove_probes(&self) {
+        let mut state = self.state.lock();
+        state.has_probe[self.lane as usize] = false;
+        state.pause_silence_if_empty();
+    }
+
     /// Removes a batch that is no longer in flight. Returns when it was sent.
     pub(crate) fn remove(&self, key: &LeaseKey) -> Option<Instant> {
         let mut state = self.state.lock();
@@ -69,6 +85,7 @@ impl InFlightBatchTracker {
 
         let mut state = self.state.lock();
         state.sent_at[self.lane as usize].clear();
+        state.has_probe[self.lane as usize] = false;
         state.pause_silence_if_empty();
     }
 
@@ -97,9 +114,9 @@ impl InFlightBatchTracker {
         self.state.lock().sent_at.iter().map(HashMap::len).sum()
     }
 
-    /// Whether no batch is in flight.
+    /// Whether neither a batch nor a probe is in flight.
     pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.state.lock().is_empty()
     }
 
     /// Whether the sink of any lane is full.
@@ -134,9 +151,13 @@ impl InFlightBatchTracker {
 }
 
 impl InFlightBatchTrackerState {
-    /// Stops counting silence if no batch is in flight.
+    fn is_empty(&self) -> bool {
+        self.sent_at.iter().all(HashMap::is_empty) && !self.has_probe.contains(&true)
+    }
+
+    /// Stops counting silence if nothing is in flight.
     fn pause_silence_if_empty(&mut self) {
-        if !self.sent_at.iter().all(HashMap::is_empty) {
+        if !self.is_empty() {
             return;
         }
 

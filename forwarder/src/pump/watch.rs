@@ -109,8 +109,10 @@ pub struct LinkStatus {
     pub path: Option<(Endpoint, PathQuality)>,
     /// Why the last attempt or session ended, even if the link is up again.
     pub last_error: Option<String>,
-    /// The cause of that error.
-    pub fault: LinkErrorCause,
+    /// The cause of that error. `None` once the link has recovered from it.
+    pub fault: Option<LinkErrorCause>,
+    /// Whether the link's broker has identified itself as something other than RabbitMQ.
+    pub has_other_broker: bool,
     /// The failed addresses in a list of Graphite endpoints, each with the time since it failed.
     pub failed_endpoints: Vec<(String, Duration)>,
     /// Sessions after the first one.
@@ -155,6 +157,8 @@ struct LinkWatchData {
     has_session: bool,
     /// When the next hop last confirmed a batch.
     confirmed_at: Option<SteadyTime>,
+    /// Whether the link probes its next hop while it has nothing to send.
+    sends_probes: bool,
     /// When the link became idle: connected, with nothing to send.
     idle_since: Option<Instant>,
     stall_detector: LinkStallDetector,
@@ -216,12 +220,7 @@ impl LinkWatch {
     /// Clears the error state of a stopped link, but keeps its counters.
     fn reset_keeping_counters(&self, state: LinkState, since: SteadyTime) {
         let mut data = self.lock_data();
-        let status = LinkStatus {
-            state,
-            last_error: None,
-            fault: LinkErrorCause::default(),
-            ..data.status.clone()
-        };
+        let status = LinkStatus { state, last_error: None, fault: None, ..data.status.clone() };
         *data = LinkWatchData { status, since, ..LinkWatchData::default() };
         self.inner.in_flight.reset_silence();
     }
@@ -257,6 +256,7 @@ impl LinkWatch {
             failed_endpoints: self.inner.endpoint_health.outages_for_status(Instant::now()),
             catch_up: self.inner.catch_up_pacer.status(),
             path: self.inner.endpoint_health.longest_path(Instant::now()),
+            has_other_broker: self.inner.endpoint_health.has_other_broker(),
             slow_rate: data.throughput.lines_per_second_if_slow(),
             ..data.status.clone()
         }
@@ -279,9 +279,11 @@ impl LinkWatch {
         data.throughput
             .record_sample(has_backpressure, confirmed_lines, Instant::now());
 
-        let has_recovered =
-            data.stall_detector
-                .poll_recovered(late_lines, has_session && is_idle, Instant::now());
+        // A link may also be idle because it waits for the consumers. Its probes then show whether it has recovered.
+        let has_sent_all = has_session && is_idle && !data.sends_probes;
+        let has_recovered = data
+            .stall_detector
+            .poll_recovered(late_lines, has_sent_all, Instant::now());
         if has_recovered && has_session && data.status.state == LinkState::Stalled {
             self.set_up_or_stalled(&mut data);
         }
@@ -370,7 +372,7 @@ impl LinkWatch {
         }
 
         let mut data = self.lock_data();
-        data.status.fault = error.classify();
+        data.status.fault = Some(error.classify());
         if self.lane == Lane::Backlog {
             self.on_backlog_connection_failure(&mut data, message, rejects_all);
             return;
@@ -483,6 +485,9 @@ impl LinkWatch {
             if data.backlog_failures >= BACKLOG_FAILURES_TO_LOG {
                 tracing::info!("link {}: the backlog connection works again", self.name());
             }
+            if data.backlog_failures > 0 {
+                data.status.fault = None;
+            }
             data.backlog_failures = 0;
         }
 
@@ -494,6 +499,19 @@ impl LinkWatch {
         let age = now.wall.since(batch.accepted_at);
         data.lateness.on_confirmed(age, Instant::now());
         self.inner.observer.on_confirmed(batch.lines, latency, age);
+    }
+
+    /// Records that the sink has sent a probe.
+    pub(crate) fn on_probe_sent(&self) {
+        self.lock_data().sends_probes = true;
+        self.in_flight_tracker().insert_probe();
+    }
+
+    /// Records that the next hop has confirmed a probe.
+    pub(crate) fn on_probe_confirmed(&self) {
+        let mut data = self.lock_data();
+        data.confirmed_at = Some(self.inner.clock.steady());
+        self.on_response(&mut data);
     }
 
     /// Records for the site of a batch that the next hop took its `accepted` lines, and not its `rejected_lines`.
@@ -549,10 +567,11 @@ impl LinkWatch {
         data.since = since;
     }
 
-    /// Records that the next hop responded to a batch.
+    /// Records that the next hop responded to a batch or a probe.
     fn on_response(&self, data: &mut LinkWatchData) {
+        self.in_flight_tracker().remove_probes();
         self.inner.in_flight.reset_silence();
-        data.stall_detector.on_response();
+        data.stall_detector.on_response(self.lane);
     }
 
     /// Sets the state of a connected link that is not rejecting batches: up, unless it is still stalled.
@@ -562,6 +581,7 @@ impl LinkWatch {
             return;
         }
 
+        data.status.fault = None;
         self.set_state(data, LinkState::Up);
     }
 

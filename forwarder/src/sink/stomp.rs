@@ -27,8 +27,8 @@ use crate::wire::{
 };
 use coalescing::CoalescingSend;
 use declarations::QueueRedeclarer;
-use watermarks::WatermarkTrigger;
 pub use watermarks::{HEARTBEAT_CHECK_INTERVAL, PROBE_MESSAGES, probe_with_empty_watermarks};
+use watermarks::{PROBE_RECEIPT, WatermarkTrigger};
 pub use window::StompSendWindow;
 
 mod coalescing;
@@ -471,6 +471,10 @@ impl StompSink {
     /// Confirms the matching SEND, unless the receipt reports that an agent rejected the batch. Unknown and duplicate
     /// receipts are ignored.
     fn on_receipt(&mut self, receipt: UpstreamReceiptFrame) {
+        if receipt.id == PROBE_RECEIPT {
+            self.events.push_back(SinkEvent::ProbeConfirmed);
+            return;
+        }
         let Some(send) = self.take_by_receipt_header(&receipt.id) else {
             tracing::debug!(receipt.id, peer = self.connection.peer(), "ignoring an unknown receipt");
             return;

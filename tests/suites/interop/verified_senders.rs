@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tests::clients::load::{send_lines, send_plaintext};
 use tests::deployment::{Deployment, graphite_output};
 use tests::mocks::graphite::MockGraphite;
@@ -177,6 +177,65 @@ fn the_agent_and_the_consumer_enforce_the_same_prefixes() {
         ok_if(named.len() == forbidden_lines.len() && anonymous == ["us.anonymous 1 1700000000"], named.len())
     });
     assert_eq!(mesh.graphite.ledger().distinct_count(), 2);
+
+    let blamed_components = || {
+        let mut problems = consumer.status()["problems"].as_array().unwrap().clone();
+        problems.retain(|problem| problem["kind"] == "sender_rejected");
+        Value::from_iter(problems.iter().map(|problem| problem["component"].clone()))
+    };
+    let expected = json!([
+        { "kind": "client", "name": "a publisher without a login at mq" },
+        { "kind": "node", "name": "dmz" },
+    ]);
+    assert_eq!(blamed_components(), expected);
+
+    let dir = mesh.deployment.path("eu").display().to_string();
+    let review = run_packetboat(&["spool", "dead-letters", "--dir", &dir, "--mark-reviewed"]);
+    assert!(review.status.success(), "{review:?}");
+    poll_until(WAIT_TIMEOUT, "the end of the warnings", || {
+        ok_if(blamed_components() == json!([]), blamed_components())
+    });
+    assert!(!mesh.dead_letter_lines("eu", "no login").is_empty());
+}
+
+#[test]
+fn a_replay_whose_lines_the_consumer_rejects_is_partial() {
+    let mesh = VerifiedMesh::new(BrokerKind::RabbitMq);
+    let topology = mesh.write_topology("topology.yaml", VERIFIED, OWN_LOGIN, &[]);
+    let mut consumer = mesh.deployment.start_consumer("eu", &topology);
+    let own_topology = mesh.write_topology("dmz.yaml", VERIFIED, OWN_LOGIN, &[]);
+    let _agent = mesh.deployment.start_agent("dmz", &own_topology);
+
+    let lines: String = (0..1000)
+        .map(|number| format!("web.m{number} 1 1700000000\n"))
+        .collect();
+    send_lines(mesh.deployment.node("dmz").graphite_address(), &lines);
+    mesh.wait_for_metric("web.m999");
+    poll_until(WAIT_TIMEOUT, "the watermark", || ok_if(has_watermark(&consumer, "dmz"), "none"));
+
+    mesh.write_topology("topology.yaml", VERIFIED, OWN_LOGIN, &["prefixes: dmz."]);
+    consumer.reload(WAIT_TIMEOUT);
+    let dir = mesh.deployment.path("eu").display().to_string();
+    let replay = run_packetboat(&["replay", "--dir", &dir, "--site", "dmz", "--from", "10m"]);
+
+    assert_eq!(replay.status.code(), Some(1), "{replay:?}");
+    assert!(lossy_text(&replay.stdout).contains("1,000 of 1,000 metrics were rejected"), "{replay:?}");
+    assert!(lossy_text(&replay.stderr).contains("partial"), "{replay:?}");
+}
+
+#[test]
+fn the_status_says_that_other_brokers_cannot_verify_senders() {
+    let mesh = VerifiedMesh::new(BrokerKind::ActiveMq);
+    let topology = mesh.write_topology("topology.yaml", VERIFIED, OWN_LOGIN, &[]);
+
+    for node in
+        [mesh.deployment.start_agent("us", &topology), mesh.deployment.start_consumer("eu", &topology)]
+    {
+        poll_until(WAIT_TIMEOUT, "the warning", || {
+            let problems = node.status()["problems"].to_string();
+            ok_if(problems.contains("'verify_senders' has no effect"), problems)
+        });
+    }
 }
 
 #[test]

@@ -40,6 +40,8 @@ pub struct RosterMember {
     pub subscriptions: Box<[(String, String)]>,
     /// The databases that it writes to, sorted.
     pub databases: Box<[RosterDatabase]>,
+    /// The names of those that only get a [best-effort copy](super::Link::is_best_effort_copy).
+    pub copy_databases: BTreeSet<String>,
     /// The origins whose metrics it writes, keyed by database name.
     pub origins_by_database: BTreeMap<String, BTreeSet<String>>,
     /// Identifies the broker queue of a consumer that stores no metrics itself. The watermark of any one consumer in
@@ -152,19 +154,28 @@ impl RosterMember {
     fn from_node<'m>(node: NodeSettingsRef<'m>, graph: &MeshGraph<'m>) -> Self {
         let mut next_hops = BTreeSet::new();
         let mut databases = BTreeSet::new();
+        let mut main_databases = BTreeSet::new();
         match node.definition {
             AgentOrConsumer::Agent(agent) => {
                 for link in &agent.forward {
                     next_hops.extend(link.to.iter().cloned());
                     if let Some(database) = RosterDatabase::from_link(link, node.host) {
+                        if !link.is_best_effort_copy() {
+                            main_databases.insert(database.clone());
+                        }
                         databases.insert(database);
                     }
                 }
             }
             AgentOrConsumer::Consumer(consumer) => {
                 databases.insert(RosterDatabase::from_database(&consumer.database, node.host));
+                main_databases.clone_from(&databases);
             }
         }
+        let copy_databases = databases
+            .difference(&main_databases)
+            .map(|database| database.name.clone())
+            .collect();
 
         Self {
             name: node.name.to_owned(),
@@ -181,6 +192,7 @@ impl RosterMember {
                 .map(|subscription| (subscription.server.to_owned(), subscription.queue.to_owned()))
                 .collect(),
             databases: databases.into_iter().collect(),
+            copy_databases,
             origins_by_database: graph.origins_by_database(node),
             consumer_group: graph.stateless_consumer_group(node),
         }

@@ -1,6 +1,7 @@
 //! Tracks clients with rejected lines or session errors, such as failed logins, in bounded memory.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +48,36 @@ pub struct UpstreamQueue {
     pub name: String,
     /// The broker or agent that has the queue.
     pub node: String,
+}
+
+/// A publisher that has exceeded its permissions. Its display text is the sender in its dead letters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ForbiddenSender<'a> {
+    /// Empty if its messages name no login.
+    pub login: &'a str,
+    /// The queue to which it has published.
+    pub queue: &'a str,
+    /// The broker that has the queue.
+    pub broker: &'a str,
+}
+
+impl<'a> ForbiddenSender<'a> {
+    /// Parses the sender of a dead letter.
+    pub fn parse(sender: &'a str) -> Option<Self> {
+        let (publisher_and_queue, broker) = sender.rsplit_once(" at ")?;
+        let (publisher, queue) = publisher_and_queue.rsplit_once(", ")?;
+        let login = publisher.strip_prefix("login ").unwrap_or_default();
+        Some(Self { login, queue, broker })
+    }
+}
+
+impl fmt::Display for ForbiddenSender<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self { login: "", queue, broker } => write!(f, "no login, {queue} at {broker}"),
+            Self { login, queue, broker } => write!(f, "login {login}, {queue} at {broker}"),
+        }
+    }
 }
 
 /// The fields of [`ClientErrorView`] that identify a history.

@@ -64,6 +64,8 @@ struct AckTrackerState {
     links: BTreeMap<String, LinkAckState>,
     /// The broker's error, by broker and direction.
     rejections: BTreeMap<(String, ReplyQueueDirection), String>,
+    /// When each broker has stopped confirming this node's replies.
+    blocked_since: BTreeMap<String, Instant>,
 }
 
 /// Whether a node sends replies or receives them.
@@ -92,6 +94,12 @@ pub struct AcksView {
     pub outdated_readers: BTreeSet<String>,
     /// The reply queues that this node may not use.
     pub refusals: Vec<ReplyQueueRejection>,
+    /// For how long each broker has kept this reader's session open without confirming its replies.
+    #[serde(skip)]
+    pub blocking_brokers: BTreeMap<String, Duration>,
+    /// The silent readers that have never replied.
+    #[serde(skip)]
+    pub unheard_readers: BTreeSet<String>,
 }
 
 /// A broker that does not let this node use a reply queue.
@@ -111,6 +119,8 @@ struct LinkAckState {
     /// The readers in the topology, each with the time of its last reply.
     readers: BTreeMap<String, Option<Instant>>,
     columnar_support: ReaderColumnarSupport,
+    /// The total of rejected lines in the last reply of each reader.
+    rejected_lines: BTreeMap<String, u64>,
     /// The current run, once the link has started.
     run: Option<Epoch>,
     window: AckWindow,
@@ -172,6 +182,11 @@ impl AckTracker {
             }
             view.silent_readers
                 .insert(name.clone(), link.silent_readers().cloned().collect());
+            for (reader, replied_at) in &link.readers {
+                if replied_at.is_none() {
+                    view.unheard_readers.insert(reader.clone());
+                }
+            }
             view.outdated_readers
                 .extend(link.columnar_support.blocking_readers().cloned());
         }
@@ -179,7 +194,23 @@ impl AckTracker {
         for ((broker, direction), error) in state.rejections.clone() {
             view.refusals.push(ReplyQueueRejection { broker, direction, error });
         }
+        for (broker, since) in &state.blocked_since {
+            view.blocking_brokers.insert(broker.clone(), since.elapsed());
+        }
         view
+    }
+
+    /// Records that `broker` has confirmed no reply `since` then. An earlier start is kept.
+    fn mark_blocking(&self, broker: &str, since: Instant) {
+        self.state
+            .lock()
+            .blocked_since
+            .entry(broker.to_owned())
+            .or_insert(since);
+    }
+
+    fn clear_blocking(&self, broker: &str) {
+        self.state.lock().blocked_since.remove(broker);
     }
 
     /// Records or clears the `error` with which `broker` rejects the use of a reply queue.
@@ -190,6 +221,28 @@ impl AckTracker {
             Some(error) => state.rejections.insert(key, error),
             None => state.rejections.remove(&key),
         };
+    }
+
+    /// The lines that the reader has rejected since its previous `reply`, for each backlog that it reads.
+    fn count_new_rejections(&self, reply: &AckReply) -> Vec<(String, u64)> {
+        let mut rejections = Vec::new();
+        for (backlog, link) in &mut self.state.lock().links {
+            if !link.readers.contains_key(&reply.reader) {
+                continue;
+            }
+
+            let total = reply.rejected_lines;
+            let previous_total = link
+                .rejected_lines
+                .insert(reply.reader.clone(), total)
+                .unwrap_or(total);
+            // A reader that has restarted counts from zero.
+            let new_lines = total.checked_sub(previous_total).unwrap_or(total);
+            if new_lines > 0 {
+                rejections.push((backlog.clone(), new_lines));
+            }
+        }
+        rejections
     }
 
     /// Applies a `reply` to all links, and wakes those that are waiting for their window.

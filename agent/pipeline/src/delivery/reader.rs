@@ -210,7 +210,8 @@ impl DeliveryObserver for ReaderDeliveryObserver {
             record.send_seq = None;
         }
         if let Some(send_seq) = record.send_seq {
-            self.replier.on_message_processed(&sender, send_seq);
+            self.replier
+                .on_message_processed(&sender, send_seq, record.rejected_lines);
             watermarks.record_message_size(&sender, record.lines);
         }
 

@@ -128,6 +128,11 @@ impl ReplayManager {
         self.jobs.accept_request(request, now);
     }
 
+    /// Records that a reader has rejected `lines` of `backlog`.
+    pub(crate) fn on_lines_rejected(&self, backlog: &str, lines: u64) {
+        self.jobs.add_rejected_lines(backlog, lines);
+    }
+
     /// The progress to include in the watermarks of `backlog`.
     pub fn progress(&self, backlog: &str) -> Vec<ReportedReplayProgress> {
         self.jobs.progress(backlog)

@@ -226,6 +226,8 @@ impl Connect for FailoverConnector {
         self.health.end_stall(endpoint, self.traffic);
         if self.traffic == TrafficKind::Metrics {
             self.health.set_active(endpoint);
+            self.health
+                .record_server(connection.connected_frame().may_be_rabbitmq());
         }
 
         self.resolved_peer = connection

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use access::clients::client_errors::{SenderRejectionReason, UpstreamQueue};
+use access::clients::client_errors::{ForbiddenSender, SenderRejectionReason, UpstreamQueue};
 use bytes::Bytes;
 use forwarder::source::subscription::{DeadLetterWrite, DeadLetterWriteError, LineValidator, ValidatedBody};
 use forwarder::{Batch, Clock, remote_write};
@@ -103,12 +103,7 @@ impl IntakeLineValidator {
             return None;
         }
 
-        let publisher = if login.is_empty() {
-            "no login".to_owned()
-        } else {
-            format!("login {login}")
-        };
-        let sender = format!("{publisher}, {} at {}", self.queue.name, self.queue.node);
+        let sender = ForbiddenSender { login, queue: &self.queue.name, broker: &self.queue.node }.to_string();
         let reason = if will_be_resent {
             RESENT_MESSAGE_REASON
         } else {

@@ -4,11 +4,14 @@
 //! Some dead letters are valid lines whose producer has a receipt: those that a reader was not allowed to accept from a
 //! queue, and the skipped points of aggregates. Their dead letter is the only copy, so evicting it is a loss.
 
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use forwarder::{TimeRange, WallTime};
 use line::{InputKind, RejectionReason};
-use rusqlite::{Connection, Row, params};
+use rusqlite::{Connection, OptionalExtension as _, Row, params};
 use serde::Serialize;
 
 use crate::tables::losses::InputLoss;
@@ -23,6 +26,9 @@ const SPOOL_LIMIT_DIVISOR: u64 = 8;
 /// The divisor for a spool without links, which stores nothing else.
 const SPOOL_LIMIT_DIVISOR_WITHOUT_LINKS: u64 = 2;
 
+/// An empty file in the spool directory. Its modification time is the time of the last review.
+const REVIEW_FILE: &str = "dead-letters.reviewed";
+
 const INSERT_SQL: &str =
     "INSERT INTO reject (at_ms, input, sender, reason, line) VALUES (?1, ?2, ?3, ?4, ?5)";
 const DELETE_OLDEST_SQL: &str = "DELETE FROM reject WHERE id = (SELECT min(id) FROM reject)
@@ -30,7 +36,7 @@ const DELETE_OLDEST_SQL: &str = "DELETE FROM reject WHERE id = (SELECT min(id) F
         WHEN reason = 'not_allowed' AND input IN ('queue', 'collect') OR reason GLOB 'aggregate_*' THEN line
     END";
 const LATEST_FORBIDDEN_SQL: &str =
-    "SELECT max(at_ms) FROM reject WHERE reason = 'not_allowed' AND input IN ('queue', 'collect')";
+    "SELECT max(id) FROM reject WHERE reason = 'not_allowed' AND input IN ('queue', 'collect')";
 /// SQLite knows the length of a blob without reading it.
 const COUNT_SQL: &str = "SELECT count(*), coalesce(sum(length(line)), 0) FROM reject";
 
@@ -43,8 +49,8 @@ pub(crate) struct DeadLetterStore {
     max_bytes: i64,
     /// Dead letters evicted since startup.
     pub(crate) evicted_count: u64,
-    /// When lines from a queue were last rejected as not allowed.
-    pub(crate) last_forbidden_at: Option<WallTime>,
+    /// The id of the latest lines from a queue that were rejected as not allowed.
+    pub(crate) last_forbidden_id: Option<i64>,
 }
 
 impl DeadLetterStore {
@@ -63,9 +69,8 @@ impl DeadLetterStore {
         };
         let max_bytes =
             i64::try_from(MAX_DEAD_LETTER_BYTES.min(max_size_bytes / divisor)).unwrap_or(i64::MAX);
-        let last_forbidden_ms: Option<i64> = db.query_row(LATEST_FORBIDDEN_SQL, [], |row| row.get(0))?;
-        let last_forbidden_at = last_forbidden_ms.map(WallTime);
-        let mut store = Self { rows, bytes, max_bytes, evicted_count: 0, last_forbidden_at };
+        let last_forbidden_id = db.query_row(LATEST_FORBIDDEN_SQL, [], |row| row.get(0))?;
+        let mut store = Self { rows, bytes, max_bytes, evicted_count: 0, last_forbidden_id };
 
         // A command does not know the limits of the topology.
         if !config.is_from_spool_file {
@@ -93,11 +98,6 @@ impl DeadLetterStore {
         dead_letters: &[NewDeadLetter],
     ) -> Result<Option<InputLoss>, rusqlite::Error> {
         for dead_letter in dead_letters {
-            let is_from_queue = matches!(dead_letter.sender.input, InputKind::Queue | InputKind::Collect);
-            if is_from_queue && dead_letter.reason == RejectionReason::NotAllowed.as_str() {
-                self.last_forbidden_at = Some(dead_letter.rejected_at);
-            }
-
             let line = &dead_letter.line;
             db.prepare_cached(INSERT_SQL)?.execute(params![
                 dead_letter.rejected_at.0,
@@ -106,6 +106,11 @@ impl DeadLetterStore {
                 dead_letter.reason,
                 line,
             ])?;
+            let is_from_queue = matches!(dead_letter.sender.input, InputKind::Queue | InputKind::Collect);
+            if is_from_queue && dead_letter.reason == RejectionReason::NotAllowed.as_str() {
+                self.last_forbidden_id = Some(db.last_insert_rowid());
+            }
+
             self.rows += 1;
             self.bytes += i64::try_from(line.len()).unwrap_or(i64::MAX);
         }
@@ -143,6 +148,51 @@ pub(crate) fn count_dead_letters(db: &Connection) -> Result<i64, rusqlite::Error
     let sql = "SELECT (SELECT max(id) FROM reject) - (SELECT min(id) FROM reject) + 1";
     let count: Option<i64> = db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
     Ok(count.unwrap_or(0))
+}
+
+/// The latest valid lines from a queue that became a dead letter, which is their only copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForbiddenLines {
+    /// When they were rejected.
+    pub rejected_at: WallTime,
+    /// The sender in their dead letter.
+    pub sender: String,
+    /// When an operator has last reviewed the dead letters.
+    pub reviewed_at: Option<WallTime>,
+}
+
+/// Reads the dead letter with this `id` from the spool in `dir`. `None` if it has been evicted.
+pub(crate) fn read_forbidden(
+    db: &Connection,
+    id: i64,
+    dir: &Path,
+) -> Result<Option<ForbiddenLines>, rusqlite::Error> {
+    let modified_at = fs::metadata(dir.join(REVIEW_FILE)).and_then(|file| file.modified());
+    let reviewed_at = modified_at
+        .ok()
+        .map(|time| WallTime::EPOCH + time.duration_since(UNIX_EPOCH).unwrap_or_default());
+
+    db.prepare_cached("SELECT at_ms, sender FROM reject WHERE id = ?1")?
+        .query_row([id], |row| {
+            Ok(ForbiddenLines {
+                rejected_at: WallTime(row.get(0)?),
+                sender: row.get(1)?,
+                reviewed_at,
+            })
+        })
+        .optional()
+}
+
+/// Records that an operator has reviewed the dead letters of the spool in `dir`. They are kept.
+pub fn mark_dead_letters_reviewed(dir: &Path, now: WallTime) -> io::Result<()> {
+    // Root must not follow a link that the spool's owner has put there.
+    let path = dir.join(REVIEW_FILE);
+    if let Err(error) = fs::remove_file(&path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
+    }
+    File::create_new(path)?.set_modified(UNIX_EPOCH + now.since(WallTime::EPOCH))
 }
 
 /// A rejected line.

@@ -103,7 +103,7 @@ fn evicting_the_only_copy_of_forbidden_lines_is_a_loss() {
 
     drop(spool);
     let mut spool = Spool::open(small_config(dir.path()), WallTime(1)).unwrap();
-    assert_eq!(spool.report().unwrap().last_forbidden_at, Some(WallTime(0)));
+    assert_eq!(spool.report().unwrap().forbidden_lines.unwrap().rejected_at, WallTime(0));
 
     append_dead_letters(&mut spool, vec![dead_letter("a", 2 << 20)]);
     assert_eq!(lost_lines(&spool), 6);

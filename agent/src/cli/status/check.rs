@@ -50,13 +50,16 @@ impl NagiosResult {
             .partition(|problem| problem.caused_by.is_some());
         let (state, summary) = match urgent_problems.first() {
             None => (NagiosState::Ok, "no problems".to_owned()),
-            Some(StatusProblem { severity, subject, text, .. }) => {
+            Some(StatusProblem { severity, headline, subject, text, .. }) => {
                 let state = if *severity == Severity::Critical {
                     NagiosState::Critical
                 } else {
                     NagiosState::Warning
                 };
-                (state, format!("{subject}: {text}"))
+                match headline {
+                    Some(headline) => (state, format!("{headline} ({subject}: {text})")),
+                    None => (state, format!("{subject}: {text}")),
+                }
             }
         };
 

@@ -146,7 +146,8 @@ fn outbound_link_row(
     let rate = TableCell::number(format!("{:.0}", link.confirmed_per_second.max(0.0)));
 
     if let Some(report) = report {
-        return backlog_row(report, state, link.drain_seconds, rate, now);
+        let drain_seconds = link.drain_seconds.filter(|_| link.state == LinkState::Up);
+        return backlog_row(report, state, drain_seconds, rate, now);
     }
 
     // This link has no local backlog. Any queued metrics are at the remote end.
@@ -364,11 +365,15 @@ fn render_aggregation_summary(status: &NodeStatus, screen: &TerminalCapabilities
 /// The usage and forecast of the spool.
 fn render_spool_usage(status: &NodeStatus, screen: &TerminalCapabilities) -> String {
     let NodeStatus { spool, forecast, .. } = status;
-    let mut text = format!("{} of {} used", format_size(spool.used_bytes), format_size(spool.limit_bytes));
+    let used_bytes = forecast.used_bytes.unwrap_or(spool.used_bytes);
+    let mut text = format!("{} of {} used", format_size(used_bytes), format_size(spool.limit_bytes));
 
     // Writing to a String cannot fail.
     if let Some(seconds) = forecast.full_seconds {
         _ = write!(text, ", full in {}", format_seconds(seconds));
+    }
+    if used_bytes < spool.used_bytes && spool.links.iter().any(|link| link.held.batches > 0) {
+        text += "; held metrics use the free space";
     }
     if let Some(seconds) = forecast.capacity_seconds
         && status.kind != NodeKind::Consumer
@@ -546,10 +551,10 @@ mod tests {
         CRITICAL  link eu: down for 2h; 3,100,000 metrics wait (since 05:02)
                   try `nc -vz mq 61613`
 
-        LINK     STATE      WAITING  OLDEST  DRAIN  RATE/S  DELIVERED  HELD
-        eu       down 2h  3,100,000      2h     1m       0  9,000,000
-        archive  up 2h            0                      0  9,000,000    12
-        old      served           0                         9,000,000
+        LINK     STATE      WAITING  OLDEST  RATE/S  DELIVERED  HELD
+        eu       down 2h  3,100,000      2h       0  9,000,000
+        archive  up 2h            0               0  9,000,000    12
+        old      served           0                  9,000,000
 
         spool     2.0 GiB of 4.0 GiB used, full in 5h; capacity is 13h at the last day's rate
                   3 dead letters: `packetboat spool dead-letters --dir /spool`

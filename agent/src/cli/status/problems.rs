@@ -78,6 +78,12 @@ fn format_problem_summary(problem: &StatusProblem, now: WallTime, screen: &Termi
     let since = problem
         .since_ms
         .map(|since| format!(" (since {})", format_time_range(since, since, &format_date(now))));
-    let text = format!("{subject}: {text}{}", since.unwrap_or_default());
-    screen.format_paragraph(tone, label, &EscapedLine(text).to_string())
+    let details = EscapedLine(format!("{subject}: {text}{}", since.unwrap_or_default())).to_string();
+    match &problem.headline {
+        Some(headline) => {
+            screen.format_paragraph(tone, label, &EscapedLine(headline).to_string())
+                + &screen.format_paragraph(TerminalTextStyle::Plain, "", &details)
+        }
+        None => screen.format_paragraph(tone, label, &details),
+    }
 }

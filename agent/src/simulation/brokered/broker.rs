@@ -25,6 +25,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// A broker with heartbeats closes a session that is silent for this long.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// During a resource alarm, RabbitMQ stops reading from a connection this long after its first SEND.
+const ALARM_READ_TIME: Duration = Duration::from_millis(50);
+
 /// The settings and current faults of the broker.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BrokerBehaviour {
@@ -53,6 +56,8 @@ pub(super) struct SimulatedBroker {
     pub(super) max_redeliveries: u32,
     /// The gate is closed while the broker hangs.
     pub(super) process: Gate,
+    /// The gate is closed during a resource alarm.
+    pub(super) publishers: Gate,
     is_dead: bool,
     revoked_logins: BTreeSet<String>,
     /// The nodes that cannot connect.
@@ -435,11 +440,20 @@ impl SimulatedBrokerConnector {
             } else {
                 Duration::MAX
             };
+            let publishers = self.broker.lock().publishers.clone();
+            let mut first_send_at = None;
             loop {
                 let read = self.firewall.clone().run(BrokerFrame::read(&mut reader));
                 let Ok(Some(frame)) = timeout(max_silence, read).await else {
                     break;
                 };
+
+                if frame.command == "SEND" {
+                    let first_send_at = *first_send_at.get_or_insert_with(Instant::now);
+                    if first_send_at.elapsed() >= ALARM_READ_TIME {
+                        publishers.wait_until_open().await;
+                    }
+                }
                 self.broker.lock().handle_frame(session_id, frame);
             }
         };

@@ -4,11 +4,14 @@
 //! - `/mesh` never blames a healthy component.
 //! - After [`DETECTION_TIME`], it shows exactly one problem and one box or edge at fault per broken component.
 //! - `status -t`, `/mesh` and the consumers then agree, and a site that is cut off has a countdown.
+//! - The status and the `/mesh` of every other node name a broken component or the path to it, or cannot tell.
+//! - All that holds for [`FAULT_DURATION`], although an earlier fault of another kind has left its errors behind.
 //! - After the repair, neither `/mesh` nor any node's status raises anything new.
 //! - The deployment ends up healthy, and Graphite has every line.
 
 mod checks;
 mod deployment;
+mod views;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,15 +21,18 @@ use tokio::time::Instant;
 
 use self::checks::Timeline;
 use self::deployment::Fault::{
-    self, CutOff, CutOffFromBroker, CutOffFromGraphite, Dead, FastClock, Hung, Rebuilt, SlowClock,
-    WrongPassword,
+    self, BrokerAlarm, CutOff, CutOffFromBroker, CutOffFromGraphite, Dead, FastClock, Hung, LostUsers,
+    Rebuilt, SlowClock, SlowToRespond, WrongPassword,
 };
-use self::deployment::{BROKER, CONSUMER_1, CONSUMER_2, DMZ, GRAPHITE, ReferenceDeployment, SA, US};
+use self::deployment::{BROKER, CONSUMER_1, CONSUMER_2, DMZ, GRAPHITE, ReferenceDeployment, SA, TICK, US};
 use crate::simulation::{number_from_env, run_in_virtual_time};
 
 const STARTUP_TIME: Duration = Duration::from_secs(90);
 const DETECTION_TIME: Duration = Duration::from_secs(4 * 60);
-const FAULT_DURATION: Duration = Duration::from_secs(6 * 60);
+const FAULT_DURATION: Duration = Duration::from_secs(30 * 60);
+/// After this time, a fault is observed less often.
+const CLOSE_OBSERVATION_TIME: Duration = Duration::from_secs(8 * 60);
+const EARLIER_FAULT_DURATION: Duration = Duration::from_secs(30);
 const RECOVERY_TIME: Duration = Duration::from_secs(4 * 60);
 
 /// Defines one test per row: `name: [faults] => [components at fault];`.
@@ -49,6 +55,7 @@ fault_table! {
     site_cut_off:                   [CutOff(US)]                     => [node(US)];
     site_cut_off_from_broker:       [CutOffFromBroker(US)]           => [path(US, BROKER)];
     site_wrong_password:            [WrongPassword(US)]              => [node(US)];
+    site_slow_to_respond:           [SlowToRespond(US)]              => [];
     site_slow_clock:                [SlowClock(US)]                  => [node(US)];
     site_fast_clock:                [FastClock(US)]                  => [node(US)];
 
@@ -62,6 +69,8 @@ fault_table! {
     broker_dead:                    [Dead(BROKER)]                   => [broker()];
     broker_hung:                    [Hung(BROKER)]                   => [broker()];
     broker_cut_off:                 [CutOff(BROKER)]                 => [broker()];
+    broker_alarm:                   [BrokerAlarm]                    => [broker()];
+    broker_lost_users:              [LostUsers]                      => [broker()];
 
     consumer_dead:                  [Dead(CONSUMER_2)]               => [node(CONSUMER_2)];
     consumer_rebuilt:               [Rebuilt(CONSUMER_2)]            => [node(CONSUMER_2)];
@@ -112,17 +121,18 @@ fn graphite() -> Component {
 fn a_cut_off_site_stays_at_fault_when_graphite_is_repaired() {
     run_in_virtual_time(0, async {
         let mut timeline = Timeline::default();
-        let mut deployment = start_healthy_deployment(&mut timeline).await;
+        let mut deployment = start_healthy_deployment(&mut timeline, Dead(BROKER)).await;
+        let duration = Duration::from_secs(6 * 60);
 
         let broken_at = Instant::now();
-        deployment.inject(Dead(GRAPHITE), FAULT_DURATION).await;
+        deployment.inject(Dead(GRAPHITE), duration).await;
         while broken_at.elapsed() < STARTUP_TIME {
             deployment.tick().await;
         }
 
         let cut_at = Instant::now();
-        deployment.inject(CutOff(SA), 2 * FAULT_DURATION).await;
-        while cut_at.elapsed() < 2 * FAULT_DURATION {
+        deployment.inject(CutOff(SA), 2 * duration).await;
+        while cut_at.elapsed() < 2 * duration {
             let seen = deployment.tick().await;
             let mut violations = checks::check_views_agree(&seen);
             violations.extend(checks::check_is_drawn_at_fault(&seen, &node(SA)));
@@ -134,21 +144,36 @@ fn a_cut_off_site_stays_at_fault_when_graphite_is_repaired() {
     });
 }
 
-async fn start_healthy_deployment(timeline: &mut Timeline) -> ReferenceDeployment {
+/// Starts the deployment, and lets it recover from an `earlier_fault`.
+async fn start_healthy_deployment(timeline: &mut Timeline, earlier_fault: Fault) -> ReferenceDeployment {
     let mut deployment = ReferenceDeployment::start().await;
+    run_unobserved(&mut deployment, STARTUP_TIME).await;
+    timeline.record_healthy("start", &deployment.tick().await);
 
-    let started_at = Instant::now();
-    let mut seen = deployment.tick().await;
-    while started_at.elapsed() < STARTUP_TIME {
-        seen = deployment.tick().await;
-    }
-    timeline.record("start", started_at, &seen, checks::check_healthy(&seen));
+    deployment.inject(earlier_fault, EARLIER_FAULT_DURATION).await;
+    run_unobserved(&mut deployment, EARLIER_FAULT_DURATION).await;
+    deployment.repair().await;
+
+    run_unobserved(&mut deployment, RECOVERY_TIME).await;
+    timeline.record_healthy("earlier fault", &deployment.tick().await);
     deployment
 }
 
+async fn run_unobserved(deployment: &mut ReferenceDeployment, duration: Duration) {
+    let started_at = Instant::now();
+    while started_at.elapsed() < duration {
+        deployment.tick_unobserved().await;
+    }
+}
+
 async fn break_and_repair(faults: &[Fault], culprits: BTreeSet<Component>) {
+    let earlier_fault = if culprits.contains(&broker()) {
+        Dead(GRAPHITE)
+    } else {
+        Dead(BROKER)
+    };
     let mut timeline = Timeline::default();
-    let mut deployment = start_healthy_deployment(&mut timeline).await;
+    let mut deployment = start_healthy_deployment(&mut timeline, earlier_fault).await;
 
     let broken_at = Instant::now();
     for &fault in faults {
@@ -157,8 +182,12 @@ async fn break_and_repair(faults: &[Fault], culprits: BTreeSet<Component>) {
 
     let mut seen;
     loop {
+        if broken_at.elapsed() >= CLOSE_OBSERVATION_TIME && broken_at.elapsed() + 5 * TICK < FAULT_DURATION {
+            run_unobserved(&mut deployment, 4 * TICK).await;
+        }
+
         seen = deployment.tick().await;
-        let violations = if broken_at.elapsed() < DETECTION_TIME {
+        let mut violations = if broken_at.elapsed() < DETECTION_TIME {
             checks::check_blames_only(&seen, &culprits)
         } else {
             [
@@ -168,6 +197,7 @@ async fn break_and_repair(faults: &[Fault], culprits: BTreeSet<Component>) {
             ]
             .concat()
         };
+        violations.extend(views::check_other_views(&seen, &culprits, broken_at.elapsed() >= DETECTION_TIME));
         timeline.record("fault", broken_at, &seen, violations);
 
         if broken_at.elapsed() >= FAULT_DURATION {
@@ -182,7 +212,7 @@ async fn break_and_repair(faults: &[Fault], culprits: BTreeSet<Component>) {
         seen = deployment.tick().await;
         timeline.record("repair", repaired_at, &seen, checks::check_nothing_new(&previous, &seen));
     }
-    timeline.record("end", repaired_at, &seen, checks::check_healthy(&seen));
+    timeline.record_healthy("end", &seen);
 
     timeline.assert_no_violations();
     assert_eq!(deployment.missing_lines(), 0);

@@ -44,7 +44,7 @@ impl SpoolCapacity {
         }
 
         let SpoolReport { accepted, compacted, links, .. } = report;
-        self.capacity_bytes = report.unevictable_bytes() as f64 + report.backlog_headroom_bytes() as f64;
+        self.capacity_bytes = report.needed_bytes() as f64 + report.remaining_bytes() as f64;
         self.accepted_lines.update(accepted.lines as f64, elapsed_seconds);
         self.accepted_bytes
             .update(accepted.estimated_file_bytes() as f64, elapsed_seconds);
@@ -87,18 +87,11 @@ impl SpoolCapacity {
             return outlooks;
         };
 
-        let free_bytes = if report.is_full {
-            0
-        } else {
-            report.backlog_headroom_bytes()
-        };
+        let free_bytes = if report.is_full { 0 } else { report.remaining_bytes() };
         let spool_seconds = self.seconds_to_fill(free_bytes as f64, node_rate);
 
         for link in &report.links {
-            // A link also counts the metrics that it resends or replays.
-            let measured_rate = self.lines_by_link.get(&link.name).and_then(IngestRate::expected);
-            let link_rate = measured_rate.unwrap_or(node_rate).min(node_rate);
-
+            let link_rate = self.expected_rate(&link.name);
             let seconds = spool_seconds.min(self.seconds_until_link_limit(link, link_rate, now));
             let outlook = BacklogOutlook {
                 full_seconds: floor_seconds(seconds),
@@ -108,6 +101,47 @@ impl SpoolCapacity {
             outlooks.insert(link.name.clone(), outlook);
         }
         outlooks
+    }
+
+    /// The lines per second that `link` is expected to get during an outage.
+    pub(super) fn expected_rate(&self, link: &str) -> f64 {
+        let expected = |rate: &IngestRate| rate.expected().unwrap_or(rate.daily_average());
+
+        // A link also counts the metrics that it resends or replays.
+        let node_rate = expected(&self.accepted_lines);
+        self.lines_by_link
+            .get(link)
+            .map_or(node_rate, expected)
+            .min(node_rate)
+    }
+
+    /// Seconds until the spool is full, if its links grow by these lines per second. `None` if it is not filling.
+    pub(super) fn seconds_until_full(
+        &self,
+        report: &SpoolReport,
+        growth_rates: &[(&SpoolLinkReport, f64)],
+        now: WallTime,
+    ) -> Option<f64> {
+        let free_bytes = report.remaining_bytes() as f64;
+
+        let mut total_rate = 0.0;
+        let mut highest_rate = 0.0_f64;
+        for &(link, rate) in growth_rates {
+            let stops_growing_earlier =
+                self.seconds_until_link_limit(link, rate, now) < self.seconds_to_fill(free_bytes, rate);
+            if !stops_growing_earlier {
+                total_rate += rate;
+                highest_rate = highest_rate.max(rate);
+            }
+        }
+
+        // Links that get the same metrics share their batches.
+        let node_rate = self
+            .accepted_lines
+            .expected()
+            .unwrap_or(self.accepted_lines.daily_average());
+        let rate = node_rate.max(highest_rate).min(total_rate);
+        Some(self.seconds_to_fill(free_bytes, rate)).filter(|seconds| seconds.is_finite())
     }
 
     /// Seconds until `link` reaches its own `max_size` or `max_age`, or the `max_size` of its queue.

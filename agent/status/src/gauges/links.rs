@@ -161,9 +161,15 @@ impl NodeGauges<'_> {
         let help = "Always 1. The label `database` names the database that the link writes to.";
         let database_info =
             registry.register_gauge_vec("packetboat_link_database_info", help, &["to", "database"])?;
+        let help = "1 for each link that only keeps a best-effort copy in a database.";
+        let copy_info =
+            registry.register_gauge_vec("packetboat_link_copy_info", help, &["to", "database"])?;
         for link in &self.status.links {
             if let Some(database) = link.next_hops.iter().find_map(|next_hop| next_hop.database.as_ref()) {
                 database_info.with_label_values(&[&link.name, database]).set(1.0);
+                if link.is_copy() {
+                    copy_info.with_label_values(&[&link.name, database]).set(1.0);
+                }
             }
         }
         Ok(())
@@ -199,7 +205,8 @@ impl NodeGauges<'_> {
         for link in &self.status.links {
             for next_hop in &link.next_hops {
                 let name = next_hop.database.as_ref().unwrap_or(&next_hop.name);
-                let is_failing = failing_next_hop(link) == Some(next_hop);
+                let is_failing = failing_next_hop(link) == Some(next_hop)
+                    || self.status.acks.blocking_brokers.contains_key(&next_hop.name);
                 failing.with_label_values(&[&link.name, name]).set(is_failing.into());
             }
         }
@@ -229,13 +236,12 @@ impl NodeGauges<'_> {
 
 /// The next hop that keeps the link from delivering.
 fn failing_next_hop(link: &LinkStatusView) -> Option<&NextHopDetails> {
-    match link.state {
-        LinkState::Up | LinkState::Paused => None,
-        // The last error may predate these states, which only the destination can cause.
-        LinkState::Stalled | LinkState::Refused => link.next_hops.first(),
-        _ => match find_failed_endpoint(link, &link.error_cause) {
-            Some((next_hop, _)) => Some(next_hop),
-            None => link.next_hops.first(),
-        },
+    if !link.state.is_failing() {
+        return None;
+    }
+
+    match find_failed_endpoint(link) {
+        Some((next_hop, _)) => Some(next_hop),
+        None => link.next_hops.first(),
     }
 }

@@ -3,7 +3,7 @@
 use metrics::{MetricRegistry, MetricsError};
 
 use super::{NodeGauges, unix_seconds};
-use crate::NodeKind;
+use crate::{NodeKind, NodeStatus};
 
 /// A gauge without labels.
 struct NodeGaugeSpec {
@@ -43,10 +43,10 @@ const NODE_GAUGES: [NodeGaugeSpec; 12] = [
         help: "Time until the spool is full at the current rate; +Inf if it is not filling.",
         // A spool without links contains only dead letters, and new ones evict old ones.
         value: |gauges| {
-            if gauges.status.spool.links.is_empty() && !gauges.status.spool.is_full {
-                f64::INFINITY
-            } else {
-                gauges.forecast.seconds_until_full()
+            let NodeStatus { spool, forecast, .. } = gauges.status;
+            match forecast.full_seconds {
+                Some(seconds) if !spool.links.is_empty() || spool.is_full => seconds as f64,
+                _ => f64::INFINITY,
             }
         },
     },

@@ -93,7 +93,21 @@ impl NodeMonitor {
         }
 
         let outages = self.local_outages();
-        self.lock_state().sites.rate(snapshot, &outages, &writer, now)
+        let mut views = self.lock_state().sites.rate(snapshot, &outages, &writer, now);
+        for view in &mut views {
+            view.is_copy = self.is_copy(&view.database);
+        }
+        views
+    }
+
+    /// Whether this node writes only a best-effort copy to `database`.
+    fn is_copy(&self, database: &str) -> bool {
+        let components = self.components();
+        let next_hops = components.links.iter().flat_map(|link| &link.next_hops);
+        let mut writers = next_hops
+            .filter(|next_hop| next_hop.database.as_deref() == Some(database))
+            .peekable();
+        writers.peek().is_some() && writers.all(|next_hop| next_hop.is_copy)
     }
 
     /// The time until the backlog has drained, for this node and for the peers with a recent health report.

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use access::clients::client_errors::ClientErrorKind;
+use access::clients::client_errors::{ClientErrorKind, ClientErrorView, ForbiddenSender};
 use access::clients::send_pattern::AnomalousProducer;
 use bytes::Bytes;
 use forwarder::{ClockReading, TimeRange, WallTime};
 use metrics::REVISION;
 use pipeline::delivery::UnverifiedRange;
 use pipeline::ingest::most_matched_rules;
-use spool::{ReadConsistency, Spool};
+use spool::{ReadConsistency, Spool, SpoolReport};
 
 use super::{NodeMonitor, StatusRenderError};
 use crate::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE, OVERFLOW_COUNTER};
@@ -102,9 +102,10 @@ impl NodeMonitor {
         let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
 
         let clients = self.0.intake.client_errors().current_errors();
-        let (otlp_collisions, client_errors) = clients
+        let (otlp_collisions, client_errors): (Vec<_>, Vec<_>) = clients
             .into_iter()
             .partition(|client| client.kind == ClientErrorKind::Collisions);
+        let login_owners = self.login_owners(&client_errors, &spool);
         let replay_state = self.0.delivery.replays();
         let gaps = self.lock_state().sites.gaps();
         let is_drain_announced = self.lock_state().is_drain_announced;
@@ -128,6 +129,8 @@ impl NodeMonitor {
             kind: node.kind,
             systemd_unit: node.systemd_unit,
             topology_errors: node.topology_errors,
+            verifying_brokers: self.0.peers.verifying_brokers(),
+            login_owners,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             revision: Some(REVISION.to_owned()),
             now_ms: now.wall,
@@ -175,6 +178,22 @@ impl NodeMonitor {
             spool_dir,
             spool,
         })
+    }
+
+    /// The agents whose logins have exceeded their permissions. A login that several agents share has no owner.
+    fn login_owners(&self, errors: &[ClientErrorView], spool: &SpoolReport) -> BTreeMap<String, String> {
+        let mut logins: Vec<_> = errors.iter().filter_map(|error| error.login.as_deref()).collect();
+        if let Some(lines) = &spool.forbidden_lines {
+            logins.extend(ForbiddenSender::parse(&lines.sender).map(|sender| sender.login));
+        }
+
+        let mut owners = BTreeMap::new();
+        for login in logins {
+            if let Some(agent) = self.0.peers.owner_of_login(login) {
+                owners.insert(login.to_owned(), agent);
+            }
+        }
+        owners
     }
 
     /// carbon's drops and counter gaps, except those that a replay has repaired.

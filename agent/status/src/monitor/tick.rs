@@ -147,8 +147,10 @@ impl NodeMonitor {
             }
         }
 
+        let is_draining = self.is_draining();
         let mut state = self.lock_state();
         state.forecast.paced_rates = paced_rates;
+        state.forecast.is_draining = is_draining;
         state.inputs.record_counters(accepted_by_input, now.steady());
         state.forecast.update(report, confirmed_by_link, now);
         state

@@ -13,7 +13,7 @@ pub struct Component {
     pub(crate) kind: ComponentKind,
     /// The component's name. For a path, this is the node that opens the connection.
     pub name: String,
-    /// The remote end of a path.
+    /// The remote end of a path. `None` for the rest of the route beyond a broker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) to: Option<String>,
 }
@@ -29,7 +29,7 @@ pub(crate) enum ComponentKind {
     Node,
     Broker,
     Database,
-    /// The network between a node and a component that works for other nodes.
+    /// The network between a node and another component, or either end if the evidence does not say which.
     Path,
     /// One or more producers or subscribers.
     Client,
@@ -73,6 +73,11 @@ impl Component {
         }
     }
 
+    /// Whatever lies between `broker` and the database.
+    pub fn path_beyond(broker: &str) -> Self {
+        Self::new(ComponentKind::Path, broker)
+    }
+
     /// The mesh as a whole.
     pub fn mesh() -> Self {
         Self::new(ComponentKind::Mesh, "")
@@ -101,6 +106,7 @@ impl fmt::Display for Component {
         match (self.kind, &self.to) {
             (ComponentKind::Mesh, _) => f.write_str("mesh"),
             (ComponentKind::Path, Some(remote)) => write!(f, "path from {} to {remote}", self.name),
+            (ComponentKind::Path, None) => write!(f, "path beyond {}", self.name),
             (kind, _) => write!(f, "{kind} {}", self.name),
         }
     }

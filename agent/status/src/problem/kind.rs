@@ -27,6 +27,8 @@ pub enum ProblemKind {
     LinkCertificateExpired,
     /// A link cannot collect metrics because the local spool is full.
     LinkBackpressure,
+    /// A link that only keeps a best-effort copy delivers nothing.
+    CopyDown,
     /// A link works, although some of its endpoints are down.
     EndpointDown,
     /// A link's batches wait long for their receipts.

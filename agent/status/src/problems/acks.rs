@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use forwarder::catch_up::CatchUpLimit;
-use forwarder::{LATE_AGE, LinkState};
+use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use pipeline::delivery::{ReplyQueueDirection, ReplyQueueRejection, reply_queue_remedy};
 use spool::SpoolLinkReport;
 
 use super::catch_up::append_pace;
+use super::link_advisor::LinkRemedyAdvisor;
+use super::links::outage_severity;
 use super::{
     Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age,
     format_metric_count, format_name_list, replace_backticks,
 };
-use crate::NodeStatus;
+use crate::{LinkStatusView, NodeStatus};
 
 /// How long a resend is shown.
 const RESEND_DISPLAY_DURATION: Duration = Duration::from_secs(3600);
@@ -21,6 +23,9 @@ const RECURRING_LOSS_WINDOW: Duration = Duration::from_secs(5 * 60);
 
 pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems: Vec<_> = status.acks.refusals.iter().map(ack_rejection_problem).collect();
+    for link in &status.links {
+        problems.extend(diagnose_blocked_acks(status, link));
+    }
     for link in &status.spool.links {
         problems.extend(diagnose_overdue_acks(status, link));
         problems.extend(diagnose_resends(status, link));
@@ -54,6 +59,22 @@ fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> StatusProblem {
     .with_component(Component::broker(broker))
 }
 
+/// A broker that serves the subscription of `link`, but accepts none of its acknowledgements.
+fn diagnose_blocked_acks(status: &NodeStatus, link: &LinkStatusView) -> Option<StatusProblem> {
+    let is_reader = !status.spool.links.iter().any(|report| report.name == link.name);
+    let broker = link.next_hops.last().filter(|_| is_reader)?;
+    let &duration = status.acks.blocking_brokers.get(&broker.name)?;
+
+    let text = format!("{} has accepted no acknowledgements for {}", broker.name, RoundedDuration(duration));
+    let remedy = LinkRemedyAdvisor::for_next_hop(link, broker, &status.name).advice_when_stalled();
+    let subject = ProblemSubject::Link(link.name.clone());
+    Some(
+        StatusProblem::new(ProblemKind::LinkStalled, outage_severity(duration), subject, text, remedy)
+            .with_component(Component::broker(&broker.name))
+            .with_start_time(status.now_ms - duration),
+    )
+}
+
 /// Names the readers of `link` that send no replies, with the possible causes.
 fn silent_readers_remedy(status: &NodeStatus, link: &SpoolLinkReport) -> Option<String> {
     let readers = status.acks.silent_readers.get(&link.name)?;
@@ -61,11 +82,22 @@ fn silent_readers_remedy(status: &NodeStatus, link: &SpoolLinkReport) -> Option<
         return None;
     }
 
-    Some(format!(
-        "no acknowledgements are arriving from {}. Run `packetboat status` there: a consumer must be running, use the \
-         same broker cluster, have version 0.3.0 or later, and have this agent in its topology",
+    let mut remedy = format!(
+        "no acknowledgements are arriving from {}. Run `packetboat status` there",
         format_name_list(readers.iter().map(String::as_str))
-    ))
+    );
+    if readers
+        .iter()
+        .any(|reader| status.acks.unheard_readers.contains(reader))
+    {
+        remedy += ". A consumer needs version 0.3.0 or later, and this agent in its topology";
+    }
+
+    let view = status.links.iter().find(|view| view.name == link.name);
+    if view.is_some_and(|view| view.next_hops.iter().any(|broker| broker.addresses.len() > 1)) {
+        remedy += ". All 'urls' of the broker must belong to one cluster";
+    }
+    Some(remedy)
 }
 
 pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkReport) -> Option<StatusProblem> {

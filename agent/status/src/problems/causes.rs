@@ -23,7 +23,8 @@ pub(crate) struct Attribution {
 
 /// Decides which component is at fault for each finding, and which findings only follow from others.
 ///
-/// 1. [`locate`] compares the links to each component. If it works for another node, the path is at fault.
+/// 1. [`locate`] compares the links to each component. If it works for another node, the path is at fault. If it
+///    fails for several, it is at fault itself.
 /// 2. [`rules`] looks for the cause of each finding along the routes in `graph`.
 /// 3. Each cause takes the worst severity of its consequences, so the causes alone determine the overall state.
 ///    A recovery is at most a warning.

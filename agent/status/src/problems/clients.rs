@@ -7,7 +7,7 @@ use access::clients::client_errors::{ClientErrorKind, ClientErrorView, MAX_ERROR
 use forwarder::humanize::{ShellWord, format_thousands};
 use line::{InputKind, RejectionReason};
 
-use super::senders::sender_rejected_problem;
+use super::links::has_just_reconnected;
 use super::{
     Component, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
     replace_backticks,
@@ -39,10 +39,10 @@ pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<StatusProblem> 
         }
 
         if let Some(node) = &client.queue_at {
-            problems.push(match &client.login {
-                Some(login) => sender_rejected_problem(client, node, login),
-                None => invalid_messages_problem(status, client, node),
-            });
+            // `senders` reports the errors of a login.
+            if client.login.is_none() {
+                problems.push(invalid_messages_problem(status, client, node));
+            }
             continue;
         }
 
@@ -300,6 +300,10 @@ fn quiet_input_problem(status: &NodeStatus, input: &InputActivityView) -> Option
         }
         InputKind::Udp => {
             "check that the producers are running; `tcpdump -n udp` shows incoming packets".to_owned()
+        }
+        // A reader that was disconnected could not have received anything.
+        InputKind::Queue if status.links.iter().any(|link| has_just_reconnected(status, link)) => {
+            return None;
         }
         InputKind::Queue => {
             "check the agents that send to the queue: run `packetboat status` on their hosts".to_owned()

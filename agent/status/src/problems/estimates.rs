@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forwarder::RoundedDuration;
+use forwarder::humanize::format_count;
 
 use super::{
     Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks,
@@ -34,20 +35,25 @@ pub(crate) fn diagnose_estimate(estimate: &SpoolEstimate) -> Option<StatusProble
     )
 }
 
-/// Appends an agent's estimate to `problem`, if the problem is that this agent is cut off. Returns that estimate.
+/// Appends an agent's estimated backlog to `problem`, if the problem is that this agent is cut off. Returns that estimate.
 pub(crate) fn append_estimate<'e>(
     problem: &mut StatusProblem,
     estimates: &'e [SpoolEstimate],
 ) -> Option<&'e SpoolEstimate> {
-    let is_silence =
-        matches!(problem.kind, ProblemKind::SiteStalled | ProblemKind::PeerSilent | ProblemKind::NodeDown);
-    if !is_silence || problem.caused_by.is_some() {
+    if !is_silence(problem) {
         return None;
     }
 
     let estimate = estimates
         .iter()
         .find(|estimate| estimate.node == problem.component.name)?;
-    problem.text += &format!("; {}", estimate.describe());
+    problem.text +=
+        &format!("; an estimated {} waiting", format_count(estimate.waiting_metrics, "metric", "metrics"));
     Some(estimate)
+}
+
+/// Whether `problem` is that nothing arrives from a node, and nothing else explains it.
+pub(crate) fn is_silence(problem: &StatusProblem) -> bool {
+    matches!(problem.kind, ProblemKind::SiteStalled | ProblemKind::PeerSilent | ProblemKind::NodeDown)
+        && problem.caused_by.is_none()
 }

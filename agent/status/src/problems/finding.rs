@@ -29,6 +29,11 @@ impl Finding {
 
     /// Creates the finding for a `watermark` that the node `writer` reports, if it is late.
     pub(crate) fn from_watermark(writer: &str, watermark: &WatermarkView, now: WallTime) -> Option<Self> {
+        // The copy's link reports its own problem.
+        if watermark.is_copy {
+            return None;
+        }
+
         let problem = sites::site_group_problem(&[watermark], now)?;
         Some(Self {
             sites: vec![watermark.clone()],

@@ -106,6 +106,19 @@ impl<'e> DeliveryGraph<'e> {
             || self.opened_by(second).iter().any(|edge| edge.remote == *first)
     }
 
+    /// The remote end of `path`, or the broker beyond which it lies, if `node` is connected to it.
+    pub(crate) fn remote_end(&self, node: &Component, path: &Component) -> Option<&'e Component> {
+        if path.kind != ComponentKind::Path || (path.to.is_some() && path.name != node.name) {
+            return None;
+        }
+
+        let name = path.to.as_ref().unwrap_or(&path.name);
+        self.opened_by(node)
+            .into_iter()
+            .map(|edge| &edge.remote)
+            .find(|remote| remote.name == *name)
+    }
+
     /// Extends `edges` with all edges downstream of them, nearest first.
     pub(super) fn with_downstream_edges(&self, mut edges: Vec<&'e Edge>) -> Vec<&'e Edge> {
         let mut visited = HashSet::new();

@@ -1,6 +1,6 @@
 //! Chooses the remedy for a link from the error kind and the kind of next hop.
 
-use forwarder::link_error::{BrokerErrorKind, LinkErrorCause, LinkErrorKind};
+use forwarder::link_error::{BrokerErrorKind, LinkErrorKind};
 
 use crate::LinkStatusView;
 use crate::next_hop::{NextHopDetails, NextHopKind};
@@ -19,15 +19,35 @@ pub(super) struct LinkRemedyAdvisor {
     port: String,
     /// A command that tests connectivity to the endpoint.
     probe_command: String,
+    is_path_working: bool,
+    has_other_broker: bool,
 }
 
 impl LinkRemedyAdvisor {
-    /// Finds the endpoint of `link` that `error` refers to. `node` is the name of this node.
-    pub(super) fn new(link: &LinkStatusView, error: &LinkErrorCause, node: &str) -> Self {
-        let (next_hop, address) = match find_failed_endpoint(link, error) {
+    /// Advises on the endpoint at which `link` is failing. `node` is the name of this node.
+    pub(super) fn for_failure(link: &LinkStatusView, node: &str) -> Self {
+        let cause = link.failure_cause().map(|cause| cause.kind).unwrap_or_default();
+        Self { cause, ..Self::new(link, find_failed_endpoint(link), node) }
+    }
+
+    /// Advises on a `next_hop` of `link` that has reported no error.
+    pub(super) fn for_next_hop(link: &LinkStatusView, next_hop: &NextHopDetails, node: &str) -> Self {
+        let endpoint = next_hop.addresses.first().map(|address| (next_hop, address.as_str()));
+        Self::new(link, endpoint, node)
+    }
+
+    fn new(link: &LinkStatusView, endpoint: Option<(&NextHopDetails, &str)>, node: &str) -> Self {
+        let (next_hop, address) = match endpoint {
             Some((next_hop, address)) => (next_hop.clone(), address.to_owned()),
             None => (NextHopDetails::default(), String::new()),
         };
+
+        // The kernel shows whether packets arrive, but only as far as a proxy.
+        let is_path_working = !next_hop.is_behind_proxy
+            && link
+                .network
+                .as_ref()
+                .is_some_and(|path| path.address == address && !path.is_blocked);
 
         let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
         let host = host.trim_matches(['[', ']']).to_owned();
@@ -40,7 +60,9 @@ impl LinkRemedyAdvisor {
         };
 
         Self {
-            cause: error.kind,
+            cause: LinkErrorKind::default(),
+            is_path_working,
+            has_other_broker: link.has_other_broker,
             next_hop,
             host,
             port: port.to_owned(),
@@ -134,8 +156,14 @@ impl LinkRemedyAdvisor {
 
         let file = file.display();
         let mut advice = format!("Write the current passcode for {host} to {file}; no restart is needed");
-        if self.next_hop.kind == NextHopKind::Agent {
-            advice += &format!(". If the passcode is correct, run `packetboat status` on {host}");
+        match self.next_hop.kind {
+            NextHopKind::Agent => {
+                advice += &format!(". If the passcode is correct, run `packetboat status` on {host}");
+            }
+            NextHopKind::Broker => {
+                advice += ". If other nodes are rejected too, the broker has lost its users instead";
+            }
+            NextHopKind::Graphite | NextHopKind::Prometheus => {}
         }
         advice
     }
@@ -161,6 +189,11 @@ impl LinkRemedyAdvisor {
             NextHopKind::Agent => {
                 format!("The agent may be hung or its spool full: on {host}, run `packetboat status`")
             }
+            NextHopKind::Broker if self.has_other_broker => {
+                format!(
+                    "The broker may be hung, or out of memory or disk space: on {host}, check its log and `df -h`"
+                )
+            }
             NextHopKind::Broker => format!(
                 "The broker may be hung or have a memory or disk alarm: on {host}, run `rabbitmq-diagnostics \
                  alarms` and `df -h`"
@@ -172,21 +205,26 @@ impl LinkRemedyAdvisor {
             NextHopKind::Prometheus => format!("The database on {host} may be hung: check its log and disk"),
         };
 
-        format!(
-            "{endpoint} is not confirming the metrics sent to it. {advice}. Otherwise, the network is dropping \
-             packets{probe_hint}"
-        )
+        let mut text = format!("{endpoint} is not confirming the metrics sent to it. {advice}");
+        if !self.is_path_working {
+            text += &format!(". Otherwise, the network is dropping packets{probe_hint}");
+        }
+        text
     }
 
     /// Advice for a next hop that accepts only a few batches per connection. `error` is why the last connection closed.
     pub(super) fn advice_when_trickling(&self, error: Option<&str>) -> String {
         let Self { address, host, .. } = self;
         match (self.cause, error) {
-            (LinkErrorKind::Unresponsive, _) if self.next_hop.kind == NextHopKind::Broker => format!(
-                "{address} blocks each connection after a few batches. RabbitMQ does this during a memory or disk \
+            (LinkErrorKind::Unresponsive, _)
+                if self.next_hop.kind == NextHopKind::Broker && !self.has_other_broker =>
+            {
+                format!(
+                    "{address} blocks each connection after a few batches. RabbitMQ does this during a memory or disk \
                  alarm: on {host}, run `rabbitmq-diagnostics alarms`, then free memory or disk space, or start \
                  the consumers"
-            ),
+                )
+            }
             (LinkErrorKind::Unresponsive, _) | (_, None) => self.advice_when_stalled(),
             (_, Some(error)) => {
                 format!("each connection closes after a few batches: {error}; {}", self.advice_when_slow())
@@ -201,6 +239,7 @@ impl LinkRemedyAdvisor {
             (_, LinkErrorKind::Drained | LinkErrorKind::QueueNotFound) => self.advice_when_down(),
             (NextHopKind::Agent, _) => format!("On {host}, run `packetboat status`"),
             (NextHopKind::Broker, LinkErrorKind::Broker(error)) => self.advice_for_broker_error(error),
+            (NextHopKind::Broker, _) if self.has_other_broker => format!("Check the broker's log on {host}"),
             (NextHopKind::Broker, _) => format!(
                 "The queue may be full because nothing is consuming it: on {host}, run `rabbitmqctl list_queues \
                  name messages consumers`"
@@ -263,31 +302,30 @@ impl LinkRemedyAdvisor {
     /// Advice for a next hop that cannot keep up with the ingest rate.
     pub(super) fn advice_when_slow(&self) -> String {
         let host = &self.host;
+        let rate_limit = match self.next_hop.max_rate {
+            Some(_) => ", or the link's `max_rate`",
+            None => "",
+        };
+
+        let bottleneck = format!("the bottleneck is {host} or the network{rate_limit}");
         match self.next_hop.kind {
             NextHopKind::Graphite => {
-                format!(
-                    "the bottleneck is carbon or the link's `max_rate`: on {host}, check `top` and `iostat -x 5`"
-                )
+                format!("the bottleneck is carbon{rate_limit}: on {host}, check `top` and `iostat -x 5`")
             }
             NextHopKind::Broker if self.next_hop.is_uncompressed => format!(
-                "the bottleneck is {host}, the network, or the link's `max_rate`. If bandwidth is limited, set \
-                 `encoding: columnar` on the link: it cuts traffic to 1/10 or less, but only Packetboat 0.4.0 and \
-                 later can read it"
+                "{bottleneck}. If bandwidth is limited, set `encoding: columnar` on the link: it cuts traffic to 1/10 \
+                 or less, but only Packetboat 0.4.0 and later can read it"
             ),
             NextHopKind::Agent if self.next_hop.is_uncompressed => format!(
-                "the bottleneck is {host}, the network, or the link's `max_rate`. If bandwidth is limited, remove \
-                 `encoding: plain` from the link to cut traffic to 1/40"
+                "{bottleneck}. If bandwidth is limited, remove `encoding: plain` from the link to cut traffic to 1/40"
             ),
-            _ => format!("the bottleneck is {host}, the network, or the link's `max_rate`"),
+            _ => bottleneck,
         }
     }
 }
 
-/// The next hop and address that `error` most likely refers to. `None` if the link has no addresses.
-pub(crate) fn find_failed_endpoint<'a>(
-    link: &'a LinkStatusView,
-    error: &LinkErrorCause,
-) -> Option<(&'a NextHopDetails, &'a str)> {
+/// The next hop and address at which `link` most likely fails. `None` if the link has no addresses.
+pub(crate) fn find_failed_endpoint(link: &LinkStatusView) -> Option<(&NextHopDetails, &str)> {
     let mut endpoints = Vec::new();
     for next_hop in &link.next_hops {
         for address in &next_hop.addresses {
@@ -295,6 +333,9 @@ pub(crate) fn find_failed_endpoint<'a>(
         }
     }
 
+    let Some(error) = link.failure_cause() else {
+        return endpoints.first().copied();
+    };
     if let Some(failed_address) = error.endpoint.as_ref().map(ToString::to_string)
         && let Some(&endpoint) = endpoints.iter().find(|(_, address)| *address == failed_address)
     {

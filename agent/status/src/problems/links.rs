@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use forwarder::catch_up::CatchUpLimit;
-use forwarder::humanize::ShellWord;
-use forwarder::link_error::{BrokerErrorKind, LinkErrorCause, LinkErrorKind};
+use forwarder::humanize::{ShellWord, format_thousands};
+use forwarder::link_error::{BrokerErrorKind, LinkErrorKind};
 use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use spool::SpoolLinkReport;
 use topology::model::BacklogId;
@@ -16,7 +16,7 @@ use super::network::{explain_saturation, explain_slow_path, is_path_blocked};
 use super::{
     ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, replace_backticks,
 };
-use crate::{LinkStatusView, MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus};
+use crate::{LinkStatusView, MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus, floor_seconds};
 
 /// A shorter failure may be a simple reconnect. It needs no action, and is no outage.
 pub(crate) const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -90,11 +90,7 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
         );
     }
 
-    let severity = if duration >= CRITICAL_OUTAGE_THRESHOLD {
-        Severity::Critical
-    } else {
-        Severity::Warning
-    };
+    let severity = outage_severity(duration);
     let duration = RoundedDuration(duration);
     let mut text = match link.state {
         LinkState::Stalled if link.trickles => format!("stalled and falling behind for {duration}"),
@@ -106,21 +102,46 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
 
     let last_error = link.last_error.as_deref().map(replace_backticks);
     let error = last_error.as_deref().unwrap_or(NOT_CONNECTED_YET);
-    let advisor = LinkRemedyAdvisor::new(link, &link.error_cause, &status.name);
+    let current_error = last_error.as_deref().filter(|_| link.failure_cause().is_some());
+    let advisor = LinkRemedyAdvisor::for_failure(link, &status.name);
     let remedy = match link.state {
         _ if is_blocked_by_network(link) => slow_link_remedy(status, link),
-        LinkState::Stalled if link.trickles => advisor.advice_when_trickling(last_error.as_deref()),
+        LinkState::Stalled if link.trickles => advisor.advice_when_trickling(current_error),
         LinkState::Stalled => advisor.advice_when_stalled(),
         LinkState::Refused => format!("{error}. {}", advisor.advice_when_rejected()),
         _ => format!("{error}. {}", advisor.advice_when_down()),
     };
 
+    if link.is_copy() {
+        text += "; only this copy is affected";
+        return StatusProblem::new(ProblemKind::CopyDown, Severity::Warning, subject, text, remedy)
+            .with_start_time(link.since_ms);
+    }
+
     let kind = link_outage_kind(status, link);
     let mut problem =
         StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(link.since_ms);
     problem.is_tls_failure =
-        link.state == LinkState::Down && link.error_cause.kind == LinkErrorKind::Credentials;
+        link.state == LinkState::Down && failure_kind(link) == LinkErrorKind::Credentials;
     problem
+}
+
+/// Whether `link` has been up too briefly to have delivered anything but the backlog of its outage.
+pub(super) fn has_just_reconnected(status: &NodeStatus, link: &LinkStatusView) -> bool {
+    link.state == LinkState::Up && status.now_ms.since(link.since_ms) < LATE_AGE
+}
+
+/// The severity of an outage that has lasted for `duration`.
+pub(super) fn outage_severity(duration: Duration) -> Severity {
+    if duration >= CRITICAL_OUTAGE_THRESHOLD {
+        Severity::Critical
+    } else {
+        Severity::Warning
+    }
+}
+
+fn failure_kind(link: &LinkStatusView) -> LinkErrorKind {
+    link.failure_cause().map(|cause| cause.kind).unwrap_or_default()
 }
 
 /// Whether the kernel shows that the network, and not the next hop, keeps a stalled `link` from delivering.
@@ -135,9 +156,8 @@ fn link_outage_kind(status: &NodeStatus, link: &LinkStatusView) -> ProblemKind {
         .iter()
         .any(|certificate| certificate.has_expired() && presents_certificate(link, &certificate.file));
 
-    match link.error_cause.kind {
+    match failure_kind(link) {
         _ if is_blocked_by_network(link) => ProblemKind::LinkDown,
-        // The last error of a stalled link may be from an earlier outage.
         _ if link.state == LinkState::Stalled => ProblemKind::LinkStalled,
         _ if link.state == LinkState::Down && has_expired_certificate => ProblemKind::LinkCertificateExpired,
         LinkErrorKind::LoginRejected
@@ -205,7 +225,10 @@ fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Opt
         .clocks
         .iter()
         .any(|clock| clock.ahead_ms.is_behind() && clock.is_skewed());
-    if !has_clock_skew && let Some(seconds) = link.late_seconds {
+    if !has_clock_skew
+        && !has_just_reconnected(status, link)
+        && let Some(seconds) = link.late_seconds
+    {
         let mut text = format!("behind: metrics are arriving {} late", rounded_seconds(seconds));
         if link.is_paced
             && let Some(limit) = link.catch_up_limit
@@ -290,10 +313,19 @@ fn diagnose_local_backlog(
     let is_grace_period_over = status.now_ms.since(link.since_ms) >= CRITICAL_OUTAGE_THRESHOLD;
     // A replay is slow on purpose. Its writer reports it if it is overdue.
     let is_mostly_replay = report.replay_lines.is_some() && report.backlog.batches <= MAX_REPLAY_STEP_BATCHES;
-    let is_falling_behind =
-        drain_seconds.is_none() && is_grace_period_over && !is_mostly_replay && !link.is_paced;
+    let is_not_shrinking = drain_seconds.is_none() && is_grace_period_over && !link.is_paced;
+    let is_falling_behind = (is_not_shrinking || link.growth_per_second > 0.0) && !is_mostly_replay;
     if is_old && (is_falling_behind || is_path_blocked(link)) {
-        let text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
+        let mut text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
+        if link.growth_per_second > 0.0 {
+            let format_rate = |rate: f64| format_thousands(floor_seconds(rate.round()).unwrap_or(0));
+            text += &format!(
+                "; accepting {} per second, but delivering {}",
+                format_rate(link.confirmed_per_second + link.growth_per_second),
+                format_rate(link.confirmed_per_second)
+            );
+        }
+
         let kind = if waits_for_acks {
             ProblemKind::ReadersSlow
         } else {
@@ -345,7 +377,8 @@ fn prepend_slow_rate(link: &LinkStatusView, text: String) -> String {
 }
 
 fn slow_link_remedy(status: &NodeStatus, link: &LinkStatusView) -> String {
-    let advisor = LinkRemedyAdvisor::new(link, &LinkErrorCause::default(), &status.name);
+    let destination = link.next_hops.first().cloned().unwrap_or_default();
+    let advisor = LinkRemedyAdvisor::for_next_hop(link, &destination, &status.name);
     if is_path_blocked(link) {
         return explain_saturation(link).unwrap_or_else(|| advisor.advice_when_packets_are_dropped());
     }

@@ -98,12 +98,13 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
     };
     let (text, advice) = match (state, eta_seconds) {
         _ if *is_set_aside => (format!("incomplete because of set-aside metrics; {progress}"), status_advice),
+        // A site that has delivered before knows more about its own outage.
+        (SiteWatermarkStatus::Stalled, _) if until_ms.is_some() => {
+            (format!("stalled; {progress}"), status_advice)
+        }
         (SiteWatermarkStatus::Stalled, _) => (
             format!("stalled; {progress}"),
-            format!(
-                "{status_advice}. If that shows no problem, check the firewalls against `packetboat topology flows`, and \
-                 that all 'urls' of a broker belong to one cluster. With 'encoding: columnar', all consumers need 0.4.0 or later"
-            ),
+            format!("{status_advice}, and check the firewalls against `packetboat topology flows`"),
         ),
         (SiteWatermarkStatus::Unverified, _) => (
             format!("metrics are arriving, but {progress}"),

@@ -27,6 +27,8 @@ const ONGOING_LOSS_WINDOW: Duration = Duration::from_secs(60);
 const MAX_LISTED_LOSSES: usize = 5;
 /// The smallest `max_size` that a topology allows.
 const MIN_LINK_LIMIT_BYTES: u64 = 16 * MIB;
+/// A spool counts as filling once its oldest metric is this old.
+const MIN_FILLING_AGE: Duration = Duration::from_secs(5 * 60);
 /// A spool that will be full within this time is critical.
 const FULL_CRITICAL_SECONDS: u64 = ORDINARY_OUTAGE.as_secs();
 /// A spool that will be full within this time is a warning.
@@ -60,9 +62,13 @@ pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<StatusProblem> {
 
 fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> StatusProblem {
     let now = status.now_ms;
+    let is_from_copy = status
+        .links
+        .iter()
+        .any(|link| link.name == loss.link && link.is_copy());
     let severity = if drop_reason(loss) == Some(DropReason::Discarded) {
         Severity::Info
-    } else if loss.ended_ms > now - CRITICAL_LOSS_WINDOW {
+    } else if loss.ended_ms > now - CRITICAL_LOSS_WINDOW && !is_from_copy {
         Severity::Critical
     } else {
         Severity::Warning
@@ -309,7 +315,15 @@ fn diagnose_low_space(status: &NodeStatus) -> Option<StatusProblem> {
         .saturating_add(spool.evictable_bytes());
     let critical_free_bytes = spool.limit_bytes / 20;
     let disk_fills_first = is_limited_by_disk(status);
-    let severity = match status.forecast.full_seconds {
+
+    // A brief outage is no reason to warn about a small spool.
+    let is_lasting = spool
+        .undelivered_since()
+        .is_some_and(|oldest| status.now_ms.since(oldest) >= MIN_FILLING_AGE);
+    let is_a_tenth_full = spool.unevictable_bytes() >= spool.limit_bytes / 10;
+    let full_seconds = status.forecast.full_seconds.filter(|_| is_lasting || is_a_tenth_full);
+
+    let severity = match full_seconds {
         Some(seconds) if seconds < FULL_CRITICAL_SECONDS => Severity::Critical,
         Some(seconds) if seconds < FULL_WARNING_SECONDS => Severity::Warning,
         _ if disk_fills_first && free_bytes < critical_free_bytes => Severity::Critical,
@@ -325,10 +339,9 @@ fn diagnose_low_space(status: &NodeStatus) -> Option<StatusProblem> {
         }
         text
     } else {
-        let used_bytes = spool.used_bytes.saturating_sub(spool.evictable_bytes());
-        format!("{} of {} used", format_size(used_bytes), format_size(spool.limit_bytes))
+        format!("{} of {} used", format_size(spool.needed_bytes()), format_size(spool.limit_bytes))
     };
-    let text = match status.forecast.full_seconds {
+    let text = match full_seconds {
         Some(seconds) => format!("full in {}; {usage}", RoundedDuration(Duration::from_secs(seconds))),
         None => format!("{usage}, but the spool limit is {}", format_size(spool.limit_bytes)),
     };

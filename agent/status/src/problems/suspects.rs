@@ -1,6 +1,9 @@
 //! Names the component that a node suspects of a problem, judging only by its own status.
 
+use forwarder::link_error::LinkErrorKind;
+
 use super::link_advisor::find_failed_endpoint;
+use super::network::{explain_slow_path, is_path_blocked};
 use super::{Component, ComponentKind, ProblemKind, ProblemSubject, StatusProblem};
 use crate::next_hop::{NextHopDetails, NextHopKind};
 use crate::{LinkStatusView, NodeStatus};
@@ -31,13 +34,29 @@ fn find_other_suspect(problem: &StatusProblem, status: &NodeStatus) -> Option<Co
 fn suspected_link_end(kind: ProblemKind, link: &LinkStatusView, status: &NodeStatus) -> Option<Component> {
     match kind {
         ProblemKind::LinkConnecting | ProblemKind::LinkDown => {
-            match find_failed_endpoint(link, &link.error_cause) {
-                Some((next_hop, address)) => Some(next_hop.component_at(address)),
-                None => receiving_end(link),
+            let remote = failed_end(link)?;
+            if has_remote_answered(link) {
+                Some(remote)
+            } else {
+                Some(Component::path(&status.name, &remote.name))
             }
         }
+        ProblemKind::CopyDown => failed_end(link),
+        // Either this node has the wrong passcode, or the broker has lost its users.
+        ProblemKind::LoginRejected => {
+            let broker = failed_end(link).filter(|remote| remote.kind == ComponentKind::Broker)?;
+            Some(Component::path(&status.name, &broker.name))
+        }
+        ProblemKind::LinkSlow if is_path_blocked(link) || explain_slow_path(link).is_some() => {
+            let remote =
+                component_at(status, &link.network.as_ref()?.address).or_else(|| receiving_end(link))?;
+            Some(Component::path(&status.name, &remote.name))
+        }
+        ProblemKind::AcksOverdue | ProblemKind::ReadersSlow => {
+            Some(Component::path_beyond(&receiving_end(link)?.name))
+        }
         ProblemKind::LinkTlsFailed => {
-            let (next_hop, address) = find_failed_endpoint(link, &link.error_cause)?;
+            let (next_hop, address) = find_failed_endpoint(link)?;
             let has_expired = status
                 .next_hop_certificates
                 .iter()
@@ -49,12 +68,27 @@ fn suspected_link_end(kind: ProblemKind, link: &LinkStatusView, status: &NodeSta
         | ProblemKind::LinkRejected
         | ProblemKind::LinkSlow
         | ProblemKind::SamplesRejected
-        | ProblemKind::AcksOverdue
-        | ProblemKind::ReadersSlow
         | ProblemKind::MetricsResent => receiving_end(link),
         ProblemKind::EndpointDown => component_at(status, &link.failed_endpoints.first()?.address),
         _ => None,
     }
+}
+
+/// The component at which `link` fails.
+fn failed_end(link: &LinkStatusView) -> Option<Component> {
+    match find_failed_endpoint(link) {
+        Some((next_hop, address)) => Some(next_hop.component_at(address)),
+        None => receiving_end(link),
+    }
+}
+
+/// Whether the remote host has taken part in the failure of `link`, if only by refusing the connection.
+fn has_remote_answered(link: &LinkStatusView) -> bool {
+    let Some(cause) = link.failure_cause() else {
+        return false;
+    };
+    let is_unanswered = cause.kind.is_network_failure() || cause.kind == LinkErrorKind::NameResolution;
+    !is_unanswered && !is_path_blocked(link)
 }
 
 /// The component to which `link` sends its batches.

@@ -71,7 +71,7 @@ fn status_with_link(state: &str, duration_ms: i64, last_error: &str, next_hop: N
 
 /// Sets the error kind of the link in `status`.
 fn with_error_kind(kind: LinkErrorKind, mut status: NodeStatus) -> NodeStatus {
-    status.links[0].error_cause = kind.into();
+    status.links[0].error_cause = Some(kind.into());
     status
 }
 
@@ -82,7 +82,7 @@ fn status_with_failed_link(
     next_hop: NextHopDetails,
 ) -> NodeStatus {
     let mut status = status_with_link(state, 5 * MINUTE_MS, &error.to_string(), next_hop);
-    status.links[0].error_cause = error.classify();
+    status.links[0].error_cause = Some(error.classify());
     status
 }
 
@@ -235,7 +235,8 @@ fn a_link_with_the_old_passcode() {
         ),
         &[
             "Critical link eu: down for 1h; 3,100,000 metrics waiting | login rejected: Bad CONNECT. Write the \
-             current passcode for mq.example.net to /etc/eu.passcode; no restart is needed",
+             current passcode for mq.example.net to /etc/eu.passcode; no restart is needed. If other nodes are rejected \
+             too, the broker has lost its users instead",
         ],
     );
 }
@@ -332,8 +333,8 @@ fn a_slow_graphite_and_one_that_catches_up() {
     assert_problems(
         slow,
         &[
-            "Warning link eu: not keeping up: 3,100,000 metrics waiting, oldest 1h | the bottleneck is carbon or \
-             the link's `max_rate`: on carbon, check `top` and `iostat -x 5`",
+            "Warning link eu: not keeping up: 3,100,000 metrics waiting, oldest 1h | the bottleneck is carbon: \
+             on carbon, check `top` and `iostat -x 5`",
         ],
     );
 
@@ -352,6 +353,42 @@ fn a_slow_graphite_and_one_that_catches_up() {
 }
 
 #[test]
+fn a_growing_backlog_shows_both_rates_and_the_time_left() {
+    let mut status = status_with_link("up", HOUR_MS, "", broker_next_hop());
+    status.name = "us".to_owned();
+    status.now_ms = WallTime(NOW_MS);
+    status.links[0].confirmed_per_second = 1500.0;
+    status.links[0].growth_per_second = 500.0;
+    status.forecast.drain_seconds.insert("eu".to_owned(), 720);
+    status.forecast.full_seconds = Some(26 * 3600);
+
+    let [problem] = &diagnose_node(&status)[..] else {
+        panic!("expected one problem");
+    };
+    assert_eq!(problem.severity, Severity::Warning);
+    assert!(
+        problem
+            .text
+            .ends_with("accepting 2,000 per second, but delivering 1,500"),
+        "{problem:?}"
+    );
+    assert_eq!(problem.headline.as_deref(), Some("us is falling behind. Spool full in about 1d 2h"));
+}
+
+#[test]
+fn a_best_effort_copy_that_is_down_is_only_a_warning() {
+    let copy = NextHopDetails { is_copy: true, ..graphite_next_hop() };
+    let status = status_with_link("down", HOUR_MS, "Connection refused", copy);
+
+    let problems = diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status });
+    let found: Vec<_> = problems
+        .iter()
+        .map(|problem| (problem.kind, problem.severity))
+        .collect();
+    assert_eq!(found, [(ProblemKind::CopyDown, Severity::Warning)]);
+}
+
+#[test]
 fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
     let mut slow = status_with_link("up", HOUR_MS, "", graphite_next_hop());
     slow.spool.links.clear();
@@ -362,20 +399,21 @@ fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
     late.links[0].late_seconds = Some(600);
     assert_problems(
         late,
-        &["Warning link eu: behind: metrics are arriving 10m late | the bottleneck is carbon or the link's \
-             `max_rate`: on carbon, check `top` and `iostat -x 5`"],
+        &["Warning link eu: behind: metrics are arriving 10m late | the bottleneck is carbon: \
+             on carbon, check `top` and `iostat -x 5`"],
     );
 
     slow.links[0].oldest_in_flight_ms = Some(WallTime(NOW_MS - 12_000));
     assert_problems(
         slow,
-        &["Warning link eu: slow: a batch has waited 12s for its receipt | the bottleneck is carbon or the \
-             link's `max_rate`: on carbon, check `top` and `iostat -x 5`"],
+        &["Warning link eu: slow: a batch has waited 12s for its receipt | the bottleneck is carbon: \
+             on carbon, check `top` and `iostat -x 5`"],
     );
 
     disconnected.links[0].state = forwarder::LinkState::Down;
-    disconnected.links[0].error_cause =
-        LinkErrorKind::Other.with_endpoint(&Endpoint { host: "mq.example.net".to_owned(), port: 61613 });
+    disconnected.links[0].error_cause = Some(
+        LinkErrorKind::Other.with_endpoint(&Endpoint { host: "mq.example.net".to_owned(), port: 61613 }),
+    );
     disconnected.links[0].last_error = Some("cannot reach mq.example.net:61613".to_owned());
     assert_problems(
         disconnected,
@@ -484,7 +522,7 @@ fn a_dead_agent_in_a_dmz() {
         &[
             "Critical link eu: down for 10m; 1,234 metrics waiting | closed. Is the agent running? On dmz: \
              `systemctl status packetboat@dmz`",
-            "node dmz follows from node dmz",
+            "node dmz follows from path from edge to dmz",
         ],
     );
 }

@@ -20,7 +20,7 @@ const ALLOWED_COMMANDS: &[&str] = &[
     "packetboat passcode",
     "packetboat replay --dir _ --from _",
     "packetboat resume _ --dir _",
-    "packetboat spool dead-letters --dir _",
+    "packetboat spool dead-letters --dir _ --mark-reviewed",
     "packetboat spool discard --dir _ --link _",
     "packetboat spool move --dir _ --from _ --to _",
     "packetboat spool export --dir _ --set-aside",

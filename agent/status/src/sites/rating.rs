@@ -62,6 +62,9 @@ pub struct WatermarkView {
     /// Whether the site is late only because of batches at `blocked_at` that are set aside, in retry backoff or orphaned.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_set_aside: bool,
+    /// Whether the database only gets a best-effort copy. Its watermark then says nothing about the site.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_copy: bool,
     /// The estimated time until a site that is behind has caught up.
     pub eta_seconds: Option<u64>,
     /// Set if the site is late through no fault of its own.

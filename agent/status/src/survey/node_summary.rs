@@ -50,6 +50,9 @@ pub struct SurveyedNodeStats {
     pub oldest_seconds: Option<u64>,
     /// The time until its spool is full.
     pub full_seconds: Option<u64>,
+    /// How long an outage its empty spool could buffer.
+    #[serde(rename = "holds_seconds", skip_serializing_if = "Option::is_none")]
+    pub(crate) capacity_seconds: Option<u64>,
     /// The longest round trip among its links.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) round_trip_ms: Option<f64>,
@@ -121,6 +124,10 @@ impl SurveyedNodeStats {
             unacknowledged_metrics: Some(status.spool.unacknowledged_lines()),
             oldest_seconds: status.spool.oldest_accepted_at().map(age_seconds),
             full_seconds: status.forecast.full_seconds,
+            capacity_seconds: status
+                .forecast
+                .capacity_seconds
+                .filter(|_| status.kind == NodeKind::Agent),
             round_trip_ms: network::longest_round_trip_ms(&status.links),
             retransmission_ratio: network::highest_retransmission_ratio(&status.links),
             draining_since_ms: status.draining_since_ms,
@@ -248,7 +255,7 @@ fn unreachable_databases(status: &NodeStatus) -> Vec<String> {
     let mut with_failed_link = BTreeSet::new();
     let mut with_working_link = BTreeSet::new();
 
-    for link in &status.links {
+    for link in status.links.iter().filter(|link| !link.is_copy()) {
         let Some(database) = database_name(link) else { continue };
         // A link that "trickles" is stalled but still delivers a few batches, so its database is reachable.
         let has_failed = link.state.is_failing()

@@ -249,6 +249,7 @@ impl MeshOverview {
         listing::append_estimates(&mut problems, &nodes);
         problems.sort_by_key(MeshProblem::sort_key);
         listing::list_affected(&mut problems, &ratings);
+        listing::add_headlines(&mut problems, &nodes, &ratings);
         for node in &mut nodes {
             node.condition = NodeCondition::from_node(node, stalled_sites.contains(&node.name));
         }

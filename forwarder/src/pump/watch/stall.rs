@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::batch::Lane;
 use crate::clock::SteadyTime;
 
-/// A link has recovered once the next hop has responded in this many ticks and the backlog has not grown.
+/// A link has recovered once the next hop has responded on one connection in this many ticks, and the backlog has not
+/// grown.
 const MIN_RESPONSIVE_TICKS: u32 = 3;
 /// A session that keeps getting responses for this long is slow, not stalled.
 const STEADY_RESPONSE_DURATION: Duration = Duration::from_secs(120);
@@ -34,8 +36,8 @@ struct OngoingStall {
     since: SteadyTime,
     /// Whether the next hop has responded during the stall.
     is_trickling: bool,
-    /// Whether the next hop has responded since the last tick.
-    has_responded: bool,
+    /// Whether the next hop has responded since the last tick, by lane.
+    has_responded: [bool; Lane::ALL.len()],
     probation: Option<StallRecoveryProbation>,
 }
 
@@ -44,7 +46,8 @@ struct OngoingStall {
 struct StallRecoveryProbation {
     started_at: Instant,
     late_lines: u64,
-    responsive_ticks: u32,
+    /// By lane.
+    responsive_ticks: [u32; Lane::ALL.len()],
 }
 
 impl LinkStallDetector {
@@ -61,15 +64,15 @@ impl LinkStallDetector {
     /// Records that the next hop has been unresponsive since `since`. An existing stall keeps its start time.
     pub(super) fn on_unresponsive(&mut self, since: SteadyTime) {
         let stall = self.stall.get_or_insert(OngoingStall::new(since));
-        stall.has_responded = false;
+        stall.has_responded.fill(false);
         stall.probation = None;
     }
 
-    /// Records that the next hop responded to a batch.
-    pub(super) fn on_response(&mut self) {
+    /// Records that the next hop responded on the connection of `lane`.
+    pub(super) fn on_response(&mut self, lane: Lane) {
         if let Some(stall) = &mut self.stall {
             stall.is_trickling = true;
-            stall.has_responded = true;
+            stall.has_responded[lane as usize] = true;
         }
     }
 
@@ -114,7 +117,7 @@ impl OngoingStall {
         Self {
             since,
             is_trickling: false,
-            has_responded: false,
+            has_responded: Default::default(),
             probation: None,
         }
     }
@@ -122,14 +125,15 @@ impl OngoingStall {
     /// Starts or advances the probation if the next hop has responded. Returns whether the stall is over.
     fn poll_probation_passed(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
         let was_on_probation = self.probation.is_some();
-        if self.has_responded {
-            self.has_responded = false;
-            let probation = self.probation.get_or_insert(StallRecoveryProbation {
-                started_at: now,
-                late_lines,
-                responsive_ticks: 0,
-            });
-            probation.responsive_ticks += 1;
+        for lane in Lane::ALL {
+            if std::mem::take(&mut self.has_responded[lane as usize]) {
+                let probation = self.probation.get_or_insert(StallRecoveryProbation {
+                    started_at: now,
+                    late_lines,
+                    responsive_ticks: Default::default(),
+                });
+                probation.responsive_ticks[lane as usize] += 1;
+            }
         }
         let Some(probation) = &self.probation else { return false };
 
@@ -140,7 +144,10 @@ impl OngoingStall {
             return true;
         }
 
-        let is_responsive = probation.responsive_ticks >= MIN_RESPONSIVE_TICKS;
+        let is_responsive = probation
+            .responsive_ticks
+            .iter()
+            .any(|&ticks| ticks >= MIN_RESPONSIVE_TICKS);
         let keeps_up = late_lines <= probation.late_lines;
         let is_steady = now - probation.started_at >= STEADY_RESPONSE_DURATION;
         is_responsive && (keeps_up || is_steady)
@@ -168,7 +175,7 @@ mod tests {
         let start = Instant::now();
         for second in 0..seconds {
             if responds(second) {
-                detector.on_response();
+                detector.on_response(Lane::Fresh);
             }
 
             let has_recovered =
@@ -218,7 +225,7 @@ mod tests {
         let mut detector = stalled_detector();
         assert!(!detector.poll_recovered(0, true, Instant::now()), "the next hop has not responded");
 
-        detector.on_response();
+        detector.on_response(Lane::Fresh);
         assert!(detector.poll_recovered(0, true, Instant::now()));
     }
 

@@ -201,6 +201,51 @@ async fn a_link_stays_stalled_while_each_session_passes_one_batch() {
     );
 }
 
+/// During a resource alarm, the consumers cannot acknowledge either, so the link soon has nothing that it may send.
+#[tokio::test(start_paused = true)]
+async fn an_idle_link_is_stalled_until_one_connection_confirms_several_probes() {
+    let rig = new_fixture();
+    let backlog = rig.watch.for_backlog();
+    let wait = async |seconds| {
+        for _ in 0..seconds {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            rig.watch.update_stall_state(0);
+        }
+    };
+    let probe_successfully = async |lane: &LinkWatch| {
+        lane.on_probe_sent();
+        lane.on_probe_confirmed();
+        wait(10).await;
+    };
+
+    rig.watch.on_connected(false);
+    rig.watch.on_probe_sent();
+    wait(30).await;
+    assert_eq!(rig.state().0, LinkState::Stalled);
+
+    for lane in [&rig.watch, &backlog, &rig.watch, &backlog] {
+        probe_successfully(lane).await;
+    }
+    rig.watch.on_probe_sent();
+    wait(1800).await;
+    assert_eq!(rig.recorder.take_calls(), ["up true", "up false"]);
+
+    for _ in 0..3 {
+        probe_successfully(&rig.watch).await;
+    }
+    assert_eq!(rig.state().0, LinkState::Up);
+}
+
+#[test]
+fn the_cause_of_an_error_ends_with_the_outage() {
+    let rig = new_fixture();
+    rig.watch.on_failure(&connection_lost(), false);
+    assert!(rig.watch.status().fault.is_some());
+
+    rig.watch.on_connected(false);
+    assert_eq!(rig.watch.status().fault, None);
+}
+
 #[test]
 fn a_link_that_was_down_before_a_restart_is_down_since_then() {
     let LinkWatchFixture { watch, .. } = new_fixture();

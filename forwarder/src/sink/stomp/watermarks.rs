@@ -1,7 +1,8 @@
 //! Sends the watermarks of a STOMP sink.
 //!
-//! Watermarks are sent between batches without a receipt, because the next watermark supersedes a lost one. With
-//! end-to-end acknowledgements they also serve as heartbeats.
+//! Watermarks are sent between batches, and are never resent, because the next watermark supersedes a lost one. With
+//! end-to-end acknowledgements they also serve as heartbeats. While a link to a broker is idle, they request receipts,
+//! which show whether the broker still accepts messages.
 
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use super::{
     priority_header,
 };
 use crate::batch::Lane;
+use crate::sink::SinkEvent;
 use crate::stomp::{StompClientConnection, UpstreamSessionError};
 use crate::wire::{self, BrokerMessageEnvelope};
 
@@ -20,6 +22,8 @@ use crate::wire::{self, BrokerMessageEnvelope};
 pub const HEARTBEAT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of messages in a probe. During a resource alarm, RabbitMQ confirms one or two in each session.
 pub const PROBE_MESSAGES: usize = 4;
+/// The receipt that the watermarks of an idle link request.
+pub(super) const PROBE_RECEIPT: &str = "probe";
 const PROBE_RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why watermarks are sent.
@@ -87,6 +91,16 @@ impl StompSink {
             envelope
                 .headers
                 .extend(settings.sender_status.latest().into_headers());
+        }
+
+        let is_idle = self.in_flight.is_empty() && self.progress_at.elapsed() >= HEARTBEAT_CHECK_INTERVAL;
+        if is_idle
+            && !settings.is_agent
+            && !watermarks.is_empty()
+            && let Some(envelope) = envelopes.first_mut()
+        {
+            envelope.headers.push(("receipt", PROBE_RECEIPT.to_owned()));
+            self.events.push_back(SinkEvent::ProbeSent);
         }
 
         for watermark in &watermarks {

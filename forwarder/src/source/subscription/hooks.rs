@@ -121,6 +121,8 @@ pub struct ReceivedMessageInfo {
     pub accepted_at: TimeRange,
     /// The number of its lines that are not duplicates.
     pub lines: u64,
+    /// The number of those lines that have become dead letters.
+    pub rejected_lines: u64,
     /// Its send sequence number, if it came through a broker.
     pub send_seq: Option<SendSeq>,
 }

@@ -218,6 +218,13 @@ impl IncomingMessageProcessor {
             self.validate_node_batch(message, decoded, &mut content);
         }
 
+        if let Some(record) = &mut record
+            && !content.dead_letters.is_empty()
+        {
+            let accepted_lines = content.batches.iter().map(Batch::line_count).sum();
+            record.rejected_lines = record.lines.saturating_sub(accepted_lines);
+        }
+
         ValidatedIncomingMessage {
             action: IncomingMessageAction::Accept(content),
             record,
@@ -242,6 +249,7 @@ impl IncomingMessageProcessor {
             parts: Vec::new(),
             accepted_at: decoded.batch.accepted_time_range(),
             lines: 0,
+            rejected_lines: 0,
             send_seq: message.headers.get(wire::SEND_SEQ_HEADER).and_then(SendSeq::parse),
         })
     }

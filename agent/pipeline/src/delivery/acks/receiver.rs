@@ -101,6 +101,10 @@ impl AckReplyHandler {
 
         self.watermark_tracker
             .record_reply(&reply.reader, reply.spool, reply.sent_ms, self.clock.now());
+        // The acknowledgements may complete a replay, which must know about the rejections by then.
+        for (backlog, lines) in self.acks.count_new_rejections(reply) {
+            self.replays.on_lines_rejected(&backlog, lines);
+        }
         self.spool.submit_reader_ack_report(&reply.messages);
         self.acks.on_reply(reply);
         for request in &reply.replays {

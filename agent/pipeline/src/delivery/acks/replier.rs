@@ -70,6 +70,8 @@ pub(crate) struct AckReplier {
 struct PendingEndToEndAckReply {
     /// The messages to acknowledge.
     processed_seqs: Vec<SendSeq>,
+    /// All lines of the agent that this reader has rejected. A total survives the loss of a reply.
+    rejected_lines: u64,
     /// Per lane, the latest arrival of each run.
     latest_arrivals: [BTreeMap<Epoch, u64>; 2],
     /// For each run, the oldest message that the agent reports as unacknowledged. Replies can be lost, so the
@@ -106,6 +108,7 @@ impl PendingEndToEndAckReply {
     fn new(now: Instant) -> Self {
         Self {
             processed_seqs: Vec::new(),
+            rejected_lines: 0,
             latest_arrivals: Default::default(),
             repeat_from: BTreeMap::new(),
             recent_runs: Vec::new(),
@@ -150,6 +153,7 @@ impl PendingEndToEndAckReply {
             reader: reader.to_owned(),
             wants_watermark,
             reads_columnar: true,
+            rejected_lines: self.rejected_lines,
             messages,
             ..AckReply::default()
         };
@@ -222,10 +226,11 @@ impl AckReplier {
         state.cap_reply_interval(REPLY_INTERVAL, &self.schedule_changed);
     }
 
-    /// Records that a message from `sender` is in the database or in this node's spool.
-    pub(crate) fn on_message_processed(&self, sender: &str, send_seq: SendSeq) {
+    /// Records that a message from `sender` is in the database or in this node's spool, apart from its `rejected_lines`.
+    pub(crate) fn on_message_processed(&self, sender: &str, send_seq: SendSeq, rejected_lines: u64) {
         let mut senders = self.senders.lock();
         let Some(state) = senders.get_mut(sender) else { return };
+        state.rejected_lines += rejected_lines;
 
         // Beyond the limit, a later reply repeats the acknowledgement from the spool's records.
         if state.processed_seqs.len() < MAX_NEW_ACKS_PER_REPLY {

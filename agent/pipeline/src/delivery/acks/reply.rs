@@ -11,7 +11,7 @@ use spool::{ReaderAckReport, SeqRangeSet};
 use tokio::time::timeout;
 
 use super::reader_pace::ReaderPace;
-use crate::delivery::replay::message::ReplayRequest;
+use crate::delivery::replay::message::{ReplayRequest, is_zero};
 use crate::delivery::watermark::ReaderSpoolWatermark;
 
 /// Maximum size of a decompressed reply.
@@ -47,6 +47,9 @@ pub struct AckReply {
     pub(super) wants_watermark: bool,
     /// Whether the reader decodes columnar messages. Releases before 0.4.0 do not.
     pub(super) reads_columnar: bool,
+    /// The agent's lines that the reader has rejected since it started. Releases before 0.6.0 do not report them.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(super) rejected_lines: u64,
     /// The agent's latest runs, if `messages` names none. They show that the reply is from a reader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) runs: Vec<String>,
@@ -70,6 +73,7 @@ struct FlatAckReply {
     sent_ms: Option<WallTime>,
     wants_watermark: bool,
     reads_columnar: bool,
+    rejected_lines: u64,
     runs: Vec<String>,
     spool: Option<ReaderSpoolWatermark>,
     replays: Vec<ReplayRequest>,
@@ -86,6 +90,7 @@ impl From<FlatAckReply> for AckReply {
             sent_ms: flat.sent_ms,
             wants_watermark: flat.wants_watermark,
             reads_columnar: flat.reads_columnar,
+            rejected_lines: flat.rejected_lines,
             runs: flat.runs,
             spool: flat.spool,
             replays: flat.replays,

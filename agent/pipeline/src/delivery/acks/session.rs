@@ -69,6 +69,7 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
                 Err(error) => error,
             };
             tracing::debug!(broker = self.broker, %error, "cannot connect for acknowledgements");
+            self.clear_blocking();
 
             self.delay = self
                 .backoff
@@ -126,8 +127,18 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
     }
 }
 
+impl<C> AckSessionConnector<'_, C> {
+    /// Records that the broker confirms replies again, or has another fault.
+    pub(super) fn clear_blocking(&self) {
+        if self.direction == ReplyQueueDirection::Send {
+            self.acks.clear_blocking(self.broker);
+        }
+    }
+}
+
 impl<C> Drop for AckSessionConnector<'_, C> {
     fn drop(&mut self) {
+        self.clear_blocking();
         self.acks.set_reply_queue_rejection(self.broker, self.direction, None);
     }
 }

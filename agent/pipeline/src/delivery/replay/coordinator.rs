@@ -290,7 +290,7 @@ impl ReplayCoordinator {
             return;
         };
 
-        let mut reason = format!("{} {}", first_failure.agent, first_failure.state.describe());
+        let mut reason = format!("{} {}", first_failure.agent, first_failure.describe());
         let other_failures = failed_sources.count();
         if other_failures > 0 {
             reason += &format!(", and {other_failures} more failed");
@@ -472,10 +472,13 @@ impl ReplayCoordinator {
             };
             source.covered_since_ms = missing_until.filter(|time| *time >= replay.first_ms);
 
-            source.state = match (progress.is_done, source.covered_since_ms) {
-                (false, _) => ReplaySourceState::Sending,
-                (true, None) => ReplaySourceState::Done,
-                (true, Some(_)) => ReplaySourceState::Partial,
+            source.rejected = source.rejected.max(progress.rejected.min(source.metrics));
+            source.state = if !progress.is_done {
+                ReplaySourceState::Sending
+            } else if source.covered_since_ms.is_some() || source.rejected > 0 {
+                ReplaySourceState::Partial
+            } else {
+                ReplaySourceState::Done
             };
         }
     }
@@ -526,6 +529,7 @@ fn new_replay(range: TimeRange, sources: &[UpstreamBacklogRef], now: WallTime) -
         },
         metrics: 0,
         remaining: 0,
+        rejected: 0,
         covered_since_ms: None,
         progressed_ms: None,
     };

@@ -83,6 +83,15 @@ impl ReplayJobs {
         jobs.insert(key, job);
     }
 
+    /// Counts `lines` against the unfinished jobs of `backlog`. A reader cannot tell replayed lines from others.
+    pub(super) fn add_rejected_lines(&self, backlog: &str, lines: u64) {
+        for ((name, _), job) in self.jobs.lock().iter_mut() {
+            if name == backlog && !job.progress.is_done {
+                job.progress.rejected = job.progress.rejected.saturating_add(lines);
+            }
+        }
+    }
+
     /// The progress of the most recently requested jobs of `backlog`.
     pub(super) fn progress(&self, backlog: &str) -> Vec<ReportedReplayProgress> {
         let all_jobs = self.jobs.lock();
@@ -124,8 +133,9 @@ impl ReplayJobs {
                     tracing::debug!(link = backlog, %error, "a replay is interrupted, and will continue");
                 }
 
-                // The writer may have repeated its request in the meantime.
+                // The writer may have repeated its request, or rejected lines, in the meantime.
                 if let Some(stored_job) = self.jobs.lock().get_mut(&key) {
+                    job.progress.rejected = stored_job.progress.rejected;
                     *stored_job = ReplayJobState { requested_at: stored_job.requested_at, ..job };
                 }
             }

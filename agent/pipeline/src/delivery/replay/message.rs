@@ -57,14 +57,17 @@ pub struct ReportedReplayProgress {
     pub(super) metrics: u64,
     /// An upper bound on how many of them are undelivered.
     pub(crate) remaining: u64,
+    /// The lines that readers have rejected while the replay was running. Releases before 0.6.0 do not report them.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(super) rejected: u64,
     pub(super) is_done: bool,
     /// The length of the start of the range that the spool no longer had.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) uncovered_ms: Option<u64>,
 }
 
-fn is_zero(count: &u32) -> bool {
-    *count == 0
+pub(crate) fn is_zero<T: Default + PartialEq>(count: &T) -> bool {
+    *count == T::default()
 }
 
 pub(super) fn saturating_millis(duration: Duration) -> u64 {

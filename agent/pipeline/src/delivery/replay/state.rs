@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::ReplayManager;
+use super::message::is_zero;
 use crate::state_file;
 
 /// The file in the spool directory that contains the [`DatabaseRecoveryHistory`].
@@ -194,6 +195,9 @@ pub struct ReplaySourceProgress {
     pub metrics: u64,
     /// The number of metrics that it has yet to deliver.
     pub remaining: u64,
+    /// The number of metrics that the readers have rejected.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub rejected: u64,
     /// Set if the source covers only the deliveries after this time.
     pub covered_since_ms: Option<WallTime>,
     /// When `remaining` last fell.
@@ -211,7 +215,7 @@ pub enum ReplaySourceState {
     Sending,
     /// The source has delivered the whole range.
     Done,
-    /// Done, but the spool did not cover the whole range.
+    /// Done, but the spool did not cover the whole range, or the readers rejected some metrics.
     Partial,
     /// The source cannot replay.
     Unsupported,
@@ -224,18 +228,23 @@ impl ReplaySourceState {
     pub fn is_pending(self) -> bool {
         matches!(self, Self::Requested | Self::Sending)
     }
+}
 
-    /// A phrase that follows the agent's name.
-    pub fn describe(self) -> &'static str {
-        match self {
-            Self::Requested => "has not responded yet",
-            Self::Sending => "is replaying",
-            Self::Done => "has replayed the whole range",
-            Self::Partial => "no longer held the whole range",
-            Self::Unsupported => {
+impl ReplaySourceProgress {
+    /// The state, as a phrase that follows the agent's name.
+    pub fn describe(&self) -> &'static str {
+        match self.state {
+            ReplaySourceState::Requested => "has not responded yet",
+            ReplaySourceState::Sending => "is replaying",
+            ReplaySourceState::Done => "has replayed the whole range",
+            ReplaySourceState::Partial if self.covered_since_ms.is_none() => {
+                "has replayed metrics that the consumers rejected"
+            }
+            ReplaySourceState::Partial => "no longer held the whole range",
+            ReplaySourceState::Unsupported => {
                 "cannot replay: that needs 0.4.0, 'hold' and, behind a broker, 'acks: end-to-end'"
             }
-            Self::Expired => "was removed, or did not finish before newer requests",
+            ReplaySourceState::Expired => "was removed, or did not finish before newer requests",
         }
     }
 }

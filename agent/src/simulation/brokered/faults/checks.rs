@@ -52,9 +52,9 @@ fn blamed_components(overview: &MeshOverview) -> Vec<&Component> {
 }
 
 /// The boxes and edges that `/mesh` draws as being at fault.
-fn drawn_at_fault(seen: &Observation) -> BTreeSet<Component> {
+pub(super) fn drawn_at_fault(mesh: &MeshOverview) -> BTreeSet<Component> {
     let mut components = BTreeSet::new();
-    for node in &seen.mesh.nodes {
+    for node in &mesh.nodes {
         if node.level <= HealthLevel::Warning && !node.impact.is_affected {
             components.insert(match node.kind {
                 NodeKind::Broker => Component::broker(&node.name),
@@ -62,12 +62,12 @@ fn drawn_at_fault(seen: &Observation) -> BTreeSet<Component> {
             });
         }
     }
-    for database in &seen.mesh.databases {
+    for database in &mesh.databases {
         if database.rating.level <= HealthLevel::Warning && !database.rating.impact.is_affected {
             components.insert(Component::database(&database.database.name));
         }
     }
-    for edge in &seen.mesh.edges {
+    for edge in &mesh.edges {
         if edge.rating.level <= HealthLevel::Warning && !edge.rating.impact.is_affected {
             components.insert(Component::path(&edge.node, &edge.remote.name));
         }
@@ -86,7 +86,7 @@ fn stalled_sites(seen: &Observation) -> BTreeSet<&str> {
 }
 
 /// Checks that nothing is raised anywhere, and that every node is known to be healthy.
-pub(super) fn check_healthy(seen: &Observation) -> Vec<String> {
+fn check_healthy(seen: &Observation) -> Vec<String> {
     let mut violations: Vec<_> = alarms(seen).iter().map(Alarm::summary).collect();
     for node in &seen.mesh.nodes {
         if node.level != HealthLevel::Ok {
@@ -98,16 +98,23 @@ pub(super) fn check_healthy(seen: &Observation) -> Vec<String> {
 
 /// Checks that no survey blames anything but the `culprits`, which it may not have detected yet.
 pub(super) fn check_blames_only(seen: &Observation, culprits: &BTreeSet<Component>) -> Vec<String> {
-    let mut blamed = drawn_at_fault(seen);
+    let mut blamed = drawn_at_fault(&seen.mesh);
     for overview in [&seen.mesh, &seen.terminal, &seen.terminal_without_history] {
         blamed.extend(blamed_components(overview).into_iter().cloned());
     }
     blamed.extend(seen.mesh.nodes.iter().filter_map(|node| node.impact.cause.clone()));
 
+    // A node may notice a dead network before the others do.
     blamed
         .difference(culprits)
+        .filter(|component| !culprits.iter().any(|culprit| is_path_to(component, culprit)))
         .map(|component| format!("{component} is blamed"))
         .collect()
+}
+
+/// Whether `component` is a path that ends at `culprit`.
+pub(super) fn is_path_to(component: &Component, culprit: &Component) -> bool {
+    *component == Component::path(&component.name, &culprit.name)
 }
 
 /// Checks that `/mesh` has one problem and one box or edge at fault for each of the `culprits`, and no others.
@@ -115,6 +122,9 @@ pub(super) fn check_blames_exactly(seen: &Observation, culprits: &BTreeSet<Compo
     let blamed = blamed_components(&seen.mesh);
 
     let mut violations = check_blames_only(seen, culprits);
+    for component in blamed.iter().filter(|component| !culprits.contains(component)) {
+        violations.push(format!("{component} is still blamed"));
+    }
     for culprit in culprits {
         let problem_count = blamed.iter().filter(|&&component| component == culprit).count();
         if problem_count != 1 {
@@ -126,7 +136,7 @@ pub(super) fn check_blames_exactly(seen: &Observation, culprits: &BTreeSet<Compo
 }
 
 pub(super) fn check_is_drawn_at_fault(seen: &Observation, culprit: &Component) -> Option<String> {
-    if drawn_at_fault(seen).contains(culprit) {
+    if drawn_at_fault(&seen.mesh).contains(culprit) {
         None
     } else {
         Some(format!("{culprit} is not drawn at fault"))
@@ -223,7 +233,7 @@ pub(super) fn check_nothing_new(previous: &Observation, seen: &Observation) -> V
         }
     }
 
-    for component in drawn_at_fault(seen).difference(&drawn_at_fault(previous)) {
+    for component in drawn_at_fault(&seen.mesh).difference(&drawn_at_fault(&previous.mesh)) {
         violations.push(format!("{component} is newly drawn at fault"));
     }
     for site in stalled_sites(seen).difference(&stalled_sites(previous)) {
@@ -271,6 +281,11 @@ impl Timeline {
         for summary in previous.difference(&self.active) {
             self.lines.push(format!("{time} cleared {summary}"));
         }
+    }
+
+    /// Records that the deployment must be healthy at the end of `phase`.
+    pub(super) fn record_healthy(&mut self, phase: &str, seen: &Observation) {
+        self.record(phase, Instant::now(), seen, check_healthy(seen));
     }
 
     pub(super) fn assert_no_violations(&self) {

@@ -32,7 +32,7 @@ pub(super) const US: &str = "us";
 pub(super) const SA: &str = "sa";
 pub(super) const DMZ: &str = "dmz";
 pub(super) const BROKER: &str = "eu";
-/// The first consumer also serves `/mesh`.
+/// The first consumer also runs `packetboat status -t`.
 pub(super) const CONSUMER_1: &str = "consumer-1";
 pub(super) const CONSUMER_2: &str = "consumer-2";
 pub(super) const GRAPHITE: &str = "graphite:3000";
@@ -75,6 +75,12 @@ pub(super) enum Fault {
     CutOffFromGraphite(&'static str),
     /// The broker closes the node's sessions and rejects its login.
     WrongPassword(&'static str),
+    /// The broker rejects all logins.
+    LostUsers,
+    /// The broker has a memory or disk alarm, and blocks the connections that publish.
+    BrokerAlarm,
+    /// The node works, but queries of its status time out.
+    SlowToRespond(&'static str),
     /// The host's clock is stepped by ten minutes.
     SlowClock(&'static str),
     FastClock(&'static str),
@@ -88,6 +94,8 @@ pub(super) struct Observation {
     pub(super) terminal: MeshOverview,
     /// The same command if nobody had opened `/mesh`, so that no survey has a history.
     pub(super) terminal_without_history: MeshOverview,
+    /// `/mesh.json` on each other node that is running. The DMZ cannot query any node.
+    pub(super) other_meshes: BTreeMap<&'static str, MeshOverview>,
     /// `/status.json` of each node that responds on its own host.
     pub(super) statuses: BTreeMap<&'static str, NodeStatus>,
 }
@@ -100,7 +108,7 @@ pub(super) struct ReferenceDeployment {
     clock_errors_ms: BTreeMap<&'static str, Arc<AtomicI64>>,
     nodes: BTreeMap<&'static str, SimulatedNode>,
     faults: Vec<Fault>,
-    survey_history: SurveyHistory,
+    survey_histories: BTreeMap<&'static str, SurveyHistory>,
     accepted_lines: usize,
     _dir: TempDir,
 }
@@ -110,6 +118,11 @@ fn steppable_clock(error_ms: Arc<AtomicI64>) -> Clock {
     let started_at = Instant::now();
     let true_ms = move || (WallTime(START_TIME_MS) + started_at.elapsed()).0;
     Clock::new(move || true_ms() + error_ms.load(Ordering::Relaxed), true_ms)
+}
+
+/// A survey sees only the fields that are serialized.
+fn to_response(status: &NodeStatus) -> NodeStatus {
+    serde_json::from_str(&serde_json::to_string(status).unwrap()).unwrap()
 }
 
 impl ReferenceDeployment {
@@ -149,7 +162,7 @@ impl ReferenceDeployment {
             clock_errors_ms,
             nodes: BTreeMap::new(),
             faults: Vec::new(),
-            survey_history: SurveyHistory::default(),
+            survey_histories: BTreeMap::new(),
             accepted_lines: 0,
             _dir: dir,
         };
@@ -163,6 +176,7 @@ impl ReferenceDeployment {
                 let mut node = SimulatedNode::start(host, host.node_setup(&self.topology)).await;
                 node.running.start_monitoring();
                 self.nodes.insert(name, node);
+                self.survey_histories.insert(name, SurveyHistory::default());
             }
         }
     }
@@ -203,6 +217,13 @@ impl ReferenceDeployment {
             Fault::CutOffFromBroker(name) => self.hosts[name].connector.firewall.set_closed(true),
             Fault::CutOffFromGraphite(name) => break_graphite_for(&[name], InjectedFaultKind::NetworkOutage),
             Fault::WrongPassword(name) => self.broker.lock().revoke_login(name),
+            Fault::LostUsers => {
+                for name in self.hosts.keys() {
+                    self.broker.lock().revoke_login(name);
+                }
+            }
+            Fault::BrokerAlarm => self.broker.lock().publishers.set_closed(true),
+            Fault::SlowToRespond(_) => {}
             Fault::SlowClock(name) => self.clock_errors_ms[name].store(-CLOCK_ERROR_MS, Ordering::Relaxed),
             Fault::FastClock(name) => self.clock_errors_ms[name].store(CLOCK_ERROR_MS, Ordering::Relaxed),
         }
@@ -219,6 +240,7 @@ impl ReferenceDeployment {
         self.faults.clear();
         self.broker.lock().restore_connectivity();
         self.broker.lock().process.set_closed(false);
+        self.broker.lock().publishers.set_closed(false);
         self.start_missing_nodes().await;
 
         for (name, host) in &self.hosts {
@@ -235,6 +257,11 @@ impl ReferenceDeployment {
 
     /// Runs for one [`TICK`], and returns what an operator sees then.
     pub(super) async fn tick(&mut self) -> Observation {
+        self.tick_unobserved().await;
+        self.observe().await
+    }
+
+    pub(super) async fn tick_unobserved(&mut self) {
         let end = sleep(TICK);
         for site in 0..SITES.len() {
             self.accept_batch(site).await;
@@ -250,7 +277,6 @@ impl ReferenceDeployment {
         }
 
         end.await;
-        self.observe().await
     }
 
     async fn accept_batch(&mut self, site: usize) {
@@ -279,11 +305,13 @@ impl ReferenceDeployment {
 
         let (kind, text) = if server == DMZ {
             (NodeQueryErrorKind::NotExposed, "it listens on loopback only, on another machine")
-        } else if is_cut_off {
+        } else if is_cut_off || client == DMZ {
             (NodeQueryErrorKind::Unreachable, "no response within 3s")
         } else if self.faults.contains(&Fault::Dead(server)) {
             (NodeQueryErrorKind::ConnectionRefused, "connection refused")
-        } else if self.faults.contains(&Fault::Hung(server)) {
+        } else if self.faults.contains(&Fault::Hung(server))
+            || self.faults.contains(&Fault::SlowToRespond(server))
+        {
             (NodeQueryErrorKind::Unresponsive, "no response within 3s")
         } else {
             return None;
@@ -316,42 +344,63 @@ impl ReferenceDeployment {
             }
         }
 
-        let roster = self.topology.roster();
-        let now = self.hosts[CONSUMER_1].clock.now();
-        let to_overview = |results| MeshOverview::from_results(&self.topology.name, results, now);
-
         for status in statuses.values_mut() {
             status.lost_nodes.clear();
         }
-        let terminal_without_history = to_overview(self.survey(&roster, &statuses));
+        let mut responses = BTreeMap::new();
+        for (&name, status) in &statuses {
+            responses.insert(name, to_response(status));
+        }
 
-        let mut results = self.survey(&roster, &statuses);
-        self.survey_history.record_results_and_fill_gaps(&mut results, now);
-        let mesh = to_overview(results);
+        let roster = self.topology.roster();
+        let terminal_without_history = self.rate(CONSUMER_1, self.survey(CONSUMER_1, &roster, &responses));
+
+        let mut meshes = BTreeMap::new();
+        for &name in statuses.keys() {
+            let mut results = self.survey(name, &roster, &responses);
+            self.survey_histories[name]
+                .record_results_and_fill_gaps(&mut results, self.hosts[name].clock.now());
+            meshes.insert(name, self.rate(name, results));
+        }
 
         let monitor = &self.nodes[CONSUMER_1].running.monitor;
-        monitor.on_survey(self.survey_history.lost_nodes(now));
-        statuses.insert(CONSUMER_1, monitor.read_status(ReadConsistency::Recent).await.unwrap());
-        let terminal = to_overview(self.survey(&roster, &statuses));
+        monitor.on_survey(self.survey_histories[CONSUMER_1].lost_nodes(self.hosts[CONSUMER_1].clock.now()));
+        responses
+            .insert(CONSUMER_1, to_response(&monitor.read_status(ReadConsistency::Recent).await.unwrap()));
+        let terminal = self.rate(CONSUMER_1, self.survey(CONSUMER_1, &roster, &responses));
 
-        Observation { mesh, terminal, terminal_without_history, statuses }
+        let mesh = meshes.remove(CONSUMER_1).unwrap();
+        Observation {
+            mesh,
+            terminal,
+            terminal_without_history,
+            other_meshes: meshes,
+            statuses,
+        }
     }
 
-    /// The responses that a survey on the host of the first consumer gets.
-    fn survey<'r>(&self, roster: &'r MeshRoster, statuses: &BTreeMap<&str, NodeStatus>) -> SurveyResults<'r> {
+    /// The responses that a survey on the host of `surveyor` gets.
+    fn survey<'r>(
+        &self,
+        surveyor: &str,
+        roster: &'r MeshRoster,
+        responses: &BTreeMap<&str, NodeStatus>,
+    ) -> SurveyResults<'r> {
         let mut results = SurveyResults::new(roster);
         for &name in self.hosts.keys() {
-            if name != CONSUMER_1
-                && let Some(error) = self.query_error(CONSUMER_1, name)
+            if name != surveyor
+                && let Some(error) = self.query_error(surveyor, name)
             {
                 results.record_local_response(name, Err(&error));
             } else {
-                // The survey sees only the fields that are serialized.
-                let json = serde_json::to_string(&statuses[name]).unwrap();
-                results.record_local_response(name, Ok(&serde_json::from_str(&json).unwrap()));
+                results.record_local_response(name, Ok(&responses[name]));
             }
         }
         results
+    }
+
+    fn rate(&self, surveyor: &str, results: SurveyResults<'_>) -> MeshOverview {
+        MeshOverview::from_results(&self.topology.name, results, self.hosts[surveyor].clock.now())
     }
 
     /// The number of accepted lines that Graphite has not read, or has lost with its cache.

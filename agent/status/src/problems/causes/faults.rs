@@ -8,12 +8,13 @@ use crate::problems::graph::{DeliveryGraph, Edge};
 use crate::problems::{Component, ProblemKind};
 
 /// The problems that keep all metrics from passing through their component, most conclusive first.
-const COMPONENT_OUTAGES: [ProblemKind; 5] = [
+const COMPONENT_OUTAGES: [ProblemKind; 6] = [
     ProblemKind::NodeDown,
     ProblemKind::BrokerAlarm,
     ProblemKind::LinkDown,
     ProblemKind::LinkStalled,
     ProblemKind::LinkRejected,
+    ProblemKind::LoginRejected,
 ];
 
 /// An index of findings.

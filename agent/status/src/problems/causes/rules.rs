@@ -39,16 +39,16 @@ pub(super) fn find_cause(finding: &Finding, faults: &FaultIndex<'_>) -> Option<u
         }
         ProblemKind::LinkCertificateExpired => faults.at(observer, &[ProblemKind::CertificateExpired]),
         ProblemKind::LinkBackpressure => faults.at(observer, &[ProblemKind::SpoolFull]),
-        ProblemKind::LinkSlow => faults
-            .outage_of(component)
-            .or_else(|| recovery_on(&link_edges(finding, faults), finding, faults)),
-        ProblemKind::EndpointDown => faults.outage_of(component),
+        ProblemKind::LinkSlow => cause_of_slow_link(finding, faults),
+        ProblemKind::EndpointDown | ProblemKind::CopyDown => faults.outage_of(component),
         ProblemKind::NextHopCertificateExpired => {
             faults.at(component, &[ProblemKind::CertificateExpired, ProblemKind::LinkTlsFailed])
         }
 
-        ProblemKind::AcksOverdue => cause_of_waiting_metrics(finding, faults)
-            .or_else(|| faults.at(component, &[ProblemKind::AcksUnreadable, ProblemKind::AcksRejected])),
+        ProblemKind::AcksOverdue => cause_of_waiting_metrics(finding, faults).or_else(|| {
+            let broker = Component::broker(&component.name);
+            faults.at(&broker, &[ProblemKind::AcksUnreadable, ProblemKind::AcksRejected])
+        }),
         ProblemKind::ReadersSlow | ProblemKind::QueueUnconsumed => cause_of_waiting_metrics(finding, faults),
         ProblemKind::QueueQuiet => cause_of_quiet_queue(observer, faults),
         ProblemKind::DatabaseUnreached => cause_of_unreached_database(component, faults),
@@ -57,7 +57,9 @@ pub(super) fn find_cause(finding: &Finding, faults: &FaultIndex<'_>) -> Option<u
             edges
                 .iter()
                 .filter(|edge| edge.remote == *component)
-                .find_map(|edge| faults.on_link(edge, ProblemKind::is_link_outage))
+                .find_map(|edge| {
+                    faults.on_link(edge, |kind| kind.is_link_outage() || kind == ProblemKind::CopyDown)
+                })
         }
 
         ProblemKind::PeerSilent => cause_of_silence(observer, component, faults),
@@ -107,12 +109,27 @@ fn fault_at_remote_end(outage: &Finding, kinds: &[ProblemKind], faults: &FaultIn
         let fault = faults.at(&edge.remote, kinds)?;
         let blocks_only_senders =
             matches!(faults.findings[fault].problem.kind, ProblemKind::SpoolFull | ProblemKind::BrokerAlarm);
-        if edge.fetches && blocks_only_senders {
+        // A reader is stalled at its broker if it cannot send its acknowledgements.
+        let is_only_reading = edge.fetches && outage.problem.kind != ProblemKind::LinkStalled;
+        if is_only_reading && blocks_only_senders {
             return None;
         }
         cause.get_or_insert(fault);
     }
     cause
+}
+
+/// An outage at either end of a slow link, or its recovery from one.
+fn cause_of_slow_link(finding: &Finding, faults: &FaultIndex<'_>) -> Option<usize> {
+    let Finding { observer, problem, .. } = finding;
+    let edges = link_edges(finding, faults);
+
+    let remote = faults.graph.remote_end(observer, &problem.component);
+    let mut ends = vec![remote.unwrap_or(&problem.component)];
+    ends.extend(edges.iter().filter(|edge| edge.fetches).map(|edge| &edge.remote));
+
+    let outage = ends.into_iter().find_map(|end| faults.outage_of(end));
+    outage.or_else(|| recovery_on(&edges, finding, faults))
 }
 
 /// Explains why the readers of a queue, or the consumers behind a link, do not take the metrics.

@@ -6,9 +6,13 @@ use forwarder::WallTime;
 
 use super::ratings::Ratings;
 use super::{MeshNodeView, MeshProblem, ProblemScope, format_name_list};
+use crate::problems::headline::{self, HeadlineFacts};
 use crate::problems::{
     Component, ComponentKind, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, estimates, sites,
 };
+
+const LOST_USERS_REMEDY: &str = "It rejects every node, so it has probably lost its users or their permissions, as after an \
+    upgrade that reset its data. Install its bundle again, or create the users there. The nodes need no change";
 
 /// What the reports of different nodes have in common if they are the same problem.
 #[derive(PartialEq, Eq, Hash)]
@@ -64,7 +68,7 @@ fn is_server_outage(problem: &StatusProblem) -> bool {
 fn merge_key(problem: &StatusProblem) -> MergeKey {
     if let Some(cause) = &problem.caused_by {
         MergeKey::Consequence(problem.kind, cause.clone())
-    } else if is_server_outage(problem) {
+    } else if is_server_outage(problem) || problem.kind == ProblemKind::AcksOverdue {
         MergeKey::Outage(problem.component.clone())
     } else if matches!(problem.subject, ProblemSubject::Node(_)) {
         MergeKey::Peer(problem.kind, problem.component.clone())
@@ -137,7 +141,7 @@ pub(super) fn title_outages(
     ratings: &Ratings,
 ) {
     for MeshProblem { problem, scope, components, .. } in causes {
-        let is_single_path = problem.component.kind == ComponentKind::Path && components.len() == 1;
+        let is_single_path = problem.component.to.is_some() && components.len() == 1;
         if !is_server_outage(problem) && !is_single_path && problem.kind != ProblemKind::Recovering {
             continue;
         }
@@ -146,11 +150,15 @@ pub(super) fn title_outages(
         problem.subject = ProblemSubject::Other(ratings.label(&problem.component));
         if problem.component.kind == ComponentKind::Broker {
             *scope = ProblemScope::Queue;
+            if problem.kind == ProblemKind::LoginRejected {
+                LOST_USERS_REMEDY.clone_into(&mut problem.remedy);
+            }
         }
 
         let unreached = consequences.iter().position(|entry| {
+            let database = &entry.problem.component;
             entry.problem.kind == ProblemKind::DatabaseUnreached
-                && entry.problem.component == problem.component
+                && (*database == problem.component || problem.component.to.as_ref() == Some(&database.name))
         });
         if let Some(index) = unreached {
             problem.subject = consequences.remove(index).problem.subject;
@@ -181,5 +189,44 @@ pub(super) fn append_estimates(causes: &mut [MeshProblem], nodes: &[MeshNodeView
     for cause in causes.iter_mut().filter(|cause| cause.components.len() == 1) {
         let estimate = estimates::append_estimate(&mut cause.problem, &all_estimates);
         cause.full_seconds = estimate.and_then(|estimate| estimate.full_seconds);
+    }
+}
+
+/// Gives each of the `causes` its headline, with the first spool that it will fill.
+pub(super) fn add_headlines(causes: &mut [MeshProblem], nodes: &[MeshNodeView], ratings: &Ratings) {
+    let nodes_by_name: HashMap<_, _> = nodes.iter().map(|node| (node.name.as_str(), node)).collect();
+
+    for cause in causes {
+        let mut facts = HeadlineFacts {
+            culprit: ratings.label(&cause.problem.component),
+            ..HeadlineFacts::default()
+        };
+        if estimates::is_silence(&cause.problem) {
+            facts.nodes = cause
+                .components
+                .iter()
+                .map(|component| component.name.as_str())
+                .collect();
+            facts.are_buffering = facts
+                .nodes
+                .iter()
+                .all(|name| nodes_by_name.get(name).is_some_and(|node| node.estimate.is_some()));
+        } else {
+            facts.nodes = cause.nodes.iter().map(String::as_str).collect();
+        }
+
+        for name in cause.nodes.iter().chain(&cause.affected) {
+            let Some(node) = nodes_by_name.get(name.as_str()) else {
+                continue;
+            };
+            let full_seconds = match &node.estimate {
+                Some(estimate) => estimate.full_seconds,
+                None => node.stats.full_seconds,
+            };
+            facts
+                .countdowns
+                .extend(full_seconds.map(|seconds| (seconds, name.as_str())));
+        }
+        cause.problem.headline = headline::describe(&cause.problem, facts);
     }
 }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use forwarder::humanize::format_thousands;
-use forwarder::{LinkState, WallTime};
-use pipeline::delivery::LATE_THRESHOLD;
+use forwarder::{LATE_AGE, LinkState, WallTime};
+use pipeline::delivery::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 use pipeline::peers::PEER_SILENCE_TIMEOUT;
 use topology::model::RosterMember;
 
@@ -22,12 +22,27 @@ use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
 use crate::survey::node_summary::SurveyedNodeSummary;
 use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
 
+/// With this round trip, a query may time out although its node is healthy.
+const SATURATED_ROUND_TRIP_MS: f64 = 1000.0;
+
 /// A node's failure to return its status.
 #[derive(Clone, Copy)]
 struct Silence<'a> {
     error: &'a NodeQueryError,
     /// Whether a firewall is an unlikely explanation, because other sites respond and this site's metrics are late.
     should_respond: bool,
+    vantage: Vantage,
+}
+
+/// Whether the place of the survey could explain why nodes do not respond.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Vantage {
+    /// Several nodes respond, and at least one has a working path to its next hop.
+    Connected,
+    /// Only one node responds, and it may not have noticed a failure of its path yet.
+    Alone,
+    /// The paths of all responding nodes have failed or are saturated.
+    CutOff,
 }
 
 /// Returns all members in roster order, and their findings.
@@ -39,6 +54,7 @@ pub(super) fn member_views_and_findings(
     let median_clock = reported::median_clock(results, now);
     let late_sites = sites::late_sites(results);
     let are_sites_queryable = are_sites_queryable(results);
+    let vantage = assess_vantage(results);
     let mut nodes = Vec::new();
     let mut findings = Vec::new();
 
@@ -60,11 +76,11 @@ pub(super) fn member_views_and_findings(
         match &node.response {
             Ok(summary) => {
                 set_state_from_status(&mut view, summary);
-                findings.extend(reported::findings_from_status(&member.name, summary, median_clock));
+                findings.extend(reported::findings_from_status(&member.name, summary, median_clock, graph));
             }
             Err(error) => {
                 let should_respond = are_sites_queryable && late_sites.contains(&member.name);
-                let silence = Silence { error, should_respond };
+                let silence = Silence { error, should_respond, vantage };
                 findings.extend(assess_unresponsive_node(&mut view, member, node, silence, graph, now));
                 findings.extend(apply_estimate(&mut view, node, now));
             }
@@ -75,11 +91,39 @@ pub(super) fn member_views_and_findings(
     (nodes, findings)
 }
 
-/// Whether the survey has reached an agent that writes to no database, and therefore is at another site.
+/// Whether the survey has reached an agent that writes at most a copy to a database, and so is at another site.
 fn are_sites_queryable(results: &SurveyResults<'_>) -> bool {
     results.roster.members.iter().any(|member| {
-        !member.is_consumer && member.databases.is_empty() && results.nodes[&*member.name].response.is_ok()
+        let is_site = !member.is_consumer && member.databases.len() == member.copy_databases.len();
+        is_site && results.nodes[&*member.name].response.is_ok()
     })
+}
+
+fn assess_vantage(results: &SurveyResults<'_>) -> Vantage {
+    let has_failed_path = |summary: &SurveyedNodeSummary| {
+        let is_saturated = summary
+            .stats
+            .round_trip_ms
+            .is_some_and(|ms| ms >= SATURATED_ROUND_TRIP_MS);
+        is_saturated
+            || summary
+                .problems
+                .iter()
+                .any(|problem| problem.component.to.is_some() && problem.kind != ProblemKind::LoginRejected)
+    };
+
+    let summaries: Vec<_> = results
+        .nodes
+        .values()
+        .filter_map(|node| node.response.as_ref().ok())
+        .collect();
+    if !summaries.is_empty() && summaries.iter().all(|summary| has_failed_path(summary)) {
+        Vantage::CutOff
+    } else if summaries.len() == 1 {
+        Vantage::Alone
+    } else {
+        Vantage::Connected
+    }
 }
 
 /// Shows the estimate for an unresponsive node, unless its process is known to be down.
@@ -125,6 +169,7 @@ fn assess_heard_node(
     let stats = &mut view.stats;
     stats.version = Some(health.version.clone());
     stats.full_seconds = health.full_seconds;
+    stats.capacity_seconds = health.capacity_seconds;
     stats.round_trip_ms = health.round_trip_ms;
     stats.retransmission_ratio = health.retransmission_ratio;
     stats.topology.clone_from(&health.topology);
@@ -138,7 +183,7 @@ fn assess_unresponsive_node(
     view: &mut MeshNodeView,
     member: &RosterMember,
     node: &SurveyedNode,
-    Silence { error, should_respond }: Silence<'_>,
+    Silence { error, should_respond, vantage }: Silence<'_>,
     graph: &DeliveryGraph<'_>,
     now: WallTime,
 ) -> Vec<Finding> {
@@ -161,7 +206,12 @@ fn assess_unresponsive_node(
     };
     let is_missed =
         lost_seconds.is_some() || (should_respond && error.kind == NodeQueryErrorKind::Unreachable);
-    let is_alive = peer_report.is_some_and(|report| is_proof_of_life(report, lost_seconds));
+    let is_alive = peer_report.is_some_and(|report| is_proof_of_life(report, error, lost_seconds));
+    let is_timeout_evidence = match vantage {
+        Vantage::Connected => !is_alive,
+        Vantage::Alone => !is_alive && lost_seconds.is_none_or(|seconds| seconds >= LATE_AGE.as_secs()),
+        Vantage::CutOff => false,
+    };
     let is_silent = peer_report.is_some_and(|report| report.is_silent);
     let severity_by_duration = match lost_seconds {
         Some(seconds) if seconds >= CRITICAL_OUTAGE_THRESHOLD.as_secs() => Severity::Critical,
@@ -178,7 +228,7 @@ fn assess_unresponsive_node(
             "connection refused".to_owned(),
             dead_node_remedy(member),
         ),
-        (NodeQueryErrorKind::Unresponsive, _) => {
+        (NodeQueryErrorKind::Unresponsive, _) if is_timeout_evidence => {
             let text = "it accepts connections but does not respond".to_owned();
             (severity_by_duration, MeshNodeState::Hangs, text, format!("{check} and `top` ({error_text})"))
         }
@@ -190,7 +240,7 @@ fn assess_unresponsive_node(
             let text = "unexpected response from its address".to_owned();
             (Severity::Warning, MeshNodeState::NoStatus, text, error_text)
         }
-        _ if is_missed && !is_alive => {
+        _ if is_missed && is_timeout_evidence => {
             let severity = if lost_seconds.is_some() {
                 severity_by_duration
             } else {
@@ -227,10 +277,15 @@ fn has_arrived_recently(report: &PeerContactReport) -> bool {
     report.backlog_metrics.is_some() && report.age_seconds < PEER_SILENCE_TIMEOUT.as_secs()
 }
 
-/// Whether a peer's `report` shows that a node is alive, although it has not responded for `lost_seconds`.
-fn is_proof_of_life(report: &PeerContactReport, lost_seconds: Option<u64>) -> bool {
+/// Whether a peer's `report` shows that a node is alive, although its queries have failed for `lost_seconds`.
+fn is_proof_of_life(report: &PeerContactReport, error: &NodeQueryError, lost_seconds: Option<u64>) -> bool {
+    let max_age_seconds = match (lost_seconds, error.kind) {
+        (Some(seconds), _) => seconds.clamp(FEED_LAG_THRESHOLD.as_secs(), PEER_SILENCE_TIMEOUT.as_secs()),
+        (None, NodeQueryErrorKind::Unresponsive) => FEED_LAG_THRESHOLD.as_secs(),
+        (None, _) => PEER_SILENCE_TIMEOUT.as_secs(),
+    };
+
     // A broker may deliver a report from before the failure long afterwards, so the send time counts.
-    let max_age_seconds = PEER_SILENCE_TIMEOUT.as_secs().min(lost_seconds.unwrap_or(u64::MAX));
     report.backlog_metrics.is_some() && report.sent_age_seconds < max_age_seconds
 }
 

@@ -98,7 +98,7 @@ impl Ratings {
 
         // A node that only notices the problem of a peer or client is not affected by it.
         let affects_observer = match subject {
-            ProblemSubject::Link(_) => true,
+            ProblemSubject::Link(_) => *kind != ProblemKind::CopyDown,
             ProblemSubject::Node(_) | ProblemSubject::Client(_) => false,
             _ => caused_by.is_some(),
         };

@@ -37,12 +37,13 @@ pub(super) fn findings_from_status(
     name: &str,
     summary: &SurveyedNodeSummary,
     median_clock: WallTime,
+    graph: &DeliveryGraph<'_>,
 ) -> Vec<Finding> {
     let node = Component::node(name);
     let mut problems: Vec<_> = summary
         .problems
         .iter()
-        .map(|problem| validate(problem.clone(), &node))
+        .map(|problem| validate(problem.clone(), &node, graph))
         .collect();
 
     let offset = summary.clock_time.offset_from(median_clock);
@@ -103,16 +104,17 @@ pub(super) fn findings_from_health_report(
             format!("it reports: \"{}\". Run `packetboat status` on its host for details", problem.remedy);
 
         // Any sender can push a report, so it may blame only the components that it is connected to.
-        if problem.component.kind != ComponentKind::Client && !graph.are_adjacent(&node, &problem.component) {
+        let is_checked_later = matches!(problem.component.kind, ComponentKind::Client | ComponentKind::Path);
+        if !is_checked_later && !graph.are_adjacent(&node, &problem.component) {
             problem.component = node.clone();
         }
-        findings.push(Finding::new(node.clone(), validate(problem, &node), health.now_ms));
+        findings.push(Finding::new(node.clone(), validate(problem, &node, graph), health.now_ms));
     }
     findings
 }
 
 /// Removes the conclusions that only a survey can draw from a `problem` that `node` reports.
-fn validate(mut problem: StatusProblem, node: &Component) -> StatusProblem {
+fn validate(mut problem: StatusProblem, node: &Component, graph: &DeliveryGraph<'_>) -> StatusProblem {
     problem.caused_by = None;
 
     if problem.kind.is_found_by_survey() {
@@ -124,7 +126,11 @@ fn validate(mut problem: StatusProblem, node: &Component) -> StatusProblem {
         problem.kind,
         ProblemKind::SpoolFull | ProblemKind::CertificateExpired | ProblemKind::ClockSkew
     );
-    if is_local_kind || matches!(problem.component.kind, ComponentKind::Path | ComponentKind::Unknown) {
+    let is_invalid = match problem.component.kind {
+        ComponentKind::Path => graph.remote_end(node, &problem.component).is_none(),
+        kind => kind == ComponentKind::Unknown,
+    };
+    if is_local_kind || is_invalid {
         problem.component = node.clone();
     }
     problem

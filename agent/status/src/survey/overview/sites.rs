@@ -16,7 +16,7 @@ pub(super) fn assess_sites_by_watermark(
     let mut current_in_group = HashSet::new();
     for writer in &results.roster.members {
         for (key, watermark) in &results.nodes[writer.name.as_str()].watermarks {
-            if watermark.state == SiteWatermarkStatus::Current {
+            if watermark.state == SiteWatermarkStatus::Current && !watermark.is_copy {
                 current_sites.insert(&watermark.origin);
                 current_in_group.extend(writer.consumer_group.as_ref().map(|group| (group, key)));
             }
@@ -57,7 +57,8 @@ pub(super) fn assess_sites_by_watermark(
 pub(super) fn late_sites<'r>(results: &'r SurveyResults<'_>) -> HashSet<&'r String> {
     let mut late_sites = HashSet::new();
     let mut settled_sites = HashSet::new();
-    for watermark in results.nodes.values().flat_map(|node| node.watermarks.values()) {
+    let watermarks = results.nodes.values().flat_map(|node| node.watermarks.values());
+    for watermark in watermarks.filter(|watermark| !watermark.is_copy) {
         match watermark.state {
             SiteWatermarkStatus::Behind if watermark.eta_seconds.is_none() => {
                 late_sites.insert(&watermark.origin)

@@ -21,6 +21,9 @@ pub struct DatabaseWatermark {
     pub aggregation_seconds: u64,
     /// The reason why the watermark is late or unknown.
     pub waits_for: Option<String>,
+    /// Whether the database only gets a best-effort copy.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_copy: bool,
 }
 
 impl DatabaseWatermark {
@@ -34,7 +37,7 @@ impl DatabaseWatermark {
     }
 }
 
-/// Sets each site's watermarks, earliest first.
+/// Sets each site's watermarks, earliest first. Those of best-effort copies come last.
 pub(super) fn set_site_watermarks(results: &SurveyResults<'_>, nodes: &mut [MeshNodeView], now: WallTime) {
     // By origin, database and writer.
     let mut sites = HashMap::<&str, BTreeMap<&str, BTreeMap<&str, DatabaseWatermark>>>::new();
@@ -54,6 +57,7 @@ pub(super) fn set_site_watermarks(results: &SurveyResults<'_>, nodes: &mut [Mesh
                 aggregation_seconds: report.aggregation_seconds,
                 behind_seconds: report.until_ms.map(|until| now.since(until).as_secs()),
                 waits_for,
+                is_copy: writer.copy_databases.contains(database),
             };
 
             let writers = sites.entry(origin).or_default().entry(database).or_default();
@@ -73,7 +77,8 @@ pub(super) fn set_site_watermarks(results: &SurveyResults<'_>, nodes: &mut [Mesh
         node.watermarks = databases
             .filter_map(|writers| writers.into_values().min_by_key(|watermark| watermark.until_ms))
             .collect();
-        node.watermarks.sort_by_key(|watermark| watermark.until_ms);
+        node.watermarks
+            .sort_by_key(|watermark| (watermark.is_copy, watermark.until_ms));
     }
 }
 

@@ -19,6 +19,8 @@ use crate::delivery::acks::{AckTracker, ReplyQueueDirection, reply};
 const RECEIPT_INTERVAL: Duration = Duration::from_secs(10);
 /// A session fails after this long without a receipt, because a broker may send heartbeats but accept no messages.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
+/// A broker with a resource alarm confirms the first messages of each session, so recovery takes receipts for this long.
+const MIN_RECOVERY_TIME: Duration = Duration::from_secs(25);
 
 impl AckReplier {
     /// Sends replies while `subscription` runs, and the last ones once it has finished.
@@ -47,7 +49,10 @@ impl AckReplier {
                 .run_until_cancelled(self.connect_when_needed(&mut sessions))
                 .await
             {
-                if let Err(error) = self.run_session(connection, &mut sessions, spool, clock, &stop).await {
+                if let Err(error) = self
+                    .run_session(connection, &mut sessions, acks, spool, clock, &stop)
+                    .await
+                {
                     sessions.on_session_failed(error);
                 }
             }
@@ -65,6 +70,7 @@ impl AckReplier {
         while self.prune_and_find_next_reply_time().is_none() {
             // An earlier rejection no longer matters.
             sessions.reset_failures();
+            sessions.clear_blocking();
             self.schedule_changed.notified().await;
         }
         sessions.open_session().await
@@ -75,6 +81,7 @@ impl AckReplier {
         &self,
         mut connection: StompClientConnection,
         sessions: &mut AckSessionConnector<'_, impl Connect<Session = StompClientConnection> + Clone>,
+        acks: &AckTracker,
         spool: &SpoolHandle,
         clock: &Clock,
         stop: &CancellationToken,
@@ -87,13 +94,27 @@ impl AckReplier {
             sessions.reset_failures();
         }
 
+        let started_at = Instant::now();
         let mut failback = pin!(self.wait_for_failback(sessions, spool, clock));
         while self.prune_and_find_next_reply_time().is_some() {
-            tokio::select! {
+            let waiting_since = Instant::now();
+            let result = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 () = &mut failback => break,
-                result = self.send_due_replies_until_receipt(&mut connection, RECEIPT_TIMEOUT, spool, clock) => result?,
+                result = self.send_due_replies_until_receipt(&mut connection, RECEIPT_TIMEOUT, spool, clock) => result,
+            };
+
+            // Without heartbeats from the broker, the session fails earlier. If this process was suspended, it fails later.
+            let has_timed_out =
+                (RECEIPT_TIMEOUT..RECEIPT_TIMEOUT + RECEIPT_INTERVAL).contains(&waiting_since.elapsed());
+            if result.is_err() && has_timed_out {
+                acks.mark_blocking(&self.broker, waiting_since);
+            }
+            result?;
+
+            if started_at.elapsed() >= MIN_RECOVERY_TIME {
+                acks.clear_blocking(&self.broker);
             }
         }
 

@@ -45,7 +45,7 @@ impl Mesh {
             let link = &mut self.status(name).links[0];
             link.state = LinkState::Down;
             link.since_ms = WallTime(NOW_MS - 5 * MINUTE_MS);
-            link.error_cause = LinkErrorCause { is_at_source: remote == "mq", ..kind.into() };
+            link.error_cause = Some(LinkErrorCause { is_at_source: remote == "mq", ..kind.into() });
         }
         self
     }
@@ -239,8 +239,36 @@ fn a_problem_without_a_kind_is_shown_as_sent_and_counts_as_a_cause() {
     let overview = without_carbon().survey(true);
 
     for consumer in ["one", "two"] {
-        let entry = overview.problems.iter().find(|entry| entry.nodes == [consumer]).unwrap();
-        assert_eq!(entry.problem.component, Component::node(consumer));
+        let entry = overview
+            .problems
+            .iter()
+            .find(|entry| entry.components.contains(&Component::node(consumer)))
+            .unwrap();
         assert!(entry.problem.text.starts_with("down"), "{entry:?}");
     }
+}
+
+#[test]
+fn a_site_that_reaches_nobody_blames_only_its_own_path() {
+    let mut mesh = Mesh::healthy().with_outage(&["us"], "mq", LinkErrorKind::Unreachable);
+    mesh.0.retain(|name, _| *name == "us");
+    mesh.status("us").forecast.full_seconds = Some(26 * 3600);
+    mesh.assert_at_fault(&["path from us to mq"]);
+
+    let overview = mesh.survey(false);
+    let headline = overview.problems[0].problem.headline.as_deref();
+    assert_eq!(headline, Some("us cannot reach mq. Spool full in about 1d 2h"));
+    for node in overview.nodes.iter().filter(|node| node.name != "us") {
+        assert_eq!(node.level, HealthLevel::Unknown, "{}", node.name);
+    }
+}
+
+#[test]
+fn a_broker_that_rejects_every_login_has_lost_its_users() {
+    let mesh = Mesh::healthy().with_outage(&["us", "eu", "one", "two"], "mq", LinkErrorKind::LoginRejected);
+    mesh.assert_at_fault(&["broker mq"]);
+
+    let problem = &mesh.survey(false).problems[0].problem;
+    assert_eq!(problem.headline.as_deref(), Some("broker mq rejects all logins"));
+    assert!(problem.remedy.contains("Install its bundle again"), "{problem:?}");
 }

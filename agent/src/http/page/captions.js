@@ -3,7 +3,7 @@
 
 import { LEVELS, grouped, isBroken, isTrouble } from "./graph.js";
 import { MARKS } from "./lists.js";
-import { brief, count, duration, plain, rate } from "./words.js";
+import { brief, capacity, count, duration, plain, rate } from "./words.js";
 
 /** Longer names are truncated in the middle. */
 const NAME_CHARS_MAX = 22;
@@ -47,21 +47,28 @@ function ofBox({ members, level }, isFetched, databaseCount) {
     };
   }
   if (isAlone && estimate) return { lines: [title, timeLeftOf(estimate)], aside: remark, hint };
-  if (figure) return { lines: [title, "delivered"], aside: joined(remark, backlog), figure, hint };
-  return { lines: [title, joined(isAlone && isDatabase && remark && kind, remark || (isAlone ? kind : "collapsed"), backlog)], hint };
+  if (figure) return { lines: [title, "delivered"], aside: joined(remark, backlog) || capacityOf(members), figure, hint };
+  const details = joined(isAlone && isDatabase && remark && kind, remark || (isAlone ? kind : "collapsed"), backlog);
+  return { lines: [title, details], aside: !remark && !backlog && capacityOf(members), hint };
 }
 
 /** The name of a cause, short enough for a box. The only database of a mesh needs no address. */
 function shortCause({ cause, cause_text }, databaseCount) {
-  if (cause.kind === "path") return `path to ${short(cause.to)}`;
+  if (cause.kind === "path") return cause.to == null ? `path beyond ${short(cause.name)}` : `path to ${short(cause.to)}`;
   if (cause.kind === "database" && databaseCount === 1) return short(cause_text.replace(cause.name, "").trim() || cause.name);
   return short(cause.kind === "mesh" ? cause_text : cause.name);
 }
 
 /** The age of the earliest watermark among `members`, if all watermarks are known. */
 function completeOf(members) {
-  const ages = members.flatMap(({ complete }) => complete).map(({ behind_seconds }) => behind_seconds);
+  const ages = members.flatMap(({ complete }) => complete.filter(({ is_copy }) => !is_copy)).map(({ behind_seconds }) => behind_seconds);
   return ages.length > 0 && !ages.includes(null) && `${duration(Math.max(...ages) * 1000)} ago`;
+}
+
+/** How long the smallest spool among `members` would last in an outage. */
+function capacityOf(members) {
+  const seconds = members.map(({ holds_seconds }) => holds_seconds).filter((it) => it != null);
+  return seconds.length > 0 && `would last ${capacity(Math.min(...seconds))}`;
 }
 
 /** The `~` marks an estimate. */

@@ -3,7 +3,7 @@
 import { html } from "./elements.js";
 import { isBroken } from "./graph.js";
 import { mark } from "./lists.js";
-import { count, duration, plain, rate } from "./words.js";
+import { capacity, count, duration, plain, rate } from "./words.js";
 
 /** A backlog that drains in less than this many seconds is treated as in transit. */
 const ON_THEIR_WAY = 60;
@@ -56,10 +56,16 @@ function completeUntil({ database, behind_seconds, waits_for }) {
   return html("p", { class: "complete" }, `delivered to ${plain(database)} until `, html("b", {}, age), waits_for ? plain(waits_for) : null);
 }
 
-function ofSpool({ waiting_metrics, unacknowledged_metrics, oldest_seconds, full_seconds }) {
+function ofSpool({ waiting_metrics, unacknowledged_metrics, oldest_seconds, full_seconds, holds_seconds }) {
   const time = (seconds) => (seconds == null ? null : duration(seconds * 1000));
   const some = (metrics) => (metrics > 0 ? count(metrics) : null);
-  return { waiting: some(waiting_metrics), unacknowledged: some(unacknowledged_metrics), oldest: time(oldest_seconds), "full in": time(full_seconds) };
+  return {
+    waiting: some(waiting_metrics),
+    unacknowledged: some(unacknowledged_metrics),
+    oldest: time(oldest_seconds),
+    "full in": time(full_seconds),
+    "would last": full_seconds == null && holds_seconds != null ? capacity(holds_seconds) : null,
+  };
 }
 
 /** The network figures, if they are worth their space on a card. */

@@ -17,14 +17,14 @@ export function mark(severity) {
 export function problems({ problems, consequences = [], now_ms }) {
   if (problems.length === 0) return html("p", {}, "✓ No problems");
   const item = (problem) => {
-    const { severity, subject, text, since_ms, remedy, affected = [] } = problem;
+    const { severity, headline, subject, text, since_ms, remedy, affected = [] } = problem;
     const effects = capped(consequences.filter((it) => findCause(it, problems) === problem).map((it) => `${it.subject}: ${it.text}`));
     if (affected.length > 0) effects.push(`affects ${capped(affected).join(", ")}`);
     return html(
       "li",
       { class: severity },
       html("p", { class: "severity" }, mark(severity), ` ${severity}`),
-      html("h2", {}, plain(subject), " ", html("span", {}, plain(text))),
+      html("h2", {}, plain(headline ?? subject), " ", html("span", { class: headline && "details" }, plain(headline ? `${subject}: ${text}` : text))),
       since_ms == null ? null : html("p", { class: "since" }, `since ${moment(since_ms, now_ms)}`),
       html("p", { class: "remedy" }, withCommands(remedy)),
       effects.length > 0 ? html("div", { class: "effects" }, effects.map((it) => html("p", {}, mark("affected"), ` ${plain(it)}`))) : null,

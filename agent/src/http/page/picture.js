@@ -31,7 +31,7 @@ function aroundConsumer(status) {
   const figures = { "in flight": counted(link.in_flight_batches, "batch", "batches"), sent: rate(link.confirmed_per_second) };
   const known = condition(link, status);
   // If the consumer itself is at fault, as with a wrong password, only the error names the side.
-  const isBlamed = (name) => status.problems.some(({ subject, component }) => subject === `link ${link.name}` && component.name === name);
+  const isBlamed = (name) => status.problems.some(({ subject, component }) => subject === `link ${link.name}` && (component.to ?? component.name) === name);
   const isInError = link.state === "down" && source.addresses.some((address) => known.error?.includes(address));
   const isSourceSide = known.trouble && (isBlamed(source.name) || isInError);
   const isSourceMeasured = source.addresses.includes(link.network?.address);
@@ -160,14 +160,13 @@ function neighbour({ name, detail, trouble, cause, state, error, figures = {} })
 
 /** The spool usage and forecast. */
 function spool({ spool, forecast, now_ms }) {
-  const used = spool.used_bytes + spool.wal_bytes;
+  const used = forecast.used_bytes;
   const share = `${Math.min(100, (100 * used) / spool.limit_bytes).toFixed(0)}%`;
   const { holds_seconds } = forecast;
   return [
     html("p", {}, `spool ${share} full: ${size(used)} of ${size(spool.limit_bytes)}`),
     svg("svg", { class: "bar", "aria-hidden": "true" }, svg("rect", { width: share, height: "100%" })),
-    // The rates of a nearly empty spool are too volatile for a forecast.
-    used < spool.limit_bytes / 10 ? null : html("p", {}, fullWhen(forecast, now_ms)),
+    used < spool.limit_bytes / 10 && forecast.full_seconds == null ? null : html("p", {}, fullWhen(forecast, now_ms)),
     holds_seconds == null ? null : html("p", {}, `total capacity: ${holds_seconds > 30 * 86_400 ? "more than 30d" : duration(holds_seconds * 1000)} of metrics`),
   ];
 }

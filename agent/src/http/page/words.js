@@ -45,6 +45,11 @@ export function duration(ms) {
   return Math.floor(large / small) + units[0] + (rest ? ` ${rest}${units[1]}` : "");
 }
 
+/** How long a spool would last, as in `1d 2h` or `over 30d`. */
+export function capacity(seconds) {
+  return seconds * SECOND > 30 * DAY ? "over 30d" : duration(seconds * SECOND);
+}
+
 /** `10:32`, with the date if it differs from the date of `now`. */
 export function moment(ms, now) {
   const [day, time] = iso(ms);

@@ -4,10 +4,11 @@
 # to repair. ../alertmanager/alertmanager.yaml uses that label to send one notification per fault.
 #
 # To set your own runbook and Grafana URLs, record `packetboat:runbook:info` and `packetboat:grafana:info` with a `url` label
-# in a separate rule file. docs/reference/status.md has an example.
+# in a separate rule file. docs/reference/status.md has an example. Without the latter, alerts have no dashboard link.
 #
 # `last_over_time(x[5m])` bridges a failed scrape, so that it neither fires nor resolves an alert. Links, peers and poll targets
 # can be removed from the topology. Their series are bridged only while `up` is 0, so that their alerts resolve immediately.
+# Alerts about a lasting state use `packetboat:last_known`, so that they do not resolve when their node is cut off.
 groups:
   # For graphs over weeks, and for reports.
   - name: packetboat-records
@@ -40,6 +41,18 @@ groups:
           )
       - record: job_instance:packetboat_node:info
         expr: group without () (topk by (job, instance) (1, job_instance:packetboat_node:timestamp))
+
+      # Gauges that keep their last value for as long as their node cannot be scraped. The label `metric` has their name.
+      - record: packetboat:last_known
+        expr: >-
+          label_replace(
+            {__name__=~"packetboat_(acks_refused|certificate_(expiry_seconds|stale)|disk_room_bytes|draining|known_series_full|link_(copy_info|endpoint_down|paused)|locked_out_users|next_hop_certificate_expiry_seconds|orphaned_metrics|poll_up|set_aside_metrics|spool_(capacity_low|capacity_seconds|disk_bytes|full_seconds|limit_bytes)|topology_stale)"},
+          "metric", "$1", "__name__", "packetboat_(.+)")
+          or packetboat:last_known and on (job, instance) up == 0
+
+      # The links that only keep a best-effort copy. Their failures are warnings, and say nothing about their site.
+      - record: job_instance_to:packetboat_copy:info
+        expr: group by (job, instance, to, database) (packetboat:last_known{metric="link_copy_info"})
 
       # The topology of each node, including nodes that are only known from health reports.
       - record: mesh_node_topology:packetboat_topology:info
@@ -105,6 +118,7 @@ groups:
             or 0 * (packetboat_link_database_info or last_over_time(packetboat_link_database_info[1d]) and on (job, instance) up == 0)
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          unless on (job, instance, database) job_instance_to:packetboat_copy:info
       - record: mesh_database:packetboat_writer:up
         expr: max by (mesh, database) (job_instance_database:packetboat_writer:up)
 
@@ -144,8 +158,10 @@ groups:
             group by (mesh, origin, database, state, blocked_at, blocked_link) (
               packetboat_site_state{state=~"stalled|behind|unverified"}
                 unless on (job, instance) (job_instance:packetboat_failing_consumer:info and job_instance:packetboat_redundant_consumer:info)
+                unless on (job, instance, database) job_instance_to:packetboat_copy:info
               or last_over_time(packetboat_site_state{state=~"stalled|behind|unverified"}[2m]) and on (job, instance) up == 0
                 and topk by (job, instance, origin, database) (1, max_over_time(timestamp(packetboat_site_state)[2m:10s]))
+                unless on (job, instance, database) job_instance_to:packetboat_copy:info
               or label_replace(label_replace(
                 changes(packetboat_complete_until_timestamp_seconds[3m]) == 0
                 and packetboat_complete_until_timestamp_seconds offset 3m
@@ -218,7 +234,8 @@ groups:
             unless on (mesh, node, blocked_at) label_replace(job_instance:packetboat_node:info, "blocked_at", "$1", "node", "(.+)")
           )
 
-      # A next hop that fails for several nodes while no site is current, such as a broker that blocks publishers.
+      # A next hop that fails for several nodes while no site is current, or a broker that serves its readers but accepts
+      # none of their acknowledgements. A broker with a resource alarm does both.
       - record: mesh:packetboat_shared_fault:info
         expr: >-
           group by (mesh, at_fault) (
@@ -228,11 +245,19 @@ groups:
               unless on (job, instance, to) packetboat_link_database_info
             ) > 1
           )
-          unless on (mesh) packetboat_site_state{state="current"}
+          unless on (mesh) (
+            packetboat_site_state{state="current"} unless on (job, instance, database) job_instance_to:packetboat_copy:info
+          )
+          or min by (mesh, at_fault) (
+            label_replace(packetboat_next_hop_failing, "at_fault", "$1", "next_hop", "(.+)")
+            * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
+            and on (job, instance, to) packetboat_link_up == 1
+            and on (job, instance, to) packetboat_link_database_info
+          ) == 1
 
       # At fault for a stalled site is, in order of precedence:
       #   1. whatever was at fault before a database outage made the site unobservable
-      #   2. the next hop that fails for all sites
+      #   2. the next hop that fails for all sites. A trickle of metrics through it is no recovery
       #   3. the agent that blocks the site, if that agent is late too
       #   4. the site
       - record: mesh_origin_database:packetboat_site_fault:info
@@ -241,8 +266,13 @@ groups:
             mesh_origin_database:packetboat_site_fault:info == 1
               and on (mesh, database) last_over_time(mesh_database:packetboat_database_outage:info[3m])
               unless on (mesh, origin, database) packetboat_site_state{state="current"}
+            or on (mesh, origin, database) mesh_origin_database:packetboat_site_fault:info == 1
+              and on (mesh, at_fault) mesh:packetboat_shared_fault:info
             or on (mesh, origin, database) mesh_origin_database:packetboat_stalled_site:info
               * on (mesh) group_left (at_fault) topk by (mesh) (1, last_over_time(mesh:packetboat_shared_fault:info[2m]))
+            or on (mesh, origin, database) mesh_origin_database:packetboat_late_site:info
+              * on (mesh) group_left (at_fault) topk by (mesh) (1, mesh:packetboat_shared_fault:info)
+              unless on (mesh, database) mesh_database:packetboat_database_outage:info
             or on (mesh, origin, database) label_replace(mesh_origin_database:packetboat_stalled_site:info, "at_fault", "$1", "blocked_at", "(.+)")
               and on (mesh, at_fault) label_replace(mesh_origin_database:packetboat_late_site:info, "at_fault", "$1", "origin", "(.+)")
             or on (mesh, origin, database) label_replace(mesh_origin_database:packetboat_stalled_site:info, "at_fault", "$1", "origin", "(.+)")
@@ -263,6 +293,16 @@ groups:
             unless on (mesh, node) label_replace(mesh_origin_database:packetboat_late_site:info{state="stalled"}, "node", "$1", "blocked_at", "(.+)")
           or on (job, instance) label_replace(job_instance:packetboat_node:info, "severity", "critical", "", "")
 
+      # The severity of a failure of each link. It is a warning for a copy.
+      - record: job_instance_to:packetboat_link_severity:info
+        expr: >-
+          label_replace(
+            group by (job, instance, to) (job_instance_to:packetboat_copy:info)
+            * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info),
+          "severity", "warning", "", "")
+          or on (job, instance, to) group by (job, instance, to) (last_over_time(packetboat_link_up[5m]))
+            * on (job, instance) group_left (mesh, node, region, severity) topk by (job, instance) (1, job_instance:packetboat_outage_severity:info)
+
       # At fault for a link is its next hop if that has an alert, and otherwise its own node. When the next hop recovers, the label
       # changes and restarts the `for` of the link's alerts, so the link has time to reconnect.
       - record: job_instance_to:packetboat_link_fault:info
@@ -273,6 +313,7 @@ groups:
               and on (mesh, at_fault) (
                 job_instance_database:packetboat_database_fault:info
                 or mesh_origin_database:packetboat_site_fault:info
+                or mesh:packetboat_shared_fault:info
                 or ALERTS{alertname="PacketboatDown", alertstate="firing"} and on (job, instance) up == 0
               )
             or on (job, instance, to) last_over_time(packetboat_link_database_info[5m])
@@ -280,36 +321,43 @@ groups:
               * on (mesh, database) group_left (at_fault) topk by (mesh, database) (1, job_instance_database:packetboat_database_fault:info)
             or on (job, instance, to) last_over_time(packetboat_link_up[5m])
           )
-          * on (job, instance) group_left (mesh, node, region, severity) topk by (job, instance) (1, job_instance:packetboat_outage_severity:info)
+          * on (job, instance, to) group_left (mesh, node, region, severity) topk by (job, instance, to) (1, job_instance_to:packetboat_link_severity:info)
 
       # Metrics are lost, or will be soon.
       - alert: PacketboatLosesMetrics
         expr: >-
-          (sum by (job, instance, to, reason) (increase(packetboat_dropped_metrics_total{reason!="discarded"}[5m])) > 0)
+          (
+            label_replace(
+              sum by (job, instance, to, reason) (increase(packetboat_dropped_metrics_total{reason!="discarded"}[5m])) > 0
+              and on (job, instance, to) job_instance_to:packetboat_copy:info,
+            "severity", "warning", "", "")
+            or on (job, instance, to, reason)
+            sum by (job, instance, to, reason) (increase(packetboat_dropped_metrics_total{reason!="discarded"}[5m])) > 0
+          )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
-        labels: { severity: critical, at_fault: "{{ $labels.node }}" }
+        labels: { severity: '{{ or $labels.severity "critical" }}', at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: Packetboat is losing metrics.
+          summary: "{{ $labels.node }} is losing metrics."
           description: >-
             {{ $labels.node }} lost {{ $value | humanize }} metrics in 5 minutes. Reason: {{ $labels.reason }}.
             {{ with $labels.to }}Link: {{ . }}.{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatlosesmetrics
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=14&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=14&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatSpoolEstimatedFull
         expr: mesh_node:packetboat_unscraped_spool_full:seconds == 0
         labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: The spool of an agent that is cut off is probably full.
+          summary: "{{ $labels.node }} is cut off, and its spool is probably full."
           description: >-
             By its last report, the spool of {{ $labels.node }} is estimated to be full now. If the agent is running, it is
             blocking its producers or dropping metrics.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolestimatedfull
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=31
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=31{{ end }}
 
       # If the estimate started lower, the notification of the outage has just said so.
       - alert: PacketboatSpoolEstimatedFullIn4Hours
@@ -318,72 +366,72 @@ groups:
           and max_over_time(mesh_node:packetboat_unscraped_spool_full:seconds[5h]) > 4 * 3600 + 15 * 60
         labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: The spool of an agent that is cut off will probably be full within 4 hours.
+          summary: "{{ $labels.node }} is cut off. Spool full in about {{ $value | humanizeDuration }}."
           description: By its last report, the spool of {{ $labels.node }} is estimated to be full in {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolestimatedfullin4hours
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=31
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=31{{ end }}
 
       - alert: PacketboatSpoolFullIn4Hours
         expr: >-
-          (last_over_time(packetboat_spool_full_seconds[5m]) < 4 * 3600)
+          (max without (metric) (packetboat:last_known{metric="spool_full_seconds"}) < 4 * 3600)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A spool is full, or will be within 4 hours.
+          summary: The spool of {{ $labels.node }} is full, or will be within 4 hours.
           description: The spool of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolfullin4hours
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatSpoolFullIn12Hours
         expr: >-
-          (last_over_time(packetboat_spool_full_seconds[5m]) < 12 * 3600)
+          (max without (metric) (packetboat:last_known{metric="spool_full_seconds"}) < 12 * 3600)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A spool will be full within 12 hours.
+          summary: The spool of {{ $labels.node }} will be full within 12 hours.
           description: The spool of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolfullin12hours
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}{{ end }}
 
       # The agent has already waited for 15 minutes, so this alert has no `for`.
       - alert: PacketboatSpoolTooSmall
         expr: >-
-          (last_over_time(packetboat_spool_capacity_seconds[5m]) and last_over_time(packetboat_spool_capacity_low[5m]) == 1)
+          (max without (metric) (packetboat:last_known{metric="spool_capacity_seconds"}) and max without (metric) (packetboat:last_known{metric="spool_capacity_low"}) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A spool is too small for an outage of 4 hours.
+          summary: The spool of {{ $labels.node }} is too small for an outage of 4 hours.
           description: The spool of {{ $labels.node }} would last {{ $value | humanizeDuration }} in an outage.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspooltoosmall
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatDiskNearlyFull
         expr: >-
           (
-            last_over_time(packetboat_disk_room_bytes[5m])
-            < last_over_time(packetboat_spool_limit_bytes[5m]) - last_over_time(packetboat_spool_disk_bytes[5m])
+            max without (metric) (packetboat:last_known{metric="disk_room_bytes"})
+            < max without (metric) (packetboat:last_known{metric="spool_limit_bytes"}) - max without (metric) (packetboat:last_known{metric="spool_disk_bytes"})
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: The disk has less free space than the spool may need.
+          summary: The disk of {{ $labels.node }} has less free space than the spool may need.
           description: >-
             The spool disk on {{ $labels.node }} has {{ $value | humanize1024 }}B free, so the spool cannot grow to its limit.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdisknearlyfull
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}{{ end }}
 
       # Unreachable nodes.
       - alert: PacketboatDown
@@ -394,7 +442,7 @@ groups:
         for: 3m
         labels: { severity: "{{ $labels.severity }}", at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: An agent or consumer is not responding.
+          summary: "{{ $labels.node }} is not responding."
           description: >-
             Prometheus cannot reach {{ $labels.node }} at {{ $labels.instance }}.
             If the process is down, it is not accepting metrics.
@@ -405,7 +453,7 @@ groups:
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdown
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=1
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=1{{ end }}
 
       - alert: PacketboatAgentSilent
         expr: >-
@@ -422,7 +470,7 @@ groups:
         for: 2m
         labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: An agent has stopped sending to its next hop.
+          summary: "{{ $labels.node }} has stopped sending to its next hop."
           description: >-
             Nothing has been received from agent {{ $labels.node }} for {{ $value | humanizeDuration }}.
             {{- with printf "mesh_node:packetboat_estimated_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
@@ -432,10 +480,11 @@ groups:
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatagentsilent
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=3
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=3{{ end }}
 
       # An agent that Prometheus does not scrape reports its problems to its next hop. As on scraped agents, overdue
-      # acknowledgements raise no alert, and neither does a slow link during a database outage. Older versions report no `kind`.
+      # acknowledgements raise no alert, and neither does a link that another fault explains. Older versions report no `kind`.
+      # The alert keeps firing while the site is cut off, because silence is no recovery.
       - alert: PacketboatAgentTellsProblem
         expr: >-
           max by (mesh, node, severity, subject) (
@@ -445,19 +494,24 @@ groups:
               last_over_time(packetboat_node_problem{kind="acks_overdue"}[5m])
               or last_over_time(packetboat_node_problem{kind=~"link_slow|readers_slow|unknown|", severity="warning", subject=~"link .+"}[5m])
                 and on (job, instance) job_instance_database:packetboat_database_fault:info
+              or last_over_time(packetboat_node_problem{kind=~"link_.+"}[5m])
+                and on (job, instance) (job_instance:packetboat_node:info and on (mesh) last_over_time(mesh:packetboat_shared_fault:info[3m]))
             )
           )
           unless on (mesh, node) job_instance:packetboat_node:info
+          or group by (mesh, node, severity, subject) (ALERTS{alertname="PacketboatAgentTellsProblem", alertstate="firing"})
+            and on (mesh, node) mesh_origin_database:packetboat_late_site:info
+            unless on (node) packetboat_node_version_info
         for: 5m
         labels: { severity: "{{ $labels.severity }}", at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: An agent that cannot be scraped has a problem.
+          summary: "{{ $labels.node }} reports a problem with its {{ $labels.subject }}."
           description: >-
             {{ $labels.node }} reports a problem with its {{ $labels.subject }}. Run `packetboat status -t` for details.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatagenttellsproblem
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=3
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=3{{ end }}
 
       # If all nodes agree with each other, the wrong clock is on the Prometheus host.
       - alert: PacketboatClockWrong
@@ -470,13 +524,13 @@ groups:
         for: 5m
         labels: { severity: warning, at_fault: "{{ or $labels.at_fault $labels.node }}" }
         annotations:
-          summary: A host has clock skew, which affects its metric timestamps.
+          summary: "{{ $labels.node }} has clock skew, which affects its metric timestamps."
           description: >-
             The clock on {{ $labels.node }} differs from the Prometheus clock by {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatclockwrong
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=1
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=1{{ end }}
 
       # Backlogs.
       - alert: PacketboatLinkDown
@@ -492,13 +546,13 @@ groups:
         for: 5m
         labels: { severity: "{{ $labels.severity }}", at_fault: "{{ or $labels.at_fault $labels.node }}" }
         annotations:
-          summary: A link is down, or its next hop is rejecting everything.
+          summary: "{{ $labels.node }} cannot deliver over link {{ $labels.to }}."
           description: >-
             Link {{ $labels.to }} on {{ $labels.node }} is not delivering. Its metrics are being buffered.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatlinkdown
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatLinkStalled
         expr: >-
@@ -509,30 +563,30 @@ groups:
         for: 5m
         labels: { severity: "{{ $labels.severity }}", at_fault: "{{ or $labels.at_fault $labels.node }}" }
         annotations:
-          summary: A next hop is connected but is not acknowledging metrics.
+          summary: The next hop of {{ $labels.node }} is connected but is not acknowledging metrics.
           description: >-
             Link {{ $labels.to }} on {{ $labels.node }} is stalled.
             Likely causes are a broker resource alarm, a hung receiver, or dropped packets.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatlinkstalled
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}{{ end }}
 
       # Overdue acknowledgements have no alert of their own. They stall the watermark, which PacketboatDataLate covers.
       - alert: PacketboatAcksRefused
         expr: >-
-          ((packetboat_acks_refused or last_over_time(packetboat_acks_refused[5m]) and on (job, instance) up == 0) == 1)
+          (max without (metric) (packetboat:last_known{metric="acks_refused"}) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning, at_fault: "{{ $labels.broker }}" }
         annotations:
-          summary: A broker denies access to a reply queue.
+          summary: Broker {{ $labels.broker }} denies {{ $labels.node }} access to a reply queue.
           description: >-
             {{ $labels.node }} cannot {{ $labels.direction }} end-to-end acknowledgements through broker {{ $labels.broker }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatacksrefused
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=27&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=27&var-instance={{ $labels.instance }}{{ end }}
 
       # A single purge or broker failure needs no action, and its resends end before this fires.
       - alert: PacketboatKeepsResending
@@ -542,51 +596,51 @@ groups:
         for: 15m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: Messages keep leaving a broker unacknowledged.
+          summary: Messages from {{ $labels.node }} keep leaving a broker unacknowledged.
           description: >-
             Link {{ $labels.to }} on {{ $labels.node }} resent {{ $value | humanize }} metrics in 5 minutes.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatkeepsresending
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=29&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=29&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatEndpointDown
         expr: >-
           (
-            (packetboat_link_endpoint_down or last_over_time(packetboat_link_endpoint_down[5m]) and on (job, instance) up == 0)
+            max without (metric) (packetboat:last_known{metric="link_endpoint_down"})
             and on (job, instance, to) last_over_time(packetboat_link_up[5m]) == 1
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning, at_fault: "{{ $labels.address }}" }
         annotations:
-          summary: One of several Graphite servers is down.
+          summary: The Graphite server {{ $labels.address }} is down.
           description: >-
             {{ $labels.node }} cannot write to {{ $labels.address }}.
             The other servers on link {{ $labels.to }} are receiving its share.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatendpointdown
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatPauseForgotten
         expr: >-
           (
-            last_over_time(packetboat_link_paused[5m]) == 1
-            or last_over_time(packetboat_draining[5m]) == 1
+            max without (metric) (packetboat:last_known{metric="link_paused"}) == 1
+            or max without (metric) (packetboat:last_known{metric="draining"}) == 1
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 4h
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A pause or a drain has lasted for four hours.
+          summary: A pause or a drain of {{ $labels.node }} has lasted for four hours.
           description: >-
             {{ with $labels.to }}The link {{ . }} of {{ $labels.node }} is still paused.
             {{ else }}{{ $labels.node }} is still being drained.{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatpauseforgotten
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatNextHopSlow
         expr: >-
@@ -605,14 +659,14 @@ groups:
         for: 10m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A next hop cannot keep up with the ingest rate.
+          summary: The next hop of {{ $labels.node }} cannot keep up with the ingest rate.
           description: >-
             Link {{ $labels.to }} on {{ $labels.node }} is up, but its next hop is too slow.
             The oldest metric has waited for {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatnexthopslow
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=12&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=12&var-instance={{ $labels.instance }}{{ end }}
 
       # Prometheus 3 stores the bucket 60 as 60.0.
       - alert: PacketboatArrivesLate
@@ -626,43 +680,43 @@ groups:
         for: 5m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: All metrics are arriving late, so graphs are lagging.
+          summary: All metrics from {{ $labels.node }} are arriving late, so graphs are lagging.
           description: >-
             Every batch on link {{ $labels.to }} of {{ $labels.node }} is more than a minute old.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatarriveslate
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=22&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=22&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatOrphanedBacklog
         expr: >-
-          (last_over_time(packetboat_orphaned_metrics[5m]) > 0)
+          (max without (metric) (packetboat:last_known{metric="orphaned_metrics"}) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A backlog belongs to a link that is no longer in the topology.
+          summary: A backlog on {{ $labels.node }} belongs to a link that is no longer in the topology.
           description: >-
             {{ $labels.node }} has {{ $value | humanize }} metrics waiting for the removed link {{ $labels.to }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatorphanedbacklog
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatBatchesSetAside
         expr: >-
-          (last_over_time(packetboat_set_aside_metrics[5m]) > 0)
+          (max without (metric) (packetboat:last_known{metric="set_aside_metrics"}) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A next hop is rejecting some metrics.
+          summary: The next hop of {{ $labels.node }} is rejecting some metrics.
           description: >-
             {{ $labels.node }} has set aside {{ $value | humanize }} metrics that were rejected on link {{ $labels.to }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatbatchessetaside
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}{{ end }}
 
       # Producers.
       # An input must have been active in three separate three-minute periods, so that a quick test with `emit` does not count.
@@ -678,13 +732,13 @@ groups:
         for: 1m
         labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: Producers have stopped sending.
+          summary: Producers have stopped sending to {{ $labels.node }}.
           description: >-
             {{ $labels.node }} has received nothing on input {{ $labels.input }} for 10 minutes.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatinputsilent
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatProducerStopped
         expr: >-
@@ -696,13 +750,13 @@ groups:
         for: 6m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A producer has stopped sending.
+          summary: A producer has stopped sending to {{ $labels.node }}.
           description: >-
             {{ $labels.client }} has sent nothing to {{ $labels.node }} for {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatproducerstopped
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatTimestampsOff
         expr: >-
@@ -712,13 +766,13 @@ groups:
         for: 5m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A producer is sending wrong timestamps.
+          summary: A producer is sending wrong timestamps to {{ $labels.node }}.
           description: >-
             The timestamps of {{ $labels.client }} differ from the clock of {{ $labels.node }} by {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboattimestampsoff
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatNewSeriesFlood
         expr: >-
@@ -729,28 +783,28 @@ groups:
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A producer is causing a cardinality spike.
+          summary: A producer is causing a cardinality spike on {{ $labels.node }}.
           description: >-
             {{ or $labels.client "A group of clients" }} has sent {{ $value | humanize }} new series to {{ $labels.node }} in the last few minutes.
             {{ with $labels.growing }}Most begin with {{ . }}{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatnewseriesflood
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatSeriesUntracked
         expr: >-
-          (last_over_time(packetboat_known_series_full[5m]) == 1)
+          (max without (metric) (packetboat:last_known{metric="known_series_full"}) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: Cardinality tracking is full.
+          summary: Cardinality tracking on {{ $labels.node }} is full.
           description: >-
             {{ $labels.node }} cannot track any more series, so it no longer detects cardinality spikes.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatseriesuntracked
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatAggregateIncomplete
         expr: >-
@@ -758,13 +812,13 @@ groups:
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: Points are missing from aggregated results.
+          summary: Points are missing from the aggregated results of {{ $labels.node }}.
           description: >-
             {{ $labels.node }} has skipped {{ $value | humanize }} points in the last ten minutes, reason {{ $labels.reason }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboataggregateincomplete
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatLinesRefused
         expr: >-
@@ -773,14 +827,14 @@ groups:
         for: 10m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: Metric lines are being rejected.
+          summary: "{{ $labels.node }} is rejecting metric lines."
           description: >-
             {{ $labels.node }} rejected {{ $value | humanize }} lines in 5 minutes.
             Input: {{ $labels.input }}. Reason: {{ $labels.reason }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatlinesrefused
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=31&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=31&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatLoginsRefused
         expr: >-
@@ -792,103 +846,103 @@ groups:
         for: 10m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A client is repeatedly failing to log in.
+          summary: A client is repeatedly failing to log in to {{ $labels.node }}.
           description: >-
             {{ $labels.node }} rejected {{ $value | humanize }} logins in 5 minutes.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatloginsrefused
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatUserLockedOut
         expr: >-
-          (last_over_time(packetboat_locked_out_users[5m]) > 0)
+          (max without (metric) (packetboat:last_known{metric="locked_out_users"}) > 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: An agent cannot load a user's passcode_hash_file.
+          summary: "{{ $labels.node }} cannot load a user's passcode_hash_file."
           description: >-
             {{ $value }} users cannot log in to {{ $labels.node }}, even with the correct passcode.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatuserlockedout
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatPollFails
         expr: >-
-          ((packetboat_poll_up or last_over_time(packetboat_poll_up[5m]) and on (job, instance) up == 0) == 0)
+          (max without (metric) (packetboat:last_known{metric="poll_up"}) == 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A munin-node or exporter is not returning metrics.
+          summary: A munin-node or exporter is not returning metrics to {{ $labels.node }}.
           description: >-
             {{ $labels.node }} cannot poll {{ $labels.target }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatpollfails
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=36&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=36&var-instance={{ $labels.instance }}{{ end }}
 
       # Files.
       - alert: PacketboatCertificateExpires
         expr: >-
-          (last_over_time(packetboat_certificate_expiry_seconds[5m]) < 14 * 86400)
+          (max without (metric) (packetboat:last_known{metric="certificate_expiry_seconds"}) < 14 * 86400)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A TLS certificate expires within two weeks.
+          summary: A TLS certificate of {{ $labels.node }} expires within two weeks.
           description: "{{ $labels.file }} of {{ $labels.node }} expires in {{ $value | humanizeDuration }}."
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatcertificateexpires
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatNextHopCertificateExpires
         expr: >-
-          (last_over_time(packetboat_next_hop_certificate_expiry_seconds[5m]) < 14 * 86400)
+          (max without (metric) (packetboat:last_known{metric="next_hop_certificate_expiry_seconds"}) < 14 * 86400)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning, at_fault: "{{ $labels.address }}" }
         annotations:
-          summary: A next hop's TLS certificate expires within two weeks.
+          summary: The TLS certificate of {{ $labels.address }} expires within two weeks.
           description: >-
             The certificate that {{ $labels.address }} presents to {{ $labels.node }} expires in {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatnexthopcertificateexpires
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatCertificateStale
         expr: >-
-          (last_over_time(packetboat_certificate_stale[5m]) == 1)
+          (max without (metric) (packetboat:last_known{metric="certificate_stale"}) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A new TLS certificate cannot be used.
+          summary: "{{ $labels.node }} cannot use a new TLS certificate."
           description: "{{ $labels.file }} of {{ $labels.node }} has changed, and the old certificate is still in use."
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatcertificatestale
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}{{ end }}
 
       - alert: PacketboatTopologyStale
         expr: >-
-          (last_over_time(packetboat_topology_stale[5m]) == 1)
+          (max without (metric) (packetboat:last_known{metric="topology_stale"}) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A topology change has not been applied.
+          summary: "{{ $labels.node }} has not applied a topology change."
           description: >-
             {{ $labels.node }} is still using its old topology, in full or in part.
             The new file is invalid, or needs a reload or restart.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboattopologystale
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=45&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=45&var-instance={{ $labels.instance }}{{ end }}
 
       # This fires for nodes that differ from the majority, or for all nodes if there is no majority.
       - alert: PacketboatTopologiesDiffer
@@ -902,20 +956,20 @@ groups:
         for: 15m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: Nodes are running different topologies.
+          summary: "{{ $labels.node }} is running a different topology."
           description: >-
             {{ $labels.node }} is running a different topology from other nodes in its mesh.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboattopologiesdiffer
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=1
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=1{{ end }}
 
       # These two alerts come after the alerts that they inhibit, so that Alertmanager sees them resolve last.
       - alert: PacketboatDatabaseUnreached
         expr: job_instance_database:packetboat_database_fault:info == 1
         labels: { severity: critical }
         annotations:
-          summary: No metrics are reaching the database.
+          summary: No metrics are reaching {{ $labels.database }}. Check {{ $labels.at_fault }}.
           description: >-
             Neither {{ $labels.node }} nor any other node is delivering metrics to {{ $labels.database }}. Check {{ $labels.at_fault }}.
             {{- with printf "bottomk(1, mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q})" $labels.mesh | query }}
@@ -923,14 +977,18 @@ groups:
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatabaseunreached
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}{{ end }}
 
       # The nodes have already waited for 150 s, so this alert has no `for`.
       - alert: PacketboatDataLate
         expr: mesh_origin_database:packetboat_site_fault:info == 1
         labels: { severity: critical }
         annotations:
-          summary: A site's watermark has stalled.
+          summary: >-
+            {{ if ne $labels.at_fault $labels.node }}Metrics from {{ $labels.node }} are held up at {{ $labels.at_fault }}.
+            {{- else }}{{ with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
+            {{- $labels.node }} is cut off and buffering. Spool full in about {{ first . | value | humanizeDuration }}.
+            {{- else }}Metrics from {{ $labels.node }} have stalled.{{ end }}{{ end }}
           description: >-
             The watermark of {{ $labels.node }} in {{ $labels.database }} has stopped advancing, so recent metrics may be missing.
             Check {{ $labels.at_fault }}.
@@ -941,7 +999,7 @@ groups:
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdatalate
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=29{{ end }}
 
       - alert: PacketboatSiteBehind
         expr: >-
@@ -954,14 +1012,14 @@ groups:
         for: 2m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A site is catching up, or has no watermark.
+          summary: "{{ $labels.node }} is catching up, or has no watermark."
           description: >-
             {{ $labels.database }} may be missing recent metrics from {{ $labels.node }}.
             {{ if lt $value 1e9 }}ETA: {{ $value | humanizeDuration }}.{{ else }}There is no ETA.{{ end }}
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatsitebehind
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=29{{ end }}
 
       - alert: PacketboatDataUnverified
         expr: >-
@@ -970,13 +1028,13 @@ groups:
           ) < 3600
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: Metrics from a past time range may be missing.
+          summary: Metrics of {{ $labels.node }} from a past time range may be missing.
           description: >-
             Some metrics from {{ $labels.node }} cannot be accounted for. Reason: {{ $labels.reason }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdataunverified
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=29{{ end }}
 
       - alert: PacketboatCarbonDropping
         expr: >-
@@ -985,14 +1043,14 @@ groups:
           * on (job, instance) group_left (node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: critical, at_fault: "{{ $labels.address }}" }
         annotations:
-          summary: carbon has dropped metrics that were delivered to it.
+          summary: carbon behind {{ $labels.address }} has dropped metrics that were delivered to it.
           description: >-
             Its counter {{ $labels.counter }} has risen: {{ $labels.remedy }}.
             Then run `packetboat replay --from '{{ $value | humanizeTimestamp | printf "%.16s" }}'` on {{ $labels.node }}. One consumer is enough.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatcarbondropping
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=29{{ end }}
 
       # The nodes have already waited for three minutes, so this alert has no `for`. The last counters can be two minutes
       # old when carbon dies, so a link that is down explains them before it counts as a database fault.
@@ -1005,25 +1063,25 @@ groups:
           unless on (job, instance) (min_over_time(packetboat_link_up[2m]) == 0 and on (job, instance, to) packetboat_link_database_info)
         labels: { severity: warning, at_fault: "{{ $labels.address }}" }
         annotations:
-          summary: carbon's own counters are not arriving.
+          summary: carbon's own counters are not arriving from {{ $labels.address }}.
           description: >-
             {{ $labels.node }} gets no recent counters from graphite-web at {{ $labels.address }}, so carbon may be dropping metrics.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatcarboncountersmissing
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=29{{ end }}
 
       - alert: PacketboatDuplicateAgent
         expr: max by (mesh, node) (label_replace(packetboat_duplicate_agent, "node", "$1", "origin", "(.+)")) == 1
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: Several hosts run an agent with the same name.
+          summary: Several hosts run an agent with the name {{ $labels.node }}.
           description: >-
             The watermark of {{ $labels.node }} is unreliable until each agent has its own name.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatduplicateagent
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=29{{ end }}
 
       # An example of an alert that tolerates delayed data. It covers the targets of a site's Prometheus whose external label
       # `packetboat_origin` is the name of its agent. It compares their last successful scrape with the watermark instead of
@@ -1038,10 +1096,10 @@ groups:
         for: 5m
         labels: { severity: warning, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: A scrape target at a remote site is down.
+          summary: A scrape target at site {{ $labels.node }} is down.
           description: >-
             {{ $labels.instance }} at site {{ $labels.node }} has not been scraped successfully for {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatdistanttargetsilent
           dashboard_url: >-
-            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}{{ else }}https://grafana.example.net{{ end }}/d/packetboat-mesh?viewPanel=29
+            {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=29{{ end }}

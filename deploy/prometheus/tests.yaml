@@ -68,6 +68,48 @@ tests:
         exp_samples: [{ labels: '{alertname="PacketboatSpoolTooSmall", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
+  - name: an alert does not resolve while its node is cut off
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a:9613", mesh="acme", packetboat_node="edge"}', values: 1x9 0x29 1x29 }
+      - { series: 'packetboat_spool_capacity_seconds{instance="a:9613"}', values: 240x9 stale _x28 86400x29 }
+      - { series: 'packetboat_spool_capacity_low{instance="a:9613"}', values: 1x9 stale _x28 0x29 }
+      - { series: 'up{instance="c:9613", mesh="acme", packetboat_node="c"}', values: 1x69 }
+      - { series: 'packetboat_node_version_info{instance="c:9613", node="dmz"}', values: 1x12 stale _x25 1x29 }
+      - series: packetboat_node_problem{instance="c:9613", node="dmz", severity="warning", subject="spool", kind="spool_too_small"}
+        values: 1x12 stale
+      - series: packetboat_site_state{instance="c:9613", mesh="acme", database="db", origin="dmz", state="stalled", blocked_at="dmz"}
+        values: _x12 1x27 stale
+    promql_expr_test:
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatSpoolTooSmall", node="edge"}', value: 1 }
+          - { labels: '{alertname="PacketboatDown", node="edge"}', value: 1 }
+          - { labels: '{alertname="PacketboatAgentTellsProblem", node="dmz"}', value: 1 }
+          - { labels: '{alertname="PacketboatDataLate", node="dmz"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: a local copy that is down and drops metrics only causes warnings
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - { series: 'packetboat_link_copy_info{instance="a:9613", to="local", database="copy"}', values: 1x69 }
+      - { series: 'packetboat_link_database_info{instance="a:9613", to="local", database="copy"}', values: 1x69 }
+      - { series: 'packetboat_link_up{instance="a:9613", to="local"}', values: 1x9 0x29 1x29 }
+      - { series: 'packetboat_dropped_metrics_total{instance="a:9613", to="local", reason="link_limit"}', values: 0x19 0+60x19 1140x29 }
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="copy", origin="edge", state="behind", blocked_at="edge"}
+        values: _x12 1x27 stale
+      - { series: 'packetboat_site_catch_up_seconds{instance="a:9613", mesh="acme", database="copy", origin="edge"}', values: 600x69 }
+    promql_expr_test:
+      - eval_time: 30m
+        expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="PacketboatLinkDown", severity="warning"}', value: 1 }
+          - { labels: '{alertname="PacketboatLosesMetrics", severity="warning"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
   - name: only a countdown that passes 4 hours or ends notifies again, unless the agent is scraped
     interval: 1m
     input_series:
@@ -530,10 +572,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us-east, at_fault: us-east }
             exp_annotations:
-              summary: An agent or consumer is not responding.
+              summary: us-east is not responding.
               description: Prometheus cannot reach us-east at a:9613. If the process is down, it is not accepting metrics.
               runbook_url: file:///usr/share/doc/packetboat/docs/runbook.md#packetboatdown
-              dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
+              dashboard_url: ""
 
   - name: a site sets its own runbook and Grafana URLs
     interval: 1m
@@ -547,7 +589,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us-east, packetboat_node: us-east, at_fault: us-east }
             exp_annotations:
-              summary: An agent or consumer is not responding.
+              summary: us-east is not responding.
               description: Prometheus cannot reach us-east at a:9613. If the process is down, it is not accepting metrics.
               runbook_url: https://wiki.example.net/runbook#packetboatdown
               dashboard_url: https://dashboards.example.net/d/packetboat-mesh?viewPanel=1

@@ -204,6 +204,9 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
         let description = annotations["description"].as_str().unwrap();
         assert!(description.contains("$labels.node"), "{name} does not name its node");
 
+        let summary = annotations["summary"].as_str().unwrap();
+        assert!(summary.contains("$labels."), "the summary of {name} names no component");
+
         let can_page = alert["labels"]["severity"] != "warning";
         let is_listed = paging_alerts.contains(&format!("`{}`", name.trim_start_matches("Packetboat")));
         assert_eq!(is_listed, can_page, "the manual has the wrong severity for {name}");
@@ -213,7 +216,7 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
             runbook.ends_with(&format!("/docs/runbook.md{{{{ end }}}}#{}", name.to_lowercase())),
             "{runbook}"
         );
-        let panel = panel.split('&').next().unwrap();
+        let panel = panel.trim_end_matches("{{ end }}").split('&').next().unwrap();
         assert!(panels.iter().any(|address| panel.ends_with(address)), "no panel {panel}");
     }
 

@@ -22,6 +22,8 @@ pub(super) enum Symptom {
     LinkDown(&'static str, &'static str),
     /// A node, and the next hop that does not acknowledge its metrics.
     LinkStalled(&'static str, &'static str),
+    /// A consumer whose acknowledgements the broker does not accept.
+    AcksBlocked(&'static str),
     SiteSilent(&'static str),
     ClockSlow(&'static str),
     DropsMetrics(&'static str),
@@ -98,7 +100,7 @@ impl SimulatedScrape<'_> {
             self.add(
                 "packetboat_next_hop_failing",
                 &format!("to='out', next_hop='{next_hop}'"),
-                is_down || is_hung,
+                is_down || is_hung || (*next_hop == "eu" && self.has(Symptom::AcksBlocked(self.node), 30)),
             );
             is_up &= !is_down && !is_hung;
             is_stalled |= is_hung;

@@ -10,7 +10,9 @@ use tests::scratch::ScratchDir;
 use tests::servers::alertmanager::{AlertmanagerServer, bundled_alertmanager_config};
 use tests::wait::{ok_if, poll_until};
 
-use super::fault_series::Symptom::{ClockSlow, DropsMetrics, LinkDown, LinkStalled, ScrapeFails, SiteSilent};
+use super::fault_series::Symptom::{
+    AcksBlocked, ClockSlow, DropsMetrics, LinkDown, LinkStalled, ScrapeFails, SiteSilent,
+};
 use super::fault_series::{CARBON, END_TIME, SCRAPE_INTERVAL, Symptom, input_series};
 use super::{WAIT_TIMEOUT, deploy_path, run_promtool};
 
@@ -54,6 +56,22 @@ const FAULTS: &[FaultCase] = &[
         notified: &["critical DataLate eu us sa dmz"],
         inhibited: &[
             "critical LinkStalled eu us sa",
+            "critical AgentSilent us us",
+            "critical AgentSilent sa sa",
+            "critical AgentSilent dmz dmz",
+        ],
+    },
+    FaultCase {
+        name: "the broker blocks publishers, and only the consumers notice",
+        symptoms: &[
+            AcksBlocked("c1"),
+            AcksBlocked("c2"),
+            SiteSilent("us"),
+            SiteSilent("sa"),
+            SiteSilent("dmz"),
+        ],
+        notified: &["critical DataLate eu us sa dmz"],
+        inhibited: &[
             "critical AgentSilent us us",
             "critical AgentSilent sa sa",
             "critical AgentSilent dmz dmz",

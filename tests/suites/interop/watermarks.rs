@@ -174,6 +174,15 @@ fn the_watermark_holds_through_rabbitmq_and_two_consumers() {
         ok_if(sinks[0].ledger().has_metric(&metric_name), &metric_name)
     });
 
+    for name in [
+        metric_name.replace("complete_until", "watermark_age_seconds"),
+        metric_name
+            .replace("complete_until", "covers_all_writers")
+            .replace(".site", ""),
+    ] {
+        poll_until(WAIT_TIMEOUT, &name, || ok_if(sinks[0].ledger().has_metric(&name), &name));
+    }
+
     poll_until(WAIT_TIMEOUT, "an audit that proves the way through the broker", || {
         let audit =
             String::from_utf8(run_packetboat(&["audit", "-t", topology.to_str().unwrap()]).stdout).unwrap();

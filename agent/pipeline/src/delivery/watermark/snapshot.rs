@@ -149,13 +149,23 @@ impl WatermarkTracker {
         }
 
         let mut metrics = Vec::new();
+        let mut covers_all_writers = BTreeMap::new();
         for site in self.snapshot(&ClockOffsets::new(), now).sites {
-            let suffix = format!(
-                "complete_until.{}.{}",
-                to_metric_path_segment(&site.database),
-                to_metric_path_segment(&site.origin)
-            );
-            metrics.push((suffix, site.complete_until.map_or(0, WallTime::seconds)));
+            let database = to_metric_path_segment(&site.database);
+            let path = format!("{database}.{}", to_metric_path_segment(&site.origin));
+
+            metrics
+                .push((format!("complete_until.{path}"), site.complete_until.map_or(0, WallTime::seconds)));
+            if let Some(time) = site.complete_until {
+                metrics
+                    .push((format!("watermark_age_seconds.{path}"), now.since(time).as_secs().cast_signed()));
+            }
+            *covers_all_writers.entry(database).or_insert(true) &=
+                site.covers_all_writers || site.writers == 1;
+        }
+
+        for (database, covers_all) in covers_all_writers {
+            metrics.push((format!("covers_all_writers.{database}"), covers_all.into()));
         }
         metrics
     }

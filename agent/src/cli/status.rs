@@ -62,6 +62,9 @@ pub(super) struct StatusArguments {
     /// and 3 if the check itself fails or an agent's state is unknown
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub(super) check: bool,
+    /// With `--check`, report only this agent, and the faults that delay its metrics. Implies `-t`
+    #[arg(long, value_name = "NAME", requires = "check")]
+    site: Option<String>,
 }
 
 /// Returns the result of `--check`.
@@ -70,11 +73,19 @@ pub(super) fn run_nagios_check(arguments: &StatusArguments) -> NagiosResult {
         return NagiosResult::new(NagiosState::Unknown, format_args!("{error:#}"));
     }
 
-    let Some(topology) = &arguments.topology else {
+    if arguments.topology.is_none() && arguments.site.is_none() {
         return nagios_check_for_node(&arguments.single_node(), &arguments.tls);
-    };
+    }
+
+    let topology = arguments
+        .topology
+        .as_deref()
+        .unwrap_or(Path::new(DEFAULT_TOPOLOGY_FILE));
     match fetch_mesh_status(topology, arguments) {
-        Ok(mesh) => NagiosResult::from_overview(&mesh.overview),
+        Ok(mesh) => match &arguments.site {
+            Some(site) => NagiosResult::for_site(&mesh.overview, site),
+            None => NagiosResult::from_overview(&mesh.overview),
+        },
         Err(CliError::InvalidTopology(errors)) => {
             NagiosResult::new(NagiosState::Unknown, errors.lines().next().unwrap_or_default())
         }

@@ -117,6 +117,37 @@ impl NagiosResult {
         )
     }
 
+    /// Creates the result for one site. It is OK only if the site's metrics are known to arrive.
+    pub(super) fn for_site(overview: &MeshOverview, name: &str) -> Self {
+        let agents = overview.nodes.iter().filter(|node| node.kind == NodeKind::Agent);
+        let Some(site) = agents.clone().find(|agent| agent.name == name) else {
+            let mut names: Vec<_> = agents.map(|agent| agent.name.as_str()).collect();
+            names.sort_unstable();
+            let text = format!("--site {name}: the topology has no such agent; it has {}", names.join(", "));
+            return Self::new(NagiosState::Unknown, text);
+        };
+
+        let problems = overview.problems_of_site(name);
+        if problems.is_empty() {
+            if site.is_unobserved() {
+                let text = format!("site {name}: there is no status, health report or watermark");
+                return Self::new(NagiosState::Unknown, text);
+            }
+            if let Some(watermark) = site
+                .watermarks
+                .first()
+                .filter(|watermark| watermark.until_ms.is_none())
+            {
+                let reason = watermark.waits_for.as_deref().unwrap_or_default();
+                return Self::new(
+                    NagiosState::Unknown,
+                    format!("site {name}: its watermark is unknown: {reason}"),
+                );
+            }
+        }
+        Self::from_problems(&format!("site {name}"), problems.into_iter(), site.stats.waiting_metrics)
+    }
+
     pub(in crate::cli) fn print(&self) -> ExitCode {
         // Nagios reads only the first line for the state, and may run this on a pseudo-terminal.
         let (first_line, details) = self.text.split_once('\n').unwrap_or((&self.text, ""));

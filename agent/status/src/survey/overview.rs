@@ -271,6 +271,29 @@ impl MeshOverview {
             producers: top_producers(results),
         }
     }
+
+    /// The problems of one site, and the faults that delay its metrics. Causes come first, worst first.
+    pub fn problems_of_site(&self, site: &str) -> Vec<&StatusProblem> {
+        let consequences: Vec<_> = self
+            .consequences
+            .iter()
+            .filter(|entry| entry.concerns(site))
+            .map(|entry| &entry.problem)
+            .collect();
+        let causes: BTreeSet<_> = consequences
+            .iter()
+            .filter_map(|problem| problem.caused_by.as_ref())
+            .collect();
+
+        let mut problems = Vec::new();
+        for entry in &self.problems {
+            if entry.concerns(site) || entry.components.iter().any(|component| causes.contains(component)) {
+                problems.push(&entry.problem);
+            }
+        }
+        problems.extend(consequences);
+        problems
+    }
 }
 
 /// Counts the agents and consumers. A node that by design can only be heard, such as one in a DMZ, is not missing.
@@ -356,6 +379,12 @@ impl MeshProblem {
             self.problem.component = first.clone();
         }
         Self { components, ..self }
+    }
+
+    fn concerns(&self, node: &str) -> bool {
+        self.nodes.iter().any(|name| name == node)
+            || self.affected.contains(node)
+            || self.components.contains(&Component::node(node))
     }
 
     /// Lower is worse. An ongoing loss sorts before a node that is down, but after the queue that may be causing it.

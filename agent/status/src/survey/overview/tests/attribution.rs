@@ -272,3 +272,23 @@ fn a_broker_that_rejects_every_login_has_lost_its_users() {
     assert_eq!(problem.headline.as_deref(), Some("broker mq rejects all logins"));
     assert!(problem.remedy.contains("Install its bundle again"), "{problem:?}");
 }
+
+#[test]
+fn a_site_has_its_own_problems_and_those_of_its_route() {
+    let cut_off = Mesh::healthy().with_outage(&["us"], "mq", LinkErrorKind::Unreachable);
+    let one_consumer = Mesh::healthy().with_outage(&["two"], "mq", LinkErrorKind::Unreachable);
+
+    for (mesh, expected) in [
+        (cut_off, [Some("path from us to mq"), None]),
+        (Mesh::healthy().with_stalled_site(10), [Some("node us"), None]),
+        (one_consumer, [None, None]),
+        (without_carbon(), [Some("database g:2003"); 2]),
+    ] {
+        let overview = mesh.survey(false);
+        let culprits = ["us", "eu"].map(|site| {
+            let problems = overview.problems_of_site(site);
+            problems.first().map(|problem| problem.component.to_string())
+        });
+        assert_eq!(culprits, expected.map(|name| name.map(str::to_owned)));
+    }
+}

@@ -51,4 +51,5 @@ mod stomp_clients;
 mod supported_versions;
 mod topology_commands;
 mod verified_senders;
+mod watermark_check;
 mod watermarks;

@@ -1,0 +1,377 @@
+#!/usr/bin/python3
+"""A Nagios plugin that checks a Graphite target up to the watermark of a Packetboat site.
+
+Each run evaluates the data points between the watermark of the previous run and the current one. Points that an outage
+has delayed are therefore neither missed nor mistaken for silence.
+"""
+
+from __future__ import annotations
+
+import argparse
+import base64
+import http.client
+import json
+import math
+import os
+import re
+import sys
+import time
+import urllib.parse
+import urllib.request
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import NoReturn
+
+OK, WARNING, CRITICAL, UNKNOWN = range(4)
+STATUS_NAMES = ["OK", "WARNING", "CRITICAL", "UNKNOWN"]
+
+STATE_FORMAT = 1
+FIRST_RUN_SECONDS = 300
+# A longer interval is spread over several runs, to limit the load on graphite-web.
+MAX_RUN_SECONDS = 3600
+WATERMARK_LOOKBACK_SECONDS = 3600
+USUAL_STEP_SECONDS = 60
+MAX_FINDINGS_IN_SUMMARY = 3
+MAX_FINDINGS = 50
+
+
+class CheckError(Exception):
+    """The check cannot be carried out."""
+
+
+@dataclass
+class Series:
+    """A series from graphite-web. Each value covers the `step` seconds from its timestamp."""
+
+    name: str
+    start: int
+    step: int
+    values: list[float | None]
+
+    def points_completed_by(self, end: int) -> list[tuple[int, float | None]]:
+        count = max(0, (end - self.start) // self.step)
+        return [(self.start + index * self.step, value) for index, value in enumerate(self.values[:count])]
+
+    def last_value(self) -> float | None:
+        for value in reversed(self.values):
+            if value is not None:
+                return value
+        return None
+
+
+@dataclass
+class Threshold:
+    """A Nagios threshold range, such as `10`, `10:`, `~:10` or `@10:20`."""
+
+    low: float
+    high: float
+    alerts_inside: bool
+
+    def is_breached_by(self, value: float) -> bool:
+        return (self.low <= value <= self.high) == self.alerts_inside
+
+
+@dataclass
+class State:
+    """What the previous run has evaluated, and its result."""
+
+    evaluated_until: int | None = None
+    status: int = UNKNOWN
+    findings: list[str] = field(default_factory=lambda: ["nothing has been evaluated yet"])
+
+
+class Graphite:
+    """The render API of graphite-web."""
+
+    def __init__(self, url: str, credentials_file: Path | None, timeout: int) -> None:
+        self.url = url.rstrip("/")
+        self.deadline = time.monotonic() + timeout
+        self.credentials = credentials_file.read_bytes().strip() if credentials_file else None
+
+    def fetch(self, target: str, start: int, end: int) -> list[Series]:
+        query = {"target": target, "from": start, "until": end, "format": "raw", "noCache": "true"}
+        request = urllib.request.Request(f"{self.url}/render?{urllib.parse.urlencode(query)}")
+        if self.credentials:
+            request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(self.credentials).decode()}")
+
+        try:
+            with urllib.request.urlopen(request, timeout=max(1, self.deadline - time.monotonic())) as response:
+                text = response.read().decode(errors="replace")
+        except (OSError, http.client.HTTPException) as error:
+            raise CheckError(f"cannot query {self.url} for {target}: {error}") from error
+
+        try:
+            return [parse_series(line) for line in text.splitlines()]
+        except ValueError as error:
+            raise CheckError(f"the response of {self.url} is not from Graphite's render API; check --url") from error
+
+
+def parse_series(line: str) -> Series:
+    """Parses `NAME,START,END,STEP|VALUE,VALUE`. The name may contain both separators."""
+    header, fields = line.rsplit("|", 1)
+    name, start, _, step = header.rsplit(",", 3)
+
+    values: list[float | None] = []
+    for text in fields.split(",") if fields else []:
+        is_missing = text == "None" or math.isnan(float(text))
+        values.append(None if is_missing else float(text))
+    return Series(name, int(float(start)), max(1, int(float(step))), values)
+
+
+def to_path_segment(name: str) -> str:
+    return "_".join(re.findall(r"[A-Za-z0-9_-]+", name))
+
+
+def fetch_watermark(graphite: Graphite, site: str, database: str | None, now: int) -> tuple[int, str]:
+    """Returns the watermark of `site`, which is 0 if it is unknown, and the series that it is from."""
+    site = to_path_segment(site)
+    databases = to_path_segment(database) if database else "*"
+    start = now - WATERMARK_LOOKBACK_SECONDS
+
+    target = f"carbon.packetboat.*.complete_until.{databases}.{site}"
+    reports: dict[str, dict[str, tuple[int, str]]] = {}
+    for series in graphite.fetch(target, start, now):
+        node, _, database_name, _ = series.name.split(".")[2:]
+        reports.setdefault(database_name, {})[node] = (int(series.last_value() or 0), series.name)
+    if not reports:
+        raise CheckError(f"Graphite has no series {target}; check --site, and `self_metrics` in the topology")
+
+    covering_writers = set()
+    for series in graphite.fetch(f"carbon.packetboat.*.covers_all_writers.{databases}", start, now):
+        if series.last_value() == 1:
+            node, _, database_name = series.name.split(".")[2:]
+            covering_writers.add((database_name, node))
+
+    # A database that only the site itself writes to is its local copy, unless there is no other.
+    remote_databases = [name for name, writers in reports.items() if list(writers) != [site]]
+
+    watermarks = []
+    for name in remote_databases or reports:
+        covering = [report for node, report in reports[name].items() if (name, node) in covering_writers]
+        watermarks.append(max(covering) if covering else min(reports[name].values()))
+    return min(watermarks)
+
+
+def fetch_interval(graphite: Graphite, target: str, start: int, end: int) -> list[Series]:
+    """Fetches `target`, including the point that covers `start`."""
+    all_series = graphite.fetch(target, start - USUAL_STEP_SECONDS, end)
+    if not all_series:
+        raise CheckError(f"no series matches {target}")
+
+    step = max(series.step for series in all_series)
+    if step > USUAL_STEP_SECONDS:
+        return graphite.fetch(target, start - step, end)
+    return all_series
+
+
+def find_breach(series: Series, threshold: Threshold | None, start: int, end: int) -> str | None:
+    """Describes the points that breach `threshold`, and were completed after `start`."""
+    if threshold is None:
+        return None
+
+    breaches = []
+    for timestamp, value in series.points_completed_by(end):
+        if timestamp + series.step > start and value is not None and threshold.is_breached_by(value):
+            breaches.append((timestamp, value))
+    if not breaches:
+        return None
+
+    first_time, first_value = breaches[0]
+    text = f"{series.name} was {first_value:g} at {format_time(first_time)}"
+    if len(breaches) > 1:
+        text += f" ({len(breaches)} points until {format_time(breaches[-1][0])})"
+    return text
+
+
+def find_silence(series: Series, limit: int | None, start: int, end: int) -> str | None:
+    """Describes a gap of at least `limit` seconds that is still open, or has ended after `start`."""
+    if limit is None:
+        return None
+
+    gap_start = series.start
+    gap_end = series.start
+    has_value = False
+    ended_gap = None
+    for timestamp, value in series.points_completed_by(end):
+        if value is None:
+            gap_end = timestamp + series.step
+            continue
+
+        # The time before the first value of a new series is no gap.
+        if has_value and gap_end > start and gap_end - gap_start >= limit:
+            ended_gap = f"{series.name} was silent from {format_time(gap_start)} to {format_time(gap_end)}"
+        has_value = True
+        gap_start = gap_end = timestamp + series.step
+
+    if gap_end - gap_start < limit:
+        return ended_gap
+    return f"{series.name} is silent since {format_time(gap_start)}{'' if has_value else ' or earlier'}"
+
+
+def evaluate(graphite: Graphite, options: argparse.Namespace, previous: State, complete_until: int) -> State:
+    """Evaluates the points that have become complete since the `previous` run. Without any, its result stands."""
+    start = previous.evaluated_until or complete_until - FIRST_RUN_SECONDS
+    end = min(complete_until, start + MAX_RUN_SECONDS)
+    if end <= start:
+        return previous
+
+    # A gap that reaches the limit in this interval may have begun before it.
+    lookback = options.silent + USUAL_STEP_SECONDS if options.silent else 0
+    all_series = fetch_interval(graphite, options.target, start - 2 * lookback, end)
+
+    new_values: list[float | None] = []
+    findings = []
+    for series in all_series:
+        new_values += [value for timestamp, value in series.points_completed_by(end) if timestamp + series.step > start]
+        if breach := find_breach(series, options.critical, start, end):
+            findings.append((CRITICAL, breach))
+        elif breach := find_breach(series, options.warning, start, end):
+            findings.append((WARNING, breach))
+        if silence := find_silence(series, options.silent, start, end):
+            findings.append((CRITICAL, silence))
+
+    if findings:
+        findings.sort(key=lambda finding: -finding[0])
+        return State(end, findings[0][0], [text for _, text in findings])
+    if not new_values:
+        return State(end, previous.status, previous.findings)
+    if not options.silent and all(value is None for value in new_values):
+        return State(end, UNKNOWN, [f"{options.target} has no values since {format_time(start)}"])
+    return State(end, OK, [f"{len(all_series)} series within limits"])
+
+
+def load_state(path: Path) -> State:
+    try:
+        fields = json.loads(path.read_text())
+        if fields["format"] != STATE_FORMAT:
+            raise ValueError(f"unknown format {fields['format']}")
+        return State(fields["evaluated_until"], fields["status"], fields["findings"])
+    except FileNotFoundError:
+        return State()
+    except (KeyError, TypeError, ValueError) as error:
+        raise CheckError(f"{path} is not a state file of this plugin ({error}); choose another --state-file") from error
+
+
+def save_state(path: Path, state: State) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    new_path = path.with_name(f"{path.name}.{os.getpid()}")
+    with new_path.open("w") as file:
+        json.dump({"format": STATE_FORMAT, **asdict(state)}, file)
+        file.flush()
+        os.fsync(file.fileno())
+    new_path.replace(path)
+
+
+def format_time(timestamp: int) -> str:
+    is_today = time.gmtime(timestamp)[:3] == time.gmtime()[:3]
+    return time.strftime("%H:%M:%S UTC" if is_today else "%Y-%m-%d %H:%M:%S UTC", time.gmtime(timestamp))
+
+
+def print_result(status: int, summary: str, performance_data: str = "", details: list[str] | None = None) -> None:
+    """Nagios treats anything after a `|` as performance data."""
+    first_line = f"GRAPHITE {STATUS_NAMES[status]} - {summary}".replace("|", "/")
+    print(f"{first_line} | {performance_data}" if performance_data else first_line)
+    for line in details or []:
+        print(line.replace("|", "/"))
+
+
+def run_check(options: argparse.Namespace) -> int:
+    now = int(time.time())
+    graphite = Graphite(options.url, options.credentials_file, options.timeout)
+    state = load_state(options.state_file)
+
+    watermark, source = fetch_watermark(graphite, options.site, options.database, now)
+    if watermark > 0:
+        state = evaluate(graphite, options, state, min(watermark, now) - options.delay)
+        save_state(options.state_file, state)
+
+    status = state.status
+    summary = "; ".join(state.findings[:MAX_FINDINGS_IN_SUMMARY])
+    details = []
+    if len(state.findings) > MAX_FINDINGS_IN_SUMMARY:
+        summary += f"; and {len(state.findings) - MAX_FINDINGS_IN_SUMMARY} more"
+        details = state.findings[:MAX_FINDINGS]
+
+    lag = "U"
+    is_behind = True
+    if state.evaluated_until is not None:
+        summary += f"; checked until {format_time(state.evaluated_until)}"
+        lag = f"{now - state.evaluated_until}s"
+        is_behind = now - state.evaluated_until - options.delay > options.max_lag
+    if is_behind:
+        reason = f"by {(now - state.evaluated_until) // 60} min" if state.evaluated_until else "by an unknown time"
+        summary = f"site {options.site} is behind {reason}: {summary}"
+        details.append(f"The watermark is from {source}{'' if watermark else ', which has no recent value'}.")
+        if status == OK:
+            status = UNKNOWN
+
+    print_result(status, summary, f"lag={lag};;;0", details)
+    return status
+
+
+def parse_threshold(text: str) -> Threshold:
+    low, _, high = text.removeprefix("@").rpartition(":")
+    try:
+        threshold = Threshold(-math.inf if low == "~" else float(low or 0), float(high or "inf"), text.startswith("@"))
+        if (low or high) and threshold.low <= threshold.high:
+            return threshold
+    except ValueError:
+        pass
+    raise argparse.ArgumentTypeError(f"{text!r} is not a range such as 10 (0 to 10), 10: (at least 10) or ~:10")
+
+
+def parse_seconds(text: str) -> int:
+    match = re.fullmatch(r"([0-9]+)([smh]?)", text)
+    if not match:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a duration such as 90s, 5m or 1h")
+    return int(match[1]) * {"m": 60, "h": 3600}.get(match[2], 1)
+
+
+class PluginArgumentParser(argparse.ArgumentParser):
+    """Nagios would read the usual exit status of a usage error as CRITICAL."""
+
+    def error(self, message: str) -> NoReturn:
+        raise CheckError(message)
+
+
+def parse_options() -> argparse.Namespace:
+    parser = PluginArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("--url", required=True, help="the base URL of graphite-web")
+    add("--site", required=True, help="the agent that accepts the target's metrics")
+    add("--target", required=True, help="any Graphite target, such as 'us.*.load'")
+    add("--state-file", required=True, type=Path, metavar="FILE", help="where this check, and no other, saves its position")
+    add("-w", "--warning", type=parse_threshold, metavar="RANGE", help="warn about any value outside this range")
+    add("-c", "--critical", type=parse_threshold, metavar="RANGE", help="any value outside this range is critical")
+    add("--silent", type=parse_seconds, metavar="DURATION", help="a series without a value for this long is critical")
+    add("--delay", type=parse_seconds, default="30s", metavar="DURATION",
+        help="how long producers take to send a point (default: %(default)s)")
+    add("--max-lag", type=parse_seconds, default="4m", metavar="DURATION",
+        help="with an older watermark, the site is behind (default: %(default)s)")
+    add("--database", metavar="HOST:PORT", help="use only the watermarks for this database")
+    add("--credentials-file", type=Path, metavar="FILE", help="a file with USER:PASSWORD for basic authentication")
+    add("-t", "--timeout", type=parse_seconds, default="30s", metavar="DURATION",
+        help="how long to wait for graphite-web (default: %(default)s)")
+
+    options = parser.parse_args()
+    if not (options.warning or options.critical or options.silent):
+        parser.error("nothing to check; pass --warning, --critical or --silent")
+    if options.silent == 0:
+        parser.error("--silent must be longer than the interval between two points")
+    url = urllib.parse.urlsplit(options.url)
+    if url.scheme not in ("http", "https") or url.username:
+        parser.error("--url must begin with http:// or https://, and credentials belong in --credentials-file")
+    return options
+
+
+def main() -> int:
+    try:
+        return run_check(parse_options())
+    # Python's exit status for an uncaught exception would mean WARNING.
+    except Exception as error:  # noqa: BLE001
+        print_result(UNKNOWN, str(error))
+        return UNKNOWN
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -7,14 +7,14 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use forwarder::WallTime;
+use forwarder::{TimeRange, WallTime};
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use topology::model::OverflowPolicy;
 
 use crate::change::{self, ChangedBatchTotals, SpoolChange, SpoolChangeError};
 use crate::file::{self, SpoolOpenError};
-use crate::ids::BatchDeliveryState::{self, Queued, SetAside, Unacknowledged};
+use crate::ids::BatchDeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::replay::queue::ReplayQueue;
 use crate::report::{self, SpoolLinkReport};
@@ -52,8 +52,12 @@ pub struct StoredBatchFilter<'a> {
     pub set_aside: bool,
     /// Include batches that are waiting for an end-to-end acknowledgement.
     pub unacknowledged: bool,
+    /// Include delivered batches that are retained for replay, but not the copies that a replay has made of them.
+    pub held: bool,
     /// Include these batches in retry backoff, if they are still queued.
     pub in_backoff: &'a [BatchInBackoff],
+    /// Only batches that may have a line with a timestamp in this range.
+    pub timestamps: Option<TimeRange>,
 }
 
 /// A batch in retry backoff. This state exists only in the running agent.
@@ -295,11 +299,11 @@ impl ReadOnlySpool {
             .matching_ranges(filter)
             .map_err(|cause| self.to_open_error(cause))?;
         let mut cursor = BatchRowId::NONE;
-        let mut bodies = BatchBodyReader::default();
+        let mut bodies = BatchBodyReader::without_compression();
 
         // Read one batch at a time, so that each read is short regardless of batch size.
         while let Some(id) = self
-            .next_batch_in(&ranges, cursor)
+            .next_selected_batch(&ranges, filter.timestamps, cursor)
             .map_err(|cause| self.to_open_error(cause))?
         {
             cursor = id;
@@ -334,6 +338,10 @@ impl ReadOnlySpool {
             if filter.unacknowledged {
                 ranges.push(SameStateDeliveries { link, state: Unacknowledged, rows: ALL_ROWS });
             }
+            // A running agent may deliver a batch between two queries, so the later state is searched last.
+            if filter.held {
+                ranges.push(SameStateDeliveries { link, state: Held, rows: ALL_ROWS });
+            }
 
             for batch in filter.in_backoff.iter().filter(|batch| batch.link == name) {
                 ranges.push(SameStateDeliveries {
@@ -346,6 +354,26 @@ impl ReadOnlySpool {
         Ok(ranges)
     }
 
+    /// The first batch after `cursor` that is in one of `ranges`, and overlaps `timestamps`.
+    fn next_selected_batch(
+        &self,
+        ranges: &[SameStateDeliveries],
+        timestamps: Option<TimeRange>,
+        mut cursor: BatchRowId,
+    ) -> Result<Option<BatchRowId>, rusqlite::Error> {
+        // Each condition skips the batches that it rules out, until both agree.
+        while let Some(id) = self.next_batch_in(ranges, cursor)? {
+            let Some(timestamps) = timestamps else {
+                return Ok(Some(id));
+            };
+            match inspection::first_batch_overlapping(&self.db, id, timestamps)? {
+                Some(next_id) if next_id > id => cursor = BatchRowId(next_id.0 - 1),
+                result => return Ok(result),
+            }
+        }
+        Ok(None)
+    }
+
     /// The first batch after `cursor` that is in one of `ranges`.
     fn next_batch_in(
         &self,
@@ -356,9 +384,11 @@ impl ReadOnlySpool {
 
         for SameStateDeliveries { link, state, rows } in ranges {
             let unread_rows = cursor.next().max(*rows.start())..=*rows.end();
-            let Some(id) = deliveries::first_batch_in_state(&self.db, *link, *state, &unread_rows)? else {
-                continue;
+            let first_id = match state {
+                Held => held::first_original(&self.db, *link, &unread_rows)?,
+                _ => deliveries::first_batch_in_state(&self.db, *link, *state, &unread_rows)?,
             };
+            let Some(id) = first_id else { continue };
             if lowest_id.is_none_or(|lowest_id| id < lowest_id) {
                 lowest_id = Some(id);
             }

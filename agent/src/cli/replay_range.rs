@@ -3,15 +3,14 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
-use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
-use status::losses::format_date_time;
+use forwarder::{RoundedDuration, TimeRange, WallTime};
 use tokio::time::sleep;
 
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
-use crate::cli::time_argument::TimeArgument;
+use crate::cli::time_argument::{TimeArgument, parse_time_argument, time_range};
 
 /// A replay that goes back further may reach beyond whisper's finest archive.
 const OLD_REPLAY_AGE: Duration = Duration::from_secs(4 * 3600);
@@ -31,22 +30,8 @@ pub(super) struct ReplayRangeArguments {
 
 impl ReplayRangeArguments {
     pub(super) fn to_time_range(&self, now: WallTime) -> Result<TimeRange> {
-        let from = self.from.period.first;
-        ensure!(
-            from <= now,
-            "`--from` ({} UTC) is in the future; it is now {} UTC. Add the offset to a local time, as in 09:10+01:00",
-            format_date_time(from),
-            format_date_time(now)
-        );
-
-        let to = self.to.map_or(now, |to| to.end_of_range_from(self.from, now));
-        ensure!(
-            from <= to,
-            "`--from` ({} UTC) is after `--to` ({}); include the date",
-            format_date_time(from),
-            format_date_time(to)
-        );
-        Ok(TimeRange { first: from, last: to.min(now) })
+        let range = time_range(self.from, self.to, now)?;
+        Ok(TimeRange { last: range.last.min(now), ..range })
     }
 }
 
@@ -69,14 +54,6 @@ pub(super) fn warn_and_wait_if_old(from: WallTime, now: WallTime, is_dry_run: bo
         block_on(async { sleep(OLD_REPLAY_START_DELAY).await })?;
     }
     Ok(())
-}
-
-/// Parses the value of `--from` or `--to`.
-fn parse_time_argument(text: &str) -> Result<TimeArgument, &'static str> {
-    TimeArgument::parse(text, Clock::system().now()).ok_or(
-        "expected a UTC time such as 09:10 or \"2026-12-18 09:10\", a time with an offset such as 09:10+01:00, or a \
-         duration such as 2h for two hours ago",
-    )
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! `packetboat spool`: inspects and modifies the spool of a running or stopped agent.
 
 mod change;
+mod export;
 mod replay;
 mod selector;
 
@@ -11,20 +12,18 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
 use forwarder::humanize::{format_count, format_thousands};
-use forwarder::remote_write::LineConversionOmissions;
 use forwarder::{Clock, WallTime};
-use spool::{BatchInBackoff, DeadLetter, ReadOnlySpool, SpoolChangeError, StoredBatch, StoredBatchFilter};
+use spool::{DeadLetter, ReadOnlySpool};
 
 use crate::cli::CliError;
-use crate::cli::control::query_agent;
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::{PipeTolerantWriter, ignore_broken_pipe};
 use crate::cli::spool::change::{SpoolDiscardArguments, SpoolMoveArguments, SpoolRetryArguments};
+use crate::cli::spool::export::SpoolExportArguments;
 use crate::cli::spool::replay::SpoolReplayArguments;
 use crate::cli::spool::selector::SpoolSelectorArguments;
 use crate::cli::status::screen::{TableCell, TerminalCapabilities};
 use crate::cli::wrap;
-use crate::node::control::ControlRequest;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolSubcommand {
@@ -32,7 +31,7 @@ pub(super) enum SpoolSubcommand {
     Status(SpoolSelectorArguments),
     /// Verify the spool's counters and batch checksums; exits with 1 if there are errors
     Verify(SpoolSelectorArguments),
-    /// Print the undelivered metrics in Graphite plaintext format, oldest first
+    /// Print or search the metrics in the spool, in Graphite plaintext format and oldest first
     Export(SpoolExportArguments),
     /// Retry set-aside (quarantined) batches now, without waiting for the next scheduled retry
     Retry(SpoolRetryArguments),
@@ -61,37 +60,12 @@ pub(super) enum SpoolSubcommand {
     },
 }
 
-/// Exports all undelivered batches unless an option selects a state.
-#[derive(Debug, clap::Args)]
-pub(in crate::cli) struct SpoolExportArguments {
-    #[command(flatten)]
-    spool: SpoolSelectorArguments,
-    /// Export only batches for this link
-    #[arg(long)]
-    link: Option<String>,
-    /// Export queued and unacknowledged batches, including those in retry backoff
-    #[arg(long)]
-    waiting: bool,
-    /// Export batches that a broker has confirmed and no consumer has acknowledged
-    #[arg(long)]
-    unacknowledged: bool,
-    /// Export batches that the next hop explicitly rejected
-    #[arg(long)]
-    set_aside: bool,
-    /// Export batches that the running agent has put in retry backoff because they may have caused a failure
-    #[arg(long)]
-    resting: bool,
-    /// Prefix each line with its batch sequence number (ORIGIN:EPOCH:SEQ) and queue, separated by tabs
-    #[arg(long)]
-    numbers: bool,
-}
-
 pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
     match command {
         SpoolSubcommand::Status(spool) => print_status(&ReadOnlySpool::open(&spool.find_dir_to_read()?)?),
         SpoolSubcommand::Verify(spool) => verify(&ReadOnlySpool::open(&spool.find_dir_to_read()?)?),
         // An export rescues data, so it fails if its reader closes the pipe early.
-        SpoolSubcommand::Export(arguments) => export(arguments),
+        SpoolSubcommand::Export(arguments) => arguments.run(),
         SpoolSubcommand::Retry(arguments) => arguments.run(),
         SpoolSubcommand::Replay(arguments) => arguments.run(),
         SpoolSubcommand::Move(arguments) => arguments.run(),
@@ -159,115 +133,6 @@ fn verify(spool: &ReadOnlySpool) -> Result<(), CliError> {
         writeln!(out, "{error}")?;
     }
     Err(anyhow!("found {} in the spool", format_count(errors.len() as u64, "error", "errors")).into())
-}
-
-fn export(arguments: &SpoolExportArguments) -> Result<(), CliError> {
-    let SpoolExportArguments {
-        spool,
-        link,
-        waiting,
-        unacknowledged,
-        set_aside,
-        resting,
-        numbers,
-    } = arguments;
-    let dir = spool.find_dir_to_read()?;
-    let spool_file = ReadOnlySpool::open(&dir)?;
-    if let Some(name) = link {
-        // An empty export would suggest that the link has no backlog.
-        let known_links: Vec<String> = spool_file.link_reports()?.into_iter().map(|link| link.name).collect();
-        if !known_links.contains(name) {
-            return Err(anyhow::Error::from(SpoolChangeError::NoSuchLink {
-                name: name.clone(),
-                known: known_links,
-            })
-            .into());
-        }
-    }
-
-    note_open_buckets(&spool_file)?;
-
-    let exports_all = !(*waiting || *unacknowledged || *set_aside || *resting);
-    // Retry backoff state exists only in a running agent.
-    let batches_in_backoff: Option<Vec<BatchInBackoff>> = if *resting {
-        query_agent(&dir, &ControlRequest::ListBatchesInBackoff)?
-    } else {
-        None
-    };
-    let filter = StoredBatchFilter {
-        link: link.as_deref(),
-        queued: *waiting || exports_all,
-        unacknowledged: *unacknowledged || *waiting || exports_all,
-        set_aside: *set_aside || exports_all,
-        in_backoff: batches_in_backoff.as_deref().unwrap_or_default(),
-    };
-
-    let mut out = io::BufWriter::new(io::stdout().lock());
-    let mut unreadable_batches = 0_u64;
-    let mut omissions = LineConversionOmissions::default();
-    let result =
-        spool_file.visit_batches(&filter, |StoredBatch { global_id, queue, lines, omitted, .. }| {
-            omissions += omitted;
-            match lines {
-                Ok(lines) if *numbers => {
-                    let global_id = global_id.to_public_string();
-                    for line in lines.split_inclusive(|&byte| byte == b'\n') {
-                        write!(out, "{global_id}\t{queue}\t")?;
-                        out.write_all(line)?;
-                    }
-                    Ok(())
-                }
-                Ok(lines) => out.write_all(&lines),
-                Err(error) => {
-                    unreadable_batches += 1;
-                    // If standard error is closed, the exit code still reports the failure.
-                    drop(writeln!(
-                        io::stderr(),
-                        "batch {} cannot be read: {error}",
-                        global_id.to_public_string()
-                    ));
-                    Ok(())
-                }
-            }
-        });
-
-    // Report corruption even if writing has failed too.
-    if unreadable_batches > 0 {
-        let error = anyhow!(
-            "{} cannot be read; run `packetboat spool verify` for details",
-            format_count(unreadable_batches, "batch", "batches")
-        );
-        return Err(error.into());
-    }
-    result?;
-    out.flush()?;
-
-    if filter.unacknowledged {
-        change::ensure_no_unacked_evicted(&dir, link.as_deref())?;
-    }
-    Ok(ensure_no_sample_omitted(omissions)?)
-}
-
-/// Fails if an export lacks samples, so that nobody deletes the spool in the belief that it has been saved.
-fn ensure_no_sample_omitted(omissions: LineConversionOmissions) -> anyhow::Result<()> {
-    let mut missing = Vec::new();
-    if omissions.long_samples > 0 {
-        missing.push(format_count(
-            omissions.long_samples,
-            "sample with very long labels",
-            "samples with very long labels",
-        ));
-    }
-    if omissions.histograms > 0 {
-        missing.push(format_count(omissions.histograms, "native histogram", "native histograms"));
-    }
-
-    anyhow::ensure!(
-        missing.is_empty(),
-        "the export lacks {}, which text lines cannot represent; keep the spool, and let an agent deliver them",
-        missing.join(" and ")
-    );
-    Ok(())
 }
 
 fn mark_reviewed(dir: &Path) -> Result<(), CliError> {

@@ -1,11 +1,13 @@
-//! Parses times as people type them, or paste them from a log, an alert or a dashboard. Pure.
+//! Parses times as people type them, or paste them from a log, an alert or a dashboard.
 
 use std::time::Duration;
 
-use forwarder::{TimeRange, WallTime};
+use anyhow::{Result, ensure};
+use forwarder::{Clock, TimeRange, WallTime};
 use jiff::Timestamp;
 use jiff::fmt::strtime;
 use jiff::tz::Offset;
+use status::losses::format_date_time;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -160,6 +162,34 @@ impl TimeArgument {
             next_occurrence
         }
     }
+}
+
+/// Parses the value of `--from` or `--to`.
+pub(super) fn parse_time_argument(text: &str) -> Result<TimeArgument, &'static str> {
+    TimeArgument::parse(text, Clock::system().now()).ok_or(
+        "expected a UTC time such as 09:10 or \"2026-12-18 09:10\", a time with an offset such as 09:10+01:00, or a \
+         duration such as 2h for two hours ago",
+    )
+}
+
+/// The range that `--from` and `--to` name. Without `--to`, it has no end.
+pub(super) fn time_range(from: TimeArgument, to: Option<TimeArgument>, now: WallTime) -> Result<TimeRange> {
+    let first = from.period.first;
+    ensure!(
+        first <= now,
+        "`--from` ({} UTC) is in the future; it is now {} UTC. Add the offset to a local time, as in 09:10+01:00",
+        format_date_time(first),
+        format_date_time(now)
+    );
+
+    let last = to.map_or(WallTime::MAX, |to| to.end_of_range_from(from, now));
+    ensure!(
+        first <= last,
+        "`--from` ({} UTC) is after `--to` ({}); include the date",
+        format_date_time(first),
+        format_date_time(last)
+    );
+    Ok(TimeRange { first, last })
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tests::clients::load::send_plaintext;
+use tests::clients::load::{send_lines, send_plaintext};
 use tests::clients::stomp::StompConnection;
 use tests::deployment::Deployment;
 use tests::deployment::running_agent::{QUEUE, RunningAgent, SUBSCRIBER_LINK};
@@ -203,4 +203,47 @@ fn no_expired_batch_leaves_after_a_start() {
     poll_until(TEST_TIMEOUT, "an empty backlog", || ok_if(agent.backlog("out") == 0, agent.backlog("out")));
     assert_eq!(sink.ledger().distinct_count(), unexpired_lines);
     assert_eq!(agent.link_status("out")["dropped_expired"]["lines"], points.count() - unexpired_lines);
+}
+
+#[test]
+fn an_export_finds_a_point_whether_it_is_held_or_waiting() {
+    let fixture = SpoolCommandFixture::new();
+    let dir = fixture.spool_dir();
+    let sink = MockGraphite::standalone();
+    let link = |address: &str| format!("{{ name: eu, to: \"graphite://{address}\", hold: on }}");
+    let lines = |times: &[u32]| {
+        let line_pairs = times
+            .iter()
+            .map(|time| format!("web.load 1 {time}\ndb.load 2 {time}\n"));
+        line_pairs.collect::<String>()
+    };
+
+    let mut agent = fixture.start_agent(&link(&sink.address().to_string()));
+    send_lines(fixture.graphite_address(), &lines(&[1_700_000_000, 1_700_000_060]));
+    poll_until(TEST_TIMEOUT, "held metrics", || {
+        let held = run_spool_command(&dir, "export --held");
+        ok_if(held.lines().count() == 4, held)
+    });
+    agent.terminate(TEST_TIMEOUT);
+
+    let _agent = fixture.start_agent(&link("127.0.0.1:1"));
+    send_lines(fixture.graphite_address(), &lines(&[1_700_000_120]));
+    poll_until(TEST_TIMEOUT, "waiting metrics", || {
+        let waiting = run_spool_command(&dir, "export --match *.load");
+        ok_if(waiting == lines(&[1_700_000_120]), waiting)
+    });
+
+    let output = run_packetboat(&["spool", "export", "--dir", &dir.display().to_string()]);
+    let notes = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(notes, "note: left out 4 held metrics after delivery; add --all to include them\n");
+
+    for (options, expected) in [
+        ("--all --match web.* --from 1700000060", "web.load 1 1700000060\nweb.load 1 1700000120\n"),
+        ("--all --match db.load --to 2023-11-14T22:14", "db.load 2 1700000000\ndb.load 2 1700000060\n"),
+        ("--all --from 1700000001 --to 1700000119", &lines(&[1_700_000_060])),
+        ("--held --from 1700000061", ""),
+        ("--waiting --from 1700000000", &lines(&[1_700_000_120])),
+    ] {
+        assert_eq!(run_spool_command(&dir, &format!("export {options}")), expected, "{options}");
+    }
 }

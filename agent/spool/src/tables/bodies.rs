@@ -152,6 +152,8 @@ pub(crate) struct BatchBodyReader {
     open_blocks: Vec<PartlyDecodedBlock>,
     /// Whether to cache requested bodies, because they may be requested again.
     is_caching: bool,
+    /// Whether the body of a compacted batch of lines is its plain content.
+    skips_compression: bool,
     cache: HashMap<BatchRowId, CachedBatchBody>,
 }
 
@@ -177,6 +179,11 @@ struct PartlyDecodedBlock {
 }
 
 impl BatchBodyReader {
+    /// A reader for bodies that are decoded at once, instead of being sent.
+    pub(crate) fn without_compression() -> Self {
+        Self { skips_compression: true, ..Self::default() }
+    }
+
     /// Reads the body for a row whose leading columns are `id`, `encoding`, `checksum`, `block` and the stored bytes.
     /// `None` if it is missing or corrupt.
     pub(crate) fn read_from_row(
@@ -287,7 +294,7 @@ impl BatchBodyReader {
                 break;
             }
             open_block.evict_oldest_bodies(max_bytes_per_block);
-            open_block.decode_next_segment(db, id)?;
+            open_block.decode_next_segment(db, id, self.skips_compression)?;
         }
         Ok(open_block)
     }
@@ -341,7 +348,12 @@ impl PartlyDecodedBlock {
     }
 
     /// Decodes the next segment and creates bodies for its batches, unless they all precede `target_id`.
-    fn decode_next_segment(&mut self, db: &Connection, target_id: BatchRowId) -> Result<(), rusqlite::Error> {
+    fn decode_next_segment(
+        &mut self,
+        db: &Connection,
+        target_id: BatchRowId,
+        skips_compression: bool,
+    ) -> Result<(), rusqlite::Error> {
         let contents = match segments::read(db, self.reader.block, self.reader.segment_count)? {
             Some(segment) => self.reader.decode_segment(&segment),
             None => None,
@@ -358,6 +370,11 @@ impl PartlyDecodedBlock {
         }
 
         for (id, content) in contents.iter() {
+            if skips_compression && BatchEncoding::detect(content) == BatchEncoding::Plain {
+                self.bodies.push_back((id, Bytes::copy_from_slice(content)));
+                continue;
+            }
+
             let body = match compress_content(content) {
                 Ok((_, body)) => body,
                 // zstd fails only if memory runs out.

@@ -195,6 +195,21 @@ pub(crate) fn first_held_confirmed_since(
     db.query_row(sql, (link, since.0), |row| row.get(0))
 }
 
+/// The first batch in `rows` that `link` holds, and that is not a copy made by a replay.
+pub(crate) fn first_original(
+    db: &Connection,
+    link: LinkRowId,
+    rows: &RangeInclusive<BatchRowId>,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
+    let sql = sql!(
+        "SELECT batch FROM delivery WHERE link = ?1 AND state = " HELD " AND batch BETWEEN ?2 AND ?3 AND copy_of IS NULL
+         ORDER BY batch LIMIT 1"
+    );
+    db.prepare_cached(sql)?
+        .query_row((link, rows.start(), rows.end()), |row| row.get(0))
+        .optional()
+}
+
 /// The latest timestamp of a line in `first_batch` or a later batch, in seconds.
 pub(crate) fn latest_timestamp(db: &Connection, first_batch: BatchRowId) -> Result<i64, rusqlite::Error> {
     let sql = "SELECT coalesce(max(timestamp_max), 0) FROM batch WHERE id >= ?1";

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use forwarder::Epoch;
 use forwarder::remote_write::LineConversionOmissions;
+use forwarder::{Epoch, TimeRange};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::ids::BatchRowId;
@@ -110,6 +110,18 @@ pub(crate) fn verify_bodies(
         last = Some(id);
     }
     Ok(last)
+}
+
+/// The first batch from `first_id` onward whose timestamps overlap `range`.
+pub(crate) fn first_batch_overlapping(
+    db: &Connection,
+    first_id: BatchRowId,
+    range: TimeRange,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
+    let sql = "SELECT id FROM batch WHERE id >= ?1 AND timestamp_max >= ?2 AND timestamp_min <= ?3 ORDER BY id LIMIT 1";
+    db.prepare_cached(sql)?
+        .query_row((first_id, range.first.seconds(), range.last.seconds()), |row| row.get(0))
+        .optional()
 }
 
 /// Reads a batch without verifying its checksum. `None` if there is no such batch.

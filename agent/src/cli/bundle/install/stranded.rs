@@ -65,11 +65,10 @@ fn count_undelivered_metrics(dir: &Path) -> Result<u64, SpoolOpenError> {
     let spool = ReadOnlySpool::open(dir)?;
     let own_prefix = self_metric_prefix(&spool.owner()?);
     let filter = StoredBatchFilter {
-        link: None,
         queued: true,
         unacknowledged: true,
         set_aside: true,
-        in_backoff: &[],
+        ..StoredBatchFilter::default()
     };
 
     let mut count = 0;

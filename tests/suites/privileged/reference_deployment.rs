@@ -6,7 +6,8 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tests::manual::REPOSITORY_ROOT;
+use tests::checks::whisper::WhisperDir;
+use tests::manual::{ManualPage, REPOSITORY_ROOT};
 use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_with_interval};
 use tests::{programs, short_or_full};
@@ -335,5 +336,56 @@ fn reloads_restarts_and_older_nodes_raise_nothing() {
     let alert = "ALERTS{alertname='PacketboatNextHopCertificateExpires'}";
     poll_until(alert, || {
         ok_if(!deployment.query_prometheus(alert).is_empty(), deployment.run_status_check())
+    });
+}
+
+/// Follows the manual's recipe during a cut.
+#[test]
+fn a_local_copy_gets_fresh_and_earlier_metrics() {
+    let recipe = ManualPage::from_docs("reference/rules.md").section("Keep a local Graphite at a site");
+    let [install, entry, fill] = &recipe.code_blocks()[..] else {
+        panic!("the recipe has three steps");
+    };
+
+    let scratch = ScratchDir::new("reference-copy");
+    let mut deployment = ReferenceHosts::install(&scratch);
+    for node in NODES {
+        deployment.start(node);
+    }
+    deployment.send("us", "us.delivered");
+    deployment.wait_for_metric("us.delivered");
+    deployment.cut_links("us", EU_HOSTS);
+    deployment.send("us", "us.waiting");
+
+    deployment.site("us").run(&install.text);
+    let _carbon = deployment.start_carbon("us", 2103);
+
+    scratch.write("entry.yaml", &entry.text.replace("agents:\n", ""));
+    deployment.site("web").run(
+        "sed -i -e '/^  us:/{r entry.yaml' -e 'd}' topology.yaml && packetboat bundle create && cp bundles/us.tar us/",
+    );
+    deployment
+        .site("us")
+        .run("packetboat bundle install --no-start us/us.tar");
+    deployment.main_processes.get_mut("us").unwrap().signal(Signal::HUP);
+    deployment
+        .site("us")
+        .wait_for_output("packetboat spool status", "local");
+
+    deployment.send("us", "us.fresh");
+    deployment.site("us").run(&fill.text);
+    let whisper = WhisperDir::new(scratch.path().join("us/lib/graphite/whisper"));
+    for metric in ["us.delivered", "us.waiting", "us.fresh"] {
+        poll_until(metric, || {
+            ok_if(whisper.first_point(metric).is_some_and(|(_, value)| value == 1.0), metric.to_owned())
+        });
+    }
+
+    let check = |site: &str| format!("packetboat status --check --site {site} || true");
+    let consumer = deployment.site("consumer-1");
+    consumer.wait_for_output(&check("sa"), "PACKETBOAT OK - site sa: no problems");
+    poll_until("the cut-off site", || {
+        let output = consumer.run(&check("us"));
+        ok_if(output.starts_with("PACKETBOAT CRITICAL - site us: "), output)
     });
 }

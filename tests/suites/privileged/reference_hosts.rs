@@ -126,10 +126,6 @@ impl<'a> ReferenceHosts<'a> {
             graphite.run(&format!("grep -x '{setting}' /etc/carbon/carbon.conf"));
         }
 
-        graphite.run(
-            "sed -i 's|^USER .*|USER =|; s|^LOG_DIR .*|LOG_DIR = /var/lib/graphite|' /etc/carbon/carbon.conf",
-        );
-        graphite.run("mkdir -p /var/lib/graphite/whisper");
         self.start("graphite");
 
         // Django's own server replaces Apache, which needs systemd.
@@ -191,17 +187,25 @@ impl<'a> ReferenceHosts<'a> {
                 site.wait_for_output("sleep 1; : </dev/tcp/127.0.0.1/5672 && rabbitmqctl await_startup", "");
                 broker
             }
-            "graphite" => {
-                site.run("rm -f carbon.pid");
-                let carbon = site.start("carbon", "/usr/bin/python3 /usr/bin/carbon-cache --config /etc/carbon/carbon.conf --pidfile $PWD/carbon.pid --nodaemon start");
-                site.wait_for_output(": </dev/tcp/127.0.0.1/2003", "");
-                carbon
-            }
+            "graphite" => self.start_carbon(name, 2003),
             _ if AGENTS.contains(&name) => site.start_agent(),
             _ => site.start_node("packetboat consumer"),
         };
 
         self.main_processes.insert(name, process);
+    }
+
+    /// Starts the carbon-cache of a host without its systemd unit, and waits until it listens on `port`.
+    pub(crate) fn start_carbon(&self, name: &str, port: u16) -> ChildProcess {
+        let site = self.site(name);
+        site.run(
+            "sed -i 's|^USER .*|USER =|; s|^LOG_DIR .*|LOG_DIR = /var/lib/graphite|' /etc/carbon/carbon.conf",
+        );
+        site.run("mkdir -p /var/lib/graphite/whisper; rm -f carbon.pid");
+
+        let carbon = site.start("carbon", "/usr/bin/python3 /usr/bin/carbon-cache --config /etc/carbon/carbon.conf --pidfile $PWD/carbon.pid --nodaemon start");
+        site.wait_for_output(&format!(": </dev/tcp/127.0.0.1/{port}"), "");
+        carbon
     }
 
     /// Drops all packets between one host and some `others`.

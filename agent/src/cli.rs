@@ -18,6 +18,7 @@ mod log;
 mod node;
 mod outages;
 mod passcode;
+mod pattern_argument;
 mod pipe;
 mod query;
 mod replay;

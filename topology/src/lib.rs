@@ -68,6 +68,7 @@ mod groups;
 mod invisible;
 pub mod label_name;
 mod login_warnings;
+pub mod mistyped;
 pub mod model;
 pub mod names;
 pub mod plan;

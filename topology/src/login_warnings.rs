@@ -1,7 +1,10 @@
 //! Warns about settings that weaken `verify_senders` and `prefixes`, or that make consumers reject a site's own metrics.
 
 use crate::TopologyDiagnostic;
-use crate::model::{Agent, Mesh, MeshGraph, NamePattern, RuleOutcome, User, apply_rules_uncompiled};
+use crate::model::{
+    Agent, Mesh, MeshGraph, MetricNameTemplate, NamePattern, PollTarget, RuleOutcome, User,
+    apply_rules_uncompiled,
+};
 use crate::names::escape_for_message;
 
 pub(crate) fn login_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
@@ -38,6 +41,16 @@ pub(crate) fn login_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
             }
         }
 
+        if let Some(start) = agent
+            .poll
+            .iter()
+            .find_map(|poll| rejected_name_start(agent, &poll.target))
+        {
+            let message = format!("the agent will reject the metrics that it polls, whose names {start}");
+            let fix = "add their prefix, or give the poll a `name` that begins with one of the prefixes";
+            warnings.push(TopologyDiagnostic::for_key(path.clone(), message, fix));
+        }
+
         let mut names = examples_of_generated_names(agent);
         names.retain(|name| !agent.prefixes.allows(name));
         if let Some(name) = names.first() {
@@ -72,6 +85,42 @@ fn shared_login_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
         }
     }
     warnings
+}
+
+/// Describes the names from a poll `target`, if the `prefixes` of `agent` allow none of them.
+fn rejected_name_start(agent: &Agent, target: &PollTarget) -> Option<String> {
+    let template = match target {
+        PollTarget::Munin { name, .. } => Some(name),
+        PollTarget::Prometheus(exporter) => exporter.name.as_ref(),
+    };
+    let start = template.map_or("", MetricNameTemplate::fixed_start);
+
+    // The rules run first, and may rename or drop these metrics.
+    let example = format!("{start}x.x.x");
+    let first_segment = start.split('.').next().unwrap_or_default();
+    let is_changed = !matches!(
+        apply_rules_uncompiled(&agent.rules, example.as_bytes()),
+        (RuleOutcome::Passed(name), _) if *name == *example.as_bytes()
+    );
+    if is_changed
+        || agent
+            .rules
+            .iter()
+            .any(|rule| rule.pattern.as_str().contains(first_segment))
+    {
+        return None;
+    }
+
+    let mut prefixes = agent.prefixes.as_slice().iter();
+    if template.is_none() {
+        return prefixes
+            .all(|prefix| prefix.contains('.'))
+            .then(|| "have no dots".to_owned());
+    }
+    if prefixes.any(|prefix| prefix.starts_with(start) || start.starts_with(prefix)) {
+        return None;
+    }
+    Some(format!("begin with `{start}`"))
 }
 
 /// Examples of the names that `agent` produces after it has checked its `prefixes`.
@@ -116,6 +165,19 @@ agents:
   us: { host: us, forward: { to: mq, login: us, passcode_file: /p } }";
 
     #[test]
+    fn a_poll_whose_names_may_be_allowed_has_no_warning() {
+        for settings in [
+            "poll: { munin: web1, name: 'dmz.{host}.{plugin}.{field}' }",
+            "poll: { munin: web1, name: '{reversed_host}.{plugin}.{field}' }",
+            "poll: { munin: web1 }, rules: [{ rename: '**', to: dmz.$1 }]",
+            "poll: { munin: web1 }, rules: [{ rename: servers.web1.**, to: dmz.$1 }]",
+        ] {
+            let text = TOPOLOGY.replace("prefixes:", &format!("{settings}, prefixes:"));
+            assert_eq!(login_warnings(&Topology::parse(&text).unwrap()), [], "{settings}");
+        }
+    }
+
+    #[test]
     fn each_weak_or_contradictory_setting_has_a_warning() {
         assert_eq!(login_warnings(&Topology::parse(TOPOLOGY).unwrap()), []);
 
@@ -126,6 +188,12 @@ agents:
                 "us: {",
                 "lab: { host: lab, prefixes: lab., forward: us }\n  us: { open: true, listen: { stomp: 0.0.0.0:1 },",
                 "no user with `prefixes` at `us`",
+            ),
+            ("prefixes:", "poll: { munin: web1 }, prefixes:", "whose names begin with `servers.`"),
+            (
+                "prefixes:",
+                "poll: { prometheus: 'http://web1:9100/metrics' }, prefixes:",
+                "whose names have no dots",
             ),
             ("login: dmz", "login: dmz, rules: [{ rename: '**', to: eu.$1 }]", "such as `eu.dmz.x`"),
             (

@@ -44,7 +44,7 @@ pub(super) struct DrainArguments {
     #[arg(long, conflicts_with = "timeout")]
     cancel: bool,
     /// Fail if the backlog is not delivered within this time, such as 10m; the agent keeps draining
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = topology::mistyped::parse_duration)]
     timeout: Option<Duration>,
 }
 

@@ -63,7 +63,7 @@ pub(super) struct EmitArguments {
     #[arg(long, value_name = "FILE", requires = "login")]
     passcode_file: Option<PathBuf>,
     /// Timeout for the whole command; with `-`, the timeout for connecting and for each receipt
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = topology::mistyped::parse_duration)]
     timeout: Duration,
 }
 
@@ -266,6 +266,7 @@ fn parse_address(text: &str) -> Result<EmitTargetAddress, String> {
 }
 
 fn parse_prefix(text: &str) -> Result<String, String> {
+    topology::mistyped::check_name(text).map_err(|mistake| mistake.to_string())?;
     match build_metric_line(text, "0", line::MIN_TIMESTAMP) {
         Ok(_) => Ok(text.to_owned()),
         Err(_) => Err("expected a name without whitespace or control characters".to_owned()),

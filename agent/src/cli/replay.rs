@@ -35,7 +35,7 @@ pub(super) struct ReplayArguments {
     #[arg(long, value_name = "NAME")]
     site: Option<String>,
     /// Fail if the replay is not delivered within this time, such as 10m; the replay continues
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = topology::mistyped::parse_duration)]
     timeout: Option<Duration>,
     /// The local node that writes to the database, if several are running on this host
     #[arg(long, value_name = "NAME", conflicts_with = "dir")]

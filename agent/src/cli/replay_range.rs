@@ -21,10 +21,10 @@ const OLD_REPLAY_START_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct ReplayRangeArguments {
     /// Replay metrics that were delivered since this time (UTC): 09:10 (the most recent 09:10), "2026-12-18 09:10", or 2h
     /// for two hours ago
-    #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_time_argument)]
     from: TimeArgument,
     /// Replay metrics that were delivered up to and including this minute or second; defaults to now
-    #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_time_argument)]
     to: Option<TimeArgument>,
 }
 

@@ -49,7 +49,7 @@ pub(super) enum SpoolSubcommand {
         #[command(flatten)]
         spool: SpoolSelectorArguments,
         /// Show only rejections newer than this, such as 15m or 2h
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = topology::mistyped::parse_duration)]
         since: Option<Duration>,
         /// Print one JSON object per line
         #[arg(long)]

@@ -16,13 +16,14 @@ use crate::cli::CliError;
 use crate::cli::admin::AgentSelectorArguments;
 use crate::cli::control::unpack_control_response;
 use crate::cli::escape::EscapedLine;
+use crate::cli::pattern_argument::parse_pattern_argument;
 use crate::node::control::{self, ControlRequest};
 
 #[derive(Debug, Args)]
 pub(super) struct TapArguments {
     /// Show metrics whose names match this pattern after rules are applied, such as 'web.*.load'; `**` also matches
     /// dots
-    #[arg(value_parser = NamePattern::parse)]
+    #[arg(value_parser = parse_pattern_argument)]
     pattern: NamePattern,
     /// Show only metrics from this sender, as named in the first output column
     #[arg(long, value_name = "SENDER")]

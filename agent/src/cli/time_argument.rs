@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use forwarder::{Clock, TimeRange, WallTime};
 use jiff::Timestamp;
 use jiff::fmt::strtime;
 use jiff::tz::Offset;
 use status::losses::format_date_time;
+use topology::mistyped::check_duration_unit;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -52,6 +53,7 @@ impl TimeArgument {
             "0s"
         } else {
             text.strip_prefix("now-")
+                .or(text.strip_prefix('-'))
                 .or(text.strip_suffix(" ago"))
                 .unwrap_or(text)
         };
@@ -93,8 +95,8 @@ impl TimeArgument {
     fn parse_format(text: &str, format: &str, precision: Duration, now: WallTime) -> Option<Self> {
         let fields = strtime::parse(format, text).ok()?;
         let offset = fields.offset().unwrap_or(Offset::UTC);
-        // "09:10-09:40" is a range. No time zone has that offset.
-        if offset.seconds() % (15 * 60) != 0 {
+        // "09:10 -09:40" is a range. No time zone has that offset.
+        if offset.seconds() % (15 * 60) != 0 || offset.seconds() < -12 * 3600 {
             return None;
         }
 
@@ -165,11 +167,41 @@ impl TimeArgument {
 }
 
 /// Parses the value of `--from` or `--to`.
-pub(super) fn parse_time_argument(text: &str) -> Result<TimeArgument, &'static str> {
-    TimeArgument::parse(text, Clock::system().now()).ok_or(
+pub(super) fn parse_time_argument(text: &str) -> Result<TimeArgument> {
+    check_duration_unit(text)?;
+    if let Some((start, end)) = split_as_range(text) {
+        bail!(
+            "this looks like a range, so write --from '{start}' --to {end}. If -{end} is a UTC offset, put a space before it"
+        );
+    }
+
+    TimeArgument::parse(text, Clock::system().now()).context(
         "expected a UTC time such as 09:10 or \"2026-12-18 09:10\", a time with an offset such as 09:10+01:00, or a \
-         duration such as 2h for two hours ago",
+         duration such as 2h for two hours ago. The end of a range belongs in --to",
     )
+}
+
+/// Splits a text such as `09:00-10:00`, whose end could also be read as a UTC offset. An end that would be more than
+/// twelve hours later is an offset, as is that of an RFC 3339 timestamp.
+fn split_as_range(text: &str) -> Option<(&str, &str)> {
+    let parse_minute = |time: &str| {
+        let mut fields = time
+            .split(':')
+            .map(|field| field.parse::<u8>().ok().filter(|_| field.len() <= 2));
+        let hour = i32::from(fields.next()??);
+        let minute = i32::from(fields.next().unwrap_or(Some(0))?);
+        Some(60 * hour + minute)
+    };
+
+    let (start, end) = text.trim().rsplit_once('-')?;
+    let (date, start_time) = start.rsplit_once(' ').unwrap_or(("", start));
+    let is_timestamp = !date.is_empty() && start_time.matches(':').count() == 2;
+    if is_timestamp || !start_time.contains(':') {
+        return None;
+    }
+
+    let minutes = (parse_minute(end)? - parse_minute(start_time)?).rem_euclid(24 * 60);
+    (minutes <= 12 * 60).then_some((start, end))
 }
 
 /// The range that `--from` and `--to` name. Without `--to`, it has no end.
@@ -230,6 +262,7 @@ mod tests {
             "20m",
             "20 minutes ago",
             "now-20m",
+            "-20min",
         ] {
             assert_eq!(parse(text).map(|time| time.period.first), Some(utc("2026-12-18T09:10")), "{text}");
         }
@@ -254,6 +287,38 @@ mod tests {
             "Mon 2026-12-18 09:10",
         ] {
             assert_eq!(parse(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_time_with_two_readings_is_refused() {
+        for text in [
+            "09:00-10:00",
+            "9:00-10",
+            "23:00-01:00",
+            "09:00:00-10:00",
+            "2026-12-18 09:00-10:00",
+            "08:00-21:00",
+        ] {
+            assert!(parse_time_argument(text).unwrap_err().to_string().contains("--to"), "{text}");
+        }
+        for text in ["30M", "-30M", "now-30M"] {
+            assert!(
+                parse_time_argument(text)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("ambiguous"),
+                "{text}"
+            );
+        }
+        for text in [
+            "09:00-05:00",
+            "09:00 -10:00",
+            "2026-12-18T09:00-10:00",
+            "2026-12-18 09:00:00-10:00",
+            "2026-12-18",
+        ] {
+            assert!(parse_time_argument(text).is_ok(), "{text}");
         }
     }
 

@@ -27,6 +27,14 @@ pub(crate) enum MetricNameTemplatePart {
 }
 
 impl MetricNameTemplate {
+    /// The text with which every name begins.
+    pub(crate) fn fixed_start(&self) -> &str {
+        match self.0.first() {
+            Some(MetricNameTemplatePart::Text(text)) => text,
+            _ => "",
+        }
+    }
+
     /// Appends a metric name for `host` to `line`. `write_value` appends the value of a placeholder. If the value is
     /// empty, its separator dot is omitted too.
     pub fn write_name(&self, host: &str, line: &mut String, mut write_value: impl FnMut(&str, &mut String)) {

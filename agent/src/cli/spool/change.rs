@@ -82,7 +82,7 @@ pub(in crate::cli) struct SpoolDiscardArguments {
     #[arg(long)]
     link: Option<String>,
     /// Discard only batches accepted more than this long ago, such as 30m or 6h
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = topology::mistyped::parse_duration)]
     older_than: Option<Duration>,
     /// Show what would be discarded, without changing anything
     #[arg(long)]

@@ -18,6 +18,7 @@ use super::note_open_buckets;
 use super::selector::SpoolSelectorArguments;
 use crate::cli::CliError;
 use crate::cli::control::query_agent;
+use crate::cli::pattern_argument::parse_pattern_argument;
 use crate::cli::time_argument::{TimeArgument, parse_time_argument, time_range};
 use crate::node::control::ControlRequest;
 
@@ -27,14 +28,14 @@ pub(in crate::cli) struct SpoolExportArguments {
     #[command(flatten)]
     spool: SpoolSelectorArguments,
     /// Export only metrics whose names match this pattern, such as 'web.**'
-    #[arg(long = "match", value_name = "PATTERN", value_parser = NamePattern::parse)]
+    #[arg(long = "match", value_name = "PATTERN", value_parser = parse_pattern_argument)]
     pattern: Option<NamePattern>,
     /// Export only metrics with a timestamp since this time (UTC): 09:10 (the most recent 09:10), "2026-12-18 09:10", or
     /// 2h for two hours ago
-    #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_time_argument)]
     from: Option<TimeArgument>,
     /// Export only metrics with a timestamp up to and including this minute or second
-    #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_time_argument)]
     to: Option<TimeArgument>,
     /// Export only batches for this link
     #[arg(long)]

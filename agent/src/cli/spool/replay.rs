@@ -12,6 +12,7 @@ use status::losses::{format_date_time, format_time_range};
 use topology::model::NamePattern;
 
 use crate::cli::CliError;
+use crate::cli::pattern_argument::parse_pattern_argument;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
 use crate::cli::spool::change::{DryRunSelection, apply_via_agent_or_directly, preview_and_apply};
@@ -35,7 +36,7 @@ pub(in crate::cli) struct SpoolReplayArguments {
     #[command(flatten)]
     range: ReplayRangeArguments,
     /// Replay only metrics whose names match this pattern, such as 'web.**'
-    #[arg(long = "match", value_name = "PATTERN", value_parser = NamePattern::parse)]
+    #[arg(long = "match", value_name = "PATTERN", value_parser = parse_pattern_argument)]
     pattern: Option<NamePattern>,
     /// Replay only on this link
     #[arg(long)]

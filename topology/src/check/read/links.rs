@@ -62,7 +62,7 @@ keys! { Link:
     MAX_RATE,
     bandwidth::KEY,
     ConfigKeySpec::new("max_age", ConfigValueType::Text, "Drop metrics queued for longer than this, such as 7d.")
-        => max_age = |value| value.parse(quantities::parse_retention_time),
+        => max_age = quantities::read_retention_time,
     spools::HOLD,
     graphite::REPLAY_WINDOW,
     graphite_web::KEY,

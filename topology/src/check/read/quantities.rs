@@ -3,7 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::value::{ConfigParseResult, invalid_text_error};
+use super::value::{ConfigCheckResult, ConfigParseResult, ConfigValue, invalid_text_error};
+use crate::mistyped::check_duration_unit;
 
 const SIZE_UNITS: [(&str, u64); 9] = [
     ("B", 1),
@@ -136,9 +137,11 @@ pub(crate) fn parse_max_rate(text: &str) -> ConfigParseResult<Option<u32>> {
     }
 }
 
-/// Parses how long a link keeps metrics: its `max_age`, or the `for` of its `hold`.
-pub(crate) fn parse_retention_time(text: &str) -> ConfigParseResult<Duration> {
-    parse_duration_in_range(text, AGE_RANGE, "use 1m to 3650d", "7d")
+/// Reads how long a link keeps metrics: its `max_age`, or the `for` of its `hold`. Only these can be months.
+pub(crate) fn read_retention_time(value: &ConfigValue<'_>) -> ConfigCheckResult<Duration> {
+    let time = value.parse(|text| parse_duration_in_range(text, AGE_RANGE, "use 1m to 3650d", "7d"))?;
+    value.report_mistake_if_strict(value.read_str()?, check_duration_unit)?;
+    Ok(time)
 }
 
 /// Parses a `replay_window`.

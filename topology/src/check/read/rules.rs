@@ -8,6 +8,7 @@ use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
 };
 use crate::exporter_label::TagEdits;
+use crate::mistyped::check_name;
 use crate::model::{NamePattern, RenameTemplate, Rule, RuleAction, split_final_tag_edits};
 use crate::names::escape_for_message;
 use crate::text::{has_stray_invisible_char, is_invisible};
@@ -352,9 +353,13 @@ fn read_pattern(value: &ConfigValue<'_>) -> ConfigCheckResult<NamePattern> {
         return Err(value.report_error(format!("is the boolean {flag}, but must be a pattern"), fix));
     }
 
-    value.parse(|text| {
+    let pattern = value.parse(|text| {
         NamePattern::parse(text).or_else(|error| invalid_text_error(text, error.reason, error.fix))
-    })
+    })?;
+    if !pattern.is_regex() {
+        value.report_mistake_if_strict(pattern.as_str(), check_name)?;
+    }
+    Ok(pattern)
 }
 
 /// Rejects Prometheus-style expressions such as `node_.*`. As a glob pattern, it would match none of the intended

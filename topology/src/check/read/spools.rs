@@ -139,7 +139,7 @@ pub(crate) fn read_hold(
 
     let section = ConfigSection::parse(value, HOLD_KEYS)?;
     let fix = "specify how long to keep confirmed metrics, such as 24h";
-    let time = section.read_required("for", fix, |value| value.parse(quantities::parse_retention_time));
+    let time = section.read_required("for", fix, quantities::read_retention_time);
     let max_size = read_max_size_within_spool(&section, spool);
     Ok(Some(HoldRetention { time: time?, max_size_bytes: max_size? }))
 }

@@ -4,6 +4,7 @@ use super::queues;
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
 use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
 use crate::groups::find_duplicates;
+use crate::mistyped::check_prefix;
 use crate::model::{MAX_PASSCODE_COSTS, PasscodeHashSetting, QueueSettings, User};
 use crate::yaml::YamlNode;
 
@@ -226,6 +227,10 @@ pub(super) fn read_metric_prefixes(value: &ConfigValue<'_>) -> ConfigCheckResult
 }
 
 fn read_metric_prefix(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {
+    if let YamlNode::Text(text) = value.node() {
+        value.report_mistake_if_strict(text, check_prefix)?;
+    }
+
     let text = value.read_string()?;
     if text.contains(char::is_whitespace) || text.contains('*') {
         let fix = "use a prefix such as `dmz.web.`, without whitespace or wildcards";
@@ -388,8 +393,8 @@ mod tests {
             &format!(
                 "users: {{ web: {{ passcode_hash: {HASH}, send: /queue/graphite, prefixes: 'web.*' }} }}"
             ),
-            "line 4: agents.a.users.web.prefixes: `web.*` is not a valid metric name prefix; use a prefix such as \
-             `dmz.web.`, without whitespace or wildcards",
+            "line 4: agents.a.users.web.prefixes: `web.*` would match no metric, because a prefix is compared \
+             literally; write [web.]",
         );
     }
 

@@ -8,6 +8,7 @@ pub(crate) use super::errors::ReportedConfigError;
 use super::errors::{ConfigErrorCollector, RecordedConfigError, Strictness};
 use crate::diagnostic::TopologyDiagnostic;
 use crate::groups::find_duplicates;
+use crate::mistyped::{TypingMistake, check_pasted_text};
 use crate::names::{NAME_RULE, escape_for_message, is_valid_name};
 use crate::yaml::{LocatedYamlNode, SourcePosition, YamlNode, entry_path, is_extension_key_path, item_path};
 
@@ -114,6 +115,17 @@ impl<'c> ConfigValue<'c> {
         } else {
             Ok(())
         }
+    }
+
+    /// Like [`Self::report_if_strict`], for a check of the value's `text`.
+    pub(crate) fn report_mistake_if_strict(
+        &self,
+        text: &str,
+        check: impl FnOnce(&str) -> Result<(), TypingMistake>,
+    ) -> ConfigCheckResult<()> {
+        self.report_if_strict(
+            check(text).or_else(|mistake| invalid_text_error(text, mistake.problem, mistake.fix)),
+        )
     }
 
     /// Reports an error for this value.
@@ -244,7 +256,13 @@ impl<'c> ConfigValue<'c> {
                 "contains a control character",
                 "use a single line of plain text",
             )),
-            YamlNode::Text(text) => Ok(text),
+            YamlNode::Text(text) => {
+                // The error does not quote the text, which may be a secret.
+                let result =
+                    check_pasted_text(text).or_else(|mistake| parse_error(mistake.problem, mistake.fix));
+                self.report_if_strict(result)?;
+                Ok(text)
+            }
             YamlNode::Bool(_) => Err(self.report_wrong_type("a string", UNEXPECTED_BOOLEAN_FIX)),
             YamlNode::Number(_) => Err(self.report_wrong_type("a string", "put it in quotes")),
             YamlNode::Null => Err(self.report_wrong_type("a string", "set a value, or remove the key")),

@@ -167,7 +167,7 @@ async fn ingest_lines(
         .intake
         .accept_without_backpressure(&request.sender, &request.queue, lines)
         .await;
-    summary.over_limit_lines += pending.over_series_limit;
+    summary.intake_rejections += pending.rejections;
     Ok(pending)
 }
 

@@ -122,3 +122,23 @@ fn emit_reports_a_rejected_metric_in_one_line() {
     edge.wait_for_empty_backlog();
     assert_eq!(sink.ledger().line_count(), 0);
 }
+
+#[test]
+fn names_outside_the_prefixes_of_the_agent_are_reported_as_rejected() {
+    let deployment = tests::deployment::Deployment::new("emit-prefixes", &["dmz"]);
+    let _agent = deployment.start_sole_agent("dmz", &["prefixes: [dmz.]"]);
+
+    // The lines need several frames, which may share a commit.
+    let lines = format!("dmz.a 1\n{}", "other.name 1\n".repeat(30_000));
+    let input = std::fs::File::open(deployment.scratch().write("lines", &lines)).unwrap();
+    let address = deployment.node("dmz").stomp_address().to_string();
+    let output = std::process::Command::new(tests::packetboat::binary_path())
+        .args(["emit", "-", "--timeout", "1m", "--to", &address])
+        .stdin(input)
+        .output()
+        .unwrap();
+
+    let errors = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(errors.contains("accepted 1 of 30001, 30000 rejected by the agent"), "{errors}");
+}

@@ -400,7 +400,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
                 .await;
             drop(guard);
 
-            self.progress.rejected_lines += pending.over_series_limit;
+            self.progress.rejected_lines += pending.rejections.total();
             self.commits.add_and_check_failure(pending)?;
             self.maybe_delay_next_read(buffered_bytes);
         }

@@ -8,6 +8,7 @@ use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use forwarder::stomp::DRAINED_MESSAGE;
 use line::{RejectedLine, ValidatedLines};
+use pipeline::ingest::IntakeRejections;
 use spool::CommitError;
 use topology::text::EscapedBytes;
 
@@ -111,8 +112,8 @@ pub(crate) fn error_response(status: StatusCode, reason: &impl Display) -> Respo
 pub(crate) struct HttpIngestSummary {
     accepted_lines: u64,
     rejected_lines: u64,
-    /// The valid lines that the cardinality limit rejected afterwards.
-    pub(super) over_limit_lines: u64,
+    /// The valid lines that were rejected afterwards.
+    pub(super) intake_rejections: IntakeRejections,
     /// The first rejected lines.
     rejected_examples: Vec<RejectedLine>,
 }
@@ -147,16 +148,20 @@ impl HttpIngestSummary {
 
     /// Builds the response. It is a client error if every line was rejected.
     pub(super) fn to_response(&self) -> Response {
-        let accepted_lines = self.accepted_lines.saturating_sub(self.over_limit_lines);
-        let rejected_lines = self.rejected_lines + self.over_limit_lines;
+        let accepted_lines = self.accepted_lines.saturating_sub(self.intake_rejections.total());
+        let rejected_lines = self.rejected_lines + self.intake_rejections.total();
 
         let mut text = format!("{accepted_lines} metrics accepted\n{}", self.describe_rejections());
-        if self.over_limit_lines > 0 {
-            _ = writeln!(
-                text,
-                "{} lines rejected: new series over `limits.series_per_client`",
-                self.over_limit_lines
-            );
+        for (lines, reason) in [
+            (
+                self.intake_rejections.invalid_names,
+                "names outside the agent's `prefixes`, or invalid after its `rules`",
+            ),
+            (self.intake_rejections.over_series_limit, "new series over `limits.series_per_client`"),
+        ] {
+            if lines > 0 {
+                _ = writeln!(text, "{lines} lines rejected: {reason}");
+            }
         }
 
         if rejected_lines == 0 {

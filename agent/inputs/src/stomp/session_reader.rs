@@ -692,7 +692,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         mut receipts: ReceiptFrames,
         commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
-        receipts.add_rejected_lines(self.session.version(), commit.over_series_limit);
+        receipts.add_rejected_lines(self.session.version(), commit.rejections.total());
         let bytes = receipts.frames.len();
         self.enqueue_command(SessionWriteCommand::AfterCommit(commit, receipts), bytes, commands)
             .await

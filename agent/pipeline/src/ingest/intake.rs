@@ -56,7 +56,7 @@ use crate::ingest::rules::NodeMetricRules;
 use crate::ingest::taps::TapRegistry;
 use crate::ingest::transit::{PeerBatchRouter, PeerRejectedLineLog};
 
-pub use self::commit_waiter::CommitWaiter;
+pub use self::commit_waiter::{CommitWaiter, IntakeRejections};
 pub use spool::DEFAULT_QUEUE;
 
 /// The link set whose batches carry dead letters and points for aggregates. They belong to no link, so any set would do.
@@ -114,8 +114,8 @@ struct LineRoutingOutcome<'a> {
     points: Option<CollectedPoints>,
     /// The number of valid lines that a rule or the agent's prefixes made invalid.
     invalidated_count: u64,
-    /// The number of lines that the cardinality limit rejected.
-    over_series_limit: u64,
+    /// The lines that reach no link.
+    rejections: IntakeRejections,
 }
 
 /// Deliveries that subscribers have acknowledged.
@@ -253,7 +253,7 @@ impl Intake {
         };
 
         let IntakeRoutes { router, shared_batches, .. } = &*routing.routes;
-        let LineRoutingOutcome { groups, points, invalidated_count, over_series_limit } =
+        let LineRoutingOutcome { groups, points, invalidated_count, rejections } =
             self.filter_and_route(from, router, routing.queue_index, lines);
 
         let mut commits = Vec::with_capacity(groups.len());
@@ -276,7 +276,7 @@ impl Intake {
         }
 
         lines.clear();
-        CommitWaiter { commits, over_series_limit }
+        CommitWaiter { commits, rejections }
     }
 
     /// Counts a producer's lines, and applies the rules, the prefixes, the series limit, the aggregates and the routes.
@@ -326,7 +326,7 @@ impl Intake {
             groups,
             points,
             invalidated_count: invalidated_by_node + invalidated_by_links,
-            over_series_limit,
+            rejections: IntakeRejections { invalid_names: invalidated_by_node, over_series_limit },
         }
     }
 
@@ -343,7 +343,7 @@ impl Intake {
         let IntakeRoutes { router, shared_batches, .. } = &*self.routes();
 
         let mut request = SpoolWriteRequest::default();
-        let mut total_over_limit = 0;
+        let mut total_rejections = IntakeRejections::default();
         for (queue, lines) in queues.iter().zip(lines_by_queue) {
             if lines.is_empty() {
                 continue;
@@ -353,9 +353,9 @@ impl Intake {
                 Err(error) => return CommitWaiter::from_error(error),
             };
 
-            let LineRoutingOutcome { groups, points, invalidated_count, over_series_limit } =
+            let LineRoutingOutcome { groups, points, invalidated_count, rejections } =
                 self.filter_and_route(from, router, queue_index, lines);
-            total_over_limit += over_series_limit;
+            total_rejections += rejections;
 
             for group in groups {
                 // The transaction must not overtake earlier lines for the same links.
@@ -378,7 +378,7 @@ impl Intake {
         }
 
         let mut pending = self.append_with_acks(request, acks).await;
-        pending.over_series_limit = total_over_limit;
+        pending.rejections = total_rejections;
         pending
     }
 

@@ -33,8 +33,8 @@ pub(super) struct EmitStompSession {
     in_flight: BTreeMap<u64, u64>,
     /// Start of the receipt timeout: the latest receipt, or the first SEND after an idle period.
     waiting_since: Instant,
-    /// The number of lines that the agent accepted, according to its receipts.
-    pub(super) accepted_lines: u64,
+    /// The number of lines that have a receipt.
+    confirmed_lines: u64,
     /// The number of lines that the agent rejected, according to its receipts.
     pub(super) rejected_lines: u64,
 }
@@ -63,9 +63,14 @@ impl EmitStompSession {
             last_receipt_id: 0,
             in_flight: BTreeMap::new(),
             waiting_since: Instant::now(),
-            accepted_lines: 0,
+            confirmed_lines: 0,
             rejected_lines: 0,
         })
+    }
+
+    /// The number of lines that the agent accepted, according to its receipts.
+    pub(super) fn accepted_lines(&self) -> u64 {
+        self.confirmed_lines.saturating_sub(self.rejected_lines)
     }
 
     /// Whether the window allows another SEND.
@@ -130,9 +135,13 @@ impl EmitStompSession {
             return Ok(());
         };
         if let Some(sent_lines) = self.in_flight.remove(&id) {
-            let rejected_lines = receipt.rejected_lines.min(sent_lines);
-            self.accepted_lines += sent_lines - rejected_lines;
-            self.rejected_lines += rejected_lines;
+            // The first receipt of a commit also counts the lines that were rejected in its later frames.
+            self.confirmed_lines += sent_lines;
+            let all_lines = self.confirmed_lines + self.in_flight.values().sum::<u64>();
+            self.rejected_lines = self
+                .rejected_lines
+                .saturating_add(receipt.rejected_lines)
+                .min(all_lines);
             self.waiting_since = Instant::now();
         }
         Ok(())

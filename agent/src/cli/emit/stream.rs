@@ -49,7 +49,7 @@ pub(super) async fn stream_lines(
     let mut sender = StdinLineSender { prefix, ..StdinLineSender::default() };
     let result = sender.send_all(&mut chunks, &mut producer, clock).await;
     let counts = EmitCommandSummary {
-        accepted: producer.accepted_lines,
+        accepted: producer.accepted_lines(),
         rejected_by_agent: producer.rejected_lines,
         ..sender.counts
     };

@@ -1,5 +1,6 @@
 //! A handle that lets callers of the intake wait for their commits.
 
+use std::ops::AddAssign;
 use std::sync::Arc;
 
 use spool::{CommitError, SharedCommitResult};
@@ -8,13 +9,36 @@ use spool::{CommitError, SharedCommitResult};
 #[derive(Debug, Clone, Default)]
 pub struct CommitWaiter {
     pub(super) commits: Vec<Arc<SharedCommitResult>>,
-    /// The number of valid lines that the cardinality limit rejected. The sender's receipt must count them.
+    /// The valid lines that the intake rejected. The sender's receipt must count them.
+    pub rejections: IntakeRejections,
+}
+
+/// The numbers of lines that passed validation, and were rejected afterwards.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct IntakeRejections {
+    /// The lines outside the agent's `prefixes`, and those that its rules made invalid.
+    pub invalid_names: u64,
+    /// The lines that the cardinality limit rejected.
     pub over_series_limit: u64,
+}
+
+impl IntakeRejections {
+    /// The number of lines for all reasons.
+    pub fn total(self) -> u64 {
+        self.invalid_names + self.over_series_limit
+    }
+}
+
+impl AddAssign for IntakeRejections {
+    fn add_assign(&mut self, other: Self) {
+        self.invalid_names += other.invalid_names;
+        self.over_series_limit += other.over_series_limit;
+    }
 }
 
 impl CommitWaiter {
     pub(super) fn new(commits: Vec<Arc<SharedCommitResult>>) -> Self {
-        Self { commits, over_series_limit: 0 }
+        Self { commits, rejections: IntakeRejections::default() }
     }
 
     /// Requests an early commit, and waits until every line is fsynced or a commit has failed. Cancel-safe.
@@ -53,7 +77,7 @@ impl CommitWaiter {
     pub fn merge(&mut self, other: Self) {
         self.commits.retain(|commit| commit.result() != Some(&Ok(())));
         self.commits.extend(other.commits);
-        self.over_series_limit += other.over_series_limit;
+        self.rejections += other.rejections;
 
         // Both handles may have lines in the same batch.
         self.commits.sort_unstable_by_key(Arc::as_ptr);

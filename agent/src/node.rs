@@ -29,6 +29,8 @@ mod tls_tests;
 pub(crate) mod watermark_file;
 pub(crate) mod watermark_updater;
 
+use std::fs::File;
+use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -127,16 +129,27 @@ pub(crate) async fn run(
     Ok(())
 }
 
+/// systemd provides the files in this directory only to their unit, and only while it runs.
+pub(crate) const SYSTEMD_CREDENTIALS_DIR: &str = "/run/credentials";
+
 /// Fails if the settings would keep the node from starting on this host. An earlier process may still hold the ports and
 /// the spool, so they are not opened.
-pub(crate) async fn check_startup(setup: &NodeSetup) -> Result<()> {
+pub(crate) async fn check_startup(mut setup: NodeSetup) -> Result<()> {
     for &(key, address) in &setup.listen.ports {
         bind::check_local_address(key.config_key(), address)?;
     }
 
+    // Only the main process of a unit can be sure to see its systemd credentials.
+    let is_hidden = |path: &Path| path.starts_with(SYSTEMD_CREDENTIALS_DIR) && File::open(path).is_err();
+    setup.tls.take_if(|tls| {
+        is_hidden(&tls.identity.cert)
+            || is_hidden(&tls.identity.key)
+            || tls.client_ca.as_deref().is_some_and(is_hidden)
+    });
+
     let previous_setup = None;
     ListenerAuth::disabled()
-        .reload(previous_setup, setup, &Clock::system())
+        .reload(previous_setup, &setup, &Clock::system())
         .await?;
     Ok(())
 }

@@ -51,7 +51,7 @@ pub(super) fn run_agent(
     let agent = mesh.agent(name).map_err(wrong_node)?;
     let setup = NodeSetup::for_agent(&mesh, name).map_err(wrong_node)?;
     if *check {
-        return Ok(block_on(node::check_startup(&setup))??);
+        return Ok(block_on(node::check_startup(setup))??);
     }
 
     tracing::info!("packetboat {RELEASE}");
@@ -80,7 +80,7 @@ pub(super) fn run_consumer(arguments: &ConsumerArguments) -> Result<(), CliError
         .map_err(|error| CliError::no_such_node(topology, &error))?;
     drop(mesh);
     if *check {
-        return Ok(block_on(node::check_startup(&setup))??);
+        return Ok(block_on(node::check_startup(setup))??);
     }
 
     tracing::info!("packetboat {RELEASE}");
@@ -98,11 +98,10 @@ fn load_topology_with_fingerprint(file: &Path) -> Result<(Mesh, String), CliErro
 
 /// Runs a node until a signal stops it. SIGHUP reloads `topology`.
 fn run_node(setup: NodeSetup, topology: &Path, fingerprint: String, runtime: Builder) -> Result<()> {
-    let mut store = SocketStore::from_systemd(&setup);
+    let store = SocketStore::from_systemd(&setup);
     run_until_stop_signal(runtime, async |stop| {
         let clock = Clock::system();
         let reloads = TopologyReloader::listen_for_sighup(topology, fingerprint)?;
-        store.listen_for_sigint()?;
         node::run(setup, clock, reloads, store, stop).await
     })
 }

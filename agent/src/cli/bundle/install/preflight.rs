@@ -16,11 +16,12 @@ use forwarder::stomp::{StompConnectError, StompEndpointConnectError, UpstreamSes
 use forwarder::tls::{CertificateWithKey, TlsConnectError};
 
 use super::contents::BundleContents;
-use super::local_nodes::{LocalNodes, SYSTEMD_CREDENTIALS_DIR, find_by_unit};
+use super::local_nodes::{LocalNodes, find_by_unit};
 use super::output::report;
 use super::staging::StagedCredentials;
 use crate::cli::query::block_on;
 use crate::cli::topology::host::{CheckKind, CheckOutcome, collect_check_outcomes};
+use crate::node::SYSTEMD_CREDENTIALS_DIR;
 
 /// Why a check has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

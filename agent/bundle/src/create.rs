@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::Result;
-use sha2::{Digest as _, Sha256};
 use topology::flows::OutboundServerSettings;
 use topology::model::{Broker, DatabaseUpstream, Mesh, PasscodeHashSetting};
 
@@ -87,7 +86,7 @@ pub async fn create(request: CreateRequest<'_>, report: &mut Report) -> Result<(
     for bundle in pending {
         report.bundles.push(write_bundle(bundle, &request, dir)?);
     }
-    rollout::write_script(dir, request.topology_file, report)
+    rollout::write_script(dir, request.mesh, request.topology_file, report)
 }
 
 /// Completes a bundle, and writes it unless its file is up to date.
@@ -115,13 +114,7 @@ fn write_bundle(
     if change != Change::Unchanged || !dir.is_private_file(&archive) {
         dir.write(&archive, &content)?;
     }
-    Ok(WrittenBundle {
-        archive,
-        kind,
-        hosts,
-        digest: Sha256::digest(content).into(),
-        change,
-    })
+    Ok(WrittenBundle { archive, kind, hosts, change })
 }
 
 /// The time at which the content of `bundle` last changed. It increases with each change, even if the clock does not.

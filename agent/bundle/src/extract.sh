@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # The functions that the install scripts for RabbitMQ and Prometheus share.
-# shellcheck disable=SC2034 # Those scripts read `adopt`.
+# shellcheck disable=SC2034 # Those scripts read `adopt` and `is_dry_run`.
 
 fail() {
     echo "error: $*" >&2
@@ -8,12 +8,14 @@ fail() {
 }
 
 parse_arguments() {
-    usage='usage: tar -xf BUNDLE install && ./install BUNDLE [--adopt]'
+    usage='usage: tar -xf BUNDLE install && ./install BUNDLE [--adopt] [--dry-run]'
     adopt=false
+    is_dry_run=false
     bundle=
     for argument; do
         case $argument in
             --adopt) adopt=true ;;
+            --dry-run) is_dry_run=true ;;
             -*) fail "unknown option $argument; $usage" ;;
             *)
                 [ -z "$bundle" ] || fail "$usage"
@@ -22,6 +24,11 @@ parse_arguments() {
         esac
     done
     [ -n "$bundle" ] || fail "$usage"
+}
+
+# preview_file SOURCE TARGET: prints the change, if there is one. The rollout script looks for the word `would`.
+preview_file() {
+    [ ! -f "$1" ] || cmp -s "$1" "$2" || echo "would install $2"
 }
 
 # Extracts `bundle` into the temporary directory `work`.

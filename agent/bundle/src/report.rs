@@ -1,6 +1,5 @@
 //! The result of `bundle create`, and the operator's next steps.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// The outcome of a run. It also lists the changes that a failed run has made.
@@ -20,10 +19,8 @@ pub struct Report {
     pub removed_files: Vec<String>,
     /// Where `removed_files` are now.
     pub removed_dir: PathBuf,
-    /// The script that installs all bundles.
-    pub rollout_script: PathBuf,
-    /// The hosts of nodes and brokers on which that script has not installed their current bundles.
-    pub pending_hosts: BTreeSet<String>,
+    /// The script that installs all bundles, if it has any host to connect to.
+    pub rollout_script: Option<PathBuf>,
     /// Remarks that need no action.
     pub notes: Vec<String>,
     /// Conditions that the operator should fix.
@@ -47,8 +44,6 @@ pub struct WrittenBundle {
     pub kind: BundleKind,
     /// The hosts that need it, as far as the topology names them.
     pub hosts: Vec<String>,
-    /// The SHA-256 of its file.
-    pub(crate) digest: [u8; 32],
     /// How it differs from the previous run.
     pub change: Change,
 }

@@ -9,20 +9,19 @@ use std::path::Path;
 
 use anyhow::Result;
 use forwarder::humanize::ShellWord;
-use sha2::{Digest as _, Sha256};
 use topology::Mesh;
 use topology::model::is_loopback;
 
 use super::needs::machine;
 use super::output::OutputDir;
-use super::report::{BundleKind, Report, WrittenBundle};
+use super::report::{BundleKind, Report};
 
 const SCRIPT_TEMPLATE: &str = include_str!("rollout.sh");
 const SCRIPT_FILE: &str = "rollout";
+const HOST_SCRIPT: &str = include_str!("rollout-host.sh");
+const HOST_SCRIPT_FILE: &str = "rollout.host";
 /// A copy of the topology file, with which the script detects that the bundles are outdated.
 const TOPOLOGY_COPY_FILE: &str = "rollout.topology";
-/// The script records in this directory what each host has installed.
-const INSTALLED_DIR: &str = "installed";
 
 /// Returns the names of the nodes in stages. The nodes on one host are in the same stage.
 pub(super) fn node_stages(mesh: &Mesh) -> Vec<Vec<&str>> {
@@ -82,96 +81,76 @@ pub(super) fn node_stages(mesh: &Mesh) -> Vec<Vec<&str>> {
 }
 
 /// The bundles that one command installs on one host.
+#[derive(Default)]
 struct Step<'a> {
-    host: &'a str,
-    bundles: Vec<&'a WrittenBundle>,
+    archives: Vec<&'a str>,
+    /// The archives of the brokers and agents that its nodes connect to.
+    servers: BTreeSet<String>,
 }
 
-impl Step<'_> {
-    fn digest(&self) -> String {
-        let mut hasher = Sha256::new();
-        for bundle in &self.bundles {
-            hasher.update(bundle.digest);
+/// Writes the scripts for the bundles in `report`.
+pub(super) fn write_script(
+    dir: &OutputDir,
+    mesh: &Mesh,
+    topology_file: &Path,
+    report: &mut Report,
+) -> Result<()> {
+    let mut servers_by_archive = HashMap::<_, BTreeSet<_>>::new();
+    for node in mesh.nodes() {
+        let servers = servers_by_archive.entry(format!("{}.tar", node.name)).or_default();
+        for connection in node.outbound_connections() {
+            servers.extend(connection.remote_nodes.iter().map(|name| format!("{name}.tar")));
         }
-        hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The digest that the script has recorded after its last installation.
-    fn installed_digest(&self, dir: &OutputDir) -> Result<Option<Vec<u8>>> {
-        dir.read(&format!("{INSTALLED_DIR}/{}_{}", self.host, self.bundles[0].archive))
-    }
-
-    /// Hosts and archives need no quoting, because the topology restricts their characters.
-    fn to_script_line(&self, function: &str) -> String {
-        let archives: Vec<&str> = self.bundles.iter().map(|bundle| bundle.archive.as_str()).collect();
-        format!("visit {function} {} {} {}\n", self.host, self.digest(), archives.join(" "))
-    }
-}
-
-/// Writes the script for the bundles in `report`, and records there which hosts it will visit.
-pub(super) fn write_script(dir: &OutputDir, topology_file: &Path, report: &mut Report) -> Result<()> {
-    let mut broker_steps = Vec::new();
-    let mut node_steps = BTreeMap::<usize, BTreeMap<&str, Step<'_>>>::new();
-    let mut prometheus_line = String::new();
+    // Hosts and archives need no quoting, because the topology restricts their characters.
+    let mut lines = Vec::new();
+    let mut node_steps = BTreeMap::<(usize, &str), Step<'_>>::new();
+    let mut prometheus_archive = None;
     let mut manual_archives = Vec::new();
+    let mut all_hosts = BTreeSet::new();
 
     for bundle in &report.bundles {
+        let archive = bundle.archive.as_str();
         let hosts: Vec<&str> = bundle
             .hosts
             .iter()
             .map(String::as_str)
             .filter(|host| !is_loopback(host))
             .collect();
+        all_hosts.extend(&hosts);
+
         match bundle.kind {
-            BundleKind::Prometheus => {
-                let step = Step { host: "\"$prometheus_host\"", bundles: vec![bundle] };
-                prometheus_line = step.to_script_line("install_server");
-            }
-            _ if hosts.is_empty() => manual_archives.push(bundle.archive.as_str()),
+            BundleKind::Prometheus => prometheus_archive = Some(archive),
+            _ if hosts.is_empty() => manual_archives.push(archive),
+            // A broker's bundle may restart it, so each host of a cluster is a stage of its own.
             BundleKind::Broker => {
-                broker_steps.extend(hosts.into_iter().map(|host| Step { host, bundles: vec![bundle] }));
+                for host in hosts {
+                    lines.push(format!("{} broker {host} - {archive}", lines.len()));
+                }
             }
             BundleKind::Node { stage } => {
-                let steps = node_steps.entry(stage).or_default();
-                let step = steps
-                    .entry(hosts[0])
-                    .or_insert(Step { host: hosts[0], bundles: Vec::new() });
-                step.bundles.push(bundle);
+                let step = node_steps.entry((stage, hosts[0])).or_default();
+                step.archives.push(archive);
+                step.servers
+                    .extend(servers_by_archive.remove(archive).unwrap_or_default());
             }
         }
     }
 
-    // A broker's bundle may restart it, so each host of a cluster is a stage of its own.
-    let mut stages = Vec::new();
-    for step in broker_steps {
-        stages.push(("install_server", vec![step]));
+    let first_node_stage = lines.len();
+    for ((stage, host), step) in node_steps {
+        let servers = Vec::from_iter(step.servers).join(",");
+        let servers = if servers.is_empty() { "-" } else { &servers };
+        lines.push(format!(
+            "{} nodes {host} {servers} {}",
+            first_node_stage + stage,
+            step.archives.join(" ")
+        ));
     }
-    for steps in node_steps.into_values() {
-        stages.push(("install_nodes", steps.into_values().collect()));
-    }
-
-    let mut stage_scripts = Vec::new();
-    let mut all_hosts = BTreeSet::new();
-    let mut pending_hosts = BTreeSet::new();
-    for (function, steps) in stages {
-        // New hosts come first, because their readers report them as stalled until they have started.
-        let mut new_lines = String::new();
-        let mut other_lines = String::new();
-        for step in steps {
-            let installed_digest = step.installed_digest(dir)?;
-            let lines = if installed_digest.is_none() {
-                &mut new_lines
-            } else {
-                &mut other_lines
-            };
-            *lines += &step.to_script_line(function);
-
-            all_hosts.insert(step.host);
-            if installed_digest != Some(step.digest().into_bytes()) {
-                pending_hosts.insert(step.host.to_owned());
-            }
-        }
-        stage_scripts.push(new_lines + &other_lines);
+    if let Some(archive) = prometheus_archive {
+        let last_stage = first_node_stage + mesh.nodes().count();
+        lines.push(format!("{last_stage} prometheus ${{prometheus_host:--}} - {archive}"));
     }
 
     // The topology may have come from a pipe.
@@ -179,16 +158,19 @@ pub(super) fn write_script(dir: &OutputDir, topology_file: &Path, report: &mut R
         dir.write(TOPOLOGY_COPY_FILE, &std::fs::read(topology_file)?)?;
     }
 
+    let all_hosts: Vec<&str> = all_hosts.into_iter().collect();
     let script = SCRIPT_TEMPLATE
-        .replace("# @STAGES@\n", &stage_scripts.join("stop_after_failures\n"))
-        .replace("# @PROMETHEUS@\n", &prometheus_line)
-        .replace("@HOSTS@", &Vec::from_iter(all_hosts).join(" "))
+        .replace("@STEPS@", &lines.join("\n"))
+        .replace("@VERSION@", env!("CARGO_PKG_VERSION"))
+        .replace("@HOSTS@", &all_hosts.join(" "))
         .replace("@MANUAL_ARCHIVES@", &manual_archives.join(" "))
         .replace("@TOPOLOGY@", &ShellWord::from_path(&std::path::absolute(topology_file)?).to_string());
     dir.write_script(SCRIPT_FILE, &script)?;
+    dir.write(HOST_SCRIPT_FILE, HOST_SCRIPT.as_bytes())?;
 
-    report.rollout_script = dir.path(SCRIPT_FILE);
-    report.pending_hosts = pending_hosts;
+    if !all_hosts.is_empty() {
+        report.rollout_script = Some(dir.path(SCRIPT_FILE));
+    }
     Ok(())
 }
 

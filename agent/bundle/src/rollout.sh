@@ -1,31 +1,40 @@
 #!/bin/sh
-# Installs the bundles in this directory over SSH, on each host that does not have its current bundles yet.
+# Installs the bundles in this directory over SSH. It first asks every host for its version and its pending changes,
+# and changes nothing if one of them would refuse.
 #
 # Usage: rollout [OPTION...] [HOST...]
 #
 #   HOST...            install only on these hosts, even if they are up to date
 #   --all              install on all hosts, even if they are up to date
 #   --skip HOST        leave out a host, for example because it is down; repeatable
-#   --package FILE     first install this Debian or RPM package on the hosts that lack Packetboat
+#   --package FILE     also install this Debian or RPM package on the nodes' hosts, or upgrade them to it
 #   --prometheus HOST  the host that gets the Prometheus bundle; later runs remember it
 #   --user USER        log in as USER and use sudo, instead of logging in as root
-#   --dry-run          only list the hosts
+#   --dry-run          only check the hosts, and print the summary
 #   --adopt            let the brokers and Prometheus replace users and certificates that these bundles do not own
 #   --allow-loss, --ignore-connection-errors
-#                      as for `packetboat bundle install`
+#                      as for `packetboat bundle install`. The latter also upgrades nodes whose links are down
 #
 # `packetboat bundle create` replaces this file.
-# shellcheck disable=SC2317 # `visit` calls the functions that the generated lines name.
 set -eu
 
 directory=$(dirname "$0")
 topology=@TOPOLOGY@
+bundle_version=@VERSION@
 known_hosts='@HOSTS@'
 manual_archives='@MANUAL_ARCHIVES@'
-selected_hosts='' skipped_hosts='' failed_hosts=''
+selected_hosts='' skipped_hosts='' failed_hosts='' refusing_hosts='' pending_archives=''
 package='' server_options='' node_options=''
-user=root installs_all=false is_dry_run=false has_visited=false
+user=root installs_all=false is_dry_run=false
 prometheus_host=$(cat "$directory/installed/prometheus-host" 2>/dev/null || true)
+
+# Each line is a step: its stage, the kind of its host, the host, the archives of the servers that the host connects to,
+# and its own archives. The hosts of a stage depend on those of the earlier stages.
+list_steps() {
+    cat <<STEPS
+@STEPS@
+STEPS
+}
 
 fail() {
     echo "error: $*" >&2
@@ -38,72 +47,132 @@ contains() {
     return 1
 }
 
-# run_as_root HOST COMMANDS: runs them in a temporary directory. They must not contain a single quote.
-run_as_root() {
+# on_host ACTION OPTIONS: sends the archives of the current step to its host, and runs `rollout.host` there as root.
+on_host() {
+    files="rollout.host $archives"
+    [ "$kind" != nodes ] || [ "$1" = install ] || files="$files $package_link"
+
     sudo='sudo -n'
     [ "$user" != root ] || sudo=''
     # shellcheck disable=SC2016 # The host expands it.
-    enter_directory='work=$(mktemp -d); trap "rm -rf $work" EXIT; cd "$work"'
-    ssh -l "$user" -o ConnectTimeout=20 -o ServerAliveInterval=15 -- "$1" "$sudo sh -ec '$enter_directory; $2'"
+    unpack='work=$(mktemp -d); trap "rm -rf $work" EXIT; cd "$work"; tar -xmof -'
+    # shellcheck disable=SC2086 # The file names contain no spaces.
+    tar -chf - -C "$work" $files | ssh -l "$user" -o ConnectTimeout=20 -o ServerAliveInterval=15 -- "$host" \
+        "$sudo sh -ec '$unpack; sh rollout.host $1 $kind $archives $2 </dev/null'"
 }
 
-# install_server HOST ARCHIVE
-install_server() {
-    run_as_root "$1" "cat >$2; tar -xf $2 install; sh ./install $2 $server_options </dev/null" <"$directory/$2"
+install_options() {
+    if [ "$kind" = nodes ]; then echo "$node_options"; else echo "$server_options"; fi
 }
 
-# install_package HOST
-install_package() {
-    case $package in
-        *.rpm) commands='cat >packetboat.rpm; dnf install -y ./packetboat.rpm' ;;
-        *) commands='cat >packetboat.deb; chmod a+rx . packetboat.deb; apt-get -qq update </dev/null
-            DEBIAN_FRONTEND=noninteractive apt-get -qq install ./packetboat.deb </dev/null' ;;
+# read_fact NAME: prints a value from the output of the current host's check.
+read_fact() {
+    sed -n "s/^$1: //p" "$work/output"
+}
+
+# A server may accept the current host's connections only once its own bundle is installed, so they cannot be tested yet.
+waits_for_server() {
+    for server in $(echo "$servers" | tr , ' '); do
+        ! contains "$pending_archives" "$server" || return 0
+    done
+    return 1
+}
+
+# Checks the host of the current step, and adds it to the summary and to the lists of steps that follow.
+check_step() {
+    options=$(install_options)
+    hidden_lines='version: |package: |unhealthy: |would |already up to date|checking |ok '
+    if waits_for_server; then
+        contains "$options" --ignore-connection-errors || options="$options --ignore-connection-errors"
+        hidden_lines="$hidden_lines|(FAULT|down) +(upstream|reply queue|senders) |warning: .*(faults above|could not be tested)"
+    fi
+
+    plan='up to date'
+    if ! on_host check "$options" >"$work/output" 2>&1; then
+        plan=FAILS
+        refusing_hosts="$refusing_hosts $host"
+    elif grep -q '^would ' "$work/output" || $installs_all || [ -n "$selected_hosts" ]; then
+        plan='install the bundle'
+    fi
+
+    version=$(read_fact version) new_version=$(read_fact package)
+    step="$stage $kind $host $servers $archives"
+    case $plan:$version:$new_version in
+        FAILS:* | 'up to date':*:) ;;
+        *:none:?*)
+            plan='install the package and the bundle'
+            echo "$step" >>"$work/new"
+            ;;
+        *:*:?*)
+            plan='upgrade, and install the bundle'
+            echo "$step" | tee -a "$work/upgrades" >>"$work/changed"
+            ;;
+        *) echo "$step" >>"$work/changed" ;;
     esac
-    run_as_root "$1" "command -v packetboat >/dev/null && exit; $commands" <"$package"
+    ! grep -q '^would ' "$work/output" || pending_archives="$pending_archives $archives"
+    read_fact unhealthy | sed "s/^/  $host: /" >>"$work/unhealthy"
+    [ -z "$new_version" ] || package_version=$new_version
+
+    printf '%-30s %-24s %s\n' "$host" "${version:-unknown}${new_version:+ -> $new_version}" "$plan"
+    grep -Ev "^($hidden_lines)" "$work/output" | sed 's/^/    /'
 }
 
-# install_nodes HOST ARCHIVE...
-install_nodes() {
-    node_host=$1
-    shift
-    [ -z "$package" ] || install_package "$node_host" || return
+check_hosts() {
+    printf '%-30s %-24s %s\n' HOST VERSION PLAN
+    list_steps >"$work/steps"
+    while read -r stage kind host servers archives <&3; do
+        [ "${host:--}" != - ] || continue
+        ! contains "$skipped_hosts" "$host" || continue
+        [ -z "$selected_hosts" ] || contains "$selected_hosts" "$host" || continue
+        check_step
+    done 3<"$work/steps"
+    echo
 
-    tar -cf - -C "$directory" "$@" | run_as_root "$node_host" "
-        command -v packetboat >/dev/null || { echo error: this host lacks Packetboat, so add --package FILE >&2; exit 1; }
-        tar -xmof -
-        packetboat bundle install $* $node_options"
-}
-
-# visit FUNCTION HOST DIGEST ARCHIVE...: calls the function unless the host has these archives already.
-visit() {
-    install=$1 host=$2 digest=$3
-    shift 3
-    record=$directory/installed/${host}_$1
-
-    if [ -z "$host" ] || contains "$skipped_hosts" "$host"; then
-        return 0
-    elif [ -n "$selected_hosts" ]; then
-        contains "$selected_hosts" "$host" || return 0
-    elif ! $installs_all && [ "$(cat "$record" 2>/dev/null)" = "$digest" ]; then
-        return 0
+    [ -n "$prometheus_host" ] ||
+        echo "note: the alert rules, the scrape targets and Alertmanager's routes stay as they are; to include them, add --prometheus HOST"
+    if [ -n "$package_version" ] && [ "$package_version" != "$bundle_version" ]; then
+        echo "warning: the alert rules and Alertmanager's routes in these bundles are those of $bundle_version, not $package_version." \
+            "To update them, install the package on this workstation too, and run packetboat bundle create"
     fi
 
-    echo "==> $host: $*"
-    has_visited=true
-    ! $is_dry_run || return 0
-    rm -f "$record"
-    # A node that has moved here must be installed again if it moves back.
-    [ "$install" != install_nodes ] || rm -f "$directory"/installed/*_"$1"
-    if "$install" "$host" "$@"; then
-        printf %s "$digest" >"$record"
-    else
-        failed_hosts="$failed_hosts $host"
+    [ -z "$refusing_hosts" ] ||
+        fail "nothing was changed, because the check failed on$refusing_hosts. Fix the cause and run it again, or add --skip HOST"
+    if [ -s "$work/upgrades" ] && [ -s "$work/unhealthy" ] && ! contains "$node_options" --ignore-connection-errors; then
+        cat "$work/unhealthy" >&2
+        fail "nothing was changed, because an upgrade cannot be verified while these nodes are failing. Repair them first," \
+            "which a rollout without --package may do, or add --skip HOST or --ignore-connection-errors"
     fi
 }
 
-# The hosts of a later stage depend on those of the earlier stages.
+# Senders go first, because a new consumer can ask an old site for more than it does safely.
+upgrade_hosts() {
+    sort -s -k 1,1nr "$work/upgrades" >"$work/steps"
+    while read -r stage kind host servers archives <&3; do
+        echo "==> $host: upgrade"
+        on_host upgrade "$node_options" ||
+            fail "the upgrade failed on $host, so the remaining hosts were not changed. Fix the cause and run it again"
+    done 3<"$work/steps"
+}
+
 stop_after_failures() {
     [ -z "$failed_hosts" ] || fail "the rollout is incomplete, because it failed on$failed_hosts. Fix the cause and run it again, or add --skip HOST"
+}
+
+# New hosts come first within a stage, because their readers report them as stalled until they have started.
+install_bundles() {
+    sort -s -k 1,1n "$work/new" "$work/changed" >"$work/steps"
+    previous_stage=''
+    while read -r stage kind host servers archives <&3; do
+        # Prometheus must watch the hosts that have succeeded.
+        [ "$stage" = "$previous_stage" ] || [ "$kind" = prometheus ] || stop_after_failures
+        previous_stage=$stage
+
+        echo "==> $host: $archives"
+        action=install
+        ! grep -qF " nodes $host " "$work/new" || [ "$kind" != nodes ] || action=set-up
+        on_host $action "$(install_options)" || failed_hosts="$failed_hosts $host"
+    done 3<"$work/steps"
+    stop_after_failures
 }
 
 while [ $# != 0 ]; do
@@ -118,8 +187,8 @@ while [ $# != 0 ]; do
         --user) user=$2 && shift ;;
         --dry-run) is_dry_run=true ;;
         --adopt) server_options=$1 ;;
-        --allow-loss | --ignore-connection-errors) node_options="$node_options $1" ;;
-        -h | --help) sed -n '2,15s/^# \{0,1\}//p' "$0" && exit ;;
+        --allow-loss | --ignore-connection-errors) contains "$node_options" "$1" || node_options="$node_options $1" ;;
+        -h | --help) sed -n '2,16s/^# \{0,1\}//p' "$0" && exit ;;
         -*) fail "unknown option $1; see $0 --help" ;;
         *) selected_hosts="$selected_hosts $1" ;;
     esac
@@ -133,14 +202,31 @@ for host in $selected_hosts $skipped_hosts; do
     contains "$known_hosts $prometheus_host" "$host" || fail "no bundle is for $host; the hosts are: $known_hosts"
 done
 
+# This directory has the state of this run, and links to the files that the hosts get.
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+trap 'exit 1' HUP INT TERM
+touch "$work/new" "$work/changed" "$work/upgrades" "$work/unhealthy"
+ln -s "$(realpath "$directory")"/*.tar "$(realpath "$directory")/rollout.host" "$work"
+package_version=''
+case $package in
+    '') package_link='' ;;
+    *.rpm) package_link=packetboat.rpm ;;
+    *) package_link=packetboat.deb ;;
+esac
+[ -z "$package" ] || ln -s "$(realpath "$package")" "$work/$package_link"
+
+check_hosts
+if $is_dry_run; then
+    echo "Nothing was changed, because of --dry-run."
+    exit
+fi
+
 mkdir -p "$directory/installed"
-$is_dry_run || echo "$prometheus_host" >"$directory/installed/prometheus-host"
+echo "$prometheus_host" >"$directory/installed/prometheus-host"
+upgrade_hosts
+install_bundles
 
-# @STAGES@
-# @PROMETHEUS@
-
-stop_after_failures
-[ -n "$prometheus_host" ] || echo "note: the Prometheus bundle was left out; to include it, add --prometheus HOST"
 [ -z "$manual_archives" ] || fail "the topology names no host for $manual_archives; install them by hand"
-$has_visited || echo "No host has pending changes."
-$is_dry_run || echo "The rollout is complete${skipped_hosts:+, except on$skipped_hosts}${selected_hosts:+ on$selected_hosts}."
+[ -s "$work/steps" ] || echo "No host has pending changes."
+echo "The rollout is complete${skipped_hosts:+, except on$skipped_hosts}${selected_hosts:+ on$selected_hosts}."

@@ -13,11 +13,15 @@ pub(super) enum BundleCommand {
     Create(create::CreateArguments),
     /// Check a node's bundle and its connections, install its files, and start or reload the node; run this as root
     Install(install::InstallArguments),
+    /// Check that the nodes of this host are running and connected; the rollout script uses this
+    #[command(hide = true)]
+    Health(install::health::HealthArguments),
 }
 
 pub(super) fn run(command: &BundleCommand) -> Result<(), CliError> {
     match command {
         BundleCommand::Create(arguments) => create::run(arguments),
         BundleCommand::Install(arguments) => install::run(arguments),
+        BundleCommand::Health(arguments) => Ok(arguments.run()?),
     }
 }

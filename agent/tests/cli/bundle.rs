@@ -34,39 +34,116 @@ fn create_prints_the_command_for_each_changed_host() {
     assert_eq!(listing.stdout, b"bundle.json\ntopology.yaml\n");
 }
 
-#[test]
-fn the_rollout_visits_the_pending_hosts_in_order_and_stops_after_a_failed_stage() {
-    let dir = tempfile::tempdir().unwrap();
-    let ssh = dir.path().join("ssh");
-    fs::write(&ssh, "#!/bin/sh\nwhile [ $1 != -- ]; do shift; done\ncat >/dev/null\necho $2 >>visited\n[ ! -e $2.down ]\n").unwrap();
-    fs::set_permissions(&ssh, fs::Permissions::from_mode(0o700)).unwrap();
+/// Stands in for the hosts, which `tests/packaging/reference` runs for real. A host answers a check with its file
+/// `HOST.check`, and fails an action if `HOST.ACTION-fails` exists.
+const FAKE_SSH: &str = r#"#!/bin/sh
+while [ $1 != -- ]; do shift; done
+host=$2 action=$(echo "$3" | sed 's/.*rollout.host \([a-z-]*\).*/\1/')
+cat >/dev/null
+echo "$3" >$host.command
+[ $action = check ] && cat $host.check 2>/dev/null || [ $action = check ] || echo $action:$host >>changes
+[ ! -e $host.$action-fails ]
+"#;
 
-    // Returns whether the script succeeded, and the hosts that it connected to.
-    let run = |script: &str| {
-        fs::write(dir.path().join("visited"), "").unwrap();
+/// A workstation with the bundles for the hosts `mq`, `db`, `us` and `dmz`.
+struct Workstation(tempfile::TempDir);
+
+impl Workstation {
+    fn new() -> Self {
+        let workstation = Self(tempfile::tempdir().unwrap());
+        let ssh = workstation.0.path().join("ssh");
+        fs::write(&ssh, FAKE_SSH).unwrap();
+        fs::set_permissions(&ssh, fs::Permissions::from_mode(0o700)).unwrap();
+
+        let init = "packetboat topology init --site us --dmz dmz --to stomp+tls://mq --consumer graphite://db \
+                    --consumer-host db --consumer-host db; packetboat bundle create; touch new.deb";
+        workstation.assert_run(init, true, "");
+        workstation
+    }
+
+    /// Asserts whether `script` succeeds, and which changes it makes. Returns its output.
+    #[track_caller]
+    fn assert_run(&self, script: &str, succeeds: bool, changes: &str) -> String {
+        let changes_file = self.0.path().join("changes");
+        fs::write(&changes_file, "").unwrap();
         let output = Command::new("sh")
-            .args(["-ec", &format!("PATH=$PWD:$PATH; packetboat() {{ \"$0\" \"$@\"; }}; {script}")])
+            .args([
+                "-ec",
+                &format!("exec 2>&1; PATH=$PWD:$PATH; packetboat() {{ \"$0\" \"$@\"; }}; {script}"),
+            ])
             .arg(env!("CARGO_BIN_EXE_packetboat"))
-            .current_dir(&dir)
+            .current_dir(&self.0)
             .output()
             .unwrap();
-        let visited = fs::read_to_string(dir.path().join("visited")).unwrap();
-        (output.status.success(), Vec::from_iter(visited.lines()).join(" "))
-    };
-    let init = "packetboat topology init --site us --dmz dmz --to stomp+tls://mq --consumer graphite://db \
-                --consumer-host db --consumer-host db; packetboat bundle create";
-    assert_eq!(run(init), (true, String::new()));
 
-    assert_eq!(run("touch db.down; bundles/rollout --prometheus monitor"), (false, "mq db".to_owned()));
-    assert_eq!(run("mv db.down dmz.down; bundles/rollout"), (false, "db dmz us monitor".to_owned()));
-    assert_eq!(run("rm dmz.down; packetboat bundle create; bundles/rollout"), (true, "dmz".to_owned()));
-    assert_eq!(run("bundles/rollout --skip typo"), (false, String::new()));
+        let text = String::from_utf8(output.stdout).unwrap();
+        let made_changes = Vec::from_iter(fs::read_to_string(changes_file).unwrap().lines()).join(" ");
+        assert_eq!((output.status.success(), &*made_changes), (succeeds, changes), "{text}");
+        text
+    }
+}
 
-    assert_eq!(run("echo '# revoked' >>topology.yaml; bundles/rollout --all"), (false, String::new()));
+#[test]
+fn the_rollout_changes_nothing_unless_every_host_agrees() {
+    let workstation = Workstation::new();
+    let all_pending = "for host in mq db us dmz monitor; do echo would install >$host.check; done";
 
-    let change = "echo '# edited' >>topology.yaml; packetboat bundle create; packetboat bundle create";
-    assert_eq!(run(&format!("{change}; bundles/rollout --skip dmz")), (true, "db us".to_owned()));
-    assert_eq!(run("bundles/rollout mq"), (true, "mq".to_owned()));
+    let summary = workstation.assert_run(&format!("{all_pending}; bundles/rollout --dry-run"), true, "");
+    assert!(summary.contains("install the bundle") && summary.contains("add --prometheus HOST"), "{summary}");
+    workstation.assert_run("touch us.check-fails; bundles/rollout", false, "");
+    workstation.assert_run("bundles/rollout --skip typo", false, "");
+    workstation.assert_run("bundles/rollout --skip us", true, "install:mq install:db install:dmz");
+
+    // A node can log in only once its broker has the new bundle.
+    workstation.assert_run(
+        "rm us.check-fails; bundles/rollout --dry-run; grep ignore-connection us.command",
+        true,
+        "",
+    );
+    workstation.assert_run(
+        "rm mq.check; bundles/rollout --dry-run; grep ignore-connection us.command",
+        false,
+        "",
+    );
+
+    workstation.assert_run("echo '# revoked' >>topology.yaml; bundles/rollout --all", false, "");
+}
+
+#[test]
+fn the_rollout_installs_what_the_hosts_lack_in_order_and_stops_after_a_failed_stage() {
+    let workstation = Workstation::new();
+    let output = workstation.assert_run("bundles/rollout --prometheus monitor", true, "");
+    assert!(output.contains("No host has pending changes."), "{output}");
+    workstation.assert_run("bundles/rollout mq", true, "install:mq");
+    workstation.assert_run("echo would install >us.check; bundles/rollout", true, "install:us");
+
+    workstation.assert_run("touch db.install-fails; bundles/rollout --all", false, "install:mq install:db");
+    workstation.assert_run(
+        "mv db.install-fails dmz.install-fails; bundles/rollout --all",
+        false,
+        "install:mq install:db install:dmz install:us install:monitor",
+    );
+}
+
+#[test]
+fn an_upgrade_begins_at_the_sites_and_stops_at_the_first_unhealthy_host() {
+    let workstation = Workstation::new();
+    let hosts = "printf 'version: 0.5.0\\npackage: 9.0.0\\n' | tee db.check >dmz.check; \
+                 printf 'version: none\\npackage: 9.0.0\\n' >us.check";
+
+    let output = workstation.assert_run(
+        &format!("{hosts}; bundles/rollout --package new.deb"),
+        true,
+        "upgrade:dmz upgrade:db install:db set-up:us install:dmz",
+    );
+    assert!(output.contains("0.5.0 -> 9.0.0") && output.contains("warning: the alert rules"), "{output}");
+
+    workstation.assert_run(
+        "touch dmz.upgrade-fails; bundles/rollout --package new.deb",
+        false,
+        "upgrade:dmz",
+    );
+    workstation.assert_run("echo 'unhealthy: down' >dmz.check; bundles/rollout --package new.deb", false, "");
 }
 
 #[test]

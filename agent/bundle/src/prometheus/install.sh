@@ -1,11 +1,11 @@
 #!/bin/sh
 # Installs a Packetboat bundle on a Prometheus host. Run it as root, and again whenever the bundle changes:
 #
-#   tar -xf BUNDLE install && ./install BUNDLE [--adopt]
+#   tar -xf BUNDLE install && ./install BUNDLE [--adopt] [--dry-run]
 #
 # With --adopt, it replaces the TLS files of another deployment of the mesh.
 #
-# shellcheck disable=SC2154 # The functions from extract.sh set `bundle`, `adopt` and `work`.
+# shellcheck disable=SC2154 # The functions from extract.sh set `bundle`, `adopt`, `is_dry_run` and `work`.
 set -eu
 
 deployment=@DEPLOYMENT@
@@ -86,6 +86,13 @@ has_job_and_rules() {
     done
 }
 
+require_job_and_rules() {
+    ! has_job_and_rules || return 0
+    printf 'rule_files:\n  - %s\nscrape_configs:\n' "$directory/rules.yaml"
+    cat job.yaml
+    fail "$config has your own settings, so it was not changed; add the entries above, and run this command again"
+}
+
 configure_prometheus() {
     if is_unmodified prometheus "$config"; then
         sed -e "/^rule_files:/a\\  - $directory/rules.yaml" -e '/^scrape_configs:/r job.yaml' "$config" >prometheus.yml
@@ -99,28 +106,61 @@ configure_prometheus() {
         echo "Added the job and the rules to $config."
     fi
 
-    if ! has_job_and_rules; then
-        printf 'rule_files:\n  - %s\nscrape_configs:\n' "$directory/rules.yaml"
-        cat job.yaml
-        fail "$config has your own settings, so it was not changed; add the entries above, and run this command again"
-    fi
-
+    require_job_and_rules
     promtool check config "$config" >/dev/null
     systemctl reload-or-restart prometheus
     echo "Prometheus now scrapes the nodes in $mesh_directory/targets.json."
 }
 
-configure_alertmanager() {
-    if is_unmodified prometheus-alertmanager "$alertmanager_config"; then
-        cp -p "$alertmanager_config" "$alertmanager_config.previous"
-        cat alertmanager.yaml >"$alertmanager_config"
-        systemctl restart prometheus-alertmanager
-    fi
+# Succeeds if Alertmanager's configuration is Debian's default, or an unedited copy from an earlier bundle.
+can_replace_routes() {
+    ! cmp -s alertmanager.yaml "$alertmanager_config" || return 1
+    is_unmodified prometheus-alertmanager "$alertmanager_config" ||
+        cmp -s "$directory/alertmanager.yaml" "$alertmanager_config" ||
+        cmp -s "$directory/alertmanager.yaml.previous" "$alertmanager_config"
+}
 
+report_routes() {
     if cmp -s alertmanager.yaml "$alertmanager_config"; then
         echo "Alerts notify nobody until you add your integrations to the receivers in $alertmanager_config."
     elif ! grep -qs Packetboat "$alertmanager_config"; then
         echo "Alertmanager was not changed. For one notification per fault, merge $directory/alertmanager.yaml into its configuration."
+    else
+        grep -o 'alertname =~\{0,1\} "[^"]*"' alertmanager.yaml | while read -r matcher; do
+            grep -qF "$matcher" "$alertmanager_config" && continue
+            echo "warning: Alertmanager's routes stay behind these alert rules; merge $directory/alertmanager.yaml into $alertmanager_config"
+            break
+        done
+    fi
+}
+
+configure_alertmanager() {
+    if can_replace_routes; then
+        cp -p "$alertmanager_config" "$alertmanager_config.previous"
+        cat alertmanager.yaml >"$alertmanager_config"
+        systemctl restart prometheus-alertmanager
+    fi
+    report_routes
+}
+
+preview() {
+    promtool --version 2>&1 | awk 'NR == 1 { print "version: Prometheus " $3 }'
+    for file in rules.yaml watchdog.yaml alertmanager.yaml; do
+        preview_file "$file" "$directory/$file"
+    done
+    for file in job.yaml targets.json *.pem; do
+        preview_file "$file" "$mesh_directory/$file"
+    done
+
+    if is_unmodified prometheus "$config"; then
+        echo "would add the job and the rules to $config"
+    else
+        require_job_and_rules
+    fi
+    if can_replace_routes; then
+        echo "would install $alertmanager_config"
+    else
+        report_routes
     fi
 }
 
@@ -131,6 +171,11 @@ main() {
 
     unpack_bundle
     check_files
+    if $is_dry_run; then
+        preview
+        return
+    fi
+
     install_files
     configure_prometheus
     configure_alertmanager

@@ -18,7 +18,7 @@ inspect_broker() {
     # Release 0.4.0 keeps no record, but leaves a copy of the definitions that it imported last.
     grep -s '"password_hash"' "$directory/definitions.json" | awk -F '"' '{ print "imported_hash\t" $4 }'
 
-    evaluate >encoded <<ERLANG || fail "RabbitMQ cannot be inspected, so nothing was changed; see \`rabbitmqctl status\`"
+    evaluate >encoded <<ERLANG || fail "RabbitMQ cannot be inspected, so nothing was changed. It must be version 3.9 or later; see \`rabbitmqctl status\`"
 Bundle = rabbit_json:decode(base64:decode("$(base64 -w 0 definitions.json)")),
 Digest = fun(Hash) -> erlang:phash2(Hash, 65536) end,
 Encode = fun(Hash) when is_binary(Hash) -> base64:encode(Hash); (_) -> none end,
@@ -108,5 +108,6 @@ configure_queues() {
     # A virtual host that is already in use keeps its default queue type.
     if $prefers_quorum_queues && ! $vhost_has_queues; then
         ctl update_vhost_metadata --default-queue-type quorum -- "$vhost"
+        echo "New queues in the virtual host $vhost are now quorum queues by default, including those of other applications."
     fi
 }

@@ -1,6 +1,21 @@
 # shellcheck shell=sh disable=SC1091,SC2034,SC2154
 # Runs the checks, and then the changes.
 
+preview() {
+    awk -F '\t' '$1 == "version" { print "version: RabbitMQ " $2 }' state
+    preview_files
+    if [ -s removals ] || $has_disconnects || ! grep -qF '"users":[],"permissions":[]' import.json; then
+        echo "would update the users"
+    fi
+    if [ "$major_version" -ge 4 ] && grep -q delivery-limit policies.json &&
+        ! ctl list_policies --vhost="$vhost" | grep -qF "packetboat-$mesh"; then
+        echo "would add the policy for the delivery limit"
+    fi
+
+    sed 's/^/planned: /' report
+    [ ! -f warnings ] || cat warnings >&2
+}
+
 main() {
     parse_arguments "$@"
     [ "$(id -u)" = 0 ] || fail "run this as root"
@@ -11,8 +26,12 @@ main() {
     . ./variables
     created=$(cat created)
 
-    systemctl start rabbitmq-server ||
-        fail "RabbitMQ does not start with its current settings, so nothing was changed; see /var/log/rabbitmq"
+    if $is_dry_run; then
+        ctl await_startup >/dev/null 2>&1 || fail "RabbitMQ is not running; run: systemctl start rabbitmq-server"
+    else
+        systemctl start rabbitmq-server ||
+            fail "RabbitMQ does not start with its current settings, so nothing was changed; see /var/log/rabbitmq"
+    fi
     inspect_broker >state
     make_plan state
     . ./facts
@@ -24,6 +43,10 @@ main() {
         refuse "this bundle is older than the installed one, and could restore revoked users; install the current bundle"
     fi
     stop_if_refused
+    if $is_dry_run; then
+        preview
+        return
+    fi
 
     install_files
     load_files

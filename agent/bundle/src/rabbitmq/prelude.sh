@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs a Packetboat bundle on a RabbitMQ 3 or 4 host. Run it as root, and again whenever the bundle changes:
 #
-#   tar -xf BUNDLE install && ./install BUNDLE [--adopt]
+#   tar -xf BUNDLE install && ./install BUNDLE [--adopt] [--dry-run]
 #
 # It changes only what the bundle owns, and checks everything before the first change. With --adopt, it takes over
 # the users and files that it would otherwise refuse to replace.

@@ -138,6 +138,22 @@ replace_file() {
     mv "$2.new" "$2"
 }
 
+preview_files() {
+    if $owns_files; then
+        echo "$mesh $deployment $broker $created" >owner
+        preview_file owner "$owner_file"
+    fi
+    for file in *.pem; do
+        preview_file "$file" "$directory/$file"
+    done
+    preview_file rabbitmq.conf "$settings"
+
+    for plugin in $plugins; do
+        grep -qsw "$plugin" "$enabled_plugins" || echo "would enable $plugin"
+    done
+    [ ! -f "$journal" ] || echo "would complete an interrupted installation"
+}
+
 install_files() {
     [ -d /etc/rabbitmq/conf.d ] || install -d -m 0755 /etc/rabbitmq/conf.d
     [ -d "$directory" ] || install -d -m 0750 -g rabbitmq "$directory"

@@ -8,7 +8,6 @@ use bundle::create::{CreateRequest, create};
 use bundle::report::{BundleKind, Change, Report, WrittenBundle};
 use forwarder::Clock;
 use forwarder::humanize::ShellWord;
-use forwarder::humanize::format_count;
 
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
@@ -139,10 +138,9 @@ fn print_next_steps(out: &mut impl Write, report: &Report) -> io::Result<()> {
         }
     }
 
-    if !report.pending_hosts.is_empty() {
-        let hosts = format_count(report.pending_hosts.len() as u64, "host", "hosts");
-        writeln!(out, "\nTo install over SSH on the {hosts} with pending changes, run:")?;
-        writeln!(out, "  {}", ShellWord::from_program(&report.rollout_script))?;
+    if let Some(script) = &report.rollout_script {
+        writeln!(out, "\nTo check all hosts over SSH, and install what they lack, run:")?;
+        writeln!(out, "  {}", ShellWord::from_program(script))?;
     }
     Ok(())
 }

@@ -4,6 +4,7 @@
 
 mod contents;
 mod files;
+pub(super) mod health;
 mod local_nodes;
 mod output;
 mod preflight;

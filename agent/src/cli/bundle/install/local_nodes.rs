@@ -12,15 +12,14 @@ use bundle::node_files::node_files;
 use super::contents::BundleContents;
 use super::files::{FileChanges, can_service_user_access};
 use super::output::report;
-use super::units::{Action, Unit, UnitChange, query_status, runs_topology};
+use super::units::{Action, Unit, UnitChange, query_status, runs_this_release, runs_topology};
 use crate::cli::control::may_agent_be_running;
 use crate::cli::local_node::{find_local_nodes, node_dir};
 use crate::cli::topology::plan::repair::plan_repair;
+use crate::node::SYSTEMD_CREDENTIALS_DIR;
 
 /// The unit that the package enables.
 const EXAMPLE_UNIT: &str = "packetboat@edge";
-/// systemd provides the files in this directory only while their unit runs.
-pub(super) const SYSTEMD_CREDENTIALS_DIR: &str = "/run/credentials";
 
 /// The nodes on this host.
 pub(super) struct LocalNodes<'m> {
@@ -221,7 +220,9 @@ impl<'m> LocalNodes<'m> {
                     .any(|change| change.node == node.name && change.effect == TopologyChangeEffect::Restart);
             let action = if !unit.is_active {
                 Action::Start
-            } else if !must_restart && let Some(status) = query_status(&node_dir(node)) {
+            } else if !must_restart
+                && let Some(status) = query_status(&node_dir(node)).filter(runs_this_release)
+            {
                 if runs_topology(&status, &contents.fingerprint) && !has_new_files && !should_enable {
                     continue;
                 }

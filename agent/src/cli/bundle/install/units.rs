@@ -123,6 +123,11 @@ pub(super) fn query_status(dir: &Path) -> Option<NodeStatus> {
     query_agent(dir, &ControlRequest::Status).ok().flatten()
 }
 
+/// Whether a node runs the same build as this command.
+pub(super) fn runs_this_release(status: &NodeStatus) -> bool {
+    status.version == env!("CARGO_PKG_VERSION") && status.revision.as_deref() == Some(metrics::REVISION)
+}
+
 /// Whether a node has applied all of the topology with this fingerprint.
 pub(super) fn runs_topology(status: &NodeStatus, fingerprint: &str) -> bool {
     status.stale_topology.is_none()

@@ -284,6 +284,12 @@ impl BrokerServer {
         self.wait_until_ready();
     }
 
+    /// Makes a stopped RabbitMQ 3 run as RabbitMQ 4 from its next start, on the same files.
+    pub fn upgrade_to_rabbitmq_4(&mut self) {
+        assert_eq!(self.kind, BrokerKind::RabbitMq);
+        self.kind = BrokerKind::RabbitMq4;
+    }
+
     /// Deletes the data directory of a broker that is not running.
     pub fn wipe_data(&mut self) {
         let data_dir = match self.kind {

@@ -6,6 +6,7 @@ mod catch_up;
 mod undelivered;
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use forwarder::Clock;
@@ -14,6 +15,7 @@ use tests::clients::load::send_plaintext;
 use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
 use tests::deployment::{Deployment, graphite_output};
 use tests::faults::proxy::FaultProxy;
+use tests::manual::ManualPage;
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, binary_path, lossy_text, run_packetboat};
 use tests::points::TestPoints;
@@ -487,5 +489,30 @@ fn spool_move_includes_the_unacknowledged_batches() {
 
     mesh.sites[0].restart();
     mesh.sites[0].wait_until_ready();
+    mesh.wait_for_delivery();
+}
+
+#[test]
+#[cfg_attr(without = "debian13", ignore)]
+fn the_manuals_upgrade_to_rabbitmq_4_loses_no_queued_metric() {
+    let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
+    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
+    mesh.wait_for_watermarks();
+    mesh.stop_consumers();
+    assert!(mesh.fill_queue() > 0.0);
+
+    broker.stop();
+    let recipe = ManualPage::from_docs("reference/upgrade.md").section("Upgrade RabbitMQ 3 to 4");
+    let script = recipe
+        .first_code_block("sh")
+        .replace("/var/lib/rabbitmq", broker.dir().to_str().unwrap());
+    let status = Command::new("sh")
+        .args(["-ec", &format!("systemctl() {{ :; }}\n{script}")])
+        .status();
+    assert!(status.unwrap().success());
+    broker.upgrade_to_rabbitmq_4();
+    broker.restart();
+
+    mesh.restart_consumers();
     mesh.wait_for_delivery();
 }

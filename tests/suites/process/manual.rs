@@ -130,6 +130,51 @@ fn every_documented_command_parses() {
     assert!(count > 50, "only {count} commands were found");
 }
 
+/// The guide's commands for a running deployment must fit the topology that its readers have created.
+#[test]
+fn the_guide_names_the_links_and_ports_of_the_reference_deployment() {
+    let scratch = ScratchDir::new("manual");
+    let first_step = ManualPage::from_docs("reference-deployment.md").section("1. Write the topology");
+    let init = parse_shell_script(&first_step.first_code_block("sh")).pop().unwrap();
+    assert!(run_command_line(&init, scratch.path()).0);
+    let mesh = topology::Topology::load(&scratch.path().join("topology.yaml")).unwrap();
+
+    let links: Vec<&str> = mesh
+        .agents
+        .iter()
+        .flat_map(|agent| &agent.forward)
+        .map(|link| &*link.name)
+        .collect();
+    let mut tls_ports = Vec::new();
+    for node in mesh.nodes() {
+        tls_ports.extend(
+            node.listen
+                .tls_address(topology::model::ListenProtocol::Status)
+                .map(|address| address.port()),
+        );
+    }
+
+    for name in ["monitoring.md", "outage.md", "maintenance.md", "troubleshooting.md"] {
+        let page = ManualPage::from_docs(name);
+        for words in shell_scripts(&page)
+            .iter()
+            .flat_map(|script| parse_shell_script(script))
+        {
+            for (option, value) in words.iter().zip(words.iter().skip(1)) {
+                let is_valid = match option.as_str() {
+                    "pause" | "resume" | "--link" => links.contains(&value.as_str()),
+                    "--site" | "--node" => mesh.nodes().any(|node| node.name == *value),
+                    "--url" if !value.starts_with("https://") => {
+                        !tls_ports.iter().any(|port| value.contains(&format!(":{port}")))
+                    }
+                    _ => true,
+                };
+                assert!(is_valid, "{name}: {}", words.join(" "));
+            }
+        }
+    }
+}
+
 /// Topology queries need no running node, so they run verbatim.
 #[test]
 fn topology_queries_print_the_documented_output() {

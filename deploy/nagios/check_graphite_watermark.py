@@ -31,6 +31,8 @@ FIRST_RUN_SECONDS = 300
 MAX_RUN_SECONDS = 3600
 WATERMARK_LOOKBACK_SECONDS = 3600
 USUAL_STEP_SECONDS = 60
+# Functions such as perSecond() need the points before the first one that they return.
+LEADING_STEPS = 3
 MAX_FINDINGS_IN_SUMMARY = 3
 MAX_FINDINGS = 50
 
@@ -154,14 +156,32 @@ def fetch_watermark(graphite: Graphite, site: str, database: str | None, now: in
 
 def fetch_interval(graphite: Graphite, target: str, start: int, end: int) -> list[Series]:
     """Fetches `target`, including the point that covers `start`."""
-    all_series = graphite.fetch(target, start - USUAL_STEP_SECONDS, end)
+    all_series = graphite.fetch(target, start - LEADING_STEPS * USUAL_STEP_SECONDS, end)
     if not all_series:
         raise CheckError(f"no series matches {target}")
 
     step = max(series.step for series in all_series)
     if step > USUAL_STEP_SECONDS:
-        return graphite.fetch(target, start - step, end)
+        return graphite.fetch(target, start - LEADING_STEPS * step, end)
     return all_series
+
+
+def fetch_names_with_values(graphite: Graphite, target: str, start: int, end: int) -> set[str]:
+    return {series.name for series in graphite.fetch(target, start, end) if series.last_value() is not None}
+
+
+def remove_new_series(graphite: Graphite, target: str, all_series: list[Series], end: int, now: int) -> list[Series]:
+    """Removes the series whose first value is after `end`. Fresh metrics overtake a backlog, so a new host looks silent."""
+    empty_names = set()
+    for series in all_series:
+        if all(value is None for _, value in series.points_completed_by(end)):
+            empty_names.add(series.name)
+    if not empty_names:
+        return all_series
+
+    start = max(end - max(series.step for series in all_series), now - MAX_RUN_SECONDS)
+    new_names = empty_names & fetch_names_with_values(graphite, target, start, now)
+    return [series for series in all_series if series.name not in new_names]
 
 
 def find_breach(series: Series, threshold: Threshold | None, start: int, end: int) -> str | None:
@@ -177,7 +197,7 @@ def find_breach(series: Series, threshold: Threshold | None, start: int, end: in
         return None
 
     first_time, first_value = breaches[0]
-    text = f"{series.name} was {first_value:g} at {format_time(first_time)}"
+    text = f"{series.name} was {first_value:.10g} at {format_time(first_time)}"
     if len(breaches) > 1:
         text += f" ({len(breaches)} points until {format_time(breaches[-1][0])})"
     return text
@@ -208,7 +228,7 @@ def find_silence(series: Series, limit: int | None, start: int, end: int) -> str
     return f"{series.name} is silent since {format_time(gap_start)}{'' if has_value else ' or earlier'}"
 
 
-def evaluate(graphite: Graphite, options: argparse.Namespace, previous: State, complete_until: int) -> State:
+def evaluate(graphite: Graphite, options: argparse.Namespace, previous: State, complete_until: int, now: int) -> State:
     """Evaluates the points that have become complete since the `previous` run. Without any, its result stands."""
     start = previous.evaluated_until or complete_until - FIRST_RUN_SECONDS
     end = min(complete_until, start + MAX_RUN_SECONDS)
@@ -218,6 +238,8 @@ def evaluate(graphite: Graphite, options: argparse.Namespace, previous: State, c
     # A gap that reaches the limit in this interval may have begun before it.
     lookback = options.silent + USUAL_STEP_SECONDS if options.silent else 0
     all_series = fetch_interval(graphite, options.target, start - 2 * lookback, end)
+    if options.silent:
+        all_series = remove_new_series(graphite, options.target, all_series, end, now)
 
     new_values: list[float | None] = []
     findings = []
@@ -236,7 +258,10 @@ def evaluate(graphite: Graphite, options: argparse.Namespace, previous: State, c
     if not new_values:
         return State(end, previous.status, previous.findings)
     if not options.silent and all(value is None for value in new_values):
-        return State(end, UNKNOWN, [f"{options.target} has no values since {format_time(start)}"])
+        # Producers may send less often than Graphite's step.
+        if fetch_names_with_values(graphite, options.target, end - MAX_RUN_SECONDS, end):
+            return State(end, previous.status, previous.findings)
+        return State(end, UNKNOWN, [f"{options.target} has no values since {format_time(end - MAX_RUN_SECONDS)}"])
     return State(end, OK, [f"{len(all_series)} series within limits"])
 
 
@@ -282,7 +307,7 @@ def run_check(options: argparse.Namespace) -> int:
 
     watermark, source = fetch_watermark(graphite, options.site, options.database, now)
     if watermark > 0:
-        state = evaluate(graphite, options, state, min(watermark, now) - options.delay)
+        state = evaluate(graphite, options, state, min(watermark, now) - options.delay, now)
         save_state(options.state_file, state)
 
     status = state.status
@@ -334,6 +359,17 @@ class PluginArgumentParser(argparse.ArgumentParser):
         raise CheckError(message)
 
 
+def attach_thresholds(arguments: list[str]) -> list[str]:
+    """Joins each threshold with its option, because argparse reads a range such as -5:5 as another option."""
+    joined: list[str] = []
+    for argument in arguments:
+        if joined and joined[-1] in ("-w", "--warning", "-c", "--critical"):
+            joined[-1] += f"={argument}"
+        else:
+            joined.append(argument)
+    return joined
+
+
 def parse_options() -> argparse.Namespace:
     parser = PluginArgumentParser(description=__doc__)
     add = parser.add_argument
@@ -353,7 +389,7 @@ def parse_options() -> argparse.Namespace:
     add("-t", "--timeout", type=parse_seconds, default="30s", metavar="DURATION",
         help="how long to wait for graphite-web (default: %(default)s)")
 
-    options = parser.parse_args()
+    options = parser.parse_args(attach_thresholds(sys.argv[1:]))
     if not (options.warning or options.critical or options.silent):
         parser.error("nothing to check; pass --warning, --critical or --silent")
     if options.silent == 0:

@@ -135,3 +135,16 @@ fn a_check_that_cannot_run_is_unknown_and_skips_nothing() {
     site.assert_check("-c 10 --target nonsense(us.*.load)", UNKNOWN, "cannot query");
     site.assert_check("-c 10", CRITICAL, "us.web.load was 50 at ");
 }
+
+#[test]
+fn a_new_host_and_a_sparse_series_raise_no_alarm() {
+    let site = SiteInGraphite::start();
+    site.join_consumer_group("c1");
+    site.write("us.old.load", -1, 500, 300);
+    site.write("us.new.load", -1, 20, 10);
+    site.set_watermark("c1", "eu", 200);
+    site.assert_check("-c -5:5 --silent 2m --max-lag 10m", OK, "1 series within limits");
+
+    site.set_watermark("c1", "eu", 100);
+    site.assert_check("-c -5:5 --max-lag 10m", OK, "1 series within limits");
+}

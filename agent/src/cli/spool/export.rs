@@ -104,7 +104,10 @@ impl SpoolExportArguments {
         if self.is_search() && !totals.has_lines {
             print_note("no metric matches");
         }
-        self.note_what_is_left_out(&spool, &filter);
+        self.note_what_is_left_out(&spool, &filter, totals.has_lines);
+        if self.is_search() {
+            self.note_dropped_metrics(&spool, timestamps);
+        }
 
         if filter.unacknowledged {
             ensure_no_unacked_evicted(&dir, self.link.as_deref())?;
@@ -196,7 +199,7 @@ impl SpoolExportArguments {
     }
 
     /// Says which delivered metrics the export lacks. Corrupt counters must not make it fail.
-    fn note_what_is_left_out(&self, spool: &ReadOnlySpool, filter: &StoredBatchFilter<'_>) {
+    fn note_what_is_left_out(&self, spool: &ReadOnlySpool, filter: &StoredBatchFilter<'_>, has_lines: bool) {
         if self.selects_states() && !filter.held {
             return;
         }
@@ -217,7 +220,8 @@ impl SpoolExportArguments {
         let mut horizons = spool.replay_horizons().unwrap_or_default();
         horizons.retain(|horizon| self.includes_link(&horizon.link));
         // A link without `hold`, such as a local copy, usually carries metrics that another link holds.
-        if horizons.iter().any(|horizon| horizon.keeps_batches) {
+        let found_nothing = self.is_search() && !has_lines;
+        if !found_nothing && horizons.iter().any(|horizon| horizon.keeps_batches) {
             horizons.retain(|horizon| horizon.keeps_batches);
         }
 
@@ -230,6 +234,17 @@ impl SpoolExportArguments {
                     format_date_time(time)
                 ));
             }
+        }
+    }
+
+    /// Says if the agent has dropped metrics that it may have accepted with these `timestamps`.
+    fn note_dropped_metrics(&self, spool: &ReadOnlySpool, timestamps: Option<TimeRange>) {
+        let from = timestamps.map_or(WallTime::EPOCH, |range| range.first);
+        let mut losses = spool.losses().unwrap_or_default();
+        losses.retain(|loss| loss.link.is_empty() || self.includes_link(&loss.link));
+
+        if losses.iter().any(|loss| loss.accepted_last_ms >= from) {
+            print_note("the agent has dropped metrics that may match; `packetboat outages` lists them");
         }
     }
 }

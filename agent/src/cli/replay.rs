@@ -171,7 +171,7 @@ fn describe_progress(source: &ReplaySourceProgress) -> String {
     };
     if source.state == ReplaySourceState::Partial && source.rejected > 0 {
         details += &format!(
-            ": {} of {metrics} were rejected; see `packetboat spool dead-letters` on the consumers",
+            ": up to {} of {metrics} were rejected; see `packetboat spool dead-letters` on the consumers",
             format_thousands(source.rejected)
         );
     }

@@ -8,6 +8,7 @@ use status::NodeKind;
 use status::problems::{Severity, StatusProblem};
 use status::survey::overview::{MeshOverview, format_name_list};
 
+use super::node_page::format_seconds;
 use crate::cli::escape::EscapedLine;
 use crate::cli::wrap;
 
@@ -58,6 +59,7 @@ impl NagiosResult {
                 };
                 match headline {
                     Some(headline) => (state, format!("{headline} ({subject}: {text})")),
+                    None if subject.to_string() == target => (state, text.clone()),
                     None => (state, format!("{subject}: {text}")),
                 }
             }
@@ -145,7 +147,13 @@ impl NagiosResult {
                 );
             }
         }
-        Self::from_problems(&format!("site {name}"), problems.into_iter(), site.stats.waiting_metrics)
+
+        let mut result =
+            Self::from_problems(&format!("site {name}"), problems.into_iter(), site.stats.waiting_metrics);
+        if let Some(seconds) = site.watermarks.first().and_then(|watermark| watermark.behind_seconds) {
+            result.text += &format!("complete until {} ago\n", format_seconds(seconds));
+        }
+        result
     }
 
     pub(in crate::cli) fn print(&self) -> ExitCode {

@@ -73,8 +73,12 @@ function capacityOf(members) {
 
 /** The `~` marks an estimate. */
 function timeLeftOf({ waiting_metrics, full_seconds }) {
-  const time = full_seconds === 0 ? "probably full" : full_seconds != null && `full in ~${duration(full_seconds * 1000)}`;
-  return joined(`~${brief(waiting_metrics)} waiting`, time);
+  const waiting = `~${brief(waiting_metrics)} waiting`;
+  if (full_seconds == null) return waiting;
+  if (full_seconds === 0) return joined(waiting, "probably full");
+
+  const time = capacity(full_seconds);
+  return joined(waiting, time.startsWith("over") ? `lasts ${time}` : `full in ~${time}`);
 }
 
 function backlogOf(members) {

@@ -79,7 +79,7 @@ function ofNetwork({ round_trip_ms, retransmission_ratio }) {
 }
 
 function ofEstimate({ waiting_metrics, full_seconds }) {
-  return { "waiting (estimated)": count(waiting_metrics), "full in (estimated)": full_seconds == null ? null : duration(full_seconds * 1000) };
+  return { "waiting (estimated)": count(waiting_metrics), "full in (estimated)": full_seconds == null ? null : capacity(full_seconds) };
 }
 
 function queue({ name, messages, consumers }) {

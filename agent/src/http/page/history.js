@@ -43,7 +43,7 @@ export function graphs({ links, points }, status, time) {
     ...links.map(backlog).filter((_, number) => isUsed(links[number], status)),
     { title: "received", values: received, format: rate },
     { title: "sent", values: sent, format: rate },
-    { title: "spool", values: column(3), format: size, least: status.spool.limit_bytes / 10 },
+    { title: "spool file, including held metrics", values: column(3), format: size, least: status.spool.limit_bytes / 10 },
   ].map((it) => graph(it, time));
 }
 

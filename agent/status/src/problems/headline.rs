@@ -10,6 +10,9 @@ use super::{ComponentKind, ProblemKind, StatusProblem, format_name_list};
 use crate::NodeStatus;
 use crate::sites::WatermarkView;
 
+/// A spool that lasts longer than this sets no deadline.
+const MAX_DEADLINE_SECONDS: u64 = 30 * 24 * 3600;
+
 /// What is known about the nodes that a problem concerns.
 #[derive(Debug, Default)]
 pub(crate) struct HeadlineFacts<'a> {
@@ -81,7 +84,10 @@ pub(crate) fn describe(problem: &StatusProblem, mut facts: HeadlineFacts<'_>) ->
     Some(match seconds {
         0 if is_silence(problem) => format!("{fault}. {spool} probably full"),
         0 => format!("{fault}. {spool} full"),
-        _ => format!("{fault}. {spool} full in about {}", RoundedDuration(Duration::from_secs(seconds))),
+        1..=MAX_DEADLINE_SECONDS => {
+            format!("{fault}. {spool} full in about {}", RoundedDuration(Duration::from_secs(seconds)))
+        }
+        _ => format!("{fault}. {spool} lasts over 30d"),
     })
 }
 

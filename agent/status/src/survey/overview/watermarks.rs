@@ -15,7 +15,8 @@ pub struct DatabaseWatermark {
     pub(crate) database: String,
     /// `None` if a writer has no watermark or does not respond.
     pub until_ms: Option<WallTime>,
-    behind_seconds: Option<u64>,
+    /// The age of the watermark.
+    pub behind_seconds: Option<u64>,
     /// The part of `behind_seconds` that is due to aggregates. Only release 0.4.0 reports more than 0.
     #[serde(default)]
     pub aggregation_seconds: u64,

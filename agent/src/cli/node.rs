@@ -98,10 +98,11 @@ fn load_topology_with_fingerprint(file: &Path) -> Result<(Mesh, String), CliErro
 
 /// Runs a node until a signal stops it. SIGHUP reloads `topology`.
 fn run_node(setup: NodeSetup, topology: &Path, fingerprint: String, runtime: Builder) -> Result<()> {
-    let store = SocketStore::from_systemd(&setup);
+    let mut store = SocketStore::from_systemd(&setup);
     run_until_stop_signal(runtime, async |stop| {
         let clock = Clock::system();
         let reloads = TopologyReloader::listen_for_sighup(topology, fingerprint)?;
+        store.listen_for_sigint()?;
         node::run(setup, clock, reloads, store, stop).await
     })
 }

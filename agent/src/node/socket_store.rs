@@ -7,8 +7,8 @@
 //! | the process starts | nothing, so that a failed start closes the sockets and senders fail over |
 //! | it is ready | the listening and UDP sockets, which also survive a crash |
 //! | a drain starts | only the listeners that respond with an error |
-//! | it exits | also the established connections and the watches, in an `envelope` |
-//! | the unit has stopped | nothing, because systemd empties the store |
+//! | SIGTERM, which systemd sends for a restart | also the established connections and the watches, in an `envelope` |
+//! | SIGINT, which the unit sends for a stop | nothing, so that senders are refused as soon as a listener closes |
 
 mod envelope;
 
@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use access::clients::bind::{self, BindError};
 use anyhow::Result;
+use futures_util::FutureExt as _;
 use inputs::graphite::GraphiteUnixListener;
 use inputs::graphite::handover::{
     SessionHandover, SuspendedConnection, SuspendedSessions, SuspendedTransport, UdpProgress,
@@ -29,6 +30,7 @@ use listenfd::ListenFd;
 use pipeline::delivery::{ReplayManager, SuspendedWatch};
 use socket2::SockRef;
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep};
 use topology::model::{ListenProtocol, ListenSettings};
 
@@ -55,6 +57,7 @@ pub(crate) struct SocketStore {
     handover: SessionHandover,
     /// The watches of the previous process, or those for the next.
     watches: Vec<SuspendedWatch>,
+    sigint: Option<Signal>,
 }
 
 impl SocketStore {
@@ -86,6 +89,12 @@ impl SocketStore {
             }
         }
         store
+    }
+
+    /// Lets [`Self::prepare_for_exit`] tell a stop from a restart.
+    pub(crate) fn listen_for_sigint(&mut self) -> io::Result<()> {
+        self.sigint = Some(signal(SignalKind::interrupt())?);
+        Ok(())
     }
 
     /// Takes sole ownership of the inherited sockets, and closes those that `listen` does not name.
@@ -210,10 +219,17 @@ impl SocketStore {
         }
     }
 
-    /// Call this after the links have stopped, and before the listeners stop. Under systemd, their sessions and the
+    /// Call this after the links have stopped, and before the listeners stop. For a restart, their sessions and the
     /// watches of `replays` then leave their connections open.
     pub(super) async fn prepare_for_exit(&mut self, replays: &ReplayManager) {
-        if self.is_enabled {
+        let is_stop = self
+            .sigint
+            .as_mut()
+            .is_some_and(|sigint| sigint.recv().now_or_never().is_some());
+        if is_stop {
+            self.clear();
+            self.is_enabled = false;
+        } else if self.is_enabled {
             self.watches = replays.suspend_watches().await;
             self.handover.start_collecting();
         }

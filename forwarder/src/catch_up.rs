@@ -431,6 +431,9 @@ impl PacerState {
             // The lane must keep up with the normal traffic, which a low `extra_rate` does not include.
             let seconds_at_floor = batch.lines as f64 / MIN_LINES_PER_SECOND;
             cost.seconds_at_min_rate = cost.seconds_at_min_rate.min(seconds_at_floor);
+
+            // After an outage, this lane skips the time that the backlog lane carries. It cannot gain more than its lag.
+            cost.max_debt_seconds = cost.max_debt_seconds.min(age.as_secs_f64());
         }
         self.lanes[lane as usize].schedule.charge(cost, now);
     }

@@ -118,10 +118,13 @@ fn no_seed_overflows_a_cache_that_is_normally_under_45_percent_full() {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn fresh_metrics_are_on_time_within_a_minute_after_an_outage_of_the_consumers_or_graphite() {
-    for (disruption, consumer_keys) in
-        [(Disruption::ConsumerOutage, GRAPHITE_WEB), (Disruption::GraphiteUnreachable, "")]
-    {
-        run_in_virtual_time(0, async {
+    for (seed, disruption, consumer_keys) in [
+        (0, Disruption::ConsumerOutage, GRAPHITE_WEB),
+        (0, Disruption::GraphiteUnreachable, ""),
+        (1, Disruption::GraphiteUnreachable, ""),
+        (2, Disruption::GraphiteUnreachable, ""),
+    ] {
+        run_in_virtual_time(seed, async {
             let mut settings = settings(consumer_keys);
             settings.broker.has_priorities = false;
             let mesh = &mut start(settings, 60, 40).await;
@@ -131,7 +134,8 @@ fn fresh_metrics_are_on_time_within_a_minute_after_an_outage_of_the_consumers_or
             let recovered_at = mesh.now();
             for _ in 0..120 {
                 mesh.run_for_seconds(1).await;
-                assert!(mesh.delivery_lag(recovered_at) < SECOND * 5, "{disruption:?}");
+                let lag = mesh.delivery_lag(recovered_at);
+                assert!(lag < SECOND * 5, "{disruption:?} with seed {seed}: {lag:?}");
             }
             verify_recovery(mesh, 1500).await;
         });

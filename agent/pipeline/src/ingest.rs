@@ -30,7 +30,7 @@ pub use self::collisions::RuleCollisionView;
 pub use self::database_rejections::NoopRejectionObserver;
 pub use self::intake::{CommitWaiter, DEFAULT_QUEUE, Intake, IntakeRejections, RoutingLockGuard};
 pub use self::requests::{RemoteWriteRequestStats, RemoteWriteSeriesRouter};
-pub use self::route::LineRouter;
+pub use self::route::{LineRouter, RoutedLines};
 pub use self::rules::{MAX_RULES_SHOWN, NodeMetricRules, RuleMatchCountView, most_matched_rules};
 pub use self::taps::{MAX_TAPS, TapRecordHeader, TapStream};
 pub use self::transit::check_for_routing_loop;

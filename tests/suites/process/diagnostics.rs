@@ -236,6 +236,20 @@ fn each_receipt_counts_its_own_lines_over_the_cardinality_limit() {
 }
 
 #[test]
+fn each_receipt_counts_its_own_lines_outside_the_prefixes() {
+    let site = DiagnosedAgent::start("prefixes: [dmz.]");
+    let mut session = StompConnection::connect(site.deployment.node("edge").stomp_address(), &[]).unwrap();
+
+    let frames = ["dmz.a", "other"]
+        .map(|name| format!("SEND\ndestination:/queue/graphite\nreceipt:{name}\n\n{name} 1\0"));
+    session.socket().write_all(frames.concat().as_bytes()).unwrap();
+
+    for rejected_lines in [None, Some("1")] {
+        assert_eq!(session.read_frame().unwrap().header("packetboat-refused-lines"), rejected_lines);
+    }
+}
+
+#[test]
 fn a_check_tells_a_dead_node_from_its_own_failure() {
     let mut site = DiagnosedAgent::start("");
     site.agent.kill();

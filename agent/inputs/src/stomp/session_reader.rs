@@ -256,7 +256,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
         let now_seconds = self.context.clock.now_seconds();
-        let has_cardinality_limit = self.backend.intake.cardinality().has_series_limit();
+        let may_reject_later = self.backend.intake.restricts_names();
         let mut consumed_bytes = 0;
         loop {
             // Read the clock again, because the previous frame may have been throttled.
@@ -311,8 +311,8 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             };
 
             self.execute_action(action, commands).await?;
-            // The intake applies the cardinality limit, and a RECEIPT must count only the lines of its own frame.
-            if has_cardinality_limit {
+            // The intake rejects these lines, and a RECEIPT must count only the lines of its own frame.
+            if may_reject_later {
                 self.flush_lines_and_replies(commands).await?;
             }
         }

@@ -566,6 +566,11 @@ impl Intake {
         Arc::clone(self.0.routes.borrow().router.rules())
     }
 
+    /// Whether the agent's `prefixes` or the cardinality limit may reject valid lines.
+    pub fn restricts_names(&self) -> bool {
+        self.0.cardinality.has_series_limit() || !self.0.routes.borrow().router.prefixes().is_unrestricted()
+    }
+
     /// The tracker for the series that producers send.
     pub fn cardinality(&self) -> &CardinalityTracker {
         &self.0.cardinality

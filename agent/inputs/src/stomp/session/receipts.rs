@@ -23,7 +23,7 @@ pub(in crate::stomp) struct ReceiptFrames {
 impl ReceiptFrames {
     /// Adds `rejected_lines` to the count that the first RECEIPT reports.
     ///
-    /// The intake applies the cardinality limit after the RECEIPT has been built. While there is such a limit, the
+    /// The intake applies the `prefixes` and the cardinality limit after the RECEIPT has been built. With either, the
     /// reader flushes after every frame, so the first RECEIPT is the one that these lines belong to.
     pub(in crate::stomp) fn add_rejected_lines(&mut self, version: StompVersion, rejected_lines: u64) {
         if rejected_lines == 0 {

@@ -362,7 +362,7 @@ mod tests {
 queues: [/queue/b]
 brokers: { eu: { urls: [stomp://eu] } }
 agents:
-  us: { host: us, region: 'A & <b>', forward: [{ to: eu }, { to: hub, name: hub, match: '\"<x>&.**' }] }
+  us: { host: us, region: 'A & <b>', forward: [{ to: eu }, { to: hub, name: hub, match: 'a\"<x>&.**' }] }
   hub: { host: hub, open: true, listen: { stomp: 0.0.0.0:1 }, collect: dmz, forward: { to: eu } }
   dmz: { host: dmz, open: true, listen: { stomp: 0.0.0.0:1 } }
 consumers: { c: { from: eu, graphite: [g] } }";
@@ -395,6 +395,6 @@ consumers: { c: { from: eu, graphite: [g] } }";
             .filter(|node| node.has_tag_name("text"))
             .collect();
         let has_text = |text| texts.iter().any(|node| node.text() == Some(text));
-        assert!(has_text("agent, A & <b>") && has_text("\"<x>&.**"), "{picture}");
+        assert!(has_text("agent, A & <b>") && has_text("a\"<x>&.**"), "{picture}");
     }
 }

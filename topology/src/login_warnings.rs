@@ -2,7 +2,7 @@
 
 use crate::TopologyDiagnostic;
 use crate::model::{
-    Agent, Mesh, MeshGraph, MetricNameTemplate, NamePattern, PollTarget, RuleOutcome, User,
+    Agent, Mesh, MeshGraph, MetricNameTemplate, NamePattern, PollTarget, Rule, RuleAction, RuleOutcome, User,
     apply_rules_uncompiled,
 };
 use crate::names::escape_for_message;
@@ -95,19 +95,24 @@ fn rejected_name_start(agent: &Agent, target: &PollTarget) -> Option<String> {
     };
     let start = template.map_or("", MetricNameTemplate::fixed_start);
 
-    // The rules run first, and may rename or drop these metrics.
+    // The rules run first, and may drop these metrics or give them allowed names.
     let example = format!("{start}x.x.x");
-    let first_segment = start.split('.').next().unwrap_or_default();
-    let is_changed = !matches!(
-        apply_rules_uncompiled(&agent.rules, example.as_bytes()),
-        (RuleOutcome::Passed(name), _) if *name == *example.as_bytes()
-    );
-    if is_changed
-        || agent
-            .rules
-            .iter()
-            .any(|rule| rule.pattern.as_str().contains(first_segment))
-    {
+    let (RuleOutcome::Passed(name), _) = apply_rules_uncompiled(&agent.rules, example.as_bytes()) else {
+        return None;
+    };
+    if *name != *example.as_bytes() {
+        if start.is_empty() || agent.prefixes.allows(&name) {
+            return None;
+        }
+        return Some(format!("become `{}`", escape_for_message(&String::from_utf8_lossy(&name))));
+    }
+
+    let may_rename_some = |rule: &Rule| {
+        let pattern = rule.pattern.as_str();
+        let may_match = rule.pattern.is_regex() || pattern.starts_with(start) || pattern.starts_with('*');
+        may_match && matches!(rule.action, RuleAction::Rename(_))
+    };
+    if agent.rules.iter().any(may_rename_some) {
         return None;
     }
 
@@ -190,6 +195,16 @@ agents:
                 "no user with `prefixes` at `us`",
             ),
             ("prefixes:", "poll: { munin: web1 }, prefixes:", "whose names begin with `servers.`"),
+            (
+                "prefixes:",
+                "poll: { munin: web1 }, rules: [{ drop: servers.*.df.** }], prefixes:",
+                "whose names begin with `servers.`",
+            ),
+            (
+                "prefixes:",
+                "poll: { munin: web1 }, rules: [{ rename: '**', to: x.$1 }], prefixes:",
+                "whose names become `x.servers.",
+            ),
             (
                 "prefixes:",
                 "poll: { prometheus: 'http://web1:9100/metrics' }, prefixes:",

@@ -43,7 +43,7 @@ pub(super) struct OutagesArguments {
     #[command(flatten)]
     tls: TlsArguments,
     /// Show only events newer than this, such as 2h or 7d
-    #[arg(long, value_name = "DURATION", value_parser = topology::mistyped::parse_duration)]
+    #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = topology::mistyped::parse_age)]
     since: Option<Duration>,
     /// Print one JSON object per line
     #[arg(long)]

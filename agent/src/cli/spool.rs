@@ -49,7 +49,7 @@ pub(super) enum SpoolSubcommand {
         #[command(flatten)]
         spool: SpoolSelectorArguments,
         /// Show only rejections newer than this, such as 15m or 2h
-        #[arg(long, value_name = "DURATION", value_parser = topology::mistyped::parse_duration)]
+        #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = topology::mistyped::parse_age)]
         since: Option<Duration>,
         /// Print one JSON object per line
         #[arg(long)]

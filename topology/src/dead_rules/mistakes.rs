@@ -68,22 +68,6 @@ fn find_glob_mistake(glob: &str) -> Option<PatternMistake> {
         });
     }
 
-    let is_comma_separated_list =
-        glob.contains("*,") && glob.ends_with('*') && !glob.contains('=') && !glob.starts_with('*');
-    if is_comma_separated_list {
-        return Some(PatternMistake {
-            problem: "is one pattern that requires a comma in the name",
-            fix: "use a list such as [cpu.*, disk.**]",
-        });
-    }
-
-    if glob.starts_with('!') {
-        return Some(PatternMistake {
-            problem: "matches only names that start with `!`",
-            fix: "exclude names with the `unless` of a rule",
-        });
-    }
-
     if is_label_value_pair(glob.trim_matches('*')) {
         return Some(TAG_IN_NAME_PATTERN);
     }

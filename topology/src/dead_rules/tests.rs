@@ -36,7 +36,6 @@ fn a_dead_rule_is_reported_with_its_cause() {
         ("{ drop: 'regex /^a/' }", "matches no name"),
         (r"{ drop: 'regex ^a\\.b' }", "backslash"),
         ("{ drop: node_.*_total }", "read as a glob"),
-        ("{ drop: 'a.*,b.*' }", "use a list"),
         ("{ clean: 'true' }", "\"**\""),
         ("{ clean: yes }", "\"**\""),
     ] {
@@ -118,7 +117,7 @@ proptest! {
     #[test]
     fn a_reported_rule_applies_to_no_name(
         rules in prop::collection::vec(
-            (r"drop|keep|clean|to: '[ab](\$0)?', rename", r"\*{0,2}[ab]\.?\*{0,2}|regex(\+tags)? \^?[ab.;]{1,2}\$?"),
+            (r"drop|keep|clean|to: '[ab](\$0)?', rename", r"\*{0,2}[ab](\.?\*{1,2})?|regex(\+tags)? \^?[ab.;]{1,2}\$?"),
             2..6,
         ),
         names in prop::collection::vec("[ab.]{1,3}(;[ab])?", 100),

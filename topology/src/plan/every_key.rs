@@ -88,7 +88,7 @@ agents.r.rules.2.to | x | Note r: has the new rule `rename c to x`
 agents.r.rules.1.unless | x | Filter r: has the new rule `drop b unless x`
 agents.r.rules.2.merge | true | Note r: has the new rule `rename c to d and merge`
 agents.r.rules.3.times | all | Note r: has the new rule `rename regex e to f everywhere`
-agents.r.rules.4.{clean,allow} | / | Note r: has the new rule `clean
+agents.r.rules.4.{clean,allow} | a/ | Note r: has the new rule `clean
 agents.r.rules.5.sort_tags | x | Note r: has the new rule `sort_tags x`
 agents.r.rules.6.tag | x | Note r: has the new rule `tag x with j=k`
 agents.r.rules.6.with.j | x | Note r: has the new rule `tag i with j=x`

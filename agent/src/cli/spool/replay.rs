@@ -164,6 +164,11 @@ impl SpoolReplayArguments {
             let remedy = if held.is_declared { "" } else { REMOVED_LINK_REMEDY };
             descriptions.push(format!("link {} holds metrics confirmed {period} UTC{remedy}", held.link));
         }
-        bail!("nothing to replay in that time range; {}", descriptions.join(", "));
+        let selection = if self.pattern.is_some() {
+            " that matches the pattern"
+        } else {
+            ""
+        };
+        bail!("nothing to replay in that time range{selection}; {}", descriptions.join(", "));
     }
 }

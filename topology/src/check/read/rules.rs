@@ -8,7 +8,7 @@ use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,
 };
 use crate::exporter_label::TagEdits;
-use crate::mistyped::check_name;
+use crate::mistyped::{check_glob, check_new_name};
 use crate::model::{NamePattern, RenameTemplate, Rule, RuleAction, split_final_tag_edits};
 use crate::names::escape_for_message;
 use crate::text::{has_stray_invisible_char, is_invisible};
@@ -257,6 +257,7 @@ fn read_rename_options(
 
         let template = value.parse(|text| parse_rename_template(text, pattern, times))?;
         value.report_if_strict(check_group_count(&template))?;
+        value.report_mistake_if_strict(value.read_str()?, check_new_name)?;
         Ok(template)
     })
 }
@@ -357,7 +358,7 @@ fn read_pattern(value: &ConfigValue<'_>) -> ConfigCheckResult<NamePattern> {
         NamePattern::parse(text).or_else(|error| invalid_text_error(text, error.reason, error.fix))
     })?;
     if !pattern.is_regex() {
-        value.report_mistake_if_strict(pattern.as_str(), check_name)?;
+        value.report_mistake_if_strict(pattern.as_str(), check_glob)?;
     }
     Ok(pattern)
 }

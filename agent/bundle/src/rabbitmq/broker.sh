@@ -96,17 +96,22 @@ apply_users() {
     fi
 }
 
-# RabbitMQ 4 drops a message from a quorum queue after 20 redeliveries. RabbitMQ 3 has no such limit, and rejects the policy.
-configure_queues() {
+# A virtual host that is already in use keeps its default queue type.
+sets_quorum_default() {
+    [ "$major_version" -ge 4 ] && $prefers_quorum_queues && ! $vhost_has_queues
+}
+
+configure_vhost() {
+    $has_vhost || ctl add_vhost -- "$vhost"
     [ "$major_version" -ge 4 ] || return 0
 
+    # RabbitMQ 4 drops a message from a quorum queue after 20 redeliveries. RabbitMQ 3 has no such limit, and rejects the policy.
     ctl import_definitions "$work/policies.json"
     if ctl list_policies --vhost="$vhost" | grep -qv '"delivery-limit":-1'; then
         echo 'warning: if one of your policies matches a metrics queue, add "delivery-limit": -1 to it, or RabbitMQ can drop metrics' >>warnings
     fi
 
-    # A virtual host that is already in use keeps its default queue type.
-    if $prefers_quorum_queues && ! $vhost_has_queues; then
+    if sets_quorum_default; then
         ctl update_vhost_metadata --default-queue-type quorum -- "$vhost"
         echo "New queues in the virtual host $vhost are now quorum queues by default, including those of other applications."
     fi

@@ -13,6 +13,12 @@ preview() {
     fi
 
     sed 's/^/planned: /' report
+    if $deletes_guest; then
+        echo "planned: Delete the user guest, which has the default password."
+    fi
+    if sets_quorum_default; then
+        echo "planned: Make quorum queues the default in the virtual host $vhost, including for other applications."
+    fi
     [ ! -f warnings ] || cat warnings >&2
 }
 
@@ -50,8 +56,9 @@ main() {
 
     install_files
     load_files
+    # Running nodes declare their queues as soon as they can log in.
+    configure_vhost
     apply_users
-    configure_queues
     [ ! -f warnings ] || cat warnings >&2
     printf 'RabbitMQ is running, with these users from the bundle: %s\n' "$logins"
 }

@@ -205,8 +205,7 @@ make_plan() {
 
         record = "\"deployment\":" json(deployment) ",\"created\":" json(ENVIRON["created"]) ",\"vhost\":" json(vhost) \
             ",\"users\":{" digests "},\"disconnect\":[" logins "]"
-        # Importing an existing virtual host would erase its description and tags.
-        print "{\"vhosts\":[" (vhost in vhosts ? "" : "{\"name\":" json(vhost) "}") "],\"users\":[" users_json "],\"permissions\":[" \
+        print "{\"users\":[" users_json "],\"permissions\":[" \
             permissions_json "],\"global_parameters\":[{\"name\":" json(mark) ",\"value\":{" record "}}]}" >"import.json"
     }
 
@@ -267,6 +266,7 @@ make_plan() {
         fact("has_guest", "guest" in hash && !("guest" in bundle_hash))
         fact("has_amqp_connections", has_amqp_connections)
         fact("has_queues", "/" in has_queues)
+        fact("has_vhost", vhost in vhosts)
         fact("vhost_has_queues", vhost in has_queues)
     }' "$1"
 }

@@ -24,13 +24,14 @@ version_of() {
     "$1" --version | cut -d ' ' -f 2
 }
 
-# Sets `new_binary` and `new_release`, and `old_release` if this kind of package is installed.
+# Sets `new_binary`, `new_release` and `is_configured`, and `old_release` if this kind of package is installed.
 inspect_package() {
     # /tmp often forbids executing programs.
     unpacked=$(mktemp -d /var/lib/packetboat-rollout.XXXXXX)
     trap 'rm -rf "$unpacked"' EXIT
     trap 'exit 1' HUP INT PIPE TERM
     new_binary=$unpacked/usr/bin/packetboat
+    is_configured=true
 
     case $package in
         *.rpm)
@@ -42,6 +43,7 @@ inspect_package() {
             new_release=$(dpkg-deb --field "$package" Version) && dpkg-deb --extract "$package" "$unpacked"
             old_release=$(dpkg-query --show --showformat '${db:Status-Status} ${Version}' packetboat 2>/dev/null |
                 sed -n '/^config-files\|^not-installed/!s/^[^ ]* //p')
+            dpkg-query --status packetboat 2>/dev/null | grep -q '^Status: .* installed$' || is_configured=false
             ;;
     esac
     "$new_binary" --version >/dev/null 2>&1 ||
@@ -70,7 +72,8 @@ check_package() {
         [ "$version" = "$new_version" ] || fail "Packetboat was not installed from such a package here; upgrade it by hand"
     elif ! printf '%s\n' "$old_release" "$new_release" | sort -V -C; then
         fail "$old_release is installed, which is newer than the package. The upgrade guide describes a rollback"
-    elif [ "$old_release" != "$new_release" ] || ! cmp -s "$new_binary" /usr/bin/packetboat; then
+    elif [ "$old_release" != "$new_release" ] || ! $is_configured || ! cmp -s "$new_binary" /usr/bin/packetboat; then
+        ! apt-mark showhold 2>/dev/null | grep -qx packetboat || fail "the package is on hold; run: apt-mark unhold packetboat"
         echo "package: $new_version"
     fi
 
@@ -89,7 +92,7 @@ install_package() {
             # A host without a mirror may already have the dependencies.
             apt-get -qq update || true
             DEBIAN_FRONTEND=noninteractive apt-get -qq install --reinstall -o APT::Sandbox::User=root \
-                -o Dpkg::Options::=--force-confold "$package"
+                -o DPkg::Lock::Timeout=120 -o Dpkg::Options::=--force-confold "$package"
             ;;
     esac
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use anyhow::Result;
 use forwarder::humanize::ShellWord;
 use topology::Mesh;
+use topology::flows::OutboundServerSettings;
 use topology::model::is_loopback;
 
 use super::needs::machine;
@@ -96,10 +97,14 @@ pub(super) fn write_script(
     report: &mut Report,
 ) -> Result<()> {
     let mut servers_by_archive = HashMap::<_, BTreeSet<_>>::new();
+    let mut databases = BTreeSet::new();
     for node in mesh.nodes() {
         let servers = servers_by_archive.entry(format!("{}.tar", node.name)).or_default();
         for connection in node.outbound_connections() {
             servers.extend(connection.remote_nodes.iter().map(|name| format!("{name}.tar")));
+            if matches!(connection.server, OutboundServerSettings::Database(_)) {
+                databases.extend(connection.server.endpoints().iter().map(ToString::to_string));
+            }
         }
     }
 
@@ -163,6 +168,7 @@ pub(super) fn write_script(
         .replace("@STEPS@", &lines.join("\n"))
         .replace("@VERSION@", env!("CARGO_PKG_VERSION"))
         .replace("@HOSTS@", &all_hosts.join(" "))
+        .replace("@DATABASES@", &Vec::from_iter(databases).join(" "))
         .replace("@MANUAL_ARCHIVES@", &manual_archives.join(" "))
         .replace("@TOPOLOGY@", &ShellWord::from_path(&std::path::absolute(topology_file)?).to_string());
     dir.write_script(SCRIPT_FILE, &script)?;

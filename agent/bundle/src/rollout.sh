@@ -23,7 +23,8 @@ topology=@TOPOLOGY@
 bundle_version=@VERSION@
 known_hosts='@HOSTS@'
 manual_archives='@MANUAL_ARCHIVES@'
-selected_hosts='' skipped_hosts='' failed_hosts='' refusing_hosts='' pending_archives=''
+databases='@DATABASES@'
+selected_hosts='' skipped_hosts='' failed_hosts='' refusing_hosts='' pending_archives='' checked_archives='' changed_logins=''
 package='' server_options='' node_options=''
 user=root installs_all=false is_dry_run=false
 prometheus_host=$(cat "$directory/installed/prometheus-host" 2>/dev/null || true)
@@ -78,22 +79,40 @@ waits_for_server() {
     return 1
 }
 
-# Checks the host of the current step, and adds it to the summary and to the lists of steps that follow.
-check_step() {
+# Prints the failed connections to databases, which no server's bundle will repair.
+list_database_faults() {
+    grep -E '^(FAULT|down) +upstream ' "$work/output" | while read -r label check address details; do
+        ! contains "$databases" "$address" || echo "$label $check $address $details"
+    done
+}
+
+# Runs the check on the host of the current step. Sets `plan`, and the `hidden_lines` of its output.
+ask_host() {
     options=$(install_options)
     hidden_lines='version: |package: |unhealthy: |would |already up to date|checking |ok '
-    if waits_for_server; then
-        contains "$options" --ignore-connection-errors || options="$options --ignore-connection-errors"
+    is_excused=false
+    if waits_for_server && ! contains "$options" --ignore-connection-errors; then
+        is_excused=true
+        options="$options --ignore-connection-errors"
         hidden_lines="$hidden_lines|(FAULT|down) +(upstream|reply queue|senders) |warning: .*(faults above|could not be tested)"
     fi
 
     plan='up to date'
     if ! on_host check "$options" >"$work/output" 2>&1; then
         plan=FAILS
-        refusing_hosts="$refusing_hosts $host"
+    elif $is_excused && [ "$(read_fact version)" != none ] && list_database_faults | grep . >"$work/faults"; then
+        plan=FAILS
+        { sed 's/^/error: /' "$work/faults" && echo "To install it anyway, add --ignore-connection-errors"; } >>"$work/output"
     elif grep -q '^would ' "$work/output" || $installs_all || [ -n "$selected_hosts" ]; then
         plan='install the bundle'
     fi
+}
+
+# Adds the host of the current step to the summary, and to the lists of steps that follow.
+record_answer() {
+    [ "$plan" != FAILS ] || refusing_hosts="$refusing_hosts $host"
+    checked_archives="$checked_archives $archives"
+    changed_logins="$changed_logins $(sed -n 's/^planned: Changed the passcode of .\(.*\)., and .*/\1/p' "$work/output")"
 
     version=$(read_fact version) new_version=$(read_fact package)
     step="$stage $kind $host $servers $archives"
@@ -124,10 +143,15 @@ check_hosts() {
         [ "${host:--}" != - ] || continue
         ! contains "$skipped_hosts" "$host" || continue
         [ -z "$selected_hosts" ] || contains "$selected_hosts" "$host" || continue
-        check_step
+        ask_host
+        record_answer
     done 3<"$work/steps"
     echo
 
+    for login in $changed_logins; do
+        [ -z "$skipped_hosts$selected_hosts" ] || contains "$checked_archives" "$login.tar" ||
+            echo "warning: the passcode of $login changes, so a host that is left out and uses it cannot deliver until it gets its bundle"
+    done
     [ -n "$prometheus_host" ] ||
         echo "note: the alert rules, the scrape targets and Alertmanager's routes stay as they are; to include them, add --prometheus HOST"
     if [ -n "$package_version" ] && [ "$package_version" != "$bundle_version" ]; then
@@ -137,7 +161,9 @@ check_hosts() {
 
     [ -z "$refusing_hosts" ] ||
         fail "nothing was changed, because the check failed on$refusing_hosts. Fix the cause and run it again, or add --skip HOST"
-    if [ -s "$work/upgrades" ] && [ -s "$work/unhealthy" ] && ! contains "$node_options" --ignore-connection-errors; then
+    # Without upgrades, the pending bundles may be the repair.
+    if [ -s "$work/unhealthy" ] && { [ -s "$work/upgrades" ] || [ -z "$pending_archives" ]; } &&
+        ! contains "$node_options" --ignore-connection-errors; then
         cat "$work/unhealthy" >&2
         fail "nothing was changed, because an upgrade cannot be verified while these nodes are failing. Repair them first," \
             "which a rollout without --package may do, or add --skip HOST or --ignore-connection-errors"

@@ -101,6 +101,23 @@ fn the_rollout_changes_nothing_unless_every_host_agrees() {
         "",
     );
     workstation.assert_run(
+        "echo 'FAULT  upstream     mq:61614 (link mq): login' >>db.check; bundles/rollout --dry-run",
+        true,
+        "",
+    );
+    workstation.assert_run(
+        "echo 'down   upstream     db:2003 (Graphite): refused' >>db.check; bundles/rollout",
+        false,
+        "",
+    );
+
+    let rotation =
+        "rm db.check; echo 'planned: Changed the passcode of `us`, and closed its connections.' >>mq.check";
+    let summary =
+        workstation.assert_run(&format!("{rotation}; bundles/rollout --dry-run --skip us"), true, "");
+    assert!(summary.contains("warning: the passcode of us changes"), "{summary}");
+
+    workstation.assert_run(
         "rm mq.check; bundles/rollout --dry-run; grep ignore-connection us.command",
         false,
         "",
@@ -144,6 +161,7 @@ fn an_upgrade_begins_at_the_sites_and_stops_at_the_first_unhealthy_host() {
         "upgrade:dmz",
     );
     workstation.assert_run("echo 'unhealthy: down' >dmz.check; bundles/rollout --package new.deb", false, "");
+    workstation.assert_run("rm db.check us.check; bundles/rollout --package new.deb", false, "");
 }
 
 #[test]

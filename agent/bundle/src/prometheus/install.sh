@@ -13,6 +13,8 @@ directory=/etc/prometheus/packetboat
 mesh_directory=$directory/@MESH@
 config=/etc/prometheus/prometheus.yml
 alertmanager_config=/etc/prometheus/alertmanager.yml
+# Exists while the services have yet to load the installed files.
+unfinished_marker=$mesh_directory/unfinished
 
 # @EXTRACT@
 
@@ -65,6 +67,7 @@ is_unmodified() {
 install_files() {
     [ -d "$directory" ] || install -d -m 0755 "$directory"
     [ -d "$mesh_directory" ] || install -d -m 0755 "$mesh_directory"
+    touch "$unfinished_marker"
     if $owns_files; then
         echo "$deployment" >"$mesh_directory/deployment"
     fi
@@ -156,6 +159,13 @@ preview() {
         echo "would add the job and the rules to $config"
     else
         require_job_and_rules
+        # The configuration cannot be valid before the files that it names exist.
+        [ ! -f "$mesh_directory/job.yaml" ] || promtool check config "$config" >/dev/null || fail "$config is invalid"
+    fi
+    [ ! -f "$unfinished_marker" ] || echo "would complete an interrupted installation"
+    systemctl is-active --quiet prometheus || echo "would start Prometheus"
+    if systemctl is-enabled --quiet prometheus-alertmanager 2>/dev/null && ! systemctl is-active --quiet prometheus-alertmanager; then
+        echo "warning: Alertmanager is not running; run: systemctl start prometheus-alertmanager"
     fi
     if can_replace_routes; then
         echo "would install $alertmanager_config"
@@ -179,6 +189,7 @@ main() {
     install_files
     configure_prometheus
     configure_alertmanager
+    rm "$unfinished_marker"
 }
 
 # Standard input may be this script, which no command may consume.

@@ -48,7 +48,7 @@ impl HealthArguments {
         }
 
         block_on(self.wait_until_healthy(&mesh))??;
-        report(format_args!("the nodes are running {}", metrics::RELEASE));
+        report(format_args!("all enabled nodes are running {}", metrics::RELEASE));
         Ok(())
     }
 

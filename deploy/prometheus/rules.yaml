@@ -313,7 +313,6 @@ groups:
               and on (mesh, at_fault) (
                 job_instance_database:packetboat_database_fault:info
                 or mesh_origin_database:packetboat_site_fault:info
-                or mesh:packetboat_shared_fault:info
                 or ALERTS{alertname="PacketboatDown", alertstate="firing"} and on (job, instance) up == 0
               )
             or on (job, instance, to) last_over_time(packetboat_link_database_info[5m])

@@ -63,8 +63,7 @@ fn mesh_problems_are_reported_and_end_with_their_causes() {
     );
     assert_eq!(gauges.sum("packetboat_node_version_info"), Some(1.0));
 
-    let top_problem =
-        format!("CRITICAL  no metric reaches Graphite {}: eu, link g: down", graphite.address());
+    let top_problem = format!("CRITICAL  Graphite {} is unreachable", graphite.address());
     wait_for_status("the database", &|page| {
         page.lines().nth(2).is_some_and(|line| line.starts_with(&top_problem))
     });

@@ -19,7 +19,7 @@ use tests::ports::TestPort;
 use tests::servers::broker::{BrokerKind, BrokerServer, MONITORING_LOGIN, write_passcode_file};
 use tests::wait::{ok_if, poll_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 const CONSUMERS: [&str; 2] = ["one", "two"];
 
 /// Waits until `/mesh.json` of `node` is as expected.

@@ -165,7 +165,8 @@ fn is_error_query(query: &str) -> bool {
         ["> ", ">= ", "< ", "== 0", "== 1", "state=\"stalled\"", "packetboat_wrong_clock", "_estimated_"]
             .iter()
             .any(|comparison| query.contains(comparison));
-    compares && !query.ends_with("or vector(0)")
+    let needs_copy_link = query.contains("link_copy_info\"}");
+    needs_copy_link || (compares && !query.ends_with("or vector(0)"))
 }
 
 #[test]

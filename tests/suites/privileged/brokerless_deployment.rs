@@ -64,7 +64,8 @@ fn look_for_a_missing_metric(site: &ScriptedSite<'_>) {
 
     let page = ManualPage::from_docs("troubleshooting.md").section("Find a missing metric");
     let steps = page.code_blocks();
-    let expected_outputs = ["link eu", "web.load high", "reaches the database", "web.load 0.7", "eu", ""];
+    let expected_outputs =
+        ["link eu", "web.load 0.7", "web.load high", "reaches the database", "web.load 0.7", "eu", ""];
     assert_eq!(steps.len(), expected_outputs.len());
     for (step, expected_output) in steps.iter().zip(expected_outputs) {
         site.wait_for_output(&step.text.replace("edge", site.name), expected_output);

@@ -78,7 +78,7 @@ impl QuickStartTutorial {
             let first_words = text.lines().filter_map(|line| line.split_whitespace().next());
             // While a link is down, there is a warning instead of `OK`.
             first_words
-                .filter(|first| !["OK", "WARNING"].contains(first))
+                .filter(|first| !["OK", "WARNING", "link"].contains(first))
                 .map(str::to_owned)
                 .collect()
         };

@@ -135,7 +135,11 @@ fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFau
             assert_eq!([&node["level"], &node["condition"]], ["critical", "stalled"]);
             assert!(node["estimate"]["full_seconds"].is_u64(), "{node}");
             assert!(deployment.run_status_check().contains("waiting=U"));
-            assert!(deployment.run_status_check().contains("spool full in about"));
+            assert!(
+                deployment
+                    .run_status_check()
+                    .contains("is cut off and buffering. Spool ")
+            );
             assert!(alertmanager.has_description_with("Estimated time until its spool is full: "));
             assert!(deployment.panel_value("Cut-off sites: backlog (estimated)").is_some());
             assert_eq!(
@@ -206,7 +210,7 @@ fn the_countdown_of_a_cut_off_site_matches_the_real_time() {
     let mut alertmanager = deployment.start_alertmanager();
     deployment.cut_links("sa", EU_HOSTS);
     let cut_at = Instant::now();
-    wait_for_status_text(&deployment, &["site sa: stalled", "an estimated", "spool full in about"]);
+    wait_for_status_text(&deployment, &["site sa: stalled", "an estimated", "Spool full in about"]);
 
     // The countdown continues after both consumers have restarted.
     for name in ["consumer-1", "consumer-2"] {

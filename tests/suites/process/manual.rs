@@ -334,7 +334,9 @@ fn cargo_the_packages_and_the_changelog_agree_on_the_version() {
     let version = env!("CARGO_PKG_VERSION");
     let read = |file: &str| fs::read_to_string(Path::new(REPOSITORY_ROOT).join(file)).unwrap();
 
-    assert_eq!(read("CHANGELOG.md").lines().find_map(|line| line.strip_prefix("## ")), Some(version));
+    let changelog = read("CHANGELOG.md");
+    let newest_heading = changelog.lines().find(|line| line.starts_with("## ")).unwrap();
+    assert!(newest_heading.starts_with(&format!("## {version}, 20")), "{newest_heading}");
     assert!(read("deploy/debian/changelog").starts_with(&format!("packetboat ({version}-1) ")));
     assert!(read("deploy/kubernetes/kustomization.yaml").contains(&format!("newTag: {version}\n")));
 

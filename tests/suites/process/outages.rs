@@ -112,7 +112,13 @@ fn a_link_that_swallows_everything_is_named_with_a_remedy() {
     send_plaintext(fixture.graphite_address(), &points, 100..1000).unwrap();
 
     let stall_problem = wait_for_problem(&agent, &format!("link {LINK}"), "stalled for ");
-    assert!(stall_problem["remedy"].as_str().unwrap().contains("`nc -vz "), "{stall_problem}");
+    assert!(
+        stall_problem["remedy"]
+            .as_str()
+            .unwrap()
+            .contains("Carbon may be hung"),
+        "{stall_problem}"
+    );
     wait_for_outage(&agent, "stalled", "began_ms");
 
     fixture.sink.proxy().restore();

@@ -59,8 +59,8 @@ fn a_nearly_full_spool_keeps_everything_through_a_drain_and_a_purge() {
     mesh.stop_consumers();
     mesh.send_to_us_until(is_nearly_full);
 
-    assert!(!mesh.run_on_us("drain --timeout 1s").status.success());
     poll_until(WAIT_TIMEOUT, "a forecast", || check_problem_reported(&mesh.sites[0], "full in"));
+    assert!(!mesh.run_on_us("drain --timeout 1s").status.success());
     assert_eq!(lossy_text(&mesh.run_on_us("spool export").stdout).lines().count(), mesh.sent_count);
 
     broker.purge_queue(&mesh.queue);

@@ -27,6 +27,8 @@ Records = [{Mark, rabbit_data_coercion:to_map(Value)}
        <<"packetboat:", _/binary>> = Mark <- [rabbit_data_coercion:to_binary(Name)]],
 Rows = [[version, rabbit_misc:version()]]
     ++ [[vhost, Name] || Name <- rabbit_vhost:list_names()]
+    ++ [[default_queue_type, Name, Type]
+        || [{name, Name}, {metadata, #{default_queue_type := Type}}] <- rabbit_vhost:info_all([name, metadata])]
     ++ [[queue, Vhost, Name] || {resource, Vhost, queue, Name} <- rabbit_amqqueue:list_names()]
     ++ [[connection, amqp] || _ <- rabbit_networking:connections()]
     ++ [[record, Mark, Deployment, Created, Vhost]
@@ -98,7 +100,7 @@ apply_users() {
 
 # A virtual host that is already in use keeps its default queue type.
 sets_quorum_default() {
-    [ "$major_version" -ge 4 ] && $prefers_quorum_queues && ! $vhost_has_queues
+    [ "$major_version" -ge 4 ] && $prefers_quorum_queues && ! $has_quorum_default && ! $vhost_has_queues
 }
 
 configure_vhost() {

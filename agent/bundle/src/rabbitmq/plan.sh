@@ -220,6 +220,7 @@ make_plan() {
     $1 == "imported_hash" { imported_hashes[$2] }
     $1 == "version" { print "major_version=" int($2) >"facts" }
     $1 == "vhost" { vhosts[$2] }
+    $1 == "default_queue_type" && $3 ~ /quorum/ { has_quorum_default[$2] }
     $1 == "queue" { queues[$2, $3]; has_queues[$2] }
     $1 == "connection" { has_amqp_connections = 1 }
     $1 == "record" {
@@ -267,6 +268,7 @@ make_plan() {
         fact("has_amqp_connections", has_amqp_connections)
         fact("has_queues", "/" in has_queues)
         fact("has_vhost", vhost in vhosts)
+        fact("has_quorum_default", vhost in has_quorum_default)
         fact("vhost_has_queues", vhost in has_queues)
     }' "$1"
 }

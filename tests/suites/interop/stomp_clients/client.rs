@@ -151,6 +151,10 @@ impl ThirdPartyClient {
         };
 
         let mut command = ChildProcess::command(interpreter);
+        if self == Self::Python {
+            // Keeps the bytecode of imported scripts out of the source tree.
+            command.arg("-B");
+        }
         command.arg(self::script_path(&script));
         if self == Self::Node {
             command.env("NODE_PATH", node_js::modules_dir());

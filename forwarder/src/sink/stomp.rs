@@ -265,10 +265,21 @@ impl StompSink {
         }
 
         // An agent gets one lease per SEND, because it accepts or rejects a SEND as a whole.
-        let is_full = self.unflushed_send.as_ref().is_some_and(CoalescingSend::is_full);
-        if self.settings.is_agent || is_full {
+        if self.settings.is_agent || self.is_unflushed_send_complete() {
             self.flush_send();
         }
+    }
+
+    /// A full SEND may still have room for a short batch that is ready. It does not linger for one, and does not try one
+    /// if it fills the window, because a batch that did not fit would then travel alone.
+    fn is_unflushed_send_complete(&self) -> bool {
+        let Some(send) = &self.unflushed_send else {
+            return false;
+        };
+
+        let fills_window =
+            self.in_flight_weight + total_weight(&send.leases) >= self.settings.window.limit_bytes();
+        send.is_full() && (send.may_linger() || fills_window)
     }
 
     /// Chooses the encoding and the size limit of the SEND that starts with `lease`.

@@ -88,10 +88,13 @@ impl CoalescingSend {
         [self, second_half]
     }
 
+    pub(super) fn may_linger(&self) -> bool {
+        self.flush_at > self.started_at
+    }
+
     /// Whether it is more than half full, and another full batch would not fit.
     pub(super) fn is_full(&self) -> bool {
-        let may_linger = self.flush_at > self.started_at;
-        let max_bytes = if may_linger {
+        let max_bytes = if self.may_linger() {
             self.max_raw_bytes
         } else {
             self.max_burst_bytes

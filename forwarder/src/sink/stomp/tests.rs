@@ -196,6 +196,26 @@ async fn columnar_messages_grow_with_the_window_and_then_stay_full() {
     assert_eq!(batches_per_message[4..], [4; 8]);
 }
 
+/// These are the batches of one remote write request with 2,000 samples.
+#[tokio::test]
+async fn a_short_last_batch_joins_a_nearly_full_message() {
+    let (connection, mut peer) = open_mock_session(CONNECTED).await;
+    let settings = StompSinkSettings { encoding: model::LinkEncoding::Columnar, ..broker_settings() };
+    let bytes = MAX_COLUMNAR_RAW_BYTES;
+    settings
+        .window
+        .on_ack(AckLatencySample { bytes, in_flight: bytes, latency: Duration::from_millis(1) }, None);
+    let mut sink = StompSink::new(connection, settings);
+
+    for (key, bytes) in [(1, 60_000), (2, 60_000), (3, 60_000), (4, 60_000), (5, 12_000)] {
+        sink.send(lease_with_body(key, vec![b'a'; bytes], &Arc::default()))
+            .await
+            .unwrap();
+    }
+
+    assert_eq!(next_frame(&mut sink, &mut peer).await.header("packetboat-seq"), Some("1-5"));
+}
+
 #[tokio::test]
 async fn a_columnar_message_that_compresses_badly_is_split() {
     let (connection, mut peer) = open_mock_session(CONNECTED).await;

@@ -270,16 +270,18 @@ impl StompSink {
         }
     }
 
-    /// A full SEND may still have room for a short batch that is ready. It does not linger for one, and does not try one
-    /// if it fills the window, because a batch that did not fit would then travel alone.
+    /// A full SEND normally stays open, because the next batch may be short enough to fit. It is complete if it would
+    /// linger for that batch. It is also complete if it fills the window, because a longer batch would then be sent alone.
     fn is_unflushed_send_complete(&self) -> bool {
         let Some(send) = &self.unflushed_send else {
             return false;
         };
 
-        let fills_window =
-            self.in_flight_weight + total_weight(&send.leases) >= self.settings.window.limit_bytes();
-        send.is_full() && (send.may_linger() || fills_window)
+        send.is_full() && (send.may_linger() || self.is_window_full_with(&send.leases))
+    }
+
+    fn is_window_full_with(&self, leases: &[Lease]) -> bool {
+        self.in_flight_weight + total_weight(leases) >= self.settings.window.limit_bytes()
     }
 
     /// Chooses the encoding and the size limit of the SEND that starts with `lease`.
@@ -496,8 +498,7 @@ impl StompSink {
         self.confirmed_send_at = Some(send.sent_at);
 
         // The batches that have waited for the window follow at once.
-        let was_window_full =
-            self.in_flight_weight + total_weight(&send.leases) >= self.settings.window.limit_bytes();
+        let was_window_full = self.is_window_full_with(&send.leases);
         if was_window_full && let Some(next_send) = &mut self.unflushed_send {
             next_send.burst_started_at = now;
         }

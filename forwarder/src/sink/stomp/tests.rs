@@ -70,6 +70,16 @@ async fn connect_sink() -> (StompSink, MockStompPeer, Arc<ReleasedLeases>) {
     (StompSink::new(connection, broker_settings()), peer, Arc::default())
 }
 
+async fn connect_columnar_sink_with_wide_window() -> (StompSink, MockStompPeer) {
+    let (connection, peer) = open_mock_session(CONNECTED).await;
+    let settings = StompSinkSettings { encoding: model::LinkEncoding::Columnar, ..broker_settings() };
+    let bytes = MAX_COLUMNAR_RAW_BYTES;
+    settings
+        .window
+        .on_ack(AckLatencySample { bytes, in_flight: bytes, latency: Duration::from_millis(1) }, None);
+    (StompSink::new(connection, settings), peer)
+}
+
 async fn send_receipt(peer: &mut MockStompPeer, frame: &MockPeerFrame) {
     let response = format!("RECEIPT\nreceipt-id:{}\n\n\0\n", frame.header("receipt").unwrap());
     peer.send_bytes(response).await;
@@ -199,13 +209,7 @@ async fn columnar_messages_grow_with_the_window_and_then_stay_full() {
 /// These are the batches of one remote write request with 2,000 samples.
 #[tokio::test]
 async fn a_short_last_batch_joins_a_nearly_full_message() {
-    let (connection, mut peer) = open_mock_session(CONNECTED).await;
-    let settings = StompSinkSettings { encoding: model::LinkEncoding::Columnar, ..broker_settings() };
-    let bytes = MAX_COLUMNAR_RAW_BYTES;
-    settings
-        .window
-        .on_ack(AckLatencySample { bytes, in_flight: bytes, latency: Duration::from_millis(1) }, None);
-    let mut sink = StompSink::new(connection, settings);
+    let (mut sink, mut peer) = connect_columnar_sink_with_wide_window().await;
 
     for (key, bytes) in [(1, 60_000), (2, 60_000), (3, 60_000), (4, 60_000), (5, 12_000)] {
         sink.send(lease_with_body(key, vec![b'a'; bytes], &Arc::default()))
@@ -218,13 +222,7 @@ async fn a_short_last_batch_joins_a_nearly_full_message() {
 
 #[tokio::test]
 async fn a_columnar_message_that_compresses_badly_is_split() {
-    let (connection, mut peer) = open_mock_session(CONNECTED).await;
-    let settings = StompSinkSettings { encoding: model::LinkEncoding::Columnar, ..broker_settings() };
-    let bytes = MAX_COLUMNAR_RAW_BYTES;
-    settings
-        .window
-        .on_ack(AckLatencySample { bytes, in_flight: bytes, latency: Duration::from_millis(1) }, None);
-    let mut sink = StompSink::new(connection, settings);
+    let (mut sink, mut peer) = connect_columnar_sink_with_wide_window().await;
 
     let mut rng = fastrand::Rng::with_seed(1);
     for key in 1..=4 {

@@ -579,7 +579,8 @@ mod situations {
 
     #[test]
     fn a_graphite_that_limits_its_connections_gets_everything() {
-        for max_connections in 2..5 {
+        // The watch for automatic replays takes two connections.
+        for (max_connections, link_keys) in [(2, "replay_window: off"), (3, ""), (4, ""), (5, "")] {
             let episode = TrafficEpisode {
                 traffic_seconds: 30,
                 lines_per_second: 20,
@@ -587,6 +588,7 @@ mod situations {
             };
             check_scenario(&Scenario {
                 max_connections,
+                link_keys,
                 episodes: vec![episode],
                 ..Scenario::default()
             });

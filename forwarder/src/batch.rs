@@ -366,6 +366,14 @@ impl Batch {
         Ok(omissions)
     }
 
+    /// Whether it has samples or exemplars that lines cannot represent.
+    pub fn loses_data_as_lines(&self) -> bool {
+        self.encoding == BatchEncoding::Request
+            && self
+                .append_lines(&mut Vec::new())
+                .is_ok_and(|omitted| omitted.histograms + omitted.exemplars + omitted.long_samples > 0)
+    }
+
     /// Replaces all parts with a single part containing `content`, under the first sequence number. Lines are
     /// compressed only if `compress_lines` is set.
     pub(crate) fn replace_content(&mut self, content: Vec<u8>, compress_lines: bool) {

@@ -160,7 +160,7 @@ pub fn is_remote_write_chunk(content: &[u8]) -> bool {
 /// Counts of the remote write data that lines cannot represent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LineConversionOmissions {
-    /// Native histograms.
+    /// Native histograms. Only their sums and counts remain.
     pub histograms: u64,
     /// Exemplars.
     pub exemplars: u64,
@@ -284,13 +284,32 @@ pub fn series_name_from_labels(labels: &[u8]) -> Option<String> {
 
 /// Converts a chunk to LF-terminated lines.
 pub fn chunk_to_lines(chunk: &[u8]) -> Result<(Vec<u8>, LineConversionOmissions), MalformedProtobufError> {
+    convert_chunk(chunk, true)
+}
+
+/// Like [`chunk_to_lines`], but the lines fit into one batch. A chunk in an older spool leaves no space for the sums and
+/// counts of its histograms.
+pub(crate) fn chunk_to_line_batch(
+    chunk: &[u8],
+) -> Result<(Vec<u8>, LineConversionOmissions), MalformedProtobufError> {
+    let (lines, omissions) = chunk_to_lines(chunk)?;
+    if lines.len() > crate::batch::MAX_BATCH_RAW_BYTES {
+        return convert_chunk(chunk, false);
+    }
+    Ok((lines, omissions))
+}
+
+fn convert_chunk(
+    chunk: &[u8],
+    summarizes_histograms: bool,
+) -> Result<(Vec<u8>, LineConversionOmissions), MalformedProtobufError> {
     let (_, message) = RemoteWriteSenderInfo::split_from_chunk(chunk)?;
 
     let mut text = String::new();
     let mut omitted = LineConversionOmissions::default();
     for entry in parse_entries(message)? {
         let item = RemoteWriteItem::from_entry(entry.bytes)?;
-        omitted += lines::write_item_as_lines(&item, &mut text)?;
+        omitted += lines::write_item_as_lines(&item, summarizes_histograms, &mut text)?;
     }
     Ok((text.into_bytes(), omitted))
 }

@@ -277,7 +277,7 @@ fn encode_as_lines(
 ) -> Result<WireEncodedBatch, BatchDecodeError> {
     let mut chunk = Vec::new();
     batch.append_content(&mut chunk)?;
-    let (lines, omissions) = remote_write::chunk_to_lines(&chunk)?;
+    let (lines, omissions) = remote_write::chunk_to_line_batch(&chunk)?;
     let has_sender = batch.origin.is_some() && !lines.is_empty();
     let (sender, _) = RemoteWriteSenderInfo::split_from_chunk(&chunk)?;
 

@@ -181,7 +181,9 @@ fn broker_policy<'m>(
 
     let leads_to_graphite = readers.iter().any(|reader| paths.leads_to_graphite(reader));
     if is_remote_write_path && !leads_to_graphite {
-        let has_flow_control = link.pacing.is_rate_explicit || queues.expects_acks(link, queue);
+        // A link that can fall back may have to do without the flow control of acknowledgements.
+        let has_flow_control =
+            link.pacing.is_rate_explicit || (queues.expects_acks(link, queue) && !link.negotiates_acks);
         return CatchUpPolicy::RemoteWrite { protects_broker: !has_flow_control };
     }
     policy_for_readers(paths, link, &readers)

@@ -135,8 +135,9 @@ fn build_mesh(root: &ConfigValue<'_>) -> ConfigCheckResult<Mesh> {
         tolerated_errors: Vec::new(),
     };
 
-    // A remote write path can span several nodes, so this default needs the complete mesh.
-    crate::remote_write_paths::keep_order_on_remote_write_links(&mut mesh);
+    // These defaults depend on other nodes, so they need the complete mesh.
+    crate::remote_write_paths::adapt_links_to_their_databases(&mut mesh);
+    resolve::hold_on_negotiating_links(&mut mesh);
     Ok(mesh)
 }
 

@@ -15,6 +15,14 @@ use crate::remote_write_paths::RemoteWritePathNodes;
 
 /// The node pairs in which the first node queries the second for its watermarks.
 pub(crate) fn watermark_query_pairs(mesh: &Mesh) -> Vec<(NodeSettingsRef<'_>, NodeSettingsRef<'_>)> {
+    competing_pairs(mesh, |acks| acks != Some(BrokerAckMode::EndToEnd))
+}
+
+/// The ordered pairs of nodes that read the same queue, at a broker whose `acks` setting is selected.
+fn competing_pairs(
+    mesh: &Mesh,
+    is_selected: impl Fn(Option<BrokerAckMode>) -> bool,
+) -> Vec<(NodeSettingsRef<'_>, NodeSettingsRef<'_>)> {
     let mut pairs = Vec::new();
     let mut seen_pairs = HashSet::new();
 
@@ -22,7 +30,7 @@ pub(crate) fn watermark_query_pairs(mesh: &Mesh) -> Vec<(NodeSettingsRef<'_>, No
         let needs_queries = mesh
             .brokers
             .iter()
-            .any(|broker| broker.name == source && broker.acks != Some(BrokerAckMode::EndToEnd));
+            .any(|broker| broker.name == source && is_selected(broker.acks));
         if !needs_queries {
             continue;
         }
@@ -82,7 +90,8 @@ fn blocked_watermark_query_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
     let mut warnings = Vec::new();
     let mut reported_nodes = HashSet::new();
 
-    for (client, server) in watermark_query_pairs(mesh) {
+    // Without an `acks` setting, the watermarks do without the queries if they have to.
+    for (client, server) in competing_pairs(mesh, |acks| acks == Some(BrokerAckMode::Broker)) {
         let Err(fix) = find_reachable_status_address(client, server) else {
             continue;
         };
@@ -126,7 +135,7 @@ mod tests {
 
     fn mesh(first: &str, second: &str, database: &str) -> Mesh {
         let text = format!(
-            "mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq] }} }}\nagents: {{ us: {{ host: us, forward: mq }} }}\nconsumers:
+            "mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq], acks: broker }} }}\nagents: {{ us: {{ host: us, forward: mq }} }}\nconsumers:
   c1: {{ from: mq, to: '{database}://db', {first} }}
   c2: {{ from: mq, to: '{database}://db', host: h2, {second} }}"
         );

@@ -125,7 +125,7 @@ pub struct Broker {
     pub stomp: StompUpstream,
     /// RabbitMQ's management API. Without it, queue depths are unknown.
     pub management: Option<RabbitMqApiSettings>,
-    /// `None` if the key is not set, which means [`BrokerAckMode::Broker`].
+    /// `None` if the key is not set. Each link then uses the strongest mode that works.
     pub acks: Option<BrokerAckMode>,
     /// Whether agents name their login in each message, and readers check it.
     pub verifies_senders: bool,
@@ -472,8 +472,15 @@ pub struct Link {
     pub queues: Arc<[LinkQueueMapping]>,
     /// The encoding of message bodies.
     pub encoding: LinkEncoding,
-    /// Whether `encoding` is set explicitly. Otherwise it depends on the kind of next hop.
+    /// Whether `encoding` is set explicitly. Otherwise it depends on the kind of next hop, and a link to a broker
+    /// switches to columnar messages while end-to-end acknowledgements are in effect.
     pub is_encoding_explicit: bool,
+    /// Whether the next hop is a broker without an `acks` setting.
+    pub negotiates_acks: bool,
+    /// Whether its metrics reach a remote write database through other nodes of the mesh.
+    pub leads_to_remote_write: bool,
+    /// Whether its metrics reach Graphite, and no other database of the mesh.
+    pub leads_only_to_graphite: bool,
     /// The per-link size limit, in bytes. Never exceeds the spool limit.
     pub max_size_bytes: Option<u64>,
     /// The overflow policy at the link's limit. Inherited from the spool if the link has no limit.
@@ -486,6 +493,8 @@ pub struct Link {
     pub max_age: Option<Duration>,
     /// Retention of confirmed batches. `None`: they are deleted immediately.
     pub hold: Option<HoldRetention>,
+    /// Whether `hold` is set explicitly. Otherwise a remote write link holds batches only for VictoriaMetrics.
+    pub is_hold_explicit: bool,
 }
 
 impl Link {
@@ -518,8 +527,18 @@ pub struct HoldRetention {
 }
 
 impl HoldRetention {
-    /// The retention that `acks: end-to-end` and `hold: on` select.
+    /// The retention that `hold: on` selects, and the default of a link to Graphite or to a broker.
     pub const DEFAULT: Self = Self { time: Duration::from_secs(6 * 3600), max_size_bytes: None };
+
+    /// The retention that suffices for an automatic replay to `database`, if it has such replays.
+    pub(crate) fn for_automatic_replay(database: &DatabaseUpstream) -> Option<Self> {
+        let time = match database {
+            // A replay starts one window before the last delivery, and may be requested one window after it.
+            DatabaseUpstream::Graphite(graphite) => graphite.replay_window?.saturating_mul(5) / 2,
+            DatabaseUpstream::Prometheus(_) => Duration::from_secs(5 * 60),
+        };
+        Some(Self { time, max_size_bytes: None })
+    }
 }
 
 /// A queue on a link.
@@ -562,6 +581,8 @@ pub struct Consumer {
     pub queue: String,
     /// The database that it writes to.
     pub database: DatabaseUpstream,
+    /// Retention of the metrics that no agent can replay for it. `None`: it keeps no copies.
+    pub hold: Option<HoldRetention>,
     /// The rules for all metrics that it fetches, in order.
     pub rules: Vec<Rule>,
     /// The rate limit and ordering.

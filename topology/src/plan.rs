@@ -6,6 +6,7 @@ mod aggregates;
 mod backlogs;
 mod change;
 mod clients;
+mod defaults;
 #[cfg(test)]
 mod every_key;
 mod infrastructure;
@@ -20,6 +21,7 @@ use change::TopologyChangeEffect::{Orphan, Reload, Reroute, Restart, Start};
 use change::{ALL_NODES, NodeChangeRecorder, PlannedChanges};
 
 pub use change::{PlannedChange, SpoolLimitBound, TightenedLimit, TopologyChangeEffect};
+pub use defaults::describe_new_defaults;
 
 /// Maximum number of segments in an example name.
 const MAX_SAMPLE_SEGMENTS: usize = 10;
@@ -522,9 +524,11 @@ mod tests {
             &text("c: { from: eu, graphite: [g] }"),
             &text("c: { from: us, graphite: [h] }"),
             &[
+                "Drop a: `eu` deletes the metrics held for replay",
                 "Orphan eu: metrics: now to no node, previously to c",
                 "Reroute us: metrics: now to c, previously to no node",
                 "Reroute c: metrics: now to h:2003, previously to g:2003",
+                "Reload a: systemctl reload packetboat@a",
                 "Reload c: systemctl reload packetboat-consumer@c",
             ],
         );

@@ -94,12 +94,17 @@ impl RemoteWritePathNodes {
     }
 }
 
-/// Enables in-order delivery on each link of a remote write path, unless the link sets `fresh_first` explicitly.
-pub(crate) fn keep_order_on_remote_write_links(mesh: &mut Mesh) {
+/// Records which databases each link leads to. Enables in-order delivery on each link of a remote write path, unless
+/// the link sets `fresh_first` explicitly.
+pub(crate) fn adapt_links_to_their_databases(mesh: &mut Mesh) {
     let write_paths = RemoteWritePathNodes::new(mesh);
 
     for agent in &mut mesh.agents {
         for link in &mut agent.forward {
+            link.leads_to_remote_write = link.to.iter().any(|to| write_paths.leads_to_prometheus(to));
+            link.leads_only_to_graphite =
+                !link.leads_to_remote_write && link.to.iter().any(|to| write_paths.leads_to_graphite(to));
+
             let needs_order = link.to.iter().any(|to| write_paths.needs_order(&agent.name, to));
             if needs_order && !link.pacing.is_order_explicit {
                 link.pacing.fresh_first = false;

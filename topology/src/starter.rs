@@ -209,12 +209,6 @@ impl StarterTopologyOptions {
 
         let url = format_yaml_scalar(&self.next_hop.url);
         let login = self.render_login(local_host, "    ");
-        let acks = match self.consumer_database {
-            Some(_) => {
-                "    # The agent keeps each metric until the consumer has written it. See docs/reference/brokers.md for the permissions.\n    acks: end-to-end\n"
-            }
-            None => "",
-        };
 
         format!(
             "
@@ -222,7 +216,7 @@ brokers:
   # A STOMP broker, such as RabbitMQ, ActiveMQ or Artemis. It queues the metrics in /queue/graphite.
   {BROKER_NAME}:
     urls: [{url}]
-{login}{acks}"
+{login}"
         )
     }
 
@@ -283,11 +277,7 @@ agents:
     }
 
     fn render_forward(&self, local_host: StarterTopologyHost<'_>) -> String {
-        let mut forward = match self.next_hop.protocol {
-            NextHopProtocol::Stomp if self.consumer_database.is_some() => format!(
-                "      to: {BROKER_NAME}\n      encoding: columnar # use `plain` if programs other than Packetboat read the \
-                 queue\n"
-            ),
+        match self.next_hop.protocol {
             NextHopProtocol::Stomp => format!("      to: {BROKER_NAME}\n"),
             NextHopProtocol::Graphite | NextHopProtocol::Prometheus => format!(
                 "      name: {} # identifies the backlog, which survives an address change\n      to: {}\n{}",
@@ -295,13 +285,7 @@ agents:
                 format_yaml_scalar(&self.next_hop.url),
                 self.render_login(local_host, "      "),
             ),
-        };
-
-        if self.next_hop.protocol == NextHopProtocol::Graphite {
-            forward +=
-                "      hold: { for: 6h } # keeps delivered metrics, to replay them when Graphite restarts\n";
         }
-        forward
     }
 
     fn render_consumer(&self, ports: &mut UsedPorts) -> String {
@@ -369,7 +353,7 @@ pub fn format_yaml_scalar(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{LinkEncoding, ListenProtocol};
+    use crate::model::ListenProtocol;
     use crate::{Mesh, Topology};
 
     fn starter_topology(to: &str) -> StarterTopologyOptions {
@@ -437,22 +421,6 @@ mod tests {
                 }
             }
         }
-    }
-
-    #[test]
-    fn a_broker_gets_columnar_messages_only_if_its_reader_is_known() {
-        let encoding = |consumer| {
-            render_and_parse(&StarterTopologyOptions {
-                consumer_database: consumer,
-                ..starter_topology("stomp://mq")
-            })
-            .agents[0]
-                .forward[0]
-                .encoding
-        };
-
-        assert_eq!(encoding(None), LinkEncoding::Plain);
-        assert_eq!(encoding(StarterNextHop::parse_database("g").ok()), LinkEncoding::Columnar);
     }
 
     #[test]

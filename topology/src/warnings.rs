@@ -50,63 +50,8 @@ impl Mesh {
 
     /// The hints of `packetboat topology check`.
     pub fn improvement_hints(&self) -> Vec<TopologyDiagnostic> {
-        let feeds = MeshGraph::from_mesh(self);
-        let mut hints = Vec::new();
-
-        for broker in &self.brokers {
-            if broker.acks.is_none() && feeds.has_queue_with_sender_and_reader(&broker.name) {
-                let message = "metrics are lost if this broker loses messages that it has confirmed";
-                let fix = "set `acks: end-to-end` (see docs/reference/brokers.md), or `acks: broker` if programs other than Packetboat read its queues";
-                hints.push(TopologyDiagnostic::for_key(format!("brokers.{}", broker.name), message, fix));
-            }
-        }
-
-        hints.extend(self.uncompressed_link_hints());
-        hints.extend(shared_wait_hints(self));
-        hints
+        shared_wait_hints(self)
     }
-
-    /// Finds links to a broker that default to plain lines although all known readers are Packetboat nodes. A link
-    /// that carries remote write requests gets a warning instead.
-    fn uncompressed_link_hints(&self) -> Vec<TopologyDiagnostic> {
-        let write_paths = RemoteWritePathNodes::new(self);
-        let graph = MeshGraph::from_mesh(self);
-        let mut hints = Vec::new();
-
-        for agent in &self.agents {
-            for link in &agent.forward {
-                let defaults_to_plain = link.upstream.is_broker() && !link.is_encoding_explicit;
-                if !defaults_to_plain
-                    || carries_remote_write(&write_paths, agent, link)
-                    || !has_known_readers(&graph, link)
-                {
-                    continue;
-                }
-
-                let message = format!(
-                    "`{}` sends plain lines, and compression would cut traffic by more than half",
-                    link.name
-                );
-                let fix = "set `encoding: columnar` once all readers have version 0.4.0 or later, or `encoding: plain` if \
-                           programs other than Packetboat read its metrics";
-                hints.push(TopologyDiagnostic::for_key(
-                    format!("agents.{}.forward", agent.name),
-                    message,
-                    fix,
-                ));
-            }
-        }
-        hints
-    }
-}
-
-/// Whether every queue that `link` sends to has a reader in the topology.
-fn has_known_readers(graph: &MeshGraph<'_>, link: &Link) -> bool {
-    link.to.iter().all(|node| {
-        link.queues
-            .iter()
-            .all(|queue| !graph.subscribers(node, &queue.destination).is_empty())
-    })
 }
 
 fn ineffective_ack_warnings(mesh: &Mesh) -> impl Iterator<Item = TopologyDiagnostic> {
@@ -199,6 +144,7 @@ fn pickle_port_warnings(mesh: &Mesh) -> impl Iterator<Item = TopologyDiagnostic>
 /// Finds links that would lose samples between a remote write listener and its database.
 fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
     let write_paths = RemoteWritePathNodes::new(mesh);
+    let graph = MeshGraph::from_mesh(mesh);
     let mut warnings = Vec::new();
 
     for agent in &mesh.agents {
@@ -215,7 +161,11 @@ fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
             }
 
             let carries_only_lines = match link.encoding {
-                LinkEncoding::Plain => true,
+                LinkEncoding::Plain => {
+                    let mut queues = link.queues.iter();
+                    link.is_encoding_explicit
+                        || !queues.any(|queue| graph.expects_acks(link, &queue.destination))
+                }
                 LinkEncoding::Zstd => !link.upstream.is_agent(),
                 LinkEncoding::RemoteWrite | LinkEncoding::Columnar => false,
             };
@@ -408,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_a_broker_gets_one_advice_about_its_encoding() {
+    fn only_a_link_that_always_sends_text_gets_advice_about_its_encoding() {
         let suggestions = |listen: &str, link: &str, reader: &str| {
             let text = format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://eu], acks: broker }}, us: {{ urls: [stomp://us] }} }}
@@ -423,40 +373,33 @@ consumers: {{ db: {{ {reader}, to: 'prometheus+http://db' }} }}"
                 .collect::<Vec<_>>()
         };
 
-        assert_eq!(suggestions("post", "to: eu", "from: eu"), ["encoding: columnar"]);
         assert_eq!(suggestions("remote_write", "to: eu", "from: eu"), ["encoding: columnar"]);
-
-        for (link, reader) in [
-            ("to: eu, encoding: zstd", "from: eu"),
-            ("to: eu, encoding: plain", "from: eu"),
-            ("to: eu", "from: us"),
-            ("to: eu, queue: /queue/theirs", "from: eu"),
-        ] {
-            assert_eq!(suggestions("post", link, reader), [""; 0], "{link}, {reader}");
-        }
+        assert_eq!(
+            suggestions("remote_write", "to: us, encoding: plain", "from: us"),
+            ["encoding: columnar"]
+        );
+        assert_eq!(suggestions("remote_write", "to: us", "from: us"), [""; 0]);
+        assert_eq!(suggestions("post", "to: eu", "from: eu"), [""; 0]);
     }
 
     #[test]
-    fn acknowledgements_are_suggested_only_where_a_node_reads_the_queue() {
-        let count_hints_and_warnings = |acks: &str, queue: &str| {
+    fn a_link_asks_for_acknowledgements_where_a_node_reads_the_queue() {
+        let asks_and_warnings = |acks: &str, queue: &str| {
             let text = format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://eu], {acks} }} }}
 agents: {{ site: {{ forward: {{ to: eu, encoding: zstd, {queue} }} }} }}
 consumers: {{ db: {{ from: eu, graphite: 'db:2003' }} }}"
             );
             let mesh = Topology::parse(&text).unwrap();
-            assert_eq!(
-                mesh.context_for_node("site").end_to_end_backlogs.contains_key("eu"),
-                acks.ends_with("end-to-end")
-            );
-            (mesh.improvement_hints().len(), super::ineffective_ack_warnings(&mesh).count())
+            let asks = mesh.context_for_node("site").end_to_end_backlogs.contains_key("eu");
+            (asks, super::ineffective_ack_warnings(&mesh).count())
         };
 
-        assert_eq!(count_hints_and_warnings("", ""), (1, 0));
-        assert_eq!(count_hints_and_warnings("acks: broker", ""), (0, 0));
-        assert_eq!(count_hints_and_warnings("acks: end-to-end", ""), (0, 0));
-        assert_eq!(count_hints_and_warnings("", "queue: /queue/theirs"), (0, 0));
-        assert_eq!(count_hints_and_warnings("acks: end-to-end", "queue: /queue/theirs"), (0, 1));
+        assert_eq!(asks_and_warnings("", ""), (true, 0));
+        assert_eq!(asks_and_warnings("acks: broker", ""), (false, 0));
+        assert_eq!(asks_and_warnings("acks: end-to-end", ""), (true, 0));
+        assert_eq!(asks_and_warnings("", "queue: /queue/theirs"), (false, 0));
+        assert_eq!(asks_and_warnings("acks: end-to-end", "queue: /queue/theirs"), (true, 1));
     }
 
     #[test]

@@ -260,6 +260,7 @@ consumers:
 
     #[test]
     fn users_get_only_what_their_links_need() {
+        assert_eq!(permissions("/queue/q", ""), permissions("/queue/q", "acks: end-to-end"));
         assert_eq!(
             permissions("/queue/q", "acks: end-to-end"),
             [
@@ -270,7 +271,7 @@ consumers:
         assert_eq!(
             permissions(
                 "/amq/queue/a.b",
-                "management: { urls: ['http://mq:15672'], login: watcher, passcode_file: /w }"
+                "acks: broker, management: { urls: ['http://mq:15672'], login: watcher, passcode_file: /w }"
             ),
             [r"eu ^$ ^$ ^(a\.b)$", r"us ^$ ^(amq\.default)$ ^$", "watcher ^$ ^$ ^$"]
         );

@@ -38,14 +38,14 @@ pub use self::carbon_cache::render_api::{HttpRenderApi, RenderApi, RenderApiSeri
 pub use self::carbon_cache::{CarbonCacheFollower, ShortReplayWindow};
 pub use self::read_only::ReadOnlyDelivery;
 pub use self::reader::written::WrittenBatchIdCache;
-pub use self::replay::ReplayManager;
 pub use self::replay::handover::{SuspendedWatch, WatchedServer};
 pub use self::replay::hold_expiry::HoldExpiryGuard;
-pub use self::replay::plan::NodeReplaySettings;
+pub use self::replay::plan::{NodeReplaySettings, OWN_COPIES_BACKLOG};
 pub use self::replay::state::{
     DatabaseRecoveryHistory, GraphiteRestartRecord, ReplayRequestProgress, ReplaySourceProgress,
     ReplaySourceState, RestartRecoveryState,
 };
+pub use self::replay::{LinkContactObserver, ReplayManager};
 pub use self::watermark::{
     AgentDowntime, Arrivals, BacklogOutlook, ClockOffsets, CompetitorSnapshot, DatedOutlook,
     FEED_LAG_THRESHOLD, FeedSnapshot, InboundFeedKey, LATE_THRESHOLD, MIN_CORRECTED_SKEW, NodeEgressRoute,

@@ -560,7 +560,7 @@ impl Spool {
                 .iter_mut()
                 .filter(|delivery| delivery.state == Unacknowledged)
             {
-                transaction.requeue_unacknowledged(delivery.link, delivery.batch)?;
+                transaction.requeue_sent_batch(delivery.link, Unacknowledged, delivery.batch)?;
                 delivery.state = Queued;
             }
             Ok(())

@@ -136,6 +136,8 @@ pub struct SpoolLinkConfig {
     /// Whether it sends uncompressed bodies over STOMP. The next hop may read them faster than one core can decode
     /// them.
     pub is_uncompressed: bool,
+    /// Whether its metrics end up only in Graphite, which could not store the buckets of a native histogram anyway.
+    pub leads_only_to_graphite: bool,
     /// Batches that were accepted longer ago than this are dropped.
     pub max_age: Option<Duration>,
     /// How long to keep confirmed batches. With `None` they are deleted immediately.

@@ -15,6 +15,7 @@ mod thread;
 mod write_request;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use forwarder::batch::MAX_BATCH_RAW_BYTES;
@@ -35,8 +36,9 @@ use crate::retention::SharedEndToEndAckState;
 use crate::space::budget::SpoolWritePurpose;
 use crate::tables::losses::InputLoss;
 use crate::{
-    CommitError, DeliveryOutcome, DropReason, LinkSet, Outage, ReaderAckReport, SharedCommitResult, Spool,
-    SpoolClosedError, SpoolConfig, SpoolError, SpoolLinkConfig, SpoolReadError, SpoolReport, UnackedSummary,
+    AckFindings, CommitError, DeliveryOutcome, DropReason, LinkMode, LinkSet, Outage, ReaderAckReport,
+    SharedCommitResult, Spool, SpoolClosedError, SpoolConfig, SpoolError, SpoolLinkConfig, SpoolReadError,
+    SpoolReport, UnackedSummary,
 };
 
 pub use crate::handle::thread::SpoolThread;
@@ -494,7 +496,7 @@ impl SpoolHandle {
 
     /// Records that the messages of `run` come after all earlier messages of `link`.
     pub fn record_link_run_start(&self, link: LinkIndex, run: Epoch) {
-        self.links.leases[link].unacked_summary.lock().run = Some(run);
+        self.links.leases[link].unacked_summary.lock().condition.run = Some(run);
         self.shared_ack_state.lock().runs.insert(run);
     }
 
@@ -505,7 +507,30 @@ impl SpoolHandle {
 
     /// Records whether a reader of `link` is not replying. If so, a missing message is not proven to be lost.
     pub fn set_silent_reader(&self, link: LinkIndex, has_silent_reader: bool) {
-        self.links.leases[link].unacked_summary.lock().has_silent_reader = has_silent_reader;
+        self.links.leases[link]
+            .unacked_summary
+            .lock()
+            .condition
+            .has_silent_reader = has_silent_reader;
+    }
+
+    /// Records the `mode` of `link`, and whether another program may be sharing its queue.
+    pub fn set_link_mode(&self, link: LinkIndex, mode: LinkMode, suspects_sharing: bool) {
+        let condition = &mut self.links.leases[link].unacked_summary.lock().condition;
+        condition.mode = mode;
+        condition.suspects_sharing = suspects_sharing;
+    }
+
+    /// What the readers' reports have revealed about the messages of `link` since the previous call.
+    pub fn take_ack_findings(&self, link: LinkIndex) -> AckFindings {
+        std::mem::take(&mut self.links.leases[link].unacked_summary.lock().findings)
+    }
+
+    /// Records whether the database of `link` stores each batch before confirming it, so that none needs to be held.
+    pub fn set_hold_waived(&self, link: LinkIndex, is_waived: bool) {
+        self.links.leases[link]
+            .is_hold_waived
+            .store(is_waived, Ordering::Relaxed);
     }
 
     /// Records whether the agent has stopped accepting metrics. If so, the spool needs no space for new ones.

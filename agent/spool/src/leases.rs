@@ -60,6 +60,8 @@ pub(super) struct LinkLeases {
     /// Notified when a lease is released or goes into retry backoff.
     release_signals: LanePair<Notify>,
     pub(super) unacked_summary: Mutex<UnackedSummary>,
+    /// Set by the link if its database needs no replays.
+    pub(super) is_hold_waived: AtomicBool,
     /// Set by the link when it starts.
     pub(super) pacer: Mutex<CatchUpPacer>,
 }
@@ -100,6 +102,7 @@ impl LinkLeases {
             last_committed: AtomicI64::new(last_committed.0),
             is_backlog_disconnected: AtomicBool::new(false),
             unacked_summary: Mutex::default(),
+            is_hold_waived: AtomicBool::new(false),
             pacer: Mutex::default(),
             release_signals: Default::default(),
         }

@@ -143,7 +143,8 @@ pub use replay::request::ReplaySelection;
 pub use report::{SpoolLinkReport, SpoolReport};
 use retention::EndToEndAckTracker;
 pub use retention::ResendStats;
-pub use retention::ledger::ReaderAckReport;
+pub use retention::ledger::{AckFindings, ReaderAckReport};
+pub use retention::mode::LinkMode;
 use salvage::SalvageJob;
 pub use seal::SealedBatch;
 pub use seq_range_set::SeqRangeSet;
@@ -272,6 +273,8 @@ pub enum DeliveryOutcome {
     Delivered,
     /// A broker confirmed the batch in this message and lane. The spool keeps it until a reader acknowledges it.
     Retained(SendSeq, Lane),
+    /// Like `Retained`, but the batch counts as delivered. The spool holds it, and resends it if the readers miss it.
+    Provisional(SendSeq, Lane),
     /// The next hop rejected the batch. The spool keeps it with this reason.
     SetAside(String),
     /// The next hop accepted the batch except for some lines, which the spool keeps with the reason.

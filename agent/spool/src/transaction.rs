@@ -383,6 +383,13 @@ impl<'a> SpoolTransaction<'a> {
             .add(SeqSetName::SentTo(queue), send_seq.run, [send_seq.number]);
     }
 
+    /// Deletes the send sequence numbers that are recorded for `queue`.
+    pub(super) fn forget_confirmed_send_seqs(&mut self, queue: &str) -> Result<(), rusqlite::Error> {
+        self.table_cache
+            .seq_records
+            .evict_source(self.tx, &SeqSetName::SentTo(queue).to_string())
+    }
+
     /// Records that the rows from `first` onward arrived from other nodes in `lane`.
     fn record_arrival_lane(&mut self, first: BatchRowId, lane: Lane) {
         if lane == Lane::Backlog && first < self.effects.next_id {
@@ -544,6 +551,10 @@ impl<'a> SpoolTransaction<'a> {
         state: BatchDeliveryState,
         id: BatchRowId,
     ) -> Result<Option<SameEpochDeliveries>, rusqlite::Error> {
+        if state == Held {
+            self.hand_over_if_provisional(link, id)?;
+        }
+
         let delivery = self.find_delivery(link, state, id)?;
         if let Some(SameEpochDeliveries { origin, amount, .. }) = &delivery {
             self.tallies.add(

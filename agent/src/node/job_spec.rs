@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pipeline::links::{AgentBacklogs, BacklogRecipient, retry_backlog_name};
+use pipeline::links::{AgentBacklogs, BacklogRecipient, consumer_backlog_names};
 use topology::catch_up::WatchedCarbon;
 use topology::model::{
     Agent, CollectLink, Consumer, Link, NodeMeshContext, OverflowPolicy, PollSettings, StompUpstream,
@@ -87,7 +87,7 @@ impl NodeJobSpec {
         match self {
             Self::Forward { backlogs, .. } => backlogs.iter().map(|(name, _)| name.as_str()).collect(),
             Self::ServeSubscribers { backlog, .. } => vec![backlog],
-            Self::Consume(consumer) => retry_backlog_name(consumer).into_iter().collect(),
+            Self::Consume(consumer) => consumer_backlog_names(consumer),
             _ => Vec::new(),
         }
     }

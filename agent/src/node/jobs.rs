@@ -343,6 +343,7 @@ impl NodeJobRunner {
                     acks: node.delivery.acks.clone(),
                     name: name.clone(),
                     broker: link.to.concat(),
+                    settings: link.clone(),
                     spool: node.spool.clone(),
                     link_index,
                     pacer: watch.catch_up_pacer().clone(),

@@ -162,10 +162,10 @@ impl RunningNode {
             .spawn("batch sealing", |stop| async move { intake.run_batch_sealers(stop).await });
 
         let tasks = &mut self.maintenance_tasks;
+        let mut guard = HoldExpiryGuard::new(replays.clone(), acks, spool.clone());
+        guard.update(clock.now()).await?;
+        tasks.spawn_cancellable("the hold expiry guard", guard.run(clock.clone()));
         if self.setup.is_agent() {
-            let mut guard = HoldExpiryGuard::new(replays.clone(), acks, spool.clone());
-            guard.update(clock.now()).await?;
-            tasks.spawn_cancellable("the hold expiry guard", guard.run(clock.clone()));
             tasks.spawn("the heartbeat", |stop| heartbeat::run(dir.clone(), watermarks, clock.clone(), stop));
         }
 
@@ -234,7 +234,10 @@ impl RunningNode {
             .watermarks
             .reconfigure(Arc::clone(&setup.watermark_plan));
         context.peers.set_verified_logins(&setup.mesh.verified_logins);
-        context.delivery.acks.reconfigure(&setup.mesh.end_to_end_backlogs);
+        context
+            .delivery
+            .acks
+            .reconfigure(&setup.mesh.end_to_end_backlogs, &setup.mesh.negotiating_brokers);
         context.spool.set_draining(is_draining);
         context.intake.aggregator().lock().set_draining(is_draining);
         context.delivery.replays.reconfigure(setup.replay_plan.clone());

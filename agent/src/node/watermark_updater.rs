@@ -13,11 +13,13 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use pipeline::delivery::{
-    AckTracker, ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, ReplayManager,
+    AckTracker, ClockOffsets, NodeEgressRoute, OriginWatermarks, OutletNextHop, OutletUpdate, ReplayManager,
     WATERMARK_UPDATE_INTERVAL, WatermarkTracker,
 };
 use pipeline::peers::PeerTracker;
-use spool::{BacklogScan, ReadConsistency, Spool, SpoolError, SpoolHandle, SpoolReadError};
+use spool::{
+    BacklogScan, LinkMode, ReadConsistency, SeqRangeSet, Spool, SpoolError, SpoolHandle, SpoolReadError,
+};
 use status::monitor::NodeMonitor;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -199,6 +201,10 @@ impl WatermarkUpdater {
             .input_watermarks(&outlet.queue, self.clock.now());
         self.replays.cap_watermarks(&outlet.name, &mut watermarks);
 
+        // A batch can move between the backlog and the provisional batches in either direction during the scan.
+        let mode = self.acks.mode(&outlet.name);
+        self.cap_at_provisional_batches(outlet, mode, &mut watermarks).await?;
+
         let mut scan = BacklogScan::default();
         if outlet.has_backlog {
             scan = match self.scan_backlog(&outlet.name).await? {
@@ -208,6 +214,8 @@ impl WatermarkUpdater {
             self.watermark_tracker
                 .cap_at_backlog(&mut watermarks, &scan.accept_times, self.clock.now());
         }
+        self.cap_at_provisional_batches(outlet, mode, &mut watermarks).await?;
+
         self.watermark_tracker.advance_sendable_watermarks(
             outlet,
             &scan.accept_times,
@@ -220,28 +228,15 @@ impl WatermarkUpdater {
             self.load_evicted_metrics().await?;
         }
 
-        // By now the readers have a watermark that lists the messages from before the acknowledgements began.
-        if self.acks.are_watermarks_established(&outlet.name) {
-            self.watermark_tracker.stop_verifying_queues(outlet);
-        }
-
         // Read the sent messages last, so that they include every batch that left the backlog before the scan.
-        let queues = self.watermark_tracker.queues_listed_in_watermarks(outlet);
-        let sent_messages = if queues.is_empty() {
-            None
-        } else {
-            let backlog = outlet.name.clone();
-            Some(
-                self.read_spool(move |spool| spool.send_seqs_and_delivered_lines(&backlog, &queues))
-                    .await?,
-            )
-        };
+        let is_provisional = mode.is_some_and(|mode| !mode.has_replies());
+        let sent_messages = self.read_messages_to_verify(outlet, is_provisional).await?;
 
-        let accepts_replay_requests =
-            matches!(outlet.destination, OutletNextHop::Broker { awaits_acks: true, .. });
+        let accepts_replay_requests = mode.is_some_and(|mode| mode != LinkMode::Denied);
         let update = OutletUpdate {
             watermarks,
             sent_messages,
+            is_provisional,
             is_drained: self.is_drained,
             outlook: self.monitor.outlook(&outlet.name),
             replays: accepts_replay_requests.then(|| self.replays.progress(&outlet.name)),
@@ -249,6 +244,60 @@ impl WatermarkUpdater {
         self.watermark_tracker
             .advance_and_publish(outlet, update, &self.sender_clocks(), self.clock.now());
         Ok(())
+    }
+
+    /// Keeps `watermarks` from passing the batches of a fallback while the replies may yet show them to be missing.
+    async fn cap_at_provisional_batches(
+        &self,
+        outlet: &NodeEgressRoute,
+        mode: Option<LinkMode>,
+        watermarks: &mut OriginWatermarks,
+    ) -> Result<(), SpoolReadError> {
+        if !mode.is_some_and(LinkMode::has_replies) {
+            return Ok(());
+        }
+
+        let backlog = outlet.name.clone();
+        let accept_times = self
+            .read_spool(move |spool| spool.provisional_accept_times(&backlog))
+            .await?;
+        self.watermark_tracker
+            .cap_at_backlog(watermarks, &accept_times, self.clock.now());
+        Ok(())
+    }
+
+    /// The messages that the readers must verify, and the number of lines that `outlet` has delivered.
+    async fn read_messages_to_verify(
+        &self,
+        outlet: &NodeEgressRoute,
+        is_provisional: bool,
+    ) -> Result<Option<(SeqRangeSet, u64)>, SpoolReadError> {
+        // By now the readers have a watermark that lists the messages from before the acknowledgements began.
+        if self.acks.are_watermarks_established(&outlet.name)
+            && let Some(queue) = outlet.destination.broker_queue().map(str::to_owned)
+        {
+            self.watermark_tracker.stop_verifying_inherited_queues(outlet);
+            // On a full disk, the next update tries again.
+            self.read_spool(move |spool| spool.forget_send_seqs(&queue))
+                .await
+                .ok();
+            return Ok(None);
+        }
+
+        let queues = self.watermark_tracker.queues_listed_in_watermarks(outlet);
+        if queues.is_empty() {
+            return Ok(None);
+        }
+
+        let backlog = outlet.name.clone();
+        let read = move |spool: &mut Spool| {
+            let (mut send_seqs, lines) = spool.send_seqs_and_delivered_lines(&backlog, &queues)?;
+            if is_provisional {
+                send_seqs = send_seqs.union(&spool.provisional_send_seqs(&backlog)?);
+            }
+            Ok(Some((send_seqs, lines)))
+        };
+        self.read_spool(read).await
     }
 
     /// Scans the unsent batches of `backlog`.

@@ -16,6 +16,7 @@ mod catch_up;
 mod deployment;
 mod failover;
 mod faults;
+mod negotiation;
 mod restarts;
 mod situations;
 
@@ -152,6 +153,7 @@ impl DeploymentEvent {
 fn random_settings(rng: &mut Rng, has_acks: bool) -> DeploymentSettings {
     DeploymentSettings {
         has_acks,
+        is_negotiated: false,
         is_redundant: false,
         aggregates: String::new(),
         can_query_competitors: !has_acks,

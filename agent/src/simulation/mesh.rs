@@ -40,6 +40,7 @@ const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct SimulatedMesh {
     /// The first agent ingests the traffic.
     agents: Vec<SimulatedAgent>,
+    consumer_spool: Option<SpoolHandle>,
     watches: Vec<LinkWatch>,
     /// The tracker of the node that writes to Graphite.
     watermark_tracker: WatermarkTracker,
@@ -112,6 +113,7 @@ impl SimulatedMesh {
         let mut connector =
             SimulatedAgentConnector { network: network.clone(), server: None, clock: clock.clone() };
         let mut agents = Vec::new();
+        let mut consumer_spool = None;
         let mut watches = Vec::new();
         let mut watermark_tracker = WatermarkTracker::default();
 
@@ -142,12 +144,15 @@ impl SimulatedMesh {
             }
             if mesh.agent(name).is_ok() {
                 agents.insert(0, SimulatedAgent::from_node(&node));
+            } else {
+                consumer_spool = Some(node.spool.clone());
             }
             spawn_local(update_watermarks(node));
         }
 
         Self {
             agents,
+            consumer_spool,
             watches,
             watermark_tracker,
             now_ms,
@@ -209,8 +214,13 @@ impl SimulatedMesh {
         let elapsed_ms = i64::try_from(self.started_at.elapsed().as_millis()).unwrap();
         self.now_ms.store(START_TIME_MS + elapsed_ms, Ordering::Relaxed);
 
-        for agent in &self.agents {
-            agent.spool.tick().await.unwrap();
+        for spool in self
+            .agents
+            .iter()
+            .map(|agent| &agent.spool)
+            .chain(&self.consumer_spool)
+        {
+            spool.tick().await.unwrap();
         }
         for watch in &self.watches {
             watch.update_stall_state(0);

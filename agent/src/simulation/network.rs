@@ -227,6 +227,11 @@ impl SimulatedNetwork {
         read(&self.state.lock().ledger)
     }
 
+    /// Lets Graphite read `lines` from a program that is not simulated in detail.
+    pub(super) fn record_foreign_lines(&self, lines: &[u8]) {
+        self.state.lock().ledger.record_lines(0, lines);
+    }
+
     /// Whether Graphite has been unresponsive for `duration`, which makes it indistinguishable from a hung server.
     pub(super) fn is_graphite_unresponsive_for(&self, duration: Duration) -> bool {
         let state = self.state.lock();

@@ -209,8 +209,13 @@ fn cause_and_remedy(loss: &LossEntry) -> (&str, &'static str) {
         Some(DropReason::AtBroker) => (
             "confirmed by the broker but never consumed by a node; the count is an estimate",
             "check the broker for a purge, a queue limit, or a subscriber that is not in the topology; if the \
-             link has `hold`, resend the metrics with `packetboat spool replay`. `acks: end-to-end` on the broker \
-             prevents this, unless the spool overflows",
+             link has `hold`, resend the metrics with `packetboat spool replay`. A link in end-to-end mode resends \
+             them by itself, unless the spool overflows",
+        ),
+        Some(DropReason::SentAsText) => (
+            "native histograms or very long labels, which text cannot carry",
+            "add the readers of the queue to the topology, and remove `encoding` from the link; `packetboat status` \
+             shows whether it has fallen back to text",
         ),
         None => (&loss.reason, "`packetboat outages` lists every loss"),
     }

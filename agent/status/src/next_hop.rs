@@ -95,6 +95,11 @@ pub(crate) enum NextHopKind {
 }
 
 impl NextHopDetails {
+    /// Whether the next hop is a broker.
+    pub fn is_broker(&self) -> bool {
+        self.kind == NextHopKind::Broker
+    }
+
     /// The next hop of a forwarding link on `host`.
     pub fn from_link(link: &Link, host: Option<&str>) -> Self {
         let next_hop = match &link.upstream {
@@ -103,7 +108,9 @@ impl NextHopDetails {
         };
 
         let database = RosterDatabase::from_link(link, host).map(|database| database.name);
-        let is_uncompressed = database.is_none() && link.encoding == LinkEncoding::Plain;
+        let is_uncompressed = database.is_none()
+            && link.encoding == LinkEncoding::Plain
+            && (link.is_encoding_explicit || !link.negotiates_acks);
         Self {
             max_rate: link.pacing.max_rate,
             max_bits_per_second: link.max_bits_per_second,

@@ -37,7 +37,7 @@ pub struct Lease {
     key: LeaseKey,
     batch: Batch,
     /// The remote write data that was omitted because the next hop accepts only lines.
-    pub(crate) omitted: LineConversionOmissions,
+    pub omitted: LineConversionOmissions,
     /// Whether the batch was set aside before, so that the next hop is likely to reject it again.
     pub is_retry: bool,
     /// Whether more of a backlog is waiting in the source, so that a sink can expect further batches.

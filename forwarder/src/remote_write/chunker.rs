@@ -1,6 +1,6 @@
 //! Splits the series of one sender into batch-sized chunks.
 
-use super::lines::max_line_bytes;
+use super::lines::{max_histogram_line_bytes, max_line_bytes};
 use super::protobuf::put_bytes_field;
 use super::schema::{self, narrow_field_number};
 use super::verbatim::SingleSampleRawSeries;
@@ -96,9 +96,11 @@ impl RemoteWriteChunker {
             self.entry_buffer.clear();
             series.encode_entry(sample, exemplars, None, &mut self.entry_buffer);
 
-            // Only a float sample can be converted to a line.
-            let has_line = sample.is_some_and(|sample| sample.float_bits.is_some());
-            let line_bytes = if has_line { max_line_bytes(name_bytes) } else { 0 };
+            let line_bytes = match sample {
+                Some(sample) if sample.float_bits.is_some() => max_line_bytes(name_bytes),
+                Some(_) => max_histogram_line_bytes(name_bytes),
+                None => 0,
+            };
             let was_added = self.try_append_buffered_entry(line_bytes);
 
             let Some(sample) = sample else { continue };

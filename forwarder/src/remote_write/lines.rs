@@ -19,15 +19,28 @@ use crate::sizes::MAX_LINE_BYTES;
 const MAX_SAMPLE_BYTES: usize = 56;
 const MAX_LINE_BYTES_WITH_NEWLINE: usize = MAX_LINE_BYTES + 1;
 const NAME_LABEL_STR: &str = "__name__";
+const HISTOGRAM_SUFFIXES: [&[u8]; 2] = [b"_sum", b"_count"];
+/// The NaN with which Prometheus ends a series. A native histogram has it as its sum.
+const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
 
 /// The maximum length of a line whose series name is `name_bytes` long.
 pub(super) fn max_line_bytes(name_bytes: usize) -> usize {
     (name_bytes + MAX_SAMPLE_BYTES).min(MAX_LINE_BYTES_WITH_NEWLINE)
 }
 
-/// Appends one line per float sample in `item`. Returns counts of the omitted data.
+/// The maximum length of the lines for a native histogram whose series name is `name_bytes` long.
+pub(super) fn max_histogram_line_bytes(name_bytes: usize) -> usize {
+    HISTOGRAM_SUFFIXES
+        .iter()
+        .map(|suffix| max_line_bytes(name_bytes + suffix.len()))
+        .sum()
+}
+
+/// Appends one line per float sample in `item`. With `summarizes_histograms`, a native histogram becomes two lines, for
+/// its sum and its count. Returns counts of the omitted data.
 pub(super) fn write_item_as_lines(
     item: &RemoteWriteItem<'_>,
+    summarizes_histograms: bool,
     text: &mut String,
 ) -> Result<LineConversionOmissions, MalformedProtobufError> {
     let RemoteWriteItem::Series(series) = item else {
@@ -44,26 +57,56 @@ pub(super) fn write_item_as_lines(
 
     let name = series.tagged_name().ok_or(MalformedProtobufError)?;
     for point in &series.points {
-        let Some(bits) = point.float_bits else {
-            omitted.histograms += 1;
+        if let Some(bits) = point.float_bits {
+            if !try_write_line(&name, f64::from_bits(bits), point.time_ms, text) {
+                omitted.long_samples += 1;
+            }
             continue;
-        };
-
-        let line_start = text.len();
-        text.push_str(&name);
-        write_value_and_timestamp(f64::from_bits(bits), point.time_ms, text);
-        if text.len() - line_start > MAX_LINE_BYTES_WITH_NEWLINE {
-            text.replace_range(
-                line_start..line_start + name.len(),
-                &exporter_label::omit_original_labels(&name),
-            );
         }
-        if text.len() - line_start > MAX_LINE_BYTES_WITH_NEWLINE {
-            text.truncate(line_start);
-            omitted.long_samples += 1;
+
+        omitted.histograms += 1;
+        if summarizes_histograms {
+            write_sum_and_count(series, point, text).ok_or(MalformedProtobufError)?;
         }
     }
     Ok(omitted)
+}
+
+/// Appends the sum and the count of a native histogram, under the names that a classic histogram has for them.
+fn write_sum_and_count(
+    series: &RemoteWriteSeries<'_>,
+    histogram: &RemoteWriteSample<'_>,
+    text: &mut String,
+) -> Option<()> {
+    let [sum, count] = histogram.sum_and_count()?;
+    let count = if sum.to_bits() == STALE_MARKER_BITS { sum } else { count };
+
+    let name_index = series.labels.iter().position(|(label, _)| *label == NAME_LABEL)?;
+    for (suffix, value) in HISTOGRAM_SUFFIXES.into_iter().zip([sum, count]) {
+        let metric_name = [series.labels[name_index].1, suffix].concat();
+        let mut labels = series.labels.clone();
+        labels[name_index].1 = &metric_name;
+
+        let name = RemoteWriteSeries { labels, ..RemoteWriteSeries::default() }.tagged_name()?;
+        try_write_line(&name, value, histogram.time_ms, text);
+    }
+    Some(())
+}
+
+/// Appends the line for a sample. Returns false if `name` is too long for a line.
+fn try_write_line(name: &str, value: f64, time_ms: i64, text: &mut String) -> bool {
+    let line_start = text.len();
+    text.push_str(name);
+    write_value_and_timestamp(value, time_ms, text);
+    if text.len() - line_start > MAX_LINE_BYTES_WITH_NEWLINE {
+        text.replace_range(line_start..line_start + name.len(), &exporter_label::omit_original_labels(name));
+    }
+
+    let fits = text.len() - line_start <= MAX_LINE_BYTES_WITH_NEWLINE;
+    if !fits {
+        text.truncate(line_start);
+    }
+    fits
 }
 
 /// Appends an entry for each of the stored `lines`. `templates` extract labels from dotted names.

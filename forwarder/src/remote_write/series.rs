@@ -123,7 +123,7 @@ impl<'a> RemoteWriteSample<'a> {
     }
 
     /// A float has its value as the sum, and a count of 0. `None` for a malformed histogram.
-    fn sum_and_count(&self) -> Option<[f64; 2]> {
+    pub(super) fn sum_and_count(&self) -> Option<[f64; 2]> {
         match self.float_bits {
             Some(bits) => Some([f64::from_bits(bits), 0.0]),
             None => Some(RemoteWriteHistogram::parse(self.bytes)?.sum_and_count()),

@@ -132,7 +132,11 @@ fn both_versions_give_the_same_lines() {
         };
         let (lines, omitted) = chunk_to_lines(&chunk.content).unwrap();
 
-        assert_eq!(lines, b"up;A=2;b=2 1.5 1700000000.001\nup;A=2;b=2 1e300 1700000001.000\n");
+        assert_eq!(
+            String::from_utf8(lines).unwrap(),
+            "up;A=2;b=2 1.5 1700000000.001\nup;A=2;b=2 1e300 1700000001.000\n\
+             up_sum;A=2;b=2 0 1700000002.001\nup_count;A=2;b=2 7 1700000002.001\n"
+        );
         assert_eq!(
             omitted,
             LineConversionOmissions { histograms: 1, exemplars: 1, metadata, long_samples: 0 }

@@ -41,7 +41,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use topology::model::{Endpoint, GraphiteUpstream, LinkPacing};
 
 use self::connection::{GraphiteSocketAction, PoolConnectionId};
-pub use self::contact::{ContactLost, GraphiteContact};
+pub use self::contact::{ContactLost, GraphiteContact, refuses_before_responding};
 use self::pool::GraphitePool;
 pub use self::server_event::{GraphiteUpstreamEvent, GraphiteUpstreamObserver};
 use self::socket::GraphiteSocketDriver;

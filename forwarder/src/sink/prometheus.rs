@@ -21,6 +21,7 @@
 //!
 //! `capabilities.rs` probes the database on each connect, and `database_state.rs` holds the state that outlives a
 //! session. `error.rs` lists why a whole request can fail, and `sample_error.rs` why one sample can be rejected.
+//! `restarts.rs` notices when VictoriaMetrics may have lost confirmed samples.
 
 mod capabilities;
 mod client;
@@ -32,6 +33,7 @@ mod job;
 mod lookup;
 mod rejection_cause;
 pub(crate) mod response;
+mod restarts;
 mod sample_error;
 mod scheduler;
 mod search;
@@ -47,6 +49,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep_until};
 use topology::model::PrometheusUpstream;
 
 use self::client::RemoteWriteClient;
@@ -55,6 +58,7 @@ pub use self::connections::HttpTransport;
 pub use self::database_state::SharedRemoteDatabaseState;
 pub use self::error::{RemoteWriteError, RemoteWriteStatusError};
 use self::job::RemoteWriteJob;
+pub use self::restarts::{DurabilityEvent, DurabilityObserver};
 pub use self::sample_error::SampleRejectionReason;
 use self::scheduler::RemoteWriteScheduler;
 use crate::batch::Lease;
@@ -100,6 +104,12 @@ pub struct PrometheusSink {
     /// The first failure. The session closes once the other jobs have completed.
     failure: Option<SinkError>,
     observer: Arc<dyn SampleRejectionObserver>,
+    /// Set if the database is VictoriaMetrics.
+    durability_observer: Option<Arc<dyn DurabilityObserver>>,
+    /// No delivery is reported while this check is running, so that the observer knows which came before a restart.
+    restart_check: Option<BoxFuture<'static, Option<DurabilityEvent>>>,
+    /// When to check for a restart if the session is idle by then.
+    idle_check_at: Option<Instant>,
 }
 
 impl PrometheusSink {
@@ -131,7 +141,52 @@ impl PrometheusSink {
             events: VecDeque::new(),
             failure: None,
             observer,
+            durability_observer: None,
+            restart_check: None,
+            idle_check_at: None,
         })
+    }
+
+    /// Tells `observer` whether the database is VictoriaMetrics, and if so, reports its deliveries and restarts.
+    pub async fn observe_durability(&mut self, observer: Arc<dyn DurabilityObserver>) {
+        let is_prometheus = self.client.database.lock().next_wal_poll_at.is_some();
+        if !is_prometheus && let Some(uptime) = restarts::fetch_uptime(&mut self.client).await {
+            observer.on_event(DurabilityEvent::Uptime(uptime));
+            self.durability_observer = Some(observer);
+        } else {
+            observer.on_event(DurabilityEvent::Durable);
+        }
+    }
+
+    fn report_durability(&self, event: DurabilityEvent) {
+        if let Some(observer) = &self.durability_observer {
+            observer.on_event(event);
+        }
+    }
+
+    fn schedule_idle_check(&mut self) {
+        if self.durability_observer.is_some() {
+            self.idle_check_at = Some(Instant::now() + restarts::IDLE_CHECK_DELAY);
+        }
+    }
+
+    fn start_restart_check(&mut self) {
+        self.idle_check_at = None;
+        self.restart_check = Some(Box::pin(restarts::check_for_restart(self.client.clone())));
+    }
+
+    /// Cancel-safe.
+    async fn finish_restart_check(&mut self) {
+        let Some(check) = &mut self.restart_check else { return };
+        let event = check.await;
+        self.restart_check = None;
+
+        if let Some(event) = event {
+            self.report_durability(event);
+        }
+        if event != Some(DurabilityEvent::Stored) {
+            self.schedule_idle_check();
+        }
     }
 
     fn start_jobs(&mut self) {
@@ -161,16 +216,22 @@ impl Sink for PrometheusSink {
 
     async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
         loop {
+            self.finish_restart_check().await;
             if let Some(event) = self.events.pop_front() {
+                self.report_durability(DurabilityEvent::Delivered);
+                self.schedule_idle_check();
                 return Ok(event);
             }
 
             self.start_jobs();
             let Some((mut job, result)) = self.jobs.next().await else {
-                match &self.failure {
-                    Some(failure) => return Err(failure.clone()),
-                    None => std::future::pending().await,
+                match (&self.failure, self.idle_check_at) {
+                    (Some(failure), _) => return Err(failure.clone()),
+                    (None, Some(time)) => sleep_until(time).await,
+                    (None, None) => std::future::pending().await,
                 }
+                self.start_restart_check();
+                continue;
             };
 
             match result {
@@ -179,6 +240,10 @@ impl Sink for PrometheusSink {
                         self.scheduler.on_batch_finished(batch);
                     }
                     self.events.extend(job.finish(&*self.observer));
+
+                    if self.durability_observer.is_some() && self.client.database.lock().has_lost_connection {
+                        self.start_restart_check();
+                    }
                 }
                 Err(error) => {
                     self.failure.get_or_insert(error.into());

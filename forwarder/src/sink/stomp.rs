@@ -63,6 +63,9 @@ pub trait EndToEndAckRequester: fmt::Debug + Send + Sync {
 
     /// The raw size of a columnar message that suits the readers' speed, or `None` if a reader may be unable to decode it.
     fn columnar_message_bytes(&self) -> Option<usize>;
+
+    /// The encoding of a message that starts with `batch`, if it cannot be columnar.
+    fn fallback_encoding(&self, batch: &Batch) -> model::LinkEncoding;
 }
 
 /// The destination, the headers and the limits of a sink.
@@ -197,7 +200,10 @@ impl StompSink {
             };
         }
         // An agent accepts only one batch per SEND, even if the topology lists it as a broker.
-        if settings.encoding == model::LinkEncoding::Columnar && upstream.is_packetboat_node() {
+        if settings.encoding == model::LinkEncoding::Columnar
+            && upstream.is_packetboat_node()
+            && settings.acks.is_none()
+        {
             settings.encoding = model::LinkEncoding::RemoteWrite;
         }
         if settings.is_agent && !upstream.accepts_encoding(wire::WATERMARK_CAPABILITY) {
@@ -291,19 +297,20 @@ impl StompSink {
             return CoalescingSend::new(lease, *encoding);
         }
 
-        let reader_limit = match acks {
-            Some(acks) => acks.columnar_message_bytes(),
-            None => Some(UNPACED_COLUMNAR_RAW_BYTES),
-        };
-        match reader_limit {
-            // On a slow path, a message larger than the window delays fresh metrics. A paced link can afford that
-            // briefly, because its path is idle between the messages.
-            Some(max_bytes) => {
-                let window_bytes = window.limit_bytes().max(MIN_COLUMNAR_RAW_BYTES);
-                CoalescingSend::columnar(lease, 2 * window_bytes, max_bytes.min(window_bytes))
-            }
-            None => CoalescingSend::new(lease, model::LinkEncoding::RemoteWrite),
+        let mut max_bytes = UNPACED_COLUMNAR_RAW_BYTES;
+        if let Some(acks) = acks {
+            let is_broker = !self.connection.connected_frame().is_packetboat_node();
+            let Some(reader_limit) = acks.columnar_message_bytes().filter(|_| is_broker) else {
+                let encoding = acks.fallback_encoding(lease.batch());
+                return CoalescingSend::new(lease, encoding);
+            };
+            max_bytes = reader_limit;
         }
+
+        // On a slow path, a message larger than the window delays fresh metrics. A paced link can afford that briefly,
+        // because its path is idle between the messages.
+        let window_bytes = window.limit_bytes().max(MIN_COLUMNAR_RAW_BYTES);
+        CoalescingSend::columnar(lease, 2 * window_bytes, max_bytes.min(window_bytes))
     }
 
     fn flush_at(&self) -> Option<Instant> {

@@ -50,7 +50,7 @@ mod prefetch;
 mod processor;
 mod senders;
 
-use batches::{DecodedMessage, SubscriptionBatchQueue};
+use batches::{DecodedMessage, FirstLease, SubscriptionBatchQueue};
 pub use driver::{SubscriptionDriver, SubscriptionExit};
 pub use hooks::{
     BoxedMessageInProgressGuard, DeadLetterWrite, DeadLetterWriteError, DedupKey, DeliveryObserver,
@@ -149,6 +149,8 @@ pub struct StompSubscription {
     /// If set, a receipt confirms only the probe, not a message.
     has_leased_empty_line: bool,
 
+    /// The writes of the copies that the node keeps of leased batches.
+    copy_writes: HashMap<LeaseKey, BoxFuture<'static, ()>>,
     /// Pending records for messages that were written after the driver stopped.
     delivery_record_writes: FuturesUnordered<BoxFuture<'static, ()>>,
     shared: Arc<SharedSubscriptionState>,
@@ -175,6 +177,7 @@ impl StompSubscription {
             batches: SubscriptionBatchQueue::new(settings.fresh_first),
             probes_with_empty_line: settings.probes_with_empty_line,
             has_leased_empty_line: false,
+            copy_writes: HashMap::new(),
             delivery_record_writes: FuturesUnordered::new(),
             shared: Arc::clone(&shared),
             _closing: shared.closing.clone().drop_guard(),
@@ -228,14 +231,24 @@ impl StompSubscription {
             }
         }
 
-        let (mut lease, ends_message) = self.batches.lease(now)?;
+        let (mut lease, first_lease) = self.batches.lease(now)?;
         if self.has_returned_messages() && self.probes_with_empty_line {
             lease.replace_with_empty_line();
             self.has_leased_empty_line = true;
         }
 
-        if ends_message {
-            self.shared.leased_messages.fetch_add(1, Ordering::Relaxed);
+        if let Some(FirstLease { ends_message, ack_requester }) = first_lease {
+            if ends_message {
+                self.shared.leased_messages.fetch_add(1, Ordering::Relaxed);
+            }
+            if !self.has_leased_empty_line
+                && let Some(write) = self
+                    .hooks
+                    .observer
+                    .keep_copy_if_needed(lease.batch(), ack_requester.as_deref())
+            {
+                self.copy_writes.insert(lease.key(), write);
+            }
         }
         Some(lease)
     }
@@ -253,6 +266,10 @@ impl StompSubscription {
         let Some(message) = self.batches.remove_leased(key) else {
             return Err(SourceError::Failed(format!("lease {} is not from this session", key.0)));
         };
+
+        if let Some(write) = self.copy_writes.remove(&key) {
+            write.await;
+        }
 
         match self.outcomes.send((message, outcome)).await {
             Ok(()) => Ok(()),

@@ -440,9 +440,10 @@ fn a_request_stays_one_for_a_receiver_that_supports_it_and_keeps_its_sender_as_l
     assert_eq!(request.omitted, LineConversionOmissions::default());
     assert_eq!(decode_batch(&request).unwrap().unwrap().parts[0].body, batch.parts[0].body);
 
+    let text = "h_sum 0 1700000000.001\nh_count 7 1700000000.001\nf 1.5 1700000000.001\n";
     let lines = encode_batch(&batch, model::LinkEncoding::Plain);
     assert_eq!(&*header(&lines, WIRE_VERSION_HEADER), "1");
-    assert_eq!(&*lines.body, &b"f 1.5 1700000000.001"[..]);
+    assert_eq!(&*lines.body, text.trim_end().as_bytes());
     assert_eq!(lines.omitted.histograms, 1);
 
     for encoded in [lines, encode_batch(&batch, model::LinkEncoding::Zstd)] {
@@ -452,7 +453,7 @@ fn a_request_stays_one_for_a_receiver_that_supports_it_and_keeps_its_sender_as_l
             .unwrap()
             .append_content(&mut chunk)
             .unwrap();
-        assert_eq!(Ok(chunk), remote_write::chunk_from_lines(&sender, b"f 1.5 1700000000.001\n"));
+        assert_eq!(Ok(chunk), remote_write::chunk_from_lines(&sender, text.as_bytes()));
     }
 }
 

@@ -185,6 +185,12 @@ impl DatabaseServer {
         self.process.terminate(STOP_TIMEOUT);
     }
 
+    /// Kills the database, and starts it again.
+    pub fn crash(&mut self) {
+        self.process.kill();
+        self.start_again();
+    }
+
     /// Starts the database after [`DatabaseServer::stop`] or [`DatabaseServer::replace_with_failing_stub`].
     pub fn start_again(&mut self) {
         self.failing_stub = None;

@@ -3,6 +3,7 @@
 
 mod carbon;
 mod catch_up;
+mod defaults;
 mod undelivered;
 
 use std::path::{Path, PathBuf};
@@ -42,8 +43,8 @@ struct AckedMesh {
     graphite: MockGraphite,
     /// The topology keys of each consumer. By default, they write to `graphite`.
     consumer_settings: [String; 2],
-    /// The encoding of the sites' links.
-    encoding: &'static str,
+    /// Further keys of the sites' links.
+    link_keys: &'static str,
     queue: String,
     points: TestPoints,
     /// The number of points that have a receipt.
@@ -59,7 +60,7 @@ impl AckedMesh {
 
     /// Like [`Self::start`], with an encoding that older releases know.
     fn start_with_zstd(broker: &BrokerServer, settings: &[&str]) -> Self {
-        Self { encoding: "zstd", ..Self::new_stopped(broker) }.launch(settings)
+        Self { link_keys: "encoding: zstd", ..Self::new_stopped(broker) }.launch(settings)
     }
 
     fn new_stopped(broker: &BrokerServer) -> Self {
@@ -70,7 +71,7 @@ impl AckedMesh {
             broker_proxy: FaultProxy::new(broker.address()),
             consumer_settings: CONSUMERS.map(|_| graphite_output(graphite.address())),
             graphite,
-            encoding: "columnar",
+            link_keys: "encoding: columnar",
             queue: unique_queue("acked"),
             points: TestPoints::new("acked", 1000, 1_000_000),
             sent_count: 0,
@@ -101,8 +102,7 @@ impl AckedMesh {
         );
 
         for name in SITES {
-            topology =
-                topology.agent(name, &[&format!("forward: {{ to: eu, encoding: {} }}", self.encoding)]);
+            topology = topology.agent(name, &[&format!("forward: {{ to: eu, {} }}", self.link_keys)]);
         }
         for (name, settings) in CONSUMERS.iter().zip(&self.consumer_settings) {
             topology = topology.consumer(name, "eu", &[settings]);
@@ -397,10 +397,10 @@ fn a_missing_permission_is_named_with_its_fix_and_blocks_no_metric() {
 #[test]
 fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
-    let mut mesh = AckedMesh::start(&broker, &[]);
+    let mut mesh = AckedMesh::start(&broker, &["acks: broker"]);
     mesh.wait_for_watermarks();
 
-    for settings in [&[END_TO_END_ACKS_SETTING][..], &[]] {
+    for settings in [&[END_TO_END_ACKS_SETTING][..], &[], &["acks: broker"]] {
         mesh.reload_sites(settings);
         mesh.consumers[0].reload(WAIT_TIMEOUT);
         mesh.wait_for_watermarks();

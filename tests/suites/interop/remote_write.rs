@@ -162,6 +162,39 @@ fn only_the_rejected_samples_are_set_aside() {
     wait_for_samples(&database, &[single_sample("after", time)].into());
 }
 
+/// VictoriaMetrics confirms samples that are only in its memory. The link is idle after the crash.
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn victoriametrics_gets_the_samples_that_it_lost_in_a_crash() {
+    const SAMPLES: i64 = 100;
+
+    for product in [DatabaseProduct::VictoriaMetrics, DatabaseProduct::NewVictoriaMetrics] {
+        let deployment = Deployment::new("crash", &["edge"]);
+        let mut database = DatabaseServer::start(product);
+        let edge =
+            deployment.start_sole_agent("edge", &[&forward_to_databases(&[(product, database.address())])]);
+
+        let first_time = now_seconds() - 600;
+        let mut lines = String::new();
+        for number in 0..SAMPLES {
+            writeln!(lines, "load {number} {}", first_time + number).unwrap();
+        }
+        send_lines(deployment.node("edge").graphite_address(), &lines);
+        poll_until(WAIT_TIMEOUT, "the delivery", || {
+            let held = edge.metrics().sum("packetboat_held_metrics");
+            ok_if(held == Some(SAMPLES as f64), format!("{held:?}"))
+        });
+
+        database.crash();
+        poll_until(WAIT_TIMEOUT, "the replay", || {
+            let restarts = edge.status()["database_restarts"].clone();
+            ok_if(restarts[0]["state"] == "replayed", restarts)
+        });
+        let samples = (0..SAMPLES).map(|number| ((first_time + number) * 1000, number as f64));
+        wait_for_samples(&database, &[("load".to_owned(), samples.collect())].into());
+    }
+}
+
 /// VictoriaMetrics reports success for a sample that is more than two days ahead, but drops it.
 #[test]
 #[cfg_attr(without = "testing", ignore)]

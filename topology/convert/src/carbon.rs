@@ -58,6 +58,11 @@ pub(super) fn read_carbon_config(
         reader.daemons.extend(daemon_instances(&settings, program));
     }
     reader.reserve_daemon_ports();
+    for program in ["aggregator-cache", "aggregator"] {
+        for daemon in daemon_instances(&settings, program) {
+            reader.record_aggregator_behind(&daemon);
+        }
+    }
 
     let all_relays = daemon_instances(&settings, "relay");
     if all_relays.is_empty() && is_rules_file {
@@ -146,6 +151,11 @@ impl CarbonConfigReader<'_> {
         }
     }
 
+    fn record_aggregator_behind(&mut self, daemon: &IniSection) {
+        let (port, _) = daemon.receiver_port("LINE");
+        self.draft.aggregator_ports.extend(port.parse::<u16>());
+    }
+
     fn read_optional_file(&self, file: &Path) -> Result<Option<String>, String> {
         match self.host.read_file(file) {
             Ok(text) => Ok(Some(text)),
@@ -195,6 +205,7 @@ impl CarbonConfigReader<'_> {
                 .iter()
                 .any(|aggregator| sends_to_local_daemon(relay, aggregator));
         if sends_to_aggregator {
+            self.record_aggregator_behind(relay);
             self.draft.note_for_review(
                 &relay.location,
                 "this relay sends to an aggregator, where a backlog would distort the aggregates; leave it \

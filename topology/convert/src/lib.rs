@@ -123,6 +123,8 @@ struct RelayConversionDraft {
     plaintext_addresses: HashMap<String, String>,
     /// Ports already in use on the host.
     used_ports: Vec<u16>,
+    /// The plaintext ports behind which there is an aggregator.
+    aggregator_ports: Vec<u16>,
     /// The first statement that the steps do not reproduce.
     first_routing_difference: Option<RelayConfigLocation>,
 }

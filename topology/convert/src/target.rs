@@ -49,7 +49,7 @@ impl RelayConversionDraft {
         &mut self,
         location: &RelayConfigLocation,
         name: &str,
-        yaml_entries: Vec<String>,
+        mut yaml_entries: Vec<String>,
     ) -> Option<Rc<RelayTarget>> {
         let keys = format!("forward: {{ name: link, {} }}", yaml_entries.join(", "));
         if let Some(target) = self.targets.get(&keys) {
@@ -57,11 +57,27 @@ impl RelayConversionDraft {
         }
 
         let agent = self.parse_trial_agent(location, &format!("`{}`", escape_for_message(name)), &keys)?;
+        if agent.forward.iter().any(|link| self.would_replay_to_aggregator(link)) {
+            yaml_entries.push("replay_window: off".to_owned());
+        }
+
         let target = Rc::new(RelayTarget { name: name.to_owned(), yaml_entries, links: agent.forward });
         self.used_ports
             .extend(target.loopback_endpoints().map(|endpoint| endpoint.port));
         self.targets.insert(keys, Rc::clone(&target));
         Some(target)
+    }
+
+    /// An aggregator would add the replayed values to its sums.
+    fn would_replay_to_aggregator(&self, link: &Link) -> bool {
+        let Some(graphite) = link.upstream.database().and_then(DatabaseUpstream::graphite) else {
+            return false;
+        };
+        graphite.replay_window.is_some()
+            && graphite
+                .endpoints
+                .iter()
+                .any(|endpoint| self.aggregator_ports.contains(&endpoint.port))
     }
 
     /// Returns the target for one Graphite server at `HOST:PORT[:INSTANCE]`. `member_count` is the number of

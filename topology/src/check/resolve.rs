@@ -20,8 +20,8 @@ use super::read::value::{
 use super::read::{proxies, queues};
 use crate::model::{
     Agent, BrokerAckMode, CollectLink, Consumer, DatabaseUpstream, HashRing, HoldRetention, Link,
-    LinkEncoding, LinkPacing, LinkQueueMapping, RingShard, StompUpstream, TlsClientSettings, USER_ID_HEADER,
-    Upstream,
+    LinkEncoding, LinkPacing, LinkQueueMapping, Mesh, MeshGraph, RingShard, StompUpstream, TlsClientSettings,
+    USER_ID_HEADER, Upstream,
 };
 use crate::names::escape_for_message;
 use agent_endpoint::{AgentStompEndpoint, resolve_agent_endpoint};
@@ -59,6 +59,24 @@ pub(super) fn resolve_nodes(drafts: &MeshDraft<'_>, default_queue: &str) -> (Vec
     }
 
     (agents, consumers)
+}
+
+/// Gives the default `hold` to each link that asks the readers of its queue for acknowledgements.
+pub(crate) fn hold_on_negotiating_links(mesh: &mut Mesh) {
+    let graph = MeshGraph::from_mesh(mesh);
+    let negotiating_links: Vec<bool> = mesh
+        .agents
+        .iter()
+        .flat_map(|agent| &agent.forward)
+        .map(|link| graph.negotiates_with_readers(link))
+        .collect();
+
+    let links = mesh.agents.iter_mut().flat_map(|agent| &mut agent.forward);
+    for (link, is_negotiating) in links.zip(negotiating_links) {
+        if is_negotiating && !link.is_hold_explicit {
+            link.hold = Some(HoldRetention::DEFAULT);
+        }
+    }
 }
 
 struct MeshDraftResolver<'d> {
@@ -120,21 +138,18 @@ impl MeshDraftResolver<'_> {
             link.upstream = Upstream::Stomp(self.resolve_stomp_upstream(&agent.node, draft, nodes)?);
         }
 
-        if !draft.connection.section.has_key("hold") {
-            // The sites consider a batch delivered once a collecting agent has it, so that agent must be able to replay
-            // it.
-            let is_to_graphite = link
-                .upstream
-                .database()
-                .and_then(DatabaseUpstream::graphite)
-                .is_some();
-            link.hold = if is_to_graphite {
-                agent
-                    .collects
-                    .iter()
-                    .find_map(|collect| self.default_hold_for_broker(collect.from.name))
-            } else {
-                link.to.iter().find_map(|name| self.default_hold_for_broker(name))
+        let broker = link.to.first().and_then(|name| self.drafts.brokers.get(name)?.ok());
+        link.negotiates_acks = broker.is_some_and(|broker| broker.acks.is_none());
+
+        link.is_hold_explicit = draft.connection.section.has_key("hold");
+        if !link.is_hold_explicit {
+            link.hold = match link.upstream.database() {
+                Some(DatabaseUpstream::Graphite(_)) => Some(HoldRetention::DEFAULT),
+                Some(database) => HoldRetention::for_automatic_replay(database),
+                // Whether a link negotiates depends on the readers of its queue, which are not resolved yet.
+                None => broker
+                    .filter(|broker| broker.acks == Some(BrokerAckMode::EndToEnd))
+                    .map(|_| HoldRetention::DEFAULT),
             };
         }
 
@@ -157,16 +172,6 @@ impl MeshDraftResolver<'_> {
         match &draft.target {
             Ok(LinkTarget::Ring(ring)) => Ok(build_shard_links(&link, ring)),
             _ => Ok(vec![link]),
-        }
-    }
-
-    /// The default `hold` for the metrics that pass through `node`, if that is a broker with end-to-end
-    /// acknowledgements.
-    fn default_hold_for_broker(&self, node: &str) -> Option<HoldRetention> {
-        let broker = self.drafts.brokers.get(node)?.ok()?;
-        match broker.acks {
-            Some(BrokerAckMode::EndToEnd) => Some(HoldRetention::DEFAULT),
-            Some(BrokerAckMode::Broker) | None => None,
         }
     }
 
@@ -313,6 +318,7 @@ impl MeshDraftResolver<'_> {
             broker,
             queue,
             database,
+            hold,
             rules,
             pacing,
             listen,
@@ -333,16 +339,18 @@ impl MeshDraftResolver<'_> {
             .all_queues
             .iter()
             .filter(|entry| entry.queue == self.default_queue || entry.queue == queue);
+        let is_hold_explicit = draft.connection.section.has_key("hold");
         let link = Link {
             name: links::DEFAULT_RING_LINK_NAME.to_owned(),
             upstream: Upstream::Database(database),
             queues: link_queues.cloned().collect(),
             when_full: spool.settings.when_full,
-            hold: if draft.connection.section.has_key("hold") {
-                draft.hold
+            hold: if is_hold_explicit {
+                hold
             } else {
-                self.default_hold_for_broker(&from)
+                Some(HoldRetention::DEFAULT)
             },
+            is_hold_explicit,
             pacing,
             ..Link::default()
         };

@@ -8,9 +8,10 @@ use super::{
     Agent, AgentOrConsumer, BacklogId, BrokerAckMode, DatabaseUpstream, Link, MeshGraph, NodeSettingsRef,
     RosterDatabase,
 };
+use crate::competing_consumers::find_reachable_status_address;
 
 /// A backlog on another agent that delivers metrics to this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InboundFeed {
     /// The sending agent.
     pub sender: String,
@@ -22,12 +23,18 @@ pub struct InboundFeed {
     pub origins: Vec<String>,
     /// The broker that the metrics pass through.
     pub broker: Option<String>,
-    /// Whether the sender expects end-to-end acknowledgements through that broker.
+    /// Whether the sender asks for end-to-end acknowledgements through that broker.
     pub has_end_to_end_acks: bool,
+    /// Whether it falls back to the broker's receipts if the acknowledgements fail.
+    pub negotiates_acks: bool,
+    /// Whether the sender holds its batches after their delivery.
+    pub has_hold: bool,
     /// Whether that broker has `verify_senders`.
     pub is_verified: bool,
     /// The competing consumers at that broker, sorted.
     pub competing_consumers: Vec<String>,
+    /// Whether each of them has a status listener that this node can reach.
+    pub can_query_competitors: bool,
 }
 
 impl InboundFeed {
@@ -45,15 +52,44 @@ impl<'m> MeshGraph<'m> {
             queues.insert(subscription.queue);
         }
 
+        let competitors = self.competitors_of(node.name);
+        let unreachable_competitors: HashSet<_> = self
+            .mesh()
+            .nodes()
+            .filter(|other| competitors.contains(other.name))
+            .filter(|&other| find_reachable_status_address(node, other).is_err())
+            .map(|other| other.name)
+            .collect();
+
         // The map sorts the feeds and removes duplicates.
         let mut feeds = BTreeMap::new();
         for queue in queues {
             for backlog in self.inbound_backlogs(node.name, queue) {
-                let feed = self.build_feed(backlog, node.name, queue);
+                let mut feed = self.build_feed(backlog, node.name, queue);
+                feed.can_query_competitors = !feed
+                    .competing_consumers
+                    .iter()
+                    .any(|name| unreachable_competitors.contains(name.as_str()));
                 feeds.insert((&backlog.sender.name, feed.backlog.clone()), feed);
             }
         }
         feeds.into_values().collect()
+    }
+
+    /// The other nodes that take messages from the queues that `node` reads.
+    pub(crate) fn competitors_of(&self, node: &'m str) -> BTreeSet<&str> {
+        let mut competitors = BTreeSet::new();
+        for own in self.subscriptions_of(node) {
+            if !is_topic_or_exchange(own.queue) {
+                competitors.extend(
+                    self.subscribers(own.server, own.queue)
+                        .iter()
+                        .map(|other| other.reader),
+                );
+            }
+        }
+        competitors.remove(node);
+        competitors
     }
 
     /// Describes how `backlog` delivers metrics to `queue` on the node `receiver`.
@@ -68,10 +104,8 @@ impl<'m> MeshGraph<'m> {
             backlog: name,
             queue: queue.to_owned(),
             origins: origins.into_iter().map(str::to_owned).collect(),
-            broker: None,
-            has_end_to_end_acks: false,
-            is_verified: false,
-            competing_consumers: Vec::new(),
+            has_hold: backlog.link.is_some_and(|link| link.hold.is_some()),
+            ..InboundFeed::default()
         };
 
         if let Some(link) = backlog.link
@@ -79,6 +113,7 @@ impl<'m> MeshGraph<'m> {
         {
             feed.broker = link.to.first().cloned();
             feed.has_end_to_end_acks = self.acknowledging_readers(link, queue).is_some();
+            feed.negotiates_acks = feed.has_end_to_end_acks && link.negotiates_acks;
             feed.is_verified = link.to.iter().any(|broker| self.mesh().verifies_senders_at(broker));
             feed.competing_consumers = self.competing_consumers(link, queue);
             feed.competing_consumers.retain(|competitor| competitor != receiver);
@@ -130,12 +165,12 @@ impl<'m> MeshGraph<'m> {
     /// The nodes that acknowledge the messages that `link` sends to `queue`. `None` if the link expects no end-to-end
     /// acknowledgements.
     ///
-    /// An empty list means that the link expects them, but its broker has no readers at all. The agent then keeps
-    /// waiting, so that the last consumer can be replaced.
+    /// An empty list means that the broker has `acks: end-to-end`, but no readers at all. The agent then keeps waiting,
+    /// so that the last consumer can be replaced.
     fn acknowledging_readers(&self, link: &'m Link, queue: &'m str) -> Option<Vec<String>> {
         let broker =
             self.mesh().brokers.iter().find(|broker| {
-                broker.acks == Some(BrokerAckMode::EndToEnd) && link.to.contains(&broker.name)
+                broker.acks != Some(BrokerAckMode::Broker) && link.to.contains(&broker.name)
             })?;
 
         let readers = self.competing_consumers(link, queue);
@@ -143,8 +178,9 @@ impl<'m> MeshGraph<'m> {
             return Some(readers);
         }
 
-        let awaits_new_reader =
-            !is_topic_or_exchange(queue) && !self.has_queue_with_sender_and_reader(&broker.name);
+        let awaits_new_reader = !link.negotiates_acks
+            && !is_topic_or_exchange(queue)
+            && !self.has_queue_with_sender_and_reader(&broker.name);
         if awaits_new_reader { Some(Vec::new()) } else { None }
     }
 
@@ -270,6 +306,15 @@ impl<'m> MeshGraph<'m> {
     /// Whether `link` expects end-to-end acknowledgements for the messages that it sends to `queue`.
     pub(crate) fn expects_acks(&self, link: &'m Link, queue: &'m str) -> bool {
         self.acknowledging_readers(link, queue).is_some()
+    }
+
+    /// Whether `link` asks for acknowledgements although its broker has no `acks` setting.
+    pub(crate) fn negotiates_with_readers(&self, link: &'m Link) -> bool {
+        link.negotiates_acks
+            && link
+                .queues
+                .iter()
+                .any(|queue| self.expects_acks(link, &queue.destination))
     }
 
     /// The number of backlogs that are sent to the same `queue` as `link`, including its own.

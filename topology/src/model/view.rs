@@ -7,7 +7,7 @@ use super::{
     SendingPeer,
 };
 
-/// A node's view of its mesh, excluding its own entry. For a consumer, only the first six fields are populated.
+/// A node's view of its mesh, excluding its own entry. For a consumer, only the first eight fields are populated.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeMeshContext {
     /// The name of the mesh.
@@ -22,6 +22,10 @@ pub struct NodeMeshContext {
     pub feeds: Vec<InboundFeed>,
     /// See [`MeshGraph::verified_logins`]. Empty unless this node reads a queue.
     pub verified_logins: BTreeMap<String, BrokerLogins>,
+    /// The brokers without an `acks` setting.
+    pub negotiating_brokers: BTreeSet<String>,
+    /// Whether other nodes take messages from a queue that this node reads.
+    pub has_competitors: bool,
     /// The local backlogs that feed other nodes.
     pub watermarked_backlogs: BTreeSet<String>,
     /// The local backlogs that use end-to-end acknowledgements, each with the nodes that send them.
@@ -46,7 +50,10 @@ impl Mesh {
         let graph = MeshGraph::from_mesh(self);
 
         let mut view = NodeMeshContext { roster: self.roster(), ..self.common_context() };
+        let negotiating_brokers = self.brokers.iter().filter(|broker| broker.acks.is_none());
+        view.negotiating_brokers = negotiating_brokers.map(|broker| broker.name.clone()).collect();
         for node in self.nodes().filter(|node| node.name == node_name) {
+            view.has_competitors = !graph.competitors_of(node.name).is_empty();
             view.feeds.extend(graph.inbound_feeds(node));
         }
         if graph.agent(node_name).is_none_or(|agent| !agent.collect.is_empty()) {

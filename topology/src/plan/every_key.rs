@@ -189,7 +189,8 @@ agents.a.forward.0.max_age | 7d | Drop a: `mq` drops metrics queued for more tha
 agents.a.forward.0.max_rate | 5/s | Note a: `mq` transfers at most 5 metrics per second
 agents.a.forward.0.max_bandwidth | 600kbit/s | Note a: `mq` limits its catch-up to 600 kbit/s
 agents.a.forward.0.fresh_first | false | Note a: `mq` queues fresh metrics
-agents.a.forward.0.hold | ~ | Drop a: `mq` deletes the metrics held for replay
+agents.a.forward.0.hold | ~ | Drop a: `mq` deletes held metrics after 6h
+agents.a.forward.0.hold | off | Drop a: `mq` deletes the metrics held for replay
 agents.a.forward.0.hold.for | 90m | Drop a: `mq` deletes held metrics after 90m
 agents.a.forward.0.hold.max_size | 1GiB | Drop a: `mq` deletes held metrics beyond 1GiB
 agents.a.forward.1.connections | 9 | Reload a

@@ -101,14 +101,14 @@ pub(super) fn report_ack_mode_changes(changes: &mut PlannedChanges, old: &Mesh, 
             continue;
         };
 
-        let was_end_to_end = old_broker.acks == Some(BrokerAckMode::EndToEnd);
-        let is_end_to_end = new_broker.acks == Some(BrokerAckMode::EndToEnd);
-        if was_end_to_end == is_end_to_end {
+        if old_broker.acks == new_broker.acks {
             continue;
         }
+        let was_end_to_end = old_broker.acks == Some(BrokerAckMode::EndToEnd);
+        let is_end_to_end = new_broker.acks == Some(BrokerAckMode::EndToEnd);
 
         // Without end-to-end acknowledgements, an agent does not resend what a consumer with the other topology rejects.
-        if old_broker.verifies_senders != new_broker.verifies_senders {
+        if was_end_to_end != is_end_to_end && old_broker.verifies_senders != new_broker.verifies_senders {
             let advice = if is_end_to_end {
                 "apply `acks: end-to-end` on all nodes first, and then add `verify_senders`"
             } else {
@@ -119,10 +119,12 @@ pub(super) fn report_ack_mode_changes(changes: &mut PlannedChanges, old: &Mesh, 
             changes.for_node(&new_broker.name).add(Refuse, description);
         }
 
-        let note = if is_end_to_end {
-            "its users need access to the reply queues; test that with `packetboat topology check --node`"
-        } else {
-            "agents no longer resend the metrics that it loses"
+        let note = match new_broker.acks {
+            Some(BrokerAckMode::EndToEnd) => {
+                "its users need access to the reply queues; test that with `packetboat topology check --node`"
+            }
+            Some(BrokerAckMode::Broker) => "agents no longer resend the metrics that it loses",
+            None => "agents use end-to-end acknowledgements while they work, and its receipts otherwise",
         };
         changes.for_node(&new_broker.name).add(Note, note);
     }

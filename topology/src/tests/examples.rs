@@ -207,6 +207,10 @@ fn the_smallest_example_uses_the_defaults() {
         max_bits_per_second: None,
         max_age: None,
         hold: None,
+        is_hold_explicit: false,
+        negotiates_acks: true,
+        leads_to_remote_write: false,
+        leads_only_to_graphite: false,
     };
 
     let edge = Agent {

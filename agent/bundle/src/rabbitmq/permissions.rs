@@ -110,7 +110,7 @@ pub(super) struct BrokerUsage<'m> {
 
 impl<'m> BrokerUsage<'m> {
     pub(super) fn new(mesh: &'m Mesh, broker: &'m Broker) -> Self {
-        let has_replies = broker.acks == Some(BrokerAckMode::EndToEnd);
+        let has_replies = broker.acks != Some(BrokerAckMode::Broker);
         let mut usage = Self::default();
 
         for agent in &mesh.agents {

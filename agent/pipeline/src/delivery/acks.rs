@@ -11,13 +11,14 @@
 //! node by node. Replies use separate connections, so a failure there never interrupts the metrics.
 //!
 //! The spool retains the batches and decides what is lost. This module holds the rest of the sender's state: the
-//! `window` that paces each link, and what is known about the readers.
+//! `window` that paces each link, what is known about the readers, and the `negotiation` of the link's mode.
 //!
 //! Other users of the broker may be able to publish to a reply queue. A reply therefore counts only if it names one of
 //! the agent's runs. A run is one start of a link. Its ID is 128 random bits, which only the readers of the data queue
 //! see.
 
 mod columnar;
+mod negotiation;
 mod reader_pace;
 pub(crate) mod receiver;
 pub(crate) mod replier;
@@ -27,6 +28,7 @@ pub(crate) mod source;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,16 +37,20 @@ use forwarder::endpoints::EndpointHealth;
 use forwarder::{Epoch, Lane};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use spool::LinkMode;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::columnar::ReaderColumnarSupport;
+use self::negotiation::ModeNegotiation;
 use self::reader_pace::ReaderPaces;
 use self::reply::AckReply;
 use self::window::{AckWindow, ReaderAckProgress};
 
 /// A reader counts as silent after this long without a reply. That is two missed keepalives.
 const READER_SILENCE_TIMEOUT: Duration = Duration::from_secs(35);
+/// A reader that has been silent for this long has missed a keepalive, and may not have lost its session yet.
+const FAILING_READER_SILENCE: Range<Duration> = Duration::from_secs(20)..Duration::from_secs(180);
 /// After this long, the readers have received a watermark and saved it.
 const ESTABLISHMENT_DELAY: Duration = Duration::from_secs(90);
 /// The number of copies of a watermark if a reader has been missing them.
@@ -54,7 +60,7 @@ const MAX_WATERMARK_COPIES: usize = 32;
 #[derive(Debug, Clone, Default)]
 pub struct AckTracker {
     state: Arc<Mutex<AckTrackerState>>,
-    /// Notified after each reply.
+    /// Notified after each reply, and when a broker accepts or rejects the use of a reply queue.
     reply_received: Arc<Notify>,
 }
 
@@ -64,6 +70,10 @@ struct AckTrackerState {
     links: BTreeMap<String, LinkAckState>,
     /// The broker's error, by broker and direction.
     rejections: BTreeMap<(String, ReplyQueueDirection), String>,
+    /// The brokers that have accepted the use of a reply queue, and have not rejected it since.
+    acceptances: BTreeSet<(String, ReplyQueueDirection)>,
+    /// The brokers without an `acks` setting.
+    negotiating_brokers: BTreeSet<String>,
     /// When each broker has stopped confirming this node's replies.
     blocked_since: BTreeMap<String, Instant>,
 }
@@ -85,6 +95,12 @@ pub enum ReplyQueueDirection {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AcksView {
+    /// The mode of each link that asks for acknowledgements.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub modes: BTreeMap<String, LinkMode>,
+    /// The brokers without an `acks` setting. Their links fall back if the replies fail.
+    #[serde(skip)]
+    pub negotiating_brokers: BTreeSet<String>,
     /// For each link that expects acknowledgements, the readers that are not sending any.
     pub silent_readers: BTreeMap<String, Vec<String>>,
     /// The links that are waiting for acknowledgements before they send more.
@@ -119,6 +135,10 @@ struct LinkAckState {
     /// The readers in the topology, each with the time of its last reply.
     readers: BTreeMap<String, Option<Instant>>,
     columnar_support: ReaderColumnarSupport,
+    /// `None` with an explicit `acks: end-to-end`.
+    negotiation: Option<ModeNegotiation>,
+    /// Whether a reply has arrived that the negotiation has yet to see.
+    has_new_reply: bool,
     /// The total of rejected lines in the last reply of each reader.
     rejected_lines: BTreeMap<String, u64>,
     /// The current run, once the link has started.
@@ -141,8 +161,9 @@ struct LinkAckState {
 
 impl AckTracker {
     /// Applies a topology. `links` contains the readers of each backlog that expects acknowledgements.
-    pub fn reconfigure(&self, links: &BTreeMap<String, Vec<String>>) {
+    pub fn reconfigure(&self, links: &BTreeMap<String, Vec<String>>, negotiating_brokers: &BTreeSet<String>) {
         let mut state = self.state.lock();
+        state.negotiating_brokers.clone_from(negotiating_brokers);
         state.links.retain(|name, _| links.contains_key(name));
 
         for (name, readers) in links {
@@ -165,18 +186,57 @@ impl AckTracker {
         established_at.is_some_and(|time| time.elapsed() >= ESTABLISHMENT_DELAY)
     }
 
-    /// Whether messages from `backlog` are arriving at a reader. `None` if it expects no acknowledgements.
+    /// The mode of `backlog`. `None` if it asks for no acknowledgements.
+    pub fn mode(&self, backlog: &str) -> Option<LinkMode> {
+        Some(self.state.lock().links.get(backlog)?.mode())
+    }
+
+    /// Whether messages from `backlog` are arriving at a reader. `None` if there is no sign of a reader that can reply.
     pub(crate) fn is_queue_read(&self, backlog: &str) -> Option<bool> {
-        let last_arrival_at = self.state.lock().links.get(backlog)?.last_arrival_at;
-        Some(is_within_silence_timeout(last_arrival_at))
+        let state = self.state.lock();
+        let link = state.links.get(backlog)?;
+        match link.mode() {
+            LinkMode::Unanswered | LinkMode::Denied => None,
+            _ => Some(is_within_silence_timeout(link.last_arrival_at)),
+        }
+    }
+
+    /// Whether `broker` lets this node use reply queues. `None` until it has responded.
+    pub(crate) fn may_use_reply_queues(&self, broker: &str, direction: ReplyQueueDirection) -> Option<bool> {
+        let state = self.state.lock();
+        let key = (broker.to_owned(), direction);
+        if state.rejections.contains_key(&key) {
+            return Some(false);
+        }
+        state.acceptances.contains(&key).then_some(true)
+    }
+
+    /// Waits until `broker` has accepted or rejected the use of a reply queue. Cancel-safe.
+    pub(crate) async fn wait_for_reply_queue_verdict(&self, broker: &str, direction: ReplyQueueDirection) {
+        loop {
+            // Subscribe before polling, so that a change in between is not missed.
+            let next_change = self.reply_received.notified();
+            if self.may_use_reply_queues(broker, direction).is_some() {
+                return;
+            }
+            next_change.await;
+        }
+    }
+
+    fn is_negotiating(&self, broker: &str) -> bool {
+        self.state.lock().negotiating_brokers.contains(broker)
     }
 
     /// The current state, for the status.
     pub fn view(&self) -> AcksView {
         let state = self.state.lock();
-        let mut view = AcksView::default();
+        let mut view = AcksView {
+            negotiating_brokers: state.negotiating_brokers.clone(),
+            ..AcksView::default()
+        };
 
         for (name, link) in &state.links {
+            view.modes.insert(name.clone(), link.mode());
             if link.window.has_blocked_recently(Instant::now()) {
                 view.paced_links.push(name.clone());
             }
@@ -217,10 +277,18 @@ impl AckTracker {
     fn set_reply_queue_rejection(&self, broker: &str, direction: ReplyQueueDirection, error: Option<String>) {
         let mut state = self.state.lock();
         let key = (broker.to_owned(), direction);
-        match error {
-            Some(error) => state.rejections.insert(key, error),
-            None => state.rejections.remove(&key),
-        };
+        if let Some(error) = error {
+            state.acceptances.remove(&key);
+            state.rejections.insert(key, error);
+        } else {
+            state.rejections.remove(&key);
+        }
+        self.reply_received.notify_waiters();
+    }
+
+    fn record_reply_queue_acceptance(&self, broker: &str, direction: ReplyQueueDirection) {
+        self.state.lock().acceptances.insert((broker.to_owned(), direction));
+        self.set_reply_queue_rejection(broker, direction, None);
     }
 
     /// The lines that the reader has rejected since its previous `reply`, for each backlog that it reads.
@@ -255,6 +323,29 @@ impl AckTracker {
 }
 
 impl LinkAckState {
+    fn mode(&self) -> LinkMode {
+        self.negotiation
+            .as_ref()
+            .map_or(LinkMode::EndToEnd, ModeNegotiation::mode)
+    }
+
+    /// Whether messages are arriving at the readers, and nothing suggests that another program gets any.
+    fn is_read_only_by_nodes(&self) -> bool {
+        match &self.negotiation {
+            Some(negotiation) => {
+                negotiation.allows_columnar(Instant::now()) && is_within_silence_timeout(self.last_arrival_at)
+            }
+            None => true,
+        }
+    }
+
+    /// Whether a reader has stopped replying so recently that it may still have messages, which the broker will
+    /// redeliver.
+    fn has_failing_reader(&self) -> bool {
+        let mut reply_times = self.readers.values().flatten();
+        reply_times.any(|time| FAILING_READER_SILENCE.contains(&time.elapsed()))
+    }
+
     fn on_reply(&mut self, reply: &AckReply, now: Instant) {
         let Some(run) = self.run else { return };
         let messages = &reply.messages;
@@ -269,10 +360,16 @@ impl LinkAckState {
             None => return,
         }
 
+        self.has_new_reply = true;
         self.columnar_support
             .on_reply(&reply.reader, reply.reads_columnar, now);
-        self.pacer
-            .set_feedback(self.reader_paces.on_reply(&reply.reader, reply.pace, now));
+
+        // The readers can set the pace only through the window, which a shared queue does without.
+        let feedback = self.reader_paces.on_reply(&reply.reader, reply.pace, now);
+        if self.mode() != LinkMode::Shared {
+            self.pacer.set_feedback(feedback);
+        }
+
         if reply.wants_watermark {
             self.is_watermark_wanted = true;
         }
@@ -325,6 +422,9 @@ impl LinkAckState {
         let is_queue_read = is_within_silence_timeout(self.last_arrival_at);
         let mut copies = if is_queue_read {
             self.readers.len() + fastrand::usize(..2)
+        } else if has_new_watermark && self.negotiation.is_some() {
+            // The readers may be running, and only unable to reply.
+            self.readers.len()
         } else {
             1
         };

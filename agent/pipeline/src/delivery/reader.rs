@@ -2,7 +2,7 @@
 //!
 //! A subscription reports each message when it arrives and when it is done. The observer passes these events to the
 //! watermark tracker and the replier, and records the sequence numbers of finished messages in the spool. In a
-//! consumer, it also recognizes batches that were written before.
+//! consumer, it also recognizes batches that were written before, and keeps `copies` of those that no agent can replay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,23 +14,28 @@ use forwarder::source::subscription::{
 };
 use forwarder::stomp::StompClientConnection;
 use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
-use forwarder::{BatchOrigin, Clock, Connect, Lane};
+use forwarder::{Batch, BatchOrigin, Clock, Connect, Lane};
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use topology::model::StompUpstream;
 
 use crate::delivery::DeliveryTrackers;
+use crate::delivery::acks::ReplyQueueDirection;
 use crate::delivery::acks::replier::AckReplier;
 use crate::delivery::watermark::WatermarkMessage;
 use crate::ingest::intake::Intake;
 use crate::peers::PeerTracker;
 
+pub(crate) mod copies;
 pub(crate) mod written;
 
+use copies::OwnCopies;
 use written::WrittenBatchIdCache;
 
 /// How long an ACK waits for its message to be recorded. A hung disk must not stop a consumer.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a consumer delays its subscription for the receipt of its first reply.
+const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The kind of node that reads a queue.
 pub(crate) enum ReaderDedupStrategy {
@@ -50,6 +55,8 @@ pub(crate) struct ReaderDeliveryObserver {
     peers: PeerTracker,
     delivery: DeliveryTrackers,
     replier: AckReplier,
+    /// Set in a consumer.
+    copies: Option<OwnCopies>,
     clock: Clock,
 }
 
@@ -73,6 +80,7 @@ impl ReaderDeliveryObserver {
             peers,
             delivery,
             replier,
+            copies: None,
             clock,
         }
     }
@@ -82,6 +90,24 @@ impl ReaderDeliveryObserver {
     pub(crate) fn with_pacer(mut self, pacer: CatchUpPacer) -> Self {
         self.replier.pacer = Some(pacer);
         self
+    }
+
+    /// Lets a consumer keep its own `copies`.
+    #[must_use]
+    pub(crate) fn with_copies(mut self, copies: OwnCopies) -> Self {
+        self.copies = Some(copies);
+        self
+    }
+
+    /// Waits briefly for the broker's response to the first replies, which decides who has to hold the metrics.
+    pub(crate) async fn wait_for_first_replies(&self) {
+        if self.replier.has_recipients() {
+            let verdict = self
+                .delivery
+                .acks
+                .wait_for_reply_queue_verdict(&self.upstream_name, ReplyQueueDirection::Send);
+            timeout(FIRST_REPLY_TIMEOUT, verdict).await.ok();
+        }
     }
 
     /// Runs `subscription`, and sends the end-to-end acknowledgements for its messages over the sessions of `broker`.
@@ -101,6 +127,13 @@ impl ReaderDeliveryObserver {
                 &self.clock,
             )
             .await;
+    }
+
+    /// Whether the broker lets this node send replies. `None` until it has responded to one.
+    fn may_reply(&self) -> Option<bool> {
+        self.delivery
+            .acks
+            .may_use_reply_queues(&self.upstream_name, ReplyQueueDirection::Send)
     }
 
     /// The key for tracking and counting batches from `origin`. Origins that the topology does not expect share the
@@ -185,6 +218,16 @@ impl DeliveryObserver for ReaderDeliveryObserver {
         Some(Box::new(SubscriptionWatermark { reader: self, watermark }))
     }
 
+    fn keep_copy_if_needed(
+        &self,
+        batch: &Batch,
+        ack_requester: Option<&str>,
+    ) -> Option<BoxFuture<'static, ()>> {
+        // A request for a replay travels in a reply.
+        let site = ack_requester.filter(|_| self.may_reply() == Some(true));
+        self.copies.as_ref()?.keep_if_needed(batch, site)
+    }
+
     fn record_delivered_message(&self, mut record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {
         if let ReaderDedupStrategy::Consumer(written) = &self.role {
             written.insert(self.origin_key(&record.origin.node), &record.parts);
@@ -256,10 +299,20 @@ impl ReceivedWatermark for SubscriptionWatermark {
             .watermarks
             .on_watermark_arrived(&self.watermark, clocks.offset_of(sender, now), now.wall);
         delivery.replays.on_watermark(&self.watermark, now.wall);
+        if self.reader.may_reply() == Some(false) {
+            delivery.replays.on_source_unreachable(sender);
+        }
     }
 
     fn apply(self: Box<Self>) {
-        let Self { reader, watermark } = *self;
+        let Self { reader, mut watermark } = *self;
+        if watermark.replays.is_none() || reader.may_reply() == Some(false) {
+            reader
+                .delivery
+                .watermarks
+                .trust_receipts_if_unverifiable(&mut watermark);
+        }
+
         let direct_sender = if reader.is_upstream_agent {
             Some(reader.upstream_name.as_str())
         } else {

@@ -9,13 +9,17 @@
 //!     `packetboat replay` ---^    ^-------- progress, in a watermark ---'
 //! ```
 //!
-//! An agent with a Graphite link is its own source. The writer stores each request (`state`) and repeats it until the
+//! VictoriaMetrics confirms early too. It would store a replayed sample twice, so it gets a replay only after a restart.
+//!
+//! An agent with a database link is its own source, and so is a consumer for the metrics that no agent can replay
+//! (`coordinator::holders`). The writer stores each request (`state`) and repeats it until the
 //! source reports that it is done. Requests are idempotent, so lost replies, restarts and outages only delay a replay.
 //! The source's spool orders and paces it.
 
 mod clock_steps;
 mod contact;
 mod coordinator;
+mod evidence;
 pub(crate) mod handover;
 pub(crate) mod hold_expiry;
 mod jobs;
@@ -35,6 +39,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use self::contact::ContactWatches;
+pub use self::contact::LinkContactObserver;
 use self::coordinator::ReplayCoordinator;
 use self::jobs::ReplayJobs;
 use self::message::{ReplayRequest, ReportedReplayProgress};
@@ -52,6 +57,8 @@ pub struct ReplayManager {
     watches: Arc<ContactWatches>,
     jobs: ReplayJobs,
     break_recorded: Arc<Notify>,
+    /// Notified when a replay may be waiting for evidence of a restart.
+    evidence_needed: Arc<Notify>,
     /// Notified when the state should be saved at once.
     save_requested: Arc<Notify>,
 }
@@ -123,6 +130,22 @@ impl ReplayManager {
         self.update_coordinator(|coordinator| coordinator.on_source_report(watermark, now));
     }
 
+    /// Records that requests cannot reach `agent`.
+    pub(crate) fn on_source_unreachable(&self, agent: &str) {
+        self.update_coordinator(|coordinator| coordinator.give_up_on_source(agent));
+    }
+
+    /// Decides who holds a batch that the consumer's `link` is about to write. `site` is the agent that has sent it, if
+    /// requests can reach that agent.
+    pub(crate) fn needs_own_copy(&self, link: &str, site: Option<&str>, now: WallTime) -> bool {
+        self.update_coordinator(|coordinator| coordinator.assign_holder(link, site, now))
+    }
+
+    /// Records that a consumer has written a batch without the copy that it needed.
+    pub(crate) fn on_copy_failed(&self, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.record_unheld_delivery(now));
+    }
+
     /// Accepts a `request` from a writer.
     pub(crate) fn on_request(&self, request: &ReplayRequest, now: WallTime) {
         self.jobs.accept_request(request, now);
@@ -151,7 +174,7 @@ impl ReplayManager {
                 self.update_coordinator(|coordinator| self.tick(coordinator, clock.now()));
             }
         };
-        tokio::join!(biased; self.watch_servers(&*network, &clock), coordinate, self.jobs.run(&spool, &clock));
+        tokio::join!(biased; self.watch_servers(&*network, &clock), self.gather_evidence(&*network), coordinate, self.jobs.run(&spool, &clock));
     }
 
     fn tick(&self, coordinator: &mut ReplayCoordinator, now: WallTime) {

@@ -15,6 +15,7 @@
 //! A broker's receipt does not mean that the nodes reading from the broker have the metrics. With end-to-end
 //! acknowledgements, the sender therefore counts a batch as unsent until it is acknowledged. Without them, its watermark
 //! lists send sequence numbers, and takes effect only once the readers have processed them all (`reconcile`).
+//! A link that has fallen back does the same, in a *provisional* watermark.
 //!
 //! `unverified` lists the ranges that a watermark has passed without evidence of delivery. The tracker does not judge
 //! whether a site is late: it publishes a `snapshot` and the `arrivals`, from which `status` rates each site.
@@ -97,6 +98,8 @@ pub struct OutletUpdate {
     /// The messages in [`WatermarkTracker::queues_listed_in_watermarks`], and the number of lines that the outlet has
     /// delivered.
     pub sent_messages: Option<(SeqRangeSet, u64)>,
+    /// Whether the link asks for acknowledgements, but gets none.
+    pub is_provisional: bool,
     /// Whether the agent accepts no metrics and has delivered all that it had. The next hops then do not suspect a loss
     /// if its spool is replaced.
     pub is_drained: bool,
@@ -242,6 +245,21 @@ impl WatermarkTracker {
         feed.on_watermark(watermark, now);
     }
 
+    /// Makes a `watermark` rest on the broker's receipts alone, if the readers of its queue cannot compare their
+    /// records. Call this only if they cannot reply to its sender either.
+    pub(crate) fn trust_receipts_if_unverifiable(&self, watermark: &mut WatermarkMessage) {
+        let state = self.0.lock();
+        if let Some(feed) = state
+            .feeds
+            .get(&InboundFeedKey::new(&watermark.sender, &watermark.backlog))
+            && feed.config.negotiates_acks
+            && !feed.config.can_query_competitors
+        {
+            watermark.claim.send_seqs = SeqRangeSet::default();
+            watermark.claim.is_provisional = false;
+        }
+    }
+
     /// Overrides the creation time of the spool.
     #[cfg(any(test, feature = "test-util"))]
     pub fn set_spool_created_at(&self, created_at: Option<WallTime>) {
@@ -354,10 +372,17 @@ impl WatermarkTracker {
         sender_clocks: &ClockOffsets,
         now: WallTime,
     ) {
-        let OutletUpdate { watermarks, sent_messages, is_drained, outlook, replays } = update;
+        let OutletUpdate {
+            watermarks,
+            sent_messages,
+            is_provisional,
+            is_drained,
+            outlook,
+            replays,
+        } = update;
         let state = &mut *self.0.lock();
 
-        let mut claim = WatermarkClaim::default();
+        let mut claim = WatermarkClaim { is_provisional, ..WatermarkClaim::default() };
         if let Some((send_seqs, lines)) = sent_messages {
             if matches!(outlet.destination, OutletNextHop::Broker { .. }) {
                 claim.send_seqs = send_seqs;
@@ -385,6 +410,11 @@ impl WatermarkTracker {
             claim
                 .aggregation_seconds
                 .insert(state.plan.node.clone(), state.plan.aggregation_delay.as_secs());
+        }
+
+        // The readers may turn out to have missed some of these metrics, so the next watermark can be earlier.
+        if is_provisional {
+            state.outgoing_watermarks.remove(&outlet.name);
         }
 
         let mut watermark = state.new_watermark(&outlet.name, claim, now);

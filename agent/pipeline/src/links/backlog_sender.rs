@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use forwarder::catch_up::BandwidthBudget;
-use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteUpstreamObserver};
+use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
     StompSinkSettings,
@@ -21,9 +21,10 @@ use futures_util::future::join_all;
 use spool::{LinkIndex, SpoolHandle, SpoolSource};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Link, StompUpstream, Upstream};
+use topology::model::{Link, LinkEncoding, StompUpstream, Upstream};
 
 use crate::delivery::acks::source::{AckPacedSource, EndToEndAckLink, LaneAckRequester};
+use crate::delivery::replay::LinkContactObserver;
 use crate::ingest::intake::Intake;
 use crate::links::failover::{FailoverConnector, StompDialer};
 use crate::links::uplink::{
@@ -63,8 +64,8 @@ pub struct BacklogSendTask {
     pub watch: LinkWatch,
     /// Opens connections to Graphite.
     pub network: Arc<dyn GraphiteSocketConnector>,
-    /// Is told about breaks in the contact with Graphite.
-    pub contact_observer: Arc<dyn GraphiteUpstreamObserver>,
+    /// Is told about deliveries to a database, and about breaks in the contact with it.
+    pub contact_observer: Arc<LinkContactObserver>,
 }
 
 /// Sends the lanes of a backlog to a database until `stop`.
@@ -109,6 +110,7 @@ impl BacklogSendTask {
                     network: Arc::clone(&self.network),
                     intake: self.intake.clone(),
                     contact_observer: Arc::clone(&self.contact_observer),
+                    default_hold: (!self.link.is_hold_explicit).then(|| (self.spool.clone(), self.backlog)),
                 };
                 connector.run_send_job(BacklogLaneSender { sender: self, stop }).await
             }
@@ -136,6 +138,23 @@ impl BacklogSendTask {
             biased;
             result = self.send_lanes(new_uplink, stop) => result,
             never = self.send_failover_watermarks(&failover, upstream) => match never {},
+            never = self.negotiate_mode() => match never {},
+        }
+    }
+
+    async fn negotiate_mode(&self) -> Infallible {
+        match &self.acks {
+            Some(acks) if self.link.negotiates_acks => acks.negotiate(&self.watch).await,
+            _ => pending().await,
+        }
+    }
+
+    /// The best encoding that the link may use. With acknowledgements, they decide whether it does.
+    fn encoding(&self) -> LinkEncoding {
+        if self.acks.is_some() && !self.link.is_encoding_explicit {
+            LinkEncoding::Columnar
+        } else {
+            self.link.encoding
         }
     }
 
@@ -186,7 +205,7 @@ impl BacklogSendTask {
             queue: self.destination.clone(),
             mesh: self.mesh.as_str().into(),
             node: self.node.as_str().into(),
-            encoding: self.link.encoding,
+            encoding: self.encoding(),
             is_agent: upstream.is_agent,
             send_headers: upstream.send_headers.clone(),
             window: StompSendWindow::new(lane),

@@ -188,8 +188,11 @@ fn link_backlog_config(
         None
     };
 
+    let awaits_acks = mesh.end_to_end_backlogs.contains_key(&name);
+    let negotiates_encoding = awaits_acks && !link.is_encoding_explicit;
+
     SpoolLinkConfig {
-        awaits_acks: mesh.end_to_end_backlogs.contains_key(&name),
+        awaits_acks,
         name,
         downstream_nodes: link.to.join(","),
         sequence: 0,
@@ -199,7 +202,9 @@ fn link_backlog_config(
         fresh_first: link.pacing.fresh_first,
         is_ordered_per_site: link.pacing.is_ordered_only_per_site(),
         rejects_duplicates: database.is_some_and(DatabaseUpstream::requires_ordered_samples),
-        is_uncompressed: database.is_none() && link.encoding == LinkEncoding::Plain,
+        is_uncompressed: database.is_none() && link.encoding == LinkEncoding::Plain && !negotiates_encoding,
+        leads_only_to_graphite: link.leads_only_to_graphite
+            || database.and_then(DatabaseUpstream::graphite).is_some(),
         max_age: link.max_age,
         hold: link.hold,
         broker_queue,

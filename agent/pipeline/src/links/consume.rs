@@ -3,7 +3,8 @@
 //! A consumer acknowledges a message once the database has confirmed the valid lines and the invalid lines are in the
 //! spool as dead letters. While the disk is full, messages with invalid lines wait at the broker and other messages
 //! keep flowing. The spool records the sequence numbers of each message before its ACK, unless the disk is full or
-//! hung. The spool also stores the samples that Prometheus rejects, so they can be retried.
+//! hung. The spool also stores the samples that Prometheus rejects, so they can be retried, and holds the metrics that
+//! no agent can replay.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,23 +28,29 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, RosterDatabase};
 
 use crate::delivery::DeliveryTrackers;
+use crate::delivery::reader::copies::OwnCopies;
 use crate::delivery::reader::written::WrittenBatchIdCache;
 use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
+use crate::delivery::replay::plan::OWN_COPIES_BACKLOG;
 use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::{FailoverConnector, StompDialer};
 use crate::links::sender_policy::BrokerSenderPolicy;
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
-use crate::links::uplink::{DatabaseConnector, DatabaseSendJob, PrometheusUplink};
+use crate::links::uplink::{
+    BacklogConnectionTrigger, DatabaseConnector, DatabaseSendJob, OnDemandUplink, PrometheusUplink,
+};
 use crate::links::validator::IntakeLineValidator;
 use crate::peers::PeerTracker;
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.
-pub const MAX_DEAD_LETTER_SPOOL_BYTES: u64 = 64 * 1024 * 1024;
+const MAX_DEAD_LETTER_SPOOL_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The name of the backlog for samples that the database has rejected.
 const REJECTED_SAMPLES_BACKLOG: &str = "refused";
+/// The link set for the consumer's own copies. The first set is for rejected samples.
+const OWN_COPIES_LINK_SET: usize = 1;
 
 /// A running consumer.
 pub struct ConsumerTask {
@@ -64,7 +71,7 @@ pub struct ConsumerTask {
 }
 
 impl ConsumerTask {
-    /// Consumes the queue until `stop`, and retries the rejected samples in `spool`.
+    /// Consumes the queue until `stop`, retries the rejected samples in `spool`, and replays the copies in it.
     pub async fn run(
         &self,
         dialer: Arc<dyn StompDialer>,
@@ -99,9 +106,9 @@ impl ConsumerTask {
         tokio::try_join!(
             biased;
             stop.run_until_cancelled(forget_after_breaks).map(Ok),
-            self.consume_queue(dialer, network, watch, stop)
-                .map(Ok),
-            self.retry_rejected_samples(spool, stop),
+            self.consume_queue(dialer, &network, &spool, watch, stop).map(Ok),
+            self.replay_own_copies(&network, &spool, watch, stop),
+            self.retry_rejected_samples(spool.clone(), stop),
             stop.run_until_cancelled(self_metrics).map(Ok),
             stop.run_until_cancelled(allow_bursts).map(Ok),
         )?;
@@ -112,21 +119,30 @@ impl ConsumerTask {
     async fn consume_queue(
         &self,
         dialer: Arc<dyn StompDialer>,
-        network: Arc<dyn GraphiteSocketConnector>,
+        network: &Arc<dyn GraphiteSocketConnector>,
+        spool: &SpoolHandle,
         watch: &LinkWatch,
         stop: &CancellationToken,
     ) {
         let Consumer { name, broker, .. } = &self.consumer;
         let failover = FailoverConnector::new(dialer, broker, name, watch.endpoint_health());
 
-        let (subscribers, observer) = self.create_subscribers(&failover, watch.catch_up_pacer());
+        let copies = OwnCopies::new(name, self.delivery.replays.clone(), self.clock.clone());
+        let (subscribers, observer) = self.create_subscribers(&failover, &copies, watch.catch_up_pacer());
         let mut lanes = Vec::new();
         for subscriber in subscribers {
-            lanes.push(self.consume_lane(subscriber, Arc::clone(&network), watch, stop));
+            lanes.push(self.consume_lane(subscriber, network, watch, stop));
         }
-        observer
-            .run_with_acks(join_all(lanes).map(drop), failover.for_replies(), watch.endpoint_health())
-            .await;
+        let consume = async {
+            observer.wait_for_first_replies().await;
+            join_all(lanes).await;
+        };
+
+        tokio::select! {
+            biased;
+            () = observer.run_with_acks(consume, failover.for_replies(), watch.endpoint_health()) => {}
+            never = copies.run(spool, OWN_COPIES_LINK_SET) => match never {},
+        }
     }
 
     /// Fills the deduplication cache from the records in `spool`.
@@ -148,6 +164,7 @@ impl ConsumerTask {
     fn create_subscribers(
         &self,
         failover: &FailoverConnector,
+        copies: &OwnCopies,
         pacer: &CatchUpPacer,
     ) -> (Vec<SubscriptionConnector>, Arc<ReaderDeliveryObserver>) {
         let Self {
@@ -194,7 +211,8 @@ impl ConsumerTask {
                 delivery.clone(),
                 clock.clone(),
             )
-            .with_pacer(pacer.clone()),
+            .with_pacer(pacer.clone())
+            .with_copies(copies.clone()),
         );
         let hooks = SubscriptionHooks {
             validator,
@@ -213,24 +231,55 @@ impl ConsumerTask {
     async fn consume_lane(
         &self,
         subscriber: SubscriptionConnector,
-        network: Arc<dyn GraphiteSocketConnector>,
+        network: &Arc<dyn GraphiteSocketConnector>,
         watch: &LinkWatch,
         stop: &CancellationToken,
     ) {
-        let Consumer { name, database, pacing, .. } = &self.consumer;
         let watch = subscriber.lane_watch(watch);
-        let connector = DatabaseConnector {
+        self.database_connector(network, &watch)
+            .run_send_job(LaneConsumer { subscriber, watch, stop: stop.clone() })
+            .await;
+    }
+
+    fn database_connector(
+        &self,
+        network: &Arc<dyn GraphiteSocketConnector>,
+        watch: &LinkWatch,
+    ) -> DatabaseConnector {
+        let Consumer { name, database, pacing, .. } = &self.consumer;
+        DatabaseConnector {
             name: name.clone(),
             database: database.clone(),
             pacing: *pacing,
             health: watch.endpoint_health().clone(),
-            network,
+            network: Arc::clone(network),
             intake: self.intake.clone(),
             contact_observer: self.delivery.replays.observe_link(name, &self.clock),
+            default_hold: None,
+        }
+    }
+
+    /// Sends the replays of the consumer's own copies, at the pace of the link that `watch` describes.
+    async fn replay_own_copies(
+        &self,
+        network: &Arc<dyn GraphiteSocketConnector>,
+        spool: &SpoolHandle,
+        watch: &LinkWatch,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let backlogs = consumer_backlog_names(&self.consumer);
+        let Some(index) = backlogs.iter().position(|&name| name == OWN_COPIES_BACKLOG) else {
+            return Ok(());
         };
-        connector
-            .run_send_job(LaneConsumer { subscriber, watch, stop: stop.clone() })
-            .await;
+
+        let sender = OwnCopySender {
+            source: SpoolSource::new(spool.clone(), LinkIndex(index), Lane::Backlog)
+                .with_pacer(watch.catch_up_pacer().clone()),
+            demand: BacklogConnectionTrigger::new(spool.clone(), LinkIndex(index), watch.clone()),
+            watch: watch.for_backlog(),
+            stop: stop.clone(),
+        };
+        self.database_connector(network, watch).run_send_job(sender).await
     }
 
     async fn retry_rejected_samples(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {
@@ -283,8 +332,43 @@ impl DatabaseSendJob for LaneConsumer {
     }
 }
 
-/// The name of the backlog in the spool of `consumer`, if it has one.
-pub fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
+/// Sends the replays of a consumer's own copies until `stop`. It is connected only during a replay.
+struct OwnCopySender {
+    source: SpoolSource,
+    demand: BacklogConnectionTrigger,
+    watch: LinkWatch,
+    stop: CancellationToken,
+}
+
+impl DatabaseSendJob for OwnCopySender {
+    type Output = Result<()>;
+
+    async fn run<C: Connect<Session: Sink> + Sync>(
+        mut self,
+        new_uplink: impl Fn() -> C + Send + Sync,
+    ) -> Result<()> {
+        let is_ordered = false;
+        pump_with_reconnect(
+            &mut self.source,
+            OnDemandUplink { uplink: new_uplink(), demand: self.demand },
+            ReconnectBackoff::default(),
+            PoisonDetector::new(is_ordered),
+            &self.watch,
+            &self.stop,
+        )
+        .await?;
+        Ok(())
+    }
+}
+
+/// The names of the backlogs in the spool of `consumer`, in the order of their indexes.
+pub fn consumer_backlog_names(consumer: &Consumer) -> Vec<&'static str> {
+    let own_copies = consumer.hold.map(|_| OWN_COPIES_BACKLOG);
+    retry_backlog_name(consumer).into_iter().chain(own_copies).collect()
+}
+
+/// The name of the backlog for rejected samples, if `consumer` has one.
+fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
     match consumer.database {
         DatabaseUpstream::Prometheus(_) => Some(REJECTED_SAMPLES_BACKLOG),
         DatabaseUpstream::Graphite(_) => None,
@@ -307,11 +391,22 @@ pub fn consumer_outlet(consumer: &Consumer) -> NodeEgressRoute {
 /// The spool of `consumer`.
 pub fn consumer_spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
     let mut links = Vec::new();
-    let mut link_set = LinkSet { queue: 0, links: Vec::new() };
+    let mut link_sets = vec![LinkSet::default()];
     if let Some(name) = retry_backlog_name(consumer) {
         links.push(SpoolLinkConfig { name: name.to_owned(), ..SpoolLinkConfig::default() });
-        link_set.links.push(LinkIndex::FIRST);
+        link_sets[0].links.push(LinkIndex::FIRST);
     }
+    if consumer.hold.is_some() {
+        link_sets.push(LinkSet { queue: 0, links: vec![LinkIndex(links.len())] });
+        links.push(SpoolLinkConfig {
+            name: OWN_COPIES_BACKLOG.to_owned(),
+            fresh_first: true,
+            leads_only_to_graphite: consumer.database.graphite().is_some(),
+            hold: consumer.hold,
+            ..SpoolLinkConfig::default()
+        });
+    }
+
     let max_size_bytes = if links.is_empty() {
         Some(MAX_DEAD_LETTER_SPOOL_BYTES)
     } else {
@@ -322,7 +417,7 @@ pub fn consumer_spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
         dir,
         node: consumer.name.clone(),
         queues: vec![SpoolQueueConfig { name: consumer.queue.clone(), reject_at_bytes: None }],
-        link_sets: vec![link_set],
+        link_sets,
         max_size_bytes,
         links,
         fully_routed_origins: Vec::new(),

@@ -11,11 +11,14 @@ use forwarder::sink::graphite::{
     GraphitePoolHandle, GraphiteSink, GraphiteSocketConnector, GraphiteUpstreamObserver,
 };
 use forwarder::sink::prometheus::{
-    PrometheusSink, RemoteWriteError, SampleRejectionObserver, SharedRemoteDatabaseState,
+    DurabilityEvent, DurabilityObserver, PrometheusSink, RemoteWriteError, SampleRejectionObserver,
+    SharedRemoteDatabaseState,
 };
 use forwarder::{Connect, Sink, SinkError};
+use spool::{LinkIndex, SpoolHandle};
 use topology::model::{DatabaseUpstream, Endpoint, GraphiteUpstream, LinkPacing, PrometheusUpstream};
 
+use crate::delivery::replay::LinkContactObserver;
 use crate::ingest::database_rejections::{DatabaseRejectionTracker, NoopRejectionObserver};
 use crate::ingest::intake::Intake;
 
@@ -36,7 +39,25 @@ pub(crate) struct DatabaseConnector {
     pub(crate) network: Arc<dyn GraphiteSocketConnector>,
     /// Stores the metrics that the database rejects.
     pub(crate) intake: Intake,
-    pub(crate) contact_observer: Arc<dyn GraphiteUpstreamObserver>,
+    pub(crate) contact_observer: Arc<LinkContactObserver>,
+    /// The link's backlog, unless it has an explicit `hold`.
+    pub(crate) default_hold: Option<(SpoolHandle, LinkIndex)>,
+}
+
+/// Follows a remote write database on behalf of the replays. By default, only VictoriaMetrics needs a hold.
+struct RemoteWriteContact {
+    observer: Arc<LinkContactObserver>,
+    server: Endpoint,
+    default_hold: Option<(SpoolHandle, LinkIndex)>,
+}
+
+impl DurabilityObserver for RemoteWriteContact {
+    fn on_event(&self, event: DurabilityEvent) {
+        if let Some((spool, backlog)) = &self.default_hold {
+            spool.set_hold_waived(*backlog, event == DurabilityEvent::Durable);
+        }
+        self.observer.on_durability_event(&self.server, event);
+    }
 }
 
 /// A job that sends batches to any kind of database. It acts as a generic closure, because each kind has its own sink
@@ -62,6 +83,7 @@ impl DatabaseConnector {
             network,
             intake,
             contact_observer,
+            default_hold,
         } = self;
         match database {
             DatabaseUpstream::Graphite(upstream) => {
@@ -73,14 +95,22 @@ impl DatabaseConnector {
                         Arc::clone(network),
                         health,
                         intake.clone(),
-                        Arc::clone(contact_observer),
+                        contact_observer.clone(),
                     )
                 };
                 job.run(new_uplink).await
             }
             DatabaseUpstream::Prometheus(upstream) => {
-                job.run(|| PrometheusUplink::new(name, upstream.clone(), health, intake.clone()))
-                    .await
+                let contact = Arc::new(RemoteWriteContact {
+                    observer: Arc::clone(contact_observer),
+                    server: upstream.url.endpoint.clone(),
+                    default_hold: default_hold.clone(),
+                });
+                let new_uplink = || PrometheusUplink {
+                    durability: Some(contact.clone()),
+                    ..PrometheusUplink::new(name, upstream.clone(), health, intake.clone())
+                };
+                job.run(new_uplink).await
             }
         }
     }
@@ -134,6 +164,7 @@ pub(crate) struct PrometheusUplink {
     upstream: PrometheusUpstream,
     database_state: SharedRemoteDatabaseState,
     rejections: Arc<dyn SampleRejectionObserver>,
+    durability: Option<Arc<dyn DurabilityObserver>>,
 }
 
 impl PrometheusUplink {
@@ -146,7 +177,7 @@ impl PrometheusUplink {
     ) -> Self {
         let rejections = Arc::new(DatabaseRejectionTracker::new(name, intake));
         let database_state = SharedRemoteDatabaseState::new(health.path_meter(tcp_peer(&upstream)));
-        Self { upstream, database_state, rejections }
+        Self { upstream, database_state, rejections, durability: None }
     }
 
     /// Creates an uplink for retrying metrics that the database has rejected.
@@ -155,6 +186,7 @@ impl PrometheusUplink {
             upstream,
             database_state: SharedRemoteDatabaseState::default(),
             rejections: Arc::new(NoopRejectionObserver),
+            durability: None,
         }
     }
 }
@@ -173,7 +205,11 @@ impl Connect for PrometheusUplink {
 
     async fn connect(&mut self) -> Result<PrometheusSink, RemoteWriteError> {
         let rejections = Arc::clone(&self.rejections);
-        PrometheusSink::open(&self.upstream, self.database_state.clone(), rejections).await
+        let mut sink = PrometheusSink::open(&self.upstream, self.database_state.clone(), rejections).await?;
+        if let Some(observer) = &self.durability {
+            sink.observe_durability(Arc::clone(observer)).await;
+        }
+        Ok(sink)
     }
 
     async fn wait_for_preferred_endpoint(&mut self) {

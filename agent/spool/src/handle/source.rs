@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
-use crate::{DeliveryOutcome, SpoolHandle};
+use crate::tables::losses::InputLoss;
+use crate::{DeliveryOutcome, DropReason, LinkMode, SpoolHandle};
 
 /// Leases the batches that are queued in one lane of a link. Each lane has its own source.
 pub struct SpoolSource {
@@ -147,13 +148,26 @@ impl Source for SpoolSource {
         debug_assert_eq!(lease.key(), receipt.key());
 
         let config = &self.handle.links.configs[self.link];
+        if !config.leads_only_to_graphite {
+            self.handle.pending.add_loss(InputLoss {
+                reason: DropReason::SentAsText,
+                lines: lease.omitted.histograms + lease.omitted.long_samples,
+                arrived_at: lease.batch().accepted_time_range(),
+            });
+        }
+
         if let Some(queue) = &config.broker_queue
             && let Some(send_seq) = receipt.send_seq
         {
-            if config.awaits_acks {
-                let lane = lease.batch().lane();
+            let lane = lease.batch().lane();
+            let mode = self.leases.unacked_summary.lock().condition.mode;
+            if config.awaits_acks && mode == LinkMode::EndToEnd {
                 return self.end_lease(lease, DeliveryOutcome::Retained(send_seq, lane));
             }
+            if config.awaits_acks && mode != LinkMode::Denied && config.hold.is_some() {
+                return self.end_lease(lease, DeliveryOutcome::Provisional(send_seq, lane));
+            }
+
             self.handle
                 .pending
                 .send_seqs

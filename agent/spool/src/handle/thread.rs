@@ -431,6 +431,9 @@ impl SpoolThread {
             if has_batches && (has_confirmations || has_recent_acks) {
                 transaction.enable_inline_bodies()?;
             }
+            for batch in group.writes.iter().flat_map(|write| &write.request.delivered_batches) {
+                transaction.append_as_held(batch, now)?;
+            }
             append_batches(transaction, &group.writes)
         })?;
         self.pending.send_seqs.lock().drain(..send_seqs.len());

@@ -21,6 +21,8 @@ pub struct SpoolWriteRequest {
     pub own_batches: Vec<SealedBatch>,
     /// Batches from other nodes.
     pub peer_batches: Vec<PeerBatch>,
+    /// Copies of what a consumer has passed to its database. The link of each set holds them for a replay.
+    pub delivered_batches: Vec<SealedBatch>,
     /// Deliveries that subscribers have acknowledged.
     pub(crate) acked_deliveries: Vec<SubscriberDelivery>,
     /// The sequence numbers of a message, which must be recorded before its ACK is sent.
@@ -86,6 +88,7 @@ impl SpoolWriteRequest {
     pub(super) fn all_batches(&self) -> impl Iterator<Item = &SealedBatch> {
         self.own_batches
             .iter()
+            .chain(&self.delivered_batches)
             .chain(self.peer_batches.iter().flat_map(PeerBatch::sealed_batches))
     }
 

@@ -1,15 +1,17 @@
 //! The state that a link with end-to-end acknowledgements shares with the spool thread.
 
+use forwarder::Lane;
 use forwarder::wire::SendSeq;
-use forwarder::{Epoch, Lane};
+
+use crate::retention::ledger::{AckFindings, LinkCondition};
 
 /// A summary of a link's unacknowledged messages. The spool updates it once per second.
 #[derive(Debug, Clone, Default)]
 pub struct UnackedSummary {
-    /// The run that the link is sending. Set by the link.
-    pub(crate) run: Option<Epoch>,
-    /// Whether a reader in the topology is not replying. Set by the link.
-    pub(crate) has_silent_reader: bool,
+    /// Set by the link.
+    pub(crate) condition: LinkCondition,
+    /// The findings that the link has not taken yet.
+    pub(crate) findings: AckFindings,
     /// The oldest unacknowledged message of each run.
     pub oldest: Vec<SendSeq>,
     /// The lanes that have unacknowledged messages.

@@ -3,6 +3,10 @@
 //! A broker delivers the messages of one priority in order. A message is therefore suspect while later messages of its
 //! lane keep arriving at the readers and no reader reports it. It is lost once it has been suspect for a grace period.
 //! That time passes only with each new arrival, so silence never causes a resend.
+//!
+//! A broker loses consecutive messages, and hands messages to its subscribers in turn. A short gap between messages that
+//! the readers did get may therefore have gone to another program. The ledger reports such *scattered gaps* to the link,
+//! and stops resending them once the link has concluded that its queue is shared.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -14,6 +18,7 @@ use forwarder::{Epoch, Lane, WallTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::mode::LinkMode;
 use crate::SeqRangeSet;
 use crate::ids::BatchRowId;
 use crate::tables::unacknowledged::UnacknowledgedBatch;
@@ -24,10 +29,21 @@ const INITIAL_GRACE_PERIOD: Duration = Duration::from_secs(14);
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// Keeps the doubling from overflowing.
 const MAX_GRACE_DOUBLINGS: u32 = 8;
+/// The grace period of the provisional messages from before the first reply. Another program may have been reading the
+/// queue for hours, and this is long enough to notice its first gap if it still does.
+const EARLY_MESSAGE_GRACE_PERIOD: Duration = Duration::from_secs(45);
+/// The same period after that first gap, while the link is waiting for more evidence.
+const EXTENDED_GRACE_PERIOD: Duration = Duration::from_secs(180);
+
+/// A gap of this many messages is not scattered. Several subscribers in a row leave shorter gaps.
+const MIN_LONG_GAP_MESSAGES: usize = 16;
+/// The readers were not working if nothing arrived for this long, because a link sends a heartbeat every few seconds.
+const MIN_READER_PAUSE: Duration = Duration::from_secs(20);
 
 /// Maximum number of messages in memory. The rest are loaded once earlier messages are resolved.
 const MAX_LOADED_MESSAGES: usize = if cfg!(test) { 64 } else { 32 * 1024 };
-/// More messages are loaded only while the ledger has fewer than this.
+/// More messages are loaded only while the ledger has fewer than this. Provisional messages take no more either, so
+/// that a long fallback leaves space for the messages that follow it.
 const LOAD_THRESHOLD: usize = MAX_LOADED_MESSAGES / 4 * 3;
 
 /// The readers' report on an agent's messages. Reports are idempotent, and can be merged.
@@ -70,10 +86,43 @@ impl ReaderAckReport {
     }
 }
 
+/// What a link knows about itself and its readers.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LinkCondition {
+    /// The run that the link is sending. It comes after all other runs.
+    pub(crate) run: Option<Epoch>,
+    /// Whether a reader in the topology is not replying.
+    pub(crate) has_silent_reader: bool,
+    pub(crate) mode: LinkMode,
+    /// Whether scattered gaps have appeared lately.
+    pub(crate) suspects_sharing: bool,
+}
+
+/// What the readers' reports have revealed about the messages of a link.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct AckFindings {
+    /// The number of messages that were acknowledged.
+    pub acknowledged: u64,
+    /// Whether any message has to be resent.
+    pub has_resend: bool,
+    /// When the broker confirmed the latest message that is missing in a scattered gap.
+    pub scattered_gap_at: Option<Instant>,
+}
+
+impl AckFindings {
+    pub(crate) fn merge(&mut self, later: Self) {
+        self.acknowledged += later.acknowledged;
+        self.has_resend |= later.has_resend;
+        self.scattered_gap_at = self.scattered_gap_at.max(later.scattered_gap_at);
+    }
+}
+
 /// The outcome of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AckWaitOutcome {
     Acknowledged,
+    /// It is provisional, and another program that shares the queue has presumably received it.
+    TakenByOtherProgram,
     /// It has left the broker, and all readers are replying without reporting it.
     Lost,
     /// Like [`Self::Lost`], but a silent reader may have delivered it.
@@ -99,6 +148,12 @@ pub(crate) struct UnackedLedger {
     first_unloaded: Option<BatchRowId>,
     /// For each lane, when a message last arrived at a reader.
     last_arrival_at: [Option<Instant>; 2],
+    /// When any message of the link first arrived at a reader, and when one last did.
+    first_arrival_at: Option<WallTime>,
+    readers_active_at: Option<Instant>,
+    /// The provisional messages, including those that did not fit into `runs`.
+    provisional_seqs: SeqRangeSet,
+    findings: AckFindings,
 }
 
 #[derive(Debug)]
@@ -109,17 +164,54 @@ struct SentMessageAwaitingAck {
     confirmed_at: WallTime,
     /// For how long later messages have been overtaking it. `None` if it is not suspect.
     suspect_for: Option<Duration>,
+    is_provisional: bool,
+    /// Whether its absence would be a scattered gap.
+    may_be_taken: bool,
 }
 
 impl SentMessageAwaitingAck {
-    fn is_lost(&self) -> bool {
-        let Some(suspect_for) = self.suspect_for else {
-            return false;
-        };
+    fn is_suspect_for(&self, period: Duration) -> bool {
+        self.suspect_for.is_some_and(|suspect_for| suspect_for >= period)
+    }
 
+    fn is_missing(&self) -> bool {
         let backoff_factor = 1 << self.resends.min(MAX_GRACE_DOUBLINGS);
-        let grace_period = MAX_GRACE_PERIOD.min(INITIAL_GRACE_PERIOD * backoff_factor);
-        suspect_for >= grace_period
+        self.is_suspect_for(MAX_GRACE_PERIOD.min(INITIAL_GRACE_PERIOD * backoff_factor))
+    }
+
+    fn decide(&self, send_seq: SendSeq, outcome: AckWaitOutcome) -> EndToEndAckDecision {
+        EndToEndAckDecision { send_seq, rows: self.rows.clone(), outcome }
+    }
+
+    /// The outcome of a message that no reader has acknowledged, or `None` to keep waiting. `is_early` means that it
+    /// was sent before the first reply.
+    fn outcome_without_ack(&self, link: LinkCondition, is_early: bool) -> Option<AckWaitOutcome> {
+        // It may be columnar, which only Packetboat reads.
+        if !self.is_provisional && link.mode.has_given_up_on_replies() {
+            return Some(AckWaitOutcome::Unreported);
+        }
+        if !self.is_missing() {
+            return None;
+        }
+
+        if self.is_provisional && link.mode == LinkMode::Shared && (self.may_be_taken || is_early) {
+            return Some(AckWaitOutcome::TakenByOtherProgram);
+        }
+
+        let early_grace_period = if link.suspects_sharing {
+            EXTENDED_GRACE_PERIOD
+        } else {
+            EARLY_MESSAGE_GRACE_PERIOD
+        };
+        if self.is_provisional && is_early && !self.is_suspect_for(early_grace_period) {
+            return None;
+        }
+
+        if link.has_silent_reader {
+            Some(AckWaitOutcome::Unreported)
+        } else {
+            Some(AckWaitOutcome::Lost)
+        }
     }
 }
 
@@ -139,8 +231,19 @@ impl UnackedLedger {
 
     /// Adds a batch to its message, or leaves it in the file if the ledger is full.
     pub(crate) fn add(&mut self, batch: &UnacknowledgedBatch) {
-        let &UnacknowledgedBatch { id, send_seq, lane, resends, confirmed_at, .. } = batch;
-        if self.len() >= MAX_LOADED_MESSAGES {
+        let &UnacknowledgedBatch {
+            id, send_seq, lane, resends, confirmed_at, is_provisional, ..
+        } = batch;
+        if is_provisional {
+            self.provisional_seqs = self.provisional_seqs.union(&SeqRangeSet::from_iter([send_seq]));
+        }
+
+        let max_messages = if is_provisional {
+            LOAD_THRESHOLD
+        } else {
+            MAX_LOADED_MESSAGES
+        };
+        if self.len() >= max_messages {
             self.first_unloaded = Some(self.first_unloaded.map_or(id, |first| first.min(id)));
             return;
         }
@@ -152,12 +255,25 @@ impl UnackedLedger {
             resends,
             confirmed_at,
             suspect_for: None,
+            is_provisional,
+            may_be_taken: true,
         };
         let message = messages.entry(send_seq.number).or_insert(new_message);
+        message.is_provisional &= is_provisional;
 
         let first_row = id.min(*message.rows.start());
         let last_row = id.max(*message.rows.end());
         message.rows = first_row..=last_row;
+    }
+
+    /// Stops tracking a provisional message whose batches are gone.
+    pub(crate) fn forget(&mut self, send_seq: SendSeq) {
+        self.provisional_seqs = self.provisional_seqs.difference(&SeqRangeSet::from_iter([send_seq]));
+
+        if let Some(messages) = self.runs.get_mut(&send_seq.run) {
+            messages.remove(&send_seq.number);
+        }
+        self.runs.retain(|_, messages| !messages.is_empty());
     }
 
     /// The batch at which loading continues, if there is space for more messages.
@@ -177,51 +293,98 @@ impl UnackedLedger {
         }
     }
 
-    /// Removes and returns the messages that `report` shows to be acknowledged or lost. `current_run` comes after all
-    /// other runs.
+    /// Removes and returns the messages whose outcome follows from `report`, or from the condition of the `link`.
     pub(crate) fn take_acked_and_lost(
         &mut self,
         report: &ReaderAckReport,
-        current_run: Option<Epoch>,
-        has_silent_reader: bool,
+        link: LinkCondition,
         now: Instant,
+        wall_time: WallTime,
     ) -> Vec<EndToEndAckDecision> {
+        if report.arrived.iter().any(|lane| !lane.is_empty()) {
+            self.record_reader_activity(now, wall_time);
+        }
         for lane in Lane::ALL {
-            self.mark_overtaken_as_suspect(lane, &report.arrived[lane as usize], current_run, now);
+            self.mark_overtaken_as_suspect(lane, &report.arrived[lane as usize], link.run, now);
         }
 
+        let mut decisions = self.take_acknowledged(report);
+        self.findings.acknowledged += decisions.len() as u64;
+
+        for (&run, messages) in &mut self.runs {
+            mark_long_gaps(messages);
+            messages.retain(|&number, message| {
+                let is_early = self.first_arrival_at.is_some_and(|time| message.confirmed_at < time);
+                let Some(outcome) = message.outcome_without_ack(link, is_early) else {
+                    return true;
+                };
+
+                // A message that is lost again may be one that the broker or the readers cannot handle.
+                if message.is_missing() && message.may_be_taken && message.resends == 0 {
+                    let confirmed_at = now.checked_sub(wall_time.since(message.confirmed_at));
+                    self.findings.scattered_gap_at = self.findings.scattered_gap_at.max(confirmed_at);
+                }
+                self.findings.has_resend |= outcome != AckWaitOutcome::TakenByOtherProgram;
+
+                decisions.push(message.decide(SendSeq { run, number }, outcome));
+                false
+            });
+        }
+
+        self.runs.retain(|_, messages| !messages.is_empty());
+        self.forget_provisional_seqs(&decisions);
+        decisions
+    }
+
+    /// Removes and returns the messages that `report` acknowledges.
+    fn take_acknowledged(&mut self, report: &ReaderAckReport) -> Vec<EndToEndAckDecision> {
         let mut decisions = Vec::new();
         for (&run, messages) in &mut self.runs {
             let acknowledged_ranges = report.done.ranges(run);
             let pending_ranges = report.pending.ranges(run);
 
             messages.retain(|&number, message| {
-                // A message that a reader reports as pending is not lost.
-                if message.suspect_for.is_some() && ranges_contain(pending_ranges, number) {
-                    message.suspect_for = None;
+                if ranges_contain(acknowledged_ranges, number) {
+                    decisions.push(message.decide(SendSeq { run, number }, AckWaitOutcome::Acknowledged));
+                    return false;
                 }
 
-                let outcome = if ranges_contain(acknowledged_ranges, number) {
-                    AckWaitOutcome::Acknowledged
-                } else if !message.is_lost() {
-                    return true;
-                } else if has_silent_reader {
-                    AckWaitOutcome::Unreported
-                } else {
-                    AckWaitOutcome::Lost
-                };
-
-                decisions.push(EndToEndAckDecision {
-                    send_seq: SendSeq { run, number },
-                    rows: message.rows.clone(),
-                    outcome,
-                });
-                false
+                // A reader has this message, so it is neither lost nor with another program.
+                if ranges_contain(pending_ranges, number) {
+                    message.suspect_for = None;
+                    message.may_be_taken = false;
+                }
+                true
             });
         }
-
-        self.runs.retain(|_, messages| !messages.is_empty());
         decisions
+    }
+
+    /// Notes that messages are arriving at the readers. What has gone missing while none did is no scattered gap.
+    fn record_reader_activity(&mut self, now: Instant, wall_time: WallTime) {
+        let has_paused = self
+            .readers_active_at
+            .is_none_or(|time| now - time >= MIN_READER_PAUSE);
+        if has_paused {
+            for message in self.runs.values_mut().flat_map(BTreeMap::values_mut) {
+                message.may_be_taken = false;
+            }
+        }
+
+        self.first_arrival_at.get_or_insert(wall_time);
+        self.readers_active_at = Some(now);
+    }
+
+    fn forget_provisional_seqs(&mut self, decisions: &[EndToEndAckDecision]) {
+        if !self.provisional_seqs.is_empty() {
+            let decided_seqs = decisions.iter().map(|decision| decision.send_seq).collect();
+            self.provisional_seqs = self.provisional_seqs.difference(&decided_seqs);
+        }
+    }
+
+    /// The findings since the previous call.
+    pub(crate) fn take_findings(&mut self) -> AckFindings {
+        std::mem::take(&mut self.findings)
     }
 
     /// Starts or advances the grace period of the messages in `lane` that the `arrivals` have overtaken.
@@ -273,13 +436,11 @@ impl UnackedLedger {
         let mut decisions = Vec::new();
         for (run, messages) in std::mem::take(&mut self.runs) {
             for (number, message) in messages {
-                decisions.push(EndToEndAckDecision {
-                    send_seq: SendSeq { run, number },
-                    rows: message.rows,
-                    outcome,
-                });
+                decisions.push(message.decide(SendSeq { run, number }, outcome));
             }
         }
+
+        self.forget_provisional_seqs(&decisions);
         decisions
     }
 
@@ -302,9 +463,43 @@ impl UnackedLedger {
             .collect()
     }
 
+    /// When the broker confirmed the oldest message that does not count as delivered yet.
     pub(crate) fn oldest_confirmation(&self) -> Option<WallTime> {
-        let oldest_per_run = self.runs.values().filter_map(|messages| messages.values().next());
+        let oldest_per_run = self
+            .runs
+            .values()
+            .filter_map(|messages| messages.values().find(|message| !message.is_provisional));
         oldest_per_run.map(|message| message.confirmed_at).min()
+    }
+
+    pub(crate) fn provisional_seqs(&self) -> &SeqRangeSet {
+        &self.provisional_seqs
+    }
+
+    /// A lower bound on the provisional batches, including those that are still in the file.
+    pub(crate) fn first_provisional_batch(&self) -> Option<BatchRowId> {
+        let provisional_messages = self.messages().filter(|message| message.is_provisional);
+        provisional_messages
+            .map(|message| *message.rows.start())
+            .chain(self.first_unloaded)
+            .min()
+    }
+}
+
+/// Marks the suspect messages that form long gaps. The mark outlasts the gap, which shrinks as its messages are resent.
+fn mark_long_gaps(messages: &mut BTreeMap<u64, SentMessageAwaitingAck>) {
+    let mut suspects: Vec<_> = messages
+        .iter_mut()
+        .filter(|(_, message)| message.suspect_for.is_some())
+        .collect();
+
+    for gap in suspects.chunk_by_mut(|(number, _), (next_number, _)| **number + 1 == **next_number) {
+        // A slower reader may have yet to report some messages of a recent gap.
+        if gap.len() >= MIN_LONG_GAP_MESSAGES && gap.iter().any(|(_, message)| message.is_missing()) {
+            for (_, message) in gap {
+                message.may_be_taken = false;
+            }
+        }
     }
 }
 

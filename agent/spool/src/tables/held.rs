@@ -297,6 +297,18 @@ pub(crate) fn mark_held(
         .execute((link, state, rows.start(), rows.end()))
 }
 
+/// Holds `batch`, which was never queued for `link`.
+pub(crate) fn insert_held(
+    tx: &Connection,
+    link: LinkRowId,
+    batch: BatchRowId,
+    confirmed_at: WallTime,
+) -> Result<(), rusqlite::Error> {
+    let sql = sql!("INSERT INTO delivery (link, state, batch, confirmed_ms) VALUES (?1, " HELD ", ?2, ?3)");
+    tx.prepare_cached(sql)?.execute((link, batch, confirmed_at.0))?;
+    Ok(())
+}
+
 /// The time range in which the next hop confirmed a link's held batches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplayableTimeRange {

@@ -55,6 +55,8 @@ pub enum DropReason {
     /// A broker confirmed them, but no node that consumes the queue has a record of them. A consumer can only
     /// estimate their count.
     AtBroker,
+    /// A link sent them as text, which cannot carry the buckets of a native histogram or very long labels.
+    SentAsText,
 }
 
 impl DropReason {
@@ -69,8 +71,15 @@ impl DropReason {
     ];
 
     /// Every reason for which a node loses metrics that belong to no link.
-    pub const NODE_REASONS: [Self; 6] =
-        [Self::SpoolFull, Self::UdpBuffer, Self::Refused, Self::Drained, Self::AtBroker, Self::Corrupt];
+    pub const NODE_REASONS: [Self; 7] = [
+        Self::SpoolFull,
+        Self::UdpBuffer,
+        Self::Refused,
+        Self::Drained,
+        Self::AtBroker,
+        Self::SentAsText,
+        Self::Corrupt,
+    ];
 
     /// Its name in metrics, in JSON and in the list.
     pub fn as_str(self) -> &'static str {

@@ -63,7 +63,7 @@ CREATE TABLE delivery (
     reason       TEXT,             -- why it is set aside
     confirmed_ms INTEGER,          -- the latest receipt or end-to-end acknowledgement, to about a second
     sent_ms      INTEGER,          -- the first receipt, if that is not `confirmed_ms`
-    run          INTEGER,          -- run.id and send sequence number of the message, while it is unacknowledged
+    run          INTEGER,          -- run.id and send sequence number of the message, until a reader acknowledges it
     number       INTEGER,
     resends      INTEGER,          -- how often the broker has lost it
     requeued_ms  INTEGER,          -- when any replay last queued it

@@ -1,18 +1,20 @@
 //! Applies the next hop's responses: a leased batch is delivered, held, unacknowledged or set aside.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use forwarder::wire::SendSeq;
 use forwarder::{Lane, TimeRange, WallTime};
 
 use super::{OutcomeAwaitingSalvage, SameEpochDeliveries, SetAsideBatchEvent, SpoolTransaction};
-use crate::ids::BatchDeliveryState::{self, Queued, SetAside};
+use crate::ids::BatchDeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::tables::batches::{self, BatchIdentity, BatchProvenance};
 use crate::tables::seen::SeqSetName;
 use crate::tables::tally::TallyAccount;
 use crate::tables::{deliveries, held, links, runs, set_aside, unacknowledged};
-use crate::{BatchTotals, DeliveryOutcome, RawBatch};
+use crate::{BatchTotals, DeliveryOutcome, RawBatch, SealedBatch};
 
 impl SpoolTransaction<'_> {
     /// Records that the next hop of `link` confirmed a batch. Call this before [`Self::apply_outcome`], which stamps
@@ -22,9 +24,36 @@ impl SpoolTransaction<'_> {
         link: LinkIndex,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
-        let config = &self.config.links[link];
-        let is_purged = config.hold.is_none() && !config.awaits_acks;
+        let is_purged = !self.has_hold(link) && !self.config.links[link].awaits_acks;
         links::record_confirmation(self.tx, self.links[link].id, is_purged, now)
+    }
+
+    fn has_hold(&self, link: LinkIndex) -> bool {
+        self.config.links[link].hold.is_some()
+            && !self.links[link].leases.is_hold_waived.load(Ordering::Relaxed)
+    }
+
+    /// Appends a batch that was delivered at `now` without passing through the spool, and holds it for its links.
+    pub(crate) fn append_as_held(
+        &mut self,
+        sealed: &SealedBatch,
+        now: WallTime,
+    ) -> Result<(), rusqlite::Error> {
+        // The cache would offer the batch to the links.
+        self.effects.batches_to_cache = None;
+
+        let id = self.effects.next_id;
+        let identity = self.allocate_own_seq(sealed.link_set)?;
+        let origin = Arc::clone(&identity.origin);
+        self.append_for_links(&[], sealed, identity)?;
+
+        for &link in &self.config.link_sets[sealed.link_set].links {
+            let link_id = self.links[link].id;
+            held::insert_held(self.tx, link_id, id, now)?;
+            self.tallies
+                .add(link_id, &origin, TallyAccount::Held, sealed.totals());
+        }
+        Ok(())
     }
 
     /// Ends the delivery of `rows` over `link`, according to the `outcome`. The rows belong to one lease or to
@@ -76,7 +105,9 @@ impl SpoolTransaction<'_> {
         }
 
         let is_rejected = match outcome {
-            DeliveryOutcome::Delivered | DeliveryOutcome::Retained(..) => false,
+            DeliveryOutcome::Delivered | DeliveryOutcome::Retained(..) | DeliveryOutcome::Provisional(..) => {
+                false
+            }
             DeliveryOutcome::SetAside(_) => true,
             DeliveryOutcome::PartiallyAccepted { rejected_lines, reason } => {
                 return self.apply_partial_acceptance(link, rows, rejected_lines, reason);
@@ -98,7 +129,7 @@ impl SpoolTransaction<'_> {
         }
 
         let link_id = self.links[link].id;
-        if let DeliveryOutcome::Retained(send_seq, _) = *outcome {
+        if let DeliveryOutcome::Retained(send_seq, _) | DeliveryOutcome::Provisional(send_seq, _) = *outcome {
             for batch in unacknowledged::find_by_send_seq(self.tx, link_id, &rows, send_seq)? {
                 self.effects.unacked_changes.added.push((link_id, batch));
             }
@@ -127,7 +158,10 @@ impl SpoolTransaction<'_> {
                 self.mark_delivered(link, state, rows)
             }
             DeliveryOutcome::Retained(send_seq, lane) => {
-                self.mark_unacknowledged(link, state, rows, *send_seq, *lane)
+                self.mark_sent(link, state, rows, Unacknowledged, *send_seq, *lane)
+            }
+            DeliveryOutcome::Provisional(send_seq, lane) => {
+                self.mark_sent(link, state, rows, Held, *send_seq, *lane)
             }
             DeliveryOutcome::SetAside(reason) => self.mark_set_aside(link, state, rows, reason),
         }
@@ -142,8 +176,7 @@ impl SpoolTransaction<'_> {
     ) -> Result<usize, rusqlite::Error> {
         let link_id = self.links[link].id;
         let name = &self.config.links[link].name;
-        let is_held =
-            self.config.links[link].hold.is_some() || self.replay_pins.contains(link_id, *rows.end());
+        let is_held = self.has_hold(link) || self.replay_pins.contains(link_id, *rows.end());
 
         let count = if is_held {
             self.record_confirmed_rows(link, state, rows, Some(TallyAccount::Held))?;
@@ -160,22 +193,24 @@ impl SpoolTransaction<'_> {
         Ok(count)
     }
 
-    /// Retains the `rows` that are in `state` until a reader acknowledges message `send_seq`. Returns their count.
-    fn mark_unacknowledged(
+    /// Moves the `rows` that are in `state` to `new_state`, in which they await the acknowledgement of message
+    /// `send_seq`. Returns their count.
+    fn mark_sent(
         &mut self,
         link: LinkIndex,
         state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
+        new_state: BatchDeliveryState,
         send_seq: SendSeq,
         lane: Lane,
     ) -> Result<usize, rusqlite::Error> {
         let name = &self.config.links[link].name;
-        self.record_confirmed_rows(link, state, rows, Some(TallyAccount::Unacknowledged))?;
+        self.record_confirmed_rows(link, state, rows, Some(TallyAccount::from_state(new_state)))?;
         tracing::debug!(first = %rows.start(), last = %rows.end(), link = name, "batches await an acknowledgement");
 
         let queue = self.config.links[link].broker_queue.as_deref().unwrap_or_default();
         let run = runs::find_or_insert(self.tx, send_seq.run, lane, queue)?;
-        unacknowledged::mark_unacknowledged(self.tx, self.links[link].id, state, rows, run, send_seq.number)
+        unacknowledged::mark_sent(self.tx, self.links[link].id, state, rows, new_state, run, send_seq.number)
     }
 
     /// Sets the `rows` that are in `state` aside. Returns their count.

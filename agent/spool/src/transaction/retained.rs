@@ -6,13 +6,14 @@ use std::sync::Arc;
 use forwarder::WallTime;
 
 use super::{SameEpochDeliveries, SpoolTransaction};
-use crate::ids::BatchDeliveryState::Unacknowledged;
+use crate::ids::BatchDeliveryState::{self, Held, Unacknowledged};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::retention::ResentBatch;
 use crate::retention::ledger::{AckWaitOutcome, EndToEndAckDecision};
 use crate::tables::losses::{self, InputLoss};
 use crate::tables::tally::TallyAccount;
-use crate::tables::{evicted, links, runs, unacknowledged};
+use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
+use crate::tables::{evicted, links, runs};
 use crate::{BatchTotals, DeletedUnackedMetrics, DropReason, SpoolLink, SpoolLinkConfig};
 
 impl<'a> SpoolTransaction<'a> {
@@ -28,11 +29,17 @@ impl<'a> SpoolTransaction<'a> {
 
             for batch in unacknowledged::find_by_send_seq(self.tx, link, &decision.rows, decision.send_seq)? {
                 tracing::debug!(batch = %batch.id, link = self.link_name(link), ?outcome, "retention ended");
-                if outcome == AckWaitOutcome::Acknowledged {
-                    self.hold_or_remove_acked(link, batch.id, now)?;
+                let is_delivered = match outcome {
+                    AckWaitOutcome::Acknowledged | AckWaitOutcome::TakenByOtherProgram => true,
+                    AckWaitOutcome::Unawaited => batch.is_provisional,
+                    AckWaitOutcome::Lost | AckWaitOutcome::Unreported => false,
+                };
+
+                if is_delivered {
+                    self.hold_or_remove_acked(link, &batch, now)?;
                     delivered_ids.push(batch.id);
                 } else {
-                    let lines = self.requeue_unacknowledged(link, batch.id)?;
+                    let lines = self.requeue_sent_batch(link, batch.state(), batch.id)?;
                     let is_repeated = batch.resends > 0;
                     self.effects.unacked_changes.resent.push(ResentBatch {
                         link,
@@ -73,9 +80,14 @@ impl<'a> SpoolTransaction<'a> {
     fn hold_or_remove_acked(
         &mut self,
         link: LinkRowId,
-        id: BatchRowId,
+        batch: &UnacknowledgedBatch,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
+        let id = batch.id;
+        if batch.is_provisional {
+            return unacknowledged::mark_held(self.tx, link, Held, id, now);
+        }
+
         let is_hold_off = self.link_config(link).is_some_and(|config| config.hold.is_none());
         if is_hold_off && !self.replay_pins.contains(link, id) {
             self.remove_held_or_unacked(link, Unacknowledged, id)?;
@@ -88,25 +100,42 @@ impl<'a> SpoolTransaction<'a> {
             self.tallies
                 .transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Held, amount);
         }
-        unacknowledged::mark_held(self.tx, link, id, now)
+        unacknowledged::mark_held(self.tx, link, Unacknowledged, id, now)
     }
 
-    /// Queues batch `id` again if it is unacknowledged, and returns its line count. It keeps its sequence number, so
-    /// that a reader that already has it can skip it.
-    pub(crate) fn requeue_unacknowledged(
+    /// Leaves it to the readers to verify the message of batch `id`, if that batch is provisional and about to be
+    /// removed.
+    pub(super) fn hand_over_if_provisional(
         &mut self,
         link: LinkRowId,
         id: BatchRowId,
+    ) -> Result<(), rusqlite::Error> {
+        let Some(SpoolLinkConfig { broker_queue: Some(queue), .. }) = self.link_config(link) else {
+            return Ok(());
+        };
+
+        for batch in unacknowledged::find_provisional(self.tx, link, &(id..=id), 1)? {
+            self.record_confirmed_send_seq(queue, batch.send_seq);
+            self.effects.unacked_changes.abandoned.push((link, batch.send_seq));
+        }
+        Ok(())
+    }
+
+    /// Queues batch `id` again if it is in `state`, and returns its line count. It keeps its sequence number, so that a
+    /// reader that already has it can skip it.
+    pub(crate) fn requeue_sent_batch(
+        &mut self,
+        link: LinkRowId,
+        state: BatchDeliveryState,
+        id: BatchRowId,
     ) -> Result<i64, rusqlite::Error> {
-        let Some(SameEpochDeliveries { origin, amount, .. }) =
-            self.find_delivery(link, Unacknowledged, id)?
-        else {
+        let Some(SameEpochDeliveries { origin, amount, .. }) = self.find_delivery(link, state, id)? else {
             return Ok(0);
         };
 
-        unacknowledged::requeue(self.tx, link, id)?;
+        unacknowledged::requeue(self.tx, link, state, id)?;
         self.tallies
-            .transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Backlog, amount);
+            .transfer(link, &origin, TallyAccount::from_state(state), TallyAccount::Backlog, amount);
         self.tallies.add(link, &origin, TallyAccount::Accepted, amount);
 
         // The link rewinds to this batch and reads on from there. The cache may still contain later batches that are
@@ -139,7 +168,9 @@ impl<'a> SpoolTransaction<'a> {
             self.tallies.add(link, &Arc::default(), TallyAccount::Evicted, change);
 
             match outcome {
-                AckWaitOutcome::Acknowledged => links::advance_replay_horizon(self.tx, link, now)?,
+                AckWaitOutcome::Acknowledged | AckWaitOutcome::TakenByOtherProgram => {
+                    links::advance_replay_horizon(self.tx, link, now)?
+                }
                 AckWaitOutcome::Lost => {
                     let lines = metrics.lines.unsigned_abs();
                     let loss = InputLoss {

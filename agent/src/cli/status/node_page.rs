@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use forwarder::humanize::{ShellWord, format_count, format_size, format_thousands};
 use forwarder::{LinkState, RoundedDuration, WallTime};
-use pipeline::delivery::LATE_THRESHOLD;
+use pipeline::delivery::{LATE_THRESHOLD, OWN_COPIES_BACKLOG};
 use pipeline::ingest::{CardinalityTallyView, MAX_RULES_SHOWN};
-use spool::SpoolLinkReport;
+use spool::{LinkMode, SpoolLinkReport};
 use status::losses::format_date_time;
+use status::next_hop::NextHopDetails;
 use status::peers::PeerView;
 use status::{LinkStatusView, NodeKind, NodeStatus};
 
@@ -17,9 +18,10 @@ use super::problems::format_problem_list;
 use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
 
-const LINK_HEADINGS: [&str; 13] = [
+const LINK_HEADINGS: [&str; 14] = [
     "LINK",
     "STATE",
+    "MODE",
     "WAITING",
     "OLDEST",
     "DRAIN",
@@ -32,6 +34,8 @@ const LINK_HEADINGS: [&str; 13] = [
     "RTT",
     "RETRANS",
 ];
+
+const MODE_COLUMN: usize = 2;
 
 /// Spool capacity above this many seconds is shown as "more than" this value.
 const MAX_DISPLAYED_CAPACITY_SECONDS: u64 = 30 * 24 * 3600;
@@ -111,6 +115,7 @@ fn render_links(status: &NodeStatus, screen: &TerminalCapabilities, is_worst_fir
     for link in links {
         let report = status.spool.links.iter().find(|report| report.name == link.name);
         let mut row = outbound_link_row(link, report, status.now_ms);
+        row.insert(MODE_COLUMN, mode_cell(link, report, status));
         if let Some(path) = &link.network {
             row.push(TableCell::number(format!("{:.0}ms", path.round_trip_ms)));
             row.push(TableCell::number(format!("{:.1}%", 100.0 * path.retransmission_ratio)));
@@ -123,12 +128,27 @@ fn render_links(status: &NodeStatus, screen: &TerminalCapabilities, is_worst_fir
         if has_row {
             continue;
         }
-        if report.is_configured || report.orphaned_lines() + report.unacknowledged_lines() > 0 {
-            rows.push(served_or_removed_backlog_row(report, status));
+        let is_unused = report.name == OWN_COPIES_BACKLOG && report.held.lines == 0;
+        if (report.is_configured && !is_unused) || report.orphaned_lines() + report.unacknowledged_lines() > 0
+        {
+            let mut row = served_or_removed_backlog_row(report, status);
+            row.insert(MODE_COLUMN, TableCell::default());
+            rows.push(row);
         }
     }
 
     screen.format_table(&LINK_HEADINGS, &rows)
+}
+
+/// What counts as delivery on a link that sends to a broker.
+fn mode_cell(link: &LinkStatusView, report: Option<&SpoolLinkReport>, status: &NodeStatus) -> TableCell {
+    let is_to_broker = link.next_hops.iter().any(NextHopDetails::is_broker);
+    match status.acks.modes.get(&link.name) {
+        Some(LinkMode::EndToEnd) => TableCell::text(LinkMode::EndToEnd.to_string()),
+        Some(fallback) => TableCell::text(format!("broker ({fallback})")),
+        None if is_to_broker && report.is_some() => TableCell::text("broker"),
+        None => TableCell::default(),
+    }
 }
 
 fn outbound_link_row(
@@ -155,14 +175,16 @@ fn outbound_link_row(
     let delivered = number_cell(link.confirmed_lines);
     let in_flight = number_cell(link.in_flight_batches as u64);
     let empty = TableCell::default;
-    // The cells follow `LINK_HEADINGS`. The empty ones come from the spool: the backlog's size, age and drain time, and
+    // The cells follow `LINK_HEADINGS`, apart from the mode. The empty ones come from the spool: the backlog's size, age and drain time, and
     // then the unacknowledged, set-aside and held lines.
     vec![name, state, empty(), empty(), empty(), rate, delivered, empty(), empty(), empty(), in_flight]
 }
 
 /// Returns the row for a backlog that is served to subscribers, or whose link was removed from the topology.
 fn served_or_removed_backlog_row(report: &SpoolLinkReport, status: &NodeStatus) -> Vec<TableCell> {
-    let state = if report.is_configured {
+    let state = if report.name == OWN_COPIES_BACKLOG && status.kind == NodeKind::Consumer {
+        TableCell::text("own copies")
+    } else if report.is_configured {
         TableCell::text("served")
     } else {
         TableCell::text("removed").with_tone(TerminalTextStyle::Bad)

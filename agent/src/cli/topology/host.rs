@@ -28,7 +28,7 @@ use inputs::graphite::{UnixSocketError, is_stale_socket};
 use inputs::poll::munin::MuninConnection;
 use inputs::poll::prometheus as exporters;
 use pipeline::delivery::{AckReply, ReplyQueueDirection, reply_queue_remedy, subscribe_to_replies};
-use pipeline::links::MAX_DEAD_LETTER_SPOOL_BYTES;
+use pipeline::links::consumer_spool_config;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use socket2::Type;
@@ -160,12 +160,13 @@ impl<'m> PreflightCheck<'m> {
 fn build_host_checks<'m>(node: NodeSettingsRef<'m>, replaced_pid: Option<&str>) -> Vec<PreflightCheck<'m>> {
     let (dir, max_size_bytes, users) = match node.definition {
         AgentOrConsumer::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
-        AgentOrConsumer::Consumer(_) => {
+        AgentOrConsumer::Consumer(consumer) => {
             let dir = match std::env::var_os("STATE_DIRECTORY") {
                 Some(dir) => PathBuf::from(dir),
                 None => node_dir(node),
             };
-            (dir, Some(MAX_DEAD_LETTER_SPOOL_BYTES), &[][..])
+            let spool = consumer_spool_config(consumer, dir);
+            (spool.dir, spool.max_size_bytes, &[][..])
         }
     };
 
@@ -270,7 +271,8 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<P
     let mut checks = Vec::new();
     for ((broker, queue, direction), upstream) in queues {
         let subject = format!("{queue} on {broker}");
-        let result = check_reply_queue(upstream, queue, direction, node.name);
+        let may_fall_back = view.negotiating_brokers.contains(&broker);
+        let result = check_reply_queue(upstream, queue, direction, may_fall_back, node.name);
         checks.push(PreflightCheck::new(CheckKind::ReplyQueue, subject, result));
     }
     checks
@@ -308,6 +310,7 @@ async fn check_reply_queue(
     upstream: &StompUpstream,
     queue: String,
     direction: ReplyQueueDirection,
+    may_fall_back: bool,
     node: &str,
 ) -> Result<String> {
     let mut connection = stomp::connect(upstream, Some(node), &StompClientSettings::default()).await?;
@@ -321,6 +324,12 @@ async fn check_reply_queue(
 
     let is_rabbitmq = connection.connected_frame().may_be_rabbitmq();
     match timeout(REPLY_RECEIPT_TIMEOUT, connection.next_frame()).await {
+        Ok(Err(UpstreamSessionError::ErrorFrame(error))) if may_fall_back => {
+            return Ok(format!(
+                "denied, so the broker's receipt will count as delivery. {}",
+                reply_queue_remedy(&error)
+            ));
+        }
         Ok(Err(UpstreamSessionError::ErrorFrame(error))) => {
             bail!("{error}. {}", reply_queue_remedy(&error))
         }

@@ -83,7 +83,9 @@ impl WatermarkUpdater {
         let shared_feeds: Vec<_> = plan
             .feeds
             .iter()
-            .filter(|feed| !feed.has_end_to_end_acks && !feed.competing_consumers.is_empty())
+            .filter(|feed| {
+                !feed.competing_consumers.is_empty() && self.watermark_tracker.lists_messages(feed)
+            })
             .collect();
 
         for feed in &shared_feeds {

@@ -40,6 +40,8 @@ pub(super) struct BrokerBehaviour {
     pub(super) ttl: Option<Duration>,
     /// The percentage of messages that go to a subscriber that never replies.
     pub(super) stolen_percent: u8,
+    /// Whether a program that reads only text, and never replies, takes its turn among the subscribers.
+    pub(super) has_foreign_reader: bool,
     pub(super) lost_replies_percent: u8,
     /// The nodes that may not use the reply queues.
     pub(super) forbidden_nodes: BTreeSet<String>,
@@ -54,6 +56,12 @@ pub(super) struct SimulatedBroker {
     pub(super) ignored_at_first_node: Option<&'static str>,
     /// The most times that a message of the data queue was requeued.
     pub(super) max_redeliveries: u32,
+    /// The lines that the foreign reader has yet to write to Graphite.
+    pub(super) foreign_lines: Vec<u8>,
+    /// The metrics that the foreign reader has received in messages that it cannot read.
+    pub(super) unreadable_metrics: usize,
+    /// The number of frames that were refused for a missing permission.
+    pub(super) refusals: usize,
     /// The gate is closed while the broker hangs.
     pub(super) process: Gate,
     /// The gate is closed during a resource alarm.
@@ -194,8 +202,17 @@ impl SimulatedBroker {
     /// Publishes the reply `json` to `agent`, as any user of the broker could.
     pub(super) fn forge_reply(&mut self, agent: &str, json: &str) {
         let body = zstd::bulk::compress(json.as_bytes(), 1).unwrap();
+        self.publish_as_other_program(&reply_queue_name("sim", agent), body);
+    }
+
+    /// Publishes `lines` to the data queue, as a script would.
+    pub(super) fn publish_lines(&mut self, lines: String) {
+        self.publish_as_other_program(DATA_QUEUE, lines.into_bytes());
+    }
+
+    fn publish_as_other_program(&mut self, queue: &str, body: Vec<u8>) {
         let headers = BTreeMap::from([
-            ("destination".to_owned(), reply_queue_name("sim", agent)),
+            ("destination".to_owned(), queue.to_owned()),
             ("content-length".to_owned(), body.len().to_string()),
         ]);
 
@@ -207,7 +224,7 @@ impl SimulatedBroker {
                 received_at: Instant::now(),
                 redeliveries: 0,
             },
-            true,
+            queue != DATA_QUEUE,
         );
         self.dispatch();
     }
@@ -215,6 +232,12 @@ impl SimulatedBroker {
     /// Closes the sessions of `node`, and rejects new ones until [`Self::restore_connectivity`].
     pub(super) fn disconnect_node(&mut self, node: &str) {
         self.unreachable_nodes.insert(node.to_owned());
+        self.close_sessions(|session| session.node == node);
+    }
+
+    /// Takes the reply queues away from `node`. Its sessions end, because a broker checks a subscription only once.
+    pub(super) fn forbid_replies(&mut self, node: &str) {
+        self.behaviour.forbidden_nodes.insert(node.to_owned());
         self.close_sessions(|session| session.node == node);
     }
 
@@ -300,7 +323,10 @@ impl SimulatedBroker {
 
         match frame.command.as_str() {
             command if !session.is_at_second_node && self.ignored_at_first_node == Some(command) => return,
-            _ if is_forbidden => session.respond("ERROR\nmessage:ACCESS_REFUSED"),
+            _ if is_forbidden => {
+                self.refusals += 1;
+                session.respond("ERROR\nmessage:ACCESS_REFUSED");
+            }
             "CONNECT" if self.revoked_logins.contains(&session.node) => {
                 session.respond("ERROR\nmessage:Bad CONNECT")
             }
@@ -348,6 +374,15 @@ impl SimulatedBroker {
             return;
         }
 
+        let is_reader =
+            |subscription: &&SimulatedSubscription| subscription.request.header("destination") == DATA_QUEUE;
+        if !is_reply
+            && behaviour.has_foreign_reader
+            && fastrand::usize(..=self.subscriptions.iter().filter(is_reader).count()) == 0
+        {
+            return self.hand_to_foreign_reader(&message);
+        }
+
         let queue = self
             .queues
             .entry(message.header("destination").to_owned())
@@ -365,6 +400,15 @@ impl SimulatedBroker {
             0
         };
         queue.insert(queue.len().saturating_sub(overtaken_count), message);
+    }
+
+    fn hand_to_foreign_reader(&mut self, message: &BrokerFrame) {
+        if !message.header("content-encoding").is_empty() {
+            self.unreadable_metrics += message.header("packetboat-count").parse::<usize>().unwrap();
+        } else if !message.body.is_empty() {
+            self.foreign_lines.extend(&message.body);
+            self.foreign_lines.push(b'\n');
+        }
     }
 
     /// Hands messages to the subscriptions in turn, up to their prefetch.

@@ -12,14 +12,14 @@ use pipeline::delivery::{
     ClockOffsets, GraphiteRestartRecord, RestartRecoveryState, SiteWatermark, UnverifiedRange,
     WatermarkTracker,
 };
-use spool::{DropReason, LossEntry, RawBatch, ReadConsistency, Spool, SpoolLinkReport};
+use spool::{DropReason, LinkMode, LossEntry, RawBatch, ReadConsistency, Spool, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until};
 use topology::Topology;
 use topology::model::Mesh;
 
 use super::broker::{BrokerBehaviour, SimulatedBroker, SimulatedBrokerConnector};
-use crate::simulation::graphite::{GraphiteReadLedger, incompressible_sample, site_sample};
+use crate::simulation::graphite::{GraphiteReadLedger, incompressible_sample, numbered_line, site_sample};
 use crate::simulation::mesh::START_TIME_MS;
 use crate::simulation::network::{FIRST_PORT, SimulatedNetwork};
 use crate::simulation::node::{SimulatedHost, SimulatedNode};
@@ -43,6 +43,8 @@ const WATERMARK_SAVE_INTERVAL_SECONDS: u32 = 60;
 #[derive(Debug, Clone)]
 pub(super) struct DeploymentSettings {
     pub(super) has_acks: bool,
+    /// Whether the broker has no `acks` setting, so that `has_acks` does not apply.
+    pub(super) is_negotiated: bool,
     /// Whether the consumers can query each other.
     pub(super) can_query_competitors: bool,
     /// Whether the broker has a second node, and each consumer has its own Graphite server.
@@ -72,6 +74,8 @@ pub(super) struct SimulatedDeployment {
     /// Changes apply to each node when it starts or reloads.
     pub(super) settings: DeploymentSettings,
     pub(super) graphite: SimulatedNetwork,
+    /// Turn this off if the watermarks have to rest on the broker's receipts alone.
+    pub(super) checks_watermarks: bool,
     broker: Arc<Mutex<SimulatedBroker>>,
     hosts: BTreeMap<&'static str, SimulatedHost<SimulatedBrokerConnector>>,
     running_nodes: BTreeMap<&'static str, SimulatedNode>,
@@ -121,9 +125,10 @@ impl SimulatedDeployment {
         }
 
         let mut deployment = Self {
-            has_always_had_acks: settings.has_acks,
+            has_always_had_acks: settings.has_acks && !settings.is_negotiated,
             settings,
             graphite,
+            checks_watermarks: true,
             broker,
             hosts,
             running_nodes: BTreeMap::new(),
@@ -141,7 +146,16 @@ impl SimulatedDeployment {
 
     fn topology(&self) -> Mesh {
         let DeploymentSettings { has_acks, link_keys: keys, consumer_keys, .. } = self.settings;
-        let acks = if has_acks { "end-to-end" } else { "broker" };
+        let acks = match (self.settings.is_negotiated, has_acks) {
+            (true, _) => "",
+            (false, true) => "acks: end-to-end",
+            (false, false) => "acks: broker",
+        };
+        let listen = if self.settings.can_query_competitors {
+            "open: true, listen: { http: '0.0.0.0:9614' },"
+        } else {
+            ""
+        };
         let aggregates = &self.settings.aggregates;
         let agents = SITES
             .map(|name| {
@@ -160,14 +174,14 @@ impl SimulatedDeployment {
         let consumers = CONSUMERS
             .map(|name| {
                 format!(
-                    "{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{}'], {consumer_keys} }}",
+                    "{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{}'], {listen} {consumer_keys} }}",
                     port(name)
                 )
             })
             .join(", ");
 
         let text = format!(
-            "mesh: sim\nself_metrics: false\nbrokers: {{ eu: {{ urls: {urls}, acks: {acks} }} }}\nagents: {{ {agents} }}\nconsumers: {{ {consumers} }}"
+            "mesh: sim\nself_metrics: false\nbrokers: {{ eu: {{ urls: {urls}, {acks} }} }}\nagents: {{ {agents} }}\nconsumers: {{ {consumers} }}"
         );
         Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors}"))
     }
@@ -277,6 +291,19 @@ impl SimulatedDeployment {
         }
     }
 
+    /// Publishes `lines` straight to the broker.
+    pub(super) fn publish_lines(&mut self, lines: usize) {
+        let numbers = self.accepted_lines..self.accepted_lines + lines;
+        self.accepted_lines = numbers.end;
+        self.broker().publish_lines(numbers.map(numbered_line).collect());
+    }
+
+    /// The mode of each running site.
+    pub(super) fn modes(&self) -> Vec<LinkMode> {
+        let sites = SITES.iter().filter_map(|site| self.running_nodes.get(site));
+        sites.filter_map(|node| node.delivery.acks.mode("eu")).collect()
+    }
+
     /// Starts or cancels the drain of a site.
     pub(super) fn set_draining(&mut self, site: &str, is_draining: bool) {
         if let Some(node) = self.running_nodes.get_mut(site) {
@@ -332,6 +359,8 @@ impl SimulatedDeployment {
             }
 
             self.advance_to_next_second().await;
+            let foreign_lines = std::mem::take(&mut self.broker().foreign_lines);
+            self.graphite.record_foreign_lines(&foreign_lines);
             self.forget_read_batches();
             tracing::debug!(
                 unread = self.unread_lines(),
@@ -341,7 +370,9 @@ impl SimulatedDeployment {
 
             if self.elapsed_seconds % WATERMARK_UPDATE_INTERVAL_SECONDS == 1 {
                 self.update_watermarks().await;
-                self.check_watermarks().await;
+                if self.checks_watermarks {
+                    self.check_watermarks().await;
+                }
                 if self.has_always_had_acks {
                     self.check_undelivered().await;
                 }

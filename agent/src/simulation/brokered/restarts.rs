@@ -85,11 +85,21 @@ fn a_crash_loop_loses_nothing_and_sends_each_line_at_most_once_per_crash() {
 }
 
 #[test]
-fn without_hold_a_restart_is_unverified() {
-    simulate(DeploymentSettings { link_keys: "hold: off", ..settings_with_acks() }, async |mesh| {
-        kill_graphite(mesh, SECOND).await;
-        assert!(!mesh.wait_for_replays(90).await);
-    });
+fn a_restart_is_unverified_only_if_nobody_holds_the_metrics() {
+    for (consumer_keys, is_replayed) in [("", true), ("hold: off", false)] {
+        simulate(
+            DeploymentSettings {
+                link_keys: "hold: off",
+                consumer_keys,
+                ..settings_with_acks()
+            },
+            async |mesh| {
+                kill_graphite(mesh, SECOND).await;
+                assert_eq!(mesh.wait_for_replays(90).await, is_replayed);
+                assert_eq!(mesh.lost_in_graphite() == 0, is_replayed);
+            },
+        );
+    }
 }
 
 #[test]

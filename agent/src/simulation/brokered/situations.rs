@@ -14,6 +14,7 @@ use crate::simulation::{MINUTE, SECOND, run_in_virtual_time};
 pub(super) fn settings_with_acks() -> DeploymentSettings {
     DeploymentSettings {
         has_acks: true,
+        is_negotiated: false,
         can_query_competitors: false,
         is_redundant: false,
         aggregates: String::new(),
@@ -43,7 +44,7 @@ pub(super) fn simulate(settings: DeploymentSettings, script: impl AsyncFnOnce(&m
     });
 }
 
-async fn stop_consumers(mesh: &mut SimulatedDeployment) {
+pub(super) async fn stop_consumers(mesh: &mut SimulatedDeployment) {
     for consumer in CONSUMERS {
         mesh.stop_node(consumer).await;
     }

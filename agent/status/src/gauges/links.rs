@@ -185,14 +185,21 @@ impl NodeGauges<'_> {
                 .inc_by(link.resent.lines.unsigned_abs());
         }
 
-        let help =
-            "1 for each broker that does not let this node send or receive end-to-end acknowledgements.";
+        let help = "1 for each broker with `acks: end-to-end` that does not let this node use a reply queue.";
         let rejections =
             registry.register_gauge_vec("packetboat_acks_refused", help, &["broker", "direction"])?;
         for rejection in &self.status.acks.refusals {
-            rejections
-                .with_label_values(&[&*rejection.broker, rejection.direction.into()])
-                .set(1.0);
+            if !self.status.acks.negotiating_brokers.contains(&rejection.broker) {
+                rejections
+                    .with_label_values(&[&*rejection.broker, rejection.direction.into()])
+                    .set(1.0);
+            }
+        }
+
+        let help = "1 for the mode of each link that asks for end-to-end acknowledgements.";
+        let modes = registry.register_gauge_vec("packetboat_link_mode", help, &["to", "mode"])?;
+        for (link, mode) in &self.status.acks.modes {
+            modes.with_label_values(&[link, &mode.to_string()]).set(1.0);
         }
         Ok(())
     }

@@ -56,6 +56,8 @@ pub enum ProblemKind {
     AcksRejected,
     /// A broker does not let this node receive acknowledgements.
     AcksUnreadable,
+    /// A link gets no usable acknowledgements, and counts the broker's receipt as delivery.
+    LinkFallenBack,
     /// The agent has resent metrics that a broker had lost.
     MetricsResent,
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use forwarder::catch_up::CatchUpLimit;
 use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use pipeline::delivery::{ReplyQueueDirection, ReplyQueueRejection, reply_queue_remedy};
-use spool::SpoolLinkReport;
+use spool::{LinkMode, SpoolLinkReport};
 
 use super::catch_up::append_pace;
 use super::link_advisor::LinkRemedyAdvisor;
@@ -22,20 +22,67 @@ const RESEND_DISPLAY_DURATION: Duration = Duration::from_secs(3600);
 const RECURRING_LOSS_WINDOW: Duration = Duration::from_secs(5 * 60);
 
 pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<StatusProblem> {
-    let mut problems: Vec<_> = status.acks.refusals.iter().map(ack_rejection_problem).collect();
+    let mut problems: Vec<_> = status
+        .acks
+        .refusals
+        .iter()
+        .map(|rejection| ack_rejection_problem(status, rejection))
+        .collect();
     for link in &status.links {
         problems.extend(diagnose_blocked_acks(status, link));
     }
     for link in &status.spool.links {
-        problems.extend(diagnose_overdue_acks(status, link));
-        problems.extend(diagnose_resends(status, link));
+        match status.acks.modes.get(&link.name) {
+            Some(&mode) if mode == LinkMode::Shared || mode.has_given_up_on_replies() => {
+                problems.extend(describe_fallback(status, link, mode));
+            }
+            _ => {
+                problems.extend(diagnose_overdue_acks(status, link));
+                problems.extend(diagnose_resends(status, link));
+            }
+        }
     }
     problems
 }
 
-fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> StatusProblem {
+/// Says what a link in `mode` leaves unprotected. A denial is reported for the whole broker instead.
+fn describe_fallback(status: &NodeStatus, link: &SpoolLinkReport, mode: LinkMode) -> Option<StatusProblem> {
+    let readers = status.acks.silent_readers.get(&link.name)?;
+    let readers = format_name_list(readers.iter().map(String::as_str));
+
+    let (text, remedy) = match mode {
+        LinkMode::Unanswered | LinkMode::Silent => (
+            format!("no replies from {readers}; what the broker loses is resent only once they reply"),
+            "start them, or run `packetboat status` there. To reply through RabbitMQ, their users need \
+             '^amq\\.default$' in the write pattern",
+        ),
+        LinkMode::Shared => (
+            "another program shares the queue; single messages that go missing are not resent".to_owned(),
+            "no action is needed. The link returns to end-to-end acknowledgements once that program stops",
+        ),
+        LinkMode::EndToEnd | LinkMode::Negotiating | LinkMode::Denied => return None,
+    };
+    Some(StatusProblem::new(
+        ProblemKind::LinkFallenBack,
+        Severity::Info,
+        link_subject(link),
+        text,
+        remedy.to_owned(),
+    ))
+}
+
+fn ack_rejection_problem(status: &NodeStatus, rejection: &ReplyQueueRejection) -> StatusProblem {
     let ReplyQueueRejection { broker, direction, error } = rejection;
+    let has_fallback = status.acks.negotiating_brokers.contains(broker);
+    let severity = if has_fallback {
+        Severity::Info
+    } else {
+        Severity::Warning
+    };
     let text = match direction {
+        ReplyQueueDirection::Send if has_fallback => {
+            "cannot send acknowledgements; sites do not resend what the broker loses"
+        }
         ReplyQueueDirection::Send => {
             "cannot send acknowledgements; sites that have received some before stop sending"
         }
@@ -51,7 +98,7 @@ fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> StatusProblem {
     let remedy = format!("{}. {}", replace_backticks(error), reply_queue_remedy(error));
     StatusProblem::new(
         kind,
-        Severity::Warning,
+        severity,
         ProblemSubject::Other(format!("broker {broker}")),
         text.to_owned(),
         remedy,
@@ -150,8 +197,8 @@ fn diagnose_resends(status: &NodeStatus, link: &SpoolLinkReport) -> Option<Statu
     if is_recurring {
         let text = format!("messages keep leaving the broker unacknowledged; {count} resent");
         let remedy = silent_readers_remedy(status, link).unwrap_or_else(|| {
-            "check the queue for a TTL, a length limit, or a subscriber that is not Packetboat 0.3.0 or \
-             later. If other programs must read it, set 'acks: broker'"
+            "check the queue for a TTL, a length limit, or a subscriber that is not Packetboat. If other programs \
+             must read it, remove 'acks' and 'encoding'"
                 .to_owned()
         });
         return Some(StatusProblem::new(

@@ -155,14 +155,15 @@ fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkStatusView) -> Optio
     let (severity, remedy) = match link.next_hops.first()?.kind {
         NextHopKind::Broker => (
             Severity::Warning,
-            "upgrade all consumers of the queue, then set `encoding: columnar` on the link",
+            "add the readers of the queue to the topology, and remove `encoding` from the link",
         ),
         NextHopKind::Agent => {
             (Severity::Warning, "upgrade the next hop, and remove `encoding: plain` from the link")
         }
         _ => (
             Severity::Info,
-            "Graphite cannot store them; configure the sender to scrape classic histograms or export \
+            "Graphite gets only the sum and count of a native histogram; for its buckets, configure the sender to \
+             scrape classic histograms or export \
              `explicit_bucket_histogram`",
         ),
     };

@@ -72,7 +72,7 @@ pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<StatusProblem> {
 }
 
 fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Option<StatusProblem> {
-    let subject = ProblemSubject::Other(format!("Graphite {}", restart.server));
+    let subject = ProblemSubject::Other(format!("{} {}", restart.cause.database(), restart.server));
     let cause = format!(
         "{} {} ago, because {}",
         restart.cause.describe_effect(),

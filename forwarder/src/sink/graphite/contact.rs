@@ -6,6 +6,7 @@
 //! The connections start with short lifetimes that double. An unusually short idle timeout then closes only the older
 //! connection, at an age that none has reached before, and the lifetimes stay below that age.
 
+use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -21,6 +22,8 @@ use super::socket::{GraphiteSocket, GraphiteSocketConnector};
 /// The bounds on the interval between new connections. Each stays open for two intervals.
 const MIN_INTERVAL: Duration = SLOW_RESPONSE_TIME;
 const MAX_INTERVAL: Duration = LATE_RESPONSE_TIME;
+/// The interval between the connections to a server that may be restarting. carbon takes longer than this to start.
+const RESTART_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The server may have lost its cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,6 +139,29 @@ impl<'a> GraphiteContact<'a> {
     }
 }
 
+/// Connects to `server` until it either refuses, which shows that its process has ended, or keeps a connection open.
+pub async fn refuses_before_responding(network: &dyn GraphiteSocketConnector, server: Endpoint) -> bool {
+    loop {
+        match network.connect(server.clone()).await {
+            Ok((socket, _)) => {
+                // A process that is exiting may still accept a connection.
+                let mut connection = IdleConnection { socket, opened_at: Instant::now() };
+                if connection.stay_open_during(sleep(MIN_INTERVAL)).await.is_ok() {
+                    return false;
+                }
+            }
+            Err(error) => {
+                let is_refused =
+                    |(_, cause): &(_, io::Error)| cause.kind() == io::ErrorKind::ConnectionRefused;
+                if !error.attempts.is_empty() && error.attempts.iter().all(is_refused) {
+                    return true;
+                }
+            }
+        }
+        sleep(RESTART_PROBE_INTERVAL).await;
+    }
+}
+
 impl IdleConnection {
     async fn open(network: &dyn GraphiteSocketConnector, address: SocketAddr) -> Result<Self, ContactLost> {
         let (socket, _) = network.connect(Endpoint::from(address)).await.map_err(|error| {
@@ -155,7 +181,7 @@ impl IdleConnection {
 
         // The runtime may not have noticed a close yet.
         match self.socket.peek() {
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => Ok(output),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(output),
             _ => Err(ContactLost),
         }
     }

@@ -16,11 +16,11 @@ use crate::remote_write::{RemoteWriteEncoder, RemoteWriteVersion};
 /// The Prometheus endpoints for version, configuration and metrics.
 const BUILD_INFO_PATH: &str = "/api/v1/status/buildinfo";
 const CONFIG_PATH: &str = "/api/v1/status/config";
-const METRICS_PATH: &str = "/metrics";
+pub(super) const METRICS_PATH: &str = "/metrics";
 /// The counter of failed WAL writes since Prometheus started.
 const WAL_FAILURES_METRIC: &str = "prometheus_tsdb_wal_writes_failed_total";
 /// The timeout for the status endpoints, which not every database has.
-const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a link polls the Prometheus WAL status. Another writer may have been the one to hit a full disk.
 const WAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The poll interval if the endpoint does not respond, so that a proxy that drops these requests causes little delay.

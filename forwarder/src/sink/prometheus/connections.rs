@@ -57,9 +57,13 @@ impl HttpConnectionPool {
     /// Removes and returns the most recently used connection that is still usable.
     fn take_idle_connection(&self) -> Option<IdleConnection> {
         let mut connections = self.idle.lock();
-        connections.retain_mut(|entry| {
-            entry.last_response_at.elapsed() < IDLE_CONNECTION_TIMEOUT && entry.connection.is_open()
-        });
+        connections.retain(|entry| entry.last_response_at.elapsed() < IDLE_CONNECTION_TIMEOUT);
+
+        let count = connections.len();
+        connections.retain_mut(|entry| entry.connection.is_open());
+        if connections.len() < count {
+            self.database.lock().has_lost_connection = true;
+        }
         connections.pop()
     }
 
@@ -112,6 +116,7 @@ impl HttpTransport for HttpConnectionPool {
             // The connection is discarded, so that a partial response cannot be attributed to another request. The
             // idle connections may be dead, too.
             self.idle.lock().clear();
+            self.database.lock().has_lost_connection = true;
             Err(path.network_failure().map_or(error, RemoteWriteError::Network))
         })
     }

@@ -34,6 +34,8 @@ pub struct SharedRemoteDatabaseState(Arc<Mutex<LearnedDatabaseProfile>>);
 pub(super) struct LearnedDatabaseProfile {
     pub(super) address: Option<SocketAddr>,
     pub(super) path_meter: PathMeter,
+    /// Whether a connection has broken since the uptime of the database was last fetched.
+    pub(super) has_lost_connection: bool,
     /// How far the database's clock is ahead of ours, if it reports its time.
     pub(super) clock_skew_ms: Option<i64>,
     pub(super) future_samples: FutureSamplePolicy,

@@ -20,6 +20,8 @@ pub(super) struct DecodedMessage {
     pub(super) id: ReceivedMessageId,
     /// `None` unless a node of this mesh sent it.
     pub(super) origin: Option<BatchOrigin>,
+    /// The agent that has asked for an end-to-end acknowledgement.
+    pub(super) ack_requester: Option<Arc<str>>,
     /// Empty if there is nothing to forward.
     pub(super) batches: Vec<Batch>,
 }
@@ -37,8 +39,15 @@ struct UnconfirmedInboundBatch {
     batch: Batch,
     /// Set for the first batch of a message.
     message_cost: Option<Box<MessageCost>>,
-    /// Whether this is the last batch of its message and has never been leased.
-    ends_message: bool,
+    /// `None` once it has been leased.
+    first_lease: Option<FirstLease>,
+}
+
+/// What is known about a batch when it is leased for the first time.
+pub(super) struct FirstLease {
+    /// Whether it is the last batch of its message.
+    pub(super) ends_message: bool,
+    pub(super) ack_requester: Option<Arc<str>>,
 }
 
 /// The unconfirmed batches. Keys are assigned in arrival order and never change.
@@ -91,7 +100,10 @@ impl SubscriptionBatchQueue {
     }
 
     /// Appends the batches of a message to their lane.
-    pub(super) fn add_message(&mut self, DecodedMessage { id, origin, batches }: DecodedMessage) {
+    pub(super) fn add_message(
+        &mut self,
+        DecodedMessage { id, origin, ack_requester, batches }: DecodedMessage,
+    ) {
         let Some(first_batch) = batches.first() else { return };
         let content = AcceptedBatch {
             lines: batches.iter().map(Batch::line_count).sum(),
@@ -115,7 +127,10 @@ impl SubscriptionBatchQueue {
                 lane,
                 batch,
                 message_cost: message_cost.take(),
-                ends_message: index == last_index,
+                first_lease: Some(FirstLease {
+                    ends_message: index == last_index,
+                    ack_requester: ack_requester.clone(),
+                }),
             };
             self.enqueue(key, entry);
         }
@@ -150,8 +165,8 @@ impl SubscriptionBatchQueue {
         }
     }
 
-    /// Leases the next batch. Also returns whether this is the first lease of its message's last batch.
-    pub(super) fn lease(&mut self, now: Instant) -> Option<(Lease, bool)> {
+    /// Leases the next batch.
+    pub(super) fn lease(&mut self, now: Instant) -> Option<(Lease, Option<FirstLease>)> {
         self.requeue_due_batches(now);
 
         let (key, mut entry) = self.dequeue()?;
@@ -159,12 +174,12 @@ impl SubscriptionBatchQueue {
             self.pacer.charge(cost.lane, &cost.content);
         }
 
-        let ends_message = std::mem::take(&mut entry.ends_message);
+        let first_lease = entry.first_lease.take();
         let lease = Lease::new(key, entry.batch.clone(), self.dropped_leases.clone());
 
         entry.batch.drop_plain_content();
         self.leased.insert(key, Box::new(entry));
-        Some((lease, ends_message))
+        Some((lease, first_lease))
     }
 
     /// Completes once a lease was dropped. Cancel-safe.

@@ -353,7 +353,7 @@ impl SubscriptionDriver {
         self.next_message += 1;
         self.last_arrival_at = Instant::now();
 
-        let ValidatedIncomingMessage { action, record, pending_originals, guard } =
+        let ValidatedIncomingMessage { action, record, pending_originals, guard, ack_requester } =
             self.validator.process(key, message);
         let origin = record.as_ref().map(|record| record.origin.clone());
         let mut unacked = UnackedInboundMessage {
@@ -417,7 +417,10 @@ impl SubscriptionDriver {
 
         self.update_blocked_flag();
         // `next_frame` waited for channel capacity, so this fails only if the subscription was dropped.
-        drop(self.messages.try_send(DecodedMessage { id: key, origin, batches }));
+        drop(
+            self.messages
+                .try_send(DecodedMessage { id: key, origin, ack_requester, batches }),
+        );
     }
 
     /// Applies the watermarks whose preceding messages are all done.

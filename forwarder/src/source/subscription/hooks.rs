@@ -60,6 +60,16 @@ pub trait DeliveryObserver: Send + Sync {
     /// Parses the watermark in a message. `None` if it is invalid, is only a probe, or belongs to another mesh.
     fn parse_watermark(self: Arc<Self>, json: &[u8]) -> Option<Box<dyn ReceivedWatermark>>;
 
+    /// Called before `batch` first goes to the next hop. `ack_requester` is the agent that has asked for an
+    /// acknowledgement of its message. The ACK waits for the future, which must complete within seconds.
+    fn keep_copy_if_needed(
+        &self,
+        _batch: &Batch,
+        _ack_requester: Option<&str>,
+    ) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     /// Records a finished message. Its ACK waits for the future, which must complete within seconds.
     fn record_delivered_message(&self, record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>>;
 }

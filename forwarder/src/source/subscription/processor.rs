@@ -30,12 +30,20 @@ pub(super) struct ValidatedIncomingMessage {
     pub(super) pending_originals: usize,
     /// Set if the observer tracks the message for an end-to-end acknowledgement.
     pub(super) guard: Option<BoxedMessageInProgressGuard>,
+    /// The agent that has asked for that acknowledgement.
+    pub(super) ack_requester: Option<Arc<str>>,
 }
 
 impl ValidatedIncomingMessage {
     /// The result for a message that has no sequence numbers to record.
     fn without_record(action: IncomingMessageAction) -> Self {
-        Self { action, record: None, pending_originals: 0, guard: None }
+        Self {
+            action,
+            record: None,
+            pending_originals: 0,
+            guard: None,
+            ack_requester: None,
+        }
     }
 }
 
@@ -125,6 +133,7 @@ impl IncomingMessageProcessor {
         if let Some(envelope) =
             BrokerMessageEnvelope::from_headers(|name| message.headers.get(name), &self.mesh)
         {
+            validated.ack_requester = envelope.ack_request.as_ref().map(|_| envelope.sender.into());
             validated.guard = self.hooks.observer.on_message_arrived(envelope);
         }
         validated
@@ -230,6 +239,7 @@ impl IncomingMessageProcessor {
             record,
             pending_originals,
             guard: None,
+            ack_requester: None,
         }
     }
 

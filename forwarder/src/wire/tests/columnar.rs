@@ -56,7 +56,8 @@ fn each_remote_write_chunk_becomes_its_own_batch() {
     batch.parts.push(BatchPart { seq: 6, ..batch.parts[0].clone() });
 
     let encoded = encode_message(&batch);
-    for (mesh, expected) in [("acme", &chunk[..]), ("other", b"f 1.5 1700000000.001\n")] {
+    let lines = b"h_sum 0 1700000000.001\nh_count 7 1700000000.001\nf 1.5 1700000000.001\n";
+    for (mesh, expected) in [("acme", &chunk[..]), ("other", lines)] {
         let batches = decode_in_mesh(&encoded, mesh).unwrap();
         let contents: Vec<_> = batches.iter().map(|decoded| &decoded.content[..]).collect();
         assert_eq!(contents, [expected; 2]);

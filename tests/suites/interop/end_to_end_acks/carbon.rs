@@ -89,14 +89,14 @@ impl AckedMesh {
     }
 
     /// Runs a command for the consumer `c1`.
-    fn run_on_c1(&self, command_line: &str) -> Output {
+    pub(super) fn run_on_c1(&self, command_line: &str) -> Output {
         let dir = self.file_path("c1");
         let arguments: Vec<_> = command_line.split(' ').chain(["--dir", &dir]).collect();
         run_packetboat(&arguments)
     }
 
     /// Restarts a carbon that has lost points, and expects them back without any command.
-    fn restart_carbon_and_wait_for_replay(&self, carbon: &mut CarbonCache) {
+    pub(super) fn restart_carbon_and_wait_for_replay(&self, carbon: &mut CarbonCache) {
         assert!(
             count_unwritten_points(&[carbon], &self.points, 0..self.sent_count) > 0,
             "carbon has lost nothing"
@@ -190,7 +190,7 @@ fn a_crash_while_the_consumers_are_stopped_is_replayed() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn a_crash_is_replayed_in_a_mesh_with_nodes_of_the_previous_release() {
-    crash_carbon_in_a_mesh_with_nodes_of("5e8b4c66");
+    crash_carbon_in_a_mesh_with_nodes_of("893710c4");
 }
 
 #[test]

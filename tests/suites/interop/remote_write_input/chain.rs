@@ -28,7 +28,7 @@ pub(super) enum MiddleHop {
 }
 
 /// A hub, and a broker that carries remote write unchanged.
-pub(super) const MIDDLE_HOPS: [MiddleHop; 2] = [MiddleHop::Hub, MiddleHop::Broker(", encoding: columnar")];
+pub(super) const MIDDLE_HOPS: [MiddleHop; 2] = [MiddleHop::Hub, MiddleHop::Broker("")];
 
 pub(super) struct RemoteWriteSite {
     pub(super) agent: PacketboatProcess,
@@ -251,7 +251,7 @@ fn an_outage_changes_nothing_through_a_hub() {
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn an_outage_changes_nothing_through_rabbitmq() {
-    assert_matches_direct_write(MiddleHop::Broker(", encoding: remote_write"));
+    assert_matches_direct_write(MiddleHop::Broker(""));
 }
 
 #[test]
@@ -399,7 +399,7 @@ fn a_node_of_the_older_release_0_1_0_gets_and_gives_every_float() {
     let today = packetboat::binary_path();
     for (binaries, middle) in [[&*old, &today], [&today, &old]]
         .into_iter()
-        .flat_map(|binaries| [(binaries, MiddleHop::Hub), (binaries, MiddleHop::Broker(""))])
+        .flat_map(|binaries| [(binaries, MiddleHop::Hub), (binaries, MiddleHop::Broker(", encoding: plain"))])
     {
         let central = start_database();
         let chain = RemoteWriteChain::start_with_binaries(

@@ -69,7 +69,7 @@ pub(crate) const KEYS: &[ConfigKeySpec] = &[
     nodes::OPEN,
     ConfigKeySpec::new("listen", ConfigValueType::Map(CONSUMER_KEYS), "The listeners. Default: none."),
     ConfigKeySpec {
-        description: "Retain the metrics delivered to a `ring` for replay, or `off`. Default: 6h with `acks: end-to-end`.",
+        description: "Retain the delivered metrics that no agent can replay, or `off`. Default: long enough for `replay_window`, and 6h with a `ring`.",
         ..spools::HOLD
     },
     graphite::REPLAY_WINDOW,
@@ -93,8 +93,6 @@ pub(crate) struct ConsumerConfigDraft<'c> {
     pub(crate) from: ConfigCheckResult<LocatedNodeName<'c>>,
     /// Its ring, and the spool that a ring needs.
     pub(crate) ring: Option<(Arc<HashRing>, SpoolSettingsDraft<'c>)>,
-    /// The `hold` of its ring.
-    pub(crate) hold: Option<HoldRetention>,
 }
 
 impl<'c> ConsumerConfigDraft<'c> {
@@ -116,21 +114,17 @@ impl<'c> ConsumerConfigDraft<'c> {
             Err(_) => None,
         };
 
-        let mut hold = None;
-        if let Some(value) = section.get("hold") {
-            match &ring {
-                Ok(Some((_, spool))) => {
-                    hold = spools::read_hold(value, Some(&spool.settings)).unwrap_or(None)
-                }
-                Ok(None) => {
-                    value.report_error(
-                        "has no effect without a `ring`",
-                        "set it on the links of the sending agents",
-                    );
-                }
-                Err(_) => {}
+        let hold = match section.get("hold") {
+            Some(value) => {
+                let spool = ring
+                    .as_ref()
+                    .ok()
+                    .and_then(Option::as_ref)
+                    .map(|(_, spool)| &spool.settings);
+                spools::read_hold(value, spool).unwrap_or(None)
             }
-        }
+            None => database.as_ref().and_then(HoldRetention::for_automatic_replay),
+        };
 
         let pacing = pacing::read_pacing(&section, database.as_ref());
         let mut connection = ConnectionSettingsDraft::read(&section, |_| node.client_tls());
@@ -148,6 +142,7 @@ impl<'c> ConsumerConfigDraft<'c> {
             queue: String::new(),
             pacing,
             database,
+            hold,
             rules,
             listen: node.listen_addresses(),
             tls: node.server_tls(),
@@ -159,7 +154,6 @@ impl<'c> ConsumerConfigDraft<'c> {
             node,
             connection,
             from,
-            hold,
             ring: ring.unwrap_or_default(),
         })
     }

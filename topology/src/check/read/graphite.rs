@@ -34,11 +34,13 @@ pub(crate) const CONFIRM: ConfigKeySpec = ConfigKeySpec::new(
 pub(crate) const REPLAY_WINDOW: ConfigKeySpec = ConfigKeySpec::new(
     "replay_window",
     ConfigValueType::AnyOf(&[ConfigValueType::Text, ConfigValueType::Switch]),
-    "How far back to replay deliveries when contact with a Graphite server breaks, or `off`. Default: 10m.",
+    "How far back to replay deliveries when contact with a Graphite server breaks, or `off`. Default: 10m, and `off` for the ports of carbon-aggregator.",
 );
 
 /// At its default rate of 500 updates per second, carbon needs this long for two passes over 150,000 series.
 const DEFAULT_REPLAY_WINDOW: Duration = Duration::from_secs(600);
+/// The ports of carbon-aggregator in the default carbon.conf.
+const AGGREGATOR_PORTS: [u16; 2] = [2023, 2024];
 
 const CONFIRM_MODES: [(&str, GraphiteConfirmMode); 2] =
     [("half-close", GraphiteConfirmMode::HalfClose), ("kernel", GraphiteConfirmMode::Kernel)];
@@ -109,7 +111,7 @@ pub(crate) fn read_graphite_database(
         .unwrap_or(GraphiteConfirmMode::HalfClose);
     let replay_window = section
         .read_if_valid("replay_window", read_replay_window)
-        .unwrap_or(Some(DEFAULT_REPLAY_WINDOW));
+        .unwrap_or_else(|| default_replay_window(&endpoints));
     let web = section
         .read_if_valid("graphite_web", graphite_web::read_graphite_web)
         .map(Box::new);
@@ -125,6 +127,17 @@ pub(crate) fn read_graphite_database(
         replay_window,
         web,
     }))
+}
+
+/// An aggregator would add the replayed values to its sums.
+fn default_replay_window(endpoints: &[Endpoint]) -> Option<Duration> {
+    if endpoints
+        .iter()
+        .any(|endpoint| AGGREGATOR_PORTS.contains(&endpoint.port))
+    {
+        return None;
+    }
+    Some(DEFAULT_REPLAY_WINDOW)
 }
 
 fn read_replay_window(value: &ConfigValue<'_>) -> ConfigCheckResult<Option<Duration>> {

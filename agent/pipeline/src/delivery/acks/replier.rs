@@ -186,6 +186,11 @@ impl AckReplier {
         }
     }
 
+    /// Whether any agent wants replies.
+    pub(crate) fn has_recipients(&self) -> bool {
+        !self.senders.lock().is_empty()
+    }
+
     /// Records the arrival of a message. The caller has checked that its sender is in the topology.
     pub(crate) fn on_message_received(&self, envelope: BrokerMessageEnvelope<'_>) {
         let mut senders = self.senders.lock();

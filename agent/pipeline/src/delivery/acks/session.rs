@@ -18,6 +18,8 @@ const FIRST_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(8);
 /// The additional delay after a rejection, which the broker logs each time.
 const REJECTION_DELAY: Duration = Duration::from_secs(15);
+/// Without an `acks` setting, a rejection may be permanent, so the delay doubles up to this limit.
+const MAX_REJECTION_DELAY: Duration = Duration::from_secs(300);
 
 /// The successive sessions with one broker.
 pub(super) struct AckSessionConnector<'a, C> {
@@ -30,6 +32,7 @@ pub(super) struct AckSessionConnector<'a, C> {
     backoff: ReconnectBackoff,
     /// The delay before the next connection attempt.
     delay: Duration,
+    rejection_delay: Duration,
     /// Whether the last session ended with an ERROR. A broker that shuts down may send one too.
     had_error: bool,
     /// Whether a session has failed, and none has been accepted since.
@@ -52,6 +55,7 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
             direction,
             backoff: ReconnectBackoff::new(FIRST_RECONNECT_DELAY, MAX_RECONNECT_DELAY),
             delay: Duration::ZERO,
+            rejection_delay: REJECTION_DELAY,
             had_error: false,
             has_failed: false,
         }
@@ -91,10 +95,16 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
         self.connector.clone()
     }
 
+    /// Records that the broker has confirmed a use of a reply queue.
+    pub(super) fn on_accepted(&self) {
+        self.acks.record_reply_queue_acceptance(self.broker, self.direction);
+    }
+
     /// Records that nothing prevents the use of the reply queues.
     pub(super) fn reset_failures(&mut self) {
         self.had_error = false;
         self.has_failed = false;
+        self.rejection_delay = REJECTION_DELAY;
 
         self.connector.on_delivery();
         self.backoff.on_delivery();
@@ -120,7 +130,10 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
                 tracing::debug!(broker = self.broker, "the broker rejects the reply queue; backing off");
                 self.acks
                     .set_reply_queue_rejection(self.broker, self.direction, Some(error));
-                self.delay += REJECTION_DELAY;
+                self.delay += self.rejection_delay;
+                if self.acks.is_negotiating(self.broker) {
+                    self.rejection_delay = MAX_REJECTION_DELAY.min(2 * self.rejection_delay);
+                }
             }
             self.had_error = true;
         }

@@ -1,5 +1,6 @@
 //! Connects one run of a link to its acknowledgements: it paces the link's source, and supplies its sink's requests.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::time::Duration;
 
@@ -7,10 +8,12 @@ use forwarder::catch_up::CatchUpPacer;
 use forwarder::endpoints::EndpointHealth;
 use forwarder::sink::stomp::EndToEndAckRequester;
 use forwarder::wire::EndToEndAckRequest;
-use forwarder::{Batch, Clock, Epoch, Lane, Lease, Receipt, Source, SourceError};
-use spool::{LinkIndex, SpoolHandle};
+use forwarder::{Batch, Clock, Epoch, Lane, Lease, LinkState, LinkWatch, Receipt, Source, SourceError};
+use spool::{LinkIndex, LinkMode, SpoolHandle};
 use tokio::time::{Instant, timeout};
+use topology::model::{Link, LinkEncoding};
 
+use super::negotiation::{LinkObservation, ModeNegotiation};
 use super::window::POLL_INTERVAL;
 use super::{AckTracker, LinkAckState, ReplyQueueDirection};
 
@@ -19,6 +22,8 @@ use super::{AckTracker, LinkAckState, ReplyQueueDirection};
 const MIN_DELAYED_BATCH_AGE: Duration = Duration::from_secs(10);
 /// A window holds at least this many columnar messages per reader, so that all readers stay busy and acknowledge often.
 const MESSAGES_PER_READER: usize = 4;
+/// How often a link reconsiders its mode while no replies arrive.
+const MODE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A link to a broker that expects end-to-end acknowledgements for one of its queues.
 #[derive(Clone)]
@@ -29,6 +34,8 @@ pub struct EndToEndAckLink {
     pub name: String,
     /// The broker's name in the topology.
     pub broker: String,
+    /// The link's settings from the topology.
+    pub settings: Link,
     /// Retains the unacknowledged batches.
     pub spool: SpoolHandle,
     /// The backlog's index in `spool`.
@@ -58,15 +65,105 @@ impl EndToEndAckLink {
         self.with_state(|state| {
             let readers = std::mem::take(&mut state.readers);
             let columnar_support = std::mem::take(&mut state.columnar_support);
+            let negotiation = state.negotiation.take().unwrap_or_else(ModeNegotiation::new);
             *state = LinkAckState {
                 readers,
                 columnar_support,
+                negotiation: self.settings.negotiates_acks.then_some(negotiation),
                 run: Some(run),
                 pacer: self.pacer.clone(),
                 endpoint_health: self.endpoint_health.clone(),
                 ..LinkAckState::default()
             };
         });
+        self.update_mode(Duration::ZERO);
+    }
+
+    /// Keeps the mode up to date while the link that `watch` describes is running.
+    pub(crate) async fn negotiate(&self, watch: &LinkWatch) -> Infallible {
+        loop {
+            let started_at = Instant::now();
+            timeout(MODE_UPDATE_INTERVAL, self.acks.reply_received.notified())
+                .await
+                .ok();
+
+            // Neither an outage nor a suspended process says anything about the readers.
+            let was_cut_off = self
+                .endpoint_health
+                .cut_off_at()
+                .is_some_and(|time| time >= started_at);
+            if watch.status().state == LinkState::Up && !was_cut_off {
+                self.update_mode(started_at.elapsed().min(MODE_UPDATE_INTERVAL));
+            } else {
+                self.update_mode(Duration::ZERO);
+            }
+        }
+    }
+
+    /// Passes what has happened to the negotiation, and applies the resulting mode.
+    fn update_mode(&self, connected_for: Duration) {
+        let is_denied = self.is_reply_queue_rejected();
+        let findings = self.spool.take_ack_findings(self.link_index);
+        let sends_text = self.settings.encoding == LinkEncoding::Plain;
+
+        self.with_state(|state| {
+            let observation = LinkObservation {
+                connected_for,
+                has_reply: std::mem::take(&mut state.has_new_reply),
+                is_denied,
+                may_be_shared: sends_text && !state.has_failing_reader(),
+                findings,
+            };
+
+            let previous_mode = state.mode();
+            if let Some(negotiation) = &mut state.negotiation {
+                negotiation.observe(observation, Instant::now());
+            }
+            let mode = state.mode();
+            let suspects_sharing = state
+                .negotiation
+                .as_ref()
+                .is_some_and(ModeNegotiation::suspects_sharing);
+            self.spool.set_link_mode(self.link_index, mode, suspects_sharing);
+
+            if mode != previous_mode {
+                tracing::info!(link = self.name, %mode, "the link has changed its mode");
+            }
+            if mode != previous_mode && mode != LinkMode::EndToEnd {
+                self.pacer.set_feedback(None);
+            }
+            if mode.has_given_up_on_replies() {
+                state.established_at = None;
+            }
+        });
+    }
+
+    /// Whether the link chooses between columnar messages and text by itself.
+    fn negotiates_encoding(&self) -> bool {
+        !self.settings.is_encoding_explicit
+    }
+
+    fn expects_first_reply(&self) -> bool {
+        let expects_reply = |state: &mut LinkAckState| {
+            state
+                .negotiation
+                .as_ref()
+                .is_some_and(ModeNegotiation::expects_first_reply)
+        };
+        self.with_state(expects_reply).unwrap_or(false)
+    }
+
+    /// Waits briefly for the broker's response to the reply queue. A reader keeps its own copy only of the messages that
+    /// request no acknowledgement, so a link that is about to be denied must not request any. Cancel-safe.
+    async fn wait_for_reply_queue(&self) {
+        while self.expects_first_reply() {
+            let verdict = self
+                .acks
+                .wait_for_reply_queue_verdict(&self.broker, ReplyQueueDirection::Receive);
+            if timeout(POLL_INTERVAL, verdict).await.is_ok() {
+                return self.update_mode(Duration::ZERO);
+            }
+        }
     }
 
     /// Runs `action` on the link's state under the lock. Returns `None` if a reload has removed the link.
@@ -78,11 +175,9 @@ impl EndToEndAckLink {
 
     /// Whether the broker does not let this agent read its reply queue.
     fn is_reply_queue_rejected(&self) -> bool {
-        let state = self.acks.state.lock();
-        state
-            .rejections
-            .keys()
-            .any(|(broker, direction)| *broker == self.broker && *direction == ReplyQueueDirection::Receive)
+        self.acks
+            .may_use_reply_queues(&self.broker, ReplyQueueDirection::Receive)
+            == Some(false)
     }
 
     /// Waits until `lane` may send more. Cancel-safe.
@@ -90,6 +185,11 @@ impl EndToEndAckLink {
         loop {
             // Subscribe before polling, so that a reply in between is not missed.
             let next_reply = self.acks.reply_received.notified();
+
+            let is_fallback = self.acks.mode(&self.name) != Some(LinkMode::EndToEnd);
+            if is_fallback && !self.expects_first_reply() {
+                return;
+            }
 
             let is_open = self.with_state(|state| {
                 // Fresh metrics never wait for readers that may be unable to acknowledge.
@@ -163,6 +263,9 @@ impl EndToEndAckRequester for LaneAckRequester {
 
     fn columnar_message_bytes(&self) -> Option<usize> {
         self.link.with_state(|state| {
+            if self.link.negotiates_encoding() && !state.is_read_only_by_nodes() {
+                return None;
+            }
             if !state
                 .columnar_support
                 .poll_is_supported(&self.link.name, &state.readers, Instant::now())
@@ -173,6 +276,20 @@ impl EndToEndAckRequester for LaneAckRequester {
             let messages_per_window = MESSAGES_PER_READER * state.readers.len().max(1);
             Some(state.window.limit_bytes(self.lane) / messages_per_window)
         })?
+    }
+
+    fn fallback_encoding(&self, batch: &Batch) -> LinkEncoding {
+        if !self.link.negotiates_encoding() {
+            return LinkEncoding::RemoteWrite;
+        }
+
+        // Text would lose data that the database can store. That is the lesser evil only if another program evidently
+        // takes some of the messages.
+        let is_shared = self.link.acks.mode(&self.link.name) == Some(LinkMode::Shared);
+        if self.link.settings.leads_to_remote_write && !is_shared && batch.loses_data_as_lines() {
+            return LinkEncoding::RemoteWrite;
+        }
+        LinkEncoding::Plain
     }
 }
 
@@ -205,6 +322,7 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
             return self.source.lease().await;
         };
         self.is_window_closed = true;
+        link.wait_for_reply_queue().await;
         link.wait_for_window(self.lane, self.is_catching_up).await;
         self.is_window_closed = false;
 

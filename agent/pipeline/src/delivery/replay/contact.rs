@@ -11,6 +11,7 @@ use forwarder::Clock;
 use forwarder::sink::graphite::{
     ContactLost, GraphiteContact, GraphiteSocketConnector, GraphiteUpstreamEvent, GraphiteUpstreamObserver,
 };
+use forwarder::sink::prometheus::DurabilityEvent;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -68,7 +69,7 @@ pub(super) struct ContactWatches {
 }
 
 /// Receives the events of one link or consumer.
-struct LinkContactObserver {
+pub struct LinkContactObserver {
     replays: ReplayManager,
     link: String,
     clock: Clock,
@@ -87,9 +88,23 @@ impl GraphiteUpstreamObserver for LinkContactObserver {
     }
 }
 
+impl LinkContactObserver {
+    /// Receives an `event` from the remote write database at `server`.
+    pub(crate) fn on_durability_event(&self, server: &Endpoint, event: DurabilityEvent) {
+        let Self { replays, link, clock } = self;
+        replays.update_coordinator(|coordinator| {
+            coordinator.on_durability_event(link, &server.to_string(), event, clock.now());
+        });
+
+        if matches!(event, DurabilityEvent::Uptime(_)) && replays.has_break_awaiting_replay() {
+            replays.break_recorded.notify_one();
+        }
+    }
+}
+
 impl ReplayManager {
-    /// Creates the observer for the Graphite servers of `link`.
-    pub fn observe_link(&self, link: &str, clock: &Clock) -> Arc<dyn GraphiteUpstreamObserver> {
+    /// Creates the observer for the database of `link`.
+    pub fn observe_link(&self, link: &str, clock: &Clock) -> Arc<LinkContactObserver> {
         Arc::new(LinkContactObserver {
             replays: self.clone(),
             link: link.to_owned(),
@@ -126,6 +141,7 @@ impl ReplayManager {
         self.update_coordinator(|coordinator| coordinator.record_break(link, server, cause, clock.now()));
         if self.has_break_awaiting_replay() {
             self.break_recorded.notify_one();
+            self.evidence_needed.notify_one();
         }
     }
 

@@ -1,16 +1,18 @@
 //! Turns each break in the contact with a Graphite server into a replay request, and tracks the requests. No I/O.
 
+mod holders;
 mod renamed_links;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use forwarder::sink::prometheus::DurabilityEvent;
 use forwarder::{TimeRange, WallTime};
 use tokio::time::Instant;
 
 use super::contact::WatchedServer;
 use super::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
-use super::plan::{NodeReplaySettings, UpstreamBacklogRef};
+use super::plan::{LinkReplaySettings, NodeReplaySettings, UpstreamBacklogRef};
 use super::state::{
     AgentSpoolTimes, ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord,
     ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
@@ -25,6 +27,8 @@ const MAX_HISTORY_ENTRIES: usize = 100;
 const MAX_MANUAL_REPLAYS: usize = 8;
 /// A site that was cut off for long may have more requests. The oldest go first.
 const MAX_REQUESTS_PER_REPLY: usize = 256;
+/// VictoriaMetrics is unreachable if it has neither confirmed more samples nor proved to be running for this long.
+const UNCHECKED_DELIVERY_AGE: Duration = Duration::from_secs(60);
 
 /// The writer's side of all replays.
 #[derive(Debug, Default)]
@@ -34,6 +38,8 @@ pub(super) struct ReplayCoordinator {
     pub(super) needs_saving: bool,
     /// By agent name.
     clocks: BTreeMap<String, AgentClockSample>,
+    /// The links whose remote write database stores samples before it confirms them.
+    durable_links: BTreeSet<String>,
 }
 
 /// The clock of an agent, according to its latest watermark.
@@ -54,7 +60,22 @@ impl ReplayCoordinator {
                 source.state = ReplaySourceState::Expired;
             }
         }
+        self.state
+            .held_by_ms
+            .retain(|holder, _| holder.is_empty() || plan.has_manual_source(holder));
+        self.durable_links.retain(|link| {
+            plan.database_links
+                .get(link)
+                .is_some_and(LinkReplaySettings::is_remote_write)
+        });
         self.plan = plan;
+    }
+
+    fn is_remote_write_link(&self, link: &str) -> bool {
+        self.plan
+            .database_links
+            .get(link)
+            .is_some_and(LinkReplaySettings::is_remote_write)
     }
 
     /// Continues from `saved_state`. The restart is a break for all servers but the `still_watched` ones.
@@ -70,8 +91,14 @@ impl ReplayCoordinator {
             ContactBreakCause::WriterCrashed
         };
         self.state = DatabaseRecoveryHistory { has_stopped_cleanly: false, ..saved_state };
+        self.restore_holders(cause == ContactBreakCause::WriterStopped);
 
         for (link, servers) in self.state.delivered_ms.clone() {
+            // VictoriaMetrics will tell whether it has restarted.
+            if self.is_remote_write_link(&link) {
+                continue;
+            }
+
             for server in servers.keys() {
                 if !still_watched.iter().any(|watched| watched.is(&link, server)) {
                     self.record_break(&link, server, cause, now);
@@ -97,7 +124,7 @@ impl ReplayCoordinator {
 
     /// Requests a replay of the deliveries to `server` that are not safe yet, if there are any.
     pub(super) fn record_break(&mut self, link: &str, server: &str, cause: ContactBreakCause, now: WallTime) {
-        let Some(settings) = self.plan.graphite_links.get(link).cloned() else {
+        let Some(settings) = self.plan.database_links.get(link).cloned() else {
             return;
         };
         let Some(delivered_at) = self.take_last_delivery(link, server) else {
@@ -111,13 +138,45 @@ impl ReplayCoordinator {
         let first_ms = delivered_at - window;
 
         // Competing consumers deliver for a while longer when all are stopped in turn, and may not return.
-        let last_ms = if cause == ContactBreakCause::WriterStopped {
+        let last_ms = if matches!(cause, ContactBreakCause::WriterStopped | ContactBreakCause::Restarted) {
             now.min(delivered_at + window)
         } else {
             now
         };
 
         self.record_loss(link, server, cause, TimeRange { first: first_ms, last: last_ms }, now);
+    }
+
+    /// Follows the remote write database of `link`, and requests a replay if it has restarted too soon after a delivery.
+    pub(super) fn on_durability_event(
+        &mut self,
+        link: &str,
+        server: &str,
+        event: DurabilityEvent,
+        now: WallTime,
+    ) {
+        match event {
+            DurabilityEvent::Delivered => self.record_delivery(link, server, now),
+            DurabilityEvent::Stored => drop(self.take_last_delivery(link, server)),
+            DurabilityEvent::Durable => {
+                self.durable_links.insert(link.to_owned());
+                self.take_last_delivery(link, server);
+            }
+            DurabilityEvent::Uptime(uptime) => {
+                self.durable_links.remove(link);
+
+                // The uptime is rounded down, so the start may have been a little earlier.
+                let started_at = now - uptime;
+                let delivered_at = self
+                    .state
+                    .delivered_ms
+                    .get(link)
+                    .and_then(|servers| servers.get(server));
+                if delivered_at.is_some_and(|&time| time < started_at) {
+                    self.record_break(link, server, ContactBreakCause::Restarted, now);
+                }
+            }
+        }
     }
 
     /// Requests a replay of the deliveries that carbon has dropped.
@@ -157,7 +216,7 @@ impl ReplayCoordinator {
             first_ms,
             last_ms,
             state: RestartRecoveryState::Waiting,
-            expects_replay: self.plan.watch_settings(link).is_some(),
+            expects_replay: self.plan.automatic_sources(link).is_ok(),
             replay: None,
             ended_ms: None,
             reason: None,
@@ -212,7 +271,8 @@ impl ReplayCoordinator {
         tracing::info!(
             link = restart.link,
             server = restart.server,
-            "Graphite {}, because {}; replaying the latest deliveries",
+            "{} {}, because {}; replaying the latest deliveries",
+            restart.cause.database(),
             restart.cause.describe_effect(),
             restart.cause.describe()
         );
@@ -220,25 +280,45 @@ impl ReplayCoordinator {
         let mut replay =
             new_replay(TimeRange { first: restart.first_ms, last: restart.last_ms }, sources, now);
         replay.link = Some(restart.link.clone());
+        let mut has_evidence = !self.plan.has_competitors || restart.cause.proves_loss();
         for replaced in self
             .state
             .replays
             .extract_if(.., |earlier| Some(earlier.id) == restart.replay)
         {
             replay.failed_attempts = replaced.failed_attempts.saturating_add(1);
+            has_evidence |= !replaced.awaits_evidence && replaced.has_source(&self.plan.node);
         }
 
         restart.state = RestartRecoveryState::Replaying;
         restart.replay = Some(replay.id);
+        self.state.restarts[index].reason = self.describe_unheld_deliveries(replay.first_ms);
+
         self.state.replays.insert(0, replay);
+        self.omit_needless_sources(0);
+        let replay = &mut self.state.replays[0];
+        replay.awaits_evidence = !has_evidence && replay.has_source(&self.plan.node);
     }
 
-    /// This node's backlogs whose replays have not finished.
-    pub(super) fn own_links_awaiting_replay(&self) -> Vec<String> {
+    /// This node's backlogs whose replays have not finished, or may be requested once VictoriaMetrics is back.
+    pub(super) fn own_links_awaiting_replay(&self, now: WallTime) -> Vec<String> {
         let sources = self.state.replays.iter().flat_map(|replay| &replay.sources);
         let own_sources =
             sources.filter(|source| source.agent == self.plan.node && source.state.is_pending());
-        own_sources.map(|source| source.backlog.clone()).collect()
+        let mut backlogs: Vec<_> = own_sources.map(|source| source.backlog.clone()).collect();
+
+        for (link, servers) in &self.state.delivered_ms {
+            if self.is_remote_write_link(link)
+                && servers
+                    .values()
+                    .any(|&time| now.since(time) >= UNCHECKED_DELIVERY_AGE)
+            {
+                let sources = self.plan.database_links[link].sources.iter();
+                let own_sources = sources.filter(|source| source.agent == self.plan.node);
+                backlogs.extend(own_sources.map(|source| source.backlog.clone()));
+            }
+        }
+        backlogs
     }
 
     /// A source holds back its own watermark too, but only once the request has reached it.
@@ -247,7 +327,8 @@ impl ReplayCoordinator {
             .state
             .replays
             .iter()
-            .filter(|replay| replay.link.as_deref() == Some(link))
+            // A consumer has only one link.
+            .filter(|replay| replay.link.as_deref().is_some_and(|name| name == link || self.plan.tracks_holders))
         {
             for source in replay.sources.iter().filter(|source| source.state.is_pending()) {
                 let Some(UpstreamBacklogRef { origins, .. }) =
@@ -284,6 +365,10 @@ impl ReplayCoordinator {
             .iter()
             .filter(|source| source.state != ReplaySourceState::Done);
         let Some(first_failure) = failed_sources.next() else {
+            if let Some(reason) = restart.reason.take() {
+                return restart.mark_unverified(reason, now);
+            }
+
             tracing::info!(link = restart.link, server = restart.server, "the replay is delivered");
             restart.state = RestartRecoveryState::Replayed;
             restart.ended_ms = Some(now);
@@ -317,9 +402,11 @@ impl ReplayCoordinator {
         for replay in self.state.replays.iter().filter(|replay| replay.is_manual()) {
             let covers_range =
                 replay.first_ms <= range.first && range.last <= replay.last_ms.min(replay.started_ms);
-            let covers_all_sites = replay.sources.len() >= self.plan.manual_sources.len();
+            let covers_all_sites =
+                replay.is_for_all_sites || replay.sources.len() >= self.plan.manual_sources.len();
             if covers_range
                 && covers_all_sites
+                && self.describe_unheld_deliveries(range.first).is_none()
                 && replay
                     .sources
                     .iter()
@@ -364,9 +451,15 @@ impl ReplayCoordinator {
             replay.expire_pending_sources();
         }
 
-        let replay = new_replay(range, &sources, now);
+        let replay = ReplayRequestProgress {
+            is_for_all_sites: site.is_none(),
+            ..new_replay(range, &sources, now)
+        };
         let id = replay.id;
         self.state.replays.insert(0, replay);
+        if site.is_none() {
+            self.omit_needless_sources(0);
+        }
         self.needs_saving = true;
         Ok(id)
     }
@@ -384,6 +477,10 @@ impl ReplayCoordinator {
 
         let mut requests = Vec::new();
         for replay in self.state.replays.iter().rev() {
+            if replay.awaits_evidence && agent == self.plan.node {
+                continue;
+            }
+
             for source in &replay.sources {
                 if source.agent != agent || !source.state.is_pending() {
                     continue;
@@ -426,11 +523,7 @@ impl ReplayCoordinator {
         }
 
         // An agent that reports no progress at all cannot replay on request.
-        for source in self.state.replays.iter_mut().flat_map(|replay| &mut replay.sources) {
-            if source.agent == report.sender && source.state == ReplaySourceState::Requested {
-                source.state = ReplaySourceState::Unsupported;
-            }
-        }
+        self.give_up_on_source(&report.sender);
     }
 
     pub(super) fn on_progress(
@@ -490,6 +583,10 @@ impl ReplayRequestProgress {
         self.link.is_none()
     }
 
+    fn has_source(&self, agent: &str) -> bool {
+        self.sources.iter().any(|source| source.agent == agent)
+    }
+
     /// Stops requesting the replay from the sources that have not finished it.
     fn expire_pending_sources(&mut self) {
         for source in &mut self.sources {
@@ -507,7 +604,8 @@ impl GraphiteRestartRecord {
             link = self.link,
             server = self.server,
             reason,
-            "Graphite {}, because {}; the latest deliveries are unverified",
+            "{} {}, because {}; the latest deliveries are unverified",
+            self.cause.database(),
             self.cause.describe_effect(),
             self.cause.describe()
         );
@@ -541,6 +639,8 @@ fn new_replay(range: TimeRange, sources: &[UpstreamBacklogRef], now: WallTime) -
         first_ms: range.first,
         last_ms: range.last,
         failed_attempts: 0,
+        awaits_evidence: false,
+        is_for_all_sites: false,
         sources: sources.iter().map(initial_progress).collect(),
     }
 }

@@ -39,7 +39,7 @@ impl HoldExpiryGuard {
             .read_with_consistency(ReadConsistency::Recent, |spool| spool.report())
             .await?;
 
-        let mut links = self.replays.coordinator.lock().own_links_awaiting_replay();
+        let mut links = self.replays.coordinator.lock().own_links_awaiting_replay(now);
         for link in report.links {
             let Some(is_queue_read) = self.acks.is_queue_read(&link.name) else {
                 continue;

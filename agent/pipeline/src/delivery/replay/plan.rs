@@ -3,25 +3,37 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use topology::model::{Agent, BacklogId, Consumer, GraphiteConfirmMode, NodeMeshContext};
+use topology::model::{
+    Agent, BacklogId, Consumer, DatabaseUpstream, Endpoint, GraphiteConfirmMode, NodeMeshContext,
+};
+
+/// The name of the backlog in which a consumer holds its own copies.
+pub const OWN_COPIES_BACKLOG: &str = "held";
+/// VictoriaMetrics writes what it has confirmed to disk within this time.
+const VICTORIA_METRICS_REPLAY_WINDOW: Duration = Duration::from_secs(30);
 
 /// The replay settings of one node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeReplaySettings {
     pub(super) node: String,
+    /// Whether the node is a consumer without a ring, whose metrics have different holders.
+    pub(super) tracks_holders: bool,
+    /// Whether other nodes write some of the metrics in the node's queue.
+    pub(super) has_competitors: bool,
     /// By link name.
-    pub(super) graphite_links: BTreeMap<String, LinkReplaySettings>,
+    pub(super) database_links: BTreeMap<String, LinkReplaySettings>,
     /// The sources for `packetboat replay`.
     pub(super) manual_sources: Vec<UpstreamBacklogRef>,
 }
 
-/// A link or a consumer that writes to Graphite.
+/// A link or a consumer that writes to a database.
 #[derive(Debug, Clone)]
 pub(super) struct LinkReplaySettings {
     /// `None` if automatic replays are off.
     pub(super) window: Option<Duration>,
-    pub(super) confirm: GraphiteConfirmMode,
-    pub(super) servers: Vec<String>,
+    /// `None` for remote write.
+    pub(super) confirm: Option<GraphiteConfirmMode>,
+    pub(super) servers: Vec<Endpoint>,
     pub(super) sources: Vec<UpstreamBacklogRef>,
 }
 
@@ -32,11 +44,32 @@ pub(super) struct UpstreamBacklogRef {
     pub(super) backlog: String,
     /// The sites whose metrics it carries. Empty for this node's own backlog, which carries all.
     pub(super) origins: Vec<String>,
-    /// Whether this node's link has `hold`, or another agent has a reply queue.
+    /// Whether its link has `hold` and, if it belongs to another agent, asks for replies.
     pub(super) can_replay: bool,
 }
 
 impl LinkReplaySettings {
+    fn new(database: &DatabaseUpstream, sources: Vec<UpstreamBacklogRef>) -> Self {
+        match database {
+            DatabaseUpstream::Graphite(graphite) => Self {
+                window: graphite.replay_window,
+                confirm: Some(graphite.confirm),
+                servers: graphite.endpoints.clone(),
+                sources,
+            },
+            DatabaseUpstream::Prometheus(upstream) => Self {
+                window: Some(VICTORIA_METRICS_REPLAY_WINDOW),
+                confirm: None,
+                servers: vec![upstream.url.endpoint.clone()],
+                sources,
+            },
+        }
+    }
+
+    pub(super) fn is_remote_write(&self) -> bool {
+        self.confirm.is_none()
+    }
+
     pub(super) fn replays_automatically(&self) -> bool {
         self.window.is_some() && self.sources.iter().any(|source| source.can_replay)
     }
@@ -45,29 +78,35 @@ impl LinkReplaySettings {
 impl NodeReplaySettings {
     /// The settings that the topology implies for `consumer`.
     pub fn for_consumer(mesh: &NodeMeshContext, consumer: &Consumer) -> Self {
-        let mut graphite_links = BTreeMap::new();
-        if let Some(graphite) = consumer.database.graphite() {
-            let link = LinkReplaySettings {
-                window: graphite.replay_window,
-                confirm: graphite.confirm,
-                servers: graphite.endpoints.iter().map(ToString::to_string).collect(),
-                sources: sources_from_feeds(mesh),
-            };
-            graphite_links.insert(consumer.name.clone(), link);
+        let mut sources = sources_from_feeds(mesh);
+        if consumer.hold.is_some() {
+            sources.push(UpstreamBacklogRef {
+                agent: consumer.name.clone(),
+                backlog: OWN_COPIES_BACKLOG.to_owned(),
+                origins: Vec::new(),
+                can_replay: true,
+            });
         }
 
+        let link = LinkReplaySettings::new(&consumer.database, sources.clone());
         Self {
             node: consumer.name.clone(),
-            graphite_links,
-            manual_sources: sources_from_feeds(mesh),
+            tracks_holders: true,
+            has_competitors: mesh.has_competitors,
+            database_links: [(consumer.name.clone(), link)].into(),
+            manual_sources: sources,
         }
     }
 
     /// The settings that the topology implies for `agent`.
     pub fn for_agent(mesh: &NodeMeshContext, agent: &Agent) -> Self {
-        let mut plan = Self { node: agent.name.clone(), ..Self::default() };
+        let mut plan = Self {
+            node: agent.name.clone(),
+            has_competitors: mesh.has_competitors,
+            ..Self::default()
+        };
         for link in &agent.forward {
-            let Some(graphite) = link.upstream.database().and_then(|database| database.graphite()) else {
+            let Some(database) = link.upstream.database() else {
                 continue;
             };
 
@@ -81,19 +120,20 @@ impl NodeReplaySettings {
                     can_replay: link.hold.is_some(),
                 };
 
-                plan.manual_sources.push(source.clone());
-                let graphite_link = LinkReplaySettings {
-                    window: graphite.replay_window,
-                    confirm: graphite.confirm,
-                    servers: graphite.endpoints.iter().map(ToString::to_string).collect(),
-                    sources: vec![source],
-                };
-                plan.graphite_links.insert(backlog, graphite_link);
+                if database.graphite().is_some() {
+                    plan.manual_sources.push(source.clone());
+                }
+                plan.database_links
+                    .insert(backlog, LinkReplaySettings::new(database, vec![source]));
             }
         }
 
         // A reader of a broker has only its own share of the queue, whereas the sites have everything.
-        if mesh.feeds.iter().any(|feed| feed.has_end_to_end_acks) {
+        if mesh
+            .feeds
+            .iter()
+            .any(|feed| feed.has_end_to_end_acks && feed.has_hold)
+        {
             if agent.is_consumer {
                 plan.manual_sources.clear();
             }
@@ -109,32 +149,34 @@ impl NodeReplaySettings {
     /// The sources for an automatic replay over `link`, or why there is none.
     pub(super) fn automatic_sources(&self, link: &str) -> Result<&[UpstreamBacklogRef], &'static str> {
         let link = self
-            .graphite_links
+            .database_links
             .get(link)
             .ok_or("the link is no longer in the topology")?;
         if link.window.is_none() {
             return Err("'replay_window' is off");
         }
         if !link.replays_automatically() {
-            return Err("a replay needs 'hold' on a direct link, or 'acks: end-to-end' on a broker");
+            return Err("'hold' is off");
         }
         Ok(&link.sources)
     }
 
-    /// The window and the confirmation mode of `link`, if it replays automatically.
+    /// The window and the confirmation mode of `link`, if it replays automatically to Graphite.
     pub(super) fn watch_settings(&self, link: &str) -> Option<(Duration, GraphiteConfirmMode)> {
         let settings = self
-            .graphite_links
+            .database_links
             .get(link)
             .filter(|settings| settings.replays_automatically())?;
-        Some((settings.window?, settings.confirm))
+        Some((settings.window?, settings.confirm?))
     }
 
     /// The links that replay automatically to `server`.
     pub(super) fn links_replaying_to(&self, server: &str) -> Vec<String> {
         let mut links = Vec::new();
-        for (link, settings) in &self.graphite_links {
-            if settings.replays_automatically() && settings.servers.iter().any(|name| name == server) {
+        for (link, settings) in &self.database_links {
+            if settings.replays_automatically()
+                && settings.servers.iter().any(|endpoint| endpoint.to_string() == server)
+            {
                 links.push(link.clone());
             }
         }
@@ -143,7 +185,7 @@ impl NodeReplaySettings {
 
     /// `None` if the backlog is no longer in the topology.
     pub(super) fn find_source(&self, agent: &str, backlog: &str) -> Option<&UpstreamBacklogRef> {
-        let automatic_sources = self.graphite_links.values().flat_map(|link| &link.sources);
+        let automatic_sources = self.database_links.values().flat_map(|link| &link.sources);
         automatic_sources
             .chain(&self.manual_sources)
             .find(|source| source.agent == agent && source.backlog == backlog)
@@ -162,7 +204,7 @@ fn sources_from_feeds(mesh: &NodeMeshContext) -> Vec<UpstreamBacklogRef> {
             agent: feed.sender.clone(),
             backlog: feed.backlog.clone(),
             origins: feed.origins.clone(),
-            can_replay: feed.has_end_to_end_acks,
+            can_replay: feed.has_end_to_end_acks && feed.has_hold,
         });
     }
     sources

@@ -17,7 +17,7 @@ use crate::state_file;
 /// The file in the spool directory that contains the [`DatabaseRecoveryHistory`].
 const STATE_FILE: &str = "restarts.json";
 /// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A writer's record of deliveries, restarts and replays. All times are on the writer's clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +27,9 @@ pub struct DatabaseRecoveryHistory {
     pub(super) has_stopped_cleanly: bool,
     /// The latest delivery that is neither safe nor covered by a break, by link and server.
     pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, WallTime>>,
+    /// For a consumer: when it last wrote a batch that each node holds. The empty name stands for nobody.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) held_by_ms: BTreeMap<String, WallTime>,
     /// By agent name.
     pub(super) agent_spools: BTreeMap<String, AgentSpoolTimes>,
     /// By link, the timestamp of carbon's latest report of an overflow that has a replay. This is on carbon's clock.
@@ -74,7 +77,7 @@ pub struct GraphiteRestartRecord {
     pub replay: Option<u32>,
     /// When it became replayed or unverified.
     pub ended_ms: Option<WallTime>,
-    /// Why it is unverified.
+    /// Why it is unverified, or will be once its replay has finished.
     pub reason: Option<String>,
 }
 
@@ -100,6 +103,8 @@ pub enum ContactBreakCause {
     LinkReplaced,
     /// carbon has reported that its cache overflowed, which is repaired like a break.
     CacheOverflow,
+    /// VictoriaMetrics has started since the last delivery.
+    Restarted,
     /// The record is from another release.
     #[default]
     #[serde(other)]
@@ -115,6 +120,7 @@ impl ContactBreakCause {
             Self::WriterCrashed => "this node crashed and could not watch it",
             Self::LinkReplaced => "the link that watched it was replaced",
             Self::CacheOverflow => "its cache was full",
+            Self::Restarted => "it has restarted",
             Self::Unknown => "contact was lost",
         }
     }
@@ -127,9 +133,24 @@ impl ContactBreakCause {
         }
     }
 
+    /// The kind of database that is affected.
+    pub fn database(self) -> &'static str {
+        match self {
+            Self::Restarted => "VictoriaMetrics",
+            _ => "Graphite",
+        }
+    }
+
+    /// Whether the database itself has shown that it lost metrics.
+    pub(super) fn proves_loss(self) -> bool {
+        matches!(self, Self::CacheOverflow | Self::Restarted)
+    }
+
     pub(super) fn to_evidence(self) -> DatabaseRestartEvidence {
         match self {
-            Self::ConnectionLost | Self::CacheOverflow | Self::Unknown => DatabaseRestartEvidence::Refused,
+            Self::ConnectionLost | Self::CacheOverflow | Self::Restarted | Self::Unknown => {
+                DatabaseRestartEvidence::Refused
+            }
             Self::WriterStopped | Self::LinkReplaced => DatabaseRestartEvidence::WriterRebooted,
             Self::WriterCrashed => DatabaseRestartEvidence::WriterCrashed,
         }
@@ -171,6 +192,12 @@ pub struct ReplayRequestProgress {
     pub(crate) last_ms: WallTime,
     /// The number of unfinished replays that this replay has replaced after another break.
     pub failed_attempts: u32,
+    /// Whether the writer's own copies are waiting for evidence that the server has restarted.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) awaits_evidence: bool,
+    /// Whether an operator has requested it from all sites. `sources` omits those that hold nothing of the range.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) is_for_all_sites: bool,
     /// The progress of each backlog that must take part.
     pub sources: Vec<ReplaySourceProgress>,
 }
@@ -242,7 +269,7 @@ impl ReplaySourceProgress {
             }
             ReplaySourceState::Partial => "no longer held the whole range",
             ReplaySourceState::Unsupported => {
-                "cannot replay: that needs 0.4.0, 'hold' and, behind a broker, 'acks: end-to-end'"
+                "cannot replay: that needs 'hold' and, behind a broker, end-to-end acknowledgements"
             }
             ReplaySourceState::Expired => "was removed, or did not finish before newer requests",
         }

@@ -39,6 +39,10 @@ pub(super) struct WatermarkClaim {
     #[serde(skip_serializing_if = "SeqRangeSet::is_empty")]
     #[serde(rename = "tickets")]
     pub(super) send_seqs: SeqRangeSet,
+    /// Whether the link has fallen back, and counts the broker's receipts as delivery. Its next watermark that is not
+    /// provisional accounts for the same messages, and replaces this one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_provisional: bool,
     /// The total number of lines that the backlog has delivered to a broker. It shows how large the messages are.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) lines: Option<u64>,

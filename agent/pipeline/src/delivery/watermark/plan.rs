@@ -91,6 +91,16 @@ pub enum OutletNextHop {
     Database(String),
 }
 
+impl OutletNextHop {
+    /// The name of the queue, if the next hop is a broker.
+    pub fn broker_queue(&self) -> Option<&str> {
+        match self {
+            Self::Broker { queue, .. } => Some(queue),
+            Self::Node | Self::Database(_) => None,
+        }
+    }
+}
+
 /// The watermark plan for a `node` that is not an origin.
 fn build_watermark_plan(mesh: &NodeMeshContext, node: &str, outlets: Vec<NodeEgressRoute>) -> WatermarkPlan {
     let members = &mesh.roster.members;

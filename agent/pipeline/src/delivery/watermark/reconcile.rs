@@ -16,7 +16,7 @@
 //!
 //! Other links list no messages, so their watermarks pass straight through `pending`. A link with end-to-end
 //! acknowledgements needs this module in only two cases: it lists the messages that were sent before the
-//! acknowledgements began, and a standby consumer gets its watermarks from the competing consumers.
+//! acknowledgements began or during a fallback, and a standby consumer gets its watermarks from the competing consumers.
 
 mod competitors;
 mod overdue;

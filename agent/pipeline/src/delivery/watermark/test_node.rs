@@ -20,7 +20,7 @@ use crate::links::consume;
 
 /// The site `us`, a broker and three consumers.
 pub const BROKER_TOPOLOGY: &str = "mesh: m
-brokers: { mq: { urls: [stomp://mq] } }
+brokers: { mq: { urls: [stomp://mq], acks: broker } }
 agents: { us: { host: us, forward: { to: mq } } }
 consumers:
   c1: { host: c1, from: mq, graphite: [g] }
@@ -108,6 +108,7 @@ impl WatermarkTestNode {
         let update = OutletUpdate {
             watermarks,
             sent_messages: Some((sent_seqs.clone(), 100 * sent_seqs.count())),
+            is_provisional: false,
             is_drained: self.is_drained,
             outlook: self.outlook,
             replays: self.replay_lines.map(|_| vec![replay]),

@@ -87,7 +87,7 @@ impl AckReplier {
         stop: &CancellationToken,
     ) -> Result<(), UpstreamSessionError> {
         if let Some(result) = stop
-            .run_until_cancelled(self.send_initial_replies(&mut connection, spool, clock))
+            .run_until_cancelled(self.send_initial_replies(&mut connection, acks, spool, clock))
             .await
         {
             result?;
@@ -177,6 +177,7 @@ impl AckReplier {
     async fn send_initial_replies(
         &self,
         connection: &mut StompClientConnection,
+        acks: &AckTracker,
         spool: &SpoolHandle,
         clock: &Clock,
     ) -> Result<(), UpstreamSessionError> {
@@ -184,6 +185,11 @@ impl AckReplier {
         for _ in 0..expected_receipts {
             self.send_due_replies_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock)
                 .await?;
+
+            // That call also returns without a receipt, once no agent wants replies.
+            if self.prune_and_find_next_reply_time().is_some() {
+                acks.record_reply_queue_acceptance(&self.broker, ReplyQueueDirection::Send);
+            }
         }
         Ok(())
     }

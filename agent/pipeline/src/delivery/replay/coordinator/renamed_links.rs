@@ -15,7 +15,7 @@ impl ReplayCoordinator {
     fn reassign_pending_replays(&mut self) {
         for restart in std::mem::take(&mut self.state.restarts) {
             let is_orphaned =
-                restart.state.is_pending() && !self.plan.graphite_links.contains_key(&restart.link);
+                restart.state.is_pending() && !self.plan.database_links.contains_key(&restart.link);
             let successors = if is_orphaned {
                 self.plan.links_replaying_to(&restart.server)
             } else {
@@ -39,7 +39,7 @@ impl ReplayCoordinator {
     fn replay_unsafe_deliveries_of_removed_links(&mut self, now: WallTime) {
         let mut deliveries = Vec::new();
         self.state.delivered_ms.retain(|link, servers| {
-            let is_configured = self.plan.graphite_links.contains_key(link);
+            let is_configured = self.plan.database_links.contains_key(link);
             if !is_configured {
                 deliveries.extend(std::mem::take(servers));
             }

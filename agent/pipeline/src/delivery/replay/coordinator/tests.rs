@@ -1,8 +1,7 @@
 use tokio::time::advance;
-use topology::model::GraphiteConfirmMode;
+use topology::model::{Endpoint, GraphiteConfirmMode};
 
 use super::*;
-use crate::delivery::replay::plan::LinkReplaySettings;
 
 const WINDOW: Duration = Duration::from_secs(600);
 const START: WallTime = WallTime(1_800_000_000_000);
@@ -23,12 +22,12 @@ impl CoordinatorFixture {
         }];
         let plan = NodeReplaySettings {
             manual_sources: sources.clone(),
-            graphite_links: [(
+            database_links: [(
                 "c1".to_owned(),
                 LinkReplaySettings {
                     window,
-                    confirm: GraphiteConfirmMode::HalfClose,
-                    servers: vec!["a".to_owned()],
+                    confirm: Some(GraphiteConfirmMode::HalfClose),
+                    servers: vec![Endpoint { host: "a".to_owned(), port: 2003 }],
                     sources,
                 },
             )]
@@ -40,7 +39,7 @@ impl CoordinatorFixture {
             coordinator: ReplayCoordinator { plan, ..ReplayCoordinator::default() },
             now: START,
         };
-        writer.coordinator.record_delivery("c1", "a", START);
+        writer.coordinator.record_delivery("c1", "a:2003", START);
         writer
     }
 
@@ -75,8 +74,8 @@ impl CoordinatorFixture {
 fn a_break_needs_no_replay_if_all_deliveries_are_safe() {
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
     writer.lose_contact("standby");
-    writer.coordinator.take_last_delivery("c1", "a");
-    writer.lose_contact("a");
+    writer.coordinator.take_last_delivery("c1", "a:2003");
+    writer.lose_contact("a:2003");
     assert_eq!(writer.restart_states(), []);
 }
 
@@ -116,7 +115,7 @@ async fn the_range_covers_the_last_deliveries_despite_a_hang_clock_skew_and_dela
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
     writer.advance_seconds(1800).await;
     let killed_at = writer.now;
-    writer.lose_contact("a");
+    writer.lose_contact("a:2003");
     writer.receive_report(writer.now - DELAY - SKEW, Some(Vec::new()));
     writer.advance_seconds(5).await;
 
@@ -146,7 +145,7 @@ async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
         (None, RestartRecoveryState::Unverified),
     ] {
         let mut writer = CoordinatorFixture::new(Some(WINDOW));
-        writer.lose_contact("a");
+        writer.lose_contact("a:2003");
         writer.advance_seconds(5).await;
 
         let id = writer.coordinator.state.replays[0].id;
@@ -169,9 +168,9 @@ async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
 async fn a_crash_loop_extends_a_single_request() {
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
     for _ in 0..100 {
-        writer.coordinator.record_delivery("c1", "a", writer.now);
+        writer.coordinator.record_delivery("c1", "a:2003", writer.now);
         writer.advance_seconds(30).await;
-        writer.lose_contact("a");
+        writer.lose_contact("a:2003");
     }
 
     let [replay] = &writer.coordinator.state.replays[..] else {
@@ -185,7 +184,7 @@ async fn a_crash_loop_extends_a_single_request() {
 async fn a_request_lasts_until_its_source_is_removed() {
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
     writer.receive_report(START, Some(Vec::new()));
-    writer.lose_contact("a");
+    writer.lose_contact("a:2003");
     writer.advance_seconds(48 * 3600).await;
     assert_eq!(writer.coordinator.requests_for("us", writer.now).len(), 1);
 
@@ -218,7 +217,7 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
 #[tokio::test(start_paused = true)]
 async fn only_a_complete_manual_replay_verifies_a_restart() {
     let mut writer = CoordinatorFixture::new(None);
-    writer.lose_contact("a");
+    writer.lose_contact("a:2003");
 
     for (first, uncovered_ms, expected) in [
         (START, None, RestartRecoveryState::Unverified),
@@ -245,12 +244,12 @@ fn a_renamed_link_replays_its_unsafe_deliveries_and_continues_its_replay() {
     for is_replaying in [false, true] {
         let mut writer = CoordinatorFixture::new(Some(WINDOW));
         if is_replaying {
-            writer.lose_contact("a");
+            writer.lose_contact("a:2003");
         }
 
         let mut plan = writer.coordinator.plan.clone();
-        let settings = plan.graphite_links.remove("c1").unwrap();
-        plan.graphite_links.insert("renamed".to_owned(), settings);
+        let settings = plan.database_links.remove("c1").unwrap();
+        plan.database_links.insert("renamed".to_owned(), settings);
         writer.coordinator.reconfigure(plan);
         writer.coordinator.tick(START);
 

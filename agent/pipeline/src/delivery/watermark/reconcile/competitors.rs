@@ -26,8 +26,11 @@ use std::sync::Arc;
 use forwarder::WallTime;
 use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
+use topology::model::InboundFeed;
 
-use crate::delivery::watermark::feed::{FeedCheckpoints, FeedWatermarkCheckpoint, FeedWatermarkState};
+use crate::delivery::watermark::feed::{
+    FeedCheckpoints, FeedWatermarkCheckpoint, FeedWatermarkState, InboundFeedKey,
+};
 use crate::delivery::watermark::{
     AgentDowntime, FEED_LAG_THRESHOLD, SavedWatermarkState, WatermarkTracker, WatermarkTrackerState,
 };
@@ -61,6 +64,16 @@ impl WatermarkTracker {
             .feeds
             .values()
             .any(|feed| feed.should_query_competitors(now))
+    }
+
+    /// Whether the watermarks of `feed` depend on the readers' records.
+    pub fn lists_messages(&self, feed: &InboundFeed) -> bool {
+        let key = InboundFeedKey::new(&feed.sender, &feed.backlog);
+        self.0
+            .lock()
+            .feeds
+            .get(&key)
+            .is_some_and(FeedWatermarkState::lists_messages)
     }
 
     /// Records that the competing consumers have been queried, and the error of each one that did not respond.
@@ -192,7 +205,11 @@ impl FeedWatermarkState {
             .checkpoint
             .latest_sent_at
             .is_none_or(|sent_at| now.since(sent_at) >= FEED_LAG_THRESHOLD);
-        !self.config.has_end_to_end_acks || !self.checkpoint.pending.is_empty() || is_quiet
+        self.lists_messages() || !self.checkpoint.pending.is_empty() || is_quiet
+    }
+
+    fn lists_messages(&self) -> bool {
+        !self.config.has_end_to_end_acks || !self.checkpoint.listed_seqs.is_empty()
     }
 
     /// The state to share with competing consumers. `None` if the feed has none.
@@ -213,7 +230,7 @@ impl FeedWatermarkState {
     /// Publishing an ID would let anyone with write access to the reply queue acknowledge undelivered messages.
     ///
     /// Runs that the latest or a pending watermark lists are published anyway, because the other consumers need their
-    /// records to apply that watermark. This happens briefly after a switch from `acks: broker`.
+    /// records to apply that watermark. This happens during a fallback, and briefly after a switch from `acks: broker`.
     fn without_secret_runs(&self, send_seqs: &SeqRangeSet) -> SeqRangeSet {
         let listed_seqs = self.pending_watermark_seqs().union(&self.checkpoint.listed_seqs);
         // `SeqRangeSet` groups its numbers by epoch. For send sequence numbers, the epoch is the run ID.

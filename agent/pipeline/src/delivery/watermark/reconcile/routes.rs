@@ -50,10 +50,13 @@ impl BrokerQueuesToReconcile {
     }
 
     fn queues(&self, outlet: &NodeEgressRoute) -> Vec<String> {
-        self.0.get(&route_key(outlet)).cloned().unwrap_or_default()
+        match self.0.get(&route_key(outlet)) {
+            Some(queues) if !queues.is_empty() => queues.clone(),
+            _ => Vec::from_iter(outlet.destination.broker_queue().map(str::to_owned)),
+        }
     }
 
-    fn forget_queues(&mut self, outlet: &NodeEgressRoute) {
+    fn forget_inherited_queues(&mut self, outlet: &NodeEgressRoute) {
         if let Some(queues) = self.0.get_mut(&route_key(outlet)) {
             queues.clear();
         }
@@ -70,9 +73,9 @@ impl WatermarkTracker {
         self.0.lock().reconciliation.routes.queues(outlet)
     }
 
-    /// Stops listing those messages.
-    pub fn stop_verifying_queues(&self, outlet: &NodeEgressRoute) {
-        self.0.lock().reconciliation.routes.forget_queues(outlet);
+    /// Stops listing the messages in the queues that `outlet` has inherited.
+    pub fn stop_verifying_inherited_queues(&self, outlet: &NodeEgressRoute) {
+        self.0.lock().reconciliation.routes.forget_inherited_queues(outlet);
     }
 }
 
@@ -85,7 +88,7 @@ impl WatermarkTrackerState {
         send_seqs: &SeqRangeSet,
         now: WallTime,
     ) {
-        self.reconciliation.routes.forget_queues(outlet);
+        self.reconciliation.routes.forget_inherited_queues(outlet);
         if send_seqs.is_empty() {
             return;
         }

@@ -43,8 +43,9 @@ brokers:
     # RabbitMQ's management API, used to show queues and alarms on the /mesh page:
     #management: { urls: [http://mq.example.invalid:15672], login: watcher, passcode_file: /etc/packetboat/watcher.passcode }
 
-    # Keep each metric until a consumer has acknowledged it, and resend what the broker loses. Enable this once the queue's
-    # consumers are in this file. See /usr/share/doc/packetboat/docs/reference/brokers.md for the broker permissions.
+    # If the queue's consumers are in this file, agents keep each metric until one has acknowledged it, and fall back to
+    # the broker's receipts if the replies fail. `end-to-end` never falls back, and `broker` never asks for replies. See
+    # /usr/share/doc/packetboat/docs/reference/brokers.md for the broker permissions.
     #acks: end-to-end
 
     # Accept an agent's messages only from its own login. This requires RabbitMQ and `acks: end-to-end`.
@@ -166,7 +167,7 @@ agents:
       #passcode_file: /etc/packetboat/branch.passcode
       #tls: { ca: /etc/packetboat/ca.pem }
       #proxy: http://proxy.example.net:3128 # or socks5://
-      #encoding: columnar # compresses a link to a broker. Use it only if all consumers are Packetboat nodes
+      #encoding: columnar # always compresses. By default, a link sends text if other programs may read the queue
       # After an outage, a link prioritizes fresh metrics and drains the backlog in parallel. `fresh_first: false`
       # preserves strict order. A backlog for Graphite is sent at the speed at which it was accepted, unless `max_rate`
       # sets a combined rate or `unlimited`. `max_age` drops metrics that have been queued for longer.
@@ -177,7 +178,8 @@ agents:
       #max_bandwidth: 600kbit/s
       #max_age: 7d
       # `hold` retains confirmed metrics, within the spool's `max_size`, so that `packetboat spool replay` can resend
-      # them. Held metrics are deleted first when the spool needs space. `acks: end-to-end` implies six hours.
+      # them. Held metrics are deleted first when the spool needs space. The default is six hours for Graphite, and
+      # for a broker whose consumers are in this file.
       #hold: { for: 24h, max_size: 2GiB }
 
   # An agent in a DMZ that cannot open outbound connections. It stores its metrics until another agent collects them.

@@ -51,7 +51,6 @@ agents:
       - name: world
         to: eu
         match: world.**
-        encoding: columnar          # all consumers of `eu` are Packetboat consumers
         # This broker has a separate user for agents in other regions.
         login: packetboat-us
         passcode_file: /etc/packetboat/eu-from-us.passcode
@@ -66,7 +65,7 @@ agents:
     open: true
     listen: { stomp: "[::]:61613", graphite: "[::]:2003", http: "[::]:9613" }
     spool: { dir: /srv/packetboat/eu-central, max_size: 40GiB }
-    forward: { to: eu, encoding: columnar }
+    forward: { to: eu }
 
   ap-south:
     <<: *agent
@@ -78,7 +77,6 @@ agents:
       - name: world
         to: eu
         match: [world.**]
-        encoding: columnar
         max_size: 4GiB              # this link may use less than half of the spool
         when_full: drop_oldest
 

@@ -126,6 +126,9 @@ pub struct SpoolLinkReport {
     pub unacknowledged_since_ms: Option<WallTime>,
     /// Further unacknowledged metrics, which overflow has evicted. The broker has the only copy.
     pub evicted_lines: i64,
+    /// Whether the readers are replying, and may yet turn out to have missed some batches of a fallback.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_verifying_fallback: bool,
     /// The metrics that were sent again because the broker had lost them.
     pub resent: ResendStats,
     /// Backlog batches in retry backoff, because the running agent suspects that the next hop rejects them.
@@ -231,6 +234,12 @@ impl SpoolReport {
             && self.unacknowledged_lines() == 0
             && self.open_bucket_points <= 0
             && !is_replaying
+            && !self.is_verifying_fallback()
+    }
+
+    /// Whether a link may still have to resend what it has sent during a fallback.
+    pub fn is_verifying_fallback(&self) -> bool {
+        self.links.iter().any(|link| link.is_verifying_fallback)
     }
 
     /// When the oldest waiting line was accepted.
@@ -397,6 +406,8 @@ impl Spool {
         if report.unacknowledged_lines() > 0 {
             report.unacknowledged_since_ms = retention.oldest_confirmation(link.id);
         }
+        let mode = link.leases.unacked_summary.lock().condition.mode;
+        report.is_verifying_fallback = mode.has_replies() && !retention.provisional_seqs(link.id).is_empty();
         report.resent = retention.resends.get(&link.id).copied().unwrap_or_default();
 
         if report.set_aside.batches > 0 {

@@ -100,6 +100,14 @@ impl SeqRangeSet {
         self.ranges(epoch).last().map(|&(_, last)| last)
     }
 
+    /// The length of each range in all epochs.
+    pub fn range_lengths(&self) -> impl Iterator<Item = u64> {
+        self.0
+            .values()
+            .flatten()
+            .map(|(first, last)| (last - first).saturating_add(1))
+    }
+
     /// The number of ranges in all epochs.
     pub fn range_count(&self) -> usize {
         self.0.values().map(Vec::len).sum()

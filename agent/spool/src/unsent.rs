@@ -265,7 +265,8 @@ impl Spool {
         if let Some(link) = links::find_id_by_name(&self.db, backlog)?
             && let Some(first) = self.in_memory.ack_tracker.first_provisional_batch(link)
         {
-            accept_times.unknown_site = unacknowledged::provisional_accept_times(&self.db, link, first)?;
+            let rows = first..=BatchRowId::MAX;
+            accept_times.unknown_site = unacknowledged::provisional_accept_times(&self.db, link, &rows)?;
         }
         Ok(accept_times)
     }

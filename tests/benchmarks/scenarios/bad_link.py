@@ -268,7 +268,7 @@ def packetboat_trial(folder: Path, name: str, seed: int, site: Site, broker: Por
         agent.name: {
             "listen": {"graphite": str(agent.input), "http": str(agent.page)},
             "spool": {"dir": str(agent.data)},
-            "forward": {"to": "mq", "encoding": "columnar"} | CASES[name].link_keys,
+            "forward": {"to": "mq"} | CASES[name].link_keys,
         }
     }
     pace = {} if CASES[name].has_default_pace() else {"max_rate": "unlimited"}
@@ -277,7 +277,7 @@ def packetboat_trial(folder: Path, name: str, seed: int, site: Site, broker: Por
 
     for node in agent, *consumers:
         address = f"{site.far_address}:{broker.number}" if node is agent else broker
-        topology["brokers"] = {"mq": {"urls": [f"stomp://{address}"], "vhost": "/", "acks": "end-to-end"}}
+        topology["brokers"] = {"mq": {"urls": [f"stomp://{address}"], "vhost": "/"}}
         node.topology.write_text(json.dumps(topology))
     return Trial(name, seed, site, agent, [*consumers], graphite)
 

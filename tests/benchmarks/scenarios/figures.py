@@ -85,7 +85,8 @@ def reference(lines):
     for result in results:
         names = [result["workload"], result["site"]]
         traffic.append([*names, compared(result, "wire"), result["wire_return"], result["p50_ms"], result["p99_ms"]])
-        cost.append([*names, compared(result, "site_cpu"), compared(result, "receiver_cpu"), result["site_memory"], result["written"]])
+        cpu = [compared(result, "site_cpu"), compared(result, "receiver_cpu")]
+        cost.append([*names, *cpu, result["site_memory"], result["written"], result["receiver_written"]])
         if "backlog" in result:
             rate = compared(result, "catch_up")
             catch_up.append([*names, result["backlog"], rate, result["catch_up_wire"], f"{result['link_utilization']:.0%}"])
@@ -98,6 +99,7 @@ def reference(lines):
 
     head = ["workload", "site"]
     cost_head = ["site CPU seconds per million", "receiver CPU seconds per million", "site peak memory, MiB", "site disk writes, bytes per metric"]
+    cost_head.append("receiver disk writes")
     text += table("Traffic to a broker", [*head, "WAN bytes per metric", "of which inbound", "median latency, ms", "99th percentile"], traffic)
     text += table("CPU and memory", [*head, *cost_head], cost)
     text += table("Catch-up through a broker, with `max_rate: unlimited`", [*head, "backlog", "metrics per second over 1 Mbit/s", "bytes per metric", "link utilization"], catch_up)

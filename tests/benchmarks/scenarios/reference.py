@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """Measures the reference deployment beside vmagent. `tests/bench reference` builds and runs it.
 
-    producers -> agent   -> WAN -> RabbitMQ -> two consumers -> Graphite stub      (once per encoding)
+    producers -> agent   -> WAN -> RabbitMQ -> two consumers -> Graphite stub      (once per variant)
     producers -> vmagent -> WAN -> vmagent
 
-All sites get the same metrics at the same time. The agents use end-to-end acknowledgements and the default `hold`.
+All sites get the same metrics at the same time. The topology sets neither `acks`, `encoding` nor `hold`.
 The WAN has a 100 ms round trip. Each deployment has a second site, whose link is down while it gets the first metrics
 of the run. At the end, that site delivers its backlog over 1 Mbit/s. A workload fails unless every metric arrives.
 
@@ -42,6 +42,13 @@ WARM_UP_SECONDS = 315
 MAX_PRODUCER_LAG_SECONDS = 2
 SITES = ("live", "offline")
 CONSUMERS = ("consumer-1", "consumer-2")
+# The keys of the sites' links. If the sites hold nothing, the consumers keep their own copy of every metric.
+VARIANTS: dict[str, dict[str, str]] = {
+    "default": {},
+    "no-hold": {"hold": "off"},
+    "zstd": {"encoding": "zstd"},
+    "plain": {"encoding": "plain"},
+}
 
 Results = dict[str, Any]
 
@@ -79,14 +86,16 @@ class Deployment:
             "site_cpu": 1e6 * cpu,
             "receiver_cpu": 1e6 * sum(consumer.used()[0] for consumer in self.consumers),
             "written": written,
+            "receiver_written": sum(consumer.used()[1] for consumer in self.consumers),
             "wire": wire,
             "wire_return": self.live_site.far_end.inbound_bytes,
         }
 
 
-def packetboat_deployment(folder: Path, mesh: str, listener: str, encoding: str, broker: Port, has_hold: bool = True) -> Deployment:
-    if listener == "remote_write" and encoding == "zstd":
-        encoding = "remote_write"
+def packetboat_deployment(folder: Path, mesh: str, listener: str, variant: str, broker: Port) -> Deployment:
+    link_keys = dict(VARIANTS[variant])
+    if listener == "remote_write" and variant == "zstd":
+        link_keys["encoding"] = "remote_write"
 
     folder.mkdir()
     graphite = GraphiteReceiver()
@@ -99,17 +108,17 @@ def packetboat_deployment(folder: Path, mesh: str, listener: str, encoding: str,
         topology["agents"][site.name] = {
             "listen": {listener: str(site.input), "http": str(site.page)},
             "spool": {"dir": str(site.data)},
-            "forward": {"to": "mq", "encoding": encoding} | ({} if has_hold else {"hold": "off"}),
+            "forward": {"to": "mq"} | link_keys,
         }
     for consumer in consumers:
         topology["consumers"][consumer.name] = {"from": "mq", "graphite": [str(graphite)], "max_rate": "unlimited", "listen": {"http": str(consumer.page)}}
 
     for node in live_site, offline_site, *consumers:
         address = node.far_end if node.name in SITES else broker
-        topology["brokers"] = {"mq": {"urls": [f"stomp://{address}"], "vhost": "/", "acks": "end-to-end"}}
+        topology["brokers"] = {"mq": {"urls": [f"stomp://{address}"], "vhost": "/"}}
         node.topology.write_text(json.dumps(topology))
 
-    name = f"Packetboat, `{encoding}`" if has_hold else f"Packetboat, `{encoding}`, `hold: off`"
+    name = ", ".join(["Packetboat", *(f"`{key}: {value}`" for key, value in link_keys.items())])
     return Deployment(name, live_site, offline_site, [*consumers], graphite)
 
 
@@ -267,12 +276,9 @@ async def measure(number: int, options: argparse.Namespace, broker: Port) -> lis
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         deployments = []
-        for index, encoding in enumerate(options.encodings):
-            mesh = f"bench{number}-{index}"
-            deployments.append(packetboat_deployment(folder / mesh, mesh, workload.listener, encoding, broker))
-        if options.without_hold:
-            mesh = f"bench{number}-no-hold"
-            deployments.append(packetboat_deployment(folder / mesh, mesh, workload.listener, options.encodings[0], broker, has_hold=False))
+        for variant in options.variants:
+            mesh = f"bench{number}-{variant}"
+            deployments.append(packetboat_deployment(folder / mesh, mesh, workload.listener, variant, broker))
         deployments.append(vmagent_deployment(folder, workload.listener))
 
         run = Run(workload, deployments, options.backlog)
@@ -301,15 +307,14 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("workloads", nargs="*", type=parse_workload, metavar="WORKLOAD", help=f"({' '.join(DEFAULT_WORKLOADS)})")
     parser.add_argument(
-        "--encoding",
-        dest="encodings",
+        "--variant",
+        dest="variants",
         action="append",
-        choices=["columnar", "zstd", "plain"],
-        help="may be repeated; zstd means remote_write for node_exporter (columnar and zstd)",
+        choices=VARIANTS,
+        help="may be repeated; zstd means remote_write for node_exporter (default and no-hold)",
     )
     parser.add_argument("--seconds", type=int, default=300, help="measured after the warm-up (%(default)s)")
     parser.add_argument("--warm-up", type=int, default=WARM_UP_SECONDS, metavar="SECONDS", help="(%(default)s)")
-    parser.add_argument("--without-hold", action="store_true", help="add a deployment with `hold: off` and the first encoding")
     parser.add_argument("--runs", type=int, default=1, help="the results are their medians (%(default)s)")
     parser.add_argument("--backlog", type=int, default=1_000_000, metavar="METRICS", help="at most; 0 skips the catch-up (%(default)s)")
     parser.add_argument("--json", action="store_true", help="JSON lines instead of the tables")
@@ -318,7 +323,7 @@ def parse_options() -> argparse.Namespace:
     if options.seconds < 5 or options.runs < 1:
         parser.error("--seconds must be at least 5, and --runs at least 1")
     options.workloads = options.workloads or [parse_workload(text) for text in DEFAULT_WORKLOADS]
-    options.encodings = list(dict.fromkeys(options.encodings or ["columnar", "zstd"]))
+    options.variants = list(dict.fromkeys(options.variants or ["default", "no-hold"]))
     return options
 
 

@@ -49,11 +49,13 @@ fn an_agent_writes_into_carbon_and_keeps_lines_while_carbon_is_down() {
     sink.proxy().go_offline();
     send_plaintext(edge.graphite_address(), &points, second.clone())
         .expect("the producer does not notice that carbon is down");
-    let backlog = edge
-        .agent
-        .metrics()
-        .get("packetboat_backlog_metrics{to=\"graphite\"}");
-    assert_eq!(backlog, Some(second.len() as f64));
+    poll_until(WAIT_TIMEOUT, "a backlog with the new lines and the replay", || {
+        let backlog = edge
+            .agent
+            .metrics()
+            .get("packetboat_backlog_metrics{to=\"graphite\"}");
+        ok_if(backlog == Some((first.len() + second.len()) as f64), format!("{backlog:?}"))
+    });
     poll_until(WAIT_TIMEOUT, "the link to be down", || {
         let link = edge.agent.status()["links"][0].clone();
         ok_if(link["state"] == "down", link)
@@ -66,10 +68,11 @@ fn an_agent_writes_into_carbon_and_keeps_lines_while_carbon_is_down() {
 
     carbon.whisper().wait_for_points(&points, points.all(), WAIT_TIMEOUT);
     let comparison = sink.ledger().compare(&points, points.all());
-    assert_eq!(comparison.duplicates, 0, "nothing was in flight when carbon went away");
+    assert!(comparison.duplicates >= first.len() as u64, "the break in contact causes a replay");
 
     let metrics = edge.agent.metrics();
-    assert_eq!(metrics.get("packetboat_forwarded_metrics_total{to=\"graphite\"}"), Some(POINT_COUNT as f64));
+    let forwarded = metrics.get("packetboat_forwarded_metrics_total{to=\"graphite\"}");
+    assert_eq!(forwarded, Some(POINT_COUNT as f64 + comparison.duplicates as f64));
     assert_eq!(metrics.sum("packetboat_dropped_metrics_total").unwrap_or(0.0), 0.0);
 }
 

@@ -65,6 +65,9 @@ pub(super) fn read_carbon_config(
     }
 
     let all_relays = daemon_instances(&settings, "relay");
+    for relay in all_relays.iter().filter(|relay| hashes_for_aggregators(relay)) {
+        reader.record_aggregator_behind(relay);
+    }
     if all_relays.is_empty() && is_rules_file {
         return Ok(vec![reader.translate_standalone_rules()?]);
     }
@@ -101,6 +104,10 @@ fn sends_to_local_daemon(sender: &IniSection, receiver: &IniSection) -> bool {
         .into_iter()
         .map(split_destination)
         .any(|destination| is_loopback(destination.host) && destination.port == receiver_port)
+}
+
+fn hashes_for_aggregators(relay: &IniSection) -> bool {
+    relay.value_or("RELAY_METHOD", "rules").contains("aggregated")
 }
 
 fn sends_plaintext(settings: &IniSection) -> bool {
@@ -200,7 +207,7 @@ impl CarbonConfigReader<'_> {
             return true;
         }
 
-        let sends_to_aggregator = method.contains("aggregated")
+        let sends_to_aggregator = hashes_for_aggregators(relay)
             || aggregators
                 .iter()
                 .any(|aggregator| sends_to_local_daemon(relay, aggregator));
@@ -281,6 +288,12 @@ impl CarbonConfigReader<'_> {
                     "there are no aggregation rules next to this file, so the ring hashes names unchanged; \
                      make sure that the relay has none",
                 );
+
+                for destination in settings.destinations().0 {
+                    self.draft
+                        .aggregator_hosts
+                        .push(split_destination(destination).host.to_owned());
+                }
                 relay.add_catch_all_step(&settings.location, self.translate_ring(settings));
             }
             (method, location) if method.contains("aggregated") => self.draft.note_untranslated(

@@ -123,8 +123,10 @@ struct RelayConversionDraft {
     plaintext_addresses: HashMap<String, String>,
     /// Ports already in use on the host.
     used_ports: Vec<u16>,
-    /// The plaintext ports behind which there is an aggregator.
+    /// The plaintext ports on this host behind which there is an aggregator.
     aggregator_ports: Vec<u16>,
+    /// The hosts among which a relay distributes metrics for aggregation.
+    aggregator_hosts: Vec<String>,
     /// The first statement that the steps do not reproduce.
     first_routing_difference: Option<RelayConfigLocation>,
 }

@@ -73,11 +73,11 @@ impl RelayConversionDraft {
         let Some(graphite) = link.upstream.database().and_then(DatabaseUpstream::graphite) else {
             return false;
         };
-        graphite.replay_window.is_some()
-            && graphite
-                .endpoints
-                .iter()
-                .any(|endpoint| self.aggregator_ports.contains(&endpoint.port))
+        let is_aggregator = |Endpoint { host, port }: &Endpoint| {
+            self.aggregator_hosts.contains(host)
+                || (is_loopback(host) && self.aggregator_ports.contains(port))
+        };
+        graphite.replay_window.is_some() && graphite.endpoints.iter().any(is_aggregator)
     }
 
     /// Returns the target for one Graphite server at `HOST:PORT[:INSTANCE]`. `member_count` is the number of

@@ -395,6 +395,29 @@ fn an_aggregator_becomes_an_agent() {
 }
 
 #[test]
+fn nothing_is_replayed_to_aggregators_or_to_a_relay_in_front_of_them() {
+    let text = "[relay]\nPICKLE_RECEIVER_PORT = 0\n[relay:front]\nRELAY_METHOD = constant\nDESTINATIONS = 127.0.0.1:2414\n\
+        [relay:fan]\nLINE_RECEIVER_PORT = 2400\nPICKLE_RECEIVER_PORT = 2414\n\
+        RELAY_METHOD = aggregated-consistent-hashing\nDESTINATIONS = a:2004, b:2004";
+
+    assert_conversion(&[("f", text)], &["to: graphite://127.0.0.1:2400 replay_window: off"], &[]);
+    assert_eq!(count_links_without_replay(text), 2);
+}
+
+#[test]
+fn a_cache_on_another_host_is_no_aggregator_even_on_the_same_port() {
+    let text = "[aggregator-cache]\nLINE_RECEIVER_PORT = 2003\n[relay]\nLINE_RECEIVER_PORT = 2013\n\
+        PICKLE_RECEIVER_PORT = 2014\nRELAY_METHOD = consistent-hashing\nDESTINATIONS = a:2004, b:2004";
+
+    assert_eq!(count_links_without_replay(text), 0);
+}
+
+fn count_links_without_replay(text: &str) -> usize {
+    let topology = convert_files(&[("f", text)]).unwrap().topology_yaml.unwrap();
+    topology.matches("replay_window: off").count()
+}
+
+#[test]
 fn carbon_relay_ng_drops_then_renames_then_routes() {
     let text = r#"listen_addr = "127.0.0.1:2003"
 blocklist = ['notPrefix a', 'regex ^ab?']

@@ -174,7 +174,7 @@ impl ReplayManager {
                 self.update_coordinator(|coordinator| self.tick(coordinator, clock.now()));
             }
         };
-        tokio::join!(biased; self.watch_servers(&*network, &clock), self.gather_evidence(&*network), coordinate, self.jobs.run(&spool, &clock));
+        tokio::join!(biased; self.watch_servers(&*network, &clock), self.gather_evidence(&*network, &clock), coordinate, self.jobs.run(&spool, &clock));
     }
 
     fn tick(&self, coordinator: &mut ReplayCoordinator, now: WallTime) {

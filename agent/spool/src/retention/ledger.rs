@@ -105,7 +105,9 @@ pub struct AckFindings {
     pub acknowledged: u64,
     /// Whether any message has to be resent.
     pub has_resend: bool,
-    /// When the broker confirmed the latest message that is missing in a scattered gap.
+    /// The number of scattered gaps.
+    pub scattered_gaps: u64,
+    /// When the broker confirmed the first message of the latest one.
     pub scattered_gap_at: Option<Instant>,
 }
 
@@ -113,6 +115,7 @@ impl AckFindings {
     pub(crate) fn merge(&mut self, later: Self) {
         self.acknowledged += later.acknowledged;
         self.has_resend |= later.has_resend;
+        self.scattered_gaps += later.scattered_gaps;
         self.scattered_gap_at = self.scattered_gap_at.max(later.scattered_gap_at);
     }
 }
@@ -123,6 +126,9 @@ pub(crate) enum AckWaitOutcome {
     Acknowledged,
     /// It is provisional, and another program that shares the queue has presumably received it.
     TakenByOtherProgram,
+    /// It is provisional, and part of a long gap from before the first reply. Either the program that shares the queue
+    /// was reading it alone then, or the broker has lost it.
+    TakenOrLost,
     /// It has left the broker, and all readers are replying without reporting it.
     Lost,
     /// Like [`Self::Lost`], but a silent reader may have delivered it.
@@ -167,6 +173,9 @@ struct SentMessageAwaitingAck {
     is_provisional: bool,
     /// Whether its absence would be a scattered gap.
     may_be_taken: bool,
+    is_in_long_gap: bool,
+    /// Whether the message before it is missing too.
+    continues_gap: bool,
 }
 
 impl SentMessageAwaitingAck {
@@ -190,12 +199,21 @@ impl SentMessageAwaitingAck {
         if !self.is_provisional && link.mode.has_given_up_on_replies() {
             return Some(AckWaitOutcome::Unreported);
         }
-        if !self.is_missing() {
+
+        // On a shared queue, a resent message is as likely to go missing as any other, so it needs no backoff.
+        let is_shared = link.mode == LinkMode::Shared;
+        let is_missing = self.is_missing() || (is_shared && self.is_suspect_for(INITIAL_GRACE_PERIOD));
+        if !is_missing {
             return None;
         }
 
-        if self.is_provisional && link.mode == LinkMode::Shared && (self.may_be_taken || is_early) {
-            return Some(AckWaitOutcome::TakenByOtherProgram);
+        if self.is_provisional && is_shared {
+            if is_early && self.is_in_long_gap {
+                return Some(AckWaitOutcome::TakenOrLost);
+            }
+            if is_early || self.may_be_taken {
+                return Some(AckWaitOutcome::TakenByOtherProgram);
+            }
         }
 
         let early_grace_period = if link.suspects_sharing {
@@ -257,6 +275,8 @@ impl UnackedLedger {
             suspect_for: None,
             is_provisional,
             may_be_taken: true,
+            is_in_long_gap: false,
+            continues_gap: false,
         };
         let message = messages.entry(send_seq.number).or_insert(new_message);
         message.is_provisional &= is_provisional;
@@ -312,7 +332,7 @@ impl UnackedLedger {
         self.findings.acknowledged += decisions.len() as u64;
 
         for (&run, messages) in &mut self.runs {
-            mark_long_gaps(messages);
+            mark_gaps(messages);
             messages.retain(|&number, message| {
                 let is_early = self.first_arrival_at.is_some_and(|time| message.confirmed_at < time);
                 let Some(outcome) = message.outcome_without_ack(link, is_early) else {
@@ -320,11 +340,14 @@ impl UnackedLedger {
                 };
 
                 // A message that is lost again may be one that the broker or the readers cannot handle.
-                if message.is_missing() && message.may_be_taken && message.resends == 0 {
+                let starts_gap = message.is_missing() && !message.continues_gap;
+                if starts_gap && message.may_be_taken && message.resends == 0 {
+                    self.findings.scattered_gaps += 1;
                     let confirmed_at = now.checked_sub(wall_time.since(message.confirmed_at));
                     self.findings.scattered_gap_at = self.findings.scattered_gap_at.max(confirmed_at);
                 }
-                self.findings.has_resend |= outcome != AckWaitOutcome::TakenByOtherProgram;
+                self.findings.has_resend |=
+                    matches!(outcome, AckWaitOutcome::Lost | AckWaitOutcome::Unreported);
 
                 decisions.push(message.decide(SendSeq { run, number }, outcome));
                 false
@@ -486,8 +509,8 @@ impl UnackedLedger {
     }
 }
 
-/// Marks the suspect messages that form long gaps. The mark outlasts the gap, which shrinks as its messages are resent.
-fn mark_long_gaps(messages: &mut BTreeMap<u64, SentMessageAwaitingAck>) {
+/// Marks the suspect messages that form a gap together. The marks outlast the gap, which shrinks as it is resent.
+fn mark_gaps(messages: &mut BTreeMap<u64, SentMessageAwaitingAck>) {
     let mut suspects: Vec<_> = messages
         .iter_mut()
         .filter(|(_, message)| message.suspect_for.is_some())
@@ -495,10 +518,15 @@ fn mark_long_gaps(messages: &mut BTreeMap<u64, SentMessageAwaitingAck>) {
 
     for gap in suspects.chunk_by_mut(|(number, _), (next_number, _)| **number + 1 == **next_number) {
         // A slower reader may have yet to report some messages of a recent gap.
-        if gap.len() >= MIN_LONG_GAP_MESSAGES && gap.iter().any(|(_, message)| message.is_missing()) {
-            for (_, message) in gap {
-                message.may_be_taken = false;
-            }
+        let Some(first_missing) = gap.iter().position(|(_, message)| message.is_missing()) else {
+            continue;
+        };
+
+        let is_long = gap.len() >= MIN_LONG_GAP_MESSAGES;
+        for (index, (_, message)) in gap.iter_mut().enumerate() {
+            message.continues_gap |= index > first_missing;
+            message.is_in_long_gap |= is_long;
+            message.may_be_taken &= !is_long;
         }
     }
 }

@@ -51,7 +51,8 @@ pub(crate) fn all_run_epochs(db: &Connection) -> Result<Vec<Epoch>, rusqlite::Er
 pub(crate) fn delete_unused_runs(tx: &Connection) -> Result<(), rusqlite::Error> {
     let sql = sql!(
         "DELETE FROM run WHERE id <= (SELECT max(id) FROM run) - ?1 AND id NOT IN (
-             SELECT run FROM link CROSS JOIN delivery WHERE link = link.id AND state = " UNACKNOWLEDGED "
+             SELECT run FROM link CROSS JOIN delivery
+             WHERE link = link.id AND state IN (" UNACKNOWLEDGED ", " HELD ") AND run IS NOT NULL
              UNION SELECT run FROM evicted)"
     );
     tx.execute(sql, [RETAINED_RECENT_ROWS])?;

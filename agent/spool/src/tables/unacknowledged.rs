@@ -140,19 +140,19 @@ pub(crate) fn find_provisional(
     batches.take(limit).collect()
 }
 
-/// When the provisional batches from `first` on were accepted. `None` if there are none.
+/// When the provisional batches among `rows` were accepted. `None` if there are none.
 pub(crate) fn provisional_accept_times(
     db: &Connection,
     link: LinkRowId,
-    first: BatchRowId,
+    rows: &RangeInclusive<BatchRowId>,
 ) -> Result<Option<TimeRange>, rusqlite::Error> {
     let sql = sql!(
         "SELECT min(accepted_first_ms), max(accepted_last_ms)
          FROM delivery CROSS JOIN run ON run.id = delivery.run CROSS JOIN batch ON batch.id = delivery.batch
-         WHERE link = ?1 AND state = " HELD " AND delivery.batch >= ?2 HAVING count(*) > 0"
+         WHERE link = ?1 AND state = " HELD " AND delivery.batch BETWEEN ?2 AND ?3 HAVING count(*) > 0"
     );
     db.prepare_cached(sql)?
-        .query_row((link, first), |row| Ok(TimeRange::from_ms(row.get(0)?, row.get(1)?)))
+        .query_row((link, rows.start(), rows.end()), |row| Ok(TimeRange::from_ms(row.get(0)?, row.get(1)?)))
         .optional()
 }
 

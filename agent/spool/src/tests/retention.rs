@@ -118,6 +118,28 @@ async fn resends_back_off_across_restarts_and_never_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_provisional_batch_is_resent_however_many_runs_have_followed() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = || with_hold(with_end_to_end_acks(one_link_config(dir.path())));
+
+    let mut spool = Spool::open(config(), WallTime(0)).unwrap();
+    append_text(&mut spool, "m 1 1\n");
+    let outcome = DeliveryOutcome::Provisional(SendSeq { run: RUN_EPOCH, number: 1 }, Lane::Fresh);
+    for lease in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
+        finish_lease(&mut spool, LINK, lease.first, &outcome);
+    }
+    for run in 0..300_u128 {
+        crate::tables::runs::find_or_insert(&spool.db, Epoch(run.to_le_bytes()), Lane::Fresh, "q").unwrap();
+    }
+    drop(spool);
+
+    let mut spool = Spool::open(config(), WallTime(0)).unwrap();
+    assert_eq!(line_counts(&spool), [0, 0, 1, 0]);
+    receive_replies(&mut spool, &arrival_reply(Lane::Fresh, 2), 60).await;
+    assert_eq!(line_counts(&spool), [1, 0, 0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn messages_beyond_the_memory_limit_are_retained_and_block_the_watermark() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool =

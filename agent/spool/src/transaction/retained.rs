@@ -31,9 +31,12 @@ impl<'a> SpoolTransaction<'a> {
                 tracing::debug!(batch = %batch.id, link = self.link_name(link), ?outcome, "retention ended");
                 let is_delivered = match outcome {
                     AckWaitOutcome::Acknowledged | AckWaitOutcome::TakenByOtherProgram => true,
-                    AckWaitOutcome::Unawaited => batch.is_provisional,
+                    AckWaitOutcome::TakenOrLost | AckWaitOutcome::Unawaited => batch.is_provisional,
                     AckWaitOutcome::Lost | AckWaitOutcome::Unreported => false,
                 };
+                if outcome == AckWaitOutcome::TakenOrLost {
+                    self.list_provisional_batch_as_unverified(link, batch.id, now)?;
+                }
 
                 if is_delivered {
                     self.hold_or_remove_acked(link, &batch, now)?;
@@ -57,6 +60,21 @@ impl<'a> SpoolTransaction<'a> {
         delivered_ids.sort_unstable();
         delivered_ids.dedup();
         self.delete_unreferenced(&delivered_ids)
+    }
+
+    fn list_provisional_batch_as_unverified(
+        &mut self,
+        link: LinkRowId,
+        id: BatchRowId,
+        now: WallTime,
+    ) -> Result<(), rusqlite::Error> {
+        if let Some(accepted_at) = unacknowledged::provisional_accept_times(self.tx, link, &(id..=id))?
+            && let Some(SameEpochDeliveries { amount, .. }) = self.find_delivery(link, Held, id)?
+        {
+            let metrics = DeletedUnackedMetrics { lines: amount.lines, accepted_at, deleted_at: now };
+            losses::record_unverified(self.tx, link, metrics)?;
+        }
+        Ok(())
     }
 
     /// A link that has switched to `acks: broker` hands its messages over to the readers, which verify them from the
@@ -180,11 +198,13 @@ impl<'a> SpoolTransaction<'a> {
                     };
                     self.record_loss_for_origin(&loss, self.config.node.as_str().into(), now)?;
                 }
-                AckWaitOutcome::Unreported | AckWaitOutcome::Unawaited => losses::record_unverified(
-                    self.tx,
-                    link,
-                    DeletedUnackedMetrics { deleted_at: now, ..metrics },
-                )?,
+                AckWaitOutcome::Unreported | AckWaitOutcome::Unawaited | AckWaitOutcome::TakenOrLost => {
+                    losses::record_unverified(
+                        self.tx,
+                        link,
+                        DeletedUnackedMetrics { deleted_at: now, ..metrics },
+                    )?
+                }
             }
         }
         Ok(())

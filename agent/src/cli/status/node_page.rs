@@ -175,8 +175,8 @@ fn outbound_link_row(
     let delivered = number_cell(link.confirmed_lines);
     let in_flight = number_cell(link.in_flight_batches as u64);
     let empty = TableCell::default;
-    // The cells follow `LINK_HEADINGS`, apart from the mode. The empty ones come from the spool: the backlog's size, age and drain time, and
-    // then the unacknowledged, set-aside and held lines.
+    // The cells follow `LINK_HEADINGS`, apart from the mode. The empty ones come from the spool: the backlog's size, age
+    // and drain time, and then the unacknowledged, set-aside and held lines.
     vec![name, state, empty(), empty(), empty(), rate, delivered, empty(), empty(), empty(), in_flight]
 }
 

@@ -412,7 +412,7 @@ impl SimulatedDeployment {
             .map(|node| &node.delivery.watermarks)
     }
 
-    fn consumer_watermarks(&self) -> Vec<SiteWatermark> {
+    pub(super) fn consumer_watermarks(&self) -> Vec<SiteWatermark> {
         self.consumer_trackers()
             .flat_map(|tracker| tracker.snapshot(&ClockOffsets::new(), self.now()).sites)
             .collect()

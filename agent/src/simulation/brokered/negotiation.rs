@@ -1,7 +1,7 @@
 //! Scenarios without any optional key, in which readers come, go and lose their rights, and other programs use the queue.
 
 use fastrand::Rng;
-use pipeline::delivery::RestartRecoveryState;
+use pipeline::delivery::{LATE_THRESHOLD, RestartRecoveryState};
 use spool::LinkMode;
 
 use super::broker::BrokerBehaviour;
@@ -111,6 +111,59 @@ fn a_purge_is_repaired_in_every_mode_that_asks_for_replies() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
+fn short_purges_are_not_mistaken_for_a_foreign_reader() {
+    simulate(default_settings(), async |mesh| {
+        for _ in 0..6 {
+            for consumer in CONSUMERS {
+                mesh.broker().disconnect_node(consumer);
+            }
+            mesh.run_for_seconds(8).await;
+            mesh.broker().purge();
+            mesh.broker().restore_connectivity();
+
+            mesh.run_for_seconds(40).await;
+            assert_eq!(mesh.modes(), [LinkMode::EndToEnd; 2]);
+        }
+        mesh.drain_and_verify(120).await;
+    });
+}
+
+#[test]
+fn a_site_is_not_drained_until_it_has_resent_what_a_fallback_has_lost() {
+    run_in_virtual_time(0, async {
+        let mut mesh = SimulatedDeployment::start(default_settings()).await;
+        for consumer in CONSUMERS {
+            mesh.kill_node(consumer).await;
+        }
+        mesh.run_for_seconds(15).await;
+        mesh.settings.site_rate = 0;
+        mesh.run_for_seconds(5).await;
+        mesh.broker().purge();
+
+        mesh.start_nodes().await;
+        mesh.run_for_seconds(20).await;
+        assert_eq!(mesh.modes(), [LinkMode::EndToEnd; 2]);
+        assert!(mesh.unread_lines() > 0);
+        assert!(
+            mesh.link_reports()
+                .await
+                .iter()
+                .any(|link| link.is_verifying_fallback)
+        );
+
+        mesh.drain_and_verify(120).await;
+        assert!(
+            !mesh
+                .link_reports()
+                .await
+                .iter()
+                .any(|link| link.is_verifying_fallback)
+        );
+    });
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_foreign_reader_misses_nothing_beside_the_consumers_or_in_their_place() {
     for (replaces_consumers, mode) in [(false, LinkMode::Shared), (true, LinkMode::Silent)] {
         simulate(
@@ -139,6 +192,29 @@ fn a_foreign_reader_misses_nothing_beside_the_consumers_or_in_their_place() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
+fn no_site_is_late_while_its_link_finds_out_that_the_queue_is_shared() {
+    simulate(default_settings(), async |mesh| {
+        mesh.checks_watermarks = false;
+        mesh.broker().behaviour.has_foreign_reader = true;
+
+        for second in 0..400 {
+            if second == 200 {
+                mesh.stop_node(SITES[0]).await;
+                mesh.start_nodes().await;
+            }
+            mesh.run_for_seconds(1).await;
+
+            for watermark in mesh.consumer_watermarks() {
+                let age = mesh.now().since(watermark.complete_until.unwrap());
+                assert!(age < LATE_THRESHOLD, "after {second} s: {watermark:?}");
+            }
+        }
+        assert_eq!(mesh.modes(), [LinkMode::Shared; 2]);
+    });
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
 fn consumers_that_join_a_foreign_reader_cause_no_resend_of_its_past() {
     run_in_virtual_time(0, async {
         let broker = BrokerBehaviour { has_foreign_reader: true, ..BrokerBehaviour::default() };
@@ -153,7 +229,12 @@ fn consumers_that_join_a_foreign_reader_cause_no_resend_of_its_past() {
         mesh.run_for_seconds(300).await;
         assert_eq!(mesh.modes(), [LinkMode::Shared; 2]);
         assert!(mesh.duplicates() <= LINES_PER_MINUTE, "{} duplicates", mesh.duplicates());
-        mesh.drain_and_verify(120).await;
+        assert!(mesh.unread_lines() <= 2 * SITE_RATE * SITES.len(), "{} unread", mesh.unread_lines());
+
+        // That past could also have been purged.
+        for site in SITES {
+            assert!(mesh.unverified_ranges().iter().any(|range| range.node == site));
+        }
     });
 }
 
@@ -258,9 +339,16 @@ async fn run_seed(seed: u64) {
     let mut mesh = SimulatedDeployment::start(settings).await;
     mesh.checks_watermarks = !events.iter().any(may_fall_back);
 
+    // Without its reply queue, a site keeps no track of its messages. What a foreign reader takes while the consumers
+    // are away then looks like a purge.
+    let mut may_report_purge = false;
+
     for event in events {
         mesh.run_for_seconds(rng.u32(..300) >> rng.u8(..4)).await;
         event.apply(&mut mesh, rng).await;
+
+        let BrokerBehaviour { has_foreign_reader, forbidden_nodes, .. } = mesh.broker().behaviour.clone();
+        may_report_purge |= has_foreign_reader && SITES.iter().any(|&site| forbidden_nodes.contains(site));
     }
     mesh.run_for_seconds(rng.u32(..300)).await;
 
@@ -273,7 +361,9 @@ async fn run_seed(seed: u64) {
     mesh.wait_for_watermarks(300).await;
     mesh.wait_for_replays(300).await;
     assert_eq!(mesh.unread_lines(), 0);
-    assert_eq!(mesh.losses().await, []);
+    for loss in mesh.losses().await {
+        assert!(may_report_purge && loss.reason == "at_broker", "{loss:?}");
+    }
 }
 
 #[test]

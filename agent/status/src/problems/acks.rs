@@ -198,7 +198,7 @@ fn diagnose_resends(status: &NodeStatus, link: &SpoolLinkReport) -> Option<Statu
         let text = format!("messages keep leaving the broker unacknowledged; {count} resent");
         let remedy = silent_readers_remedy(status, link).unwrap_or_else(|| {
             "check the queue for a TTL, a length limit, or a subscriber that is not Packetboat. If other programs \
-             must read it, remove 'acks' and 'encoding'"
+             must read it, set neither 'acks' nor 'encoding'"
                 .to_owned()
         });
         return Some(StatusProblem::new(

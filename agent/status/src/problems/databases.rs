@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use forwarder::humanize::{ShellWord, format_thousands};
 use forwarder::sink::prometheus::SampleRejectionReason;
-use spool::{RejectedSamplesSummary, SpoolLinkReport};
+use spool::{DropReason, RejectedSamplesSummary, SpoolLinkReport};
 
 use super::spool::SECONDS_PER_HOUR;
 use super::{
     Component, ProblemKind, ProblemSubject, Severity, StatusProblem, format_metric_count, format_name_list,
 };
-use crate::losses::{format_date, format_time_range};
+use crate::losses::{drop_reason, format_date, format_time_range};
 use crate::next_hop::NextHopKind;
 use crate::{LinkStatusView, NodeStatus};
 
@@ -152,19 +152,23 @@ fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkStatusView) -> Optio
         return None;
     }
 
+    // On a path that leads only to Graphite, text loses nothing that the database could store.
+    let has_loss = status
+        .losses
+        .iter()
+        .any(|loss| drop_reason(loss) == Some(DropReason::SentAsText));
     let (severity, remedy) = match link.next_hops.first()?.kind {
-        NextHopKind::Broker => (
+        NextHopKind::Broker if has_loss => (
             Severity::Warning,
             "add the readers of the queue to the topology, and remove `encoding` from the link",
         ),
-        NextHopKind::Agent => {
+        NextHopKind::Agent if has_loss => {
             (Severity::Warning, "upgrade the next hop, and remove `encoding: plain` from the link")
         }
         _ => (
             Severity::Info,
             "Graphite gets only the sum and count of a native histogram; for its buckets, configure the sender to \
-             scrape classic histograms or export \
-             `explicit_bucket_histogram`",
+             scrape classic histograms or export `explicit_bucket_histogram`",
         ),
     };
 

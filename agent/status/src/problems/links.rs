@@ -235,7 +235,7 @@ fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Opt
         {
             text += ", because new ones are queued behind a backlog at the broker";
             remedy = format!(
-                "{}. With 'acks: end-to-end', this ends within a minute, because a backlog waits at the sites",
+                "{}. In end-to-end mode, this ends within a minute, because a backlog waits at the sites",
                 explain_pace(limit)
             );
         }

@@ -177,13 +177,13 @@ fn unverified_remedy(reason: UnverifiedDeliveryReason) -> &'static str {
         }
         UnverifiedDeliveryReason::Unrecorded => {
             "either the broker lost them, or a subscriber with unavailable records read them, such as a \
-             consumer that crashed or was replaced. Check the graphs for that period. `acks: end-to-end` on \
-             the broker prevents this"
+             consumer that crashed or was replaced. Check the graphs for that period. A link in end-to-end \
+             mode prevents this"
         }
         UnverifiedDeliveryReason::Unacknowledged => {
             "the broker had confirmed them, or `packetboat spool replay` had yet to send them, but the spool was \
-             full or corrupt. The range is cleared if the consumers acknowledge them. If it stays after they \
-             have caught up, check the graphs for that period"
+             full or corrupt, or another program may have read them. The range is cleared if the consumers \
+             acknowledge them. If it stays after they have caught up, check the graphs for that period"
         }
         UnverifiedDeliveryReason::ReaderReplaced => {
             "it had acknowledged them from its own spool. If the link has `hold`, resend that period from \

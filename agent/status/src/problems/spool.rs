@@ -346,8 +346,10 @@ fn diagnose_low_space(status: &NodeStatus) -> Option<StatusProblem> {
         None => format!("{usage}, but the spool limit is {}", format_size(spool.limit_bytes)),
     };
 
-    let remedy = if disk_fills_first {
-        let dir = ShellWord::from_path(&status.spool_dir);
+    let dir = ShellWord::from_path(&status.spool_dir);
+    let remedy = if disk_fills_first && status.kind == NodeKind::Consumer {
+        format!("free up disk space (`df -h {dir}`)")
+    } else if disk_fills_first {
         format!("free up disk space (`df -h {dir}`), or lower the spool's `max_size`")
     } else {
         "fix the link that is behind, or raise the spool's `max_size`".to_owned()

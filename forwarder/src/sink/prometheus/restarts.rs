@@ -14,8 +14,8 @@ use crate::http::Request;
 /// A link checks its connection once it has been idle for this long. By then the samples are on disk.
 pub(super) const IDLE_CHECK_DELAY: Duration = Duration::from_secs(20);
 const HEALTH_PATH: &str = "/health";
-/// The start of a sample that only the single-node server has. Its proxies and cluster nodes report an uptime too.
-const SERVER_VERSION_SAMPLE: &str = "vm_app_version{version=\"victoria-metrics-";
+/// The start of a sample that only a process with the storage has. Its proxies report an uptime too.
+const STORAGE_SAMPLE: &str = "vm_pending_rows{";
 const UPTIME_SAMPLE: &str = "vm_app_uptime_seconds ";
 
 /// What a session has found out about the samples that its database has confirmed.
@@ -68,7 +68,7 @@ async fn fetch(client: &mut RemoteWriteClient, path: &str) -> Option<Bytes> {
 
 fn parse_uptime(metrics: &[u8]) -> Option<Duration> {
     let metrics = String::from_utf8_lossy(metrics);
-    metrics.lines().find(|line| line.starts_with(SERVER_VERSION_SAMPLE))?;
+    metrics.lines().find(|line| line.starts_with(STORAGE_SAMPLE))?;
 
     let seconds = metrics.lines().find_map(|line| line.strip_prefix(UPTIME_SAMPLE))?;
     seconds.parse().ok().map(Duration::from_secs)
@@ -80,14 +80,10 @@ mod tests {
 
     #[test]
     fn only_the_uptime_of_the_server_itself_counts() {
-        let page = |program: &str| {
-            format!(
-                "vm_app_version{{version=\"{program}-20221018-tags-v1.79.5\"}} 1\nvm_app_uptime_seconds 42\n"
-            )
-        };
+        let server = b"vm_pending_rows{type=\"storage\"} 0\nvm_app_uptime_seconds 42\n";
 
-        assert_eq!(parse_uptime(page("victoria-metrics").as_bytes()), Some(Duration::from_secs(42)));
-        assert_eq!(parse_uptime(page("vmauth").as_bytes()), None);
+        assert_eq!(parse_uptime(server), Some(Duration::from_secs(42)));
+        assert_eq!(parse_uptime(b"vmauth_concurrent_requests_current 0\nvm_app_uptime_seconds 42\n"), None);
         assert_eq!(parse_uptime(b"404 page not found"), None);
     }
 }

@@ -139,7 +139,8 @@ fn with_confirm_kernel_a_receiver_need_not_respond_to_the_half_close() {
     let sinks = vec![MockGraphite::without_receipts()];
     let group = ConsumerGroupConfig {
         sinks,
-        setting: "confirm: kernel",
+        // The connections that watch for a restart would each carry an empty line.
+        setting: "confirm: kernel, replay_window: off",
         ..ConsumerGroupConfig::new(broker, 0)
     }
     .start_and_subscribe();

@@ -79,7 +79,7 @@ fn evicted_metrics_end_as_delivered_or_as_a_loss() {
         mesh.stop_consumers();
         mesh.send_to_us_until(|spool| spool["links"][0]["evicted_lines"].as_i64() > Some(1000));
         poll_until(WAIT_TIMEOUT, "the warning", || {
-            check_problem_reported(&mesh.sites[0], "it evicted batches")
+            check_problem_reported(&mesh.sites[0], "it gave up on batches")
         });
     };
 

@@ -51,6 +51,27 @@ fn a_released_spool_opens_whole_and_delivers_everything_once() {
     });
 }
 
+/// The agent was killed while its link `down` was paused, and just after `held` had written to Graphite.
+#[test]
+fn the_state_files_of_a_release_keep_their_meaning() {
+    let mesh = unpack("893710c4");
+    for file in mesh.deployment.path("state").read_dir().unwrap() {
+        let file = file.unwrap();
+        std::fs::rename(file.path(), mesh.deployment.path("edge").join(file.file_name())).unwrap();
+    }
+
+    let edge = mesh.start("edge", &Version::today(), &topology(&mesh));
+
+    poll_until(LIMIT, "the pause and the crash in the status", || {
+        let status = edge.status();
+        let is_paused =
+            list(&status["links"]).any(|link| link["name"] == "down" && link["state"] == "paused");
+        let knows_crash = list(&status["database_restarts"]).any(|restart| restart["link"] == "held");
+        ok_if(is_paused && knows_crash, status)
+    });
+    assert!(!edge.log().contains(".json"), "{}", edge.log());
+}
+
 #[test]
 fn commands_read_a_released_spool_before_an_agent_has_opened_it() {
     for commit in commits() {

@@ -22,7 +22,7 @@ keys! { SpoolSettings:
 pub(crate) const HOLD: ConfigKeySpec = ConfigKeySpec::new(
     "hold",
     ConfigValueType::AnyOf(&[ConfigValueType::Map(HOLD_KEYS), ConfigValueType::Switch]),
-    "Retain delivered metrics for replay, or `off`. Default: 6h with `acks: end-to-end`, otherwise off.",
+    "Retain delivered metrics for replay, or `off`. Default: 6h to Graphite and with end-to-end acknowledgements.",
 );
 
 const HOLD_KEYS: &[ConfigKeySpec] = &[

@@ -20,11 +20,15 @@ use tokio::time::Instant;
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(180);
 /// A reader that is running replies within this time.
 const FIRST_REPLY_DELAY: Duration = Duration::from_secs(3);
+/// A broker grants or refuses the reply queue within this time, even over a bad network.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The link sends text for this long after a resend, in case another program has taken the missing messages.
 const TEXT_PERIOD_AFTER_RESEND: Duration = Duration::from_secs(120);
 /// The queue is shared once this many more scattered gaps have followed the first. A single failure of a reader can
 /// leave many gaps, but none among the messages that are sent after the first was noticed.
 const REPEATED_GAPS: u32 = 2;
+/// A broker hands messages to its subscribers in turn. If gaps are further apart than this, it has lost the messages.
+const MAX_MESSAGES_BETWEEN_GAPS: u64 = 16;
 /// The gaps have stopped once there was none for this long, and for this many acknowledged messages.
 const GAP_FREE_PERIOD: Duration = Duration::from_secs(180);
 const GAP_FREE_MESSAGES: u64 = 32;
@@ -77,6 +81,11 @@ impl ModeNegotiation {
     /// Whether the link has only just connected, so that the first reply may be on its way.
     pub(super) fn expects_first_reply(&self) -> bool {
         self.mode == LinkMode::Negotiating && self.silent_for < FIRST_REPLY_DELAY
+    }
+
+    /// Whether the broker's answer about the reply queue is still worth waiting for.
+    pub(super) fn expects_verdict(&self) -> bool {
+        self.mode == LinkMode::Negotiating && self.silent_for < VERDICT_TIMEOUT
     }
 
     pub(super) fn suspects_sharing(&self) -> bool {
@@ -143,7 +152,12 @@ impl ModeNegotiation {
             acknowledged: 0,
         });
         // Readers that acknowledge nothing between the gaps are failing rather than sharing.
-        if observation.may_be_shared && sent_at > gaps.first_noticed_at && gaps.acknowledged > 0 {
+        let is_repetition =
+            observation.may_be_shared && sent_at > gaps.first_noticed_at && gaps.acknowledged > 0;
+        let is_isolated = gaps.acknowledged > MAX_MESSAGES_BETWEEN_GAPS * observation.findings.scattered_gaps;
+        if is_isolated && self.mode != LinkMode::Shared {
+            gaps.repetitions = 0;
+        } else if is_repetition {
             gaps.repetitions = gaps.repetitions.saturating_add(1);
         }
         gaps.last_noticed_at = now;
@@ -179,6 +193,7 @@ mod tests {
         /// Notices a gap each second, 14 seconds after its message was sent.
         fn miss_messages_for(&mut self, seconds: u32, mut observation: LinkObservation) -> LinkMode {
             for _ in 0..seconds {
+                observation.findings.scattered_gaps = 1;
                 observation.findings.scattered_gap_at = Some(self.now - 14 * SECOND);
                 self.observe_for(1, observation);
             }
@@ -259,6 +274,15 @@ mod tests {
         assert_eq!(link.observe_for(3600, acknowledging(0)), LinkMode::Shared);
         assert_eq!(link.observe_for(32, acknowledging(1)), LinkMode::EndToEnd);
         assert!(link.is_columnar());
+    }
+
+    #[test]
+    fn gaps_that_are_far_apart_do_not_mean_a_shared_queue() {
+        let mut link = TestLink::new();
+        for _ in 0..10 {
+            link.observe_for(40, acknowledging(1));
+            assert_eq!(link.miss_messages_for(1, acknowledging(1)), LinkMode::EndToEnd);
+        }
     }
 
     #[test]

@@ -143,20 +143,16 @@ impl EndToEndAckLink {
         !self.settings.is_encoding_explicit
     }
 
-    fn expects_first_reply(&self) -> bool {
-        let expects_reply = |state: &mut LinkAckState| {
-            state
-                .negotiation
-                .as_ref()
-                .is_some_and(ModeNegotiation::expects_first_reply)
-        };
-        self.with_state(expects_reply).unwrap_or(false)
+    /// False if the link does not negotiate.
+    fn check_negotiation(&self, condition: fn(&ModeNegotiation) -> bool) -> bool {
+        self.with_state(|state| state.negotiation.as_ref().is_some_and(condition))
+            .unwrap_or(false)
     }
 
     /// Waits briefly for the broker's response to the reply queue. A reader keeps its own copy only of the messages that
     /// request no acknowledgement, so a link that is about to be denied must not request any. Cancel-safe.
     async fn wait_for_reply_queue(&self) {
-        while self.expects_first_reply() {
+        while self.check_negotiation(ModeNegotiation::expects_verdict) {
             let verdict = self
                 .acks
                 .wait_for_reply_queue_verdict(&self.broker, ReplyQueueDirection::Receive);
@@ -187,7 +183,7 @@ impl EndToEndAckLink {
             let next_reply = self.acks.reply_received.notified();
 
             let is_fallback = self.acks.mode(&self.name) != Some(LinkMode::EndToEnd);
-            if is_fallback && !self.expects_first_reply() {
+            if is_fallback && !self.check_negotiation(ModeNegotiation::expects_first_reply) {
                 return;
             }
 

@@ -7,10 +7,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forwarder::sink::graphite::{GraphiteSocketConnector, refuses_before_responding};
+use forwarder::{Clock, WallTime};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::time::timeout;
-use topology::model::Endpoint;
+use topology::model::{Endpoint, is_loopback};
 
 use super::{ReplayManager, TICK_INTERVAL};
 
@@ -22,12 +24,27 @@ pub(super) struct EvidenceRequest {
     pub(super) replay: u32,
     pub(super) server: Endpoint,
     pub(super) is_only_server: bool,
+    /// When the last delivery that is at risk was made.
+    pub(super) delivered_at: WallTime,
+}
+
+impl EvidenceRequest {
+    /// Whether the server runs on this host, and the host has booted since the delivery.
+    fn has_server_rebooted(&self, uptime: Duration, now: WallTime) -> bool {
+        is_loopback(&self.server.host) && uptime < now.since(self.delivered_at)
+    }
 }
 
 impl ReplayManager {
     /// Probes the server of each replay that is waiting for evidence. Never returns.
-    pub(super) async fn gather_evidence(&self, network: &dyn GraphiteSocketConnector) {
-        let probe = async |EvidenceRequest { replay, server, is_only_server }| {
+    pub(super) async fn gather_evidence(&self, network: &dyn GraphiteSocketConnector, clock: &Clock) {
+        let probe = async |request: EvidenceRequest| {
+            let uptime = Duration::from_secs(clock_gettime(ClockId::Boottime).tv_sec.unsigned_abs());
+            if request.has_server_rebooted(uptime, clock.now()) {
+                return (request.replay, true);
+            }
+
+            let EvidenceRequest { replay, server, is_only_server, .. } = request;
             let patience = if is_only_server {
                 Duration::MAX
             } else {
@@ -55,5 +72,27 @@ impl ReplayManager {
                 _ = timeout(TICK_INTERVAL, self.evidence_needed.notified()) => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reboot_is_evidence_only_for_a_server_on_this_host() {
+        let has_rebooted = |host: &str, uptime_seconds| {
+            let request = EvidenceRequest {
+                replay: 1,
+                server: Endpoint { host: host.to_owned(), port: 2003 },
+                is_only_server: true,
+                delivered_at: WallTime(1_000_000),
+            };
+            request.has_server_rebooted(Duration::from_secs(uptime_seconds), WallTime(1_060_000))
+        };
+
+        assert!(has_rebooted("127.0.0.1", 30));
+        assert!(!has_rebooted("127.0.0.1", 90));
+        assert!(!has_rebooted("graphite.example.net", 30));
     }
 }

@@ -109,7 +109,7 @@ impl UnverifiedDeliveryReason {
             Self::SpoolReplaced => "its spool was replaced",
             Self::ReaderReplaced => "it was replaced or removed and may have had a backlog",
             Self::Unacknowledged => {
-                "it evicted batches that no consumer has acknowledged, or did not finish a replay"
+                "it gave up on batches that no consumer has acknowledged, or did not finish a replay"
             }
             Self::Rerouted => "it stopped using a broker queue that may not have been empty",
             Self::Unrecorded => "no consumer has a record of some of its messages",

@@ -144,6 +144,7 @@ impl ReplayCoordinator {
                     replay: replay.id,
                     server: server.clone(),
                     is_only_server: link.servers.len() == 1,
+                    delivered_at: restart.first_ms + link.window.unwrap_or_default(),
                 }));
             }
         }

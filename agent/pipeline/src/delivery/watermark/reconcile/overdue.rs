@@ -38,7 +38,7 @@ use crate::delivery::watermark::feed::{FeedWatermarkCheckpoint, FeedWatermarkSta
 pub(crate) const OVERDUE_TIMEOUT_WATERMARKS: u64 = 6;
 /// The number of watermarks, at one per 10 s, for which a reader can keep a message.
 const MAX_IN_PROGRESS_WATERMARKS: u64 = UNACKED_MESSAGE_TIMEOUT.as_secs() / 10;
-/// Messages count as lost only if they are missing in ranges of at least this average length.
+/// Messages count as lost only if they are mostly missing in ranges of at least this length.
 ///
 /// A broker loses consecutive messages. Scattered gaps suggest a reader that is not in the topology, because the broker
 /// hands messages to its readers in turn.
@@ -64,7 +64,8 @@ pub struct OverdueMessages {
 pub enum OverdueLossVerdict {
     /// The records of all readers show that the broker never delivered the messages.
     Lost,
-    /// The messages may have been processed by a reader that is unreachable or unknown, or whose records are gone.
+    /// The messages may have been processed by a reader that is unreachable or unknown, or whose records are gone, or
+    /// the sender may still resend them.
     Unverified,
 }
 
@@ -204,11 +205,12 @@ impl FeedLossDetector {
         }
 
         let has_all_records = readers.are_all_reachable && has_complete_records(checkpoint);
-        let outcome = if has_all_records && self.has_long_missing_ranges(&unaccounted_seqs) {
-            OverdueLossVerdict::Lost
-        } else {
-            OverdueLossVerdict::Unverified
-        };
+        let outcome =
+            if has_all_records && !feed.may_resend && self.has_long_missing_ranges(&unaccounted_seqs) {
+                OverdueLossVerdict::Lost
+            } else {
+                OverdueLossVerdict::Unverified
+            };
 
         self.exclude_from_timers(checkpoint, &overdue_seqs);
         self.ongoing_incident = if is_incident_ongoing {
@@ -302,7 +304,10 @@ impl FeedLossDetector {
     /// Whether the messages of this incident are missing in long ranges. See [`MIN_LOST_RANGE_LENGTH`].
     fn has_long_missing_ranges(&self, unaccounted_seqs: &SeqRangeSet) -> bool {
         let incident = unaccounted_seqs.union(&self.ongoing_incident);
-        incident.count() >= MIN_LOST_RANGE_LENGTH * incident.range_count() as u64
+        let long_ranges = incident
+            .range_lengths()
+            .filter(|&length| length >= MIN_LOST_RANGE_LENGTH);
+        2 * long_ranges.count() >= incident.range_count()
     }
 
     /// Removes `overdue_seqs` from the missing count of each timer.

@@ -343,8 +343,10 @@ impl ScenarioRun<'_> {
         self.mesh.check_counters(self.accepted_lines).await;
         assert_eq!(self.unread_lines().await, 0, "lines with a receipt are lost");
 
-        // `confirm: kernel` does not guarantee order across a reconnect.
+        // `confirm: kernel` does not guarantee order across a reconnect. A consumer's replay can include lines that it
+        // has copied, but not written yet.
         let may_reorder = self.scenario.fresh_first
+            || (self.scenario.route == scenario::ScenarioRoute::Consumer && self.scenario.has_faults())
             || self.scenario.may_drop_lines()
             || self.scenario.has_kernel_confirmation();
         if !may_reorder {

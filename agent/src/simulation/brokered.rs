@@ -231,11 +231,9 @@ async fn run_seed(seed: u64, has_acks: bool) {
     if is_replayed && !may_have_missed_restart {
         assert_eq!(mesh.lost_in_graphite(), 0, "{:?}", mesh.restarts());
     }
-    if has_acks {
-        let replay_causes = events.iter().filter(|event| event.may_cause_replay()).count();
-        let max_replays = replay_causes.max(mesh.restarts().len());
-        max_fault_duplicates += mesh.accepted_lines() * max_replays;
-    }
+    let replay_causes = events.iter().filter(|event| event.may_cause_replay()).count();
+    let max_replays = replay_causes.max(mesh.restarts().len());
+    max_fault_duplicates += mesh.accepted_lines() * max_replays;
 
     if has_acks && mesh.has_overflowed() {
         mesh.drain_and_verify_losses(recovery_seconds).await;

@@ -129,8 +129,7 @@ fn consumer_plan(has_end_to_end_acks: bool) -> WatermarkPlan {
             origins: vec![name()],
             broker: Some(name()),
             has_end_to_end_acks,
-            is_verified: false,
-            competing_consumers: Vec::new(),
+            ..InboundFeed::default()
         }],
         outlets: vec![NodeEgressRoute {
             name: name(),

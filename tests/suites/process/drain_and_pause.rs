@@ -141,7 +141,7 @@ fn a_drain_rejects_new_metrics_and_ends_once_graphite_has_all_others() {
 
     mesh.sink.proxy().restore();
     let output = mesh.run_command("drain").unwrap();
-    assert!(output.ends_with("it is safe to shut down a\n"), "{output}");
+    assert!(output.contains("it is safe to shut down a; if you delete its spool, "), "{output}");
     assert_eq!(mesh.count_missing_points(&points, receipts.into_inner()), 0);
 
     let successor = TcpListener::bind(mesh.deployment.node("a").graphite_address()).unwrap();

@@ -163,6 +163,9 @@ impl Spool {
 
         for SpoolLink { leases, .. } in &self.links {
             leases.advance_lane_border(freshness.last_backlog_row(leases.last_committed(), now));
+
+            // A link whose only connection is opened on demand has no source running that would do this.
+            leases.end_expired_backoffs();
             if leases.has_backlog() {
                 leases.wake_sources();
             }

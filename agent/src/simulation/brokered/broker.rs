@@ -406,7 +406,7 @@ impl SimulatedBroker {
         if !message.header("content-encoding").is_empty() {
             self.unreadable_metrics += message.header("packetboat-count").parse::<usize>().unwrap();
         } else if !message.body.is_empty() {
-            self.foreign_lines.extend(&message.body);
+            self.foreign_lines.extend(message.body.trim_ascii_end());
             self.foreign_lines.push(b'\n');
         }
     }

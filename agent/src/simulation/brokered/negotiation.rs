@@ -369,7 +369,8 @@ async fn run_seed(seed: u64) {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn seeds_with_changing_readers() {
-    for seed in reduced_seed_range() {
+    // Each run is three times as long as those of the other simulations.
+    for seed in reduced_seed_range().step_by(3) {
         run_in_virtual_time(seed, run_seed(seed));
     }
 }

@@ -319,7 +319,7 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
         let output = run_packetboat(&[&check[..], &[&chain.topology.display().to_string()]].concat());
         let report = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(report.contains("it can backfill an outage of 5h"), "{report}");
-        assert_eq!(report.contains("`encoding: columnar`"), middle != MiddleHop::Hub, "{report}");
+        assert!(!report.contains("encoding"), "{report}");
     }
 }
 

@@ -296,11 +296,11 @@ fn upgrade_a_running_mesh(upgrades_sites_first: bool) {
         .into();
 
     for upgrades_sites in [upgrades_sites_first, !upgrades_sites_first] {
-        for number in 0..2 {
+        for (number, site) in SITES.into_iter().enumerate() {
             mesh.send_to_each_site(500);
             if upgrades_sites {
                 assert!(mesh.sites[number].terminate(WAIT_TIMEOUT).success());
-                mesh.sites[number] = mesh.deployment.start_agent(SITES[number], &topology);
+                mesh.sites[number] = mesh.deployment.start_agent(site, &topology);
             } else {
                 assert!(mesh.consumers[number].terminate(WAIT_TIMEOUT).success());
                 mesh.consumers[number] = mesh.start_consumer(number, &binary_path(), &topology);

@@ -407,7 +407,7 @@ impl Spool {
             report.unacknowledged_since_ms = retention.oldest_confirmation(link.id);
         }
         let mode = link.leases.unacked_summary.lock().condition.mode;
-        report.is_verifying_fallback = mode.has_replies() && !retention.provisional_seqs(link.id).is_empty();
+        report.is_verifying_fallback = mode.has_replies() && self.has_provisional_batches(link.id)?;
         report.resent = retention.resends.get(&link.id).copied().unwrap_or_default();
 
         if report.set_aside.batches > 0 {

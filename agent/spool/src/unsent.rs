@@ -259,6 +259,15 @@ impl Spool {
             .highest_ranges_per_epoch(MAX_WATERMARK_RANGES / runs.len().max(1)))
     }
 
+    /// Whether `link` has provisional batches. A batch counts until the decision about it is committed.
+    pub(crate) fn has_provisional_batches(&self, link: LinkRowId) -> Result<bool, rusqlite::Error> {
+        let Some(first) = self.in_memory.ack_tracker.first_provisional_batch(link) else {
+            return Ok(false);
+        };
+        let batches = unacknowledged::find_provisional(&self.db, link, &(first..=BatchRowId::MAX), 1)?;
+        Ok(!batches.is_empty())
+    }
+
     /// When the provisional batches of `backlog` were accepted.
     pub fn provisional_accept_times(&self, backlog: &str) -> Result<BacklogAcceptTimes, SpoolError> {
         let mut accept_times = BacklogAcceptTimes::default();

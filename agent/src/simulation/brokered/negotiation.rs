@@ -2,7 +2,7 @@
 
 use fastrand::Rng;
 use pipeline::delivery::{LATE_THRESHOLD, RestartRecoveryState};
-use spool::LinkMode;
+use spool::{LinkMode, SpoolLinkReport};
 
 use super::broker::BrokerBehaviour;
 use super::deployment::{CONSUMERS, DeploymentSettings, NODES, SITES, SimulatedDeployment};
@@ -144,12 +144,14 @@ fn a_site_is_not_drained_until_it_has_resent_what_a_fallback_has_lost() {
         mesh.run_for_seconds(20).await;
         assert_eq!(mesh.modes(), [LinkMode::EndToEnd; 2]);
         assert!(mesh.unread_lines() > 0);
-        assert!(
-            mesh.link_reports()
-                .await
-                .iter()
-                .any(|link| link.is_verifying_fallback)
-        );
+
+        let is_busy = |link: &SpoolLinkReport| {
+            link.is_verifying_fallback || link.backlog.lines + link.unacknowledged.lines > 0
+        };
+        for _ in 0..90 {
+            assert!(mesh.unread_lines() == 0 || mesh.link_reports().await.iter().any(is_busy));
+            mesh.run_for_seconds(1).await;
+        }
 
         mesh.drain_and_verify(120).await;
         assert!(

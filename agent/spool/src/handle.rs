@@ -521,7 +521,7 @@ impl SpoolHandle {
         condition.suspects_sharing = suspects_sharing;
     }
 
-    /// What the readers' reports have revealed about the messages of `link` since the previous call.
+    /// Returns the acknowledgements, resends and gaps of `link` since the previous call.
     pub fn take_ack_findings(&self, link: LinkIndex) -> AckFindings {
         std::mem::take(&mut self.links.leases[link].unacked_summary.lock().findings)
     }

@@ -86,7 +86,7 @@ impl ReaderAckReport {
     }
 }
 
-/// What a link knows about itself and its readers.
+/// The state of a link and its readers, on which the outcome of a missing message depends.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LinkCondition {
     /// The run that the link is sending. It comes after all other runs.
@@ -98,7 +98,7 @@ pub(crate) struct LinkCondition {
     pub(crate) suspects_sharing: bool,
 }
 
-/// What the readers' reports have revealed about the messages of a link.
+/// The acknowledgements, resends and gaps that the readers' reports show for a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AckFindings {
     /// The number of messages that were acknowledged.

@@ -1,4 +1,4 @@
-//! What the broker's receipt means on a link that asks its readers for acknowledgements.
+//! The modes of a link that asks its readers for acknowledgements.
 
 use serde::{Deserialize, Serialize};
 

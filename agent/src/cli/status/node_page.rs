@@ -140,7 +140,7 @@ fn render_links(status: &NodeStatus, screen: &TerminalCapabilities, is_worst_fir
     screen.format_table(&LINK_HEADINGS, &rows)
 }
 
-/// What counts as delivery on a link that sends to a broker.
+/// The cell of the `MODE` column. It is empty unless the link sends to a broker.
 fn mode_cell(link: &LinkStatusView, report: Option<&SpoolLinkReport>, status: &NodeStatus) -> TableCell {
     let is_to_broker = link.next_hops.iter().any(NextHopDetails::is_broker);
     match status.acks.modes.get(&link.name) {

@@ -317,7 +317,7 @@ impl ReaderEvent {
     }
 }
 
-/// Whoever reads the queue, Graphite gets every line, and the links return to end-to-end acknowledgements.
+/// Checks that Graphite gets every line while the readers change, and that the links return to end-to-end mode.
 async fn run_seed(seed: u64) {
     let rng = &mut Rng::with_seed(seed);
     let broker = BrokerBehaviour {

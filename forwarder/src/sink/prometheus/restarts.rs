@@ -18,7 +18,7 @@ const HEALTH_PATH: &str = "/health";
 const STORAGE_SAMPLE: &str = "vm_pending_rows{";
 const UPTIME_SAMPLE: &str = "vm_app_uptime_seconds ";
 
-/// What a session has found out about the samples that its database has confirmed.
+/// An event that shows whether the database has stored the samples that it has confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DurabilityEvent {
     /// The database stores samples before it confirms them, as far as can be told.

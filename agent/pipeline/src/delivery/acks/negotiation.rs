@@ -33,7 +33,7 @@ const MAX_MESSAGES_BETWEEN_GAPS: u64 = 16;
 const GAP_FREE_PERIOD: Duration = Duration::from_secs(180);
 const GAP_FREE_MESSAGES: u64 = 32;
 
-/// What a link has seen since its previous observation.
+/// The events on a link since its previous observation.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LinkObservation {
     /// For how long it was connected to the broker.

@@ -112,7 +112,9 @@ impl OwnCopies {
         }
         copy_added.notify_one();
 
-        let (copies, expedited, finished) = (self.clone(), group.expedited.clone(), group.finished.clone());
+        let copies = self.clone();
+        let expedited = group.expedited.clone();
+        let finished = group.finished.clone();
         Some(Box::pin(async move {
             expedited.cancel();
 

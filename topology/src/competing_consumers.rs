@@ -7,10 +7,9 @@
 //! They also write a site's samples out of order, which Prometheus rejects by default.
 
 use std::collections::HashSet;
-use std::net::SocketAddr;
 
 use crate::TopologyDiagnostic;
-use crate::model::{BrokerAckMode, DeclaredMachine, ListenProtocol, Mesh, MeshGraph, NodeSettingsRef};
+use crate::model::{BrokerAckMode, Mesh, MeshGraph, NodeSettingsRef, find_reachable_status_address};
 use crate::remote_write_paths::RemoteWritePathNodes;
 
 /// The node pairs in which the first node queries the second for its watermarks.
@@ -44,39 +43,6 @@ fn competing_pairs(
         }
     }
     pairs
-}
-
-/// The listener at which `client` reaches `server`, or the fix if there is none.
-pub(crate) fn find_reachable_status_address(
-    client: NodeSettingsRef<'_>,
-    server: NodeSettingsRef<'_>,
-) -> Result<SocketAddr, String> {
-    let server_machine = DeclaredMachine::from_host(server.host);
-    let is_same_machine = DeclaredMachine::from_host(client.host) == server_machine;
-    let is_reachable = |address: &SocketAddr| {
-        let ip = address.ip().to_canonical();
-        let is_address_known = server_machine != DeclaredMachine::Unnamed || !ip.is_unspecified();
-        is_same_machine || (is_address_known && !ip.is_loopback())
-    };
-
-    if let Some(http) = server
-        .listen
-        .plain_address(ListenProtocol::Status)
-        .filter(is_reachable)
-    {
-        return Ok(http);
-    }
-
-    let Some(https) = server.listen.tls_address(ListenProtocol::Status).filter(is_reachable) else {
-        let fix = "give it a `host`, and a `listen.http` or `listen.https` that the other host can reach, such as 0.0.0.0:9614";
-        return Err(fix.to_owned());
-    };
-
-    let requires_certificate = server.tls.is_some_and(|tls| tls.client_ca.is_some());
-    if requires_certificate && client.client_tls().identity.is_none() {
-        return Err(format!("give `{}` a `tls.cert` and a `tls.key`", client.name));
-    }
-    Ok(https)
 }
 
 pub(crate) fn competing_consumer_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {

@@ -7,7 +7,8 @@ use crate::competing_consumers;
 use crate::groups::group_by_key;
 use crate::model::{
     Agent, AgentOrConsumer, Consumer, DatabaseUpstream, DeclaredMachine, Endpoint, ListenProtocol,
-    ListenerScheme, Mesh, NodeSettingsRef, PollTarget, Proxy, StompUpstream, Upstream, is_loopback,
+    ListenerScheme, Mesh, NodeSettingsRef, PollTarget, Proxy, StompUpstream, Upstream,
+    find_reachable_status_address, is_loopback,
 };
 
 /// The source of optional flows. Any node can display the whole mesh, and listing every pair could produce millions of
@@ -165,7 +166,7 @@ impl Mesh {
     fn watermark_query_flows(&self) -> Vec<NetworkFlow<'_>> {
         let mut flows = Vec::new();
         for (client, server) in competing_consumers::watermark_query_pairs(self) {
-            let Ok(address) = competing_consumers::find_reachable_status_address(client, server) else {
+            let Ok(address) = find_reachable_status_address(client, server) else {
                 continue;
             };
             if DeclaredMachine::from_host(client.host) == DeclaredMachine::from_host(server.host) {

@@ -57,7 +57,7 @@ pub use listen::*;
 pub use logins::{BrokerLogins, LoginScope, USER_ID_HEADER};
 pub use lookup::UnknownNodeError;
 pub use machine::is_loopback;
-pub(crate) use machine::{DeclaredMachine, ListenerIndex};
+pub(crate) use machine::{DeclaredMachine, ListenerIndex, find_reachable_status_address};
 pub(crate) use name_regex::example_match;
 pub(crate) use name_template::MetricNameTemplatePart;
 pub use name_template::{

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::graph::{SenderBacklog, canonical_queue_name};
+use super::machine::find_reachable_status_address;
 use super::{
     Agent, AgentOrConsumer, BacklogId, BrokerAckMode, DatabaseUpstream, Link, MeshGraph, NodeSettingsRef,
     RosterDatabase,
 };
-use crate::competing_consumers::find_reachable_status_address;
 
 /// A backlog on another agent that delivers metrics to this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
-use super::Endpoint;
+use super::{Endpoint, ListenProtocol, NodeSettingsRef};
 
 /// A machine, as the topology describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -30,6 +30,39 @@ impl DeclaredMachine {
 pub fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost")
         || host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
+}
+
+/// The listener at which `client` reaches `server`, or the fix if there is none.
+pub(crate) fn find_reachable_status_address(
+    client: NodeSettingsRef<'_>,
+    server: NodeSettingsRef<'_>,
+) -> Result<SocketAddr, String> {
+    let server_machine = DeclaredMachine::from_host(server.host);
+    let is_same_machine = DeclaredMachine::from_host(client.host) == server_machine;
+    let is_reachable = |address: &SocketAddr| {
+        let ip = address.ip().to_canonical();
+        let is_address_known = server_machine != DeclaredMachine::Unnamed || !ip.is_unspecified();
+        is_same_machine || (is_address_known && !ip.is_loopback())
+    };
+
+    if let Some(http) = server
+        .listen
+        .plain_address(ListenProtocol::Status)
+        .filter(is_reachable)
+    {
+        return Ok(http);
+    }
+
+    let Some(https) = server.listen.tls_address(ListenProtocol::Status).filter(is_reachable) else {
+        let fix = "give it a `host`, and a `listen.http` or `listen.https` that the other host can reach, such as 0.0.0.0:9614";
+        return Err(fix.to_owned());
+    };
+
+    let requires_certificate = server.tls.is_some_and(|tls| tls.client_ca.is_some());
+    if requires_certificate && client.client_tls().identity.is_none() {
+        return Err(format!("give `{}` a `tls.cert` and a `tls.key`", client.name));
+    }
+    Ok(https)
 }
 
 /// Whether a connection from `client_host` to `target` reaches a listener bound to `bound_ip` on `server_host`.

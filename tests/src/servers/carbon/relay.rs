@@ -85,6 +85,12 @@ impl CarbonRelayProcess {
             .arg("-c")
             .arg(OsStr::from_bytes(format!("-_:#{extra_chars}").as_bytes()));
         let process = ChildProcess::spawn("carbon-c-relay", &mut command, &scratch.path().join("relay.log"));
+
+        // carbon-c-relay 3.7 listens before it has started its aggregator, and a connection in between can crash it.
+        poll_until(WAIT_TIMEOUT, "carbon-c-relay to start", || {
+            let log = process.log();
+            ok_if(log.contains("startup sequence complete"), log)
+        });
         Self::from_process(process, line_port, scratch)
     }
 

@@ -171,7 +171,9 @@ impl<A: Pollable + Sync> TargetPoller<A> {
             let last_interval = last_due_ms.map(|time| time.div_euclid(interval_ms));
             let next_interval = next_aggregated_interval(last_interval, now_ms.div_euclid(interval_ms));
             due_ms = next_interval * interval_ms + due_ms.rem_euclid(interval_ms);
-        } else if last_due_ms.is_none() {
+        } else if let Some(last_due_ms) = last_due_ms {
+            due_ms = postpone_if_same_second(due_ms, last_due_ms, self.interval);
+        } else {
             return now_ms;
         }
 
@@ -220,6 +222,16 @@ fn next_poll_due_ms(target: &str, interval: Duration, now_ms: i64) -> i64 {
     let offset_ms = hash % interval_ms;
     let last_due_ms = now_ms - (now_ms - offset_ms).rem_euclid(interval_ms);
     last_due_ms + interval_ms
+}
+
+/// Samples have whole seconds as timestamps, and the first poll runs at once. If the first regular poll followed in the
+/// same second, Prometheus would reject its samples as duplicates.
+fn postpone_if_same_second(due_ms: i64, last_due_ms: i64, interval: Duration) -> i64 {
+    if due_ms / 1000 == last_due_ms / 1000 {
+        due_ms + to_interval_ms(interval)
+    } else {
+        due_ms
+    }
 }
 
 fn to_interval_ms(interval: Duration) -> i64 {
@@ -280,6 +292,13 @@ mod tests {
             first,
             "each target has its own offset"
         );
+    }
+
+    #[test]
+    fn two_polls_never_have_the_same_timestamp() {
+        let due_times = [1_000_900, 1_001_000]
+            .map(|due_ms| postpone_if_same_second(due_ms, 1_000_100, Duration::from_secs(10)));
+        assert_eq!(due_times, [1_010_900, 1_001_000]);
     }
 
     #[test]

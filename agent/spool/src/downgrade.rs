@@ -1,4 +1,4 @@
-//! Converts a spool to format 4, so that releases 0.2.0 and 0.3.0 can open it after a rollback.
+//! Converts a spool to format 4, so that every release since 0.2.0 can open it after a rollback.
 
 use forwarder::WallTime;
 

@@ -41,7 +41,7 @@ pub(super) enum SpoolSubcommand {
     Move(SpoolMoveArguments),
     /// Delete set-aside or queued batches; their metrics count as dropped
     Discard(SpoolDiscardArguments),
-    /// Convert the spool of a stopped node to format 4, before a rollback to 0.3.0 or 0.2.0
+    /// Convert the spool of a stopped node to format 4, before a rollback to an earlier release
     Downgrade(SpoolSelectorArguments),
     /// Show rejected lines with their time, sender and reason
     #[command(alias = "rejects")]

@@ -246,7 +246,7 @@ fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
     assert_eq!(sinks.each_ref().map(|sink| sink.ledger().distinct_count()), [count; 2]);
 }
 
-/// Both versions use spool format 6. Release 0.4.0 requeues the held batches, whereas this version queues copies.
+/// Release 0.4.0 requeues the held batches, whereas this version queues copies.
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn a_queued_replay_survives_an_upgrade_from_an_older_release_and_a_rollback() {
@@ -280,6 +280,8 @@ fn a_queued_replay_survives_an_upgrade_from_an_older_release_and_a_rollback() {
         agent = if is_upgrade {
             deployment.start_agent("edge", &topology)
         } else {
+            let (is_done, output) = run_spool_command(&dir, &["downgrade"]);
+            assert!(is_done, "{output}");
             start_old_agent()
         };
         wait_for_empty_backlog(&agent, "g");

@@ -25,7 +25,7 @@ enum SchemaVersion {
     V4,
     /// Version 5, which lacks only the table `bucket`.
     V5,
-    /// [`VERSION`].
+    /// [`VERSION`], and version 6, which has the same tables and no provisional deliveries.
     Current,
 }
 
@@ -185,7 +185,7 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     tx.pragma_update(None, "user_version", VERSION)?;
     tx.commit()?;
 
-    if schema != SchemaVersion::Current {
+    if !is_new_file && version < VERSION {
         // An earlier release leaves the file alone only once the version is in the main database file. If the disk is
         // too full now, the next checkpoint writes it.
         drop(checkpoint(db, "TRUNCATE"));

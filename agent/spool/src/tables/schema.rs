@@ -7,4 +7,4 @@ pub(crate) const APPLICATION_ID: i32 = 0x504b_5442;
 pub(crate) const MAGIC: [u8; 16] = 0xb7f0_4be1_6c1d_4f5e_9a31_d8c7_025f_e6a9_u128.to_be_bytes();
 
 /// The version that this release writes.
-pub(crate) const VERSION: i32 = 6;
+pub(crate) const VERSION: i32 = 7;

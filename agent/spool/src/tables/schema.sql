@@ -1,4 +1,4 @@
--- The spool schema, version 6. Batch content is stored in `body` or `segment`, which keeps the rows of `batch` narrow
+-- The spool schema, version 7. Batch content is stored in `body` or `segment`, which keeps the rows of `batch` narrow
 -- and fast to scan. Only a few small bodies are stored inline.
 --
 -- A schema change needs a new version and a step in `migration.rs`. Add new tables at the end, so that existing tables
@@ -63,8 +63,8 @@ CREATE TABLE delivery (
     reason       TEXT,             -- why it is set aside
     confirmed_ms INTEGER,          -- the latest receipt or end-to-end acknowledgement, to about a second
     sent_ms      INTEGER,          -- the first receipt, if that is not `confirmed_ms`
-    run          INTEGER,          -- run.id and send sequence number of the message, until a reader acknowledges it
-    number       INTEGER,
+    run          INTEGER,          -- run.id and send sequence number of the message, until a reader acknowledges it.
+    number       INTEGER,          -- A held row has them if it was sent in a fallback, and may yet have to be resent
     resends      INTEGER,          -- how often the broker has lost it
     requeued_ms  INTEGER,          -- when any replay last queued it
     replayed_ms  INTEGER,          -- when `spool replay` last queued it

@@ -199,6 +199,11 @@ fn a_crash_is_replayed_in_a_mesh_with_nodes_of_an_older_release() {
     crash_carbon_in_a_mesh_with_nodes_of("6968bb3a");
 }
 
+fn downgrade_spool(dir: &str) {
+    let output = run_packetboat(&["spool", "downgrade", "--dir", dir]);
+    assert!(output.status.success(), "{output:?}");
+}
+
 fn crash_carbon_in_a_mesh_with_nodes_of(commit: &str) {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut carbon = carbon_with_slow_writes();
@@ -208,11 +213,13 @@ fn crash_carbon_in_a_mesh_with_nodes_of(commit: &str) {
 
     // A new consumer asks an old site.
     mesh.sites[0].kill();
+    downgrade_spool(&mesh.file_path("us"));
     mesh.sites[0] = mesh.deployment.start_agent_binary(&old_binary, "us", &topology);
     crash_carbon_during_maintenance(&mut mesh, &mut carbon);
 
     // An old consumer reads the new state file, and asks a new site.
     mesh.stop_consumers();
+    downgrade_spool(&mesh.file_path("c1"));
     mesh.consumers = vec![mesh.start_consumer(0, &old_binary, &topology)];
     poll_until(WAIT_TIMEOUT, "a second restart", || {
         let restarts = mesh.consumers[0].status()["database_restarts"].clone();

@@ -73,6 +73,26 @@ fn the_state_files_of_a_release_keep_their_meaning() {
 }
 
 #[test]
+#[cfg_attr(without = "released", ignore)]
+fn the_previous_release_opens_a_migrated_spool_after_a_downgrade() {
+    let mesh = unpack("893710c4");
+    let topology = topology(&mesh);
+    let mut edge = mesh.start("edge", &Version::today(), &topology);
+    wait_for_empty_backlog(&edge, "down");
+    let before = edge.status();
+    assert!(edge.terminate(LIMIT).success());
+
+    // The low byte of `user_version` in the SQLite header.
+    assert_eq!(std::fs::read(mesh.dir("edge/spool.db")).unwrap()[63], 7);
+    mesh.spool("edge", "downgrade");
+
+    let previous = Version::of_commit("893710c4".to_owned());
+    let edge = mesh.start("edge", &previous, &topology);
+    remembers(&before, &edge.status());
+    mesh.spool("edge", "verify");
+}
+
+#[test]
 fn commands_read_a_released_spool_before_an_agent_has_opened_it() {
     for commit in commits() {
         let mesh = unpack(&commit);

@@ -143,8 +143,9 @@ pub(crate) fn downgrade_to_format_4(db: &mut Connection) -> Result<(), rusqlite:
         "UPDATE delivery SET
              reason = iif(state = " ASIDE ", reason, nullif(concat_ws(' ', 'copy:' || copy_of,
                  iif(replayed_ms NOTNULL, 'replayed', NULL), 'match:' || replace(matched, ' ', ' match:')), '')),
-             (sent_ms, resends, requeued_ms, replayed_ms, copy_of, matched) = (NULL, NULL, NULL, NULL, NULL, NULL)
-         WHERE coalesce(sent_ms, resends, requeued_ms, replayed_ms, copy_of, matched) NOTNULL;
+             (sent_ms, run, number, resends, requeued_ms, replayed_ms, copy_of, matched)
+                 = (NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL)
+         WHERE coalesce(sent_ms, run, resends, requeued_ms, replayed_ms, copy_of, matched) NOTNULL;
          UPDATE link SET purged_ms = NULL;
          DELETE FROM tally WHERE reason IN ('unacknowledged', 'evicted', 'open_buckets');
          DROP TABLE bucket;

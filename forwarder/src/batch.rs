@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::clock::TimeRange;
+use crate::pace::SenderPace;
 use crate::remote_write::{self, LineConversionOmissions, MalformedProtobufError, RemoteWriteChunk};
 
 pub use crate::sizes::{
@@ -174,9 +175,8 @@ pub struct BatchOrigin {
     /// Whether no producer waited for a receipt. If so, the next hop may defer the batch to a group commit, as the
     /// origin did, and a link to a broker may wait for more batches. Set only on batches that are sent from memory.
     pub is_unawaited: bool,
-    /// Whether the batch is backlog from a link that is mostly down, and which therefore carries few fresh metrics. It is
-    /// not stored.
-    pub is_from_intermittent_link: bool,
+    /// The pace of the link that has sent the batch. It is not stored.
+    pub pace: Option<SenderPace>,
 }
 
 impl BatchOrigin {
@@ -188,8 +188,23 @@ impl BatchOrigin {
             hops: Vec::new(),
             lane: Lane::Fresh,
             is_unawaited: false,
-            is_from_intermittent_link: false,
+            pace: None,
         }
+    }
+
+    /// The lane in which the next agent continues with the batch.
+    pub fn onward_lane(&self) -> Lane {
+        if self.pace.is_some_and(|pace| pace.is_delayed) {
+            Lane::Backlog
+        } else {
+            self.lane
+        }
+    }
+
+    fn is_same_apart_from_pace(&self, other: &Self) -> bool {
+        let Self { node, epoch, hops, lane, is_unawaited, pace: _ } = self;
+        (node, epoch, hops, lane, is_unawaited)
+            == (&other.node, &other.epoch, &other.hops, &other.lane, &other.is_unawaited)
     }
 
     /// The first agent that the batch passed through. Unlike the origin, it is unchanged if a later agent renumbers the
@@ -311,8 +326,10 @@ impl Batch {
             (Some(last), Some(first)) => last.seq.checked_add(1) == Some(first.seq),
             _ => false,
         };
-        let has_same_origin = self.origin.is_some() && self.origin == next.origin;
-        if !is_consecutive || !has_same_origin || self.encoding != next.encoding {
+        let (Some(origin), Some(next_origin)) = (&self.origin, &next.origin) else {
+            return false;
+        };
+        if !is_consecutive || !origin.is_same_apart_from_pace(next_origin) || self.encoding != next.encoding {
             return false;
         }
 
@@ -326,6 +343,9 @@ impl Batch {
         let last_ms = *self.accepted_ms.end().max(next.accepted_ms.end());
         self.accepted_ms = first_ms..=last_ms;
         self.parts.extend_from_slice(&next.parts);
+        if let Some(origin) = &mut self.origin {
+            origin.pace = next_origin.pace;
+        }
         true
     }
 

@@ -5,7 +5,6 @@
 //! and confirming a lease requires one.
 
 pub mod batch;
-pub mod catch_up;
 mod clock;
 pub mod connect;
 pub mod durable_file;
@@ -18,6 +17,7 @@ pub mod http;
 pub mod humanize;
 pub mod link_error;
 pub mod log_throttle;
+pub mod pace;
 mod pump;
 pub mod remote_write;
 pub mod series_codec;

@@ -78,7 +78,7 @@ pub const BACKLOG_LANE: &str = "backlog";
 /// A SUBSCRIBE header that limits a node's unacknowledged messages by [`Batch::weight`] instead of by count.
 pub const PREFETCH_BYTES_HEADER: &str = "packetboat-prefetch-bytes";
 const UNAWAITED_HEADER: &str = "packetboat-unawaited";
-const INTERMITTENT_HEADER: &str = "packetboat-intermittent";
+const PACE_HEADER: &str = "packetboat-pace";
 const HEADER_VALUE_TRUE: &str = "1";
 const CRC_HEADER: &str = "packetboat-crc";
 const PARTS_HEADER: &str = "packetboat-parts";
@@ -88,7 +88,7 @@ pub const ZSTD_ENCODING: &str = "zstd";
 /// The encoding name for a body in an encoded frame. Nodes advertise support under the same name.
 pub const SERIES_ENCODING: &str = "series";
 
-/// The eight identity headers, plus [`LANE_HEADER`] or [`UNAWAITED_HEADER`], [`INTERMITTENT_HEADER`], [`CRC_HEADER`],
+/// The eight identity headers, plus [`LANE_HEADER`] or [`UNAWAITED_HEADER`], [`PACE_HEADER`], [`CRC_HEADER`],
 /// [`PARTS_HEADER`], [`CONTENT_ENCODING_HEADER`], a [`OwnStatusFeed`] header, the send sequence number and the
 /// acknowledgement request.
 const MAX_BATCH_HEADERS: usize = 8 + 8;
@@ -334,8 +334,8 @@ fn push_identity_headers(
     } else if origin.is_unawaited && !is_streaming {
         headers.push((UNAWAITED_HEADER, HEADER_VALUE_TRUE.to_owned()));
     }
-    if origin.is_from_intermittent_link {
-        headers.push((INTERMITTENT_HEADER, HEADER_VALUE_TRUE.to_owned()));
+    if let Some(pace) = origin.pace {
+        headers.push((PACE_HEADER, pace.to_string()));
     }
 }
 

@@ -3,7 +3,7 @@
 //! Graphite reads faster than it can store, and applies no backpressure, so the links that lead to it must limit
 //! themselves. This module only chooses a policy. The forwarder's pacer applies it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use crate::model::{
@@ -12,8 +12,10 @@ use crate::model::{
 };
 use crate::remote_write_paths::RemoteWritePathNodes;
 
+/// A catch-up may always add this many lines per second, which any Graphite can store. The links to it share them.
+pub const DATABASE_FLOOR: f64 = 1000.0;
 /// The sites together may fill this fraction of the consumers' `max_rate` with backlog. The rest is for fresh metrics.
-const BACKLOG_SHARE_DIVISOR: u64 = 2;
+const BACKLOG_SHARE: f64 = 0.5;
 
 /// The pace of a link while nothing is known about the state of its database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -21,14 +23,10 @@ pub enum CatchUpPolicy {
     /// Only `max_rate` limits the link.
     #[default]
     Unpaced,
-    /// The link writes to Graphite at the default pace.
-    Graphite,
-    /// The link leads to Graphite through a broker or an agent, which can buffer a burst.
-    Buffered {
-        /// The lines per second that the consumers' `max_rate` leaves for this backlog. 0 if they have none.
-        granted_rate: u32,
-    },
-    /// The next hop stores a backlog and chooses its pace. It cannot recognize a replay, so this link paces replays.
+    /// The link leads to Graphite at the default pace.
+    Default,
+    /// The next hop stores a backlog and chooses its pace. It cannot recognize a replay, or fresh messages that have piled
+    /// up at a broker, so this link paces those.
     ReplaysOnly,
     /// The link leads only to remote write databases, which apply backpressure.
     RemoteWrite {
@@ -37,11 +35,32 @@ pub enum CatchUpPolicy {
     },
 }
 
-/// The policies of one node, by the name of the backlog or the consumer.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// What the topology says about the pace of a link.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct PaceSettings {
+    /// What is paced.
+    pub policy: CatchUpPolicy,
+    /// The lines per second that a catch-up may add, however low the link's usual rate is.
+    pub floor: f64,
+    /// The number of nodes that read the same queue, including this one. 1 for a link that sends.
+    pub readers: u32,
+}
+
+impl Default for PaceSettings {
+    fn default() -> Self {
+        Self {
+            policy: CatchUpPolicy::Unpaced,
+            floor: DATABASE_FLOOR,
+            readers: 1,
+        }
+    }
+}
+
+/// The paces of one node.
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct CatchUpPlan {
-    /// The policy of each backlog, or of the consumer.
-    pub policies: BTreeMap<String, CatchUpPolicy>,
+    /// By the name of the backlog, the `collect` link or the consumer.
+    pub paces: BTreeMap<String, PaceSettings>,
     /// The distinct `graphite_web` settings, each with the links that follow its reports.
     pub carbon_caches: Vec<WatchedCarbon>,
 }
@@ -60,7 +79,8 @@ pub struct WatchedCarbon {
 pub struct LinkToCarbon {
     /// The name of the backlog or the consumer.
     pub name: String,
-    /// The number of links in the mesh that write to the same instances, including this link.
+    /// The number of links in the mesh that write to the same instances, including this link. The consumers of a queue count as
+    /// one.
     pub writers: usize,
     /// Its `replay_window`.
     pub replay_window: Option<Duration>,
@@ -74,46 +94,72 @@ impl CatchUpPlan {
             return plan;
         };
 
+        let paths = PathsToGraphite::new(mesh);
         match node.definition {
-            AgentOrConsumer::Agent(agent) => plan.add_backlogs(mesh, agent),
-            AgentOrConsumer::Consumer(consumer) => {
-                let policy = database_policy(&consumer.database, consumer.pacing);
-                plan.policies.insert(consumer.name.clone(), policy);
-
-                if let Some(graphite) = consumer.database.graphite() {
-                    let database = RosterDatabase::from_database(&consumer.database, node.host);
-                    plan.watch_carbon(mesh, &consumer.name, graphite, &database);
-                }
+            AgentOrConsumer::Agent(agent) => {
+                plan.add_backlogs(&paths, agent);
+                plan.add_collect_links(&paths, agent);
             }
+            AgentOrConsumer::Consumer(consumer) => plan.add_consumer(&paths, consumer),
         }
         plan
     }
 
-    fn add_backlogs(&mut self, mesh: &Mesh, agent: &Agent) {
-        let paths = RemoteWritePathNodes::new(mesh);
-        let queues = MeshGraph::from_mesh(mesh);
+    fn add_consumer<'m>(&mut self, paths: &PathsToGraphite<'m>, consumer: &'m Consumer) {
+        let database = RosterDatabase::from_database(&consumer.database, consumer.host.as_deref());
+        let pace = PaceSettings {
+            policy: database_policy(&consumer.database, consumer.pacing),
+            floor: paths.floor(&consumer.name, &[&database]),
+            readers: paths.graph.count_competing_readers(&consumer.from, &consumer.queue),
+        };
+        self.paces.insert(consumer.name.clone(), pace);
 
+        if let Some(graphite) = consumer.database.graphite() {
+            self.watch_carbon(paths, &consumer.name, graphite, &database);
+        }
+    }
+
+    fn add_collect_links<'m>(&mut self, paths: &PathsToGraphite<'m>, agent: &'m Agent) {
+        let databases = paths.databases_behind(&[&agent.name]);
+        let is_paced = |writer: &&GraphiteWriter<'_>| writer.policy == CatchUpPolicy::Default;
+        let mut paced_writers = paths.writers.iter().filter(is_paced);
+        if !paced_writers.any(|writer| databases.contains(&&writer.database))
+            || paths.nodes.leads_to_prometheus(&agent.name)
+        {
+            return;
+        }
+
+        for link in &agent.collect {
+            let pace = PaceSettings {
+                policy: CatchUpPolicy::ReplaysOnly,
+                floor: paths.floor(&agent.name, &databases),
+                readers: paths.graph.count_competing_readers(&link.from, &link.queue),
+            };
+            self.paces.insert(link.name.clone(), pace);
+        }
+    }
+
+    fn add_backlogs<'m>(&mut self, paths: &PathsToGraphite<'m>, agent: &'m Agent) {
         for link in &agent.forward {
             for link_queue in link.queues.iter() {
-                let name = BacklogId::for_link(&link.name, &link_queue.queue, &mesh.queue).to_string();
+                let name = BacklogId::for_link(&link.name, &link_queue.queue, &paths.mesh.queue).to_string();
+                let database = RosterDatabase::from_link(link, agent.host.as_deref());
 
-                let policy = match link.upstream.database() {
-                    Some(database) => database_policy(database, link.pacing),
-                    None if link.upstream.is_broker() => {
-                        broker_policy(mesh, &paths, &queues, link, &link_queue.destination)
+                let mut pace = PaceSettings::default();
+                if let Some((upstream, database)) = link.upstream.database().zip(database) {
+                    pace.policy = database_policy(upstream, link.pacing);
+                    pace.floor = paths.floor(&agent.name, &[&database]);
+                    if let Some(graphite) = upstream.graphite() {
+                        self.watch_carbon(paths, &name, graphite, &database);
                     }
-                    None => {
-                        let next_hops: Vec<_> = link.to.iter().map(String::as_str).collect();
-                        policy_for_readers(&paths, link, &next_hops)
-                    }
-                };
-
-                if let Some(graphite) = link.upstream.database().and_then(DatabaseUpstream::graphite)
-                    && let Some(database) = RosterDatabase::from_link(link, agent.host.as_deref())
-                {
-                    self.watch_carbon(mesh, &name, graphite, &database);
+                } else if link.upstream.is_broker() {
+                    pace = broker_pace(paths, agent, link, &link_queue.destination);
+                } else {
+                    let next_hops: Vec<_> = link.to.iter().map(String::as_str).collect();
+                    pace.policy = policy_for_readers(&paths.nodes, link, &next_hops);
+                    pace.floor = paths.floor(&agent.name, &paths.databases_behind(&next_hops));
                 }
-                self.policies.insert(name, policy);
+                self.paces.insert(name, pace);
             }
         }
     }
@@ -121,7 +167,7 @@ impl CatchUpPlan {
     /// Lets the link `name` follow the reports of its `graphite_web`, if it has one.
     fn watch_carbon(
         &mut self,
-        mesh: &Mesh,
+        paths: &PathsToGraphite<'_>,
         name: &str,
         graphite: &GraphiteUpstream,
         database: &RosterDatabase,
@@ -129,7 +175,7 @@ impl CatchUpPlan {
         let Some(web) = graphite.web.as_deref() else { return };
         let link = LinkToCarbon {
             name: name.to_owned(),
-            writers: count_writers(mesh, database),
+            writers: paths.count_writers(database),
             replay_window: graphite.replay_window,
         };
 
@@ -142,6 +188,91 @@ impl CatchUpPlan {
     }
 }
 
+/// The Graphite databases of a mesh, and the nodes that lead to them.
+struct PathsToGraphite<'m> {
+    mesh: &'m Mesh,
+    graph: MeshGraph<'m>,
+    nodes: RemoteWritePathNodes,
+    writers: Vec<GraphiteWriter<'m>>,
+}
+
+struct GraphiteWriter<'m> {
+    node: &'m str,
+    database: RosterDatabase,
+    policy: CatchUpPolicy,
+    /// The node and the queue from which it takes its metrics.
+    source: (&'m str, &'m str),
+}
+
+impl<'m> PathsToGraphite<'m> {
+    fn new(mesh: &'m Mesh) -> Self {
+        let mut writers = Vec::new();
+        for consumer in mesh
+            .consumers
+            .iter()
+            .filter(|consumer| consumer.database.graphite().is_some())
+        {
+            writers.push(GraphiteWriter {
+                node: &consumer.name,
+                database: RosterDatabase::from_database(&consumer.database, consumer.host.as_deref()),
+                policy: database_policy(&consumer.database, consumer.pacing),
+                source: (&consumer.from, &consumer.queue),
+            });
+        }
+
+        for agent in &mesh.agents {
+            for link in &agent.forward {
+                if let Some(upstream @ DatabaseUpstream::Graphite(_)) = link.upstream.database()
+                    && let Some(database) = RosterDatabase::from_link(link, agent.host.as_deref())
+                {
+                    writers.extend(link.queues.iter().map(|link_queue| GraphiteWriter {
+                        node: &agent.name,
+                        database: database.clone(),
+                        policy: database_policy(upstream, link.pacing),
+                        source: (&agent.name, &link_queue.queue),
+                    }));
+                }
+            }
+        }
+
+        Self {
+            mesh,
+            graph: MeshGraph::from_mesh(mesh),
+            nodes: RemoteWritePathNodes::new(mesh),
+            writers,
+        }
+    }
+
+    /// The number of links that write to each instance of `database`. The shards of a ring count as one link.
+    fn count_writers(&self, database: &RosterDatabase) -> usize {
+        let writers = self.writers.iter().filter(|writer| writer.database == *database);
+        writers.map(|writer| writer.source).collect::<BTreeSet<_>>().len()
+    }
+
+    fn databases_behind(&self, nodes: &[&str]) -> Vec<&RosterDatabase> {
+        let downstream = self.graph.downstream_of(nodes.iter().copied());
+        let writers = self.writers.iter().filter(|writer| downstream.contains(writer.node));
+        writers.map(|writer| &writer.database).collect()
+    }
+
+    /// Each agent that leads to the `databases` has an equal share of the floor. `node` also uses those of its senders.
+    fn floor(&self, node: &str, databases: &[&RosterDatabase]) -> f64 {
+        let writers = self
+            .writers
+            .iter()
+            .filter(|writer| databases.contains(&&writer.database));
+        let all_agents = self.count_agents(&self.graph.upstream_of(writers.map(|writer| writer.node)));
+        let own_agents = self.count_agents(&self.graph.upstream_of([node]));
+        DATABASE_FLOOR * (own_agents / all_agents).min(1.0)
+    }
+
+    /// At least 1, because other programs may publish to a queue that no agent sends to.
+    fn count_agents(&self, nodes: &HashSet<String>) -> f64 {
+        let agents = self.mesh.agents.iter().filter(|agent| nodes.contains(&agent.name));
+        agents.count().max(1) as f64
+    }
+}
+
 fn database_policy(database: &DatabaseUpstream, pacing: LinkPacing) -> CatchUpPolicy {
     match database {
         DatabaseUpstream::Prometheus(_) => CatchUpPolicy::RemoteWrite { protects_broker: false },
@@ -149,65 +280,68 @@ fn database_policy(database: &DatabaseUpstream, pacing: LinkPacing) -> CatchUpPo
         DatabaseUpstream::Graphite(graphite) if pacing.is_rate_explicit && graphite.web.is_none() => {
             CatchUpPolicy::Unpaced
         }
-        DatabaseUpstream::Graphite(_) => CatchUpPolicy::Graphite,
+        DatabaseUpstream::Graphite(_) => CatchUpPolicy::Default,
     }
 }
 
-/// The policy of a `link` that sends to `queue` at a broker.
-fn broker_policy<'m>(
-    mesh: &'m Mesh,
-    paths: &RemoteWritePathNodes,
-    queues: &MeshGraph<'m>,
+/// The pace of a `link` that sends to `queue` at a broker.
+fn broker_pace<'m>(
+    paths: &PathsToGraphite<'m>,
+    agent: &Agent,
     link: &'m Link,
     queue: &'m str,
-) -> CatchUpPolicy {
-    let readers = queues.readers_of(link, queue);
+) -> PaceSettings {
+    let readers = paths.graph.readers_of(link, queue);
+    let senders = paths.graph.count_senders(link, queue).max(1) as f64;
+    let floor = paths.floor(&agent.name, &paths.databases_behind(&readers));
+    let mut pace = PaceSettings {
+        floor: floor.min(DATABASE_FLOOR / senders),
+        ..PaceSettings::default()
+    };
 
-    let mut graphite_consumers = Vec::new();
-    for consumer in &mesh.consumers {
+    let mut consumers = Vec::new();
+    for consumer in &paths.mesh.consumers {
         if readers.contains(&consumer.name.as_str()) && consumer.database.graphite().is_some() {
-            graphite_consumers.push(consumer);
+            consumers.push(consumer);
         }
     }
-    if !graphite_consumers.is_empty() {
-        return policy_for_consumers(link, &graphite_consumers, queues.count_senders(link, queue));
-    }
 
+    let may_use_default_pace =
+        |consumer: &&Consumer| database_policy(&consumer.database, consumer.pacing) == CatchUpPolicy::Default;
+    let max_rates: Option<Vec<u32>> = consumers.iter().map(|consumer| consumer.pacing.max_rate).collect();
+    if consumers.is_empty() {
+        pace.policy = policy_without_consumers(paths, link, queue, &readers);
+    } else if consumers.iter().any(may_use_default_pace) {
+        pace.policy = policy_before_default_pace(link);
+    } else if let Some(max_rates) = max_rates {
+        let total_rate: f64 = max_rates.into_iter().map(f64::from).sum();
+        pace.policy = default_policy(link);
+        pace.floor = pace.floor.max(BACKLOG_SHARE * total_rate / senders);
+    }
+    pace
+}
+
+/// The policy of a `link` to a `queue` that no Graphite consumer reads.
+fn policy_without_consumers<'m>(
+    paths: &PathsToGraphite<'m>,
+    link: &'m Link,
+    queue: &'m str,
+    readers: &[&str],
+) -> CatchUpPolicy {
     // Readers outside the topology are assumed to write to Graphite, unless the link carries remote write requests.
     let is_remote_write_path = link.pacing.is_ordered_only_per_site();
     if readers.is_empty() && !is_remote_write_path {
-        return default_policy(link, 0);
+        return default_policy(link);
     }
 
-    let leads_to_graphite = readers.iter().any(|reader| paths.leads_to_graphite(reader));
+    let leads_to_graphite = readers.iter().any(|reader| paths.nodes.leads_to_graphite(reader));
     if is_remote_write_path && !leads_to_graphite {
         // A link that can fall back may have to do without the flow control of acknowledgements.
         let has_flow_control =
-            link.pacing.is_rate_explicit || (queues.expects_acks(link, queue) && !link.negotiates_acks);
+            link.pacing.is_rate_explicit || (paths.graph.expects_acks(link, queue) && !link.negotiates_acks);
         return CatchUpPolicy::RemoteWrite { protects_broker: !has_flow_control };
     }
-    policy_for_readers(paths, link, &readers)
-}
-
-/// The policy of one of several `senders` to a queue that `consumers` write to Graphite.
-fn policy_for_consumers(link: &Link, consumers: &[&Consumer], senders: usize) -> CatchUpPolicy {
-    let may_use_default_pace = |consumer: &&Consumer| {
-        database_policy(&consumer.database, consumer.pacing) == CatchUpPolicy::Graphite
-    };
-    if consumers.iter().any(may_use_default_pace) {
-        return policy_before_default_pace(link);
-    }
-
-    let mut total_rate = 0;
-    for consumer in consumers {
-        match consumer.pacing.max_rate {
-            Some(rate) => total_rate += u64::from(rate),
-            None => return CatchUpPolicy::Unpaced,
-        }
-    }
-
-    let granted_rate = total_rate / BACKLOG_SHARE_DIVISOR / senders.max(1) as u64;
-    default_policy(link, u32::try_from(granted_rate).unwrap_or(u32::MAX))
+    policy_for_readers(&paths.nodes, link, readers)
 }
 
 /// The policy of a `link` whose metrics are read by other nodes than Graphite consumers.
@@ -234,45 +368,26 @@ fn policy_before_default_pace(link: &Link) -> CatchUpPolicy {
     if link.pacing.is_rate_explicit {
         CatchUpPolicy::ReplaysOnly
     } else {
-        CatchUpPolicy::Buffered { granted_rate: 0 }
+        CatchUpPolicy::Default
     }
 }
 
 /// The default pace toward a broker or an agent, unless the link's `max_rate` replaces it.
-fn default_policy(link: &Link, granted_rate: u32) -> CatchUpPolicy {
+fn default_policy(link: &Link) -> CatchUpPolicy {
     if link.pacing.is_rate_explicit {
         CatchUpPolicy::Unpaced
     } else {
-        CatchUpPolicy::Buffered { granted_rate }
+        CatchUpPolicy::Default
     }
-}
-
-/// The number of links that write to each instance of `database`. The shards of a ring count as one link.
-fn count_writers(mesh: &Mesh, database: &RosterDatabase) -> usize {
-    let mut writers = BTreeSet::new();
-    for consumer in &mesh.consumers {
-        if RosterDatabase::from_database(&consumer.database, consumer.host.as_deref()) == *database {
-            writers.insert((&consumer.name, &consumer.queue));
-        }
-    }
-
-    for agent in &mesh.agents {
-        for link in &agent.forward {
-            if RosterDatabase::from_link(link, agent.host.as_deref()).as_ref() == Some(database) {
-                writers.extend(link.queues.iter().map(|link_queue| (&agent.name, &link_queue.queue)));
-            }
-        }
-    }
-    writers.len()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::CatchUpPolicy::{Buffered, Graphite, RemoteWrite, ReplaysOnly, Unpaced};
+    use super::CatchUpPolicy::{RemoteWrite, ReplaysOnly, Unpaced};
     use super::*;
     use crate::Topology;
 
-    const DEFAULT: CatchUpPolicy = Buffered { granted_rate: 0 };
+    const DEFAULT: CatchUpPolicy = CatchUpPolicy::Default;
 
     fn plan(agents: &str, consumers: &str, node: &str) -> CatchUpPlan {
         let text = format!(
@@ -283,16 +398,16 @@ mod tests {
 
     fn site_policy(link_keys: &str, other_agents: &str, consumers: &str) -> CatchUpPolicy {
         let agents = format!("us: {{ host: us, forward: {{ name: up, {link_keys} }} }}, {other_agents}");
-        plan(&agents, consumers, "us").policies["up"]
+        plan(&agents, consumers, "us").paces["up"].policy
     }
 
     #[test]
     fn an_explicit_rate_replaces_the_default_pace_of_a_direct_link() {
         for (keys, expected) in [
-            ("to: 'graphite://g'", Graphite),
+            ("to: 'graphite://g'", DEFAULT),
             ("to: 'graphite://g', max_rate: 5/s", Unpaced),
             ("to: 'graphite://g', max_rate: unlimited", Unpaced),
-            ("to: 'graphite://g', max_rate: unlimited, graphite_web: 'http://g'", Graphite),
+            ("to: 'graphite://g', max_rate: unlimited, graphite_web: 'http://g'", DEFAULT),
             ("to: 'prometheus+http://p'", RemoteWrite { protects_broker: false }),
         ] {
             assert_eq!(site_policy(keys, "", ""), expected, "{keys}");
@@ -305,7 +420,7 @@ mod tests {
         for (link_keys, consumer_keys, expected) in [
             ("", "graphite: [g]", DEFAULT),
             ("", "graphite: [g], graphite_web: 'http://g'", DEFAULT),
-            ("", "graphite: [g], max_rate: 40000/s", Buffered { granted_rate: 10_000 }),
+            ("", "graphite: [g], max_rate: 40000/s", DEFAULT),
             ("", "graphite: [g], max_rate: unlimited", Unpaced),
             ("", "graphite: [g], graphite_web: 'http://g', max_rate: unlimited", DEFAULT),
             ("max_rate: 5/s", "graphite: [g]", ReplaysOnly),
@@ -340,8 +455,37 @@ mod tests {
     }
 
     #[test]
-    fn competing_consumers_share_each_carbon_and_the_shards_of_a_ring_do_not() {
-        for (graphite, links) in [("[g]", 1), ("{ ring: [a, b, c] }", 3)] {
+    fn the_agents_that_lead_to_a_database_share_its_floor() {
+        let agents = "a: { host: a, forward: mq }, b: { host: b, forward: hub }, \
+            hub: { host: h, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { name: up, to: 'graphite://g' } }, \
+            c: { host: c, forward: { name: up, to: 'graphite://g' } }, \
+            other: { host: o, forward: { name: up, to: 'graphite://other' } }";
+        let consumers =
+            "c1: { host: c1, from: mq, graphite: [g] }, c2: { host: c2, from: mq, graphite: [g] }";
+
+        for (node, floor, readers) in [
+            ("a", 250.0, 1),
+            ("b", 250.0, 1),
+            ("hub", 500.0, 1),
+            ("c", 250.0, 1),
+            ("other", 1000.0, 1),
+            ("c1", 250.0, 2),
+        ] {
+            let paces = Vec::from_iter(plan(agents, consumers, node).paces.into_values());
+            assert_eq!(paces, [PaceSettings { policy: DEFAULT, floor, readers }], "{node}");
+        }
+    }
+
+    #[test]
+    fn the_sites_share_half_of_the_consumers_explicit_rate() {
+        let agents = "us: { host: us, forward: mq }, sa: { host: sa, forward: mq }";
+        let consumer = "c: { host: c, from: mq, graphite: [g], max_rate: 40000/s }";
+        assert_eq!(plan(agents, consumer, "us").paces["mq"].floor, 10_000.0);
+    }
+
+    #[test]
+    fn the_consumers_of_a_queue_count_as_one_writer_unless_each_has_a_backlog() {
+        for (graphite, expected) in [("[g]", vec![1]), ("{ ring: [a, b, c] }", vec![2; 3])] {
             let consumers = ["c1", "c2"].map(|name| {
                 format!(
                     "{name}: {{ host: {name}, from: mq, graphite: {graphite}, graphite_web: 'http://g' }}"
@@ -350,7 +494,7 @@ mod tests {
 
             let plan = plan("us: { host: us, forward: mq }", &consumers.join(", "), "c1");
             let writers: Vec<_> = plan.carbon_caches[0].links.iter().map(|link| link.writers).collect();
-            assert_eq!(writers, vec![2; links]);
+            assert_eq!(writers, expected);
         }
     }
 }

@@ -138,6 +138,8 @@ pub struct SpoolLinkConfig {
     pub is_uncompressed: bool,
     /// Whether its metrics end up only in Graphite, which could not store the buckets of a native histogram anyway.
     pub leads_only_to_graphite: bool,
+    /// Whether it sends the fresh values again that its backlog has overwritten. An aggregator would count them twice.
+    pub restores_newest_values: bool,
     /// Batches that were accepted longer ago than this are dropped.
     pub max_age: Option<Duration>,
     /// How long to keep confirmed batches. With `None` they are deleted immediately.

@@ -52,6 +52,7 @@ impl Spool {
         while self.apply_change_slice(&mut progress, now)? {}
         let requeued_lines = progress.into_affected_batches()?.iter().map(|link| link.lines).sum();
 
+        self.delete_overtaking_values()?;
         format_4::downgrade_to_format_4(&mut self.db).map_err(SpoolError::from)?;
 
         // Closing the spool checkpoints the write-ahead log, unless another process has the file open.

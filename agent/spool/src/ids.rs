@@ -49,7 +49,7 @@ impl<T> IndexMut<LinkIndex> for Vec<T> {
 
 /// A row of the `link` table. It identifies a backlog, even after its link is renamed or removed from the topology.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct LinkRowId(i64);
+pub(crate) struct LinkRowId(pub(crate) i64);
 
 impl LinkRowId {
     /// Stands for the node itself in the tallies and the loss list. It precedes all links.

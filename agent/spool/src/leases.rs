@@ -11,8 +11,10 @@
 pub(super) mod freshness;
 mod lanes;
 mod leasing;
+pub(super) mod newest_values;
 mod overtaking;
-mod read_ahead;
+mod pacing;
+pub(super) mod read_ahead;
 pub(super) mod recent;
 mod retries;
 mod span;
@@ -23,12 +25,13 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 
-use forwarder::catch_up::CatchUpPacer;
+use forwarder::pace::CatchUpPacer;
 use forwarder::{BackoffPolicy, Lane, LeaseKey, LeaseOwner, RetryQueue};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::newest_values::OvertakingValues;
 use self::overtaking::SiteOvertakingTracker;
 use self::span::{LeasableRowSpan, LeasableRowSpanKind};
 use self::table::{LanePair, LeaseTable, LeasedRows, first_row_of_lease};
@@ -64,6 +67,8 @@ pub(super) struct LinkLeases {
     pub(super) is_hold_waived: AtomicBool,
     /// Set by the link when it starts.
     pub(super) pacer: Mutex<CatchUpPacer>,
+    /// A source holds this lock while it takes a batch.
+    pub(super) overtaking_values: Mutex<OvertakingValues>,
 }
 
 impl LinkLeases {
@@ -83,6 +88,8 @@ impl LinkLeases {
                 fresh: border.unwrap_or(BatchRowId::NONE),
                 backlog: BatchRowId::NONE,
             },
+            last_aged_row: border.unwrap_or(last_committed),
+            has_postponed_rows: false,
             late_rows: BTreeMap::new(),
             ready: Default::default(),
             in_flight: BTreeMap::new(),
@@ -103,7 +110,8 @@ impl LinkLeases {
             is_backlog_disconnected: AtomicBool::new(false),
             unacked_summary: Mutex::default(),
             is_hold_waived: AtomicBool::new(false),
-            pacer: Mutex::default(),
+            pacer: Mutex::new(CatchUpPacer::new(name)),
+            overtaking_values: Mutex::default(),
             release_signals: Default::default(),
         }
     }
@@ -153,13 +161,11 @@ impl LinkLeases {
 
     /// Whether the link needs its backlog lane, because a batch is queued or in flight there.
     pub(super) fn has_backlog(&self) -> bool {
-        self.has_unsent(Lane::Backlog)
-            || self
-                .table
-                .lock()
-                .in_flight
-                .values()
-                .any(|rows| rows.lane == Lane::Backlog)
+        let has_unsent = self.has_unsent(Lane::Backlog);
+        let table = self.table.lock();
+        has_unsent
+            || table.has_postponed_rows
+            || table.in_flight.values().any(|rows| rows.lane == Lane::Backlog)
     }
 
     /// Whether `lane` has a batch that is queued or read ahead.
@@ -227,6 +233,7 @@ impl LinkLeases {
     pub(super) fn queued_row_count_if_known(&self) -> Option<u64> {
         let table = self.table.lock();
         let are_all_rows_read = table.late_rows.is_empty()
+            && !table.has_postponed_rows
             && table.is_cursor_at_end(Lane::Backlog, self.last_committed())
             && table.is_cursor_at_end(self.lane_for_new_batches, self.last_committed());
         if !are_all_rows_read {

@@ -401,6 +401,12 @@ impl Spool {
             .on_commit(effects.dead_letters, &self.config.dir);
         effects.update_dropped_while_leased(&mut self.in_memory.dropped_while_leased);
 
+        for (link, row, lines) in effects.appended_lines {
+            let is_old = effects.backlog_lane_rows.iter().any(|rows| rows.contains(&row));
+            let lane = if is_old { Lane::Backlog } else { Lane::Fresh };
+            self.links[link].leases.pacer.lock().on_accepted(lane, lines.into());
+        }
+
         // Offer the new batches to the links.
         for SiteOrderedBatchRef { link, row, site } in effects.site_ordered_rows {
             let overtakes_backlog = self.links[link].leases.register_and_try_overtake(row, &site);

@@ -323,6 +323,8 @@ impl Spool {
         // Retry, expire and compact.
         self.continue_set_aside_requeue()?;
         self.drop_expired(reading)?;
+        self.postpone_batches_older_than_a_day(now)?;
+        self.restore_newest_values(now)?;
         self.evaluate_reader_acks(now)?;
         self.expire_held(reading)?;
         self.trim_bookkeeping_tables()?;

@@ -2,7 +2,7 @@
 //!
 //! A replay is a cursor over the batches that a link holds. The batches stay held, so they never count as data that
 //! blocks a producer, and the replay pins them against expiry and eviction until the spool is full. Copies enter the
-//! backlog when the link's [pacer](forwarder::catch_up) allows it, and only while the link has no other backlog.
+//! backlog when the link's [pacer](forwarder::pace) allows it, and only while the link has no other backlog.
 //!
 //! | module | job |
 //! |---|---|
@@ -142,10 +142,6 @@ impl Spool {
             return self.start_pass_if_due(link, now);
         };
 
-        for request in &self.in_memory.replays.link_mut(link).waiting {
-            pass.slow_down_for(request);
-        }
-
         let step = pass.advance(self, index, now);
         self.in_memory.replays.link_mut(link).put_pass(pass);
 
@@ -196,7 +192,7 @@ impl Spool {
     }
 
     /// Whether `link` has no queued or unacknowledged batch from `first` to `last`.
-    fn has_delivered(
+    pub(crate) fn has_delivered(
         &self,
         link: LinkRowId,
         first: BatchRowId,

@@ -2,6 +2,7 @@
 //! the file as a whole in `sqlite`.
 
 pub(super) mod audit_records;
+pub(crate) mod backlog_sample;
 pub(super) mod batches;
 pub(super) mod bodies;
 pub(super) mod compaction;

@@ -92,6 +92,8 @@ pub(super) struct CommitEffects {
     pub(super) dead_letters: DeadLetterStore,
     /// For each link, the last row appended for it; [`BatchRowId::NONE`] if none was.
     pub(super) last_appended: Vec<BatchRowId>,
+    /// Each row that was appended for a link, and its lines.
+    pub(super) appended_lines: Vec<(LinkIndex, BatchRowId, u32)>,
     /// Appended rows that came from other nodes in the backlog lane.
     pub(super) backlog_lane_rows: Vec<RangeInclusive<BatchRowId>>,
     pub(super) site_ordered_rows: Vec<SiteOrderedBatchRef>,
@@ -492,6 +494,7 @@ impl<'a> SpoolTransaction<'a> {
         for &link in links {
             self.add_to_backlog(self.links[link].id, id, &identity.origin, amount)?;
             self.effects.last_appended[link] = id;
+            self.effects.appended_lines.push((link, id, sealed.lines));
 
             if self.config.links[link].is_ordered_per_site {
                 let site = identity
@@ -681,7 +684,7 @@ fn build_outgoing_batch(sealed: &SealedBatch, identity: BatchIdentity<'_>) -> Ba
         hops: batches::parse_hops(identity.hops),
         lane: identity.lane,
         is_unawaited: sealed.is_unawaited,
-        is_from_intermittent_link: false,
+        pace: None,
     };
     let part = BatchPart {
         seq: identity.seq,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
-use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::{ShellWord, format_count, format_thousands};
+use forwarder::pace::CatchUpLimit;
 use forwarder::{LinkState, WallTime};
 use pipeline::delivery::UnverifiedDeliveryReason;
 use spool::{DropReason, LossEntry};

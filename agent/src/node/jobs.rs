@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use access::tls;
 use anyhow::Result;
-use forwarder::catch_up::BandwidthBudget;
+use forwarder::pace::BandwidthBudget;
 use forwarder::{Clock, LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
@@ -149,10 +149,10 @@ impl NodeJobRunner {
         let report = node.spool.report().await?;
         let mut context = JobStartContext { setup, node, report, polls_started: 0 };
 
-        for (name, &policy) in &setup.catch_up_policies {
+        for (name, &pace) in &setup.paces {
             self.get_or_create_watch(name, &context)
                 .catch_up_pacer()
-                .set_policy(policy);
+                .configure(pace);
         }
 
         let mut links = Vec::new();

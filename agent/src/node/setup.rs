@@ -14,7 +14,7 @@ use pipeline::ingest::{AggregationSettings, LineRouter};
 use pipeline::links::{AgentBacklogs, consumer_outlet, consumer_spool_config};
 use spool::SpoolConfig;
 use status::{NodeKind, monitor};
-use topology::catch_up::{CatchUpPlan, CatchUpPolicy};
+use topology::catch_up::{CatchUpPlan, PaceSettings};
 use topology::model::{
     Agent, ClientLimits, Consumer, GraphiteWebSettings, ListenSettings, NodeMeshContext, OtlpSettings,
     RosterMember, Rule, SenderWarningExemptions, TlsClientSettings, TlsServerSettings, User,
@@ -47,8 +47,8 @@ pub(crate) struct NodeSetup {
     pub(crate) jobs: Vec<NodeJobSpec>,
     pub(crate) watermark_plan: Arc<WatermarkPlan>,
     pub(crate) replay_plan: NodeReplaySettings,
-    /// By the name of the backlog or the consumer.
-    pub(super) catch_up_policies: BTreeMap<String, CatchUpPolicy>,
+    /// By the name of the backlog, the `collect` link or the consumer.
+    pub(super) paces: BTreeMap<String, PaceSettings>,
     /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
     pub(crate) expects_new_series: bool,
 }
@@ -89,7 +89,7 @@ impl NodeSetup {
             expects_new_series: false,
             spool: backlogs.spool_config(&mesh, agent),
             jobs,
-            catch_up_policies: catch_up.policies,
+            paces: catch_up.paces,
             replay_plan: NodeReplaySettings::for_agent(&mesh, agent),
             watermark_plan: Arc::new(WatermarkPlan::for_agent(
                 &mesh,
@@ -141,7 +141,7 @@ impl NodeSetup {
             jobs: carbon_jobs
                 .chain([NodeJobSpec::Consume(Consumer { host: None, ..consumer }), certificate_job])
                 .collect(),
-            catch_up_policies: catch_up.policies,
+            paces: catch_up.paces,
             mesh,
         })
     }

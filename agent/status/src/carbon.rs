@@ -200,7 +200,10 @@ impl CarbonDropPollState {
         }
 
         let Some(stale_caches) = caches_with_stale_counters(&series, &self.web.prefix) else {
-            let error = format!("graphite-web lacks the recent counters of {}.agents.*", self.web.prefix);
+            let mut error = format!("graphite-web lacks the recent counters of {}.agents.*", self.web.prefix);
+            if !self.web.instances.is_empty() {
+                error += ", or 'instances' matches none of their names";
+            }
             self.on_no_counters(error, now);
             return;
         };
@@ -429,6 +432,7 @@ mod tests {
             passcode_file: None,
             tls: TlsClientSettings::default(),
             prefix: "eu.carbon".to_owned(),
+            instances: Vec::new(),
         })
     }
 

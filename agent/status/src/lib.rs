@@ -38,8 +38,8 @@ use access::clients::client_errors::ClientErrorView;
 use access::clients::producers::ProducerView;
 use access::clients::send_pattern::AnomalousProducer;
 use access::users::UserWithUnusableHashFile;
-use forwarder::catch_up::{CatchUpLimit, MIN_LINES_PER_SECOND};
 use forwarder::link_error::LinkErrorCause;
+use forwarder::pace::CatchUpLimit;
 use forwarder::{ClockReading, LinkState, LinkWatch, WallTime};
 use metrics::CertificateView;
 use pipeline::delivery::{
@@ -273,6 +273,9 @@ pub struct LinkStatusView {
     /// The limit that protects Graphite during a catch-up over this link.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub catch_up_limit: Option<CatchUpLimit>,
+    /// The lowest rate of a catch-up at the default pace, in lines per second.
+    #[serde(skip)]
+    pub catch_up_floor: u64,
     /// Whether that limit is holding back a backlog or a replay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_paced: bool,
@@ -405,7 +408,8 @@ impl LinkStatusView {
             && (limit == CatchUpLimit::Default || !has_measured_rate)
             && let Some(oldest) = report.oldest_ms
         {
-            let seconds_at_min_rate = floor_seconds(report.backlog.lines as f64 / MIN_LINES_PER_SECOND)?;
+            let seconds_at_min_rate =
+                floor_seconds(report.backlog.lines as f64 / self.catch_up_floor.max(1) as f64)?;
             return Some(seconds_at_min_rate.min(now.since(oldest).as_secs()).max(min_seconds));
         }
 
@@ -453,11 +457,9 @@ impl LinkStatusView {
             slow_metrics_per_second: status.slow_rate,
             skipped_metrics: status.omitted_samples.map_or(0, |(metrics, _)| metrics),
             last_skipped_ms: status.omitted_samples.map(|(_, skipped_at)| skipped_at),
-            late_seconds: status
-                .late_by
-                .or(status.catch_up.fresh_delay)
-                .map(|age| age.as_secs()),
+            late_seconds: status.late_by.map(|age| age.as_secs()),
             catch_up_limit: status.catch_up.limit,
+            catch_up_floor: status.catch_up.floor,
             // The pace allows more than the ingest rate, so it does not explain a backlog that grows.
             is_paced: status.catch_up.is_holding_back && growth_per_second == 0.0,
             network,

@@ -11,13 +11,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use crate::batch::{FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, Receipt};
-use crate::catch_up::BandwidthBudget;
+use crate::pace::BandwidthBudget;
+use crate::pace::limiter::{MIN_BACKLOG_SHARE, RateLimit, RateLimiter};
 use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
 
 /// Burst allowance: how far fresh batches may run ahead of the rate limit.
 const BURST_ALLOWANCE: Duration = Duration::from_millis(250);
-/// While there is a backlog, it gets at least a tenth of the rate.
-const BACKLOG_SHARE_DIVISOR: u32 = 10;
 /// The backlog lane counts as active if it tried to send within this time.
 const BACKLOG_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The next hop is applying backpressure if a fresh batch waits this much longer than the minimum receipt latency.
@@ -30,25 +29,14 @@ const MIN_LATENCY_DECAY_RECEIPTS: u32 = 1024;
 /// The rate limiter and lane scheduler for one queue of a link. Clones share state.
 #[derive(Debug, Clone)]
 pub struct LinkPacer {
-    rate_limit: Arc<Mutex<LinkRateLimit>>,
+    rate_limit: Option<Arc<Mutex<LinkRateLimit>>>,
     scheduler: Arc<Mutex<LaneScheduler>>,
 }
 
-/// A link's `max_rate` and its usage, tracked by virtual scheduling. All queues of the link share it.
-///
-/// Each batch moves a timestamp forward by the time that its lines take at the allowed rate. At 1,000 lines per second,
-/// 500 backlog lines add 0.5 s to `busy_until`, and 5 s to `backlog_busy_until`. The backlog may send again at the
-/// earlier of the two times: when the link has spare rate, or when its guaranteed tenth is due.
+/// A link's `max_rate` and its usage. All queues of the link share it.
 #[derive(Debug)]
 struct LinkRateLimit {
-    /// Lines per second; `None` without a limit.
-    max_rate: Option<u32>,
-    /// When all lines sent so far would have finished sending at the allowed rate.
-    busy_until: Instant,
-    /// The same for fresh lines only, at a rate that reserves the backlog's share.
-    fresh_busy_until: Instant,
-    /// The same for backlog lines only, at the backlog's share of the rate.
-    backlog_busy_until: Instant,
+    limiter: RateLimiter,
     /// When the backlog lane last tried to send.
     backlog_polled_at: Option<Instant>,
 }
@@ -67,16 +55,8 @@ struct LaneScheduler {
 impl LinkPacer {
     /// Creates a limiter for a link that may send `max_rate` lines per second.
     pub fn new(max_rate: Option<u32>) -> Self {
-        let now = Instant::now();
-        let rate = LinkRateLimit {
-            max_rate,
-            busy_until: now,
-            fresh_busy_until: now,
-            backlog_busy_until: now,
-            backlog_polled_at: None,
-        };
         Self {
-            rate_limit: Arc::new(Mutex::new(rate)),
+            rate_limit: max_rate.map(|rate| Arc::new(Mutex::new(LinkRateLimit::new(rate)))),
             scheduler: Arc::default(),
         }
     }
@@ -84,41 +64,33 @@ impl LinkPacer {
     /// Creates a limiter for another queue of the same link. Both share the rate limit.
     pub fn for_another_queue(&self) -> Self {
         Self {
-            rate_limit: Arc::clone(&self.rate_limit),
+            rate_limit: self.rate_limit.clone(),
             scheduler: Arc::default(),
         }
     }
 
     /// When `lane` may send its next batch, or `None` if it may send now.
     fn poll_send_time(&self, lane: Lane, now: Instant) -> Option<Instant> {
-        let mut rate = self.lock_rate_limit();
-        if lane == Lane::Fresh {
-            let next_send_at = rate.fresh_busy_until - BURST_ALLOWANCE;
-            return if next_send_at > now { Some(next_send_at) } else { None };
-        }
+        let delay = match &self.rate_limit {
+            Some(limit) => limit.lock().poll_delay(lane, now),
+            None => Duration::ZERO,
+        };
 
-        rate.backlog_polled_at = Some(now);
-        // A waiting backlog lane wakes only every 20 ms, so it may run that far ahead of the limit. Otherwise a batch
-        // that costs 1 ms would be followed by a 20 ms sleep, and use only a twentieth of the rate.
-        let has_spare_rate = rate.busy_until - POLL_INTERVAL <= now;
-        let is_share_due = rate.backlog_busy_until <= now;
-        let is_rate_limited = !has_spare_rate && !is_share_due;
-
-        if is_rate_limited || self.lock_scheduler().must_backlog_yield(now) {
-            return Some(now + POLL_INTERVAL);
+        match lane {
+            Lane::Fresh if !delay.is_zero() => Some(now + delay),
+            Lane::Backlog if !delay.is_zero() || self.lock_scheduler().must_backlog_yield(now) => {
+                Some(now + POLL_INTERVAL)
+            }
+            _ => None,
         }
-        None
     }
 
     /// Charges a batch of `lines` to the lane scheduler and to the rate limit.
     fn on_sent(&self, lane: Lane, lines: u64, now: Instant) {
         self.lock_scheduler().on_sent(lane);
-        self.lock_rate_limit().charge_lines(lane, lines, now);
-    }
-
-    fn lock_rate_limit(&self) -> MutexGuard<'_, LinkRateLimit> {
-        // The data is plain numbers and times, so a panic leaves it usable.
-        self.rate_limit.lock()
+        if let Some(limit) = &self.rate_limit {
+            limit.lock().charge(lane, lines as f64, now);
+        }
     }
 
     fn lock_scheduler(&self) -> MutexGuard<'_, LaneScheduler> {
@@ -127,30 +99,42 @@ impl LinkPacer {
 }
 
 impl LinkRateLimit {
-    fn charge_lines(&mut self, lane: Lane, lines: u64, now: Instant) {
-        let Some(max_rate) = self.max_rate else { return };
+    fn new(max_rate: u32) -> Self {
+        let now = Instant::now();
+        let rate = f64::from(max_rate.max(1));
 
-        let cost = Duration::from_secs_f64(lines as f64 / f64::from(max_rate.max(1)));
-        self.busy_until = self.busy_until.max(now) + cost;
+        // A waiting backlog lane wakes only every 20 ms, so it may run that far ahead of the limit.
+        let depth = rate * POLL_INTERVAL.as_secs_f64();
+        let limiter = RateLimiter::new(RateLimit { rate, depth, overdraft: f64::INFINITY }, now);
+        Self { limiter, backlog_polled_at: None }
+    }
 
+    fn poll_delay(&mut self, lane: Lane, now: Instant) -> Duration {
         match lane {
+            Lane::Fresh => self.limiter.fresh_delay(0.0, now).saturating_sub(BURST_ALLOWANCE),
             Lane::Backlog => {
-                self.backlog_busy_until = self.backlog_busy_until.max(now) + cost * BACKLOG_SHARE_DIVISOR
-            }
-            Lane::Fresh => {
-                // While there is a backlog, fresh lines are charged 10/9 of their cost. That limits them to 90% of the
-                // rate, and leaves 10% for the backlog.
-                let is_backlog_active = self
-                    .backlog_polled_at
-                    .is_some_and(|polled_at| now < polled_at + BACKLOG_IDLE_TIMEOUT);
-                let fresh_cost = if is_backlog_active {
-                    cost * BACKLOG_SHARE_DIVISOR / (BACKLOG_SHARE_DIVISOR - 1)
-                } else {
-                    cost
-                };
-                self.fresh_busy_until = self.fresh_busy_until.max(now) + fresh_cost;
+                self.backlog_polled_at = Some(now);
+                self.limiter.backlog_delay(now)
             }
         }
+    }
+
+    fn charge(&mut self, lane: Lane, lines: f64, now: Instant) {
+        if lane == Lane::Backlog {
+            self.limiter.charge_backlog(lines, now);
+            return;
+        }
+
+        // Fresh lines leave an active backlog its share of the rate.
+        let is_backlog_active = self
+            .backlog_polled_at
+            .is_some_and(|time| now < time + BACKLOG_IDLE_TIMEOUT);
+        let share = if is_backlog_active {
+            1.0 - MIN_BACKLOG_SHARE
+        } else {
+            1.0
+        };
+        self.limiter.charge_limited_fresh(lines, share, now);
     }
 }
 
@@ -312,9 +296,7 @@ mod tests {
                 next_fresh_at += SECOND * 100 / fresh_rate;
             }
 
-            while pacer.poll_send_time(Lane::Backlog, now).is_none()
-                && pacer.lock_rate_limit().max_rate.is_some()
-            {
+            while pacer.poll_send_time(Lane::Backlog, now).is_none() && pacer.rate_limit.is_some() {
                 pacer.on_sent(Lane::Backlog, LINES_PER_BATCH, now);
                 sent_lines[Lane::Backlog as usize] += LINES_PER_BATCH;
             }

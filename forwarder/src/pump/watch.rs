@@ -19,12 +19,12 @@ use tokio::time::{Instant, sleep};
 use topology::model::Endpoint;
 
 use crate::batch::{Batch, Lane};
-use crate::catch_up::{CatchUpPacer, CatchUpStatus, IntermittentLinkDetector, SAMPLE_INTERVAL};
 use crate::clock::{Clock, SteadyTime, WallTime};
 use crate::connect::PathQuality;
 use crate::endpoints::EndpointHealth;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause};
 use crate::log_throttle::LogThrottle;
+use crate::pace::{CatchUpPacer, CatchUpStatus};
 use crate::pump::in_flight::InFlightBatchTracker;
 use crate::remote_write::LineConversionOmissions;
 pub use lateness::LATE_AGE;
@@ -179,7 +179,7 @@ impl LinkWatch {
         let data = Mutex::new(LinkWatchData { since: clock.steady(), ..LinkWatchData::default() });
         let inner = Arc::new(SharedLinkWatch {
             name: name.to_owned(),
-            catch_up_pacer: CatchUpPacer::new(clock.clone()),
+            catch_up_pacer: CatchUpPacer::new(name),
             clock,
             observer,
             in_flight: InFlightBatchTracker::default(),
@@ -246,15 +246,18 @@ impl LinkWatch {
 
     /// The current status of the link.
     pub fn status(&self) -> LinkStatus {
+        let catch_up = self.inner.catch_up_pacer.status();
         let data = self.lock_data();
         LinkStatus {
             is_trickling: data.stall_detector.is_trickling_while_stalled(),
             since: self.inner.clock.read().to_wall(data.since),
             in_flight_batches: self.inner.in_flight.len(),
             oldest_in_flight: self.inner.in_flight.oldest_age(),
-            late_by: data.lateness.late_by(Instant::now()),
+            late_by: data
+                .lateness
+                .late_by(catch_up.is_delaying_fresh_metrics, Instant::now()),
             failed_endpoints: self.inner.endpoint_health.outages_for_status(Instant::now()),
-            catch_up: self.inner.catch_up_pacer.status(),
+            catch_up,
             path: self.inner.endpoint_health.longest_path(Instant::now()),
             has_other_broker: self.inner.endpoint_health.has_other_broker(),
             slow_rate: data.throughput.lines_per_second_if_slow(),
@@ -318,15 +321,15 @@ impl LinkWatch {
         &self.inner.catch_up_pacer
     }
 
-    /// Lets the link exceed its pace while it is down more than it is up. Its backlog would otherwise grow forever.
-    pub async fn allow_bursts_while_intermittent(&self) -> Infallible {
-        let mut detector = IntermittentLinkDetector::new(Instant::now());
+    /// Tells the pacer about the outages of the path. `reader_silence` is the time for which the readers behind a broker
+    /// have left messages without an acknowledgement.
+    pub async fn report_outages_to_pacer(&self, reader_silence: impl Fn() -> Duration) -> Infallible {
         loop {
-            sleep(SAMPLE_INTERVAL).await;
-            let silence = self.has_session().then(|| self.inner.in_flight.silence_duration());
-            if let Some(burst) = detector.observe(silence, Instant::now()) {
-                self.inner.catch_up_pacer.allow_burst(burst);
-            }
+            sleep(Duration::from_secs(1)).await;
+            let silence = self.inner.in_flight.silence_duration().max(reader_silence());
+            self.inner
+                .catch_up_pacer
+                .observe_path(self.has_session().then_some(silence));
         }
     }
 

@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 use topology::model;
 
 use crate::batch::{Batch, Lane, Lease, MAX_BATCH_RAW_BYTES, MAX_COLUMNAR_RAW_BYTES, Receipt};
-use crate::catch_up::BandwidthBudget;
 use crate::connect::SendProgressCallback;
 use crate::link_error::ClassifyLinkError as _;
+use crate::pace::BandwidthBudget;
 use crate::sink::{Sink, SinkError, SinkEvent};
 use crate::stomp::{
     ReceiptOrMessageFrame, StompClientConnection, UpstreamReceiptFrame, UpstreamSessionError,

@@ -36,8 +36,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::batch::{Lease, LeaseKey, Receipt};
-use crate::catch_up::CatchUpPacer;
 use crate::clock::Clock;
+use crate::pace::CatchUpPacer;
 use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
 use crate::stomp::StompClientConnection;
 

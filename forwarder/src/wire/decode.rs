@@ -10,6 +10,7 @@ use super::*;
 use crate::batch::{
     BatchPart, Epoch, MAX_BATCH_PARTS, MAX_COLUMNAR_RAW_BYTES, ZstdFrameTrust, count_metrics,
 };
+use crate::pace::SenderPace;
 
 /// Maximum length of a name.
 const MAX_NAME_BYTES: usize = 255;
@@ -313,7 +314,7 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
                 Lane::Fresh
             },
             is_unawaited: self.get(UNAWAITED_HEADER) == Some(HEADER_VALUE_TRUE),
-            is_from_intermittent_link: self.get(INTERMITTENT_HEADER) == Some(HEADER_VALUE_TRUE),
+            pace: self.get(PACE_HEADER).and_then(SenderPace::parse),
         })
     }
 

@@ -326,6 +326,14 @@ impl<'m> MeshGraph<'m> {
         backlogs.count()
     }
 
+    /// The number of nodes that share the messages of `queue` at `server`.
+    pub(crate) fn count_competing_readers(&self, server: &'m str, queue: &'m str) -> u32 {
+        if is_topic_or_exchange(queue) {
+            return 1;
+        }
+        u32::try_from(self.subscribers(server, queue).len().max(1)).unwrap_or(u32::MAX)
+    }
+
     /// The nodes that compete for the messages that `link` sends to `queue`.
     fn competing_consumers(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
         if is_topic_or_exchange(queue) {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::NamePattern;
 use super::pattern::strip_tags;
 use super::ring::{RelayFlavor, fnv1a};
 use super::{LabelExtractionTemplate, TlsClientSettings};
@@ -275,6 +276,15 @@ pub struct GraphiteWebSettings {
     pub tls: TlsClientSettings,
     /// carbon's `CARBON_METRIC_PREFIX`.
     pub prefix: String,
+    /// The caches and relays that get the metrics. Empty for all that report to this graphite-web.
+    pub instances: Vec<NamePattern>,
+}
+
+impl GraphiteWebSettings {
+    /// Whether the reports of the cache or relay `name` concern the link.
+    pub fn includes_instance(&self, name: &str) -> bool {
+        self.instances.is_empty() || self.instances.iter().any(|pattern| pattern.matches(name))
+    }
 }
 
 /// The load balancing strategy for Graphite endpoints. While an endpoint is down, the next healthy one takes over.

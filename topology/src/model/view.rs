@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    BrokerLogins, InboundFeed, InboundPeer, LinkPacing, Mesh, MeshGraph, MeshRoster, QueueSettings,
-    SendingPeer,
+    Agent, BrokerLogins, DatabaseUpstream, InboundFeed, InboundPeer, LinkPacing, Mesh, MeshGraph, MeshRoster,
+    QueueSettings, SendingPeer,
 };
 
 /// A node's view of its mesh, excluding its own entry. For a consumer, only the first eight fields are populated.
@@ -42,6 +42,8 @@ pub struct NodeMeshContext {
     pub collected_origins: BTreeMap<String, Vec<String>>,
     /// For each of `queues`, the nodes that fetch it here.
     pub subscribers_by_queue: Vec<Vec<(String, LinkPacing)>>,
+    /// Whether a node that gets this agent's metrics has aggregates, or writes to a Graphite that must get no replay.
+    pub feeds_aggregator: bool,
 }
 
 impl Mesh {
@@ -112,8 +114,31 @@ impl MeshGraph<'_> {
             complete_origins: self.origins_with_gapless_sequence(node),
             collected_origins,
             subscribers_by_queue,
+            feeds_aggregator: self.feeds_aggregator(node),
             ..view
         }
+    }
+
+    fn feeds_aggregator(&self, node: &str) -> bool {
+        let mut receivers = self.downstream_of([node]);
+        receivers.remove(node);
+
+        let has_no_replay = |database: &DatabaseUpstream| {
+            database
+                .graphite()
+                .is_some_and(|graphite| graphite.replay_window.is_none())
+        };
+        let is_aggregating_agent = |agent: &Agent| {
+            let mut databases = agent.forward.iter().filter_map(|link| link.upstream.database());
+            !agent.aggregates.is_empty() || databases.any(has_no_replay)
+        };
+
+        let mut consumers = self.mesh().consumers.iter();
+        consumers.any(|consumer| receivers.contains(&consumer.name) && has_no_replay(&consumer.database))
+            || receivers
+                .iter()
+                .filter_map(|name| self.agent(name))
+                .any(is_aggregating_agent)
     }
 }
 

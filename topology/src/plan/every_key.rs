@@ -198,7 +198,7 @@ agents.a.forward.1.confirm | kernel | Note a: `g` uses a weaker acknowledgement
 agents.a.forward.1.replay_window | 20m | Reload a
 agents.a.forward.1.graphite_web.url | https://new | Note a: the firewall must allow it to reach new:443
 agents.a.forward.1.graphite_web.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
-agents.a.forward.1.graphite_web.prefix | other | Reload a
+agents.a.forward.1.graphite_web.{prefix,instances} | other | Reload a
 agents.a.forward.2.headers | { X-Scope-OrgID: x } | Note a: `p` changes its `headers`
 agents.a.forward.2.labels | 'servers.{host}.{name}' | Note a: `p` changes its `labels`
 agents.e.collect.from | other | Reroute other
@@ -225,7 +225,7 @@ consumers.c.confirm | kernel | Note c: uses a weaker acknowledgement
 consumers.c.replay_window | 20m | Reload c
 consumers.c.graphite_web.url | https://new | Note c: the firewall must allow it to reach new:443
 consumers.c.graphite_web.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload c
-consumers.c.graphite_web.prefix | other | Reload c
+consumers.c.graphite_web.{prefix,instances} | other | Reload c
 consumers.c.fresh_first | false | Note c: queues fresh metrics
 consumers.c.max_rate | 5/s | Note c: transfers at most 5 metrics
 consumers.c.prefer_first | true | Reload c

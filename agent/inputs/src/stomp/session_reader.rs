@@ -180,7 +180,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
                 // Boxed to keep idle sessions small, since there may be thousands.
                 Ok(SessionReaderEvent::DataAvailable) => Box::pin(self.process_frames(&commands)).await,
                 Ok(SessionReaderEvent::Dispatched(item)) => {
-                    Box::pin(self.deliver_to_subscriber(item, &commands)).await
+                    Box::pin(self.deliver_to_subscriber(*item, &commands)).await
                 }
                 Ok(SessionReaderEvent::Reloaded) => Box::pin(self.on_reload(&commands)).await,
                 Ok(SessionReaderEvent::Idle) => {

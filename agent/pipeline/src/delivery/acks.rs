@@ -32,8 +32,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::catch_up::CatchUpPacer;
 use forwarder::endpoints::EndpointHealth;
+use forwarder::pace::CatchUpPacer;
 use forwarder::{Epoch, Lane};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::catch_up::{CacheFeedback, CatchUpPacer};
+use forwarder::pace::{CacheFeedback, CatchUpPacer};
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -212,7 +212,7 @@ impl CarbonCacheFollower {
 
         for link in &mut self.links {
             if is_new {
-                link.rate.on_report(&budget, link.pacer.totals(), now);
+                link.rate.on_report(&budget, link.pacer.usage(), now);
             }
             if !budget.has_room() {
                 link.rate.on_cache_full();

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::catch_up::CatchUpPacer;
 use forwarder::endpoints::EndpointHealth;
+use forwarder::pace::CatchUpPacer;
 use forwarder::source::subscription::{
     BoxedMessageInProgressGuard, DedupKey, DeliveryObserver, ReceivedMessageInfo, ReceivedWatermark,
 };

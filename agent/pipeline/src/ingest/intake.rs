@@ -524,7 +524,7 @@ impl Intake {
                 accepted_at,
                 sent_by: upstream.into(),
                 is_on_expected_route: false,
-                lane: origin.lane,
+                lane: origin.onward_lane(),
                 hops: origin.hops.join(","),
                 stored_as: PeerBatchStorage::Renumbered(vec![sealed]),
                 lost_lines: 0,

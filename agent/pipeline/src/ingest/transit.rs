@@ -132,7 +132,7 @@ impl PeerBatchRouter<'_> {
                 accepted_at: self.batch.accepted_time_range(),
                 sent_by: self.peer.name().clone(),
                 is_on_expected_route,
-                lane: origin.lane,
+                lane: origin.onward_lane(),
                 hops: hops.clone(),
                 stored_as,
                 lost_lines,

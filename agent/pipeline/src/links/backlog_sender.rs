@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::catch_up::BandwidthBudget;
+use forwarder::pace::BandwidthBudget;
 use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
@@ -91,10 +91,17 @@ impl BacklogSendTask {
         self.watch
             .catch_up_pacer()
             .set_bandwidth_budget(self.bandwidth.clone());
+
+        let reader_silence = || {
+            self.acks
+                .as_ref()
+                .map(EndToEndAckLink::reader_silence)
+                .unwrap_or_default()
+        };
         tokio::select! {
             biased;
             result = self.send(dialer, run, stop) => result,
-            never = self.watch.allow_bursts_while_intermittent() => match never {},
+            never = self.watch.report_outages_to_pacer(reader_silence) => match never {},
         }
     }
 

@@ -190,6 +190,12 @@ fn link_backlog_config(
 
     let awaits_acks = mesh.end_to_end_backlogs.contains_key(&name);
     let negotiates_encoding = awaits_acks && !link.is_encoding_explicit;
+    let tolerates_duplicates = match database {
+        Some(database) => database
+            .graphite()
+            .is_some_and(|graphite| graphite.replay_window.is_some()),
+        None => !mesh.feeds_aggregator,
+    };
 
     SpoolLinkConfig {
         awaits_acks,
@@ -205,6 +211,7 @@ fn link_backlog_config(
         is_uncompressed: database.is_none() && link.encoding == LinkEncoding::Plain && !negotiates_encoding,
         leads_only_to_graphite: link.leads_only_to_graphite
             || database.and_then(DatabaseUpstream::graphite).is_some(),
+        restores_newest_values: link.pacing.fresh_first && tolerates_duplicates,
         max_age: link.max_age,
         hold: link.hold,
         broker_queue,
@@ -216,12 +223,14 @@ fn subscriber_backlog_config(mesh: &NodeMeshContext, queue_index: usize) -> Spoo
     let queue = &mesh.queues[queue_index];
     let readers = &mesh.subscribers_by_queue[queue_index];
     let reader_names: Vec<_> = readers.iter().map(|(name, _)| name.as_str()).collect();
+    let fresh_first = readers.iter().any(|(_, pacing)| pacing.fresh_first);
 
     SpoolLinkConfig {
         name: BacklogId::Subscribers(&queue.name).to_string(),
         downstream_nodes: reader_names.join(","),
         max_size_bytes: drop_oldest_limit_bytes(queue),
-        fresh_first: readers.iter().any(|(_, pacing)| pacing.fresh_first),
+        fresh_first,
+        restores_newest_values: fresh_first && !mesh.feeds_aggregator,
         ..SpoolLinkConfig::default()
     }
 }

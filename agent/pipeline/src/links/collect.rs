@@ -119,7 +119,11 @@ impl CollectLinkTask {
             senders: Some(self.senders.clone()),
         };
         let failover = FailoverConnector::new(dialer, upstream, node, watch.endpoint_health());
-        let subscribers = SubscriptionConnector::for_all_lanes(&failover, &self.settings, &hooks, *pacing);
+        let mut subscribers =
+            SubscriptionConnector::for_all_lanes(&failover, &self.settings, &hooks, *pacing);
+        for subscriber in &mut subscribers {
+            subscriber.catch_up_pacer = watch.catch_up_pacer().clone();
+        }
 
         let lanes = join_all(subscribers.into_iter().map(async |subscriber| {
             let watch = subscriber.lane_watch(watch);

@@ -8,9 +8,10 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::catch_up::CatchUpPacer;
+use forwarder::pace::CatchUpPacer;
 use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{
@@ -96,12 +97,7 @@ impl ConsumerTask {
         let self_metrics =
             consumer_self_metrics::run_self_metrics_writer(consumer, &delivery.watermarks, watch, clock);
 
-        // An agent sends only as fast as its subscribers read, whereas a broker buffers the bursts of the sites.
-        let allow_bursts = async {
-            if consumer.broker.is_agent {
-                watch.allow_bursts_while_intermittent().await;
-            }
-        };
+        let report_outages = async { match watch.report_outages_to_pacer(|| Duration::ZERO).await {} };
 
         tokio::try_join!(
             biased;
@@ -110,7 +106,7 @@ impl ConsumerTask {
             self.replay_own_copies(&network, &spool, watch, stop),
             self.retry_rejected_samples(spool.clone(), stop),
             stop.run_until_cancelled(self_metrics).map(Ok),
-            stop.run_until_cancelled(allow_bursts).map(Ok),
+            stop.run_until_cancelled(report_outages).map(Ok),
         )?;
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use forwarder::catch_up::CatchUpPacer;
+use forwarder::pace::CatchUpPacer;
 use forwarder::source::subscription::{
     PrefetchOverrun, StompSubscription, SubscriptionExit, SubscriptionHooks, SubscriptionSettings,
     UNACKED_MESSAGE_TIMEOUT,
@@ -34,7 +34,7 @@ pub(crate) struct SubscriptionConnector {
     overrun: PrefetchOverrun,
     lane: Lane,
     pacer: LinkPacer,
-    /// Limits nothing, unless the subscriber writes to a database.
+    /// Limits nothing, unless the subscriber leads to Graphite.
     pub(crate) catch_up_pacer: CatchUpPacer,
 }
 

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use forwarder::catch_up::{AcceptedBatch, CatchUpPacer};
-use forwarder::{Lane, Lease, LeaseOwner, Receipt, Source, SourceError};
+use forwarder::pace::{CatchUpPacer, Traffic};
+use forwarder::{Batch, Lane, Lease, LeaseKey, LeaseOwner, Receipt, Source, SourceError};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep_until};
 
 use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
+use crate::leases::read_ahead::ReadyBatch;
 use crate::tables::losses::InputLoss;
 use crate::{DeliveryOutcome, DropReason, LinkMode, SpoolHandle};
 
@@ -45,20 +46,21 @@ impl SpoolSource {
         self
     }
 
-    /// Set while the pacer holds this source back. An ordered link has no traffic beside its backlog, and is paced like
-    /// a fresh lane.
-    fn paused_until(&self) -> Option<Instant> {
-        let is_for_new_batches = self.lane == self.leases.lane_for_new_batches();
-        let paced_lane = if is_for_new_batches { Lane::Fresh } else { Lane::Backlog };
-        self.leases.pacer.lock().paused_until(paced_lane)
-    }
-
-    /// Set while the pacer holds back a backlog that this source has to carry beside its own lane.
-    fn carried_backlog_paused_until(&self) -> Option<Instant> {
-        if !self.leases.is_backlog_lane_disconnected() {
-            return None;
+    fn start_lease(&self, key: LeaseKey, mut batch: Batch, traffic: Traffic) -> Lease {
+        let pace = self
+            .leases
+            .pacer
+            .lock()
+            .charge_batch(traffic, batch.lane(), batch.line_count());
+        if let Some(origin) = &mut batch.origin {
+            origin.pace = Some(pace);
         }
-        self.leases.pacer.lock().paused_until(Lane::Backlog)
+
+        let owner: Arc<dyn LeaseOwner> = self.leases.clone();
+        let mut lease = Lease::new(key, batch, owner);
+        lease.is_retry = self.leases.is_set_aside_retry(key);
+        lease.has_backlog_behind = self.lane == Lane::Backlog && self.leases.has_unsent(Lane::Backlog);
+        lease
     }
 
     /// Requests more batches if few are ready and no request is outstanding.
@@ -114,31 +116,11 @@ impl Source for SpoolSource {
             // A request made before the next commit gets its batches without a disk read.
             self.request_read_ahead()?;
 
-            if let Some(resume_at) = self.paused_until() {
-                sleep_until(resume_at).await;
-                continue;
-            }
-
-            let backlog_resumes_at = self.carried_backlog_paused_until();
-            if let Some((key, mut batch)) = self.leases.take_ready(self.lane) {
-                let accepted_batch = AcceptedBatch::new(batch.origin.as_ref(), &batch);
-                self.leases.pacer.lock().charge(batch.lane(), &accepted_batch);
-                if let Some(origin) = &mut batch.origin
-                    && origin.lane == Lane::Backlog
-                {
-                    origin.is_from_intermittent_link = self.leases.pacer.lock().is_intermittent();
+            match self.leases.take_ready(self.lane) {
+                Some(ReadyBatch::Taken(key, batch, traffic)) => {
+                    return Ok(self.start_lease(key, batch, traffic));
                 }
-
-                let owner: Arc<dyn LeaseOwner> = self.leases.clone();
-                let mut lease = Lease::new(key, batch, owner);
-                lease.is_retry = self.leases.is_set_aside_retry(key);
-                lease.has_backlog_behind =
-                    self.lane == Lane::Backlog && self.leases.has_unsent(Lane::Backlog);
-                return Ok(lease);
-            }
-
-            match backlog_resumes_at {
-                Some(resume_at) => sleep_until(resume_at).await,
+                Some(ReadyBatch::PausedUntil(time)) => sleep_until(time).await,
                 None => self.wait_for_batches().await,
             }
         }

@@ -246,6 +246,7 @@ impl SpoolThread {
         self.collect_acks();
         self.commit_group()?;
         self.write_pending_losses()?;
+        self.spool.save_overtaking_values();
 
         // If there is no space to recreate the file, this logs an error.
         self.spool.recreate_file_if_deleted(self.clock.now())

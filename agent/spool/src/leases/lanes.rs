@@ -53,6 +53,7 @@ impl LinkLeases {
     pub(crate) fn advance_lane_border(&self, row: BatchRowId) {
         let last_committed = self.last_committed();
         let mut table = self.table.lock();
+        table.last_aged_row = table.last_aged_row.max(row);
         if row <= table.border {
             return;
         }
@@ -91,6 +92,7 @@ impl LinkLeases {
         debug_assert!(!rows.is_empty(), "a late range has a row: {rows:?}");
 
         let mut table = self.table.lock();
+        table.last_aged_row = table.last_aged_row.max(*rows.end());
         if *rows.start() <= table.border {
             return;
         }

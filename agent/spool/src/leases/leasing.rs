@@ -120,6 +120,9 @@ impl Spool {
         } else {
             max_bytes
         });
+        if lane == Lane::Backlog {
+            collector.max_joined_lines = self.links[link].leases.pacer.lock().max_backlog_batch_lines();
+        }
         let was_cached = self.in_memory.batch_cache.try_lease_from_cache(
             link,
             &self.config.link_sets,

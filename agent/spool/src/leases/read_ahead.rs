@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use forwarder::pace::Traffic;
 use forwarder::{Batch, Lane, LeaseKey, WallTime};
 use tokio::time::Instant;
 
@@ -16,6 +17,13 @@ const MIN_READY_BATCHES: usize = 96;
 /// After a read, the spool thread decodes the 13th to 24th ready batch while the link's task handles the first twelve.
 /// A read returns about 36 full batches, so this balances the work between the two threads.
 const DECODE_AHEAD_RANGE: Range<usize> = 12..24;
+
+/// What a source finds in the buffer.
+pub(crate) enum ReadyBatch {
+    Taken(LeaseKey, Batch, Traffic),
+    /// The pacer holds it back.
+    PausedUntil(Instant),
+}
 
 impl LinkLeases {
     /// Buffers batches that were just leased in `lane` until a source picks them up.
@@ -64,12 +72,11 @@ impl LinkLeases {
     }
 
     /// Hands out the oldest batch that is ready for the source of `lane`. From now on the batch is in flight.
-    pub(crate) fn take_ready(&self, lane: Lane) -> Option<(LeaseKey, Batch)> {
-        let may_carry_backlog =
-            self.is_backlog_lane_disconnected() && self.pacer.lock().paused_until(Lane::Backlog).is_none();
+    pub(crate) fn take_ready(&self, lane: Lane) -> Option<ReadyBatch> {
+        let mut overtaking_values = self.overtaking_values.lock();
         let mut table = self.table.lock();
 
-        let carries_backlog = may_carry_backlog && table.ready[lane].is_empty();
+        let carries_backlog = self.is_backlog_lane_disconnected() && table.ready[lane].is_empty();
         let lane = if table.has_overtaking_rows() {
             Lane::Fresh
         } else if carries_backlog {
@@ -81,15 +88,39 @@ impl LinkLeases {
             return None;
         }
 
+        let (_, next) = table.ready[lane].first_key_value()?;
+        let is_fresh_in_order =
+            self.lane_for_new_batches == Lane::Backlog && next.rows.last > table.last_aged_row;
+        let traffic = if lane == Lane::Fresh || is_fresh_in_order {
+            Traffic::Fresh
+        } else {
+            Traffic::Backlog
+        };
+        if let Some(time) = self.pacer.lock().paused_until(traffic) {
+            return Some(ReadyBatch::PausedUntil(time));
+        }
+
         let (first, ReadAheadBatch { rows, batch }) = table.ready[lane].pop_first()?;
         table
             .overtaking
             .on_sent(rows.last, lane == Lane::Fresh, Instant::now());
         table.in_flight.insert(first, rows);
+        if table.return_to_postponed_rows(self.last_committed()) {
+            self.wake_sources();
+        }
         drop(table);
 
         tracing::debug!(%first, last = %rows.last, link = self.name, ?lane, "batches leased");
-        Some((lease_key(first), batch))
+        overtaking_values.on_sent(first, &batch);
+        Some(ReadyBatch::Taken(lease_key(first), batch, traffic))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn take_unpaced(&self, lane: Lane) -> Option<(LeaseKey, Batch)> {
+        match self.take_ready(lane)? {
+            ReadyBatch::Taken(key, batch, _) => Some((key, batch)),
+            ReadyBatch::PausedUntil(_) => panic!("the link is paced"),
+        }
     }
 
     /// Whether `lane` needs more batches to be read ahead.

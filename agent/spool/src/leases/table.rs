@@ -57,6 +57,10 @@ pub(super) struct LeaseTable {
     /// Every row of a lane up to its cursor has been leased since the file was opened or replaced, or was never queued
     /// for this link.
     pub(super) cursors: LanePair<BatchRowId>,
+    /// The last row that is no longer fresh. A link in strict order paces the rows up to this one.
+    pub(super) last_aged_row: BatchRowId,
+    /// Whether the backlog cursor has skipped queued rows, which go last.
+    pub(super) has_postponed_rows: bool,
     /// Rows after the border that belong to the backlog anyway and have not been leased yet. Maps the first row of each
     /// range to its last.
     pub(super) late_rows: BTreeMap<BatchRowId, BatchRowId>,
@@ -131,6 +135,19 @@ impl LeaseTable {
             Lane::Fresh => last_committed,
         };
         self.cursors[lane] >= last_row
+    }
+
+    /// Starts the backlog over if it has skipped rows, and has sent all the others. Returns whether it did.
+    pub(super) fn return_to_postponed_rows(&mut self, last_committed: BatchRowId) -> bool {
+        let is_due = self.has_postponed_rows
+            && self.is_cursor_at_end(Lane::Backlog, last_committed)
+            && self.ready.backlog.is_empty()
+            && self.released.backlog.is_empty();
+        if is_due {
+            self.has_postponed_rows = false;
+            self.cursors.backlog = BatchRowId::NONE;
+        }
+        is_due
     }
 
     /// The oldest released lease in `lane`.

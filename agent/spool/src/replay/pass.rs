@@ -8,7 +8,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
-use forwarder::catch_up::{AcceptanceMeter, ReplayedLines};
 use forwarder::{Lane, WallTime};
 use rusqlite::Connection;
 use topology::model::NamePattern;
@@ -64,10 +63,6 @@ pub(super) struct ReplayPass {
     catch_ups: u32,
 
     slice: SliceProgress,
-    /// The selected lines of all requests.
-    total_lines: u64,
-    further_breaks: u32,
-    acceptance: AcceptanceMeter,
     /// The pass looks for no later values in this period. A clock that is set back ends it.
     catch_up_delay: Range<WallTime>,
     waits_for_space_since: Option<WallTime>,
@@ -87,8 +82,6 @@ struct SliceProgress {
     has_caught_up: bool,
     unsent_copies: VecDeque<ReplayCopy>,
     unsent_lines: u64,
-    /// The time in which the originals of the unsent lines were accepted.
-    unsent_seconds: f64,
     sent_copies: Vec<BatchRowId>,
 }
 
@@ -118,13 +111,6 @@ impl ReplayPass {
             last_overwritable_batch: BatchRowId::MAX,
             catch_ups: 0,
             slice: SliceProgress::default(),
-            total_lines: lines,
-            further_breaks: requests
-                .iter()
-                .map(|request| request.selection.further_breaks)
-                .max()
-                .unwrap_or_default(),
-            acceptance: AcceptanceMeter::default(),
             catch_up_delay: Range::default(),
             waits_for_space_since: None,
         })
@@ -134,9 +120,12 @@ impl ReplayPass {
         self.requests.iter().map(|(request, _)| request)
     }
 
-    /// Applies the breaks that have led to a later `request`, which this pass may have caused.
-    pub(super) fn slow_down_for(&mut self, request: &QueuedReplay) {
-        self.further_breaks = self.further_breaks.max(request.selection.further_breaks);
+    /// Selects no further batches. The pass still sends the later values of the points that it has written.
+    pub(super) fn skip_remaining_batches(&mut self) {
+        for (request, _) in &mut self.requests {
+            request.last_batch = request.last_batch.min(self.next_batch.previous());
+        }
+        self.unread_lines = 0;
     }
 
     pub(super) fn first_needed_batch(&self) -> BatchRowId {
@@ -202,24 +191,14 @@ impl ReplayPass {
         let mut sequence = self.sequence;
         let mut copy_ids = Vec::new();
         let mut step_lines = 0;
-        let is_ordered = spool.links[link].leases.lane_for_new_batches() == Lane::Backlog;
-        let seconds_per_line = self.slice.unsent_seconds / self.slice.unsent_lines.max(1) as f64;
+        let max_step_lines = MAX_LINES_PER_STEP.min(pacer.max_backlog_batch_lines());
         spool.transact(|transaction| {
             for copy in &self.slice.unsent_copies {
                 let original = self.first_needed_batch();
                 copy_ids.push(transaction.append_replay_copy(link, copy, original, &mut sequence, now)?);
 
-                let lines = u64::from(count_metrics(&copy.content));
-                pacer.charge_replay(ReplayedLines {
-                    lines,
-                    accepted_seconds: seconds_per_line * lines as f64,
-                    total_lines: self.total_lines,
-                    further_breaks: self.further_breaks,
-                    is_ordered,
-                });
-
-                step_lines += lines;
-                if step_lines >= MAX_LINES_PER_STEP || !pacer.may_replay() {
+                step_lines += u64::from(count_metrics(&copy.content));
+                if step_lines >= max_step_lines {
                     break;
                 }
             }
@@ -229,7 +208,7 @@ impl ReplayPass {
         self.sequence = sequence;
         self.slice.unsent_copies.drain(..copy_ids.len());
         self.slice.unsent_lines -= step_lines;
-        self.slice.unsent_seconds -= seconds_per_line * step_lines as f64;
+        pacer.charge_replay(step_lines);
         self.slice.sent_copies.extend(copy_ids);
         Ok(PassStep::Advanced)
     }
@@ -275,5 +254,6 @@ fn has_backlog(spool: &Spool, link: LinkIndex, now: WallTime) -> bool {
     let link = &spool.links[link];
     let unacknowledged_since = spool.in_memory.ack_tracker.oldest_confirmation(link.id);
     link.leases.has_unsent(Lane::Backlog)
+        || link.leases.overtaking_values.lock().has_overwritten_values()
         || unacknowledged_since.is_some_and(|time| now.since(time) > MAX_ACK_DELAY)
 }

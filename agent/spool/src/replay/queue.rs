@@ -18,6 +18,9 @@ use crate::tables::held::{LinkReplayPin, ReplayPins};
 /// The file in the spool directory. Its name has the number of its format.
 const QUEUE_FILE: &str = "replays-1.json";
 
+/// A pass gives way once the later losses that are waiting for it add up to this many replay windows.
+const MAX_WAITING_WINDOWS: f64 = 3.0;
+
 /// The replays of one spool.
 #[derive(Default)]
 pub(crate) struct ReplayQueue {
@@ -55,6 +58,18 @@ impl LinkReplays {
         let pin = pass.requests().map(QueuedReplay::pin).reduce(merge_pins);
         self.pass_pin = pin.map(|pin| LinkReplayPin { first_batch: pass.first_needed_batch(), ..pin });
         self.pass = Some(pass);
+    }
+
+    /// Graphite may break more often than its losses can be replayed. Giving up the oldest keeps the replays bounded.
+    fn end_pass_if_outrun(&mut self) {
+        let waiting_windows: f64 = self.waiting.iter().map(QueuedReplay::windows).sum();
+        if waiting_windows >= MAX_WAITING_WINDOWS
+            && let Some(pass) = &mut self.pass
+            && pass.requests().all(|request| request.selection.lost_ms.is_some())
+        {
+            pass.skip_remaining_batches();
+            self.counters.incomplete = self.counters.incomplete.max(pass.last_request);
+        }
     }
 
     fn requests(&self) -> impl Iterator<Item = &QueuedReplay> {
@@ -130,6 +145,7 @@ impl ReplayQueue {
             return Err(error);
         }
         self.link_mut(link).counters.requested += 1;
+        self.link_mut(link).end_pass_if_outrun();
         Ok(())
     }
 

@@ -33,13 +33,9 @@ pub struct ReplaySelection {
     /// When the database lost the metrics, if its writer has requested the replay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_ms: Option<WallTime>,
-    /// How many unfinished replays a further break has replaced with this one. Each slows the replay down.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub further_breaks: u32,
-}
-
-fn is_zero(count: &u32) -> bool {
-    *count == 0
+    /// The `replay_window` of that writer.
+    #[serde(skip)]
+    pub window: Option<Duration>,
 }
 
 /// A selection from one link, which has yet to be sent.
@@ -66,7 +62,7 @@ impl ReplaySelection {
             only_once: false,
             until_now: false,
             lost_ms: None,
-            further_breaks: 0,
+            window: None,
         }
     }
 
@@ -130,6 +126,15 @@ impl QueuedReplay {
         }
     }
 
+    /// The length of its time range, in its writer's replay windows. 0 for a command.
+    pub(super) fn windows(&self) -> f64 {
+        let range = &self.selection.confirmed_ms;
+        let length = range.end().since(*range.start());
+        self.selection
+            .window
+            .map_or(0.0, |window| length.div_duration_f64(window))
+    }
+
     pub(super) fn includes(&self, delivery: &DeliveryToChange) -> bool {
         delivery.batch <= self.last_batch && self.selection.includes(delivery)
     }
@@ -149,7 +154,7 @@ impl QueuedReplay {
         *range = first.min(*range.start())..=last.max(*range.end());
         self.selection.lost_ms = Some(lost_at.max(later_lost_at));
         self.selection.only_once &= later.selection.only_once;
-        self.selection.further_breaks = self.selection.further_breaks.max(later.selection.further_breaks);
+        self.selection.window = self.selection.window.max(later.selection.window);
         self.first_batch = self.first_batch.min(later.first_batch);
         self.last_batch = self.last_batch.max(later.last_batch);
         self.last_timestamp = self.last_timestamp.max(later.last_timestamp);

@@ -105,7 +105,12 @@ impl SliceBuilder {
     }
 
     /// Returns the batches to send, and their points. Unless the link `keeps_order`, each slot is in a single batch.
-    pub(super) fn finish(mut self, keeps_order: bool) -> (VecDeque<ReplayCopy>, WrittenPoints) {
+    /// A batch ends with the slot that takes it to `max_lines`.
+    pub(super) fn finish(
+        mut self,
+        keeps_order: bool,
+        max_lines: u64,
+    ) -> (VecDeque<ReplayCopy>, WrittenPoints) {
         // A series with only newer lines already has the right values.
         let mut is_series_needed = vec![false; self.series_hops.len()];
         for line in self.lines.iter().filter(|line| line.role != LineRole::Newer) {
@@ -119,6 +124,7 @@ impl SliceBuilder {
         }
 
         let mut copies = VecDeque::<ReplayCopy>::new();
+        let mut lines_in_last_copy = 0;
         let mut points = WrittenPoints::default();
         for run in self.lines.chunk_by(|line, next| line.slot == next.slot) {
             let mut content = Vec::new();
@@ -130,12 +136,18 @@ impl SliceBuilder {
             let hops = &self.series_hops[run[0].slot.series_index];
             match copies.back_mut() {
                 Some(copy)
-                    if copy.hops == *hops && copy.content.len() + content.len() <= MAX_BATCH_RAW_BYTES =>
+                    if copy.hops == *hops
+                        && lines_in_last_copy < max_lines
+                        && copy.content.len() + content.len() <= MAX_BATCH_RAW_BYTES =>
                 {
                     copy.content.append(&mut content);
                 }
-                _ => copies.push_back(ReplayCopy { hops: hops.clone(), content }),
+                _ => {
+                    copies.push_back(ReplayCopy { hops: hops.clone(), content });
+                    lines_in_last_copy = 0;
+                }
             }
+            lines_in_last_copy += run.len() as u64;
         }
 
         copies.extend(self.chunks);

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forwarder::catch_up::SpoolPressure;
+use forwarder::pace::BacklogState;
 use forwarder::{Lane, WallTime};
 use tokio::time::Instant;
 use topology::model::OverflowPolicy;
@@ -58,46 +58,44 @@ impl Spool {
 
         for (index, config) in LinkIndex::enumerate(&self.config.links) {
             let mut is_overflowing = false;
-            let mut pressure = SpoolPressure::default();
+            let mut backlog = BacklogState::default();
             if has_unsent(&self.links[index])
                 && let Some(link) = report.links.iter().find(|link| link.name == config.name)
             {
                 is_overflowing = config.awaits_acks && self.is_overflowing(index, link, &report, now);
-                pressure = self.pressure_on_link(index, link, &report, now);
+                backlog = self.describe_backlog(index, link, &report, now)?;
             }
 
             let leases = &self.links[index].leases;
             leases.unacked_summary.lock().is_overflowing = is_overflowing;
-            leases.pacer.lock().on_spool_pressure(pressure);
+            leases.pacer.lock().observe_backlog(backlog);
         }
         Ok(())
     }
 
-    fn pressure_on_link(
+    fn describe_backlog(
         &self,
         index: LinkIndex,
         link: &SpoolLinkReport,
         spool: &SpoolReport,
         now: WallTime,
-    ) -> SpoolPressure {
-        let mut pressure = SpoolPressure::default();
+    ) -> Result<BacklogState, SpoolError> {
+        let mut backlog = self.measure_backlog(index, link.queued_lines())?;
 
         let is_near_spool_limit = spool.backlog_headroom_bytes() < spool.limit_bytes / NEAR_LIMIT_DIVISOR;
         let is_near_link_limit = self
             .max_link_bytes(index)
             .is_some_and(|limit| link.backlog.estimated_file_bytes() > limit - limit / NEAR_LIMIT_DIVISOR);
-        if is_near_spool_limit || is_near_link_limit {
-            pressure.lines_near_limit = Some(link.queued_lines());
-        }
+        backlog.is_near_limit = is_near_spool_limit || is_near_link_limit;
 
         if let Some(max_age) = self.config.links[index].max_age
             && let Some(oldest) = link.oldest_ms
         {
-            pressure.expiring = (now.since(oldest) + MAX_AGE_MARGIN)
+            backlog.expiring = (now.since(oldest) + MAX_AGE_MARGIN)
                 .saturating_sub(max_age)
                 .min(MAX_AGE_MARGIN);
         }
-        pressure
+        Ok(backlog)
     }
 
     fn is_overflowing(

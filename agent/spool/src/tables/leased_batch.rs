@@ -25,13 +25,20 @@ pub struct LeasedBatch {
 /// The response to one lease request. Its total [`Batch::weight`] is limited, but the first batch always fits.
 pub(crate) struct LeasedBatchCollector {
     max_bytes: usize,
+    /// Rows are joined up to this size.
+    pub(crate) max_joined_lines: u64,
     bytes: usize,
     batches: Vec<LeasedBatch>,
 }
 
 impl LeasedBatchCollector {
     pub(crate) fn new(max_bytes: usize) -> Self {
-        Self { max_bytes, bytes: 0, batches: Vec::new() }
+        Self {
+            max_bytes,
+            max_joined_lines: u64::MAX,
+            bytes: 0,
+            batches: Vec::new(),
+        }
     }
 
     /// Adds the batch of row `id` if it still fits. Returns whether it did.
@@ -45,6 +52,7 @@ impl LeasedBatchCollector {
         // the meantime.
         if let Some(previous) = self.batches.last_mut()
             && previous.last.next() == id
+            && previous.batch.line_count() + batch.line_count() <= self.max_joined_lines
         {
             let is_joined = previous.batch.try_merge(&batch);
             if is_joined {

@@ -266,7 +266,7 @@ fn a_limit_drops_the_oldest_batch_although_it_was_read_ahead() {
 /// Takes all batches that are ready for the first link. Returns their first rows.
 pub(super) fn take_ready_rows(spool: &Spool) -> Vec<u64> {
     let mut first_rows = Vec::new();
-    while let Some((key, _)) = spool.links[0].leases.take_ready(Lane::Backlog) {
+    while let Some((key, _)) = spool.links[0].leases.take_unpaced(Lane::Backlog) {
         first_rows.push(key.0);
     }
     first_rows

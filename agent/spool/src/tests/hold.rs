@@ -501,7 +501,7 @@ fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: b
         confirmed_ms: WallTime(from_ms)..=WallTime(HOUR_MS),
         pattern,
         only_once,
-        further_breaks: 0,
+        window: None,
         until_now: true,
         lost_ms: None,
     });

@@ -31,6 +31,91 @@ fn lease_from_lane(spool: &mut Spool, lane: Lane, max_bytes: usize) -> Vec<Lease
     spool.lease(LINK, lane, max_bytes).unwrap()
 }
 
+/// Delivers the backlog as a source does, through the read-ahead buffer.
+fn send_backlog(spool: &mut Spool, now: WallTime) -> String {
+    let mut sent = String::new();
+    while spool.links[0].leases.has_unsent(Lane::Backlog) {
+        let batches = lease_from_lane(spool, Lane::Backlog, 4000);
+        spool.links[0].leases.buffer_read_ahead(Lane::Backlog, batches);
+
+        if let Some((key, batch)) = spool.links[0].leases.take_unpaced(Lane::Backlog) {
+            sent += &batch_text(&batch);
+            let rows = spool.links[0].leases.end_lease(key).unwrap();
+            let result = spool.transact(|transaction| {
+                transaction.record_confirmation_time(LINK, now)?;
+                transaction.apply_outcome(LINK, rows, &DeliveryOutcome::Delivered)
+            });
+            result.unwrap();
+        }
+    }
+    sent
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_older_part_of_a_backlog_does_not_leave_an_older_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = two_lane_config(dir.path());
+    config.links[0].restores_newest_values = true;
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
+    let hours = |count: u64| WallTime(0) + Duration::from_secs(3600 * count);
+
+    for (line, accepted_at) in [("total 100 1\n", hours(0)), ("total 250 1\n", hours(2))] {
+        let accepted_at = TimeRange::from_instant(accepted_at);
+        let sealed = RawBatch { accepted_at, timestamps: (1, 1), ..raw_batch(line) }.seal(0);
+        spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+    }
+    spool.links[0]
+        .leases
+        .advance_lane_border(spool.table_cache.next_id.previous());
+
+    spool.postpone_batches_older_than_a_day(hours(25)).unwrap();
+    assert_eq!(send_backlog(&mut spool, hours(25)), "total 250 1\ntotal 100 1\n");
+    spool.restore_newest_values(hours(25)).unwrap();
+    assert_eq!(send_backlog(&mut spool, hours(25)), "total 250 1\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_that_is_older_than_a_day_starts_just_inside_that_day() {
+    const MINUTE_MS: i64 = 60_000;
+
+    for (outage_minutes, max_age_hours, first_sent) in
+        [(23 * 60, 200, 0), (25 * 60, 200, 75), (49 * 60, 200, 25 * 60 + 15), (25 * 60, 30, 0)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = two_lane_config(dir.path());
+        config.links[0].max_age = Some(Duration::from_secs(3600 * max_age_hours));
+        let mut spool = Spool::open(config, WallTime(0)).unwrap();
+        let minutes = Vec::from_iter((0..outage_minutes).step_by(5));
+        for &minute in &minutes {
+            let accepted_at = TimeRange::from_instant(WallTime(MINUTE_MS * i64::try_from(minute).unwrap()));
+            let sealed = RawBatch { accepted_at, ..raw_batch(&metric_line(minute)) }.seal(0);
+            spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+        }
+        spool.links[0]
+            .leases
+            .advance_lane_border(spool.table_cache.next_id.previous());
+
+        // The oldest batches were read when the outage began.
+        let first_batches = lease_from_lane(&mut spool, Lane::Backlog, 2000);
+        spool.links[0].leases.buffer_read_ahead(Lane::Backlog, first_batches);
+
+        let now = WallTime(MINUTE_MS * i64::try_from(outage_minutes).unwrap());
+        spool.postpone_batches_older_than_a_day(now).unwrap();
+        let sent = send_backlog(&mut spool, now);
+
+        let (older, recent) = minutes.split_at(first_sent / 5);
+        assert_eq!(
+            sent,
+            recent
+                .iter()
+                .chain(older)
+                .copied()
+                .map(metric_line)
+                .collect::<String>()
+        );
+    }
+}
+
 fn lease_all_lines(spool: &mut Spool, lane: Lane) -> String {
     let mut lines = String::new();
     while spool.links[0].leases.has_leasable_batch(lane) {
@@ -542,7 +627,7 @@ impl SiteOrderedLink {
             self.spool
                 .read_ahead(LINK, leases.lane_to_lease(Lane::Backlog), clock_at(0))
                 .unwrap();
-            let Some((key, batch)) = leases.take_ready(Lane::Backlog) else {
+            let Some((key, batch)) = leases.take_unpaced(Lane::Backlog) else {
                 continue;
             };
 

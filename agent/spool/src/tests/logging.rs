@@ -9,7 +9,7 @@ fn the_debug_log_follows_a_batch_without_revealing_its_epoch() {
     let leases = Arc::clone(&spool.links[LINK].leases);
     let lease = |spool: &mut Spool| {
         spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
-        leases.take_ready(Lane::Backlog).unwrap().0
+        leases.take_unpaced(Lane::Backlog).unwrap().0
     };
 
     let ((), log) = capture_log_at_level(tracing::Level::DEBUG, || {

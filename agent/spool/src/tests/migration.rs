@@ -153,7 +153,7 @@ fn an_old_file_opens_intact_and_has_the_current_schema() {
 
             // The low byte of `user_version` in the SQLite header.
             let version = fs::read(dir.path().join("spool.db")).unwrap()[63];
-            assert_eq!(version, 6, "an earlier release sees the version");
+            assert_eq!(version, 7, "an earlier release sees the version");
 
             spool.db.execute_batch("VACUUM").unwrap();
             assert_eq!(tables(&spool.db), tables(&new_spool.db));

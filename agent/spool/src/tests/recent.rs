@@ -117,7 +117,7 @@ fn a_few_batches_of_a_plain_drain_are_decoded_ahead() {
 
         spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
         for number in 0..30 {
-            let (_, ready_batch) = spool.links[0].leases.take_ready(Lane::Backlog).unwrap();
+            let (_, ready_batch) = spool.links[0].leases.take_unpaced(Lane::Backlog).unwrap();
             assert_eq!(ready_batch.parts[0].plain.is_some(), decoded_range.contains(&number), "{number}");
 
             let mut lines = Vec::new();

@@ -32,7 +32,7 @@ pub(super) fn replay_all_command(pattern: Option<&str>) -> SpoolChange {
         confirmed_ms: WallTime(0)..=WallTime(0),
         pattern: pattern.map(str::to_owned),
         only_once: true,
-        further_breaks: 0,
+        window: None,
         until_now: false,
         lost_ms: None,
     });

@@ -62,7 +62,7 @@ impl SpoolReplayArguments {
                 confirmed_ms: from..=to,
                 pattern: self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
                 only_once: scope == ReplayBatchScope::NotYetReplayed,
-                further_breaks: 0,
+                window: None,
                 until_now: to >= now,
                 lost_ms: None,
             }),

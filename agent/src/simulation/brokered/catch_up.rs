@@ -9,7 +9,7 @@ use crate::simulation::scenario::InjectedFaultKind;
 use crate::simulation::{SECOND, reduced_seed_range, run_in_virtual_time};
 
 const GRAPHITE_WEB: &str = "graphite_web: 'http://graphite'";
-/// At a lower rate, the minimum pace would apply instead of the acceptance speed.
+/// At a lower rate, the floor would apply instead of the usual rate.
 const SITE_RATE: usize = 1100;
 /// Each seed simulates millions of lines.
 const SEED_COST: usize = 10;
@@ -176,26 +176,6 @@ fn a_half_full_cache_is_replayed_without_an_overflow() {
             verify_recovery(mesh, 900).await;
         });
     }
-}
-
-#[test]
-#[ignore = "slow; tests/run includes it"]
-fn a_further_break_slows_a_replay_down() {
-    run_in_virtual_time(0, async {
-        let mesh = &mut start(settings(""), 60, 40).await;
-
-        let mut rates = Vec::new();
-        for _ in 0..3 {
-            Disruption::GraphiteKill.run(mesh, 30).await;
-            let duplicates_before = mesh.duplicates();
-            mesh.run_for_seconds(30).await;
-            rates.push((mesh.duplicates() - duplicates_before) / 30);
-        }
-
-        assert!(rates[0] < SITES.len() * SITE_RATE, "{rates:?}");
-        assert!(rates[1] < rates[0] * 9 / 10 && rates[2] < rates[1] * 9 / 10, "{rates:?}");
-        verify_recovery(mesh, 3000).await;
-    });
 }
 
 #[test]

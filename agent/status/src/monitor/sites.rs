@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use forwarder::catch_up::CatchUpLimit;
+use forwarder::pace::CatchUpLimit;
 use forwarder::{ClockReading, LinkState};
 use pipeline::delivery::{Arrivals, LATE_THRESHOLD, WatermarkSnapshot};
 use spool::SpoolReport;

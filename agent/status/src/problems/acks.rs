@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forwarder::catch_up::CatchUpLimit;
+use forwarder::pace::CatchUpLimit;
 use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use pipeline::delivery::{ReplyQueueDirection, ReplyQueueRejection, reply_queue_remedy};
 use spool::{LinkMode, SpoolLinkReport};

@@ -1,6 +1,6 @@
 //! Explains why a catch-up is slow on purpose, and how to speed it up. Links, sites and replays share these texts.
 
-use forwarder::catch_up::CatchUpLimit;
+use forwarder::pace::CatchUpLimit;
 
 /// One or two sentences for a remedy, without the final period.
 pub(super) fn explain_pace(limit: CatchUpLimit) -> &'static str {

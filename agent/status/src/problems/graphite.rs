@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::ShellWord;
+use forwarder::pace::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
 use pipeline::delivery::{
     GraphiteRestartRecord, ReplayRequestProgress, RestartRecoveryState, ShortReplayWindow,

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use forwarder::catch_up::CatchUpLimit;
 use forwarder::humanize::{ShellWord, format_thousands};
 use forwarder::link_error::{BrokerErrorKind, LinkErrorKind};
+use forwarder::pace::CatchUpLimit;
 use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use spool::SpoolLinkReport;
 use topology::model::BacklogId;

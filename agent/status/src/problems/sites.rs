@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use forwarder::catch_up::CatchUpLimit;
+use forwarder::pace::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
 use pipeline::delivery::UnverifiedDeliveryReason;
 

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use forwarder::catch_up::CatchUpLimit;
+use forwarder::pace::CatchUpLimit;
 use forwarder::{LATE_AGE, WallTime};
 use pipeline::delivery::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};

@@ -36,10 +36,10 @@ impl LinkLagDetector {
         self.streak = Some(LateBatchStreak { started_at, last_confirmed_at: now, age });
     }
 
-    /// The age of the last batch, if the link is late.
-    pub(super) fn late_by(&self, now: Instant) -> Option<Duration> {
+    /// The age of the last batch, if the link is late. A link that `is_paced` knows that at once.
+    pub(super) fn late_by(&self, is_paced: bool, now: Instant) -> Option<Duration> {
         let streak = self.current_streak(now)?;
-        if streak.last_confirmed_at - streak.started_at < MIN_LATE_STREAK_DURATION {
+        if !is_paced && streak.last_confirmed_at - streak.started_at < MIN_LATE_STREAK_DURATION {
             return None;
         }
         Some(streak.age)
@@ -63,12 +63,12 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
 
         for seconds in [0, 40, 80, 120] {
-            assert_eq!(lateness.late_by(at(seconds)), None);
+            assert_eq!(lateness.late_by(false, at(seconds)), None);
             lateness.on_confirmed(batch_age, at(seconds));
         }
-        assert_eq!([at(121), at(180)].map(|now| lateness.late_by(now)), [Some(batch_age), None]);
+        assert_eq!([at(121), at(180)].map(|now| lateness.late_by(false, now)), [Some(batch_age), None]);
 
         lateness.on_confirmed(Duration::ZERO, at(122));
-        assert_eq!(lateness.late_by(at(122)), None);
+        assert_eq!(lateness.late_by(false, at(122)), None);
     }
 }

@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use super::ReceivedMessageId;
 use crate::batch::{Batch, BatchOrigin, FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, LeaseKey, LeaseOwner};
-use crate::catch_up::{AcceptedBatch, CatchUpPacer};
+use crate::clock::TimeRange;
+use crate::pace::{CatchUpPacer, PacedMessage};
 use crate::source::{BackoffPolicy, RetryQueue};
 
 /// A message whose batches are ready to be leased.
@@ -28,8 +29,10 @@ pub(super) struct DecodedMessage {
 
 /// The cost of a message for the pacer. The pacer delays only whole messages, so that a stopping pump can finish one.
 struct MessageCost {
-    lane: Lane,
-    content: AcceptedBatch,
+    paced: PacedMessage,
+    /// The agent that has accepted its metrics, and when.
+    site: Option<Arc<str>>,
+    accepted_at: TimeRange,
 }
 
 /// A batch with its message and lane.
@@ -105,18 +108,20 @@ impl SubscriptionBatchQueue {
         DecodedMessage { id, origin, ack_requester, batches }: DecodedMessage,
     ) {
         let Some(first_batch) = batches.first() else { return };
-        let content = AcceptedBatch {
-            lines: batches.iter().map(Batch::line_count).sum(),
-            ..AcceptedBatch::new(origin.as_ref(), first_batch)
+        let lines = batches.iter().map(Batch::line_count).sum();
+        let cost = MessageCost {
+            paced: self.pacer.on_message(origin.as_ref(), lines),
+            site: origin.as_ref().map(|origin| Arc::clone(&origin.node)),
+            accepted_at: first_batch.accepted_time_range(),
         };
 
         let sender_lane = origin.map_or(Lane::Fresh, |origin| origin.lane);
         let lane = if self.fresh_first { sender_lane } else { Lane::Fresh };
         if lane == Lane::Backlog {
-            self.demote_fresh_messages_before(&content);
+            self.demote_fresh_messages_before(&cost);
         }
 
-        let mut message_cost = Some(Box::new(MessageCost { lane: sender_lane, content }));
+        let mut message_cost = Some(Box::new(cost));
         let last_index = batches.len() - 1;
         for (index, batch) in batches.into_iter().enumerate() {
             let key = LeaseKey(self.next_key);
@@ -137,9 +142,9 @@ impl SubscriptionBatchQueue {
     }
 
     /// A message that was fresh when an outage began is older than its site's backlog, and must not delay fresh batches.
-    fn demote_fresh_messages_before(&mut self, backlog: &AcceptedBatch) {
+    fn demote_fresh_messages_before(&mut self, backlog: &MessageCost) {
         let is_stale = |cost: &MessageCost| {
-            cost.content.site == backlog.site && cost.content.accepted_at.last < backlog.accepted_at.first
+            cost.site == backlog.site && cost.accepted_at.last < backlog.accepted_at.first
         };
 
         let fresh = &mut self.queued[Lane::Fresh as usize];
@@ -152,10 +157,7 @@ impl SubscriptionBatchQueue {
 
         let mut stale_message = None;
         for (key, mut entry) in std::mem::take(fresh) {
-            if let Some(cost) = &mut entry.message_cost
-                && is_stale(cost)
-            {
-                cost.lane = Lane::Backlog;
+            if entry.message_cost.as_deref().is_some_and(is_stale) {
                 stale_message = Some(entry.message);
             }
             if stale_message == Some(entry.message) {
@@ -171,7 +173,7 @@ impl SubscriptionBatchQueue {
 
         let (key, mut entry) = self.dequeue()?;
         if let Some(cost) = &entry.message_cost {
-            self.pacer.charge(cost.lane, &cost.content);
+            self.pacer.charge_message(cost.paced);
         }
 
         let first_lease = entry.first_lease.take();
@@ -202,7 +204,7 @@ impl SubscriptionBatchQueue {
     /// Set while the pacer holds back the next message in `lane`.
     fn paused_until(&self, lane: Lane) -> Option<Instant> {
         let (_, next) = self.queued[lane as usize].first_key_value()?;
-        self.pacer.paused_until(next.message_cost.as_ref()?.lane)
+        self.pacer.paused_until(next.message_cost.as_ref()?.paced.traffic)
     }
 
     /// Whether any batches are in flight to the next hop.

@@ -3,7 +3,7 @@
 use super::connections::TLS;
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
 use super::value::{ConfigCheckResult, ConfigParseResult, ConfigValue, invalid_text_error};
-use super::{addresses, tls};
+use super::{addresses, rules, tls};
 use crate::model::{GraphiteWebSettings, HttpUrl};
 
 pub(super) const KEY: ConfigKeySpec = ConfigKeySpec::new(
@@ -31,6 +31,12 @@ const KEYS: &[ConfigKeySpec] = &[
         ConfigValueType::Text,
         "CARBON_METRIC_PREFIX in carbon.conf. Default: carbon.",
     ),
+    ConfigKeySpec::new(
+        "instances",
+        rules::PATTERNS,
+        "The caches and relays that get these metrics, as they are named below carbon.agents and carbon.relays, such as \
+         graphite1-*. Default: all.",
+    ),
 ];
 
 const URL_FIX: &str = "use a URL such as http://graphite.example.net:8080";
@@ -42,6 +48,7 @@ pub(super) fn read_graphite_web(value: &ConfigValue<'_>) -> ConfigCheckResult<Gr
     let passcode_file = section.read("passcode_file", ConfigValue::read_absolute_path);
     let tls = section.read("tls", tls::read_client_tls);
     let prefix = section.read("prefix", |value| value.parse(parse_carbon_prefix));
+    let instances = section.read("instances", rules::read_patterns);
 
     let web = GraphiteWebSettings {
         url: url?,
@@ -49,6 +56,7 @@ pub(super) fn read_graphite_web(value: &ConfigValue<'_>) -> ConfigCheckResult<Gr
         passcode_file: passcode_file?,
         tls: tls?.unwrap_or_default(),
         prefix: prefix?.unwrap_or_else(|| "carbon".to_owned()),
+        instances: instances?.unwrap_or_default(),
     };
 
     if web.login.is_some() && web.passcode_file.is_none() {

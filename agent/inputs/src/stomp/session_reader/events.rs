@@ -29,12 +29,11 @@ const LOSS_COUNT_TIMEOUT: Duration = SHUTDOWN_READ_TIMEOUT;
 const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
 /// The next event for the reading side.
-#[expect(clippy::large_enum_variant, reason = "each session holds one at a time, and a box would cost more")]
 pub(super) enum SessionReaderEvent {
     /// Something was read, or a buffered SEND can proceed because its queue has free space again.
     DataAvailable,
     /// A batch for a subscription.
-    Dispatched(SubscriptionItem),
+    Dispatched(Box<SubscriptionItem>),
     /// The topology was reloaded, and the session must switch to it.
     Reloaded,
     /// No data arrived for [`MEMORY_RELEASE_DELAY`].
@@ -51,7 +50,7 @@ enum ReadTimeoutAction {
 /// How a wait for data ended.
 enum ReadWaitOutcome {
     Read(io::Result<usize>),
-    Dispatched(SubscriptionItem),
+    Dispatched(Box<SubscriptionItem>),
     TimedOut(ReadTimeoutAction),
 }
 
@@ -274,12 +273,12 @@ async fn read_or_wait_for_item(
         tokio::select! {
             biased;
             result = reader.read_buf(buffer) => ReadWaitOutcome::Read(result),
-            item = dispatcher.wait_for_item() => ReadWaitOutcome::Dispatched(item),
+            item = dispatcher.wait_for_item() => ReadWaitOutcome::Dispatched(Box::new(item)),
         }
     } else {
         tokio::select! {
             biased;
-            item = dispatcher.wait_for_item() => ReadWaitOutcome::Dispatched(item),
+            item = dispatcher.wait_for_item() => ReadWaitOutcome::Dispatched(Box::new(item)),
             result = reader.read_buf(buffer) => ReadWaitOutcome::Read(result),
         }
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use forwarder::catch_up::{CacheFeedback, CatchUpPacer};
+use forwarder::pace::{CacheFeedback, CatchUpPacer};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use topology::catch_up::CatchUpPolicy;

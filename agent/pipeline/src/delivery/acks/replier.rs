@@ -10,7 +10,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::catch_up::CatchUpPacer;
+use forwarder::pace::CatchUpPacer;
 use forwarder::wire::{BrokerMessageEnvelope, MAX_SEND_SEQ, SendSeq};
 use forwarder::{Clock, Epoch};
 use parking_lot::Mutex;

@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::fmt;
 use std::time::Duration;
 
-use forwarder::catch_up::CatchUpPacer;
 use forwarder::endpoints::EndpointHealth;
+use forwarder::pace::CatchUpPacer;
 use forwarder::sink::stomp::EndToEndAckRequester;
 use forwarder::wire::EndToEndAckRequest;
 use forwarder::{Batch, Clock, Epoch, Lane, Lease, LinkState, LinkWatch, Receipt, Source, SourceError};
@@ -136,6 +136,15 @@ impl EndToEndAckLink {
                 state.established_at = None;
             }
         });
+    }
+
+    /// For how long the link has been waiting for its readers without any acknowledgement.
+    pub(crate) fn reader_silence(&self) -> Duration {
+        let silence = self.with_state(|state| {
+            state.discount_outages();
+            (state.mode() == LinkMode::EndToEnd).then(|| state.window.silence(Instant::now()))
+        });
+        silence.flatten().unwrap_or_default()
     }
 
     /// Whether the link chooses between columnar messages and text by itself.

@@ -199,10 +199,16 @@ impl AckWindow {
         oldest_messages.map(|message| message.confirmed_at).min()
     }
 
+    /// For how long a message has been waiting without any acknowledgement.
+    pub(super) fn silence(&self, now: Instant) -> Duration {
+        let Some(confirmed_at) = self.oldest_confirmation() else {
+            return Duration::ZERO;
+        };
+        now - self.last_ack_at.map_or(confirmed_at, |time| time.max(confirmed_at))
+    }
+
     fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
-        let has_old_message = self.oldest_confirmation().is_some_and(|time| now - time >= timeout);
-        let has_recent_ack = self.last_ack_at.is_some_and(|time| now - time < timeout);
-        has_old_message && !has_recent_ack
+        self.silence(now) >= timeout
     }
 
     /// Readers that have received everything may be stuck on those particular messages. One more batch finds out, with

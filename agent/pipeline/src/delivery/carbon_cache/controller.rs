@@ -1,4 +1,4 @@
-//! Computes how many lines per second a link may send beyond its normal traffic. Pure.
+//! Computes how many lines per second a link may send beyond its usual rate. Pure.
 //!
 //! At each of carbon's reports, the rate changes by `((target - size) / 3 - growth) / interval`. That cancels the growth
 //! of the cache, and fills a third of the remaining space. The step starts from the rate that the link has really used,
@@ -7,9 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::catch_up::{CacheFeedback, MIN_LINES_PER_SECOND, PacedLineTotals};
+use forwarder::pace::{CacheFeedback, PaceUsage};
 use tokio::time::Instant;
+use topology::catch_up::DATABASE_FLOOR;
 
+use super::QUERY_RANGE;
 use super::reports::InstanceReports;
 
 /// The target, as a fraction of a known limit.
@@ -24,15 +26,15 @@ const FILL_PER_STEP: f64 = 1.0 / 3.0;
 /// A cache that stays above its target for this long has a higher usual size. Its replays would otherwise never start.
 const MAX_TIME_ABOVE_TARGET: Duration = Duration::from_secs(30 * 60);
 
-/// The lowest pace, as a fraction of the normal rate, and in lines per second.
+/// The lowest pace, as a fraction of the usual rate, and in lines per second.
 const SLOWEST_SPEED: f64 = 0.1;
 const SLOWEST_RATE: f64 = 100.0;
-/// The pace without a current report is at most this fraction of the normal rate.
+/// The pace without a current report is at most this fraction of the usual rate.
 const CAUTIOUS_SPEED: f64 = 0.5;
 /// A link that has used nearly all of its rate is treated as if it had used all of it.
 const USAGE_TOLERANCE: f64 = 1.1;
-/// An instance that is silent for this long, while others report, has been retired.
-const RETIREMENT_DELAY: Duration = Duration::from_secs(15 * 60);
+/// An instance that has missed this many reports, while others report, is dead.
+const MISSED_REPORTS_UNTIL_DEAD: u32 = 4;
 
 /// The rate that the fullest instance allows.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -53,6 +55,16 @@ impl CacheBudget {
     pub(super) fn has_room(&self) -> bool {
         self.fill_rate >= 0.0
     }
+
+    fn strictest(self, other: Self) -> Self {
+        Self {
+            reported_at: self.reported_at.min(other.reported_at),
+            interval: self.interval.min(other.interval),
+            rate_change: self.rate_change.min(other.rate_change),
+            fill_rate: self.fill_rate.min(other.fill_rate),
+            is_late: self.is_late || other.is_late,
+        }
+    }
 }
 
 /// The target sizes of the instances behind one graphite-web.
@@ -69,6 +81,8 @@ struct LearnedSizes {
     lasting_size: f64,
     /// The limit of a carbon-cache, once an overflow has revealed it.
     limit: Option<f64>,
+    /// When a response last showed the instance alive.
+    seen_at: Instant,
 }
 
 impl LearnedSizes {
@@ -110,31 +124,30 @@ impl CacheTargets {
         instances: &[InstanceReports],
         has_caught_up_recently: bool,
     ) -> Option<CacheBudget> {
-        self.by_instance
-            .retain(|name, _| instances.iter().any(|instance| instance.name == *name));
         let least_silence = instances.iter().map(InstanceReports::silence).min()?;
+        let (alive, dead): (Vec<_>, Vec<_>) = instances.iter().partition(|instance| {
+            instance.silence() < least_silence + instance.interval_duration() * MISSED_REPORTS_UNTIL_DEAD
+        });
 
-        let mut fullest: Option<CacheBudget> = None;
-        for instance in instances {
-            if instance.silence() >= least_silence + RETIREMENT_DELAY {
-                continue;
-            }
+        // An instance that has vanished from the response may still be receiving metrics.
+        self.by_instance.retain(|name, sizes| {
+            sizes.seen_at.elapsed() < QUERY_RANGE && dead.iter().all(|instance| instance.name != *name)
+        });
+        let budgets = alive
+            .iter()
+            .map(|instance| self.instance_budget(instance, has_caught_up_recently));
+        let mut budget = budgets.reduce(CacheBudget::strictest)?;
+        budget.is_late |= self.by_instance.len() > alive.len();
 
-            let mut own = self.instance_budget(instance, has_caught_up_recently);
-            if own.is_late && instance.silence() > least_silence {
-                // A silent instance must not keep the reports of the others from taking effect.
-                own.reported_at = i64::MAX;
-            }
-            let others = fullest.unwrap_or(own);
-            fullest = Some(CacheBudget {
-                reported_at: own.reported_at.min(others.reported_at),
-                interval: own.interval.min(others.interval),
-                rate_change: own.rate_change.min(others.rate_change),
-                fill_rate: own.fill_rate.min(others.fill_rate),
-                is_late: own.is_late || others.is_late,
-            });
-        }
-        fullest
+        // A full cache drops its own reports, so its silence does not show that it is dead.
+        budget.is_late |= dead.iter().any(|instance| instance.was_nearly_full());
+
+        // A silent instance must not keep the reports of the others from taking effect.
+        let reporting = alive
+            .iter()
+            .filter(|instance| !instance.is_late() || instance.silence() == least_silence);
+        budget.reported_at = reporting.map(|instance| instance.latest_size().0).min()?;
+        Some(budget)
     }
 
     fn instance_budget(&mut self, reports: &InstanceReports, has_caught_up_recently: bool) -> CacheBudget {
@@ -142,18 +155,20 @@ impl CacheTargets {
             usual_size: reports.median_size(),
             lasting_size: 0.0,
             limit: None,
+            seen_at: Instant::now(),
         };
         let sizes = self.by_instance.entry(reports.name.clone()).or_insert(initial_sizes);
+        sizes.seen_at = Instant::now();
         sizes.learn(reports, has_caught_up_recently);
 
         let (reported_at, size) = reports.latest_size();
         let space = sizes.target(reports) - size;
-        let interval = reports.interval().max(1);
+        let interval = reports.interval_duration();
         CacheBudget {
             reported_at,
-            interval: Duration::from_secs(interval.unsigned_abs()),
-            rate_change: (FILL_PER_STEP * space - reports.growth()) / interval as f64,
-            fill_rate: space / interval as f64,
+            interval,
+            rate_change: (FILL_PER_STEP * space - reports.growth()) / interval.as_secs_f64(),
+            fill_rate: space / interval.as_secs_f64(),
             is_late: reports.is_late(),
         }
     }
@@ -166,11 +181,11 @@ pub(super) struct LinkRate {
     writers: f64,
     extra_rate: f64,
     is_cache_full: bool,
-    /// The measured rates between the last two reports.
-    normal_rate: f64,
+    usual_rate: f64,
+    /// What the link has sent beyond its usual rate between the last two reports.
     used_rate: f64,
-    /// The link's totals at the last report, and when it arrived.
-    last_sample: Option<(PacedLineTotals, Instant)>,
+    /// The lines that it had sent at the last report, and when that arrived.
+    last_sample: Option<(f64, Instant)>,
 }
 
 impl LinkRate {
@@ -178,9 +193,9 @@ impl LinkRate {
         let writers = writers.max(1) as f64;
         Self {
             writers,
-            extra_rate: MIN_LINES_PER_SECOND / writers,
+            extra_rate: DATABASE_FLOOR / writers,
             is_cache_full: false,
-            normal_rate: 0.0,
+            usual_rate: 0.0,
             used_rate: 0.0,
             last_sample: None,
         }
@@ -199,8 +214,8 @@ impl LinkRate {
     }
 
     /// Takes one step, for a new report.
-    pub(super) fn on_report(&mut self, budget: &CacheBudget, totals: PacedLineTotals, now: Instant) {
-        self.measure(totals, budget.interval, now);
+    pub(super) fn on_report(&mut self, budget: &CacheBudget, usage: PaceUsage, now: Instant) {
+        self.measure(usage, budget.interval, now);
         self.is_cache_full = false;
 
         let mut rate =
@@ -223,21 +238,20 @@ impl LinkRate {
         self.extra_rate = self.extra_rate.min(self.cautious_rate());
     }
 
-    fn measure(&mut self, totals: PacedLineTotals, interval: Duration, now: Instant) {
-        if let Some((previous, sampled_at)) = self.last_sample {
+    fn measure(&mut self, usage: PaceUsage, interval: Duration, now: Instant) {
+        self.usual_rate = usage.usual_rate;
+        if let Some((previous_lines, sampled_at)) = self.last_sample {
             let seconds = (now - sampled_at).max(interval / 2).as_secs_f64();
-            let all_lines = (totals.normal + totals.extra) - (previous.normal + previous.extra);
-            self.used_rate = (totals.extra - previous.extra).clamp(0.0, all_lines.max(0.0)) / seconds;
-            self.normal_rate = all_lines / seconds - self.used_rate;
+            self.used_rate = ((usage.sent_lines - previous_lines) / seconds - usage.usual_rate).max(0.0);
         }
-        self.last_sample = Some((totals, now));
+        self.last_sample = Some((usage.sent_lines, now));
     }
 
     fn cautious_rate(&self) -> f64 {
-        (CAUTIOUS_SPEED * self.normal_rate).max(MIN_LINES_PER_SECOND / self.writers)
+        (CAUTIOUS_SPEED * self.usual_rate).max(DATABASE_FLOOR / self.writers)
     }
 
     fn slowest_rate(&self) -> f64 {
-        (SLOWEST_SPEED * self.normal_rate).max(SLOWEST_RATE / self.writers)
+        (SLOWEST_SPEED * self.usual_rate).max(SLOWEST_RATE / self.writers)
     }
 }

@@ -77,7 +77,11 @@ impl RenderApi for HttpRenderApi {
             let credentials = LazyTlsCredentials::new(web.tls.clone());
             let response = StreamingHttpResponse::get(&url, &headers, REQUEST_TIMEOUT, &credentials).await?;
             let json = response.read_to_string(MAX_RESPONSE_BYTES, Duration::ZERO).await?;
-            serde_json::from_str(&json).map_err(|_| anyhow!("the response is not from its render API"))
+            let mut series: Vec<RenderApiSeries> = serde_json::from_str(&json)
+                .map_err(|_| anyhow!("the response is not from its render API"))?;
+
+            series.retain(|series| web.includes_instance(series.instance_name(&web.prefix)));
+            Ok(series)
         })
     }
 }

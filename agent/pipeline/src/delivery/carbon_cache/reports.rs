@@ -113,6 +113,10 @@ impl InstanceReports {
         distances[(distances.len() - 1) / 2]
     }
 
+    pub(super) fn interval_duration(&self) -> Duration {
+        Duration::from_secs(self.interval().max(1).unsigned_abs())
+    }
+
     /// The timestamp and the value of the latest report of the size.
     pub(super) fn latest_size(&self) -> (i64, f64) {
         self.sizes
@@ -147,6 +151,12 @@ impl InstanceReports {
             .next_back()
             .copied()
             .filter(|&size| size > 0.0)
+    }
+
+    /// Whether the latest report was near a known limit.
+    pub(super) fn was_nearly_full(&self) -> bool {
+        let (_, size) = self.latest_size();
+        self.max_size().is_some_and(|limit| size > NEARLY_FULL * limit)
     }
 
     /// The largest size that has been reported, if the cache has overflowed. The limit is at least that large.

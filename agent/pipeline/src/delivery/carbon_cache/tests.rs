@@ -1,6 +1,6 @@
 use forwarder::Lane;
-use forwarder::catch_up::{AcceptedBatch, CacheFeedback};
-use topology::catch_up::CatchUpPolicy;
+use forwarder::pace::{BacklogState, CacheFeedback, Traffic};
+use topology::catch_up::{CatchUpPolicy, PaceSettings};
 use topology::model::{HttpUrl, TlsClientSettings};
 
 use super::render_api::RenderApiSeries;
@@ -45,6 +45,7 @@ impl Writer {
             passcode_file: None,
             tls: TlsClientSettings::default(),
             prefix: "carbon".to_owned(),
+            instances: Vec::new(),
         };
         let link = LinkToCarbon {
             name: "c1".to_owned(),
@@ -52,7 +53,7 @@ impl Writer {
             replay_window: Some(MINUTE * 10),
         };
         let pacer = CatchUpPacer::default();
-        pacer.set_policy(CatchUpPolicy::Graphite);
+        pacer.configure(PaceSettings { policy: CatchUpPolicy::Default, ..PaceSettings::default() });
 
         let links = vec![(link, pacer.clone())];
         let follower =
@@ -61,16 +62,18 @@ impl Writer {
     }
 
     /// Sends at these rates for a minute, and then polls `response`. Returns the rounded rate and whether replays wait.
-    async fn step(&mut self, [normal, extra]: [u64; 2], response: &[RenderApiSeries]) -> Option<(f64, bool)> {
+    async fn step(&mut self, [usual, extra]: [u64; 2], response: &[RenderApiSeries]) -> Option<(f64, bool)> {
         sleep(MINUTE).await;
-        let clock = Clock::system();
-        for (lane, rate) in [(Lane::Fresh, normal), (Lane::Backlog, extra)] {
-            let accepted_at = TimeRange::from_instant(clock.now());
-            self.pacer
-                .charge(lane, &AcceptedBatch { accepted_at, lines: 60 * rate, ..AcceptedBatch::default() });
-        }
+        self.pacer.observe_backlog(BacklogState {
+            lines: 60 * usual,
+            accepted_within: Some(MINUTE),
+            ..BacklogState::default()
+        });
+        self.pacer.charge_batch(Traffic::Fresh, Lane::Fresh, 60 * usual);
+        self.pacer.charge_batch(Traffic::Backlog, Lane::Backlog, 60 * extra);
 
-        self.follower.on_reports(&reports::parse(response, "carbon"), &clock);
+        self.follower
+            .on_reports(&reports::parse(response, "carbon"), &Clock::system());
         let CacheFeedback { extra_rate, is_cache_full } = self.pacer.feedback()?;
         Some((extra_rate?.round(), is_cache_full))
     }
@@ -117,16 +120,49 @@ async fn missing_reports_slow_a_catch_up_down_until_nothing_is_known() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_instance_does_not_hide_the_reports_of_the_others() {
     let mut writer = Writer::new(1);
-    let mut silent_sizes = vec![0.0, MISSING, MISSING];
-    let mut sizes = vec![0.0; 3];
+    let mut silent_sizes = vec![0.0, MISSING];
+    let mut sizes = vec![0.0; 2];
 
-    for (size, expected) in [(0.0, (1000.0, false)), (800_000.0, (100.0, true)), (0.0, (1000.0, false))] {
+    for (size, expected) in [(0.0, (4167.0, false)), (800_000.0, (100.0, true))] {
         silent_sizes.push(MISSING);
         sizes.push(size);
         let mut response = go_carbon("silent", &silent_sizes);
         response.extend(go_carbon("a", &sizes));
         assert_eq!(writer.step([0, 0], &response).await, Some(expected));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_instance_that_vanishes_from_the_response_is_overdue() {
+    let mut writer = Writer::new(1);
+    let mut response = go_carbon("a", &[0.0]);
+    response.extend(go_carbon("b", &[390_000.0]));
+    assert_eq!(writer.step([0, 0], &response).await, Some((2000.0, false)));
+
+    for reports in 2..30 {
+        assert_eq!(writer.step([0, 1000], &go_carbon("a", &vec![0.0; reports])).await, Some((1000.0, false)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_instance_stops_counting_after_four_reports() {
+    let mut writer = Writer::new(1);
+    let mut dead_sizes = vec![800_000.0; 3];
+
+    for expected in [(100.0, true), (100.0, true), (100.0, true), (4167.0, false)] {
+        dead_sizes.push(MISSING);
+        let mut response = go_carbon("dead", &dead_sizes);
+        response.extend(go_carbon("a", &vec![0.0; dead_sizes.len()]));
+        assert_eq!(writer.step([0, 0], &response).await, Some(expected));
+    }
+    assert_eq!(writer.step([0, 0], &go_carbon("a", &[0.0; 8])).await, Some((4167.0, false)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_instance_that_was_nearly_full_stays_overdue() {
+    let mut response = go_carbon("full", &[vec![990_000.0; 3], vec![MISSING; 10]].concat());
+    response.extend(go_carbon("a", &[0.0; 13]));
+    assert_eq!(Writer::new(1).step([0, 0], &response).await, Some((1000.0, false)));
 }
 
 #[tokio::test(start_paused = true)]

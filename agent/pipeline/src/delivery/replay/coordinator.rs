@@ -22,6 +22,8 @@ use crate::delivery::watermark::WatermarkMessage;
 
 /// The range that is listed as unverified if automatic replays are off.
 const UNVERIFIED_WINDOW: Duration = Duration::from_secs(600);
+/// Further breaks extend an unfinished replay to at most this many replay windows.
+const MAX_WINDOWS_PER_REPLAY: u32 = 3;
 /// The number of restarts, and of replays, beyond which finished ones are forgotten.
 const MAX_HISTORY_ENTRIES: usize = 100;
 const MAX_MANUAL_REPLAYS: usize = 8;
@@ -69,6 +71,10 @@ impl ReplayCoordinator {
                 .is_some_and(LinkReplaySettings::is_remote_write)
         });
         self.plan = plan;
+    }
+
+    fn window_of(&self, link: &str) -> Option<Duration> {
+        self.plan.database_links.get(link)?.window
     }
 
     fn is_remote_write_link(&self, link: &str) -> bool {
@@ -230,14 +236,37 @@ impl ReplayCoordinator {
                 && (earlier.last_ms >= first_ms || cause == ContactBreakCause::CacheOverflow)
         };
         if let Some(index) = self.state.restarts.iter().position(is_unfinished) {
-            let earlier = self.state.restarts.remove(index);
-            restart.detected_ms = earlier.detected_ms;
-            restart.first_ms = first_ms.min(earlier.first_ms);
-            restart.replay = earlier.replay;
+            let max_length = self.window_of(link).unwrap_or(UNVERIFIED_WINDOW) * MAX_WINDOWS_PER_REPLAY;
+            let earlier = &self.state.restarts[index];
+            if earlier.last_ms.since(earlier.first_ms) > max_length && first_ms > earlier.first_ms {
+                self.give_up_on_restart(index, now);
+            } else {
+                let earlier = self.state.restarts.remove(index);
+                restart.detected_ms = earlier.detected_ms;
+                restart.first_ms = first_ms.min(earlier.first_ms);
+                restart.replay = earlier.replay;
+            }
         }
 
         self.state.restarts.insert(0, restart);
         self.request_replay(0, now);
+    }
+
+    /// A server that keeps breaking would otherwise be sent an ever longer range.
+    fn give_up_on_restart(&mut self, index: usize, now: WallTime) {
+        let restart = &mut self.state.restarts[index];
+        if let Some(replay) = self
+            .state
+            .replays
+            .iter_mut()
+            .find(|replay| Some(replay.id) == restart.replay)
+        {
+            replay.expire_pending_sources();
+        }
+        restart.mark_unverified(
+            "the contact broke again and again before the replay could finish".to_owned(),
+            now,
+        );
     }
 
     /// Call this about once per second.
@@ -481,6 +510,7 @@ impl ReplayCoordinator {
                 continue;
             }
 
+            let window = replay.link.as_deref().and_then(|link| self.window_of(link));
             for source in &replay.sources {
                 if source.agent != agent || !source.state.is_pending() {
                     continue;
@@ -492,7 +522,7 @@ impl ReplayCoordinator {
                     first_ago_ms: saturating_millis(now.since(replay.first_ms)),
                     last_ago_ms: saturating_millis(now.since(replay.last_ms)),
                     lost_ago_ms: saturating_millis(now.since(replay.started_ms)),
-                    further_breaks: replay.failed_attempts,
+                    window_ms: window.map_or(0, saturating_millis),
                 });
             }
         }

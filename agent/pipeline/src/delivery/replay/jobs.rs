@@ -39,7 +39,7 @@ pub(super) struct ReplayJobs {
 struct ReplayJobState {
     range: TimeRange,
     lost_at: WallTime,
-    further_breaks: u32,
+    window: Option<Duration>,
     requested_at: Instant,
     /// The number of the request in the spool, once it is queued.
     request_number: Option<u64>,
@@ -74,7 +74,7 @@ impl ReplayJobs {
         let job = ReplayJobState {
             range,
             lost_at,
-            further_breaks: request.further_breaks,
+            window: (request.window_ms > 0).then(|| Duration::from_millis(request.window_ms)),
             requested_at: Instant::now(),
             request_number: None,
             delivered_lines: None,
@@ -221,7 +221,7 @@ impl ReplayJobState {
             // After a clock step, an earlier replay may seem to have followed the loss.
             only_once: stored_range == self.range,
             lost_ms: Some(self.lost_at),
-            further_breaks: self.further_breaks,
+            window: self.window,
             ..ReplaySelection::from_time_range(stored_range.first..=stored_range.last + MAX_RECEIPT_DELAY)
         };
         let change = SpoolChange {

@@ -28,9 +28,9 @@ pub(crate) struct ReplayRequest {
     pub(super) last_ago_ms: u64,
     /// Batches that were replayed more recently than this are skipped.
     pub(super) lost_ago_ms: u64,
-    /// The number of unfinished replays that this one has replaced. Releases before 0.6.0 do not send it.
+    /// The writer's `replay_window`. 0 if an operator has started the replay.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub(super) further_breaks: u32,
+    pub(super) window_ms: u64,
 }
 
 impl ReplayRequest {

@@ -267,7 +267,9 @@ impl ReplaySourceProgress {
             ReplaySourceState::Partial if self.covered_since_ms.is_none() => {
                 "has replayed metrics that the consumers rejected"
             }
-            ReplaySourceState::Partial => "no longer held the whole range",
+            ReplaySourceState::Partial => {
+                "no longer held the whole range, or gave way to the replays of later breaks"
+            }
             ReplaySourceState::Unsupported => {
                 "cannot replay: that needs 'hold' and, behind a broker, end-to-end acknowledgements"
             }

@@ -1,9 +1,7 @@
 //! Reads the next slice of a pass: the selected lines, and the later lines for the same points.
 
 use forwarder::batch::{MAX_BATCH_RAW_BYTES, count_metrics, name_and_timestamp};
-use forwarder::catch_up::AcceptedBatch;
 use forwarder::{WallTime, remote_write};
-use tokio::time::Instant;
 use topology::model::NamePattern;
 
 use super::ReplayPass;
@@ -123,11 +121,6 @@ impl ReplayPass {
             return Ok(true);
         };
 
-        let is_selected = original.is_whole || !original.patterns.is_empty();
-        if is_selected && self.next_byte == 0 {
-            self.measure_acceptance_time(delivery, &batch);
-        }
-
         let bytes_before = self.slice.builder.bytes();
         if remote_write::is_remote_write_chunk(&batch.content) {
             self.add_chunk(batch, &original);
@@ -143,18 +136,6 @@ impl ReplayPass {
             self.slice.originals.push(original);
         }
         Ok(true)
-    }
-
-    /// Adds the acceptance time of a selected batch to the slice, whose copies are paced by it.
-    fn measure_acceptance_time(&mut self, delivery: &DeliveryToChange, batch: &ReplayCopy) {
-        let accepted_batch = AcceptedBatch {
-            site: batch.hops.clone().unwrap_or_default(),
-            accepted_at: delivery.accepted_at,
-            lines: delivery.lines,
-            ..AcceptedBatch::default()
-        };
-        let step = self.acceptance.record(&accepted_batch, Instant::now());
-        self.slice.unsent_seconds += step.weighted_seconds();
     }
 
     fn add_chunk(&mut self, mut chunk: ReplayCopy, original: &ReplayedBatch) {
@@ -208,7 +189,8 @@ impl ReplayPass {
         // Prometheus needs all series to advance together. Behind a broker, strict order ends at the consumers.
         let config = &spool.config.links[link];
         let keeps_order = config.is_ordered_per_site || (!config.fresh_first && !config.awaits_acks);
-        let (copies, points) = std::mem::take(&mut self.slice.builder).finish(keeps_order);
+        let max_lines = spool.links[link].leases.pacer.lock().max_backlog_batch_lines();
+        let (copies, points) = std::mem::take(&mut self.slice.builder).finish(keeps_order, max_lines);
 
         self.slice.unsent_lines = copies
             .iter()

@@ -19,7 +19,7 @@ fn encoded_message(encoding: model::LinkEncoding, id: u32, first_seq: u64, lines
         hops: Default::default(),
         lane: Lane::Fresh,
         is_unawaited: false,
-        is_from_intermittent_link: false,
+        pace: None,
     };
     let batch = Batch {
         origin: Some(origin),

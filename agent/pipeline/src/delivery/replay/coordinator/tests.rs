@@ -165,19 +165,26 @@ async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_loop_extends_a_single_request() {
+async fn a_crash_loop_extends_a_single_request_to_about_three_windows() {
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
-    for _ in 0..100 {
-        writer.coordinator.record_delivery("c1", "a:2003", writer.now);
-        writer.advance_seconds(30).await;
-        writer.lose_contact("a:2003");
-    }
+    let crash_repeatedly = async |writer: &mut CoordinatorFixture, count| {
+        for _ in 0..count {
+            writer.coordinator.record_delivery("c1", "a:2003", writer.now);
+            writer.advance_seconds(30).await;
+            writer.lose_contact("a:2003");
+        }
+    };
 
+    crash_repeatedly(&mut writer, 40).await;
     let [replay] = &writer.coordinator.state.replays[..] else {
         panic!("{:?}", writer.coordinator)
     };
-    assert_eq!((replay.first_ms, replay.last_ms, replay.failed_attempts), (START - WINDOW, writer.now, 99));
+    assert_eq!((replay.first_ms, replay.last_ms, replay.failed_attempts), (START - WINDOW, writer.now, 39));
     assert_eq!(writer.restart_states(), [RestartRecoveryState::Replaying]);
+
+    crash_repeatedly(&mut writer, 10).await;
+    assert_eq!(writer.restart_states(), [RestartRecoveryState::Replaying, RestartRecoveryState::Unverified]);
+    assert!(!writer.coordinator.state.replays[1].is_pending());
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,8 +6,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use topology::catch_up::CatchUpPolicy;
 
-use super::{CacheFeedback, CatchUpPacer, LIMIT_REPORT_DURATION, MAX_FRESH_AGE, PacerState};
-use crate::batch::Lane;
+use super::{CacheFeedback, CatchUpPacer, PacerState, round_to_u32};
+
+/// A delay counts as the limit of a link for this long.
+const LIMIT_REPORT_DURATION: Duration = Duration::from_secs(10);
 
 /// The source of the limit on a catch-up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,23 +35,30 @@ pub struct CatchUpStatus {
     pub limit: Option<CatchUpLimit>,
     /// Whether this pacer is holding back a backlog or a replay.
     pub is_holding_back: bool,
-    /// The lines per second beyond the normal traffic, while it does.
+    /// The lines per second beyond the usual rate, while it does.
     pub extra_rate: Option<u64>,
-    /// How late fresh metrics are, if they are queued behind old batches that it is holding back.
-    pub fresh_delay: Option<Duration>,
+    /// The lowest such rate under the default pace.
+    pub floor: u64,
+    /// Whether fresh metrics are queued behind messages that it is holding back.
+    pub is_delaying_fresh_metrics: bool,
 }
 
 impl CatchUpPacer {
     /// The current state, for the status.
     pub fn status(&self) -> CatchUpStatus {
-        let state = self.state.lock();
+        let state = self.0.lock();
         let now = Instant::now();
 
+        let is_delaying_fresh_metrics = is_recent(state.fresh_paused_at, now);
+        let has_paused = state.has_paused(now);
+        let floor = round_to_u32(state.settings.floor).into();
+
         // The budget delays single messages even while the pace is the lower limit.
-        if state.bandwidth.is_limiting(now) && !state.has_paused_a_lane(now) {
+        if state.is_limited_by_bandwidth(now) && !has_paused {
             return CatchUpStatus {
                 limit: Some(CatchUpLimit::Bandwidth),
                 is_holding_back: true,
+                floor,
                 ..CatchUpStatus::default()
             };
         }
@@ -57,29 +66,40 @@ impl CatchUpPacer {
         let Some(limit) = state.limit() else {
             return CatchUpStatus::default();
         };
-
-        let has_paused =
-            state.has_paused_a_lane(now) || state.replay.has_paused_within(LIMIT_REPORT_DURATION, now);
-        let mut status = CatchUpStatus {
+        CatchUpStatus {
             limit: Some(limit),
             is_holding_back: has_paused || limit == CatchUpLimit::CacheFull,
-            ..CatchUpStatus::default()
-        };
-        if has_paused {
-            status.extra_rate = state.extra_rate.lines_per_second(now);
+            extra_rate: has_paused.then(|| round_to_u32(state.catch_up_rate(now)).max(1).into()),
+            floor,
+            is_delaying_fresh_metrics,
         }
-
-        let fresh_lane = &state.lanes[Lane::Fresh as usize].schedule;
-        if fresh_lane.has_paused_within(LIMIT_REPORT_DURATION, now) && state.fresh_lane_age >= MAX_FRESH_AGE {
-            status.fresh_delay = Some(state.fresh_lane_age);
-        }
-        status
     }
 }
 
+fn is_recent(time: Option<Instant>, now: Instant) -> bool {
+    time.is_some_and(|time| now < time + LIMIT_REPORT_DURATION)
+}
+
 impl PacerState {
+    pub(super) fn has_paused(&self, now: Instant) -> bool {
+        is_recent(self.fresh_paused_at, now) || is_recent(self.backlog_paused_until, now)
+    }
+
+    pub(super) fn is_limited_by_bandwidth(&self, now: Instant) -> bool {
+        is_recent(self.bandwidth_limited_at, now)
+    }
+
+    fn catch_up_rate(&self, now: Instant) -> f64 {
+        let extra_rate = self.limiter.limit().rate - self.usage.usual_rate;
+        if is_recent(self.replayed_at, now) {
+            extra_rate / (self.with_competitors(1.0) * self.tokens_per_replayed_line())
+        } else {
+            extra_rate
+        }
+    }
+
     fn limit(&self) -> Option<CatchUpLimit> {
-        match (self.policy, self.feedback) {
+        match (self.settings.policy, self.feedback) {
             (CatchUpPolicy::RemoteWrite { .. }, _) | (CatchUpPolicy::Unpaced, None) => None,
             (_, Some(CacheFeedback { is_cache_full: true, .. })) => Some(CatchUpLimit::CacheFull),
             (_, Some(CacheFeedback { extra_rate: Some(_), .. })) => Some(CatchUpLimit::Cache),

@@ -17,6 +17,7 @@ mod deployment;
 mod failover;
 mod faults;
 mod negotiation;
+mod populations;
 mod restarts;
 mod situations;
 

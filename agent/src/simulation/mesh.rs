@@ -328,10 +328,10 @@ fn dropped_lines(link: &SpoolLinkReport) -> i64 {
 
 /// Opens connections to an agent.
 #[derive(Clone)]
-struct SimulatedAgentConnector {
-    network: SimulatedNetwork,
-    server: Option<watch::Receiver<Arc<ReloadableStompState>>>,
-    clock: Clock,
+pub(super) struct SimulatedAgentConnector {
+    pub(super) network: SimulatedNetwork,
+    pub(super) server: Option<watch::Receiver<Arc<ReloadableStompState>>>,
+    pub(super) clock: Clock,
 }
 
 impl SimulatedConnect for SimulatedAgentConnector {

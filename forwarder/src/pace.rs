@@ -47,6 +47,8 @@ const MIN_BACKLOG_PAUSE: Duration = Duration::from_millis(500);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A replay adds only this much of the usual rate, because the cache may have been what caused the crash.
 const REPLAY_SPEED: f64 = 0.5;
+/// A replay uses the depth of the bucket no faster than this. Repeating a burst as a burst could lose it again.
+const REPLAY_PEAK_PER_RATE: f64 = 2.0;
 /// A burst of fresh metrics spills into the backlog lane. `max_bandwidth` leaves it alone for this long.
 const MAX_SPILL_DURATION: Duration = Duration::from_secs(60);
 
@@ -127,10 +129,10 @@ struct PacerState {
     spilled_since: Option<Instant>,
 
     backlog_paused_until: Option<Instant>,
+    next_replay_step_at: Option<Instant>,
     /// When each kind of delay was last imposed, for the status.
     bandwidth_limited_at: Option<Instant>,
     fresh_paused_at: Option<Instant>,
-    replayed_at: Option<Instant>,
 }
 
 impl Default for CatchUpPacer {
@@ -160,9 +162,9 @@ impl CatchUpPacer {
             max_backlog_lines: None,
             spilled_since: None,
             backlog_paused_until: None,
+            next_replay_step_at: None,
             bandwidth_limited_at: None,
             fresh_paused_at: None,
-            replayed_at: None,
         };
         state.update_limit(now);
         Self(Arc::new(Mutex::new(state)))
@@ -284,7 +286,9 @@ impl CatchUpPacer {
     /// Whether a replay may add more lines to the backlog.
     pub fn may_replay(&self) -> bool {
         let mut state = self.0.lock();
-        let is_paused = state.limits_replays() && !state.poll_pace_delay(Instant::now()).is_zero();
+        let now = Instant::now();
+        let is_step_due = state.next_replay_step_at.is_none_or(|time| time <= now);
+        let is_paused = state.limits_replays() && (!state.poll_pace_delay(now).is_zero() || !is_step_due);
         !is_paused && !state.is_cache_full()
     }
 
@@ -292,10 +296,12 @@ impl CatchUpPacer {
     pub fn charge_replay(&self, lines: u64) {
         let mut state = self.0.lock();
         let now = Instant::now();
-        state.replayed_at = Some(now);
         if !state.limits_replays() {
             return;
         }
+
+        let peak_rate = REPLAY_PEAK_PER_RATE * state.limiter.limit().rate;
+        state.next_replay_step_at = Some(now + Duration::from_secs_f64(lines as f64 / peak_rate));
 
         // A paced backlog pays one token per line when it is sent.
         let paid_later = if state.limits_backlog() { 1.0 } else { 0.0 };

@@ -91,7 +91,7 @@ impl PacerState {
 
     fn catch_up_rate(&self, now: Instant) -> f64 {
         let extra_rate = self.limiter.limit().rate - self.usage.usual_rate;
-        if is_recent(self.replayed_at, now) {
+        if is_recent(self.next_replay_step_at, now) {
             extra_rate / (self.with_competitors(1.0) * self.tokens_per_replayed_line())
         } else {
             extra_rate

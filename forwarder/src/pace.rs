@@ -88,14 +88,14 @@ pub struct BacklogState {
     pub expiring: Duration,
 }
 
-/// What a batch has to wait for.
+/// The class of a batch, which determines how the pacer delays it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Traffic {
-    /// Nothing.
+    /// It is never delayed.
     Fresh,
     /// Its sender has paced it in this lane, so it waits only if it has piled up with others beyond the overdraft.
     Relayed(Lane),
-    /// A token.
+    /// It waits until the bucket has tokens.
     Backlog,
 }
 

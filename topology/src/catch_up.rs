@@ -35,10 +35,10 @@ pub enum CatchUpPolicy {
     },
 }
 
-/// What the topology says about the pace of a link.
+/// The pace settings of a link, derived from the topology.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PaceSettings {
-    /// What is paced.
+    /// The kinds of traffic that are paced.
     pub policy: CatchUpPolicy,
     /// The lines per second that a catch-up may add, however low the link's usual rate is.
     pub floor: f64,

@@ -89,7 +89,7 @@ impl RateLimiter {
     }
 
     pub(crate) fn set_limit(&mut self, limit: RateLimit, now: Instant) {
-        // What the previous limit has allowed must not turn into a long pause.
+        // Traffic that was within the previous limit must not cause a long pause.
         if limit.depth < self.limit.depth / 2.0 {
             self.bucket.forgive_debt(limit.depth_with_overdraft(), now);
             self.fresh_only.forgive_debt(limit.depth_with_overdraft(), now);

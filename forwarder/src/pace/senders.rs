@@ -26,7 +26,7 @@ pub struct SenderPace {
     pub(super) link: u16,
     /// The usual lines per second.
     pub(super) usual_rate: u32,
-    /// What a catch-up adds to them. 0 if the sender leaves the pace of its backlog to the reader.
+    /// The additional lines per second of a catch-up. 0 if the sender leaves the pace of its backlog to the reader.
     pub(super) extra_rate: u32,
     pub(super) depth: u32,
     /// The tokens that the message's lane has taken, including this message. The counter wraps around.

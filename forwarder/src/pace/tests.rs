@@ -20,7 +20,7 @@ struct Link {
     pacer: CatchUpPacer,
     rate: u64,
     backlog_lines: u64,
-    /// What it has sent.
+    /// The messages that it has sent.
     messages: VecDeque<(BatchOrigin, u64)>,
 }
 

@@ -18,7 +18,7 @@ const MIN_READY_BATCHES: usize = 96;
 /// A read returns about 36 full batches, so this balances the work between the two threads.
 const DECODE_AHEAD_RANGE: Range<usize> = 12..24;
 
-/// What a source finds in the buffer.
+/// The next batch in the read-ahead buffer.
 pub(crate) enum ReadyBatch {
     Taken(LeaseKey, Batch, Traffic),
     /// The pacer holds it back.

@@ -279,7 +279,8 @@ fn seeds() {
         run_in_virtual_time(seed, async {
             let mut check = PaceCheck::start(population.clone(), rng.u32(70..200)).await;
             for _ in 0..rng.u8(1..3) {
-                let (fault, seconds) = (Fault::draw(rng, &population), rng.u32(20..150));
+                let fault = Fault::draw(rng, &population);
+                let seconds = rng.u32(20..150);
                 eprintln!("{fault:?} for {seconds} s at {} s", check.mesh.second());
 
                 check.inject(fault, seconds).await;

@@ -182,7 +182,7 @@ pub(super) struct LinkRate {
     extra_rate: f64,
     is_cache_full: bool,
     usual_rate: f64,
-    /// What the link has sent beyond its usual rate between the last two reports.
+    /// The lines per second beyond the usual rate that the link sent between the last two reports.
     used_rate: f64,
     /// The lines that it had sent at the last report, and when that arrived.
     last_sample: Option<(f64, Instant)>,

@@ -147,7 +147,8 @@ pub(super) struct PopulatedMesh {
 impl PopulatedMesh {
     pub(super) async fn start(population: Population) -> Self {
         let network = |latency| SimulatedNetwork::start(&Scenario { latency, ..Scenario::default() });
-        let (lan, wan) = (network(LAN_LATENCY), network(WAN_LATENCY));
+        let lan = network(LAN_LATENCY);
+        let wan = network(WAN_LATENCY);
         let graphite = Scenario {
             graphite_rate: population.graphite_rate,
             max_connections: usize::MAX,

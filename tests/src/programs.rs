@@ -59,8 +59,10 @@ impl ProgramBundle {
     }
 }
 
-/// The `packetboat` of a released commit.
-pub fn released_binary(commit: &str) -> PathBuf {
+/// The `packetboat` of the previous release.
+pub fn previous_release() -> PathBuf {
+    let commits = include_str!("../fixtures/released/commits.txt");
+    let commit = commits.lines().next_back().unwrap();
     ProgramBundle::Released.path(commit).join("packetboat")
 }
 

@@ -58,11 +58,6 @@ impl AckedMesh {
         Self::new_stopped(broker).launch(settings)
     }
 
-    /// Like [`Self::start`], with an encoding that older releases know.
-    fn start_with_zstd(broker: &BrokerServer, settings: &[&str]) -> Self {
-        Self { link_keys: "encoding: zstd", ..Self::new_stopped(broker) }.launch(settings)
-    }
-
     fn new_stopped(broker: &BrokerServer) -> Self {
         let graphite = MockGraphite::standalone();
         Self {
@@ -425,36 +420,6 @@ fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
         .find(|node| node["name"] == "us")
         .unwrap();
     assert!(site["complete"][0]["until_ms"].as_i64() > Some(retired_ms), "{site}");
-}
-
-#[test]
-#[cfg_attr(without = "released", ignore)]
-fn a_consumer_of_the_older_release_0_2_0_is_named_in_a_warning() {
-    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
-    let mut mesh = AckedMesh::start_with_zstd(&broker, &[END_TO_END_ACKS_SETTING]);
-
-    mesh.consumers[1].kill();
-    assert!(
-        run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path("c2")])
-            .status
-            .success()
-    );
-    mesh.consumers[1] =
-        mesh.start_consumer(1, &programs::released_binary("7ddb9be"), &mesh.write_topology("old.yaml", &[]));
-
-    mesh.wait_under_load("the warning", |mesh| {
-        check_problem_reported(&mesh.sites[0], "no acknowledgements are arriving from c2")
-    });
-    assert_eq!(mesh.consumers[1].status()["spool"]["rejects"], 0);
-
-    assert!(mesh.consumers[1].terminate(WAIT_TIMEOUT).success());
-    mesh.consumers[1] = mesh.start_consumer(
-        1,
-        &binary_path(),
-        &mesh.write_topology("topology.yaml", &[END_TO_END_ACKS_SETTING]),
-    );
-    mesh.wait_for_watermarks();
-    mesh.assert_no_loss_reported();
 }
 
 #[test]

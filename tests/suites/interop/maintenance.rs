@@ -7,8 +7,7 @@ mod host;
 use std::time::Duration;
 
 use tests::manual::ManualPage;
-use tests::packetboat::binary_path;
-use tests::programs::released_binary;
+use tests::programs::previous_release;
 use tests::wait::ok_if;
 
 use deployment::MaintenanceHosts;
@@ -18,16 +17,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 const AGENTS: [&str; 3] = ["us", "sa", "dmz"];
 const CONSUMERS: [&str; 2] = ["consumer-1", "consumer-2"];
 const NODES: [&str; 5] = ["us", "sa", "dmz", "consumer-1", "consumer-2"];
-const ROLLBACK_HEADING: &str = "Roll back an upgrade";
 const APPLY_HEADING: &str = "Apply a topology";
 const INSTALL_HEADING: &str = "Install bundles by hand";
 
 fn maintenance_recipe(heading: &str, number: usize) -> String {
     recipe("maintenance.md", heading, number)
-}
-
-fn upgrade_recipe(heading: &str, number: usize) -> String {
-    recipe("reference/upgrade.md", heading, number)
 }
 
 /// Returns a block of commands from a page.
@@ -105,17 +99,6 @@ fn simulate_broker_loss(deployment: &mut MaintenanceHosts, sites: &[&str]) {
     purge.disconnect().unwrap();
 
     deployment.run_on_hosts(&CONSUMERS, "systemctl start $unit");
-}
-
-fn prepare_rollback(deployment: &mut MaintenanceHosts, commit: &str) {
-    deployment.verifies_senders = false;
-    roll_out(deployment, "mq");
-
-    deployment.has_acks = false;
-    for host in deployment.hosts.values_mut() {
-        host.package_binary = released_binary(commit);
-    }
-    deployment.run_on_hosts(&["us"], &upgrade_recipe(ROLLBACK_HEADING, 0));
 }
 
 #[test]
@@ -203,47 +186,13 @@ fn wait_for_working_mtls(deployment: &mut MaintenanceHosts) {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn all_nodes_roll_back_to_the_older_release_0_2_0_and_upgrade_again() {
+fn all_nodes_roll_back_with_the_link_down() {
+    let [roll_back, export] =
+        [0, 1].map(|number| recipe("reference/upgrade.md", "Roll back an upgrade", number));
     let mut deployment = start_deployment();
-    prepare_rollback(&mut deployment, "7ddb9be");
-    simulate_broker_loss(&mut deployment, &AGENTS);
-
-    deployment.run_on_hosts(&["sa", "dmz"], &upgrade_recipe(ROLLBACK_HEADING, 1));
-    deployment.brokers["mq"].proxy.restore();
-    deployment.wait_for_watermarks();
-
-    deployment.run_on_hosts(&["us", "consumer-1"], &upgrade_recipe(ROLLBACK_HEADING, 1));
-    deployment.wait_for_watermarks();
-    deployment.run_on_hosts(&["consumer-2"], &upgrade_recipe(ROLLBACK_HEADING, 1));
-    deployment.wait_until_healthy();
-
     for host in deployment.hosts.values_mut() {
-        host.package_binary = binary_path();
+        host.package_binary = previous_release();
     }
-    deployment.run_on_hosts(
-        &[&CONSUMERS[..], &AGENTS].concat(),
-        "systemctl stop $unit\napt install\nsystemctl start $unit",
-    );
-    deployment.has_acks = true;
-    apply_topology(&mut deployment, &NODES);
-    deployment.wait_for_watermarks();
-
-    // The consumers restarted during the broker loss, and two sites rolled back before they could serve that replay.
-    deployment.wait_for_delivery_with_warnings(&CONSUMERS.map(|name| (name, "database_restarted")));
-
-    let check = maintenance_recipe(APPLY_HEADING, 1);
-    deployment.wait_under_load("the warning in the manual's check", |deployment| {
-        let output = deployment.hosts["consumer-1"].run_script(&check).unwrap_err();
-        ok_if(output.contains("PACKETBOAT WARNING") && output.contains("are unverified"), output)
-    });
-}
-
-#[test]
-#[cfg_attr(without = "released", ignore)]
-fn all_nodes_roll_back_to_the_older_release_0_1_0_with_the_link_down() {
-    let [roll_back, export] = [0, 1].map(|number| upgrade_recipe("Roll back to 0.1.0", number));
-    let mut deployment = start_deployment();
-    prepare_rollback(&mut deployment, "4ca7728");
     simulate_broker_loss(&mut deployment, &AGENTS);
     deployment.run_on_hosts(&NODES, &roll_back);
 

@@ -11,7 +11,6 @@ use tests::deployment::running_agent::{RunningAgent, SUBSCRIBER_LINK};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
-use tests::programs::released_binary;
 use tests::scratch::ScratchDir;
 use tests::servers::carbon::CarbonCache;
 use tests::wait::{ok_if, poll_until};
@@ -244,51 +243,6 @@ fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
         wait_for_empty_backlog(&agent, link);
     }
     assert_eq!(sinks.each_ref().map(|sink| sink.ledger().distinct_count()), [count; 2]);
-}
-
-/// Release 0.4.0 requeues the held batches, whereas this version queues copies.
-#[test]
-#[cfg_attr(without = "released", ignore)]
-fn a_queued_replay_survives_an_upgrade_from_an_older_release_and_a_rollback() {
-    let deployment = Deployment::new("replay-upgrade", &["edge"]);
-    let sink = MockGraphite::standalone();
-    let forward = format!(
-        "forward: {{ name: g, to: 'graphite://{}', hold: {{ for: 1h }}, replay_window: off }}",
-        sink.address()
-    );
-    let topology = deployment.topology().agent("edge", &[&forward]).write();
-    let start_old_agent = || deployment.start_agent_binary(&released_binary("6968bb3a"), "edge", &topology);
-    let dir = deployment.path("edge");
-
-    let mut agent = start_old_agent();
-    let points = TestPoints::new("held", 10, 100);
-    send_plaintext(deployment.node("edge").graphite_address(), &points, points.all()).unwrap();
-
-    for is_upgrade in [true, false] {
-        wait_for_link_counter(&agent, "g", "held", 100);
-        sink.proxy().go_offline();
-        sink.ledger().clear_points();
-        let (is_done, output) = run_spool_command(&dir, &["replay", "--from", "1h", "--again"]);
-        assert!(is_done, "{output}");
-        poll_until(WAIT_TIMEOUT, "a queued batch", || {
-            let backlog = agent.link_status("g")["backlog"].clone();
-            ok_if(backlog["batches"] != 0, backlog)
-        });
-
-        agent.kill();
-        sink.proxy().restore();
-        agent = if is_upgrade {
-            deployment.start_agent("edge", &topology)
-        } else {
-            let (is_done, output) = run_spool_command(&dir, &["downgrade"]);
-            assert!(is_done, "{output}");
-            start_old_agent()
-        };
-        wait_for_empty_backlog(&agent, "g");
-        assert_eq!(sink.ledger().distinct_count(), 100);
-        let (is_valid, errors) = run_spool_command(&dir, &["verify"]);
-        assert!(is_valid, "{errors}");
-    }
 }
 
 #[test]

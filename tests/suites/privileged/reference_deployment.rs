@@ -287,7 +287,7 @@ fn every_dead_process_shows_in_the_eu() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn reloads_restarts_and_older_nodes_raise_nothing() {
-    let released = programs::released_binary("893710c4");
+    let released = programs::previous_release();
     let scratch = ScratchDir::new("reference-healthy");
     let mut deployment = ReferenceHosts::install_with_edit(&scratch, "/verify_senders/d");
 

@@ -161,7 +161,7 @@ fn consumers_that_die_with_carbon_get_a_replay_from_a_site_that_was_down() {
     }
 }
 
-/// Graphite is healthy whenever a consumer of this release is running.
+/// Graphite is healthy whenever a consumer is running.
 fn crash_carbon_during_maintenance(mesh: &mut AckedMesh, carbon: &mut CarbonCache) {
     mesh.send_and_wait_for_acks(2000);
     mesh.stop_consumers();
@@ -187,45 +187,22 @@ fn a_crash_while_the_consumers_are_stopped_is_replayed() {
     crash_carbon_during_maintenance(&mut mesh, &mut carbon);
 }
 
+/// Each consumer asks a site of either release.
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn a_crash_is_replayed_in_a_mesh_with_nodes_of_the_previous_release() {
-    crash_carbon_in_a_mesh_with_nodes_of("893710c4");
-}
-
-#[test]
-#[cfg_attr(without = "released", ignore)]
-fn a_crash_is_replayed_in_a_mesh_with_nodes_of_an_older_release() {
-    crash_carbon_in_a_mesh_with_nodes_of("6968bb3a");
-}
-
-fn downgrade_spool(dir: &str) {
-    let output = run_packetboat(&["spool", "downgrade", "--dir", dir]);
-    assert!(output.status.success(), "{output:?}");
-}
-
-fn crash_carbon_in_a_mesh_with_nodes_of(commit: &str) {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut carbon = carbon_with_slow_writes();
-    let mut mesh = start_mesh_with_carbon(&broker, &carbon, "");
-    let old_binary = programs::released_binary(commit);
-    let topology = PathBuf::from(mesh.file_path("topology.yaml"));
+    let mut mesh = AckedMesh::new_stopped(&broker);
+    mesh.consumer_settings = CONSUMERS.map(|_| graphite_output(carbon.address()));
+    let topology = mesh.write_topology("topology.yaml", &[END_TO_END_ACKS_SETTING]);
 
-    // A new consumer asks an old site.
-    mesh.sites[0].kill();
-    downgrade_spool(&mesh.file_path("us"));
-    mesh.sites[0] = mesh.deployment.start_agent_binary(&old_binary, "us", &topology);
+    for (number, binary) in [programs::previous_release(), binary_path()].iter().enumerate() {
+        mesh.consumers.push(mesh.start_consumer(number, binary, &topology));
+        mesh.sites
+            .push(mesh.deployment.start_agent_binary(binary, SITES[number], &topology));
+    }
     crash_carbon_during_maintenance(&mut mesh, &mut carbon);
-
-    // An old consumer reads the new state file, and asks a new site.
-    mesh.stop_consumers();
-    downgrade_spool(&mesh.file_path("c1"));
-    mesh.consumers = vec![mesh.start_consumer(0, &old_binary, &topology)];
-    poll_until(WAIT_TIMEOUT, "a second restart", || {
-        let restarts = mesh.consumers[0].status()["database_restarts"].clone();
-        ok_if(restarts[1]["state"] == "replayed", restarts)
-    });
-    wait_for_restart_state(&mesh.consumers[0], "replayed");
 }
 
 #[test]

@@ -287,7 +287,7 @@ fn upgrade_a_running_mesh(upgrades_sites_first: bool) {
     let mut mesh = AckedMesh::with_defaults(&broker, &carbon);
     let topology = mesh.write_topology("topology.yaml", &[]);
 
-    let old_binary = programs::released_binary("893710c4");
+    let old_binary = programs::previous_release();
     mesh.consumers = [0, 1]
         .map(|number| mesh.start_consumer(number, &old_binary, &topology))
         .into();

@@ -34,8 +34,6 @@ pub(super) struct ProxiedTlsBroker {
 pub(super) struct MaintenanceHosts {
     pub(super) hosts: BTreeMap<&'static str, EmulatedHost>,
     pub(super) brokers: BTreeMap<&'static str, ProxiedTlsBroker>,
-    pub(super) has_acks: bool,
-    pub(super) verifies_senders: bool,
     /// A broker's address is in the topology before the broker starts, because its bundle depends on it.
     pub(super) broker_addresses: BTreeMap<&'static str, String>,
     certificate_days: u32,
@@ -46,7 +44,7 @@ pub(super) struct MaintenanceHosts {
     workstation: ScratchDir,
 }
 
-/// Returns a list from a status. Older releases lack some lists.
+/// Returns a list from a status, which omits some empty lists.
 fn status_list<'a>(status: &'a Value, key: &str) -> &'a [Value] {
     status[key].as_array().map_or(&[], Vec::as_slice)
 }
@@ -70,8 +68,6 @@ impl MaintenanceHosts {
                 .map(|&name| (name, EmulatedHost::new(name, "mq")))
                 .collect(),
             brokers: BTreeMap::new(),
-            has_acks: true,
-            verifies_senders: true,
             broker_addresses: BTreeMap::new(),
             certificate_days: days,
             graphite: MockGraphite::standalone(),
@@ -158,16 +154,10 @@ impl MaintenanceHosts {
     }
 
     fn topology_yaml(&self) -> String {
-        let acks = if self.has_acks { ", acks: end-to-end" } else { "" };
-        let verification = if self.verifies_senders {
-            ", verify_senders: true"
-        } else {
-            ""
-        };
         let mut brokers = String::new();
         for (name, address) in &self.broker_addresses {
             brokers += &format!(
-                "  {name}: {{ urls: ['stomp+tls://{address}'], tls: {{ ca: {CONFIG_DIR}/ca.pem }}{acks}{verification} }}\n"
+                "  {name}: {{ urls: ['stomp+tls://{address}'], tls: {{ ca: {CONFIG_DIR}/ca.pem }}, acks: end-to-end, verify_senders: true }}\n"
             );
         }
 

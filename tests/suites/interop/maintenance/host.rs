@@ -133,13 +133,7 @@ impl EmulatedHost {
             }
             ["packetboat", "bundle", "install", "$node.tar"] => self.install_bundle(),
             ["apt", "install", ..] => self.binary.clone_from(&self.package_binary),
-            ["dpkg", "--extract", _, target_dir] => {
-                self.run_command(&format!(
-                    "mkdir -p {target_dir}/usr/bin; ln -s {} {target_dir}/usr/bin/",
-                    self.package_binary.display()
-                ));
-            }
-            ["systemctl" | "apt" | "dpkg", ..] => panic!("the test cannot emulate `{line}`"),
+            ["systemctl" | "apt", ..] => panic!("the test cannot emulate `{line}`"),
             // The check times out if the broker is slow to respond.
             [.., "check", _, "--node", _] => {
                 poll_until(WAIT_TIMEOUT, line, || self.run_script(line));

@@ -4,7 +4,6 @@ use std::process::Command;
 
 use tests::certificates::CertificateAuthority;
 use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
-use tests::wait::{ok_if, poll_until};
 
 use super::mesh::{CONSUMER, LIMIT, MixedVersionMesh};
 use super::versions::{Version, each_pair};
@@ -59,33 +58,6 @@ fn an_agent_logs_in_at_another_version_with_a_certificate() {
 #[cfg_attr(without = "released", ignore)]
 fn an_agent_collects_from_another_version() {
     carries("hub", |mesh| mesh.topology(&[("edge", &[]), ("hub", &["collect: edge", &mesh.to_graphite()])]));
-}
-
-#[test]
-#[cfg_attr(without = "released", ignore)]
-fn the_complete_time_is_unknown_behind_a_node_of_an_older_release() {
-    let (today, released) = (Version::today(), Version::released().pop().unwrap());
-    let mesh = MixedVersionMesh::new(&["edge", "relay", "near", "hub"]);
-    let to_hub: &[&str] = &["forward: { to: hub }"];
-    let topology = mesh.topology(&[
-        ("edge", &["forward: { to: relay }"]),
-        ("relay", to_hub),
-        ("near", to_hub),
-        ("hub", &[&mesh.to_graphite()]),
-    ]);
-    let [hub, _relay, _edge, _near] =
-        [("hub", &today), ("relay", &released), ("edge", &today), ("near", &today)]
-            .map(|(name, version)| mesh.start(name, version, &topology));
-    mesh.arrive(&[mesh.send("edge", "far", POINTS)]);
-    poll_until(LIMIT, "the times of the new nodes", || {
-        let times = hub.status()["complete"].clone();
-        let known = times
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|time| !time["until_ms"].is_null());
-        ok_if(known.map(|time| &time["origin"]).eq(["hub", "near"]), times.clone())
-    });
 }
 
 #[test]

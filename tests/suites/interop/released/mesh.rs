@@ -1,4 +1,4 @@
-//! A mesh whose nodes may run different versions. Its topology uses only keys that every release supports.
+//! A mesh whose nodes may run different versions. Its topology uses only keys that the previous release supports.
 
 use std::time::Duration;
 

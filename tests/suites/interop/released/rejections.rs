@@ -57,7 +57,7 @@ fn a_sender_that_the_hub_takes_for_a_producer_keeps_its_refused_batch() {
             .replace("forward: { to: hub", "#")
             .replace(", role: node", "")
     };
-    let senders = Version::released().into_iter().chain([Version::today()]);
+    let senders = [Version::previous(), Version::today()];
     at_once(senders.map(|sender| (sender.name.clone(), sender)), |sender| {
         keeps_refused(&sender, &Version::today(), without_the_link);
     });

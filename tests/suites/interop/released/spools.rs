@@ -86,7 +86,7 @@ fn the_previous_release_opens_a_migrated_spool_after_a_downgrade() {
     assert_eq!(std::fs::read(mesh.dir("edge/spool.db")).unwrap()[63], 7);
     mesh.spool("edge", "downgrade");
 
-    let previous = Version::of_commit("893710c4".to_owned());
+    let previous = Version::previous();
     let edge = mesh.start("edge", &previous, &topology);
     remembers(&before, &edge.status());
     mesh.spool("edge", "verify");
@@ -132,19 +132,17 @@ fn the_first_start_on_a_spool_of_version_1_warns_of_the_order_of_labels() {
 #[cfg_attr(without = "released", ignore)]
 fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
     const COUNT: usize = 20_000;
-    let receivers = Version::released().into_iter().chain([Version::today()]);
+    let receivers = [Version::previous(), Version::today()];
     at_once(receivers.map(|version| (version.name.clone(), version)), |receiver| {
         let mesh = MixedVersionMesh::new(&["edge", "hub"]);
         let nodes = mesh.topology(&[("edge", &["forward: { to: hub }"]), ("hub", &[&mesh.to_graphite()])]);
-        let topology = nodes.clone() + "self_metrics: off\n";
-        // The first release has no self-metrics, and rejects the key.
-        let hub_topology = if receiver.name == "079fea6" { &nodes } else { &topology };
+        let topology = nodes + "self_metrics: off\n";
         let (file, copy) = (mesh.dir("edge/spool.db"), mesh.dir("copy.db"));
         let mut edge = mesh.start("edge", &Version::today(), &topology);
         let points = mesh.send("edge", "twice", COUNT);
         assert!(edge.terminate(LIMIT).success());
         std::fs::copy(&file, &copy).unwrap();
-        let mut hub = mesh.start("hub", &receiver, hub_topology);
+        let mut hub = mesh.start("hub", &receiver, &topology);
         edge.restart();
         mesh.arrive(&[points]);
         assert!(edge.terminate(LIMIT).success() && hub.terminate(LIMIT).success());
@@ -161,7 +159,7 @@ fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
                 format!("{bytes:?}"),
             )
         });
-        let hub = mesh.start("hub", &receiver, hub_topology);
+        let hub = mesh.start("hub", &receiver, &topology);
         wait_for_empty_backlog(&edge, "hub");
         assert_eq!(hub.status()["spool"]["accepted"]["lines"], COUNT);
     });

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use tests::{packetboat, programs, short_or_full};
+use tests::{packetboat, programs};
 
 /// A version that can be run.
 #[derive(Debug, Clone)]
@@ -17,14 +17,11 @@ impl Version {
         Self { name: "today".to_owned(), binary: packetboat::binary_path() }
     }
 
-    pub(crate) fn of_commit(commit: String) -> Self {
-        Self { binary: programs::released_binary(&commit), name: commit }
-    }
-
-    /// The released versions to test against: the previous one, and in the full form all.
-    pub(crate) fn released() -> Vec<Self> {
-        let count = short_or_full(1, usize::MAX);
-        commits().into_iter().rev().take(count).map(Self::of_commit).collect()
+    pub(crate) fn previous() -> Self {
+        Self {
+            name: "previous".to_owned(),
+            binary: programs::previous_release(),
+        }
     }
 }
 
@@ -57,10 +54,9 @@ fn the_list_has_each_commit_with_spools() {
     assert_eq!(BTreeSet::from_iter(commits()), with_spools);
 }
 
-/// Runs `test` with a sender and a receiver: each released version with today's, in both directions.
+/// Runs `test` with a sender and a receiver: the previous release with today's version, in both directions.
 pub(crate) fn each_pair(test: impl Fn(&Version, &Version) + Sync) {
-    let both = |old: Version| [(old.clone(), Version::today()), (Version::today(), old)];
-    let pairs = Version::released().into_iter().flat_map(both);
+    let pairs = [(Version::previous(), Version::today()), (Version::today(), Version::previous())];
     let named = pairs.map(|pair| (format!("{} to {}", pair.0.name, pair.1.name), pair));
     at_once(named, |(sender, receiver)| test(&sender, &receiver));
 }

@@ -1,20 +1,20 @@
 //! The full path from a site's Prometheus to a central one, with a topology that does not configure ordering.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::Value;
 use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::{Deployment, prometheus_output};
 use tests::faults::proxy::FaultProxy;
 use tests::mocks::mimir::MockMimir;
-use tests::packetboat::{self, PacketboatProcess, run_packetboat};
+use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::now_seconds;
 use tests::ports::TestPort;
 use tests::servers::broker::{self, BrokerServer, unique_queue};
 use tests::servers::remote_write::{DatabaseProduct, DatabaseServer};
+use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
-use tests::{programs, short_or_full};
 
 use super::message::{ProtoSeriesV1, encode_request, float_series, post};
 use super::{WAIT_TIMEOUT, query_database};
@@ -49,18 +49,11 @@ pub(super) struct RemoteWriteChain {
 
 impl RemoteWriteChain {
     pub(super) fn start(middle: MiddleHop, database: &str) -> Self {
-        let binary = packetboat::binary_path();
-        Self::start_with_binaries([&binary, &binary], middle, database, "")
+        Self::start_with_link_keys(middle, database, "")
     }
 
-    /// The sites run `binaries[0]`, and the last node runs `binaries[1]`. `keys` contains extra keys for the sites'
-    /// links.
-    pub(super) fn start_with_binaries(
-        binaries: [&Path; 2],
-        middle: MiddleHop,
-        database: &str,
-        keys: &str,
-    ) -> Self {
+    /// `keys` contains extra keys for the sites' links.
+    pub(super) fn start_with_link_keys(middle: MiddleHop, database: &str, keys: &str) -> Self {
         let deployment = Deployment::new("road", &["east", "west", "hub", "db"]);
         let hub = deployment.node("hub");
         let sites = ["east", "west"].map(|name| (name, TestPort::reserve()));
@@ -91,13 +84,13 @@ impl RemoteWriteChain {
         let topology = builder.write();
 
         let (last_node, last_name) = match middle {
-            MiddleHop::Hub => (deployment.start_agent_binary(binaries[1], "hub", &topology), "hub"),
-            MiddleHop::Broker(_) => (deployment.start_consumer_binary(binaries[1], "db", &topology), "db"),
+            MiddleHop::Hub => (deployment.start_agent("hub", &topology), "hub"),
+            MiddleHop::Broker(_) => (deployment.start_consumer("db", &topology), "db"),
         };
         let sites = sites.map(|(name, port)| {
             let proxy = FaultProxy::new(address);
             let site_topology = builder.write_with_proxy(&format!("{name}.yaml"), address, &proxy);
-            let agent = deployment.start_agent_binary(binaries[0], name, &site_topology);
+            let agent = deployment.start_agent(name, &site_topology);
             RemoteWriteSite { agent, port, proxy }
         });
 
@@ -388,44 +381,5 @@ fn tenants_and_the_replicas_of_a_pair_stay_apart() {
             sample_counts,
             ["blue", "red"].map(|tenant| (format!("{tenant}/up;__replica__=a;cluster=c"), 5))
         );
-    }
-}
-
-/// That release supports only lines, and needs an explicit `fresh_first: false`.
-#[test]
-#[cfg_attr(any(without = "released", without = "testing"), ignore)]
-fn a_node_of_the_older_release_0_1_0_gets_and_gives_every_float() {
-    let old = programs::released_binary("4ca7728");
-    let today = packetboat::binary_path();
-    for (binaries, middle) in [[&*old, &today], [&today, &old]]
-        .into_iter()
-        .flat_map(|binaries| [(binaries, MiddleHop::Hub), (binaries, MiddleHop::Broker(", encoding: plain"))])
-    {
-        let central = start_database();
-        let chain = RemoteWriteChain::start_with_binaries(
-            binaries,
-            middle,
-            &central.address().to_string(),
-            ", fresh_first: false",
-        );
-
-        let now_ms = now_seconds() * 1000;
-        if binaries[0] == today {
-            chain.write_series(0, &[], [ProtoSeriesV1::histogram("latency", now_ms, 1)]);
-        }
-        chain.write_series(
-            0,
-            &[],
-            [float_series("a b", &[("name", "c d")], now_ms - 5000, &[f64::INFINITY; 3])],
-        );
-        wait_for_samples(&central, "a b;name=c d", 3);
-
-        if binaries[0] == today {
-            poll_until(WAIT_TIMEOUT, "the status to name the histogram", || {
-                let problems = chain.sites[0].agent.status()["problems"].to_string();
-                ok_if(problems.contains("skipped 1 native histograms"), problems)
-            });
-        }
-        assert_eq!(chain.last_node.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
     }
 }

@@ -11,8 +11,7 @@ use super::message::{ProtoSeriesV1, encode_request, float_series, post};
 
 fn start_chain_with_rules(middle: MiddleHop, rules: &str) -> (DatabaseServer, RemoteWriteChain) {
     let database = DatabaseServer::start(DatabaseProduct::Prometheus3);
-    let chain = RemoteWriteChain::start_with_binaries(
-        [&binary_path(), &binary_path()],
+    let chain = RemoteWriteChain::start_with_link_keys(
         middle,
         &database.address().to_string(),
         &format!(", rules: [{rules}]"),

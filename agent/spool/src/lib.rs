@@ -59,7 +59,6 @@ mod buckets;
 mod change;
 mod commit_policy;
 mod config;
-mod downgrade;
 mod error;
 mod file;
 #[cfg(any(fuzzing, clippy))]
@@ -106,11 +105,9 @@ pub use change::{
 };
 pub use commit_policy::OpenBatchTiming;
 pub use config::{LinkSet, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
-pub use downgrade::SpoolDowngradeError;
 pub use error::{SpoolClosedError, SpoolError, SpoolReadError};
 use file::SpoolDirectory;
 pub use file::SpoolOpenError;
-pub use file::header::read_schema_version;
 use file::reserve::DiskReserve;
 pub use file::reserve::disk_free_bytes;
 pub use file::{CONTROL_SOCKET, has_database, is_spool_locked};

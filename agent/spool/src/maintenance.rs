@@ -45,8 +45,6 @@ const MAX_SHRINK_STEP_TIME: Duration = Duration::from_millis(5);
 const SHRINK_TIME_PER_TICK: Duration = Duration::from_millis(100);
 /// The next commits would only allocate these again.
 const RETAINED_FREE_PAGES_ON_LOW_DISK: u64 = 256;
-/// The reason under which earlier releases set a corrupt batch aside.
-const LEGACY_CORRUPTION_REASON: &str = "checksum";
 /// Time budget per second for evicting held batches.
 const EVICTION_TIME_PER_TICK: Duration = Duration::from_millis(20);
 
@@ -315,7 +313,10 @@ impl Spool {
 
         // Detect and repair damage.
         self.recreate_file_if_deleted(now)?;
-        self.mark_legacy_corrupt_batches()?;
+        if !self.maintenance.has_checked_set_aside {
+            self.mark_corrupt_set_aside_batches()?;
+            self.maintenance.has_checked_set_aside = true;
+        }
         self.drop_corrupt_batches(now)?;
         self.verify_backlog_is_reachable()?;
         self.record_loss_if_rolled_back(now)?;
@@ -467,37 +468,6 @@ impl Spool {
         let deadline = Instant::now() + MAX_SHRINK_STEP_TIME;
         sqlite::vacuum_incrementally(&self.db, deadline)?;
         Ok(true)
-    }
-
-    /// Finds corrupt batches that an earlier release set aside. Runs once after startup.
-    fn mark_legacy_corrupt_batches(&mut self) -> Result<(), SpoolError> {
-        if self.maintenance.has_checked_set_aside {
-            return Ok(());
-        }
-
-        // Links that are no longer configured may have some, too.
-        for link in links::all_ids(&self.db)? {
-            for id in set_aside::find_set_aside(
-                &self.db,
-                link,
-                Some(LEGACY_CORRUPTION_REASON),
-                BatchRowId::NONE,
-                i64::MAX,
-            )? {
-                let is_damaged = self
-                    .table_cache
-                    .body_readers
-                    .general
-                    .read_by_id(&self.db, id)?
-                    .is_none();
-                if is_damaged {
-                    self.in_memory.corrupt_batches.insert(id);
-                }
-            }
-        }
-
-        self.maintenance.has_checked_set_aside = true;
-        Ok(())
     }
 
     /// Drops the corrupt batches that reads have found. No retry can send them, so they count as a loss. On error they

@@ -41,8 +41,6 @@ pub(super) enum SpoolSubcommand {
     Move(SpoolMoveArguments),
     /// Delete set-aside or queued batches; their metrics count as dropped
     Discard(SpoolDiscardArguments),
-    /// Convert the spool of a stopped node to format 4, before a rollback to an earlier release
-    Downgrade(SpoolSelectorArguments),
     /// Show rejected lines with their time, sender and reason
     #[command(alias = "rejects")]
     DeadLetters {
@@ -70,7 +68,6 @@ pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
         SpoolSubcommand::Replay(arguments) => arguments.run(),
         SpoolSubcommand::Move(arguments) => arguments.run(),
         SpoolSubcommand::Discard(arguments) => arguments.run(),
-        SpoolSubcommand::Downgrade(spool) => Ok(change::downgrade_spool(&spool.find_dir()?)?),
         SpoolSubcommand::DeadLetters { spool, mark_reviewed: true, .. } => mark_reviewed(&spool.find_dir()?),
         SpoolSubcommand::DeadLetters { spool, since, json, .. } => ignore_broken_pipe(print_dead_letters(
             &ReadOnlySpool::open(&spool.find_dir_to_read()?)?,

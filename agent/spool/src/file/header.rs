@@ -69,15 +69,6 @@ fn read_i32(bytes: &[u8], offset: usize) -> Option<i32> {
     Some(i32::from_be_bytes(*field))
 }
 
-/// The schema version of the spool in `dir`, if any. Call this before the process opens the spool, because closing a
-/// file releases SQLite's locks on it.
-pub fn read_schema_version(dir: &Path) -> Option<i32> {
-    let file = File::open(dir.join(DATABASE_FILE)).ok()?;
-    let mut version = [0; 4];
-    file.read_exact_at(&mut version, USER_VERSION_OFFSET as u64).ok()?;
-    Some(i32::from_be_bytes(version))
-}
-
 /// Reads the start of a file. Unreadable pages are filled with zeros.
 fn read_file_prefix(file: &File) -> io::Result<Vec<u8>> {
     let bytes = file.metadata()?.len().min(MAGIC_SEARCH_BYTES);

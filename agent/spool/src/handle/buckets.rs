@@ -46,12 +46,6 @@ impl SpoolHandle {
 }
 
 impl Spool {
-    /// Whether any bucket has points whose results have not been written.
-    pub(crate) fn has_open_buckets(&self) -> Result<bool, SpoolError> {
-        let listing = fragments::list(&self.db)?;
-        Ok(listing.fragments.iter().any(|fragment| !fragment.is_tombstone()))
-    }
-
     /// The stored size of the open buckets.
     pub fn open_bucket_bytes(&self) -> Result<u64, SpoolError> {
         Ok(fragments::count_stored_bytes(&self.db)?)

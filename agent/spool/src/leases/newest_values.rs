@@ -297,14 +297,6 @@ impl Spool {
         }
     }
 
-    /// Deletes the files, whose values would be outdated after another release has used the spool.
-    pub(crate) fn delete_overtaking_values(&self) -> Result<(), SpoolError> {
-        for link in links::all_ids(&self.db)? {
-            drop(fs::remove_file(file_path(&self.config.dir, link)));
-        }
-        Ok(())
-    }
-
     fn save_values_of(&self, SpoolLink { id, leases, .. }: &SpoolLink) -> io::Result<()> {
         let mut values = leases.overtaking_values.lock();
         if !std::mem::take(&mut values.needs_saving) {

@@ -4,7 +4,8 @@
 //! bodies, and rewrites only the deliveries that had text markers. A migrated file has the same schema and root pages as
 //! a new file, which `file::header` relies on.
 
-pub(crate) mod format_4;
+mod corrupt_batches;
+mod format_4;
 mod records;
 
 use rusqlite::{Connection, TransactionBehavior, ffi};
@@ -172,9 +173,7 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     let schema = SchemaVersion::detect(&tx)?;
     match schema {
         SchemaVersion::V1Early | SchemaVersion::V1Late => upgrade_version_1(&tx, schema)?,
-        SchemaVersion::V2Or3 | SchemaVersion::V4 | SchemaVersion::V5 => {
-            apply_table_definitions(&tx, SchemaVersion::Current)?
-        }
+        SchemaVersion::V2Or3 | SchemaVersion::V4 | SchemaVersion::V5 => apply_table_definitions(&tx)?,
         SchemaVersion::Current => {}
     }
     if !matches!(schema, SchemaVersion::V5 | SchemaVersion::Current) {
@@ -192,7 +191,7 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
         tracing::info!(
             from = version,
             to = VERSION,
-            "the spool was migrated to a new schema version; run `packetboat spool downgrade` before a rollback"
+            "the spool was migrated to a new schema version, which earlier releases cannot open"
         );
     }
     Ok(())
@@ -213,7 +212,7 @@ fn upgrade_version_1(tx: &Connection, schema: SchemaVersion) -> Result<(), rusql
         tx.execute("DELETE FROM seen", [])?;
     }
 
-    apply_table_definitions(tx, SchemaVersion::Current)?;
+    apply_table_definitions(tx)?;
 
     if schema == SchemaVersion::V1Early {
         for table in ["link", "owner", "reject"] {
@@ -225,14 +224,14 @@ fn upgrade_version_1(tx: &Connection, schema: SchemaVersion) -> Result<(), rusql
     records::copy_converted_records(&records, tx)
 }
 
-/// Updates each table definition and creates the missing tables. A non-empty table only gains or loses trailing NULL
+/// Updates each table definition and creates the missing tables. A non-empty table only gains trailing NULL
 /// columns, so no row changes. See "Making Other Kinds Of Table Schema Changes" in SQLite's manual.
-fn apply_table_definitions(tx: &Connection, schema: SchemaVersion) -> Result<(), rusqlite::Error> {
+fn apply_table_definitions(tx: &Connection) -> Result<(), rusqlite::Error> {
     let cookie: i32 = tx.pragma_query_value(None, "schema_version", |row| row.get(0))?;
     tx.pragma_update(None, "writable_schema", "ON")?;
 
     let mut missing_tables = Vec::new();
-    for CreateTableStatement { name, sql } in schema.table_definitions() {
+    for CreateTableStatement { name, sql } in SchemaVersion::Current.table_definitions() {
         let updated_rows =
             tx.execute("UPDATE main.sqlite_schema SET sql = ?2 WHERE name = ?1", [&name, &sql])?;
         if updated_rows == 0 {

@@ -324,7 +324,9 @@ fn a_corrupt_old_file_is_salvaged() {
             let dir = create_file(20);
             let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
             let page: u64 = open_database(&dir).query_row(sql, [table], |row| row.get(0)).unwrap();
-            let version = read_schema_version(dir.path()).unwrap();
+            let version: i32 = open_database(&dir)
+                .pragma_query_value(None, "user_version", |row| row.get(0))
+                .unwrap();
             corrupt_file_at(&dir, (page - 1) * 4096);
 
             let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();

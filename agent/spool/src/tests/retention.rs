@@ -1,5 +1,7 @@
 //! Retaining batches until they are acknowledged end to end (I31).
 
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use super::change::{assert_consistent, run_change};
@@ -218,6 +220,40 @@ fn the_unacknowledged_batches_of_a_corrupt_file_are_sent_again() {
     assert_eq!((line_counts(&spool), spool.losses(WallTime::MIN).unwrap()), ([3, 0, 0, 0], vec![]));
 }
 
+/// Replaces the spool's database with one of format 4 that has the same rows.
+fn copy_rows_to_format_4(dir: &Path) {
+    let current = dir.join("current.db");
+    fs::rename(dir.join("spool.db"), &current).unwrap();
+
+    let db = Connection::open(dir.join("spool.db")).unwrap();
+    db.execute_batch(&format!(
+        "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA user_version = 4; PRAGMA application_id = {id}; {tables};
+         ATTACH '{current}' AS current",
+        id = crate::tables::schema::APPLICATION_ID,
+        tables = include_str!("../tables/migration/0e37ac4c.sql"),
+        current = current.display(),
+    ))
+    .unwrap();
+
+    let columns_by_table =
+        "SELECT main_table.name, group_concat(field.name) FROM main.sqlite_schema AS main_table,
+        pragma_table_info(main_table.name, 'main') AS field WHERE main_table.type = 'table' GROUP BY 1";
+    let mut statement = db.prepare(columns_by_table).unwrap();
+    let tables: Vec<(String, String)> = statement
+        .query_map([], |row| row.try_into())
+        .unwrap()
+        .map(Result::unwrap)
+        .collect();
+    for (table, columns) in tables {
+        db.execute_batch(&format!(
+            "DELETE FROM main.{table}; INSERT INTO main.{table} SELECT {columns} FROM current.{table}"
+        ))
+        .unwrap();
+    }
+    db.execute_batch("DELETE FROM main.tally WHERE reason IN ('unacknowledged', 'evicted')")
+        .unwrap();
+}
+
 /// A file of format 4 with batch 1 held after two replays, and batches 2 and 3 unacknowledged. The tally shows
 /// `tallied` unacknowledged batches.
 fn format_4_file(tallied: i64) -> tempfile::TempDir {
@@ -227,7 +263,8 @@ fn format_4_file(tallied: i64) -> tempfile::TempDir {
         append_text(&mut spool, &format!("m {number} 1\n"));
     }
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
-    spool.downgrade(WallTime(0)).unwrap();
+    drop(spool);
+    copy_rows_to_format_4(dir.path());
 
     let sql = format!(
         "UPDATE delivery SET reason = CASE batch WHEN 1 THEN 'copy:9 replayed match:a.* match:b.*'
@@ -243,7 +280,7 @@ fn format_4_file(tallied: i64) -> tempfile::TempDir {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_markers_of_format_4_survive_a_migration_and_a_downgrade() {
+async fn the_markers_of_format_4_survive_a_migration() {
     let dir = format_4_file(2);
     assert_consistent(dir.path());
     assert_eq!(
@@ -259,19 +296,20 @@ async fn the_markers_of_format_4_survive_a_migration_and_a_downgrade() {
     receive_replies(&mut spool, &processed_reply(31..=31), 3).await;
     assert_eq!(line_counts(&spool), [0, 1, 2, 0]);
 
-    assert_eq!(spool.downgrade(WallTime(0)).unwrap(), 1);
+    drop(spool);
     let db = Connection::open(dir.path().join("spool.db")).unwrap();
     let query_text = |sql| db.query_row(sql, [], |row| row.get::<_, String>(0)).unwrap();
     assert_eq!(
-        query_text("SELECT group_concat(reason) FROM delivery"),
-        "copy:9 replayed match:a.* match:b.*"
+        query_text(
+            "SELECT concat_ws(',', copy_of, replayed_ms NOTNULL, matched) FROM delivery WHERE batch = 1"
+        ),
+        "9,1,a.* b.*"
     );
     assert_eq!(query_text("PRAGMA integrity_check"), "ok");
-    assert_eq!(line_counts(&Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap()), [1, 0, 2, 0]);
 }
 
 #[test]
-fn batches_that_release_0_2_0_has_deleted_are_unverified() {
+fn unacknowledged_batches_that_a_file_of_format_4_lacks_are_unverified() {
     let dir = format_4_file(5);
     assert_eq!(
         line_counts(&Spool::open(with_end_to_end_acks(one_link_config(dir.path())), WallTime(0)).unwrap()),

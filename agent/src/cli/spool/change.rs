@@ -1,8 +1,8 @@
-//! `packetboat spool move`, `retry`, `discard` and `downgrade`: commands that modify a spool. A running agent applies
+//! `packetboat spool move`, `retry` and `discard`: commands that modify a spool. A running agent applies
 //! the change itself. If the agent is stopped, the command opens the spool directly.
 //!
 //! `move`, `retry` and `discard` each build a [`SpoolChange`] and submit it in two steps: first as a dry run, to print
-//! which batches it affects, and then for real. `downgrade` works only on a stopped agent.
+//! which batches it affects, and then for real.
 
 use std::fs;
 use std::io::Write;
@@ -185,29 +185,6 @@ pub(super) fn ensure_no_unacked_evicted(dir: &Path, link: Option<&str>) -> Resul
             );
         }
     }
-    Ok(())
-}
-
-pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
-    if is_spool_locked(dir).unwrap_or(false) {
-        bail!("the node that owns {} is running: stop it first", dir.display());
-    }
-    ensure_user_owns_spool(dir)?;
-
-    let any_link = None;
-    if let Err(warning) = ensure_no_unacked_evicted(dir, any_link) {
-        writeln!(PipeTolerantWriter(wrap::stderr()), "warning: {warning}. They stay listed as unverified")?;
-    }
-
-    let config = ReadOnlySpool::open(dir)?.config()?;
-    let now = Clock::system().now();
-    let requeued_lines = Spool::open(config, now)?.downgrade(now)?;
-    writeln!(
-        PipeTolerantWriter(wrap::stdout()),
-        "the spool has format 4, and {} queued again; install the older release before you \
-         start the node",
-        format_count(requeued_lines, "unacknowledged metric is", "unacknowledged metrics are")
-    )?;
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use tests::deployment::node::wait_for_empty_backlog;
-use tests::packetboat::run_packetboat;
+use tests::packetboat::{lossy_text, run_packetboat};
 use tests::ports::TestPort;
 use tests::wait::{ok_if, poll_until};
 
@@ -74,22 +74,19 @@ fn the_state_files_of_a_release_keep_their_meaning() {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn the_previous_release_opens_a_migrated_spool_after_a_downgrade() {
+fn the_previous_release_leaves_a_migrated_spool_alone() {
     let mesh = unpack("893710c4");
-    let topology = topology(&mesh);
-    let mut edge = mesh.start("edge", &Version::today(), &topology);
-    wait_for_empty_backlog(&edge, "down");
-    let before = edge.status();
+    let mut edge = mesh.start("edge", &Version::today(), &topology(&mesh));
     assert!(edge.terminate(LIMIT).success());
+    let file = std::fs::read(mesh.dir("edge/spool.db")).unwrap();
 
-    // The low byte of `user_version` in the SQLite header.
-    assert_eq!(std::fs::read(mesh.dir("edge/spool.db")).unwrap()[63], 7);
-    mesh.spool("edge", "downgrade");
+    let output = Command::new(Version::previous().binary)
+        .args(["agent", "edge", "-t", &mesh.dir("edge.yaml")])
+        .output()
+        .unwrap();
 
-    let previous = Version::previous();
-    let edge = mesh.start("edge", &previous, &topology);
-    remembers(&before, &edge.status());
-    mesh.spool("edge", "verify");
+    assert!(lossy_text(&output.stderr).contains("newer"), "{output:?}");
+    assert!(std::fs::read(mesh.dir("edge/spool.db")).unwrap() == file);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use forwarder::{Clock, Lane, Source as _, WallTime};
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use metrics::NodeMetrics;
-use spool::{DEFAULT_QUEUE, LinkIndex, Spool, SpoolConfig, SpoolDowngradeError, SpoolHandle, SpoolSource};
+use spool::{DEFAULT_QUEUE, LinkIndex, Spool, SpoolConfig, SpoolHandle, SpoolSource};
 use tokio::task::JoinSet;
 use topology::Topology;
 
@@ -248,7 +248,7 @@ async fn a_salvage_keeps_the_open_buckets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn format_5_is_migrated_and_a_downgrade_waits_for_the_results() {
+async fn format_5_is_migrated() {
     let dir = tempfile::tempdir().unwrap();
     drop(open_spool(dir.path()));
     run_sql(dir.path(), "DROP TABLE bucket; PRAGMA user_version = 5");
@@ -258,12 +258,4 @@ async fn format_5_is_migrated_and_a_downgrade_waits_for_the_results() {
     agent.kill().await;
     let mut files = std::fs::read_dir(dir.path()).unwrap();
     assert!(files.all(|file| !file.unwrap().file_name().to_string_lossy().contains("corrupt")));
-
-    let downgrade = || open_spool(dir.path()).downgrade(WallTime::EPOCH);
-    assert!(matches!(downgrade(), Err(SpoolDowngradeError::OpenBuckets)));
-
-    let agent = AggregatingAgent::start(dir.path()).await;
-    agent.close_bucket().await;
-    agent.kill().await;
-    downgrade().unwrap();
 }

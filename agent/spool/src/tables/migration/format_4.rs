@@ -1,4 +1,4 @@
-//! Converts between the delivery columns of format 5 and the text markers of earlier formats.
+//! Converts the text markers of format 4 and earlier to delivery columns.
 //!
 //! Up to format 4, `delivery.reason` of a waiting or held batch has these space-separated markers, in this order:
 //!
@@ -9,12 +9,10 @@
 //! | `copy:BATCH`, `replayed` | a replay has queued it |
 //! | `match:PATTERN`, repeated | a replay has copied the matching lines |
 
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::Connection;
 
-use super::{SchemaVersion, apply_table_definitions};
-use crate::sqlite::checkpoint;
+use super::SchemaVersion;
 use crate::tables::sql::sql;
-use crate::tables::{evicted, links, losses};
 
 /// The markers of an old delivery, with a space before each.
 const MARKERS: &str = sql!("iif(state = " ASIDE ", '', ' ' || reason)");
@@ -127,35 +125,4 @@ pub(super) fn create_views(db: &Connection, schema: SchemaVersion) -> Result<(),
         "CREATE TEMP VIEW link AS
              SELECT id, name, queue, confirmed_ms, declared, {settings}, {PURGED_MS} AS purged_ms FROM main.link"
     ))
-}
-
-/// Converts a current file to format 4 in one transaction. The caller must have requeued the unacknowledged batches,
-/// because release 0.2.0 would delete them.
-pub(crate) fn downgrade_to_format_4(db: &mut Connection) -> Result<(), rusqlite::Error> {
-    let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    for link in links::all_ids(&tx)? {
-        if let Some(metrics) = evicted::evicted_metrics_for_link(&tx, link)? {
-            losses::record_unverified(&tx, link, metrics)?;
-        }
-    }
-
-    tx.execute_batch(sql!(
-        "UPDATE delivery SET
-             reason = iif(state = " ASIDE ", reason, nullif(concat_ws(' ', 'copy:' || copy_of,
-                 iif(replayed_ms NOTNULL, 'replayed', NULL), 'match:' || replace(matched, ' ', ' match:')), '')),
-             (sent_ms, run, number, resends, requeued_ms, replayed_ms, copy_of, matched)
-                 = (NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL)
-         WHERE coalesce(sent_ms, run, resends, requeued_ms, replayed_ms, copy_of, matched) NOTNULL;
-         UPDATE link SET purged_ms = NULL;
-         DELETE FROM tally WHERE reason IN ('unacknowledged', 'evicted', 'open_buckets');
-         DROP TABLE bucket;
-         DROP TABLE evicted;
-         DROP TABLE run"
-    ))?;
-    apply_table_definitions(&tx, SchemaVersion::V4)?;
-    tx.pragma_update(None, "user_version", 4)?;
-    tx.commit()?;
-
-    // Earlier releases read the version from the main database file.
-    checkpoint(db, "TRUNCATE")
 }
